@@ -36,11 +36,9 @@ int run_plan(const Options& options) {
   const std::uint64_t bytes = base::parse_bytes(options.bytes, "--bytes");
   bench::Options plan{.collective = schedule::parse_collective(options.collective),
                       .begin = bytes,
-                      .end = bytes,
                       .type = dtype_from(options.type),
                       .op = op_from(options.op),
                       .root = options.root,
-                      .in_place = false,
                       .algorithm = options.algorithm,
                       .order = options.order,
                       .phases = options.measure};

@@ -25,7 +25,7 @@ using collectives::shm::StagedCollective;
 constexpr std::size_t turns = 30;
 
 /// Number of flag exchanges that are timed together.
-constexpr std::size_t exchanges = 100;
+constexpr std::size_t exchanges = 16;
 
 /// A part of the call: its time and that of its limit in each turn, in seconds.
 struct Phase {

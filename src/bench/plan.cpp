@@ -102,7 +102,10 @@ std::string explain_plan(Communicator& world, const base::Clock& clock, const Op
   const std::string reason = reason_of(state, call, selected);
   call.algorithm = selected.choice;
   call.algorithm = selected.backend->choose(call);
-  const Row row = measure(world, nullptr, clock, options, [](const Row&) {}).front();
+  Options one_size = options;
+  one_size.end = options.begin;
+  one_size.in_place = false;
+  const Row row = measure(world, nullptr, clock, one_size, [](const Row&) {}).front();
   const PhysicalLimit limit = limit_of(world, clock, options);
   const double predicted = selected.backend->predict(call).count();
   const double median = row.out_of_place.spread.median;

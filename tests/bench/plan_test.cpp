@@ -4,6 +4,7 @@
 #include <string>
 #include <vector>
 
+#include "collectives/communicator_state.hpp"
 #include "collectives/tuning_profile.hpp"
 #include "support/catch.hpp"
 #include "support/local.hpp"
@@ -16,7 +17,8 @@ using schedule::Collective;
 namespace {
 
 /// Returns the explanation of a call on three ranks. All ranks must have the same.
-std::string explained(const Options& call, const LocalOptions& options) {
+std::string explained(Options call, const LocalOptions& options) {
+  call.iterations = 3;
   const base::SteadyClock clock;
   std::vector<std::string> texts(3);
   run_local(3, options, [&](Communicator& world) {
@@ -55,6 +57,20 @@ TEST_CASE("a plan counts all messages, and predicts the alternatives in ascendin
                        ContainsSubstring("messages   6 of 6000 bytes in all, over all ranks") &&
                        ContainsSubstring("limit      2.000 ms"));  // two of three blocks pass each link
   CHECK_FALSE(text.find("ring", text.find("predicted")) == std::string::npos);
+}
+
+TEST_CASE("a plan measures only the size that it explains") {
+  run_local(2, {}, [](Communicator& world) {
+    const base::SteadyClock clock;
+    const auto sent_bytes = [&](std::uint64_t end) {
+      const std::uint64_t before = world.state().traffic().bytes;
+      explain_plan(world, clock, {.begin = 4096, .end = end, .iterations = 3});
+      return world.state().traffic().bytes - before;
+    };
+    const std::uint64_t expected = sent_bytes(4096);
+    const std::uint64_t actual = sent_bytes(65536);
+    base::require(expected > 0 && actual == expected, "sent {} bytes instead of {}", actual, expected);
+  });
 }
 
 TEST_CASE("in a node, a plan has the limit of the memory for an allreduce") {
