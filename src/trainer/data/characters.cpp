@@ -39,7 +39,7 @@ std::string fortunes_folder() {
   std::error_code error;
   if (!std::filesystem::is_directory(folder, error))
     base::fail<SystemError>(
-        "data fortunes: there is no folder '{}'; install Debian's fortunes (scripts/setup --data), or set "
+        "data fortunes: there is no folder '{}'; install Debian's fortunes (scripts/setup), or set "
         "TUTTI_DATA_DIR to the folder that has fortunes with the texts. For a file with this name, write "
         "./fortunes",
         folder);
