@@ -4,6 +4,7 @@
 // Compiles this file for every instruction set.
 #include "hwy/foreach_target.h"
 // Highway requires this include after foreach_target.h.
+#include <hwy/cache_control.h>
 #include <hwy/highway.h>
 
 #include <algorithm>
@@ -41,6 +42,16 @@ struct Scratch {
   alignas(64) std::uint32_t draws[max_block_size + 4 + draws_slack];
 };
 
+/// Starts loading the `count` values that are 4 KiB after `values`. The second pass over a block reads only
+/// from the cache, so the memory would be idle meanwhile. Addresses beyond the input are harmless.
+HWY_INLINE void prefetch_later_values(const float* values, std::size_t count) {
+  constexpr std::size_t distance = 4096;
+  constexpr std::size_t cache_line = 64;
+  const std::uintptr_t later = reinterpret_cast<std::uintptr_t>(values) + distance;
+  for (std::size_t at = 0; at < count * sizeof(float); at += cache_line)
+    hwy::Prefetch(reinterpret_cast<const std::byte*>(later + at));
+}
+
 /// Encodes one block, whose length is a multiple of 64, and returns its scale. `codes` receives a byte for
 /// each value. `draws` is only read for stochastic rounding.
 template <class Lanes, class Rounding, bool feedback, class Scale>
@@ -66,6 +77,7 @@ HWY_INLINE float encode_block(const Values<feedback>& values, const Scale& scale
     return coded.codes;
   };
   for (std::size_t i = 0; i < values.padded; i += 4 * lanes) {
+    prefetch_later_values(values.in + i, 4 * lanes);
     const W a = at(i);
     const W b = at(i + lanes);
     const W c = at(i + 2 * lanes);
