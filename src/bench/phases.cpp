@@ -118,7 +118,7 @@ class PhaseBench {
   void call_in_phases(double& copy, double& add, double& collect) {
     std::ranges::fill(input_, input_[0] + 1);
     for (std::uint64_t chunk = 0; chunk < steps_.count(); ++chunk) {
-      const auto buffers = node_.staging_buffers(chunk);
+      const auto buffers = node_.staging_buffers(chunks_++);
       copy += time([&] { steps_.stage(chunk, buffers[static_cast<std::size_t>(world_.rank())]); });
       add += time([&] { steps_.reduce(chunk, buffers, node_.pointers()); });
       if (steps_.needs_gather()) collect += time([&] { steps_.gather(chunk, buffers); });
@@ -130,26 +130,33 @@ class PhaseBench {
     std::ranges::fill(input_, input_[0] + 1);
     const std::size_t longest = base::ceil_div(input_.size(), steps_.count());
     for (std::uint64_t chunk = 0; chunk < steps_.count(); ++chunk) {
-      const auto buffers = node_.staging_buffers(chunk);
+      const auto buffers = node_.staging_buffers(chunks_++);
       const std::size_t first = std::min(input_.size(), chunk * longest);
       const std::size_t count = std::min(longest, input_.size() - first);
       float* const out = output_.data() + first;
       std::byte* const own_buffer = buffers[static_cast<std::size_t>(world_.rank())];
       const Part own = sliced_ ? slice_of(count, world_.rank(), world_.size()) : Part{0, count};
-      const std::size_t staged = sliced_ ? count - own.count : count;
-      copy += time([&] { simd::copy(own_buffer, input_.data() + first, staged * sizeof(float)); });
+      const std::size_t behind = sliced_ ? own.first + own.count : 0;
+      copy += time([&] {
+        copy_to(own_buffer, {0, own.first}, input_.data() + first);
+        copy_to(own_buffer, {behind, count - behind}, input_.data() + first);
+      });
       add += time([&] {
         copy_from_others(buffers, own, out);
-        if (sliced_) simd::copy(own_buffer, out + own.first, own.count * sizeof(float));
+        if (sliced_) copy_to(steps_.result_buffer(world_.rank(), buffers), own, out);
       });
       if (!sliced_) continue;
       collect += time([&] {
         for (Rank rank = 0; rank < world_.size(); ++rank) {
           const Part slice = slice_of(count, rank, world_.size());
-          if (rank != world_.rank()) copy_from(buffers[static_cast<std::size_t>(rank)], slice, out);
+          if (rank != world_.rank()) copy_from(steps_.result_buffer(rank, buffers), slice, out);
         }
       });
     }
+  }
+
+  static void copy_to(std::byte* buffer, const Part& part, const float* in) {
+    simd::copy(buffer + part.first * sizeof(float), in + part.first, part.count * sizeof(float));
   }
 
   static void copy_from(const std::byte* buffer, const Part& part, float* out) {
@@ -178,6 +185,7 @@ class PhaseBench {
   collectives::Call call_;
   bool sliced_;
   StagedCollective steps_;
+  std::uint64_t chunks_ = 0;  ///< chunks so far; they use the staging buffers in turn, as in real calls
 };
 
 }  // namespace

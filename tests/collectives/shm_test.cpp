@@ -1,12 +1,15 @@
 // Tests collectives in shared memory: symmetric buffers, error messages, and what is left after failures.
+#include <array>
 #include <atomic>
 #include <chrono>
 #include <mutex>
+#include <numeric>
 #include <string>
 #include <thread>
 #include <vector>
 
 #include "base/error.hpp"
+#include "base/random.hpp"
 #include "collectives/communicator_state.hpp"
 #include "collectives/shm/backend.hpp"
 #include "collectives/shm/group.hpp"
@@ -146,6 +149,27 @@ TEST_CASE("a mismatch is an error on every rank, in blocking and asynchronous ca
   }
 }
 
+TEST_CASE("a mismatch leaves inputs and outputs unchanged, at all sizes and in both kinds of memory") {
+  const Rank ranks = GENERATE(2, 3);
+  const std::size_t count = GENERATE(100U, 3000U, 50'000U);
+  const bool symmetric = GENERATE(false, true);
+  CAPTURE(ranks, count, symmetric);
+  run_local(ranks, sharing(20), [&](Communicator& world) {
+    const Buffer<int> shared = world.allocate<int>(2 * count);
+    std::vector<int> before(2 * count);
+    std::iota(before.begin(), before.end(), 1);
+    std::vector<int> ordinary(2 * count);
+    int* const data = symmetric ? shared.data() : ordinary.data();
+    std::ranges::copy(before, data);
+    try {
+      world.allreduce(data, data + count, count, DType::i32, world.rank() == 1 ? Op::max : Op::sum);
+    } catch (const MismatchError&) {
+      return base::require(std::equal(before.begin(), before.end(), data), "the buffers have changed");
+    }
+    throw std::runtime_error("the mismatch was not reported");
+  });
+}
+
 TEST_CASE("many asynchronous calls complete in shared memory, mixed with blocking ones") {
   for (const bool thread : {false, true}) {
     LocalOptions options = sharing();
@@ -175,6 +199,37 @@ TEST_CASE("allreduce works with small and with large staging buffers") {
       std::vector<double> data(100'000, 1.5);
       world.allreduce(std::span(data), Op::sum);
       base::require(data[99'999] == 3.0, "wrong sum");
+    });
+  }
+}
+
+TEST_CASE("consecutive reductions are correct and keep their inputs, whatever buffers each rank passes") {
+  // The counts use slots, whole chunks and slices, whose memory passes from rank to rank between calls.
+  constexpr std::array<std::size_t, 6> counts{1, 1000, 1025, 4096, 4097, 33'001};
+  for (const Rank ranks : {2, 3}) {
+    run_local(ranks, sharing(), [&](Communicator& world) {
+      const Buffer<int> symmetric = world.allocate<int>(2 * counts.back());
+      std::vector<int> ordinary(2 * counts.back());
+      base::Random common(1);
+      base::Random own(2 + static_cast<std::uint64_t>(world.rank()));
+      for (int call = 0; call < 300; ++call) {
+        const std::size_t count = counts[common.below(counts.size())];
+        const bool to_all = common.below(4) != 0;
+        const Rank root = call % ranks;
+        const auto memory = [&] { return own.below(5) == 0 ? ordinary.data() : symmetric.data(); };
+        int* const in = memory();
+        int* const out = own.below(3) == 0 ? in : memory() + count;
+        std::iota(in, in + count, call + world.rank());
+        if (to_all) world.allreduce(in, out, count, DType::i32, Op::sum);
+        if (!to_all) world.reduce(in, out, count, DType::i32, Op::sum, root);
+        const bool receives = to_all || world.rank() == root;
+        for (int i = 0; i < static_cast<int>(count); ++i) {
+          const int sum = ranks * (call + i) + ranks * (ranks - 1) / 2;
+          if (receives) base::require(out[i] == sum, "call {}: sum {} is {}, not {}", call, i, out[i], sum);
+          if (in != out)
+            base::require(in[i] == call + i + world.rank(), "call {}: input {} changed", call, i);
+        }
+      }
     });
   }
 }

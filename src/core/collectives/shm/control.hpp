@@ -8,16 +8,20 @@
 #include "transport/transport.hpp"
 
 /// The flags and counters with which the ranks of a node synchronize in shared memory. Each rank has one
-/// Control object and is the only writer of it, except of `sleepers`. Counters only grow, so they are never
-/// reset, and a rank that reads an old value only waits longer.
+/// Control object and is the only writer of it, except of `sleepers` and `slots`. Counters only grow, so they
+/// are never reset, and a rank that reads an old value only waits longer.
 namespace tutti::collectives::shm {
 
 /// Largest contribution in bytes that an ArrivalSlot can contain.
 inline constexpr std::size_t slot_payload = 8192;
 
-/// Tells the other ranks that this rank has started an operation. Each rank has two slots, which operations
-/// use alternately. Two are enough: a rank that starts operation n + 2 has seen all ranks start n + 1. So
-/// they have all finished reading the slots of operation n.
+/// Number of slots of each rank, which operations use alternately. Two are enough: a rank that starts
+/// operation n + 2 has seen all ranks start n + 1. So they have all finished reading the slots of operation
+/// n.
+inline constexpr std::size_t slots_per_rank = 2;
+
+/// Tells the other ranks that a rank has started an operation. The rank avoids reading its own slot, because
+/// the cache lines move to the cores that read them.
 struct alignas(128) ArrivalSlot {
   std::atomic<std::uint64_t> operation;  ///< 1 + number of the operation; written after the other members
   std::uint64_t signature;               ///< hash of the call's signature
@@ -53,10 +57,11 @@ struct alignas(128) RankStatus {
 
 /// The part of shared memory that one rank writes.
 struct Control {
-  std::array<ArrivalSlot, 2> slots;
-  PaddedCounter staged;    ///< chunks that this rank has copied to its staging buffers
-  PaddedCounter reduced;   ///< chunks of which this rank has reduced its slice
+  std::array<ArrivalSlot, slots_per_rank> slots;  ///< Group::slot() tells which rank writes them
+  PaddedCounter staged;                           ///< chunks that this rank has copied to its staging buffers
+  PaddedCounter reduced;                          ///< chunks of which this rank has reduced its slice
   PaddedCounter consumed;  ///< chunks that this rank no longer reads from any staging buffer
+  PaddedCounter copied;    ///< 1 + number of the last operation in which it copied input to its output
   PaddedCounter
       done;  ///< 1 + number of the last operation after which this rank no longer uses buffers of others
   RankStatus status;

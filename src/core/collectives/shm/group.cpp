@@ -39,14 +39,20 @@ Group::Group(transport::SharedMemoryFactory& memory_factory, const transport::Lo
   const std::size_t part = memory_->bytes() / static_cast<std::size_t>(ranks_);
   for (std::size_t r = 0; r < scratch_.size(); ++r)
     controls_.push_back(reinterpret_cast<Control*>(memory_->data() + part * r));
-  for (std::size_t buffer = 0; buffer < buffers_per_rank; ++buffer) {
-    for (std::size_t r = 0; r < scratch_.size(); ++r)
-      staging_buffers_.push_back(memory_->data() + part * r + to_pages(sizeof(Control)) +
-                                 buffer * buffer_bytes_);
+  // Two ranks exchange their buffers and slots after each use, so that each writes where it has last read.
+  // These cache lines are already in its own cache, and do not have to be fetched from the other core.
+  std::vector<Control*> parts = controls_;
+  for (int use = 0; use < 2; ++use) {
+    for (std::size_t buffer = 0; buffer < buffers_per_rank; ++buffer) {
+      const std::size_t offset = to_pages(sizeof(Control)) + buffer * buffer_bytes_;
+      for (Control* start : parts) staging_buffers_.push_back(reinterpret_cast<std::byte*>(start) + offset);
+    }
+    for (std::size_t index = 0; index < slots_per_rank; ++index) {
+      for (Control* control : parts) slots_.push_back(&control->slots[index]);
+    }
+    if (ranks_ == 2) std::swap(parts[0], parts[1]);
   }
-  for (std::size_t slot = 0; slot < 2; ++slot) {
-    for (Control* control : controls_) slots_.push_back(control->slots[slot].payload.data());
-  }
+  for (ArrivalSlot* arrival : slots_) payloads_.push_back(arrival->payload.data());
 }
 
 void Group::wake() {

@@ -42,18 +42,20 @@ class Group {
   /// The flags of any rank.
   Control& of(Rank rank) const { return *controls_[static_cast<std::size_t>(rank)]; }
 
-  /// The staging buffers of all ranks for a chunk. Each rank has buffers_per_rank buffers, which chunks use
-  /// in turn.
+  /// The staging buffers that the ranks fill with a chunk, in rank order. The same buffers are used again
+  /// after buffers_per_rank chunks, but two ranks exchange them each time.
   std::span<std::byte* const> staging_buffers(std::uint64_t chunk) const {
-    return std::span(staging_buffers_)
-        .subspan(chunk % buffers_per_rank * static_cast<std::size_t>(ranks_),
-                 static_cast<std::size_t>(ranks_));
+    return row(staging_buffers_, chunk % (2 * buffers_per_rank));
   }
 
-  /// The payloads of all ranks for an operation; see ArrivalSlot.
-  std::span<std::byte* const> slots(std::uint64_t operation) const {
-    return std::span(slots_).subspan(operation % 2 * static_cast<std::size_t>(ranks_),
-                                     static_cast<std::size_t>(ranks_));
+  /// The slot in which a rank announces an operation. Two ranks exchange slots as they do staging buffers.
+  ArrivalSlot& slot(std::uint64_t operation, Rank rank) const {
+    return *row(slots_, operation % (2 * slots_per_rank))[static_cast<std::size_t>(rank)];
+  }
+
+  /// The payloads of these slots, in rank order.
+  std::span<std::byte* const> payloads(std::uint64_t operation) const {
+    return row(payloads_, operation % (2 * slots_per_rank));
   }
 
   /// Reused memory for one pointer for each rank.
@@ -115,6 +117,13 @@ class Group {
   static constexpr std::size_t buffers_per_rank = 4;
 
  private:
+  /// Returns a row of a table that has a column for each rank.
+  template <class T>
+  std::span<const T> row(const std::vector<T>& table, std::size_t index) const {
+    return std::span(table).subspan(index * static_cast<std::size_t>(ranks_),
+                                    static_cast<std::size_t>(ranks_));
+  }
+
   /// Sleeps while `word` equals `seen`, at most for `most`.
   static void wait_on(std::atomic<std::uint32_t>& word, std::uint32_t seen, Seconds most);
 
@@ -124,7 +133,8 @@ class Group {
   std::shared_ptr<transport::SharedMemory> memory_;
   std::vector<Control*> controls_;
   std::vector<std::byte*> staging_buffers_;
-  std::vector<std::byte*> slots_;
+  std::vector<ArrivalSlot*> slots_;
+  std::vector<std::byte*> payloads_;
   std::vector<const void*> scratch_;
   SymmetricHeap heap_;
   std::vector<std::string> names_;

@@ -36,7 +36,7 @@ SharedMemoryOperation::SharedMemoryOperation(Group& group, const SizeThresholds&
               !limits.is_flat(call.count * call.element_bytes(), group.ranks()),
               call.input != call.output && limits.streams(call.count * call.element_bytes(), group.ranks())) {
   call_.counts = counts_;
-  if (!small() && call_.prescale == 1.0) find_words();
+  if (prefers_direct_access()) find_addresses();
 }
 
 SharedMemoryOperation::~SharedMemoryOperation() {
@@ -58,16 +58,21 @@ Status SharedMemoryOperation::advance() {
       run_in_slots();
       finish();
     } else if (all_symmetric()) {
-      run_in_place();
-      require_all_still_here();
-      publish(&Control::done, completed_count());
-      phase_ = Phase::leaving;
+      if (copies_input(group_.rank())) copy_input_to_output();
+      phase_ = Phase::in_place;
     } else {
       // All ranks have started this operation, so they have finished reading the chunks of earlier ones.
       for (std::uint64_t& known : group_.consumed) known = std::max(known, base_);
       note_staged();
       phase_ = Phase::staging;
     }
+  }
+  if (phase_ == Phase::in_place && inputs_ready()) {
+    moved = true;
+    run_in_place();
+    require_all_still_here();
+    publish(&Control::done, completed_count());
+    phase_ = Phase::leaving;
   }
   if (phase_ == Phase::staging) {
     if (advance_staging()) moved = true;
@@ -83,15 +88,15 @@ Status SharedMemoryOperation::advance() {
 bool SharedMemoryOperation::begin() {
   base_ = group_.chunks;
   if (!entered_) enter();
+  ArrivalSlot& slot = group_.slot(number_, group_.rank());
   if (small()) {
-    ArrivalSlot& slot = group_.own().slots[number_ % 2];
     if (chunks_.count() > 0) chunks_.stage(0, slot.payload.data());
   } else {
     // If other ranks cannot access the input, staging buffers are certainly used. So the first chunk is
     // staged before the announcement, which saves a synchronization.
     const bool listens = call_.collective == Collective::broadcast && group_.rank() != call_.root;
     if (addresses_.input == 0 && !listens && !stage_next()) return false;
-    std::memcpy(group_.own().slots[number_ % 2].payload.data(), &addresses_, sizeof addresses_);
+    std::memcpy(slot.payload.data(), &addresses_, sizeof addresses_);
   }
   arrive();
   return true;
@@ -103,7 +108,7 @@ void SharedMemoryOperation::enter() {
 }
 
 void SharedMemoryOperation::arrive() {
-  ArrivalSlot& slot = group_.own().slots[number_ % 2];
+  ArrivalSlot& slot = group_.slot(number_, group_.rank());
   slot.signature = check_;
   slot.operation.store(completed_count(), std::memory_order_release);
   group_.wake();
@@ -112,7 +117,8 @@ void SharedMemoryOperation::arrive() {
 
 bool SharedMemoryOperation::all_arrived() {
   for (; arrived_ < group_.ranks(); ++arrived_) {
-    const ArrivalSlot& slot = group_.of(arrived_).slots[number_ % 2];
+    if (arrived_ == group_.rank()) continue;
+    const ArrivalSlot& slot = group_.slot(number_, arrived_);
     if (!reached(arrived_, slot.operation, completed_count())) return false;
     if (slot.signature != check_) mismatch(arrived_);
   }
@@ -157,9 +163,8 @@ void SharedMemoryOperation::publish(PaddedCounter Control::*member, std::uint64_
 
 void SharedMemoryOperation::run_in_slots() {
   if (chunks_.count() == 0) return;
-  const auto slots = group_.slots(number_);
-  if (chunks_.needs_reduce() && !chunks_.reduce_padded(slots, group_.pointers()))
-    chunks_.reduce(0, slots, group_.pointers());
+  const auto slots = group_.payloads(number_);
+  if (chunks_.needs_reduce()) chunks_.reduce(0, slots, group_.pointers());
   if (chunks_.needs_gather()) chunks_.gather(0, slots);
 }
 
@@ -218,6 +223,37 @@ bool SharedMemoryOperation::advance_staging() {
 
 // ---- symmetric memory
 
+/// Whether buffers in symmetric memory should be accessed directly. That needs a second synchronization,
+/// which takes two ranks longer than copying a short contribution.
+bool SharedMemoryOperation::prefers_direct_access() const {
+  if (small() || call_.prescale != 1.0) return false;
+  return !is_allreduce_of_two() || chunks_.total_bytes() > limits_.flat_bytes;
+}
+
+/// Whether a rank first copies the slice that the other rank reduces to its output, where the result then
+/// replaces it. Only the cache lines of the output move between the two cores, and those of the input stay.
+bool SharedMemoryOperation::copies_input(Rank rank) const {
+  if (!is_allreduce_of_two() || limits_.streams(chunks_.total_bytes(), 2)) return false;
+  const BufferAddresses offer = offer_of(rank);
+  return offer.input != offer.output;
+}
+
+/// Makes that copy. The signatures must have been compared, because a mismatch may not change the output.
+void SharedMemoryOperation::copy_input_to_output() {
+  const std::size_t size = call_.element_bytes();
+  const Part slice = slice_of(call_.count, 1 - group_.rank(), 2);
+  simd::copy(static_cast<std::byte*>(call_.output) + slice.first * size,
+             static_cast<const std::byte*>(call_.input) + slice.first * size, slice.count * size);
+  publish(&Control::copied, completed_count());
+}
+
+/// Whether the contributions of all ranks are where input_of() points.
+bool SharedMemoryOperation::inputs_ready() {
+  if (!is_allreduce_of_two()) return true;
+  const Rank other = 1 - group_.rank();
+  return !copies_input(other) || reached(other, group_.of(other).copied.value, completed_count());
+}
+
 SharedMemoryOperation::SharedBuffers SharedMemoryOperation::touched_by_peers() const {
   const std::size_t size = call_.element_bytes();
   const std::size_t inputs = call_.input_count(group_.rank(), group_.ranks());
@@ -230,7 +266,7 @@ SharedMemoryOperation::SharedBuffers SharedMemoryOperation::touched_by_peers() c
 }
 
 /// Sets the symmetric addresses of the buffers, if all memory that other ranks would access is symmetric.
-void SharedMemoryOperation::find_words() {
+void SharedMemoryOperation::find_addresses() {
   const SharedBuffers touched = touched_by_peers();
   if (touched.input.data() == nullptr) return;
   const SymmetricOffset input = group_.heap().offset_of(touched.input.data(), touched.input.size());
@@ -254,16 +290,19 @@ void SharedMemoryOperation::note_staged() {
 }
 
 SharedMemoryOperation::BufferAddresses SharedMemoryOperation::offer_of(Rank rank) const {
+  if (rank == group_.rank()) return addresses_;
   BufferAddresses offer;
-  std::memcpy(&offer, group_.slots(number_)[static_cast<std::size_t>(rank)], sizeof offer);
+  std::memcpy(&offer, group_.slot(number_, rank).payload.data(), sizeof offer);
   return offer;
 }
 
-std::byte* SharedMemoryOperation::input_of(Rank rank) {
-  return group_.heap().at(offer_of(rank).input, rank);
+const std::byte* SharedMemoryOperation::input_of(Rank rank) {
+  if (rank == group_.rank()) return static_cast<const std::byte*>(call_.input);
+  return copies_input(rank) ? output_of(rank) : group_.heap().at(offer_of(rank).input, rank);
 }
 
 std::byte* SharedMemoryOperation::output_of(Rank rank) {
+  if (rank == group_.rank()) return static_cast<std::byte*>(call_.output);
   return group_.heap().at(offer_of(rank).output, rank);
 }
 
@@ -282,23 +321,23 @@ void SharedMemoryOperation::add_slice() {
   const auto ranks = static_cast<std::size_t>(group_.ranks());
   const Part slice = slice_of(call_.count, group_.rank(), group_.ranks());
   const std::size_t last = slice.first + slice.count;
-  std::vector<std::byte*> inputs;
+  const std::span<const void*> inputs = group_.pointers();
   std::vector<std::byte*> outputs;
+  outputs.reserve(ranks);
   for (Rank r = 0; r < group_.ranks(); ++r) {
-    inputs.push_back(input_of(r));
+    inputs[static_cast<std::size_t>(r)] = input_of(r) + slice.first * size;
     if (call_.collective == Collective::allreduce || r == call_.root) outputs.push_back(output_of(r));
   }
   if (call_.collective == Collective::allreduce)
     std::swap(outputs[0], outputs[static_cast<std::size_t>(group_.rank())]);
   const std::uint64_t divisor = call_.divisor(ranks);
-  const bool streams = inputs[static_cast<std::size_t>(group_.rank())] != outputs[0] &&
-                       limits_.streams(call_.count * size, group_.ranks());
+  const bool streams = call_.input != outputs[0] && limits_.streams(call_.count * size, group_.ranks());
   alignas(64) std::array<std::byte, block_bytes> sum;
   for (std::size_t at = slice.first; at < last; at += block_bytes / size) {
     const std::size_t n = std::min(last - at, block_bytes / size);
-    for (std::size_t r = 0; r < ranks; ++r) group_.pointers()[r] = inputs[r] + at * size;
     std::byte* const to = streams ? sum.data() : outputs[0] + at * size;
-    simd::reduce_many(call_.op, call_.type, {to, call_.type}, group_.pointers(), call_.type, n, divisor);
+    simd::reduce_many(call_.op, call_.type, {to, call_.type}, inputs, call_.type, n, divisor);
+    for (const void*& input : inputs) input = static_cast<const std::byte*>(input) + n * size;
     for (std::byte* output : outputs) {
       std::byte* const there = output + at * size;
       if (streams) simd::copy_nontemporal(there, to, n * size);

@@ -56,12 +56,16 @@ class SharedMemoryOperation final : public Operation {
   void sleep(Seconds most) override;
 
  private:
-  /// `queued` waits for earlier operations, `arriving` for all ranks to start this one, and `leaving` until
-  /// no rank accesses the buffers of others.
+  /// `queued` waits for earlier operations, `arriving` for all ranks to start this one, `in_place` for
+  /// inputs_ready(), and `leaving` until no rank accesses the buffers of others.
   enum class Phase : std::uint8_t { queued, arriving, staging, in_place, leaving, done };
 
   /// Whether the contribution is part of the announcement.
   bool small() const { return chunks_.total_bytes() <= limits_.slot_bytes && chunks_.count() <= 1; }
+
+  bool is_allreduce_of_two() const {
+    return call_.collective == schedule::Collective::allreduce && group_.ranks() == 2;
+  }
 
   bool begin();
   void enter();
@@ -81,14 +85,18 @@ class SharedMemoryOperation final : public Operation {
   };
 
   SharedBuffers touched_by_peers() const;
-  void find_words();
+  bool prefers_direct_access() const;
+  void find_addresses();
+  bool copies_input(Rank rank) const;
+  void copy_input_to_output();
+  bool inputs_ready();
   bool all_symmetric() const;
   void require_all_still_here();
   void run_in_slots();
   void run_in_place();
   void note_staged();
   BufferAddresses offer_of(Rank rank) const;
-  std::byte* input_of(Rank rank);
+  const std::byte* input_of(Rank rank);
   std::byte* output_of(Rank rank);
   void add_slice();
   bool advance_staging();

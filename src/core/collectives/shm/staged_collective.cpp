@@ -37,7 +37,7 @@ StagedCollective::StagedCollective(const Call& call, Rank rank, Rank ranks, std:
       streams_(streams) {
   const Collective c = call.collective;
   reduces_ = schedule::is_reduction(c);
-  // The result of a slice replaces the contribution of this rank in its staging buffer, so both must have the
+  // The result of a slice replaces a contribution in a staging buffer, so both must have the
   // same type.
   sliced_ =
       sliced && !scaled_ && !call.partial_output && (c == Collective::allreduce || c == Collective::reduce);
@@ -145,22 +145,12 @@ void StagedCollective::reduce_run(std::byte* to, std::span<std::byte* const> sta
   simd::flush_nontemporal();
 }
 
-// Computes into a local buffer, because the padding must not be written to the output.
-bool StagedCollective::reduce_padded(std::span<std::byte* const> staging_buffers,
-                                     std::span<const void*> scratch) const {
-  constexpr std::size_t most = 512;
-  constexpr std::size_t vector = 64;
-  const std::size_t bytes = call_.count * size_of(staged_type_);
-  if (bytes > most || call_.collective == Collective::reduce_scatter || scaled_ || call_.partial_output)
-    return false;
-  if (call_.collective == Collective::reduce && rank_ != call_.root) return true;
-  alignas(vector) std::array<std::byte, most> sum;
-  for (std::size_t r = 0; r < staging_buffers.size(); ++r) scratch[r] = staging_buffers[r];
-  const std::uint64_t divisor = call_.divisor(static_cast<std::size_t>(ranks_));
-  const std::size_t padded = (bytes + vector - 1) / vector * vector / size_of(staged_type_);
-  simd::reduce_many(call_.op, call_.type, {sum.data(), call_.type}, scratch, staged_type_, padded, divisor);
-  simd::copy(call_.output, sum.data(), bytes);
-  return true;
+// The result replaces the contribution of a rank that needs it. The owner has just read these cache lines,
+// and that rank will fill them again after it has read the result. So neither fetches a line only to write
+// it.
+std::byte* StagedCollective::result_buffer(Rank owner, std::span<std::byte* const> staging_buffers) const {
+  const Rank reader = call_.collective == Collective::reduce ? call_.root : (owner + 1) % ranks_;
+  return staging_buffers[static_cast<std::size_t>(reader)];
 }
 
 void StagedCollective::reduce(std::uint64_t chunk, std::span<std::byte* const> staging_buffers,
@@ -184,12 +174,9 @@ void StagedCollective::reduce(std::uint64_t chunk, std::span<std::byte* const> s
     return;
   }
   const Part s = slice_of(p.count, rank_, ranks_);
-  std::byte* const own_buffer = staging_buffers[static_cast<std::size_t>(rank_)];
-  reduce_run(own_buffer + s.first * size_of(staged_type_), staging_buffers, s.first,
-             input + (p.first + s.first) * size, s.count, scratch);
-  if (wanted)
-    install(output + (p.first + s.first) * size, own_buffer + s.first * size_of(staged_type_),
-            s.count * size);
+  std::byte* const result = result_buffer(rank_, staging_buffers) + s.first * size;
+  reduce_run(result, staging_buffers, s.first, input + (p.first + s.first) * size, s.count, scratch);
+  if (wanted) install(output + (p.first + s.first) * size, result, s.count * size);
 }
 
 /// Copies a result to the output. Large results bypass the caches, because they would not fit anyway.
@@ -211,8 +198,7 @@ void StagedCollective::gather(std::uint64_t chunk, std::span<std::byte* const> s
       for (Rank i = 1; i < ranks_; ++i) {
         const Rank r = (rank_ + i) % ranks_;
         const Part s = slice_of(p.count, r, ranks_);
-        install(output + (p.first + s.first) * size,
-                staging_buffers[static_cast<std::size_t>(r)] + s.first * size_of(staged_type_),
+        install(output + (p.first + s.first) * size, result_buffer(r, staging_buffers) + s.first * size,
                 s.count * size);
       }
       return;

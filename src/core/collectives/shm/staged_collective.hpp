@@ -50,11 +50,10 @@ class StagedCollective {
   void stage(std::uint64_t chunk, std::byte* own_buffer) const;
   void reduce(std::uint64_t chunk, std::span<std::byte* const> staging_buffers,
               std::span<const void*> scratch) const;
-  /// A faster reduce() for short messages. It reads whole SIMD vectors, also beyond the contributions, so the
-  /// staging buffers must have at least 512 bytes. Returns false and does nothing if the call is not
-  /// suitable.
-  bool reduce_padded(std::span<std::byte* const> staging_buffers, std::span<const void*> scratch) const;
   void gather(std::uint64_t chunk, std::span<std::byte* const> staging_buffers) const;
+
+  /// The staging buffer in which `owner` stores the result of its slice, at the position of that slice.
+  std::byte* result_buffer(Rank owner, std::span<std::byte* const> staging_buffers) const;
 
  private:
   Part part(std::uint64_t chunk, std::size_t elements) const;
