@@ -71,7 +71,8 @@ TEST_CASE("a long wait is reported after a minute, then after twice the time, wh
   for (const int way : {0, 1, 2}) {
     std::vector<std::string> warnings;
     const auto progress = std::make_shared<ProgressEngine>(
-        std::make_shared<FastClock>(), base::BackoffLimits{.yields = 3}, ProgressMode::inside_calls);
+        std::make_shared<FastClock>(), base::BackoffLimits{.yields = 3, .longest_sleep = Seconds(20e-6)},
+        ProgressMode::inside_calls);
     progress->set_warning([&](const std::string& text) { warnings.push_back(text); });
     if (way == 0) {
       progress->run(std::make_unique<Delayed>(warnings), Seconds(0));
