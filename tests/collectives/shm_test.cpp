@@ -1,6 +1,7 @@
 // Tests collectives in shared memory: symmetric buffers, error messages, and what is left after failures.
 #include <array>
 #include <atomic>
+#include <barrier>
 #include <chrono>
 #include <mutex>
 #include <numeric>
@@ -168,6 +169,31 @@ TEST_CASE("a mismatch leaves inputs and outputs unchanged, at all sizes and in b
     }
     throw std::runtime_error("the mismatch was not reported");
   });
+}
+
+TEST_CASE("a late rank fails, and does not write to the symmetric buffer of a rank that has timed out") {
+  constexpr std::size_t count = 50'000;
+  const std::size_t output = GENERATE_COPY(std::size_t{0}, count);  // in place or not
+  const bool to_all = GENERATE(false, true);
+  CAPTURE(output, to_all);
+  std::barrier both(2);
+  std::array<bool, 2> timed_out{};
+  run_local(2, sharing(), [&](Communicator& world) {
+    const Buffer<int> data = world.allocate<int>(2 * count);
+    std::ranges::fill(data, 1);
+    if (world.rank() == 0) world.state().set_timeout(Seconds(0.05));
+    if (world.rank() == 1) both.arrive_and_wait();
+    try {
+      if (to_all) world.allreduce(data.data(), data.data() + output, count, DType::i32, Op::sum);
+      if (!to_all) world.reduce(data.data(), data.data() + output, count, DType::i32, Op::sum, 0);
+    } catch (const TimeoutError&) {
+      timed_out[static_cast<std::size_t>(world.rank())] = true;
+    }
+    if (world.rank() == 0) both.arrive_and_wait();
+    both.arrive_and_wait();
+    base::require(std::ranges::all_of(data, [](int x) { return x == 1; }), "the buffer has changed");
+  });
+  CHECK(timed_out == std::array{true, true});
 }
 
 TEST_CASE("many asynchronous calls complete in shared memory, mixed with blocking ones") {

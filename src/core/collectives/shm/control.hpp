@@ -55,13 +55,13 @@ struct alignas(128) RankStatus {
   std::array<CallRecord, 16> calls;    ///< the latest calls; call n is at index n % 16
 };
 
-/// The part of shared memory that one rank writes.
+/// The flags and counters of one rank.
 struct Control {
   std::array<ArrivalSlot, slots_per_rank> slots;  ///< Group::slot() tells which rank writes them
   PaddedCounter staged;                           ///< chunks that this rank has copied to its staging buffers
   PaddedCounter reduced;                          ///< chunks of which this rank has reduced its slice
   PaddedCounter consumed;  ///< chunks that this rank no longer reads from any staging buffer
-  PaddedCounter copied;    ///< 1 + number of the last operation in which it copied input to its output
+  PaddedCounter copied;    ///< 1 + number of the last operation in which this rank copied input to output
   PaddedCounter
       done;  ///< 1 + number of the last operation after which this rank no longer uses buffers of others
   RankStatus status;

@@ -39,8 +39,9 @@ Group::Group(transport::SharedMemoryFactory& memory_factory, const transport::Lo
   const std::size_t part = memory_->bytes() / static_cast<std::size_t>(ranks_);
   for (std::size_t r = 0; r < scratch_.size(); ++r)
     controls_.push_back(reinterpret_cast<Control*>(memory_->data() + part * r));
-  // Two ranks exchange their buffers and slots after each use, so that each writes where it has last read.
-  // These cache lines are already in its own cache, and do not have to be fetched from the other core.
+  // In a group of exactly two, the ranks exchange their buffers and slots after each use, so that each writes
+  // where it has last read. These cache lines are already in its own cache, and do not have to be fetched
+  // from the other core. The tables therefore describe two consecutive uses.
   std::vector<Control*> parts = controls_;
   for (int use = 0; use < 2; ++use) {
     for (std::size_t buffer = 0; buffer < buffers_per_rank; ++buffer) {

@@ -43,12 +43,12 @@ class Group {
   Control& of(Rank rank) const { return *controls_[static_cast<std::size_t>(rank)]; }
 
   /// The staging buffers that the ranks fill with a chunk, in rank order. The same buffers are used again
-  /// after buffers_per_rank chunks, but two ranks exchange them each time.
+  /// after buffers_per_rank chunks, but in a group of exactly two ranks, each time by the other rank.
   std::span<std::byte* const> staging_buffers(std::uint64_t chunk) const {
     return row(staging_buffers_, chunk % (2 * buffers_per_rank));
   }
 
-  /// The slot in which a rank announces an operation. Two ranks exchange slots as they do staging buffers.
+  /// The slot in which a rank announces an operation. Slots change their writer as staging buffers do.
   ArrivalSlot& slot(std::uint64_t operation, Rank rank) const {
     return *row(slots_, operation % (2 * slots_per_rank))[static_cast<std::size_t>(rank)];
   }

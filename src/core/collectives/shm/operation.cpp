@@ -59,7 +59,7 @@ Status SharedMemoryOperation::advance() {
       finish();
     } else if (all_symmetric()) {
       if (copies_input(group_.rank())) copy_input_to_output();
-      phase_ = Phase::in_place;
+      phase_ = Phase::direct;
     } else {
       // All ranks have started this operation, so they have finished reading the chunks of earlier ones.
       for (std::uint64_t& known : group_.consumed) known = std::max(known, base_);
@@ -67,9 +67,10 @@ Status SharedMemoryOperation::advance() {
       phase_ = Phase::staging;
     }
   }
-  if (phase_ == Phase::in_place && inputs_ready()) {
+  if (phase_ == Phase::direct && inputs_ready()) {
     moved = true;
-    run_in_place();
+    require_all_still_here();
+    run_directly();
     require_all_still_here();
     publish(&Control::done, completed_count());
     phase_ = Phase::leaving;
@@ -223,22 +224,23 @@ bool SharedMemoryOperation::advance_staging() {
 
 // ---- symmetric memory
 
-/// Whether buffers in symmetric memory should be accessed directly. That needs a second synchronization,
-/// which takes two ranks longer than copying a short contribution.
+/// Whether buffers in symmetric memory should be accessed directly. That saves copies, but needs a second
+/// synchronization.
 bool SharedMemoryOperation::prefers_direct_access() const {
   if (small() || call_.prescale != 1.0) return false;
-  return !is_allreduce_of_two() || chunks_.total_bytes() > limits_.flat_bytes;
+  return !is_allreduce_of_two() || chunks_.total_bytes() > limits_.staged_bytes_of_two;
 }
 
-/// Whether a rank first copies the slice that the other rank reduces to its output, where the result then
-/// replaces it. Only the cache lines of the output move between the two cores, and those of the input stay.
+/// Whether a rank calls copy_input_to_output(). The other rank then reads and writes the same cache lines, as
+/// in a call in place, so that no line of the input moves between the two cores.
 bool SharedMemoryOperation::copies_input(Rank rank) const {
   if (!is_allreduce_of_two() || limits_.streams(chunks_.total_bytes(), 2)) return false;
   const BufferAddresses offer = offer_of(rank);
   return offer.input != offer.output;
 }
 
-/// Makes that copy. The signatures must have been compared, because a mismatch may not change the output.
+/// Copies the other rank's slice from this rank's input to its output. The signatures must have been
+/// compared, because a mismatch must not change the output.
 void SharedMemoryOperation::copy_input_to_output() {
   const std::size_t size = call_.element_bytes();
   const Part slice = slice_of(call_.count, 1 - group_.rank(), 2);
@@ -347,7 +349,7 @@ void SharedMemoryOperation::add_slice() {
   if (streams) simd::flush_nontemporal();
 }
 
-void SharedMemoryOperation::run_in_place() {
+void SharedMemoryOperation::run_directly() {
   const std::size_t size = call_.element_bytes();
   auto* const output = static_cast<std::byte*>(call_.output);
   switch (call_.collective) {
@@ -386,8 +388,8 @@ void SharedMemoryOperation::run_in_place() {
   }
 }
 
-/// Throws if a rank has cancelled the operation. That rank may have changed its buffers while this one read
-/// them.
+/// Throws if a rank has cancelled the operation. That rank may use its buffers for something else: they must
+/// not be written, and what was read from them may be wrong.
 void SharedMemoryOperation::require_all_still_here() {
   for (Rank r = 0; r < group_.ranks(); ++r) {
     if (group_.of(r).status.failure.load(std::memory_order_acquire) != 0) check_peers(Seconds(0));

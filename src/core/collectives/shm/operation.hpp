@@ -17,6 +17,7 @@ struct SizeThresholds {
   std::size_t slot_bytes = 8192;   ///< largest contribution that is sent together with the arrival flag
   std::size_t flat_bytes = 16384;  ///< largest contribution of which every rank reduces everything
   std::size_t flat_bytes_of_two = 128 << 10;   ///< the same for two ranks
+  std::size_t staged_bytes_of_two = 16384;     ///< largest allreduce of two ranks without direct access
   std::size_t stream_bytes = 2 << 20;          ///< smallest output that is written past the caches
   std::size_t stream_bytes_of_two = 12 << 20;  ///< the same for two ranks
 
@@ -38,7 +39,7 @@ struct SizeThresholds {
 /// choose the same one, because it depends only on the call and on what the ranks announced:
 ///
 /// - Short contributions are part of the announcement.
-/// - If all buffers are in symmetric memory, ranks access them directly.
+/// - If all buffers are in symmetric memory, ranks access them directly; see prefers_direct_access().
 /// - All other data is copied through staging buffers, chunk by chunk.
 class SharedMemoryOperation final : public Operation {
  public:
@@ -56,9 +57,9 @@ class SharedMemoryOperation final : public Operation {
   void sleep(Seconds most) override;
 
  private:
-  /// `queued` waits for earlier operations, `arriving` for all ranks to start this one, `in_place` for
+  /// `queued` waits for earlier operations, `arriving` for all ranks to start this one, `direct` for
   /// inputs_ready(), and `leaving` until no rank accesses the buffers of others.
-  enum class Phase : std::uint8_t { queued, arriving, staging, in_place, leaving, done };
+  enum class Phase : std::uint8_t { queued, arriving, staging, direct, leaving, done };
 
   /// Whether the contribution is part of the announcement.
   bool small() const { return chunks_.total_bytes() <= limits_.slot_bytes && chunks_.count() <= 1; }
@@ -80,7 +81,7 @@ class SharedMemoryOperation final : public Operation {
 
   /// How other ranks can access the buffers of a rank. It is a part of the announcement.
   struct BufferAddresses {
-    SymmetricOffset input = 0;  ///< address in symmetric memory; 0 if the buffer is not there
+    SymmetricOffset input = 0;  ///< address in symmetric memory; 0 if others cannot access the buffer
     SymmetricOffset output = 0;
   };
 
@@ -93,7 +94,7 @@ class SharedMemoryOperation final : public Operation {
   bool all_symmetric() const;
   void require_all_still_here();
   void run_in_slots();
-  void run_in_place();
+  void run_directly();
   void note_staged();
   BufferAddresses offer_of(Rank rank) const;
   const std::byte* input_of(Rank rank);

@@ -145,9 +145,9 @@ void StagedCollective::reduce_run(std::byte* to, std::span<std::byte* const> sta
   simd::flush_nontemporal();
 }
 
-// The result replaces the contribution of a rank that needs it. The owner has just read these cache lines,
-// and that rank will fill them again after it has read the result. So neither fetches a line only to write
-// it.
+// The result is stored in the buffer of a rank that needs it. The owner of the slice has just read a
+// contribution from these cache lines, unless it is the root. So it does not have to fetch them from another
+// core.
 std::byte* StagedCollective::result_buffer(Rank owner, std::span<std::byte* const> staging_buffers) const {
   const Rank reader = call_.collective == Collective::reduce ? call_.root : (owner + 1) % ranks_;
   return staging_buffers[static_cast<std::size_t>(reader)];

@@ -24,7 +24,7 @@ Part slice_of(std::size_t elements, Rank rank, Rank ranks);
 ///
 /// - stage() copies the rank's contribution to its staging buffer.
 /// - reduce() reduces the contributions of all ranks: the whole chunk, or only the slice of this rank.
-/// - gather() copies what is missing in the output from the staging buffers of the other ranks.
+/// - gather() copies what is missing in the output from the staging buffers.
 class StagedCollective {
  public:
   /// If `sliced` is true, each rank reduces one slice of an allreduce or reduce. Otherwise each rank reduces
