@@ -9,6 +9,7 @@
 #include "base/error.hpp"
 #include "bench/measure.hpp"
 #include "collectives/communicator_state.hpp"
+#include "simd/simd.hpp"
 
 namespace tutti::bench {
 namespace {
@@ -36,11 +37,17 @@ std::uint8_t* MemoryLimit::peer_buffer(Rank peer) const {
 }
 
 double MemoryLimit::copy_once(std::uint64_t bytes) {
-  std::fill_n(source_.begin(), bytes, static_cast<std::uint8_t>(source_[0] + 1));
-  world_.barrier();
-  const Seconds begin = clock_.now();
-  std::memcpy(target_.data(), source_.data(), bytes);
-  return (clock_.now() - begin).count();
+  const auto time = [&](const auto& copy) {
+    std::fill_n(source_.begin(), bytes, static_cast<std::uint8_t>(source_[0] + 1));
+    world_.barrier();
+    const Seconds begin = clock_.now();
+    copy();
+    return (clock_.now() - begin).count();
+  };
+  // memcpy bypasses the caches for large arrays, but on AMD Zen 3 it is several times slower at some
+  // addresses.
+  const double library = time([&] { std::memcpy(target_.data(), source_.data(), bytes); });
+  return std::min(library, time([&] { simd::copy(target_.data(), source_.data(), bytes); }));
 }
 
 double MemoryLimit::exchange_once(std::uint64_t bytes) {
@@ -55,8 +62,8 @@ double MemoryLimit::exchange_once(std::uint64_t bytes) {
   const Seconds begin = clock_.now();
   for (std::uint64_t at = first; at < first + slice; at += block_bytes) {
     const std::size_t n = std::min<std::uint64_t>(block_bytes, first + slice - at);
-    for (const std::uint8_t* peer : peers) std::memcpy(block.data(), peer + at, n);
-    for (std::uint8_t* peer : peers) std::memcpy(peer + at, block.data(), n);
+    for (const std::uint8_t* peer : peers) simd::copy(block.data(), peer + at, n);
+    for (std::uint8_t* peer : peers) simd::copy(peer + at, block.data(), n);
   }
   const double seconds = (clock_.now() - begin).count();
   world_.barrier();

@@ -52,7 +52,7 @@ double adding(const base::Clock& clock) {
 double copying(const base::Clock& clock) {
   std::vector<std::byte> from(long_bytes, std::byte{1});
   std::vector<std::byte> to(long_bytes);
-  return median_of(clock, 9, 1, [&] { std::memcpy(to.data(), from.data(), long_bytes); }) /
+  return median_of(clock, 9, 1, [&] { simd::copy(to.data(), from.data(), long_bytes); }) /
          static_cast<double>(long_bytes);
 }
 
