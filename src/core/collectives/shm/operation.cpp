@@ -232,7 +232,7 @@ bool SharedMemoryOperation::prefers_direct_access() const {
 }
 
 /// Whether a rank calls copy_input_to_output(). The other rank then reads and writes the same cache lines, as
-/// in a call in place, so that no line of the input moves between the two cores.
+/// in a call in place. No line of the input moves between the two cores.
 bool SharedMemoryOperation::copies_input(Rank rank) const {
   if (!is_allreduce_of_two() || limits_.streams(chunks_.total_bytes(), 2)) return false;
   const BufferAddresses offer = offer_of(rank);

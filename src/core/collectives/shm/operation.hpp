@@ -57,8 +57,8 @@ class SharedMemoryOperation final : public Operation {
   void sleep(Seconds most) override;
 
  private:
-  /// `queued` waits for earlier operations, `arriving` for all ranks to start this one, `direct` for
-  /// inputs_ready(), and `leaving` until no rank accesses the buffers of others.
+  /// `queued` waits for earlier operations, and `arriving` for all ranks to start this one. `direct` waits
+  /// for inputs_ready(), and `leaving` until no rank accesses the buffers of others.
   enum class Phase : std::uint8_t { queued, arriving, staging, direct, leaving, done };
 
   /// Whether the contribution is part of the announcement.
