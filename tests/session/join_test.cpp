@@ -10,6 +10,7 @@
 #include <vector>
 
 #include "base/socket.hpp"
+#include "collectives/communicator_state.hpp"
 #include "session/processes.hpp"
 #include "support/catch.hpp"
 #include "support/folder.hpp"
@@ -116,6 +117,43 @@ TEST_CASE("the end of a process is an error for the others") {
     }
   });
   CHECK(failed == std::vector<Rank>{1});
+}
+
+TEST_CASE("a split names a lost process, whether a lower rank is late, has left or has ended") {
+  for (const std::string lower_rank : {"is late", "has left", "has ended"}) {
+    INFO("rank 1 " << lower_rank);
+    const Folder folder;
+    const auto failed = failed_processes(3, [&](Rank rank) {
+      const Rendezvous place = in_folder(folder, rank, 3);
+      Communicator group = join(place, {.timeout = 30});
+      place.put(fmt::format("joined {}", rank), "");
+      for (const char* key : {"joined 0", "joined 1", "joined 2"}) place.get(key);
+      if (rank == 2) _exit(7);
+      if (rank == 1) {
+        std::byte data{};
+        try {
+          receive(group, {&data, 1}, 2).wait();
+        } catch (const PeerLostError&) {
+          place.put("noticed", "");
+        }
+        if (lower_rank == "has ended") _exit(0);
+        if (lower_rank == "is late") place.get("named");
+        return true;
+      }
+      place.get("noticed");
+      std::this_thread::sleep_for(std::chrono::milliseconds(100));  // lets rank 1 end first
+      try {
+        // Communicator::split() begins with a collective. This is the step after it.
+        group.state().transport().split(0, 0);
+      } catch (const PeerLostError& error) {
+        place.put("named", "");
+        if (std::string(error.what()).find("the process of rank 2") != std::string::npos) return true;
+        throw;
+      }
+      return false;
+    });
+    CHECK(failed == std::vector<Rank>{2});
+  }
 }
 
 TEST_CASE("a process that does not come is named, and wrong arguments are refused") {

@@ -60,7 +60,7 @@ TcpConnections::~TcpConnections() {
   const base::SteadyClock clock;
   const Seconds deadline = clock.now() + Seconds(2);
   for (Rank peer = 0; peer < size(); ++peer) {
-    if (peer == rank_ || at(peer).has_ended || at(peer).has_left) continue;
+    if (peer == rank_ || is_gone(peer)) continue;
     send(peer, {.kind = Kind::farewell}, nullptr);
   }
   // Closing a socket that still has unread input resets the connection, and output that the peer has not yet
@@ -77,10 +77,26 @@ TcpConnections::~TcpConnections() {
   close(events_);
 }
 
-void TcpConnections::require_present(Rank peer) const {
-  if (at(peer).has_left) base::fail<PeerLostError>("rank {} ({}) has left the group", peer, location(peer));
-  if (at(peer).has_ended)
-    base::fail<PeerLostError>("the process of rank {} ({}) has ended", peer, location(peer));
+/// Throws PeerLostError for a process that is gone. It may have given up because another one has ended, so
+/// the error names some of those too.
+void TcpConnections::throw_lost(Rank lost) {
+  constexpr std::size_t most_others = 8;
+  for (Rank peer = 0; peer < size(); ++peer) {
+    if (peer == rank_) continue;
+    // A closed connection is read to its end, where there may be a farewell.
+    pollfd closed{at(peer).socket.descriptor(), POLLRDHUP, 0};
+    while (!at(peer).has_ended && poll(&closed, 1, 0) == 1) receive_some(peer);
+  }
+  const auto describe = [this](Rank peer) {
+    return at(peer).has_left ? fmt::format("rank {} ({}) has left the group", peer, location(peer))
+                             : fmt::format("the process of rank {} ({}) has ended", peer, location(peer));
+  };
+  std::vector<Rank> others = ended();
+  std::erase(others, lost);
+  std::string text = describe(lost);
+  for (std::size_t i = 0; i < std::min(others.size(), most_others); ++i) text += "; " + describe(others[i]);
+  if (others.size() > most_others) text += fmt::format("; so have {} more", others.size() - most_others);
+  base::fail<PeerLostError>("{}", text);
 }
 
 void TcpConnections::Message::detach() {
@@ -91,10 +107,11 @@ void TcpConnections::Message::detach() {
 }
 
 TcpConnections::Handle TcpConnections::send(Rank peer, const Header& header, const void* data, bool copies) {
-  require_present(peer);
   // The cast allows sends and receives to share one type. Nothing writes to the buffers of sends.
   auto* const from = static_cast<std::byte*>(const_cast<void*>(data));
   const auto message = std::make_shared<Message>(Message{.peer = peer, .header = header, .data = from});
+  // test() reports this. Throwing here would leave the caller's earlier receives posted.
+  if (is_gone(peer)) return message;
   if (copies) message->detach();
   at(peer).sending.push_back(message);
   send_some(at(peer));
@@ -142,7 +159,8 @@ bool TcpConnections::test(const Handle& message) {
       send_some(at(message->peer));
     }
   }
-  if (!message->is_complete && message->peer != any_process) require_present(message->peer);
+  if (!message->is_complete && message->peer != any_process && is_gone(message->peer))
+    throw_lost(message->peer);
   return message->is_complete;
 }
 

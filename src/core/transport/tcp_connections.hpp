@@ -68,13 +68,13 @@ class TcpConnections : private base::NonCopyable {
 
   Rank size() const { return static_cast<Rank>(peers_.size()); }
 
-  /// Starts to send a message. `data` must not change until it is complete, unless `copies` is true. Throws
-  /// PeerLostError if the process has ended or left.
+  /// Starts to send a message. `data` must not change until it is complete, unless `copies` is true.
   Handle send(Rank peer, const Header& header, const void* data, bool copies = false);
   /// Starts to receive the next message with the key of `expected`. `peer` may be any_process. If the size or
   /// signature of the message is another one, nothing is written to `data`, and Message::other is set.
   Handle receive(Rank peer, const Header& expected, void* data);
-  /// Returns whether a message is complete. Throws PeerLostError.
+  /// Returns whether a message is complete. Throws PeerLostError if it cannot complete, because the other
+  /// process has ended or left.
   bool test(const Handle& message);
   /// Waits until a connection can be read, or written if a message could not be sent completely. Returns
   /// after `most` at the latest. Any thread may call it at any time.
@@ -141,7 +141,9 @@ class TcpConnections : private base::NonCopyable {
   void withdraw(const Handle& receive);
   static void deliver(const Message& arrived, Message& receive);
   void disconnect(Peer& peer);
-  void require_present(Rank peer) const;
+  [[noreturn]] void throw_lost(Rank lost);
+
+  bool is_gone(Rank peer) const { return at(peer).has_ended || at(peer).has_left; }
 
   Rank rank_;
   std::vector<Peer> peers_;

@@ -1,6 +1,7 @@
 #include "transport/tcp_transport.hpp"
 
 #include <algorithm>
+#include <list>
 #include <numeric>
 #include <utility>
 
@@ -90,7 +91,7 @@ class TcpTransport final : public Transport {
                             .signature = message.signature},
                            message.text.data(), true);
       } catch (const std::exception&) {
-        // This process has ended, so it needs no message.
+        // Without memory for the message, the other process notices the end of this one instead.
       }
     }
   }
@@ -179,14 +180,18 @@ class TcpTransport final : public Transport {
 }  // namespace
 
 bool wait_for(Transport& transport, std::span<const RequestId> messages, const std::function<bool()>& stop) {
+  std::list<RequestId> pending(messages.begin(), messages.end());
   const auto cancel = [&] {
-    for (const RequestId message : messages) transport.cancel(message);
+    for (const RequestId message : pending) transport.cancel(message);
   };
   base::Backoff backoff({.yields = 1000});
   try {
-    while (!messages.empty()) {
-      if (transport.test(messages.front())) {
-        messages = messages.subspan(1);
+    while (!pending.empty()) {
+      // All messages are tested, so that a late rank does not hide a lost one.
+      const std::size_t before = pending.size();
+      for (auto at = pending.begin(); at != pending.end();)
+        at = transport.test(*at) ? pending.erase(at) : std::next(at);
+      if (pending.size() < before) {
         backoff.reset();
       } else if (stop && stop()) {
         cancel();
