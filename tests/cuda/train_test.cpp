@@ -99,6 +99,22 @@ Passes on_device(const model::Network<float>& shape, const std::vector<float>& p
   return passes;
 }
 
+/// Copies NaN from the host's gradient to the device's, in the filters of convolutions where the device has
+/// NaN too. On the host, a pixel that is NaN reaches more weights of a filter; see Convolution in layers.cpp.
+void ignore_more_nan_in_filters(const model::Network<float>& network, std::span<const float> host,
+                                std::span<float> device) {
+  for (const model::ParameterSpan& tensor : network.spans()) {
+    if (tensor.dimensions.size() != 4) continue;
+    const std::size_t size = tensor.dimensions[2] * tensor.dimensions[3];
+    for (std::size_t first = tensor.offset; first < tensor.offset + tensor.count; first += size) {
+      if (std::ranges::none_of(device.subspan(first, size), [](float x) { return std::isnan(x); })) continue;
+      for (std::size_t i = first; i < first + size; ++i) {
+        if (std::isnan(host[i])) device[i] = host[i];
+      }
+    }
+  }
+}
+
 void check_passes(model::Network<float>& network, std::size_t batch, bool broken = false) {
   std::vector<float> parameters(network.parameter_count());
   network.initialize(parameters, 5);
@@ -110,7 +126,8 @@ void check_passes(model::Network<float>& network, std::size_t batch, bool broken
   const std::vector<float> slope = normals(batch * network.outputs(), 2);
   const Passes expected = on_host(network, parameters, x, slope, batch);
   std::vector<std::size_t> spans;
-  const Passes found = on_device(network, parameters, x, slope, batch, spans);
+  Passes found = on_device(network, parameters, x, slope, batch, spans);
+  if (broken) ignore_more_nan_in_filters(network, expected.gradient, found.gradient);
   CHECK(difference(found.outputs, expected.outputs) < 2e-6);
   CHECK(difference(found.gradient, expected.gradient) < 5e-6);
   REQUIRE(spans.size() == network.spans().size());

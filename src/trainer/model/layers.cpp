@@ -194,6 +194,9 @@ class MaxPooling final : public Layer<T> {
 /// The matrix is not stored, since its rows are views of the padded image that start at different pixels. The
 /// product therefore has columns for positions where the kernel extends beyond the right border; they are
 /// ignored. Samples are processed one after the other, so that all buffers stay in the cache.
+///
+/// The backward pass multiplies the ignored columns by 0. So a pixel that is NaN or infinite can spoil the
+/// gradients of more weights than it was multiplied with.
 template <class T>
 class Convolution final : public Layer<T> {
  public:
