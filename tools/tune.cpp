@@ -27,7 +27,7 @@ namespace tutti::tools {
 namespace {
 
 struct Options {
-  std::vector<std::string> collectives{"allreduce"};
+  std::vector<std::string> collectives;  ///< empty for all of them
   bench::TuneOptions tune;
   std::string output;
 };
@@ -116,6 +116,10 @@ void agree(Communicator& world, const std::string& problem) {
 }
 
 int run(Options options) {
+  if (options.collectives.empty()) {
+    for (const auto& collective : schedule::collective_table)
+      options.collectives.emplace_back(collective.name);
+  }
   options.tune.collectives.clear();
   for (const std::string& name : options.collectives)
     options.tune.collectives.push_back(schedule::parse_collective(name));
@@ -150,7 +154,7 @@ Subcommand describe_tune() {
   const auto o = std::make_shared<Options>();
   return with_ranks(
       {.options = {{"--collective", &o->collectives, "NAME...",
-                    "Measure these: " + schedule::collective_names()},
+                    "Measure only these, instead of all: " + schedule::collective_names()},
                    {"-b,--minbytes", &o->tune.begin, "BYTES",
                     "Start with messages of this size, such as 4, 64K or 1M"},
                    {"-e,--maxbytes", &o->tune.end, "BYTES", "End with messages of this size"},

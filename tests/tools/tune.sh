@@ -41,9 +41,12 @@ expect zero '^ +allreduce +256 +[a-z]' '^# profile: .*/cache/tutti/profile-[0-9a
 profile=$(echo "$XDG_CACHE_HOME"/tutti/profile-*.json)
 expect zero "^profile +$profile, hash [0-9a-f]{16}, [0-9]+ rules$" -- info
 expect zero "^selected +[a-z].*: a rule of tuning profile '$profile'" '^this call +predicted [0-9.]+ (us|ms), measured [0-9]' '^limit ' -- explain --bytes 1K
-# Rules for another collective are added to the existing ones.
+for collective in allreduce reduce_scatter allgather broadcast reduce alltoall; do
+  grep -q "\"collective\": \"$collective\"" "$profile" || { failed=$((failed + 1)); echo "FAILED: there are no rules for $collective"; }
+done
+# New rules for one collective do not remove those for the others.
 before=$(grep -c '"collective": "allreduce"' "$profile")
-expect zero '^ +broadcast +4096 ' -- tune --collective broadcast -b 4K -e 4K --seconds 0.01
+expect zero '^ +broadcast +4096 ' '!^ +allreduce ' -- tune --collective broadcast -b 4K -e 4K --seconds 0.01
 [ "$(grep -c '"collective": "allreduce"' "$profile")" = "$before" ] || { failed=$((failed + 1)); echo "FAILED: the rules for allreduce are gone"; }
 grep -q '"collective": "broadcast"' "$profile" || { failed=$((failed + 1)); echo "FAILED: there are no rules for broadcast"; }
 TUTTI_TUNING_FILE=off expect zero '^profile +none$' -- info
