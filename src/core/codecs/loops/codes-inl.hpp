@@ -79,8 +79,8 @@ struct Stochastic {
   }
 };
 
-/// A vector of codes, in the lowest byte of each lane with zeros above, and the scaled values that they stand
-/// for.
+/// A vector of codes, in the lowest byte of each lane with any bits above, and the scaled values that they
+/// stand for.
 struct Coded {
   W codes;
   F values;
@@ -92,7 +92,7 @@ struct WholeLanes {
   static HWY_INLINE Coded encode(F scaled, float largest, const Rounding& rounding,
                                  const std::uint32_t* some) {
     const Whole whole = rounding.whole(rounding.limit(scaled, largest), some);
-    return {hn::And(whole.bits, hn::Set(Words(), 0xFFU)), whole.value};
+    return {whole.bits, whole.value};
   }
 
   static HWY_INLINE F decode(const std::uint8_t* codes) {
@@ -104,8 +104,23 @@ struct WholeLanes {
 
 /// Vectorized Float8Code.
 struct Float8Lanes {
-  template <class Rounding>
-  static HWY_INLINE Coded encode(F scaled, float largest, const Rounding& rounding,
+  /// Rounds to nearest with one addition: the last place of `magic` is an eighth of the power of two. The
+  /// lowest byte of the sum then contains the eighths, plus an even number that corrects the exponent's bias.
+  static HWY_INLINE Coded encode(F scaled, float /*largest*/, const Nearest& /*rounding*/,
+                                 const std::uint32_t* /*some*/) {
+    const Words w;
+    constexpr std::uint32_t bias = 0U - 968U - (20U << 3U);
+    const F magnitude = hn::Abs(scaled);
+    const W power =
+        hn::And(word_of_float(hn::Max(magnitude, hn::Set(Floats(), 0x1p-6F))), hn::Set(w, infinity_bits));
+    const F magic = float_of_word(hn::Add(power, hn::Set(w, 20U << 23U | bias % 256)));
+    const F sum = hn::Add(magnitude, magic);
+    const W code = hn::Add(word_of_float(sum), hn::ShiftRight<20>(word_of_float(sum)));
+    return {hn::OrAnd(code, hn::ShiftRight<24>(word_of_float(scaled)), hn::Set(w, 0x80U)),
+            hn::CopySignToAbs(hn::Sub(sum, magic), scaled)};
+  }
+
+  static HWY_INLINE Coded encode(F scaled, float largest, const Stochastic& rounding,
                                  const std::uint32_t* some) {
     const Floats d;
     const Words w;
@@ -196,8 +211,13 @@ class Narrow {
     const hn::Repartition<std::uint8_t, Words> bytes;
     alignas(16) static constexpr std::uint8_t transposed[16] = {0, 4, 8,  12, 1, 5, 9,  13,
                                                                 2, 6, 10, 14, 3, 7, 11, 15};
-    const W words =
-        hn::Or(hn::Or(a, hn::ShiftLeft<8>(b)), hn::Or(hn::ShiftLeft<16>(c), hn::ShiftLeft<24>(d)));
+    const hn::Repartition<std::uint16_t, Words> halves;
+    const auto pair = [&](W odd, W even) HWY_ATTR {
+      return hn::BitCast(halves,
+                         hn::OddEven(hn::BitCast(bytes, hn::ShiftLeft<8>(odd)), hn::BitCast(bytes, even)));
+    };
+    const auto words =
+        hn::OddEven(hn::BitCast(halves, hn::ShiftLeft<16>(hn::BitCast(Words(), pair(d, c)))), pair(b, a));
     const auto blocks = hn::TableLookupBytes(hn::BitCast(bytes, words), hn::LoadDup128(bytes, transposed));
     const auto ordered = hn::TableLookupLanes(hn::BitCast(Signed(), blocks), order_);
     hn::StoreU(hn::BitCast(bytes, ordered), bytes, to);
