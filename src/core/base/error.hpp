@@ -15,16 +15,17 @@ class AgreedError : public InvalidArgument {
   using InvalidArgument::InvalidArgument;
 };
 
-/// Throws an exception of type E with a message in the format of {fmt}.
+/// Throws an exception of type E with a message in the format of {fmt}. It is not inlined, so that a check
+/// costs its caller only a comparison.
 template <class E = Error, class... Args>
-[[noreturn]] void fail(fmt::format_string<Args...> format, Args&&... args) {
+[[noreturn, gnu::cold, gnu::noinline]] void fail(fmt::format_string<Args...> format, Args&&... args) {
   throw E(fmt::format(format, std::forward<Args>(args)...));
 }
 
 /// Throws InvalidArgument with a formatted message if `ok` is false.
 template <class... Args>
 void require(bool ok, fmt::format_string<Args...> format, Args&&... args) {
-  if (!ok) throw InvalidArgument(fmt::format(format, std::forward<Args>(args)...));
+  if (!ok) fail<InvalidArgument>(format, std::forward<Args>(args)...);
 }
 
 /// Describes a value of errno, such as "No such file or directory (errno 2)".
