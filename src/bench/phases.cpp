@@ -42,6 +42,7 @@ class PhaseBench {
         clock_(clock),
         node_(*world.state().node()),
         flags_(world.allocate<std::uint64_t>(1)),
+        thresholds_(world.state().runtime().thresholds),
         input_(count),
         output_(count),
         call_{.collective = schedule::Collective::allreduce,
@@ -49,9 +50,7 @@ class PhaseBench {
               .output = output_.data(),
               .count = count,
               .type = DType::f32},
-        sliced_(!thresholds_.is_flat(count * sizeof(float), world.size())),
-        steps_(call_, world.rank(), world.size(), node_.buffer_bytes(), sliced_,
-               thresholds_.streams(count * sizeof(float), world.size())) {}
+        steps_(call_, world.rank(), world.size(), node_.buffer_bytes(), thresholds_) {}
 
   std::string run() {
     Phase arrive{.name = "arrive", .limit = "exchanging a flag with each rank"};
@@ -135,17 +134,17 @@ class PhaseBench {
       const std::size_t count = std::min(longest, input_.size() - first);
       float* const out = output_.data() + first;
       std::byte* const own_buffer = buffers[static_cast<std::size_t>(world_.rank())];
-      const Part own = sliced_ ? slice_of(count, world_.rank(), world_.size()) : Part{0, count};
-      const std::size_t behind = sliced_ ? own.first + own.count : 0;
+      const Part own = steps_.is_sliced() ? slice_of(count, world_.rank(), world_.size()) : Part{0, count};
+      const std::size_t behind = steps_.is_sliced() ? own.first + own.count : 0;
       copy += time([&] {
         copy_to(own_buffer, {0, own.first}, input_.data() + first);
         copy_to(own_buffer, {behind, count - behind}, input_.data() + first);
       });
       add += time([&] {
         copy_from_others(buffers, own, out);
-        if (sliced_) copy_to(steps_.result_buffer(world_.rank(), buffers), own, out);
+        if (steps_.is_sliced()) copy_to(steps_.result_buffer(world_.rank(), buffers), own, out);
       });
-      if (!sliced_) continue;
+      if (!steps_.is_sliced()) continue;
       collect += time([&] {
         for (Rank rank = 0; rank < world_.size(); ++rank) {
           const Part slice = slice_of(count, rank, world_.size());
@@ -183,7 +182,6 @@ class PhaseBench {
   std::vector<float> input_;
   std::vector<float> output_;
   collectives::Call call_;
-  bool sliced_;
   StagedCollective steps_;
   std::uint64_t chunks_ = 0;  ///< chunks so far; they use the staging buffers in turn, as in real calls
 };

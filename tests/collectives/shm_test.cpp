@@ -93,7 +93,7 @@ TEST_CASE("chunks cover all elements and fit into a staging buffer") {
                       .input = input.data(),
                       .output = output.data(),
                       .count = count};
-      const shm::StagedCollective chunks(call, 0, ranks, 4096, false, false);
+      const shm::StagedCollective chunks(call, 0, ranks, 4096, shm::SizeThresholds{});
       std::vector<std::vector<std::byte>> cells(static_cast<std::size_t>(ranks),
                                                 std::vector<std::byte>(4096 + 64));
       std::vector<std::byte*> places;
@@ -104,8 +104,7 @@ TEST_CASE("chunks cover all elements and fit into a staging buffer") {
       std::vector<const void*> scratch(places.size());
       for (std::uint64_t k = 0; k < chunks.count(); ++k) {
         for (Rank r = 0; r < ranks; ++r)
-          shm::StagedCollective(call, r, ranks, 4096, false, false)
-              .stage(k, places[static_cast<std::size_t>(r)]);
+          shm::StagedCollective(call, r, ranks, 4096, {}).stage(k, places[static_cast<std::size_t>(r)]);
         chunks.reduce(k, places, scratch);
       }
       CHECK(std::count(output.begin(), output.end(), static_cast<float>(ranks)) == static_cast<long>(count));
@@ -152,10 +151,12 @@ TEST_CASE("a mismatch is an error on every rank, in blocking and asynchronous ca
 
 TEST_CASE("a mismatch leaves inputs and outputs unchanged, at all sizes and in both kinds of memory") {
   const Rank ranks = GENERATE(2, 3);
-  const std::size_t count = GENERATE(100U, 3000U, 50'000U);
+  const std::size_t count = GENERATE(1U, 100U, 3000U, 50'000U);
   const bool symmetric = GENERATE(false, true);
   CAPTURE(ranks, count, symmetric);
-  run_local(ranks, sharing(20), [&](Communicator& world) {
+  LocalOptions options = sharing(20);
+  options.thresholds = GENERATE(from_range(all_thresholds()));
+  run_local(ranks, options, [&](Communicator& world) {
     const Buffer<int> shared = world.allocate<int>(2 * count);
     std::vector<int> before(2 * count);
     std::iota(before.begin(), before.end(), 1);
@@ -178,7 +179,9 @@ TEST_CASE("a late rank fails, and does not write to the symmetric buffer of a ra
   CAPTURE(output, to_all);
   std::barrier both(2);
   std::array<bool, 2> timed_out{};
-  run_local(2, sharing(), [&](Communicator& world) {
+  LocalOptions options = sharing();
+  options.thresholds = GENERATE(from_range(all_thresholds()));
+  run_local(2, options, [&](Communicator& world) {
     const Buffer<int> data = world.allocate<int>(2 * count);
     std::ranges::fill(data, 1);
     if (world.rank() == 0) world.state().set_timeout(Seconds(0.05));
@@ -232,8 +235,10 @@ TEST_CASE("allreduce works with small and with large staging buffers") {
 TEST_CASE("consecutive reductions are correct and keep their inputs, whatever buffers each rank passes") {
   // The counts use slots, whole chunks and slices, whose memory passes from rank to rank between calls.
   constexpr std::array<std::size_t, 6> counts{1, 1000, 1025, 4096, 4097, 33'001};
+  LocalOptions options = sharing();
+  options.thresholds = GENERATE(from_range(all_thresholds()));
   for (const Rank ranks : {2, 3}) {
-    run_local(ranks, sharing(), [&](Communicator& world) {
+    run_local(ranks, options, [&](Communicator& world) {
       const Buffer<int> symmetric = world.allocate<int>(2 * counts.back());
       std::vector<int> ordinary(2 * counts.back());
       base::Random common(1);

@@ -81,11 +81,13 @@ TEST_CASE("collectives over TCP give the bits of the reference") {
 
 TEST_CASE("shared-memory collectives give the bits of the reference, for all buffers and chunk sizes") {
   std::size_t run = 0;
-  for (std::uint64_t group = 1; group <= amount(15U, 40U); ++group) {
+  for (std::uint64_t group = 1; group <= amount(18U, 40U); ++group) {
     base::Random random(group, 12);
-    const auto ranks = static_cast<Rank>(2 + random.below(9));
+    // Two ranks have methods of their own, so the first groups have two, with each set of thresholds.
+    const auto ranks = static_cast<Rank>(group <= all_thresholds().size() ? 2 : 2 + random.below(9));
     auto options = options_of(random);
     options.shared_memory = true;
+    options.thresholds = all_thresholds()[group % all_thresholds().size()];
     options.core.shared_cell = random.below(2) == 0 ? 4096 : 16384;
     std::vector<Case> cases;
     for (std::uint64_t i = 0; i < 50; ++i) cases.push_back(random_node_case(group * 1000 + i, ranks));
@@ -130,6 +132,7 @@ TEST_CASE("collectives over several nodes give the bits of the reference") {
       base::Random random(group, 13);
       auto options = options_of(random);
       options.shared_memory = true;
+      options.thresholds = all_thresholds()[run % 5 % all_thresholds().size()];
       options.nodes = nodes;
       options.core.shared_cell = 4096;
       const auto ranks = static_cast<Rank>(nodes.size());

@@ -1,3 +1,7 @@
+#include <sys/mman.h>
+#include <unistd.h>
+
+#include <array>
 #include <cstring>
 
 #include "base/canonical.hpp"
@@ -79,14 +83,23 @@ void check(const Case& c) {
     REQUIRE(written.intact());
   };
   Guarded target(c.count * size_of(c.target), (c.count + c.ranks) % 64);
+  Guarded copy(c.count * size_of(c.target), c.count % 64);
   simd::reduce_many(c.op, c.type, {target.data(), c.target}, pointers(arrays), c.contribution, c.count,
-                    c.divisor);
+                    c.divisor, std::array<void*, 1>{copy.data()});
   verify(target, "out of place");
+  verify(copy, "copy");
   if (c.target != c.contribution) return;
   const std::size_t which = c.count % c.ranks;
   simd::reduce_many(c.op, c.type, {arrays[which].data(), c.target}, pointers(arrays), c.contribution, c.count,
                     c.divisor);
   verify(arrays[which], "in place");
+  if (c.ranks > 9) return;
+  arrays = contributions(c);
+  std::vector<void*> others;
+  for (std::size_t i = 1; i < c.ranks; ++i) others.push_back(arrays[i].data());
+  simd::reduce_many(c.op, c.type, {arrays[0].data(), c.target}, pointers(arrays), c.contribution, c.count,
+                    c.divisor, others);
+  for (const Guarded& array : arrays) verify(array, "in place of all contributions");
 }
 
 template <class Body>
@@ -123,6 +136,31 @@ TEST_CASE("reduce_many() is right for every number of elements") {
         }
     });
   });
+}
+
+TEST_CASE("reduce_many() does not access the page after its arrays") {
+  const auto page = static_cast<std::size_t>(sysconf(_SC_PAGESIZE));
+  void* const memory = mmap(nullptr, 2 * page, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+  REQUIRE(memory != MAP_FAILED);
+  std::byte* const end = static_cast<std::byte*>(memory) + page;
+  REQUIRE(mprotect(end, page, PROT_NONE) == 0);
+  arrays::on_every_target([&] {
+    every_kind([&](Case c) {
+      if (c.contribution != c.target) return;
+      c.ranks = 2;
+      for (const std::size_t count : {1U, 7U, 65U, 255U}) {
+        c.count = count;
+        auto arrays = contributions(c);
+        std::byte* const last = end - count * size_of(c.target);
+        std::ranges::copy(arrays[1].content(), last);
+        simd::reduce_many(c.op, c.type, {last, c.target}, std::array<const void*, 2>{arrays[0].data(), last},
+                          c.contribution, count, c.divisor);
+        INFO(c.text());
+        REQUIRE(arrays::first_difference(c.target, tree(c, arrays), Bytes(last, end)) == "");
+      }
+    });
+  });
+  munmap(memory, 2 * page);
 }
 
 TEST_CASE("reduce_many() is right for thousands of arrays") {

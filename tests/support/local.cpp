@@ -64,6 +64,7 @@ void run_rank(std::unique_ptr<transport::Transport> endpoint, Rank ranks, const 
   runtime->options = options.core;
   runtime->log = base::Log(base::level_from(options.core.log_level), "tutti");
   runtime->profile = options.profile;
+  runtime->thresholds = options.thresholds;
   if (options.devices) runtime->devices = options.devices(endpoint->rank());
   const auto limits = base::BackoffLimits::for_load(static_cast<unsigned>(ranks), base::usable_processors());
   runtime->progress = std::make_shared<collectives::ProgressEngine>(
@@ -84,6 +85,18 @@ void run_rank(std::unique_ptr<transport::Transport> endpoint, Rank ranks, const 
 }
 
 }  // namespace
+
+std::vector<collectives::shm::SizeThresholds> all_thresholds() {
+  return {{},
+          collectives::shm::SizeThresholds::for_intel(),
+          {.slot_bytes = 256,
+           .flat_bytes = 1024,
+           .flat_bytes_of_two = 2048,
+           .staged_bytes = 1024,
+           .copied_bytes_of_two = 8192,
+           .stream_bytes = 12'000,
+           .stream_bytes_of_two = 12'000}};
+}
 
 std::vector<std::exception_ptr> run_local_catching(Rank ranks, const LocalOptions& options,
                                                    const std::function<void(Communicator&)>& body) {

@@ -7,6 +7,7 @@
 
 #include "base/options.hpp"
 #include "collectives/devices.hpp"
+#include "collectives/shm/thresholds.hpp"
 #include "collectives/tuning_profile.hpp"
 #include "support/faulty.hpp"
 #include "support/loopback.hpp"
@@ -21,7 +22,8 @@ struct LocalOptions {
   /// Ranks are connected by TCP instead of the loopback transport. If `nodes` is set, only those of different
   /// nodes are.
   bool tcp = false;
-  bool shared_memory = false;                   ///< ranks share memory like processes of one node
+  bool shared_memory = false;  ///< ranks share memory like processes of one node
+  collectives::shm::SizeThresholds thresholds = collectives::shm::SizeThresholds::for_this_processor();
   std::vector<std::int32_t> nodes = {};         ///< the node of each rank; empty: one node
   bool background_thread = false;               ///< a thread of each rank advances asynchronous operations
   std::optional<base::EmulatedLink> link = {};  ///< emulated link of every rank
@@ -30,6 +32,9 @@ struct LocalOptions {
   std::function<std::shared_ptr<collectives::Devices>(Rank rank)> devices =
       {};  ///< devices of each rank; null: none
 };
+
+/// The thresholds of all kinds of processors, and small ones with which short calls use every method.
+std::vector<collectives::shm::SizeThresholds> all_thresholds();
 
 /// Runs `body` on `ranks` ranks. Each rank is a thread of this process, and its communicator uses the
 /// loopback transport. Returns when all ranks have ended.

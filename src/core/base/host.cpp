@@ -136,6 +136,14 @@ int process_id() {
   return getpid();
 }
 
+bool has_intel_processor() {
+#if defined(__x86_64__)
+  return __builtin_cpu_is("intel");
+#else
+  return false;
+#endif
+}
+
 int installed_processors() {
   return static_cast<int>(sysconf(_SC_NPROCESSORS_CONF));
 }

@@ -11,6 +11,8 @@ std::string host_name();
 int process_id();
 /// Number of logical processors of this machine. The process may be allowed to use fewer; see wait.hpp.
 int installed_processors();
+/// Whether the processors of this machine are made by Intel.
+bool has_intel_processor();
 
 /// Memory that this process may use, and what limits it.
 struct Memory {

@@ -5,8 +5,6 @@
 #include <functional>
 #include <numeric>
 
-#include "simd/simd.hpp"
-
 namespace tutti::collectives {
 
 std::size_t Call::block_start(Rank rank) const {
@@ -31,10 +29,6 @@ std::size_t Call::input_count(Rank rank, Rank ranks) const {
 std::size_t Call::output_count(Rank ranks) const {
   const bool blocks = schedule::properties_of(collective).output_by_rank && counts.empty();
   return blocks ? count * static_cast<std::size_t>(ranks) : count;
-}
-
-DType Call::output_type() const {
-  return partial_output ? simd::accumulator(type, op) : type;
 }
 
 bool overlap(std::span<const std::byte> a, std::span<const std::byte> b) {

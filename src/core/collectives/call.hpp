@@ -14,6 +14,7 @@
 #include "base/non_copyable.hpp"
 #include "collectives/choice.hpp"
 #include "schedule/schedule.hpp"
+#include "simd/simd.hpp"
 #include "tutti/types.hpp"
 
 namespace tutti::collectives {
@@ -73,7 +74,7 @@ struct Call {
   std::size_t output_count(Rank ranks) const;
 
   /// The element type of the output.
-  DType output_type() const;
+  DType output_type() const { return partial_output ? simd::accumulator(type, op) : type; }
 
   /// The number that the last addition divides by if `ranks` ranks take part. If 0, it does not divide.
   std::uint64_t divisor(std::size_t ranks) const { return op == Op::average && !partial_output ? ranks : 0; }

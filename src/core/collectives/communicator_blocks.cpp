@@ -176,27 +176,27 @@ using schedule::Collective;
 
 Work Communicator::gather_async(const void* in, void* out, std::size_t count, DType type, Rank root,
                                 const CallOptions& options) {
-  const Call call{.collective = Collective::broadcast,
-                  .input = in,
-                  .output = rank() == root ? out : const_cast<void*>(in),
-                  .count = count,
-                  .type = type,
-                  .root = root,
-                  .title = "gather"};
-  return collectives::start_rooted(*state_, state_->prepare(call, options),
+  Call call{.collective = Collective::broadcast,
+            .input = in,
+            .output = rank() == root ? out : const_cast<void*>(in),
+            .count = count,
+            .type = type,
+            .root = root,
+            .title = "gather"};
+  return collectives::start_rooted(*state_, state_->prepare(std::move(call), options),
                                    collectives::bytes_of(in, count * size_of(type)), out, false);
 }
 
 Work Communicator::scatter_async(const void* in, void* out, std::size_t count, DType type, Rank root,
                                  const CallOptions& options) {
-  const Call call{.collective = Collective::broadcast,
-                  .input = rank() == root ? in : out,
-                  .output = out,
-                  .count = count,
-                  .type = type,
-                  .root = root,
-                  .title = "scatter"};
-  return collectives::start_rooted(*state_, state_->prepare(call, options),
+  Call call{.collective = Collective::broadcast,
+            .input = rank() == root ? in : out,
+            .output = out,
+            .count = count,
+            .type = type,
+            .root = root,
+            .title = "scatter"};
+  return collectives::start_rooted(*state_, state_->prepare(std::move(call), options),
                                    collectives::bytes_of(out, count * size_of(type)), const_cast<void*>(in),
                                    true);
 }
@@ -212,7 +212,7 @@ Work Communicator::alltoallv_async(const void* in, std::size_t in_count,
                 "alltoallv: rank {} sends {} elements to itself, but expects {}", own, in_counts[own],
                 out_counts[own]);
   // The counts differ between ranks, so they are not part of the call that the ranks compare.
-  const Call call{
+  Call call{
       .collective = Collective::alltoall, .input = in, .output = out, .type = type, .title = "alltoallv"};
   collectives::BlockTransfer transfer{.in = collectives::bytes_of(in, in_count * size_of(type)),
                                       .out = collectives::bytes_of(out, out_count * size_of(type))};
@@ -226,7 +226,7 @@ Work Communicator::alltoallv_async(const void* in, std::size_t in_count,
     transfer.send(to, sent[static_cast<std::size_t>(to)]);
     transfer.receive(from, received[static_cast<std::size_t>(from)]);
   }
-  return collectives::start_transfer(*state_, state_->prepare(call, options), std::move(transfer));
+  return collectives::start_transfer(*state_, state_->prepare(std::move(call), options), std::move(transfer));
 }
 
 }  // namespace tutti

@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "base/error.hpp"
+#include "collectives/shm/short_allreduce.hpp"
 
 namespace tutti::collectives {
 
@@ -58,7 +59,7 @@ void OpenCommunicators::end_all() {
 
 /// The algorithm of the session is used for every allreduce that it supports. The one of a call must support
 /// it.
-Call CommunicatorState::prepare(Call call, const CallOptions& options) {
+const Call& CommunicatorState::prepare(Call&& call, const CallOptions& options) {
   call.prescale = options.prescale;
   call.any_order = options.order ? *options.order == Order::any : runtime_->options.any_order;
   call.name = options.name;
@@ -184,13 +185,17 @@ void CommunicatorState::run(const Call& call) {
   check(call);
   if (is_on_device(call)) return ProgressEngine::wait(*start_checked(call, true, {}, timeout_));
   shm::Group* const group = node();
-  const bool plainly_in_node = group != nullptr && !selector_.has_rules() && call.algorithm.automatic();
-  if (!call.algorithm.automatic()) selector_.select(call);  // throws before the call is numbered
+  const bool is_default = call.algorithm.automatic() && !selector_.has_rules();
+  // select() throws before the call is numbered.
+  const bool in_shared_memory = is_default ? group != nullptr : selector_.select(call).backend == &shm_;
   transport::Signature signature;
   const std::uint32_t sequence = number(call, signature);
   guarded(sequence, [&] {
-    if (plainly_in_node && unfinished_.empty()) {
-      shm::SharedMemoryOperation operation(*group, shm_.limits(), call, sequence, signature);
+    if (in_shared_memory && unfinished_.empty()) {
+      const bool is_short = shm::is_short_allreduce(call, *group, runtime_->thresholds);
+      if (is_short && shm::try_short_allreduce(*group, call, signature, runtime_->progress->spins())) return;
+      shm::SharedMemoryOperation operation(*group, runtime_->thresholds, call, sequence, signature);
+      if (is_short) operation.skip_announcement();
       runtime_->progress->run_without_lock(operation, timeout_);
     } else {
       runtime_->progress->run(

@@ -55,8 +55,9 @@ class CommunicatorState : private base::NonCopyable {
 
   void set_timeout(Seconds timeout) { timeout_ = timeout; }
 
-  /// Returns the call with these options. Where the caller has set none, it uses the defaults of the session.
-  Call prepare(Call call, const CallOptions& options);
+  /// Sets the options of a call and returns it, without a copy. Where the caller has set none, it uses the
+  /// defaults of the session.
+  const Call& prepare(Call&& call, const CallOptions& options);
 
   /// Executes a call and returns when it is complete.
   void run(const Call& call);

@@ -85,6 +85,9 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   /// Whether a background thread advances operations.
   bool has_thread() const { return mode_ == ProgressMode::background_thread; }
 
+  /// How often a waiting thread may spin before it yields the processor.
+  std::uint32_t spins() const { return limits_.spins; }
+
   /// Tells that several threads may call MPI at the same time.
   void allow_concurrent_mpi_calls() { concurrent_mpi_calls_ = true; }
 

@@ -21,7 +21,7 @@ namespace {
       name_of(given), name_of(op), name_of(type), name_of(type), name_of(wide));
 }
 
-void require_type(const char* call, const char* array, DType given, Op op, DType type) {
+inline void require_type(const char* call, const char* array, DType given, Op op, DType type) {
   if (given != type && given != accumulator(type, op)) wrong_type(call, array, given, op, type);
 }
 
@@ -36,7 +36,7 @@ void require_divisor(const char* call, Op op, DType type, std::uint64_t divisor)
 }
 
 /// Calls the loops for an element type. The flags job.wide_* refer to this type.
-void run(DType type, ReduceJob job) {
+void run(DType type, ReduceJob&& job) {
   const DType wide = accumulator(type, job.op);
   if (wide == detail::i128) return combine_long_average(type, job);
   if (wide != type && job.wide_sources && job.wide_target) {  // no array has the narrow type
@@ -86,15 +86,19 @@ void reduce(Op op, DType type, Target target, Source a, Source b, std::size_t co
 }
 
 void reduce_many(Op op, DType type, Target target, std::span<const void* const> contributions,
-                 DType contribution_type, std::size_t count, std::uint64_t divisor) {
+                 DType contribution_type, std::size_t count, std::uint64_t divisor,
+                 std::span<void* const> copies) {
   require_type("reduce_many", "target", target.type, op, type);
   require_type("reduce_many", "array of contributions", contribution_type, op, type);
   require_divisor("reduce_many", op, type, divisor);
   base::require(!contributions.empty(), "simd::reduce_many: no contributions; expected at least one");
   base::require(contributions.size() <= std::numeric_limits<std::uint32_t>::max(),
                 "simd::reduce_many: {} contributions; expected at most 2^32 - 1", contributions.size());
-  if (contributions.size() == 1)
-    return convert(type, op, target, {contributions[0], contribution_type}, count, divisor);
+  if (contributions.size() == 1) {
+    convert(type, op, target, {contributions[0], contribution_type}, count, divisor);
+    for (void* to : copies) copy(to, target.data, count * size_of(target.type));
+    return;
+  }
   if (count == 0) return;
   run(type, {.op = op,
              .wide_sources = contribution_type != type,
@@ -102,6 +106,7 @@ void reduce_many(Op op, DType type, Target target, std::span<const void* const> 
              .sources = contributions.data(),
              .source_count = static_cast<std::uint32_t>(contributions.size()),
              .target = target.data,
+             .copies = copies,
              .count = count,
              .divisor = divisor});
 }

@@ -51,9 +51,11 @@ void reduce(Op op, DType type, Target target, Source a, Source b, std::size_t co
 /// order, with partial results in the accumulator type.
 ///
 /// All contributions have `contribution_type`, which is `type` or its accumulator type. The target has one of
-/// the two as well, and may be one of the contributions if it has their type.
+/// the two as well, and may be one of the contributions if it has their type. `copies` are further arrays
+/// that receive the result; the same holds for them.
 void reduce_many(Op op, DType type, Target target, std::span<const void* const> contributions,
-                 DType contribution_type, std::size_t count, std::uint64_t divisor = 0);
+                 DType contribution_type, std::size_t count, std::uint64_t divisor = 0,
+                 std::span<void* const> copies = {});
 
 /// Converts an array from `type` to its accumulator type or back, or copies it if both types are equal. If
 /// `divisor` is not 0, the elements are divided by it first. Floating results are rounded once, to nearest
@@ -76,6 +78,22 @@ void copy(void* target, const void* source, std::size_t bytes);
 void copy_nontemporal(void* target, const void* source, std::size_t bytes);
 /// Makes the writes of copy_nontemporal() visible to other threads and processes.
 void flush_nontemporal();
+
+/// How many bytes ahead of their stores the loops call prefetch_for_writing(). Processors prefetch for loads
+/// by themselves, but stores would wait for each cache line.
+inline constexpr std::size_t write_prefetch_bytes = 1024;
+
+/// Starts to move the cache lines of an array to this core alone, so that later stores to them do not wait.
+inline void prefetch_for_writing(const std::byte* array, std::size_t bytes) {
+  for (std::size_t at = 0; at < bytes; at += 64) {
+#if defined(__x86_64__)
+    // Without the compiler option -mprfchw, the builtin would prefetch for reading.
+    asm("prefetchw %0" : : "m"(array[at]));
+#else
+    __builtin_prefetch(array + at, 1);
+#endif
+  }
+}
 
 /// A copy of `count` elements to another array. The two arrays do not overlap.
 struct Copy {

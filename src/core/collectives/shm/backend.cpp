@@ -20,7 +20,7 @@ constexpr std::size_t smallest_buffer = 4096;
 /// Bytes of a staging buffer. If each rank has a core, the buffer fits into the cache of that core. If ranks
 /// share cores, each chunk costs a context switch, which is slower than a cache miss, so chunks are longer.
 constexpr std::size_t buffer_of_a_core = 64 << 10;
-constexpr std::size_t buffer_of_many = 256 << 10;
+constexpr std::size_t buffer_of_many = 128 << 10;
 
 /// How many times a rank copies and adds each byte of the message.
 struct Passes {
@@ -82,7 +82,7 @@ Seconds predict_shared_memory(const Call& call, Rank ranks, const Runtime& runti
   const auto bytes = static_cast<double>(message_bytes(call, ranks));
   const double load = std::max(1.0, p / runtime.processors);
   // Short contributions are sent with the arrival flags, and every rank reduces all of them.
-  if (bytes <= static_cast<double>(SizeThresholds{}.slot_bytes))
+  if (bytes <= static_cast<double>(runtime.thresholds.slot_bytes))
     return Seconds(load * (memory.latency_s + p * bytes * memory.reduce_seconds_per_byte));
   const Passes passes = passes_of(call.collective, p);
   return Seconds(load * (2 * memory.latency_s + bytes * (passes.copies * memory.seconds_per_byte +

@@ -28,8 +28,6 @@ class SharedMemoryBackend final : public Backend {
   /// The shared memory. Null if the ranks do not share any.
   const std::shared_ptr<Group>& group() const { return group_; }
 
-  const SizeThresholds& limits() const { return limits_; }
-
   std::string_view name() const override { return own_name; }
 
   std::string unsupported(const Call& /*call*/) const override {
@@ -39,7 +37,7 @@ class SharedMemoryBackend final : public Backend {
   Seconds predict(const Call& call) override;
 
   std::unique_ptr<Operation> start(const NumberedCall& call) override {
-    return std::make_unique<SharedMemoryOperation>(*group_, limits_, call.call, call.sequence,
+    return std::make_unique<SharedMemoryOperation>(*group_, runtime_.thresholds, call.call, call.sequence,
                                                    call.signature);
   }
 
@@ -51,7 +49,6 @@ class SharedMemoryBackend final : public Backend {
   const Runtime& runtime_;
   FailureDetector& detector_;
   std::shared_ptr<Group> group_;
-  SizeThresholds limits_;
 };
 
 /// Costs of shared memory, used until `tutti tune` has measured them: exchanging flags, copying a byte of own

@@ -20,14 +20,19 @@ inline constexpr std::size_t slot_payload = 8192;
 /// n.
 inline constexpr std::size_t slots_per_rank = 2;
 
+/// Largest contribution in bytes that fits into the cache line of the arrival flag.
+inline constexpr std::size_t short_payload_bytes = 48;
+
 /// Tells the other ranks that a rank has started an operation. The rank avoids reading its own slot, because
 /// the cache lines move to the cores that read them.
 struct alignas(128) ArrivalSlot {
   std::atomic<std::uint64_t> operation;  ///< 1 + number of the operation; written after the other members
   std::uint64_t signature;               ///< hash of the call's signature
-  /// The contribution of the rank if it is short. Otherwise the addresses of its buffers; see
-  /// SharedMemoryOperation::BufferAddresses.
-  std::array<std::byte, slot_payload> payload;
+  /// The contribution of the rank if it fits. If it does not fit into `payload` either, the addresses of its
+  /// buffers; see SharedMemoryOperation::BufferAddresses.
+  std::array<std::byte, short_payload_bytes> short_payload;
+  /// A longer contribution. It does not share cache lines with the flag, which waiting ranks keep reading.
+  alignas(128) std::array<std::byte, slot_payload> payload;
 };
 
 /// A counter without false sharing. It occupies two cache lines, because some processors load them in pairs.

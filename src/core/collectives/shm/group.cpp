@@ -53,14 +53,14 @@ Group::Group(transport::SharedMemoryFactory& memory_factory, const transport::Lo
     }
     if (ranks_ == 2) std::swap(parts[0], parts[1]);
   }
-  for (ArrivalSlot* arrival : slots_) payloads_.push_back(arrival->payload.data());
+  for (ArrivalSlot* arrival : slots_) {
+    short_payloads_.push_back(arrival->short_payload.data());
+    payloads_.push_back(arrival->payload.data());
+  }
 }
 
-void Group::wake() {
+void Group::wake_sleepers() {
   RankStatus& status = own().status;
-  // Without a fence, this can miss a rank that is just falling asleep. That is cheaper than a fence in every
-  // call, since a rank sleeps for a millisecond at most.
-  if (status.sleepers.load(std::memory_order_relaxed) == 0) return;
   status.wakes.fetch_add(1, std::memory_order_release);
   syscall(SYS_futex, reinterpret_cast<std::uint32_t*>(&status.wakes), FUTEX_WAKE, INT_MAX, nullptr, nullptr,
           0);

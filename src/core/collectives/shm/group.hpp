@@ -53,9 +53,9 @@ class Group {
     return *row(slots_, operation % (2 * slots_per_rank))[static_cast<std::size_t>(rank)];
   }
 
-  /// The payloads of these slots, in rank order.
-  std::span<std::byte* const> payloads(std::uint64_t operation) const {
-    return row(payloads_, operation % (2 * slots_per_rank));
+  /// The places in these slots for contributions of so many bytes, in rank order.
+  std::span<std::byte* const> payloads(std::uint64_t operation, std::size_t bytes) const {
+    return row(bytes <= short_payload_bytes ? short_payloads_ : payloads_, operation % (2 * slots_per_rank));
   }
 
   /// Reused memory for one pointer for each rank.
@@ -66,8 +66,24 @@ class Group {
   /// Describes a rank, for example "rank 3 (host, pid 4711)".
   const std::string& name(Rank rank) const { return names_[static_cast<std::size_t>(rank)]; }
 
-  /// Wakes all ranks that sleep until this one makes progress.
-  void wake();
+  /// Tells the other ranks that this one has started an operation, whose signature has this hash. The payload
+  /// of its slot must be complete.
+  void announce(std::uint64_t operation, std::uint64_t signature) {
+    ArrivalSlot& arrival = slot(operation, rank_);
+    arrival.signature = signature;
+    arrival.operation.store(operation + 1, std::memory_order_release);
+    wake();
+  }
+
+  /// Records that the current operation is complete on this rank.
+  void leave() { own().status.left.store(++current, std::memory_order_release); }
+
+  /// Wakes all ranks that sleep until this one makes progress. Without a fence, this can miss a rank that is
+  /// just falling asleep. That is cheaper than a fence in every call, since a rank sleeps for a millisecond
+  /// at most.
+  void wake() {
+    if (own().status.sleepers.load(std::memory_order_relaxed) != 0) wake_sleepers();
+  }
 
   /// Sleeps until `rank` calls wake(), but not longer than `most`. Returns at once if `ready()` is true.
   template <class Ready>
@@ -124,6 +140,7 @@ class Group {
                                     static_cast<std::size_t>(ranks_));
   }
 
+  void wake_sleepers();
   /// Sleeps while `word` equals `seen`, at most for `most`.
   static void wait_on(std::atomic<std::uint32_t>& word, std::uint32_t seen, Seconds most);
 
@@ -134,6 +151,7 @@ class Group {
   std::vector<Control*> controls_;
   std::vector<std::byte*> staging_buffers_;
   std::vector<ArrivalSlot*> slots_;
+  std::vector<std::byte*> short_payloads_;
   std::vector<std::byte*> payloads_;
   std::vector<const void*> scratch_;
   SymmetricHeap heap_;

@@ -14,14 +14,6 @@ namespace tutti::collectives::shm {
 using schedule::Collective;
 using transport::ControlMessage;
 
-namespace {
-
-/// Bytes that are reduced at a time. They are still in the L1 cache when they are copied to the other
-/// outputs.
-constexpr std::size_t block_bytes = 16384;
-
-}  // namespace
-
 SharedMemoryOperation::SharedMemoryOperation(Group& group, const SizeThresholds& limits, const Call& call,
                                              std::uint32_t sequence, const transport::Signature& signature)
     : group_(group),
@@ -32,9 +24,7 @@ SharedMemoryOperation::SharedMemoryOperation(Group& group, const SizeThresholds&
       signature_(signature),
       check_(hash_of(signature)),
       number_(group.next++),
-      chunks_(call_, group.rank(), group.ranks(), group.buffer_bytes(),
-              !limits.is_flat(call.count * call.element_bytes(), group.ranks()),
-              call.input != call.output && limits.streams(call.count * call.element_bytes(), group.ranks())) {
+      chunks_(call_, group.rank(), group.ranks(), group.buffer_bytes(), limits) {
   call_.counts = counts_;
   if (prefers_direct_access()) find_addresses();
 }
@@ -89,31 +79,24 @@ Status SharedMemoryOperation::advance() {
 bool SharedMemoryOperation::begin() {
   base_ = group_.chunks;
   if (!entered_) enter();
-  ArrivalSlot& slot = group_.slot(number_, group_.rank());
   if (small()) {
-    if (chunks_.count() > 0) chunks_.stage(0, slot.payload.data());
+    const auto slots = group_.payloads(number_, chunks_.total_bytes());
+    if (chunks_.count() > 0) chunks_.stage(0, slots[static_cast<std::size_t>(group_.rank())]);
   } else {
     // If other ranks cannot access the input, staging buffers are certainly used. So the first chunk is
     // staged before the announcement, which saves a synchronization.
     const bool listens = call_.collective == Collective::broadcast && group_.rank() != call_.root;
     if (addresses_.input == 0 && !listens && !stage_next()) return false;
-    std::memcpy(slot.payload.data(), &addresses_, sizeof addresses_);
+    std::memcpy(group_.slot(number_, group_.rank()).short_payload.data(), &addresses_, sizeof addresses_);
   }
-  arrive();
+  group_.announce(number_, check_);
+  phase_ = Phase::arriving;
   return true;
 }
 
 void SharedMemoryOperation::enter() {
   entered_ = true;
   group_.own().status.entered.store(completed_count(), std::memory_order_release);
-}
-
-void SharedMemoryOperation::arrive() {
-  ArrivalSlot& slot = group_.slot(number_, group_.rank());
-  slot.signature = check_;
-  slot.operation.store(completed_count(), std::memory_order_release);
-  group_.wake();
-  phase_ = Phase::arriving;
 }
 
 bool SharedMemoryOperation::all_arrived() {
@@ -164,7 +147,7 @@ void SharedMemoryOperation::publish(PaddedCounter Control::*member, std::uint64_
 
 void SharedMemoryOperation::run_in_slots() {
   if (chunks_.count() == 0) return;
-  const auto slots = group_.payloads(number_);
+  const auto slots = group_.payloads(number_, chunks_.total_bytes());
   if (chunks_.needs_reduce()) chunks_.reduce(0, slots, group_.pointers());
   if (chunks_.needs_gather()) chunks_.gather(0, slots);
 }
@@ -228,13 +211,13 @@ bool SharedMemoryOperation::advance_staging() {
 /// synchronization.
 bool SharedMemoryOperation::prefers_direct_access() const {
   if (small() || call_.prescale != 1.0) return false;
-  return !is_allreduce_of_two() || chunks_.total_bytes() > limits_.staged_bytes_of_two;
+  return call_.collective != Collective::allreduce || chunks_.total_bytes() > limits_.staged_bytes;
 }
 
 /// Whether a rank calls copy_input_to_output(). The other rank then reads and writes the same cache lines, as
 /// in a call in place. No line of the input moves between the two cores.
 bool SharedMemoryOperation::copies_input(Rank rank) const {
-  if (!is_allreduce_of_two() || limits_.streams(chunks_.total_bytes(), 2)) return false;
+  if (!is_allreduce_of_two() || chunks_.total_bytes() > limits_.copied_bytes_of_two) return false;
   const BufferAddresses offer = offer_of(rank);
   return offer.input != offer.output;
 }
@@ -294,7 +277,7 @@ void SharedMemoryOperation::note_staged() {
 SharedMemoryOperation::BufferAddresses SharedMemoryOperation::offer_of(Rank rank) const {
   if (rank == group_.rank()) return addresses_;
   BufferAddresses offer;
-  std::memcpy(&offer, group_.slot(number_, rank).payload.data(), sizeof offer);
+  std::memcpy(&offer, group_.slot(number_, rank).short_payload.data(), sizeof offer);
   return offer;
 }
 
@@ -320,33 +303,19 @@ bool SharedMemoryOperation::all_symmetric() const {
 /// Reduces this rank's slice of all inputs and writes it to all outputs that need it.
 void SharedMemoryOperation::add_slice() {
   const std::size_t size = call_.element_bytes();
-  const auto ranks = static_cast<std::size_t>(group_.ranks());
   const Part slice = slice_of(call_.count, group_.rank(), group_.ranks());
-  const std::size_t last = slice.first + slice.count;
   const std::span<const void*> inputs = group_.pointers();
-  std::vector<std::byte*> outputs;
-  outputs.reserve(ranks);
+  std::vector<void*> outputs;
+  outputs.reserve(inputs.size());
   for (Rank r = 0; r < group_.ranks(); ++r) {
     inputs[static_cast<std::size_t>(r)] = input_of(r) + slice.first * size;
-    if (call_.collective == Collective::allreduce || r == call_.root) outputs.push_back(output_of(r));
+    if (call_.collective == Collective::allreduce || r == call_.root)
+      outputs.push_back(output_of(r) + slice.first * size);
   }
-  if (call_.collective == Collective::allreduce)
-    std::swap(outputs[0], outputs[static_cast<std::size_t>(group_.rank())]);
-  const std::uint64_t divisor = call_.divisor(ranks);
-  const bool streams = call_.input != outputs[0] && limits_.streams(call_.count * size, group_.ranks());
-  alignas(64) std::array<std::byte, block_bytes> sum;
-  for (std::size_t at = slice.first; at < last; at += block_bytes / size) {
-    const std::size_t n = std::min(last - at, block_bytes / size);
-    std::byte* const to = streams ? sum.data() : outputs[0] + at * size;
-    simd::reduce_many(call_.op, call_.type, {to, call_.type}, inputs, call_.type, n, divisor);
-    for (const void*& input : inputs) input = static_cast<const std::byte*>(input) + n * size;
-    for (std::byte* output : outputs) {
-      std::byte* const there = output + at * size;
-      if (streams) simd::copy_nontemporal(there, to, n * size);
-      if (!streams && there != to) simd::copy(there, to, n * size);
-    }
-  }
-  if (streams) simd::flush_nontemporal();
+  const bool in_place =
+      call_.input == output_of(call_.collective == Collective::reduce ? call_.root : group_.rank());
+  reduce_to(outputs, call_, inputs, call_.type, slice.count,
+            !in_place && limits_.streams(call_.count * size, group_.ranks()));
 }
 
 void SharedMemoryOperation::run_directly() {
@@ -397,8 +366,7 @@ void SharedMemoryOperation::require_all_still_here() {
 }
 
 void SharedMemoryOperation::finish() {
-  group_.own().status.left.store(completed_count(), std::memory_order_release);
-  ++group_.current;
+  group_.leave();
   phase_ = Phase::done;
 }
 

@@ -1,6 +1,5 @@
 #pragma once
 
-#include <algorithm>
 #include <cstdint>
 #include <string>
 #include <vector>
@@ -8,30 +7,9 @@
 #include "collectives/call.hpp"
 #include "collectives/shm/group.hpp"
 #include "collectives/shm/staged_collective.hpp"
+#include "collectives/shm/thresholds.hpp"
 
 namespace tutti::collectives::shm {
-
-/// Sizes at which a collective in shared memory changes its method. They must be equal on all ranks. The
-/// defaults were measured.
-struct SizeThresholds {
-  std::size_t slot_bytes = 8192;   ///< largest contribution that is sent together with the arrival flag
-  std::size_t flat_bytes = 16384;  ///< largest contribution of which every rank reduces everything
-  std::size_t flat_bytes_of_two = 128 << 10;   ///< the same for two ranks
-  std::size_t staged_bytes_of_two = 16384;     ///< largest allreduce of two ranks without direct access
-  std::size_t stream_bytes = 2 << 20;          ///< smallest output that is written past the caches
-  std::size_t stream_bytes_of_two = 12 << 20;  ///< the same for two ranks
-
-  /// Whether every rank reduces everything, instead of a slice. That needs one synchronization less.
-  bool is_flat(std::size_t bytes, Rank ranks) const {
-    return bytes <= std::max(slot_bytes, ranks > 2 ? flat_bytes : flat_bytes_of_two);
-  }
-
-  /// Whether an output is written past the caches. Do not ask this for calls in place: their output was just
-  /// read, so it is in the caches already.
-  bool streams(std::size_t bytes, Rank ranks) const {
-    return bytes >= (ranks > 2 ? stream_bytes : stream_bytes_of_two);
-  }
-};
 
 /// A collective among ranks that share memory. It adds in canonical order and does not call MPI.
 ///
@@ -48,6 +26,9 @@ class SharedMemoryOperation final : public Operation {
   SharedMemoryOperation(Group& group, const SizeThresholds& limits, const Call& call, std::uint32_t sequence,
                         const transport::Signature& signature);
   ~SharedMemoryOperation() override;
+
+  /// Continues where try_short_allreduce() has stopped. Must be called before advance().
+  void skip_announcement() { phase_ = Phase::arriving; }
 
   Status advance() override;
   std::string describe() const override;
@@ -70,7 +51,6 @@ class SharedMemoryOperation final : public Operation {
 
   bool begin();
   void enter();
-  void arrive();
   bool all_arrived();
 
   /// The memory of this rank that others read and write. A span is empty if they do not access that buffer.

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <array>
+#include <cstring>
 
 #include "base/bits.hpp"
 #include "simd/simd.hpp"
@@ -18,7 +19,31 @@ constexpr std::size_t line_elements = 64;
 /// Bytes that are reduced at a time before they are written past the caches. They fit into the L1 cache.
 constexpr std::size_t stream_block = 8192;
 
+/// Does the work of reduce_to() if the result is written past the caches.
+[[gnu::noinline]] void stream_to(std::span<void* const> outputs, const Call& call,
+                                 std::span<const void*> contributions, DType contribution_type,
+                                 std::size_t count) {
+  alignas(64) std::array<std::byte, stream_block> sum;
+  const std::size_t size = size_of(call.output_type());
+  for (std::size_t at = 0; at < count; at += sum.size() / size) {
+    const std::size_t n = std::min(count - at, sum.size() / size);
+    reduce_to(std::array<void*, 1>{sum.data()}, call, contributions, contribution_type, n, false);
+    for (void* output : outputs)
+      simd::copy_nontemporal(static_cast<std::byte*>(output) + at * size, sum.data(), n * size);
+    for (const void*& source : contributions)
+      source = static_cast<const std::byte*>(source) + n * size_of(contribution_type);
+  }
+  simd::flush_nontemporal();
+}
+
 }  // namespace
+
+void reduce_to(std::span<void* const> outputs, const Call& call, std::span<const void*> contributions,
+               DType contribution_type, std::size_t count, bool streams) {
+  if (streams) return stream_to(outputs, call, contributions, contribution_type, count);
+  simd::reduce_many(call.op, call.type, {outputs[0], call.output_type()}, contributions, contribution_type,
+                    count, call.divisor(contributions.size()), outputs.subspan(1));
+}
 
 Part slice_of(std::size_t elements, Rank rank, Rank ranks) {
   std::size_t size = base::ceil_div(elements, static_cast<std::size_t>(ranks));
@@ -28,19 +53,20 @@ Part slice_of(std::size_t elements, Rank rank, Rank ranks) {
 }
 
 StagedCollective::StagedCollective(const Call& call, Rank rank, Rank ranks, std::size_t buffer_bytes,
-                                   bool sliced, bool streams)
+                                   const SizeThresholds& limits)
     : call_(call),
       rank_(rank),
       ranks_(ranks),
       staged_type_(call.prescale == 1.0 ? call.type : simd::accumulator(call.type, call.op)),
       scaled_(call.prescale != 1.0),
-      streams_(streams) {
+      streams_(call.input != call.output && limits.streams(call.count * call.element_bytes(), ranks)),
+      uses_memcpy_(ranks == 2 && limits.memcpy_of_two) {
   const Collective c = call.collective;
   reduces_ = schedule::is_reduction(c);
   // The result of a slice replaces a contribution in a staging buffer, so both must have the
   // same type.
-  sliced_ =
-      sliced && !scaled_ && !call.partial_output && (c == Collective::allreduce || c == Collective::reduce);
+  sliced_ = !limits.is_flat(call.count * call.element_bytes(), ranks) && !scaled_ && !call.partial_output &&
+            (c == Collective::allreduce || c == Collective::reduce);
   gathers_ = sliced_ || !reduces_;
   std::size_t blocks = schedule::properties_of(c).input_by_rank ? static_cast<std::size_t>(ranks) : 1;
   if (c == Collective::alltoall) blocks = std::max<std::size_t>(1, blocks - 1);  // all but its own
@@ -60,9 +86,12 @@ StagedCollective::StagedCollective(const Call& call, Rank rank, Rank ranks, std:
   chunks_ = base::ceil_div(longest, chunk_);
 }
 
-/// The elements of a chunk in a buffer, or in a rank's block. Short blocks can end before the last chunk.
+/// The elements of a chunk in a buffer, or in a rank's block. Short blocks have none in some chunks.
+///
+/// The first chunk is at the end of the buffer. Programs write their input from its beginning, so its end is
+/// most likely still in the cache.
 Part StagedCollective::part(std::uint64_t chunk, std::size_t elements) const {
-  const std::size_t first = std::min<std::size_t>(elements, chunk * chunk_);
+  const std::size_t first = std::min<std::size_t>(elements, (chunks_ - 1 - chunk) * chunk_);
   return {first, std::min(elements - first, chunk_)};
 }
 
@@ -72,6 +101,8 @@ void StagedCollective::put(std::byte* buffer, std::size_t first, std::size_t cou
   if (count == 0) return;
   if (scaled_) {
     simd::scale(call_.type, call_.op, {buffer, staged_type_}, {from, call_.type}, count, call_.prescale);
+  } else if (uses_memcpy_) {
+    std::memcpy(buffer, from, count * call_.element_bytes());
   } else {
     simd::copy(buffer, from, count * call_.element_bytes());
   }
@@ -117,32 +148,18 @@ void StagedCollective::stage(std::uint64_t chunk, std::byte* own_buffer) const {
   }
 }
 
-/// Reduces `count` elements of all staging buffers. The contribution of this rank is read from its input,
-/// which is in the cache, unless it was scaled.
-void StagedCollective::reduce_run(std::byte* to, std::span<std::byte* const> staging_buffers,
-                                  std::size_t buffer_offset, const void* own, std::size_t count,
-                                  std::span<const void*> scratch) const {
-  if (count == 0) return;
+/// Fills `scratch` with the addresses of the contributions of all ranks; the offsets are in elements. That of
+/// this rank is read from its input, which is in the cache, unless it was scaled.
+std::span<const void*> StagedCollective::contributions(std::span<std::byte* const> staging_buffers,
+                                                       std::size_t buffer_offset, std::size_t input_offset,
+                                                       std::span<const void*> scratch) const {
+  const std::size_t size = size_of(staged_type_);
   for (std::size_t r = 0; r < staging_buffers.size(); ++r)
-    scratch[r] = staging_buffers[r] + buffer_offset * size_of(staged_type_);
-  if (!scaled_) scratch[static_cast<std::size_t>(rank_)] = own;
-  const std::uint64_t divisor = call_.divisor(static_cast<std::size_t>(ranks_));
-  const auto add = [&](void* target, std::size_t n) {
-    simd::reduce_many(call_.op, call_.type, {target, call_.output_type()}, scratch, staged_type_, n, divisor);
-  };
-  // Slices are reduced into a staging buffer, which other ranks read next. So it should stay in the cache.
-  if (!streams_ || sliced_) return add(to, count);
-  alignas(64) std::array<std::byte, stream_block> sum;
-  for (std::size_t at = 0; at < count;) {
-    const std::size_t size = size_of(call_.output_type());
-    const std::size_t n = std::min(count - at, sum.size() / size);
-    add(sum.data(), n);
-    simd::copy_nontemporal(to + at * size, sum.data(), n * size);
-    for (const void*& source : scratch)
-      source = static_cast<const std::byte*>(source) + n * size_of(staged_type_);
-    at += n;
-  }
-  simd::flush_nontemporal();
+    scratch[r] = staging_buffers[r] + buffer_offset * size;
+  if (!scaled_)
+    scratch[static_cast<std::size_t>(rank_)] =
+        static_cast<const std::byte*>(call_.input) + input_offset * size;
+  return scratch;
 }
 
 // The result is stored in the buffer of a rank that needs it. The owner of the slice has just read a
@@ -156,27 +173,27 @@ std::byte* StagedCollective::result_buffer(Rank owner, std::span<std::byte* cons
 void StagedCollective::reduce(std::uint64_t chunk, std::span<std::byte* const> staging_buffers,
                               std::span<const void*> scratch) const {
   if (!reduces_) return;
-  const auto* input = static_cast<const std::byte*>(call_.input);
-  auto* output = static_cast<std::byte*>(call_.output);
-  const std::size_t size = call_.element_bytes();
+  auto* const output = static_cast<std::byte*>(call_.output);
+  const std::size_t size = size_of(call_.output_type());
   const Part p = part(chunk, call_.count);
-  if (call_.collective == Collective::reduce_scatter) {
-    const std::size_t offset = p.count * static_cast<std::size_t>(rank_);
-    reduce_run(output + p.first * size_of(call_.output_type()), staging_buffers, offset,
-               input + (call_.block_start(rank_) + p.first) * size, p.count, scratch);
-    return;
-  }
-  const bool wanted = call_.collective == Collective::allreduce || rank_ == call_.root;
+  const bool wanted = call_.collective != Collective::reduce || rank_ == call_.root;
   if (!sliced_) {
-    if (wanted)
-      reduce_run(output + p.first * size_of(call_.output_type()), staging_buffers, 0, input + p.first * size,
-                 p.count, scratch);
+    if (!wanted) return;
+    const std::size_t block =
+        call_.collective == Collective::reduce_scatter ? static_cast<std::size_t>(rank_) : 0;
+    reduce_to(std::array<void*, 1>{output + p.first * size}, call_,
+              contributions(staging_buffers, block * p.count, block * call_.count + p.first, scratch),
+              staged_type_, p.count, streams_);
     return;
   }
+  // Other ranks read the result in the staging buffer next, so it is never written past the caches.
   const Part s = slice_of(p.count, rank_, ranks_);
   std::byte* const result = result_buffer(rank_, staging_buffers) + s.first * size;
-  reduce_run(result, staging_buffers, s.first, input + (p.first + s.first) * size, s.count, scratch);
-  if (wanted) install(output + (p.first + s.first) * size, result, s.count * size);
+  const std::array<void*, 2> targets{result, wanted ? output + (p.first + s.first) * size : nullptr};
+  reduce_to(std::span(targets).first(wanted && !streams_ ? 2 : 1), call_,
+            contributions(staging_buffers, s.first, p.first + s.first, scratch), staged_type_, s.count,
+            false);
+  if (wanted && streams_) install(output + (p.first + s.first) * size, result, s.count * size);
 }
 
 /// Copies a result to the output. Large results bypass the caches, because they would not fit anyway.

@@ -5,6 +5,7 @@
 #include <span>
 
 #include "collectives/call.hpp"
+#include "collectives/shm/thresholds.hpp"
 
 namespace tutti::collectives::shm {
 
@@ -18,6 +19,12 @@ struct Part {
 /// ranks do not write to the same cache line.
 Part slice_of(std::size_t elements, Rank rank, Rank ranks);
 
+/// Reduces `count` elements of the contributions of all ranks as the call requires, and writes the result to
+/// each of `outputs`. If `streams` is true, it is written past the caches. Changes the pointers in
+/// `contributions`.
+void reduce_to(std::span<void* const> outputs, const Call& call, std::span<const void*> contributions,
+               DType contribution_type, std::size_t count, bool streams);
+
 /// The copies and reductions of a collective that uses staging buffers in shared memory. The data is
 /// processed in chunks that fit into a staging buffer. For each chunk, a rank calls up to three functions.
 /// Between them, the caller waits until all ranks are ready:
@@ -27,11 +34,12 @@ Part slice_of(std::size_t elements, Rank rank, Rank ranks);
 /// - gather() copies what is missing in the output from the staging buffers.
 class StagedCollective {
  public:
-  /// If `sliced` is true, each rank reduces one slice of an allreduce or reduce. Otherwise each rank reduces
-  /// everything, which needs one synchronization less. If `streams` is true, results are written with
-  /// non-temporal stores, which bypass the caches. `call` must outlive the object.
-  StagedCollective(const Call& call, Rank rank, Rank ranks, std::size_t buffer_bytes, bool sliced,
-                   bool streams);
+  /// `call` must outlive the object.
+  StagedCollective(const Call& call, Rank rank, Rank ranks, std::size_t buffer_bytes,
+                   const SizeThresholds& limits);
+
+  /// Whether each rank reduces one slice of an allreduce or reduce. Otherwise each rank reduces everything.
+  bool is_sliced() const { return sliced_; }
 
   /// The number of chunks. 0 if there are no elements.
   std::uint64_t count() const { return chunks_; }
@@ -58,8 +66,8 @@ class StagedCollective {
  private:
   Part part(std::uint64_t chunk, std::size_t elements) const;
   void put(std::byte* buffer, std::size_t first, std::size_t count) const;
-  void reduce_run(std::byte* to, std::span<std::byte* const> staging_buffers, std::size_t buffer_offset,
-                  const void* own, std::size_t count, std::span<const void*> scratch) const;
+  std::span<const void*> contributions(std::span<std::byte* const> staging_buffers, std::size_t buffer_offset,
+                                       std::size_t input_offset, std::span<const void*> scratch) const;
   void install(std::byte* to, const std::byte* from, std::size_t bytes) const;
 
   const Call& call_;
@@ -67,7 +75,8 @@ class StagedCollective {
   Rank ranks_;
   DType staged_type_;
   bool scaled_;
-  bool streams_;
+  bool streams_;      ///< whether results are written past the caches
+  bool uses_memcpy_;  ///< see SizeThresholds::memcpy_of_two
   bool sliced_ = false;
   bool gathers_ = false;
   bool reduces_ = false;

@@ -12,6 +12,7 @@
 #include "base/canonical.hpp"
 #include "simd/loops/job.hpp"
 #include "simd/loops/layouts-inl.hpp"
+#include "simd/simd.hpp"
 
 HWY_BEFORE_NAMESPACE();
 
@@ -69,8 +70,8 @@ class Loop {
   /// Loads less than one vector and sets the other lanes to zero.
   template <DType type>
   static HWY_NOINLINE V load_part(const std::byte* p, std::size_t elements) {
-    alignas(64) std::byte buffer[step * sizeof(Stored<type>)] = {};
-    std::memcpy(buffer, p, elements * sizeof(Stored<type>));
+    alignas(64) std::byte buffer[step * sizeof(Stored<type>)];
+    load_first_bytes(buffer, p, elements * sizeof(Stored<type>));
     return Layout::template load<type>(buffer);
   }
 
@@ -109,18 +110,46 @@ class Loop {
     }
   }
 
-  /// Divides a result if necessary, and stores it.
+  /// Divides consecutive whole vectors of results if necessary, and stores them from element `at` on.
+  template <std::size_t vectors>
+  static HWY_INLINE void finish(const ReduceJob& job, const Divide& divisor, V* results, std::size_t at) {
+    if constexpr (divided) {
+      for (std::size_t u = 0; u < vectors; ++u) results[u] = Layout::divide(results[u], divisor);
+    }
+    void* array = job.target;
+    for (std::size_t copy = 0;; array = job.copies[copy++]) {
+#pragma GCC unroll 4
+      for (std::size_t u = 0; u < vectors; ++u)
+        Layout::template store<target_type>(results[u],
+                                            static_cast<std::byte*>(array) + (at + u * step) * target_bytes);
+      if (copy == job.copies.size()) return;
+    }
+  }
+
+  /// Does the same for one vector, or for less than one.
   template <bool whole>
-  static HWY_INLINE void finish(const ReduceJob& job, const Divide& divisor, V v, Range range) {
-    if constexpr (divided) v = Layout::divide(v, divisor);
-    std::byte* const p = static_cast<std::byte*>(job.target) + range.at * target_bytes;
+  static HWY_INLINE void finish_one(const ReduceJob& job, const Divide& divisor, V v, Range range) {
     if constexpr (whole) {
-      Layout::template store<target_type>(v, p);
+      finish<1>(job, divisor, &v, range.at);
     } else {
       alignas(64) std::byte buffer[step * target_bytes];
-      Layout::template store<target_type>(v, buffer);
-      std::memcpy(p, buffer, (range.end - range.at) * target_bytes);
+      finish<1>({.target = buffer}, divisor, &v, 0);
+      const std::size_t offset = range.at * target_bytes;
+      const std::size_t bytes = (range.end - range.at) * target_bytes;
+      store_first_bytes(static_cast<std::byte*>(job.target) + offset, buffer, bytes);
+      for (void* copy : job.copies) store_first_bytes(static_cast<std::byte*>(copy) + offset, buffer, bytes);
     }
+  }
+
+  /// Requests the cache lines for `elements` results that are written later than those at element `at`.
+  template <std::size_t elements>
+  static HWY_INLINE void prefetch_targets(const ReduceJob& job, std::size_t at) {
+    constexpr std::size_t distance = write_prefetch_bytes / target_bytes;
+    if (at + distance + elements > job.count) return;
+    const std::size_t offset = (at + distance) * target_bytes;
+    prefetch_for_writing(static_cast<std::byte*>(job.target) + offset, elements * target_bytes);
+    for (void* copy : job.copies)
+      prefetch_for_writing(static_cast<std::byte*>(copy) + offset, elements * target_bytes);
   }
 
   /// Reduces whole vectors of p sources, and returns the index of the first element that remains.
@@ -131,13 +160,14 @@ class Loop {
     const ReduceJob local = job;
     const Divide divisor(divided ? local.divisor : 1);
     for (; range.end - range.at >= unroll * step; range.at += unroll * step) {
+      prefetch_targets<unroll * step>(local, range.at);
       V v[unroll];
+#pragma GCC unroll 4
       for (std::size_t u = 0; u < unroll; ++u) v[u] = tree<p>(sources, {range.at + u * step, range.end});
-      for (std::size_t u = 0; u < unroll; ++u)
-        finish<true>(local, divisor, v[u], {range.at + u * step, range.end});
+      finish<unroll>(local, divisor, v, range.at);
     }
     for (; range.end - range.at >= step; range.at += step)
-      finish<true>(local, divisor, tree<p>(sources, range), range);
+      finish_one<true>(local, divisor, tree<p>(sources, range), range);
     return range.at;
   }
 
@@ -161,7 +191,7 @@ class Loop {
       V sum = leaf<whole>(job.sources, job.source_count, i, range);
       for (std::uint32_t carry = i; (carry & 1U) != 0; carry >>= 1U)
         sum = Layout::template apply<Operation>(partial[--height], sum);
-      if (i + 1 == leaves) return finish<whole>(job, divisor, sum, range);
+      if (i + 1 == leaves) return finish_one<whole>(job, divisor, sum, range);
       partial[height++] = sum;
     }
   }
@@ -208,7 +238,7 @@ class Loop {
     }
     const V* sum = partial[0];
 #pragma GCC unroll 1
-    for (; range.at < range.end; range.at += step) finish<true>(job, divisor, *sum++, range);
+    for (; range.at < range.end; range.at += step) finish_one<true>(job, divisor, *sum++, range);
   }
 
   /// Reduces whole vectors of any number of sources. From four sources on, tall() is faster.
@@ -225,6 +255,7 @@ class Loop {
     const std::size_t end = range.end - (range.end - range.at) % step;
     while (range.at < end) {
       const std::size_t next = std::min(range.at + most * step, end);
+      prefetch_targets<most * step>(job, range.at);
       tall_tree(job, divisor, {range.at, next});
       range.at = next;
     }
@@ -233,7 +264,11 @@ class Loop {
 
   /// Reduces less than one vector.
   static HWY_NOINLINE void part(const ReduceJob& job, Range range) {
-    one_tree<false>(job, Divide(divided ? job.divisor : 1), range);
+    const Divide divisor(divided ? job.divisor : 1);
+    if (job.source_count != 2) return one_tree<false>(job, divisor, range);
+    const V first = value<false>(job.sources, 0, range);
+    finish_one<false>(job, divisor,
+                      Layout::template apply<Operation>(first, value<false>(job.sources, 1, range)), range);
   }
 
   /// Number of elements before the first aligned vector of the target. They are processed separately, because
@@ -247,6 +282,7 @@ class Loop {
 
   /// Reduces the elements before the first aligned vector, then whole vectors, then the rest.
   static void run(const ReduceJob& job, std::size_t (*whole_vectors)(const ReduceJob&, Range)) {
+    if (job.count < step) return part(job, {0, job.count});
     const std::size_t first = head(job);
     if (first != 0) part(job, {0, first});
     const std::size_t done = whole_vectors(job, {first, job.count});

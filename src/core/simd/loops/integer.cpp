@@ -94,6 +94,8 @@ void combine_long(const ReduceJob& job) {
     if (job.divisor != 0) sum /= job.divisor;
     target = job.wide_target ? base::store(target, sum) : base::store(target, static_cast<T>(sum));
   }
+  const auto* const result = static_cast<const std::byte*>(job.target);
+  for (void* copy : job.copies) std::copy<const std::byte*>(result, target, static_cast<std::byte*>(copy));
 }
 
 }  // namespace

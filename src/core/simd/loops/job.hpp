@@ -2,6 +2,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <span>
 
 #include "tutti/types.hpp"
 
@@ -19,8 +20,9 @@ struct ReduceJob {
   const void* const* sources = nullptr;
   std::uint32_t source_count = 0;
   void* target = nullptr;
-  std::size_t count = 0;      ///< elements of each array
-  std::uint64_t divisor = 0;  ///< number by which sums are divided; 0 if they are not
+  std::span<void* const> copies = {};  ///< further arrays that receive the same values as the target
+  std::size_t count = 0;               ///< elements of each array
+  std::uint64_t divisor = 0;           ///< number by which sums are divided; 0 if they are not
 };
 
 /// A multiplication of an array by a number: target[i] = source[i] * factor.

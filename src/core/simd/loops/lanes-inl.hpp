@@ -7,6 +7,7 @@
 #define TUTTI_KERNEL_LANES_INL
 #endif
 
+#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <cstring>
@@ -47,6 +48,35 @@ HWY_INLINE void store_lanes(D d, hn::Vec<D> v, std::byte* p) {
   static_cast<void>(d);
 #else
   hn::StoreU(v, d, reinterpret_cast<T*>(p));
+#endif
+}
+
+/// Copies `bytes` bytes to the beginning of an aligned buffer, and sets the rest of it to zero.
+template <std::size_t size>
+HWY_INLINE void load_first_bytes(std::byte (&buffer)[size], const std::byte* p, std::size_t bytes) {
+#if HWY_MEM_OPS_MIGHT_FAULT
+  std::memset(buffer, 0, size);
+  std::memcpy(buffer, p, bytes);
+#else
+  // A vector that is loaded from the buffer would have to wait for the narrower stores of memcpy.
+  const hn::CappedTag<std::uint8_t, size> d;
+  for (std::size_t at = 0; at < size; at += hn::Lanes(d)) {
+    const auto first = hn::FirstN(d, bytes - std::min(at, bytes));
+    store_lanes(d, hn::MaskedLoad(first, d, reinterpret_cast<const std::uint8_t*>(p) + at), buffer + at);
+  }
+#endif
+}
+
+/// Copies the first `bytes` bytes of an aligned buffer to any address.
+template <std::size_t size>
+HWY_INLINE void store_first_bytes(std::byte* p, const std::byte (&buffer)[size], std::size_t bytes) {
+#if HWY_MEM_OPS_MIGHT_FAULT
+  std::memcpy(p, buffer, bytes);
+#else
+  const hn::CappedTag<std::uint8_t, size> d;
+  for (std::size_t at = 0; at < bytes; at += hn::Lanes(d))
+    hn::BlendedStore(load_lanes(d, buffer + at), hn::FirstN(d, bytes - at), d,
+                     reinterpret_cast<std::uint8_t*>(p) + at);
 #endif
 }
 

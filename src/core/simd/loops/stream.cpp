@@ -12,6 +12,8 @@
 #include <cstdint>
 #include <cstring>
 
+#include "simd/simd.hpp"
+
 HWY_BEFORE_NAMESPACE();
 
 namespace tutti::simd::HWY_NAMESPACE {
@@ -41,6 +43,8 @@ void copy_here(std::uint8_t* HWY_RESTRICT to, const std::uint8_t* HWY_RESTRICT f
   const std::size_t step = hn::Lanes(d);
   std::size_t at = 0;
   for (; at + 4 * step <= bytes; at += 4 * step) {
+    if (at + write_prefetch_bytes + 4 * step <= bytes)
+      prefetch_for_writing(reinterpret_cast<std::byte*>(to) + at + write_prefetch_bytes, 4 * step);
     const auto a = hn::LoadU(d, from + at);
     const auto b = hn::LoadU(d, from + at + step);
     const auto c = hn::LoadU(d, from + at + 2 * step);
@@ -62,7 +66,6 @@ void flush_stream_here() {
 HWY_AFTER_NAMESPACE();
 
 #if HWY_ONCE
-#include "simd/simd.hpp"
 
 namespace tutti::simd {
 

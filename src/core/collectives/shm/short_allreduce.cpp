@@ -1,0 +1,49 @@
+#include "collectives/shm/short_allreduce.hpp"
+
+#include <cstring>
+
+#include "base/wait.hpp"
+#include "simd/simd.hpp"
+
+namespace tutti::collectives::shm {
+namespace {
+
+/// Largest contribution in bytes whose cache lines are requested all at once. More would delay the reduction.
+constexpr std::size_t prefetched_bytes = 2048;
+
+}  // namespace
+
+bool try_short_allreduce(Group& group, const Call& call, const transport::Signature& signature,
+                         std::uint32_t spins) {
+  const std::uint64_t number = group.current;
+  const std::uint64_t check = hash_of(signature);
+  const std::size_t bytes = call.count * call.element_bytes();
+  const auto own = static_cast<std::size_t>(group.rank());
+  const std::span<std::byte* const> payloads = group.payloads(number, bytes);
+  group.own().status.entered.store(number + 1, std::memory_order_release);
+  if (bytes > 0) std::memcpy(payloads[own], call.input, bytes);
+  group.announce(number, check);
+
+  const std::span<const void*> contributions = group.pointers();
+  for (std::size_t r = 0; r < payloads.size(); ++r) {
+    contributions[r] = r == own ? call.input : payloads[r];
+    if (r == own) continue;
+    const ArrivalSlot& slot = group.slot(number, static_cast<Rank>(r));
+    while (slot.operation.load(std::memory_order_acquire) <= number) {
+      if (spins-- == 0) return false;
+      base::pause_processor();
+    }
+    if (slot.signature != check) return false;
+  }
+  // One of two ranks writes to the other's slot next; see Group::slot().
+  if (payloads.size() == 2 && bytes > short_payload_bytes && bytes <= prefetched_bytes)
+    simd::prefetch_for_writing(payloads[1 - own], bytes);
+  if (bytes > 0)
+    simd::reduce_many(call.op, call.type, {call.output, call.output_type()}, contributions, call.type,
+                      call.count, call.divisor(payloads.size()));
+  ++group.next;
+  group.leave();
+  return true;
+}
+
+}  // namespace tutti::collectives::shm

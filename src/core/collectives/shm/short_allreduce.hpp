@@ -1,0 +1,30 @@
+#pragma once
+
+#include <algorithm>
+#include <cstdint>
+
+#include "collectives/call.hpp"
+#include "collectives/shm/group.hpp"
+#include "collectives/shm/thresholds.hpp"
+
+/// The shortest way through a blocking allreduce whose contributions fit into the arrival slots. Such a call
+/// spends more time in instructions than in transfers between cores.
+///
+/// The other ranks see the same steps as those of a SharedMemoryOperation, so they may use either.
+namespace tutti::collectives::shm {
+
+/// Whether try_short_allreduce() supports a call.
+inline bool is_short_allreduce(const Call& call, const Group& group, const SizeThresholds& limits) {
+  return call.collective == schedule::Collective::allreduce && call.prescale == 1.0 &&
+         call.count * call.element_bytes() <= std::min(limits.slot_bytes, group.buffer_bytes());
+}
+
+/// Announces the call, and completes it if all ranks announce the same one within `spins` pauses of the
+/// processor. No other operation of the group may be pending.
+///
+/// If it returns false, a SharedMemoryOperation must continue the call; see its skip_announcement(). That one
+/// waits patiently and reports errors.
+bool try_short_allreduce(Group& group, const Call& call, const transport::Signature& signature,
+                         std::uint32_t spins);
+
+}  // namespace tutti::collectives::shm

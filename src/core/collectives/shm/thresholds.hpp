@@ -1,0 +1,56 @@
+#pragma once
+
+#include <algorithm>
+#include <cstddef>
+#include <limits>
+
+#include "base/host.hpp"
+#include "tutti/types.hpp"
+
+namespace tutti::collectives::shm {
+
+/// Sizes in bytes at which a collective in shared memory changes its method. They must be equal on all ranks
+/// of a node. No method changes the bits of a result. The defaults were measured on AMD Zen 3 and Zen 5.
+struct SizeThresholds {
+  std::size_t slot_bytes = 8192;   ///< largest contribution that is sent together with the arrival flag
+  std::size_t flat_bytes = 16384;  ///< largest contribution of which every rank reduces everything
+  std::size_t flat_bytes_of_two = 128 << 10;  ///< the same for two ranks
+  std::size_t staged_bytes = 16384;  ///< largest allreduce that does not access symmetric buffers directly
+  /// Largest allreduce with direct access in which two ranks first copy a half of their input to their
+  /// output.
+  std::size_t copied_bytes_of_two = (12 << 20) - 1;
+  std::size_t stream_bytes = 2 << 20;          ///< smallest output that is written past the caches
+  std::size_t stream_bytes_of_two = 12 << 20;  ///< the same for two ranks
+  /// Whether two ranks fill staging buffers with memcpy. On processors of Intel it uses `rep movsb`, which is
+  /// the fastest way to overwrite cache lines that this core has read last.
+  bool memcpy_of_two = false;
+
+  /// The thresholds for processors of Intel, measured on a Xeon (Skylake). There, it costs little to
+  /// overwrite cache lines that another core has read, so two ranks need not avoid that. Stores past the
+  /// caches are no faster than others at any size.
+  static SizeThresholds for_intel() {
+    constexpr std::size_t any = std::numeric_limits<std::size_t>::max();
+    return {.flat_bytes_of_two = any,
+            .copied_bytes_of_two = 0,
+            .stream_bytes = any,
+            .stream_bytes_of_two = any,
+            .memcpy_of_two = true};
+  }
+
+  static SizeThresholds for_this_processor() {
+    return base::has_intel_processor() ? for_intel() : SizeThresholds{};
+  }
+
+  /// Whether every rank reduces everything, instead of a slice. That needs one synchronization less.
+  bool is_flat(std::size_t bytes, Rank ranks) const {
+    return bytes <= std::max(slot_bytes, ranks > 2 ? flat_bytes : flat_bytes_of_two);
+  }
+
+  /// Whether an output is written past the caches. Do not ask this for calls in place: their output was just
+  /// read, so it is in the caches already.
+  bool streams(std::size_t bytes, Rank ranks) const {
+    return bytes >= (ranks > 2 ? stream_bytes : stream_bytes_of_two);
+  }
+};
+
+}  // namespace tutti::collectives::shm

@@ -1,0 +1,64 @@
+// Tests the short way through a blocking allreduce in shared memory, and its handover to the general one.
+#include "collectives/shm/short_allreduce.hpp"
+
+#include <array>
+#include <chrono>
+#include <latch>
+#include <numeric>
+#include <thread>
+#include <vector>
+
+#include "base/error.hpp"
+#include "base/random.hpp"
+#include "collectives/communicator_state.hpp"
+#include "support/catch.hpp"
+#include "support/local.hpp"
+
+using namespace tutti;
+
+TEST_CASE("short sums are right if each rank blocks, starts the call asynchronously or is late, at random") {
+  // The counts are at both sides of the sizes of the flag's cache line, of the prefetch, and of a slot.
+  constexpr std::array<std::size_t, 8> counts{0, 1, 12, 13, 512, 513, 2048, 2049};
+  LocalOptions options{.shared_memory = true};
+  options.core.timeout = Seconds(60);
+  options.core.shared_cell = GENERATE(4096U, 65536U);  // smaller or larger than a slot
+  for (const Rank ranks : {2, 3, 5}) {
+    run_local(ranks, options, [&](Communicator& world) {
+      base::Random common(1);
+      base::Random own(2 + static_cast<std::uint64_t>(world.rank()));
+      for (int call = 0; call < 400; ++call) {
+        std::vector<int> data(counts[common.below(counts.size())]);
+        std::iota(data.begin(), data.end(), call + world.rank());
+        if (own.below(50) == 0) std::this_thread::sleep_for(std::chrono::milliseconds(2));
+        if (own.below(3) == 0) {
+          world.allreduce_async(std::span(data), Op::sum).wait();
+        } else {
+          world.allreduce(std::span(data), Op::sum);
+        }
+        int sum = ranks * call + ranks * (ranks - 1) / 2;
+        for (const int found : data) {
+          base::require(found == sum, "call {}: a sum is {}, not {}", call, found, sum);
+          sum += ranks;
+        }
+      }
+    });
+  }
+}
+
+TEST_CASE("a short allreduce completes without spinning if the other rank has arrived, and only then") {
+  std::array<int, 2> sums{};
+  std::array<bool, 2> completed{};
+  std::latch first_has_tried(1);
+  run_local(2, {.shared_memory = true}, [&](Communicator& world) {
+    collectives::shm::Group& group = *world.state().node();
+    const auto rank = static_cast<std::size_t>(world.rank());
+    const int contribution = 10 + world.rank();
+    const collectives::Call call{
+        .input = &contribution, .output = &sums[rank], .count = 1, .type = DType::i32};
+    if (rank == 1) first_has_tried.wait();
+    completed[rank] = collectives::shm::try_short_allreduce(group, call, collectives::signature_of(call), 0);
+    if (rank == 0) first_has_tried.count_down();
+  });
+  CHECK(completed == std::array{false, true});
+  CHECK(sums == std::array{0, 21});
+}
