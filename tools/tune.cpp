@@ -73,11 +73,9 @@ std::string times(const bench::SizeResult& race, std::size_t which) {
 }
 
 void print_race(const bench::SizeResult& race) {
-  std::string mpi = "-";
-  for (const bench::Candidate& candidate : race.candidates) {
-    if (candidate.choice.backend == "mpi")
-      mpi = fmt::format("{:.2f}{}", candidate.median * 1e6, candidate.in_race ? "" : " (dropped out)");
-  }
+  const std::string mpi = race.mpi_seconds == 0 ? "-"
+                                                : fmt::format("{:.2f}{}", race.mpi_seconds * 1e6,
+                                                              race.is_behind_mpi ? " (faster)" : "");
   fmt::print("{:>14} {:>10}  {}  {}  {}\n", schedule::name_of(race.collective), race.bytes,
              times(race, race.winner[0]), times(race, race.winner[1]), mpi);
   std::fflush(stdout);
@@ -139,10 +137,15 @@ int run(Options options) {
                "(us)", "any order", "(us)", "MPI's own (us)");
   }
   const base::SteadyClock clock;
+  std::size_t compared = 0;
+  std::size_t behind = 0;
   const collectives::TuningProfile profile =
       bench::tune(world, clock, options.tune, machine, [&](const bench::SizeResult& race) {
         if (speaks) print_race(race);
+        if (race.mpi_seconds > 0) ++compared;
+        if (race.is_behind_mpi) ++behind;
       });
+  if (speaks && compared > 0) fmt::print("# MPI's own call is faster in {} of {} rows\n", behind, compared);
   agree(world, speaks ? save(profile, path) : std::string());
   if (speaks) fmt::print("# profile: {} ({} rules)\n", path, profile.rules.size());
   return 0;

@@ -6,7 +6,6 @@
 #include <atomic>
 #include <vector>
 
-#include "base/bits.hpp"
 #include "base/wait.hpp"
 #include "bench/measure.hpp"
 #include "collectives/communicator_state.hpp"
@@ -127,11 +126,11 @@ class PhaseBench {
   /// Copies the bytes that each phase moves, but reduces nothing. Adds the seconds to the arguments.
   void move_only(double& copy, double& add, double& collect) {
     std::ranges::fill(input_, input_[0] + 1);
-    const std::size_t longest = base::ceil_div(input_.size(), steps_.count());
     for (std::uint64_t chunk = 0; chunk < steps_.count(); ++chunk) {
       const auto buffers = node_.staging_buffers(chunks_++);
-      const std::size_t first = std::min(input_.size(), chunk * longest);
-      const std::size_t count = std::min(longest, input_.size() - first);
+      const Part part = steps_.part(chunk, input_.size());
+      const std::size_t first = part.first;
+      const std::size_t count = part.count;
       float* const out = output_.data() + first;
       std::byte* const own_buffer = buffers[static_cast<std::size_t>(world_.rank())];
       const Part own = steps_.is_sliced() ? slice_of(count, world_.rank(), world_.size()) : Part{0, count};

@@ -139,8 +139,11 @@ class Racer {
       call_.count = std::max<std::size_t>(1, call_.count / static_cast<std::size_t>(world_.size()));
     if (collective == Collective::broadcast) call_.input = out_.data();
     enter_candidates(race);
-    for (const Trial& trial : trials) run_trial(race, trial);
+    Candidate mpi{.choice = {}};
+    for (const Trial& trial : trials) run_trial(race, trial, trial.stay == 1 && has_mpi() ? &mpi : nullptr);
     for (const std::size_t any : {0U, 1U}) race.winner[any] = best(race, any != 0, race.default_choice[any]);
+    race.mpi_seconds = mpi.median;
+    race.is_behind_mpi = has_mpi() && clearly_faster(mpi, race.candidates[race.winner[0]]);
     return race;
   }
 
@@ -151,6 +154,12 @@ class Racer {
   }
 
   collectives::CommunicatorState& state() { return world_.state(); }
+
+  /// Whether there is an MPI library that supports the current call.
+  bool has_mpi() {
+    const transport::MpiCollectives* const mpi = state().transport().mpi_collectives();
+    return mpi != nullptr && mpi->supports(call_.type, call_.count);
+  }
 
   /// Returns the current call, in any or in canonical order.
   collectives::Call in_order(bool any) const {
@@ -179,8 +188,10 @@ class Racer {
     }
   }
 
-  void run_trial(SizeResult& race, const Trial& trial) {
+  /// Measures the remaining candidates in turns, and `guest` too unless it is null.
+  void run_trial(SizeResult& race, const Trial& trial, Candidate* guest) {
     std::vector<Candidate*> racing;
+    if (guest != nullptr) racing.push_back(guest);
     double slowest = 0;
     for (Candidate& candidate : race.candidates) {
       if (!candidate.in_race) continue;
@@ -236,18 +247,19 @@ class Racer {
 
   /// Returns whether a candidate is faster in both halves of the last trial. Disturbances of the machine
   /// often affect only one.
-  static bool clearly_faster(const Candidate& candidate, const Candidate& untuned) {
+  static bool clearly_faster(const Candidate& candidate, const Candidate& other) {
     const auto half = [](const Candidate& of, bool second) {
       const auto middle = of.samples.begin() + static_cast<std::ptrdiff_t>(of.samples.size() / 2);
       return spread_of(second ? std::vector(middle, of.samples.end())
                               : std::vector(of.samples.begin(), middle))
           .median;
     };
-    return half(candidate, false) < required_speedup * half(untuned, false) &&
-           half(candidate, true) < required_speedup * half(untuned, true);
+    return half(candidate, false) < required_speedup * half(other, false) &&
+           half(candidate, true) < required_speedup * half(other, true);
   }
 
-  /// Returns the seconds of one call on this rank, after it has written its input.
+  /// Returns the seconds of one call on this rank, after it has written its input. A candidate without a
+  /// backend stands for MPI's own call.
   double sample(const Candidate& candidate) {
     collectives::Call call = in_order(true);
     call.algorithm = candidate.choice;
@@ -257,7 +269,15 @@ class Racer {
     world_.barrier();
     world_.barrier();
     const Seconds begin = clock_.now();
-    state().run(call);
+    if (candidate.choice.automatic()) {
+      state().transport().mpi_collectives()->run({.collective = call.collective,
+                                                  .in = call.input,
+                                                  .out = call.output,
+                                                  .count = call.count,
+                                                  .type = call.type});
+    } else {
+      state().run(call);
+    }
     return (clock_.now() - begin).count();
   }
 

@@ -37,6 +37,12 @@ struct SizeResult {
   std::vector<Candidate> candidates;
   std::size_t default_choice[2] = {0, 0};  ///< choice without a tuning profile
   std::size_t winner[2] = {0, 0};          ///< fastest choice
+  /// Median seconds of MPI's own call in the last trial, without the checks that the backend `mpi` adds. 0 if
+  /// there is no MPI.
+  double mpi_seconds = 0;
+
+  /// Whether MPI's own call was clearly faster than the fastest choice in canonical order.
+  bool is_behind_mpi = false;
 };
 
 /// Collective. Finds the fastest backend and algorithm for every message size, and returns a tuning profile,

@@ -46,7 +46,7 @@ for collective in allreduce reduce_scatter allgather broadcast reduce alltoall; 
 done
 # New rules for one collective do not remove those for the others.
 before=$(grep -c '"collective": "allreduce"' "$profile")
-expect zero '^ +broadcast +4096 ' '!^ +allreduce ' -- tune --collective broadcast -b 4K -e 4K --seconds 0.01
+expect zero '^ +broadcast +4096 .* [0-9.]+ +[0-9.]+( \(faster\))?$' "^# MPI's own call is faster in [01] of 1 rows$" '!^ +allreduce ' -- tune --collective broadcast -b 4K -e 4K --seconds 0.01
 [ "$(grep -c '"collective": "allreduce"' "$profile")" = "$before" ] || { failed=$((failed + 1)); echo "FAILED: the rules for allreduce are gone"; }
 grep -q '"collective": "broadcast"' "$profile" || { failed=$((failed + 1)); echo "FAILED: there are no rules for broadcast"; }
 TUTTI_TUNING_FILE=off expect zero '^profile +none$' -- info

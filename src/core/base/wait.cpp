@@ -17,8 +17,9 @@ void pause_processor() {
 }
 
 BackoffLimits BackoffLimits::for_load(unsigned ranks_here, unsigned processors) {
-  if (ranks_here <= processors) return {.spins = 2000, .yields = 200};
-  return {.spins = 0, .yields = 20};
+  // With fewer yields, ranks that share processors fall asleep in short waits. The system then wakes them on
+  // the processor of the waking rank, where they crowd.
+  return {.spins = ranks_here <= processors ? 2000U : 0U, .yields = 200};
 }
 
 ProcessorMask usable_processor_mask() {

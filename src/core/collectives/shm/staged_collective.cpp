@@ -86,10 +86,8 @@ StagedCollective::StagedCollective(const Call& call, Rank rank, Rank ranks, std:
   chunks_ = base::ceil_div(longest, chunk_);
 }
 
-/// The elements of a chunk in a buffer, or in a rank's block. Short blocks have none in some chunks.
-///
-/// The first chunk is at the end of the buffer. Programs write their input from its beginning, so its end is
-/// most likely still in the cache.
+// The first chunk is at the end of the buffer. Programs write their input from its beginning, so its end is
+// most likely still in the cache.
 Part StagedCollective::part(std::uint64_t chunk, std::size_t elements) const {
   const std::size_t first = std::min<std::size_t>(elements, (chunks_ - 1 - chunk) * chunk_);
   return {first, std::min(elements - first, chunk_)};

@@ -44,6 +44,10 @@ class StagedCollective {
   /// The number of chunks. 0 if there are no elements.
   std::uint64_t count() const { return chunks_; }
 
+  /// The elements of a chunk in a buffer, or in a rank's block, of this length. Short blocks have none in
+  /// some chunks.
+  Part part(std::uint64_t chunk, std::size_t elements) const;
+
   /// Whether gather() must be called.
   bool needs_gather() const { return gathers_; }
 
@@ -64,7 +68,6 @@ class StagedCollective {
   std::byte* result_buffer(Rank owner, std::span<std::byte* const> staging_buffers) const;
 
  private:
-  Part part(std::uint64_t chunk, std::size_t elements) const;
   void put(std::byte* buffer, std::size_t first, std::size_t count) const;
   std::span<const void*> contributions(std::span<std::byte* const> staging_buffers, std::size_t buffer_offset,
                                        std::size_t input_offset, std::span<const void*> scratch) const;
