@@ -63,7 +63,9 @@ class PhaseBench {
     for (std::size_t turn = 0; turn < turns; ++turn) {
       measure_arrival(arrive, turn);
       if (phases.size() == 1) continue;
+      warm_up(&PhaseBench::call_in_phases);
       call_in_phases(copy.seconds[turn], add.seconds[turn], collect.seconds[turn]);
+      warm_up(&PhaseBench::move_only);
       move_only(copy.least[turn], add.least[turn], collect.least[turn]);
     }
     std::string text =
@@ -85,6 +87,14 @@ class PhaseBench {
     const Seconds begin = clock_.now();
     action();
     return (clock_.now() - begin).count();
+  }
+
+  /// Repeats a measurement until it has used all staging buffers. The time of a transfer depends on how its
+  /// cache lines were used before.
+  void warm_up(void (PhaseBench::*measure)(double&, double&, double&)) {
+    double unused = 0;
+    for (const std::uint64_t end = chunks_ + 2 * collectives::shm::Group::buffers_per_rank; chunks_ < end;)
+      (this->*measure)(unused, unused, unused);
   }
 
   void measure_arrival(Phase& arrive, std::size_t turn) {

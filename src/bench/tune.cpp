@@ -143,7 +143,8 @@ class Racer {
     for (const Trial& trial : trials) run_trial(race, trial, trial.stay == 1 && has_mpi() ? &mpi : nullptr);
     for (const std::size_t any : {0U, 1U}) race.winner[any] = best(race, any != 0, race.default_choice[any]);
     race.mpi_seconds = mpi.median;
-    race.is_behind_mpi = has_mpi() && clearly_faster(mpi, race.candidates[race.winner[0]]);
+    const Candidate& winner = race.candidates[race.winner[0]];
+    race.is_behind_mpi = has_mpi() && mpi.median < winner.median && clearly_faster(mpi, winner);
     return race;
   }
 

@@ -1,3 +1,4 @@
+#include <algorithm>
 #include <cstdint>
 #include <vector>
 
@@ -22,6 +23,24 @@ TEST_CASE("copy_nontemporal() copies the given bytes for any size and alignment,
           good = good && to[i] == (inside ? from[i - shift + shift % 5] : 0xee);
         }
         CHECK(good);
+      }
+    }
+  }
+  simd::force_simd_target("");
+}
+
+TEST_CASE("copy() copies the given bytes for long arrays with any alignment, and no others") {
+  std::vector<std::uint8_t> from(3000);
+  for (std::size_t i = 0; i < from.size(); ++i) from[i] = static_cast<std::uint8_t>(i * 7 + i / 256 + 1);
+  for (const auto target : simd::simd_targets()) {
+    simd::force_simd_target(target);
+    for (const std::size_t bytes : {1024UL, 1025UL, 1280UL, 1343UL, 2900UL}) {
+      for (std::size_t shift = 0; shift < 64; ++shift) {
+        std::vector<std::uint8_t> to(3100, 0xee);
+        std::vector<std::uint8_t> expected = to;
+        std::copy_n(from.data() + shift % 5, bytes, expected.data() + shift);
+        simd::copy(to.data() + shift, from.data() + shift % 5, bytes);
+        CHECK(to == expected);
       }
     }
   }

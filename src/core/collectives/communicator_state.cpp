@@ -7,7 +7,7 @@
 #include <utility>
 
 #include "base/error.hpp"
-#include "collectives/shm/short_allreduce.hpp"
+#include "collectives/shm/short_call.hpp"
 
 namespace tutti::collectives {
 
@@ -185,15 +185,15 @@ void CommunicatorState::run(const Call& call) {
   check(call);
   if (is_on_device(call)) return ProgressEngine::wait(*start_checked(call, true, {}, timeout_));
   shm::Group* const group = node();
-  const bool is_default = call.algorithm.automatic() && !selector_.has_rules();
+  const bool is_default = call.algorithm.automatic() && !selector_.has_rules_beyond_shm();
   // select() throws before the call is numbered.
   const bool in_shared_memory = is_default ? group != nullptr : selector_.select(call).backend == &shm_;
   transport::Signature signature;
   const std::uint32_t sequence = number(call, signature);
   guarded(sequence, [&] {
     if (in_shared_memory && unfinished_.empty()) {
-      const bool is_short = shm::is_short_allreduce(call, *group, runtime_->thresholds);
-      if (is_short && shm::try_short_allreduce(*group, call, signature, runtime_->progress->spins())) return;
+      const bool is_short = shm::is_short_call(call, *group, runtime_->thresholds);
+      if (is_short && shm::try_short_call(*group, call, signature, runtime_->progress->spins())) return;
       shm::SharedMemoryOperation operation(*group, runtime_->thresholds, call, sequence, signature);
       if (is_short) operation.skip_announcement();
       runtime_->progress->run_without_lock(operation, timeout_);

@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "base/error.hpp"
+#include "collectives/shm/backend.hpp"
 
 namespace tutti::collectives {
 
@@ -10,6 +11,9 @@ void Selector::use_profile(const TuningProfile& profile, Rank nodes) {
   for (const TuningRule& rule : profile.rules) {
     if (rule.applies_to_communicator(transport_.size(), nodes)) rules_.push_back(rule);
   }
+  has_rules_beyond_shm_ = std::ranges::any_of(rules_, [](const TuningRule& rule) {
+    return rule.algorithm.backend != shm::SharedMemoryBackend::own_name;
+  });
 }
 
 /// The backend that the call names.

@@ -20,7 +20,8 @@ class Selector {
   /// Uses those rules that apply to this communicator, whose ranks are on so many nodes.
   void use_profile(const TuningProfile& profile, Rank nodes);
 
-  bool has_rules() const { return !rules_.empty(); }
+  /// Whether a rule of the tuning profile selects another backend than shared memory.
+  bool has_rules_beyond_shm() const { return has_rules_beyond_shm_; }
 
   struct Selection {
     Backend* backend = nullptr;
@@ -47,6 +48,7 @@ class Selector {
   const transport::Transport& transport_;
   std::vector<Backend*> backends_;
   std::vector<TuningRule> rules_;
+  bool has_rules_beyond_shm_ = false;
 };
 
 }  // namespace tutti::collectives

@@ -27,7 +27,7 @@ class SharedMemoryOperation final : public Operation {
                         const transport::Signature& signature);
   ~SharedMemoryOperation() override;
 
-  /// Continues where try_short_allreduce() has stopped. Must be called before advance().
+  /// Continues where try_short_call() has stopped. Must be called before advance().
   void skip_announcement() { phase_ = Phase::arriving; }
 
   Status advance() override;

@@ -7,15 +7,15 @@
 #include "collectives/shm/group.hpp"
 #include "collectives/shm/thresholds.hpp"
 
-/// The shortest way through a blocking allreduce whose contributions fit into the arrival slots. Such a call
-/// spends more time in instructions than in transfers between cores.
+/// The shortest way through a blocking allreduce, reduce or broadcast whose contributions fit into the
+/// arrival slots. Such a call spends more time in instructions than in transfers between cores.
 ///
 /// The other ranks see the same steps as those of a SharedMemoryOperation, so they may use either.
 namespace tutti::collectives::shm {
 
-/// Whether try_short_allreduce() supports a call.
-inline bool is_short_allreduce(const Call& call, const Group& group, const SizeThresholds& limits) {
-  return call.collective == schedule::Collective::allreduce && call.prescale == 1.0 &&
+/// Whether try_short_call() supports a call.
+inline bool is_short_call(const Call& call, const Group& group, const SizeThresholds& limits) {
+  return !schedule::is_by_rank(call.collective) && call.prescale == 1.0 &&
          call.count * call.element_bytes() <= std::min(limits.slot_bytes, group.buffer_bytes());
 }
 
@@ -24,7 +24,7 @@ inline bool is_short_allreduce(const Call& call, const Group& group, const SizeT
 ///
 /// If it returns false, a SharedMemoryOperation must continue the call; see its skip_announcement(). That one
 /// waits patiently and reports errors.
-bool try_short_allreduce(Group& group, const Call& call, const transport::Signature& signature,
-                         std::uint32_t spins);
+bool try_short_call(Group& group, const Call& call, const transport::Signature& signature,
+                    std::uint32_t spins);
 
 }  // namespace tutti::collectives::shm

@@ -1,4 +1,4 @@
-#include "collectives/shm/short_allreduce.hpp"
+#include "collectives/shm/short_call.hpp"
 
 #include <cstring>
 
@@ -8,20 +8,35 @@
 namespace tutti::collectives::shm {
 namespace {
 
+using schedule::Collective;
+
 /// Largest contribution in bytes whose cache lines are requested all at once. More would delay the reduction.
 constexpr std::size_t prefetched_bytes = 2048;
 
+/// Writes the output of this rank, if it has one. `contributions` are those of all ranks.
+void write_output(const Call& call, Rank rank, std::span<const void* const> contributions) {
+  if (call.collective == Collective::broadcast) {
+    if (rank != call.root)
+      std::memcpy(call.output, contributions[static_cast<std::size_t>(call.root)],
+                  call.count * call.element_bytes());
+  } else if (call.collective == Collective::allreduce || rank == call.root) {
+    simd::reduce_many(call.op, call.type, {call.output, call.output_type()}, contributions, call.type,
+                      call.count, call.divisor(contributions.size()));
+  }
+}
+
 }  // namespace
 
-bool try_short_allreduce(Group& group, const Call& call, const transport::Signature& signature,
-                         std::uint32_t spins) {
+bool try_short_call(Group& group, const Call& call, const transport::Signature& signature,
+                    std::uint32_t spins) {
   const std::uint64_t number = group.current;
   const std::uint64_t check = hash_of(signature);
   const std::size_t bytes = call.count * call.element_bytes();
   const auto own = static_cast<std::size_t>(group.rank());
   const std::span<std::byte* const> payloads = group.payloads(number, bytes);
   group.own().status.entered.store(number + 1, std::memory_order_release);
-  if (bytes > 0) std::memcpy(payloads[own], call.input, bytes);
+  const bool contributes = call.collective != Collective::broadcast || group.rank() == call.root;
+  if (bytes > 0 && contributes) std::memcpy(payloads[own], call.input, bytes);
   group.announce(number, check);
 
   const std::span<const void*> contributions = group.pointers();
@@ -38,9 +53,7 @@ bool try_short_allreduce(Group& group, const Call& call, const transport::Signat
   // One of two ranks writes to the other's slot next; see Group::slot().
   if (payloads.size() == 2 && bytes > short_payload_bytes && bytes <= prefetched_bytes)
     simd::prefetch_for_writing(payloads[1 - own], bytes);
-  if (bytes > 0)
-    simd::reduce_many(call.op, call.type, {call.output, call.output_type()}, contributions, call.type,
-                      call.count, call.divisor(payloads.size()));
+  if (bytes > 0) write_output(call, group.rank(), contributions);
   ++group.next;
   group.leave();
   return true;

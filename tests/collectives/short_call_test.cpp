@@ -1,5 +1,5 @@
-// Tests the short way through a blocking allreduce in shared memory, and its handover to the general one.
-#include "collectives/shm/short_allreduce.hpp"
+// Tests the short way through a blocking call in shared memory, and its handover to the general one.
+#include "collectives/shm/short_call.hpp"
 
 #include <array>
 #include <chrono>
@@ -15,10 +15,28 @@
 #include "support/local.hpp"
 
 using namespace tutti;
+using schedule::Collective;
 
-TEST_CASE("short sums are right if each rank blocks, starts the call asynchronously or is late, at random") {
+namespace {
+
+/// Makes a blocking call, or starts an asynchronous one and waits for it.
+void run_in_place(Communicator& world, Collective collective, std::span<int> data, Rank root, bool blocks) {
+  const collectives::Call call{.collective = collective,
+                               .input = data.data(),
+                               .output = data.data(),
+                               .count = data.size(),
+                               .type = DType::i32,
+                               .root = schedule::properties_of(collective).rooted ? root : 0};
+  if (blocks) return world.state().run(call);
+  collectives::ProgressEngine::wait(*world.state().start(call));
+}
+
+}  // namespace
+
+TEST_CASE("short calls are right if each rank blocks, starts the call asynchronously or is late, at random") {
   // The counts are at both sides of the sizes of the flag's cache line, of the prefetch, and of a slot.
   constexpr std::array<std::size_t, 8> counts{0, 1, 12, 13, 512, 513, 2048, 2049};
+  constexpr std::array kinds{Collective::allreduce, Collective::reduce, Collective::broadcast};
   LocalOptions options{.shared_memory = true};
   options.core.timeout = Seconds(60);
   options.core.shared_cell = GENERATE(4096U, 65536U);  // smaller or larger than a slot
@@ -30,15 +48,16 @@ TEST_CASE("short sums are right if each rank blocks, starts the call asynchronou
         std::vector<int> data(counts[common.below(counts.size())]);
         std::iota(data.begin(), data.end(), call + world.rank());
         if (own.below(50) == 0) std::this_thread::sleep_for(std::chrono::milliseconds(2));
-        if (own.below(3) == 0) {
-          world.allreduce_async(std::span(data), Op::sum).wait();
-        } else {
-          world.allreduce(std::span(data), Op::sum);
-        }
-        int sum = ranks * call + ranks * (ranks - 1) / 2;
+        const auto collective = kinds[common.below(kinds.size())];
+        const Rank root = call % ranks;
+        run_in_place(world, collective, data, root, own.below(3) != 0);
+        const bool adds =
+            collective == Collective::allreduce || (collective == Collective::reduce && world.rank() == root);
+        int expected = call + (collective == Collective::broadcast ? root : world.rank());
+        if (adds) expected = ranks * call + ranks * (ranks - 1) / 2;
         for (const int found : data) {
-          base::require(found == sum, "call {}: a sum is {}, not {}", call, found, sum);
-          sum += ranks;
+          base::require(found == expected, "call {}: a result is {}, not {}", call, found, expected);
+          expected += adds ? ranks : 1;
         }
       }
     });
@@ -56,7 +75,7 @@ TEST_CASE("a short allreduce completes without spinning if the other rank has ar
     const collectives::Call call{
         .input = &contribution, .output = &sums[rank], .count = 1, .type = DType::i32};
     if (rank == 1) first_has_tried.wait();
-    completed[rank] = collectives::shm::try_short_allreduce(group, call, collectives::signature_of(call), 0);
+    completed[rank] = collectives::shm::try_short_call(group, call, collectives::signature_of(call), 0);
     if (rank == 0) first_has_tried.count_down();
   });
   CHECK(completed == std::array{false, true});
