@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <atomic>
+#include <cstring>
 #include <vector>
 
 #include "base/wait.hpp"
@@ -146,6 +147,10 @@ class PhaseBench {
       const Part own = steps_.is_sliced() ? slice_of(count, world_.rank(), world_.size()) : Part{0, count};
       const std::size_t behind = steps_.is_sliced() ? own.first + own.count : 0;
       copy += time([&] {
+        if (world_.size() == 2 && thresholds_.memcpy_of_two && !steps_.is_sliced()) {
+          std::memcpy(own_buffer, input_.data() + first, count * sizeof(float));
+          return;
+        }
         copy_to(own_buffer, {0, own.first}, input_.data() + first);
         copy_to(own_buffer, {behind, count - behind}, input_.data() + first);
       });

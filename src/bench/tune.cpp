@@ -156,7 +156,8 @@ class Racer {
 
   collectives::CommunicatorState& state() { return world_.state(); }
 
-  /// Whether there is an MPI library that supports the current call.
+  /// Whether there is an MPI library that supports the current call. This includes reduce, which the backend
+  /// `mpi` refuses: with root 0 and separate buffers, it also works in MPICH 4.0.
   bool has_mpi() {
     const transport::MpiCollectives* const mpi = state().transport().mpi_collectives();
     return mpi != nullptr && mpi->supports(call_.type, call_.count);

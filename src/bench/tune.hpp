@@ -37,8 +37,8 @@ struct SizeResult {
   std::vector<Candidate> candidates;
   std::size_t default_choice[2] = {0, 0};  ///< choice without a tuning profile
   std::size_t winner[2] = {0, 0};          ///< fastest choice
-  /// Median seconds of MPI's own call in the last trial, without the checks that the backend `mpi` adds. 0 if
-  /// there is no MPI.
+  /// Median seconds of MPI's own call in the last trial, without the checks that the backend `mpi` adds. It
+  /// is 0 if MPI cannot make this call.
   double mpi_seconds = 0;
 
   /// Whether MPI's own call was clearly faster than the fastest choice in canonical order.

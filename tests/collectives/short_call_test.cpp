@@ -1,4 +1,4 @@
-// Tests the short way through a blocking call in shared memory, and its handover to the general one.
+// Tests the fast path of short blocking calls in shared memory, and its handover to SharedMemoryOperation.
 #include "collectives/shm/short_call.hpp"
 
 #include <array>

@@ -17,8 +17,8 @@ void pause_processor() {
 }
 
 BackoffLimits BackoffLimits::for_load(unsigned ranks_here, unsigned processors) {
-  // With fewer yields, ranks that share processors fall asleep in short waits. The system then wakes them on
-  // the processor of the waking rank, where they crowd.
+  // With only 20 yields, ranks fall asleep even in short waits. The system tends to wake a rank on the
+  // processor of the one that wakes it, so that some processors get most of the ranks.
   return {.spins = ranks_here <= processors ? 2000U : 0U, .yields = 200};
 }
 

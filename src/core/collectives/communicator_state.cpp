@@ -195,8 +195,9 @@ void CommunicatorState::run(const Call& call) {
       const bool is_short = shm::is_short_call(call, *group, runtime_->thresholds);
       if (is_short && shm::try_short_call(*group, call, signature, runtime_->progress->spins())) return;
       shm::SharedMemoryOperation operation(*group, runtime_->thresholds, call, sequence, signature);
-      if (is_short) operation.skip_announcement();
-      runtime_->progress->run_without_lock(operation, timeout_);
+      if (!is_short) return runtime_->progress->run_without_lock(operation, timeout_);
+      operation.skip_announcement();
+      runtime_->progress->wait_alone(operation, timeout_);
     } else {
       runtime_->progress->run(
           operation_for({.call = call, .sequence = sequence, .signature = signature, .blocking = true}),

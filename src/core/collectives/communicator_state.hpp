@@ -55,8 +55,8 @@ class CommunicatorState : private base::NonCopyable {
 
   void set_timeout(Seconds timeout) { timeout_ = timeout; }
 
-  /// Sets the options of a call and returns it, without a copy. Where the caller has set none, it uses the
-  /// defaults of the session.
+  /// Sets the options of a call and returns it. Where the caller has set none, it uses the defaults of the
+  /// session. The result refers to `call`, so it must not be kept longer than that argument.
   const Call& prepare(Call&& call, const CallOptions& options);
 
   /// Executes a call and returns when it is complete.

@@ -183,7 +183,6 @@ void ProgressEngine::run_without_lock(Operation& operation, Seconds timeout) {
   wait_alone(operation, timeout);
 }
 
-/// Continues run_without_lock() when spinning took too long: first yields the processor, then sleeps.
 void ProgressEngine::wait_alone(Operation& operation, Seconds timeout) {
   IdleTime idle{.since = clock_->now()};
   const Seconds deadline = timeout == Seconds(0) ? timeout : idle.since + timeout;
@@ -196,6 +195,9 @@ void ProgressEngine::wait_alone(Operation& operation, Seconds timeout) {
     }
     advance_others(idle.turns >= std::min(turns_before_poll, limits_.yields));
     if (idle.turns++ < limits_.yields) {
+      // On a busy processor, each yield can take milliseconds.
+      if (deadline != Seconds(0) && idle.turns % turns_before_poll == 0 && clock_->now() > deadline)
+        time_out(operation, timeout);
       std::this_thread::yield();
       continue;
     }

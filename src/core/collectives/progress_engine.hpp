@@ -97,6 +97,9 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   /// Does the same without the progress lock. The operation must not use a transport, and nothing else of its
   /// communicator may be pending.
   void run_without_lock(Operation& operation, Seconds timeout);
+  /// Does the same as run_without_lock() for a caller that has already spun: first yields the processor, then
+  /// sleeps.
+  void wait_alone(Operation& operation, Seconds timeout);
   /// Starts an operation and returns at once. It makes its first progress inside this call.
   std::shared_ptr<AsyncOperation> add(std::unique_ptr<Operation> operation, Seconds timeout);
   /// Waits until the operation is complete. Throws the exception of a failed operation.
@@ -122,7 +125,6 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   void check_if_idle(Operation& operation, Status turn, IdleTime& idle);
   void warn_if_late(const Operation& operation, Seconds waited, IdleTime& idle) const;
   void count_turn();
-  void wait_alone(Operation& operation, Seconds timeout);
   void advance_others(bool polls);
   /// Advances the operation until it returns Status::complete or Status::run_in_caller.
   Status run_with_lock(Operation& operation, Seconds timeout);

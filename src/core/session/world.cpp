@@ -194,7 +194,7 @@ Communicator make_world(const transport::Job& job, const WorldOptions& options) 
   auto state = std::make_shared<collectives::CommunicatorState>(std::move(runtime), std::move(transport));
   state->runtime().communicators->add(*state);
   state->lay_out(std::move(memory_factory), node);
-  // Ranks that have woken each other by messages crowd on some processors, while others have little to do.
+  // Ranks that have woken each other by messages are often distributed unevenly over the processors.
   if (job.ranks_on_node() > 1) base::move_to_processor(static_cast<unsigned>(job.rank_on_node()));
   return Communicator(std::move(state));
 }

@@ -51,8 +51,8 @@ void reduce(Op op, DType type, Target target, Source a, Source b, std::size_t co
 /// order, with partial results in the accumulator type.
 ///
 /// All contributions have `contribution_type`, which is `type` or its accumulator type. The target has one of
-/// the two as well, and may be one of the contributions if it has their type. `copies` are further arrays
-/// that receive the result; the same holds for them.
+/// the two as well, and may be one of the contributions if it has their type. `copies` also receive the
+/// result. They have the type of the target, and may be contributions too.
 void reduce_many(Op op, DType type, Target target, std::span<const void* const> contributions,
                  DType contribution_type, std::size_t count, std::uint64_t divisor = 0,
                  std::span<void* const> copies = {});

@@ -10,6 +10,7 @@
 #include <hwy/highway.h>
 
 #include <array>
+#include <concepts>
 #include <cstddef>
 #include <cstdint>
 #include <cstring>
@@ -79,8 +80,8 @@ struct Stochastic {
   }
 };
 
-/// A vector of codes, in the lowest byte of each lane with any bits above, and the scaled values that they
-/// stand for.
+/// A vector of codes, and the scaled values that they stand for. Each code is in the lowest byte of a lane;
+/// the other bytes are unspecified.
 struct Coded {
   W codes;
   F values;
@@ -104,9 +105,12 @@ struct WholeLanes {
 
 /// Vectorized Float8Code.
 struct Float8Lanes {
-  /// Rounds to nearest with one addition: the last place of `magic` is an eighth of the power of two. The
-  /// lowest byte of the sum then contains the eighths, plus an even number that corrects the exponent's bias.
-  static HWY_INLINE Coded encode(F scaled, float /*largest*/, const Nearest& /*rounding*/,
+  /// Rounds to nearest with one addition. `magic` is 2^20 times Float8Code::Parts::power, so the unit in its
+  /// last place is an eighth of that power. The lowest byte of the sum therefore counts eighths, and a shift
+  /// by 20 adds the exponent. `bias` converts that exponent to the one of fp8; it is even, so ties round to
+  /// even.
+  template <std::same_as<Nearest> Rounding>
+  static HWY_INLINE Coded encode(F scaled, float /*largest*/, const Rounding& /*rounding*/,
                                  const std::uint32_t* /*some*/) {
     const Words w;
     constexpr std::uint32_t bias = 0U - 968U - (20U << 3U);

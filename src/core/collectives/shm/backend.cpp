@@ -53,7 +53,7 @@ void SharedMemoryBackend::open(transport::SharedMemoryFactory& factory, const tr
   std::size_t first = runtime_.options.shared_cell;
   if (first == 0)
     first = static_cast<unsigned>(place.ranks) <= runtime_.processors ? buffer_of_a_core : buffer_of_many;
-  for (std::size_t buffer_bytes = first; buffer_bytes >= smallest_buffer; buffer_bytes /= 4) {
+  for (std::size_t buffer_bytes = first; buffer_bytes >= smallest_buffer; buffer_bytes /= 2) {
     try {
       group_ = std::make_shared<Group>(factory, place, buffer_bytes, names);
       detector_.use_shared_memory(group_.get());

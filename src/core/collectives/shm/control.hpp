@@ -28,10 +28,11 @@ inline constexpr std::size_t short_payload_bytes = 48;
 struct alignas(128) ArrivalSlot {
   std::atomic<std::uint64_t> operation;  ///< 1 + number of the operation; written after the other members
   std::uint64_t signature;               ///< hash of the call's signature
-  /// The contribution of the rank if it fits. If it does not fit into `payload` either, the addresses of its
-  /// buffers; see SharedMemoryOperation::BufferAddresses.
+  /// Holds a contribution that fits. If the contribution is not sent in the slot at all, it holds the
+  /// addresses of the rank's buffers; see SharedMemoryOperation::BufferAddresses.
   std::array<std::byte, short_payload_bytes> short_payload;
-  /// A longer contribution. It does not share cache lines with the flag, which waiting ranks keep reading.
+  /// Holds a longer contribution. It does not share cache lines with the flag, which waiting ranks keep
+  /// reading.
   alignas(128) std::array<std::byte, slot_payload> payload;
 };
 

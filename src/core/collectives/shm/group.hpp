@@ -53,7 +53,7 @@ class Group {
     return *row(slots_, operation % (2 * slots_per_rank))[static_cast<std::size_t>(rank)];
   }
 
-  /// The places in these slots for contributions of so many bytes, in rank order.
+  /// Returns where each rank stores a contribution of `bytes` bytes in its slot, in rank order.
   std::span<std::byte* const> payloads(std::uint64_t operation, std::size_t bytes) const {
     return row(bytes <= short_payload_bytes ? short_payloads_ : payloads_, operation % (2 * slots_per_rank));
   }
@@ -66,16 +66,15 @@ class Group {
   /// Describes a rank, for example "rank 3 (host, pid 4711)".
   const std::string& name(Rank rank) const { return names_[static_cast<std::size_t>(rank)]; }
 
-  /// Tells the other ranks that this one has started an operation, whose signature has this hash. The payload
-  /// of its slot must be complete.
-  void announce(std::uint64_t operation, std::uint64_t signature) {
+  /// Tells the other ranks that this one has started an operation. The payload of its slot must be complete.
+  void announce(std::uint64_t operation, std::uint64_t signature_hash) {
     ArrivalSlot& arrival = slot(operation, rank_);
-    arrival.signature = signature;
+    arrival.signature = signature_hash;
     arrival.operation.store(operation + 1, std::memory_order_release);
     wake();
   }
 
-  /// Records that the current operation is complete on this rank.
+  /// Records that the current operation is complete on this rank, and makes the next one current.
   void leave() { own().status.left.store(++current, std::memory_order_release); }
 
   /// Wakes all ranks that sleep until this one makes progress. Without a fence, this can miss a rank that is

@@ -10,7 +10,7 @@ namespace {
 
 using schedule::Collective;
 
-/// Largest contribution in bytes whose cache lines are requested all at once. More would delay the reduction.
+/// Largest contribution in bytes that is prefetched. Prefetching more would delay the reduction.
 constexpr std::size_t prefetched_bytes = 2048;
 
 /// Writes the output of this rank, if it has one. `contributions` are those of all ranks.
@@ -50,7 +50,7 @@ bool try_short_call(Group& group, const Call& call, const transport::Signature& 
     }
     if (slot.signature != check) return false;
   }
-  // One of two ranks writes to the other's slot next; see Group::slot().
+  // In a group of two, this rank writes to the other's slot two operations later; see Group::slot().
   if (payloads.size() == 2 && bytes > short_payload_bytes && bytes <= prefetched_bytes)
     simd::prefetch_for_writing(payloads[1 - own], bytes);
   if (bytes > 0) write_output(call, group.rank(), contributions);

@@ -7,23 +7,23 @@
 #include "collectives/shm/group.hpp"
 #include "collectives/shm/thresholds.hpp"
 
-/// The shortest way through a blocking allreduce, reduce or broadcast whose contributions fit into the
-/// arrival slots. Such a call spends more time in instructions than in transfers between cores.
+/// The fast path of a blocking allreduce, reduce or broadcast whose contributions fit into the arrival slots.
+/// It creates no Operation, which would take longer than the transfer between the cores.
 ///
 /// The other ranks see the same steps as those of a SharedMemoryOperation, so they may use either.
 namespace tutti::collectives::shm {
 
-/// Whether try_short_call() supports a call.
+/// Whether try_short_call() supports a call. No earlier operation of the group may be incomplete.
 inline bool is_short_call(const Call& call, const Group& group, const SizeThresholds& limits) {
-  return !schedule::is_by_rank(call.collective) && call.prescale == 1.0 &&
+  return !schedule::is_by_rank(call.collective) && call.prescale == 1.0 && group.current == group.next &&
          call.count * call.element_bytes() <= std::min(limits.slot_bytes, group.buffer_bytes());
 }
 
 /// Announces the call, and completes it if all ranks announce the same one within `spins` pauses of the
-/// processor. No other operation of the group may be pending.
+/// processor.
 ///
-/// If it returns false, a SharedMemoryOperation must continue the call; see its skip_announcement(). That one
-/// waits patiently and reports errors.
+/// If it returns false, a SharedMemoryOperation must continue the call; see its skip_announcement(). That
+/// operation yields, sleeps and reports errors.
 bool try_short_call(Group& group, const Call& call, const transport::Signature& signature,
                     std::uint32_t spins);
 

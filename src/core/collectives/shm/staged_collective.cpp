@@ -114,6 +114,8 @@ void StagedCollective::stage(std::uint64_t chunk, std::byte* own_buffer) const {
     case Collective::allreduce:
     case Collective::reduce: {
       const Part p = part(chunk, call_.count);
+      const bool is_only_reader = call_.collective == Collective::reduce && rank_ == call_.root;
+      if (!sliced_ && !scaled_ && is_only_reader) return;
       if (!sliced_) return put(own_buffer, p.first, p.count);
       // The other ranks do not read the slice that this rank reduces, so it is not copied.
       const Part own = slice_of(p.count, rank_, ranks_);
@@ -146,8 +148,8 @@ void StagedCollective::stage(std::uint64_t chunk, std::byte* own_buffer) const {
   }
 }
 
-/// Fills `scratch` with the addresses of the contributions of all ranks; the offsets are in elements. That of
-/// this rank is read from its input, which is in the cache, unless it was scaled.
+/// Fills `scratch` with the addresses of the contributions of all ranks; the offsets are in elements. This
+/// rank's contribution is read from its input, which is in the cache, unless it was scaled.
 std::span<const void*> StagedCollective::contributions(std::span<std::byte* const> staging_buffers,
                                                        std::size_t buffer_offset, std::size_t input_offset,
                                                        std::span<const void*> scratch) const {

@@ -20,7 +20,7 @@ struct Part {
 Part slice_of(std::size_t elements, Rank rank, Rank ranks);
 
 /// Reduces `count` elements of the contributions of all ranks as the call requires, and writes the result to
-/// each of `outputs`. If `streams` is true, it is written past the caches. Changes the pointers in
+/// each of `outputs`. If `streams` is true, it is written past the caches. It may change the pointers in
 /// `contributions`.
 void reduce_to(std::span<void* const> outputs, const Call& call, std::span<const void*> contributions,
                DType contribution_type, std::size_t count, bool streams);
@@ -44,8 +44,7 @@ class StagedCollective {
   /// The number of chunks. 0 if there are no elements.
   std::uint64_t count() const { return chunks_; }
 
-  /// The elements of a chunk in a buffer, or in a rank's block, of this length. Short blocks have none in
-  /// some chunks.
+  /// Returns the part of an array of `elements` that a chunk covers. It can be empty for a short block.
   Part part(std::uint64_t chunk, std::size_t elements) const;
 
   /// Whether gather() must be called.

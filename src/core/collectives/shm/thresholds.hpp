@@ -5,6 +5,7 @@
 #include <limits>
 
 #include "base/host.hpp"
+#include "collectives/shm/control.hpp"
 #include "tutti/types.hpp"
 
 namespace tutti::collectives::shm {
@@ -12,8 +13,9 @@ namespace tutti::collectives::shm {
 /// Sizes in bytes at which a collective in shared memory changes its method. They must be equal on all ranks
 /// of a node. No method changes the bits of a result. The defaults were measured on AMD Zen 3 and Zen 5.
 struct SizeThresholds {
-  std::size_t slot_bytes = 8192;   ///< largest contribution that is sent together with the arrival flag
-  std::size_t flat_bytes = 16384;  ///< largest contribution of which every rank reduces everything
+  /// Largest contribution that is sent together with the arrival flag. It must not exceed slot_payload.
+  std::size_t slot_bytes = slot_payload;
+  std::size_t flat_bytes = 16384;             ///< largest contribution of which every rank reduces everything
   std::size_t flat_bytes_of_two = 128 << 10;  ///< the same for two ranks
   std::size_t staged_bytes = 16384;  ///< largest allreduce that does not access symmetric buffers directly
   /// Largest allreduce with direct access in which two ranks first copy a half of their input to their
@@ -21,13 +23,13 @@ struct SizeThresholds {
   std::size_t copied_bytes_of_two = (12 << 20) - 1;
   std::size_t stream_bytes = 2 << 20;          ///< smallest output that is written past the caches
   std::size_t stream_bytes_of_two = 12 << 20;  ///< the same for two ranks
-  /// Whether two ranks fill staging buffers with memcpy. On processors of Intel it uses `rep movsb`, which is
+  /// Whether two ranks fill staging buffers with memcpy. On Intel processors it uses `rep movsb`, which is
   /// the fastest way to overwrite cache lines that this core has read last.
   bool memcpy_of_two = false;
 
-  /// The thresholds for processors of Intel, measured on a Xeon (Skylake). There, it costs little to
-  /// overwrite cache lines that another core has read, so two ranks need not avoid that. Stores past the
-  /// caches are no faster than others at any size.
+  /// The thresholds for Intel processors, measured on a Xeon (Skylake). There, two ranks are fastest if each
+  /// reduces everything from staging buffers, or reads the other's symmetric input directly. Non-temporal
+  /// stores are not faster than ordinary ones at any size.
   static SizeThresholds for_intel() {
     constexpr std::size_t any = std::numeric_limits<std::size_t>::max();
     return {.flat_bytes_of_two = any,

@@ -141,7 +141,7 @@ class Loop {
     }
   }
 
-  /// Requests the cache lines for `elements` results that are written later than those at element `at`.
+  /// Prefetches `elements` elements of the target and its copies, write_prefetch_bytes after element `at`.
   template <std::size_t elements>
   static HWY_INLINE void prefetch_targets(const ReduceJob& job, std::size_t at) {
     constexpr std::size_t distance = write_prefetch_bytes / target_bytes;
