@@ -92,6 +92,7 @@ std::vector<collectives::shm::SizeThresholds> all_thresholds() {
           {.slot_bytes = 256,
            .flat_bytes = 1024,
            .flat_bytes_of_two = 2048,
+           .converted_flat_bytes_of_two = 1024,
            .staged_bytes = 1024,
            .copied_bytes_of_two = 8192,
            .stream_bytes = 12'000,

@@ -59,15 +59,19 @@ StagedCollective::StagedCollective(const Call& call, Rank rank, Rank ranks, std:
       ranks_(ranks),
       staged_type_(call.prescale == 1.0 ? call.type : simd::accumulator(call.type, call.op)),
       scaled_(call.prescale != 1.0),
-      streams_(call.input != call.output && limits.streams(call.count * call.element_bytes(), ranks)),
-      uses_memcpy_(ranks == 2 && limits.memcpy_of_two) {
+      streams_(call.input != call.output && limits.streams(call.count * call.element_bytes(), ranks)) {
   const Collective c = call.collective;
   reduces_ = schedule::is_reduction(c);
+  const bool converts = simd::accumulator(call.type, call.op) != call.type;
   // The result of a slice replaces a contribution in a staging buffer, so both must have the
   // same type.
-  sliced_ = !limits.is_flat(call.count * call.element_bytes(), ranks) && !scaled_ && !call.partial_output &&
-            (c == Collective::allreduce || c == Collective::reduce);
+  sliced_ = !limits.is_flat(call.count * call.element_bytes(), ranks, converts) && !scaled_ &&
+            !call.partial_output && (c == Collective::allreduce || c == Collective::reduce);
   gathers_ = sliced_ || !reduces_;
+  // In these calls, each of two ranks stages its data in the same cache lines that it has read before.
+  const bool overwrites_read_lines =
+      c == Collective::allgather || c == Collective::alltoall || (c == Collective::allreduce && !sliced_);
+  uses_memcpy_ = ranks == 2 && limits.memcpy_of_two && overwrites_read_lines;
   std::size_t blocks = schedule::properties_of(c).input_by_rank ? static_cast<std::size_t>(ranks) : 1;
   if (c == Collective::alltoall) blocks = std::max<std::size_t>(1, blocks - 1);  // all but its own
   std::size_t longest = call.count;

@@ -77,8 +77,8 @@ class StagedCollective {
   Rank ranks_;
   DType staged_type_;
   bool scaled_;
-  bool streams_;      ///< whether results are written past the caches
-  bool uses_memcpy_;  ///< see SizeThresholds::memcpy_of_two
+  bool streams_;              ///< whether results are written past the caches
+  bool uses_memcpy_ = false;  ///< see SizeThresholds::memcpy_of_two
   bool sliced_ = false;
   bool gathers_ = false;
   bool reduces_ = false;

@@ -17,6 +17,9 @@ struct SizeThresholds {
   std::size_t slot_bytes = slot_payload;
   std::size_t flat_bytes = 16384;             ///< largest contribution of which every rank reduces everything
   std::size_t flat_bytes_of_two = 128 << 10;  ///< the same for two ranks
+  /// The same for two ranks and a type that is converted to its accumulator type, which costs more
+  /// instructions.
+  std::size_t converted_flat_bytes_of_two = 128 << 10;
   std::size_t staged_bytes = 16384;  ///< largest allreduce that does not access symmetric buffers directly
   /// Largest allreduce with direct access in which two ranks first copy a half of their input to their
   /// output.
@@ -44,8 +47,10 @@ struct SizeThresholds {
   }
 
   /// Whether every rank reduces everything, instead of a slice. That needs one synchronization less.
-  bool is_flat(std::size_t bytes, Rank ranks) const {
-    return bytes <= std::max(slot_bytes, ranks > 2 ? flat_bytes : flat_bytes_of_two);
+  /// `converts` tells whether the accumulator type differs from the element type.
+  bool is_flat(std::size_t bytes, Rank ranks, bool converts) const {
+    const std::size_t of_two = converts ? converted_flat_bytes_of_two : flat_bytes_of_two;
+    return bytes <= std::max(slot_bytes, ranks > 2 ? flat_bytes : of_two);
   }
 
   /// Whether an output is written past the caches. Do not ask this for calls in place: their output was just

@@ -113,16 +113,17 @@ class Loop {
   /// Divides consecutive whole vectors of results if necessary, and stores them from element `at` on.
   template <std::size_t vectors>
   static HWY_INLINE void finish(const ReduceJob& job, const Divide& divisor, V* results, std::size_t at) {
-    if constexpr (divided) {
-      for (std::size_t u = 0; u < vectors; ++u) results[u] = Layout::divide(results[u], divisor);
-    }
-    void* array = job.target;
-    for (std::size_t copy = 0;; array = job.copies[copy++]) {
+    std::byte* const target = static_cast<std::byte*>(job.target) + at * target_bytes;
 #pragma GCC unroll 4
-      for (std::size_t u = 0; u < vectors; ++u)
-        Layout::template store<target_type>(results[u],
-                                            static_cast<std::byte*>(array) + (at + u * step) * target_bytes);
-      if (copy == job.copies.size()) return;
+    for (std::size_t u = 0; u < vectors; ++u) {
+      if constexpr (divided) results[u] = Layout::divide(results[u], divisor);
+      Layout::template store<target_type>(results[u], target + u * step * target_bytes);
+    }
+    // Copying what was stored avoids a second conversion.
+    const hn::CappedTag<std::uint8_t, step * target_bytes> d;
+    for (void* copy : job.copies) {
+      for (std::size_t i = 0; i < vectors * step * target_bytes; i += hn::MaxLanes(d))
+        store_lanes(d, load_lanes(d, target + i), static_cast<std::byte*>(copy) + at * target_bytes + i);
     }
   }
 
