@@ -17,9 +17,8 @@ void pause_processor() {
 }
 
 BackoffLimits BackoffLimits::for_load(unsigned ranks_here, unsigned processors) {
-  // With only 20 yields, ranks fall asleep even in short waits. The system tends to wake a rank on the
-  // processor of the one that wakes it, so that some processors get most of the ranks.
-  return {.spins = ranks_here <= processors ? 2000U : 0U, .yields = 200};
+  if (ranks_here <= processors) return {.spins = 2000, .yields = 200};
+  return {.spins = 0, .yields = 20};
 }
 
 ProcessorMask usable_processor_mask() {

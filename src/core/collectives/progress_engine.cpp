@@ -195,9 +195,6 @@ void ProgressEngine::wait_alone(Operation& operation, Seconds timeout) {
     }
     advance_others(idle.turns >= std::min(turns_before_poll, limits_.yields));
     if (idle.turns++ < limits_.yields) {
-      // On a busy processor, each yield can take milliseconds.
-      if (deadline != Seconds(0) && idle.turns % turns_before_poll == 0 && clock_->now() > deadline)
-        time_out(operation, timeout);
       std::this_thread::yield();
       continue;
     }
