@@ -147,7 +147,7 @@ class PhaseBench {
       const Part own = steps_.is_sliced() ? slice_of(count, world_.rank(), world_.size()) : Part{0, count};
       const std::size_t behind = steps_.is_sliced() ? own.first + own.count : 0;
       copy += time([&] {
-        if (world_.size() == 2 && thresholds_.memcpy_of_two && !steps_.is_sliced()) {
+        if (steps_.uses_memcpy()) {
           std::memcpy(own_buffer, input_.data() + first, count * sizeof(float));
           return;
         }

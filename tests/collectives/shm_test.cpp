@@ -243,7 +243,7 @@ TEST_CASE("consecutive reductions are correct and keep their inputs, whatever bu
       std::vector<int> ordinary(2 * counts.back());
       base::Random common(1);
       base::Random own(2 + static_cast<std::uint64_t>(world.rank()));
-      for (int call = 0; call < 150; ++call) {
+      for (int call = 0; call < 300; ++call) {
         const std::size_t count = counts[common.below(counts.size())];
         const bool to_all = common.below(4) != 0;
         const Rank root = call % ranks;

@@ -185,9 +185,9 @@ void CommunicatorState::run(const Call& call) {
   check(call);
   if (is_on_device(call)) return ProgressEngine::wait(*start_checked(call, true, {}, timeout_));
   shm::Group* const group = node();
-  const bool is_default = call.algorithm.automatic() && !selector_.has_rules_beyond_shm();
-  // select() throws before the call is numbered.
-  const bool in_shared_memory = is_default ? group != nullptr : selector_.select(call).backend == &shm_;
+  // A named algorithm is checked here, so that select() throws before the call is numbered.
+  const bool selects = !call.algorithm.automatic() || (group != nullptr && selector_.has_rules_beyond_shm());
+  const bool in_shared_memory = selects ? selector_.select(call).backend == &shm_ : group != nullptr;
   transport::Signature signature;
   const std::uint32_t sequence = number(call, signature);
   guarded(sequence, [&] {

@@ -41,6 +41,9 @@ class StagedCollective {
   /// Whether each rank reduces one slice of an allreduce or reduce. Otherwise each rank reduces everything.
   bool is_sliced() const { return sliced_; }
 
+  /// Whether stage() copies with memcpy instead of simd::copy().
+  bool uses_memcpy() const { return uses_memcpy_; }
+
   /// The number of chunks. 0 if there are no elements.
   std::uint64_t count() const { return chunks_; }
 
