@@ -156,8 +156,8 @@ class Racer {
 
   collectives::CommunicatorState& state() { return world_.state(); }
 
-  /// Whether there is an MPI library that supports the current call. This includes reduce, which the backend
-  /// `mpi` refuses: with root 0 and separate buffers, it also works in MPICH 4.0.
+  /// Whether the MPI library can be timed for the current collective, type and count. MPI_Reduce can crash in
+  /// MPICH 4.0, but it works as it is called here: with root 0 and not in place.
   bool has_mpi() {
     const transport::MpiCollectives* const mpi = state().transport().mpi_collectives();
     return mpi != nullptr && mpi->supports(call_.type, call_.count);
@@ -190,10 +190,11 @@ class Racer {
     }
   }
 
-  /// Measures the remaining candidates in turns, and `guest` too unless it is null.
-  void run_trial(SizeResult& race, const Trial& trial, Candidate* guest) {
+  /// Times the candidates that are still in the race, alternating between them. If `mpi` is not null, the MPI
+  /// library is timed as well, as a baseline that cannot win.
+  void run_trial(SizeResult& race, const Trial& trial, Candidate* mpi) {
     std::vector<Candidate*> racing;
-    if (guest != nullptr) racing.push_back(guest);
+    if (mpi != nullptr) racing.push_back(mpi);
     double slowest = 0;
     for (Candidate& candidate : race.candidates) {
       if (!candidate.in_race) continue;

@@ -37,11 +37,11 @@ struct SizeResult {
   std::vector<Candidate> candidates;
   std::size_t default_choice[2] = {0, 0};  ///< choice without a tuning profile
   std::size_t winner[2] = {0, 0};          ///< fastest choice
-  /// Median seconds of MPI's own call in the last trial, without the checks that the backend `mpi` adds. It
-  /// is 0 if MPI cannot make this call.
+  /// Median seconds of a direct call of the MPI library, such as MPI_Allreduce. It is 0 if there is no MPI,
+  /// or if it does not support the call.
   double mpi_seconds = 0;
 
-  /// Whether MPI's own call was clearly faster than the fastest choice in canonical order.
+  /// Whether that direct call was more than 3 % faster than tutti's best algorithm with reproducible sums.
   bool is_behind_mpi = false;
 };
 

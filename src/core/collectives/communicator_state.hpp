@@ -55,8 +55,8 @@ class CommunicatorState : private base::NonCopyable {
 
   void set_timeout(Seconds timeout) { timeout_ = timeout; }
 
-  /// Sets the options of a call and returns it. Where the caller has set none, it uses the defaults of the
-  /// session. The result refers to `call`, so it must not be kept longer than that argument.
+  /// Copies `options` into `call`, and uses the session's defaults for those that are not set. Returns a
+  /// reference to `call`, which is valid only as long as that argument.
   const Call& prepare(Call&& call, const CallOptions& options);
 
   /// Executes a call and returns when it is complete.

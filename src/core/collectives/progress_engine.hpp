@@ -97,8 +97,7 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   /// Does the same without the progress lock. The operation must not use a transport, and nothing else of its
   /// communicator may be pending.
   void run_without_lock(Operation& operation, Seconds timeout);
-  /// Does the same as run_without_lock() for a caller that has already spun: first yields the processor, then
-  /// sleeps.
+  /// Waits like run_without_lock(), but without busy-waiting first: it yields the processor, then sleeps.
   void wait_alone(Operation& operation, Seconds timeout);
   /// Starts an operation and returns at once. It makes its first progress inside this call.
   std::shared_ptr<AsyncOperation> add(std::unique_ptr<Operation> operation, Seconds timeout);

@@ -20,7 +20,7 @@ class Selector {
   /// Uses those rules that apply to this communicator, whose ranks are on so many nodes.
   void use_profile(const TuningProfile& profile, Rank nodes);
 
-  /// Whether a rule of the tuning profile selects another backend than shared memory.
+  /// Whether the tuning profile selects a backend other than shared memory for any call.
   bool has_rules_beyond_shm() const { return has_rules_beyond_shm_; }
 
   struct Selection {

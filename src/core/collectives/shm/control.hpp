@@ -20,7 +20,7 @@ inline constexpr std::size_t slot_payload = 8192;
 /// n.
 inline constexpr std::size_t slots_per_rank = 2;
 
-/// Largest contribution in bytes that fits into the cache line of the arrival flag.
+/// Bytes of input data that fit into the first cache line of an ArrivalSlot, after its two header fields.
 inline constexpr std::size_t short_payload_bytes = 48;
 
 /// Tells the other ranks that a rank has started an operation. The rank avoids reading its own slot, because
@@ -28,11 +28,11 @@ inline constexpr std::size_t short_payload_bytes = 48;
 struct alignas(128) ArrivalSlot {
   std::atomic<std::uint64_t> operation;  ///< 1 + number of the operation; written after the other members
   std::uint64_t signature;               ///< hash of the call's signature
-  /// Holds a contribution that fits. If the contribution is not sent in the slot at all, it holds the
-  /// addresses of the rank's buffers; see SharedMemoryOperation::BufferAddresses.
+  /// Holds the rank's input if that has at most short_payload_bytes. If the input is too long for the slot,
+  /// this holds the addresses of the rank's input and output buffers instead.
   std::array<std::byte, short_payload_bytes> short_payload;
-  /// Holds a longer contribution. It does not share cache lines with the flag, which waiting ranks keep
-  /// reading.
+  /// Holds inputs that are too long for `short_payload`. It starts on a new cache line, because waiting ranks
+  /// poll the line of `operation`.
   alignas(128) std::array<std::byte, slot_payload> payload;
 };
 

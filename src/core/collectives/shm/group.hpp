@@ -74,7 +74,7 @@ class Group {
     wake();
   }
 
-  /// Records that the current operation is complete on this rank, and makes the next one current.
+  /// Marks the running collective as complete on this rank, so that the next one can start.
   void leave() { own().status.left.store(++current, std::memory_order_release); }
 
   /// Wakes all ranks that sleep until this one makes progress. Without a fence, this can miss a rank that is

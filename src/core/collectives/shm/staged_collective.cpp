@@ -19,7 +19,7 @@ constexpr std::size_t line_elements = 64;
 /// Bytes that are reduced at a time before they are written past the caches. They fit into the L1 cache.
 constexpr std::size_t stream_block = 8192;
 
-/// Does the work of reduce_to() if the result is written past the caches.
+/// Implements reduce_to() with non-temporal stores.
 [[gnu::noinline]] void stream_to(std::span<void* const> outputs, const Call& call,
                                  std::span<const void*> contributions, DType contribution_type,
                                  std::size_t count) {
@@ -190,7 +190,7 @@ void StagedCollective::reduce(std::uint64_t chunk, std::span<std::byte* const> s
               staged_type_, p.count, streams_);
     return;
   }
-  // Other ranks read the result in the staging buffer next, so it is never written past the caches.
+  // Other ranks read the result from the staging buffer next, so it must stay in the cache.
   const Part s = slice_of(p.count, rank_, ranks_);
   std::byte* const result = result_buffer(rank_, staging_buffers) + s.first * size;
   const std::array<void*, 2> targets{result, wanted ? output + (p.first + s.first) * size : nullptr};

@@ -19,9 +19,8 @@ struct Part {
 /// ranks do not write to the same cache line.
 Part slice_of(std::size_t elements, Rank rank, Rank ranks);
 
-/// Reduces `count` elements of the contributions of all ranks as the call requires, and writes the result to
-/// each of `outputs`. If `streams` is true, it is written past the caches. It may change the pointers in
-/// `contributions`.
+/// Combines `count` elements from every rank with the op of `call`, and writes the result to each of
+/// `outputs`. If `streams` is true, it uses non-temporal stores and advances the pointers in `contributions`.
 void reduce_to(std::span<void* const> outputs, const Call& call, std::span<const void*> contributions,
                DType contribution_type, std::size_t count, bool streams);
 
@@ -80,7 +79,7 @@ class StagedCollective {
   Rank ranks_;
   DType staged_type_;
   bool scaled_;
-  bool streams_;              ///< whether results are written past the caches
+  bool streams_;              ///< whether results are written with non-temporal stores
   bool uses_memcpy_ = false;  ///< see SizeThresholds::memcpy_of_two
   bool sliced_ = false;
   bool gathers_ = false;

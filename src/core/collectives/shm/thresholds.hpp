@@ -17,14 +17,14 @@ struct SizeThresholds {
   std::size_t slot_bytes = slot_payload;
   std::size_t flat_bytes = 16384;             ///< largest contribution of which every rank reduces everything
   std::size_t flat_bytes_of_two = 128 << 10;  ///< the same for two ranks
-  /// The same for two ranks and a type that is converted to its accumulator type, which costs more
-  /// instructions.
+  /// Replaces flat_bytes_of_two for reductions that compute in a wider type, such as bf16 sums in fp32. These
+  /// need more arithmetic, so dividing the work between the ranks pays off earlier.
   std::size_t converted_flat_bytes_of_two = 128 << 10;
   std::size_t staged_bytes = 16384;  ///< largest allreduce that does not access symmetric buffers directly
-  /// Largest allreduce with direct access in which two ranks first copy a half of their input to their
-  /// output.
+  /// Largest allreduce of two ranks in symmetric memory in which each first copies half of its input to its
+  /// output. The other rank then adds to that half in place.
   std::size_t copied_bytes_of_two = (12 << 20) - 1;
-  std::size_t stream_bytes = 2 << 20;          ///< smallest output that is written past the caches
+  std::size_t stream_bytes = 2 << 20;          ///< smallest output written with non-temporal stores
   std::size_t stream_bytes_of_two = 12 << 20;  ///< the same for two ranks
   /// Whether two ranks fill staging buffers with memcpy. On Intel processors it uses `rep movsb`, which is
   /// the fastest way to overwrite cache lines that this core has read last.
@@ -53,8 +53,8 @@ struct SizeThresholds {
     return bytes <= std::max(slot_bytes, ranks > 2 ? flat_bytes : of_two);
   }
 
-  /// Whether an output is written past the caches. Do not ask this for calls in place: their output was just
-  /// read, so it is in the caches already.
+  /// Whether an output is written with non-temporal stores. Do not ask this for calls in place: their output
+  /// was just read, so it is in the caches already.
   bool streams(std::size_t bytes, Rank ranks) const {
     return bytes >= (ranks > 2 ? stream_bytes : stream_bytes_of_two);
   }

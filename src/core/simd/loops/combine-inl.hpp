@@ -119,7 +119,7 @@ class Loop {
       if constexpr (divided) results[u] = Layout::divide(results[u], divisor);
       Layout::template store<target_type>(results[u], target + u * step * target_bytes);
     }
-    // Copying what was stored avoids a second conversion.
+    // The further outputs are copied from the first, so that results are converted to their type only once.
     const hn::CappedTag<std::uint8_t, step * target_bytes> d;
     for (void* copy : job.copies) {
       for (std::size_t i = 0; i < vectors * step * target_bytes; i += hn::MaxLanes(d))
