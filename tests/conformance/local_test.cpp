@@ -127,12 +127,13 @@ TEST_CASE("collectives over several nodes give the bits of the reference") {
                                                        {0, 0, 0, 3, 3, 3},
                                                        {0, 1, 0, 1}};
   std::size_t run = 0;
+  std::size_t jobs = 0;
   for (const auto& nodes : layouts) {
     for (std::uint64_t group = 1; group <= amount(1U, 3U); ++group) {
       base::Random random(group, 13);
       auto options = options_of(random);
       options.shared_memory = true;
-      options.thresholds = all_thresholds()[run % 5 % all_thresholds().size()];
+      options.thresholds = all_thresholds()[jobs++ % all_thresholds().size()];
       options.nodes = nodes;
       options.core.shared_cell = 4096;
       const auto ranks = static_cast<Rank>(nodes.size());

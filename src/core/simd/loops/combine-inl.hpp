@@ -59,8 +59,11 @@ class Loop {
   static constexpr bool slow_half =
       (source_type == DType::f16 || target_type == DType::f16) && !TUTTI_KERNEL_NATIVE_F16;
   static constexpr bool slow_division = divided && std::is_integral_v<typename Layout::Lane>;
-  /// Number of vectors that fixed() processes together. If each needs many instructions, it is one.
-  static constexpr std::size_t unroll = HWY_TARGET == HWY_SCALAR || slow_half || slow_division ? 1 : 4;
+  /// Whether each vector needs so many instructions that the loop does not wait for memory. Such a loop is
+  /// not unrolled, does not prefetch, and writes only the target. The copies of the job are made afterwards.
+  static constexpr bool compute_bound = HWY_TARGET == HWY_SCALAR || slow_half || slow_division;
+  /// Number of vectors that fixed() processes together.
+  static constexpr std::size_t unroll = compute_bound ? 1 : 4;
 
   /// The elements [at, end) that a loop processes. They are whole vectors, or less than one vector.
   struct Range {
@@ -119,6 +122,7 @@ class Loop {
       if constexpr (divided) results[u] = Layout::divide(results[u], divisor);
       Layout::template store<target_type>(results[u], target + u * step * target_bytes);
     }
+    if constexpr (compute_bound) return;
     // The further outputs are copied from the first, so that results are converted to their type only once.
     const hn::CappedTag<std::uint8_t, step * target_bytes> d;
     for (void* copy : job.copies) {
@@ -138,6 +142,7 @@ class Loop {
       const std::size_t offset = range.at * target_bytes;
       const std::size_t bytes = (range.end - range.at) * target_bytes;
       store_first_bytes(static_cast<std::byte*>(job.target) + offset, buffer, bytes);
+      if constexpr (compute_bound) return;
       for (void* copy : job.copies) store_first_bytes(static_cast<std::byte*>(copy) + offset, buffer, bytes);
     }
   }
@@ -146,7 +151,7 @@ class Loop {
   template <std::size_t elements>
   static HWY_INLINE void prefetch_targets(const ReduceJob& job, std::size_t at) {
     constexpr std::size_t distance = write_prefetch_bytes / target_bytes;
-    if (at + distance + elements > job.count) return;
+    if (compute_bound || at + distance + elements > job.count) return;
     const std::size_t offset = (at + distance) * target_bytes;
     prefetch_for_writing(static_cast<std::byte*>(job.target) + offset, elements * target_bytes);
     for (void* copy : job.copies)
@@ -283,11 +288,17 @@ class Loop {
 
   /// Reduces the elements before the first aligned vector, then whole vectors, then the rest.
   static void run(const ReduceJob& job, std::size_t (*whole_vectors)(const ReduceJob&, Range)) {
-    if (job.count < step) return part(job, {0, job.count});
-    const std::size_t first = head(job);
-    if (first != 0) part(job, {0, first});
-    const std::size_t done = whole_vectors(job, {first, job.count});
-    if (done < job.count) part(job, {done, job.count});
+    if (job.count < step) {
+      part(job, {0, job.count});
+    } else {
+      const std::size_t first = head(job);
+      if (first != 0) part(job, {0, first});
+      const std::size_t done = whole_vectors(job, {first, job.count});
+      if (done < job.count) part(job, {done, job.count});
+    }
+    if constexpr (compute_bound) {
+      for (void* copy : job.copies) simd::copy(copy, job.target, job.count * target_bytes);
+    }
   }
 };
 
