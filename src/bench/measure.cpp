@@ -103,24 +103,24 @@ class Bench {
     bytes = std::max(shape_.in, shape_.out) * size_of(options_.type);
     Row row{.bytes = bytes, .count = shape_.count};
     const std::size_t iterations = row.iterations = iterations_for(options_, bytes);
-    std::vector<double> ours;
-    std::vector<double> mpis;
+    std::vector<Interval> ours;
+    std::vector<Interval> mpis;
     std::size_t wrong = 0;
     std::size_t mpi_wrong = 0;
     for (std::size_t i = 0; i < options_.warmup + iterations; ++i) {
       // Our call is first in every other iteration, MPI's in the others.
       for (const bool native : {i % 2 == 0, i % 2 != 0}) {
         if (native && native_ == nullptr) continue;
-        const double seconds = sample(native, false, i);
+        const Interval interval = sample(native, false, i);
         if (i < options_.warmup) continue;
-        (native ? mpis : ours).push_back(seconds);
+        (native ? mpis : ours).push_back(interval);
         if (options_.check && i + 2 >= options_.warmup + iterations)
           (native ? mpi_wrong : wrong) += count_wrong(native, false, i);
       }
     }
-    row.out_of_place = timing(std::move(ours), wrong, bytes, checks(false, false));
+    row.out_of_place = timing(ours, wrong, bytes, checks(false, false));
     if (native_ != nullptr) {
-      row.mpi = timing(std::move(mpis), mpi_wrong, bytes, checks(true, false));
+      row.mpi = timing(mpis, mpi_wrong, bytes, checks(true, false));
       row.ratio = row.mpi->spread.median / row.out_of_place.spread.median;
     } else if (options_.in_place && has_in_place(options_.collective)) {
       row.in_place = in_place(iterations, bytes);
@@ -148,14 +148,14 @@ class Bench {
   }
 
   Timing in_place(std::size_t iterations, std::uint64_t bytes) {
-    std::vector<double> samples;
+    std::vector<Interval> samples;
     std::size_t wrong = 0;
     for (std::size_t i = 0; i < options_.warmup + iterations; ++i) {
-      const double seconds = sample(false, true, i);
-      if (i >= options_.warmup) samples.push_back(seconds);
+      const Interval interval = sample(false, true, i);
+      if (i >= options_.warmup) samples.push_back(interval);
       if (options_.check && i + 2 >= options_.warmup + iterations) wrong += count_wrong(false, true, i);
     }
-    return timing(std::move(samples), wrong, bytes, checks(false, true));
+    return timing(samples, wrong, bytes, checks(false, true));
   }
 
   std::span<std::byte> input(bool native, bool in_place) const {
@@ -178,8 +178,10 @@ class Bench {
     return {output_.data() + offset, bytes};
   }
 
-  /// Returns the seconds of one call on this rank.
-  double sample(bool native, bool in_place, std::uint64_t iteration) {
+  std::size_t calls_in_sample() const { return options_.mode == Mode::batch ? batch_calls : 1; }
+
+  /// Makes the calls of one sample, and returns when this rank began and ended them.
+  Interval sample(bool native, bool in_place, std::uint64_t iteration) {
     const auto in = input(native, in_place);
     const auto out = output(native, in_place);
     const bool broadcasts = options_.collective == Collective::broadcast;
@@ -187,15 +189,14 @@ class Bench {
     if (options_.check && !broadcasts) invalidate(out, in);
     write_there(native, in_place, in, out);
     world_.barrier();
-    const std::size_t calls = options_.mode == Mode::batch ? batch_calls : 1;
     const Seconds begin = clock_.now();
-    for (std::size_t i = 0; i < calls; ++i)
+    for (std::size_t i = 0; i < calls_in_sample(); ++i)
       native ? call_native(in.data(), out.data()) : call_there(in_place, in.data(), out.data());
     if (options_.device_memory && !native) options_.device_memory->wait();
-    const double seconds = (clock_.now() - begin).count() / static_cast<double>(calls);
+    const Seconds end = clock_.now();
     if (options_.device_memory && !native)
       options_.device_memory->read(out.data(), output_.call_address(out.data()), out.size());
-    return seconds;
+    return {begin, end};
   }
 
   /// Copies the input and output to the memory that the collective uses.
@@ -272,8 +273,9 @@ class Bench {
   }
 
   /// Collective. Summarizes samples. The time of a call is that of its slowest rank.
-  Timing timing(std::vector<double> samples, std::size_t wrong, std::uint64_t bytes, bool checked) {
-    world_.allreduce(std::span(samples), Op::max);
+  Timing timing(std::span<const Interval> intervals, std::size_t wrong, std::uint64_t bytes, bool checked) {
+    std::vector<double> samples = durations_of(world_, intervals);
+    for (double& seconds : samples) seconds /= static_cast<double>(calls_in_sample());
     std::uint64_t all_wrong = wrong;
     world_.allreduce(std::span(&all_wrong, 1), Op::sum);
     Timing timing{.spread = spread_of(std::move(samples)), .wrong_elements = all_wrong, .checked = checked};
@@ -370,6 +372,18 @@ Spread spread_of(std::vector<double> samples) {
   std::sort(samples.begin(), samples.end());
   return {percentile(samples, 0.01), percentile(samples, 0.25), percentile(samples, 0.5),
           percentile(samples, 0.75), percentile(samples, 0.99)};
+}
+
+std::vector<double> durations_of(Communicator& world, std::span<const Interval> calls) {
+  const bool shares_processors = world.state().node() != nullptr &&
+                                 static_cast<unsigned>(world.size()) > world.state().runtime().processors;
+  std::vector<double> begins;
+  for (const Interval& call : calls) begins.push_back(call.begin.count());
+  if (shares_processors) world.allreduce(std::span(begins), Op::min);
+  std::vector<double> seconds;
+  for (std::size_t i = 0; i < calls.size(); ++i) seconds.push_back(calls[i].end.count() - begins[i]);
+  world.allreduce(std::span(seconds), Op::max);
+  return seconds;
 }
 
 double slowest_median(Communicator& world, std::vector<double> samples) {

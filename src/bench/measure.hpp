@@ -97,6 +97,18 @@ struct Spread {
 double percentile(std::span<const double> sorted, double q);
 /// Returns the percentiles of samples in any order.
 Spread spread_of(std::vector<double> samples);
+
+/// The times at which a rank began and ended a call, on a clock that the ranks of a node share.
+struct Interval {
+  Seconds begin;
+  Seconds end;
+};
+
+/// Collective. Returns the seconds that each call took on its slowest rank.
+///
+/// If all ranks are on one node and outnumber its processors, a call lasts from the first rank's begin to the
+/// last rank's end instead. There, one rank may do much of the work before the next gets to read the clock.
+std::vector<double> durations_of(Communicator& world, std::span<const Interval> calls);
 /// Collective. Replaces each sample by that of the slowest rank, and returns their median.
 double slowest_median(Communicator& world, std::vector<double> samples);
 /// Returns the geometric mean of positive numbers; 1 if there are none.

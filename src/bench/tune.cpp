@@ -204,19 +204,18 @@ class Racer {
     std::size_t samples = trial.samples;
     if (slowest > 0)
       samples = std::clamp<std::size_t>(static_cast<std::size_t>(options_.seconds / slowest), 3, samples);
-    for (Candidate* candidate : racing) {
-      candidate->samples.clear();
-      sample(*candidate);  // sets up what the candidate needs, and warms the caches
-    }
+    // The first call sets up what a candidate needs, and warms the caches.
+    for (const Candidate* candidate : racing) sample(*candidate);
+    std::vector<std::vector<Interval>> intervals(racing.size());
     for (std::size_t i = 0; i < samples; ++i) {
-      for (std::size_t c = 0; c < racing.size(); ++c) {
-        Candidate& candidate = *racing[(c + i) % racing.size()];
-        candidate.samples.push_back(sample(candidate));
+      for (std::size_t turn = 0; turn < racing.size(); ++turn) {
+        const std::size_t c = (turn + i) % racing.size();
+        intervals[c].push_back(sample(*racing[c]));
       }
     }
-    for (Candidate* candidate : racing) {
-      world_.allreduce(std::span(candidate->samples), Op::max);
-      candidate->median = spread_of(candidate->samples).median;
+    for (std::size_t c = 0; c < racing.size(); ++c) {
+      racing[c]->samples = durations_of(world_, intervals[c]);
+      racing[c]->median = spread_of(racing[c]->samples).median;
     }
     if (trial.stay > 1) drop_out(race, trial);
   }
@@ -261,9 +260,9 @@ class Racer {
            half(candidate, true) < required_speedup * half(other, true);
   }
 
-  /// Returns the seconds of one call on this rank, after it has written its input. A candidate without a
-  /// backend stands for MPI's own call.
-  double sample(const Candidate& candidate) {
+  /// Writes the input, and returns when this rank began and ended one call. A candidate without a backend
+  /// stands for MPI's own call.
+  Interval sample(const Candidate& candidate) {
     collectives::Call call = in_order(true);
     call.algorithm = candidate.choice;
     const std::uint64_t bytes = collectives::message_bytes(call_, world_.size());
@@ -281,7 +280,7 @@ class Racer {
     } else {
       state().run(call);
     }
-    return (clock_.now() - begin).count();
+    return {begin, clock_.now()};
   }
 
   Communicator& world_;

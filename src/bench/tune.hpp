@@ -23,7 +23,7 @@ struct TuneOptions {
 /// A backend and algorithm that can carry out a collective, and its measured time.
 struct Candidate {
   collectives::AlgorithmChoice choice;
-  std::vector<double> samples = {};  ///< seconds of the slowest rank, from the last trial
+  std::vector<double> samples = {};  ///< seconds of each call of the last trial
   double median = 0;                 ///< their median
   bool canonical = false;            ///< whether it may be used for calls in canonical order
   bool in_race = true;               ///< false once it was too slow in a trial

@@ -38,6 +38,27 @@ TEST_CASE("every collective is measured with correct results, for both kinds of 
   }
 }
 
+TEST_CASE(
+    "a call lasts from the first begin to the last end only if the ranks of one node share processors") {
+  const auto durations = [](unsigned processors, std::vector<std::int32_t> nodes) {
+    std::vector<double> found;
+    const LocalOptions options{.shared_memory = true, .nodes = std::move(nodes), .processors = processors};
+    run_local(3, options, [&](Communicator& world) {
+      const Seconds rank(world.rank());
+      // The ranks make the first call one after the other. They begin the second together.
+      const std::vector<Interval> calls{{Seconds(100) + rank, Seconds(101) + rank},
+                                        {Seconds(200), Seconds(205) - rank}};
+      const std::vector<double> seconds = durations_of(world, calls);
+      if (world.rank() == 2) found = seconds;
+    });
+    return found;
+  };
+  CHECK(durations(1, {0, 0, 0}) == std::vector{3.0, 5.0});
+  CHECK(durations(3, {0, 0, 0}) == std::vector{1.0, 5.0});
+  // The clocks of different nodes cannot be compared.
+  CHECK(durations(1, {0, 0, 2}) == std::vector{1.0, 5.0});
+}
+
 TEST_CASE("busbw is computed from the bytes that a link must carry") {
   CHECK(bus_factor(Collective::allreduce, 4) == 1.5);
   CHECK(bus_factor(Collective::allgather, 4) == 0.75);

@@ -65,8 +65,9 @@ void run_rank(std::unique_ptr<transport::Transport> endpoint, Rank ranks, const 
   runtime->log = base::Log(base::level_from(options.core.log_level), "tutti");
   runtime->profile = options.profile;
   runtime->thresholds = options.thresholds;
+  runtime->processors = options.processors;
   if (options.devices) runtime->devices = options.devices(endpoint->rank());
-  const auto limits = base::BackoffLimits::for_load(static_cast<unsigned>(ranks), base::usable_processors());
+  const auto limits = base::BackoffLimits::for_load(static_cast<unsigned>(ranks), options.processors);
   runtime->progress = std::make_shared<collectives::ProgressEngine>(
       std::make_shared<base::SteadyClock>(), limits,
       options.background_thread ? collectives::ProgressMode::background_thread

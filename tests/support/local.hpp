@@ -6,6 +6,7 @@
 #include <vector>
 
 #include "base/options.hpp"
+#include "base/wait.hpp"
 #include "collectives/devices.hpp"
 #include "collectives/shm/thresholds.hpp"
 #include "collectives/tuning_profile.hpp"
@@ -24,7 +25,8 @@ struct LocalOptions {
   bool tcp = false;
   bool shared_memory = false;  ///< ranks share memory like processes of one node
   collectives::shm::SizeThresholds thresholds = collectives::shm::SizeThresholds::for_this_processor();
-  std::vector<std::int32_t> nodes = {};         ///< the node of each rank; empty: one node
+  std::vector<std::int32_t> nodes = {};             ///< the node of each rank; empty: one node
+  unsigned processors = base::usable_processors();  ///< how many processors tutti believes a node has
   bool background_thread = false;               ///< a thread of each rank advances asynchronous operations
   std::optional<base::EmulatedLink> link = {};  ///< emulated link of every rank
   FaultPlan faults = {};                        ///< faults on every rank
