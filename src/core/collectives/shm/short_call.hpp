@@ -7,13 +7,14 @@
 #include "collectives/shm/group.hpp"
 #include "collectives/shm/thresholds.hpp"
 
-/// The fast path of a blocking allreduce, reduce or broadcast whose contributions fit into the arrival slots.
+/// The fast path of a blocking allreduce, reduce or broadcast whose contributions fit into an ArrivalSlot.
 /// It creates no Operation, which would take longer than the transfer between the cores.
 ///
-/// The other ranks see the same steps as those of a SharedMemoryOperation, so they may use either.
+/// It is compatible with SharedMemoryOperation, so each rank may use either. Both begin with
+/// Group::announce().
 namespace tutti::collectives::shm {
 
-/// Whether try_short_call() supports a call. No earlier operation of the group may be incomplete.
+/// Whether try_short_call() supports a call. It does not while an earlier operation is incomplete.
 inline bool is_short_call(const Call& call, const Group& group, const SizeThresholds& limits) {
   return !schedule::is_by_rank(call.collective) && call.prescale == 1.0 && group.current == group.next &&
          call.count * call.element_bytes() <= std::min(limits.slot_bytes, group.buffer_bytes());

@@ -53,25 +53,25 @@ Part slice_of(std::size_t elements, Rank rank, Rank ranks) {
 }
 
 StagedCollective::StagedCollective(const Call& call, Rank rank, Rank ranks, std::size_t buffer_bytes,
-                                   const SizeThresholds& limits)
+                                   const SizeThresholds& thresholds)
     : call_(call),
       rank_(rank),
       ranks_(ranks),
       staged_type_(call.prescale == 1.0 ? call.type : simd::accumulator(call.type, call.op)),
       scaled_(call.prescale != 1.0),
-      streams_(call.input != call.output && limits.streams(call.count * call.element_bytes(), ranks)) {
+      streams_(call.input != call.output && thresholds.streams(call.count * call.element_bytes(), ranks)) {
   const Collective c = call.collective;
   reduces_ = schedule::is_reduction(c);
   const bool converts = simd::accumulator(call.type, call.op) != call.type;
   // The result of a slice replaces a contribution in a staging buffer, so both must have the
   // same type.
-  sliced_ = !limits.is_flat(call.count * call.element_bytes(), ranks, converts) && !scaled_ &&
+  sliced_ = !thresholds.is_flat(call.count * call.element_bytes(), ranks, converts) && !scaled_ &&
             !call.partial_output && (c == Collective::allreduce || c == Collective::reduce);
   gathers_ = sliced_ || !reduces_;
   // In these calls, each of two ranks stages its data in the same cache lines that it has read before.
   const bool overwrites_read_lines =
       c == Collective::allgather || c == Collective::alltoall || (c == Collective::allreduce && !sliced_);
-  uses_memcpy_ = ranks == 2 && limits.memcpy_of_two && overwrites_read_lines;
+  uses_memcpy_ = ranks == 2 && thresholds.memcpy_of_two && overwrites_read_lines;
   std::size_t blocks = schedule::properties_of(c).input_by_rank ? static_cast<std::size_t>(ranks) : 1;
   if (c == Collective::alltoall) blocks = std::max<std::size_t>(1, blocks - 1);  // all but its own
   std::size_t longest = call.count;
@@ -79,26 +79,27 @@ StagedCollective::StagedCollective(const Call& call, Rank rank, Rank ranks, std:
   const std::size_t bytes = size_of(staged_type_) * blocks;
   total_bytes_ = longest * bytes;
   if (total_bytes_ <= buffer_bytes) {
-    chunk_ = longest;
+    chunk_elements_ = longest;
     chunks_ = longest == 0 ? 0 : 1;
     return;
   }
   const std::size_t most = std::max<std::size_t>(1, buffer_bytes / bytes);
   chunks_ = base::ceil_div(longest, most);
   // Chunks have equal sizes, so that no rank waits for a long one. Long chunks are multiples of cache lines.
-  chunk_ = std::min(most, base::ceil_div(base::ceil_div(longest, chunks_), line_elements) * line_elements);
-  chunks_ = base::ceil_div(longest, chunk_);
+  chunk_elements_ =
+      std::min(most, base::ceil_div(base::ceil_div(longest, chunks_), line_elements) * line_elements);
+  chunks_ = base::ceil_div(longest, chunk_elements_);
 }
 
 // The first chunk is at the end of the buffer. Programs write their input from its beginning, so its end is
 // most likely still in the cache.
 Part StagedCollective::part(std::uint64_t chunk, std::size_t elements) const {
-  const std::size_t first = std::min<std::size_t>(elements, (chunks_ - 1 - chunk) * chunk_);
-  return {first, std::min(elements - first, chunk_)};
+  const std::size_t first = std::min<std::size_t>(elements, (chunks_ - 1 - chunk) * chunk_elements_);
+  return {first, std::min(elements - first, chunk_elements_)};
 }
 
 /// Copies elements of the input to a staging buffer and scales them if the call requires that.
-void StagedCollective::put(std::byte* buffer, std::size_t first, std::size_t count) const {
+void StagedCollective::copy_to_staging(std::byte* buffer, std::size_t first, std::size_t count) const {
   const auto* from = static_cast<const std::byte*>(call_.input) + first * call_.element_bytes();
   if (count == 0) return;
   if (scaled_) {
@@ -120,24 +121,24 @@ void StagedCollective::stage(std::uint64_t chunk, std::byte* own_buffer) const {
       const Part p = part(chunk, call_.count);
       const bool is_only_reader = call_.collective == Collective::reduce && rank_ == call_.root;
       if (!sliced_ && !scaled_ && is_only_reader) return;
-      if (!sliced_) return put(own_buffer, p.first, p.count);
+      if (!sliced_) return copy_to_staging(own_buffer, p.first, p.count);
       // The other ranks do not read the slice that this rank reduces, so it is not copied.
       const Part own = slice_of(p.count, rank_, ranks_);
       const std::size_t behind = own.first + own.count;
-      put(own_buffer, p.first, own.first);
-      put(own_buffer + behind * size_of(staged_type_), p.first + behind, p.count - behind);
+      copy_to_staging(own_buffer, p.first, own.first);
+      copy_to_staging(own_buffer + behind * size_of(staged_type_), p.first + behind, p.count - behind);
       return;
     }
     case Collective::allgather: {
       const Part p = part(chunk, call_.block_count(rank_));
-      put(own_buffer, p.first, p.count);
+      copy_to_staging(own_buffer, p.first, p.count);
       return;
     }
     case Collective::alltoall: {
       const Part p = part(chunk, call_.count);
       for (Rank i = 1; i < ranks_; ++i) {
-        put(own_buffer + p.count * size_of(staged_type_) * static_cast<std::size_t>(i - 1),
-            call_.block_start((rank_ + i) % ranks_) + p.first, p.count);
+        copy_to_staging(own_buffer + p.count * size_of(staged_type_) * static_cast<std::size_t>(i - 1),
+                        call_.block_start((rank_ + i) % ranks_) + p.first, p.count);
       }
       return;
     }
@@ -145,8 +146,8 @@ void StagedCollective::stage(std::uint64_t chunk, std::byte* own_buffer) const {
       for (Rank r = 0; r < ranks_; ++r) {
         const Part p = part(chunk, call_.count);
         if (r == rank_ && !scaled_) continue;
-        put(own_buffer + p.count * size_of(staged_type_) * static_cast<std::size_t>(r),
-            call_.block_start(r) + p.first, p.count);
+        copy_to_staging(own_buffer + p.count * size_of(staged_type_) * static_cast<std::size_t>(r),
+                        call_.block_start(r) + p.first, p.count);
       }
       return;
   }
@@ -197,11 +198,11 @@ void StagedCollective::reduce(std::uint64_t chunk, std::span<std::byte* const> s
   reduce_to(std::span(targets).first(wanted && !streams_ ? 2 : 1), call_,
             contributions(staging_buffers, s.first, p.first + s.first, scratch), staged_type_, s.count,
             false);
-  if (wanted && streams_) install(output + (p.first + s.first) * size, result, s.count * size);
+  if (wanted && streams_) copy_to_output(output + (p.first + s.first) * size, result, s.count * size);
 }
 
 /// Copies a result to the output. Large results bypass the caches, because they would not fit anyway.
-void StagedCollective::install(std::byte* to, const std::byte* from, std::size_t bytes) const {
+void StagedCollective::copy_to_output(std::byte* to, const std::byte* from, std::size_t bytes) const {
   if (!streams_) return simd::copy(to, from, bytes);
   simd::copy_nontemporal(to, from, bytes);
   simd::flush_nontemporal();
@@ -219,15 +220,16 @@ void StagedCollective::gather(std::uint64_t chunk, std::span<std::byte* const> s
       for (Rank i = 1; i < ranks_; ++i) {
         const Rank r = (rank_ + i) % ranks_;
         const Part s = slice_of(p.count, r, ranks_);
-        install(output + (p.first + s.first) * size, result_buffer(r, staging_buffers) + s.first * size,
-                s.count * size);
+        copy_to_output(output + (p.first + s.first) * size,
+                       result_buffer(r, staging_buffers) + s.first * size, s.count * size);
       }
       return;
     }
     case Collective::broadcast: {
       if (rank_ == call_.root) return;
       const Part p = part(chunk, call_.count);
-      install(output + p.first * size, staging_buffers[static_cast<std::size_t>(call_.root)], p.count * size);
+      copy_to_output(output + p.first * size, staging_buffers[static_cast<std::size_t>(call_.root)],
+                     p.count * size);
       return;
     }
     case Collective::alltoall:
@@ -239,7 +241,7 @@ void StagedCollective::gather(std::uint64_t chunk, std::span<std::byte* const> s
         const std::byte* const from =
             r == rank_ ? static_cast<const std::byte*>(call_.input) + (call_.block_start(r) + p.first) * size
                        : staging_buffers[static_cast<std::size_t>(r)] + p.count * size * (distance - 1);
-        install(output + (call_.block_start(r) + p.first) * size, from, p.count * size);
+        copy_to_output(output + (call_.block_start(r) + p.first) * size, from, p.count * size);
       }
       return;
     case Collective::allgather:
@@ -248,10 +250,10 @@ void StagedCollective::gather(std::uint64_t chunk, std::span<std::byte* const> s
         const Part p = part(chunk, call_.block_count(r));
         std::byte* const to = output + (call_.block_start(r) + p.first) * size;
         if (r != rank_) {
-          install(to, staging_buffers[static_cast<std::size_t>(r)], p.count * size);
+          copy_to_output(to, staging_buffers[static_cast<std::size_t>(r)], p.count * size);
         } else if (const auto* from = static_cast<const std::byte*>(call_.input) + p.first * size;
                    from != to) {
-          install(to, from, p.count * size);
+          copy_to_output(to, from, p.count * size);
         }
       }
       return;

@@ -9,14 +9,14 @@
 
 namespace tutti::collectives::shm {
 
-/// `count` elements from `first` on.
+/// A range of `count` elements that begins at index `first`.
 struct Part {
   std::size_t first = 0;
   std::size_t count = 0;
 };
 
-/// The slice of a buffer that a rank reduces for all others. Slices are multiples of 64 elements, so that
-/// ranks do not write to the same cache line.
+/// The slice of a buffer that a rank reduces for all others. Slices begin at multiples of 64 elements, so
+/// that ranks do not write to the same cache line.
 Part slice_of(std::size_t elements, Rank rank, Rank ranks);
 
 /// Combines `count` elements from every rank with the op of `call`, and writes the result to each of
@@ -35,7 +35,7 @@ class StagedCollective {
  public:
   /// `call` must outlive the object.
   StagedCollective(const Call& call, Rank rank, Rank ranks, std::size_t buffer_bytes,
-                   const SizeThresholds& limits);
+                   const SizeThresholds& thresholds);
 
   /// Whether each rank reduces one slice of an allreduce or reduce. Otherwise each rank reduces everything.
   bool is_sliced() const { return sliced_; }
@@ -46,7 +46,8 @@ class StagedCollective {
   /// The number of chunks. 0 if there are no elements.
   std::uint64_t count() const { return chunks_; }
 
-  /// Returns the part of an array of `elements` that a chunk covers. It can be empty for a short block.
+  /// Returns the part of an array of `elements` that a chunk covers. Chunk 0 is at the end of the array. The
+  /// part can be empty if the array is a block that is shorter than the longest of all ranks.
   Part part(std::uint64_t chunk, std::size_t elements) const;
 
   /// Whether gather() must be called.
@@ -55,10 +56,10 @@ class StagedCollective {
   /// Whether reduce() must be called.
   bool needs_reduce() const { return reduces_; }
 
-  /// The bytes that a rank contributes in all chunks together.
+  /// The most bytes that any rank contributes in all chunks together.
   std::size_t total_bytes() const { return total_bytes_; }
 
-  // `staging_buffers` are the staging buffers of all ranks in rank order. `scratch` is reused memory for a
+  // `staging_buffers` are the staging buffers of all ranks in rank order. `scratch` must have room for one
   // pointer for each rank.
   void stage(std::uint64_t chunk, std::byte* own_buffer) const;
   void reduce(std::uint64_t chunk, std::span<std::byte* const> staging_buffers,
@@ -69,10 +70,10 @@ class StagedCollective {
   std::byte* result_buffer(Rank owner, std::span<std::byte* const> staging_buffers) const;
 
  private:
-  void put(std::byte* buffer, std::size_t first, std::size_t count) const;
+  void copy_to_staging(std::byte* buffer, std::size_t first, std::size_t count) const;
   std::span<const void*> contributions(std::span<std::byte* const> staging_buffers, std::size_t buffer_offset,
                                        std::size_t input_offset, std::span<const void*> scratch) const;
-  void install(std::byte* to, const std::byte* from, std::size_t bytes) const;
+  void copy_to_output(std::byte* to, const std::byte* from, std::size_t bytes) const;
 
   const Call& call_;
   Rank rank_;
@@ -84,8 +85,8 @@ class StagedCollective {
   bool sliced_ = false;
   bool gathers_ = false;
   bool reduces_ = false;
-  std::size_t chunk_ =
-      0;  ///< elements of a chunk; for reduce_scatter and allgather, those of one rank's block
+  /// The elements of a chunk. For reduce_scatter and allgather, these are the elements of one rank's block.
+  std::size_t chunk_elements_ = 0;
   std::uint64_t chunks_ = 0;
   std::size_t total_bytes_ = 0;
 };

@@ -18,21 +18,22 @@ struct SizeThresholds {
   std::size_t flat_bytes = 16384;             ///< largest contribution of which every rank reduces everything
   std::size_t flat_bytes_of_two = 128 << 10;  ///< the same for two ranks
   /// Replaces flat_bytes_of_two for reductions that compute in a wider type, such as bf16 sums in fp32. These
-  /// need more arithmetic, so dividing the work between the ranks pays off earlier.
+  /// need more arithmetic, so on Intel processors, dividing the work between the ranks pays off earlier.
   std::size_t converted_flat_bytes_of_two = 128 << 10;
   std::size_t staged_bytes = 16384;  ///< largest allreduce that does not access symmetric buffers directly
   /// Largest allreduce of two ranks in symmetric memory in which each first copies half of its input to its
-  /// output. The other rank then adds to that half in place.
+  /// output. The other rank then reduces into that half in place.
   std::size_t copied_bytes_of_two = (12 << 20) - 1;
   std::size_t stream_bytes = 2 << 20;          ///< smallest output written with non-temporal stores
   std::size_t stream_bytes_of_two = 12 << 20;  ///< the same for two ranks
-  /// Whether two ranks fill staging buffers with memcpy. On Intel processors it uses `rep movsb`, which is
-  /// the fastest way to overwrite cache lines that this core has read last.
+  /// Whether two ranks stage with memcpy in an allgather, an alltoall, or an allreduce without slices. On
+  /// Intel processors it uses `rep movsb`, which is the fastest way to overwrite cache lines that this core
+  /// has read last.
   bool memcpy_of_two = false;
 
   /// The thresholds for Intel processors, measured on a Xeon (Skylake). There, two ranks are fastest if each
-  /// reduces everything from staging buffers, or reads the other's symmetric input directly. Non-temporal
-  /// stores are not faster than ordinary ones at any size.
+  /// reduces everything from staging buffers (unless it computes in a wider type), or reads the other's
+  /// symmetric input directly. Non-temporal stores are not faster than ordinary ones at any size.
   static SizeThresholds for_intel() {
     constexpr std::size_t any = std::numeric_limits<std::size_t>::max();
     return {.flat_bytes_of_two = any,
@@ -42,6 +43,7 @@ struct SizeThresholds {
             .memcpy_of_two = true};
   }
 
+  /// The thresholds for the maker of this machine's processor.
   static SizeThresholds for_this_processor() {
     return base::has_intel_processor() ? for_intel() : SizeThresholds{};
   }

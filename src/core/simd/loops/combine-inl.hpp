@@ -148,6 +148,7 @@ class Loop {
   }
 
   /// Prefetches `elements` elements of the target and its copies, write_prefetch_bytes after element `at`.
+  /// It does nothing in a loop that is compute_bound.
   template <std::size_t elements>
   static HWY_INLINE void prefetch_targets(const ReduceJob& job, std::size_t at) {
     constexpr std::size_t distance = write_prefetch_bytes / target_bytes;
