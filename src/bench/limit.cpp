@@ -39,10 +39,7 @@ std::uint8_t* MemoryLimit::peer_buffer(Rank peer) const {
 double MemoryLimit::copy_once(std::uint64_t bytes) {
   const auto time = [&](const auto& copy) {
     std::fill_n(source_.begin(), bytes, static_cast<std::uint8_t>(source_[0] + 1));
-    world_.barrier();
-    const Seconds begin = clock_.now();
-    copy();
-    return (clock_.now() - begin).count();
+    return time_on_all_ranks(world_, clock_, copy);
   };
   // memcpy bypasses the caches for large arrays, but on AMD Zen 3 it is several times slower at some
   // addresses.
@@ -58,16 +55,13 @@ double MemoryLimit::exchange_once(std::uint64_t bytes) {
   const std::uint64_t slice = bytes / static_cast<std::uint64_t>(world_.size());
   const std::uint64_t first = slice * static_cast<std::uint64_t>(world_.rank());
   std::array<std::uint8_t, block_bytes> block{};
-  world_.barrier();
-  const Seconds begin = clock_.now();
-  for (std::uint64_t at = first; at < first + slice; at += block_bytes) {
-    const std::size_t n = std::min<std::uint64_t>(block_bytes, first + slice - at);
-    for (const std::uint8_t* peer : peers) simd::copy(block.data(), peer + at, n);
-    for (std::uint8_t* peer : peers) simd::copy(peer + at, block.data(), n);
-  }
-  const double seconds = (clock_.now() - begin).count();
-  world_.barrier();
-  return seconds;
+  return time_on_all_ranks(world_, clock_, [&] {
+    for (std::uint64_t at = first; at < first + slice; at += block_bytes) {
+      const std::size_t n = std::min<std::uint64_t>(block_bytes, first + slice - at);
+      for (const std::uint8_t* peer : peers) simd::copy(block.data(), peer + at, n);
+      for (std::uint8_t* peer : peers) simd::copy(peer + at, block.data(), n);
+    }
+  });
 }
 
 double MemoryLimit::seconds(std::uint64_t bytes, std::size_t iterations) {
@@ -77,7 +71,7 @@ double MemoryLimit::seconds(std::uint64_t bytes, std::size_t iterations) {
     copies.push_back(copy_once(bytes));
     exchanges.push_back(exchange_once(bytes));
   }
-  return std::max(slowest_median(world_, std::move(copies)), slowest_median(world_, std::move(exchanges)));
+  return std::max(spread_of(std::move(copies)).median, spread_of(std::move(exchanges)).median);
 }
 
 LinkRate link_rate(Communicator& world, double bytes_per_second) {

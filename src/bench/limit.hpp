@@ -15,7 +15,7 @@ namespace tutti::bench {
 ///
 /// Two things are necessary: (1) every rank reads S bytes of input and writes S bytes of output, at the same
 /// time as the others. (2) Every rank reads, and then overwrites, (p-1)/p S bytes that its peers have just
-/// written. The limit is the longer of both, each as the median over samples of the slowest rank.
+/// written. The limit is the longer of both, each as the median of samples; see durations_of().
 class MemoryLimit {
  public:
   /// Collective. `most` is the largest message in bytes. Throws InvalidArgument if the ranks do not share

@@ -272,7 +272,7 @@ class Bench {
     return wrong;
   }
 
-  /// Collective. Summarizes samples. The time of a call is that of its slowest rank.
+  /// Collective. Summarizes the samples of all ranks; see durations_of().
   Timing timing(std::span<const Interval> intervals, std::size_t wrong, std::uint64_t bytes, bool checked) {
     std::vector<double> samples = durations_of(world_, intervals);
     for (double& seconds : samples) seconds /= static_cast<double>(calls_in_sample());
@@ -374,21 +374,16 @@ Spread spread_of(std::vector<double> samples) {
           percentile(samples, 0.75), percentile(samples, 0.99)};
 }
 
-std::vector<double> durations_of(Communicator& world, std::span<const Interval> calls) {
+std::vector<double> durations_of(Communicator& world, std::span<const Interval> intervals) {
   const bool shares_processors = world.state().node() != nullptr &&
                                  static_cast<unsigned>(world.size()) > world.state().runtime().processors;
   std::vector<double> begins;
-  for (const Interval& call : calls) begins.push_back(call.begin.count());
+  for (const Interval& interval : intervals) begins.push_back(interval.begin.count());
   if (shares_processors) world.allreduce(std::span(begins), Op::min);
   std::vector<double> seconds;
-  for (std::size_t i = 0; i < calls.size(); ++i) seconds.push_back(calls[i].end.count() - begins[i]);
+  for (std::size_t i = 0; i < intervals.size(); ++i) seconds.push_back(intervals[i].end.count() - begins[i]);
   world.allreduce(std::span(seconds), Op::max);
   return seconds;
-}
-
-double slowest_median(Communicator& world, std::vector<double> samples) {
-  world.allreduce(std::span(samples), Op::max);
-  return spread_of(std::move(samples)).median;
 }
 
 double geometric_mean(std::span<const double> values) {

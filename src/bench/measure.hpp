@@ -57,13 +57,13 @@ struct Options {
   std::uint64_t factor = 2;      ///< ratio of consecutive sizes
   /// Samples of each size, see Mode. If 0, their number decreases with the size.
   std::size_t iterations = 0;
-  std::size_t warmup = 5;  ///< samples that do not count
+  std::size_t warmup = 5;  ///< samples that are discarded at the start of each size
   DType type = DType::f32;
   Op op = Op::sum;
   Rank root = 0;
   bool check = true;         ///< verify the last two results
   bool compare_mpi = false;  ///< also measure the MPI library
-  /// Whether to find the lower limit for the time, too: Row::limit_seconds. See bench/limit.hpp.
+  /// Whether to compute Row::limit_seconds. See bench/limit.hpp.
   bool limit = false;
   double wire_bytes_per_second = 0;  ///< rate of a node's link for `limit`; 0 for that of the session
   bool in_place = true;              ///< also measure in place, unless `compare_mpi` is set
@@ -98,19 +98,29 @@ double percentile(std::span<const double> sorted, double q);
 /// Returns the percentiles of samples in any order.
 Spread spread_of(std::vector<double> samples);
 
-/// The times at which a rank began and ended a call, on a clock that the ranks of a node share.
+/// The times at which a rank began and ended some work. They can be compared only within a node.
 struct Interval {
   Seconds begin;
   Seconds end;
 };
 
-/// Collective. Returns the seconds that each call took on its slowest rank.
+/// Collective. Returns the seconds of each interval on its slowest rank. All ranks must pass equally many.
 ///
-/// If all ranks are on one node and outnumber its processors, a call lasts from the first rank's begin to the
-/// last rank's end instead. There, one rank may do much of the work before the next gets to read the clock.
-std::vector<double> durations_of(Communicator& world, std::span<const Interval> calls);
-/// Collective. Replaces each sample by that of the slowest rank, and returns their median.
-double slowest_median(Communicator& world, std::vector<double> samples);
+/// If all ranks share memory and outnumber the processors, it returns the seconds from the first rank's begin
+/// to the last rank's end instead. The reason is that one rank may do much of its work before another starts
+/// its timer.
+std::vector<double> durations_of(Communicator& world, std::span<const Interval> intervals);
+
+/// Collective. Calls `action` after a barrier, and returns its seconds as durations_of() defines them.
+template <class Action>
+double time_on_all_ranks(Communicator& world, const base::Clock& clock, const Action& action) {
+  world.barrier();
+  const Seconds begin = clock.now();
+  action();
+  const Interval interval{begin, clock.now()};
+  return durations_of(world, {&interval, 1}).front();
+}
+
 /// Returns the geometric mean of positive numbers; 1 if there are none.
 double geometric_mean(std::span<const double> values);
 
@@ -142,7 +152,7 @@ struct Row {
 double bus_factor(schedule::Collective collective, Rank ranks);
 
 /// Collective. Measures all sizes and returns their results. `on_row` is called on every rank after each
-/// size. `mpi` has the collectives to compare with; it may be null unless options.compare_mpi is set. Throws
+/// size. `mpi` has the collectives to compare with; if it is null, nothing is compared. Throws
 /// InvalidArgument if options are invalid or cannot be combined.
 std::vector<Row> measure(Communicator& world, transport::MpiCollectives* mpi, const base::Clock& clock,
                          const Options& options, const std::function<void(const Row&)>& on_row);

@@ -69,11 +69,10 @@ class PhaseBench {
       warm_up(&PhaseBench::move_only);
       move_only(copy.least[turn], add.least[turn], collect.least[turn]);
     }
-    std::string text =
-        "phases     of shm, one after the other with barriers between them; medians of the slowest rank\n";
+    std::string text = "phases     of shm, one after the other with barriers between them; medians\n";
     for (Phase* phase : phases) {
-      const double seconds = slowest_median(world_, phase->seconds);
-      const double least = slowest_median(world_, phase->least);
+      const double seconds = spread_of(phase->seconds).median;
+      const double least = spread_of(phase->least).median;
       text += fmt::format("  {:<8} {:>9.2f} us, {:.2f} times the limit of {:.2f} us: {}\n", phase->name,
                           seconds * 1e6, seconds / least, least * 1e6, phase->limit);
     }
@@ -81,13 +80,10 @@ class PhaseBench {
   }
 
  private:
-  /// Returns the seconds that this rank needs for an action that all ranks start together.
+  /// Returns the seconds of an action that all ranks start together.
   template <class Action>
   double time(const Action& action) {
-    world_.barrier();
-    const Seconds begin = clock_.now();
-    action();
-    return (clock_.now() - begin).count();
+    return time_on_all_ranks(world_, clock_, action);
   }
 
   /// Repeats a measurement until it has used all staging buffers. The time of a transfer depends on how its

@@ -8,12 +8,11 @@
 
 namespace tutti::bench {
 
-/// Collective. Measures the phases of an allreduce of `count` fp32 numbers between the ranks of one node. The
-/// buffers are ordinary memory of each process. Returns a table as text.
+/// Collective. Measures the phases of an allreduce of `count` fp32 numbers between the ranks of one node:
+/// arrive, copy, add and collect. The buffers are in private memory. Returns a table as text.
 ///
-/// The phases are carried out one after the other, with a barrier between them. Each is compared with its
-/// physical limit: a loop that only moves the same bytes between the same memory. The time of a phase is that
-/// of the slowest rank.
+/// The phases are carried out one after the other, with a barrier between them. Each is compared with a loop
+/// that only copies the same bytes between the same memory. Times are those of durations_of().
 std::string describe_phases(Communicator& world, const base::Clock& clock, std::size_t count);
 
 }  // namespace tutti::bench

@@ -17,41 +17,42 @@ struct TuneOptions {
   std::uint64_t begin = 4;       ///< smallest message in bytes
   std::uint64_t end = 64 << 20;  ///< largest message in bytes
   std::uint64_t factor = 4;      ///< ratio of consecutive sizes
-  double seconds = 0.4;          ///< approximate seconds for each candidate in the last trial of a size
+  /// Limits the seconds for each candidate in the second and third trial. At least three calls are measured.
+  double seconds = 0.4;
 };
 
 /// A backend and algorithm that can carry out a collective, and its measured time.
 struct Candidate {
   collectives::AlgorithmChoice choice;
-  std::vector<double> samples = {};  ///< seconds of each call of the last trial
+  std::vector<double> samples = {};  ///< seconds of each call in its last trial
   double median = 0;                 ///< their median
   bool canonical = false;            ///< whether it may be used for calls in canonical order
   bool in_race = true;               ///< false once it was too slow in a trial
 };
 
-/// The result for one collective and message size. Arrays have one entry for canonical order and one for any
-/// order. Indices refer to `candidates`.
+/// The result for one collective and message size. The two arrays contain indices into `candidates`: entry 0
+/// for canonical order, and entry 1 for any order.
 struct SizeResult {
   schedule::Collective collective = schedule::Collective::allreduce;
   std::uint64_t bytes = 0;
   std::vector<Candidate> candidates;
   std::size_t default_choice[2] = {0, 0};  ///< choice without a tuning profile
-  std::size_t winner[2] = {0, 0};          ///< fastest choice
+  std::size_t winner[2] = {0, 0};          ///< the default, or the fastest choice that beats it by 3 %
   /// Median seconds of a direct call of the MPI library, such as MPI_Allreduce. It is 0 if there is no MPI,
   /// or if it does not support the call.
   double mpi_seconds = 0;
 
-  /// Whether that direct call was more than 3 % faster than tutti's best algorithm with reproducible sums.
+  /// Whether that direct call was more than 3 % faster than the winner in canonical order.
   bool is_behind_mpi = false;
 };
 
 /// Collective. Finds the fastest backend and algorithm for every message size, and returns a tuning profile,
 /// the same on all ranks.
 ///
-/// All candidates, including the MPI library, are measured alternately, in three trials after which the slow
-/// ones are removed. If two neighboring sizes have different winners, a size between them is measured as
-/// well. The default choice stays unless another one is more than 3 % faster. Latencies and rates of links
-/// and memory are also measured.
+/// The candidates are measured alternately in three trials. Slow ones drop out after the first two, and the
+/// last also times MPI's own call. The default choice stays unless another one is more than 3 % faster. Then
+/// the sizes of sizes_between_winners() are measured. Latencies and rates of links and memory are measured
+/// too.
 ///
 /// `machine` is the name in the profile. `done` is called on every rank after each size. Throws
 /// InvalidArgument if the sizes are invalid.
@@ -59,9 +60,8 @@ collectives::TuningProfile tune(Communicator& world, const base::Clock& clock, c
                                 const std::string& machine,
                                 const std::function<void(const SizeResult&)>& done);
 
-/// Returns a size between each two neighboring sizes with different winners, in ascending order. `races` must
-/// be of one collective, in ascending order of sizes. Sizes that are already close together are left as they
-/// are.
+/// Returns a size between each two neighbouring sizes with different winners, if the larger is more than
+/// twice the smaller. `races` must be of one collective, in ascending order of sizes.
 std::vector<std::uint64_t> sizes_between_winners(const std::vector<SizeResult>& races);
 
 /// Returns tuning rules from results. Neighbouring sizes with the same winner share a rule. Rules meet at the
