@@ -32,8 +32,8 @@ struct SizeThresholds {
   bool memcpy_of_two = false;
 
   /// The thresholds for Intel processors, measured on a Xeon (Skylake). There, two ranks are fastest if each
-  /// reduces everything from staging buffers (unless it computes in a wider type), or reads the other's
-  /// symmetric input directly. Non-temporal stores are not faster than ordinary ones at any size.
+  /// reduces everything from staging buffers, or reads the other's symmetric input directly. Reductions that
+  /// compute in a wider type are an exception. Non-temporal stores are not faster than ordinary ones.
   static SizeThresholds for_intel() {
     constexpr std::size_t any = std::numeric_limits<std::size_t>::max();
     return {.flat_bytes_of_two = any,
