@@ -44,7 +44,7 @@ TEST_CASE("short calls are right if each rank blocks, starts the call asynchrono
     run_local(ranks, options, [&](Communicator& world) {
       base::Random common(1);
       base::Random own(2 + static_cast<std::uint64_t>(world.rank()));
-      for (int call = 0; call < 150; ++call) {
+      for (int call = 0; call < 400; ++call) {
         std::vector<int> data(counts[common.below(counts.size())]);
         std::iota(data.begin(), data.end(), call + world.rank());
         if (own.below(50) == 0) std::this_thread::sleep_for(std::chrono::milliseconds(2));
