@@ -180,7 +180,7 @@ class Bench {
 
   std::size_t calls_in_sample() const { return options_.mode == Mode::batch ? batch_calls : 1; }
 
-  /// Makes the calls of one sample, and returns when this rank began and ended them.
+  /// Runs the collective calls_in_sample() times, and returns this rank's start and end time.
   Interval sample(bool native, bool in_place, std::uint64_t iteration) {
     const auto in = input(native, in_place);
     const auto out = output(native, in_place);

@@ -98,20 +98,21 @@ double percentile(std::span<const double> sorted, double q);
 /// Returns the percentiles of samples in any order.
 Spread spread_of(std::vector<double> samples);
 
-/// The times at which a rank began and ended some work. They can be compared only within a node.
+/// The start and end time of a measurement on one rank. Times from different nodes cannot be compared.
 struct Interval {
   Seconds begin;
   Seconds end;
 };
 
-/// Collective. Returns the seconds of each interval on its slowest rank. All ranks must pass equally many.
+/// Collective. Returns the duration of each measurement in seconds: the maximum over all ranks. Every rank
+/// must pass the same number of intervals.
 ///
-/// If all ranks share memory and outnumber the processors, it returns the seconds from the first rank's begin
-/// to the last rank's end instead. The reason is that one rank may do much of its work before another starts
-/// its timer.
+/// If the job uses shared memory on a single node with more ranks than cores, a duration is the latest end
+/// minus the earliest start. Ranks take turns on a core there, so each rank's own timer can miss work that
+/// others did before it started.
 std::vector<double> durations_of(Communicator& world, std::span<const Interval> intervals);
 
-/// Collective. Calls `action` after a barrier, and returns its seconds as durations_of() defines them.
+/// Collective. Calls `action` after a barrier, and returns its duration in seconds; see durations_of().
 template <class Action>
 double time_on_all_ranks(Communicator& world, const base::Clock& clock, const Action& action) {
   world.barrier();

@@ -190,8 +190,8 @@ class Racer {
     }
   }
 
-  /// Times the candidates that are still in the race, alternating between them. If `mpi` is not null, the MPI
-  /// library is timed as well, as a baseline that cannot win.
+  /// Times each algorithm that earlier trials have not eliminated, one call of each in turn. If `mpi` is not
+  /// null, it receives the times of the MPI library's collective, which serve only for comparison.
   void run_trial(SizeResult& race, const Trial& trial, Candidate* mpi) {
     std::vector<Candidate*> racing;
     if (mpi != nullptr) racing.push_back(mpi);
@@ -260,8 +260,8 @@ class Racer {
            half(candidate, true) < required_speedup * half(other, true);
   }
 
-  /// Writes the input, and returns when this rank began and ended one call. A candidate without a backend
-  /// stands for MPI's own call.
+  /// Fills the input, runs the collective once, and returns this rank's start and end time. If the candidate
+  /// names no backend, it calls the MPI library directly.
   Interval sample(const Candidate& candidate) {
     collectives::Call call = in_order(true);
     call.algorithm = candidate.choice;

@@ -17,7 +17,8 @@ struct TuneOptions {
   std::uint64_t begin = 4;       ///< smallest message in bytes
   std::uint64_t end = 64 << 20;  ///< largest message in bytes
   std::uint64_t factor = 4;      ///< ratio of consecutive sizes
-  /// Limits the seconds for each candidate in the second and third trial. At least three calls are measured.
+  /// The time budget in seconds for one algorithm, message size and trial; see tune(). The first trial
+  /// ignores it, and every trial measures at least three calls.
   double seconds = 0.4;
 };
 
@@ -38,21 +39,23 @@ struct SizeResult {
   std::vector<Candidate> candidates;
   std::size_t default_choice[2] = {0, 0};  ///< choice without a tuning profile
   std::size_t winner[2] = {0, 0};          ///< the default, or the fastest choice that beats it by 3 %
-  /// Median seconds of a direct call of the MPI library, such as MPI_Allreduce. It is 0 if there is no MPI,
-  /// or if it does not support the call.
+  /// The median time in seconds of the MPI library's collective, such as MPI_Allreduce, called without tutti.
+  /// It is 0 if the job runs without MPI, or if MPI does not support the type or count.
   double mpi_seconds = 0;
 
-  /// Whether that direct call was more than 3 % faster than the winner in canonical order.
+  /// Whether MPI's collective was more than 3 % faster than the algorithm of winner[0].
   bool is_behind_mpi = false;
 };
 
 /// Collective. Finds the fastest backend and algorithm for every message size, and returns a tuning profile,
 /// the same on all ranks.
 ///
-/// The candidates are measured alternately in three trials. Slow ones drop out after the first two, and the
-/// last also times MPI's own call. The default choice stays unless another one is more than 3 % faster. Then
-/// the sizes of sizes_between_winners() are measured. Latencies and rates of links and memory are measured
-/// too.
+/// For each size, the algorithms are timed in three rounds, called trials, with more samples in each. Slow
+/// algorithms are eliminated after the first and second trial. The third also times the MPI library's
+/// collective. The default algorithm is kept unless another is more than 3 % faster.
+///
+/// If neighbouring sizes have different winners, a size between them may be measured too. The profile also
+/// contains the measured latency and bandwidth of the network and of shared memory.
 ///
 /// `machine` is the name in the profile. `done` is called on every rank after each size. Throws
 /// InvalidArgument if the sizes are invalid.

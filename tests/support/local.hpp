@@ -26,7 +26,7 @@ struct LocalOptions {
   bool shared_memory = false;  ///< ranks share memory like processes of one node
   collectives::shm::SizeThresholds thresholds = collectives::shm::SizeThresholds::for_this_processor();
   std::vector<std::int32_t> nodes = {};             ///< the node of each rank; empty: one node
-  unsigned processors = base::usable_processors();  ///< how many processors tutti believes a node has
+  unsigned processors = base::usable_processors();  ///< number of CPU cores of each simulated node
   bool background_thread = false;               ///< a thread of each rank advances asynchronous operations
   std::optional<base::EmulatedLink> link = {};  ///< emulated link of every rank
   FaultPlan faults = {};                        ///< faults on every rank

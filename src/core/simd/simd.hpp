@@ -51,8 +51,8 @@ void reduce(Op op, DType type, Target target, Source a, Source b, std::size_t co
 /// order, with partial results in the accumulator type.
 ///
 /// All contributions have `contribution_type`, which is `type` or its accumulator type. The target has one of
-/// the two as well, and may be one of the contributions if it has their type. `copies` also receive the
-/// result. They have the type of the target, and may be contributions too, but not the target.
+/// the two as well, and may be one of the contributions if it has their type. `copies` are additional output
+/// buffers of the target's type. Each may be one of the contributions, but must not be the target.
 void reduce_many(Op op, DType type, Target target, std::span<const void* const> contributions,
                  DType contribution_type, std::size_t count, std::uint64_t divisor = 0,
                  std::span<void* const> copies = {});
@@ -79,8 +79,8 @@ void copy_nontemporal(void* target, const void* source, std::size_t bytes);
 /// Makes the writes of copy_nontemporal() visible to other threads and processes.
 void flush_nontemporal();
 
-/// How many bytes ahead of their stores the loops that wait for memory call prefetch_for_writing().
-/// Processors prefetch for loads by themselves, but stores would wait for each cache line.
+/// The prefetch distance for output buffers, in bytes. Hardware prefetching covers reads well, but without
+/// prefetch_for_writing(), a loop stalls at each new cache line that it writes.
 inline constexpr std::size_t write_prefetch_bytes = 1024;
 
 /// Starts to move the cache lines of an array to this core alone, so that later stores to them do not wait.

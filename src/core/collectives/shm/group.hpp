@@ -74,7 +74,7 @@ class Group {
     wake();
   }
 
-  /// Marks the running collective as complete on this rank, so that the next one can start.
+  /// Records that this rank has finished its current collective. Its next queued collective may then start.
   void leave() { own().status.left.store(++current, std::memory_order_release); }
 
   /// Wakes all ranks that sleep until this one makes progress. Without a fence, this can miss a rank that is

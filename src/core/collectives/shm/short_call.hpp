@@ -14,7 +14,7 @@
 /// Group::announce().
 namespace tutti::collectives::shm {
 
-/// Whether try_short_call() supports a call. It does not while an earlier operation is incomplete.
+/// Whether a call can use try_short_call(). Returns false while an earlier operation is incomplete.
 inline bool is_short_call(const Call& call, const Group& group, const SizeThresholds& limits) {
   return !schedule::is_by_rank(call.collective) && call.prescale == 1.0 && group.current == group.next &&
          call.count * call.element_bytes() <= std::min(limits.slot_bytes, group.buffer_bytes());

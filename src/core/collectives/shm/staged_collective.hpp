@@ -80,7 +80,7 @@ class StagedCollective {
   Rank ranks_;
   DType staged_type_;
   bool scaled_;
-  bool streams_;              ///< whether results are written with non-temporal stores
+  bool streams_;              ///< whether writes to the output bypass the CPU caches
   bool uses_memcpy_ = false;  ///< see SizeThresholds::memcpy_of_two
   bool sliced_ = false;
   bool gathers_ = false;

@@ -21,8 +21,9 @@ struct SizeThresholds {
   /// need more arithmetic, so on Intel processors, dividing the work between the ranks pays off earlier.
   std::size_t converted_flat_bytes_of_two = 128 << 10;
   std::size_t staged_bytes = 16384;  ///< largest allreduce that does not access symmetric buffers directly
-  /// Largest allreduce of two ranks in symmetric memory in which each first copies half of its input to its
-  /// output. The other rank then reduces into that half in place.
+  /// The size limit of a method for the allreduce of two ranks whose buffers are in shared (symmetric)
+  /// memory. Each rank copies half of its input to its own output buffer, and the other rank reduces into
+  /// that half. Above the limit, ranks read each other's input directly.
   std::size_t copied_bytes_of_two = (12 << 20) - 1;
   std::size_t stream_bytes = 2 << 20;          ///< smallest output written with non-temporal stores
   std::size_t stream_bytes_of_two = 12 << 20;  ///< the same for two ranks
@@ -43,7 +44,7 @@ struct SizeThresholds {
             .memcpy_of_two = true};
   }
 
-  /// The thresholds for the maker of this machine's processor.
+  /// Returns for_intel() on an Intel CPU, and the defaults otherwise.
   static SizeThresholds for_this_processor() {
     return base::has_intel_processor() ? for_intel() : SizeThresholds{};
   }

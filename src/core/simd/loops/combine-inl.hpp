@@ -59,8 +59,9 @@ class Loop {
   static constexpr bool slow_half =
       (source_type == DType::f16 || target_type == DType::f16) && !TUTTI_KERNEL_NATIVE_F16;
   static constexpr bool slow_division = divided && std::is_integral_v<typename Layout::Lane>;
-  /// Whether each vector needs so many instructions that the loop does not wait for memory. Such a loop is
-  /// not unrolled, does not prefetch, and writes only the target. The copies of the job are made afterwards.
+  /// Whether arithmetic limits the speed of the loop, and not memory bandwidth. Such a loop is not unrolled
+  /// and does not prefetch. It writes only job.target, and run() then copies that to the other outputs,
+  /// job.copies.
   static constexpr bool compute_bound = HWY_TARGET == HWY_SCALAR || slow_half || slow_division;
   /// Number of vectors that fixed() processes together.
   static constexpr std::size_t unroll = compute_bound ? 1 : 4;
@@ -148,7 +149,7 @@ class Loop {
   }
 
   /// Prefetches `elements` elements of the target and its copies, write_prefetch_bytes after element `at`.
-  /// It does nothing in a loop that is compute_bound.
+  /// It does nothing if compute_bound is true.
   template <std::size_t elements>
   static HWY_INLINE void prefetch_targets(const ReduceJob& job, std::size_t at) {
     constexpr std::size_t distance = write_prefetch_bytes / target_bytes;
