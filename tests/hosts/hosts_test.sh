@@ -55,7 +55,9 @@ told() {
 for case in roots counts uneven outlive; do told 2 2 $case 4; done
 told 3 1 roots 3
 # With several ranks on a host, mpirun itself does not end after such a death.
-told 3 1 killed 2 --enable-recovery
+# --quiet turns off Open MPI's warning about the lost connection. Two threads of mpirun 4.1 race for such a warning from
+# a rank on its own host, and mpirun sometimes crashes before it has printed the output of the ranks.
+told 3 1 killed 2 --enable-recovery --quiet
 
 # connection EXPECTED [OPTION…]: fails unless the log of a run on 2 hosts contains this text.
 connection() {

@@ -45,7 +45,8 @@ start() {
   if [ "$place" = "several hosts" ]; then
     launch=("$here/hosts.sh" run "$(((ranks + slots - 1) / slots))" "$slots" -n "$ranks")
   fi
-  if [ "$recovery" = yes ]; then launch+=(--enable-recovery); fi
+  # Without --quiet, Open MPI's warning about a lost connection can crash mpirun; see hosts_test.sh.
+  if [ "$recovery" = yes ]; then launch+=(--enable-recovery --quiet); fi
   rm -rf "$work/ranks" "$work/tmp"
   mkdir "$work/ranks" "$work/tmp"
   : >"$work/log"  # at once, since other functions search it
