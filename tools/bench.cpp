@@ -3,6 +3,7 @@
 #include <cstdio>
 #include <memory>
 #include <string>
+#include <utility>
 
 #include "base/clock.hpp"
 #include "base/error.hpp"
@@ -43,20 +44,18 @@ int run(bench::Options options, const Text& text) {
       text.buffer == "symmetric" ? bench::HostMemory::symmetric_memory : bench::HostMemory::private_memory;
   const bench::Format format = bench::format_from(text.format);
   options.link = text.link;
-  if (!text.link.empty()) {
-    base::parse_link(text.link, "--emulate-link");
-    base::require(!options.compare_mpi,
-                  "--compare mpi cannot be used with --emulate-link: the calls of the MPI library do not use "
-                  "that link");
-  }
-  if (!text.link_rate.empty())
+  if (!text.link.empty()) base::parse_link(text.link, "--emulate-link");
+  if (!text.link_rate.empty()) {
     options.wire_bytes_per_second = base::parse_rate(text.link_rate, "--link-rate");
+    base::require(options.limit, "--link-rate has no effect without --limit; add that option");
+  }
+  base::require(!options.limit || format != bench::Format::osu,
+                "--format osu has no column for --limit; choose nccl, csv or json");
   Session session({.emulate_link = text.link});
   Communicator& world = session.world();
   if (text.device == "cuda") options.device_memory = bench_memory(choose_device(world));
   if (text.device == "cpu") train::MemoryCheck::require_buffers(world, options.end);
-  transport::MpiCollectives* const native =
-      options.compare_mpi ? world.state().transport().mpi_collectives() : nullptr;
+  transport::MpiCollectives* const native = world.state().transport().mpi_collectives();
   const base::SteadyClock clock;
   const bool speaks = world.rank() == 0;
   const std::string& mpi = session.info().mpi_library;
@@ -65,9 +64,11 @@ int run(bench::Options options, const Text& text) {
     fmt::print("{}", part);
     std::fflush(stdout);
   };
-  print(bench::header(format, options, world.size(), mpi));
-  const auto rows = bench::measure(world, native, clock, options,
-                                   [&](const bench::Row& row) { print(bench::line(format, options, row)); });
+  // The header is printed with the first row, so that an invalid option does not leave an empty table.
+  std::string header = bench::header(format, options, world.size(), mpi);
+  const auto rows = bench::measure(world, native, clock, options, [&](const bench::Row& row) {
+    print(std::exchange(header, {}) + bench::line(format, options, row));
+  });
   print(bench::footer(format, options, rows, world.size(), mpi));
   return bench::count_wrong(rows) == 0 ? 0 : 1;
 }

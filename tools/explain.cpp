@@ -1,5 +1,6 @@
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <cerrno>
 #include <fstream>
 #include <memory>
@@ -30,6 +31,24 @@ struct Options {
   Rank rank = -1;
   std::string svg;
 };
+
+/// Headings of the options that apply only with --bytes, and only without it.
+constexpr const char* call_group = "A call on these ranks, under mpirun";
+constexpr const char* schedule_group = "The schedule of an algorithm";
+
+/// Throws InvalidArgument if the user has given an option that would have no effect.
+void refuse_unused(const Subcommand& explain, bool explains_call) {
+  for (const Option& option : explain.options) {
+    if (std::ranges::find(*explain.given, option.names) == explain.given->end()) continue;
+    base::require(explains_call || option.group != call_group,
+                  "{} has no effect without --bytes; add that option, such as --bytes 1M", option.names);
+    base::require(
+        !explains_call || option.group != schedule_group,
+        "{} has no effect with --bytes, which runs a call on the ranks that mpirun starts; omit one "
+        "of them",
+        option.names);
+  }
+}
 
 /// Explains a call on the ranks that mpirun has started.
 int run_plan(const Options& options) {
@@ -82,9 +101,7 @@ int run(const Options& options) {
 
 Subcommand describe_explain() {
   const auto o = std::make_shared<Options>();
-  const std::string call = "A call on these ranks, under mpirun";
-  const std::string schedule = "The schedule of an algorithm";
-  return {
+  Subcommand explain{
       .options =
           {{"--collective", &o->collective, "NAME",
             "Explain this collective: " + schedule::collective_names()},
@@ -93,21 +110,25 @@ Subcommand describe_explain() {
            {"--root", &o->root, "RANK", "Set the root of broadcast and reduce"},
            {"--bytes", &o->bytes, "BYTES",
             "Show how a call with a message of this size runs here, and its predicted and measured time",
-            call},
-           {"--type", &o->type, "TYPE", "Set the element type, such as f32 or bf16", call},
-           {"--op", &o->op, "sum|average|min|max|product", "Set the reduction", call},
-           {"--order", &o->order, "canonical|any", "Set the order of additions", call},
+            call_group},
+           {"--type", &o->type, "TYPE", "Set the element type, such as f32 or bf16", call_group},
+           {"--op", &o->op, "sum|average|min|max|product", "Set the reduction", call_group},
+           {"--order", &o->order, "canonical|any", "Set the order of additions", call_group},
            {"--link-rate", &o->link_rate, "RATE",
             "Calculate the limit for this rate of a node's link, such as 1gbit, instead of the measured one",
-            call},
+            call_group},
            {"--measure", &o->measure, "",
-            "Also measure the phases of an allreduce in shared memory, and the limit of each", call},
-           {"--ranks", &o->ranks, "1..4096", "Show the schedule for this many ranks", schedule},
-           {"--radix", &o->radix, "N", "Set the radix of a tree; 0 means the default", schedule},
-           {"--rank", &o->rank, "RANK", "Show only the steps of this rank", schedule},
-           {"--svg", &o->svg, "FILE", "Write a drawing to this file, too", schedule}},
-      .notes = "Examples: tutti explain --algorithm ring --ranks 5; mpirun -n 4 tutti explain --bytes 1M",
-      .run = [o] { return run(*o); }};
+            "Also measure the phases of an allreduce in shared memory, and the limit of each", call_group},
+           {"--ranks", &o->ranks, "1..4096", "Show the schedule for this many ranks", schedule_group},
+           {"--radix", &o->radix, "N", "Set the radix of a tree; 0 means the default", schedule_group},
+           {"--rank", &o->rank, "RANK", "Show only the steps of this rank", schedule_group},
+           {"--svg", &o->svg, "FILE", "Write a drawing to this file, too", schedule_group}},
+      .notes = "Examples: tutti explain --algorithm ring --ranks 5; mpirun -n 4 tutti explain --bytes 1M"};
+  explain.run = [o, explain] {
+    refuse_unused(explain, !o->bytes.empty());
+    return run(*o);
+  };
+  return explain;
 }
 
 }  // namespace tutti::tools

@@ -71,11 +71,6 @@ Shape shape_of(const Options& options, std::uint64_t bytes, Rank ranks) {
   return {count, what.input_by_rank ? count * p : count, what.output_by_rank ? count * p : count};
 }
 
-/// Whether a call in place is possible, and differs from other calls.
-bool has_in_place(Collective collective) {
-  return collective != Collective::broadcast && collective != Collective::alltoall;
-}
-
 std::size_t iterations_for(const Options& options, std::uint64_t bytes) {
   if (options.iterations > 0) return options.iterations;
   if (bytes <= 16 << 10) return 300;
@@ -122,9 +117,8 @@ class Bench {
     if (native_ != nullptr) {
       row.mpi = timing(mpis, mpi_wrong, bytes, checks(true, false));
       row.ratio = row.mpi->spread.median / row.out_of_place.spread.median;
-    } else if (options_.in_place && has_in_place(options_.collective)) {
-      row.in_place = in_place(iterations, bytes);
     }
+    if (options_.measures_in_place()) row.in_place = in_place(iterations, bytes);
     count_messages(row);
     if (options_.limit) row.limit_seconds = limit(bytes, iterations);
     return row;
@@ -310,7 +304,11 @@ class Bench {
 };
 
 void check_limit(Communicator& world, const Options& options) {
+  base::require(world.size() > 1, "--limit needs at least two ranks: use mpirun or --ranks 2");
+  base::require(!options.device_memory, "--limit supports only buffers in host memory");
   if (world.state().node() == nullptr) {
+    base::require(world.state().topology().nodes() > 1,
+                  "--limit needs shared memory or several nodes, but this job has neither; check TUTTI_SHM");
     base::require(link_rate(world, options.wire_bytes_per_second).seconds_per_byte > 0,
                   "--limit: these ranks share no memory, and the rate of the network is unknown; set it, for "
                   "example with --link-rate 1gbit");
@@ -321,7 +319,36 @@ void check_limit(Communicator& world, const Options& options) {
                 schedule::name_of(options.collective));
 }
 
+void check_options(Communicator& world, const transport::MpiCollectives* mpi, const Options& options) {
+  base::require(options.begin > 0 && options.begin <= options.end,
+                "invalid size range: --minbytes {} must be at least 1 and at most --maxbytes {}",
+                options.begin, options.end);
+  base::require(options.factor >= 2, "invalid size factor {}: expected at least 2", options.factor);
+  base::require(!options.device_memory || options.host_memory == HostMemory::private_memory,
+                "--buffer symmetric is host memory and cannot be combined with --device");
+  if (options.limit) check_limit(world, options);
+  base::require(options.wire_bytes_per_second == 0 || world.state().topology().nodes() > 1,
+                "--link-rate has no effect, since this job does not use a network; omit the option");
+  if (!options.compare_mpi) return;
+  base::require(
+      !world.state().runtime().options.link,
+      "--compare mpi cannot be used with --emulate-link or TUTTI_EMULATE_LINK: the calls of the MPI "
+      "library do not use that link");
+  base::require(mpi != nullptr,
+                "--compare mpi: this job runs without MPI; start it with mpirun, as in: mpirun -n 2 tutti "
+                "bench --compare mpi");
+  base::require(mpi->supports(options.type, 1),
+                "--compare: MPI has no data type for {}; choose another type or omit --compare",
+                name_of(options.type));
+}
+
 }  // namespace
+
+bool Options::measures_in_place() const {
+  // A broadcast is always in place, and an alltoall never.
+  return in_place && !compare_mpi && collective != Collective::broadcast &&
+         collective != Collective::alltoall;
+}
 
 CallOptions Options::call_options() const {
   CallOptions call{.algorithm = algorithm};
@@ -338,19 +365,7 @@ double bus_factor(Collective collective, Rank ranks) {
 
 std::vector<Row> measure(Communicator& world, transport::MpiCollectives* mpi, const base::Clock& clock,
                          const Options& options, const std::function<void(const Row&)>& on_row) {
-  base::require(options.begin > 0 && options.begin <= options.end,
-                "invalid size range: --minbytes {} must be at least 1 and at most --maxbytes {}",
-                options.begin, options.end);
-  if (options.limit) check_limit(world, options);
-  if (options.device_memory) {
-    base::require(!options.limit, "--limit supports only buffers in host memory");
-    base::require(options.host_memory == HostMemory::private_memory,
-                  "--buffer symmetric is host memory and cannot be combined with --device");
-  }
-  base::require(options.factor >= 2, "invalid size factor {}: expected at least 2", options.factor);
-  base::require(!options.compare_mpi || mpi == nullptr || mpi->supports(options.type, 1),
-                "--compare: MPI has no data type for {}; choose another type or omit --compare",
-                name_of(options.type));
+  check_options(world, mpi, options);
   Bench bench(world, options.compare_mpi ? mpi : nullptr, clock, options);
   std::vector<Row> rows;
   for (std::uint64_t bytes = options.begin; bytes <= options.end; bytes *= options.factor) {

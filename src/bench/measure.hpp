@@ -66,7 +66,7 @@ struct Options {
   /// Whether to compute Row::limit_seconds. See bench/limit.hpp.
   bool limit = false;
   double wire_bytes_per_second = 0;  ///< rate of a node's link for `limit`; 0 for that of the session
-  bool in_place = true;              ///< also measure in place, unless `compare_mpi` is set
+  bool in_place = true;              ///< also measure in place; see measures_in_place()
   Mode mode = Mode::fresh;
   HostMemory host_memory = HostMemory::private_memory;
   /// Memory of a GPU for the buffers; null for host memory. It cannot be combined with symmetric memory.
@@ -76,6 +76,9 @@ struct Options {
   std::string link;       ///< description of the emulated link, for the report; empty if there is none
   bool phases = false;    ///< for explain_plan(): also measure the phases of the call
 
+  /// Returns whether calls in place are measured, too. They are not for a broadcast, an alltoall, or a
+  /// comparison with MPI.
+  bool measures_in_place() const;
   /// Returns the options of each call. They refer to this object.
   CallOptions call_options() const;
 };
@@ -153,18 +156,18 @@ struct Row {
 double bus_factor(schedule::Collective collective, Rank ranks);
 
 /// Collective. Measures all sizes and returns their results. `on_row` is called on every rank after each
-/// size. `mpi` has the collectives to compare with; if it is null, nothing is compared. Throws
+/// size. `mpi` has the collectives for Options::compare_mpi; it is null in a job without MPI. Throws
 /// InvalidArgument if options are invalid or cannot be combined.
 std::vector<Row> measure(Communicator& world, transport::MpiCollectives* mpi, const base::Clock& clock,
                          const Options& options, const std::function<void(const Row&)>& on_row);
 
 /// Collective. Explains how a call with a message of options.begin bytes is carried out, and returns the same
-/// text on every rank.
+/// text on every rank. The size is rounded down to whole elements; less than one throws InvalidArgument.
 ///
 /// The text has the backend and algorithm and the reason for that choice, the schedule, and the number of
 /// messages. It compares the predicted with the measured time, with predictions for the alternatives, and
 /// with the lower limit. In a node, MemoryLimit measures that limit; between nodes it follows from
 /// link_rate().
-std::string explain_plan(Communicator& world, const base::Clock& clock, const Options& options);
+std::string explain_plan(Communicator& world, const base::Clock& clock, Options options);
 
 }  // namespace tutti::bench

@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <cmath>
+#include <limits>
 #include <span>
 #include <utility>
 #include <vector>
@@ -34,8 +35,10 @@ std::string time_of(double seconds) {
 std::string reason_of(const CommunicatorState& state, const Call& call, const Selector::Selection& selected) {
   if (!call.algorithm.automatic()) return "named in the call";
   if (selected.rule == nullptr) return std::string(selected.backend->reason());
-  return fmt::format("a rule of tuning profile '{}' for {} to {} bytes", state.runtime().profile->path,
-                     selected.rule->min_bytes, selected.rule->max_bytes);
+  const collectives::TuningRule& rule = *selected.rule;
+  const bool has_maximum = rule.max_bytes != std::numeric_limits<std::uint64_t>::max();
+  return fmt::format("a rule of tuning profile '{}' for {} {} bytes", state.runtime().profile->path,
+                     rule.min_bytes, has_maximum ? fmt::format("to {}", rule.max_bytes) : "or more");
 }
 
 std::string alternatives(const CommunicatorState& state, Call call) {
@@ -62,6 +65,7 @@ struct PhysicalLimit {
 };
 
 PhysicalLimit limit_of(Communicator& world, const base::Clock& clock, const Options& options) {
+  if (world.size() == 1) return {0, "none, since one rank exchanges no data"};
   CommunicatorState& state = world.state();
   const auto bytes = static_cast<double>(options.begin);
   if (state.node() != nullptr) {
@@ -70,6 +74,7 @@ PhysicalLimit limit_of(Communicator& world, const base::Clock& clock, const Opti
     return {MemoryLimit(world, clock, options.begin).seconds(options.begin, 15),
             "memory, measured now: copying the message and exchanging slices with other ranks"};
   }
+  if (state.topology().nodes() == 1) return {0, "unknown for one node without shared memory"};
   const LinkRate rate = link_rate(world, options.wire_bytes_per_second);
   if (rate.seconds_per_byte == 0) return {0, "unknown rate of the network; set --link-rate"};
   const double factor = bus_factor(options.collective, static_cast<Rank>(state.topology().nodes()));
@@ -78,20 +83,27 @@ PhysicalLimit limit_of(Communicator& world, const base::Clock& clock, const Opti
                       state.topology().nodes(), rate.source)};
 }
 
-std::string phases_of(Communicator& world, const base::Clock& clock, const Call& call) {
-  base::require(
-      world.state().node() != nullptr && call.collective == Collective::allreduce && call.type == DType::f32,
-      "--measure supports only an allreduce of f32 on ranks that all share memory");
-  return describe_phases(world, clock, call.count);
+void check_phases(Communicator& world, const Options& options) {
+  base::require(world.size() > 1, "--measure needs at least two ranks: start it with mpirun");
+  base::require(world.state().node() != nullptr && options.collective == Collective::allreduce &&
+                    options.type == DType::f32,
+                "--measure supports only an allreduce of f32 on ranks that all share memory");
 }
 
 }  // namespace
 
-std::string explain_plan(Communicator& world, const base::Clock& clock, const Options& options) {
+std::string explain_plan(Communicator& world, const base::Clock& clock, Options options) {
   CommunicatorState& state = world.state();
-  const std::size_t elements = options.begin / size_of(options.type);
+  if (options.phases) check_phases(world, options);
   const std::size_t blocks =
       schedule::is_by_rank(options.collective) ? static_cast<std::size_t>(world.size()) : 1;
+  const std::size_t smallest = blocks * size_of(options.type);
+  base::require(options.begin >= smallest, "--bytes {} is less than one {}{}: expected at least {}",
+                options.begin, name_of(options.type), blocks > 1 ? " for each rank" : "", smallest);
+  options.begin -= options.begin % smallest;
+  options.end = options.begin;
+  options.in_place = false;
+  const std::size_t elements = options.begin / size_of(options.type);
   Call call = state.prepare({.collective = options.collective,
                              .count = elements / blocks,
                              .type = options.type,
@@ -102,10 +114,7 @@ std::string explain_plan(Communicator& world, const base::Clock& clock, const Op
   const std::string reason = reason_of(state, call, selected);
   call.algorithm = selected.choice;
   call.algorithm = selected.backend->choose(call);
-  Options one_size = options;
-  one_size.end = options.begin;
-  one_size.in_place = false;
-  const Row row = measure(world, nullptr, clock, one_size, [](const Row&) {}).front();
+  const Row row = measure(world, nullptr, clock, options, [](const Row&) {}).front();
   const PhysicalLimit limit = limit_of(world, clock, options);
   const double predicted = selected.backend->predict(call).count();
   const double median = row.out_of_place.spread.median;
@@ -126,7 +135,7 @@ std::string explain_plan(Communicator& world, const base::Clock& clock, const Op
   text += limit.seconds > 0 ? fmt::format("limit      {}, {:.2f} times that: {}\n", time_of(limit.seconds),
                                           median / limit.seconds, limit.what)
                             : fmt::format("limit      {}\n", limit.what);
-  if (options.phases) text += phases_of(world, clock, call);
+  if (options.phases) text += describe_phases(world, clock, call.count);
   return text;
 }
 

@@ -76,14 +76,14 @@ std::string nccl_line(const Options& options, const Row& row) {
   if (row.in_place) text += columns(*row.in_place);
   if (row.mpi) text += columns(*row.mpi) + fmt::format(" {:>7.2f}", row.ratio);
   if (row.limit_seconds > 0)
-    text += fmt::format(" {:>10.2f} {:>6.1f}", us(row.limit_seconds),
+    text += fmt::format(" {:>10.2f} {:>10.1f}", us(row.limit_seconds),
                         100 * row.limit_seconds / row.out_of_place.spread.median);
   return text +
          fmt::format("   {:.2f}..{:.2f}\n", us(row.out_of_place.spread.p1), us(row.out_of_place.spread.p99));
 }
 
 std::string nccl_header(const Options& options, Rank ranks, const std::string& mpi) {
-  const bool second = !options.compare_mpi && options.in_place;
+  const bool second = options.measures_in_place();
   std::string text =
       fmt::format("# tutti bench: {} on {} ranks, {} buffers, {}{}\n", schedule::name_of(options.collective),
                   ranks, memory_of(options), options.mode == Mode::batch ? "back to back" : "fresh inputs",
@@ -96,7 +96,7 @@ std::string nccl_header(const Options& options, Rank ranks, const std::string& m
   text += fmt::format("#{:>11} {:>12} {:>6} {:>8} {:>5}{}{}{}{}   p1..p99\n", "size", "count", "type",
                       "redop", "root", columns, second || options.compare_mpi ? columns : "",
                       options.compare_mpi ? fmt::format(" {:>7}", "ratio") : "",
-                      options.limit ? fmt::format(" {:>10} {:>6}", "limit", "% of") : "");
+                      options.limit ? fmt::format(" {:>10} {:>10}", "limit", "% of time") : "");
   text += fmt::format("#{:>11} {:>12} {:>6} {:>8} {:>5}{:>11} {:>7} {:>7}\n", "(B)", "(elements)", "", "", "",
                       "(us)", "(GB/s)", "(GB/s)");
   return text;

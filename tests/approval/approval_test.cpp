@@ -96,7 +96,9 @@ TEST_CASE("error messages equal their baseline") {
        {"train --data nothing", "train --model 12,x", "train --resume nothing",
         "train --emulate-link 1gbit,soon", "bench --emulate-link fast", "explain --algorithm nothing",
         "verify --ranks 5..2", "verify --ranks few", "verify --algorithm nothing",
-        "verify --collective nothing"}) {
+        "verify --collective nothing", "bench --compare mpi", "bench --ranks 2 --compare mpi",
+        "bench --limit", "bench --link-rate 1gbit", "bench --limit --format osu", "bench --algorithm nothing",
+        "explain --bytes 1K --ranks 8", "explain --algorithm ring --measure"}) {
     text += "$ tutti " + arguments + "\n" + output_of(arguments) + "\n";
   }
   check("errors.txt", text);

@@ -1,10 +1,14 @@
 #include "bench/measure.hpp"
 
 #include <atomic>
+#include <iterator>
+#include <sstream>
+#include <string>
 #include <vector>
 
 #include "base/error.hpp"
 #include "bench/limit.hpp"
+#include "bench/report.hpp"
 #include "support/catch.hpp"
 #include "support/local.hpp"
 
@@ -68,21 +72,54 @@ TEST_CASE("busbw is computed from the bytes that a link must carry") {
   CHECK(bus_factor(Collective::broadcast, 7) == 1);
 }
 
-TEST_CASE("invalid combinations of options are errors") {
-  run_local(1, {}, [](Communicator& world) {
-    const base::SteadyClock clock;
-    const auto rejected = [&](const Options& options) {
+TEST_CASE("options that are invalid or would have no effect are errors") {
+  const auto error_of = [](Rank ranks, const Options& options) {
+    std::string text;
+    run_local(ranks, {.shared_memory = true}, [&](Communicator& world) {
       try {
-        measure(world, nullptr, clock, options, [](const Row&) {});
-      } catch (const InvalidArgument&) {
-        return true;
+        measure(world, nullptr, base::SteadyClock(), options, [](const Row&) {});
+      } catch (const InvalidArgument& error) {
+        if (world.rank() == 0) text = error.what();
       }
-      return false;
-    };
-    base::require(rejected({.begin = 100, .end = 10}), "a range that is empty");
-    base::require(rejected({.factor = 1}), "a factor of 1");
-    base::require(rejected({.begin = 0}), "a size of 0");
-  });
+    });
+    return text;
+  };
+  for (const Rank ranks : {1, 2}) {
+    CHECK_THAT(error_of(ranks, {.begin = 100, .end = 10}), ContainsSubstring("invalid size range"));
+    CHECK_THAT(error_of(ranks, {.begin = 0}), ContainsSubstring("invalid size range"));
+    CHECK_THAT(error_of(ranks, {.factor = 1}), ContainsSubstring("invalid size factor 1"));
+    CHECK_THAT(error_of(ranks, {.end = 4, .compare_mpi = true}), ContainsSubstring("runs without MPI"));
+    CHECK_THAT(error_of(ranks, {.end = 4, .wire_bytes_per_second = 1e9}),
+               ContainsSubstring("--link-rate has no effect"));
+  }
+  CHECK_THAT(error_of(1, {.end = 4, .limit = true}), ContainsSubstring("--limit needs at least two ranks"));
+}
+
+TEST_CASE("every column of the table has a heading, and every heading a value") {
+  const auto count_values = [](const std::string& text) {
+    std::istringstream stream(text);
+    return std::distance(std::istream_iterator<std::string>(stream), {});
+  };
+  for (std::size_t c = 0; c < schedule::collective_table.size(); ++c) {
+    for (const bool limit : {false, true}) {
+      const Options options{.collective = static_cast<Collective>(c),
+                            .begin = 64,
+                            .end = 64,
+                            .iterations = 1,
+                            .limit = limit,
+                            .wire_bytes_per_second = 1e9};
+      std::string values;
+      run_local(2, {.shared_memory = true, .nodes = {0, 1}}, [&](Communicator& world) {
+        const auto rows = measure(world, nullptr, base::SteadyClock(), options, [](const Row&) {});
+        if (world.rank() == 0) values = line(Format::nccl, options, rows.front());
+      });
+      const std::string text = header(Format::nccl, options, 2, "none");
+      const std::size_t first = text.find("size");
+      const std::string headings = text.substr(first, text.find('\n', first) - first);
+      INFO(text << values);
+      CHECK(count_values(values) == count_values(headings) - (limit ? 2 : 0));  // "% of time" has three words
+    }
+  }
 }
 
 TEST_CASE("the limit by memory bandwidth is measured if ranks share memory, and refused otherwise") {

@@ -40,12 +40,35 @@ TEST_CASE("a plan names the call, what was selected, and why") {
                         ContainsSubstring("limit      unknown rate of the network; set --link-rate"));
   options.profile = std::make_shared<collectives::TuningProfile>(collectives::TuningProfile::parse(
       R"({"tutti_profile": 2, "machine": "here", "rules": [
-          {"collective": "allreduce", "max_bytes": 9000, "algorithm": "one_shot"}]})",
+          {"collective": "allreduce", "max_bytes": 9000, "algorithm": "one_shot"},
+          {"collective": "allreduce", "min_bytes": 100000, "algorithm": "one_shot"}]})",
       "here.json"));
   CHECK_THAT(
       explained({.begin = 6000}, options),
       ContainsSubstring("selected   one_shot: a rule of tuning profile 'here.json' for 0 to 9000 bytes"));
   CHECK_THAT(explained({.begin = 90'000}, options), ContainsSubstring("the fastest by the cost model"));
+  CHECK_THAT(explained({.begin = 100'000}, options), ContainsSubstring("for 100000 or more bytes"));
+}
+
+TEST_CASE("a plan has the size that is measured, in whole elements") {
+  const LocalOptions options{.shared_memory = true};
+  CHECK_THAT(explained({.begin = 7}, options), ContainsSubstring("of 1 f32 (4 bytes)"));
+  CHECK_THAT(explained({.collective = Collective::alltoall, .begin = 35}, options),
+             ContainsSubstring("of 6 f32 (24 bytes)"));
+  CHECK_THROWS_WITH(explained({.begin = 0}, options),
+                    ContainsSubstring("--bytes 0 is less than one f32: expected at least 4"));
+  CHECK_THROWS_WITH(explained({.collective = Collective::alltoall, .begin = 11}, options),
+                    ContainsSubstring("less than one f32 for each rank: expected at least 12"));
+}
+
+TEST_CASE("a plan for one rank has neither a limit nor phases") {
+  const auto explained_alone = [](const Options& call) {
+    std::string text;
+    run_local(1, {}, [&](Communicator& world) { text = explain_plan(world, base::SteadyClock(), call); });
+    return text;
+  };
+  CHECK_THAT(explained_alone({}), ContainsSubstring("limit      none, since one rank exchanges no data"));
+  CHECK_THROWS_WITH(explained_alone({.phases = true}), ContainsSubstring("needs at least two ranks"));
 }
 
 TEST_CASE("a plan counts all messages, and predicts the alternatives in ascending order") {

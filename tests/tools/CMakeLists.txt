@@ -31,6 +31,7 @@ tutti_program_test(bench_symmetric 3 zero RUN bench --collective reduce_scatter 
                    EXPECT "1^  \"wrong\": 0,")
 tutti_program_test(bench_limit 2 zero RUN bench -b 4K -e 64K -n 3 --buffer symmetric --limit --format json EXPECT "1^  \"wrong\": 0," "\"limit_us\"")
 tutti_program_test(bench_no_limit 2 nonzero RUN bench --collective reduce --limit EXPECT "1--limit in shared memory supports only allreduce")
+tutti_program_test(bench_limit_without_shm 2 nonzero VARIABLES TUTTI_SHM=off RUN bench --limit EXPECT "1--limit needs shared memory or several nodes")
 foreach(collective allreduce broadcast reduce_scatter alltoall)
   tutti_program_test(explain_${collective} 2 zero RUN explain --bytes 64K --collective ${collective}
                      EXPECT "1^selected +shm: all ranks share memory$" "1^this call +predicted")
@@ -49,6 +50,8 @@ tutti_program_test(bench_link_limit 2 zero RUN bench --collective broadcast -b 1
 tutti_program_test(bench_no_link_rate 2 nonzero RUN bench --limit --link-rate slow EXPECT "1--link-rate='slow': expected a rate")
 tutti_program_test(bench_bad_link 2 nonzero RUN bench --emulate-link fast EXPECT "1--emulate-link='fast': expected a rate")
 tutti_program_test(bench_link_mpi 2 nonzero RUN bench --emulate-link 1gbit --compare mpi EXPECT "1cannot be used with --emulate-link")
+tutti_program_test(bench_link_variable_mpi 2 nonzero VARIABLES TUTTI_EMULATE_LINK=1gbit RUN bench --compare mpi
+                   EXPECT "1cannot be used with .*TUTTI_EMULATE_LINK" "!^# tutti bench")
 
 tutti_mpi_command(launch 4 30)
 add_test(NAME tutti.killed.p4 COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/killed.sh $<TARGET_FILE:tutti_program> 8 6 ${launch})
