@@ -42,9 +42,9 @@ target_include_directories(tutti_torch SYSTEM PRIVATE ${torch}/include)
 target_include_directories(tutti_torch PRIVATE ${CMAKE_CURRENT_SOURCE_DIR})
 target_link_libraries(tutti_torch PRIVATE tutti tutti_warnings ${torch}/lib/libtorch_python.so ${torch}/lib/libtorch_cpu.so
                       ${torch}/lib/libtorch.so ${torch}/lib/libc10.so)
-# The headers of PyTorch take most of the time, so they are compiled once.
-set_target_properties(tutti_torch PROPERTIES UNITY_BUILD OFF)
-target_precompile_headers(tutti_torch PRIVATE <ATen/ATen.h> <torch/csrc/distributed/c10d/Backend.hpp> <torch/csrc/utils/pybind.h>)
+# All sources are one translation unit, because the templates of PyTorch take most of the time. With a precompiled header,
+# each unit would still instantiate them.
+set_target_properties(tutti_torch PROPERTIES UNITY_BUILD ON UNITY_BUILD_BATCH_SIZE 0)
 
 # The target `wheel` packs everything into one file in dist/, with the libraries that not every Linux system has.
 string(REGEX MATCH "^[0-9]+\\.[0-9]+" TUTTI_TORCH_MINOR ${version})
