@@ -49,8 +49,8 @@ int run(bench::Options options, const Text& text) {
     options.wire_bytes_per_second = base::parse_rate(text.link_rate, "--link-rate");
     base::require(options.limit, "--link-rate has no effect without --limit; add that option");
   }
-  base::require(!options.limit || format != bench::Format::osu,
-                "--format osu has no column for --limit; choose nccl, csv or json");
+  if (options.limit && format == bench::Format::osu)
+    base::fail<InvalidArgument>("--format osu has no column for --limit; choose nccl, csv or json");
   Session session({.emulate_link = text.link});
   Communicator& world = session.world();
   if (text.device == "cuda") options.device_memory = bench_memory(choose_device(world));

@@ -37,16 +37,17 @@ constexpr const char* call_group = "A call on these ranks, under mpirun";
 constexpr const char* schedule_group = "The schedule of an algorithm";
 
 /// Throws InvalidArgument if the user has given an option that would have no effect.
-void refuse_unused(const Subcommand& explain, bool explains_call) {
+void refuse_unused(const Subcommand& explain, bool has_bytes) {
   for (const Option& option : explain.options) {
     if (std::ranges::find(*explain.given, option.names) == explain.given->end()) continue;
-    base::require(explains_call || option.group != call_group,
-                  "{} has no effect without --bytes; add that option, such as --bytes 1M", option.names);
-    base::require(
-        !explains_call || option.group != schedule_group,
-        "{} has no effect with --bytes, which runs a call on the ranks that mpirun starts; omit one "
-        "of them",
-        option.names);
+    if (!has_bytes && option.group == call_group)
+      base::fail<InvalidArgument>("{} has no effect without --bytes; add that option, such as --bytes 1M",
+                                  option.names);
+    if (has_bytes && option.group == schedule_group)
+      base::fail<InvalidArgument>(
+          "{} has no effect with --bytes, which runs a call on the ranks that mpirun starts; omit one of "
+          "them",
+          option.names);
   }
 }
 

@@ -36,9 +36,11 @@ std::string reason_of(const CommunicatorState& state, const Call& call, const Se
   if (!call.algorithm.automatic()) return "named in the call";
   if (selected.rule == nullptr) return std::string(selected.backend->reason());
   const collectives::TuningRule& rule = *selected.rule;
-  const bool has_maximum = rule.max_bytes != std::numeric_limits<std::uint64_t>::max();
-  return fmt::format("a rule of tuning profile '{}' for {} {} bytes", state.runtime().profile->path,
-                     rule.min_bytes, has_maximum ? fmt::format("to {}", rule.max_bytes) : "or more");
+  const std::string& path = state.runtime().profile->path;
+  if (rule.max_bytes == std::numeric_limits<std::uint64_t>::max())
+    return fmt::format("a rule of tuning profile '{}' for {} or more bytes", path, rule.min_bytes);
+  return fmt::format("a rule of tuning profile '{}' for {} to {} bytes", path, rule.min_bytes,
+                     rule.max_bytes);
 }
 
 std::string alternatives(const CommunicatorState& state, Call call) {

@@ -83,18 +83,18 @@ std::string nccl_line(const Options& options, const Row& row) {
 }
 
 std::string nccl_header(const Options& options, Rank ranks, const std::string& mpi) {
-  const bool second = options.measures_in_place();
+  const bool in_place = options.measures_in_place();
   std::string text =
       fmt::format("# tutti bench: {} on {} ranks, {} buffers, {}{}\n", schedule::name_of(options.collective),
                   ranks, memory_of(options), options.mode == Mode::batch ? "back to back" : "fresh inputs",
                   options.link.empty() ? "" : ", each with an emulated link of " + options.link);
   text += fmt::format("# MPI: {}\n", mpi);
   text += fmt::format("#{:>11} {:>12} {:>6} {:>8} {:>5}{:^34}{}{}\n", "", "", "", "", "", "out-of-place",
-                      second ? fmt::format("{:^34}", "in-place") : "",
+                      in_place ? fmt::format("{:^34}", "in-place") : "",
                       options.compare_mpi ? fmt::format("{:^34}", "MPI") : "");
   const std::string columns = fmt::format("{:>11} {:>7} {:>7} {:>6}", "time", "algbw", "busbw", "#wrong");
   text += fmt::format("#{:>11} {:>12} {:>6} {:>8} {:>5}{}{}{}{}   p1..p99\n", "size", "count", "type",
-                      "redop", "root", columns, second || options.compare_mpi ? columns : "",
+                      "redop", "root", columns, in_place || options.compare_mpi ? columns : "",
                       options.compare_mpi ? fmt::format(" {:>7}", "ratio") : "",
                       options.limit ? fmt::format(" {:>10} {:>10}", "limit", "% of time") : "");
   text += fmt::format("#{:>11} {:>12} {:>6} {:>8} {:>5}{:>11} {:>7} {:>7}\n", "(B)", "(elements)", "", "", "",

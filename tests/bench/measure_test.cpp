@@ -1,14 +1,11 @@
 #include "bench/measure.hpp"
 
 #include <atomic>
-#include <iterator>
-#include <sstream>
 #include <string>
 #include <vector>
 
 #include "base/error.hpp"
 #include "bench/limit.hpp"
-#include "bench/report.hpp"
 #include "support/catch.hpp"
 #include "support/local.hpp"
 
@@ -93,33 +90,6 @@ TEST_CASE("options that are invalid or would have no effect are errors") {
                ContainsSubstring("--link-rate has no effect"));
   }
   CHECK_THAT(error_of(1, {.end = 4, .limit = true}), ContainsSubstring("--limit needs at least two ranks"));
-}
-
-TEST_CASE("every column of the table has a heading, and every heading a value") {
-  const auto count_values = [](const std::string& text) {
-    std::istringstream stream(text);
-    return std::distance(std::istream_iterator<std::string>(stream), {});
-  };
-  for (std::size_t c = 0; c < schedule::collective_table.size(); ++c) {
-    for (const bool limit : {false, true}) {
-      const Options options{.collective = static_cast<Collective>(c),
-                            .begin = 64,
-                            .end = 64,
-                            .iterations = 1,
-                            .limit = limit,
-                            .wire_bytes_per_second = 1e9};
-      std::string values;
-      run_local(2, {.shared_memory = true, .nodes = {0, 1}}, [&](Communicator& world) {
-        const auto rows = measure(world, nullptr, base::SteadyClock(), options, [](const Row&) {});
-        if (world.rank() == 0) values = line(Format::nccl, options, rows.front());
-      });
-      const std::string text = header(Format::nccl, options, 2, "none");
-      const std::size_t first = text.find("size");
-      const std::string headings = text.substr(first, text.find('\n', first) - first);
-      INFO(text << values);
-      CHECK(count_values(values) == count_values(headings) - (limit ? 2 : 0));  // "% of time" has three words
-    }
-  }
 }
 
 TEST_CASE("the limit by memory bandwidth is measured if ranks share memory, and refused otherwise") {

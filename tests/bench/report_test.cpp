@@ -7,6 +7,7 @@
 
 #include "base/json.hpp"
 #include "support/catch.hpp"
+#include "support/local.hpp"
 
 using namespace tutti;
 using namespace tutti::bench;
@@ -64,6 +65,29 @@ TEST_CASE("the table has the columns of nccl-tests") {
   CHECK(words_in(text) == 5 + 4 + 4 + 1);
   row.in_place->checked = false;
   CHECK_THAT(line(Format::nccl, options, row), ContainsSubstring("N/A"));
+}
+
+TEST_CASE("every column of the table has a heading, and every heading a value") {
+  for (std::size_t c = 0; c < schedule::collective_table.size(); ++c) {
+    for (const bool limit : {false, true}) {
+      const Options options{.collective = static_cast<schedule::Collective>(c),
+                            .begin = 64,
+                            .end = 64,
+                            .iterations = 1,
+                            .limit = limit,
+                            .wire_bytes_per_second = 1e9};
+      std::string values;
+      run_local(2, {.shared_memory = true, .nodes = {0, 1}}, [&](Communicator& world) {
+        const auto rows = measure(world, nullptr, base::SteadyClock(), options, [](const Row&) {});
+        if (world.rank() == 0) values = line(Format::nccl, options, rows.front());
+      });
+      const std::string text = header(Format::nccl, options, 2, "none");
+      const std::size_t first = text.find("size");
+      const std::string headings = text.substr(first, text.find('\n', first) - first);
+      INFO(text << values);
+      CHECK(words_in(values) == words_in(headings) - (limit ? 2 : 0));  // "% of time" has three words
+    }
+  }
 }
 
 TEST_CASE("CSV lines have as many fields as their header") {
