@@ -110,14 +110,16 @@ Subcommand describe_bench() {
             {"--device", &text->device, "cpu|cuda",
              "Use buffers in host memory, or on one GPU for each rank"},
             {"--format", &text->format, "nccl|osu|csv|json", "Print the results in this format"}},
-       .notes = "Columns are those of nccl-tests: algbw is the message size divided by the time, busbw the "
-                "bandwidth that a\n"
-                "link must carry, #wrong the number of wrong elements. Times are medians of the slowest "
-                "rank, or from\n"
-                "the first rank's start to the last rank's end if ranks share memory and outnumber the "
-                "processors.\n"
-                "The exit status is 1 if an element is wrong. Example: mpirun -n 4 tutti bench -b 4 -e 1M "
-                "--compare mpi",
+       .notes =
+           "Columns are those of nccl-tests: algbw is the message size divided by the time, busbw the "
+           "bandwidth that a\n"
+           "link must carry, #wrong the number of wrong elements. The time is the median over all calls, "
+           "where\n"
+           "each call takes as long as its slowest rank. On one node with more ranks than cores, a call in "
+           "shared\n"
+           "memory is timed from the earliest start on any rank to the latest end.\n"
+           "The exit status is 1 if an element is wrong. Example: mpirun -n 4 tutti bench -b 4 -e 1M "
+           "--compare mpi",
        .run = [o, text] { return run(*o, *text); }});
 }
 

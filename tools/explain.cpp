@@ -32,8 +32,9 @@ struct Options {
   std::string svg;
 };
 
-/// Headings of the options that apply only with --bytes, and only without it.
+/// The heading in --help of the options that require --bytes.
 constexpr const char* call_group = "A call on these ranks, under mpirun";
+/// The heading in --help of the options that cannot be combined with --bytes.
 constexpr const char* schedule_group = "The schedule of an algorithm";
 
 /// Throws InvalidArgument if the user has given an option that would have no effect.

@@ -25,9 +25,9 @@ class MemoryLimit {
   double seconds(std::uint64_t bytes, std::size_t iterations);
 
  private:
-  /// Returns the seconds of (1) on this rank, once.
+  /// Collective. Times one copy of the input to the output, step (1) above, and returns the seconds.
   double copy_once(std::uint64_t bytes);
-  /// Returns the seconds of (2) on this rank, once.
+  /// Collective. Times one exchange with the other ranks, step (2) above, and returns the seconds.
   double exchange_once(std::uint64_t bytes);
   /// Returns the address of the shared buffer of another rank.
   std::uint8_t* peer_buffer(Rank peer) const;

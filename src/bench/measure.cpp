@@ -345,7 +345,8 @@ void check_options(Communicator& world, const transport::MpiCollectives* mpi, co
 }  // namespace
 
 bool Options::measures_in_place() const {
-  // A broadcast is always in place, and an alltoall never.
+  // A broadcast has only one buffer, and an alltoall needs two, so neither has an in-place variant to
+  // measure.
   return in_place && !compare_mpi && collective != Collective::broadcast &&
          collective != Collective::alltoall;
 }

@@ -76,8 +76,8 @@ struct Options {
   std::string link;       ///< description of the emulated link, for the report; empty if there is none
   bool phases = false;    ///< for explain_plan(): also measure the phases of the call
 
-  /// Returns whether calls in place are measured, too. They are not for a broadcast, an alltoall, or a
-  /// comparison with MPI.
+  /// Returns whether the in-place variant of the collective is timed too. It is skipped for broadcast and
+  /// alltoall, and when comparing with MPI.
   bool measures_in_place() const;
   /// Returns the options of each call. They refer to this object.
   CallOptions call_options() const;
@@ -110,9 +110,9 @@ struct Interval {
 /// Collective. Returns the duration of each measurement in seconds: the maximum over all ranks. Every rank
 /// must pass the same number of intervals.
 ///
-/// If the job uses shared memory on a single node with more ranks than cores, a duration is the latest end
-/// minus the earliest start. Ranks take turns on a core there, so each rank's own timer can miss work that
-/// others did before it started.
+/// An oversubscribed node (more ranks than cores) is an exception, if all ranks share its memory. There, a
+/// rank may start its timer only after others have done part of the work, which makes its time too short. So
+/// the duration is the time from the earliest start on any rank to the latest end on any rank.
 std::vector<double> durations_of(Communicator& world, std::span<const Interval> intervals);
 
 /// Collective. Calls `action` after a barrier, and returns its duration in seconds; see durations_of().
@@ -162,7 +162,7 @@ std::vector<Row> measure(Communicator& world, transport::MpiCollectives* mpi, co
                          const Options& options, const std::function<void(const Row&)>& on_row);
 
 /// Collective. Explains how a call with a message of options.begin bytes is carried out, and returns the same
-/// text on every rank. The size is rounded down to whole elements; less than one throws InvalidArgument.
+/// text on every rank. The size is rounded down to whole elements. Throws InvalidArgument if none is left.
 ///
 /// The text has the backend and algorithm and the reason for that choice, the schedule, and the number of
 /// messages. It compares the predicted with the measured time, with predictions for the alternatives, and

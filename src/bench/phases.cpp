@@ -69,7 +69,8 @@ class PhaseBench {
       warm_up(&PhaseBench::move_only);
       move_only(copy.least[turn], add.least[turn], collect.least[turn]);
     }
-    std::string text = "phases     of shm, one after the other with barriers between them; medians\n";
+    std::string text =
+        "phases     of the allreduce in shared memory, with barriers between them; median times\n";
     for (Phase* phase : phases) {
       const double seconds = spread_of(phase->seconds).median;
       const double least = spread_of(phase->least).median;

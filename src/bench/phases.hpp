@@ -8,11 +8,12 @@
 
 namespace tutti::bench {
 
-/// Collective. Measures the phases of an allreduce of `count` fp32 numbers between the ranks of one node:
-/// arrive, copy, add and collect. The buffers are in private memory. Returns a table as text.
+/// Collective. Times each phase of an allreduce of `count` fp32 numbers on one node, and returns a table as
+/// text. Input and output are ordinary memory of each process.
 ///
-/// The phases are carried out one after the other, with a barrier between them. Each is compared with a loop
-/// that only copies the same bytes between the same memory. Times are those of durations_of().
+/// The phases are waiting for all ranks ("arrive"), copying the input to shared memory ("copy"), summing
+/// ("add"), and copying the sums of other ranks ("collect"). They run with barriers between them. Each is
+/// compared with a loop that only copies the same bytes between the same buffers.
 std::string describe_phases(Communicator& world, const base::Clock& clock, std::size_t count);
 
 }  // namespace tutti::bench

@@ -190,8 +190,9 @@ class Racer {
     }
   }
 
-  /// Times each algorithm that earlier trials have not eliminated, one call of each in turn. If `mpi` is not
-  /// null, it receives the times of the MPI library's collective, which serve only for comparison.
+  /// Runs one round of measurements. The algorithms that were fast enough in earlier rounds are called
+  /// alternately, so that noise affects all of them alike. If `mpi` is not null, the MPI library's own
+  /// collective is timed too, for comparison only, and its times are stored there.
   void run_trial(SizeResult& race, const Trial& trial, Candidate* mpi) {
     std::vector<Candidate*> racing;
     if (mpi != nullptr) racing.push_back(mpi);

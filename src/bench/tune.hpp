@@ -17,8 +17,8 @@ struct TuneOptions {
   std::uint64_t begin = 4;       ///< smallest message in bytes
   std::uint64_t end = 64 << 20;  ///< largest message in bytes
   std::uint64_t factor = 4;      ///< ratio of consecutive sizes
-  /// The time budget in seconds for one algorithm, message size and trial; see tune(). The first trial
-  /// ignores it, and every trial measures at least three calls.
+  /// The approximate number of seconds that tune() may spend on one algorithm and message size, in each round
+  /// of measurements after the first. Each round makes at least three calls, even if they take longer.
   double seconds = 0.4;
 };
 
@@ -43,7 +43,7 @@ struct SizeResult {
   /// It is 0 if the job runs without MPI, or if MPI does not support the type or count.
   double mpi_seconds = 0;
 
-  /// Whether MPI's collective was more than 3 % faster than the algorithm of winner[0].
+  /// Whether MPI's collective was more than 3 % faster than the algorithm chosen for canonical order.
   bool is_behind_mpi = false;
 };
 
@@ -63,8 +63,11 @@ collectives::TuningProfile tune(Communicator& world, const base::Clock& clock, c
                                 const std::string& machine,
                                 const std::function<void(const SizeResult&)>& done);
 
-/// Returns a size between each two neighbouring sizes with different winners, if the larger is more than
-/// twice the smaller. `races` must be of one collective, in ascending order of sizes.
+/// Returns additional message sizes to measure, to find out where the fastest algorithm changes.
+///
+/// `races` contains the results for one collective, sorted by message size. A size is added between two
+/// consecutive results if they chose different algorithms and their sizes differ by more than a factor of
+/// two.
 std::vector<std::uint64_t> sizes_between_winners(const std::vector<SizeResult>& races);
 
 /// Returns tuning rules from results. Neighbouring sizes with the same winner share a rule. Rules meet at the

@@ -46,8 +46,9 @@ class StagedCollective {
   /// The number of chunks. 0 if there are no elements.
   std::uint64_t count() const { return chunks_; }
 
-  /// Returns the part of an array of `elements` that a chunk covers. Chunk 0 is at the end of the array. The
-  /// part can be empty if the array is a block that is shorter than the longest of all ranks.
+  /// Returns the index range of chunk number `chunk` in an array of length `elements`. Chunks are numbered
+  /// from the end of the array to its start. If ranks contribute arrays of different lengths, the range can
+  /// be empty for the shorter ones.
   Part part(std::uint64_t chunk, std::size_t elements) const;
 
   /// Whether gather() must be called.

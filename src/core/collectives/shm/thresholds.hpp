@@ -27,9 +27,9 @@ struct SizeThresholds {
   std::size_t copied_bytes_of_two = (12 << 20) - 1;
   std::size_t stream_bytes = 2 << 20;          ///< smallest output written with non-temporal stores
   std::size_t stream_bytes_of_two = 12 << 20;  ///< the same for two ranks
-  /// Whether two ranks stage with memcpy in an allgather, an alltoall, or an allreduce without slices. On
-  /// Intel processors it uses `rep movsb`, which is the fastest way to overwrite cache lines that this core
-  /// has read last.
+  /// Whether two ranks copy their input to shared memory with memcpy. This applies to allgather,
+  /// alltoall, and an allreduce in which each rank reduces the whole message. On Intel processors memcpy uses
+  /// `rep movsb`, the fastest way to overwrite cache lines that this core has read last.
   bool memcpy_of_two = false;
 
   /// The thresholds for Intel processors, measured on a Xeon (Skylake). There, two ranks are fastest if each
@@ -44,7 +44,8 @@ struct SizeThresholds {
             .memcpy_of_two = true};
   }
 
-  /// Returns for_intel() on an Intel CPU, and the defaults otherwise.
+  /// Returns the thresholds that suit this machine: those measured on Intel if it has an Intel CPU, and
+  /// otherwise those measured on AMD.
   static SizeThresholds for_this_processor() {
     return base::has_intel_processor() ? for_intel() : SizeThresholds{};
   }
