@@ -115,3 +115,12 @@ function(tutti_mpi_test name)
     tutti_mpi_entry(${name} ${ranks} ${arg_TIMEOUT} $<TARGET_FILE:${name}>)
   endforeach()
 endfunction()
+
+# Debian's packages of NumPy and pytest belong to the Python of the system, which need not be the first one in PATH.
+find_program(TUTTI_PYTHON python3 HINTS /usr/bin)
+mark_as_advanced(TUTTI_PYTHON)
+
+# tutti_pytest(name file [options of pytest…]) defines the ctest entry <name>. It leaves no files among the sources.
+function(tutti_pytest name file)
+  add_test(NAME ${name} COMMAND ${TUTTI_PYTHON} -B -m pytest -p no:cacheprovider -ra ${CMAKE_CURRENT_SOURCE_DIR}/${file} ${ARGN})
+endfunction()

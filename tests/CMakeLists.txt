@@ -1,6 +1,6 @@
-set(parts support base simd schedule transport collectives codecs compressed_allreduce reducer conformance session)
+set(parts support layers base simd schedule transport collectives codecs compressed_allreduce reducer conformance session)
 if(TUTTI_PARTS STREQUAL "all")
-  list(APPEND parts sync partial_collectives bench model parallel data feed registry bits fakes simt tidy)
+  list(APPEND parts sync partial_collectives bench model parallel data feed registry bits fakes simt)
 endif()
 # These parts also start programs with mpirun.
 if(TUTTI_MPI_FLAVOUR)

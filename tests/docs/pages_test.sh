@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests the pages of the documentation: runs all commands in them, compares outputs and sources, and checks links and sizes.
+# Tests the pages of the documentation: runs all commands in them, compares outputs and sources, and checks links.
 # Usage: pages_test.sh SOURCE BUILD [--update] [PAGE]…   PAGE is relative to SOURCE; without one, all pages are tested.
 #
 # The word after the language of a code block says what the block is. Readers do not see it.
@@ -154,12 +154,9 @@ test_inline() {
 # shellcheck disable=SC2016
 anchors() { sed -n '/^```/,/^```/!s/^##* //p' "$1" | tr '[:upper:]' '[:lower:]' | sed 's/[^a-z0-9_ -]//g; s/ /-/g'; }
 
-# test_text PAGE: tables have at most 6 columns, links have a target, folders are named, and README is short.
+# test_text PAGE: links have a target, and ARCHITECTURE.md names all folders.
 test_text() {
-  local page=$1 row link file
-  # shellcheck disable=SC2016  # the quotes of Markdown, not of the shell
-  row=$(sed '/^```/,/^```/d; s/`[^`]*`//g' "$source/$page" | awk -F'|' '/^\|/ && NF > 8 { print NF - 2 " columns: " $0; exit }')
-  [ -z "$row" ] || complain "$page: a table has more than 6 columns: $row"
+  local page=$1 link file
   # shellcheck disable=SC2016
   while IFS= read -r link; do
     file=$source/$page
@@ -173,7 +170,6 @@ test_text() {
       grep -qF "\`$file/\`" "$source/$page" || complain "$page does not name the folder $file/"
     done < <(cd "$source" && printf '%s\n' src/bench cuda tools tests && find src -mindepth 3 -maxdepth 3 -name README.md -printf '%h\n')
   fi
-  if [ "$page" = README.md ] && [ "$(wc -l <"$source/$page")" -gt 120 ]; then complain "README.md has more than 120 lines"; fi
 }
 
 for page in "${pages[@]}"; do

@@ -1,5 +1,7 @@
 #include "schedule/explain.hpp"
 
+#include <fmt/format.h>
+
 #include <fstream>
 #include <iterator>
 #include <string>
@@ -57,6 +59,17 @@ TEST_CASE("the example in the file of each algorithm equals the output of explai
     for (std::size_t at; (at = expected.find("\n\n")) != std::string::npos;) expected.erase(at, 1);
     INFO(example.file << " should hold:\n" << expected);
     CHECK(worked_table(example.file, "Worked out") == expected);
+  }
+}
+
+TEST_CASE("docs/algorithms.md shows the steps of every algorithm") {
+  std::ifstream file(TUTTI_SOURCE_DIR "/docs/algorithms.md");
+  const std::string page(std::istreambuf_iterator<char>(file), {});
+  for (const Algorithm& algorithm : algorithms()) {
+    const std::string options =
+        fmt::format("--collective {} --algorithm {}\n", name_of(algorithm.collective), algorithm.name);
+    INFO(options);
+    CHECK(page.find(options) != std::string::npos);
   }
 }
 

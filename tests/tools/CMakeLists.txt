@@ -129,7 +129,6 @@ target_compile_definitions(tools_registry PRIVATE TUTTI_PROGRAM="$<TARGET_FILE:t
 add_dependencies(tools_registry tutti_program)
 add_test(NAME feed COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/feed.sh $<TARGET_FILE:tutti_program>)
 set_tests_properties(feed PROPERTIES TIMEOUT 120 LABELS mpi ENVIRONMENT "${TUTTI_MPI_ENVIRONMENT}")
-find_program(TUTTI_PYTHON NAMES python3 PATHS /usr/bin NO_DEFAULT_PATH)  # Debian's, which python3-numpy belongs to
 add_test(NAME predict COMMAND ${TUTTI_PYTHON} ${CMAKE_CURRENT_SOURCE_DIR}/predict_test.py $<TARGET_FILE:tutti_program>)
 set_tests_properties(predict PROPERTIES TIMEOUT 120 ENVIRONMENT "${TUTTI_MPI_ENVIRONMENT}")
 add_test(NAME tutti.ranks COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/ranks.sh $<TARGET_FILE:tutti_program>)

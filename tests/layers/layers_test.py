@@ -1,0 +1,111 @@
+"""Checks the structure of the source: which layer includes which, and that private names are unique within a layer."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def read_layers(table):
+    """Maps each layer of cmake/layers.cmake to those that it may use: itself, its row, and everything below them."""
+    usable = {}
+    for layer, row in re.findall(r'"(\w+):([\w,]*)"', table):
+        # The table lists lower layers first, so the layers of a row are known already.
+        usable[layer] = {layer}.union(*(usable[lower] for lower in row.split(",") if lower))
+    return usable
+
+
+LAYERS = read_layers((ROOT / "cmake/layers.cmake").read_text())
+SOURCES = {
+    str(path.relative_to(ROOT)): path.read_text()
+    for folder in ("include", "src", "cuda", "bridges", "tools")
+    for path in sorted((ROOT / folder).rglob("*"))
+    if path.suffix in (".cpp", ".hpp", ".inl", ".cu", ".cuh")
+}
+
+
+def layer_of(path):
+    """Returns the layer of a file, or None. The path starts at the root, or is written as in an #include."""
+    path = re.sub(r"^src/(core/|trainer/)?", "", path)
+    layer = "model_cuda" if path.startswith("model/cuda/") else path.split("/")[0]
+    return layer if layer in LAYERS else None
+
+
+def forbidden_includes(sources):
+    for path, text in sources.items():
+        layer = layer_of(path)
+        for quote, header in re.findall(r'^\s*#\s*include\s*([<"])([^>"]+)', text, re.MULTILINE):
+            if path.startswith("include/"):
+                # Headers of the standard library have neither a folder nor a suffix.
+                if not re.fullmatch(r"[a-z_]+" if quote == "<" else r"tutti/.*", header):
+                    yield f"{path}: a public header may include only the standard library, not {header}"
+            elif header == "mpi.h" and layer != "transport":
+                yield f"{path}: only transport may call MPI"
+            elif layer and quote == '"' and layer_of(header) not in LAYERS[layer] | {None}:
+                yield f"{path}: {layer} may not use {layer_of(header)}; see cmake/layers.cmake"
+
+
+def private_names(text):
+    """Yields the names that the anonymous namespaces of a file define. It relies on clang-format, which does not indent them."""
+    for body in re.findall(r"^namespace \{\n(.*?)^\}  // namespace$", text, re.MULTILINE | re.DOTALL):
+        for line in re.findall(r"^(?!template|using|namespace|static_assert)\w.*", body, re.MULTILINE):
+            if name := re.match(r"(?:struct|class|enum class|enum) (\w+)", line) or re.match(r"[^({=]*?(\w+)\s*[({=;]", line):
+                yield name[1]
+
+
+def name_clashes(sources):
+    """A unity build joins the sources of a layer in batches. Equal names would clash, or silently overload each other, as soon
+    as a new file moves the borders of the batches."""
+    first_file = {}
+    for path, text in sources.items():
+        layer = layer_of(path)
+        compiled_alone = layer == "tools" or "/loops/" in path or "/algorithms/" in path
+        if path.endswith(".cpp") and layer and not compiled_alone:
+            for name in private_names(text):
+                if first_file.setdefault((layer, name), path) != path:
+                    yield f"{path}: {name} is also defined in {first_file[layer, name]}"
+
+
+def test_every_source_belongs_to_a_layer():
+    assert {layer_of(path) for path in SOURCES if not path.startswith(("include/", "bridges/"))} == set(LAYERS)
+
+
+def test_includes_keep_to_the_layers():
+    assert list(forbidden_includes(SOURCES)) == []
+
+
+def test_the_library_contains_no_part_of_the_trainer():
+    top_layers = re.search(r"tutti_closure\(tutti_library_layers (.*)\)", (ROOT / "cmake/install.cmake").read_text())[1].split()
+    library = set().union(*(LAYERS[layer] for layer in top_layers))
+    assert library == {layer_of(path) for path in SOURCES if path.startswith(("src/core/", "cuda/"))}
+
+
+def test_private_names_are_unique_within_a_layer():
+    assert list(name_clashes(SOURCES)) == []
+
+
+@pytest.mark.parametrize(
+    ("path", "header", "allowed"),
+    [
+        ("src/core/collectives/x.cpp", '"base/error.hpp"', True),
+        ("src/core/simd/x.cpp", '"schedule/schedule.hpp"', False),
+        ("src/trainer/model/x.cpp", '"model/cuda/network.hpp"', False),
+        ("src/core/transport/x.cpp", "<mpi.h>", True),
+        ("src/core/collectives/x.cpp", "<mpi.h>", False),
+        ("include/tutti/x.hpp", "<span>", True),
+        ("include/tutti/x.hpp", '"tutti/types.hpp"', True),
+        ("include/tutti/x.hpp", "<sys/types.h>", False),
+        ("include/tutti/x.hpp", '"base/error.hpp"', False),
+    ],
+)
+def test_a_forbidden_include_is_found(path, header, allowed):
+    assert any(forbidden_includes({path: f"#include {header}\n"})) != allowed
+
+
+@pytest.mark.parametrize("definition", ["int size_of(long x) {\n}", "constexpr int size_of = 3;", "struct size_of {\n};"])
+def test_a_name_clash_is_found(definition):
+    one, two = (f"namespace {{\n\n{text}\n\n}}  // namespace\n" for text in ("int size_of(int x) {\n}", definition))
+    assert any(name_clashes({"src/core/base/one.cpp": one, "src/core/base/two.cpp": two}))
+    assert not any(name_clashes({"src/core/base/one.cpp": one, "src/core/simd/two.cpp": two}))
