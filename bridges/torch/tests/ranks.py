@@ -1,7 +1,6 @@
 """Runs a function in several processes that form a group of torch.distributed."""
 import datetime
 import multiprocessing
-import os
 import tempfile
 import traceback
 
