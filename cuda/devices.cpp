@@ -103,7 +103,7 @@ class HostTask final : public collectives::Task {
     const std::size_t input_bytes = call.input_count(rank, whole.size()) * size;
     const std::size_t output_bytes = call.output_count(whole.size()) * size;
     const std::size_t all = std::max(input_bytes, output_bytes);
-    const bool separate = call.collective == Collective::alltoall;  // it cannot be called in place
+    const bool separate = call.collective == schedule::Collective::alltoall;  // it cannot be called in place
     const std::size_t own_block = call.block_start(rank) * size;
     memory_ = Memory(api, Memory::Kind::pinned, separate ? 2 * all : all);
     std::byte* const input = memory_.data() + (input_bytes < all ? own_block : 0);
@@ -114,10 +114,10 @@ class HostTask final : public collectives::Task {
       api->record(ready.get(), *call.stream);
       api->wait(stream_.get(), ready.get());
     }
-    if (input_bytes > 0 && (call.collective != Collective::broadcast || rank == call.root))
+    if (input_bytes > 0 && (call.collective != schedule::Collective::broadcast || rank == call.root))
       api->copy(input, call.input, input_bytes, stream_.get());
     api->record(copied_.get(), stream_.get());
-    if (call.collective != Collective::reduce || rank == call.root)
+    if (call.collective != schedule::Collective::reduce || rank == call.root)
       result_ = {.device = static_cast<std::byte*>(call.output), .host = output, .bytes = output_bytes};
 
     call.input = input;

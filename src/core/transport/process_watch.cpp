@@ -62,7 +62,7 @@ void keep_alive(int socket) {
 
 template <class T>
 bool send_value(int socket, const T& value) {
-  return send(socket, &value, sizeof value, MSG_NOSIGNAL | MSG_DONTWAIT) == sizeof value;
+  return ::send(socket, &value, sizeof value, MSG_NOSIGNAL | MSG_DONTWAIT) == sizeof value;
 }
 
 /// Appends all bytes that have arrived to `received`. Returns false if the other end has closed the
