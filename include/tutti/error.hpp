@@ -29,12 +29,10 @@ class TUTTI_API InvalidArgument : public Error {
   using Error::Error;
 };
 
-/// Ranks called different operations, or the same one with different counts, types, ops or names. The buffers
-/// are unchanged, with these exceptions: a broadcast or allgather between hosts, a gather, a scatter and an
-/// alltoallv may have written parts of their output.
-///
-/// The error is thrown on every rank. In a broadcast or reduce between hosts, a gather or a scatter, a rank
-/// may return before the difference is found. Its next call then throws the error.
+/// Ranks called different operations, or the same one with different counts, types, ops, roots or names.
+/// Every rank gets this error from that very call. The buffers are unchanged, with these exceptions: a
+/// broadcast, allgather or alltoall between hosts, a gather, a scatter and an alltoallv may have written parts
+/// of their output.
 class TUTTI_API MismatchError : public Error {
  public:
   using Error::Error;

@@ -4,8 +4,10 @@
 #include <cstddef>
 #include <functional>
 #include <span>
+#include <string>
 #include <vector>
 
+#include "tutti/error.hpp"
 #include "tutti/export.hpp"
 #include "tutti/types.hpp"
 
@@ -46,8 +48,13 @@ class ShardSum {
   explicit ShardSum(std::size_t shards) : shards_(shards) {}
 
   /// Adds the result of the next shard. After the last one, returns true and replaces `values` by the sum of
-  /// all. Then a new sum begins. Otherwise, `values` is undefined afterwards.
+  /// all. Then a new sum begins. Otherwise, `values` is undefined afterwards. Throws InvalidArgument if the
+  /// results of one sum differ in size.
   bool add(std::span<T> values) {
+    if (count_ == 0) size_ = values.size();
+    if (values.size() != size_)
+      throw InvalidArgument("ShardSum::add: shard " + std::to_string(count_) + " has " + std::to_string(values.size()) +
+                            " elements, but the first one had " + std::to_string(size_));
     // Partial sum i consists of 2^i shards. Like the digits of a binary counter, equal ones are combined.
     std::size_t i = 0;
     for (; (count_ >> i & 1U) != 0; ++i)
@@ -68,6 +75,7 @@ class ShardSum {
  private:
   std::size_t shards_;
   std::size_t count_ = 0;
+  std::size_t size_ = 0;  ///< elements of each result in the current sum
   std::vector<std::vector<T>> partial_sums_;
 };
 

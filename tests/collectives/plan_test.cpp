@@ -117,27 +117,6 @@ TEST_CASE("an average is divided by the number of ranks or by the given number o
   CHECK(plans_of({.count = 1, .op = Op::sum, .contributors = 12}, "ring", 3)[0]->divisor() == 0);
 }
 
-TEST_CASE("a broadcast and a reduce have peers with messages in one direction only, and both know it") {
-  for (const Rank root : {0, 2}) {
-    for (const Collective collective : {Collective::broadcast, Collective::reduce}) {
-      const auto plans = plans_of({.collective = collective, .count = 9, .root = root}, "binomial", 5);
-      std::size_t pairs = 0;
-      for (const auto& a : plans) {
-        for (const auto& b : plans) {
-          const bool sends = std::ranges::count(a->only_receivers(), b->rank()) == 1;
-          CHECK(sends == (std::ranges::count(b->only_senders(), a->rank()) == 1));
-          pairs += sends ? 1 : 0;
-        }
-      }
-      CHECK(pairs == 4);  // in a tree, every rank but the root has one parent
-      const auto& at_root = *plans[static_cast<std::size_t>(root)];
-      CHECK(at_root.only_senders().empty() == (collective == Collective::broadcast));
-      CHECK(at_root.only_receivers().empty() == (collective == Collective::reduce));
-    }
-  }
-  for (const auto& plan : plans_of({.count = 9}, "ring", 3)) CHECK(plan->only_receivers().empty());
-}
-
 TEST_CASE("a single rank only copies its input") {
   const auto plans = plans_of({.count = 9}, "direct", 1);
   CHECK(messages_of(plans, 0, true).empty());

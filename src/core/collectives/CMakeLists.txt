@@ -1,5 +1,5 @@
 tutti_layer(collectives SOURCES
-  call.cpp choice.cpp communicator.cpp communicator_blocks.cpp communicator_layout.cpp communicator_state.cpp
+  agreement.cpp call.cpp choice.cpp communicator.cpp communicator_blocks.cpp communicator_layout.cpp communicator_state.cpp
   failure_detector.cpp messages.cpp progress_engine.cpp selector.cpp signature.cpp task_operation.cpp topology.cpp tuning_profile.cpp
   hierarchical/backend.cpp hierarchical/task.cpp hierarchical/two_step.cpp
   mpi/backend.cpp

@@ -5,6 +5,8 @@
 #include <functional>
 #include <numeric>
 
+#include "base/error.hpp"
+
 namespace tutti::collectives {
 
 std::size_t Call::block_start(Rank rank) const {
@@ -29,6 +31,16 @@ std::size_t Call::input_count(Rank rank, Rank ranks) const {
 std::size_t Call::output_count(Rank ranks) const {
   const bool blocks = schedule::properties_of(collective).output_by_rank && counts.empty();
   return blocks ? count * static_cast<std::size_t>(ranks) : count;
+}
+
+std::size_t sum_of_counts(std::string_view call, std::span<const std::size_t> counts) {
+  std::size_t sum = 0;
+  for (std::size_t rank = 0; rank < counts.size(); ++rank) {
+    base::require(counts[rank] <= max_elements - sum, "{}: the count for rank {} is {}, which does not fit in memory",
+                  call, rank, counts[rank]);
+    sum += counts[rank];
+  }
+  return sum;
 }
 
 bool overlap(std::span<const std::byte> a, std::span<const std::byte> b) {

@@ -80,6 +80,13 @@ struct Call {
   std::uint64_t divisor(std::size_t ranks) const { return op == Op::average && !partial_output ? ranks : 0; }
 };
 
+/// No buffer has more elements than this. The limit keeps all products of counts and sizes from overflowing.
+inline constexpr std::size_t max_elements = std::size_t{1} << 56U;
+
+/// Returns the sum of the counts that a caller has passed to `call`. Throws InvalidArgument if it exceeds
+/// max_elements, as it does if a count is a negative number that was converted.
+std::size_t sum_of_counts(std::string_view call, std::span<const std::size_t> counts);
+
 /// Whether two ranges of memory have a byte in common.
 bool overlap(std::span<const std::byte> a, std::span<const std::byte> b);
 

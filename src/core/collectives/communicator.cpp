@@ -3,7 +3,6 @@
 #include <cmath>
 #include <exception>
 #include <limits>
-#include <numeric>
 #include <utility>
 
 #include "base/error.hpp"
@@ -140,7 +139,7 @@ Call allgatherv_request(const Communicator& communicator, const void* in, std::s
   base::require(std::cmp_equal(counts.size(), size),
                 "allgatherv: `counts` has {} entries, but the communicator has {} ranks", counts.size(),
                 size);
-  const std::size_t total = std::accumulate(counts.begin(), counts.end(), std::size_t{0});
+  const std::size_t total = collectives::sum_of_counts("allgatherv", counts);
   base::require(total == out_count, "allgatherv: the counts add up to {} elements, but the output has {}",
                 total, out_count);
   const std::size_t own = counts[static_cast<std::size_t>(rank)];

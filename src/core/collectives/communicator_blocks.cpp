@@ -1,12 +1,14 @@
 // The functions of Communicator in which each pair of ranks has a block of its own: gather, scatter and
 // alltoallv. They send the blocks directly, without a schedule.
+#include <algorithm>
 #include <cstring>
 #include <map>
-#include <numeric>
+#include <optional>
 #include <utility>
 #include <vector>
 
 #include "base/error.hpp"
+#include "collectives/agreement.hpp"
 #include "collectives/communicator_state.hpp"
 #include "collectives/messages.hpp"
 
@@ -40,6 +42,10 @@ struct BlockTransfer {
   std::span<std::byte> place = {};
   std::vector<BlockMessage> messages = {};
   std::size_t peers = most_peers;  ///< number of ranks with which to exchange messages at the same time
+  /// For an alltoallv, the elements that this rank sends to each rank and expects from it. Empty for calls
+  /// whose signature determines the size of every block.
+  std::vector<std::uint64_t> sent_counts = {};
+  std::vector<std::uint64_t> expected_counts = {};
 
   void send(Rank peer, std::span<std::byte> block) { messages.push_back({peer, false, block}); }
 
@@ -56,18 +62,35 @@ struct BlockTransfer {
   }
 };
 
+/// Returns the other ranks, beginning with the next one, so that not all ranks send to the same one at first.
+std::vector<Rank> ranks_after(Rank rank, Rank ranks) {
+  std::vector<Rank> others;
+  for (Rank i = 1; i < ranks; ++i) others.push_back((rank + i) % ranks);
+  return others;
+}
+
 /// Carries out the messages of a transfer in their order.
+///
+/// The counts of an alltoallv differ between ranks, so the signature cannot contain them. Instead, each rank
+/// first tells every other one how much it will send. It writes no output and posts no receive for a block
+/// before all counts are the expected ones: MPI libraries write past a receive buffer that is too short.
 class BlockTask final : public Task {
  public:
   BlockTask(FailureDetector& detector, std::uint32_t sequence, std::size_t longest, BlockTransfer transfer)
       : detector_(detector), sequence_(sequence), longest_(longest), transfer_(std::move(transfer)) {}
 
   Status advance() override {
+    if (!has_started_) {
+      if (!transfer_.sent_counts.empty() && !compare_counts()) return Status::waiting;
+      has_started_ = true;
+      if (!transfer_.own.empty() && transfer_.own.data() != transfer_.place.data())
+        std::memcpy(transfer_.place.data(), transfer_.own.data(), transfer_.own.size());
+    }
     const std::size_t before = next_;
     for (; next_ < transfer_.messages.size() && open_.size() < transfer_.peers; ++next_) {
       const auto& [peer, is_receive, block] = transfer_.messages[next_];
       PeerMessages& messages =
-          open_.try_emplace(peer, detector_, sequence_, std::uint8_t{0}, longest_).first->second;
+          open_.try_emplace(peer, detector_, sequence_, block_channel, longest_).first->second;
       is_receive ? messages.receive(peer, block) : messages.send(peer, block);
     }
     bool moved = next_ != before;
@@ -77,18 +100,52 @@ class BlockTask final : public Task {
     return moved ? Status::progressed : Status::waiting;
   }
 
+  bool has_checked_peers() const override { return has_started_; }
+
   std::string waiting_for() const override {
+    if (!has_started_) return "waits for the counts of the other ranks";
     return open_.empty() ? "has not started"
                          : "waits for " + detector_.transport().describe(open_.begin()->first);
   }
 
-  void cancel(const std::string& /*reason*/) noexcept override { open_.clear(); }
+  void cancel(const std::string& /*reason*/) noexcept override {
+    count_messages_.reset();
+    open_.clear();
+  }
 
  private:
+  static constexpr std::uint8_t count_channel = 0;
+  static constexpr std::uint8_t block_channel = 1;
+
+  /// Returns whether the counts of all ranks have arrived. Throws MismatchError if one is not the expected.
+  bool compare_counts() {
+    const transport::Transport& transport = detector_.transport();
+    if (!count_messages_) {
+      announced_ = transfer_.expected_counts;
+      count_messages_.emplace(detector_, sequence_, count_channel, sizeof(std::uint64_t));
+      for (const Rank peer : ranks_after(transport.rank(), transport.size())) {
+        const auto i = static_cast<std::size_t>(peer);
+        count_messages_->receive(peer, std::as_writable_bytes(std::span(&announced_[i], 1)));
+        count_messages_->send(peer, std::as_bytes(std::span(&transfer_.sent_counts[i], 1)));
+      }
+    }
+    count_messages_->advance();
+    if (!count_messages_->complete()) return false;
+    const auto [announced, expected] = std::ranges::mismatch(announced_, transfer_.expected_counts);
+    if (announced == announced_.end()) return true;
+    base::fail<MismatchError>(
+        "{} sends {} elements to this rank, which expects {}; in_counts[r] of each rank s must equal "
+        "out_counts[s] of rank r",
+        transport.describe(static_cast<Rank>(announced - announced_.begin())), *announced, *expected);
+  }
+
   FailureDetector& detector_;
   std::uint32_t sequence_;
   std::size_t longest_;
   BlockTransfer transfer_;
+  std::vector<std::uint64_t> announced_;  ///< the elements that each rank says it will send
+  std::optional<PeerMessages> count_messages_;
+  bool has_started_ = false;  ///< whether blocks are being transferred
   std::size_t next_ = 0;
   std::map<Rank, PeerMessages> open_;
 };
@@ -105,13 +162,6 @@ Blocks blocks_of(std::span<std::byte> buffer, std::span<const std::size_t> count
   return blocks;
 }
 
-/// Returns the other ranks, beginning with the next one, so that not all ranks send to the same one at first.
-std::vector<Rank> ranks_after(Rank rank, Rank ranks) {
-  std::vector<Rank> others;
-  for (Rank i = 1; i < ranks; ++i) others.push_back((rank + i) % ranks);
-  return others;
-}
-
 /// The cast allows sends and receives to share one type. Nothing writes to the buffers of sends.
 std::span<std::byte> bytes_of(const void* data, std::size_t bytes) {
   return {static_cast<std::byte*>(const_cast<void*>(data)), bytes};
@@ -119,21 +169,22 @@ std::span<std::byte> bytes_of(const void* data, std::size_t bytes) {
 
 Work start_transfer(CommunicatorState& state, const Call& call, BlockTransfer transfer) {
   std::string problem = transfer.problem();
-  if (state.devices() != nullptr && state.devices()->is_device_call(call))
+  if (state.is_device_memory(transfer.in) || state.is_device_memory(transfer.out))
     problem = "the buffers are in GPU memory; copy them to host memory";
   base::require(problem.empty(), "{} on {}: {}", call.title, state.transport().describe(state.rank()),
                 problem);
   return Work(state.start(call, [&](FailureDetector& detector, std::uint32_t sequence) {
-    if (!transfer.own.empty() && transfer.own.data() != transfer.place.data())
-      std::memcpy(transfer.place.data(), transfer.own.data(), transfer.own.size());
-    return std::make_unique<BlockTask>(detector, sequence, state.runtime().options.message_bytes,
-                                       std::move(transfer));
+    const std::size_t longest = state.runtime().options.message_bytes;
+    return with_agreement(std::make_unique<BlockTask>(detector, sequence, longest, std::move(transfer)),
+                          detector, sequence);
   }));
 }
 
 /// Starts a gather, or a scatter if `is_scatter` is true. `all` has a block for each rank on the root, and is
-/// not used on other ranks. `own` is the buffer for one block.
-Work start_rooted(CommunicatorState& state, Call call, std::span<std::byte> own, void* all, bool is_scatter) {
+/// not used on other ranks. `block` is the buffer for one block.
+Work start_rooted(CommunicatorState& state, const Call& call, const void* block, const void* all, bool is_scatter) {
+  state.check(call);  // the sizes below must not overflow
+  const std::span<std::byte> own = bytes_of(block, call.count * call.element_bytes());
   const auto root = static_cast<std::size_t>(call.root);
   const bool must_ask = !is_scatter && own.size() > unasked_bytes;
   BlockTransfer transfer;
@@ -147,9 +198,9 @@ Work start_rooted(CommunicatorState& state, Call call, std::span<std::byte> own,
     transfer.place = is_scatter ? own : blocks[root];
     if (is_scatter) transfer.peers = counts.size();  // a late rank does not delay the others
     for (const Rank peer : ranks_after(state.rank(), state.size())) {
-      const auto block = blocks[static_cast<std::size_t>(peer)];
+      const auto theirs = blocks[static_cast<std::size_t>(peer)];
       if (must_ask) transfer.send(peer, {});
-      is_scatter ? transfer.send(peer, block) : transfer.receive(peer, block);
+      is_scatter ? transfer.send(peer, theirs) : transfer.receive(peer, theirs);
     }
   } else {
     transfer.peers = 1;  // so that it sends after the root has asked
@@ -163,7 +214,7 @@ void require_counts(const char* what, std::span<const std::size_t> counts, std::
   base::require(std::cmp_equal(counts.size(), ranks),
                 "alltoallv: there are {} counts for the {}, but the communicator has {} ranks", counts.size(),
                 what, ranks);
-  const std::size_t sum = std::accumulate(counts.begin(), counts.end(), std::size_t{0});
+  const std::size_t sum = sum_of_counts("alltoallv", counts);
   base::require(sum == total, "alltoallv: the counts for the {} add up to {} elements, but it has {}", what,
                 sum, total);
 }
@@ -183,8 +234,7 @@ Work Communicator::gather_async(const void* in, void* out, std::size_t count, DT
             .type = type,
             .root = root,
             .title = "gather"};
-  return collectives::start_rooted(*state_, state_->prepare(std::move(call), options),
-                                   collectives::bytes_of(in, count * size_of(type)), out, false);
+  return collectives::start_rooted(*state_, state_->prepare(std::move(call), options), in, out, false);
 }
 
 Work Communicator::scatter_async(const void* in, void* out, std::size_t count, DType type, Rank root,
@@ -196,9 +246,7 @@ Work Communicator::scatter_async(const void* in, void* out, std::size_t count, D
             .type = type,
             .root = root,
             .title = "scatter"};
-  return collectives::start_rooted(*state_, state_->prepare(std::move(call), options),
-                                   collectives::bytes_of(out, count * size_of(type)), const_cast<void*>(in),
-                                   true);
+  return collectives::start_rooted(*state_, state_->prepare(std::move(call), options), out, in, true);
 }
 
 Work Communicator::alltoallv_async(const void* in, std::size_t in_count,
@@ -215,7 +263,9 @@ Work Communicator::alltoallv_async(const void* in, std::size_t in_count,
   Call call{
       .collective = Collective::alltoall, .input = in, .output = out, .type = type, .title = "alltoallv"};
   collectives::BlockTransfer transfer{.in = collectives::bytes_of(in, in_count * size_of(type)),
-                                      .out = collectives::bytes_of(out, out_count * size_of(type))};
+                                      .out = collectives::bytes_of(out, out_count * size_of(type)),
+ .sent_counts = {in_counts.begin(), in_counts.end()},
+ .expected_counts = {out_counts.begin(), out_counts.end()}};
   const auto sent = collectives::blocks_of(transfer.in, in_counts, size_of(type));
   const auto received = collectives::blocks_of(transfer.out, out_counts, size_of(type));
   transfer.own = sent[own];

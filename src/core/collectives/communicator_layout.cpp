@@ -60,13 +60,13 @@ std::shared_ptr<std::byte> CommunicatorState::allocate(std::size_t bytes) {
   check_alive("allocate");
   base::require(bytes <= std::size_t{1} << 43U, "allocate: {} bytes exceed the limit of 8 TiB", bytes);
   if (hierarchical_.connected()) return allocate_over_nodes(bytes);
+  require_same_bytes(bytes);
   const std::shared_ptr<shm::Group>& group = shm_.group();
   if (!group) {
     auto memory = std::make_shared<AlignedBytes>(bytes);
     std::fill_n(memory->data(), bytes, std::byte{0});
     return {memory, memory->data()};
   }
-  require_same_bytes(bytes);
   // Buffers that all ranks have released are unmapped on every rank before the new one is allocated. The
   // gather makes sure of that.
   group->heap().unmap_released();

@@ -13,6 +13,14 @@ namespace tutti::collectives {
 
 using schedule::Collective;
 
+namespace {
+
+bool has_known_type_and_op(const Call& call) {
+  return static_cast<std::size_t>(call.type) < dtype_count && static_cast<std::size_t>(call.op) < op_count;
+}
+
+}  // namespace
+
 CommunicatorState::CommunicatorState(std::shared_ptr<const Runtime> runtime,
                                      std::unique_ptr<transport::Transport> transport)
     : runtime_(std::move(runtime)),
@@ -76,6 +84,9 @@ const Call& CommunicatorState::prepare(Call&& call, const CallOptions& options) 
 }
 
 std::string CommunicatorState::problem(const Call& call) const {
+  if (!has_known_type_and_op(call))
+    return fmt::format("the element type {} or the op {} is not an enumerator of DType or Op",
+                       static_cast<int>(call.type), static_cast<int>(call.op));
   if (call.root < 0 || call.root >= size())
     return fmt::format("root {} is not a rank of this communicator (0 to {})", call.root, size() - 1);
   if (!call.title.empty() && !call.algorithm.automatic())
@@ -87,17 +98,16 @@ std::string CommunicatorState::problem(const Call& call) const {
   if (call.prescale != 1.0 && !is_floating(call.type))
     return fmt::format("prescale {} needs a floating element type, not {}", call.prescale,
                        name_of(call.type));
-  const bool blocks = schedule::is_by_rank(call.collective) && call.counts.empty();
+  const bool blocks = (schedule::is_by_rank(call.collective) && call.counts.empty()) || !call.title.empty();
   const std::size_t copies = blocks ? static_cast<std::size_t>(size()) : 1;
-  if (call.count > (std::size_t{1} << 62U) / copies / call.element_bytes())
-    return fmt::format("{} elements do not fit in memory", call.count);
+  if (call.count > max_elements / copies) return fmt::format("{} elements do not fit in memory", call.count);
   return buffer_problem(call, rank(), size());
 }
 
 /// Whether a call is certainly valid. It is a quick check for the most frequent calls.
 bool CommunicatorState::plain(const Call& call) const {
   if (call.collective != Collective::allreduce || call.prescale != 1.0 || call.root != 0) return false;
-  if (call.count == 0 || call.count > std::size_t{1} << 40U) return false;
+  if (call.count == 0 || call.count > max_elements || !has_known_type_and_op(call)) return false;
   const auto input = reinterpret_cast<std::uintptr_t>(call.input);
   const auto output = reinterpret_cast<std::uintptr_t>(call.output);
   const std::size_t apart = input < output ? output - input : input - output;
@@ -178,6 +188,10 @@ transport::Traffic CommunicatorState::traffic() const {
 
 bool CommunicatorState::is_on_device(const Call& call) const {
   return devices_ && devices_->is_device_call(call);
+}
+
+bool CommunicatorState::is_device_memory(std::span<const std::byte> buffer) const {
+  return is_on_device({.input = buffer.data(), .count = buffer.size(), .type = DType::u8});
 }
 
 void CommunicatorState::run(const Call& call) {

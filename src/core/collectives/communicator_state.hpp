@@ -59,6 +59,9 @@ class CommunicatorState : private base::NonCopyable {
   /// reference to `call`, which is valid only as long as that argument.
   const Call& prepare(Call&& call, const CallOptions& options);
 
+  /// Throws InvalidArgument if the arguments of a call are invalid. run() and start() call it, too.
+  void check(const Call& call) const;
+
   /// Executes a call and returns when it is complete.
   void run(const Call& call);
   /// Starts a call and returns at once.
@@ -104,6 +107,9 @@ class CommunicatorState : private base::NonCopyable {
   /// The backend for GPU memory. Null if there is no GPU.
   DeviceBackend* devices() const { return devices_.get(); }
 
+  /// Whether a buffer is on a GPU. False if it is empty.
+  bool is_device_memory(std::span<const std::byte> buffer) const;
+
   /// Returns the texts of all ranks. Collective and blocking. Backends that are set up during a call use it.
   std::vector<std::string> gather_texts(const std::string& mine, std::string_view name);
 
@@ -114,7 +120,6 @@ class CommunicatorState : private base::NonCopyable {
   std::shared_ptr<CommunicatorState> create_part(int color, int key, std::vector<Rank> shown_ranks = {});
   std::vector<std::int32_t> gather_colors(int color);
   std::vector<Rank> ranks_with(const std::vector<std::int32_t>& colors, std::int32_t color) const;
-  void check(const Call& call) const;
   std::string problem(const Call& call) const;
   bool plain(const Call& call) const;
   void check_alive(std::string_view call);

@@ -34,6 +34,10 @@ class Task : private base::NonCopyable {
   /// Whether the next call of the CallQueue may start, although this one is not complete.
   virtual bool next_may_start() const { return false; }
 
+  /// False while the task still compares arguments with its peers that the signature does not contain, such
+  /// as the counts of an alltoallv. See with_agreement().
+  virtual bool has_checked_peers() const { return true; }
+
   /// Does the rest of the work in the thread of the caller, which it may block. Called after advance() has
   /// returned Status::run_in_caller, and followed by another call of advance().
   virtual void run_in_caller() {}

@@ -38,7 +38,11 @@ void require_valid(std::span<const Reducer::Parameter> parameters, const Reducer
   base::require(!parameters.empty(), "a Reducer needs at least one parameter");
   base::require(options.op == Op::average || options.op == Op::sum,
                 "invalid op {} for a Reducer: expected average or sum", name_of(options.op));
+  std::size_t elements = 0;
   for (const Reducer::Parameter& parameter : parameters) {
+    base::require(parameter.count <= collectives::max_elements - elements,
+                  "parameter '{}' has {} elements, which do not fit in memory", parameter.name, parameter.count);
+    elements += parameter.count;
     constexpr std::size_t most = std::size_t{1} << 32U;
     const std::size_t rows = parameter.rows;
     base::require(rows == 0 || parameter.count % rows == 0,
@@ -79,6 +83,8 @@ void require_same_everywhere(Communicator& communicator, std::span<const Reducer
   hash = base::mix(hash + static_cast<std::uint64_t>(options.missing_gradients) +
                    (options.uneven_inputs ? 16 : 0) + (options.shards << 8U));
   hash = base::mix(hash + (options.stream ? 1 : 0));
+  // With shards or uneven inputs the ranks divide after the allreduce, whose signature then does not show the op.
+  hash = base::mix(hash + static_cast<std::uint64_t>(options.op));
   hash = hash_of(options.codec, base::mix(hash ^ options.seed));
   for (const std::uint8_t each : uncompressed) hash = base::mix(hash + each);
   std::vector<std::uint64_t> all(static_cast<std::size_t>(communicator.size()));
@@ -171,6 +177,7 @@ class Reducer::Impl {
       require_open(parameter);
       base::require(packed[parameter]++ == 0, "the gradient of '{}' is packed twice in one call",
                     parameters_[parameter].name);
+      require_values("pack", parameter, values);
       copies.push_back({values, gradient(parameter).data(), parameters_[parameter].count});
     }
     buffer_->copy(copies, scale);
@@ -180,8 +187,10 @@ class Reducer::Impl {
   void unpack(std::span<const Target> targets, float scale) {
     require_between_steps("unpack");
     std::vector<simd::Copy> copies;
-    for (const auto& [parameter, values] : targets)
+    for (const auto& [parameter, values] : targets) {
+      require_values("unpack", parameter, values);
       copies.push_back({gradient(parameter).data(), values, parameters_[parameter].count});
+    }
     buffer_->copy(copies, scale);
   }
 
@@ -371,6 +380,13 @@ class Reducer::Impl {
 
   void require_known(std::size_t parameter) const {
     base::require(parameter < parameters_.size(), "parameter {} of {}", parameter, parameters_.size());
+  }
+
+  void require_values(std::string_view call, std::size_t parameter, const float* values) const {
+    require_known(parameter);
+    base::require(values != nullptr || parameters_[parameter].count == 0,
+                  "{}: the tensor of '{}' is a null pointer, but {} elements are expected", call,
+                  parameters_[parameter].name, parameters_[parameter].count);
   }
 
   void require_open(std::size_t parameter) const {

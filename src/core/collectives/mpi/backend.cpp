@@ -107,14 +107,16 @@ struct ArrivalFlags {
   std::uint8_t out_of_place = 0;
 };
 
-/// Waits until all ranks have started the call, then passes it to MPI. If all ranks block in the call, MPI
+/// Waits until all ranks have started the call, then passes it to MPI. If all ranks block in the call without a time limit, MPI
 /// blocks as well, which is often faster.
 class MpiTask final : public Task {
  public:
   MpiTask(transport::MpiCollectives& mpi, const NumberedCall& numbered, CommunicatorState& communicator)
       : mpi_(mpi), call_(numbered.call), rank_(communicator.rank()), ranks_(communicator.size()) {
     const bool in_place = call_.in_place(rank_);
-    here_ = {.asynchronous = numbered.blocking ? std::uint8_t{0} : std::uint8_t{1},
+    // Nothing can interrupt a blocking call of MPI, so it could not keep a time limit.
+    const bool may_block = numbered.blocking && communicator.timeout() == Seconds(0);
+    here_ = {.asynchronous = may_block ? std::uint8_t{0} : std::uint8_t{1},
              .in_place = in_place ? std::uint8_t{1} : std::uint8_t{0},
              .out_of_place = in_place ? std::uint8_t{0} : std::uint8_t{1}};
     const Call flags{

@@ -4,6 +4,7 @@
 #include <limits>
 
 #include "base/error.hpp"
+#include "collectives/agreement.hpp"
 #include "collectives/communicator_state.hpp"
 #include "collectives/tuning_profile.hpp"
 #include "schedule/cost.hpp"
@@ -217,8 +218,9 @@ std::shared_ptr<Plan> ScheduleBackend::plan_for(const Call& call) {
 
 std::unique_ptr<Operation> ScheduleBackend::start(const NumberedCall& numbered) {
   const auto& [call, sequence, signature, blocking] = numbered;
-  return std::make_unique<TaskOperation>(call, sequence, detector_,
-                                         make_schedule_task(plan_for(call), call, detector_, sequence));
+  std::unique_ptr<Task> task = make_schedule_task(plan_for(call), call, detector_, sequence);
+  if (schedule::properties_of(call.collective).rooted) task = with_agreement(std::move(task), detector_, sequence);
+  return std::make_unique<TaskOperation>(call, sequence, detector_, std::move(task));
 }
 
 }  // namespace tutti::collectives

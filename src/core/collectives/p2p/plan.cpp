@@ -98,7 +98,6 @@ class PlanCompiler {
       finish_channel(most_round_scratch);
     }
     find_copied_blocks();
-    find_one_way_peers();
   }
 
  private:
@@ -402,20 +401,6 @@ class PlanCompiler {
         plan_.copied_blocks_.push_back(
             {{b, b + 1}, BlockState::input, blocks_[b].buffer, true, BufferKind::output});
     }
-  }
-
-  /// Finds ranks with which messages go in one direction only. A sender would not notice that such a receiver
-  /// called something else. In other collectives each result depends on all ranks, so everyone notices.
-  void find_one_way_peers() {
-    if (!schedule::properties_of(plan_.collective_).rooted) return;
-    std::set<Rank> senders;
-    std::set<Rank> receivers;
-    for (const PlanStep& step : plan_.steps_) {
-      if (step.kind != StepKind::reduce_apart)
-        (step.kind == StepKind::send ? receivers : senders).insert(step.peer);
-    }
-    std::ranges::set_difference(receivers, senders, std::back_inserter(plan_.only_receivers_));
-    std::ranges::set_difference(senders, receivers, std::back_inserter(plan_.only_senders_));
   }
 
   [[noreturn]] void broken(const Step& step, std::string_view what) const {

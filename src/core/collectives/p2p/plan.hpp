@@ -101,13 +101,6 @@ class Plan : private base::NonCopyable {
     return std::span(runs_).subspan(step.first_run, step.run_count);
   }
 
-  /// Ranks to which this one sends messages, but from which it receives none. Only broadcast and reduce have
-  /// such ranks; see ScheduleTask::exchange_signatures().
-  std::span<const Rank> only_receivers() const { return only_receivers_; }
-
-  /// Ranks from which this one receives messages, but to which it sends none.
-  std::span<const Rank> only_senders() const { return only_senders_; }
-
   /// Blocks of the result that are copied from the input, since no step writes them. With a single rank,
   /// these are all blocks.
   std::span<const BlockRun> copied_blocks() const { return copied_blocks_; }
@@ -163,8 +156,6 @@ class Plan : private base::NonCopyable {
   std::vector<PlanStep> steps_;
   std::vector<BlockRun> runs_;
   std::vector<BlockRun> copied_blocks_;
-  std::vector<Rank> only_receivers_;
-  std::vector<Rank> only_senders_;
   bool needs_partial_ = false;
   std::mutex pool_mutex_;
   std::vector<std::unique_ptr<Workspace>> pool_;

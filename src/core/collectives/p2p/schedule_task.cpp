@@ -8,7 +8,6 @@
 
 #include "collectives/call.hpp"
 #include "collectives/failure_detector.hpp"
-#include "collectives/messages.hpp"
 #include "collectives/p2p/plan.hpp"
 #include "collectives/p2p/workspace.hpp"
 #include "collectives/task_operation.hpp"
@@ -26,10 +25,6 @@ namespace {
 
 constexpr std::uint64_t none = std::numeric_limits<std::uint64_t>::max();
 
-/// One of so many calls exchanges signatures with all ranks, not only with those from which this rank
-/// receives data. This is less than transport::sequence_window, which a sender would otherwise exceed.
-constexpr std::uint32_t calls_between_exchanges = 16;
-
 /// Executes a plan with messages. Several segments are in flight at a time, and each of their channels
 /// advances independently: a slow message delays only its own channel.
 class ScheduleTask final : public Task {
@@ -43,8 +38,7 @@ class ScheduleTask final : public Task {
         output_(static_cast<std::byte*>(call.output)),
         transport_(detector.transport()),
         sequence_(sequence),
-        signature_(detector.calls().at(sequence)),
-        signatures_(detector, sequence, 0, 1) {
+        signature_(detector.calls().at(sequence)) {
     const auto window = std::min<std::uint64_t>(
         {plan_->in_flight(), plan_->geometry().segments(), transport::segment_window});
     segments_.resize(window);
@@ -61,8 +55,6 @@ class ScheduleTask final : public Task {
 
   /// Advances all segments in flight once, and starts new ones.
   Status advance() override {
-    if (next_segment_ == 0) exchange_signatures();
-    signatures_.advance();
     bool moved = start_segments();
     for (Segment& segment : segments_) {
       if (segment.index != none && advance(segment)) moved = true;
@@ -70,8 +62,7 @@ class ScheduleTask final : public Task {
     if (moved) start_segments();
     const bool busy =
         std::any_of(segments_.begin(), segments_.end(), [](const Segment& s) { return s.index != none; });
-    if (!busy && next_segment_ == plan_->geometry().segments() && signatures_.complete())
-      return Status::complete;
+    if (!busy && next_segment_ == plan_->geometry().segments()) return Status::complete;
     return moved ? Status::progressed : Status::waiting;
   }
 
@@ -93,7 +84,6 @@ class ScheduleTask final : public Task {
         }
       }
     }
-    if (!signatures_.complete()) return "waits until the ranks that receive from this one call it, too";
     return "waits for no message";
   }
 
@@ -352,15 +342,6 @@ class ScheduleTask final : public Task {
     if (!free) transport_.keep_alive(std::shared_ptr<Workspace>(std::move(segment.workspace)));
   }
 
-  /// Exchanges empty messages, which contain only the signature of the call, in directions without data. So a
-  /// rank that only sends data notices if the receivers called something else. Other calls omit this, because
-  /// signatures contain a hash of all earlier calls.
-  void exchange_signatures() {
-    if (sequence_ % calls_between_exchanges != 0) return;
-    for (const Rank peer : plan_->only_receivers()) signatures_.receive(peer, {});
-    for (const Rank peer : plan_->only_senders()) signatures_.send(peer, {});
-  }
-
   std::size_t elements(const Segment& segment, schedule::Block blocks) const {
     return plan_->geometry().in_segment(segment.index, blocks).count;
   }
@@ -403,7 +384,6 @@ class ScheduleTask final : public Task {
   transport::Signature signature_;
   std::uint64_t next_segment_ = 0;
   std::vector<Segment> segments_;
-  PeerMessages signatures_;  ///< see exchange_signatures()
 };
 
 }  // namespace

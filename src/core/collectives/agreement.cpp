@@ -1,0 +1,78 @@
+#include "collectives/agreement.hpp"
+
+#include <utility>
+
+#include "collectives/messages.hpp"
+
+namespace tutti::collectives {
+namespace {
+
+class AgreedTask final : public Task {
+ public:
+  AgreedTask(std::unique_ptr<Task> task, FailureDetector& detector, std::uint32_t sequence)
+      : task_(std::move(task)),
+        transport_(detector.transport()),
+        round_(detector, sequence, transport::channel_limit - 1, 1) {}
+
+  Status advance() override {
+    bool moved = false;
+    // The task goes first, so that the barrier does not delay its first messages.
+    if (task_) {
+      const Status status = task_->advance();
+      moved = status != Status::waiting;
+      if (status == Status::complete) task_.reset();
+    }
+    if ((!task_ || task_->has_checked_peers()) && advance_barrier()) moved = true;
+    if (!task_ && round_.complete()) return Status::complete;
+    return moved ? Status::progressed : Status::waiting;
+  }
+
+  std::string waiting_for() const override {
+    if (task_) return task_->waiting_for();
+    return "waits until all ranks have made this call, and now for " + transport_.describe(sender_);
+  }
+
+  std::vector<Operation*> children() const override {
+    return task_ ? task_->children() : std::vector<Operation*>();
+  }
+
+  bool next_may_start() const override { return !task_ || task_->next_may_start(); }
+
+  void check(Seconds idle) override {
+    if (task_) task_->check(idle);
+  }
+
+  void cancel(const std::string& reason) noexcept override {
+    if (task_) task_->cancel(reason);
+  }
+
+ private:
+  /// Returns whether there was progress. Afterwards, `round_` is complete only if it was the last one.
+  bool advance_barrier() {
+    const Rank ranks = transport_.size();
+    bool moved = round_.advance();
+    for (; round_.complete() && distance_ < ranks; distance_ *= 2) {
+      sender_ = (transport_.rank() + ranks - distance_) % ranks;
+      round_.receive(sender_, {});
+      round_.send((transport_.rank() + distance_) % ranks, {});
+      round_.advance();
+      moved = true;
+    }
+    return moved;
+  }
+
+  std::unique_ptr<Task> task_;  ///< null when it is complete
+  transport::Transport& transport_;
+  PeerMessages round_;  ///< the two messages of the current round
+  Rank distance_ = 1;   ///< 2^k of the next round
+  Rank sender_ = 0;     ///< the rank from which the current round receives
+};
+
+}  // namespace
+
+std::unique_ptr<Task> with_agreement(std::unique_ptr<Task> task, FailureDetector& detector,
+                                     std::uint32_t sequence) {
+  return std::make_unique<AgreedTask>(std::move(task), detector, sequence);
+}
+
+}  // namespace tutti::collectives
