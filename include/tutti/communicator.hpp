@@ -56,17 +56,21 @@ class AsyncOperation;
 }  // namespace collectives
 
 /// Handle of a nonblocking operation, as MPI_Request. The program must not read, write or free the buffers of
-/// the operation until wait() has returned or test() has returned true. The rules of Communicator about
-/// threads apply.
+/// the operation until wait() has returned or test() has returned true. Several threads may call wait() and
+/// test() at the same time, if they may call tutti at all; see Communicator.
 ///
-/// The destructor waits for the operation and ignores its error; call wait() to receive it. While an
-/// exception is being thrown, it waits for two seconds at most, and then makes the communicator unusable.
+/// The destructor waits for a collective, since that uses the caller's buffers. While an exception is being
+/// thrown, it waits for two seconds at most, and then makes the communicator unusable. It cannot throw the
+/// error of the collective: if the program never receives an error of that communicator, tutti prints it at
+/// exit and turns the exit status 0 into 1.
+///
+/// The destructor never waits for a send or a receive; see tutti/messages.hpp.
 class TUTTI_API Work {
  public:
   /// A handle without an operation: wait() returns at once.
   Work() noexcept;
   Work(Work&&) noexcept;
-  /// First waits for the operation that this handle had before.
+  /// First releases the operation that this handle had before, as the destructor does.
   Work& operator=(Work&&) noexcept;
   Work(const Work&) = delete;
   Work& operator=(const Work&) = delete;
@@ -74,7 +78,7 @@ class TUTTI_API Work {
 
   /// Blocks until the operation is complete, and throws what the blocking call would throw. With
   /// CallOptions::stream it may return earlier: work put on the stream afterwards sees the result. Further
-  /// calls return at once.
+  /// calls return at once, or throw the same error again.
   void wait();
   /// Returns whether the operation is complete, without blocking. If it has failed, returns true, and wait()
   /// then throws the error. If there is no progress thread, this call also advances the operation.
@@ -105,6 +109,10 @@ class TUTTI_API Work {
 /// argument. The others wait for these ranks, which can repeat the call with valid arguments. MismatchError,
 /// PeerLostError and TimeoutError are thrown on all ranks by an operation that failed. Afterwards every call
 /// on this communicator throws Error.
+///
+/// **fork()**: in a child process, all calls on inherited objects throw Error and their destructors do
+/// nothing, so the parent is not affected. The child can read symmetric memory, but writing to it is a
+/// segmentation fault.
 class TUTTI_API Communicator {
  public:
   /// For the implementation of tutti. Programs get a communicator from Session::world() or split().
@@ -113,7 +121,7 @@ class TUTTI_API Communicator {
   Communicator& operator=(Communicator&&) noexcept;
   Communicator(const Communicator&) = delete;
   Communicator& operator=(const Communicator&) = delete;
-  /// Waits for the operations that are in flight.
+  /// Waits for the operations that are in flight, and delivers the messages that are still queued.
   ~Communicator();
 
   /// Number of this process, from 0 to size() − 1.

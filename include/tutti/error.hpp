@@ -31,8 +31,8 @@ class TUTTI_API InvalidArgument : public Error {
 
 /// Ranks called different operations, or the same one with different counts, types, ops, roots or names.
 /// Every rank gets this error from that very call. The buffers are unchanged, with these exceptions: a
-/// broadcast, allgather or alltoall between hosts, a gather, a scatter and an alltoallv may have written parts
-/// of their output.
+/// broadcast, allgather or alltoall between hosts, a gather, a scatter and an alltoallv may have written
+/// parts of their output.
 class TUTTI_API MismatchError : public Error {
  public:
   using Error::Error;

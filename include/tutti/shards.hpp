@@ -53,8 +53,9 @@ class ShardSum {
   bool add(std::span<T> values) {
     if (count_ == 0) size_ = values.size();
     if (values.size() != size_)
-      throw InvalidArgument("ShardSum::add: shard " + std::to_string(count_) + " has " + std::to_string(values.size()) +
-                            " elements, but the first one had " + std::to_string(size_));
+      throw InvalidArgument("ShardSum::add: shard " + std::to_string(count_) + " has " +
+                            std::to_string(values.size()) + " elements, but the first one had " +
+                            std::to_string(size_));
     // Partial sum i consists of 2^i shards. Like the digits of a binary counter, equal ones are combined.
     std::size_t i = 0;
     for (; (count_ >> i & 1U) != 0; ++i)

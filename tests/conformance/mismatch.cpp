@@ -123,7 +123,6 @@ std::string run_mismatch(Communicator& communicator, std::size_t number, Rank od
   std::string problem = fmt::format("{}: nothing was thrown", what);
   try {
     carry_out(communicator, call, in.data(), out.data());
-    communicator.barrier();
   } catch (const MismatchError& error) {
     const std::string_view text = error.what();
     const bool good =

@@ -66,7 +66,6 @@ void roots(Communicator& all) {
       } else {
         world.broadcast(std::span(x), rank);
       }
-      world.barrier();  // a rank that exchanged messages only with ranks that agree learns it here
     });
     check_contains(text, " called ");
     check(std::ranges::all_of(x, [&](float value) { return value == static_cast<float>(rank); }),

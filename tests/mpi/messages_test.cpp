@@ -17,10 +17,14 @@ TEST_CASE("messages and blocks reach their ranks over MPI, in all communicators"
   world.barrier();
 }
 
-TEST_CASE("a message with a tag that MPI does not have is refused") {
+TEST_CASE("a message may have a tag that MPI does not have") {
   Session session;
   Communicator& world = session.world();
-  if (world.size() == 1) return;
-  CHECK_THROWS_WITH(send(world, {}, world.rank() == 0 ? 1 : 0, std::numeric_limits<std::uint32_t>::max()),
-                    ContainsSubstring("the largest tag"));
+  if (world.size() == 1 || world.rank() > 1) return;
+  constexpr std::uint32_t tag = std::numeric_limits<std::uint32_t>::max();
+  const Rank other = 1 - world.rank();
+  std::byte value{static_cast<std::uint8_t>(world.rank())};
+  send(world, {&value, 1}, other, tag).wait();
+  receive(world, {&value, 1}, other, tag).wait();
+  CHECK(static_cast<Rank>(value) == other);
 }

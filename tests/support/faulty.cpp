@@ -35,18 +35,12 @@ class Faulty final : public Transport {
     return delayed(below_->receive(peer, tag, opening, data, bytes));
   }
 
-  std::uint32_t last_message_tag() const override { return below_->last_message_tag(); }
-
-  RequestId send_message(Rank to, std::uint32_t tag, std::span<const std::byte> data) override {
-    count(to);
-    return delayed(below_->send_message(to, tag, data));
+  RequestId send_message(UserMessage message) override {
+    count(message.peer);
+    return delayed(below_->send_message(std::move(message)));
   }
 
-  RequestId receive_message(std::optional<Rank> from, std::uint32_t tag, std::span<std::byte> data,
-                            Rank* source) override {
-    count(from.value_or(rank()));
-    return delayed(below_->receive_message(from, tag, data, source));
-  }
+  std::optional<UserMessage> take_message() override { return below_->take_message(); }
 
   Traffic traffic() const override { return below_->traffic(); }
 

@@ -30,7 +30,6 @@ struct Message {
   std::vector<std::byte> eager;
   bool done = false;
   std::optional<Signature> opening;
-  Rank* found_source = nullptr;  ///< for a receive, where to write the sender; null if it is known
   std::string mismatch;
   std::optional<Signature> foreign;       ///< signature of the other rank, if it called another operation
   std::shared_ptr<Message> partner = {};  ///< rendezvous: matched, but not yet tested by the receiver
@@ -38,15 +37,8 @@ struct Message {
 
 using Shared = std::shared_ptr<Message>;
 
-/// The sender of a message that may come from any rank.
-constexpr Rank any_rank = -1;
-
-/// The channel of messages of the program.
-constexpr std::uint8_t message_channel = channel_limit;
-
 bool match(const Message& send, const Message& receive) {
-  return (receive.from == any_rank || send.from == receive.from) && send.to == receive.to &&
-         send.tag == receive.tag;
+  return send.from == receive.from && send.to == receive.to && send.tag == receive.tag;
 }
 
 }  // namespace
@@ -59,7 +51,8 @@ class LoopbackHub {
         protocol_(protocol),
         names_(std::move(names)),
         gone_(names_.size()),
-        notices_(names_.size()) {}
+        notices_(names_.size()),
+        inboxes_(names_.size()) {}
 
   Rank ranks() const { return ranks_; }
 
@@ -120,6 +113,22 @@ class LoopbackHub {
     if (waiting.empty()) return std::nullopt;
     std::optional<ControlMessage> first(std::move(waiting.front()));
     waiting.pop_front();
+    return first;
+  }
+
+  void put_message(Rank from, UserMessage message) {
+    const std::scoped_lock lock(mutex_);
+    check_alive(message.peer);
+    const Rank to = std::exchange(message.peer, from);
+    inboxes_[static_cast<std::size_t>(to)].push_back(std::move(message));
+  }
+
+  std::optional<UserMessage> take_message(Rank rank) {
+    const std::scoped_lock lock(mutex_);
+    auto& inbox = inboxes_[static_cast<std::size_t>(rank)];
+    if (inbox.empty()) return std::nullopt;
+    UserMessage first = std::move(inbox.front());
+    inbox.pop_front();
     return first;
   }
 
@@ -188,7 +197,6 @@ class LoopbackHub {
   };
 
   void check_alive(Rank peer) const {
-    if (peer == any_rank) return;
     if (const auto& reason = gone_[static_cast<std::size_t>(peer)]; !reason.empty())
       throw PeerLostError(reason);
   }
@@ -203,13 +211,10 @@ class LoopbackHub {
       const std::string text = fmt::format(
           "rank {} sent {} bytes where rank {} expected {}: the ranks called different operations", send.from,
           send.bytes, send.to, receive.bytes);
-      receive.mismatch = text;
-      // The sender of a message of the program gets no error.
-      if (send.tag.channel != message_channel) send.mismatch = text;
+      send.mismatch = receive.mismatch = text;
     } else if (send.bytes > 0) {
       std::memcpy(receive.target, send.source, send.bytes);
     }
-    if (receive.found_source != nullptr) *receive.found_source = send.from;
     send.done = receive.done = true;
   }
 
@@ -218,6 +223,7 @@ class LoopbackHub {
   const std::vector<Rank> names_;
   std::vector<std::string> gone_;  ///< the reason for each lost member; empty: not lost
   std::vector<std::deque<ControlMessage>> notices_;
+  std::vector<std::deque<UserMessage>> inboxes_;
   std::mutex mutex_;
   std::condition_variable changed_;
   std::list<Shared> sends_;
@@ -251,19 +257,13 @@ class Endpoint final : public Transport {
     return post(std::move(message));
   }
 
-  RequestId send_message(Rank to, std::uint32_t tag, std::span<const std::byte> data) override {
-    return send(to, {.sequence = tag, .channel = message_channel}, nullptr, data.data(), data.size());
+  RequestId send_message(UserMessage message) override {
+    count_sent(message.bytes);
+    hub_->put_message(rank_, std::move(message));
+    return slots_.add(std::make_shared<Message>(Message{.is_send = true, .done = true}));
   }
 
-  RequestId receive_message(std::optional<Rank> from, std::uint32_t tag, std::span<std::byte> data,
-                            Rank* source) override {
-    return post({.from = from.value_or(any_rank),
-                 .to = rank_,
-                 .tag = {.sequence = tag, .channel = message_channel},
-                 .target = data.data(),
-                 .bytes = data.size(),
-                 .found_source = source});
-  }
+  std::optional<UserMessage> take_message() override { return hub_->take_message(rank_); }
 
   bool test(RequestId ticket) override {
     const bool done = hub_->done(*slots_[ticket]);

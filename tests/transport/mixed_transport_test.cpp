@@ -52,14 +52,14 @@ TEST_CASE("messages between nodes use one transport, and those within a node the
 TEST_CASE("a message of the program may come from any node") {
   const auto ranks = three_ranks(make_loopback(3, Protocol::eager), make_loopback(3, Protocol::eager));
   for (const Rank sender : {1, 2}) {
-    const std::array<std::byte, 1> sent{std::byte{7}};
-    std::array<std::byte, 1> received{};
-    Rank source = -1;
-    const RequestId receive = ranks[0]->receive_message(std::nullopt, 4, received, &source);
-    const RequestId send = ranks[static_cast<std::size_t>(sender)]->send_message(0, 4, sent);
-    CHECK(ranks[static_cast<std::size_t>(sender)]->test(send));
-    CHECK(ranks[0]->test(receive));
-    CHECK(source == sender);
-    CHECK(received == sent);
+    Transport& from = *ranks[static_cast<std::size_t>(sender)];
+    const UserMessage sent{.peer = 0, .tag = 4, .bytes = 1, .data = allocate_payload(1)};
+    sent.data[0] = std::byte{7};
+    CHECK(from.test(from.send_message(sent)));
+    const auto received = ranks[0]->take_message();
+    REQUIRE(received);
+    CHECK(received->peer == sender);
+    CHECK(received->tag == 4);
+    CHECK(received->data[0] == std::byte{7});
   }
 }

@@ -1,2 +1,2 @@
-tutti_layer(base SOURCES error.cpp file.cpp host.cpp json.cpp log.cpp named_options.cpp options.cpp random.cpp socket.cpp spelling.cpp types.cpp wait.cpp
+tutti_layer(base SOURCES error.cpp file.cpp fork.cpp host.cpp json.cpp log.cpp named_options.cpp options.cpp random.cpp socket.cpp spelling.cpp types.cpp wait.cpp
   LIBRARIES nlohmann_json::nlohmann_json)

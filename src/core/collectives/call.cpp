@@ -36,8 +36,8 @@ std::size_t Call::output_count(Rank ranks) const {
 std::size_t sum_of_counts(std::string_view call, std::span<const std::size_t> counts) {
   std::size_t sum = 0;
   for (std::size_t rank = 0; rank < counts.size(); ++rank) {
-    base::require(counts[rank] <= max_elements - sum, "{}: the count for rank {} is {}, which does not fit in memory",
-                  call, rank, counts[rank]);
+    base::require(counts[rank] <= max_elements - sum,
+                  "{}: the count for rank {} is {}, which does not fit in memory", call, rank, counts[rank]);
     sum += counts[rank];
   }
   return sum;

@@ -133,6 +133,11 @@ class Operation : private base::NonCopyable {
   /// wait for it. Called once, before advance().
   virtual std::function<void()> stream_order() { return {}; }
 
+  /// Returns a function that undoes the operation if the program releases its handle without having learned
+  /// the result. It runs under the progress lock, after the operation was destroyed. Empty if the handle must
+  /// wait instead, as for all collectives. Called once, before advance().
+  virtual std::function<void()> withdrawal() { return {}; }
+
   /// Cancels the operation after a timeout or an exception, and reports the reason to the other ranks. The
   /// buffers are not accessed afterwards.
   virtual void cancel(const std::string& /*reason*/) noexcept {}

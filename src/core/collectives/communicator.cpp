@@ -30,23 +30,29 @@ Work& Work::operator=(Work&& other) noexcept {
   return *this;
 }
 
-// If an exception is unwinding the stack, the other ranks may never reach the operation. So the wait is short
-// then.
 Work::~Work() {
+  if (!pending_) return;
+  if (pending_->process().is_inherited()) {
+    base::leak(pending_);
+    return;
+  }
   try {
-    if (pending_ && std::uncaught_exceptions() > exceptions_)
-      collectives::ProgressEngine::cancel_after(*pending_, collectives::patience_while_unwinding);
-    wait();
-  } catch (...) {  // NOLINT(bugprone-empty-catch): destructors must not throw; wait() reports errors
+    collectives::ProgressEngine::release(*pending_, std::uncaught_exceptions() > exceptions_);
+  } catch (...) {  // NOLINT(bugprone-empty-catch): only ordering a CUDA stream can throw, and a destructor
+                   // must not
   }
 }
 
 void Work::wait() {
-  if (const auto pending = std::exchange(pending_, nullptr)) collectives::ProgressEngine::wait(*pending);
+  if (!pending_) return;
+  pending_->process().require_owner("Work::wait");
+  collectives::ProgressEngine::wait(*pending_);
 }
 
 bool Work::test() {
-  return !pending_ || collectives::ProgressEngine::test(*pending_);
+  if (!pending_) return true;
+  pending_->process().require_owner("Work::test");
+  return collectives::ProgressEngine::test(*pending_);
 }
 
 // ---- Communicator
@@ -55,8 +61,16 @@ Communicator::Communicator(std::shared_ptr<collectives::CommunicatorState> state
     : state_(std::move(state)) {}
 
 Communicator::Communicator(Communicator&&) noexcept = default;
-Communicator& Communicator::operator=(Communicator&&) noexcept = default;
-Communicator::~Communicator() = default;
+
+Communicator& Communicator::operator=(Communicator&& other) noexcept {
+  Communicator moved(std::move(other));
+  std::swap(state_, moved.state_);
+  return *this;
+}
+
+Communicator::~Communicator() {
+  if (state_ && state_->process().is_inherited()) base::leak(state_);
+}
 
 Rank Communicator::rank() const noexcept {
   return state_->rank();

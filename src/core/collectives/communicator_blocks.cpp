@@ -168,6 +168,7 @@ std::span<std::byte> bytes_of(const void* data, std::size_t bytes) {
 }
 
 Work start_transfer(CommunicatorState& state, const Call& call, BlockTransfer transfer) {
+  state.check_open(call.title);
   std::string problem = transfer.problem();
   if (state.is_device_memory(transfer.in) || state.is_device_memory(transfer.out))
     problem = "the buffers are in GPU memory; copy them to host memory";
@@ -182,7 +183,8 @@ Work start_transfer(CommunicatorState& state, const Call& call, BlockTransfer tr
 
 /// Starts a gather, or a scatter if `is_scatter` is true. `all` has a block for each rank on the root, and is
 /// not used on other ranks. `block` is the buffer for one block.
-Work start_rooted(CommunicatorState& state, const Call& call, const void* block, const void* all, bool is_scatter) {
+Work start_rooted(CommunicatorState& state, const Call& call, const void* block, const void* all,
+                  bool is_scatter) {
   state.check(call);  // the sizes below must not overflow
   const std::span<std::byte> own = bytes_of(block, call.count * call.element_bytes());
   const auto root = static_cast<std::size_t>(call.root);
@@ -264,8 +266,8 @@ Work Communicator::alltoallv_async(const void* in, std::size_t in_count,
       .collective = Collective::alltoall, .input = in, .output = out, .type = type, .title = "alltoallv"};
   collectives::BlockTransfer transfer{.in = collectives::bytes_of(in, in_count * size_of(type)),
                                       .out = collectives::bytes_of(out, out_count * size_of(type)),
- .sent_counts = {in_counts.begin(), in_counts.end()},
- .expected_counts = {out_counts.begin(), out_counts.end()}};
+                                      .sent_counts = {in_counts.begin(), in_counts.end()},
+                                      .expected_counts = {out_counts.begin(), out_counts.end()}};
   const auto sent = collectives::blocks_of(transfer.in, in_counts, size_of(type));
   const auto received = collectives::blocks_of(transfer.out, out_counts, size_of(type));
   transfer.own = sent[own];

@@ -73,7 +73,9 @@ std::shared_ptr<std::byte> CommunicatorState::allocate(std::size_t bytes) {
   place().gather({});
   const std::size_t part = (bytes + shm::SymmetricHeap::header_bytes + 4095) / 4096 * 4096;
   std::byte* const data = group->heap().add(memory_factory_->allocate(place(), part));
-  return {data, [group](std::byte* buffer) { group->heap().release(buffer); }};
+  return {data, [group, process = process_](std::byte* buffer) {
+            if (!process.is_inherited()) group->heap().release(buffer);
+          }};
 }
 
 void CommunicatorState::require_same_bytes(std::uint64_t bytes) {

@@ -40,8 +40,14 @@ std::vector<Backend*> CommunicatorState::all_backends() {
 }
 
 void CommunicatorState::end() {
+  if (ended_.exchange(true)) return;
+  // The messages go first, because their receivers stop waiting when they learn of the end.
+  for (const std::string& title :
+       mailbox_->finish_deliveries(is_unwinding() ? patience_while_unwinding : timeout()))
+    runtime_->log(base::Level::warning,
+                  "{} was given up: its communicator has ended, and the receiver did not take it in time",
+                  title);
   const std::scoped_lock lock(runtime_->progress->lock());
-  if (std::exchange(ended_, true)) return;
   if (node() != nullptr) return node()->close();
   if (size() > 1) detector_.announce_end();
 }
@@ -73,6 +79,7 @@ const Call& CommunicatorState::prepare(Call&& call, const CallOptions& options) 
   call.name = options.name;
   call.stream = options.stream;
   if (options.algorithm.empty() && default_algorithm_.automatic()) return call;
+  process_.require_owner(call.operation());  // CUDA does not survive a fork
   const bool on_device = is_on_device(call);
   if (!options.algorithm.empty()) {
     call.algorithm = parse_choice(call.collective, options.algorithm, on_device);
@@ -124,6 +131,7 @@ void CommunicatorState::check(const Call& call) const {
 }
 
 void CommunicatorState::check_open(std::string_view call) const {
+  process_.require_owner(call);
   if (runtime_->only_thread != std::thread::id() && runtime_->only_thread != std::this_thread::get_id()) {
     base::fail<InvalidArgument>(
         "{} on {}: called from another thread than the one that initialized MPI, which was not asked for "
@@ -136,18 +144,21 @@ void CommunicatorState::check_open(std::string_view call) const {
 void CommunicatorState::check_alive(std::string_view call) {
   check_open(call);
   if (!unfinished_.empty()) forget_finished();
-  if (!failure_.empty())
-    base::fail<Error>("this communicator failed before and takes no further operations: {}", failure_);
+  if (!failure_.empty()) throw_failed_before();
+}
+
+void CommunicatorState::throw_failed_before() {
+  unseen_->mark_seen();
+  base::fail<Error>("this communicator failed before and takes no further operations: {}", failure_);
 }
 
 CommunicatorState::~CommunicatorState() {
-  const bool unwinding = std::uncaught_exceptions() > exceptions_;
-  for (const auto& [sequence, pending] : unfinished_) {
-    if (unwinding) ProgressEngine::cancel_after(*pending, patience_while_unwinding);
-    while (!ProgressEngine::test(*pending)) std::this_thread::yield();
-  }
+  const Seconds patience = is_unwinding() ? patience_while_unwinding : Seconds(0);
   runtime_->communicators->remove(*this);
+  // The end is announced first: two ranks might each have a last operation that the other never starts.
   end();
+  for (const auto& [sequence, pending] : unfinished_) ProgressEngine::cancel_after(*pending, patience);
+  mailbox_->wait_for_all(patience);
   const std::scoped_lock lock(runtime_->progress->lock());
   transport_.reset();
 }
@@ -166,8 +177,7 @@ std::uint32_t CommunicatorState::number(const Call& call, transport::Signature& 
     while (!ProgressEngine::test(*unfinished_.front().second)) std::this_thread::yield();
     forget_finished();
   }
-  if (!failure_.empty())
-    base::fail<Error>("this communicator failed before and takes no further operations: {}", failure_);
+  if (!failure_.empty()) throw_failed_before();
   if (node() != nullptr) node()->publish_call(sequence, signature);
   return sequence;
 }
@@ -265,7 +275,7 @@ std::shared_ptr<AsyncOperation> CommunicatorState::start_checked(Call call, bool
   auto pending = runtime_->progress->add(
       make ? std::make_unique<TaskOperation>(call, sequence, detector_, make(detector_, sequence))
            : operation_for({.call = call, .sequence = sequence, .signature = signature}),
-      timeout);
+      timeout, unseen_);
   unfinished_.emplace_back(sequence, pending);
   return pending;
 }

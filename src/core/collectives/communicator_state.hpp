@@ -10,9 +10,11 @@
 #include <utility>
 #include <vector>
 
+#include "base/fork.hpp"
 #include "base/non_copyable.hpp"
 #include "collectives/backend_list.hpp"
 #include "collectives/devices.hpp"
+#include "collectives/mailbox.hpp"
 #include "collectives/progress_engine.hpp"
 #include "collectives/runtime.hpp"
 #include "collectives/selector.hpp"
@@ -24,9 +26,6 @@
 
 namespace tutti::collectives {
 
-/// How long a destructor waits for a pending operation while an exception unwinds the stack.
-inline constexpr Seconds patience_while_unwinding{2};
-
 /// The implementation of Communicator. It checks and numbers calls, selects a backend for each, and passes
 /// the operation to the progress engine.
 class CommunicatorState : private base::NonCopyable {
@@ -36,8 +35,8 @@ class CommunicatorState : private base::NonCopyable {
   /// that take longer than patience_while_unwinding.
   ~CommunicatorState();
 
-  /// Refuses all further calls, and tells the other ranks. Operations that have started continue. Called at
-  /// the end of the session or by the destructor.
+  /// Refuses all further calls, delivers the messages that are still queued, and tells the other ranks.
+  /// Operations that have started continue. Called at the end of the session or by the destructor.
   void end();
 
   Rank rank() const { return transport_->rank(); }
@@ -47,6 +46,10 @@ class CommunicatorState : private base::NonCopyable {
   transport::Transport& transport() { return *transport_; }
 
   FailureDetector& detector() { return detector_; }
+
+  Mailbox& mailbox() { return *mailbox_; }
+
+  const base::OwningProcess& process() const { return process_; }
 
   const Runtime& runtime() const { return *runtime_; }
 
@@ -69,7 +72,7 @@ class CommunicatorState : private base::NonCopyable {
 
   /// Creates the task of an operation of a higher layer, such as an allreduce of compressed gradients.
   using TaskMaker = std::function<std::unique_ptr<Task>(FailureDetector& detector, std::uint32_t sequence)>;
-  /// Throws if this thread may not call tutti, or if the session has ended.
+  /// Throws if this process or thread may not call tutti, or if the session has ended.
   void check_open(std::string_view call) const;
   /// Starts the task that `make` creates. Ranks compare `call` to detect that one of them called something
   /// else. `timeout` replaces that of the communicator; 0 means no limit.
@@ -140,11 +143,16 @@ class CommunicatorState : private base::NonCopyable {
       run();
     } catch (const std::exception& error) {
       poison(sequence, error.what());
+      unseen_->mark_seen();
       throw;
     }
   }
 
   void forget_finished();
+  [[noreturn]] void throw_failed_before();
+
+  bool is_unwinding() const { return std::uncaught_exceptions() > exceptions_; }
+
   /// Returns the number of the next operation. First waits while so many are unfinished that message tags
   /// would repeat.
   std::uint32_t number(const Call& call, transport::Signature& signature);
@@ -155,6 +163,7 @@ class CommunicatorState : private base::NonCopyable {
   std::unique_ptr<transport::Transport> transport_;
   CallLog calls_;
   FailureDetector detector_;
+  std::shared_ptr<Mailbox> mailbox_ = std::make_shared<Mailbox>(detector_, *runtime_->progress);
   Topology topology_;
   HostBackends backends_{*this};
   shm::SharedMemoryBackend& shm_ = backends_.get<shm::SharedMemoryBackend>();
@@ -168,7 +177,9 @@ class CommunicatorState : private base::NonCopyable {
   bool laid_out_ = false;
   std::vector<std::pair<std::uint32_t, std::shared_ptr<AsyncOperation>>> unfinished_;
   std::string failure_;
-  bool ended_ = false;
+  std::shared_ptr<UnseenFailure> unseen_ = std::make_shared<UnseenFailure>(runtime_->log);
+  std::atomic<bool> ended_ = false;  ///< messages read it in any thread
+  base::OwningProcess process_;
   const int exceptions_ = std::uncaught_exceptions();
 };
 

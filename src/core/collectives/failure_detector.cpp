@@ -62,7 +62,11 @@ void FailureDetector::check_missing(std::uint32_t sequence, Seconds idle,
 }
 
 std::string FailureDetector::silence_of(std::optional<Rank> peer) {
-  receive_messages();
+  try {
+    receive_messages();
+  } catch (const MismatchError&) {  // NOLINT(bugprone-empty-catch)
+    // It is kept in failure_ for the collective that it concerns. Messages are independent of collectives.
+  }
   const std::vector<Rank> ended = transport_.ended_ranks();
   std::string reason;
   for (Rank rank = 0; rank < transport_.size(); ++rank) {
@@ -70,7 +74,7 @@ std::string FailureDetector::silence_of(std::optional<Rank> peer) {
     const bool has_ended = std::ranges::count(ended, rank) > 0;
     const bool has_closed = (node_ != nullptr && node_->is_closed(rank)) ||
                             std::ranges::count(closed_, rank, &std::pair<Rank, std::uint32_t>::first) > 0;
-    if (!has_ended && !has_closed) return {};
+    if (!has_ended && (!has_closed || transport_.is_message_arriving(rank))) return {};
     reason = has_ended ? fmt::format("the process of {} has ended", transport_.describe(rank))
                        : fmt::format("{} has destroyed its communicator", transport_.describe(rank));
   }

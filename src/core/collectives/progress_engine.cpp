@@ -48,7 +48,7 @@ ProgressEngine::ProgressEngine(std::shared_ptr<const base::Clock> clock, base::B
 
 ProgressEngine::~ProgressEngine() {
   {
-    const std::scoped_lock lock(mutex_);
+    const base::Lock lock(mutex_);
     stop_ = true;
   }
   work_.notify_all();
@@ -83,8 +83,9 @@ void ProgressEngine::count_turn() {
 }
 
 std::optional<std::uint64_t> ProgressEngine::turn_of_other_thread() {
-  if (const std::unique_lock lock(mutex_, std::try_to_lock); lock) return std::nullopt;
-  return turns_.load(std::memory_order_relaxed);
+  if (!mutex_.try_lock()) return turns_.load(std::memory_order_relaxed);
+  mutex_.unlock();
+  return std::nullopt;
 }
 
 bool ProgressEngine::advance(AsyncOperation& pending) {
@@ -111,6 +112,7 @@ void ProgressEngine::finish(AsyncOperation& pending, std::exception_ptr error) {
   pending.operation_.reset();
   pending.failed_.store(error != nullptr, std::memory_order_relaxed);
   if (error) pending.reason_ = text_of(error);
+  if (error && pending.unseen_) pending.unseen_->record(pending.reason_);
   pending.error_ = std::move(error);
   {
     const std::scoped_lock lock(sleep_mutex_);
@@ -140,11 +142,18 @@ bool ProgressEngine::advance_all() {
   return moved;
 }
 
+/// Does the same unless another thread holds the progress lock.
+bool ProgressEngine::try_advance_all() {
+  if (!mutex_.try_lock()) return false;
+  const base::Lock lock(mutex_, std::adopt_lock);
+  return advance_all();
+}
+
 void ProgressEngine::finish_all() {
   base::Backoff backoff(limits_);
   for (;;) {
     {
-      const std::scoped_lock lock(mutex_);
+      const base::Lock lock(mutex_);
       if (pending_.empty()) return;
       if (advance_all()) backoff.reset();
     }
@@ -152,25 +161,23 @@ void ProgressEngine::finish_all() {
   }
 }
 
+// The operation is destroyed under the progress lock: it cancels messages, and returns memory to its backend.
 void ProgressEngine::run(std::unique_ptr<Operation> operation, Seconds timeout) {
   try {
-    if (run_with_lock(*operation, timeout) == Status::run_in_caller) run_in_caller(*operation);
+    run_with_lock(operation, timeout);
+    if (!operation) return;
+    // If MPI accepts calls from one thread at a time, the lock keeps other threads out. Otherwise they may
+    // have to call MPI meanwhile, for an operation of another communicator that a peer waits in.
+    if (concurrent_mpi_calls_) operation->run_in_caller();
+    const base::Lock lock(mutex_);
+    if (!concurrent_mpi_calls_) operation->run_in_caller();
+    operation->advance();
+    operation.reset();
   } catch (...) {
-    // The destructor cancels messages, which requires the progress lock.
-    const std::scoped_lock lock(mutex_);
+    const base::Lock lock(mutex_);
     operation.reset();
     throw;
   }
-}
-
-void ProgressEngine::run_in_caller(Operation& operation) {
-  // If MPI accepts calls from one thread at a time, the lock keeps other threads out. Otherwise they may have
-  // to call MPI meanwhile, for an operation of another communicator that a peer waits in.
-  std::unique_lock lock(mutex_, std::defer_lock);
-  if (!concurrent_mpi_calls_) lock.lock();
-  operation.run_in_caller();
-  if (!lock) lock.lock();
-  operation.advance();
 }
 
 void ProgressEngine::run_without_lock(Operation& operation, Seconds timeout) {
@@ -212,26 +219,27 @@ void ProgressEngine::wait_alone(Operation& operation, Seconds timeout) {
 /// also lets MPI make progress.
 void ProgressEngine::advance_others(bool polls) {
   if (has_thread() && !(polls && poll_library_)) return;
-  std::unique_lock lock(mutex_, std::try_to_lock);
-  if (!lock) return;
+  if (!mutex_.try_lock()) return;
+  const base::Lock lock(mutex_, std::adopt_lock);
   if (!has_thread()) advance_pending();
   if (polls) poll();
 }
 
-Status ProgressEngine::run_with_lock(Operation& operation, Seconds timeout) {
+void ProgressEngine::run_with_lock(std::unique_ptr<Operation>& operation, Seconds timeout) {
   const Seconds deadline = timeout == Seconds(0) ? timeout : clock_->now() + timeout;
   base::Backoff backoff(limits_);
   IdleTime idle;
   for (;;) {
     {
-      const std::scoped_lock lock(mutex_);
+      const base::Lock lock(mutex_);
       count_turn();
-      const Status turn = operation.advance();
-      if (turn == Status::complete || turn == Status::run_in_caller) return turn;
-      check_if_idle(operation, turn, idle);
+      const Status turn = operation->advance();
+      if (turn == Status::complete) return operation.reset();
+      if (turn == Status::run_in_caller) return;
+      check_if_idle(*operation, turn, idle);
       const bool others = advance_pending();
       if (deadline != Seconds(0) && idle.turns % turns_between_looks == 1 && clock_->now() > deadline)
-        time_out(operation, timeout);
+        time_out(*operation, timeout);
       if (turn == Status::progressed || others) {
         backoff.reset();
         continue;
@@ -242,12 +250,14 @@ Status ProgressEngine::run_with_lock(Operation& operation, Seconds timeout) {
   }
 }
 
-std::shared_ptr<AsyncOperation> ProgressEngine::add(std::unique_ptr<Operation> operation, Seconds timeout) {
+std::shared_ptr<AsyncOperation> ProgressEngine::add(std::unique_ptr<Operation> operation, Seconds timeout,
+                                                    std::shared_ptr<UnseenFailure> unseen) {
   const Seconds deadline = timeout == Seconds(0) ? timeout : clock_->now() + timeout;
   auto pending = std::make_shared<AsyncOperation>(std::move(operation), deadline);
   pending->progress_ = shared_from_this();
+  pending->unseen_ = std::move(unseen);
   {
-    const std::scoped_lock lock(mutex_);
+    const base::Lock lock(mutex_);
     advance(*pending);
     if (pending->finished()) return pending;
     pending_.push_back(pending);
@@ -263,9 +273,9 @@ void ProgressEngine::run_thread() {
   base::Backoff backoff(limits_);
   for (;;) {
     {
-      std::unique_lock lock(mutex_);
-      if (pending_.empty()) {
-        work_.wait(lock, [this] { return stop_ || !pending_.empty(); });
+      const base::Lock lock(mutex_);
+      while (pending_.empty() && !stop_) {
+        mutex_.wait(work_);
         backoff.reset();
       }
       if (stop_) return;
@@ -277,20 +287,46 @@ void ProgressEngine::run_thread() {
 
 void ProgressEngine::wait(AsyncOperation& pending) {
   if (!pending.finished() && !pending.order_stream_) pending.progress_->wait_for(pending, Seconds(0));
-  if (pending.finished() && pending.error_) std::rethrow_exception(std::exchange(pending.error_, nullptr));
+  pending.mark_reported();
+  if (pending.finished() && pending.failed()) {
+    if (pending.unseen_) pending.unseen_->mark_seen();
+    std::rethrow_exception(pending.error_);
+  }
   if (pending.order_stream_) pending.order_stream_();
 }
 
-void ProgressEngine::cancel_after(AsyncOperation& pending, Seconds patience) {
-  if (pending.finished() || pending.progress_->wait_for(pending, patience)) return;
+void ProgressEngine::release(AsyncOperation& pending, bool unwinding) {
+  if (pending.reported_) return;
+  if (pending.withdraw_) {
+    ProgressEngine& progress = *pending.progress_;
+    const base::Lock lock(progress.mutex_);
+    progress.cancel(pending);
+    std::exchange(pending.withdraw_, nullptr)();
+    return;
+  }
+  if (unwinding || !pending.order_stream_)
+    cancel_after(pending, unwinding ? patience_while_unwinding : Seconds(0));
+  if (pending.order_stream_ && !(pending.finished() && pending.failed())) pending.order_stream_();
+}
+
+bool ProgressEngine::cancel_after(AsyncOperation& pending, Seconds patience) {
+  if (pending.finished() || pending.progress_->wait_for(pending, patience)) return true;
   ProgressEngine& progress = *pending.progress_;
-  const std::scoped_lock lock(progress.mutex_);
+  const base::Lock lock(progress.mutex_);
+  const bool has_finished = pending.finished();
+  progress.cancel(pending);
+  return has_finished;
+}
+
+/// Ends an operation at once, unless it has finished.
+void ProgressEngine::cancel(AsyncOperation& pending) {
   if (pending.finished()) return;
   const std::string text =
       fmt::format("cancelled because of an exception on this rank: {}", pending.operation_->describe());
   pending.operation_->cancel(text);
-  progress.finish(pending, std::make_exception_ptr(Error(text)));
-  std::erase_if(progress.pending_, [](const auto& other) { return other->finished(); });
+  if (pending.unseen_) pending.unseen_->mark_seen();  // the program has its own exception
+  finish(pending, std::make_exception_ptr(Error(text)));
+  std::erase_if(pending_, [](const auto& other) { return other->finished(); });
 }
 
 bool ProgressEngine::wait_for(AsyncOperation& pending, Seconds patience) {
@@ -298,9 +334,7 @@ bool ProgressEngine::wait_for(AsyncOperation& pending, Seconds patience) {
   const Seconds deadline = clock_->now() + patience;
   while (!pending.finished()) {
     if (patience != Seconds(0) && clock_->now() > deadline) return false;
-    bool moved = false;
-    if (std::unique_lock lock(mutex_, std::try_to_lock); lock) moved = advance_all();
-    if (moved) {
+    if (try_advance_all()) {
       backoff.reset();
     } else if (has_thread() && backoff.will_sleep()) {
       // The background thread advances the operation and wakes this one when it has finished.
@@ -314,10 +348,10 @@ bool ProgressEngine::wait_for(AsyncOperation& pending, Seconds patience) {
 }
 
 bool ProgressEngine::test(AsyncOperation& pending) {
-  if (pending.finished()) return true;
-  ProgressEngine& progress = *pending.progress_;
-  if (std::unique_lock lock(progress.mutex_, std::try_to_lock); lock) progress.advance_all();
-  return pending.finished();
+  if (!pending.finished()) pending.progress_->try_advance_all();
+  if (!pending.finished()) return false;
+  if (!pending.failed()) pending.mark_reported();
+  return true;
 }
 
 }  // namespace tutti::collectives

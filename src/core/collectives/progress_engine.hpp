@@ -6,16 +6,24 @@
 #include <functional>
 #include <memory>
 #include <mutex>
+#include <optional>
 #include <string>
 #include <thread>
 #include <vector>
 
 #include "base/clock.hpp"
+#include "base/fork.hpp"
+#include "base/mutex.hpp"
 #include "base/non_copyable.hpp"
 #include "base/wait.hpp"
 #include "collectives/call.hpp"
+#include "collectives/unseen_failure.hpp"
 
 namespace tutti::collectives {
+
+/// How long a destructor waits for a pending operation while an exception unwinds the stack. The other ranks
+/// may never reach the operation then.
+inline constexpr Seconds patience_while_unwinding{2};
 
 /// How long an operation has made no progress.
 struct IdleTime {
@@ -28,7 +36,10 @@ struct IdleTime {
 class AsyncOperation {
  public:
   AsyncOperation(std::unique_ptr<Operation> operation, Seconds deadline)
-      : operation_(std::move(operation)), order_stream_(operation_->stream_order()), deadline_(deadline) {}
+      : operation_(std::move(operation)),
+        order_stream_(operation_->stream_order()),
+        withdraw_(operation_->withdrawal()),
+        deadline_(deadline) {}
 
   /// Whether the operation has completed or failed. Thread-safe.
   bool finished() const { return finished_.load(std::memory_order_acquire); }
@@ -36,20 +47,33 @@ class AsyncOperation {
   /// Whether a finished operation has failed.
   bool failed() const { return failed_.load(std::memory_order_relaxed); }
 
-  /// The error message of a failed operation. It remains after wait() has thrown the error.
+  /// The exception of a failed operation, and its message.
+  const std::exception_ptr& error() const { return error_; }
+
   const std::string& reason() const { return reason_; }
+
+  const base::OwningProcess& process() const { return process_; }
 
  private:
   friend class ProgressEngine;
 
+  /// From now on the operation cannot be undone, so the message that `withdraw_` keeps is freed.
+  void mark_reported() {
+    if (!reported_.exchange(true)) withdraw_ = nullptr;
+  }
+
   std::unique_ptr<Operation> operation_;
   std::function<void()> order_stream_;  ///< see Operation::stream_order()
+  std::function<void()> withdraw_;      ///< see Operation::withdrawal()
   Seconds deadline_;                    ///< time on the clock of ProgressEngine; 0 if there is no timeout
   IdleTime idle_;
   std::exception_ptr error_;
   std::string reason_;
   std::atomic<bool> failed_{false};
   std::atomic<bool> finished_{false};
+  std::atomic<bool> reported_{false};      ///< whether wait() or test() has told the program the result
+  std::shared_ptr<UnseenFailure> unseen_;  ///< null if a failure concerns only this operation
+  base::OwningProcess process_;
   std::shared_ptr<class ProgressEngine> progress_;
 };
 
@@ -60,8 +84,8 @@ enum class ProgressMode : std::uint8_t { background_thread, inside_calls };
 /// The progress engine: advances all operations of a process. In tests, each rank has its own.
 ///
 /// The progress lock, a mutex, protects all operations and transports. A thread holds it only while it
-/// advances operations, and never while it sleeps or blocks. So a blocking call never stops the background
-/// thread, or the other way round.
+/// advances operations, and never while it waits for another rank to arrive. So a blocking call never stops
+/// the background thread, or the other way round. ARCHITECTURE.md lists the MPI calls that block under it.
 class ProgressEngine : private base::NonCopyable, public std::enable_shared_from_this<ProgressEngine> {
  public:
   ProgressEngine(std::shared_ptr<const base::Clock> clock, base::BackoffLimits limits, ProgressMode mode);
@@ -80,7 +104,7 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   void set_warning(std::function<void(const std::string&)> warn) { warn_ = std::move(warn); }
 
   /// Waits until all operations of all communicators have ended.
-  void finish_all();
+  void finish_all() TUTTI_EXCLUDES(mutex_);
 
   /// Whether a background thread advances operations.
   bool has_thread() const { return mode_ == ProgressMode::background_thread; }
@@ -93,15 +117,18 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
 
   /// Executes an operation and returns when it is complete. Also advances all pending operations. If
   /// `timeout` is 0, it waits without limit. Throws TimeoutError, or the exception of the operation.
-  void run(std::unique_ptr<Operation> operation, Seconds timeout);
+  void run(std::unique_ptr<Operation> operation, Seconds timeout) TUTTI_EXCLUDES(mutex_);
   /// Does the same without the progress lock. The operation must not use a transport, and nothing else of its
   /// communicator may be pending.
-  void run_without_lock(Operation& operation, Seconds timeout);
+  void run_without_lock(Operation& operation, Seconds timeout) TUTTI_EXCLUDES(mutex_);
   /// Waits like run_without_lock(), but without busy-waiting first: it yields the processor, then sleeps.
-  void wait_alone(Operation& operation, Seconds timeout);
-  /// Starts an operation and returns at once. It makes its first progress inside this call.
-  std::shared_ptr<AsyncOperation> add(std::unique_ptr<Operation> operation, Seconds timeout);
-  /// Waits until the operation is complete. Throws the exception of a failed operation.
+  void wait_alone(Operation& operation, Seconds timeout) TUTTI_EXCLUDES(mutex_);
+  /// Starts an operation and returns at once. It makes its first progress inside this call. If it fails,
+  /// `unseen` is told.
+  std::shared_ptr<AsyncOperation> add(std::unique_ptr<Operation> operation, Seconds timeout,
+                                      std::shared_ptr<UnseenFailure> unseen = {}) TUTTI_EXCLUDES(mutex_);
+  /// Waits until the operation is complete. Throws the exception of a failed operation, in every call.
+  /// Several threads may wait for the same operation, or test it.
   ///
   /// If the operation has a stream_order(), only the CUDA stream of the caller waits, and this function
   /// returns at once.
@@ -109,34 +136,39 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   /// Returns whether the operation has finished. If not, first advances all operations once, unless another
   /// thread does.
   static bool test(AsyncOperation& pending);
-  /// Ends an operation while an exception unwinds the stack. Waits at most `patience`, then cancels the
-  /// operation and reports that to all ranks.
-  static void cancel_after(AsyncOperation& pending, Seconds patience);
+  /// Ends an operation whose handle is destroyed; see Work. `unwinding` tells that an exception is the
+  /// reason.
+  static void release(AsyncOperation& pending, bool unwinding);
+  /// Waits at most `patience`, or without limit if that is 0. Then cancels the operation and reports that to
+  /// all ranks. Returns false if it was cancelled.
+  static bool cancel_after(AsyncOperation& pending, Seconds patience);
 
   /// Returns how often operations were advanced, if another thread is doing that at this moment. If the count
   /// is the same in later calls, that thread is blocked, probably inside an MPI function.
-  std::optional<std::uint64_t> turn_of_other_thread();
+  std::optional<std::uint64_t> turn_of_other_thread() TUTTI_EXCLUDES(mutex_);
 
   /// The progress lock. Other code that uses a transport must hold it, too.
-  std::mutex& lock() { return mutex_; }
+  base::Mutex& lock() TUTTI_THREAD_ATTRIBUTE(lock_returned(mutex_)) { return mutex_; }
 
  private:
-  void check_if_idle(Operation& operation, Status turn, IdleTime& idle);
+  void check_if_idle(Operation& operation, Status turn, IdleTime& idle) TUTTI_REQUIRES(mutex_);
   void warn_if_late(const Operation& operation, Seconds waited, IdleTime& idle) const;
-  void count_turn();
-  void advance_others(bool polls);
-  /// Advances the operation until it returns Status::complete or Status::run_in_caller.
-  Status run_with_lock(Operation& operation, Seconds timeout);
-  void run_in_caller(Operation& operation);
-  bool advance_pending();
-  bool advance_all();
-  void poll() const;
-  bool advance(AsyncOperation& pending);
-  void finish(AsyncOperation& pending, std::exception_ptr error);
-  void run_thread();
+  void count_turn() TUTTI_REQUIRES(mutex_);
+  void advance_others(bool polls) TUTTI_EXCLUDES(mutex_);
+  /// Advances the operation until it is complete, and destroys it then. Returns earlier if it asks for
+  /// Status::run_in_caller.
+  void run_with_lock(std::unique_ptr<Operation>& operation, Seconds timeout) TUTTI_EXCLUDES(mutex_);
+  bool try_advance_all() TUTTI_EXCLUDES(mutex_);
+  void cancel(AsyncOperation& pending) TUTTI_REQUIRES(mutex_);
+  bool advance_pending() TUTTI_REQUIRES(mutex_);
+  bool advance_all() TUTTI_REQUIRES(mutex_);
+  void poll() const TUTTI_REQUIRES(mutex_);
+  bool advance(AsyncOperation& pending) TUTTI_REQUIRES(mutex_);
+  void finish(AsyncOperation& pending, std::exception_ptr error) TUTTI_REQUIRES(mutex_);
+  void run_thread() TUTTI_EXCLUDES(mutex_);
   /// Waits until the operation has finished. Returns false after `patience`; if that is 0, it waits without
   /// limit.
-  bool wait_for(AsyncOperation& pending, Seconds patience);
+  bool wait_for(AsyncOperation& pending, Seconds patience) TUTTI_EXCLUDES(mutex_);
 
   std::shared_ptr<const base::Clock> clock_;
   base::BackoffLimits limits_;
@@ -145,11 +177,11 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   std::function<void(Seconds)> sleep_;  ///< see set_sleep(); may be empty
   bool concurrent_mpi_calls_ = false;
   std::function<void(const std::string&)> warn_;
-  std::mutex mutex_;
+  base::Mutex mutex_;
   std::atomic<std::uint64_t> turns_ = 0;  ///< how often operations were advanced; changed under mutex_
-  std::vector<std::shared_ptr<AsyncOperation>> pending_;  ///< guarded by mutex_
-  std::condition_variable work_;                          ///< wakes the thread when there is an operation
-  bool stop_ = false;                                     ///< guarded by mutex_
+  std::vector<std::shared_ptr<AsyncOperation>> pending_ TUTTI_GUARDED_BY(mutex_);
+  std::condition_variable work_;  ///< wakes the thread when there is an operation
+  bool stop_ TUTTI_GUARDED_BY(mutex_) = false;
   std::mutex sleep_mutex_;
   std::condition_variable finished_signal_;  ///< wakes threads in wait_for() when an operation has finished
   std::thread thread_;

@@ -6,6 +6,7 @@
 #include <vector>
 
 #include "base/error.hpp"
+#include "base/fork.hpp"
 #include "base/random.hpp"
 #include "codecs/codec.hpp"
 #include "compressed_allreduce/device.hpp"
@@ -41,7 +42,8 @@ void require_valid(std::span<const Reducer::Parameter> parameters, const Reducer
   std::size_t elements = 0;
   for (const Reducer::Parameter& parameter : parameters) {
     base::require(parameter.count <= collectives::max_elements - elements,
-                  "parameter '{}' has {} elements, which do not fit in memory", parameter.name, parameter.count);
+                  "parameter '{}' has {} elements, which do not fit in memory", parameter.name,
+                  parameter.count);
     elements += parameter.count;
     constexpr std::size_t most = std::size_t{1} << 32U;
     const std::size_t rows = parameter.rows;
@@ -83,7 +85,8 @@ void require_same_everywhere(Communicator& communicator, std::span<const Reducer
   hash = base::mix(hash + static_cast<std::uint64_t>(options.missing_gradients) +
                    (options.uneven_inputs ? 16 : 0) + (options.shards << 8U));
   hash = base::mix(hash + (options.stream ? 1 : 0));
-  // With shards or uneven inputs the ranks divide after the allreduce, whose signature then does not show the op.
+  // With shards or uneven inputs the ranks divide after the allreduce, whose signature then does not show the
+  // op.
   hash = base::mix(hash + static_cast<std::uint64_t>(options.op));
   hash = hash_of(options.codec, base::mix(hash ^ options.seed));
   for (const std::uint8_t each : uncompressed) hash = base::mix(hash + each);
@@ -130,6 +133,14 @@ class Reducer::Impl {
     buffer_ = reducer::make_storage(communicator_, layout_.size, options_.stream);
     if (options_.stream) states_.use_device(*communicator_.state().devices(), *options_.stream);
     create_buckets();
+  }
+
+  const base::OwningProcess& process() const { return process_; }
+
+  /// Returns this object for a call that communicates or writes gradients, which a forked child must not do.
+  Impl& in_owner(std::string_view call) {
+    process_.require_owner(call);
+    return *this;
   }
 
   std::span<float> gradient(std::size_t parameter) {
@@ -243,7 +254,10 @@ class Reducer::Impl {
     states_.restore(state, buckets_.slices_owned_by(communicator_.rank()));
   }
 
-  bool has_gradient(std::size_t parameter) const { return participation_.on_any_rank(parameter); }
+  bool has_gradient(std::size_t parameter) const {
+    require_known(parameter);
+    return participation_.on_any_rank(parameter);
+  }
 
   Rank active_ranks() const { return participation_.active_ranks(); }
 
@@ -402,6 +416,7 @@ class Reducer::Impl {
                   "{} of a Reducer in the middle of a step; call finish() first", what);
   }
 
+  base::OwningProcess process_;
   Communicator& communicator_;
   std::vector<Parameter> parameters_;
   ReducerOptions options_;
@@ -421,8 +436,16 @@ Reducer::Reducer(Communicator& communicator, std::vector<Parameter> parameters, 
     : impl_(std::make_unique<Impl>(communicator, std::move(parameters), options)) {}
 
 Reducer::Reducer(Reducer&&) noexcept = default;
-Reducer& Reducer::operator=(Reducer&&) noexcept = default;
-Reducer::~Reducer() = default;
+
+Reducer& Reducer::operator=(Reducer&& other) noexcept {
+  Reducer moved(std::move(other));
+  std::swap(impl_, moved.impl_);
+  return *this;
+}
+
+Reducer::~Reducer() {
+  if (impl_ && impl_->process().is_inherited()) base::leak(impl_);
+}
 
 std::span<float> Reducer::gradient(std::size_t parameter) {
   return impl_->gradient(parameter);
@@ -437,15 +460,15 @@ std::uint64_t Reducer::layout_version() const noexcept {
 }
 
 void Reducer::clear() {
-  impl_->clear();
+  impl_->in_owner("Reducer::clear").clear();
 }
 
 void Reducer::ready(std::size_t parameter) {
-  impl_->ready(parameter);
+  impl_->in_owner("Reducer::ready").ready(parameter);
 }
 
 void Reducer::pack(std::span<const Source> sources, float scale) {
-  impl_->pack(sources, scale);
+  impl_->in_owner("Reducer::pack").pack(sources, scale);
 }
 
 void Reducer::unpack(std::span<const Target> targets, float scale) {
@@ -454,7 +477,7 @@ void Reducer::unpack(std::span<const Target> targets, float scale) {
 
 void Reducer::add_rows(std::size_t parameter, std::span<const std::uint32_t> rows,
                        std::span<const float> values) {
-  impl_->add_rows(parameter, rows, values);
+  impl_->in_owner("Reducer::add_rows").add_rows(parameter, rows, values);
 }
 
 SparseRows Reducer::rows(std::size_t parameter) const {
@@ -462,11 +485,11 @@ SparseRows Reducer::rows(std::size_t parameter) const {
 }
 
 void Reducer::finish() {
-  impl_->finish();
+  impl_->in_owner("Reducer::finish").finish();
 }
 
 bool Reducer::finish_without_data() {
-  return impl_->join();
+  return impl_->in_owner("Reducer::finish_without_data").join();
 }
 
 Rank Reducer::active_ranks() const {
@@ -474,11 +497,11 @@ Rank Reducer::active_ranks() const {
 }
 
 ReducerState Reducer::save() {
-  return impl_->save();
+  return impl_->in_owner("Reducer::save").save();
 }
 
 void Reducer::restore(const ReducerState& state) {
-  impl_->restore(state);
+  impl_->in_owner("Reducer::restore").restore(state);
 }
 
 bool Reducer::has_gradient(std::size_t parameter) const {

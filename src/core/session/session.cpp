@@ -8,6 +8,7 @@
 
 #include "base/clock.hpp"
 #include "base/error.hpp"
+#include "base/fork.hpp"
 #include "base/options.hpp"
 #include "collectives/communicator_state.hpp"
 #include "session/world.hpp"
@@ -108,6 +109,8 @@ class Session::Impl {
 
   const transport::Job& job() const { return *job_; }
 
+  const base::OwningProcess& process() const { return process_; }
+
  private:
   /// Starts or stops a StuckCallGuard.
   void guard_calls(bool on) {
@@ -132,6 +135,7 @@ class Session::Impl {
 
   std::unique_ptr<transport::Job> job_;
   int exceptions_;  ///< std::uncaught_exceptions() when the session started
+  base::OwningProcess process_;
   SessionInfo info_;
   std::unique_ptr<Communicator> world_;  ///< declared last, so that it is destroyed before MPI is finalized
 };
@@ -139,7 +143,9 @@ class Session::Impl {
 Session::Session(int* argc, char*** argv, const SessionOptions& options)
     : impl_(std::make_unique<Impl>(argc, argv, options)) {}
 
-Session::~Session() = default;
+Session::~Session() {
+  if (impl_->process().is_inherited()) base::leak(impl_);
+}
 
 Communicator& Session::world() {
   return impl_->world();
@@ -150,6 +156,7 @@ const SessionInfo& Session::info() const {
 }
 
 void Session::abort(int status) {
+  if (impl_->process().is_inherited()) std::_Exit(status);  // the job belongs to the parent
   impl_->job().abort(status);
   std::abort();
 }

@@ -61,16 +61,13 @@ class Shaped final : public Transport {
     return messages_.add({.stage = Stage::below, .below = below});
   }
 
-  std::uint32_t last_message_tag() const override { return below_->last_message_tag(); }
-
-  RequestId send_message(Rank to, std::uint32_t tag, std::span<const std::byte> data) override {
-    return admit({.peer = to, .message_tag = tag, .data = data.data(), .bytes = data.size()});
+  RequestId send_message(UserMessage message) override {
+    return admit({.peer = message.peer, .of_program = message, .bytes = message.bytes});
   }
 
-  RequestId receive_message(std::optional<Rank> from, std::uint32_t tag, std::span<std::byte> data,
-                            Rank* source) override {
-    return messages_.add({.stage = Stage::below, .below = below_->receive_message(from, tag, data, source)});
-  }
+  std::optional<UserMessage> take_message() override { return below_->take_message(); }
+
+  bool is_message_arriving(Rank from) const override { return below_->is_message_arriving(from); }
 
   bool test(RequestId ticket) override {
     release_due();
@@ -118,7 +115,7 @@ class Shaped final : public Transport {
     Rank peer = -1;
     Tag tag = {};
     std::optional<Signature> opening = {};
-    std::optional<std::uint32_t> message_tag = {};  ///< for a message of the program, instead of `tag`
+    std::optional<UserMessage> of_program = {};  ///< if set, `tag` and `data` are not used
     const void* data = nullptr;
     std::size_t bytes = 0;
   };
@@ -139,9 +136,8 @@ class Shaped final : public Transport {
   /// Passes a message to the transport below.
   void hand_down(Message& message) {
     message.stage = Stage::lost;
-    if (message.message_tag) {
-      message.below = below_->send_message(message.peer, *message.message_tag,
-                                           {static_cast<const std::byte*>(message.data), message.bytes});
+    if (message.of_program) {
+      message.below = below_->send_message(*message.of_program);
       message.stage = Stage::below;
       return;
     }

@@ -39,19 +39,15 @@ class MixedTransport final : public Transport {
                            : within_->receive(peer, tag, opening, data, bytes) << 1U;
   }
 
-  std::uint32_t last_message_tag() const override { return within_->last_message_tag(); }
-
   std::uint64_t best_message_bytes() const override { return between_->best_message_bytes(); }
 
-  // A message of the program may be received from any rank, so all of them use the same transport.
-  RequestId send_message(Rank to, std::uint32_t tag, std::span<const std::byte> data) override {
-    return within_->send_message(to, tag, data) << 1U;
+  RequestId send_message(UserMessage message) override {
+    return within_->send_message(std::move(message)) << 1U;
   }
 
-  RequestId receive_message(std::optional<Rank> from, std::uint32_t tag, std::span<std::byte> data,
-                            Rank* source) override {
-    return within_->receive_message(from, tag, data, source) << 1U;
-  }
+  std::optional<UserMessage> take_message() override { return within_->take_message(); }
+
+  bool is_message_arriving(Rank from) const override { return within_->is_message_arriving(from); }
 
   bool test(RequestId id) override { return owner(id).test(id >> 1U); }
 

@@ -5,6 +5,7 @@
 #include <cstddef>
 #include <cstring>
 #include <future>
+#include <list>
 #include <thread>
 #include <utility>
 
@@ -25,8 +26,7 @@ constexpr std::size_t max_message_bytes = std::size_t{1} << 30;
 /// some MPI libraries a receive of another size than the message can damage memory.
 struct Envelope {
   Signature signature;
-  std::uint64_t bytes = 0;        ///< size of the payload
-  std::uint64_t payload_tag = 0;  ///< tag of the payload if it is sent in messages of its own
+  std::uint64_t bytes = 0;  ///< size of the payload
 };
 
 /// Payloads up to this size in bytes are sent in the same message as the envelope.
@@ -52,16 +52,16 @@ struct Posted {
   MPI_Request first = MPI_REQUEST_NULL;     ///< request of the first part of the payload
   std::vector<MPI_Request> more;            ///< requests of its further parts
   std::vector<RequestId> behind;            ///< receives that are queued behind this opening
-  Rank* source = nullptr;                   ///< where to write the sender, if not null
-  bool of_program = false;                  ///< whether it receives a message of the program
-  /// A message of the program with another size than expected. It is received in this memory, so that its
-  /// sender need not wait.
-  std::shared_ptr<std::byte[]> unexpected;
-  std::size_t expected_bytes = 0;  ///< the size that was expected instead
+  std::shared_ptr<std::byte[]> own;         ///< the memory of `data`, for a message of the program
 };
 
-/// The signature of all messages of the program.
-constexpr Signature no_operation{};
+/// A message of the program whose envelope has arrived.
+struct Incoming {
+  UserMessage message;
+  RequestId payload = 0;
+  /// It was sent in a communicator that no longer exists, whose context number MPI has given to this one.
+  bool is_stale = false;
+};
 
 /// Sends messages through MPI, on a communicator of its own.
 class MpiTransport final : public Transport {
@@ -74,12 +74,11 @@ class MpiTransport final : public Transport {
     int* upper = nullptr;
     int found = 0;
     mpi_check(MPI_Comm_get_attr(comm_, MPI_TAG_UB, static_cast<void*>(&upper), &found), "MPI_Comm_get_attr");
-    last_tag_ = found != 0 ? static_cast<std::uint32_t>(*upper) : 32767U;
-    sequence_count_ = std::clamp(last_tag_ / 1024, sequence_window + 1, 4096U);
-    first_payload_tag_ = sequence_count_ * segment_window * channel_limit;
-    first_message_tag_ = first_payload_tag_ + last_tag_ / 8;
-    base::require(first_message_tag_ < last_tag_, "this MPI library offers {} tags; tutti needs 32767",
-                  last_tag_);
+    const std::uint32_t last_tag = found != 0 ? static_cast<std::uint32_t>(*upper) : 32767U;
+    sequence_count_ = std::clamp(last_tag / 1024, sequence_window + 1, 4096U);
+    user_tag_ = static_cast<int>(sequence_count_ * segment_window * channel_limit);
+    base::require(std::cmp_less(user_tag_, last_tag), "this MPI library offers {} tags; tutti needs 32767",
+                  last_tag);
     locations_ = gather_locations(comm_, size_);
     contacted_.resize(locations_.size());
     world_ranks_ = ranks_in_world(comm_, size_);
@@ -90,6 +89,7 @@ class MpiTransport final : public Transport {
     // After a failure the communicator is not freed: messages of cancelled operations may still arrive, and a
     // new communicator with the same context number would receive them.
     if (is_finalized()) return;
+    for (const Incoming& incoming : incoming_) MpiTransport::cancel(incoming.payload);
     if (!broken_) MPI_Comm_free(&comm_);
     // MPI may access the buffers of cancelled messages until it is finalized.
     if (auto parked = take_kept_alive(); !parked.empty()) keep_until_finalize(std::move(parked));
@@ -105,29 +105,47 @@ class MpiTransport final : public Transport {
   Rank size() const override { return size_; }
 
   RequestId send(Rank peer, Tag tag, const Signature* opening, const void* data, std::size_t bytes) override {
-    return start_send(peer, pack(tag), pack(tag), opening, {static_cast<const std::byte*>(data), bytes});
+    Posted posted = prepare_send(peer, pack(tag), {static_cast<const std::byte*>(data), bytes});
+    const bool inlined = opening != nullptr && bytes <= inline_bytes;
+    if (opening != nullptr) send_opening(posted, *opening, inlined);
+    if (!inlined) start_payload(posted);
+    return slots_.add(std::move(posted));
   }
 
-  std::uint32_t last_message_tag() const override { return last_tag_ - first_message_tag_; }
-
-  // The program may receive messages in another order than they were sent. So each payload has its own tag.
-  RequestId send_message(Rank to, std::uint32_t tag, std::span<const std::byte> data) override {
-    const std::uint32_t payload_tag =
-        first_payload_tag_ + sent_messages_++ % (first_message_tag_ - first_payload_tag_);
-    return start_send(to, static_cast<int>(first_message_tag_ + tag), static_cast<int>(payload_tag),
-                      &no_operation, data);
+  // A message of the program is an envelope under user_tag_, followed by its payload under the next tag. The
+  // receiver probes for envelopes and posts the receives of their payloads in the same order, which is the
+  // order in which MPI matches them. The signature has the tag of the program and the communicator.
+  RequestId send_message(UserMessage message) override {
+    Posted posted = prepare_send(message.peer, user_tag_, {message.data.get(), message.bytes});
+    posted.own = std::move(message.data);
+    send_opening(posted, {{message.tag, identity_}}, false);
+    posted.tag = user_tag_ + 1;
+    start_payload(posted);
+    return slots_.add(std::move(posted));
   }
 
-  RequestId receive_message(std::optional<Rank> from, std::uint32_t tag, std::span<std::byte> data,
-                            Rank* source) override {
-    return receive_opening({.peer = from.value_or(MPI_ANY_SOURCE),
-                            .tag = static_cast<int>(first_message_tag_ + tag),
-                            .is_receive = true,
-                            .data = data.data(),
-                            .bytes = data.size(),
-                            .source = source,
-                            .of_program = true},
-                           no_operation);
+  std::optional<UserMessage> take_message() override {
+    while (accept_user_envelope()) {
+    }
+    std::vector<Rank> incomplete;  // their later messages have to wait
+    for (auto at = incoming_.begin(); at != incoming_.end();) {
+      const Rank from = at->message.peer;
+      if (std::ranges::count(incomplete, from) > 0) {
+        ++at;
+      } else if (!test(at->payload)) {
+        incomplete.push_back(from);
+        ++at;
+      } else {
+        Incoming complete = std::move(*at);
+        at = incoming_.erase(at);
+        if (!complete.is_stale) return std::move(complete.message);
+      }
+    }
+    return std::nullopt;
+  }
+
+  bool is_message_arriving(Rank from) const override {
+    return std::ranges::any_of(incoming_, [&](const Incoming& each) { return each.message.peer == from; });
   }
 
   RequestId receive(Rank peer, Tag tag, const Signature* opening, void* data, std::size_t bytes) override {
@@ -160,7 +178,6 @@ class MpiTransport final : public Transport {
       if (!finished(posted.more.back(), newest ? last : max_message_bytes, posted)) return false;
       posted.more.pop_back();
     }
-    if (posted.unexpected) throw_size_mismatch(posted.peer, posted.bytes, posted.expected_bytes);
     slots_.remove(ticket);
     return true;
   }
@@ -174,12 +191,12 @@ class MpiTransport final : public Transport {
     for (MPI_Request& request : posted.more) {
       if (request == MPI_REQUEST_NULL) continue;
       if (posted.is_receive) MPI_Cancel(&request);
-      if (ended(request, posted.is_receive)) continue;
+      if (ended(request)) continue;
       MPI_Request_free(&request);
       free = false;
     }
     if (posted.opening) keep_alive(std::shared_ptr<Opening>(std::move(posted.opening)));
-    if (posted.unexpected) keep_alive(std::move(posted.unexpected));
+    if (posted.own) keep_alive(std::move(posted.own));
     const auto arriving = find_arriving(ticket);
     if (arriving != arriving_.end()) {
       keep_alive(std::shared_ptr<Opening>(std::move(arriving->second)));
@@ -268,51 +285,70 @@ class MpiTransport final : public Transport {
     return opening;
   }
 
-  /// Returns whether a cancelled request has completed. Sends get some time to complete, because the peer may
-  /// be reading directly from the buffer, which the program may free after the error. `cancel_time_left_`
-  /// limits the total time.
-  bool ended(MPI_Request& request, bool is_receive) noexcept {
+  /// Returns whether a cancelled request has completed. MPI cannot cancel a message that is being
+  /// transferred, and the program may free the buffer after the error, so the transfer gets some time to end.
+  /// `cancel_time_left_` limits the total time.
+  bool ended(MPI_Request& request) noexcept {
     for (;;) {
       int done = 0;
       MPI_Test(&request, &done, MPI_STATUS_IGNORE);
       if (done != 0) return true;
-      if (is_receive || cancel_time_left_ == std::chrono::milliseconds(0)) return false;
+      if (cancel_time_left_ == std::chrono::milliseconds(0)) return false;
       cancel_time_left_ -= std::chrono::milliseconds(1);
       std::this_thread::sleep_for(std::chrono::milliseconds(1));
     }
   }
 
-  /// Starts to send a message, with an opening if `opening` is not null.
-  RequestId start_send(Rank peer, int tag, int payload_tag, const Signature* opening,
-                       std::span<const std::byte> data) {
+  /// Returns a send of which no MPI message has started.
+  Posted prepare_send(Rank peer, int tag, std::span<const std::byte> data) {
     // MPI itself can end the process or never return if it sends to a process that has ended.
     // Other processes may have ended because of the first one, so the error names that.
     if (has_ended(peer))
       base::fail<PeerLostError>("the process of {} has ended", describe(ended_rank().value_or(peer)));
-    const std::size_t bytes = data.size();
-    count_sent(bytes);
+    count_sent(data.size());
     contacted_[static_cast<std::size_t>(peer)] = true;
     // The cast allows sends and receives to share one type. MPI does not write to the buffers of sends.
-    auto* from = const_cast<std::byte*>(data.data());
-    Posted posted{.peer = peer, .tag = tag, .data = from, .bytes = bytes};
-    if (opening != nullptr) {
-      posted.opening = take_opening();
-      posted.opening->envelope = {*opening, bytes, static_cast<std::uint64_t>(payload_tag)};
-      const bool inlined = bytes <= inline_bytes;
-      if (inlined && bytes > 0) std::memcpy(posted.opening->payload.data(), from, bytes);
-      const std::size_t size = sizeof(Envelope) + (inlined ? bytes : 0);
-      start(posted, posted.opening.get(), size, posted.envelope);
-      if (inlined) return slots_.add(std::move(posted));
-      posted.tag = payload_tag;
-    }
+    return {.peer = peer, .tag = tag, .data = const_cast<std::byte*>(data.data()), .bytes = data.size()};
+  }
+
+  /// Starts to send the envelope, in one message with the payload if `inlined` is true.
+  void send_opening(Posted& posted, const Signature& signature, bool inlined) {
+    posted.opening = take_opening();
+    posted.opening->envelope = {signature, posted.bytes};
+    if (inlined && posted.bytes > 0) std::memcpy(posted.opening->payload.data(), posted.data, posted.bytes);
+    start(posted, posted.opening.get(), sizeof(Envelope) + (inlined ? posted.bytes : 0), posted.envelope);
+  }
+
+  /// If the envelope of a message of the program has arrived, starts to receive its payload and returns true.
+  bool accept_user_envelope() {
+    int found = 0;
+    MPI_Status status;
+    mpi_check(MPI_Iprobe(MPI_ANY_SOURCE, user_tag_, comm_, &found, &status), "MPI_Iprobe");
+    if (found == 0) return false;
+    const Rank from = status.MPI_SOURCE;
+    Envelope envelope;
+    // This does not block: every MPI library sends so short a message eagerly.
+    mpi_check(MPI_Recv(&envelope, sizeof envelope, MPI_BYTE, from, user_tag_, comm_, MPI_STATUS_IGNORE),
+              "MPI_Recv");
+    contacted_[static_cast<std::size_t>(from)] = true;
+    UserMessage message{from, static_cast<std::uint32_t>(envelope.signature.words[0]), envelope.bytes,
+                        allocate_payload(envelope.bytes)};
+    Posted posted{.peer = from,
+                  .tag = user_tag_ + 1,
+                  .is_receive = true,
+                  .data = message.data.get(),
+                  .bytes = message.bytes,
+                  .own = message.data};
     start_payload(posted);
-    return slots_.add(std::move(posted));
+    incoming_.push_back(
+        {std::move(message), slots_.add(std::move(posted)), envelope.signature.words[1] != identity_});
+    return true;
   }
 
   /// Starts to receive a message with this opening.
   RequestId receive_opening(Posted posted, const Signature& opening) {
     posted.opening = take_opening();
-    posted.opening->envelope = {opening, posted.bytes, 0};
+    posted.opening->envelope = {opening, posted.bytes};
     auto arriving = take_opening();
     start(posted, arriving.get(), sizeof(Opening), posted.envelope);
     const RequestId ticket = slots_.add(std::move(posted));
@@ -377,8 +413,6 @@ class MpiTransport final : public Transport {
 
   /// Checks an opening that has arrived. Throws if it belongs to another operation or has another size.
   void accept(Posted& posted, const Opening& arrived, const MPI_Status& status) {
-    posted.peer = status.MPI_SOURCE;
-    if (posted.source != nullptr) *posted.source = posted.peer;
     int size = 0;
     MPI_Get_count(&status, MPI_BYTE, &size);
     const Envelope& found = arrived.envelope;
@@ -387,14 +421,7 @@ class MpiTransport final : public Transport {
       throw WrongOperationError(posted.peer, found.signature,
                                 fmt::format("{} called another operation", describe(posted.peer)));
     }
-    posted.tag = static_cast<int>(found.payload_tag);
-    if (found.bytes != expected.bytes) {
-      if (!posted.of_program || found.bytes <= inline_bytes)
-        throw_size_mismatch(posted.peer, found.bytes, expected.bytes);
-      posted.unexpected = std::make_unique_for_overwrite<std::byte[]>(found.bytes);
-      posted.data = posted.unexpected.get();
-      posted.expected_bytes = std::exchange(posted.bytes, found.bytes);
-    }
+    if (found.bytes != expected.bytes) throw_size_mismatch(posted.peer, found.bytes, expected.bytes);
     if (posted.bytes > inline_bytes) {
       start_payload(posted);
     } else if (posted.bytes > 0) {
@@ -442,8 +469,8 @@ class MpiTransport final : public Transport {
   }
 
   [[noreturn]] void throw_peer_lost(Rank peer, std::string_view call, int code) const {
-    base::fail<PeerLostError>("rank {}: {} with {} failed: {}", rank_, call,
-                              peer == MPI_ANY_SOURCE ? "any rank" : describe(peer), mpi_error_text(code));
+    base::fail<PeerLostError>("rank {}: {} with {} failed: {}", rank_, call, describe(peer),
+                              mpi_error_text(code));
   }
 
   MPI_Comm comm_;
@@ -453,12 +480,8 @@ class MpiTransport final : public Transport {
   std::uint64_t splits_ = 0;       ///< number of calls of split()
   Rank rank_ = 0;
   Rank size_ = 1;
-  // MPI's tags are divided into those of operations, of payloads, and of messages of the program.
   std::uint32_t sequence_count_ = 0;  ///< number of sequences that the tags of operations can distinguish
-  std::uint32_t first_payload_tag_ = 0;
-  std::uint32_t first_message_tag_ = 0;
-  std::uint32_t last_tag_ = 0;
-  std::uint32_t sent_messages_ = 0;  ///< number of messages of the program that this rank has sent
+  int user_tag_ = 0;                  ///< the first tag after those of operations; see send_message()
   std::chrono::milliseconds cancel_time_left_{1000};
   bool broken_ = false;                 ///< an operation failed, and its messages may still arrive
   std::vector<std::string> locations_;  ///< host and process ID of each rank, as text
@@ -467,6 +490,7 @@ class MpiTransport final : public Transport {
   base::SlotMap<Posted> slots_;
   std::vector<Arriving> arriving_;  ///< receives of openings, oldest first
   std::vector<std::unique_ptr<Opening>> free_openings_;
+  std::list<Incoming> incoming_;  ///< oldest first
 };
 
 }  // namespace

@@ -18,6 +18,7 @@
 #include <bit>
 #include <cerrno>
 #include <cstring>
+#include <list>
 #include <mutex>
 #include <optional>
 #include <random>
@@ -25,6 +26,7 @@
 #include <thread>
 #include <utility>
 
+#include "base/fork.hpp"
 #include "base/host.hpp"
 #include "transport/descriptor.hpp"
 
@@ -250,6 +252,7 @@ class ProcessWatch::Hub final : public Watcher {
  private:
   struct Connection {
     Descriptor socket;
+    std::shared_ptr<void> closed_in_children = base::close_in_forked_children(socket.number());
     std::string received = {};
     Rank rank = -1;     ///< -1 until its Hello has arrived
     bool done = false;  ///< whether the connection is no longer needed
@@ -262,8 +265,9 @@ class ProcessWatch::Hub final : public Watcher {
   }
 
   void handle(const std::vector<pollfd>& entries) override {
-    for (std::size_t i = 0; i < clients_.size(); ++i) {
-      if (entries[i + 1].revents != 0) clients_[i].done = !serve(clients_[i]);
+    auto entry = entries.begin();
+    for (Connection& client : clients_) {
+      if ((++entry)->revents != 0) client.done = !serve(client);
     }
     std::erase_if(clients_, [](const Connection& client) { return client.done; });
     if (entries[0].revents != 0) accept_one();
@@ -306,7 +310,7 @@ class ProcessWatch::Hub final : public Watcher {
   Rank missing_;            ///< processes that have not connected yet
   Descriptor listener_;
   std::atomic<bool> leaving_ = false;
-  std::vector<Connection> clients_;
+  std::list<Connection> clients_;
 };
 
 /// The watcher of all other ranks.
@@ -341,6 +345,7 @@ class ProcessWatch::Client final : public Watcher {
   }
 
   Descriptor connection_;
+  std::shared_ptr<void> closed_in_children_ = base::close_in_forked_children(connection_.number());
   std::string received_;    ///< bytes of an incomplete message
   bool hub_ended_ = false;  ///< whether rank 0 has left or ended
 };

@@ -18,6 +18,7 @@
 #include <utility>
 
 #include "base/error.hpp"
+#include "base/fork.hpp"
 #include "base/host.hpp"
 #include "transport/descriptor.hpp"
 
@@ -34,11 +35,20 @@ struct Mapping final : SharedMemory {
     data_ = static_cast<std::byte*>(at);
   }
 
-  ~Mapping() override { munmap(data_, bytes_); }
+  ~Mapping() override {
+    protection_.reset();
+    munmap(data_, bytes_);
+  }
 
   std::byte* data() const override { return data_; }
 
   std::size_t bytes() const override { return bytes_; }
+
+  /// Makes the memory read-only in forked children. Unlike private memory it is not copied for them, so what
+  /// a child wrote would change the buffers of its parent.
+  void protect_from_children() {
+    protection_ = base::in_forked_children([this] { mprotect(data_, bytes_, PROT_READ); });
+  }
 
   /// Maps all pages now, so that the first collective does not wait for page faults.
   void populate() const {
@@ -53,6 +63,7 @@ struct Mapping final : SharedMemory {
  private:
   std::byte* data_;
   std::size_t bytes_;
+  std::shared_ptr<void> protection_;
 };
 
 /// Stores a text in a record; longer ones are cut.
@@ -115,6 +126,7 @@ class ProcessSharer final : public SharedMemoryFactory {
     agree(place, complaint);
     probe(place, *mapping, part_bytes);
     mapping->populate();
+    mapping->protect_from_children();
     return mapping;
   }
 

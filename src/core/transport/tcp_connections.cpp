@@ -12,13 +12,16 @@
 #include <array>
 #include <cerrno>
 #include <cstring>
-#include <thread>
 #include <utility>
 
 #include "base/error.hpp"
+#include "base/wait.hpp"
 
 namespace tutti::transport {
 namespace {
+
+/// See JoinOptions::timeout.
+constexpr Seconds default_timeout{300};
 
 /// Limit for the size of a message. Longer ones are sent in parts.
 constexpr std::uint64_t most_bytes = std::uint64_t{1} << 40U;
@@ -46,6 +49,7 @@ auto has_key(std::uint64_t key) {
 TcpConnections::TcpConnections(const Rendezvous& rendezvous, const JoinOptions& options, const base::Log& log)
     : rank_(rendezvous.rank),
       peers_(static_cast<std::size_t>(rendezvous.size)),
+      time_limit_(options.timeout > 0 ? Seconds(options.timeout) : default_timeout),
       events_(epoll_create1(EPOLL_CLOEXEC)) {
   if (events_ < 0) base::fail<SystemError>("cannot watch connections: {}", base::errno_text(errno));
   try {
@@ -58,21 +62,28 @@ TcpConnections::TcpConnections(const Rendezvous& rendezvous, const JoinOptions& 
 
 TcpConnections::~TcpConnections() {
   const base::SteadyClock clock;
-  const Seconds deadline = clock.now() + Seconds(2);
+  const Seconds start = clock.now();
   for (Rank peer = 0; peer < size(); ++peer) {
     if (peer == rank_ || is_gone(peer)) continue;
     send(peer, {.kind = Kind::farewell}, nullptr);
   }
   // Closing a socket that still has unread input resets the connection, and output that the peer has not yet
   // received is lost. So this keeps reading until the peers have acknowledged all output.
-  const auto has_output = [](const Peer& peer) {
+  // The sender of a message of the program was told that it is sent, and its receiver may be busy for long.
+  const auto is_worth_waiting_for = [&](const Peer& peer) {
     int unacknowledged = 0;
     if (peer.socket) ioctl(peer.socket.descriptor(), SIOCOUTQ, &unacknowledged);
-    return !peer.has_ended && (!peer.sending.empty() || unacknowledged > 0);
+    if (peer.has_ended || (peer.sending.empty() && unacknowledged == 0)) return false;
+    const bool would_lose_message =
+        !peer.has_left &&
+        static_cast<std::uint64_t>(unacknowledged) > peer.written - peer.user_messages_end &&
+        peer.user_messages_end > 0;
+    return clock.now() - start < (would_lose_message ? std::max(time_limit_, Seconds(2)) : Seconds(2));
   };
-  while (std::ranges::any_of(peers_, has_output) && clock.now() < deadline) {
+  base::Backoff backoff({.yields = 100});
+  while (std::ranges::any_of(peers_, is_worth_waiting_for)) {
     advance();
-    std::this_thread::yield();
+    backoff.wait_once();
   }
   close(events_);
 }
@@ -100,19 +111,20 @@ void TcpConnections::throw_lost(Rank lost) {
 }
 
 void TcpConnections::Message::detach() {
-  auto memory = std::make_unique_for_overwrite<std::byte[]>(header.bytes);
+  auto memory = allocate_payload(header.bytes);
   std::copy_n(data, header.bytes, memory.get());
   own = std::move(memory);
   data = own.get();
 }
 
-TcpConnections::Handle TcpConnections::send(Rank peer, const Header& header, const void* data, bool copies) {
+TcpConnections::Handle TcpConnections::send(Rank peer, const Header& header, const void* data,
+                                            std::shared_ptr<std::byte[]> owner) {
   // The cast allows sends and receives to share one type. Nothing writes to the buffers of sends.
   auto* const from = static_cast<std::byte*>(const_cast<void*>(data));
-  const auto message = std::make_shared<Message>(Message{.peer = peer, .header = header, .data = from});
+  const auto message = std::make_shared<Message>(
+      Message{.peer = peer, .header = header, .data = from, .own = std::move(owner)});
   // test() reports this. Throwing here would leave the caller's earlier receives posted.
   if (is_gone(peer)) return message;
-  if (copies) message->detach();
   at(peer).sending.push_back(message);
   send_some(at(peer));
   return message;
@@ -121,26 +133,19 @@ TcpConnections::Handle TcpConnections::send(Rank peer, const Header& header, con
 TcpConnections::Handle TcpConnections::receive(Rank peer, const Header& expected, void* data) {
   const auto message = std::make_shared<Message>(
       Message{.peer = peer, .header = expected, .data = static_cast<std::byte*>(data)});
-  for (Peer& sender : senders(*message)) {
-    const auto found = std::ranges::find_if(sender.early, has_key(expected.key));
-    if (found == sender.early.end() || !(*found)->is_complete) continue;
+  Peer& sender = at(peer);
+  const auto found = std::ranges::find_if(sender.early, has_key(expected.key));
+  if (found != sender.early.end() && (*found)->is_complete) {
     deliver(**found, *message);
     sender.early.erase(found);
-    return message;
+  } else {
+    sender.expected.push_back(message);  // if the message is arriving, end_message() finds this receive
   }
-  // If the message is arriving, end_message() finds this receive.
-  for (Peer& sender : senders(*message)) sender.expected.push_back(message);
   return message;
-}
-
-/// Removes a receive from those that wait for a message.
-void TcpConnections::withdraw(const Handle& receive) {
-  for (Peer& sender : senders(*receive)) sender.expected.remove(receive);
 }
 
 /// Completes a receive with a message that was stored.
 void TcpConnections::deliver(const Message& arrived, Message& receive) {
-  receive.peer = arrived.peer;
   if (!fits(receive.header, arrived.header))
     receive.other = arrived.header;
   else if (receive.header.bytes > 0)
@@ -152,25 +157,23 @@ bool TcpConnections::test(const Handle& message) {
   if (!message->is_complete) {
     // Usually this only serves the connection of the message. Sometimes it serves all, because the peer may
     // be waiting for another rank, which waits for this one.
-    if (message->peer == any_process || ++tests_ % tests_between_advances == 0) {
+    if (++tests_ % tests_between_advances == 0) {
       advance();
     } else {
       receive_some(message->peer);
       send_some(at(message->peer));
     }
   }
-  if (!message->is_complete && message->peer != any_process && is_gone(message->peer))
-    throw_lost(message->peer);
+  if (!message->is_complete && is_gone(message->peer)) throw_lost(message->peer);
   return message->is_complete;
 }
 
 void TcpConnections::cancel(const Handle& message) {
-  if (message->peer == any_process) return withdraw(message);
   Peer& peer = at(message->peer);
   // The rest of a message that is on its way must be transferred, but not from or to the caller's buffer.
   const bool is_being_sent = peer.sent > 0 && peer.sending.front() == message;
   if (is_being_sent || peer.arriving == message) {
-    message->detach();
+    if (!message->own) message->detach();
     return;
   }
   peer.expected.remove(message);
@@ -178,12 +181,14 @@ void TcpConnections::cancel(const Handle& message) {
   if (peer.is_full && peer.sending.empty()) watch(peer, false);
 }
 
-std::optional<ControlMessage> TcpConnections::take_control(std::uint64_t key) {
+TcpConnections::Handle TcpConnections::take(std::uint64_t key, Kind kind) {
   advance();
-  const auto found = std::ranges::find(controls_, key, &std::pair<std::uint64_t, ControlMessage>::first);
-  if (found == controls_.end()) return std::nullopt;
-  ControlMessage message = std::move(found->second);
-  controls_.erase(found);
+  const auto found = std::ranges::find_if(inbox_, [&](const Handle& message) {
+    return message->header.key == key && message->header.kind == kind;
+  });
+  if (found == inbox_.end()) return nullptr;
+  Handle message = std::move(*found);
+  inbox_.erase(found);
   return message;
 }
 
@@ -228,7 +233,9 @@ void TcpConnections::send_some(Peer& peer) {
       return;
     }
     peer.sent += static_cast<std::size_t>(count);
+    peer.written += static_cast<std::uint64_t>(count);
     if (peer.sent < sizeof(Header) + message.header.bytes) continue;
+    if (message.header.kind == Kind::user) peer.user_messages_end = peer.written;
     message.is_complete = true;
     peer.sending.pop_front();
     peer.sent = 0;
@@ -324,12 +331,11 @@ void TcpConnections::begin_message(Rank number, const Header& header) {
   const auto found = std::ranges::find_if(peer.expected, has_key(header.key));
   if (is_payload && found != peer.expected.end() && fits((*found)->header, header)) {
     peer.arriving = *found;
-    withdraw(peer.arriving);
-    peer.arriving->peer = number;
+    peer.expected.erase(found);
     return;
   }
   peer.arriving = std::make_shared<Message>(Message{.peer = number, .header = header});
-  peer.arriving->own = std::make_unique_for_overwrite<std::byte[]>(header.bytes);
+  peer.arriving->own = allocate_payload(header.bytes);
   peer.arriving->data = peer.arriving->own.get();
   if (is_payload) peer.early.push_back(peer.arriving);
 }
@@ -341,20 +347,13 @@ void TcpConnections::end_message(Rank number) {
   peer.received = 0;
   message->is_complete = true;
   if (header.kind == Kind::farewell) peer.has_left = true;
-  if (header.kind == Kind::control)
-    controls_.emplace_back(
-        header.key, ControlMessage{.kind = header.control,
-                                   .from = number,
-                                   .sequence = header.sequence,
-                                   .signature = header.signature,
-                                   .text = {reinterpret_cast<const char*>(message->data), header.bytes}});
+  if (header.kind == Kind::control || header.kind == Kind::user) inbox_.push_back(message);
   if (peer.early.empty() || peer.early.back() != message) return;
   // A receive may have been posted while the message was arriving.
   const auto found = std::ranges::find_if(peer.expected, has_key(header.key));
   if (found == peer.expected.end()) return;
-  const Handle receive = *found;
-  withdraw(receive);
-  deliver(*message, *receive);
+  deliver(*message, **found);
+  peer.expected.erase(found);
   peer.early.pop_back();
 }
 

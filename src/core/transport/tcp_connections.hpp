@@ -29,34 +29,32 @@ class TcpConnections : private base::NonCopyable {
   /// Connects the processes. Blocking. Connections without the secret of the group are closed, and `log`
   /// tells their address. Throws TimeoutError, PeerLostError and SystemError.
   TcpConnections(const Rendezvous& rendezvous, const JoinOptions& options, const base::Log& log);
-  /// Sends what remains, for at most two seconds, and tells the other processes that this one leaves.
+  /// Tells the other processes that this one leaves, and waits until they have all that was sent: for two
+  /// seconds, or for the time limit of the group if a message of the program would be lost.
   ~TcpConnections();
 
   /// Kinds of messages. An `opening` is the first message of an operation and has its signature. A `farewell`
-  /// announces that the process leaves the group.
-  enum class Kind : std::uint8_t { payload, opening, control, farewell };
+  /// announces that the process leaves the group. The kinds `control` and `user` need no receive; see take().
+  enum class Kind : std::uint8_t { payload, opening, control, farewell, user };
 
   /// Precedes the payload of each message.
   struct Header {
     std::uint64_t key = 0;  ///< identifies the communicator and the tag
     std::uint64_t bytes = 0;
     Kind kind = Kind::payload;
-    ControlMessage::Kind control = {};  ///< the next two are only for control messages
-    std::uint32_t sequence = 0;
+    ControlMessage::Kind control = {};
+    std::uint32_t sequence = 0;  ///< that of a ControlMessage, or the tag of a UserMessage
     Signature signature = {};
   };
 
-  /// Stands for the sender of a message that may come from any process.
-  static constexpr Rank any_process = -1;
-
   /// A message that is sent or received.
   struct Message {
-    Rank peer = 0;       ///< any_process until the message has arrived, if it may come from any
+    Rank peer = 0;
     Header header = {};  ///< for a receive, it is the header that the message should have
     std::byte* data = nullptr;
     bool is_complete = false;
     std::optional<Header> other = {};  ///< header of the message that arrived, if it does not match `header`
-    std::unique_ptr<std::byte[]> own = {};  ///< memory of `data` if it does not belong to the caller
+    std::shared_ptr<std::byte[]> own = {};  ///< memory of `data` if it does not belong to the caller
 
     /// Copies the payload, so that the memory of the caller is not used any more.
     void detach();
@@ -68,10 +66,11 @@ class TcpConnections : private base::NonCopyable {
 
   Rank size() const { return static_cast<Rank>(peers_.size()); }
 
-  /// Starts to send a message. `data` must not change until it is complete, unless `copies` is true.
-  Handle send(Rank peer, const Header& header, const void* data, bool copies = false);
-  /// Starts to receive the next message with the key of `expected`. `peer` may be any_process. If the size or
-  /// signature of the message is another one, nothing is written to `data`, and Message::other is set.
+  /// Starts to send a message. `data` must not change until it is complete. If `owner` is set, the message
+  /// keeps that memory alive.
+  Handle send(Rank peer, const Header& header, const void* data, std::shared_ptr<std::byte[]> owner = {});
+  /// Starts to receive the next message with the key of `expected`. If the size or signature of the message
+  /// is another one, nothing is written to `data`, and Message::other is set.
   Handle receive(Rank peer, const Header& expected, void* data);
   /// Returns whether a message is complete. Throws PeerLostError if it cannot complete, because the other
   /// process has ended or left.
@@ -83,8 +82,9 @@ class TcpConnections : private base::NonCopyable {
   /// Gives up a message. Its buffer is not used afterwards.
   void cancel(const Handle& message);
 
-  /// Returns the oldest control message with this key, and removes it. Its field `from` is the sender.
-  std::optional<ControlMessage> take_control(std::uint64_t key);
+  /// Removes and returns the oldest complete message with this key, of a kind that needs no receive. Null if
+  /// there is none.
+  Handle take(std::uint64_t key, Kind kind);
 
   /// Returns a number that no communicator of this process has.
   std::uint64_t next_number() const { return next_number_; }
@@ -104,16 +104,19 @@ class TcpConnections : private base::NonCopyable {
  private:
   struct Peer {
     base::Socket socket = {};
+    std::shared_ptr<void> closed_in_children = {};
     std::string location = {};
     bool has_ended = false;
     bool has_left = false;  ///< whether it has announced that it leaves the group
     std::deque<Handle> sending = {};
     bool is_full = false;  ///< whether the send buffer of the socket is full
     std::size_t sent = 0;  ///< bytes of the first message in `sending` that were sent, including its header
-    std::list<Handle> expected = {};  ///< posted receives whose message has not arrived
-    std::list<Handle> early = {};     ///< messages that arrived before their receive was posted
-    Handle arriving = {};             ///< message that is being received; null until its header is complete
-    std::size_t received = 0;         ///< bytes of its payload so far
+    std::uint64_t written = 0;            ///< all bytes that were written to the socket
+    std::uint64_t user_messages_end = 0;  ///< value of `written` after the last message of the program
+    std::list<Handle> expected = {};      ///< posted receives whose message has not arrived
+    std::list<Handle> early = {};         ///< messages that arrived before their receive was posted
+    Handle arriving = {};      ///< message that is being received; null until its header is complete
+    std::size_t received = 0;  ///< bytes of its payload so far
     std::vector<std::byte> buffer = {};  ///< receive buffer, except for long payloads
     std::span<std::byte> unread = {};    ///< part of `buffer` that belongs to no message yet
   };
@@ -121,11 +124,6 @@ class TcpConnections : private base::NonCopyable {
   const Peer& at(Rank peer) const { return peers_[static_cast<std::size_t>(peer)]; }
 
   Peer& at(Rank peer) { return peers_[static_cast<std::size_t>(peer)]; }
-
-  /// The processes from which a message may come.
-  std::span<Peer> senders(const Message& receive) {
-    return receive.peer == any_process ? std::span(peers_) : std::span(&at(receive.peer), 1);
-  }
 
   void connect(const Rendezvous& rendezvous, const JoinOptions& options, const base::Log& log);
   void accept(base::Socket& listener, const std::string& secret, Seconds deadline, const base::Log& log);
@@ -138,7 +136,6 @@ class TcpConnections : private base::NonCopyable {
   bool process_unread(Rank number);
   void begin_message(Rank number, const Header& header);
   void end_message(Rank number);
-  void withdraw(const Handle& receive);
   static void deliver(const Message& arrived, Message& receive);
   void disconnect(Peer& peer);
   [[noreturn]] void throw_lost(Rank lost);
@@ -148,7 +145,8 @@ class TcpConnections : private base::NonCopyable {
   Rank rank_;
   std::vector<Peer> peers_;
   std::vector<Rank> machines_;
-  std::vector<std::pair<std::uint64_t, ControlMessage>> controls_;  ///< with their keys
+  std::deque<Handle> inbox_;  ///< the messages for take(), oldest first
+  Seconds time_limit_;        ///< for connecting, and for the last messages of the program
   std::uint64_t next_number_ = 1;
   int events_ = -1;          ///< an epoll instance that watches all sockets
   std::uint32_t tests_ = 0;  ///< number of calls of test() that found an incomplete message

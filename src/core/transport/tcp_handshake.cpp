@@ -12,15 +12,13 @@
 #include <utility>
 
 #include "base/error.hpp"
+#include "base/fork.hpp"
 #include "base/host.hpp"
 #include "transport/tcp_connections.hpp"
 
 /// Connects the processes of a group by TCP.
 namespace tutti::transport {
 namespace {
-
-/// Time limit for all connections, if JoinOptions does not have one.
-constexpr Seconds default_timeout{300};
 
 /// The first bytes of a connection, by which a process shows that it belongs to the group.
 struct Greeting {
@@ -122,7 +120,7 @@ void TcpConnections::connect(const Rendezvous& rendezvous, const JoinOptions& op
     return;
   }
   const base::SteadyClock clock;
-  const Seconds deadline = clock.now() + (options.timeout > 0 ? Seconds(options.timeout) : default_timeout);
+  const Seconds deadline = clock.now() + time_limit_;
   if (rank_ == 0) rendezvous.put("secret", make_secret());
   const std::string secret = rendezvous.get("secret");
   base::require(secret.size() == sizeof(Greeting::secret),
@@ -153,8 +151,10 @@ void TcpConnections::connect(const Rendezvous& rendezvous, const JoinOptions& op
   }
   for (Rank missing = size() - rank_ - 1; missing > 0; --missing) accept(listener, secret, deadline, log);
   for (Rank peer = 0; peer < size(); ++peer) {
+    if (peer == rank_) continue;
+    at(peer).closed_in_children = base::close_in_forked_children(at(peer).socket.descriptor());
     epoll_event event{.events = EPOLLIN, .data = {.u32 = static_cast<std::uint32_t>(peer)}};
-    if (peer != rank_ && epoll_ctl(events_, EPOLL_CTL_ADD, at(peer).socket.descriptor(), &event) != 0)
+    if (epoll_ctl(events_, EPOLL_CTL_ADD, at(peer).socket.descriptor(), &event) != 0)
       base::fail<SystemError>("cannot watch a connection: {}", base::errno_text(errno));
   }
 }

@@ -34,30 +34,31 @@ class TcpTransport final : public Transport {
   RequestId send(Rank peer, Tag tag, const Signature* opening, const void* data, std::size_t bytes) override {
     const auto message = connections_->send(process(peer), header_of(tag, opening, bytes), data);
     count_sent(bytes);
-    return messages_.add({message});
+    return messages_.add(message);
   }
 
   RequestId receive(Rank peer, Tag tag, const Signature* opening, void* data, std::size_t bytes) override {
-    return messages_.add({connections_->receive(process(peer), header_of(tag, opening, bytes), data)});
+    return messages_.add(connections_->receive(process(peer), header_of(tag, opening, bytes), data));
   }
 
-  RequestId send_message(Rank to, std::uint32_t tag, std::span<const std::byte> data) override {
-    count_sent(data.size());
-    return messages_.add(
-        {connections_->send(process(to), {.key = message_key(tag), .bytes = data.size()}, data.data())});
+  RequestId send_message(UserMessage message) override {
+    count_sent(message.bytes);
+    const TcpConnections::Header header{.key = number_ << tag_bits,
+                                        .bytes = message.bytes,
+                                        .kind = TcpConnections::Kind::user,
+                                        .sequence = message.tag};
+    return messages_.add(connections_->send(process(message.peer), header, message.data.get(), message.data));
   }
 
-  RequestId receive_message(std::optional<Rank> from, std::uint32_t tag, std::span<std::byte> data,
-                            Rank* source) override {
-    const Rank peer = from ? process(*from) : TcpConnections::any_process;
-    const TcpConnections::Header header{.key = message_key(tag), .bytes = data.size()};
-    return messages_.add({connections_->receive(peer, header, data.data()), source});
+  std::optional<UserMessage> take_message() override {
+    const auto found = connections_->take(number_ << tag_bits, TcpConnections::Kind::user);
+    if (!found) return std::nullopt;
+    return UserMessage{rank_of(found->peer), found->header.sequence, found->header.bytes, found->own};
   }
 
   bool test(RequestId id) override {
-    const auto [message, source] = messages_[id];
+    const TcpConnections::Handle message = messages_[id];
     if (!connections_->test(message)) return false;
-    if (source != nullptr) *source = rank_of(message->peer);
     if (!message->other) {
       messages_.remove(id);
       return true;
@@ -73,7 +74,7 @@ class TcpTransport final : public Transport {
   }
 
   bool cancel(RequestId id) noexcept override {
-    connections_->cancel(messages_[id].handle);
+    connections_->cancel(messages_[id]);
     messages_.remove(id);
     return true;
   }
@@ -82,6 +83,8 @@ class TcpTransport final : public Transport {
     for (Rank peer = 0; peer < size(); ++peer) {
       try {
         if (peer == rank_) continue;
+        const auto text = allocate_payload(message.text.size());
+        std::ranges::copy(std::as_bytes(std::span(message.text)), text.get());
         connections_->send(process(peer),
                            {.key = number_ << tag_bits,
                             .bytes = message.text.size(),
@@ -89,7 +92,7 @@ class TcpTransport final : public Transport {
                             .control = message.kind,
                             .sequence = message.sequence,
                             .signature = message.signature},
-                           message.text.data(), true);
+                           text.get(), text);
       } catch (const std::exception&) {
         // Without memory for the message, the other process notices the end of this one instead.
       }
@@ -97,9 +100,13 @@ class TcpTransport final : public Transport {
   }
 
   std::optional<ControlMessage> receive_control() override {
-    std::optional<ControlMessage> message = connections_->take_control(number_ << tag_bits);
-    if (message) message->from = rank_of(message->from);
-    return message;
+    const auto found = connections_->take(number_ << tag_bits, TcpConnections::Kind::control);
+    if (!found) return std::nullopt;
+    return ControlMessage{.kind = found->header.control,
+                          .from = rank_of(found->peer),
+                          .sequence = found->header.sequence,
+                          .signature = found->header.signature,
+                          .text = {reinterpret_cast<const char*>(found->data), found->header.bytes}};
   }
 
   std::unique_ptr<Transport> split(int color, int key) override {
@@ -138,18 +145,8 @@ class TcpTransport final : public Transport {
   }
 
  private:
-  struct Message {
-    TcpConnections::Handle handle = {};
-    Rank* source = nullptr;  ///< where to write the sender; null if the caller knows it
-  };
-
-  static constexpr unsigned tag_bits =
-      40;  ///< low bits of a key, for the tag; the others identify the communicator
-
-  /// The key of a message of the program. The tags of operations do not use the highest bit.
-  std::uint64_t message_key(std::uint32_t tag) const {
-    return number_ << tag_bits | std::uint64_t{1} << (tag_bits - 1) | tag;
-  }
+  /// The low bits of a key are the tag; the others identify the communicator.
+  static constexpr unsigned tag_bits = 40;
 
   Rank process(Rank peer) const { return members_[static_cast<std::size_t>(peer)]; }
 
@@ -174,7 +171,7 @@ class TcpTransport final : public Transport {
   std::vector<Rank> members_;  ///< the process of each rank
   Rank rank_;
   std::uint32_t splits_ = 0;  ///< number of calls of split()
-  base::SlotMap<Message> messages_;
+  base::SlotMap<TcpConnections::Handle> messages_;
 };
 
 }  // namespace

@@ -77,6 +77,20 @@ struct ControlMessage {
   std::string text = {};       ///< the error message; empty for an inquiry
 };
 
+/// A point-to-point message of the user's program; see tutti::send(). It owns its payload, so that no
+/// transport ever holds a buffer of the caller, who may give up at any time.
+struct UserMessage {
+  Rank peer = 0;  ///< the receiver of a message that is sent, and the sender of one that has arrived
+  std::uint32_t tag = 0;
+  std::size_t bytes = 0;
+  std::shared_ptr<std::byte[]> data = {};
+};
+
+/// Returns uninitialized memory for a payload.
+inline std::shared_ptr<std::byte[]> allocate_payload(std::size_t bytes) {
+  return std::make_unique_for_overwrite<std::byte[]>(bytes);
+}
+
 /// Sends and receives messages between this rank and the others of a communicator. Only split() blocks. Not
 /// thread-safe: callers hold the progress lock.
 class Transport : private base::NonCopyable {
@@ -99,15 +113,16 @@ class Transport : private base::NonCopyable {
   /// WrongOperationError or MismatchError.
   virtual RequestId receive(Rank peer, Tag tag, const Signature* opening, void* data, std::size_t bytes) = 0;
 
-  /// The largest tag of a message of the program.
-  virtual std::uint32_t last_message_tag() const { return std::numeric_limits<std::uint32_t>::max(); }
+  /// Starts to send a message of the program. It needs no matching receive: it completes while the peer calls
+  /// take_message(), if not earlier.
+  virtual RequestId send_message(UserMessage message) = 0;
+  /// Returns the next message of the program that has arrived completely, from any rank and with any tag.
+  /// Those of one sender keep their order.
+  virtual std::optional<UserMessage> take_message() = 0;
 
-  /// Starts to send a point-to-point message of the user's program; see tutti::send().
-  virtual RequestId send_message(Rank to, std::uint32_t tag, std::span<const std::byte> data) = 0;
-  /// Starts to receive a message of the program. If `from` is empty, it may come from any rank. The number of
-  /// the sender is written to `source`, unless it is null.
-  virtual RequestId receive_message(std::optional<Rank> from, std::uint32_t tag, std::span<std::byte> data,
-                                    Rank* source) = 0;
+  /// Whether a message of the program from this rank has begun to arrive. Only transports in which control
+  /// messages can overtake it need to tell.
+  virtual bool is_message_arriving(Rank /*from*/) const { return false; }
 
   /// Returns whether the message was sent or received completely. If so, the handle becomes invalid. Throws
   /// PeerLostError or MismatchError.

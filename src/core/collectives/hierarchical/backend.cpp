@@ -271,7 +271,8 @@ std::unique_ptr<Operation> HierarchicalBackend::start(const NumberedCall& number
   else
     task = make_two_step_task(*this, call, sequence);
   // Only the rail of the root crosses between nodes, so it would not notice a difference in another one.
-  if (schedule::properties_of(call.collective).rooted) task = with_agreement(std::move(task), detector_, sequence);
+  if (schedule::properties_of(call.collective).rooted)
+    task = with_agreement(std::move(task), detector_, sequence);
   return std::make_unique<TaskOperation>(call, sequence, detector_, std::move(task), &queue_);
 }
 

@@ -107,8 +107,8 @@ struct ArrivalFlags {
   std::uint8_t out_of_place = 0;
 };
 
-/// Waits until all ranks have started the call, then passes it to MPI. If all ranks block in the call without a time limit, MPI
-/// blocks as well, which is often faster.
+/// Waits until all ranks have started the call, then passes it to MPI. If all ranks block in the call without
+/// a time limit, MPI blocks as well, which is often faster.
 class MpiTask final : public Task {
  public:
   MpiTask(transport::MpiCollectives& mpi, const NumberedCall& numbered, CommunicatorState& communicator)

@@ -219,7 +219,8 @@ std::shared_ptr<Plan> ScheduleBackend::plan_for(const Call& call) {
 std::unique_ptr<Operation> ScheduleBackend::start(const NumberedCall& numbered) {
   const auto& [call, sequence, signature, blocking] = numbered;
   std::unique_ptr<Task> task = make_schedule_task(plan_for(call), call, detector_, sequence);
-  if (schedule::properties_of(call.collective).rooted) task = with_agreement(std::move(task), detector_, sequence);
+  if (schedule::properties_of(call.collective).rooted)
+    task = with_agreement(std::move(task), detector_, sequence);
   return std::make_unique<TaskOperation>(call, sequence, detector_, std::move(task));
 }
 

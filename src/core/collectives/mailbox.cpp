@@ -1,0 +1,226 @@
+#include "collectives/mailbox.hpp"
+
+#include <algorithm>
+#include <utility>
+
+#include "base/error.hpp"
+
+namespace tutti::collectives {
+namespace {
+
+/// Notices that the other end of a message is gone.
+class PeerCheck {
+ public:
+  /// Without `peer`, all other ranks must be gone.
+  PeerCheck(FailureDetector& detector, std::optional<Rank> peer) : detector_(detector), peer_(peer) {}
+
+  /// Throws PeerLostError a moment after the peer has gone, since its last messages may still be on their
+  /// way.
+  void operator()(const std::string& title, Seconds idle) {
+    const std::string reason = detector_.silence_of(peer_);
+    if (reason.empty()) {
+      gone_since_.reset();
+    } else if (!gone_since_) {
+      gone_since_ = idle;
+    } else if (idle - *gone_since_ > Seconds(0.2)) {
+      base::fail<PeerLostError>("{}: {}", title, reason);
+    }
+  }
+
+ private:
+  FailureDetector& detector_;
+  std::optional<Rank> peer_;
+  std::optional<Seconds> gone_since_;  ///< the idle time at which the peer was first found to be gone
+};
+
+}  // namespace
+
+/// Hands one message to the transport.
+class Mailbox::Delivery final : public Operation {
+ public:
+  Delivery(Mailbox& mailbox, std::string title, transport::UserMessage message)
+      : mailbox_(mailbox),
+        title_(std::move(title)),
+        check_(mailbox.detector_, message.peer),
+        message_(std::move(message)) {}
+
+  ~Delivery() override { cancel({}); }
+
+  Status advance() override {
+    transport::Transport& transport = mailbox_.detector_.transport();
+    if (!request_) request_ = transport.send_message(std::move(message_));
+    if (!transport.test(*request_)) {
+      mailbox_.collect();  // two ranks that send to each other must not wait for each other
+      return Status::waiting;
+    }
+    request_.reset();
+    return Status::complete;
+  }
+
+  std::string describe() const override { return title_; }
+
+  void check_peers(Seconds idle) override { check_(title_, idle); }
+
+  void cancel(const std::string& /*reason*/) noexcept override {
+    if (request_) mailbox_.detector_.transport().cancel(*request_);
+    request_.reset();
+  }
+
+ private:
+  Mailbox& mailbox_;
+  std::string title_;
+  PeerCheck check_;
+  transport::UserMessage message_;
+  std::optional<transport::RequestId> request_;
+};
+
+/// The operation behind the handle of a send. Ending it early does not affect the delivery.
+class Mailbox::DeliveryWatch final : public Operation {
+ public:
+  DeliveryWatch(std::string title, std::shared_ptr<AsyncOperation> delivery)
+      : title_(std::move(title)), delivery_(std::move(delivery)) {}
+
+  Status advance() override {
+    if (!delivery_->finished()) return Status::waiting;
+    if (delivery_->failed()) std::rethrow_exception(delivery_->error());
+    return Status::complete;
+  }
+
+  std::string describe() const override { return title_ + ", which stays queued and must not be sent again"; }
+
+  bool speaks_for_waiting_ranks() const override { return false; }
+
+  std::function<void()> withdrawal() override {
+    return [] {};
+  }
+
+ private:
+  std::string title_;
+  std::shared_ptr<AsyncOperation> delivery_;
+};
+
+class Mailbox::Receive final : public Operation {
+ public:
+  Receive(Mailbox& mailbox, std::string title, std::span<std::byte> data, Request request, Rank* source)
+      : mailbox_(mailbox),
+        title_(std::move(title)),
+        check_(mailbox.detector_, request.from),
+        data_(data),
+        source_(source),
+        request_(std::make_shared<Request>(std::move(request))) {}
+
+  ~Receive() override {
+    if (!has_message_) mailbox_.withdraw(*request_);
+  }
+
+  Status advance() override {
+    if (!std::exchange(is_posted_, true)) {
+      mailbox_.waiting_.push_back(request_.get());
+      mailbox_.must_match_ = true;
+    }
+    mailbox_.collect();
+    if (request_->matched.empty()) return Status::waiting;
+    has_message_ = true;
+    const transport::UserMessage& message = request_->matched.mapped();
+    if (source_ != nullptr) *source_ = message.peer;
+    if (message.bytes != data_.size())
+      base::fail<MismatchError>("{}: {} sent {} bytes; send and receive a message with the same size", title_,
+                                mailbox_.detector_.transport().describe(message.peer), message.bytes);
+    std::copy_n(message.data.get(), message.bytes, data_.data());
+    return Status::complete;
+  }
+
+  std::string describe() const override { return title_; }
+
+  void check_peers(Seconds idle) override { check_(title_, idle); }
+
+  // The handle may outlive the communicator, so the function shares the mailbox.
+  std::function<void()> withdrawal() override {
+    return [mailbox = mailbox_.shared_from_this(), request = request_] { mailbox->withdraw(*request); };
+  }
+
+ private:
+  Mailbox& mailbox_;
+  std::string title_;
+  PeerCheck check_;
+  std::span<std::byte> data_;
+  Rank* source_;
+  std::shared_ptr<Request> request_;
+  bool is_posted_ = false;
+  bool has_message_ = false;
+};
+
+std::shared_ptr<AsyncOperation> Mailbox::send(const std::string& title, std::span<const std::byte> data,
+                                              Rank to, std::uint32_t tag, Seconds timeout) {
+  transport::UserMessage message{to, tag, data.size(), transport::allocate_payload(data.size())};
+  std::ranges::copy(data, message.data.get());
+  auto delivery = start(std::make_unique<Delivery>(*this, title, std::move(message)), Seconds(0), title);
+  if (delivery->finished()) return delivery;
+  return start(std::make_unique<DeliveryWatch>(title, std::move(delivery)), timeout);
+}
+
+std::shared_ptr<AsyncOperation> Mailbox::receive(std::string title, std::span<std::byte> data,
+                                                 std::optional<Rank> from, std::uint32_t tag, Rank* source,
+                                                 Seconds timeout) {
+  return start(std::make_unique<Receive>(*this, std::move(title), data, Request{from, tag}, source), timeout);
+}
+
+std::shared_ptr<AsyncOperation> Mailbox::start(std::unique_ptr<Operation> operation, Seconds timeout,
+                                               std::string delivery_title) {
+  auto started = progress_.add(std::move(operation), timeout);
+  if (started->finished()) return started;
+  const base::Lock lock(started_mutex_);
+  std::erase_if(started_, [](const Started& each) { return each.operation->finished(); });
+  started_.push_back({started, std::move(delivery_title)});
+  return started;
+}
+
+std::vector<Mailbox::Started> Mailbox::unfinished() {
+  const base::Lock lock(started_mutex_);
+  std::erase_if(started_, [](const Started& each) { return each.operation->finished(); });
+  return started_;
+}
+
+std::vector<std::string> Mailbox::finish_deliveries(Seconds patience) {
+  std::vector<std::string> given_up;
+  for (const auto& [operation, title] : unfinished()) {
+    // After the first failure the others have had their time, too.
+    const Seconds left = given_up.empty() ? patience : Seconds(1e-3);
+    if (!title.empty() && !ProgressEngine::cancel_after(*operation, left)) given_up.push_back(title);
+  }
+  return given_up;
+}
+
+void Mailbox::wait_for_all(Seconds patience) {
+  for (const Started& each : unfinished()) ProgressEngine::cancel_after(*each.operation, patience);
+  unfinished();  // an operation refers to this object, so the list must not keep it
+}
+
+/// Takes the messages that have arrived, and gives them to the receives that wait.
+void Mailbox::collect() {
+  while (auto message = detector_.transport().take_message()) {
+    unmatched_.emplace(arrivals_++, std::move(*message));
+    must_match_ = true;
+  }
+  if (!std::exchange(must_match_, false) || unmatched_.empty()) return;
+  for (Request* request : waiting_) match(*request);
+  waiting_.remove_if([](const Request* request) { return !request->matched.empty(); });
+}
+
+void Mailbox::match(Request& request) {
+  const auto found = std::ranges::find_if(unmatched_, [&](const auto& entry) {
+    const transport::UserMessage& message = entry.second;
+    return message.tag == request.tag && message.peer == request.from.value_or(message.peer);
+  });
+  if (found != unmatched_.end()) request.matched = unmatched_.extract(found);
+}
+
+/// Undoes a receive, whether it has a message or not.
+void Mailbox::withdraw(Request& request) {
+  waiting_.remove(&request);
+  if (request.matched.empty()) return;
+  unmatched_.insert(std::move(request.matched));
+  must_match_ = true;
+}
+
+}  // namespace tutti::collectives
