@@ -1,4 +1,4 @@
-add_library(tutti_conformance STATIC cases.cpp mismatch.cpp reference.cpp)
+add_library(tutti_conformance STATIC cases.cpp guarded_buffer.cpp mismatch.cpp reference.cpp trial.cpp)
 target_include_directories(tutti_conformance PUBLIC ${PROJECT_SOURCE_DIR}/tests)
 target_link_libraries(tutti_conformance PUBLIC tutti_collectives PRIVATE tutti_warnings)
 tutti_precompiled(tutti_conformance)

@@ -5,6 +5,7 @@
 #include <optional>
 #include <span>
 #include <string>
+#include <string_view>
 #include <vector>
 
 #include "schedule/schedule.hpp"
@@ -17,11 +18,13 @@ namespace tutti::conformance {
 
 struct Case {
   schedule::Collective collective = schedule::Collective::allreduce;
+  /// "gather", "scatter" or "barrier", which have no schedule; `collective` is then broadcast.
+  std::string_view title = {};
   std::string algorithm;  ///< empty: chosen by the selector
   DType type = DType::f32;
   Op op = Op::sum;
   std::size_t count = 0;
-  std::size_t misalignment = 0;  ///< bytes between a cache line and the start of each buffer
+  std::size_t misalignment = 0;  ///< bytes between each buffer and a guard page
   Rank root = 0;
   double prescale = 1.0;
   bool in_place = true;
@@ -30,9 +33,11 @@ struct Case {
   bool symmetric = false;  ///< the buffers are in symmetric memory
   bool mixed = false;      ///< in-place, symmetric memory, asynchronous and misalignment
                            ///< differ between ranks
+  bool streamed = false;   ///< a call on a GPU has a stream
   bool any_order = false;
-  bool uneven = false;  ///< allgather with different counts on each rank
+  bool uneven = false;  ///< allgatherv or alltoallv
   std::uint64_t seed = 1;
+  std::string_view name = "conformance";
 };
 
 std::string describe(const Case& test);

@@ -21,7 +21,7 @@ std::vector<std::byte> reduced(const Case& test, Rank ranks, std::size_t count);
 double order_error(const Case& test, Rank ranks, std::size_t first, std::size_t count, const std::byte* found,
                    const std::byte* expected);
 
-/// Returns the element counts of all ranks in a case with uneven blocks. Some of them are 0.
+/// Returns the element counts of all ranks in a case with uneven blocks: 0 to twice the count.
 std::vector<std::size_t> uneven_counts(const Case& test, Rank ranks);
 
 }  // namespace tutti::conformance

@@ -1,0 +1,325 @@
+#include "guarantees/calls.hpp"
+
+#include <algorithm>
+#include <cstring>
+#include <numeric>
+#include <optional>
+#include <utility>
+
+#include "conformance/guarded_buffer.hpp"
+#include "conformance/reference.hpp"
+#include "conformance/trial.hpp"
+#include "tutti/reducer.hpp"
+
+namespace tutti::guarantees {
+namespace {
+
+using conformance::Case;
+using conformance::GuardedBuffer;
+using schedule::Collective;
+
+class CollectiveSubject final : public Subject {
+ public:
+  CollectiveSubject(Job& job, Communicator& group, const Case& test)
+      : symmetric_(allocate(job.path(), group)),
+        trial_(group, test, std::as_writable_bytes(symmetric_.span()),
+               test.title == "barrier" ? nullptr : job.gpu_memory(test.streamed)) {}
+
+  Work start() override { return trial_.start(); }
+
+  std::string wrong_values() override { return trial_.wrong_values(); }
+
+  std::string wrong_writes() override { return trial_.wrong_writes(); }
+
+ private:
+  /// All ranks must allocate the same size, also if they disagree about the call.
+  static Buffer<std::uint8_t> allocate(const Path& path, Communicator& group) {
+    if (!path.symmetric) return {};
+    const Case largest{.type = DType::f64, .count = path.count + 1};
+    return group.allocate<std::uint8_t>(conformance::Trial::symmetric_bytes(largest, group.size()));
+  }
+
+  Buffer<std::uint8_t> symmetric_;
+  conformance::Trial trial_;
+};
+
+class SplitSubject final : public Subject {
+ public:
+  SplitSubject(Job& /*job*/, Communicator& group, const Case& /*test*/) : group_(group) {}
+
+  Work start() override {
+    part_ = group_.split(group_.rank() % 2, -group_.rank());
+    return {};
+  }
+
+  std::string wrong_values() override {
+    std::vector<Rank> expected;
+    for (Rank rank = group_.size(); rank-- > 0;) {
+      if (rank % 2 == group_.rank() % 2) expected.push_back(rank);
+    }
+    const Rank own = group_.rank();
+    std::vector<Rank> members(static_cast<std::size_t>(part_->size()));
+    part_->allgather(std::span(&own, 1), std::span(members));
+    return members == expected ? "" : "the part has other members";
+  }
+
+ private:
+  Communicator& group_;
+  std::optional<Communicator> part_;
+};
+
+class AllocateSubject final : public Subject {
+ public:
+  AllocateSubject(Job& /*job*/, Communicator& group, const Case& test) : group_(group), count_(test.count) {}
+
+  Work start() override {
+    buffer_ = group_.allocate<std::int32_t>(count_);
+    return {};
+  }
+
+  std::string wrong_values() override {
+    if (!std::ranges::equal(buffer_, std::vector<std::int32_t>(count_))) return "the buffer is not zero";
+    // The buffers of the ranks must not overlap.
+    std::ranges::fill(buffer_, group_.rank());
+    group_.barrier();
+    return std::ranges::equal(buffer_, std::vector(count_, group_.rank())) ? ""
+                                                                           : "another rank wrote the buffer";
+  }
+
+ private:
+  Communicator& group_;
+  std::size_t count_;
+  Buffer<std::int32_t> buffer_;
+};
+
+/// The calls of Reducer, for a model with one parameter. Gradients enter and leave it through guarded
+/// buffers.
+class ReducerSubject final : public Subject {
+ public:
+  enum class Kind : std::uint8_t { construct, dense, codec, sparse, without_data, save, restore };
+
+  ReducerSubject(Job& job, Communicator& group, Case test, Kind kind)
+      : group_(group),
+        test_(std::move(test)),
+        kind_(kind),
+        gradient_(bytes(), side()),
+        result_(bytes(), side()) {
+    test_.type = DType::f32;
+    if (test_.op != Op::average) test_.op = Op::sum;
+    std::ranges::copy(conformance::contribution(test_, group.rank(), test_.count), gradient_.bytes().begin());
+    gradient_.make_read_only();
+    // The others have no GPU version, or none that this test could read.
+    const bool has_gpu_version = kind == Kind::dense || kind == Kind::codec;
+    if (has_gpu_version) gpu_ = job.gpu_memory(true);
+    if (gpu_ != nullptr) {
+      gpu_gradient_ = gpu_->put(gradient_.bytes());
+      gpu_result_ = gpu_->put(result_.bytes());
+    }
+    if (kind != Kind::construct) construct();
+    if (kind == Kind::save || kind == Kind::restore) step();
+    if (kind == Kind::restore) state_ = share(reducer_->save());
+  }
+
+  ~ReducerSubject() override {
+    reducer_.reset();
+    fetch_from_gpu();
+  }
+
+  Work start() override {
+    switch (kind_) {
+      case Kind::construct: construct(); break;
+      case Kind::save: state_ = reducer_->save(); break;
+      case Kind::restore: reducer_->restore(state_); break;
+      default: step();
+    }
+    return {};
+  }
+
+  std::string wrong_values() override {
+    if (kind_ == Kind::save || kind_ == Kind::restore) return wrong_continuation();
+    if (kind_ == Kind::construct) step();
+    fetch_from_gpu();
+    const Rank contributors = group_.size() - (kind_ == Kind::without_data ? 1 : 0);
+    const bool is_right = std::ranges::equal(result_.as<float>(), expected(contributors));
+    return is_right ? "" : "the gradients are not those of the reference";
+  }
+
+  std::string wrong_writes() override {
+    return result_.is_pattern_intact() ? "" : "unpack() wrote beside its target";
+  }
+
+ private:
+  std::size_t bytes() const { return test_.count * sizeof(float); }
+
+  GuardedBuffer::Side side() const {
+    return test_.seed % 2 == 0 ? GuardedBuffer::Side::start : GuardedBuffer::Side::end;
+  }
+
+  std::vector<float> expected(Rank contributors) const {
+    std::vector<float> values(test_.count);
+    std::memcpy(values.data(), conformance::reduced(test_, contributors, test_.count).data(), bytes());
+    return values;
+  }
+
+  void construct() {
+    ReducerOptions options{.op = test_.op, .uneven_inputs = kind_ == Kind::without_data};
+    if (kind_ == Kind::codec) options.codec = "bf16";  // exact for the small integers of an exact case
+    if (kind_ == Kind::save || kind_ == Kind::restore) options.codec = "topk:density=0.25";  // has a residual
+    if (gpu_ != nullptr) options.stream = gpu_->stream();
+    const bool sparse = kind_ == Kind::sparse;
+    const Reducer::Parameter weight{.name = std::string(test_.name),
+                                    .count = test_.count,
+                                    .rows = sparse ? test_.count : 0,
+                                    .sparse = sparse};
+    reducer_.emplace(group_, std::vector{weight}, options);
+  }
+
+  void step() {
+    if (kind_ == Kind::sparse) return step_with_rows();
+    const Reducer::Source source{
+        0, gpu_ != nullptr ? reinterpret_cast<float*>(gpu_gradient_) : gradient_.as<float>().data()};
+    const Reducer::Target target{
+        0, gpu_ != nullptr ? reinterpret_cast<float*>(gpu_result_) : result_.as<float>().data()};
+    if (kind_ == Kind::without_data && group_.rank() == group_.size() - 1) {
+      reducer_->finish_without_data();
+    } else {
+      reducer_->pack({&source, 1});
+      reducer_->finish();
+    }
+    reducer_->unpack({&target, 1});
+  }
+
+  void step_with_rows() {
+    std::vector<std::uint32_t> rows(test_.count);
+    std::iota(rows.begin(), rows.end(), 0U);
+    reducer_->add_rows(0, rows, gradient_.as<float>());
+    reducer_->ready(0);
+    reducer_->finish();
+    const SparseRows sum = reducer_->rows(0);
+    std::ranges::fill(result_.as<float>(), 0.0F);
+    for (std::size_t i = 0; i < sum.rows.size(); ++i) result_.as<float>()[sum.rows[i]] = sum.values[i];
+  }
+
+  /// Returns the state of rank 0.
+  ReducerState share(ReducerState state) {
+    const auto share_size = [this](auto& container) {
+      std::uint64_t size = container.size();
+      group_.broadcast(std::span(&size, 1), 0);
+      container.resize(size);
+    };
+    share_size(state.arrays);
+    for (auto& [name, values] : state.arrays) {
+      share_size(name);
+      group_.broadcast(std::span(name), 0);
+      share_size(values);
+      group_.broadcast(std::span(values), 0);
+    }
+    return state;
+  }
+
+  /// A new Reducer with the saved state must compute what this one computes in its next step.
+  std::string wrong_continuation() {
+    const ReducerState state = share(state_);
+    step();
+    const std::vector<float> continued(result_.as<float>().begin(), result_.as<float>().end());
+    construct();
+    reducer_->restore(state);
+    step();
+    return std::ranges::equal(result_.as<float>(), continued)
+               ? ""
+               : "the restored Reducer computes other gradients";
+  }
+
+  void fetch_from_gpu() {
+    if (gpu_result_ == nullptr) return;
+    std::vector<std::byte> unused(bytes());
+    gpu_->take(gpu_gradient_, unused);
+    gpu_->take(std::exchange(gpu_result_, nullptr), result_.bytes());
+  }
+
+  Communicator& group_;
+  Case test_;
+  Kind kind_;
+  GuardedBuffer gradient_;
+  GuardedBuffer result_;
+  conformance::BufferMemory* gpu_ = nullptr;  ///< null if the gradients are in host memory
+  std::byte* gpu_gradient_ = nullptr;
+  std::byte* gpu_result_ = nullptr;
+  ReducerState state_;
+  std::optional<Reducer> reducer_;
+};
+
+template <class Type, class... More>
+auto prepare(More... more) {
+  return [=](Job& job, Communicator& group, const Case& test) -> std::unique_ptr<Subject> {
+    return std::make_unique<Type>(job, group, test, more...);
+  };
+}
+
+/// Adds the blocking and the asynchronous call. `form` has the fields of a case that select the collective.
+void add_collective(std::vector<Call>& all, const std::string& name, const Case& form) {
+  const bool adds = schedule::is_reduction(form.collective);
+  const bool is_barrier = name == "barrier";
+  const bool has_schedule = form.title.empty() && name != "alltoallv";
+  std::vector<Argument> arguments;
+  if (!is_barrier) arguments = {Argument::count, Argument::type, Argument::name};
+  if (!is_barrier && schedule::properties_of(form.collective).rooted) arguments.push_back(Argument::root);
+  if (adds) arguments.push_back(Argument::op);
+  const auto is_refused = [=](const Path& path) {
+    if (is_barrier) return false;
+    if (path.algorithm == "mpi") return !has_schedule || name == "reduce" || name == "allgatherv";
+    return path.gpu != Path::Gpu::none && !has_schedule;
+  };
+  for (const bool async : {false, true}) {
+    const auto prepare_call = [=](Job& job, Communicator& group, Case test) {
+      test.collective = form.collective;
+      test.title = form.title;
+      test.uneven = form.uneven;
+      test.async = async;
+      return prepare<CollectiveSubject>()(job, group, test);
+    };
+    all.push_back({async ? name + "_async" : name, prepare_call, arguments, async, adds, is_refused});
+  }
+}
+
+std::vector<Call> list_calls() {
+  std::vector<Call> all;
+  add_collective(all, "allreduce", {.collective = Collective::allreduce});
+  add_collective(all, "reduce_scatter", {.collective = Collective::reduce_scatter});
+  add_collective(all, "reduce", {.collective = Collective::reduce});
+  add_collective(all, "broadcast", {.collective = Collective::broadcast});
+  add_collective(all, "allgather", {.collective = Collective::allgather});
+  add_collective(all, "allgatherv", {.collective = Collective::allgather, .uneven = true});
+  add_collective(all, "alltoall", {.collective = Collective::alltoall});
+  add_collective(all, "alltoallv", {.collective = Collective::alltoall, .uneven = true});
+  for (const char* title : {"gather", "scatter", "barrier"})
+    add_collective(all, title, {.collective = Collective::broadcast, .title = title});
+  all.push_back({.name = "split", .prepare = prepare<SplitSubject>()});
+  all.push_back({.name = "allocate", .prepare = prepare<AllocateSubject>(), .arguments = {Argument::count}});
+
+  using Kind = ReducerSubject::Kind;
+  all.push_back({.name = "Reducer::Reducer",
+                 .prepare = prepare<ReducerSubject>(Kind::construct),
+                 .arguments = {Argument::count, Argument::op, Argument::name}});
+  all.push_back({.name = "Reducer::finish", .prepare = prepare<ReducerSubject>(Kind::dense), .adds = true});
+  all.push_back({.name = "Reducer::finish+codec", .prepare = prepare<ReducerSubject>(Kind::codec)});
+  all.push_back(
+      {.name = "Reducer::finish+sparse", .prepare = prepare<ReducerSubject>(Kind::sparse), .adds = true});
+  all.push_back(
+      {.name = "Reducer::finish_without_data", .prepare = prepare<ReducerSubject>(Kind::without_data)});
+  all.push_back({.name = "Reducer::save", .prepare = prepare<ReducerSubject>(Kind::save)});
+  all.push_back({.name = "Reducer::restore", .prepare = prepare<ReducerSubject>(Kind::restore)});
+
+  const auto on_gpu = [](const Path& path) { return path.gpu != Path::Gpu::none; };
+  for (const char* name : {"send", "receive"}) all.push_back({.name = name, .is_refused = on_gpu});
+  return all;
+}
+
+}  // namespace
+
+const std::vector<Call>& calls() {
+  static const std::vector<Call> all = list_calls();
+  return all;
+}
+
+}  // namespace tutti::guarantees

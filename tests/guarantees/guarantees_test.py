@@ -1,0 +1,195 @@
+"""The table of guarantees: each promise of docs/guarantees.md, for each public call, on each path.
+
+The program `guarantees` has the rows (calls.cpp), the columns (paths.cpp) and the promises (promises.cpp). This file starts its
+ranks as processes, and makes a test of each cell. To see one: pytest guarantees_test.py -k "tcp-long and alltoallv".
+bridges/torch/tests has the table for PyTorch.
+
+Environment: GUARANTEES is the program, and GUARANTEES_OPENMPI and GUARANTEES_MPICH are the launchers. Without one, its paths
+are skipped.
+"""
+import os
+import re
+import shlex
+import signal
+import socket
+import subprocess
+import tempfile
+import time
+from collections import namedtuple
+from concurrent.futures import ThreadPoolExecutor
+from fnmatch import fnmatch
+from pathlib import Path
+
+import pytest
+
+PROGRAM = os.environ["GUARANTEES"]
+SOURCE = Path(__file__).resolve().parents[2]
+IS_LONG = "TUTTI_TEST_LONG" in os.environ
+CELL_SECONDS = int(os.environ.get("GUARANTEES_CELL_SECONDS", "40"))
+
+# Cells that are known to fail, as patterns of "path/promise/call", with what is wrong. One that passes is an error too.
+KNOWN_FAULTS = {}
+
+# Public functions that have no row, and why.
+WITHOUT_ROW = {
+    "they do not communicate": "rank size set_timeout state world info shards_of_rank name_of dtype_from op_from Communicator Work"
+    " Reducer::gradient Reducer::buffer Reducer::layout_version Reducer::clear Reducer::active_ranks Reducer::has_gradient"
+    " Reducer::bucket_times Reducer::bucket_count",
+    "each asynchronous call uses them": "wait test",
+    "Reducer::finish uses them": "Reducer::ready Reducer::pack Reducer::unpack Reducer::add_rows Reducer::rows",
+    "they start and end a job, as tests/session and tests/mpi check": "Session join abort",
+}
+
+Column = namedtuple("Column", "backend ranks launcher variables")
+LISTING = [line.split() for line in subprocess.check_output([PROGRAM, "list"], text=True).splitlines()]
+PATHS = {row[1]: Column(row[2], int(row[3]), row[4], dict(v.split("=") for v in row[5:])) for row in LISTING if row[0] == "path"}
+CELLS = [tuple(row[1:]) for row in LISTING if row[0] == "cell"]
+
+
+def launcher_of(path):
+    """Returns the command that starts ranks, or None if it is not installed. Ranks over TCP need none."""
+    name = PATHS[path].launcher
+    return [] if name == "tcp" else shlex.split(os.environ.get(f"GUARANTEES_{name.upper()}", "")) or None
+
+
+def require_launcher(path):
+    if launcher_of(path) is None:
+        pytest.skip(f"{PATHS[path].launcher} is not installed")
+
+
+def run_job(path, command, *arguments, seconds=600, survives_death=False):
+    """Runs the program on all ranks of a path. Returns the exit statuses of the processes that it started, and their output."""
+    column = PATHS[path]
+    environment = {**os.environ, **column.variables, "TUTTI_TUNING_FILE": "off"}
+    words = [PROGRAM, command, path, *map(str, arguments)]
+    with tempfile.TemporaryFile("w+", errors="replace") as log, socket.socket() as reservation:
+        if column.launcher == "tcp":
+            # While this socket is bound but does not listen, only a server that also sets SO_REUSEADDR gets its port.
+            reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            reservation.bind(("", 0))
+            environment.update(WORLD_SIZE=str(column.ranks), MASTER_ADDR="127.0.0.1", MASTER_PORT=str(reservation.getsockname()[1]))
+            starts = [(words, {**environment, "RANK": str(rank)}) for rank in range(column.ranks)]
+        else:
+            # Open MPI's own warnings about the dead rank can crash its mpirun 4.1.
+            options = ["--enable-recovery", "--quiet"] if survives_death else []
+            starts = [([*launcher_of(path), *options, "-n", str(column.ranks), *words], environment)]
+        processes = [subprocess.Popen(start, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log) for start, env in starts]
+        deadline = time.monotonic() + seconds
+        for process in processes:
+            try:
+                process.wait(max(0, deadline - time.monotonic()))
+            except subprocess.TimeoutExpired:
+                process.send_signal(signal.SIGTERM)
+                process.wait()
+        log.seek(0)
+        return [process.returncode for process in processes], log.read()
+
+
+def run_cells(path, cells):
+    """Returns the problem of each "promise/call", or "" if it has none. After a crash, a new job runs the remaining cells."""
+    problems = {}
+    kills = cells[0].startswith("dead-rank/")
+    reporters = range(PATHS[path].ranks - kills)
+    while cells:
+        with tempfile.TemporaryDirectory() as folder:
+            Path(folder, "running").touch()
+            statuses, output = run_job(path, "cells", folder, CELL_SECONDS, *cells, survives_death=kills)
+            files = [Path(folder, str(rank)) for rank in reporters]
+            reports = [dict(line.split("\t", 1) for line in file.read_text().splitlines()) if file.exists() else {} for file in files]
+        for cell in cells:
+            found = [f"rank {rank}: {report[cell]}" for rank, report in enumerate(reports) if report.get(cell)]
+            is_complete = all(cell in report for report in reports)
+            if not is_complete or (cell == cells[-1] and any(statuses) and not kills):
+                found.append(f"the job crashed or hung, with statuses {statuses}: {output[-2000:]}")
+            problems[cell] = "\n".join(found)
+            if not is_complete:
+                break
+        cells = [cell for cell in cells if cell not in problems]
+    return problems
+
+
+@pytest.fixture(scope="session")
+def jobs(request):
+    """Starts the jobs of all selected cells, several at a time because they mostly wait. Maps each cell to its future."""
+    batches = {}
+    for item in request.session.items:
+        if item.originalname == "test_cell":
+            path, promise, call = (item.callspec.params[name] for name in ("path", "promise", "call"))
+            if launcher_of(path) is not None:
+                batches.setdefault((path, promise == "dead-rank"), []).append(f"{promise}/{call}")
+    with ThreadPoolExecutor(int(os.environ.get("GUARANTEES_JOBS", "5"))) as pool:
+        futures = {batch: pool.submit(run_cells, batch[0], cells) for batch, cells in batches.items()}
+        yield {(batch[0], cell): futures[batch] for batch, cells in batches.items() for cell in cells}
+        pool.shutdown(cancel_futures=True)
+
+
+def parameters_of(cell):
+    name = "/".join(cell)
+    marks = [pytest.mark.xfail(reason=fault, strict=True) for pattern, fault in KNOWN_FAULTS.items() if fnmatch(name, pattern)]
+    return pytest.param(*cell, id=name, marks=marks)
+
+
+@pytest.mark.parametrize(("path", "promise", "call"), [parameters_of(cell) for cell in CELLS])
+def test_cell(jobs, path, promise, call):
+    require_launcher(path)
+    problem = jobs[path, f"{promise}/{call}"].result()[f"{promise}/{call}"]
+    if problem:
+        pytest.fail(problem, pytrace=False)
+
+
+def public_functions():
+    """Returns the exported functions of include/tutti: free ones, and the public members of exported classes."""
+    names = set()
+    for header in (SOURCE / "include/tutti").glob("*.hpp"):
+        code = re.sub(r"//.*|\[\[\w+\]\]", "", header.read_text())
+        names.update(re.findall(r"TUTTI_API (?!class)[\w:<> ]+? (\w+)\(", code))
+        for owner, body in re.findall(r"^class TUTTI_API (\w+)[^\n]*\n(.*?)^(?: private:|};)", code, re.S | re.M):
+            members = re.findall(r"^  (?! )[^(\n;=]*?(?<![~\w])(\w+)\(", body, re.M)
+            is_qualified = owner not in ("Communicator", "Work", "Session")
+            names.update(f"{owner}::{member}" if is_qualified else member for member in members)
+    return names
+
+
+def test_every_public_call_has_its_rows():
+    with_row = {call.partition("+")[0] for _, _, call in CELLS}
+    excused = set(" ".join(WITHOUT_ROW.values()).split())
+    assert public_functions() == with_row | excused, "add the call to calls.cpp, or to WITHOUT_ROW if it does not communicate"
+
+
+def test_every_backend_has_a_path():
+    assert {row[1] for row in LISTING if row[0] == "backend"} == {column.backend for column in PATHS.values()}
+
+
+def test_every_promise_is_documented():
+    documented = set(re.findall(r"^\| `([a-z-]+)` \|", (SOURCE / "docs/guarantees.md").read_text(), re.M))
+    assert documented == {promise for _, promise, _ in CELLS}
+
+
+UNWAITED = [(path, "broadcast_async") for path in PATHS]
+UNWAITED += [("tcp-short", call) for path, promise, call in CELLS if (path, promise) == ("tcp-short", "values")
+             and call.endswith("_async") and call not in ("broadcast_async", "barrier_async")]  # a barrier has no arguments
+
+
+@pytest.mark.parametrize(("path", "call"), UNWAITED)
+def test_a_disagreement_that_nobody_waits_for_fails_the_job(path, call):
+    require_launcher(path)
+    statuses, output = run_job(path, "unwaited", call, seconds=CELL_SECONDS)
+    assert all(status == 1 for status in statuses), output
+    assert "did not wait for its result" in output
+
+
+@pytest.mark.parametrize("path", ["shm-symmetric", "tcp-long", "hierarchical-long", "openmpi-collectives", "mpich-long"])
+def test_a_child_that_writes_or_exits_leaves_its_parent_alone(path):
+    require_launcher(path)
+    statuses, output = run_job(path, "fork", seconds=CELL_SECONDS)
+    assert not any(statuses), output
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_random_calls_give_the_result_of_the_reference(path):
+    """The long test makes more than a million calls. Simulated GPUs are slow, and get few of them."""
+    require_launcher(path)
+    count = (70_000 if IS_LONG else 500) // (10 if path.startswith("gpu") else 1)
+    seed = int(os.environ.get("GUARANTEES_SEED", "1")) * 1000 + list(PATHS).index(path)
+    statuses, output = run_job(path, "random", seed, count, seconds=1200 if IS_LONG else 120)
+    assert not any(statuses), output

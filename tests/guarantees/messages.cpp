@@ -1,0 +1,246 @@
+// The promises for send and receive. Rank 0 sends and rank 1 receives; other ranks only watch.
+#include "tutti/messages.hpp"
+
+#include <algorithm>
+#include <atomic>
+#include <limits>
+#include <thread>
+
+#include "conformance/guarded_buffer.hpp"
+#include "guarantees/promises.hpp"
+
+namespace tutti::guarantees::messages {
+namespace {
+
+using conformance::GuardedBuffer;
+using Side = GuardedBuffer::Side;
+
+constexpr Rank sender = 0;
+constexpr Rank receiver = 1;
+constexpr std::uint32_t signal_tag = 99;
+
+/// More than socket buffers hold, so that a message of this size is on its way for some time.
+constexpr std::size_t huge_bytes = 24 << 20;
+
+std::size_t bytes_of(const Job& job) {
+  return job.path().count * sizeof(float);
+}
+
+/// The size for tests that interrupt a message.
+std::size_t interrupted_bytes_of(const Job& job) {
+  return job.path().count == short_count ? bytes_of(job) : huge_bytes;
+}
+
+std::vector<std::byte> payload(std::size_t bytes, int number) {
+  std::vector<std::byte> data(bytes, static_cast<std::byte>(number));
+  for (std::size_t i = 0; i < bytes; i += 251) data[i] = static_cast<std::byte>(i / 251);
+  return data;
+}
+
+void expect_payload(std::span<const std::byte> found, int number, std::string_view when) {
+  expect(std::ranges::equal(found, payload(found.size(), number)), "{}: message {} is wrong or missing", when,
+         number);
+}
+
+void receive_payload(Communicator& group, std::size_t bytes, int number, std::string_view when) {
+  std::vector<std::byte> data(bytes);
+  receive(group, data, sender).wait();
+  expect_payload(data, number, when);
+}
+
+void signal(Communicator& group, Rank to) {
+  send(group, {}, to, signal_tag).wait();
+}
+
+void await_signal(Communicator& group, Rank from) {
+  receive(group, {}, from, signal_tag).wait();
+}
+
+/// The sender gives up in every way, and destroys its buffers and its communicator. The receiver takes no
+/// message before that.
+void send_and_give_up(Job& job, Communicator& group) {
+  const std::size_t bytes = interrupted_bytes_of(job);
+  if (group.rank() == sender) {
+    static_cast<void>(send(group, payload(bytes, 1), receiver));
+    try {
+      send(group, payload(bytes, 2), receiver, 0, 0.001).wait();
+    } catch (const TimeoutError&) {  // NOLINT(bugprone-empty-catch): both outcomes are right
+    }
+    signal(job.world(), receiver);
+    const Communicator ended = std::move(group);
+  } else if (group.rank() == receiver) {
+    await_signal(job.world(), sender);
+    receive_payload(group, bytes, 1, "the sender released its handle");
+    receive_payload(group, bytes, 2, "the send had a time limit");
+  }
+}
+
+void receive_and_give_up(Job& job, Communicator& group) {
+  const std::size_t bytes = interrupted_bytes_of(job);
+  if (group.rank() == sender) {
+    await_signal(group, receiver);
+    for (int number = 1; number <= 4; ++number) send(group, payload(bytes, number), receiver).wait();
+    signal(group, receiver);
+    await_signal(group, receiver);
+  }
+  if (group.rank() != receiver) return;
+  std::vector<std::byte> data(bytes);
+  static_cast<void>(receive(group, data, sender));  // nothing has been sent, and this must not wait
+  signal(group, sender);
+  for (bool has_arrived = false; !has_arrived;) {
+    try {
+      receive(group, data, sender, 0, nullptr, 0.0005).wait();
+      has_arrived = true;
+    } catch (const TimeoutError&) {  // NOLINT(bugprone-empty-catch): polls again
+    }
+  }
+  expect_payload(data, 1, "polling with a time limit");
+  while (!receive(group, data, {}).test()) std::this_thread::yield();
+  expect_payload(data, 2, "polling with handles that are released");
+
+  // Two threads wait for one handle, and each must see the whole message when it returns.
+  Work shared = receive(group, data, sender);
+  std::atomic<int> complete = 0;
+  const std::vector<std::byte> third = payload(bytes, 3);
+  const auto wait = [&] {
+    shared.wait();
+    if (data.back() == third.back()) ++complete;
+  };
+  {
+    const std::jthread other(wait);
+    wait();
+  }
+  expect(complete == 2 && data == third, "a thread returned before the message was complete");
+  {
+    const Work unread = receive(group, data, sender);
+    await_signal(group, sender);  // so the fourth message has arrived
+  }
+  receive_payload(group, bytes, 4, "a handle was released after its message had arrived");
+  signal(group, sender);
+}
+
+}  // namespace
+
+void values(Job& job, Communicator& group, const Call& call) {
+  const std::size_t bytes = bytes_of(job);
+  if (group.rank() == sender) {
+    const auto first = payload(bytes, 1);
+    const auto second = payload(bytes, 2);
+    Work works[] = {send(group, first, receiver, 7), send(group, second, receiver, 7),
+                    send(group, first, receiver, 8)};
+    for (Work& work : works) work.wait();
+  }
+  if (group.rank() != receiver) return;
+  const std::optional<Rank> from = call.name == "send" ? std::optional(sender) : std::nullopt;
+  for (const auto& [tag, number] : {std::pair(8U, 1), std::pair(7U, 1), std::pair(7U, 2)}) {
+    std::vector<std::byte> data(bytes);
+    Rank source = -1;
+    receive(group, data, from, tag, &source).wait();
+    expect(source == sender, "the source is {}", source);
+    expect_payload(data, number, "messages with two tags");
+  }
+}
+
+void bounds(Job& job, Communicator& group, const Call& call) {
+  const std::size_t bytes = bytes_of(job);
+  for (const std::size_t sent : {bytes, bytes + 1, 3 * bytes, bytes - 1}) {
+    const GuardedBuffer buffer(group.rank() == sender ? sent : bytes,
+                               call.name == "send" ? Side::start : Side::end);
+    if (group.rank() == sender) {
+      buffer.make_read_only();
+      send(group, buffer.bytes(), receiver).wait();
+    } else if (group.rank() == receiver) {
+      try {
+        receive(group, buffer.bytes(), sender).wait();
+      } catch (const MismatchError&) {  // NOLINT(bugprone-empty-catch): see disagreement()
+      }
+      expect(buffer.is_pattern_intact(), "a message of {} bytes was written beside the buffer", sent);
+    }
+  }
+  const Rank other = (group.rank() + 1) % group.size();
+  const auto call_with = [&](std::span<std::byte> data, Rank peer, double timeout) {
+    (call.name == "send" ? send(group, data, peer, 0, timeout)
+                         : receive(group, data, peer, 0, nullptr, timeout))
+        .wait();
+  };
+  expect_error<InvalidArgument>("a null pointer", [&] {
+    call_with({static_cast<std::byte*>(nullptr), 8}, other, 1);
+  });
+  expect_error<InvalidArgument>("no rank", [&] { call_with({}, group.size(), 1); });
+  expect_error<InvalidArgument>("no time limit",
+                                [&] { call_with({}, other, std::numeric_limits<double>::quiet_NaN()); });
+}
+
+/// Only the receiver can know of a difference, and later messages are not affected.
+void disagreement(Job& job, Communicator& group, const Call& call) {
+  const std::size_t bytes = bytes_of(job);
+  const std::size_t sent = call.name == "send" ? 2 * bytes : bytes / 2;
+  if (group.rank() == sender) {
+    send(group, payload(sent, 1), receiver).wait();
+    send(group, payload(bytes, 2), receiver).wait();
+  }
+  if (group.rank() != receiver) return;
+  const std::string text =
+      expect_error<MismatchError>("another size", [&] { receive_payload(group, bytes, 1, ""); });
+  expect(text.find(fmt::format("sent {} bytes", sent)) != std::string::npos, "the error lacks the size: {}",
+         text);
+  receive_payload(group, bytes, 2, "after a message of another size");
+}
+
+/// The other end makes no call before this one has returned.
+void time_limit(Job& job, Communicator& group, const Call& call) {
+  std::vector<std::byte> data(interrupted_bytes_of(job));
+  group.set_timeout(0.02);
+  bool has_timed_out = false;
+  try {
+    if (group.rank() == sender)
+      (call.name == "send" ? send(group, data, receiver) : receive(group, data, receiver)).wait();
+  } catch (const TimeoutError&) {
+    has_timed_out = true;
+  }
+  job.world().barrier();
+  // A send may complete without its receiver.
+  expect(has_timed_out || group.rank() != sender || call.name == "send", "a receive ended without a message");
+  group.set_timeout(0);
+  if (call.name == "send" && group.rank() == receiver) receive(group, data, sender).wait();
+}
+
+void no_loss(Job& job, Communicator& group, const Call& call) {
+  call.name == "send" ? send_and_give_up(job, group) : receive_and_give_up(job, group);
+}
+
+/// The child tries the call while a message waits for its parent.
+void fork_safety(Job& job, Communicator& group, const Call& call) {
+  const std::size_t bytes = bytes_of(job);
+  const Rank parent = call.name == "send" ? sender : receiver;
+  if (group.rank() == parent) {
+    std::vector<std::byte> data = payload(bytes, 2);
+    in_child([&] {
+      expect_error<Error>("in a forked child", [&] {
+        (parent == sender ? send(group, data, receiver) : receive(group, data, sender)).wait();
+      });
+      const Communicator ended = std::move(group);
+    });
+  }
+  if (group.rank() == sender) send(group, payload(bytes, 1), receiver).wait();
+  if (group.rank() == receiver) receive_payload(group, bytes, 1, "after a fork");
+  group.barrier();
+}
+
+void refusal(Job& job, Communicator& group, const Call& call) {
+  std::vector<std::byte> content(bytes_of(job));
+  const std::span<std::byte> on_gpu(job.gpu_memory(false)->put(content), content.size());
+  const Rank other = (group.rank() + 1) % group.size();
+  expect_error<InvalidArgument>("a buffer on a GPU", [&] {
+    (call.name == "send" ? send(group, on_gpu, other, 0, 1) : receive(group, on_gpu, other, 0, nullptr, 1))
+        .wait();
+  });
+  job.gpu_memory(false)->take(on_gpu.data(), content);
+}
+
+void call_dead_rank(Communicator& group, const Call& call, Rank dead) {
+  std::vector<std::byte> data(huge_bytes);
+  (call.name == "send" ? send(group, data, dead) : receive(group, data, dead)).wait();
+}
+
+}  // namespace tutti::guarantees::messages

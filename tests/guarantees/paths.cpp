@@ -1,0 +1,88 @@
+#include "guarantees/paths.hpp"
+
+#include <utility>
+
+#include "base/error.hpp"
+#include "collectives/communicator_state.hpp"
+#include "collectives/shm/short_call.hpp"
+#include "cuda/devices.hpp"
+#include "fakes/device_buffer_memory.hpp"
+#include "fakes/fake_nccl.hpp"
+#include "transport/shared_memory.hpp"
+
+namespace tutti::guarantees {
+
+std::span<const Path> paths() {
+  constexpr std::string_view no_shm = "TUTTI_SHM=off";
+  static constexpr Path all[] = {
+      // Two ranks have methods of their own in shared memory.
+      {.name = "shm-short", .backend = "shm", .count = short_count},
+      {.name = "shm-short-pair", .backend = "shm", .ranks = 2, .count = short_count},
+      {.name = "shm-staged", .backend = "shm"},
+      {.name = "shm-staged-pair", .backend = "shm", .ranks = 2},
+      {.name = "shm-symmetric", .backend = "shm", .symmetric = true},
+      {.name = "shm-symmetric-pair", .backend = "shm", .ranks = 2, .symmetric = true},
+      {.name = "tcp-short", .backend = "p2p", .ranks = 5, .count = short_count, .variable = no_shm},
+      {.name = "tcp-long", .backend = "p2p", .variable = no_shm},
+      {.name = "emulated-link", .backend = "p2p", .variable = "TUTTI_EMULATE_LINK=10gbit"},
+      {.name = "hierarchical-short",
+       .backend = "hierarchical",
+       .ranks = 4,
+       .count = short_count,
+       .ranks_per_node = 2},
+      {.name = "hierarchical-long", .backend = "hierarchical", .ranks = 4, .ranks_per_node = 2},
+      {.name = "openmpi-short",
+       .backend = "p2p",
+       .ranks = 4,
+       .count = short_count,
+       .launcher = "openmpi",
+       .variable = no_shm},
+      {.name = "openmpi-long", .backend = "p2p", .launcher = "openmpi", .variable = no_shm},
+      {.name = "openmpi-collectives", .backend = "mpi", .launcher = "openmpi", .algorithm = "mpi"},
+      // MPICH polls without yielding, so it gets no more ranks than a small machine has cores.
+      {.name = "mpich-long", .backend = "p2p", .ranks = 2, .launcher = "mpich", .variable = no_shm},
+      {.name = "gpu-nccl", .backend = "nccl", .count = 1001, .gpu = Path::Gpu::nccl},
+      {.name = "gpu-messages",
+       .backend = "nccl",
+       .count = 1001,
+       .variable = no_shm,
+       .gpu = Path::Gpu::messages},
+  };
+  return all;
+}
+
+Job::Job(const Path& path) : path_(path) {
+  if (path.ranks_per_node > 0 || path.gpu != Path::Gpu::none) rebuild_world();
+  collectives::CommunicatorState& state = world().state();
+  collectives::Call call{.count = path.count, .type = DType::i32, .on_device = device_ != nullptr};
+  if (!path.algorithm.empty()) call.algorithm = collectives::parse_choice(call.collective, path.algorithm);
+  const std::string_view selected = state.selector().select(call).backend->name();
+  base::require(selected == path.backend && world().size() == path.ranks,
+                "the path {} uses the backend {} on {} ranks", path.name, selected, world().size());
+  base::require(selected != "shm" ||
+                    (path.count == short_count) ==
+                        collectives::shm::is_short_call(call, *state.node(), state.runtime().thresholds),
+                "the path {} is on the wrong side of the limit for short calls", path.name);
+}
+
+/// Does what a session does on several nodes, or on a machine with GPUs.
+void Job::rebuild_world() {
+  collectives::CommunicatorState& real = session_.world().state();
+  auto runtime = std::make_shared<collectives::Runtime>(real.runtime());
+  if (path_.gpu != Path::Gpu::none) {
+    device_ = std::make_shared<fakes::FakeDevice>(fakes::FakeOptions{
+        .seed = static_cast<std::uint64_t>(real.rank()), .bus = fmt::format("fake {}", real.rank())});
+    const auto nccl = path_.gpu == Path::Gpu::nccl ? std::make_shared<fakes::FakeNccl>(device_) : nullptr;
+    runtime->devices = cuda::make_devices(device_, nccl, nccl ? "" : "not on this path", false);
+    runtime->log = base::Log(base::Level::error, "test");
+    for (const bool streamed : {false, true})
+      gpu_memories_[streamed ? 1 : 0] = std::make_unique<fakes::DeviceBufferMemory>(*device_, streamed);
+  }
+  auto state =
+      std::make_shared<collectives::CommunicatorState>(runtime, real.transport().split(0, real.rank()));
+  state->lay_out(runtime->options.shared_memory ? transport::make_process_memory_factory(0) : nullptr,
+                 path_.ranks_per_node > 0 ? real.rank() / path_.ranks_per_node : 0);
+  world_.emplace(std::move(state));
+}
+
+}  // namespace tutti::guarantees
