@@ -185,12 +185,17 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
 
   bool is_device_call(const Call& call) override {
     if (call.count == 0) return false;
-    const Place in = place_of(call.input);
-    const Place out = place_of(call.output);
+    // A buffer that this rank does not use may point anywhere.
+    const Rank rank = communicator_.rank();
+    const void* const input = call.input_count(rank, communicator_.size()) > 0 ? call.input : nullptr;
+    const void* const output =
+        call.collective != Collective::reduce || rank == call.root ? call.output : nullptr;
+    const Place in = place_of(input);
+    const Place out = place_of(output);
     const bool in_there = in.device >= 0;
     const bool out_there = out.device >= 0;
     if (!in_there && !out_there) return false;
-    const bool both = call.input != nullptr && call.output != nullptr;
+    const bool both = input != nullptr && output != nullptr;
     base::require(
         !both || in.device == out.device,
         "{} on {}: the input is {}, but the output is {}; both must be on the same device or on the host",

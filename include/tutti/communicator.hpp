@@ -108,7 +108,7 @@ class TUTTI_API Work {
 /// **Errors**: InvalidArgument is thrown before anything is sent, and only on the ranks that pass an invalid
 /// argument. The others wait for these ranks, which can repeat the call with valid arguments. MismatchError,
 /// PeerLostError and TimeoutError are thrown on all ranks by an operation that failed. Afterwards every call
-/// on this communicator throws Error.
+/// on this communicator throws an error of the same type.
 ///
 /// **fork()**: in a child process, all calls on inherited objects throw Error and their destructors do
 /// nothing, so the parent is not affected. The child can read symmetric memory, but writing to it is a

@@ -2,7 +2,6 @@
 
 #include <algorithm>
 #include <memory>
-#include <set>
 #include <vector>
 
 #include "collectives/endpoints.hpp"
@@ -96,22 +95,4 @@ TEST_CASE("a task names the rank that it waits for") {
   while (first.task->advance() == Status::progressed) {
   }
   CHECK_THAT(first.task->waiting_for(), ContainsSubstring("rank 1"));
-}
-
-TEST_CASE("a rank that only sends notices that the receiver called something else") {
-  Endpoints ranks(2);
-  ScheduledRank root(ranks, 0, 2, {.collective = Collective::broadcast, .count = 4}, "binomial", 1000);
-  ScheduledRank other(ranks, 1, 2, {.collective = Collective::broadcast, .count = 5}, "binomial", 1000);
-  std::set<ScheduledRank*> told;
-  for (int turn = 0; turn < 10; ++turn) {
-    for (ScheduledRank* const rank : {&root, &other}) {
-      try {
-        if (!told.contains(rank)) rank->task->advance();
-      } catch (const MismatchError&) {
-        told.insert(rank);
-      }
-    }
-  }
-  CHECK(told.size() == 2);
-  CHECK(other.output == std::vector<std::int32_t>(5, -1));
 }

@@ -147,9 +147,22 @@ void CommunicatorState::check_alive(std::string_view call) {
   if (!failure_.empty()) throw_failed_before();
 }
 
+/// The error has the type of the first one. If that operation was asynchronous, as those of a Reducer are,
+/// this may be the first that the program hears of it.
 void CommunicatorState::throw_failed_before() {
   unseen_->mark_seen();
-  base::fail<Error>("this communicator failed before and takes no further operations: {}", failure_);
+  const std::string text = "this communicator failed before and takes no further operations: " + failure_;
+  try {
+    std::rethrow_exception(first_error_);
+  } catch (const MismatchError&) {
+    throw MismatchError(text);
+  } catch (const PeerLostError&) {
+    throw PeerLostError(text);
+  } catch (const TimeoutError&) {
+    throw TimeoutError(text);
+  } catch (...) {
+    throw Error(text);
+  }
 }
 
 CommunicatorState::~CommunicatorState() {
@@ -165,7 +178,8 @@ CommunicatorState::~CommunicatorState() {
 
 void CommunicatorState::forget_finished() {
   for (const auto& [sequence, pending] : unfinished_) {
-    if (pending->finished() && pending->failed()) poison(sequence, pending->reason().c_str());
+    if (pending->finished() && pending->failed())
+      poison(sequence, pending->error(), pending->reason().c_str());
   }
   std::erase_if(unfinished_, [](const auto& entry) { return entry.second->finished(); });
 }
@@ -182,8 +196,10 @@ std::uint32_t CommunicatorState::number(const Call& call, transport::Signature& 
   return sequence;
 }
 
-void CommunicatorState::poison(std::uint32_t sequence, const char* reason) {
-  if (failure_.empty()) failure_ = fmt::format("operation #{}: {}", sequence, reason);
+void CommunicatorState::poison(std::uint32_t sequence, std::exception_ptr error, const char* reason) {
+  if (!failure_.empty()) return;
+  failure_ = fmt::format("operation #{}: {}", sequence, reason);
+  first_error_ = std::move(error);
 }
 
 transport::Traffic CommunicatorState::traffic() const {
@@ -324,6 +340,8 @@ std::vector<std::int32_t> CommunicatorState::gather_colors(int color) {
     const std::int32_t theirs = colors[static_cast<std::size_t>(r)];
     base::require(theirs >= 0, "split: color {} of {} is negative", theirs, transport_->describe(r));
   }
+  // A rank that comes after the others have timed out finds their colors waiting, but not this barrier.
+  run({.type = DType::u8, .op = Op::max, .name = "split"});
   return colors;
 }
 

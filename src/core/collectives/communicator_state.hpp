@@ -142,7 +142,7 @@ class CommunicatorState : private base::NonCopyable {
     try {
       run();
     } catch (const std::exception& error) {
-      poison(sequence, error.what());
+      poison(sequence, std::current_exception(), error.what());
       unseen_->mark_seen();
       throw;
     }
@@ -156,7 +156,7 @@ class CommunicatorState : private base::NonCopyable {
   /// Returns the number of the next operation. First waits while so many are unfinished that message tags
   /// would repeat.
   std::uint32_t number(const Call& call, transport::Signature& signature);
-  void poison(std::uint32_t sequence, const char* reason);
+  void poison(std::uint32_t sequence, std::exception_ptr error, const char* reason);
 
   std::shared_ptr<const Runtime> runtime_;
   std::atomic<Seconds> timeout_ = runtime_->options.timeout;  ///< messages read it in any thread
@@ -176,7 +176,8 @@ class CommunicatorState : private base::NonCopyable {
   std::int32_t node_number_ = 0;
   bool laid_out_ = false;
   std::vector<std::pair<std::uint32_t, std::shared_ptr<AsyncOperation>>> unfinished_;
-  std::string failure_;
+  std::string failure_;  ///< describes the first operation that failed; empty if none has
+  std::exception_ptr first_error_;
   std::shared_ptr<UnseenFailure> unseen_ = std::make_shared<UnseenFailure>(runtime_->log);
   std::atomic<bool> ended_ = false;  ///< messages read it in any thread
   base::OwningProcess process_;

@@ -77,7 +77,7 @@ class MpiTransport final : public Transport {
     const std::uint32_t last_tag = found != 0 ? static_cast<std::uint32_t>(*upper) : 32767U;
     sequence_count_ = std::clamp(last_tag / 1024, sequence_window + 1, 4096U);
     user_tag_ = static_cast<int>(sequence_count_ * segment_window * channel_limit);
-    base::require(std::cmp_less(user_tag_, last_tag), "this MPI library offers {} tags; tutti needs 32767",
+    base::require(std::cmp_less(notice_tag(), last_tag), "this MPI library offers {} tags; tutti needs 32767",
                   last_tag);
     locations_ = gather_locations(comm_, size_);
     contacted_.resize(locations_.size());
@@ -191,7 +191,7 @@ class MpiTransport final : public Transport {
     for (MPI_Request& request : posted.more) {
       if (request == MPI_REQUEST_NULL) continue;
       if (posted.is_receive) MPI_Cancel(&request);
-      if (ended(request)) continue;
+      if (ended(request, posted)) continue;
       MPI_Request_free(&request);
       free = false;
     }
@@ -251,6 +251,7 @@ class MpiTransport final : public Transport {
   }
 
  private:
+  using Clock = std::chrono::steady_clock;
   using Arriving = std::pair<RequestId, std::unique_ptr<Opening>>;
 
   bool has_ended(Rank peer) const {
@@ -285,19 +286,51 @@ class MpiTransport final : public Transport {
     return opening;
   }
 
-  /// Returns whether a cancelled request has completed. MPI cannot cancel a message that is being
-  /// transferred, and the program may free the buffer after the error, so the transfer gets some time to end.
-  /// `cancel_time_left_` limits the total time.
-  bool ended(MPI_Request& request) noexcept {
-    for (;;) {
+  /// Returns whether a cancelled request has completed.
+  ///
+  /// MPI cannot cancel a send, nor a receive that is being transferred, but the program may free the buffer
+  /// after the error. So the transfer gets some time to end, for which `cancel_time_left_` is the total. A
+  /// receiver that is even later must not start it any more: it gets a notice; see require_no_notice().
+  bool ended(MPI_Request& request, const Posted& posted) noexcept {
+    const auto is_done = [&request] {
       int done = 0;
       MPI_Test(&request, &done, MPI_STATUS_IGNORE);
-      if (done != 0) return true;
-      if (cancel_time_left_ == std::chrono::milliseconds(0)) return false;
-      cancel_time_left_ -= std::chrono::milliseconds(1);
+      return done != 0;
+    };
+    if (is_done()) return true;
+    if (posted.own || has_ended(posted.peer)) return false;
+    MPI_Request notice = MPI_REQUEST_NULL;
+    if (!posted.is_receive &&
+        MPI_Isend(nullptr, 0, MPI_BYTE, posted.peer, notice_tag(), comm_, &notice) == MPI_SUCCESS)
+      MPI_Request_free(&notice);
+    const auto deadline = Clock::now() + cancel_time_left_;
+    bool done = false;
+    while (!done && Clock::now() < deadline) {
       std::this_thread::sleep_for(std::chrono::milliseconds(1));
+      done = is_done();
     }
+    cancel_time_left_ = deadline - Clock::now();
+    return done;
   }
+
+  /// Throws if a rank has given up a send. Receiving that would make MPI read a buffer that no longer exists.
+  /// The sender waits much longer than the time between two checks, so most receives need none.
+  void require_no_notice() {
+    constexpr std::chrono::milliseconds time_between_checks{100};
+    constexpr int probes = 4;  // a probe may only fetch the message that the next one finds
+    const auto now = Clock::now();
+    if (now < next_notice_check_) return;
+    for (int i = 0; i < probes; ++i) {
+      int found = 0;
+      MPI_Status status;
+      mpi_check(MPI_Iprobe(MPI_ANY_SOURCE, notice_tag(), comm_, &found, &status), "MPI_Iprobe");
+      if (found != 0)
+        base::fail<PeerLostError>("{} has given up this operation", describe(status.MPI_SOURCE));
+    }
+    next_notice_check_ = now + time_between_checks;
+  }
+
+  int notice_tag() const { return user_tag_ + 2; }
 
   /// Returns a send of which no MPI message has started.
   Posted prepare_send(Rank peer, int tag, std::span<const std::byte> data) {
@@ -368,6 +401,7 @@ class MpiTransport final : public Transport {
 
   /// Starts all messages of the payload.
   void start_payload(Posted& posted) {
+    if (posted.is_receive && !posted.own) require_no_notice();
     for (std::size_t offset = 0; offset < posted.bytes; offset += max_message_bytes) {
       if (offset > 0) posted.more.push_back(MPI_REQUEST_NULL);
       start(posted, posted.data + offset, std::min(posted.bytes - offset, max_message_bytes),
@@ -482,7 +516,8 @@ class MpiTransport final : public Transport {
   Rank size_ = 1;
   std::uint32_t sequence_count_ = 0;  ///< number of sequences that the tags of operations can distinguish
   int user_tag_ = 0;                  ///< the first tag after those of operations; see send_message()
-  std::chrono::milliseconds cancel_time_left_{1000};
+  Clock::duration cancel_time_left_ = std::chrono::seconds(1);
+  Clock::time_point next_notice_check_ = {};
   bool broken_ = false;                 ///< an operation failed, and its messages may still arrive
   std::vector<std::string> locations_;  ///< host and process ID of each rank, as text
   std::vector<bool> contacted_;         ///< ranks with which this one has exchanged messages
