@@ -227,6 +227,7 @@ std::vector<std::size_t> uneven_counts(const Case& test, Rank ranks) {
   std::vector<std::size_t> counts;
   for (Rank r = 0; r < ranks; ++r)
     counts.push_back(random.below(4) == 0 ? 0 : random.below(2 * test.count + 1));
+  counts[test.seed % counts.size()] = test.count;  // so that cases with different counts always differ
   return counts;
 }
 

@@ -116,9 +116,10 @@ def jobs(request):
         if item.originalname == "test_cell":
             path, promise, call = (item.callspec.params[name] for name in ("path", "promise", "call"))
             if launcher_of(path) is not None:
-                batches.setdefault((path, promise == "dead-rank"), []).append(f"{promise}/{call}")
-    with ThreadPoolExecutor(int(os.environ.get("GUARANTEES_JOBS", "5"))) as pool:
-        futures = {batch: pool.submit(run_cells, batch[0], cells) for batch, cells in batches.items()}
+                batches.setdefault((path, promise), []).append(f"{promise}/{call}")
+    with ThreadPoolExecutor(int(os.environ.get("GUARANTEES_JOBS", "8"))) as pool:
+        slowest_first = sorted(batches, key=lambda batch: PATHS[batch[0]].launcher == "tcp")
+        futures = {batch: pool.submit(run_cells, batch[0], batches[batch]) for batch in slowest_first}
         yield {(batch[0], cell): futures[batch] for batch, cells in batches.items() for cell in cells}
         pool.shutdown(cancel_futures=True)
 
@@ -141,7 +142,7 @@ def public_functions():
     """Returns the exported functions of include/tutti: free ones, and the public members of exported classes."""
     names = set()
     for header in (SOURCE / "include/tutti").glob("*.hpp"):
-        code = re.sub(r"//.*|\[\[\w+\]\]", "", header.read_text())
+        code = re.sub(r"//.*|\[\[\w+\]\] ", "", header.read_text())
         names.update(re.findall(r"TUTTI_API (?!class)[\w:<> ]+? (\w+)\(", code))
         for owner, body in re.findall(r"^class TUTTI_API (\w+)[^\n]*\n(.*?)^(?: private:|};)", code, re.S | re.M):
             members = re.findall(r"^  (?! )[^(\n;=]*?(?<![~\w])(\w+)\(", body, re.M)

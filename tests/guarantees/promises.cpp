@@ -157,6 +157,9 @@ void nothing_outside(Job& job, Communicator& group, const Call& call) {
 void disagreement_reported(Job& job, Communicator& group, const Call& call) {
   Rank odd = call.is_async ? 0 : group.size() - 1;
   for (const Argument argument : call.arguments) {
+    // Only the count changes the way that data take, and MPI needs a second to give up a long message.
+    if (job.path().launcher != "tcp" && job.path().count == long_count && argument != Argument::count)
+      continue;
     const std::string text = try_disagreement(job, group, call, argument, odd);
     expect(text.find("rank ") != std::string::npos, "rank {} differs in argument {}: {}", odd,
            static_cast<int>(argument), text.empty() ? "no error" : text);
@@ -169,21 +172,35 @@ void disagreement_reported(Job& job, Communicator& group, const Call& call) {
   });
 }
 
-/// The last rank is late: it makes no call before the others have given up.
+/// The last rank is late: it makes its call only after the others have given up and freed their buffers.
 void time_limit_kept(Job& job, Communicator& group, const Call& call) {
-  const auto subject = call.prepare(job, group, arguments_for(job.path(), 0));
+  auto subject = call.prepare(job, group, arguments_for(job.path(), 0));
+  const bool is_late = group.rank() == group.size() - 1;
   group.barrier();
   group.set_timeout(0.02);
   std::exception_ptr failure;
   try {
-    if (group.rank() != group.size() - 1)
+    if (!is_late) {
       expect_error<TimeoutError>("a late rank", [&] { subject->start().wait(); });
+      expect_no_wrong_writes(*subject, "after a timeout");
+      subject.reset();
+    }
   } catch (...) {
     failure = std::current_exception();
   }
   job.world().barrier();
+  if (is_late) {
+    // The others may have sent all that this rank needs. Otherwise it must get an error, not their garbage.
+    try {
+      subject->start().wait();
+      expect_right(*subject, arguments_for(job.path(), 0));
+    } catch (const Error&) {  // NOLINT(bugprone-empty-catch): see above
+    } catch (...) {
+      failure = std::current_exception();
+    }
+  }
+  job.world().barrier();  // MPI would now read the buffers that are gone
   if (failure) std::rethrow_exception(failure);
-  expect_no_wrong_writes(*subject, "after a timeout");
 }
 
 void nothing_lost(Job& job, Communicator& group, const Call& call) {
@@ -304,6 +321,9 @@ void test_dead_rank(Job& job, std::span<const Call* const> tried, const std::str
     }
     std::raise(SIGKILL);
   }
+  // MPI can block forever in a send to a rank that has just died, and tutti then ends the process.
+  if (job.path().launcher != "tcp")
+    expect_error<PeerLostError>("a dead rank", [&] { receive(world, {}, dead).wait(); });
   auto group = groups.begin();
   for (std::size_t i = 0; i < tried.size(); ++i, ++group) {
     report(tried[i]->name, [&] {
