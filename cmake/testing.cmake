@@ -61,12 +61,16 @@ function(tutti_test_program name)
   target_precompile_headers(${name} REUSE_FROM tutti_test_headers)
 endfunction()
 
+# The programs of the tests with the label `unit`. The sanitizer presets build only these.
+add_custom_target(unit_tests)
+
 function(tutti_test name)
   cmake_parse_arguments(arg "LONG" "TIMEOUT" "LABELS" ${ARGN})
   tutti_test_program(${name} ${arg_UNPARSED_ARGUMENTS})
   if(NOT arg_TIMEOUT)
     set(arg_TIMEOUT 120)
   endif()
+  add_dependencies(unit_tests ${name})
   add_test(NAME ${name} COMMAND ${name})
   set_tests_properties(${name} PROPERTIES TIMEOUT ${arg_TIMEOUT} LABELS "unit;${arg_LABELS}")
   if(arg_LONG)
