@@ -100,6 +100,9 @@ struct ReducerState {
   std::uint64_t step = 0;  ///< number of steps so far; stochastic rounding depends on it
   Rank ranks = 0;          ///< number of ranks that saved the state
   std::vector<Array> arrays;
+  /// Hash of the fields above and of the Reducer's parameters. Store it with them: it lets restore() notice
+  /// that something is missing. 0 turns this check off, for a state that the program has put together.
+  std::uint64_t checksum = 0;
 };
 
 /// Averages gradients across ranks, bucket by bucket, while backward runs.
@@ -226,12 +229,14 @@ class TUTTI_API Reducer {
   /// Collective; call it between steps. It can send much: the residuals of each rank are as large as the
   /// model.
   ReducerState save();
-  /// Continues from a saved state, which must be the same on all ranks. Collective; call it between steps.
+  /// Continues from a saved state. Every rank passes that of rank 0, or what save() has returned to itself.
+  /// Collective; call it between steps.
   /// With the same rank count and codec, training continues as if it had not been interrupted, to the bit.
   ///
   /// No residual is lost otherwise. At another rank count, residuals are summed and distributed among the new
-  /// ranks. With another codec, they are added to the gradients of the next 32 steps. Throws InvalidArgument,
-  /// and changes nothing, if the state belongs to other parameters.
+  /// ranks. With another codec, they are added to the gradients of the next 32 steps. Throws InvalidArgument
+  /// on every rank, and changes nothing, if the state is incomplete, differs between ranks, or belongs to
+  /// other parameters.
   void restore(const ReducerState& state);
 
   /// Measurements of all buckets in the last step, in the order in which they start. Valid until the next

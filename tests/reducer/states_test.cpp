@@ -324,3 +324,55 @@ TEST_CASE("the state of another Reducer is refused and changes nothing") {
     reducer.finish();
   });
 }
+
+TEST_CASE("each rank can restore what save() has returned to it") {
+  for (const std::string codec : {"topk:density=0.03", "int4", "powersgd"}) {
+    run_local(3, {}, [&](Communicator& world) {
+      Reducer whole(world, parameters, {.codec = codec});
+      Reducer resumed(world, parameters, {.codec = codec});
+      take_step(whole, world.rank(), 0, [](std::size_t, std::size_t, float) {});
+      resumed.restore(whole.save());
+      take_step(whole, world.rank(), 1, [](std::size_t, std::size_t, float) {});
+      take_step(resumed, world.rank(), 1, [&](std::size_t i, std::size_t k, float result) {
+        base::require(result == whole.gradient(i)[k], "{}: element {} of parameter {} differs", codec, k, i);
+      });
+    });
+  }
+}
+
+TEST_CASE(
+    "a state that is incomplete or differs between ranks is refused on every rank, and changes nothing") {
+  run_local(2, {}, [](Communicator& world) {
+    Reducer reducer(world, parameters, {.codec = "topk:density=0.1"});
+    take_step(reducer, world.rank(), 0, [](std::size_t, std::size_t, float) {});
+    const ReducerState saved = reducer.save();
+    take_step(reducer, world.rank(), 1, [](std::size_t, std::size_t, float) {});
+    const auto refused = [&](Reducer& target, Rank rank, std::string_view why, const auto& damage) {
+      const std::uint64_t before = target.save().checksum;
+      ReducerState state = saved;
+      if (world.rank() == rank) damage(state);
+      std::string said;
+      try {
+        target.restore(state);
+      } catch (const InvalidArgument& error) {
+        said = error.what();
+      }
+      base::require(said.find(why) != std::string::npos, "the error is '{}' instead of '{}'", said, why);
+      base::require(target.save().checksum == before, "the state has changed after '{}'", said);
+    };
+    refused(reducer, 0, "checksum", [](ReducerState& state) { state.arrays.clear(); });
+    refused(reducer, 0, "checksum", [](ReducerState& state) { state.arrays.pop_back(); });
+    refused(reducer, 0, "checksum", [](ReducerState& state) { state.arrays[0].values[0] += 1; });
+    refused(reducer, 1, "rank 1 has another", [](ReducerState& state) { ++state.step; });
+    refused(reducer, 1, "rank 1 has another", [](ReducerState& state) {
+      state.arrays.push_back({"int4|local|0|residual|bias", std::vector<float>(37)});
+    });
+    refused(reducer, 1, "invalid", [](ReducerState& state) {
+      state.arrays.push_back({"topk:density=0.1|owner|0|short|bias", {}});
+    });
+    std::vector<Reducer::Parameter> more = parameters;
+    more.push_back({.name = "added", .count = 5});
+    Reducer larger(world, more, {.codec = "topk:density=0.1"});
+    refused(larger, 0, "other parameters", [](ReducerState&) {});
+  });
+}

@@ -244,11 +244,13 @@ class Reducer::Impl {
 
   ReducerState save() {
     require_between_steps("save");
-    return {.step = step_, .ranks = communicator_.size(), .arrays = states_.save()};
+    return states_.save(step_);
   }
 
-  void restore(const ReducerState& state) {
+  void restore(const ReducerState& given) {
     require_between_steps("restore");
+    const std::optional<ReducerState> received = states_.agree_on(given);
+    const ReducerState& state = received ? *received : given;
     step_ = state.step;
     create_buckets();  // some codecs compress only after a number of steps
     states_.restore(state, buckets_.slices_owned_by(communicator_.rank()));

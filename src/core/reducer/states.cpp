@@ -4,10 +4,13 @@
 #include <array>
 #include <bit>
 #include <charconv>
+#include <cstring>
+#include <exception>
 #include <utility>
 
 #include "base/error.hpp"
 #include "base/named_options.hpp"
+#include "base/random.hpp"
 
 namespace tutti::reducer {
 namespace {
@@ -54,6 +57,24 @@ void add(std::span<float> sum, std::span<const float> values, float factor) {
 double number_of(std::span<const float> halves) {
   return std::bit_cast<double>(std::array{halves[0], halves[1]});
 }
+
+std::uint64_t hash_bytes(std::span<const std::byte> bytes, std::uint64_t hash) {
+  hash = base::mix(hash + bytes.size());
+  for (std::size_t at = 0; at < bytes.size(); at += sizeof hash) {
+    std::uint64_t word = 0;
+    std::memcpy(&word, bytes.data() + at, std::min(sizeof word, bytes.size() - at));
+    hash = base::mix(hash ^ word);
+  }
+  return hash;
+}
+
+/// What a rank tells the others about the state that it was given.
+struct Summary {
+  std::uint64_t is_valid = 0;
+  std::uint64_t has_arrays = 0;
+  std::uint64_t header = 0;    ///< hash of everything but the arrays
+  std::uint64_t checksum = 0;  ///< as computed from the state
+};
 
 /// Collective. Returns the arrays of rank `root` on every rank.
 std::vector<Array> broadcast(Communicator& communicator, std::vector<Array> arrays, Rank root) {
@@ -222,7 +243,7 @@ std::vector<Array> CodecStates::own_arrays() const {
   return arrays;
 }
 
-std::vector<Array> CodecStates::save() {
+ReducerState CodecStates::save(std::uint64_t step) {
   fetch();
   std::vector<Array> all;
   for (Rank rank = 0; rank < communicator_.size(); ++rank) {
@@ -242,7 +263,59 @@ std::vector<Array> CodecStates::save() {
     if (communicator_.rank() == 0)
       all.push_back({join(slot.text, "owner", 0, codecs::residual_name, slot.name), std::move(whole)});
   }
-  return all;
+  ReducerState state{.step = step, .ranks = communicator_.size(), .arrays = std::move(all)};
+  state.checksum = checksum_of(state);
+  communicator_.broadcast(std::span(&state.checksum, 1), 0, {.name = "state: checksum"});
+  return state;
+}
+
+std::uint64_t CodecStates::checksum_of(const ReducerState& state) const {
+  std::uint64_t hash = base::mix(base::mix(state.step) + static_cast<std::uint64_t>(state.ranks));
+  for (const Slot& slot : slots_)
+    hash = hash_bytes(std::as_bytes(std::span(slot.name)), base::mix(hash + slot.count) + slot.rows);
+  for (const Array& array : state.arrays) {
+    hash = hash_bytes(std::as_bytes(std::span(array.name)), hash);
+    hash = hash_bytes(std::as_bytes(std::span(array.values)), hash);
+  }
+  return hash | 1U;
+}
+
+std::optional<ReducerState> CodecStates::agree_on(const ReducerState& state) {
+  // A rank that refuses its state still takes part in the comparison, so that the others do not wait for it.
+  std::exception_ptr error;
+  try {
+    require_same_parameters(state);
+  } catch (const InvalidArgument&) {
+    error = std::current_exception();
+  }
+  const Summary own{.is_valid = error ? 0U : 1U,
+                    .has_arrays = state.arrays.empty() ? 0U : 1U,
+                    .header = base::mix(base::mix(base::mix(state.step) ^ state.checksum) +
+                                        static_cast<std::uint64_t>(state.ranks)),
+                    .checksum = checksum_of(state)};
+  std::vector<Summary> all(static_cast<std::size_t>(communicator_.size()));
+  communicator_.allgather(&own, all.data(), sizeof own, DType::u8, {.name = "state: summary"});
+  if (error) std::rethrow_exception(error);
+
+  const Summary& first = all.front();
+  bool some_lack_arrays = false;
+  for (std::size_t rank = 0; rank < all.size(); ++rank) {
+    const Summary& other = all[rank];
+    base::require(other.is_valid != 0, "the saved state of rank {} is invalid; its error tells why", rank);
+    base::require(other.header == first.header && (other.checksum == first.checksum || other.has_arrays == 0),
+                  "rank {} has another saved state than rank 0; load the same checkpoint on every rank",
+                  rank);
+    some_lack_arrays = some_lack_arrays || other.has_arrays != first.has_arrays;
+  }
+  base::require(
+      state.checksum == 0 || state.checksum == first.checksum,
+      "the saved state does not match its checksum: it is incomplete, was changed, or belongs to other "
+      "parameters; rank 0 must pass all that save() has returned on rank 0");
+  if (!some_lack_arrays) return std::nullopt;
+  std::vector<Array> arrays =
+      broadcast(communicator_, communicator_.rank() == 0 ? state.arrays : std::vector<Array>(), 0);
+  if (own.has_arrays != 0) return std::nullopt;
+  return ReducerState{.step = state.step, .ranks = state.ranks, .arrays = std::move(arrays)};
 }
 
 std::size_t CodecStates::find(std::string_view parameter) const {
@@ -262,12 +335,13 @@ void CodecStates::require_same_parameters(const ReducerState& state) const {
                   array.values.size(), slot.name, slot.count);
     base::require(!label.array.starts_with('#') || array.values.size() == 2,
                   "invalid saved number '{}' with {} elements: expected 2", array.name, array.values.size());
+    base::require(label.place != "owner" || label.array == codecs::residual_name,
+                  "invalid saved array '{}': owners keep only residuals", array.name);
   }
 }
 
 void CodecStates::restore(const ReducerState& state,
                           std::span<const compressed_allreduce::ParameterSlice> mine) {
-  require_same_parameters(state);
   for (std::size_t i = 0; i < slots_.size(); ++i) {
     slots_[i].pending.clear();
     if (!slots_[i].state) continue;

@@ -53,13 +53,16 @@ class CodecStates {
   /// from now on.
   void hand_over(std::span<const compressed_allreduce::ParameterSlice> mine);
 
-  /// Collective. Returns the state of all ranks on rank 0, and nothing on the others.
-  std::vector<ReducerState::Array> save();
-  /// Collective. Replaces the state by a saved one, which must be the same on every rank.
+  /// Collective. Returns the state of all ranks after `step` steps. Only rank 0 gets the arrays.
+  ReducerState save(std::uint64_t step);
+  /// Collective. Throws InvalidArgument on every rank unless all pass the same state, which is complete and
+  /// belongs to these parameters. Ranks other than 0 may pass it without arrays, as save() returns it. They
+  /// then get the whole state as the result; on all other ranks the result is empty.
+  std::optional<ReducerState> agree_on(const ReducerState& state);
+  /// Replaces the state by a saved one that agree_on() has accepted.
   ///
   /// If the rank count has changed, residuals are distributed so that none is lost: rank r receives those of
-  /// the saved ranks r, r + size() and so on. Throws InvalidArgument, without any change, if `state` belongs
-  /// to other parameters.
+  /// the saved ranks r, r + size() and so on.
   void restore(const ReducerState& state, std::span<const compressed_allreduce::ParameterSlice> mine);
 
  private:
@@ -85,7 +88,9 @@ class CodecStates {
   void add_pending(Slot& slot, std::span<const float> values, float factor);
   std::vector<ReducerState::Array> own_arrays() const;
   std::size_t find(std::string_view parameter) const;
-  /// Throws InvalidArgument if `state` does not belong to these parameters.
+  /// Returns the value of ReducerState::checksum, which is never 0.
+  std::uint64_t checksum_of(const ReducerState& state) const;
+  /// Throws InvalidArgument if the arrays of `state` do not fit these parameters.
   void require_same_parameters(const ReducerState& state) const;
   /// Restores one array or number that rank `from` of `saved` ranks had.
   void restore_local(Slot& slot, std::string_view array, Rank from, std::span<const float> values,
