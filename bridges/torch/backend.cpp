@@ -1,15 +1,15 @@
 #include "backend.hpp"
 
 #include <ATen/ATen.h>
-#include <ATen/ThreadLocalState.h>
-#include <ATen/core/grad_mode.h>
 #include <pybind11/pybind11.h>
 
 #include <optional>
 #include <utility>
 
+#include "checks.hpp"
 #include "collectives.hpp"
 #include "tutti/join.hpp"
+#include "types.hpp"
 
 namespace tutti::pytorch {
 namespace {
@@ -19,6 +19,8 @@ Communicator join_through(const Backend::Place& place) {
     place.store->set(key, std::vector<std::uint8_t>(value.begin(), value.end()));
   };
   const auto get = [&place](const std::string& key) {
+    // get() alone would wait for the time limit of the store, which is that of the first group.
+    if (place.timeout.count() > 0) place.store->wait({key}, place.timeout);
     const std::vector<std::uint8_t> value = place.store->get(key);
     return std::string(value.begin(), value.end());
   };
@@ -27,11 +29,12 @@ Communicator join_through(const Backend::Place& place) {
               {.common_host = place.common_host, .timeout = timeout.count()});
 }
 
-/// Checks lists with one tensor for each rank.
-void require_ranks(const char* call, const std::vector<Tensors>& lists, int size) {
-  TORCH_CHECK_VALUE(lists.size() == 1, call, ": expected one list of tensors, but got ", lists.size());
-  TORCH_CHECK_VALUE(lists[0].size() == static_cast<std::size_t>(size), call,
-                    ": expected a tensor for each of the ", size, " ranks, but got ", lists[0].size());
+/// Checks the two lists of a coalesced call, in which all[i] has a block like blocks[i] for each rank.
+void require_pairs(const char* call, const Tensors& all, const Tensors& blocks, int ranks) {
+  TORCH_CHECK_VALUE(!blocks.empty() && all.size() == blocks.size(), call,
+                    ": expected as many outputs as inputs, and at least one, but the lists have ", all.size(),
+                    " and ", blocks.size(), " tensors");
+  for (std::size_t i = 0; i < all.size(); ++i) require_blocks(call, all[i], blocks[i], ranks);
 }
 
 }  // namespace
@@ -41,103 +44,117 @@ Backend::Backend(const Place& place)
       name_(place.name),
       options_(c10::make_intrusive<Options>(place.name, place.timeout)),
       store_(place.store),
-      group_(std::make_shared<Communicator>(join_through(place))) {}
+      group_(Group::create(with_errors_for_pytorch([&] { return join_through(place); }), place.timeout)) {}
 
 Backend::~Backend() {
-  shutdown();
+  if (group_->is_inherited()) {
+    never_destroy(std::move(group_));
+    never_destroy(std::move(store_));  // its destructor would stop the parent's server, or delete its file
+  } else {
+    close();
+  }
 }
 
-void Backend::shutdown() {
+void Backend::close() {
   // Python may hold its lock here, which an operation may need to end.
   std::optional<pybind11::gil_scoped_release> unlocked;
   if (Py_IsInitialized() != 0 && PyGILState_Check() != 0) unlocked.emplace();
-  queue_.close();
-  group_.reset();
+  group_->close();
 }
 
-Backend::Handle Backend::start(Operation operation, std::function<void(Communicator&)> body) {
-  for (const Tensors* tensors : {&operation.inputs, &operation.outputs}) {
-    for (const at::Tensor& tensor : *tensors)
-      TORCH_CHECK_VALUE(tensor.device().is_cpu(), "tutti: ", operation.title, " of a tensor on ",
-                        tensor.device(), "; it must be on the CPU. Use the backend \"cpu:tutti,cuda:nccl\"");
-  }
-  ++operations_;
-  auto work = c10::make_intrusive<Work>(rank_, operation.type, name_ + ":" + operation.title,
-                                        operation.inputs, std::move(operation.outputs));
-  // The inputs are kept until the operation is complete.
-  const std::chrono::duration<double> timeout =
-      operation.timeout == c10d::kUnsetTimeout ? options_->timeout : operation.timeout;
-  auto call = [this, work, timeout, inputs = std::move(operation.inputs), body = std::move(body),
-               state = at::ThreadLocalState()] {
-    const at::ThreadLocalStateGuard as_in_caller(state);
-    const at::NoGradGuard no_gradients;
-    std::exception_ptr error;
-    try {
-      group_->set_timeout(timeout.count());
-      body(*group_);
-    } catch (...) {
-      error = error_for_pytorch();
+void Backend::shutdown() {
+  if (group_->is_inherited()) return;
+  close();
+  const std::shared_ptr<Disagreement> found = group_->disagreement();
+  TORCH_CHECK_WITH(DistBackendError, !found || found->is_read.exchange(true),
+                   "tutti: ranks disagreed in an operation that the program did not wait for: ", found->text);
+}
+
+Backend::Handle Backend::start(Operation operation, std::function<void(Connection&)> body) {
+  if (operation.type != c10d::OpType::_ALLREDUCE_SPARSE) {
+    for (const at::Tensor& tensor : operation.inputs) require_readable(operation.title, tensor);
+    if (operation.writes) {
+      for (const at::Tensor& tensor : operation.outputs) require_writable(operation.title, tensor);
     }
-    work->end(error);
-  };
-  const bool is_open = operation.is_async ? queue_.add(std::move(call)) : queue_.run(std::move(call));
-  TORCH_CHECK(is_open, "tutti: ", operation.title, " in a process group that was shut down");
+  }
+  auto work = c10::make_intrusive<Work>(group_, rank_, operation.type, name_ + ":" + operation.title,
+                                        operation.inputs, std::move(operation.outputs));
+  const auto timeout = operation.timeout == c10d::kUnsetTimeout ? group_->timeout() : operation.timeout;
+  with_errors_for_pytorch(
+      [&] { work->start(operation.title, std::move(body), timeout, !operation.is_async); });
+  if (operation.type != c10d::OpType::UNKNOWN) ++operations_;  // those of compress() differ between ranks
   return work;
 }
 
-void Backend::call_last(CallQueue::Call call) {
-  if (!queue_.add(call)) call();
-}
-
 Backend::Handle Backend::broadcast(Tensors& tensors, const c10d::BroadcastOptions& options) {
-  const at::Tensor tensor = tensors.at(static_cast<std::size_t>(options.rootTensor));
-  const auto root = static_cast<Rank>(options.rootRank);
-  return start({c10d::OpType::BROADCAST, "broadcast", tensors, tensors}, options,
+  const at::Tensor& tensor = only_tensor("broadcast", tensors);
+  const Rank root = valid_root("broadcast", options.rootRank, size_);
+  return start({c10d::OpType::BROADCAST, "broadcast", tensors, tensors, rank_ != root}, options,
                [tensor, root](Communicator& group) { pytorch::broadcast(group, tensor, root); });
 }
 
 Backend::Handle Backend::allreduce(Tensors& tensors, const c10d::AllreduceOptions& options) {
-  if (tensors.at(0).layout() == at::kSparse) return allreduce_sparse(tensors, options);
+  const at::Tensor& tensor = only_tensor("all_reduce", tensors);
+  if (tensor.layout() == at::kSparse) return allreduce_sparse(tensors, options);
+  require_reduction("all_reduce", options.reduceOp, tensor.scalar_type());
+  return start(
+      {c10d::OpType::ALLREDUCE, "all_reduce", tensors, tensors}, options,
+      [tensor, op = options.reduceOp](Communicator& group) { pytorch::allreduce(group, tensor, op); });
+}
+
+Backend::Handle Backend::allreduce_sparse(Tensors& tensors, const c10d::AllreduceOptions& options) {
+  const at::Tensor& tensor = only_tensor("all_reduce", tensors);
+  TORCH_CHECK_VALUE(tensor.layout() == at::kSparse && tensor.is_cpu(),
+                    "all_reduce: expected a sparse tensor on the CPU, but got a ", tensor.toString());
+  TORCH_CHECK_VALUE(options.reduceOp.op_ == c10d::ReduceOp::SUM,
+                    "tutti: unsupported reduction operation for sparse tensors; they can only be summed");
+  require_reduction("all_reduce", options.reduceOp, tensor.scalar_type());
+  return start({c10d::OpType::_ALLREDUCE_SPARSE, "sparse_all_reduce", tensors, tensors}, options,
+               [tensor](Communicator& group) { pytorch::allreduce_sparse(group, tensor); });
+}
+
+Backend::Handle Backend::allreduce_coalesced(Tensors& tensors,
+                                             const c10d::AllreduceCoalescedOptions& options) {
+  TORCH_CHECK_VALUE(!tensors.empty(), "all_reduce_coalesced: expected at least one tensor");
+  for (const at::Tensor& tensor : tensors)
+    require_reduction("all_reduce_coalesced", options.reduceOp, tensor.scalar_type());
   return start({c10d::OpType::ALLREDUCE, "all_reduce", tensors, tensors}, options,
                [tensors, op = options.reduceOp](Communicator& group) {
+                 require_same_lists(group, tensors);
                  for (const at::Tensor& tensor : tensors) pytorch::allreduce(group, tensor, op);
                });
 }
 
-Backend::Handle Backend::allreduce_sparse(Tensors& tensors, const c10d::AllreduceOptions& options) {
-  TORCH_CHECK_VALUE(options.reduceOp.op_ == c10d::ReduceOp::SUM,
-                    "tutti: unsupported reduction operation for sparse tensors; they can only be summed");
-  return start({c10d::OpType::_ALLREDUCE_SPARSE, "sparse_all_reduce", tensors, tensors}, options,
-               [tensor = tensors.at(0)](Communicator& group) { pytorch::allreduce_sparse(group, tensor); });
-}
-
 Backend::Handle Backend::reduce(Tensors& tensors, const c10d::ReduceOptions& options) {
-  const at::Tensor tensor = tensors.at(static_cast<std::size_t>(options.rootTensor));
-  return start({c10d::OpType::REDUCE, "reduce", tensors, tensors}, options,
-               [tensor, op = options.reduceOp, root = static_cast<Rank>(options.rootRank)](
-                   Communicator& group) { pytorch::reduce(group, tensor, op, root); });
+  const at::Tensor& tensor = only_tensor("reduce", tensors);
+  const Rank root = valid_root("reduce", options.rootRank, size_);
+  require_reduction("reduce", options.reduceOp, tensor.scalar_type());
+  return start({c10d::OpType::REDUCE, "reduce", tensors, tensors, rank_ == root}, options,
+               [tensor, op = options.reduceOp, root](Communicator& group) {
+                 pytorch::reduce(group, tensor, op, root);
+               });
 }
 
 Backend::Handle Backend::allgather(std::vector<Tensors>& outputs, Tensors& inputs,
                                    const c10d::AllgatherOptions& options) {
-  require_ranks("all_gather", outputs, size_);
-  const at::Tensor input = inputs.at(0);
-  for (const at::Tensor& output : outputs[0]) require_blocks("all_gather", output, input, 1);
-  return start({c10d::OpType::ALLGATHER, "all_gather", inputs, outputs[0]}, options,
-               [input, list = outputs[0]](Communicator& group) { pytorch::allgather(group, input, list); });
+  const at::Tensor& input = only_tensor("all_gather", inputs);
+  const Tensors& list = list_of_blocks("all_gather", outputs, input, size_);
+  return start({c10d::OpType::ALLGATHER, "all_gather", inputs, list}, options,
+               [input, list](Communicator& group) { pytorch::allgather(group, input, list); });
 }
 
 Backend::Handle Backend::allgather_coalesced(std::vector<Tensors>& outputs, Tensors& inputs,
                                              const c10d::AllgatherOptions& options) {
-  require_ranks("all_gather_coalesced", {Tensors(outputs.size())}, size_);
+  require_length("all_gather_coalesced", outputs.size(), static_cast<std::size_t>(size_),
+                 "lists of outputs, one for each rank");
   Tensors all;
   for (const Tensors& of_rank : outputs) {
-    TORCH_CHECK_VALUE(of_rank.size() == inputs.size(), "all_gather_coalesced: expected ", inputs.size(),
-                      " output tensors for each rank, but got ", of_rank.size());
+    require_pairs("all_gather_coalesced", of_rank, inputs, 1);
     all.insert(all.end(), of_rank.begin(), of_rank.end());
   }
   return start({c10d::OpType::ALLGATHER_COALESCED, "all_gather", inputs, std::move(all)}, options,
                [inputs, outputs](Communicator& group) {
+                 require_same_lists(group, inputs);
                  for (std::size_t i = 0; i < inputs.size(); ++i) {
                    Tensors list;
                    for (const Tensors& of_rank : outputs) list.push_back(of_rank[i]);
@@ -155,10 +172,10 @@ Backend::Handle Backend::_allgather_base(at::Tensor& output, at::Tensor& input,
 
 Backend::Handle Backend::allgather_into_tensor_coalesced(Tensors& outputs, Tensors& inputs,
                                                          const c10d::AllgatherOptions& options) {
-  for (std::size_t i = 0; i < inputs.size(); ++i)
-    require_blocks("all_gather_into_tensor_coalesced", outputs.at(i), inputs[i], size_);
+  require_pairs("all_gather_into_tensor_coalesced", outputs, inputs, size_);
   return start({c10d::OpType::COALESCED, "all_gather_into_tensor", inputs, outputs}, options,
                [inputs, outputs](Communicator& group) {
+                 require_same_lists(group, inputs);
                  for (std::size_t i = 0; i < inputs.size(); ++i)
                    pytorch::allgather(group, inputs[i], outputs[i]);
                });
@@ -166,11 +183,11 @@ Backend::Handle Backend::allgather_into_tensor_coalesced(Tensors& outputs, Tenso
 
 Backend::Handle Backend::reduce_scatter(Tensors& outputs, std::vector<Tensors>& inputs,
                                         const c10d::ReduceScatterOptions& options) {
-  require_ranks("reduce_scatter", inputs, size_);
-  const at::Tensor output = outputs.at(0);
-  for (const at::Tensor& input : inputs[0]) require_blocks("reduce_scatter", input, output, 1);
-  return start({c10d::OpType::REDUCE_SCATTER, "reduce_scatter", inputs[0], outputs}, options,
-               [list = inputs[0], output, op = options.reduceOp](Communicator& group) {
+  const at::Tensor& output = only_tensor("reduce_scatter", outputs);
+  const Tensors& list = list_of_blocks("reduce_scatter", inputs, output, size_);
+  require_reduction("reduce_scatter", options.reduceOp, output.scalar_type());
+  return start({c10d::OpType::REDUCE_SCATTER, "reduce_scatter", list, outputs}, options,
+               [list, output, op = options.reduceOp](Communicator& group) {
                  pytorch::reduce_scatter(group, joined(list), output, op);
                });
 }
@@ -178,6 +195,7 @@ Backend::Handle Backend::reduce_scatter(Tensors& outputs, std::vector<Tensors>& 
 Backend::Handle Backend::_reduce_scatter_base(at::Tensor& output, at::Tensor& input,
                                               const c10d::ReduceScatterOptions& options) {
   require_blocks("reduce_scatter_tensor", input, output, size_);
+  require_reduction("reduce_scatter_tensor", options.reduceOp, output.scalar_type());
   return start({c10d::OpType::_REDUCE_SCATTER_BASE, "_reduce_scatter_base", {input}, {output}}, options,
                [input, output, op = options.reduceOp](Communicator& group) {
                  pytorch::reduce_scatter(group, input, output, op);
@@ -186,10 +204,12 @@ Backend::Handle Backend::_reduce_scatter_base(at::Tensor& output, at::Tensor& in
 
 Backend::Handle Backend::reduce_scatter_tensor_coalesced(Tensors& outputs, Tensors& inputs,
                                                          const c10d::ReduceScatterOptions& options) {
-  for (std::size_t i = 0; i < inputs.size(); ++i)
-    require_blocks("reduce_scatter_tensor_coalesced", inputs[i], outputs.at(i), size_);
+  require_pairs("reduce_scatter_tensor_coalesced", inputs, outputs, size_);
+  for (const at::Tensor& output : outputs)
+    require_reduction("reduce_scatter_tensor_coalesced", options.reduceOp, output.scalar_type());
   return start({c10d::OpType::COALESCED, "reduce_scatter_tensor", inputs, outputs}, options,
                [inputs, outputs, op = options.reduceOp](Communicator& group) {
+                 require_same_lists(group, inputs);
                  for (std::size_t i = 0; i < inputs.size(); ++i)
                    pytorch::reduce_scatter(group, inputs[i], outputs[i], op);
                });

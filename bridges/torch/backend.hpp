@@ -1,13 +1,13 @@
 #pragma once
 
+#include <atomic>
 #include <chrono>
 #include <functional>
 #include <memory>
 #include <string>
 #include <torch/csrc/distributed/c10d/Backend.hpp>
 
-#include "call_queue.hpp"
-#include "tutti/communicator.hpp"
+#include "group.hpp"
 #include "work.hpp"
 
 namespace tutti::pytorch {
@@ -15,6 +15,9 @@ namespace tutti::pytorch {
 /// The group of processes of torch.distributed, whose collectives tutti carries out. Tensors are on the CPU.
 ///
 /// Each function starts an operation and returns its handle. PyTorch documents them in Backend.hpp.
+/// Thread-safe.
+///
+/// tests/guarantees_test.py reads the overrides below: a new one needs a row in its table.
 class Backend final : public c10d::Backend {
  public:
   using Handle = c10::intrusive_ptr<c10d::Work>;
@@ -33,7 +36,8 @@ class Backend final : public c10d::Backend {
   explicit Backend(const Place& place);
   ~Backend() override;
 
-  /// Waits for all operations and leaves the group.
+  /// Waits for all operations, within the time limit, and leaves the group. Then throws if ranks have
+  /// disagreed in an operation whose error the program has not received. Does nothing in a forked child.
   void shutdown() override;
 
   const std::string getBackendName() const override { return "tutti"; }
@@ -43,35 +47,36 @@ class Backend final : public c10d::Backend {
     c10d::OpType type;
     const char* title;  ///< for the profiler
     Tensors inputs;
-    Tensors outputs;
+    Tensors outputs;  ///< the result of its handle
+    /// Whether this rank writes to the outputs. The root of a broadcast does not, for example.
+    bool writes = true;
     bool is_async = true;  ///< whether the program continues before the operation is complete
     std::chrono::milliseconds timeout = c10d::kUnsetTimeout;  ///< if unset, that of the group applies
   };
 
-  /// Starts an operation, which `body` executes after all earlier ones of this group. If `body` throws, the
-  /// returned handle reports the error.
-  Handle start(Operation operation, std::function<void(Communicator&)> body);
+  /// Checks the tensors of an operation and starts it. `body` executes it after all earlier ones of this
+  /// group. If `body` throws, the returned handle reports the error.
+  Handle start(Operation operation, std::function<void(Connection&)> body);
 
   /// Does the same for an operation whose call has these options.
   template <class CallOptions>
-  Handle start(Operation operation, const CallOptions& options, std::function<void(Communicator&)> body) {
+  Handle start(Operation operation, const CallOptions& options, std::function<void(Connection&)> body) {
     // Older versions of PyTorch do not tell for every operation whether the program continues.
     if constexpr (requires { options.asyncOp; }) operation.is_async = options.asyncOp;
     operation.timeout = options.timeout;
     return start(std::move(operation), std::move(body));
   }
 
-  /// Calls a function after all operations that have been started. It must not throw.
-  void call_last(CallQueue::Call call);
-
-  /// The communicator, which only operations may use.
-  const std::shared_ptr<Communicator>& group() const { return group_; }
+  Group& group() { return *group_; }
 
   // PyTorch 2.7 does not declare the next two functions.
   c10::intrusive_ptr<Options> getBackendOptions() { return options_; }
 
   /// Sets the time limit of the operations and messages that start afterwards.
-  void setTimeout(std::chrono::milliseconds timeout) { options_->timeout = timeout; }
+  void setTimeout(std::chrono::milliseconds timeout) {
+    options_->timeout = timeout;
+    group_->set_timeout(timeout);
+  }
 
   void setSequenceNumberForGroup() override {}
 
@@ -80,11 +85,7 @@ class Backend final : public c10d::Backend {
   Handle broadcast(Tensors& tensors, const c10d::BroadcastOptions& options) override;
   Handle allreduce(Tensors& tensors, const c10d::AllreduceOptions& options) override;
   Handle allreduce_sparse(Tensors& tensors, const c10d::AllreduceOptions& options) override;
-
-  Handle allreduce_coalesced(Tensors& tensors, const c10d::AllreduceCoalescedOptions& options) override {
-    return allreduce(tensors, options);
-  }
-
+  Handle allreduce_coalesced(Tensors& tensors, const c10d::AllreduceCoalescedOptions& options) override;
   Handle reduce(Tensors& tensors, const c10d::ReduceOptions& options) override;
   Handle allgather(std::vector<Tensors>& outputs, Tensors& inputs,
                    const c10d::AllgatherOptions& options) override;
@@ -115,19 +116,20 @@ class Backend final : public c10d::Backend {
   void monitoredBarrier(const c10d::BarrierOptions& options, bool wait_all_ranks) override;
 
  private:
-  c10::intrusive_ptr<MessageWork> message(c10d::OpType type, const char* title, const Tensors& tensors);
+  void close();
+  c10::intrusive_ptr<MessageWork> message(c10d::OpType type, const char* title, const Tensors& tensors,
+                                          int tag);
   /// Stores that this rank has reached a place of a monitored barrier.
   void announce(const std::string& key);
   /// Waits until a rank has stored `key`. Returns false if none has before `deadline`.
-  bool is_announced(const std::string& key, std::chrono::steady_clock::time_point deadline);
+  bool is_announced(const std::string& key, Clock::time_point deadline);
 
   std::string name_;
   c10::intrusive_ptr<Options> options_;
   c10::intrusive_ptr<c10d::Store> store_;
-  std::shared_ptr<Communicator> group_;
-  std::uint64_t operations_ = 0;          ///< number of operations so far
-  std::uint64_t monitored_barriers_ = 0;  ///< number of monitored barriers so far
-  CallQueue queue_;
+  std::shared_ptr<Group> group_;
+  std::atomic<std::uint64_t> operations_ = 0;          ///< number of operations so far
+  std::atomic<std::uint64_t> monitored_barriers_ = 0;  ///< number of monitored barriers so far
 };
 
 }  // namespace tutti::pytorch

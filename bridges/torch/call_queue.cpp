@@ -1,66 +1,217 @@
 #include "call_queue.hpp"
 
+#include <pthread.h>
+
+#include <algorithm>
+#include <thread>
 #include <utility>
 
+#include "tutti/error.hpp"
+
 namespace tutti::pytorch {
+namespace {
 
-CallQueue::CallQueue() : thread_([this] { run_thread(); }) {}
+/// A callback counts as blocked when it has used no CPU time for this long.
+constexpr std::chrono::seconds blocked_after{1};
+/// Interval at which its CPU time is read. A queued call also outlives its deadline by this much, so that an
+/// earlier call with nearly the same deadline fails first: that error names the rank that is late.
+constexpr std::chrono::milliseconds check_interval{100};
 
-CallQueue::~CallQueue() {
-  close();
-}
+/// On a thread of a queue: that queue, and the call that the thread is running.
+thread_local const CallQueue* own_queue = nullptr;
+thread_local CallQueue::Call* own_call = nullptr;
 
-bool CallQueue::add(Call call) {
+}  // namespace
+
+bool CallQueue::add(const std::shared_ptr<Call>& call, bool blocking) {
+  bool runs_here = false;
   {
-    const std::scoped_lock lock(mutex_);
-    if (is_closed_) return false;
-    calls_.push_back(std::move(call));
-  }
-  changed_.notify_all();
-  return true;
-}
-
-bool CallQueue::run(Call call) {
-  {
-    std::unique_lock lock(mutex_);
-    if (is_busy_ || is_closed_ || !calls_.empty()) {
-      lock.unlock();
-      return add(std::move(call));
+    const Lock lock(mutex_);
+    if (is_closed_ && own_queue != this) return false;
+    const auto position = insertion_point();
+    runs_here = blocking && !is_executing_ && !failure_ && position == entries_.begin();
+    if (runs_here) {
+      is_executing_ = true;
+    } else {
+      entries_.insert(position, {.call = call});
+      deadlines_.insert(call->deadline);
+      if (free_threads_ == 0) wake_thread();
     }
-    is_busy_ = true;
   }
-  call();
-  {
-    const std::scoped_lock lock(mutex_);
-    is_busy_ = false;
+  if (!runs_here) {
+    has_work_.notify_one();  // without the mutex, for which the thread would at once have to wait
+    return true;
   }
-  changed_.notify_all();
+  // Nobody else has the handle yet, so there are no callbacks and no waiting threads.
+  std::exchange(call->execute, nullptr)(nullptr);
+  std::exchange(call->notify, nullptr)();
+  const Lock lock(mutex_);
+  call->state_ = Call::State::complete;
+  is_executing_ = false;
+  progress_.reset();
+  wake_thread();
   return true;
+}
+
+void CallQueue::reserve(const std::shared_ptr<Call>& call) {
+  const Lock lock(mutex_);
+  if (call->placeholder_ || call->state_ == Call::State::complete) return;
+  let_pass(*call);
+  call->placeholder_ = entries_.insert(insertion_point(), {.call = call, .is_placeholder = true});
+  if (call->state_ == Call::State::notifying) {  // run() has not expected callbacks
+    wake_thread();
+    has_ended_.notify_all();
+  }
+}
+
+bool CallQueue::wait(const Call& call, Clock::time_point until) {
+  const Lock lock(mutex_);
+  let_pass(call);
+  while (call.state_ != Call::State::complete) {
+    const bool is_executed = call.state_ == Call::State::notifying;
+    const Clock::time_point now = Clock::now();
+    if (is_executed && (own_queue != nullptr || now >= call.deadline)) break;
+    if (now >= until) return false;
+    mutex_.wait(has_ended_, is_executed ? std::min(until, call.deadline) : until);
+  }
+  return true;
+}
+
+void CallQueue::drain(Clock::time_point until) {
+  if (own_queue == this) return;
+  until += 2 * check_interval;  // calls with this deadline need a moment to fail
+  const Lock lock(mutex_);
+  while ((busy_threads_ > 0 || !deadlines_.empty()) && Clock::now() < until) mutex_.wait(has_ended_, until);
 }
 
 void CallQueue::close() {
-  {
-    const std::scoped_lock lock(mutex_);
-    is_closed_ = true;
-  }
-  changed_.notify_all();
-  if (thread_.joinable()) thread_.join();
+  const Lock lock(mutex_);
+  is_closed_ = true;
+  has_work_.notify_all();
 }
 
 void CallQueue::run_thread() {
-  std::unique_lock lock(mutex_);
+  own_queue = this;
+  const Lock lock(mutex_);
   for (;;) {
-    changed_.wait(lock, [this] { return !is_busy_ && (is_closed_ || !calls_.empty()); });
-    if (calls_.empty()) return;
-    Call call = std::move(calls_.front());
-    calls_.pop_front();
-    is_busy_ = true;
-    lock.unlock();
-    call();
-    call = nullptr;  // releases its tensors without the lock
-    lock.lock();
-    is_busy_ = false;
+    if (const auto position = next_call(); position != entries_.end()) {
+      run(position);
+    } else if (!deadlines_.empty()) {
+      alarm_ = next_check();
+      mutex_.wait(has_work_, *alarm_);
+      alarm_.reset();
+    } else if (!is_closed_) {
+      mutex_.wait(has_work_, deadline_after({}));
+    } else {
+      --free_threads_;
+      has_work_.notify_all();  // others may be waiting for a deadline that no longer exists
+      return;
+    }
   }
+}
+
+void CallQueue::run(Position position) {
+  const std::shared_ptr<Call> call = std::move(position->call);
+  const std::exception_ptr failure = failure_;
+  entries_.erase(position);
+  deadlines_.erase(deadlines_.find(call->deadline));
+  --free_threads_;
+  ++busy_threads_;
+  own_call = call.get();
+
+  if (!failure) is_executing_ = true;
+  if (!deadlines_.empty() && (!alarm_ || next_check() < *alarm_)) wake_thread();
+  mutex_.unlock();
+  call->execute(failure);
+  mutex_.lock();
+  if (!failure) is_executing_ = false;
+  progress_.reset();
+
+  call->state_ = Call::State::notifying;
+  pthread_getcpuclockid(pthread_self(), &call->cpu_clock_);
+  if (call->placeholder_) {  // there may be callbacks, and they may take long
+    wake_thread();
+    has_ended_.notify_all();
+  }
+  mutex_.unlock();
+  call->notify();
+  mutex_.lock();
+  call->state_ = Call::State::complete;
+  remove_placeholder(*call);
+
+  // Freeing tensors may need Python's lock, so nobody should have to wait for it.
+  mutex_.unlock();
+  has_ended_.notify_all();
+  call->execute = nullptr;
+  call->notify = nullptr;
+  mutex_.lock();
+  own_call = nullptr;
+  ++free_threads_;
+  if (--busy_threads_ == 0 && deadlines_.empty()) has_ended_.notify_all();
+}
+
+CallQueue::Position CallQueue::next_call() {
+  if (deadlines_.empty()) return entries_.end();
+  if (!failure_ && Clock::now() >= *deadlines_.begin() + check_interval) {
+    failure_ = std::make_exception_ptr(TimeoutError(
+        "an operation was still waiting for an earlier one, or for its callbacks; the group cannot be used "
+        "any more"));
+  }
+  if (failure_)
+    return std::find_if(entries_.begin(), entries_.end(), [](const Entry& e) { return !e.is_placeholder; });
+  if (Call* const call = holding_up(); call != nullptr && is_blocked(*call)) remove_placeholder(*call);
+  return is_executing_ || entries_.front().is_placeholder ? entries_.end() : entries_.begin();
+}
+
+Clock::time_point CallQueue::next_check() const {
+  const Clock::time_point expiry = *deadlines_.begin() + check_interval;
+  // A placeholder can come to hold up the queue without an event that wakes a thread.
+  const bool has_placeholders = entries_.size() > deadlines_.size();
+  return has_placeholders ? std::min(expiry, Clock::now() + check_interval) : expiry;
+}
+
+CallQueue::Call* CallQueue::holding_up() const {
+  const Entry& first = entries_.front();
+  const bool is_in_callbacks = first.is_placeholder && first.call->state_ == Call::State::notifying;
+  return is_in_callbacks && !is_executing_ ? first.call.get() : nullptr;
+}
+
+bool CallQueue::is_blocked(const Call& call) {
+  timespec time{};
+  clock_gettime(call.cpu_clock_, &time);
+  const auto cpu_time = std::chrono::seconds(time.tv_sec) + std::chrono::nanoseconds(time.tv_nsec);
+  if (!progress_ || progress_->cpu_time != cpu_time) progress_ = {.cpu_time = cpu_time, .seen = Clock::now()};
+  return Clock::now() - progress_->seen >= blocked_after;
+}
+
+CallQueue::Position CallQueue::insertion_point() {
+  return own_queue == this ? own_call->placeholder_.value_or(entries_.end()) : entries_.end();
+}
+
+void CallQueue::let_pass(const Call& call) {
+  const auto is_call = [&call](const Entry& entry) {
+    return entry.call.get() == &call && !entry.is_placeholder;
+  };
+  if (std::none_of(insertion_point(), entries_.end(), is_call)) return;
+  remove_placeholder(*own_call);
+  wake_thread();
+}
+
+void CallQueue::remove_placeholder(Call& call) {
+  if (!call.placeholder_) return;
+  entries_.erase(*std::exchange(call.placeholder_, std::nullopt));
+  progress_.reset();
+}
+
+void CallQueue::wake_thread() {
+  if (deadlines_.empty()) return;
+  if (free_threads_ > 0) {
+    has_work_.notify_one();
+    return;
+  }
+  // The threads are detached, because a callback may never return, or may itself destroy the group.
+  std::thread([self = shared_from_this()] { self->run_thread(); }).detach();
+  ++free_threads_;
 }
 
 }  // namespace tutti::pytorch

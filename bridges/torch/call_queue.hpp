@@ -1,42 +1,119 @@
 #pragma once
 
-#include <condition_variable>
-#include <deque>
+#include <cstddef>
+#include <ctime>
+#include <exception>
 #include <functional>
-#include <mutex>
-#include <thread>
+#include <list>
+#include <memory>
+#include <optional>
+#include <set>
+
+#include "mutex.hpp"
 
 namespace tutti::pytorch {
 
-/// Executes calls one at a time, in the order in which they were added. All ranks of a group must start their
-/// operations in the same order, and only one thread at a time may use a communicator. Thread-safe.
-class CallQueue {
+/// Executes the operations of a group one at a time, in an order that is the same on all ranks. Thread-safe.
+///
+/// The difficulty is callbacks that start further operations, as those of PyTorch's PowerSGD hook do. A
+/// callback runs inside Future.then() if its operation is already complete, and otherwise later on a thread
+/// of this queue, while the program starts other operations. Which of the two happens differs between ranks.
+/// So when the program asks for a future, reserve() puts a *placeholder* at the end of the queue. Operations
+/// that the callbacks start go in front of it, and those behind it wait until the callbacks have returned.
+/// The order is then always the one that results if the callbacks run inside then().
+///
+/// A callback may also wait for something that needs an operation behind its placeholder. Therefore the
+/// placeholder is removed if the callback waits for such an operation, or is blocked for a second: waits on
+/// futures and Python's locks cannot be seen from here.
+///
+/// Threads are started on demand, so that one is always free to execute the next call or to notice that its
+/// deadline has passed, whatever the callbacks do.
+class CallQueue : public std::enable_shared_from_this<CallQueue> {
  public:
-  /// A call reports its errors itself; it must not throw.
-  using Call = std::function<void()>;
+  class Call;
 
-  CallQueue();
-  CallQueue(const CallQueue&) = delete;
-  CallQueue& operator=(const CallQueue&) = delete;
-  ~CallQueue();
+ private:
+  struct Entry {
+    std::shared_ptr<Call> call;
+    bool is_placeholder = false;
+  };
 
-  /// Adds a function that the thread of this queue will call. Returns false if the queue is closed.
-  bool add(Call call);
-  /// Executes a call before it returns, without another thread, if all earlier calls are complete. Otherwise,
-  /// does the same as add().
-  bool run(Call call);
-  /// Waits for all calls, and refuses further ones.
+  using Position = std::list<Entry>::iterator;
+
+ public:
+  /// One operation. Its functions must not throw.
+  class Call {
+   public:
+    /// Executes the operation. If the argument is not null, it must fail with that error instead.
+    std::function<void(std::exception_ptr)> execute;
+    /// Called afterwards, to run the callbacks of the program.
+    std::function<void()> notify;
+    Clock::time_point deadline;
+
+   private:
+    friend CallQueue;
+    enum class State { pending, notifying, complete };
+
+    // The mutex of the queue guards these.
+    State state_ = State::pending;
+    std::optional<Position> placeholder_;
+    clockid_t cpu_clock_ = {};  ///< of the thread that runs notify()
+  };
+
+  /// Adds a call. If it is `blocking` and nothing is in front of it, this thread executes it at once. Returns
+  /// false if the queue is closed.
+  [[nodiscard]] bool add(const std::shared_ptr<Call>& call, bool blocking);
+  /// Adds the placeholder of a call, unless it has one or is complete.
+  void reserve(const std::shared_ptr<Call>& call);
+  /// Waits until a call has been executed, and returns false if `until` has passed before. As with Gloo, it
+  /// also waits for the callbacks, but not beyond the deadline of the call, and not inside a callback.
+  bool wait(const Call& call, Clock::time_point until);
+  /// Waits until the threads of the queue have nothing left to do, or `until` has passed. Returns at once on
+  /// one of these threads.
+  void drain(Clock::time_point until);
+  /// Refuses further calls, except those of callbacks that are still to run.
   void close();
 
  private:
-  void run_thread();
+  /// What the callback that holds up the queue was last seen doing.
+  struct Progress {
+    std::chrono::nanoseconds cpu_time;
+    Clock::time_point seen;  ///< when `cpu_time` was first read
+  };
 
-  std::mutex mutex_;
-  std::condition_variable changed_;  ///< signals changes of the members below
-  std::deque<Call> calls_;
-  bool is_busy_ = false;  ///< whether a thread executes a call
-  bool is_closed_ = false;
-  std::thread thread_;
+  void run_thread();
+  /// Executes a queued call and its callbacks. Releases the mutex meanwhile.
+  void run(Position position) TUTTI_TORCH_REQUIRES(mutex_);
+  /// Returns the call that a thread should run now, or the end of the queue.
+  Position next_call() TUTTI_TORCH_REQUIRES(mutex_);
+  /// Returns when next_call() must be asked again at the latest. There must be a queued call.
+  Clock::time_point next_check() const TUTTI_TORCH_REQUIRES(mutex_);
+  /// Returns the call whose running callbacks are all that the queue waits for, or null.
+  Call* holding_up() const TUTTI_TORCH_REQUIRES(mutex_);
+  bool is_blocked(const Call& call) TUTTI_TORCH_REQUIRES(mutex_);
+  /// Returns the entry in front of which this thread adds entries.
+  Position insertion_point() TUTTI_TORCH_REQUIRES(mutex_);
+  /// If this thread runs a callback whose placeholder is in front of `call`, removes the placeholder.
+  void let_pass(const Call& call) TUTTI_TORCH_REQUIRES(mutex_);
+  void remove_placeholder(Call& call) TUTTI_TORCH_REQUIRES(mutex_);
+  /// Makes a free thread look at the queue, if it contains calls.
+  void wake_thread() TUTTI_TORCH_REQUIRES(mutex_);
+
+  Mutex mutex_;
+  std::condition_variable has_work_;   ///< wakes free threads
+  std::condition_variable has_ended_;  ///< wakes wait() and drain()
+  std::list<Entry> entries_ TUTTI_TORCH_GUARDED_BY(mutex_);
+  std::multiset<Clock::time_point> deadlines_ TUTTI_TORCH_GUARDED_BY(mutex_);  ///< of the queued calls
+  /// When a free thread will wake up by itself, if one is known to.
+  std::optional<Clock::time_point> alarm_ TUTTI_TORCH_GUARDED_BY(mutex_);
+  std::optional<Progress> progress_ TUTTI_TORCH_GUARDED_BY(mutex_);
+  /// Set when a deadline has passed in the queue. All further calls fail with it: if this rank only skipped
+  /// one, the others would combine its next operation with the wrong one of theirs.
+  std::exception_ptr failure_ TUTTI_TORCH_GUARDED_BY(mutex_);
+  std::size_t free_threads_ TUTTI_TORCH_GUARDED_BY(mutex_) = 0;
+  std::size_t busy_threads_ TUTTI_TORCH_GUARDED_BY(mutex_) = 0;
+  bool is_executing_ TUTTI_TORCH_GUARDED_BY(mutex_) = false;  ///< whether a call uses the communicator
+  bool is_closed_ TUTTI_TORCH_GUARDED_BY(mutex_) = false;
 };
 
 }  // namespace tutti::pytorch

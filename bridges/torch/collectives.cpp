@@ -3,8 +3,11 @@
 #include <ATen/ATen.h>
 
 #include <algorithm>
-#include <cstring>
+#include <bit>
+#include <cstdint>
 #include <numeric>
+#include <optional>
+#include <string>
 #include <vector>
 
 #include "types.hpp"
@@ -12,12 +15,33 @@
 namespace tutti::pytorch {
 namespace {
 
-/// Calls use(contiguous) with the tensor, or with a contiguous copy that is then written back.
+/// Calls use(data) with the tensor, or with a plain copy that is then written back.
 template <class Use>
 void change(const at::Tensor& tensor, const Use& use) {
-  const at::Tensor contiguous = tensor.contiguous();
-  use(contiguous);
-  if (!contiguous.is_same(tensor)) tensor.copy_(contiguous);
+  const at::Tensor data = plain(tensor);
+  use(data);
+  if (!data.is_same(tensor)) tensor.copy_(data);
+}
+
+/// libtutti compares the names of calls between ranks. Many types of PyTorch are the same to it, or just
+/// bytes, so each call is named after its type.
+CallOptions typed(const at::Tensor& tensor, double prescale = 1) {
+  return {.name = c10::toString(tensor.scalar_type()), .prescale = prescale};
+}
+
+/// Returns plain `input`, or a copy if it shares memory with plain `output`. libtutti allows that only for
+/// its in-place calls, in which the input starts `in_place_offset` bytes after the output.
+at::Tensor apart_from(const at::Tensor& output, const at::Tensor& input,
+                      std::optional<std::intptr_t> in_place_offset = {}) {
+  const std::intptr_t offset = reinterpret_cast<std::intptr_t>(input.const_data_ptr()) -
+                               reinterpret_cast<std::intptr_t>(output.const_data_ptr());
+  const bool overlaps = offset < static_cast<std::intptr_t>(output.nbytes()) &&
+                        -offset < static_cast<std::intptr_t>(input.nbytes());
+  return overlaps && offset != in_place_offset ? input.clone() : input;
+}
+
+std::intptr_t offset_of_own(const Communicator& group, const at::Tensor& block) {
+  return group.rank() * static_cast<std::intptr_t>(block.nbytes());
 }
 
 /// Does the reverse of joined().
@@ -44,21 +68,23 @@ at::Tensor combine(const at::Tensor& a, const at::Tensor& b, const c10d::ReduceO
     case c10d::ReduceOp::MAX: return at::maximum(a, b);
     case c10d::ReduceOp::BAND: return at::bitwise_and(a, b);
     case c10d::ReduceOp::BOR: return at::bitwise_or(a, b);
-    case c10d::ReduceOp::BXOR: return at::bitwise_xor(a, b);
-    default: TORCH_CHECK_VALUE(false, "tutti has no such reduction for tensors of type ", a.scalar_type());
+    default: return at::bitwise_xor(a, b);  // require_reduction() has refused all others
   }
 }
 
-/// Returns the reduction of a contiguous tensor for which tutti has no loop. Every rank gathers all
-/// contributions, and combines them in rank order.
-at::Tensor reduce_by_gathering(Communicator& group, const at::Tensor& tensor, const c10d::ReduceOp& op) {
-  std::vector<std::int64_t> shape{group.size()};
-  shape.insert(shape.end(), tensor.sizes().begin(), tensor.sizes().end());
-  const at::Tensor all = at::empty(shape, tensor.options());
-  allgather(group, tensor, all);
-  at::Tensor result = all[0];
+/// Returns the flat reduction of a plain tensor for which tutti has no loop. Every rank gathers all
+/// contributions, and combines them in rank order. `call` tells the ranks apart that would do so for
+/// different collectives.
+at::Tensor reduce_by_gathering(Communicator& group, const at::Tensor& tensor, const c10d::ReduceOp& op,
+                               const std::string& call) {
+  const at::Tensor all = at::empty({group.size(), tensor.numel()}, tensor.options());
+  const std::string name = c10::str(tensor.scalar_type(), " ", name_of_reduction(op), " ", call);
+  group.allgather(tensor.data_ptr(), all.data_ptr(), tensor.nbytes(), DType::u8, {.name = name});
+  // Only int16 is averaged here. Its sum may not fit into that type.
+  const bool averages = op.op_ == c10d::ReduceOp::AVG;
+  at::Tensor result = averages ? all[0].to(at::kLong) : all[0];
   for (Rank rank = 1; rank < group.size(); ++rank) result = combine(result, all[rank], op);
-  return op.op_ == c10d::ReduceOp::AVG ? at::div(result, group.size()).to(tensor.scalar_type()) : result;
+  return averages ? at::div(result, group.size(), "trunc") : result;
 }
 
 /// Complex numbers are added as twice as many real ones.
@@ -68,13 +94,15 @@ at::Tensor as_real(const at::Tensor& tensor, const c10d::ReduceOp& op) {
   return tensor.is_complex() && by_parts ? at::view_as_real(tensor) : tensor;
 }
 
-/// Returns the tensors of all ranks, which differ only in the size of one dimension.
-std::vector<at::Tensor> gather_slices(Communicator& group, const at::Tensor& tensor, std::int64_t dimension) {
-  const at::Tensor slices = tensor.movedim(dimension, 0).contiguous();
+/// Returns the tensors of all ranks, which differ only in the size of one dimension. Ranks with different
+/// names get a MismatchError.
+std::vector<at::Tensor> gather_slices(Communicator& group, const at::Tensor& tensor, std::int64_t dimension,
+                                      const std::string& name) {
+  const at::Tensor slices = plain(tensor.movedim(dimension, 0));
   const auto ranks = static_cast<std::size_t>(group.size());
   std::vector<std::int64_t> sizes(ranks);
   const std::int64_t own = slices.size(0);
-  group.allgather(std::span(&own, 1), std::span(sizes));
+  group.allgather(std::span(&own, 1), std::span(sizes), {.name = name});
   std::vector<std::int64_t> shape = slices.sizes().vec();
   shape[0] = std::accumulate(sizes.begin(), sizes.end(), std::int64_t{0});
   const at::Tensor all = at::empty(shape, slices.options());
@@ -87,6 +115,21 @@ std::vector<at::Tensor> gather_slices(Communicator& group, const at::Tensor& ten
   return parts;
 }
 
+/// Returns the sum of sparse tensors with the shape and type of `like`, each of which is coalesced.
+///
+/// coalesce() adds values with equal indices in no defined order. That matters from three values on, so
+/// tensors are added in pairs, in the binary tree of Order::canonical.
+at::Tensor sparse_sum(at::TensorList indices, at::TensorList values, const at::Tensor& like) {
+  const auto coalesced = [&like](const at::Tensor& where, const at::Tensor& what) {
+    return at::sparse_coo_tensor(where, what, like.sizes(), like.options()).coalesce();
+  };
+  if (indices.size() <= 2) return coalesced(at::cat(indices, 1), at::cat(values));
+  const std::size_t half = std::bit_ceil(indices.size()) / 2;
+  const at::Tensor a = sparse_sum(indices.slice(0, half), values.slice(0, half), like);
+  const at::Tensor b = sparse_sum(indices.slice(half), values.slice(half), like);
+  return coalesced(at::cat({a.indices(), b.indices()}, 1), at::cat({a.values(), b.values()}));
+}
+
 }  // namespace
 
 at::Tensor joined(const std::vector<at::Tensor>& tensors) {
@@ -95,46 +138,74 @@ at::Tensor joined(const std::vector<at::Tensor>& tensors) {
   return at::cat(flat);
 }
 
+at::Tensor plain(const at::Tensor& tensor) {
+  // The memory of a view such as conj() has other values than the view.
+  if (tensor.is_conj() || tensor.is_neg()) return tensor.resolve_conj().resolve_neg().contiguous();
+  return tensor.contiguous();
+}
+
+void require_same_lists(Communicator& group, const std::vector<at::Tensor>& tensors) {
+  if (tensors.size() == 1) return;  // its call differs from the one below, and checks the rest
+  std::string name = std::to_string(tensors.size()) + " tensors:";
+  for (const at::Tensor& tensor : tensors)
+    name += " " + std::to_string(tensor.numel()) + " " + c10::toString(tensor.scalar_type());
+  std::uint8_t unused = 0;
+  group.allreduce(std::span(&unused, 1), Op::max, {.name = name});
+}
+
 void allreduce(Communicator& group, const at::Tensor& tensor, const c10d::ReduceOp& op) {
-  change(as_real(tensor, op), [&](const at::Tensor& data) {
+  change(tensor, [&](const at::Tensor& values) {
+    const at::Tensor data = as_real(values, op);
     if (const auto known = reduction_for(op, data.scalar_type())) {
       group.allreduce(data.data_ptr(), data.data_ptr(), count_of(data), known->type, known->op,
-                      {.prescale = known->prescale});
+                      typed(tensor, known->prescale));
     } else {
-      data.copy_(reduce_by_gathering(group, data, op));
+      data.view(-1).copy_(reduce_by_gathering(group, data, op, "all_reduce"));
     }
   });
 }
 
 void allreduce_sparse(Communicator& group, const at::Tensor& tensor) {
   const at::Tensor own = tensor.coalesce();
-  const std::vector<at::Tensor> indices = gather_slices(group, own.indices(), 1);
-  const std::vector<at::Tensor> values = gather_slices(group, own.values(), 0);
-  // coalesce() adds the values with equal indices.
-  tensor.copy_(at::sparse_coo_tensor(at::cat(indices, 1), at::cat(values), tensor.sizes()).coalesce());
+  const std::string name = c10::str(own.scalar_type(), own.sizes(), " sparse in ", own.sparse_dim());
+  const std::vector<at::Tensor> indices = gather_slices(group, own.indices(), 1, name);
+  const std::vector<at::Tensor> values = gather_slices(group, own.values(), 0, name);
+  // PyTorch does not check indices by default, and would later write wherever a peer's index points.
+  const at::Tensor limits = at::tensor(own.sizes().slice(0, static_cast<std::size_t>(own.sparse_dim())));
+  for (std::size_t rank = 0; rank < indices.size(); ++rank) {
+    TORCH_CHECK_VALUE(!(indices[rank].lt(0) | indices[rank].ge(limits.unsqueeze(1))).any().item<bool>(),
+                      "all_reduce: the sparse tensor of rank ", rank, " has an index outside its shape ",
+                      own.sizes());
+  }
+  tensor.copy_(sparse_sum(indices, values, own));
 }
 
 void reduce(Communicator& group, const at::Tensor& tensor, const c10d::ReduceOp& op, Rank root) {
-  change(as_real(tensor, op), [&](const at::Tensor& data) {
+  const bool is_root = group.rank() == root;
+  const auto use = [&](const at::Tensor& values) {
+    const at::Tensor data = as_real(values, op);
     if (const auto known = reduction_for(op, data.scalar_type())) {
       group.reduce(data.data_ptr(), data.data_ptr(), count_of(data), known->type, known->op, root,
-                   {.prescale = known->prescale});
-    } else if (const at::Tensor result = reduce_by_gathering(group, data, op); group.rank() == root) {
-      data.copy_(result);
+                   typed(tensor, known->prescale));
+    } else {
+      const at::Tensor result = reduce_by_gathering(group, data, op, "reduce to " + std::to_string(root));
+      if (is_root) data.view(-1).copy_(result);
     }
-  });
+  };
+  is_root ? change(tensor, use) : use(plain(tensor));
 }
 
 void reduce_scatter(Communicator& group, const at::Tensor& input, const at::Tensor& output,
                     const c10d::ReduceOp& op) {
-  const at::Tensor data = as_real(input, op).contiguous();
-  change(as_real(output, op), [&](const at::Tensor& result) {
+  change(output, [&](const at::Tensor& block) {
+    const at::Tensor data = as_real(apart_from(block, plain(input), -offset_of_own(group, block)), op);
+    const at::Tensor result = as_real(block, op);
     if (const auto known = reduction_for(op, data.scalar_type())) {
       group.reduce_scatter(data.data_ptr(), result.data_ptr(), count_of(result), known->type, known->op,
-                           {.prescale = known->prescale});
+                           typed(input, known->prescale));
     } else {
-      const at::Tensor all = reduce_by_gathering(group, data, op);
-      result.copy_(all.view({group.size(), -1})[group.rank()].view(result.sizes()));
+      const at::Tensor all = reduce_by_gathering(group, data, op, "reduce_scatter");
+      result.view(-1).copy_(all.view({group.size(), result.numel()})[group.rank()]);
     }
   });
 }
@@ -142,15 +213,17 @@ void reduce_scatter(Communicator& group, const at::Tensor& input, const at::Tens
 // Where nothing is added, all element types are transferred as bytes.
 
 void allgather(Communicator& group, const at::Tensor& input, const at::Tensor& output) {
-  const at::Tensor data = input.contiguous();
   change(output, [&](const at::Tensor& all) {
-    group.allgather(data.data_ptr(), all.data_ptr(), data.nbytes(), DType::u8);
+    const at::Tensor data = apart_from(all, plain(input), offset_of_own(group, input));
+    group.allgather(data.data_ptr(), all.data_ptr(), data.nbytes(), DType::u8, typed(data));
   });
 }
 
 void broadcast(Communicator& group, const at::Tensor& tensor, Rank root) {
-  change(tensor,
-         [&](const at::Tensor& data) { group.broadcast(data.data_ptr(), data.nbytes(), DType::u8, root); });
+  const auto use = [&](const at::Tensor& data) {
+    group.broadcast(data.data_ptr(), data.nbytes(), DType::u8, root, typed(data));
+  };
+  group.rank() == root ? use(plain(tensor)) : change(tensor, use);
 }
 
 void allgather(Communicator& group, const at::Tensor& input, const std::vector<at::Tensor>& outputs) {
@@ -160,10 +233,10 @@ void allgather(Communicator& group, const at::Tensor& input, const std::vector<a
 }
 
 void gather(Communicator& group, const at::Tensor& input, const std::vector<at::Tensor>& outputs, Rank root) {
-  const at::Tensor data = input.contiguous();
+  const at::Tensor data = plain(input);
   const at::Tensor all =
       at::empty({static_cast<std::int64_t>(outputs.size()), input.numel()}, input.options());
-  group.gather_async(data.data_ptr(), all.data_ptr(), data.nbytes(), DType::u8, root).wait();
+  group.gather_async(data.data_ptr(), all.data_ptr(), data.nbytes(), DType::u8, root, typed(data)).wait();
   copy_parts(all, outputs);
 }
 
@@ -171,24 +244,22 @@ void scatter(Communicator& group, const std::vector<at::Tensor>& inputs, const a
              Rank root) {
   const at::Tensor all = inputs.empty() ? at::Tensor() : joined(inputs);
   change(output, [&](const at::Tensor& block) {
-    group
-        .scatter_async(inputs.empty() ? nullptr : all.data_ptr(), block.data_ptr(), block.nbytes(), DType::u8,
-                       root)
-        .wait();
+    const void* const blocks = inputs.empty() ? nullptr : all.data_ptr();
+    group.scatter_async(blocks, block.data_ptr(), block.nbytes(), DType::u8, root, typed(block)).wait();
   });
 }
 
 void alltoall(Communicator& group, const at::Tensor& input, std::span<const std::size_t> sent,
               const at::Tensor& output, std::span<const std::size_t> received) {
-  const at::Tensor data = input.contiguous();
   change(output, [&](const at::Tensor& result) {
-    if (sent.empty() && received.empty()) {
+    const at::Tensor data = apart_from(result, plain(input));
+    if (sent.empty()) {
       const std::size_t block = data.nbytes() / static_cast<std::size_t>(group.size());
-      group.alltoall(data.data_ptr(), result.data_ptr(), block, DType::u8);
+      group.alltoall(data.data_ptr(), result.data_ptr(), block, DType::u8, typed(data));
     } else {
       group
           .alltoallv_async(data.data_ptr(), data.nbytes(), sent, result.data_ptr(), result.nbytes(), received,
-                           DType::u8)
+                           DType::u8, typed(data))
           .wait();
     }
   });
@@ -204,14 +275,6 @@ void alltoall(Communicator& group, const std::vector<at::Tensor>& inputs,
   const at::Tensor received = joined(outputs);
   alltoall(group, joined(inputs), sizes_of(inputs), received, sizes_of(outputs));
   copy_parts(received, outputs);
-}
-
-void require_blocks(const char* call, const at::Tensor& all, const at::Tensor& block, int size) {
-  TORCH_CHECK_VALUE(all.scalar_type() == block.scalar_type(), call, ": the tensors have different types, ",
-                    all.scalar_type(), " and ", block.scalar_type());
-  TORCH_CHECK_VALUE(all.numel() == block.numel() * size, call, ": a tensor of ", all.numel(),
-                    " elements is not as large as those of all ", size, " ranks, of ", block.numel(),
-                    " elements each");
 }
 
 }  // namespace tutti::pytorch

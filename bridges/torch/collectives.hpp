@@ -8,8 +8,8 @@
 
 #include "tutti/communicator.hpp"
 
-/// Collectives on tensors. Tensors may have any element type and need not be contiguous. Those of one call
-/// have the same type and size on every rank. All functions block.
+/// Collectives on tensors of any element type and with any strides. All functions block. They rely on the
+/// checks of checks.hpp, and throw MismatchError if ranks differ in types or sizes.
 namespace tutti::pytorch {
 
 void allreduce(Communicator& group, const at::Tensor& tensor, const c10d::ReduceOp& op);
@@ -40,7 +40,11 @@ void alltoall(Communicator& group, const at::Tensor& input, std::span<const std:
 /// Returns a tensor with the elements of all these, one after another.
 at::Tensor joined(const std::vector<at::Tensor>& tensors);
 
-/// Checks the type and size of a tensor with a block for each rank.
-void require_blocks(const char* call, const at::Tensor& all, const at::Tensor& block, int size);
+/// Returns the tensor if its memory contains just its values in order, and otherwise such a copy.
+at::Tensor plain(const at::Tensor& tensor);
+
+/// Throws MismatchError unless all ranks pass lists with the same types and sizes. A coalesced call begins
+/// with it, as otherwise a rank with a shorter list would finish without an error.
+void require_same_lists(Communicator& group, const std::vector<at::Tensor>& tensors);
 
 }  // namespace tutti::pytorch

@@ -1,5 +1,6 @@
 #pragma once
 
+#include <list>
 #include <memory>
 #include <string>
 #include <tuple>
@@ -20,10 +21,11 @@ class CompressedGradients final : public torch::CustomClassHolder {
  public:
   /// A parameter of the model: its name, number of elements, and number of rows if it is a matrix, or 0.
   using Parameter = std::tuple<std::string, std::size_t, std::size_t>;
-  /// A state for checkpoints. See ReducerState.
-  using State = std::tuple<std::uint64_t, Rank, std::vector<std::pair<std::string, at::Tensor>>>;
+  /// The fields of a ReducerState: step, ranks, arrays and checksum.
+  using State =
+      std::tuple<std::uint64_t, Rank, std::vector<std::pair<std::string, at::Tensor>>, std::uint64_t>;
 
-  /// Collective and blocking. `codec` is that of ReducerOptions.
+  /// Collective and blocking. `codec` has the syntax of ReducerOptions::codec.
   CompressedGradients(c10::intrusive_ptr<Backend> backend, const std::vector<Parameter>& parameters,
                       const std::string& codec);
   ~CompressedGradients() override;
@@ -33,23 +35,23 @@ class CompressedGradients final : public torch::CustomClassHolder {
   /// averages.
   Backend::Handle add(const std::vector<std::size_t>& parameters, const Tensors& gradients, bool is_last);
 
-  /// Returns the state of all ranks on rank 0, and none on other ranks. Collective and blocking.
+  /// See Reducer::save().
   State save();
-  /// Continues from a state, which must be the same on all ranks. Collective and blocking.
+  /// See Reducer::restore().
   void restore(const State& state);
 
  private:
   /// Executes `body` after the other operations of this group, and returns when it is complete.
-  void run(const char* title, std::function<void(Communicator&)> body);
+  void run(const char* title, std::function<void(Connection&)> body);
 
   /// The data of operations. It exists until the last of them is complete.
   struct Shared {
-    std::shared_ptr<Communicator> group;  ///< must outlive the reducer
-    std::unique_ptr<Reducer> reducer;
+    std::list<Reducer>::iterator reducer;  ///< in Connection::reducers, so that it ends with the group
     std::vector<std::pair<std::size_t, at::Tensor>> added;  ///< gradients of this step, by parameter
   };
 
   c10::intrusive_ptr<Backend> backend_;
+  std::vector<Parameter> parameters_;
   std::shared_ptr<Shared> shared_ = std::make_shared<Shared>();
 };
 

@@ -1,10 +1,10 @@
 // The operations of Backend that reduce nothing, and give each rank other data.
 #include <ATen/ATen.h>
 
-#include <numeric>
 #include <thread>
 
 #include "backend.hpp"
+#include "checks.hpp"
 #include "collectives.hpp"
 
 namespace tutti::pytorch {
@@ -12,58 +12,75 @@ namespace {
 
 /// Returns the bytes of each rank's part of a tensor, which is divided along its first dimension. `sizes` may
 /// be empty if all parts are equal.
-std::vector<std::size_t> part_bytes(const at::Tensor& tensor, const std::vector<std::int64_t>& sizes,
-                                    int ranks) {
+std::vector<std::size_t> part_bytes(const at::Tensor& tensor, std::vector<std::int64_t> sizes, int ranks) {
+  require_readable("all_to_all_single", tensor);
+  TORCH_CHECK_VALUE(tensor.dim() > 0, "all_to_all_single: a tensor without dimensions cannot be divided");
   const std::int64_t length = tensor.size(0);
-  TORCH_CHECK_VALUE(!sizes.empty() || length % ranks == 0, "all_to_all_single: a dimension of ", length,
-                    " cannot be divided by ", ranks, " ranks; pass the sizes of the parts");
-  TORCH_CHECK_VALUE(sizes.empty() || sizes.size() == static_cast<std::size_t>(ranks),
-                    "all_to_all_single: ", sizes.size(), " sizes for ", ranks, " ranks");
-  const std::int64_t sum = std::accumulate(sizes.begin(), sizes.end(), std::int64_t{0});
-  TORCH_CHECK_VALUE(sizes.empty() || sum == length, "all_to_all_single: the sizes add up to ", sum,
-                    ", but the tensor has ", length);
+  if (sizes.empty()) {
+    TORCH_CHECK_VALUE(length % ranks == 0, "all_to_all_single: a dimension of ", length,
+                      " cannot be divided by ", ranks, " ranks; pass the sizes of the parts");
+    sizes.assign(static_cast<std::size_t>(ranks), length / ranks);
+  }
+  require_length("all_to_all_single", sizes.size(), static_cast<std::size_t>(ranks),
+                 "sizes, one for each rank");
+  const std::size_t row_bytes = length == 0 ? 0 : tensor.nbytes() / static_cast<std::size_t>(length);
   std::vector<std::size_t> bytes;
-  for (const std::int64_t size : sizes)
-    bytes.push_back(length == 0 ? 0
-                                : tensor.nbytes() / static_cast<std::size_t>(length) *
-                                      static_cast<std::size_t>(size));
+  std::int64_t sum = 0;
+  for (const std::int64_t size : sizes) {
+    TORCH_CHECK_VALUE(size >= 0 && size <= length, "all_to_all_single: invalid size ", size,
+                      " of a part; expected 0 to ", length);
+    sum += size;
+    bytes.push_back(row_bytes * static_cast<std::size_t>(size));
+  }
+  TORCH_CHECK_VALUE(sum == length, "all_to_all_single: the sizes add up to ", sum, ", but the tensor has ",
+                    length);
   return bytes;
+}
+
+void require_own_part(const char* call, std::size_t sent, std::size_t received) {
+  TORCH_CHECK_VALUE(sent == received, call, ": this rank sends ", sent,
+                    " bytes to itself, but its output has ", received,
+                    " for them; the sizes of input and output must fit");
+}
+
+/// Returns the list that the root passes to gather or scatter. Other ranks must pass none.
+Tensors list_of_root(const char* call, const std::vector<Tensors>& lists, const at::Tensor& block,
+                     bool is_root, int ranks) {
+  if (is_root) return list_of_blocks(call, lists, block, ranks);
+  TORCH_CHECK_VALUE(lists.empty(), call, ": only the root may pass a list of tensors");
+  return {};
 }
 
 }  // namespace
 
 Backend::Handle Backend::gather(std::vector<Tensors>& outputs, Tensors& inputs,
                                 const c10d::GatherOptions& options) {
-  const auto root = static_cast<Rank>(options.rootRank);
-  const at::Tensor input = inputs.at(0);
-  TORCH_CHECK_VALUE(
-      rank_ == root ? outputs.size() == 1 && outputs[0].size() == static_cast<std::size_t>(size_)
-                    : outputs.empty(),
-      "gather: rank ", root, " must pass an output for each of the ", size_, " ranks, and other ranks none");
-  const Tensors list = rank_ == root ? outputs[0] : Tensors{};
-  for (const at::Tensor& output : list) require_blocks("gather", output, input, 1);
+  const Rank root = valid_root("gather", options.rootRank, size_);
+  const at::Tensor& input = only_tensor("gather", inputs);
+  const Tensors list = list_of_root("gather", outputs, input, rank_ == root, size_);
   return start({c10d::OpType::GATHER, "gather", inputs, list}, options,
                [input, list, root](Communicator& group) { pytorch::gather(group, input, list, root); });
 }
 
 Backend::Handle Backend::scatter(Tensors& outputs, std::vector<Tensors>& inputs,
                                  const c10d::ScatterOptions& options) {
-  const auto root = static_cast<Rank>(options.rootRank);
-  const at::Tensor output = outputs.at(0);
-  TORCH_CHECK_VALUE(rank_ == root ? inputs.size() == 1 && inputs[0].size() == static_cast<std::size_t>(size_)
-                                  : inputs.empty(),
-                    "scatter: rank ", root, " must pass an input for each of the ", size_,
-                    " ranks, and other ranks none");
-  const Tensors list = rank_ == root ? inputs[0] : Tensors{};
-  for (const at::Tensor& input : list) require_blocks("scatter", input, output, 1);
+  const Rank root = valid_root("scatter", options.rootRank, size_);
+  const at::Tensor& output = only_tensor("scatter", outputs);
+  const Tensors list = list_of_root("scatter", inputs, output, rank_ == root, size_);
   return start({c10d::OpType::SCATTER, "scatter", list, outputs}, options,
                [output, list, root](Communicator& group) { pytorch::scatter(group, list, output, root); });
 }
 
 Backend::Handle Backend::alltoall(Tensors& outputs, Tensors& inputs, const c10d::AllToAllOptions& options) {
-  const auto ranks = static_cast<std::size_t>(size_);
-  TORCH_CHECK_VALUE(inputs.size() == ranks && outputs.size() == ranks, "all_to_all: expected ", ranks,
-                    " inputs and outputs, but got ", inputs.size(), " and ", outputs.size());
+  for (const Tensors* list : {&inputs, &outputs}) {
+    require_length("all_to_all", list->size(), static_cast<std::size_t>(size_), "tensors, one for each rank");
+    for (const at::Tensor& tensor : *list) {
+      require_readable("all_to_all", tensor);
+      require_same_type("all_to_all", tensor, inputs[0]);
+    }
+  }
+  const auto own = static_cast<std::size_t>(rank_);
+  require_own_part("all_to_all", inputs[own].nbytes(), outputs[own].nbytes());
   return start({c10d::OpType::ALLTOALL, "all_to_all", inputs, outputs}, options,
                [inputs, outputs](Communicator& group) { pytorch::alltoall(group, inputs, outputs); });
 }
@@ -72,36 +89,44 @@ Backend::Handle Backend::alltoall_base(at::Tensor& output, at::Tensor& input,
                                        std::vector<std::int64_t>& output_sizes,
                                        std::vector<std::int64_t>& input_sizes,
                                        const c10d::AllToAllOptions& options) {
+  require_same_type("all_to_all_single", output, input);
+  std::vector<std::size_t> sent = part_bytes(input, input_sizes, size_);
+  std::vector<std::size_t> received = part_bytes(output, output_sizes, size_);
+  const auto own = static_cast<std::size_t>(rank_);
+  require_own_part("all_to_all_single", sent[own], received[own]);
+  if (input_sizes.empty() && output_sizes.empty()) {  // equal parts have a faster algorithm
+    sent.clear();
+    received.clear();
+  }
   return start({c10d::OpType::ALLTOALL_BASE, "all_to_all", {input}, {output}}, options,
-               [input, output, sent = part_bytes(input, input_sizes, size_),
-                received = part_bytes(output, output_sizes, size_)](Communicator& group) {
+               [input, output, sent = std::move(sent), received = std::move(received)](Communicator& group) {
                  pytorch::alltoall(group, input, sent, output, received);
                });
 }
 
-c10::intrusive_ptr<MessageWork> Backend::message(c10d::OpType type, const char* title,
-                                                 const Tensors& tensors) {
-  TORCH_CHECK_VALUE(tensors.size() == 1 && tensors[0].device().is_cpu(), "tutti: ", title,
-                    " of another thing than one tensor on the CPU");
-  TORCH_CHECK(group_ != nullptr, "tutti: ", title, " in a process group that was shut down");
-  return c10::make_intrusive<MessageWork>(group_, type, name_ + ":" + title, tensors[0]);
+c10::intrusive_ptr<MessageWork> Backend::message(c10d::OpType type, const char* title, const Tensors& tensors,
+                                                 int tag) {
+  const at::Tensor& tensor = only_tensor(title, tensors);
+  type == c10d::OpType::SEND ? require_readable(title, tensor) : require_writable(title, tensor);
+  TORCH_CHECK_VALUE(tag >= 0, title, ": the tag must not be negative, but is ", tag);
+  return c10::make_intrusive<MessageWork>(group_, rank_, type, name_ + ":" + title, tensor);
 }
 
 Backend::Handle Backend::send(Tensors& tensors, int to, int tag) {
-  auto work = message(c10d::OpType::SEND, "send", tensors);
-  work->send(to, static_cast<std::uint32_t>(tag), options_->timeout);
+  auto work = message(c10d::OpType::SEND, "send", tensors, tag);
+  work->send(to, static_cast<std::uint32_t>(tag));
   return work;
 }
 
 Backend::Handle Backend::recv(Tensors& tensors, int from, int tag) {
-  auto work = message(c10d::OpType::RECV, "recv", tensors);
-  work->receive(from, static_cast<std::uint32_t>(tag), options_->timeout);
+  auto work = message(c10d::OpType::RECV, "recv", tensors, tag);
+  work->receive(from, static_cast<std::uint32_t>(tag));
   return work;
 }
 
 Backend::Handle Backend::recvAnysource(Tensors& tensors, int tag) {
-  auto work = message(c10d::OpType::RECVANYSOURCE, "recvAnySource", tensors);
-  work->receive({}, static_cast<std::uint32_t>(tag), options_->timeout);
+  auto work = message(c10d::OpType::RECVANYSOURCE, "recvAnySource", tensors, tag);
+  work->receive({}, static_cast<std::uint32_t>(tag));
   return work;
 }
 
@@ -114,17 +139,19 @@ void Backend::announce(const std::string& key) {
   store_->set(key, std::vector<std::uint8_t>{1});
 }
 
-bool Backend::is_announced(const std::string& key, std::chrono::steady_clock::time_point deadline) {
+bool Backend::is_announced(const std::string& key, Clock::time_point deadline) {
   while (!store_->check({key})) {
-    if (std::chrono::steady_clock::now() > deadline) return false;
+    if (Clock::now() > deadline) return false;
     std::this_thread::sleep_for(std::chrono::milliseconds(1));
   }
   return true;
 }
 
 void Backend::monitoredBarrier(const c10d::BarrierOptions& options, bool wait_all_ranks) {
-  const auto timeout = options.timeout == c10d::kUnsetTimeout ? options_->timeout : options.timeout;
-  const auto deadline = std::chrono::steady_clock::now() + timeout;
+  // A forked child would use the parent's connection to the store, and arrive in its place.
+  with_errors_for_pytorch([this] { group_->connection("monitored_barrier"); });
+  const auto timeout = options.timeout == c10d::kUnsetTimeout ? group_->timeout() : options.timeout;
+  const auto deadline = timeout.count() > 0 ? deadline_after(timeout) : Clock::now();
   const std::string barrier = "monitored barrier " + std::to_string(monitored_barriers_++) + " ";
   if (rank_ != 0) {
     announce(barrier + std::to_string(rank_));

@@ -39,4 +39,6 @@ PYBIND11_MODULE(engine, module) {
       .def("add", &CompressedGradients::add, Unlocked())
       .def("save", &CompressedGradients::save, Unlocked())
       .def("restore", &CompressedGradients::restore, Unlocked());
+  module.def("drain_groups", &tutti::pytorch::drain_groups, Unlocked());
+  module.def("finish_process", &tutti::pytorch::finish_process, Unlocked());
 }

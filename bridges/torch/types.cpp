@@ -51,6 +51,24 @@ double factor_of(const c10d::ReduceOp& op) {
   return factor->tensor_factor.defined() ? factor->tensor_factor.item<double>() : factor->double_factor;
 }
 
+bool is_defined(ReduceOp op, at::ScalarType type) {
+  const bool is_integer = type == at::kShort || (dtype_for(type) && !at::isFloatingType(type));
+  const bool is_real = is_integer || dtype_for(type);
+  switch (op) {
+    case ReduceOp::SUM: return is_real || at::isComplexType(type) || type == at::kBool;
+    case ReduceOp::AVG: return is_real || at::isComplexType(type);
+    case ReduceOp::PREMUL_SUM: return (is_real && !is_integer) || at::isComplexType(type);
+    case ReduceOp::PRODUCT:
+      return is_real || type == at::kComplexFloat || type == at::kComplexDouble || type == at::kBool;
+    case ReduceOp::MIN:
+    case ReduceOp::MAX: return is_real || type == at::kBool;
+    case ReduceOp::BAND:
+    case ReduceOp::BOR:
+    case ReduceOp::BXOR: return is_integer || type == at::kBool;
+    default: return false;
+  }
+}
+
 }  // namespace
 
 std::optional<Reduction> reduction_for(const c10d::ReduceOp& op, at::ScalarType type) {
@@ -60,6 +78,26 @@ std::optional<Reduction> reduction_for(const c10d::ReduceOp& op, at::ScalarType 
   if (!known_type || !known_op) return {};
   return Reduction{
       .type = *known_type, .op = *known_op, .prescale = op.op_ == ReduceOp::PREMUL_SUM ? factor_of(op) : 1};
+}
+
+void require_reduction(const char* call, const c10d::ReduceOp& op, at::ScalarType type) {
+  TORCH_CHECK_VALUE(is_defined(op.op_, type), call, ": cannot use ReduceOp.", name_of_reduction(op),
+                    " with tensors of type ", type, "; convert them to another type");
+}
+
+const char* name_of_reduction(const c10d::ReduceOp& op) {
+  switch (op.op_) {
+    case ReduceOp::SUM: return "SUM";
+    case ReduceOp::AVG: return "AVG";
+    case ReduceOp::PREMUL_SUM: return "PREMUL_SUM";
+    case ReduceOp::PRODUCT: return "PRODUCT";
+    case ReduceOp::MIN: return "MIN";
+    case ReduceOp::MAX: return "MAX";
+    case ReduceOp::BAND: return "BAND";
+    case ReduceOp::BOR: return "BOR";
+    case ReduceOp::BXOR: return "BXOR";
+    default: return "UNUSED";
+  }
 }
 
 }  // namespace tutti::pytorch

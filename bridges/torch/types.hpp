@@ -20,4 +20,10 @@ struct Reduction {
 /// none, as for bitwise operations and for int16.
 std::optional<Reduction> reduction_for(const c10d::ReduceOp& op, at::ScalarType type);
 
+/// Throws ValueError unless the reduction is defined for this type. `call` is for the message.
+void require_reduction(const char* call, const c10d::ReduceOp& op, at::ScalarType type);
+
+/// Returns the name that a reduction has in Python, such as "SUM".
+const char* name_of_reduction(const c10d::ReduceOp& op);
+
 }  // namespace tutti::pytorch

@@ -3,12 +3,18 @@
     import tutti_torch
     torch.distributed.init_process_group("tutti")
 """
+import atexit
 import functools
+import multiprocessing.util
+import os
+import sys
+import threading
 
 from torch import distributed
 
 from .compression import compress  # noqa: F401
 from .launch import read_launcher
+from .views import pass_views_to_backend
 
 
 def _host_of(store):
@@ -18,9 +24,31 @@ def _host_of(store):
     return getattr(store, "host", "")
 
 
+def _finish_worker():
+    """Does what exit(0) would do, for a forked process of multiprocessing, which ends without calling it."""
+    from .engine import finish_process
+    error = sys.exc_info()[1]
+    succeeds = error is None or (isinstance(error, SystemExit) and not error.code)
+    # Threads that multiprocessing will wait for may still need their groups.
+    if succeeds and all(thread.daemon or thread is threading.current_thread() for thread in threading.enumerate()):
+        sys.stdout.flush()
+        finish_process()
+
+
+@functools.cache
+def _prepare_exit(_process_id):
+    """Makes the process complete its operations before it ends, even without destroy_process_group. Runs once in each process."""
+    from .engine import drain_groups
+    atexit.register(drain_groups)
+    if multiprocessing.parent_process() and not isinstance(multiprocessing.current_process(), multiprocessing.context.SpawnProcess):
+        multiprocessing.util.Finalize(None, _finish_worker, exitpriority=-1000)
+
+
 def _create(name, options, _):
     # The engine is loaded when a group is formed, so that other processes can import this package at low cost.
     from .engine import Backend
+    _prepare_exit(os.getpid())
+    pass_views_to_backend()
     return Backend(options.store, options.group_rank, options.group_size, options.timeout, _host_of(options.store), name)
 
 

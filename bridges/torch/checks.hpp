@@ -1,0 +1,38 @@
+#pragma once
+
+#include <ATen/core/Tensor.h>
+
+#include <cstddef>
+#include <cstdint>
+#include <vector>
+
+#include "tutti/types.hpp"
+
+/// Checks of the arguments of a call, whose name is `call`. They throw ValueError. All run before the
+/// operation is queued, so that the caller gets the error even if it never waits, and the group remains
+/// usable.
+namespace tutti::pytorch {
+
+/// Checks that a tensor is dense, is on the CPU, and has memory for all its elements.
+void require_readable(const char* call, const at::Tensor& tensor);
+/// Also checks that no two elements share their memory, as they do after expand().
+void require_writable(const char* call, const at::Tensor& tensor);
+
+/// Checks the length of a list. `what` names its items.
+void require_length(const char* call, std::size_t length, std::size_t expected, const char* what);
+/// Returns the only tensor of a list. PyTorch's interface has lists from the time of several GPUs per
+/// process.
+const at::Tensor& only_tensor(const char* call, const std::vector<at::Tensor>& tensors);
+
+void require_same_type(const char* call, const at::Tensor& a, const at::Tensor& b);
+/// Checks that `all` has the type of `block`, and `blocks` times as many elements.
+void require_blocks(const char* call, const at::Tensor& all, const at::Tensor& block, int blocks);
+/// Checks that there is one list, with a tensor like `block` for each rank, and returns it.
+const std::vector<at::Tensor>& list_of_blocks(const char* call,
+                                              const std::vector<std::vector<at::Tensor>>& lists,
+                                              const at::Tensor& block, int ranks);
+
+/// Checks the root of a collective, and returns it.
+Rank valid_root(const char* call, std::int64_t root, int ranks);
+
+}  // namespace tutti::pytorch

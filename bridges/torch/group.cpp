@@ -1,0 +1,204 @@
+#include "group.hpp"
+
+#include <pthread.h>
+
+#include <algorithm>
+#include <cstdio>
+#include <cstdlib>
+#include <thread>
+
+namespace tutti::pytorch {
+namespace {
+
+/// What must be finished when this process ends.
+struct Process {
+  Mutex mutex;
+  std::vector<std::weak_ptr<Group>> groups TUTTI_TORCH_GUARDED_BY(mutex);
+  std::vector<std::shared_ptr<Disagreement>> disagreements TUTTI_TORCH_GUARDED_BY(mutex);
+};
+
+Process& this_process() {
+  // It is never freed, since it is needed at exit. A forked child starts with an empty one.
+  static Process* process = [] {
+    pthread_atfork(nullptr, nullptr, [] { process = new Process; });
+    on_exit(
+        [](int status, void*) {
+          if (status == 0) finish_process();
+        },
+        nullptr);
+    return new Process;
+  }();
+  return *process;
+}
+
+std::vector<std::shared_ptr<Group>> live_groups() {
+  Process& process = this_process();
+  const Lock lock(process.mutex);
+  std::vector<std::shared_ptr<Group>> groups;
+  for (const std::weak_ptr<Group>& each : process.groups) {
+    if (auto group = each.lock()) groups.push_back(std::move(group));
+  }
+  return groups;
+}
+
+/// Appends to a list, and removes its expired entries whenever it would have to grow.
+template <class T>
+void track(std::vector<std::weak_ptr<T>>& list, const std::shared_ptr<T>& added) {
+  if (list.size() == list.capacity()) std::erase_if(list, [](const auto& each) { return each.expired(); });
+  list.push_back(added);
+}
+
+}  // namespace
+
+std::shared_ptr<Disagreement> record_disagreement(const std::exception_ptr& error) {
+  try {
+    std::rethrow_exception(error);
+  } catch (const MismatchError& mismatch) {
+    auto disagreement = std::make_shared<Disagreement>();
+    disagreement->text = mismatch.what();
+    Process& process = this_process();
+    const Lock lock(process.mutex);
+    std::erase_if(process.disagreements, [](const auto& each) { return each->is_read.load(); });
+    process.disagreements.push_back(disagreement);
+    return disagreement;
+  } catch (...) {
+    return nullptr;
+  }
+}
+
+bool Message::test() {
+  const Lock lock(mutex_);
+  if (!on_end_) return true;
+  std::exception_ptr error;
+  try {
+    if (!work_.test()) return false;
+    work_.wait();
+  } catch (...) {
+    error = std::current_exception();
+  }
+  work_ = {};
+  std::exchange(on_end_, nullptr)(error);
+  return true;
+}
+
+bool Message::wait(Clock::time_point until) {
+  // This polls, because tutti::Work::wait() could be interrupted neither by `until` nor by release(). Each
+  // pause is a small fraction of the time so far, so it adds little to it.
+  using std::chrono::microseconds;
+  const Clock::time_point start = Clock::now();
+  while (!test()) {
+    const Clock::time_point now = Clock::now();
+    if (now >= until) return false;
+    const Clock::duration pause = std::min<Clock::duration>((now - start) / 32, microseconds(1000));
+    if (pause < microseconds(50))
+      std::this_thread::yield();
+    else
+      std::this_thread::sleep_for(pause);
+  }
+  return true;
+}
+
+void Message::release() {
+  const Lock lock(mutex_);
+  if (!on_end_) return;
+  work_ = {};
+  std::exchange(on_end_, nullptr)(std::make_exception_ptr(
+      Error("tutti: the process group was shut down before this message was complete; wait for messages "
+            "before destroy_process_group")));
+}
+
+Group::Group(Communicator communicator, std::chrono::milliseconds timeout)
+    : timeout_(std::make_shared<std::atomic<std::chrono::milliseconds>>(timeout)),
+      connection_(new Connection{std::move(communicator)}, [limit = timeout_](Connection* connection) {
+        // The destructor delivers messages within the time limit, which is still that of the last operation.
+        connection->set_timeout(std::max(std::chrono::duration<double>(limit->load()).count(), 0.0));
+        delete connection;
+      }) {}
+
+std::shared_ptr<Group> Group::create(Communicator communicator, std::chrono::milliseconds timeout) {
+  std::shared_ptr<Group> group(new Group(std::move(communicator), timeout));
+  Process& process = this_process();
+  const Lock lock(process.mutex);
+  track(process.groups, group);
+  return group;
+}
+
+void Group::require_own(std::string_view call) const {
+  if (!is_inherited()) return;
+  throw Error("tutti: " + std::string(call) + " in process " + std::to_string(getpid()) +
+              ", a fork of process " + std::to_string(process_) +
+              ", to which the process group belongs; communicate in the parent, or create a new group here");
+}
+
+void throw_closed(std::string_view call) {
+  throw Error("tutti: " + std::string(call) + " in a process group that was shut down");
+}
+
+std::shared_ptr<Connection> Group::connection(std::string_view call) {
+  require_own(call);
+  const Lock lock(mutex_);
+  if (!connection_) throw_closed(call);
+  return connection_;
+}
+
+std::shared_ptr<Message> Group::start_message(std::string_view call,
+                                              const std::function<tutti::Work(Communicator&)>& post,
+                                              Message::OnEnd on_end) {
+  require_own(call);
+  const Lock lock(mutex_);
+  if (!connection_) throw_closed(call);
+  auto message = std::make_shared<Message>(post(*connection_), std::move(on_end));
+  track(messages_, message);
+  return message;
+}
+
+std::shared_ptr<Disagreement> Group::record(const std::exception_ptr& error) {
+  const Lock lock(mutex_);
+  // After a mismatch, all collectives fail with errors that repeat it. Reading any of them is enough.
+  if (!disagreement_ || disagreement_->is_read) disagreement_ = record_disagreement(error);
+  return disagreement_;
+}
+
+std::shared_ptr<Disagreement> Group::disagreement() {
+  const Lock lock(mutex_);
+  return disagreement_;
+}
+
+void Group::close() {
+  {
+    const Lock lock(mutex_);
+    if (!connection_) return;
+  }
+  queue_->close();
+  queue_->drain(deadline_after(timeout()));
+  // An operation that is still running on another thread has its own reference to the connection.
+  std::shared_ptr<Connection> connection;
+  std::vector<std::weak_ptr<Message>> messages;
+  {
+    const Lock lock(mutex_);
+    connection.swap(connection_);
+    messages.swap(messages_);
+  }
+  for (const std::weak_ptr<Message>& each : messages) {
+    if (const auto message = each.lock(); message && !message->test()) message->release();
+  }
+}
+
+void drain_groups() {
+  for (const auto& group : live_groups()) group->queue().drain(deadline_after(group->timeout()));
+}
+
+void finish_process() {
+  for (const auto& group : live_groups()) group->close();
+  Process& process = this_process();
+  const Lock lock(process.mutex);
+  for (const auto& disagreement : process.disagreements) {
+    if (disagreement->is_read) continue;
+    std::fprintf(stderr, "tutti: ranks disagreed in an operation that the program did not wait for: %s\n",
+                 disagreement->text.c_str());
+    std::fflush(nullptr);
+    _exit(1);
+  }
+}
+
+}  // namespace tutti::pytorch

@@ -1,0 +1,117 @@
+#pragma once
+
+#include <unistd.h>
+
+#include <atomic>
+#include <exception>
+#include <functional>
+#include <list>
+#include <memory>
+#include <string>
+#include <string_view>
+#include <utility>
+#include <vector>
+
+#include "call_queue.hpp"
+#include "mutex.hpp"
+#include "tutti/communicator.hpp"
+#include "tutti/reducer.hpp"
+
+/// Everything that threads share. It needs no header of PyTorch, so Clang checks its locks in seconds.
+namespace tutti::pytorch {
+
+/// A MismatchError. If the program never reads it, because it did not wait for the operation, the process
+/// must not end with status 0: see finish_process().
+struct Disagreement {
+  std::string text;
+  std::atomic<bool> is_read = false;
+};
+
+/// Returns a new Disagreement if `error` is a MismatchError, and otherwise null.
+std::shared_ptr<Disagreement> record_disagreement(const std::exception_ptr& error);
+
+/// A message in transit. Thread-safe.
+class Message {
+ public:
+  /// Receives the error, or null. It is called once, before any thread learns that the message has ended.
+  using OnEnd = std::function<void(const std::exception_ptr&)>;
+
+  Message(tutti::Work work, OnEnd on_end) : work_(std::move(work)), on_end_(std::move(on_end)) {}
+
+  /// Returns whether the message has ended.
+  bool test();
+  /// Waits until the message has ended, and returns false if `until` has passed before.
+  bool wait(Clock::time_point until);
+  /// Ends the message without waiting. libtutti still delivers a send, and leaves the message of a receive to
+  /// the next one.
+  void release();
+
+ private:
+  Mutex mutex_;
+  tutti::Work work_ TUTTI_TORCH_GUARDED_BY(mutex_);
+  OnEnd on_end_ TUTTI_TORCH_GUARDED_BY(mutex_);  ///< null after the end
+};
+
+/// A communicator with the reducers that use it, which must be destroyed first. Only operations may use it.
+struct Connection : Communicator {
+  std::list<Reducer> reducers = {};
+};
+
+/// The state of a process group. Thread-safe.
+class Group {
+ public:
+  /// Returns a group that drain_groups() and finish_process() know.
+  static std::shared_ptr<Group> create(Communicator communicator, std::chrono::milliseconds timeout);
+
+  /// Whether this process is a fork of the one that created the group. It then has a copy of the memory, with
+  /// mutexes that may be locked forever, and the parent's sockets. So it must neither use nor destroy the
+  /// group.
+  bool is_inherited() const { return process_ != getpid(); }
+
+  /// Throws Error if the group is inherited. `call` is for the message.
+  void require_own(std::string_view call) const;
+  /// Returns the connection. Throws Error if the group is inherited or closed.
+  std::shared_ptr<Connection> connection(std::string_view call);
+
+  CallQueue& queue() { return *queue_; }
+
+  std::chrono::milliseconds timeout() const { return *timeout_; }
+
+  void set_timeout(std::chrono::milliseconds timeout) { *timeout_ = timeout; }
+
+  /// Starts a message by calling `post`. Throws Error if the group is inherited or closed.
+  std::shared_ptr<Message> start_message(std::string_view call,
+                                         const std::function<tutti::Work(Communicator&)>& post,
+                                         Message::OnEnd on_end);
+
+  /// Records the error of a collective. Returns the disagreement that it is or follows from, or null.
+  std::shared_ptr<Disagreement> record(const std::exception_ptr& error);
+  /// Returns the last disagreement in a collective, or null.
+  std::shared_ptr<Disagreement> disagreement();
+
+  /// Waits for the queued operations, within the time limit. Then releases all messages and leaves the group.
+  void close();
+
+ private:
+  Group(Communicator communicator, std::chrono::milliseconds timeout);
+
+  const pid_t process_ = getpid();
+  const std::shared_ptr<CallQueue> queue_ = std::make_shared<CallQueue>();
+  /// Shared with the deleter of the connection, which may outlive this object.
+  const std::shared_ptr<std::atomic<std::chrono::milliseconds>> timeout_;
+  Mutex mutex_;
+  std::shared_ptr<Connection> connection_ TUTTI_TORCH_GUARDED_BY(mutex_);  ///< null after close()
+  std::vector<std::weak_ptr<Message>> messages_ TUTTI_TORCH_GUARDED_BY(mutex_);
+  std::shared_ptr<Disagreement> disagreement_ TUTTI_TORCH_GUARDED_BY(mutex_);
+};
+
+/// Throws the error of a call in a group that is closed.
+[[noreturn]] void throw_closed(std::string_view call);
+
+/// Waits for the queued operations of all groups. Their callbacks need Python, so this precedes its shutdown.
+void drain_groups();
+/// Closes the groups that are left, which delivers their messages. If a disagreement was never read, prints
+/// it and ends the process with status 1. exit(0) calls this.
+void finish_process();
+
+}  // namespace tutti::pytorch

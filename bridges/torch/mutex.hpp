@@ -1,0 +1,57 @@
+#pragma once
+
+#include <chrono>
+#include <condition_variable>
+#include <mutex>
+
+// Annotations for Clang's -Wthread-safety, which tests/locks_test.py runs. The mutex of libstdc++ has none.
+#ifdef __clang__
+#define TUTTI_TORCH_LOCKING(annotation) __attribute__((annotation))
+#else
+#define TUTTI_TORCH_LOCKING(annotation)
+#endif
+#define TUTTI_TORCH_GUARDED_BY(mutex) TUTTI_TORCH_LOCKING(guarded_by(mutex))
+#define TUTTI_TORCH_REQUIRES(mutex) TUTTI_TORCH_LOCKING(requires_capability(mutex))
+
+namespace tutti::pytorch {
+
+using Clock = std::chrono::steady_clock;
+
+/// Returns the time at which a limit that starts now has passed. A limit of 0 means none, as in PyTorch.
+inline Clock::time_point deadline_after(std::chrono::milliseconds limit) {
+  // A finite time stands for "never", so that sums cannot overflow.
+  constexpr std::chrono::milliseconds never = std::chrono::years(50);
+  return Clock::now() + (limit.count() > 0 && limit < never ? limit : never);
+}
+
+class TUTTI_TORCH_LOCKING(capability("mutex")) Mutex {
+ public:
+  void lock() TUTTI_TORCH_LOCKING(acquire_capability()) { mutex_.lock(); }
+
+  void unlock() TUTTI_TORCH_LOCKING(release_capability()) { mutex_.unlock(); }
+
+  /// Releases the mutex until `condition` is notified or the deadline has passed. May return earlier.
+  void wait(std::condition_variable& condition, Clock::time_point deadline) TUTTI_TORCH_REQUIRES(this) {
+    std::unique_lock lock(mutex_, std::adopt_lock);
+    condition.wait_until(lock, deadline);
+    lock.release();
+  }
+
+ private:
+  std::mutex mutex_;
+};
+
+class TUTTI_TORCH_LOCKING(scoped_lockable) Lock {
+ public:
+  explicit Lock(Mutex& mutex) TUTTI_TORCH_LOCKING(acquire_capability(mutex)) : mutex_(mutex) { mutex.lock(); }
+
+  Lock(const Lock&) = delete;
+  Lock& operator=(const Lock&) = delete;
+
+  ~Lock() TUTTI_TORCH_LOCKING(release_capability()) { mutex_.unlock(); }
+
+ private:
+  Mutex& mutex_;
+};
+
+}  // namespace tutti::pytorch

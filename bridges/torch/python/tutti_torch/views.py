@@ -1,0 +1,37 @@
+"""Lets the backend write to views such as x.conj() and x.conj().imag.
+
+The memory of such a view has other values than the view itself, so PyTorch's dispatcher passes a copy to every operator that is not
+declared to change its arguments. Those of torch.distributed are not, so results would go to the copy and be lost without an error.
+"""
+import functools
+
+import torch
+from torch import distributed
+from torch.utils._pytree import tree_map_only
+
+
+def _uses_tutti(argument):
+    from .engine import Backend
+    if not isinstance(argument, torch.ScriptObject) or argument._type().name() != "ProcessGroup":
+        return False
+    group, cpu = distributed.ProcessGroup.unbox(argument), torch.device("cpu")
+    return cpu in group._device_types and isinstance(group._get_backend(cpu), Backend)
+
+
+def _kernel(operator, key, keys, *arguments):
+    if not any(map(_uses_tutti, arguments)):  # other backends get copies, as before
+        arguments = tree_map_only(torch.Tensor, lambda tensor: tensor.resolve_conj().resolve_neg(), arguments)
+    return operator.redispatch(keys.remove(key), *arguments)
+
+
+@functools.cache
+def pass_views_to_backend():
+    """Registers kernels that run only for such views. They exist as long as the result, which the cache keeps."""
+    library = torch.library.Library("c10d", "IMPL")
+    for name in torch._C._dispatch_get_all_op_names():
+        namespace, _, short_name = name.partition("::")
+        if namespace == "c10d" and "." not in short_name:
+            operator = getattr(torch.ops.c10d, short_name).default
+            for key in (torch.DispatchKey.Conjugate, torch.DispatchKey.Negative):
+                library.impl(operator, functools.partial(_kernel, operator, key), key.name, with_keyset=True)
+    return library
