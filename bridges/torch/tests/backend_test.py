@@ -218,7 +218,3 @@ class Backend(unittest.TestCase):
 
     def test_checkpoint_of_codec(self):
         run_ranks(2, check_checkpoint)
-
-
-if __name__ == "__main__":
-    unittest.main()

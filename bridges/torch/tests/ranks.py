@@ -1,43 +1,104 @@
 """Runs a function in several processes that form a group of torch.distributed."""
 import datetime
+import gc
 import multiprocessing
+import multiprocessing.connection
+import os
+import signal
 import tempfile
+import time
 import traceback
 
 import torch
 from torch import distributed
 
-import tutti_torch  # noqa: F401  (registers the backend)
+import tutti_torch
+
+PROCESSES = multiprocessing.get_context("fork")  # PyTorch is imported once, not in each process
+PATIENCE = 20  # seconds after which something that should happen at once has failed, even on a busy machine
 
 
-def _run_rank(body, backend, folder, rank, size, results):
+def seconds(count):
+    return datetime.timedelta(seconds=count)
+
+
+def join(folder, rank, size):
     torch.set_num_threads(1)
+    distributed.init_process_group("tutti", init_method=f"file://{folder}/store", rank=rank, world_size=size, timeout=seconds(60))
+
+
+def set_timeout(group, count):
+    """Does what torch.distributed.set_timeout does from PyTorch 2.16 on. A short limit could already pass inside new_group."""
+    group._get_backend(torch.device("cpu"))._set_default_timeout(seconds(count))
+    return group
+
+
+def wait_until(condition):
+    deadline = time.monotonic() + PATIENCE
+    while not condition():
+        assert time.monotonic() < deadline, f"still not true after {PATIENCE} s"
+        time.sleep(0.001)
+
+
+def in_forked_child(body):
+    """Calls body() in a child of this process, and fails unless it returns."""
+    child = os.fork()
+    if child == 0:
+        signal.alarm(PATIENCE)
+        try:
+            body()
+        except BaseException:
+            traceback.print_exc()
+            os._exit(1)
+        os._exit(0)
+    status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    assert status == 0, f"the forked child has ended with {status}"
+
+
+def _run_rank(body, environment, folder, rank, size, results):
+    os.environ.update(environment)
     try:
-        distributed.init_process_group(backend, init_method=f"file://{folder}/store", rank=rank, world_size=size,
-                                       timeout=datetime.timedelta(seconds=60))
-        results.put((rank, body(rank), None))
-        distributed.destroy_process_group()
-    except BaseException:  # pylint: disable=broad-except
-        results.put((rank, None, traceback.format_exc()))
+        join(folder, rank, size)
+        result = body(rank)
+        if distributed.is_initialized():
+            distributed.destroy_process_group()
+        results.send((result, None))
+    except BaseException:
+        results.send((None, traceback.format_exc()))
 
 
-def run_ranks(size, body, backend="tutti"):
-    """Returns the results of body(rank), in the order of ranks. Fails with the traceback of the first rank that fails."""
-    processes = multiprocessing.get_context("fork")  # PyTorch is imported once, not in each process
-    results = processes.Queue()
+def run_ranks(size, body, environment=(), killed=(), limit=100):
+    """Returns the results of body(rank), in the order of ranks.
+
+    Fails as soon as a rank fails or ends without a result, unless it is in `killed`, and after `limit` seconds.
+    """
+    deadline = time.monotonic() + limit
+    found, processes, pending = [None] * size, [], {}
+    gc.freeze()  # otherwise the garbage collector of each rank copies the memory of all objects of PyTorch
     with tempfile.TemporaryDirectory() as folder:
-        ranks = [processes.Process(target=_run_rank, args=(body, backend, folder, rank, size, results)) for rank in range(size)]
-        for process in ranks:
-            process.start()
-        found = {}
-        while len(found) < size:
-            rank, result, error = results.get(timeout=100)
-            if error:
-                for process in ranks:
-                    process.kill()
-                raise AssertionError(f"rank {rank} of {size}:\n{error}")
-            found[rank] = result
-        for process in ranks:
-            process.join()
-            assert process.exitcode == 0, f"a rank has ended with {process.exitcode}"
-    return [found[rank] for rank in range(size)]
+        try:
+            for rank in range(size):
+                reader, writer = PROCESSES.Pipe(duplex=False)
+                processes.append(PROCESSES.Process(target=_run_rank, args=(body, environment, folder, rank, size, writer)))
+                processes[rank].start()
+                writer.close()
+                if rank not in killed:
+                    pending[reader] = rank
+            while pending:
+                ready = multiprocessing.connection.wait(pending, deadline - time.monotonic())
+                assert ready, f"the ranks {list(pending.values())} have not ended within {limit} s"
+                rank = pending.pop(ready[0])
+                try:
+                    found[rank], error = ready[0].recv()
+                except EOFError:
+                    processes[rank].join(PATIENCE)
+                    error = f"it has ended with {processes[rank].exitcode}"
+                assert not error, f"rank {rank} of {size}:\n{error}"
+            for rank, process in enumerate(processes):
+                process.join(PATIENCE)
+                assert process.exitcode == 0 or rank in killed, f"rank {rank} has ended with {process.exitcode}"
+        finally:
+            for process in processes:
+                process.kill()
+                process.join()
+    return found
