@@ -89,6 +89,7 @@ bool Message::wait(Clock::time_point until) {
   while (!test()) {
     const Clock::time_point now = Clock::now();
     if (now >= until) return false;
+    if (now - start < microseconds(50)) continue;  // a peer on this machine often answers that fast
     const Clock::duration pause = std::min<Clock::duration>((now - start) / 32, microseconds(1000));
     if (pause < microseconds(50))
       std::this_thread::yield();
