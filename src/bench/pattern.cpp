@@ -90,7 +90,8 @@ std::size_t Pattern::wrong(std::span<const std::byte> buffer, const std::vector<
                            std::size_t first) const {
   const std::size_t width = size_of(type_);
   std::vector<std::byte> expected = periodic;
-  std::ranges::rotate(expected, expected.begin() + static_cast<std::ptrdiff_t>(first % period * width));
+  std::rotate(expected.begin(), expected.begin() + static_cast<std::ptrdiff_t>(first % period * width),
+              expected.end());
   std::size_t count = 0;
   for (std::size_t at = 0; at < buffer.size(); at += expected.size()) {
     const std::size_t n = std::min(expected.size(), buffer.size() - at);

@@ -161,7 +161,7 @@ class MaxPooling final : public Layer<T> {
     for_each_window(batch, [&](std::size_t out, std::size_t in) {
       const T* const from = x.data() + in;
       const auto is_largest = [&](std::size_t i) {
-        return static_cast<unsigned>(from[i] == y[out]) | static_cast<unsigned>(from[i] != from[i]);
+        return static_cast<unsigned>(from[i] == y[out]) | static_cast<unsigned>(std::isnan(from[i]));
       };
       const unsigned largest = is_largest(0) | is_largest(1) << 1U | is_largest(width) << 2U | 1U << 3U;
       dx[in + places[static_cast<std::size_t>(std::countr_zero(largest))]] = dy[out];
@@ -170,7 +170,7 @@ class MaxPooling final : public Layer<T> {
 
  private:
   /// Returns the larger number. NaN counts as largest, so that it reaches the loss and is noticed.
-  static T larger(T a, T b) { return b <= a || a != a ? a : b; }
+  static T larger(T a, T b) { return b <= a || std::isnan(a) ? a : b; }
 
   /// Calls each(output, input) for every window: the index of its output and that of the first of its four
   /// inputs.

@@ -1,7 +1,6 @@
 #include "parallel/planner.hpp"
 
 #include <algorithm>
-#include <ranges>
 #include <set>
 #include <utility>
 
@@ -185,7 +184,8 @@ double Planner::predict(const Layout& layout) const {
   const auto send_bucket = [&] {
     if (bucket > 0) time.send((in_blocks ? grid.copies : sum_).at(std::exchange(bucket, 0)));
   };
-  for (const LayerStep& step : std::views::reverse(steps)) {
+  for (std::size_t layer = steps.size(); layer-- > 0;) {
+    const LayerStep& step = steps[layer];
     // Half of the backward pass computes the gradient of the inputs, which is then sent during the other
     // half.
     time.compute(step.compute.backward / 2);
@@ -248,7 +248,7 @@ Planner::Result Planner::choose() const {
       layout.plan = plan;
       // On some grids, no width is a multiple of the number of ranks.
       if (model::parameter_count(layers_of_grid_rank(run_.model, layout, 0)) == whole) continue;
-      const Candidate& next = all.emplace_back(layout, predict(layout));
+      const Candidate& next = all.emplace_back(Candidate{layout, predict(layout)});
       const bool is_first = result.blocks.layout.plan != divisible_;
       if (plan == divisible_ && (is_first || next.seconds < result.blocks.seconds)) result.blocks = next;
     }

@@ -1,8 +1,0 @@
-cmake_minimum_required(VERSION 3.25)
-project(stranger LANGUAGES CXX)
-add_subdirectory(${TUTTI} tutti)
-add_executable(stranger ${EXAMPLE})
-target_link_libraries(stranger PRIVATE tutti::tutti)
-if(TARGET tutti::tutti AND NOT TARGET tutti_catch_main)
-  message(STATUS "subfolder: no tests, tutti::tutti is there")
-endif()
