@@ -21,7 +21,7 @@ if(NOT TUTTI_CUDA STREQUAL "OFF")
   endif()
 endif()
 if(NOT TUTTI_NCCL STREQUAL "OFF")
-  find_package(NCCL 2 QUIET)
+  find_package(NCCL 2 QUIET MODULE)
   if(NCCL_FOUND AND TUTTI_HAVE_CUDA)
     set(TUTTI_HAVE_NCCL 1)
     set(TUTTI_NCCL_SAYS "yes (header ${NCCL_VERSION}, library loaded at run time)")
@@ -37,7 +37,7 @@ endif()
 # The revision is read when CMake configures, not in each build. That is exact enough to tell builds apart.
 set(TUTTI_REVISION "")
 find_package(Git QUIET)
-if(Git_FOUND)
+if(Git_FOUND AND EXISTS ${PROJECT_SOURCE_DIR}/.git)  # otherwise git could answer for a repository around this folder
   execute_process(COMMAND ${GIT_EXECUTABLE} -C ${PROJECT_SOURCE_DIR} rev-parse --short=12 HEAD
                   OUTPUT_VARIABLE TUTTI_REVISION OUTPUT_STRIP_TRAILING_WHITESPACE ERROR_QUIET)
 endif()

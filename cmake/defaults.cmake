@@ -1,7 +1,18 @@
-# Sets defaults of the whole project. A parent project or the command line may override them.
-if(NOT CMAKE_BUILD_TYPE AND NOT CMAKE_CONFIGURATION_TYPES)
-  set(CMAKE_BUILD_TYPE Release CACHE STRING "Build type" FORCE)
+# Settings for all of tutti. If tutti is a subfolder of another project, they end with its folder.
+if(PROJECT_IS_TOP_LEVEL)
+  if(NOT CMAKE_BUILD_TYPE AND NOT CMAKE_CONFIGURATION_TYPES)
+    set(CMAKE_BUILD_TYPE Release CACHE STRING "Build type" FORCE)
+  endif()
+  set(CMAKE_EXPORT_COMPILE_COMMANDS ON)
+else()
+  # A subfolder inherits these from its parent, whose modules and headers could have the names of ours.
+  set(CMAKE_MODULE_PATH "")
+  set_property(DIRECTORY PROPERTY INCLUDE_DIRECTORIES "")
+  # The parent's -ffast-math would reorder sums, and remove the checks for NaN.
+  add_compile_options(-fno-fast-math)
 endif()
+list(PREPEND CMAKE_MODULE_PATH ${CMAKE_CURRENT_LIST_DIR})
+
 set(CMAKE_CXX_STANDARD 20)
 set(CMAKE_CXX_STANDARD_REQUIRED ON)
 set(CMAKE_CXX_EXTENSIONS OFF)
@@ -9,7 +20,6 @@ set(CMAKE_CXX_SCAN_FOR_MODULES OFF)  # tutti has no modules, and scanning takes 
 set(CMAKE_CXX_VISIBILITY_PRESET hidden)
 set(CMAKE_VISIBILITY_INLINES_HIDDEN ON)
 set(CMAKE_POSITION_INDEPENDENT_CODE ON)
-set(CMAKE_EXPORT_COMPILE_COMMANDS ON)
 # Programs and libtutti find the modules for MPI libraries in their DT_RPATH. The newer DT_RUNPATH would be searched after
 # LD_LIBRARY_PATH, which may contain the modules of another version of tutti.
 set(CMAKE_BUILD_RPATH ${PROJECT_BINARY_DIR})

@@ -1,5 +1,5 @@
 # Defines one precompiled header for nearly all files: fmt, and the headers of the standard library that most files include.
-# Each file still includes what it uses. CONTRIBUTING.md has the options that find missing includes.
+# Each file still includes what it uses. scripts/lint finds missing includes.
 set(TUTTI_PRECOMPILED <algorithm> <array> <atomic> <bit> <chrono> <cmath> <condition_variable> <cstddef> <cstdint> <cstring> <exception>
     <filesystem> <fstream> <functional> <limits> <map> <memory> <mutex> <numeric> <optional> <span> <string> <string_view> <thread>
     <utility> <vector> <fmt/format.h> <fmt/ranges.h>)

@@ -4,3 +4,11 @@ set_tests_properties(consumer PROPERTIES TIMEOUT 240 LABELS consumer ENVIRONMENT
 
 add_test(NAME public_headers COMMAND ${CMAKE_COMMAND} --build ${PROJECT_BINARY_DIR} --target all_verify_interface_header_sets)
 set_tests_properties(public_headers PROPERTIES TIMEOUT 240 LABELS consumer RUN_SERIAL TRUE)
+
+tutti_pytest(consumer.configure builds_test.py -k test_configure)
+set_tests_properties(consumer.configure PROPERTIES TIMEOUT 240 LABELS consumer)
+foreach(case as_a_subfolder without_mpi_and_openssl with_eigen_5)
+  tutti_pytest(consumer.${case} builds_test.py::test_build_${case})
+  set_tests_properties(consumer.${case} PROPERTIES TIMEOUT 3600 LABELS "consumer;long" RUN_SERIAL TRUE SKIP_REGULAR_EXPRESSION "= 1 skipped"
+                       ENVIRONMENT "${TUTTI_MPI_ENVIRONMENT};USUAL_BUILD=${PROJECT_BINARY_DIR}")
+endforeach()

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Tests the installed library. Builds another project with it, through CMake and through pkg-config, and runs both programs
-# on two ranks. Also uses the source as a subfolder of a project.
+# on two ranks.
 # Usage: run.sh BUILD SOURCE WORK LAUNCH…
 set -euo pipefail
 build=$1 source=$2 work=$3
@@ -82,8 +82,4 @@ for file in "$library" "$work"/installed/bin/*; do
   if readelf -d "$file" | grep -E 'NEEDED.*(libcuda|libcudart|libnccl)'; then fail "$file links a CUDA library"; fi
 done
 
-# As a subfolder of another project, tutti must not change its defaults, and must define the same target.
-cmake -S "$source/tests/consumer/subfolder" -B "$work/subfolder" -G Ninja -DTUTTI="$source" -DTUTTI_PARTS=core \
-  -DEXAMPLE="$source/tools/examples/allreduce.cpp" >"$work/subfolder.log"
-grep -q 'subfolder: no tests, tutti::tutti is there' "$work/subfolder.log" || fail "add_subdirectory: $(cat "$work/subfolder.log")"
 echo "consumer: all passed"

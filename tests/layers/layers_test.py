@@ -77,7 +77,7 @@ def test_includes_keep_to_the_layers():
 
 
 def test_the_library_contains_no_part_of_the_trainer():
-    top_layers = re.search(r"tutti_closure\(tutti_library_layers (.*)\)", (ROOT / "cmake/install.cmake").read_text())[1].split()
+    top_layers = re.search(r"tutti_closure\(tutti_library_layers (.*)\)", (ROOT / "cmake/library.cmake").read_text())[1].split()
     library = set().union(*(LAYERS[layer] for layer in top_layers))
     assert library == {layer_of(path) for path in SOURCES if path.startswith(("src/core/", "cuda/"))}
 

@@ -4,7 +4,10 @@ tutti_layer(transport SOURCES descriptor.cpp emulated_link.cpp job.cpp mixed_tra
 foreach(flavour IN LISTS TUTTI_MPI_FLAVOURS)
   set(module tutti_mpi_${flavour})
   add_library(${module} MODULE control_channel.cpp mpi.cpp mpi_collectives.cpp mpi_transport.cpp)
-  set_target_properties(${module} PROPERTIES OUTPUT_NAME tutti-mpi-${flavour} LIBRARY_OUTPUT_DIRECTORY ${PROJECT_BINARY_DIR} DEFINE_SYMBOL "")
+  # The module is loaded by its name, so it gets neither a parent project's postfix nor, thanks to the generator expression,
+  # a folder for each configuration.
+  set_target_properties(${module} PROPERTIES OUTPUT_NAME tutti-mpi-${flavour} DEBUG_POSTFIX "" RELEASE_POSTFIX "" RELWITHDEBINFO_POSTFIX ""
+                        MINSIZEREL_POSTFIX "" LIBRARY_OUTPUT_DIRECTORY $<1:${PROJECT_BINARY_DIR}> DEFINE_SYMBOL "")
   target_link_libraries(${module} PRIVATE tutti_transport tutti_warnings ${TUTTI_MPI_TARGET_${flavour}})
   target_link_options(${module} PRIVATE -Wl,--exclude-libs,ALL)  # export only tutti_start_mpi()
   tutti_precompiled(${module})

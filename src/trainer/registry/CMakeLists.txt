@@ -2,7 +2,7 @@ tutti_layer(registry SOURCES client.cpp connection.cpp merge.cpp registry.cpp se
                  tls_connection.cpp
             LIBRARIES ZLIB::ZLIB)
 # OpenSSL is optional. Without it, a registry accepts clients of the same machine only.
-if(TARGET OpenSSL::SSL)
+if(TUTTI_HAVE_OPENSSL)
   target_link_libraries(tutti_registry PRIVATE OpenSSL::SSL)
 endif()
-target_compile_definitions(tutti_registry PRIVATE TUTTI_HAVE_OPENSSL=$<TARGET_EXISTS:OpenSSL::SSL>)
+target_compile_definitions(tutti_registry PRIVATE TUTTI_HAVE_OPENSSL=${TUTTI_HAVE_OPENSSL})

@@ -1,0 +1,177 @@
+"""Builds tutti in the ways of its users. The tests named `configure` only configure; those named `build` take minutes.
+
+The plain CMake commands of docs/install.md are run with the rest of the documentation."""
+
+import os
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+# CMake takes its defaults from these variables, and the tests are about defaults.
+ENVIRONMENT = {name: value for name, value in os.environ.items() if name not in ("CMAKE_BUILD_TYPE", "CMAKE_EXPORT_COMPILE_COMMANDS")}
+
+
+def run(*command, folder=None, succeeds=True):
+    result = subprocess.run(command, cwd=folder, env=ENVIRONMENT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    assert (result.returncode == 0) == succeeds, result.stdout[-20000:]
+    return result.stdout
+
+
+def configure(source, build, *options, succeeds=True):
+    return run("cmake", "-S", source, "-B", build, "-G", "Ninja", "-DTUTTI_CUDA=OFF", *options, succeeds=succeeds)
+
+
+def cache_of(build):
+    return dict(re.findall(r"^(\w+):\w+=(.*)$", (build / "CMakeCache.txt").read_text(), re.MULTILINE))
+
+
+def commands_of(build, target):
+    return run("ninja", "-C", build, "-t", "commands", target)
+
+
+def write_parent(folder, text):
+    (folder / "CMakeLists.txt").write_text(f"cmake_minimum_required(VERSION 3.25)\nproject(parent CXX)\n{text}\n")
+
+
+ADD_TUTTI = f'add_subdirectory("{ROOT}" tutti)'
+
+
+def test_configure_as_a_subfolder_leaves_the_parent_as_it_was(tmp_path):
+    (tmp_path / "own.cpp").write_text("int main() {}\n")
+    own = """
+        enable_testing()
+        find_package(MPI)
+        add_executable(own own.cpp)
+        target_link_libraries(own PRIVATE $<TARGET_NAME_IF_EXISTS:MPI::MPI_CXX>)
+        add_custom_target(wheel)
+        file(WRITE ${CMAKE_BINARY_DIR}/variables "${CMAKE_MODULE_PATH} ${CMAKE_CXX_STANDARD} ${CMAKE_PROJECT_VERSION}")"""
+    build = tmp_path / "build"
+
+    def configure_parent(text):
+        shutil.rmtree(build, ignore_errors=True)
+        write_parent(tmp_path, text)
+        configure(tmp_path, build)
+        run("cmake", "--install", build, "--prefix", tmp_path / "installed")
+        # Searches may add their results to the cache, as may the C compiler. Everything else of CMake is the parent's.
+        ours = r"CMAKE_(C_|HAVE_|NUMBER_OF_MAKEFILES)"
+        return {
+            "settings": {name: value for name, value in cache_of(build).items() if name.startswith("CMAKE_") and not re.match(ours, name)},
+            "python": [name for name in cache_of(build) if "Python" in name],
+            "commands": commands_of(build, "own"),
+            "variables": (build / "variables").read_text(),
+            "files": {path.name for path in build.iterdir()} - {"tutti"},
+            "tests": run("ctest", "--test-dir", build, "--show-only"),
+            "installed": (tmp_path / "installed").exists(),
+        }
+
+    assert configure_parent(ADD_TUTTI + own) == configure_parent(own)
+
+
+def test_configure_as_a_subfolder_takes_nothing_of_the_parent_for_its_own(tmp_path):
+    (tmp_path / "modules").mkdir()
+    ours = [path.stem for path in (ROOT / "cmake").glob("*.cmake")]
+    for name in [*ours, "FindMPI", "FindThreads", "FindZLIB", "Findfmt", "GNUInstallDirs"]:
+        (tmp_path / "modules" / f"{name}.cmake").write_text(f"message(FATAL_ERROR \"tutti has read the parent's {name}.cmake\")\n")
+    write_parent(
+        tmp_path,
+        f"""
+        find_package(MPI)
+        find_package(OpenSSL)
+        list(APPEND CMAKE_MODULE_PATH ${{CMAKE_SOURCE_DIR}}/modules)
+        include_directories(headers_of_the_parent)
+        add_compile_options(-ffast-math)
+        set(CMAKE_CXX_STANDARD 14)
+        set(TUTTI_MPI OFF)
+        set(TUTTI_OPENSSL OFF)
+        set(TUTTI_INSTALL ON)
+        {ADD_TUTTI}""",
+    )
+    configure(tmp_path, tmp_path / "build")
+    commands = commands_of(tmp_path / "build", "tutti_program")
+    for unwanted in ("headers_of_the_parent", "tutti-mpi", "libssl", "TUTTI_HAVE_OPENSSL=1"):
+        assert unwanted not in commands
+    assert set(re.findall(r"-std=\S+", commands)) == {"-std=c++20"}
+    # The last of these flags wins.
+    assert set(re.findall(r"^.*(-f(?:no-)?fast-math)", commands, re.MULTILINE)) == {"-fno-fast-math"}
+
+
+@pytest.mark.parametrize(("version", "accepted"), [("3.3.9", False), ("5.0.1", True)])
+def test_configure_with_another_eigen(tmp_path, version, accepted):
+    # Like Eigen's own package, this one refuses requests for another major version.
+    (tmp_path / "Eigen3Config.cmake").write_text("add_library(Eigen3::Eigen INTERFACE IMPORTED)\n")
+    (tmp_path / "Eigen3ConfigVersion.cmake").write_text(f"""
+        set(PACKAGE_VERSION {version})
+        if(NOT PACKAGE_FIND_VERSION OR PACKAGE_FIND_VERSION_MAJOR EQUAL {version[0]})
+          set(PACKAGE_VERSION_COMPATIBLE TRUE)
+        endif()""")
+    options = ["-DTUTTI_DEVELOPER=OFF", "-DTUTTI_MPI=OFF", "-DTUTTI_TORCH=OFF", f"-DEigen3_DIR={tmp_path}"]
+    output = configure(ROOT, tmp_path / "build", *options, succeeds=accepted)
+    assert cache_of(tmp_path / "build")["Eigen3_DIR"] == str(tmp_path)
+    assert ("needs Eigen 3.4 or later" in output) != accepted
+
+
+def test_build_as_a_subfolder(tmp_path):
+    (tmp_path / "asserts.cpp").write_text("#ifdef NDEBUG\n#error the parent has lost its assertions\n#endif\n")
+    write_parent(
+        tmp_path,
+        f"""
+        set(BUILD_SHARED_LIBS ON)
+        set(CMAKE_DEBUG_POSTFIX d)
+        set(CMAKE_LIBRARY_OUTPUT_DIRECTORY ${{CMAKE_BINARY_DIR}}/lib)
+        set(TUTTI_PARTS core)
+        {ADD_TUTTI}
+        add_executable(average "{ROOT}/tools/examples/allreduce.cpp" asserts.cpp)
+        target_link_libraries(average PRIVATE tutti::tutti)""",
+    )
+    build = tmp_path / "build"
+    configure(tmp_path, build, "-DCMAKE_BUILD_TYPE=Debug", "-DCMAKE_CXX_FLAGS_DEBUG=-O0", "-DCMAKE_UNITY_BUILD=ON", "-DTUTTI_SIMD=native")
+    run("cmake", "--build", build, "--target", "average")
+    assert "average over 2 ranks: 0.5" in run(ROOT / "scripts/run-mpi", "2", build / "average")
+
+
+def eigen_5():
+    """Returns the folder of Eigen 5's CMake package, which Debian 12 does not have."""
+    prefix = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tutti/eigen5"
+    package = prefix / "share/eigen3/cmake"
+    if not package.exists():
+        conda = shutil.which("micromamba") or shutil.which("conda")
+        if not conda:
+            pytest.skip(f"install Eigen 5 into {prefix}, or install micromamba, which gets it from conda-forge")
+        run(conda, "create", "--yes", "--prefix", prefix, "--override-channels", "--channel", "conda-forge", "--no-deps", "eigen=5")
+    return package
+
+
+def build_alone(build, *options):
+    """Builds without optimization, and without the precompiled header, so that ccache shares most objects between the tests below."""
+    common = ["-DCMAKE_BUILD_TYPE=None", "-DCMAKE_DISABLE_PRECOMPILE_HEADERS=ON", "-DTUTTI_SIMD=native", "-DTUTTI_TORCH=OFF"]
+    configure(ROOT, build, "-DTUTTI_DEVELOPER=OFF", *common, *options)
+    run("cmake", "--build", build)
+
+
+def train(build, *options):
+    """Trains on two ranks, and returns the hash of the model."""
+    output = run(build / "tutti", "train", "--ranks", "2", "--output-dir", "", *options, folder=build)
+    return re.search(r"bit-identical on 2 ranks, hash (\w+)", output)[1]
+
+
+def usual_build():
+    return Path(os.environ.get("USUAL_BUILD") or ROOT / "build").resolve()
+
+
+def test_build_without_mpi_and_openssl(tmp_path):
+    build_alone(tmp_path, "-DTUTTI_MPI=OFF", "-DTUTTI_OPENSSL=OFF")
+    assert not list(tmp_path.glob("libtutti-mpi*"))
+    assert not re.search(r"libmpi|libssl", run("ldd", tmp_path / "tutti", tmp_path / "libtutti.so"))
+    assert train(tmp_path, "--steps", "20") == train(usual_build(), "--steps", "20")
+
+
+def test_build_with_eigen_5(tmp_path):
+    build_alone(tmp_path, f"-DEigen3_DIR={eigen_5()}")
+    assert cache_of(tmp_path)["Eigen3_DIR"] == str(eigen_5())
+    for model in ("32", "lenet", "lstm:8"):
+        options = ("--model", model, "--steps", "5")
+        assert train(tmp_path, *options) == train(usual_build(), *options)
