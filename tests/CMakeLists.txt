@@ -1,4 +1,4 @@
-set(parts support layers base simd schedule transport collectives codecs compressed_allreduce reducer conformance session)
+set(parts support layers lint base simd schedule transport collectives codecs compressed_allreduce reducer conformance session)
 if(TUTTI_PARTS STREQUAL "all")
   list(APPEND parts sync partial_collectives bench model parallel data feed registry bits fakes simt)
 endif()

@@ -1,0 +1,80 @@
+"""Tests that scripts/lint finds faults, and looks for them in the right files, in a small project with tutti's settings."""
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+FILES = {
+    "CMakeLists.txt": """cmake_minimum_required(VERSION 3.25)
+        project(small CXX)
+        set(CMAKE_EXPORT_COMPILE_COMMANDS ON)
+        add_library(small one.cpp two.cpp)""",
+    "low.hpp": "#include <cstddef>\n",
+    "high.hpp": '#include "low.hpp"\n',
+    "one.cpp": '#include "high.hpp"\nstd::size_t one = 1;\n',
+    "two.cpp": "int two = 2;\n",
+}
+
+
+def git(*arguments):
+    subprocess.run(["git", "-c", "user.name=test", "-c", "user.email=test@localhost", *arguments], check=True)
+
+
+def commit(files):
+    for name, text in files.items():
+        Path(name).write_text(text)
+    git("add", "--all")
+    git("commit", "--quiet", "--message", "A change")
+
+
+def lint(*options, **environment):
+    result = subprocess.run(["scripts/lint", *options], env=os.environ | environment, capture_output=True, text=True)
+    if "is not installed" in result.stderr:
+        pytest.skip(result.stderr)
+    assert result.returncode == ("FAILED" in result.stdout), result.stdout + result.stderr
+    return result.stdout
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in [name for name in os.environ if name.startswith(("GIT_", "LINT_"))]:
+        monkeypatch.delenv(name)
+    os.mkdir("scripts")
+    for name in ("scripts/lint", ".clang-format", ".clang-tidy", ".gitignore", "CMakePresets.json", "ruff.toml"):
+        shutil.copy(ROOT / name, name)
+    git("init", "--quiet", "--initial-branch", "main")
+    commit(FILES)
+
+
+def test_each_tool_finds_its_fault():
+    assert "FAILED" not in lint()
+    Path("two.cpp").write_text("double half(int x)  { return x / 2; }\n")
+    Path("notes.md").write_text("rec" + "ieve\n")
+    Path("script").write_text("#!/bin/sh\nrm $1\n")
+    Path("script.py").write_text("print(undefined)\n")
+    output = lint()
+    for check in ("clang-format", "codespell", "shellcheck", "ruff", "clang-tidy two.cpp"):
+        assert f"FAILED: {check}" in output
+
+
+def test_indirect_users_of_a_changed_header_are_compiled():
+    Path("low.hpp").write_text("")
+    assert "FAILED: compile one.cpp" in lint("--only", "compile")
+
+
+def test_what_counts_as_changed():
+    commit({"two.cpp": "std::size_t two = 2;\n"})
+    commit({"notes.md": "The fault is no longer in the last commit.\n"})
+    assert "FAILED: compile two.cpp" in lint("--only", "compile")
+
+    git("switch", "--quiet", "--create", "branch")
+    commit({"one.cpp": "int one = 1;\n"})
+    assert "1 checks passed, 0 failed" in lint("--only", "compile")
+    assert "FAILED: compile two.cpp" in lint("--only", "compile", LINT_BASE="HEAD~3")
+    assert "FAILED: compile two.cpp" in lint("--only", "compile", "--all")
+    assert "no time was left for 1 checks" in lint("--only", "compile", "--seconds", "0")
