@@ -1,96 +1,79 @@
 #!/usr/bin/env bash
-# Tests the pages of the documentation: runs all commands in them, compares outputs and sources, and checks links.
-# Usage: pages_test.sh SOURCE BUILD [--update] [PAGE]…   PAGE is relative to SOURCE; without one, all pages are tested.
+# Tests the pages of the documentation: runs the commands in them, compares outputs and sources, and checks links.
+# Usage: pages_test.sh SOURCE BUILD [--update | --kind KIND] [PAGE]…   PAGE is relative to SOURCE; without one, all pages are tested.
 #
-# The word after the language of a code block says what the block is. Readers do not see it.
+# The words after the language of a code block say what the block is. Readers do not see them.
 #   ```sh              commands: the block must end with exit status 0, in a copy of the source folder
+#   ```sh KIND [SED]   commands that run with --kind KIND instead, in a long test. places.sh prepares what they need:
+#                        long      time, root, PyTorch or Fashion-MNIST
+#                        cluster   several hosts and Slurm. Lines that end with "# on HOST" run there, at the same time
+#                        build     a fresh clone, since they build or test it
+#                        gpu       a GPU; the test is skipped without one
+#                      The sed script shortens a measurement that would take many minutes, by fewer seeds or steps.
 #   ```text COMMAND    the output of the command: must be equal. With --update it is written into the page instead
 #   ```cpp FILE        a file (also cmake and others): must be equal if the project has it; otherwise it is written for later blocks
 #   ```text            a sample, which is not compared
 # Complete commands in a sentence or a table, such as `build/tutti info`, are run as well.
-# Commands that cannot run in a test are listed here, with the reason. Patterns are those of the shell.
-not_run=(
-  "scripts/demo*                       | builds everything; CI does it"
-  "scripts/build*                      | builds everything; CI does it"
-  "scripts/setup*                      | installs packages"
-  "cmake *build-all*                   | builds everything"
-  "scripts/test*                       | runs this test"
-  "tests/docs/pages_test.sh *          | runs this test"
-  ".ci/run*                            | runs this test"
-  "scripts/format*                     | changes the source; the tidy test runs it with --check"
-  "sbatch *                            | needs Slurm; slurm_test.sh tests the scripts"
-  "srun *                              | needs Slurm"
-  "mpirun --hostfile *                 | needs several machines; hosts_test.sh tests it"
-  "torchrun --nnodes *                 | needs several machines; hosts_test.sh tests its variables"
-  "*bridges/torch/example.py           | needs PyTorch; bridges/torch/tests runs it"
-  "cmake *Python_EXECUTABLE*           | needs PyTorch"
-  "*/libtorch*                         | needs PyTorch; tests/tools and tests/consumer run it"
-  "cmake --build build-digits          | needs PyTorch"
-  "cmake --build build --target wheel  | needs PyTorch; wheel_test.sh installs the wheel"
-  "pip install build/dist/*            | needs PyTorch; wheel_test.sh installs the wheel"
-  "mkdir -p build-fuzz/*               | needs Clang and ten minutes"
-  "tests/hosts/hosts.sh *              | needs root; hosts_test.sh tests it"
-  "tests/gpu/run                       | needs a GPU"
-  "*--data fashion-mnist*              | needs a data set that is not installed everywhere"
-  "scripts/compare --ranks 8 *         | measures for an hour or more"
-  "scripts/compare --ranks 4 --links * | measures for an hour or more"
-  "scripts/compare *--links 10gbit *   | measures for an hour or more"
-)
-block_limit=60  # seconds
-
 set -uo pipefail
-source=$1 build=$2
+source=$(realpath "$1") build=$(realpath "$2")
 shift 2
-update=0
-if [ "${1:-}" = --update ]; then update=1; shift; fi
+update=0 kind=quick
+case "${1:-}" in
+  --update) update=1; shift ;;
+  --kind) kind=$2; shift 2 ;;
+esac
+cd "$source" || exit 2
 pages=("$@")
-if [ ${#pages[@]} = 0 ]; then
-  cd "$source" || exit 2
-  pages=(README.md ARCHITECTURE.md CONTRIBUTING.md CHANGELOG.md docs/*.md)
-fi
+if [ ${#pages[@]} = 0 ]; then pages=(README.md ARCHITECTURE.md CONTRIBUTING.md CHANGELOG.md docs/*.md); fi
 
-# The copy consists of links to the source folder. New files of the commands are written beside the links.
 work=$(mktemp -d)
-trap 'rm -rf "$work"' EXIT
-for entry in CMakeLists.txt CMakePresets.json bridges cmake cuda docs include scripts src tests tools; do ln -s "$source/$entry" "$work/"; done
-mkdir "$work/build" "$work/.home"
-ln -s "$build"/* "$work/build/"
+clean_up=()
+finish() {
+  local step
+  for step in "${clean_up[@]}"; do $step; done
+  rm -rf "$work"
+}
+trap finish EXIT
+cp -a .ci .clang-* .codespellrc .gitignore .pre-commit-config.yaml .shellcheckrc ./*.md CMakeLists.txt CMakePresets.json LICENSE ruff.toml \
+  bridges cmake cuda docs include scripts src tests tools "$work/" || exit 2
 cd "$work" || exit 2
-export HOME=$work/.home XDG_CACHE_HOME=$work/.home/cache
+mkdir .bin .home
+printf '/%s\n' .bin .home .venv .log .updated >>.gitignore
+cache=$work/.home/cache
+# shellcheck source=tests/docs/places.sh
+source "$source/tests/docs/places.sh"
+is_kind() { declare -F "prepare_$1" >/dev/null; }
+is_kind "$kind" || { echo "unknown kind '$kind'; the head of $0 lists the kinds"; exit 2; }
+"prepare_$kind"
+export HOME=$work/.home XDG_CACHE_HOME=$cache PATH=$work/.bin:$PATH
 export OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1
 unset TUTTI_TUNING_FILE TUTTI_BUILD SLURM_JOB_ID
 
 failed=0 commands=0 outputs=0
 complain() { failed=$((failed + 1)); printf 'FAILED: %s\n' "$*"; }
 
-used=" "
-# excluded LINE: whether the list above contains this command.
-excluded() {
-  local command=${1%%  #*} i pattern
-  for i in "${!not_run[@]}"; do
-    pattern=${not_run[i]%%|*}
-    pattern=${pattern%"${pattern##*[! ]}"}
-    # shellcheck disable=SC2053  # a pattern
-    if [[ $command == $pattern ]]; then used+="$i "; return 0; fi
-  done
-  return 1
-}
-
-# run_block PLACE TEXT: runs the commands of a block that are not excluded.
+# run_block PLACE TEXT [KIND [SED]]: runs the commands of a block, if they are of the kind that is being tested.
 run_block() {
-  local line script='' rest=0 status begin=$SECONDS
-  while IFS= read -r line; do
-    if excluded "$line"; then continue; fi
-    script+=$line$'\n'
-    if [[ $line =~ ^[^#] ]]; then rest=1; fi
-  done <<<"$2"
-  [ $rest = 1 ] || return 0
+  local script=$2 status begin=$SECONDS
+  is_kind "${3:-quick}" || complain "$1: unknown kind '$3'"
+  if [ -n "${4:-}" ]; then
+    if ! script=$(sed "$4" <<<"$2") || [ "$script" = "$2" ]; then complain "$1: '$4' does not shorten the commands"; return; fi
+  fi
+  [ "${3:-quick}" = "$kind" ] || return 0
+  if [ "$kind" = cluster ]; then
+    # shellcheck disable=SC2016  # expanded in the block
+    script=$(sed -E 's/^(.*)# on (\w+)$/ssh \2 \1 \& started+=($!)/' <<<"$script")$'\n''for job in "${started[@]}"; do wait "$job"; done'
+  fi
+  # This page asks its readers to activate their environment. Earlier pages have configured the build without it.
+  if [ "$kind" = build ] && [[ $1 == docs/pytorch.md:* ]]; then script=$'source .venv/bin/activate\n'$script; fi
   commands=$((commands + 1))
-  timeout --kill-after=5 "$block_limit" bash -euo pipefail -c "trap 'echo \"exit status \$? of: \$BASH_COMMAND\"' ERR"$'\n'"$script" \
-    </dev/null >"$work/.log" 2>&1
+  timeout --kill-after=5 "$block_limit" "${launcher[@]}" \
+    bash -euo pipefail -c "trap 'echo \"exit status \$? of: \$BASH_COMMAND\"' ERR"$'\n'"$script" </dev/null >"$work/.log" 2>&1
   status=$?
   if [ $status = 124 ]; then complain "$1: not complete after $block_limit s"; elif [ $status != 0 ]; then complain "$1: exit status $status"; fi
-  if [ $status != 0 ]; then printf '%s---- output:\n' "$script"; tail -n 40 "$work/.log"; fi
+  # The output of Slurm jobs is in files.
+  if [ $status != 0 ]; then printf '%s\n---- output:\n' "$script"; tail -n 40 "$work/.log" ./*.out 2>/dev/null; fi
+  rm -f ./*.out
   echo "$1: $((SECONDS - begin)) s"
 }
 
@@ -104,7 +87,7 @@ compare() {
 
 # test_blocks PAGE: handles the code blocks in order. Also writes the page, with the outputs that were found, to .updated.
 test_blocks() {
-  local page=$1 line language='' argument='' text='' place='' number=0 found
+  local page=$1 line language='' argument='' text='' place='' number=0 found needs shorten
   : >.updated
   while IFS= read -r line || [ -n "$line" ]; do
     number=$((number + 1))
@@ -120,8 +103,11 @@ test_blocks() {
     text=${text%$'\n'}
     found=$text
     case "$language:$argument" in
-      sh:*) run_block "$place" "$text" ;;
+      sh:*)
+        read -r needs shorten <<<"$argument"
+        run_block "$place" "$text" "$needs" "$shorten" ;;
       text:?*)
+        [ "$kind" = quick ] || { language=''; continue; }
         found=$(timeout --kill-after=5 "$block_limit" bash -c "$argument" 2>&1 </dev/null | sed 's/ *$//')
         if [ $update = 0 ]; then compare "$place" "$argument" "$text" "$found"; fi ;;
       text:) ;;
@@ -177,8 +163,5 @@ for page in "${pages[@]}"; do
   test_blocks "$page"
   test_inline "$page"
 done
-if [ $# = 0 ]; then
-  for i in "${!not_run[@]}"; do [[ $used == *" $i "* ]] || complain "no page contains '${not_run[i]%% *}…': remove it from the list"; done
-fi
 echo "documentation: ${#pages[@]} pages, $commands blocks of commands, $outputs outputs and files compared, $failed failed, $SECONDS s"
 [ $failed = 0 ]

@@ -20,54 +20,12 @@ check() {
   failed=1
 }
 
-start_slurm() {
-  local host
-  host=$(hostname -s)
-  mkdir "$work/state" "$work/spool" "$work/log" "$work/munge" "$work/munge/private"
-  head -c 1024 /dev/urandom >"$work/munge/private/key"
-  chown -R munge: "$work/munge"
-  chmod 700 "$work/munge/private"
-  chmod 400 "$work/munge/private/key"
-  runuser -u munge -- munged --key-file "$work/munge/private/key" --socket "$work/munge/socket" --pid-file "$work/munge/pid" \
-    --log-file "$work/munge/private/log" --seed-file "$work/munge/private/seed" || return
-  cat >"$work/slurm.conf" <<TEXT
-ClusterName=test
-SlurmctldHost=$host(127.0.0.1)
-SlurmctldPort=$((20000 + $$ % 10000))
-SlurmdPort=$((30001 + $$ % 10000))
-SlurmUser=root
-AuthInfo=socket=$work/munge/socket
-StateSaveLocation=$work/state
-SlurmdSpoolDir=$work/spool
-SlurmctldPidFile=$work/slurmctld.pid
-SlurmdPidFile=$work/slurmd.pid
-SlurmctldLogFile=$work/log/slurmctld
-SlurmdLogFile=$work/log/slurmd
-ProctrackType=proctrack/linuxproc
-TaskPlugin=task/none
-SelectType=select/cons_tres
-SelectTypeParameters=CR_CPU
-SlurmdParameters=config_overrides
-NodeName=$host NodeAddr=127.0.0.1 CPUs=4
-PartitionName=all Nodes=ALL Default=YES
-TEXT
-  export SLURM_CONF=$work/slurm.conf
-  slurmctld -f "$SLURM_CONF" && slurmd -f "$SLURM_CONF"
-  for _ in {1..50}; do timeout 5 sinfo -h -o %T 2>/dev/null | grep -q idle && return; sleep 0.2; done
-  return 1
-}
-
-stop_slurm() {
-  timeout 10 scancel --user=root 2>/dev/null
-  for _ in {1..100}; do [ -n "$(timeout 5 squeue -h 2>/dev/null)" ] || break; sleep 0.1; done
-  for file in "$work"/*.pid "$work/munge/pid"; do
-    if [ -s "$file" ]; then kill "$(cat "$file")"; fi
-  done
-  sleep 0.5
-  rm -rf "$work"
-}
-trap stop_slurm EXIT
-start_slurm
+# shellcheck source=tests/slurm/slurm.sh
+source "$source/tests/slurm/slurm.sh"
+on_host() { "${@:2}"; }
+address_of() { echo 127.0.0.1; }
+trap 'stop_slurm; rm -rf "$work"' EXIT
+start_slurm "$work" "$(hostname -s)"
 check "Slurm starts" test $? = 0
 [ $failed = 0 ] || exit 1
 

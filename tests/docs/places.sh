@@ -1,0 +1,91 @@
+# Prepares the place that each kind of block needs, for pages_test.sh. It is sourced in the copy of the source.
+# shellcheck shell=bash disable=SC2154,SC2034  # it shares variables with pages_test.sh
+hosts=$source/tests/hosts/hosts.sh
+torch=${XDG_CACHE_HOME:-$HOME/.cache}/tutti/torch
+launcher=()  # comes before the shell that runs a block
+
+skip() { echo "skipped: $*"; exit 77; }
+
+link_build() {
+  mkdir build
+  ln -s "$build"/* build/
+}
+
+need_namespaces() {
+  unshare --net --uts --mount true 2>/dev/null || skip "simulated hosts need root, and a kernel that permits namespaces"
+}
+
+# install_packages OPTIONS…: runs scripts/setup. Other systems than Debian and Ubuntu need these packages beforehand.
+install_packages() {
+  if command -v apt-get >/dev/null; then scripts/setup "$@" || exit 1; fi
+}
+
+prepare_quick() {
+  block_limit=60
+  link_build
+}
+
+prepare_long() {
+  block_limit=1800
+  need_namespaces
+  install_packages --data --torch
+  link_build
+  export PYTHON=$torch/bin/python TUTTI_TEST_HOSTS=tutti-d
+  clean_up+=("$hosts down")
+}
+
+prepare_gpu() {
+  block_limit=3600
+  nvidia-smi -L 2>/dev/null | grep -q GPU || skip "this machine has no GPU"
+}
+
+# Four hosts node1 to node4 with Slurm and ssh, and the file `hosts` for mpirun. Blocks run on node1.
+prepare_cluster() {
+  block_limit=1800
+  need_namespaces
+  if ip netns list | grep -qE '^node([0-9]+|sw)\b'; then echo "network namespaces named node… exist already"; exit 1; fi
+  install_packages --data --slurm --torch
+  link_build
+  export TUTTI_TEST_HOSTS=node
+  clean_up+=("$hosts down")
+  "$hosts" up 4 10gbit || exit 1
+  printf 'node%s slots=2\n' 1 2 3 4 >hosts
+  printf '#!/bin/sh\nexec "%s" _agent "$@"\n' "$hosts" >.bin/ssh
+  chmod +x .bin/ssh
+  export PATH=$PATH:$torch/bin SBATCH_WAIT=1  # sbatch then ends with the job, and with its exit status
+  launcher=("$hosts" _enter node1)
+
+  # shellcheck source=tests/slurm/slurm.sh
+  source "$source/tests/slurm/slurm.sh"
+  chmod 755 .  # for the user munge
+  clean_up=(stop_slurm "${clean_up[@]}")
+  start_slurm "$work/.slurm" node{1..4} || { echo "Slurm does not start:"; tail -n 20 .slurm/log/*; exit 1; }
+}
+on_host() { "$hosts" _enter "$@"; }
+address_of() { echo "10.78.0.${1#node}"; }
+
+# A fresh clone, in which nothing is built.
+prepare_build() {
+  block_limit=14400
+  install_packages --torch --lint
+  git init -q -b main && git add -A && git -c user.name=test -c user.email=test@localhost commit -q -m "The source" || exit 1
+
+  # These blocks call scripts/test and .ci/run, whose tests include this one. So they configure, build and select tests as
+  # usual, but of the selected tests ctest runs only the first.
+  cat >.bin/ctest <<TEXT
+#!/usr/bin/env bash
+first=\$("$(command -v ctest)" "\$@" --show-only | sed -n 's/^ *Test *#[0-9]*: //p' | head -n 1)
+exec "$(command -v ctest)" "\$@" -R "^\$first\\\$"
+TEXT
+  chmod +x .bin/ctest
+
+  # The reader's environment with PyTorch. It refers to the packages of scripts/setup, so that pip does not change those.
+  "$torch/bin/python" -m venv .venv || exit 1
+  echo "$torch"/lib/python*/site-packages >"$(echo .venv/lib/python*/site-packages)/torch.pth"
+  sed "1s|.*|#!$work/.venv/bin/python|" "$torch/bin/torchrun" >.venv/bin/torchrun
+  chmod +x .venv/bin/torchrun
+
+  # HOME is about to change, but ccache, pip and scripts/setup should keep their files.
+  export XDG_CONFIG_HOME=${XDG_CONFIG_HOME:-$HOME/.config}
+  cache=${XDG_CACHE_HOME:-$HOME/.cache}
+}
