@@ -36,6 +36,7 @@ TUTTI_DEVICE T widened(Stored<type> stored) {
 template <class T>
 TUTTI_DEVICE T canonical_nan(T value) {
   if constexpr (std::is_floating_point_v<T>)
+    // NOLINTNEXTLINE(misc-redundant-expression): the test for NaN
     return value == value ? value : std::numeric_limits<T>::quiet_NaN();
   return value;
 }
@@ -62,6 +63,7 @@ TUTTI_DEVICE bool is_negative(T value) {
 template <bool smallest, class T>
 TUTTI_DEVICE T extreme(T a, T b) {
   if constexpr (std::is_floating_point_v<T>) {
+    // NOLINTNEXTLINE(misc-redundant-expression): the test for NaN
     if (a != a || b != b) return std::numeric_limits<T>::quiet_NaN();
     if (a == b) return is_negative(a) == smallest ? a : b;
   }

@@ -33,9 +33,7 @@ class LimitedFactory final : public transport::SharedMemoryFactory {
 }  // namespace
 
 TEST_CASE("the backend follows from the nodes of the ranks") {
-  for (const auto& [nodes, backend, shared] : {std::tuple{std::vector<std::int32_t>{7, 7, 7, 7}, "shm", true},
-                                               {{7, 7, 3, 3}, "hierarchical", false},
-                                               {{0, 1, 2, 3}, "p2p", false}}) {
+  const auto check = [](const std::vector<std::int32_t>& nodes, std::string_view backend, bool shared) {
     run_local(4, {.shared_memory = true, .nodes = nodes}, [&](Communicator& world) {
       CommunicatorState& state = world.state();
       base::require(state.topology().sizes == topology_of(nodes).sizes, "another topology");
@@ -43,7 +41,10 @@ TEST_CASE("the backend follows from the nodes of the ranks") {
       const auto selected = state.selector().select({.count = 100}).choice.backend;
       base::require(selected == backend, "the backend is {}", selected);
     });
-  }
+  };
+  check({7, 7, 7, 7}, "shm", true);
+  check({7, 7, 3, 3}, "hierarchical", false);
+  check({0, 1, 2, 3}, "p2p", false);
 }
 
 TEST_CASE("ranks use messages if one node cannot share memory") {

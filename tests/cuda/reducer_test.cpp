@@ -95,7 +95,7 @@ TEST_CASE("a bucket of many parameters needs few kernel launches") {
     for (const bool nccl : {false, true}) {
       INFO(codec << (nccl ? ", NCCL" : ", no NCCL"));
       fakes::Setup setup(2, nccl, 3);
-      run_local(2, setup.options, [&](Communicator& world) {
+      run_local(2, setup.options, [&, codec = codec, expected = expected](Communicator& world) {
         Plan plan{.codec = codec};
         for (std::size_t i = 0; i < 40; ++i) plan.counts.push_back(i % 2 == 0 ? 7 : 100 + i);
         const cuda::StreamHandle stream(setup.devices[static_cast<std::size_t>(world.rank())]);

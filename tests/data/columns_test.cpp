@@ -1,5 +1,7 @@
 #include "data/columns.hpp"
 
+#include <fmt/format.h>
+
 #include <string>
 #include <vector>
 

@@ -53,7 +53,7 @@ def project(tmp_path, monkeypatch):
 
 def test_each_tool_finds_its_fault():
     assert "FAILED" not in lint()
-    Path("two.cpp").write_text("double half(int x)  { return x / 2; }\n")
+    Path("two.cpp").write_text("bool same(int x)  { return x == x; }\n")
     Path("notes.md").write_text("rec" + "ieve\n")
     Path("script").write_text("#!/bin/sh\nrm $1\n")
     Path("script.py").write_text("print(undefined)\n")

@@ -13,7 +13,7 @@ using namespace tutti::model;
 
 namespace {
 
-constexpr SampleSizes text{.features = 6, .outputs = 5, .labels = 6};
+const SampleSizes text{.features = 6, .outputs = 5, .labels = 6};
 
 /// Returns the outputs for one text of six characters, with initial parameters.
 std::vector<float> outputs_for(const std::vector<float>& characters) {

@@ -13,7 +13,7 @@ using namespace tutti::model;
 
 namespace {
 
-constexpr SampleSizes words{.features = 3, .outputs = 8, .words = true};
+const SampleSizes words{.features = 3, .outputs = 8, .words = true};
 
 /// Three samples of three words and a label.
 const std::vector<double> samples{0, 7, 2, 5, 1, 1, 1, 0, 7, 3, 6, 5};

@@ -1,5 +1,7 @@
 #include "parallel/mesh.hpp"
 
+#include <fmt/format.h>
+
 #include <algorithm>
 #include <cmath>
 #include <string>
@@ -20,8 +22,8 @@ namespace {
 
 constexpr std::size_t batch = 7;  ///< number of samples; ranks have different numbers of them
 
-constexpr model::SampleSizes words{.features = 3, .outputs = 24, .words = true};
-constexpr model::SampleSizes images{.features = 144, .outputs = 10, .height = 12, .width = 12};
+const model::SampleSizes words{.features = 3, .outputs = 24, .words = true};
+const model::SampleSizes images{.features = 144, .outputs = 10, .height = 12, .width = 12};
 
 std::vector<double> random_values(std::size_t count, std::uint64_t seed) {
   base::Random random(seed);

@@ -8,7 +8,7 @@ using namespace tutti::parallel;
 
 namespace {
 
-constexpr model::SampleSizes digits{.features = 64, .outputs = 10};
+const model::SampleSizes digits{.features = 64, .outputs = 10};
 
 }  // namespace
 

@@ -115,7 +115,8 @@ TEST_CASE(
       const Server server(registry, {.secret_file = secrets.right});
       Client first({.address = server.address(), .secret_file = secrets.right});
       first.join(identity, parameters);
-      const Proxy proxy(server.address(), [&](bool from, std::size_t index) {
+      const Proxy proxy(server.address(), [action = action, from_client = from_client, record = record](
+                                              bool from, std::size_t index) {
         return from == from_client && index == record ? action : Action::pass;
       });
       Client client({.address = proxy.address(), .secret_file = secrets.right, .name = "victim"});

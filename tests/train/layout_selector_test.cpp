@@ -73,7 +73,8 @@ TEST_CASE("a model moves to another placement without a change") {
     const auto first = placed("tensor:grid=2x2");
     const auto second = placed("tensor:grid=4x1:plan=dbb");
     replica.create_model(memory, first.get());
-    for (float& value : replica.model().optimizer->state()[0].values) value = 3;
+    const auto state = replica.model().optimizer->state();
+    for (float& value : state[0].values) value = 3;
     const std::uint64_t before = verify_parts(world, *first, replica.model());
     replica.move_model(memory, *first, *second);
     CHECK(verify_parts(world, *second, replica.model()) == before);

@@ -118,8 +118,7 @@ void Augmentation::apply(const Dataset& set, std::uint32_t sample, std::size_t e
     move_x = smooth_noise(set.height, set.width, elastic_, random);
   }
   for (std::size_t i = 0; i < out.size(); ++i) {
-    const std::size_t row = i / set.width;
-    const float y = static_cast<float>(row) - shift_y;
+    const float y = static_cast<float>(i / set.width) - shift_y;
     const float x = static_cast<float>(i % set.width) - shift_x;
     const float from_y = middle_y + cosine * y - sine * x + (elastic_ > 0 ? move_y[i] : 0);
     const float from_x = middle_x + sine * y + cosine * x + (elastic_ > 0 ? move_x[i] : 0);
