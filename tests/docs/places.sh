@@ -61,7 +61,14 @@ prepare_cluster() {
   clean_up=(stop_slurm "${clean_up[@]}")
   start_slurm "$work/.slurm" node{1..4} || { echo "Slurm does not start:"; tail -n 20 .slurm/log/*; exit 1; }
 }
-on_host() { "$hosts" _enter "$@"; }
+
+# Unlike hosts.sh, this keeps /sys, in which slurmd looks for control groups.
+on_host() {
+  # shellcheck disable=SC2016  # expanded inside
+  nsenter --net="/run/netns/$1" unshare --uts --mount \
+    sh -c 'hostname "$0"; mount --bind "/etc/netns/$0/hosts" /etc/hosts; mount -t tmpfs tmpfs /dev/shm; exec "$@"' "$@"
+}
+
 address_of() { echo "10.78.0.${1#node}"; }
 
 # A fresh clone, in which nothing is built.

@@ -37,7 +37,7 @@ PartitionName=all Nodes=ALL Default=YES
 TEXT
   for host in "$@"; do echo "NodeName=$host NodeAddr=$(address_of "$host") CPUs=4"; done >>"$SLURM_CONF"
   on_host "$controller" slurmctld -f "$SLURM_CONF" || return
-  for host in "$@"; do on_host "$host" slurmd -f "$SLURM_CONF" -N "$host" || return; done
+  for host in "$@"; do mkdir "$slurm/spool-$host" && on_host "$host" slurmd -f "$SLURM_CONF" -N "$host" || return; done
   for _ in {1..100}; do
     if [ "$(on_host "$controller" timeout 5 sinfo -h -N -o %T 2>/dev/null | grep -cx idle)" = $# ]; then return; fi
     sleep 0.2
