@@ -24,6 +24,7 @@ SlurmUser=root
 AuthInfo=socket=$slurm/munge/socket
 StateSaveLocation=$slurm/state
 SlurmdSpoolDir=$slurm/spool-%n
+TmpFS=$slurm/spool-%n
 SlurmctldPidFile=$slurm/slurmctld.pid
 SlurmdPidFile=$slurm/slurmd-%n.pid
 SlurmctldLogFile=$slurm/log/slurmctld
