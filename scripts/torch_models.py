@@ -20,7 +20,7 @@ def read_weights(path):
 
 
 def read_samples(data="digits"):
-    """Returns images and labels for training, and for testing. `data` is `digits`, or a folder with the files of MNIST."""
+    """Returns images and labels for training, and for testing. `data` is `digits`, `fashion-mnist`, or a folder with the files of MNIST."""
     if data == "digits":
         with gzip.open(os.path.join(os.path.dirname(__file__), "../tools/data/digits.csv.gz"), "rt") as file:
             rows = torch.tensor([[float(value) for value in row] for row in csv.reader(file)])
@@ -28,6 +28,8 @@ def read_samples(data="digits"):
         test = len(rows) // 5
         x, y = rows[:, :-1].view(-1, 1, 8, 8) / 16, rows[:, -1].long()
         return (x[test:], y[test:]), (x[:test], y[:test])
+    if data == "fashion-mnist":  # where tutti looks for it
+        data = os.path.join(os.environ.get("TUTTI_DATA_DIR", "/usr/share/datasets"), data)
 
     def part(name):
         arrays = []
