@@ -67,7 +67,7 @@ void Backend::shutdown() {
   close();
   const std::shared_ptr<Disagreement> found = group_->disagreement();
   TORCH_CHECK_WITH(DistBackendError, !found || found->is_read.exchange(true),
-                   "tutti: ranks disagreed in an operation that the program did not wait for: ", found->text);
+                   "tutti: an operation failed that the program did not wait for: ", found->text);
 }
 
 Backend::Handle Backend::start(Operation operation, std::function<void(Connection&)> body) {

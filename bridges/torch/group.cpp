@@ -48,19 +48,23 @@ void track(std::vector<std::weak_ptr<T>>& list, const std::shared_ptr<T>& added)
   list.push_back(added);
 }
 
+std::shared_ptr<Disagreement> add_disagreement(const Error& error) {
+  auto disagreement = std::make_shared<Disagreement>();
+  disagreement->text = error.what();
+  Process& process = this_process();
+  const Lock lock(process.mutex);
+  std::erase_if(process.disagreements, [](const auto& each) { return each->is_read.load(); });
+  process.disagreements.push_back(disagreement);
+  return disagreement;
+}
+
 }  // namespace
 
 std::shared_ptr<Disagreement> record_disagreement(const std::exception_ptr& error) {
   try {
     std::rethrow_exception(error);
   } catch (const MismatchError& mismatch) {
-    auto disagreement = std::make_shared<Disagreement>();
-    disagreement->text = mismatch.what();
-    Process& process = this_process();
-    const Lock lock(process.mutex);
-    std::erase_if(process.disagreements, [](const auto& each) { return each->is_read.load(); });
-    process.disagreements.push_back(disagreement);
-    return disagreement;
+    return add_disagreement(mismatch);
   } catch (...) {
     return nullptr;
   }
@@ -155,8 +159,21 @@ std::shared_ptr<Message> Group::start_message(std::string_view call,
 
 std::shared_ptr<Disagreement> Group::record(const std::exception_ptr& error) {
   const Lock lock(mutex_);
-  // After a mismatch, all collectives fail with errors that repeat it. Reading any of them is enough.
-  if (!disagreement_ || disagreement_->is_read) disagreement_ = record_disagreement(error);
+  if (disagreement_ && !disagreement_->is_read) return disagreement_;
+  const auto add = [](const Error& found) {
+    // After a failure, all collectives fail with errors that repeat it. Reading any of them is enough.
+    const bool repeats = std::string_view(found.what()).starts_with("this communicator failed before");
+    return repeats ? nullptr : add_disagreement(found);
+  };
+  try {
+    std::rethrow_exception(error);
+  } catch (const MismatchError& mismatch) {
+    disagreement_ = add(mismatch);
+  } catch (const PeerLostError& lost) {  // also what a rank gets that makes one call more than the others
+    disagreement_ = add(lost);
+  } catch (...) {
+    disagreement_ = nullptr;
+  }
   return disagreement_;
 }
 
@@ -195,7 +212,7 @@ void finish_process() {
   const Lock lock(process.mutex);
   for (const auto& disagreement : process.disagreements) {
     if (disagreement->is_read) continue;
-    std::fprintf(stderr, "tutti: ranks disagreed in an operation that the program did not wait for: %s\n",
+    std::fprintf(stderr, "tutti: an operation failed that the program did not wait for: %s\n",
                  disagreement->text.c_str());
     std::fflush(nullptr);
     _exit(1);

@@ -20,8 +20,8 @@
 /// Everything that threads share. It needs no header of PyTorch, so Clang checks its locks in seconds.
 namespace tutti::pytorch {
 
-/// A MismatchError. If the program never reads it, because it did not wait for the operation, the process
-/// must not end with status 0: see finish_process().
+/// A MismatchError, or a collective in which another rank did not take part. If the program never reads it,
+/// because it did not wait for the operation, the process must not end with status 0: see finish_process().
 struct Disagreement {
   std::string text;
   std::atomic<bool> is_read = false;

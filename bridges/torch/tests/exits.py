@@ -41,6 +41,11 @@ def roots_differ_in_last_call(rank):
     distributed.broadcast(torch.ones(1), rank)
 
 
+def one_call_more(rank):
+    if rank == 0:
+        distributed.all_reduce(torch.ones(1), async_op=True)
+
+
 def message_polled(rank):
     kept.append(distributed.irecv(torch.ones(1), 1 - rank))
     distributed.send(torch.ones(2), 1 - rank)

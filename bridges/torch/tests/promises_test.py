@@ -301,9 +301,10 @@ EXITS = {"handle_dropped": 1, "handle_polled": 1, "future_ignored": 1, "roots_di
 
 
 def test_exit_statuses(tmp_path):
-    result = subprocess.run([sys.executable, pathlib.Path(__file__).with_name("exits.py"), *EXITS], stdout=subprocess.PIPE, check=True,
+    result = subprocess.run([sys.executable, pathlib.Path(__file__).with_name("exits.py"), *EXITS, "one_call_more"],
+                            stdout=subprocess.PIPE, check=True,
                             env={**os.environ, "TMPDIR": str(tmp_path)}, timeout=10 * PATIENCE)
-    assert json.loads(result.stdout) == {name: [status] * 2 for name, status in EXITS.items()}
+    assert json.loads(result.stdout) == {name: [status] * 2 for name, status in EXITS.items()} | {"one_call_more": [1, 0]}
 
 
 def test_exit_status_of_multiprocessing(tmp_path):
