@@ -64,7 +64,9 @@ class DeviceMessages final : public DeviceTransfer {
     return Status::complete;
   }
 
-  std::string waiting_for() const override { return step_ == Step::send ? "" : "waits for the device"; }
+  std::string waiting_for() const override {
+    return step_ == Step::send ? messages_.waiting_for() : "waits for the device";
+  }
 
   void cancel(const std::string& reason) noexcept override { messages_.cancel(reason); }
 

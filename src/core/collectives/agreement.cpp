@@ -29,7 +29,7 @@ class AgreedTask final : public Task {
 
   std::string waiting_for() const override {
     if (task_) return task_->waiting_for();
-    return "waits until all ranks have made this call, and now for " + transport_.describe(sender_);
+    return "waits until all ranks have made this call, and now for " + round_.awaited_peer();
   }
 
   std::vector<Operation*> children() const override {
@@ -52,8 +52,7 @@ class AgreedTask final : public Task {
     const Rank ranks = transport_.size();
     bool moved = round_.advance();
     for (; round_.complete() && distance_ < ranks; distance_ *= 2) {
-      sender_ = (transport_.rank() + ranks - distance_) % ranks;
-      round_.receive(sender_, {});
+      round_.receive((transport_.rank() + ranks - distance_) % ranks, {});
       round_.send((transport_.rank() + distance_) % ranks, {});
       round_.advance();
       moved = true;
@@ -65,7 +64,6 @@ class AgreedTask final : public Task {
   transport::Transport& transport_;
   PeerMessages round_;  ///< the two messages of the current round
   Rank distance_ = 1;   ///< 2^k of the next round
-  Rank sender_ = 0;     ///< the rank from which the current round receives
 };
 
 }  // namespace

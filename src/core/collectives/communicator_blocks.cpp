@@ -103,7 +103,7 @@ class BlockTask final : public Task {
   bool has_checked_peers() const override { return has_started_; }
 
   std::string waiting_for() const override {
-    if (!has_started_) return "waits for the counts of the other ranks";
+    if (!has_started_ && count_messages_) return "waits for the counts of " + count_messages_->awaited_peer();
     return open_.empty() ? "has not started"
                          : "waits for " + detector_.transport().describe(open_.begin()->first);
   }

@@ -16,8 +16,8 @@ PeerMessages::PeerMessages(FailureDetector& detector, std::uint32_t sequence, st
 
 PeerMessages::~PeerMessages() {
   bool free = true;
-  for (const transport::RequestId ticket : open_) {
-    if (!transport_.cancel(ticket)) free = false;
+  for (const Open& message : open_) {
+    if (!transport_.cancel(message.request)) free = false;
   }
   if (free) return;
   for (auto& memory : memory_) transport_.keep_alive(std::move(memory));
@@ -38,13 +38,15 @@ void each_part(std::span<Byte> bytes, std::size_t longest, bool apart, const Pos
 
 void PeerMessages::send(Rank peer, std::span<const std::byte> bytes) {
   each_part(bytes, longest_, on_device_, [&](bool opens, std::span<const std::byte> part) {
-    open_.push_back(transport_.send(peer, tag_, opens ? &signature_ : nullptr, part.data(), part.size()));
+    open_.push_back(
+        {peer, transport_.send(peer, tag_, opens ? &signature_ : nullptr, part.data(), part.size())});
   });
 }
 
 void PeerMessages::receive(Rank peer, std::span<std::byte> bytes) {
   each_part(bytes, longest_, on_device_, [&](bool opens, std::span<std::byte> part) {
-    open_.push_back(transport_.receive(peer, tag_, opens ? &signature_ : nullptr, part.data(), part.size()));
+    open_.push_back(
+        {peer, transport_.receive(peer, tag_, opens ? &signature_ : nullptr, part.data(), part.size())});
   });
 }
 
@@ -53,7 +55,7 @@ bool PeerMessages::advance() {
   // If test() throws, the message stays in the list, and the destructor cancels it.
   const std::size_t before = open_.size();
   for (std::size_t i = 0; i < open_.size();) {
-    if (transport_.test(open_[i]))
+    if (transport_.test(open_[i].request))
       open_.erase(open_.begin() + static_cast<std::ptrdiff_t>(i));
     else
       ++i;

@@ -4,6 +4,7 @@
 #include <cstdint>
 #include <memory>
 #include <span>
+#include <string>
 #include <vector>
 
 #include "base/non_copyable.hpp"
@@ -38,14 +39,24 @@ class PeerMessages : private base::NonCopyable {
 
   bool complete() const { return open_.empty(); }
 
+  /// Describes the peer of the oldest open message, for errors.
+  std::string awaited_peer() const {
+    return complete() ? "no rank" : transport_.describe(open_.front().peer);
+  }
+
  private:
+  struct Open {
+    Rank peer;
+    transport::RequestId request;
+  };
+
   FailureDetector& detector_;
   transport::Transport& transport_;
   transport::Tag tag_;
   transport::Signature signature_;
   std::size_t longest_;
   bool on_device_;
-  std::vector<transport::RequestId> open_;
+  std::vector<Open> open_;
   std::vector<std::shared_ptr<const void>> memory_;
 };
 

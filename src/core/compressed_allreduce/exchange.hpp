@@ -99,7 +99,7 @@ class Transfer : private base::NonCopyable {
   /// Returns Status::complete if the work on the stream has ended. Called after the last exchange.
   virtual collectives::Status finish() { return collectives::Status::complete; }
 
-  /// Describes what it waits for if that is not another rank. Otherwise empty.
+  /// Describes what it waits for. Empty if it only knows that parts of other ranks are missing.
   virtual std::string waiting_for() const { return {}; }
 
   /// Throws if parts can no longer arrive.
@@ -132,6 +132,10 @@ class MessageTransfer final : public Transfer {
   void receive(Rank peer, std::span<std::byte> part) override { messages().receive(peer, part); }
 
   collectives::Status advance() override;
+
+  std::string waiting_for() const override {
+    return messages_ ? "waits for " + messages_->awaited_peer() : "";
+  }
 
   void cancel(const std::string& /*reason*/) noexcept override { messages_.reset(); }
 
