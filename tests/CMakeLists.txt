@@ -18,3 +18,11 @@ endforeach()
 if(TUTTI_PARTS STREQUAL "all" AND TUTTI_SANITIZE MATCHES fuzzer)  # the preset fuzz
   add_subdirectory(fuzz)
 endif()
+
+# Each of these builds a preset beside the sources, in build-PRESET, and runs its tests.
+if(NOT TUTTI_SANITIZE)
+  foreach(preset asan ubsan tsan)
+    add_test(NAME sanitizer.${preset} COMMAND ${PROJECT_SOURCE_DIR}/scripts/test ${preset})
+    set_tests_properties(sanitizer.${preset} PROPERTIES TIMEOUT 5400 LABELS "sanitizer;long" RUN_SERIAL TRUE)
+  endforeach()
+endif()

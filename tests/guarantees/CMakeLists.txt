@@ -1,18 +1,20 @@
 add_executable(guarantees calls.cpp main.cpp messages.cpp paths.cpp promises.cpp random_calls.cpp)
 target_link_libraries(guarantees PRIVATE tutti_session tutti_reducer tutti_fakes tutti_warnings)
 target_compile_options(guarantees PRIVATE ${TUTTI_TEST_OPTIONS})
+add_dependencies(unit_tests guarantees)
 
 set(environment ${TUTTI_MPI_ENVIRONMENT} GUARANTEES=$<TARGET_FILE:guarantees>)
-if(TUTTI_MPI_FLAVOUR)
+# MPI libraries leak and race by themselves, so sanitizers see only the other paths.
+if(TUTTI_MPI_FLAVOUR AND NOT TUTTI_SANITIZE)
   string(TOUPPER ${TUTTI_MPI_FLAVOUR} flavour)
   list(JOIN TUTTI_MPI_FLAGS " " flags)
   list(APPEND environment "GUARANTEES_${flavour}=${MPIEXEC_EXECUTABLE} ${flags}")
 endif()
-if(TUTTI_MPI_FLAVOUR STREQUAL "openmpi" AND TARGET tutti_mpi_mpich AND TUTTI_MPICH_MPIEXEC)
+if(TUTTI_MPI_FLAVOUR STREQUAL "openmpi" AND TARGET tutti_mpi_mpich AND TUTTI_MPICH_MPIEXEC AND NOT TUTTI_SANITIZE)
   list(APPEND environment GUARANTEES_MPICH=${TUTTI_MPICH_MPIEXEC})
 endif()
 
 tutti_pytest(guarantees guarantees_test.py -q)
-set_tests_properties(guarantees PROPERTIES TIMEOUT 900 LABELS guarantees RUN_SERIAL TRUE ENVIRONMENT "${environment}")
+set_tests_properties(guarantees PROPERTIES TIMEOUT 900 LABELS "unit;guarantees" RUN_SERIAL TRUE ENVIRONMENT "${environment}")
 tutti_pytest(guarantees.long guarantees_test.py -q -k test_random_calls)
 set_tests_properties(guarantees.long PROPERTIES TIMEOUT 3600 LABELS "guarantees;long" ENVIRONMENT "${environment};TUTTI_TEST_LONG=1")
