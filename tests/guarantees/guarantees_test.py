@@ -175,7 +175,7 @@ UNWAITED += [("tcp-short", call) for path, promise, call in CELLS if (path, prom
 def test_a_disagreement_that_nobody_waits_for_fails_the_job(path, call):
     require_launcher(path)
     statuses, output = run_job(path, "unwaited", call, seconds=CELL_SECONDS)
-    assert all(status == 1 for status in statuses), output
+    assert all(status in (1, 2) for status in statuses), output  # 2: a slow rank got the error from the call before
     assert "did not wait for its result" in output
 
 
