@@ -3,6 +3,7 @@
 #include <ATen/ATen.h>
 #include <pybind11/pybind11.h>
 
+#include <algorithm>
 #include <optional>
 #include <utility>
 
@@ -35,6 +36,41 @@ void require_pairs(const char* call, const Tensors& all, const Tensors& blocks, 
                     ": expected as many outputs as inputs, and at least one, but the lists have ", all.size(),
                     " and ", blocks.size(), " tensors");
   for (std::size_t i = 0; i < all.size(); ++i) require_blocks(call, all[i], blocks[i], ranks);
+}
+
+/// Where the elements of a dense tensor are. Sizes are checked in the call, but a queued operation reads the
+/// tensor later, and Python can meanwhile assign to `tensor.data` or resize its storage.
+struct Extent {
+  explicit Extent(const at::Tensor& tensor)
+      : data(tensor.storage().data()),
+        capacity(tensor.storage().nbytes()),
+        offset(tensor.storage_offset()),
+        bytes(tensor.nbytes()) {}
+
+  bool operator==(const Extent&) const = default;
+
+  const void* data;
+  std::size_t capacity;
+  std::int64_t offset;
+  std::size_t bytes;
+};
+
+/// Returns a body that first checks that the tensors of the operation are still where they are now.
+std::function<void(Connection&)> guard_extents(const Backend::Operation& operation,
+                                               std::function<void(Connection&)> body) {
+  std::vector<std::pair<at::Tensor, Extent>> extents;
+  for (const Tensors* tensors : {&operation.inputs, &operation.outputs}) {
+    for (const at::Tensor& tensor : *tensors) extents.emplace_back(tensor, Extent(tensor));
+  }
+  return [extents = std::move(extents), body = std::move(body), title = operation.title](Connection& group) {
+    if (std::ranges::all_of(extents, [](const auto& each) { return Extent(each.first) == each.second; }))
+      return body(group);
+    // This tells the other ranks. If this rank only skipped the operation, they would pair it with its next
+    // one.
+    group.allreduce(nullptr, nullptr, 0, DType::u8, Op::max, {.name = "resized tensor"});
+    throw Error(std::string(title) +
+                ": a tensor was resized or replaced before the operation was complete; wait for it first");
+  };
 }
 
 }  // namespace
@@ -76,6 +112,7 @@ Backend::Handle Backend::start(Operation operation, std::function<void(Connectio
     if (operation.writes) {
       for (const at::Tensor& tensor : operation.outputs) require_writable(operation.title, tensor);
     }
+    if (operation.is_async) body = guard_extents(operation, std::move(body));
   }
   auto work = c10::make_intrusive<Work>(group_, rank_, operation.type, name_ + ":" + operation.title,
                                         operation.inputs, std::move(operation.outputs));

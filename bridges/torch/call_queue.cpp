@@ -180,7 +180,11 @@ bool CallQueue::is_blocked(const Call& call) {
   timespec time{};
   clock_gettime(call.cpu_clock_, &time);
   const auto cpu_time = std::chrono::seconds(time.tv_sec) + std::chrono::nanoseconds(time.tv_nsec);
-  if (!progress_ || progress_->cpu_time != cpu_time) progress_ = {.cpu_time = cpu_time, .seen = Clock::now()};
+  // A waiting thread is not quite idle: waits for messages and for other groups poll, as do loops with a
+  // sleep.
+  const bool has_computed =
+      !progress_ || cpu_time - progress_->cpu_time > std::chrono::nanoseconds(blocked_after) / 10;
+  if (has_computed) progress_ = {.cpu_time = cpu_time, .seen = Clock::now()};
   return Clock::now() - progress_->seen >= blocked_after;
 }
 

@@ -171,6 +171,8 @@ std::shared_ptr<Disagreement> Group::record(const std::exception_ptr& error) {
     disagreement_ = add(mismatch);
   } catch (const PeerLostError& lost) {  // also what a rank gets that makes one call more than the others
     disagreement_ = add(lost);
+  } catch (const TimeoutError& timeout) {  // the same, if the others are still running
+    disagreement_ = add(timeout);
   } catch (...) {
     disagreement_ = nullptr;
   }

@@ -94,7 +94,8 @@ class TUTTI_API Work {
 
 /// A group of ranks, as MPI_Comm. All ranks of the group must call the same operations in the same order,
 /// with the same counts, types and options. The functions with the suffix `_async` start the operation and
-/// return a Work; all others block until the result is complete. Several operations may be in flight.
+/// return a Work; all others block until the result is complete. Up to 64 operations may be in flight; a
+/// further call first waits for the oldest.
 ///
 /// **Buffers** may have any alignment and any size, including zero. Input and output are either the same
 /// memory (in place) or do not overlap; otherwise the call throws InvalidArgument. Some ranks may call in
@@ -110,9 +111,9 @@ class TUTTI_API Work {
 /// PeerLostError and TimeoutError are thrown on all ranks by an operation that failed. Afterwards every call
 /// on this communicator throws an error of the same type.
 ///
-/// **fork()**: in a child process, all calls on inherited objects throw Error and their destructors do
-/// nothing, so the parent is not affected. The child can read symmetric memory, but writing to it is a
-/// segmentation fault.
+/// **fork()**: in a child process, all calls that would communicate throw Error, and the destructors of
+/// inherited objects do nothing, so the parent is not affected. The child can read symmetric memory, but
+/// writing to it is a segmentation fault.
 class TUTTI_API Communicator {
  public:
   /// For the implementation of tutti. Programs get a communicator from Session::world() or split().

@@ -128,7 +128,7 @@ class TUTTI_API Reducer {
  public:
   /// One tensor of the model. Functions refer to it by its index in the list given to the constructor.
   struct Parameter {
-    std::string name;       ///< for error messages and checkpoints
+    std::string name;       ///< for errors; save() with a codec needs distinct names
     std::size_t count = 0;  ///< number of elements
     bool compress = true;   ///< if false, this gradient is never compressed, even if there is a codec
     /// Number of rows if the parameter is a matrix, stored row by row; used by codecs such as powersgd. 0 if

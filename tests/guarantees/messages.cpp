@@ -206,6 +206,16 @@ void time_limit(Job& job, Communicator& group, const Call& call) {
 }
 
 void no_loss(Job& job, Communicator& group, const Call& call) {
+  // A message that nobody asks for must not turn up in a later communicator, which may get the same number.
+  for (const bool is_received : {false, true}) {
+    Communicator part = group.split(0);
+    try {
+      if (part.rank() == sender) send(part, payload(8, is_received ? 2 : 1), receiver).wait();
+    } catch (const PeerLostError&) {
+      if (is_received) throw;
+    }
+    if (part.rank() == receiver && is_received) receive_payload(part, 8, 2, "after an unreceived message");
+  }
   call.name == "send" ? send_and_give_up(job, group) : receive_and_give_up(job, group);
 }
 

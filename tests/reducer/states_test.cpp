@@ -376,3 +376,12 @@ TEST_CASE(
     refused(larger, 0, "other parameters", [](ReducerState&) {});
   });
 }
+
+TEST_CASE("a state whose parameters cannot be told apart is refused") {
+  for (const auto& [first, second] : {std::pair("w", "w"), std::pair("", ""), std::pair("a", "b\nc")}) {
+    const auto errors = local_errors(2, {}, [first = first, second = second](Communicator& world) {
+      Reducer(world, {{first, 8}, {second, 8}}, {.codec = "topk"}).save();
+    });
+    for (const std::string& error : errors) CHECK_THAT(error, ContainsSubstring("a name of its own"));
+  }
+}

@@ -53,3 +53,40 @@ TEST_CASE("a message from a process that has ended or left does not come") {
   });
   CHECK(failed == std::vector<Rank>{1});
 }
+
+TEST_CASE("a complete send survives the end of its process, also if the receiver is late and answers first") {
+  for (const std::size_t bytes : {8, 1 << 20}) {
+    const Folder folder;
+    CHECK(failed_processes(2, [&](Rank rank) {
+            const Rendezvous place = in_folder(folder, rank, 2);
+            Communicator group = join(place, {.timeout = 30});
+            const std::vector<std::byte> sent(bytes, std::byte{5});
+            if (rank == 0) {
+              Work work = send(group, sent, 1);
+              // The socket buffers could hold all of it. If the send claims to be complete, it must be safe
+              // to end.
+              if (!work.test()) place.put("ready", "waits");
+              work.wait();
+              place.put("ready", "ends");
+              _exit(0);
+            }
+            place.get("ready");
+            static_cast<void>(send(group, {}, 0, 1));
+            std::vector<std::byte> received(bytes);
+            receive(group, received, 0).wait();
+            return received == sent;
+          }).empty());
+  }
+}
+
+TEST_CASE("a long send completes while its receiver waits in shared memory") {
+  const Folder folder;
+  CHECK(failed_processes(2, [&](Rank rank) {
+          Communicator group = join(in_folder(folder, rank, 2), {.timeout = 30});
+          std::vector<std::byte> data(16 << 20);
+          if (rank == 0) send(group, data, 1).wait();
+          group.barrier();
+          if (rank == 1) receive(group, data, 0).wait();
+          return true;
+        }).empty());
+}

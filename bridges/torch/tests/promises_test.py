@@ -256,6 +256,77 @@ def test_shutdown_delivers_sends(keeps_handle):
     assert run_ranks(2, body, killed=[0])[1]
 
 
+@pytest.mark.parametrize("wait", ["message", "other group", "polling"])
+def test_callback_that_waits_lets_later_operations_pass(wait):
+    attached = PROCESSES.Event()
+
+    def body(rank):
+        other, later = distributed.new_group(), threading.Event()
+        exchanges = {"message": lambda: distributed.send(torch.ones(1), 0) if rank else distributed.recv(torch.zeros(1), 1),
+                     "other group": lambda: distributed.barrier(other), "polling": lambda: wait_until(later.is_set)}
+        if rank == 1:
+            attached.wait(PATIENCE)
+        future = distributed.barrier(async_op=True).get_future().then(lambda _: rank or exchanges[wait]())
+        attached.set()
+        distributed.all_reduce(torch.ones(1))
+        later.set()
+        if rank == 1:
+            exchanges[wait]()
+        future.wait()
+    run_ranks(2, body, limit=PATIENCE)
+
+
+@pytest.mark.parametrize("change", ["data", "storage"])
+def test_tensor_that_shrinks_in_the_queue_is_not_written(change):
+    changed = PROCESSES.Event()
+
+    def body(rank):
+        arena, output = torch.zeros(1000), torch.zeros(200)
+        if rank == 1:
+            changed.wait(PATIENCE)
+        first = distributed.barrier(async_op=True)
+        work = distributed.all_gather_into_tensor(output, torch.ones(100), async_op=True)
+        if rank == 0 and change == "data":
+            output.data = arena[:10]
+        elif rank == 0:
+            output.untyped_storage().resize_(16)
+        changed.set()
+        with pytest.raises(DistBackendError, match="resized tensor"):
+            first.wait()
+            work.wait()
+        assert not arena.any()
+    run_ranks(2, body, limit=PATIENCE)
+
+
+def test_timeout_that_nobody_waited_for_is_raised_at_the_end():
+    finished = PROCESSES.Event()
+
+    def body(rank):
+        group = distributed.new_group()
+        if rank == 1:
+            return finished.wait(PATIENCE)
+        set_timeout(group, 0.05)
+        wait_until(distributed.barrier(group, async_op=True).is_completed)
+        with pytest.raises(DistBackendError, match="did not wait"):
+            distributed.destroy_process_group(group)
+        return finished.set()
+    run_ranks(2, body, limit=PATIENCE)
+
+
+def test_child_cannot_use_the_store_of_its_parent_for_a_new_group():
+    def body(rank):
+        if (child := os.fork() if rank == 0 else None) == 0:
+            signal.alarm(PATIENCE)
+            try:
+                distributed.new_group()
+            except RuntimeError as error:
+                os._exit("fork" not in str(error))
+            os._exit(1)
+        assert child is None or os.waitpid(child, 0)[1] == 0
+        distributed.barrier(distributed.new_group())
+    run_ranks(2, body, limit=PATIENCE)
+
+
 def test_shutdown_ends_the_calls_of_other_threads():
     def body(rank):
         group = distributed.new_group()
@@ -307,9 +378,12 @@ def test_exit_statuses(tmp_path):
     assert json.loads(result.stdout) == {name: [status] * 2 for name, status in EXITS.items()} | {"one_call_more": [1, 0]}
 
 
-def test_exit_status_of_multiprocessing(tmp_path):
+@pytest.mark.parametrize("has_thread", [False, True])
+def test_exit_status_of_multiprocessing(tmp_path, has_thread):
     def body(rank):
         join(tmp_path, rank, 2)
+        if has_thread:
+            threading.Thread(target=threading.main_thread().join).start()
         distributed.all_reduce(torch.ones(1 + rank), async_op=True)
     ranks = [PROCESSES.Process(target=body, args=(rank,), daemon=True) for rank in range(2)]
     for process in ranks:

@@ -198,9 +198,15 @@ void Mailbox::wait_for_all(Seconds patience) {
 
 /// Takes the messages that have arrived, and gives them to the receives that wait.
 void Mailbox::collect() {
-  while (auto message = detector_.transport().take_message()) {
-    unmatched_.emplace(arrivals_++, std::move(*message));
-    must_match_ = true;
+  transport::Transport& transport = detector_.transport();
+  try {
+    while (auto message = transport.take_message()) {
+      unmatched_.emplace(arrivals_++, std::move(*message));
+      must_match_ = true;
+    }
+  } catch (const std::bad_alloc&) {
+    base::fail<SystemError>("{} has no memory for a message that is arriving; free some, and receive again",
+                            transport.describe(transport.rank()));
   }
   if (!std::exchange(must_match_, false) || unmatched_.empty()) return;
   for (Request* request : waiting_) match(*request);

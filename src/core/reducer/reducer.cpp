@@ -1,6 +1,7 @@
 #include "tutti/reducer.hpp"
 
 #include <algorithm>
+#include <set>
 #include <string_view>
 #include <utility>
 #include <vector>
@@ -244,11 +245,13 @@ class Reducer::Impl {
 
   ReducerState save() {
     require_between_steps("save");
+    require_distinct_names("save");
     return states_.save(step_);
   }
 
   void restore(const ReducerState& given) {
     require_between_steps("restore");
+    require_distinct_names("restore");
     const std::optional<ReducerState> received = states_.agree_on(given);
     const ReducerState& state = received ? *received : given;
     step_ = state.step;
@@ -398,6 +401,18 @@ class Reducer::Impl {
     base::require(parameter < parameters_.size(), "parameter {} of {}", parameter, parameters_.size());
   }
 
+  /// A saved state finds its parameters by name.
+  void require_distinct_names(std::string_view call) const {
+    if (options_.codec.empty()) return;
+    std::set<std::string_view> seen;
+    for (const Parameter& parameter : parameters_)
+      base::require(
+          seen.insert(parameter.name).second && parameter.name.find('\n') == std::string::npos,
+          "{} of a Reducer with a codec: the name '{}' is repeated or has a line break; give each parameter "
+          "a name of its own",
+          call, parameter.name);
+  }
+
   void require_values(std::string_view call, std::size_t parameter, const float* values) const {
     require_known(parameter);
     base::require(values != nullptr || parameters_[parameter].count == 0,
@@ -474,7 +489,7 @@ void Reducer::pack(std::span<const Source> sources, float scale) {
 }
 
 void Reducer::unpack(std::span<const Target> targets, float scale) {
-  impl_->unpack(targets, scale);
+  impl_->in_owner("Reducer::unpack").unpack(targets, scale);
 }
 
 void Reducer::add_rows(std::size_t parameter, std::span<const std::uint32_t> rows,

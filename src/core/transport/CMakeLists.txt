@@ -3,7 +3,7 @@ tutti_layer(transport SOURCES descriptor.cpp emulated_link.cpp job.cpp mixed_tra
 # Everything that includes mpi.h is compiled once for each MPI library, as a module that start_mpi() loads.
 foreach(flavour IN LISTS TUTTI_MPI_FLAVOURS)
   set(module tutti_mpi_${flavour})
-  add_library(${module} MODULE control_channel.cpp mpi.cpp mpi_collectives.cpp mpi_transport.cpp)
+  add_library(${module} MODULE control_channel.cpp message_channel.cpp mpi.cpp mpi_collectives.cpp mpi_transport.cpp)
   # The module is loaded by its name, so it gets neither a parent project's postfix nor, thanks to the generator expression,
   # a folder for each configuration.
   set_target_properties(${module} PROPERTIES OUTPUT_NAME tutti-mpi-${flavour} DEBUG_POSTFIX "" RELEASE_POSTFIX "" RELWITHDEBINFO_POSTFIX ""

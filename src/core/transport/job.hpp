@@ -108,8 +108,8 @@ class Job : private base::NonCopyable {
   /// Whether GPU memory can be sent and received directly.
   virtual bool supports_gpu_memory() const { return false; }
 
-  /// Returns a function that calls MPI so that it continues with pending messages. It does not block, and may
-  /// be called until MPI is finalized. Empty if nothing has to be called.
+  /// Returns a function that lets MPI or the connections continue with pending messages. It does not block,
+  /// and may be called until MPI is finalized. Empty if nothing has to be called.
   virtual std::function<void()> poll() const { return {}; }
 
   /// Returns a function that sleeps until messages arrive, or for the given time. Empty if there is none, as

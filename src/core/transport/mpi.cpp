@@ -14,6 +14,7 @@
 #include "base/wait.hpp"
 #include "transport/control_channel.hpp"
 #include "transport/job.hpp"
+#include "transport/message_channel.hpp"
 #include "transport/mpi_call.hpp"
 
 namespace tutti::transport {
@@ -194,7 +195,9 @@ class Environment final : public Job {
     std::uint64_t identity =
         static_cast<std::uint64_t>(std::chrono::steady_clock::now().time_since_epoch().count());
     mpi_check(MPI_Bcast(&identity, 1, MPI_UINT64_T, 0, duplicate), "MPI_Bcast");
-    return make_mpi_transport(duplicate, identity, {std::make_shared<ControlChannel>(), watch_});
+    return make_mpi_transport(
+        duplicate, identity,
+        {std::make_shared<ControlChannel>(), std::make_shared<MessageChannel>(), watch_});
   }
 
   bool supports_gpu_memory() const override {

@@ -44,10 +44,12 @@ using Parked = std::vector<std::shared_ptr<const void>>;
 void keep_until_finalize(Parked parked) noexcept;
 
 class ControlChannel;
+class MessageChannel;
 
 /// Connections between processes that all communicators of a session use.
 struct SessionLinks {
   std::shared_ptr<ControlChannel> control;
+  std::shared_ptr<MessageChannel> messages;
   std::shared_ptr<ProcessWatch> watch;  ///< null with one rank
 };
 

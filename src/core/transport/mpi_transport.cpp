@@ -5,7 +5,6 @@
 #include <cstddef>
 #include <cstring>
 #include <future>
-#include <list>
 #include <thread>
 #include <utility>
 
@@ -13,6 +12,7 @@
 #include "base/random.hpp"
 #include "base/slots.hpp"
 #include "transport/control_channel.hpp"
+#include "transport/message_channel.hpp"
 #include "transport/mpi_call.hpp"
 
 namespace tutti::transport {
@@ -52,15 +52,8 @@ struct Posted {
   MPI_Request first = MPI_REQUEST_NULL;     ///< request of the first part of the payload
   std::vector<MPI_Request> more;            ///< requests of its further parts
   std::vector<RequestId> behind;            ///< receives that are queued behind this opening
-  std::shared_ptr<std::byte[]> own;         ///< the memory of `data`, for a message of the program
-};
-
-/// A message of the program whose envelope has arrived.
-struct Incoming {
-  UserMessage message;
-  RequestId payload = 0;
-  /// It was sent in a communicator that no longer exists, whose context number MPI has given to this one.
-  bool is_stale = false;
+  /// Set for a message of the program, which has no MPI request here.
+  std::shared_ptr<MessageChannel::Transfer> of_program;
 };
 
 /// Sends messages through MPI, on a communicator of its own.
@@ -76,9 +69,10 @@ class MpiTransport final : public Transport {
     mpi_check(MPI_Comm_get_attr(comm_, MPI_TAG_UB, static_cast<void*>(&upper), &found), "MPI_Comm_get_attr");
     const std::uint32_t last_tag = found != 0 ? static_cast<std::uint32_t>(*upper) : 32767U;
     sequence_count_ = std::clamp(last_tag / 1024, sequence_window + 1, 4096U);
-    user_tag_ = static_cast<int>(sequence_count_ * segment_window * channel_limit);
-    base::require(std::cmp_less(notice_tag(), last_tag), "this MPI library offers {} tags; tutti needs 32767",
+    notice_tag_ = static_cast<int>(sequence_count_ * segment_window * channel_limit);
+    base::require(std::cmp_less(notice_tag_, last_tag), "this MPI library offers {} tags; tutti needs 32767",
                   last_tag);
+    links_.messages->open(identity_);  // before the collective call below, after which the others may send
     locations_ = gather_locations(comm_, size_);
     contacted_.resize(locations_.size());
     world_ranks_ = ranks_in_world(comm_, size_);
@@ -86,10 +80,10 @@ class MpiTransport final : public Transport {
   }
 
   ~MpiTransport() override {
+    links_.messages->close(identity_);
     // After a failure the communicator is not freed: messages of cancelled operations may still arrive, and a
     // new communicator with the same context number would receive them.
     if (is_finalized()) return;
-    for (const Incoming& incoming : incoming_) MpiTransport::cancel(incoming.payload);
     if (!broken_) MPI_Comm_free(&comm_);
     // MPI may access the buffers of cancelled messages until it is finalized.
     if (auto parked = take_kept_alive(); !parked.empty()) keep_until_finalize(std::move(parked));
@@ -112,40 +106,23 @@ class MpiTransport final : public Transport {
     return slots_.add(std::move(posted));
   }
 
-  // A message of the program is an envelope under user_tag_, followed by its payload under the next tag. The
-  // receiver probes for envelopes and posts the receives of their payloads in the same order, which is the
-  // order in which MPI matches them. The signature has the tag of the program and the communicator.
   RequestId send_message(UserMessage message) override {
-    Posted posted = prepare_send(message.peer, user_tag_, {message.data.get(), message.bytes});
-    posted.own = std::move(message.data);
-    send_opening(posted, {{message.tag, identity_}}, false);
-    posted.tag = user_tag_ + 1;
-    start_payload(posted);
+    Posted posted = prepare_send(message.peer, 0, {message.data.get(), message.bytes});
+    message.peer = world_ranks_[static_cast<std::size_t>(message.peer)];
+    posted.of_program = links_.messages->send(identity_, std::move(message));
     return slots_.add(std::move(posted));
   }
 
   std::optional<UserMessage> take_message() override {
-    while (accept_user_envelope()) {
-    }
-    std::vector<Rank> incomplete;  // their later messages have to wait
-    for (auto at = incoming_.begin(); at != incoming_.end();) {
-      const Rank from = at->message.peer;
-      if (std::ranges::count(incomplete, from) > 0) {
-        ++at;
-      } else if (!test(at->payload)) {
-        incomplete.push_back(from);
-        ++at;
-      } else {
-        Incoming complete = std::move(*at);
-        at = incoming_.erase(at);
-        if (!complete.is_stale) return std::move(complete.message);
-      }
-    }
-    return std::nullopt;
+    std::optional<UserMessage> message = links_.messages->take(identity_);
+    if (!message) return message;
+    message->peer = static_cast<Rank>(std::ranges::find(world_ranks_, message->peer) - world_ranks_.begin());
+    contacted_[static_cast<std::size_t>(message->peer)] = true;
+    return message;
   }
 
   bool is_message_arriving(Rank from) const override {
-    return std::ranges::any_of(incoming_, [&](const Incoming& each) { return each.message.peer == from; });
+    return links_.messages->is_arriving(world_ranks_[static_cast<std::size_t>(from)]);
   }
 
   RequestId receive(Rank peer, Tag tag, const Signature* opening, void* data, std::size_t bytes) override {
@@ -168,6 +145,7 @@ class MpiTransport final : public Transport {
 
   bool test(RequestId ticket) override {
     if (slots_[ticket].queued) return false;
+    if (slots_[ticket].of_program && !MessageChannel::test(*slots_[ticket].of_program)) return false;
     if (slots_[ticket].opening && !finish_opening(ticket)) return false;
     Posted& posted = slots_[ticket];
     const std::size_t last = posted.more.empty() ? posted.bytes : (posted.bytes - 1) % max_message_bytes + 1;
@@ -185,7 +163,7 @@ class MpiTransport final : public Transport {
   bool cancel(RequestId ticket) noexcept override {
     Posted& posted = slots_[ticket];
     bool free = true;
-    broken_ = true;
+    broken_ = broken_ || !posted.of_program;
     posted.more.push_back(posted.first);
     posted.more.push_back(posted.envelope);
     for (MPI_Request& request : posted.more) {
@@ -196,7 +174,6 @@ class MpiTransport final : public Transport {
       free = false;
     }
     if (posted.opening) keep_alive(std::shared_ptr<Opening>(std::move(posted.opening)));
-    if (posted.own) keep_alive(std::move(posted.own));
     const auto arriving = find_arriving(ticket);
     if (arriving != arriving_.end()) {
       keep_alive(std::shared_ptr<Opening>(std::move(arriving->second)));
@@ -298,10 +275,10 @@ class MpiTransport final : public Transport {
       return done != 0;
     };
     if (is_done()) return true;
-    if (posted.own || has_ended(posted.peer)) return false;
+    if (has_ended(posted.peer)) return false;
     MPI_Request notice = MPI_REQUEST_NULL;
     if (!posted.is_receive &&
-        MPI_Isend(nullptr, 0, MPI_BYTE, posted.peer, notice_tag(), comm_, &notice) == MPI_SUCCESS)
+        MPI_Isend(nullptr, 0, MPI_BYTE, posted.peer, notice_tag_, comm_, &notice) == MPI_SUCCESS)
       MPI_Request_free(&notice);
     const auto deadline = Clock::now() + cancel_time_left_;
     bool done = false;
@@ -323,14 +300,12 @@ class MpiTransport final : public Transport {
     for (int i = 0; i < probes; ++i) {
       int found = 0;
       MPI_Status status;
-      mpi_check(MPI_Iprobe(MPI_ANY_SOURCE, notice_tag(), comm_, &found, &status), "MPI_Iprobe");
+      mpi_check(MPI_Iprobe(MPI_ANY_SOURCE, notice_tag_, comm_, &found, &status), "MPI_Iprobe");
       if (found != 0)
         base::fail<PeerLostError>("{} has given up this operation", describe(status.MPI_SOURCE));
     }
     next_notice_check_ = now + time_between_checks;
   }
-
-  int notice_tag() const { return user_tag_ + 2; }
 
   /// Returns a send of which no MPI message has started.
   Posted prepare_send(Rank peer, int tag, std::span<const std::byte> data) {
@@ -350,32 +325,6 @@ class MpiTransport final : public Transport {
     posted.opening->envelope = {signature, posted.bytes};
     if (inlined && posted.bytes > 0) std::memcpy(posted.opening->payload.data(), posted.data, posted.bytes);
     start(posted, posted.opening.get(), sizeof(Envelope) + (inlined ? posted.bytes : 0), posted.envelope);
-  }
-
-  /// If the envelope of a message of the program has arrived, starts to receive its payload and returns true.
-  bool accept_user_envelope() {
-    int found = 0;
-    MPI_Status status;
-    mpi_check(MPI_Iprobe(MPI_ANY_SOURCE, user_tag_, comm_, &found, &status), "MPI_Iprobe");
-    if (found == 0) return false;
-    const Rank from = status.MPI_SOURCE;
-    Envelope envelope;
-    // This does not block: every MPI library sends so short a message eagerly.
-    mpi_check(MPI_Recv(&envelope, sizeof envelope, MPI_BYTE, from, user_tag_, comm_, MPI_STATUS_IGNORE),
-              "MPI_Recv");
-    contacted_[static_cast<std::size_t>(from)] = true;
-    UserMessage message{from, static_cast<std::uint32_t>(envelope.signature.words[0]), envelope.bytes,
-                        allocate_payload(envelope.bytes)};
-    Posted posted{.peer = from,
-                  .tag = user_tag_ + 1,
-                  .is_receive = true,
-                  .data = message.data.get(),
-                  .bytes = message.bytes,
-                  .own = message.data};
-    start_payload(posted);
-    incoming_.push_back(
-        {std::move(message), slots_.add(std::move(posted)), envelope.signature.words[1] != identity_});
-    return true;
   }
 
   /// Starts to receive a message with this opening.
@@ -401,7 +350,7 @@ class MpiTransport final : public Transport {
 
   /// Starts all messages of the payload.
   void start_payload(Posted& posted) {
-    if (posted.is_receive && !posted.own) require_no_notice();
+    if (posted.is_receive) require_no_notice();
     for (std::size_t offset = 0; offset < posted.bytes; offset += max_message_bytes) {
       if (offset > 0) posted.more.push_back(MPI_REQUEST_NULL);
       start(posted, posted.data + offset, std::min(posted.bytes - offset, max_message_bytes),
@@ -515,7 +464,7 @@ class MpiTransport final : public Transport {
   Rank rank_ = 0;
   Rank size_ = 1;
   std::uint32_t sequence_count_ = 0;  ///< number of sequences that the tags of operations can distinguish
-  int user_tag_ = 0;                  ///< the first tag after those of operations; see send_message()
+  int notice_tag_ = 0;                ///< the first tag after those of operations; see ended()
   Clock::duration cancel_time_left_ = std::chrono::seconds(1);
   Clock::time_point next_notice_check_ = {};
   bool broken_ = false;                 ///< an operation failed, and its messages may still arrive
@@ -525,7 +474,6 @@ class MpiTransport final : public Transport {
   base::SlotMap<Posted> slots_;
   std::vector<Arriving> arriving_;  ///< receives of openings, oldest first
   std::vector<std::unique_ptr<Opening>> free_openings_;
-  std::list<Incoming> incoming_;  ///< oldest first
 };
 
 }  // namespace

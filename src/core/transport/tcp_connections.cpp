@@ -12,16 +12,13 @@
 #include <array>
 #include <cerrno>
 #include <cstring>
+#include <thread>
 #include <utility>
 
 #include "base/error.hpp"
-#include "base/wait.hpp"
 
 namespace tutti::transport {
 namespace {
-
-/// See JoinOptions::timeout.
-constexpr Seconds default_timeout{300};
 
 /// Limit for the size of a message. Longer ones are sent in parts.
 constexpr std::uint64_t most_bytes = std::uint64_t{1} << 40U;
@@ -49,7 +46,6 @@ auto has_key(std::uint64_t key) {
 TcpConnections::TcpConnections(const Rendezvous& rendezvous, const JoinOptions& options, const base::Log& log)
     : rank_(rendezvous.rank),
       peers_(static_cast<std::size_t>(rendezvous.size)),
-      time_limit_(options.timeout > 0 ? Seconds(options.timeout) : default_timeout),
       events_(epoll_create1(EPOLL_CLOEXEC)) {
   if (events_ < 0) base::fail<SystemError>("cannot watch connections: {}", base::errno_text(errno));
   try {
@@ -62,28 +58,21 @@ TcpConnections::TcpConnections(const Rendezvous& rendezvous, const JoinOptions& 
 
 TcpConnections::~TcpConnections() {
   const base::SteadyClock clock;
-  const Seconds start = clock.now();
+  const Seconds deadline = clock.now() + Seconds(2);
   for (Rank peer = 0; peer < size(); ++peer) {
     if (peer == rank_ || is_gone(peer)) continue;
     send(peer, {.kind = Kind::farewell}, nullptr);
   }
   // Closing a socket that still has unread input resets the connection, and output that the peer has not yet
   // received is lost. So this keeps reading until the peers have acknowledged all output.
-  // The sender of a message of the program was told that it is sent, and its receiver may be busy for long.
-  const auto is_worth_waiting_for = [&](const Peer& peer) {
+  const auto has_output = [](const Peer& peer) {
     int unacknowledged = 0;
     if (peer.socket) ioctl(peer.socket.descriptor(), SIOCOUTQ, &unacknowledged);
-    if (peer.has_ended || (peer.sending.empty() && unacknowledged == 0)) return false;
-    const bool would_lose_message =
-        !peer.has_left &&
-        static_cast<std::uint64_t>(unacknowledged) > peer.written - peer.user_messages_end &&
-        peer.user_messages_end > 0;
-    return clock.now() - start < (would_lose_message ? std::max(time_limit_, Seconds(2)) : Seconds(2));
+    return !peer.has_ended && (!peer.sending.empty() || unacknowledged > 0);
   };
-  base::Backoff backoff({.yields = 100});
-  while (std::ranges::any_of(peers_, is_worth_waiting_for)) {
+  while (std::ranges::any_of(peers_, has_output) && clock.now() < deadline) {
     advance();
-    backoff.wait_once();
+    std::this_thread::yield();
   }
   close(events_);
 }
@@ -153,7 +142,19 @@ void TcpConnections::deliver(const Message& arrived, Message& receive) {
   receive.is_complete = true;
 }
 
+/// Whether the kernel has transmitted a message that was written to the socket.
+///
+/// A message of the program is complete only then. Its sender may exit next, while the receiver is busy for
+/// long, and the first byte that reaches the closed socket makes the kernel drop all that it still holds.
+bool TcpConnections::has_left_socket(const Message& message) const {
+  const Peer& peer = at(message.peer);
+  int unsent = 0;
+  return message.end > 0 && ioctl(peer.socket.descriptor(), SIOCOUTQNSD, &unsent) == 0 &&
+         static_cast<std::uint64_t>(unsent) <= peer.written - message.end;
+}
+
 bool TcpConnections::test(const Handle& message) {
+  if (!message->is_complete) message->is_complete = has_left_socket(*message);
   if (!message->is_complete) {
     // Usually this only serves the connection of the message. Sometimes it serves all, because the peer may
     // be waiting for another rank, which waits for this one.
@@ -164,7 +165,10 @@ bool TcpConnections::test(const Handle& message) {
       send_some(at(message->peer));
     }
   }
-  if (!message->is_complete && is_gone(message->peer)) throw_lost(message->peer);
+  if (!message->is_complete && is_gone(message->peer)) {
+    message->is_complete = has_left_socket(*message);  // the peer may have taken it just now, and left
+    if (!message->is_complete) throw_lost(message->peer);
+  }
   return message->is_complete;
 }
 
@@ -235,8 +239,8 @@ void TcpConnections::send_some(Peer& peer) {
     peer.sent += static_cast<std::size_t>(count);
     peer.written += static_cast<std::uint64_t>(count);
     if (peer.sent < sizeof(Header) + message.header.bytes) continue;
-    if (message.header.kind == Kind::user) peer.user_messages_end = peer.written;
-    message.is_complete = true;
+    message.end = peer.written;
+    message.is_complete = message.header.kind != Kind::user;  // see has_left_socket()
     peer.sending.pop_front();
     peer.sent = 0;
   }
@@ -268,6 +272,9 @@ void TcpConnections::disconnect(Peer& peer) {
 void TcpConnections::receive_some(Rank number) {
   Peer& peer = at(number);
   for (bool has_more = true; has_more && !peer.has_ended;) {
+    // A whole header is unread only after process_unread() has thrown. read() needs room in the buffer.
+    if (peer.unread.size() >= sizeof(Header) && process_unread(number)) return;
+    if (peer.has_ended) return;
     has_more = read(peer);
     if (process_unread(number)) return;
   }
@@ -306,13 +313,14 @@ bool TcpConnections::process_unread(Rank number) {
       Header header;
       if (peer.unread.size() < sizeof header) return ends_message;
       std::memcpy(&header, peer.unread.data(), sizeof header);
-      peer.unread = peer.unread.subspan(sizeof header);
       // A process of this group does not send such messages, so the connection cannot be used any more.
       if (header.bytes > most_bytes) {
         disconnect(peer);
         return false;
       }
       begin_message(number, header);
+      peer.unread =
+          peer.unread.subspan(sizeof header);  // only now, since there may be no memory for the payload
     }
     const std::size_t missing = peer.arriving->header.bytes - peer.received;
     const auto part = peer.unread.first(std::min(missing, peer.unread.size()));
@@ -334,9 +342,9 @@ void TcpConnections::begin_message(Rank number, const Header& header) {
     peer.expected.erase(found);
     return;
   }
-  peer.arriving = std::make_shared<Message>(Message{.peer = number, .header = header});
-  peer.arriving->own = allocate_payload(header.bytes);
-  peer.arriving->data = peer.arriving->own.get();
+  const auto memory = allocate_payload(header.bytes);
+  peer.arriving = std::make_shared<Message>(
+      Message{.peer = number, .header = header, .data = memory.get(), .own = memory});
   if (is_payload) peer.early.push_back(peer.arriving);
 }
 

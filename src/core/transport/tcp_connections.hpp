@@ -29,8 +29,7 @@ class TcpConnections : private base::NonCopyable {
   /// Connects the processes. Blocking. Connections without the secret of the group are closed, and `log`
   /// tells their address. Throws TimeoutError, PeerLostError and SystemError.
   TcpConnections(const Rendezvous& rendezvous, const JoinOptions& options, const base::Log& log);
-  /// Tells the other processes that this one leaves, and waits until they have all that was sent: for two
-  /// seconds, or for the time limit of the group if a message of the program would be lost.
+  /// Sends what remains, for at most two seconds, and tells the other processes that this one leaves.
   ~TcpConnections();
 
   /// Kinds of messages. An `opening` is the first message of an operation and has its signature. A `farewell`
@@ -53,6 +52,7 @@ class TcpConnections : private base::NonCopyable {
     Header header = {};  ///< for a receive, it is the header that the message should have
     std::byte* data = nullptr;
     bool is_complete = false;
+    std::uint64_t end = 0;             ///< Peer::written after the last byte of a send; 0 before
     std::optional<Header> other = {};  ///< header of the message that arrived, if it does not match `header`
     std::shared_ptr<std::byte[]> own = {};  ///< memory of `data` if it does not belong to the caller
 
@@ -78,6 +78,9 @@ class TcpConnections : private base::NonCopyable {
   /// Waits until a connection can be read, or written if a message could not be sent completely. Returns
   /// after `most` at the latest. Any thread may call it at any time.
   void wait(Seconds most) const;
+
+  /// Sends and receives what is possible without waiting.
+  void advance();
 
   /// Gives up a message. Its buffer is not used afterwards.
   void cancel(const Handle& message);
@@ -111,12 +114,11 @@ class TcpConnections : private base::NonCopyable {
     std::deque<Handle> sending = {};
     bool is_full = false;  ///< whether the send buffer of the socket is full
     std::size_t sent = 0;  ///< bytes of the first message in `sending` that were sent, including its header
-    std::uint64_t written = 0;            ///< all bytes that were written to the socket
-    std::uint64_t user_messages_end = 0;  ///< value of `written` after the last message of the program
-    std::list<Handle> expected = {};      ///< posted receives whose message has not arrived
-    std::list<Handle> early = {};         ///< messages that arrived before their receive was posted
-    Handle arriving = {};      ///< message that is being received; null until its header is complete
-    std::size_t received = 0;  ///< bytes of its payload so far
+    std::uint64_t written = 0;        ///< all bytes that were written to the socket
+    std::list<Handle> expected = {};  ///< posted receives whose message has not arrived
+    std::list<Handle> early = {};     ///< messages that arrived before their receive was posted
+    Handle arriving = {};             ///< message that is being received; null until its header is complete
+    std::size_t received = 0;         ///< bytes of its payload so far
     std::vector<std::byte> buffer = {};  ///< receive buffer, except for long payloads
     std::span<std::byte> unread = {};    ///< part of `buffer` that belongs to no message yet
   };
@@ -127,8 +129,7 @@ class TcpConnections : private base::NonCopyable {
 
   void connect(const Rendezvous& rendezvous, const JoinOptions& options, const base::Log& log);
   void accept(base::Socket& listener, const std::string& secret, Seconds deadline, const base::Log& log);
-  /// Sends and receives what is possible without waiting.
-  void advance();
+  bool has_left_socket(const Message& message) const;
   void send_some(Peer& peer);
   void watch(Peer& peer, bool is_full);
   void receive_some(Rank number);
@@ -146,7 +147,6 @@ class TcpConnections : private base::NonCopyable {
   std::vector<Peer> peers_;
   std::vector<Rank> machines_;
   std::deque<Handle> inbox_;  ///< the messages for take(), oldest first
-  Seconds time_limit_;        ///< for connecting, and for the last messages of the program
   std::uint64_t next_number_ = 1;
   int events_ = -1;          ///< an epoll instance that watches all sockets
   std::uint32_t tests_ = 0;  ///< number of calls of test() that found an incomplete message

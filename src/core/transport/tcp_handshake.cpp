@@ -20,6 +20,9 @@
 namespace tutti::transport {
 namespace {
 
+/// Time limit for all connections, if JoinOptions does not have one.
+constexpr Seconds default_timeout{300};
+
 /// The first bytes of a connection, by which a process shows that it belongs to the group.
 struct Greeting {
   std::array<char, 8> name{'T', 'U', 'T', 'T', 'I', 'T', 'C', 'P'};
@@ -120,7 +123,7 @@ void TcpConnections::connect(const Rendezvous& rendezvous, const JoinOptions& op
     return;
   }
   const base::SteadyClock clock;
-  const Seconds deadline = clock.now() + time_limit_;
+  const Seconds deadline = clock.now() + (options.timeout > 0 ? Seconds(options.timeout) : default_timeout);
   if (rank_ == 0) rendezvous.put("secret", make_secret());
   const std::string secret = rendezvous.get("secret");
   base::require(secret.size() == sizeof(Greeting::secret),

@@ -70,6 +70,21 @@ class TcpJob final : public Job {
 
   std::unique_ptr<Transport> make_world_transport() const override { return transport_->split(0, rank_); }
 
+  // A rank that waits in shared memory still takes messages, or their senders would wait for it. Once a
+  // millisecond is enough for that, and does not slow the wait down.
+  std::function<void()> poll() const override {
+    return [connections = connections_, next = Seconds(0)]() mutable {
+      const Seconds now = base::SteadyClock().now();
+      if (now < next) return;
+      next = now + Seconds(1e-3);
+      try {
+        connections->advance();
+      } catch (
+          const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): the receive of that message reports it
+      }
+    };
+  }
+
   std::function<void(Seconds)> sleep() const override {
     return [connections = connections_](Seconds most) { connections->wait(most); };
   }

@@ -17,6 +17,14 @@ from .launch import read_launcher
 from .views import pass_views_to_backend
 
 
+_inherited_world = None  # in a forked child, the default group of its parent
+
+
+def _remember_world():
+    global _inherited_world
+    _inherited_world = distributed.group.WORLD
+
+
 def _host_of(store):
     """Returns the host of a store, which all processes can reach. Empty if it has none, such as a file."""
     while hasattr(store, "underlying_store"):
@@ -29,10 +37,21 @@ def _finish_worker():
     from .engine import finish_process
     error = sys.exc_info()[1]
     succeeds = error is None or (isinstance(error, SystemExit) and not error.code)
-    # Threads that multiprocessing will wait for may still need their groups.
-    if succeeds and all(thread.daemon or thread is threading.current_thread() for thread in threading.enumerate()):
+    if not succeeds:
+        return
+    others = [thread for thread in threading.enumerate() if not thread.daemon and thread is not threading.current_thread()]
+
+    def finish():
+        for thread in others:  # they may still need their groups
+            thread.join()
         sys.stdout.flush()
         finish_process()
+
+    if others:
+        # Some threads end only when this one has returned. multiprocessing waits for them, and for this new one.
+        threading.Thread(target=finish).start()
+    else:
+        finish()
 
 
 @functools.cache
@@ -47,6 +66,9 @@ def _prepare_exit(_process_id):
 def _create(name, options, _):
     # The engine is loaded when a group is formed, so that other processes can import this package at low cost.
     from .engine import Backend
+    if distributed.is_initialized() and distributed.group.WORLD is _inherited_world:
+        raise RuntimeError(f"tutti: new_group in process {os.getpid()}, a fork of the process that owns the default group, whose "
+                           "store it would change; call destroy_process_group and init_process_group here first")
     _prepare_exit(os.getpid())
     pass_views_to_backend()
     return Backend(options.store, options.group_rank, options.group_size, options.timeout, _host_of(options.store), name)
@@ -57,5 +79,6 @@ def register(name="tutti"):
     distributed.Backend.register_backend(name, functools.partial(_create, name), extended_api=True, devices=["cpu"])
 
 
+os.register_at_fork(after_in_child=_remember_world)
 register()
 read_launcher()

@@ -1,0 +1,133 @@
+#include "transport/message_channel.hpp"
+
+#include <algorithm>
+#include <utility>
+
+#include "base/error.hpp"
+
+namespace tutti::transport {
+namespace {
+
+constexpr int header_tag = 0;
+constexpr int payload_tag = 1;
+
+/// MPI counts with int, so longer payloads are sent in parts.
+constexpr std::size_t payload_part_bytes = std::size_t{1} << 30;
+
+}  // namespace
+
+struct MessageChannel::Transfer {
+  struct Header {
+    std::uint64_t identity = 0;
+    std::uint64_t tag = 0;
+    std::uint64_t bytes = 0;
+  };
+
+  Header header;
+  UserMessage message;
+  std::vector<MPI_Request> requests = {};  ///< those that are not complete
+};
+
+MessageChannel::MessageChannel() {
+  mpi_check(MPI_Comm_dup(MPI_COMM_WORLD, &comm_), "MPI_Comm_dup");
+  mpi_check(MPI_Comm_set_errhandler(comm_, MPI_ERRORS_RETURN), "MPI_Comm_set_errhandler");
+}
+
+MessageChannel::~MessageChannel() {
+  if (is_finalized()) return;
+  Parked parked;
+  for (const auto* transfers : {&outgoing_, &incoming_}) {
+    for (const auto& transfer : *transfers) {
+      for (MPI_Request& request : transfer->requests) MPI_Request_free(&request);
+      if (!transfer->requests.empty()) parked.push_back(transfer);
+    }
+  }
+  if (!parked.empty()) keep_until_finalize(std::move(parked));
+}
+
+std::shared_ptr<MessageChannel::Transfer> MessageChannel::send(std::uint64_t identity, UserMessage message) {
+  outgoing_.remove_if([](const auto& earlier) { return earlier->requests.empty(); });
+  const Transfer::Header header{identity, message.tag, message.bytes};
+  Transfer& transfer =
+      *outgoing_.emplace_back(std::make_shared<Transfer>(Transfer{header, std::move(message)}));
+  MPI_Request request = MPI_REQUEST_NULL;
+  mpi_check(MPI_Isend(&transfer.header, sizeof header, MPI_BYTE, transfer.message.peer, header_tag, comm_,
+                      &request),
+            "MPI_Isend");
+  transfer.requests.push_back(request);
+  start_payload(transfer, false);
+  return outgoing_.back();
+}
+
+void MessageChannel::start_payload(Transfer& transfer, bool is_receive) {
+  const UserMessage& message = transfer.message;
+  for (std::size_t offset = 0; offset < message.bytes; offset += payload_part_bytes) {
+    std::byte* const part = message.data.get() + offset;
+    const auto bytes = static_cast<int>(std::min(message.bytes - offset, payload_part_bytes));
+    MPI_Request request = MPI_REQUEST_NULL;
+    mpi_check(is_receive ? MPI_Irecv(part, bytes, MPI_BYTE, message.peer, payload_tag, comm_, &request)
+                         : MPI_Isend(part, bytes, MPI_BYTE, message.peer, payload_tag, comm_, &request),
+              is_receive ? "MPI_Irecv" : "MPI_Isend");
+    transfer.requests.push_back(request);
+  }
+}
+
+bool MessageChannel::test(Transfer& transfer) {
+  for (; !transfer.requests.empty(); transfer.requests.pop_back()) {
+    int done = 0;
+    const int code = MPI_Test(&transfer.requests.back(), &done, MPI_STATUS_IGNORE);
+    if (code != MPI_SUCCESS)
+      base::fail<PeerLostError>("a message to or from rank {} of the job failed: {}", transfer.message.peer,
+                                mpi_error_text(code));
+    if (done == 0) return false;
+  }
+  return true;
+}
+
+/// If a header has arrived, starts to receive its payload and returns true.
+bool MessageChannel::accept_header() {
+  if (!unallocated_) {
+    int found = 0;
+    MPI_Status status;
+    mpi_check(MPI_Iprobe(MPI_ANY_SOURCE, header_tag, comm_, &found, &status), "MPI_Iprobe");
+    if (found == 0) return false;
+    Transfer::Header header;
+    // This does not block: every MPI library sends so short a message eagerly.
+    mpi_check(
+        MPI_Recv(&header, sizeof header, MPI_BYTE, status.MPI_SOURCE, header_tag, comm_, MPI_STATUS_IGNORE),
+        "MPI_Recv");
+    unallocated_ = std::make_shared<Transfer>(
+        Transfer{header, {status.MPI_SOURCE, static_cast<std::uint32_t>(header.tag), header.bytes}});
+  }
+  unallocated_->message.data = allocate_payload(unallocated_->message.bytes);
+  start_payload(*incoming_.emplace_back(std::move(unallocated_)), true);
+  return true;
+}
+
+std::optional<UserMessage> MessageChannel::take(std::uint64_t identity) {
+  while (accept_header()) {
+  }
+  std::vector<Rank> incomplete;  // their later messages have to wait
+  for (auto at = incoming_.begin(); at != incoming_.end();) {
+    Transfer& transfer = **at;
+    if (std::ranges::count(incomplete, transfer.message.peer) > 0 || !test(transfer)) {
+      incomplete.push_back(transfer.message.peer);
+      ++at;
+      continue;
+    }
+    if (const auto inbox = inboxes_.find(transfer.header.identity); inbox != inboxes_.end())
+      inbox->second.push_back(std::move(transfer.message));
+    at = incoming_.erase(at);
+  }
+  std::deque<UserMessage>& inbox = inboxes_.at(identity);
+  if (inbox.empty()) return std::nullopt;
+  UserMessage first = std::move(inbox.front());
+  inbox.pop_front();
+  return first;
+}
+
+bool MessageChannel::is_arriving(Rank from) const {
+  return std::ranges::any_of(incoming_, [&](const auto& transfer) { return transfer->message.peer == from; });
+}
+
+}  // namespace tutti::transport

@@ -1,0 +1,61 @@
+#pragma once
+
+#include <cstdint>
+#include <deque>
+#include <list>
+#include <map>
+#include <memory>
+#include <optional>
+#include <vector>
+
+#include "base/non_copyable.hpp"
+#include "transport/mpi_call.hpp"
+#include "transport/transport.hpp"
+
+namespace tutti::transport {
+
+/// Carries the messages of the program over MPI, for all communicators of a session. Ranks are those of
+/// MPI_COMM_WORLD, and `identity` names the communicator, as in ControlChannel. Callers hold the progress
+/// lock.
+///
+/// It has an MPI communicator of its own, which is never freed. A message may still be on its way when its
+/// receiver ends a communicator, and MPI would hand it to the next one that gets the same context number.
+///
+/// A message is a header, followed by its payload under another tag. The receiver probes for headers, and
+/// posts the receives of their payloads in the same order, which is the order in which MPI matches them.
+class MessageChannel : private base::NonCopyable {
+ public:
+  struct Transfer;
+
+  /// Collective over MPI_COMM_WORLD.
+  MessageChannel();
+  ~MessageChannel();
+
+  /// Starts a send. It continues if the result is dropped.
+  std::shared_ptr<Transfer> send(std::uint64_t identity, UserMessage message);
+  /// Returns whether all MPI messages of a transfer are complete. Throws PeerLostError.
+  static bool test(Transfer& transfer);
+
+  /// Makes take() keep the messages of a communicator until close(). Those of others are dropped. No rank can
+  /// send before all have opened it, since creating a communicator is collective.
+  void open(std::uint64_t identity) { inboxes_[identity]; }
+
+  void close(std::uint64_t identity) { inboxes_.erase(identity); }
+
+  /// See Transport::take_message(). Throws std::bad_alloc, and loses nothing, if a payload finds no memory.
+  std::optional<UserMessage> take(std::uint64_t identity);
+  /// Whether a payload from this rank is being received.
+  bool is_arriving(Rank from) const;
+
+ private:
+  bool accept_header();
+  void start_payload(Transfer& transfer, bool is_receive);
+
+  MPI_Comm comm_ = MPI_COMM_NULL;
+  std::list<std::shared_ptr<Transfer>> outgoing_;
+  std::list<std::shared_ptr<Transfer>> incoming_;  ///< oldest first
+  std::shared_ptr<Transfer> unallocated_;          ///< has its header, but no memory for its payload yet
+  std::map<std::uint64_t, std::deque<UserMessage>> inboxes_;
+};
+
+}  // namespace tutti::transport
