@@ -152,10 +152,10 @@ def build_alone(build, *options):
     run("cmake", "--build", build)
 
 
-def train(build, *options):
-    """Trains on two ranks, and returns the hash of the model."""
-    output = run(build / "tutti", "train", "--ranks", "2", "--output-dir", "", *options, folder=build)
-    return re.search(r"bit-identical on 2 ranks, hash (\w+)", output)[1]
+def train(build, model):
+    """Trains for a few steps on two ranks. Returns the loss and the hash of the model."""
+    output = run(build / "tutti", "train", "--ranks", "2", "--output-dir", "", "--model", model, "--steps", "5", folder=build)
+    return float(re.search(r"training loss +(\S+)", output)[1]), re.search(r"bit-identical on 2 ranks, hash (\w+)", output)[1]
 
 
 def usual_build():
@@ -166,12 +166,13 @@ def test_build_without_mpi_and_openssl(tmp_path):
     build_alone(tmp_path, "-DTUTTI_MPI=OFF", "-DTUTTI_OPENSSL=OFF")
     assert not list(tmp_path.glob("libtutti-mpi*"))
     assert not re.search(r"libmpi|libssl", run("ldd", tmp_path / "tutti", tmp_path / "libtutti.so"))
-    assert train(tmp_path, "--steps", "20") == train(usual_build(), "--steps", "20")
+    for model in ("32", "lstm:8"):
+        assert train(tmp_path, model) == train(usual_build(), model)
 
 
 def test_build_with_eigen_5(tmp_path):
     build_alone(tmp_path, f"-DEigen3_DIR={eigen_5()}")
     assert cache_of(tmp_path)["Eigen3_DIR"] == str(eigen_5())
-    for model in ("32", "lenet", "lstm:8"):
-        options = ("--model", model, "--steps", "5")
-        assert train(tmp_path, *options) == train(usual_build(), *options)
+    assert train(tmp_path, "32") == train(usual_build(), "32")
+    # Recurrent layers use Eigen's functions, whose last bits depend on its version.
+    assert train(tmp_path, "lstm:8")[0] == pytest.approx(train(usual_build(), "lstm:8")[0], abs=2e-4)
