@@ -4,6 +4,7 @@
 #include <string>
 #include <vector>
 
+#include "base/error.hpp"
 #include "collectives/communicator_state.hpp"
 #include "collectives/tuning_profile.hpp"
 #include "support/catch.hpp"

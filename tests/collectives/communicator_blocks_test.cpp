@@ -3,6 +3,7 @@
 #include <utility>
 #include <vector>
 
+#include "base/error.hpp"
 #include "collectives/communicator_state.hpp"
 #include "session/exchanges.hpp"
 #include "support/catch.hpp"

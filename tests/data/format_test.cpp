@@ -1,5 +1,7 @@
 #include "data/format.hpp"
 
+#include <fmt/format.h>
+
 #include <string>
 
 #include "data/dataset.hpp"

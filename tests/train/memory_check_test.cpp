@@ -1,5 +1,7 @@
 #include "train/memory_check.hpp"
 
+#include <fmt/format.h>
+
 #include "support/catch.hpp"
 #include "support/folder.hpp"
 #include "train/options.hpp"

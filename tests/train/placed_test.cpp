@@ -3,6 +3,7 @@
 
 #include "short_runs.hpp"
 #include "support/catch.hpp"
+#include "support/folder.hpp"
 
 using namespace tutti;
 using namespace tutti::train;
