@@ -4,7 +4,6 @@
 // Compiles this file for every instruction set.
 #include "hwy/foreach_target.h"
 // Highway requires this include after foreach_target.h.
-#include <hwy/cache_control.h>
 #include <hwy/highway.h>
 
 #include <algorithm>
@@ -49,7 +48,8 @@ HWY_INLINE void prefetch_later_values(const float* values, std::size_t count) {
   constexpr std::size_t cache_line = 64;
   const std::uintptr_t later = reinterpret_cast<std::uintptr_t>(values) + distance;
   for (std::size_t at = 0; at < count * sizeof(float); at += cache_line)
-    hwy::Prefetch(reinterpret_cast<const std::byte*>(later + at));
+    // GCC 12 cannot compile hwy::Prefetch without optimization, if there is a precompiled header.
+    __builtin_prefetch(reinterpret_cast<const std::byte*>(later + at));
 }
 
 /// Encodes one block, whose length is a multiple of 64, and returns its scale. `codes` receives a byte for
