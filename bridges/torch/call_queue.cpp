@@ -196,8 +196,11 @@ void CallQueue::let_pass(const Call& call) {
   const auto is_call = [&call](const Entry& entry) {
     return entry.call.get() == &call && !entry.is_placeholder;
   };
-  if (std::none_of(insertion_point(), entries_.end(), is_call)) return;
-  remove_placeholder(*own_call);
+  // Outside of a callback, and without a placeholder, the range is empty.
+  const auto awaited = std::find_if(insertion_point(), entries_.end(), is_call);
+  if (awaited == entries_.end()) return;
+  entries_.splice(std::next(awaited), entries_, *own_call->placeholder_);
+  progress_.reset();
   wake_thread();
 }
 

@@ -22,9 +22,9 @@ namespace tutti::pytorch {
 /// that the callbacks start go in front of it, and those behind it wait until the callbacks have returned.
 /// The order is then always the one that results if the callbacks run inside then().
 ///
-/// A callback may also wait for something that needs an operation behind its placeholder. Therefore the
-/// placeholder is removed if the callback waits for such an operation, or is blocked for a second: waits on
-/// futures and Python's locks cannot be seen from here.
+/// A callback may also wait for an operation behind its placeholder, which then moves right behind that
+/// operation: a place that is again the same on all ranks. Waits on futures and Python's locks cannot be seen
+/// from here, so the placeholder is removed if the callback is blocked for a second.
 ///
 /// Threads are started on demand, so that one is always free to execute the next call or to notice that its
 /// deadline has passed, whatever the callbacks do.
@@ -93,7 +93,7 @@ class CallQueue : public std::enable_shared_from_this<CallQueue> {
   bool is_blocked(const Call& call) TUTTI_TORCH_REQUIRES(mutex_);
   /// Returns the entry in front of which this thread adds entries.
   Position insertion_point() TUTTI_TORCH_REQUIRES(mutex_);
-  /// If this thread runs a callback whose placeholder is in front of `call`, removes the placeholder.
+  /// If this thread runs a callback whose placeholder is in front of `call`, moves it right behind.
   void let_pass(const Call& call) TUTTI_TORCH_REQUIRES(mutex_);
   void remove_placeholder(Call& call) TUTTI_TORCH_REQUIRES(mutex_);
   /// Makes a free thread look at the queue, if it contains calls.

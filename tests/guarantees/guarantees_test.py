@@ -166,7 +166,7 @@ def test_every_promise_is_documented():
     assert documented == {promise for _, promise, _ in CELLS}
 
 
-UNWAITED = [(path, "broadcast_async") for path in PATHS]
+UNWAITED = [(path, "broadcast_async") for path in PATHS] + [("tcp-short", "receive")]
 UNWAITED += [("tcp-short", call) for path, promise, call in CELLS if (path, promise) == ("tcp-short", "values")
              and call.endswith("_async") and call not in ("broadcast_async", "barrier_async")]  # a barrier has no arguments
 

@@ -16,6 +16,7 @@
 #include "collectives/devices.hpp"
 #include "guarantees/promises.hpp"
 #include "guarantees/random_calls.hpp"
+#include "tutti/messages.hpp"
 
 using namespace tutti;
 using namespace tutti::guarantees;
@@ -83,6 +84,14 @@ void run_cells(Job& job, const std::string& folder, unsigned seconds, std::span<
 }
 
 void disagree_without_waiting(Job& job, const Call& call) {
+  if (call.name == "receive") {
+    Communicator& world = job.world();
+    std::byte data[2] = {};
+    send(world, data, (world.rank() + 1) % world.size()).wait();
+    Work polled = receive(world, std::span(data).first(1));
+    while (!polled.test()) usleep(100);
+    return;
+  }
   conformance::Case test{.algorithm = std::string(job.path().algorithm),
                          .type = DType::i32,
                          .count = job.path().count,

@@ -276,6 +276,43 @@ def test_callback_that_waits_lets_later_operations_pass(wait):
     run_ranks(2, body, limit=PATIENCE)
 
 
+def test_callback_keeps_a_place_after_waiting_for_a_later_operation():
+    started, attached = PROCESSES.Event(), PROCESSES.Event()
+
+    def body(rank):
+        of_callback, of_program = torch.ones(1), torch.full((1,), 100.0)
+        later, issued = concurrent.futures.Future(), threading.Event()
+
+        def callback(_):
+            later.result(PATIENCE).wait()
+            if rank == 1:  # here the program starts its operation first, and on rank 0 the callback does
+                issued.wait(PATIENCE)
+            work = distributed.all_reduce(of_callback, async_op=True)
+            issued.set()
+            work.wait()
+
+        # Both ranks must attach the callback before its barrier completes. Rank 0 is held back by a first callback.
+        is_attached = threading.Event()
+        if rank == 1:
+            started.wait(PATIENCE)
+        distributed.barrier(async_op=True).get_future().then(lambda _: rank or is_attached.wait(PATIENCE))
+        started.set()
+        if rank == 0:
+            attached.wait(PATIENCE)
+        future = distributed.barrier(async_op=True).get_future().then(callback)
+        attached.set()
+        is_attached.set()
+        later.set_result(distributed.barrier(async_op=True))
+        if rank == 0:
+            issued.wait(PATIENCE)
+        work = distributed.all_reduce(of_program, async_op=True)
+        issued.set()
+        work.wait()
+        future.wait()
+        return of_callback.item(), of_program.item()
+    assert run_ranks(2, body, limit=PATIENCE) == [(2, 200)] * 2
+
+
 @pytest.mark.parametrize("change", ["data", "storage"])
 def test_tensor_that_shrinks_in_the_queue_is_not_written(change):
     changed = PROCESSES.Event()

@@ -62,7 +62,7 @@ class AgreedTask final : public Task {
 
   std::unique_ptr<Task> task_;  ///< null when it is complete
   transport::Transport& transport_;
-  PeerMessages round_;  ///< the two messages of the current round
+  PeerMessages round_;  ///< the two messages of the current round; complete before the first one
   Rank distance_ = 1;   ///< 2^k of the next round
 };
 

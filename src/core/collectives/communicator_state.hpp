@@ -163,7 +163,8 @@ class CommunicatorState : private base::NonCopyable {
   std::unique_ptr<transport::Transport> transport_;
   CallLog calls_;
   FailureDetector detector_;
-  std::shared_ptr<Mailbox> mailbox_ = std::make_shared<Mailbox>(detector_, *runtime_->progress);
+  std::shared_ptr<Mailbox> mailbox_ =
+      std::make_shared<Mailbox>(detector_, *runtime_->progress, runtime_->log);
   Topology topology_;
   HostBackends backends_{*this};
   shm::SharedMemoryBackend& shm_ = backends_.get<shm::SharedMemoryBackend>();

@@ -90,6 +90,7 @@ class Mailbox::DeliveryWatch final : public Operation {
 
   bool speaks_for_waiting_ranks() const override { return false; }
 
+  // There is nothing to undo, but with an empty function, releasing the handle would wait.
   std::function<void()> withdrawal() override {
     return [] {};
   }
@@ -154,25 +155,25 @@ std::shared_ptr<AsyncOperation> Mailbox::send(const std::string& title, std::spa
                                               Rank to, std::uint32_t tag, Seconds timeout) {
   transport::UserMessage message{to, tag, data.size(), transport::allocate_payload(data.size())};
   std::ranges::copy(data, message.data.get());
-  auto delivery = start(std::make_unique<Delivery>(*this, title, std::move(message)), Seconds(0), title);
+  auto delivery =
+      track({progress_.add(std::make_unique<Delivery>(*this, title, std::move(message)), Seconds(0)), title});
   if (delivery->finished()) return delivery;
-  return start(std::make_unique<DeliveryWatch>(title, std::move(delivery)), timeout);
+  return track({progress_.add(std::make_unique<DeliveryWatch>(title, std::move(delivery)), timeout)});
 }
 
 std::shared_ptr<AsyncOperation> Mailbox::receive(std::string title, std::span<std::byte> data,
                                                  std::optional<Rank> from, std::uint32_t tag, Rank* source,
                                                  Seconds timeout) {
-  return start(std::make_unique<Receive>(*this, std::move(title), data, Request{from, tag}, source), timeout);
+  auto operation = std::make_unique<Receive>(*this, std::move(title), data, Request{from, tag}, source);
+  return track({progress_.add(std::move(operation), timeout, unseen_)});
 }
 
-std::shared_ptr<AsyncOperation> Mailbox::start(std::unique_ptr<Operation> operation, Seconds timeout,
-                                               std::string delivery_title) {
-  auto started = progress_.add(std::move(operation), timeout);
-  if (started->finished()) return started;
+/// Remembers an operation for the end of the communicator, and returns it.
+std::shared_ptr<AsyncOperation> Mailbox::track(Started started) {
+  if (started.operation->finished()) return started.operation;
   const base::Lock lock(started_mutex_);
   std::erase_if(started_, [](const Started& each) { return each.operation->finished(); });
-  started_.push_back({started, std::move(delivery_title)});
-  return started;
+  return started_.emplace_back(std::move(started)).operation;
 }
 
 std::vector<Mailbox::Started> Mailbox::unfinished() {
@@ -186,14 +187,15 @@ std::vector<std::string> Mailbox::finish_deliveries(Seconds patience) {
   for (const auto& [operation, title] : unfinished()) {
     // After the first failure the others have had their time, too.
     const Seconds left = given_up.empty() ? patience : Seconds(1e-3);
-    if (!title.empty() && !ProgressEngine::cancel_after(*operation, left)) given_up.push_back(title);
+    if (title && !ProgressEngine::cancel_after(*operation, left)) given_up.push_back(*title);
   }
   return given_up;
 }
 
 void Mailbox::wait_for_all(Seconds patience) {
   for (const Started& each : unfinished()) ProgressEngine::cancel_after(*each.operation, patience);
-  unfinished();  // an operation refers to this object, so the list must not keep it
+  const base::Lock lock(started_mutex_);
+  started_.clear();  // receives share the ownership of this object, which would otherwise never be freed
 }
 
 /// Takes the messages that have arrived, and gives them to the receives that wait.

@@ -30,7 +30,8 @@ namespace tutti::collectives {
 class Mailbox : public std::enable_shared_from_this<Mailbox> {
  public:
   /// The arguments must be valid until wait_for_all() has returned.
-  Mailbox(FailureDetector& detector, ProgressEngine& progress) : detector_(detector), progress_(progress) {}
+  Mailbox(FailureDetector& detector, ProgressEngine& progress, base::Log log)
+      : detector_(detector), progress_(progress), unseen_(std::make_shared<UnseenFailure>(std::move(log))) {}
 
   /// `title` describes the call in errors. A `timeout` of 0 means none.
   std::shared_ptr<AsyncOperation> send(const std::string& title, std::span<const std::byte> data, Rank to,
@@ -63,11 +64,10 @@ class Mailbox : public std::enable_shared_from_this<Mailbox> {
 
   struct Started {
     std::shared_ptr<AsyncOperation> operation;
-    std::string delivery_title;  ///< empty if it is no delivery
+    std::optional<std::string> delivery_title;  ///< set for a Delivery only
   };
 
-  std::shared_ptr<AsyncOperation> start(std::unique_ptr<Operation> operation, Seconds timeout,
-                                        std::string delivery_title = {});
+  std::shared_ptr<AsyncOperation> track(Started started);
   std::vector<Started> unfinished();
   void collect();
   void match(Request& request);
@@ -75,6 +75,7 @@ class Mailbox : public std::enable_shared_from_this<Mailbox> {
 
   FailureDetector& detector_;
   ProgressEngine& progress_;
+  std::shared_ptr<UnseenFailure> unseen_;  ///< for receives of another size than their message
   // The progress lock guards the next four members.
   Messages unmatched_;
   std::uint64_t arrivals_ = 0;

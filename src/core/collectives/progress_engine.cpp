@@ -21,6 +21,16 @@ std::string text_of(const std::exception_ptr& error) {
   }
 }
 
+bool is_mismatch(const std::exception_ptr& error) {
+  try {
+    std::rethrow_exception(error);
+  } catch (const MismatchError&) {
+    return true;
+  } catch (...) {
+    return false;
+  }
+}
+
 /// Number of turns without progress after which a waiting rank also polls MPI. Short operations complete
 /// earlier, so they do not pay for a poll, which can take longer than they do.
 constexpr std::uint32_t turns_before_poll = 16;
@@ -112,7 +122,9 @@ void ProgressEngine::finish(AsyncOperation& pending, std::exception_ptr error) {
   pending.operation_.reset();
   pending.failed_.store(error != nullptr, std::memory_order_relaxed);
   if (error) pending.reason_ = text_of(error);
-  if (error && pending.unseen_) pending.unseen_->record(pending.reason_);
+  // A receive that the program gives up is no failure of the job, unless the ranks disagreed about its size.
+  if (error && pending.unseen_ && (!pending.withdraw_ || is_mismatch(error)))
+    pending.unseen_->record(pending.reason_);
   pending.error_ = std::move(error);
   {
     const std::scoped_lock lock(sleep_mutex_);
@@ -324,7 +336,8 @@ void ProgressEngine::cancel(AsyncOperation& pending) {
   const std::string text =
       fmt::format("cancelled because of an exception on this rank: {}", pending.operation_->describe());
   pending.operation_->cancel(text);
-  if (pending.unseen_) pending.unseen_->mark_seen();  // the program has its own exception
+  if (pending.unseen_ && !pending.withdraw_)
+    pending.unseen_->mark_seen();  // the program has its own exception
   finish(pending, std::make_exception_ptr(Error(text)));
   std::erase_if(pending_, [](const auto& other) { return other->finished(); });
 }

@@ -23,7 +23,7 @@ void UnseenFailure::record(const std::string& reason) {
     verdict->failure->log_(base::Level::error,
                            "an operation failed, and the program did not wait for its result: {}",
                            verdict->reason);
-    if (status != 0) return;
+    if (status % 256 != 0) return;  // the parent process sees only the low byte
     std::fflush(nullptr);
     std::_Exit(1);
   };

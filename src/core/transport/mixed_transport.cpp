@@ -42,6 +42,7 @@ class MixedTransport final : public Transport {
   std::uint64_t best_message_bytes() const override { return between_->best_message_bytes(); }
 
   RequestId send_message(UserMessage message) override {
+    has_sent_messages_ = true;
     return within_->send_message(std::move(message)) << 1U;
   }
 
@@ -63,12 +64,18 @@ class MixedTransport final : public Transport {
   // of the connection.
   void broadcast_control(const ControlMessage& message) noexcept override {
     const auto kind = message.kind;
+    // The end must not overtake messages of the program, whose receivers would stop waiting for them.
+    if (kind == ControlMessage::Kind::closed && has_sent_messages_)
+      return within_->broadcast_control(message);
     const bool is_failure = kind != ControlMessage::Kind::inquiry && kind != ControlMessage::Kind::closed;
     if (is_failure) within_->broadcast_control(message);  // it must not use its communicator any more
     between_->broadcast_control(message);
   }
 
-  std::optional<ControlMessage> receive_control() override { return between_->receive_control(); }
+  std::optional<ControlMessage> receive_control() override {
+    auto message = between_->receive_control();
+    return message ? message : within_->receive_control();
+  }
 
   std::unique_ptr<Transport> split(int color, int key) override {
     auto within = within_->split(color, key);
@@ -95,7 +102,8 @@ class MixedTransport final : public Transport {
   std::unique_ptr<Transport> within_;
   std::unique_ptr<Transport> between_;
   Rank node_;
-  std::vector<Rank> nodes_;  ///< the node of each rank
+  bool has_sent_messages_ = false;  ///< whether send_message() was called
+  std::vector<Rank> nodes_;         ///< the node of each rank
 };
 
 }  // namespace

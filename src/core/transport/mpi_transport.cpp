@@ -108,6 +108,7 @@ class MpiTransport final : public Transport {
 
   RequestId send_message(UserMessage message) override {
     Posted posted = prepare_send(message.peer, 0, {message.data.get(), message.bytes});
+    has_sent_messages_ = true;
     message.peer = world_ranks_[static_cast<std::size_t>(message.peer)];
     posted.of_program = links_.messages->send(identity_, std::move(message));
     return slots_.add(std::move(posted));
@@ -189,9 +190,10 @@ class MpiTransport final : public Transport {
     std::vector<Rank> to;
     for (Rank peer = 0; peer < size_; ++peer) {
       // MPI connects two ranks when they exchange their first message. Closing must not create new
-      // connections.
+      // connections, unless MixedTransport relies on this notice because of messages of the program.
       const auto i = static_cast<std::size_t>(peer);
-      if (peer != rank_ && (contacted_[i] || !closes) && !has_ended(peer)) to.push_back(world_ranks_[i]);
+      if (peer != rank_ && (contacted_[i] || !closes || has_sent_messages_) && !has_ended(peer))
+        to.push_back(world_ranks_[i]);
     }
     ControlMessage message = notice;
     message.from = rank_;
@@ -470,6 +472,7 @@ class MpiTransport final : public Transport {
   bool broken_ = false;                 ///< an operation failed, and its messages may still arrive
   std::vector<std::string> locations_;  ///< host and process ID of each rank, as text
   std::vector<bool> contacted_;         ///< ranks with which this one has exchanged messages
+  bool has_sent_messages_ = false;      ///< whether send_message() was called
   std::unique_ptr<MpiCollectives> native_;
   base::SlotMap<Posted> slots_;
   std::vector<Arriving> arriving_;  ///< receives of openings, oldest first
