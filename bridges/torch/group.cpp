@@ -159,22 +159,18 @@ std::shared_ptr<Message> Group::start_message(std::string_view call,
 
 std::shared_ptr<Disagreement> Group::record(const std::exception_ptr& error) {
   const Lock lock(mutex_);
-  if (disagreement_ && !disagreement_->is_read) return disagreement_;
-  const auto add = [](const Error& found) {
-    // After a failure, all collectives fail with errors that repeat it. Reading any of them is enough.
-    const bool repeats = std::string_view(found.what()).starts_with("this communicator failed before");
-    return repeats ? nullptr : add_disagreement(found);
-  };
+  // After a failure, all collectives fail with errors that repeat it. Reading any of them is enough.
+  if (disagreement_) return disagreement_;
   try {
     std::rethrow_exception(error);
   } catch (const MismatchError& mismatch) {
-    disagreement_ = add(mismatch);
-  } catch (const PeerLostError& lost) {  // also what a rank gets that makes one call more than the others
-    disagreement_ = add(lost);
-  } catch (const TimeoutError& timeout) {  // the same, if the others are still running
-    disagreement_ = add(timeout);
+    disagreement_ = add_disagreement(mismatch);
+  } catch (const PeerLostError& lost) {  // what a rank gets that makes one call more than the others
+    disagreement_ = add_disagreement(lost);
+  } catch (const TimeoutError& timeout) {  // the same, while the others are still running
+    disagreement_ = add_disagreement(timeout);
   } catch (...) {
-    disagreement_ = nullptr;
+    return nullptr;
   }
   return disagreement_;
 }

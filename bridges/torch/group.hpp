@@ -86,7 +86,7 @@ class Group {
 
   /// Records the error of a collective. Returns the disagreement that it is or follows from, or null.
   std::shared_ptr<Disagreement> record(const std::exception_ptr& error);
-  /// Returns the last disagreement in a collective, or null.
+  /// Returns the first disagreement in a collective, or null.
   std::shared_ptr<Disagreement> disagreement();
 
   /// Waits for the queued operations, within the time limit. Then releases all messages and leaves the group.

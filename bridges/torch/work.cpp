@@ -47,6 +47,11 @@ void require_in_time(bool is_complete, std::chrono::milliseconds timeout) {
 
 std::exception_ptr error_for_pytorch(const std::exception_ptr& error,
                                      std::shared_ptr<Disagreement> disagreement) {
+  const auto backend_error = [&](const std::string& text) {
+    return disagreement
+               ? std::make_exception_ptr(DisagreementError(text, std::move(disagreement)))
+               : std::make_exception_ptr(c10::DistBackendError({__func__, __FILE__, __LINE__}, text));
+  };
   try {
     std::rethrow_exception(error);
   } catch (const InvalidArgument& invalid) {
@@ -54,14 +59,11 @@ std::exception_ptr error_for_pytorch(const std::exception_ptr& error,
   } catch (const TimeoutError& late) {
     // The rest of the text recommends an environment variable, which does not apply here.
     const std::string text = late.what();
-    return std::make_exception_ptr(c10::DistBackendError(
-        {__func__, __FILE__, __LINE__}, "the timeout of the process group or of this call has passed: " +
-                                            text.substr(0, text.rfind("; if the network")) +
-                                            "; init_process_group and new_group have the argument timeout"));
+    return backend_error("the timeout of the process group or of this call has passed: " +
+                         text.substr(0, text.rfind("; if the network")) +
+                         "; init_process_group and new_group have the argument timeout");
   } catch (const Error& other) {
-    if (disagreement)
-      return std::make_exception_ptr(DisagreementError(other.what(), std::move(disagreement)));
-    return std::make_exception_ptr(c10::DistBackendError({__func__, __FILE__, __LINE__}, other.what()));
+    return backend_error(other.what());
   } catch (...) {
     return error;
   }

@@ -111,11 +111,13 @@ void receive_and_give_up(Job& job, Communicator& group) {
     wait();
   }
   expect(complete == 2 && data == third, "a thread returned before the message was complete");
-  {
-    const Work unread = receive(group, data, sender);
-    await_signal(group, sender);  // so the fourth message has arrived
-  }
-  receive_payload(group, bytes, 4, "a handle was released after its message had arrived");
+  Work unread = receive(group, data, sender);
+  await_signal(group, sender);  // so the fourth message has arrived
+  std::vector<std::byte> other(bytes);
+  Work next = receive(group, other, sender);
+  unread = {};
+  next.wait();
+  expect_payload(other, 4, "a handle was released after its message had arrived");
   signal(group, sender);
 }
 

@@ -168,9 +168,10 @@ def dead_rank_named(rank, calls, barrier):
 
 def check_time_limit(rank, calls, barrier, prepare):
     groups = [distributed.new_group() for _ in calls]
+    earlier = []
 
     def check(call, group):
-        prepare(group)
+        earlier.append(prepare(group))
         # The first rank whose limit passes tells the others.
         assert fail_without_last_rank(rank, call, set_timeout(group, 0.3), "timeout|timed out|in 300 ms") < PATIENCE / 2
     if rank != LAST:
@@ -179,6 +180,9 @@ def check_time_limit(rank, calls, barrier, prepare):
     if rank == LAST:
         distributed.destroy_process_group()
     barrier.wait(PATIENCE)
+    for work in filter(None, earlier):  # otherwise the end of the group reports their errors
+        with pytest.raises(DistBackendError):
+            work.wait()
 
 
 @promise(*ALL)

@@ -394,7 +394,8 @@ def test_shutdown_and_new_group_keep_the_time_limit():
         if rank == 0:
             set_timeout(group, 0.3)
             works = [distributed.barrier(group, async_op=True) for _ in range(200)]
-            distributed.destroy_process_group(group)
+            with contextlib.suppress(DistBackendError):  # it reports the timeouts that have happened by then
+                distributed.destroy_process_group(group)
             wait_until(works[-1].is_completed)
             finished.set()
         finished.wait(PATIENCE)
