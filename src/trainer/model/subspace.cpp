@@ -3,6 +3,7 @@
 #include <Eigen/QR>
 #include <algorithm>
 #include <functional>
+#include <mutex>
 
 #include "base/error.hpp"
 #include "base/random.hpp"
@@ -44,8 +45,10 @@ Subspace::Subspace(const ModelShape& whole, std::size_t size, std::uint64_t seed
                 "a subspace of {} dimensions: expected 1 to {}, since blocks have {}", size, width_ - 1,
                 width_);
   // Eigen chooses the blocks of matrix products by the cache sizes, and rounding depends on the blocks. With
-  // fixed cache sizes, the basis has the same bits on every processor.
-  Eigen::setCpuCacheSizes(32 << 10, 256 << 10, 2 << 20);
+  // fixed cache sizes, the basis has the same bits on every processor. They are global, so ranks that are
+  // threads set them once.
+  static std::once_flag cache_sizes;
+  std::call_once(cache_sizes, [] { Eigen::setCpuCacheSizes(32 << 10, 256 << 10, 2 << 20); });
   base::Random random(seed, 1);
   Eigen::MatrixXd vectors(eigen_index(width_), eigen_index(size));
   for (double& value : vectors.reshaped()) value = random.normal();
