@@ -3,7 +3,12 @@ add_library(tutti_fakes STATIC fake_device.cpp fake_memory.cpp fake_nccl.cpp ../
 target_include_directories(tutti_fakes PUBLIC ${PROJECT_SOURCE_DIR}/tests)
 target_compile_options(tutti_fakes PRIVATE -ffp-contract=off ${TUTTI_TEST_OPTIONS})
 target_link_libraries(tutti_fakes PUBLIC tutti_cuda tutti_conformance tutti_test_support PRIVATE tutti_warnings)
-tutti_precompiled(tutti_fakes)
+if(TUTTI_SANITIZE MATCHES thread)
+  # Kernels run on fibres that never return, which would overflow the sanitizer's own call stack.
+  target_compile_options(tutti_fakes PRIVATE $<$<CXX_COMPILER_ID:GNU>:--param=tsan-instrument-func-entry-exit=0>)
+else()
+  tutti_precompiled(tutti_fakes)
+endif()
 
 # This is the program tutti with simulated devices. Its own open_system() is linked before that of the layer.
 add_executable(tutti_fake_program system.cpp $<TARGET_OBJECTS:tutti_tools>)

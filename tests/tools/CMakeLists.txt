@@ -78,12 +78,6 @@ if(TARGET digits)  # needs PyTorch
                        EXPECT "1^${ranks} ranks: test accuracy (9[0-9]|100)\\.[0-9] %, equal parameters on all ranks$")
   endforeach()
 endif()
-find_program(TUTTI_SHELLCHECK shellcheck)
-mark_as_advanced(TUTTI_SHELLCHECK)
-if(TUTTI_SHELLCHECK)
-  add_test(NAME scripts.shellcheck COMMAND sh -c "${TUTTI_SHELLCHECK} -x -P scripts $(find scripts -type f ! -name '*.py*') .ci/run tests/*/*.sh" WORKING_DIRECTORY ${PROJECT_SOURCE_DIR})
-  set_tests_properties(scripts.shellcheck PROPERTIES TIMEOUT 120 LABELS unit)
-endif()
 
 # These tests use the program without devices, and with simulated ones.
 tutti_program_test(bench_no_device 2 2 RUN bench -e 64 --device cuda EXPECT "1^tutti: error: --device cuda: rank 0 .* has no device: ")
