@@ -189,7 +189,7 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
     const Rank rank = communicator_.rank();
     const void* const input = call.input_count(rank, communicator_.size()) > 0 ? call.input : nullptr;
     const void* const output =
-        call.collective != Collective::reduce || rank == call.root ? call.output : nullptr;
+        call.collective != schedule::Collective::reduce || rank == call.root ? call.output : nullptr;
     const Place in = place_of(input);
     const Place out = place_of(output);
     const bool in_there = in.device >= 0;

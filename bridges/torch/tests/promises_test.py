@@ -378,7 +378,8 @@ def test_shutdown_ends_the_calls_of_other_threads():
             calls = [threads.submit(pending.wait), threads.submit(reduce_for_ever)]
             wait_until(lambda: len(rounds) > 20)
             distributed.barrier()
-            distributed.destroy_process_group(group)
+            with contextlib.suppress(DistBackendError):  # the error of the last allreduce, if its thread has not read it yet
+                distributed.destroy_process_group(group)
             assert all(isinstance(call.exception(PATIENCE), DistBackendError) for call in calls)
         assert set(rounds) == {2}
         with pytest.raises(DistBackendError, match="shut down"):
