@@ -112,6 +112,12 @@ void refuse_invalid_sizes(Communicator& group, const Call& call) {
   if (name == "allocate") refused("bytes that overflow", [&] { group.allocate<double>(minus_one / 4); });
 }
 
+/// Must precede a call that fails. A failure ends all calls of its communicator, so it would also hit a slow
+/// rank that is still preparing. This barrier is on another one.
+void wait_until_all_are_prepared(Job& job) {
+  job.world().barrier();
+}
+
 /// Has one rank pass other arguments than the rest, on a new communicator. Returns the text of the error, if
 /// there is one.
 std::string try_disagreement(Job& job, Communicator& parent, const Call& call, Argument argument, Rank odd) {
@@ -130,6 +136,7 @@ std::string try_disagreement(Job& job, Communicator& parent, const Call& call, A
     }
   }
   const auto subject = call.prepare(job, group, test);
+  wait_until_all_are_prepared(job);
   std::string text;
   try {
     subject->start().wait();
@@ -166,6 +173,7 @@ void disagreement_reported(Job& job, Communicator& group, const Call& call) {
     odd = (odd + 1) % group.size();
   }
   const auto subject = call.prepare(job, group, arguments_for(job.path(), 0));
+  wait_until_all_are_prepared(job);
   expect_error<MismatchError>("one rank makes another call", [&] {
     std::int32_t value = 0;
     group.rank() == odd ? group.allreduce(std::span(&value, 1), Op::max) : subject->start().wait();
@@ -176,7 +184,7 @@ void disagreement_reported(Job& job, Communicator& group, const Call& call) {
 void time_limit_kept(Job& job, Communicator& group, const Call& call) {
   auto subject = call.prepare(job, group, arguments_for(job.path(), 0));
   const bool is_late = group.rank() == group.size() - 1;
-  group.barrier();
+  wait_until_all_are_prepared(job);
   group.set_timeout(0.02);
   std::exception_ptr failure;
   try {
