@@ -11,10 +11,10 @@
 namespace tutti::pytorch {
 namespace {
 
-/// A callback counts as blocked when it has used no CPU time for this long.
+/// A callback counts as blocked if it uses less than 10 % of a CPU for this long.
 constexpr std::chrono::seconds blocked_after{1};
-/// Interval at which its CPU time is read. A queued call also outlives its deadline by this much, so that an
-/// earlier call with nearly the same deadline fails first: that error names the rank that is late.
+/// Polling interval for the CPU time of a callback. It is also the grace period after the deadline of a
+/// queued call. It lets the running call time out first, whose error names the straggler.
 constexpr std::chrono::milliseconds check_interval{100};
 
 /// On a thread of a queue: that queue, and the call that the thread is running.

@@ -26,8 +26,8 @@ namespace tutti::pytorch {
 /// operation: a place that is again the same on all ranks. Waits on futures and Python's locks cannot be seen
 /// from here, so the placeholder is removed if the callback is blocked for a second.
 ///
-/// Threads are started on demand, so that one is always free to execute the next call or to notice that its
-/// deadline has passed, whatever the callbacks do.
+/// Worker threads are started on demand, so a blocked callback never occupies the last one. Another thread
+/// can always run the next operation or time it out.
 class CallQueue : public std::enable_shared_from_this<CallQueue> {
  public:
   class Call;
@@ -86,14 +86,15 @@ class CallQueue : public std::enable_shared_from_this<CallQueue> {
   void run(Position position) TUTTI_TORCH_REQUIRES(mutex_);
   /// Returns the call that a thread should run now, or the end of the queue.
   Position next_call() TUTTI_TORCH_REQUIRES(mutex_);
-  /// Returns when next_call() must be asked again at the latest. There must be a queued call.
+  /// Returns the latest time at which next_call() must be polled again. Requires a queued call.
   Clock::time_point next_check() const TUTTI_TORCH_REQUIRES(mutex_);
-  /// Returns the call whose running callbacks are all that the queue waits for, or null.
+  /// Returns the call whose running callbacks block the queue, or null.
   Call* holding_up() const TUTTI_TORCH_REQUIRES(mutex_);
   bool is_blocked(const Call& call) TUTTI_TORCH_REQUIRES(mutex_);
   /// Returns the entry in front of which this thread adds entries.
   Position insertion_point() TUTTI_TORCH_REQUIRES(mutex_);
-  /// If this thread runs a callback whose placeholder is in front of `call`, moves it right behind.
+  /// Avoids a deadlock when a callback waits for `call`, which is queued after the callback's placeholder:
+  /// moves the placeholder to just after `call`. Does nothing outside a callback.
   void let_pass(const Call& call) TUTTI_TORCH_REQUIRES(mutex_);
   void remove_placeholder(Call& call) TUTTI_TORCH_REQUIRES(mutex_);
   /// Makes a free thread look at the queue, if it contains calls.

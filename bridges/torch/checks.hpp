@@ -27,7 +27,8 @@ const at::Tensor& only_tensor(const char* call, const std::vector<at::Tensor>& t
 void require_same_type(const char* call, const at::Tensor& a, const at::Tensor& b);
 /// Checks that `all` has the type of `block`, and `blocks` times as many elements.
 void require_blocks(const char* call, const at::Tensor& all, const at::Tensor& block, int blocks);
-/// Checks that there is one list, with a tensor like `block` for each rank, and returns it.
+/// Returns lists[0]. Checks that it is the only list, and that it has one tensor per rank, each with the
+/// dtype and number of elements of `block`.
 const std::vector<at::Tensor>& list_of_blocks(const char* call,
                                               const std::vector<std::vector<at::Tensor>>& lists,
                                               const at::Tensor& block, int ranks);

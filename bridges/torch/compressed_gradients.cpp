@@ -24,7 +24,7 @@ CompressedGradients::CompressedGradients(c10::intrusive_ptr<Backend> backend,
 CompressedGradients::~CompressedGradients() {
   // An operation of the group may be running, and only one thread at a time may use its communicator.
   try {
-    // It has no time limit: if one passed in the queue, the group would fail for nothing.
+    // No timeout: if this cleanup expired in the queue, the whole group would fail needlessly.
     backend_->start({.type = c10d::OpType::UNKNOWN,
                      .title = "destroy_reducer",
                      .inputs = {},

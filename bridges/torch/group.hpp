@@ -60,7 +60,7 @@ struct Connection : Communicator {
 /// The state of a process group. Thread-safe.
 class Group {
  public:
-  /// Returns a group that drain_groups() and finish_process() know.
+  /// Creates a group and registers it for cleanup at exit; see drain_groups() and finish_process().
   static std::shared_ptr<Group> create(Communicator communicator, std::chrono::milliseconds timeout);
 
   /// Whether this process is a fork of the one that created the group. It then has a copy of the memory, with

@@ -31,7 +31,8 @@ auto with_errors_for_pytorch(const Function& function) {
   }
 }
 
-/// Keeps an object alive forever. See Group::is_inherited().
+/// Leaks an object on purpose. A forked child must not run the destructors of objects that it inherited; see
+/// Group::is_inherited().
 template <class Pointer>
 void never_destroy(Pointer pointer) {
   static_cast<void>(new Pointer(std::move(pointer)));  // NOLINT(clang-analyzer-cplusplus.NewDeleteLeaks)

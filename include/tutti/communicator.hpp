@@ -107,9 +107,9 @@ class TUTTI_API Work {
 /// below MPI_THREAD_SERIALIZED, only the thread that initialized it may call tutti.
 ///
 /// **Errors**: InvalidArgument is thrown before anything is sent, and only on the ranks that pass an invalid
-/// argument. The others wait for these ranks, which can repeat the call with valid arguments. MismatchError,
-/// PeerLostError and TimeoutError are thrown on all ranks by an operation that failed. Afterwards every
-/// collective on this communicator throws an error of the same type.
+/// argument. The others wait for these ranks, which can repeat the call with valid arguments. A failed
+/// collective throws MismatchError, PeerLostError or TimeoutError on all ranks. The communicator is then
+/// unusable: every later collective on it throws the same type of error.
 ///
 /// **fork()**: in a child process, all calls that would communicate throw Error, and the destructors of
 /// inherited objects do nothing, so the parent is not affected. The child can read symmetric memory, but

@@ -29,7 +29,7 @@ ForkActions& fork_actions() {
 void start_child() {
   ++detail::fork_depth;
   for (const auto& [number, action] : fork_actions().by_number) action();
-  // A grandchild must not repeat them: the descriptors may have another meaning by then.
+  // A grandchild must not run them again: the descriptor numbers may have been reused by then.
   fork_actions().by_number.clear();
   fork_actions().mutex.unlock();
 }

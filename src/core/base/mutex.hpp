@@ -30,7 +30,7 @@ class TUTTI_THREAD_ATTRIBUTE(capability("mutex")) Mutex {
 
   bool try_lock() TUTTI_THREAD_ATTRIBUTE(try_acquire_capability(true)) { return mutex_.try_lock(); }
 
-  /// Releases this mutex until `signal` is notified. As always, it may also return without a reason.
+  /// Releases this mutex until `signal` is notified. Spurious wakeups are possible.
   void wait(std::condition_variable& signal) TUTTI_REQUIRES(this) {
     std::unique_lock lock(mutex_, std::adopt_lock);
     signal.wait(lock);

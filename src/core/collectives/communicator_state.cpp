@@ -41,7 +41,7 @@ std::vector<Backend*> CommunicatorState::all_backends() {
 
 void CommunicatorState::end() {
   if (ended_.exchange(true)) return;
-  // The messages go first, because their receivers stop waiting when they learn of the end.
+  // Flush pending sends first: a receiver stops waiting once it learns that this rank has closed.
   for (const std::string& title :
        mailbox_->finish_deliveries(is_unwinding() ? patience_while_unwinding : timeout()))
     runtime_->log(base::Level::warning,
@@ -147,8 +147,8 @@ void CommunicatorState::check_alive(std::string_view call) {
   if (!failure_.empty()) throw_failed_before();
 }
 
-/// The error has the type of the first one. If that operation was asynchronous, as those of a Reducer are,
-/// this may be the first that the program hears of it.
+/// Throws the same exception type as the original failure. If that operation was asynchronous, as in a
+/// Reducer, this may be the first error that the caller sees.
 void CommunicatorState::throw_failed_before() {
   unseen_->mark_seen();
   const std::string text = "this communicator failed before and takes no further operations: " + failure_;
@@ -340,7 +340,8 @@ std::vector<std::int32_t> CommunicatorState::gather_colors(int color) {
     const std::int32_t theirs = colors[static_cast<std::size_t>(r)];
     base::require(theirs >= 0, "split: color {} of {} is negative", theirs, transport_->describe(r));
   }
-  // A rank that comes after the others have timed out finds their colors waiting, but not this barrier.
+  // A rank that arrives after the others have timed out can still complete the allgather above, because their
+  // data is already there. The barrier gives it an error instead of a hang in the blocking split.
   run({.type = DType::u8, .op = Op::max, .name = "split"});
   return colors;
 }

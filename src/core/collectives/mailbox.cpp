@@ -135,7 +135,7 @@ class Mailbox::Receive final : public Operation {
 
   void check_peers(Seconds idle) override { check_(title_, idle); }
 
-  // The handle may outlive the communicator, so the function shares the mailbox.
+  // The handle may outlive the communicator, so the lambda holds a shared_ptr to the mailbox.
   std::function<void()> withdrawal() override {
     return [mailbox = mailbox_.shared_from_this(), request = request_] { mailbox->withdraw(*request); };
   }
@@ -185,7 +185,7 @@ std::vector<Mailbox::Started> Mailbox::unfinished() {
 std::vector<std::string> Mailbox::finish_deliveries(Seconds patience) {
   std::vector<std::string> given_up;
   for (const auto& [operation, title] : unfinished()) {
-    // After the first failure the others have had their time, too.
+    // Once one send has timed out, the remaining ones have waited just as long.
     const Seconds left = given_up.empty() ? patience : Seconds(1e-3);
     if (title && !ProgressEngine::cancel_after(*operation, left)) given_up.push_back(*title);
   }

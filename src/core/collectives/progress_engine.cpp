@@ -122,7 +122,7 @@ void ProgressEngine::finish(AsyncOperation& pending, std::exception_ptr error) {
   pending.operation_.reset();
   pending.failed_.store(error != nullptr, std::memory_order_relaxed);
   if (error) pending.reason_ = text_of(error);
-  // A receive that the program gives up is no failure of the job, unless the ranks disagreed about its size.
+  // A cancelled or timed-out receive does not affect the exit status, but a size mismatch does.
   if (error && pending.unseen_ && (!pending.withdraw_ || is_mismatch(error)))
     pending.unseen_->record(pending.reason_);
   pending.error_ = std::move(error);

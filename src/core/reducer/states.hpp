@@ -53,7 +53,8 @@ class CodecStates {
   /// from now on.
   void hand_over(std::span<const compressed_allreduce::ParameterSlice> mine);
 
-  /// Collective. Returns the state of all ranks after `step` steps. Only rank 0 gets the arrays.
+  /// Collective. Gathers the codec state of all ranks on rank 0, for a checkpoint at `step`. On other ranks,
+  /// the result has the same metadata but no arrays.
   ReducerState save(std::uint64_t step);
   /// Collective. Throws InvalidArgument on every rank unless all pass the same state, which is complete and
   /// belongs to these parameters. Ranks other than 0 may pass it without arrays, as save() returns it. They

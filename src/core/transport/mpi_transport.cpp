@@ -267,9 +267,10 @@ class MpiTransport final : public Transport {
 
   /// Returns whether a cancelled request has completed.
   ///
-  /// MPI cannot cancel a send, nor a receive that is being transferred, but the program may free the buffer
-  /// after the error. So the transfer gets some time to end, for which `cancel_time_left_` is the total. A
-  /// receiver that is even later must not start it any more: it gets a notice; see require_no_notice().
+  /// MPI cannot cancel a send or a matched receive, but the caller may free the buffer after the error. So
+  /// this waits for the transfer to complete, up to `cancel_time_left_` in total. It also sends a
+  /// cancellation notice, so that a late receiver does not post the matching receive; see
+  /// require_no_notice().
   bool ended(MPI_Request& request, const Posted& posted) noexcept {
     const auto is_done = [&request] {
       int done = 0;

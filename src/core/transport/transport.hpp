@@ -116,8 +116,8 @@ class Transport : private base::NonCopyable {
   /// Starts to send a message of the program. It needs no matching receive: it completes while the peer calls
   /// take_message(), if not earlier.
   virtual RequestId send_message(UserMessage message) = 0;
-  /// Returns the next message of the program that has arrived completely, from any rank and with any tag.
-  /// Those of one sender keep their order.
+  /// Returns the next fully received point-to-point message, from any source and with any tag, or nothing if
+  /// there is none. Messages from the same sender are returned in the order in which they were sent.
   virtual std::optional<UserMessage> take_message() = 0;
 
   /// Whether a message of the program from this rank has begun to arrive. Only transports in which control

@@ -44,9 +44,9 @@ Subspace::Subspace(const ModelShape& whole, std::size_t size, std::uint64_t seed
   base::require(size > 0 && size < width_,
                 "a subspace of {} dimensions: expected 1 to {}, since blocks have {}", size, width_ - 1,
                 width_);
-  // Eigen chooses the blocks of matrix products by the cache sizes, and rounding depends on the blocks. With
-  // fixed cache sizes, the basis has the same bits on every processor. They are global, so ranks that are
-  // threads set them once.
+  // Eigen derives the block sizes of matrix products from the cache sizes, which affects rounding. Fixed
+  // cache sizes make the basis bitwise reproducible across CPUs. The setting is process-wide, and tests run
+  // ranks as threads, so call_once avoids a data race.
   static std::once_flag cache_sizes;
   std::call_once(cache_sizes, [] { Eigen::setCpuCacheSizes(32 << 10, 256 << 10, 2 << 20); });
   base::Random random(seed, 1);

@@ -270,7 +270,8 @@ std::unique_ptr<Operation> HierarchicalBackend::start(const NumberedCall& number
     task = std::make_unique<HierarchicalAllreduce>(*this, call, sequence);
   else
     task = make_two_step_task(*this, call, sequence);
-  // Only the rail of the root crosses between nodes, so it would not notice a difference in another one.
+  // Only ranks with the same local rank as the root communicate between nodes. Without the barrier, they
+  // would miss a mismatched call by another rank of a remote node.
   if (schedule::properties_of(call.collective).rooted)
     task = with_agreement(std::move(task), detector_, sequence);
   return std::make_unique<TaskOperation>(call, sequence, detector_, std::move(task), &queue_);
