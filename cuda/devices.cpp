@@ -91,7 +91,7 @@ class DeviceWork final : public collectives::Task {
 class HostTask final : public collectives::Task {
  public:
   /// All ranks must create the task in the same order, since it numbers the call on the host.
-  HostTask(const std::shared_ptr<DeviceApi>& api, collectives::CommunicatorState& whole,
+  HostTask(const std::shared_ptr<DeviceApi>& api, MemoryPool& pinned, collectives::CommunicatorState& whole,
            const collectives::NumberedCall& numbered)
       : api_(api),
         stream_(api),
@@ -105,9 +105,9 @@ class HostTask final : public collectives::Task {
     const std::size_t all = std::max(input_bytes, output_bytes);
     const bool separate = call.collective == schedule::Collective::alltoall;  // it cannot be called in place
     const std::size_t own_block = call.block_start(rank) * size;
-    memory_ = Memory(api, Memory::Kind::pinned, separate ? 2 * all : all);
-    std::byte* const input = memory_.data() + (input_bytes < all ? own_block : 0);
-    std::byte* const output = memory_.data() + (separate ? all : output_bytes < all ? own_block : 0);
+    memory_ = pinned.take(separate ? 2 * all : all);
+    std::byte* const input = memory_.get() + (input_bytes < all ? own_block : 0);
+    std::byte* const output = memory_.get() + (separate ? all : output_bytes < all ? own_block : 0);
 
     if (call.stream) {
       const EventHandle ready(api);
@@ -127,6 +127,16 @@ class HostTask final : public collectives::Task {
     call.algorithm = {};
     call.program_call = &program_call_;
     operation_ = whole.make(call);
+  }
+
+  /// After a timeout, the copy of the result may still be writing to the caller's buffer. By then the stream
+  /// waits for nothing else. An unfinished copy of the input only writes to the pool, and a communicator that
+  /// has failed takes nothing from that any more.
+  ~HostTask() override {
+    try {
+      if (started_ && !operation_) api_->synchronize(stream_.get());
+    } catch (const SystemError&) {  // NOLINT(bugprone-empty-catch): the next CUDA call reports the same error
+    }
   }
 
   collectives::Status advance() override {
@@ -159,7 +169,7 @@ class HostTask final : public collectives::Task {
   std::shared_ptr<DeviceApi> api_;
   StreamHandle stream_;
   EventHandle copied_;  ///< after the last copy
-  Memory memory_;
+  std::shared_ptr<std::byte> memory_;
   Copy result_;
   collectives::ProgramCall program_call_;
   std::unique_ptr<collectives::Operation> operation_;  ///< null when it is complete
@@ -227,7 +237,7 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
     auto whole = make_task(numbered, [&](DeviceWork& task) {
       const Way way = way_of(call);
       if (way == Way::host) {
-        task.work = std::make_unique<HostTask>(api_, communicator_, numbered);
+        task.work = std::make_unique<HostTask>(api_, pinned_, communicator_, numbered);
       } else if (way == Way::nccl_collective) {
         start_exchange(task, numbered, group_->own_collective(call), false);
       } else {
@@ -318,9 +328,10 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
   std::string no_nccl_;
   bool aware_;  ///< whether MPI reads device memory; after set-up, whether it does so on all ranks
   CommunicatorState& communicator_;
-  int device_ = -1;          ///< device of all calls; -1 before the first one
-  int checked_device_ = -1;  ///< device of the call that is being checked
-  int memory_device_ = -1;   ///< device of allocated memory; -1 before the first use
+  int device_ = -1;                                ///< device of all calls; -1 before the first one
+  int checked_device_ = -1;                        ///< device of the call that is being checked
+  int memory_device_ = -1;                         ///< device of allocated memory; -1 before the first use
+  MemoryPool pinned_{api_, Memory::Kind::pinned};  ///< for HostTask
   std::unique_ptr<NcclGroup> group_;
   std::unique_ptr<MessageGroup> messages_;
 };

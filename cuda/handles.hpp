@@ -1,7 +1,11 @@
 #pragma once
 
+#include <algorithm>
+#include <bit>
 #include <cstddef>
+#include <map>
 #include <memory>
+#include <mutex>
 #include <utility>
 
 #include "base/non_copyable.hpp"
@@ -73,6 +77,56 @@ class Memory {
   Kind kind_ = Kind::device;
   std::size_t bytes_ = 0;
   std::byte* data_ = nullptr;
+};
+
+/// Lends memory to calls, and frees none of it before the pool and all loans have ended.
+///
+/// cudaFree and cudaFreeHost wait for the whole device. Its streams may hold a later NCCL call, which waits
+/// for another rank, which waits for messages of this one. So a call that frees memory can deadlock.
+/// Thread-safe.
+class MemoryPool : private base::NonCopyable {
+ public:
+  MemoryPool(std::shared_ptr<DeviceApi> api, Memory::Kind kind) : api_(std::move(api)), kind_(kind) {}
+
+  /// Returns at least `bytes` bytes, on the current device. They return to the pool with the last copy of the
+  /// pointer, so no stream may use them any more by then.
+  std::shared_ptr<std::byte> take(std::size_t bytes) {
+    if (bytes == 0) return nullptr;
+    const std::scoped_lock lock(free_->mutex);
+    auto best = free_->by_size.lower_bound(bytes);
+    if (best == free_->by_size.end()) {
+      // With four sizes for each power of two, calls that grow slowly do not leave a block each behind.
+      const std::size_t step = std::max<std::size_t>(std::bit_floor(bytes) / 4, 1);
+      const std::size_t rounded = (bytes + step - 1) / step * step;
+      best = free_->by_size.emplace(rounded, Memory(api_, kind_, rounded));
+    }
+    const auto loan = std::make_shared<Loan>(free_, free_->by_size.extract(best));
+    return {loan, loan->block.mapped().data()};
+  }
+
+ private:
+  struct FreeBlocks {
+    std::mutex mutex;
+    std::multimap<std::size_t, Memory> by_size;
+  };
+
+  struct Loan : private base::NonCopyable {
+    using Block = std::multimap<std::size_t, Memory>::node_type;
+
+    Loan(std::shared_ptr<FreeBlocks> lender, Block lent) : home(std::move(lender)), block(std::move(lent)) {}
+
+    ~Loan() {
+      const std::scoped_lock lock(home->mutex);
+      home->by_size.insert(std::move(block));
+    }
+
+    std::shared_ptr<FreeBlocks> home;
+    Block block;
+  };
+
+  std::shared_ptr<DeviceApi> api_;
+  Memory::Kind kind_;
+  std::shared_ptr<FreeBlocks> free_ = std::make_shared<FreeBlocks>();
 };
 
 /// Owns a stream.

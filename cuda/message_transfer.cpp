@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <utility>
+#include <vector>
 
 #include "cuda/coded.hpp"
 
@@ -20,25 +21,20 @@ class DeviceMessages final : public DeviceTransfer {
         reached_(group.api_),
         messages_(group.communicator_.detector(), call.sequence,
                   group.communicator_.runtime().options.message_bytes, first_channel, group.direct_) {
-    messages_.use(slot_);
-  }
-
-  /// After a failure, MPI may still write to the memory. Then it is not used again.
-  ~DeviceMessages() override {
-    if (complete()) group_.give_back(std::move(slot_));
+    messages_.use(slot_);  // after a failure, MPI may still write to it
   }
 
   bool on_stream() const override { return group_.communicator_.size() == 1; }
 
-  std::byte* reserve(std::size_t /*parts*/, std::size_t /*scratch*/) override { return slot_->device.data(); }
+  std::byte* reserve(std::size_t /*parts*/, std::size_t /*scratch*/) override { return slot_->device.get(); }
 
   void send(Rank peer, std::span<const std::byte> part) override {
-    sent_.push_back({peer, static_cast<std::size_t>(part.data() - slot_->device.data()), part.size()});
+    sent_.push_back({peer, static_cast<std::size_t>(part.data() - slot_->device.get()), part.size()});
     copy(sent_.back(), false);
   }
 
   void receive(Rank peer, std::span<std::byte> part) override {
-    received_.push_back({peer, static_cast<std::size_t>(part.data() - slot_->device.data()), part.size()});
+    received_.push_back({peer, static_cast<std::size_t>(part.data() - slot_->device.get()), part.size()});
   }
 
   Status advance() override {
@@ -49,7 +45,7 @@ class DeviceMessages final : public DeviceTransfer {
     }
     if (step_ == Step::copy) {
       if (!api().done(reached_.get())) return Status::waiting;
-      std::byte* const memory = (group_.pins_ ? slot_->pinned : slot_->device).data();
+      std::byte* const memory = (group_.pins_ ? slot_->pinned : slot_->device).get();
       for (const Part& part : received_) messages_.receive(part.peer, {memory + part.at, part.bytes});
       for (const Part& part : sent_) messages_.send(part.peer, {memory + part.at, part.bytes});
       step_ = Step::send;
@@ -85,8 +81,8 @@ class DeviceMessages final : public DeviceTransfer {
   /// Copies a part from the GPU to pinned memory, or back.
   void copy(const Part& part, bool back) const {
     if (!group_.pins_ || part.bytes == 0) return;
-    std::byte* const host = slot_->pinned.data() + part.at;
-    std::byte* const device = slot_->device.data() + part.at;
+    std::byte* const host = slot_->pinned.get() + part.at;
+    std::byte* const device = slot_->device.get() + part.at;
     api().copy(back ? device : host, back ? host : device, part.bytes, stream());
   }
 
@@ -116,33 +112,8 @@ std::unique_ptr<DeviceTransfer> MessageGroup::transfer(const collectives::Number
                      compressed_allreduce::PartLayout(next, communicator_.size(), communicator_.rank()).end);
     scratch = std::max(scratch, next.scratch_bytes());
   });
-  return std::make_unique<DeviceMessages>(*this, call, take(parts, scratch));
-}
-
-void MessageGroup::give_back(std::shared_ptr<Slot> slot) {
-  const std::scoped_lock lock(mutex_);
-  free_.push_back(std::move(slot));
-}
-
-/// Returns memory that is not in use, if possible one that is large enough.
-std::shared_ptr<MessageGroup::Slot> MessageGroup::take(std::size_t parts, std::size_t scratch) {
-  const std::scoped_lock lock(mutex_);
-  const std::size_t total = parts + scratch;
-  if (free_.empty()) free_.push_back(std::make_shared<Slot>());
-  const auto large =
-      std::ranges::find_if(free_, [&](const auto& slot) { return slot->device.bytes() >= total; });
-  if (large != free_.end()) std::swap(*large, free_.back());
-  std::shared_ptr<Slot> slot = std::move(free_.back());
-  free_.pop_back();
-  if (slot->device.bytes() < total) {
-    slot->device = {};
-    slot->device = Memory(api_, Memory::Kind::device, total);
-  }
-  if (pins_ && slot->pinned.bytes() < parts) {
-    slot->pinned = {};
-    slot->pinned = Memory(api_, Memory::Kind::pinned, parts);
-  }
-  return slot;
+  Slot slot{.device = device_memory_.take(parts + scratch), .pinned = pinned_memory_.take(pins_ ? parts : 0)};
+  return std::make_unique<DeviceMessages>(*this, call, std::make_shared<Slot>(std::move(slot)));
 }
 
 }  // namespace tutti::cuda

@@ -1,8 +1,6 @@
 #pragma once
 
 #include <memory>
-#include <mutex>
-#include <vector>
 
 #include "collectives/communicator_state.hpp"
 #include "cuda/device_transfer.hpp"
@@ -24,20 +22,17 @@ class MessageGroup {
 
   /// The memory of one transfer.
   struct Slot {
-    Memory device;
-    Memory pinned;  ///< a copy of the parts; empty if messages are sent from GPU memory
+    std::shared_ptr<std::byte> device;
+    std::shared_ptr<std::byte> pinned;  ///< a copy of the parts; null if messages are sent from GPU memory
   };
-
-  std::shared_ptr<Slot> take(std::size_t parts, std::size_t scratch);
-  void give_back(std::shared_ptr<Slot> slot);
 
   std::shared_ptr<DeviceApi> api_;
   collectives::CommunicatorState& communicator_;
   bool direct_;
   bool pins_;  ///< whether messages are sent from pinned memory
   StreamHandle stream_;
-  std::mutex mutex_;  ///< for `free_`, since transfers may start and end on different threads
-  std::vector<std::shared_ptr<Slot>> free_;
+  MemoryPool device_memory_{api_, Memory::Kind::device};
+  MemoryPool pinned_memory_{api_, Memory::Kind::pinned};
 };
 
 }  // namespace tutti::cuda

@@ -216,13 +216,13 @@ void NcclGroup::enqueue_own(const Call& call, Stream stream) {
 }
 
 /// Returns memory for an exchange. All of them use the same, since they follow each other on the stream.
+/// Memory that has become too small is kept, since earlier calls may still use it; see also MemoryPool. Each
+/// block has at least twice the size of the one before, so all old ones together are smaller than the last.
 std::byte* NcclGroup::scratch(std::size_t bytes) {
-  if (scratch_.bytes() < bytes) {
-    api_->synchronize(stream_.get());
-    scratch_ = {};
-    scratch_ = Memory(api_, Memory::Kind::device, bytes);
-  }
-  return scratch_.data();
+  const std::size_t size = scratch_.empty() ? 0 : scratch_.back().bytes();
+  if (scratch_.empty() || size < bytes)
+    scratch_.emplace_back(api_, Memory::Kind::device, std::max(bytes, 2 * size));
+  return scratch_.back().data();
 }
 
 }  // namespace tutti::cuda

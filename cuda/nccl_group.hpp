@@ -4,6 +4,7 @@
 #include <memory>
 #include <mutex>
 #include <string>
+#include <vector>
 
 #include "base/non_copyable.hpp"
 #include "collectives/communicator_state.hpp"
@@ -50,7 +51,7 @@ class NcclGroup : private base::NonCopyable {
   collectives::CommunicatorState& communicator_;
   int device_;
   StreamHandle stream_;
-  Memory scratch_;
+  std::vector<Memory> scratch_;  ///< see scratch()
   NcclComm comm_ = nullptr;
   std::unique_ptr<collectives::Operation>* entry_ = nullptr;  ///< arrival of the call that is being started
   mutable std::mutex mutex_;

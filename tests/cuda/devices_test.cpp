@@ -116,6 +116,29 @@ TEST_CASE("`counts` may be changed as soon as an asynchronous call returns") {
   }
 }
 
+TEST_CASE(
+    "no call frees memory, which would wait for the NCCL calls behind it, and growing calls leave little") {
+  for (const std::string way : {"host", "nccl", "mpi"}) {
+    INFO(way);
+    constexpr std::size_t max_count = 4096;
+    Setup setup(2, true, 3);
+    run_local(2, setup.options, [&](Communicator& world) {
+      const auto api = setup.devices[static_cast<std::size_t>(world.rank())];
+      const cuda::Memory memory(api, cuda::Memory::Kind::device, max_count * sizeof(float));
+      const std::span values(reinterpret_cast<float*>(memory.data()), max_count);
+      const cuda::StreamHandle stream(api);
+      api->fill(memory.data(), 0, memory.bytes(), stream.get());
+      api->synchronize(stream.get());
+      for (std::size_t count = 64; count <= max_count; count += 64)
+        world.allreduce(values.first(count), Op::sum, {.algorithm = way});
+      if (api->releases() != 0) throw Error(fmt::format("{} blocks were freed", api->releases()));
+      // One block for each of the 64 sizes would take more than 32 times the largest.
+      if (api->allocated() > 28 * memory.bytes()) throw Error(fmt::format("{} bytes", api->allocated()));
+    });
+    for (const auto& device : setup.devices) CHECK(device->allocated() == 0);
+  }
+}
+
 TEST_CASE("a call that differs between ranks is an error on every rank that names it") {
   for (const bool nccl : {false, true}) {
     for (const Rank odd : {0, 2}) {

@@ -1,5 +1,6 @@
 #pragma once
 
+#include <atomic>
 #include <cstddef>
 #include <cstdint>
 #include <functional>
@@ -82,6 +83,10 @@ class FakeDevice final : public cuda::DeviceApi {
   std::size_t handles() const;
   /// Returns the number of calls so far.
   std::uint64_t calls() const;
+
+  /// Returns how often memory was freed, which waits for the whole device.
+  std::uint64_t releases() const { return releases_; }
+
   /// Returns the number of kernel launches so far.
   std::uint64_t launches() const;
 
@@ -117,6 +122,7 @@ class FakeDevice final : public cuda::DeviceApi {
   std::size_t allocated_ = 0;
   std::uint64_t calls_ = 0;
   std::uint64_t launches_ = 0;
+  std::atomic<std::uint64_t> releases_ = 0;
   std::map<std::thread::id, int> current_;  ///< device that each thread has selected
   unsigned opened_ = 0;
 };

@@ -73,6 +73,7 @@ std::byte* FakeDevice::allocate(std::size_t bytes) {
 
 /// Waits for the device, like cudaFree.
 void FakeDevice::release(std::byte* memory) noexcept {
+  ++releases_;
   finish();
   unmap(memory, true);
 }
@@ -83,6 +84,7 @@ std::byte* FakeDevice::allocate_pinned(std::size_t bytes) {
 }
 
 void FakeDevice::release_pinned(std::byte* memory) noexcept {
+  ++releases_;
   finish();
   unmap(memory, false);
 }
