@@ -22,7 +22,7 @@ else()
 endif()
 set(TUTTI_TORCH ${torch_default} CACHE STRING "Backend for PyTorch: AUTO, ON or OFF")
 set_property(CACHE TUTTI_TORCH PROPERTY STRINGS AUTO ON OFF)
-option(TUTTI_OPENSSL "Use OpenSSL 3 if it is installed. Without it, tutti registry accepts clients of the same machine only" ON)
+option(TUTTI_OPENSSL "Use OpenSSL 3 if it is installed. Without it, jobs cannot use a secret, and tutti registry accepts clients of the same machine only" ON)
 set(TUTTI_PARTS all CACHE STRING "all: everything; core: only the library, without models, training and tools")
 set_property(CACHE TUTTI_PARTS PROPERTY STRINGS all core)
 

@@ -17,7 +17,6 @@ using Preamble = std::array<char, unencrypted_preamble.size()>;
 
 constexpr std::string_view requires_secret = "TUTTITLS";  ///< the answer of a registry that accepts TLS only
 constexpr std::string_view version_1 = "TUTTISIL";        ///< sent by clients from before TLS
-constexpr char tls_handshake = 22;                        ///< the first byte of a TLS client (RFC 8446, 5.1)
 
 std::span<const std::byte> bytes_of(std::string_view text) {
   return std::as_bytes(std::span(text));
@@ -72,7 +71,7 @@ std::unique_ptr<Connection> accept_client(base::Socket socket, const std::option
   socket.receive(received);
   const std::string_view text(preamble.data(), preamble.size());
   if (text == version_1) refuse_version_1(socket);
-  if (text[0] == tls_handshake) {
+  if (text[0] == base::tls_first_byte) {
     if (key) return accept_tls(std::move(socket), *key, received);
     socket.send_last(bytes_of(unencrypted_preamble));
     throw HandshakeError("the client uses a secret, but this registry has none: start it with --secret-file");

@@ -13,6 +13,7 @@
 #include "base/json.hpp"
 #include "base/non_copyable.hpp"
 #include "base/socket.hpp"
+#include "base/tls.hpp"
 
 namespace tutti::registry {
 
@@ -23,19 +24,7 @@ class HandshakeError : public InvalidArgument {
   using InvalidArgument::InvalidArgument;
 };
 
-/// The pre-shared TLS key of a registry and its clients, derived from the file that --secret-file names.
-struct PreSharedKey {
-  std::array<std::byte, 32> bytes{};
-
-  /// Derives the key by scrypt (RFC 7914) from the content of a file, without line ends at its end. The slow
-  /// derivation (32 MiB, about 0.1 s) protects secrets that people made up, because a recorded handshake
-  /// allows to test guesses. Throws InvalidArgument if the file cannot be read, has less than 16 bytes, or if
-  /// this build has no OpenSSL.
-  static PreSharedKey read(const std::string& path);
-
-  /// Whether this build has OpenSSL, and with it encrypted connections.
-  static bool available();
-};
+using base::PreSharedKey;
 
 /// The first bytes that both ends of an unencrypted connection send, the client before the registry.
 inline constexpr std::string_view unencrypted_preamble = "TUTTIREG";
@@ -70,13 +59,8 @@ std::unique_ptr<Connection> connect_to_registry(base::Socket socket, const std::
 /// Tells a client that it refuses the reason, and throws HandshakeError.
 std::unique_ptr<Connection> accept_client(base::Socket socket, const std::optional<PreSharedKey>& key);
 
-// Connections by TLS 1.3 with a pre-shared key and no certificates (RFC 8446, RFC 9257). Both ends prove
-// that they have the key. Each connection also exchanges new Diffie-Hellman keys, so a secret that is stolen
-// later does not decrypt recorded connections. A message that was altered, repeated, left out or inserted on
-// its way ends the connection with PeerLostError.
-
-/// Returns the version of OpenSSL, or what a build without it cannot do.
-std::string describe_tls();
+// With TLS, a message that was altered, repeated, left out or inserted on its way ends the connection with
+// PeerLostError. See base/tls.hpp.
 
 /// Begins TLS as the client. Throws HandshakeError if the registry does not have the same key.
 std::unique_ptr<Connection> connect_tls(base::Socket socket, const PreSharedKey& key);

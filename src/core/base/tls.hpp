@@ -1,0 +1,85 @@
+#pragma once
+
+#include <array>
+#include <cstddef>
+#include <cstdint>
+#include <memory>
+#include <span>
+#include <string>
+#include <string_view>
+
+#include "base/non_copyable.hpp"
+#include "tutti/error.hpp"
+
+/// TLS 1.3 with a pre-shared key and no certificates (RFC 8446, RFC 9257), for jobs and for the registry.
+///
+/// Both ends prove that they have the key. Each connection also exchanges new Diffie-Hellman keys, so a
+/// secret that is stolen later does not decrypt recorded connections.
+namespace tutti::base {
+
+/// A TLS key, derived from a secret file.
+struct PreSharedKey {
+  std::array<std::byte, 32> bytes{};
+
+  /// Derives the key by scrypt (RFC 7914) from the content of a file, without line ends at its end. The slow
+  /// derivation (32 MiB, about 0.1 s) protects secrets that people made up, because a recorded handshake
+  /// allows to test guesses. Throws InvalidArgument if the file cannot be read, has less than 16 bytes, or if
+  /// this build has no OpenSSL.
+  static PreSharedKey read(const std::string& path);
+
+  /// Whether this build has OpenSSL, and with it encrypted connections.
+  static bool available();
+};
+
+/// Returns the version of OpenSSL, or what a build without it cannot do.
+std::string describe_tls();
+
+/// The first byte that a TLS client sends (RFC 8446, section 5.1).
+inline constexpr char tls_first_byte = 22;
+
+/// The other end does not have the key, or a record was altered, repeated, left out or inserted on its way.
+/// what() is the reason that OpenSSL gives.
+class TlsError : public Error {
+ public:
+  enum class Cause : std::uint8_t { altered, other_key, no_proof };
+
+  TlsError(Cause found, const std::string& text) : Error(text), cause(found) {}
+
+  Cause cause;
+};
+
+/// One end of a TLS connection. It works on memory, and its owner moves the bytes. So the owner decides how
+/// to wait, and a write to a closed connection raises no SIGPIPE.
+///
+/// Calls throw TlsError. After that, take_output() has an alert for the other end.
+class Tls : private NonCopyable {
+ public:
+  enum class Role : std::uint8_t { client, server };
+
+  /// `identity` is the public name of the key, which keeps different services apart. Throws SystemError.
+  Tls(Role role, const PreSharedKey& key, std::string_view identity);
+  ~Tls();
+
+  /// Adds encrypted bytes that have arrived.
+  void add_input(std::span<const std::byte> bytes);
+  /// Removes encrypted bytes that are to be sent, and returns their number.
+  std::size_t take_output(std::span<std::byte> bytes);
+  /// Removes input that no record has used, and returns its size. For an owner that continues without TLS.
+  std::size_t take_input(std::span<std::byte> bytes);
+  /// Whether some input has not been read, which may be a part of a record.
+  bool has_input() const;
+
+  /// Continues the handshake. Returns false if it needs more input.
+  bool handshake();
+  /// Decrypts input, after the handshake. Returns the number of bytes; 0 if it needs more input.
+  std::size_t read(std::span<std::byte> bytes);
+  /// Encrypts all bytes, after the handshake.
+  void write(std::span<const std::byte> bytes);
+
+ private:
+  struct State;
+
+  std::unique_ptr<State> state_;
+};
+
+}  // namespace tutti::base
