@@ -58,7 +58,7 @@ void NcclGroup::settle(const char* what) {
   const base::SteadyClock clock;
   const Seconds begin = clock.now();
   for (unsigned turns = 0;; ++turns) {
-    const std::string state = nccl_->state(comm_);
+    const std::string state = poll_state();
     if (state.empty()) return;
     if (state != busy) base::fail<SystemError>("{}: {}", what, state);
     const Seconds waited = clock.now() - begin;
@@ -90,12 +90,20 @@ bool NcclGroup::failed() const {
   return !failure_.empty();
 }
 
+/// NCCL allows one thread at a time, and none after an abort. Even this query changes the communicator: it
+/// completes a call that is in progress. A second thread would find that call done before it is on its stream.
+std::string NcclGroup::poll_state() const {
+  const std::scoped_lock lock(mutex_);
+  require_not_aborted();
+  return nccl_->state(comm_);
+}
+
+void NcclGroup::require_not_aborted() const {
+  if (!failure_.empty()) base::fail<PeerLostError>("NCCL was aborted: {}", failure_);
+}
+
 void NcclGroup::check() const {
-  {
-    const std::scoped_lock lock(mutex_);
-    if (!failure_.empty()) base::fail<PeerLostError>("NCCL was aborted: {}", failure_);
-  }
-  const std::string state = nccl_->state(comm_);
+  const std::string state = poll_state();
   if (!state.empty() && state != busy)
     base::fail<PeerLostError>("NCCL reports: {}; a rank or its network may be gone", state);
 }
@@ -109,9 +117,13 @@ void NcclGroup::abort(const std::string& reason) noexcept {
 
 template <class Calls>
 void NcclGroup::grouped(const Calls& calls) {
-  nccl_->group_start();
-  calls();
-  nccl_->group_end();
+  {
+    const std::scoped_lock lock(mutex_);
+    require_not_aborted();
+    nccl_->group_start();
+    calls();
+    nccl_->group_end();
+  }
   settle("a call of NCCL");
 }
 

@@ -39,6 +39,8 @@ class NcclGroup : private base::NonCopyable {
   template <class Calls>
   void grouped(const Calls& calls);
   std::byte* scratch(std::size_t bytes);
+  std::string poll_state() const;
+  void require_not_aborted() const;
   /// Waits until NCCL has accepted its calls. Kernels that follow on the stream must not be launched before.
   void settle(const char* what);
   void call_the_roll(Seconds idle);

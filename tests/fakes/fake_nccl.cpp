@@ -10,6 +10,7 @@
 #include <cstring>
 #include <functional>
 #include <random>
+#include <thread>
 #include <utility>
 
 #include "base/error.hpp"
@@ -67,6 +68,7 @@ struct FakeNccl::Comm {
   std::atomic<bool> aborted{false};
   std::string failure;
   unsigned asked = 0;
+  bool is_launching = false;  ///< whether a thread is putting `waiting` on the streams
 
   ~Comm() {
     if (segment != nullptr) munmap(segment, sizeof(Segment));
@@ -143,11 +145,16 @@ std::string FakeNccl::state(cuda::NcclComm handle) {
     Comm& comm = *static_cast<Comm*>(handle);
     if (!comm.failure.empty()) return comm.failure;
     if (comm.segment->joined.load() < static_cast<std::uint32_t>(comm.ranks)) return "in progress";
+    if (comm.is_launching) return "two threads use the communicator at the same time";
     if (comm.waiting.empty()) return {};
     if (++comm.asked % 3 != 0) return "in progress";
     ready = std::exchange(comm.waiting, {});
+    comm.is_launching = true;
   }
+  std::this_thread::yield();  // a launch takes time, in which another thread could come
   for (const auto& group : ready) device_->enqueue(group->stream, [group] { return group->advance(); });
+  const std::scoped_lock lock(mutex_);
+  ready.front()->comm->is_launching = false;
   return {};
 }
 
