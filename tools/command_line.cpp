@@ -10,6 +10,7 @@
 #include "base/error.hpp"
 #include "base/options.hpp"
 #include "base/spelling.hpp"
+#include "tools/launch.hpp"
 #include "tutti/version.hpp"
 
 namespace tutti::tools {
@@ -94,10 +95,10 @@ std::string help_of(std::span<const Command> commands) {
          "tutti train --ranks 4\nmpirun -n 4 tutti train\n";
 }
 
-/// Returns a function that prints a text on rank 0. MPI has not started, so the launcher tells the rank.
+/// Returns a function that prints a text once, however many ranks were started.
 std::function<int()> print(const std::string& text) {
   return [text] {
-    if (base::launch_hint().rank.value_or(0) == 0) fmt::print("{}", text);
+    if (!is_extra_copy()) fmt::print("{}", text);
     return 0;
   };
 }

@@ -20,7 +20,8 @@
 
 #include "base/error.hpp"
 #include "base/options.hpp"
-#include "transport/store.hpp"
+#include "base/socket.hpp"
+#include "transport/handshake.hpp"
 
 namespace tutti::tools {
 namespace {
@@ -44,15 +45,15 @@ std::vector<std::string> own_arguments() {
   return arguments;
 }
 
-/// Returns the environment of a rank: that of this process, with the variables of torchrun.
-std::vector<std::string> environment_of(Rank rank, Rank ranks, const base::Address& store) {
-  const std::vector<std::pair<std::string, std::string>> own{{"RANK", std::to_string(rank)},
-                                                             {"WORLD_SIZE", std::to_string(ranks)},
-                                                             {"LOCAL_RANK", std::to_string(rank)},
-                                                             {"LOCAL_WORLD_SIZE", std::to_string(ranks)},
-                                                             {"MASTER_ADDR", store.host},
-                                                             {"MASTER_PORT", std::to_string(store.port)},
-                                                             {"TORCHELASTIC_USE_AGENT_STORE", "True"}};
+/// Returns the environment of a rank: that of this process, with the variables of torchrun. Rank 0 listens
+/// at `meeting_point`, and `token` keeps other users of this machine out, who cannot read the environment.
+std::vector<std::string> environment_of(Rank rank, Rank ranks, const base::Address& meeting_point,
+                                        const std::string& token) {
+  const std::vector<std::pair<std::string, std::string>> own{
+      {"RANK", std::to_string(rank)},       {"WORLD_SIZE", std::to_string(ranks)},
+      {"LOCAL_RANK", std::to_string(rank)}, {"LOCAL_WORLD_SIZE", std::to_string(ranks)},
+      {"MASTER_ADDR", meeting_point.host},  {"MASTER_PORT", std::to_string(meeting_point.port)},
+      {base::launch_token_variable, token}};
   std::vector<std::string> all;
   for (const auto& [name, value] : own) all.push_back(fmt::format("{}={}", name, value));
   for (const std::string& name : base::environment_with_prefix("")) {
@@ -72,7 +73,7 @@ class Ranks {
     for (const int signal : passed_signals) sigaddset(&signals_, signal);
     sigset_t before{};
     pthread_sigmask(SIG_BLOCK, &signals_, &before);
-    store_ = std::make_unique<transport::StoreServer>(base::Address("127.0.0.1", 0));
+    const std::string token = transport::make_token();
     posix_spawnattr_t attributes{};
     posix_spawnattr_init(&attributes);
     posix_spawnattr_setflags(&attributes, POSIX_SPAWN_SETSIGMASK);
@@ -80,7 +81,7 @@ class Ranks {
     std::vector<std::string> arguments = own_arguments();
     int error = 0;
     for (Rank rank = 0; rank < ranks && error == 0; ++rank) {
-      std::vector<std::string> environment = environment_of(rank, ranks, store_->address());
+      std::vector<std::string> environment = environment_of(rank, ranks, port_.local(), token);
       error = posix_spawn(&processes_[static_cast<std::size_t>(rank)], "/proc/self/exe", nullptr, &attributes,
                           pointers_to(arguments).data(), pointers_to(environment).data());
     }
@@ -137,12 +138,20 @@ class Ranks {
 
   std::vector<pid_t> processes_;  ///< process of each rank; 0 if it has ended
   sigset_t signals_{};
-  std::unique_ptr<transport::StoreServer> store_;
+  base::Socket port_ = base::Socket::reserve_port("127.0.0.1");  ///< for rank 0
   int status_ = 0;
   bool refused_ = false;  ///< whether all ranks have refused their arguments
 };
 
 }  // namespace
+
+bool is_extra_copy() {
+  if (base::launch_hint().rank.value_or(0) == 0) return false;
+  std::string parent;
+  std::ifstream(fmt::format("/proc/{}/comm", getppid())) >> parent;
+  constexpr const char* launchers[] = {"mpirun", "mpiexec", "orte", "prte", "hydra", "slurmstepd"};
+  return std::ranges::any_of(launchers, [&parent](const char* name) { return parent.starts_with(name); });
+}
 
 Subcommand with_ranks(Subcommand subcommand) {
   const auto ranks = std::make_shared<Rank>(-1);

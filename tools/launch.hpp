@@ -10,4 +10,8 @@ namespace tutti::tools {
 /// all ranks. If a rank dies, the others are not killed, so that they can save the model.
 Subcommand with_ranks(Subcommand subcommand);
 
+/// For commands that need no ranks: whether mpirun or srun has started this process beside a rank 0, which
+/// does the work. The variables of a launcher do not tell that, since a script on any rank passes them on.
+bool is_extra_copy();
+
 }  // namespace tutti::tools

@@ -13,6 +13,7 @@
 #include "base/file.hpp"
 #include "base/options.hpp"
 #include "tools/command_line.hpp"
+#include "tools/launch.hpp"
 #include "train/checkpoint_store.hpp"
 #include "train/trained_model.hpp"
 
@@ -72,13 +73,8 @@ std::string line_of(const data::Format& format, std::span<const float> outputs) 
                      fmt::join(outputs, ","));
 }
 
-/// Whether another process that the launcher has started does the work.
-bool is_other_rank() {
-  return base::launch_hint().rank.value_or(0) != 0;
-}
-
 int predict(const Options& options) {
-  if (is_other_rank()) return 0;
+  if (is_extra_copy()) return 0;
   if (options.data.empty()) throw UsageError("--data needs a file with new inputs: --data FILE");
   train::TrainedModel model = load(options.run);
   const data::Format& format = model.format();
@@ -133,7 +129,7 @@ Subcommand describe_export() {
       "Names and shapes are those of the same layers in a torch.nn.Sequential. The metadata tell how inputs "
       "are scaled.\nOutputs of a regression have the unit of the target.";
   export_command.run = [options] {
-    if (is_other_rank()) return 0;
+    if (is_extra_copy()) return 0;
     if (options->output.empty()) throw UsageError("name a run and a file: tutti export RUN FILE");
     write_file(options->output, load(options->run).safetensors());
     return 0;

@@ -48,17 +48,23 @@ void StopSignal::watch() {
   Seconds first{0};
   while (!leave_.load(std::memory_order_relaxed)) {
     const int signal = sigtimedwait(&stopping_, nullptr, &glance);
+    const bool asks_to_end = received() == SIGTERM || received() == SIGINT || received() == SIGHUP;
+    if (asks_to_end && waits_.load(std::memory_order_relaxed) && clock.now() - first > Seconds(1))
+      end_by(received());
     if (signal <= 0) continue;
     if (!requested()) {
       received_.store(signal, std::memory_order_relaxed);
       first = clock.now();
       continue;
     }
-    if ((signal != SIGTERM && signal != SIGINT) || clock.now() - first < pause_) continue;
-    std::signal(signal, SIG_DFL);
-    pthread_sigmask(SIG_UNBLOCK, &stopping_, nullptr);
-    raise(signal);
+    if ((signal == SIGTERM || signal == SIGINT) && clock.now() - first >= pause_) end_by(signal);
   }
+}
+
+void StopSignal::end_by(int signal) {
+  std::signal(signal, SIG_DFL);
+  pthread_sigmask(SIG_UNBLOCK, &stopping_, nullptr);
+  raise(signal);
 }
 
 std::string_view name_of_signal(int signal) {

@@ -28,6 +28,10 @@ class StopSignal : private base::NonCopyable {
   StopSignal();
   ~StopSignal();
 
+  /// Says that there is nothing to save until `false` is passed: the process waits for the other ranks. If
+  /// that lasts for a second after SIGTERM, SIGINT or SIGHUP, the signal ends the process.
+  void set_waiting(bool waits) { waits_.store(waits, std::memory_order_relaxed); }
+
   /// Returns true after the first signal.
   bool requested() const { return received() != 0; }
 
@@ -36,10 +40,12 @@ class StopSignal : private base::NonCopyable {
 
  private:
   void watch();
+  void end_by(int signal);
 
   Seconds pause_;  ///< time after the first signal in which further ones are ignored
   std::atomic<int> received_{0};
   std::atomic<bool> leave_{false};
+  std::atomic<bool> waits_{false};
   sigset_t stopping_{};
   std::thread watcher_;
 };

@@ -128,7 +128,9 @@ void report_stop(Communicator& world, const StopSignal& stop, const train::Summa
 int run(const train::TrainOptions& options) {
   if (!options.emulate_link.empty()) base::parse_link(options.emulate_link, "--emulate-link");
   StopSignal stop;  // before MPI starts threads, which inherit the blocked signals
+  stop.set_waiting(true);
   Session session({.emulate_link = options.emulate_link});
+  stop.set_waiting(false);
   Printer printer(stop);
   const base::SteadyClock clock;
   const std::uint64_t kills = base::find_memory().kills;

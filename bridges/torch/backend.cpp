@@ -20,8 +20,8 @@ Communicator join_through(const Backend::Place& place) {
     place.store->set(key, std::vector<std::uint8_t>(value.begin(), value.end()));
   };
   const auto get = [&place](const std::string& key) {
-    // get() alone would wait for the time limit of the store, which is that of the first group.
-    if (place.timeout.count() > 0) place.store->wait({key}, place.timeout);
+    // get() alone would wait, and for the time limit of the store, which is that of the first group.
+    if (!place.store->check({key})) return std::string();
     const std::vector<std::uint8_t> value = place.store->get(key);
     return std::string(value.begin(), value.end());
   };

@@ -17,30 +17,33 @@ namespace tutti {
 struct Rendezvous {
   Rank rank = 0;
   Rank size = 1;  ///< number of processes in the group
-  /// Stores a value under a key. Each group needs keys of its own: use another prefix for each.
+  /// Stores a value under a key, and replaces an earlier one. Groups that form at the same time need keys of
+  /// their own: use another prefix for each. Keys of earlier groups and attempts do no harm.
   std::function<void(const std::string& key, const std::string& value)> put = {};
-  /// Waits until there is a value for this key, and returns it. It should throw if that takes too long.
+  /// Returns the value of a key, or "" if it has none yet; it is then called again. It may also wait for the
+  /// value, but JoinOptions::timeout cannot end that wait.
   std::function<std::string(const std::string& key)> get = {};
 };
 
 /// Settings of a group. The TUTTI_* environment variables apply as well.
 struct JoinOptions {
-  /// A host that all processes can reach, such as that of the store. Messages use the network that leads
-  /// there. If empty, it is that of the host name of each process.
+  /// A host that all processes can reach, such as that of the store. Unless TUTTI_INTERFACE names a network,
+  /// messages use the one that leads there. If empty, the networks of rank 0 are tried in turn.
   std::string common_host = {};
-  /// Time limit in seconds for the connections, and for each operation. 0 means that TUTTI_TIMEOUT applies to
-  /// operations, and five minutes to the connections.
+  /// Time limit in seconds for each wait of join(), and for each operation. 0 means that TUTTI_TIMEOUT
+  /// applies to operations, and five minutes to join().
   double timeout = 0;
 };
 
 /// Creates a group. Its processes call this together; others need not call it. A process can be in any number
 /// of groups. Processes on the same machine exchange data by shared memory, others by TCP.
 ///
-/// The store transfers a random secret, without which a connection is refused. Messages are not encrypted, so
-/// use this in networks that you trust.
+/// The store transfers a random token, without which a connection is refused. If others can read the store or
+/// the network, set TUTTI_SECRET_FILE: see SECURITY.md. docs/clusters.md describes the other variables.
 ///
-/// Throws InvalidArgument if the arguments are invalid, TimeoutError if a process does not come, and
-/// PeerLostError if it cannot be reached.
+/// Throws InvalidArgument if the arguments or variables are invalid or rank 0 refuses this process,
+/// TimeoutError that names the processes that do not come, and PeerLostError if one ends or cannot be
+/// reached.
 TUTTI_API Communicator join(const Rendezvous& rendezvous, const JoinOptions& options = {});
 
 }  // namespace tutti

@@ -3,7 +3,7 @@ target_link_libraries(guarantees PRIVATE tutti_session tutti_reducer tutti_fakes
 target_compile_options(guarantees PRIVATE ${TUTTI_TEST_OPTIONS})
 add_dependencies(unit_tests guarantees)
 
-set(environment ${TUTTI_MPI_ENVIRONMENT} GUARANTEES=$<TARGET_FILE:guarantees>)
+set(environment ${TUTTI_MPI_ENVIRONMENT} GUARANTEES=$<TARGET_FILE:guarantees> GUARANTEES_TLS=${TUTTI_HAVE_OPENSSL})
 # MPI libraries leak and race by themselves, so sanitizers see only the other paths.
 if(TUTTI_MPI_FLAVOUR AND NOT TUTTI_SANITIZE)
   string(TOUPPER ${TUTTI_MPI_FLAVOUR} flavour)

@@ -5,7 +5,7 @@ ranks as processes, and makes a test of each cell. To see one: pytest guarantees
 bridges/torch/tests has the table for PyTorch.
 
 Environment: GUARANTEES is the program, and GUARANTEES_OPENMPI and GUARANTEES_MPICH are the launchers. Without one, its paths
-are skipped.
+are skipped. GUARANTEES_TLS=0 says that the build has no OpenSSL.
 """
 import os
 import re
@@ -49,12 +49,14 @@ CELLS = [tuple(row[1:]) for row in LISTING if row[0] == "cell"]
 def launcher_of(path):
     """Returns the command that starts ranks, or None if it is not installed. Ranks over TCP need none."""
     name = PATHS[path].launcher
+    if "TUTTI_SECRET_FILE" in PATHS[path].variables and os.environ.get("GUARANTEES_TLS") == "0":
+        return None
     return [] if name == "tcp" else shlex.split(os.environ.get(f"GUARANTEES_{name.upper()}", "")) or None
 
 
 def require_launcher(path):
     if launcher_of(path) is None:
-        pytest.skip(f"{PATHS[path].launcher} is not installed")
+        pytest.skip(f"the launcher or the library that {path} needs is not installed")
 
 
 def run_job(path, command, *arguments, seconds=600, survives_death=False):

@@ -24,6 +24,11 @@ std::span<const Path> paths() {
       {.name = "shm-symmetric-pair", .backend = "shm", .ranks = 2, .symmetric = true},
       {.name = "tcp-short", .backend = "p2p", .ranks = 5, .count = short_count, .variable = no_shm},
       {.name = "tcp-long", .backend = "p2p", .variable = no_shm},
+      // Any file of 16 bytes or more will do as a secret, if it is the same for all ranks.
+      {.name = "tcp-tls-lanes",
+       .backend = "p2p",
+       .variable = "TUTTI_SHM=off TUTTI_SECRET_FILE=/proc/sys/kernel/random/boot_id TUTTI_CONNECTIONS=3 "
+                   "TUTTI_MAX_MESSAGE_BYTES=8K"},
       {.name = "emulated-link", .backend = "p2p", .variable = "TUTTI_EMULATE_LINK=10gbit"},
       {.name = "hierarchical-short",
        .backend = "hierarchical",

@@ -7,7 +7,7 @@ tutti=$(readlink -f "$1")
 faults=$(readlink -f "$2")
 here=$(dirname "$(readlink -f "$0")")
 hosts=$here/hosts.sh
-if [ "$(id -u)" != 0 ] || ! command -v ip tc mpirun.openmpi >/dev/null; then
+if [ "$(id -u)" != 0 ] || ! command -v ip tc nft mpirun.openmpi >/dev/null; then
   echo "needs root, iproute2 and Open MPI"
   exit 77
 fi
@@ -69,10 +69,10 @@ connection() {
   fi
 }
 connection "by MPI, and .* by TCP"
-# Debian gives a host name the address 127.0.1.1, which other hosts cannot reach. MPI then sends all messages.
-sed -i.bak "s/^[0-9.]* tutti-h1$/127.0.1.1 tutti-h1/" /etc/netns/tutti-h1/hosts
-connection "cannot connect the nodes by TCP, on rank .:.*TUTTI_TCP=off"
-mv /etc/netns/tutti-h1/hosts.bak /etc/netns/tutti-h1/hosts
+# Behind a firewall, MPI sends all messages.
+ip netns exec tutti-h1 nft 'table inet firewall { chain in { type filter hook input priority 0; tcp dport 29500 reject; }; }'
+connection "cannot connect the ranks by TCP, on rank 1:.*TUTTI_PORTS" -x TUTTI_PORTS=29500
+ip netns exec tutti-h1 nft delete table inet firewall
 
 work=$(mktemp -d)
 cd "$work" || exit 1

@@ -5,11 +5,11 @@
 
 #include <algorithm>
 #include <chrono>
+#include <csignal>
 #include <string>
 #include <thread>
 #include <vector>
 
-#include "base/socket.hpp"
 #include "collectives/communicator_state.hpp"
 #include "session/processes.hpp"
 #include "support/catch.hpp"
@@ -80,26 +80,41 @@ TEST_CASE("the reason of a failure arrives, even if the process that reports it 
   }
 }
 
-TEST_CASE("connections without the secret of the group are refused") {
-  const Folder folder;
-  CHECK(failed_processes(2, [&](Rank rank) {
-          Rendezvous place = in_folder(folder, rank, 2);
-          const auto get = place.get;
-          // Strangers connect to rank 0 before rank 1 does: one is silent, and one guesses.
-          std::vector<base::Socket> strangers;
-          place.get = [&](const std::string& key) {
-            const std::string value = get(key);
-            if (rank == 0 || key != "rank 0") return value;
-            const base::Address address = base::Address::parse(value.substr(0, value.find('\n')));
-            strangers.push_back(base::Socket::connect(address, Seconds(5)));
-            strangers.push_back(base::Socket::connect(address, Seconds(5)));
-            const std::string guess = "TUTTITCP" + std::string(100, 'a');
-            strangers.back().send(std::as_bytes(std::span(guess)));
-            return value;
-          };
-          Communicator group = join(place, {.timeout = 30});
-          return adds_up(group, 10);
-        }).empty());
+TEST_CASE("a process that freezes at any moment of join() makes the others time out") {
+  // The moments at which the group forms differ from run to run, so later and later ones are tried.
+  for (const Rank frozen : {0, 2}) {
+    for (const int microseconds : {0, 500, 1500, 4000}) {
+      INFO("rank " << frozen << " after " << microseconds << " us");
+      const Folder folder;
+      const auto failed = failed_processes(3, [&](Rank rank) {
+        const Rendezvous place = in_folder(folder, rank, 3);
+        if (rank == frozen) {
+          place.put("pid", std::to_string(getpid()));
+          std::thread([&] {
+            place.get("rank 0");
+            std::this_thread::sleep_for(std::chrono::microseconds(microseconds));
+            raise(SIGSTOP);
+          }).detach();
+        }
+        bool has_failed = false;
+        try {
+          Communicator group = join(place, {.timeout = 0.3});
+          while (true) group.split(0).barrier();
+        } catch (const TimeoutError&) {
+          has_failed = true;
+        } catch (const PeerLostError&) {  // the other one has timed out first
+          has_failed = true;
+        }
+        if (rank == frozen) pause();
+        place.put(fmt::format("done {}", rank), "");
+        if (rank != 1) return has_failed;
+        place.get(fmt::format("done {}", 2 - frozen));
+        kill(std::stoi(place.get("pid")), SIGKILL);
+        return has_failed;
+      });
+      CHECK(failed == std::vector<Rank>{frozen});
+    }
+  }
 }
 
 TEST_CASE("the end of a process is an error for the others") {
@@ -159,10 +174,7 @@ TEST_CASE("a split names a lost process, whether a lower rank is late, has left 
 TEST_CASE("a process that does not come is named, and wrong arguments are refused") {
   const Folder folder;
   Rendezvous place = in_folder(folder, 0, 2);
-  // Rank 1 has stored its address, but does not connect.
-  place.put("rank 1", "127.0.0.1:9\nmachine\nnode7, pid 4711");
-  CHECK_THROWS_WITH(join(place, {.timeout = 0.2}),
-                    ContainsSubstring("rank 1 (node7, pid 4711) has not connected"));
+  CHECK_THROWS_WITH(join(place, {.timeout = 0.2}), ContainsSubstring("in vain for rank 1 to join"));
   place.rank = 2;
   CHECK_THROWS_WITH(join(place), ContainsSubstring("rank 2 of 2"));
   place.rank = 0;

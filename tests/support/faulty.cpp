@@ -61,17 +61,19 @@ class Faulty final : public Transport {
     return below_->cancel(ticket);
   }
 
-  void broadcast_control(const ControlMessage& notice) noexcept override {
-    below_->broadcast_control(notice);
-  }
+  void send_control(const ControlMessage& notice) noexcept override { below_->send_control(notice); }
 
   std::optional<ControlMessage> receive_control() override { return below_->receive_control(); }
 
-  std::unique_ptr<Transport> split(int color, int key) override {
-    return make_faulty(below_->split(color, key), plan_, calls_);
+  std::unique_ptr<Transport> split(int color, int key, Seconds timeout) override {
+    return make_faulty(below_->split(color, key, timeout), plan_, calls_);
   }
 
-  std::vector<Rank> ended_ranks() override { return below_->ended_ranks(); }
+  std::vector<Rank> lost_ranks() override { return below_->lost_ranks(); }
+
+  std::string describe_loss(Rank peer) const override { return below_->describe_loss(peer); }
+
+  bool has_left(Rank peer) override { return below_->has_left(peer); }
 
   std::string describe(Rank peer) const override { return below_->describe(peer); }
 

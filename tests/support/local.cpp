@@ -13,7 +13,7 @@
 #include "collectives/communicator_state.hpp"
 #include "transport/emulated_link.hpp"
 #include "transport/mixed_transport.hpp"
-#include "transport/tcp_transport.hpp"
+#include "transport/tcp_job.hpp"
 
 namespace tutti {
 namespace {
@@ -50,12 +50,14 @@ class ThreadStore {
 };
 
 std::unique_ptr<transport::Transport> connect_by_tcp(Rank rank, Rank ranks, ThreadStore& store) {
-  return transport::make_tcp_transport(std::make_shared<transport::TcpConnections>(
-      Rendezvous{.rank = rank,
-                 .size = ranks,
-                 .put = [&](const std::string& key, const std::string& value) { store.put(key, value); },
-                 .get = [&](const std::string& key) { return store.get(key); }},
-      JoinOptions{.common_host = "localhost", .timeout = 30}, base::Log(base::Level::warning, "test")));
+  const Rendezvous rendezvous{
+      .rank = rank,
+      .size = ranks,
+      .put = [&](const std::string& key, const std::string& value) { store.put(key, value); },
+      .get = [&](const std::string& key) { return store.get(key); }};
+  const base::Log log(base::Level::warning, "test");
+  return transport::join_job(rendezvous, {.common_host = "localhost", .timeout = 30}, log)
+      ->make_world_transport();
 }
 
 void run_rank(std::unique_ptr<transport::Transport> endpoint, Rank ranks, const LocalOptions& options,

@@ -103,7 +103,8 @@ class LoopbackHub {
   void tell_all(const ControlMessage& notice) {
     const std::scoped_lock lock(mutex_);
     for (std::size_t i = 0; i < notices_.size(); ++i) {
-      if (std::cmp_not_equal(i, notice.from)) notices_[i].push_back(notice);
+      const auto rank = static_cast<Rank>(i);
+      if (rank != notice.from && rank == notice.to.value_or(rank)) notices_[i].push_back(notice);
     }
   }
 
@@ -277,7 +278,7 @@ class Endpoint final : public Transport {
     return true;
   }
 
-  void broadcast_control(const ControlMessage& notice) noexcept override {
+  void send_control(const ControlMessage& notice) noexcept override {
     ControlMessage mine = notice;
     mine.from = rank_;
     hub_->tell_all(mine);
@@ -285,7 +286,7 @@ class Endpoint final : public Transport {
 
   std::optional<ControlMessage> receive_control() override { return hub_->heard(rank_); }
 
-  std::unique_ptr<Transport> split(int color, int key) override {
+  std::unique_ptr<Transport> split(int color, int key, Seconds /*timeout*/) override {
     auto [hub, position] = hub_->split(rank_, splits_++, color, key);
     return std::make_unique<Endpoint>(std::move(hub), position);
   }

@@ -126,6 +126,8 @@ TEST_CASE("a stopped run and its continuation can both be replayed") {
     options.overwrite = true;
     options.replay = folder.path("first/journal.jsonl");
     CHECK(run(4, options).replica_hash == whole.replica_hash);
+    // If a rank took no step at all, the continuation begins at step 0 too, and replaces the first part.
+    if (stopped.steps == 0) continue;
     options.resume = "";
     const Summary again = run(4, options);
     CHECK(again.replica_hash == stopped.replica_hash);

@@ -155,8 +155,10 @@ TEST_CASE("a cancelled message is not sent, and an error of the transport is rep
   auto faulty = make_faulty(std::move(group.endpoints[0]), {.fail_at = 1});
   const auto emulated = make_emulated_link(std::move(faulty), base::parse_link("1mbit", "link"), clock);
   const RequestId lost = emulated->send(1, {}, nullptr, data.data(), 4);
+  const RequestId unharmed = emulated->send(1, {}, nullptr, data.data(), 4);
   CHECK_FALSE(emulated->test(lost));
   clock->set(101);
+  CHECK(emulated->test(unharmed));  // although this test releases both
   CHECK_THROWS_AS(emulated->test(lost), PeerLostError);
   CHECK(emulated->cancel(lost));
 }

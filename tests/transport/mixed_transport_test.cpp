@@ -67,9 +67,9 @@ TEST_CASE("a message of the program may come from any node") {
 TEST_CASE("the end of a communicator takes the same way as the messages of the program before it") {
   const auto ranks = three_ranks(make_loopback(3, Protocol::eager), make_loopback(3, Protocol::eager));
   CHECK(ranks[0]->test(ranks[0]->send_message({.peer = 1})));
-  ranks[0]->broadcast_control({.kind = ControlMessage::Kind::closed});
+  ranks[0]->send_control({.kind = ControlMessage::Kind::closed});
   // An inquiry takes the other way, which the receiver looks at first.
-  ranks[0]->broadcast_control({.kind = ControlMessage::Kind::inquiry});
+  ranks[0]->send_control({.kind = ControlMessage::Kind::inquiry});
   CHECK(ranks[1]->receive_control().value().kind == ControlMessage::Kind::inquiry);
   CHECK(ranks[1]->receive_control().value().kind == ControlMessage::Kind::closed);
 }

@@ -1,82 +1,91 @@
 #include "transport/process_watch.hpp"
 
-#include <array>
-#include <chrono>
-#include <future>
+#include <algorithm>
 #include <memory>
-#include <string>
-#include <thread>
+#include <set>
 #include <vector>
 
 #include "support/catch.hpp"
+#include "transport/group.hpp"
 
 using namespace tutti;
+using transport::eventually;
 using transport::ProcessWatch;
 
 namespace {
 
-/// Connects ranks that are threads of this process.
-std::vector<std::unique_ptr<ProcessWatch>> connect(Rank ranks, const std::string& replacement = "") {
-  std::promise<std::string> text;
-  const std::shared_future<std::string> sent = text.get_future().share();
-  std::vector<std::unique_ptr<ProcessWatch>> all(static_cast<std::size_t>(ranks));
-  std::vector<std::thread> threads;
-  for (Rank rank = 0; rank < ranks; ++rank) {
-    threads.emplace_back([&, rank] {
-      const auto broadcast = [&](const std::string& mine) {
-        if (rank == 0) text.set_value(replacement.empty() ? mine : replacement);
-        return sent.get();
-      };
-      all[static_cast<std::size_t>(rank)] = std::make_unique<ProcessWatch>(rank, ranks, broadcast);
-    });
-  }
-  for (std::thread& thread : threads) thread.join();
+using Watches = std::vector<std::unique_ptr<ProcessWatch>>;
+
+std::unique_ptr<ProcessWatch> watch_of(transport::Roster roster) {
+  return std::make_unique<ProcessWatch>(std::make_shared<transport::Connector>(
+      std::move(roster), base::NetworkOptions{}, base::Log(base::Level::error, "test")));
+}
+
+/// Connects ranks that are threads of this process. Destroying one is like the end of its process.
+Watches connect_watches(Rank size) {
+  Watches all;
+  for (transport::Roster& roster : transport::form_group(size)) all.push_back(watch_of(std::move(roster)));
+  for (const auto& watch : all) REQUIRE(watch->await_parent(Seconds(20)).empty());
   return all;
 }
 
-/// Returns the ended ranks that a rank knows, as soon as there is one. Waits at most 5 seconds.
-std::vector<Rank> ended(ProcessWatch& watch) {
-  for (int i = 0; i < 5000 && watch.ended_ranks().empty(); ++i)
-    std::this_thread::sleep_for(std::chrono::milliseconds(1));
-  return watch.ended_ranks();
+std::set<Rank> lost_for(const ProcessWatch& watch) {
+  std::set<Rank> ranks;
+  for (const transport::Loss& loss : watch.losses()) ranks.insert(loss.rank);
+  return ranks;
+}
+
+bool do_all_learn(const Watches& all, const std::set<Rank>& lost) {
+  return eventually([&] {
+    return std::ranges::all_of(all, [&](const auto& watch) { return !watch || lost_for(*watch) == lost; });
+  });
 }
 
 }  // namespace
 
 TEST_CASE("all processes learn that one has ended, whichever it is") {
-  for (std::size_t lost = 0; lost < 4; ++lost) {
-    auto all = connect(4);
-    for (const auto& watch : all) CHECK(watch->connected());
-    all[lost].reset();
-    for (const auto& watch : all) {
-      if (watch) CHECK(ended(*watch) == std::vector<Rank>{static_cast<Rank>(lost)});
-    }
+  for (Rank lost = 0; lost < 7; ++lost) {
+    INFO("rank " << lost);
+    Watches all = connect_watches(7);
+    all[static_cast<std::size_t>(lost)].reset();
+    CHECK(do_all_learn(all, {lost}));
+    CHECK(all[lost == 0 ? 1 : 0]->describe_loss(lost, "X") == "the process of X has ended");
   }
 }
 
-TEST_CASE("a process that leaves is not reported, but a later one that ends is") {
-  auto all = connect(4);
-  all[2]->leave();
-  all[2].reset();
-  all[3].reset();
-  for (const std::size_t rank : {0, 1}) CHECK(ended(*all[rank]) == std::vector<Rank>{3});
-}
-
-TEST_CASE("after rank 0 has left, nothing is reported") {
-  auto all = connect(3);
-  all[0]->leave();
-  all[0].reset();
-  all[1].reset();
-  std::this_thread::sleep_for(std::chrono::milliseconds(50));
-  CHECK(all[2]->ended_ranks().empty());
-}
-
-TEST_CASE("without a connection a process detects nothing, and says so") {
-  for (const std::string invitation : {"nothing", "1 1 no-such-host 127.0.0.1"}) {
-    auto all = connect(2, invitation);
-    CHECK_FALSE(all[1]->connected());
-    all[0].reset();
-    CHECK(all[1]->ended_ranks().empty());
+TEST_CASE("all processes learn of several that end together, even of one whose only neighbor is among them") {
+  for (const std::set<Rank>& lost : {std::set<Rank>{0, 1}, {6, 7}, {0, 4, 5, 6}}) {
+    INFO(fmt::format("ranks {}", fmt::join(lost, ", ")));
+    Watches all = connect_watches(8);
+    // No rank has the time to report another one.
+    std::vector<std::unique_lock<std::recursive_mutex>> frozen;
+    for (const Rank rank : lost)
+      frozen.emplace_back(all[static_cast<std::size_t>(rank)]->connector().mutex());
+    for (const Rank rank : lost)
+      all[static_cast<std::size_t>(rank)]->connector().set_client(transport::Purpose::watch, nullptr);
+    frozen.clear();
+    for (const Rank rank : lost) all[static_cast<std::size_t>(rank)].reset();
+    CHECK(do_all_learn(all, lost));
   }
-  CHECK(transport::describe_networks().find("127.0.0.1") == std::string::npos);
+}
+
+TEST_CASE("a process that leaves is not reported, and the others stay connected without it") {
+  for (const std::size_t leaving : {0, 2}) {
+    INFO("rank " << leaving);
+    Watches all = connect_watches(6);
+    all[leaving]->leave();
+    all[leaving].reset();
+    all[5].reset();
+    CHECK(do_all_learn(all, {5}));
+  }
+}
+
+TEST_CASE("a process that cannot reach its parent says where it has tried") {
+  std::vector<transport::Roster> rosters = transport::form_group(2);
+  const std::string address = rosters[0].listener.local().text();
+  const auto watch = watch_of(std::move(rosters[1]));
+  CHECK_THAT(watch->await_parent(Seconds(0.01)), ContainsSubstring("has not answered at " + address));
+  rosters.clear();
+  CHECK_THAT(watch->await_parent(Seconds(20)), ContainsSubstring(address + ": Connection refused"));
+  CHECK_FALSE(watch->has_losses());
 }

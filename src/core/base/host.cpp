@@ -1,5 +1,6 @@
 #include "base/host.hpp"
 
+#include <sys/resource.h>
 #include <unistd.h>
 
 #include <fmt/format.h>
@@ -130,6 +131,15 @@ std::string host_name() {
   std::array<char, 256> name{};
   if (gethostname(name.data(), name.size() - 1) != 0) return "unknown";
   return name.data();
+}
+
+void raise_descriptor_limit() {
+  // Not the hard limit itself, which may be a billion: some child processes close every possible descriptor.
+  constexpr rlim_t enough = 1 << 16;
+  rlimit limit{};
+  if (getrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur >= std::min(enough, limit.rlim_max)) return;
+  limit.rlim_cur = std::min(enough, limit.rlim_max);
+  static_cast<void>(setrlimit(RLIMIT_NOFILE, &limit));  // if it fails, the call that needs more says so
 }
 
 int process_id() {

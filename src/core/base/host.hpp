@@ -14,6 +14,10 @@ int installed_processors();
 /// Whether the processors of this machine are made by Intel.
 bool has_intel_processor();
 
+/// Raises the soft limit of open files towards the hard one. The usual 1,024 exist for programs that call
+/// select(), and are too few for the connections and the shared memory of some hundred ranks.
+void raise_descriptor_limit();
+
 /// Memory that this process may use, and what limits it.
 struct Memory {
   std::uint64_t limit = 0;      ///< bytes, including those in use

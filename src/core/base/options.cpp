@@ -22,6 +22,22 @@ std::optional<T> number_in(const char* name) {
   return read_number(*text, value) ? std::optional(value) : std::nullopt;
 }
 
+bool is_set(const char* name) {
+  return !environment(name).value_or("").empty();
+}
+
+/// Returns the variables of tutti that are not empty. Throws InvalidArgument for one that tutti does not
+/// read.
+OptionParser own_variables() {
+  for (const std::string& name : unknown_variables()) fail<InvalidArgument>("{}", complaint_about(name));
+  std::map<std::string, std::string, std::less<>> given;
+  for (const std::string& name : environment_with_prefix("TUTTI_")) {
+    std::string value = environment(name.c_str()).value_or("");
+    if (!value.empty()) given.emplace(name, std::move(value));
+  }
+  return {"environment", std::move(given)};
+}
+
 }  // namespace
 
 std::optional<std::string> environment(const char* name) {
@@ -42,16 +58,18 @@ std::vector<std::string> environment_with_prefix(std::string_view prefix) {
 }
 
 LaunchHint launch_hint() {
-  const bool served = environment("TORCHELASTIC_USE_AGENT_STORE") == "True";
-  const bool by_tutti = served && !environment("TORCHELASTIC_RUN_ID");
-  const LaunchHint stored{.launcher = by_tutti ? "tutti --ranks" : "torchrun",
-                          .rank = number_in<Rank>("RANK"),
-                          .size = number_in<Rank>("WORLD_SIZE"),
-                          .uses_store = true,
-                          .serves_store = served};
-  const bool complete =
-      stored.rank && stored.size && environment("MASTER_ADDR") && environment("MASTER_PORT");
-  if (complete && served) return stored;
+  const std::string token = environment(launch_token_variable).value_or("");
+  const std::optional<Rank> world_size = number_in<Rank>("WORLD_SIZE");
+  const LaunchHint stored{
+      .launcher = token.empty() ? "torchrun" : "tutti --ranks",
+      .rank = number_in<Rank>("RANK"),
+      .size = world_size,
+      .uses_store = true,
+      .serves_store = token.empty() && environment("TORCHELASTIC_USE_AGENT_STORE") == "True",
+      .is_single_host = number_in<Rank>("LOCAL_WORLD_SIZE") == world_size,
+      .token = token};
+  const bool complete = stored.rank && stored.size && is_set("MASTER_ADDR") && is_set("MASTER_PORT");
+  if (complete && (stored.serves_store || !token.empty())) return stored;
   if (const auto size = number_in<Rank>("OMPI_COMM_WORLD_SIZE"))
     return {"Open MPI", number_in<Rank>("OMPI_COMM_WORLD_RANK"), size};
   if (const auto size = number_in<Rank>("PMI_SIZE"))
@@ -61,6 +79,30 @@ LaunchHint launch_hint() {
     if (environment("SLURM_PROCID")) return {"Slurm", number_in<Rank>("SLURM_PROCID"), size};
   }
   return {};
+}
+
+void require_usable_variables(const LaunchHint& hint) {
+  const bool has_other_launcher = !hint.uses_store && hint.size.value_or(1) > 1;
+  if (has_other_launcher || (!is_set("RANK") && !is_set("WORLD_SIZE"))) return;
+  std::vector<std::string> found;
+  for (const char* name : {"RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"})
+    found.push_back(is_set(name) ? fmt::format("{}='{}'", name, environment(name).value_or(""))
+                                 : fmt::format("no {}", name));
+  const auto expect = [&found](bool ok, std::string_view expected) {
+    require(ok, "the variables of the launcher are {}: expected {}. To run alone, unset RANK and WORLD_SIZE",
+            fmt::join(found, ", "), expected);
+  };
+  const std::optional<Rank> rank = is_set("RANK") ? number_in<Rank>("RANK") : 0;
+  const std::optional<Rank> size = is_set("WORLD_SIZE") ? number_in<Rank>("WORLD_SIZE") : 1;
+  expect(rank && size && *rank >= 0 && *rank < *size, "a RANK from 0 to WORLD_SIZE - 1");
+  if (size == 1) return;
+  expect(is_set("RANK") && is_set("MASTER_ADDR") && is_set("MASTER_PORT"), "all four");
+  expect(hint.uses_store, fmt::format("a single rank, since {} has started one process", hint.launcher));
+  expect(number_in<std::uint16_t>("MASTER_PORT").value_or(0) > 0, "a MASTER_PORT from 1 to 65535");
+}
+
+std::string without_brackets(const std::string& host) {
+  return host.starts_with('[') && host.ends_with(']') ? host.substr(1, host.size() - 2) : host;
 }
 
 void require_same_size(const LaunchHint& hint, Rank mpi_size, std::string_view mpi_library) {
@@ -112,14 +154,43 @@ double parse_rate(std::string_view text, std::string_view what) {
   return value * bits / 8;
 }
 
-CoreOptions CoreOptions::from_environment() {
-  for (const std::string& name : unknown_variables()) fail<InvalidArgument>("{}", complaint_about(name));
-  std::map<std::string, std::string, std::less<>> given;
-  for (const std::string& name : environment_with_prefix("TUTTI_")) {
-    std::string value = environment(name.c_str()).value_or("");
-    if (!value.empty()) given.emplace(name, std::move(value));
+NetworkOptions NetworkOptions::from_environment(bool reads_gloo) {
+  OptionParser variables = own_variables();
+  NetworkOptions options;
+  options.interface_variable =
+      is_set("TUTTI_INTERFACE") || !reads_gloo ? "TUTTI_INTERFACE" : "GLOO_SOCKET_IFNAME";
+  options.interface = environment(options.interface_variable.c_str()).value_or("");
+  if (const std::string ports = variables.text("TUTTI_PORTS", ""); !ports.empty()) {
+    const std::size_t dash = ports.find('-');
+    const std::string last = dash == std::string::npos ? ports : ports.substr(dash + 1);
+    require(read_number(ports.substr(0, dash), options.first_port) && read_number(last, options.last_port) &&
+                options.first_port > 0 && options.first_port <= options.last_port,
+            "TUTTI_PORTS='{}': expected a port or a range of ports from 1 to 65535, such as 29501-29600",
+            ports);
   }
-  OptionParser variables("environment", std::move(given));
+  const std::string address = variables.text("TUTTI_ADDRESS", "");
+  options.address = without_brackets(address);
+  require(std::ranges::count(options.address, ':') != 1 &&
+              options.address.find_first_of("[] ,/") == std::string::npos,
+          "TUTTI_ADDRESS='{}': expected one host name or address, without a port; TUTTI_PORTS sets the ports",
+          address);
+  options.secret_file = variables.text("TUTTI_SECRET_FILE", "");
+  options.encrypts = variables.flag("TUTTI_ENCRYPT", true);
+  require(!is_set("TUTTI_ENCRYPT") || !options.encrypts || !options.secret_file.empty(),
+          "TUTTI_ENCRYPT=on needs a key: set TUTTI_SECRET_FILE to a file that all ranks can read");
+  const std::string timeout = variables.text("TUTTI_HOST_TIMEOUT", "120");
+  double seconds = 0;
+  // Linux itself gives up a connection after 924 s of retransmissions.
+  require(read_number(timeout, seconds) && seconds >= 1 && seconds <= 800,
+          "TUTTI_HOST_TIMEOUT='{}': expected seconds, from 1 to 800", timeout);
+  options.host_timeout = Seconds(seconds);
+  options.connections =
+      static_cast<std::uint32_t>(variables.number("TUTTI_CONNECTIONS", 0, 0, max_connections));
+  return options;
+}
+
+CoreOptions CoreOptions::from_environment() {
+  OptionParser variables = own_variables();
   const auto bytes = [&](const char* name, std::uint64_t otherwise, std::uint64_t least, std::uint64_t most) {
     const std::string text = variables.text(name, "");
     if (text.empty()) return otherwise;

@@ -25,13 +25,23 @@ struct LaunchHint {
   std::optional<Rank> size;
   /// Whether the processes find each other by the variables MASTER_ADDR and MASTER_PORT, without MPI.
   bool uses_store = false;
-  bool serves_store = false;  ///< whether the launcher serves the store at that address
+  bool serves_store =
+      false;  ///< whether the launcher serves a store at that address; else rank 0 listens there
+  bool is_single_host = false;  ///< whether LOCAL_WORLD_SIZE says that all ranks are on this host
+  std::string token = {};       ///< a secret that `tutti --ranks` gives to its ranks; else empty
 };
 
 /// Reads the variables of the launcher: first those of torchrun and `tutti --ranks`, then those of Open MPI 4
 /// and 5, and of PMI (MPICH, Intel MPI). After these come variables of torch.distributed that a script has
 /// set, and those of Slurm.
 LaunchHint launch_hint();
+
+/// The variable by which `tutti --ranks` passes LaunchHint::token. Users do not set it.
+inline constexpr const char* launch_token_variable = "_TUTTI_LAUNCH_TOKEN";
+
+/// Throws InvalidArgument if RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT are meant for a job, but are
+/// incomplete or contradict each other. The process would otherwise work alone, and end with status 0.
+void require_usable_variables(const LaunchHint& hint);
 
 /// Throws InvalidArgument if the launcher started another number of processes than MPI says there are: the
 /// usual sign of an mpirun that belongs to another MPI library (each process would train alone as "rank 0 of
@@ -46,6 +56,27 @@ struct EmulatedLink {
   std::uint64_t burst = 0;      ///< bytes that pass without limit after an idle time
   std::uint64_t seed = 1;       ///< seed of the jitter
   std::string text = {};        ///< the text that this was parsed from
+};
+
+/// Settings of tutti's own TCP connections. Each one has an environment variable, which is read when a group
+/// forms. docs/clusters.md describes them.
+struct NetworkOptions {
+  static constexpr std::uint32_t max_connections = 64;
+
+  /// TUTTI_INTERFACE, or else GLOO_SOCKET_IFNAME: names of interfaces or networks, separated by commas.
+  std::string interface = {};
+  std::string interface_variable = {};  ///< the one of the two that was read
+  std::uint16_t first_port = 0;         ///< TUTTI_PORTS=FIRST-LAST; 0 if the system chooses
+  std::uint16_t last_port = 0;
+  std::string address = {};      ///< TUTTI_ADDRESS: the host that others are told, instead of the own address
+  std::string secret_file = {};  ///< TUTTI_SECRET_FILE
+  bool encrypts = true;       ///< TUTTI_ENCRYPT=on|off: whether, with a secret, more than handshakes use TLS
+  Seconds host_timeout{120};  ///< TUTTI_HOST_TIMEOUT: the longest silence of a host that a job survives
+  std::uint32_t connections = 0;  ///< TUTTI_CONNECTIONS: number between two ranks; if 0, it is selected
+
+  /// Reads the environment. Gloo's variable counts only if `reads_gloo`. Throws InvalidArgument that names
+  /// the variable, its value and what is allowed.
+  static NetworkOptions from_environment(bool reads_gloo = true);
 };
 
 /// Settings of the library. Each one has an environment variable, which is read when a session starts.
@@ -80,6 +111,9 @@ struct CoreOptions {
   /// Reads the environment. Throws InvalidArgument that names the variable, its value and what is allowed.
   static CoreOptions from_environment();
 };
+
+/// Returns a host without the brackets in which URLs have IPv6 addresses.
+std::string without_brackets(const std::string& host);
 
 /// "1gbit", "100mbit", "56kbit" (powers of 1000), also with "/s", to bytes a second. Throws InvalidArgument
 /// naming `what`.

@@ -2,9 +2,9 @@
 
 #include <arpa/inet.h>
 #include <fcntl.h>
+#include <linux/tcp.h>
 #include <netdb.h>
 #include <netinet/in.h>
-#include <netinet/tcp.h>
 #include <poll.h>
 #include <sys/eventfd.h>
 #include <sys/socket.h>
@@ -16,6 +16,7 @@
 #include <charconv>
 #include <cmath>
 #include <cstring>
+#include <filesystem>
 #include <memory>
 #include <utility>
 #include <vector>
@@ -44,6 +45,10 @@ struct SystemAddress {
       return {"unknown", 0};
     Address address{host.data(), 0};
     read_number(port.data(), address.port);
+    // This is how a socket for both versions shows an IPv4 address.
+    constexpr std::string_view mapped = "::ffff:";
+    if (address.host.starts_with(mapped) && address.host.find('.') != std::string::npos)
+      address.host.erase(0, mapped.size());
     return address;
   }
 };
@@ -84,13 +89,30 @@ void set_socket_option(int descriptor, int level, int option, int value) {
   static_cast<void>(setsockopt(descriptor, level, option, &value, sizeof value));
 }
 
+void set_keep_alive(int descriptor, Seconds idle, Seconds interval, int probes) {
+  set_socket_option(descriptor, SOL_SOCKET, SO_KEEPALIVE, 1);
+  set_socket_option(descriptor, IPPROTO_TCP, TCP_KEEPIDLE, static_cast<int>(idle.count()));
+  set_socket_option(descriptor, IPPROTO_TCP, TCP_KEEPINTVL, static_cast<int>(interval.count()));
+  set_socket_option(descriptor, IPPROTO_TCP, TCP_KEEPCNT, probes);
+}
+
 void tune(int descriptor) {
   set_socket_option(descriptor, IPPROTO_TCP, TCP_NODELAY, 1);
-  // Notices after two minutes that the other machine has crashed or lost its network.
-  set_socket_option(descriptor, SOL_SOCKET, SO_KEEPALIVE, 1);
-  set_socket_option(descriptor, IPPROTO_TCP, TCP_KEEPIDLE, 60);
-  set_socket_option(descriptor, IPPROTO_TCP, TCP_KEEPINTVL, 15);
-  set_socket_option(descriptor, IPPROTO_TCP, TCP_KEEPCNT, 4);
+  // Ends an idle connection two minutes after the other machine has crashed or lost its network.
+  set_keep_alive(descriptor, Seconds(60), Seconds(15), 4);
+}
+
+std::optional<tcp_info> tcp_info_of(int descriptor) {
+  tcp_info info{};
+  socklen_t size = sizeof info;
+  return getsockopt(descriptor, IPPROTO_TCP, TCP_INFO, &info, &size) == 0 ? std::optional(info)
+                                                                          : std::nullopt;
+}
+
+Address local_address_of(int descriptor) {
+  SystemAddress name;
+  static_cast<void>(getsockname(descriptor, name.get(), &name.size));
+  return name.address();
 }
 
 int open_socket(const SystemAddress& address) {
@@ -129,8 +151,13 @@ Interrupt::~Interrupt() {
   close(descriptor_);
 }
 
-void Interrupt::raise() noexcept {
+void Interrupt::raise() const noexcept {
   static_cast<void>(eventfd_write(descriptor_, 1));
+}
+
+void Interrupt::reset() const noexcept {
+  eventfd_t count = 0;
+  static_cast<void>(eventfd_read(descriptor_, &count));
 }
 
 Socket::Socket(int descriptor, std::string peer) : descriptor_(descriptor), peer_(std::move(peer)) {}
@@ -142,6 +169,7 @@ Socket::Socket(Socket&& other) noexcept {
 Socket& Socket::operator=(Socket&& other) noexcept {
   std::swap(descriptor_, other.descriptor_);
   std::swap(interrupt_, other.interrupt_);
+  std::swap(connect_error_, other.connect_error_);
   std::swap(timeout_, other.timeout_);
   std::swap(total_left_, other.total_left_);
   std::swap(peer_, other.peer_);
@@ -190,7 +218,38 @@ Socket Socket::connect(const Address& address, Seconds timeout) {
   fail<PeerLostError>("cannot connect to {}: {}", address.text(), reason);
 }
 
+Socket Socket::start_connect(const Address& address, std::size_t attempt) {
+  const std::vector<SystemAddress> candidates = resolve(address, false);
+  const SystemAddress& candidate = candidates.at(attempt % candidates.size());
+  Socket socket(open_socket(candidate), address.text());
+  if (!socket && errno == EAFNOSUPPORT) fail<PeerLostError>("{}", errno_text(errno));
+  if (!socket) fail<SystemError>("cannot create a socket: {}", errno_text(errno));
+  tune(socket.descriptor_);
+  if (::connect(socket.descriptor_, candidate.get(), candidate.size) != 0 && errno != EINPROGRESS &&
+      errno != EINTR)
+    socket.connect_error_ = errno;
+  return socket;
+}
+
+std::optional<int> Socket::connect_result() const {
+  if (connect_error_ != 0) return connect_error_;
+  pollfd writable{descriptor_, POLLOUT, 0};
+  if (poll(&writable, 1, 0) != 1) return std::nullopt;
+  int error = 0;
+  socklen_t size = sizeof error;
+  getsockopt(descriptor_, SOL_SOCKET, SO_ERROR, &error, &size);
+  return error;
+}
+
 Socket Socket::listen(const Address& address) {
+  return bind_to(address, true);
+}
+
+Socket Socket::reserve_port(const std::string& host) {
+  return bind_to({host, 0}, false);
+}
+
+Socket Socket::bind_to(const Address& address, bool listens) {
   int error = 0;
   for (const SystemAddress& candidate : resolve(address, true)) {
     Socket socket(open_socket(candidate), address.text());
@@ -200,32 +259,53 @@ Socket Socket::listen(const Address& address) {
     if (candidate.storage.ss_family == AF_INET6)
       set_socket_option(socket.descriptor_, IPPROTO_IPV6, IPV6_V6ONLY, address.host != "*");
     if (bind(socket.descriptor_, candidate.get(), candidate.size) == 0 &&
-        ::listen(socket.descriptor_, SOMAXCONN) == 0)
+        (!listens || ::listen(socket.descriptor_, SOMAXCONN) == 0))
       return socket;
     error = errno;
   }
   fail<SystemError>("cannot listen on {}: {}", address.text(), errno_text(error));
 }
 
+Socket Socket::try_accept() {
+  SystemAddress name;
+  const int descriptor = accept4(descriptor_, name.get(), &name.size, SOCK_NONBLOCK | SOCK_CLOEXEC);
+  if (descriptor >= 0) {
+    tune(descriptor);
+    return {descriptor, name.address().text()};
+  }
+  // Other errors concern only one connection, such as one that was closed already.
+  const bool no_resources = errno == EMFILE || errno == ENFILE || errno == ENOBUFS || errno == ENOMEM;
+  if (no_resources) fail<SystemError>("cannot accept a connection: {}", errno_text(errno));
+  return {};
+}
+
 Socket Socket::accept() {
   while (true) {
     wait_for(POLLIN, forever);
-    SystemAddress name;
-    const int descriptor = accept4(descriptor_, name.get(), &name.size, SOCK_NONBLOCK | SOCK_CLOEXEC);
-    if (descriptor >= 0) {
-      tune(descriptor);
-      return {descriptor, name.address().text()};
-    }
-    // After other errors, such as a connection that was closed already, the next one is accepted.
-    const bool no_resources = errno == EMFILE || errno == ENFILE || errno == ENOBUFS || errno == ENOMEM;
-    if (no_resources) fail<SystemError>("cannot accept a connection: {}", errno_text(errno));
+    if (Socket accepted = try_accept()) return accepted;
   }
 }
 
 Address Socket::local() const {
+  return local_address_of(descriptor_);
+}
+
+Address Socket::remote() const {
   SystemAddress name;
-  static_cast<void>(getsockname(descriptor_, name.get(), &name.size));
+  static_cast<void>(getpeername(descriptor_, name.get(), &name.size));
   return name.address();
+}
+
+void Socket::keep_alive(Seconds idle, Seconds interval) const {
+  constexpr int max_probes = 127;  // of Linux
+  set_keep_alive(descriptor_, idle, interval, max_probes);
+}
+
+Seconds Socket::stalled_for() const {
+  const std::optional<tcp_info> info = tcp_info_of(descriptor_);
+  // One probe is unanswered for a moment whenever the kernel tests an idle connection or a closed window.
+  if (!info || (info->tcpi_retransmits == 0 && info->tcpi_probes < 2)) return Seconds(0);
+  return std::chrono::milliseconds(std::max(1U, info->tcpi_last_ack_recv));
 }
 
 bool Socket::on_loopback() const {
@@ -305,6 +385,32 @@ std::size_t Socket::receive_some(std::span<std::byte> bytes) {
 
 void Socket::receive(std::span<std::byte> bytes) {
   while (!bytes.empty()) bytes = bytes.subspan(receive_some(bytes));
+}
+
+std::string source_address_towards(const std::string& host) {
+  if (host.empty()) return "";
+  try {
+    constexpr std::uint16_t any_port = 9;
+    for (const SystemAddress& candidate : resolve({host, any_port}, false)) {
+      // Connecting a UDP socket sends no packet. It makes the system choose the local address for this route.
+      const Socket udp(socket(candidate.storage.ss_family, SOCK_DGRAM | SOCK_CLOEXEC, 0), host);
+      if (udp && ::connect(udp.descriptor(), candidate.get(), candidate.size) == 0) return udp.local().host;
+    }
+  } catch (const Error&) {  // NOLINT(bugprone-empty-catch): the name does not resolve
+  }
+  return "";
+}
+
+std::map<std::string, std::uint64_t> received_bytes_by_address() {
+  std::map<std::string, std::uint64_t> bytes;
+  std::error_code error;
+  for (const auto& entry : std::filesystem::directory_iterator("/proc/self/fd", error)) {
+    int descriptor = -1;
+    if (!read_number(entry.path().filename().string(), descriptor)) continue;
+    if (const auto info = tcp_info_of(descriptor))
+      bytes[local_address_of(descriptor).host] += info->tcpi_bytes_received;
+  }
+  return bytes;
 }
 
 }  // namespace tutti::base

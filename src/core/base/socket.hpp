@@ -2,6 +2,8 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <map>
+#include <optional>
 #include <span>
 #include <string>
 #include <string_view>
@@ -40,7 +42,9 @@ class Interrupt : private NonCopyable {
   Interrupt();
   ~Interrupt();
 
-  void raise() noexcept;
+  void raise() const noexcept;
+  /// Lets later waits last again.
+  void reset() const noexcept;
 
   int descriptor() const { return descriptor_; }
 
@@ -69,6 +73,20 @@ class Socket {
   /// SystemError.
   static Socket listen(const Address& address);
 
+  /// Takes a free port of an address without listening, so that the system gives it to nobody else. A process
+  /// that asks for this very port can still listen there. Throws SystemError.
+  static Socket reserve_port(const std::string& host);
+
+  /// Begins to connect, without waiting; see connect_result(). If the host has several addresses, successive
+  /// values of `attempt` select them in turn. Throws SystemError if no descriptor is left, and other errors
+  /// if the name does not resolve.
+  static Socket start_connect(const Address& address, std::size_t attempt = 0);
+  /// Returns 0 if start_connect() has succeeded, an errno if it has failed, and nothing while it goes on.
+  std::optional<int> connect_result() const;
+
+  /// Returns the next connection to a listening socket, or an empty socket if none is waiting. Throws as
+  /// accept().
+  Socket try_accept();
   /// Waits for the next connection to a listening socket, without a time limit. Throws SystemError if this
   /// process has no descriptor or memory left for it.
   Socket accept();
@@ -76,6 +94,15 @@ class Socket {
   bool on_loopback() const;
   /// Returns the address of this end in numbers.
   Address local() const;
+  /// Returns the address of the other end in numbers.
+  Address remote() const;
+
+  /// Makes the kernel test the connection after it was idle for `idle`, and again after each `interval`
+  /// without an answer. It gives up only after 127 of these, since the owner decides; see stalled_for().
+  void keep_alive(Seconds idle, Seconds interval) const;
+  /// Returns the time since the other host has last acknowledged anything, if the kernel is repeating a
+  /// packet. Returns 0 if it is not, which includes a peer that just does not read.
+  Seconds stalled_for() const;
 
   /// Limits each wait for the other end.
   void set_timeout(Seconds timeout) { timeout_ = timeout; }
@@ -105,13 +132,23 @@ class Socket {
   explicit operator bool() const { return descriptor_ >= 0; }
 
  private:
+  static Socket bind_to(const Address& address, bool listens);
   void wait_for(short event, Seconds timeout);
 
   int descriptor_ = -1;
   int interrupt_ = -1;
+  int connect_error_ = 0;  ///< if start_connect() has failed at once
   Seconds timeout_ = forever;
   Seconds total_left_ = forever;
   std::string peer_;
 };
+
+/// Returns the address of this machine from which it reaches a host, in numbers. Empty if the name does not
+/// resolve or there is no route. No packet is sent to the host.
+std::string source_address_towards(const std::string& host);
+
+/// Returns how many bytes the open TCP connections of this process have received, for each local address.
+/// These include the connections of other libraries.
+std::map<std::string, std::uint64_t> received_bytes_by_address();
 
 }  // namespace tutti::base

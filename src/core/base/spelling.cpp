@@ -78,7 +78,7 @@ constexpr Renamed table[] = {
 
 /// Everything that tutti reads from the environment: TUTTI_CONFIG in the program, TUTTI_DATA_DIR in the
 /// trainer, all others in libtutti. Without the prefix.
-constexpr std::array<std::string_view, 16> variables{"ORDER",
+constexpr std::array<std::string_view, 23> variables{"ORDER",
                                                      "ALGORITHM",
                                                      "EMULATE_LINK",
                                                      "SEGMENT_BYTES",
@@ -89,6 +89,13 @@ constexpr std::array<std::string_view, 16> variables{"ORDER",
                                                      "SHM_LIMIT",
                                                      "SHM_CHUNK_BYTES",
                                                      "TCP",
+                                                     "INTERFACE",
+                                                     "PORTS",
+                                                     "ADDRESS",
+                                                     "SECRET_FILE",
+                                                     "ENCRYPT",
+                                                     "HOST_TIMEOUT",
+                                                     "CONNECTIONS",
                                                      "CUDA_AWARE",
                                                      "LOG_LEVEL",
                                                      "TUNING_FILE",

@@ -53,7 +53,9 @@ void CommunicatorState::connect_nodes() {
   // The hierarchical backend is used only if the ranks of every node share memory.
   const bool shares = node_part->size() == 1 || node_part->node() != nullptr;
   const auto sharing = gather_numbers(shares ? 1 : 0, "sharing");
-  if (std::ranges::find(sharing, 0) == sharing.end()) hierarchical_.connect(node_part, rail);
+  if (std::ranges::find(sharing, 0) == sharing.end())
+    hierarchical_.connect(node_part, rail,
+                          p2p_.segments_to_fill_link() / ScheduleBackend::min_remote_segments);
 }
 
 std::shared_ptr<std::byte> CommunicatorState::allocate(std::size_t bytes) {

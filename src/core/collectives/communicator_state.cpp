@@ -360,7 +360,7 @@ std::vector<Rank> CommunicatorState::ranks_with(const std::vector<std::int32_t>&
 std::shared_ptr<CommunicatorState> CommunicatorState::create_part(int color, int key,
                                                                   std::vector<Rank> shown_ranks) {
   const std::scoped_lock lock(runtime_->progress->lock());
-  auto transport = transport_->split(color, key);
+  auto transport = transport_->split(color, key, timeout_);
   for (Rank& rank : shown_ranks) rank = transport_->shown_rank(rank);
   transport->show_ranks_as(std::move(shown_ranks));
   auto part = std::make_shared<CommunicatorState>(runtime_, std::move(transport));

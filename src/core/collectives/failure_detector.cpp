@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <sstream>
 
 namespace tutti::collectives {
 
@@ -10,8 +11,11 @@ using transport::ControlMessage;
 
 namespace {
 
-/// Inquiries go to all ranks, so they are rare.
+/// The first inquiries of a wait come sooner, so that a short time limit can name the cause, too.
 constexpr Seconds time_between_inquiries{2};
+
+/// Time after which a rank that has not answered counts as absent.
+constexpr Seconds time_to_answer{0.4};
 
 /// Time without progress after which the end of another process is reported as an error. Until then, messages
 /// that it sent before its end may still arrive.
@@ -33,7 +37,10 @@ void FailureDetector::throw_if_failed(const std::function<std::string()>& descri
 void FailureDetector::receive_messages() {
   while (const auto notice = transport_.receive_control()) {
     if (notice->kind == ControlMessage::Kind::inquiry) {
+      note_absence(*notice);
       answer_inquiry(*notice);
+    } else if (notice->kind == ControlMessage::Kind::answer) {
+      note_absence(*notice);
     } else if (notice->kind == ControlMessage::Kind::closed) {
       closed_.emplace_back(notice->from, notice->sequence);
     } else if (!failure_) {
@@ -52,10 +59,10 @@ void FailureDetector::check_missing(std::uint32_t sequence, Seconds idle,
     const bool was_started = static_cast<std::int32_t>(sequence - entry.second) < 0;
     return !was_started;
   });
-  const auto ended = transport_.ended_rank();
+  const auto ended = transport_.lost_rank();
   if (closed == closed_.end() && (!ended || idle < time_for_last_messages)) return;
   // Other ranks end their communicators because of a process that has ended, so that one is the cause.
-  const std::string what = ended ? fmt::format("the process of {} has ended", transport_.describe(*ended))
+  const std::string what = ended ? transport_.describe_loss(*ended)
                                  : fmt::format("{} destroyed its communicator before this operation",
                                                transport_.describe(closed->first));
   fail(ControlMessage::Kind::peer_lost, sequence, fmt::format("{}; meanwhile {}", what, describe()));
@@ -67,26 +74,29 @@ std::string FailureDetector::silence_of(std::optional<Rank> peer) {
   } catch (const MismatchError&) {  // NOLINT(bugprone-empty-catch)
     // It is kept in failure_ for the collective that it concerns. Messages are independent of collectives.
   }
-  const std::vector<Rank> ended = transport_.ended_ranks();
+  const std::vector<Rank> ended = transport_.lost_ranks();
   std::string reason;
   for (Rank rank = 0; rank < transport_.size(); ++rank) {
     if (rank == transport_.rank() || rank != peer.value_or(rank)) continue;
     const bool has_ended = std::ranges::count(ended, rank) > 0;
     const bool has_closed = (node_ != nullptr && node_->is_closed(rank)) ||
-                            std::ranges::count(closed_, rank, &std::pair<Rank, std::uint32_t>::first) > 0;
+                            std::ranges::count(closed_, rank, &std::pair<Rank, std::uint32_t>::first) > 0 ||
+                            (!has_ended && transport_.has_left(rank));
     if (!has_ended && (!has_closed || transport_.is_message_arriving(rank))) return {};
-    reason = has_ended ? fmt::format("the process of {} has ended", transport_.describe(rank))
+    reason = has_ended ? transport_.describe_loss(rank)
                        : fmt::format("{} has destroyed its communicator", transport_.describe(rank));
   }
   return reason;
 }
 
 void FailureDetector::announce_end() noexcept {
-  transport_.broadcast_control({.kind = ControlMessage::Kind::closed, .sequence = calls_.next()});
+  transport_.send_control({.kind = ControlMessage::Kind::closed, .sequence = calls_.next()});
 }
 
 void FailureDetector::check_operation(std::uint32_t sequence, Seconds idle, Seconds& next_inquiry,
                                       const std::function<std::string()>& describe) {
+  if (idle > Seconds(0)) waiting_since_ = clock_.now() - idle;
+  const bool knew_absence = knows_absence();
   receive_messages();
   throw_if_failed(describe);
   check_missing(sequence, idle, describe);
@@ -95,15 +105,62 @@ void FailureDetector::check_operation(std::uint32_t sequence, Seconds idle, Seco
     if (const auto trouble = node_->find_failure(sequence, signature))
       fail(trouble->kind, sequence, fmt::format("{}; meanwhile {}", trouble->text, describe()));
   }
-  if (idle < next_inquiry) return;
-  transport_.broadcast_control(
-      {.kind = ControlMessage::Kind::inquiry, .sequence = sequence, .signature = signature});
-  next_inquiry = idle + time_between_inquiries;
+  // News of an absent rank is passed on at once, since all ranks reach their time limits at about the same
+  // time.
+  const bool has_news = !knew_absence && knows_absence() && idle >= first_inquiry;
+  if (idle < next_inquiry && !has_news) return;
+  inquire(sequence);
+  next_inquiry = idle + std::min(2.5 * idle, time_between_inquiries);
 }
 
-/// Answers only if this rank called a different operation under that number. Then the asking rank would wait
-/// forever.
+void FailureDetector::inquire(std::uint32_t sequence) {
+  const Seconds now = clock_.now();
+  std::erase_if(unanswered_, [this](const auto& entry) { return entry.second < waiting_since_; });
+  for (const auto& [rank, asked] : unanswered_) {
+    if (now - asked > time_to_answer) absence_ = {rank, now};
+  }
+  for (Rank distance = 1; distance < transport_.size(); distance *= 2) {
+    const Rank neighbor = (transport_.rank() + distance) % transport_.size();
+    unanswered_.emplace(neighbor, now);
+    transport_.send_control({.kind = ControlMessage::Kind::inquiry,
+                             .sequence = sequence,
+                             .signature = calls_.at(sequence),
+                             .text = encode_absence(),
+                             .to = neighbor});
+  }
+}
+
+/// The clocks of hosts differ, so a finding travels with its age in seconds.
+std::string FailureDetector::encode_absence() const {
+  return knows_absence()
+             ? fmt::format("{} {:.3f}", absence_->rank, (clock_.now() - absence_->observed).count())
+             : "";
+}
+
+/// Notes that the sender of an inquiry or answer is present, and what it knows about an absent rank.
+void FailureDetector::note_absence(const ControlMessage& message) {
+  unanswered_.erase(message.from);
+  if (absence_ && absence_->rank == message.from) absence_.reset();
+  Rank rank = 0;
+  double age = 0;
+  if (!(std::istringstream(message.text) >> rank >> age)) return;
+  if (rank < 0 || rank >= transport_.size() || rank == transport_.rank()) return;
+  const Seconds observed = clock_.now() - Seconds(age);
+  if (!absence_ || observed > absence_->observed) absence_ = {rank, observed};
+}
+
+std::string FailureDetector::describe_absent() const {
+  if (!knows_absence() || failure_ || transport_.lost_rank()) return "";
+  return fmt::format(
+      "; the cause is probably {}, which has not responded: it is stopped, cut off, or busy outside "
+      "the calls of this communicator",
+      transport_.describe(absence_->rank));
+}
+
+/// If this rank called a different operation under that number, the asking rank would wait forever.
 void FailureDetector::answer_inquiry(const ControlMessage& inquiry) {
+  transport_.send_control(
+      {.kind = ControlMessage::Kind::answer, .text = encode_absence(), .to = inquiry.from});
   if (!calls_.contains(inquiry.sequence)) return;
   const transport::Signature mine = calls_.at(inquiry.sequence);
   if (mine == inquiry.signature) return;
@@ -122,7 +179,7 @@ void FailureDetector::report_failure(ControlMessage::Kind kind, std::uint32_t se
                                      const std::string& text) noexcept {
   // The first failure is the cause; later ones are mostly its consequences.
   if (!failure_) failure_ = ControlMessage{.kind = kind, .from = transport_.rank(), .text = text};
-  transport_.broadcast_control({.kind = kind, .sequence = sequence, .text = text});
+  transport_.send_control({.kind = kind, .sequence = sequence, .text = text});
   for (shm::Group* group : {node_, part_}) {
     if (group != nullptr) group->report_failure(kind, text);
   }

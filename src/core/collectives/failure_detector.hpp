@@ -2,6 +2,7 @@
 
 #include <cstdint>
 #include <functional>
+#include <map>
 #include <optional>
 #include <string>
 #include <utility>
@@ -17,6 +18,14 @@ namespace tutti::collectives {
 /// uses control messages, which travel beside the messages of operations. After the first failure, every
 /// operation of this communicator fails on every rank, since no rank can know which results are still
 /// complete.
+///
+/// An operation that makes no progress sends inquiries to the ranks at a distance of 1, 2, 4, … above this
+/// one, to which it is connected anyway. A rank that is in a call answers. So n waiting ranks send O(n log n)
+/// messages, and these find two things:
+/// - Ranks that called different operations, since some two of them are neighbors.
+/// - The rank that holds all others up, since it does not answer. The rank that a message is awaited from is
+///   rarely that one. Inquiries and answers pass on the newest such finding, so every rank can name the
+///   cause.
 ///
 /// Callers must hold the progress lock.
 class FailureDetector {
@@ -38,12 +47,16 @@ class FailureDetector {
 
   /// Checks whether a waiting operation can still complete. Throws if the communicator has failed or another
   /// rank called something else. `idle` is the time since the last progress. If it exceeds `next_inquiry`,
-  /// this function asks all ranks which operation they are in and sets the time of the next inquiry.
+  /// this function sends inquiries and sets the time of the next inquiry.
   /// `describe` returns what the operation waits for; it is called only for error messages.
   void check_operation(std::uint32_t sequence, Seconds idle, Seconds& next_inquiry,
                        const std::function<std::string()>& describe);
 
-  /// Returns why a rank sends and receives no more messages: its process has ended, or it has destroyed its
+  /// Names the rank that the present wait is probably due to, as a clause that begins with "; ". Empty if
+  /// none is known.
+  std::string describe_absent() const;
+
+  /// Returns why a rank sends and receives no more messages: it is lost, or it has destroyed its
   /// communicator. Empty if it may still do so. Without `peer`, that must be true of all other ranks.
   std::string silence_of(std::optional<Rank> peer);
 
@@ -67,7 +80,19 @@ class FailureDetector {
   static constexpr Seconds first_inquiry{0.2};
 
  private:
+  /// A rank that has left an inquiry unanswered.
+  struct Absence {
+    Rank rank = 0;
+    Seconds observed;  ///< when that was last found, on this rank's clock
+  };
+
   void receive_messages();
+  void inquire(std::uint32_t sequence);
+  std::string encode_absence() const;
+  void note_absence(const transport::ControlMessage& message);
+
+  bool knows_absence() const { return absence_ && absence_->observed >= waiting_since_; }
+
   void answer_inquiry(const transport::ControlMessage& inquiry);
   void check_missing(std::uint32_t sequence, Seconds idle, const std::function<std::string()>& describe);
 
@@ -80,6 +105,10 @@ class FailureDetector {
   /// Ranks that have destroyed their communicator, each with the number of the first operation that it did
   /// not start.
   std::vector<std::pair<Rank, std::uint32_t>> closed_;
+  base::SteadyClock clock_;             ///< only affects the text of errors
+  std::map<Rank, Seconds> unanswered_;  ///< when each neighbor was first asked in vain
+  std::optional<Absence> absence_;      ///< the newest finding of any rank
+  Seconds waiting_since_{0};            ///< findings from before are stale
 };
 
 /// The kind of failure that an exception stands for. Other errors than mismatches and timeouts count as a

@@ -23,31 +23,32 @@ PeerMessages::~PeerMessages() {
   for (auto& memory : memory_) transport_.keep_alive(std::move(memory));
 }
 
-namespace {
-
-/// Calls post(opens, part) for each part of a message. `opens` is true for the first one, which carries the
-/// signature. If `apart` is true, that one has no bytes.
+/// Calls post(tag, signature, part) for each part of a message. The parts take turns among the lanes of the
+/// transport, and the first one in each lane carries the signature. For a device, that one has no bytes.
 template <class Byte, class Post>
-void each_part(std::span<Byte> bytes, std::size_t longest, bool apart, const Post& post) {
-  if (apart || bytes.empty()) post(true, bytes.first(0));
-  for (std::size_t at = 0; at < bytes.size(); at += longest)
-    post(at == 0 && !apart, bytes.subspan(at, std::min(longest, bytes.size() - at)));
+void PeerMessages::post_parts(Rank peer, std::span<Byte> bytes, const Post& post) {
+  const std::uint32_t lanes = on_device_ ? 1 : transport_.lanes();
+  if (on_device_ || bytes.empty()) open_.push_back({peer, post(tag_, &signature_, bytes.first(0))});
+  for (std::size_t at = 0, part = 0; at < bytes.size(); at += longest_, ++part) {
+    const transport::Tag tag{tag_.sequence, static_cast<std::uint32_t>(part % lanes), tag_.channel};
+    const bool opens = part < lanes && !on_device_;
+    open_.push_back({peer, post(tag, opens ? &signature_ : nullptr,
+                                bytes.subspan(at, std::min(longest_, bytes.size() - at)))});
+  }
 }
 
-}  // namespace
-
 void PeerMessages::send(Rank peer, std::span<const std::byte> bytes) {
-  each_part(bytes, longest_, on_device_, [&](bool opens, std::span<const std::byte> part) {
-    open_.push_back(
-        {peer, transport_.send(peer, tag_, opens ? &signature_ : nullptr, part.data(), part.size())});
-  });
+  post_parts(peer, bytes,
+             [&](transport::Tag tag, const transport::Signature* opening, std::span<const std::byte> part) {
+               return transport_.send(peer, tag, opening, part.data(), part.size());
+             });
 }
 
 void PeerMessages::receive(Rank peer, std::span<std::byte> bytes) {
-  each_part(bytes, longest_, on_device_, [&](bool opens, std::span<std::byte> part) {
-    open_.push_back(
-        {peer, transport_.receive(peer, tag_, opens ? &signature_ : nullptr, part.data(), part.size())});
-  });
+  post_parts(peer, bytes,
+             [&](transport::Tag tag, const transport::Signature* opening, std::span<std::byte> part) {
+               return transport_.receive(peer, tag, opening, part.data(), part.size());
+             });
 }
 
 bool PeerMessages::advance() {

@@ -50,6 +50,9 @@ class PeerMessages : private base::NonCopyable {
     transport::RequestId request;
   };
 
+  template <class Byte, class Post>
+  void post_parts(Rank peer, std::span<Byte> bytes, const Post& post);
+
   FailureDetector& detector_;
   transport::Transport& transport_;
   transport::Tag tag_;

@@ -105,8 +105,11 @@ std::string TaskOperation::label() const {
 std::string TaskOperation::describe() const {
   if (waits_for_turn()) return label() + ": waits for the operation before it";
   const std::vector<Operation*> children = task_->children();
-  return children.empty() ? fmt::format("{}: {}", label(), task_->waiting_for())
-                          : children.front()->describe();
+  const std::string awaited =
+      children.empty() ? fmt::format("{}: {}", label(), task_->waiting_for()) : children.front()->describe();
+  // A child on the same communicator has said it already.
+  const std::string absent = detector_.describe_absent();
+  return awaited.ends_with(absent) ? awaited : awaited + absent;
 }
 
 }  // namespace tutti::collectives

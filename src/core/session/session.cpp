@@ -19,7 +19,7 @@ namespace tutti {
 namespace {
 
 /// How long ranks wait for each other when a session starts; 0 if TUTTI_TIMEOUT is not set. If a variable is
-/// invalid, agreed_options() reports it later.
+/// invalid, make_world() reports it later.
 Seconds start_limit() {
   try {
     return base::CoreOptions::from_environment().timeout;
@@ -118,8 +118,7 @@ class Session::Impl {
     if (!on) return job_->watch()->after_loss({});
     collectives::CommunicatorState& state = world_->state();
     const auto lost = [&transport = state.transport()] {
-      return fmt::format("the process of {} has ended",
-                         transport.describe(transport.ended_rank().value_or(0)));
+      return transport.describe_loss(transport.lost_rank().value_or(0));
     };
     job_->watch()->after_loss(StuckCallGuard(state.runtime().progress, state.runtime().log, lost));
   }

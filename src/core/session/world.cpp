@@ -1,13 +1,16 @@
 #include "session/world.hpp"
 
 #include <algorithm>
+#include <array>
 #include <fstream>
+#include <functional>
 #include <sstream>
 #include <thread>
 #include <utility>
 
 #include "base/error.hpp"
 #include "base/host.hpp"
+#include "base/random.hpp"
 #include "base/wait.hpp"
 #include "collectives/communicator_state.hpp"
 #include "collectives/tuning_profile.hpp"
@@ -25,32 +28,6 @@ using transport::ThreadLevel;
 /// Number of spins of a rank that waits for messages between nodes. Polling the network takes much longer
 /// than a spin, and the network software needs the processor.
 constexpr std::uint32_t remote_spins = 0;
-
-/// Reads the options of this process. Throws AgreedError on every rank if an option is invalid on any rank,
-/// or differs between ranks.
-base::CoreOptions agreed_options(const transport::Job& job, const WorldOptions& given) {
-  base::CoreOptions options;
-  std::string complaint;
-  try {
-    options = base::CoreOptions::from_environment();
-    if (!given.session.emulate_link.empty())
-      options.link = base::parse_link(given.session.emulate_link, "link");
-    if (given.timeout > Seconds(0)) options.timeout = given.timeout;
-    if (!options.algorithm.empty())
-      collectives::parse_choice(schedule::Collective::allreduce, options.algorithm);
-  } catch (const InvalidArgument& error) {
-    complaint = error.what();
-  }
-  job.throw_if_any_failed(complaint);
-  job.require_same(
-      "the options of tutti (variables TUTTI_ORDER, TUTTI_ALGORITHM, TUTTI_SEGMENT_BYTES, "
-      "TUTTI_MAX_MESSAGE_BYTES, TUTTI_SHM, TUTTI_SHM_CHUNK_BYTES, TUTTI_TCP, TUTTI_EMULATE_LINK)",
-      fmt::format("order={} algorithm={} segment={} message={} shared={} cell={} tcp={} link={}",
-                  options.any_order ? "any" : "canonical", options.algorithm, options.segment_bytes,
-                  options.message_bytes, options.shared_memory, options.shared_cell, options.tcp,
-                  options.link ? options.link->text : "none"));
-  return options;
-}
 
 /// Converts the measured latency and throughput between nodes to parameters of the cost model.
 schedule::LinkCost link_cost(const transport::NetworkCost& measured) {
@@ -87,19 +64,73 @@ ProfileFile read_profile(const base::CoreOptions& options, const std::string& ma
   return file;
 }
 
+/// What the ranks settle before they connect.
+struct Settings {
+  base::CoreOptions options;
+  bool may_use_tcp = false;
+  bool has_profile = false;  ///< whether rank 0 has found a tuning profile
+  ProfileFile profile = {};  ///< only on rank 0
+};
+
+/// Reads the options of this process, and on rank 0 the tuning profile. Throws AgreedError on every rank if
+/// an option is invalid on any rank, or differs between ranks. If all is well, this takes a single exchange,
+/// since each one costs a round trip on a long link. Collective.
+Settings agreed_settings(const transport::Job& job, const WorldOptions& given) {
+  Settings settings;
+  base::CoreOptions& options = settings.options;
+  std::uint32_t connections = 0;
+  std::string complaint;
+  try {
+    options = base::CoreOptions::from_environment();
+    connections = base::NetworkOptions::from_environment().connections;
+    if (!given.session.emulate_link.empty())
+      options.link = base::parse_link(given.session.emulate_link, "link");
+    if (given.timeout > Seconds(0)) options.timeout = given.timeout;
+    if (!options.algorithm.empty())
+      collectives::parse_choice(schedule::Collective::allreduce, options.algorithm);
+    if (job.rank() == 0 && given.session.use_tuning_profile)
+      settings.profile = read_profile(options, collectives::fingerprint(job.library()));
+    complaint = settings.profile.complaint;
+  } catch (const InvalidArgument& error) {
+    complaint = error.what();
+  }
+  if (!options.cuda_aware) options.cuda_aware = job.supports_gpu_memory();
+  const std::string common = fmt::format(
+      "order={} algorithm={} segment={} message={} shared={} cell={} tcp={} connections={} link={}",
+      options.any_order ? "any" : "canonical", options.algorithm, options.segment_bytes,
+      options.message_bytes, options.shared_memory, options.shared_cell, options.tcp, connections,
+      options.link ? options.link->text : "none");
+  std::uint64_t hash = 0;
+  for (const char letter : common) hash = base::mix(hash + static_cast<unsigned char>(letter));
+  // TCP cannot send GPU memory.
+  const bool may_use_tcp = options.tcp && !options.link && !*options.cuda_aware;
+  std::array<std::int64_t, 5> facts{complaint.empty(), static_cast<std::int64_t>(hash),
+                                    ~static_cast<std::int64_t>(hash), may_use_tcp,
+                                    settings.profile.text.empty()};
+  job.minimize(facts);
+  const auto [all_are_valid, min_hash, inverted_max_hash, all_may_use_tcp, lacks_profile] = facts;
+  if (all_are_valid == 0) job.throw_if_any_failed(complaint);
+  if (min_hash != ~inverted_max_hash)
+    job.require_same(
+        "the options of tutti (variables TUTTI_ORDER, TUTTI_ALGORITHM, TUTTI_SEGMENT_BYTES, "
+        "TUTTI_MAX_MESSAGE_BYTES, TUTTI_SHM, TUTTI_SHM_CHUNK_BYTES, TUTTI_TCP, TUTTI_CONNECTIONS, "
+        "TUTTI_EMULATE_LINK)",
+        common);
+  settings.may_use_tcp = all_may_use_tcp != 0;
+  settings.has_profile = lacks_profile == 0;
+  return settings;
+}
+
 /// Returns the tuning profile that rank 0 has read, on all ranks. Returns null if there is none, or if it was
 /// measured on another machine and TUTTI_TUNING_FILE does not name it. Collective.
 std::shared_ptr<const collectives::TuningProfile> agreed_profile(const transport::Job& job,
-                                                                 const base::CoreOptions& options,
+                                                                 const Settings& settings,
                                                                  const base::Log& log) {
+  if (!settings.has_profile) return nullptr;
   const std::string machine = collectives::fingerprint(job.library());
-  ProfileFile file;
-  if (job.rank() == 0) file = read_profile(options, machine);
-  job.throw_if_any_failed(file.complaint);
-  const std::string path = job.broadcast(file.path);
-  const std::string text = job.broadcast(file.text);
-  if (text.empty()) return nullptr;
-  const bool named = job.broadcast(options.profile) == path;
+  const std::string path = job.broadcast(settings.profile.path);
+  const std::string text = job.broadcast(settings.profile.text);
+  const bool named = job.broadcast(settings.options.profile) == path;
   const bool reports = job.rank() == 0;
   try {
     auto profile =
@@ -122,36 +153,65 @@ std::shared_ptr<const collectives::TuningProfile> agreed_profile(const transport
   }
 }
 
+/// Lets the progress engine serve the TCP connections, and sleep until they have work.
+void use_connections(collectives::ProgressEngine& progress,
+                     const std::shared_ptr<transport::TcpConnections>& connections,
+                     std::function<void()> poll_mpi) {
+  progress.set_sleep([connections](Seconds most) { connections->wait(most); });
+  // A rank that waits in shared memory still takes messages, or their senders would wait for it. Once a
+  // millisecond is enough for that, and does not slow the wait down.
+  progress.set_poll_library([connections, poll_mpi = std::move(poll_mpi), next = Seconds(0)]() mutable {
+    if (poll_mpi) poll_mpi();
+    const Seconds now = base::SteadyClock().now();
+    if (now < next) return;
+    next = now + Seconds(1e-3);
+    try {
+      connections->advance();
+    } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): the receive of that message reports it
+    }
+  });
+}
+
 /// Creates the objects and settings that all communicators share. Collective.
 std::shared_ptr<collectives::Runtime> make_runtime(const transport::Job& job, const WorldOptions& options,
-                                                   base::CoreOptions&& settings, const base::Log& log,
+                                                   const Settings& settings, const base::Log& log,
                                                    const transport::Network& network) {
   auto runtime = std::make_shared<collectives::Runtime>();
-  runtime->options = std::move(settings);
+  runtime->options = settings.options;
+  if (runtime->options.message_bytes == 0)
+    runtime->options.message_bytes = network.transport->best_message_bytes();
   runtime->log = log;
   if (job.thread_level() <= ThreadLevel::funneled) runtime->only_thread = std::this_thread::get_id();
   runtime->processors = job.processors_on_node();
   auto limits =
       base::BackoffLimits::for_load(static_cast<unsigned>(job.ranks_on_node()), runtime->processors);
   // Messages between nodes take longer than any spinning.
-  if (job.ranks_on_node() != job.size()) limits.spins = std::min(limits.spins, remote_spins);
+  if (!job.has_one_node()) limits.spins = std::min(limits.spins, remote_spins);
   runtime->progress = std::make_shared<collectives::ProgressEngine>(std::make_shared<base::SteadyClock>(),
                                                                     limits, select_progress(job).first);
   runtime->progress->set_poll_library(job.poll());
-  runtime->progress->set_sleep(network.sleep);
+  if (network.connections) use_connections(*runtime->progress, network.connections, job.poll());
   if (job.thread_level() == ThreadLevel::multiple) runtime->progress->allow_concurrent_mpi_calls();
   runtime->progress->set_warning([log](const std::string& text) { log(base::Level::warning, "{}", text); });
-  if (options.session.use_tuning_profile)
-    runtime->profile = agreed_profile(job, runtime->options, runtime->log);
+  runtime->profile = agreed_profile(job, settings, runtime->log);
   // Without a tuning profile the network is measured, because networks differ too much for a default.
   if (!runtime->options.link && !(runtime->profile && runtime->profile->remote)) {
     const auto cost = network.cost ? network.cost : job.measure_network(*network.transport);
     if (cost) runtime->remote_link = link_cost(*cost);
   }
+  const auto remote =
+      runtime->profile && runtime->profile->remote ? runtime->profile->remote : runtime->remote_link;
+  if (network.connections && remote) network.connections->set_latency(Seconds(remote->latency_s));
   if (!options.uses_gpus) return runtime;
-  if (const cuda::CudaSystem system = cuda::open_system(); system.api)
-    runtime->devices =
-        cuda::make_devices(system.api, system.nccl, system.no_nccl, *runtime->options.cuda_aware);
+  cuda::CudaSystem system = cuda::open_system();
+  if (network.is_encrypted() && !job.has_one_node()) {
+    system.nccl = nullptr;
+    system.no_nccl = "NCCL does not encrypt; set TUTTI_ENCRYPT=off to use it";
+  }
+  // Only MPI can send GPU memory.
+  const bool sends_gpu_memory = runtime->options.cuda_aware.value_or(false) && !network.connections;
+  if (system.api)
+    runtime->devices = cuda::make_devices(system.api, system.nccl, system.no_nccl, sends_gpu_memory);
   return runtime;
 }
 
@@ -171,15 +231,11 @@ std::pair<collectives::ProgressMode, std::string> select_progress(const transpor
 }
 
 Communicator make_world(const transport::Job& job, const WorldOptions& options) {
-  base::CoreOptions settings = agreed_options(job, options);
-  const base::Log log(base::level_from(settings.log_level),
+  const Settings settings = agreed_settings(job, options);
+  const base::Log log(base::level_from(settings.options.log_level),
                       fmt::format("rank {} of {}, {}", job.rank(), job.size(), base::host_name()));
-  if (!settings.cuda_aware) settings.cuda_aware = job.supports_gpu_memory();
-  // TCP cannot send GPU memory.
-  const bool may_use_tcp = settings.tcp && !settings.link && !*settings.cuda_aware;
-  transport::Network network = transport::connect_ranks(job, job.all_true(may_use_tcp), log);
-  if (settings.message_bytes == 0) settings.message_bytes = network.transport->best_message_bytes();
-  auto runtime = make_runtime(job, options, std::move(settings), log, network);
+  transport::Network network = transport::connect_ranks(job, settings.may_use_tcp, log);
+  auto runtime = make_runtime(job, options, settings, log, network);
   std::unique_ptr<transport::Transport> transport = std::move(network.transport);
   Rank node = job.node();
   const std::optional<base::EmulatedLink> link = runtime->options.link;
@@ -193,7 +249,10 @@ Communicator make_world(const transport::Job& job, const WorldOptions& options) 
   }
   auto state = std::make_shared<collectives::CommunicatorState>(std::move(runtime), std::move(transport));
   state->runtime().communicators->add(*state);
+  const Seconds timeout = state->timeout();
+  if (timeout == Seconds(0)) state->set_timeout(job.setup_timeout());
   state->lay_out(std::move(memory_factory), node);
+  state->set_timeout(timeout);
   // Ranks that have woken each other by messages are often distributed unevenly over the processors.
   if (job.ranks_on_node() > 1) base::move_to_processor(static_cast<unsigned>(job.rank_on_node()));
   return Communicator(std::move(state));

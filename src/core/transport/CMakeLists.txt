@@ -1,4 +1,7 @@
-tutti_layer(transport SOURCES descriptor.cpp emulated_link.cpp job.cpp mixed_transport.cpp mpi_module.cpp network.cpp process_watch.cpp shared_memory.cpp store.cpp tcp_connections.cpp tcp_handshake.cpp tcp_job.cpp tcp_transport.cpp LIBRARIES ${CMAKE_DL_LIBS})
+tutti_layer(transport SOURCES addresses.cpp connector.cpp descriptor.cpp emulated_link.cpp handshake.cpp job.cpp meeting.cpp mixed_transport.cpp
+                              mpi_module.cpp network.cpp process_watch.cpp setup_collectives.cpp shared_memory.cpp store.cpp stream.cpp
+                              tcp_connections.cpp tcp_job.cpp tcp_transport.cpp
+            LIBRARIES ${CMAKE_DL_LIBS})
 
 # Everything that includes mpi.h is compiled once for each MPI library, as a module that start_mpi() loads.
 foreach(flavour IN LISTS TUTTI_MPI_FLAVOURS)

@@ -13,7 +13,7 @@ constexpr std::size_t most_arrived = 10'000;
 
 }  // namespace
 
-/// A control message as MPI sends it. Without a text, only the part before it is sent.
+/// A control message as MPI sends it. The unused end of the text is not sent.
 struct ControlChannel::Data {
   std::uint64_t identity = 0;  ///< identifies the communicator
   ControlMessage::Kind kind = ControlMessage::Kind::mismatch;
@@ -54,9 +54,8 @@ void ControlChannel::send(const std::vector<Rank>& to, std::uint64_t identity,
                           const ControlMessage& message) noexcept {
   if (is_finalized()) return;
   release_sent();
-  const bool is_inquiry = message.kind == ControlMessage::Kind::inquiry;
-  const auto same = [&](const Outgoing& other) { return other.is_inquiry && other.identity == identity; };
-  if (is_inquiry && std::ranges::any_of(outgoing_, same)) return;
+  const auto is_same = [&](const Outgoing& other) { return other.to == to && other.identity == identity; };
+  if (message.to && std::ranges::any_of(outgoing_, is_same)) return;
   auto data = std::make_shared<Data>();
   data->identity = identity;
   data->kind = message.kind;
@@ -64,8 +63,8 @@ void ControlChannel::send(const std::vector<Rank>& to, std::uint64_t identity,
   data->sequence = message.sequence;
   data->signature = message.signature;
   message.text.copy(data->text.data(), data->text.size() - 1);
-  const std::size_t bytes = message.text.empty() ? offsetof(Data, text) : sizeof(Data);
-  Outgoing outgoing{identity, is_inquiry, data, {}};
+  const std::size_t bytes = offsetof(Data, text) + std::min(message.text.size(), data->text.size());
+  Outgoing outgoing{identity, to, data, {}};
   for (const Rank rank : to) {
     MPI_Request request = MPI_REQUEST_NULL;
     if (MPI_Isend(data.get(), static_cast<int>(bytes), MPI_BYTE, rank, 0, comm_, &request) == MPI_SUCCESS)

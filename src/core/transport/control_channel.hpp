@@ -25,8 +25,8 @@ class ControlChannel : private base::NonCopyable {
   ~ControlChannel();
 
   /// Sends a message about the communicator with this identity. `to` contains the receivers, as ranks in
-  /// MPI_COMM_WORLD. Does not wait, and ignores errors. An inquiry is omitted while an earlier one about the
-  /// same communicator is still being sent.
+  /// MPI_COMM_WORLD. Does not wait, and ignores errors. An inquiry or answer is omitted while an earlier
+  /// one to the same rank about the same communicator is still being sent.
   void send(const std::vector<Rank>& to, std::uint64_t identity, const ControlMessage& message) noexcept;
   /// Returns the next message about this communicator, if one has arrived.
   std::optional<ControlMessage> receive(std::uint64_t identity);
@@ -37,7 +37,7 @@ class ControlChannel : private base::NonCopyable {
   /// A message that MPI has not sent to all processes.
   struct Outgoing {
     std::uint64_t identity = 0;
-    bool is_inquiry = false;
+    std::vector<Rank> to;
     std::shared_ptr<Data> data;
     std::vector<MPI_Request> requests;
   };

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <deque>
+#include <exception>
 #include <optional>
 #include <utility>
 
@@ -72,6 +73,7 @@ class Shaped final : public Transport {
   bool test(RequestId ticket) override {
     release_due();
     const Message& message = messages_[ticket];
+    if (message.error) std::rethrow_exception(message.error);
     if (message.stage != Stage::below || !below_->test(message.below)) return false;
     messages_.remove(ticket);
     return true;
@@ -85,17 +87,19 @@ class Shaped final : public Transport {
     return free;
   }
 
-  void broadcast_control(const ControlMessage& notice) noexcept override {
-    below_->broadcast_control(notice);
-  }
+  void send_control(const ControlMessage& notice) noexcept override { below_->send_control(notice); }
 
   std::optional<ControlMessage> receive_control() override { return below_->receive_control(); }
 
-  std::unique_ptr<Transport> split(int color, int key) override {
-    return std::make_unique<Shaped>(below_->split(color, key), link_, clock_);
+  std::unique_ptr<Transport> split(int color, int key, Seconds timeout) override {
+    return std::make_unique<Shaped>(below_->split(color, key, timeout), link_, clock_);
   }
 
-  std::vector<Rank> ended_ranks() override { return below_->ended_ranks(); }
+  std::vector<Rank> lost_ranks() override { return below_->lost_ranks(); }
+
+  std::string describe_loss(Rank peer) const override { return below_->describe_loss(peer); }
+
+  bool has_left(Rank peer) override { return below_->has_left(peer); }
 
   std::string describe(Rank peer) const override { return below_->describe(peer); }
 
@@ -118,6 +122,7 @@ class Shaped final : public Transport {
     std::optional<UserMessage> of_program = {};  ///< if set, `tag` and `data` are not used
     const void* data = nullptr;
     std::size_t bytes = 0;
+    std::exception_ptr error = {};  ///< why it is lost
   };
 
   /// Sends a message, which is queued unless this rank sends it to itself.
@@ -153,7 +158,12 @@ class Shaped final : public Transport {
     while (!queue_.empty() && messages_[queue_.front()].due <= now) {
       Message& message = messages_[queue_.front()];
       queue_.pop_front();
-      hand_down(message);
+      // The error belongs to this message, and not to the one whose test has released it.
+      try {
+        hand_down(message);
+      } catch (const Error&) {
+        message.error = std::current_exception();
+      }
     }
   }
 

@@ -8,8 +8,8 @@
 #include "base/error.hpp"
 #include "base/host.hpp"
 #include "base/log.hpp"
+#include "transport/setup_collectives.hpp"
 #include "transport/tcp_job.hpp"
-#include "transport/tcp_transport.hpp"
 
 namespace tutti::transport {
 namespace {
@@ -19,8 +19,9 @@ namespace {
 ///
 /// Each sample is the mean of `row` exchanges. A single one would be too short for a rank that starts late,
 /// since its messages have already arrived.
-std::vector<Seconds> time_exchange(Transport& wire, std::size_t bytes, std::uint32_t messages,
+std::vector<Seconds> time_exchange(SetupCollectives& ranks, std::size_t bytes, std::uint32_t messages,
                                    std::size_t samples, std::size_t row = 1) {
+  const Transport& wire = ranks.transport();
   const Rank next = (wire.rank() + 1) % wire.size();
   const Rank before = (wire.rank() + wire.size() - 1) % wire.size();
   const std::vector<std::byte> out(bytes);
@@ -29,12 +30,11 @@ std::vector<Seconds> time_exchange(Transport& wire, std::size_t bytes, std::uint
   const base::SteadyClock clock;
   Seconds begin = clock.now();
   for (std::size_t i = 1; i <= samples * row; ++i) {
-    std::vector<RequestId> requests;
     for (std::uint32_t m = 0; m < messages; ++m) {
-      requests.push_back(wire.receive(before, {.segment = m}, nullptr, in.data() + m * bytes, bytes));
-      requests.push_back(wire.send(next, {.segment = m}, nullptr, out.data(), bytes));
+      ranks.receive(before, std::span(in).subspan(m * bytes, bytes), m);
+      ranks.send(next, out, m);
     }
-    wait_for(wire, requests);
+    ranks.wait();
     if (i % row != 0) continue;
     const Seconds now = clock.now();
     times.push_back((now - begin) / static_cast<double>(row));
@@ -45,19 +45,26 @@ std::vector<Seconds> time_exchange(Transport& wire, std::size_t bytes, std::uint
 }
 
 /// Measures the messages between all ranks of a transport. The long ones together exceed what a rate-limited
-/// network lets pass in a burst. On a slow network they are measured only once.
-NetworkCost measure_messages(Transport& wire) {
+/// network lets pass in a burst. On a slow network they are measured only once. On a long link, the noise is
+/// small beside the latency, and each sample is expensive, so a few must do.
+NetworkCost measure_messages(SetupCollectives& ranks) {
   constexpr std::size_t message_bytes = 60 << 10;  // MPI sends such messages eagerly, without a rendezvous
   constexpr std::uint32_t messages = 9;
-  time_exchange(wire, 8, 1, 5);  // the first messages establish connections
-  const Seconds latency = time_exchange(wire, 8, 1, 7, 8)[3];
-  const Seconds three = time_exchange(wire, 8, 3, 5, 4)[2];
-  std::vector<Seconds> once(static_cast<std::size_t>(wire.size()),
-                            time_exchange(wire, message_bytes, messages, 1).front());
-  // All ranks decide by the time of the first one.
-  gather_blocks(wire, {}, std::as_writable_bytes(std::span(once)));
-  const Seconds long_time =
-      once[0] > Seconds(0.02) ? once[0] : time_exchange(wire, message_bytes, messages, 7).front();
+  // All ranks must make the same exchanges, so they go by the shortest time of any.
+  const auto agreed = [&ranks](Seconds own) {
+    std::int64_t nanoseconds = std::chrono::duration_cast<std::chrono::nanoseconds>(own).count();
+    ranks.minimize({&nanoseconds, 1});
+    return Seconds(std::chrono::nanoseconds(nanoseconds));
+  };
+  time_exchange(ranks, 8, 1, 1);  // the first messages establish connections
+  const Seconds rough = agreed(time_exchange(ranks, 8, 1, 1, 4).front());
+  const bool is_far = rough > Seconds(5e-3);
+  const Seconds latency = is_far ? rough : time_exchange(ranks, 8, 1, 7, 8)[3];
+  const Seconds three = is_far ? latency : time_exchange(ranks, 8, 3, 5, 4)[2];
+  const Seconds once = time_exchange(ranks, message_bytes, messages, 1).front();
+  const Seconds long_time = is_far || agreed(once) > Seconds(0.02)
+                                ? once
+                                : time_exchange(ranks, message_bytes, messages, 7).front();
   return {latency, std::clamp((three - latency) / latency / 2, 0.0, 1.0),
           std::max((long_time - latency).count(), 1e-12) / (message_bytes * messages)};
 }
@@ -69,14 +76,28 @@ std::string_view name_of(ThreadLevel level) noexcept {
   return names[static_cast<std::size_t>(level)];
 }
 
+Rank Job::ranks_on_node() const {
+  return static_cast<Rank>(std::ranges::count(nodes_, node()));
+}
+
+Rank Job::rank_on_node() const {
+  return static_cast<Rank>(std::count(nodes_.begin(), nodes_.begin() + rank_, node()));
+}
+
 void Job::wait_for_all() {
   if (!finalizes_ || size_ == 1) return;
-  if (barrier_unless([this] { return !ended_ranks().empty(); })) return;
+  if (barrier_unless([this] { return !first_loss().empty(); })) return;
   skip_finalize();
   const base::Log log(base::Level::warning,
                       fmt::format("rank {} of {}, {}", rank_, size_, base::host_name()));
-  log(base::Level::error, "the process of rank {} has ended before the end of its session",
-      fmt::join(ended_ranks(), ", "));
+  const std::string loss = first_loss();
+  log(base::Level::error, "{} before the end of its session", loss.empty() ? "a rank has left" : loss);
+}
+
+int Job::smallest(int mine) const {
+  std::int64_t value = mine;
+  minimize({&value, 1});
+  return static_cast<int>(value);
 }
 
 std::string Job::first_complaint(const std::string& mine) const {
@@ -97,11 +118,26 @@ void Job::require_same(const std::string& what, const std::string& value) const 
 }
 
 std::optional<NetworkCost> Job::measure_network(Transport& world) const {
-  if (all_true(node_ == 0)) return {};  // there is only one node
-  const bool is_first_of_node = rank_ == node_;
-  const std::unique_ptr<Transport> wire = world.split(is_first_of_node ? 0 : 1, rank_);
+  if (has_one_node()) return {};
+  constexpr std::size_t max_measuring_nodes = 8;
+  std::vector<Rank> firsts;
+  for (Rank rank = 0; rank < size_; ++rank) {
+    if (nodes_[static_cast<std::size_t>(rank)] == rank) firsts.push_back(rank);
+  }
+  const std::size_t nodes = firsts.size();
+  firsts.resize(std::min(nodes, max_measuring_nodes));
+  const bool measures = std::ranges::count(firsts, rank_) > 0;
+  const std::unique_ptr<Transport> wire = world.split(measures ? 0 : 1, rank_, setup_timeout_);
   NetworkCost cost;
-  if (is_first_of_node) cost = measure_messages(*wire);
+  if (measures) {
+    wire->show_ranks_as(firsts);
+    SetupCollectives ranks(*wire, {}, setup_timeout_);
+    cost = measure_messages(ranks);
+  }
+  // Between many nodes, a rank that sends to all others also pays for their connections, and for the queues
+  // where these messages meet. Three messages to one neighbor do not show that.
+  constexpr std::size_t few_nodes = 16;
+  if (nodes > few_nodes) cost.further_message = std::max(cost.further_message, 0.2);
   const std::string found = broadcast({reinterpret_cast<const char*>(&cost), sizeof cost});
   std::memcpy(&cost, found.data(), sizeof cost);
   return cost;
@@ -109,6 +145,8 @@ std::optional<NetworkCost> Job::measure_network(Transport& world) const {
 
 std::unique_ptr<Job> start_job(int* argc, char*** argv, Seconds start_limit) {
   const base::LaunchHint hint = base::launch_hint();
+  base::raise_descriptor_limit();
+  if (!program_uses_mpi()) base::require_usable_variables(hint);
   if (program_uses_mpi() || (hint.size && !hint.uses_store)) return start_mpi(argc, argv, start_limit);
   return start_tcp_job(hint, start_limit);
 }

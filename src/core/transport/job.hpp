@@ -3,6 +3,7 @@
 #include <functional>
 #include <memory>
 #include <optional>
+#include <span>
 #include <string>
 #include <vector>
 
@@ -10,6 +11,7 @@
 #include "base/non_copyable.hpp"
 #include "base/options.hpp"
 #include "transport/process_watch.hpp"
+#include "transport/tcp_connections.hpp"
 #include "transport/transport.hpp"
 
 /// A job: all processes that one launcher, such as mpirun or torchrun, has started for a program. It has the
@@ -22,7 +24,11 @@ enum class ThreadLevel : std::uint8_t { single, funneled, serialized, multiple }
 /// The name of a level, as the enumerator is spelled.
 std::string_view name_of(ThreadLevel level) noexcept;
 
-/// Cost of a message between two nodes, measured by rank 0 while all nodes send at the same time.
+/// How long a job under MPI waits for a TCP connection of its own before it does without. A firewall may drop
+/// the packets without an answer.
+inline constexpr Seconds own_connection_limit{5};
+
+/// Cost of a message between two nodes, measured by rank 0 while several nodes send at the same time.
 struct NetworkCost {
   Seconds latency{0};           ///< one-way time of a message of 8 bytes
   double further_message = 0;   ///< time of each further message sent at once, as a part of `latency`
@@ -48,13 +54,17 @@ class Job : private base::NonCopyable {
   Rank size() const { return size_; }
 
   /// Identifies the node of this rank by the lowest rank on it.
-  Rank node() const { return node_; }
+  Rank node() const { return nodes_[static_cast<std::size_t>(rank_)]; }
 
   /// Number of ranks on the node of this rank, as MPI_COMM_TYPE_SHARED reports it.
-  Rank ranks_on_node() const { return ranks_here_; }
-
+  Rank ranks_on_node() const;
   /// Number of lower ranks on the node of this rank.
-  Rank rank_on_node() const { return rank_here_; }
+  Rank rank_on_node() const;
+
+  bool has_one_node() const { return ranks_on_node() == size_; }
+
+  /// The time limit of each wait while the job forms; 0 if there is none.
+  Seconds setup_timeout() const { return setup_timeout_; }
 
   /// Number of logical processors (hardware threads) that the ranks of this node may use together.
   unsigned processors_on_node() const { return processors_here_; }
@@ -73,12 +83,24 @@ class Job : private base::NonCopyable {
   /// ended, MPI is not finalized, since MPI_Finalize would wait for it.
   void wait_for_all();
 
-  /// Detects processes that have ended, for MPI, which does not report them. Null without MPI, and with one
-  /// rank.
+  /// Detects lost ranks for MPI, which does not report them. Null without MPI, with one rank, and if the
+  /// hosts cannot connect by TCP.
   const std::shared_ptr<ProcessWatch>& watch() const { return watch_; }
 
+  /// Creates watch(). Throws AgreedError if the variables for it are wrong. Collective.
+  virtual void start_watch() {}
+
+  /// Whether watch() uses a network that gradients may use too: one that MPI uses, or that the user has
+  /// named. The same on every rank.
+  bool may_use_own_network() const { return may_use_own_network_; }
+
+  /// The connections of a job without MPI; else null.
+  virtual std::shared_ptr<TcpConnections> connections() const { return nullptr; }
+
+  /// Replaces each value by the smallest one that a rank passes. Collective.
+  virtual void minimize(std::span<std::int64_t> values) const = 0;
   /// Returns the lowest number that a rank passes. Collective.
-  virtual int smallest(int mine) const = 0;
+  int smallest(int mine) const;
   /// Returns the text that the rank `root` passes. Collective.
   virtual std::string broadcast(const std::string& mine, Rank root = 0) const = 0;
 
@@ -95,11 +117,11 @@ class Job : private base::NonCopyable {
   /// Collective.
   void require_same(const std::string& what, const std::string& value) const;
 
-  /// Measures messages from the lowest rank of each node to the lowest rank of the next node.
+  /// Measures messages from the lowest rank of each node to that of the next node, on the first eight nodes.
   ///
   /// Returns the same result on every rank, or nothing if there is only one node. Takes about 10 ms on a fast
-  /// network, and 0.1 s at 100 Mbit/s. Collective.
-  std::optional<NetworkCost> measure_network(Transport& world) const;
+  /// network, 0.1 s at 100 Mbit/s, and about ten round trips on a long link. Collective.
+  virtual std::optional<NetworkCost> measure_network(Transport& world) const;
 
   /// Creates a transport for all ranks. With MPI it uses a duplicate of MPI_COMM_WORLD. Destroy it before
   /// this object. Collective.
@@ -108,21 +130,17 @@ class Job : private base::NonCopyable {
   /// Whether GPU memory can be sent and received directly.
   virtual bool supports_gpu_memory() const { return false; }
 
-  /// Returns a function that lets MPI or the connections continue with pending messages. It does not block,
-  /// and may be called until MPI is finalized. Empty if nothing has to be called.
+  /// Returns a function that lets MPI continue with pending messages. It does not block, and may be called
+  /// until MPI is finalized. Empty if nothing has to be called.
   virtual std::function<void()> poll() const { return {}; }
-
-  /// Returns a function that sleeps until messages arrive, or for the given time. Empty if there is none, as
-  /// for MPI.
-  virtual std::function<void(Seconds)> sleep() const { return {}; }
 
   /// Ends this process with this exit status, and with MPI all others, too. Some MPI libraries return before
   /// that.
   virtual void abort(int status) const = 0;
 
  protected:
-  /// Ranks whose processes have ended without leaving the job.
-  virtual std::vector<Rank> ended_ranks() const = 0;
+  /// Says in a sentence which rank was lost first, and how. Empty if none is.
+  virtual std::string first_loss() const = 0;
 
   bool initialized_here_ = false;
   bool finalizes_ = false;  ///< whether the destructor leaves the job in an orderly way
@@ -130,9 +148,9 @@ class Job : private base::NonCopyable {
   std::string library_;
   Rank rank_ = 0;
   Rank size_ = 1;
-  Rank ranks_here_ = 1;
-  Rank rank_here_ = 0;
-  Rank node_ = 0;
+  std::vector<Rank> nodes_{0};  ///< node() of each rank
+  Seconds setup_timeout_{0};
+  bool may_use_own_network_ = false;
   unsigned processors_here_ = 1;
   std::shared_ptr<ProcessWatch> watch_;  ///< see watch()
 };

@@ -2,7 +2,7 @@
 
 #include <utility>
 
-#include "transport/tcp_transport.hpp"
+#include "transport/setup_collectives.hpp"
 
 namespace tutti::transport {
 namespace {
@@ -11,13 +11,12 @@ namespace {
 /// The other bits are the RequestId there.
 class MixedTransport final : public Transport {
  public:
-  MixedTransport(std::unique_ptr<Transport> within, std::unique_ptr<Transport> between, Rank node)
+  MixedTransport(std::unique_ptr<Transport> within, std::unique_ptr<Transport> between, Rank node,
+                 Seconds timeout)
       : within_(std::move(within)),
         between_(std::move(between)),
         node_(node),
-        nodes_(static_cast<std::size_t>(within_->size()), node) {
-    gather_blocks(*between_, {}, std::as_writable_bytes(std::span(nodes_)));
-  }
+        nodes_(SetupCollectives(*between_, {}, timeout).allgather(node)) {}
 
   ~MixedTransport() override {
     for (auto& memory : take_kept_alive()) within_->keep_alive(std::move(memory));
@@ -41,6 +40,8 @@ class MixedTransport final : public Transport {
 
   std::uint64_t best_message_bytes() const override { return between_->best_message_bytes(); }
 
+  std::uint32_t lanes() const override { return between_->lanes(); }
+
   RequestId send_message(UserMessage message) override {
     has_sent_messages_ = true;
     return within_->send_message(std::move(message)) << 1U;
@@ -62,14 +63,12 @@ class MixedTransport final : public Transport {
 
   // The connections between nodes send these messages, so that the reason of a failure arrives before the end
   // of the connection.
-  void broadcast_control(const ControlMessage& message) noexcept override {
-    const auto kind = message.kind;
-    // The end must not overtake messages of the program, whose receivers would stop waiting for them.
-    if (kind == ControlMessage::Kind::closed && has_sent_messages_)
-      return within_->broadcast_control(message);
-    const bool is_failure = kind != ControlMessage::Kind::inquiry && kind != ControlMessage::Kind::closed;
-    if (is_failure) within_->broadcast_control(message);  // it must not use its communicator any more
-    between_->broadcast_control(message);
+  void send_control(const ControlMessage& message) noexcept override {
+    // The end must not overtake point-to-point messages, whose receivers would stop waiting for them.
+    if (message.kind == ControlMessage::Kind::closed && has_sent_messages_)
+      return within_->send_control(message);
+    if (message.is_failure()) within_->send_control(message);  // it must not use its communicator any more
+    between_->send_control(message);
   }
 
   std::optional<ControlMessage> receive_control() override {
@@ -77,14 +76,19 @@ class MixedTransport final : public Transport {
     return message ? message : within_->receive_control();
   }
 
-  std::unique_ptr<Transport> split(int color, int key) override {
-    auto within = within_->split(color, key);
-    return std::make_unique<MixedTransport>(std::move(within), between_->split(color, key), node_);
+  std::unique_ptr<Transport> split(int color, int key, Seconds timeout) override {
+    auto within = within_->split(color, key, timeout);
+    return std::make_unique<MixedTransport>(std::move(within), between_->split(color, key, timeout), node_,
+                                            timeout);
   }
 
   MpiCollectives* mpi_collectives() override { return within_->mpi_collectives(); }
 
-  std::vector<Rank> ended_ranks() override { return within_->ended_ranks(); }
+  std::vector<Rank> lost_ranks() override { return within_->lost_ranks(); }
+
+  std::string describe_loss(Rank peer) const override { return within_->describe_loss(peer); }
+
+  bool has_left(Rank peer) override { return between_->has_left(peer); }
 
   std::string describe(Rank peer) const override { return within_->describe(peer); }
 
@@ -110,7 +114,7 @@ class MixedTransport final : public Transport {
 
 std::unique_ptr<Transport> make_mixed_transport(std::unique_ptr<Transport> within,
                                                 std::unique_ptr<Transport> between, Rank node) {
-  return std::make_unique<MixedTransport>(std::move(within), std::move(between), node);
+  return std::make_unique<MixedTransport>(std::move(within), std::move(between), node, Seconds(0));
 }
 
 }  // namespace tutti::transport

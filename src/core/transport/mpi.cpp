@@ -12,6 +12,7 @@
 #include "base/host.hpp"
 #include "base/log.hpp"
 #include "base/wait.hpp"
+#include "transport/addresses.hpp"
 #include "transport/control_channel.hpp"
 #include "transport/job.hpp"
 #include "transport/message_channel.hpp"
@@ -136,19 +137,64 @@ class Environment final : public Job {
     MPI_Comm node = MPI_COMM_NULL;
     mpi_check(MPI_Comm_split_type(MPI_COMM_WORLD, MPI_COMM_TYPE_SHARED, 0, MPI_INFO_NULL, &node),
               "MPI_Comm_split_type");
-    mpi_check(MPI_Comm_size(node, &ranks_here_), "MPI_Comm_size");
-    mpi_check(MPI_Comm_rank(node, &rank_here_), "MPI_Comm_rank");
-    node_ = rank_;
-    mpi_check(MPI_Bcast(&node_, 1, MPI_INT, 0, node), "MPI_Bcast");
+    Rank first = rank_;
+    mpi_check(MPI_Bcast(&first, 1, MPI_INT, 0, node), "MPI_Bcast");
+    nodes_.resize(static_cast<std::size_t>(size_));
+    mpi_check(MPI_Allgather(&first, 1, MPI_INT, nodes_.data(), 1, MPI_INT, MPI_COMM_WORLD), "MPI_Allgather");
     base::ProcessorMask mask = base::usable_processor_mask();
     mpi_check(
         MPI_Allreduce(MPI_IN_PLACE, mask.data(), static_cast<int>(mask.size()), MPI_UINT64_T, MPI_BOR, node),
         "MPI_Allreduce");
     processors_here_ = base::count_of(mask);
     MPI_Comm_free(&node);
-    if (size_ > 1)
-      watch_ = std::make_shared<ProcessWatch>(rank_, size_,
-                                              [this](const std::string& mine) { return broadcast(mine, 0); });
+    setup_timeout_ = start_limit;
+  }
+
+  void start_watch() override {
+    if (size_ == 1) return;
+    Contact own = Contact::of_this_process();
+    const bool is_one_host = all_true(broadcast(own.stack, 0) == own.stack);
+    const std::string mpi_host =
+        has_one_node() ? "" : allgather(address_that_mpi_uses())[static_cast<std::size_t>(node())];
+    base::NetworkOptions options;
+    Roster roster{.rank = rank_, .contacts = {}};
+    std::string mistake;  // of the user
+    std::string problem;  // of the system, without which a job can still run
+    try {
+      options = base::NetworkOptions::from_environment(false);
+      roster.credentials = Credentials::create(options);
+      roster.listener = own.listen(is_one_host             ? "127.0.0.1"
+                                   : is_loopback(mpi_host) ? ""
+                                                           : mpi_host,
+                                   options);
+    } catch (const SystemError& error) {
+      (options.first_port != 0 ? mistake : problem) = error.what();
+    } catch (const InvalidArgument& error) {
+      mistake = error.what();
+    }
+    throw_if_any_failed(mistake);
+    const bool requires_watch = !all_true(!roster.credentials.key);
+    may_use_own_network_ = all_true(!mpi_host.empty() || !options.interface.empty());
+    roster.credentials.token = broadcast(roster.credentials.token, 0);
+    for (const std::string& contact : allgather(own.encode()))
+      roster.contacts.push_back(Contact::decode(contact));
+    const base::Log log(base::Level::warning,
+                        fmt::format("rank {} of {}, {}", rank_, size_, base::host_name()));
+    problem = first_complaint(problem);
+    if (problem.empty()) {
+      watch_ = std::make_shared<ProcessWatch>(std::make_shared<Connector>(std::move(roster), options, log));
+      problem = first_complaint(watch_->await_parent(own_connection_limit));
+    }
+    if (problem.empty()) return;
+    if (watch_) std::exchange(watch_, nullptr)->leave();
+    if (requires_watch)
+      throw base::AgreedError("TUTTI_SECRET_FILE needs TCP connections between the ranks, but " + problem);
+    if (rank_ == 0)
+      log(base::Level::warning,
+          "cannot connect the ranks by TCP, {}; so only MPI can notice a lost rank, and it sends all "
+          "messages. "
+          "TUTTI_PORTS and TUTTI_INTERFACE choose ports and network",
+          problem);
   }
 
   ~Environment() override {
@@ -174,10 +220,10 @@ class Environment final : public Job {
     }
   }
 
-  int smallest(int mine) const override {
-    int result = 0;
-    mpi_check(MPI_Allreduce(&mine, &result, 1, MPI_INT, MPI_MIN, MPI_COMM_WORLD), "MPI_Allreduce");
-    return result;
+  void minimize(std::span<std::int64_t> values) const override {
+    mpi_check(MPI_Allreduce(MPI_IN_PLACE, values.data(), static_cast<int>(values.size()), MPI_INT64_T,
+                            MPI_MIN, MPI_COMM_WORLD),
+              "MPI_Allreduce");
   }
 
   std::string broadcast(const std::string& mine, Rank root) const override {
@@ -214,7 +260,7 @@ class Environment final : public Job {
   std::function<void()> poll() const override {
     // MPI may transfer messages only inside its calls: those between nodes, and those of a program that uses
     // MPI.
-    if (ranks_here_ == size_ && initialized_here_) return {};
+    if (has_one_node() && initialized_here_) return {};
     return [] {
       int flag = 0;
       MPI_Iprobe(MPI_ANY_SOURCE, MPI_ANY_TAG, MPI_COMM_SELF, &flag, MPI_STATUS_IGNORE);
@@ -226,11 +272,57 @@ class Environment final : public Job {
   }
 
  protected:
-  std::vector<Rank> ended_ranks() const override {
-    return watch_ ? watch_->ended_ranks() : std::vector<Rank>();
+  std::string first_loss() const override {
+    if (!watch_ || !watch_->has_losses()) return "";
+    const Rank lost = watch_->losses().front().rank;
+    return watch_->describe_loss(lost, fmt::format("rank {}", lost));
   }
 
  private:
+  /// Returns the strings of all ranks. Collective.
+  std::vector<std::string> allgather(std::string mine) const {
+    const int width = 1 - smallest(-static_cast<int>(mine.size()));  // with the null character
+    mine.resize(static_cast<std::size_t>(width));
+    std::vector<char> all(mine.size() * static_cast<std::size_t>(size_));
+    mpi_check(MPI_Allgather(mine.data(), width, MPI_CHAR, all.data(), width, MPI_CHAR, MPI_COMM_WORLD),
+              "MPI_Allgather");
+    std::vector<std::string> strings;
+    for (std::size_t at = 0; at < all.size(); at += mine.size()) strings.emplace_back(&all[at]);
+    return strings;
+  }
+
+  /// On the first rank of each node, returns the IP address at which MPI receives messages from another node.
+  /// Empty if they do not come by TCP, as on InfiniBand. Collective.
+  ///
+  /// Each MPI library has its own options and files that select a network. So instead of reading these, this
+  /// sends a message, and looks which socket of the process has received it.
+  std::string address_that_mpi_uses() const {
+    constexpr int probe_bytes = 32 << 10;
+    MPI_Comm firsts = MPI_COMM_NULL;
+    const auto before = base::received_bytes_by_address();
+    mpi_check(MPI_Comm_split(MPI_COMM_WORLD, rank_ == node() ? 0 : MPI_UNDEFINED, rank_, &firsts),
+              "MPI_Comm_split");
+    if (firsts == MPI_COMM_NULL) return "";
+    int index = 0;
+    int nodes = 0;
+    MPI_Comm_rank(firsts, &index);
+    MPI_Comm_size(firsts, &nodes);
+    std::vector<char> probe(probe_bytes);
+    mpi_check(MPI_Sendrecv_replace(probe.data(), probe_bytes, MPI_CHAR, (index + 1) % nodes, 0,
+                                   (index + nodes - 1) % nodes, 0, firsts, MPI_STATUS_IGNORE),
+              "MPI_Sendrecv_replace");
+    MPI_Comm_free(&firsts);
+    std::string busiest;
+    std::uint64_t most = probe_bytes / 4;  // MPI may divide a message among its networks
+    for (const auto& [address, bytes] : base::received_bytes_by_address()) {
+      const std::uint64_t earlier = before.contains(address) ? before.at(address) : 0;
+      if (bytes < earlier + most) continue;
+      busiest = address;
+      most = bytes - earlier;
+    }
+    return busiest;
+  }
+
   /// Makes writes to a closed connection return an error. By default the system ends the process with
   /// SIGPIPE, and MPI libraries write to the connections of processes that have ended.
   void ignore_broken_pipes() {

@@ -50,7 +50,7 @@ class MessageChannel;
 struct SessionLinks {
   std::shared_ptr<ControlChannel> control;
   std::shared_ptr<MessageChannel> messages;
-  std::shared_ptr<ProcessWatch> watch;  ///< null with one rank
+  std::shared_ptr<ProcessWatch> watch;  ///< null with one rank, or if the hosts cannot connect by TCP
 };
 
 /// Creates a transport over `comm`, and takes ownership of it. Collective. `identity` is a number that is the

@@ -81,6 +81,7 @@ std::unique_ptr<Job> start_mpi(int* argc, char*** argv, Seconds start_limit) {
   static const LoadedModule module = load_module();
   std::unique_ptr<Job> mpi(module.start(argc, argv, start_limit));
   base::require_same_size(base::launch_hint(), mpi->size(), mpi->library() + module.report);
+  mpi->start_watch();
   return mpi;
 }
 

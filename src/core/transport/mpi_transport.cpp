@@ -184,15 +184,15 @@ class MpiTransport final : public Transport {
     return free;
   }
 
-  void broadcast_control(const ControlMessage& notice) noexcept override {
+  void send_control(const ControlMessage& notice) noexcept override {
     const bool closes = notice.kind == ControlMessage::Kind::closed;
-    broken_ = broken_ || !(closes || notice.kind == ControlMessage::Kind::inquiry);
+    broken_ = broken_ || notice.is_failure();
     std::vector<Rank> to;
-    for (Rank peer = 0; peer < size_; ++peer) {
+    for (Rank peer = notice.to.value_or(0); peer <= notice.to.value_or(size_ - 1); ++peer) {
       // MPI connects two ranks when they exchange their first message. Closing must not create new
       // connections, unless MixedTransport relies on this notice because of messages of the program.
       const auto i = static_cast<std::size_t>(peer);
-      if (peer != rank_ && (contacted_[i] || !closes || has_sent_messages_) && !has_ended(peer))
+      if (peer != rank_ && (contacted_[i] || !closes || has_sent_messages_) && !is_lost(peer))
         to.push_back(world_ranks_[i]);
     }
     ControlMessage message = notice;
@@ -202,7 +202,7 @@ class MpiTransport final : public Transport {
 
   std::optional<ControlMessage> receive_control() override { return links_.control->receive(identity_); }
 
-  std::unique_ptr<Transport> split(int color, int key) override {
+  std::unique_ptr<Transport> split(int color, int key, Seconds /*timeout*/) override {
     const std::uint64_t identity =
         base::mix(base::mix(identity_ + ++splits_) + static_cast<std::uint64_t>(color));
     const auto create = [comm = comm_, links = links_, color, key, identity] {
@@ -215,14 +215,20 @@ class MpiTransport final : public Transport {
     return level >= MPI_THREAD_SERIALIZED && links_.watch ? call_unless_lost(create) : create();
   }
 
-  std::vector<Rank> ended_ranks() override {
+  std::vector<Rank> lost_ranks() override {
     std::vector<Rank> here;
     if (!links_.watch) return here;
-    for (const Rank ended : links_.watch->ended_ranks()) {
-      const auto found = std::ranges::find(world_ranks_, ended);
+    for (const Loss& loss : links_.watch->losses()) {
+      const auto found = std::ranges::find(world_ranks_, loss.rank);
       if (found != world_ranks_.end()) here.push_back(static_cast<Rank>(found - world_ranks_.begin()));
     }
     return here;
+  }
+
+  std::string describe_loss(Rank peer) const override {
+    return links_.watch
+               ? links_.watch->describe_loss(world_ranks_[static_cast<std::size_t>(peer)], describe(peer))
+               : Transport::describe_loss(peer);
   }
 
   std::string describe(Rank peer) const override {
@@ -233,10 +239,9 @@ class MpiTransport final : public Transport {
   using Clock = std::chrono::steady_clock;
   using Arriving = std::pair<RequestId, std::unique_ptr<Opening>>;
 
-  bool has_ended(Rank peer) const {
-    if (!links_.watch) return false;
-    const std::vector<Rank> ended = links_.watch->ended_ranks();
-    return std::ranges::find(ended, world_ranks_[static_cast<std::size_t>(peer)]) != ended.end();
+  bool is_lost(Rank peer) const {
+    return links_.watch && std::ranges::count(links_.watch->losses(),
+                                              world_ranks_[static_cast<std::size_t>(peer)], &Loss::rank) > 0;
   }
 
   /// Executes a blocking MPI call in a separate thread. If another process ends during the call, MPI may wait
@@ -247,11 +252,10 @@ class MpiTransport final : public Transport {
     auto result = task.get_future();
     std::thread(std::move(task)).detach();
     while (result.wait_for(std::chrono::milliseconds(10)) != std::future_status::ready) {
-      const auto ended = ended_rank();
+      const auto ended = lost_rank();
       if (!ended || result.wait_for(std::chrono::seconds(1)) == std::future_status::ready) continue;
       broken_ = true;
-      base::fail<PeerLostError>("{} waits in MPI_Comm_split, but the process of {} has ended",
-                                describe(rank_), describe(*ended));
+      base::fail<PeerLostError>("{} waits in MPI_Comm_split, but {}", describe(rank_), describe_loss(*ended));
     }
     return result.get();
   }
@@ -278,7 +282,7 @@ class MpiTransport final : public Transport {
       return done != 0;
     };
     if (is_done()) return true;
-    if (has_ended(posted.peer)) return false;
+    if (is_lost(posted.peer)) return false;
     MPI_Request notice = MPI_REQUEST_NULL;
     if (!posted.is_receive &&
         MPI_Isend(nullptr, 0, MPI_BYTE, posted.peer, notice_tag_, comm_, &notice) == MPI_SUCCESS)
@@ -314,8 +318,7 @@ class MpiTransport final : public Transport {
   Posted prepare_send(Rank peer, int tag, std::span<const std::byte> data) {
     // MPI itself can end the process or never return if it sends to a process that has ended.
     // Other processes may have ended because of the first one, so the error names that.
-    if (has_ended(peer))
-      base::fail<PeerLostError>("the process of {} has ended", describe(ended_rank().value_or(peer)));
+    if (is_lost(peer)) throw PeerLostError(describe_loss(lost_rank().value_or(peer)));
     count_sent(data.size());
     contacted_[static_cast<std::size_t>(peer)] = true;
     // The cast allows sends and receives to share one type. MPI does not write to the buffers of sends.

@@ -1,6 +1,5 @@
 #pragma once
 
-#include <functional>
 #include <memory>
 #include <optional>
 
@@ -14,8 +13,12 @@ namespace tutti::transport {
 /// The connections between all ranks of a job.
 struct Network {
   std::unique_ptr<Transport> transport;
-  std::optional<NetworkCost> cost;     ///< cost of messages between nodes; empty if not measured
-  std::function<void(Seconds)> sleep;  ///< see Job::sleep()
+  std::optional<NetworkCost> cost = {};  ///< cost of messages between nodes; empty if not measured
+  std::shared_ptr<TcpConnections> connections =
+      {};  ///< those that `transport` uses; null if it uses only MPI
+
+  /// Whether messages between nodes are encrypted, so that nothing else may carry gradients between them.
+  bool is_encrypted() const { return connections && connections->watch().connector().encrypts(); }
 };
 
 /// Connects all ranks of a job. Collective.
@@ -23,6 +26,8 @@ struct Network {
 /// On Ethernet, a short message by MPI often takes twice as long as one that is sent directly by TCP. So this
 /// measures both, and collectives use TCP between nodes unless MPI is clearly faster. Messages within a node
 /// always use MPI. `allows_tcp` must be the same on every rank; if it is false, nothing is measured.
+///
+/// MPI does not encrypt. So if the job does, all messages use TCP, or this throws AgreedError.
 Network connect_ranks(const Job& job, bool allows_tcp, const base::Log& log);
 
 }  // namespace tutti::transport

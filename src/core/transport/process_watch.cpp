@@ -1,404 +1,346 @@
 #include "transport/process_watch.hpp"
 
-#include <arpa/inet.h>
 #include <fmt/format.h>
-#include <ifaddrs.h>
-#include <net/if.h>
-#include <netdb.h>
-#include <netinet/in.h>
-#include <netinet/tcp.h>
-#include <poll.h>
-#include <sys/eventfd.h>
-#include <sys/socket.h>
-#include <unistd.h>
 
 #include <algorithm>
-#include <array>
-#include <atomic>
-#include <bit>
 #include <cerrno>
+#include <cmath>
 #include <cstring>
-#include <list>
 #include <mutex>
-#include <optional>
-#include <random>
-#include <sstream>
-#include <thread>
 #include <utility>
-
-#include "base/fork.hpp"
-#include "base/host.hpp"
-#include "transport/descriptor.hpp"
 
 namespace tutti::transport {
 namespace {
 
-/// The first message of a client, and the answer of the hub. The token proves that the other end belongs to
-/// this job: in a network of containers, the same address can belong to another host.
-struct Hello {
-  std::uint64_t token = 0;
-  std::int64_t rank = 0;
-};
+/// The lanes of Purpose::watch: a link of the tree, and a call that only tests whether a process is alive.
+constexpr std::uint8_t tree_lane = 0;
+constexpr std::uint8_t roll_call_lane = 1;
 
-/// Sent by either side before an orderly end. All other messages are sent by the hub: the ranks of processes
-/// that have ended.
-constexpr std::int32_t leaves = -1;
+constexpr std::size_t max_news_bytes = 16 << 10;
 
-/// Milliseconds between two calls of the function that after_loss() sets.
-constexpr int check_interval_ms = 100;
+/// Time for the news that a process has ended, after a connection to it was reset.
+constexpr Seconds time_to_explain_reset{2};
 
-/// Milliseconds that a client waits for a connection, and for the answer.
-constexpr int connect_limit_ms = 2000;
+/// Time before a rank looks for a new parent. At the end of a job all ranks go within moments, and need none.
+constexpr Seconds time_before_repair{0.5};
 
-/// Detects hosts that are switched off or cut off within about 25 seconds.
-void keep_alive(int socket) {
-  const int yes = 1;
-  const int idle_seconds = 10;
-  const int interval_seconds = 5;
-  const int probes = 3;
-  setsockopt(socket, SOL_SOCKET, SO_KEEPALIVE, &yes, sizeof yes);
-  setsockopt(socket, IPPROTO_TCP, TCP_KEEPIDLE, &idle_seconds, sizeof idle_seconds);
-  setsockopt(socket, IPPROTO_TCP, TCP_KEEPINTVL, &interval_seconds, sizeof interval_seconds);
-  setsockopt(socket, IPPROTO_TCP, TCP_KEEPCNT, &probes, sizeof probes);
+/// Time between two calls of the function that after_loss() sets.
+constexpr Seconds after_loss_interval{0.1};
+
+/// The parent of a rank has the same bits, except for the lowest one that is set.
+Rank parent_in_tree(Rank rank) {
+  return rank == 0 ? -1 : rank & (rank - 1);
 }
 
-template <class T>
-bool send_value(int socket, const T& value) {
-  return ::send(socket, &value, sizeof value, MSG_NOSIGNAL | MSG_DONTWAIT) == sizeof value;
+/// A Loss as it is sent.
+using LossRecord = std::array<std::int32_t, 3>;
+
+std::string encode_loss(const Loss& loss) {
+  const LossRecord record{loss.rank, loss.witness, static_cast<std::int32_t>(loss.kind)};
+  return {reinterpret_cast<const char*>(record.data()), sizeof record};
 }
 
-/// Appends all bytes that have arrived to `received`. Returns false if the other end has closed the
-/// connection.
-bool receive_available(int socket, std::string& received) {
-  std::array<char, 4096> chunk{};
-  for (;;) {
-    const ssize_t n = recv(socket, chunk.data(), chunk.size(), MSG_DONTWAIT);
-    if (n > 0) received.append(chunk.data(), static_cast<std::size_t>(n));
-    if (n == 0) return false;
-    if (n < 0 && errno != EINTR) return errno == EAGAIN || errno == EWOULDBLOCK;
-  }
-}
-
-/// Removes a value from the beginning of `received`, if it is complete.
-template <class T>
-std::optional<T> take_value(std::string& received) {
-  if (received.size() < sizeof(T)) return std::nullopt;
-  T value;
-  std::memcpy(&value, received.data(), sizeof value);
-  received.erase(0, sizeof value);
-  return value;
-}
-
-/// Calls visit(interface name, address, prefix length) for each address of this host except loopback.
-template <class Visit>
-void for_each_address(const Visit& visit) {
-  ifaddrs* first = nullptr;
-  if (getifaddrs(&first) != 0) return;
-  const std::unique_ptr<ifaddrs, void (*)(ifaddrs*)> all(first, freeifaddrs);
-  for (const ifaddrs* entry = first; entry != nullptr; entry = entry->ifa_next) {
-    if (entry->ifa_addr == nullptr || entry->ifa_addr->sa_family != AF_INET) continue;
-    if ((entry->ifa_flags & IFF_UP) == 0 || (entry->ifa_flags & IFF_LOOPBACK) != 0) continue;
-    std::array<char, INET_ADDRSTRLEN> text{};
-    sockaddr_in address{};
-    std::memcpy(&address, entry->ifa_addr, sizeof address);
-    inet_ntop(AF_INET, &address.sin_addr, text.data(), text.size());
-    int prefix = 0;
-    if (entry->ifa_netmask != nullptr) {
-      sockaddr_in mask{};
-      std::memcpy(&mask, entry->ifa_netmask, sizeof mask);
-      prefix = std::popcount(mask.sin_addr.s_addr);
-    }
-    visit(entry->ifa_name, text.data(), prefix);
-  }
-}
-
-/// Waits until the socket is ready. Returns false after the limit.
-bool ready(int socket, short events) {
-  pollfd entry{socket, events, 0};
-  return poll(&entry, 1, connect_limit_ms) == 1 && (entry.revents & events) != 0;
-}
-
-/// Connects to the hub at this address. Returns no descriptor if there is none of this job.
-Descriptor connect_to_hub(const std::string& address, std::uint16_t port, const Hello& hello) {
-  Descriptor connection(socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0));
-  sockaddr_in to{};
-  to.sin_family = AF_INET;
-  to.sin_port = htons(port);
-  if (!connection || inet_pton(AF_INET, address.c_str(), &to.sin_addr) != 1) return {};
-  const int socket = connection.number();
-  if (connect(socket, reinterpret_cast<const sockaddr*>(&to), sizeof to) != 0 && errno != EINPROGRESS)
-    return {};
-  if (!ready(socket, POLLOUT) || !send_value(socket, hello)) return {};
-  std::string answer;
-  while (answer.size() < sizeof(std::uint64_t)) {
-    if (!ready(socket, POLLIN) || !receive_available(socket, answer)) return {};
-  }
-  if (take_value<std::uint64_t>(answer) != hello.token) return {};
-  keep_alive(socket);
-  return connection;
+std::optional<Loss> decode_loss(std::string_view bytes, Rank size) {
+  LossRecord record{};
+  if (bytes.size() != sizeof record) return std::nullopt;
+  std::memcpy(record.data(), bytes.data(), sizeof record);
+  const auto [rank, witness, kind] = record;
+  const bool are_ranks = std::min(rank, witness) >= 0 && std::max(rank, witness) < size && rank != witness;
+  if (!are_ranks || kind < 0 || kind > static_cast<std::int32_t>(Loss::Kind::corrupt)) return std::nullopt;
+  return Loss{rank, witness, static_cast<Loss::Kind>(kind)};
 }
 
 }  // namespace
 
-/// Knows the ended processes, and has the thread that detects them.
-class ProcessWatch::Watcher {
- public:
-  Watcher() : wake_(eventfd(0, EFD_CLOEXEC)) {}
-
-  Watcher(const Watcher&) = delete;
-  Watcher& operator=(const Watcher&) = delete;
-  virtual ~Watcher() = default;
-
-  virtual void leave() = 0;
-
-  bool any_ended() const { return any_ended_.load(std::memory_order_acquire); }
-
-  std::vector<Rank> ended() const {
-    const std::scoped_lock lock(mutex_);
-    return ended_;
-  }
-
-  void after_loss(std::function<void()> check) {
-    const std::scoped_lock lock(check_mutex_);
-    check_ = std::move(check);
-  }
-
- protected:
-  /// Starts the thread. Derived classes call this at the end of their constructor.
-  void start() {
-    thread_ = std::thread([this] { run(); });
-  }
-
-  /// Ends the thread. Derived classes call this in their destructor.
-  void stop() {
-    if (!thread_.joinable()) return;
-    const std::uint64_t one = 1;
-    static_cast<void>(!write(wake_.number(), &one, sizeof one));
-    thread_.join();
-  }
-
-  void add_ended(Rank rank) {
-    const std::scoped_lock lock(mutex_);
-    ended_.push_back(rank);
-    any_ended_.store(true, std::memory_order_release);
-  }
-
-  /// The descriptors that the thread waits for.
-  virtual std::vector<pollfd> entries() const = 0;
-  /// Handles what has arrived at the descriptors of entries().
-  virtual void handle(const std::vector<pollfd>& entries) = 0;
-
- private:
-  void run() {
-    for (;;) {
-      std::vector<pollfd> all = entries();
-      all.push_back({wake_.number(), POLLIN, 0});
-      if (poll(all.data(), all.size(), any_ended() ? check_interval_ms : -1) < 0) {
-        if (errno != EINTR) return;
-        continue;
-      }
-      if (all.back().revents != 0) return;
-      handle(all);
-      const std::scoped_lock lock(check_mutex_);
-      if (any_ended() && check_) check_();
-    }
-  }
-
-  Descriptor wake_;  ///< becomes readable when the thread must end
-  std::atomic<bool> any_ended_ = false;
-  mutable std::mutex mutex_;
-  std::vector<Rank> ended_;  ///< guarded by mutex_
-  std::mutex check_mutex_;
-  std::function<void()> check_;  ///< guarded by check_mutex_
-  std::thread thread_;
-};
-
-/// The watcher of rank 0, which all other processes are connected to.
-class ProcessWatch::Hub final : public Watcher {
- public:
-  explicit Hub(Rank size) : missing_(size - 1), listener_(socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0)) {
-    std::random_device device;
-    token_ = std::uint64_t{device()} << 32U | device();
-    sockaddr_in any{};
-    any.sin_family = AF_INET;
-    socklen_t length = sizeof any;
-    auto* const address = reinterpret_cast<sockaddr*>(&any);
-    if (!listener_ || bind(listener_.number(), address, length) != 0 ||
-        listen(listener_.number(), SOMAXCONN) != 0 || getsockname(listener_.number(), address, &length) != 0)
-      return;
-    port_ = ntohs(any.sin_port);
-    start();
-  }
-
-  Hub(const Hub&) = delete;
-  Hub& operator=(const Hub&) = delete;
-
-  ~Hub() override {
-    stop();
-    if (!leaving_) return;
-    for (const Connection& client : clients_) send_value(client.socket.number(), leaves);
-  }
-
-  /// Token, port, host name and addresses. Empty if other processes cannot connect.
-  std::string invitation() const {
-    if (port_ == 0) return {};
-    std::string text = fmt::format("{} {} {}", token_, port_, base::host_name());
-    for_each_address([&](const char*, const char* address, int) { text += fmt::format(" {}", address); });
-    return text;
-  }
-
-  void leave() override { leaving_ = true; }
-
- private:
-  struct Connection {
-    Descriptor socket;
-    std::shared_ptr<void> closed_in_children = base::close_in_forked_children(socket.number());
-    std::string received = {};
-    Rank rank = -1;     ///< -1 until its Hello has arrived
-    bool done = false;  ///< whether the connection is no longer needed
-  };
-
-  std::vector<pollfd> entries() const override {
-    std::vector<pollfd> entries{{missing_ > 0 ? listener_.number() : -1, POLLIN, 0}};
-    for (const Connection& client : clients_) entries.push_back({client.socket.number(), POLLIN, 0});
-    return entries;
-  }
-
-  void handle(const std::vector<pollfd>& entries) override {
-    auto entry = entries.begin();
-    for (Connection& client : clients_) {
-      if ((++entry)->revents != 0) client.done = !serve(client);
-    }
-    std::erase_if(clients_, [](const Connection& client) { return client.done; });
-    if (entries[0].revents != 0) accept_one();
-  }
-
-  void accept_one() {
-    Descriptor connection(accept4(listener_.number(), nullptr, nullptr, SOCK_CLOEXEC | SOCK_NONBLOCK));
-    if (connection) {
-      keep_alive(connection.number());
-      clients_.push_back({.socket = std::move(connection)});
-    } else if (errno == EMFILE || errno == ENFILE) {
-      missing_ = 0;  // accept no more connections; the remaining clients give up after their time limit
-    }
-  }
-
-  /// Handles what a client has sent. Returns false if its connection is no longer needed.
-  bool serve(Connection& client) {
-    const bool open = receive_available(client.socket.number(), client.received);
-    if (client.rank < 0) {
-      const auto hello = take_value<Hello>(client.received);
-      if (!hello) return open;
-      if (hello->token != token_) return false;
-      client.rank = static_cast<Rank>(hello->rank);
-      --missing_;
-      send_value(client.socket.number(), token_);
-      for (const Rank rank : ended()) send_value(client.socket.number(), std::int32_t{rank});
-    }
-    if (take_value<std::int32_t>(client.received)) return false;
-    if (open) return true;
-    add_ended(client.rank);
-    for (const Connection& other : clients_) {
-      if (!other.done && other.rank >= 0 && other.rank != client.rank)
-        send_value(other.socket.number(), std::int32_t{client.rank});
-    }
-    return false;
-  }
-
-  std::uint64_t token_ = 0;
-  std::uint16_t port_ = 0;  ///< 0 if the hub could not be started
-  Rank missing_;            ///< processes that have not connected yet
-  Descriptor listener_;
-  std::atomic<bool> leaving_ = false;
-  std::list<Connection> clients_;
-};
-
-/// The watcher of all other ranks.
-class ProcessWatch::Client final : public Watcher {
- public:
-  explicit Client(Descriptor connection) : connection_(std::move(connection)) { start(); }
-
-  Client(const Client&) = delete;
-  Client& operator=(const Client&) = delete;
-
-  ~Client() override { stop(); }
-
-  void leave() override { send_value(connection_.number(), leaves); }
-
- private:
-  std::vector<pollfd> entries() const override {
-    return {{hub_ended_ ? -1 : connection_.number(), POLLIN, 0}};
-  }
-
-  void handle(const std::vector<pollfd>& entries) override {
-    if (entries[0].revents == 0) return;
-    const bool open = receive_available(connection_.number(), received_);
-    while (const auto rank = take_value<std::int32_t>(received_)) {
-      if (*rank == leaves) {
-        hub_ended_ = true;
-      } else {
-        add_ended(*rank);
-      }
-    }
-    if (!open && !hub_ended_) add_ended(0);
-    hub_ended_ = hub_ended_ || !open;
-  }
-
-  Descriptor connection_;
-  std::shared_ptr<void> closed_in_children_ = base::close_in_forked_children(connection_.number());
-  std::string received_;    ///< bytes of an incomplete message
-  bool hub_ended_ = false;  ///< whether rank 0 has left or ended
-};
-
-ProcessWatch::ProcessWatch(Rank rank, Rank size,
-                           const std::function<std::string(const std::string&)>& broadcast) {
-  if (size == 1) return;
-  if (rank == 0) {
-    auto hub = std::make_unique<Hub>(size);
-    const std::string invitation = broadcast(hub->invitation());
-    if (!invitation.empty()) watcher_ = std::move(hub);
-    return;
-  }
-  std::istringstream invitation(broadcast(""));
-  Hello hello{.rank = rank};
-  std::uint16_t port = 0;
-  std::string host;
-  if (!(invitation >> hello.token >> port >> host)) return;
-  Descriptor connection;
-  if (host == base::host_name()) connection = connect_to_hub("127.0.0.1", port, hello);
-  for (std::string address; !connection && invitation >> address;)
-    connection = connect_to_hub(address, port, hello);
-  if (connection) watcher_ = std::make_unique<Client>(std::move(connection));
+// A silent host is reported six intervals after the limit at the latest, and the kernel counts whole seconds.
+ProcessWatch::ProcessWatch(std::shared_ptr<Connector> connector)
+    : connector_(std::move(connector)),
+      interval_(std::clamp(std::floor(connector_->options().host_timeout.count() / 50), 1.0, 3600.0)),
+      parent_(parent_in_tree(connector_->rank())),
+      is_lost_(static_cast<std::size_t>(connector_->size())) {
+  const std::scoped_lock lock(connector_->mutex());
+  connector_->set_client(Purpose::watch, this);
+  if (parent_ < 0)
+    first_connection_ = "";
+  else
+    connector_->connect(Purpose::watch, parent_, tree_lane);
 }
 
-ProcessWatch::~ProcessWatch() = default;
-
-bool ProcessWatch::connected() const {
-  return watcher_ != nullptr;
+ProcessWatch::~ProcessWatch() {
+  const std::scoped_lock lock(connector_->mutex());
+  stop();
 }
 
-bool ProcessWatch::any_ended() const {
-  return watcher_ && watcher_->any_ended();
-}
-
-std::vector<Rank> ProcessWatch::list_ended() const {
-  return watcher_->ended();
-}
-
-void ProcessWatch::after_loss(std::function<void()> check) {
-  if (watcher_) watcher_->after_loss(std::move(check));
+void ProcessWatch::stop() {
+  if (!std::exchange(is_watching_, false)) return;
+  connector_->set_client(Purpose::watch, nullptr);
+  links_.clear();
+  suspects_.clear();
 }
 
 void ProcessWatch::leave() {
-  if (watcher_) watcher_->leave();
+  const std::scoped_lock lock(connector_->mutex());
+  send(News::farewell, {});
+  stop();
 }
 
-std::string describe_networks() {
-  std::string text;
-  for_each_address([&](const char* name, const char* address, int prefix) {
-    text += fmt::format("{}{} {}/{}", text.empty() ? "" : ", ", name, address, prefix);
+std::string ProcessWatch::await_parent(Seconds limit) {
+  std::unique_lock lock(connector_->mutex());
+  if (has_connected_.wait_for(lock, limit, [this] { return first_connection_.has_value(); }))
+    return first_connection_.value_or("");
+  const Rank parent = parent_in_tree(connector_->rank());
+  const std::vector<base::Address> addresses = connector_->addresses_of(parent);
+  return fmt::format("rank {} ({}) has not answered at {} within {:g} s", parent,
+                     connector_->contact(parent).location,
+                     addresses.empty() ? "any address" : addresses.front().text(), limit.count());
+}
+
+std::vector<Loss> ProcessWatch::losses() const {
+  if (!has_losses()) return {};
+  const std::scoped_lock lock(connector_->mutex());
+  return losses_;
+}
+
+std::optional<Loss> ProcessWatch::loss_of(Rank rank) const {
+  if (!is_lost_[static_cast<std::size_t>(rank)]) return std::nullopt;
+  return *std::ranges::find(losses_, rank, &Loss::rank);
+}
+
+std::string ProcessWatch::describe_loss(Rank rank, std::string_view name) const {
+  const std::scoped_lock lock(connector_->mutex());
+  const Loss loss = loss_of(rank).value_or(Loss{});
+  const std::string witness = fmt::format("the process ({})", connector_->contact(loss.witness).location);
+  switch (loss.kind) {
+    case Loss::Kind::ended: break;
+    case Loss::Kind::silent:
+      return fmt::format(
+          "{} does not answer: no packet of its host has reached {} for {:g} s (TUTTI_HOST_TIMEOUT), so one "
+          "of the "
+          "two hosts is down or cut off",
+          name, witness, connector_->options().host_timeout.count());
+    case Loss::Kind::reset:
+      return fmt::format(
+          "connection reset between {} and {}; both may still be running, so check firewalls and NAT between "
+          "them",
+          name, witness);
+    case Loss::Kind::stalled:
+      return fmt::format(
+          "the connection between {} and {} no longer delivers anything, although the hosts answer; check "
+          "firewalls, "
+          "NAT and the MTU between them",
+          name, witness);
+    case Loss::Kind::corrupt:
+      return fmt::format("a message on the connection between {} and {} was forged or altered on its way",
+                         name, witness);
+  }
+  return fmt::format("the process of {} has ended", name);
+}
+
+void ProcessWatch::after_loss(std::function<void()> check) {
+  const std::scoped_lock lock(connector_->mutex());
+  after_loss_ = std::move(check);
+  connector_->wake();
+}
+
+bool ProcessWatch::accepts(Rank peer, std::uint8_t lane) const {
+  if (lane == roll_call_lane) return true;
+  return lane == tree_lane && peer > connector_->rank() && std::ranges::count(links_, peer, &Link::peer) == 0;
+}
+
+void ProcessWatch::connected(Rank peer, std::uint8_t lane, std::unique_ptr<Stream> stream, bool has_called) {
+  if (lane == roll_call_lane) return;
+  if (!connector_->is_local(peer)) stream->socket().keep_alive(interval_, interval_);
+  if (has_called) stream->send_frame(std::string(1, static_cast<char>(News::hello)));
+  for (const Loss& loss : losses_) stream->send_frame(static_cast<char>(News::loss) + encode_loss(loss));
+  links_.push_back({.peer = peer, .stream = std::move(stream), .is_confirmed = has_called});
+  if (!has_called || first_connection_) return;
+  first_connection_ = "";
+  has_connected_.notify_all();
+}
+
+void ProcessWatch::is_failing(Rank peer, std::uint8_t lane, Dial::Failure failure) {
+  if (failure != Dial::Failure::refused || !first_connection_) return;
+  if (lane == roll_call_lane) return witness(peer, Loss::Kind::ended);
+  // The new parent has gone as well.
+  connector_->cancel(Purpose::watch, peer);
+  adopt_next_parent(Seconds(0));
+}
+
+void ProcessWatch::unreachable(Rank peer, std::uint8_t lane, Dial::Failure failure,
+                               const std::string& problem) {
+  if (!first_connection_ && lane == tree_lane) {
+    first_connection_ = fmt::format("cannot connect to rank {} ({}) at {}", peer,
+                                    connector_->contact(peer).location, problem);
+    return has_connected_.notify_all();
+  }
+  if (lane == roll_call_lane) return;  // it may be behind NAT
+  if (failure == Dial::Failure::silent) host_is_silent(peer);
+  if (peer == parent_) adopt_next_parent(Seconds(0));
+}
+
+void ProcessWatch::adopt_next_parent(Seconds delay) {
+  // Of the ranks below this one, its first parent may be any, and the others are tried from the top down.
+  const Rank first = parent_in_tree(connector_->rank());
+  parent_ = parent_ == first ? connector_->rank() - 1 : parent_ - 1;
+  while (parent_ >= 0 && (parent_ == first || is_lost_[static_cast<std::size_t>(parent_)])) --parent_;
+  if (parent_ >= 0) connector_->connect(Purpose::watch, parent_, tree_lane, delay);
+}
+
+void ProcessWatch::serve(Poller& poller) {
+  const Seconds now = poller.now();
+  for (Link& link : links_) read(link);
+  if (now >= next_check_) {
+    next_check_ = now + interval_;
+    for (const Link& link : links_) check(link.peer, *link.stream);
+    std::erase_if(suspects_,
+                  [&](const auto& entry) { return now - entry.second.last_check > 2.5 * interval_; });
+  }
+  for (auto reset = resets_.begin(); reset != resets_.end();) {
+    const auto [peer, due] = *reset;
+    poller.wake_at(due);
+    reset = now < due ? std::next(reset) : resets_.erase(reset);
+    if (now >= due) witness(peer, Loss::Kind::reset);
+  }
+  std::erase_if(links_, [this](const Link& link) {
+    // A rank that is reported as lost may be alive, and still wants to hear of it.
+    const auto loss = loss_of(link.peer);
+    const bool is_over = link.has_left || link.stream->end() != Stream::End::none ||
+                         (loss && loss->kind == Loss::Kind::silent);
+    if (is_over && link.peer == parent_) adopt_next_parent(time_before_repair);
+    return is_over;
   });
-  return text.empty() ? "none" : text;
+  for (const Link& link : links_) {
+    link.stream->watch(poller);
+    if (!connector_->is_local(link.peer)) poller.wake_at(next_check_);
+  }
+  if (!has_losses() || !after_loss_) return;
+  after_loss_();
+  poller.wake_at(now + after_loss_interval);
+}
+
+void ProcessWatch::read(Link& link) {
+  link.stream->flush();
+  while (const auto frame = link.stream->take_frame(max_news_bytes)) receive(link, *frame);
+  if (link.stream->end() != Stream::End::none && link.is_confirmed && !link.has_left)
+    connection_lost(link.peer, link.stream->end());
+}
+
+void ProcessWatch::receive(Link& link, std::string_view frame) {
+  if (frame.empty()) return link.stream->reject();
+  link.is_confirmed = true;
+  const std::string_view content = frame.substr(1);
+  switch (static_cast<News>(frame.front())) {
+    case News::hello: return;
+    case News::farewell: link.has_left = true; return;
+    case News::loss: {
+      const std::optional<Loss> loss = decode_loss(content, connector_->size());
+      if (!loss) break;
+      // The tree has no cycles, so news ends by itself.
+      if (record(*loss)) send(News::loss, content, &link);
+      return;
+    }
+    case News::relayed:
+      if (!receive_relayed_ || receive_relayed_(content)) send(News::relayed, content, &link);
+      return;
+  }
+  link.stream->reject();
+}
+
+void ProcessWatch::send(News news, std::string_view content, const Link* except) {
+  const std::string frame = std::string(1, static_cast<char>(news)).append(content);
+  for (Link& link : links_) {
+    if (&link == except) continue;
+    link.stream->send_frame(frame);
+    if (link.stream->has_output()) connector_->wake();
+  }
+}
+
+void ProcessWatch::relay(std::string_view message) {
+  send(News::relayed, message.substr(0, max_news_bytes - 1));
+}
+
+void ProcessWatch::connection_lost(Rank peer, Stream::End end) {
+  // Inside one kernel, nothing but the end of a process resets a connection.
+  if (end == Stream::End::closed || (end == Stream::End::reset && connector_->is_local(peer)))
+    return witness(peer, Loss::Kind::ended);
+  if (end == Stream::End::timed_out) return witness(peer, Loss::Kind::silent);
+  if (end != Stream::End::reset) return witness(peer, Loss::Kind::corrupt);
+  resets_.emplace(peer, base::SteadyClock().now() + time_to_explain_reset);
+  connector_->wake();
+}
+
+/// Records a loss that this rank has found, and tells the others.
+void ProcessWatch::witness(Rank peer, Loss::Kind kind) {
+  const Loss loss{peer, connector_->rank(), kind};
+  if (!record(loss)) return;
+  send(News::loss, encode_loss(loss));
+  if (kind == Loss::Kind::ended) call_neighbors_of(peer);
+}
+
+/// Returns whether the loss is news.
+bool ProcessWatch::record(Loss loss) {
+  const Rank self = connector_->rank();
+  // This rank is alive, so from its point of view the other end of the broken path is lost.
+  if (loss.rank == self && loss.kind == Loss::Kind::ended) return false;
+  if (loss.rank == self) std::swap(loss.rank, loss.witness);
+  if (is_lost_[static_cast<std::size_t>(loss.rank)]) return false;
+  const auto add = [&](Rank rank) {
+    if (is_lost_[static_cast<std::size_t>(rank)]) return;
+    losses_.push_back({rank, loss.witness, loss.kind});
+    is_lost_[static_cast<std::size_t>(rank)] = true;
+    if (rank != parent_) connector_->cancel(Purpose::watch, rank);
+  };
+  add(loss.rank);
+  // The other ranks of a silent host may have no neighbor outside it.
+  const bool is_host_lost = loss.kind == Loss::Kind::silent && !connector_->is_local(loss.rank);
+  for (Rank rank = 0; is_host_lost && rank < connector_->size(); ++rank) {
+    if (connector_->contact(rank).stack == connector_->contact(loss.rank).stack) add(rank);
+  }
+  has_losses_.store(true, std::memory_order_release);
+  connector_->wake();
+  return true;
+}
+
+void ProcessWatch::call_neighbors_of(Rank ended) {
+  const auto call = [this](Rank rank) {
+    const bool is_watched = rank == connector_->rank() || std::ranges::count(links_, rank, &Link::peer) > 0;
+    // The delay leaves time for the news of those who know more, such as that this rank has ended later.
+    if (is_watching_ && !is_watched && !is_lost_[static_cast<std::size_t>(rank)])
+      connector_->connect(Purpose::watch, rank, roll_call_lane, time_before_repair);
+  };
+  if (ended > 0) call(parent_in_tree(ended));
+  for (Rank bit = 1; bit < connector_->size() - ended && (ended & bit) == 0; bit *= 2) call(ended + bit);
+}
+
+void ProcessWatch::check(Rank peer, const Stream& stream) {
+  if (connector_->is_local(peer) || is_lost_[static_cast<std::size_t>(peer)]) return;
+  const Seconds stalled = stream.socket().stalled_for();
+  if (stalled < interval_) return;
+  const Seconds now = base::SteadyClock().now();
+  Suspect& suspect = suspects_.try_emplace(peer, Suspect{.since = now, .last_answer = now}).first->second;
+  // If this process was stopped, it has not tried in the meantime.
+  if (now - suspect.last_check > 3 * interval_) suspect = {.since = now, .last_answer = now};
+  if (now - suspect.last_check > interval_ / 2) {
+    suspect.last_check = now;
+    probe(peer, suspect);
+  }
+  const Seconds limit = connector_->options().host_timeout + 2 * interval_;
+  if (now - suspect.last_answer > limit) return witness(peer, Loss::Kind::silent);
+  if (std::min(stalled, now - suspect.since) > 2 * limit) witness(peer, Loss::Kind::stalled);
+}
+
+/// Reads the result of the last connection to a suspect, and begins the next one.
+void ProcessWatch::probe(Rank peer, Suspect& suspect) {
+  const std::optional<int> result = suspect.probe ? suspect.probe->socket().connect_result() : std::nullopt;
+  if (result == 0 || result == ECONNREFUSED) suspect.last_answer = suspect.last_check;
+  suspect.probe.reset();
+  const std::vector<base::Address> addresses = connector_->addresses_of(peer);
+  if (addresses.empty()) return;
+  try {
+    suspect.probe =
+        std::make_unique<Stream>(base::Socket::start_connect(addresses[suspect.probes++ % addresses.size()]));
+  } catch (const Error&) {  // NOLINT(bugprone-empty-catch): it counts as no answer
+  }
 }
 
 }  // namespace tutti::transport

@@ -1,53 +1,160 @@
 #pragma once
 
+#include <atomic>
+#include <condition_variable>
+#include <cstdint>
 #include <functional>
+#include <list>
+#include <map>
 #include <memory>
+#include <optional>
 #include <string>
+#include <string_view>
 #include <vector>
 
 #include "base/non_copyable.hpp"
+#include "transport/connector.hpp"
 #include "tutti/types.hpp"
 
 namespace tutti::transport {
 
-/// Detects processes of the job that have ended, on any host. Many launchers then end the whole job. But some
-/// can let the others live, and MPI waits for the missing process forever.
-///
-/// Every process has a TCP connection to rank 0. The operating system closes it when the process ends, and
-/// rank 0 tells the others. Each process has a thread for this, which does not call MPI, and sleeps
-/// otherwise.
-class ProcessWatch : private base::NonCopyable {
- public:
-  /// Collective over all ranks of the job. `broadcast` returns the text that rank 0 passes, on every rank.
-  ProcessWatch(Rank rank, Rank size, const std::function<std::string(const std::string&)>& broadcast);
-  /// Unless leave() was called before, the other processes report this one as ended.
-  ~ProcessWatch();
+/// Why a rank can no longer take part.
+struct Loss {
+  enum class Kind : std::uint8_t {
+    ended,    ///< its process has ended without leaving the group
+    silent,   ///< its host has not answered for the host timeout
+    reset,    ///< a connection was reset, and nobody has seen the process end
+    stalled,  ///< a connection delivers nothing, although the host answers
+    corrupt,  ///< a connection has delivered bytes that the peer cannot have sent
+  };
 
-  /// Whether this process is connected. Otherwise, for example behind a firewall, it detects nothing.
-  bool connected() const;
-
-  /// Ranks whose processes have ended without a call of leave().
-  std::vector<Rank> ended_ranks() const { return any_ended() ? list_ended() : std::vector<Rank>(); }
-
-  /// Calls `check` about ten times per second from the thread, as soon as a process has ended. An empty
-  /// function stops this; the last call has returned then.
-  void after_loss(std::function<void()> check);
-
-  /// Announces an orderly end, which the other processes do not report as a failure.
-  void leave();
-
- private:
-  class Watcher;
-  class Hub;
-  class Client;
-
-  bool any_ended() const;
-  std::vector<Rank> list_ended() const;
-
-  std::unique_ptr<Watcher> watcher_;  ///< null if this process detects nothing
+  Rank rank = 0;
+  Rank witness = 0;  ///< the rank that has found it
+  Kind kind = Kind::ended;
 };
 
-/// The networks of this host, for example "eth0 10.0.0.5/24, docker0 172.17.0.1/16". Loopback is omitted.
-std::string describe_networks();
+/// The failure detector for processes and hosts, with and without MPI. It tells every rank of a group which
+/// ranks are lost, and why.
+///
+/// The ranks form a binomial tree of TCP connections, along which they pass on what they find. So a rank has
+/// at most log2(size) of them, and news reaches everyone in twice as many hops. A rank whose parent is gone
+/// connects to the next lower rank that answers.
+///
+/// - **A process that ends** has its connections closed by its kernel, without the farewell of an orderly
+/// end.
+///   Its neighbors in the tree then call its other neighbors, which may have ended at the same time.
+/// - **A host that is silent** leaves keep-alive packets unanswered. Kernels answer them, so a process that
+/// is
+///   slow or stopped is never reported. While a connection is stalled, new ones are tried: its own
+///   retransmissions come at doubling intervals, and would make a partition look twice as long.
+/// - **A reset** also comes from a process that ends with unread data. It is reported as such only if nobody
+///   has seen that process end within two seconds.
+///
+/// Thread-safe.
+class ProcessWatch final : private Connector::Client, private base::NonCopyable {
+ public:
+  /// Begins to watch. All ranks of the connector must do so.
+  explicit ProcessWatch(std::shared_ptr<Connector> connector);
+  /// Unless leave() was called before, the other processes report this one as ended.
+  ~ProcessWatch() override;
+
+  Connector& connector() const { return *connector_; }
+
+  /// Waits until this rank is connected to its parent. Returns what is wrong if that fails or takes longer
+  /// than `limit`, and "" otherwise. The group must not be used before all ranks have succeeded, since nobody
+  /// would notice the end of one that has no connection.
+  std::string await_parent(Seconds limit);
+
+  /// Whether any rank is lost. It takes no lock.
+  bool has_losses() const { return has_losses_.load(std::memory_order_acquire); }
+
+  /// Returns the lost ranks in the order in which this rank has learned of them, so a cause precedes its
+  /// effects.
+  std::vector<Loss> losses() const;
+  /// Describes the loss of a rank in a sentence. `name` is what to call it, such as "rank 3 (node7, pid
+  /// 4711)".
+  std::string describe_loss(Rank rank, std::string_view name) const;
+
+  /// Calls `check` about ten times per second from the thread, as soon as a rank is lost. An empty function
+  /// stops this; the last call has returned then.
+  void after_loss(std::function<void()> check);
+
+  /// Announces an orderly end, which the other processes do not report as a failure, and stops watching.
+  void leave();
+
+  // For the other connections of the group. Callers hold the mutex of the connector.
+
+  std::optional<Loss> loss_of(Rank rank) const;
+
+  /// Time between two keep-alive packets, and between two calls of check() for a connection.
+  Seconds interval() const { return interval_; }
+
+  /// Examines an open connection for a silent host.
+  void check(Rank peer, const Stream& stream);
+  /// Reports a connection that has ended without a farewell.
+  void connection_lost(Rank peer, Stream::End end);
+
+  /// Reports a host that has not answered a call within the host timeout.
+  void host_is_silent(Rank peer) { witness(peer, Loss::Kind::silent); }
+
+  /// Sends a short message to all other ranks along the tree, for when there may be no direct connection.
+  void relay(std::string_view message);
+
+  /// Sets the function that receives these. It returns whether the message is still news for other ranks.
+  void on_relayed(std::function<bool(std::string_view)> receive) { receive_relayed_ = std::move(receive); }
+
+ private:
+  enum class News : char { hello = 'h', farewell = 'f', loss = 'l', relayed = 'r' };
+
+  /// A connection to a neighbor in the tree.
+  struct Link {
+    Rank peer = 0;
+    std::unique_ptr<Stream> stream;
+    /// Whether the peer is known to own its end. One that leaves in the middle of a call sends no farewell.
+    bool is_confirmed = false;
+    bool has_left = false;
+  };
+
+  /// The state of a host whose connection is stalled.
+  struct Suspect {
+    Seconds since;          ///< when a connection was first found stalled
+    Seconds last_answer;    ///< when a new connection last succeeded; at first, `since`
+    Seconds last_check{0};  ///< when one was last found stalled
+    std::unique_ptr<Stream> probe = {};
+    std::size_t probes = 0;
+  };
+
+  bool accepts(Rank peer, std::uint8_t lane) const override;
+  void connected(Rank peer, std::uint8_t lane, std::unique_ptr<Stream> stream, bool has_called) override;
+  void is_failing(Rank peer, std::uint8_t lane, Dial::Failure failure) override;
+  void unreachable(Rank peer, std::uint8_t lane, Dial::Failure failure, const std::string& problem) override;
+  void serve(Poller& poller) override;
+
+  void read(Link& link);
+  void receive(Link& link, std::string_view frame);
+  void send(News news, std::string_view content, const Link* except = nullptr);
+  void witness(Rank peer, Loss::Kind kind);
+  bool record(Loss loss);
+  void call_neighbors_of(Rank ended);
+  void adopt_next_parent(Seconds delay);
+  void probe(Rank peer, Suspect& suspect);
+  void stop();
+
+  const std::shared_ptr<Connector> connector_;
+  const Seconds interval_;
+  bool is_watching_ = true;
+  Rank parent_;                                  ///< the rank above this one in the tree; -1 for the root
+  std::optional<std::string> first_connection_;  ///< the result for await_parent()
+  std::condition_variable_any has_connected_;
+  std::list<Link> links_;
+  std::vector<Loss> losses_;
+  std::vector<bool> is_lost_;  ///< by rank
+  std::atomic<bool> has_losses_ = false;
+  std::map<Rank, Suspect> suspects_;
+  std::map<Rank, Seconds> resets_;  ///< ranks whose connection was reset, and when to report that
+  Seconds next_check_{0};
+  std::function<void()> after_loss_;
+  std::function<bool(std::string_view)> receive_relayed_;
+};
 
 }  // namespace tutti::transport

@@ -4,14 +4,12 @@
 #include <poll.h>
 #include <sys/epoll.h>
 #include <sys/ioctl.h>
-#include <sys/socket.h>
-#include <sys/uio.h>
-#include <unistd.h>
 
 #include <algorithm>
 #include <array>
 #include <cerrno>
 #include <cstring>
+#include <mutex>
 #include <thread>
 #include <utility>
 
@@ -30,6 +28,36 @@ constexpr std::size_t buffer_bytes = 16 << 10;
 /// tested message.
 constexpr std::uint32_t tests_between_advances = 8;
 
+/// From this one-way latency on, two hosts use `long_link_lanes` connections. Below it, a connection recovers
+/// from a lost packet within a few milliseconds.
+constexpr Seconds long_link_latency{2e-3};
+constexpr std::uint32_t long_link_lanes = 16;
+
+/// A rank that only receives leaves the call to the sender for so long. Then it calls itself: the sender may
+/// have left, or may be unable to reach a rank behind NAT.
+constexpr Seconds receivers_call_delay{0.2};
+
+/// See Peer::gone_at.
+constexpr Seconds time_for_last_words{2};
+
+/// Control messages and announcements for communicators that no longer exist are never used, so only the
+/// newest ones are kept.
+constexpr std::size_t max_control_messages = 10'000;
+constexpr std::size_t max_announcements = 1000;
+
+/// What is relayed through the ProcessWatch, followed by the text of a control message.
+struct Relayed {
+  Rank from = 0;
+  /// The first process of the communicator of a control message. For other kinds, the process that is asked
+  /// to call `from` on the lane `header.sequence`.
+  Rank subject = 0;
+  TcpConnections::Header header = {};
+
+  std::string encode(std::string_view text) const {
+    return std::string(reinterpret_cast<const char*>(this), sizeof *this).append(text);
+  }
+};
+
 /// Whether a received header is the expected one.
 bool fits(const TcpConnections::Header& expected, const TcpConnections::Header& found) {
   return found.bytes == expected.bytes && found.kind == expected.kind &&
@@ -41,62 +69,247 @@ auto has_key(std::uint64_t key) {
   return [key](const TcpConnections::Handle& message) { return message->header.key == key; };
 }
 
+/// Returns a control message that owns its text.
+TcpConnections::Message control_message(Rank peer, TcpConnections::Header header, std::string_view text) {
+  header.bytes = text.size();
+  const auto memory = allocate_payload(text.size());
+  std::ranges::copy(std::as_bytes(std::span(text)), memory.get());
+  return {.peer = peer, .header = header, .data = memory.get(), .own = memory};
+}
+
 }  // namespace
 
-TcpConnections::TcpConnections(const Rendezvous& rendezvous, const JoinOptions& options, const base::Log& log)
-    : rank_(rendezvous.rank),
-      peers_(static_cast<std::size_t>(rendezvous.size)),
+TcpConnections::TcpConnections(std::shared_ptr<ProcessWatch> watch)
+    : watch_(std::move(watch)),
+      connector_(watch_->connector()),
+      peers_(static_cast<std::size_t>(size())),
+      lanes_(std::max(1U, connector_.options().connections)),
       events_(epoll_create1(EPOLL_CLOEXEC)) {
-  if (events_ < 0) base::fail<SystemError>("cannot watch connections: {}", base::errno_text(errno));
-  try {
-    connect(rendezvous, options, log);
-  } catch (...) {
-    close(events_);
-    throw;
-  }
+  if (!events_) base::fail<SystemError>("cannot watch connections: {}", base::errno_text(errno));
+  const std::scoped_lock lock(connector_.mutex());
+  connector_.set_client(Purpose::messages, this);
+  watch_->on_relayed([this](std::string_view bytes) { return receive_relayed(bytes); });
 }
 
 TcpConnections::~TcpConnections() {
   const base::SteadyClock clock;
-  const Seconds deadline = clock.now() + Seconds(2);
-  for (Rank peer = 0; peer < size(); ++peer) {
-    if (peer == rank_ || is_gone(peer)) continue;
-    send(peer, {.kind = Kind::farewell}, nullptr);
+  const Seconds deadline = clock.now() + time_for_last_words;
+  std::unique_lock lock(connector_.mutex());
+  connector_.set_client(Purpose::messages, nullptr);
+  watch_->on_relayed({});
+  for (Lane* const lane : connected_) {
+    const auto lanes =
+        std::ranges::count_if(at(lane->peer).lanes, [](const auto& each) { return each && each->stream; });
+    const Header farewell{.kind = Kind::farewell, .sequence = static_cast<std::uint32_t>(lanes)};
+    lane->sending.push_back(std::make_shared<Message>(Message{.peer = lane->peer, .header = farewell}));
+    send_some(*lane);
   }
   // Closing a socket that still has unread input resets the connection, and output that the peer has not yet
   // received is lost. So this keeps reading until the peers have acknowledged all output.
-  const auto has_output = [](const Peer& peer) {
+  const auto has_output = [this](const Lane* lane) {
     int unacknowledged = 0;
-    if (peer.socket) ioctl(peer.socket.descriptor(), SIOCOUTQ, &unacknowledged);
-    return !peer.has_ended && (!peer.sending.empty() || unacknowledged > 0);
+    ioctl(lane->stream->socket().descriptor(), SIOCOUTQ, &unacknowledged);
+    return !lane->has_ended && !is_gone(lane->peer) && (!lane->sending.empty() || unacknowledged > 0);
   };
-  while (std::ranges::any_of(peers_, has_output) && clock.now() < deadline) {
-    advance();
+  while (std::ranges::any_of(connected_, has_output) && clock.now() < deadline) {
+    try {
+      advance();
+    } catch (const std::bad_alloc&) {
+      break;
+    }
+    lock.unlock();
     std::this_thread::yield();
+    lock.lock();
   }
-  close(events_);
 }
 
-/// Throws PeerLostError for a process that is gone. It may have given up because another one has ended, so
-/// the error names some of those too.
-void TcpConnections::throw_lost(Rank lost) {
-  constexpr std::size_t most_others = 8;
-  for (Rank peer = 0; peer < size(); ++peer) {
-    if (peer == rank_) continue;
-    // A closed connection is read to its end, where there may be a farewell.
-    pollfd closed{at(peer).socket.descriptor(), POLLRDHUP, 0};
-    while (!at(peer).has_ended && poll(&closed, 1, 0) == 1) receive_some(peer);
+void TcpConnections::set_latency(Seconds latency) {
+  if (connector_.options().connections == 0) lanes_ = latency >= long_link_latency ? long_link_lanes : 1;
+}
+
+TcpConnections::Lane& TcpConnections::lane_of(Rank peer, std::uint8_t number) {
+  auto& lanes = at(peer).lanes;
+  if (lanes.size() <= number) lanes.resize(number + 1U);
+  if (!lanes[number]) lanes[number] = std::make_unique<Lane>(Lane{.peer = peer, .number = number});
+  return *lanes[number];
+}
+
+/// Asks for a connection, unless there is one.
+void TcpConnections::call(Lane& lane, Seconds delay) {
+  if (lane.stream || (lane.call_delay && *lane.call_delay <= delay) || is_gone(lane.peer)) return;
+  lane.call_delay = delay;
+  connector_.connect(Purpose::messages, lane.peer, lane.number, delay);
+}
+
+bool TcpConnections::accepts(Rank peer, std::uint8_t lane) const {
+  const auto& lanes = peers_[static_cast<std::size_t>(peer)].lanes;
+  return lane < base::NetworkOptions::max_connections &&
+         (lane >= lanes.size() || !lanes[lane] || !lanes[lane]->stream);
+}
+
+void TcpConnections::connected(Rank peer, std::uint8_t number, std::unique_ptr<Stream> stream,
+                               bool has_called) {
+  Lane& lane = lane_of(peer, number);
+  connected_.reserve(connected_.size() + 1);
+  epoll_event event{.events = EPOLLIN, .data = {.ptr = &lane}};
+  if (epoll_ctl(events_.number(), EPOLL_CTL_ADD, stream->socket().descriptor(), &event) != 0) {
+    at(peer).problem = fmt::format("this process cannot watch the connection: {}", base::errno_text(errno));
+    return;
+  }
+  // The ProcessWatch finds silent hosts. These packets only keep NAT and firewalls from forgetting the
+  // connection.
+  if (!connector_.is_local(peer)) stream->socket().keep_alive(Seconds(60), watch_->interval());
+  lane.stream = std::move(stream);
+  lane.is_confirmed = has_called;
+  connected_.push_back(&lane);
+  at(peer).problem.clear();
+  for (Announcement& owed : announcements_) {
+    if (number != 0 || !owed.is_owed[static_cast<std::size_t>(peer)]) continue;
+    owed.is_owed[static_cast<std::size_t>(peer)] = false;
+    lane.sending.push_back(std::make_shared<Message>(control_message(peer, owed.header, owed.text)));
+  }
+  send_some(lane);
+}
+
+// A rank behind NAT cannot be called, but it can call.
+void TcpConnections::is_failing(Rank peer, std::uint8_t lane, Dial::Failure /*failure*/) {
+  if (!connector_.is_local(peer))
+    watch_->relay(Relayed{.from = rank(), .subject = peer, .header = {.sequence = lane}}.encode({}));
+}
+
+void TcpConnections::unreachable(Rank peer, std::uint8_t lane, Dial::Failure failure,
+                                 const std::string& problem) {
+  if (failure == Dial::Failure::silent) return watch_->host_is_silent(peer);
+  // A peer that has said farewell on one lane refuses further ones.
+  if (at(peer).farewells == 0) at(peer).problem = problem;
+  lane_of(peer, lane).call_delay.reset();
+}
+
+void TcpConnections::serve(Poller& poller) {
+  const bool is_due = poller.now() >= next_check_;
+  if (is_due) next_check_ = poller.now() + watch_->interval();
+  for (const Lane* const lane : connected_) {
+    if (lane->has_ended || connector_.is_local(lane->peer)) continue;
+    poller.wake_at(next_check_);
+    if (!is_due) return;
+    watch_->check(lane->peer, *lane->stream);
+  }
+}
+
+bool TcpConnections::receive_relayed(std::string_view bytes) {
+  Relayed relayed;
+  if (bytes.size() < sizeof relayed) return false;
+  std::memcpy(&relayed, bytes.data(), sizeof relayed);
+  if (relayed.from < 0 || relayed.from >= size() || relayed.from == rank()) return false;
+  if (relayed.header.kind != Kind::control) {
+    if (relayed.subject != rank()) return true;
+    if (relayed.header.sequence < base::NetworkOptions::max_connections)
+      call(lane_of(relayed.from, static_cast<std::uint8_t>(relayed.header.sequence)), Seconds(0));
+    return false;
+  }
+  // Often all ranks of a communicator report its failure, and one report is enough.
+  if (!relayed_failures_.emplace(relayed.header.key, relayed.subject).second) return false;
+  add_to_inbox(
+      std::make_shared<Message>(control_message(relayed.from, relayed.header, bytes.substr(sizeof relayed))));
+  return true;
+}
+
+void TcpConnections::send_control(Rank peer, const Header& header, const std::string& text) {
+  const Message message = control_message(peer, header, text);
+  send(peer, message.header, message.data, 0, message.own);
+}
+
+void TcpConnections::announce(const std::vector<Rank>& members, const Header& header, const std::string& text,
+                              bool is_urgent) {
+  const std::scoped_lock lock(connector_.mutex());
+  // The direct message is needed even if it is relayed: it must arrive before the end of that connection.
+  std::vector<bool> is_owed;
+  for (const Rank peer : members) {
+    if (peer == rank()) continue;
+    const auto& lanes = at(peer).lanes;
+    if (!lanes.empty() && lanes.front() && lanes.front()->stream) {
+      send_control(peer, header, text);
+    } else {
+      is_owed.resize(peers_.size());
+      is_owed[static_cast<std::size_t>(peer)] = true;
+    }
+  }
+  if (is_owed.empty()) return;
+  announcements_.push_back({std::move(is_owed), header, text});
+  if (announcements_.size() > max_announcements) announcements_.pop_front();
+  if (is_urgent && relayed_failures_.emplace(header.key, members.front()).second)
+    watch_->relay(Relayed{.from = rank(), .subject = members.front(), .header = header}.encode(text));
+}
+
+/// Whether nothing more will arrive from a process, and nothing can be sent to it.
+bool TcpConnections::is_gone(Rank number) {
+  Peer& peer = at(number);
+  if (peer.farewells > 0 && peer.farewells >= peer.announced_farewells) return true;
+  if (!peer.problem.empty()) return true;
+  const std::optional<Loss> loss = watch_->has_losses() ? watch_->loss_of(number) : std::nullopt;
+  if (loss) {
+    // The news that a process has ended can overtake its last messages.
+    const bool may_receive =
+        std::ranges::any_of(peer.lanes, [](const auto& lane) { return lane && lane->is_open(); });
+    if (loss->kind != Loss::Kind::ended || !may_receive) return true;
+    if (!peer.gone_at) peer.gone_at = base::SteadyClock().now() + time_for_last_words;
+  }
+  return peer.gone_at && base::SteadyClock().now() >= *peer.gone_at;
+}
+
+/// Receives all that has arrived from a process.
+void TcpConnections::drain(Rank peer) {
+  for (const auto& lane : at(peer).lanes) {
+    if (!lane || !lane->stream) continue;
+    pollfd readable{lane->stream->socket().descriptor(), POLLIN, 0};
+    while (!lane->has_ended && (lane->stream->has_input() || poll(&readable, 1, 0) == 1)) receive_some(*lane);
+  }
+}
+
+std::vector<Rank> TcpConnections::lost() {
+  std::vector<Rank> ranks;
+  if (!watch_->has_losses()) return ranks;
+  const std::scoped_lock lock(connector_.mutex());
+  for (const Loss& loss : watch_->losses()) {
+    if (loss.kind == Loss::Kind::ended) drain(loss.rank);
+    // A roll call cannot tell a process that has left from one that has ended.
+    if (is_gone(loss.rank) && at(loss.rank).farewells == 0) ranks.push_back(loss.rank);
+  }
+  return ranks;
+}
+
+bool TcpConnections::has_left(Rank peer) {
+  const std::scoped_lock lock(connector_.mutex());
+  call(lane_of(peer, 0), receivers_call_delay);
+  drain(peer);
+  return is_gone(peer) && (at(peer).farewells > 0 || !watch_->loss_of(peer));
+}
+
+/// Throws PeerLostError for a process that is gone. It may have given up because another one was lost, so the
+/// error names the first losses too, in their order.
+void TcpConnections::throw_lost(Rank gone) {
+  constexpr std::size_t max_named = 8;
+  // A closed connection is read to its end, where there may be a farewell.
+  for (const Lane* const lane : connected_) {
+    pollfd closed{lane->stream->socket().descriptor(), POLLRDHUP, 0};
+    if (!lane->has_ended && poll(&closed, 1, 0) == 1) drain(lane->peer);
   }
   const auto describe = [this](Rank peer) {
-    return at(peer).has_left ? fmt::format("rank {} ({}) has left the group", peer, location(peer))
-                             : fmt::format("the process of rank {} ({}) has ended", peer, location(peer));
+    const std::string name = fmt::format("rank {} ({})", peer, location(peer));
+    if (at(peer).farewells == 0 && watch_->loss_of(peer)) return watch_->describe_loss(peer, name);
+    if (at(peer).farewells > 0 || at(peer).problem.empty()) return name + " has left the group";
+    return fmt::format(
+        "cannot connect to {} at {}; it has left the group, or a firewall does not admit TUTTI_PORTS", name,
+        at(peer).problem);
   };
-  std::vector<Rank> others = ended();
-  std::erase(others, lost);
-  std::string text = describe(lost);
-  for (std::size_t i = 0; i < std::min(others.size(), most_others); ++i) text += "; " + describe(others[i]);
-  if (others.size() > most_others) text += fmt::format("; so have {} more", others.size() - most_others);
-  base::fail<PeerLostError>("{}", text);
+  std::vector<Rank> named = lost();
+  const std::size_t more = named.size() - std::min(named.size(), max_named);
+  named.resize(named.size() - more);
+  if (std::ranges::count(named, gone) == 0) named.push_back(gone);
+  std::vector<std::string> parts(named.size());
+  std::ranges::transform(named, parts.begin(), describe);
+  base::fail<PeerLostError>("{}{}", fmt::join(parts, "; "),
+                            more > 0 ? fmt::format("; {} more ranks are lost", more) : "");
 }
 
 void TcpConnections::Message::detach() {
@@ -107,27 +320,33 @@ void TcpConnections::Message::detach() {
 }
 
 TcpConnections::Handle TcpConnections::send(Rank peer, const Header& header, const void* data,
-                                            std::shared_ptr<std::byte[]> owner) {
+                                            std::uint32_t segment, std::shared_ptr<std::byte[]> owner) {
+  const std::scoped_lock lock(connector_.mutex());
+  const bool needs_one = lanes_ == 1 || (connector_.options().connections == 0 && connector_.is_local(peer));
+  Lane& lane = lane_of(peer, static_cast<std::uint8_t>(needs_one ? 0 : segment % lanes_));
   // The cast allows sends and receives to share one type. Nothing writes to the buffers of sends.
   auto* const from = static_cast<std::byte*>(const_cast<void*>(data));
-  const auto message = std::make_shared<Message>(
-      Message{.peer = peer, .header = header, .data = from, .own = std::move(owner)});
+  auto message = std::make_shared<Message>(
+      Message{.peer = peer, .lane = lane.number, .header = header, .data = from, .own = std::move(owner)});
   // test() reports this. Throwing here would leave the caller's earlier receives posted.
   if (is_gone(peer)) return message;
-  at(peer).sending.push_back(message);
-  send_some(at(peer));
+  lane.sending.push_back(message);
+  call(lane, Seconds(0));
+  send_some(lane);
   return message;
 }
 
 TcpConnections::Handle TcpConnections::receive(Rank peer, const Header& expected, void* data) {
-  const auto message = std::make_shared<Message>(
+  auto message = std::make_shared<Message>(
       Message{.peer = peer, .header = expected, .data = static_cast<std::byte*>(data)});
+  const std::scoped_lock lock(connector_.mutex());
   Peer& sender = at(peer);
   const auto found = std::ranges::find_if(sender.early, has_key(expected.key));
   if (found != sender.early.end() && (*found)->is_complete) {
     deliver(**found, *message);
     sender.early.erase(found);
   } else {
+    call(lane_of(peer, 0), receivers_call_delay);
     sender.expected.push_back(message);  // if the message is arriving, end_message() finds this receive
   }
   return message;
@@ -144,48 +363,55 @@ void TcpConnections::deliver(const Message& arrived, Message& receive) {
 
 /// Whether the kernel has transmitted a message that was written to the socket.
 ///
-/// A message of the program is complete only then. Its sender may exit next, while the receiver is busy for
+/// A point-to-point message is complete only then. Its sender may exit next, while the receiver is busy for
 /// long, and the first byte that reaches the closed socket makes the kernel drop all that it still holds.
-bool TcpConnections::has_left_socket(const Message& message) const {
-  const Peer& peer = at(message.peer);
+bool TcpConnections::has_left_socket(const Message& message) {
+  if (message.end == 0) return false;
+  const Stream& stream = *lane_of(message.peer, message.lane).stream;
   int unsent = 0;
-  return message.end > 0 && ioctl(peer.socket.descriptor(), SIOCOUTQNSD, &unsent) == 0 &&
-         static_cast<std::uint64_t>(unsent) <= peer.written - message.end;
+  return ioctl(stream.socket().descriptor(), SIOCOUTQNSD, &unsent) == 0 &&
+         static_cast<std::uint64_t>(unsent) <= stream.written() - message.end;
 }
 
 bool TcpConnections::test(const Handle& message) {
+  const std::scoped_lock lock(connector_.mutex());
   if (!message->is_complete) message->is_complete = has_left_socket(*message);
-  if (!message->is_complete) {
-    // Usually this only serves the connection of the message. Sometimes it serves all, because the peer may
-    // be waiting for another rank, which waits for this one.
-    if (++tests_ % tests_between_advances == 0) {
-      advance();
-    } else {
-      receive_some(message->peer);
-      send_some(at(message->peer));
-    }
+  if (message->is_complete) return true;
+  // Usually this only serves the connection of the message. Sometimes it serves all, because the peer may
+  // be waiting for another rank, which waits for this one.
+  if (++tests_ % tests_between_advances == 0 || at(message->peer).lanes.size() > 1) {
+    advance();
+  } else {
+    Lane& lane = lane_of(message->peer, 0);
+    receive_some(lane);
+    send_some(lane);
   }
-  if (!message->is_complete && is_gone(message->peer)) {
-    message->is_complete = has_left_socket(*message);  // the peer may have taken it just now, and left
-    if (!message->is_complete) throw_lost(message->peer);
-  }
-  return message->is_complete;
+  if (message->is_complete || !is_gone(message->peer)) return message->is_complete;
+  drain(message->peer);
+  // The peer may have taken it just now, and left.
+  if (!message->is_complete && !has_left_socket(*message)) throw_lost(message->peer);
+  message->is_complete = true;
+  return true;
 }
 
 void TcpConnections::cancel(const Handle& message) {
+  const std::scoped_lock lock(connector_.mutex());
   Peer& peer = at(message->peer);
+  peer.expected.remove(message);
+  if (message->lane >= peer.lanes.size() || !peer.lanes[message->lane]) return;
+  Lane& lane = *peer.lanes[message->lane];
   // The rest of a message that is on its way must be transferred, but not from or to the caller's buffer.
-  const bool is_being_sent = peer.sent > 0 && peer.sending.front() == message;
-  if (is_being_sent || peer.arriving == message) {
+  const bool is_being_sent = lane.sent > 0 && lane.sending.front() == message;
+  if (is_being_sent || lane.arriving == message) {
     if (!message->own) message->detach();
     return;
   }
-  peer.expected.remove(message);
-  std::erase(peer.sending, message);
-  if (peer.is_full && peer.sending.empty()) watch(peer, false);
+  std::erase(lane.sending, message);
+  if (lane.is_full && lane.sending.empty()) watch_output(lane, false);
 }
 
 TcpConnections::Handle TcpConnections::take(std::uint64_t key, Kind kind) {
+  const std::scoped_lock lock(connector_.mutex());
   advance();
   const auto found = std::ranges::find_if(inbox_, [&](const Handle& message) {
     return message->header.key == key && message->header.kind == kind;
@@ -196,173 +422,180 @@ TcpConnections::Handle TcpConnections::take(std::uint64_t key, Kind kind) {
   return message;
 }
 
-std::vector<Rank> TcpConnections::ended() const {
-  std::vector<Rank> ended;
-  for (Rank peer = 0; peer < size(); ++peer) {
-    if (at(peer).has_ended && !at(peer).has_left) ended.push_back(peer);
-  }
-  return ended;
-}
-
 void TcpConnections::advance() {
+  const std::scoped_lock lock(connector_.mutex());
   std::array<epoll_event, 32> ready{};
-  const int count = epoll_wait(events_, ready.data(), ready.size(), 0);
+  const int count = epoll_wait(events_.number(), ready.data(), ready.size(), 0);
   for (int i = 0; i < count; ++i)
-    receive_some(static_cast<Rank>(ready[static_cast<std::size_t>(i)].data.u32));
-  for (Peer& peer : peers_) {
-    if (!peer.sending.empty()) send_some(peer);
+    receive_some(*static_cast<Lane*>(ready[static_cast<std::size_t>(i)].data.ptr));
+  for (Lane* const lane : connected_) {
+    if (lane->stream->has_input()) receive_some(*lane);
+    if (!lane->sending.empty()) send_some(*lane);
   }
 }
 
-void TcpConnections::send_some(Peer& peer) {
-  while (!peer.sending.empty() && !peer.has_ended) {
-    Message& message = *peer.sending.front();
-    const std::size_t header_left = sizeof(Header) - std::min(sizeof(Header), peer.sent);
-    const std::size_t payload_sent = peer.sent - (sizeof(Header) - header_left);
-    std::array<iovec, 2> parts{
-        iovec{reinterpret_cast<std::byte*>(&message.header) + sizeof(Header) - header_left, header_left},
-        iovec{message.data + payload_sent, message.header.bytes - payload_sent}};
-    msghdr request{};
-    request.msg_iov = parts.data();
-    request.msg_iovlen = parts.size();
-    const ssize_t count = sendmsg(peer.socket.descriptor(), &request, MSG_NOSIGNAL | MSG_DONTWAIT);
-    if (count < 0 && errno == EINTR) continue;
-    const bool is_full = count < 0 && errno == EAGAIN;
-    if (is_full != peer.is_full) watch(peer, is_full);
-    if (is_full) return;
-    if (count < 0) {
-      // The process has ended. receive_some() finds that after it has received all that the process had sent.
-      peer.sending.clear();
-      peer.sent = 0;
-      return;
+void TcpConnections::send_some(Lane& lane) {
+  while (!lane.sending.empty() && lane.is_open()) {
+    Message& message = *lane.sending.front();
+    Stream& stream = *lane.stream;
+    const auto header = std::as_bytes(std::span(&message.header, 1));
+    const std::size_t total = header.size() + message.header.bytes;
+    std::size_t count = 0;
+    if (lane.sent < total) {
+      const std::size_t header_sent = std::min(header.size(), lane.sent);
+      count = stream.write(header.subspan(header_sent),
+                           std::span(message.data, message.header.bytes).subspan(lane.sent - header_sent));
+      lane.sent += count;
     }
-    peer.sent += static_cast<std::size_t>(count);
-    peer.written += static_cast<std::uint64_t>(count);
-    if (peer.sent < sizeof(Header) + message.header.bytes) continue;
-    message.end = peer.written;
+    const bool is_sent = lane.sent == total && stream.flush();
+    if (stream.is_broken()) {
+      // receive_some() reports this after it has received all that the process had sent.
+      lane.sending.clear();
+      lane.sent = 0;
+      return watch_output(lane, false);
+    }
+    watch_output(lane, !is_sent && count == 0);
+    if (lane.is_full) return;
+    if (!is_sent) continue;
+    message.end = stream.written();
     message.is_complete = message.header.kind != Kind::user;  // see has_left_socket()
-    peer.sending.pop_front();
-    peer.sent = 0;
+    lane.sending.pop_front();
+    lane.sent = 0;
   }
 }
 
 /// Sets the epoll events for which wait() returns. Incoming data is always one of them.
-void TcpConnections::watch(Peer& peer, bool is_full) {
-  peer.is_full = is_full;
-  epoll_event event{.events = EPOLLIN | (is_full ? EPOLLOUT : 0U),
-                    .data = {.u32 = static_cast<std::uint32_t>(&peer - peers_.data())}};
-  epoll_ctl(events_, EPOLL_CTL_MOD, peer.socket.descriptor(), &event);
+void TcpConnections::watch_output(Lane& lane, bool is_full) {
+  if (std::exchange(lane.is_full, is_full) == is_full) return;
+  epoll_event event{.events = EPOLLIN | (is_full ? EPOLLOUT : 0U), .data = {.ptr = &lane}};
+  epoll_ctl(events_.number(), EPOLL_CTL_MOD, lane.stream->socket().descriptor(), &event);
 }
 
 void TcpConnections::wait(Seconds most) const {
-  pollfd watched{.fd = events_, .events = POLLIN, .revents = 0};
+  pollfd watched{.fd = events_.number(), .events = POLLIN, .revents = 0};
   const auto nanoseconds = static_cast<long>(most.count() * 1e9);
   const timespec limit{.tv_sec = nanoseconds / 1'000'000'000, .tv_nsec = nanoseconds % 1'000'000'000};
   ppoll(&watched, 1, &limit, nullptr);
 }
 
-/// Closes the connection to a process that has ended.
-void TcpConnections::disconnect(Peer& peer) {
-  peer.has_ended = true;
-  epoll_ctl(events_, EPOLL_CTL_DEL, peer.socket.descriptor(), nullptr);
+/// Stops using a connection that has ended, and finds out what that means.
+void TcpConnections::disconnect(Lane& lane) {
+  lane.has_ended = true;
+  epoll_ctl(events_.number(), EPOLL_CTL_DEL, lane.stream->socket().descriptor(), nullptr);
+  Peer& peer = at(lane.peer);
+  if (peer.farewells == 0 && lane.is_confirmed) watch_->connection_lost(lane.peer, lane.stream->end());
+  // The ProcessWatch takes that time itself to explain a reset.
+  if (!peer.gone_at) peer.gone_at = base::SteadyClock().now() + 2 * time_for_last_words;
 }
 
 /// Receives until a message is complete, or no more data has arrived. The caller can then post the next
-/// receive, so that the payload of the next message need not be stored.
-void TcpConnections::receive_some(Rank number) {
-  Peer& peer = at(number);
-  for (bool has_more = true; has_more && !peer.has_ended;) {
+/// receive, so that the payload of the next message need not be stored. But it leaves nothing in the stream,
+/// where wait() would not see it.
+void TcpConnections::receive_some(Lane& lane) {
+  for (bool has_more = true; has_more && lane.is_open();) {
     // A whole header is unread only after process_unread() has thrown. read() needs room in the buffer.
-    if (peer.unread.size() >= sizeof(Header) && process_unread(number)) return;
-    if (peer.has_ended) return;
-    has_more = read(peer);
-    if (process_unread(number)) return;
+    if (lane.unread.size() >= sizeof(Header) && process_unread(lane)) return;
+    if (lane.has_ended) return;
+    has_more = read(lane);
+    if (process_unread(lane)) has_more = false;
+    has_more = has_more || lane.stream->has_input();
   }
 }
 
 /// Reads data that has arrived. Returns false if the socket has no more at the moment.
-bool TcpConnections::read(Peer& peer) {
-  const std::size_t missing = peer.arriving ? peer.arriving->header.bytes - peer.received : 0;
+bool TcpConnections::read(Lane& lane) {
+  const std::size_t missing = lane.arriving ? lane.arriving->header.bytes - lane.received : 0;
   // A long payload is received without a copy. At this point, all data before it was processed.
   const bool is_direct = missing >= buffer_bytes;
   std::span<std::byte> to;
   if (is_direct) {
-    to = {peer.arriving->data + peer.received, missing};
+    to = {lane.arriving->data + lane.received, missing};
   } else {
-    peer.buffer.resize(buffer_bytes);
-    std::ranges::copy(peer.unread, peer.buffer.begin());
-    peer.unread = std::span(peer.buffer).first(peer.unread.size());
-    to = std::span(peer.buffer).subspan(peer.unread.size());
+    lane.buffer.resize(buffer_bytes);
+    std::ranges::copy(lane.unread, lane.buffer.begin());
+    lane.unread = std::span(lane.buffer).first(lane.unread.size());
+    to = std::span(lane.buffer).subspan(lane.unread.size());
   }
-  const ssize_t count = recv(peer.socket.descriptor(), to.data(), to.size(), MSG_DONTWAIT);
-  if (count == 0 || (count < 0 && errno != EAGAIN && errno != EINTR)) disconnect(peer);
-  if (count <= 0) return false;
-  const auto bytes = static_cast<std::size_t>(count);
+  const std::size_t bytes = lane.stream->read(to);
+  if (lane.stream->end() != Stream::End::none) disconnect(lane);
+  if (bytes == 0) return false;
+  lane.is_confirmed = true;
   if (is_direct)
-    peer.received += bytes;
+    lane.received += bytes;
   else
-    peer.unread = std::span(peer.buffer).first(peer.unread.size() + bytes);
+    lane.unread = std::span(lane.buffer).first(lane.unread.size() + bytes);
   return bytes == to.size();
 }
 
 /// Assigns the data that was read to messages. Returns whether one is complete.
-bool TcpConnections::process_unread(Rank number) {
-  Peer& peer = at(number);
+bool TcpConnections::process_unread(Lane& lane) {
   for (bool ends_message = false;; ends_message = true) {
-    if (!peer.arriving) {
+    if (!lane.arriving) {
       Header header;
-      if (peer.unread.size() < sizeof header) return ends_message;
-      std::memcpy(&header, peer.unread.data(), sizeof header);
+      if (lane.unread.size() < sizeof header) return ends_message;
+      std::memcpy(&header, lane.unread.data(), sizeof header);
       // A process of this group does not send such messages, so the connection cannot be used any more.
-      if (header.bytes > most_bytes) {
-        disconnect(peer);
+      if (header.bytes > most_bytes || header.kind > Kind::user) {
+        lane.stream->reject();
+        disconnect(lane);
         return false;
       }
-      begin_message(number, header);
-      peer.unread =
-          peer.unread.subspan(sizeof header);  // only now, since there may be no memory for the payload
+      begin_message(lane, header);
+      // Only now, since there may be no memory for the payload.
+      lane.unread = lane.unread.subspan(sizeof header);
     }
-    const std::size_t missing = peer.arriving->header.bytes - peer.received;
-    const auto part = peer.unread.first(std::min(missing, peer.unread.size()));
-    std::ranges::copy(part, peer.arriving->data + peer.received);
-    peer.unread = peer.unread.subspan(part.size());
-    peer.received += part.size();
+    const std::size_t missing = lane.arriving->header.bytes - lane.received;
+    const auto part = lane.unread.first(std::min(missing, lane.unread.size()));
+    std::ranges::copy(part, lane.arriving->data + lane.received);
+    lane.unread = lane.unread.subspan(part.size());
+    lane.received += part.size();
     if (part.size() < missing) return ends_message;
-    end_message(number);
+    end_message(lane);
   }
 }
 
 /// Finds the memory for the payload of a message whose header has arrived.
-void TcpConnections::begin_message(Rank number, const Header& header) {
-  Peer& peer = at(number);
+void TcpConnections::begin_message(Lane& lane, const Header& header) {
+  Peer& peer = at(lane.peer);
   const bool is_payload = header.kind == Kind::payload || header.kind == Kind::opening;
   const auto found = std::ranges::find_if(peer.expected, has_key(header.key));
   if (is_payload && found != peer.expected.end() && fits((*found)->header, header)) {
-    peer.arriving = *found;
+    lane.arriving = *found;
+    lane.arriving->lane = lane.number;
     peer.expected.erase(found);
     return;
   }
   const auto memory = allocate_payload(header.bytes);
-  peer.arriving = std::make_shared<Message>(
-      Message{.peer = number, .header = header, .data = memory.get(), .own = memory});
-  if (is_payload) peer.early.push_back(peer.arriving);
+  lane.arriving = std::make_shared<Message>(
+      Message{.peer = lane.peer, .lane = lane.number, .header = header, .data = memory.get(), .own = memory});
+  if (is_payload) peer.early.push_back(lane.arriving);
 }
 
-void TcpConnections::end_message(Rank number) {
-  Peer& peer = at(number);
-  const Handle message = std::exchange(peer.arriving, nullptr);
+void TcpConnections::end_message(Lane& lane) {
+  Peer& peer = at(lane.peer);
+  const Handle message = std::exchange(lane.arriving, nullptr);
   const Header& header = message->header;
-  peer.received = 0;
+  lane.received = 0;
   message->is_complete = true;
-  if (header.kind == Kind::farewell) peer.has_left = true;
-  if (header.kind == Kind::control || header.kind == Kind::user) inbox_.push_back(message);
-  if (peer.early.empty() || peer.early.back() != message) return;
+  if (header.kind == Kind::farewell) {
+    ++peer.farewells;
+    peer.announced_farewells = header.sequence;
+  }
+  if (header.kind == Kind::control || header.kind == Kind::user) add_to_inbox(message);
+  if (!message->own) return;  // it has arrived in the buffer of its receive
   // A receive may have been posted while the message was arriving.
   const auto found = std::ranges::find_if(peer.expected, has_key(header.key));
-  if (found == peer.expected.end()) return;
+  if (found == peer.expected.end() || peer.early.remove(message) == 0) return;
   deliver(*message, **found);
   peer.expected.erase(found);
-  peer.early.pop_back();
+}
+
+void TcpConnections::add_to_inbox(Handle message) {
+  const auto is_control = [](const Handle& each) { return each->header.kind == Kind::control; };
+  const bool may_overflow = is_control(message) && inbox_.size() >= max_control_messages;
+  if (may_overflow && std::cmp_greater_equal(std::ranges::count_if(inbox_, is_control), max_control_messages))
+    inbox_.erase(std::ranges::find_if(inbox_, is_control));
+  inbox_.push_back(std::move(message));
 }
 
 }  // namespace tutti::transport

@@ -1,36 +1,42 @@
 #pragma once
 
+#include <atomic>
 #include <cstddef>
 #include <cstdint>
 #include <deque>
 #include <list>
 #include <memory>
 #include <optional>
+#include <set>
 #include <span>
 #include <string>
 #include <utility>
 #include <vector>
 
 #include "base/clock.hpp"
-#include "base/log.hpp"
 #include "base/non_copyable.hpp"
-#include "base/socket.hpp"
+#include "transport/connector.hpp"
+#include "transport/descriptor.hpp"
+#include "transport/process_watch.hpp"
 #include "transport/transport.hpp"
-#include "tutti/join.hpp"
 
 namespace tutti::transport {
 
-/// TCP connections between this process and all others of a group: one for each pair. Not thread-safe.
+/// Sends the messages between this process and the others of a group by TCP. Thread-safe.
 ///
 /// A message consists of a header and its payload. If the receive is posted already, the payload is written
 /// to its buffer at once. Otherwise it is stored until then.
-class TcpConnections : private base::NonCopyable {
+///
+/// Two processes are connected when they first exchange a message. On a long link they have several
+/// connections, called lanes, since one lost packet halves the rate of a whole connection for many round
+/// trips. The sender chooses the lane by the segment of a message, so messages with equal tags stay in order.
+class TcpConnections final : private Connector::Client, private base::NonCopyable {
  public:
-  /// Connects the processes. Blocking. Connections without the secret of the group are closed, and `log`
-  /// tells their address. Throws TimeoutError, PeerLostError and SystemError.
-  TcpConnections(const Rendezvous& rendezvous, const JoinOptions& options, const base::Log& log);
-  /// Sends what remains, for at most two seconds, and tells the other processes that this one leaves.
-  ~TcpConnections();
+  /// Uses the connector of `watch`. All ranks must have this object before any of them sends. Throws
+  /// SystemError.
+  explicit TcpConnections(std::shared_ptr<ProcessWatch> watch);
+  /// Sends what remains, for at most two seconds, and tells the connected processes that this one leaves.
+  ~TcpConnections() override;
 
   /// Kinds of messages. An `opening` is the first message of an operation and has its signature. A `farewell`
   /// announces that the process leaves the group. The kinds `control` and `user` need no receive; see take().
@@ -42,17 +48,20 @@ class TcpConnections : private base::NonCopyable {
     std::uint64_t bytes = 0;
     Kind kind = Kind::payload;
     ControlMessage::Kind control = {};
-    std::uint32_t sequence = 0;  ///< that of a ControlMessage, or the tag of a UserMessage
+    std::uint16_t unused = 0;  ///< instead of padding, which would send stray bytes of memory
+    /// That of a ControlMessage, the tag of a UserMessage, or the number of lanes that get a farewell.
+    std::uint32_t sequence = 0;
     Signature signature = {};
   };
 
   /// A message that is sent or received.
   struct Message {
     Rank peer = 0;
-    Header header = {};  ///< for a receive, it is the header that the message should have
+    std::uint8_t lane = 0;  ///< the one that carries it
+    Header header = {};     ///< for a receive, it is the header that the message should have
     std::byte* data = nullptr;
     bool is_complete = false;
-    std::uint64_t end = 0;             ///< Peer::written after the last byte of a send; 0 before
+    std::uint64_t end = 0;             ///< Stream::written() after the last byte of a send; 0 before
     std::optional<Header> other = {};  ///< header of the message that arrived, if it does not match `header`
     std::shared_ptr<std::byte[]> own = {};  ///< memory of `data` if it does not belong to the caller
 
@@ -62,21 +71,30 @@ class TcpConnections : private base::NonCopyable {
 
   using Handle = std::shared_ptr<Message>;
 
-  Rank rank() const { return rank_; }
+  Rank rank() const { return connector_.rank(); }
 
-  Rank size() const { return static_cast<Rank>(peers_.size()); }
+  Rank size() const { return connector_.size(); }
+
+  ProcessWatch& watch() const { return *watch_; }
+
+  /// Chooses the number of lanes to other hosts, by the one-way latency of the network, unless
+  /// TUTTI_CONNECTIONS has set it. No message may be in flight.
+  void set_latency(Seconds latency);
+
+  std::uint32_t lanes() const { return lanes_; }
 
   /// Starts to send a message. `data` must not change until it is complete. If `owner` is set, the message
   /// keeps that memory alive.
-  Handle send(Rank peer, const Header& header, const void* data, std::shared_ptr<std::byte[]> owner = {});
+  Handle send(Rank peer, const Header& header, const void* data, std::uint32_t segment = 0,
+              std::shared_ptr<std::byte[]> owner = {});
   /// Starts to receive the next message with the key of `expected`. If the size or signature of the message
   /// is another one, nothing is written to `data`, and Message::other is set.
   Handle receive(Rank peer, const Header& expected, void* data);
   /// Returns whether a message is complete. Throws PeerLostError if it cannot complete, because the other
-  /// process has ended or left.
+  /// process is lost or has left.
   bool test(const Handle& message);
   /// Waits until a connection can be read, or written if a message could not be sent completely. Returns
-  /// after `most` at the latest. Any thread may call it at any time.
+  /// after `most` at the latest.
   void wait(Seconds most) const;
 
   /// Sends and receives what is possible without waiting.
@@ -89,67 +107,107 @@ class TcpConnections : private base::NonCopyable {
   /// there is none.
   Handle take(std::uint64_t key, Kind kind);
 
+  /// Sends a control message to one process, and connects to it if necessary.
+  void send_control(Rank peer, const Header& header, const std::string& text);
+  /// Sends a control message to all `members` of a communicator, without connecting to any. Those that are
+  /// not connected get it when they are. If it `is_urgent`, they also get it at once through the
+  /// ProcessWatch.
+  void announce(const std::vector<Rank>& members, const Header& header, const std::string& text,
+                bool is_urgent);
+
   /// Returns a number that no communicator of this process has.
   std::uint64_t next_number() const { return next_number_; }
 
   /// Tells that a communicator has this number.
   void use_number(std::uint64_t number) { next_number_ = number + 1; }
 
-  /// Returns the processes that have ended without a farewell.
-  std::vector<Rank> ended() const;
+  /// Returns the processes that are lost, causes first. All that they have sent has been received.
+  std::vector<Rank> lost();
+  /// Whether a process has left the group. To find out, this connects to it soon.
+  bool has_left(Rank peer);
 
   /// Describes a process: "node7, pid 4711".
-  const std::string& location(Rank peer) const { return at(peer).location; }
-
-  /// Identifies the machine of each process by the lowest rank on it.
-  const std::vector<Rank>& machines() const { return machines_; }
+  const std::string& location(Rank peer) const { return connector_.contact(peer).location; }
 
  private:
-  struct Peer {
-    base::Socket socket = {};
-    std::shared_ptr<void> closed_in_children = {};
-    std::string location = {};
+  /// One connection to a peer, or the wish for one.
+  struct Lane {
+    Rank peer = 0;
+    std::uint8_t number = 0;
+    std::unique_ptr<Stream> stream = {};     ///< null until it is connected
+    std::optional<Seconds> call_delay = {};  ///< that of the last request to the connector
+    /// Whether the peer is known to own its end. One that leaves in the middle of a call sends no farewell.
+    bool is_confirmed = false;
     bool has_ended = false;
-    bool has_left = false;  ///< whether it has announced that it leaves the group
     std::deque<Handle> sending = {};
     bool is_full = false;  ///< whether the send buffer of the socket is full
     std::size_t sent = 0;  ///< bytes of the first message in `sending` that were sent, including its header
-    std::uint64_t written = 0;        ///< all bytes that were written to the socket
-    std::list<Handle> expected = {};  ///< posted receives whose message has not arrived
-    std::list<Handle> early = {};     ///< messages that arrived before their receive was posted
-    Handle arriving = {};             ///< message that is being received; null until its header is complete
-    std::size_t received = 0;         ///< bytes of its payload so far
+    Handle arriving = {};  ///< message that is being received; null until its header is complete
+    std::size_t received = 0;            ///< bytes of its payload so far
     std::vector<std::byte> buffer = {};  ///< receive buffer, except for long payloads
     std::span<std::byte> unread = {};    ///< part of `buffer` that belongs to no message yet
+
+    bool is_open() const { return stream && !has_ended; }
   };
 
-  const Peer& at(Rank peer) const { return peers_[static_cast<std::size_t>(peer)]; }
+  struct Peer {
+    std::vector<std::unique_ptr<Lane>> lanes = {};  ///< by number; null if never used
+    std::list<Handle> expected = {};                ///< posted receives whose message has not arrived
+    std::list<Handle> early = {};                   ///< messages that arrived before their receive was posted
+    std::uint32_t farewells = 0;
+    std::uint32_t announced_farewells = 0;
+    std::string problem = {};  ///< why no connection is possible, if that is so
+    /// When to stop waiting for the ProcessWatch to explain a connection that has ended, or for the last
+    /// bytes of a process that has ended.
+    std::optional<Seconds> gone_at = {};
+  };
+
+  /// A control message for all members of a communicator, of which some were not connected.
+  struct Announcement {
+    std::vector<bool> is_owed;  ///< by process
+    Header header;
+    std::string text;
+  };
+
+  bool accepts(Rank peer, std::uint8_t lane) const override;
+  void connected(Rank peer, std::uint8_t lane, std::unique_ptr<Stream> stream, bool has_called) override;
+  void is_failing(Rank peer, std::uint8_t lane, Dial::Failure failure) override;
+  void unreachable(Rank peer, std::uint8_t lane, Dial::Failure failure, const std::string& problem) override;
+  void serve(Poller& poller) override;
+  bool receive_relayed(std::string_view bytes);
 
   Peer& at(Rank peer) { return peers_[static_cast<std::size_t>(peer)]; }
 
-  void connect(const Rendezvous& rendezvous, const JoinOptions& options, const base::Log& log);
-  void accept(base::Socket& listener, const std::string& secret, Seconds deadline, const base::Log& log);
-  bool has_left_socket(const Message& message) const;
-  void send_some(Peer& peer);
-  void watch(Peer& peer, bool is_full);
-  void receive_some(Rank number);
-  bool read(Peer& peer);
-  bool process_unread(Rank number);
-  void begin_message(Rank number, const Header& header);
-  void end_message(Rank number);
+  Lane& lane_of(Rank peer, std::uint8_t number);
+  void call(Lane& lane, Seconds delay);
+  bool is_gone(Rank peer);
+  bool has_left_socket(const Message& message);
+  void send_some(Lane& lane);
+  void watch_output(Lane& lane, bool is_full);
+  void receive_some(Lane& lane);
+  bool read(Lane& lane);
+  bool process_unread(Lane& lane);
+  void begin_message(Lane& lane, const Header& header);
+  void end_message(Lane& lane);
+  void add_to_inbox(Handle message);
   static void deliver(const Message& arrived, Message& receive);
-  void disconnect(Peer& peer);
-  [[noreturn]] void throw_lost(Rank lost);
+  void disconnect(Lane& lane);
+  void drain(Rank peer);
+  [[noreturn]] void throw_lost(Rank gone);
 
-  bool is_gone(Rank peer) const { return at(peer).has_ended || at(peer).has_left; }
-
-  Rank rank_;
+  const std::shared_ptr<ProcessWatch> watch_;
+  Connector& connector_;  ///< its mutex guards all members
   std::vector<Peer> peers_;
-  std::vector<Rank> machines_;
+  std::vector<Lane*> connected_;  ///< all lanes that have a stream
+  std::atomic<std::uint32_t> lanes_;
   std::deque<Handle> inbox_;  ///< the messages for take(), oldest first
-  std::uint64_t next_number_ = 1;
-  int events_ = -1;          ///< an epoll instance that watches all sockets
+  std::deque<Announcement> announcements_;
+  /// The communicators whose failure was relayed, each as its key and its first process.
+  std::set<std::pair<std::uint64_t, Rank>> relayed_failures_;
+  std::atomic<std::uint64_t> next_number_ = 1;
+  Descriptor events_;        ///< an epoll instance that watches all sockets
   std::uint32_t tests_ = 0;  ///< number of calls of test() that found an incomplete message
+  Seconds next_check_{0};
 };
 
 }  // namespace tutti::transport

@@ -1,14 +1,23 @@
 #include "transport/tcp_job.hpp"
 
 #include <algorithm>
+#include <array>
+#include <bit>
 #include <cstdio>
 #include <cstdlib>
 #include <functional>
+#include <limits>
+#include <map>
+#include <mutex>
+#include <set>
 #include <utility>
 
 #include "base/error.hpp"
+#include "base/host.hpp"
 #include "base/named_options.hpp"
 #include "base/wait.hpp"
+#include "transport/meeting.hpp"
+#include "transport/setup_collectives.hpp"
 #include "transport/store.hpp"
 #include "transport/tcp_connections.hpp"
 #include "transport/tcp_transport.hpp"
@@ -16,77 +25,115 @@
 namespace tutti::transport {
 namespace {
 
+constexpr Seconds default_setup_timeout{300};
+
+/// The networks that groups of this process have measured. PyTorch programs form dozens of groups on the same
+/// hosts, and a measurement takes ten round trips.
+class MeasuredNetworks {
+ public:
+  /// Addresses of hosts. They identify the network, too.
+  using Hosts = std::set<std::string>;
+
+  static MeasuredNetworks& of_this_process() {
+    static MeasuredNetworks networks;
+    return networks;
+  }
+
+  // The lock is never waited for, since a forked child may have inherited it from a thread that it lacks.
+
+  std::optional<NetworkCost> find(const Hosts& hosts) {
+    const std::unique_lock lock(mutex_, std::try_to_lock);
+    if (!lock) return std::nullopt;
+    const auto found = std::ranges::find_if(
+        all_, [&](const auto& known) { return std::ranges::includes(known.first, hosts); });
+    return found == all_.end() ? std::nullopt : std::optional(found->second);
+  }
+
+  void add(const Hosts& hosts, const NetworkCost& cost) {
+    if (const std::unique_lock lock(mutex_, std::try_to_lock); lock) all_.emplace(hosts, cost);
+  }
+
+ private:
+  std::mutex mutex_;
+  std::map<Hosts, NetworkCost> all_;
+};
+
+std::shared_ptr<TcpConnections> connect_group(Roster roster, const Participant& participant) {
+  const auto connector = std::make_shared<Connector>(std::move(roster), participant.options, participant.log);
+  // Nobody is let in before both clients of the connector exist.
+  const std::scoped_lock lock(connector->mutex());
+  // The group lasts as long as its connections, which may outlive the job.
+  const std::shared_ptr<ProcessWatch> watch(new ProcessWatch(connector), [](ProcessWatch* ending) {
+    ending->leave();
+    delete ending;
+  });
+  return std::make_shared<TcpConnections>(watch);
+}
+
 /// Implements Job with TCP connections.
 class TcpJob final : public Job {
  public:
-  /// `server` is the store of the job, if this process serves it.
-  TcpJob(const Rendezvous& rendezvous, const JoinOptions& options, const base::Log& log,
-         std::unique_ptr<StoreServer> server = nullptr)
-      : server_(std::move(server)),
-        connections_(std::make_shared<TcpConnections>(rendezvous, options, log)),
+  TcpJob(Roster roster, const Participant& participant)
+      : connections_(connect_group(std::move(roster), participant)),
         transport_(make_tcp_transport(connections_)) {
     initialized_here_ = finalizes_ = true;
     level_ = ThreadLevel::serialized;
     library_ = "none";
-    rank_ = rendezvous.rank;
-    size_ = rendezvous.size;
-    const std::vector<Rank>& machines = connections_->machines();
-    node_ = machines[static_cast<std::size_t>(rank_)];
-    ranks_here_ = static_cast<Rank>(std::ranges::count(machines, node_));
-    rank_here_ = static_cast<Rank>(std::count(machines.begin(), machines.begin() + rank_, node_));
-    const std::vector<base::ProcessorMask> masks = gather(base::usable_processor_mask());
+    rank_ = participant.rank;
+    size_ = participant.size;
+    setup_timeout_ = participant.timeout;
+    nodes_.clear();
+    std::map<std::string_view, Rank> first_on;
     base::ProcessorMask here{};
-    for (std::size_t rank = 0; rank < masks.size(); ++rank) {
-      if (machines[rank] != node_) continue;
-      std::ranges::transform(here, masks[rank], here.begin(), std::bit_or());
+    for (Rank rank = 0; rank < size_; ++rank) {
+      nodes_.push_back(first_on.emplace(contact(rank).machine, rank).first->second);
+      if (contact(rank).machine == contact(rank_).machine)
+        std::ranges::transform(here, contact(rank).processors, here.begin(), std::bit_or());
     }
     processors_here_ = base::count_of(here);
   }
 
   bool barrier_unless(const std::function<bool()>& stop) const override {
-    std::vector<std::byte> arrived(static_cast<std::size_t>(size_));
+    std::int64_t nothing = 0;
     try {
-      return gather_blocks(*transport_, {}, arrived, stop);
+      return SetupCollectives(*transport_, {}, Seconds(0), stop).minimize({&nothing, 1});
     } catch (const PeerLostError&) {
       return false;
     }
   }
 
-  int smallest(int mine) const override { return std::ranges::min(gather(mine)); }
+  void minimize(std::span<std::int64_t> values) const override {
+    SetupCollectives(*transport_, {}, setup_timeout_).minimize(values);
+  }
 
   std::string broadcast(const std::string& mine, Rank root) const override {
-    std::string text = mine;
-    text.resize(gather(mine.size())[static_cast<std::size_t>(root)]);
-    if (text.empty()) return text;
-    std::vector<RequestId> requests;
-    for (Rank peer = 0; peer < size_; ++peer) {
-      if (rank_ == root && peer != root)
-        requests.push_back(transport_->send(peer, {}, nullptr, text.data(), text.size()));
-    }
-    if (rank_ != root) requests.push_back(transport_->receive(root, {}, nullptr, text.data(), text.size()));
-    wait_for(*transport_, requests);
-    return text;
+    return SetupCollectives(*transport_, {}, setup_timeout_).broadcast(mine, root);
   }
 
-  std::unique_ptr<Transport> make_world_transport() const override { return transport_->split(0, rank_); }
-
-  // A rank that waits in shared memory still takes messages, or their senders would wait for it. Once a
-  // millisecond is enough for that, and does not slow the wait down.
-  std::function<void()> poll() const override {
-    return [connections = connections_, next = Seconds(0)]() mutable {
-      const Seconds now = base::SteadyClock().now();
-      if (now < next) return;
-      next = now + Seconds(1e-3);
-      try {
-        connections->advance();
-      } catch (
-          const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): the receive of that message reports it
-      }
-    };
+  std::optional<NetworkCost> measure_network(Transport& world) const override {
+    if (has_one_node()) return {};
+    MeasuredNetworks::Hosts hosts;
+    for (Rank rank = 0; rank < size_; ++rank)
+      hosts.insert(fmt::format("{} {}", contact(rank).stack, fmt::join(contact(rank).hosts, " ")));
+    // One rank that knows the network is enough. Numbers that are not negative have the order of their bits.
+    using Bits = std::array<std::int64_t, 3>;
+    constexpr std::int64_t unknown = std::numeric_limits<std::int64_t>::max();
+    const std::optional<NetworkCost> known = MeasuredNetworks::of_this_process().find(hosts);
+    Bits bits = known ? std::bit_cast<Bits>(*known) : Bits{unknown, unknown, unknown};
+    minimize(bits);
+    const std::optional<NetworkCost> cost =
+        bits[0] == unknown ? Job::measure_network(world) : std::bit_cast<NetworkCost>(bits);
+    if (cost) MeasuredNetworks::of_this_process().add(hosts, *cost);
+    return cost;
   }
 
-  std::function<void(Seconds)> sleep() const override {
-    return [connections = connections_](Seconds most) { connections->wait(most); };
+  std::shared_ptr<TcpConnections> connections() const override { return connections_; }
+
+  // The connection to the parent is awaited only now, because it was made while the ranks exchanged options.
+  std::unique_ptr<Transport> make_world_transport() const override {
+    const std::string problem = connections_->watch().await_parent(setup_timeout_);
+    if (!problem.empty()) base::fail<PeerLostError>("{} {}", transport_->describe(rank_), problem);
+    return make_tcp_transport(connections_);
   }
 
   void abort(int status) const override {
@@ -95,64 +142,53 @@ class TcpJob final : public Job {
   }
 
  protected:
-  std::vector<Rank> ended_ranks() const override { return connections_->ended(); }
-
- private:
-  /// Returns the values of all ranks. Collective.
-  template <class Value>
-  std::vector<Value> gather(const Value& mine) const {
-    std::vector<Value> all(static_cast<std::size_t>(size_), mine);
-    gather_blocks(*transport_, {}, std::as_writable_bytes(std::span(all)));
-    return all;
+  std::string first_loss() const override {
+    const std::optional<Rank> lost = transport_->lost_rank();
+    return lost ? transport_->describe_loss(*lost) : "";
   }
 
-  std::unique_ptr<StoreServer> server_;
+ private:
+  const Contact& contact(Rank rank) const { return connections_->watch().connector().contact(rank); }
+
   std::shared_ptr<TcpConnections> connections_;
   std::unique_ptr<Transport> transport_;  ///< only for the set-up and the end of the job
 };
 
-/// Returns the store that the variables of the launcher name.
-base::Address store_address() {
-  const std::string host = base::environment("MASTER_ADDR").value_or("");
-  const std::string port = base::environment("MASTER_PORT").value_or("");
-  base::Address address{host, 0};
-  base::require(
-      !host.empty() && base::read_number(port, address.port) && address.port > 0,
-      "MASTER_ADDR='{}' and MASTER_PORT='{}': expected a host and a port, through which the processes of "
-      "this job find each other",
-      host, port);
-  return address;
+Participant make_participant(Rank rank, Rank size, Seconds timeout, const base::Log& log) {
+  return {.rank = rank,
+          .size = size,
+          .timeout = timeout > Seconds(0) ? timeout : default_setup_timeout,
+          .options = base::NetworkOptions::from_environment(),
+          .log = log};
 }
 
 }  // namespace
 
 std::unique_ptr<Job> join_job(const Rendezvous& rendezvous, const JoinOptions& options,
                               const base::Log& log) {
-  return std::make_unique<TcpJob>(rendezvous, options, log);
+  base::raise_descriptor_limit();
+  const Participant participant =
+      make_participant(rendezvous.rank, rendezvous.size, Seconds(options.timeout), log);
+  return std::make_unique<TcpJob>(
+      meet_through_store(participant, rendezvous, base::without_brackets(options.common_host)), participant);
 }
 
 std::unique_ptr<Job> start_tcp_job(const base::LaunchHint& hint, Seconds start_limit) {
   const Rank rank = hint.rank.value_or(0);
   const Rank size = hint.size.value_or(1);
-  const base::Log log(base::Level::warning, fmt::format("rank {} of {}", rank, size));
-  if (size == 1) return std::make_unique<TcpJob>(Rendezvous{}, JoinOptions{}, log);
-  const base::Address address = store_address();
-  std::unique_ptr<StoreServer> server;
-  if (rank == 0 && !hint.serves_store)
-    server = std::make_unique<StoreServer>(base::Address("*", address.port));
-  const Seconds limit = start_limit > Seconds(0) ? start_limit : Seconds(300);
-  StoreClient store(address, limit);
-  // A launcher can restart processes, and a program can have several sessions one after another.
-  const std::string attempt = base::environment("TORCHELASTIC_RESTART_COUNT").value_or("0");
-  const auto session = store.add(fmt::format("tutti/{}/sessions of rank {}", attempt, rank), 1);
-  const std::string prefix = fmt::format("tutti/{}/{}/", attempt, session);
+  const base::Log log(base::Level::warning, fmt::format("rank {} of {}, {}", rank, size, base::host_name()));
+  Participant participant = make_participant(rank, size, start_limit, log);
+  participant.is_single_host = hint.is_single_host;
+  base::Address address{base::without_brackets(base::environment("MASTER_ADDR").value_or("")), 0};
+  base::read_number(base::environment("MASTER_PORT").value_or(""), address.port);
+  if (size == 1 || !hint.serves_store)
+    return std::make_unique<TcpJob>(meet_at(participant, address, hint.token), participant);
+  // The keys do not contain the restart count of torchrun, which can differ between its nodes.
+  StoreClient store(address, participant.timeout, log);
   const Rendezvous rendezvous{
-      .rank = rank,
-      .size = size,
-      .put = [&](const std::string& key, const std::string& value) { store.put(prefix + key, value); },
-      .get = [&](const std::string& key) { return store.get(prefix + key); }};
-  return std::make_unique<TcpJob>(
-      rendezvous, JoinOptions{.common_host = address.host, .timeout = limit.count()}, log, std::move(server));
+      .put = [&](const std::string& key, const std::string& value) { store.put("tutti/" + key, value); },
+      .get = [&](const std::string& key) { return store.find("tutti/" + key); }};
+  return std::make_unique<TcpJob>(meet_through_store(participant, rendezvous, address.host), participant);
 }
 
 }  // namespace tutti::transport

@@ -7,16 +7,16 @@
 #include "transport/job.hpp"
 #include "tutti/join.hpp"
 
-/// Jobs without MPI: TCP connects the processes, and they find each other through a key-value store.
+/// Jobs without MPI: TCP connects the processes, and they find each other as meeting.hpp describes.
 namespace tutti::transport {
 
 /// Connects the processes that the store of `rendezvous` brings together. Collective. Throws what
-/// TcpConnections throws.
+/// meet_through_store() throws, and PeerLostError if a process cannot be reached.
 std::unique_ptr<Job> join_job(const Rendezvous& rendezvous, const JoinOptions& options, const base::Log& log);
 
-/// Connects the processes that torchrun or `tutti --ranks` has started. They meet at the store that the
-/// variables MASTER_ADDR and MASTER_PORT name. If the launcher has none there, rank 0 serves it. A process
-/// that was started alone is a job by itself.
+/// Connects the processes that torchrun or `tutti --ranks` has started. They meet through the store that the
+/// variables MASTER_ADDR and MASTER_PORT name. If the launcher has none there, rank 0 listens there. A
+/// process that was started alone is a job by itself.
 ///
 /// Throws TimeoutError if a process has not joined after `start_limit`, or after five minutes if that is 0.
 std::unique_ptr<Job> start_tcp_job(const base::LaunchHint& hint, Seconds start_limit);

@@ -1,13 +1,12 @@
 #include "transport/tcp_transport.hpp"
 
 #include <algorithm>
-#include <list>
 #include <numeric>
 #include <utility>
 
 #include "base/error.hpp"
 #include "base/slots.hpp"
-#include "base/wait.hpp"
+#include "transport/setup_collectives.hpp"
 
 namespace tutti::transport {
 namespace {
@@ -31,8 +30,10 @@ class TcpTransport final : public Transport {
 
   std::uint64_t best_message_bytes() const override { return 240 << 10; }
 
+  std::uint32_t lanes() const override { return connections_->lanes(); }
+
   RequestId send(Rank peer, Tag tag, const Signature* opening, const void* data, std::size_t bytes) override {
-    const auto message = connections_->send(process(peer), header_of(tag, opening, bytes), data);
+    const auto message = connections_->send(process(peer), header_of(tag, opening, bytes), data, tag.segment);
     count_sent(bytes);
     return messages_.add(message);
   }
@@ -47,7 +48,8 @@ class TcpTransport final : public Transport {
                                         .bytes = message.bytes,
                                         .kind = TcpConnections::Kind::user,
                                         .sequence = message.tag};
-    return messages_.add(connections_->send(process(message.peer), header, message.data.get(), message.data));
+    return messages_.add(
+        connections_->send(process(message.peer), header, message.data.get(), 0, message.data));
   }
 
   std::optional<UserMessage> take_message() override {
@@ -79,29 +81,29 @@ class TcpTransport final : public Transport {
     return true;
   }
 
-  void broadcast_control(const ControlMessage& message) noexcept override {
-    for (Rank peer = 0; peer < size(); ++peer) {
-      try {
-        if (peer == rank_) continue;
-        const auto text = allocate_payload(message.text.size());
-        std::ranges::copy(std::as_bytes(std::span(message.text)), text.get());
-        connections_->send(process(peer),
-                           {.key = number_ << tag_bits,
-                            .bytes = message.text.size(),
-                            .kind = TcpConnections::Kind::control,
-                            .control = message.kind,
-                            .sequence = message.sequence,
-                            .signature = message.signature},
-                           text.get(), text);
-      } catch (const std::exception&) {
-        // Without memory for the message, the other process notices the end of this one instead.
-      }
+  void send_control(const ControlMessage& message) noexcept override {
+    const TcpConnections::Header header{.key = number_ << tag_bits,
+                                        .kind = TcpConnections::Kind::control,
+                                        .control = message.kind,
+                                        .sequence = message.sequence,
+                                        .signature = message.signature};
+    try {
+      if (message.to)
+        connections_->send_control(process(*message.to), header, message.text);
+      else
+        connections_->announce(members_, header, message.text, message.is_failure());
+    } catch (const std::exception&) {
+      // Without memory for the message, the other process notices the end of this one instead.
     }
   }
 
   std::optional<ControlMessage> receive_control() override {
-    const auto found = connections_->take(number_ << tag_bits, TcpConnections::Kind::control);
-    if (!found) return std::nullopt;
+    // A failure is relayed to all processes, also to those whose communicator with this number has others.
+    TcpConnections::Handle found;
+    do {
+      found = connections_->take(number_ << tag_bits, TcpConnections::Kind::control);
+      if (!found) return std::nullopt;
+    } while (rank_of(found->peer) == size());
     return ControlMessage{.kind = found->header.control,
                           .from = rank_of(found->peer),
                           .sequence = found->header.sequence,
@@ -109,7 +111,7 @@ class TcpTransport final : public Transport {
                           .text = {reinterpret_cast<const char*>(found->data), found->header.bytes}};
   }
 
-  std::unique_ptr<Transport> split(int color, int key) override {
+  std::unique_ptr<Transport> split(int color, int key, Seconds timeout) override {
     struct Choice {
       int color = 0;
       int key = 0;
@@ -117,10 +119,9 @@ class TcpTransport final : public Transport {
     };
 
     const Choice mine{color, key, connections_->next_number()};
-    std::vector<Choice> all(members_.size(), mine);
     // No operation uses this channel.
     const Tag tag{.sequence = splits_++, .channel = channel_limit};
-    gather_blocks(*this, tag, std::as_writable_bytes(std::span(all)));
+    const std::vector<Choice> all = SetupCollectives(*this, tag, timeout).allgather(mine);
     // Communicators with another color have other processes, so they may have the same number.
     const std::uint64_t number = std::ranges::max(all, {}, &Choice::next_number).next_number;
     connections_->use_number(number);
@@ -133,12 +134,18 @@ class TcpTransport final : public Transport {
     return std::make_unique<TcpTransport>(connections_, number, std::move(same));
   }
 
-  std::vector<Rank> ended_ranks() override {
-    std::vector<Rank> ended = connections_->ended();
-    std::ranges::transform(ended, ended.begin(), [this](Rank process) { return rank_of(process); });
-    std::erase(ended, size());  // processes that are not members
-    return ended;
+  std::vector<Rank> lost_ranks() override {
+    std::vector<Rank> lost = connections_->lost();
+    std::ranges::transform(lost, lost.begin(), [this](Rank process) { return rank_of(process); });
+    std::erase(lost, size());  // processes that are not members
+    return lost;
   }
+
+  std::string describe_loss(Rank peer) const override {
+    return connections_->watch().describe_loss(process(peer), describe(peer));
+  }
+
+  bool has_left(Rank peer) override { return connections_->has_left(process(peer)); }
 
   std::string describe(Rank peer) const override {
     return fmt::format("rank {} ({})", shown_rank(peer), connections_->location(process(peer)));
@@ -176,51 +183,12 @@ class TcpTransport final : public Transport {
 
 }  // namespace
 
-bool wait_for(Transport& transport, std::span<const RequestId> messages, const std::function<bool()>& stop) {
-  std::list<RequestId> pending(messages.begin(), messages.end());
-  const auto cancel = [&] {
-    for (const RequestId message : pending) transport.cancel(message);
-  };
-  base::Backoff backoff({.yields = 1000});
-  try {
-    while (!pending.empty()) {
-      // All messages are tested, so that a late rank does not hide a lost one.
-      const std::size_t before = pending.size();
-      for (auto at = pending.begin(); at != pending.end();)
-        at = transport.test(*at) ? pending.erase(at) : std::next(at);
-      if (pending.size() < before) {
-        backoff.reset();
-      } else if (stop && stop()) {
-        cancel();
-        return false;
-      } else {
-        backoff.wait_once();
-      }
-    }
-  } catch (...) {
-    cancel();
-    throw;
-  }
-  return true;
-}
-
-bool gather_blocks(Transport& transport, Tag tag, std::span<std::byte> all,
-                   const std::function<bool()>& stop) {
-  const std::size_t size = all.size() / static_cast<std::size_t>(transport.size());
-  const auto block = [&](Rank rank) { return all.data() + static_cast<std::size_t>(rank) * size; };
-  std::vector<RequestId> requests;
-  for (Rank peer = 0; peer < transport.size(); ++peer) {
-    if (peer == transport.rank()) continue;
-    requests.push_back(transport.receive(peer, tag, nullptr, block(peer), size));
-    requests.push_back(transport.send(peer, tag, nullptr, block(transport.rank()), size));
-  }
-  return wait_for(transport, requests, stop);
-}
-
 std::unique_ptr<Transport> make_tcp_transport(std::shared_ptr<TcpConnections> connections) {
   std::vector<Rank> all(static_cast<std::size_t>(connections->size()));
   std::iota(all.begin(), all.end(), 0);
-  return std::make_unique<TcpTransport>(std::move(connections), 0, std::move(all));
+  const std::uint64_t number = connections->next_number();
+  connections->use_number(number);
+  return std::make_unique<TcpTransport>(std::move(connections), number, std::move(all));
 }
 
 }  // namespace tutti::transport

@@ -12,6 +12,7 @@
 #include <utility>
 #include <vector>
 
+#include "base/clock.hpp"
 #include "base/non_copyable.hpp"
 #include "transport/mpi_collectives.hpp"
 #include "tutti/error.hpp"
@@ -64,17 +65,27 @@ class WrongOperationError : public MismatchError {
   Signature found;  ///< signature of the operation that the peer called
 };
 
-/// A control message. It is sent to all ranks, independently of operations.
+/// A control message. It travels independently of operations.
 ///
-/// Most kinds report why an operation failed. The kind `inquiry` is sent by a rank that has waited for a long
-/// time. It contains the current operation of that rank, with which the others compare theirs. The kind
-/// `closed` is sent by a rank that destroys its communicator; `sequence` is the number of its next operation.
+/// Most kinds report to all ranks why an operation failed. The kind `closed` is sent to all by a rank that
+/// destroys its communicator; `sequence` is the number of its next operation. An `inquiry` and its `answer`
+/// go to single ranks; see FailureDetector.
 struct ControlMessage {
-  enum class Kind : std::uint8_t { mismatch, peer_lost, timeout, inquiry, closed } kind = Kind::mismatch;
-  Rank from = -1;              ///< the sender; set by the transport
-  std::uint32_t sequence = 0;  ///< number of the operation
-  Signature signature = {};    ///< signature of the operation
-  std::string text = {};       ///< the error message; empty for an inquiry
+  enum class Kind : std::uint8_t {
+    mismatch,
+    peer_lost,
+    timeout,
+    inquiry,
+    closed,
+    answer
+  } kind = Kind::mismatch;
+  Rank from = -1;               ///< the sender; set by the transport
+  std::uint32_t sequence = 0;   ///< number of the operation
+  Signature signature = {};     ///< signature of the operation
+  std::string text = {};        ///< the error message of a failure
+  std::optional<Rank> to = {};  ///< the receiver; empty for all other ranks
+
+  bool is_failure() const { return kind <= Kind::timeout; }
 };
 
 /// A point-to-point message of the user's program; see tutti::send(). It owns its payload, so that no
@@ -134,6 +145,10 @@ class Transport : private base::NonCopyable {
   /// and ask the receiver before they send more.
   virtual std::uint64_t best_message_bytes() const { return 60 << 10; }
 
+  /// The number of connections to a peer, at most segment_window. Messages travel side by side only if their
+  /// segments differ modulo this number. The same on every rank.
+  virtual std::uint32_t lanes() const { return 1; }
+
   /// Payload that this rank has sent through this object.
   virtual Traffic traffic() const { return traffic_; }
 
@@ -141,26 +156,37 @@ class Transport : private base::NonCopyable {
   /// MPI_Finalize.
   void keep_alive(std::shared_ptr<const void> memory) { kept_alive_.push_back(std::move(memory)); }
 
-  /// Sends a control message to all other ranks. Does not wait, and ignores errors. The kind `closed` may be
-  /// sent only to ranks with which this one has exchanged messages.
-  virtual void broadcast_control(const ControlMessage& notice) noexcept = 0;
+  /// Sends a control message. Does not wait, and ignores errors. The kind `closed` may reach only the ranks
+  /// that exchange messages with this one.
+  virtual void send_control(const ControlMessage& notice) noexcept = 0;
   /// Returns the next control message from another rank, if one has arrived.
   virtual std::optional<ControlMessage> receive_control() = 0;
 
   /// Creates a transport for the ranks with the same color, as MPI_Comm_split. Collective and blocking. The
-  /// new ranks are numbered by key, then by old rank.
-  virtual std::unique_ptr<Transport> split(int color, int key) = 0;
+  /// new ranks are numbered by key, then by old rank. Each wait ends with TimeoutError after `timeout`,
+  /// unless that is 0 or the wait is inside MPI.
+  virtual std::unique_ptr<Transport> split(int color, int key, Seconds timeout = {}) = 0;
 
   /// The collectives of the MPI library over the same ranks. Null if the transport has none. They are valid
   /// as long as this object.
   virtual MpiCollectives* mpi_collectives() { return nullptr; }
 
-  /// Returns the ranks whose processes are known to have ended without closing their sessions.
-  virtual std::vector<Rank> ended_ranks() { return {}; }
+  /// Returns the ranks that are known to be lost, causes first: their processes have ended without closing
+  /// their sessions, or the network to them has failed.
+  virtual std::vector<Rank> lost_ranks() { return {}; }
 
-  /// Returns one of them, if there is one.
-  std::optional<Rank> ended_rank() {
-    const std::vector<Rank> all = ended_ranks();
+  /// Says in a sentence how one of them was lost.
+  virtual std::string describe_loss(Rank peer) const {
+    return "the process of " + describe(peer) + " has ended";
+  }
+
+  /// Whether a rank has left its group in order. A caller that waits for that must ask repeatedly. Only
+  /// transports that connect on first use need to tell, since a `closed` cannot come without a connection.
+  virtual bool has_left(Rank /*peer*/) { return false; }
+
+  /// Returns the first lost rank, if there is one.
+  std::optional<Rank> lost_rank() {
+    const std::vector<Rank> all = lost_ranks();
     return all.empty() ? std::nullopt : std::optional(all.front());
   }
 

@@ -23,7 +23,7 @@ constexpr std::size_t leader_bytes = 32 << 10;
 
 /// Size of a segment in bytes. With small segments, the rails start early. With large ones, the ranks of a
 /// node synchronize less often.
-constexpr std::size_t segment_bytes = 1 << 20;
+constexpr std::size_t short_link_segment_bytes = 1 << 20;
 
 /// Number of segments that the rails may be reducing while the node adds up the next one.
 constexpr std::size_t segments_ahead = 3;
@@ -40,7 +40,7 @@ class HierarchicalAllreduce final : public HierarchicalTask {
     const std::size_t size = call.element_bytes();
     std::size_t done = 0;
     if (call.count * size > leader_bytes) {
-      const std::size_t most = std::max(segment_bytes / size / slices, std::size_t{1}) * slices;
+      const std::size_t most = std::max(hierarchy.segment_bytes() / size / slices, std::size_t{1}) * slices;
       const std::size_t sliced = call.count / slices * slices;
       for (; done < sliced; done += parts_.back().count)
         parts_.push_back({done, std::min(most, sliced - done), slices > 1});
@@ -190,7 +190,9 @@ HierarchicalBackend::HierarchicalBackend(CommunicatorState& communicator)
     : detector_(communicator.detector()), topology_(communicator.topology()) {}
 
 void HierarchicalBackend::connect(std::shared_ptr<CommunicatorState> node,
-                                  std::shared_ptr<CommunicatorState> rail) {
+                                  std::shared_ptr<CommunicatorState> rail, std::size_t link_factor) {
+  // A rail divides a long segment further, and so also uses all lanes of a long link.
+  segment_bytes_ = short_link_segment_bytes * (2 * link_factor - 1);
   node_ = std::move(node);
   rail_ = std::move(rail);
   detector_.report_in(node_->node());
@@ -237,7 +239,7 @@ Seconds HierarchicalBackend::predict(const Call& call) {
   const Seconds rails = on_rail(part);
   // Nodes and rails work at the same time, so the slower of them determines the duration. Of the faster one,
   // only the first and the last segment add to it.
-  const double segments = std::max(1.0, static_cast<double>(bytes) / segment_bytes);
+  const double segments = std::max(1.0, static_cast<double>(bytes) / static_cast<double>(segment_bytes_));
   return std::max(node, rails) + std::min(node, rails) / segments;
 }
 

@@ -25,8 +25,13 @@ class HierarchicalBackend final : public Backend {
   /// `communicator` is the one of all ranks. It must outlive the object.
   explicit HierarchicalBackend(CommunicatorState& communicator);
 
-  /// Enables the backend with the communicators of this rank's node and rail.
-  void connect(std::shared_ptr<CommunicatorState> node, std::shared_ptr<CommunicatorState> rail);
+  /// Enables the backend with the communicators of this rank's node and rail. `link_factor` tells how many
+  /// times more bytes than on a short link must be in flight between the nodes.
+  void connect(std::shared_ptr<CommunicatorState> node, std::shared_ptr<CommunicatorState> rail,
+               std::size_t link_factor);
+
+  /// Size of the segments of an allreduce.
+  std::size_t segment_bytes() const { return segment_bytes_; }
 
   bool connected() const { return rail_ != nullptr; }
 
@@ -61,6 +66,7 @@ class HierarchicalBackend final : public Backend {
   const Topology& topology_;
   std::shared_ptr<CommunicatorState> node_;
   std::shared_ptr<CommunicatorState> rail_;
+  std::size_t segment_bytes_ = 0;
   /// Makes operations start one after another. Their parts are numbered when they start, and every rank must
   /// give them the same numbers.
   CallQueue queue_;

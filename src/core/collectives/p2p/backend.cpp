@@ -29,9 +29,8 @@ constexpr schedule::LinkCost default_link{
 /// into a cache.
 constexpr std::uint64_t local_segment_bytes = 4 << 20;
 constexpr std::uint32_t local_segments = 2;
-/// Segments in flight between nodes. They keep the network busy while this rank reduces; more would only wait
-/// in socket buffers.
-constexpr std::uint32_t remote_segments = 8;
+/// The rate in bytes per second that a long link is assumed to have if its measurement shows no limit.
+constexpr double fast_link_rate = 10e9 / 8;
 
 }  // namespace
 
@@ -201,7 +200,21 @@ std::uint64_t ScheduleBackend::segment_for(const schedule::Schedule& schedule, c
 std::uint32_t ScheduleBackend::in_flight(const AlgorithmChoice& choice) const {
   if (choice.in_flight != 0) return choice.in_flight;
   if (options_.segments_in_flight != 0) return options_.segments_in_flight;
-  return remote_ ? remote_segments : local_segments;
+  return remote_ ? segments_to_fill_link() : local_segments;
+}
+
+// Twice the bytes of a round trip, since a rank starts the next segment only when one has returned.
+std::uint32_t ScheduleBackend::segments_to_fill_link() const {
+  const double round_trip = 2 * remote_link_.latency_s;
+  const auto message = static_cast<double>(options_.message_bytes);
+  // The measurement is short. If it has ended within some round trips, it shows the slow start of TCP, and
+  // not the rate of the link. An emulated link has no slow start.
+  constexpr double slow_start_bytes_per_round_trip = 32 << 10;
+  const double measured = 1 / remote_link_.seconds_per_byte;
+  const bool is_lower_bound = !options_.link && measured * round_trip > slow_start_bytes_per_round_trip;
+  const double rate = is_lower_bound ? std::max(measured, fast_link_rate) : measured;
+  return static_cast<std::uint32_t>(
+      std::clamp<double>(2 * rate * round_trip / message, min_remote_segments, transport::segment_window));
 }
 
 std::shared_ptr<Plan> ScheduleBackend::plan_for(const Call& call) {

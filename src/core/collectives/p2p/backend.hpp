@@ -37,12 +37,20 @@ class ScheduleBackend final : public Backend {
  public:
   static constexpr std::string_view own_name = "p2p";
 
+  /// Segments in flight between nearby nodes. They keep the network busy while this rank reduces; more would
+  /// only wait in socket buffers.
+  static constexpr std::uint32_t min_remote_segments = 8;
+
   /// Uses the measured costs of messages, if there are any. `communicator` must outlive the object.
   explicit ScheduleBackend(CommunicatorState& communicator);
 
   /// Tells whether the ranks are on several nodes. This determines the costs of messages and the size of
   /// segments.
   void set_remote(bool remote) { remote_ = remote; }
+
+  /// The number of segments in flight that the measured latency and rate between nodes need. It is the same
+  /// on every rank.
+  std::uint32_t segments_to_fill_link() const;
 
   std::string_view name() const override { return own_name; }
 

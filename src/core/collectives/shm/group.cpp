@@ -182,6 +182,7 @@ void throw_failure(transport::ControlMessage::Kind kind, const std::string& text
     case transport::ControlMessage::Kind::timeout: throw NamedFailure<TimeoutError>(text);
     case transport::ControlMessage::Kind::peer_lost:
     case transport::ControlMessage::Kind::inquiry:
+    case transport::ControlMessage::Kind::answer:
     case transport::ControlMessage::Kind::closed: break;
   }
   throw NamedFailure<PeerLostError>(text);

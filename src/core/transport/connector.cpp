@@ -1,0 +1,167 @@
+#include "transport/connector.hpp"
+
+#include <pthread.h>
+
+#include <algorithm>
+#include <csignal>
+#include <exception>
+#include <utility>
+
+namespace tutti::transport {
+namespace {
+
+/// How long a refused call is repeated. Meanwhile the reason may become known, or the peer may call back.
+constexpr Seconds refusal_limit{2};
+/// The same for a peer that hangs up, which it also does while its own call is under way.
+constexpr Seconds hang_up_limit{10};
+/// Time after which a host that does not answer is logged.
+constexpr Seconds silence_before_warning{6};
+
+}  // namespace
+
+Connector::Connector(Roster roster, base::NetworkOptions options, base::Log log)
+    : rank_(roster.rank),
+      contacts_(std::move(roster.contacts)),
+      credentials_(std::move(roster.credentials)),
+      options_(std::move(options)),
+      log_(std::move(log)) {
+  if (roster.listener) listener_.emplace(std::move(roster.listener), credentials_, log_);
+}
+
+Connector::~Connector() {
+  {
+    const std::scoped_lock lock(mutex_);
+    stops_ = true;
+  }
+  wake();
+  if (thread_.joinable()) thread_.join();
+}
+
+void Connector::wake() const {
+  wake_.raise();
+}
+
+Connector::Client* Connector::client_for(Purpose purpose) const {
+  const auto index = static_cast<std::size_t>(purpose);
+  return index < clients_.size() ? clients_[index] : nullptr;
+}
+
+void Connector::set_client(Purpose purpose, Client* client) {
+  clients_.at(static_cast<std::size_t>(purpose)) = client;
+  for (Call& call : calls_) call.is_over = call.is_over || call.greeting.purpose == purpose;
+  // Until there is a client, callers wait in the backlog of the listener.
+  if (listener_ && !thread_.joinable()) thread_ = std::thread([this] { run(); });
+  wake();
+}
+
+Connector::Call* Connector::find(Purpose purpose, Rank peer, std::uint8_t lane) {
+  const auto found = std::ranges::find_if(calls_, [&](const Call& call) {
+    return !call.is_over && call.greeting.purpose == purpose && call.greeting.to == peer &&
+           call.greeting.lane == lane;
+  });
+  return found == calls_.end() ? nullptr : &*found;
+}
+
+void Connector::connect(Purpose purpose, Rank peer, std::uint8_t lane, Seconds delay) {
+  const Seconds begins = base::SteadyClock().now() + delay;
+  if (Call* const known = find(purpose, peer, lane))
+    known->begins = std::min(known->begins, begins);
+  else
+    calls_.push_back({.greeting = {rank_, peer, size(), purpose, lane}, .begins = begins});
+  wake();
+}
+
+void Connector::cancel(Purpose purpose, Rank peer) {
+  for (Call& call : calls_)
+    call.is_over = call.is_over || (call.greeting.purpose == purpose && call.greeting.to == peer);
+}
+
+void Connector::run() {
+  // Signals belong to the threads of the program, which may block them only later, to wait for them.
+  sigset_t all{};
+  sigfillset(&all);
+  pthread_sigmask(SIG_BLOCK, &all, nullptr);
+  for (Poller poller;; poller.wait()) {
+    const std::scoped_lock lock(mutex_);
+    if (stops_) return;
+    wake_.reset();
+    poller.watch(wake_.descriptor());
+    try {
+      take_turn(poller);
+    } catch (const std::exception& error) {  // mostly a lack of memory, which may pass
+      log_.once(base::Level::warning, "cannot serve the connections to other ranks: {}", error.what());
+      poller.wake_at(poller.now() + Seconds(0.1));
+    }
+  }
+}
+
+void Connector::take_turn(Poller& poller) {
+  for (Caller& caller : listener_->advance(poller)) admit(std::move(caller));
+  for (Call& call : calls_) advance(call, poller);
+  for (Client* const client : clients_) {
+    if (client != nullptr) client->serve(poller);
+  }
+  std::erase_if(calls_, [](const Call& call) { return call.is_over; });
+}
+
+void Connector::admit(Caller caller) {
+  const auto [peer, to, group_size, purpose, lane] = caller.greeting;
+  Client* const client = client_for(purpose);
+  const bool is_member = peer >= 0 && peer < size() && peer != rank_ && to == rank_ && group_size == size();
+  if (client == nullptr || !is_member || !client->accepts(peer, lane)) return;
+  if (Call* const own = find(purpose, peer, lane)) {
+    if (peer < rank_ && own->dial && own->dial->has_greeted()) return;
+    own->is_over = true;
+  }
+  listener_->welcome(*caller.stream);
+  client->connected(peer, lane, std::move(caller.stream), false);
+}
+
+void Connector::advance(Call& call, Poller& poller) {
+  if (call.is_over) return;
+  if (poller.now() < call.begins) return poller.wake_at(call.begins);
+  const Greeting& greeting = call.greeting;
+  Client& client = *client_for(greeting.purpose);
+  if (!call.dial) {
+    call.dial.emplace(addresses_of(greeting.to), credentials_, greeting);
+    call.last_answer = poller.now();
+  }
+  Dial& dial = *call.dial;
+  if (std::unique_ptr<Stream> stream = dial.advance(poller)) {
+    call.is_over = true;
+    return client.connected(greeting.to, greeting.lane, std::move(stream), true);
+  }
+  if (dial.failures() > 0 && dial.has_tried_all() && !std::exchange(call.is_reported, true))
+    client.is_failing(greeting.to, greeting.lane, dial.failure());
+  if (call.is_over || !has_failed(call, poller)) return;
+  call.is_over = true;
+  client.unreachable(greeting.to, greeting.lane, dial.has_greeted() ? Dial::Failure::silent : dial.failure(),
+                     dial.problem());
+}
+
+/// Returns whether a call that has not succeeded must be given up.
+bool Connector::has_failed(Call& call, Poller& poller) {
+  const Dial& dial = *call.dial;
+  const Seconds now = poller.now();
+  poller.wake_at(now + Seconds(1));
+  const bool has_failed_again = std::exchange(call.failures, dial.failures()) != dial.failures();
+  const bool is_silent = dial.failure() == Dial::Failure::silent;
+  if (dial.is_acknowledged() || (has_failed_again && !is_silent)) call.last_answer = now;
+  if (now - call.last_answer > silence_before_warning && !std::exchange(call.is_logged, true))
+    log_(base::Level::warning,
+         "rank {} ({}) does not answer a connection ({}); trying for {:g} s (TUTTI_HOST_TIMEOUT). If a "
+         "firewall is "
+         "between the hosts, open some ports and name them in TUTTI_PORTS; see also TUTTI_INTERFACE and "
+         "TUTTI_ADDRESS",
+         call.greeting.to, contact(call.greeting.to).location, dial.problem(), options_.host_timeout.count());
+  // Retransmissions come at doubling intervals, so a greeting may need twice the length of a partition.
+  if (!has_failed_again) return dial.has_greeted() && now - call.last_answer > 2 * options_.host_timeout;
+  // An attempt must have begun after the limit, so that a shorter partition is survived.
+  if (is_silent) return dial.attempt_began() - call.last_answer > options_.host_timeout;
+  if (!call.refused_since) call.refused_since = now;
+  constexpr std::size_t min_attempts = 3;
+  const Seconds limit = dial.failure() == Dial::Failure::hung_up ? hang_up_limit : refusal_limit;
+  return dial.has_tried_all() && dial.failures() >= min_attempts && now - *call.refused_since > limit;
+}
+
+}  // namespace tutti::transport

@@ -1,0 +1,309 @@
+#include "transport/handshake.hpp"
+
+#include <sys/random.h>
+
+#include <algorithm>
+#include <bit>
+#include <cerrno>
+#include <cstring>
+#include <utility>
+
+#include "base/error.hpp"
+#include "base/fork.hpp"
+
+namespace tutti::transport {
+namespace {
+
+/// Begins the greeting and the answer. The digits change with any protocol between the ranks.
+constexpr std::string_view protocol_name = "TUTTI/02";
+
+enum class Verdict : std::uint8_t { welcome, needs_secret, has_no_secret, other_encryption };
+
+/// A greeting or its answer, as it is sent.
+struct HandshakeRecord {
+  std::array<char, protocol_name.size()> protocol{};
+  std::array<char, Credentials::token_size / 2> half_token{};
+  Rank from = 0;
+  Rank to = 0;
+  Rank size = 0;
+  std::uint8_t purpose = 0;
+  std::uint8_t lane = 0;
+  std::uint8_t encrypts = 0;
+  Verdict verdict = Verdict::welcome;
+
+  /// `half` is the half of the token to send; empty for a refusal.
+  std::string encode(std::string_view half) {
+    std::ranges::copy(protocol_name, protocol.begin());
+    std::ranges::copy(half, half_token.begin());
+    return {reinterpret_cast<const char*>(this), sizeof *this};
+  }
+
+  static std::optional<HandshakeRecord> take(Stream& stream) {
+    const std::optional<std::string> bytes = stream.take(sizeof(HandshakeRecord));
+    if (!bytes) return std::nullopt;
+    HandshakeRecord record;
+    std::memcpy(&record, bytes->data(), sizeof record);
+    return record;
+  }
+
+  bool has_protocol() const { return std::ranges::equal(protocol, protocol_name); }
+
+  /// Compares in constant time, so that an attacker cannot find the token letter by letter.
+  bool has_half(std::string_view half) const {
+    int difference = 0;
+    for (std::size_t i = 0; i < half_token.size(); ++i) difference |= half_token[i] ^ half[i];
+    return difference == 0;
+  }
+};
+
+std::string_view callers_half(const Credentials& credentials) {
+  return std::string_view(credentials.token).substr(0, Credentials::token_size / 2);
+}
+
+std::string_view listeners_half(const Credentials& credentials) {
+  return std::string_view(credentials.token).substr(Credentials::token_size / 2);
+}
+
+/// Time for a TCP connection. The kernel would retry for longer, but with ever longer pauses, and so would
+/// notice late that a partition has healed.
+constexpr Seconds connect_limit{3};
+
+/// Time that a caller has for its greeting, and the number of callers that may be waiting to give theirs.
+constexpr Seconds greeting_limit{10};
+constexpr std::size_t max_unknown = 128;
+/// With that many, the oldest one makes room after this time. Members have greeted by then, or call again.
+constexpr Seconds greeting_limit_in_crowd{0.5};
+
+constexpr std::string_view same_secret_advice = "set TUTTI_SECRET_FILE to the same secret for all ranks";
+
+}  // namespace
+
+std::string make_token() {
+  std::array<unsigned char, Credentials::token_size> bytes{};
+  if (getrandom(bytes.data(), bytes.size(), 0) != static_cast<ssize_t>(bytes.size()))
+    base::fail<SystemError>("cannot get random numbers: {}", base::errno_text(errno));
+  std::string token;
+  for (const unsigned char byte : bytes) token += static_cast<char>('a' + byte % 16);
+  return token;
+}
+
+Credentials Credentials::create(const base::NetworkOptions& options) {
+  if (options.secret_file.empty()) return {.token = make_token()};
+  try {
+    return {.token = make_token(),
+            .key = base::PreSharedKey::read(options.secret_file),
+            .encrypts = options.encrypts};
+  } catch (const InvalidArgument& error) {
+    base::fail<InvalidArgument>("TUTTI_SECRET_FILE: {}", error.what());
+  }
+}
+
+Dial::Dial(std::vector<base::Address> addresses, const Credentials& credentials, const Greeting& greeting)
+    : addresses_(std::move(addresses)), credentials_(credentials), greeting_(greeting) {}
+
+bool Dial::is_acknowledged() const {
+  return step_ > Step::connect && stream_->socket().stalled_for() == Seconds(0);
+}
+
+std::unique_ptr<Stream> Dial::advance(Poller& poller) {
+  const Seconds now = poller.now();
+  if (step_ == Step::pause && now >= step_ends_) start(now);
+  if (step_ == Step::connect) await_connection(now);
+  if (step_ > Step::connect && converse(now)) return std::move(stream_);
+  // Once connected, there is no time limit: the process may be stopped or slow, which is not a failure.
+  if (step_ <= Step::connect) poller.wake_at(step_ends_);
+  if (step_ == Step::connect) poller.watch(stream_->socket().descriptor(), POLLOUT);
+  if (step_ > Step::connect) stream_->watch(poller);
+  return nullptr;
+}
+
+void Dial::start(Seconds now) {
+  attempt_began_ = now;
+  if (addresses_.empty())
+    return fail(Failure::refused,
+                "it has no address that other hosts can reach; set TUTTI_INTERFACE or TUTTI_ADDRESS there",
+                now);
+  try {
+    stream_ = std::make_unique<Stream>(base::Socket::start_connect(addresses_[failures_ % addresses_.size()],
+                                                                   failures_ / addresses_.size()));
+    step_ = Step::connect;
+    step_ends_ = now + connect_limit;
+  } catch (const SystemError& error) {  // no descriptor is left
+    fail(Failure::refused, error.what(), now);
+  } catch (const Error& error) {  // a name may begin to resolve later
+    fail(Failure::silent, error.what(), now);
+  }
+}
+
+void Dial::await_connection(Seconds now) {
+  const std::optional<int> error = stream_->socket().connect_result();
+  if (!error) {
+    if (now >= step_ends_) fail(Failure::silent, "no answer", now);
+    return;
+  }
+  // A reset can arrive before this process has seen that the connection was established.
+  if (*error == ECONNRESET || *error == EPIPE) return fail(Failure::hung_up, base::errno_text(*error), now);
+  if (*error != 0)
+    return fail(*error == ECONNREFUSED ? Failure::refused : Failure::silent, base::errno_text(*error), now);
+  step_ = Step::tls;
+  if (!credentials_.key) return;
+  stream_->start_tls(base::Tls::Role::client, *credentials_.key);
+  is_plain_answer_ = true;  // until the TLS handshake is complete
+  step_ = Step::first_byte;
+}
+
+/// Makes the steps after the TCP connection. Returns true when the listener has accepted the greeting.
+bool Dial::converse(Seconds now) {
+  Stream& stream = *stream_;
+  stream.flush();
+  // A listener without a secret refuses in the clear.
+  if (const auto first = step_ == Step::first_byte ? stream.peek() : std::nullopt) {
+    step_ = *first == protocol_name.front() ? Step::answer : Step::tls;
+    if (step_ == Step::answer) stream.stop_tls();
+  }
+  if (step_ == Step::tls && stream.handshake()) {
+    HandshakeRecord record{.from = greeting_.from,
+                           .to = greeting_.to,
+                           .size = greeting_.size,
+                           .purpose = static_cast<std::uint8_t>(greeting_.purpose),
+                           .lane = greeting_.lane,
+                           .encrypts = credentials_.encrypts};
+    stream.send(record.encode(callers_half(credentials_)));
+    step_ = Step::answer;
+    is_plain_answer_ = false;
+  }
+  const auto answer = step_ == Step::answer ? HandshakeRecord::take(stream) : std::nullopt;
+  const auto refuse = [&](Failure failure, std::string_view reason) {
+    fail(failure, reason, now);
+    return false;
+  };
+  if (stream.end() == Stream::End::other_key)
+    return refuse(Failure::credentials, fmt::format("it has another secret; {}", same_secret_advice));
+  if (!answer)
+    return stream.end() != Stream::End::none && refuse(Failure::hung_up, "it has closed the connection");
+  if (!answer->has_protocol())
+    return refuse(Failure::hung_up, "it is another program, or another version of tutti");
+  if (answer->verdict == Verdict::needs_secret)
+    return refuse(Failure::credentials, fmt::format("it requires a secret; {}", same_secret_advice));
+  if (answer->verdict == Verdict::other_encryption)
+    return refuse(Failure::credentials, "it has another value of TUTTI_ENCRYPT; set the same for all ranks");
+  // An answer that has bypassed TLS proves nothing, whatever it says.
+  if (answer->verdict == Verdict::has_no_secret || is_plain_answer_)
+    return refuse(Failure::credentials,
+                  fmt::format("it has no secret, but this rank has; {}", same_secret_advice));
+  if (answer->verdict != Verdict::welcome || !answer->has_half(listeners_half(credentials_)))
+    return refuse(Failure::hung_up, "it belongs to another group");
+  if (!credentials_.encrypts) stream.stop_tls();
+  return true;
+}
+
+void Dial::fail(Failure failure, std::string_view reason, Seconds now) {
+  problem_ = addresses_.empty()
+                 ? std::string(reason)
+                 : fmt::format("{}: {}", addresses_[failures_ % addresses_.size()].text(), reason);
+  failure_ = failure;
+  stream_.reset();
+  step_ = Step::pause;
+  ++failures_;
+  // The pause grows with the time so far, so that it adds little to a short wait, and a long one is calm.
+  step_ends_ = now + std::min(Seconds(0.002) * static_cast<double>(failures_), Seconds(0.25));
+}
+
+Listener::Listener(base::Socket socket, const Credentials& credentials, base::Log log)
+    : socket_(std::move(socket)),
+      closed_in_children_(base::close_in_forked_children(socket_.descriptor())),
+      credentials_(credentials),
+      log_(std::move(log)) {}
+
+std::vector<Caller> Listener::advance(Poller& poller) {
+  std::vector<Caller> callers;
+  accept(poller);
+  std::erase_if(unknown_, [&](Unknown& unknown) {
+    // It is read before it is judged late: this process may have been the one that was stopped.
+    const bool is_late = poller.now() >= unknown.since + greeting_limit;
+    if ((is_late || !poller.is_quiet(unknown.stream->socket().descriptor())) && examine(unknown, callers))
+      return true;
+    if (is_late) refuse(unknown, "it has not introduced itself in time");
+    return is_late;
+  });
+  for (const Unknown& unknown : unknown_) unknown.stream->watch(poller);
+  if (!unknown_.empty()) poller.wake_at(unknown_.front().since + greeting_limit);
+  if (unknown_.size() >= max_unknown) paused_until_ = unknown_.front().since + greeting_limit_in_crowd;
+  if (poller.now() < paused_until_ && (unknown_.size() >= max_unknown || lacks_descriptors_))
+    poller.wake_at(paused_until_);
+  else
+    poller.watch(socket_.descriptor());
+  return callers;
+}
+
+void Listener::accept(Poller& poller) {
+  const Seconds now = poller.now();
+  lacks_descriptors_ = false;
+  if (poller.is_quiet(socket_.descriptor())) return;
+  try {
+    while (unknown_.size() < max_unknown || now >= unknown_.front().since + greeting_limit_in_crowd) {
+      base::Socket accepted = socket_.try_accept();
+      if (!accepted) return;
+      if (unknown_.size() >= max_unknown) {
+        refuse(unknown_.front(), "it has not introduced itself in time");
+        unknown_.pop_front();
+      }
+      unknown_.push_back({.stream = std::make_unique<Stream>(std::move(accepted)), .since = now});
+    }
+  } catch (const SystemError& error) {
+    log_.once(base::Level::warning, "{}; raise the hard limit of open files (ulimit -Hn)", error.what());
+    lacks_descriptors_ = true;
+    paused_until_ = now + Seconds(0.1);
+  }
+}
+
+bool Listener::examine(Unknown& unknown, std::vector<Caller>& callers) {
+  Stream& stream = *unknown.stream;
+  const auto refuse_with = [&](Verdict verdict, std::string_view reason) {
+    stream.send(HandshakeRecord{.verdict = verdict}.encode({}));
+    refuse(unknown, reason);
+    return true;
+  };
+  if (!unknown.has_spoken) {
+    const std::optional<char> first = stream.peek();
+    // A connection without any data has only tested whether this host answers.
+    if (!first) return stream.end() != Stream::End::none;
+    unknown.has_spoken = true;
+    unknown.uses_tls = *first == base::tls_first_byte;
+    if (unknown.uses_tls && !credentials_.key)
+      return refuse_with(Verdict::has_no_secret, "it uses TLS, but this group has no TUTTI_SECRET_FILE");
+    if (unknown.uses_tls) stream.start_tls(base::Tls::Role::server, *credentials_.key);
+  }
+  stream.flush();
+  const auto record = stream.handshake() ? HandshakeRecord::take(stream) : std::nullopt;
+  if (!record) {
+    if (stream.end() == Stream::End::other_key) refuse(unknown, "it has another secret");
+    if (stream.end() == Stream::End::corrupt) refuse(unknown, "it has not proved that it has the secret");
+    return stream.end() != Stream::End::none;
+  }
+  if (credentials_.key && !unknown.uses_tls)
+    return refuse_with(Verdict::needs_secret, "it does not have the secret");
+  if (!record->has_protocol() || !record->has_half(callers_half(credentials_))) {
+    refuse(unknown, "it does not belong to this group");
+    return true;
+  }
+  if ((record->encrypts != 0) != credentials_.encrypts)
+    return refuse_with(Verdict::other_encryption, "it has another value of TUTTI_ENCRYPT");
+  callers.push_back(
+      {{record->from, record->to, record->size, static_cast<Purpose>(record->purpose), record->lane},
+       std::move(unknown.stream)});
+  return true;
+}
+
+void Listener::welcome(Stream& stream) const {
+  stream.send(HandshakeRecord{}.encode(listeners_half(credentials_)));
+  if (!credentials_.encrypts) stream.stop_tls();
+}
+
+void Listener::refuse(Unknown& unknown, std::string_view reason) {
+  if (!std::has_single_bit(++refusals_)) return;
+  log_(base::Level::warning, "refused a connection from {}: {}{}", unknown.stream->socket().peer(), reason,
+       refusals_ == 1 ? "" : fmt::format(" ({} connections were refused so far)", refusals_));
+}
+
+}  // namespace tutti::transport

@@ -1,0 +1,158 @@
+#pragma once
+
+#include <array>
+#include <cstddef>
+#include <cstdint>
+#include <list>
+#include <memory>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "base/log.hpp"
+#include "base/options.hpp"
+#include "base/socket.hpp"
+#include "base/tls.hpp"
+#include "transport/poller.hpp"
+#include "transport/stream.hpp"
+#include "tutti/types.hpp"
+
+/// Opens connections between the processes of a group, and keeps all others out.
+///
+/// 1. With a secret file, both ends first make a TLS handshake.
+/// 2. The caller sends a Greeting, with the first half of the group's token.
+/// 3. The listener answers with the second half. So the caller sends nothing to a process of another group
+///    that happens to have the address, as the same one can belong to different hosts in a container network.
+/// 4. With TUTTI_ENCRYPT=off, both continue without TLS.
+///
+/// Nothing here blocks, so a stranger who stalls in the middle delays nobody.
+namespace tutti::transport {
+
+/// What the processes of a group have in common, and strangers lack.
+struct Credentials {
+  static constexpr std::size_t token_size = 64;
+
+  std::string token;                           ///< `token_size` letters
+  std::optional<base::PreSharedKey> key = {};  ///< from TUTTI_SECRET_FILE
+  bool encrypts = false;                       ///< whether TLS continues after the handshake
+
+  /// Returns credentials with a token of 256 random bits. Reads the secret file. Throws InvalidArgument.
+  static Credentials create(const base::NetworkOptions& options);
+};
+
+/// Returns `Credentials::token_size` random letters. Throws SystemError.
+std::string make_token();
+
+/// What a connection is for.
+enum class Purpose : std::uint8_t { meeting, watch, messages };
+
+/// Tells the listener who calls, and why.
+struct Greeting {
+  Rank from = 0;
+  Rank to = 0;
+  Rank size = 0;  ///< number of ranks in the group of the caller
+  Purpose purpose = Purpose::meeting;
+  std::uint8_t lane = 0;  ///< tells several connections with the same purpose apart
+};
+
+/// Connects to one process, and tries again after each failure until it is destroyed.
+class Dial {
+ public:
+  /// Why the last attempt has failed.
+  enum class Failure : std::uint8_t {
+    none,
+    silent,       ///< no answer, no route, or no such name
+    refused,      ///< the host answers, but nothing listens on the port
+    hung_up,      ///< something listens, but has closed the connection
+    credentials,  ///< the listener has another secret, version or setting
+  };
+
+  /// The addresses are tried in turn. `credentials` must outlive this object.
+  Dial(std::vector<base::Address> addresses, const Credentials& credentials, const Greeting& greeting);
+
+  /// Returns the connection once the listener has accepted it.
+  std::unique_ptr<Stream> advance(Poller& poller);
+
+  /// Whether the listener may have the greeting already, and may have accepted it.
+  bool has_greeted() const { return step_ == Step::answer; }
+
+  /// Whether the host has acknowledged everything so far, although its process has not answered.
+  bool is_acknowledged() const;
+
+  /// Number of attempts that have failed.
+  std::size_t failures() const { return failures_; }
+
+  /// Whether each address has failed.
+  bool has_tried_all() const { return failures_ >= addresses_.size(); }
+
+  /// When the last attempt began.
+  Seconds attempt_began() const { return attempt_began_; }
+
+  Failure failure() const { return failure_; }
+
+  /// Describes the last failure, with its address. Empty if there was none.
+  const std::string& problem() const { return problem_; }
+
+ private:
+  enum class Step : std::uint8_t { pause, connect, first_byte, tls, answer };
+
+  void start(Seconds now);
+  void await_connection(Seconds now);
+  bool converse(Seconds now);
+  void fail(Failure failure, std::string_view reason, Seconds now);
+
+  std::vector<base::Address> addresses_;
+  const Credentials& credentials_;
+  Greeting greeting_;
+  Step step_ = Step::pause;
+  Seconds attempt_began_{0};
+  Seconds step_ends_{0};  ///< for `pause` and `connect`
+  std::unique_ptr<Stream> stream_;
+  bool is_plain_answer_ = false;  ///< whether TLS is required, but does not protect the answer
+  std::size_t failures_ = 0;
+  Failure failure_ = Failure::none;
+  std::string problem_;
+};
+
+/// A caller that has shown the credentials. Call Listener::welcome(), or destroy it to hang up.
+struct Caller {
+  Greeting greeting;
+  std::unique_ptr<Stream> stream;
+};
+
+/// Accepts the connections of a group. Callers without its credentials are logged, less and less often. They
+/// can hold only a few descriptors, and only for some seconds.
+class Listener {
+ public:
+  /// `socket` listens already. `credentials` must outlive this object.
+  Listener(base::Socket socket, const Credentials& credentials, base::Log log);
+
+  /// Returns the callers whose greetings have arrived.
+  std::vector<Caller> advance(Poller& poller);
+  /// Tells a caller that its connection is accepted.
+  void welcome(Stream& stream) const;
+
+ private:
+  struct Unknown {
+    std::unique_ptr<Stream> stream;
+    Seconds since;
+    bool has_spoken = false;
+    bool uses_tls = false;
+  };
+
+  void accept(Poller& poller);
+  /// Returns whether nothing more is to be read from this connection.
+  bool examine(Unknown& unknown, std::vector<Caller>& callers);
+  void refuse(Unknown& unknown, std::string_view reason);
+
+  base::Socket socket_;
+  std::shared_ptr<void> closed_in_children_;
+  const Credentials& credentials_;
+  base::Log log_;
+  std::list<Unknown> unknown_;  ///< oldest first
+  bool lacks_descriptors_ = false;
+  Seconds paused_until_{0};  ///< no connection is accepted before, if there is no room for it
+  std::uint64_t refusals_ = 0;
+};
+
+}  // namespace tutti::transport

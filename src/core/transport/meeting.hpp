@@ -1,0 +1,60 @@
+#pragma once
+
+#include <vector>
+
+#include "base/clock.hpp"
+#include "base/log.hpp"
+#include "base/options.hpp"
+#include "base/socket.hpp"
+#include "transport/addresses.hpp"
+#include "transport/handshake.hpp"
+#include "tutti/join.hpp"
+
+/// Forms a group without MPI: all ranks call rank 0, which tells each of them the addresses of all.
+///
+/// 1. Rank 0 listens at the meeting point. That is MASTER_ADDR and MASTER_PORT, or a port of its own, which
+/// it
+///    publishes as the only key in a store. A key of an earlier attempt leads to a process that is gone or
+///    has another token, so ranks read the key again until they are let in.
+/// 2. Each rank sends its Contact, with the address from which it has reached rank 0. Ranks on the host of
+///    rank 0 have reached it by loopback, so they wait until it tells them where to listen: on the address at
+///    which other hosts have reached it, or on loopback if there are none.
+/// 3. A rank counts as present while its connection is open. One that ends and comes again replaces itself.
+///    Meanwhile rank 0 tells the others who is missing.
+/// 4. Rank 0 sends all contacts and a new token, and closes the meeting point.
+///
+/// So a start takes a few messages for each rank, and nothing is left that a stranger could join or read.
+namespace tutti::transport {
+
+/// A group of processes that know each other, as one of them sees it.
+struct Roster {
+  Rank rank = 0;
+  std::vector<Contact> contacts;  ///< one for each rank
+  Credentials credentials = {};
+  base::Socket listener = {};  ///< at the address of contacts[rank]; none in a group of one
+};
+
+/// A rank that is about to meet the others.
+struct Participant {
+  Rank rank = 0;
+  Rank size = 1;
+  Seconds timeout{300};  ///< for the whole meeting
+  base::NetworkOptions options = {};
+  base::Log log;
+  /// Whether all ranks are known to be on this host. Then not even the meeting point is open to others.
+  bool is_single_host = false;
+};
+
+/// Meets the others through a store, of which only `put` and `get` are used. `common_host` is described in
+/// JoinOptions. Collective.
+///
+/// Throws TimeoutError that names the missing ranks, InvalidArgument if rank 0 refuses this process or an
+/// option is wrong, and SystemError.
+Roster meet_through_store(const Participant& participant, const Rendezvous& store,
+                          const std::string& common_host);
+
+/// Meets the others at an address of the host of rank 0. `token` is a secret that the launcher has given to
+/// all ranks; empty if it has none. Collective. Throws as meet_through_store().
+Roster meet_at(const Participant& participant, const base::Address& address, const std::string& token);
+
+}  // namespace tutti::transport

@@ -1,0 +1,211 @@
+#include "transport/stream.hpp"
+
+#include <sys/socket.h>
+#include <sys/uio.h>
+
+#include <algorithm>
+#include <array>
+#include <cerrno>
+#include <cstring>
+#include <utility>
+
+#include "base/fork.hpp"
+
+namespace tutti::transport {
+namespace {
+
+/// Bytes that are encrypted or decrypted at a time: few enough to stay in the cache until they are copied.
+constexpr std::size_t tls_batch_bytes = 64 << 10;
+
+/// `error` is an errno, or 0 for the end of the input. EPIPE means that the other end has closed in order.
+Stream::End end_after(int error) {
+  if (error == 0 || error == EPIPE) return Stream::End::closed;
+  return error == ECONNRESET || error == ECONNREFUSED || error == ECONNABORTED ? Stream::End::reset
+                                                                               : Stream::End::timed_out;
+}
+
+}  // namespace
+
+Stream::Stream(base::Socket socket)
+    : socket_(std::move(socket)), closed_in_children_(base::close_in_forked_children(socket_.descriptor())) {}
+
+std::size_t Stream::receive(std::span<std::byte> bytes, int flags) {
+  if (end_ != End::none || bytes.empty()) return 0;
+  const ssize_t count = recv(socket_.descriptor(), bytes.data(), bytes.size(), MSG_DONTWAIT | flags);
+  if (count > 0) return static_cast<std::size_t>(count);
+  // The kernel reports an error only once. If a write has received it, this read sees an orderly end.
+  if (count == 0) end_ = end_after(write_error_);
+  if (count < 0 && errno != EAGAIN && errno != EINTR) end_ = end_after(errno);
+  return 0;
+}
+
+std::size_t Stream::transmit(std::span<const std::byte> first, std::span<const std::byte> second) {
+  std::array<iovec, 2> parts{iovec{const_cast<std::byte*>(first.data()), first.size()},
+                             iovec{const_cast<std::byte*>(second.data()), second.size()}};
+  msghdr request{};
+  request.msg_iov = parts.data();
+  request.msg_iovlen = parts.size();
+  while (write_error_ == 0) {
+    const ssize_t count = sendmsg(socket_.descriptor(), &request, MSG_NOSIGNAL | MSG_DONTWAIT);
+    if (count >= 0) {
+      written_ += static_cast<std::uint64_t>(count);
+      return static_cast<std::size_t>(count);
+    }
+    if (errno == EAGAIN || errno == ENOBUFS || errno == ENOMEM) break;
+    if (errno != EINTR) write_error_ = errno;
+  }
+  return 0;
+}
+
+/// Makes a call of `tls_`. If that fails, sends the alert, ends the connection and returns 0 or false.
+template <class Call>
+auto Stream::with_tls(const Call& call) -> decltype(call()) {
+  if (end_ == End::corrupt || end_ == End::other_key) return {};
+  try {
+    return call();
+  } catch (const base::TlsError& error) {
+    collect_encrypted();
+    end_ = error.cause == base::TlsError::Cause::other_key ? End::other_key : End::corrupt;
+    may_decrypt_ = false;
+    return {};
+  }
+}
+
+/// Passes input from the socket to `tls_`. Returns false if there is none.
+bool Stream::receive_encrypted() {
+  std::array<std::byte, tls_batch_bytes> batch;  // NOLINT(cppcoreguidelines-pro-type-member-init)
+  const std::size_t count = receive(batch);
+  tls_->add_input(std::span(batch).first(count));
+  return count > 0;
+}
+
+/// Passes the output of `tls_` to the socket, and keeps what does not fit.
+void Stream::collect_encrypted() {
+  std::array<std::byte, tls_batch_bytes + 1024> batch;  // NOLINT(cppcoreguidelines-pro-type-member-init)
+  while (const std::size_t count = tls_->take_output(batch)) {
+    const auto bytes = std::span(batch).first(count);
+    const auto rest = bytes.subspan(has_output() ? 0 : transmit(bytes));
+    output_.insert(output_.end(), rest.begin(), rest.end());
+  }
+}
+
+void Stream::start_tls(base::Tls::Role role, const base::PreSharedKey& key) {
+  tls_ = std::make_unique<base::Tls>(role, key, "tutti group");
+  // A client speaks first. Nothing is read yet, so that the owner can still peek at the answer.
+  tls_->handshake();
+  collect_encrypted();
+}
+
+bool Stream::handshake() {
+  return !tls_ || with_tls([this] {
+    while (true) {
+      const bool is_complete = tls_->handshake();
+      collect_encrypted();
+      if (is_complete) return true;
+      if (!receive_encrypted()) return false;
+    }
+  });
+}
+
+void Stream::stop_tls() {
+  if (!tls_) return;
+  unread_.resize(tls_batch_bytes);
+  unread_.resize(tls_->take_input(unread_));
+  unread_.shrink_to_fit();
+  tls_.reset();
+  may_decrypt_ = false;
+}
+
+std::optional<char> Stream::peek() {
+  std::byte next{};
+  return receive({&next, 1}, MSG_PEEK) == 1 ? std::optional(static_cast<char>(next)) : std::nullopt;
+}
+
+std::size_t Stream::read(std::span<std::byte> bytes) {
+  if (end_ != End::none || bytes.empty()) return 0;
+  if (!unread_.empty()) {
+    const std::size_t count = std::min(bytes.size(), unread_.size());
+    std::copy_n(unread_.begin(), count, bytes.begin());
+    unread_.erase(unread_.begin(), unread_.begin() + static_cast<std::ptrdiff_t>(count));
+    return count;
+  }
+  if (!tls_) return receive(bytes);
+  return with_tls([&] {
+    std::size_t count = 0;
+    while ((count = tls_->read(bytes)) == 0 && receive_encrypted()) {
+    }
+    may_decrypt_ = count > 0 && tls_->has_input();
+    return count;
+  });
+}
+
+std::optional<std::string> Stream::take(std::size_t size) {
+  // The string grows as bytes arrive, so that a false size takes no memory.
+  std::array<char, 4096> chunk{};
+  while (taken_.size() < size) {
+    const auto wanted = std::span(chunk).first(std::min(chunk.size(), size - taken_.size()));
+    const std::size_t count = read(std::as_writable_bytes(wanted));
+    if (count == 0) return std::nullopt;
+    taken_.append(chunk.data(), count);
+  }
+  return std::exchange(taken_, {});
+}
+
+std::optional<std::string> Stream::take_frame(std::size_t max_size) {
+  if (!frame_size_) {
+    const std::optional<std::string> length = take(sizeof(std::uint32_t));
+    if (!length) return std::nullopt;
+    std::memcpy(&frame_size_.emplace(), length->data(), length->size());
+  }
+  if (*frame_size_ > max_size) reject();
+  std::optional<std::string> frame = end_ == End::none ? take(*frame_size_) : std::nullopt;
+  if (frame) frame_size_.reset();
+  return frame;
+}
+
+std::size_t Stream::write(std::span<const std::byte> first, std::span<const std::byte> second) {
+  if (!flush()) return 0;
+  if (!tls_) return transmit(first, second);
+  return with_tls([&] {
+    const auto part = second.first(std::min(second.size(), tls_batch_bytes));
+    tls_->write(first);
+    tls_->write(part);
+    collect_encrypted();
+    return first.size() + part.size();
+  });
+}
+
+void Stream::send(std::string_view bytes) {
+  const auto all = std::as_bytes(std::span(bytes));
+  if (tls_) {
+    with_tls([&] {
+      tls_->write(all);
+      collect_encrypted();
+      return true;
+    });
+    return;
+  }
+  const auto rest = all.subspan(flush() ? transmit(all) : 0);
+  output_.insert(output_.end(), rest.begin(), rest.end());
+}
+
+void Stream::send_frame(std::string_view frame) {
+  const auto size = static_cast<std::uint32_t>(frame.size());
+  send(std::string(reinterpret_cast<const char*>(&size), sizeof size).append(frame));
+}
+
+bool Stream::flush() {
+  if (!has_output()) return true;
+  output_sent_ += transmit(std::span(output_).subspan(output_sent_));
+  if (has_output()) return false;
+  output_.clear();
+  output_sent_ = 0;
+  return true;
+}
+
+void Stream::watch(Poller& poller) const {
+  poller.watch(socket_.descriptor(), static_cast<short>(has_output() ? POLLIN | POLLOUT : POLLIN));
+  if (has_input()) poller.wake_at(poller.now());
+}
+
+}  // namespace tutti::transport

@@ -1,0 +1,180 @@
+"""Hosts for tests: network namespaces h1, h2, … with their own names, /etc/hosts and /dev/shm. It needs root.
+
+Host I has the address 10.94.K.I on its interface netK. These addresses exist only inside the namespaces.
+"""
+import itertools
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+MASTER = "10.94.0.1"
+_names = (f"tutti-{os.getpid()}-{number}" for number in itertools.count())
+
+
+def is_available():
+    """Whether this process can create hosts."""
+    has_programs = all(shutil.which(program) for program in ("ip", "nft", "unshare"))
+    return has_programs and subprocess.run(["unshare", "--net", "--uts", "--mount", "true"], capture_output=True).returncode == 0
+
+
+def wait_until(condition, what, seconds=60):
+    """Returns the first true result of `condition`. `what` is a function that explains a failure."""
+    deadline = time.monotonic() + seconds
+    while not (result := condition()):
+        assert time.monotonic() < deadline, f"not within {seconds} s: {what()}"
+        time.sleep(0.02)
+    return result
+
+
+class Process:
+    """A program whose standard output and error are in one file."""
+
+    def __init__(self, words, folder, environment):
+        self._log = tempfile.NamedTemporaryFile(dir=folder, suffix=".log", delete=False)
+        self._popen = subprocess.Popen(words, cwd=folder, env=environment, stdin=subprocess.DEVNULL, stdout=self._log, stderr=self._log)
+        self._log.close()
+        self.pid = self._popen.pid
+
+    @property
+    def output(self):
+        return Path(self._log.name).read_text(errors="replace")
+
+    @property
+    def is_running(self):
+        return self._popen.poll() is None
+
+    def wait_for(self, text, seconds=60):
+        wait_until(lambda: text in self.output or not self.is_running, lambda: self.output, seconds)
+        assert text in self.output, self.output
+
+    def status(self, seconds=60):
+        wait_until(lambda: not self.is_running, lambda: f"it is still running: {self.output}", seconds)
+        return self._popen.returncode
+
+    def signal(self, number):
+        self._popen.send_signal(number)
+
+
+class Hosts:
+    """Some hosts on the network net0. Use it in a `with` statement, which ends their processes."""
+
+    def __init__(self, count):
+        self.count = count
+        self.numbers = range(1, count + 1)
+        self.folder = Path(tempfile.mkdtemp())
+        self._prefix = next(_names)
+        self._processes = []
+
+    def __enter__(self):
+        (self.folder / "nsswitch").write_text("passwd: files\ngroup: files\nhosts: files\n")
+        self._script("agent", 'while [ "${1#-}" != "$1" ]; do shift; done\nhost=$1; shift\nexec "$(dirname "$0")/on" "$host" sh -c "$*"')
+        self._script("on", f"""host=$1; shift; mkdir -p {self.folder}/$host
+exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.folder}/$host sh -c 'hostname $0
+  mount --bind {self.folder}/hosts-$0 /etc/hosts; mount --bind {self.folder}/nsswitch /etc/nsswitch.conf
+  mount -t tmpfs tmpfs /dev/shm; exec "$@"' $host "$@" """)
+        self._ip(None, [f"netns add {self.namespace(name)}" for name in ("switch", *self.numbers)])
+        for host in self.numbers:
+            self.set_names(host, {f"h{other}": f"10.94.0.{other}" for other in self.numbers})
+        self.add_network(0)
+        return self
+
+    def __exit__(self, *_):
+        for process in self._processes:
+            process.signal(signal.SIGKILL)
+        for name in ("switch", *self.numbers):
+            for pid in subprocess.run(["ip", "netns", "pids", self.namespace(name)], capture_output=True).stdout.split():
+                subprocess.run(["kill", "-KILL", pid], capture_output=True)
+        for process in self._processes:
+            process.status()
+        self._ip(None, [f"netns del {self.namespace(name)}" for name in ("switch", *self.numbers)])
+        shutil.rmtree(self.folder)
+
+    def _script(self, name, body):
+        (self.folder / name).write_text(f"#!/bin/sh\n{body}\n")
+        (self.folder / name).chmod(0o755)
+
+    def _ip(self, host, commands):
+        where = [] if host is None else ["-n", self.namespace(host)]
+        subprocess.run(["ip", *where, "-batch", "-"], input="\n".join(commands), text=True, check=True)
+
+    def namespace(self, host):
+        return f"{self._prefix}-{host if host == 'switch' else f'h{host}'}"
+
+    def set_names(self, host, addresses):
+        lines = ["127.0.0.1 localhost", *(f"{address} {name}" for name, address in addresses.items())]
+        (self.folder / f"hosts-h{host}").write_text("\n".join(lines) + "\n")
+
+    def add_network(self, k):
+        """Connects all hosts by one more switch. With fixed neighbors, one that is cut off causes no error, as behind a router."""
+        def mac(host):
+            return f"02:00:00:00:{k:02x}:{host:02x}"
+
+        switch = [f"link add bridge{k} up type bridge"]
+        for host in self.numbers:
+            switch += [f"link add port{k}-{host} type veth peer name net{k} address {mac(host)} netns {self.namespace(host)}",
+                       f"link set port{k}-{host} master bridge{k} up"]
+        self._ip("switch", switch)
+        for host in self.numbers:
+            neighbors = [f"neighbor add 10.94.{k}.{other} lladdr {mac(other)} dev net{k}" for other in self.numbers if other != host]
+            self._ip(host, ["link set lo up", f"address add 10.94.{k}.{host}/24 dev net{k}", f"link set net{k} up", *neighbors])
+
+    def add_long_link(self, round_trip, loss=0.0, rate=0, mtu=1500):
+        """Connects hosts 1 and 2 by the interfaces far1 and far2, with the addresses 10.94.9.I. `rate` is in bit/s."""
+        program = Path(__file__).with_name("delay_line.py")
+        self.start("switch", sys.executable, program, round_trip / 2, loss).wait_for("ready")
+        for host in (1, 2):
+            self._ip("switch", [f"link set far{host} netns {self.namespace(host)}"])
+            self._ip(host, [f"address add 10.94.9.{host}/24 dev far{host}", f"link set far{host} mtu {mtu} txqueuelen 10000 up"])
+            if rate:
+                self.run(host, f"tc qdisc add dev far{host} root tbf rate {rate}bit burst 128kb latency 50ms")
+
+    def cut_off(self, host):
+        self._ip("switch", [f"link set port0-{host} nomaster"])
+
+    def reconnect(self, host):
+        self._ip("switch", [f"link set port0-{host} master bridge0"])
+
+    def filter_input(self, host, rules):
+        self.run(host, ["nft", f"table inet firewall {{ chain in {{ type filter hook input priority 0; iif lo accept; {rules}; }}; }}"])
+
+    def sent_bytes(self, host, interface):
+        return int(self.run(host, f"cat /sys/class/net/{interface}/statistics/tx_bytes"))
+
+    def tcp_counter(self, host, name):
+        names, values = (line.split() for line in self.run(host, "grep TcpExt /proc/net/netstat").splitlines())
+        return int(values[names.index(name)])
+
+    def run(self, host, command):
+        """Runs a command in the network of a host, and returns its output."""
+        words = shlex.split(command) if isinstance(command, str) else command
+        return subprocess.check_output(["ip", "netns", "exec", self.namespace(host), *words], text=True)
+
+    def start(self, host, *words, **variables):
+        enter = ["ip", "netns", "exec", self.namespace(host)] if host == "switch" else [self.folder / "on", f"h{host}"]
+        environment = {**os.environ, "TUTTI_TUNING_FILE": "off", **{name: str(value) for name, value in variables.items()}}
+        self._processes.append(Process([str(word) for word in (*enter, *words)], self.folder, environment))
+        return self._processes[-1]
+
+    def start_rank(self, rank, *words, host=None, **variables):
+        """Starts a rank without MPI, by default on host rank + 1."""
+        job = {"RANK": rank, "WORLD_SIZE": self.count, "MASTER_ADDR": MASTER, "MASTER_PORT": 29500}
+        return self.start(host or rank + 1, *words, **{**job, **variables})
+
+    def start_ranks(self, *words, places=None, **variables):
+        """Starts a rank on each host, or on each of `places`."""
+        places = places or self.numbers
+        return [self.start_rank(rank, *words, host=host, WORLD_SIZE=len(places), **variables) for rank, host in enumerate(places)]
+
+    def start_mpirun(self, *words, network="net0", **variables):
+        """Starts Open MPI with a rank on each host. It sends messages over `network`."""
+        exports = [word for name in ("TUTTI_TUNING_FILE", *variables) for word in ("-x", name)]
+        return self.start(1, "mpirun.openmpi", "--allow-run-as-root", "--host", ",".join(f"h{host}" for host in self.numbers),
+                          "--bind-to", "none", "--mca", "plm", "rsh", "--mca", "plm_rsh_agent", self.folder / "agent",
+                          "--mca", "btl", "tcp,self", "--mca", "btl_tcp_if_include", network, "--mca", "oob_tcp_if_include", "net0",
+                          "--mca", "mpi_yield_when_idle", "1", *exports, *words, **variables)

@@ -1,0 +1,397 @@
+"""Tests jobs on networks as clusters have them: how they start, what they survive, and who cannot get in.
+
+Environment: TESTED_PROGRAM is `tutti`. The tests whose names begin with test_long run as a test with the label `long`.
+"""
+import math
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections import Counter
+
+import pytest
+from network import MASTER, Hosts, is_available, wait_until
+
+TUTTI = os.environ["TESTED_PROGRAM"]
+SHORT_RUN = (TUTTI, "train", "--model", "16", "--steps", "5", "--output-dir", "")
+HEAVY_RUN = (TUTTI, "train", "--model", "512,512", "--steps", "10", "--output-dir", "")  # a rank sends 12 MB
+ENDLESS_RUN = (TUTTI, "train", "--model", "16", "--stragglers", "20ms", "--eval-interval", "0", "--steps", "1000000", "--output-dir", "")
+
+needs_hosts = pytest.mark.skipif(not is_available(), reason="hosts need root, iproute2 and nftables")
+needs_tls = pytest.mark.skipif("no OpenSSL" in subprocess.check_output([TUTTI, "info"], text=True), reason="this build has no OpenSSL")
+
+
+def require_completed(processes):
+    for process in processes:
+        assert process.status() == 0, process.output
+    assert "bit-identical" in processes[0].output
+    assert not [process.output for process in processes if "error" in process.output]
+
+
+def require_errors(processes, pattern, seconds=60):
+    for process in processes:
+        assert process.status(seconds) == 1, process.output
+        assert re.search(f"error.*{pattern}", process.output, re.S), process.output
+
+
+def write_secret(hosts, name="secret"):
+    (hosts.folder / name).write_bytes(os.urandom(32))
+    return hosts.folder / name
+
+
+def run_alone(*words, **variables):
+    return subprocess.run([TUTTI, *words], env={**os.environ, **variables}, capture_output=True, text=True, timeout=60)
+
+
+# The start
+
+
+@needs_hosts
+def test_hosts_know_their_own_names_only_as_loopback_addresses():
+    with Hosts(2) as hosts:
+        hosts.set_names(1, {"h1": "127.0.1.1", "h2": "10.94.0.2"})
+        hosts.set_names(2, {"h1": "10.94.0.1", "h2": "127.0.1.1"})
+        require_completed(hosts.start_ranks(*SHORT_RUN, places=[1, 2, 1, 2], MASTER_ADDR="h1"))
+        mpirun = hosts.start_mpirun(*SHORT_RUN)
+        require_completed([mpirun])
+        assert "warning" not in mpirun.output
+
+
+@needs_hosts
+def test_a_rank_waits_for_a_name_that_resolves_late_and_says_so():
+    with Hosts(3) as hosts:
+        early = hosts.start_rank(1, *SHORT_RUN, MASTER_ADDR="first")
+        first = hosts.start_rank(0, *SHORT_RUN, MASTER_ADDR="first")
+        stopped = hosts.start_rank(2, *SHORT_RUN)
+        early.wait_for("cannot find the host 'first'")
+        first.wait_for("for rank 1 to join")
+        stopped.wait_for("for rank 1 to join")
+        stopped.signal(signal.SIGTERM)
+        assert stopped.status(10) == -signal.SIGTERM
+        hosts.set_names(2, {"first": MASTER})
+        require_completed([first, early, hosts.start_rank(2, *SHORT_RUN)])
+
+
+@needs_hosts
+def test_ipv6():
+    with Hosts(2) as hosts:
+        for host in hosts.numbers:
+            hosts.run(host, "ip address flush dev net0")
+            hosts.run(host, f"ip address add fd94::{host}/64 dev net0 nodad")
+        require_completed(hosts.start_ranks(*SHORT_RUN, places=[1, 1, 2], MASTER_ADDR="[fd94::1]"))
+
+
+@needs_hosts
+@pytest.mark.parametrize("choice", [{"GLOO_SOCKET_IFNAME": "net1"}, {"TUTTI_INTERFACE": "ib0,10.94.1.0/24", "GLOO_SOCKET_IFNAME": "net0"}])
+def test_gradients_use_the_chosen_network(choice):
+    with Hosts(2) as hosts:
+        hosts.add_network(1)
+        require_completed(hosts.start_ranks(*HEAVY_RUN, **choice))
+        for host in hosts.numbers:
+            assert hosts.sent_bytes(host, "net0") < 100_000 < 10_000_000 < hosts.sent_bytes(host, "net1")
+
+
+@needs_hosts
+@pytest.mark.parametrize("encrypts", [False, pytest.param(True, marks=needs_tls)])
+def test_under_mpi_gradients_use_the_network_of_mpi_even_if_it_is_slower(encrypts):
+    with Hosts(2) as hosts:
+        hosts.add_network(1)
+        for host in hosts.numbers:
+            hosts.run(host, "tc qdisc add dev net1 root tbf rate 500mbit burst 128kb latency 50ms")
+        secret = {"TUTTI_SECRET_FILE": write_secret(hosts)} if encrypts else {}
+        require_completed([hosts.start_mpirun(*HEAVY_RUN, network="net1", GLOO_SOCKET_IFNAME="net0", **secret)])
+        assert hosts.sent_bytes(2, "net0") < 100_000 < 10_000_000 < hosts.sent_bytes(2, "net1")
+
+
+@needs_hosts
+def test_a_firewall_admits_only_some_ports():
+    with Hosts(2) as hosts:
+        for host in hosts.numbers:
+            hosts.filter_input(host, "tcp dport 29500-29502 accept; tcp flags & (syn | ack) == syn drop")
+        require_completed(hosts.start_ranks(*SHORT_RUN, places=[1, 1, 2, 2], TUTTI_PORTS="29500-29502"))
+        require_errors(hosts.start_ranks(*SHORT_RUN, TUTTI_TIMEOUT=2), "TUTTI_PORTS")
+        crowd = hosts.start_ranks(*SHORT_RUN, places=[1, 2, 2], TUTTI_PORTS="29501")
+        wait_until(lambda: any("has no free port on h2" in rank.output for rank in crowd), lambda: [rank.output for rank in crowd])
+
+
+def hide_behind_nat(hosts):
+    """Moves host 3 into a private network behind host 2, which forwards the ports 29501 to 29509 to it."""
+    hosts.add_network(1)
+    hosts.run(1, "ip link del net1")
+    hosts.run(3, "ip link del net0")
+    hosts.run(3, "ip route add default via 10.94.1.2")
+    hosts.run(2, "sysctl -qw net.ipv4.ip_forward=1")
+    hosts.run(2, ["nft", """table ip nat {
+      chain out { type nat hook postrouting priority 100; oif net0 masquerade; };
+      chain in { type nat hook prerouting priority -100; iif net0 tcp dport 29501-29509 dnat to 10.94.1.3; }; }"""])
+
+
+@needs_hosts
+def test_ranks_behind_nat():
+    with Hosts(3) as hosts:
+        hide_behind_nat(hosts)
+        # They cannot be called, but they can call lower ranks.
+        require_completed(hosts.start_ranks(*SHORT_RUN, places=[1, 1, 3, 3]))
+        forwarded = {"TUTTI_ADDRESS": "10.94.0.2", "TUTTI_PORTS": "29502-29509"}
+        meeting = {"WORLD_SIZE": 3, "MASTER_PORT": 29501}
+        require_completed([hosts.start_rank(0, *SHORT_RUN, host=3, MASTER_ADDR="10.94.0.2", **meeting, **forwarded),
+                           hosts.start_rank(1, *SHORT_RUN, host=3, MASTER_ADDR="10.94.1.3", **meeting, **forwarded),
+                           hosts.start_rank(2, *SHORT_RUN, host=1, MASTER_ADDR="10.94.0.2", **meeting)])
+
+
+@pytest.mark.parametrize("variables", [
+    "RANK=1", "WORLD_SIZE=2", "RANK=0 WORLD_SIZE=2", "RANK=1 WORLD_SIZE=2 MASTER_ADDR=localhost", "RANK=1 WORLD_SIZE=1",
+    *(f"MASTER_ADDR=localhost MASTER_PORT=29500 {rest}" for rest in (
+        "WORLD_SIZE=2", "RANK=2 WORLD_SIZE=2", "RANK=-1 WORLD_SIZE=2", "RANK=one WORLD_SIZE=2", "RANK=0 WORLD_SIZE=0",
+        "RANK=1 WORLD_SIZE=1", "RANK=0 WORLD_SIZE=2 MASTER_PORT=70000", "RANK=0 WORLD_SIZE=2 OMPI_COMM_WORLD_SIZE=1"))])
+def test_launcher_variables_that_are_incomplete_or_contradictory_are_refused(variables):
+    result = run_alone(*SHORT_RUN[1:], **dict(word.split("=") for word in variables.split()))
+    assert result.returncode == 2 and "the variables of the launcher are" in result.stderr
+
+
+@pytest.mark.parametrize("setting", ["TUTTI_PORTS=9-3", "TUTTI_PORTS=1-70000", "TUTTI_ADDRESS=host:80", "TUTTI_HOST_TIMEOUT=0",
+                                     "TUTTI_ENCRYPT=on", "TUTTI_CONNECTIONS=65"])
+def test_wrong_settings_are_refused(setting):
+    name, value = setting.split("=")
+    result = run_alone(*SHORT_RUN[1:], **{name: value})
+    assert result.returncode == 2 and name in result.stderr
+
+
+def test_commands_that_need_no_ranks_work_on_any_rank(tmp_path):
+    assert run_alone(*SHORT_RUN[1:-1], tmp_path / "run").returncode == 0
+    (tmp_path / "new.csv").write_text(",".join("0" * 64) + "\n")
+    for inherited in ({"RANK": "1", "WORLD_SIZE": "2", "MASTER_ADDR": "localhost", "MASTER_PORT": "9"},
+                      {"OMPI_COMM_WORLD_RANK": "1", "OMPI_COMM_WORLD_SIZE": "2"}):
+        model = tmp_path / f"{len(inherited)}.safetensors"
+        assert run_alone("export", tmp_path / "run", model, **inherited).returncode == 0 and model.exists()
+        assert run_alone("predict", tmp_path / "run", "--data", tmp_path / "new.csv", **inherited).stdout.count("\n") == 2
+        assert "Usage" in run_alone("train", "--help", **inherited).stdout
+
+
+# Failures
+
+
+@needs_hosts
+def test_a_silent_host_is_named_with_all_its_ranks():
+    with Hosts(3) as hosts:
+        ranks = hosts.start_ranks(*ENDLESS_RUN, places=[1, 1, 2, 2, 3, 3], TUTTI_HOST_TIMEOUT=1)
+        ranks[0].wait_for("training ")
+        hosts.cut_off(3)
+        require_errors(ranks[:4], r"rank [45] \(h3, pid \d+\) does not answer")
+        require_errors(ranks[4:], "does not answer")
+
+
+@needs_hosts
+def test_under_mpi_a_silent_host_is_named():
+    with Hosts(3) as hosts:
+        mpirun = hosts.start_mpirun(*ENDLESS_RUN, TUTTI_HOST_TIMEOUT=1, TUTTI_TCP="off")
+        mpirun.wait_for("training ")
+        hosts.cut_off(3)
+        wait_until(lambda: re.search(r"error.*rank 2 \(h3, pid \d+\) does not answer", mpirun.output), lambda: mpirun.output)
+
+
+def survive_partition(uses_mpi, host_timeout, retransmissions):
+    """Cuts a host off until the others have repeated a packet so often. The k-th time is after 0.2 * (2^k - 1) s."""
+    with Hosts(3) as hosts:
+        words = (*ENDLESS_RUN, "--steps", "100")
+        limit = {"TUTTI_HOST_TIMEOUT": host_timeout}
+        ranks = [hosts.start_mpirun(*words, **limit)] if uses_mpi else hosts.start_ranks(*words, **limit)
+        ranks[0].wait_for("training ")
+        hosts.cut_off(3)
+        wait_until(lambda: any(f"backoff:{retransmissions}" in hosts.run(host, "ss -tin") for host in (1, 2)), lambda: ranks[0].output, 200)
+        hosts.reconnect(3)
+        ranks[0].status(300)
+        require_completed(ranks)
+
+
+# The partition lasts 6.4 s, and the stalled connections resume only after 13 s, which is beyond the limit.
+@needs_hosts
+def test_a_partition_that_is_shorter_than_the_limit_is_survived():
+    survive_partition(False, 8, 5)
+
+
+@needs_hosts
+@pytest.mark.parametrize(("uses_mpi", "retransmissions"), [(True, 7), (False, 9)])
+def test_long_partitions_of_26_and_105_seconds_are_survived_by_default(uses_mpi, retransmissions):
+    survive_partition(uses_mpi, "", retransmissions)
+
+
+@needs_hosts
+@pytest.mark.parametrize(("verdict", "message"), [("reject with tcp reset", "connection reset between"), ("drop", "does not answer")])
+def test_a_broken_path_between_two_living_ranks_is_not_called_the_end_of_a_process(verdict, message):
+    with Hosts(3) as hosts:
+        ranks = hosts.start_ranks(*ENDLESS_RUN, TUTTI_HOST_TIMEOUT=1 if verdict == "drop" else 60)
+        ranks[0].wait_for("training ")
+        hosts.filter_input(3, f"ip saddr 10.94.0.2 meta l4proto tcp {verdict}")
+        require_errors(ranks, message)
+        assert not re.search(r"rank [12] \(h\d, pid \d+\) has ended", "".join(rank.output for rank in ranks))
+
+
+@needs_hosts
+@pytest.mark.parametrize("victim", [0, 5])
+def test_all_ranks_name_the_process_that_was_killed_first(victim):
+    with Hosts(8) as hosts:
+        ranks = hosts.start_ranks(*ENDLESS_RUN, "--algorithm", "recursive_doubling")
+        ranks[0].wait_for("training ")
+        ranks.pop(victim).signal(signal.SIGKILL)
+        require_errors(ranks, "has ended")
+        assert {re.search(r"the process of rank (\d+)", rank.output)[1] for rank in ranks} == {str(victim)}
+
+
+@needs_hosts
+@pytest.mark.parametrize(("places", "algorithm"), [(range(1, 9), "recursive_doubling"), ([1, 1, 2, 2, 3, 3, 4, 4], "")])
+def test_all_ranks_name_a_frozen_one_although_they_wait_for_others(places, algorithm):
+    with Hosts(8) as hosts:
+        # A frozen process is no silent host.
+        ranks = hosts.start_ranks(*ENDLESS_RUN, places=places, TUTTI_ALGORITHM=algorithm, TUTTI_TIMEOUT=5, TUTTI_HOST_TIMEOUT=1)
+        ranks[0].wait_for("training ")
+        ranks.pop().signal(signal.SIGSTOP)
+        require_errors(ranks, r"timeout.*the cause is probably rank 7 \(")
+
+
+# Strangers
+
+
+def listening_addresses(hosts, host):
+    return {line.split()[3] for line in hosts.run(host, "ss -Htln").splitlines()}
+
+
+@needs_hosts
+def test_a_job_on_one_machine_listens_only_on_loopback():
+    with Hosts(1) as hosts:
+        waiting = hosts.start_rank(0, *ENDLESS_RUN, WORLD_SIZE=2, MASTER_ADDR="127.0.0.1")
+        assert wait_until(lambda: listening_addresses(hosts, 1), lambda: waiting.output) == {"127.0.0.1:29500"}
+        hosts.start_rank(1, *ENDLESS_RUN, host=1, WORLD_SIZE=2, MASTER_ADDR="127.0.0.1")
+        by_name = hosts.start_ranks(*ENDLESS_RUN, places=[1, 1], MASTER_ADDR="h1", MASTER_PORT=29501, TUTTI_INTERFACE="net0")
+        for first in (waiting, by_name[0], hosts.start(1, *ENDLESS_RUN, "--ranks", "2")):
+            first.wait_for("training ")
+        addresses = listening_addresses(hosts, 1)
+        assert len(addresses) == 6 and all(re.fullmatch(r"127.0.0.1:(?!2950[01])\d+", address) for address in addresses)
+
+
+CROWD = """
+import os, socket, sys, time
+held = []
+for i in range(1100):
+    held.append(socket.socket())
+    held[-1].setblocking(False)
+    held[-1].connect_ex((sys.argv[1], int(sys.argv[2])))
+    if i % 2:
+        try:
+            held[-1].send(os.urandom(i))
+        except OSError:
+            pass
+print("holding", flush=True)
+time.sleep(600)
+"""
+
+
+@needs_hosts
+def test_a_crowd_of_strangers_takes_neither_descriptors_nor_the_log():
+    with Hosts(3) as hosts:
+        ranks = hosts.start_ranks("prlimit", "--nofile=256", *ENDLESS_RUN, "--output-dir", "run", places=[1, 2])
+        ranks[0].wait_for("training ")
+        (address,) = listening_addresses(hosts, 1)
+        hosts.start(3, "prlimit", "--nofile=2048", sys.executable, "-c", CROWD, *address.split(":")).wait_for("holding")
+        ranks[0].wait_for("refused a connection from 10.94.0.3")
+        ranks[0].signal(signal.SIGTERM)
+        assert ranks[0].status() == 75 and (hosts.folder / "run/checkpoint.tutti").exists()
+        assert ranks[0].output.count("refused a connection") <= 11
+
+
+@needs_hosts
+@needs_tls
+def test_only_ranks_with_the_secret_get_in():
+    with Hosts(2) as hosts:
+        secret = write_secret(hosts)
+        first = hosts.start_rank(0, *SHORT_RUN, TUTTI_SECRET_FILE=secret)
+        strangers = [hosts.start_rank(1, *SHORT_RUN, TUTTI_SECRET_FILE=file) for file in ("", write_secret(hosts, "other"))]
+        for stranger in strangers:
+            assert stranger.status() == 2 and "TUTTI_SECRET_FILE" in stranger.output
+        require_completed([first, hosts.start_rank(1, *SHORT_RUN, TUTTI_SECRET_FILE=secret)])
+
+
+def bits_per_byte(data):
+    return -sum(count / len(data) * math.log2(count / len(data)) for count in Counter(data).values())
+
+
+LISTENER = """
+import socket
+tap = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
+tap.setsockopt(socket.SOL_SOCKET, 33, 64 << 20)  # SO_RCVBUFFORCE
+tap.bind(("port0-2", 0))
+print("listening", flush=True)
+with open("capture", "wb", buffering=0) as capture:
+    while True:
+        capture.write(tap.recv(1 << 17)[66:])  # without the headers
+"""
+
+
+@needs_hosts
+@needs_tls
+@pytest.mark.parametrize("uses_mpi", [False, True])
+@pytest.mark.parametrize("encrypt", ["", "off"])
+def test_a_listener_finds_gradients_only_if_encryption_is_off(uses_mpi, encrypt):
+    with Hosts(2) as hosts:
+        hosts.start("switch", sys.executable, "-c", LISTENER).wait_for("listening")
+        variables = {"TUTTI_SECRET_FILE": write_secret(hosts), "TUTTI_ENCRYPT": encrypt}
+        require_completed([hosts.start_mpirun(*HEAVY_RUN, **variables)] if uses_mpi else hosts.start_ranks(*HEAVY_RUN, **variables))
+        capture = hosts.folder / "capture"
+        wait_until(lambda: capture.stat().st_size > 20_000_000, lambda: "the capture is incomplete")
+        # Gradients have few different exponents, and many zeros. The first 2 MB have what Open MPI itself sends at its start.
+        blocks = re.findall(b".{8192}", capture.read_bytes()[2_000_000:20_000_000], re.S)
+        readable = sum(bits_per_byte(block) < 7.8 for block in blocks)
+        assert readable > len(blocks) / 2 if encrypt == "off" else readable == 0
+
+
+# Many ranks, and long links
+
+
+def train_with_few_descriptors(ranks, soft_limit):
+    result = subprocess.run(["prlimit", f"--nofile={soft_limit}:", *SHORT_RUN, "--ranks", str(ranks), "--global-batch-size", "512"],
+                            capture_output=True, text=True, timeout=1200)
+    assert result.returncode == 0 and f"bit-identical on {ranks} ranks" in result.stdout, result.stderr
+
+
+def test_the_soft_limit_of_descriptors_is_raised():
+    train_with_few_descriptors(20, 24)
+
+
+def test_long_512_ranks():
+    train_with_few_descriptors(512, 1024)
+
+
+def packets_for_a_start(count):
+    with Hosts(count) as hosts:
+        for rank in hosts.start_ranks(TUTTI, "info"):
+            assert rank.status(300) == 0, rank.output
+        return sum(hosts.tcp_counter(host, "TCPOrigDataSent") for host in hosts.numbers)
+
+
+@needs_hosts
+def test_long_the_packets_of_a_start_grow_slowly():
+    half, full = packets_for_a_start(64), packets_for_a_start(128)
+    print(f"TCP data packets: {half} for 64 hosts, {full} for 128")
+    assert full <= 30_000 and full <= 2.5 * half
+
+
+@needs_hosts
+def test_more_segments_are_in_flight_on_a_long_link():
+    with Hosts(2) as hosts:
+        hosts.add_long_link(round_trip=0.05, mtu=65000)
+        explanation = hosts.start_ranks(TUTTI, "explain", "--bytes", "1M", MASTER_ADDR="10.94.9.1")[0]
+        assert explanation.status() == 0 and "64 in flight" in explanation.output, explanation.output
+
+
+@needs_hosts
+@pytest.mark.parametrize(("places", "options"), [([1, 2], []), ([1, 1, 2, 2], []), ([1, 2], ["--codec", "fp16"])])
+def test_messages_use_many_connections_on_a_long_link(places, options):
+    with Hosts(2) as hosts:
+        hosts.add_long_link(round_trip=0.02, mtu=65000)
+        ranks = hosts.start_ranks(*ENDLESS_RUN, "--model", "2048,2048", *options, places=places, MASTER_ADDR="10.94.9.1")
+
+        def busy_connections():
+            return sum(int(sent) > 200_000 for sent in re.findall(r"bytes_acked:(\d+)", hosts.run(2, "ss -Htin")))
+
+        wait_until(lambda: busy_connections() >= 16, lambda: ranks[0].output)

@@ -1,0 +1,70 @@
+#pragma once
+
+#include <chrono>
+#include <future>
+#include <map>
+#include <mutex>
+#include <string>
+#include <thread>
+#include <utility>
+#include <vector>
+
+#include "transport/meeting.hpp"
+
+/// Groups whose ranks are threads of the test, and meet on loopback.
+namespace tutti::transport {
+
+/// A store whose `get` does not wait.
+class MemoryStore {
+ public:
+  Rendezvous functions() {
+    return {.put =
+                [this](const std::string& key, const std::string& value) {
+                  const std::scoped_lock lock(mutex_);
+                  values_[key] = value;
+                },
+            .get =
+                [this](const std::string& key) {
+                  const std::scoped_lock lock(mutex_);
+                  return values_[key];
+                }};
+  }
+
+ private:
+  std::mutex mutex_;
+  std::map<std::string, std::string> values_;
+};
+
+inline Participant participant(Rank rank, Rank size, base::NetworkOptions options = {},
+                               Seconds timeout = Seconds(30)) {
+  return {rank, size, timeout, std::move(options), base::Log(base::Level::error, "test"), true};
+}
+
+inline std::future<Roster> start_meeting(MemoryStore& store, const Participant& who) {
+  return std::async(std::launch::async,
+                    [&store, who] { return meet_through_store(who, store.functions(), ""); });
+}
+
+/// Returns the roster of each rank of a new group.
+inline std::vector<Roster> form_group(Rank size, const base::NetworkOptions& options = {}) {
+  MemoryStore store;
+  std::vector<std::future<Roster>> meetings;
+  for (Rank rank = 0; rank < size; ++rank)
+    meetings.push_back(start_meeting(store, participant(rank, size, options)));
+  std::vector<Roster> rosters;
+  for (auto& meeting : meetings) rosters.push_back(meeting.get());
+  return rosters;
+}
+
+/// Repeats a check until it is true. Returns false if it is not within 20 s.
+template <class Condition>
+bool eventually(const Condition& condition) {
+  const auto deadline = std::chrono::steady_clock::now() + std::chrono::seconds(20);
+  while (!condition()) {
+    if (std::chrono::steady_clock::now() > deadline) return false;
+    std::this_thread::sleep_for(std::chrono::milliseconds(1));
+  }
+  return true;
+}
+
+}  // namespace tutti::transport

@@ -1,0 +1,145 @@
+// Tests what is particular to TCP: connections on first use, lanes and TLS. The conformance tests and the
+// table of guarantees cover the messages themselves.
+#include "transport/tcp_connections.hpp"
+
+#include <filesystem>
+#include <future>
+#include <memory>
+#include <numeric>
+#include <vector>
+
+#include "base/tls.hpp"
+#include "support/catch.hpp"
+#include "support/folder.hpp"
+#include "transport/group.hpp"
+#include "transport/setup_collectives.hpp"
+#include "transport/tcp_transport.hpp"
+
+using namespace tutti;
+using transport::ControlMessage;
+using transport::eventually;
+
+namespace {
+
+using Transports = std::vector<std::unique_ptr<transport::Transport>>;
+
+Transports connect_transports(Rank size, const base::NetworkOptions& options = {}) {
+  std::vector<std::shared_ptr<transport::ProcessWatch>> watches;
+  Transports all;
+  for (transport::Roster& roster : transport::form_group(size, options)) {
+    const auto connector = std::make_shared<transport::Connector>(std::move(roster), options,
+                                                                  base::Log(base::Level::error, "test"));
+    watches.emplace_back(new transport::ProcessWatch(connector), [](transport::ProcessWatch* watch) {
+      watch->leave();
+      delete watch;
+    });
+    all.push_back(make_tcp_transport(std::make_shared<transport::TcpConnections>(watches.back())));
+  }
+  for (const auto& watch : watches) REQUIRE(watch->await_parent(Seconds(20)).empty());
+  return all;
+}
+
+std::ptrdiff_t open_descriptors() {
+  return std::distance(std::filesystem::directory_iterator("/proc/self/fd"), {});
+}
+
+/// Runs `body` for all ranks at once. Returns whether it was true for each.
+template <class Body>
+bool on_all_ranks(const Transports& all, const Body& body) {
+  std::vector<std::future<bool>> results;
+  for (const auto& each : all) {
+    results.push_back(std::async(std::launch::async, [&] {
+      transport::SetupCollectives ranks(*each, {}, Seconds(30));
+      return body(ranks, each->rank());
+    }));
+  }
+  return std::ranges::all_of(results, [](auto& result) { return result.get(); });
+}
+
+}  // namespace
+
+TEST_CASE("the collectives of the set-up are right for any number of ranks, and connect few pairs") {
+  for (const Rank size : {1, 2, 3, 6, 24}) {
+    INFO(size << " ranks");
+    const std::ptrdiff_t before = open_descriptors();
+    const Transports all = connect_transports(size);
+    CHECK(on_all_ranks(all, [size](transport::SetupCollectives& ranks, Rank rank) {
+      std::vector<Rank> expected(static_cast<std::size_t>(size));
+      std::iota(expected.begin(), expected.end(), 100);
+      std::vector<std::int64_t> values{rank + 5, -rank};
+      bool is_right = ranks.allgather(100 + rank) == expected && ranks.minimize(values);
+      for (const Rank root : {0, size / 2, size - 1})
+        is_right = ranks.broadcast(std::to_string(rank), root) == std::to_string(root) && is_right;
+      return is_right && values == std::vector<std::int64_t>{5, 1 - size};
+    }));
+    // A rank has 3 descriptors of its own, 2 for the tree, and 2 for each of 5 distances. A mesh would
+    // take 23.
+    CHECK(eventually([&] { return open_descriptors() - before <= 15 * size; }));
+  }
+}
+
+TEST_CASE("ranks that call each other at the same time keep the order of each tag, with lanes and with TLS") {
+  const Folder folder;
+  std::vector<base::NetworkOptions> settings{{}, {.connections = 5}};
+  if (base::PreSharedKey::available()) {
+    const std::string secret = folder.write("secret", std::string(32, 's'));
+    settings.push_back({.secret_file = secret, .connections = 2});
+    settings.push_back({.secret_file = secret, .encrypts = false});
+  }
+  for (const base::NetworkOptions& options : settings) {
+    const Transports all = connect_transports(4, options);
+    CHECK(on_all_ranks(all, [](transport::SetupCollectives& ranks, Rank rank) {
+      constexpr std::uint32_t messages = 21;
+      const auto content = [](Rank from, std::uint32_t i) {
+        return std::vector<std::uint32_t>(1 + i * i * i * 20, 100 * i + static_cast<std::uint32_t>(from));
+      };
+      std::vector<std::vector<std::uint32_t>> sent;
+      std::vector<std::vector<std::uint32_t>> received;
+      std::vector<std::vector<std::uint32_t>> expected;
+      for (std::uint32_t i = 0; i < messages; ++i) {
+        sent.push_back(content(rank, i));
+        for (Rank peer = 0; peer < 4; ++peer) {
+          if (peer == rank) continue;
+          expected.push_back(content(peer, i));
+          ranks.send(peer, std::as_bytes(std::span(sent.back())), i % 7);
+          ranks.receive(
+              peer, std::as_writable_bytes(std::span(received.emplace_back(expected.back().size()))), i % 7);
+        }
+      }
+      return ranks.wait() && received == expected;
+    }));
+  }
+}
+
+TEST_CASE("a failure reaches all members at once, and only members, although they never were connected") {
+  Transports all = connect_transports(16);
+  std::vector<std::future<std::unique_ptr<transport::Transport>>> splits;
+  for (const auto& each : all)
+    splits.push_back(std::async(std::launch::async, [&] { return each->split(each->rank() % 3, 0); }));
+  Transports parts;
+  for (auto& split : splits) parts.push_back(split.get());
+  parts[3]->send_control({.kind = ControlMessage::Kind::timeout, .text = "the reason"});
+  for (const std::size_t member : {0, 6, 9, 12, 15}) {
+    std::optional<ControlMessage> heard;
+    REQUIRE(eventually([&] { return (heard = parts[member]->receive_control()).has_value(); }));
+    CHECK((heard->from == 1 && heard->text == "the reason"));
+  }
+  for (const std::size_t other : {1, 2, 8, 14}) CHECK_FALSE(parts[other]->receive_control());
+}
+
+TEST_CASE("a rank that was never connected learns that another one has closed, or has left") {
+  Transports all = connect_transports(3);
+  all[1]->send_control({.kind = ControlMessage::Kind::closed, .sequence = 7});
+  CHECK_FALSE(all[2]->has_left(1));
+  std::optional<ControlMessage> heard;
+  REQUIRE(eventually([&] { return (heard = all[2]->receive_control()).has_value(); }));
+  CHECK((heard->kind == ControlMessage::Kind::closed && heard->from == 1 && heard->sequence == 7));
+  all[1].reset();
+  for (const std::size_t rank : {0, 2}) {
+    CHECK(eventually([&] { return all[rank]->has_left(1); }));
+    CHECK(all[rank]->lost_ranks().empty());
+    std::byte data{};
+    const transport::RequestId request = all[rank]->receive(1, {}, nullptr, &data, 1);
+    CHECK_THROWS_WITH(all[rank]->test(request), ContainsSubstring("has left the group"));
+  }
+}
