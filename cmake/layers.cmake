@@ -19,7 +19,7 @@ set(TUTTI_LAYERS
   "data:base,simd"
   "feed:transport,data"
   "registry:base"
-  "train:reducer,partial_collectives,parallel,feed,model_cuda,registry"
+  "train:reducer,session,partial_collectives,parallel,feed,model_cuda,registry"
   "bench:collectives"
   "tools:train,bench,session,registry")
 

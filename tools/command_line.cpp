@@ -1,9 +1,11 @@
 #include "tools/command_line.hpp"
 
 #include <fmt/format.h>
+#include <pthread.h>
 
 #include <CLI/CLI.hpp>
 #include <algorithm>
+#include <csignal>
 #include <map>
 #include <variant>
 
@@ -244,6 +246,13 @@ bool is_argument(std::string_view error, std::span<const char* const> arguments,
 }
 
 }  // namespace
+
+void accept_sigterm() {
+  sigset_t term{};
+  sigemptyset(&term);
+  sigaddset(&term, SIGTERM);
+  pthread_sigmask(SIG_UNBLOCK, &term, nullptr);
+}
 
 std::function<int()> parse_command_line(std::span<const Command> commands, int argc, char** argv) {
   CLI::App app("", "tutti");

@@ -44,11 +44,18 @@ class UsageError : public InvalidArgument {
   using InvalidArgument::InvalidArgument;
 };
 
-/// An error that all ranks throw together after the work has begun: exit status 1. Only rank 0 prints it.
+/// An error that all ranks throw together after the work has begun. Only rank 0 prints it.
 class FailedRun : public Error {
  public:
   using Error::Error;
+
+  /// The exit status. It tells a script that the same command would fail again, unlike after a lost rank.
+  static constexpr int status = 3;
 };
+
+/// Lets SIGTERM end this process again, after an error. As long as a rank blocks that signal, run-mpi assumes
+/// that it is saving a model, and delays the end of the job.
+void accept_sigterm();
 
 /// Reads the command line and the file that --config or TUTTI_CONFIG names, and sets the options. Returns
 /// what to run: the subcommand, or a function that prints the help text or the version on rank 0.

@@ -3,7 +3,9 @@
 
 #include <algorithm>
 #include <chrono>
+#include <cstdint>
 #include <cstdio>
+#include <exception>
 #include <filesystem>
 #include <memory>
 #include <string>
@@ -64,7 +66,8 @@ bool on_terminal() {
 class Printer final : public train::Reporter {
  public:
   /// After a signal only the summary is printed, since the launcher may no longer read the output.
-  explicit Printer(const StopSignal& stop) : stop_(stop), bar_(on_terminal()) {}
+  Printer(const StopSignal& stop, const Communicator& world)
+      : stop_(stop), world_(world), bar_(on_terminal()) {}
 
   void started(const std::string& description) override { line(description); }
 
@@ -94,6 +97,14 @@ class Printer final : public train::Reporter {
     if (!stop_.requested()) line(text);
   }
 
+  /// Prints the first error of this rank.
+  void failed(const std::exception& error) override {
+    if (std::exchange(failed_, true)) return;
+    const bool killed = base::find_memory().kills > memory_kills_;
+    fmt::print(stderr, "tutti: error on rank {} of {}: {}{}\n", world_.rank(), world_.size(), error.what(),
+               killed ? "; the kernel has ended a process of this node for lack of memory" : "");
+  }
+
   void finished(const train::Summary& summary) override { line(table_of(summary)); }
 
  private:
@@ -105,6 +116,9 @@ class Printer final : public train::Reporter {
   }
 
   const StopSignal& stop_;
+  const Communicator& world_;
+  std::uint64_t memory_kills_ = base::find_memory().kills;  ///< before the run
+  bool failed_ = false;
   bool bar_;
   bool drawn_ = false;
   bool warned_ = false;  ///< whether the last epoch had an advice
@@ -125,31 +139,33 @@ void report_stop(Communicator& world, const StopSignal& stop, const train::Summa
   std::fflush(stdout);
 }
 
+/// Whether torchrun or run-mpi has started this command again after a failure.
+bool is_restarted() {
+  return base::environment("TORCHELASTIC_RESTART_COUNT").value_or("0") != "0" ||
+         base::environment("RUN_MPI_RESTART_COUNT").value_or("0") != "0";
+}
+
 int run(const train::TrainOptions& options) {
   if (!options.emulate_link.empty()) base::parse_link(options.emulate_link, "--emulate-link");
   StopSignal stop;  // before MPI starts threads, which inherit the blocked signals
   stop.set_waiting(true);
   Session session({.emulate_link = options.emulate_link});
   stop.set_waiting(false);
-  Printer printer(stop);
+  Printer printer(stop, session.world());
   const base::SteadyClock clock;
-  const std::uint64_t kills = base::find_memory().kills;
-  bool begun = false;
-  const auto stop_requested = [&] {
-    begun = true;  // the trainer asks before each step
-    return stop.requested();
-  };
+  const auto stop_requested = [&] { return stop.requested(); };
   try {
     ChosenDevice device;
     if (options.device == "cuda") device = choose_device(session.world());
     const train::Summary summary =
-        train::train(session.world(), options, {clock, printer, stop_requested, device.api});
+        train::train(session.world(), options, {clock, printer, stop_requested, device.api, is_restarted()});
     if (!summary.stopped) return 0;
     report_stop(session.world(), stop, summary);
     // Launchers end all ranks after the first such status. When the session ends, all ranks have the result.
     return stopped_early;
-  } catch (const base::AgreedError& error) {
-    if (begun) throw FailedRun(error.what());
+  } catch (const train::TrainingFailed& error) {
+    throw FailedRun(error.what());
+  } catch (const base::AgreedError&) {
     throw;
   } catch (const NoDevice&) {
     throw;
@@ -157,12 +173,10 @@ int run(const train::TrainOptions& options) {
     // The lost rank may still print its own error, which is the cause of this one.
     if (dynamic_cast<const PeerLostError*>(&error) != nullptr)
       std::this_thread::sleep_for(std::chrono::milliseconds(500));
+    printer.failed(error);
+    accept_sigterm();
     // The other ranks do not know of this error and may wait for this one, so the job must end.
-    const bool killed = base::find_memory().kills > kills;
-    fmt::print(stderr, "tutti: error on rank {} of {}: {}{}\n", session.world().rank(),
-               session.world().size(), error.what(),
-               killed ? "; the kernel has ended a process of this node for lack of memory" : "");
-    session.abort(1);
+    session.abort(dynamic_cast<const train::DivergedAlone*>(&error) != nullptr ? FailedRun::status : 1);
   }
 }
 
@@ -188,13 +202,16 @@ Subcommand describe_train() {
   train.notes =
       train::describe_defaults() +
       "\nExample: tutti train --ranks 4 --epochs 10 --codec int8\n"
+      "To begin a run and to continue it with the same command, add --resume RUN --output-dir RUN.\n"
       "Ctrl-C, SIGTERM, SIGHUP, SIGUSR1 or SIGUSR2 to any rank stops all ranks after the same step, with a\n"
-      "checkpoint. A second Ctrl-C or SIGTERM ends them at once. With MPI, start long runs by "
-      "scripts/run-mpi:\n"
-      "mpirun itself kills the ranks two seconds after Ctrl-C or SIGTERM, even if they are still writing.\n"
-      "Exit status: 0 complete; 75 stopped early by a signal (continue with --resume); 2 an option, or a "
-      "file\n"
-      "that it names, is wrong; 1 any other error. If an option is given twice, the last value counts.\n"
+      "checkpoint. A second Ctrl-C or SIGTERM ends them at once. With MPI, start long runs by run-mpi, "
+      "which\n"
+      "is installed beside tutti (scripts/run-mpi in the source): mpirun itself kills the ranks two seconds\n"
+      "after a signal or a failure, even if they are still writing. run-mpi --restart N also restarts them.\n"
+      "Exit status: 0 complete; 75 stopped early by a signal (continue with --resume); 2 an option, or a\n"
+      "file that it names, is wrong; 3 training has failed and would fail again, as when the model\n"
+      "diverges; 1 any other error, such as a lost rank. If an option is given twice, the last value "
+      "counts.\n"
       "Built-in data: UCI Optical Recognition of Handwritten Digits, Alpaydin and Kaynak, CC BY 4.0.";
   train.run = [arguments, given = train.given] {
     if (arguments->list_sync) return list_sync();

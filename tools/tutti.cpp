@@ -67,6 +67,7 @@ int fail(int status, const std::exception& error, bool everywhere = false) {
   }
   // Without mpirun, the others may live on. They threw this error together with rank 0.
   if (hint.uses_store && dynamic_cast<const tools::FailedRun*>(&error) != nullptr) return status;
+  tools::accept_sigterm();
   std::this_thread::sleep_for(std::chrono::seconds(5));
   fmt::print(stderr, "tutti: error on rank {} ({}): {}\n", rank, base::host_name(), error.what());
   return status;
@@ -80,7 +81,7 @@ int main(int argc, char* argv[]) {
     check_environment();
     return run();
   } catch (const tools::FailedRun& error) {
-    return fail(1, error);
+    return fail(tools::FailedRun::status, error);
   } catch (const tools::NoDevice& error) {
     return fail(2, error);
   } catch (const InvalidArgument& error) {  // an option, a variable, or a file that they name

@@ -89,7 +89,7 @@ expect "unknown allreduce algorithm 'fancy'" train --algorithm fancy --steps 1 -
 expect "of memory on each rank, but" train --model residual:128x1000000
 expect "--maxbytes 1099511627776 would need 2.0 TiB" bench -b 4 -e 1T
 expect "of memory on each rank, but" train --model 1000000,1000000,1000000
-wanted=1 expect "the loss is nan" train --lr 1e30 --output-dir ""
+wanted=3 expect "the loss is nan" train --lr 1e30 --output-dir ""
 TUTTI_ALGORITHM=fancy expect "unknown allreduce algorithm 'fancy'" train --steps 1 --output-dir ""
 TUTTI_SEGMENT_BYTES=many expect "TUTTI_SEGMENT_BYTES='many'" train --steps 1 --output-dir ""
 # One rank gets another option. Each launcher passes the rank in its own variable.

@@ -1,6 +1,7 @@
 #include "train/checkpoint_store.hpp"
 
 #include <algorithm>
+#include <array>
 #include <cmath>
 #include <filesystem>
 #include <fstream>
@@ -11,6 +12,7 @@
 
 #include "support/catch.hpp"
 #include "support/folder.hpp"
+#include "support/local.hpp"
 #include "train/run_output.hpp"
 #include "tutti/error.hpp"
 
@@ -117,8 +119,8 @@ TEST_CASE("a folder with the model of another run is refused, unless it is conti
   CheckpointStore(run, 3, {}).save(at(1, 1));
   CHECK_THROWS_WITH(RunFolder(options),
                     ContainsSubstring("--resume " + run) && ContainsSubstring("--overwrite"));
-  CHECK_THROWS_AS(RunFolder(options, folder.path("other/checkpoint.tutti")), InvalidArgument);
-  CHECK(RunFolder(options, run + "/checkpoint.tutti").continues());
+  CHECK_THROWS_AS(RunFolder(options, folder.path("other")), InvalidArgument);
+  CHECK(RunFolder(options, run).continues());
   options.overwrite = true;
   CHECK_FALSE(RunFolder(options).continues());
 }
@@ -129,8 +131,48 @@ TEST_CASE("a run that continues from an older checkpoint does not use the folder
   CheckpointStore store(run, 3, {});
   store.save(at(1, 1));
   store.save(at(2, 1));
-  CHECK_THROWS_WITH(RunFolder({.output_dir = run}, run + "/checkpoint-1.tutti"),
-                    ContainsSubstring("has the model of another run"));
+  TrainOptions options{.output_dir = run, .resume = run + "/checkpoint-1.tutti"};
+  run_local(1, {}, [&](Communicator& world) {
+    const base::SteadyClock clock;
+    Reporter silent;
+    CHECK_THROWS_WITH(RunFolder(options, read_resumed(world, options, {clock, silent, {}}).value().folder),
+                      ContainsSubstring("has the model of another run"));
+  });
+}
+
+TEST_CASE("in whatever order ranks save after a failure, the highest step stays the newest") {
+  std::array<std::uint64_t, 3> steps{4, 6, 7};
+  do {
+    const Folder folder;
+    CheckpointStore store(folder.path(), 3, {});
+    store.save(at(5, 1));
+    for (const std::uint64_t step : steps) store.rescue(at(step, 1));
+    CHECK(read_step(folder.path("checkpoint.tutti")) == 7);
+    CHECK(read_step(folder.path("checkpoint-5.tutti")) == 5);
+    // Two ranks that rename their files at the same moment may leave the older one under this name.
+    std::filesystem::rename(folder.path("checkpoint-5.tutti"), folder.path("checkpoint.tutti"));
+    CHECK(find_checkpoint(folder.path()).checkpoint.step == 7);
+  } while (std::ranges::next_permutation(steps).found);
+}
+
+TEST_CASE("after a failure, a run replaces the one before it, but never the one after it") {
+  const Folder folder;
+  CheckpointStore store(folder.path(), 3, {});
+  store.save(at(50, 1));
+  Checkpoint later = at(2, 1);
+  later.generation = next_generation(folder.path());
+  store.rescue(later);
+  store.rescue(at(60, 1));
+  CHECK(names_in(folder.path()) == Names{"checkpoint.tutti", "checkpoint-2.tutti"});
+  CHECK(find_checkpoint(folder.path()).checkpoint.step == 2);
+}
+
+TEST_CASE("a model that has diverged is not saved after a failure") {
+  const Folder folder;
+  const CheckpointStore store(folder.path(), 3, 0.1);
+  CHECK_THROWS_WITH(store.rescue(at(2, 0.1, bad)), ContainsSubstring("not finite"));
+  CHECK_THROWS_WITH(store.rescue(at(2, 0.1), 5.0), ContainsSubstring("above 10 times"));
+  CHECK_FALSE(has_checkpoint(folder.path()));
 }
 
 TEST_CASE("the checkpoints of a run that is overwritten are kept until there is a new one") {

@@ -10,6 +10,7 @@
 #include "support/catch.hpp"
 #include "support/folder.hpp"
 #include "sync/policy.hpp"
+#include "train/checkpoint.hpp"
 
 using namespace tutti;
 using namespace tutti::train;
@@ -67,6 +68,13 @@ TEST_CASE("with every method, checkpoints change no result, and a resumed run eq
 
     options.checkpoint_interval = 0;
     options.overwrite = true;
+    TrainOptions timed = options;
+    timed.checkpoint_seconds = 1e-9;
+    CHECK(run(rank_count, timed).replica_hash == whole);
+    timed.resume = folder.path("run/checkpoint-38.tutti");
+    timed.output_dir = "";
+    CHECK(run(rank_count, timed).replica_hash == whole);
+
     const Summary stopped = run(rank_count, options, 18);
     CHECK(stopped.stopped);
     CHECK(stopped.steps < 40);
@@ -74,6 +82,31 @@ TEST_CASE("with every method, checkpoints change no result, and a resumed run eq
     CHECK(run(rank_count, options).replica_hash == whole);
   }
   for (const sync::Method& method : sync::methods()) CHECK(tested.contains(std::string(method.name)));
+}
+
+TEST_CASE("checkpoints by time cause no additional visits to the registry") {
+  const Folder folder;
+  TrainOptions options = options_of("registry:client=job:period=5", 40);
+  const std::uint64_t whole = run(2, options).replica_hash;
+  options.output_dir = folder.path("run");
+  options.checkpoint_seconds = 1e-9;
+  CHECK(run(2, options).replica_hash == whole);
+  CHECK(read_step(folder.path("run/checkpoint-35.tutti")) == 35);
+}
+
+TEST_CASE("a replay ends its rounds where the checkpoints by time did") {
+  for (const Setting& setting : {Setting{"async", "topk:density=0.05"}, Setting{"backup:late=carry", "int8"},
+                                 Setting{"shadow"}, Setting{"gossip"}}) {
+    INFO(setting.method);
+    const Folder folder;
+    TrainOptions options = options_for(setting);
+    options.output_dir = folder.path("first");
+    options.checkpoint_seconds = 0.01;
+    const std::uint64_t hash = run(rank_count, options).replica_hash;
+    options.replay = folder.path("first/journal.jsonl");
+    options.output_dir = "";
+    CHECK(run(rank_count, options).replica_hash == hash);
+  }
 }
 
 TEST_CASE("a run that depends on time can be repeated with other checkpoints") {

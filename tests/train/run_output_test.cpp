@@ -6,7 +6,7 @@
 #include "support/catch.hpp"
 #include "support/folder.hpp"
 #include "support/local.hpp"
-#include "train/run_state.hpp"
+#include "train/resume.hpp"
 #include "tutti/error.hpp"
 
 using namespace tutti;
@@ -59,16 +59,28 @@ TEST_CASE("a problem with a checkpoint lasts until one is written") {
   CHECK(read_step(output.checkpoint()) == 2);
 }
 
+TEST_CASE("a restart without --resume is refused on all ranks, even if only one knows of it") {
+  run_local(3, {}, [&](Communicator& world) {
+    const base::SteadyClock clock;
+    Reporter silent;
+    TrainOptions options;
+    CHECK_THROWS_WITH(read_resumed(world, options, {clock, silent, {}, {}, world.rank() == 2}),
+                      ContainsSubstring("would train again from step 0"));
+  });
+}
+
 TEST_CASE("a run that continues takes the options that are not given from the checkpoint") {
   const Folder folder;
   open(folder.path("run")).save(at_step(7));
   run_local(2, {}, [&](Communicator& world) {
     TrainOptions options;
-    CHECK_FALSE(read_resumed(world, options));
+    const base::SteadyClock clock;
+    Reporter silent;
+    CHECK_FALSE(read_resumed(world, options, {clock, silent, {}}));
     options.resume = folder.path("run");
     options.inherited = {"--lr", "--epochs"};
     options.steps = 9;
-    const auto resumed = read_resumed(world, options);
+    const auto resumed = read_resumed(world, options, {clock, silent, {}});
     REQUIRE(resumed);
     CHECK(resumed->checkpoint.step == 7);
     CHECK(resumed->path == folder.path("run/checkpoint.tutti"));

@@ -68,12 +68,13 @@ TEST_CASE("ranks receive their part of a checkpoint that only rank 0 has") {
         found.arrays.emplace_back("parameters", whole);
         for (const auto& array : model.optimizer->state()) found.arrays.emplace_back(array.name, whole);
       }
-      receive_arrays(world, found, "c", model, phases[0], placement.get());
+      receive_arrays(world, {.path = "c", .checkpoint = found}, model, phases[0], placement.get());
       CHECK(model.parameters == expected);
       CHECK(std::ranges::equal(model.optimizer->state()[0].values, expected));
       if (world.rank() == 0) found.arrays[1].second = std::span(whole).first(7);
-      CHECK_THROWS_WITH(receive_arrays(world, found, "c", model, phases[0], placement.get()),
-                        ContainsSubstring("'c' has no array 'velocity' of 1201000 values"));
+      CHECK_THROWS_WITH(
+          receive_arrays(world, {.path = "c", .checkpoint = found}, model, phases[0], placement.get()),
+          ContainsSubstring("'c' has no array 'velocity' of 1201000 values"));
     }
   });
 }

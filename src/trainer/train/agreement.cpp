@@ -9,6 +9,29 @@
 #include "base/random.hpp"
 
 namespace tutti::train {
+namespace {
+
+/// The hash detects accidental differences; a cryptographic one would be slower.
+std::uint64_t hash_of_pieces(std::size_t count, const std::function<void(const base::ByteWriter&)>& read) {
+  std::uint64_t hash = base::mix(count);
+  read([&hash](std::span<const std::byte> piece) {
+    for (std::size_t at = 0; at < piece.size(); at += sizeof(std::uint32_t)) {
+      std::uint32_t bits = 0;
+      std::memcpy(&bits, &piece[at], sizeof(bits));
+      hash = base::add_to_hash(hash, bits);
+    }
+  });
+  return base::mix(hash);
+}
+
+}  // namespace
+
+Rank lowest_rank_with(Communicator& world, bool condition) {
+  Rank lowest = condition ? world.rank() : world.size();
+  world.allreduce(std::span(&lowest, 1), Op::min, {.name = "agreement"});
+  return lowest;
+}
+
 std::string broadcast_text(Communicator& world, std::string text, Rank root) {
   std::uint64_t length = text.size();
   world.broadcast(std::span(&length, 1), root, {.name = "text length"});
@@ -18,9 +41,7 @@ std::string broadcast_text(Communicator& world, std::string text, Rank root) {
 }
 
 void agree_on_error(Communicator& world, const std::string& complaint) {
-  // The lowest rank with an error, or size() if there is none.
-  std::int32_t first = complaint.empty() ? world.size() : world.rank();
-  world.allreduce(std::span(&first, 1), Op::min, {.name = "agreement"});
+  const Rank first = lowest_rank_with(world, !complaint.empty());
   if (first == world.size()) return;
   const std::string where =
       world.size() == 1 ? "" : fmt::format("rank {} of {} ({}): ", first, world.size(), base::host_name());
@@ -61,6 +82,11 @@ void require_same_data(Communicator& world, const std::string& path, const data:
   agree_on_error(world, complaint);
 }
 
+std::uint64_t hash_of_parameters(std::span<const float> parameters) {
+  return hash_of_pieces(parameters.size(),
+                        [&](const base::ByteWriter& write) { write(std::as_bytes(parameters)); });
+}
+
 std::uint64_t verify_replicas(Communicator& world, std::span<const float> parameters) {
   return verify_replicas(world, parameters.size(),
                          [&](const base::ByteWriter& write) { write(std::as_bytes(parameters)); });
@@ -68,16 +94,7 @@ std::uint64_t verify_replicas(Communicator& world, std::span<const float> parame
 
 std::uint64_t verify_replicas(Communicator& world, std::size_t count,
                               const std::function<void(const base::ByteWriter&)>& read) {
-  // The hash detects accidental differences; a cryptographic one would be slower.
-  std::uint64_t mine = base::mix(count);
-  read([&mine](std::span<const std::byte> piece) {
-    for (std::size_t at = 0; at < piece.size(); at += sizeof(std::uint32_t)) {
-      std::uint32_t bits = 0;
-      std::memcpy(&bits, &piece[at], sizeof(bits));
-      mine = base::add_to_hash(mine, bits);
-    }
-  });
-  mine = base::mix(mine);
+  const std::uint64_t mine = hash_of_pieces(count, read);
   std::vector<std::uint64_t> all(static_cast<std::size_t>(world.size()));
   world.allgather(std::span<const std::uint64_t>(&mine, 1), std::span(all), {.name = "replica hashes"});
   std::vector<std::size_t> others;

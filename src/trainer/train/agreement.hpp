@@ -36,6 +36,13 @@ void agreed(Communicator& world, const Body& body) {
   agree_on_error(world, complaint);
 }
 
+/// Returns the lowest rank on which `condition` is true, or the number of ranks if there is none. Collective.
+Rank lowest_rank_with(Communicator& world, bool condition);
+
+inline bool on_any_rank(Communicator& world, bool condition) {
+  return lowest_rank_with(world, condition) < world.size();
+}
+
 /// Returns the text of rank `root` on every rank. Collective.
 std::string broadcast_text(Communicator& world, std::string text, Rank root = 0);
 
@@ -45,6 +52,9 @@ void require_same_options(Communicator& world, const TrainOptions& options);
 
 /// Compares the contents of the data. `path` names them in the error.
 void require_same_data(Communicator& world, const std::string& path, const data::Split& data);
+
+/// Returns the hash that verify_replicas() compares.
+std::uint64_t hash_of_parameters(std::span<const float> parameters);
 
 /// Compares the parameters. Returns their hash. The error names the ranks that differ from rank 0.
 std::uint64_t verify_replicas(Communicator& world, std::span<const float> parameters);

@@ -13,7 +13,7 @@ namespace {
 
 constexpr std::string_view magic = "TUTTICKP";
 constexpr std::uint32_t version = 4;
-/// A limit for read_step(), so that a damaged file does not take much memory.
+/// A limit for read_position(), so that a damaged file does not take much memory.
 constexpr std::uint64_t most_header_bytes = 100'000'000;
 constexpr std::size_t prefix_bytes = 8 + 4 + 8;
 
@@ -61,7 +61,9 @@ Checkpoint from_header(const base::Json& header, std::string_view bytes, std::si
                         .format = header.at("format"),
                         .test_loss = number_in(header, "test_loss"),
                         .best_test_loss = number_in(header, "best_test_loss"),
-                        .replicas = header.value("replicas", Rank{0})};
+                        .replicas = header.value("replicas", Rank{0}),
+                        .generation = header.value("generation", std::uint64_t{0}),
+                        .partial = header.contains("partial")};
   for (const auto& entry : header.at("arrays")) checkpoint.arrays.push_back(next_array(entry));
   if (header.contains("codec_state")) {
     const auto& codec_state = header.at("codec_state");
@@ -85,6 +87,8 @@ EncodedCheckpoint::EncodedCheckpoint(const Checkpoint& checkpoint) : checkpoint_
                     {"arrays", base::Json::array()}};
   if (checkpoint.test_loss) header["test_loss"] = *checkpoint.test_loss;
   if (checkpoint.best_test_loss) header["best_test_loss"] = *checkpoint.best_test_loss;
+  if (checkpoint.generation > 0) header["generation"] = checkpoint.generation;
+  if (checkpoint.partial) header["partial"] = true;
   if (checkpoint.replicas > 0) header["replicas"] = checkpoint.replicas;
   for (const auto& [name, values] : checkpoint.arrays) header["arrays"].push_back({name, values.size()});
   for (const auto& [name, size] : checkpoint.remote.sizes) header["arrays"].push_back({name, size});
@@ -187,7 +191,7 @@ std::string option_in(const Checkpoint& checkpoint, std::string_view flag) {
   return "";
 }
 
-std::optional<std::uint64_t> read_step(const std::string& path) {
+std::optional<CheckpointPosition> read_position(const std::string& path) {
   std::ifstream file(path, std::ios::binary);
   std::string bytes(prefix_bytes, '\0');
   if (!file.read(bytes.data(), prefix_bytes) || !bytes.starts_with(magic)) return std::nullopt;
@@ -196,10 +200,17 @@ std::optional<std::uint64_t> read_step(const std::string& path) {
   bytes.resize(header_bytes);
   if (!file.read(bytes.data(), static_cast<std::streamsize>(header_bytes))) return std::nullopt;
   try {
-    return base::Json::parse(bytes).at("step").get<std::uint64_t>();
+    const base::Json header = base::Json::parse(bytes);
+    return CheckpointPosition{header.value("generation", std::uint64_t{0}),
+                              header.at("step").get<std::uint64_t>()};
   } catch (const base::Json::Error&) {
     return std::nullopt;
   }
+}
+
+std::optional<std::uint64_t> read_step(const std::string& path) {
+  const auto position = read_position(path);
+  return position ? std::optional(position->step) : std::nullopt;
 }
 
 void require_same_identity(const Checkpoint& found, const Checkpoint& expected, const std::string& path) {

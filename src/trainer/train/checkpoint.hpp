@@ -1,5 +1,6 @@
 #pragma once
 
+#include <compare>
 #include <cstdint>
 #include <functional>
 #include <memory>
@@ -60,9 +61,26 @@ struct Checkpoint {
   RemoteArrays remote = {};
   /// State of the codec, such as residuals. Without a codec, its rank count is 0.
   ReducerState codec_state = {};
+  /// Tells runs apart that have replaced each other in one folder: the later one has the higher number.
+  std::uint64_t generation = 0;
+  /// Whether one rank has written it after a failure, without state that only the others had.
+  bool partial = false;
   /// The memory of `arrays` if decode() has returned this object. Otherwise it belongs to someone else.
   std::shared_ptr<const std::string_view> memory = {};
 };
+
+/// Orders the checkpoints of a folder by age. The times of files cannot: hosts have different clocks, and a
+/// rank that was cut off may write an old step late.
+struct CheckpointPosition {
+  std::uint64_t generation = 0;
+  std::uint64_t step = 0;
+
+  std::strong_ordering operator<=>(const CheckpointPosition&) const = default;
+};
+
+inline CheckpointPosition position_of(const Checkpoint& checkpoint) {
+  return {checkpoint.generation, checkpoint.step};
+}
 
 /// The contents of a checkpoint file, which are never copied as a whole. The checkpoint must exist as long as
 /// this object.
@@ -93,7 +111,9 @@ std::optional<std::span<const float>> find_array(const Checkpoint& checkpoint, s
 /// Returns the value of an option in the run that wrote the checkpoint. Empty if it is unknown.
 std::string option_in(const Checkpoint& checkpoint, std::string_view flag);
 
-/// Reads only the number of completed steps. Returns nothing if the file is not a checkpoint.
+/// These functions read only the header, and verify nothing. They return nothing if the file is not a
+/// checkpoint.
+std::optional<CheckpointPosition> read_position(const std::string& path);
 std::optional<std::uint64_t> read_step(const std::string& path);
 
 /// Checks that a checkpoint belongs to the current run. Otherwise throws InvalidArgument that names `path`

@@ -10,6 +10,7 @@
 #include <chrono>
 #include <cmath>
 #include <filesystem>
+#include <limits>
 #include <thread>
 #include <utility>
 #include <vector>
@@ -28,7 +29,7 @@ namespace fs = std::filesystem;
 
 constexpr std::string_view newest_name = "checkpoint.tutti";
 constexpr std::string_view best_name = "checkpoint-best.tutti";
-constexpr std::string_view link_name = "checkpoint.link";  ///< exists only for a moment
+constexpr std::string_view partial_name = "checkpoint-partial.tutti";
 constexpr std::string_view diverged_name = "checkpoint-diverged.tutti";
 constexpr std::string_view name_start = "checkpoint";
 constexpr std::string_view name_end = ".tutti";
@@ -48,7 +49,12 @@ bool is_older(const std::string& name) {
 }
 
 bool is_checkpoint(const std::string& name) {
-  return name == newest_name || name == best_name || name == diverged_name || is_older(name);
+  return name == newest_name || name == best_name || name == diverged_name || name == partial_name ||
+         is_older(name);
+}
+
+fs::path path_of_step(const fs::path& folder, std::uint64_t step) {
+  return folder / fmt::format("{}-{}{}", name_start, step, name_end);
 }
 
 /// All checkpoint files of a folder, last written first.
@@ -77,16 +83,30 @@ std::vector<fs::path> older_checkpoints(const fs::path& folder) {
 /// Gives a file a second name, which replaces a file of that name. Where the file system has no hard links,
 /// the file is copied.
 void link_as(const fs::path& from, const fs::path& to) {
-  const fs::path temporary = to.parent_path() / link_name;
+  const fs::path temporary = fmt::format("{}.{}.{}.new", to.string(), base::host_name(), base::process_id());
   std::error_code error;
   fs::remove(temporary, error);
   fs::create_hard_link(from, temporary, error);
   if (error) fs::copy_file(from, temporary, fs::copy_options::overwrite_existing, error);
   if (!error) fs::rename(temporary, to, error);
-  if (!error) return;
-  const std::string reason = error.message();
-  fs::remove(temporary, error);
-  base::fail<SystemError>("cannot write '{}': {}", to.string(), reason);
+  std::error_code ignored;
+  fs::remove(temporary, ignored);  // rename() leaves it if both names are already one file
+  if (error) base::fail<SystemError>("cannot write '{}': {}", to.string(), error.message());
+}
+
+/// The checkpoints of a folder that a run can continue from, newest first.
+std::vector<std::pair<CheckpointPosition, fs::path>> complete_checkpoints(const fs::path& folder) {
+  std::vector<std::pair<CheckpointPosition, fs::path>> files;
+  const auto add = [&](const fs::path& file, CheckpointPosition if_damaged) {
+    std::error_code error;
+    if (fs::exists(file, error)) files.emplace_back(read_position(file.string()).value_or(if_damaged), file);
+  };
+  constexpr std::uint64_t highest = std::numeric_limits<std::uint64_t>::max();
+  add(folder / newest_name, {highest, highest});
+  for (const fs::path& file : older_checkpoints(folder)) add(file, {});
+  add(folder / best_name, {});
+  std::ranges::stable_sort(files, std::greater<>(), &std::pair<CheckpointPosition, fs::path>::first);
+  return files;
 }
 
 /// Reads and verifies a checkpoint file.
@@ -189,7 +209,7 @@ void CheckpointStore::save(Checkpoint checkpoint) {
   // The present file gets another name first, so that it still exists when the new one has replaced it.
   if (const auto step = read_step(newest.string());
       step && keep_ > 1 && *step != checkpoint.step && !replaces_all_)
-    link_as(newest, folder / fmt::format("{}-{}{}", name_start, *step, name_end));
+    link_as(newest, path_of_step(folder, *step));
   base::stream_atomically(newest.string(), contents);
   if (std::exchange(replaces_all_, false)) remove_all_but_newest();
   newest_ = newest.string();
@@ -197,6 +217,45 @@ void CheckpointStore::save(Checkpoint checkpoint) {
   best_test_loss_ = checkpoint.best_test_loss;
   if (best) link_as(newest, folder / best_name);
   remove_older(keep_ - 1);
+  fs::remove(folder / partial_name, error);
+}
+
+void CheckpointStore::rescue(const Checkpoint& checkpoint, std::optional<double> last_test_loss) const {
+  const fs::path folder(folder_);
+  const CheckpointPosition position = position_of(checkpoint);
+  for (const auto& [other, file] : complete_checkpoints(folder)) {
+    if (other >= position && search_checkpoint(file.string()).found) return;
+  }
+  const Checkpoint tested{.identity = {}, .test_loss = last_test_loss, .arrays = checkpoint.arrays};
+  if (const std::string reason = divergence(tested, best_test_loss_); !reason.empty())
+    base::fail("the model has diverged: {}", reason);
+
+  // The file is named after its step, so that it cannot replace a newer one that another rank writes
+  // meanwhile. Whoever then wins the name of the newest, search_checkpoint() finds the highest step.
+  std::error_code error;
+  fs::create_directories(folder, error);
+  const fs::path file = checkpoint.partial ? folder / partial_name : path_of_step(folder, checkpoint.step);
+  const EncodedCheckpoint encoded(checkpoint);
+  base::stream_atomically(file.string(), [&](const base::ByteWriter& write) { encoded.write(write); });
+  const fs::path newest = folder / newest_name;
+  const auto before = read_position(newest.string());
+  if (checkpoint.partial || before >= position) return;
+  if (before && before->generation == position.generation &&
+      !fs::exists(path_of_step(folder, before->step), error))
+    link_as(newest, path_of_step(folder, before->step));
+  link_as(file, newest);
+  for (const auto& [other, replaced] : complete_checkpoints(folder)) {
+    if (other.generation < position.generation) fs::remove(replaced, error);
+  }
+  remove_older(keep_);
+}
+
+void CheckpointStore::remove_unfinished() const {
+  std::error_code error;
+  for (const auto& entry : fs::directory_iterator(folder_, error)) {
+    const std::string name = entry.path().filename().string();
+    if (name.starts_with(name_start) && name.ends_with(".new")) fs::remove(entry.path(), error);
+  }
 }
 
 /// Removes older checkpoints except the `kept` newest of them. Returns whether that has made room.
@@ -283,27 +342,70 @@ bool has_checkpoint(const std::string& folder) {
   return !checkpoints_in(folder).empty();
 }
 
-FoundCheckpoint find_checkpoint(const std::string& run) {
+std::uint64_t next_generation(const std::string& folder) {
+  std::uint64_t next = 0;
+  for (const fs::directory_entry& file : checkpoints_in(folder)) {
+    if (const auto position = read_position(file.path().string()))
+      next = std::max(next, position->generation + 1);
+  }
+  return next;
+}
+
+std::string path_of_run(const std::string& run) {
   base::require(!run.empty(), "the name of the run is empty; expected its folder or one of its checkpoints");
-  const fs::path path = run == "latest" && !fs::exists(run) ? latest_folder() : fs::path(run);
+  return run == "latest" && !fs::exists(run) ? latest_folder().string() : run;
+}
+
+CheckpointSearch search_checkpoint(const std::string& run, std::optional<CheckpointPosition> known) {
+  std::vector<fs::path> files;
   std::error_code error;
-  if (!fs::is_directory(path, error)) return read_verified(path);
-  std::vector<fs::path> files{path / newest_name};
-  std::ranges::move(older_checkpoints(path), std::back_inserter(files));
-  files.push_back(path / best_name);
-  std::string damage;
+  if (fs::is_directory(run, error)) {
+    for (const auto& [position, file] : complete_checkpoints(run)) {
+      if (!known || position > *known) files.push_back(file);
+    }
+  } else if (!known && fs::exists(run, error)) {
+    files.emplace_back(run);
+  }
+  CheckpointSearch search;
   for (const fs::path& file : files) {
-    if (!fs::exists(file, error)) continue;
     try {
-      FoundCheckpoint found = read_verified(file);
-      if (!damage.empty()) found.warning = fmt::format("{}; '{}' is used instead", damage, found.path);
-      return found;
+      search.found = read_verified(file);
+      break;
     } catch (const Error& problem) {
-      if (damage.empty()) damage = problem.what();
+      if (search.damage.empty()) search.damage = problem.what();
     }
   }
-  base::require(damage.empty(), "{}", damage);
-  base::fail<InvalidArgument>("'{}' has no checkpoint{}", path.string(), newest_run_beside(path));
+  return search;
+}
+
+std::string note_on_partial(const std::string& folder, std::optional<CheckpointPosition> used) {
+  const std::string file = (fs::path(folder) / partial_name).string();
+  const auto position = read_position(file);
+  if (!position || position <= used) return "";
+  return fmt::format(
+      "'{}' has the model of step {}, but lacks the codec state or the replicas of other ranks. It would "
+      "change the result, so it is used only if you name this file",
+      file, position->step);
+}
+
+void throw_no_checkpoint(const std::string& run, const std::string& note) {
+  std::error_code error;
+  base::require(fs::exists(run, error) || !note.empty(), "cannot open '{}': {}", run,
+                base::errno_text(error ? error.value() : ENOENT));
+  base::require(note.empty(), "'{}' has no complete checkpoint; {}", run, note);
+  base::fail<InvalidArgument>("'{}' has no checkpoint{}", run, newest_run_beside(run));
+}
+
+FoundCheckpoint find_checkpoint(const std::string& run) {
+  const std::string path = path_of_run(run);
+  CheckpointSearch search = search_checkpoint(path);
+  if (!search.found) {
+    base::require(search.damage.empty(), "{}", search.damage);
+    throw_no_checkpoint(path, note_on_partial(path));
+  }
+  if (!search.damage.empty())
+    search.found->warning = fmt::format("{}; '{}' is used instead", search.damage, search.found->path);
+  return std::move(*search.found);
 }
 
 }  // namespace tutti::train

@@ -17,6 +17,8 @@ namespace tutti::train {
 /// - checkpoint-STEP.tutti are older ones
 /// - checkpoint-best.tutti has the lowest test loss; usually it is another name of one of these files
 /// - checkpoint-diverged.tutti is a model that has diverged. It never replaces one of the others
+/// - checkpoint-partial.tutti is newer than all of them, but lacks state; see Checkpoint::partial. A run
+///   continues from it only if the user names it, and the next checkpoint removes it
 ///
 /// A model has diverged if some parameters are not finite, or its test loss is above ten times the lowest
 /// one.
@@ -35,6 +37,15 @@ class CheckpointStore {
   /// checkpoints, then tries other folders, and repeats all this for some minutes or until `give_up` returns
   /// true. Throws SystemError if nothing helped.
   void save_last(const Checkpoint& checkpoint, const base::Log& log, const std::function<bool()>& give_up);
+
+  /// Writes a checkpoint after a failure, unless the folder has one that is as new. Unlike save(), it needs
+  /// no lock: several ranks may call it at once, even while the next attempt already trains. `last_test_loss`
+  /// is that of the checkpoint before, since a test needs all ranks. Throws SystemError, and Error if the
+  /// model has diverged.
+  void rescue(const Checkpoint& checkpoint, std::optional<double> last_test_loss = {}) const;
+
+  /// Removes the temporary files of writers that were killed. For the process that has locked the folder.
+  void remove_unfinished() const;
 
   /// Path of the last checkpoint; empty if there is none.
   const std::string& newest() const { return newest_; }
@@ -71,6 +82,12 @@ struct FoundCheckpoint {
   std::string warning;  ///< says which newer checkpoints are damaged; empty if none is
 };
 
+/// The result of search_checkpoint().
+struct CheckpointSearch {
+  std::optional<FoundCheckpoint> found;
+  std::string damage;  ///< what is wrong with the newest checkpoint; empty if nothing is
+};
+
 /// Whether a checkpoint file is as new as checkpoint.tutti in its folder. A run that continued from an older
 /// one there would replace the newer ones.
 bool is_newest(const std::string& path);
@@ -78,8 +95,25 @@ bool is_newest(const std::string& path);
 /// Whether the folder has a checkpoint of a run, also of one that diverged.
 bool has_checkpoint(const std::string& folder);
 
-/// Reads a checkpoint. `run` is its file, or the folder of a run, whose newest undamaged one is used.
-/// "latest" is the run that was started last without --output-dir. Throws SystemError and InvalidArgument.
+/// Returns a generation that is higher than those of all checkpoints in the folder.
+std::uint64_t next_generation(const std::string& folder);
+
+/// Returns the folder that "latest" stands for: the run that was started last without --output-dir. Other
+/// names stay as they are. Throws InvalidArgument.
+std::string path_of_run(const std::string& run);
+
+/// Reads a checkpoint if there is one. `run` is its file, or the folder of a run, whose newest undamaged one
+/// is used. Checkpoints up to the position `known` are ignored, and so is the file if one is known.
+CheckpointSearch search_checkpoint(const std::string& run, std::optional<CheckpointPosition> known = {});
+
+/// Tells the user of a partial checkpoint in the folder that is newer than `used`. Empty if there is none.
+std::string note_on_partial(const std::string& folder, std::optional<CheckpointPosition> used = {});
+
+/// Throws InvalidArgument that says that `run` has no checkpoint. `note` is a result of note_on_partial().
+[[noreturn]] void throw_no_checkpoint(const std::string& run, const std::string& note);
+
+/// Reads the checkpoint that path_of_run() and search_checkpoint() find. Throws InvalidArgument if there is
+/// none.
 FoundCheckpoint find_checkpoint(const std::string& run);
 
 }  // namespace tutti::train

@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "base/error.hpp"
+#include "codecs/codec.hpp"
 #include "reducer/codec_autotuner.hpp"
 #include "train/run_state.hpp"
 
@@ -56,6 +57,11 @@ std::vector<Reducer::Parameter> reducer_parameters(const model::Network<float>& 
     parameters.push_back({.name = span.name, .count = span.count, .rows = span.rows()});
   if (tail > 0) parameters.push_back({.name = "tail", .count = tail, .compress = false});
   return parameters;
+}
+
+bool keeps_codec_state(const TrainOptions& options) {
+  return !options.codec.empty() && (reducer::autotuning_error_class(options.codec) ||
+                                    codecs::make_codec(options.codec)->has_feedback());
 }
 
 ReducerOptions reducer_options(const StepContext& context) {

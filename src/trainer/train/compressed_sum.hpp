@@ -18,6 +18,9 @@ void require_codec(const TrainOptions& options);
 /// of parameters.
 void require_coded_gradients(const TrainOptions& options, const std::vector<sync::Phase>& phases);
 
+/// Whether --codec may keep arrays from step to step, such as residuals.
+bool keeps_codec_state(const TrainOptions& options);
+
 /// Describes the gradient of a model for a Reducer. If `tail` is not 0, a parameter with so many values is
 /// added, which is never compressed.
 std::vector<Reducer::Parameter> reducer_parameters(const model::Network<float>& network, std::size_t tail);

@@ -100,14 +100,18 @@ TUTTI_OPTION(std::string, output_dir, "tutti-runs/DATE-TIME-DATA", "FOLDER", "Ou
 TUTTI_OPTION(bool, overwrite, false, "", "Output", ranks, "Replace the run that --output-dir contains")
 TUTTI_OPTION(std::string, resume, "", "RUN", "Output", ranks,
              "Continue this run: its folder or one of its checkpoints. Without a name, continue the latest of "
-             "tutti-runs. Options that are not given stay as they were")
+             "tutti-runs. Options that are not given stay as they were. If RUN is also the --output-dir and has "
+             "no checkpoint yet, begin it")
 TUTTI_OPTION(std::uint64_t, keep, 3, "1..1000000", "Output", ranks,
              "Keep this many checkpoints, and the one with the lowest test loss")
 TUTTI_OPTION(std::string, replay, "", "FILE", "Output", ranks,
              "Repeat the asynchronous run that wrote this journal.jsonl, with the same results")
 TUTTI_OPTION(std::size_t, checkpoint_interval, 0, "STEPS", "Output", replay,
-             "Write a checkpoint after this many steps; 0 means only at the end. Results stay the same, unless they "
-             "depend on time")
+             "Write a checkpoint after this many steps; 0 means never. Results stay the same, unless they depend on "
+             "time")
+TUTTI_OPTION(double, checkpoint_seconds, 600, "N", "Output", ranks,
+             "Also write one when the last is this many seconds old; 0 means never. The end of a run always has a "
+             "checkpoint")
 TUTTI_OPTION(std::size_t, eval_interval, 1, "EPOCHS", "Output", replay,
              "Test the model after this many epochs; 0 means only at the end")
 TUTTI_OPTION(std::size_t, log_interval, 1, "EPOCHS", "Output", ranks, "Print a line after this many epochs")

@@ -65,7 +65,12 @@ std::string journal_line(Rank rank, const std::vector<std::uint64_t>& steps, std
       .dump();
 }
 
+std::string timer_journal_line(std::size_t step) {
+  return base::Json{{"event", "checkpoint_timer"}, {"step", step}}.dump();
+}
+
 void Replay::begin(Rank ranks) {
+  timer_steps_.clear();
   rounds_.clear();
   contributions_.assign(static_cast<std::size_t>(ranks), {});
   merged_.assign(static_cast<std::size_t>(ranks), {});
@@ -98,6 +103,7 @@ Replay::Replay(std::string_view journal, Rank ranks, const JournalHeader& header
       }
       if (!wanted) continue;
       if (event == "round") add_round(json);
+      if (event == "checkpoint_timer") timer_steps_.insert(json.at("step").get<std::size_t>());
       if (event != "background_merges") continue;
       const auto rank = json.at("rank").get<std::size_t>();
       const std::size_t part = ended_.at(rank).size();
@@ -150,6 +156,11 @@ std::size_t Replay::merged_rounds(Rank rank, std::size_t part, std::uint64_t ste
 std::uint64_t Replay::last_step_of(Rank rank, std::size_t part) const {
   const auto& ended = ended_[static_cast<std::size_t>(rank)];
   return part < ended.size() ? ended[part] : ~std::uint64_t{0};
+}
+
+std::optional<std::size_t> Replay::timer_step_after(std::size_t step) const {
+  const auto next = timer_steps_.upper_bound(step);
+  return next == timer_steps_.end() ? std::nullopt : std::optional(*next);
 }
 
 std::uint64_t Replay::count_contributions(std::uint64_t from) const {

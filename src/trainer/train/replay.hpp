@@ -4,6 +4,7 @@
 #include <map>
 #include <memory>
 #include <optional>
+#include <set>
 #include <span>
 #include <string>
 #include <string_view>
@@ -68,6 +69,9 @@ class Replay {
   /// Returns how many steps a rank had taken at the end of a part of the run, for background methods.
   std::uint64_t last_step_of(Rank rank, std::size_t part) const;
 
+  /// Returns the first step after `step` at which ranks compared their clocks; see CheckpointTimer.
+  std::optional<std::size_t> timer_step_after(std::size_t step) const;
+
  private:
   void begin(Rank ranks);
   void add_round(const base::Json& json);
@@ -77,6 +81,7 @@ class Replay {
   /// Number of merged rounds of each rank, by part and step.
   std::vector<std::map<std::pair<std::size_t, std::uint64_t>, std::size_t>> merged_;
   std::vector<std::vector<std::uint64_t>> ended_;  ///< for each rank, by part
+  std::set<std::size_t> timer_steps_;
 };
 
 /// Throws InvalidArgument if --replay is given and cannot repeat a run with these phases.
@@ -90,6 +95,7 @@ std::shared_ptr<const Replay> agreed_replay(Communicator& world, const std::stri
 /// The functions below format lines of a journal.
 std::string journal_line(const JournalHeader& header);
 std::string journal_line(const partial_collectives::Round& round);
+std::string timer_journal_line(std::size_t step);
 /// Formats the line of a background method. `steps` contains, for each round that this rank merged, the step
 /// after which it did so. `last` is its last step.
 std::string journal_line(Rank rank, const std::vector<std::uint64_t>& steps, std::uint64_t last);

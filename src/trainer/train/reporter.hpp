@@ -2,6 +2,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <exception>
 #include <optional>
 #include <string>
 #include <string_view>
@@ -67,8 +68,12 @@ class Reporter : private base::NonCopyable {
   /// An epoch has ended. `epochs` is their total number.
   virtual void epoch(const EpochMetrics& /*metrics*/, std::size_t /*epochs*/, bool /*classification*/) {}
 
-  /// --codec auto has selected a codec. `text` describes the decision to people.
+  /// The run has decided something, such as the codec for --codec auto. `text` describes it to people.
   virtual void decided(const std::string& /*text*/) {}
+
+  /// Training has failed, and `error` will be thrown after the model is saved. Unlike the other events, this
+  /// one happens on any rank.
+  virtual void failed(const std::exception& /*error*/) {}
 
   /// Training has ended.
   virtual void finished(const Summary& /*summary*/) {}

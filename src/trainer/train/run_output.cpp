@@ -7,13 +7,16 @@
 #include <array>
 #include <cctype>
 #include <cerrno>
+#include <cmath>
 #include <ctime>
 #include <exception>
 #include <filesystem>
+#include <span>
 #include <utility>
 
 #include "base/error.hpp"
 #include "base/spelling.hpp"
+#include "train/agreement.hpp"
 
 namespace tutti::train {
 namespace {
@@ -30,15 +33,25 @@ bool make_folder(const fs::path& folder) {
   return is_new;
 }
 
-/// Makes tutti-runs/latest point to a folder beside it. Ignores errors, since `--resume RUN` works without
-/// it.
-void point_latest_to(const fs::path& folder) {
+/// Makes tutti-runs/latest point to a folder, if that is in tutti-runs. Ignores errors, since `--resume RUN`
+/// works without it.
+void mark_as_latest(const std::string& path) {
+  std::error_code error;
+  const fs::path folder = fs::absolute(path, error).lexically_normal();
+  if (folder.parent_path().filename() != run_folders) return;
   const fs::path latest = folder.parent_path() / "latest";
   const fs::path temporary = folder.parent_path() / fmt::format("latest.{}", getpid());
-  std::error_code error;
   fs::create_directory_symlink(folder.filename(), temporary, error);
   if (!error) fs::rename(temporary, latest, error);
   if (error) fs::remove(temporary, error);
+}
+
+void require_no_run(const std::string& folder) {
+  std::error_code error;
+  base::require(!has_checkpoint(folder) && !fs::exists(fs::path(folder) / RunLog::journal_name, error),
+                "'{}' has the model of another run. Continue that run with --resume {}, choose another "
+                "--output-dir, or replace the run with --overwrite",
+                folder, base::shell_word(folder));
 }
 
 /// Shortens the name of the data for the name of a folder: "wine" for "/data/wine.csv.gz".
@@ -61,32 +74,25 @@ std::string time_stamp() {
   return text.data();
 }
 
-RunFolder::RunFolder(const TrainOptions& options, const std::string& resumed) : path_(options.output_dir) {
-  std::error_code error;
-  const fs::path resumed_folder = fs::absolute(resumed, error).parent_path();
-  if (path_ == new_run_folder) {
-    if (!resumed.empty() && fs::exists(resumed_folder / RunLog::metrics_name, error) && is_newest(resumed)) {
-      path_ = fs::path(resumed).parent_path().string();
-      if (path_.empty()) path_ = ".";
-    } else {
-      make_new(options.data);
-    }
-  }
-  continues_ = !resumed.empty() && fs::equivalent(path_, resumed_folder, error) && is_newest(resumed);
-  base::require(continues_ || options.overwrite ||
-                    !(has_checkpoint(path_) || fs::exists(fs::path(path_) / RunLog::journal_name, error)),
-                "'{}' has the model of another run. Continue that run with --resume {}, choose another "
-                "--output-dir, or replace the run with --overwrite",
-                path_, base::shell_word(path_));
-  make_folder(path_);
-  lock();
-  require_writable_names();
+bool is_locked(const std::string& folder) {
+  const std::string path = fmt::format("{}/{}", folder, RunLog::metrics_name);
+  const transport::Descriptor file(open(path.c_str(), O_RDONLY | O_CLOEXEC));
+  return file && flock(file.number(), LOCK_SH | LOCK_NB) != 0 && errno == EWOULDBLOCK;
 }
 
-void RunFolder::mark_as_latest() const {
+RunFolder::RunFolder(const TrainOptions& options, const std::string& resumed) : path_(options.output_dir) {
   std::error_code error;
-  const fs::path folder = fs::absolute(path_, error).lexically_normal();
-  if (folder.parent_path().filename() == run_folders) point_latest_to(folder);
+  if (path_ == new_run_folder) {
+    if (!resumed.empty() && fs::exists(fs::path(resumed) / RunLog::metrics_name, error))
+      path_ = resumed;
+    else
+      make_new(options.data);
+  }
+  make_folder(path_);  // before the comparison, since the checkpoint may come from another host
+  continues_ = !resumed.empty() && fs::equivalent(path_, resumed, error);
+  if (!continues_ && !options.overwrite) require_no_run(path_);
+  lock();
+  require_writable_names();
 }
 
 /// Makes a folder such as tutti-runs/2026-12-20-183005-digits. If there is one already, adds a number.
@@ -122,14 +128,60 @@ void RunFolder::require_writable_names() const {
 
 void RunOutput::open(const TrainOptions& options, const std::optional<Resumed>& resumed,
                      const Checkpoint& example, std::uint64_t more_bytes, std::size_t writes) {
-  if (resumed && !resumed->warning.empty()) log_(base::Level::warning, "{}", resumed->warning);
-  folder_.emplace(options, resumed ? resumed->path : "");
+  folder_.emplace(options, resumed ? resumed->folder : "");
+  if (resumed && resumed->restarted)
+    base::require(folder_->continues(),
+                  "the launcher has restarted this command, which would train again from '{}'; give --resume "
+                  "and --output-dir the same folder, so that each attempt continues the one before",
+                  resumed->path);
   CheckpointStore checkpoints(folder_->path(), options.keep,
                               resumed ? resumed->checkpoint.best_test_loss : std::nullopt);
+  checkpoints.remove_unfinished();
   checkpoints.require_room(example, more_bytes, writes);
-  if (!folder_->continues()) checkpoints.replace_all();
+  // If the checkpoint comes from another host, this one may still have the run that was replaced.
+  if (!resumed || !folder_->continues() || next_generation(folder_->path()) <= resumed->checkpoint.generation)
+    checkpoints.replace_all();
   logs_.open(folder_->path(), folder_->continues(), options.log_steps);
   checkpoints_ = std::move(checkpoints);
+}
+
+void RunOutput::share(Communicator& world, const TrainOptions& options,
+                      const std::optional<Resumed>& resumed) {
+  path_ = broadcast_text(world, folder_ ? folder_->path() : "");
+  keep_ = options.keep;
+  if (resumed) best_test_loss_ = resumed->checkpoint.best_test_loss;
+  if (resumed && on_any_rank(world, folder_ && folder_->continues())) {
+    generation_ = resumed->checkpoint.generation;
+    return;
+  }
+  agreed(world, [&] {
+    if (!options.overwrite) require_no_run(path_);
+    generation_ = next_generation(path_);
+  });
+  world.allreduce(std::span(&generation_, 1), Op::max, {.name = "generation"});
+}
+
+void RunOutput::note_test_loss(double loss) {
+  last_test_loss_ = loss;
+  if (std::isfinite(loss) && (!best_test_loss_ || loss < *best_test_loss_)) best_test_loss_ = loss;
+}
+
+bool RunOutput::rescue(Checkpoint checkpoint) {
+  checkpoint.generation = generation_;
+  checkpoint.best_test_loss = best_test_loss_;
+  try {
+    CheckpointStore(path_, keep_, best_test_loss_).rescue(checkpoint, last_test_loss_);
+    mark_as_latest(path_);
+    const std::string partial = checkpoint.partial ? note_on_partial(path_) : "";
+    log_(base::Level::error, "training has failed after step {}; continue with --resume {}", checkpoint.step,
+         base::shell_word(path_));
+    if (!partial.empty()) log_(base::Level::warning, "{}", partial);
+    return true;
+  } catch (const std::exception& error) {
+    log_(base::Level::error, "training has failed after step {}, which cannot be saved: {}", checkpoint.step,
+         error.what());
+    return false;
+  }
 }
 
 void RunOutput::flush() {
@@ -141,13 +193,14 @@ void RunOutput::save(Checkpoint checkpoint, bool last, const std::function<bool(
   if (!is_open()) return;
   const std::string before = std::move(problem_);
   const std::uint64_t step = checkpoint.step;
+  checkpoint.generation = generation_;
   try {
     if (last)
       checkpoints_->save_last(checkpoint, log_, give_up);
     else
       checkpoints_->save(std::move(checkpoint));
     problem_ = checkpoints_->problem();
-    if (problem_.empty()) folder_->mark_as_latest();
+    if (problem_.empty()) mark_as_latest(folder_->path());
   } catch (const std::exception& error) {
     problem_ = last ? error.what() : fmt::format("step {} has no checkpoint: {}", step, error.what());
   }

@@ -11,8 +11,9 @@
 #include "train/checkpoint_store.hpp"
 #include "train/options.hpp"
 #include "train/reporter.hpp"
-#include "train/run_state.hpp"
+#include "train/resume.hpp"
 #include "transport/descriptor.hpp"
+#include "tutti/communicator.hpp"
 
 namespace tutti::train {
 
@@ -25,18 +26,18 @@ inline constexpr std::string_view new_run_folder = "tutti-runs/DATE-TIME-DATA";
 /// The present time as part of a file name, for example "2026-12-20-183005".
 std::string time_stamp();
 
+/// Whether a process has a RunFolder for this folder.
+bool is_locked(const std::string& folder);
+
 /// The output folder of a run, which no other run can use at the same time. The lock ends with the process.
 class RunFolder {
  public:
-  /// Chooses the folder by --output-dir, --overwrite and --data, creates it and locks it. `resumed` is the
-  /// path of the checkpoint that the run continues from; it may be empty. Throws InvalidArgument if the
+  /// Chooses the folder by --output-dir, --overwrite and --data, creates it and locks it. `resumed` is
+  /// Resumed::folder; it may be empty. Throws InvalidArgument if the
   /// folder has the model of another run, and SystemError if it cannot be used.
   explicit RunFolder(const TrainOptions& options, const std::string& resumed = "");
 
   const std::string& path() const { return path_; }
-
-  /// Makes tutti-runs/latest point to this folder, if it is in tutti-runs. For a run that has a checkpoint.
-  void mark_as_latest() const;
 
   /// Whether the run continues the one of this folder. Otherwise its files are to be replaced.
   bool continues() const { return continues_; }
@@ -52,7 +53,7 @@ class RunFolder {
 };
 
 /// Everything that a run writes: its folder, checkpoints and logs. Only rank 0 opens it; on other ranks, and
-/// with an empty --output-dir, all functions do nothing.
+/// with an empty --output-dir, all functions do nothing. Only rescue() works on any rank.
 ///
 /// A problem with a file does not end the run, since the next attempt may succeed. It is logged once, and
 /// problem() tells at the end what is still wrong.
@@ -64,6 +65,16 @@ class RunOutput {
   /// cannot be used, or has no room for `writes` checkpoints like `example` with `more_bytes` more.
   void open(const TrainOptions& options, const std::optional<Resumed>& resumed, const Checkpoint& example,
             std::uint64_t more_bytes, std::size_t writes);
+
+  /// Prepares all ranks for rescue(), after rank 0 has called open(). Throws AgreedError if another host has
+  /// the model of another run in this folder. Collective.
+  void share(Communicator& world, const TrainOptions& options, const std::optional<Resumed>& resumed);
+
+  /// Tells every rank the test loss of a checkpoint, which rescue() needs.
+  void note_test_loss(double loss);
+
+  /// Writes a checkpoint after a failure, and tells the user how to continue. Returns whether that succeeded.
+  bool rescue(Checkpoint checkpoint);
 
   bool is_open() const { return checkpoints_.has_value(); }
 
@@ -90,6 +101,12 @@ class RunOutput {
   std::optional<RunFolder> folder_;
   std::optional<CheckpointStore> checkpoints_;
   RunLog logs_;
+  // All ranks know the values below.
+  std::string path_;
+  std::size_t keep_ = 1;
+  std::uint64_t generation_ = 0;
+  std::optional<double> best_test_loss_;
+  std::optional<double> last_test_loss_;
   std::string problem_;    ///< with the newest checkpoint
   std::string unwritten_;  ///< why some lines of the logs are not in their files
 };

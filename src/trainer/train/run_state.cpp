@@ -2,14 +2,10 @@
 
 #include <fmt/format.h>
 #include <algorithm>
-#include <array>
 #include <utility>
 
 #include "base/error.hpp"
-#include "base/named_options.hpp"
-#include "base/spelling.hpp"
 #include "train/agreement.hpp"
-#include "train/checkpoint_store.hpp"
 
 namespace tutti::train {
 namespace {
@@ -100,23 +96,24 @@ void take_arrays(const Checkpoint& found, const std::string& path, Model& model,
     std::ranges::copy(required_array(found, path, name, values.size()), values.begin());
 }
 
-void receive_arrays(Communicator& world, const Checkpoint& found, const std::string& path, Model& model,
-                    sync::Phase& phase, const parallel::Placement* placement) {
+void receive_arrays(Communicator& world, const Resumed& resumed, Model& model, sync::Phase& phase,
+                    const parallel::Placement* placement) {
   const auto receive = [&](const std::string& name, std::span<float> own) {
-    std::span<const float> whole;  // on rank 0 only
+    std::span<const float> whole;  // on the source only
     agreed(world, [&] {
-      if (world.rank() == 0)
-        whole = required_array(found, path, name, placement ? placement->whole_size() : own.size());
+      if (world.rank() == resumed.source)
+        whole = required_array(resumed.checkpoint, resumed.path, name,
+                               placement ? placement->whole_size() : own.size());
     });
     std::uint64_t bytes = whole.size_bytes();
-    world.broadcast(std::span(&bytes, 1), 0, {.name = "size of an array"});
+    world.broadcast(std::span(&bytes, 1), resumed.source, {.name = "size of an array"});
     const base::ByteWriter copy =
         [to = std::as_writable_bytes(own)](std::span<const std::byte> piece) mutable {
           std::ranges::copy(piece, to.begin());
           to = to.subspan(piece.size());
         };
     broadcast_bytes(
-        world, 0, bytes, [&](const base::ByteWriter& write) { write(std::as_bytes(whole)); },
+        world, resumed.source, bytes, [&](const base::ByteWriter& write) { write(std::as_bytes(whole)); },
         placement ? placement->taker(own) : copy);
   };
   receive("parameters", model.parameters);
@@ -179,15 +176,15 @@ void RankStates::send(const base::ByteWriter& write) {
         [this](const base::ByteWriter& to) { own_->write(to); }, write);
 }
 
-Checkpoint receive_state(Communicator& world, const Checkpoint& found, const std::string& path) {
+Checkpoint receive_state(Communicator& world, const Checkpoint& found, const std::string& path, Rank source) {
   std::string own;
   for (Rank rank = 0; rank < world.size(); ++rank) {
     const auto values = find_array(found, name_of_state(rank)).value_or(std::span<const float>());
     std::uint64_t bytes = values.size_bytes();
-    world.broadcast(std::span(&bytes, 1), 0, {.name = "size of a state"});
+    world.broadcast(std::span(&bytes, 1), source, {.name = "size of a state"});
     if (rank == world.rank()) own.reserve(bytes);
     broadcast_bytes(
-        world, 0, bytes, [&](const base::ByteWriter& write) { write(std::as_bytes(values)); },
+        world, source, bytes, [&](const base::ByteWriter& write) { write(std::as_bytes(values)); },
         [&](std::span<const std::byte> piece) {
           if (rank == world.rank()) own.append(reinterpret_cast<const char*>(piece.data()), piece.size());
         });
@@ -202,56 +199,6 @@ ReducerState broadcast_codec_state(Communicator& world, ReducerState codec_state
   const Checkpoint checkpoint{.codec_state = std::move(codec_state)};
   const std::string bytes = broadcast_text(world, EncodedCheckpoint(checkpoint).text());
   return decode(bytes, "codec state").codec_state;
-}
-
-std::string take_options(TrainOptions& options, const Checkpoint& checkpoint,
-                         const std::function<bool(const std::string& flag)>& is_wanted) {
-  std::string changed;
-  for (const TrainOption& option : describe(options)) {
-    if (!is_wanted(option.flag)) continue;
-    const auto found =
-        std::ranges::find(checkpoint.options, option.flag, &std::pair<std::string, std::string>::first);
-    if (found == checkpoint.options.end() || found->second == base::text_of(option.value)) continue;
-    base::set_option(option.value, option.form, std::array{found->second});
-    changed +=
-        fmt::format("{}{} {}", changed.empty() ? "" : " ", option.flag, base::shell_word(found->second));
-  }
-  return changed;
-}
-
-std::optional<Resumed> read_resumed(Communicator& world, TrainOptions& options) {
-  if (options.resume.empty()) return std::nullopt;
-  FoundCheckpoint found;
-  std::string inherited;
-  agreed(world, [&] {
-    if (world.rank() != 0) return;
-    found = find_checkpoint(options.resume);
-    for (const std::string& flag : options.inherited) inherited += flag + " ";
-  });
-  Resumed resumed{
-      .path = broadcast_text(world, found.path), .warning = found.warning, .options = {}, .checkpoint = {}};
-  inherited = broadcast_text(world, inherited);
-  const auto is_inherited = [&](const std::string& flag) {
-    const auto is_listed = [&](const std::string& name) {
-      return inherited.find(name + " ") != std::string::npos;
-    };
-    // Both options set the end of the run. If the user gives one of them, neither is inherited.
-    if (flag == "--steps" || flag == "--epochs") return is_listed("--steps") && is_listed("--epochs");
-    return is_listed(flag);
-  };
-  std::string bytes;
-  if (world.rank() == 0) {
-    Checkpoint common = found.checkpoint;
-    common.arrays.clear();
-    bytes = EncodedCheckpoint(common).text();
-  }
-  bytes = broadcast_text(world, std::move(bytes));
-  agreed(world, [&] {
-    resumed.checkpoint =
-        world.rank() == 0 ? std::move(found.checkpoint) : decode(std::move(bytes), resumed.path);
-    resumed.options = take_options(options, resumed.checkpoint, is_inherited);
-  });
-  return resumed;
 }
 
 }  // namespace tutti::train

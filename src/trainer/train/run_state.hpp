@@ -10,7 +10,7 @@
 
 #include "sync/policy.hpp"
 #include "train/checkpoint.hpp"
-#include "train/options.hpp"
+#include "train/resume.hpp"
 #include "train/stepper.hpp"
 #include "tutti/communicator.hpp"
 #include "tutti/reducer.hpp"
@@ -29,11 +29,11 @@ Checkpoint::RemoteArrays common_optimizer(const StepContext& context, Stepper& s
 /// the current one. Throws InvalidArgument if another array is missing.
 void take_arrays(const Checkpoint& found, const std::string& path, Model& model, sync::Phase& phase);
 
-/// Starts the phase with the arrays of a checkpoint that only rank 0 has. They are sent piece by piece, and
+/// Starts the phase with the arrays of a checkpoint that only one rank has. They are sent piece by piece, and
 /// with `placement` each rank keeps only its part. Collective. Throws AgreedError if take_arrays() would
 /// throw.
-void receive_arrays(Communicator& world, const Checkpoint& found, const std::string& path, Model& model,
-                    sync::Phase& phase, const parallel::Placement* placement);
+void receive_arrays(Communicator& world, const Resumed& resumed, Model& model, sync::Phase& phase,
+                    const parallel::Placement* placement);
 
 /// Changes the momentum as a new phase of a run with so many ranks requires. A step with the gradient of one
 /// rank is not comparable to one with the average of all.
@@ -66,30 +66,12 @@ class RankStates {
   std::vector<std::uint64_t> bytes_;  ///< size of each rank's state; empty without them
 };
 
-/// Returns the state of this rank from a checkpoint, which only rank 0 needs to have completely. Collective.
-/// Throws AgreedError. `path` is used only in the error message.
-Checkpoint receive_state(Communicator& world, const Checkpoint& found, const std::string& path);
+/// Returns the state of this rank from a checkpoint, which only rank `source` needs to have completely.
+/// Collective. Throws AgreedError. `path` is used only in the error message.
+Checkpoint receive_state(Communicator& world, const Checkpoint& found, const std::string& path,
+                         Rank source = 0);
 
 /// Returns the codec state of rank 0 on all ranks, as Reducer::restore() needs it. Collective.
 ReducerState broadcast_codec_state(Communicator& world, ReducerState codec_state);
-
-/// The checkpoint that a run continues from.
-struct Resumed {
-  std::string path;       ///< its file on rank 0
-  std::string warning;    ///< about newer checkpoints that are damaged; empty if there are none
-  std::string options;    ///< those that were taken from the checkpoint, such as "--lr 0.1"; without defaults
-  Checkpoint checkpoint;  ///< its arrays are on rank 0 only
-};
-
-/// Sets the options whose flags `is_wanted` accepts to their values in a checkpoint. Returns those that
-/// changed, such as "--lr 0.1".
-std::string take_options(TrainOptions& options, const Checkpoint& checkpoint,
-                         const std::function<bool(const std::string& flag)>& is_wanted);
-
-/// Reads the checkpoint that `options.resume` names. Takes the options in `options.inherited` from it.
-/// Returns nothing if the run does not continue another one.
-///
-/// Only rank 0 reads the file, so it need not exist on other nodes. Collective. Throws AgreedError.
-std::optional<Resumed> read_resumed(Communicator& world, TrainOptions& options);
 
 }  // namespace tutti::train

@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstddef>
+#include <cstdint>
 #include <limits>
 #include <memory>
 #include <optional>
@@ -75,6 +76,14 @@ class Stepper : private base::NonCopyable {
   /// Returns the codec state that all ranks have in common, such as residuals. Collective.
   virtual ReducerState codec_state() { return {}; }
 
+  /// Returns the codec state without communication, for a checkpoint after a failure. Returns nothing if the
+  /// run has state that only other ranks know, such as their residuals or replicas.
+  virtual std::optional<ReducerState> codec_state_alone() const { return std::nullopt; }
+
+  /// Returns the number of quorum rounds so far. The next stepper continues to count, so that each round of
+  /// the journal has its own number.
+  virtual std::uint64_t rounds() const { return 0; }
+
   /// Returns the number of optimizer steps since the run began. 0 means that it equals the number of training
   /// steps.
   virtual std::size_t updates() const { return 0; }
@@ -86,6 +95,7 @@ struct StepperStart {
   std::size_t until = std::numeric_limits<std::size_t>::max();  ///< last step that it takes
   std::size_t updates = 0;        ///< number of optimizer steps; see Stepper::updates()
   ReducerState codec_state = {};  ///< result of Stepper::codec_state() on rank 0
+  std::uint64_t rounds = 0;       ///< see Stepper::rounds()
 };
 
 /// The functions below create the stepper for a policy, which must outlive it. Collective.

@@ -6,6 +6,7 @@
 #include "base/error.hpp"
 #include "base/json.hpp"
 #include "model/shape.hpp"
+#include "train/resume.hpp"
 #include "train/run_state.hpp"
 
 namespace tutti::train {

@@ -4,17 +4,19 @@
 #include <iterator>
 #include <memory>
 #include <optional>
+#include <span>
 #include <utility>
 #include <vector>
 
 #include "base/error.hpp"
-#include "base/spelling.hpp"
+#include "base/host.hpp"
 #include "codecs/codec.hpp"
 #include "collectives/choice.hpp"
 #include "collectives/communicator_state.hpp"
 #include "reducer/codec_autotuner.hpp"
 #include "train/agreement.hpp"
 #include "train/checkpoint.hpp"
+#include "train/checkpoint_timer.hpp"
 #include "train/compressed_sum.hpp"
 #include "train/compute_lock.hpp"
 #include "train/layout_selector.hpp"
@@ -24,9 +26,11 @@
 #include "train/placement.hpp"
 #include "train/replay.hpp"
 #include "train/replica.hpp"
+#include "train/resume.hpp"
 #include "train/run_output.hpp"
 #include "train/run_state.hpp"
 #include "train/stepper.hpp"
+#include "train/survivors.hpp"
 
 namespace tutti::train {
 namespace {
@@ -39,7 +43,7 @@ class Training {
 
   Summary run() {
     require_same_options(world_, options_);
-    std::optional<Resumed> resumed = read_resumed(world_, options_);
+    std::optional<Resumed> resumed = read_resumed(world_, options_, environment_);
     const MemoryCheck memory = MemoryCheck::of(world_);
     agreed(world_, [&] { set_up(memory); });
     require_same_data(world_, options_.data, replica_->data());
@@ -47,7 +51,7 @@ class Training {
     agreed(world_, [&] { create_model(memory); });
     agreed(world_, [&] { replica_->select_device(environment_.device, options_.sync != "bsp"); });
     if (resumed) resume(*resumed);
-    if (step_ >= total_steps()) return already_complete(resumed->path);
+    if (step_ >= total_steps()) return already_complete(*resumed);
     // The journal to replay may be in the output folder, so it must be read before that is overwritten.
     JournalHeader header = journal_header(replica_->options(), replica_->data().identity(), step_);
     if (!checkpoints_end_rounds())
@@ -60,24 +64,25 @@ class Training {
     open_output(resumed);
     if (any_phase(&sync::Phase::depends_on_time)) output_.logs().journal(journal_line(header));
     join_feed(world_, *replica_, step_);
+    timer_.emplace(*context_, phases_, step_);
     choose_stepper();
     if (resumed && continues_states(resumed->checkpoint)) resume_state(*resumed);
     resumed.reset();
     if (world_.rank() == 0) environment_.reporter.started(description());
     report_layout();
     const double begin = now();
-    double seconds = 0;
     try {
       take_all_steps();
-      seconds = now() - begin;
+      const double seconds = now() - begin;
       write_checkpoint(true);  // first, so that the model exists if another error follows
-    } catch (const base::AgreedError&) {
-      throw;  // about the numbers, such as an infinite loss
-    } catch (const std::exception&) {
-      save_after_failure();
+      return finish(seconds);
+    } catch (const base::AgreedError& error) {
+      throw TrainingFailed(error.what());
+    } catch (const std::exception& error) {
+      environment_.reporter.failed(error);  // first, since the launcher may not wait for what follows
+      save_after_failure(error);
       throw;
     }
-    return finish(seconds);
   }
 
  private:
@@ -121,24 +126,33 @@ class Training {
       if (step_ == before && !stopped_) continue;
       const bool last = step_ == total_steps() || stopped_;
       if (!last && ends(options_.verify_interval) && stepper_->replicas_equal()) replica_hash();
-      if (!last && ends(options_.checkpoint_interval)) write_checkpoint(false);
+      if (!last && (timer_->is_due(step_) || ends(options_.checkpoint_interval))) write_checkpoint(false);
       if (last || ends(test_period())) end_epoch(last);
     }
   }
 
-  /// Saves the model of rank 0 after the loss of another process, without the parts that all ranks would have
-  /// to send: the residuals of codecs, and a test.
-  void save_after_failure() {
+  /// Saves the model of one rank, without what all ranks would have to contribute: their state, and a test.
+  void save_after_failure(const std::exception& error) {
+    output_.flush();
     // With a part of the model on each rank, the last checkpoint is the newest complete model.
-    if (!output_.is_open() || step_ == saved_step_ ||
-        model().parameters.size() != replica_->parameter_count())
-      return;
-    replica_->executor().save();
-    output_.save(snapshot());
-    if (output_.problem().empty())
-      world_.state().runtime().log(base::Level::error,
-                                   "training has failed after step {}; continue with --resume {}", step_,
-                                   base::shell_word(output_.checkpoint()));
+    if (options_.output_dir.empty() || model().parameters.size() != replica_->parameter_count()) return;
+    const auto save = [&] {
+      if (step_ == 0 || dynamic_cast<const DivergedAlone*>(&error) != nullptr) return true;
+      const std::optional<ReducerState> codec_state = stepper_ ? stepper_->codec_state_alone() : std::nullopt;
+      replica_->executor().save();
+      Checkpoint checkpoint = snapshot();
+      checkpoint.optimizer_steps = stepper_ ? stepper_->updates() : 0;
+      checkpoint.codec_state = codec_state.value_or(ReducerState{});
+      checkpoint.partial = !codec_state;
+      return output_.rescue(std::move(checkpoint));
+    };
+    // All ranks notice a failed collective, at the end of their step.
+    if (dynamic_cast<const PeerLostError*>(&error) != nullptr ||
+        dynamic_cast<const TimeoutError*>(&error) != nullptr ||
+        dynamic_cast<const MismatchError*>(&error) != nullptr)
+      save_on_lowest_survivor(world_, environment_.clock, Seconds(10) + 2 * longest_step_, save);
+    else
+      save_without_waiting(world_, save);
   }
 
   double now() const { return environment_.clock.now().count(); }
@@ -217,13 +231,14 @@ class Training {
 
   /// Opens the output files on rank 0. If that fails, all ranks stop before the first step.
   void open_output(const std::optional<Resumed>& resumed) {
+    if (options_.output_dir.empty()) return;
     agreed(world_, [&] {
-      if (options_.output_dir.empty() || world_.rank() != 0) return;
+      if (world_.rank() != 0) return;
       std::size_t writes = 1;
       if (options_.checkpoint_interval > 0) writes += (total_steps() - step_) / options_.checkpoint_interval;
       output_.open(options_, resumed, snapshot(), more_checkpoint_bytes(), writes);
     });
-    saved_step_ = step_;
+    output_.share(world_, options_, resumed);
   }
 
   /// Estimates the size of what snapshot() does not contain: residuals of all ranks, and their replicas.
@@ -262,11 +277,11 @@ class Training {
     agreed(world_, [&] { require_same_identity(found, snapshot(), path); });
     step_ = found.step;
     if (step_ >= total_steps()) return;  // the run is complete
-    receive_arrays(world_, found, path, model(), phase_at(step_), placement_.get());
+    receive_arrays(world_, resumed, model(), phase_at(step_), placement_.get());
     agreed(world_, [&] { replica_->executor().load(); });
     carried_.codec_state = found.codec_state;
     carried_.updates = found.optimizer_steps;
-    continuing_ = fmt::format(", continuing after step {} of '{}'{}{}", step_, path,
+    continuing_ = fmt::format(", continuing after step {} of {}{}{}", step_, place_of(resumed),
                               resumed.options.empty() ? "" : " with ", resumed.options);
     if (found.replicas > 0 && !continues_states(found))
       continuing_ += fmt::format(
@@ -274,15 +289,27 @@ class Training {
           found.replicas, option_in(found, "--sync"));
   }
 
+  /// Names the file of a checkpoint, and its host unless rank 0 has it. Collective.
+  std::string place_of(const Resumed& resumed) {
+    if (resumed.source == 0) return fmt::format("'{}'", resumed.path);
+    return fmt::format("'{}' on rank {} ({})", resumed.path, resumed.source,
+                       broadcast_text(world_, base::host_name(), resumed.source));
+  }
+
   /// Reports that a checkpoint contains all steps of this run. A chain of jobs that continue a run ends so.
-  Summary already_complete(const std::string& path) {
+  /// The attempt that wrote it may have failed before it could print the hash. Collective.
+  Summary already_complete(const Resumed& resumed) {
+    if (const auto parameters = find_array(resumed.checkpoint, "parameters"))
+      summary_.replica_hash = hash_of_parameters(*parameters);
+    world_.broadcast(std::span(&summary_.replica_hash, 1), resumed.source, {.name = "hash"});
+    const std::string place = place_of(resumed);
     if (world_.rank() == 0)
       environment_.reporter.started(fmt::format(
-          "nothing is left to train: '{}' was written after step {}, and this run ends after {}; to train "
-          "longer, increase --epochs or --steps",
-          path, step_, total_steps()));
+          "nothing is left to train: {} was written after step {}, and this run ends after {}; to train "
+          "longer, increase --epochs or --steps\nthe model has the hash {:016x}",
+          place, step_, total_steps(), summary_.replica_hash));
     summary_.steps = step_;
-    summary_.checkpoint = path;
+    summary_.checkpoint = resumed.path;
     return summary_;
   }
 
@@ -293,7 +320,7 @@ class Training {
 
   /// Continues from the state that this rank had when the checkpoint was written. Collective.
   void resume_state(const Resumed& resumed) {
-    const Checkpoint own = receive_state(world_, resumed.checkpoint, resumed.path);
+    const Checkpoint own = receive_state(world_, resumed.checkpoint, resumed.path, resumed.source);
     // A state without arrays is completed by the stepper.
     agreed(world_, [&] {
       if (!own.arrays.empty()) take_arrays(own, resumed.path, model(), phase_at(step_));
@@ -306,6 +333,7 @@ class Training {
   void write_checkpoint(bool last) {
     if (options_.output_dir.empty()) return;
     const double test_loss = test().loss;
+    output_.note_test_loss(test_loss);
     ReducerState codec_state = stepper_->codec_state();
     replica_->executor().save();
     Checkpoint own;
@@ -326,14 +354,14 @@ class Training {
       output_.save(std::move(checkpoint), last, environment_.stop_requested);
     }
     if (states) states->finish();
-    saved_step_ = step_;
+    timer_->restart(step_);
   }
 
   std::size_t test_period() const { return options_.eval_interval * replica_->steps_per_epoch(); }
 
   /// Returns the next step after which all ranks do something together, such as a test.
   std::size_t next_common_step() const {
-    std::size_t next = until_;
+    std::size_t next = std::min(until_, timer_->next_step());
     for (const std::size_t period : {test_period(), options_.checkpoint_interval, options_.verify_interval}) {
       if (period > 0) next = std::min(next, (step_ / period + 1) * period);
     }
@@ -346,13 +374,17 @@ class Training {
     sync::Phase& phase = phase_at(step_);
     until_ = &phase == &phases_.back() ? total_steps() : std::next(&phase)->first_step;
     // Codec state can be saved only after the last round of a stepper. So a stepper for quorum rounds ends at
-    // each checkpoint.
-    if (sync::has<sync::QuorumPolicy>(phase) && !options_.codec.empty() && options_.checkpoint_interval > 0)
-      until_ = std::min(until_, (step_ / options_.checkpoint_interval + 1) * options_.checkpoint_interval);
+    // each step that may have a checkpoint.
+    if (sync::has<sync::QuorumPolicy>(phase) && !options_.codec.empty()) {
+      until_ = std::min(until_, timer_->next_step());
+      if (options_.checkpoint_interval > 0)
+        until_ = std::min(until_, (step_ / options_.checkpoint_interval + 1) * options_.checkpoint_interval);
+    }
     if (stepper_) {
       previous_totals_ += stepper_->sums();
       carried_.codec_state = broadcast_codec_state(world_, stepper_->codec_state());
       carried_.updates = stepper_->updates();
+      carried_.rounds = stepper_->rounds();
     }
     stepper_.reset();
     if (step_ == phase.first_step) {
@@ -378,6 +410,7 @@ class Training {
     stopped_ = result.stop;
     const double end = now();
     step_seconds_.push_back(end - begin);
+    longest_step_ = std::max(longest_step_, Seconds(end - begin));
     epoch_seconds_ += end - begin;
     communication_seconds_ += result.waited;
     summary_.waited.ranks += result.waited;
@@ -470,12 +503,12 @@ class Training {
   const TrainerEnvironment& environment_;
   RunOutput output_;
   std::string continuing_;                          ///< says what this run continues, for people
-  std::size_t saved_step_ = 0;                      ///< step of the newest checkpoint
   std::unique_ptr<parallel::Placement> placement_;  ///< null if each rank has the whole model
   std::optional<Replica> replica_;
   std::optional<LayoutSelector> layout_selector_;  ///< only for --layout auto
   std::vector<sync::Phase> phases_;
   std::optional<StepContext> context_;
+  std::optional<CheckpointTimer> timer_;
   std::size_t until_ = 0;  ///< last step of stepper_
   std::unique_ptr<Stepper> stepper_;
   StepperStart carried_;          ///< state from a checkpoint or from the previous stepper
@@ -487,6 +520,7 @@ class Training {
   std::uint64_t sent_bytes_ = 0;
   Summary summary_;
   std::vector<double> step_seconds_;
+  Seconds longest_step_{0};
   double epoch_seconds_ = 0;
   double communication_seconds_ = 0;
 };

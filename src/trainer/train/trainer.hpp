@@ -4,6 +4,7 @@
 #include <memory>
 
 #include "base/clock.hpp"
+#include "base/error.hpp"
 #include "cuda/api.hpp"
 #include "train/options.hpp"
 #include "train/reporter.hpp"
@@ -20,14 +21,30 @@ struct TrainerEnvironment {
   std::function<bool()> stop_requested;
   /// Access to GPUs; training uses the current one. If null, it uses the CPU.
   std::shared_ptr<cuda::DeviceApi> device = {};
+  /// Whether the launcher has started this command before, and that attempt has failed.
+  bool restarted = false;
+};
+
+/// An error that all ranks have found in training itself, such as a model that has diverged. The same command
+/// would fail again.
+class TrainingFailed : public base::AgreedError {
+ public:
+  using base::AgreedError::AgreedError;
+};
+
+/// The model of this rank has diverged, and the other ranks do not know it.
+class DivergedAlone : public Error {
+ public:
+  using Error::Error;
 };
 
 /// Trains a model with data parallelism. By default, every rank computes the gradient of its part of the
 /// global batch. The gradients are added in canonical order, and every rank takes the same step.
 /// `options.sync` selects other methods. At the end it checks that all replicas are equal.
 ///
-/// Collective. Throws base::AgreedError, on every rank, if any rank finds an error in options, data, files or
-/// numbers.
+/// Collective. Throws base::AgreedError, on every rank, if any rank finds an error in options, data or
+/// files, and TrainingFailed once training has begun. After other errors, such as a lost rank, the ranks that
+/// are left save the model before they throw.
 Summary train(Communicator& world, const TrainOptions& options, const TrainerEnvironment& environment);
 
 }  // namespace tutti::train

@@ -10,6 +10,7 @@
 #include "train/agreement.hpp"
 #include "train/replay.hpp"
 #include "train/stepper.hpp"
+#include "train/trainer.hpp"
 
 namespace tutti::train {
 namespace {
@@ -197,7 +198,7 @@ class BackgroundStepper final : public Stepper {
     if (!all_finite(round.sum)) {
       constexpr const char* what = "parameters are not finite any more; try a smaller --lr";
       // The other ranks do not know the models of this rank's peers.
-      if (policy_.graph) throw Error(what);
+      if (policy_.graph) throw DivergedAlone(what);
       agree_on_error(context_.world, what);
     }
     if (context_.world.rank() == 0) context_.run_log.journal(journal_line(round));

@@ -1,5 +1,7 @@
 #include <algorithm>
 #include <cmath>
+#include <cstdint>
+#include <optional>
 #include <utility>
 #include <vector>
 
@@ -26,7 +28,9 @@ class LockstepStepper final : public Stepper {
       : context_(context),
         policy_(policy),
         step_(start.step),
-        more_updates_(std::max(start.step, start.updates) - start.step) {
+        more_updates_(std::max(start.step, start.updates) - start.step),
+        reductions_(start.codec_state.step),
+        has_codec_arrays_(!start.codec_state.arrays.empty() || keeps_codec_state(context.options)) {
     make_reducer();
     // This is also necessary without a codec: residuals of an earlier one are added to the first gradients.
     has_residuals_ = start.codec_state.ranks > 0;
@@ -69,6 +73,13 @@ class LockstepStepper final : public Stepper {
     return context_.options.codec.empty() && !has_residuals_ ? ReducerState{} : reducer_->save();
   }
 
+  std::optional<ReducerState> codec_state_alone() const override {
+    // A vote has already changed the state of the policy for the step that has failed.
+    if (apart_ || policy_.vote || has_codec_arrays_) return std::nullopt;
+    if (context_.options.codec.empty()) return ReducerState{};
+    return ReducerState{.step = reductions_, .ranks = context_.world.size()};
+  }
+
   std::size_t updates() const override { return more_updates_ > 0 ? step_ + more_updates_ : 0; }
 
  private:
@@ -106,6 +117,7 @@ class LockstepStepper final : public Stepper {
   StepResult finish_reduction(double begin, double computed) {
     reducer_->finish();
     const double reduced = context_.now();
+    ++reductions_;
     const ModelExecutor::Totals totals = context_.replica.executor().update(
         *reducer_, context_.replica.rate(step_ + 1), step_ + 1 + more_updates_);
     require_finite(context_.world, step_ + 1, totals.finite && std::isfinite(totals.loss), totals.own_loss);
@@ -218,6 +230,8 @@ class LockstepStepper final : public Stepper {
   sync::LockstepPolicy& policy_;
   std::size_t step_;
   std::size_t more_updates_;    ///< optimizer steps minus training steps, from a phase with quorum rounds
+  std::uint64_t reductions_;    ///< steps of the reducer, on which the random numbers of codecs depend
+  bool has_codec_arrays_;       ///< whether the codec state may be more than that number
   bool has_residuals_ = false;  ///< whether residuals of an earlier codec may remain
   std::unique_ptr<Reducer> reducer_;  ///< reduces the gradient and the tail
   std::vector<float> mean_;           ///< mean of the replicas after the last exchange

@@ -1,4 +1,5 @@
 #include <algorithm>
+#include <cstdint>
 #include <optional>
 #include <utility>
 #include <vector>
@@ -34,6 +35,7 @@ class QuorumStepper final : public Stepper {
         count_(context.replica.model().parameters.size()),
         ranks_(static_cast<std::size_t>(context.world.size())),
         parts_(start.step * ranks_),
+        version_(start.rounds),
         updates_(std::max(start.step, start.updates)),
         next_batch_(start.step),
         until_(start.until),
@@ -87,6 +89,12 @@ class QuorumStepper final : public Stepper {
   bool states_differ() const override { return !by_gradients() && ranks_ > 1; }
 
   std::size_t updates() const override { return updates_; }
+
+  std::uint64_t rounds() const override { return version_; }
+
+  std::optional<ReducerState> codec_state_alone() const override {
+    return by_gradients() && coded_ == nullptr ? std::optional(ReducerState{}) : std::nullopt;
+  }
 
   /// Returns nothing before the last round, since other ranks may still add gradients to later ones.
   ReducerState codec_state() override { return over_ && coded_ != nullptr ? coded_->save() : ReducerState{}; }
@@ -225,8 +233,8 @@ class QuorumStepper final : public Stepper {
   const sync::QuorumPolicy& policy_;
   std::size_t count_;
   std::size_t ranks_;
-  std::size_t parts_;          ///< gradients that were applied; each counts as 1 / ranks of a step
-  std::uint64_t version_ = 0;  ///< number of rounds that this replica contains
+  std::size_t parts_;      ///< gradients that were applied; each counts as 1 / ranks of a step
+  std::uint64_t version_;  ///< number of rounds that this replica contains
   std::size_t updates_;
   std::uint64_t next_batch_;  ///< number of the next batch of this rank
   std::size_t until_;
