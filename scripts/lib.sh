@@ -77,7 +77,38 @@ say() { echo "${0##*/}: $*" >&2 || true; }  # without another process, which the
 # end_job JOB COUNT: ends a job at once. For this, mpirun of Open MPI needs one SIGINT, and other launchers need two.
 end_job() {
   kill -INT "$1" || true
-  [ "$2" = 1 ] || { sleep 0.3; kill -INT "$1" || true; }
+  if [ "$2" != 1 ]; then sleep 0.3; kill -INT "$1" || true; return; fi
+  for _ in {1..200}; do hurry "$1" || break; sleep 0.01; done
+}
+
+# hurry JOB: when Open MPI 4 ends a job, mpirun sleeps before SIGTERM and again before SIGKILL, even if no rank is left. Each signal
+# that it handles takes up to a second off this sleep, and SIGCHLD has no other effect.
+hurry() { kill -CHLD "$1" 2>/dev/null; }
+
+# sleeps_in_vain JOB: whether mpirun is in that sleep, although no rank would use the time. It starts no process, since it runs beside
+# the ranks.
+sleeps_in_vain() {
+  local function=''
+  read -r function <"/proc/$1/wchan"
+  [[ $function == *nanosleep* ]] && [ -e "/proc/$1/task/$1/children" ] && ! may_be_saving "$1"
+}
+
+# may_be_saving PROCESS: whether one of its descendants blocks or catches SIGTERM, as a program does that wants to save its state.
+may_be_saving() {
+  local file child children name value
+  for file in /proc/"$1"/task/*/children; do
+    read -ra children <"$file"
+    for child in "${children[@]}"; do
+      while read -r name value _; do
+        case $name in
+          State:) [ "$value" != Z ] || break ;;
+          SigBlk:|SigCgt:) if ((16#$value & 1 << 14)); then return 0; fi ;;
+        esac
+      done <"/proc/$child/status"
+      if may_be_saving "$child"; then return 0; fi
+    done
+  done
+  return 1
 }
 
 # Ctrl-Z pauses the job and this script, until `fg` or `bg`.
@@ -93,12 +124,22 @@ filter_messages() {
   exec sed -u '/^-\{74\}$/ { :more; N; /\n-\{74\}$/! b more; /\nPrimary job  terminated\|\n  Exit code: *75\n/d }'
 }
 
-# end_orphan JOB COUNT: ends a job if this script is killed, which closes standard input before a line is read. After a minute, the job
-# is ended by force.
-end_orphan() {
-  read -r && return
+# watch_job JOB COUNT: runs until it reads a line, and hurries Open MPI if nobody needs its delay. If this script is killed, which closes
+# standard input, it stops the job, and ends it by force after a minute.
+watch_job() {
+  local pause=0.2
+  while :; do
+    read -r -t $pause && return
+    [ $? -gt 128 ] || break  # the input has ended
+    pause=0.2
+    if [ "$2" = 1 ] && sleeps_in_vain "$1"; then hurry "$1"; pause=0.02; fi
+  done
   kill -USR1 "$1" || return
-  for _ in {1..60}; do sleep 1; kill -0 "$1" || return; done
+  for _ in {1..600}; do
+    sleep 0.1
+    kill -0 "$1" || return
+    if [ "$2" = 1 ] && sleeps_in_vain "$1"; then hurry "$1"; fi
+  done
   end_job "$1" "$2"
   sleep 5
   kill -KILL "$1"
@@ -132,7 +173,8 @@ run_job() {
   setsid "${shield[@]}" "$@" <&0 &
   job=$!
   [ -z "$received" ] || stop_job
-  exec {alive}> >(exec {messages}>&- >/dev/null 2>&1; export -f end_job end_orphan; exec setsid bash -c 'end_orphan "$@"' end_orphan $job $interrupts)
+  exec {alive}> >(exec {messages}>&- >/dev/null 2>&1; export -f end_job hurry sleeps_in_vain may_be_saving watch_job
+                   exec setsid bash -c 'watch_job "$@"' watch_job $job $interrupts)
   exec {messages}>&-
   # `wait` also returns when a signal arrives, so it is repeated until the job has ended.
   while wait $job || status=$?; kill -0 $job 2>/dev/null; do status=0; done
