@@ -1,0 +1,211 @@
+"""Tests that a failure loses no training: ranks are killed, and the same command then ends with the hash of an undisturbed run.
+
+A host without a shared folder is a rank with a working directory of its own. TUTTI_BUILD names the folder of the program."""
+
+import fcntl
+import functools
+import os
+import re
+import shutil
+import signal
+import subprocess
+
+import pytest
+from jobs import RUN_MPI, SAME_COMMAND, TUTTI, Job, first_steps, hash_in, ranks_in, saved_step, train, wait_for
+
+STEPS = 400
+SLOW = ("--stragglers", "10ms")  # so that a run is far from its end when its first epoch is printed
+FIRST_EPOCH = 23
+needs_mpi = pytest.mark.skipif(not shutil.which("mpirun"), reason="needs mpirun")
+
+
+@functools.cache
+def uses_open_mpi_4():
+    """Whether run-mpi can delay the end of a job. It passes a variable of Open MPI 4 only to that launcher."""
+    return "OPAL_OUTPUT_STDERR_FD" in subprocess.check_output([RUN_MPI, "1", "env"], text=True)
+
+
+def command(*options):
+    return train("--steps", STEPS, *SAME_COMMAND, *options)
+
+
+@functools.cache
+def undisturbed(ranks, *options):
+    return hash_in(subprocess.check_output(train("--steps", STEPS, "--ranks", ranks, "--output-dir", "", *options), text=True))
+
+
+def fail(folders, victims, *options):
+    """Runs an attempt whose ranks `victims` are killed after the first epoch. Returns its log."""
+    with Job(folders[0].parent / "log").start_ranks(command(*SLOW, *options), folders) as job:
+        job.wait_for("^epoch")
+        job.kill(*victims)
+        assert job.wait() == [-signal.SIGKILL if rank in victims else 1 for rank in range(len(folders))], job.log
+        return job.log
+
+
+def attempt(folders, arguments, status=0):
+    """Runs an attempt to its end, and returns its log."""
+    with Job(folders[0].parent / "log").start_ranks(arguments, folders) as job:
+        if status == 0:
+            assert job.wait() == [0] * len(folders), job.log
+        else:  # the other ranks wait for a launcher to end them
+            assert job.processes[0].wait(60) == status, job.log
+        return job.log
+
+
+@pytest.fixture
+def shared(tmp_path):
+    return [tmp_path / "all"] * 3
+
+
+@pytest.fixture
+def private(tmp_path):
+    return [tmp_path / host for host in "abc"]
+
+
+@pytest.mark.parametrize(
+    "victims, saver, options",
+    [((0,), 1, ()), ((2,), 0, ("--optimizer", "adam")), ((0, 1), 2, ()), ((0,), 1, ("--codec", "int8:rounding=stochastic")),
+     ((1,), 0, ("--sync", "async:quorum=3"))],
+)
+def test_the_lowest_survivor_saves_and_the_same_command_continues(shared, victims, saver, options):
+    log = fail(shared, victims, *options)
+    assert "so the run begins" in log
+    [(rank, step)] = re.findall(r"\[rank (\d) .* failed after step (\d+); continue with --resume run", log)
+    assert int(rank) == saver and int(step) >= FIRST_EPOCH
+    log = attempt(shared, command(*options))
+    assert first_steps(log) == [int(step)]
+    assert hash_in(log) == undisturbed(3, *options)
+
+
+def test_the_next_rank_takes_over_from_a_saver_that_dies(shared):
+    with Job(shared[0].parent / "log").start_ranks(command(*SLOW), shared) as job:
+        job.wait_for("^epoch")
+        # Rank 1 blocks in the middle of writing, since its temporary file is a pipe with a small buffer.
+        pipes = [shared[0] / f"run/checkpoint-{step}.tutti.{os.uname().nodename}.{job.processes[1].pid}.new" for step in range(STEPS)]
+        readers = []
+        for pipe in pipes:
+            os.mkfifo(pipe)
+            readers.append(open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb", buffering=0))
+            fcntl.fcntl(readers[-1], fcntl.F_SETPIPE_SZ, 4096)
+        job.kill(0)
+        wait_for(lambda: any(reader.read(1) for reader in readers), "byte of the checkpoint")
+        assert job.processes[2].poll() is None and saved_step(shared[0] / "run") == 0
+        job.kill(1)
+        job.wait()
+        for reader, pipe in zip(readers, pipes):
+            reader.close()
+            pipe.unlink(missing_ok=True)
+        pipes[0].write_text("TUTTICKP")  # what such a rank leaves
+        assert re.search(r"\[rank 2 .* continue with --resume run", job.log), job.log
+    log = attempt(shared, command())
+    assert first_steps(log)[0] >= FIRST_EPOCH and hash_in(log) == undisturbed(3)
+    assert not list(shared[0].glob("run/*.new"))
+
+
+@pytest.mark.parametrize("order", [(0, 1, 2), (2, 0, 1)])
+def test_the_host_with_the_newest_checkpoint_supplies_it(private, order):
+    fail(private, [0], "--checkpoint-interval", 10)
+    step = saved_step(private[1] / "run")
+    assert step > saved_step(private[0] / "run") > 0 or step % 10 == 0
+    log = attempt([private[host] for host in order], command())
+    assert first_steps(log) == [step] and hash_in(log) == undisturbed(3)
+
+
+@pytest.mark.parametrize("options", [("--sync", "local"), ("--codec", "topk"), ("--layout", "pipeline:stages=3", "--model", "8,8")])
+def test_any_rank_can_supply_the_state_of_all_ranks(private, options):
+    fail(private, [1], "--checkpoint-seconds", 0.05, *options)
+    step = saved_step(private[0] / "run")
+    log = attempt(private[::-1], command(*options))
+    assert step > 0 and f"continuing after step {step} of 'run/checkpoint.tutti' on rank 2" in log
+    assert hash_in(log) == undisturbed(3, *options)
+
+
+def test_a_run_that_was_replaced_does_not_return_from_another_host(private):
+    attempt(private[::-1], command("--seed", 7))
+    assert "rank 2 of 3" in attempt(private, train("--steps", 5, "--output-dir", "run"), status=2)
+    attempt(private, train("--steps", 5, "--output-dir", "run", "--overwrite"))
+    assert first_steps(attempt(private[::-1], command())) == [5]
+    assert not list(private[2].glob("run/checkpoint-[0-9]*"))
+
+
+@pytest.mark.parametrize("options", [("--codec", "topk"), ("--sync", "local")])
+def test_a_checkpoint_without_the_state_of_other_ranks_is_used_only_by_name(shared, tmp_path, options):
+    assert "is used only if you name this file" in fail(shared, [0], *options)
+    log = attempt(shared, train("--resume", "run/checkpoint-partial.tutti", "--output-dir", ""))
+    assert first_steps(log)[0] >= FIRST_EPOCH and "the result will differ" in log
+    log = attempt(shared, command(*options))
+    assert "checkpoint-partial.tutti' has the model of step" in log
+    assert first_steps(log) == [0] and hash_in(log) == undisturbed(3, *options)
+
+
+def test_a_job_that_is_killed_before_its_first_checkpoint_begins_again(shared):
+    options = ("--sync", "async:quorum=3")  # it leaves a journal
+    fail(shared, [0, 1, 2], *options)
+    log = attempt(shared, command(*options))
+    assert first_steps(log) == [0] and hash_in(log) == undisturbed(3, *options)
+
+
+def test_a_restart_of_a_complete_run_reports_its_hash(private):
+    attempt(private, command())
+    log = attempt(private[::-1], command())
+    assert "nothing is left to train" in log and hash_in(log) == undisturbed(3)
+
+
+@pytest.mark.parametrize("size", [0, 5000])
+def test_a_damaged_checkpoint_is_skipped_but_never_a_reason_to_begin_again(shared, size):
+    attempt(shared, command("--checkpoint-interval", 150))
+    run = shared[0] / "run"
+    os.truncate(run / "checkpoint.tutti", size)
+    log = attempt(shared, command())
+    assert "'run/checkpoint-300.tutti' is used instead" in log
+    assert first_steps(log) == [300] and hash_in(log) == undisturbed(3)
+    for file in run.glob("*.tutti"):
+        os.truncate(file, size)
+    assert "run/checkpoint.tutti" in attempt(shared, command(), status=2)
+
+
+def test_an_attempt_waits_for_the_one_before_and_continues_from_its_checkpoint(tmp_path):
+    with Job(tmp_path / "first").start(command("--stragglers", "500ms"), tmp_path) as first:
+        first.wait_for("^training")
+        with Job(tmp_path / "second").start(command(), tmp_path) as second:
+            second.wait_for("waiting up to")
+            first.send(signal.SIGTERM, 0)
+            assert first.wait() == [75] and second.wait() == [0], second.log
+            assert first_steps(second.log)[0] > 0 and hash_in(second.log) == undisturbed(1)
+
+
+@pytest.mark.parametrize("options", [(), ("--output-dir", "run", "--overwrite"), ("--resume", "run", "--output-dir", "new")])
+def test_a_restart_that_would_repeat_training_is_refused(shared, monkeypatch, options):
+    attempt(shared, command("--steps", 5))
+    monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", "1")
+    log = attempt(shared, train("--steps", 9, *options), status=2)
+    assert "the launcher has restarted this command" in log and not first_steps(log)
+
+
+@needs_mpi
+def test_run_mpi_lets_survivors_finish_a_long_step_and_restarts_the_job(tmp_path):
+    # Plain mpirun kills the survivors after two seconds. The attempt after the kill has no stragglers.
+    slow_at_first = ["sh", "-c", 'if [ "$RUN_MPI_RESTART_COUNT" = 0 ]; then exec "$@" --stragglers 3s; fi; exec "$@"', "sh"]
+    options = ("--global-batch-size", 2000, "--steps", 20)  # an epoch is one step
+    with Job(tmp_path / "log").start([RUN_MPI, "--restart", "1", "3", *slow_at_first, *command(*options)], tmp_path) as job:
+        job.wait_for("^epoch")
+        os.kill(ranks_in(tmp_path)[0], signal.SIGKILL)
+        assert job.wait() == [0], job.log
+        assert "restart 1 of 1" in job.log and hash_in(job.log) == undisturbed(3, *options)
+        if uses_open_mpi_4():
+            assert first_steps(job.log)[1] > 0, job.log
+
+
+@needs_mpi
+@pytest.mark.parametrize(
+    "arguments, status, restarts",
+    [(train("--lr", "fast"), 2, 0), (command("--lr", "1e30"), 3, 0), (["false"], 1, 2),
+     (["sh", "-c", '[ "$RUN_MPI_RESTART_COUNT" != 0 ] && exec "$@"', "sh", str(TUTTI), "train"], 2, 1)],
+)
+def test_run_mpi_restarts_only_while_that_can_help(tmp_path, arguments, status, restarts):
+    with Job(tmp_path / "log").start([RUN_MPI, "--restart", "2", "2", *arguments], tmp_path) as job:
+        assert job.wait() == [status], job.log
+        assert len(re.findall(r"; restart \d of 2", job.log)) == restarts
+        if uses_open_mpi_4():
+            assert job.log.count("tutti: error") == (status in (2, 3)), job.log
