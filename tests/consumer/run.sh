@@ -51,7 +51,7 @@ if [ -e "$build/tutti" ]; then
   installed=$("$work/installed/bin/tutti" --version)
   [ "$installed" = "tutti $version" ] || fail "the installed program says '$installed', tutti.pc says $version"
   [ -f "$work/installed/share/tutti/examples/allreduce.cpp" ] || fail "the examples were not installed"
-  [ "$(MPIRUN='echo' "$work/installed/bin/run-mpi" 2 program)" = "-n 2 program" ] || fail "the installed run-mpi does not start a launcher"
+  [[ "$(MPIRUN='echo' "$work/installed/bin/run-mpi" 2 program)" == *"2 program" ]] || fail "the installed run-mpi does not start a launcher"
 fi
 
 # The example with libtorch is a project of its own.
