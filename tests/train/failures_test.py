@@ -19,6 +19,11 @@ FIRST_EPOCH = 23
 needs_mpi = pytest.mark.skipif(not shutil.which("mpirun"), reason="needs mpirun")
 
 
+def cases(names, values, quick=1):
+    """Parametrizes a test. Only the long test has more than the first `quick` values."""
+    return pytest.mark.parametrize(names, values if os.environ.get("TUTTI_TEST_LONG") else values[:quick])
+
+
 @functools.cache
 def uses_open_mpi_4():
     """Whether run-mpi can delay the end of a job. It passes a variable of Open MPI 4 only to that launcher."""
@@ -63,10 +68,11 @@ def private(tmp_path):
     return [tmp_path / host for host in "abc"]
 
 
-@pytest.mark.parametrize(
+@cases(
     "victims, saver, options",
-    [((0,), 1, ()), ((2,), 0, ("--optimizer", "adam")), ((0, 1), 2, ()), ((0,), 1, ("--codec", "int8:rounding=stochastic")),
+    [((0,), 1, ("--codec", "int8:rounding=stochastic")), ((0, 1), 2, ()), ((2,), 0, ("--optimizer", "adam")),
      ((1,), 0, ("--sync", "async:quorum=3"))],
+    quick=2,
 )
 def test_the_lowest_survivor_saves_and_the_same_command_continues(shared, victims, saver, options):
     log = fail(shared, victims, *options)
@@ -103,7 +109,7 @@ def test_the_next_rank_takes_over_from_a_saver_that_dies(shared):
     assert not list(shared[0].glob("run/*.new"))
 
 
-@pytest.mark.parametrize("order", [(0, 1, 2), (2, 0, 1)])
+@cases("order", [(0, 1, 2), (2, 0, 1)])
 def test_the_host_with_the_newest_checkpoint_supplies_it(private, order):
     fail(private, [0], "--checkpoint-interval", 10)
     step = saved_step(private[1] / "run")
@@ -112,7 +118,7 @@ def test_the_host_with_the_newest_checkpoint_supplies_it(private, order):
     assert first_steps(log) == [step] and hash_in(log) == undisturbed(3)
 
 
-@pytest.mark.parametrize("options", [("--sync", "local"), ("--codec", "topk"), ("--layout", "pipeline:stages=3", "--model", "8,8")])
+@cases("options", [("--sync", "local"), ("--codec", "topk"), ("--layout", "pipeline:stages=3", "--model", "8,8")])
 def test_any_rank_can_supply_the_state_of_all_ranks(private, options):
     fail(private, [1], "--checkpoint-seconds", 0.05, *options)
     step = saved_step(private[0] / "run")
@@ -129,7 +135,7 @@ def test_a_run_that_was_replaced_does_not_return_from_another_host(private):
     assert not list(private[2].glob("run/checkpoint-[0-9]*"))
 
 
-@pytest.mark.parametrize("options", [("--codec", "topk"), ("--sync", "local")])
+@cases("options", [("--codec", "topk"), ("--sync", "local")])
 def test_a_checkpoint_without_the_state_of_other_ranks_is_used_only_by_name(shared, tmp_path, options):
     assert "is used only if you name this file" in fail(shared, [0], *options)
     log = attempt(shared, train("--resume", "run/checkpoint-partial.tutti", "--output-dir", ""))
@@ -152,7 +158,7 @@ def test_a_restart_of_a_complete_run_reports_its_hash(private):
     assert "nothing is left to train" in log and hash_in(log) == undisturbed(3)
 
 
-@pytest.mark.parametrize("size", [0, 5000])
+@cases("size", [5000, 0])
 def test_a_damaged_checkpoint_is_skipped_but_never_a_reason_to_begin_again(shared, size):
     attempt(shared, command("--checkpoint-interval", 150))
     run = shared[0] / "run"
@@ -175,7 +181,7 @@ def test_an_attempt_waits_for_the_one_before_and_continues_from_its_checkpoint(t
             assert first_steps(second.log)[0] > 0 and hash_in(second.log) == undisturbed(1)
 
 
-@pytest.mark.parametrize("options", [(), ("--output-dir", "run", "--overwrite"), ("--resume", "run", "--output-dir", "new")])
+@cases("options", [(), ("--output-dir", "run", "--overwrite"), ("--resume", "run", "--output-dir", "new")])
 def test_a_restart_that_would_repeat_training_is_refused(shared, monkeypatch, options):
     attempt(shared, command("--steps", 5))
     monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", "1")
@@ -198,10 +204,11 @@ def test_run_mpi_lets_survivors_finish_a_long_step_and_restarts_the_job(tmp_path
 
 
 @needs_mpi
-@pytest.mark.parametrize(
+@cases(
     "arguments, status, restarts",
-    [(train("--lr", "fast"), 2, 0), (command("--lr", "1e30"), 3, 0), (["false"], 1, 2),
+    [(command("--lr", "1e30"), 3, 0), (["false"], 1, 2), (train("--lr", "fast"), 2, 0),
      (["sh", "-c", '[ "$RUN_MPI_RESTART_COUNT" != 0 ] && exec "$@"', "sh", str(TUTTI), "train"], 2, 1)],
+    quick=2,
 )
 def test_run_mpi_restarts_only_while_that_can_help(tmp_path, arguments, status, restarts):
     with Job(tmp_path / "log").start([RUN_MPI, "--restart", "2", "2", *arguments], tmp_path) as job:
