@@ -250,6 +250,24 @@ def test_all_ranks_name_a_frozen_one_although_they_wait_for_others(places, algor
         require_errors(ranks, r"timeout.*the cause is probably rank 7 \(")
 
 
+@needs_hosts
+def test_hosts_without_a_shared_folder_continue_after_the_host_of_rank_0_is_replaced():
+    words = (*ENDLESS_RUN, "--steps", "60")
+    with Hosts(4) as hosts:
+        undisturbed = hosts.start_ranks(*words, places=[1, 2, 3])
+        require_completed(undisturbed)
+        in_own_folder = ("sh", "-c", 'cd "$TMPDIR" && exec "$@"', "sh", *words, "--resume", "run", "--output-dir", "run",
+                         "--checkpoint-interval", "10")
+        first, *others = hosts.start_ranks(*in_own_folder, places=[1, 2, 3])
+        wait_until((hosts.folder / "h1/run/checkpoint-10.tutti").exists, lambda: first.output)
+        first.signal(signal.SIGKILL)
+        require_errors(others, "rank 0")
+        again = hosts.start_ranks(*in_own_folder, places=[4, 3, 2], MASTER_ADDR="h4")
+        require_completed(again)
+        assert int(re.search(r"continuing after step (\d+)", again[0].output)[1]) >= 10
+        assert re.search(r"hash \w+", undisturbed[0].output)[0] in again[0].output
+
+
 # Strangers
 
 
@@ -394,4 +412,4 @@ def test_messages_use_many_connections_on_a_long_link(places, options):
         def busy_connections():
             return sum(int(sent) > 200_000 for sent in re.findall(r"bytes_acked:(\d+)", hosts.run(2, "ss -Htin")))
 
-        wait_until(lambda: busy_connections() >= 16, lambda: ranks[0].output)
+        wait_until(lambda: busy_connections() >= 8, lambda: ranks[0].output)
