@@ -147,7 +147,7 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.f
         return int(self.run(host, f"cat /sys/class/net/{interface}/statistics/tx_bytes"))
 
     def tcp_counter(self, host, name):
-        names, values = (line.split() for line in self.run(host, "grep TcpExt /proc/net/netstat").splitlines())
+        names, values = (line.split() for line in self.run(host, "grep ^TcpExt /proc/net/netstat").splitlines())
         return int(values[names.index(name)])
 
     def run(self, host, command):

@@ -28,9 +28,13 @@ PeerMessages::~PeerMessages() {
 template <class Byte, class Post>
 void PeerMessages::post_parts(Rank peer, std::span<Byte> bytes, const Post& post) {
   const std::uint32_t lanes = on_device_ ? 1 : transport_.lanes();
+  // Long buffers are often sent as many calls of one part each, so these begin in different lanes. Short
+  // messages stay in the first one, which is connected already.
+  const std::uint32_t first_lane = bytes.size() > longest_ / 4 ? tag_.sequence : 0;
   if (on_device_ || bytes.empty()) open_.push_back({peer, post(tag_, &signature_, bytes.first(0))});
   for (std::size_t at = 0, part = 0; at < bytes.size(); at += longest_, ++part) {
-    const transport::Tag tag{tag_.sequence, static_cast<std::uint32_t>(part % lanes), tag_.channel};
+    const transport::Tag tag{tag_.sequence, static_cast<std::uint32_t>((first_lane + part) % lanes),
+                             tag_.channel};
     const bool opens = part < lanes && !on_device_;
     open_.push_back({peer, post(tag, opens ? &signature_ : nullptr,
                                 bytes.subspan(at, std::min(longest_, bytes.size() - at)))});

@@ -64,7 +64,7 @@ NetworkCost measure_messages(SetupCollectives& ranks) {
   const Seconds once = time_exchange(ranks, message_bytes, messages, 1).front();
   const Seconds long_time = is_far || agreed(once) > Seconds(0.02)
                                 ? once
-                                : time_exchange(ranks, message_bytes, messages, 7).front();
+                                : time_exchange(ranks, message_bytes, messages, 4).front();
   return {latency, std::clamp((three - latency) / latency / 2, 0.0, 1.0),
           std::max((long_time - latency).count(), 1e-12) / (message_bytes * messages)};
 }
@@ -119,7 +119,7 @@ void Job::require_same(const std::string& what, const std::string& value) const 
 
 std::optional<NetworkCost> Job::measure_network(Transport& world) const {
   if (has_one_node()) return {};
-  constexpr std::size_t max_measuring_nodes = 8;
+  constexpr std::size_t max_measuring_nodes = 4;
   std::vector<Rank> firsts;
   for (Rank rank = 0; rank < size_; ++rank) {
     if (nodes_[static_cast<std::size_t>(rank)] == rank) firsts.push_back(rank);

@@ -117,7 +117,7 @@ class Job : private base::NonCopyable {
   /// Collective.
   void require_same(const std::string& what, const std::string& value) const;
 
-  /// Measures messages from the lowest rank of each node to that of the next node, on the first eight nodes.
+  /// Measures messages from the lowest rank of each node to that of the next node, on the first four nodes.
   ///
   /// Returns the same result on every rank, or nothing if there is only one node. Takes about 10 ms on a fast
   /// network, 0.1 s at 100 Mbit/s, and about ten round trips on a long link. Collective.
