@@ -91,7 +91,8 @@ bool NcclGroup::failed() const {
 }
 
 /// NCCL allows one thread at a time, and none after an abort. Even this query changes the communicator: it
-/// completes a call that is in progress. A second thread would find that call done before it is on its stream.
+/// completes a call that is in progress. A second thread would find that call done before it is on its
+/// stream.
 std::string NcclGroup::poll_state() const {
   const std::scoped_lock lock(mutex_);
   require_not_aborted();

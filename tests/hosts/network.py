@@ -141,7 +141,7 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.f
         self._ip("switch", [f"link set port0-{host} master bridge0"])
 
     def filter_input(self, host, rules):
-        self.run(host, ["nft", f"table inet firewall {{ chain in {{ type filter hook input priority 0; iif lo accept; {rules}; }}; }}"])
+        self.run(host, ["nft", f"table inet firewall {{ chain in {{ type filter hook input priority 0; iifname lo accept; {rules}; }}; }}"])
 
     def sent_bytes(self, host, interface):
         return int(self.run(host, f"cat /sys/class/net/{interface}/statistics/tx_bytes"))

@@ -123,8 +123,8 @@ def hide_behind_nat(hosts):
     hosts.run(3, "ip route add default via 10.94.1.2")
     hosts.run(2, "sysctl -qw net.ipv4.ip_forward=1")
     hosts.run(2, ["nft", """table ip nat {
-      chain out { type nat hook postrouting priority 100; oif net0 masquerade; };
-      chain in { type nat hook prerouting priority -100; iif net0 tcp dport 29501-29509 dnat to 10.94.1.3; }; }"""])
+      chain out { type nat hook postrouting priority 100; oifname net0 masquerade; };
+      chain in { type nat hook prerouting priority -100; iifname net0 tcp dport 29501-29509 dnat to 10.94.1.3; }; }"""])
 
 
 @needs_hosts

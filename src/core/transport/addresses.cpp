@@ -84,8 +84,8 @@ std::vector<InterfaceAddress> interface_addresses() {
     const InterfaceAddress address{entry->ifa_name, host.data(), prefix};
     if (!address.matches("fe80::/10")) all.push_back(address);
   }
-  std::ranges::stable_partition(all,
-                                [](const auto& each) { return each.host.find(':') == std::string::npos; });
+  std::stable_partition(all.begin(), all.end(),
+                        [](const auto& each) { return each.host.find(':') == std::string::npos; });
   return all;
 }
 

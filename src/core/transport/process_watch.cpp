@@ -331,8 +331,8 @@ void ProcessWatch::check(Rank peer, const Stream& stream) {
 
 /// Reads the result of the last connection to a suspect, and begins the next one.
 void ProcessWatch::probe(Rank peer, Suspect& suspect) {
-  const std::optional<int> result = suspect.probe ? suspect.probe->socket().connect_result() : std::nullopt;
-  if (result == 0 || result == ECONNREFUSED) suspect.last_answer = suspect.last_check;
+  const int error = suspect.probe ? suspect.probe->socket().connect_result().value_or(ETIMEDOUT) : ETIMEDOUT;
+  if (error == 0 || error == ECONNREFUSED) suspect.last_answer = suspect.last_check;
   suspect.probe.reset();
   const std::vector<base::Address> addresses = connector_->addresses_of(peer);
   if (addresses.empty()) return;

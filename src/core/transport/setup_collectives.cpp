@@ -89,7 +89,8 @@ void SetupCollectives::allgather_blocks(std::span<std::byte> all) {
     send(at_distance(distance), all.last(bytes_of(blocks)));
     wait();
   }
-  std::ranges::rotate(all, all.end() - static_cast<std::ptrdiff_t>(bytes_of(transport_.rank() + 1)));
+  std::rotate(all.begin(), all.end() - static_cast<std::ptrdiff_t>(bytes_of(transport_.rank() + 1)),
+              all.end());
 }
 
 // A binomial tree: in each round, the number of ranks that have the data doubles.
