@@ -138,7 +138,7 @@ class Ranks {
 
   std::vector<pid_t> processes_;  ///< process of each rank; 0 if it has ended
   sigset_t signals_{};
-  base::Socket port_ = base::Socket::reserve_port("127.0.0.1");  ///< for rank 0
+  base::Socket port_ = base::Socket::reserve({"127.0.0.1", 0}, false);  ///< for rank 0
   int status_ = 0;
   bool refused_ = false;  ///< whether all ranks have refused their arguments
 };

@@ -66,7 +66,7 @@ if(TUTTI_DEVELOPER)
   # One run of pytest has several files, because importing PyTorch takes seconds.
   set(pytest ${Python_EXECUTABLE} -m pytest -q -p no:cacheprovider)
   set(tests ${CMAKE_CURRENT_SOURCE_DIR}/tests)
-  add_test(NAME torch.backend COMMAND ${pytest} ${tests}/backend_test.py ${tests}/promises_test.py)
+  add_test(NAME torch.backend COMMAND ${pytest} ${tests}/backend_test.py ${tests}/promises_test.py ${tests}/networks_test.py)
   add_test(NAME torch.guarantees COMMAND ${pytest} ${tests}/guarantees_test.py ${tests}/random_test.py)
   add_test(NAME torch.locks COMMAND ${pytest} ${tests}/locks_test.py)
   add_test(NAME torch.random.long COMMAND ${pytest} -s ${tests}/random_test.py)

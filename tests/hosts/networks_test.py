@@ -26,7 +26,7 @@ def require_completed(processes):
     for process in processes:
         assert process.status() == 0, process.output
     assert "bit-identical" in processes[0].output
-    assert not [process.output for process in processes if "error" in process.output]
+    assert not [process.output for process in processes if re.search("error( on|:)", process.output)]
 
 
 def require_errors(processes, pattern, seconds=60):
@@ -71,6 +71,20 @@ def test_a_rank_waits_for_a_name_that_resolves_late_and_says_so():
         assert stopped.status(10) == -signal.SIGTERM
         hosts.set_names(2, {"first": MASTER})
         require_completed([first, early, hosts.start_rank(2, *SHORT_RUN)])
+
+
+@needs_hosts
+def test_ranks_of_other_jobs_are_told_what_is_wrong_and_do_no_harm():
+    with Hosts(2) as hosts:
+        first = hosts.start_rank(0, *ENDLESS_RUN, TORCHELASTIC_RESTART_COUNT=1)
+        other_size = hosts.start_rank(1, *SHORT_RUN, WORLD_SIZE=3)
+        first.wait_for("comes as rank 1 of 3")
+        second = hosts.start_rank(1, *ENDLESS_RUN, TORCHELASTIC_RESTART_COUNT=0)
+        first.wait_for("training ")
+        assert "would train again from step 0" in first.output
+        require_errors(hosts.start_ranks(*SHORT_RUN, TUTTI_TIMEOUT=1), "MASTER_PORT")
+        assert other_size.status() == 2 and "WORLD_SIZE" in other_size.output
+        assert first.is_running and second.is_running
 
 
 @needs_hosts

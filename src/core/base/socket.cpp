@@ -245,8 +245,11 @@ Socket Socket::listen(const Address& address) {
   return bind_to(address, true);
 }
 
-Socket Socket::reserve_port(const std::string& host) {
-  return bind_to({host, 0}, false);
+Socket Socket::reserve(const Address& address, bool is_exclusive) {
+  // The option is needed to bind while earlier connections linger, but it also lets others bind.
+  Socket socket = bind_to(address, false);
+  if (is_exclusive) set_socket_option(socket.descriptor_, SOL_SOCKET, SO_REUSEADDR, 0);
+  return socket;
 }
 
 Socket Socket::bind_to(const Address& address, bool listens) {

@@ -73,9 +73,10 @@ class Socket {
   /// SystemError.
   static Socket listen(const Address& address);
 
-  /// Takes a free port of an address without listening, so that the system gives it to nobody else. A process
-  /// that asks for this very port can still listen there. Throws SystemError.
-  static Socket reserve_port(const std::string& host);
+  /// Takes a port without listening, so that connections to it are refused, and the system does not choose it
+  /// for others. Unless it `is_exclusive`, a process that asks for this very port can still listen there.
+  /// Port 0 selects a free one. Throws SystemError.
+  static Socket reserve(const Address& address, bool is_exclusive);
 
   /// Begins to connect, without waiting; see connect_result(). If the host has several addresses, successive
   /// values of `attempt` select them in turn. Throws SystemError if no descriptor is left, and other errors

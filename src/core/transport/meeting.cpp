@@ -449,15 +449,23 @@ Roster meet_at(const Participant& participant, const base::Address& address, con
   const bool stays_here =
       is_loopback(address.host) ||
       (participant.is_single_host && is_loopback(base::source_address_towards(address.host)));
+  const base::Address own{stays_here ? address.host : "*", address.port};
   base::Socket meeting_point;
   try {
-    meeting_point = base::Socket::listen({stays_here ? address.host : "*", address.port});
+    meeting_point = base::Socket::listen(own);
   } catch (const SystemError& error) {
     base::fail<SystemError>(
         "rank 0 on {} {}; if another job uses MASTER_PORT, choose another one, and start rank 0 only once",
         base::host_name(), error.what());
   }
-  return MeetingHost(participant, std::move(credentials), std::move(meeting_point)).run();
+  Roster roster = MeetingHost(participant, std::move(credentials), std::move(meeting_point)).run();
+  try {
+    // A Stream, because forked children must not keep the port from a restart.
+    roster.meeting_port = std::make_unique<Stream>(base::Socket::reserve(own, true));
+  } catch (
+      const SystemError&) {  // NOLINT(bugprone-empty-catch): TUTTI_PORTS has given it to a rank of this host
+  }
+  return roster;
 }
 
 }  // namespace tutti::transport

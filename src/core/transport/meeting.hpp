@@ -32,6 +32,9 @@ struct Roster {
   std::vector<Contact> contacts;  ///< one for each rank
   Credentials credentials = {};
   base::Socket listener = {};  ///< at the address of contacts[rank]; none in a group of one
+  /// On rank 0, keeps MASTER_PORT closed but taken, so that a rank that comes too late cannot end up in
+  /// another job.
+  std::unique_ptr<Stream> meeting_port = {};
 };
 
 /// A rank that is about to meet the others.

@@ -74,7 +74,8 @@ std::shared_ptr<TcpConnections> connect_group(Roster roster, const Participant& 
 class TcpJob final : public Job {
  public:
   TcpJob(Roster roster, const Participant& participant)
-      : connections_(connect_group(std::move(roster), participant)),
+      : meeting_port_(std::move(roster.meeting_port)),
+        connections_(connect_group(std::move(roster), participant)),
         transport_(make_tcp_transport(connections_)) {
     initialized_here_ = finalizes_ = true;
     level_ = ThreadLevel::serialized;
@@ -150,6 +151,7 @@ class TcpJob final : public Job {
  private:
   const Contact& contact(Rank rank) const { return connections_->watch().connector().contact(rank); }
 
+  std::unique_ptr<Stream> meeting_port_;  ///< see Roster
   std::shared_ptr<TcpConnections> connections_;
   std::unique_ptr<Transport> transport_;  ///< only for the set-up and the end of the job
 };

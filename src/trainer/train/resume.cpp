@@ -153,10 +153,14 @@ std::optional<Resumed> read_resumed(Communicator& world, TrainOptions& options,
   const bool restarted = on_any_rank(world, environment.restarted);
   if (options.resume.empty()) {
     if (!restarted) return std::nullopt;
-    base::fail<base::AgreedError>(
+    const std::string_view problem =
         "the launcher has restarted this command, which would train again from step 0; start it with "
-        "--resume "
-        "RUN --output-dir RUN, which both begins a run in the folder RUN and continues it");
+        "--resume RUN "
+        "--output-dir RUN, which both begins a run in the folder RUN and continues it";
+    // Whoever asks for no output, as in a measurement, has nothing to lose.
+    if (!options.output_dir.empty()) throw base::AgreedError(std::string(problem));
+    if (world.rank() == 0) world.state().runtime().log(base::Level::warning, "{}", problem);
+    return std::nullopt;
   }
   std::string run;
   agreed(world, [&] {

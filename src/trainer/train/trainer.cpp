@@ -226,7 +226,15 @@ class Training {
         total_steps(), options_.sync == "bsp" ? "" : fmt::format(", --sync {}", options_.sync),
         chosen.empty() ? "" : ", " + chosen, continuing_, replica_->data().summary,
         model::note_on_outputs(replica_->model_shape()), note.empty() ? "" : "\n" + note,
-        placement_ ? placement_->description(replica_->samples_in_batch(0)) : "");
+        placement_ ? placement_->description(replica_->samples_in_batch(0)) + note_on_failures() : "");
+  }
+
+  /// Warns that a divided model cannot be saved after a failure.
+  std::string note_on_failures() {
+    if (options_.output_dir.empty() || model().parameters.size() == replica_->parameter_count()) return "";
+    return "\nno rank has the whole model, so a failure loses the steps since the last checkpoint; see "
+           "--checkpoint-seconds "
+           "and --checkpoint-interval";
   }
 
   /// Opens the output files on rank 0. If that fails, all ranks stop before the first step.
