@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <cerrno>
+#include <cstdlib>
 #include <ctime>
 #include <utility>
 
@@ -65,6 +66,7 @@ void StopSignal::end_by(int signal) {
   std::signal(signal, SIG_DFL);
   pthread_sigmask(SIG_UNBLOCK, &stopping_, nullptr);
   raise(signal);
+  std::_Exit(128 + signal);  // the first process of a container gets no default actions
 }
 
 std::string_view name_of_signal(int signal) {

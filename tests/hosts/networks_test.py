@@ -9,11 +9,13 @@ import signal
 import subprocess
 import sys
 from collections import Counter
+from pathlib import Path
 
 import pytest
 from network import MASTER, Hosts, is_available, wait_until
 
 TUTTI = os.environ["TESTED_PROGRAM"]
+RUN_MPI = Path(__file__).resolve().parents[2] / "scripts/run-mpi"
 SHORT_RUN = (TUTTI, "train", "--model", "16", "--steps", "5", "--output-dir", "")
 HEAVY_RUN = (TUTTI, "train", "--model", "512,512", "--steps", "10", "--output-dir", "")  # a rank sends 12 MB
 ENDLESS_RUN = (TUTTI, "train", "--model", "16", "--stragglers", "20ms", "--eval-interval", "0", "--steps", "1000000", "--output-dir", "")
@@ -85,6 +87,55 @@ def test_ranks_of_other_jobs_are_told_what_is_wrong_and_do_no_harm():
         require_errors(hosts.start_ranks(*SHORT_RUN, TUTTI_TIMEOUT=1), "MASTER_PORT")
         assert other_size.status() == 2 and "WORLD_SIZE" in other_size.output
         assert first.is_running and second.is_running
+
+
+@needs_hosts
+def test_a_waiting_rank_finds_the_successor_of_a_rank_0_whose_host_has_vanished():
+    with Hosts(4) as hosts:
+        job = {"WORLD_SIZE": 3, "MASTER_ADDR": "first"}
+        hosts.set_names(2, {"first": MASTER})
+        hosts.start_rank(0, *SHORT_RUN, **job)
+        waiting = hosts.start_rank(1, *SHORT_RUN, **job)
+        wait_until(lambda: "bytes_received" in hosts.run(2, "ss -Htin state established"), lambda: waiting.output)
+        hosts.cut_off(1)
+        for host in hosts.numbers:
+            hosts.set_names(host, {"first": "10.94.0.4"})
+        require_completed([hosts.start_rank(0, *SHORT_RUN, host=4, **job), waiting, hosts.start_rank(2, *SHORT_RUN, **job)])
+
+
+@needs_hosts
+def test_sigterm_ends_a_waiting_rank_that_is_the_first_process_of_a_container():
+    with Hosts(2) as hosts:
+        container = hosts.start_rank(0, "unshare", "--pid", "--fork", *SHORT_RUN)
+        wait_until(lambda: listening_addresses(hosts, 1), lambda: container.output)
+        os.kill(int(Path(f"/proc/{container.pid}/task/{container.pid}/children").read_text()), signal.SIGTERM)
+        assert container.status(10) == 128 + signal.SIGTERM
+
+
+def start_run_mpi(hosts, *words, **variables):
+    """Starts run-mpi on host 1, with ranks on the others. As over ssh, these do not inherit its environment."""
+    agent = hosts.folder / "agent"
+    agent.write_text(agent.read_text().replace("exec ", 'exec env -i PATH="$PATH" '))
+    mca = {"plm": "rsh", "plm_rsh_agent": agent, "btl": "tcp,self", "odls_base_sigkill_timeout": 1}
+    names = ",".join(f"h{host}" for host in hosts.numbers[1:])
+    return hosts.start(1, RUN_MPI, "--restart", 1, hosts.count - 1, "--host", names, *words, MPIRUN="mpirun.openmpi",
+                       **{f"OMPI_MCA_{name}": value for name, value in mca.items()}, **variables)
+
+
+@needs_hosts
+def test_run_mpi_passes_the_secret_to_other_hosts():
+    with Hosts(3) as hosts:
+        job = start_run_mpi(hosts, *SHORT_RUN, TUTTI_SECRET_FILE="/no/such/file")
+        assert job.status() == 2 and "TUTTI_SECRET_FILE" in job.output
+
+
+@needs_hosts
+def test_long_run_mpi_starts_again_while_a_host_is_still_away():
+    with Hosts(4) as hosts:
+        job = start_run_mpi(hosts, *ENDLESS_RUN, TUTTI_HOST_TIMEOUT=1)
+        job.wait_for("training ")
+        hosts.cut_off(4)
+        job.wait_for("restart 1 of 1")
 
 
 @needs_hosts
@@ -229,6 +280,19 @@ def test_a_partition_that_is_shorter_than_the_limit_is_survived():
 @pytest.mark.parametrize(("uses_mpi", "retransmissions"), [(True, 7), (False, 9)])
 def test_long_partitions_of_26_and_105_seconds_are_survived_by_default(uses_mpi, retransmissions):
     survive_partition(uses_mpi, "", retransmissions)
+
+
+@needs_hosts
+def test_long_partition_of_a_host_behind_nat():
+    """It lasts 13 s, and the connections resume after 26 s."""
+    with Hosts(3) as hosts:
+        hide_behind_nat(hosts)
+        ranks = hosts.start_ranks(*ENDLESS_RUN, "--steps", "100", places=[1, 3], TUTTI_HOST_TIMEOUT=16)
+        ranks[0].wait_for("training ")
+        hosts.cut_off(2)
+        wait_until(lambda: "backoff:6" in hosts.run(1, "ss -tin"), lambda: ranks[0].output)
+        hosts.reconnect(2)
+        require_completed(ranks)
 
 
 @needs_hosts

@@ -21,6 +21,16 @@ distributed.barrier()
 distributed.destroy_process_group()
 """
 
+LAST_CALL = """
+import torch, tutti_torch
+from torch import distributed
+distributed.init_process_group("tutti")
+values = torch.full((1 << 18,), float(distributed.get_rank()))
+distributed.broadcast(values, 1)
+assert values.min() == 1
+distributed.destroy_process_group()
+"""
+
 # In the second attempt, one rank joins only after the other has begun to, and has found the key of the first attempt.
 RESTART = """
 import os, pathlib, signal, sys, time
@@ -50,6 +60,16 @@ def test_groups_form_on_hosts_that_know_their_own_names_as_loopback_addresses(va
         for rank in hosts.start_ranks(sys.executable, "-c", SUMS, places=[1, 1, 2], MASTER_ADDR="h1", **variables):
             assert rank.status(120) == 0, rank.output
         assert hosts.sent_bytes(2, network) > 12_000_000
+
+
+@pytest.mark.skipif(not is_available(), reason="hosts need root, iproute2 and nftables")
+def test_a_rank_does_not_end_before_its_last_data_have_crossed_a_slow_link():
+    with Hosts(2) as hosts:
+        # The socket takes the whole megabyte at once, and the link needs four seconds for it.
+        hosts.run(2, ["sysctl", "-qw", "net.ipv4.tcp_wmem=4096 4194304 4194304"])
+        hosts.run(2, "tc qdisc add dev net0 root tbf rate 2mbit burst 16kb latency 50ms")
+        for rank in hosts.start_ranks(sys.executable, "-c", LAST_CALL):
+            assert rank.status(120) == 0, rank.output
 
 
 def test_ranks_meet_again_although_the_store_has_the_key_of_the_first_attempt(tmp_path):

@@ -23,10 +23,19 @@ enum class Announcement : char {
 };
 
 constexpr std::size_t max_contact_bytes = 2048;
+constexpr Seconds meeting_keep_alive{2};
 constexpr const char* invitation_key = "rank 0";
 
 void announce(Stream& stream, Announcement kind, std::string_view content) {
   stream.send_frame(std::string(1, static_cast<char>(kind)).append(content));
+}
+
+/// Whether a connection of a meeting should be given up. That does no harm, since a rank can come again, and
+/// so the limit is short: a host that has vanished may already have a successor with the same name.
+bool has_vanished(const Stream& stream, Poller& poller) {
+  constexpr Seconds limit{6};
+  poller.wake_at(poller.now() + meeting_keep_alive);
+  return stream.socket().stalled_for() > limit;
 }
 
 /// Returns "rank 3" or "ranks 3, 5-9", for ranks in ascending order. Long lists are cut.
@@ -116,6 +125,7 @@ class MeetingHost {
     const Greeting& greeting = caller.greeting;
     if (greeting.purpose != Purpose::meeting) return;
     listener_->welcome(*caller.stream);
+    caller.stream->socket().keep_alive(meeting_keep_alive, meeting_keep_alive);
     const std::string address = caller.stream->socket().peer();
     if (greeting.size != participant_.size || greeting.from <= 0 || greeting.from >= participant_.size) {
       const std::string reason = fmt::format(
@@ -195,6 +205,8 @@ class MeetingHost {
   void tell_missing(bool gives_up) {
     std::string text;
     for (Guest& guest : guests_) {
+      if (guest.stream && poller_.now() >= guest.next_report && has_vanished(*guest.stream, poller_))
+        guest = {};
       if (!guest.stream) continue;
       if (gives_up || poller_.now() >= guest.next_report) {
         if (text.empty()) text = missing();
@@ -272,7 +284,7 @@ class MeetingGuest {
           if (auto roster = follow(*frame)) return std::move(*roster);
         }
         // Rank 0 has ended, and may be started again.
-        if (stream_->end() != Stream::End::none) forget_invitation();
+        if (stream_->end() != Stream::End::none || has_vanished(*stream_, poller_)) forget_invitation();
       }
       if (stream_) stream_->watch(poller_);
       poller_.wake_at(next_lookup_);
@@ -316,6 +328,7 @@ class MeetingGuest {
     if (dial_->failures() > 0) next_lookup_ = std::min(next_lookup_, poller_.now() + pause_);
     if (!stream_) return;
     dial_.reset();
+    stream_->socket().keep_alive(meeting_keep_alive, meeting_keep_alive);
     next_lookup_ = poller_.now() + pause_while_promising;
     listener_ = {};
     self_ = Contact::of_this_process();

@@ -169,8 +169,8 @@ void ProcessWatch::is_failing(Rank peer, std::uint8_t lane, Dial::Failure failur
 void ProcessWatch::unreachable(Rank peer, std::uint8_t lane, Dial::Failure failure,
                                const std::string& problem) {
   if (!first_connection_ && lane == tree_lane) {
-    first_connection_ = fmt::format("cannot connect to rank {} ({}) at {}", peer,
-                                    connector_->contact(peer).location, problem);
+    first_connection_ =
+        fmt::format("cannot connect to rank {} ({}): {}", peer, connector_->contact(peer).location, problem);
     return has_connected_.notify_all();
   }
   if (lane == roll_call_lane) return;  // it may be behind NAT
@@ -312,7 +312,7 @@ void ProcessWatch::call_neighbors_of(Rank ended) {
   for (Rank bit = 1; bit < connector_->size() - ended && (ended & bit) == 0; bit *= 2) call(ended + bit);
 }
 
-void ProcessWatch::check(Rank peer, const Stream& stream) {
+void ProcessWatch::check(Rank peer, const Stream& stream, bool is_hidden) {
   if (connector_->is_local(peer) || is_lost_[static_cast<std::size_t>(peer)]) return;
   const Seconds stalled = stream.socket().stalled_for();
   if (stalled < interval_) return;
@@ -325,8 +325,10 @@ void ProcessWatch::check(Rank peer, const Stream& stream) {
     probe(peer, suspect);
   }
   const Seconds limit = connector_->options().host_timeout + 2 * interval_;
-  if (now - suspect.last_answer > limit) return witness(peer, Loss::Kind::silent);
-  if (std::min(stalled, now - suspect.since) > 2 * limit) witness(peer, Loss::Kind::stalled);
+  const bool has_no_answer = now - suspect.last_answer > limit;
+  const bool is_dead = std::min(stalled, now - suspect.since) > 2 * limit;
+  if (has_no_answer && (is_dead || !is_hidden)) return witness(peer, Loss::Kind::silent);
+  if (is_dead) witness(peer, Loss::Kind::stalled);
 }
 
 /// Reads the result of the last connection to a suspect, and begins the next one.

@@ -89,8 +89,10 @@ class ProcessWatch final : private Connector::Client, private base::NonCopyable 
   /// Time between two keep-alive packets, and between two calls of check() for a connection.
   Seconds interval() const { return interval_; }
 
-  /// Examines an open connection for a silent host.
-  void check(Rank peer, const Stream& stream);
+  /// Examines an open connection for a silent host. If the peer `is_hidden` behind NAT, new connections to it
+  /// prove nothing. Only the connection itself can then show that it is back, which takes up to twice as
+  /// long. The links of the tree do not need that time, since they are idle and keep-alive does not back off.
+  void check(Rank peer, const Stream& stream, bool is_hidden = false);
   /// Reports a connection that has ended without a farewell.
   void connection_lost(Rank peer, Stream::End end);
 

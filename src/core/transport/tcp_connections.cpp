@@ -92,8 +92,6 @@ TcpConnections::TcpConnections(std::shared_ptr<ProcessWatch> watch)
 }
 
 TcpConnections::~TcpConnections() {
-  const base::SteadyClock clock;
-  const Seconds deadline = clock.now() + time_for_last_words;
   std::unique_lock lock(connector_.mutex());
   connector_.set_client(Purpose::messages, nullptr);
   watch_->on_relayed({});
@@ -104,21 +102,43 @@ TcpConnections::~TcpConnections() {
     lane->sending.push_back(std::make_shared<Message>(Message{.peer = lane->peer, .header = farewell}));
     send_some(*lane);
   }
-  // Closing a socket that still has unread input resets the connection, and output that the peer has not yet
-  // received is lost. So this keeps reading until the peers have acknowledged all output.
-  const auto has_output = [this](const Lane* lane) {
-    int unacknowledged = 0;
-    ioctl(lane->stream->socket().descriptor(), SIOCOUTQ, &unacknowledged);
-    return !lane->has_ended && !is_gone(lane->peer) && (!lane->sending.empty() || unacknowledged > 0);
-  };
-  while (std::ranges::any_of(connected_, has_output) && clock.now() < deadline) {
-    try {
-      advance();
-    } catch (const std::bad_alloc&) {
-      break;
+  try {
+    await_acknowledgements(lock);
+  } catch (
+      const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): the peer will miss its message, and say so
+  }
+}
+
+/// A closed socket answers the next packet of its peer with a reset, and drops what it has not delivered. So
+/// this keeps the connections open, and keeps reading, until the peers have acknowledged all output.
+///
+/// Farewells and control messages get two seconds. Data of completed calls are owed to the peer, however slow
+/// the link is, and through any partition that the job would survive. Only a failure cancels that debt.
+void TcpConnections::await_acknowledgements(std::unique_lock<std::recursive_mutex>& lock) {
+  const base::SteadyClock clock;
+  const Seconds began = clock.now();
+  // Retransmissions come at doubling intervals, so they resume after twice the length of a partition.
+  const Seconds patience = 2 * connector_.options().host_timeout + time_for_last_words;
+  Seconds last_progress = began;
+  for (std::uint64_t owed_before = 0;;) {
+    bool has_output = false;
+    std::uint64_t owed = 0;
+    for (const Lane* const lane : connected_) {
+      if (lane->has_ended || is_gone(lane->peer)) continue;
+      int queued = 0;
+      ioctl(lane->stream->socket().descriptor(), SIOCOUTQ, &queued);
+      const std::uint64_t acknowledged = lane->stream->written() - static_cast<std::uint64_t>(queued);
+      has_output = has_output || !lane->sending.empty() || queued > 0;
+      owed += lane->data_end - std::min(lane->data_end, acknowledged);
     }
+    const Seconds now = clock.now();
+    if (std::exchange(owed_before, owed) != owed) last_progress = now;
+    const bool owes_data = owed > 0 && !has_failed_ && now - last_progress < patience;
+    if (!has_output || (!owes_data && now - last_progress > time_for_last_words)) return;
+    advance();
     lock.unlock();
-    std::this_thread::yield();
+    // An acknowledgement wakes nobody, and mostly comes within microseconds.
+    wait(std::clamp((now - began) / 8, Seconds(1e-5), Seconds(0.01)));
     lock.lock();
   }
 }
@@ -159,6 +179,8 @@ void TcpConnections::connected(Rank peer, std::uint8_t number, std::unique_ptr<S
   // The ProcessWatch finds silent hosts. These packets only keep NAT and firewalls from forgetting the
   // connection.
   if (!connector_.is_local(peer)) stream->socket().keep_alive(Seconds(60), watch_->interval());
+  lane.is_peer_hidden =
+      !has_called && std::ranges::count(connector_.contact(peer).hosts, stream->socket().remote().host) == 0;
   lane.stream = std::move(stream);
   lane.is_confirmed = has_called;
   connected_.push_back(&lane);
@@ -192,7 +214,7 @@ void TcpConnections::serve(Poller& poller) {
     if (lane->has_ended || connector_.is_local(lane->peer)) continue;
     poller.wake_at(next_check_);
     if (!is_due) return;
-    watch_->check(lane->peer, *lane->stream);
+    watch_->check(lane->peer, *lane->stream, lane->is_peer_hidden);
   }
 }
 
@@ -222,6 +244,7 @@ void TcpConnections::send_control(Rank peer, const Header& header, const std::st
 void TcpConnections::announce(const std::vector<Rank>& members, const Header& header, const std::string& text,
                               bool is_urgent) {
   const std::scoped_lock lock(connector_.mutex());
+  has_failed_ = has_failed_ || is_urgent;
   // The direct message is needed even if it is relayed: it must arrive before the end of that connection.
   std::vector<bool> is_owed;
   for (const Rank peer : members) {
@@ -299,7 +322,7 @@ void TcpConnections::throw_lost(Rank gone) {
     if (at(peer).farewells == 0 && watch_->loss_of(peer)) return watch_->describe_loss(peer, name);
     if (at(peer).farewells > 0 || at(peer).problem.empty()) return name + " has left the group";
     return fmt::format(
-        "cannot connect to {} at {}; it has left the group, or a firewall does not admit TUTTI_PORTS", name,
+        "cannot connect to {}: {}; it has left the group, or a firewall does not admit TUTTI_PORTS", name,
         at(peer).problem);
   };
   std::vector<Rank> named = lost();
@@ -458,6 +481,8 @@ void TcpConnections::send_some(Lane& lane) {
     if (lane.is_full) return;
     if (!is_sent) continue;
     message.end = stream.written();
+    if (message.header.kind != Kind::control && message.header.kind != Kind::farewell)
+      lane.data_end = message.end;
     message.is_complete = message.header.kind != Kind::user;  // see has_left_socket()
     lane.sending.pop_front();
     lane.sent = 0;

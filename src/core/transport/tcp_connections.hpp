@@ -6,6 +6,7 @@
 #include <deque>
 #include <list>
 #include <memory>
+#include <mutex>
 #include <optional>
 #include <set>
 #include <span>
@@ -35,7 +36,7 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   /// Uses the connector of `watch`. All ranks must have this object before any of them sends. Throws
   /// SystemError.
   explicit TcpConnections(std::shared_ptr<ProcessWatch> watch);
-  /// Sends what remains, for at most two seconds, and tells the connected processes that this one leaves.
+  /// Tells the connected processes that this one leaves, and waits until they have what it has sent.
   ~TcpConnections() override;
 
   /// Kinds of messages. An `opening` is the first message of an operation and has its signature. A `farewell`
@@ -139,6 +140,8 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
     /// Whether the peer is known to own its end. One that leaves in the middle of a call sends no farewell.
     bool is_confirmed = false;
     bool has_ended = false;
+    bool is_peer_hidden = false;  ///< whether it has called from an address that it has not published
+    std::uint64_t data_end = 0;   ///< Message::end of the last send, except for control messages
     std::deque<Handle> sending = {};
     bool is_full = false;  ///< whether the send buffer of the socket is full
     std::size_t sent = 0;  ///< bytes of the first message in `sending` that were sent, including its header
@@ -179,6 +182,7 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   Peer& at(Rank peer) { return peers_[static_cast<std::size_t>(peer)]; }
 
   Lane& lane_of(Rank peer, std::uint8_t number);
+  void await_acknowledgements(std::unique_lock<std::recursive_mutex>& lock);
   void call(Lane& lane, Seconds delay);
   bool is_gone(Rank peer);
   bool has_left_socket(const Message& message);
@@ -208,6 +212,7 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   Descriptor events_;        ///< an epoll instance that watches all sockets
   std::uint32_t tests_ = 0;  ///< number of calls of test() that found an incomplete message
   Seconds next_check_{0};
+  bool has_failed_ = false;  ///< whether this process has announced a failure
 };
 
 }  // namespace tutti::transport
