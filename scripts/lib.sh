@@ -119,16 +119,21 @@ pause_job() {
 }
 
 # Filters the messages of Open MPI's mpirun, each of which is between two lines of 74 dashes. It removes those that call a job with
-# exit status 75 aborted, and the general one that precedes every message about an exit status.
+# exit status 75 aborted, and the general one that precedes every message about an exit status. Reports of MPI_Abort are also written
+# to the file $1.
 filter_messages() {
-  exec sed -u '/^-\{74\}$/ { :more; N; /\n-\{74\}$/! b more; /\nPrimary job  terminated\|\n  Exit code: *75\n/d }'
+  exec sed -u -e '/^-\{74\}$/ { :more; N; /\n-\{74\}$/! b more; /\nPrimary job  terminated\|\n  Exit code: *75\n/d }' \
+    -e "/MPI_ABORT was invoked/w $1"
 }
 
-# watch_job JOB COUNT: runs until it reads a line, and hurries Open MPI if nobody needs its delay. If this script is killed, which closes
-# standard input, it stops the job, and ends it by force after a minute.
+# watch_job JOB COUNT ABORTS: runs until it reads a line, and hurries Open MPI if nobody needs its delay. If this script is killed, which
+# closes standard input, it stops the job, and ends it by force after a minute.
+# After an abort, mpirun waits for ever for the daemon of a host that is gone. So it is killed once the others have had their time.
 watch_job() {
-  local pause=0.2
+  local pause=0.2 deadline=''
   while :; do
+    if [ -z "$deadline" ] && [ -s "$3" ]; then deadline=$((SECONDS + 4 * ${OMPI_MCA_odls_base_sigkill_timeout:-1} + 10)); fi
+    if [ -n "$deadline" ] && [ $SECONDS -ge "$deadline" ]; then kill -KILL -- "-$1"; fi
     read -r -t $pause && return
     [ $? -gt 128 ] || break  # the input has ended
     pause=0.2
@@ -158,10 +163,11 @@ memory_kills() {
 
 # run_job COMMAND…: runs a command in a session of its own, and returns its exit status.
 run_job() {
-  local status=0 alive messages filter shield=() kills
+  local status=0 alive messages filter shield=() kills aborts
   if [ -n "$received" ]; then return 75; fi
   kills=$(memory_kills "")
-  exec {messages}> >(filter_messages >&2)
+  aborts=$(mktemp)
+  exec {messages}> >(filter_messages "$aborts" >&2)
   filter=$!
   interrupts=2
   if [[ " $* " == *" OPAL_OUTPUT_STDERR_FD=2 "* ]]; then
@@ -174,7 +180,7 @@ run_job() {
   job=$!
   [ -z "$received" ] || stop_job
   exec {alive}> >(exec {messages}>&- >/dev/null 2>&1; export -f end_job hurry sleeps_in_vain may_be_saving watch_job
-                   exec setsid bash -c 'watch_job "$@"' watch_job $job $interrupts)
+                   exec setsid bash -c 'watch_job "$@"' watch_job $job $interrupts "$aborts")
   exec {messages}>&-
   # `wait` also returns when a signal arrives, so it is repeated until the job has ended.
   while wait $job || status=$?; kill -0 $job 2>/dev/null; do status=0; done
@@ -183,6 +189,7 @@ run_job() {
   exec {alive}>&-
   # A program that the job has left behind may keep the descriptor open, so this does not wait for the filter for long.
   for _ in {1..20}; do kill -0 "$filter" 2>/dev/null || break; sleep 0.05; done
+  rm -f "$aborts"
   if [ $status != 0 ] && [ "$(memory_kills "")" -gt "$kills" ]; then
     say "the kernel has ended a process for lack of memory. Use fewer ranks on a node, or a higher limit; tutti info shows it."
   fi

@@ -127,6 +127,13 @@ def test_any_rank_can_supply_the_state_of_all_ranks(private, options):
     assert hash_in(log) == undisturbed(3, *options)
 
 
+def test_a_new_host_does_not_bring_in_an_older_run_of_the_same_name(private):
+    attempt([private[2]], command("--seed", 7))
+    attempt(private[:2], command("--steps", 5))
+    log = attempt([private[0], private[2]], command())
+    assert first_steps(log) == [5] and "--seed 7" not in log
+
+
 def test_a_run_that_was_replaced_does_not_return_from_another_host(private):
     attempt(private[::-1], command("--seed", 7))
     assert "rank 2 of 3" in attempt(private, train("--steps", 5, "--output-dir", "run"), status=2)

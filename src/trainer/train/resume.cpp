@@ -184,6 +184,11 @@ std::optional<Resumed> read_resumed(Communicator& world, TrainOptions& options,
       if (world.rank() == 0 && !may_begin) throw_no_checkpoint(run, partial);
     });
     warn(partial);
+    if (restarted)
+      warn(fmt::format(
+          "the launcher has restarted this command, but no host has a complete checkpoint in '{}'; if the "
+          "host that had it is gone, put that folder on shared storage",
+          run));
     if (world.rank() == 0)
       environment.reporter.decided(
           fmt::format("'{}' has no checkpoint to continue from, so the run begins", run));

@@ -7,6 +7,7 @@
 #include <array>
 #include <cctype>
 #include <cerrno>
+#include <chrono>
 #include <cmath>
 #include <ctime>
 #include <exception>
@@ -158,6 +159,12 @@ void RunOutput::share(Communicator& world, const TrainOptions& options,
     if (!options.overwrite) require_no_run(path_);
     generation_ = next_generation(path_);
   });
+  // A command that continues its own run may later meet a host that has an older run in a folder of that
+  // name. Nothing relates the two, except the dates on which they began.
+  if (!resumed && !options.resume.empty()) {
+    const auto date = std::chrono::system_clock::now().time_since_epoch();
+    generation_ = std::max(generation_, static_cast<std::uint64_t>(date / std::chrono::milliseconds(1)));
+  }
   world.allreduce(std::span(&generation_, 1), Op::max, {.name = "generation"});
 }
 
