@@ -1,5 +1,8 @@
 #include "base/json.hpp"
 
+#include <cmath>
+#include <limits>
+
 #include "support/catch.hpp"
 
 using tutti::base::Json;
@@ -47,4 +50,18 @@ TEST_CASE("invalid or unexpected JSON is an error that names the problem") {
   CHECK_THROWS_WITH(json.at("b").get<std::string>(), ContainsSubstring("expected a text, found [1,2]"));
   CHECK_THROWS_AS(json.at("a").get<std::vector<int>>(), Json::Error);
   CHECK_THROWS_AS(json.at("a").get<bool>(), Json::Error);
+}
+
+TEMPLATE_TEST_CASE("a real number that does not fit into an integer type is an error", "", std::uint8_t, int,
+                   unsigned, std::int64_t, std::uint64_t) {
+  using Limits = std::numeric_limits<TestType>;
+  const double too_large = std::ldexp(1.0, Limits::digits);
+  const auto lowest = static_cast<double>(Limits::min());
+  for (const double value : {too_large, 2 * lowest - 1, 1e300, -1e300, std::nan("")}) {
+    INFO(value);
+    CHECK_THROWS_AS(Json(value).get<TestType>(), Json::Error);
+  }
+  CHECK(Json(lowest).get<TestType>() == Limits::min());
+  CHECK(Json(std::nextafter(too_large, 0.0)).get<TestType>() > Limits::max() / 2);
+  CHECK(Json::parse("1e2").get<TestType>() == 100);
 }

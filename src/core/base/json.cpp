@@ -1,6 +1,7 @@
 #include "base/json.hpp"
 
 #include <algorithm>
+#include <cmath>
 #include <nlohmann/json.hpp>
 
 #include "base/error.hpp"
@@ -164,6 +165,15 @@ Json::Number Json::number() const {
   if (const auto* value = std::get_if<std::uint64_t>(&value_)) return *value;
   if (const auto* value = std::get_if<double>(&value_)) return *value;
   throw Error("expected a number, found " + dump());
+}
+
+void Json::check_real_fits(std::int64_t min, std::uint64_t max) const {
+  const double* const value = std::get_if<double>(&value_);
+  // A double may be unable to hold `max`, but it holds the power of two that follows.
+  if (value == nullptr ||
+      (std::trunc(*value) >= static_cast<double>(min) && *value < static_cast<double>(max) + 1))
+    return;
+  throw Error(fmt::format("expected a number from {} to {}, found {}", min, max, *value));
 }
 
 const std::string& Json::text() const {

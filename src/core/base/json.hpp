@@ -4,6 +4,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <initializer_list>
+#include <limits>
 #include <stdexcept>
 #include <string>
 #include <string_view>
@@ -105,12 +106,14 @@ class Json {
   void update(const Json& other);
 
   /// The value as a number, bool, std::string, or a std::vector or std::pair of such. Throws Error if it is
-  /// something else. Numbers are converted as by static_cast.
+  /// something else. Numbers are converted as by static_cast, but it is an Error where that is undefined.
   template <class T>
   T get() const {
     if constexpr (std::is_same_v<T, bool>) {
       return boolean();
     } else if constexpr (std::is_arithmetic_v<T>) {
+      if constexpr (std::is_integral_v<T>)
+        check_real_fits(std::numeric_limits<T>::min(), std::numeric_limits<T>::max());
       return std::visit([](auto value) { return static_cast<T>(value); }, number());
     } else if constexpr (std::is_same_v<T, std::string>) {
       return text();
@@ -148,6 +151,7 @@ class Json {
 
   bool boolean() const;
   Number number() const;
+  void check_real_fits(std::int64_t min, std::uint64_t max) const;
   const std::string& text() const;
   const std::vector<Json>& elements() const;
 
