@@ -69,3 +69,22 @@ TEST_CASE("CallLog numbers calls and tells whether earlier calls were equal") {
   CHECK_FALSE(here.contains(0));
   CHECK(here.contains(201));
 }
+
+TEST_CASE("any signature that arrives can be described") {
+  struct Field {
+    unsigned shift;
+    std::size_t known;  ///< number of values that tutti sends
+  };
+
+  // Besides the public values, there is a type for sums of integers, and two marks instead of an op.
+  for (const Field field :
+       {Field{56, schedule::collective_table.size()}, Field{48, dtype_count + 1}, Field{40, op_count + 2}}) {
+    std::size_t unknown = 0;
+    for (std::uint64_t value = 0; value < 256; ++value) {
+      transport::Signature signature;
+      signature.words[0] = value << field.shift;
+      unknown += describe(signature).starts_with("an unknown operation") ? 1 : 0;
+    }
+    CHECK(unknown == 256 - field.known);
+  }
+}

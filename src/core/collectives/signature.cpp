@@ -110,6 +110,10 @@ std::string describe(const transport::Signature& signature) {
   const auto collective = static_cast<schedule::Collective>(kind >> 56U);
   const auto type = static_cast<DType>(kind >> 48U & 0xff);
   const std::uint64_t op = kind >> 40U & 0xff;
+  // The signature may be that of another rank, and these numbers are indices of tables.
+  if (kind >> 56U >= schedule::collective_table.size() || type > detail::i128 ||
+      (op >= op_count && op < titled))
+    return fmt::format("an unknown operation [{:016x}]", kind);
   std::string name(shown_name, '\0');
   std::memcpy(name.data(), &signature.words[word_name], name.size());
   name.resize(std::min(name.find('\0'), name.size()));
