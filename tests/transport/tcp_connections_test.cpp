@@ -143,3 +143,33 @@ TEST_CASE("a rank that was never connected learns that another one has closed, o
     CHECK_THROWS_WITH(all[rank]->test(request), ContainsSubstring("has left the group"));
   }
 }
+
+TEST_CASE("messages that need no receive are ignored if their sender is not a member of the communicator") {
+  using transport::TcpConnections;
+  std::vector<std::shared_ptr<TcpConnections>> connections;
+  Transports all;
+  for (transport::Roster& roster : transport::form_group(3)) {
+    const auto connector = std::make_shared<transport::Connector>(std::move(roster), base::NetworkOptions{},
+                                                                  base::Log(base::Level::error, "test"));
+    connections.push_back(
+        std::make_shared<TcpConnections>(std::make_shared<transport::ProcessWatch>(connector)));
+    all.push_back(make_tcp_transport(connections.back()));
+  }
+  std::vector<std::future<std::unique_ptr<transport::Transport>>> splits;
+  for (const auto& each : all)
+    splits.push_back(std::async(std::launch::async, [&] { return each->split(each->rank() / 2, 0); }));
+  Transports parts;
+  for (auto& split : splits) parts.push_back(split.get());
+  const std::uint64_t key = (connections[0]->next_number() - 1) << 40U;
+  // The messages with the key 0 show that the others have arrived.
+  for (const std::uint64_t each : {key, std::uint64_t{0}}) {
+    for (const auto kind : {TcpConnections::Kind::user, TcpConnections::Kind::control})
+      connections[2]->send(0, {.key = each, .kind = kind}, nullptr);
+  }
+  REQUIRE(eventually([&] { return connections[0]->take(0, TcpConnections::Kind::control) != nullptr; }));
+  CHECK_FALSE(parts[0]->take_message());
+  CHECK_FALSE(parts[0]->receive_control());
+  // The same message from a member is delivered.
+  connections[1]->send(0, {.key = key, .kind = TcpConnections::Kind::user}, nullptr);
+  CHECK(eventually([&] { return parts[0]->take_message().has_value(); }));
+}

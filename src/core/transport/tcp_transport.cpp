@@ -53,8 +53,11 @@ class TcpTransport final : public Transport {
   }
 
   std::optional<UserMessage> take_message() override {
-    const auto found = connections_->take(number_ << tag_bits, TcpConnections::Kind::user);
-    if (!found) return std::nullopt;
+    TcpConnections::Handle found;
+    do {
+      found = connections_->take(number_ << tag_bits, TcpConnections::Kind::user);
+      if (!found) return std::nullopt;
+    } while (rank_of(found->peer) == size());  // its sender has no rank here
     return UserMessage{rank_of(found->peer), found->header.sequence, found->header.bytes, found->own};
   }
 
