@@ -53,7 +53,7 @@ std::uint64_t Reader::join(std::uint64_t position, Rank rank, Rank ranks) {
       recv(connection_.number(), &reply, sizeof reply, MSG_WAITALL) != sizeof reply)
     base::fail<SystemError>("the feed has ended before the first step");
   const std::span<Cursor> cursors = samples_->cursors();
-  if (reply.cursor == cursors.size())
+  if (reply.cursor >= cursors.size())
     base::fail<SystemError>("the feed has {} readers already; start another feed", cursors.size());
   cursor_ = &cursors[reply.cursor];
   return reply.position;
