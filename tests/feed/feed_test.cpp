@@ -115,3 +115,11 @@ TEST_CASE("wrong options of a feed are refused") {
   const ServedFeed served("options", changes);
   CHECK_THROWS_WITH(start(served.name(), changes), ContainsSubstring("choose another --name"));
 }
+
+TEST_CASE("a reader that joins again gives up its earlier place") {
+  const ServedFeed served("again", changes, small_ring);
+  Reader reader(served.name());
+  // Only a reader that is alone begins where it wants to, and the cursors would run out.
+  for (std::uint64_t i = 0; i <= reader.samples().cursors().size(); ++i)
+    REQUIRE(reader.join(i * 10 * images, 0, 1) == i * 10 * images);
+}

@@ -83,6 +83,9 @@ void Feed::serve(const std::function<bool()>& stop) {
 bool Feed::hear(Peer& peer) {
   JoinRequest request;
   if (recv(peer.connection.number(), &request, sizeof request, MSG_DONTWAIT) == sizeof request) {
+    // A peer has one cursor. An earlier one would never be released, and would hold all readers up.
+    leave(peer);
+    peer.cursor = nullptr;
     join(peer, request);
     return true;
   }
