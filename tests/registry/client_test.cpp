@@ -1,6 +1,8 @@
 #include "registry/client.hpp"
 
+#include <future>
 #include <memory>
+#include <string>
 #include <vector>
 
 #include "base/socket.hpp"
@@ -24,6 +26,25 @@ registry::ServerOptions at(const std::string& host, std::uint16_t port, const st
   options.address.port = port;
   options.secret_file = secret_file;
   return options;
+}
+
+/// Lets a client join, pull and push at a registry that gives these answers. The answer to the pull is
+/// followed by `count` parameters.
+void visit_false_registry(const std::vector<std::string>& answers, std::size_t count) {
+  base::Socket listener = base::Socket::listen({"127.0.0.1", 0});
+  const base::Address address = listener.local();
+  const auto answering = std::async(std::launch::async, [&] {
+    auto connection = registry::accept_client(listener.accept(), std::nullopt);
+    for (std::size_t i = 0; i < answers.size(); ++i) {
+      registry::send(*connection, registry::Message::parse(answers[i]));
+      if (i == 1) registry::send_parameters(*connection, std::vector<float>(count));
+    }
+    return connection;
+  });
+  Client client({.address = address});
+  client.join(identity, ones);
+  client.pull();
+  client.push(ones, 0, 1);
 }
 
 }  // namespace
@@ -101,4 +122,22 @@ TEST_CASE("a registry that sends nothing is an error after the timeout") {
                     ContainsSubstring(silent.local().text() + " sent no data within"));
   Client lost({.address = {"no.such.host.invalid", 4711}, .timeout = Seconds(0.2)});
   CHECK_THROWS_WITH(lost.join(identity, ones), ContainsSubstring("no.such.host.invalid"));
+}
+
+TEST_CASE("an answer with missing or wrong fields is an error that names the registry") {
+  const std::vector<std::string> right{R"({"version":0})", R"({"version":0,"count":3})",
+                                       R"({"version":1,"staleness":0,"weight":1})"};
+  CHECK_NOTHROW(visit_false_registry(right, 3));
+  for (std::size_t i = 0; i < right.size(); ++i) {
+    for (const char* wrong :
+         {"{}", R"({"version":"0"})", R"({"version":1e300})", R"({"error":1})", R"({"error":"no"})"}) {
+      INFO("answer " << i << " is " << wrong);
+      std::vector<std::string> answers = right;
+      answers[i] = wrong;
+      CHECK_THROWS_MATCHES(visit_false_registry(answers, 3), PeerLostError,
+                           Catch::Predicate<PeerLostError>([](const PeerLostError& error) {
+                             return std::string(error.what()).starts_with("the registry at 127.0.0.1:");
+                           }));
+    }
+  }
 }

@@ -93,6 +93,12 @@ class Client::Link {
 
   std::uint64_t next_sequence() { return ++pushes_; }
 
+  [[noreturn]] void reject_answer(const Message::Error& error) {
+    connection_.reset();
+    base::fail<PeerLostError>("the registry at {} sent an answer with missing or wrong fields: {}",
+                              options_.address.text(), error.what());
+  }
+
  private:
   void connect(Seconds timeout) {
     base::require(join_request_.contains("identity"), "join the registry at {} before you pull or push",
@@ -141,36 +147,48 @@ Client::~Client() {
 }
 
 std::uint64_t Client::join(const Identity& identity, std::span<const float> initial) {
-  base::require(!initial.empty(), "cannot join a registry with a model that has no parameters");
-  return link_->join(identity, initial).at("version");
+  try {
+    base::require(!initial.empty(), "cannot join a registry with a model that has no parameters");
+    return link_->join(identity, initial).at("version");
+  } catch (const Message::Error& error) {
+    link_->reject_answer(error);
+  }
 }
 
 ModelVersion Client::pull() {
-  ModelVersion model;
-  link_->with_registry([&](Connection& connection) {
-    send(connection, {{"request", "pull"}});
-    Message answer = receive(connection);
-    if (answer.contains("error")) return answer;
-    model.version = answer.at("version");
-    model.parameters = receive_parameters(connection, answer.at("count"));
-    return answer;
-  });
-  return model;
+  try {
+    ModelVersion model;
+    link_->with_registry([&](Connection& connection) {
+      send(connection, {{"request", "pull"}});
+      Message answer = receive(connection);
+      if (answer.contains("error")) return answer;
+      model.version = answer.at("version");
+      model.parameters = receive_parameters(connection, answer.at("count"));
+      return answer;
+    });
+    return model;
+  } catch (const Message::Error& error) {
+    link_->reject_answer(error);
+  }
 }
 
 PushResult Client::push(std::span<const float> parameters, std::uint64_t version, std::uint64_t samples) {
-  const Message request{{"request", "push"},
-                        {"version", version},
-                        {"samples", samples},
-                        {"sequence", link_->next_sequence()},
-                        {"count", parameters.size()}};
-  const Message answer = link_->with_registry([&](Connection& connection) {
-    send(connection, request);
-    send_parameters(connection, parameters);
-    return receive(connection);
-  });
-  return {
-      .version = answer.at("version"), .staleness = answer.at("staleness"), .weight = answer.at("weight")};
+  try {
+    const Message request{{"request", "push"},
+                          {"version", version},
+                          {"samples", samples},
+                          {"sequence", link_->next_sequence()},
+                          {"count", parameters.size()}};
+    const Message answer = link_->with_registry([&](Connection& connection) {
+      send(connection, request);
+      send_parameters(connection, parameters);
+      return receive(connection);
+    });
+    return {
+        .version = answer.at("version"), .staleness = answer.at("staleness"), .weight = answer.at("weight")};
+  } catch (const Message::Error& error) {
+    link_->reject_answer(error);
+  }
 }
 
 }  // namespace tutti::registry
