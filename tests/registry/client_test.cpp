@@ -141,3 +141,11 @@ TEST_CASE("an answer with missing or wrong fields is an error that names the reg
     }
   }
 }
+
+TEST_CASE("a pulled model of another size is refused") {
+  for (const char* count : {"0", "2", "4", "-1", "1e15"}) {
+    INFO(count);
+    const std::string answer = std::string(R"({"version":0,"count":)") + count + "}";
+    CHECK_THROWS_AS(visit_false_registry({R"({"version":0})", answer}, 4), MismatchError);
+  }
+}

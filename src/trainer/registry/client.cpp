@@ -71,6 +71,7 @@ class Client::Link {
     leave();
     connection_.reset();
     initial_ = initial;
+    model_size_ = initial.size();
     try {
       with_registry([&](Connection&) { return joined_; });
     } catch (...) {
@@ -92,6 +93,14 @@ class Client::Link {
   }
 
   std::uint64_t next_sequence() { return ++pushes_; }
+
+  /// Callers replace their parameters by those of the registry, so the number must be the same.
+  std::vector<float> receive_model(Connection& connection, std::size_t count) const {
+    if (count != model_size_)
+      base::fail<MismatchError>("the registry at {} has a model of {} parameters, but this client has {}",
+                                options_.address.text(), count, model_size_);
+    return receive_parameters(connection, count);
+  }
 
   [[noreturn]] void reject_answer(const Message::Error& error) {
     connection_.reset();
@@ -136,6 +145,7 @@ class Client::Link {
   Message join_request_;  ///< sent first on each new connection
   Message joined_;        ///< the answer to it
   std::span<const float> initial_;
+  std::size_t model_size_ = 0;
   std::uint64_t pushes_ = 0;
   std::unique_ptr<Connection> connection_;
 };
@@ -163,7 +173,7 @@ ModelVersion Client::pull() {
       Message answer = receive(connection);
       if (answer.contains("error")) return answer;
       model.version = answer.at("version");
-      model.parameters = receive_parameters(connection, answer.at("count"));
+      model.parameters = link_->receive_model(connection, answer.at("count"));
       return answer;
     });
     return model;
