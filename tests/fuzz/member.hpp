@@ -1,0 +1,84 @@
+#pragma once
+
+#include <fmt/format.h>
+
+#include <memory>
+#include <mutex>
+#include <utility>
+#include <vector>
+
+#include "network.hpp"
+#include "transport/tcp_connections.hpp"
+
+namespace tutti::fuzz {
+
+/// One real rank of a group that has formed. The fuzzer plays all others. The last two ranks are on another
+/// host.
+class Member {
+ public:
+  Member(Rank rank, Rank size, transport::Credentials secrets)
+      : credentials_(std::move(secrets)), listener_(listen_on_loopback()) {
+    transport::Roster roster{
+        .rank = rank, .contacts = {}, .credentials = credentials_, .listener = listen_on_loopback()};
+    address_ = roster.listener.local();
+    // Only rank 0 listens. Calls to all others are refused.
+    for (Rank each = 0; each < size; ++each) {
+      roster.contacts.push_back({.location = fmt::format("process {}", each),
+                                 .machine = {},
+                                 .stack = each < size - 2 ? "here" : "there",
+                                 .local_host = address_.host,
+                                 .hosts = {address_.host},
+                                 .port = each == 0 ? listener_.local().port : std::uint16_t{1}});
+    }
+    const auto connector =
+        std::make_shared<transport::Connector>(std::move(roster), base::NetworkOptions{}, quiet_log());
+    const std::scoped_lock lock(connector->mutex());
+    connections =
+        std::make_shared<transport::TcpConnections>(std::make_shared<transport::ProcessWatch>(connector));
+  }
+
+  /// Calls the member. Returns null if it refuses.
+  std::unique_ptr<transport::Stream> call(Rank from, transport::Purpose purpose,
+                                          std::uint8_t lane = 0) const {
+    return call({from, connections->rank(), connections->size(), purpose, lane});
+  }
+
+  std::unique_ptr<transport::Stream> call(const transport::Greeting& greeting) const {
+    std::unique_ptr<transport::Stream> stream = fuzz::call(address_, credentials_, greeting);
+    check(!stream || (greeting.from >= 0 && greeting.from < connections->size() &&
+                      greeting.from != connections->rank() && greeting.to == connections->rank()),
+          "only other ranks of the group are admitted");
+    return stream;
+  }
+
+  /// Accepts the call of the member to rank 0. Can be called once.
+  std::unique_ptr<transport::Stream> answer() {
+    transport::Listener listener(std::move(listener_), credentials_, quiet_log());
+    for (transport::Poller poller;; poller.wait()) {
+      std::vector<transport::Caller> callers = listener.advance(poller);
+      if (callers.empty()) continue;
+      listener.welcome(*callers.front().stream);
+      return std::move(callers.front().stream);
+    }
+  }
+
+  /// Waits until the thread of the member has read what was sent so far.
+  void settle() const {
+    await_turn(address_);
+    const std::scoped_lock turn_has_ended(connections->watch().connector().mutex());
+  }
+
+  /// Whether this is the number of another rank.
+  bool is_peer(Rank rank) const {
+    return rank >= 0 && rank < connections->size() && rank != connections->rank();
+  }
+
+  std::shared_ptr<transport::TcpConnections> connections;
+
+ private:
+  transport::Credentials credentials_;
+  base::Socket listener_;
+  base::Address address_;
+};
+
+}  // namespace tutti::fuzz
