@@ -168,6 +168,7 @@ void FakeNccl::abort(cuda::NcclComm handle) noexcept {
   const auto found = std::ranges::find_if(comms_, [&](const auto& comm) { return comm.get() == handle; });
   if (found == comms_.end()) std::terminate();  // destroyed twice, or after leave()
   (*found)->aborted = true;
+  (*found)->waiting.clear();  // they own the communicator
   shm_unlink((*found)->name.c_str());
   comms_.erase(found);
 }
