@@ -217,8 +217,10 @@ class DeviceSubject final : public Implementation {
     std::memcpy(&taken, bytes.data(), sizeof taken);
     std::vector<std::uint32_t> index(std::min(taken, message.max_count));
     std::vector<float> value(index.size());
-    std::memcpy(index.data(), bytes.data() + message.index, index.size() * sizeof(std::uint32_t));
-    std::memcpy(value.data(), bytes.data() + message.value, value.size() * sizeof(float));
+    if (!index.empty()) {
+      std::memcpy(index.data(), bytes.data() + message.index, index.size() * sizeof(std::uint32_t));
+      std::memcpy(value.data(), bytes.data() + message.value, value.size() * sizeof(float));
+    }
     using codecs::SparseFormat;
     const SparseFormat format(selection.sends_bf16 ? SparseFormat::Values::bf16 : SparseFormat::Values::fp32);
     Bytes out(codec.max_bytes(count));

@@ -168,7 +168,7 @@ class PowerSgd final : public LinearCodec {
     const auto own = std::span(all).subspan(first);
     encode_round(piece, 1, in, state, before, own);
     if (!own.empty() && finite(own)) std::ranges::copy(own, state.array(previous_q_name, own.size()).begin());
-    std::memcpy(out.data(), all.data(), sizeof(float) * all.size());
+    if (!all.empty()) std::memcpy(out.data(), all.data(), sizeof(float) * all.size());
     return sizeof(float) * all.size();
   }
 
