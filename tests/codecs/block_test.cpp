@@ -157,7 +157,7 @@ void check_against_specification(const BlockShape& shape, bool feedback, std::si
   std::vector<std::byte> out(bytes + 128, std::byte{0xA5});
   encode_blocks(shape, draws, first, std::span(space).subspan(shift % 16, count),
                 feedback ? kept.data() + shift % 16 : nullptr, out.data() + shift);
-  CHECK(std::memcmp(out.data() + shift, expected.bytes.data(), bytes) == 0);
+  CHECK((bytes == 0 || std::memcmp(out.data() + shift, expected.bytes.data(), bytes) == 0));
   CHECK(std::all_of(out.begin() + static_cast<std::ptrdiff_t>(shift + bytes), out.end(),
                     [](std::byte b) { return b == std::byte{0xA5}; }));
   if (feedback) CHECK(same(std::span(kept).subspan(shift % 16, count), expected.residual));

@@ -128,7 +128,8 @@ TEST_CASE("momentum rounds both products and their sum on every instruction set"
                                             {.beta = 0.9F, .scale = 0.7F, .momentum = momentum.data()},
                                             values.data(), count, cut, found.data()));
       // The comparison includes NaNs, which may remain in the momentum.
-      CHECK(std::memcmp(momentum.data(), expected_momentum.data(), count * sizeof(float)) == 0);
+      CHECK(
+          (count == 0 || std::memcmp(momentum.data(), expected_momentum.data(), count * sizeof(float)) == 0));
       CHECK(same(values, expected));
       CHECK(found == passing(expected, cut));
     }
