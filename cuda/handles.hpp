@@ -79,7 +79,8 @@ class Memory {
   std::byte* data_ = nullptr;
 };
 
-/// Lends memory to calls, and frees none of it before the pool and all loans have ended.
+/// A caching allocator for device or pinned memory. Blocks are freed only after the pool and all pointers
+/// into it have been destroyed.
 ///
 /// cudaFree and cudaFreeHost wait for the whole device. Its streams may hold a later NCCL call, which waits
 /// for another rank, which waits for messages of this one. So a call that frees memory can deadlock.

@@ -38,8 +38,9 @@ struct JoinOptions {
 /// Creates a group. Its processes call this together; others need not call it. A process can be in any number
 /// of groups. Processes on the same machine exchange data by shared memory, others by TCP.
 ///
-/// The store transfers a random token, without which a connection is refused. If others can read the store or
-/// the network, set TUTTI_SECRET_FILE: see SECURITY.md. docs/clusters.md describes the other variables.
+/// Rank 0 publishes a random token in the store, and ranks authenticate with it. If untrusted users can read
+/// the store or the network traffic, set TUTTI_SECRET_FILE to use TLS; see SECURITY.md. docs/clusters.md
+/// describes the other environment variables.
 ///
 /// Throws InvalidArgument if the arguments or variables are invalid or rank 0 refuses this process,
 /// TimeoutError that names the processes that do not come, and PeerLostError if one ends or cannot be

@@ -138,7 +138,7 @@ class Socket {
 
   int descriptor_ = -1;
   int interrupt_ = -1;
-  int connect_error_ = 0;  ///< if start_connect() has failed at once
+  int connect_error_ = 0;  ///< errno if connect() failed immediately; else 0
   Seconds timeout_ = forever;
   Seconds total_left_ = forever;
   std::string peer_;

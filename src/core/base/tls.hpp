@@ -48,8 +48,8 @@ class TlsError : public Error {
   Cause cause;
 };
 
-/// One end of a TLS connection. It works on memory, and its owner moves the bytes. So the owner decides how
-/// to wait, and a write to a closed connection raises no SIGPIPE.
+/// A TLS endpoint that does no I/O: it encrypts and decrypts through memory BIOs, and the caller reads and
+/// writes the socket. It therefore works with blocking and nonblocking sockets, and never raises SIGPIPE.
 ///
 /// Calls throw TlsError. After that, take_output() has an alert for the other end.
 class Tls : private NonCopyable {
@@ -71,7 +71,8 @@ class Tls : private NonCopyable {
 
   /// Continues the handshake. Returns false if it needs more input.
   bool handshake();
-  /// Decrypts input, after the handshake. Returns the number of bytes; 0 if it needs more input.
+  /// Reads plaintext, like SSL_read(). Returns the number of bytes, or 0 if no complete record has been
+  /// received. The handshake must be complete.
   std::size_t read(std::span<std::byte> bytes);
   /// Encrypts all bytes, after the handshake.
   void write(std::span<const std::byte> bytes);

@@ -28,8 +28,8 @@ PeerMessages::~PeerMessages() {
 template <class Byte, class Post>
 void PeerMessages::post_parts(Rank peer, std::span<Byte> bytes, const Post& post) {
   const std::uint32_t lanes = on_device_ ? 1 : transport_.lanes();
-  // Long buffers are often sent as many calls of one part each, so these begin in different lanes. Short
-  // messages stay in the first one, which is connected already.
+  // A large buffer is often sent as many single-message calls, so the starting lane rotates with the sequence
+  // number. Small messages always use lane 0, which avoids opening more connections.
   const std::uint32_t first_lane = bytes.size() > longest_ / 4 ? tag_.sequence : 0;
   if (on_device_ || bytes.empty()) open_.push_back({peer, post(tag_, &signature_, bytes.first(0))});
   for (std::size_t at = 0, part = 0; at < bytes.size(); at += longest_, ++part) {

@@ -50,7 +50,7 @@ bool is_loopback(const std::string& host);
 /// there is no route, or if the route stays on loopback, as it does for a host's own name on Debian.
 std::string outside_address_towards(const std::string& host);
 
-/// The networks of this host, for example "eth0 10.0.0.5/24, docker0 172.17.0.1/16". Loopback is omitted.
+/// Lists the non-loopback network interfaces of this host, such as "eth0 10.0.0.5/24, docker0 172.17.0.1/16".
 std::string describe_networks();
 
 }  // namespace tutti::transport

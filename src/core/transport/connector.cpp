@@ -10,9 +10,10 @@
 namespace tutti::transport {
 namespace {
 
-/// How long a refused call is repeated. Meanwhile the reason may become known, or the peer may call back.
+/// How long to retry after ECONNREFUSED. Meanwhile the failure detector may report the cause, or the peer may
+/// connect to this rank instead.
 constexpr Seconds refusal_limit{2};
-/// The same for a peer that hangs up, which it also does while its own call is under way.
+/// How long to retry if the peer closes the connection, as it does during a simultaneous connect.
 constexpr Seconds hang_up_limit{10};
 /// Time after which a host that does not answer is logged.
 constexpr Seconds silence_before_warning{6};

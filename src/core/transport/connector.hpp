@@ -23,8 +23,9 @@ namespace tutti::transport {
 /// for the peers that it talks to. It has a thread of its own, since the program at the other end may be
 /// computing for minutes. The thread does not call MPI, and sleeps otherwise.
 ///
-/// Either rank of a pair may call. If both do at once, the call of the higher rank wins: a rank hangs up on a
-/// lower one if its own greeting is already under way, and otherwise gives up its own call.
+/// Either rank of a pair may connect. If both do simultaneously, the higher rank's connection wins: it
+/// rejects the incoming connection if it has already sent its own greeting, and otherwise cancels its own
+/// attempt.
 ///
 /// Callers hold mutex(). The thread holds it whenever it calls a Client.
 class Connector : private base::NonCopyable {

@@ -64,14 +64,14 @@ std::string_view listeners_half(const Credentials& credentials) {
   return std::string_view(credentials.token).substr(Credentials::token_size / 2);
 }
 
-/// Time for a TCP connection. The kernel would retry for longer, but with ever longer pauses, and so would
-/// notice late that a partition has healed.
+/// Timeout of one connect(). The kernel's own SYN retries back off exponentially, and would notice late that
+/// a partition has healed.
 constexpr Seconds connect_limit{3};
 
-/// Time that a caller has for its greeting, and the number of callers that may be waiting to give theirs.
+/// The handshake timeout, and the maximum number of unauthenticated connections.
 constexpr Seconds greeting_limit{10};
 constexpr std::size_t max_unknown = 128;
-/// With that many, the oldest one makes room after this time. Members have greeted by then, or call again.
+/// At that maximum, the oldest connection is evicted after this time. An evicted rank retries.
 constexpr Seconds greeting_limit_in_crowd{0.5};
 
 constexpr std::string_view same_secret_advice = "set TUTTI_SECRET_FILE to the same secret for all ranks";
@@ -205,7 +205,7 @@ void Dial::fail(Failure failure, std::string_view reason, Seconds now) {
   stream_.reset();
   step_ = Step::pause;
   ++failures_;
-  // The pause grows with the time so far, so that it adds little to a short wait, and a long one is calm.
+  // Linear backoff, up to 250 ms.
   step_ends_ = now + std::min(Seconds(0.002) * static_cast<double>(failures_), Seconds(0.25));
 }
 

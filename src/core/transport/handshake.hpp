@@ -28,7 +28,7 @@
 /// Nothing here blocks, so a stranger who stalls in the middle delays nobody.
 namespace tutti::transport {
 
-/// What the processes of a group have in common, and strangers lack.
+/// The shared secrets with which the ranks of a group authenticate.
 struct Credentials {
   static constexpr std::size_t token_size = 64;
 

@@ -12,16 +12,15 @@
 
 /// Forms a group without MPI: all ranks call rank 0, which tells each of them the addresses of all.
 ///
-/// 1. Rank 0 listens at the meeting point. That is MASTER_ADDR and MASTER_PORT, or a port of its own, which
-/// it
-///    publishes as the only key in a store. A key of an earlier attempt leads to a process that is gone or
-///    has another token, so ranks read the key again until they are let in.
-/// 2. Each rank sends its Contact, with the address from which it has reached rank 0. Ranks on the host of
-///    rank 0 have reached it by loopback, so they wait until it tells them where to listen: on the address at
-///    which other hosts have reached it, or on loopback if there are none.
-/// 3. A rank counts as present while its connection is open. One that ends and comes again replaces itself.
-///    Meanwhile rank 0 tells the others who is missing.
-/// 4. Rank 0 sends all contacts and a new token, and closes the meeting point.
+/// 1. Rank 0 listens on MASTER_ADDR:MASTER_PORT, or on a free port that it publishes in the store. The key
+///    may be stale from an earlier attempt, so the other ranks poll it until they have connected and
+///    authenticated.
+/// 2. Each rank sends its Contact, with the local address of its connection to rank 0. Ranks on the same host
+///    as rank 0 connect over loopback, so rank 0 assigns their listen address: the one that remote ranks
+///    connected to, or loopback in a single-host job.
+/// 3. A rank is registered while its connection is open, and a restarted rank replaces its earlier
+///    registration. Rank 0 periodically reports the missing ranks.
+/// 4. Rank 0 sends all contacts and a new token to every rank, and closes the rendezvous port.
 ///
 /// So a start takes a few messages for each rank, and nothing is left that a stranger could join or read.
 namespace tutti::transport {

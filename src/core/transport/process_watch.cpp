@@ -235,7 +235,7 @@ void ProcessWatch::receive(Link& link, std::string_view frame) {
     case News::loss: {
       const std::optional<Loss> loss = decode_loss(content, connector_->size());
       if (!loss) break;
-      // The tree has no cycles, so news ends by itself.
+      // Flooding terminates because the tree has no cycles.
       if (record(*loss)) send(News::loss, content, &link);
       return;
     }
@@ -277,7 +277,7 @@ void ProcessWatch::witness(Rank peer, Loss::Kind kind) {
   if (kind == Loss::Kind::ended) call_neighbors_of(peer);
 }
 
-/// Returns whether the loss is news.
+/// Returns false if the loss was already known.
 bool ProcessWatch::record(Loss loss) {
   const Rank self = connector_->rank();
   // This rank is alive, so from its point of view the other end of the broken path is lost.

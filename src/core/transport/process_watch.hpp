@@ -40,15 +40,13 @@ struct Loss {
 /// at most log2(size) of them, and news reaches everyone in twice as many hops. A rank whose parent is gone
 /// connects to the next lower rank that answers.
 ///
-/// - **A process that ends** has its connections closed by its kernel, without the farewell of an orderly
-/// end.
-///   Its neighbors in the tree then call its other neighbors, which may have ended at the same time.
-/// - **A host that is silent** leaves keep-alive packets unanswered. Kernels answer them, so a process that
-/// is
-///   slow or stopped is never reported. While a connection is stalled, new ones are tried: its own
-///   retransmissions come at doubling intervals, and would make a partition look twice as long.
-/// - **A reset** also comes from a process that ends with unread data. It is reported as such only if nobody
-///   has seen that process end within two seconds.
+/// - **Process exit:** the connections close without the farewell message of a clean shutdown. The neighbors
+///   that notice probe the other tree neighbors of that rank, which may have died at the same time.
+/// - **Unreachable host:** TCP keep-alive probes go unanswered. The kernel answers them, so a slow or stopped
+///   process is never reported. While a connection is stalled, the host is probed with new connections,
+///   because exponential retransmission backoff can make a partition look twice as long.
+/// - **Connection reset:** a process that exits with unread data also causes an RST. So a reset is reported
+///   as such only if no rank reports that exit within two seconds.
 ///
 /// Thread-safe.
 class ProcessWatch final : private Connector::Client, private base::NonCopyable {

@@ -140,7 +140,8 @@ std::size_t Stream::read(std::span<std::byte> bytes) {
 }
 
 std::optional<std::string> Stream::take(std::size_t size) {
-  // The string grows as bytes arrive, so that a false size takes no memory.
+  // `size` may come from an untrusted peer, so the buffer grows with the received data instead of being
+  // preallocated.
   std::array<char, 4096> chunk{};
   while (taken_.size() < size) {
     const auto wanted = std::span(chunk).first(std::min(chunk.size(), size - taken_.size()));

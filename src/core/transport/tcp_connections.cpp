@@ -109,11 +109,12 @@ TcpConnections::~TcpConnections() {
   }
 }
 
-/// A closed socket answers the next packet of its peer with a reset, and drops what it has not delivered. So
-/// this keeps the connections open, and keeps reading, until the peers have acknowledged all output.
+/// Lingers until the peers have acknowledged all sent data. If a packet arrives after close(), the kernel
+/// replies with RST and discards the send buffer, so the sockets stay open and are drained until then.
 ///
-/// Farewells and control messages get two seconds. Data of completed calls are owed to the peer, however slow
-/// the link is, and through any partition that the job would survive. Only a failure cancels that debt.
+/// Control and farewell messages time out after two seconds. The data of completed calls are awaited while
+/// they make progress, and through any partition shorter than the host timeout, unless this rank has reported
+/// a failure.
 void TcpConnections::await_acknowledgements(std::unique_lock<std::recursive_mutex>& lock) {
   const base::SteadyClock clock;
   const Seconds began = clock.now();

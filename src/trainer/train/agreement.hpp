@@ -53,7 +53,7 @@ void require_same_options(Communicator& world, const TrainOptions& options);
 /// Compares the contents of the data. `path` names them in the error.
 void require_same_data(Communicator& world, const std::string& path, const data::Split& data);
 
-/// Returns the hash that verify_replicas() compares.
+/// Returns a checksum of the parameters. verify_replicas() compares it across ranks.
 std::uint64_t hash_of_parameters(std::span<const float> parameters);
 
 /// Compares the parameters. Returns their hash. The error names the ranks that differ from rank 0.

@@ -85,7 +85,7 @@ struct FoundCheckpoint {
 /// The result of search_checkpoint().
 struct CheckpointSearch {
   std::optional<FoundCheckpoint> found;
-  std::string damage;  ///< what is wrong with the newest checkpoint; empty if nothing is
+  std::string damage;  ///< error message if the newest checkpoint is corrupt; else empty
 };
 
 /// Whether a checkpoint file is as new as checkpoint.tutti in its folder. A run that continued from an older

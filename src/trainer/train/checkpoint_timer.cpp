@@ -9,8 +9,8 @@ namespace tutti::train {
 namespace {
 
 constexpr double comparisons_per_interval = 4;
-/// A checkpoint is due after this part of the interval, so that a small error of the estimate does not need
-/// another comparison.
+/// A checkpoint is written once this fraction of the interval has elapsed. The margin avoids an extra clock
+/// check across ranks when the estimated step time is slightly off.
 constexpr double due_fraction = 0.95;
 /// The first steps say little about the speed: with local SGD, for example, they send nothing. So the
 /// estimate reaches at most this many times as far as the run has come.

@@ -42,9 +42,9 @@ class DivergedAlone : public Error {
 /// global batch. The gradients are added in canonical order, and every rank takes the same step.
 /// `options.sync` selects other methods. At the end it checks that all replicas are equal.
 ///
-/// Collective. Throws base::AgreedError, on every rank, if any rank finds an error in options, data or
-/// files, and TrainingFailed once training has begun. After other errors, such as a lost rank, the ranks that
-/// are left save the model before they throw.
+/// Collective. If the options, data or files are invalid on any rank, all ranks throw base::AgreedError; once
+/// training has started, they throw TrainingFailed instead. After other errors, such as a rank failure, the
+/// surviving ranks save a checkpoint before they throw.
 Summary train(Communicator& world, const TrainOptions& options, const TrainerEnvironment& environment);
 
 }  // namespace tutti::train
