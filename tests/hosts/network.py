@@ -10,8 +10,10 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[1] / "support"))
+from waiting import wait_until
 
 MASTER = "10.94.0.1"
 _names = (f"tutti-{os.getpid()}-{number}" for number in itertools.count())
@@ -21,15 +23,6 @@ def is_available():
     """Whether this process can create hosts."""
     has_programs = all(shutil.which(program) for program in ("ip", "nft", "unshare"))
     return has_programs and subprocess.run(["unshare", "--net", "--uts", "--mount", "true"], capture_output=True).returncode == 0
-
-
-def wait_until(condition, what, seconds=60):
-    """Returns the first true result of `condition`. `what` is a function that explains a failure."""
-    deadline = time.monotonic() + seconds
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"not within {seconds} s: {what()}"
-        time.sleep(0.02)
-    return result
 
 
 class Process:

@@ -7,8 +7,11 @@ import signal
 import socket
 import struct
 import subprocess
-import time
+import sys
 from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[1] / "support"))
+from waiting import wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 TUTTI = Path(os.environ.get("TUTTI_BUILD", ROOT / "build")).resolve() / "tutti"
@@ -23,11 +26,7 @@ def train(*options):
 
 def wait_for(condition, what, limit=90):
     """Returns the first result of `condition` that is true."""
-    deadline = time.monotonic() + limit
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"no {what} within {limit} s"
-        time.sleep(0.01)
-    return result
+    return wait_until(condition, f"no {what}", limit)
 
 
 def hash_in(log):
