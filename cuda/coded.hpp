@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstddef>
+#include <cstdint>
 #include <memory>
 #include <span>
 #include <vector>
@@ -23,6 +24,12 @@ void for_each_exchange(Exchange& first, const Visit& visit) {
 /// Parts of messages begin at multiples of 16 bytes.
 constexpr std::size_t padded(std::size_t bytes) {
   return (bytes + 15) / 16 * 16;
+}
+
+/// Whether a kernel, ours or NCCL's, may access elements of this size at this address. The API accepts other
+/// addresses too, so exchanges reduce those buffers in their scratch memory.
+inline bool is_aligned(const void* buffer, std::size_t element_bytes) {
+  return reinterpret_cast<std::uintptr_t>(buffer) % element_bytes == 0;
 }
 
 /// Collects the addresses of up to most_peers messages for a kernel.

@@ -75,7 +75,10 @@ class DenseExchange final : public Exchange {
     return call_.collective != Collective::reduce && call_.collective != Collective::reduce_scatter;
   }
 
-  void pack(std::byte* out, std::byte* /*scratch*/, Stream stream) override {
+  std::size_t scratch_bytes() const override { return adds_in_scratch() ? padded(count_ * size_) : 0; }
+
+  void pack(std::byte* out, std::byte* scratch, Stream stream) override {
+    scratch_ = scratch;
     if (ranks_ == 1) return;
     const auto* const in = static_cast<const std::byte*>(call_.input) + first_ * size_;
     if (call_.collective == Collective::reduce_scatter) {
@@ -99,7 +102,7 @@ class DenseExchange final : public Exchange {
     if (one_step_) {
       std::vector<const std::byte*> contributions;
       for (Rank r = 0; r < ranks_; ++r) contributions.push_back(all + offset(r));
-      return add(contributions, out, count_, stream);
+      return add_to_output(contributions, out, stream);
     }
     const schedule::CollectiveProperties& what = schedule::properties_of(call_.collective);
     if (!what.output_by_rank) {
@@ -118,6 +121,18 @@ class DenseExchange final : public Exchange {
   }
 
  private:
+  /// Only an exchange of one step runs a kernel on the buffers of the caller. The others copy them.
+  bool adds_in_scratch() const {
+    return one_step_ && schedule::is_reduction(call_.collective) &&
+           !(is_aligned(call_.input, size_) && is_aligned(call_.output, size_));
+  }
+
+  void add_to_output(std::span<const std::byte* const> contributions, void* output, Stream stream) const {
+    if (!adds_in_scratch()) return add(contributions, output, count_, stream);
+    add(contributions, scratch_, count_, stream);
+    copy(output, scratch_, count_ * size_, stream);
+  }
+
   /// Returns how many elements of the piece belong to a rank. With counts, some blocks end before others.
   std::size_t block(Rank rank) const {
     const std::size_t whole = call_.block_count(rank);
@@ -135,11 +150,16 @@ class DenseExchange final : public Exchange {
 
   /// Carries out the call of a single rank.
   void copy_alone(Stream stream) const {
-    const auto* const in = static_cast<const std::byte*>(call_.input);
-    if (schedule::is_reduction(call_.collective))
-      add(std::span(&in, 1), call_.output, call_.count, stream);
-    else if (call_.input != call_.output)
-      copy(call_.output, in, call_.count * size_, stream);
+    const auto* in = static_cast<const std::byte*>(call_.input);
+    if (!schedule::is_reduction(call_.collective)) {
+      if (call_.input != call_.output) copy(call_.output, in, count_ * size_, stream);
+      return;
+    }
+    if (adds_in_scratch()) {
+      copy(scratch_, in, count_ * size_, stream);
+      in = scratch_;
+    }
+    add_to_output(std::span(&in, 1), call_.output, stream);
   }
 
   void copy(void* to, const void* from, std::size_t bytes, Stream stream) const {
@@ -156,6 +176,7 @@ class DenseExchange final : public Exchange {
   std::size_t longest_;  ///< elements of the longest block
   std::size_t count_;    ///< elements of a block in the piece
   bool one_step_;        ///< whether every rank adds all contributions
+  std::byte* scratch_ = nullptr;
 };
 
 }  // namespace

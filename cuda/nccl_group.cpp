@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "base/error.hpp"
+#include "cuda/coded.hpp"
 
 namespace tutti::cuda {
 
@@ -195,11 +196,41 @@ class NcclCollective final : public Exchange {
 
   bool has_owners() const override { return false; }
 
-  void unpack(const std::byte* /*parts*/, Stream stream) override { group_.enqueue_own(call_, stream); }
+  std::size_t scratch_bytes() const override { return reduces_in_scratch() ? padded(input_bytes()) : 0; }
+
+  void pack(std::byte* /*out*/, std::byte* scratch, Stream /*stream*/) override { scratch_ = scratch; }
+
+  void unpack(const std::byte* /*parts*/, Stream stream) override {
+    if (!reduces_in_scratch()) return group_.enqueue_own(call_, stream);
+    // The copy is reduced in place. For a reduce-scatter, that means into the block of this rank.
+    const std::size_t bytes = call_.count * call_.element_bytes();
+    const bool scatters = call_.collective == Collective::reduce_scatter;
+    Call aligned = call_;
+    aligned.input = scratch_;
+    aligned.output = scratch_ + (scatters ? static_cast<std::size_t>(rank()) * bytes : 0);
+    group_.api_->copy(scratch_, call_.input, input_bytes(), stream);
+    group_.enqueue_own(aligned, stream);
+    if (has_output()) group_.api_->copy(call_.output, aligned.output, bytes, stream);
+  }
 
  private:
+  Rank rank() const { return group_.communicator_.rank(); }
+
+  bool has_output() const { return call_.collective != Collective::reduce || rank() == call_.root; }
+
+  std::size_t input_bytes() const {
+    return call_.input_count(rank(), group_.communicator_.size()) * call_.element_bytes();
+  }
+
+  bool reduces_in_scratch() const {
+    const std::size_t size = call_.element_bytes();
+    return schedule::is_reduction(call_.collective) &&
+           (!is_aligned(call_.input, size) || (has_output() && !is_aligned(call_.output, size)));
+  }
+
   NcclGroup& group_;
   Call call_;
+  std::byte* scratch_ = nullptr;
 };
 
 std::unique_ptr<DeviceTransfer> NcclGroup::transfer(std::optional<void*> stream,
@@ -213,14 +244,16 @@ std::unique_ptr<Exchange> NcclGroup::own_collective(const Call& call) {
 
 void NcclGroup::enqueue_own(const Call& call, Stream stream) {
   const auto& r = call;
+  const std::size_t bytes = r.count * r.element_bytes();  // copies go as bytes, which need no alignment
   grouped([&] {
     switch (r.collective) {
       case Collective::allreduce:
         return nccl_->all_reduce(r.input, r.output, r.count, r.type, r.op, comm_, stream);
       case Collective::reduce_scatter:
         return nccl_->reduce_scatter(r.input, r.output, r.count, r.type, r.op, comm_, stream);
-      case Collective::allgather: return nccl_->all_gather(r.input, r.output, r.count, r.type, comm_, stream);
-      case Collective::broadcast: return nccl_->broadcast(r.output, r.count, r.type, r.root, comm_, stream);
+      case Collective::allgather:
+        return nccl_->all_gather(r.input, r.output, bytes, DType::u8, comm_, stream);
+      case Collective::broadcast: return nccl_->broadcast(r.output, bytes, DType::u8, r.root, comm_, stream);
       case Collective::reduce:
         return nccl_->reduce(r.input, r.output, r.count, r.type, r.op, r.root, comm_, stream);
       case Collective::alltoall: break;  // it uses Way::host

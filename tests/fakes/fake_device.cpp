@@ -61,6 +61,8 @@ class FakeDevice::Kernels final : public cuda::KernelApi {
 
   void reduce_many(const cuda::Reduction& reduction, const cuda::Messages& contributions, void* target,
                    std::uint64_t count, cuda::Stream stream) override {
+    require_aligned(target, reduction.type);
+    for (unsigned i = 0; i < contributions.count; ++i) require_aligned(contributions.of[i], reduction.type);
     check(dispatch_reduce(Launch{fake_, stream}, reduction, contributions, target, count));
   }
 
@@ -364,6 +366,11 @@ std::uint64_t FakeDevice::launches() const {
 
 cuda::KernelApi& FakeDevice::kernels() {
   return *kernels_;
+}
+
+void require_aligned(const void* buffer, DType type) {
+  if (reinterpret_cast<std::uintptr_t>(buffer) % size_of(type) != 0)
+    base::fail<SystemError>("misaligned address {} for elements of {}", buffer, name_of(type));
 }
 
 }  // namespace tutti::fakes

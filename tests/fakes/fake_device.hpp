@@ -21,6 +21,9 @@
 /// source for the CPU.
 namespace tutti::fakes {
 
+/// Throws SystemError if a kernel would fault when it accesses elements at this address.
+void require_aligned(const void* buffer, DType type);
+
 struct FakeOptions {
   std::uint64_t seed = 1;
   int devices = 1;

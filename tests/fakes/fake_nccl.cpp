@@ -232,6 +232,8 @@ void FakeNccl::reduce_scatter(const void* in, void* out, std::size_t count, DTyp
   const std::size_t bytes = count * size_of(type);
   const auto* const blocks = static_cast<const std::byte*>(in);
   const auto me = static_cast<std::size_t>(comm.rank);
+  require_aligned(in, type);
+  require_aligned(out, type);
   group_start();
   std::vector<const void*> contributions;
   for (Rank r = comm.ranks - 1; r >= 0; --r) {
@@ -267,6 +269,8 @@ void FakeNccl::reduce(const void* in, void* out, std::size_t count, DType type, 
   const Comm& comm = *static_cast<Comm*>(handle);
   const std::size_t bytes = count * size_of(type);
   const bool receives = root < 0 || root == comm.rank;
+  require_aligned(in, type);
+  if (receives) require_aligned(out, type);
   group_start();
   std::vector<const void*> contributions;
   for (Rank r = comm.ranks - 1; r >= 0; --r) {
@@ -295,6 +299,8 @@ void FakeNccl::all_gather(const void* in, void* out, std::size_t count, DType ty
   const Comm& comm = *static_cast<Comm*>(handle);
   const std::size_t bytes = count * size_of(type);
   auto* const blocks = static_cast<std::byte*>(out);
+  require_aligned(in, type);
+  require_aligned(out, type);
   group_start();
   for (Rank r = 0; r < comm.ranks; ++r) {
     if (r == comm.rank) continue;
@@ -310,6 +316,7 @@ void FakeNccl::all_gather(const void* in, void* out, std::size_t count, DType ty
 void FakeNccl::broadcast(void* data, std::size_t count, DType type, Rank root, cuda::NcclComm handle,
                          cuda::Stream stream) {
   const Comm& comm = *static_cast<Comm*>(handle);
+  require_aligned(data, type);
   group_start();
   if (comm.rank == root) {
     for (Rank r = 0; r < comm.ranks; ++r) {
