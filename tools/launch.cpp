@@ -46,13 +46,13 @@ std::vector<std::string> own_arguments() {
 }
 
 /// Returns the environment of a rank: that of this process, with the variables of torchrun. Rank 0 listens
-/// at `meeting_point`, and `token` keeps other users of this machine out, who cannot read the environment.
-std::vector<std::string> environment_of(Rank rank, Rank ranks, const base::Address& meeting_point,
+/// at `endpoint`, and `token` keeps other users of this machine out, who cannot read the environment.
+std::vector<std::string> environment_of(Rank rank, Rank ranks, const base::Address& endpoint,
                                         const std::string& token) {
   const std::vector<std::pair<std::string, std::string>> own{
       {"RANK", std::to_string(rank)},       {"WORLD_SIZE", std::to_string(ranks)},
       {"LOCAL_RANK", std::to_string(rank)}, {"LOCAL_WORLD_SIZE", std::to_string(ranks)},
-      {"MASTER_ADDR", meeting_point.host},  {"MASTER_PORT", std::to_string(meeting_point.port)},
+      {"MASTER_ADDR", endpoint.host},       {"MASTER_PORT", std::to_string(endpoint.port)},
       {base::launch_token_variable, token}};
   std::vector<std::string> all;
   for (const auto& [name, value] : own) all.push_back(fmt::format("{}={}", name, value));

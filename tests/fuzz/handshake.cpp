@@ -31,10 +31,10 @@ enum Setting : std::uint8_t {
 
 enum Action : std::uint8_t { send_in_stream, send_past_tls };
 
-constexpr transport::Greeting greeting{.from = 1, .to = 0, .size = 2};
+constexpr transport::Hello hello{.from = 1, .to = 0, .size = 2};
 
-/// A greeting and its answer, as the real classes send them. Both begin with the protocol and half a token.
-std::string valid_greeting;
+/// A hello and its answer, as the real classes send them. Both begin with the protocol and half a token.
+std::string valid_hello;
 std::string valid_answer;
 constexpr std::size_t proof_bytes = 8 + transport::Credentials::token_size / 2;
 
@@ -45,7 +45,7 @@ class Subject {
       : credentials_(credentials((setting & has_key) != 0, (setting & encrypts) != 0)) {
     base::Socket socket = listen_on_loopback();
     if ((setting & dials) != 0) {
-      dial_.emplace(std::vector{socket.local()}, credentials_, greeting);
+      dial_.emplace(std::vector{socket.local()}, credentials_, hello);
       advance();
       peer.emplace(socket.accept());
     } else {
@@ -108,24 +108,24 @@ std::pair<std::string, std::string> tls_openings() {
 
 std::vector<Input> examples() {
   isolate_network();
-  valid_greeting = Subject(dials).output();
+  valid_hello = Subject(dials).output();
   Subject listener(0);
-  listener.peer->send(valid_greeting);
+  listener.peer->send(valid_hello);
   valid_answer = listener.output();
-  std::string encrypting_greeting = valid_greeting;
-  encrypting_greeting.end()[-2] = 1;
+  std::string encrypting_hello = valid_hello;
+  encrypting_hello.end()[-2] = 1;
   const Step more{send_in_stream, "what follows"};
   std::vector<Input> all;
   for (const int keys : {0, +has_key, has_key | peer_uses_tls, has_key | peer_uses_tls | encrypts,
                          has_key | peer_uses_tls | peer_has_other_key, +peer_uses_tls}) {
-    const std::string& first = (keys & encrypts) != 0 ? encrypting_greeting : valid_greeting;
+    const std::string& first = (keys & encrypts) != 0 ? encrypting_hello : valid_hello;
     all.push_back({static_cast<std::uint8_t>(keys), {{send_in_stream, first}, more}});
     all.push_back({static_cast<std::uint8_t>(keys | dials), {{send_in_stream, valid_answer}, more}});
   }
   if (!base::PreSharedKey::available()) return all;
   // A stranger may replay the handshake of a member.
   const auto [client, server] = tls_openings();
-  all.push_back({has_key, {{send_in_stream, client}, {send_in_stream, valid_greeting}}});
+  all.push_back({has_key, {{send_in_stream, client}, {send_in_stream, valid_hello}}});
   all.push_back({has_key | dials, {{send_in_stream, server}, {send_in_stream, valid_answer}}});
   return all;
 }
@@ -158,7 +158,7 @@ void run(const Input& input) {
   subject.advance_until([&] { return is_closed(peer.socket()); });
   if (!subject.accepted) return;
 
-  const std::string& valid = is_set(dials) ? valid_answer : valid_greeting;
+  const std::string& valid = is_set(dials) ? valid_answer : valid_hello;
   check(sent.size() >= valid.size() && sent.starts_with(valid.substr(0, proof_bytes)),
         "an accepted end has shown the token");
   check(!needs_key || (uses_tls && !is_set(peer_has_other_key)), "an accepted end has the key");

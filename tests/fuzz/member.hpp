@@ -18,20 +18,20 @@ class Member {
  public:
   Member(Rank rank, Rank size, transport::Credentials secrets)
       : credentials_(std::move(secrets)), listener_(listen_on_loopback()) {
-    transport::Roster roster{
+    transport::AddressBook book{
         .rank = rank, .contacts = {}, .credentials = credentials_, .listener = listen_on_loopback()};
-    address_ = roster.listener.local();
+    address_ = book.listener.local();
     // Only rank 0 listens. Calls to all others are refused.
     for (Rank each = 0; each < size; ++each) {
-      roster.contacts.push_back({.location = fmt::format("process {}", each),
-                                 .machine = {},
-                                 .stack = each < size - 2 ? "here" : "there",
-                                 .local_host = address_.host,
-                                 .hosts = {address_.host},
-                                 .port = each == 0 ? listener_.local().port : std::uint16_t{1}});
+      book.contacts.push_back({.location = fmt::format("process {}", each),
+                               .machine = {},
+                               .stack = each < size - 2 ? "here" : "there",
+                               .local_host = address_.host,
+                               .hosts = {address_.host},
+                               .port = each == 0 ? listener_.local().port : std::uint16_t{1}});
     }
     const auto connector =
-        std::make_shared<transport::Connector>(std::move(roster), base::NetworkOptions{}, quiet_log());
+        std::make_shared<transport::Connector>(std::move(book), base::NetworkOptions{}, quiet_log());
     const std::scoped_lock lock(connector->mutex());
     connections =
         std::make_shared<transport::TcpConnections>(std::make_shared<transport::ProcessWatch>(connector));
@@ -43,10 +43,10 @@ class Member {
     return call({from, connections->rank(), connections->size(), purpose, lane});
   }
 
-  std::unique_ptr<transport::Stream> call(const transport::Greeting& greeting) const {
-    std::unique_ptr<transport::Stream> stream = fuzz::call(address_, credentials_, greeting);
-    check(!stream || (greeting.from >= 0 && greeting.from < connections->size() &&
-                      greeting.from != connections->rank() && greeting.to == connections->rank()),
+  std::unique_ptr<transport::Stream> call(const transport::Hello& hello) const {
+    std::unique_ptr<transport::Stream> stream = fuzz::call(address_, credentials_, hello);
+    check(!stream || (hello.from >= 0 && hello.from < connections->size() &&
+                      hello.from != connections->rank() && hello.to == connections->rank()),
           "only other ranks of the group are admitted");
     return stream;
   }

@@ -145,7 +145,7 @@ std::vector<Input> examples() {
     add({{send_message, message({.key = key, .kind = Kind::user, .sequence = 7}, "text")},
          {rank_2, message({.key = key, .kind = Kind::user}, "")},
          {post_receive, short_one},
-         {send_message, message({.kind = Kind::farewell, .sequence = 1}, "")}});
+         {send_message, message({.kind = Kind::goodbye, .sequence = 1}, "")}});
     add({control(ControlMessage::Kind::answer, "2 0.5"), control(ControlMessage::Kind::inquiry, "", 5),
          control(ControlMessage::Kind::inquiry, "2 0.1", 1)});
     add({control(ControlMessage::Kind::closed, "", 9), control(ControlMessage::Kind::timeout, "too late")});
@@ -197,7 +197,7 @@ void run(const Input& input) {
     detector.silence_of(std::nullopt);
     for (const Rank lost : ranks->lost_ranks()) check(lost > 0 && lost < ranks->size(), "a lost rank exists");
   });
-  // The member would wait for the acknowledgement of its farewell.
+  // The member would wait for the acknowledgement of its goodbye.
   for (const auto& lane : lanes) {
     if (lane) reset_at_close(lane->socket());
   }

@@ -83,8 +83,8 @@ void finish(base::Socket& socket) {
 
 std::unique_ptr<transport::Stream> call(const base::Address& address,
                                         const transport::Credentials& credentials,
-                                        const transport::Greeting& greeting) {
-  transport::Dial dial({address}, credentials, greeting);
+                                        const transport::Hello& hello) {
+  transport::Dial dial({address}, credentials, hello);
   for (transport::Poller poller;; poller.wait()) {
     std::unique_ptr<transport::Stream> stream = dial.advance(poller);
     if (stream || dial.failures() > 0) return stream;

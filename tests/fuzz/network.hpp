@@ -44,7 +44,7 @@ void finish(base::Socket& socket);
 /// Makes a valid handshake with a Listener of another thread. Returns null if it is refused.
 std::unique_ptr<transport::Stream> call(const base::Address& address,
                                         const transport::Credentials& credentials,
-                                        const transport::Greeting& greeting);
+                                        const transport::Hello& hello);
 /// Returns when the event loop of a Listener has begun another turn, in which it sees all that was sent
 /// before. Without this, the order of steps would depend on the scheduler.
 void await_turn(const base::Address& address);

@@ -1,5 +1,6 @@
-// Plays the neighbors of a rank in the tree of the ProcessWatch, which send it any news and relayed messages,
-// and any callers. Each loss must name another rank of the group, once, and so must each relayed message.
+// Plays the neighbors of a rank in the tree of the ProcessWatch, which send it any reports and relayed
+// messages, and any callers. Each loss must name another rank of the group, once, and so must each relayed
+// message.
 #include <array>
 #include <memory>
 #include <set>
@@ -51,7 +52,7 @@ void run(const Input& input) {
   for (const Step& step : input.steps) {
     std::unique_ptr<transport::Stream>& link = links[step.action / actions % links.size()];
     const int action = step.action % actions;
-    if (action == greet) link = member.call(value_from<transport::Greeting>(step.bytes));
+    if (action == greet) link = member.call(value_from<transport::Hello>(step.bytes));
     if (!link) continue;
     if (action == send_frame) link->send_frame(step.bytes);
     if (action == send_bytes) link->send(step.bytes);
@@ -73,7 +74,7 @@ void run(const Input& input) {
   }
   while (const auto message = member.connections->take(key, TcpConnections::Kind::control))
     check(member.is_peer(message->peer), "a relayed message is from another rank");
-  // The member would wait for the acknowledgement of its farewell.
+  // The member would wait for the acknowledgement of its goodbye.
   for (const auto& link : links) {
     if (link) reset_at_close(link->socket());
   }

@@ -199,10 +199,10 @@ def test_ranks_behind_nat():
         # They cannot be called, but they can call lower ranks.
         require_completed(hosts.start_ranks(*SHORT_RUN, places=[1, 1, 3, 3]))
         forwarded = {"TUTTI_ADDRESS": "10.94.0.2", "TUTTI_PORTS": "29502-29509"}
-        meeting = {"WORLD_SIZE": 3, "MASTER_PORT": 29501}
-        require_completed([hosts.start_rank(0, *SHORT_RUN, host=3, MASTER_ADDR="10.94.0.2", **meeting, **forwarded),
-                           hosts.start_rank(1, *SHORT_RUN, host=3, MASTER_ADDR="10.94.1.3", **meeting, **forwarded),
-                           hosts.start_rank(2, *SHORT_RUN, host=1, MASTER_ADDR="10.94.0.2", **meeting)])
+        rendezvous = {"WORLD_SIZE": 3, "MASTER_PORT": 29501}
+        require_completed([hosts.start_rank(0, *SHORT_RUN, host=3, MASTER_ADDR="10.94.0.2", **rendezvous, **forwarded),
+                           hosts.start_rank(1, *SHORT_RUN, host=3, MASTER_ADDR="10.94.1.3", **rendezvous, **forwarded),
+                           hosts.start_rank(2, *SHORT_RUN, host=1, MASTER_ADDR="10.94.0.2", **rendezvous)])
 
 
 @pytest.mark.parametrize("variables", [

@@ -9,7 +9,7 @@
 #include <utility>
 #include <vector>
 
-#include "transport/meeting.hpp"
+#include "transport/rendezvous.hpp"
 
 /// Groups whose ranks are threads of the test, and meet on loopback.
 namespace tutti::transport {
@@ -40,20 +40,20 @@ inline Participant participant(Rank rank, Rank size, base::NetworkOptions option
   return {rank, size, timeout, std::move(options), base::Log(base::Level::error, "test"), true};
 }
 
-inline std::future<Roster> start_meeting(MemoryStore& store, const Participant& who) {
+inline std::future<AddressBook> start_rendezvous(MemoryStore& store, const Participant& who) {
   return std::async(std::launch::async,
-                    [&store, who] { return meet_through_store(who, store.functions(), ""); });
+                    [&store, who] { return rendezvous_through_store(who, store.functions(), ""); });
 }
 
-/// Returns the roster of each rank of a new group.
-inline std::vector<Roster> form_group(Rank size, const base::NetworkOptions& options = {}) {
+/// Returns the address book of each rank of a new group.
+inline std::vector<AddressBook> form_group(Rank size, const base::NetworkOptions& options = {}) {
   MemoryStore store;
-  std::vector<std::future<Roster>> meetings;
+  std::vector<std::future<AddressBook>> attempts;
   for (Rank rank = 0; rank < size; ++rank)
-    meetings.push_back(start_meeting(store, participant(rank, size, options)));
-  std::vector<Roster> rosters;
-  for (auto& meeting : meetings) rosters.push_back(meeting.get());
-  return rosters;
+    attempts.push_back(start_rendezvous(store, participant(rank, size, options)));
+  std::vector<AddressBook> books;
+  for (auto& rendezvous : attempts) books.push_back(rendezvous.get());
+  return books;
 }
 
 /// Repeats a check until it is true. Returns false if it is not within 20 s.

@@ -49,7 +49,7 @@ TEST_CASE("messages between nodes use one transport, and those within a node the
   CHECK(ranks[0]->traffic().messages >= 2);
 }
 
-TEST_CASE("a message of the program may come from any node") {
+TEST_CASE("a point-to-point message may come from any node") {
   const auto ranks = three_ranks(make_loopback(3, Protocol::eager), make_loopback(3, Protocol::eager));
   for (const Rank sender : {1, 2}) {
     Transport& from = *ranks[static_cast<std::size_t>(sender)];
@@ -64,7 +64,7 @@ TEST_CASE("a message of the program may come from any node") {
   }
 }
 
-TEST_CASE("the end of a communicator takes the same way as the messages of the program before it") {
+TEST_CASE("the end of a communicator takes the same way as the point-to-point messages before it") {
   const auto ranks = three_ranks(make_loopback(3, Protocol::eager), make_loopback(3, Protocol::eager));
   CHECK(ranks[0]->test(ranks[0]->send_message({.peer = 1})));
   ranks[0]->send_control({.kind = ControlMessage::Kind::closed});

@@ -16,15 +16,15 @@ namespace {
 
 using Watches = std::vector<std::unique_ptr<ProcessWatch>>;
 
-std::unique_ptr<ProcessWatch> watch_of(transport::Roster roster) {
+std::unique_ptr<ProcessWatch> watch_of(transport::AddressBook book) {
   return std::make_unique<ProcessWatch>(std::make_shared<transport::Connector>(
-      std::move(roster), base::NetworkOptions{}, base::Log(base::Level::error, "test")));
+      std::move(book), base::NetworkOptions{}, base::Log(base::Level::error, "test")));
 }
 
 /// Connects ranks that are threads of this process. Destroying one is like the end of its process.
 Watches connect_watches(Rank size) {
   Watches all;
-  for (transport::Roster& roster : transport::form_group(size)) all.push_back(watch_of(std::move(roster)));
+  for (transport::AddressBook& book : transport::form_group(size)) all.push_back(watch_of(std::move(book)));
   for (const auto& watch : all) REQUIRE(watch->await_parent(Seconds(20)).empty());
   return all;
 }
@@ -81,11 +81,11 @@ TEST_CASE("a process that leaves is not reported, and the others stay connected 
 }
 
 TEST_CASE("a process that cannot reach its parent says where it has tried") {
-  std::vector<transport::Roster> rosters = transport::form_group(2);
-  const std::string address = rosters[0].listener.local().text();
-  const auto watch = watch_of(std::move(rosters[1]));
+  std::vector<transport::AddressBook> books = transport::form_group(2);
+  const std::string address = books[0].listener.local().text();
+  const auto watch = watch_of(std::move(books[1]));
   CHECK_THAT(watch->await_parent(Seconds(0.01)), ContainsSubstring("has not answered at " + address));
-  rosters.clear();
+  books.clear();
   CHECK_THAT(watch->await_parent(Seconds(20)), ContainsSubstring(address + ": Connection refused"));
   CHECK_FALSE(watch->has_losses());
 }

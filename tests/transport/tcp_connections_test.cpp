@@ -26,8 +26,8 @@ using Transports = std::vector<std::unique_ptr<transport::Transport>>;
 Transports connect_transports(Rank size, const base::NetworkOptions& options = {}) {
   std::vector<std::shared_ptr<transport::ProcessWatch>> watches;
   Transports all;
-  for (transport::Roster& roster : transport::form_group(size, options)) {
-    const auto connector = std::make_shared<transport::Connector>(std::move(roster), options,
+  for (transport::AddressBook& book : transport::form_group(size, options)) {
+    const auto connector = std::make_shared<transport::Connector>(std::move(book), options,
                                                                   base::Log(base::Level::error, "test"));
     watches.emplace_back(new transport::ProcessWatch(connector), [](transport::ProcessWatch* watch) {
       watch->leave();
@@ -148,8 +148,8 @@ TEST_CASE("messages that need no receive are ignored if their sender is not a me
   using transport::TcpConnections;
   std::vector<std::shared_ptr<TcpConnections>> connections;
   Transports all;
-  for (transport::Roster& roster : transport::form_group(3)) {
-    const auto connector = std::make_shared<transport::Connector>(std::move(roster), base::NetworkOptions{},
+  for (transport::AddressBook& book : transport::form_group(3)) {
+    const auto connector = std::make_shared<transport::Connector>(std::move(book), base::NetworkOptions{},
                                                                   base::Log(base::Level::error, "test"));
     connections.push_back(
         std::make_shared<TcpConnections>(std::make_shared<transport::ProcessWatch>(connector)));

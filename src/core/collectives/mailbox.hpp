@@ -16,7 +16,7 @@
 
 namespace tutti::collectives {
 
-/// The point-to-point messages of the program in one communicator; see tutti/messages.hpp. Thread-safe.
+/// The point-to-point messages in one communicator; see tutti/messages.hpp. Thread-safe.
 ///
 /// A caller can give up at any moment, by a time limit or by releasing the handle, but no transport can take
 /// back half a message. So the transport never sees the caller's buffer, and never matches:

@@ -20,13 +20,13 @@ constexpr Seconds silence_before_warning{6};
 
 }  // namespace
 
-Connector::Connector(Roster roster, base::NetworkOptions options, base::Log log)
-    : rank_(roster.rank),
-      contacts_(std::move(roster.contacts)),
-      credentials_(std::move(roster.credentials)),
+Connector::Connector(AddressBook book, base::NetworkOptions options, base::Log log)
+    : rank_(book.rank),
+      contacts_(std::move(book.contacts)),
+      credentials_(std::move(book.credentials)),
       options_(std::move(options)),
       log_(std::move(log)) {
-  if (roster.listener) listener_.emplace(std::move(roster.listener), credentials_, log_);
+  if (book.listener) listener_.emplace(std::move(book.listener), credentials_, log_);
 }
 
 Connector::~Connector() {
@@ -49,7 +49,7 @@ Connector::Client* Connector::client_for(Purpose purpose) const {
 
 void Connector::set_client(Purpose purpose, Client* client) {
   clients_.at(static_cast<std::size_t>(purpose)) = client;
-  for (Call& call : calls_) call.is_over = call.is_over || call.greeting.purpose == purpose;
+  for (Call& call : calls_) call.is_over = call.is_over || call.hello.purpose == purpose;
   // Until there is a client, callers wait in the backlog of the listener.
   if (listener_ && !thread_.joinable()) thread_ = std::thread([this] { run(); });
   wake();
@@ -57,8 +57,7 @@ void Connector::set_client(Purpose purpose, Client* client) {
 
 Connector::Call* Connector::find(Purpose purpose, Rank peer, std::uint8_t lane) {
   const auto found = std::ranges::find_if(calls_, [&](const Call& call) {
-    return !call.is_over && call.greeting.purpose == purpose && call.greeting.to == peer &&
-           call.greeting.lane == lane;
+    return !call.is_over && call.hello.purpose == purpose && call.hello.to == peer && call.hello.lane == lane;
   });
   return found == calls_.end() ? nullptr : &*found;
 }
@@ -68,13 +67,13 @@ void Connector::connect(Purpose purpose, Rank peer, std::uint8_t lane, Seconds d
   if (Call* const known = find(purpose, peer, lane))
     known->begins = std::min(known->begins, begins);
   else
-    calls_.push_back({.greeting = {rank_, peer, size(), purpose, lane}, .begins = begins});
+    calls_.push_back({.hello = {rank_, peer, size(), purpose, lane}, .begins = begins});
   wake();
 }
 
 void Connector::cancel(Purpose purpose, Rank peer) {
   for (Call& call : calls_)
-    call.is_over = call.is_over || (call.greeting.purpose == purpose && call.greeting.to == peer);
+    call.is_over = call.is_over || (call.hello.purpose == purpose && call.hello.to == peer);
 }
 
 void Connector::run() {
@@ -106,7 +105,7 @@ void Connector::take_turn(Poller& poller) {
 }
 
 void Connector::admit(Caller caller) {
-  const auto [peer, to, group_size, purpose, lane] = caller.greeting;
+  const auto [peer, to, group_size, purpose, lane] = caller.hello;
   Client* const client = client_for(purpose);
   const bool is_member = peer >= 0 && peer < size() && peer != rank_ && to == rank_ && group_size == size();
   if (client == nullptr || !is_member || !client->accepts(peer, lane)) return;
@@ -121,22 +120,22 @@ void Connector::admit(Caller caller) {
 void Connector::advance(Call& call, Poller& poller) {
   if (call.is_over) return;
   if (poller.now() < call.begins) return poller.wake_at(call.begins);
-  const Greeting& greeting = call.greeting;
-  Client& client = *client_for(greeting.purpose);
+  const Hello& hello = call.hello;
+  Client& client = *client_for(hello.purpose);
   if (!call.dial) {
-    call.dial.emplace(addresses_of(greeting.to), credentials_, greeting);
+    call.dial.emplace(addresses_of(hello.to), credentials_, hello);
     call.last_answer = poller.now();
   }
   Dial& dial = *call.dial;
   if (std::unique_ptr<Stream> stream = dial.advance(poller)) {
     call.is_over = true;
-    return client.connected(greeting.to, greeting.lane, std::move(stream), true);
+    return client.connected(hello.to, hello.lane, std::move(stream), true);
   }
   if (dial.failures() > 0 && dial.has_tried_all() && !std::exchange(call.is_reported, true))
-    client.is_failing(greeting.to, greeting.lane, dial.failure());
+    client.is_failing(hello.to, hello.lane, dial.failure());
   if (call.is_over || !has_failed(call, poller)) return;
   call.is_over = true;
-  client.unreachable(greeting.to, greeting.lane, dial.has_greeted() ? Dial::Failure::silent : dial.failure(),
+  client.unreachable(hello.to, hello.lane, dial.has_greeted() ? Dial::Failure::silent : dial.failure(),
                      dial.problem());
 }
 
@@ -154,8 +153,8 @@ bool Connector::has_failed(Call& call, Poller& poller) {
          "firewall is "
          "between the hosts, open some ports and name them in TUTTI_PORTS; see also TUTTI_INTERFACE and "
          "TUTTI_ADDRESS",
-         call.greeting.to, contact(call.greeting.to).location, dial.problem(), options_.host_timeout.count());
-  // Retransmissions come at doubling intervals, so a greeting may need twice the length of a partition.
+         call.hello.to, contact(call.hello.to).location, dial.problem(), options_.host_timeout.count());
+  // Retransmissions come at doubling intervals, so a hello may need twice the length of a partition.
   if (!has_failed_again) return dial.has_greeted() && now - call.last_answer > 2 * options_.host_timeout;
   // An attempt must have begun after the limit, so that a shorter partition is survived.
   if (is_silent) return dial.attempt_began() - call.last_answer > options_.host_timeout;

@@ -15,7 +15,7 @@
 #include "base/options.hpp"
 #include "base/socket.hpp"
 #include "transport/handshake.hpp"
-#include "transport/meeting.hpp"
+#include "transport/rendezvous.hpp"
 
 namespace tutti::transport {
 
@@ -24,7 +24,7 @@ namespace tutti::transport {
 /// computing for minutes. The thread does not call MPI, and sleeps otherwise.
 ///
 /// Either rank of a pair may connect. If both do simultaneously, the higher rank's connection wins: it
-/// rejects the incoming connection if it has already sent its own greeting, and otherwise cancels its own
+/// rejects the incoming connection if it has already sent its own hello, and otherwise cancels its own
 /// attempt.
 ///
 /// Callers hold mutex(). The thread holds it whenever it calls a Client.
@@ -48,7 +48,7 @@ class Connector : private base::NonCopyable {
     virtual void serve(Poller& poller) = 0;
   };
 
-  Connector(Roster roster, base::NetworkOptions options, base::Log log);
+  Connector(AddressBook book, base::NetworkOptions options, base::Log log);
   /// Do not hold mutex().
   ~Connector();
 
@@ -85,7 +85,7 @@ class Connector : private base::NonCopyable {
 
  private:
   struct Call {
-    Greeting greeting;
+    Hello hello;
     Seconds begins;
     std::optional<Dial> dial = {};  ///< empty before `begins`
     Seconds last_answer{0};         ///< when the host was last known to be there

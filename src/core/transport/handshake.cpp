@@ -14,12 +14,12 @@
 namespace tutti::transport {
 namespace {
 
-/// Begins the greeting and the answer. The digits change with any protocol between the ranks.
+/// Begins the hello and the answer. The digits change with any protocol between the ranks.
 constexpr std::string_view protocol_name = "TUTTI/02";
 
 enum class Verdict : std::uint8_t { welcome, needs_secret, has_no_secret, other_encryption };
 
-/// A greeting or its answer, as it is sent.
+/// A hello or its answer, as it is sent.
 struct HandshakeRecord {
   std::array<char, protocol_name.size()> protocol{};
   std::array<char, Credentials::token_size / 2> half_token{};
@@ -69,10 +69,10 @@ std::string_view listeners_half(const Credentials& credentials) {
 constexpr Seconds connect_limit{3};
 
 /// The handshake timeout, and the maximum number of unauthenticated connections.
-constexpr Seconds greeting_limit{10};
+constexpr Seconds hello_limit{10};
 constexpr std::size_t max_unknown = 128;
 /// At that maximum, the oldest connection is evicted after this time. An evicted rank retries.
-constexpr Seconds greeting_limit_in_crowd{0.5};
+constexpr Seconds hello_limit_in_crowd{0.5};
 
 constexpr std::string_view same_secret_advice = "set TUTTI_SECRET_FILE to the same secret for all ranks";
 
@@ -98,8 +98,8 @@ Credentials Credentials::create(const base::NetworkOptions& options) {
   }
 }
 
-Dial::Dial(std::vector<base::Address> addresses, const Credentials& credentials, const Greeting& greeting)
-    : addresses_(std::move(addresses)), credentials_(credentials), greeting_(greeting) {}
+Dial::Dial(std::vector<base::Address> addresses, const Credentials& credentials, const Hello& hello)
+    : addresses_(std::move(addresses)), credentials_(credentials), hello_(hello) {}
 
 bool Dial::is_acknowledged() const {
   return step_ > Step::connect && stream_->socket().stalled_for() == Seconds(0);
@@ -152,7 +152,7 @@ void Dial::await_connection(Seconds now) {
   step_ = Step::first_byte;
 }
 
-/// Makes the steps after the TCP connection. Returns true when the listener has accepted the greeting.
+/// Makes the steps after the TCP connection. Returns true when the listener has accepted the hello.
 bool Dial::converse(Seconds now) {
   Stream& stream = *stream_;
   stream.flush();
@@ -162,11 +162,11 @@ bool Dial::converse(Seconds now) {
     if (step_ == Step::answer) stream.stop_tls();
   }
   if (step_ == Step::tls && stream.handshake()) {
-    HandshakeRecord record{.from = greeting_.from,
-                           .to = greeting_.to,
-                           .size = greeting_.size,
-                           .purpose = static_cast<std::uint8_t>(greeting_.purpose),
-                           .lane = greeting_.lane,
+    HandshakeRecord record{.from = hello_.from,
+                           .to = hello_.to,
+                           .size = hello_.size,
+                           .purpose = static_cast<std::uint8_t>(hello_.purpose),
+                           .lane = hello_.lane,
                            .encrypts = credentials_.encrypts};
     stream.send(record.encode(callers_half(credentials_)));
     step_ = Step::answer;
@@ -220,15 +220,15 @@ std::vector<Caller> Listener::advance(Poller& poller) {
   accept(poller);
   std::erase_if(unknown_, [&](Unknown& unknown) {
     // It is read before it is judged late: this process may have been the one that was stopped.
-    const bool is_late = poller.now() >= unknown.since + greeting_limit;
+    const bool is_late = poller.now() >= unknown.since + hello_limit;
     if ((is_late || !poller.is_quiet(unknown.stream->socket().descriptor())) && examine(unknown, callers))
       return true;
     if (is_late) refuse(unknown, "it has not introduced itself in time");
     return is_late;
   });
   for (const Unknown& unknown : unknown_) unknown.stream->watch(poller);
-  if (!unknown_.empty()) poller.wake_at(unknown_.front().since + greeting_limit);
-  if (unknown_.size() >= max_unknown) paused_until_ = unknown_.front().since + greeting_limit_in_crowd;
+  if (!unknown_.empty()) poller.wake_at(unknown_.front().since + hello_limit);
+  if (unknown_.size() >= max_unknown) paused_until_ = unknown_.front().since + hello_limit_in_crowd;
   if (poller.now() < paused_until_ && (unknown_.size() >= max_unknown || lacks_descriptors_))
     poller.wake_at(paused_until_);
   else
@@ -241,7 +241,7 @@ void Listener::accept(Poller& poller) {
   lacks_descriptors_ = false;
   if (poller.is_quiet(socket_.descriptor())) return;
   try {
-    while (unknown_.size() < max_unknown || now >= unknown_.front().since + greeting_limit_in_crowd) {
+    while (unknown_.size() < max_unknown || now >= unknown_.front().since + hello_limit_in_crowd) {
       base::Socket accepted = socket_.try_accept();
       if (!accepted) return;
       if (unknown_.size() >= max_unknown) {

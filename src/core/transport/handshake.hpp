@@ -20,7 +20,7 @@
 /// Opens connections between the processes of a group, and keeps all others out.
 ///
 /// 1. With a secret file, both ends first make a TLS handshake.
-/// 2. The caller sends a Greeting, with the first half of the group's token.
+/// 2. The caller sends a Hello, with the first half of the group's token.
 /// 3. The listener answers with the second half. So the caller sends nothing to a process of another group
 ///    that happens to have the address, as the same one can belong to different hosts in a container network.
 /// 4. With TUTTI_ENCRYPT=off, both continue without TLS.
@@ -44,14 +44,14 @@ struct Credentials {
 std::string make_token();
 
 /// What a connection is for.
-enum class Purpose : std::uint8_t { meeting, watch, messages };
+enum class Purpose : std::uint8_t { rendezvous, watch, messages };
 
 /// Tells the listener who calls, and why.
-struct Greeting {
+struct Hello {
   Rank from = 0;
   Rank to = 0;
   Rank size = 0;  ///< number of ranks in the group of the caller
-  Purpose purpose = Purpose::meeting;
+  Purpose purpose = Purpose::rendezvous;
   std::uint8_t lane = 0;  ///< tells several connections with the same purpose apart
 };
 
@@ -68,12 +68,12 @@ class Dial {
   };
 
   /// The addresses are tried in turn. `credentials` must outlive this object.
-  Dial(std::vector<base::Address> addresses, const Credentials& credentials, const Greeting& greeting);
+  Dial(std::vector<base::Address> addresses, const Credentials& credentials, const Hello& hello);
 
   /// Returns the connection once the listener has accepted it.
   std::unique_ptr<Stream> advance(Poller& poller);
 
-  /// Whether the listener may have the greeting already, and may have accepted it.
+  /// Whether the listener may have the hello already, and may have accepted it.
   bool has_greeted() const { return step_ == Step::answer; }
 
   /// Whether the host has acknowledged everything so far, although its process has not answered.
@@ -103,7 +103,7 @@ class Dial {
 
   std::vector<base::Address> addresses_;
   const Credentials& credentials_;
-  Greeting greeting_;
+  Hello hello_;
   Step step_ = Step::pause;
   Seconds attempt_began_{0};
   Seconds step_ends_{0};  ///< for `pause` and `connect`
@@ -116,7 +116,7 @@ class Dial {
 
 /// A caller that has shown the credentials. Call Listener::welcome(), or destroy it to hang up.
 struct Caller {
-  Greeting greeting;
+  Hello hello;
   std::unique_ptr<Stream> stream;
 };
 
@@ -127,7 +127,7 @@ class Listener {
   /// `socket` listens already. `credentials` must outlive this object.
   Listener(base::Socket socket, const Credentials& credentials, base::Log log);
 
-  /// Returns the callers whose greetings have arrived.
+  /// Returns the callers whose hellos have arrived.
   std::vector<Caller> advance(Poller& poller);
   /// Tells a caller that its connection is accepted.
   void welcome(Stream& stream) const;

@@ -14,7 +14,7 @@
 
 namespace tutti::transport {
 
-/// Carries the messages of the program over MPI, for all communicators of a session. Ranks are those of
+/// Carries the point-to-point messages over MPI, for all communicators of a session. Ranks are those of
 /// MPI_COMM_WORLD, and `identity` names the communicator, as in ControlChannel. Callers hold the progress
 /// lock.
 ///

@@ -157,32 +157,29 @@ class Environment final : public Job {
     const std::string mpi_host =
         has_one_node() ? "" : allgather(address_that_mpi_uses())[static_cast<std::size_t>(node())];
     base::NetworkOptions options;
-    Roster roster{.rank = rank_, .contacts = {}};
+    AddressBook book{.rank = rank_, .contacts = {}};
     std::string mistake;  // of the user
     std::string problem;  // of the system, without which a job can still run
     try {
       options = base::NetworkOptions::from_environment(false);
-      roster.credentials = Credentials::create(options);
-      roster.listener = own.listen(is_one_host             ? "127.0.0.1"
-                                   : is_loopback(mpi_host) ? ""
-                                                           : mpi_host,
-                                   options);
+      book.credentials = Credentials::create(options);
+      book.listener = own.listen(is_one_host ? "127.0.0.1" : is_loopback(mpi_host) ? "" : mpi_host, options);
     } catch (const SystemError& error) {
       (options.first_port != 0 ? mistake : problem) = error.what();
     } catch (const InvalidArgument& error) {
       mistake = error.what();
     }
     throw_if_any_failed(mistake);
-    const bool requires_watch = !all_true(!roster.credentials.key);
+    const bool requires_watch = !all_true(!book.credentials.key);
     may_use_own_network_ = all_true(!mpi_host.empty() || !options.interface.empty());
-    roster.credentials.token = broadcast(roster.credentials.token, 0);
+    book.credentials.token = broadcast(book.credentials.token, 0);
     for (const std::string& contact : allgather(own.encode()))
-      roster.contacts.push_back(Contact::decode(contact));
+      book.contacts.push_back(Contact::decode(contact));
     const base::Log log(base::Level::warning,
                         fmt::format("rank {} of {}, {}", rank_, size_, base::host_name()));
     problem = first_complaint(problem);
     if (problem.empty()) {
-      watch_ = std::make_shared<ProcessWatch>(std::make_shared<Connector>(std::move(roster), options, log));
+      watch_ = std::make_shared<ProcessWatch>(std::make_shared<Connector>(std::move(book), options, log));
       problem = first_complaint(watch_->await_parent(own_connection_limit));
     }
     if (problem.empty()) return;

@@ -52,7 +52,7 @@ struct Posted {
   MPI_Request first = MPI_REQUEST_NULL;     ///< request of the first part of the payload
   std::vector<MPI_Request> more;            ///< requests of its further parts
   std::vector<RequestId> behind;            ///< receives that are queued behind this opening
-  /// Set for a message of the program, which has no MPI request here.
+  /// Set for a point-to-point message, which has no MPI request here.
   std::shared_ptr<MessageChannel::Transfer> of_program;
 };
 
@@ -101,7 +101,12 @@ class MpiTransport final : public Transport {
   RequestId send(Rank peer, Tag tag, const Signature* opening, const void* data, std::size_t bytes) override {
     Posted posted = prepare_send(peer, pack(tag), {static_cast<const std::byte*>(data), bytes});
     const bool inlined = opening != nullptr && bytes <= inline_bytes;
-    if (opening != nullptr) send_opening(posted, *opening, inlined);
+    if (opening != nullptr) {  // the envelope, in one message with a short payload
+      posted.opening = take_opening();
+      posted.opening->envelope = {*opening, bytes};
+      if (inlined && bytes > 0) std::memcpy(posted.opening->payload.data(), data, bytes);
+      start(posted, posted.opening.get(), sizeof(Envelope) + (inlined ? bytes : 0), posted.envelope);
+    }
     if (!inlined) start_payload(posted);
     return slots_.add(std::move(posted));
   }
@@ -190,7 +195,7 @@ class MpiTransport final : public Transport {
     std::vector<Rank> to;
     for (Rank peer = notice.to.value_or(0); peer <= notice.to.value_or(size_ - 1); ++peer) {
       // MPI connects two ranks when they exchange their first message. Closing must not create new
-      // connections, unless MixedTransport relies on this notice because of messages of the program.
+      // connections, unless MixedTransport relies on this notice because of point-to-point messages.
       const auto i = static_cast<std::size_t>(peer);
       if (peer != rank_ && (contacted_[i] || !closes || has_sent_messages_) && !is_lost(peer))
         to.push_back(world_ranks_[i]);
@@ -323,14 +328,6 @@ class MpiTransport final : public Transport {
     contacted_[static_cast<std::size_t>(peer)] = true;
     // The cast allows sends and receives to share one type. MPI does not write to the buffers of sends.
     return {.peer = peer, .tag = tag, .data = const_cast<std::byte*>(data.data()), .bytes = data.size()};
-  }
-
-  /// Starts to send the envelope, in one message with the payload if `inlined` is true.
-  void send_opening(Posted& posted, const Signature& signature, bool inlined) {
-    posted.opening = take_opening();
-    posted.opening->envelope = {signature, posted.bytes};
-    if (inlined && posted.bytes > 0) std::memcpy(posted.opening->payload.data(), posted.data, posted.bytes);
-    start(posted, posted.opening.get(), sizeof(Envelope) + (inlined ? posted.bytes : 0), posted.envelope);
   }
 
   /// Starts to receive a message with this opening.

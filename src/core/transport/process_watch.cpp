@@ -16,9 +16,9 @@ namespace {
 constexpr std::uint8_t tree_lane = 0;
 constexpr std::uint8_t roll_call_lane = 1;
 
-constexpr std::size_t max_news_bytes = 16 << 10;
+constexpr std::size_t max_report_bytes = 16 << 10;
 
-/// Time for the news that a process has ended, after a connection to it was reset.
+/// Time for the report that a process has ended, after a connection to it was reset.
 constexpr Seconds time_to_explain_reset{2};
 
 /// Time before a rank looks for a new parent. At the end of a job all ranks go within moments, and need none.
@@ -80,7 +80,7 @@ void ProcessWatch::stop() {
 
 void ProcessWatch::leave() {
   const std::scoped_lock lock(connector_->mutex());
-  send(News::farewell, {});
+  send(Report::goodbye, {});
   stop();
 }
 
@@ -150,8 +150,8 @@ bool ProcessWatch::accepts(Rank peer, std::uint8_t lane) const {
 void ProcessWatch::connected(Rank peer, std::uint8_t lane, std::unique_ptr<Stream> stream, bool has_called) {
   if (lane == roll_call_lane) return;
   if (!connector_->is_local(peer)) stream->socket().keep_alive(interval_, interval_);
-  if (has_called) stream->send_frame(std::string(1, static_cast<char>(News::hello)));
-  for (const Loss& loss : losses_) stream->send_frame(static_cast<char>(News::loss) + encode_loss(loss));
+  if (has_called) stream->send_frame(std::string(1, static_cast<char>(Report::hello)));
+  for (const Loss& loss : losses_) stream->send_frame(static_cast<char>(Report::loss) + encode_loss(loss));
   links_.push_back({.peer = peer, .stream = std::move(stream), .is_confirmed = has_called});
   if (!has_called || first_connection_) return;
   first_connection_ = "";
@@ -220,7 +220,7 @@ void ProcessWatch::serve(Poller& poller) {
 
 void ProcessWatch::read(Link& link) {
   link.stream->flush();
-  while (const auto frame = link.stream->take_frame(max_news_bytes)) receive(link, *frame);
+  while (const auto frame = link.stream->take_frame(max_report_bytes)) receive(link, *frame);
   if (link.stream->end() != Stream::End::none && link.is_confirmed && !link.has_left)
     connection_lost(link.peer, link.stream->end());
 }
@@ -229,25 +229,25 @@ void ProcessWatch::receive(Link& link, std::string_view frame) {
   if (frame.empty()) return link.stream->reject();
   link.is_confirmed = true;
   const std::string_view content = frame.substr(1);
-  switch (static_cast<News>(frame.front())) {
-    case News::hello: return;
-    case News::farewell: link.has_left = true; return;
-    case News::loss: {
+  switch (static_cast<Report>(frame.front())) {
+    case Report::hello: return;
+    case Report::goodbye: link.has_left = true; return;
+    case Report::loss: {
       const std::optional<Loss> loss = decode_loss(content, connector_->size());
       if (!loss) break;
       // Flooding terminates because the tree has no cycles.
-      if (record(*loss)) send(News::loss, content, &link);
+      if (record(*loss)) send(Report::loss, content, &link);
       return;
     }
-    case News::relayed:
-      if (!receive_relayed_ || receive_relayed_(content)) send(News::relayed, content, &link);
+    case Report::relayed:
+      if (!receive_relayed_ || receive_relayed_(content)) send(Report::relayed, content, &link);
       return;
   }
   link.stream->reject();
 }
 
-void ProcessWatch::send(News news, std::string_view content, const Link* except) {
-  const std::string frame = std::string(1, static_cast<char>(news)).append(content);
+void ProcessWatch::send(Report report, std::string_view content, const Link* except) {
+  const std::string frame = std::string(1, static_cast<char>(report)).append(content);
   for (Link& link : links_) {
     if (&link == except) continue;
     link.stream->send_frame(frame);
@@ -256,7 +256,7 @@ void ProcessWatch::send(News news, std::string_view content, const Link* except)
 }
 
 void ProcessWatch::relay(std::string_view message) {
-  send(News::relayed, message.substr(0, max_news_bytes - 1));
+  send(Report::relayed, message.substr(0, max_report_bytes - 1));
 }
 
 void ProcessWatch::connection_lost(Rank peer, Stream::End end) {
@@ -273,7 +273,7 @@ void ProcessWatch::connection_lost(Rank peer, Stream::End end) {
 void ProcessWatch::witness(Rank peer, Loss::Kind kind) {
   const Loss loss{peer, connector_->rank(), kind};
   if (!record(loss)) return;
-  send(News::loss, encode_loss(loss));
+  send(Report::loss, encode_loss(loss));
   if (kind == Loss::Kind::ended) call_neighbors_of(peer);
 }
 
@@ -304,7 +304,7 @@ bool ProcessWatch::record(Loss loss) {
 void ProcessWatch::call_neighbors_of(Rank ended) {
   const auto call = [this](Rank rank) {
     const bool is_watched = rank == connector_->rank() || std::ranges::count(links_, rank, &Link::peer) > 0;
-    // The delay leaves time for the news of those who know more, such as that this rank has ended later.
+    // The delay leaves time for the reports of those who know more, such as that this rank has ended later.
     if (is_watching_ && !is_watched && !is_lost_[static_cast<std::size_t>(rank)])
       connector_->connect(Purpose::watch, rank, roll_call_lane, time_before_repair);
   };

@@ -37,10 +37,10 @@ struct Loss {
 /// ranks are lost, and why.
 ///
 /// The ranks form a binomial tree of TCP connections, along which they pass on what they find. So a rank has
-/// at most log2(size) of them, and news reaches everyone in twice as many hops. A rank whose parent is gone
-/// connects to the next lower rank that answers.
+/// at most log2(size) of them, and a report reaches everyone in twice as many hops. A rank whose parent is
+/// gone connects to the next lower rank that answers.
 ///
-/// - **Process exit:** the connections close without the farewell message of a clean shutdown. The neighbors
+/// - **Process exit:** the connections close without the goodbye message of a clean shutdown. The neighbors
 ///   that notice probe the other tree neighbors of that rank, which may have died at the same time.
 /// - **Unreachable host:** TCP keep-alive probes go unanswered. The kernel answers them, so a slow or stopped
 ///   process is never reported. While a connection is stalled, the host is probed with new connections,
@@ -91,7 +91,7 @@ class ProcessWatch final : private Connector::Client, private base::NonCopyable 
   /// prove nothing. Only the connection itself can then show that it is back, which takes up to twice as
   /// long. The links of the tree do not need that time, since they are idle and keep-alive does not back off.
   void check(Rank peer, const Stream& stream, bool is_hidden = false);
-  /// Reports a connection that has ended without a farewell.
+  /// Reports a connection that has ended without a goodbye.
   void connection_lost(Rank peer, Stream::End end);
 
   /// Reports a host that has not answered a call within the host timeout.
@@ -100,17 +100,17 @@ class ProcessWatch final : private Connector::Client, private base::NonCopyable 
   /// Sends a short message to all other ranks along the tree, for when there may be no direct connection.
   void relay(std::string_view message);
 
-  /// Sets the function that receives these. It returns whether the message is still news for other ranks.
+  /// Sets the function that receives these. It returns whether the message is still new to other ranks.
   void on_relayed(std::function<bool(std::string_view)> receive) { receive_relayed_ = std::move(receive); }
 
  private:
-  enum class News : char { hello = 'h', farewell = 'f', loss = 'l', relayed = 'r' };
+  enum class Report : char { hello = 'h', goodbye = 'f', loss = 'l', relayed = 'r' };
 
   /// A connection to a neighbor in the tree.
   struct Link {
     Rank peer = 0;
     std::unique_ptr<Stream> stream;
-    /// Whether the peer is known to own its end. One that leaves in the middle of a call sends no farewell.
+    /// Whether the peer is known to own its end. One that leaves in the middle of a call sends no goodbye.
     bool is_confirmed = false;
     bool has_left = false;
   };
@@ -132,7 +132,7 @@ class ProcessWatch final : private Connector::Client, private base::NonCopyable 
 
   void read(Link& link);
   void receive(Link& link, std::string_view frame);
-  void send(News news, std::string_view content, const Link* except = nullptr);
+  void send(Report report, std::string_view content, const Link* except = nullptr);
   void witness(Rank peer, Loss::Kind kind);
   bool record(Loss loss);
   void call_neighbors_of(Rank ended);

@@ -98,8 +98,8 @@ TcpConnections::~TcpConnections() {
   for (Lane* const lane : connected_) {
     const auto lanes =
         std::ranges::count_if(at(lane->peer).lanes, [](const auto& each) { return each && each->stream; });
-    const Header farewell{.kind = Kind::farewell, .sequence = static_cast<std::uint32_t>(lanes)};
-    lane->sending.push_back(std::make_shared<Message>(Message{.peer = lane->peer, .header = farewell}));
+    const Header goodbye{.kind = Kind::goodbye, .sequence = static_cast<std::uint32_t>(lanes)};
+    lane->sending.push_back(std::make_shared<Message>(Message{.peer = lane->peer, .header = goodbye}));
     send_some(*lane);
   }
   try {
@@ -112,7 +112,7 @@ TcpConnections::~TcpConnections() {
 /// Lingers until the peers have acknowledged all sent data. If a packet arrives after close(), the kernel
 /// replies with RST and discards the send buffer, so the sockets stay open and are drained until then.
 ///
-/// Control and farewell messages time out after two seconds. The data of completed calls are awaited while
+/// Control and goodbye messages time out after two seconds. The data of completed calls are awaited while
 /// they make progress, and through any partition shorter than the host timeout, unless this rank has reported
 /// a failure.
 void TcpConnections::await_acknowledgements(std::unique_lock<std::recursive_mutex>& lock) {
@@ -203,8 +203,8 @@ void TcpConnections::is_failing(Rank peer, std::uint8_t lane, Dial::Failure /*fa
 void TcpConnections::unreachable(Rank peer, std::uint8_t lane, Dial::Failure failure,
                                  const std::string& problem) {
   if (failure == Dial::Failure::silent) return watch_->host_is_silent(peer);
-  // A peer that has said farewell on one lane refuses further ones.
-  if (at(peer).farewells == 0) at(peer).problem = problem;
+  // A peer that has said goodbye on one lane refuses further ones.
+  if (at(peer).goodbyes == 0) at(peer).problem = problem;
   lane_of(peer, lane).call_delay.reset();
 }
 
@@ -268,11 +268,11 @@ void TcpConnections::announce(const std::vector<Rank>& members, const Header& he
 /// Whether nothing more will arrive from a process, and nothing can be sent to it.
 bool TcpConnections::is_gone(Rank number) {
   Peer& peer = at(number);
-  if (peer.farewells > 0 && peer.farewells >= peer.announced_farewells) return true;
+  if (peer.goodbyes > 0 && peer.goodbyes >= peer.announced_goodbyes) return true;
   if (!peer.problem.empty()) return true;
   const std::optional<Loss> loss = watch_->has_losses() ? watch_->loss_of(number) : std::nullopt;
   if (loss) {
-    // The news that a process has ended can overtake its last messages.
+    // The report that a process has ended can overtake its last messages.
     const bool may_receive =
         std::ranges::any_of(peer.lanes, [](const auto& lane) { return lane && lane->is_open(); });
     if (loss->kind != Loss::Kind::ended || !may_receive) return true;
@@ -297,7 +297,7 @@ std::vector<Rank> TcpConnections::lost() {
   for (const Loss& loss : watch_->losses()) {
     if (loss.kind == Loss::Kind::ended) drain(loss.rank);
     // A roll call cannot tell a process that has left from one that has ended.
-    if (is_gone(loss.rank) && at(loss.rank).farewells == 0) ranks.push_back(loss.rank);
+    if (is_gone(loss.rank) && at(loss.rank).goodbyes == 0) ranks.push_back(loss.rank);
   }
   return ranks;
 }
@@ -306,22 +306,22 @@ bool TcpConnections::has_left(Rank peer) {
   const std::scoped_lock lock(connector_.mutex());
   call(lane_of(peer, 0), receivers_call_delay);
   drain(peer);
-  return is_gone(peer) && (at(peer).farewells > 0 || !watch_->loss_of(peer));
+  return is_gone(peer) && (at(peer).goodbyes > 0 || !watch_->loss_of(peer));
 }
 
 /// Throws PeerLostError for a process that is gone. It may have given up because another one was lost, so the
 /// error names the first losses too, in their order.
 void TcpConnections::throw_lost(Rank gone) {
   constexpr std::size_t max_named = 8;
-  // A closed connection is read to its end, where there may be a farewell.
+  // A closed connection is read to its end, where there may be a goodbye.
   for (const Lane* const lane : connected_) {
     pollfd closed{lane->stream->socket().descriptor(), POLLRDHUP, 0};
     if (!lane->has_ended && poll(&closed, 1, 0) == 1) drain(lane->peer);
   }
   const auto describe = [this](Rank peer) {
     const std::string name = fmt::format("rank {} ({})", peer, location(peer));
-    if (at(peer).farewells == 0 && watch_->loss_of(peer)) return watch_->describe_loss(peer, name);
-    if (at(peer).farewells > 0 || at(peer).problem.empty()) return name + " has left the group";
+    if (at(peer).goodbyes == 0 && watch_->loss_of(peer)) return watch_->describe_loss(peer, name);
+    if (at(peer).goodbyes > 0 || at(peer).problem.empty()) return name + " has left the group";
     return fmt::format(
         "cannot connect to {}: {}; it has left the group, or a firewall does not admit TUTTI_PORTS", name,
         at(peer).problem);
@@ -482,7 +482,7 @@ void TcpConnections::send_some(Lane& lane) {
     if (lane.is_full) return;
     if (!is_sent) continue;
     message.end = stream.written();
-    if (message.header.kind != Kind::control && message.header.kind != Kind::farewell)
+    if (message.header.kind != Kind::control && message.header.kind != Kind::goodbye)
       lane.data_end = message.end;
     message.is_complete = message.header.kind != Kind::user;  // see has_left_socket()
     lane.sending.pop_front();
@@ -509,7 +509,7 @@ void TcpConnections::disconnect(Lane& lane) {
   lane.has_ended = true;
   epoll_ctl(events_.number(), EPOLL_CTL_DEL, lane.stream->socket().descriptor(), nullptr);
   Peer& peer = at(lane.peer);
-  if (peer.farewells == 0 && lane.is_confirmed) watch_->connection_lost(lane.peer, lane.stream->end());
+  if (peer.goodbyes == 0 && lane.is_confirmed) watch_->connection_lost(lane.peer, lane.stream->end());
   // The ProcessWatch takes that time itself to explain a reset.
   if (!peer.gone_at) peer.gone_at = base::SteadyClock().now() + 2 * time_for_last_words;
 }
@@ -603,9 +603,9 @@ void TcpConnections::end_message(Lane& lane) {
   const Header& header = message->header;
   lane.received = 0;
   message->is_complete = true;
-  if (header.kind == Kind::farewell) {
-    ++peer.farewells;
-    peer.announced_farewells = header.sequence;
+  if (header.kind == Kind::goodbye) {
+    ++peer.goodbyes;
+    peer.announced_goodbyes = header.sequence;
   }
   if (header.kind == Kind::control || header.kind == Kind::user) add_to_inbox(message);
   if (!message->own) return;  // it has arrived in the buffer of its receive

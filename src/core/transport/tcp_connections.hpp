@@ -39,9 +39,9 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   /// Tells the connected processes that this one leaves, and waits until they have what it has sent.
   ~TcpConnections() override;
 
-  /// Kinds of messages. An `opening` is the first message of an operation and has its signature. A `farewell`
+  /// Kinds of messages. An `opening` is the first message of an operation and has its signature. A `goodbye`
   /// announces that the process leaves the group. The kinds `control` and `user` need no receive; see take().
-  enum class Kind : std::uint8_t { payload, opening, control, farewell, user };
+  enum class Kind : std::uint8_t { payload, opening, control, goodbye, user };
 
   /// Precedes the payload of each message.
   struct Header {
@@ -50,7 +50,7 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
     Kind kind = Kind::payload;
     ControlMessage::Kind control = {};
     std::uint16_t unused = 0;  ///< instead of padding, which would send stray bytes of memory
-    /// That of a ControlMessage, the tag of a UserMessage, or the number of lanes that get a farewell.
+    /// That of a ControlMessage, the tag of a UserMessage, or the number of lanes that get a goodbye.
     std::uint32_t sequence = 0;
     Signature signature = {};
   };
@@ -137,7 +137,7 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
     std::uint8_t number = 0;
     std::unique_ptr<Stream> stream = {};     ///< null until it is connected
     std::optional<Seconds> call_delay = {};  ///< that of the last request to the connector
-    /// Whether the peer is known to own its end. One that leaves in the middle of a call sends no farewell.
+    /// Whether the peer is known to own its end. One that leaves in the middle of a call sends no goodbye.
     bool is_confirmed = false;
     bool has_ended = false;
     bool is_peer_hidden = false;  ///< whether it has called from an address that it has not published
@@ -157,8 +157,8 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
     std::vector<std::unique_ptr<Lane>> lanes = {};  ///< by number; null if never used
     std::list<Handle> expected = {};                ///< posted receives whose message has not arrived
     std::list<Handle> early = {};                   ///< messages that arrived before their receive was posted
-    std::uint32_t farewells = 0;
-    std::uint32_t announced_farewells = 0;
+    std::uint32_t goodbyes = 0;
+    std::uint32_t announced_goodbyes = 0;
     std::string problem = {};  ///< why no connection is possible, if that is so
     /// When to stop waiting for the ProcessWatch to explain a connection that has ended, or for the last
     /// bytes of a process that has ended.

@@ -16,7 +16,7 @@
 #include "base/host.hpp"
 #include "base/named_options.hpp"
 #include "base/wait.hpp"
-#include "transport/meeting.hpp"
+#include "transport/rendezvous.hpp"
 #include "transport/setup_collectives.hpp"
 #include "transport/store.hpp"
 #include "transport/tcp_connections.hpp"
@@ -58,8 +58,8 @@ class MeasuredNetworks {
   std::map<Hosts, NetworkCost> all_;
 };
 
-std::shared_ptr<TcpConnections> connect_group(Roster roster, const Participant& participant) {
-  const auto connector = std::make_shared<Connector>(std::move(roster), participant.options, participant.log);
+std::shared_ptr<TcpConnections> connect_group(AddressBook book, const Participant& participant) {
+  const auto connector = std::make_shared<Connector>(std::move(book), participant.options, participant.log);
   // Nobody is let in before both clients of the connector exist.
   const std::scoped_lock lock(connector->mutex());
   // The group lasts as long as its connections, which may outlive the job.
@@ -73,9 +73,9 @@ std::shared_ptr<TcpConnections> connect_group(Roster roster, const Participant& 
 /// Implements Job with TCP connections.
 class TcpJob final : public Job {
  public:
-  TcpJob(Roster roster, const Participant& participant)
-      : meeting_port_(std::move(roster.meeting_port)),
-        connections_(connect_group(std::move(roster), participant)),
+  TcpJob(AddressBook book, const Participant& participant)
+      : rendezvous_port_(std::move(book.rendezvous_port)),
+        connections_(connect_group(std::move(book), participant)),
         transport_(make_tcp_transport(connections_)) {
     initialized_here_ = finalizes_ = true;
     level_ = ThreadLevel::serialized;
@@ -151,7 +151,7 @@ class TcpJob final : public Job {
  private:
   const Contact& contact(Rank rank) const { return connections_->watch().connector().contact(rank); }
 
-  std::unique_ptr<Stream> meeting_port_;  ///< see Roster
+  std::unique_ptr<Stream> rendezvous_port_;  ///< see AddressBook
   std::shared_ptr<TcpConnections> connections_;
   std::unique_ptr<Transport> transport_;  ///< only for the set-up and the end of the job
 };
@@ -172,7 +172,8 @@ std::unique_ptr<Job> join_job(const Rendezvous& rendezvous, const JoinOptions& o
   const Participant participant =
       make_participant(rendezvous.rank, rendezvous.size, Seconds(options.timeout), log);
   return std::make_unique<TcpJob>(
-      meet_through_store(participant, rendezvous, base::without_brackets(options.common_host)), participant);
+      rendezvous_through_store(participant, rendezvous, base::without_brackets(options.common_host)),
+      participant);
 }
 
 std::unique_ptr<Job> start_tcp_job(const base::LaunchHint& hint, Seconds start_limit) {
@@ -184,13 +185,14 @@ std::unique_ptr<Job> start_tcp_job(const base::LaunchHint& hint, Seconds start_l
   base::Address address{base::without_brackets(base::environment("MASTER_ADDR").value_or("")), 0};
   base::read_number(base::environment("MASTER_PORT").value_or(""), address.port);
   if (size == 1 || !hint.serves_store)
-    return std::make_unique<TcpJob>(meet_at(participant, address, hint.token), participant);
+    return std::make_unique<TcpJob>(rendezvous_at(participant, address, hint.token), participant);
   // The keys do not contain the restart count of torchrun, which can differ between its nodes.
   StoreClient store(address, participant.timeout, log);
   const Rendezvous rendezvous{
       .put = [&](const std::string& key, const std::string& value) { store.put("tutti/" + key, value); },
       .get = [&](const std::string& key) { return store.find("tutti/" + key); }};
-  return std::make_unique<TcpJob>(meet_through_store(participant, rendezvous, address.host), participant);
+  return std::make_unique<TcpJob>(rendezvous_through_store(participant, rendezvous, address.host),
+                                  participant);
 }
 
 }  // namespace tutti::transport

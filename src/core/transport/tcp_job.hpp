@@ -7,11 +7,11 @@
 #include "transport/job.hpp"
 #include "tutti/join.hpp"
 
-/// Jobs without MPI: TCP connects the processes, and they find each other as meeting.hpp describes.
+/// Jobs without MPI: TCP connects the processes, and they find each other as rendezvous.hpp describes.
 namespace tutti::transport {
 
 /// Connects the processes that the store of `rendezvous` brings together. Collective. Throws what
-/// meet_through_store() throws, and PeerLostError if a process cannot be reached.
+/// rendezvous_through_store() throws, and PeerLostError if a process cannot be reached.
 std::unique_ptr<Job> join_job(const Rendezvous& rendezvous, const JoinOptions& options, const base::Log& log);
 
 /// Connects the processes that torchrun or `tutti --ranks` has started. They meet through the store that the

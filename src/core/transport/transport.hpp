@@ -124,14 +124,14 @@ class Transport : private base::NonCopyable {
   /// WrongOperationError or MismatchError.
   virtual RequestId receive(Rank peer, Tag tag, const Signature* opening, void* data, std::size_t bytes) = 0;
 
-  /// Starts to send a message of the program. It needs no matching receive: it completes while the peer calls
+  /// Starts to send a point-to-point message. It needs no matching receive: it completes while the peer calls
   /// take_message(), if not earlier.
   virtual RequestId send_message(UserMessage message) = 0;
   /// Returns the next fully received point-to-point message, from any source and with any tag, or nothing if
   /// there is none. Messages from the same sender are returned in the order in which they were sent.
   virtual std::optional<UserMessage> take_message() = 0;
 
-  /// Whether a message of the program from this rank has begun to arrive. Only transports in which control
+  /// Whether a point-to-point message from this rank has begun to arrive. Only transports in which control
   /// messages can overtake it need to tell.
   virtual bool is_message_arriving(Rank /*from*/) const { return false; }
 

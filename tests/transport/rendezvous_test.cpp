@@ -1,4 +1,4 @@
-#include "transport/meeting.hpp"
+#include "transport/rendezvous.hpp"
 
 #include <algorithm>
 #include <string>
@@ -10,34 +10,34 @@
 #include "transport/group.hpp"
 
 using namespace tutti;
+using transport::AddressBook;
 using transport::MemoryStore;
 using transport::participant;
-using transport::Roster;
-using transport::start_meeting;
+using transport::start_rendezvous;
 
 namespace {
 
 /// Waits until rank 0 has published its address, and returns it.
-base::Address meeting_point(MemoryStore& store) {
+base::Address endpoint(MemoryStore& store) {
   std::string stored;
   REQUIRE(transport::eventually([&] { return !(stored = store.functions().get("rank 0")).empty(); }));
   return {"127.0.0.1",
           transport::Contact::decode(stored.substr(transport::Credentials::token_size + 1)).port};
 }
 
-bool is_ready(const std::future<Roster>& meeting) {
-  return meeting.wait_for(Seconds(0)) == std::future_status::ready;
+bool is_ready(const std::future<AddressBook>& rendezvous) {
+  return rendezvous.wait_for(Seconds(0)) == std::future_status::ready;
 }
 
 }  // namespace
 
 TEST_CASE("ranks on one host learn the same addresses, which are all on loopback") {
-  const std::vector<Roster> rosters = transport::form_group(5, {.interface = "no-such-interface"});
-  for (const Roster& roster : rosters) {
-    CHECK(roster.credentials.token == rosters[0].credentials.token);
-    CHECK(roster.listener.on_loopback());
-    for (const Roster& other : rosters) {
-      const transport::Contact& known = roster.contacts.at(static_cast<std::size_t>(other.rank));
+  const std::vector<AddressBook> books = transport::form_group(5, {.interface = "no-such-interface"});
+  for (const AddressBook& book : books) {
+    CHECK(book.credentials.token == books[0].credentials.token);
+    CHECK(book.listener.on_loopback());
+    for (const AddressBook& other : books) {
+      const transport::Contact& known = book.contacts.at(static_cast<std::size_t>(other.rank));
       CHECK(known.port == other.listener.local().port);
       CHECK(known.hosts.empty());
     }
@@ -47,13 +47,13 @@ TEST_CASE("ranks on one host learn the same addresses, which are all on loopback
 TEST_CASE("a store may hold the key of an earlier attempt, or garbage, and rank 0 may come last") {
   MemoryStore store;
   const auto meet_again = [&store] {
-    auto second = start_meeting(store, participant(1, 2));
-    auto first = start_meeting(store, participant(0, 2));
+    auto second = start_rendezvous(store, participant(1, 2));
+    auto first = start_rendezvous(store, participant(0, 2));
     CHECK(first.get().credentials.token == second.get().credentials.token);
   };
   meet_again();
   const std::string stale = store.functions().get("rank 0");
-  const base::Address old_address = meeting_point(store);
+  const base::Address old_address = endpoint(store);
   meet_again();
   for (const std::string& garbage : {std::string("127.0.0.1:9\nmachine\nnode7"), std::string(500, '[')}) {
     store.functions().put("rank 0", garbage);
@@ -62,44 +62,44 @@ TEST_CASE("a store may hold the key of an earlier attempt, or garbage, and rank 
   // The old rank 0 is frozen: its kernel accepts the connection, and nothing follows.
   base::Socket frozen = base::Socket::listen(old_address);
   store.functions().put("rank 0", stale);
-  auto second = start_meeting(store, participant(1, 2));
+  auto second = start_rendezvous(store, participant(1, 2));
   const base::Socket accepted = frozen.accept();
-  const Roster first = start_meeting(store, participant(0, 2)).get();
+  const AddressBook first = start_rendezvous(store, participant(0, 2)).get();
   CHECK(first.credentials.token == second.get().credentials.token);
 }
 
 TEST_CASE("every rank that waits in vain names the missing ones") {
   MemoryStore store;
-  auto guest = start_meeting(store, participant(2, 9));
-  auto host = start_meeting(store, participant(0, 9, {}, Seconds(1.5)));
+  auto client = start_rendezvous(store, participant(2, 9));
+  auto host = start_rendezvous(store, participant(0, 9, {}, Seconds(1.5)));
   CHECK_THROWS_WITH(host.get(), ContainsSubstring("in vain for ranks 1, 3-8 to join"));
-  CHECK_THROWS_WITH(guest.get(), ContainsSubstring("in vain for ranks 1, 3-8 to join"));
+  CHECK_THROWS_WITH(client.get(), ContainsSubstring("in vain for ranks 1, 3-8 to join"));
   MemoryStore empty;
-  CHECK_THROWS_WITH(start_meeting(empty, participant(1, 2, {}, Seconds(0.1))).get(),
+  CHECK_THROWS_WITH(start_rendezvous(empty, participant(1, 2, {}, Seconds(0.1))).get(),
                     ContainsSubstring("rank 0 to publish its address"));
-  CHECK_THROWS_AS(start_meeting(store, participant(1, 2, {}, Seconds(0.1))).get(), TimeoutError);
+  CHECK_THROWS_AS(start_rendezvous(store, participant(1, 2, {}, Seconds(0.1))).get(), TimeoutError);
 }
 
 TEST_CASE("ranks may come twice, give up and come again, or have another size, and the group still forms") {
   MemoryStore store;
-  auto host = start_meeting(store, participant(0, 3));
-  meeting_point(store);
-  CHECK_THROWS_WITH(start_meeting(store, participant(1, 2)).get(),
+  auto host = start_rendezvous(store, participant(0, 3));
+  endpoint(store);
+  CHECK_THROWS_WITH(start_rendezvous(store, participant(1, 2)).get(),
                     ContainsSubstring("as rank 1 of 2, but rank 0"));
-  CHECK_THROWS_AS(start_meeting(store, participant(2, 3, {}, Seconds(0.3))).get(), TimeoutError);
-  auto one = start_meeting(store, participant(1, 3));
-  auto twin = start_meeting(store, participant(1, 3));
+  CHECK_THROWS_AS(start_rendezvous(store, participant(2, 3, {}, Seconds(0.3))).get(), TimeoutError);
+  auto one = start_rendezvous(store, participant(1, 3));
+  auto twin = start_rendezvous(store, participant(1, 3));
   REQUIRE(transport::eventually([&] { return is_ready(one) || is_ready(twin); }));
   if (is_ready(one)) std::swap(one, twin);
   CHECK_THROWS_WITH(twin.get(), ContainsSubstring("has come as rank 1 too"));
-  const Roster last = start_meeting(store, participant(2, 3)).get();
+  const AddressBook last = start_rendezvous(store, participant(2, 3)).get();
   CHECK(host.get().contacts[1].port == one.get().listener.local().port);
 }
 
-TEST_CASE("strangers neither join nor delay a meeting, and its port is closed afterwards") {
+TEST_CASE("strangers neither join nor delay a rendezvous, and its port is closed afterwards") {
   MemoryStore store;
-  auto host = start_meeting(store, participant(0, 2));
-  const base::Address address = meeting_point(store);
+  auto host = start_rendezvous(store, participant(0, 2));
+  const base::Address address = endpoint(store);
   std::vector<base::Socket> strangers;
   for (int i = 0; i < 200; ++i) strangers.push_back(base::Socket::connect(address, Seconds(20)));
   for (const std::string& guess : {"TUTTI/02" + std::string(48, 'a'), std::string(100, '\xff')}) {
@@ -108,7 +108,7 @@ TEST_CASE("strangers neither join nor delay a meeting, and its port is closed af
     std::byte answer{};
     CHECK_THROWS_AS(stranger.receive({&answer, 1}), PeerLostError);
   }
-  const Roster guest = start_meeting(store, participant(1, 2)).get();
+  const AddressBook client = start_rendezvous(store, participant(1, 2)).get();
   // The token in the store is of no use afterwards.
   CHECK(store.functions().get("rank 0").find(host.get().credentials.token) == std::string::npos);
   CHECK_THROWS_AS(base::Socket::connect(address, Seconds(20)), PeerLostError);
@@ -123,11 +123,11 @@ TEST_CASE("a rank with another secret or none is told so at once, and does not d
   const auto expect_refusal = [](const base::NetworkOptions& own,
                                  const std::vector<std::pair<base::NetworkOptions, std::string>>& others) {
     MemoryStore store;
-    auto host = start_meeting(store, participant(0, 2, own));
+    auto host = start_rendezvous(store, participant(0, 2, own));
     for (const auto& [options, reason] : others)
-      CHECK_THROWS_WITH(start_meeting(store, participant(1, 2, options)).get(), ContainsSubstring(reason));
-    const Roster guest = start_meeting(store, participant(1, 2, own)).get();
-    CHECK(guest.credentials.token == host.get().credentials.token);
+      CHECK_THROWS_WITH(start_rendezvous(store, participant(1, 2, options)).get(), ContainsSubstring(reason));
+    const AddressBook client = start_rendezvous(store, participant(1, 2, own)).get();
+    CHECK(client.credentials.token == host.get().credentials.token);
   };
   expect_refusal(right,
                  {{{}, "it requires a secret"}, {wrong, "it has another secret"}, {plain, "TUTTI_ENCRYPT"}});

@@ -1,7 +1,7 @@
-// Gives the start of a group any messages: those of guests to rank 0, those of rank 0 to a guest, the
-// invitation, and the answers of the store. The result must be a complete roster or an exception of tutti,
-// and real guests must still be able to form a group afterwards.
-#include "transport/meeting.hpp"
+// Gives the start of a group any messages: those of clients to rank 0, those of rank 0 to a client, the
+// invitation, and the answers of the store. The result must be a complete address book or an exception of
+// tutti, and real clients must still be able to form a group afterwards.
+#include "transport/rendezvous.hpp"
 
 #include <algorithm>
 #include <array>
@@ -18,12 +18,12 @@
 namespace tutti::fuzz {
 namespace {
 
+using transport::AddressBook;
 using transport::Contact;
 using transport::Credentials;
-using transport::Roster;
 using transport::Stream;
 
-enum Side : std::uint8_t { host, guest, invitation, store, sides };
+enum Side : std::uint8_t { host, client, invitation, store, sides };
 
 /// An action is one of these, plus `actions` times the number of a connection.
 enum Action : std::uint8_t { send_frame, send_bytes, greet, hang_up, actions };
@@ -56,11 +56,11 @@ void send_step(Stream& stream, const Step& step) {
   stream.send(step.action % actions == send_bytes ? step.bytes : frame(localized(step.bytes)));
 }
 
-void check_roster(const Roster& roster, Rank rank) {
-  check(roster.rank == rank && std::ssize(roster.contacts) == size && roster.listener &&
-            roster.credentials.token.size() == Credentials::token_size,
-        "a roster is complete");
-  for (const Contact& each : roster.contacts)
+void check_address_book(const AddressBook& book, Rank rank) {
+  check(book.rank == rank && std::ssize(book.contacts) == size && book.listener &&
+            book.credentials.token.size() == Credentials::token_size,
+        "an address book is complete");
+  for (const Contact& each : book.contacts)
     check(Contact::decode(each.encode()).encode() == each.encode(), "a contact can be passed on");
 }
 
@@ -69,8 +69,8 @@ void test_host(const Input& input) {
   const Rendezvous functions{
       .put = [&](const std::string& /*key*/, const std::string& value) { published.set_value(value); },
       .get = {}};
-  auto meeting =
-      std::async(std::launch::async, [&] { return meet_through_store(participant(0), functions, ""); });
+  auto rendezvous =
+      std::async(std::launch::async, [&] { return rendezvous_through_store(participant(0), functions, ""); });
   const std::string stored = published.get_future().get();
   const Credentials invited{.token = stored.substr(0, Credentials::token_size)};
   const base::Address address("127.0.0.1", Contact::decode(stored.substr(Credentials::token_size + 1)).port);
@@ -78,7 +78,7 @@ void test_host(const Input& input) {
   for (const Step& step : input.steps) {
     std::unique_ptr<Stream>& stream = streams[step.action / actions % streams.size()];
     if (step.action % actions == greet) {
-      stream = call(address, invited, value_from<transport::Greeting>(step.bytes));
+      stream = call(address, invited, value_from<transport::Hello>(step.bytes));
     } else if (step.action % actions == hang_up) {
       stream.reset();
     } else if (stream) {
@@ -86,57 +86,57 @@ void test_host(const Input& input) {
       await_turn(address);
     }
   }
-  // These calls are refused if the meeting has ended already.
-  std::vector<std::unique_ptr<Stream>> real_guests;
+  // These calls are refused if the rendezvous has ended already.
+  std::vector<std::unique_ptr<Stream>> real_clients;
   for (Rank rank = 1; rank < size; ++rank) {
-    real_guests.push_back(call(address, invited, {.from = rank, .size = size}));
-    if (real_guests.back()) real_guests.back()->send_frame(contact(1).encode());
+    real_clients.push_back(call(address, invited, {.from = rank, .size = size}));
+    if (real_clients.back()) real_clients.back()->send_frame(contact(1).encode());
   }
-  const Roster roster = meeting.get();
-  check_roster(roster, 0);
-  check(std::ranges::count(roster.contacts, 0, &Contact::port) == 0, "all ranks listen");
-  check(roster.credentials.token != invited.token, "the token in the store is of no use afterwards");
+  const AddressBook book = rendezvous.get();
+  check_address_book(book, 0);
+  check(std::ranges::count(book.contacts, 0, &Contact::port) == 0, "all ranks listen");
+  check(book.credentials.token != invited.token, "the token in the store is of no use afterwards");
 }
 
-void test_guest(const Input& input) {
+void test_client(const Input& input) {
   const Credentials own = credentials();
   base::Socket socket = listen_on_loopback();
   std::string stored = own.token + ' ' + contact(socket.local().port).encode();
   transport::Listener listener(std::move(socket), own, quiet_log());
-  // A guest that has lost rank 0 asks the store again, and would wait for a new one.
+  // A client that has lost rank 0 asks the store again, and would wait for a new one.
   const Rendezvous functions{.put = {}, .get = [&](const std::string& /*key*/) {
                                if (stored.empty()) throw PeerLostError("the store has closed");
                                return std::exchange(stored, {});
                              }};
   const base::Interrupt has_ended;
-  auto meeting = std::async(std::launch::async, [&] {
+  auto rendezvous = std::async(std::launch::async, [&] {
     try {
-      check_roster(meet_through_store(participant(1), functions, ""), 1);
+      check_address_book(rendezvous_through_store(participant(1), functions, ""), 1);
     } catch (const Error&) {
       has_ended.raise();
     }
   });
   std::vector<transport::Caller> callers;
   for (transport::Poller poller; (callers = listener.advance(poller)).empty(); poller.wait()) {
-    if (meeting.wait_for(Seconds(0)) == std::future_status::ready) return meeting.get();
+    if (rendezvous.wait_for(Seconds(0)) == std::future_status::ready) return rendezvous.get();
     poller.watch(has_ended.descriptor());
   }
   Stream& stream = *callers.front().stream;
   listener.welcome(stream);
   for (const Step& step : input.steps) send_step(stream, step);
   end_output(stream.socket());
-  meeting.get();
+  rendezvous.get();
 }
 
 void test_invitation(const Input& input) {
   const Rendezvous functions{.put = {},
                              .get = [&](const std::string& /*key*/) { return localized(input.joined()); }};
   try {
-    // Without any time, the guest reads the invitation, begins its call and gives up.
-    meet_through_store(participant(1, Seconds(0)), functions, "127.0.0.1");
+    // Without any time, the client reads the invitation, begins its call and gives up.
+    rendezvous_through_store(participant(1, Seconds(0)), functions, "127.0.0.1");
     check(false, "there is no group without rank 0");
   } catch (const TimeoutError&) {
-    // Whatever is in the store, a guest waits for something better.
+    // Whatever is in the store, a client waits for something better.
   }
 }
 
@@ -166,28 +166,27 @@ std::vector<Input> examples() {
     each.stack = stack;
     return each.encode();
   };
-  const auto greeting = [](Rank rank) { return bytes_of(rank, Rank{0}, size); };
+  const auto hello = [](Rank rank) { return bytes_of(rank, Rank{0}, size); };
   const std::string token = credentials().token;
   const std::string table = text_of(1, "HERE") + '\n' + text_of(2, "far") + '\n' + text_of(3, "far") + '\n';
   constexpr std::uint8_t second = actions;
-  return {
-      {host,
-       {{greet, greeting(1)},
-        {send_frame, text_of(0, "HERE")},
-        {second + greet, greeting(2)},
-        {second + send_frame, text_of(2, "far")},
-        {send_frame, text_of(1, "HERE")}}},
-      {host, {{greet, greeting(1)}, {send_bytes, frame(text_of(1, "far"))}, {hang_up}, {greet, greeting(3)}}},
-      {guest, {{send_frame, "mrank 2"}, {send_frame, "l127.0.0.1"}, {send_frame, 'g' + token + table}}},
-      {guest, {{send_bytes, frame("l")}, {send_frame, "rthe reason"}}},
-      {guest, {{send_frame, "trank 2"}}},
-      {invitation, {{0, token + ' '}, {0, text_of(1, "HERE")}}},
-      {invitation, {{0, token + '+'}, {0, text_of(1, "far")}}},
-      {store, {{0, "\1"}, {0, bytes_of('\0', std::uint64_t{5}) + "value"}}}};
+  return {{host,
+           {{greet, hello(1)},
+            {send_frame, text_of(0, "HERE")},
+            {second + greet, hello(2)},
+            {second + send_frame, text_of(2, "far")},
+            {send_frame, text_of(1, "HERE")}}},
+          {host, {{greet, hello(1)}, {send_bytes, frame(text_of(1, "far"))}, {hang_up}, {greet, hello(3)}}},
+          {client, {{send_frame, "mrank 2"}, {send_frame, "l127.0.0.1"}, {send_frame, 'g' + token + table}}},
+          {client, {{send_bytes, frame("l")}, {send_frame, "rthe reason"}}},
+          {client, {{send_frame, "trank 2"}}},
+          {invitation, {{0, token + ' '}, {0, text_of(1, "HERE")}}},
+          {invitation, {{0, token + '+'}, {0, text_of(1, "far")}}},
+          {store, {{0, "\1"}, {0, bytes_of('\0', std::uint64_t{5}) + "value"}}}};
 }
 
 void run(const Input& input) {
-  constexpr std::array tests{test_host, test_guest, test_invitation, test_store};
+  constexpr std::array tests{test_host, test_client, test_invitation, test_store};
   tests[input.setting % sides](input);
 }
 

@@ -26,24 +26,24 @@
 namespace tutti::transport {
 
 /// A group of processes that know each other, as one of them sees it.
-struct Roster {
+struct AddressBook {
   Rank rank = 0;
   std::vector<Contact> contacts;  ///< one for each rank
   Credentials credentials = {};
   base::Socket listener = {};  ///< at the address of contacts[rank]; none in a group of one
   /// On rank 0, keeps MASTER_PORT closed but taken, so that a rank that comes too late cannot end up in
   /// another job.
-  std::unique_ptr<Stream> meeting_port = {};
+  std::unique_ptr<Stream> rendezvous_port = {};
 };
 
 /// A rank that is about to meet the others.
 struct Participant {
   Rank rank = 0;
   Rank size = 1;
-  Seconds timeout{300};  ///< for the whole meeting
+  Seconds timeout{300};  ///< for the whole rendezvous
   base::NetworkOptions options = {};
   base::Log log;
-  /// Whether all ranks are known to be on this host. Then not even the meeting point is open to others.
+  /// Whether all ranks are known to be on this host. Then not even the rendezvous port is open to others.
   bool is_single_host = false;
 };
 
@@ -52,11 +52,12 @@ struct Participant {
 ///
 /// Throws TimeoutError that names the missing ranks, InvalidArgument if rank 0 refuses this process or an
 /// option is wrong, and SystemError.
-Roster meet_through_store(const Participant& participant, const Rendezvous& store,
-                          const std::string& common_host);
+AddressBook rendezvous_through_store(const Participant& participant, const Rendezvous& store,
+                                     const std::string& common_host);
 
 /// Meets the others at an address of the host of rank 0. `token` is a secret that the launcher has given to
-/// all ranks; empty if it has none. Collective. Throws as meet_through_store().
-Roster meet_at(const Participant& participant, const base::Address& address, const std::string& token);
+/// all ranks; empty if it has none. Collective. Throws as rendezvous_through_store().
+AddressBook rendezvous_at(const Participant& participant, const base::Address& address,
+                          const std::string& token);
 
 }  // namespace tutti::transport

@@ -1,4 +1,4 @@
-#include "transport/meeting.hpp"
+#include "transport/rendezvous.hpp"
 
 #include <algorithm>
 #include <functional>
@@ -15,26 +15,26 @@ namespace {
 
 /// The first byte of each message from rank 0. The other ranks send only their contacts.
 enum class Announcement : char {
-  missing = 'm',  ///< followed by the missing ranks in words
-  listen = 'l',   ///< followed by the argument for Contact::listen()
-  refusal = 'r',  ///< followed by the reason
-  timeout = 't',  ///< followed by the missing ranks in words
-  roster = 'g',   ///< followed by the token, and a line for each contact
+  missing = 'm',       ///< followed by the missing ranks in words
+  listen = 'l',        ///< followed by the argument for Contact::listen()
+  refusal = 'r',       ///< followed by the reason
+  timeout = 't',       ///< followed by the missing ranks in words
+  address_book = 'g',  ///< followed by the token, and a line for each contact
 };
 
 constexpr std::size_t max_contact_bytes = 2048;
-constexpr Seconds meeting_keep_alive{2};
+constexpr Seconds rendezvous_keep_alive{2};
 constexpr const char* invitation_key = "rank 0";
 
 void announce(Stream& stream, Announcement kind, std::string_view content) {
   stream.send_frame(std::string(1, static_cast<char>(kind)).append(content));
 }
 
-/// Whether a connection of a meeting should be given up. That does no harm, since a rank can come again, and
-/// so the limit is short: a host that has vanished may already have a successor with the same name.
+/// Whether a connection of a rendezvous should be given up. That does no harm, since a rank can come again,
+/// and so the limit is short: a host that has vanished may already have a successor with the same name.
 bool has_vanished(const Stream& stream, Poller& poller) {
   constexpr Seconds limit{6};
-  poller.wake_at(poller.now() + meeting_keep_alive);
+  poller.wake_at(poller.now() + rendezvous_keep_alive);
   return stream.socket().stalled_for() > limit;
 }
 
@@ -54,7 +54,7 @@ std::string list_ranks(const std::vector<Rank>& ranks) {
                      first < ranks.size() ? fmt::format(" and {} more", ranks.size() - first) : "");
 }
 
-/// Keeps the time limit of a meeting, and logs for whom a rank waits, less and less often.
+/// Keeps the time limit of a rendezvous, and logs for whom a rank waits, less and less often.
 class Patience {
  public:
   Patience(const Participant& participant, Seconds now) : participant_(participant), began_(now) {}
@@ -82,33 +82,33 @@ class Patience {
   Seconds next_warning_{5};
 };
 
-/// The part of rank 0 in a meeting.
-class MeetingHost {
+/// The part of rank 0 in a rendezvous.
+class RendezvousServer {
  public:
-  MeetingHost(const Participant& participant, Credentials credentials, base::Socket meeting_point)
+  RendezvousServer(const Participant& participant, Credentials credentials, base::Socket endpoint)
       : participant_(participant),
         credentials_(std::move(credentials)),
-        listener_(std::in_place, std::move(meeting_point), credentials_, participant.log),
-        guests_(static_cast<std::size_t>(participant.size)) {}
+        listener_(std::in_place, std::move(endpoint), credentials_, participant.log),
+        clients_(static_cast<std::size_t>(participant.size)) {}
 
-  Roster run() {
+  AddressBook run() {
     Patience patience(participant_, poller_.now());
     while (true) {
       for (Caller& caller : listener_->advance(poller_)) admit(std::move(caller));
-      for (Guest& guest : guests_) read(guest);
+      for (Client& client : clients_) read(client);
       const bool are_all_present =
-          std::all_of(guests_.begin() + 1, guests_.end(), std::mem_fn(&Guest::is_present));
+          std::all_of(clients_.begin() + 1, clients_.end(), std::mem_fn(&Client::is_present));
       if (are_all_present && let_all_listen()) return conclude(patience);
       tell_missing(patience.is_over(poller_));
-      for (const Guest& guest : guests_) {
-        if (guest.stream) guest.stream->watch(poller_);
+      for (const Client& client : clients_) {
+        if (client.stream) client.stream->watch(poller_);
       }
       patience.wait(poller_, [this] { return missing(); });
     }
   }
 
  private:
-  struct Guest {
+  struct Client {
     std::unique_ptr<Stream> stream = {};  ///< null while the rank is absent
     std::optional<Contact> contact = {};
     std::optional<std::string> assigned_host = {};  ///< where rank 0 has told it to listen
@@ -122,80 +122,80 @@ class MeetingHost {
   };
 
   void admit(Caller caller) {
-    const Greeting& greeting = caller.greeting;
-    if (greeting.purpose != Purpose::meeting) return;
+    const Hello& hello = caller.hello;
+    if (hello.purpose != Purpose::rendezvous) return;
     listener_->welcome(*caller.stream);
-    caller.stream->socket().keep_alive(meeting_keep_alive, meeting_keep_alive);
+    caller.stream->socket().keep_alive(rendezvous_keep_alive, rendezvous_keep_alive);
     const std::string address = caller.stream->socket().peer();
-    if (greeting.size != participant_.size || greeting.from <= 0 || greeting.from >= participant_.size) {
+    if (hello.size != participant_.size || hello.from <= 0 || hello.from >= participant_.size) {
       const std::string reason = fmt::format(
           "the process at {} comes as rank {} of {}, but rank 0 ({}) expects {} ranks; give all the same "
           "WORLD_SIZE, and each job its own MASTER_PORT",
-          address, greeting.from, greeting.size, self_.location, participant_.size);
+          address, hello.from, hello.size, self_.location, participant_.size);
       participant_.log.once(base::Level::warning, "{}", reason);
       return announce(*caller.stream, Announcement::refusal, reason);
     }
-    Guest& guest = guests_[static_cast<std::size_t>(greeting.from)];
+    Client& client = clients_[static_cast<std::size_t>(hello.from)];
     // The newer process wins, since the older one may be on a host that has vanished without a word.
-    if (guest.stream)
-      announce(*guest.stream, Announcement::refusal,
+    if (client.stream)
+      announce(*client.stream, Announcement::refusal,
                fmt::format("another process, at {}, has come as rank {} too; give each process its own RANK",
-                           address, greeting.from));
-    // Most meetings end before the first report, which spares the messages.
-    guest = {.stream = std::move(caller.stream), .next_report = poller_.now() + Seconds(0.25)};
+                           address, hello.from));
+    // A rendezvous usually ends before the first report, which spares the messages.
+    client = {.stream = std::move(caller.stream), .next_report = poller_.now() + Seconds(0.25)};
   }
 
-  void read(Guest& guest) {
-    if (!guest.stream ||
-        (poller_.is_quiet(guest.stream->socket().descriptor()) && !guest.stream->has_input()))
+  void read(Client& client) {
+    if (!client.stream ||
+        (poller_.is_quiet(client.stream->socket().descriptor()) && !client.stream->has_input()))
       return;
-    guest.stream->flush();
+    client.stream->flush();
     try {
-      while (const auto frame = guest.stream->take_frame(max_contact_bytes)) {
-        base::require(!guest.contact || guest.open_assignments > 0, "a contact that nobody has asked for");
-        if (guest.contact) --guest.open_assignments;
-        guest.contact = Contact::decode(*frame);
+      while (const auto frame = client.stream->take_frame(max_contact_bytes)) {
+        base::require(!client.contact || client.open_assignments > 0, "a contact that nobody has asked for");
+        if (client.contact) --client.open_assignments;
+        client.contact = Contact::decode(*frame);
       }
     } catch (const InvalidArgument&) {
-      guest.stream->reject();
+      client.stream->reject();
     }
-    if (guest.stream->end() != Stream::End::none) guest = {};
+    if (client.stream->end() != Stream::End::none) client = {};
   }
 
   /// Returns the address on which the processes of this host listen; see Contact::listen().
   std::string own_host() const {
     std::string host = "127.0.0.1";
-    for (const Guest& guest : guests_) {
-      if (!guest.contact || guest.contact->stack == self_.stack) continue;
-      host = guest.stream->socket().local().host;
+    for (const Client& client : clients_) {
+      if (!client.contact || client.contact->stack == self_.stack) continue;
+      host = client.stream->socket().local().host;
       if (!is_loopback(host)) return host;
       host = "";  // it has come through a tunnel
     }
     return host;
   }
 
-  /// Tells the guests that have no address yet where to listen. Returns whether all do.
+  /// Tells the clients that have no address yet where to listen. Returns whether all do.
   bool let_all_listen() {
     const std::string host_here = own_host();
-    for (Guest& guest : std::span(guests_).subspan(1)) {
-      const std::string host = guest.contact->stack == self_.stack ? host_here : "";
+    for (Client& client : std::span(clients_).subspan(1)) {
+      const std::string host = client.contact->stack == self_.stack ? host_here : "";
       const bool needs_address =
-          guest.assigned_host ? *guest.assigned_host != host : guest.contact->port == 0;
+          client.assigned_host ? *client.assigned_host != host : client.contact->port == 0;
       if (!needs_address) continue;
-      guest.assigned_host = host;
-      ++guest.open_assignments;
-      announce(*guest.stream, Announcement::listen, host);
+      client.assigned_host = host;
+      ++client.open_assignments;
+      announce(*client.stream, Announcement::listen, host);
     }
-    return std::all_of(guests_.begin() + 1, guests_.end(), std::mem_fn(&Guest::listens));
+    return std::all_of(clients_.begin() + 1, clients_.end(), std::mem_fn(&Client::listens));
   }
 
   std::string missing() const {
     std::vector<Rank> absent;
     std::vector<Rank> mute;
     for (Rank rank = 1; rank < participant_.size; ++rank) {
-      const Guest& guest = guests_[static_cast<std::size_t>(rank)];
-      if (!guest.stream) absent.push_back(rank);
-      if (guest.stream && (!guest.contact || guest.open_assignments > 0)) mute.push_back(rank);
+      const Client& client = clients_[static_cast<std::size_t>(rank)];
+      if (!client.stream) absent.push_back(rank);
+      if (client.stream && (!client.contact || client.open_assignments > 0)) mute.push_back(rank);
     }
     if (absent.empty()) return list_ranks(mute) + ", which came and then stopped answering";
     return fmt::format("{} to join; check that {} started, and can reach rank 0 ({})", list_ranks(absent),
@@ -204,43 +204,44 @@ class MeetingHost {
 
   void tell_missing(bool gives_up) {
     std::string text;
-    for (Guest& guest : guests_) {
-      if (guest.stream && poller_.now() >= guest.next_report && has_vanished(*guest.stream, poller_))
-        guest = {};
-      if (!guest.stream) continue;
-      if (gives_up || poller_.now() >= guest.next_report) {
+    for (Client& client : clients_) {
+      if (client.stream && poller_.now() >= client.next_report && has_vanished(*client.stream, poller_))
+        client = {};
+      if (!client.stream) continue;
+      if (gives_up || poller_.now() >= client.next_report) {
         if (text.empty()) text = missing();
-        if (gives_up || text != guest.told_missing)
-          announce(*guest.stream, gives_up ? Announcement::timeout : Announcement::missing, text);
-        guest.told_missing = text;
-        guest.next_report = poller_.now() + Seconds(2);
+        if (gives_up || text != client.told_missing)
+          announce(*client.stream, gives_up ? Announcement::timeout : Announcement::missing, text);
+        client.told_missing = text;
+        client.next_report = poller_.now() + Seconds(2);
       }
-      poller_.wake_at(guest.next_report);
+      poller_.wake_at(client.next_report);
     }
   }
 
-  Roster conclude(Patience& patience) {
+  AddressBook conclude(Patience& patience) {
     listener_.reset();
-    Roster roster{.rank = 0, .contacts = {}, .credentials = credentials_};
-    roster.credentials.token = make_token();
-    roster.listener = self_.listen(own_host(), participant_.options);
-    guests_.front().contact = self_;
-    std::string table = roster.credentials.token;
-    for (const Guest& guest : guests_) {
-      roster.contacts.push_back(*guest.contact);
-      table += guest.contact->encode() + '\n';
+    AddressBook book{.rank = 0, .contacts = {}, .credentials = credentials_};
+    book.credentials.token = make_token();
+    book.listener = self_.listen(own_host(), participant_.options);
+    clients_.front().contact = self_;
+    std::string table = book.credentials.token;
+    for (const Client& client : clients_) {
+      book.contacts.push_back(*client.contact);
+      table += client.contact->encode() + '\n';
     }
-    for (Guest& guest : std::span(guests_).subspan(1)) announce(*guest.stream, Announcement::roster, table);
+    for (Client& client : std::span(clients_).subspan(1))
+      announce(*client.stream, Announcement::address_book, table);
     while (true) {
       std::vector<Rank> slow;
       for (Rank rank = 1; rank < participant_.size; ++rank) {
-        std::unique_ptr<Stream>& stream = guests_[static_cast<std::size_t>(rank)].stream;
+        std::unique_ptr<Stream>& stream = clients_[static_cast<std::size_t>(rank)].stream;
         if (stream && (stream->flush() || stream->is_broken())) stream.reset();
         if (!stream) continue;
         poller_.watch(stream->socket().descriptor(), POLLOUT);
         slow.push_back(rank);
       }
-      if (slow.empty()) return roster;
+      if (slow.empty()) return book;
       patience.wait(poller_, [&] { return list_ranks(slow) + " to take the addresses of the others"; });
     }
   }
@@ -249,7 +250,7 @@ class MeetingHost {
   Credentials credentials_;
   std::optional<Listener> listener_;
   Contact self_ = Contact::of_this_process();
-  std::vector<Guest> guests_;  ///< by rank; the first one is not used before the end
+  std::vector<Client> clients_;  ///< by rank; the first one is not used before the end
   Poller poller_;
 };
 
@@ -259,29 +260,29 @@ struct Invitation {
   std::string token;
 };
 
-/// The part of all other ranks in a meeting.
-class MeetingGuest {
+/// The part of all other ranks in a rendezvous.
+class RendezvousClient {
  public:
   /// `find` returns the newest invitation, or nothing if there is none yet. `advice` says what to check if
   /// rank 0 cannot be reached.
-  MeetingGuest(const Participant& participant, std::function<std::optional<Invitation>()> find,
-               std::string advice)
+  RendezvousClient(const Participant& participant, std::function<std::optional<Invitation>()> find,
+                   std::string advice)
       : participant_(participant),
         find_(std::move(find)),
         advice_(std::move(advice)),
         credentials_(Credentials::create(participant.options)) {}
 
-  Roster run() {
+  AddressBook run() {
     Patience patience(participant_, poller_.now());
     while (true) {
       if (poller_.now() >= next_lookup_) look_up();
       if (dial_) call();
       if (stream_) {
         stream_->flush();
-        const std::size_t max_roster_bytes =
+        const std::size_t max_address_book_bytes =
             2 * max_contact_bytes * static_cast<std::size_t>(participant_.size);
-        while (const auto frame = stream_->take_frame(max_roster_bytes)) {
-          if (auto roster = follow(*frame)) return std::move(*roster);
+        while (const auto frame = stream_->take_frame(max_address_book_bytes)) {
+          if (auto book = follow(*frame)) return std::move(*book);
         }
         // Rank 0 has ended, and may be started again.
         if (stream_->end() != Stream::End::none || has_vanished(*stream_, poller_)) forget_invitation();
@@ -305,7 +306,7 @@ class MeetingGuest {
       forget_invitation();
       invited_by_ = credentials_.token = found->token;
       dial_.emplace(found->addresses, credentials_,
-                    Greeting{.from = participant_.rank, .size = participant_.size});
+                    Hello{.from = participant_.rank, .size = participant_.size});
     }
     // A store serves all ranks, so it is asked less often as the wait goes on.
     pause_ = std::min(pause_ * 1.25, Seconds(1));
@@ -328,7 +329,7 @@ class MeetingGuest {
     if (dial_->failures() > 0) next_lookup_ = std::min(next_lookup_, poller_.now() + pause_);
     if (!stream_) return;
     dial_.reset();
-    stream_->socket().keep_alive(meeting_keep_alive, meeting_keep_alive);
+    stream_->socket().keep_alive(rendezvous_keep_alive, rendezvous_keep_alive);
     next_lookup_ = poller_.now() + pause_while_promising;
     listener_ = {};
     self_ = Contact::of_this_process();
@@ -338,8 +339,8 @@ class MeetingGuest {
     stream_->send_frame(self_.encode());
   }
 
-  /// Acts on a message of rank 0. Returns the roster if it is that.
-  std::optional<Roster> follow(const std::string& frame) {
+  /// Acts on a message of rank 0. Returns the address book if it is that.
+  std::optional<AddressBook> follow(const std::string& frame) {
     const auto kind = static_cast<Announcement>(frame.empty() ? '\0' : frame.front());
     const std::string content = frame.substr(frame.empty() ? 0 : 1);
     switch (kind) {
@@ -353,27 +354,27 @@ class MeetingGuest {
         base::fail<InvalidArgument>("rank 0 has refused rank {} ({}): {}", participant_.rank, self_.location,
                                     content);
       case Announcement::timeout: base::fail<TimeoutError>("rank 0 has waited in vain for {}", content);
-      case Announcement::roster: return read_roster(content);
+      case Announcement::address_book: return read_address_book(content);
     }
     stream_->reject();
     return std::nullopt;
   }
 
-  Roster read_roster(const std::string& table) {
-    Roster roster{.rank = participant_.rank,
-                  .contacts = {},
-                  .credentials = credentials_,
-                  .listener = std::move(listener_)};
-    roster.credentials.token = table.substr(0, Credentials::token_size);
+  AddressBook read_address_book(const std::string& table) {
+    AddressBook book{.rank = participant_.rank,
+                     .contacts = {},
+                     .credentials = credentials_,
+                     .listener = std::move(listener_)};
+    book.credentials.token = table.substr(0, Credentials::token_size);
     for (std::size_t begin = Credentials::token_size; begin < table.size();) {
       const std::size_t end = std::min(table.find('\n', begin), table.size());
-      roster.contacts.push_back(Contact::decode(table.substr(begin, end - begin)));
+      book.contacts.push_back(Contact::decode(table.substr(begin, end - begin)));
       begin = end + 1;
     }
-    base::require(std::ssize(roster.contacts) == participant_.size && roster.listener,
+    base::require(std::ssize(book.contacts) == participant_.size && book.listener,
                   "rank 0 has sent {} addresses for {} ranks; use the same version of tutti on all hosts",
-                  roster.contacts.size(), participant_.size);
-    return roster;
+                  book.contacts.size(), participant_.size);
+    return book;
   }
 
   std::string awaited() const {
@@ -402,7 +403,7 @@ class MeetingGuest {
   std::string missing_;  ///< as rank 0 has told last
 };
 
-Roster alone() {
+AddressBook alone() {
   return {.rank = 0, .contacts = {Contact::of_this_process()}};
 }
 
@@ -423,11 +424,11 @@ std::optional<Invitation> read_invitation(const std::string& stored, const std::
 
 }  // namespace
 
-Roster meet_through_store(const Participant& participant, const Rendezvous& store,
-                          const std::string& common_host) {
+AddressBook rendezvous_through_store(const Participant& participant, const Rendezvous& store,
+                                     const std::string& common_host) {
   if (participant.size == 1) return alone();
   if (participant.rank != 0)
-    return MeetingGuest(
+    return RendezvousClient(
                participant, [&] { return read_invitation(store.get(invitation_key), common_host); },
                "check that it was started, and that the firewall admits TUTTI_PORTS; TUTTI_INTERFACE selects "
                "its network")
@@ -436,20 +437,21 @@ Roster meet_through_store(const Participant& participant, const Rendezvous& stor
   Credentials credentials = Credentials::create(options);
   Contact self = Contact::of_this_process();
   const std::string route = common_host.empty() ? "" : outside_address_towards(common_host);
-  base::Socket meeting_point = self.listen(participant.is_single_host ? "127.0.0.1" : route, options);
+  base::Socket endpoint = self.listen(participant.is_single_host ? "127.0.0.1" : route, options);
   // If the common host is this one, it may know itself only by loopback, but the others know its address.
   const bool is_common_host = is_loopback(base::source_address_towards(common_host)) &&
                               options.interface.empty() && options.address.empty();
   store.put(invitation_key, credentials.token + (is_common_host ? '+' : ' ') + self.encode());
-  return MeetingHost(participant, std::move(credentials), std::move(meeting_point)).run();
+  return RendezvousServer(participant, std::move(credentials), std::move(endpoint)).run();
 }
 
-Roster meet_at(const Participant& participant, const base::Address& address, const std::string& token) {
+AddressBook rendezvous_at(const Participant& participant, const base::Address& address,
+                          const std::string& token) {
   if (participant.size == 1) return alone();
   std::string padded = token;
   padded.resize(Credentials::token_size, '-');
   if (participant.rank != 0)
-    return MeetingGuest(
+    return RendezvousClient(
                participant,
                [&] {
                  return Invitation{{address}, padded};
@@ -463,22 +465,22 @@ Roster meet_at(const Participant& participant, const base::Address& address, con
       is_loopback(address.host) ||
       (participant.is_single_host && is_loopback(base::source_address_towards(address.host)));
   const base::Address own{stays_here ? address.host : "*", address.port};
-  base::Socket meeting_point;
+  base::Socket endpoint;
   try {
-    meeting_point = base::Socket::listen(own);
+    endpoint = base::Socket::listen(own);
   } catch (const SystemError& error) {
     base::fail<SystemError>(
         "rank 0 on {} {}; if another job uses MASTER_PORT, choose another one, and start rank 0 only once",
         base::host_name(), error.what());
   }
-  Roster roster = MeetingHost(participant, std::move(credentials), std::move(meeting_point)).run();
+  AddressBook book = RendezvousServer(participant, std::move(credentials), std::move(endpoint)).run();
   try {
     // A Stream, because forked children must not keep the port from a restart.
-    roster.meeting_port = std::make_unique<Stream>(base::Socket::reserve(own, true));
+    book.rendezvous_port = std::make_unique<Stream>(base::Socket::reserve(own, true));
   } catch (
       const SystemError&) {  // NOLINT(bugprone-empty-catch): TUTTI_PORTS has given it to a rank of this host
   }
-  return roster;
+  return book;
 }
 
 }  // namespace tutti::transport
