@@ -15,6 +15,10 @@ if(TUTTI_MPI_FLAVOUR STREQUAL "openmpi" AND TARGET tutti_mpi_mpich AND TUTTI_MPI
 endif()
 
 tutti_pytest(guarantees guarantees_test.py -q)
-set_tests_properties(guarantees PROPERTIES TIMEOUT 900 LABELS "unit;guarantees" RUN_SERIAL TRUE ENVIRONMENT "${environment}")
+set(limit 900)
+if(TUTTI_SANITIZE)
+  set(limit 4500)
+endif()
+set_tests_properties(guarantees PROPERTIES TIMEOUT ${limit} LABELS "unit;guarantees" RUN_SERIAL TRUE ENVIRONMENT "${environment}")
 tutti_pytest(guarantees.long guarantees_test.py -q -k test_random_calls)
 set_tests_properties(guarantees.long PROPERTIES TIMEOUT 3600 LABELS "guarantees;long" ENVIRONMENT "${environment};TUTTI_TEST_LONG=1")
