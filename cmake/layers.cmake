@@ -13,13 +13,14 @@ set(TUTTI_LAYERS
   "session:cuda"
   "sync:base,simd"
   "partial_collectives:collectives,sync"
+  "registry:base"
+  "synchronizer:reducer,partial_collectives,registry"
   "model:base,simd"
   "model_cuda:model,cuda"
   "parallel:collectives,codecs,model"
   "data:base,simd"
   "feed:transport,data"
-  "registry:base"
-  "train:reducer,session,partial_collectives,parallel,feed,model_cuda,registry"
+  "train:synchronizer,session,parallel,feed,model_cuda"
   "bench:collectives"
   "tools:train,bench,session,registry")
 

@@ -49,11 +49,10 @@ struct LossSums {
   const float* targets;         ///< targets of the squared loss; null for cross-entropy
   float* gradient;              ///< output: gradient times `scale`; null if it is not needed
   double* sums;                 ///< output: sum of losses, number of correct predictions
-  float* tail;                  ///< output: both sums, and `stop`; null if they are not needed
+  float* totals;                ///< output: both sums, and `batch`; null if they are not needed
   std::uint32_t batch;
   std::uint32_t width;
   float scale;
-  float stop;
 };
 
 /// Computes the gradient for knowledge distillation: that of the distance between the outputs of this model

@@ -24,6 +24,7 @@
 #include "tools/device.hpp"
 #include "tools/launch.hpp"
 #include "tools/stop_signal.hpp"
+#include "train/conflicts.hpp"
 #include "train/options.hpp"
 #include "train/trainer.hpp"
 #include "tutti/session.hpp"
@@ -184,6 +185,7 @@ int run(const train::TrainOptions& options) {
 struct Arguments {
   train::TrainOptions options;
   bool list_sync = false;
+  bool list_conflicts = false;
   bool list_codecs = false;
 };
 
@@ -199,6 +201,8 @@ Subcommand describe_train() {
                            "Print all synchronization methods with their options", "Lists"});
   train.options.push_back(
       {"--list-codecs", &arguments->list_codecs, "", "Print all codecs with their options", "Lists"});
+  train.options.push_back({"--list-conflicts", &arguments->list_conflicts, "",
+                           "Print the options that cannot be combined, with the reasons", "Lists"});
   train.notes =
       train::describe_defaults() +
       "\nExample: tutti train --ranks 4 --epochs 10 --codec int8\n"
@@ -215,6 +219,10 @@ Subcommand describe_train() {
       "Built-in data: UCI Optical Recognition of Handwritten Digits, Alpaydin and Kaynak, CC BY 4.0.";
   train.run = [arguments, given = train.given] {
     if (arguments->list_sync) return list_sync();
+    if (arguments->list_conflicts) {
+      fmt::print("{}", train::describe_conflicts());
+      return 0;
+    }
     if (arguments->list_codecs) return list_codecs();
     for (const train::TrainOption& option : describe(arguments->options)) {
       const bool describes_run = option.agreement >= train::Agreement::replay || option.flag == "--data";

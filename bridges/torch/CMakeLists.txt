@@ -25,11 +25,11 @@ set(TUTTI_TORCH_SAYS "${version} of ${Python_EXECUTABLE}" PARENT_SCOPE)
 
 # The package is complete in this folder, so that programs find it with PYTHONPATH.
 set(package ${PROJECT_BINARY_DIR}/python/tutti_torch)
-foreach(file __init__.py compression.py launch.py views.py)
+foreach(file __init__.py callbacks.py compression.py gradients.py launch.py synchronization.py views.py)
   configure_file(python/tutti_torch/${file} ${package}/${file} COPYONLY)
 endforeach()
-Python_add_library(tutti_torch MODULE WITH_SOABI backend.cpp call_queue.cpp checks.cpp collectives.cpp compressed_gradients.cpp group.cpp
-                   messages.cpp module.cpp types.cpp work.cpp)
+Python_add_library(tutti_torch MODULE WITH_SOABI backend.cpp call_queue.cpp checks.cpp collectives.cpp group.cpp
+                   messages.cpp module.cpp synchronizer.cpp types.cpp work.cpp)
 set_target_properties(tutti_torch PROPERTIES OUTPUT_NAME engine LIBRARY_OUTPUT_DIRECTORY ${package})
 file(STRINGS ${torch}/include/torch/csrc/distributed/c10d/Types.hpp factor REGEX "^struct [A-Za-z]*PreMulSumSupplement ")
 string(REGEX REPLACE "^struct ([A-Za-z]*) .*" "\\1" factor "${factor}")
@@ -68,11 +68,12 @@ if(TUTTI_DEVELOPER)
   set(tests ${CMAKE_CURRENT_SOURCE_DIR}/tests)
   add_test(NAME torch.backend COMMAND ${pytest} ${tests}/backend_test.py ${tests}/promises_test.py ${tests}/networks_test.py)
   add_test(NAME torch.guarantees COMMAND ${pytest} ${tests}/guarantees_test.py ${tests}/random_test.py)
+  add_test(NAME torch.synchronize COMMAND ${pytest} ${tests}/synchronize_test.py ${tests}/frameworks_test.py)
   add_test(NAME torch.locks COMMAND ${pytest} ${tests}/locks_test.py)
   add_test(NAME torch.random.long COMMAND ${pytest} -s ${tests}/random_test.py)
-  set_tests_properties(torch.backend torch.guarantees torch.locks torch.random.long PROPERTIES TIMEOUT 400 LABELS torch
+  set_tests_properties(torch.backend torch.guarantees torch.synchronize torch.locks torch.random.long PROPERTIES TIMEOUT 400 LABELS torch
                        ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;PYTHONDONTWRITEBYTECODE=1;OMP_NUM_THREADS=1")
-  set_tests_properties(torch.backend torch.guarantees torch.random.long PROPERTIES PROCESSORS 2)
+  set_tests_properties(torch.backend torch.guarantees torch.synchronize torch.random.long PROPERTIES PROCESSORS 2)
   set_tests_properties(torch.random.long PROPERTIES TIMEOUT 1200 LABELS "torch;long")
   set_property(TEST torch.random.long APPEND PROPERTY ENVIRONMENT TUTTI_TEST_LONG=1)
   add_test(NAME torch.wheel.build COMMAND ${CMAKE_COMMAND} --build ${PROJECT_BINARY_DIR} --target wheel)

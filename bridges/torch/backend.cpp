@@ -119,7 +119,7 @@ Backend::Handle Backend::start(Operation operation, std::function<void(Connectio
   const auto timeout = operation.timeout == c10d::kUnsetTimeout ? group_->timeout() : operation.timeout;
   with_errors_for_pytorch(
       [&] { work->start(operation.title, std::move(body), timeout, !operation.is_async); });
-  if (operation.type != c10d::OpType::UNKNOWN) ++operations_;  // those of compress() differ between ranks
+  if (operation.type != c10d::OpType::UNKNOWN) ++operations_;  // those of tutti itself do not count
   return work;
 }
 

@@ -112,9 +112,23 @@ void Message::release() {
             "before destroy_process_group")));
 }
 
+Connection::Synchronized* Connection::add(std::unique_ptr<Synchronized> synchronized) {
+  const Lock lock(mutex_);
+  return synchronized_.emplace_back(std::move(synchronized)).get();
+}
+
+void Connection::remove(const Synchronized* synchronized) {
+  std::unique_ptr<Synchronized> removed;  // destroyed without the lock, since that may wait for other ranks
+  const Lock lock(mutex_);
+  const auto found =
+      std::ranges::find_if(synchronized_, [&](const auto& each) { return each.get() == synchronized; });
+  removed = std::move(*found);
+  synchronized_.erase(found);
+}
+
 Group::Group(Communicator communicator, std::chrono::milliseconds timeout)
     : timeout_(std::make_shared<std::atomic<std::chrono::milliseconds>>(timeout)),
-      connection_(new Connection{std::move(communicator)}, [limit = timeout_](Connection* connection) {
+      connection_(new Connection(std::move(communicator)), [limit = timeout_](Connection* connection) {
         // The destructor delivers messages within the time limit, which is still that of the last operation.
         connection->set_timeout(std::max(std::chrono::duration<double>(limit->load()).count(), 0.0));
         delete connection;

@@ -5,7 +5,6 @@
 #include <atomic>
 #include <exception>
 #include <functional>
-#include <list>
 #include <memory>
 #include <string>
 #include <string_view>
@@ -15,7 +14,7 @@
 #include "call_queue.hpp"
 #include "mutex.hpp"
 #include "tutti/communicator.hpp"
-#include "tutti/reducer.hpp"
+#include "tutti/synchronizer.hpp"
 
 /// Everything that threads share. It needs no header of PyTorch, so Clang checks its locks in seconds.
 namespace tutti::pytorch {
@@ -52,9 +51,26 @@ class Message {
   OnEnd on_end_ TUTTI_TORCH_GUARDED_BY(mutex_);  ///< null after the end
 };
 
-/// A communicator with the reducers that use it, which must be destroyed first. Only operations may use it.
-struct Connection : Communicator {
-  std::list<Reducer> reducers = {};
+/// The communicator of a group, which only operations may use, and the synchronizers that end with it.
+class Connection : public Communicator {
+ public:
+  struct Synchronized {
+    Synchronized(Communicator own, std::vector<Synchronizer::Tensor> tensors, const SyncOptions& options)
+        : communicator(std::move(own)), synchronizer(communicator, std::move(tensors), options) {}
+
+    Communicator communicator;
+    Synchronizer synchronizer;
+  };
+
+  explicit Connection(Communicator communicator) : Communicator(std::move(communicator)) {}
+
+  /// These two functions are thread-safe.
+  Synchronized* add(std::unique_ptr<Synchronized> synchronized);
+  void remove(const Synchronized* synchronized);
+
+ private:
+  Mutex mutex_;
+  std::vector<std::unique_ptr<Synchronized>> synchronized_ TUTTI_TORCH_GUARDED_BY(mutex_);
 };
 
 /// The state of a process group. Thread-safe.

@@ -1,15 +1,17 @@
 // The Python module tutti_torch.engine.
 #include <pybind11/chrono.h>
+#include <pybind11/functional.h>
 #include <torch/csrc/utils/pybind.h>
 
 #include <torch/csrc/distributed/c10d/Store.hpp>
 
-#include "compressed_gradients.hpp"
+#include "synchronizer.hpp"
 
 namespace {
 
+using tutti::Synchronizer;
 using tutti::pytorch::Backend;
-using tutti::pytorch::CompressedGradients;
+using tutti::pytorch::ModelSynchronizer;
 using Unlocked = pybind11::call_guard<pybind11::gil_scoped_release>;
 
 c10::intrusive_ptr<Backend> create(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
@@ -23,6 +25,68 @@ c10::intrusive_ptr<Backend> create(const c10::intrusive_ptr<c10d::Store>& store,
                                                      .name = name});
 }
 
+c10::intrusive_ptr<ModelSynchronizer> create_synchronizer(
+    c10::intrusive_ptr<Backend> backend, const std::vector<ModelSynchronizer::Tensor>& tensors,
+    const std::string& method, const std::string& codec, std::uint64_t steps, std::uint64_t seed,
+    std::size_t totals, bool uneven_data, ModelSynchronizer::Access access) {
+  const pybind11::gil_scoped_release unlocked;
+  tutti::SyncOptions options{.method = method,
+                             .steps = steps,
+                             .reducer = {.codec = codec, .seed = seed},
+                             .uneven_data = uneven_data,
+                             .totals = totals};
+  return c10::make_intrusive<ModelSynchronizer>(std::move(backend), tensors, std::move(options),
+                                                std::move(access));
+}
+
+/// Returns a function that calls a member of the Synchronizer behind a ModelSynchronizer.
+template <class... Arguments, class Member>
+auto forward(Member member) {
+  return [member](ModelSynchronizer& self, Arguments... arguments) {
+    return self.call(
+        [&](Synchronizer& synchronizer) { return std::invoke(member, synchronizer, arguments...); });
+  };
+}
+
+void define_synchronizer(pybind11::module& module) {
+  using pybind11::arg;
+  using Request = Synchronizer::Request;
+  pybind11::enum_<Synchronizer::Role>(module, "Role")
+      .value("parameter", Synchronizer::Role::parameter)
+      .value("buffer", Synchronizer::Role::buffer)
+      .value("momentum", Synchronizer::Role::momentum)
+      .value("second_moment", Synchronizer::Role::second_moment);
+  pybind11::class_<Request>(module, "Request")
+      .def_readonly("wants_gradient", &Request::wants_gradient)
+      .def_readonly("shares_gradient", &Request::shares_gradient)
+      .def_readonly("step", &Request::step)
+      .def_readonly("rate_factor", &Request::rate_factor);
+  pybind11::class_<ModelSynchronizer, c10::intrusive_ptr<ModelSynchronizer>>(module, "Synchronizer")
+      .def(pybind11::init(&create_synchronizer), arg("backend"), arg("tensors"), arg("method"), arg("codec"),
+           arg("steps"), arg("seed"), arg("totals"), arg("uneven_data"), arg("access"))
+      .def("next", forward<std::uint64_t>(&Synchronizer::next), Unlocked())
+      .def("next_without_data", forward<std::uint64_t>(&Synchronizer::next_without_data), Unlocked())
+      .def("use_common_model", forward(&Synchronizer::use_common_model), Unlocked())
+      .def("use_own_model", forward(&Synchronizer::use_own_model), Unlocked())
+      .def("finish", forward(&Synchronizer::finish), Unlocked())
+      .def("set_learning_rate", forward<float>(&Synchronizer::set_learning_rate))
+      .def("step", forward(&Synchronizer::step))
+      .def("depends_on_time", forward(&Synchronizer::depends_on_time))
+      .def("are_replicas_identical",
+           forward([](Synchronizer& self) { return self.replicas() == Synchronizer::Replicas::identical; }))
+      .def("statistics", forward([](Synchronizer& self) {
+             const tutti::SyncStatistics statistics = self.statistics();
+             return std::pair(statistics.exchanges, statistics.sent_bytes);
+           }),
+           Unlocked())
+      .def("write_gradients", &ModelSynchronizer::write_gradients, Unlocked())
+      .def("read_gradients", &ModelSynchronizer::read_gradients, Unlocked())
+      .def("write_totals", &ModelSynchronizer::write_totals)
+      .def("read_totals", &ModelSynchronizer::read_totals)
+      .def("save", &ModelSynchronizer::save, Unlocked())
+      .def("restore", &ModelSynchronizer::restore, Unlocked());
+}
+
 }  // namespace
 
 PYBIND11_MODULE(engine, module) {
@@ -31,14 +95,7 @@ PYBIND11_MODULE(engine, module) {
       .def(pybind11::init(&create), pybind11::arg("store"), pybind11::arg("rank"), pybind11::arg("size"),
            pybind11::arg("timeout"), pybind11::arg("common_host"), pybind11::arg("name"), Unlocked())
       .def("_set_default_timeout", &Backend::setTimeout, pybind11::arg("timeout"));  // as in ProcessGroupGloo
-  pybind11::class_<CompressedGradients, c10::intrusive_ptr<CompressedGradients>>(module,
-                                                                                 "CompressedGradients")
-      .def(pybind11::init<c10::intrusive_ptr<Backend>, std::vector<CompressedGradients::Parameter>,
-                          std::string>(),
-           Unlocked())
-      .def("add", &CompressedGradients::add, Unlocked())
-      .def("save", &CompressedGradients::save, Unlocked())
-      .def("restore", &CompressedGradients::restore, Unlocked());
+  define_synchronizer(module);
   module.def("drain_groups", &tutti::pytorch::drain_groups, Unlocked());
   module.def("finish_process", &tutti::pytorch::finish_process, Unlocked());
 }

@@ -320,10 +320,10 @@ struct NetworkKernel<LossSums> {
     if (cta.thread() != 0) return;
     args.sums[0] = loss;
     args.sums[1] = correct;
-    if (args.tail == nullptr) return;
-    args.tail[0] = static_cast<float>(loss);
-    args.tail[1] = static_cast<float>(correct);
-    args.tail[2] = args.stop;
+    if (args.totals == nullptr) return;
+    args.totals[0] = static_cast<float>(loss);
+    args.totals[1] = static_cast<float>(correct);
+    args.totals[2] = static_cast<float>(args.batch);
   }
 
  private:

@@ -203,6 +203,10 @@ class TUTTI_API Reducer {
   /// finish(). Throws InvalidArgument between the first ready() of a step and its finish().
   void unpack(std::span<const Target> targets, float scale = 1);
 
+  /// Starts the last bucket too, which otherwise waits for finish(). Call it when all gradients are ready, if
+  /// the program has other work to do before finish(). Throws InvalidArgument if a gradient is not ready.
+  void start_all();
+
   /// Ends a step: starts the remaining buckets and waits for all. Then every view contains the average, or
   /// sum, over all ranks. Collective and blocking. Throws the errors of allreduce, and see
   /// MissingGradient::error. Throws InvalidArgument on every rank if a gradient is too large for its codec.
@@ -238,6 +242,15 @@ class TUTTI_API Reducer {
   /// on every rank, and changes nothing, if the state is incomplete, differs between ranks, or belongs to
   /// other parameters.
   void restore(const ReducerState& state);
+
+  /// Returns the codec state of this rank only, without any communication. Call it between steps. It has no
+  /// checksum.
+  ReducerState save_local();
+  /// Continues from what save_local() has returned on this rank, without any communication. The rank count
+  /// must be the same, and gradients must become ready last parameter first, since the slices that a rank
+  /// owns follow from that order. Throws InvalidArgument if the state belongs to other parameters or another
+  /// number of ranks.
+  void restore_local(const ReducerState& state);
 
   /// Measurements of all buckets in the last step, in the order in which they start. Valid until the next
   /// finish().

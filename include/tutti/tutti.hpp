@@ -11,7 +11,8 @@
 ///       session.world().allreduce(std::span(gradient), tutti::Op::average);
 ///     }
 ///
-/// Start with session.hpp, then communicator.hpp for collectives and reducer.hpp for gradients.
+/// Start with session.hpp, then communicator.hpp for collectives, reducer.hpp for gradients, and
+/// synchronizer.hpp for local SGD and the other synchronization methods.
 #include "tutti/buffer.hpp"
 #include "tutti/communicator.hpp"
 #include "tutti/error.hpp"
@@ -20,5 +21,6 @@
 #include "tutti/reducer.hpp"
 #include "tutti/session.hpp"
 #include "tutti/shards.hpp"
+#include "tutti/synchronizer.hpp"
 #include "tutti/types.hpp"
 #include "tutti/version.hpp"

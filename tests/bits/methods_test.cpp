@@ -1,7 +1,8 @@
 // Compares every synchronization method with recorded results, so that a change of their bits is a decision.
 //
-// Each line of recorded/hashes.txt has a method, a codec, a number of ranks, a file and the hash of the trained
-// model. The file is a journal to replay, for methods that depend on time, or a checkpoint to continue from.
+// Each line of recorded/hashes.txt has a method, a codec, a number of ranks, a file and the hash of the
+// trained model. The file is a journal to replay, for methods that depend on time, or a checkpoint to
+// continue from.
 #include <fstream>
 #include <set>
 

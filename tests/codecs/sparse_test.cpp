@@ -4,6 +4,7 @@
 #include <cmath>
 #include <cstring>
 #include <limits>
+#include <map>
 #include <numeric>
 #include <string>
 #include <vector>
@@ -138,6 +139,49 @@ TEST_CASE("topk sends exactly the largest values, the lowest index first, and ke
       }
     }
   }
+}
+
+TEST_CASE(
+    "with 2 bits, blocktopk sends the same places, with their signs and the mean magnitude of their class") {
+  for (const std::string density : {"0.0001", "0.03125", "0.3", "1"}) {
+    const auto exact = make_codec("blocktopk:block=65535:density=" + density);
+    const auto coarse = make_codec("blocktopk:block=65535:values=2bit:density=" + density);
+    for (const std::size_t count : {1UL, 100UL, 4096UL, 65535UL}) {
+      INFO(density << " of " << count);
+      std::vector<float> in = numbers(count, 3);
+      for (std::size_t i = count / 2; i + 1 < count; ++i) in[i] = 0;  // so that some entries stay unused
+      CodecState exact_state(count);
+      CodecState state(count);
+      const std::vector<float> selected = send(*exact, piece_of(count), in, exact_state).decoded;
+      const std::vector<float> decoded = send(*coarse, piece_of(count), in, state).decoded;
+      std::map<float, std::pair<double, double>>
+          classes;  // sum of magnitudes and count, by decoded magnitude
+      std::size_t wrong = 0;
+      for (std::size_t i = 0; i < count; ++i) {
+        wrong += (decoded[i] > 0) != (selected[i] > 0) || (decoded[i] < 0) != (selected[i] < 0) ? 1 : 0;
+        wrong += state.array("residual")[i] != in[i] - decoded[i] ? 1 : 0;
+        if (selected[i] == 0) continue;
+        classes[std::abs(decoded[i])].first += static_cast<double>(std::abs(selected[i]));
+        ++classes[std::abs(decoded[i])].second;
+      }
+      CHECK(wrong == 0);
+      CHECK(classes.size() <= 2);
+      for (const auto& [level, members] : classes)
+        CHECK(level == Approx(members.first / members.second).epsilon(1.0 / 256));
+    }
+  }
+  // 128 entries of 9 bits, and the header.
+  CHECK(make_codec("blocktopk:block=4096:density=0.03125:values=2bit")->max_bytes(4096) == 150);
+}
+
+TEST_CASE("the residual of blocktopk decays before each use") {
+  const auto codec = make_codec("blocktopk:block=32:density=0.03:decay=0.5");
+  CodecState state(32);
+  std::vector<float> in(32);
+  in[3] = 8;
+  in[9] = 4;
+  CHECK(send(*codec, piece_of(32), in, state).decoded[3] == 8);
+  CHECK(send(*codec, piece_of(32, 1), std::vector<float>(32), state).decoded[9] == 2);
 }
 
 TEST_CASE("blocktopk sends exactly the largest values of each block, whatever the last threshold was") {
@@ -323,7 +367,7 @@ TEST_CASE("NaN and infinity are sent once and do not remain in the residual") {
   for (const std::string name :
        {"topk", "topk:values=bf16", "dgc:momentum=0", "dgc", "randomk", "redsync:small=0:density=0.01",
         "redsync:small=0:large=0:density=0.01", "redsync:small=0:quantized=off:density=0.01", "blocktopk",
-        "blocktopk:values=bf16"}) {
+        "blocktopk:values=bf16", "blocktopk:values=2bit"}) {
     INFO(name);
     constexpr std::size_t count = 6000;
     const auto codec = make_codec(name);
@@ -395,8 +439,8 @@ TEST_CASE("indices are written in the shortest format and decoded correctly") {
 
 TEST_CASE("decoding damaged messages throws or returns, and never accesses other memory") {
   base::Random random(4);
-  for (const std::string name :
-       {"topk", "topk:density=0.2", "blocktopk", "dgc", "redsync:small=0", "redsync"}) {
+  for (const std::string name : {"topk", "topk:density=0.2", "blocktopk", "blocktopk:values=2bit", "dgc",
+                                 "redsync:small=0", "redsync"}) {
     constexpr std::size_t count = 5000;
     const auto codec = make_codec(name);
     CodecState state(count);

@@ -156,8 +156,10 @@ TEST_CASE("a mismatch leaves inputs and outputs unchanged, at all sizes and in b
   CAPTURE(ranks, count, symmetric);
   LocalOptions options = sharing(20);
   options.thresholds = GENERATE(from_range(all_thresholds()));
+  std::barrier allocated(ranks);
   run_local(ranks, options, [&](Communicator& world) {
     const Buffer<int> shared = world.allocate<int>(2 * count);
+    allocated.arrive_and_wait();  // otherwise a slow rank gets the error from that call
     std::vector<int> before(2 * count);
     std::iota(before.begin(), before.end(), 1);
     std::vector<int> ordinary(2 * count);

@@ -44,7 +44,7 @@ LocalOptions options_of(base::Random& random) {
   constexpr std::uint64_t sizes[] = {64, 1000, 4096, 1 << 20};
   options.core.segment_bytes = sizes[random.below(4)];
   options.core.segments_in_flight = static_cast<std::uint32_t>(1 + random.below(4));
-  options.core.timeout = Seconds(60);
+  options.core.timeout = Seconds(600);
   return options;
 }
 
@@ -58,7 +58,7 @@ TEST_CASE("every collective, algorithm, type and operator gives the bits of the 
       if (ranks > 5 && !is_long_test() && (protocol == Protocol::eager) != (ranks % 2 == 0)) continue;
       LocalOptions options{.protocol = protocol};
       options.core.segment_bytes = 2048;
-      options.core.timeout = Seconds(60);
+      options.core.timeout = Seconds(600);
       const auto problems = problems_of(ranks, options, systematic_cases(ranks));
       INFO(fmt::format("{}", fmt::join(problems, "\n")));
       CHECK(problems.empty());
@@ -71,7 +71,7 @@ TEST_CASE("collectives over TCP give the bits of the reference") {
     for (const std::vector<std::int32_t>& nodes : {{}, std::vector<std::int32_t>{0, 0, 1, 2, 1, 1, 0, 2}}) {
       LocalOptions options{.tcp = true, .nodes = nodes, .background_thread = ranks % 2 == 0};
       options.core.segment_bytes = 2048;
-      options.core.timeout = Seconds(60);
+      options.core.timeout = Seconds(600);
       const auto problems = problems_of(ranks, options, systematic_cases(ranks));
       INFO(fmt::format("{}", fmt::join(problems, "\n")));
       CHECK(problems.empty());

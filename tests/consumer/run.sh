@@ -33,6 +33,22 @@ read -r -a flags <<<"$(pkg-config --cflags --libs tutti)"
 "$@" "$work/by-pkg-config" | tee "$work/pkg-config.txt"
 grep -q 'average over 2 ranks: 0.5' "$work/pkg-config.txt" || fail "the program built with pkg-config printed something else"
 
+# Every method that needs no built-in model trains the example, and its neutral setting gives the result of bsp.
+"${CXX:-g++}" -std=c++20 "$source/tools/examples/synchronizer.cpp" "${flags[@]}" -Wl,-rpath,"$(pkg-config --variable=libdir tutti)" -o "$work/fit"
+launch=("$@")
+fits_like() {
+  local expected method
+  expected=$("${launch[@]}" "$work/fit" "$1")
+  [[ "$expected" =~ ^w\[0\]\ =\ (0\.9|1\.0) ]] || fail "$1 has printed '$expected'"
+  for method in "${@:2}"; do
+    [ "$("${launch[@]}" "$work/fit" "$method")" = "$expected" ] || fail "$method has not given the result of $1"
+  done
+}
+fits_like bsp sync-switch:switch-at=1 smooth-switch:initial-quorum=2 backup:backup=0 cutoff:predictor=elfving:min-fraction=1 async:quorum=2 \
+  registry:client=job:alpha=1:staleness=none:period=1
+fits_like bsp:payload=parameters local:period=1 selsync:delta=0 easgd:alpha=1:beta=1:period=1 gossip:graph=all:wait=on param-exchange:quorum=2 \
+  shadow:max-staleness=0:alpha=1
+
 # The same program runs with another MPI library. If the module for it is missing, the error names it and the launcher.
 modules=$(dirname "$(find "$work/installed" -name 'libtutti-mpi-*.so' -print -quit)")
 if [ -e "$modules/libtutti-mpi-mpich.so" ] && command -v mpiexec.mpich >/dev/null; then
@@ -68,13 +84,13 @@ library=$(find "$work/installed" -name libtutti.so)
 exported=$(nm -DC --defined-only "$library" | grep -E ' [TDB] ' || true)
 grep -q 'tutti::Communicator::allreduce' <<<"$exported" || fail "allreduce is not exported"
 leaked=$(grep -vE ' [TDB] (tutti::[A-Za-z_0-9]+(::|\()|_init$|_fini$)' <<<"$exported" || true)
-inner=$(grep -E ' tutti::(base|simd|schedule|transport|collectives|codecs|compressed_allreduce|reducer|model|data|train)::' <<<"$exported" || true)
+inner=$(grep -E ' tutti::(base|simd|schedule|transport|collectives|codecs|compressed_allreduce|reducer|sync|synchronizer|registry|model|data|train)::' <<<"$exported" || true)
 [ -z "$leaked$inner" ] || fail "exported by accident:"$'\n'"$leaked"$'\n'"$inner"
 
-# The library contains collectives and the reducer, and nothing of the trainer.
+# The library contains collectives, reducer and synchronizer, and nothing of the trainer.
 symbols=$(nm -C --defined-only "$library")
 grep -q ' tutti::collectives::' <<<"$symbols" || fail "$library has no symbol table to look into"
-trainer=$(grep -E ' tutti::(sync|partial_collectives|model|data|registry|train)::' <<<"$symbols" | head -n 5 || true)
+trainer=$(grep -E ' tutti::(model|data|train)::' <<<"$symbols" | head -n 5 || true)
 [ -z "$trainer" ] || fail "$library contains parts of the trainer:"$'\n'"$trainer"
 
 # Programs must start without a CUDA driver and without NCCL, so neither may be linked.

@@ -1,11 +1,11 @@
-// Gives the trainer journals with any content. A journal must either be refused by InvalidArgument, or have
+// Gives a replay journals with any content. A journal must either be refused by InvalidArgument, or have
 // consecutive rounds with an entry for each rank, and contributions to these rounds only.
 #include <optional>
 #include <string>
 #include <vector>
 
 #include "driver.hpp"
-#include "train/replay.hpp"
+#include "synchronizer/replay.hpp"
 #include "tutti/error.hpp"
 
 namespace tutti::fuzz {
@@ -13,7 +13,7 @@ namespace {
 
 constexpr Rank ranks = 2;
 
-train::JournalHeader header(std::size_t step) {
+synchronizer::JournalHeader header(std::size_t step) {
   return {.step = step, .options = {{"--sync", "async"}}};
 }
 
@@ -23,18 +23,18 @@ Step round(std::uint64_t number, const std::vector<std::uint8_t>& members) {
   made.members = members;
   made.reports.resize(members.size());
   for (auto& report : made.reports) report.contribution.version = number - 1;
-  return {0, train::journal_line(made)};
+  return {0, synchronizer::journal_line(made)};
 }
 
 }  // namespace
 
 // The setting is the step at which the run begins, and each step of the input is a line.
 std::vector<Input> examples() {
-  const std::vector<Step> lines{{0, train::journal_line(header(0))},
+  const std::vector<Step> lines{{0, synchronizer::journal_line(header(0))},
                                 round(1, {1, 1}),
                                 round(2, {0, 1}),
-                                {0, train::journal_line(1, {1, 3}, 4)},
-                                {0, train::journal_line(header(1))},
+                                {0, synchronizer::journal_line(1, {1, 3}, 4)},
+                                {0, synchronizer::journal_line(header(1))},
                                 round(3, {1, 0})};
   return {{0, lines}, {1, lines}};
 }
@@ -42,7 +42,7 @@ std::vector<Input> examples() {
 void run(const Input& input) {
   std::string text;
   for (const Step& line : input.steps) text += line.bytes + '\n';
-  std::optional<train::Replay> replay;
+  std::optional<synchronizer::Replay> replay;
   try {
     replay.emplace(text, ranks, header(input.setting % 2));
   } catch (const InvalidArgument&) {

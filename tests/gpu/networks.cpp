@@ -141,11 +141,10 @@ class Check {
                                        .targets = squared ? floats(wanted) : nullptr,
                                        .gradient = floats(result),
                                        .sums = reinterpret_cast<double*>(sums.data()),
-                                       .tail = nullptr,
+                                       .totals = nullptr,
                                        .batch = static_cast<std::uint32_t>(batch),
                                        .width = width,
-                                       .scale = 0.5F,
-                                       .stop = 0.0F},
+                                       .scale = 0.5F},
                         stream_.get());
     double found = 0;
     api_->copy(&found, sums.data(), sizeof found, stream_.get());

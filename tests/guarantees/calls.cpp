@@ -10,6 +10,7 @@
 #include "conformance/reference.hpp"
 #include "conformance/trial.hpp"
 #include "tutti/reducer.hpp"
+#include "tutti/synchronizer.hpp"
 
 namespace tutti::guarantees {
 namespace {
@@ -96,7 +97,7 @@ class AllocateSubject final : public Subject {
 /// buffers.
 class ReducerSubject final : public Subject {
  public:
-  enum class Kind : std::uint8_t { construct, dense, codec, sparse, without_data, save, restore };
+  enum class Kind : std::uint8_t { construct, dense, started, codec, sparse, without_data, save, restore };
 
   ReducerSubject(Job& job, Communicator& group, Case test, Kind kind)
       : group_(group),
@@ -109,7 +110,7 @@ class ReducerSubject final : public Subject {
     std::ranges::copy(conformance::contribution(test_, group.rank(), test_.count), gradient_.bytes().begin());
     gradient_.make_read_only();
     // The others have no GPU version, or none that this test could read.
-    const bool has_gpu_version = kind == Kind::dense || kind == Kind::codec;
+    const bool has_gpu_version = kind == Kind::dense || kind == Kind::started || kind == Kind::codec;
     if (has_gpu_version) gpu_ = job.gpu_memory(true);
     if (gpu_ != nullptr) {
       gpu_gradient_ = gpu_->put(gradient_.bytes());
@@ -184,6 +185,7 @@ class ReducerSubject final : public Subject {
       reducer_->finish_without_data();
     } else {
       reducer_->pack({&source, 1});
+      if (kind_ == Kind::started) reducer_->start_all();
       reducer_->finish();
     }
     reducer_->unpack({&target, 1});
@@ -249,6 +251,114 @@ class ReducerSubject final : public Subject {
   std::optional<Reducer> reducer_;
 };
 
+/// The calls of Synchronizer, for a model with one parameter in a guarded buffer. It begins at 0, and the
+/// first step of a rank sets it, or its gradient, to the rank's contribution. So every exchange must give the
+/// mean of those.
+class SynchronizerSubject final : public Subject {
+ public:
+  enum class Kind : std::uint8_t {
+    construct,
+    gradients,
+    replicas,
+    changes,
+    without_data,
+    common,
+    finish,
+    save,
+    restore
+  };
+
+  SynchronizerSubject(Job& /*job*/, Communicator& group, Case test, Kind kind)
+      : group_(group),
+        test_(std::move(test)),
+        kind_(kind),
+        model_(test_.count * sizeof(float),
+               test_.seed % 2 == 0 ? GuardedBuffer::Side::start : GuardedBuffer::Side::end) {
+    test_.type = DType::f32;
+    std::ranges::fill(model_.as<float>(), 0.0F);
+    if (kind == Kind::construct) return;
+    construct();
+    const bool is_at_rest =
+        kind == Kind::common || kind == Kind::finish || kind == Kind::save || kind == Kind::restore;
+    begin_step();
+    if (is_at_rest) end_step();
+    if (kind == Kind::restore) state_ = sync_->save();
+  }
+
+  Work start() override {
+    switch (kind_) {
+      case Kind::construct: construct(); break;
+      case Kind::common: sync_->use_common_model(); break;
+      case Kind::finish: sync_->finish(); break;
+      case Kind::save: state_ = sync_->save(true); break;
+      case Kind::restore: sync_->restore(state_); break;
+      default: end_step();
+    }
+    return {};
+  }
+
+  std::string wrong_values() override {
+    if (kind_ == Kind::construct) {
+      begin_step();
+      end_step();
+    }
+    if (kind_ == Kind::save) sync_->restore(state_);
+    if (kind_ == Kind::save || kind_ == Kind::restore) sync_->finish();
+    Case mean = test_;
+    mean.op = Op::average;
+    const Rank contributors = group_.size() - (kind_ == Kind::without_data ? 1 : 0);
+    const bool is_right =
+        std::ranges::equal(model_.bytes(), conformance::reduced(mean, contributors, test_.count));
+    return is_right && sync_->step() == 1 ? "" : "the model is not that of the reference";
+  }
+
+  std::string wrong_writes() override {
+    return model_.is_pattern_intact() ? "" : "it wrote beside the model";
+  }
+
+ private:
+  bool shares_gradients() const {
+    return kind_ == Kind::construct || kind_ == Kind::gradients || kind_ == Kind::save;
+  }
+
+  bool is_idle() const { return kind_ == Kind::without_data && group_.rank() == group_.size() - 1; }
+
+  void construct() {
+    SyncOptions options;
+    if (!shares_gradients()) options.method = "local:period=1";
+    if (kind_ == Kind::common || kind_ == Kind::finish || kind_ == Kind::restore)
+      options.method = "local:period=9";
+    if (kind_ == Kind::changes || kind_ == Kind::save) options.reducer.codec = "topk:density=1";
+    if (kind_ == Kind::construct)
+      options.steps = static_cast<std::uint64_t>(test_.op) + 2;  // for a disagreement
+    sync_.emplace(group_, std::vector<Synchronizer::Tensor>{{std::string(test_.name), model_.as<float>()}},
+                  options);
+  }
+
+  void begin_step() {
+    sync_->next(1);
+    if (is_idle()) return;
+    Case mean = test_;
+    mean.op = Op::average;
+    const auto own = conformance::contribution(mean, group_.rank(), test_.count);
+    if (!shares_gradients()) sync_->next(1);
+    std::ranges::copy(
+        own, std::as_writable_bytes(shares_gradients() ? sync_->gradients() : model_.as<float>()).begin());
+  }
+
+  void end_step() {
+    while (is_idle() ? sync_->next_without_data(1) : sync_->next(1))
+      std::ranges::copy(sync_->gradients(), model_.as<float>().begin());
+  }
+
+  Communicator& group_;
+  Case test_;
+  Kind kind_;
+  GuardedBuffer model_;
+  SyncState state_;
+  std::optional<Synchronizer> sync_;
+};
+
 template <class Type, class... More>
 auto prepare(More... more) {
   return [=](Job& job, Communicator& group, const Case& test) -> std::unique_ptr<Subject> {
@@ -309,6 +419,25 @@ std::vector<Call> list_calls() {
       {.name = "Reducer::finish_without_data", .prepare = prepare<ReducerSubject>(Kind::without_data)});
   all.push_back({.name = "Reducer::save", .prepare = prepare<ReducerSubject>(Kind::save)});
   all.push_back({.name = "Reducer::restore", .prepare = prepare<ReducerSubject>(Kind::restore)});
+
+  all.push_back(
+      {.name = "Reducer::start_all", .prepare = prepare<ReducerSubject>(Kind::started), .adds = true});
+
+  using Step = SynchronizerSubject::Kind;
+  const auto add_step = [&](const std::string& name, Step kind, bool adds) {
+    all.push_back(
+        {.name = "Synchronizer::" + name, .prepare = prepare<SynchronizerSubject>(kind), .adds = adds});
+  };
+  add_step("Synchronizer", Step::construct, false);
+  all.back().arguments = {Argument::count, Argument::op, Argument::name};
+  add_step("next", Step::gradients, true);
+  add_step("next+replicas", Step::replicas, true);
+  add_step("next+changes", Step::changes, false);
+  add_step("next_without_data", Step::without_data, false);
+  add_step("use_common_model", Step::common, true);
+  add_step("finish", Step::finish, true);
+  add_step("save", Step::save, false);
+  add_step("restore", Step::restore, false);
 
   const auto on_gpu = [](const Path& path) { return path.gpu != Path::Gpu::none; };
   for (const char* name : {"send", "receive"}) all.push_back({.name = name, .is_refused = on_gpu});

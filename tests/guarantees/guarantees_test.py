@@ -34,7 +34,10 @@ KNOWN_FAULTS = {}
 WITHOUT_ROW = {
     "they do not communicate": "rank size set_timeout state world info shards_of_rank name_of dtype_from op_from Communicator Work"
     " Reducer::gradient Reducer::buffer Reducer::layout_version Reducer::clear Reducer::active_ranks Reducer::has_gradient"
-    " Reducer::bucket_times Reducer::bucket_count",
+    " Reducer::bucket_times Reducer::bucket_count Reducer::save_local Reducer::restore_local"
+    + "".join(f" Synchronizer::{name}" for name in "gradient gradients totals set_batch_size set_learning_rate is_stopped step "
+              "depends_on_time replicas statistics use_own_model".split()),
+    "they only prepare what Synchronizer::next does": "Synchronizer::ready Synchronizer::is_late Synchronizer::request_stop",
     "each asynchronous call uses them": "wait test",
     "Reducer::finish uses them": "Reducer::ready Reducer::pack Reducer::unpack Reducer::add_rows Reducer::rows",
     "they start and end a job, as tests/session and tests/mpi check": "Session join abort",

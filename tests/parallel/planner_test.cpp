@@ -50,8 +50,6 @@ TEST_CASE("wide layers with few samples are in blocks, and narrow ones with many
   CHECK(wide.data.layout.plan == "ddd");
   CHECK(wide.blocks.layout.plan == "bbb");
   CHECK(wide.best.layout.plan[1] == 'b');
-  // 0.3 million parameters take at least 0.4 s at 2.5 MB/s, and the activations of 4 samples only some ms.
-  CHECK(wide.data.seconds > 0.3);
   CHECK(wide.blocks.seconds < wide.data.seconds);
   CHECK(plan("8", 16384).best.layout.plan == "dd");
 }

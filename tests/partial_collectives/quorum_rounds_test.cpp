@@ -201,7 +201,7 @@ TEST_CASE("the timeout applies only to ranks that wait for a round") {
       text += found.what();
     }
   }
-  CHECK_THAT(text, ContainsSubstring("the round after 1 did not get enough ranks within"));
+  CHECK_THAT(text, ContainsSubstring("round 2 did not get enough ranks within"));
 }
 
 TEST_CASE("the members of a round can be prescribed, to replay a run") {

@@ -90,11 +90,3 @@ TEST_CASE("compressed rounds can be replayed, and use the residual of bsp") {
   options.output_dir = folder.path("second");
   CHECK(run(3, options).replica_hash == hash);
 }
-
-TEST_CASE("codecs are refused for methods that send parameters, and codec=auto for asynchronous ones") {
-  for (const std::string method :
-       {"gossip", "gossip:wait=on", "shadow", "param-exchange", "registry", "easgd", "local:period=5"})
-    CHECK_THROWS_WITH(run(2, with_codec("int8", method)),
-                      ContainsSubstring("codecs compress only gradients"));
-  CHECK_THROWS_WITH(run(2, with_codec("auto", "async")), ContainsSubstring("name a codec"));
-}

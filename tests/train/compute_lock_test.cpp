@@ -71,14 +71,14 @@ TEST_CASE("options with which jobs cannot compute in turns are refused") {
   };
   TrainOptions options = options_of("async", 5);
   options.interleave = "/nowhere/jobs.lock";
-  refused(options, "--interleave cannot be used with --sync async");
+  refused(options, "--interleave /nowhere/jobs.lock cannot be used with --sync async");
   options.sync = "sync-switch";
-  refused(options, "--interleave cannot be used with --sync sync-switch");
+  refused(options, "--interleave /nowhere/jobs.lock cannot be used with --sync sync-switch");
   options.sync = "bsp";
   refused(options, "--interleave: cannot open '/nowhere/jobs.lock': No such file");
   options.layout = "tensor:grid=2x1";
-  refused(options, "--interleave cannot be used with --layout tensor:grid=2x1");
+  refused(options, "--interleave /nowhere/jobs.lock cannot be used with --layout tensor:grid=2x1");
   options.layout = "data";
   options.device = "cuda";
-  refused(options, "--interleave cannot be used with --device cuda");
+  refused(options, "--interleave /nowhere/jobs.lock cannot be used with --device cuda");
 }

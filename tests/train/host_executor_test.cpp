@@ -4,7 +4,6 @@
 
 #include "support/catch.hpp"
 #include "support/local.hpp"
-#include "train/compressed_sum.hpp"
 #include "train/model_executor.hpp"
 
 using namespace tutti;
@@ -56,32 +55,27 @@ TEST_CASE("a model learns from the outputs of its teachers, which do not count i
   CHECK(gradient[1] == Approx(-2 + 0.25 * 2 * (-4 - 2)));
 }
 
-TEST_CASE("a step uses the gradients of all ranks, and reports their loss and their requests to stop") {
-  run_local(2, {}, [](Communicator& world) {
-    Model model = line_model(2, 1);
-    Reducer reducer(world, reducer_parameters(*model.network, metadata_size), {.op = Op::sum});
-    const auto executor = make_host_executor(model);
-    executor->forward_backward(batch, 0.25F, world.rank() == 1, reducer);
-    reducer.finish();
-    const ModelExecutor::Totals totals = executor->update(reducer, 0.1F, 1);
-    CHECK(totals.loss == 4);
-    CHECK(totals.own_loss == 2);
-    CHECK(totals.stop);
-    CHECK(totals.finite);
-    CHECK(model.parameters == std::vector<float>{2.1F, 1.1F});
-  });
+TEST_CASE("totals are written before any gradient is complete, and a step reports those that it is given") {
+  Model model = line_model(2, 1);
+  const auto executor = make_host_executor(model);
+  std::vector<float> gradient(2);
+  StepTotals totals;
+  executor->forward_backward(batch, 0.5F, gradient, totals.values(),
+                             [&](std::size_t, std::size_t) { CHECK(totals.loss == 2); });
+  CHECK(totals.samples == static_cast<float>(batch.samples));
+  totals.loss = 4;
+  const ModelExecutor::Outcome outcome = executor->update(gradient, totals.values(), 0.1F, 1);
+  CHECK(outcome.totals.loss == 4);
+  CHECK(outcome.own_loss == 2);
+  CHECK(outcome.finite);
+  CHECK(model.parameters == std::vector<float>{2.1F, 1.1F});
 }
 
 TEST_CASE("a gradient that is not finite leaves the model as it is") {
-  run_local(1, {}, [](Communicator& world) {
-    Model model = line_model(2, INFINITY);
-    Reducer reducer(world, reducer_parameters(*model.network, metadata_size), {.op = Op::sum});
-    const auto executor = make_host_executor(model);
-    executor->forward_backward(batch, 1, false, reducer);
-    reducer.finish();
-    CHECK_FALSE(executor->update(reducer, 0.1F, 1).finite);
-    CHECK(model.parameters[0] == 2);
-  });
-  CHECK(all_finite(inputs));
-  CHECK_FALSE(all_finite(std::vector<float>{1, NAN}));
+  Model model = line_model(2, 1);
+  for (const float value : {INFINITY, NAN})
+    CHECK_FALSE(make_host_executor(model)
+                    ->update(std::vector<float>{1, value}, StepTotals().values(), 0.1F, 1)
+                    .finite);
+  CHECK(model.parameters[0] == 2);
 }

@@ -92,5 +92,5 @@ TEST_CASE("wrong options of --layout auto are refused") {
   }
   options.layout = "auto";
   options.sync = "local";
-  CHECK_THROWS_WITH(run(2, options), ContainsSubstring("cannot be used with --layout auto"));
+  CHECK_THROWS_WITH(run(2, options), ContainsSubstring("--layout auto cannot be used with --sync local"));
 }

@@ -213,10 +213,10 @@ TEST_CASE("what cannot be used with a model in parts is refused") {
     CHECK_THROWS_AS(run(2, options), Error);
     CHECK_THROWS_WITH(run(2, options), ContainsSubstring(message));
   };
-  refuses("tensor", "--sync local cannot be used with --layout tensor", [](auto& o) { o.sync = "local"; });
+  refuses("tensor", "--layout tensor cannot be used with --sync local", [](auto& o) { o.sync = "local"; });
   refuses("tensor", "--codec int8 cannot be used with --layout tensor", [](auto& o) { o.codec = "int8"; });
   refuses("tensor", "--device cuda cannot be used with --layout tensor", [](auto& o) { o.device = "cuda"; });
-  refuses("tensor", "--replay is not needed", [](auto& o) { o.replay = "journal.jsonl"; });
+  refuses("tensor", "its results do not depend on time", [](auto& o) { o.replay = "journal.jsonl"; });
   refuses("tensor", "the model also contains: residual block", [](auto& o) { o.model = "residual:16x2"; });
   refuses("pipeline", "--codec int8 cannot be used with --layout pipeline",
           [](auto& o) { o.codec = "int8"; });

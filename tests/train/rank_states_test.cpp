@@ -44,14 +44,3 @@ TEST_CASE("a checkpoint contains the states of all ranks, and each rank gets its
     CHECK(std::ranges::equal(find_array(back, "parameters").value(), values));
   });
 }
-
-TEST_CASE("codec state is sent from rank 0 to all ranks") {
-  run_local(2, {}, [](Communicator& world) {
-    ReducerState state{.step = 3, .ranks = 2, .arrays = {}};
-    if (world.rank() == 0) state.arrays.push_back({"a", {1, 2}});
-    const ReducerState found = broadcast_codec_state(world, state);
-    REQUIRE(found.arrays.size() == 1);
-    CHECK(found.arrays[0].values == std::vector<float>{1, 2});
-    CHECK(broadcast_codec_state(world, {}).ranks == 0);
-  });
-}

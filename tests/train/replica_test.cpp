@@ -4,13 +4,37 @@
 #include <vector>
 
 #include "base/host.hpp"
-#include "stepper_run.hpp"
+#include "support/catch.hpp"
 #include "tutti/error.hpp"
 
 using namespace tutti;
 using namespace tutti::train;
 
 namespace {
+
+/// Softmax regression of the digits by gradient descent, so that a step has a simple formula.
+TrainOptions plain_options(std::size_t samples = 6) {
+  TrainOptions options;
+  options.steps = 100;
+  options.model = "none";
+  options.lr = 0.1F;
+  options.lr_schedule = "constant";
+  options.momentum = 0;
+  options.weight_decay = 0;
+  options.global_batch_size = samples;
+  return options;
+}
+
+/// Returns the largest difference between two models. It is infinite if their sizes differ.
+float largest_difference(const std::vector<float>& a, const std::vector<float>& b) {
+  if (a.size() != b.size()) return INFINITY;
+  float largest = 0;
+  for (std::size_t i = 0; i < a.size(); ++i) largest = std::max(largest, std::abs(a[i] - b[i]));
+  return largest;
+}
+
+/// The accepted rounding errors of a few steps. A step changes some parameters by more than 0.01.
+constexpr float rounding = 1e-6F;
 
 std::unique_ptr<Replica> replica_of(Rank rank, Rank ranks, const TrainOptions& options) {
   const MemoryCheck memory(base::find_memory(), 1);
@@ -26,7 +50,7 @@ TEST_CASE("the gradients of all ranks add up to that of the whole batch") {
   const TrainOptions options = plain_options(7);
   const auto whole = replica_of(0, 1, options);
   std::vector<float> expected(whole->parameter_count());
-  const SampleTotals all = *whole->gradient(3, expected);
+  const SampleTotals all = whole->gradient(3, expected);
   CHECK(all.samples == 7);
   std::vector<float> sum(expected.size());
   std::vector<float> part(expected.size());
@@ -35,7 +59,7 @@ TEST_CASE("the gradients of all ranks add up to that of the whole batch") {
     const auto replica = replica_of(rank, 3, options);
     CHECK(replica->model().parameters == whole->model().parameters);
     CHECK(replica->samples_in_batch(3) == 7);
-    totals += *replica->gradient(3, part);
+    totals += replica->gradient(3, part);
     for (std::size_t i = 0; i < sum.size(); ++i) sum[i] += part[i];
   }
   CHECK(largest_difference(sum, expected) < rounding);
@@ -52,14 +76,12 @@ TEST_CASE("if only some ranks add up their gradients, only their samples count")
   CHECK(replica->samples_in_batch(0) == 3);
 }
 
-TEST_CASE("a gradient that is not needed any more is given up") {
-  const auto replica = replica_of(0, 1, plain_options());
-  std::vector<float> gradient(replica->parameter_count());
-  bool needed = true;
-  replica->set_cancel_check([&](Seconds) { return !needed; });
-  CHECK(replica->gradient(0, gradient).has_value());
-  needed = false;
-  CHECK_FALSE(replica->gradient(0, gradient).has_value());
+TEST_CASE("a simulated straggler gives up a batch that is not needed any more") {
+  TrainOptions options = plain_options();
+  options.stragglers = "50s";
+  const auto replica = replica_of(0, 1, options);
+  CHECK(replica->batch(0, [](Seconds) { return false; }).samples == 6);
+  CHECK(replica->batch(0, [](Seconds time) { return time == Seconds(50); }).samples == 0);
 }
 
 TEST_CASE("ranks test disjoint parts of the test set, with any model") {
@@ -86,8 +108,6 @@ TEST_CASE("the number of steps follows from the epochs, and the rate from the st
   CHECK(replica->total_steps() == 46);
   CHECK(replica->rate(20) == 0.1F);
   CHECK(replica->rate(5) < 0.1F);
-  replica->set_progress(20);
-  CHECK(replica->rate(5) == 0.1F);
 }
 
 TEST_CASE("options that do not fit the data or the ranks are refused") {

@@ -28,6 +28,8 @@ struct Setting {
 const std::vector<Setting> settings{{"bsp:payload=parameters"},
                                     {"bsp", "topk:density=0.05"},
                                     {"local:period=5"},
+                                    {"local:period=6:fragments=2:delay=2:outer-momentum=0.3", "int4"},
+                                    {"selsync:window=30:payload=gradient"},
                                     {"local:warmup=15:period=4:outer-lr=0.7:outer-momentum=0.5"},
                                     {"selsync:delta=0.05:window=5:payload=gradient"},
                                     {"sync-switch:switch-at=1"},

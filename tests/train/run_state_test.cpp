@@ -24,25 +24,20 @@ TEST_CASE("the arrays of a run are read back, and missing ones are named") {
     return model;
   };
   Model model = make_model(1);
-  std::vector<sync::Phase> phases = sync::make_phases("easgd", 0, 2, 10, 1);
-  phases[0].start(std::vector<float>{3, 3});
-  Checkpoint state = state_of_run(model, phases[0], 7);
+  Checkpoint state = state_of_run(model, 7);
   CHECK(state.step == 7);
+  const SyncState::Array center{"center", {3, 3}};
+  add_method_array(state, center);
   CHECK(state.arrays.size() == 3);
-  // All ranks have the same center, so the state of a rank does not contain it.
-  CHECK(state_of_run(model, phases[0], 7, true).arrays.size() == 2);
 
   Model other = make_model(2);
-  std::vector<sync::Phase> others = sync::make_phases("easgd", 0, 2, 10, 1);
-  others[0].start(other.parameters);
-  take_arrays(state, "c", other, others[0]);
+  take_arrays(state, "c", other);
   CHECK(other.parameters == model.parameters);
-  CHECK(others[0].state()[0].values[1] == 3);
-  std::vector<sync::Phase> shadow = sync::make_phases("shadow:merge=bmuf", 0, 2, 10, 1);
-  shadow[0].start(other.parameters);
-  CHECK_NOTHROW(take_arrays(state, "c", other, shadow[0]));
+  REQUIRE(method_arrays(state).size() == 1);
+  CHECK(method_arrays(state)[0].name == center.name);
+  CHECK(method_arrays(state)[0].values == center.values);
   state.arrays.erase(state.arrays.begin() + 1);
-  CHECK_THROWS_WITH(take_arrays(state, "c", other, others[0]), ContainsSubstring("'c' has no array"));
+  CHECK_THROWS_WITH(take_arrays(state, "c", other), ContainsSubstring("'c' has no array"));
 }
 
 TEST_CASE("ranks receive their part of a checkpoint that only rank 0 has") {
@@ -57,7 +52,6 @@ TEST_CASE("ranks receive their part of a checkpoint that only rank 0 has") {
       model.network = placement->make_network();
       model.parameters.resize(placement->own_size());
       model.optimizer = model::make_optimizer({}, model.parameters.size());
-      std::vector<sync::Phase> phases = sync::make_phases("bsp", world.rank(), 2, 1, 1);
 
       std::vector<float> whole(placement->whole_size());
       std::iota(whole.begin(), whole.end(), 1.0F);
@@ -68,13 +62,12 @@ TEST_CASE("ranks receive their part of a checkpoint that only rank 0 has") {
         found.arrays.emplace_back("parameters", whole);
         for (const auto& array : model.optimizer->state()) found.arrays.emplace_back(array.name, whole);
       }
-      receive_arrays(world, {.path = "c", .checkpoint = found}, model, phases[0], placement.get());
+      receive_arrays(world, {.path = "c", .checkpoint = found}, model, placement.get());
       CHECK(model.parameters == expected);
       CHECK(std::ranges::equal(model.optimizer->state()[0].values, expected));
       if (world.rank() == 0) found.arrays[1].second = std::span(whole).first(7);
-      CHECK_THROWS_WITH(
-          receive_arrays(world, {.path = "c", .checkpoint = found}, model, phases[0], placement.get()),
-          ContainsSubstring("'c' has no array 'velocity' of 1201000 values"));
+      CHECK_THROWS_WITH(receive_arrays(world, {.path = "c", .checkpoint = found}, model, placement.get()),
+                        ContainsSubstring("'c' has no array 'velocity' of 1201000 values"));
     }
   });
 }

@@ -18,7 +18,7 @@
 #include "support/folder.hpp"
 #include "support/local.hpp"
 #include "sync/policy.hpp"
-#include "train/replay.hpp"
+#include "train/setup.hpp"
 #include "train/trainer.hpp"
 
 using namespace tutti;
@@ -91,7 +91,9 @@ TEST_CASE("a run that depended on time can be replayed with the same bits") {
     options.replay = folder.path("first/journal.jsonl");
     for (const char* again : {"second", "third"}) {
       options.output_dir = folder.path(again);
-      CHECK(run(4, options).replica_hash == hash);
+      const Summary replayed = run(4, options);
+      CHECK(replayed.replica_hash == hash);
+      CHECK_FALSE(replayed.stopped);
     }
   }
 }
@@ -146,7 +148,7 @@ std::string taking_turns(const TrainOptions& options, std::uint64_t rounds, std:
         .number = number, .members = {0, 0}, .reports = std::vector<partial_collectives::RankReport>(2)};
     round.members[member] = 1;
     round.reports[member].contribution = {.version = number - 1, .batch = step + (number - 1) / 2};
-    journal += journal_line(round) + "\n";
+    journal += synchronizer::journal_line(round) + "\n";
   }
   return journal;
 }
@@ -187,7 +189,7 @@ TEST_CASE("a rank that has all samples of a short batch contributes its whole gr
     partial_collectives::Round round{
         .number = number, .members = {0, 1}, .reports = std::vector<partial_collectives::RankReport>(2)};
     round.reports[1].contribution = {.version = number - 1, .batch = number - 1};
-    journal += journal_line(round) + "\n";
+    journal += synchronizer::journal_line(round) + "\n";
   }
   const Folder folder;
   options.replay = folder.write("journal", journal);
@@ -285,12 +287,12 @@ TEST_CASE("unsupported options are refused before training starts") {
   CHECK_THAT(failure(options_of("async:quorum=3", 10)), ContainsSubstring("from 1 to 2"));
   options = options_of("local:period=4", 100);
   options.lr = 1e30F;
-  CHECK_THAT(failure(options), ContainsSubstring("try a smaller --lr"));
+  CHECK_THAT(failure(options), ContainsSubstring("try a smaller learning rate"));
   for (const std::string method : {"async", "shadow", "gossip", "subnet", "codistill"}) {
     INFO(method);
     options = options_of(method, 100);
     options.lr = 1e30F;
-    CHECK_THAT(failure(options, "try a smaller --lr"), ContainsSubstring("try a smaller --lr"));
+    CHECK_THAT(failure(options, "try a smaller"), ContainsSubstring("try a smaller"));
   }
   options = options_of("registry", 10);
   options.replay = "journal.jsonl";

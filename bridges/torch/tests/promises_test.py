@@ -529,13 +529,12 @@ def test_other_states_are_refused_on_all_ranks():
 def test_compression_checks_its_gradients():
     def body(rank):
         _, compression = compressed()
-        for numbers, gradient in (([0], torch.ones(3)), ([0], torch.ones(1).expand(1024)), ([0], torch.ones(1024).double()),
-                                  ([9], torch.ones(1024)), ([0, 1], torch.ones(1024))):
-            with pytest.raises(ValueError, match="compress"):
-                compression._gradients.add(numbers, [gradient], True)
+        for numbers, gradient in (([0], torch.ones(3)), ([0], torch.ones(1024).int()), ([9], torch.ones(1024)), ([0, 1], torch.ones(1024))):
+            with pytest.raises(ValueError):
+                compression._engine.write_gradients(numbers, [gradient])
         with contextlib.suppress(TypeError), pytest.raises(ValueError, match="every bucket"):  # older versions lack the option
             compressed(find_unused_parameters=True, skip_all_reduce_unused_params=True)
-        with pytest.raises(DistBackendError, match="other parameters or options"):
+        with pytest.raises(DistBackendError, match="rank 1 has .* codec .int4"):
             compressed(["int8", "int4"][rank])
     run_ranks(2, body)
 

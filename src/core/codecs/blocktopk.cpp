@@ -13,6 +13,7 @@
 #include "codecs/arithmetic/select.hpp"
 #include "codecs/codec.hpp"
 #include "codecs/sparse/select.hpp"
+#include "codecs/sparse/two_bits.hpp"
 
 namespace tutti::codecs {
 namespace {
@@ -35,15 +36,37 @@ constexpr std::string_view thresholds_name = "threshold";
 /// as u16, ascending. The rounding error of bf16 stays in the residual. If fewer than k values are nonzero,
 /// the remaining indices are 65535.
 ///
+/// With values=2bit, an entry has about 4 + log2(1 / density) bits; see TwoBitBlock. With `decay` below 1,
+/// the residual is multiplied by it before each use, so that old changes fade. With sum=everywhere, there are
+/// no owners: each rank receives the entries of all others, and nothing is selected twice. These three make
+/// up the codec of SparseLoCo (Sarfi et al., 2025), which has block=4096, density=0.03125 and decay=0.95. Its
+/// quantizer and its code of indices were not available; those here are ours.
+///
 /// A rank receives 2 · (p - 1) / p · 6k bytes at any rank count: 1.5 % of an uncompressed ring allreduce at a
 /// density of 1 %. An allgather of as many entries would receive p / 2 times that. Inside a node uncompressed
 /// gradients are faster, since selecting takes longer than copying.
 class BlockTopK final : public Codec {
  public:
-  BlockTopK(double density, std::size_t block, bool rounds)
-      : density_(density), block_(block), rounds_(rounds) {}
+  enum class Values : std::uint8_t { fp32, bf16, two_bits };
 
-  Aggregation aggregation() const override { return Aggregation::by_owner; }
+  struct Options {
+    double density;
+    std::size_t block;
+    Values values;
+    float decay;
+    bool has_owners;
+  };
+
+  explicit BlockTopK(const Options& options)
+      : density_(options.density),
+        block_(options.block),
+        values_(options.values),
+        decay_(options.decay),
+        has_owners_(options.has_owners) {}
+
+  Aggregation aggregation() const override {
+    return has_owners_ ? Aggregation::by_owner : Aggregation::allgather;
+  }
 
   ErrorClass error_class() const override { return ErrorClass::feedback; }
 
@@ -52,8 +75,7 @@ class BlockTopK final : public Codec {
   std::size_t block() const override { return block_; }
 
   std::size_t max_bytes(std::size_t count) const override {
-    const std::size_t entries = count / block_ * in_block(block_) + in_block(count % block_);
-    return entries * (value_bytes() + sizeof(std::uint16_t));
+    return count / block_ * block_bytes(block_) + block_bytes(count % block_);
   }
 
   std::size_t encode(const TensorSlice& piece, std::span<const float> in, CodecState& state,
@@ -63,6 +85,7 @@ class BlockTopK final : public Codec {
     std::size_t used = 0;
     for (std::size_t at = 0; at < in.size(); at += block_) {
       const std::size_t count = std::min(block_, in.size() - at);
+      for (std::size_t i = at; decay_ != 1 && i < at + count; ++i) residual[i] *= decay_;
       select(in.subspan(at, count), residual.subspan(at, count), thresholds[(piece.offset + at) / block_]);
       used += write(residual.subspan(at, count), out.subspan(used));
     }
@@ -88,7 +111,14 @@ class BlockTopK final : public Codec {
  private:
   std::size_t in_block(std::size_t count) const { return selected_count(density_, count); }
 
-  std::size_t value_bytes() const { return rounds_ ? sizeof(std::uint16_t) : sizeof(float); }
+  bool rounds() const { return values_ == Values::bf16; }
+
+  std::size_t value_bytes() const { return rounds() ? sizeof(std::uint16_t) : sizeof(float); }
+
+  std::size_t block_bytes(std::size_t count) const {
+    if (values_ == Values::two_bits && count > 0) return TwoBitBlock(count, in_block(count)).bytes();
+    return in_block(count) * (value_bytes() + sizeof(std::uint16_t));
+  }
 
   /// Selects the largest values exactly, usually in one pass: slightly below the previous threshold are
   /// nearly all candidates. If there are too few, a second pass follows.
@@ -110,13 +140,18 @@ class BlockTopK final : public Codec {
   }
 
   std::size_t write(std::span<float> residual, std::span<std::byte> out) {
+    if (values_ == Values::two_bits) {
+      const TwoBitBlock format(residual.size(), wanted_);
+      format.write(entries_, residual, out);
+      return format.bytes();
+    }
     std::byte* values = out.data();
     std::byte* indices = values + wanted_ * value_bytes();
     for (std::size_t i = 0; i < wanted_; ++i) {
       const bool there = i < entries_.size();
       const float value = there ? entries_.value[i] : 0.0F;
       indices = base::store(indices, there ? static_cast<std::uint16_t>(entries_.index[i]) : unused_index);
-      if (!rounds_) {
+      if (!rounds()) {
         values = base::store(values, value);
         continue;
       }
@@ -129,6 +164,7 @@ class BlockTopK final : public Codec {
 
   void add_block(std::span<const std::byte> in, std::span<float> sum) const {
     const std::size_t count = in_block(sum.size());
+    if (values_ == Values::two_bits) return TwoBitBlock(sum.size(), count).add(in, sum);
     const std::byte* const indices = in.data() + count * value_bytes();
     for (std::size_t i = 0; i < count; ++i) {
       const auto index = base::load<std::uint16_t>(indices + i * sizeof(std::uint16_t));
@@ -138,13 +174,15 @@ class BlockTopK final : public Codec {
             "blocktopk: received index {} for a block of {} elements; do all ranks use the same codec?",
             index, sum.size());
       const std::byte* const value = in.data() + i * value_bytes();
-      sum[index] += rounds_ ? from_bfloat16(base::load<std::uint16_t>(value)) : base::load<float>(value);
+      sum[index] += rounds() ? from_bfloat16(base::load<std::uint16_t>(value)) : base::load<float>(value);
     }
   }
 
   double density_;
   std::size_t block_;
-  bool rounds_;
+  Values values_;
+  float decay_;
+  bool has_owners_;
   SparseValues entries_;
   std::size_t wanted_ = 0;  ///< entries of the current block
 };
@@ -152,9 +190,12 @@ class BlockTopK final : public Codec {
 }  // namespace
 
 std::unique_ptr<Codec> make_blocktopk(OptionParser& options) {
-  const double density = options.real("density", 0.01, 1e-7, 1);
-  const std::size_t block = options.number("block", 8192, 32, unused_index);
-  return std::make_unique<BlockTopK>(density, block, options.choice("values", {"fp32", "bf16"}) == "bf16");
+  return std::make_unique<BlockTopK>(BlockTopK::Options{
+      .density = options.real("density", 0.01, 1e-7, 1),
+      .block = options.number("block", 8192, 32, unused_index),
+      .values = static_cast<BlockTopK::Values>(options.index("values", {"fp32", "bf16", "2bit"})),
+      .decay = static_cast<float>(options.real("decay", 1, 0, 1)),
+      .has_owners = options.choice("sum", {"owners", "everywhere"}) == "owners"});
 }
 
 }  // namespace tutti::codecs

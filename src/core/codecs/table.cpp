@@ -48,8 +48,11 @@ constexpr std::array table{
         "The largest values. Stich et al., Sparsified SGD with memory, 2018; reuse: Ok-Topk, Li, Hoefler "
         "2022",
         "density=0.01, values=fp32|bf16, reuse=0", make_topk},
-    CodecEntry{"blocktopk", "The largest values of each block. After Ok-Topk, Li, Hoefler, PPoPP 2022",
-               "density=0.01, block=8192, values=fp32|bf16", make_blocktopk},
+    CodecEntry{"blocktopk",
+               "The largest values of each block. After Ok-Topk, Li, Hoefler, PPoPP 2022, and SparseLoCo, "
+               "Sarfi et al. 2025",
+               "density=0.01, block=8192, values=fp32|bf16|2bit, decay=1, sum=owners|everywhere",
+               make_blocktopk},
     CodecEntry{
         "dgc",
         "The largest values, with momentum correction. Lin et al., Deep Gradient Compression, ICLR 2018, "

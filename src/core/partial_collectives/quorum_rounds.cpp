@@ -9,6 +9,13 @@
 namespace tutti::partial_collectives {
 namespace {
 
+constexpr Seconds first_warning{60};
+constexpr std::string_view usual_deadlock =
+    "A rank that waits in a collective of the program takes no part in rounds: with this method, call "
+    "collectives "
+    "only after Synchronizer::next() has returned nothing, or in PyTorch after sync.batches() or inside "
+    "sync.common_model()";
+
 std::shared_ptr<collectives::CommunicatorState> own_communicator(Communicator& world) {
   base::require(
       world.state().runtime().progress->has_thread(),
@@ -22,6 +29,7 @@ std::shared_ptr<collectives::CommunicatorState> own_communicator(Communicator& w
 QuorumRounds::QuorumRounds(Communicator& world, RoundsOptions options, const base::Clock& clock)
     : options_(std::move(options)),
       clock_(clock),
+      world_(world),
       communicator_(own_communicator(world)),
       slot_(std::make_shared<ContributionSlot>(options_.count, clock)),
       buffer_(communicator_.allocate<float>(options_.count)),
@@ -38,7 +46,6 @@ QuorumRounds::~QuorumRounds() {
   changed_.notify_all();
   if (!finished_) slot_->raise_flag(flag_leave);
   thread_.join();
-  options_.sum = {};  // it may own operations of communicator_, which must be destroyed first
 }
 
 bool QuorumRounds::ready() const {
@@ -61,16 +68,21 @@ bool QuorumRounds::enough(Seconds most) const {
 }
 
 Round QuorumRounds::take() {
-  const Seconds timeout = communicator_.state().runtime().options.timeout;
+  const Seconds timeout = world_.state().timeout();
   std::unique_lock lock(mutex_);
   const auto there = [this] { return !ended_.empty() || error_; };
-  if (timeout == Seconds(0)) {
-    changed_.wait(lock, there);
-  } else if (!changed_.wait_for(lock, timeout, there)) {
-    base::fail<TimeoutError>(
-        "the round after {} did not get enough ranks within {} s; if ranks are this slow, increase "
-        "TUTTI_TIMEOUT",
-        settled(), timeout.count());
+  const Seconds begin = clock_.now();
+  for (Seconds warning = first_warning; !there(); warning *= 2) {
+    const bool is_last_wait = timeout != Seconds(0) && timeout <= warning;
+    if (changed_.wait_for(lock, (is_last_wait ? timeout : warning) - (clock_.now() - begin), there)) break;
+    if (is_last_wait)
+      base::fail<TimeoutError>(
+          "round {} did not get enough ranks within {} s; if ranks are this slow, increase "
+          "TUTTI_TIMEOUT. {}",
+          settled() + 1, timeout.count(), usual_deadlock);
+    communicator_.state().runtime().log(base::Level::warning,
+                                        "round {} has waited for enough ranks for {} s. {}", settled() + 1,
+                                        warning.count(), usual_deadlock);
   }
   if (ended_.empty()) std::rethrow_exception(error_);
   Round round = std::move(ended_.front());
@@ -79,6 +91,11 @@ Round QuorumRounds::take() {
   lock.unlock();
   changed_.notify_all();
   return round;
+}
+
+void QuorumRounds::drain() {
+  raise_flag(flag_done);
+  while (!finished_) take();
 }
 
 void QuorumRounds::serve() {
@@ -162,8 +179,8 @@ void QuorumRounds::add_up(Round& round) {
     std::ranges::fill(values, 0.0F);
   if (options_.graph) return add_peers(round);
   if (!kept.empty()) std::ranges::copy(kept, values.begin());
-  if (options_.sum)
-    options_.sum(communicator_, values)();
+  if (options_.reduce)
+    options_.reduce(values);
   else
     communicator_.allreduce(values, Op::sum, {.name = "round"});
   round.sum.assign(values.begin(), values.end());
@@ -187,7 +204,7 @@ void QuorumRounds::publish(Round round) {
     round.sent_bytes = sent - std::exchange(sent_bytes_, sent);
   }
   std::unique_lock lock(mutex_);
-  changed_.wait(lock, [this] { return ended_.size() < options_.max_staleness || leaves_; });
+  changed_.wait(lock, [this] { return ended_.size() < options_.max_queued || leaves_; });
   ended_.push_back(std::move(round));
   lock.unlock();
   changed_.notify_all();

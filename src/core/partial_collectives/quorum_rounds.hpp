@@ -15,7 +15,6 @@
 #include "base/clock.hpp"
 #include "base/non_copyable.hpp"
 #include "partial_collectives/round_members.hpp"
-#include "partial_collectives/start_sum.hpp"
 #include "tutti/communicator.hpp"
 
 namespace tutti::partial_collectives {
@@ -52,11 +51,11 @@ struct RoundsOptions {
   /// too. 0 means never. If a round does not need all ranks, the one after them has no members.
   std::uint64_t enough = 0;
   /// Largest number of results that a rank may leave untaken. All ranks then wait for it.
-  std::size_t max_staleness = 32;
+  std::size_t max_queued = 32;
 
-  /// Starts to add up the contributions, for which other ranks than the members pass zeros. If it is null, an
-  /// allreduce does it. Called by the thread of the rounds.
-  StartSum sum = {};
+  /// Reduces the contributions of all ranks in place; other ranks than the members pass zeros. If it is null,
+  /// an allreduce adds them. Called by the thread of the rounds.
+  std::function<void(std::span<float>)> reduce = {};
 
   /// When a round ends, and its members if a run is replayed.
   struct Plan {
@@ -79,8 +78,8 @@ struct RoundsOptions {
 /// Only one thread may use an object. take() throws the error of any rank on every rank.
 class QuorumRounds : private base::NonCopyable {
  public:
-  /// Collective. `clock` must outlive the object. Throws InvalidArgument if operations cannot advance in the
-  /// background.
+  /// Collective. `world` and `clock` must outlive the object. Throws InvalidArgument if operations cannot
+  /// advance in the background.
   QuorumRounds(Communicator& world, RoundsOptions options, const base::Clock& clock);
   /// If the last round was not taken, tells the other ranks that this one has left.
   ~QuorumRounds();
@@ -113,9 +112,11 @@ class QuorumRounds : private base::NonCopyable {
 
   /// Whether the result of the next round is complete.
   bool ready() const;
-  /// Returns the next round, in order. Waits for it, but not longer than TUTTI_TIMEOUT. Must not be called
-  /// after the last round.
+  /// Returns the next round, in order. Waits for it, but not longer than the time limit of `world`. Must not
+  /// be called after the last round.
   Round take();
+  /// Says that this rank is done, and discards all rounds up to the last one. Collective.
+  void drain();
 
  private:
   void serve();
@@ -128,6 +129,7 @@ class QuorumRounds : private base::NonCopyable {
 
   RoundsOptions options_;
   const base::Clock& clock_;
+  Communicator& world_;
   Communicator communicator_;
   std::shared_ptr<ContributionSlot> slot_;
   Buffer<float> buffer_;

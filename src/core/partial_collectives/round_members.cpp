@@ -265,7 +265,7 @@ void ContributionSlot::begin_now(const ContributionId& contribution) {
 void ContributionSlot::offer(std::span<const float> values, bool whenever) {
   const std::scoped_lock lock(mutex_);
   Offer& place = promised_ != 0 ? later_ : offer_;
-  std::ranges::copy(values, place.values.begin());
+  place.values.assign(values.begin(), values.end());
   place.made_of = at_;
   place.there = true;
   place.whenever = whenever;

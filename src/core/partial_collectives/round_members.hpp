@@ -43,7 +43,6 @@ class ContributionSlot {
  public:
   ContributionSlot(std::size_t count, const base::Clock& clock) : clock_(clock) {
     offer_.values.resize(count);
-    later_.values.resize(count);
   }
 
   /// Says that this rank begins to compute a contribution.

@@ -1,5 +1,6 @@
 #include "reducer/buckets.hpp"
 
+#include <algorithm>
 #include <utility>
 
 #include "simd/simd.hpp"
@@ -36,9 +37,11 @@ CompressedBucket::CompressedBucket(const BucketSettings& settings, std::span<flo
       codec_(codec),
       states_(states),
       step_(step),
-      // On a GPU, a bucket is encoded at once.
-      chunks_(split_into_chunks(contents, codec, settings.communicator.size(),
-                                settings.options.stream ? values.size() + 1 : chunk_elements)) {}
+      // On a GPU, a bucket is encoded at once. On the host, a large one gets larger chunks, at most 48 of
+      // them: starting more than 64 operations would block.
+      chunks_(split_into_chunks(
+          contents, codec, settings.communicator.size(),
+          settings.options.stream ? values.size() + 1 : std::max(chunk_elements, values.size() / 24))) {}
 
 void CompressedBucket::start() {
   for (const EncodedChunk& chunk : chunks_)
@@ -95,6 +98,10 @@ void BucketQueue::begin_step() {
 void BucketQueue::ready(std::size_t bucket) {
   --missing_[bucket];
   while (started_ + 1 < buckets_.size() && missing_[started_] == 0) buckets_[started_++]->start();
+}
+
+void BucketQueue::start_all() {
+  while (started_ < buckets_.size()) buckets_[started_++]->start();
 }
 
 void BucketQueue::finish() {

@@ -113,6 +113,8 @@ class BucketQueue {
   /// Tells that one gradient of a bucket is ready. Starts each bucket that is complete and whose predecessors
   /// have started, except the last one: nothing is left to compute beside it.
   void ready(std::size_t bucket);
+  /// Starts the last bucket too. All gradients must be ready.
+  void start_all();
   /// Waits for all buckets, and measures how long. All gradients must be ready.
   void finish();
   void average_over(Rank active);

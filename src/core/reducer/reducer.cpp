@@ -259,6 +259,33 @@ class Reducer::Impl {
     states_.restore(state, buckets_.slices_owned_by(communicator_.rank()));
   }
 
+  void start_all() {
+    base::require(std::ranges::all_of(gradients_, &Gradient::ready),
+                  "start_all of a Reducer before all gradients are ready");
+    buckets_.start_all();
+  }
+
+  ReducerState save_local() {
+    // Without codec state, it is safe after a step that has failed.
+    if (states_.has_arrays()) require_between_steps("save_local");
+    require_distinct_names("save_local");
+    return states_.save_local(step_);
+  }
+
+  void restore_local(const ReducerState& state) {
+    require_between_steps("restore_local");
+    require_distinct_names("restore_local");
+    states_.require_same_parameters(state);
+    base::require(
+        state.ranks == communicator_.size(),
+        "restore_local: the state is that of one of {} ranks, but there are {}; use save() and restore() "
+        "to change their number",
+        state.ranks, communicator_.size());
+    step_ = state.step;
+    create_buckets();
+    states_.restore(state, buckets_.slices_owned_by(communicator_.rank()), true);
+  }
+
   bool has_gradient(std::size_t parameter) const {
     require_known(parameter);
     return participation_.on_any_rank(parameter);
@@ -519,6 +546,18 @@ ReducerState Reducer::save() {
 
 void Reducer::restore(const ReducerState& state) {
   impl_->in_owner("Reducer::restore").restore(state);
+}
+
+void Reducer::start_all() {
+  impl_->in_owner("Reducer::start_all").start_all();
+}
+
+ReducerState Reducer::save_local() {
+  return impl_->in_owner("Reducer::save_local").save_local();
+}
+
+void Reducer::restore_local(const ReducerState& state) {
+  impl_->in_owner("Reducer::restore_local").restore_local(state);
 }
 
 bool Reducer::has_gradient(std::size_t parameter) const {

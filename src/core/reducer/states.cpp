@@ -253,9 +253,7 @@ ReducerState CodecStates::save(std::uint64_t step) {
       all.insert(all.end(), std::make_move_iterator(arrays.begin()), std::make_move_iterator(arrays.end()));
   }
   for (const Slot& slot : slots_) {
-    if (slot.codec == nullptr || !slot.codec->has_feedback() ||
-        slot.codec->aggregation() != codecs::Aggregation::by_owner)
-      continue;
+    if (!has_owner_residual(slot)) continue;
     // Owners have different slices and zeros elsewhere, so their sum is the whole residual.
     const auto residual = slot.state->owner.array(codecs::residual_name);
     std::vector<float> whole(residual.begin(), residual.end());
@@ -266,6 +264,30 @@ ReducerState CodecStates::save(std::uint64_t step) {
   ReducerState state{.step = step, .ranks = communicator_.size(), .arrays = std::move(all)};
   state.checksum = checksum_of(state);
   communicator_.broadcast(std::span(&state.checksum, 1), 0, {.name = "state: checksum"});
+  return state;
+}
+
+bool CodecStates::has_owner_residual(const Slot& slot) {
+  return slot.codec != nullptr && slot.codec->has_feedback() &&
+         slot.codec->aggregation() == codecs::Aggregation::by_owner;
+}
+
+bool CodecStates::has_arrays() const {
+  for (std::size_t i = 0; i < slots_.size(); ++i) {
+    if (has_residual(i)) return true;
+  }
+  return false;
+}
+
+ReducerState CodecStates::save_local(std::uint64_t step) {
+  if (has_arrays()) fetch();
+  ReducerState state{.step = step, .ranks = communicator_.size(), .arrays = own_arrays()};
+  for (const Slot& slot : slots_) {
+    if (!has_owner_residual(slot)) continue;
+    const auto residual = slot.state->owner.array(codecs::residual_name);
+    state.arrays.push_back({join(slot.text, "owner", communicator_.rank(), codecs::residual_name, slot.name),
+                            {residual.begin(), residual.end()}});
+  }
   return state;
 }
 
@@ -341,7 +363,7 @@ void CodecStates::require_same_parameters(const ReducerState& state) const {
 }
 
 void CodecStates::restore(const ReducerState& state,
-                          std::span<const compressed_allreduce::ParameterSlice> mine) {
+                          std::span<const compressed_allreduce::ParameterSlice> mine, bool is_local) {
   for (std::size_t i = 0; i < slots_.size(); ++i) {
     slots_[i].pending.clear();
     if (!slots_[i].state) continue;
@@ -364,7 +386,9 @@ void CodecStates::restore(const ReducerState& state,
       if (residual && label.rank % ranks == communicator_.rank())
         add_pending(slot, array.values, label.place == "owner" ? owned : rescale);
     } else if (label.place == "local") {
-      restore_local(slot, label.array, label.rank, array.values, state.ranks);
+      // Arrays that all ranks have in common are taken from rank 0, whose copy a local state lacks.
+      const bool is_common = is_local && slot.codec->same_on_all_ranks(label.array);
+      restore_array(slot, label.array, is_common ? 0 : label.rank, array.values, state.ranks);
     } else {
       const auto kept = slot.state->owner.array(label.array);
       for (const compressed_allreduce::ParameterSlice& run : mine) {
@@ -377,7 +401,7 @@ void CodecStates::restore(const ReducerState& state,
   put();
 }
 
-void CodecStates::restore_local(Slot& slot, std::string_view array, Rank from, std::span<const float> values,
+void CodecStates::restore_array(Slot& slot, std::string_view array, Rank from, std::span<const float> values,
                                 Rank saved) {
   const Rank ranks = communicator_.size();
   const Rank rank = communicator_.rank();

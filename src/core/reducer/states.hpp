@@ -56,6 +56,12 @@ class CodecStates {
   /// Collective. Gathers the codec state of all ranks on rank 0, for a checkpoint at `step`. On other ranks,
   /// the result has the same metadata but no arrays.
   ReducerState save(std::uint64_t step);
+  /// Returns the state of this rank only.
+  ReducerState save_local(std::uint64_t step);
+  /// Whether any parameter may have arrays, such as a residual.
+  bool has_arrays() const;
+  /// Throws InvalidArgument if the arrays of `state` do not fit these parameters.
+  void require_same_parameters(const ReducerState& state) const;
   /// Collective. Throws InvalidArgument on every rank unless all pass the same state, which is complete and
   /// belongs to these parameters. Ranks other than 0 may pass it without arrays, as save() returns it. They
   /// then get the whole state as the result; on all other ranks the result is empty.
@@ -63,8 +69,10 @@ class CodecStates {
   /// Replaces the state by a saved one that agree_on() has accepted.
   ///
   /// If the rank count has changed, residuals are distributed so that none is lost: rank r receives those of
-  /// the saved ranks r, r + size() and so on.
-  void restore(const ReducerState& state, std::span<const compressed_allreduce::ParameterSlice> mine);
+  /// the saved ranks r, r + size() and so on. With `is_local`, the state is a result of save_local() on this
+  /// rank.
+  void restore(const ReducerState& state, std::span<const compressed_allreduce::ParameterSlice> mine,
+               bool is_local = false);
 
  private:
   /// The state of one parameter.
@@ -87,14 +95,13 @@ class CodecStates {
   void move_to_pending(Slot& slot);
   /// Adds values, times a factor, to `pending`.
   void add_pending(Slot& slot, std::span<const float> values, float factor);
+  static bool has_owner_residual(const Slot& slot);
   std::vector<ReducerState::Array> own_arrays() const;
   std::size_t find(std::string_view parameter) const;
   /// Returns the value of ReducerState::checksum, which is never 0.
   std::uint64_t checksum_of(const ReducerState& state) const;
-  /// Throws InvalidArgument if the arrays of `state` do not fit these parameters.
-  void require_same_parameters(const ReducerState& state) const;
   /// Restores one array or number that rank `from` of `saved` ranks had.
-  void restore_local(Slot& slot, std::string_view array, Rank from, std::span<const float> values,
+  void restore_array(Slot& slot, std::string_view array, Rank from, std::span<const float> values,
                      Rank saved);
 
   Communicator& communicator_;

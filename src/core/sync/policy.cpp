@@ -9,68 +9,79 @@
 namespace tutti::sync {
 namespace {
 
-/// Returns the center of a policy. Null if it has none.
-Center* center_of(Policy& policy) {
-  if (auto* const lockstep = std::get_if<LockstepPolicy>(&policy)) return &lockstep->center;
-  if (auto* const background = std::get_if<BackgroundPolicy>(&policy)) return &background->center;
-  return nullptr;
-}
-
-Footprint space_of(const LockstepPolicy& policy, Rank ranks) {
+Footprint space_of(const LockstepPolicy& policy, Rank ranks, bool has_codec) {
   if (policy.payload == Payload::gradient && !policy.exchanges) return {};
-  return {.models = 2 + static_cast<double>(policy.center.arrays()), .replicas = static_cast<double>(ranks)};
+  const bool keeps_center = policy.sends_changes(has_codec);
+  const auto centers =
+      static_cast<double>(std::max<std::size_t>(policy.center.arrays(), keeps_center ? 1 : 0));
+  return {.models = 2 + centers, .centers = centers, .replicas = static_cast<double>(ranks)};
 }
 
-Footprint space_of(const QuorumPolicy& policy, Rank ranks) {
-  return {.models = 4, .replicas = policy.payload == Payload::parameters ? static_cast<double>(ranks) : 0};
+/// Besides the buffers of a round, a slow rank queues at least four results.
+Footprint space_of(const QuorumPolicy& policy, Rank ranks, bool /*has_codec*/) {
+  return {.models = 9, .replicas = policy.payload == Payload::parameters ? static_cast<double>(ranks) : 0};
 }
 
-Footprint space_of(const BackgroundPolicy& policy, Rank ranks) {
-  return {.models = 7 + static_cast<double>(policy.center.arrays()), .replicas = static_cast<double>(ranks)};
+Footprint space_of(const BackgroundPolicy& policy, Rank ranks, bool /*has_codec*/) {
+  const auto centers = static_cast<double>(policy.center.arrays());
+  return {.models = 11 + centers, .centers = centers * ranks, .replicas = static_cast<double>(ranks)};
 }
 
-Footprint space_of(const RegistryPolicy& policy, Rank ranks) {
+Footprint space_of(const RegistryPolicy& policy, Rank ranks, bool /*has_codec*/) {
   return {.models = 2, .replicas = policy.of_ranks ? static_cast<double>(ranks) : 0};
 }
 
 /// The whole model is in memory while it is tested.
-Footprint space_of(const SubnetworkPolicy& policy, Rank ranks) {
+Footprint space_of(const SubnetworkPolicy& policy, Rank ranks, bool /*has_codec*/) {
   return {.models = 2, .replicas = policy.owners < ranks ? static_cast<double>(policy.owners) : 0};
 }
 
 /// Each rank has the models of all groups twice, and a checkpoint contains them besides the replicas.
-Footprint space_of(const DistillationPolicy& policy, Rank /*ranks*/) {
+Footprint space_of(const DistillationPolicy& policy, Rank /*ranks*/, bool /*has_codec*/) {
   if (policy.groups == 1) return {};
   return {.models = 2 + 2.0 * policy.groups, .replicas = 3.0 * policy.groups};
 }
 
 }  // namespace
 
-void Center::start(std::span<const float> parameters) {
+void Center::start(std::span<const float> parameters, bool is_kept) {
   center_.clear();
   velocity_.clear();
-  if (arrays() > 0) center_.assign(parameters.begin(), parameters.end());
+  if (arrays() > 0 || is_kept) center_.assign(parameters.begin(), parameters.end());
   if (arrays() > 1) velocity_.assign(parameters.size(), 0);
 }
 
-void Center::merge(std::span<float> replica, std::span<const float> mean) {
-  if (center_.empty()) {
-    move_towards(replica, mean, options_.pull);
-    return;
+void Center::merge(std::span<float> replica, std::span<const float> mean, std::size_t first) {
+  if (center_.empty()) return move_towards(replica, mean, options_.pull);
+  if (velocity_.empty()) {
+    move_towards(std::span(center_).subspan(first, mean.size()), mean, options_.rate);
+  } else {
+    for (std::size_t i = 0; i < mean.size(); ++i) accelerate(first + i, mean[i] - center_[first + i]);
   }
-  if (velocity_.empty()) move_towards(center_, mean, options_.rate);
-  for (std::size_t i = 0; i < velocity_.size(); ++i) {
-    const float moved = mean[i] - center_[i];
-    velocity_[i] = options_.momentum * velocity_[i] + moved;
-    center_[i] +=
-        options_.rate * (options_.nesterov ? options_.momentum * velocity_[i] + moved : velocity_[i]);
+  pull(first, replica);
+}
+
+void Center::move_by(std::size_t first, std::span<const float> change) {
+  if (velocity_.empty()) {
+    for (std::size_t i = 0; i < change.size(); ++i) center_[first + i] += options_.rate * change[i];
+  } else {
+    for (std::size_t i = 0; i < change.size(); ++i) accelerate(first + i, change[i]);
   }
-  move_towards(replica, center_, options_.pull);
+}
+
+void Center::accelerate(std::size_t element, float change) {
+  float& velocity = velocity_[element];
+  velocity = options_.momentum * velocity + change;
+  center_[element] += options_.rate * (options_.nesterov ? options_.momentum * velocity + change : velocity);
+}
+
+void Center::pull(std::size_t first, std::span<float> replica) const {
+  move_towards(replica, values().subspan(first, replica.size()), options_.pull);
 }
 
 std::vector<StateArray> Center::state() {
   std::vector<StateArray> arrays;
-  if (!center_.empty()) arrays.push_back({"center", center_});
+  if (!center_.empty()) arrays.push_back({std::string(center_name), center_});
   if (!velocity_.empty()) arrays.push_back({"velocity of the center", velocity_});
   return arrays;
 }
@@ -88,22 +99,49 @@ bool Phase::depends_on_time() const {
   return has<QuorumPolicy>(*this) || has<BackgroundPolicy>(*this) || has<RegistryPolicy>(*this);
 }
 
-Footprint Phase::footprint(Rank ranks) const {
-  return std::visit([ranks](const auto& one) { return space_of(one, ranks); }, policy);
+Footprint Phase::footprint(Rank ranks, bool has_codec) const {
+  return std::visit([=](const auto& one) { return space_of(one, ranks, has_codec); }, policy);
 }
 
-void Phase::start(std::span<const float> parameters) {
-  if (Center* const center = center_of(policy)) center->start(parameters);
+bool is_bsp(std::span<const Phase> phases) {
+  return std::ranges::all_of(phases, [](const Phase& phase) {
+    const auto* const lockstep = std::get_if<LockstepPolicy>(&phase.policy);
+    return lockstep != nullptr && lockstep->payload == Payload::gradient && !lockstep->exchanges &&
+           phase.momentum == MomentumPolicy::keep;
+  });
 }
 
-std::vector<StateArray> Phase::state() {
-  std::vector<StateArray> arrays;
-  if (Center* const center = center_of(policy)) arrays = center->state();
-  // In the background, each rank merges at its own pace.
-  for (StateArray& array : arrays) array.differs = has<BackgroundPolicy>(*this);
-  if (const auto* const lockstep = std::get_if<LockstepPolicy>(&policy))
-    arrays.insert(arrays.end(), lockstep->vote_state.begin(), lockstep->vote_state.end());
-  return arrays;
+std::string_view why_no_codec(std::span<const Phase> phases) {
+  const auto is_compressed = [](const Phase& phase) {
+    const auto* const lockstep = std::get_if<LockstepPolicy>(&phase.policy);
+    return phase.adds_gradients() || (lockstep != nullptr && lockstep->sends_changes(true));
+  };
+  if (std::ranges::all_of(phases, is_compressed)) return {};
+  return "it sends whole replicas, and codecs compress only gradients and changes, whose errors later steps "
+         "make up "
+         "for; try local";
+}
+
+std::string_view why_no_measured_codec(std::span<const Phase> phases) {
+  const auto is_measurable = [](const Phase& phase) {
+    return phase.adds_gradients() && !has<QuorumPolicy>(phase);
+  };
+  if (std::ranges::all_of(phases, is_measurable)) return {};
+  return "auto measures steps in which all ranks add up gradients together; name a codec, such as int8";
+}
+
+std::string_view why_no_replay(std::span<const Phase> phases) {
+  if (std::ranges::none_of(phases, &Phase::depends_on_time)) return "its results do not depend on time";
+  if (std::ranges::any_of(phases, has<RegistryPolicy>)) return "runs with a registry cannot be replayed";
+  return {};
+}
+
+std::string_view why_only_built_in(std::span<const Phase> phases) {
+  if (std::ranges::any_of(phases, has<SubnetworkPolicy>))
+    return "it rebuilds network and optimizer, so only tutti train offers it";
+  if (std::ranges::any_of(phases, has<DistillationPolicy>))
+    return "it runs the models of other groups and changes the loss, so only tutti train offers it";
+  return {};
 }
 
 Phase& phase_at(std::span<Phase> phases, std::uint64_t step) {
@@ -112,21 +150,21 @@ Phase& phase_at(std::span<Phase> phases, std::uint64_t step) {
 }
 
 std::vector<Phase> make_phases(std::string_view text, Rank rank, Rank ranks, std::uint64_t steps,
-                               std::uint64_t seed) {
-  base::refuse_old_names("--sync", "--sync", text);
+                               std::uint64_t seed, std::string_view label) {
+  base::refuse_old_names("--sync", label, text);
   const std::string_view name = text.substr(0, text.find(':'));
   std::vector<std::string_view> names;
   for (const Method& method : methods()) {
     names.push_back(method.name);
     if (method.name != name) continue;
-    base::OptionParser options(fmt::format("--sync {}", name),
+    base::OptionParser options(fmt::format("{} {}", label, name),
                                text.substr(std::min(name.size() + 1, text.size())));
     Setup setup{options, rank, ranks, steps, seed};
     auto phases = method.make(setup);
     options.finish();
     return phases;
   }
-  base::fail<InvalidArgument>("--sync '{}': unknown method; known are {}{}", name, fmt::join(names, ", "),
+  base::fail<InvalidArgument>("{} '{}': unknown method; known are {}{}", label, name, fmt::join(names, ", "),
                               base::suggestion(name, names));
 }
 
@@ -145,6 +183,12 @@ std::function<bool(const StepInfo&)> every(std::uint64_t period, std::uint64_t f
 
 QuorumRule always(const RoundLimit& limit) {
   return [limit](const StepInfo&, std::span<const RankProgress>) { return limit; };
+}
+
+std::uint64_t required_steps(const Setup& setup, std::string_view method) {
+  base::require(setup.steps > 0,
+                "{} follows a schedule, so it needs the number of steps of the run; set `steps`", method);
+  return setup.steps;
 }
 
 MomentumPolicy momentum_from(base::OptionParser& options) {

@@ -56,8 +56,9 @@ using Graph = std::function<Peers(std::uint64_t round)>;
 struct StateArray {
   std::string name;
   std::span<float> values;
-  bool differs = false;  ///< whether ranks have different values
 };
+
+inline constexpr std::string_view center_name = "center";
 
 /// Merges a replica with the mean of all replicas. Both move towards a center, which follows the mean:
 /// - velocity = momentum · velocity + (mean - center)
@@ -79,9 +80,21 @@ class Center {
 
   explicit Center(const Options& options) : options_(options) {}
 
-  /// Sets the center to the parameters with which all ranks begin.
-  void start(std::span<const float> parameters);
-  void merge(std::span<float> replica, std::span<const float> mean);
+  /// Sets the center to the parameters with which all ranks begin. If it is always the mean, it is stored
+  /// only with `is_kept`.
+  void start(std::span<const float> parameters, bool is_kept = false);
+  /// Merges a part of the model, which begins at element `first`.
+  void merge(std::span<float> replica, std::span<const float> mean, std::size_t first = 0);
+
+  // The two halves of merge(), for a center that is stored. `change` is mean - center.
+  void move_by(std::size_t first, std::span<const float> change);
+  void pull(std::size_t first, std::span<float> replica) const;
+
+  /// Empty unless the center is stored.
+  std::span<const float> values() const { return center_; }
+
+  /// Whether a merge makes the replica equal to the center.
+  bool replaces_replica() const { return options_.pull == 1; }
 
   /// Number of arrays with the size of the model. With a rate of 1 and no momentum, the center is the mean.
   std::size_t arrays() const { return options_.momentum > 0 ? 2 : options_.rate == 1 ? 0 : 1; }
@@ -89,6 +102,9 @@ class Center {
   std::vector<StateArray> state();
 
  private:
+  /// Moves one element of the center, which has a velocity.
+  void accelerate(std::size_t element, float change);
+
   Options options_;
   std::vector<float> center_;
   std::vector<float> velocity_;
@@ -107,6 +123,16 @@ struct LockstepPolicy {
   Center center = {};
   Graph graph = {};                         ///< if it is null, replicas are averaged over all ranks
   std::vector<StateArray> vote_state = {};  ///< arrays that `exchanges` and `vote` use
+  std::size_t fragments = 1;                ///< parts of the model, of which each exchange sends one
+  /// Returns the fragment that the first exchange from this step on sends. If it is null, there is only one.
+  std::function<std::size_t(std::uint64_t step)> fragment = {};
+  std::uint64_t delay =
+      0;  ///< steps from the start of an exchange to its merge; at most those to the next one
+
+  /// Whether ranks send their changes since the center, instead of their parameters.
+  bool sends_changes(bool has_codec) const {
+    return payload == Payload::parameters && !graph && (has_codec || fragments > 1 || delay > 0);
+  }
 };
 
 /// When a round ends: when `quorum` ranks have contributed, or after `deadline` if at least one has.
@@ -177,13 +203,14 @@ struct DistillationPolicy {
   bool decay_falls = false;  ///< whether weight decay ends before the run does
 };
 
-/// The way to take steps, with one alternative for each stepper of the trainer.
+/// The way to take steps, with one alternative for each kind of stepper.
 using Policy = std::variant<LockstepPolicy, QuorumPolicy, BackgroundPolicy, RegistryPolicy, SubnetworkPolicy,
                             DistillationPolicy>;
 
 /// The space that a policy needs beyond that of bsp.
 struct Footprint {
   double models = 0;    ///< number of models without optimizer state in the memory of a rank
+  double centers = 0;   ///< number of models without optimizer state in a checkpoint
   double replicas = 0;  ///< number of models with optimizer state in a checkpoint
 };
 
@@ -198,12 +225,7 @@ struct Phase {
   bool adds_gradients() const;
   /// Whether results depend on the speed of ranks and network.
   bool depends_on_time() const;
-  Footprint footprint(Rank ranks) const;
-
-  /// Begins the phase with parameters that are the same on all ranks.
-  void start(std::span<const float> parameters);
-  /// Returns the state of the policy, for a checkpoint.
-  std::vector<StateArray> state();
+  Footprint footprint(Rank ranks, bool has_codec) const;
 };
 
 /// Whether a phase has this policy.
@@ -214,6 +236,16 @@ bool has(const Phase& phase) {
 
 /// Returns the phase that contains the step after `step` steps.
 Phase& phase_at(std::span<Phase> phases, std::uint64_t step);
+
+/// Whether the phases are those of plain bsp.
+bool is_bsp(std::span<const Phase> phases);
+
+/// These functions say why a method cannot be combined with something. They return nothing if it can. Errors
+/// of the Synchronizer and the table of conflicts of `tutti train` use them.
+std::string_view why_no_codec(std::span<const Phase> phases);
+std::string_view why_no_measured_codec(std::span<const Phase> phases);  ///< the codec "auto"
+std::string_view why_no_replay(std::span<const Phase> phases);
+std::string_view why_only_built_in(std::span<const Phase> phases);  ///< the model of another program
 
 /// The input of a method.
 struct Setup {
@@ -239,9 +271,9 @@ struct Method {
 /// Returns all methods.
 std::span<const Method> methods();
 /// Creates the phases of a method from a text such as "local:period=8". Throws InvalidArgument that lists the
-/// known names or options.
+/// known names or options, and calls the text `label`. `steps` may be 0 if it is unknown.
 std::vector<Phase> make_phases(std::string_view text, Rank rank, Rank ranks, std::uint64_t steps,
-                               std::uint64_t seed);
+                               std::uint64_t seed, std::string_view label = "method");
 
 // ---- Common parts of methods
 
@@ -252,6 +284,9 @@ void move_towards(std::span<float> to, std::span<const float> from, float part);
 std::function<bool(const StepInfo&)> every(std::uint64_t period, std::uint64_t first_step = 0);
 /// Returns a rule for rounds that always end in the same way.
 QuorumRule always(const RoundLimit& limit);
+
+/// Returns the number of steps of the run. Throws InvalidArgument if it is unknown.
+std::uint64_t required_steps(const Setup& setup, std::string_view method);
 
 /// Reads the option "momentum=keep|average|reset".
 MomentumPolicy momentum_from(base::OptionParser& options);

@@ -85,16 +85,6 @@ std::unique_ptr<Optimizer> make_optimizer(const OptimizerOptions& options, std::
   base::fail<InvalidArgument>("unknown optimizer '{}'; known are sgd, adam", options.name);
 }
 
-bool all_finite(std::span<const float> values) {
-  // All exponent bits are 1 in infinity and NaN. The loop has no exit, so the compiler uses vector
-  // instructions.
-  constexpr std::uint32_t exponent = 0x7F800000;
-  std::uint32_t found = 0;
-  for (const float value : values)
-    found |= static_cast<std::uint32_t>((std::bit_cast<std::uint32_t>(value) & exponent) == exponent);
-  return found == 0;
-}
-
 RateKind rate_kind_from(std::string_view name) {
   return value_named<RateKind>("learning rate schedule", name,
                                std::array<std::string_view, 3>{"constant", "step", "cosine"});

@@ -73,9 +73,6 @@ class Optimizer : private base::NonCopyable {
 /// Throws InvalidArgument for an unknown name or a value out of range.
 std::unique_ptr<Optimizer> make_optimizer(const OptimizerOptions& options, std::size_t parameter_count);
 
-/// Returns whether no value is infinite or NaN.
-bool all_finite(std::span<const float> values);
-
 /// Shape of the learning rate schedule after the warm-up.
 enum class RateKind : unsigned char { constant, step, cosine };
 

@@ -26,30 +26,6 @@ std::uint64_t hash_of_pieces(std::size_t count, const std::function<void(const b
 
 }  // namespace
 
-Rank lowest_rank_with(Communicator& world, bool condition) {
-  Rank lowest = condition ? world.rank() : world.size();
-  world.allreduce(std::span(&lowest, 1), Op::min, {.name = "agreement"});
-  return lowest;
-}
-
-std::string broadcast_text(Communicator& world, std::string text, Rank root) {
-  std::uint64_t length = text.size();
-  world.broadcast(std::span(&length, 1), root, {.name = "text length"});
-  text.resize(length);
-  world.broadcast(text.data(), length, DType::u8, root, {.name = "text"});
-  return text;
-}
-
-void agree_on_error(Communicator& world, const std::string& complaint) {
-  const Rank first = lowest_rank_with(world, !complaint.empty());
-  if (first == world.size()) return;
-  const std::string where =
-      world.size() == 1 ? "" : fmt::format("rank {} of {} ({}): ", first, world.size(), base::host_name());
-  const std::string text = broadcast_text(world, where + complaint, first);
-  world.barrier();  // a rank that exits now could end the others before they have the message
-  throw base::AgreedError(text);
-}
-
 void require_same_options(Communicator& world, const TrainOptions& options) {
   std::string lines;
   for (const auto& [flag, value] : values_of(options, Agreement::ranks))

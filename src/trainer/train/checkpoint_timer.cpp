@@ -1,9 +1,8 @@
 #include "train/checkpoint_timer.hpp"
 
 #include <algorithm>
+#include <utility>
 #include <variant>
-
-#include "train/replay.hpp"
 
 namespace tutti::train {
 namespace {
@@ -19,8 +18,9 @@ constexpr double max_extrapolation = 8;
 }  // namespace
 
 CheckpointTimer::CheckpointTimer(const StepContext& context, std::span<const sync::Phase> phases,
-                                 std::size_t step)
+                                 std::size_t step, std::shared_ptr<const synchronizer::Replay> replay)
     : context_(context),
+      replay_(std::move(replay)),
       interval_(context.options.output_dir.empty() ? 0 : context.options.checkpoint_seconds),
       first_step_(step) {
   for (const sync::Phase& phase : phases) {
@@ -54,11 +54,12 @@ void CheckpointTimer::restart(std::size_t step) {
 }
 
 void CheckpointTimer::plan(std::size_t step, std::size_t distance) {
-  if (context_.replay)
-    next_step_ = context_.replay->timer_step_after(step).value_or(never);
+  if (replay_)
+    next_step_ = replay_->timer_step_after(step).value_or(never);
   else if (interval_ > 0)
     next_step_ = (step + distance + multiple_ - 1) / multiple_ * multiple_;
-  if (is_journaled_ && next_step_ != never) context_.run_log.journal(timer_journal_line(next_step_));
+  if (is_journaled_ && next_step_ != never)
+    context_.run_log.journal(synchronizer::timer_journal_line(next_step_));
 }
 
 }  // namespace tutti::train

@@ -2,10 +2,12 @@
 
 #include <cstddef>
 #include <limits>
+#include <memory>
 #include <span>
 
 #include "base/clock.hpp"
 #include "sync/policy.hpp"
+#include "synchronizer/replay.hpp"
 #include "train/stepper.hpp"
 
 namespace tutti::train {
@@ -23,8 +25,9 @@ class CheckpointTimer {
  public:
   static constexpr std::size_t never = std::numeric_limits<std::size_t>::max();
 
-  /// Starts the timer after `step` steps. `context` must outlive it.
-  CheckpointTimer(const StepContext& context, std::span<const sync::Phase> phases, std::size_t step);
+  /// Starts the timer after `step` steps. `context` must outlive it. `replay` is null unless the run is one.
+  CheckpointTimer(const StepContext& context, std::span<const sync::Phase> phases, std::size_t step,
+                  std::shared_ptr<const synchronizer::Replay> replay = {});
 
   /// The next step after which ranks compare their clocks.
   std::size_t next_step() const { return next_step_; }
@@ -39,6 +42,7 @@ class CheckpointTimer {
   void plan(std::size_t step, std::size_t distance);
 
   const StepContext& context_;
+  std::shared_ptr<const synchronizer::Replay> replay_;
   double interval_;  ///< in seconds; 0 if no checkpoint is ever due
   bool is_journaled_ = false;
   std::size_t multiple_ = 1;  ///< next_step_ is a multiple of this

@@ -3,9 +3,6 @@
 #include <algorithm>
 
 #include "base/error.hpp"
-#include "codecs/codec.hpp"
-#include "reducer/codec_autotuner.hpp"
-#include "train/run_state.hpp"
 
 namespace tutti::train {
 
@@ -29,57 +26,11 @@ ReducerState state_of_part(const ReducerState& all, std::size_t number, Rank ran
 
 }  // namespace
 
-void require_codec(const TrainOptions& options) {
-  try {
-    reducer::autotuning_error_class(options.codec);
-  } catch (const InvalidArgument& error) {
-    base::fail<InvalidArgument>("--codec {} (see --list-codecs): {}", options.codec, error.what());
-  }
+CompressedSum::CompressedSum(const StepContext& context)
+    : count_(context.replica.model().parameters.size()), options_(reducer_options(context.options)) {
+  for (const model::ParameterSpan& span : context.replica.model().network->spans())
+    parameters_.push_back({.name = span.name, .count = span.count, .rows = span.rows()});
 }
-
-void require_coded_gradients(const TrainOptions& options, const std::vector<sync::Phase>& phases) {
-  if (options.codec.empty()) return;
-  base::require(std::ranges::any_of(phases, &sync::Phase::adds_gradients),
-                "--codec {} cannot be used with --sync {}: ranks exchange parameters, but codecs compress "
-                "only gradients",
-                options.codec, options.sync);
-  const bool in_rounds = std::ranges::any_of(phases, sync::has<sync::QuorumPolicy>) ||
-                         std::ranges::any_of(phases, sync::has<sync::BackgroundPolicy>);
-  base::require(!in_rounds || !reducer::autotuning_error_class(options.codec),
-                "--codec {} cannot be used with --sync {}: it measures steps that all ranks take together; "
-                "name a codec, such as int8",
-                options.codec, options.sync);
-}
-
-std::vector<Reducer::Parameter> reducer_parameters(const model::Network<float>& network, std::size_t tail) {
-  std::vector<Reducer::Parameter> parameters;
-  for (const model::ParameterSpan& span : network.spans())
-    parameters.push_back({.name = span.name, .count = span.count, .rows = span.rows()});
-  if (tail > 0) parameters.push_back({.name = "tail", .count = tail, .compress = false});
-  return parameters;
-}
-
-bool keeps_codec_state(const TrainOptions& options) {
-  return !options.codec.empty() && (reducer::autotuning_error_class(options.codec) ||
-                                    codecs::make_codec(options.codec)->has_feedback());
-}
-
-ReducerOptions reducer_options(const StepContext& context) {
-  const TrainOptions& options = context.options;
-  return {.bucket_bytes = options.bucket_size,
-          .first_bucket_bytes = std::min(options.first_bucket_size, options.bucket_size),
-          .op = Op::sum,
-          .order = order_of(context.options),
-          .algorithm = options.algorithm,
-          .shards = options.shards,
-          .codec = options.codec,
-          .seed = options.seed};
-}
-
-CompressedSum::CompressedSum(const StepContext& context, std::size_t tail)
-    : parameters_(reducer_parameters(*context.replica.model().network, tail)),
-      count_(context.replica.model().parameters.size() + tail),
-      options_(reducer_options(context)) {}
 
 Reducer& CompressedSum::reducer_of(Communicator& ranks, std::size_t count) {
   const auto found = std::ranges::find(reducers_, &ranks, [](const auto& each) { return each.first; });
@@ -88,8 +39,7 @@ Reducer& CompressedSum::reducer_of(Communicator& ranks, std::size_t count) {
   // A part of the gradient has no parameter borders, so it is one parameter for the codec.
   const std::vector<Reducer::Parameter> part{{.name = "part of the gradient", .count = count}};
   const ReducerState saved =
-      whole_ ? codec_state_
-             : broadcast_codec_state(ranks, state_of_part(codec_state_, reducers_.size(), ranks.size()));
+      whole_ ? codec_state_ : state_of_part(codec_state_, reducers_.size(), ranks.size());
   auto reducer = std::make_unique<Reducer>(ranks, whole_ ? parameters_ : part, options_);
   if (saved.ranks > 0) reducer->restore(saved);
   return *reducers_.emplace_back(&ranks, std::move(reducer)).second;

@@ -11,39 +11,20 @@
 
 namespace tutti::train {
 
-/// Throws InvalidArgument that names the option if --codec or one of its options is unknown.
-void require_codec(const TrainOptions& options);
-/// Throws InvalidArgument if the codec cannot be used with the synchronization method. Codecs compress only
-/// gradients that are added up: error feedback corrects their errors later, but nothing would correct those
-/// of parameters.
-void require_coded_gradients(const TrainOptions& options, const std::vector<sync::Phase>& phases);
-
-/// Whether --codec may keep arrays from step to step, such as residuals.
-bool keeps_codec_state(const TrainOptions& options);
-
-/// Describes the gradient of a model for a Reducer. If `tail` is not 0, a parameter with so many values is
-/// added, which is never compressed.
-std::vector<Reducer::Parameter> reducer_parameters(const model::Network<float>& network, std::size_t tail);
-/// Returns the options for a Reducer that follow from the options of the run.
-ReducerOptions reducer_options(const StepContext& context);
-
-/// Adds up complete gradients across ranks, compressed by --codec. It is for synchronization methods in which
-/// not all ranks compute their gradients at the same time. In lockstep, a Reducer is used directly, while
-/// backward runs; the results have the same bits.
+/// Adds up the parts of a gradient for --sync subnet, each over its own ranks, compressed by --codec. If all
+/// ranks have the whole gradient, the results have the bits of bsp.
 class CompressedSum {
  public:
-  /// `tail` is the number of values after the gradient that are summed with it but never compressed.
-  CompressedSum(const StepContext& context, std::size_t tail);
+  explicit CompressedSum(const StepContext& context);
 
-  /// Continues with the result of save(). For whole gradients, it must be the same on all ranks. Call it
-  /// before the first sum.
+  /// Continues with the result of save(). Call it before the first sum.
   void restore(ReducerState saved) { codec_state_ = std::move(saved); }
 
   /// Returns whether sums are exact: there is no codec, and no residual of an earlier one.
   bool is_exact() const { return options_.codec.empty() && codec_state_.ranks == 0; }
 
   /// Starts to add up `values` over the ranks of a communicator, which must outlive this object. `values` is
-  /// a whole gradient with its tail, or a part of one. Call the returned function to wait; then `values`
+  /// a whole gradient, or a part of one. Call the returned function to wait; then `values`
   /// contains the sum. Collective.
   std::function<void()> start(Communicator& ranks, std::span<float> values);
 
@@ -56,7 +37,7 @@ class CompressedSum {
   Reducer& reducer_of(Communicator& ranks, std::size_t count);
 
   std::vector<Reducer::Parameter> parameters_;
-  std::size_t count_ = 0;  ///< number of values of a whole gradient with its tail
+  std::size_t count_ = 0;  ///< number of values of a whole gradient
   ReducerOptions options_;
   ReducerState codec_state_;  ///< saved state for the first reducer
   bool whole_ = true;         ///< whether whole gradients are added up

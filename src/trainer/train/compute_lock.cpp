@@ -2,8 +2,8 @@
 
 #include <fcntl.h>
 
-#include <algorithm>
 #include <cerrno>
+#include <span>
 
 #include "base/error.hpp"
 #include "train/agreement.hpp"
@@ -59,22 +59,6 @@ void ComputeLock::acquire() {
 void ComputeLock::release() {
   if (acquired_ && file_) lock_byte(file_, F_OFD_SETLK, F_UNLCK, computing_byte);
   acquired_ = false;
-}
-
-void require_interleavable(const TrainOptions& options, std::span<const sync::Phase> phases) {
-  if (options.interleave.empty()) return;
-  base::require(std::ranges::all_of(phases, sync::has<sync::LockstepPolicy>),
-                "--interleave cannot be used with --sync {}: its ranks do not all wait for gradients at the "
-                "same time; use bsp, local, selsync, easgd or gossip:wait=on",
-                options.sync);
-  base::require(options.layout == "data",
-                "--interleave cannot be used with --layout {}: ranks with parts of a model wait for each "
-                "other while they compute; use --layout data",
-                options.layout);
-  base::require(options.device == "cpu",
-                "--interleave cannot be used with --device {}: it divides the time of processors; use "
-                "--device cpu",
-                options.device);
 }
 
 }  // namespace tutti::train

@@ -1,12 +1,9 @@
 #pragma once
 
-#include <span>
 #include <string>
 
 #include "base/clock.hpp"
 #include "base/non_copyable.hpp"
-#include "sync/policy.hpp"
-#include "train/options.hpp"
 #include "transport/descriptor.hpp"
 #include "tutti/communicator.hpp"
 
@@ -41,9 +38,5 @@ class ComputeLock : private base::NonCopyable {
   bool acquired_ = false;       ///< equal on all ranks
   Seconds waited_{0};
 };
-
-/// Throws InvalidArgument if --interleave cannot be used with the other options. `phases` are those of
-/// --sync.
-void require_interleavable(const TrainOptions& options, std::span<const sync::Phase> phases);
 
 }  // namespace tutti::train

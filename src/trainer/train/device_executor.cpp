@@ -46,28 +46,21 @@ class DeviceExecutor : public ModelExecutor {
 
   std::size_t max_samples() const override { return max_samples_; }
 
-  void forward_backward(const Batch& batch, float scale, bool stop, Reducer& reducer) override {
+  void forward_backward(const Batch& batch, float scale, std::span<float> gradient, std::span<float> totals,
+                        const Completed& completed) override {
     const Inputs inputs = upload(batch);
-    const std::size_t tail_number = model_.network->spans().size();
-    forward(inputs, batch.samples, reducer.gradient(tail_number).data(), scale, stop);
-    reducer.ready(tail_number);
-    network_.backward(values(), inputs.x, reducer.buffer().data(), stream_.get(),
-                      [&](std::size_t first, std::size_t last) {
-                        for (std::size_t i = last; i-- > first;) reducer.ready(i);
-                      });
+    forward(inputs, batch.samples, totals.data(), scale);
+    network_.backward(values(), inputs.x, gradient.data(), stream_.get(), completed);
   }
 
-  Totals update(Reducer& reducer, float rate, std::size_t step) override {
+  Outcome update(std::span<const float> gradient, std::span<const float> totals, float rate,
+                 std::size_t step) override {
     api_->fill(&device_totals()->not_finite, 0, sizeof(std::uint32_t), stream_.get());
-    take_step(reducer.buffer().data(), rate, step);
-    const float* const tail = reducer.gradient(model_.network->spans().size()).data();
-    api_->copy(&device_totals()->tail, tail, sizeof(DeviceTotals::tail), stream_.get());
+    take_step(gradient.data(), rate, step);
+    api_->copy(&device_totals()->all, totals.data(), sizeof(StepTotals), stream_.get());
     const DeviceTotals found = read_totals();
-    return {.loss = found.tail[metadata_loss],
-            .correct = found.tail[metadata_correct],
-            .stop = found.tail[metadata_stop] > 0,
-            .finite = found.not_finite == 0,
-            .own_loss = static_cast<float>(found.sums[0])};
+    return {
+        .totals = found.all, .finite = found.not_finite == 0, .own_loss = static_cast<float>(found.sums[0])};
   }
 
   void apply(std::span<const float> /*gradient*/, float /*rate*/, std::size_t /*step*/) override {
@@ -77,7 +70,7 @@ class DeviceExecutor : public ModelExecutor {
   model::BatchResult evaluate(const Batch& batch) override {
     const Inputs inputs = upload(batch);
     const float* const outputs = network_.forward(values(), inputs.x, batch.samples, stream_.get());
-    losses(inputs, outputs, batch.samples, nullptr, nullptr, 1.0F, false);
+    losses(inputs, outputs, batch.samples, nullptr, nullptr, 1.0F);
     const DeviceTotals found = read_totals();
     return {.loss = found.sums[0], .correct = found.sums[1]};
   }
@@ -110,9 +103,9 @@ class DeviceExecutor : public ModelExecutor {
  protected:
   /// Results that the host reads after a step.
   struct DeviceTotals {
-    double sums[2];             ///< loss and number of correct samples of this rank
-    float tail[metadata_size];  ///< sums over all ranks; see StepMetadata
-    std::uint32_t not_finite;   ///< not 0 if the gradient contains an infinite value or NaN
+    double sums[2];            ///< loss and number of correct samples of this rank
+    StepTotals all;            ///< sums over all ranks
+    std::uint32_t not_finite;  ///< not 0 if the gradient contains an infinite value or NaN
   };
 
   /// A batch in device memory.
@@ -134,7 +127,7 @@ class DeviceExecutor : public ModelExecutor {
     api_->copy(pinned_.data(), totals_.data(), sizeof(DeviceTotals), stream_.get());
     api_->synchronize(stream_.get());
     DeviceTotals found{};
-    std::memcpy(&found, pinned_.data(), sizeof found);
+    std::memcpy(static_cast<void*>(&found), pinned_.data(), sizeof found);
     return found;
   }
 
@@ -170,7 +163,7 @@ class DeviceExecutor : public ModelExecutor {
 
   /// Computes outputs and loss, and the gradient of the outputs for the backward pass. The outputs of the
   /// other models are computed first, since backward needs the activations of the model's own forward pass.
-  void forward(const Inputs& inputs, std::size_t samples, float* tail, float scale, bool stop) {
+  void forward(const Inputs& inputs, std::size_t samples, float* totals, float scale) {
     const std::size_t width = model_.network->outputs();
     for (const Teacher& teacher : teachers_) {
       const float* const outputs = network_.forward(reinterpret_cast<const float*>(teacher.parameters.data()),
@@ -178,7 +171,7 @@ class DeviceExecutor : public ModelExecutor {
       api_->copy(teacher.outputs.data(), outputs, samples * width * sizeof(float), stream_.get());
     }
     const float* const outputs = network_.forward(values(), inputs.x, samples, stream_.get());
-    losses(inputs, outputs, samples, network_.output_gradient(), tail, scale, stop);
+    losses(inputs, outputs, samples, network_.output_gradient(), totals, scale);
     for (const Teacher& teacher : teachers_)
       api_->kernels().run(
           cuda::DistillationGradient{.outputs = outputs,
@@ -191,18 +184,17 @@ class DeviceExecutor : public ModelExecutor {
           stream_.get());
   }
 
-  void losses(const Inputs& inputs, const float* outputs, std::size_t samples, float* gradient, float* tail,
-              float scale, bool stop) {
+  void losses(const Inputs& inputs, const float* outputs, std::size_t samples, float* gradient, float* totals,
+              float scale) {
     api_->kernels().run(cuda::LossSums{.outputs = outputs,
                                        .labels = inputs.labels,
                                        .targets = inputs.targets,
                                        .gradient = gradient,
                                        .sums = device_totals()->sums,
-                                       .tail = tail,
+                                       .totals = totals,
                                        .batch = static_cast<std::uint32_t>(samples),
                                        .width = static_cast<std::uint32_t>(model_.network->outputs()),
-                                       .scale = scale,
-                                       .stop = stop ? 1.0F : 0.0F},
+                                       .scale = scale},
                         stream_.get());
   }
 
@@ -272,20 +264,19 @@ class DeviceGradientExecutor final : public DeviceExecutor {
 
   std::optional<void*> stream() const override { return {}; }
 
-  void forward_backward(const Batch& batch, float scale, bool stop, Reducer& reducer) override {
-    const std::size_t tail_number = model_.network->spans().size();
-    const model::BatchResult result = gradient(batch, scale, reducer.buffer().first(model_.parameters.size()),
-                                               [](std::size_t, std::size_t) {});
-    own_loss_ = static_cast<float>(result.loss);
-    write_metadata(reducer.gradient(tail_number), result.loss, result.correct, stop);
-    for (std::size_t i = tail_number + 1; i-- > 0;) reducer.ready(i);
+  void forward_backward(const Batch& batch, float scale, std::span<float> out, std::span<float> totals,
+                        const Completed& completed) override {
+    StepTotals own = StepTotals::of(gradient(batch, scale, out, completed), batch.samples);
+    own_loss_ = own.loss;
+    std::ranges::copy(own.values(), totals.begin());
+    completed(0, model_.network->spans().size());
   }
 
   model::BatchResult gradient(const Batch& batch, float scale, std::span<float> out,
                               const Completed& completed) override {
     send(parameters_, model_.parameters);
     const Inputs inputs = upload(batch);
-    forward(inputs, batch.samples, nullptr, scale, false);
+    forward(inputs, batch.samples, nullptr, scale);
     const DeviceTotals found = read_totals();
     completed(0, 0);
     network_.backward(values(), inputs.x, reinterpret_cast<float*>(gradient_.data()), stream_.get(),
@@ -298,8 +289,9 @@ class DeviceGradientExecutor final : public DeviceExecutor {
     ModelExecutor::apply(gradient, rate, step);
   }
 
-  Totals update(Reducer& reducer, float rate, std::size_t step) override {
-    return ModelExecutor::update(reducer, rate, step);
+  Outcome update(std::span<const float> gradient, std::span<const float> totals, float rate,
+                 std::size_t step) override {
+    return ModelExecutor::update(gradient, totals, rate, step);
   }
 
   model::BatchResult evaluate(const Batch& batch) override {

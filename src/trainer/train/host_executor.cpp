@@ -3,6 +3,7 @@
 #include <utility>
 
 #include "base/error.hpp"
+#include "base/finite.hpp"
 #include "train/model_executor.hpp"
 
 namespace tutti::train {
@@ -19,20 +20,14 @@ class HostExecutor final : public ModelExecutor {
                                                 : std::max<std::size_t>(1, 1024 / model_.labels_per_sample);
   }
 
-  void forward_backward(const Batch& batch, float scale, bool stop, Reducer& reducer) override {
+  void forward_backward(const Batch& batch, float scale, std::span<float> gradient, std::span<float> totals,
+                        const Completed& completed) override {
     own_loss_ = 0;
     for (const Batch& shard : shards_of(batch)) {
-      const model::BatchResult result = forward(shard, scale);
-      own_loss_ += static_cast<float>(result.loss);
-      const std::size_t tail_number = model_.network->spans().size();
-      write_metadata(reducer.gradient(tail_number), result.loss, result.correct, stop);
-      reducer.ready(tail_number);
-      // Gradients become ready from the last layer to the first, which is the order that the reducer expects.
-      model_.network->backward(model_.parameters, shard.x, output_gradient_,
-                               reducer.buffer().first(model_.parameters.size()),
-                               [&](std::size_t first, std::size_t last) {
-                                 for (std::size_t i = last; i-- > first;) reducer.ready(i);
-                               });
+      StepTotals own = StepTotals::of(forward(shard, scale), shard.samples);
+      own_loss_ += own.loss;
+      std::ranges::copy(own.values(), totals.begin());
+      model_.network->backward(model_.parameters, shard.x, output_gradient_, gradient, completed);
     }
   }
 
@@ -139,16 +134,11 @@ void ModelExecutor::apply(std::span<const float> gradient, float rate, std::size
   model_.optimizer->apply(model_.parameters, gradient, rate, step);
 }
 
-ModelExecutor::Totals ModelExecutor::update(Reducer& reducer, float rate, std::size_t step) {
-  const std::span tail = reducer.gradient(model_.network->spans().size());
-  const std::span gradient = reducer.buffer().first(model_.parameters.size());
-  const Totals totals{.loss = tail[metadata_loss],
-                      .correct = tail[metadata_correct],
-                      .stop = tail[metadata_stop] > 0,
-                      .finite = all_finite(gradient),
-                      .own_loss = own_loss_};
-  if (totals.finite) apply(gradient, rate, step);
-  return totals;
+ModelExecutor::Outcome ModelExecutor::update(std::span<const float> gradient, std::span<const float> totals,
+                                             float rate, std::size_t step) {
+  const bool finite = base::all_finite(gradient);
+  if (finite) apply(gradient, rate, step);
+  return {.totals = StepTotals::read(totals), .finite = finite, .own_loss = own_loss_};
 }
 
 std::unique_ptr<ModelExecutor> make_host_executor(Model& model) {

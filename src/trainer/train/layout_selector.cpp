@@ -28,7 +28,6 @@ LayoutSelector::LayoutSelector(Communicator& world, const TrainOptions& options,
     base::OptionParser values("--layout auto", text.substr(std::min(text.size(), requested.size() + 1)));
     window_ = values.number("again", 200, 2, 1'000'000'000) / 2;
     values.finish();
-    require_usable_with_layouts(options);
   });
 }
 

@@ -14,13 +14,32 @@
 #include "model/loss.hpp"
 #include "model/network.hpp"
 #include "model/optimizer.hpp"
-#include "tutti/reducer.hpp"
 
 namespace tutti::train {
 
-/// Indices of the values that are summed together with the gradients of a step. They are the last parameter
-/// of the Reducer.
-enum StepMetadata : std::size_t { metadata_loss, metadata_correct, metadata_stop, metadata_size };
+/// The values that are summed over the ranks together with the gradients of a step. The kernel of the loss
+/// writes the first three on a GPU.
+struct StepTotals {
+  float loss = 0;
+  float correct = 0;  ///< number of correctly classified samples
+  float samples = 0;
+  float stop = 0;  ///< more than 0 if a rank was asked to stop; a Synchronizer sends that by itself
+
+  static constexpr std::size_t size = 4;
+
+  static StepTotals of(const model::BatchResult& result, std::size_t samples, bool stop = false) {
+    return {static_cast<float>(result.loss), static_cast<float>(result.correct), static_cast<float>(samples),
+            stop ? 1.0F : 0.0F};
+  }
+
+  static StepTotals read(std::span<const float> values) {
+    return {values[0], values[1], values[2], values[3]};
+  }
+
+  std::span<float> values() { return {&loss, size}; }
+};
+
+static_assert(sizeof(StepTotals) == StepTotals::size * sizeof(float));
 
 /// The model in host memory. With a GPU, parameters and optimizer state may be newer there; see
 /// ModelExecutor::save().
@@ -50,15 +69,17 @@ class ModelExecutor : private base::NonCopyable {
     std::vector<std::size_t> shards = {};
   };
 
-  /// Sums of a step over all ranks, except for `own_loss`.
-  struct Totals {
-    float loss = 0;
-    float correct = 0;  ///< number of correctly classified samples
-    bool stop = false;  ///< if true, a rank asked to stop after this step
+  /// What an optimizer step has found.
+  struct Outcome {
+    StepTotals totals;  ///< of all ranks
     /// If false, the gradient contains an infinite value or NaN. The parameters must not be used any more.
     bool finite = true;
     float own_loss = 0;  ///< sum over the samples of this rank
   };
+
+  /// Called during a backward pass with the tensors [first, last) whose gradients have become complete. It
+  /// may throw to end the computation.
+  using Completed = std::function<void(std::size_t first, std::size_t last)>;
 
   /// `model` must outlive this object.
   explicit ModelExecutor(Model& model) : model_(model) {}
@@ -71,22 +92,18 @@ class ModelExecutor : private base::NonCopyable {
 
   /// Maximum number of samples in a call of evaluate().
   virtual std::size_t max_samples() const = 0;
-  /// Computes the gradient of a batch, multiplied by `scale`, in the buffer of the reducer. Calls
-  /// Reducer::ready() for the loss and then for each layer as soon as it is complete. `stop` asks all ranks
-  /// to stop after this step.
-  virtual void forward_backward(const Batch& batch, float scale, bool stop, Reducer& reducer) = 0;
-  /// Takes an optimizer step with the averaged gradient, by default in host memory. Call it after
-  /// Reducer::finish(). `step` counts from 1.
-  virtual Totals update(Reducer& reducer, float rate, std::size_t step);
+  /// Writes the StepTotals of a batch to `totals`, and then its gradient, multiplied by `scale`, layer by
+  /// layer. Both are on the GPU if there is a stream(). With shards, it does so for each of them.
+  virtual void forward_backward(const Batch& batch, float scale, std::span<float> gradient,
+                                std::span<float> totals, const Completed& completed) = 0;
+  /// Takes an optimizer step after those two have been summed over the ranks. `step` counts from 1.
+  virtual Outcome update(std::span<const float> gradient, std::span<const float> totals, float rate,
+                         std::size_t step);
   /// Computes the loss of a batch, without a gradient.
   virtual model::BatchResult evaluate(const Batch& batch) = 0;
 
-  // The next two functions work without a Reducer, on gradients in host memory. They throw InvalidArgument if
-  // the gradients are on a GPU.
-
-  /// Called during a backward pass with the tensors [first, last) whose gradients have become complete. It
-  /// may throw to end the computation.
-  using Completed = std::function<void(std::size_t first, std::size_t last)>;
+  // The next two functions work on gradients in host memory. They throw InvalidArgument if there is a
+  // stream().
 
   /// Writes the gradient, multiplied by `scale`, to `out`. Calls `completed` after each layer, or on a GPU
   /// once before the pass, with no tensors.
@@ -117,16 +134,6 @@ class ModelExecutor : private base::NonCopyable {
   Model& model_;
   float own_loss_ = 0;  ///< sum over the samples of this rank in the last step
 };
-
-using model::all_finite;
-
-/// Fills the values that are summed with the gradients. Loss and number of correct samples are those of this
-/// rank.
-inline void write_metadata(std::span<float> tail, double loss, double correct, bool stop) {
-  tail[metadata_loss] = static_cast<float>(loss);
-  tail[metadata_correct] = static_cast<float>(correct);
-  tail[metadata_stop] = stop ? 1.0F : 0.0F;
-}
 
 /// Computes on the CPU.
 std::unique_ptr<ModelExecutor> make_host_executor(Model& model);

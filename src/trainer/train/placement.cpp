@@ -10,19 +10,6 @@
 
 namespace tutti::train {
 
-void require_usable_with_layouts(const TrainOptions& options) {
-  const auto refuse_unless = [&](bool ok, std::string_view flag, std::string_view value,
-                                 std::string_view reason) {
-    base::require(ok, "{} {} cannot be used with --layout {}: {}; use --layout data", flag, value,
-                  options.layout, reason);
-  };
-  refuse_unless(options.sync == "bsp", "--sync", options.sync,
-                "ranks with parts of a model compute every step together");
-  refuse_unless(options.codec.empty(), "--codec", options.codec,
-                "codecs compress only gradients of whole models");
-  refuse_unless(options.device == "cpu", "--device", options.device, "GPUs cannot compute parts of a model");
-}
-
 std::unique_ptr<parallel::Placement> make_placement(Communicator& world, const TrainOptions& options,
                                                     const model::ModelShape& model,
                                                     const base::Clock& clock) {
@@ -35,7 +22,6 @@ std::unique_ptr<parallel::Placement> make_placement(Communicator& world, const T
       stages->micro_batches = std::clamp<std::size_t>(
           options.global_batch_size / static_cast<std::size_t>(stages->copies), 1, stages->micro_batches);
     if (!stages) layout = parallel::parse_layout(options.layout, world.size());
-    if (stages || layout) require_usable_with_layouts(options);
     if (!layout) return;
     const model::ModelShape layers = parallel::layers_of_grid_rank(model, *layout, world.rank());
     base::require(layers.size() == model.size() || layout->grid_size() == 1 ||

@@ -11,9 +11,6 @@
 
 namespace tutti::train {
 
-/// Throws InvalidArgument that names the first option that works only if each rank has the whole model.
-void require_usable_with_layouts(const TrainOptions& options);
-
 /// Places a model on the ranks as --layout says. Returns null if each rank has all of it. The arguments must
 /// outlive the result. Collective. Throws AgreedError if the layout does not fit the model or the number of
 /// ranks, or cannot be used with another option.

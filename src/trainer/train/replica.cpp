@@ -1,7 +1,6 @@
 #include "train/replica.hpp"
 
 #include <algorithm>
-#include <array>
 #include <cmath>
 #include <numeric>
 #include <thread>
@@ -18,9 +17,6 @@ namespace {
 
 constexpr std::size_t most_steps = 1'000'000'000'000;
 
-/// Thrown to end a backward pass whose result is not needed any more.
-struct GivenUp {};
-
 data::SourceOptions source_of(const TrainOptions& options) {
   return {.source = options.data,
           .split_seed = options.split_seed,
@@ -31,27 +27,9 @@ data::SourceOptions source_of(const TrainOptions& options) {
           .standardize = options.standardize};
 }
 
-/// An option with its value, and the only value that another option permits.
-using Restriction = std::array<std::string_view, 3>;
-
-/// Throws InvalidArgument if a value is not the permitted one. `other` is the option that restricts them.
-void require_values(std::initializer_list<Restriction> restrictions, std::string_view other) {
-  for (const auto& [flag, value, permitted] : restrictions)
-    base::require(value == permitted, "{} {} cannot be used with {}; leave out one of the two", flag, value,
-                  other);
-}
-
-/// Returns the shards of a rank, or none without --shards. Throws InvalidArgument if another option would
-/// make the model depend on the number of ranks.
+/// Returns the shards of a rank, or none without --shards.
 Shards shards_for(const TrainOptions& options, Rank rank, Rank ranks) {
   if (options.shards == 0) return {};
-  require_values({{"--sync", options.sync, "bsp"},
-                  {"--layout", options.layout, "data"},
-                  {"--device", options.device, "cpu"},
-                  {"--codec", options.codec, ""},
-                  {"--order", options.order == "any" ? "any" : "", ""},
-                  {"--data-partition", options.data_partition, "global"}},
-                 "--shards, since the model would depend on the number of ranks");
   base::require(options.global_batch_size >= options.shards,
                 "--shards {} with {} samples a step: each shard needs at least one; see --global-batch-size",
                 options.shards, options.global_batch_size);
@@ -62,11 +40,6 @@ Shards shards_for(const TrainOptions& options, Rank rank, Rank ranks) {
 std::unique_ptr<feed::Reader> feed_of(const TrainOptions& options) {
   constexpr std::string_view prefix = "feed:";
   if (!options.data.starts_with(prefix)) return nullptr;
-  require_values({{"--data-partition", options.data_partition, "global"},
-                  {"--replay", options.replay, ""},
-                  {"--label", options.label, ""},
-                  {"--ignore", options.ignore, ""}},
-                 fmt::format("--data {}", options.data));
   auto reader = std::make_unique<feed::Reader>(options.data.substr(prefix.size()));
   const std::string& changes = reader->samples().changes().augment;
   base::require(options.augment.empty() || options.augment == changes,
@@ -274,11 +247,10 @@ ModelExecutor::Batch Replica::gathered_batch() const {
   return {.x = x_, .labels = labels_, .targets = targets_, .samples = x_.size() / features};
 }
 
-ModelExecutor::Batch Replica::batch(std::size_t batch_number) {
+ModelExecutor::Batch Replica::batch(std::size_t batch_number, const Wait& wait) {
   if (const Seconds time = stragglers_.at(rank_, batch_number, options_.seed); time > Seconds(0)) {
-    if (!cancel_check_) std::this_thread::sleep_for(time);
-    // Waiting is part of cancel_check_, so that it can end early.
-    if (cancel_check_ && cancel_check_(time)) return {};
+    if (!wait) std::this_thread::sleep_for(time);
+    if (wait && wait(time)) return {};
   }
   batch_number += steps_to_feed_;
   if (shards_.count() == 0) {
@@ -317,19 +289,11 @@ void join_feed(Communicator& world, Replica& replica, std::size_t step) {
   replica.steps_to_feed_ = (begin / samples - position / samples) * replica.steps_per_epoch();
 }
 
-std::optional<SampleTotals> Replica::gradient(std::size_t batch_number, std::span<float> out) {
+SampleTotals Replica::gradient(std::size_t batch_number, std::span<float> out) {
   const ModelExecutor::Batch mine = batch(batch_number);
-  const auto check = [this](std::size_t, std::size_t) {
-    if (cancel_check_ && cancel_check_(Seconds(0))) throw GivenUp{};
-  };
-  try {
-    check(0, 0);
-    const auto result =
-        executor_->gradient(mine, 1.0F / static_cast<float>(samples_in_batch(batch_number)), out, check);
-    return SampleTotals{result.loss, result.correct, static_cast<double>(mine.samples)};
-  } catch (const GivenUp&) {
-    return std::nullopt;
-  }
+  const float scale = 1.0F / static_cast<float>(samples_in_batch(batch_number));
+  const model::BatchResult result = executor_->gradient(mine, scale, out, [](std::size_t, std::size_t) {});
+  return {result.loss, result.correct, static_cast<double>(mine.samples)};
 }
 
 SampleTotals Replica::test(std::vector<float>& parameters) {

@@ -37,6 +37,11 @@ struct SampleTotals {
   }
 };
 
+inline SampleTotals sample_totals(const StepTotals& totals) {
+  return {static_cast<double>(totals.loss), static_cast<double>(totals.correct),
+          static_cast<double>(totals.samples)};
+}
+
 /// Divides the test set among the ranks, and the part of `rank` into batches of at most `most` samples. All
 /// ranks have equally many batches, since the layers of a model may exchange data; the last may be empty.
 std::vector<base::Range> test_batches(std::size_t samples, Rank rank, Rank ranks, std::size_t most);
@@ -106,12 +111,8 @@ class Replica {
   /// Number of steps of the whole run.
   std::size_t total_steps() const { return total_steps_; }
 
-  /// Learning rate of a step; `step` counts from 1. See also set_progress().
-  float rate(std::size_t step) const { return rate_.at(progress_.value_or(step)); }
-
-  /// Sets the step that determines the learning rate, for methods in which ranks take steps independently. If
-  /// empty, rate() uses its argument.
-  void set_progress(std::optional<std::size_t> step) { progress_ = step; }
+  /// Learning rate of a step; `step` counts from 1.
+  float rate(std::size_t step) const { return rate_.at(step); }
 
   /// Changes which ranks add up their gradients: only those in [first, last), instead of all.
   void set_reducing_ranks(base::Range ranks) { reducing_ranks_ = ranks; }
@@ -120,18 +121,15 @@ class Replica {
   /// `batch_number` counts from 0.
   std::size_t samples_in_batch(std::size_t batch_number) const;
 
-  /// Returns this rank's part of a global batch, valid until the next call. Sleeps first if the rank is to be
-  /// a simulated straggler. It also works before create_model().
-  ModelExecutor::Batch batch(std::size_t batch_number);
+  /// Waits for the given time, or returns true as soon as the batch is not needed any more.
+  using Wait = std::function<bool(Seconds)>;
+
+  /// Returns this rank's part of a global batch, valid until the next call. A simulated straggler first
+  /// sleeps, or calls `wait`; if that returns true, the batch is empty. It also works before create_model().
+  ModelExecutor::Batch batch(std::size_t batch_number, const Wait& wait = {});
   /// Writes the gradient of this rank's part of a global batch to `out`, divided by
-  /// samples_in_batch(batch_number). Returns nothing if the computation was given up; see set_cancel_check().
-  std::optional<SampleTotals> gradient(std::size_t batch_number, std::span<float> out);
-
-  /// Waits for the given time, and returns true if the gradient is not needed any more.
-  using CancelCheck = std::function<bool(Seconds)>;
-
-  /// Sets a function that gradient() calls repeatedly, to stop early if no other rank will use the result.
-  void set_cancel_check(CancelCheck gives_up) { cancel_check_ = std::move(gives_up); }
+  /// samples_in_batch(batch_number).
+  SampleTotals gradient(std::size_t batch_number, std::span<float> out);
 
   /// Tests the model on this rank's part of the test set. If `parameters` is empty, uses those of this
   /// replica. Otherwise it must contain those of the whole model, and is unchanged afterwards.
@@ -170,8 +168,6 @@ class Replica {
   /// epochs. If the feed is in an earlier epoch, the addition wraps around.
   std::size_t steps_to_feed_ = 0;
   StragglerModel stragglers_;
-  CancelCheck cancel_check_;
-  std::optional<std::size_t> progress_;
   model::ModelShape shape_;  ///< layers of the whole model
   Model model_;
   /// If this rank trains a part of the model: the whole network, or the part while the whole one is tested.

@@ -10,27 +10,18 @@
 namespace tutti::train {
 namespace {
 
-constexpr std::string_view policy_name = "sync ";  ///< begins the names of the method's arrays
+constexpr std::string_view method_prefix = "sync ";  ///< begins the names of the method's arrays
 
-/// Returns the arrays of model, optimizer and phase. With `only_different`, it leaves out those of the phase
-/// that are equal on all ranks.
-std::vector<std::pair<std::string, std::span<float>>> arrays_of(Model& model, sync::Phase& phase,
-                                                                bool only_different = false) {
+std::vector<std::pair<std::string, std::span<float>>> arrays_of(Model& model) {
   std::vector<std::pair<std::string, std::span<float>>> arrays{{"parameters", model.parameters}};
   for (const auto& array : model.optimizer->state()) arrays.emplace_back(array.name, array.values);
-  for (const auto& array : phase.state()) {
-    if (array.differs || !only_different)
-      arrays.emplace_back(std::string(policy_name) + array.name, array.values);
-  }
   return arrays;
 }
 
-/// Returns an array of a checkpoint. If another synchronization method has written it, it has no state for
-/// the current one, and the result is empty. Throws InvalidArgument if another array is missing.
+/// Returns an array of a checkpoint. Throws InvalidArgument if it is missing.
 std::span<const float> required_array(const Checkpoint& found, const std::string& path,
                                       const std::string& name, std::size_t size) {
   const auto same = find_array(found, name);
-  if (!same && name.starts_with(policy_name)) return {};
   base::require(same && same->size() == size,
                 "checkpoint '{}' has no array '{}' of {} values, which this run needs", path, name, size);
   return *same;
@@ -73,11 +64,40 @@ void broadcast_bytes(Communicator& world, Rank root, std::uint64_t bytes,
 
 }  // namespace
 
-Checkpoint state_of_run(Model& model, sync::Phase& phase, std::size_t step, bool only_different) {
+Checkpoint state_of_run(Model& model, std::size_t step) {
   Checkpoint state{.step = step};
-  for (const auto& [name, values] : arrays_of(model, phase, only_different))
-    state.arrays.emplace_back(name, values);
+  for (const auto& [name, values] : arrays_of(model)) state.arrays.emplace_back(name, values);
   return state;
+}
+
+void add_method_array(Checkpoint& checkpoint, const SyncState::Array& array) {
+  checkpoint.arrays.emplace_back(std::string(method_prefix) + array.name, array.values);
+}
+
+std::vector<SyncState::Array> method_arrays(const Checkpoint& checkpoint) {
+  std::vector<SyncState::Array> arrays;
+  for (const auto& [name, values] : checkpoint.arrays) {
+    if (name.starts_with(method_prefix))
+      arrays.push_back({name.substr(method_prefix.size()), {values.begin(), values.end()}});
+  }
+  return arrays;
+}
+
+std::vector<SyncState::Array> receive_method_arrays(Communicator& world, const Resumed& resumed) {
+  std::vector<SyncState::Array> arrays;
+  if (world.rank() == resumed.source) arrays = method_arrays(resumed.checkpoint);
+  const auto share_size = [&](auto& container) {
+    std::uint64_t size = container.size();
+    world.broadcast(std::span(&size, 1), resumed.source, {.name = "size of the method's state"});
+    container.resize(size);
+  };
+  share_size(arrays);
+  for (SyncState::Array& array : arrays) {
+    array.name = broadcast_text(world, array.name, resumed.source);
+    share_size(array.values);
+    world.broadcast(std::span(array.values), resumed.source, {.name = "state of the method"});
+  }
+  return arrays;
 }
 
 Checkpoint::RemoteArrays common_optimizer(const StepContext& context, Stepper& stepper) {
@@ -91,12 +111,12 @@ Checkpoint::RemoteArrays common_optimizer(const StepContext& context, Stepper& s
   return common;
 }
 
-void take_arrays(const Checkpoint& found, const std::string& path, Model& model, sync::Phase& phase) {
-  for (const auto& [name, values] : arrays_of(model, phase))
+void take_arrays(const Checkpoint& found, const std::string& path, Model& model) {
+  for (const auto& [name, values] : arrays_of(model))
     std::ranges::copy(required_array(found, path, name, values.size()), values.begin());
 }
 
-void receive_arrays(Communicator& world, const Resumed& resumed, Model& model, sync::Phase& phase,
+void receive_arrays(Communicator& world, const Resumed& resumed, Model& model,
                     const parallel::Placement* placement) {
   const auto receive = [&](const std::string& name, std::span<float> own) {
     std::span<const float> whole;  // on the source only
@@ -116,19 +136,7 @@ void receive_arrays(Communicator& world, const Resumed& resumed, Model& model, s
         world, resumed.source, bytes, [&](const base::ByteWriter& write) { write(std::as_bytes(whole)); },
         placement ? placement->taker(own) : copy);
   };
-  receive("parameters", model.parameters);
-  for (const model::StateArray& array : model.optimizer->state()) receive(array.name, array.values);
-  phase.start(model.parameters);
-  for (const auto& array : phase.state()) receive(std::string(policy_name) + array.name, array.values);
-}
-
-void adjust_momentum(Model& model, sync::MomentumPolicy policy, Rank ranks) {
-  if (policy == sync::MomentumPolicy::keep) return;
-  const float part = policy == sync::MomentumPolicy::reset ? 0.0F : 1.0F / static_cast<float>(ranks);
-  for (const model::StateArray& array : model.optimizer->state()) {
-    if (!array.may_be_reset) continue;
-    for (float& value : array.values) value *= part;
-  }
+  for (const auto& [name, values] : arrays_of(model)) receive(name, values);
 }
 
 RankStates::RankStates(Communicator& world, const Checkpoint& own, Checkpoint::RemoteArrays common)
@@ -192,13 +200,6 @@ Checkpoint receive_state(Communicator& world, const Checkpoint& found, const std
   Checkpoint state;
   agreed(world, [&] { state = decode(std::move(own), path); });
   return state;
-}
-
-ReducerState broadcast_codec_state(Communicator& world, ReducerState codec_state) {
-  if (codec_state.ranks == 0) return {};  // the same on all ranks
-  const Checkpoint checkpoint{.codec_state = std::move(codec_state)};
-  const std::string bytes = broadcast_text(world, EncodedCheckpoint(checkpoint).text());
-  return decode(bytes, "codec state").codec_state;
 }
 
 }  // namespace tutti::train

@@ -8,36 +8,35 @@
 #include <utility>
 #include <vector>
 
-#include "sync/policy.hpp"
 #include "train/checkpoint.hpp"
 #include "train/resume.hpp"
 #include "train/stepper.hpp"
 #include "tutti/communicator.hpp"
-#include "tutti/reducer.hpp"
+#include "tutti/synchronizer.hpp"
 
 namespace tutti::train {
 
-/// Returns the arrays of this rank: parameters, optimizer state, and the state of the synchronization method.
-/// With `only_different`, leaves out the arrays of the method that are equal on all ranks.
-Checkpoint state_of_run(Model& model, sync::Phase& phase, std::size_t step, bool only_different = false);
+/// Returns the arrays of this rank: parameters and optimizer state.
+Checkpoint state_of_run(Model& model, std::size_t step);
+
+/// Adds an array of the synchronization method, which must outlive the checkpoint.
+void add_method_array(Checkpoint& checkpoint, const SyncState::Array& array);
+/// Returns copies of those arrays.
+std::vector<SyncState::Array> method_arrays(const Checkpoint& checkpoint);
+/// Does the same on all ranks for a checkpoint that only one has. Collective.
+std::vector<SyncState::Array> receive_method_arrays(Communicator& world, const Resumed& resumed);
 
 /// Describes the optimizer state for ranks that do not continue from their own; see RankStates. The arguments
 /// must outlive the result.
 Checkpoint::RemoteArrays common_optimizer(const StepContext& context, Stepper& stepper);
 
-/// Copies the arrays of a checkpoint. If another synchronization method has written it, it has no state for
-/// the current one. Throws InvalidArgument if another array is missing.
-void take_arrays(const Checkpoint& found, const std::string& path, Model& model, sync::Phase& phase);
+/// Copies parameters and optimizer state from a checkpoint. Throws InvalidArgument if an array is missing.
+void take_arrays(const Checkpoint& found, const std::string& path, Model& model);
 
-/// Starts the phase with the arrays of a checkpoint that only one rank has. They are sent piece by piece, and
-/// with `placement` each rank keeps only its part. Collective. Throws AgreedError if take_arrays() would
-/// throw.
-void receive_arrays(Communicator& world, const Resumed& resumed, Model& model, sync::Phase& phase,
+/// Does the same for a checkpoint that only one rank has. Arrays are sent piece by piece, and with
+/// `placement` each rank keeps only its part. Collective. Throws AgreedError.
+void receive_arrays(Communicator& world, const Resumed& resumed, Model& model,
                     const parallel::Placement* placement);
-
-/// Changes the momentum as a new phase of a run with so many ranks requires. A step with the gradient of one
-/// rank is not comparable to one with the average of all.
-void adjust_momentum(Model& model, sync::MomentumPolicy policy, Rank ranks);
 
 /// Adds the states of all ranks to the checkpoint that rank 0 writes.
 class RankStates {
@@ -70,8 +69,5 @@ class RankStates {
 /// Collective. Throws AgreedError. `path` is used only in the error message.
 Checkpoint receive_state(Communicator& world, const Checkpoint& found, const std::string& path,
                          Rank source = 0);
-
-/// Returns the codec state of rank 0 on all ranks, as Reducer::restore() needs it. Collective.
-ReducerState broadcast_codec_state(Communicator& world, ReducerState codec_state);
 
 }  // namespace tutti::train

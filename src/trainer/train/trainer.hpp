@@ -6,6 +6,7 @@
 #include "base/clock.hpp"
 #include "base/error.hpp"
 #include "cuda/api.hpp"
+#include "synchronizer/diverged_alone.hpp"
 #include "train/options.hpp"
 #include "train/reporter.hpp"
 #include "tutti/communicator.hpp"
@@ -32,11 +33,7 @@ class TrainingFailed : public base::AgreedError {
   using base::AgreedError::AgreedError;
 };
 
-/// The model of this rank has diverged, and the other ranks do not know it.
-class DivergedAlone : public Error {
- public:
-  using Error::Error;
-};
+using synchronizer::DivergedAlone;
 
 /// Trains a model with data parallelism. By default, every rank computes the gradient of its part of the
 /// global batch. The gradients are added in canonical order, and every rank takes the same step.

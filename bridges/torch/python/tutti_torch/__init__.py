@@ -2,6 +2,8 @@
 
     import tutti_torch
     torch.distributed.init_process_group("tutti")
+
+synchronize() trains any model by local SGD, DiLoCo, gossip and other methods. compress() compresses the gradients of DDP.
 """
 import atexit
 import functools
@@ -12,8 +14,10 @@ import threading
 
 from torch import distributed
 
+from .callbacks import lightning_callback, trainer_callback  # noqa: F401
 from .compression import compress  # noqa: F401
 from .launch import read_launcher
+from .synchronization import Synchronizer, synchronize  # noqa: F401
 from .views import pass_views_to_backend
 
 

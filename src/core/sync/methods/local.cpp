@@ -1,3 +1,7 @@
+#include <algorithm>
+#include <utility>
+
+#include "base/error.hpp"
 #include "sync/policy.hpp"
 
 namespace tutti::sync {
@@ -9,19 +13,37 @@ namespace tutti::sync {
 /// from the previous common parameters x: u = outer-momentum · u + (mean - x), x += outer-lr · u. This is
 /// SlowMo, and with nesterov=on the outer step of DiLoCo. period=1 gives exactly the results of bsp with
 /// payload=parameters.
+///
+/// With `fragments`, the model is cut into that many parts. Each is exchanged once in a period, and they take
+/// turns at even intervals, which lowers the peak bandwidth. With `delay`, an exchange runs behind that many
+/// further steps. Both are from Streaming DiLoCo, and results still do not depend on time.
 std::vector<Phase> make_local(Setup& setup) {
   constexpr std::uint64_t most = 1'000'000'000;
+  constexpr std::uint64_t most_fragments = 1024;
   const std::uint64_t period = setup.options.number("period", 8, 1, most);
   const std::uint64_t warmup = setup.options.number("warmup", 0, 0, most);
   Center::Options outer;
   outer.rate = static_cast<float>(setup.options.real("outer-lr", 1, 0, 100));
   outer.momentum = static_cast<float>(setup.options.real("outer-momentum", 0, 0, 0.9999));
   outer.nesterov = setup.options.flag("nesterov", false);
-  const Phase averaging{.first_step = warmup,
-                        .policy = LockstepPolicy{.payload = Payload::parameters,
-                                                 .exchanges = every(period, warmup),
-                                                 .momentum = momentum_from(setup.options),
-                                                 .center = Center(outer)}};
+  LockstepPolicy policy{.payload = Payload::parameters,
+                        .exchanges = every(period, warmup),
+                        .momentum = momentum_from(setup.options),
+                        .center = Center(outer)};
+  const std::uint64_t fragments = setup.options.number("fragments", 1, 1, std::min(period, most_fragments));
+  policy.fragments = fragments;
+  policy.delay = setup.options.number("delay", 0, 0, period / fragments);
+  base::require(
+      policy.momentum == MomentumPolicy::keep || (fragments == 1 && policy.delay == 0),
+      "local: fragments and delay need momentum=keep, since there is no step after which all of the "
+      "model is merged");
+  if (fragments > 1) {
+    // The fragments that have been due after some steps: one more at each period / fragments, rounded up.
+    const auto due = [=](std::uint64_t steps) { return (steps - warmup) * fragments / period; };
+    policy.exchanges = [=](const StepInfo& info) { return due(info.step + 1) > due(info.step); };
+    policy.fragment = [=](std::uint64_t step) { return due(step) % fragments; };
+  }
+  const Phase averaging{.first_step = warmup, .policy = std::move(policy)};
   if (warmup == 0) return {averaging};
   return {Phase{.policy = LockstepPolicy{}}, averaging};
 }

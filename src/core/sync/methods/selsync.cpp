@@ -59,7 +59,7 @@ std::vector<Phase> make_selsync(Setup& setup) {
   change->smoothing = static_cast<float>(setup.options.real("smoothing", 0.1, 1e-6, 1));
   LockstepPolicy policy{.exchanges = [change](const StepInfo& view) { return change->exchanges(view); },
                         .vote = [change](std::span<const float> gradient) { return change->vote(gradient); },
-                        .vote_state = {{"change of gradients", change->memory, true}}};
+                        .vote_state = {{"change of gradients", change->memory}}};
   if (setup.options.choice("payload", {"parameters", "gradient"}) == "parameters")
     policy.payload = Payload::parameters;
   change->max_interval = setup.options.number("max-interval", 16, 0, most);

@@ -15,7 +15,8 @@ std::vector<Phase> make_smooth_switch(Setup& setup) {
   const auto all = static_cast<std::uint64_t>(setup.ranks);
   const std::uint64_t from = setup.options.number("initial-quorum", 1, 1, all);
   std::uint64_t every = setup.options.number("every", 0, 0, 1'000'000'000);
-  if (every == 0) every = std::max<std::uint64_t>(1, setup.steps / (all - from + 1));
+  if (every == 0)
+    every = std::max<std::uint64_t>(1, required_steps(setup, "smooth-switch") / (all - from + 1));
   const bool sum = merges_by_sum(setup.options);
   const bool reverse = setup.options.flag("reverse", false);
   const auto rule = [=](const StepInfo& view, std::span<const RankProgress>) {

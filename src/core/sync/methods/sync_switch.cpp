@@ -68,13 +68,14 @@ class StragglerPolicyRule {
 std::vector<Phase> make_sync_switch(Setup& setup) {
   const double at = setup.options.real("switch-at", 0.25, 0, 1);
   const bool reverse = setup.options.flag("reverse", false);
-  const auto step = static_cast<std::uint64_t>(std::llround(at * static_cast<double>(setup.steps)));
+  const auto step = static_cast<std::uint64_t>(
+      std::llround(at * static_cast<double>(required_steps(setup, "sync-switch"))));
   constexpr std::array policies{MomentumPolicy::keep, MomentumPolicy::reset, MomentumPolicy::rescale};
   const MomentumPolicy momentum = policies[setup.options.index("momentum", {"keep", "reset", "rescale"})];
   const std::vector<std::string_view> reactions{"none", "elastic", "greedy"};
   const std::size_t policy = setup.options.index("policy", reactions);
   base::require(policy == 0 || (!reverse && momentum == MomentumPolicy::keep),
-                "--sync sync-switch: policy={} requires reverse=off and momentum=keep", reactions[policy]);
+                "sync-switch: policy={} requires reverse=off and momentum=keep", reactions[policy]);
   QuorumPolicy async{.late = LatePolicy::stale, .sum = true, .rule = always({1})};
   if (policy != 0) {
     async.rule = StragglerPolicyRule(static_cast<StragglerPolicy>(policy), step);

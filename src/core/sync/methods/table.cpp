@@ -27,11 +27,12 @@ constexpr std::array table{
     Method{"bsp", "Average the gradients of all ranks in every step",
            "Valiant, Bulk-synchronous parallel, 1990",
            "payload=gradient|parameters, momentum=keep|average|reset", "payload=gradient", make_bsp},
-    Method{
-        "local", "Average the replicas after several steps (local SGD, SlowMo, DiLoCo)",
-        "Stich, Local SGD, ICLR 2019; Lin et al., post-local SGD, ICLR 2020; Wang et al., SlowMo, ICLR 2020",
-        "period=8, warmup=0, outer-lr=1, outer-momentum=0, nesterov=off, momentum=keep|average|reset",
-        "period=1", make_local},
+    Method{"local", "Average the replicas after several steps (local SGD, SlowMo, DiLoCo)",
+           "Stich, Local SGD, ICLR 2019; Lin et al., post-local SGD, ICLR 2020; Wang et al., SlowMo, ICLR "
+           "2020; Douillard et al., Streaming DiLoCo, 2025",
+           "period=8, warmup=0, outer-lr=1, outer-momentum=0, nesterov=off, fragments=1, delay=0, "
+           "momentum=keep|average|reset",
+           "period=1", make_local},
     Method{"selsync", "Average the replicas when gradients change", "Tyagi, Swany, SelSync, CLUSTER 2023",
            "delta=0.1, window=25, smoothing=0.1, payload=parameters|gradient, max-interval=16, "
            "momentum=keep|average|reset",

@@ -8,13 +8,12 @@
 #include "collectives/communicator_state.hpp"
 #include "data/order.hpp"
 #include "train/agreement.hpp"
-#include "train/run_state.hpp"
 #include "train/stepper.hpp"
 
 namespace tutti::train {
 namespace {
 
-/// Each group of ranks takes steps like `LockstepStepper`. After every period, the first ranks of the groups
+/// Each group of ranks takes the steps of bsp. After every period, the first ranks of the groups
 /// exchange parameters in the background. A fixed number of steps later, they send the models to their
 /// groups. Requests to stop are exchanged in the same way.
 class DistillationStepper final : public Stepper {
@@ -28,7 +27,6 @@ class DistillationStepper final : public Stepper {
         own_(context.world.state().split_internally(static_cast<int>(group_))),
         leaders_(context.world.state().split_internally(leads() ? 0 : 1)) {
     context.replica.set_reducing_ranks(members(group_));
-    inner_ = make_inner({});
     Model& model = context.replica.model();
     if (step == 0 && group_ > 0)
       model.network->initialize(model.parameters, base::mix(context.options.seed) + group_);
@@ -62,7 +60,7 @@ class DistillationStepper final : public Stepper {
 
   bool replicas_equal() const override { return false; }
 
-  std::vector<float> averaged_model(const StepContext& context) override {
+  std::vector<float> common_model(const StepContext& context) override {
     std::vector<float> first = context.replica.model().parameters;
     context.world.broadcast(std::span(first), 0, {.name = "model of the first group"});
     return first;
@@ -74,22 +72,27 @@ class DistillationStepper final : public Stepper {
   }
 
   /// Saves the state of a group on its first rank only, and the models of all groups on rank 0.
-  void save(Checkpoint& own) override {
+  bool save(Checkpoint& /*common*/, Checkpoint& own) override {
+    Checkpoint group;
+    inner_->save(group, own);
     own.step = known_at_.value_or(0);
-    own.codec_state = inner_->codec_state();
+    own.codec_state = std::move(group.codec_state);
     if (!leads()) own.arrays.clear();
     if (known_at_) models_sent_.wait();
-    if (context_.world.rank() != 0) return;
+    if (context_.world.rank() != 0) return true;
     own.arrays.emplace_back("known models", known_);
     if (known_at_) own.arrays.emplace_back("next models", next_);
+    return true;
   }
 
-  void resume(const Checkpoint& own) override {
+  void start(const Checkpoint* saved) override {
+    if (saved == nullptr) return start_group({});
+    const Checkpoint& own = *saved;
     Model& model = context_.replica.model();
     own_.broadcast(std::span(model.parameters), 0, {.name = "model of the group"});
     for (const model::StateArray& array : model.optimizer->state())
       own_.broadcast(array.values, 0, {.name = "optimizer of the group"});
-    inner_ = make_inner(broadcast_codec_state(own_, own.codec_state));
+    start_group(own.codec_state);
     known_ = broadcast_models(own, "known models");
     next_ = broadcast_models(own, "next models");
     if (own.step > 0) known_at_ = own.step;
@@ -109,9 +112,11 @@ class DistillationStepper final : public Stepper {
 
   bool leads() const { return members(group_).first == static_cast<std::size_t>(context_.world.rank()); }
 
-  std::unique_ptr<Stepper> make_inner(ReducerState codec_state) {
-    return make_stepper({own_, context_.options, context_.clock, context_.replica, context_.run_log}, steps_,
-                        {.step = step_, .codec_state = std::move(codec_state)});
+  void start_group(ReducerState codec_state) {
+    inner_ = make_synchronized_stepper(
+        {own_, context_.options, context_.clock, context_.replica, context_.run_log}, "bsp",
+        {.step = step_, .codec_state = std::move(codec_state)});
+    inner_->start(nullptr);
   }
 
   /// Returns an array of rank 0 on all ranks. Empty if it does not exist.
@@ -182,9 +187,8 @@ class DistillationStepper final : public Stepper {
   std::size_t step_;
   std::size_t count_;
   std::size_t group_;
-  Communicator own_;            ///< ranks of this group
-  Communicator leaders_;        ///< first ranks of all groups; unused on other ranks
-  sync::LockstepPolicy steps_;  ///< policy of inner_
+  Communicator own_;      ///< ranks of this group
+  Communicator leaders_;  ///< first ranks of all groups; unused on other ranks
   std::unique_ptr<Stepper> inner_;
   bool wants_stop_ = false;
   std::string failure_;  ///< error of this group
@@ -201,8 +205,8 @@ class DistillationStepper final : public Stepper {
 
 }  // namespace
 
-std::unique_ptr<Stepper> make_stepper(const StepContext& context, sync::DistillationPolicy& policy,
-                                      StepperStart start) {
+std::unique_ptr<Stepper> make_stepper(const StepContext& context, const sync::DistillationPolicy& policy,
+                                      const StepperStart& start) {
   return std::make_unique<DistillationStepper>(context, policy, start.step);
 }
 

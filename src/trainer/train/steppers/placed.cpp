@@ -3,6 +3,7 @@
 #include <utility>
 #include <vector>
 
+#include "base/finite.hpp"
 #include "parallel/gradient_sums.hpp"
 #include "train/agreement.hpp"
 #include "train/stepper.hpp"
@@ -39,20 +40,19 @@ class PlacedStepper final : public Stepper {
     const double computed = context_.now();
     sums_.wait();
     const double reduced = context_.now();
-    // Ranks have different parts of the gradient, so each tells whether its own is finite.
-    float all[4] = {static_cast<float>(own.loss), static_cast<float>(own.correct), stop ? 1.0F : 0.0F,
-                    all_finite(gradient_) ? 0.0F : 1.0F};
-    context_.world.allreduce(std::span<float>(all), Op::sum, {.name = "loss", .order = order_});
-    const auto [loss, correct, stops, not_finite] = all;
-    require_finite(context_.world, step_ + 1, not_finite == 0 && std::isfinite(loss),
-                   static_cast<float>(own.loss));
+    // Ranks have different parts of the gradient, so the loss tells all of them if one part is not finite.
+    StepTotals all = StepTotals::of(own, 0, stop);
+    if (!base::all_finite(gradient_)) all.loss = NAN;
+    context_.world.allreduce(all.values(), Op::sum, {.name = "totals", .order = order_});
+    all.samples = static_cast<float>(samples);  // several ranks may have read the same ones
+    require_finite(context_.world, step_ + 1, std::isfinite(all.loss), static_cast<float>(own.loss));
     replica.executor().apply(gradient_, replica.rate(step_ + 1), step_ + 1 + more_updates_);
     placement_.constrain(replica.model().parameters);
-    totals_ += {static_cast<double>(loss), static_cast<double>(correct), samples};
+    totals_ += sample_totals(all);
     const double in_layers = placement_.waited().count() - waited_before;
     return {.step = ++step_,
-            .stop = stops > 0,
-            .loss = static_cast<double>(loss) / samples,
+            .stop = all.stop > 0,
+            .loss = static_cast<double>(all.loss) / samples,
             .computed = computed - begin - in_layers,
             .waited = reduced - computed + in_layers,
             .exposed = reduced - computed,
@@ -64,7 +64,15 @@ class PlacedStepper final : public Stepper {
 
   bool replicas_equal() const override { return true; }
 
-  std::size_t updates() const override { return more_updates_ > 0 ? step_ + more_updates_ : 0; }
+  bool save(Checkpoint& common, Checkpoint& /*own*/) override {
+    save_alone(common);
+    return false;
+  }
+
+  bool save_alone(Checkpoint& checkpoint) override {
+    checkpoint.optimizer_steps = more_updates_ > 0 ? step_ + more_updates_ : 0;
+    return false;
+  }
 
  private:
   StepContext context_;

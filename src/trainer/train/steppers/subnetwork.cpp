@@ -4,6 +4,7 @@
 #include <vector>
 
 #include "base/error.hpp"
+#include "base/finite.hpp"
 #include "partial_collectives/owner_groups.hpp"
 #include "train/compressed_sum.hpp"
 #include "train/partition.hpp"
@@ -33,7 +34,7 @@ class SubnetworkStepper final : public Stepper {
         whole_(!policy.forward && divided()),
         owner_groups_(context.world, packed_ranges()),
         senders_(context.world, with_one_owner(parts_.ranges)),
-        compressed_sum_(context, 0) {
+        compressed_sum_(context) {
     const auto plain = partial_collectives::plain_sum(
         {.name = "gradients", .order = order_of(context.options), .algorithm = context.options.algorithm});
     start_sum_ = [this, plain](Communicator& ranks, std::span<float> part) {
@@ -49,28 +50,27 @@ class SubnetworkStepper final : public Stepper {
 
   StepResult advance(bool stop, std::size_t /*until*/) override {
     const double begin = context_.now();
-    const SampleTotals own = *context_.replica.gradient(step_, gradient_);
+    const SampleTotals own = context_.replica.gradient(step_, gradient_);
     // Only the owners of a parameter would notice that its gradient is not finite, so the loss tells all
     // ranks.
-    const float loss = all_finite(gradient_) ? static_cast<float>(own.loss) : NAN;
-    float tail[metadata_size] = {loss, static_cast<float>(own.correct), stop ? 1.0F : 0.0F};
+    const float loss = base::all_finite(gradient_) ? static_cast<float>(own.loss) : NAN;
+    StepTotals all{loss, static_cast<float>(own.correct), static_cast<float>(own.samples),
+                   stop ? 1.0F : 0.0F};
     std::vector<float> packed;
     if (whole_) packed = pack(gradient_);
     const std::span<float> gradient = whole_ ? packed : gradient_;
     const double computed = context_.now();
-    Work tails = context_.world.allreduce_async(std::span<float>(tail), Op::sum, {.name = "tail"});
+    Work totals = context_.world.allreduce_async(all.values(), Op::sum, {.name = "totals"});
     owner_groups_.sum(gradient, start_sum_);
-    tails.wait();
+    totals.wait();
     const double reduced = context_.now();
-    require_finite(context_.world, step_ + 1, std::isfinite(tail[metadata_loss]), loss);
-    const auto samples = static_cast<double>(context_.replica.samples_in_batch(step_));
+    require_finite(context_.world, step_ + 1, std::isfinite(all.loss), loss);
     take_step(gradient);
-    shared_ +=
-        {static_cast<double>(tail[metadata_loss]), static_cast<double>(tail[metadata_correct]), samples};
+    shared_ += sample_totals(all);
     const std::uint64_t sent = owner_groups_.sent();
     return {.step = step_,
-            .stop = tail[metadata_stop] > 0,
-            .loss = static_cast<double>(tail[metadata_loss]) / samples,
+            .stop = all.stop > 0,
+            .loss = static_cast<double>(all.loss) / static_cast<double>(all.samples),
             .computed = computed - begin,
             .waited = context_.now() - computed,
             .exposed = reduced - computed,
@@ -82,9 +82,7 @@ class SubnetworkStepper final : public Stepper {
 
   bool replicas_equal() const override { return whole_ || !divided(); }
 
-  bool states_differ() const override { return divided(); }
-
-  std::vector<float> averaged_model(const StepContext& context) override {
+  std::vector<float> common_model(const StepContext& context) override {
     std::vector<float> model = assemble(context.replica.model().parameters);
     scale_outgoing(model, fraction());
     return model;
@@ -96,11 +94,14 @@ class SubnetworkStepper final : public Stepper {
     write(std::as_bytes(std::span(whole)));
   }
 
-  void save(Checkpoint& own) override { own.codec_state = compressed_sum_.save(); }
+  bool save(Checkpoint& common, Checkpoint& own) override {
+    (divided() ? own : common).codec_state = compressed_sum_.save();
+    return divided();
+  }
 
-  void resume(const Checkpoint& own) override { compressed_sum_.restore(own.codec_state); }
-
-  ReducerState codec_state() override { return divided() ? ReducerState{} : compressed_sum_.save(); }
+  void start(const Checkpoint* own) override {
+    if (own != nullptr) compressed_sum_.restore(own->codec_state);
+  }
 
  private:
   /// Whether there are parameters that not all ranks have.
@@ -232,7 +233,7 @@ class SubnetworkStepper final : public Stepper {
 
 }  // namespace
 
-std::unique_ptr<Stepper> make_stepper(const StepContext& context, sync::SubnetworkPolicy& policy,
+std::unique_ptr<Stepper> make_stepper(const StepContext& context, const sync::SubnetworkPolicy& policy,
                                       StepperStart start) {
   return std::make_unique<SubnetworkStepper>(context, policy, std::move(start));
 }

@@ -1,17 +1,15 @@
-#include "train/replay.hpp"
+#include "synchronizer/replay.hpp"
 
 #include <algorithm>
 
 #include "base/error.hpp"
-#include "data/text.hpp"
-#include "train/agreement.hpp"
 
-namespace tutti::train {
+namespace tutti::synchronizer {
 
 namespace {
 
 /// The version of the file format. It changes when another version of tutti could misread a journal.
-constexpr int journal_format = 2;
+constexpr int journal_format = 3;
 
 /// Names the first option that has another value in this run than in that of the journal; empty if none has.
 std::string difference(const base::Json& begin, const JournalHeader& expected) {
@@ -29,10 +27,8 @@ std::string difference(const base::Json& begin, const JournalHeader& expected) {
 
 }  // namespace
 
-JournalHeader journal_header(const TrainOptions& options, const std::string& data, std::size_t step) {
-  JournalHeader header{.step = step, .options = values_of(options, Agreement::replay)};
-  header.options.emplace_back("data", data);
-  return header;
+JournalHeader journal_header(std::size_t step, const std::string& method, const std::string& codec) {
+  return {.step = step, .options = {{"method", method}, {"codec", codec}}};
 }
 
 std::string journal_line(const JournalHeader& header) {
@@ -117,7 +113,7 @@ Replay::Replay(std::string_view journal, Rank ranks, const JournalHeader& header
   }
   base::require(!rounds_.empty(),
                 "the journal has no rounds of a run that began after step {}: only runs whose results depend "
-                "on time (--sync async, backup, …) write what a replay needs",
+                "on time (async, backup, …) write what a replay needs",
                 header.step);
   base::require(unlike.empty(), "the journal is of another run: {}", unlike);
   std::uint64_t next = rounds_.begin()->first;
@@ -173,28 +169,6 @@ std::uint64_t Replay::count_contributions(std::uint64_t from) const {
   return last == 0 ? 0 : all;
 }
 
-void require_replayable(const TrainOptions& options, std::span<const sync::Phase> phases) {
-  if (options.replay.empty()) return;
-  base::require(std::ranges::any_of(phases, &sync::Phase::depends_on_time),
-                "--replay is not needed with --sync {}: its results do not depend on time", options.sync);
-  base::require(std::ranges::none_of(phases, sync::has<sync::RegistryPolicy>),
-                "--replay cannot be used with --sync {}: runs with a registry cannot be replayed",
-                options.sync);
-}
-
-std::shared_ptr<const Replay> agreed_replay(Communicator& world, const std::string& path,
-                                            const JournalHeader& header) {
-  if (path.empty()) return nullptr;
-  std::string text;
-  agreed(world, [&] {
-    if (world.rank() == 0) text = data::read_file(path);
-  });
-  text = broadcast_text(world, std::move(text));
-  std::shared_ptr<const Replay> replay;
-  agreed(world, [&] { replay = std::make_shared<Replay>(text, world.size(), header); });
-  return replay;
-}
-
 std::vector<std::uint8_t> Replay::members(std::uint64_t round) const {
   const auto found = rounds_.find(round);
   return found == rounds_.end() ? std::vector<std::uint8_t>{} : found->second;
@@ -206,4 +180,4 @@ std::optional<Replay::Contribution> Replay::contribution(Rank rank, std::uint64_
   return found == made.end() ? std::nullopt : std::optional(found->second);
 }
 
-}  // namespace tutti::train
+}  // namespace tutti::synchronizer

@@ -2,10 +2,8 @@
 
 #include <cstdint>
 #include <map>
-#include <memory>
 #include <optional>
 #include <set>
-#include <span>
 #include <string>
 #include <string_view>
 #include <utility>
@@ -13,27 +11,24 @@
 
 #include "base/json.hpp"
 #include "partial_collectives/quorum_rounds.hpp"
-#include "sync/policy.hpp"
-#include "train/options.hpp"
 
-namespace tutti::train {
+namespace tutti::synchronizer {
 
 /// The first line of a run in a journal. A replay must start from the same step with the same options.
 struct JournalHeader {
   std::size_t step = 0;  ///< number of steps before the run, if it continues a checkpoint
-  /// The options that influence results, as pairs of flag and value.
+  /// The options that influence results, as pairs of name and value.
   std::vector<std::pair<std::string, std::string>> options = {};
 };
 
-/// Describes a run with these options that starts after `step` steps. `data` identifies the content of the
-/// data; see data::Split::identity().
-JournalHeader journal_header(const TrainOptions& options, const std::string& data, std::size_t step);
+/// Describes a run that starts after `step` steps. A program may add options of its own.
+JournalHeader journal_header(std::size_t step, const std::string& method, const std::string& codec);
 
 /// The decisions of an earlier run that depended on time: which ranks contributed to each round, and with
 /// what. With them, a run with asynchronous methods can be repeated to the bit.
 class Replay {
  public:
-  /// Reads the contents of journal.jsonl. It may contain several runs, each continuing the previous one. The
+  /// Reads a journal. It may contain several runs, each continuing the previous one. The
   /// run that began at the same step as `header` is used. An incomplete last line is ignored, since a run
   /// that was killed may leave one.
   ///
@@ -69,7 +64,8 @@ class Replay {
   /// Returns how many steps a rank had taken at the end of a part of the run, for background methods.
   std::uint64_t last_step_of(Rank rank, std::size_t part) const;
 
-  /// Returns the first step after `step` at which ranks compared their clocks; see CheckpointTimer.
+  /// Returns the first step after `step` at which ranks of `tutti train` compared their clocks
+  /// for a checkpoint. Rounds may end there.
   std::optional<std::size_t> timer_step_after(std::size_t step) const;
 
  private:
@@ -84,14 +80,6 @@ class Replay {
   std::set<std::size_t> timer_steps_;
 };
 
-/// Throws InvalidArgument if --replay is given and cannot repeat a run with these phases.
-void require_replayable(const TrainOptions& options, std::span<const sync::Phase> phases);
-
-/// Reads a journal on rank 0 and returns it on all ranks. Returns null if `path` is empty, since the run is
-/// then not a replay. Collective.
-std::shared_ptr<const Replay> agreed_replay(Communicator& world, const std::string& path,
-                                            const JournalHeader& header);
-
 /// The functions below format lines of a journal.
 std::string journal_line(const JournalHeader& header);
 std::string journal_line(const partial_collectives::Round& round);
@@ -100,4 +88,4 @@ std::string timer_journal_line(std::size_t step);
 /// after which it did so. `last` is its last step.
 std::string journal_line(Rank rank, const std::vector<std::uint64_t>& steps, std::uint64_t last);
 
-}  // namespace tutti::train
+}  // namespace tutti::synchronizer

@@ -1,10 +1,10 @@
-#include "train/replay.hpp"
+#include "synchronizer/replay.hpp"
 
 #include "support/catch.hpp"
 #include "tutti/error.hpp"
 
 using namespace tutti;
-using namespace tutti::train;
+using namespace tutti::synchronizer;
 
 TEST_CASE("a journal contains the members and contributions of each round, and which were late") {
   partial_collectives::Round round{
@@ -63,18 +63,16 @@ TEST_CASE("in a journal of several runs, the one with the same first step and op
     }
     return lines;
   };
-  TrainOptions options;
-  options.output_dir = "somewhere";
-  const std::string journal = journal_line(journal_header(options, "data", 0)) + "\n" + rounds(3) +
-                              journal_line(journal_header(options, "data", 30)) + "\n" + rounds(2);
-  options.output_dir = "elsewhere";
-  CHECK(Replay(journal, 1, journal_header(options, "data", 0)).last_round() == 3);
-  CHECK(Replay(journal, 1, journal_header(options, "data", 30)).last_round() == 2);
-  CHECK_THROWS_WITH(Replay(journal, 1, journal_header(options, "data", 29)),
-                    ContainsSubstring("after step 29"));
-  options.global_batch_size = 7;
-  CHECK_THROWS_WITH(Replay(journal, 1, journal_header(options, "data", 0)),
-                    ContainsSubstring("--global-batch-size '64'") && ContainsSubstring("'7'"));
+  const auto header = [](std::size_t step, const char* method = "async") {
+    return journal_header(step, method, "");
+  };
+  const std::string journal =
+      journal_line(header(0)) + "\n" + rounds(3) + journal_line(header(30)) + "\n" + rounds(2);
+  CHECK(Replay(journal, 1, header(0)).last_round() == 3);
+  CHECK(Replay(journal, 1, header(30)).last_round() == 2);
+  CHECK_THROWS_WITH(Replay(journal, 1, header(29)), ContainsSubstring("after step 29"));
+  CHECK_THROWS_WITH(Replay(journal, 1, header(0, "backup")),
+                    ContainsSubstring("method 'async'") && ContainsSubstring("'backup'"));
   CHECK_THROWS_WITH(Replay("{\"event\":\"begin\",\"step\":0,\"options\":{}}\n", 1),
-                    ContainsSubstring("it has format 1, but this version of tutti reads format 2 only"));
+                    ContainsSubstring("it has format 1, but this version of tutti reads format 3 only"));
 }

@@ -1,0 +1,182 @@
+"""Callbacks that call synchronize() for the Trainer of Hugging Face and for Lightning. Both packages are imported on first use."""
+import contextlib
+import copy
+import inspect
+import math
+import os
+import warnings
+
+import torch
+from torch import distributed
+
+from .synchronization import synchronize
+
+
+class _Training:
+    """What both callbacks do: one run of a framework that counts steps, evaluates and saves."""
+
+    def __init__(self, framework, model, optimizer, first_step, last_step, saved, arguments):
+        """`saved` is this rank's result of own_state() at `first_step`, or None."""
+        self._module, self._optimizer = getattr(model, "module", model), optimizer
+        self._offset = saved["offset"] if saved else first_step  # without its state, the method counts from the checkpoint on
+        self._common = contextlib.ExitStack()
+        self.sync = synchronize(model, optimizer, steps=max(last_step - self._offset, 0), **arguments)
+        if self.sync.depends_on_time:
+            raise ValueError(f"{framework} has collectives of its own between steps, so it needs a method whose ranks take the same steps: "
+                             f"bsp, local, selsync, easgd or gossip:wait=on, but not {arguments['method']!r}")
+        if saved:
+            self._module.load_state_dict(saved["model"])
+            optimizer.load_state_dict(saved["optimizer"])
+            self.sync.load_state_dict(saved["sync"])
+        elif first_step > 0:
+            warnings.warn("tutti: the checkpoint lacks the state of some ranks, so all continue from its common model", stacklevel=2)
+
+    def end_step(self, step):
+        self.sync.catch_up(step - self._offset)
+
+    def use_common_model(self):
+        self._common.enter_context(self.sync.common_model())
+
+    def use_own_model(self):
+        self._common.close()
+
+    def own_state(self):
+        self.use_own_model()
+        return {"sync": self.sync.state_dict(), "model": self._module.state_dict(), "optimizer": self._optimizer.state_dict(),
+                "offset": self._offset, "ranks": distributed.get_world_size()}
+
+    def finish(self):
+        self.use_own_model()
+        self.sync.finish()
+
+
+def _if_all_have(saved):
+    """Returns this rank's saved state if every rank has one for this number of ranks, and otherwise None."""
+    fits = [None] * distributed.get_world_size()
+    distributed.all_gather_object(fits, saved is not None and saved["ranks"] == len(fits))
+    return saved if all(fits) else None
+
+
+def _calling_trainer(trainer_type):
+    """Returns the Trainer that has called a callback, and the checkpoint that it resumes.
+
+    Callbacks are given neither of them, nor the DistributedDataParallel that wraps the model, whose allreduce must be turned off.
+    """
+    trainer, checkpoint, frame = None, None, inspect.currentframe()
+    while frame and not checkpoint:
+        if isinstance(frame.f_locals.get("self"), trainer_type):
+            trainer, checkpoint = frame.f_locals["self"], frame.f_locals.get("resume_from_checkpoint")
+        frame = frame.f_back
+    return trainer, checkpoint
+
+
+def trainer_callback(method, codec=None, **options):
+    """Returns a callback for the Trainer of Hugging Face. The arguments are those of synchronize(), which its attribute `sync` returns.
+
+    Evaluations and checkpoints have the common model. Each rank also writes its own state into the folder of a checkpoint, so that a
+    resumed run has the bits of an uninterrupted one. In a single process, the callback does nothing.
+    """
+    import transformers
+
+    def own_file(folder):
+        return os.path.join(folder, f"tutti_rank_{distributed.get_rank()}.pt")
+
+    class TuttiCallback(transformers.TrainerCallback):
+        sync = _training = None
+
+        def on_train_begin(self, args, state, control, optimizer=None, **_):
+            if not distributed.is_initialized():
+                return
+            args.average_tokens_across_devices = False  # it is a collective in each step
+            trainer, checkpoint = _calling_trainer(transformers.Trainer)
+            is_saved = checkpoint and os.path.exists(own_file(checkpoint))
+            saved = _if_all_have(torch.load(own_file(checkpoint), map_location="cpu") if is_saved else None)
+            self._training = _Training("Trainer", trainer.model_wrapped, optimizer, state.global_step, state.max_steps, saved,
+                                       {"method": method, "codec": codec, **options})
+            self.sync = self._training.sync
+
+        def on_step_begin(self, args, state, control, **_):
+            if self._training:
+                self._training.use_own_model()
+
+        def on_step_end(self, args, state, control, **_):
+            if self._training:
+                self._training.end_step(state.global_step)
+                self.on_epoch_end(args, state, control)
+
+        def on_epoch_end(self, args, state, control, **_):
+            if self._training and (control.should_evaluate or control.should_save):
+                self._training.use_common_model()
+
+        def on_save(self, args, state, control, **_):
+            if self._training:
+                folder = os.path.join(args.output_dir, f"checkpoint-{state.global_step}")
+                os.makedirs(folder, exist_ok=True)
+                torch.save(self._training.own_state(), own_file(folder) + ".partial")
+                os.replace(own_file(folder) + ".partial", own_file(folder))
+
+        def on_train_end(self, args, state, control, model=None, **_):
+            if not self._training:
+                return
+            # The Trainer has loaded the best model already.
+            best = copy.deepcopy(model.state_dict()) if args.load_best_model_at_end and state.best_model_checkpoint else None
+            self._training.finish()
+            self._training = None
+            if best:
+                model.load_state_dict(best)
+
+    return TuttiCallback()
+
+
+def lightning_callback(method, codec=None, **options):
+    """Returns a callback for Lightning, with its strategy DDP. It is otherwise like trainer_callback().
+
+    A checkpoint is one file, so all ranks send their states to rank 0 for it.
+    """
+    import lightning.pytorch as lightning
+
+    class TuttiCallback(lightning.Callback):
+        sync = _training = _saved = None
+
+        def on_load_checkpoint(self, trainer, module, checkpoint):
+            states = checkpoint.get("tutti") or []
+            self._saved = states[trainer.global_rank] if len(states) == trainer.world_size else None
+
+        def on_train_start(self, trainer, module):
+            if not distributed.is_initialized():
+                return
+            if len(trainer.optimizers) != 1:
+                raise ValueError(f"tutti needs one optimizer to count steps by, but the module has {len(trainer.optimizers)}")
+            last_step = trainer.estimated_stepping_batches
+            self._training = _Training("Lightning", trainer.strategy.model, trainer.optimizers[0], trainer.global_step,
+                                       int(last_step) if math.isfinite(last_step) else 0, _if_all_have(self._saved),
+                                       {"method": method, "codec": codec, **options})
+            self.sync, self._saved = self._training.sync, None
+
+        def on_train_batch_start(self, trainer, module, *_):
+            if self._training:
+                self._training.use_own_model()
+
+        def on_train_batch_end(self, trainer, module, *_):
+            if self._training:
+                self._training.end_step(trainer.global_step)
+
+        def on_validation_start(self, trainer, module):
+            if self._training:
+                self._training.use_common_model()
+
+        def on_save_checkpoint(self, trainer, module, checkpoint):
+            if not self._training:
+                return
+            self._training.use_common_model()
+            checkpoint["state_dict"] = copy.deepcopy(checkpoint["state_dict"])  # so far it refers to the parameters
+            states = [None] * trainer.world_size if trainer.global_rank == 0 else None
+            distributed.gather_object(self._training.own_state(), states)
+            checkpoint["tutti"] = states
+
+        def on_train_end(self, trainer, module):
+            if self._training:
+                self._training.finish()
+                self._training = None
+
+    return TuttiCallback()

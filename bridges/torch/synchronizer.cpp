@@ -1,0 +1,173 @@
+#include "synchronizer.hpp"
+
+#include <ATen/ATen.h>
+
+#include <algorithm>
+
+#include "checks.hpp"
+#include "collectives.hpp"
+
+namespace tutti::pytorch {
+namespace {
+
+at::Tensor view_of(std::span<const float> values) {
+  return at::from_blob(const_cast<float*>(values.data()), {std::ssize(values)}, at::kFloat);
+}
+
+/// Returns the gradient of a tensor in the Synchronizer, in the shape of `like`.
+at::Tensor gradient_like(Synchronizer& synchronizer, std::size_t tensor, const at::Tensor& like) {
+  const std::span<float> values = synchronizer.gradient(tensor);
+  TORCH_CHECK_VALUE(std::cmp_equal(like.numel(), values.size()) && like.is_floating_point(),
+                    "synchronize: gradient ", tensor, " must have ", values.size(),
+                    " floating-point values, but has the type ", like.scalar_type(), " and the shape ",
+                    like.sizes(), "; do not change the model after synchronize() or compress()");
+  return view_of(values).view(like.sizes());
+}
+
+template <class Array>
+ModelSynchronizer::Arrays to_tensors(std::vector<Array> arrays) {
+  ModelSynchronizer::Arrays tensors;
+  for (Array& array : arrays)
+    tensors.emplace_back(array.name, view_of(std::exchange(array.values, {})).clone());
+  return tensors;
+}
+
+template <class Array>
+std::vector<Array> to_arrays(const ModelSynchronizer::Arrays& tensors) {
+  std::vector<Array> arrays;
+  for (const auto& [name, tensor] : tensors) {
+    arrays.push_back({.name = name, .values = std::vector<float>(static_cast<std::size_t>(tensor.numel()))});
+    view_of(arrays.back().values).copy_(tensor.reshape({-1}));
+  }
+  return arrays;
+}
+
+}  // namespace
+
+ModelSynchronizer::ModelSynchronizer(c10::intrusive_ptr<Backend> backend, const std::vector<Tensor>& tensors,
+                                     SyncOptions options, Access access)
+    : backend_(std::move(backend)), access_(std::move(access)) {
+  std::vector<Synchronizer::Tensor> all;
+  for (const auto& [name, count, rows, role, tensor] : tensors) {
+    all.push_back({.name = name, .count = count, .rows = rows, .role = role});
+    if (!tensor) continue;
+    require_writable("synchronize", *tensor);
+    TORCH_CHECK_VALUE(tensor->is_contiguous() && std::cmp_equal(tensor->numel(), count),
+                      "synchronize: ", name, " must have ", count, " contiguous values");
+    all.back().values = {tensor->data_ptr<float>(), count};
+    direct_.push_back({name, *tensor, tensor->storage(), tensor->const_data_ptr()});
+  }
+  // These functions hold no Python object, since the group may destroy them after the interpreter has ended.
+  options.read = [this](std::size_t tensor, std::size_t offset, std::span<float> to) {
+    access_(tensor, offset, view_of(to), false);
+  };
+  options.write = [this](std::size_t tensor, std::size_t offset, std::span<const float> from) {
+    access_(tensor, offset, view_of(from), true);
+  };
+
+  // Only operations of the group may use its communicator.
+  const auto split = std::make_shared<std::optional<Communicator>>();
+  backend_
+      ->start({.type = c10d::OpType::UNKNOWN,
+               .title = "synchronize",
+               .inputs = {},
+               .outputs = {},
+               .is_async = false},
+              [split](Communicator& group) { split->emplace(group.split(0, group.rank())); })
+      ->wait();
+  with_errors_for_pytorch([&] {
+    const std::shared_ptr<Connection> connection = backend_->group().connection("synchronize");
+    owned_ = connection->add(
+        std::make_unique<Connection::Synchronized>(std::move(**split), std::move(all), options));
+  });
+}
+
+ModelSynchronizer::~ModelSynchronizer() {
+  try {
+    backend_->group().connection("synchronize")->remove(owned_);
+  } catch (const Error&) {  // NOLINT(bugprone-empty-catch)
+    // The group is closed and has destroyed it, or it belongs to the parent process.
+  }
+}
+
+double ModelSynchronizer::timeout() const {
+  return std::max(std::chrono::duration<double>(backend_->group().timeout()).count(), 0.0);
+}
+
+void ModelSynchronizer::require_same_memory() const {
+  for (const DirectTensor& each : direct_)
+    TORCH_CHECK_VALUE(each.tensor.unsafeGetTensorImpl()->data() == each.data, "synchronize: the parameter ",
+                      each.name,
+                      " has got other memory; call model.to() and the like before synchronize(), and change "
+                      "parameters in place");
+}
+
+void ModelSynchronizer::write_gradients(const std::vector<std::size_t>& tensors,
+                                        const std::vector<std::optional<at::Tensor>>& gradients) {
+  require_length("synchronize", gradients.size(), tensors.size(), "gradients, one for each parameter");
+  const at::NoGradGuard no_grad;
+  call([&](Synchronizer& synchronizer) {
+    for (std::size_t i = 0; i < tensors.size(); ++i) {
+      if (gradients[i])
+        gradient_like(synchronizer, tensors[i], *gradients[i]).copy_(*gradients[i]);
+      else
+        std::ranges::fill(synchronizer.gradient(tensors[i]), 0.0F);
+      synchronizer.ready(tensors[i]);
+    }
+  });
+}
+
+void ModelSynchronizer::read_gradients(const std::vector<std::size_t>& tensors,
+                                       const std::vector<at::Tensor>& gradients) {
+  require_length("synchronize", gradients.size(), tensors.size(), "gradients, one for each parameter");
+  const at::NoGradGuard no_grad;
+  call([&](Synchronizer& synchronizer) {
+    for (std::size_t i = 0; i < tensors.size(); ++i)
+      gradients[i].copy_(gradient_like(synchronizer, tensors[i], gradients[i]));
+  });
+}
+
+void ModelSynchronizer::write_totals(const std::vector<float>& totals) {
+  call([&](Synchronizer& synchronizer) {
+    require_length("synchronize", totals.size(), synchronizer.totals().size(), "totals");
+    std::ranges::copy(totals, synchronizer.totals().begin());
+  });
+}
+
+std::vector<float> ModelSynchronizer::read_totals() {
+  return call([](Synchronizer& synchronizer) {
+    const std::span<const float> totals = synchronizer.totals();
+    return std::vector<float>(totals.begin(), totals.end());
+  });
+}
+
+ModelSynchronizer::State ModelSynchronizer::save(bool gathers_codec) {
+  SyncState state = call([&](Synchronizer& synchronizer) { return synchronizer.save(gathers_codec); });
+  CodecState codec{state.codec.step, state.codec.ranks, to_tensors(std::move(state.codec.arrays)),
+                   state.codec.checksum};
+  return {state.step,
+          state.updates,
+          state.batch,
+          state.ranks_differ,
+          to_tensors(std::move(state.arrays)),
+          std::move(codec),
+          state.is_codec_gathered,
+          state.checksum};
+}
+
+void ModelSynchronizer::restore(const State& state) {
+  const auto& [step, updates, batch, ranks_differ, arrays, codec, is_codec_gathered, checksum] = state;
+  const auto& [codec_step, ranks, codec_arrays, codec_checksum] = codec;
+  const SyncState restored{
+      .step = step,
+      .updates = updates,
+      .batch = batch,
+      .ranks_differ = ranks_differ,
+      .arrays = to_arrays<SyncState::Array>(arrays),
+      .codec = {codec_step, ranks, to_arrays<ReducerState::Array>(codec_arrays), codec_checksum},
+      .is_codec_gathered = is_codec_gathered,
+      .checksum = checksum};
+  call([&](Synchronizer& synchronizer) { synchronizer.restore(restored); });
+}
+
+}  // namespace tutti::pytorch

@@ -1,0 +1,83 @@
+#pragma once
+
+#include <cstdint>
+#include <functional>
+#include <memory>
+#include <optional>
+#include <string>
+#include <tuple>
+#include <utility>
+#include <vector>
+
+#include "backend.hpp"
+#include "tutti/synchronizer.hpp"
+
+namespace tutti::pytorch {
+
+/// A tutti::Synchronizer for tensors of PyTorch, behind synchronize() and compress(). It decides nothing.
+///
+/// It runs on the caller's thread, with a communicator of its own, so its exchanges never queue up with the
+/// collectives of the program. It has the time limit of its group, and ends with it. One thread at a time may
+/// use it.
+class ModelSynchronizer final : public torch::CustomClassHolder {
+ public:
+  /// Name, elements, rows and role; and the tensor itself if it is contiguous fp32 on the CPU.
+  using Tensor =
+      std::tuple<std::string, std::size_t, std::size_t, Synchronizer::Role, std::optional<at::Tensor>>;
+  /// Copies between the other tensors and a view that is valid during the call: access(tensor, offset, view,
+  /// writes).
+  using Access = std::function<void(std::size_t, std::size_t, const at::Tensor&, bool)>;
+  /// The fields of a ReducerState: step, ranks, arrays and checksum.
+  using Arrays = std::vector<std::pair<std::string, at::Tensor>>;
+  using CodecState = std::tuple<std::uint64_t, Rank, Arrays, std::uint64_t>;
+  /// Those of a SyncState: step, updates, batch, ranks_differ, arrays, codec, is_codec_gathered and checksum.
+  using State =
+      std::tuple<std::uint64_t, std::uint64_t, std::uint64_t, bool, Arrays, CodecState, bool, std::uint64_t>;
+
+  /// Collective and blocking. `options` has no functions.
+  ModelSynchronizer(c10::intrusive_ptr<Backend> backend, const std::vector<Tensor>& tensors,
+                    SyncOptions options, Access access);
+  ~ModelSynchronizer() override;
+
+  /// Returns body(synchronizer), and converts its errors. Throws if the group is closed or inherited, or if a
+  /// tensor has got other memory.
+  template <class Body>
+  auto call(const Body& body) {
+    return with_errors_for_pytorch([&] {
+      const std::shared_ptr<Connection> keeps_open = backend_->group().connection("synchronize");
+      require_same_memory();
+      owned_->communicator.set_timeout(timeout());
+      return body(owned_->synchronizer);
+    });
+  }
+
+  /// Copies gradients of any type, layout and device to the Synchronizer, and calls ready(). A missing one is
+  /// zero.
+  void write_gradients(const std::vector<std::size_t>& tensors,
+                       const std::vector<std::optional<at::Tensor>>& gradients);
+  void read_gradients(const std::vector<std::size_t>& tensors, const std::vector<at::Tensor>& gradients);
+  void write_totals(const std::vector<float>& totals);
+  std::vector<float> read_totals();
+
+  State save(bool gathers_codec);
+  void restore(const State& state);
+
+ private:
+  /// A tensor whose memory the Synchronizer accesses directly.
+  struct DirectTensor {
+    std::string name;
+    at::Tensor tensor;
+    c10::Storage storage;  ///< keeps the memory alive if the tensor gets another one
+    const void* data;
+  };
+
+  double timeout() const;
+  void require_same_memory() const;
+
+  c10::intrusive_ptr<Backend> backend_;
+  Access access_;
+  std::vector<DirectTensor> direct_;
+  Connection::Synchronized* owned_ = nullptr;  ///< belongs to the connection of the group
+};
+
+}  // namespace tutti::pytorch

@@ -1,0 +1,132 @@
+"""synchronize() under the Trainer of Hugging Face, Accelerate and Lightning."""
+import os
+
+import pytest
+import torch
+from ranks import run_ranks
+from synchronize_test import require_equal_replicas, values
+from torch import distributed
+
+import tutti_torch
+
+transformers = pytest.importorskip("transformers")
+accelerate = pytest.importorskip("accelerate")
+lightning = pytest.importorskip("lightning.pytorch")
+Trainer, GPT2 = transformers.Trainer, transformers.GPT2LMHeadModel  # imported before the ranks are forked
+
+ROWS = torch.randint(20, (256, 8), generator=torch.Generator().manual_seed(0))
+METHOD = "local:period=6:fragments=2:delay=2"
+
+
+def set_variables(rank):
+    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2", MASTER_ADDR="127.0.0.1",
+                      MASTER_PORT="1", OMP_NUM_THREADS="1")
+
+
+def collectives():
+    return distributed.group.WORLD._get_backend(torch.device("cpu"))._get_sequence_number_for_group()
+
+
+def gpt():
+    torch.manual_seed(0)
+    return GPT2(transformers.GPT2Config(vocab_size=20, n_positions=8, n_embd=8, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0,
+                                        resid_pdrop=0, embd_pdrop=0, attn_pdrop=0))
+
+
+def fit_trainer(folder, method=METHOD, resume=None, **arguments):
+    """Returns the model, and the number of collectives of the program before each step's end."""
+    counts, samples = [], [{"input_ids": row, "labels": row} for row in ROWS]
+
+    class Watch(transformers.TrainerCallback):
+        def on_step_end(self, *_, **__):
+            counts.append(collectives())
+
+        def on_evaluate(self, *_, model=None, **__):
+            require_equal_replicas(model)
+
+    settings = {"max_steps": 14, "per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "learning_rate": 0.01,
+                "save_strategy": "no", "logging_strategy": "no", **arguments}
+    trainer = Trainer(gpt(), transformers.TrainingArguments(folder, use_cpu=True, disable_tqdm=True, report_to=[], **settings),
+                      train_dataset=samples, eval_dataset=samples[:4], callbacks=[tutti_torch.trainer_callback(method, "int4"), Watch()])
+    trainer.train(resume)
+    require_equal_replicas(trainer.model)
+    return trainer.model, counts
+
+
+def test_trainer(tmp_path):
+    def body(rank):
+        set_variables(rank)
+        plain, counts = fit_trainer(tmp_path)
+        assert counts[-1] == counts[0] and not torch.equal(values(plain), values(gpt()))
+        saved, _ = fit_trainer(tmp_path, save_strategy="steps", save_steps=4, eval_strategy="steps", eval_steps=5)
+        assert torch.equal(values(saved), values(plain))
+        assert torch.equal(values(GPT2.from_pretrained(tmp_path / "checkpoint-14")), values(plain))
+        resumed, _ = fit_trainer(tmp_path, resume=str(tmp_path / "checkpoint-4"))
+        assert torch.equal(values(resumed), values(plain))
+
+        best, _ = fit_trainer(tmp_path / "best", save_strategy="steps", save_steps=7, eval_strategy="steps", eval_steps=7,
+                              load_best_model_at_end=True, learning_rate=1.0)
+        checkpoints = [values(GPT2.from_pretrained(tmp_path / f"best/checkpoint-{step}")) for step in (7, 14)]
+        assert any(torch.equal(values(best), checkpoint) for checkpoint in checkpoints)
+        fit_trainer(tmp_path, "local:warmup=3", max_steps=6)
+        with pytest.raises(ValueError, match="same steps"):
+            fit_trainer(tmp_path, "async")
+    run_ranks(2, body)
+
+
+def test_accelerate():
+    def body(rank):
+        set_variables(rank)
+        accelerator, counts = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=2), []
+        model = gpt()
+        model, optimizer, loader = accelerator.prepare(model, torch.optim.AdamW(model.parameters()), torch.utils.data.DataLoader(ROWS, 4))
+        sync = tutti_torch.synchronize(model, optimizer, METHOD, "int4")
+        for batch in loader:
+            with accelerator.accumulate(model):
+                accelerator.backward(model(batch, labels=batch).loss)
+                if accelerator.sync_gradients:
+                    accelerator.clip_grad_norm_(model.parameters(), 1.0)
+                optimizer.step()
+                optimizer.zero_grad()
+            counts.append(collectives())
+        assert sync.step == 16 and counts[-1] == counts[0]
+        sync.finish()
+        require_equal_replicas(model)
+    run_ranks(2, body)
+
+
+class Module(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layers = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 1))
+
+    def training_step(self, batch, _):
+        return self.layers(batch.float()).square().mean()
+
+    def validation_step(self, *_):
+        require_equal_replicas(self)
+
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.parameters(), 0.01)
+
+
+def test_lightning(tmp_path):
+    def fit(method, *callbacks, validates=False, resume=None):
+        module, loader = Module(), torch.utils.data.DataLoader(ROWS[:80], 4)
+        trainer = lightning.Trainer(accelerator="cpu", devices=2, strategy=lightning.strategies.DDPStrategy(process_group_backend="tutti"),
+                                    max_epochs=3, accumulate_grad_batches=2, gradient_clip_val=1.0, logger=False, enable_progress_bar=False,
+                                    callbacks=[tutti_torch.lightning_callback(method, "int4"), *callbacks], enable_model_summary=False,
+                                    enable_checkpointing=bool(callbacks), num_sanity_val_steps=0, limit_val_batches=int(validates))
+        trainer.fit(module, loader, loader, ckpt_path=resume)
+        require_equal_replicas(module)
+        return values(module)
+
+    def body(rank):
+        set_variables(rank)
+        for method in (METHOD, "bsp"):
+            plain = fit(method)
+            checkpoints = lightning.callbacks.ModelCheckpoint(tmp_path / method, "{epoch}", save_top_k=-1)
+            assert torch.equal(fit(method, checkpoints, validates=True), plain)
+            assert torch.equal(fit(method, resume=tmp_path / method / "epoch=0.ckpt"), plain)
+    run_ranks(2, body)

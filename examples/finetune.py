@@ -1,0 +1,65 @@
+"""Fine-tunes a pretrained language model on a text file, on several hosts with a slow link between them.
+
+Start it on each host, with that host's number as --node-rank:
+
+    torchrun --nnodes 2 --node-rank 0 --master-addr HOST0 examples/finetune.py book.txt
+
+It needs the packages tutti_torch, transformers and accelerate. Each host needs the text; the model is loaded by name or from a folder.
+The same command continues a run that was interrupted. The result is in --output.
+"""
+import argparse
+import os
+
+import torch
+import transformers
+from transformers.trainer_utils import get_last_checkpoint
+
+import tutti_torch
+
+parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+parser.add_argument("text", help="a text file in UTF-8")
+parser.add_argument("--model", default="distilbert/distilgpt2")
+parser.add_argument("--method", default="local:period=16:fragments=4:delay=4", help="see docs/methods.md")
+parser.add_argument("--codec", default="int4")
+parser.add_argument("--steps", type=int, default=64)
+parser.add_argument("--length", type=int, default=128, help="tokens of a sequence")
+parser.add_argument("--batch", type=int, default=1, help="sequences for each rank and step")
+parser.add_argument("--lr", type=float, default=1e-4)
+parser.add_argument("--save-steps", type=int, default=500)
+parser.add_argument("--output", default="finetuned")
+options = parser.parse_args()
+
+try:
+    with open(options.text, encoding="utf-8") as file:
+        text = file.read()
+except (OSError, UnicodeDecodeError) as error:
+    parser.error(f"cannot read {options.text}: {error}")
+tokenizer = transformers.AutoTokenizer.from_pretrained(options.model)
+sequences = torch.tensor(tokenizer(text, verbose=False).input_ids).split(options.length)[:-1]
+if len(sequences) < 10:
+    parser.error(f"{options.text} has only {len(sequences)} sequences of {options.length} tokens; at least 10 are needed")
+samples = [{"input_ids": tokens, "labels": tokens} for tokens in sequences]
+held_out = min(len(samples) // 10, 16)
+
+if "RANK" in os.environ:
+    torch.distributed.init_process_group("cpu:tutti,cuda:nccl" if torch.cuda.is_available() else "tutti")
+callback = tutti_torch.trainer_callback(options.method, options.codec)
+trainer = transformers.Trainer(
+    transformers.AutoModelForCausalLM.from_pretrained(options.model),
+    transformers.TrainingArguments(
+        options.output, max_steps=options.steps, per_device_train_batch_size=options.batch, per_device_eval_batch_size=options.batch,
+        learning_rate=options.lr, logging_steps=16, save_steps=options.save_steps, save_total_limit=2, save_on_each_node=True,
+        use_cpu=not torch.cuda.is_available(), report_to=[]),
+    train_dataset=samples[:-held_out], eval_dataset=samples[-held_out:], processing_class=tokenizer, callbacks=[callback])
+
+checkpoint = get_last_checkpoint(options.output) if os.path.isdir(options.output) else None
+before = trainer.evaluate()["eval_loss"]
+trainer.train(checkpoint)
+after = trainer.evaluate()["eval_loss"]
+trainer.save_model()
+if trainer.is_world_process_zero():
+    print(f"held-out loss: {before:.3f} before, {after:.3f} after; the model is in {options.output}")
+    if callback.sync:
+        print(f"this rank has sent {callback.sync.statistics()['sent_bytes'] / 1e6:.0f} MB")
+if torch.distributed.is_initialized():
+    torch.distributed.destroy_process_group()

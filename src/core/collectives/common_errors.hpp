@@ -1,0 +1,43 @@
+#pragma once
+
+#include <exception>
+#include <new>
+#include <string>
+
+#include "tutti/communicator.hpp"
+
+/// Turns what only some ranks know, above all an error, into knowledge of all ranks.
+namespace tutti::collectives {
+
+/// Makes an error of one rank an error of all ranks, so that none waits for a rank that has given up.
+/// `message` is that of this rank, or empty if it has no error. If any rank has one, throws
+/// base::AgreedError with the message of the first such rank, on every rank. Collective.
+void agree_on_error(Communicator& world, const std::string& message);
+
+/// Runs `body`, which may fail on some ranks only, for example because a file is missing there. Then agrees
+/// on the outcome as agree_on_error() does. `body` must not communicate. Collective.
+template <class Body>
+void agreed(Communicator& world, const Body& body) {
+  std::string message;
+  try {
+    body();
+  } catch (const std::bad_alloc&) {
+    message = "out of memory; use a smaller model, batch or data set, or fewer ranks on each node";
+  } catch (const std::exception& error) {
+    message = error.what();
+    if (message.empty()) message = "unknown error";
+  }
+  agree_on_error(world, message);
+}
+
+/// Returns the lowest rank on which `condition` is true, or the number of ranks if there is none. Collective.
+Rank lowest_rank_with(Communicator& world, bool condition);
+
+inline bool on_any_rank(Communicator& world, bool condition) {
+  return lowest_rank_with(world, condition) < world.size();
+}
+
+/// Returns the text of rank `root` on every rank. Collective.
+std::string broadcast_text(Communicator& world, std::string text, Rank root = 0);
+
+}  // namespace tutti::collectives

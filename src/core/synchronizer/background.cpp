@@ -1,0 +1,268 @@
+#include <algorithm>
+#include <array>
+#include <optional>
+#include <utility>
+#include <vector>
+
+#include "base/error.hpp"
+#include "base/finite.hpp"
+#include "collectives/communicator_state.hpp"
+#include "partial_collectives/quorum_rounds.hpp"
+#include "simd/simd.hpp"
+#include "synchronizer/diverged_alone.hpp"
+#include "synchronizer/stepper.hpp"
+
+namespace tutti::synchronizer {
+namespace {
+
+/// Ranks take steps of their own, while their replicas are averaged in rounds in the background.
+///
+/// The run is divided into parts, each of which ends at an `until`. A part has a budget of as many local
+/// steps as lockstep would take, and fast ranks take more of them. After a step, a rank offers its replica
+/// unless its last offer is still open, and merges the results that have arrived. It waits only if more than
+/// `max_staleness` of its steps have not been merged. Only offered replicas are averaged, since older ones
+/// would hold the others back.
+///
+/// A mean is several steps old when it arrives. So it is merged with the base, which is the replica without
+/// the steps since this rank's last merged offer, and those steps are then added again. Otherwise each merge
+/// would undo a part of them (as in Zhou et al., DaSGD, 2020). The steps are the difference between replica
+/// and base, so a step without an offer or a merge touches no parameter.
+///
+/// An offer ends with the number of completed steps, whose mean lets a slow rank use the learning rate of the
+/// others. Until the part ends, Run::step is such an estimate.
+class BackgroundStepper final : public Stepper {
+ public:
+  BackgroundStepper(Run& run, sync::BackgroundPolicy& policy)
+      : run_(run), policy_(policy), count_(run.parameters.size()) {
+    if (policy.center.arrays() > 0) policy.center.start(run.parameters.read_all());
+    if (run.world.size() > 1) run.replicas = Replicas::parameters_differ;
+  }
+
+  std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
+    if (!rounds_ && !begin_part(until)) return {};
+    if (!has_data) {
+      rounds_->raise_flag(partial_collectives::flag_done);
+      while (!has_last_round_) merge(rounds_->take(), until);
+      end_part(until);
+      return {};
+    }
+    merged_since_step_ = 0;
+    rounds_->begin({.version = run_.batch, .batch = run_.batch});
+    if (run_.replay && is_part_over()) {  // this rank was too slow to take a step in this part
+      end_step(until);
+      return {};
+    }
+    return Request{.wants_gradient = true, .batch = run_.batch, .step = run_.step};
+  }
+
+  std::optional<Request> after_gradient(std::uint64_t until, bool is_computed) override {
+    if (!is_computed) {
+      end_step(until);
+      return {};
+    }
+    if (run_.options.reducer.op == Op::sum) Payload(run_, payload()).scale_for_own_step();
+    return Request{.blocks = true, .step = run_.step, .update = run_.batch + 1};
+  }
+
+  void after_update(std::uint64_t until) override {
+    offer(run_.step + 1);
+    ++run_.batch;
+    run_.step = std::min(run_.step + 1, until - 1);
+    end_step(until);
+  }
+
+  std::span<float> payload() override {
+    own_payload_.resize(Payload::size_for(run_));
+    return own_payload_;
+  }
+
+  bool is_late(Seconds wait) override { return run_.replay ? Stepper::is_late(wait) : rounds_->enough(wait); }
+
+  void request_stop() override {
+    if (rounds_) rounds_->raise_flag(partial_collectives::flag_stop);
+  }
+
+  void close() override {
+    if (rounds_ && !has_last_round_) rounds_->drain();
+    rounds_.reset();
+  }
+
+  /// Each rank merges at its own pace, so each has its own center.
+  void save(SyncState& state) override { save_arrays(state, policy_.center.state(), false); }
+
+  void restore(const SavedArrays& arrays) override {
+    for (const sync::StateArray& array : policy_.center.state()) arrays.load(array.name, array.values);
+  }
+
+ private:
+  /// Returns false if a replay has come to the end of its journal. Collective.
+  bool begin_part(std::uint64_t until) {
+    if (run_.replay && run_.rounds >= run_.replay->last_round()) {
+      run_.stopped = true;
+      return false;
+    }
+    const auto ranks = static_cast<std::uint64_t>(run_.world.size());
+    const bool is_bounded = until < Synchronizer::forever / ranks;
+    step_budget_ = is_bounded ? ranks * (until - run_.step) : Synchronizer::forever;
+    first_batch_ = last_merged_batch_ = run_.batch;
+    has_last_round_ = has_stop_ = is_offered_ = false;
+    base_.resize(count_ + 1);
+    run_.parameters.read(0, std::span(base_).first(count_));
+
+    partial_collectives::RoundsOptions options{.count = count_ + 1,
+                                               .stale = true,
+                                               .graph = policy_.graph,
+                                               .first = run_.rounds + 1,
+                                               .max_queued = max_queued_rounds(run_)};
+    if (run_.replay)
+      options.contributions = run_.replay->count_contributions(options.first);
+    else
+      options.enough = step_budget_;
+    if (run_.world.rank() == 0) {
+      options.plan = [quorum = policy_.quorum, replay = run_.replay](
+                         std::uint64_t round, std::uint64_t,
+                         std::span<const partial_collectives::RankReport>) {
+        partial_collectives::RoundsOptions::Plan plan{.limit = {.quorum = quorum}};
+        if (replay) plan.exactly = replay->members(round);
+        return plan;
+      };
+    }
+    rounds_.emplace(run_.world, std::move(options), run_.clock);
+    if (run_.stop_requested) request_stop();
+    return true;
+  }
+
+  bool is_part_over() const {
+    if (has_last_round_) return true;
+    if (run_.replay) return run_.batch >= run_.replay->last_step_of(run_.world.rank(), part_);
+    return rounds_->enough(Seconds(0)) || run_.batch - first_batch_ >= step_budget_;
+  }
+
+  bool merges_next_round() {
+    if (has_last_round_) return false;
+    if (run_.replay)
+      return merged_since_step_ < run_.replay->merged_rounds(run_.world.rank(), part_, run_.batch);
+    return rounds_->ready() || run_.batch - last_merged_batch_ > policy_.max_staleness;
+  }
+
+  void end_step(std::uint64_t until) {
+    while (merges_next_round()) merge(rounds_->take(), until);
+    if (is_part_over()) end_part(until);
+  }
+
+  /// `step` is the number of steps that the run has completed. A replay offers what was used the first time.
+  void offer(std::uint64_t step) {
+    if (run_.replay) {
+      const auto recorded = run_.replay->contribution(run_.world.rank(), run_.batch);
+      if (!recorded || !recorded->in_time) return;
+      while (!rounds_->await_members(round_of_offer_, Seconds(1))) {
+      }
+      round_of_offer_ = recorded->round;
+    } else if (is_offered_) {
+      rounds_->withhold();
+      return;
+    }
+    is_offered_ = true;
+    offered_.resize(count_ + 1);
+    run_.parameters.read(0, std::span(offered_).first(count_));
+    offered_.back() = static_cast<float>(step);
+    rounds_->offer(offered_);
+  }
+
+  void merge(partial_collectives::Round round, std::uint64_t until) {
+    note(round);
+    ++merged_since_step_;
+    merges_.push_back(run_.batch);
+    std::optional<double> staleness;
+    if (round.mine) {
+      last_merged_batch_ = run_.batch;
+      std::swap(base_, offered_);
+      is_offered_ = false;
+      if (!round.reports.empty())
+        staleness = static_cast<double>(run_.batch - 1 - round.reports.front().contribution.version);
+    }
+    if (policy_.graph) {  // the sum over peers lacks this rank
+      base_.back() = static_cast<float>(run_.step);
+      for (std::size_t i = 0; i <= count_; ++i) round.sum[i] += base_[i];
+      ++round.parts;
+    }
+    if (round.parts == 0) return;
+    simd::divide(round.sum, round.parts);
+    const std::span<const float> mean = std::span(round.sum).first(count_);
+    run_.step = std::min(std::max(run_.step, static_cast<std::uint64_t>(round.sum.back())), until - 1);
+    run_.count_exchange(staleness, run_.distance_to(mean));
+
+    // An open offer becomes the base later, so it moves with the replica.
+    run_.parameters.update(run_.parameters.all(), [&](std::size_t first, std::span<float> replica) {
+      const std::span<float> base = std::span(base_).subspan(first, replica.size());
+      const auto add_base = [&](float sign) {
+        for (std::size_t i = 0; i < base.size(); ++i) replica[i] += sign * base[i];
+        for (std::size_t i = 0; is_offered_ && i < base.size(); ++i) offered_[first + i] += sign * base[i];
+      };
+      add_base(-1);
+      policy_.center.merge(base, mean.subspan(first, base.size()), first);
+      add_base(1);
+    });
+  }
+
+  /// Records the end of a round. Every rank does this for every round, so all stop after the same one.
+  void note(const partial_collectives::Round& round) {
+    if (!base::all_finite(round.sum)) {
+      // The other ranks do not know the replicas of this rank's peers.
+      if (policy_.graph) throw DivergedAlone(std::string(divergence));
+      throw_divergence(run_);
+    }
+    if (run_.world.rank() == 0) run_.journal(journal_line(round));
+    run_.rounds = round.number;
+    run_.statistics.sent_bytes += round.sent_bytes;
+    has_stop_ = round.stopped;
+    has_last_round_ = round.last;
+  }
+
+  /// Ends the rounds, and agrees with all ranks on the step that the run has reached.
+  void end_part(std::uint64_t until) {
+    rounds_->raise_flag(partial_collectives::flag_done);
+    while (!has_last_round_) note(rounds_->take());
+    rounds_.reset();
+    ++part_;
+    const std::string own = journal_line(run_.world.rank(), std::exchange(merges_, {}), run_.batch);
+    for (const std::string& line : run_.world.state().gather_texts(own, "journal")) run_.journal(line);
+
+    std::uint64_t local_steps = run_.batch - first_batch_;
+    run_.world.allreduce(std::span(&local_steps, 1), Op::sum, {.name = "local steps"});
+    run_.world.allreduce(std::span(&run_.step, 1), Op::max, {.name = "step"});
+    const bool is_complete = local_steps >= step_budget_;
+    if (is_complete) run_.step = until;
+    const bool is_end_of_replay = run_.replay && run_.rounds == run_.replay->last_round();
+    run_.stopped = has_stop_ || (is_end_of_replay && !is_complete);
+    run_.out_of_data = !is_complete && !run_.stopped;
+  }
+
+  Run& run_;
+  sync::BackgroundPolicy& policy_;
+  const std::size_t count_;
+  std::vector<float> own_payload_;  ///< allocated only if the program asks for it
+  std::vector<float> base_;
+  std::vector<float> offered_;
+  bool is_offered_ = false;  ///< whether the last offer has not been merged yet
+
+  // The present part. Run::batch counts the local steps of this rank.
+  std::size_t part_ = 0;
+  std::uint64_t step_budget_ = 0;
+  std::uint64_t first_batch_ = 0;
+  std::uint64_t last_merged_batch_ = 0;
+  bool has_last_round_ = false;
+  bool has_stop_ = false;
+  std::vector<std::uint64_t> merges_;  ///< for the journal: the local step after which each round was merged
+  std::size_t merged_since_step_ = 0;  ///< rounds since the last local step
+  std::uint64_t round_of_offer_ = 0;   ///< in a replay: the round that the last offer is for
+  std::optional<partial_collectives::QuorumRounds> rounds_;
+};
+
+}  // namespace
+
+std::unique_ptr<Stepper> make_stepper(Run& run, sync::BackgroundPolicy& policy) {
+  return std::make_unique<BackgroundStepper>(run, policy);
+}
+
+}  // namespace tutti::synchronizer

@@ -1,0 +1,159 @@
+#include "synchronizer/change_exchange.hpp"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <limits>
+#include <utility>
+
+#include "base/finite.hpp"
+#include "base/random.hpp"
+#include "simd/simd.hpp"
+
+namespace tutti::synchronizer {
+namespace {
+
+/// Returns where a fragment begins: at its share of the elements, or else at the start of the row that
+/// contains that element, so that codecs such as powersgd see matrices.
+std::size_t start_of_fragment(const Tensors& parameters, std::size_t fragment, std::size_t fragments) {
+  const std::size_t element = base::part_of(parameters.size(), fragment, fragments).first;
+  for (const Tensors::Entry& entry : parameters.entries()) {
+    if (element >= entry.range().last) continue;
+    const std::size_t width = entry.tensor.rows > 0 ? entry.tensor.count / entry.tensor.rows : 1;
+    return element - (element - entry.first) % width;
+  }
+  return parameters.size();
+}
+
+/// Describes the parts of tensors in a range for a Reducer, which needs at least one.
+std::vector<Reducer::Parameter> pieces_in(const Tensors& parameters, base::Range range) {
+  std::vector<Reducer::Parameter> pieces;
+  for (const Tensors::Entry& entry : parameters.entries()) {
+    const std::size_t first = std::max(range.first, entry.first);
+    const std::size_t last = std::min(range.last, entry.range().last);
+    if (first >= last) continue;
+    const std::size_t rows =
+        entry.tensor.rows > 0 ? (last - first) / (entry.tensor.count / entry.tensor.rows) : 0;
+    pieces.push_back({.name = entry.tensor.name, .count = last - first, .rows = rows});
+  }
+  if (pieces.empty()) pieces.push_back({.name = "(empty fragment)", .compress = false});
+  return pieces;
+}
+
+std::string name_in(std::size_t fragment, std::string_view array) {
+  return fmt::format("fragment {}: {}", fragment, array);
+}
+
+}  // namespace
+
+ChangeExchange::ChangeExchange(Run& run, sync::Center& center, std::size_t fragments)
+    : run_(run), center_(center) {
+  ReducerOptions options = run.options.reducer;
+  options.op = Op::sum;
+  // All of a fragment is known at once, and one bucket needs the fewest operations in flight.
+  options.bucket_bytes = options.first_bucket_bytes = std::numeric_limits<std::size_t>::max() / 2;
+  for (std::size_t i = 0; i < fragments; ++i) {
+    const base::Range range{start_of_fragment(run.parameters, i, fragments),
+                            start_of_fragment(run.parameters, i + 1, fragments)};
+    std::vector<Reducer::Parameter> pieces = pieces_in(run.parameters, range);
+    options.seed = base::mix(run.options.reducer.seed + i);
+    Fragment fragment{.range = range, .reducer = nullptr, .pieces = pieces.size(), .sent_at = run.step};
+    fragment.reducer = std::make_unique<Reducer>(run.world, std::move(pieces), options);
+    fragments_.push_back(std::move(fragment));
+  }
+  // A replica that is only pulled towards the center differs from it anyway.
+  if (!run.parameters.is_direct() && center.replaces_replica()) rounded_center_ = run.parameters.read_all();
+}
+
+void ChangeExchange::start(std::size_t fragment, std::uint64_t due) {
+  Fragment& part = fragments_[fragment];
+  const std::span<float> change = part.reducer->buffer();
+  run_.parameters.read(part.range.first, change);
+  if (due > run_.step)
+    sent_.assign(change.begin(), change.end());
+  else
+    sent_.clear();
+  const auto base = (rounds_center() ? std::span<const float>(rounded_center_) : center_.values())
+                        .subspan(part.range.first);
+  for (std::size_t i = 0; i < change.size(); ++i) change[i] -= base[i];
+
+  // In this order, the Reducer never rearranges its buffer.
+  for (std::size_t piece = part.pieces; piece-- > 0;) part.reducer->ready(piece);
+  if (due > run_.step) part.reducer->start_all();
+  part.sent_at = run_.step;
+  ++part.exchanges;
+  flight_ = Flight{.fragment = fragment, .due = due};
+}
+
+void ChangeExchange::await() {
+  if (!flight_ || flight_->has_arrived) return;
+  fragments_[flight_->fragment].reducer->finish();
+  flight_->has_arrived = true;
+}
+
+void ChangeExchange::merge() {
+  await();
+  const Flight flight = *std::exchange(flight_, std::nullopt);
+  const base::Range range = fragments_[flight.fragment].range;
+  const std::span<float> change = fragments_[flight.fragment].reducer->buffer();
+  if (!base::all_finite(change)) throw_divergence(run_);
+  if (const std::uint64_t ranks = flight.contributors.value_or(0); ranks > 1) simd::divide(change, ranks);
+  center_.move_by(range.first, change);
+  const std::span<const float> center = center_.values().subspan(range.first, range.size());
+  run_.count_exchange({}, run_.distance_to(center, range.first));
+
+  // sent_ becomes the steps since start().
+  run_.parameters.update(range, [&](std::size_t first, std::span<float> replica) {
+    const std::size_t at = first - range.first;
+    if (sent_.empty()) return center_.pull(first, replica);
+    for (std::size_t i = 0; i < replica.size(); ++i) {
+      sent_[at + i] = replica[i] - sent_[at + i];
+      replica[i] = center[at + i] + sent_[at + i];
+    }
+  });
+  if (!rounds_center()) return;
+  const auto rounded = std::span(rounded_center_).subspan(range.first, range.size());
+  run_.parameters.read(range.first, rounded);
+  for (std::size_t i = 0; i < sent_.size(); ++i) rounded[i] -= sent_[i];
+}
+
+void ChangeExchange::save(SyncState& state) {
+  await();
+  if (rounds_center()) state.arrays.push_back({"rounded center", rounded_center_});
+  for (std::size_t i = 0; i < fragments_.size(); ++i) {
+    save_number(state, name_in(i, "sent at"), fragments_[i].sent_at);
+    save_number(state, name_in(i, "exchanges"), fragments_[i].exchanges);
+    for (ReducerState::Array& array : fragments_[i].reducer->save_local().arrays)
+      state.arrays.push_back({name_in(i, "codec " + array.name), std::move(array.values)});
+  }
+  if (!flight_) return;
+  const std::span<const float> change = fragments_[flight_->fragment].reducer->buffer();
+  save_number(state, name_in(flight_->fragment, "due"), flight_->due);
+  save_number(state, name_in(flight_->fragment, "contributors"), flight_->contributors.value_or(0));
+  state.arrays.push_back({name_in(flight_->fragment, "sum of changes"), {change.begin(), change.end()}});
+  state.arrays.push_back({name_in(flight_->fragment, "as sent"), sent_});
+}
+
+void ChangeExchange::restore(const SavedArrays& arrays) {
+  if (rounds_center() && !arrays.load("rounded center", rounded_center_))
+    std::ranges::copy(center_.values(), rounded_center_.begin());
+  for (std::size_t i = 0; i < fragments_.size(); ++i) {
+    Fragment& part = fragments_[i];
+    part.sent_at = arrays.number(name_in(i, "sent at")).value_or(run_.step);
+    part.exchanges = arrays.number(name_in(i, "exchanges")).value_or(0);
+    part.reducer->restore_local({.step = part.exchanges,
+                                 .ranks = run_.world.size(),
+                                 .arrays = arrays.with_prefix(name_in(i, "codec "))});
+    const std::optional<std::uint64_t> due = arrays.number(name_in(i, "due"));
+    if (!due) continue;
+    sent_.resize(part.range.size());
+    if (arrays.load(name_in(i, "sum of changes"), part.reducer->buffer()) &&
+        arrays.load(name_in(i, "as sent"), sent_))
+      flight_ = Flight{.fragment = i,
+                       .due = *due,
+                       .contributors = arrays.number(name_in(i, "contributors")).value_or(0),
+                       .has_arrived = true};
+  }
+}
+
+}  // namespace tutti::synchronizer

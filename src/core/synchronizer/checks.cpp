@@ -1,0 +1,169 @@
+#include "synchronizer/checks.hpp"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <set>
+#include <string>
+#include <string_view>
+
+#include "base/error.hpp"
+#include "base/random.hpp"
+#include "collectives/common_errors.hpp"
+#include "collectives/communicator_state.hpp"
+#include "reducer/codec_autotuner.hpp"
+
+namespace tutti::synchronizer {
+namespace {
+
+std::uint64_t hash_text(std::string_view text, std::uint64_t hash) {
+  for (const char letter : text) hash = base::mix(hash ^ static_cast<std::uint8_t>(letter));
+  return base::mix(hash + text.size());
+}
+
+/// Describes everything that must be equal on all ranks, and that no Reducer is sure to compare.
+std::string settings_of(const Run& run) {
+  const SyncOptions& options = run.options;
+  const std::uint64_t layout =
+      hash_of_layout(run.parameters) ^
+      base::mix(hash_of_layout(run.buffers) + base::mix(hash_of_layout(run.optimizer)));
+  return fmt::format(
+      "method '{}', codec '{}', {} steps, op {}, seed {}, {} totals, uneven data {}, a journal of {} bytes, "
+      "and {} "
+      "parameters with {} elements (hash of all names and shapes: {:016x})",
+      options.method, options.reducer.codec, options.steps, name_of(options.reducer.op), options.reducer.seed,
+      options.totals, options.uneven_data ? "on" : "off", options.replay.size(),
+      run.parameters.entries().size(), run.parameters.size(), layout);
+}
+
+void require_same_settings(const Run& run) {
+  const std::string own = settings_of(run);
+  const std::string reference = collectives::broadcast_text(run.world, own);
+  const Rank other = collectives::lowest_rank_with(run.world, own != reference);
+  if (other == run.world.size()) return;
+  base::fail<MismatchError>(
+      "the Synchronizer on rank {} has {}, but that on rank 0 has {}; pass the same tensors and options on "
+      "every rank",
+      other, collectives::broadcast_text(run.world, own, other), reference);
+}
+
+void require_valid_tensors(const Run& run) {
+  base::require(!run.parameters.entries().empty(), "a Synchronizer needs at least one parameter");
+  for (const Tensors* const tensors : {&run.parameters, &run.buffers, &run.optimizer}) {
+    std::size_t elements = 0;
+    for (const Tensors::Entry& entry : tensors->entries()) {
+      const Synchronizer::Tensor& tensor = entry.tensor;
+      base::require(tensor.count <= collectives::max_elements - elements,
+                    "tensor '{}' has {} elements, which do not fit in memory", tensor.name, tensor.count);
+      elements += tensor.count;
+      base::require(tensor.rows == 0 || tensor.count % tensor.rows == 0,
+                    "tensor '{}' has {} elements, which cannot be divided into {} rows", tensor.name,
+                    tensor.count, tensor.rows);
+      base::require(tensor.values.size() == tensor.count || (run.options.read && run.options.write),
+                    "tensor '{}' has no values; give it some, or set SyncOptions::read and write",
+                    tensor.name);
+    }
+  }
+  std::set<std::string_view> names;
+  for (const Tensors::Entry& entry : run.parameters.entries()) {
+    const std::string& name = entry.tensor.name;
+    base::require(names.insert(name).second && name.find('\n') == std::string::npos,
+                  "the name '{}' is repeated or has a line break; give each parameter a name of its own",
+                  name);
+  }
+}
+
+void require_valid_options(const SyncOptions& options, std::span<const sync::Phase> phases) {
+  const ReducerOptions& reducer = options.reducer;
+  base::require(reducer.op == Op::average || reducer.op == Op::sum,
+                "invalid op {} for a Synchronizer: expected average or sum", name_of(reducer.op));
+  base::require(!reducer.uneven_inputs && reducer.missing_gradients == MissingGradient::zero,
+                "a Synchronizer uses neither ReducerOptions::uneven_inputs nor missing_gradients; see "
+                "SyncOptions::uneven_data, and write zeros for a missing gradient");
+  const auto refuse = [&](std::string_view what, std::string_view reason) {
+    base::require(reason.empty(), "the method '{}' cannot be used with {}: {}", options.method, what, reason);
+  };
+  refuse("a model of the program", sync::why_only_built_in(phases));
+  if (!reducer.codec.empty()) {
+    const bool is_measured = reducer::autotuning_error_class(reducer.codec).has_value();  // checks the text
+    const std::string what = fmt::format("the codec '{}'", reducer.codec);
+    refuse(what, sync::why_no_codec(phases));
+    if (is_measured) refuse(what, sync::why_no_measured_codec(phases));
+  }
+  if (!options.replay.empty()) refuse("a replay", sync::why_no_replay(phases));
+  if (!sync::is_bsp(phases)) {
+    if (reducer.shards > 0)
+      refuse("shards", "only bsp has results that do not depend on the number of ranks");
+    if (reducer.stream) refuse("a stream", "only bsp keeps gradients on a GPU; copy them to gradient()");
+  }
+  base::require(!reducer.stream || options.totals == 0 || reducer.op == Op::sum,
+                "totals on a GPU need Op::sum, but the op is {}", name_of(reducer.op));
+}
+
+}  // namespace
+
+std::vector<sync::Phase> checked_phases(const Run& run) {
+  require_same_settings(run);
+  std::vector<sync::Phase> phases;
+  collectives::agreed(run.world, [&] {
+    require_valid_tensors(run);
+    phases = sync::make_phases(run.options.method, run.world.rank(), run.world.size(), run.options.steps,
+                               run.options.reducer.seed);
+    require_valid_options(run.options, phases);
+  });
+  return phases;
+}
+
+std::uint64_t hash_of_layout(const Tensors& tensors) {
+  std::uint64_t hash = 0;
+  for (const Tensors::Entry& entry : tensors.entries()) {
+    const Synchronizer::Tensor& tensor = entry.tensor;
+    hash = hash_text(
+        fmt::format("{} {} {} {}", tensor.name, tensor.count, tensor.rows, static_cast<int>(tensor.role)),
+        hash);
+  }
+  return hash;
+}
+
+std::uint64_t checksum_of(const SyncState& state, const Run& run, bool with_parameters) {
+  std::uint64_t hash =
+      hash_text(fmt::format("{} {} {} {} {} {} {} {} {} {} {}", run.options.method, run.options.reducer.codec,
+                            run.world.rank(), run.world.size(), state.step, state.updates, state.batch,
+                            state.ranks_differ, state.codec.step, state.codec.ranks, state.is_codec_gathered),
+                hash_of_layout(run.parameters));
+  for (const SyncState::Array& array : state.arrays)
+    hash = hash_values(array.values, hash_text(array.name, hash));
+  // A gathered state has a checksum of its own, and ranks may pass it with or without its arrays.
+  for (std::size_t i = 0; !state.is_codec_gathered && i < state.codec.arrays.size(); ++i)
+    hash = hash_values(state.codec.arrays[i].values, hash_text(state.codec.arrays[i].name, hash));
+  // The upper half tells whether the parameters are the cause of a difference.
+  std::uint64_t parameters = 0;
+  if (with_parameters) {
+    for (const std::uint64_t tensor : run.parameters.hashes()) parameters = base::mix(parameters ^ tensor);
+  }
+  return parameters << 32U | (hash & 0xFFFFFFFFU) | 1U;
+}
+
+void require_restorable(const SyncState& state, const Run& run, bool with_parameters) {
+  const std::string position = fmt::format("step {}", state.step);
+  const std::string reference = collectives::broadcast_text(run.world, position);
+  collectives::agreed(run.world, [&] {
+    base::require(
+        position == reference,
+        "the saved state is of {}, but that of rank 0 is of {}; load the same checkpoint on every rank",
+        position, reference);
+    if (state.checksum == 0) return;
+    const std::uint64_t difference = state.checksum ^ checksum_of(state, run, with_parameters);
+    base::require(
+        (difference & 0xFFFFFFFFU) == 0,
+        "the saved state is incomplete, or was not saved by rank {} of {} with the method '{}', the codec "
+        "'{}' and these parameters; each rank must load its own state",
+        run.world.rank(), run.world.size(), run.options.method, run.options.reducer.codec);
+    base::require(
+        difference == 0,
+        "the parameters are not those that this rank had when its state was saved; load each rank's own "
+        "model after the Synchronizer is created, which copies that of rank 0, and before its state");
+  });
+}
+
+}  // namespace tutti::synchronizer

@@ -1,0 +1,28 @@
+#pragma once
+
+#include <cstdint>
+#include <span>
+#include <vector>
+
+#include "sync/policy.hpp"
+#include "synchronizer/stepper.hpp"
+
+/// Checks of what a program passes to a Synchronizer.
+namespace tutti::synchronizer {
+
+/// Returns the phases of the method. Throws MismatchError if ranks have different tensors or options, and
+/// InvalidArgument if they are invalid. Collective.
+std::vector<sync::Phase> checked_phases(const Run& run);
+
+/// Returns a hash of the names, sizes and roles of tensors.
+std::uint64_t hash_of_layout(const Tensors& tensors);
+
+/// Returns SyncState::checksum, which is never 0. It includes the present parameters if `with_parameters` is
+/// true.
+std::uint64_t checksum_of(const SyncState& state, const Run& run, bool with_parameters);
+
+/// Throws InvalidArgument on every rank unless each has a state that fits it, and all are of the same step.
+/// Collective.
+void require_restorable(const SyncState& state, const Run& run, bool with_parameters);
+
+}  // namespace tutti::synchronizer

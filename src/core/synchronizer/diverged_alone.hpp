@@ -1,0 +1,13 @@
+#pragma once
+
+#include "tutti/error.hpp"
+
+namespace tutti::synchronizer {
+
+/// The model of this rank has diverged, and the other ranks do not know it.
+class DivergedAlone : public Error {
+ public:
+  using Error::Error;
+};
+
+}  // namespace tutti::synchronizer

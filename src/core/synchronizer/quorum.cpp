@@ -1,0 +1,296 @@
+#include <algorithm>
+#include <cstdint>
+#include <optional>
+#include <utility>
+#include <vector>
+
+#include "base/error.hpp"
+#include "base/finite.hpp"
+#include "collectives/communicator_state.hpp"
+#include "partial_collectives/quorum_rounds.hpp"
+#include "simd/simd.hpp"
+#include "synchronizer/stepper.hpp"
+
+namespace tutti::synchronizer {
+namespace {
+
+using partial_collectives::QuorumRounds;
+using partial_collectives::Round;
+using sync::LatePolicy;
+
+std::vector<sync::RankProgress> progress_of(std::span<const partial_collectives::RankReport> reports) {
+  std::vector<sync::RankProgress> progress;
+  for (const partial_collectives::RankReport& report : reports)
+    progress.push_back({.made = report.made, .took = Seconds(report.took), .busy = Seconds(report.busy)});
+  return progress;
+}
+
+/// Returns the mean age of the contributions to a round. Empty on other ranks than 0, which have no reports.
+std::optional<double> mean_staleness(const Round& round) {
+  if (round.reports.empty()) return {};
+  double sum = 0;
+  for (std::size_t rank = 0; rank < round.reports.size(); ++rank) {
+    if (round.members[rank] != 0)
+      sum += static_cast<double>(round.number - 1 - round.reports[rank].contribution.version);
+  }
+  return sum / static_cast<double>(round.count);
+}
+
+/// Adds up the payloads of rounds through a Reducer, so that they get the codec, the residuals and the bits
+/// of lockstep. It has a communicator of its own, since the thread of the rounds uses it.
+class CompressedRounds {
+ public:
+  explicit CompressedRounds(const Run& run)
+      : communicator_(run.world.state().split_internally(0)),
+        reducer_(make_gradient_reducer(run, communicator_)),
+        parameters_(run.parameters.entries().size() + 1) {}
+
+  void reduce(std::span<float> payload) {
+    std::ranges::copy(payload, reducer_->buffer().begin());
+    for (std::size_t i = parameters_; i-- > 0;) reducer_->ready(i);
+    try {
+      reducer_->finish();
+    } catch (const base::AgreedError& error) {
+      throw Error(error.what());  // ranks take this round at different times, so none may wait for the others
+    }
+    std::ranges::copy(reducer_->buffer(), payload.begin());
+  }
+
+  Reducer& reducer() { return *reducer_; }
+
+  /// Returns the bytes that were sent since the last call.
+  std::uint64_t take_sent_bytes() {
+    const std::uint64_t sent = sent_bytes_of(communicator_);
+    return sent - std::exchange(sent_bytes_, sent);
+  }
+
+ private:
+  Communicator communicator_;
+  std::unique_ptr<Reducer> reducer_;
+  std::size_t parameters_;
+  std::uint64_t sent_bytes_ = 0;
+};
+
+/// All replicas apply the results of the same rounds in the same order, but not at the same time.
+///
+/// A rank computes a contribution from its present replica and offers it: a gradient, or its parameters after
+/// a step of its own. Rank 0 closes a round when enough ranks have offered, and a thread on each rank adds
+/// them up. The rank then applies results, one for each call, and computes again as soon as its offer is used
+/// or given up and it has caught up. A round with K members counts as K / ranks of a step, so a run uses as
+/// many gradients as one in lockstep.
+///
+/// Rounds normally go on across `until`, where all ranks have applied the same ones. They end there if ranks
+/// may run out of data, which they tell the rounds once and for all, or if there is codec state, which cannot
+/// be saved while the thread may change it. Contributions that are still unused then are lost.
+class QuorumStepper final : public Stepper {
+ public:
+  QuorumStepper(Run& run, const sync::QuorumPolicy& policy)
+      : run_(run),
+        policy_(policy),
+        ranks_(static_cast<std::uint64_t>(run.world.size())),
+        own_(Payload::size_for(run)) {
+    run.updates = std::max(run.updates, run.step);
+    if (by_gradients() && run.has_codec_state) compressed_.emplace(run);
+  }
+
+  std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
+    if (!rounds_ && !start_rounds(until)) return {};
+    if (!has_data) rounds_->raise_flag(partial_collectives::flag_done);
+    if (!has_data || is_offered_ || !begin_contribution()) return take_round();
+    return Request{.wants_gradient = true,
+                   .shares_gradient = by_gradients(),
+                   .blocks = by_gradients(),
+                   .batch = run_.batch,
+                   .step = run_.step};
+  }
+
+  std::optional<Request> after_gradient(std::uint64_t /*until*/, bool is_computed) override {
+    ++run_.batch;
+    if (!is_computed) return take_round();
+    const Payload own(run_, own_);
+    if (!by_gradients()) {
+      own.scale_for_own_step();
+      return Request{.blocks = true, .step = run_.step, .update = ++run_.updates};
+    }
+    own.seal({.weight = run_.batch_fraction()});
+    for (std::size_t i = 0; i < carried_.size(); ++i) own_[i] += carried_[i];
+    offer(own_);
+    return take_round();
+  }
+
+  void after_update(std::uint64_t /*until*/) override {
+    if (by_gradients()) return end_round();
+    const std::span<float> replica = Payload(run_, own_).gradients();
+    run_.parameters.read(0, replica);
+    offer(replica);
+    take_round();
+  }
+
+  std::span<float> payload() override { return round_ ? round_->sum : own_; }
+
+  bool is_late(Seconds wait) override {
+    if (policy_.late != LatePolicy::drop || run_.replay) return Stepper::is_late(wait);
+    return rounds_->await_members(run_.rounds + 1, wait);
+  }
+
+  void request_stop() override {
+    if (rounds_) rounds_->raise_flag(partial_collectives::flag_stop);
+  }
+
+  void close() override {
+    if (rounds_) rounds_->drain();
+    rounds_.reset();
+  }
+
+  Reducer* gradient_reducer() override {
+    if (!compressed_) return nullptr;
+    base::require(!rounds_, "the codec state is in use by rounds; save it after next() has returned nothing");
+    return &compressed_->reducer();
+  }
+
+ private:
+  bool by_gradients() const { return policy_.payload == sync::Payload::gradient; }
+
+  /// Returns false if a replay has come to the end of its journal. Collective.
+  bool start_rounds(std::uint64_t until) {
+    if (run_.replay && run_.rounds >= run_.replay->last_round()) {
+      run_.stopped = true;
+      return false;
+    }
+    last_step_ = run_.options.uneven_data || compressed_ ? until : run_.boundary;
+    contributions_ = run_.step * ranks_;
+    run_.batch = run_.step;
+    is_offered_ = false;
+    carried_.clear();
+    // With parameters as payload, each rank has an optimizer state of its own.
+    if (!by_gradients() && ranks_ > 1) run_.replicas = Replicas::optimizers_differ;
+    rounds_.emplace(run_.world, rounds_options(), run_.clock);
+    if (run_.stop_requested) request_stop();
+    return true;
+  }
+
+  partial_collectives::RoundsOptions rounds_options() {
+    partial_collectives::RoundsOptions options{.count = by_gradients() ? own_.size() : run_.parameters.size(),
+                                               .stale = policy_.late == LatePolicy::stale,
+                                               .first = run_.rounds + 1,
+                                               .max_queued = max_queued_rounds(run_)};
+    if (last_step_ < Synchronizer::forever / ranks_)
+      options.contributions = last_step_ * ranks_ - contributions_;
+    if (const std::uint64_t recorded = run_.replay ? run_.replay->count_contributions(options.first) : 0)
+      options.contributions =
+          options.contributions == 0 ? recorded : std::min(options.contributions, recorded);
+    if (!by_gradients()) options.initial_contribution = run_.parameters.read_all();
+    if (compressed_) options.reduce = [this](std::span<float> values) { compressed_->reduce(values); };
+    if (run_.world.rank() != 0) return options;
+    // Another thread calls this function, so it shares only constant data with this one.
+    options.plan = [rule = policy_.rule, replay = run_.replay, ranks = ranks_, before = contributions_,
+                    steps = run_.options.steps](std::uint64_t round, std::uint64_t so_far,
+                                                std::span<const partial_collectives::RankReport> reports) {
+      partial_collectives::RoundsOptions::Plan plan;
+      if (replay) plan.exactly = replay->members(round);
+      const sync::StepInfo info{.step = (before + so_far) / ranks, .steps = steps};
+      if (plan.exactly.empty()) plan.limit = rule(info, progress_of(reports));
+      return plan;
+    };
+    return options;
+  }
+
+  /// Returns whether a contribution from the present replica can be of use. In a replay, that is whether it
+  /// was.
+  bool begin_contribution() {
+    if (!run_.replay) return rounds_->begin_in_time({.version = run_.rounds, .batch = run_.batch});
+    const auto recorded = run_.replay->contribution(run_.world.rank(), run_.rounds);
+    if (!recorded) return false;
+    run_.batch = recorded->batch;
+    was_late_ = !recorded->in_time;
+    // A late contribution matters if it is carried, or if its step has changed the state of the optimizer.
+    if (was_late_ && by_gradients() && policy_.late != LatePolicy::carry) return false;
+    rounds_->begin({.version = run_.rounds, .batch = run_.batch});
+    return true;
+  }
+
+  void offer(std::span<const float> contribution) {
+    is_offered_ = true;
+    if (was_late_) return;
+    // Any later round may use carried gradients. Otherwise a rank that is always late would never contribute.
+    rounds_->offer(contribution, !carried_.empty());
+  }
+
+  /// Decides whether the offer of this rank is still open after a round.
+  void settle_offer(const Round& round) {
+    if (!is_offered_) return;
+    if (round.mine) {
+      carried_.clear();
+      is_offered_ = false;
+    } else if (policy_.late == LatePolicy::drop) {
+      is_offered_ = false;
+    } else if (policy_.late == LatePolicy::carry && carried_.empty()) {
+      // Without the Control: a carried gradient adds no weight.
+      carried_.assign(own_.begin(), own_.end() - Control::size);
+      is_offered_ = false;
+    }
+  }
+
+  /// Waits for the next round. Returns the optimizer step with its gradient, if it has one.
+  std::optional<Request> take_round() {
+    Round& round = round_.emplace(rounds_->take());
+    run_.rounds = round.number;
+    if (run_.world.rank() == 0) run_.journal(journal_line(round));
+    run_.statistics.sent_bytes += round.sent_bytes + (compressed_ ? compressed_->take_sent_bytes() : 0);
+    settle_offer(round);
+    if (round.count > 0 && by_gradients()) return update_with(round);
+    if (round.count > 0) {
+      if (!base::all_finite(round.sum)) throw_divergence(run_);
+      simd::divide(round.sum, ranks_);
+      run_.count_exchange(mean_staleness(round), run_.distance_to(round.sum));
+      run_.parameters.write(0, round.sum);
+    }
+    end_round();
+    return {};
+  }
+
+  Request update_with(Round& round) {
+    run_.count_exchange(mean_staleness(round), {});
+    if (run_.options.reducer.op == Op::average && !compressed_) simd::divide(round.sum, ranks_);
+    Request request{.shares_gradient = true, .blocks = true, .step = run_.step, .update = ++run_.updates};
+    const Payload sum(run_, round.sum);
+    if (const float fraction = sum.control().weight; std::cmp_less(round.count, ranks_) && fraction > 0) {
+      sum.scale_for_fraction(fraction);
+      if (policy_.sum) request.rate_factor = fraction;
+    }
+    return request;
+  }
+
+  void end_round() {
+    const Round round = *std::exchange(round_, std::nullopt);
+    contributions_ += static_cast<std::uint64_t>(round.count);
+    run_.step = contributions_ / ranks_;
+    if (!round.last) return;
+    rounds_.reset();
+    // Only ranks without data leave a round empty. Otherwise, rounds end early only at a request to stop,
+    // which a replay knows by the end of its journal.
+    run_.out_of_data = round.count == 0;
+    run_.stopped = round.stopped || (round.count > 0 && run_.step < last_step_);
+  }
+
+  Run& run_;
+  const sync::QuorumPolicy& policy_;
+  const std::uint64_t ranks_;
+  std::uint64_t last_step_ = 0;      ///< at which the present rounds end
+  std::uint64_t contributions_ = 0;  ///< applied so far; each counts as 1 / ranks of a step
+  std::vector<float> own_;           ///< the Payload of this rank
+  std::vector<float> carried_;       ///< a gradient that was late, for the next contribution
+  bool is_offered_ = false;
+  bool was_late_ = false;       ///< in a replay: whether the present contribution missed its round
+  std::optional<Round> round_;  ///< the one that is being applied
+  std::optional<CompressedRounds> compressed_;
+  std::optional<QuorumRounds> rounds_;  ///< is destroyed first, since its thread uses `compressed_`
+};
+
+}  // namespace
+
+std::unique_ptr<Stepper> make_stepper(Run& run, sync::QuorumPolicy& policy) {
+  return std::make_unique<QuorumStepper>(run, policy);
+}
+
+}  // namespace tutti::synchronizer

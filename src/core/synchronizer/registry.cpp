@@ -1,0 +1,299 @@
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <array>
+#include <mutex>
+#include <optional>
+#include <utility>
+#include <vector>
+
+#include "base/error.hpp"
+#include "collectives/common_errors.hpp"
+#include "collectives/communicator_state.hpp"
+#include "registry/client.hpp"
+#include "registry/server.hpp"
+#include "synchronizer/checks.hpp"
+#include "synchronizer/stepper.hpp"
+
+namespace tutti::synchronizer {
+namespace {
+
+/// The registry of a job that names none. Its threads write the log.
+class OwnRegistry {
+ public:
+  explicit OwnRegistry(const sync::RegistryPolicy& policy)
+      : registry_({.alpha = policy.alpha, .staleness = policy.staleness, .buffer = policy.buffer},
+                  [this](const std::string& line) {
+                    const std::scoped_lock lock(mutex_);
+                    lines_.push_back(line);
+                  }),
+        server_(registry_, {}) {}
+
+  std::string address() const { return server_.address().text(); }
+
+  std::vector<std::string> take_lines() {
+    const std::scoped_lock lock(mutex_);
+    return std::exchange(lines_, {});
+  }
+
+ private:
+  std::mutex mutex_;
+  std::vector<std::string> lines_;
+  registry::Registry registry_;
+  registry::Server server_;
+};
+
+/// The connection of a rank to the registry. A visit pushes the replica, and replaces it by the merged model.
+class RegistryLink {
+ public:
+  /// Connects each rank if the policy makes them clients, and otherwise only rank 0. Collective.
+  RegistryLink(Run& run, const sync::RegistryPolicy& policy) : run_(run), policy_(policy) {
+    const std::string address = open_registry();
+    collectives::agreed(run.world, [&] {
+      if (!policy.of_ranks && run.world.rank() != 0) return;
+      client_.emplace(registry::ClientOptions{.address = base::Address::parse(address),
+                                              .secret_file = policy.secret_file});
+      registry::Identity identity = run.options.registry_identity;
+      if (identity.empty())
+        identity = {{"parameters", fmt::format("{:016x}", hash_of_layout(run.parameters))}};
+      client_->join(identity, run.parameters.read_all());
+      pull();
+    });
+    share_from_rank_0();
+  }
+
+  std::uint64_t version() const { return version_; }
+
+  bool has_unsent_steps() const { return samples_ > 0; }
+
+  /// Applies the proximal term after an optimizer step: x -= rate · proximal · (x - last model of the
+  /// registry).
+  void after_update() {
+    samples_ += std::max<std::uint64_t>(run_.global_samples, 1);
+    if (policy_.proximal == 0) return;
+    base::require(
+        run_.learning_rate.has_value(),
+        "registry:proximal needs the learning rate; call set_learning_rate() before each optimizer step");
+    const float part = std::min(1.0F, run_.learning_rate.value_or(0) * static_cast<float>(policy_.proximal));
+    run_.parameters.update(run_.parameters.all(), [&](std::size_t first, std::span<float> replica) {
+      sync::move_towards(replica, std::span(pulled_).subspan(first, replica.size()), part);
+    });
+  }
+
+  /// Does nothing but forget the samples on a rank that is not a client.
+  void visit() {
+    const std::uint64_t samples = std::exchange(samples_, 0);
+    if (!client_) return;
+    client_->push(run_.parameters.read_all(), version_, samples);
+    pull();
+  }
+
+  void pull() {
+    const registry::ModelVersion model = client_->pull();
+    run_.count_exchange(static_cast<double>(model.version - version_), run_.distance_to(model.parameters));
+    version_ = model.version;
+    run_.parameters.write(0, model.parameters);
+    if (policy_.proximal > 0) pulled_ = model.parameters;
+  }
+
+  /// Gives all ranks the model that rank 0 has pulled. Collective.
+  void share_from_rank_0() {
+    broadcast(run_.world, run_.parameters, std::array{run_.parameters.all()}, "model of the registry");
+    run_.world.broadcast(std::span(&version_, 1), 0, {.name = "version of the model"});
+    if (policy_.proximal > 0) pulled_ = run_.parameters.read_all();
+    if (!own_registry_) return;
+    for (const std::string& line : own_registry_->take_lines()) run_.journal(line);
+  }
+
+ private:
+  std::string open_registry() {
+    if (!policy_.registry.empty()) return policy_.registry;
+    std::string address;
+    collectives::agreed(run_.world, [&] {
+      base::require(
+          run_.world.state().topology().nodes() <= 1,
+          "the method registry on several nodes needs a common registry: start tutti registry on one of "
+          "them, and use registry:address=HOST:PORT");
+      if (run_.world.rank() == 0) address = own_registry_.emplace(policy_).address();
+    });
+    return collectives::broadcast_text(run_.world, std::move(address));
+  }
+
+  Run& run_;
+  const sync::RegistryPolicy& policy_;
+  std::optional<OwnRegistry> own_registry_;
+  std::optional<registry::Client> client_;
+  std::uint64_t version_ = 0;
+  std::uint64_t samples_ = 0;  ///< since the last visit
+  std::vector<float> pulled_;  ///< only for the proximal term
+};
+
+/// The whole job is one client. Its ranks take the steps of bsp, and rank 0 visits the registry for all of
+/// them: after each period, and whenever next() is about to return nothing.
+class JobClientStepper final : public Stepper {
+ public:
+  JobClientStepper(Run& run, const sync::RegistryPolicy& policy)
+      : run_(run), period_(policy.period), link_(run, policy), steps_(make_stepper(run, bsp_)) {}
+
+  std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
+    const std::optional<Request> request = steps_->begin_step(until, has_data);
+    if (run_.out_of_data && link_.has_unsent_steps()) visit();
+    return request;
+  }
+
+  std::optional<Request> after_gradient(std::uint64_t until, bool is_computed) override {
+    std::optional<Request> request = steps_->after_gradient(until, is_computed);
+    if (request) request->blocks = true;
+    return request;
+  }
+
+  void after_update(std::uint64_t until) override {
+    steps_->after_update(until);
+    link_.after_update();
+    if (run_.step == until || run_.stopped || run_.step % period_ == 0) visit();
+  }
+
+  std::span<float> payload() override { return steps_->payload(); }
+
+  void ready(std::size_t parameter) override { steps_->ready(parameter); }
+
+  bool is_sending() const override { return steps_->is_sending(); }
+
+  Reducer* gradient_reducer() override { return steps_->gradient_reducer(); }
+
+ private:
+  void visit() {
+    collectives::agreed(run_.world, [&] { link_.visit(); });
+    link_.share_from_rank_0();
+  }
+
+  Run& run_;
+  const std::uint64_t period_;
+  RegistryLink link_;
+  sync::LockstepPolicy bsp_;
+  std::unique_ptr<Stepper> steps_;
+};
+
+/// Each rank is a client. It takes steps of its own and visits the registry after each period.
+///
+/// The version of the registry counts the visits of all clients, which tells each of them how far the run has
+/// come. So all together take as many steps as in lockstep, and fast ones take more. When the run reaches
+/// `until`, the ranks meet and all take the model of the registry. A client that would not visit before then
+/// knows only its own steps, and takes them all.
+class RankClientStepper final : public Stepper {
+ public:
+  RankClientStepper(Run& run, const sync::RegistryPolicy& policy)
+      : run_(run), policy_(policy), link_(run, policy), signals_(run.world.state().split_internally(0)) {
+    if (run.world.size() > 1) run.replicas = Replicas::optimizers_differ;
+    begin_part();
+  }
+
+  /// If this rank leaves in the middle of a part, the others come to a meeting, whose error names it.
+  ~RankClientStepper() override {
+    try {
+      if (has_begun_part_) signal_stop();
+    } catch (const Error&) {  // NOLINT(bugprone-empty-catch): a rank that cannot be told has ended
+    }
+  }
+
+  void close() override { has_begun_part_ = false; }
+
+  std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
+    has_begun_part_ = true;
+    if (has_data) return Request{.wants_gradient = true, .batch = run_.batch, .step = run_.step};
+    if (link_.has_unsent_steps()) link_.visit();
+    meet(estimated_step(until), until);
+    return {};
+  }
+
+  std::optional<Request> after_gradient(std::uint64_t /*until*/, bool /*is_computed*/) override {
+    if (run_.options.reducer.op == Op::sum) Payload(run_, payload()).scale_for_own_step();
+    return Request{.blocks = true, .step = run_.step, .update = run_.batch + 1};
+  }
+
+  void after_update(std::uint64_t until) override {
+    link_.after_update();
+    ++run_.batch;
+    const std::uint64_t length = until - first_step_;
+    const bool shares_steps = policy_.period < length;
+    const bool has_taken_all = !shares_steps && run_.batch - first_batch_ >= length;
+    const bool stops = run_.stop_requested || stop_signal_.test();
+    if (has_taken_all || stops || run_.batch % policy_.period == 0) link_.visit();
+    run_.step = estimated_step(until);
+    if (has_taken_all || (shares_steps && steps_in_registry() >= length)) return meet(until, until);
+    if (stops) meet(run_.step, until);
+  }
+
+  std::span<float> payload() override {
+    own_payload_.resize(Payload::size_for(run_));
+    return own_payload_;
+  }
+
+ private:
+  /// Clients hear nothing of each other until they meet, so one that stops early sends a message to all. Its
+  /// tag is the number of the part, so that a late one does no harm.
+  void begin_part() {
+    first_step_ = run_.step;
+    first_batch_ = run_.batch;
+    first_version_ = link_.version();
+    ++part_;
+    has_begun_part_ = false;
+    stop_signal_ = Work(
+        signals_.state().mailbox().receive("request to stop", {}, std::nullopt, part_, nullptr, Seconds(0)));
+  }
+
+  void signal_stop() {
+    collectives::CommunicatorState& signals = signals_.state();
+    for (Rank rank = 0; rank < signals.size(); ++rank) {
+      if (rank != signals.rank())
+        Work(signals.mailbox().send("request to stop", {}, rank, part_, signals.timeout()));
+    }
+  }
+
+  /// Returns the steps of this part, as far as the registry knows them.
+  std::uint64_t steps_in_registry() const {
+    const std::uint64_t local_steps = (link_.version() - first_version_) * policy_.buffer * policy_.period;
+    return local_steps / static_cast<std::uint64_t>(run_.world.size());
+  }
+
+  std::uint64_t estimated_step(std::uint64_t until) const {
+    return std::min(first_step_ + steps_in_registry(), until - 1);
+  }
+
+  /// `step` is how far the run has come in the view of this rank.
+  void meet(std::uint64_t step, std::uint64_t until) {
+    if (run_.stop_requested) signal_stop();
+    std::array<std::uint64_t, 2> step_and_stop{step, run_.stop_requested ? 1U : 0U};
+    run_.world.allreduce(std::span<std::uint64_t>(step_and_stop), Op::max,
+                         {.name = "clients of the registry"});
+    run_.step = step_and_stop[0];
+    run_.stopped = step_and_stop[1] != 0;
+    run_.out_of_data = !run_.stopped && run_.step < until;
+    if (run_.world.rank() == 0) link_.pull();
+    link_.share_from_rank_0();
+    begin_part();
+  }
+
+  Run& run_;
+  const sync::RegistryPolicy& policy_;
+  RegistryLink link_;
+  Communicator signals_;
+  Work stop_signal_;
+  std::vector<float> own_payload_;  ///< allocated only if the program asks for it
+
+  // The part of the run since the ranks last met.
+  std::uint32_t part_ = 0;
+  bool has_begun_part_ = false;
+  std::uint64_t first_step_ = 0;
+  std::uint64_t first_batch_ = 0;
+  std::uint64_t first_version_ = 0;
+};
+
+}  // namespace
+
+std::unique_ptr<Stepper> make_stepper(Run& run, sync::RegistryPolicy& policy) {
+  if (policy.of_ranks) return std::make_unique<RankClientStepper>(run, policy);
+  return std::make_unique<JobClientStepper>(run, policy);
+}
+
+}  // namespace tutti::synchronizer

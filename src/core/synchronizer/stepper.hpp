@@ -1,0 +1,212 @@
+#pragma once
+
+#include <cstdint>
+#include <memory>
+#include <optional>
+#include <span>
+#include <string>
+#include <string_view>
+#include <vector>
+
+#include "base/clock.hpp"
+#include "base/non_copyable.hpp"
+#include "sync/policy.hpp"
+#include "synchronizer/replay.hpp"
+#include "synchronizer/tensors.hpp"
+#include "tutti/synchronizer.hpp"
+
+namespace tutti::synchronizer {
+
+using Request = Synchronizer::Request;
+using Replicas = Synchronizer::Replicas;
+
+/// What the steppers of one Synchronizer share, and hand on from phase to phase.
+struct Run : private base::NonCopyable {
+  Run(Communicator& communicator, std::span<const Synchronizer::Tensor> tensors, SyncOptions given);
+
+  /// Passes a line to the journal, on rank 0.
+  void journal(std::string_view line) const;
+  /// Returns the fraction of a global batch that this rank's gradient stands for.
+  float batch_fraction() const;
+  /// Counts an exchange in the statistics.
+  void count_exchange(std::optional<double> staleness, std::optional<double> distance);
+  /// Returns the distance of the parameters from `first` on to `reference`, if the program wants to know it.
+  std::optional<double> distance_to(std::span<const float> reference, std::size_t first = 0) const;
+
+  Communicator& world;
+  const SyncOptions options;
+  const Tensors parameters;
+  const Tensors buffers;
+  const Tensors optimizer;  ///< momentum and second moments
+  const base::SteadyClock clock;
+  std::shared_ptr<const Replay> replay;  ///< null unless this run is a replay
+
+  std::uint64_t step = 0;     ///< completed steps of the run
+  std::uint64_t updates = 0;  ///< optimizer steps so far
+  std::uint64_t batch = 0;    ///< number of this rank's next batch
+  std::uint64_t rounds = 0;   ///< rounds so far; each has its own number in the journal
+  /// The step at which the phase or the planned run ends; `until` of the steppers is never beyond it.
+  std::uint64_t boundary = Synchronizer::forever;
+  bool has_codec_state;  ///< whether gradients have a codec, or residuals of the codec of an earlier run
+  Replicas replicas = Replicas::identical;
+  bool stop_requested = false;  ///< on this rank
+  bool stopped = false;         ///< whether all ranks know of a request to stop
+  bool out_of_data = false;     ///< whether all ranks know that none has data
+
+  std::uint64_t own_samples = 1;
+  std::uint64_t global_samples;
+  std::optional<float> learning_rate;
+  SyncStatistics statistics;  ///< its bytes are only those of other communicators than `world`
+};
+
+/// The values that the Synchronizer itself sends along with an exchange. They are summed over the ranks.
+struct Control {
+  float has_data = 0;  ///< 1 unless the rank has run out of data
+  float weight =
+      0;           ///< of a gradient, its fraction of the global batch; of parameters, 1 if they have changed
+  float stop = 0;  ///< 1 if the rank was asked to stop
+  float vote = 0;  ///< 1 if the rank votes for an exchange
+
+  static constexpr std::size_t size = 4;
+
+  std::span<float> values() { return {&has_data, size}; }
+};
+
+static_assert(sizeof(Control) == Control::size * sizeof(float));
+
+/// A view of a gradient as it travels: the gradients of all parameters, the totals of the program, and a
+/// Control.
+class Payload {
+ public:
+  /// `values` has size_for(run) elements.
+  Payload(const Run& run, std::span<float> values) : run_(run), values_(values) {}
+
+  static std::size_t size_for(const Run& run) {
+    return run.parameters.size() + run.options.totals + Control::size;
+  }
+
+  std::span<float> gradients() const { return values_.first(run_.parameters.size()); }
+
+  std::span<float> totals() const { return values_.subspan(run_.parameters.size(), run_.options.totals); }
+
+  /// Completes the payload before it is reduced. Totals and control are sums even if gradients are averaged.
+  void seal(Control control) const;
+  Control control() const;
+  void clear() const;
+
+  /// Turns the gradients of this rank into a step of its own. With Op::sum they are divided by the global
+  /// batch, so they are multiplied by the number of ranks: the mean of all such steps is then a step of bsp,
+  /// whatever the sizes of the batches.
+  void scale_for_own_step() const;
+  /// Turns the result of a reduction in which only this fraction of the global batch took part into the mean
+  /// over that part.
+  void scale_for_fraction(float fraction) const;
+
+ private:
+  const Run& run_;
+  std::span<float> values_;
+};
+
+/// Creates a Reducer whose buffer is a Payload: a parameter for each tensor, and a last one for the rest.
+/// Collective.
+std::unique_ptr<Reducer> make_gradient_reducer(const Run& run, Communicator& communicator);
+
+/// The arrays of a SyncState, for a stepper that continues from it.
+class SavedArrays {
+ public:
+  explicit SavedArrays(std::span<const SyncState::Array> arrays) : arrays_(arrays) {}
+
+  /// Copies the last array with this name and size. Returns false if there is none, as in the state of
+  /// another method.
+  bool load(std::string_view name, std::span<float> to) const;
+  /// Returns a number that save_number() has stored.
+  std::optional<std::uint64_t> number(std::string_view name) const;
+  /// Returns the arrays whose names begin with `prefix`, without it.
+  std::vector<ReducerState::Array> with_prefix(std::string_view prefix) const;
+
+ private:
+  std::span<const SyncState::Array> arrays_;
+};
+
+/// Adds a number to a state, exactly.
+void save_number(SyncState& state, std::string name, std::uint64_t number);
+void save_arrays(SyncState& state, std::span<const sync::StateArray> arrays, bool are_common);
+
+/// Carries out the policy of one phase. A step has at most one gradient and then at most one update, so
+/// Synchronizer::next() cuts it into three calls:
+///
+///     begin_step()  →  [program computes]  →  after_gradient()  →  [program updates]  →  after_update()
+///
+/// Each of the first two may return any request, or nothing if the step is over. When `run.step` reaches
+/// `until`, or `run.stopped` or `run.out_of_data` is set, that must be so on all ranks, and none may need
+/// another call.
+class Stepper : private base::NonCopyable {
+ public:
+  virtual ~Stepper() = default;
+
+  /// A rank without data is never asked for a gradient.
+  virtual std::optional<Request> begin_step(std::uint64_t until, bool has_data) = 0;
+  /// `is_computed` is false if the program has given the gradient up, after is_late().
+  virtual std::optional<Request> after_gradient(std::uint64_t until, bool is_computed) = 0;
+  virtual void after_update(std::uint64_t until) = 0;
+
+  /// The memory behind Synchronizer::gradients() and totals(), for the open request.
+  virtual std::span<float> payload() = 0;
+
+  /// `parameter` counts only parameters, not other tensors.
+  virtual void ready(std::size_t /*parameter*/) {}
+
+  /// Whether gradients of the open step are being reduced already, so that it cannot be withdrawn.
+  virtual bool is_sending() const { return false; }
+
+  /// See Synchronizer::is_late().
+  virtual bool is_late(Seconds wait);
+
+  /// Passes Run::stop_requested on, if the other ranks can learn it before the next exchange.
+  virtual void request_stop() {}
+
+  /// The center of the method, if it is the common model. Otherwise empty: the mean of the replicas is.
+  virtual std::span<const float> common_center() { return {}; }
+
+  /// Sends what is unsent. Collective, after all ranks have met.
+  virtual void finish() {}
+
+  /// Ends the rounds in the background without using their results, so that the stepper can be destroyed.
+  /// Collective.
+  virtual void close() {}
+
+  /// The Reducer of the gradients, for its codec state; null if there is none. Throws InvalidArgument while
+  /// another thread uses it.
+  virtual Reducer* gradient_reducer() { return nullptr; }
+
+  /// Adds the arrays of the method to a state.
+  virtual void save(SyncState& /*state*/) {}
+
+  /// Continues from them. Collective.
+  virtual void restore(const SavedArrays& /*arrays*/) {}
+};
+
+/// These functions create the stepper of a policy, which must outlive it. It begins at the present
+/// parameters. Collective.
+std::unique_ptr<Stepper> make_stepper(Run& run, sync::LockstepPolicy& policy);
+std::unique_ptr<Stepper> make_stepper(Run& run, sync::QuorumPolicy& policy);
+std::unique_ptr<Stepper> make_stepper(Run& run, sync::BackgroundPolicy& policy);
+std::unique_ptr<Stepper> make_stepper(Run& run, sync::RegistryPolicy& policy);
+
+/// Returns how many results of rounds a slow rank may leave in its queue; see SyncOptions::max_queued_bytes.
+std::size_t max_queued_rounds(const Run& run);
+
+/// Returns the bytes that this rank has sent on a communicator, whose operations may be in flight.
+std::uint64_t sent_bytes_of(Communicator& communicator);
+
+/// Sets the momentum of the optimizer to `factor` times its value.
+void scale_momentum(const Run& run, float factor);
+
+/// The error for parameters that have become infinite or NaN.
+inline constexpr std::string_view divergence =
+    "parameters are not finite any more; try a smaller learning rate";
+
+/// Throws `divergence` on all ranks, and names a rank whose own parameters are not finite. Collective.
+[[noreturn]] void throw_divergence(const Run& run);
+
+}  // namespace tutti::synchronizer

@@ -1,0 +1,446 @@
+#include "tutti/synchronizer.hpp"
+
+#include <algorithm>
+#include <array>
+#include <cmath>
+#include <type_traits>
+#include <utility>
+#include <variant>
+
+#include "base/error.hpp"
+#include "base/fork.hpp"
+#include "collectives/common_errors.hpp"
+#include "synchronizer/checks.hpp"
+#include "synchronizer/stepper.hpp"
+
+namespace tutti {
+
+using synchronizer::Payload;
+using synchronizer::Stepper;
+using synchronizer::Tensors;
+
+/// Drives the stepper of the present phase, replaces it when the next phase begins, and keeps the program to
+/// the order of calls.
+class Synchronizer::Impl {
+ public:
+  Impl(Communicator& communicator, const std::vector<Tensor>& tensors, const SyncOptions& options)
+      : run_(communicator, tensors, options),
+        phases_(synchronizer::checked_phases(run_)),
+        parameter_of_(tensors.size(), none),
+        sent_before_(synchronizer::sent_bytes_of(communicator)) {
+    for (std::size_t i = 0; i < run_.parameters.entries().size(); ++i)
+      parameter_of_[run_.parameters.entries()[i].index] = i;
+    for (const Tensors* const part : {&run_.parameters, &run_.buffers})
+      broadcast(communicator, *part, differing_ranges(communicator, *part), "model of rank 0");
+  }
+
+  const base::OwningProcess& process() const { return process_; }
+
+  /// Returns this object for a call that may communicate.
+  Impl& usable(std::string_view call) {
+    process_.require_owner(call);
+    if (has_failed_) base::fail<Error>("{} after an error of this Synchronizer; create a new one", call);
+    base::require(!is_finished_, "{} after finish()", call);
+    return *this;
+  }
+
+  std::optional<Request> next(std::uint64_t until, bool has_data) {
+    base::require(!own_model_, "next() while the tensors hold the common model; call use_own_model() first");
+    if (request_) {
+      base::require(
+          until == until_ || !depends_on_time(),
+          "next() was called for step {} before the run had reached step {}; with the method '{}', keep "
+          "`until` until next() returns nothing",
+          until, until_, run_.options.method);
+      base::require(had_data_ || !has_data,
+                    "next() after next_without_data(); call that until it returns nothing");
+      base::require(has_data || !request_->wants_gradient || !stepper_->is_sending(),
+                    "next_without_data() after ready(); complete the gradient and call next()");
+    } else {
+      run_.stopped = run_.out_of_data = false;
+    }
+    until_ = until;
+    had_data_ = has_data;
+    guarded([&] { request_ = advance(has_data); });
+    if (run_.stopped) run_.stop_requested = false;
+    has_met_ = !request_;
+    return request_;
+  }
+
+  bool may_run_out() const { return run_.options.uneven_data; }
+
+  std::span<float> gradient(std::size_t tensor) {
+    const Tensors::Entry& entry = run_.parameters.entries()[parameter_of(tensor)];
+    return payload().gradients().subspan(entry.first, entry.tensor.count);
+  }
+
+  Payload payload() {
+    base::require(request_.has_value(), "there is no gradient without a request; call next() first");
+    return {run_, stepper_->payload()};
+  }
+
+  void ready(std::size_t tensor) {
+    base::require(request_ && request_->wants_gradient, "ready() without a request for a gradient");
+    const std::size_t parameter = parameter_of(tensor);
+    guarded([&] { stepper_->ready(parameter); });
+  }
+
+  void set_batch_size(std::uint64_t own, std::uint64_t global) {
+    base::require(global > 0 && own <= global, "a batch of {} samples cannot be a part of one of {}", own,
+                  global);
+    run_.own_samples = own;
+    run_.global_samples = global;
+  }
+
+  void set_learning_rate(float rate) { run_.learning_rate = rate; }
+
+  bool is_late(double wait_seconds) {
+    base::require(request_ && request_->wants_gradient, "is_late() without a request for a gradient");
+    base::require(wait_seconds >= 0 && wait_seconds < 1e9, "is_late() cannot wait for {} s", wait_seconds);
+    is_given_up_ = is_given_up_ || stepper_->is_late(Seconds(wait_seconds));
+    return is_given_up_;
+  }
+
+  void request_stop() {
+    run_.stop_requested = true;
+    if (stepper_) stepper_->request_stop();
+  }
+
+  const synchronizer::Run& run() const { return run_; }
+
+  bool depends_on_time() const { return std::ranges::any_of(phases_, &sync::Phase::depends_on_time); }
+
+  SyncStatistics statistics() const {
+    process_.require_owner("Synchronizer::statistics");
+    SyncStatistics statistics = run_.statistics;
+    statistics.sent_bytes += synchronizer::sent_bytes_of(run_.world) - sent_before_;
+    return statistics;
+  }
+
+  void use_common_model() {
+    base::require(!request_,
+                  "use_common_model() while a request is open; call it after next() or "
+                  "next_without_data() has returned nothing");
+    if (own_model_) return;
+    OwnModel own;
+    guarded([&] { make_model_common(&own); });
+    own_model_ = std::move(own);
+  }
+
+  void use_own_model() {
+    if (!own_model_) return;
+    for (const OwnValues& part : *own_model_) part.tensors->write(part.first, part.values);
+    own_model_.reset();
+  }
+
+  void finish() {
+    use_own_model();
+    // If ranks may differ in their data, some may go on training even now.
+    bool has_all_met = has_met_ && !may_run_out();
+    while (!has_all_met) {
+      base::require(!next(request_ ? until_ : forever, false),
+                    "finish() while other ranks go on, whose gradients this rank must apply; first take the "
+                    "optimizer steps that next_without_data() asks for, until it returns nothing");
+      has_all_met = run_.out_of_data || run_.stopped || !may_run_out();
+    }
+    guarded([&] {
+      if (stepper_) stepper_->finish();
+      if (stepper_) stepper_->close();
+      make_model_common(nullptr);
+    });
+    stepper_.reset();
+    is_finished_ = true;
+  }
+
+  SyncState save(bool gathers_codec) {
+    process_.require_owner("Synchronizer::save");
+    base::require(!is_finished_, "Synchronizer::save after finish()");
+    base::require(!own_model_, "save() while the tensors hold the common model; call use_own_model() first");
+    const bool is_between_steps = !request_ || (request_->wants_gradient && !stepper_->is_sending());
+    base::require(is_between_steps || has_failed_, "save() in the middle of a step; call next() first");
+    SyncState state{.step = run_.step,
+                    .updates = run_.updates,
+                    .batch = run_.batch,
+                    .ranks_differ = run_.replicas != Replicas::identical};
+    if (stepper_) {
+      stepper_->save(state);
+      if (run_.step > 0 && run_.step == phase_->first_step)
+        synchronizer::save_number(state, phase_has_begun, 1);
+      if (Reducer* const reducer = run_.has_codec_state ? stepper_->gradient_reducer() : nullptr) {
+        state.codec = gathers_codec ? reducer->save() : reducer->save_local();
+        state.is_codec_gathered = gathers_codec;
+      }
+    }
+    state.checksum = checksum_of(state, run_, !depends_on_time());
+    return state;
+  }
+
+  void restore(const SyncState& state) {
+    base::require(!own_model_,
+                  "restore() while the tensors hold the common model; call use_own_model() first");
+    base::require(!request_ || (request_->wants_gradient && !stepper_->is_sending()),
+                  "restore() in the middle of a step; call next() first");
+    require_restorable(state, run_, !depends_on_time());
+    // A gathered codec state has checks of its own. The present Reducer makes them while nothing has changed
+    // yet.
+    const bool is_gathered = state.is_codec_gathered && state.codec.ranks > 0;
+    if (Reducer* const present =
+            is_gathered && stepper_ && !depends_on_time() ? stepper_->gradient_reducer() : nullptr)
+      present->restore(state.codec);
+    guarded([&] {
+      if (stepper_) stepper_->close();
+      stepper_.reset();
+      request_.reset();
+      is_given_up_ = false;
+      run_.step = state.step;
+      run_.updates = state.updates;
+      run_.batch = state.batch;
+      run_.rounds = 0;
+      run_.replay.reset();
+      has_begun_ = false;
+      run_.replicas = state.ranks_differ ? Replicas::parameters_differ : Replicas::identical;
+      run_.has_codec_state = !run_.options.reducer.codec.empty() || state.codec.ranks > 0;
+      const synchronizer::SavedArrays arrays(state.arrays);
+      create_stepper(!arrays.number(phase_has_begun));
+      stepper_->restore(arrays);
+      Reducer* const reducer = stepper_->gradient_reducer();
+      if (reducer == nullptr || state.codec.ranks == 0) return;
+      state.is_codec_gathered ? reducer->restore(state.codec) : reducer->restore_local(state.codec);
+    });
+  }
+
+ private:
+  static constexpr std::size_t none = ~std::size_t{0};
+  /// Marks a state of the first step of a phase whose change of momentum has been applied.
+  static constexpr const char* phase_has_begun = "phase has begun";
+
+  /// Values of this rank that the common model has replaced.
+  struct OwnValues {
+    const Tensors* tensors;
+    std::size_t first;
+    std::vector<float> values;
+  };
+
+  using OwnModel = std::vector<OwnValues>;
+
+  /// After an exception, ranks may be at different places of a protocol.
+  template <class Body>
+  void guarded(const Body& body) {
+    has_failed_ = true;
+    body();
+    has_failed_ = false;
+  }
+
+  std::size_t parameter_of(std::size_t tensor) const {
+    base::require(tensor < parameter_of_.size() && parameter_of_[tensor] != none,
+                  "tensor {} of {} is not a parameter, so it has no gradient", tensor, parameter_of_.size());
+    return parameter_of_[tensor];
+  }
+
+  std::uint64_t limit() const { return std::min(until_, run_.boundary); }
+
+  std::optional<Request> advance(bool has_data) {
+    const bool is_computed = !std::exchange(is_given_up_, false);
+    if (request_ && !request_->wants_gradient) {
+      stepper_->after_update(limit());
+    } else if (request_ && has_data) {
+      if (auto request = stepper_->after_gradient(limit(), is_computed)) return request;
+    }
+    while (run_.step < until_ && !run_.stopped && !run_.out_of_data) {
+      if (!stepper_ || run_.step >= run_.boundary) cross_boundary(has_data);
+      if (auto request = stepper_->begin_step(limit(), has_data)) return request;
+    }
+    return {};
+  }
+
+  void set_boundary() {
+    run_.boundary = phase_ == &phases_.back() ? forever : std::next(phase_)->first_step;
+    if (run_.step < run_.options.steps) run_.boundary = std::min(run_.boundary, run_.options.steps);
+  }
+
+  /// Goes on at the start of the run, of a phase, or after the planned steps. Collective.
+  void cross_boundary(bool has_data) {
+    if (stepper_ && phase_ == &sync::phase_at(phases_, run_.step)) return set_boundary();
+    Reducer* reducer = stepper_ && run_.has_codec_state ? stepper_->gradient_reducer() : nullptr;
+    const ReducerState residuals = reducer != nullptr ? reducer->save_local() : ReducerState{};
+    stepper_.reset();
+    // A phase begins with identical replicas, of which it may make a center. The program may have broken
+    // that, as when it clips the common gradient only on ranks that have data.
+    const Rank source = collectives::lowest_rank_with(run_.world, has_data) % run_.world.size();
+    broadcast(run_.world, run_.parameters, differing_ranges(run_.world, run_.parameters), "model of a phase",
+              source);
+    create_stepper(true);
+    reducer = stepper_->gradient_reducer();
+    if (reducer != nullptr && residuals.ranks > 0) reducer->restore_local(residuals);
+  }
+
+  /// `may_begin_phase` is false if the first step of the phase has been prepared before a checkpoint.
+  void create_stepper(bool may_begin_phase) {
+    if (!std::exchange(has_begun_, true)) begin_journal();
+    phase_ = &sync::phase_at(phases_, run_.step);
+    set_boundary();
+    if (may_begin_phase && run_.step > 0 && run_.step == phase_->first_step) {
+      // A step with the gradient of one rank is not comparable to one with the average of all.
+      if (phase_->momentum == sync::MomentumPolicy::reset) scale_momentum(run_, 0);
+      if (phase_->momentum == sync::MomentumPolicy::rescale)
+        scale_momentum(run_, 1.0F / static_cast<float>(run_.world.size()));
+    }
+    std::visit(
+        [this](auto& policy) {
+          // checked_phases() has refused the policies that have no stepper here.
+          if constexpr (requires { make_stepper(run_, policy); }) stepper_ = make_stepper(run_, policy);
+        },
+        phase_->policy);
+  }
+
+  void begin_journal() {
+    if (!depends_on_time()) return;
+    const auto header =
+        synchronizer::journal_header(run_.step, run_.options.method, run_.options.reducer.codec);
+    if (!run_.options.replay.empty())
+      collectives::agreed(run_.world, [&] {
+        run_.replay = std::make_shared<synchronizer::Replay>(run_.options.replay, run_.world.size(), header);
+      });
+    run_.journal(journal_line(header));
+  }
+
+  /// Writes the common model to the tensors, and what it replaces to `own` unless that is null.
+  void make_model_common(OwnModel* own) {
+    const auto keep = [own](const Tensors& tensors, std::span<const base::Range> ranges) {
+      for (std::size_t i = 0; own != nullptr && i < ranges.size(); ++i) {
+        own->push_back({&tensors, ranges[i].first, std::vector<float>(ranges[i].size())});
+        tensors.read(ranges[i].first, own->back().values);
+      }
+    };
+    const auto average_differing = [&](const Tensors& tensors) {
+      const std::vector<base::Range> ranges = differing_ranges(run_.world, tensors);
+      keep(tensors, ranges);
+      average(run_.world, tensors, ranges, "common model");
+    };
+    const std::span<const float> center = stepper_ ? stepper_->common_center() : std::span<const float>();
+    if (center.empty() || run_.replicas != Replicas::parameters_differ) {
+      average_differing(run_.parameters);
+    } else {
+      keep(run_.parameters, std::array{run_.parameters.all()});
+      run_.parameters.write(0, center);
+    }
+    if (!is_finite(run_.parameters)) throw_divergence(run_);
+    if (!run_.buffers.entries().empty()) average_differing(run_.buffers);
+  }
+
+  base::OwningProcess process_;
+  synchronizer::Run run_;
+  std::vector<sync::Phase> phases_;
+  std::vector<std::size_t> parameter_of_;  ///< for each tensor, its index among the parameters, or `none`
+  std::uint64_t sent_before_;
+  sync::Phase* phase_ = nullptr;  ///< that of `stepper_`
+  std::unique_ptr<Stepper> stepper_;
+  std::optional<Request> request_;  ///< the open one
+  std::uint64_t until_ = forever;   ///< of the last call of next()
+  bool had_data_ = true;            ///< whether that was not next_without_data()
+  bool is_given_up_ = false;        ///< whether is_late() has returned true for the open request
+  bool has_begun_ = false;
+  bool has_met_ = false;  ///< whether next() has last returned nothing
+  bool has_failed_ = false;
+  bool is_finished_ = false;
+  std::optional<OwnModel> own_model_;  ///< set while the tensors hold the common model
+};
+
+Synchronizer::Synchronizer(Communicator& communicator, std::vector<Tensor> tensors,
+                           const SyncOptions& options)
+    : impl_(std::make_unique<Impl>(communicator, tensors, options)) {}
+
+Synchronizer::Synchronizer(Synchronizer&&) noexcept = default;
+
+Synchronizer& Synchronizer::operator=(Synchronizer&& other) noexcept {
+  Synchronizer moved(std::move(other));
+  std::swap(impl_, moved.impl_);
+  return *this;
+}
+
+Synchronizer::~Synchronizer() {
+  if (impl_ && impl_->process().is_inherited()) base::leak(impl_);
+}
+
+std::optional<Synchronizer::Request> Synchronizer::next(std::uint64_t until) {
+  return impl_->usable("Synchronizer::next").next(until, true);
+}
+
+std::optional<Synchronizer::Request> Synchronizer::next_without_data(std::uint64_t until) {
+  base::require(impl_->may_run_out(), "next_without_data() needs SyncOptions::uneven_data on all ranks");
+  return impl_->usable("Synchronizer::next_without_data").next(until, false);
+}
+
+std::span<float> Synchronizer::gradient(std::size_t tensor) {
+  return impl_->gradient(tensor);
+}
+
+std::span<float> Synchronizer::gradients() {
+  return impl_->payload().gradients();
+}
+
+std::span<float> Synchronizer::totals() {
+  return impl_->payload().totals();
+}
+
+void Synchronizer::ready(std::size_t tensor) {
+  impl_->usable("Synchronizer::ready").ready(tensor);
+}
+
+void Synchronizer::set_batch_size(std::uint64_t own, std::uint64_t global) {
+  impl_->set_batch_size(own, global);
+}
+
+void Synchronizer::set_learning_rate(float rate) {
+  impl_->set_learning_rate(rate);
+}
+
+bool Synchronizer::is_late(double wait_seconds) {
+  return impl_->usable("Synchronizer::is_late").is_late(wait_seconds);
+}
+
+void Synchronizer::request_stop() {
+  impl_->usable("Synchronizer::request_stop").request_stop();
+}
+
+bool Synchronizer::is_stopped() const {
+  return impl_->run().stopped;
+}
+
+std::uint64_t Synchronizer::step() const {
+  return impl_->run().step;
+}
+
+bool Synchronizer::depends_on_time() const {
+  return impl_->depends_on_time();
+}
+
+Synchronizer::Replicas Synchronizer::replicas() const {
+  return impl_->run().replicas;
+}
+
+SyncStatistics Synchronizer::statistics() const {
+  return impl_->statistics();
+}
+
+void Synchronizer::use_common_model() {
+  impl_->usable("Synchronizer::use_common_model").use_common_model();
+}
+
+void Synchronizer::use_own_model() {
+  impl_->use_own_model();
+}
+
+void Synchronizer::finish() {
+  impl_->usable("Synchronizer::finish").finish();
+}
+
+SyncState Synchronizer::save(bool gathers_codec) {
+  return impl_->save(gathers_codec);
+}
+
+void Synchronizer::restore(const SyncState& state) {
+  impl_->usable("Synchronizer::restore").restore(state);
+}
+
+}  // namespace tutti

@@ -1,0 +1,159 @@
+// The one table of options that cannot be combined. Errors and documentation both come from it.
+#include "train/conflicts.hpp"
+
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+
+#include <algorithm>
+#include <array>
+#include <span>
+#include <string_view>
+#include <utility>
+#include <vector>
+
+#include "base/error.hpp"
+#include "reducer/codec_autotuner.hpp"
+#include "sync/policy.hpp"
+
+namespace tutti::train {
+namespace {
+
+/// Some values of an option.
+struct Setting {
+  std::string_view flag;
+  std::string_view values;  ///< describes them; empty for any but the default
+  bool (*is_used)(const TrainOptions& options);
+};
+
+constexpr Setting any_codec{"--codec", "", [](const TrainOptions& o) { return !o.codec.empty(); }};
+constexpr Setting measured_codec{"--codec", "auto",
+                                 [](const TrainOptions& o) { return o.codec.starts_with("auto"); }};
+constexpr Setting any_layout{"--layout", "", [](const TrainOptions& o) { return o.layout != "data"; }};
+constexpr Setting any_shards{"--shards", "", [](const TrainOptions& o) { return o.shards > 0; }};
+constexpr Setting any_interleave{"--interleave", "",
+                                 [](const TrainOptions& o) { return !o.interleave.empty(); }};
+constexpr Setting any_replay{"--replay", "", [](const TrainOptions& o) { return !o.replay.empty(); }};
+constexpr Setting any_label{"--label", "", [](const TrainOptions& o) { return !o.label.empty(); }};
+constexpr Setting any_ignore{"--ignore", "", [](const TrainOptions& o) { return !o.ignore.empty(); }};
+constexpr Setting any_partition{"--data-partition", "",
+                                [](const TrainOptions& o) { return o.data_partition != "global"; }};
+constexpr Setting on_gpu{"--device", "cuda", [](const TrainOptions& o) { return o.device != "cpu"; }};
+constexpr Setting any_order{"--order", "any", [](const TrainOptions& o) { return o.order == "any"; }};
+constexpr Setting from_feed{"--data", "feed:NAME",
+                            [](const TrainOptions& o) { return o.data.starts_with("feed:"); }};
+
+constexpr std::string_view depends_on_ranks = "the model would depend on the number of ranks";
+constexpr std::string_view feed_decides = "the feed has read the samples, and decides their order";
+
+struct Conflict {
+  Setting first;
+  Setting second;
+  std::string_view reason;
+};
+
+constexpr std::array conflicts{
+    Conflict{any_codec, any_layout, "codecs compress only gradients of whole models"},
+    Conflict{on_gpu, any_layout, "GPUs cannot compute parts of a model"},
+    Conflict{any_interleave, any_layout,
+             "ranks with parts of a model wait for each other while they compute"},
+    Conflict{any_interleave, on_gpu, "it divides the time of processors"},
+    Conflict{any_layout, any_shards, depends_on_ranks},
+    Conflict{on_gpu, any_shards, depends_on_ranks},
+    Conflict{any_codec, any_shards, depends_on_ranks},
+    Conflict{any_order, any_shards, depends_on_ranks},
+    Conflict{any_partition, any_shards, depends_on_ranks},
+    Conflict{any_partition, from_feed, feed_decides},
+    Conflict{any_replay, from_feed, feed_decides},
+    Conflict{any_label, from_feed, feed_decides},
+    Conflict{any_ignore, from_feed, feed_decides},
+};
+
+/// A conflict of a setting with some methods. `reason` returns nothing for the others.
+struct MethodConflict {
+  Setting setting;
+  std::string_view (*reason)(std::span<const sync::Phase> phases);
+};
+
+constexpr std::array method_conflicts{
+    MethodConflict{any_codec, sync::why_no_codec},
+    MethodConflict{measured_codec, sync::why_no_measured_codec},
+    MethodConflict{any_replay, sync::why_no_replay},
+    MethodConflict{any_layout,
+                   [](std::span<const sync::Phase> phases) -> std::string_view {
+                     return sync::is_bsp(phases) ? ""
+                                                 : "ranks with parts of a model compute every step together";
+                   }},
+    MethodConflict{
+        any_shards,
+        [](std::span<const sync::Phase> phases) { return sync::is_bsp(phases) ? "" : depends_on_ranks; }},
+    MethodConflict{any_interleave,
+                   [](std::span<const sync::Phase> phases) -> std::string_view {
+                     if (std::ranges::all_of(phases, sync::has<sync::LockstepPolicy>)) return {};
+                     return "its ranks do not all wait for gradients at the same time";
+                   }},
+};
+
+/// The kind of a method does not depend on the length of the run, which is known only when the data are
+/// loaded.
+constexpr std::uint64_t some_steps = 1000;
+
+std::string name_of(const Setting& setting) {
+  return setting.values.empty() ? fmt::format("`{}`", setting.flag)
+                                : fmt::format("`{} {}`", setting.flag, setting.values);
+}
+
+}  // namespace
+
+void require_combinable(const TrainOptions& options, Rank ranks) {
+  try {
+    reducer::autotuning_error_class(options.codec);
+  } catch (const InvalidArgument& error) {
+    base::fail<InvalidArgument>("--codec {} (see --list-codecs): {}", options.codec, error.what());
+  }
+  const auto values = values_of(options, Agreement::none);
+  const auto refuse = [&](std::string_view first, std::string_view second, std::string_view reason) {
+    const auto value = [&](std::string_view flag) {
+      return std::ranges::find_if(values, [&](const auto& option) { return option.first == flag; })->second;
+    };
+    base::require(reason.empty(), "{} {} cannot be used with {} {}: {}. See --list-conflicts", first,
+                  value(first), second, value(second), reason);
+  };
+  const auto phases = sync::make_phases(options.sync, 0, ranks, some_steps, options.seed, "--sync");
+  for (const auto& [setting, reason] : method_conflicts) {
+    if (setting.is_used(options)) refuse(setting.flag, "--sync", reason(phases));
+  }
+  for (const auto& [first, second, reason] : conflicts) {
+    if (first.is_used(options) && second.is_used(options)) refuse(first.flag, second.flag, reason);
+  }
+}
+
+std::string describe_conflicts() {
+  // Options of a method can change its kind, so these are listed beside the defaults.
+  std::vector<std::string_view> methods{"bsp:payload=parameters", "gossip:wait=on", "registry:client=job",
+                                        "selsync:payload=gradient"};
+  for (const sync::Method& method : sync::methods()) methods.push_back(method.name);
+  std::ranges::sort(methods);
+
+  std::string text = "| option | cannot be used with | reason |\n|---|---|---|\n";
+  for (const auto& [setting, reason_for] : method_conflicts) {
+    std::vector<std::pair<std::string_view, std::vector<std::string_view>>> by_reason;
+    for (const std::string_view method : methods) {
+      const std::string_view reason = reason_for(sync::make_phases(method, 0, 4, some_steps, 0));
+      if (reason.empty()) continue;
+      const auto known =
+          std::ranges::find_if(by_reason, [&](const auto& row) { return row.first == reason; });
+      (known != by_reason.end() ? *known : by_reason.emplace_back(reason, 0)).second.push_back(method);
+    }
+    for (const auto& [reason, refused] : by_reason) {
+      const bool leaves_bsp = refused.size() + 1 == methods.size();
+      const std::string which =
+          leaves_bsp ? "any `--sync` but `bsp`" : fmt::format("`--sync {}`", fmt::join(refused, "`, `"));
+      text += fmt::format("| {} | {} | {} |\n", name_of(setting), which, reason);
+    }
+  }
+  for (const auto& [first, second, reason] : conflicts)
+    text += fmt::format("| {} | {} | {} |\n", name_of(first), name_of(second), reason);
+  return text;
+}
+
+}  // namespace tutti::train

@@ -1,0 +1,100 @@
+#pragma once
+
+#include <cstddef>
+#include <functional>
+#include <memory>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "base/non_copyable.hpp"
+#include "parallel/placement.hpp"
+#include "sync/policy.hpp"
+#include "synchronizer/replay.hpp"
+#include "train/layout_selector.hpp"
+#include "train/options.hpp"
+#include "train/replica.hpp"
+#include "train/run_output.hpp"
+#include "train/stepper.hpp"
+#include "train/trainer.hpp"
+
+namespace tutti::train {
+
+/// What --replay has read, and what the journal of this run begins with.
+struct Journal {
+  synchronizer::JournalHeader header;
+  std::string text = {};                                    ///< empty without --replay
+  std::shared_ptr<const synchronizer::Replay> replay = {};  ///< null without it
+};
+
+/// Describes a run with these options that starts after `step` steps. `data` identifies the content of the
+/// data; see data::Split::identity().
+synchronizer::JournalHeader journal_header(const TrainOptions& options, const std::string& data,
+                                           std::size_t step);
+
+/// Everything that exists before the first step: checked options, data, the model in its place, and the
+/// output.
+class Setup : private base::NonCopyable {
+ public:
+  /// Checks the options, loads the data and creates the model. `first_step` is the number of previous steps.
+  /// Collective. Throws base::AgreedError.
+  Setup(Communicator& world, TrainOptions options, const TrainerEnvironment& environment,
+        std::size_t first_step);
+
+  Communicator& world() const { return world_; }
+
+  const TrainOptions& options() const { return options_; }
+
+  const TrainerEnvironment& environment() const { return environment_; }
+
+  const std::vector<sync::Phase>& phases() const { return phases_; }
+
+  Replica& replica() { return *replica_; }
+
+  Model& model() { return replica_->model(); }
+
+  /// Null if each rank has the whole model.
+  parallel::Placement* placement() const { return placement_.get(); }
+
+  RunOutput& output() { return output_; }
+
+  const StepContext& context() const { return *context_; }
+
+  /// Steps from one test to the next; 0 if the only one is at the end.
+  std::size_t test_period() const { return options_.eval_interval * replica_->steps_per_epoch(); }
+
+  /// The largest footprint of all phases.
+  sync::Footprint footprint() const;
+
+  /// Reads the journal of --replay for a run that begins after `step` steps. It may be in the output folder,
+  /// so call this before that is opened. Collective.
+  Journal read_journal(std::size_t step);
+
+  /// Describes the run to people. `continuing` says which checkpoint it continues.
+  std::string description(const std::string& continuing);
+
+  /// Tells the decisions of --layout auto to the user, and adds them to the journal.
+  void report_layout();
+  /// Moves the model if --layout auto has found a faster layout, and then returns true. `before_move` must
+  /// destroy what refers to the old placement. Collective.
+  bool adapt_layout(std::size_t step, double step_seconds, const std::function<void()>& before_move);
+
+ private:
+  void load_data(const MemoryCheck& memory);
+  void place_model(const MemoryCheck& memory, std::size_t first_step);
+  void create_model(const MemoryCheck& memory);
+  double expected_bytes();
+  bool checkpoints_end_rounds() const;
+
+  Communicator& world_;
+  const TrainOptions options_;
+  const TrainerEnvironment& environment_;
+  RunOutput output_;
+  std::unique_ptr<parallel::Placement> placement_;
+  std::optional<Replica> replica_;
+  std::optional<LayoutSelector> layout_selector_;  ///< only for --layout auto
+  std::vector<sync::Phase> phases_;
+  std::optional<StepContext> context_;
+};
+
+}  // namespace tutti::train

@@ -1,0 +1,225 @@
+#include <algorithm>
+#include <cmath>
+#include <optional>
+#include <string_view>
+#include <utility>
+#include <vector>
+
+#include "train/run_state.hpp"
+#include "train/stepper.hpp"
+
+namespace tutti::train {
+namespace {
+
+/// Thrown to end a backward pass whose result is not needed any more.
+struct GivenUp {};
+
+std::vector<Synchronizer::Tensor> tensors_of(Model& model) {
+  std::vector<Synchronizer::Tensor> tensors;
+  std::span<float> rest = model.parameters;
+  for (const model::ParameterSpan& span : model.network->spans()) {
+    tensors.push_back({.name = span.name, .values = rest.first(span.count), .rows = span.rows()});
+    rest = rest.subspan(span.count);
+  }
+  for (const model::StateArray& array : model.optimizer->state()) {
+    const auto role = array.may_be_reset ? Synchronizer::Role::momentum : Synchronizer::Role::second_moment;
+    tensors.push_back({.name = array.name, .values = array.values, .role = role});
+  }
+  return tensors;
+}
+
+SyncOptions sync_options(const StepContext& context, const std::string& method, std::string replay) {
+  SyncOptions options{
+      .method = method,
+      .steps = context.replica.total_steps(),
+      .reducer = reducer_options(context.options),
+      .uneven_data = false,
+      .totals = StepTotals::size,
+      .registry_identity = {{"model", context.replica.model().name}, {"loss", context.options.loss}},
+      .replay = std::move(replay),
+      .measures_distance = context.options.log_steps && context.world.rank() == 0};
+  options.reducer.stream = context.replica.executor().stream();
+  options.reducer.on_codec_decision = [&log = context.run_log,
+                                       reporter = context.reporter](std::string_view line) {
+    log.journal(line);
+    const std::string text = codec_decision(line);
+    if (reporter != nullptr && !text.empty()) reporter->decided(text);
+  };
+  // The trainer has written the first line itself, with all options of the run.
+  options.on_journal = [&log = context.run_log, is_first = true](std::string_view line) mutable {
+    if (!std::exchange(is_first, false)) log.journal(line);
+  };
+  return options;
+}
+
+/// Answers the requests of a Synchronizer with the built-in model, its optimizer and its data.
+class SynchronizedStepper final : public Stepper {
+ public:
+  SynchronizedStepper(const StepContext& context, const std::string& method, StepperStart start)
+      : context_(context),
+        sync_(context.world, tensors_of(context.replica.model()),
+              sync_options(context, method, std::move(start.replay))),
+        state_{.step = start.step,
+               .updates = start.updates,
+               .batch = start.step,
+               .arrays = std::move(start.arrays),
+               .codec = std::move(start.codec_state),
+               .is_codec_gathered = true} {}
+
+  void start(const Checkpoint* own) override {
+    if (own != nullptr) {
+      state_.ranks_differ = true;
+      state_.batch = own->step;
+      if (own->optimizer_steps > 0) state_.updates = own->optimizer_steps;
+      for (SyncState::Array& array : method_arrays(*own)) state_.arrays.push_back(std::move(array));
+    }
+    sync_.restore(std::exchange(state_, {}));
+  }
+
+  /// Answers requests up to the next optimizer step. The request after that stays open for the next call.
+  StepResult advance(bool stop, std::size_t until) override {
+    state_ = {};
+    if (stop) sync_.request_stop();
+    StepResult result;
+    const auto ask = [&] {
+      const double begin = context_.now();
+      request_ = sync_.next(until);
+      result.waited += context_.now() - begin;
+    };
+    if (!request_) ask();
+    for (bool has_updated = false; request_ && !has_updated; ask()) {
+      if (request_->wants_gradient) context_.compute_lock->acquire();
+      const double begin = context_.now();
+      has_updated = !request_->wants_gradient;
+      has_updated ? update(*request_, result) : compute_gradient(*request_);
+      result.computed += context_.now() - begin;
+      if (request_->blocks) context_.compute_lock->release();
+    }
+    if (!request_) context_.compute_lock->release();
+    result.step = sync_.step();
+    result.stop = sync_.is_stopped();
+    result.exposed = result.waited;
+    if (context_.options.log_steps) result.drift = drift();
+    return result;
+  }
+
+  SampleTotals sums() override {
+    SampleTotals all = sum_over(context_.world, std::exchange(own_, {}));
+    return all += std::exchange(shared_, {});
+  }
+
+  std::uint64_t sent_bytes(const StepContext& /*context*/) const override {
+    return sync_.statistics().sent_bytes;
+  }
+
+  bool replicas_equal() const override {
+    return sync_.replicas() != Synchronizer::Replicas::parameters_differ;
+  }
+
+  std::vector<float> common_model(const StepContext& context) override {
+    sync_.use_common_model();
+    std::vector<float> common = context.replica.model().parameters;
+    sync_.use_own_model();
+    return common;
+  }
+
+  bool save(Checkpoint& common, Checkpoint& own) override {
+    state_ = sync_.save(true);
+    const bool ranks_differ = context_.world.size() > 1 && !is_common();
+    for (const SyncState::Array& array : state_.arrays)
+      add_method_array(array.is_common || !ranks_differ ? common : own, array);
+    common.optimizer_steps = own.optimizer_steps = optimizer_steps();
+    common.codec_state = std::move(state_.codec);
+    own.step = state_.batch;
+    return ranks_differ;
+  }
+
+  bool save_alone(Checkpoint& checkpoint) override {
+    checkpoint.step = sync_.step();
+    try {
+      state_ = sync_.save();
+    } catch (const Error&) {
+      return false;  // an exchange of codec state was under way
+    }
+    for (const SyncState::Array& array : state_.arrays) {
+      if (array.is_common) add_method_array(checkpoint, array);
+    }
+    checkpoint.optimizer_steps = optimizer_steps();
+    if (!state_.codec.arrays.empty()) return false;
+    checkpoint.codec_state = state_.codec;
+    return is_common();
+  }
+
+ private:
+  /// Whether all ranks have the state that was last saved.
+  bool is_common() const {
+    return !state_.ranks_differ && std::ranges::all_of(state_.arrays, &SyncState::Array::is_common);
+  }
+
+  std::uint64_t optimizer_steps() const { return state_.updates > state_.step ? state_.updates : 0; }
+
+  void compute_gradient(const Synchronizer::Request& request) {
+    Replica& replica = context_.replica;
+    const ModelExecutor::Batch batch =
+        replica.batch(request.batch, [this](Seconds time) { return sync_.is_late(time.count()); });
+    if (sync_.is_late()) return;
+    // Gradients are divided by the number of samples of all ranks. So parts of unequal size add up to the
+    // mean.
+    const std::size_t samples = replica.samples_in_batch(request.batch);
+    sync_.set_batch_size(batch.samples, samples);
+    try {
+      replica.executor().forward_backward(batch, 1.0F / static_cast<float>(samples), sync_.gradients(),
+                                          sync_.totals(), [this](std::size_t first, std::size_t last) {
+                                            if (sync_.is_late()) throw GivenUp{};
+                                            for (std::size_t i = last; i-- > first;) sync_.ready(i);
+                                          });
+    } catch (const GivenUp&) {  // NOLINT(bugprone-empty-catch): the Synchronizer expects no gradient now
+    }
+  }
+
+  void update(const Synchronizer::Request& request, StepResult& result) {
+    ModelExecutor& executor = context_.replica.executor();
+    const float rate = context_.replica.rate(request.step + 1) * request.rate_factor;
+    sync_.set_learning_rate(rate);
+    StepTotals totals;
+    if (request.shares_gradient) {
+      // All ranks get the same sum, so all find it finite or not.
+      const ModelExecutor::Outcome outcome =
+          executor.update(sync_.gradients(), sync_.totals(), rate, request.update);
+      totals = outcome.totals;
+      require_finite(context_.world, request.step + 1, outcome.finite && std::isfinite(totals.loss),
+                     outcome.own_loss);
+      result.gradient_bytes = sync_.gradients().size_bytes();
+    } else {
+      totals = StepTotals::read(sync_.totals());
+      executor.apply(sync_.gradients(), rate, request.update);
+    }
+    (request.shares_gradient ? shared_ : own_) += sample_totals(totals);
+    result.loss =
+        totals.samples > 0 ? static_cast<double>(totals.loss) / static_cast<double>(totals.samples) : 0;
+  }
+
+  /// Describes the last exchange, if there was one since the last call.
+  ReplicaDrift drift() {
+    const SyncStatistics now = sync_.statistics();
+    if (now.exchanges == std::exchange(exchanges_, now.exchanges)) return {};
+    return {.staleness = now.staleness, .distance = now.distance};
+  }
+
+  StepContext context_;
+  Synchronizer sync_;
+  std::optional<Synchronizer::Request> request_;
+  SyncState state_;      ///< to start from, or the one that a checkpoint refers to
+  SampleTotals shared_;  ///< totals of all ranks
+  SampleTotals own_;     ///< totals of the steps that this rank has taken alone
+  std::uint64_t exchanges_ = 0;
+};
+
+}  // namespace
+
+std::unique_ptr<Stepper> make_synchronized_stepper(const StepContext& context, const std::string& method,
+                                                   StepperStart start) {
+  return std::make_unique<SynchronizedStepper>(context, method, std::move(start));
+}
+
+}  // namespace tutti::train

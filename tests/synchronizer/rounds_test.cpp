@@ -1,0 +1,169 @@
+// The methods that do not wait for slow ranks. A rank is slow here until a condition holds, never for a time.
+#include <atomic>
+#include <thread>
+
+#include "synchronizer/toy.hpp"
+
+using namespace tutti;
+using namespace tutti::toy;
+
+namespace {
+
+template <class Condition>
+void wait_for(const Condition& condition) {
+  while (!condition()) std::this_thread::yield();
+}
+
+}  // namespace
+
+TEST_CASE("a round without a slow rank is a step with the mean gradient of the others") {
+  for (const Op op : {Op::average, Op::sum}) {
+    for (const bool sums : {true, false}) {
+      std::atomic<int> updated = 0;
+      const auto models = on_ranks(4, [&](Communicator& world) {
+        Program program(world, {.method = sums ? "async:quorum=3" : "backup", .reducer = {.op = op}});
+        std::optional<Request> request = program.sync.next();
+        if (world.rank() == 3) wait_for([&] { return updated == 3; });
+        program.answer(*request);
+        if (program.updates == 0) program.answer(*program.sync.next());
+        const Values after_one_round = program.w;
+        ++updated;
+        while ((request = program.sync.next_without_data())) program.answer(*request);
+        return after_one_round;
+      });
+      CHECK(all_equal(models));
+      const float mean = (sample(0, 0, 3) + sample(1, 0, 3) + sample(2, 0, 3)) / 3;
+      CHECK(models[0][3] == Approx(rate * (sums ? 0.75F : 1) * mean));
+    }
+  }
+}
+
+TEST_CASE("fast ranks take the steps of a stalled one, which learns that its gradient is late") {
+  for (const char* method : {"backup", "shadow:max-staleness=1000"}) {
+    INFO(method);
+    const auto gradients = on_ranks(2, [&](Communicator& world) {
+      Program program(world, {.method = method});
+      while (const auto request = program.sync.next(3)) {
+        if (request->wants_gradient && world.rank() == 1)
+          wait_for([&] { return program.sync.is_late(0.01); });
+        else
+          program.answer(*request);
+      }
+      program.sync.finish();
+      return program.gradients;
+    });
+    CHECK(gradients == std::vector<std::size_t>{6, 0});
+  }
+}
+
+TEST_CASE("the queue of a stalled rank is limited by bytes") {
+  for (const std::size_t queued : {4, 9}) {
+    std::atomic<std::size_t> updates = 0;
+    std::atomic<bool> has_timed_out = false;
+    LocalOptions options = local_options();
+    options.core.timeout = Seconds(1);
+    local_errors(2, options, [&](Communicator& world) {
+      Program program(
+          world, {.method = "async", .max_queued_bytes = queued == 4 ? 0 : 10 * model_size * sizeof(float)});
+      std::optional<Request> request = program.sync.next();
+      if (world.rank() == 1) return wait_for([&] { return has_timed_out.load(); });
+      try {
+        for (; true; request = program.sync.next()) program.answer(*request);
+      } catch (const TimeoutError&) {
+        updates = program.updates;
+        has_timed_out = true;
+      }
+    });
+    CHECK(updates == queued + 1);  // one more result waits for its place in the queue
+  }
+}
+
+TEST_CASE("a collective of the program between rounds ends with an error that explains it") {
+  LocalOptions options = local_options();
+  options.core.timeout = Seconds(1);
+  std::atomic<bool> has_failed = false;
+  const auto errors = local_errors(2, options, [&](Communicator& world) {
+    Program program(world, {.method = "async:quorum=2"});
+    program.answer(*program.sync.next());
+    if (world.rank() == 1) return wait_for([&] { return has_failed.load(); });  // as in a collective
+    try {
+      program.sync.next();
+    } catch (const TimeoutError&) {
+      has_failed = true;
+      throw;
+    }
+  });
+  CHECK_THAT(errors[0],
+             ContainsSubstring("call collectives only after Synchronizer::next() has returned nothing"));
+}
+
+TEST_CASE("in the background, a step whose offer is still open touches no tensor") {
+  std::atomic<bool> has_counted = false;
+  run_local(3, local_options(), [&](Communicator& world) {
+    std::size_t reads = 0;
+    Synchronizer sync(world, {{.name = "w", .count = 10}},
+                      {.method = "shadow:max-staleness=100",
+                       .read =
+                           [&](std::size_t, std::size_t, std::span<float> to) {
+                             ++reads;
+                             std::ranges::fill(to, 0.0F);
+                           },
+                       .write = [](std::size_t, std::size_t, std::span<const float>) {}});
+    sync.next();
+    reads = 0;
+    // A round needs two ranks.
+    for (int i = 0; world.rank() == 0 && i < 40; ++i) sync.next();
+    if (world.rank() == 0) has_counted = true;
+    wait_for([&] { return has_counted.load(); });
+    if (world.rank() == 0 && reads != 1) throw Error("the parameters were read more than once");
+    sync.finish();
+  });
+}
+
+TEST_CASE("a merge in the background keeps the steps since the offer") {
+  // One rank always gets its own offer back, so any number of merges must leave plain SGD.
+  Values expected(model_size);
+  for (std::uint64_t step = 0; step < 200; ++step) descend(expected, 0, step);
+  CHECK(largest_difference(trained(1, {.method = "shadow:alpha=1"}, 200)[0], expected) < 1e-5F);
+}
+
+TEST_CASE("clients of a registry get the merged model after each push, and an old one has less weight") {
+  std::atomic<bool> first_has_pushed = false;
+  const auto models = on_ranks(2, [&](Communicator& world) {
+    Program program(world, {.method = "registry:period=1:alpha=0.5:staleness=polynomial:1"});
+    program.answer(*program.sync.next());
+    program.answer(*program.sync.next());
+    if (world.rank() == 1) wait_for([&] { return first_has_pushed.load(); });
+    program.sync.next();
+    first_has_pushed = true;
+    const Values merged = program.w;
+    program.sync.finish();
+    return merged;
+  });
+  const float first = 0.5F * rate * sample(0, 0, 9);
+  CHECK(models[0][9] == Approx(first));
+  CHECK(models[1][9] == Approx(0.25F * rate * sample(1, 0, 9) + 0.75F * first));
+}
+
+TEST_CASE("a journal repeats a run to the bit, and ends where that did") {
+  for (SyncOptions options : all_settings(30)) {
+    const auto phases = sync::make_phases(options.method, 0, 3, 30, 0);
+    if (!sync::why_no_replay(phases).empty()) continue;
+    INFO(options.method << " " << options.reducer.codec);
+    const auto run = [&] {
+      return on_ranks(3, [&](Communicator& world) {
+        Program program(world, options, 0.5F);
+        for (const std::uint64_t until : {11, 30}) program.train(until);
+        if (program.sync.step() != 30 || program.sync.is_stopped()) throw Error("the run is not complete");
+        program.sync.finish();
+        return program.w;
+      });
+    };
+    std::string journal;
+    options.on_journal = [&](std::string_view line) { (journal += line) += '\n'; };
+    const auto first = run();
+    options.on_journal = {};
+    options.replay = journal;
+    CHECK(largest_difference(run()[0], first[0]) == 0);
+  }
+}
