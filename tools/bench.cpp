@@ -14,7 +14,7 @@
 #include "tools/command_line.hpp"
 #include "tools/device.hpp"
 #include "tools/launch.hpp"
-#include "train/memory_check.hpp"
+#include "train/replica/memory_check.hpp"
 #include "tutti/session.hpp"
 
 namespace tutti::tools {

@@ -20,7 +20,7 @@
 #include "collectives/communicator_state.hpp"
 #include "tools/command_line.hpp"
 #include "tools/launch.hpp"
-#include "train/memory_check.hpp"
+#include "train/replica/memory_check.hpp"
 #include "tutti/session.hpp"
 
 namespace tutti::tools {

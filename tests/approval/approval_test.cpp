@@ -10,7 +10,7 @@
 #include "support/catch.hpp"
 #include "support/folder.hpp"
 #include "train/options.hpp"
-#include "train/reporter.hpp"
+#include "train/output/reporter.hpp"
 
 using namespace tutti;
 

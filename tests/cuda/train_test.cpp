@@ -18,7 +18,7 @@
 #include "support/catch.hpp"
 #include "support/idx.hpp"
 #include "support/normals.hpp"
-#include "train/checkpoint.hpp"
+#include "train/checkpoints/checkpoint.hpp"
 #include "train/trainer.hpp"
 
 using namespace tutti;

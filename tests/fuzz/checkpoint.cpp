@@ -7,7 +7,7 @@
 #include <string>
 #include <vector>
 
-#include "train/checkpoint.hpp"
+#include "train/checkpoints/checkpoint.hpp"
 #include "train/trained_model.hpp"
 #include "tutti/error.hpp"
 

@@ -1,4 +1,4 @@
-#include "train/checkpoint_store.hpp"
+#include "train/checkpoints/checkpoint_store.hpp"
 
 #include <algorithm>
 #include <array>
@@ -13,7 +13,7 @@
 #include "support/catch.hpp"
 #include "support/folder.hpp"
 #include "support/local.hpp"
-#include "train/run_output.hpp"
+#include "train/output/run_output.hpp"
 #include "tutti/error.hpp"
 
 using namespace tutti;

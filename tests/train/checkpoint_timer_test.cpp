@@ -7,7 +7,7 @@
 #include "short_runs.hpp"
 #include "support/catch.hpp"
 #include "support/folder.hpp"
-#include "train/checkpoint.hpp"
+#include "train/checkpoints/checkpoint.hpp"
 
 using namespace tutti;
 using namespace tutti::train;

@@ -1,5 +1,5 @@
 // Tests codecs with methods that do not use a Reducer.
-#include "train/compressed_sum.hpp"
+#include "train/steppers/compressed_sum.hpp"
 
 #include <filesystem>
 #include <string>

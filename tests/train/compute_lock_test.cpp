@@ -1,5 +1,5 @@
 // Tests --interleave with jobs whose ranks are threads of this process.
-#include "train/compute_lock.hpp"
+#include "train/steppers/compute_lock.hpp"
 
 #include <atomic>
 #include <future>

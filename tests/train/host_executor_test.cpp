@@ -4,7 +4,7 @@
 
 #include "support/catch.hpp"
 #include "support/local.hpp"
-#include "train/model_executor.hpp"
+#include "train/replica/model_executor.hpp"
 
 using namespace tutti;
 using namespace tutti::train;

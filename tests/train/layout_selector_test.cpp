@@ -1,4 +1,4 @@
-#include "train/layout_selector.hpp"
+#include "train/layouts/layout_selector.hpp"
 
 #include <algorithm>
 #include <fstream>
@@ -9,7 +9,7 @@
 #include "support/catch.hpp"
 #include "support/folder.hpp"
 #include "support/local.hpp"
-#include "train/placement.hpp"
+#include "train/layouts/placement.hpp"
 
 using namespace tutti;
 using namespace tutti::train;

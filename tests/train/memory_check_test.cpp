@@ -1,4 +1,4 @@
-#include "train/memory_check.hpp"
+#include "train/replica/memory_check.hpp"
 
 #include <fmt/format.h>
 

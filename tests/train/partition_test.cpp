@@ -1,4 +1,4 @@
-#include "train/partition.hpp"
+#include "train/steppers/partition.hpp"
 #include "model/shape.hpp"
 
 #include <algorithm>

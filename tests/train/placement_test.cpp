@@ -1,4 +1,4 @@
-#include "train/placement.hpp"
+#include "train/layouts/placement.hpp"
 
 #include <cmath>
 #include <string>
@@ -9,7 +9,7 @@
 #include "short_runs.hpp"
 #include "support/catch.hpp"
 #include "support/idx.hpp"
-#include "train/checkpoint_store.hpp"
+#include "train/checkpoints/checkpoint_store.hpp"
 #include "tutti/error.hpp"
 
 using namespace tutti;

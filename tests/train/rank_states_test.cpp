@@ -1,4 +1,4 @@
-#include "train/run_state.hpp"
+#include "train/checkpoints/run_state.hpp"
 
 #include <algorithm>
 #include <vector>

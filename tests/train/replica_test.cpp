@@ -1,4 +1,4 @@
-#include "train/replica.hpp"
+#include "train/replica/replica.hpp"
 
 #include <algorithm>
 #include <vector>

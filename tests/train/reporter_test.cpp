@@ -1,4 +1,4 @@
-#include "train/reporter.hpp"
+#include "train/output/reporter.hpp"
 
 #include "support/catch.hpp"
 

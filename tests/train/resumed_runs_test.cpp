@@ -10,7 +10,7 @@
 #include "support/catch.hpp"
 #include "support/folder.hpp"
 #include "sync/policy.hpp"
-#include "train/checkpoint.hpp"
+#include "train/checkpoints/checkpoint.hpp"
 
 using namespace tutti;
 using namespace tutti::train;

@@ -1,4 +1,4 @@
-#include "train/run_output.hpp"
+#include "train/output/run_output.hpp"
 
 #include <filesystem>
 #include <vector>
@@ -6,7 +6,7 @@
 #include "support/catch.hpp"
 #include "support/folder.hpp"
 #include "support/local.hpp"
-#include "train/resume.hpp"
+#include "train/checkpoints/resume.hpp"
 #include "tutti/error.hpp"
 
 using namespace tutti;

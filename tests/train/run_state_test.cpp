@@ -1,4 +1,4 @@
-#include "train/run_state.hpp"
+#include "train/checkpoints/run_state.hpp"
 
 #include <algorithm>
 #include <memory>
@@ -9,7 +9,7 @@
 #include "short_runs.hpp"
 #include "support/catch.hpp"
 #include "support/local.hpp"
-#include "train/placement.hpp"
+#include "train/layouts/placement.hpp"
 #include "tutti/error.hpp"
 
 using namespace tutti;

@@ -1,4 +1,4 @@
-#include "train/straggler_model.hpp"
+#include "train/replica/straggler_model.hpp"
 
 #include <algorithm>
 #include <cmath>

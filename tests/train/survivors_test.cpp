@@ -1,4 +1,4 @@
-#include "train/survivors.hpp"
+#include "train/checkpoints/survivors.hpp"
 
 #include <array>
 #include <atomic>

@@ -13,7 +13,7 @@
 #include "support/folder.hpp"
 #include "support/local.hpp"
 #include "train/agreement.hpp"
-#include "train/checkpoint.hpp"
+#include "train/checkpoints/checkpoint.hpp"
 
 using namespace tutti;
 using namespace tutti::train;

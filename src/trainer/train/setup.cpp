@@ -8,9 +8,9 @@
 #include "data/text.hpp"
 #include "train/agreement.hpp"
 #include "train/conflicts.hpp"
-#include "train/memory_check.hpp"
-#include "train/partition.hpp"
-#include "train/placement.hpp"
+#include "train/layouts/placement.hpp"
+#include "train/replica/memory_check.hpp"
+#include "train/steppers/partition.hpp"
 
 namespace tutti::train {
 

@@ -11,11 +11,11 @@
 #include "parallel/placement.hpp"
 #include "sync/policy.hpp"
 #include "synchronizer/replay.hpp"
-#include "train/layout_selector.hpp"
+#include "train/layouts/layout_selector.hpp"
 #include "train/options.hpp"
-#include "train/replica.hpp"
-#include "train/run_output.hpp"
-#include "train/stepper.hpp"
+#include "train/output/run_output.hpp"
+#include "train/replica/replica.hpp"
+#include "train/steppers/stepper.hpp"
 #include "train/trainer.hpp"
 
 namespace tutti::train {

@@ -6,8 +6,8 @@
 #include "base/error.hpp"
 #include "base/json.hpp"
 #include "model/shape.hpp"
-#include "train/resume.hpp"
-#include "train/run_state.hpp"
+#include "train/checkpoints/resume.hpp"
+#include "train/checkpoints/run_state.hpp"
 
 namespace tutti::train {
 namespace {

@@ -8,7 +8,7 @@
 
 #include "data/format.hpp"
 #include "model/network.hpp"
-#include "train/checkpoint.hpp"
+#include "train/checkpoints/checkpoint.hpp"
 #include "train/options.hpp"
 
 namespace tutti::train {

@@ -6,12 +6,12 @@
 #include <utility>
 
 #include "train/agreement.hpp"
-#include "train/checkpoint_timer.hpp"
-#include "train/checkpointer.hpp"
-#include "train/metrics.hpp"
-#include "train/resume.hpp"
+#include "train/checkpoints/checkpoint_timer.hpp"
+#include "train/checkpoints/checkpointer.hpp"
+#include "train/checkpoints/resume.hpp"
+#include "train/output/metrics.hpp"
 #include "train/setup.hpp"
-#include "train/stepper.hpp"
+#include "train/steppers/stepper.hpp"
 
 namespace tutti::train {
 namespace {

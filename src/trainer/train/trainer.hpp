@@ -8,7 +8,7 @@
 #include "cuda/api.hpp"
 #include "synchronizer/diverged_alone.hpp"
 #include "train/options.hpp"
-#include "train/reporter.hpp"
+#include "train/output/reporter.hpp"
 #include "tutti/communicator.hpp"
 
 namespace tutti::train {

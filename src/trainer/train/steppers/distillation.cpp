@@ -8,7 +8,7 @@
 #include "collectives/communicator_state.hpp"
 #include "data/order.hpp"
 #include "train/agreement.hpp"
-#include "train/stepper.hpp"
+#include "train/steppers/stepper.hpp"
 
 namespace tutti::train {
 namespace {

@@ -6,7 +6,7 @@
 #include "base/finite.hpp"
 #include "parallel/gradient_sums.hpp"
 #include "train/agreement.hpp"
-#include "train/stepper.hpp"
+#include "train/steppers/stepper.hpp"
 
 namespace tutti::train {
 namespace {

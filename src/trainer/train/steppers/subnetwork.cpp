@@ -6,9 +6,9 @@
 #include "base/error.hpp"
 #include "base/finite.hpp"
 #include "partial_collectives/owner_groups.hpp"
-#include "train/compressed_sum.hpp"
-#include "train/partition.hpp"
-#include "train/stepper.hpp"
+#include "train/steppers/compressed_sum.hpp"
+#include "train/steppers/partition.hpp"
+#include "train/steppers/stepper.hpp"
 
 namespace tutti::train {
 namespace {

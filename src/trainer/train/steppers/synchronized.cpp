@@ -5,8 +5,8 @@
 #include <utility>
 #include <vector>
 
-#include "train/run_state.hpp"
-#include "train/stepper.hpp"
+#include "train/checkpoints/run_state.hpp"
+#include "train/steppers/stepper.hpp"
 
 namespace tutti::train {
 namespace {

@@ -1,0 +1,411 @@
+#include "train/checkpoints/checkpoint_store.hpp"
+
+#include <fcntl.h>
+#include <fmt/format.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <cctype>
+#include <cerrno>
+#include <chrono>
+#include <cmath>
+#include <filesystem>
+#include <limits>
+#include <thread>
+#include <utility>
+#include <vector>
+
+#include "base/error.hpp"
+#include "base/file.hpp"
+#include "base/host.hpp"
+#include "base/options.hpp"
+#include "base/spelling.hpp"
+#include "train/output/run_output.hpp"
+
+namespace tutti::train {
+namespace {
+
+namespace fs = std::filesystem;
+
+constexpr std::string_view newest_name = "checkpoint.tutti";
+constexpr std::string_view best_name = "checkpoint-best.tutti";
+constexpr std::string_view partial_name = "checkpoint-partial.tutti";
+constexpr std::string_view diverged_name = "checkpoint-diverged.tutti";
+constexpr std::string_view name_start = "checkpoint";
+constexpr std::string_view name_end = ".tutti";
+
+/// Pause between attempts to save the final model, and their number.
+constexpr std::chrono::seconds pause_between_attempts{10};
+constexpr int most_attempts = 30;
+
+/// Whether a file name is that of an older checkpoint, such as checkpoint-1200.tutti.
+bool is_older(const std::string& name) {
+  const std::string start = fmt::format("{}-", name_start);
+  if (!name.starts_with(start) || !name.ends_with(name_end) || name.size() <= start.size() + name_end.size())
+    return false;
+  return std::all_of(name.begin() + static_cast<std::ptrdiff_t>(start.size()),
+                     name.end() - static_cast<std::ptrdiff_t>(name_end.size()),
+                     [](unsigned char c) { return std::isdigit(c) != 0; });
+}
+
+bool is_checkpoint(const std::string& name) {
+  return name == newest_name || name == best_name || name == diverged_name || name == partial_name ||
+         is_older(name);
+}
+
+fs::path path_of_step(const fs::path& folder, std::uint64_t step) {
+  return folder / fmt::format("{}-{}{}", name_start, step, name_end);
+}
+
+/// All checkpoint files of a folder, last written first.
+std::vector<fs::directory_entry> checkpoints_in(const fs::path& folder) {
+  std::vector<std::pair<fs::file_time_type, fs::directory_entry>> found;
+  std::error_code error;
+  for (const auto& entry : fs::directory_iterator(folder, error)) {
+    if (is_checkpoint(entry.path().filename().string()))
+      found.emplace_back(entry.last_write_time(error), entry);
+  }
+  std::ranges::sort(found, std::greater<>());
+  std::vector<fs::directory_entry> files;
+  for (auto& [time, entry] : found) files.push_back(std::move(entry));
+  return files;
+}
+
+/// The older checkpoints of a folder, last written first.
+std::vector<fs::path> older_checkpoints(const fs::path& folder) {
+  std::vector<fs::path> paths;
+  for (const fs::directory_entry& file : checkpoints_in(folder)) {
+    if (is_older(file.path().filename().string())) paths.push_back(file.path());
+  }
+  return paths;
+}
+
+/// Gives a file a second name, which replaces a file of that name. Where the file system has no hard links,
+/// the file is copied.
+void link_as(const fs::path& from, const fs::path& to) {
+  const fs::path temporary = fmt::format("{}.{}.{}.new", to.string(), base::host_name(), base::process_id());
+  std::error_code error;
+  fs::remove(temporary, error);
+  fs::create_hard_link(from, temporary, error);
+  if (error) fs::copy_file(from, temporary, fs::copy_options::overwrite_existing, error);
+  if (!error) fs::rename(temporary, to, error);
+  std::error_code ignored;
+  fs::remove(temporary, ignored);  // rename() leaves it if both names are already one file
+  if (error) base::fail<SystemError>("cannot write '{}': {}", to.string(), error.message());
+}
+
+/// The checkpoints of a folder that a run can continue from, newest first.
+std::vector<std::pair<CheckpointPosition, fs::path>> complete_checkpoints(const fs::path& folder) {
+  std::vector<std::pair<CheckpointPosition, fs::path>> files;
+  const auto add = [&](const fs::path& file, CheckpointPosition if_damaged) {
+    std::error_code error;
+    if (fs::exists(file, error)) files.emplace_back(read_position(file.string()).value_or(if_damaged), file);
+  };
+  constexpr std::uint64_t highest = std::numeric_limits<std::uint64_t>::max();
+  add(folder / newest_name, {highest, highest});
+  for (const fs::path& file : older_checkpoints(folder)) add(file, {});
+  add(folder / best_name, {});
+  std::ranges::stable_sort(files, std::greater<>(), &std::pair<CheckpointPosition, fs::path>::first);
+  return files;
+}
+
+/// Reads and verifies a checkpoint file.
+FoundCheckpoint read_verified(const fs::path& path) {
+  return {.path = path.string(),
+          .checkpoint = decode(base::map_file(path.string()), path.string()),
+          .warning = {}};
+}
+
+/// Returns the folder that "latest" stands for.
+fs::path latest_folder() {
+  const fs::path latest = fs::path(run_folders) / "latest";
+  std::error_code error;
+  const fs::path folder = fs::read_symlink(latest, error);
+  base::require(!error && fs::is_directory(latest, error),
+                "there is no latest run, because '{}' does not exist here; name the folder of a run",
+                latest.string());
+  return latest.parent_path() / folder;
+}
+
+/// Returns advice for a folder without a checkpoint: the newest run beside it that has one.
+std::string newest_run_beside(const fs::path& folder) {
+  std::pair newest(fs::file_time_type::min(), std::string());
+  std::error_code error;
+  for (const auto& entry : fs::directory_iterator(folder.parent_path(), error)) {
+    const fs::path file = entry.path() / newest_name;
+    if (entry.is_symlink(error) || !fs::exists(file, error)) continue;
+    newest = std::max(newest, std::pair(fs::last_write_time(file, error), entry.path().string()));
+  }
+  if (newest.second.empty()) return "";
+  return fmt::format("; the newest run that has one is '{}'", newest.second);
+}
+
+/// Returns whether the file system has room for this number of bytes. It reserves them for a moment, since
+/// quotas do not show in the free space.
+bool has_room(const fs::path& folder, std::uint64_t bytes) {
+  const std::string path =
+      (folder / fmt::format("room.{}.{}", base::host_name(), base::process_id())).string();
+  const int file = open(path.c_str(), O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0600);
+  if (file < 0) base::fail<SystemError>("cannot write to '{}': {}", folder.string(), base::errno_text(errno));
+  const int result = fallocate(file, 0, 0, static_cast<off_t>(bytes));
+  const int problem = errno;
+  close(file);
+  std::error_code error;
+  fs::remove(path, error);
+  if (result == 0) return true;
+  if (problem == ENOSPC || problem == EDQUOT || problem == EFBIG) return false;
+  const fs::space_info space = fs::space(folder, error);  // this file system cannot reserve
+  return error || space.available >= bytes;
+}
+
+/// Returns the folders in which a model can be saved if that of its run is full or not writable.
+std::vector<fs::path> fallback_folders() {
+  std::vector<fs::path> folders;
+  std::error_code error;
+  folders.push_back(fs::current_path(error));
+  if (const auto home = base::environment("HOME")) folders.emplace_back(*home);
+  folders.push_back(fs::temp_directory_path(error));
+  std::erase_if(folders, [](const fs::path& folder) { return folder.empty(); });
+  return folders;
+}
+
+/// A test loss above this multiple of the lowest one means that the model has diverged.
+constexpr double diverged_ratio = 10;
+
+/// Says why the model of a checkpoint has diverged. Empty if it has not.
+std::string divergence(const Checkpoint& checkpoint, const std::optional<double>& best_test_loss) {
+  if (!checkpoint.arrays.empty() &&
+      !std::ranges::all_of(checkpoint.arrays[0].second, [](float value) { return std::isfinite(value); }))
+    return "some parameters are not finite";
+  if (!checkpoint.test_loss || !best_test_loss) return "";
+  if (std::isfinite(*checkpoint.test_loss) && *checkpoint.test_loss <= diverged_ratio * *best_test_loss)
+    return "";
+  return fmt::format("its test loss is {:.4g}, above {} times the lowest one, {:.4g}", *checkpoint.test_loss,
+                     diverged_ratio, *best_test_loss);
+}
+
+}  // namespace
+
+void CheckpointStore::save(Checkpoint checkpoint) {
+  const fs::path folder(folder_);
+  std::error_code error;
+  fs::create_directories(folder, error);  // someone may have removed it during the run
+  const std::string reason = divergence(checkpoint, best_test_loss_);
+  const bool best = reason.empty() && checkpoint.test_loss &&
+                    (!best_test_loss_ || *checkpoint.test_loss < *best_test_loss_);
+  checkpoint.best_test_loss = best ? checkpoint.test_loss : best_test_loss_;
+  const EncodedCheckpoint encoded(checkpoint);
+  const auto contents = [&](const base::ByteWriter& write) { encoded.write(write); };
+  const fs::path newest = folder / newest_name;
+  if (!reason.empty()) {
+    newest_ = (folder / diverged_name).string();
+    base::stream_atomically(newest_, contents);
+    problem_ =
+        fmt::format("the model has diverged: {}. It is in '{}'; {}. Try a smaller --lr", reason, newest_,
+                    fs::exists(newest, error) ? fmt::format("the last good one is '{}'", newest.string())
+                                              : "there is no good one");
+    return;
+  }
+  // The present file gets another name first, so that it still exists when the new one has replaced it.
+  if (const auto step = read_step(newest.string());
+      step && keep_ > 1 && *step != checkpoint.step && !replaces_all_)
+    link_as(newest, path_of_step(folder, *step));
+  base::stream_atomically(newest.string(), contents);
+  if (std::exchange(replaces_all_, false)) remove_all_but_newest();
+  newest_ = newest.string();
+  problem_.clear();
+  best_test_loss_ = checkpoint.best_test_loss;
+  if (best) link_as(newest, folder / best_name);
+  remove_older(keep_ - 1);
+  fs::remove(folder / partial_name, error);
+}
+
+void CheckpointStore::rescue(const Checkpoint& checkpoint, std::optional<double> last_test_loss) const {
+  const fs::path folder(folder_);
+  const CheckpointPosition position = position_of(checkpoint);
+  for (const auto& [other, file] : complete_checkpoints(folder)) {
+    if (other >= position && search_checkpoint(file.string()).found) return;
+  }
+  const Checkpoint tested{.identity = {}, .test_loss = last_test_loss, .arrays = checkpoint.arrays};
+  if (const std::string reason = divergence(tested, best_test_loss_); !reason.empty())
+    base::fail("the model has diverged: {}", reason);
+
+  // The file is named after its step, so that it cannot replace a newer one that another rank writes
+  // meanwhile. Whoever then wins the name of the newest, search_checkpoint() finds the highest step.
+  std::error_code error;
+  fs::create_directories(folder, error);
+  const fs::path file = checkpoint.partial ? folder / partial_name : path_of_step(folder, checkpoint.step);
+  const EncodedCheckpoint encoded(checkpoint);
+  base::stream_atomically(file.string(), [&](const base::ByteWriter& write) { encoded.write(write); });
+  const fs::path newest = folder / newest_name;
+  const auto before = read_position(newest.string());
+  if (checkpoint.partial || before >= position) return;
+  if (before && before->generation == position.generation &&
+      !fs::exists(path_of_step(folder, before->step), error))
+    link_as(newest, path_of_step(folder, before->step));
+  link_as(file, newest);
+  for (const auto& [other, replaced] : complete_checkpoints(folder)) {
+    if (other.generation < position.generation) fs::remove(replaced, error);
+  }
+  remove_older(keep_);
+}
+
+void CheckpointStore::remove_unfinished() const {
+  std::error_code error;
+  for (const auto& entry : fs::directory_iterator(folder_, error)) {
+    const std::string name = entry.path().filename().string();
+    if (name.starts_with(name_start) && name.ends_with(".new")) fs::remove(entry.path(), error);
+  }
+}
+
+/// Removes older checkpoints except the `kept` newest of them. Returns whether that has made room.
+bool CheckpointStore::remove_older(std::size_t kept) const {
+  const std::vector<fs::path> older = older_checkpoints(folder_);
+  bool freed = false;
+  std::error_code error;
+  for (std::size_t i = kept; i < older.size(); ++i) {
+    if (fs::hard_link_count(older[i], error) == 1) freed = true;
+    fs::remove(older[i], error);
+  }
+  return freed;
+}
+
+void CheckpointStore::save_last(const Checkpoint& checkpoint, const base::Log& log,
+                                const std::function<bool()>& give_up) {
+  for (int attempt = 1;; ++attempt) {
+    std::string problem;
+    try {
+      return save(checkpoint);
+    } catch (const SystemError& error) {
+      problem = error.what();
+    }
+    if (remove_older(0)) continue;
+    for (const fs::path& fallback : fallback_folders()) {
+      const std::string folder = (fallback / fmt::format("tutti-rescued-{}", time_stamp())).string();
+      try {
+        CheckpointStore other(folder, 1, best_test_loss_);
+        other.save(checkpoint);
+        newest_ = other.newest();
+        problem_ = fmt::format("{}. The model is in '{}' instead", problem, newest_);
+        return;
+      } catch (const SystemError&) {
+        std::error_code error;
+        fs::remove(folder, error);
+      }
+    }
+    if (attempt == most_attempts || (give_up && give_up()))
+      base::fail<SystemError>("{}; the last model is lost", problem);
+    if (attempt == 1) {
+      log(base::Level::error,
+          "the model cannot be saved: {}. Free some space or make the folder writable: tutti tries "
+          "again for {} s",
+          problem, (pause_between_attempts * most_attempts).count());
+    }
+    std::this_thread::sleep_for(pause_between_attempts);
+  }
+}
+
+void CheckpointStore::require_room(const Checkpoint& checkpoint, std::uint64_t more_bytes,
+                                   std::size_t writes) const {
+  const std::uint64_t bytes = EncodedCheckpoint(checkpoint).size() + more_bytes;
+  // The best checkpoint may be older than those that are kept, and the newest is written before one is
+  // removed.
+  const std::size_t copies = std::min(keep_ + 1, writes) + 1;
+  std::uint64_t present = 0;
+  std::error_code error;
+  for (const fs::directory_entry& file : checkpoints_in(folder_))
+    present += file.file_size(error) / std::max<std::uintmax_t>(1, file.hard_link_count(error));
+  const std::uint64_t needed = copies * bytes - std::min(copies * bytes, present);
+  if (has_room(folder_, needed)) return;
+  base::fail<SystemError>(
+      "'{}' has no room for {} checkpoints of {}: {} more are needed, and {} are free; free some space, "
+      "choose another --output-dir, or keep fewer with --keep",
+      folder_, copies, base::text_of_bytes(static_cast<double>(bytes)),
+      base::text_of_bytes(static_cast<double>(needed)),
+      base::text_of_bytes(static_cast<double>(fs::space(folder_, error).available)));
+}
+
+void CheckpointStore::remove_all_but_newest() const {
+  std::error_code error;
+  for (const fs::directory_entry& file : checkpoints_in(folder_)) {
+    if (file.path().filename() != newest_name) fs::remove(file.path(), error);
+  }
+}
+
+bool is_newest(const std::string& path) {
+  const auto newest = read_step((fs::path(path).parent_path() / newest_name).string());
+  const auto step = read_step(path);
+  return !newest || (step && *step >= *newest);
+}
+
+bool has_checkpoint(const std::string& folder) {
+  return !checkpoints_in(folder).empty();
+}
+
+std::uint64_t next_generation(const std::string& folder) {
+  std::uint64_t next = 0;
+  for (const fs::directory_entry& file : checkpoints_in(folder)) {
+    if (const auto position = read_position(file.path().string()))
+      next = std::max(next, position->generation + 1);
+  }
+  return next;
+}
+
+std::string path_of_run(const std::string& run) {
+  base::require(!run.empty(), "the name of the run is empty; expected its folder or one of its checkpoints");
+  return run == "latest" && !fs::exists(run) ? latest_folder().string() : run;
+}
+
+CheckpointSearch search_checkpoint(const std::string& run, std::optional<CheckpointPosition> known) {
+  std::vector<fs::path> files;
+  std::error_code error;
+  if (fs::is_directory(run, error)) {
+    for (const auto& [position, file] : complete_checkpoints(run)) {
+      if (!known || position > *known) files.push_back(file);
+    }
+  } else if (!known && fs::exists(run, error)) {
+    files.emplace_back(run);
+  }
+  CheckpointSearch search;
+  for (const fs::path& file : files) {
+    try {
+      search.found = read_verified(file);
+      break;
+    } catch (const Error& problem) {
+      if (search.damage.empty()) search.damage = problem.what();
+    }
+  }
+  return search;
+}
+
+std::string note_on_partial(const std::string& folder, std::optional<CheckpointPosition> used) {
+  const std::string file = (fs::path(folder) / partial_name).string();
+  const auto position = read_position(file);
+  if (!position || position <= used) return "";
+  return fmt::format(
+      "'{}' has the model of step {}, but lacks the codec state or the replicas of other ranks. It would "
+      "change the result, so it is used only if you name this file",
+      file, position->step);
+}
+
+void throw_no_checkpoint(const std::string& run, const std::string& note) {
+  std::error_code error;
+  base::require(fs::exists(run, error) || !note.empty(), "cannot open '{}': {}", run,
+                base::errno_text(error ? error.value() : ENOENT));
+  base::require(note.empty(), "'{}' has no complete checkpoint; {}", run, note);
+  base::fail<InvalidArgument>("'{}' has no checkpoint{}", run, newest_run_beside(run));
+}
+
+FoundCheckpoint find_checkpoint(const std::string& run) {
+  const std::string path = path_of_run(run);
+  CheckpointSearch search = search_checkpoint(path);
+  if (!search.found) {
+    base::require(search.damage.empty(), "{}", search.damage);
+    throw_no_checkpoint(path, note_on_partial(path));
+  }
+  if (!search.damage.empty())
+    search.found->warning = fmt::format("{}; '{}' is used instead", search.damage, search.found->path);
+  return std::move(*search.found);
+}
+
+}  // namespace tutti::train

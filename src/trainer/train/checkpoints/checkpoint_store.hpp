@@ -1,0 +1,119 @@
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <functional>
+#include <optional>
+#include <string>
+#include <utility>
+
+#include "base/log.hpp"
+#include "train/checkpoints/checkpoint.hpp"
+
+namespace tutti::train {
+
+/// The checkpoints in the folder of a run:
+/// - checkpoint.tutti is the newest
+/// - checkpoint-STEP.tutti are older ones
+/// - checkpoint-best.tutti has the lowest test loss; usually it is another name of one of these files
+/// - checkpoint-diverged.tutti is a model that has diverged. It never replaces one of the others
+/// - checkpoint-partial.tutti is newer than all of them, but lacks state; see Checkpoint::partial. A run
+///   continues from it only if the user names it, and the next checkpoint removes it
+///
+/// A model has diverged if some parameters are not finite, or its test loss is above ten times the lowest
+/// one.
+class CheckpointStore {
+ public:
+  /// `keep` is the number of newest checkpoints to keep, beside the best one. `best_test_loss` is the lowest
+  /// test loss of the run before.
+  CheckpointStore(std::string folder, std::size_t keep, std::optional<double> best_test_loss)
+      : folder_(std::move(folder)), keep_(keep), best_test_loss_(best_test_loss) {}
+
+  /// Writes a checkpoint, whose first array has the parameters, and removes the oldest ones. Sets its lowest
+  /// test loss. Throws SystemError; all earlier checkpoints exist then.
+  void save(Checkpoint checkpoint);
+
+  /// Does the same at the end of a run, when a failure would lose the model. Makes room by removing older
+  /// checkpoints, then tries other folders, and repeats all this for some minutes or until `give_up` returns
+  /// true. Throws SystemError if nothing helped.
+  void save_last(const Checkpoint& checkpoint, const base::Log& log, const std::function<bool()>& give_up);
+
+  /// Writes a checkpoint after a failure, unless the folder has one that is as new. Unlike save(), it needs
+  /// no lock: several ranks may call it at once, even while the next attempt already trains. `last_test_loss`
+  /// is that of the checkpoint before, since a test needs all ranks. Throws SystemError, and Error if the
+  /// model has diverged.
+  void rescue(const Checkpoint& checkpoint, std::optional<double> last_test_loss = {}) const;
+
+  /// Removes the temporary files of writers that were killed. For the process that has locked the folder.
+  void remove_unfinished() const;
+
+  /// Path of the last checkpoint; empty if there is none.
+  const std::string& newest() const { return newest_; }
+
+  /// Says what a user must know about the last checkpoint: that it has diverged or is in another folder.
+  /// Empty if all is well.
+  const std::string& problem() const { return problem_; }
+
+  /// Checks that the folder has room for `writes` checkpoints like this one, but not more than are kept and
+  /// one more. `more_bytes` is the size of codec state and replicas. Throws SystemError that says how much is
+  /// missing.
+  void require_room(const Checkpoint& checkpoint, std::uint64_t more_bytes, std::size_t writes) const;
+
+  /// Makes the next save() delete the checkpoints that are in the folder now, which belong to another run. It
+  /// deletes them only after it has written the new one.
+  void replace_all() { replaces_all_ = true; }
+
+ private:
+  bool remove_older(std::size_t kept) const;
+  void remove_all_but_newest() const;
+
+  std::string folder_;
+  std::size_t keep_;
+  std::optional<double> best_test_loss_;
+  bool replaces_all_ = false;
+  std::string newest_;
+  std::string problem_;
+};
+
+/// A checkpoint that was found by the name of its run.
+struct FoundCheckpoint {
+  std::string path;
+  Checkpoint checkpoint;
+  std::string warning;  ///< says which newer checkpoints are damaged; empty if none is
+};
+
+/// The result of search_checkpoint().
+struct CheckpointSearch {
+  std::optional<FoundCheckpoint> found;
+  std::string damage;  ///< error message if the newest checkpoint is corrupt; else empty
+};
+
+/// Whether a checkpoint file is as new as checkpoint.tutti in its folder. A run that continued from an older
+/// one there would replace the newer ones.
+bool is_newest(const std::string& path);
+
+/// Whether the folder has a checkpoint of a run, also of one that diverged.
+bool has_checkpoint(const std::string& folder);
+
+/// Returns a generation that is higher than those of all checkpoints in the folder.
+std::uint64_t next_generation(const std::string& folder);
+
+/// Returns the folder that "latest" stands for: the run that was started last without --output-dir. Other
+/// names stay as they are. Throws InvalidArgument.
+std::string path_of_run(const std::string& run);
+
+/// Reads a checkpoint if there is one. `run` is its file, or the folder of a run, whose newest undamaged one
+/// is used. Checkpoints up to the position `known` are ignored, and so is the file if one is known.
+CheckpointSearch search_checkpoint(const std::string& run, std::optional<CheckpointPosition> known = {});
+
+/// Tells the user of a partial checkpoint in the folder that is newer than `used`. Empty if there is none.
+std::string note_on_partial(const std::string& folder, std::optional<CheckpointPosition> used = {});
+
+/// Throws InvalidArgument that says that `run` has no checkpoint. `note` is a result of note_on_partial().
+[[noreturn]] void throw_no_checkpoint(const std::string& run, const std::string& note);
+
+/// Reads the checkpoint that path_of_run() and search_checkpoint() find. Throws InvalidArgument if there is
+/// none.
+FoundCheckpoint find_checkpoint(const std::string& run);
+
+}  // namespace tutti::train

@@ -1,0 +1,54 @@
+#pragma once
+
+#include <cstddef>
+#include <exception>
+#include <optional>
+#include <string>
+
+#include "train/checkpoints/checkpoint.hpp"
+#include "train/checkpoints/resume.hpp"
+#include "train/output/metrics.hpp"
+#include "train/setup.hpp"
+#include "train/steppers/stepper.hpp"
+
+namespace tutti::train {
+
+/// Turns the state of a run into checkpoints, and back. All functions but save_after_failure() are
+/// collective.
+class Checkpointer {
+ public:
+  explicit Checkpointer(Setup& setup) : setup_(setup) {}
+
+  /// Throws AgreedError if the checkpoint belongs to another run.
+  void require_same_run(const Resumed& resumed);
+  /// Reports that a checkpoint contains all steps of this run. A chain of jobs that continue a run ends so.
+  Summary report_complete(const Resumed& resumed);
+  /// Loads the model that all ranks have in common, and returns the rest of the common state.
+  StepperStart load(const Resumed& resumed);
+  /// Says what the run continues, for people.
+  std::string describe(const Resumed& resumed);
+  /// Starts the stepper: from the state that this rank had, if the checkpoint has one that it can use.
+  void start(Stepper& stepper, const std::optional<Resumed>& resumed);
+
+  /// Opens the output files on rank 0. If that fails, all ranks stop before the first step.
+  void open_output(const std::optional<Resumed>& resumed, std::size_t step);
+
+  /// Writes a checkpoint on rank 0. If ranks differ, the others send their states. At the end of the run,
+  /// `last` is true.
+  void write(Stepper& stepper, Metrics& metrics, std::size_t step, bool last);
+
+  /// Saves the model of one rank, without what all ranks would have to contribute: their state, and a test.
+  /// `stepper` may be null. `longest_step` bounds the time until all ranks have noticed the failure.
+  void save_after_failure(const std::exception& error, Stepper* stepper, std::size_t step,
+                          Seconds longest_step);
+
+ private:
+  Checkpoint snapshot(std::size_t step);
+  std::uint64_t more_checkpoint_bytes();
+  std::string place_of(const Resumed& resumed);
+  bool continues_states(const Checkpoint& found) const;
+
+  Setup& setup_;
+};
+
+}  // namespace tutti::train

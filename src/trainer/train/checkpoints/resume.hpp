@@ -1,0 +1,44 @@
+#pragma once
+
+#include <functional>
+#include <optional>
+#include <string>
+
+#include "train/checkpoints/checkpoint.hpp"
+#include "train/options.hpp"
+#include "train/trainer.hpp"
+#include "tutti/communicator.hpp"
+
+namespace tutti::train {
+
+/// The checkpoint that a run continues from.
+struct Resumed {
+  Rank source = 0;        ///< the rank that has read it
+  std::string path = {};  ///< its file on that rank
+  /// The folder of its run if it is the newest checkpoint there, so that the run can go on in this folder.
+  /// Otherwise empty.
+  std::string folder = {};
+  std::string options =
+      {};  ///< those that were taken from the checkpoint, such as "--lr 0.1"; without defaults
+  Checkpoint checkpoint = {};  ///< its arrays are on rank `source` only
+  bool restarted = false;      ///< whether the launcher has started this command before
+};
+
+/// Sets the options whose flags `is_wanted` accepts to their values in a checkpoint. Returns those that
+/// changed, such as "--lr 0.1".
+std::string take_options(TrainOptions& options, const Checkpoint& checkpoint,
+                         const std::function<bool(const std::string& flag)>& is_wanted);
+
+/// Reads the checkpoint that `options.resume` names. Takes the options in `options.inherited` from it.
+///
+/// Hosts need not share the folder of the run: rank 0 reads its newest checkpoint, the other ranks look for a
+/// newer one, and the rank with the newest supplies it. So with a shared folder, only rank 0 reads one.
+///
+/// Returns nothing if the run begins: without --resume, or if it names the output folder and no rank has a
+/// checkpoint there. Then `options.overwrite` is set, for the logs of attempts that have saved nothing.
+///
+/// Collective. Throws AgreedError, or SystemError on all ranks if an earlier attempt keeps the folder locked.
+std::optional<Resumed> read_resumed(Communicator& world, TrainOptions& options,
+                                    const TrainerEnvironment& environment);
+
+}  // namespace tutti::train

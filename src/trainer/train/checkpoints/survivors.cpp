@@ -1,0 +1,72 @@
+#include "train/checkpoints/survivors.hpp"
+
+#include <algorithm>
+#include <cstdint>
+#include <span>
+#include <vector>
+
+#include "tutti/error.hpp"
+#include "tutti/messages.hpp"
+
+namespace tutti::train {
+namespace {
+
+enum class SaverState : std::uint8_t { saving, saved, failed };
+
+constexpr std::uint32_t saver_tag = 0x73617665;  // "save"
+/// Short, since the launcher may soon kill this rank. A message that is late only causes a second save.
+constexpr Seconds announcement_timeout{0.5};
+/// When `patience` is used up, the next rank begins to save. This is the time for its message.
+constexpr Seconds takeover_timeout{2};
+constexpr Seconds saving_timeout{300};
+
+void tell_higher_ranks(Communicator& world, SaverState state) {
+  std::vector<Work> sends;
+  const auto unless_lost = [](const auto& action) {
+    try {
+      action();
+    } catch (const Error&) {
+      return;  // that rank needs no message any more
+    }
+  };
+  for (Rank higher = world.rank() + 1; higher < world.size(); ++higher) {
+    unless_lost([&] {
+      sends.push_back(
+          send(world, std::as_bytes(std::span(&state, 1)), higher, saver_tag, announcement_timeout.count()));
+    });
+  }
+  for (Work& work : sends) unless_lost([&] { work.wait(); });
+}
+
+/// Returns the next message of a rank; `failed` if it is lost or silent.
+SaverState state_of_saver(Communicator& world, Rank saver, Seconds timeout) {
+  SaverState state{};
+  try {
+    receive(world, std::as_writable_bytes(std::span(&state, 1)), saver, saver_tag, nullptr, timeout.count())
+        .wait();
+    return state;
+  } catch (const Error&) {
+    return SaverState::failed;
+  }
+}
+
+}  // namespace
+
+void save_on_lowest_survivor(Communicator& world, const base::Clock& clock, Seconds patience,
+                             const std::function<bool()>& save) {
+  const Seconds deadline = clock.now() + patience;
+  for (Rank lower = 0; lower < world.rank(); ++lower) {
+    const Seconds timeout = std::max(deadline - clock.now(), takeover_timeout);
+    if (state_of_saver(world, lower, timeout) == SaverState::saving &&
+        state_of_saver(world, lower, saving_timeout) == SaverState::saved)
+      return;
+  }
+  save_without_waiting(world, save);
+}
+
+void save_without_waiting(Communicator& world, const std::function<bool()>& save) {
+  tell_higher_ranks(world, SaverState::saving);
+  tell_higher_ranks(world, save() ? SaverState::saved : SaverState::failed);
+}
+
+}  // namespace tutti::train

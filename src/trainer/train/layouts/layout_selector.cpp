@@ -1,0 +1,112 @@
+#include "train/layouts/layout_selector.hpp"
+
+#include <algorithm>
+#include <cmath>
+#include <utility>
+
+#include "base/error.hpp"
+#include "base/json.hpp"
+#include "base/named_options.hpp"
+#include "parallel/mesh.hpp"
+#include "train/agreement.hpp"
+#include "train/layouts/placement.hpp"
+
+namespace tutti::train {
+namespace {
+
+constexpr std::string_view requested = "auto";
+constexpr double least_change = 0.2;  ///< relative difference of durations that counts as a change
+constexpr double least_gain = 0.05;   ///< relative gain for which the model moves to another layout
+
+}  // namespace
+
+LayoutSelector::LayoutSelector(Communicator& world, const TrainOptions& options, Replica& replica,
+                               const TrainerEnvironment& environment)
+    : world_(world), options_(options), replica_(replica), environment_(environment) {
+  agreed(world, [&] {
+    const std::string_view text = options.layout;
+    base::OptionParser values("--layout auto", text.substr(std::min(text.size(), requested.size() + 1)));
+    window_ = values.number("again", 200, 2, 1'000'000'000) / 2;
+    values.finish();
+  });
+}
+
+bool LayoutSelector::is_requested(const TrainOptions& options) {
+  return options.layout.substr(0, options.layout.find(':')) == requested;
+}
+
+std::unique_ptr<parallel::Placement> LayoutSelector::after_step(std::size_t step, double seconds) {
+  seconds_.push_back(seconds);
+  if (seconds_.size() < window_) return nullptr;
+  const auto middle = seconds_.begin() + static_cast<std::ptrdiff_t>(seconds_.size() / 2);
+  std::ranges::nth_element(seconds_, middle);
+  double now = *middle;
+  seconds_.clear();
+  world_.allreduce(std::span(&now, 1), Op::average, {.name = "duration of steps"});
+  if (!usual_) {
+    usual_ = now;
+    report_duration(step, now);
+    return nullptr;
+  }
+  changes_ = std::abs(now / *usual_ - 1) > least_change ? changes_ + 1 : 0;
+  if (changes_ < patience_) return nullptr;
+  report_duration(step, now);
+  usual_.reset();
+  changes_ = 0;
+  return select(step);
+}
+
+std::unique_ptr<parallel::Placement> LayoutSelector::select(std::size_t step) {
+  const CallOptions calls{.order = order_of(options_), .algorithm = options_.algorithm};
+  const model::OptimizerOptions optimizer = replica_.optimizer_options();
+  const parallel::Planner planner({.world = world_,
+                                   .clock = environment_.clock,
+                                   .model = replica_.model_shape(),
+                                   .optimizer = optimizer,
+                                   .samples = replica_.samples_in_batch(0),
+                                   .x = replica_.batch(step).x,
+                                   .buckets = {options_.first_bucket_size, options_.bucket_size},
+                                   .options = calls,
+                                   .stop_requested = environment_.stop_requested});
+  const parallel::Planner::Result found = planner.choose();
+  // Measured durations are compared only with measured ones, since predictions can be wrong by a third.
+  if (current_) current_->seconds = planner.try_out(current_->layout);
+  const bool moves = !current_ || found.best.seconds < (1 - least_gain) * current_->seconds;
+  if (moves) current_ = found.best;
+  // If the current layout is confirmed, the next selection needs more evidence.
+  patience_ = moves ? 2 : 2 * patience_;
+  const std::string layout = parallel::text_of(current_->layout);
+  reports_.push_back(
+      {fmt::format(
+           "--layout auto: {} layout{}; predicted ms a step: data {:.3g}, all layers in blocks {:.3g}; the "
+           "fastest in a test takes {:.3g}: {} {}",
+           found.layouts, found.layouts == 1 ? "" : "s", 1e3 * found.data.seconds, 1e3 * found.blocks.seconds,
+           1e3 * found.best.seconds, moves ? "--layout" : "the model stays in", layout),
+       base::Json{{"event", "layout_choice"},
+                  {"step", step},
+                  {"layout", layout},
+                  {"layouts", found.layouts},
+                  {"predicted_seconds", current_->seconds},
+                  {"data_seconds", found.data.seconds},
+                  {"blocks_seconds", found.blocks.seconds}}
+           .dump()});
+  if (!moves) return nullptr;
+  return std::make_unique<parallel::Mesh>(world_, current_->layout, replica_.model_shape(),
+                                          environment_.clock, calls);
+}
+
+void LayoutSelector::report_duration(std::size_t step, double seconds) {
+  reports_.push_back({fmt::format("--layout auto: a step takes {:.3g} ms (predicted {:.3g})", 1e3 * seconds,
+                                  1e3 * current_->seconds),
+                      base::Json{{"event", "layout_duration"},
+                                 {"step", step},
+                                 {"seconds", seconds},
+                                 {"predicted_seconds", current_->seconds}}
+                          .dump()});
+}
+
+std::vector<LayoutSelector::Report> LayoutSelector::take_reports() {
+  return std::exchange(reports_, {});
+}
+
+}  // namespace tutti::train

@@ -1,0 +1,100 @@
+#include "train/output/metrics.hpp"
+
+#include <algorithm>
+#include <numeric>
+#include <utility>
+
+#include "train/agreement.hpp"
+#include "train/layouts/placement.hpp"
+
+namespace tutti::train {
+
+void Metrics::add_step(StepResult result, double seconds, const Stepper& stepper) {
+  test_.reset();
+  common_model_ = std::vector<float>();
+  step_seconds_.push_back(seconds);
+  waiting_seconds_ += result.waited;
+  summary_.waited.ranks += result.waited;
+  if (setup_.placement() != nullptr) summary_.sent_in_step = static_cast<double>(result.sent_bytes);
+  if (setup_.world().rank() != 0) return;
+  if (setup_.options().log_steps) {
+    const std::uint64_t sent = stepper.sent_bytes(setup_.context());
+    result.sent_bytes += sent - std::exchange(sent_bytes_, sent);
+    setup_.output().logs().step(result, seconds);
+  }
+  setup_.environment().reporter.step(result.step, setup_.replica().total_steps());
+}
+
+/// Each rank uses its part of the test set. Sums of float64 in canonical order are the same on all ranks.
+const Metrics::Test& Metrics::test(Stepper& stepper) {
+  if (test_) return *test_;
+  const StepContext& context = setup_.context();
+  if (!stepper.replicas_equal()) common_model_ = stepper.common_model(context);
+  context.compute_lock->acquire();
+  const SampleTotals part = context.replica.test(common_model_);
+  context.compute_lock->release();
+  const SampleTotals all = sum_over(context.world, part);
+  const auto samples = static_cast<double>(context.replica.data().test.samples());
+  return test_.emplace(Test{.loss = all.loss / samples, .accuracy = all.correct / samples});
+}
+
+std::uint64_t Metrics::replica_hash() {
+  setup_.replica().executor().save();
+  if (setup_.placement() != nullptr) return verify_parts(setup_.world(), *setup_.placement(), setup_.model());
+  return verify_replicas(setup_.world(), common_model_.empty() ? setup_.model().parameters : common_model_);
+}
+
+void Metrics::end_epoch(Stepper& stepper, std::size_t step, bool last) {
+  const Replica& replica = setup_.replica();
+  const std::size_t steps = replica.steps_per_epoch();
+  take_totals(stepper);
+  const SampleTotals sums = std::exchange(earlier_totals_, {});
+  EpochMetrics metrics{.epoch = (step + steps - 1) / steps, .step = step};
+  metrics.train_loss = sums.loss / sums.samples;
+  metrics.train_accuracy = sums.correct / sums.samples;
+  metrics.rate = static_cast<double>(replica.rate(step));
+
+  const double seconds = std::accumulate(step_seconds_.begin(), step_seconds_.end(), 0.0);
+  const auto middle = step_seconds_.begin() + static_cast<std::ptrdiff_t>(step_seconds_.size() / 2);
+  std::nth_element(step_seconds_.begin(), middle, step_seconds_.end());
+  metrics.step_seconds = *middle;
+  metrics.communication_fraction = seconds > 0 ? waiting_seconds_ / seconds : 0;
+  metrics.samples_per_second = seconds > 0 ? sums.samples / seconds : 0;
+  step_seconds_.clear();
+  waiting_seconds_ = 0;
+
+  metrics.test_loss = test(stepper).loss;
+  metrics.test_accuracy = test(stepper).accuracy;
+  metrics.train_rmse = rmse(replica.data().format, metrics.train_loss);
+  metrics.test_rmse = rmse(replica.data().format, metrics.test_loss);
+  metrics.advice = advice(setup_.options(), replica.data(), metrics.train_loss, step);
+  summary_.last_epoch = metrics;
+
+  setup_.output().logs().metrics(json_of(metrics, replica.classification()));
+  setup_.output().flush();
+  const bool is_shown = last || metrics.epoch % std::max<std::size_t>(1, setup_.options().log_interval) == 0;
+  if (setup_.world().rank() == 0 && is_shown)
+    setup_.environment().reporter.epoch(metrics, (replica.total_steps() + steps - 1) / steps,
+                                        replica.classification());
+}
+
+Summary Metrics::finish(std::size_t step, bool stopped, double seconds) {
+  summary_.checkpoint = setup_.output().checkpoint();
+  summary_.metrics = setup_.output().metrics();
+  summary_.replica_hash = replica_hash();
+  if (setup_.placement() != nullptr) summary_.largest_error = setup_.placement()->largest_error();
+  summary_.steps = step;
+  summary_.ranks = static_cast<std::size_t>(setup_.world().size());
+  summary_.parameters = setup_.replica().parameter_count();
+  summary_.seconds = seconds;
+  summary_.waited.jobs = setup_.context().compute_lock->waited().count();
+  summary_.classification = setup_.replica().classification();
+  summary_.stopped = stopped && step < setup_.replica().total_steps();
+  setup_.output().logs().metrics(json_of(summary_));
+  setup_.output().flush();
+  if (setup_.world().rank() == 0) setup_.environment().reporter.finished(summary_);
+  agree_on_error(setup_.world(), setup_.output().problem());
+  return summary_;
+}
+
+}  // namespace tutti::train

@@ -1,0 +1,59 @@
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <optional>
+#include <span>
+#include <vector>
+
+#include "train/output/reporter.hpp"
+#include "train/setup.hpp"
+#include "train/steppers/stepper.hpp"
+
+namespace tutti::train {
+
+/// Tests the model, and collects the results of steps into those of epochs and of the run. It writes them to
+/// the logs and passes them to the reporter.
+class Metrics {
+ public:
+  /// Results of a test of the model.
+  struct Test {
+    double loss = 0;  ///< mean over the test set
+    double accuracy = 0;
+  };
+
+  explicit Metrics(Setup& setup) : setup_(setup) {}
+
+  void add_step(StepResult result, double seconds, const Stepper& stepper);
+
+  /// Keeps the totals of a stepper that is replaced in the middle of an epoch. Collective.
+  void take_totals(Stepper& stepper) { earlier_totals_ += stepper.sums(); }
+
+  /// Tests the model, unless that was done after this step. Collective.
+  const Test& test(Stepper& stepper);
+
+  /// The model that test() has used, if replicas differ. Otherwise empty.
+  std::span<const float> common_model() const { return common_model_; }
+
+  /// Compares the model that all ranks have in common, and returns its hash. Collective.
+  std::uint64_t replica_hash();
+
+  /// `last` says that the run ends with this epoch. Collective.
+  void end_epoch(Stepper& stepper, std::size_t step, bool last);
+  /// Reports and returns the results of the run. Collective. Throws AgreedError if its files are incomplete.
+  Summary finish(std::size_t step, bool stopped, double seconds);
+
+ private:
+  Setup& setup_;
+  Summary summary_;
+  std::optional<Test> test_;
+  std::vector<float> common_model_;
+  std::uint64_t sent_bytes_ = 0;
+
+  // The present epoch.
+  SampleTotals earlier_totals_;
+  std::vector<double> step_seconds_;
+  double waiting_seconds_ = 0;
+};
+
+}  // namespace tutti::train

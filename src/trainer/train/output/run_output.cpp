@@ -1,0 +1,221 @@
+#include "train/output/run_output.hpp"
+
+#include <fcntl.h>
+#include <fmt/format.h>
+#include <sys/file.h>
+#include <unistd.h>
+#include <array>
+#include <cctype>
+#include <cerrno>
+#include <chrono>
+#include <cmath>
+#include <ctime>
+#include <exception>
+#include <filesystem>
+#include <span>
+#include <utility>
+
+#include "base/error.hpp"
+#include "base/spelling.hpp"
+#include "train/agreement.hpp"
+
+namespace tutti::train {
+namespace {
+
+namespace fs = std::filesystem;
+
+/// Creates a folder. Returns whether it is new. Throws SystemError.
+bool make_folder(const fs::path& folder) {
+  std::error_code error;
+  const bool is_new = fs::create_directories(folder, error);
+  if (error)
+    base::fail<SystemError>("cannot make the output folder '{}': {}; choose another --output-dir",
+                            folder.string(), error.message());
+  return is_new;
+}
+
+/// Makes tutti-runs/latest point to a folder, if that is in tutti-runs. Ignores errors, since `--resume RUN`
+/// works without it.
+void mark_as_latest(const std::string& path) {
+  std::error_code error;
+  const fs::path folder = fs::absolute(path, error).lexically_normal();
+  if (folder.parent_path().filename() != run_folders) return;
+  const fs::path latest = folder.parent_path() / "latest";
+  const fs::path temporary = folder.parent_path() / fmt::format("latest.{}", getpid());
+  fs::create_directory_symlink(folder.filename(), temporary, error);
+  if (!error) fs::rename(temporary, latest, error);
+  if (error) fs::remove(temporary, error);
+}
+
+void require_no_run(const std::string& folder) {
+  std::error_code error;
+  base::require(!has_checkpoint(folder) && !fs::exists(fs::path(folder) / RunLog::journal_name, error),
+                "'{}' has the model of another run. Continue that run with --resume {}, choose another "
+                "--output-dir, or replace the run with --overwrite",
+                folder, base::shell_word(folder));
+}
+
+/// Shortens the name of the data for the name of a folder: "wine" for "/data/wine.csv.gz".
+std::string short_name(const std::string& data) {
+  const auto text = data::text_source(data);
+  std::string name = fs::path(text ? text->file : data).filename().string();
+  name = name.substr(0, name.find('.', 1));
+  std::erase_if(name, [](unsigned char c) { return std::isalnum(c) == 0 && c != '-' && c != '_'; });
+  return name.empty() ? "data" : name.substr(0, 40);
+}
+
+}  // namespace
+
+std::string time_stamp() {
+  const std::time_t now = std::time(nullptr);
+  std::tm parts{};
+  localtime_r(&now, &parts);
+  std::array<char, 32> text{};
+  std::strftime(text.data(), text.size(), "%Y-%m-%d-%H%M%S", &parts);
+  return text.data();
+}
+
+bool is_locked(const std::string& folder) {
+  const std::string path = fmt::format("{}/{}", folder, RunLog::metrics_name);
+  const transport::Descriptor file(open(path.c_str(), O_RDONLY | O_CLOEXEC));
+  return file && flock(file.number(), LOCK_SH | LOCK_NB) != 0 && errno == EWOULDBLOCK;
+}
+
+RunFolder::RunFolder(const TrainOptions& options, const std::string& resumed) : path_(options.output_dir) {
+  std::error_code error;
+  if (path_ == new_run_folder) {
+    if (!resumed.empty() && fs::exists(fs::path(resumed) / RunLog::metrics_name, error))
+      path_ = resumed;
+    else
+      make_new(options.data);
+  }
+  make_folder(path_);  // before the comparison, since the checkpoint may come from another host
+  continues_ = !resumed.empty() && fs::equivalent(path_, resumed, error);
+  if (!continues_ && !options.overwrite) require_no_run(path_);
+  lock();
+  require_writable_names();
+}
+
+/// Makes a folder such as tutti-runs/2026-12-20-183005-digits. If there is one already, adds a number.
+void RunFolder::make_new(const std::string& data) {
+  const std::string start = fmt::format("{}/{}-{}", run_folders, time_stamp(), short_name(data));
+  path_ = start;
+  for (int number = 2; !make_folder(path_); ++number) path_ = fmt::format("{}-{}", start, number);
+}
+
+/// Locks the file of metrics. The system removes the lock when the process ends.
+void RunFolder::lock() {
+  const std::string path = fmt::format("{}/{}", path_, RunLog::metrics_name);
+  lock_ = transport::Descriptor(open(path.c_str(), O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0644));
+  if (!lock_) base::fail<SystemError>("cannot write '{}': {}", path, base::errno_text(errno));
+  // On network file systems without locks, this fails with other errors, and nothing protects the folder.
+  if (flock(lock_.number(), LOCK_EX | LOCK_NB) != 0 && errno == EWOULDBLOCK)
+    base::fail<SystemError>("another run writes to '{}' now; choose another --output-dir", path_);
+}
+
+/// Checks that the files that the run may replace are regular and writable.
+void RunFolder::require_writable_names() const {
+  std::error_code error;
+  for (const auto& entry : fs::directory_iterator(path_, error)) {
+    const std::string name = entry.path().filename().string();
+    if (!name.starts_with("checkpoint") && !name.ends_with(".jsonl")) continue;
+    const bool writable = entry.is_regular_file(error) && access(entry.path().c_str(), W_OK) == 0;
+    if (!writable)
+      base::fail<SystemError>("cannot write '{}': it is {}; choose another --output-dir",
+                              entry.path().string(),
+                              entry.is_regular_file(error) ? "write-protected" : "not a file");
+  }
+}
+
+void RunOutput::open(const TrainOptions& options, const std::optional<Resumed>& resumed,
+                     const Checkpoint& example, std::uint64_t more_bytes, std::size_t writes) {
+  folder_.emplace(options, resumed ? resumed->folder : "");
+  if (resumed && resumed->restarted)
+    base::require(folder_->continues(),
+                  "the launcher has restarted this command, which would train again from '{}'; give --resume "
+                  "and --output-dir the same folder, so that each attempt continues the one before",
+                  resumed->path);
+  CheckpointStore checkpoints(folder_->path(), options.keep,
+                              resumed ? resumed->checkpoint.best_test_loss : std::nullopt);
+  checkpoints.remove_unfinished();
+  checkpoints.require_room(example, more_bytes, writes);
+  // If the checkpoint comes from another host, this one may still have the run that was replaced.
+  if (!resumed || !folder_->continues() || next_generation(folder_->path()) <= resumed->checkpoint.generation)
+    checkpoints.replace_all();
+  logs_.open(folder_->path(), folder_->continues(), options.log_steps);
+  checkpoints_ = std::move(checkpoints);
+}
+
+void RunOutput::share(Communicator& world, const TrainOptions& options,
+                      const std::optional<Resumed>& resumed) {
+  path_ = broadcast_text(world, folder_ ? folder_->path() : "");
+  keep_ = options.keep;
+  if (resumed) best_test_loss_ = resumed->checkpoint.best_test_loss;
+  if (resumed && on_any_rank(world, folder_ && folder_->continues())) {
+    generation_ = resumed->checkpoint.generation;
+    return;
+  }
+  agreed(world, [&] {
+    if (!options.overwrite) require_no_run(path_);
+    generation_ = next_generation(path_);
+  });
+  // A command that continues its own run may later meet a host that has an older run in a folder of that
+  // name. Nothing relates the two, except the dates on which they began.
+  if (!resumed && !options.resume.empty()) {
+    const auto date = std::chrono::system_clock::now().time_since_epoch();
+    generation_ = std::max(generation_, static_cast<std::uint64_t>(date / std::chrono::milliseconds(1)));
+  }
+  world.allreduce(std::span(&generation_, 1), Op::max, {.name = "generation"});
+}
+
+void RunOutput::note_test_loss(double loss) {
+  last_test_loss_ = loss;
+  if (std::isfinite(loss) && (!best_test_loss_ || loss < *best_test_loss_)) best_test_loss_ = loss;
+}
+
+bool RunOutput::rescue(Checkpoint checkpoint) {
+  checkpoint.generation = generation_;
+  checkpoint.best_test_loss = best_test_loss_;
+  try {
+    CheckpointStore(path_, keep_, best_test_loss_).rescue(checkpoint, last_test_loss_);
+    mark_as_latest(path_);
+    const std::string partial = checkpoint.partial ? note_on_partial(path_) : "";
+    log_(base::Level::error, "training has failed after step {}; continue with --resume {}", checkpoint.step,
+         base::shell_word(path_));
+    if (!partial.empty()) log_(base::Level::warning, "{}", partial);
+    return true;
+  } catch (const std::exception& error) {
+    log_(base::Level::error, "training has failed after step {}, which cannot be saved: {}", checkpoint.step,
+         error.what());
+    return false;
+  }
+}
+
+void RunOutput::flush() {
+  const std::string before = std::exchange(unwritten_, logs_.flush());
+  if (before.empty() && !unwritten_.empty()) log_(base::Level::warning, "{}", unwritten_);
+}
+
+void RunOutput::save(Checkpoint checkpoint, bool last, const std::function<bool()>& give_up) {
+  if (!is_open()) return;
+  const std::string before = std::move(problem_);
+  const std::uint64_t step = checkpoint.step;
+  checkpoint.generation = generation_;
+  try {
+    if (last)
+      checkpoints_->save_last(checkpoint, log_, give_up);
+    else
+      checkpoints_->save(std::move(checkpoint));
+    problem_ = checkpoints_->problem();
+    if (problem_.empty()) mark_as_latest(folder_->path());
+  } catch (const std::exception& error) {
+    problem_ = last ? error.what() : fmt::format("step {} has no checkpoint: {}", step, error.what());
+  }
+  if (!last && before.empty() && !problem_.empty()) log_(base::Level::warning, "{}", problem_);
+}
+
+std::string RunOutput::metrics() const {
+  return is_open() ? fmt::format("{}/{}", folder_->path(), RunLog::metrics_name) : "";
+}
+
+}  // namespace tutti::train

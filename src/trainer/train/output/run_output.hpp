@@ -1,0 +1,114 @@
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <functional>
+#include <optional>
+#include <string>
+#include <string_view>
+
+#include "base/log.hpp"
+#include "train/checkpoints/checkpoint_store.hpp"
+#include "train/checkpoints/resume.hpp"
+#include "train/options.hpp"
+#include "train/output/reporter.hpp"
+#include "transport/descriptor.hpp"
+#include "tutti/communicator.hpp"
+
+namespace tutti::train {
+
+/// The folder that contains the folders of runs without --output-dir.
+inline constexpr std::string_view run_folders = "tutti-runs";
+/// The default of --output-dir. It stands for a new folder, whose name contains the date, the time and the
+/// data.
+inline constexpr std::string_view new_run_folder = "tutti-runs/DATE-TIME-DATA";
+
+/// The present time as part of a file name, for example "2026-12-20-183005".
+std::string time_stamp();
+
+/// Whether a process has a RunFolder for this folder.
+bool is_locked(const std::string& folder);
+
+/// The output folder of a run, which no other run can use at the same time. The lock ends with the process.
+class RunFolder {
+ public:
+  /// Chooses the folder by --output-dir, --overwrite and --data, creates it and locks it. `resumed` is
+  /// Resumed::folder; it may be empty. Throws InvalidArgument if the
+  /// folder has the model of another run, and SystemError if it cannot be used.
+  explicit RunFolder(const TrainOptions& options, const std::string& resumed = "");
+
+  const std::string& path() const { return path_; }
+
+  /// Whether the run continues the one of this folder. Otherwise its files are to be replaced.
+  bool continues() const { return continues_; }
+
+ private:
+  void make_new(const std::string& data);
+  void lock();
+  void require_writable_names() const;
+
+  std::string path_;
+  bool continues_ = false;
+  transport::Descriptor lock_;
+};
+
+/// Everything that a run writes: its folder, checkpoints and logs. Only rank 0 opens it; on other ranks, and
+/// with an empty --output-dir, all functions do nothing. Only rescue() works on any rank.
+///
+/// A problem with a file does not end the run, since the next attempt may succeed. It is logged once, and
+/// problem() tells at the end what is still wrong.
+class RunOutput {
+ public:
+  explicit RunOutput(base::Log log) : log_(std::move(log)) {}
+
+  /// Opens the folder that --output-dir names, or the one of the run that `resumed` continues. Throws if it
+  /// cannot be used, or has no room for `writes` checkpoints like `example` with `more_bytes` more.
+  void open(const TrainOptions& options, const std::optional<Resumed>& resumed, const Checkpoint& example,
+            std::uint64_t more_bytes, std::size_t writes);
+
+  /// Prepares all ranks for rescue(), after rank 0 has called open(). Throws AgreedError if another host has
+  /// the model of another run in this folder. Collective.
+  void share(Communicator& world, const TrainOptions& options, const std::optional<Resumed>& resumed);
+
+  /// Tells every rank the test loss of a checkpoint, which rescue() needs.
+  void note_test_loss(double loss);
+
+  /// Writes a checkpoint after a failure, and tells the user how to continue. Returns whether that succeeded.
+  bool rescue(Checkpoint checkpoint);
+
+  bool is_open() const { return checkpoints_.has_value(); }
+
+  /// The logs; flush() writes them.
+  RunLog& logs() { return logs_; }
+
+  void flush();
+
+  /// Writes a checkpoint. At the end of a run, `last` is true: if necessary, it is written to another folder.
+  /// `give_up` ends repeated attempts then.
+  void save(Checkpoint checkpoint, bool last = false, const std::function<bool()>& give_up = {});
+
+  /// Path of the newest checkpoint; empty if there is none.
+  std::string checkpoint() const { return checkpoints_ ? checkpoints_->newest() : ""; }
+
+  /// Path of metrics.jsonl; empty if it is not written.
+  std::string metrics() const;
+
+  /// Says what the user must know about the files at the end of the run. Empty if all is well.
+  std::string problem() const { return problem_.empty() ? unwritten_ : problem_; }
+
+ private:
+  base::Log log_;
+  std::optional<RunFolder> folder_;
+  std::optional<CheckpointStore> checkpoints_;
+  RunLog logs_;
+  // All ranks know the values below.
+  std::string path_;
+  std::size_t keep_ = 1;
+  std::uint64_t generation_ = 0;
+  std::optional<double> best_test_loss_;
+  std::optional<double> last_test_loss_;
+  std::string problem_;    ///< with the newest checkpoint
+  std::string unwritten_;  ///< why some lines of the logs are not in their files
+};
+
+}  // namespace tutti::train

@@ -1,0 +1,318 @@
+#include <algorithm>
+#include <cmath>
+#include <cstring>
+#include <utility>
+
+#include "base/error.hpp"
+#include "model/cuda/network.hpp"
+#include "train/replica/model_executor.hpp"
+
+namespace tutti::train {
+namespace {
+
+using cuda::Memory;
+
+/// Computes on a GPU. All work of a step is put on one stream, and the host waits for it once, to read the
+/// totals.
+class DeviceExecutor : public ModelExecutor {
+ public:
+  /// If `takes_steps` is true, the optimizer is also on the GPU.
+  DeviceExecutor(Model& model, std::shared_ptr<cuda::DeviceApi> api, std::size_t batch,
+                 bool takes_steps = true)
+      : ModelExecutor(model),
+        api_(std::move(api)),
+        stream_(api_),
+        max_samples_(std::max<std::size_t>(batch, 256)),
+        network_(api_, model.network->shape(), max_samples_),
+        parameters_(on_device(model.parameters.size() * sizeof(float))),
+        batch_(on_device(batch_bytes())),
+        totals_(on_device(sizeof(DeviceTotals))),
+        pinned_(api_, Memory::Kind::pinned,
+                std::max({batch_bytes(), sizeof(DeviceTotals), model.parameters.size() * sizeof(float)})) {
+    if (!takes_steps) return;
+    for (const model::StateArray& array : model_.optimizer->state())
+      state_.push_back(on_device(array.values.size_bytes()));
+    load();
+  }
+
+  ~DeviceExecutor() override {
+    try {
+      api_->synchronize(stream_.get());  // kernels may still use the memory
+    } catch (...) {                      // NOLINT(bugprone-empty-catch): a destructor must not throw
+    }
+  }
+
+  std::optional<void*> stream() const override { return stream_.get(); }
+
+  std::size_t max_samples() const override { return max_samples_; }
+
+  void forward_backward(const Batch& batch, float scale, std::span<float> gradient, std::span<float> totals,
+                        const Completed& completed) override {
+    const Inputs inputs = upload(batch);
+    forward(inputs, batch.samples, totals.data(), scale);
+    network_.backward(values(), inputs.x, gradient.data(), stream_.get(), completed);
+  }
+
+  Outcome update(std::span<const float> gradient, std::span<const float> totals, float rate,
+                 std::size_t step) override {
+    api_->fill(&device_totals()->not_finite, 0, sizeof(std::uint32_t), stream_.get());
+    take_step(gradient.data(), rate, step);
+    api_->copy(&device_totals()->all, totals.data(), sizeof(StepTotals), stream_.get());
+    const DeviceTotals found = read_totals();
+    return {
+        .totals = found.all, .finite = found.not_finite == 0, .own_loss = static_cast<float>(found.sums[0])};
+  }
+
+  void apply(std::span<const float> /*gradient*/, float /*rate*/, std::size_t /*step*/) override {
+    throw InvalidArgument("apply() is not available: the optimizer is on a GPU");
+  }
+
+  model::BatchResult evaluate(const Batch& batch) override {
+    const Inputs inputs = upload(batch);
+    const float* const outputs = network_.forward(values(), inputs.x, batch.samples, stream_.get());
+    losses(inputs, outputs, batch.samples, nullptr, nullptr, 1.0F);
+    const DeviceTotals found = read_totals();
+    return {.loss = found.sums[0], .correct = found.sums[1]};
+  }
+
+  void set_teachers(Teachers teachers) override {
+    teachers_.resize(teachers.parameters.size());
+    for (std::size_t i = 0; i < teachers_.size(); ++i) {
+      const std::span<const float> parameters = teachers.parameters[i];
+      if (teachers_[i].parameters.bytes() == 0)
+        teachers_[i] = {on_device(parameters.size_bytes()),
+                        on_device(max_samples_ * model_.network->outputs() * sizeof(float))};
+      send(teachers_[i].parameters, parameters);
+    }
+    teachers.parameters.clear();  // the GPU has copies now
+    distillation_ = std::move(teachers);
+  }
+
+  void save() override {
+    download(model_.parameters, parameters_);
+    const auto arrays = model_.optimizer->state();
+    for (std::size_t i = 0; i < arrays.size(); ++i) download(arrays[i].values, state_[i]);
+  }
+
+  void load() override {
+    send(parameters_, model_.parameters);
+    const auto arrays = model_.optimizer->state();
+    for (std::size_t i = 0; i < arrays.size(); ++i) send(state_[i], arrays[i].values);
+  }
+
+ protected:
+  /// Results that the host reads after a step.
+  struct DeviceTotals {
+    double sums[2];            ///< loss and number of correct samples of this rank
+    StepTotals all;            ///< sums over all ranks
+    std::uint32_t not_finite;  ///< not 0 if the gradient contains an infinite value or NaN
+  };
+
+  /// A batch in device memory.
+  struct Inputs {
+    const float* x;
+    const std::uint32_t* labels;
+    const float* targets;
+  };
+
+  Memory on_device(std::size_t bytes) const { return {api_, Memory::Kind::device, bytes}; }
+
+  std::size_t features() const { return model_.network->inputs(); }
+
+  std::size_t batch_bytes() const {
+    return max_samples_ * (features() + 1 + model_.network->outputs()) * sizeof(float);
+  }
+
+  DeviceTotals read_totals() {
+    api_->copy(pinned_.data(), totals_.data(), sizeof(DeviceTotals), stream_.get());
+    api_->synchronize(stream_.get());
+    DeviceTotals found{};
+    std::memcpy(static_cast<void*>(&found), pinned_.data(), sizeof found);
+    return found;
+  }
+
+  const float* values() const { return reinterpret_cast<const float*>(parameters_.data()); }
+
+  float* state(std::size_t i) const { return reinterpret_cast<float*>(state_[i].data()); }
+
+  DeviceTotals* device_totals() const { return reinterpret_cast<DeviceTotals*>(totals_.data()); }
+
+  /// Copies a batch to the GPU. The pinned memory can be overwritten, since the host has waited for every
+  /// earlier use of it.
+  Inputs upload(const Batch& batch) {
+    base::require(batch.samples <= max_samples_,
+                  "the batch has {} samples, but GPU memory was allocated for {}", batch.samples,
+                  max_samples_);
+    std::byte* at = pinned_.data();
+    const auto place = [&](const void* from, std::size_t bytes) -> std::byte* {
+      if (bytes == 0) return nullptr;
+      std::memcpy(at, from, bytes);
+      std::byte* const there = batch_.data() + (at - pinned_.data());
+      at += bytes;
+      return there;
+    };
+    const auto* const x = place(batch.x.data(), batch.x.size_bytes());
+    const auto* const labels = place(batch.labels.data(), batch.labels.size_bytes());
+    const bool squared = model_.loss == model::Loss::squared;
+    const auto* const targets = squared ? place(batch.targets.data(), batch.targets.size_bytes()) : nullptr;
+    if (at != pinned_.data())
+      api_->copy(batch_.data(), pinned_.data(), static_cast<std::size_t>(at - pinned_.data()), stream_.get());
+    return {reinterpret_cast<const float*>(x), reinterpret_cast<const std::uint32_t*>(labels),
+            reinterpret_cast<const float*>(targets)};
+  }
+
+  /// Computes outputs and loss, and the gradient of the outputs for the backward pass. The outputs of the
+  /// other models are computed first, since backward needs the activations of the model's own forward pass.
+  void forward(const Inputs& inputs, std::size_t samples, float* totals, float scale) {
+    const std::size_t width = model_.network->outputs();
+    for (const Teacher& teacher : teachers_) {
+      const float* const outputs = network_.forward(reinterpret_cast<const float*>(teacher.parameters.data()),
+                                                    inputs.x, samples, stream_.get());
+      api_->copy(teacher.outputs.data(), outputs, samples * width * sizeof(float), stream_.get());
+    }
+    const float* const outputs = network_.forward(values(), inputs.x, samples, stream_.get());
+    losses(inputs, outputs, samples, network_.output_gradient(), totals, scale);
+    for (const Teacher& teacher : teachers_)
+      api_->kernels().run(
+          cuda::DistillationGradient{.outputs = outputs,
+                                     .others = reinterpret_cast<const float*>(teacher.outputs.data()),
+                                     .gradient = network_.output_gradient(),
+                                     .batch = samples,
+                                     .width = static_cast<std::uint32_t>(width),
+                                     .scale = scale * distillation_.weight,
+                                     .squared = distillation_.distance == model::OutputDistance::squared},
+          stream_.get());
+  }
+
+  void losses(const Inputs& inputs, const float* outputs, std::size_t samples, float* gradient, float* totals,
+              float scale) {
+    api_->kernels().run(cuda::LossSums{.outputs = outputs,
+                                       .labels = inputs.labels,
+                                       .targets = inputs.targets,
+                                       .gradient = gradient,
+                                       .sums = device_totals()->sums,
+                                       .totals = totals,
+                                       .batch = static_cast<std::uint32_t>(samples),
+                                       .width = static_cast<std::uint32_t>(model_.network->outputs()),
+                                       .scale = scale},
+                        stream_.get());
+  }
+
+  /// Copies from the GPU, and waits.
+  void download(std::span<float> to, const Memory& from) {
+    api_->copy(pinned_.data(), from.data(), to.size_bytes(), stream_.get());
+    api_->synchronize(stream_.get());
+    std::memcpy(to.data(), pinned_.data(), to.size_bytes());
+  }
+
+  /// Puts the optimizer step on the stream.
+  void take_step(const float* gradient, float rate, std::size_t step) {
+    const model::OptimizerOptions& o = model_.optimizer_options;
+    auto* const parameters = reinterpret_cast<float*>(parameters_.data());
+    const std::uint64_t count = model_.parameters.size();
+    std::uint32_t* const broken = &device_totals()->not_finite;
+    if (o.name == "sgd") {
+      api_->kernels().run(
+          cuda::SgdStep{parameters, state(0), gradient, count, rate, o.momentum, o.weight_decay, broken},
+          stream_.get());
+      return;
+    }
+    const auto t = static_cast<double>(step);
+    const auto correct = [&](float beta) {
+      return static_cast<float>(1 - std::pow(static_cast<double>(beta), t));
+    };
+    api_->kernels().run(
+        cuda::AdamStep{parameters, state(0), state(1), gradient, count, rate, o.beta1, o.beta2,
+                       correct(o.beta1), correct(o.beta2), o.epsilon, o.weight_decay, broken},
+        stream_.get());
+  }
+
+  /// Copies to the GPU, and waits.
+  void send(const Memory& to, std::span<const float> from) {
+    std::memcpy(pinned_.data(), from.data(), from.size_bytes());
+    api_->copy(to.data(), pinned_.data(), from.size_bytes(), stream_.get());
+    api_->synchronize(stream_.get());
+  }
+
+  std::shared_ptr<cuda::DeviceApi> api_;
+  cuda::StreamHandle stream_;
+  std::size_t max_samples_;
+  model_cuda::Network network_;
+  Memory parameters_;
+  std::vector<Memory> state_;  ///< arrays of the optimizer
+
+  /// Another model from which this one learns.
+  struct Teacher {
+    Memory parameters;
+    Memory outputs;
+  };
+
+  std::vector<Teacher> teachers_;
+  Teachers distillation_;  ///< weight and distance, without the parameters
+  Memory batch_;           ///< samples of the current step
+  Memory totals_;          ///< a DeviceTotals
+  Memory pinned_;          ///< host memory for all copies
+};
+
+/// Computes only gradients on the GPU. Parameters and optimizer are in host memory, where synchronization
+/// methods change them. So parameters and gradients are copied in every step.
+class DeviceGradientExecutor final : public DeviceExecutor {
+ public:
+  DeviceGradientExecutor(Model& model, const std::shared_ptr<cuda::DeviceApi>& api, std::size_t batch)
+      : DeviceExecutor(model, api, batch, false),
+        gradient_(api, Memory::Kind::device, model.parameters.size() * sizeof(float)) {}
+
+  std::optional<void*> stream() const override { return {}; }
+
+  void forward_backward(const Batch& batch, float scale, std::span<float> out, std::span<float> totals,
+                        const Completed& completed) override {
+    StepTotals own = StepTotals::of(gradient(batch, scale, out, completed), batch.samples);
+    own_loss_ = own.loss;
+    std::ranges::copy(own.values(), totals.begin());
+    completed(0, model_.network->spans().size());
+  }
+
+  model::BatchResult gradient(const Batch& batch, float scale, std::span<float> out,
+                              const Completed& completed) override {
+    send(parameters_, model_.parameters);
+    const Inputs inputs = upload(batch);
+    forward(inputs, batch.samples, nullptr, scale);
+    const DeviceTotals found = read_totals();
+    completed(0, 0);
+    network_.backward(values(), inputs.x, reinterpret_cast<float*>(gradient_.data()), stream_.get(),
+                      [](std::size_t, std::size_t) {});
+    download(out, gradient_);
+    return {.loss = found.sums[0], .correct = found.sums[1]};
+  }
+
+  void apply(std::span<const float> gradient, float rate, std::size_t step) override {
+    ModelExecutor::apply(gradient, rate, step);
+  }
+
+  Outcome update(std::span<const float> gradient, std::span<const float> totals, float rate,
+                 std::size_t step) override {
+    return ModelExecutor::update(gradient, totals, rate, step);
+  }
+
+  model::BatchResult evaluate(const Batch& batch) override {
+    send(parameters_, model_.parameters);
+    return DeviceExecutor::evaluate(batch);
+  }
+
+  void save() override {}
+
+  void load() override {}
+
+ private:
+  Memory gradient_;
+};
+
+}  // namespace
+
+std::unique_ptr<ModelExecutor> make_device_executor(Model& model, const std::shared_ptr<cuda::DeviceApi>& api,
+                                                    std::size_t batch, bool gradients_only) {
+  if (gradients_only) return std::make_unique<DeviceGradientExecutor>(model, api, batch);
+  return std::make_unique<DeviceExecutor>(model, api, batch);
+}
+
+}  // namespace tutti::train

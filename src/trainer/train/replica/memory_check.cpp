@@ -1,0 +1,94 @@
+#include "train/replica/memory_check.hpp"
+
+#include <algorithm>
+#include <array>
+#include <filesystem>
+#include <fstream>
+
+#include "base/error.hpp"
+#include "base/host.hpp"
+#include "collectives/communicator_state.hpp"
+#include "train/agreement.hpp"
+#include "train/options.hpp"
+
+namespace tutti::train {
+namespace {
+
+constexpr std::string_view more_memory =
+    "use fewer ranks on a node, a node with more memory, or a higher limit";
+
+/// Estimates the memory for reading a file: its content and its values. For a compressed file this is only
+/// the content.
+double bytes_to_read(const std::filesystem::path& path) {
+  std::error_code error;
+  const auto size = static_cast<double>(std::filesystem::file_size(path, error));
+  std::ifstream file(path, std::ios::binary);
+  std::array<char, 65536> begin{};
+  file.read(begin.data(), begin.size());
+  const auto read = static_cast<std::size_t>(file.gcount());
+  if (error || read < 4 || begin[0] == '\x1f') return error ? 0 : size;
+  if (begin[0] == '\0') return size + sizeof(float) * size;  // IDX: each byte is a value
+  const auto ends = std::count_if(begin.begin(), begin.begin() + static_cast<std::ptrdiff_t>(read),
+                                  [](char c) { return c == ',' || c == ';' || c == '\t' || c == '\n'; });
+  // A table has each value as f64 and then as f32, and a line number for each row.
+  constexpr double value_bytes = 14;
+  return size + value_bytes * size * static_cast<double>(ends) / static_cast<double>(read);
+}
+
+}  // namespace
+
+MemoryCheck MemoryCheck::of(Communicator& world) {
+  base::Memory memory = base::find_memory();
+  const std::string mine = base::host_name() + ":" + memory.group;
+  const std::vector<std::string> all = world.state().gather_texts(mine, "memory");
+  return {std::move(memory), static_cast<std::size_t>(std::ranges::count(all, mine))};
+}
+
+std::string MemoryCheck::shared() const {
+  return fmt::format("{} rank{} of {} share{} {}", sharing_, sharing_ == 1 ? "" : "s", base::host_name(),
+                     sharing_ == 1 ? "s" : "", memory_.text());
+}
+
+void MemoryCheck::require(double bytes, std::string_view what) const {
+  if (bytes <= part()) return;
+  base::fail<SystemError>("{} would need {} of memory on each rank, but {}; {}", what,
+                          base::text_of_bytes(bytes), shared(), more_memory);
+}
+
+void MemoryCheck::require_buffers(Communicator& world, std::uint64_t bytes) {
+  const MemoryCheck memory = of(world);
+  agreed(world, [&] { memory.require(2 * static_cast<double>(bytes), fmt::format("--maxbytes {}", bytes)); });
+}
+
+void MemoryCheck::require_data(const std::string& source) const {
+  if (source == "digits" || source == "fashion-mnist") return;
+  std::error_code error;
+  double bytes = 0;
+  // Each character of a text is a feature and a label.
+  const auto text = data::text_source(source);
+  if (text && std::filesystem::is_regular_file(text->file, error))
+    bytes = 9 * static_cast<double>(std::filesystem::file_size(text->file, error));
+  if (std::filesystem::is_regular_file(source, error)) bytes = bytes_to_read(source);
+  if (std::filesystem::is_directory(source, error)) {
+    for (const auto& entry : std::filesystem::directory_iterator(source, error)) {
+      if (entry.path().filename().string().find("-ubyte") != std::string::npos)
+        bytes += bytes_to_read(entry.path());
+    }
+  }
+  require(bytes, fmt::format("--data '{}'", source));
+}
+
+void MemoryCheck::require_model(double parameters, double data_bytes, const TrainOptions& options) const {
+  const double arrays = options.optimizer == "adam" ? 4 : 3;
+  require(data_bytes + arrays * sizeof(float) * parameters,
+          fmt::format("--model {} with {:.0f} parameters", options.model, parameters));
+}
+
+std::string MemoryCheck::warning(double bytes) const {
+  if (bytes <= part()) return {};
+  return fmt::format(
+      "training may need {} of memory on each rank, but {}; if the kernel ends a rank for lack of memory, {}",
+      base::text_of_bytes(bytes), shared(), more_memory);
+}
+
+}  // namespace tutti::train

@@ -1,0 +1,177 @@
+#include "train/replica/straggler_model.hpp"
+
+#include <algorithm>
+#include <charconv>
+#include <cmath>
+#include <utility>
+
+#include "base/error.hpp"
+#include "base/named_options.hpp"
+#include "base/options.hpp"
+#include "base/random.hpp"
+
+namespace tutti::train {
+namespace {
+
+constexpr std::string_view grammar =
+    "TIME[:exp=TIME][:persistent=RANKSxFACTOR][:transient=RANKSxFACTOR:period=STEPS:duty=FRACTION]"
+    "[:ar1=RHO:SIGMA[:node=RANKS]][:pareto=SHAPE][:regimes=STEPS:SLOW/SLOW...], such as 20ms:exp=20ms, "
+    "20ms:persistent=1+2x5 or 20ms:regimes=200:0/2x4";
+
+constexpr Seconds longest_delay{60};
+constexpr std::uint64_t longest_period = 1'000'000'000'000;
+constexpr Rank most_ranks = 1'000'000;
+
+/// Kinds of random values. Each kind has a random sequence of its own.
+enum class Draw : std::uint8_t { exponential, pareto, drift };
+
+base::Random draw(Draw what, std::uint64_t who, std::uint64_t step, std::uint64_t seed) {
+  const std::uint64_t kind = base::mix(seed) + static_cast<std::uint64_t>(what);
+  return base::Random(base::mix(base::mix(kind) + who), step);
+}
+
+template <class T>
+T number(std::string_view text, std::string_view what, T least, T limit) {
+  T value{};
+  const auto [end, error] = std::from_chars(text.data(), text.data() + text.size(), value);
+  base::require(error == std::errc() && end == text.data() + text.size() && value >= least && value <= limit,
+                "'{}': expected {} from {} to {}", text, what, least, limit);
+  return value;
+}
+
+std::vector<std::string_view> split(std::string_view text, char mark) {
+  std::vector<std::string_view> parts;
+  for (std::size_t at = text.find(mark); at != text.npos; at = text.find(mark)) {
+    parts.push_back(text.substr(0, at));
+    text.remove_prefix(at + 1);
+  }
+  parts.push_back(text);
+  return parts;
+}
+
+double factor_in(std::string_view text) {
+  return number<double>(text, "a factor", 0.001, 1e6);
+}
+
+}  // namespace
+
+StragglerModel StragglerModel::parse(std::string_view text) {
+  StragglerModel model;
+  if (text.empty()) return model;
+  try {
+    const std::string_view time = text.substr(0, text.find(':'));
+    model.base_ = base::parse_time(time, "time of a step");
+    base::OptionParser options("stragglers", text.substr(std::min(time.size() + 1, text.size())));
+    model.add(options);
+    options.finish();
+  } catch (const InvalidArgument& error) {
+    base::fail<InvalidArgument>("--stragglers '{}': {}\n  expected {}", text, error.what(), grammar);
+  }
+  return model;
+}
+
+void StragglerModel::add(base::OptionParser& options) {
+  exponential_ = base::parse_time(options.text("exp", "0s"), "exp");
+  // With a shape of 1 or less, a Pareto distribution has no mean.
+  pareto_ = options.real("pareto", 0, 0, 1000);
+  base::require(pareto_ == 0 || pareto_ >= 1.01, "pareto={}: expected a shape from 1.01 to 1000", pareto_);
+  if (const std::string slow = options.text("persistent", ""); !slow.empty()) {
+    for (const std::string_view part : split(slow, '/')) add_slow(part);
+  }
+  if (const std::string slow = options.text("transient", ""); !slow.empty()) {
+    const std::uint64_t period = options.number("period", 0, 0, longest_period);
+    const double duty = options.real("duty", -1, 0, 1);
+    base::require(period > 0 && duty >= 0, "transient={} needs period=STEPS and duty=FRACTION, too", slow);
+    add_slow(slow);
+    slow_.back().period = period;
+    slow_.back().first = period - static_cast<std::uint64_t>(duty * static_cast<double>(period) + 0.5);
+    slow_.back().last = period;
+  }
+  if (const std::string drift = options.text("ar1", ""); !drift.empty()) {
+    const auto parts = split(drift, ':');
+    base::require(parts.size() == 2, "ar1={}: expected RHO:SIGMA", drift);
+    drift_.rho = number<double>(parts[0], "a correlation", 0, 0.999999);
+    drift_.sigma = number<double>(parts[1], "a deviation", 0.0001, 10);
+    drift_.node = static_cast<Rank>(options.number("node", 0, 1, most_ranks));
+    while (std::pow(drift_.rho, static_cast<double>(drift_.memory)) > 1e-12) drift_.memory *= 2;
+  }
+  if (const std::string regimes = options.text("regimes", ""); !regimes.empty()) add_regimes(regimes);
+}
+
+/// Adds slow ranks from a text such as "1+2x5".
+void StragglerModel::add_slow(std::string_view text) {
+  const auto parts = split(text, 'x');
+  base::require(parts.size() == 2, "'{}': expected RANKSxFACTOR, such as 1+2x5", text);
+  Slow slow{.factor = factor_in(parts[1])};
+  for (const std::string_view rank : split(parts[0], '+')) {
+    slow.ranks.push_back(number<Rank>(rank, "a rank", 0, most_ranks - 1));
+    least_ranks_ = std::max(least_ranks_, slow.ranks.back() + 1);
+  }
+  slow_.push_back(std::move(slow));
+}
+
+void StragglerModel::add_regimes(std::string_view value) {
+  const auto parts = split(value, ':');
+  base::require(parts.size() == 2, "'{}': expected STEPS:SLOW/SLOW...", value);
+  const auto steps = number<std::uint64_t>(parts[0], "steps", 1, longest_period);
+  const auto regimes = split(parts[1], '/');
+  for (std::size_t i = 0; i < regimes.size(); ++i) {
+    if (regimes[i] == "0") continue;
+    const auto slow = split(regimes[i], 'x');
+    base::require(slow.size() == 2, "'{}': expected 0, or how many ranks are slow and how much, as in 2x4",
+                  regimes[i]);
+    slow_.push_back({.factor = factor_in(slow[1]),
+                     .period = steps * regimes.size(),
+                     .first = steps * i,
+                     .last = steps * (i + 1)});
+    const auto count = number<Rank>(slow[0], "ranks", 1, most_ranks);
+    for (Rank rank = 0; rank < count; ++rank) slow_.back().ranks.push_back(rank);
+    least_ranks_ = std::max(least_ranks_, count);
+  }
+}
+
+/// Returns the factor of `ar1` for a step, without the values of earlier steps.
+///
+/// Values that are `memory` steps apart are independent, so they are drawn directly. Given two values of an
+/// autoregressive process, the value halfway between them is normal with a known mean and deviation. So this
+/// function halves the interval around the step until it reaches the step. The distribution is exact.
+double StragglerModel::drift(Rank rank, std::uint64_t step, std::uint64_t seed) const {
+  const auto node = static_cast<std::uint64_t>(drift_.node == 0 ? 0 : rank / drift_.node);
+  const auto normal = [&](std::uint64_t at) { return draw(Draw::drift, node, at, seed).normal(); };
+  std::uint64_t first = step / drift_.memory * drift_.memory;
+  std::uint64_t apart = drift_.memory;
+  double before = normal(first);
+  double after = normal(first + apart);
+  while (first != step) {
+    apart /= 2;
+    const double left = std::pow(drift_.rho, static_cast<double>(apart));
+    const double squares = 1 + left * left;
+    const double middle =
+        left / squares * (before + after) + std::sqrt((1 - left * left) / squares) * normal(first + apart);
+    if (step < first + apart) {
+      after = middle;
+    } else {
+      first += apart;
+      before = middle;
+    }
+  }
+  return std::exp(drift_.sigma * before);
+}
+
+Seconds StragglerModel::at(Rank rank, std::uint64_t step, std::uint64_t seed) const {
+  const auto who = static_cast<std::uint64_t>(rank);
+  Seconds time = base_;
+  // 1 - unit() is never 0.
+  if (exponential_ > Seconds(0))
+    time -= exponential_ * std::log(1 - draw(Draw::exponential, who, step, seed).unit());
+  if (pareto_ > 0) time *= std::pow(1 - draw(Draw::pareto, who, step, seed).unit(), -1 / pareto_);
+  if (drift_.sigma > 0) time *= drift(rank, step, seed);
+  for (const Slow& slow : slow_) {
+    const std::uint64_t place = step % slow.period;
+    if (place >= slow.first && place < slow.last && std::ranges::count(slow.ranks, rank) > 0)
+      time *= slow.factor;
+  }
+  return std::min(time, longest_delay);
+}
+
+}  // namespace tutti::train

@@ -1,0 +1,66 @@
+#include "train/steppers/stepper.hpp"
+
+#include <algorithm>
+#include <cmath>
+#include <utility>
+#include <variant>
+
+#include "collectives/communicator_state.hpp"
+#include "train/agreement.hpp"
+
+namespace tutti::train {
+
+std::uint64_t Stepper::sent_bytes(const StepContext& context) const {
+  return context.world.state().traffic().bytes;
+}
+
+void Stepper::average_array(const StepContext& context, std::span<const float> own,
+                            const base::ByteWriter& write) {
+  constexpr std::size_t piece = 1 << 20;
+  std::vector<float> mean;
+  for (std::size_t at = 0; at < own.size(); at += piece) {
+    const auto part = own.subspan(at, std::min(piece, own.size() - at));
+    mean.assign(part.begin(), part.end());
+    context.world.allreduce(std::span(mean), Op::average, {.name = "optimizer state"});
+    write(std::as_bytes(std::span(mean)));
+  }
+}
+
+std::unique_ptr<Stepper> make_stepper(const StepContext& context, std::span<const sync::Phase> phases,
+                                      StepperStart start) {
+  if (context.placement != nullptr) return make_placed_stepper(context, start);
+  const sync::Policy& policy = phases.front().policy;
+  if (const auto* const parts = std::get_if<sync::SubnetworkPolicy>(&policy))
+    return make_stepper(context, *parts, std::move(start));
+  if (const auto* const groups = std::get_if<sync::DistillationPolicy>(&policy))
+    return make_stepper(context, *groups, start);
+  return make_synchronized_stepper(context, context.options.sync, std::move(start));
+}
+
+ReducerOptions reducer_options(const TrainOptions& options) {
+  return {.bucket_bytes = options.bucket_size,
+          .first_bucket_bytes = std::min(options.first_bucket_size, options.bucket_size),
+          .op = Op::sum,
+          .order = order_of(options),
+          .algorithm = options.algorithm,
+          .shards = options.shards,
+          .codec = options.codec,
+          .seed = options.seed};
+}
+
+SampleTotals sum_over(Communicator& world, const SampleTotals& own) {
+  double all[3] = {own.loss, own.correct, own.samples};
+  world.allreduce(std::span<double>(all), Op::sum, {.name = "sums of an epoch"});
+  return {all[0], all[1], all[2]};
+}
+
+void require_finite(Communicator& world, std::size_t step, bool finite, float own_loss) {
+  if (finite) return;
+  const bool is_own = !std::isfinite(own_loss);
+  const bool is_known = on_any_rank(world, is_own);
+  const std::string what = is_own ? fmt::format("step {}: the loss is {}", step, std::abs(own_loss))
+                                  : fmt::format("step {}: the sum of the gradients is not finite", step);
+  agree_on_error(world, is_own || !is_known ? what + "; try a smaller --lr" : "");
+}
+
+}  // namespace tutti::train

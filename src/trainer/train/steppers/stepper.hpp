@@ -1,0 +1,111 @@
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <memory>
+#include <span>
+#include <string>
+#include <vector>
+
+#include "base/clock.hpp"
+#include "base/non_copyable.hpp"
+#include "parallel/placement.hpp"
+#include "sync/policy.hpp"
+#include "train/checkpoints/checkpoint.hpp"
+#include "train/output/reporter.hpp"
+#include "train/replica/replica.hpp"
+#include "train/steppers/compute_lock.hpp"
+#include "tutti/communicator.hpp"
+#include "tutti/synchronizer.hpp"
+
+namespace tutti::train {
+
+/// The objects that all steppers use. They outlive the steppers.
+struct StepContext {
+  Communicator& world;
+  const TrainOptions& options;
+  const base::Clock& clock;
+  Replica& replica;
+  RunLog& run_log;
+  Reporter* reporter = nullptr;              ///< receives the decisions of --codec auto; may be null
+  parallel::Placement* placement = nullptr;  ///< null if each rank has the whole model
+  /// Acquired before computing, and released before ranks wait for each other.
+  std::shared_ptr<ComputeLock> compute_lock = std::make_shared<ComputeLock>();
+
+  double now() const { return clock.now().count(); }
+};
+
+/// Takes the steps of a run. One stepper is the client of tutti::Synchronizer. The three others do what that
+/// cannot, since they divide the model or change its loss.
+class Stepper : private base::NonCopyable {
+ public:
+  virtual ~Stepper() = default;
+
+  /// Prepares the first step. `own` is the state that save() has completed on this rank, whose arrays are in
+  /// model and optimizer already; null if all ranks begin alike. Collective.
+  virtual void start(const Checkpoint* /*own*/) {}
+
+  /// Takes one step. `stop` says that this rank was asked to stop. After step `until` all ranks do something
+  /// together, such as a test.
+  virtual StepResult advance(bool stop, std::size_t until) = 0;
+  /// Returns the totals of all ranks since the last call. Collective.
+  virtual SampleTotals sums() = 0;
+  /// Returns the bytes that this rank has sent so far, without those of StepResult::sent_bytes.
+  virtual std::uint64_t sent_bytes(const StepContext& context) const;
+
+  /// Whether all ranks have the same parameters after step `until`.
+  virtual bool replicas_equal() const = 0;
+
+  /// Returns one model for all replicas. Collective. It is called only if replicas may differ.
+  virtual std::vector<float> common_model(const StepContext& context) {
+    return context.replica.model().parameters;
+  }
+
+  /// Passes one array for all replicas to `write`, by default the mean. `own` is an array of this rank's
+  /// optimizer. Only the result on rank 0 counts. Collective.
+  virtual void average_array(const StepContext& context, std::span<const float> own,
+                             const base::ByteWriter& write);
+
+  /// Completes a checkpoint with what all ranks have in `common`, and what this rank has on its `own`. Both
+  /// contain model and optimizer, and may refer to this object until its next step. Returns whether ranks
+  /// differ, so that the checkpoint needs `own` of each. Collective.
+  virtual bool save(Checkpoint& common, Checkpoint& own) = 0;
+
+  /// Completes a checkpoint after a failure, without communication. Returns false if the run has state that
+  /// only other ranks know, such as their residuals or replicas.
+  virtual bool save_alone(Checkpoint& /*checkpoint*/) { return false; }
+};
+
+/// The beginning of a stepper. It is equal on all ranks.
+struct StepperStart {
+  std::size_t step = 0;                       ///< number of completed steps
+  std::size_t updates = 0;                    ///< see Checkpoint::optimizer_steps
+  ReducerState codec_state = {};              ///< of the checkpoint
+  std::vector<SyncState::Array> arrays = {};  ///< the common state of the method
+  std::string replay = {};                    ///< the journal of --replay
+};
+
+/// These functions create the steppers. A policy must outlive its stepper. Collective.
+std::unique_ptr<Stepper> make_synchronized_stepper(const StepContext& context, const std::string& method,
+                                                   StepperStart start);
+std::unique_ptr<Stepper> make_stepper(const StepContext& context, const sync::SubnetworkPolicy& policy,
+                                      StepperStart start);
+std::unique_ptr<Stepper> make_stepper(const StepContext& context, const sync::DistillationPolicy& policy,
+                                      const StepperStart& start);
+/// For a model that is placed on several ranks, with --sync bsp.
+std::unique_ptr<Stepper> make_placed_stepper(const StepContext& context, const StepperStart& start);
+
+/// Creates the stepper that the options of the run select. `phases` are those of --sync.
+std::unique_ptr<Stepper> make_stepper(const StepContext& context, std::span<const sync::Phase> phases,
+                                      StepperStart start);
+
+/// Returns the options for a Reducer that follow from the options of the run.
+ReducerOptions reducer_options(const TrainOptions& options);
+
+/// Returns the sum of `own` over all ranks. Collective.
+SampleTotals sum_over(Communicator& world, const SampleTotals& own);
+/// Throws base::AgreedError on every rank if `finite` is false. The message names a rank whose loss is not
+/// finite, if there is one.
+void require_finite(Communicator& world, std::size_t step, bool finite, float own_loss);
+
+}  // namespace tutti::train
