@@ -3,7 +3,7 @@
     python slow_link.py shakespeare.txt ddp post-local torchft local:period=16:fragments=4:delay=4+int4
 
 A contender is `ddp` (on Gloo), `post-local` (PyTorch's PostLocalSGDOptimizer on Gloo), `torchft` (its Streaming DiLoCo on Gloo; pip
-install torchft), or a method of tutti with an optional +CODEC. All see the same samples: one sequence for each rank and step.
+install torchft-nightly), or a method of tutti with an optional +CODEC. All see the same samples: one sequence for each rank and step.
 
 Time and bytes begin when all ranks have the model, and end when they have the same one again; the start is given beside them.
 Computing is the processor time of forward, backward and the optimizer. Bytes are those of a host's interface, with headers.
@@ -50,6 +50,7 @@ def run_rank(options):
     import transformers
     from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
     from torch.distributed.algorithms.model_averaging.utils import average_parameters
+    from torch.distributed.optim import PostLocalSGDOptimizer
 
     import tutti_torch
     torch.set_num_threads(1)
@@ -83,7 +84,7 @@ def run_rank(options):
     else:
         sync = tutti_torch.synchronize(model, optimizer, *contender.split("+"))
     optimizer.register_step_pre_hook(lambda *_: count(-1))
-    stepping = torch.distributed.optim.PostLocalSGDOptimizer(optimizer, averager) if averager else optimizer
+    stepping = PostLocalSGDOptimizer(optimizer, averager) if averager else optimizer
     torch.manual_seed(rank)
 
     begin = mark()

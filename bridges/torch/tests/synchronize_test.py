@@ -261,17 +261,107 @@ def test_a_step_that_the_scaler_skips_on_one_rank_does_no_harm(fused):
         for method, wrap in itertools.product(("bsp", STREAMING, "async:quorum=2"), WRAPPERS):
             model = wrap(create())
             optimizer, scaler = torch.optim.AdamW(model.parameters(), 0.02, fused=fused), torch.amp.GradScaler("cpu")
-            sync = synchronize(model, optimizer, method)
+            sync = synchronize(model, optimizer, method, scaler=scaler if wrap is DistributedDataParallel else None)
             for number in range(48):
                 optimizer.zero_grad()
                 scaler.scale(loss_of(model, number) * (torch.inf if (rank, number) == (1, 5) else 1)).backward()
                 scaler.step(optimizer)
                 scaler.update()
+                if wrap is DistributedDataParallel and not sync.depends_on_time:
+                    distributed.barrier()  # a rank that fell behind would wait here for one that waits in an exchange
             assert not list(sync.batches([]))
             if method != STREAMING:
                 require_equal_replicas(model, method)
             sync.finish()
             assert loss_of(model, 999) < 0.2, method
+    run_ranks(2, body)
+
+
+class NestedAdam(torch.optim.AdamW):
+    def step(self, closure=None):
+        return super().step(closure)
+
+
+@pytest.mark.parametrize("options", [{}, {"find_unused_parameters": True}, {"static_graph": True}, {"gradient_as_bucket_view": True}], ids=str)
+def test_the_loops_of_ddp_programs_keep_their_results(options):
+    def loop(model, optimizers, numbers):
+        for number in numbers:
+            model.zero_grad()
+            loss_of(model, number).backward()
+            for optimizer in optimizers:
+                optimizer.param_groups[0]["lr"] = 0.001 * (number + 1)  # after backward has sent the old one
+                optimizer.step()
+
+    def start(wrap):
+        module = create()
+        return wrap(module), [NestedAdam(module[0].parameters()), torch.optim.SGD(module[3].parameters(), momentum=0.5)]
+
+    def body(rank):
+        torch.optim.AdamW(create().parameters())  # from now on, hooks also run for the step() of the base class
+        reference, optimizers = start(DistributedDataParallel)
+        loop(reference, optimizers, range(8))
+        for wrap in (WRAPPERS[0], lambda module: DistributedDataParallel(module, **options)):
+            model, optimizers = start(wrap)
+            for numbers in (range(3), range(3, 8)):
+                sync = synchronize(model, optimizers)
+                loop(model, optimizers, numbers)
+                sync.finish()
+            assert torch.equal(values(model), values(reference))
+            for method, batches in itertools.product(("bsp", "selsync", "local:period=2", "async"), (0, 1)):
+                model, optimizers = start(wrap)
+                sync = synchronize(model, optimizers, method)
+                torch.save(copy.deepcopy(getattr(model, "module", model)), io.BytesIO())
+                loop(model, optimizers, range([5, batches][rank]))
+                sync.finish()
+                require_equal_replicas(model, method)
+    run_ranks(2, body)
+
+
+def test_identical_replicas_stay_so_after_an_uneven_epoch():
+    def body(rank):
+        for wrap in WRAPPERS:
+            model = wrap(create())
+            optimizer, scaler = torch.optim.AdamW(model.parameters()), torch.amp.GradScaler("cpu", init_scale=4, growth_interval=4)
+            scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.02, 40)  # it also changes Adam's first beta
+            sync = synchronize(model, optimizer, scaler=scaler)
+            for count in ([3, 9][rank], 10):
+                for number in sync.batches(range(count)):
+                    optimizer.zero_grad()
+                    scaler.scale(loss_of(model, number)).backward()
+                    scaler.step(optimizer)
+                    scaler.update()
+                    scheduler.step()
+                require_equal_replicas(model)
+            sync.finish()
+    run_ranks(2, body)
+
+
+def test_meetings_inside_batches_and_after_uneven_steps():
+    def start(method):
+        model = create()
+        optimizer = torch.optim.SGD(model.parameters(), 0.05)
+        scheduler = torch.optim.lr_scheduler.ChainedScheduler([torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)])
+        return model, optimizer, synchronize(model, optimizer, method, scheduler=scheduler)
+
+    def body(rank):
+        for method in ("bsp", STREAMING, "async:quorum=2", "shadow:max-staleness=0"):
+            model, optimizer, sync = start(method)
+            for number in sync.batches(itertools.count(), until=12):
+                train(model, optimizer, [number])
+                if number == 3:
+                    with sync.common_model():
+                        pass
+            assert sync.step == 12
+            train(model, optimizer, range(1 + 2 * rank))
+            saved = copy.deepcopy((sync.state_dict(), model.state_dict(), optimizer.state_dict()))
+            sync.finish()
+            model, optimizer, sync = start(method)
+            model.load_state_dict(saved[1])
+            optimizer.load_state_dict(saved[2])
+            sync.load_state_dict(saved[0])
+            train(model, optimizer, sync.batches(itertools.count(), until=20))
+            assert optimizer.param_groups[0]["lr"] == pytest.approx(0.05 * 0.9**20), method
+            sync.finish()
     run_ranks(2, body)
 
 
@@ -368,7 +458,20 @@ def test_mistakes_are_explained():
         with pytest.raises(distributed.DistBackendError, match="rank 1 has method 'bsp'"):
             start(["local", "bsp"][rank])
         with pytest.raises(ValueError, match="model does not have"):
-            synchronize(create(), torch.optim.SGD(create().parameters(), 0.1))
+            synchronize(model := create(), torch.optim.SGD([*model.parameters(), *create().parameters()], 0.1))
+        with pytest.raises(ValueError, match=r"no optimizer has the parameter 3\.weight"):
+            synchronize(model, torch.optim.SGD(model[0].parameters(), 0.1))
+        model[0].requires_grad_(False)
+        model, optimizer, sync = start(model=DistributedDataParallel(model))
+        with pytest.raises(RuntimeError, match=r"remove model\.join"), model.join():
+            pass
+        with pytest.raises(RuntimeError, match=r"rank 0 is at finish\(\), but rank 1 is at state_dict"):
+            (sync.finish, sync.state_dict)[rank]()
+        with pytest.raises(RuntimeError, match=r"0\.weight was frozen"):
+            train(model.requires_grad_(), optimizer, [0])
+        synchronize(model := create(), optimizer := torch.optim.LBFGS(model.parameters()))
+        with pytest.raises(ValueError, match="several gradients"):
+            optimizer.step(lambda: (loss := loss_of(model, 0), loss.backward())[0])
 
         model, optimizer, sync = start()
         with sync.common_model(), pytest.raises(RuntimeError, match="inside common_model"):

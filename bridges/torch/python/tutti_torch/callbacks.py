@@ -32,7 +32,9 @@ class _Training:
             warnings.warn("tutti: the checkpoint lacks the state of some ranks, so all continue from its common model", stacklevel=2)
 
     def end_step(self, step):
-        self.sync.catch_up(step - self._offset)
+        """Counts a step that the framework's GradScaler has skipped on this rank."""
+        if self.sync.step < step - self._offset:
+            self.sync._skip_step()
 
     def use_common_model(self):
         self._common.enter_context(self.sync.common_model())

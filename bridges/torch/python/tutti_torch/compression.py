@@ -2,7 +2,7 @@
 import torch
 from torch import distributed
 
-from .gradients import FOREVER, BucketHook, checked_arrays, checked_number, describe, restore, trained_parameters, tutti_backend
+from .gradients import FOREVER, checked_arrays, checked_number, describe, restore, trained_parameters, tutti_backend
 
 
 class Compression:
@@ -19,6 +19,8 @@ class Compression:
         if backend is None:
             raise ValueError(f"compress: the process group of the model uses {distributed.get_backend(self._group)}; create it with the "
                              "backend tutti")
+        if getattr(model, "skip_all_reduce_unused_params", False):
+            raise ValueError("compress: codecs need every bucket in every step; create the model without skip_all_reduce_unused_params")
         named = trained_parameters(model.module, model)
         for name, parameter in named:
             if parameter.dtype not in (torch.float32, torch.bfloat16, torch.float16):
@@ -27,18 +29,32 @@ class Compression:
         engine = Synchronizer(backend, [describe(name, parameter, Role.parameter) for name, parameter in named], method="bsp", codec=codec,
                               steps=0, seed=0, totals=0, uneven_data=False, access=lambda _tensor, _offset, view, _writes: view.zero_())
 
-        self._engine, self._wants_gradient = engine, False
+        self._engine, self._wants_gradient, self._buckets = engine, False, []
+        self._numbers = {parameter: number for number, (_, parameter) in enumerate(named)}
         self._begin()
-        BucketHook(model, engine, {parameter: number for number, (_, parameter) in enumerate(named)}, self._begin, self._end)
 
     def _begin(self):
         if not self._wants_gradient:
             self._wants_gradient = self._engine.next(FOREVER).wants_gradient
-        return True
 
-    def _end(self):
-        self._wants_gradient = self._engine.next(FOREVER).wants_gradient
-        return True
+    def _average(self, bucket):
+        """Passes a bucket to the engine while backward runs.
+
+        The buckets of DDP may change, and those of the engine are others, so all of a step are complete together: the hook of the last
+        one waits for the engine, as the end of backward would anyway.
+        """
+        self._begin()
+        numbers, gradients = [self._numbers[parameter] for parameter in bucket.parameters()], bucket.gradients()
+        future = torch.futures.Future()
+        self._buckets.append((future, bucket.buffer(), numbers, gradients))
+        self._engine.write_gradients(numbers, gradients)
+        if bucket.is_last():
+            buckets, self._buckets = self._buckets, []
+            self._wants_gradient = self._engine.next(FOREVER).wants_gradient
+            for done, buffer, numbers, gradients in buckets:
+                self._engine.read_gradients(numbers, gradients)
+                done.set_result(buffer)
+        return future
 
     def state_dict(self):
         """Returns the state of all ranks, on every rank. All ranks call it together, between two steps.
@@ -76,4 +92,10 @@ def compress(model, codec):
 
     All ranks call it together, before the first step.
     """
-    return Compression(model, codec)
+    compression = Compression(model, codec)
+    model.register_comm_hook(compression, _hook)
+    return compression
+
+
+def _hook(state: Compression, bucket: distributed.GradBucket) -> torch.futures.Future[torch.Tensor]:
+    return state._average(bucket)

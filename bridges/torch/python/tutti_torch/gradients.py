@@ -1,8 +1,7 @@
-"""What synchronize() and compress() have in common: the engine for a model, and the hook of DistributedDataParallel."""
+"""What synchronize() and compress() have in common: describing a model to the engine, and restoring its state."""
 import operator
 
 import torch
-from torch import distributed
 
 FOREVER = 2**64 - 1
 # A state that no rank accepts, since a real checksum is odd.
@@ -55,49 +54,6 @@ def restore(engine, fields_of, state):
         except ValueError:
             raise ValueError(f"load_state_dict: this is not a complete and fitting result of state_dict(): {error!r}") from error
     engine.restore(fields)
-
-
-class BucketHook:
-    """Passes the buckets of DistributedDataParallel to the engine while backward runs.
-
-    The buckets of DDP may change, and those of the engine are others, so all of a step are complete together: the hook of the last
-    one waits for the engine, as the end of backward would anyway.
-
-    begin() is called before the first bucket, and returns whether the engine takes this gradient. end() is called after the last
-    one. It completes the gradient, and returns whether the engine has replaced it.
-    """
-
-    def __init__(self, model, engine, numbers, begin, end):
-        if getattr(model, "skip_all_reduce_unused_params", False):
-            raise ValueError("tutti needs every bucket in every step; create the model without skip_all_reduce_unused_params")
-        self._engine, self._numbers, self._begin, self._end = engine, numbers, begin, end
-        self._group, self._buckets, self._is_taken = model.process_group, [], False
-        self.is_active = True
-        model.register_comm_hook(self, _hook)
-
-    def average(self, bucket):
-        if not self.is_active:  # a hook cannot be removed, so this does what DDP does without one
-            work = distributed.all_reduce(bucket.buffer().div_(self._group.size()), group=self._group, async_op=True)
-            return work.get_future().then(lambda done: done.value()[0])
-        if bucket.index() == 0:
-            self._buckets, self._is_taken = [], self._begin()
-        numbers, gradients = [self._numbers[parameter] for parameter in bucket.parameters()], bucket.gradients()
-        future = torch.futures.Future()
-        self._buckets.append((future, bucket.buffer(), numbers, gradients))
-        if self._is_taken:
-            self._engine.write_gradients(numbers, gradients)
-        if bucket.is_last():
-            is_replaced = self._is_taken and self._end()
-            for done, buffer, numbers, gradients in self._buckets:
-                if is_replaced:
-                    self._engine.read_gradients(numbers, gradients)
-                done.set_result(buffer)
-            self._buckets = []
-        return future
-
-
-def _hook(state: BucketHook, bucket: distributed.GradBucket) -> torch.futures.Future[torch.Tensor]:
-    return state.average(bucket)
 
 
 def trained_parameters(module, ddp=None):

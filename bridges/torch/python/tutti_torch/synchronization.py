@@ -7,11 +7,15 @@ import torch
 from torch import distributed
 from torch.nn.parallel import DistributedDataParallel
 
-from .gradients import FOREVER, BucketHook, checked_arrays, checked_number, describe, local, restore, trained_parameters, tutti_backend
+from .bypass import Bypass
+from .gradients import FOREVER, checked_arrays, checked_number, describe, local, restore, trained_parameters, tutti_backend
 
 _FLOATS = (torch.float32, torch.bfloat16, torch.float16)
-# A learning rate travels as a fixed-point number, one byte in each total, since sums of those are exact.
-_RATE_BYTES, _RATE_FRACTION_BITS = 14, 96
+# The settings of an optimizer that schedulers change. Each travels as a fixed-point number, one byte in each total, since sums of those
+# are exact.
+_SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
+_SETTING_BYTES, _FRACTION_BITS = 14, 96
+_PURPOSES = ("the end of batches()", "common_model()", "state_dict()", "finish()")
 
 
 def _flat(tensor):
@@ -42,6 +46,16 @@ def _state_keys(optimizer):
     return ("momentum_buffer" if settings.get("momentum") else None), ("square_avg" if isinstance(optimizer, torch.optim.RMSprop) else None)
 
 
+def _number_in(setting):
+    """Of Adam's betas, schedulers change only the first."""
+    return float(setting[0] if isinstance(setting, (tuple, list)) else setting)
+
+
+def _unwrapped(optimizer):
+    """Accelerate and Lightning wrap optimizers in objects that have no hooks of their own."""
+    return _unwrapped(optimizer.optimizer) if hasattr(optimizer, "optimizer") else optimizer
+
+
 def _group_of_tutti(group):
     """Returns a process group of the same ranks whose backend for the CPU is tutti."""
     if tutti_backend(group) is not None:
@@ -56,25 +70,27 @@ class Synchronizer:
     exchanges until all have called them, so ranks may have taken different numbers of steps.
     """
 
-    def __init__(self, model, optimizer, method, codec, group, steps, scheduler, seed):
+    def __init__(self, model, optimizer, method, codec, group, steps, scheduler, scaler, seed):
         from . import engine
         if not distributed.is_initialized():
             raise ValueError('synchronize: call torch.distributed.init_process_group("tutti") first')
-        while hasattr(optimizer, "optimizer"):  # a wrapper of Accelerate or Lightning, which has no hooks of its own
-            optimizer = optimizer.optimizer
-        self._optimizer, self._scheduler, self._method = optimizer, scheduler, method
+        self._optimizers = [_unwrapped(each) for each in (optimizer if isinstance(optimizer, (list, tuple)) else [optimizer])]
+        self._optimizer_of = {parameter: each for each in self._optimizers for settings in each.param_groups
+                              for parameter in settings["params"]}
+        self._scheduler, self._scaler, self._method = scheduler, scaler, method
         self._ddp = next((module for module in model.modules() if isinstance(module, DistributedDataParallel)), None)
         module = self._ddp.module if self._ddp else model
         self._module = getattr(module, "_orig_mod", module)  # so that torch.compile changes no name
         self._reshard()
         named = trained_parameters(self._module, self._ddp)
         self._parameters = [parameter for _, parameter in named]
+        self._frozen = [(name, parameter) for name, parameter in self._module.named_parameters() if not parameter.requires_grad]
         self._check(named, group)
         self._group = _group_of_tutti(group or (self._ddp.process_group if self._ddp else distributed.group.WORLD))
 
         tensors, getters = self._tensors(named, engine.Role)
-        # The totals count the ranks that have a gradient at all, then those of each parameter, and add up their learning rates.
-        self._totals = 1 + len(named) + _RATE_BYTES * len(optimizer.param_groups)
+        # The totals count the ranks that have a gradient at all, then those of each parameter, and add up their settings.
+        self._totals = 1 + len(named) + _SETTING_BYTES * len(self._settings())
         self._engine = engine.Synchronizer(tutti_backend(self._group), tensors, method=method, codec=codec or "", steps=steps, seed=seed,
                                            totals=self._totals, uneven_data=True, access=functools.partial(_access, getters))
         self.depends_on_time = self._engine.depends_on_time()
@@ -85,15 +101,18 @@ class Synchronizer:
         self._copy_from(0, self._integer_buffers())
 
         self._request, self._until, self._seconds = None, FOREVER, 0.0
-        self._own_rates = None  # the learning rates of this rank while the optimizer has common ones
-        self._is_stepping = self._is_finished = self._has_common_model = False
-        self._steps_without_data = 0
-        self._bucket_hook = self._forward_hook = None
-        self._model = model
-        if self._ddp:
-            self._broadcast_buffers, self._ddp.broadcast_buffers = self._ddp.broadcast_buffers, False
-            self._ddp.require_backward_grad_sync = False
-        self._hooks = [optimizer.register_step_pre_hook(self._before_step), optimizer.register_step_post_hook(self._after_step)]
+        self._has_stepped = self._is_in_batches = self._is_finished = self._has_common_model = False
+        self._scheduled_steps = self._steps_without_data = 0
+        self._depth = 0  # of calls of step(), which a subclass of an optimizer may nest
+        self._stepped = set()  # the optimizers that have taken the present step
+        self._sent_settings = self._own_settings = None  # those that went with the gradient; those that common ones have replaced
+        self._unsent = None  # during backward with DDP, the numbers of the gradients that the engine does not have yet
+        self._forward_hook = None
+        self._hooks = [Bypass(self._ddp, self._parameters, self)] if self._ddp else []
+        for each in self._optimizers:
+            self._hooks += [each.register_step_pre_hook(self._before_step), each.register_step_post_hook(self._after_step)]
+        if scaler:
+            scaler.update = functools.partial(self._update_scaler, scaler.update)
         self._resume()
 
     # ---- For programs
@@ -116,17 +135,20 @@ class Synchronizer:
         self._require_training("batches")
         until = FOREVER if until is None else checked_number(until)
         if self._request and (self.depends_on_time or self.step >= until):
-            self._meet()
-        self._until = until
-        if not self._request:
-            self._advance()
+            self._meet("the end of batches()")
         iterator, end = iter(loader), object()
-        while self._request:
-            batch = next(iterator, end)
-            if batch is end:
-                self._meet()
-            else:
+        self._until, self._is_in_batches = until, True
+        try:
+            while self._request or self._advance():
+                batch = next(iterator, end)
+                if batch is end:
+                    self._meet("the end of batches()")
+                    break
                 yield batch
+        finally:
+            self._is_in_batches = False
+            if not (self._request and self.depends_on_time):  # rounds that have begun keep their end
+                self._until = FOREVER
         self._resume()
 
     @contextlib.contextmanager
@@ -139,7 +161,7 @@ class Synchronizer:
         if self._is_finished or self._has_common_model:
             yield
             return
-        self._meet()
+        self._meet("common_model()")
         integers = [(buffer, buffer.clone()) for buffer in self._integer_buffers()]
         self._engine.use_common_model()
         self._copy_from(0, self._integer_buffers())
@@ -159,33 +181,29 @@ class Synchronizer:
         if self._is_finished:
             return
         self._require_training("finish")
-        self._meet()
+        self._meet("finish()")
         self._timed(self._engine.finish)
         self._copy_from(0, self._integer_buffers())
         self._is_finished = True
         for hook in [*self._hooks, *filter(None, [self._forward_hook])]:
             hook.remove()
-        if self._bucket_hook:
-            self._bucket_hook.is_active = False
-        if self._ddp:
-            self._ddp.require_backward_grad_sync, self._ddp.broadcast_buffers = True, self._broadcast_buffers
+        if self._scaler:
+            del self._scaler.update
 
     def state_dict(self):
         """Returns the state of this rank. Store it beside this rank's own model and optimizer, since replicas differ.
 
-        It changes no result and sends no tensor. Methods that depend on time first meet the other ranks, which may update the model,
-        so call it before you write the model to a file.
+        It meets the other ranks, but sends no tensor. If all have taken the same steps, it changes no result. Otherwise the meeting may
+        update the model, so call it before you write the model to a file. The state includes that of the scheduler.
         """
         self._require_training("state_dict")
-        if self.depends_on_time:
-            self._meet()
-            self._resume()
-        self._complete_update()
-        self._reshard()
+        self._meet("state_dict()")
         step, updates, batch, ranks_differ, arrays, (codec_step, ranks, codec_arrays, _), _, checksum = self._engine.save(False)
-        return {"method": self._method, "step": step, "updates": updates, "batch": batch, "ranks_differ": ranks_differ,
-                "arrays": tuple(arrays), "codec_step": codec_step, "codec_ranks": ranks, "codec_arrays": tuple(codec_arrays),
-                "checksum": checksum}
+        state = {"method": self._method, "step": step, "updates": updates, "batch": batch, "ranks_differ": ranks_differ,
+                 "arrays": tuple(arrays), "codec_step": codec_step, "codec_ranks": ranks, "codec_arrays": tuple(codec_arrays),
+                 "checksum": checksum, "scheduler": self._scheduler and self._scheduler.state_dict()}
+        self._resume()
+        return state
 
     def load_state_dict(self, state):
         """Continues from this rank's result of state_dict(); to the bit, unless the method depends on time.
@@ -202,22 +220,10 @@ class Synchronizer:
         self._complete_update()
         self._reshard()
         restore(self._engine, fields_of, state)
-        self._request, self._until = None, FOREVER
+        self._request, self._scheduled_steps = None, self.step
+        if self._scheduler and state.get("scheduler"):
+            self._scheduler.load_state_dict(state["scheduler"])
         self._resume()
-
-    def catch_up(self, step):
-        """Counts the steps up to `step` that this rank has skipped, as GradScaler does after an overflow.
-
-        Optional, for loops whose ranks must exchange in the same iteration because they have collectives of their own.
-        """
-        self._complete_update()
-        while self._request and self.step < step:
-            if self._request.shares_gradient:
-                self._write_gradients([None] * len(self._parameters))
-            self._request = self._timed(self._engine.next, self._until)
-            if self._request.shares_gradient:
-                self._step_with_common_gradient()
-            self._advance()
 
     # ---- The model
 
@@ -228,13 +234,15 @@ class Synchronizer:
             if group is None and local(parameter) is not parameter:
                 raise ValueError(f"synchronize: the parameter {name} is sharded; pass group=, the ranks that have the same shard, such as "
                                  'mesh["replicate"].get_group()')
-        known = set(self._module.parameters())
-        if any(parameter not in known for settings in self._optimizer.param_groups for parameter in settings["params"]):
-            raise ValueError("synchronize: the optimizer has a parameter that the model does not have; pass a module that contains all, "
-                             "and create the optimizer after fully_shard()")
+            if parameter not in self._optimizer_of:
+                raise ValueError(f"synchronize: no optimizer has the parameter {name}; pass a list of all optimizers, which must be created "
+                                 "after fully_shard(), or freeze it with requires_grad_(False)")
+        if not set(self._optimizer_of) <= set(self._module.parameters()):
+            raise ValueError("synchronize: the optimizer has a parameter that the model does not have; pass a module that contains all")
         changes_momentum = any(f"momentum={how}" in self._method.split(":") for how in ("average", "reset", "rescale"))
-        if changes_momentum and not any(_state_keys(self._optimizer)) and not isinstance(self._optimizer, torch.optim.SGD):
-            raise ValueError(f"synchronize: the momentum of {type(self._optimizer).__name__} is unknown; leave out momentum= in the method")
+        for optimizer in self._optimizers:
+            if changes_momentum and not any(_state_keys(optimizer)) and not isinstance(optimizer, torch.optim.SGD):
+                raise ValueError(f"synchronize: the momentum of {type(optimizer).__name__} is unknown; leave out momentum= in the method")
 
     def _buffers(self):
         """Yields the name of each buffer that a checkpoint has, and a function that returns it. Modules may replace their buffers."""
@@ -254,16 +262,17 @@ class Synchronizer:
         def constant(tensor):
             return lambda: tensor
 
-        def state_of(parameter, key, optimizer=self._optimizer):
+        def state_of(parameter, key):
+            optimizer = self._optimizer_of[parameter]
             return lambda: optimizer.state.get(parameter, {}).get(key)
 
         rows = [(describe(name, parameter, roles.parameter, is_fixed=True), constant(parameter)) for name, parameter in named]
         ignored = getattr(self._ddp, "parameters_to_ignore", ())
-        frozen = [(name, constant(parameter)) for name, parameter in self._module.named_parameters()
-                  if not parameter.requires_grad and name not in ignored]
+        frozen = [(name, constant(parameter)) for name, parameter in self._frozen if name not in ignored]
         rows += [(describe(name, get(), roles.buffer), get) for name, get in [*frozen, *self._buffers()] if get().dtype in _FLOATS]
-        for key, role in zip(_state_keys(self._optimizer), (roles.momentum, roles.second_moment)):
-            rows += [(describe(f"{key} of {name}", parameter, role), state_of(parameter, key)) for name, parameter in named if key]
+        for name, parameter in named:
+            keys = zip(_state_keys(self._optimizer_of[parameter]), (roles.momentum, roles.second_moment))
+            rows += [(describe(f"{key} of {name}", parameter, role), state_of(parameter, key)) for key, role in keys if key]
         return [description for description, _ in rows], [get for _, get in rows]
 
     def _reshard(self):
@@ -292,52 +301,64 @@ class Synchronizer:
         return result
 
     def _advance(self, has_data=True):
-        """Completes the open request, and takes optimizer steps until the engine wants a gradient or returns nothing."""
+        """Completes the open request, and takes optimizer steps until the engine wants a gradient or nothing. Returns that request."""
         ask = self._engine.next if has_data else self._engine.next_without_data
+        self._stepped.clear()
         while True:
             request = self._request = self._timed(ask, self._until)
             if self._scheduler:
-                step = request.step if request else self.step
-                while self._scheduler.last_epoch < step:
+                for _ in range(self._scheduled_steps, request.step if request else self.step):
                     self._scheduler.step()
-            if not request:
+                    self._scheduled_steps += 1
+            if not request and not self._is_in_batches:
                 self._until = FOREVER
-                return
-            if request.wants_gradient:
-                break
+            if not request or request.wants_gradient:
+                return request
             self._step_with_common_gradient()
             self._steps_without_data += not has_data
-        if self._ddp and not self.depends_on_time:
-            self._let_ddp_overlap(request.shares_gradient)
-
-    def _let_ddp_overlap(self, shares_gradient):
-        """In rounds, DDP stays silent, so that clipping sees this rank's own gradient, as it does in a plain module."""
-        self._ddp.require_backward_grad_sync = shares_gradient
-        if shares_gradient and not self._bucket_hook:
-            numbers = {parameter: number for number, parameter in enumerate(self._parameters)}
-            self._bucket_hook = BucketHook(self._ddp, self._engine, numbers, self._before_buckets, self._after_buckets)
 
     def _complete_update(self):
-        """Ends a step whose gradient DDP has averaged, but whose optimizer step all ranks have skipped."""
+        """Ends a step whose gradient was averaged in backward, but whose optimizer step all ranks have skipped."""
         if self._request and not self._request.wants_gradient:
+            self._use_own_settings()
             self._advance()
 
-    def _meet(self):
+    def _skip_step(self):
+        """Counts a step that this rank has not taken, so that it stays in the same iteration as the others."""
+        if self._request and self._request.wants_gradient:
+            if self._request.shares_gradient:
+                self._write_gradients([None] * len(self._parameters))
+            self._request = self._timed(self._engine.next, self._until)
+            if self._request.shares_gradient:
+                self._step_with_common_gradient()
+        self._complete_update()
+
+    def _meet(self, purpose):
         self._complete_update()
         self._reshard()
+        until = self._until
         self._advance(has_data=False)
-        if self._bucket_hook and self._engine.are_replicas_identical():
-            self._repair_idle_replicas()
-
-    def _repair_idle_replicas(self):
-        """With DDP, the program may clip or unscale the average before it steps, which a rank without data has not done."""
-        idle = [torch.zeros(1, dtype=torch.int64) for _ in range(self._group.size())]
-        distributed.all_gather(idle, torch.tensor([self._steps_without_data]), self._group)
-        self._steps_without_data = 0
-        if max(idle) == 0:
+        if self.step >= until:  # the other ranks need not be here, and this one has taken the same steps as they
             return
-        states = [values for parameter in self._parameters for values in self._optimizer.state.get(parameter, {}).values()]
-        self._copy_from(idle.index(min(idle)), [*self._parameters, *filter(torch.is_tensor, states)])
+        found = [torch.zeros(2, dtype=torch.int64) for _ in range(self._group.size())]
+        distributed.all_gather(found, torch.tensor([_PURPOSES.index(purpose), self._steps_without_data]), self._group)
+        purposes, idle_steps = torch.stack(found).T.tolist()
+        for rank, other in enumerate(purposes):
+            if other != purposes[0]:
+                raise RuntimeError(f"synchronize: rank 0 is at {_PURPOSES[purposes[0]]}, but rank {rank} is at {_PURPOSES[other]}; all ranks "
+                                   "must make these calls equally often, for example after each `for batch in sync.batches(…)`")
+        self._steps_without_data = 0
+        if self._ddp and not self.depends_on_time and max(idle_steps) > 0 and self._engine.are_replicas_identical():
+            self._repair_idle_replicas(idle_steps.index(min(idle_steps)))
+
+    def _repair_idle_replicas(self, source):
+        """With DDP, the program may clip or unscale the average before it steps, which a rank without data has not done."""
+        states = [values for parameter in self._parameters for values in self._optimizer_of[parameter].state.get(parameter, {}).values()]
+        self._copy_from(source, [*self._parameters, *filter(torch.is_tensor, states)])
+        if self._scaler and self._scaler.is_enabled():
+            scale = [self._scaler.state_dict()]
+            distributed.broadcast_object_list(scale, distributed.get_global_rank(self._group, source), self._group, torch.device("cpu"))
+            self._scaler.load_state_dict(scale[0])
 
     def _resume(self):
         """Goes on after the ranks have met. Rounds begin with the next forward pass, so that nothing changes the model until then."""
@@ -345,40 +366,49 @@ class Synchronizer:
             return
         if not self.depends_on_time:
             self._advance()
-        elif not self._forward_hook:
-            self._forward_hook = self._model.register_forward_pre_hook(torch.compiler.disable(self._before_forward))
+        elif not self._forward_hook:  # a hook of the model itself would keep programs from copying it
+            self._forward_hook = torch.nn.modules.module.register_module_forward_pre_hook(torch.compiler.disable(self._before_forward))
 
-    def _before_forward(self, *_):
-        if torch.is_grad_enabled() and self._module.training and not self._has_common_model:
-            self._forward_hook.remove()
-            self._forward_hook = None
+    def _before_forward(self, module, _):
+        if module is self._module and torch.is_grad_enabled() and module.training and not self._has_common_model:
             self._open_request()
 
     def _open_request(self):
         """Asks for the next gradient if that has not been done. Steps for other ranks must not touch what backward has added up."""
+        if self._forward_hook:
+            self._forward_hook.remove()
+            self._forward_hook = None
         if self._request:
             return
         gradients = [parameter.grad for parameter in self._parameters]
         for parameter in self._parameters:
             parameter.grad = None
-        self._advance()
+        if not self._advance():  # the program steps beyond the end of batches()
+            self._until = FOREVER
+            self._advance()
         for parameter, gradient in zip(self._parameters, gradients):
             parameter.grad = gradient
 
-    # ---- Gradients
+    # ---- Gradients, and the settings that go with them
+
+    def _settings(self):
+        return [(group, key) for each in self._optimizers for group in each.param_groups for key in _SCHEDULED if group.get(key) is not None]
 
     def _write_totals(self, has_gradients):
         totals = [1, *has_gradients]
-        for settings in self._optimizer.param_groups:
-            totals += int(float(settings.get("lr") or 0) * 2**_RATE_FRACTION_BITS).to_bytes(_RATE_BYTES, "little")
+        self._sent_settings = [_number_in(group[key]) for group, key in self._settings()]
+        for number in self._sent_settings:
+            totals += int(number * 2**_FRACTION_BITS).to_bytes(_SETTING_BYTES, "little")
         if len(totals) != self._totals:
-            raise ValueError("synchronize: the optimizer has got another number of parameter groups; add them before synchronize()")
+            raise ValueError("synchronize: the optimizer has got other parameter groups; call finish(), and synchronize() again")
         self._engine.write_totals(totals)
 
-    def _write_gradients(self, gradients):
-        self._write_totals([gradient is not None for gradient in gradients])
-        dense = [gradient if gradient is None else local(gradient).to_dense() for gradient in reversed(gradients)]
-        self._timed(self._engine.write_gradients, list(reversed(range(len(gradients)))), dense)
+    def _write_gradients(self, gradients, numbers=None):
+        """Without `numbers`, writes all gradients and the totals."""
+        if numbers is None:
+            self._write_totals([gradient is not None for gradient in gradients])
+            gradients, numbers = gradients[::-1], list(reversed(range(len(gradients))))
+        self._timed(self._engine.write_gradients, numbers, [each if each is None else local(each).to_dense() for each in gradients])
 
     def _read_gradients(self):
         counts = self._engine.read_totals()[1:]
@@ -389,124 +419,179 @@ class Synchronizer:
             elif parameter.grad is None or parameter.grad.is_sparse:
                 parameter.grad = torch.empty_like(parameter)
         self._timed(self._engine.read_gradients, numbers, [local(self._parameters[number].grad) for number in numbers])
+        for parameter in self._parameters:
+            if parameter.grad is not None and isinstance(self._optimizer_of[parameter], torch.optim.SparseAdam):
+                parameter.grad = parameter.grad.to_sparse(1)
 
-    def _use_common_rates(self):
-        """Sets the mean learning rates of the ranks that have contributed.
+    def _use_common_settings(self, sent):
+        """Sets the mean learning rate, momentum and weight decay of the ranks that have contributed.
 
-        Replicas that apply the same gradient must use the same rate, although their schedulers may have counted different steps.
+        Replicas that apply the same gradient must use the same ones, although their schedulers may have counted different steps. But a
+        setting stays as it is if the program has changed it since it was `sent`, which with DDP was in backward.
         """
-        totals = self._engine.read_totals()
+        totals, settings = self._engine.read_totals(), self._settings()
         ranks, at = round(totals[0]), 1 + len(self._parameters)
-        self._own_rates = [settings.get("lr") for settings in self._optimizer.param_groups]
-        for settings in self._optimizer.param_groups:
-            total = sum(round(digit) << 8 * place for place, digit in enumerate(totals[at:at + _RATE_BYTES]))
-            at += _RATE_BYTES
-            if settings.get("lr") is not None:
-                settings["lr"] = total / (ranks << _RATE_FRACTION_BITS) * self._request.rate_factor
+        self._own_settings = [(group, key, group[key]) for group, key in settings]
+        for number, (group, key) in enumerate(settings):
+            digits = totals[at + number * _SETTING_BYTES:][:_SETTING_BYTES]
+            mean = sum(round(digit) << 8 * place for place, digit in enumerate(digits)) / (ranks << _FRACTION_BITS)
+            if key == "lr":
+                mean *= self._request.rate_factor
+            own = _number_in(group[key])
+            if mean != own and (sent is None or sent[number] == own):
+                group[key] = (mean, *group[key][1:]) if key == "betas" else mean
 
-    def _use_own_rates(self):
-        for settings, rate in zip(self._optimizer.param_groups, self._own_rates):
-            if rate is not None:
-                settings["lr"] = rate
-        self._own_rates = None
+    def _use_own_settings(self):
+        for group, key, value in self._own_settings or ():
+            group[key] = value
+        self._own_settings = None
 
-    def _prepare_update(self):
-        if self._request.shares_gradient:
-            self._use_common_rates()
+    def _prepare_update(self, sent):
+        if self._request.shares_gradient and self._own_settings is None:
+            self._use_common_settings(sent)
         if self.depends_on_time:
-            self._engine.set_learning_rate(float(self._optimizer.param_groups[0].get("lr") or 0))
+            self._engine.set_learning_rate(float(self._optimizers[0].param_groups[0].get("lr") or 0))
 
     def _step_with_common_gradient(self):
         self._read_gradients()
-        self._prepare_update()
-        self._is_stepping = True
+        self._prepare_update(None)
+        self._depth += 1
         try:
-            self._optimizer.step()
+            for optimizer in self._optimizers:
+                optimizer.step()
         finally:
-            self._is_stepping = False
-            self._use_own_rates()
+            self._depth -= 1
+            self._use_own_settings()
         for parameter in self._parameters:
             parameter.grad = None  # the program may have cleared its gradients already
 
-    def _unscaled_gradients(self):
+    def _unscale(self, optimizer):
         """GradScaler leaves it to a fused optimizer to unscale and to skip, but each rank has a scale and overflows of its own."""
-        gradients = [parameter.grad for parameter in self._parameters]
-        scale, overflow = getattr(self._optimizer, "grad_scale", None), getattr(self._optimizer, "found_inf", None)
+        scale, overflow = getattr(optimizer, "grad_scale", None), getattr(optimizer, "found_inf", None)
         if overflow is None:
-            return gradients
-        self._optimizer.grad_scale, self._optimizer.found_inf = None, torch.zeros_like(overflow)
-        for gradient in gradients:
-            if gradient is not None and overflow:
+            return
+        if len(self._optimizers) > 1:
+            raise ValueError("synchronize: with GradScaler, several optimizers cannot be fused; pass fused=False")
+        optimizer.grad_scale, optimizer.found_inf = None, torch.zeros_like(overflow)
+        for gradient in (parameter.grad for parameter in self._parameters if parameter.grad is not None):
+            if overflow:
                 gradient.zero_()
-            elif gradient is not None and scale is not None:
+            elif scale is not None:
                 gradient.div_(scale)
-        return gradients
 
-    # ---- Hooks
+    # ---- Backward with DDP; see Bypass. In rounds it stays local, so that clipping sees one gradient, as it does in a plain module.
 
-    def _before_buckets(self):
+    def _wants_backward(self):
+        if self.depends_on_time or self._has_common_model:
+            return False
+        return not self._request or not self._request.wants_gradient or self._request.shares_gradient
+
+    def _begin_backward(self, overlaps):
         self._complete_update()
         self._open_request()
-        if self._request.shares_gradient:
+        if self._request.shares_gradient and overlaps:
             self._write_totals([True] * len(self._parameters))
+            self._unsent = set(range(len(self._parameters)))
         return self._request.shares_gradient
 
-    def _after_buckets(self):
+    def _send_gradient(self, number):
+        if number not in self._unsent:
+            raise RuntimeError("synchronize: backward has completed a gradient twice, as reentrant checkpointing does; use "
+                               "use_reentrant=False, or static_graph=True for DDP")
+        self._unsent.remove(number)
+        self._write_gradients([self._parameters[number].grad], [number])
+
+    def _end_backward(self):
+        numbers, self._unsent = self._unsent if self._unsent is None else sorted(self._unsent, reverse=True), None
+        parameters = self._parameters if numbers is None else [self._parameters[number] for number in numbers]
+        self._write_gradients([parameter.grad for parameter in parameters], numbers)
+        self._exchange_gradient()
+
+    # ---- Hooks of the optimizers and the scaler
+
+    def _exchange_gradient(self):
         self._request = self._timed(self._engine.next, self._until)
-        return self._request.shares_gradient
+        if self._request.shares_gradient:
+            self._read_gradients()
 
-    def _after_backward(self):
+    def _after_backward(self, optimizer):
         self._open_request()
         if self._request.wants_gradient:
             if self._request.shares_gradient:
-                self._write_gradients(self._unscaled_gradients())
-            self._request = self._timed(self._engine.next, self._until)
-            if self._request.shares_gradient:
-                self._read_gradients()
-        if self._own_rates is None:
-            self._prepare_update()
+                self._unscale(optimizer)
+                self._write_gradients([parameter.grad for parameter in self._parameters])
+            self._exchange_gradient()
+        self._prepare_update(self._sent_settings)
 
-    def _before_step(self, _, arguments, keywords):
-        if self._is_stepping:
+    def _before_step(self, optimizer, arguments, keywords):
+        self._depth += 1
+        if self._depth > 1:
             return None
-        self._require_training("optimizer.step()")
-        closure = arguments[1] if len(arguments) > 1 else keywords.get("closure")
-        if closure is None:
-            return self._after_backward()
-        self._open_request()
+        try:
+            self._require_training("optimizer.step()")
+            for name, parameter in self._frozen:
+                if parameter.requires_grad:
+                    raise RuntimeError(f"synchronize: {name} was frozen when training began; call finish(), and synchronize() again")
+            closure = arguments[1] if len(arguments) > 1 else keywords.get("closure")
+            if closure is None:
+                return self._after_backward(optimizer)
+            self._open_request()
+        except BaseException:
+            self._depth = 0
+            raise
+        return arguments[:1], {**keywords, "closure": functools.partial(self._run_closure, optimizer, closure, [])}
 
-        def then_exchange():
+    def _run_closure(self, optimizer, closure, calls):
+        try:
+            if calls and self._request.shares_gradient:
+                raise ValueError(f"synchronize: {type(optimizer).__name__} computes several gradients in a step, but {self._method!r} "
+                                 "averages one; use local")
+            calls.append(None)
             loss = closure()
-            self._after_backward()
+            self._after_backward(optimizer)
             return loss
+        except BaseException:
+            self._depth = 0
+            raise
 
-        return arguments[:1], {**keywords, "closure": then_exchange}
-
-    def _after_step(self, *_):
-        if self._is_stepping:
+    def _after_step(self, optimizer, *_):
+        self._depth -= 1
+        if self._depth > 0:
             return
-        if self._own_rates is not None:
-            self._use_own_rates()
-        if getattr(self._optimizer, "found_inf", None) is not None and self.depends_on_time:
-            self._optimizer.grad_scale, self._optimizer.found_inf = None, None  # for the steps with gradients of other ranks
+        self._stepped.add(optimizer)
+        if len(self._stepped) < len(self._optimizers):
+            return
+        self._use_own_settings()
+        if getattr(optimizer, "found_inf", None) is not None and self.depends_on_time:
+            optimizer.grad_scale, optimizer.found_inf = None, None  # for the steps with gradients of other ranks
+        self._has_stepped = True
         self._advance()
 
+    def _update_scaler(self, update, *arguments, **keywords):
+        update(*arguments, **keywords)
+        if not self._has_stepped:
+            self._skip_step()
+        self._has_stepped = False
 
-def synchronize(model, optimizer, method="bsp", codec=None, *, group=None, steps=0, scheduler=None, seed=0):
+
+def synchronize(model, optimizer, method="bsp", codec=None, *, group=None, steps=0, scheduler=None, scaler=None, seed=0):
     """Trains a model on all ranks by a synchronization method. From now on, optimizer.step() exchanges what the method needs.
 
     All ranks call it together, before the first step, and get the model of rank 0. After the last step, all call finish() of the
     result.
 
     model: a module, also wrapped in DistributedDataParallel or sharded by FSDP2, with float32, bfloat16 or float16 parameters.
-    optimizer: stays the program's own. Its state stays on its rank, unless the method has the option momentum=.
+    optimizer: stays the program's own. Its state stays on its rank, unless the method has the option momentum=. It may be a list
+        of optimizers, all of which take every step.
     method: such as "local:period=16:fragments=4:delay=3"; docs/methods.md describes all.
     codec: compresses the gradients or changes that the method sends, such as "int4".
     group: the ranks that have a replica. By default, those of DDP or all. With FSDP2, those that have the same shard.
     steps: the planned number of steps, which sync-switch and smooth-switch need.
     scheduler: a schedule of the learning rate that is to follow the steps of the run. The program must then not call its step().
+    scaler: the GradScaler, if there is one. A step that it skips on one rank is then counted, so that all ranks exchange in the same
+        iteration. Without that, a loop that has collectives of its own could deadlock.
     seed: of random choices of the method and the codec.
 
     Raises ValueError for invalid arguments, and DistBackendError if ranks disagree or fail.
     """
-    return Synchronizer(model, optimizer, method, codec, group, steps, scheduler, seed)
+    return Synchronizer(model, optimizer, method, codec, group, steps, scheduler, scaler, seed)
