@@ -33,13 +33,14 @@ def gpt():
                                         resid_pdrop=0, embd_pdrop=0, attn_pdrop=0))
 
 
-def fit_trainer(folder, method=METHOD, resume=None, **arguments):
+def fit_trainer(folder, method=METHOD, resume=None, evaluates_at=None, **arguments):
     """Returns the model, and the number of collectives of the program before each step's end."""
     counts, samples = [], [{"input_ids": row, "labels": row} for row in ROWS]
 
     class Watch(transformers.TrainerCallback):
-        def on_step_end(self, *_, **__):
+        def on_step_end(self, args, state, control, **__):
             counts.append(collectives())
+            control.should_evaluate |= state.global_step == evaluates_at
 
         def on_evaluate(self, *_, model=None, **__):
             require_equal_replicas(model)
@@ -58,11 +59,13 @@ def test_trainer(tmp_path):
         set_variables(rank)
         plain, counts = fit_trainer(tmp_path)
         assert counts[-1] == counts[0] and not torch.equal(values(plain), values(gpt()))
-        saved, _ = fit_trainer(tmp_path, save_strategy="steps", save_steps=4, eval_strategy="steps", eval_steps=5)
+        saved, _ = fit_trainer(tmp_path, save_strategy="steps", save_steps=4, eval_strategy="steps", eval_steps=5, evaluates_at=2)
         assert torch.equal(values(saved), values(plain))
         assert torch.equal(values(GPT2.from_pretrained(tmp_path / "checkpoint-14")), values(plain))
         resumed, _ = fit_trainer(tmp_path, resume=str(tmp_path / "checkpoint-4"))
         assert torch.equal(values(resumed), values(plain))
+        with pytest.warns(UserWarning, match="common model"):
+            fit_trainer(tmp_path, "bsp", resume=str(tmp_path / "checkpoint-12"))
 
         best, _ = fit_trainer(tmp_path / "best", save_strategy="steps", save_steps=7, eval_strategy="steps", eval_steps=7,
                               load_best_model_at_end=True, learning_rate=1.0)
@@ -129,4 +132,9 @@ def test_lightning(tmp_path):
             checkpoints = lightning.callbacks.ModelCheckpoint(tmp_path / method, "{epoch}", save_top_k=-1)
             assert torch.equal(fit(method, checkpoints, validates=True), plain)
             assert torch.equal(fit(method, resume=tmp_path / method / "epoch=0.ckpt"), plain)
+            assert torch.equal(fit(method, lightning.callbacks.ModelCheckpoint(tmp_path / method / "weights", "{epoch}", save_top_k=-1,
+                                                                               save_weights_only=True)), plain)
+            whole, weights = (torch.load(tmp_path / method / name, weights_only=False)["state_dict"]
+                              for name in ("epoch=0.ckpt", "weights/epoch=0.ckpt"))
+            torch.testing.assert_close(weights, whole, rtol=0, atol=0)
     run_ranks(2, body)

@@ -1,6 +1,7 @@
 """Callbacks that call synchronize() for the Trainer of Hugging Face and for Lightning. Both packages are imported on first use."""
 import contextlib
 import copy
+import functools
 import inspect
 import math
 import os
@@ -17,6 +18,10 @@ class _Training:
 
     def __init__(self, framework, model, optimizer, first_step, last_step, saved, arguments):
         """`saved` is this rank's result of own_state() at `first_step`, or None."""
+        self._run = (distributed.get_world_size(), arguments["method"], arguments["codec"])
+        fits = [None] * distributed.get_world_size()
+        distributed.all_gather_object(fits, saved is not None and saved["run"] == self._run)
+        saved = saved if all(fits) else None
         self._module, self._optimizer = getattr(model, "module", model), optimizer
         self._offset = saved["offset"] if saved else first_step  # without its state, the method counts from the checkpoint on
         self._common = contextlib.ExitStack()
@@ -29,7 +34,8 @@ class _Training:
             optimizer.load_state_dict(saved["optimizer"])
             self.sync.load_state_dict(saved["sync"])
         elif first_step > 0:
-            warnings.warn("tutti: the checkpoint lacks the state of some ranks, so all continue from its common model", stacklevel=2)
+            warnings.warn("tutti: the checkpoint has no state for these ranks, this method and this codec, so training continues from its "
+                          "common model", stacklevel=2)
 
     def end_step(self, step):
         """Counts a step that the framework's GradScaler has skipped on this rank."""
@@ -45,18 +51,11 @@ class _Training:
     def own_state(self):
         self.use_own_model()
         return {"sync": self.sync.state_dict(), "model": self._module.state_dict(), "optimizer": self._optimizer.state_dict(),
-                "offset": self._offset, "ranks": distributed.get_world_size()}
+                "offset": self._offset, "run": self._run}
 
     def finish(self):
         self.use_own_model()
         self.sync.finish()
-
-
-def _if_all_have(saved):
-    """Returns this rank's saved state if every rank has one for this number of ranks, and otherwise None."""
-    fits = [None] * distributed.get_world_size()
-    distributed.all_gather_object(fits, saved is not None and saved["ranks"] == len(fits))
-    return saved if all(fits) else None
 
 
 def _calling_trainer(trainer_type):
@@ -83,8 +82,20 @@ def trainer_callback(method, codec=None, **options):
     def own_file(folder):
         return os.path.join(folder, f"tutti_rank_{distributed.get_rank()}.pt")
 
+    class LastCallback(transformers.TrainerCallback):
+        """Any callback may ask for an evaluation or a checkpoint, so this one looks after all the others."""
+
+        def __init__(self, training):
+            self._training = training
+
+        def on_step_end(self, args, state, control, **_):
+            if control.should_evaluate or control.should_save:
+                self._training.use_common_model()
+
+        on_epoch_end = on_step_end
+
     class TuttiCallback(transformers.TrainerCallback):
-        sync = _training = None
+        sync = _training = _handler = None
 
         def on_train_begin(self, args, state, control, optimizer=None, **_):
             if not distributed.is_initialized():
@@ -92,10 +103,15 @@ def trainer_callback(method, codec=None, **options):
             args.average_tokens_across_devices = False  # it is a collective in each step
             trainer, checkpoint = _calling_trainer(transformers.Trainer)
             is_saved = checkpoint and os.path.exists(own_file(checkpoint))
-            saved = _if_all_have(torch.load(own_file(checkpoint), map_location="cpu") if is_saved else None)
+            saved = torch.load(own_file(checkpoint), map_location="cpu") if is_saved else None
             self._training = _Training("Trainer", trainer.model_wrapped, optimizer, state.global_step, state.max_steps, saved,
                                        {"method": method, "codec": codec, **options})
             self.sync = self._training.sync
+            self._handler = trainer.callback_handler
+            self._handler.callbacks = [*self._others(), LastCallback(self._training)]  # a new list, since the Trainer iterates over it
+
+        def _others(self):
+            return [callback for callback in self._handler.callbacks if not isinstance(callback, LastCallback)]
 
         def on_step_begin(self, args, state, control, **_):
             if self._training:
@@ -104,11 +120,6 @@ def trainer_callback(method, codec=None, **options):
         def on_step_end(self, args, state, control, **_):
             if self._training:
                 self._training.end_step(state.global_step)
-                self.on_epoch_end(args, state, control)
-
-        def on_epoch_end(self, args, state, control, **_):
-            if self._training and (control.should_evaluate or control.should_save):
-                self._training.use_common_model()
 
         def on_save(self, args, state, control, **_):
             if self._training:
@@ -123,7 +134,7 @@ def trainer_callback(method, codec=None, **options):
             # The Trainer has loaded the best model already.
             best = copy.deepcopy(model.state_dict()) if args.load_best_model_at_end and state.best_model_checkpoint else None
             self._training.finish()
-            self._training = None
+            self._training, self._handler.callbacks = None, self._others()
             if best:
                 model.load_state_dict(best)
 
@@ -151,9 +162,16 @@ def lightning_callback(method, codec=None, **options):
                 raise ValueError(f"tutti needs one optimizer to count steps by, but the module has {len(trainer.optimizers)}")
             last_step = trainer.estimated_stepping_batches
             self._training = _Training("Lightning", trainer.strategy.model, trainer.optimizers[0], trainer.global_step,
-                                       int(last_step) if math.isfinite(last_step) else 0, _if_all_have(self._saved),
+                                       int(last_step) if math.isfinite(last_step) else 0, self._saved,
                                        {"method": method, "codec": codec, **options})
             self.sync, self._saved = self._training.sync, None
+            # For a checkpoint that has only weights, Lightning calls no callback.
+            trainer.save_checkpoint = functools.partial(self._save_checkpoint, trainer.save_checkpoint)
+
+        def _save_checkpoint(self, save, *arguments, **keywords):
+            if self._training:
+                self._training.use_common_model()
+            save(*arguments, **keywords)
 
         def on_train_batch_start(self, trainer, module, *_):
             if self._training:
@@ -180,5 +198,6 @@ def lightning_callback(method, codec=None, **options):
             if self._training:
                 self._training.finish()
                 self._training = None
+                del trainer.save_checkpoint
 
     return TuttiCallback()
