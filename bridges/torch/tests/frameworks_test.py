@@ -114,6 +114,33 @@ class Module(lightning.LightningModule):
         return torch.optim.AdamW(self.parameters(), 0.01)
 
 
+class ManualModule(Module):
+    def __init__(self):
+        super().__init__()
+        self.automatic_optimization = False
+
+    def training_step(self, batch, number):
+        optimizer = self.optimizers()
+        optimizer.zero_grad()
+        self.manual_backward(super().training_step(batch, number))
+        self.clip_gradients(optimizer, 0.1, "norm")
+        optimizer.step()
+
+
+def test_lightning_with_manual_optimization():
+    def fit(module, method, **arguments):
+        lightning.Trainer(accelerator="cpu", devices=2, strategy=lightning.strategies.DDPStrategy(process_group_backend="tutti"), max_epochs=1,
+                          logger=False, enable_progress_bar=False, enable_model_summary=False, enable_checkpointing=False,
+                          callbacks=[tutti_torch.lightning_callback(method)], **arguments).fit(module, torch.utils.data.DataLoader(ROWS[:80], 4))
+        return values(module)
+
+    def body(rank):
+        set_variables(rank)
+        for method in (METHOD, "bsp"):
+            assert torch.equal(fit(ManualModule(), method), fit(Module(), method, gradient_clip_val=0.1))
+    run_ranks(2, body)
+
+
 def test_lightning(tmp_path):
     def fit(method, *callbacks, validates=False, resume=None):
         module, loader = Module(), torch.utils.data.DataLoader(ROWS[:80], 4)

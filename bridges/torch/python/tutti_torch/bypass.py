@@ -43,6 +43,19 @@ def _bypass_of(model):
     return reference and reference()
 
 
+class _SleepingReducer:
+    """With manual optimization, Lightning wakes the reducer itself before each backward pass, and not through forward()."""
+
+    def __init__(self, reducer, prepare_for_backward):
+        self._reducer, self.prepare_for_backward = reducer, prepare_for_backward
+
+    def _rebuild_buckets(self):
+        return False
+
+    def __getattr__(self, name):
+        return getattr(self._reducer, name)
+
+
 class Bypass:
     """Tells a Synchronizer of the last backward pass of each step: its begin, the gradients that may be sent early, and its end."""
 
@@ -52,9 +65,12 @@ class Bypass:
         is_plain = type(model) is DistributedDataParallel
         model.__class__ = BypassedDataParallel if is_plain else type(type(model).__name__, (_BypassedForward, type(model)), {})
         _bypasses[model] = weakref.ref(self)
+        self._watches = []  # hooks of the parameters that notice a backward pass whose outputs are unknown
+        model.reducer = _SleepingReducer(model.reducer, self._prepare_for_backward)
 
     def remove(self):
-        self._model.__class__ = self._type
+        self._stop_watching()
+        self._model.__class__, self._model.reducer = self._type, self._model.reducer._reducer
         del _bypasses[self._model]
 
     @torch.compiler.disable
@@ -66,6 +82,16 @@ class Bypass:
         for tensor in tree_leaves(output):
             if torch.is_tensor(tensor) and tensor.requires_grad:
                 tensor.register_hook(self._begin)
+
+    def _prepare_for_backward(self, _):
+        self._stop_watching()
+        if self._synchronizer._wants_backward():
+            self._watches = [parameter.register_hook(self._begin) for parameter in self._parameters if parameter.requires_grad]
+
+    def _stop_watching(self):
+        for watch in self._watches:
+            watch.remove()
+        self._watches = []
 
     def _begin(self, _):
         # These two options say that a gradient may be missing, or be added to several times.
@@ -80,4 +106,5 @@ class Bypass:
         for hook in self._hooks:
             hook.remove()
         self._hooks = None
+        self._stop_watching()
         self._synchronizer._end_backward()
