@@ -44,17 +44,22 @@ held_out = min(len(samples) // 10, 16)
 if "RANK" in os.environ:
     torch.distributed.init_process_group("cpu:tutti,cuda:nccl" if torch.cuda.is_available() else "tutti")
 callback = tutti_torch.trainer_callback(options.method, options.codec)
+checkpoint = get_last_checkpoint(options.output) if os.path.isdir(options.output) else None
+is_complete = checkpoint and int(checkpoint.rpartition("-")[2]) >= options.steps  # the Trainer would take one more step
+model = transformers.AutoModelForCausalLM.from_pretrained(checkpoint if is_complete else options.model)
+model.should_save_on_this_rank = bool  # otherwise only rank 0 writes weights, despite save_on_each_node
 trainer = transformers.Trainer(
-    transformers.AutoModelForCausalLM.from_pretrained(options.model),
+    model,
     transformers.TrainingArguments(
         options.output, max_steps=options.steps, per_device_train_batch_size=options.batch, per_device_eval_batch_size=options.batch,
         learning_rate=options.lr, logging_steps=16, save_steps=options.save_steps, save_total_limit=2, save_on_each_node=True,
         use_cpu=not torch.cuda.is_available(), report_to=[]),
-    train_dataset=samples[:-held_out], eval_dataset=samples[-held_out:], processing_class=tokenizer, callbacks=[callback])
+    train_dataset=samples[:-held_out], eval_dataset=samples[-held_out:], processing_class=tokenizer,
+    data_collator=transformers.default_data_collator, callbacks=[callback])
 
-checkpoint = get_last_checkpoint(options.output) if os.path.isdir(options.output) else None
 before = trainer.evaluate()["eval_loss"]
-trainer.train(checkpoint)
+if not is_complete:
+    trainer.train(checkpoint)
 after = trainer.evaluate()["eval_loss"]
 trainer.save_model()
 if trainer.is_world_process_zero():

@@ -74,6 +74,7 @@ if(TUTTI_DEVELOPER)
   set_tests_properties(torch.backend torch.guarantees torch.synchronize torch.locks torch.random.long PROPERTIES TIMEOUT 400 LABELS torch
                        ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;PYTHONDONTWRITEBYTECODE=1;OMP_NUM_THREADS=1")
   set_tests_properties(torch.backend torch.guarantees torch.synchronize torch.random.long PROPERTIES PROCESSORS 2)
+  set_tests_properties(torch.synchronize PROPERTIES TIMEOUT 600)
   set_tests_properties(torch.random.long PROPERTIES TIMEOUT 1200 LABELS "torch;long")
   set_property(TEST torch.random.long APPEND PROPERTY ENVIRONMENT TUTTI_TEST_LONG=1)
   add_test(NAME torch.wheel.build COMMAND ${CMAKE_COMMAND} --build ${PROJECT_BINARY_DIR} --target wheel)

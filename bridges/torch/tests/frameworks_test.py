@@ -1,5 +1,9 @@
 """synchronize() under the Trainer of Hugging Face, Accelerate and Lightning."""
 import os
+import socket
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 import torch
@@ -10,6 +14,7 @@ from torch import distributed
 import tutti_torch
 
 transformers = pytest.importorskip("transformers")
+tokenizers = pytest.importorskip("tokenizers")
 accelerate = pytest.importorskip("accelerate")
 lightning = pytest.importorskip("lightning.pytorch")
 Trainer, GPT2 = transformers.Trainer, transformers.GPT2LMHeadModel  # imported before the ranks are forked
@@ -165,3 +170,32 @@ def test_lightning(tmp_path):
                               for name in ("epoch=0.ckpt", "weights/epoch=0.ckpt"))
             torch.testing.assert_close(weights, whole, rtol=0, atol=0)
     run_ranks(2, body)
+
+
+def test_the_example_continues_on_hosts_with_separate_folders(tmp_path):
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel({str(number): number for number in range(20)}, "0"))
+    words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+    transformers.PreTrainedTokenizerFast(tokenizer_object=words).save_pretrained(tmp_path / "model")  # like GPT-2's, it cannot pad
+    gpt().save_pretrained(tmp_path / "model")
+    (tmp_path / "text").write_text(" ".join(map(str, ROWS.flatten().tolist())))
+
+    def finetune(steps):
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            port = server.getsockname()[1]
+        command = [sys.executable, Path(__file__).resolve().parents[3] / "examples/finetune.py", "../text", "--model=../model", "--length=8",
+                   f"--steps={steps}"]
+        variables = {"WORLD_SIZE": "2", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
+        ranks = [subprocess.Popen(command, cwd=host, env={**os.environ, **variables, "RANK": str(rank)}) for rank, host in enumerate(hosts)]
+        try:
+            assert [rank.wait(200) for rank in ranks] == [0, 0]
+        finally:
+            for rank in ranks:
+                rank.kill()
+        first, second = (values(GPT2.from_pretrained(host / "finetuned")) for host in hosts)
+        assert torch.equal(first, second)
+        return first
+
+    hosts = [tmp_path / "host0", tmp_path / "host1"]
+    for host in hosts:
+        host.mkdir()
+    assert not torch.equal(finetune(20), finetune(24))

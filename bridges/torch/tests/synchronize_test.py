@@ -3,7 +3,11 @@ import copy
 import io
 import itertools
 import os
+import re
 import signal
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 import torch
@@ -130,6 +134,22 @@ def test_every_method_learns_from_uneven_data(wrap):
             require_equal_replicas(model, method)
             with torch.no_grad():
                 assert loss_of(model, 999) < 0.8, method  # it begins near 2
+    run_ranks(3, body)
+
+
+def test_a_rank_without_data_does_not_hold_the_model_back():
+    def body(rank):
+        for method in METHODS:
+            model = nn.Linear(1, 1, bias=False)
+            nn.init.zeros_(model.weight)
+            optimizer = torch.optim.SGD(model.parameters(), 0.05)
+            sync = synchronize(model, optimizer, method, steps=300)
+            for _ in range(5 if rank == 1 else 300):
+                optimizer.zero_grad()
+                ((model(torch.ones(1)) - 1).square().sum() / 2).backward()
+                optimizer.step()
+            sync.finish()
+            assert model.weight.item() == pytest.approx(1, abs=0.05), method
     run_ranks(3, body)
 
 
@@ -331,6 +351,7 @@ def test_identical_replicas_stay_so_after_an_uneven_epoch():
                     scaler.step(optimizer)
                     scaler.update()
                     scheduler.step()
+                    next(model.parameters()).detach().clamp_(-0.3, 0.3)
                 require_equal_replicas(model)
             sync.finish()
     run_ranks(2, body)
@@ -407,6 +428,8 @@ def test_fsdp2_exchanges_each_shard_within_its_group():
 
         with pytest.raises(ValueError, match="pass group="):
             synchronize(*sharded(), "local")
+        with pytest.raises(ValueError, match="has another shard"):
+            synchronize(*sharded(), "local", group=distributed.group.WORLD)
         with pytest.raises(ValueError, match="depends on time"):
             synchronize(*sharded(), "shadow", group=group)
         for method, codec in (("bsp", None), (STREAMING, "int4")):
@@ -457,6 +480,10 @@ def test_mistakes_are_explained():
                 start(**arguments)
         with pytest.raises(distributed.DistBackendError, match="rank 1 has method 'bsp'"):
             start(["local", "bsp"][rank])
+        model, optimizer, _ = start("easgd")
+        model.load_state_dict(create(seed=1).state_dict())
+        with pytest.raises(RuntimeError, match="weights were loaded after"):
+            train(model, optimizer, range(1))
         with pytest.raises(ValueError, match="model does not have"):
             synchronize(model := create(), torch.optim.SGD([*model.parameters(), *create().parameters()], 0.1))
         with pytest.raises(ValueError, match=r"no optimizer has the parameter 3\.weight"):
@@ -524,3 +551,11 @@ def test_the_time_limit_of_the_group_applies(method):
             train(model, optimizer, range(2))
         return failed.set()
     assert run_ranks(2, body)[1]
+
+
+def test_the_example_of_the_readme():
+    example = Path(__file__).resolve().parents[3] / "examples/synchronize.py"
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", example]
+    output = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, timeout=100).stdout
+    first, second = map(float, re.findall(r"weight is (\d\.\d\d)", output))
+    assert first == second == pytest.approx(1, abs=0.05)

@@ -5,6 +5,7 @@
 
 #include "base/error.hpp"
 #include "partial_collectives/neighbor_exchange.hpp"
+#include "simd/simd.hpp"
 
 namespace tutti::partial_collectives {
 namespace {
@@ -185,6 +186,9 @@ void QuorumRounds::add_up(Round& round) {
     communicator_.allreduce(values, Op::sum, {.name = "round"});
   round.sum.assign(values.begin(), values.end());
   round.parts = static_cast<std::size_t>(kept.empty() ? round.count : communicator_.size());
+  if (kept.empty() || !is_done_.load()) return;
+  std::ranges::copy(values, kept.begin());
+  simd::divide(kept, round.parts);
 }
 
 void QuorumRounds::add_peers(Round& round) {

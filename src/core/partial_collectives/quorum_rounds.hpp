@@ -38,7 +38,8 @@ struct RoundsOptions {
   std::size_t count = 0;  ///< number of floats in a contribution
   bool stale = false;     ///< whether contributions with older parameters count, too
   /// If this is not empty, a rank without a new contribution adds its last one again, or this one before its
-  /// first. If it is empty, such a rank adds nothing.
+  /// first. After `flag_done` it adds the last mean instead, so that it does not hold the others back. If
+  /// this is empty, such a rank adds nothing.
   std::vector<float> initial_contribution = {};
   /// Each rank gets the sum over the members among its peers in this graph, without its own contribution. If
   /// it is null, all ranks get the sum over all. It cannot be used with `initial_contribution`.
@@ -98,7 +99,10 @@ class QuorumRounds : private base::NonCopyable {
   void withhold() { slot_->withhold(); }
 
   /// Sets bits of RoundFlag in the next reports.
-  void raise_flag(std::uint32_t bits) { slot_->raise_flag(bits); }
+  void raise_flag(std::uint32_t bits) {
+    if ((bits & flag_done) != 0) is_done_.store(true);
+    slot_->raise_flag(bits);
+  }
 
   /// Returns the last round whose members are decided. Its result may not be complete yet.
   std::uint64_t settled() const { return settled_.load(std::memory_order_acquire); }
@@ -139,6 +143,7 @@ class QuorumRounds : private base::NonCopyable {
   std::uint32_t late_flags_ = 0;
   std::atomic<std::uint64_t> settled_;
   std::atomic<bool> enough_{false};
+  std::atomic<bool> is_done_{false};
   bool finished_ = false;  ///< whether the last round was taken
 
   mutable std::mutex mutex_;

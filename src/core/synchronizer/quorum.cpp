@@ -95,6 +95,10 @@ class QuorumStepper final : public Stepper {
 
   std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
     if (!rounds_ && !start_rounds(until)) return {};
+    base::require(
+        has_data || by_gradients() || !run_.replay,
+        "param-exchange cannot be replayed after a rank has run out of data, since the journal does "
+        "not say when it did");
     if (!has_data) rounds_->raise_flag(partial_collectives::flag_done);
     if (!has_data || is_offered_ || !begin_contribution()) return take_round();
     return Request{.wants_gradient = true,

@@ -2,6 +2,7 @@
 import contextlib
 import functools
 import time
+import weakref
 
 import torch
 from torch import distributed
@@ -16,6 +17,12 @@ _FLOATS = (torch.float32, torch.bfloat16, torch.float16)
 _SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
 _SETTING_BYTES, _FRACTION_BITS = 14, 96
 _PURPOSES = ("the end of batches()", "common_model()", "state_dict()", "finish()")
+_loaded_modules = weakref.WeakSet()
+
+
+def _note_loading(module, _):
+    """A hook that refers to no Synchronizer, so that programs can still copy their model."""
+    _loaded_modules.add(module)
 
 
 def _flat(tensor):
@@ -42,7 +49,7 @@ def _state_keys(optimizer):
     """Returns the names of the momentum and the second moment in the state of an optimizer, as far as it has them."""
     settings = optimizer.param_groups[0]
     if "betas" in settings:
-        return "exp_avg", "exp_avg_sq"
+        return "exp_avg", "exp_inf" if isinstance(optimizer, torch.optim.Adamax) else "exp_avg_sq"
     return ("momentum_buffer" if settings.get("momentum") else None), ("square_avg" if isinstance(optimizer, torch.optim.RMSprop) else None)
 
 
@@ -108,6 +115,7 @@ class Synchronizer:
         self._sent_settings = self._own_settings = None  # those that went with the gradient; those that common ones have replaced
         self._unsent = None  # during backward with DDP, the numbers of the gradients that the engine does not have yet
         self._forward_hook = None
+        self._loading_hook = self._module.register_load_state_dict_post_hook(_note_loading)  # until the first step
         self._hooks = [Bypass(self._ddp, self._parameters, self)] if self._ddp else []
         for each in self._optimizers:
             self._hooks += [each.register_step_pre_hook(self._before_step), each.register_step_post_hook(self._after_step)]
@@ -217,6 +225,8 @@ class Synchronizer:
                     checked_arrays(state["arrays"]), codec, False, checked_number(state["checksum"], 1))
 
         self._require_training("load_state_dict")
+        if self._loading_hook:
+            self._stop_noting_loads()
         self._complete_update()
         self._reshard()
         restore(self._engine, fields_of, state)
@@ -234,6 +244,8 @@ class Synchronizer:
             if group is None and local(parameter) is not parameter:
                 raise ValueError(f"synchronize: the parameter {name} is sharded; pass group=, the ranks that have the same shard, such as "
                                  'mesh["replicate"].get_group()')
+            if local(parameter) is not parameter:
+                self._check_group(name, parameter, group)
             if parameter not in self._optimizer_of:
                 raise ValueError(f"synchronize: no optimizer has the parameter {name}; pass a list of all optimizers, which must be created "
                                  "after fully_shard(), or freeze it with requires_grad_(False)")
@@ -243,6 +255,28 @@ class Synchronizer:
         for optimizer in self._optimizers:
             if changes_momentum and not any(_state_keys(optimizer)) and not isinstance(optimizer, torch.optim.SGD):
                 raise ValueError(f"synchronize: the momentum of {type(optimizer).__name__} is unknown; leave out momentum= in the method")
+
+    def _check_group(self, name, parameter, group):
+        """Replicas must have the same shard, or one shard would overwrite the others."""
+        others = set(distributed.get_process_group_ranks(group)) - {distributed.get_rank()}
+        for dimension, placement in enumerate(parameter.placements):
+            sharers = others & set(distributed.get_process_group_ranks(parameter.device_mesh.get_group(dimension)))
+            if sharers and not placement.is_replicate():
+                raise ValueError(f"synchronize: rank {min(sharers)} is in group=, but has another shard of {name}; pass the ranks that have "
+                                 'the same shard, such as mesh["replicate"].get_group()')
+
+    def _stop_noting_loads(self):
+        """Returns whether weights were loaded since synchronize()."""
+        self._loading_hook.remove()
+        self._loading_hook, was_loaded = None, self._module in _loaded_modules
+        _loaded_modules.discard(self._module)
+        return was_loaded
+
+    def _require_known_weights(self):
+        """Methods keep state that began as the model, such as a center, and would pull loaded weights back to it."""
+        if self._loading_hook and self._stop_noting_loads() and self._method.partition(":")[0] != "bsp":
+            raise RuntimeError(f"synchronize: weights were loaded after synchronize(), so {self._method!r} has begun with other ones; load "
+                               "them before synchronize(), or call sync.load_state_dict() after loading them")
 
     def _buffers(self):
         """Yields the name of each buffer that a checkpoint has, and a function that returns it. Modules may replace their buffers."""
@@ -333,7 +367,9 @@ class Synchronizer:
                 self._step_with_common_gradient()
         self._complete_update()
 
+    @torch.inference_mode(False)  # a rank without data may take its first optimizer step here, which creates state
     def _meet(self, purpose):
+        self._require_known_weights()
         self._complete_update()
         self._reshard()
         until = self._until
@@ -348,11 +384,11 @@ class Synchronizer:
                 raise RuntimeError(f"synchronize: rank 0 is at {_PURPOSES[purposes[0]]}, but rank {rank} is at {_PURPOSES[other]}; all ranks "
                                    "must make these calls equally often, for example after each `for batch in sync.batches(…)`")
         self._steps_without_data = 0
-        if self._ddp and not self.depends_on_time and max(idle_steps) > 0 and self._engine.are_replicas_identical():
+        if not self.depends_on_time and max(idle_steps) > 0 and self._engine.are_replicas_identical():
             self._repair_idle_replicas(idle_steps.index(min(idle_steps)))
 
     def _repair_idle_replicas(self, source):
-        """With DDP, the program may clip or unscale the average before it steps, which a rank without data has not done."""
+        """A program may clip the average before a step, or clamp weights after it, which a rank without data has not done."""
         states = [values for parameter in self._parameters for values in self._optimizer_of[parameter].state.get(parameter, {}).values()]
         self._copy_from(source, [*self._parameters, *filter(torch.is_tensor, states)])
         if self._scaler and self._scaler.is_enabled():
@@ -529,6 +565,7 @@ class Synchronizer:
             return None
         try:
             self._require_training("optimizer.step()")
+            self._require_known_weights()
             for name, parameter in self._frozen:
                 if parameter.requires_grad:
                     raise RuntimeError(f"synchronize: {name} was frozen when training began; call finish(), and synchronize() again")
