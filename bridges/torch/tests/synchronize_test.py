@@ -149,7 +149,8 @@ def test_a_rank_without_data_does_not_hold_the_model_back():
                 ((model(torch.ones(1)) - 1).square().sum() / 2).backward()
                 optimizer.step()
             sync.finish()
-            assert model.weight.item() == pytest.approx(1, abs=0.05), method
+            # In the background, the last steps of rank 1 may not have been sent. They add at most (1 - 0.95^5) / 3 to the final mean.
+            assert model.weight.item() == pytest.approx(1, abs=0.08), method
     run_ranks(3, body)
 
 

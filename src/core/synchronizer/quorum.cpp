@@ -95,10 +95,7 @@ class QuorumStepper final : public Stepper {
 
   std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
     if (!rounds_ && !start_rounds(until)) return {};
-    base::require(
-        has_data || by_gradients() || !run_.replay,
-        "param-exchange cannot be replayed after a rank has run out of data, since the journal does "
-        "not say when it did");
+    has_data_ = has_data;
     if (!has_data) rounds_->raise_flag(partial_collectives::flag_done);
     if (!has_data || is_offered_ || !begin_contribution()) return take_round();
     return Request{.wants_gradient = true,
@@ -244,6 +241,9 @@ class QuorumStepper final : public Stepper {
     settle_offer(round);
     if (round.count > 0 && by_gradients()) return update_with(round);
     if (round.count > 0) {
+      base::require(has_data_ || !run_.replay,
+                    "param-exchange cannot be replayed beyond the end of one rank's data, since the journal "
+                    "does not say when that was");
       if (!base::all_finite(round.sum)) throw_divergence(run_);
       simd::divide(round.sum, ranks_);
       run_.count_exchange(mean_staleness(round), run_.distance_to(round.sum));
@@ -284,6 +284,7 @@ class QuorumStepper final : public Stepper {
   std::uint64_t contributions_ = 0;  ///< applied so far; each counts as 1 / ranks of a step
   std::vector<float> own_;           ///< the Payload of this rank
   std::vector<float> carried_;       ///< a gradient that was late, for the next contribution
+  bool has_data_ = true;
   bool is_offered_ = false;
   bool was_late_ = false;       ///< in a replay: whether the present contribution missed its round
   std::optional<Round> round_;  ///< the one that is being applied
