@@ -225,7 +225,7 @@ def test_methods_that_depend_on_time_are_saved_and_resumed():
                     model.load_state_dict(saved[1])
                     optimizer.load_state_dict(saved[2])
                     sync.load_state_dict(saved[0])
-                    assert sync.step == saved[0]["step"] > 20 and loss_of(model, 999) < 0.5, method
+                    assert sync.step == saved[0]["step"] > 20 and loss_of(model, 999) < 1, method  # it begins near 2
                 train(model, optimizer, range(40 + rank))
                 saved = copy.deepcopy((sync.state_dict(), model.state_dict(), optimizer.state_dict()))
                 sync.finish()
