@@ -24,8 +24,9 @@ class ModelSynchronizer final : public torch::CustomClassHolder {
   /// Name, elements, rows and role; and the tensor itself if it is contiguous fp32 on the CPU.
   using Tensor =
       std::tuple<std::string, std::size_t, std::size_t, Synchronizer::Role, std::optional<at::Tensor>>;
-  /// Copies between the other tensors and a view that is valid during the call: access(tensor, offset, view,
-  /// writes).
+  /// access(tensor, offset, view, writes) reads or writes a tensor that the engine cannot address directly,
+  /// such as one on a GPU. It copies `view` into the tensor at `offset` if `writes` is set, and otherwise the
+  /// other way. `view` is valid only during the call.
   using Access = std::function<void(std::size_t, std::size_t, const at::Tensor&, bool)>;
   /// The fields of a ReducerState: step, ranks, arrays and checksum.
   using Arrays = std::vector<std::pair<std::string, at::Tensor>>;

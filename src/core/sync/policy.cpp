@@ -169,7 +169,7 @@ std::vector<Phase> make_phases(std::string_view text, Rank rank, Rank ranks, std
 }
 
 void move_towards(std::span<float> to, std::span<const float> from, float part) {
-  base::require(to.size() == from.size(), "{} parameters where {} are expected", from.size(), to.size());
+  base::require(to.size() == from.size(), "expected {} parameters, but got {}", to.size(), from.size());
   if (part == 1) {
     std::ranges::copy(from, to.begin());
     return;

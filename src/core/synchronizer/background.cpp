@@ -23,10 +23,10 @@ namespace {
 /// `max_staleness` of its steps have not been merged. Only offered replicas are averaged, since older ones
 /// would hold the others back.
 ///
-/// A mean is several steps old when it arrives. So it is merged with the base, which is the replica without
-/// the steps since this rank's last merged offer, and those steps are then added again. Otherwise each merge
-/// would undo a part of them (as in Zhou et al., DaSGD, 2020). The steps are the difference between replica
-/// and base, so a step without an offer or a merge touches no parameter.
+/// A mean is stale when it arrives, and merging it into the replica would partly undo the latest local
+/// updates. So, as in DaSGD (Zhou et al., 2020), it is merged into the base: the replica without the local
+/// updates since this rank's last merged offer. Those updates are then applied again. They are computed as
+/// replica minus base, so a step without an offer or a merge touches no parameter.
 ///
 /// An offer ends with the number of completed steps, whose mean lets a slow rank use the learning rate of the
 /// others. Until the part ends, Run::step is such an estimate.

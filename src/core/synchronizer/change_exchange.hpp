@@ -21,9 +21,8 @@ namespace tutti::synchronizer {
 /// program's
 ///    tensors hold it. If they round, as bf16 does, the rounding error would otherwise count as a change.
 /// 2. The program goes on training for `delay` steps.
-/// 3. merge() moves the center by the mean change, through the outer optimizer. The replica becomes the
-/// center
-///    plus the steps that it has taken since start(); they are a part of its next change.
+/// 3. merge() moves the center by the mean change, through the outer optimizer. The replica is reset to the
+///    new center plus its local updates since start(), which the next exchange will send.
 ///
 /// Invariant: all ranks have the same center, since it is computed from reduced values only.
 ///

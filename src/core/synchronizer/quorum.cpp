@@ -281,7 +281,7 @@ class QuorumStepper final : public Stepper {
   const sync::QuorumPolicy& policy_;
   const std::uint64_t ranks_;
   std::uint64_t last_step_ = 0;      ///< at which the present rounds end
-  std::uint64_t contributions_ = 0;  ///< applied so far; each counts as 1 / ranks of a step
+  std::uint64_t contributions_ = 0;  ///< number applied so far; `ranks_` of them make one step
   std::vector<float> own_;           ///< the Payload of this rank
   std::vector<float> carried_;       ///< a gradient that was late, for the next contribution
   bool has_data_ = true;

@@ -45,7 +45,7 @@ struct Run : private base::NonCopyable {
   std::uint64_t updates = 0;  ///< optimizer steps so far
   std::uint64_t batch = 0;    ///< number of this rank's next batch
   std::uint64_t rounds = 0;   ///< rounds so far; each has its own number in the journal
-  /// The step at which the phase or the planned run ends; `until` of the steppers is never beyond it.
+  /// The step at which the current phase or the planned run ends. Steppers get an `until` capped at it.
   std::uint64_t boundary = Synchronizer::forever;
   bool has_codec_state;  ///< whether gradients have a codec, or residuals of the codec of an earlier run
   Replicas replicas = Replicas::identical;

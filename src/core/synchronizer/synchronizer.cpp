@@ -223,7 +223,7 @@ class Synchronizer::Impl {
 
   using OwnModel = std::vector<OwnValues>;
 
-  /// After an exception, ranks may be at different places of a protocol.
+  /// Runs `body`. If it throws, later calls fail too, since the ranks' collectives may no longer match.
   template <class Body>
   void guarded(const Body& body) {
     has_failed_ = true;

@@ -128,7 +128,7 @@ void require_combinable(const TrainOptions& options, Rank ranks) {
 }
 
 std::string describe_conflicts() {
-  // Options of a method can change its kind, so these are listed beside the defaults.
+  // These settings conflict with other options than their method's defaults do, so they are listed too.
   std::vector<std::string_view> methods{"bsp:payload=parameters", "gossip:wait=on", "registry:client=job",
                                         "selsync:payload=gradient"};
   for (const sync::Method& method : sync::methods()) methods.push_back(method.name);

@@ -29,7 +29,7 @@ class Metrics {
   /// Keeps the totals of a stepper that is replaced in the middle of an epoch. Collective.
   void take_totals(Stepper& stepper) { earlier_totals_ += stepper.sums(); }
 
-  /// Tests the model, unless that was done after this step. Collective.
+  /// Evaluates the model on the test set, or returns the cached result of this step. Collective.
   const Test& test(Stepper& stepper);
 
   /// The model that test() has used, if replicas differ. Otherwise empty.
