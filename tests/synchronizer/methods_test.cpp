@@ -2,6 +2,7 @@
 #include <fmt/format.h>
 
 #include <array>
+#include <latch>
 
 #include "synchronizer/toy.hpp"
 
@@ -137,18 +138,35 @@ TEST_CASE("a rank without data stops with the others") {
 }
 
 TEST_CASE("a rank that fails is named by the others, with every method") {
+  const Rank failing = GENERATE(0, 1);  // rank 0 has further duties in some methods
   for (const SyncOptions& options : all_settings(1000)) {
-    INFO(options.method << " " << options.reducer.codec);
+    INFO(options.method << " " << options.reducer.codec << ", rank " << failing << " fails");
     const auto errors = local_errors(3, local_options(), [&](Communicator& world) {
       Program program(world, options);
       while (const auto request = program.sync.next()) {
         program.answer(*request);
-        if (world.rank() == 1 && program.updates == 3) throw Error("the program has failed");
+        if (world.rank() == failing && program.updates == 3) throw Error("the program has failed");
       }
     });
-    CHECK_THAT(errors[0], ContainsSubstring("rank 1"));
+    CHECK_THAT(errors[1 - failing], ContainsSubstring(fmt::format("rank {}", failing)));
     CHECK(errors[2] != "");
+    CHECK_THAT(errors[1 - failing] + errors[2], !ContainsSubstring("the registry at"));
   }
+}
+
+TEST_CASE("a client names rank 0 if the registry has ended with it") {
+  std::latch has_ended(1);
+  const auto errors = local_errors(2, local_options(), [&](Communicator& world) {
+    std::optional<Program> program(std::in_place, world, SyncOptions{.method = "registry:period=1"});
+    if (world.rank() == 0) {
+      program.reset();
+      has_ended.count_down();
+      throw Error("the program has failed");
+    }
+    has_ended.wait();
+    while (const auto request = program->sync.next()) program->answer(*request);
+  });
+  CHECK_THAT(errors[1], ContainsSubstring("rank 0") && !ContainsSubstring("the registry at"));
 }
 
 TEST_CASE("parameters that are not finite end the run, with every method that sends them") {

@@ -49,6 +49,9 @@ class Client::Link {
       } catch (const PeerLostError& error) {
         connection_.reset();
         const Seconds now = clock_.now();
+        if (end && !options_.awaits_restart)
+          base::fail<PeerLostError>("the registry at {} has ended: {}", options_.address.text(),
+                                    error.what());
         if (!end) end = now + options_.timeout;
         if (now + pause > *end)
           base::fail<PeerLostError>("cannot reach the registry at {} for {:g} s: {}", options_.address.text(),

@@ -19,6 +19,9 @@ struct ClientOptions {
   std::string name = {};         ///< for the registry's log; empty: host name and process id
   /// Longest time without any data from the registry, and longest time to reach it again.
   Seconds timeout{60};
+  /// False for a registry that nobody will start again. A lost connection is then reopened only once, since
+  /// the registry also closes idle ones.
+  bool awaits_restart = true;
 };
 
 /// One version of the shared model.

@@ -52,7 +52,8 @@ class RegistryLink {
     collectives::agreed(run.world, [&] {
       if (!policy.of_ranks && run.world.rank() != 0) return;
       client_.emplace(registry::ClientOptions{.address = base::Address::parse(address),
-                                              .secret_file = policy.secret_file});
+                                              .secret_file = policy.secret_file,
+                                              .awaits_restart = !policy.registry.empty()});
       registry::Identity identity = run.options.registry_identity;
       if (identity.empty())
         identity = {{"parameters", fmt::format("{:016x}", hash_of_layout(run.parameters))}};
@@ -201,7 +202,7 @@ class RankClientStepper final : public Stepper {
   std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
     has_begun_part_ = true;
     if (has_data) return Request{.wants_gradient = true, .batch = run_.batch, .step = run_.step};
-    if (link_.has_unsent_steps()) link_.visit();
+    if (link_.has_unsent_steps()) visit(until);
     meet(estimated_step(until), until);
     return {};
   }
@@ -218,7 +219,7 @@ class RankClientStepper final : public Stepper {
     const bool shares_steps = policy_.period < length;
     const bool has_taken_all = !shares_steps && run_.batch - first_batch_ >= length;
     const bool stops = run_.stop_requested || stop_signal_.test();
-    if (has_taken_all || stops || run_.batch % policy_.period == 0) link_.visit();
+    if (has_taken_all || stops || run_.batch % policy_.period == 0) visit(until);
     run_.step = estimated_step(until);
     if (has_taken_all || (shares_steps && steps_in_registry() >= length)) return meet(until, until);
     if (stops) meet(run_.step, until);
@@ -230,6 +231,17 @@ class RankClientStepper final : public Stepper {
   }
 
  private:
+  /// The registry lives in the Synchronizer of rank 0, so it ends if that rank fails. This rank then goes to
+  /// the meeting, whose error names the rank that failed first.
+  void visit(std::uint64_t until) {
+    try {
+      link_.visit();
+    } catch (const PeerLostError&) {
+      meet(run_.step, until);
+      throw;
+    }
+  }
+
   /// Clients hear nothing of each other until they meet, so one that stops early sends a message to all. Its
   /// tag is the number of the part, so that a late one does no harm.
   void begin_part() {
