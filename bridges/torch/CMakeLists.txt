@@ -25,7 +25,7 @@ set(TUTTI_TORCH_SAYS "${version} of ${Python_EXECUTABLE}" PARENT_SCOPE)
 
 # The package is complete in this folder, so that programs find it with PYTHONPATH.
 set(package ${PROJECT_BINARY_DIR}/python/tutti_torch)
-foreach(file __init__.py bypass.py callbacks.py compression.py gradients.py launch.py synchronization.py views.py)
+foreach(file __init__.py bypass.py callbacks.py compression.py gradients.py launch.py synchronization.py torchft.py views.py)
   configure_file(python/tutti_torch/${file} ${package}/${file} COPYONLY)
 endforeach()
 Python_add_library(tutti_torch MODULE WITH_SOABI backend.cpp call_queue.cpp checks.cpp collectives.cpp group.cpp

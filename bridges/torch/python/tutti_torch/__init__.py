@@ -67,15 +67,19 @@ def _prepare_exit(_process_id):
         multiprocessing.util.Finalize(None, _finish_worker, exitpriority=-1000)
 
 
-def _create(name, options, _):
+def _create_backend(store, rank, size, timeout, name):
     # The engine is loaded when a group is formed, so that other processes can import this package at low cost.
     from .engine import Backend
+    _prepare_exit(os.getpid())
+    pass_views_to_backend()
+    return Backend(store, rank, size, timeout, _host_of(store), name)
+
+
+def _create(name, options, _):
     if distributed.is_initialized() and distributed.group.WORLD is _inherited_world:
         raise RuntimeError(f"tutti: new_group in process {os.getpid()}, a fork of the process that owns the default group, whose "
                            "store it would change; call destroy_process_group and init_process_group here first")
-    _prepare_exit(os.getpid())
-    pass_views_to_backend()
-    return Backend(options.store, options.group_rank, options.group_size, options.timeout, _host_of(options.store), name)
+    return _create_backend(options.store, options.group_rank, options.group_size, options.timeout, name)
 
 
 def register(name="tutti"):

@@ -1,0 +1,31 @@
+"""A process group for torchft, which trains on when replicas fail. Importing this module needs the package torchft."""
+import torch
+from torch import distributed
+from torchft.process_group import ProcessGroupWrapper
+
+from . import _create_backend
+
+__all__ = ["ProcessGroupTutti"]
+
+
+class ProcessGroupTutti(ProcessGroupWrapper):
+    """A reconfigurable process group for tensors on the CPU, which takes the place of torchft.ProcessGroupGloo:
+
+        manager = torchft.Manager(pg=ProcessGroupTutti(timeout=timedelta(seconds=30)), ...)
+
+    Whenever the quorum changes, torchft aborts the group of the old one and forms a new one. No call of init_process_group is needed.
+
+    Args:
+        timeout: the time limit for forming a group, and for each operation. The default is 60 seconds.
+    """
+
+    def _create_pg(self, store: distributed.Store, rank: int, world_size: int) -> distributed.ProcessGroup:
+        """Forms the group of one quorum. The base class passes all operations on to it, and also abort()."""
+        backend = _create_backend(store, rank, world_size, self._timeout, "tutti")
+        group = distributed.ProcessGroup(store, rank, world_size)
+        group._set_default_backend(distributed.ProcessGroup.BackendType.CUSTOM)
+        group._register_backend(torch.device("cpu"), distributed.ProcessGroup.BackendType.CUSTOM, backend)
+        return group
+
+    def getBackendName(self) -> str:
+        return "torchft-tutti"
