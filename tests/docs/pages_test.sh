@@ -12,6 +12,7 @@
 #                      The sed script shortens a measurement that would take many minutes, by fewer seeds or steps.
 #   ```text COMMAND    the output of the command: must be equal. With --update it is written into the page instead
 #   ```cpp FILE        a file (also cmake and others): must be equal if the project has it; otherwise it is written for later blocks
+#   ```diff FILE       a change that FILE has: it must contain each line of the block, except the removed ones
 #   ```text            a sample, which is not compared
 # Complete commands in a sentence or a table, such as `build/tutti info`, are run as well.
 set -uo pipefail
@@ -111,6 +112,11 @@ test_blocks() {
         found=$(timeout --kill-after=5 "$block_limit" bash -c "$argument" 2>&1 </dev/null | sed 's/ *$//')
         if [ $update = 0 ]; then compare "$place" "$argument" "$text" "$found"; fi ;;
       text:) ;;
+      diff:?*)
+        outputs=$((outputs + 1))
+        while IFS= read -r line; do
+          grep -qxF -- "$line" "$source/$argument" || complain "$place: $argument lacks the line '$line'"
+        done < <(sed -n 's/^[ +]//p' <<<"$text") ;;
       *:?*)
         if [ -e "$source/$argument" ]; then
           compare "$place" "$argument" "$text" "$(cat "$source/$argument")"
