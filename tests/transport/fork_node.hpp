@@ -12,8 +12,8 @@
 /// Runs ranks as processes. The test forks, and the processes exchange set-up data through pipes.
 namespace tutti::transport {
 
-struct Pipe {
-  Pipe() { REQUIRE(pipe(ends) == 0); }
+struct PipeEnds {
+  PipeEnds() { REQUIRE(pipe(ends) == 0); }
 
   int ends[2]{};
 };
@@ -21,8 +21,8 @@ struct Pipe {
 /// Runs `body` on the ranks of a node. This process is rank 0, and child processes are the others. Returns
 /// the number of children that failed.
 inline int run_node(Rank ranks, const std::function<bool(const LocalRank&)>& body, bool& own) {
-  std::vector<Pipe> up(static_cast<std::size_t>(ranks));
-  std::vector<Pipe> down(static_cast<std::size_t>(ranks));
+  std::vector<PipeEnds> up(static_cast<std::size_t>(ranks));
+  std::vector<PipeEnds> down(static_cast<std::size_t>(ranks));
   const auto place_of = [&](Rank rank) {
     return LocalRank{
         .rank = rank, .ranks = ranks, .gather = [&, rank](const SetupRecord& mine) {

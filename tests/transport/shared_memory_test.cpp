@@ -76,7 +76,7 @@ TEST_CASE("a descriptor is sent only to a process that knows the name of the ser
   CHECK_FALSE(connect_to(server.name() + "x"));
   const Descriptor connection = connect_to(server.name());
   REQUIRE(connection);
-  Pipe pipe;
+  PipeEnds pipe;
   server.serve(pipe.ends[0], 1);
   const Descriptor received = receive_from(connection);
   REQUIRE(received);

@@ -2,10 +2,15 @@
 // table of guarantees cover the messages themselves.
 #include "transport/tcp_connections.hpp"
 
+#include <linux/tcp.h>
+#include <netinet/in.h>
+#include <sys/socket.h>
+
 #include <filesystem>
 #include <future>
 #include <memory>
 #include <numeric>
+#include <optional>
 #include <vector>
 
 #include "base/tls.hpp"
@@ -23,7 +28,8 @@ namespace {
 
 using Transports = std::vector<std::unique_ptr<transport::Transport>>;
 
-Transports connect_transports(Rank size, const base::NetworkOptions& options = {}) {
+Transports connect_transports(Rank size, const base::NetworkOptions& options = {},
+                              std::optional<std::uint64_t> shared_limit = {}) {
   std::vector<std::shared_ptr<transport::ProcessWatch>> watches;
   Transports all;
   for (transport::AddressBook& book : transport::form_group(size, options)) {
@@ -33,7 +39,9 @@ Transports connect_transports(Rank size, const base::NetworkOptions& options = {
       watch->leave();
       delete watch;
     });
-    all.push_back(make_tcp_transport(std::make_shared<transport::TcpConnections>(watches.back())));
+    const auto connections = std::make_shared<transport::TcpConnections>(watches.back());
+    if (shared_limit) connections->use_shared_memory(*shared_limit);
+    all.push_back(make_tcp_transport(connections));
   }
   for (const auto& watch : watches) REQUIRE(watch->await_parent(Seconds(20)).empty());
   return all;
@@ -41,6 +49,18 @@ Transports connect_transports(Rank size, const base::NetworkOptions& options = {
 
 std::ptrdiff_t open_descriptors() {
   return std::distance(std::filesystem::directory_iterator("/proc/self/fd"), {});
+}
+
+/// Returns the bytes that the TCP sockets of this process have received.
+std::uint64_t bytes_in_sockets() {
+  std::uint64_t bytes = 0;
+  for (const auto& entry : std::filesystem::directory_iterator("/proc/self/fd")) {
+    tcp_info info{};
+    socklen_t size = sizeof info;
+    if (getsockopt(std::stoi(entry.path().filename()), IPPROTO_TCP, TCP_INFO, &info, &size) == 0)
+      bytes += info.tcpi_bytes_received;
+  }
+  return bytes;
 }
 
 /// Runs `body` for all ranks at once. Returns whether it was true for each.
@@ -172,4 +192,46 @@ TEST_CASE("messages that need no receive are ignored if their sender is not a me
   // The same message from a member is delivered.
   connections[1]->send(0, {.key = key, .kind = TcpConnections::Kind::user}, nullptr);
   CHECK(eventually([&] { return parts[0]->take_message().has_value(); }));
+}
+
+TEST_CASE("a connection moves to shared memory if there is some, and its messages stay in order") {
+  const bool has_memory = GENERATE(true, false);
+  const Rank sender = GENERATE(0, 1);
+  Transports all = connect_transports(2, {}, has_memory ? 0 : 1000);
+  transport::Transport& from = *all[static_cast<std::size_t>(sender)];
+  transport::Transport& to = *all[static_cast<std::size_t>(1 - sender)];
+  constexpr std::size_t bytes = 300'000;
+  std::uint32_t sent = 0;
+  std::uint32_t received = 0;
+  const auto send = [&] {
+    transport::UserMessage message{to.rank(), sent, bytes, transport::allocate_payload(bytes)};
+    std::fill_n(message.data.get(), bytes, static_cast<std::byte>(sent++));
+    return from.send_message(std::move(message));
+  };
+  const auto receive = [&] {
+    while (const auto message = to.take_message()) {
+      REQUIRE(message->tag == received);
+      REQUIRE(std::count(message->data.get(), message->data.get() + bytes,
+                         static_cast<std::byte>(received++)) == bytes);
+    }
+    return received == sent;
+  };
+  const auto exchange = [&] {
+    for (int i = 0; i < 20; ++i) send();
+    REQUIRE(eventually([&] { return !from.take_message() && receive(); }));
+  };
+  exchange();  // the move happens between these messages, or soon after them
+  exchange();
+  const std::uint64_t before = bytes_in_sockets();
+  exchange();
+  CHECK((bytes_in_sockets() - before < bytes) == has_memory);
+
+  // A complete send is delivered after the end of its sender.
+  const transport::RequestId last = send();
+  REQUIRE(eventually([&] {
+    if (!has_memory) receive();  // a socket may be too small for it
+    return from.test(last);
+  }));
+  all[static_cast<std::size_t>(sender)].reset();
+  CHECK(eventually(receive));
 }

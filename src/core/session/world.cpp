@@ -253,6 +253,9 @@ Communicator make_world(const transport::Job& job, const WorldOptions& options) 
   if (timeout == Seconds(0)) state->set_timeout(job.setup_timeout());
   state->lay_out(std::move(memory_factory), node);
   state->set_timeout(timeout);
+  // Only now, so that the messages of the start do not cost memory for pipes that nothing else may use.
+  if (shares && network.connections)
+    network.connections->use_shared_memory(state->runtime().options.shared_limit);
   // Ranks that have woken each other by messages are often distributed unevenly over the processors.
   if (job.ranks_on_node() > 1) base::move_to_processor(static_cast<unsigned>(job.rank_on_node()));
   return Communicator(std::move(state));

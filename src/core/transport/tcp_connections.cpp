@@ -7,6 +7,7 @@
 
 #include <algorithm>
 #include <array>
+#include <bit>
 #include <cerrno>
 #include <cstring>
 #include <mutex>
@@ -37,6 +38,12 @@ constexpr std::uint32_t long_link_lanes = 16;
 /// have left, or may be unable to reach a rank behind NAT.
 constexpr Seconds receivers_call_delay{0.2};
 
+/// The rings that a process writes have this size together, if it talks to all others of its machine.
+constexpr std::size_t all_rings_bytes = 4 << 20;
+
+/// How long a sender waits for room in a pipe before it copies the rest of its message.
+constexpr Seconds patience_for_room{50e-6};
+
 /// See Peer::gone_at.
 constexpr Seconds time_for_last_words{2};
 
@@ -62,6 +69,12 @@ struct Relayed {
 bool fits(const TcpConnections::Header& expected, const TcpConnections::Header& found) {
   return found.bytes == expected.bytes && found.kind == expected.kind &&
          found.signature == expected.signature;
+}
+
+/// Whether a message belongs to a call of the program.
+bool carries_data(const TcpConnections::Header& header) {
+  using Kind = TcpConnections::Kind;
+  return header.kind == Kind::payload || header.kind == Kind::opening || header.kind == Kind::user;
 }
 
 /// Returns a condition for messages with this key.
@@ -146,6 +159,65 @@ void TcpConnections::await_acknowledgements(std::unique_lock<std::recursive_mute
 
 void TcpConnections::set_latency(Seconds latency) {
   if (connector_.options().connections == 0) lanes_ = latency >= long_link_latency ? long_link_lanes : 1;
+}
+
+bool TcpConnections::is_on_this_machine(Rank peer) const {
+  return connector_.contact(peer).machine == connector_.contact(rank()).machine;
+}
+
+void TcpConnections::use_shared_memory(std::uint64_t limit) {
+  std::size_t neighbors = 0;
+  for (Rank peer = 0; peer < size(); ++peer) neighbors += is_on_this_machine(peer) ? 1U : 0U;
+  const std::scoped_lock lock(connector_.mutex());
+  ring_bytes_ =
+      std::clamp(std::bit_floor(all_rings_bytes / neighbors), Pipe::min_ring_bytes, Pipe::max_ring_bytes);
+  shared_limit_ = limit;
+}
+
+void TcpConnections::offer_pipe(Lane& lane) {
+  if (ring_bytes_ == 0 || lane.peer < rank() || std::exchange(lane.has_offered, true)) return;
+  if (is_on_this_machine(lane.peer)) lane.pipe = Pipe::create(ring_bytes_, shared_limit_);
+  if (!lane.pipe) return;
+  const std::string_view offer(reinterpret_cast<const char*>(&lane.pipe->offer()), sizeof(Pipe::Offer));
+  lane.sending.push_back(std::make_shared<Message>(control_message(lane.peer, {.kind = Kind::offer}, offer)));
+}
+
+/// Handles an `offer` or a `moved`, and answers it.
+void TcpConnections::move_to_pipe(Lane& lane, const Message& message) {
+  if (message.header.kind == Kind::moved) {
+    if (!lane.pipe || lane.reads_pipe) return;
+    lane.reads_pipe = true;
+    lane.unread = {};  // only wake-ups follow
+    lane.pipe->withdraw_offer();
+    if (lane.peer < rank()) return;  // it was the answer
+  } else {
+    Pipe::Offer offer;
+    if (lane.peer > rank() || lane.pipe || !is_on_this_machine(lane.peer) ||
+        message.header.bytes != sizeof offer)
+      return;
+    std::memcpy(&offer, message.data, sizeof offer);
+    lane.pipe = Pipe::open(offer);
+    if (!lane.pipe) return;
+  }
+  lane.sending.push_back(
+      std::make_shared<Message>(Message{.peer = lane.peer, .header = {.kind = Kind::moved}}));
+  send_some(lane);
+}
+
+/// Returns the number of bytes read. If there are none, it removes the wake-ups from the socket, which also
+/// finds its end. The peer may have written its last bytes in between.
+std::size_t TcpConnections::read_pipe(Lane& lane, std::span<std::byte> bytes) {
+  if (!lane.pipe->has_input()) {
+    std::array<std::byte, 64> wake_ups{};
+    lane.stream->read(wake_ups);
+  }
+  const std::size_t count = lane.pipe->read(bytes);
+  if (count > 0) wake_peer(lane);  // it may wait for room
+  return count;
+}
+
+void TcpConnections::wake_peer(Lane& lane) {
+  if (lane.writes_pipe && lane.pipe->must_wake()) lane.stream->send("!");
 }
 
 TcpConnections::Lane& TcpConnections::lane_of(Rank peer, std::uint8_t number) {
@@ -286,7 +358,7 @@ void TcpConnections::drain(Rank peer) {
   for (const auto& lane : at(peer).lanes) {
     if (!lane || !lane->stream) continue;
     pollfd readable{lane->stream->socket().descriptor(), POLLIN, 0};
-    while (!lane->has_ended && (lane->stream->has_input() || poll(&readable, 1, 0) == 1)) receive_some(*lane);
+    while (!lane->has_ended && (lane->has_input() || poll(&readable, 1, 0) == 1)) receive_some(*lane);
   }
 }
 
@@ -354,9 +426,34 @@ TcpConnections::Handle TcpConnections::send(Rank peer, const Header& header, con
       Message{.peer = peer, .lane = lane.number, .header = header, .data = from, .own = std::move(owner)});
   // test() reports this. Throwing here would leave the caller's earlier receives posted.
   if (is_gone(peer)) return message;
+  if (header.kind != Kind::control) offer_pipe(lane);
   lane.sending.push_back(message);
   call(lane, Seconds(0));
   send_some(lane);
+  return message;
+}
+
+TcpConnections::Handle TcpConnections::send_copy(Rank peer, const Header& header, const std::byte* data) {
+  // Allocated first, because half a message cannot be taken back. Pages that are not written cost nothing.
+  auto copy = allocate_payload(header.bytes);
+  const std::scoped_lock lock(connector_.mutex());
+  Handle message = send(peer, header, data);
+  Lane& lane = lane_of(peer, message->lane);
+  const auto is_next = [&] { return !lane.sending.empty() && lane.sending.front() == message; };
+  // While the receiver empties a pipe, waiting for room is faster than copying.
+  const base::SteadyClock clock;
+  for (Seconds moved = clock.now();
+       lane.writes_pipe && is_next() && clock.now() - moved < patience_for_room;) {
+    const std::size_t before = lane.sent;
+    send_some(lane);
+    if (lane.sent != before) moved = clock.now();
+  }
+  if (message->end == 0) {
+    const std::size_t sent = is_next() ? lane.sent - std::min(lane.sent, sizeof header) : 0;
+    std::copy(data + sent, data + header.bytes, copy.get() + sent);
+    message->own = std::move(copy);
+  }
+  message->data = message->own.get();
   return message;
 }
 
@@ -453,7 +550,7 @@ void TcpConnections::advance() {
   for (int i = 0; i < count; ++i)
     receive_some(*static_cast<Lane*>(ready[static_cast<std::size_t>(i)].data.ptr));
   for (Lane* const lane : connected_) {
-    if (lane->stream->has_input()) receive_some(*lane);
+    if (lane->has_input()) receive_some(*lane);
     if (!lane->sending.empty()) send_some(*lane);
   }
 }
@@ -467,11 +564,13 @@ void TcpConnections::send_some(Lane& lane) {
     std::size_t count = 0;
     if (lane.sent < total) {
       const std::size_t header_sent = std::min(header.size(), lane.sent);
-      count = stream.write(header.subspan(header_sent),
-                           std::span(message.data, message.header.bytes).subspan(lane.sent - header_sent));
+      const auto payload = std::span(message.data, message.header.bytes).subspan(lane.sent - header_sent);
+      count = lane.writes_pipe ? lane.pipe->write(header.subspan(header_sent), payload)
+                               : stream.write(header.subspan(header_sent), payload);
       lane.sent += count;
+      if (count > 0) wake_peer(lane);
     }
-    const bool is_sent = lane.sent == total && stream.flush();
+    const bool is_sent = lane.sent == total && (stream.flush() || lane.writes_pipe);
     if (stream.is_broken()) {
       // receive_some() reports this after it has received all that the process had sent.
       lane.sending.clear();
@@ -482,8 +581,8 @@ void TcpConnections::send_some(Lane& lane) {
     if (lane.is_full) return;
     if (!is_sent) continue;
     message.end = stream.written();
-    if (message.header.kind != Kind::control && message.header.kind != Kind::goodbye)
-      lane.data_end = message.end;
+    if (carries_data(message.header)) lane.data_end = message.end;
+    if (message.header.kind == Kind::moved) lane.writes_pipe = true;
     message.is_complete = message.header.kind != Kind::user;  // see has_left_socket()
     lane.sending.pop_front();
     lane.sent = 0;
@@ -492,12 +591,22 @@ void TcpConnections::send_some(Lane& lane) {
 
 /// Sets the epoll events for which wait() returns. Incoming data is always one of them.
 void TcpConnections::watch_output(Lane& lane, bool is_full) {
-  if (std::exchange(lane.is_full, is_full) == is_full) return;
+  if (std::exchange(lane.is_full, is_full) == is_full || lane.writes_pipe) return;
   epoll_event event{.events = EPOLLIN | (is_full ? EPOLLOUT : 0U), .data = {.ptr = &lane}};
   epoll_ctl(events_.number(), EPOLL_CTL_MOD, lane.stream->socket().descriptor(), &event);
 }
 
-void TcpConnections::wait(Seconds most) const {
+/// Asks the peers behind pipes for a wake-up. Returns false if there is work already.
+bool TcpConnections::may_sleep() {
+  const std::scoped_lock lock(connector_.mutex());
+  return std::ranges::all_of(connected_, [](Lane* lane) {
+    return lane->has_ended || !lane->reads_pipe ||
+           lane->pipe->prepare_sleep(lane->writes_pipe && lane->is_full);
+  });
+}
+
+void TcpConnections::wait(Seconds most) {
+  if (!may_sleep()) return std::this_thread::yield();
   pollfd watched{.fd = events_.number(), .events = POLLIN, .revents = 0};
   const auto nanoseconds = static_cast<long>(most.count() * 1e9);
   const timespec limit{.tv_sec = nanoseconds / 1'000'000'000, .tv_nsec = nanoseconds % 1'000'000'000};
@@ -542,15 +651,16 @@ bool TcpConnections::read(Lane& lane) {
     lane.unread = std::span(lane.buffer).first(lane.unread.size());
     to = std::span(lane.buffer).subspan(lane.unread.size());
   }
-  const std::size_t bytes = lane.stream->read(to);
-  if (lane.stream->end() != Stream::End::none) disconnect(lane);
+  const std::size_t bytes = lane.reads_pipe ? read_pipe(lane, to) : lane.stream->read(to);
+  const bool has_last_words = lane.reads_pipe && (bytes > 0 || lane.pipe->has_input());
+  if (lane.stream->end() != Stream::End::none && !has_last_words) disconnect(lane);
   if (bytes == 0) return false;
   lane.is_confirmed = true;
   if (is_direct)
     lane.received += bytes;
   else
     lane.unread = std::span(lane.buffer).first(lane.unread.size() + bytes);
-  return bytes == to.size();
+  return bytes == to.size() || lane.reads_pipe;
 }
 
 /// Assigns the data that was read to messages. Returns whether one is complete.
@@ -561,7 +671,7 @@ bool TcpConnections::process_unread(Lane& lane) {
       if (lane.unread.size() < sizeof header) return ends_message;
       std::memcpy(&header, lane.unread.data(), sizeof header);
       // A process of this group does not send such messages, so the connection cannot be used any more.
-      if (header.bytes > most_bytes || header.kind > Kind::user) {
+      if (header.bytes > most_bytes || header.kind > Kind::moved) {
         lane.stream->reject();
         disconnect(lane);
         return false;
@@ -606,6 +716,11 @@ void TcpConnections::end_message(Lane& lane) {
   if (header.kind == Kind::goodbye) {
     ++peer.goodbyes;
     peer.announced_goodbyes = header.sequence;
+  }
+  if (header.kind == Kind::offer || header.kind == Kind::moved) return move_to_pipe(lane, *message);
+  if (carries_data(header) && !lane.has_offered) {
+    offer_pipe(lane);
+    send_some(lane);
   }
   if (header.kind == Kind::control || header.kind == Kind::user) add_to_inbox(message);
   if (!message->own) return;  // it has arrived in the buffer of its receive

@@ -18,6 +18,7 @@
 #include "base/non_copyable.hpp"
 #include "transport/connector.hpp"
 #include "transport/descriptor.hpp"
+#include "transport/pipe.hpp"
 #include "transport/process_watch.hpp"
 #include "transport/transport.hpp"
 
@@ -31,6 +32,16 @@ namespace tutti::transport {
 /// Two processes are connected when they first exchange a message. On a long link they have several
 /// connections, called lanes, since one lost packet halves the rate of a whole connection for many round
 /// trips. The sender chooses the lane by the segment of a message, so messages with equal tags stay in order.
+///
+/// Between two processes of a machine, a lane moves to a Pipe in shared memory, without any rank waiting:
+///
+/// 1. When the lane first carries data, the lower rank creates the pipe and sends an `offer`.
+/// 2. If the other rank can open it, it sends `moved`. Otherwise nothing changes.
+/// 3. The lower rank answers with `moved`.
+///
+/// `moved` is the last message that a process writes to the socket, so all messages stay in order. Afterwards
+/// the socket carries only single bytes that wake the other process, and its end tells that the process
+/// ended.
 class TcpConnections final : private Connector::Client, private base::NonCopyable {
  public:
   /// Uses the connector of `watch`. All ranks must have this object before any of them sends. Throws
@@ -41,7 +52,7 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
 
   /// Kinds of messages. An `opening` is the first message of an operation and has its signature. A `goodbye`
   /// announces that the process leaves the group. The kinds `control` and `user` need no receive; see take().
-  enum class Kind : std::uint8_t { payload, opening, control, goodbye, user };
+  enum class Kind : std::uint8_t { payload, opening, control, goodbye, user, offer, moved };
 
   /// Precedes the payload of each message.
   struct Header {
@@ -82,12 +93,17 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   /// TUTTI_CONNECTIONS has set it. No message may be in flight.
   void set_latency(Seconds latency);
 
+  /// Lets lanes inside this machine move to shared memory; see make_process_memory_factory() for `limit`.
+  void use_shared_memory(std::uint64_t limit);
+
   std::uint32_t lanes() const { return lanes_; }
 
   /// Starts to send a message. `data` must not change until it is complete. If `owner` is set, the message
   /// keeps that memory alive.
   Handle send(Rank peer, const Header& header, const void* data, std::uint32_t segment = 0,
               std::shared_ptr<std::byte[]> owner = {});
+  /// Does the same, but does not use `data` after the call: it copies what it cannot send at once.
+  Handle send_copy(Rank peer, const Header& header, const std::byte* data);
   /// Starts to receive the next message with the key of `expected`. If the size or signature of the message
   /// is another one, nothing is written to `data`, and Message::other is set.
   Handle receive(Rank peer, const Header& expected, void* data);
@@ -96,7 +112,7 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   bool test(const Handle& message);
   /// Waits until a connection can be read, or written if a message could not be sent completely. Returns
   /// after `most` at the latest.
-  void wait(Seconds most) const;
+  void wait(Seconds most);
 
   /// Sends and receives what is possible without waiting.
   void advance();
@@ -149,8 +165,15 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
     std::size_t received = 0;            ///< bytes of its payload so far
     std::vector<std::byte> buffer = {};  ///< receive buffer, except for long payloads
     std::span<std::byte> unread = {};    ///< part of `buffer` that belongs to no message yet
+    std::unique_ptr<Pipe> pipe = {};
+    bool has_offered = false;  ///< whether this process has tried to create a pipe
+    bool reads_pipe = false;   ///< whether `moved` has arrived
+    bool writes_pipe = false;  ///< whether `moved` has been sent
 
     bool is_open() const { return stream && !has_ended; }
+
+    /// Whether there is input that no poll() of the socket reports.
+    bool has_input() const { return stream->has_input() || (reads_pipe && pipe->has_input()); }
   };
 
   struct Peer {
@@ -186,6 +209,12 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   void call(Lane& lane, Seconds delay);
   bool is_gone(Rank peer);
   bool has_left_socket(const Message& message);
+  bool is_on_this_machine(Rank peer) const;
+  void offer_pipe(Lane& lane);
+  void move_to_pipe(Lane& lane, const Message& message);
+  static std::size_t read_pipe(Lane& lane, std::span<std::byte> bytes);
+  static void wake_peer(Lane& lane);
+  bool may_sleep();
   void send_some(Lane& lane);
   void watch_output(Lane& lane, bool is_full);
   void receive_some(Lane& lane);
@@ -212,6 +241,8 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   Descriptor events_;        ///< an epoll instance that watches all sockets
   std::uint32_t tests_ = 0;  ///< number of calls of test() that found an incomplete message
   Seconds next_check_{0};
+  std::size_t ring_bytes_ = 0;  ///< of new pipes; 0 if there are to be none
+  std::uint64_t shared_limit_ = 0;
   bool has_failed_ = false;  ///< whether this process has announced a failure
 };
 

@@ -43,13 +43,16 @@ class TcpTransport final : public Transport {
   }
 
   RequestId send_message(UserMessage message) override {
-    count_sent(message.bytes);
+    return send_copy(message.peer, message.tag, {message.data.get(), message.bytes});
+  }
+
+  RequestId send_copy(Rank peer, std::uint32_t tag, std::span<const std::byte> data) override {
+    count_sent(data.size());
     const TcpConnections::Header header{.key = number_ << tag_bits,
-                                        .bytes = message.bytes,
+                                        .bytes = data.size(),
                                         .kind = TcpConnections::Kind::user,
-                                        .sequence = message.tag};
-    return messages_.add(
-        connections_->send(process(message.peer), header, message.data.get(), 0, message.data));
+                                        .sequence = tag};
+    return messages_.add(connections_->send_copy(process(peer), header, data.data()));
   }
 
   std::optional<UserMessage> take_message() override {

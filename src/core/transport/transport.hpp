@@ -1,5 +1,6 @@
 #pragma once
 
+#include <algorithm>
 #include <array>
 #include <cstddef>
 #include <cstdint>
@@ -102,6 +103,13 @@ inline std::shared_ptr<std::byte[]> allocate_payload(std::size_t bytes) {
   return std::make_unique_for_overwrite<std::byte[]>(bytes);
 }
 
+/// Returns a message that owns a copy of `data`.
+inline UserMessage copied_message(Rank peer, std::uint32_t tag, std::span<const std::byte> data) {
+  UserMessage message{peer, tag, data.size(), allocate_payload(data.size())};
+  std::ranges::copy(data, message.data.get());
+  return message;
+}
+
 /// Sends and receives messages between this rank and the others of a communicator. Only split() blocks. Not
 /// thread-safe: callers hold the progress lock.
 class Transport : private base::NonCopyable {
@@ -127,6 +135,13 @@ class Transport : private base::NonCopyable {
   /// Starts to send a point-to-point message. It needs no matching receive: it completes while the peer calls
   /// take_message(), if not earlier.
   virtual RequestId send_message(UserMessage message) = 0;
+
+  /// Does the same for a buffer of the caller, which is not used after this call. A transport need not copy
+  /// the part that it can send at once.
+  virtual RequestId send_copy(Rank peer, std::uint32_t tag, std::span<const std::byte> data) {
+    return send_message(copied_message(peer, tag, data));
+  }
+
   /// Returns the next fully received point-to-point message, from any source and with any tag, or nothing if
   /// there is none. Messages from the same sender are returned in the order in which they were sent.
   virtual std::optional<UserMessage> take_message() = 0;
