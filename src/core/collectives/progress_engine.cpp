@@ -39,6 +39,9 @@ constexpr std::uint32_t turns_before_poll = 16;
 /// that is just falling asleep.
 constexpr Seconds longest_sleep{1e-3};
 
+/// How long the background thread sleeps when another thread has advanced the operations.
+constexpr Seconds pause_beside_caller{100e-6};
+
 /// The advice that ends all messages about timeouts.
 constexpr std::string_view timeout_advice = "if the network is this slow, increase TUTTI_TIMEOUT";
 
@@ -280,20 +283,26 @@ std::shared_ptr<AsyncOperation> ProgressEngine::add(std::unique_ptr<Operation> o
   return pending;
 }
 
-/// The loop of the background thread.
+/// The loop of the background thread. While a thread of the program waits or polls, and so advances the
+/// operations itself, this one mostly sleeps: it would only take the lock from that thread, and a core from
+/// another rank.
 void ProgressEngine::run_thread() {
   base::Backoff backoff(limits_);
-  for (;;) {
+  for (std::uint64_t own_last_turn = 0;;) {
+    bool has_help = false;
     {
       const base::Lock lock(mutex_);
+      has_help = !pending_.empty() && turns_ != own_last_turn;
       while (pending_.empty() && !stop_) {
         mutex_.wait(work_);
         backoff.reset();
       }
       if (stop_) return;
       if (advance_all()) backoff.reset();
+      own_last_turn = turns_;
     }
-    backoff.wait_once(sleep_);
+    has_help ? std::this_thread::sleep_for(pause_beside_caller)
+             : static_cast<void>(backoff.wait_once(sleep_));
   }
 }
 
