@@ -1,6 +1,18 @@
 # Finds all libraries that tutti needs. Nothing is downloaded: scripts/setup installs what is missing.
 find_package(Threads REQUIRED)
-find_package(PkgConfig REQUIRED)
+
+# tutti_require(found name apt dnf) notes a library as missing unless the variable `found` is true. The other arguments are
+# its packages. All missing ones are reported together, with the command that installs them.
+macro(tutti_require found name apt dnf)
+  if(NOT ${found})
+    list(APPEND tutti_missing "${name}")
+    string(APPEND tutti_missing_apt " ${apt}")
+    string(APPEND tutti_missing_dnf " ${dnf}")
+  endif()
+endmacro()
+
+find_package(PkgConfig QUIET)
+tutti_require(PKG_CONFIG_FOUND pkg-config pkg-config pkgconf)
 
 # TUTTI_MPI_FLAVOURS lists the MPI libraries with which this build works. It is empty without MPI: then `tutti --ranks` and
 # torchrun start the processes. TUTTI_MPI_FLAVOUR is the library whose mpirun starts the tests.
@@ -36,10 +48,14 @@ if(MPI_CXX_FOUND AND NOT TUTTI_MPI STREQUAL "OFF")  # a parent project may have 
 endif()
 list(TRANSFORM TUTTI_MPI_FLAVOURS PREPEND tutti_mpi_ OUTPUT_VARIABLE TUTTI_MPI_MODULES)
 
-find_package(fmt 9 REQUIRED)
-find_package(nlohmann_json 3.11 REQUIRED)
-find_package(ZLIB REQUIRED)
-pkg_check_modules(hwy REQUIRED IMPORTED_TARGET libhwy>=1.0)
+find_package(fmt 9 QUIET)
+tutti_require(fmt_FOUND "fmt 9 or later" libfmt-dev fmt-devel)
+find_package(nlohmann_json 3.11 QUIET)
+tutti_require(nlohmann_json_FOUND "nlohmann json 3.11 or later" nlohmann-json3-dev json-devel)
+find_package(ZLIB QUIET)
+tutti_require(ZLIB_FOUND zlib zlib1g-dev zlib-devel)
+pkg_check_modules(hwy QUIET IMPORTED_TARGET libhwy>=1.0)
+tutti_require(hwy_FOUND "Highway 1.0 or later" libhwy-dev highway-devel)
 set(TUTTI_HAVE_OPENSSL 0)
 if(TUTTI_OPENSSL)
   find_package(OpenSSL 3.0 QUIET COMPONENTS SSL)
@@ -49,18 +65,28 @@ if(TUTTI_OPENSSL)
 endif()
 if(TUTTI_PARTS STREQUAL "all")
   # No request suits both Eigen 3.4 and 5: each refuses the other's number, and 3.4 also refuses a range that includes 5.
-  find_package(Eigen3 REQUIRED NO_MODULE)
-  if(Eigen3_VERSION VERSION_LESS 3.4)
+  find_package(Eigen3 QUIET NO_MODULE)
+  tutti_require(Eigen3_FOUND "Eigen 3.4 or later" libeigen3-dev eigen3-devel)
+  if(Eigen3_FOUND AND Eigen3_VERSION VERSION_LESS 3.4)
     message(FATAL_ERROR "tutti needs Eigen 3.4 or later, but ${Eigen3_DIR} has ${Eigen3_VERSION}: name another with -DEigen3_DIR=FOLDER")
   endif()
-  find_package(CLI11 2.1 REQUIRED)
+  find_package(CLI11 2.1 QUIET)
+  tutti_require(CLI11_FOUND "CLI11 2.1 or later" libcli11-dev cli11-devel)
   find_package(Iconv REQUIRED)
-  find_path(TUTTI_LIBCSV_INCLUDE csv.h REQUIRED)
-  find_library(TUTTI_LIBCSV csv REQUIRED)
+  find_path(TUTTI_LIBCSV_INCLUDE csv.h)
+  find_library(TUTTI_LIBCSV csv)
+  tutti_require(TUTTI_LIBCSV_INCLUDE libcsv libcsv-dev libcsv-devel)
   mark_as_advanced(TUTTI_LIBCSV_INCLUDE TUTTI_LIBCSV)
   add_library(tutti_libcsv INTERFACE IMPORTED)
   target_include_directories(tutti_libcsv INTERFACE ${TUTTI_LIBCSV_INCLUDE})
   target_link_libraries(tutti_libcsv INTERFACE ${TUTTI_LIBCSV})
+endif()
+if(tutti_missing)
+  list(JOIN tutti_missing ", " names)
+  message(FATAL_ERROR "tutti needs these libraries, with their headers: ${names}. Install them, and try again:\n"
+                      "  Debian, Ubuntu:  sudo apt-get install${tutti_missing_apt}\n"
+                      "  Fedora:          sudo dnf install${tutti_missing_dnf}\n"
+                      "If they are in a folder of your own, name it in the variable CMAKE_PREFIX_PATH.")
 endif()
 if(TUTTI_DEVELOPER)
   find_package(Catch2 3 QUIET)
