@@ -2,13 +2,30 @@
 # itself requires the CUDA toolkit for most installations.
 #
 # Sets Libtorch_FOLDER, and Libtorch_PROBLEM if there is no usable library. The target Libtorch::Libtorch is for C++ programs.
+
+# libtorch_ask(python...) sets Libtorch_FOLDER, unless it is set, to the package `torch` of this interpreter.
+function(libtorch_ask)
+  if(NOT Libtorch_FOLDER)
+    execute_process(COMMAND ${ARGN} -c "import importlib.util as u; print(u.find_spec('torch').submodule_search_locations[0])"
+                    OUTPUT_VARIABLE folder OUTPUT_STRIP_TRAILING_WHITESPACE ERROR_QUIET)
+    set(Libtorch_FOLDER "${folder}" PARENT_SCOPE)
+  endif()
+endfunction()
+
 set(Libtorch_FOLDER "${Libtorch_ROOT}")
 set(Libtorch_PROBLEM "")
 if(NOT Libtorch_FOLDER)
   find_package(Python QUIET COMPONENTS Interpreter)
   if(Python_Interpreter_FOUND)
-    execute_process(COMMAND ${Python_EXECUTABLE} -c "import importlib.util as u; print(u.find_spec('torch').submodule_search_locations[0])"
-                    OUTPUT_VARIABLE Libtorch_FOLDER OUTPUT_STRIP_TRAILING_WHITESPACE ERROR_QUIET)
+    libtorch_ask(${Python_EXECUTABLE})
+    # pip hides the user's packages from a build by environment variables, which -E ignores. Other installers build in a
+    # temporary environment, and then the activated one is the only hint.
+    if(SKBUILD)
+      libtorch_ask(${Python_EXECUTABLE} -E)
+      if(DEFINED ENV{VIRTUAL_ENV})
+        libtorch_ask($ENV{VIRTUAL_ENV}/bin/python -E)
+      endif()
+    endif()
   endif()
 endif()
 
@@ -19,6 +36,10 @@ if(EXISTS "${Libtorch_FOLDER}/include/torch/csrc/distributed/c10d/Backend.hpp")
   endif()
 elseif(Libtorch_ROOT)
   set(Libtorch_PROBLEM "Libtorch_ROOT=${Libtorch_ROOT} has no PyTorch")
+elseif(SKBUILD)
+  string(CONCAT Libtorch_PROBLEM "${Python_EXECUTABLE} has no PyTorch. tutti is compiled for the PyTorch that you use, so install that "
+                "first: pip install torch. If you have, your installer hides it from the build: add --no-build-isolation, after "
+                "pip install scikit-build-core")
 elseif(Python_Interpreter_FOUND)
   set(Libtorch_PROBLEM "${Python_EXECUTABLE} has no PyTorch, so select another Python with -DPython_EXECUTABLE=FILE")
 else()

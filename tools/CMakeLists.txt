@@ -14,7 +14,7 @@ add_executable(tutti_narx examples/narx.cpp)  # uses only the public API
 set_target_properties(tutti_narx PROPERTIES OUTPUT_NAME narx RUNTIME_OUTPUT_DIRECTORY ${PROJECT_BINARY_DIR})
 target_link_libraries(tutti_narx PRIVATE tutti Eigen3::Eigen CLI11::CLI11 tutti_warnings)
 
-if(PROJECT_IS_TOP_LEVEL AND NOT TUTTI_TORCH STREQUAL "OFF")
+if(PROJECT_IS_TOP_LEVEL AND NOT SKBUILD AND NOT TUTTI_TORCH STREQUAL "OFF")
   find_package(Libtorch QUIET)
   if(Libtorch_FOUND)
     add_subdirectory(examples/libtorch)

@@ -19,17 +19,20 @@ if(problem)
   set(TUTTI_TORCH_SAYS "no: ${problem}" PARENT_SCOPE)
   return()
 endif()
-file(STRINGS ${torch}/version.py version REGEX "^__version__")
-string(REGEX REPLACE ".*'(.*)'" "\\1" version "${version}")
-set(TUTTI_TORCH_SAYS "${version} of ${Python_EXECUTABLE}" PARENT_SCOPE)
+file(STRINGS ${torch}/version.py torch_version REGEX "^__version__")
+string(REGEX REPLACE ".*'(.*)'" "\\1" torch_version "${torch_version}")
+set(TUTTI_TORCH_SAYS "${torch_version} in ${torch}" PARENT_SCOPE)
 
 # The package is complete in this folder, so that programs find it with PYTHONPATH.
 set(package ${PROJECT_BINARY_DIR}/python/tutti_torch)
-foreach(file __init__.py bypass.py callbacks.py compression.py gradients.py launch.py synchronization.py torchft.py views.py)
-  configure_file(python/tutti_torch/${file} ${package}/${file} COPYONLY)
+file(GLOB files CONFIGURE_DEPENDS python/tutti_torch/*.py python/tutti_torch/py.typed)
+file(MAKE_DIRECTORY ${package})
+foreach(file IN LISTS files)
+  configure_file(${file} ${package}/ COPYONLY)
 endforeach()
+configure_file(python/tutti_torch/version.py.in ${package}/version.py @ONLY)
 Python_add_library(tutti_torch MODULE WITH_SOABI backend.cpp call_queue.cpp checks.cpp collectives.cpp group.cpp
-                   messages.cpp module.cpp synchronizer.cpp types.cpp work.cpp)
+                   messages.cpp module.cpp operators.cpp synchronizer.cpp types.cpp work.cpp)
 set_target_properties(tutti_torch PROPERTIES OUTPUT_NAME engine LIBRARY_OUTPUT_DIRECTORY ${package})
 file(STRINGS ${torch}/include/torch/csrc/distributed/c10d/Types.hpp factor REGEX "^struct [A-Za-z]*PreMulSumSupplement ")
 string(REGEX REPLACE "^struct ([A-Za-z]*) .*" "\\1" factor "${factor}")
@@ -47,30 +50,33 @@ target_link_libraries(tutti_torch PRIVATE tutti tutti_warnings ${torch}/lib/libt
 # each unit would still instantiate them.
 set_target_properties(tutti_torch PROPERTIES UNITY_BUILD ON UNITY_BUILD_BATCH_SIZE 0)
 
-# The target `wheel` packs everything into one file in dist/, with the libraries that not every Linux system has.
-string(REGEX MATCH "^[0-9]+\\.[0-9]+" TUTTI_TORCH_MINOR ${version})
-configure_file(pyproject.toml ${PROJECT_BINARY_DIR}/python/pyproject.toml @ONLY)
-configure_file(${PROJECT_SOURCE_DIR}/LICENSE ${PROJECT_BINARY_DIR}/python/LICENSE COPYONLY)
-set(tools ${PROJECT_BINARY_DIR}/wheel-tools)
-add_custom_command(OUTPUT ${tools} COMMENT "Downloading the tools that build wheels"
-                   COMMAND ${Python_EXECUTABLE} -m pip install -q --upgrade --target ${tools} auditwheel patchelf scikit-build-core)
-set(run ${CMAKE_COMMAND} -E env --modify PYTHONPATH=set:${tools} --modify PATH=path_list_prepend:${tools}/bin ${Python_EXECUTABLE} -m)
-add_custom_target(wheel DEPENDS ${tools} COMMENT "Building the wheel of tutti_torch"
-  COMMAND ${CMAKE_COMMAND} -E rm -rf dist wheel
-  COMMAND ${run} pip wheel -q --no-deps --no-build-isolation --wheel-dir wheel ./python
-  COMMAND ${run} auditwheel repair --exclude=libtorch* --exclude=libc10* --wheel-dir dist wheel/*.whl
-  WORKING_DIRECTORY ${PROJECT_BINARY_DIR})
-add_dependencies(wheel tutti_torch)
+# The contents of the wheel; see pyproject.toml. The libraries of PyTorch are loaded before the module, by `import torch`.
+if(SKBUILD)
+  set_property(TARGET tutti PROPERTY VERSION)  # a wheel cannot contain the links to a versioned library
+  set_property(TARGET tutti PROPERTY SOVERSION)
+  set_target_properties(tutti PROPERTIES OUTPUT_NAME tutti-torch)  # another libtutti may be loaded as well
+  set_target_properties(tutti tutti_torch PROPERTIES INSTALL_RPATH $ORIGIN)
+  set_target_properties(tutti_program PROPERTIES INSTALL_RPATH $ORIGIN/../tutti_torch)
+  # Libraries from CMAKE_PREFIX_PATH are in folders that the loader does not search.
+  set_target_properties(tutti tutti_program ${TUTTI_MPI_MODULES} PROPERTIES INSTALL_RPATH_USE_LINK_PATH ON)
+  install(TARGETS tutti tutti_torch ${TUTTI_MPI_MODULES} DESTINATION tutti_torch COMPONENT python)
+  install(FILES ${files} ${package}/version.py DESTINATION tutti_torch COMPONENT python)
+  install(TARGETS tutti_program DESTINATION tutti_program COMPONENT python)
+  install(FILES python/tutti_program/__init__.py DESTINATION tutti_program COMPONENT python)
+  if(TUTTI_MPI_MODULES)
+    add_dependencies(tutti_program ${TUTTI_MPI_MODULES})
+  endif()
+endif()
 
 if(TUTTI_DEVELOPER)
   # One run of pytest has several files, because importing PyTorch takes seconds.
   set(pytest ${Python_EXECUTABLE} -m pytest -q -p no:cacheprovider)
   set(tests ${CMAKE_CURRENT_SOURCE_DIR}/tests)
-  add_test(NAME torch.backend COMMAND ${pytest} ${tests}/backend_test.py ${tests}/promises_test.py ${tests}/networks_test.py)
-  add_test(NAME torch.guarantees COMMAND ${pytest} ${tests}/guarantees_test.py ${tests}/random_test.py)
+  add_test(NAME torch.backend COMMAND ${pytest} ${tests}/backend_test.py ${tests}/promises_test.py ${tests}/features_test.py ${tests}/networks_test.py)
+  add_test(NAME torch.guarantees COMMAND ${pytest} ${tests}/guarantees_test.py ${tests}/random_test.py ${tests}/training_guarantees_test.py)
   add_test(NAME torch.synchronize COMMAND ${pytest} ${tests}/synchronize_test.py ${tests}/frameworks_test.py)
   add_test(NAME torch.locks COMMAND ${pytest} ${tests}/locks_test.py)
-  add_test(NAME torch.random.long COMMAND ${pytest} -s ${tests}/random_test.py)
+  add_test(NAME torch.random.long COMMAND ${pytest} -s ${tests}/random_test.py ${tests}/features_test.py -k "random or inductor")
   set_tests_properties(torch.backend torch.guarantees torch.synchronize torch.locks torch.random.long PROPERTIES TIMEOUT 400 LABELS torch
                        ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;PYTHONDONTWRITEBYTECODE=1;OMP_NUM_THREADS=1")
   set_tests_properties(torch.backend torch.guarantees torch.synchronize torch.random.long PROPERTIES PROCESSORS 2)
@@ -80,9 +86,12 @@ if(TUTTI_DEVELOPER)
   add_test(NAME torch.frameworks.long COMMAND ${pytest} ${tests}/against_gloo_test.py)
   set_tests_properties(torch.frameworks.long PROPERTIES TIMEOUT 1800 LABELS "torch;long" PROCESSORS 2
                        ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;PYTHONDONTWRITEBYTECODE=1;OMP_NUM_THREADS=1")
-  add_test(NAME torch.wheel.build COMMAND ${CMAKE_COMMAND} --build ${PROJECT_BINARY_DIR} --target wheel)
-  add_test(NAME torch.wheel COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/tests/wheel_test.sh ${PROJECT_BINARY_DIR}/dist ${Python_EXECUTABLE})
-  set_tests_properties(torch.wheel.build torch.wheel PROPERTIES TIMEOUT 240 LABELS torch PROCESSORS 2)
-  set_tests_properties(torch.wheel.build PROPERTIES FIXTURES_SETUP wheel)
-  set_tests_properties(torch.wheel PROPERTIES FIXTURES_REQUIRED wheel)
+  add_test(NAME torch.upstream COMMAND ${Python_EXECUTABLE} ${tests}/upstream.py)
+  set_tests_properties(torch.upstream PROPERTIES TIMEOUT 240 LABELS torch PROCESSORS 2
+                       ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;OMP_NUM_THREADS=1;BACKEND=gloo;AS_GLOO=1;WORLD_SIZE=2")
+  add_test(NAME torch.install COMMAND ${pytest} ${tests}/install_test.py)
+  add_test(NAME torch.install.long COMMAND ${pytest} -s ${tests}/install_test.py)
+  set_tests_properties(torch.install PROPERTIES TIMEOUT 240 LABELS torch ENVIRONMENT PYTHONPATH=${PROJECT_BINARY_DIR}/python)
+  set_tests_properties(torch.install.long PROPERTIES TIMEOUT 3600 LABELS "torch;long" RUN_SERIAL TRUE
+                       ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;TUTTI_TEST_LONG=1")
 endif()

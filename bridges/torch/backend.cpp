@@ -38,49 +38,15 @@ void require_pairs(const char* call, const Tensors& all, const Tensors& blocks, 
   for (std::size_t i = 0; i < all.size(); ++i) require_blocks(call, all[i], blocks[i], ranks);
 }
 
-/// Where the elements of a dense tensor are. Sizes are checked in the call, but a queued operation reads the
-/// tensor later, and Python can meanwhile assign to `tensor.data` or resize its storage.
-struct Extent {
-  explicit Extent(const at::Tensor& tensor)
-      : data(tensor.storage().data()),
-        capacity(tensor.storage().nbytes()),
-        offset(tensor.storage_offset()),
-        bytes(tensor.nbytes()) {}
-
-  bool operator==(const Extent&) const = default;
-
-  const void* data;
-  std::size_t capacity;
-  std::int64_t offset;
-  std::size_t bytes;
-};
-
-/// Returns a body that first checks that the tensors of the operation are still where they are now.
-std::function<void(Connection&)> guard_extents(const Backend::Operation& operation,
-                                               std::function<void(Connection&)> body) {
-  std::vector<std::pair<at::Tensor, Extent>> extents;
-  for (const Tensors* tensors : {&operation.inputs, &operation.outputs}) {
-    for (const at::Tensor& tensor : *tensors) extents.emplace_back(tensor, Extent(tensor));
-  }
-  return [extents = std::move(extents), body = std::move(body), title = operation.title](Connection& group) {
-    if (std::ranges::all_of(extents, [](const auto& each) { return Extent(each.first) == each.second; }))
-      return body(group);
-    // This tells the other ranks. If this rank only skipped the operation, they would pair it with its next
-    // one.
-    group.allreduce(nullptr, nullptr, 0, DType::u8, Op::max, {.name = "resized tensor"});
-    throw Error(std::string(title) +
-                ": a tensor was resized or replaced before the operation was complete; wait for it first");
-  };
-}
-
 }  // namespace
 
 Backend::Backend(const Place& place)
     : c10d::Backend(place.rank, place.size),
-      name_(place.name),
-      options_(c10::make_intrusive<Options>(place.name, place.timeout)),
+      common_host_(place.common_host),
+      options_(c10::make_intrusive<Options>(place.identity.backend, place.timeout)),
       store_(place.store),
-      group_(Group::create(with_errors_for_pytorch([&] { return join_through(place); }), place.timeout)) {}
+      group_(Group::create(with_errors_for_pytorch([&] { return join_through(place); }), place.timeout,
+                           place.identity)) {}
 
 Backend::~Backend() {
   if (group_->is_inherited()) {
@@ -106,20 +72,46 @@ void Backend::shutdown() {
                    "tutti: an operation failed that the program did not wait for: ", found->text);
 }
 
-Backend::Handle Backend::start(Operation operation, std::function<void(Connection&)> body) {
-  if (operation.type != c10d::OpType::_ALLREDUCE_SPARSE) {
-    for (const at::Tensor& tensor : operation.inputs) require_readable(operation.title, tensor);
-    if (operation.writes) {
-      for (const at::Tensor& tensor : operation.outputs) require_writable(operation.title, tensor);
-    }
-    if (operation.is_async) body = guard_extents(operation, std::move(body));
-  }
-  auto work = c10::make_intrusive<Work>(group_, rank_, operation.type, name_ + ":" + operation.title,
-                                        operation.inputs, std::move(operation.outputs));
-  const auto timeout = operation.timeout == c10d::kUnsetTimeout ? group_->timeout() : operation.timeout;
-  with_errors_for_pytorch(
-      [&] { work->start(operation.title, std::move(body), timeout, !operation.is_async); });
-  if (operation.type != c10d::OpType::UNKNOWN) ++operations_;  // those of tutti itself do not count
+void Backend::abort() {
+  with_errors_for_pytorch([this] { group_->abort("the program has called abort()"); });
+}
+
+c10::intrusive_ptr<c10d::Backend> Backend::split(const c10::intrusive_ptr<c10d::Store>& store,
+                                                 const std::vector<int>& ranks,
+                                                 const c10::intrusive_ptr<Options>& options) {
+  with_errors_for_pytorch([this] { group_->connection("split_group"); });
+  for (const int rank : ranks)
+    TORCH_CHECK_VALUE(rank >= 0 && rank < size_, "split_group: invalid rank ", rank, "; expected 0 to ",
+                      size_ - 1);
+  const auto own = std::ranges::find(ranks, rank_);
+  if (own == ranks.end()) return nullptr;
+  const auto name_in = [](const auto& given) {
+    if constexpr (requires { given.group_name; }) return given.group_name;
+    return std::string();
+  };
+  // Unlike Communicator::split(), this needs no other ranks, and the new group survives an abort() of this
+  // one.
+  return c10::make_intrusive<Backend>(Place{.store = store,
+                                            .rank = static_cast<int>(own - ranks.begin()),
+                                            .size = static_cast<int>(ranks.size()),
+                                            .timeout = options->timeout,
+                                            .common_host = common_host_,
+                                            .identity = {group_->identity().backend, name_in(*options)}});
+}
+
+at::Tensor Backend::allocate(std::size_t bytes) {
+  const auto memory = std::make_shared<Buffer<std::uint8_t>>();
+  start({.type = c10d::OpType::UNKNOWN, .title = "allocate", .inputs = {}, .outputs = {}, .is_async = false},
+        [memory, bytes](Connection& group) { *memory = group.allocate<std::uint8_t>(bytes); })
+      ->wait();
+  return at::from_blob(
+      memory->data(), {static_cast<std::int64_t>(bytes)}, [memory](void*) {}, at::kByte);
+}
+
+Backend::Handle Backend::start(Operation operation, Body body) {
+  const bool counts = operation.type != c10d::OpType::UNKNOWN;  // those of tutti itself do not
+  Handle work = pytorch::start(group_, std::move(operation), std::move(body));
+  if (counts) ++operations_;
   return work;
 }
 
@@ -127,16 +119,15 @@ Backend::Handle Backend::broadcast(Tensors& tensors, const c10d::BroadcastOption
   const at::Tensor& tensor = only_tensor("broadcast", tensors);
   const Rank root = valid_root("broadcast", options.rootRank, size_);
   return start({c10d::OpType::BROADCAST, "broadcast", tensors, tensors, rank_ != root}, options,
-               [tensor, root](Communicator& group) { pytorch::broadcast(group, tensor, root); });
+               [tensor, root](Connection& group) { pytorch::broadcast(group, tensor, root); });
 }
 
 Backend::Handle Backend::allreduce(Tensors& tensors, const c10d::AllreduceOptions& options) {
   const at::Tensor& tensor = only_tensor("all_reduce", tensors);
   if (tensor.layout() == at::kSparse) return allreduce_sparse(tensors, options);
   require_reduction("all_reduce", options.reduceOp, tensor.scalar_type());
-  return start(
-      {c10d::OpType::ALLREDUCE, "all_reduce", tensors, tensors}, options,
-      [tensor, op = options.reduceOp](Communicator& group) { pytorch::allreduce(group, tensor, op); });
+  return start({c10d::OpType::ALLREDUCE, "all_reduce", tensors, tensors}, options,
+               [tensor, op = options.reduceOp](Connection& group) { pytorch::allreduce(group, tensor, op); });
 }
 
 Backend::Handle Backend::allreduce_sparse(Tensors& tensors, const c10d::AllreduceOptions& options) {
@@ -147,7 +138,7 @@ Backend::Handle Backend::allreduce_sparse(Tensors& tensors, const c10d::Allreduc
                     "tutti: unsupported reduction operation for sparse tensors; they can only be summed");
   require_reduction("all_reduce", options.reduceOp, tensor.scalar_type());
   return start({c10d::OpType::_ALLREDUCE_SPARSE, "sparse_all_reduce", tensors, tensors}, options,
-               [tensor](Communicator& group) { pytorch::allreduce_sparse(group, tensor); });
+               [tensor](Connection& group) { pytorch::allreduce_sparse(group, tensor); });
 }
 
 Backend::Handle Backend::allreduce_coalesced(Tensors& tensors,
@@ -156,7 +147,7 @@ Backend::Handle Backend::allreduce_coalesced(Tensors& tensors,
   for (const at::Tensor& tensor : tensors)
     require_reduction("all_reduce_coalesced", options.reduceOp, tensor.scalar_type());
   return start({c10d::OpType::ALLREDUCE, "all_reduce", tensors, tensors}, options,
-               [tensors, op = options.reduceOp](Communicator& group) {
+               [tensors, op = options.reduceOp](Connection& group) {
                  require_same_lists(group, tensors);
                  for (const at::Tensor& tensor : tensors) pytorch::allreduce(group, tensor, op);
                });
@@ -166,18 +157,20 @@ Backend::Handle Backend::reduce(Tensors& tensors, const c10d::ReduceOptions& opt
   const at::Tensor& tensor = only_tensor("reduce", tensors);
   const Rank root = valid_root("reduce", options.rootRank, size_);
   require_reduction("reduce", options.reduceOp, tensor.scalar_type());
-  return start({c10d::OpType::REDUCE, "reduce", tensors, tensors, rank_ == root}, options,
-               [tensor, op = options.reduceOp, root](Communicator& group) {
-                 pytorch::reduce(group, tensor, op, root);
-               });
+  return start(
+      {c10d::OpType::REDUCE, "reduce", tensors, tensors, rank_ == root}, options,
+      [tensor, op = options.reduceOp, root](Connection& group) { pytorch::reduce(group, tensor, op, root); });
 }
 
 Backend::Handle Backend::allgather(std::vector<Tensors>& outputs, Tensors& inputs,
                                    const c10d::AllgatherOptions& options) {
   const at::Tensor& input = only_tensor("all_gather", inputs);
-  const Tensors& list = list_of_blocks("all_gather", outputs, input, size_);
+  const Tensors& list = list_for_ranks("all_gather", outputs, input, size_);
+  const at::Tensor& own = list[static_cast<std::size_t>(rank_)];
+  TORCH_CHECK_VALUE(own.numel() == input.numel(), "all_gather: the input of rank ", rank_, " has ",
+                    input.numel(), " elements, but its place in the list of outputs has ", own.numel());
   return start({c10d::OpType::ALLGATHER, "all_gather", inputs, list}, options,
-               [input, list](Communicator& group) { pytorch::allgather(group, input, list); });
+               [input, list](Connection& group) { pytorch::allgather(group, input, list); });
 }
 
 Backend::Handle Backend::allgather_coalesced(std::vector<Tensors>& outputs, Tensors& inputs,
@@ -190,7 +183,7 @@ Backend::Handle Backend::allgather_coalesced(std::vector<Tensors>& outputs, Tens
     all.insert(all.end(), of_rank.begin(), of_rank.end());
   }
   return start({c10d::OpType::ALLGATHER_COALESCED, "all_gather", inputs, std::move(all)}, options,
-               [inputs, outputs](Communicator& group) {
+               [inputs, outputs](Connection& group) {
                  require_same_lists(group, inputs);
                  for (std::size_t i = 0; i < inputs.size(); ++i) {
                    Tensors list;
@@ -204,14 +197,14 @@ Backend::Handle Backend::_allgather_base(at::Tensor& output, at::Tensor& input,
                                          const c10d::AllgatherOptions& options) {
   require_blocks("all_gather_into_tensor", output, input, size_);
   return start({c10d::OpType::_ALLGATHER_BASE, "_all_gather_base", {input}, {output}}, options,
-               [input, output](Communicator& group) { pytorch::allgather(group, input, output); });
+               [input, output](Connection& group) { pytorch::allgather(group, input, output); });
 }
 
 Backend::Handle Backend::allgather_into_tensor_coalesced(Tensors& outputs, Tensors& inputs,
                                                          const c10d::AllgatherOptions& options) {
   require_pairs("all_gather_into_tensor_coalesced", outputs, inputs, size_);
   return start({c10d::OpType::COALESCED, "all_gather_into_tensor", inputs, outputs}, options,
-               [inputs, outputs](Communicator& group) {
+               [inputs, outputs](Connection& group) {
                  require_same_lists(group, inputs);
                  for (std::size_t i = 0; i < inputs.size(); ++i)
                    pytorch::allgather(group, inputs[i], outputs[i]);
@@ -224,8 +217,8 @@ Backend::Handle Backend::reduce_scatter(Tensors& outputs, std::vector<Tensors>& 
   const Tensors& list = list_of_blocks("reduce_scatter", inputs, output, size_);
   require_reduction("reduce_scatter", options.reduceOp, output.scalar_type());
   return start({c10d::OpType::REDUCE_SCATTER, "reduce_scatter", list, outputs}, options,
-               [list, output, op = options.reduceOp](Communicator& group) {
-                 pytorch::reduce_scatter(group, joined(list), output, op);
+               [list, output, op = options.reduceOp](Connection& group) {
+                 pytorch::reduce_scatter(group, list, output, op);
                });
 }
 
@@ -234,7 +227,7 @@ Backend::Handle Backend::_reduce_scatter_base(at::Tensor& output, at::Tensor& in
   require_blocks("reduce_scatter_tensor", input, output, size_);
   require_reduction("reduce_scatter_tensor", options.reduceOp, output.scalar_type());
   return start({c10d::OpType::_REDUCE_SCATTER_BASE, "_reduce_scatter_base", {input}, {output}}, options,
-               [input, output, op = options.reduceOp](Communicator& group) {
+               [input, output, op = options.reduceOp](Connection& group) {
                  pytorch::reduce_scatter(group, input, output, op);
                });
 }
@@ -245,7 +238,7 @@ Backend::Handle Backend::reduce_scatter_tensor_coalesced(Tensors& outputs, Tenso
   for (const at::Tensor& output : outputs)
     require_reduction("reduce_scatter_tensor_coalesced", options.reduceOp, output.scalar_type());
   return start({c10d::OpType::COALESCED, "reduce_scatter_tensor", inputs, outputs}, options,
-               [inputs, outputs, op = options.reduceOp](Communicator& group) {
+               [inputs, outputs, op = options.reduceOp](Connection& group) {
                  require_same_lists(group, inputs);
                  for (std::size_t i = 0; i < inputs.size(); ++i)
                    pytorch::reduce_scatter(group, inputs[i], outputs[i], op);

@@ -29,7 +29,7 @@ class Backend final : public c10d::Backend {
     int size = 1;
     std::chrono::milliseconds timeout{0};  ///< time limit of each operation
     std::string common_host = {};          ///< see JoinOptions
-    std::string name = {};                 ///< name under which PyTorch knows this backend
+    Group::Identity identity = {};
   };
 
   /// Collective and blocking.
@@ -42,25 +42,26 @@ class Backend final : public c10d::Backend {
 
   const std::string getBackendName() const override { return "tutti"; }
 
-  /// An operation of this group: its name, and the tensors that it uses.
-  struct Operation {
-    c10d::OpType type;
-    const char* title;  ///< for the profiler
-    Tensors inputs;
-    Tensors outputs;  ///< the result of its handle
-    /// Whether this rank writes to the outputs. The root of a broadcast does not, for example.
-    bool writes = true;
-    bool is_async = true;  ///< whether the program continues before the operation is complete
-    std::chrono::milliseconds timeout = c10d::kUnsetTimeout;  ///< if unset, that of the group applies
-  };
+  /// Makes the pending and all later operations of the group fail, at once. The other ranks get errors too.
+  void abort() override;
 
-  /// Checks the tensors of an operation and starts it. `body` executes it after all earlier ones of this
-  /// group. If `body` throws, the returned handle reports the error.
-  Handle start(Operation operation, std::function<void(Connection&)> body);
+  // PyTorch 2.7 and 2.8 do not declare split().
+  bool supportsSplitting() const override { return true; }
+
+  /// Forms a group of some ranks, which call this together. Returns null on other ranks.
+  c10::intrusive_ptr<c10d::Backend> split(const c10::intrusive_ptr<c10d::Store>& store,
+                                          const std::vector<int>& ranks,
+                                          const c10::intrusive_ptr<Options>& options);
+
+  /// Returns so many zero bytes in symmetric memory; see Communicator::allocate(). Collective and blocking.
+  at::Tensor allocate(std::size_t bytes);
+
+  /// See pytorch::start().
+  Handle start(Operation operation, Body body);
 
   /// Does the same for an operation whose call has these options.
   template <class CallOptions>
-  Handle start(Operation operation, const CallOptions& options, std::function<void(Connection&)> body) {
+  Handle start(Operation operation, const CallOptions& options, Body body) {
     // Older versions of PyTorch do not tell for every operation whether the program continues.
     if constexpr (requires { options.asyncOp; }) operation.is_async = options.asyncOp;
     operation.timeout = options.timeout;
@@ -124,7 +125,7 @@ class Backend final : public c10d::Backend {
   /// Waits until a rank has stored `key`. Returns false if none has before `deadline`.
   bool is_announced(const std::string& key, Clock::time_point deadline);
 
-  std::string name_;
+  std::string common_host_;
   c10::intrusive_ptr<Options> options_;
   c10::intrusive_ptr<c10d::Store> store_;
   std::shared_ptr<Group> group_;

@@ -23,34 +23,30 @@ thread_local CallQueue::Call* own_call = nullptr;
 
 }  // namespace
 
-bool CallQueue::add(const std::shared_ptr<Call>& call, bool blocking) {
-  bool runs_here = false;
+bool CallQueue::add(const std::shared_ptr<Call>& call) {
   {
     const Lock lock(mutex_);
     if (is_closed_ && own_queue != this) return false;
-    const auto position = insertion_point();
-    runs_here = blocking && !is_executing_ && !failure_ && position == entries_.begin();
-    if (runs_here) {
-      is_executing_ = true;
-    } else {
-      entries_.insert(position, {.call = call});
-      deadlines_.insert(call->deadline);
-      if (free_threads_ == 0) wake_thread();
-    }
+    entries_.insert(insertion_point(), {.call = call});
+    deadlines_.insert(call->deadline);
+    if (free_threads_ == 0) wake_thread();
   }
-  if (!runs_here) {
-    has_work_.notify_one();  // without the mutex, for which the thread would at once have to wait
-    return true;
-  }
-  // Nobody else has the handle yet, so there are no callbacks and no waiting threads.
-  std::exchange(call->execute, nullptr)(nullptr);
-  std::exchange(call->notify, nullptr)();
+  has_work_.notify_one();  // without the mutex, for which the thread would at once have to wait
+  return true;
+}
+
+bool CallQueue::try_begin_turn() {
   const Lock lock(mutex_);
-  call->state_ = Call::State::complete;
+  if (is_closed_ || is_executing_ || failure_ || insertion_point() != entries_.begin()) return false;
+  is_executing_ = true;
+  return true;
+}
+
+void CallQueue::end_turn() {
+  const Lock lock(mutex_);
   is_executing_ = false;
   progress_.reset();
   wake_thread();
-  return true;
 }
 
 void CallQueue::reserve(const std::shared_ptr<Call>& call) {

@@ -60,9 +60,21 @@ class CallQueue : public std::enable_shared_from_this<CallQueue> {
     clockid_t cpu_clock_ = {};  ///< of the thread that runs notify()
   };
 
-  /// Adds a call. If it is `blocking` and nothing is in front of it, this thread executes it at once. Returns
-  /// false if the queue is closed.
-  [[nodiscard]] bool add(const std::shared_ptr<Call>& call, bool blocking);
+  /// Adds a call. Returns false if the queue is closed.
+  [[nodiscard]] bool add(const std::shared_ptr<Call>& call);
+
+  /// Calls `execute` on this thread if a call that was added now would be the next to run, and returns
+  /// whether it did. This is the path of blocking calls, which need no handle that other threads can wait
+  /// for.
+  template <class Execute>
+  [[nodiscard]] bool run_if_idle(const Execute& execute) {
+    if (!try_begin_turn()) return false;
+    const std::unique_ptr<CallQueue, void (*)(CallQueue*)> turn(this,
+                                                                [](CallQueue* queue) { queue->end_turn(); });
+    execute();
+    return true;
+  }
+
   /// Adds the placeholder of a call, unless it has one or is complete.
   void reserve(const std::shared_ptr<Call>& call);
   /// Waits until a call has been executed, and returns false if `until` has passed before. As with Gloo, it
@@ -81,6 +93,8 @@ class CallQueue : public std::enable_shared_from_this<CallQueue> {
     Clock::time_point seen;  ///< when `cpu_time` was first read
   };
 
+  bool try_begin_turn();
+  void end_turn();
   void run_thread();
   /// Executes a queued call and its callbacks. Releases the mutex meanwhile.
   void run(Position position) TUTTI_TORCH_REQUIRES(mutex_);

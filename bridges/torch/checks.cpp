@@ -84,12 +84,20 @@ void require_blocks(const char* call, const at::Tensor& all, const at::Tensor& b
                     blocks, " ranks, of ", block.numel(), " elements each");
 }
 
-const std::vector<at::Tensor>& list_of_blocks(const char* call,
+const std::vector<at::Tensor>& list_for_ranks(const char* call,
                                               const std::vector<std::vector<at::Tensor>>& lists,
                                               const at::Tensor& block, int ranks) {
   require_length(call, lists.size(), 1, "list of tensors");
   require_length(call, lists[0].size(), static_cast<std::size_t>(ranks), "tensors, one for each rank");
-  for (const at::Tensor& tensor : lists[0]) require_blocks(call, tensor, block, 1);
+  for (const at::Tensor& tensor : lists[0]) require_same_type(call, tensor, block);
+  return lists[0];
+}
+
+const std::vector<at::Tensor>& list_of_blocks(const char* call,
+                                              const std::vector<std::vector<at::Tensor>>& lists,
+                                              const at::Tensor& block, int ranks) {
+  for (const at::Tensor& tensor : list_for_ranks(call, lists, block, ranks))
+    require_blocks(call, tensor, block, 1);
   return lists[0];
 }
 

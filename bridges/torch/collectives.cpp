@@ -44,12 +44,43 @@ std::intptr_t offset_of_own(const Communicator& group, const at::Tensor& block) 
   return group.rank() * static_cast<std::intptr_t>(block.nbytes());
 }
 
-/// Does the reverse of joined().
-void copy_parts(const at::Tensor& all, const std::vector<at::Tensor>& parts) {
-  const at::Tensor flat = all.view(-1);
+std::vector<std::size_t> sizes_of(const std::vector<at::Tensor>& tensors) {
+  std::vector<std::size_t> bytes;
+  for (const at::Tensor& tensor : tensors) bytes.push_back(tensor.nbytes());
+  return bytes;
+}
+
+/// Returns a flat tensor of the type of `like` with room for all parts. It is valid until the next call.
+at::Tensor scratch_for(Connection& group, const std::vector<at::Tensor>& parts, const at::Tensor& like) {
+  constexpr std::size_t max_kept_bytes = 64 << 20;
+  std::int64_t count = 0;
+  for (const at::Tensor& part : parts) count += part.numel();
+  const std::size_t bytes = static_cast<std::size_t>(count) * like.itemsize();
+  if (bytes == 0 || bytes > max_kept_bytes) return at::empty({count}, like.options());
+  if (group.scratch.size() < bytes) group.scratch = std::vector<std::byte>(bytes);
+  return at::from_blob(group.scratch.data(), {count}, like.options());
+}
+
+/// Returns `all`, with the elements of all parts one after another.
+at::Tensor joined(const std::vector<at::Tensor>& parts, at::Tensor all) {
   std::int64_t at = 0;
   for (const at::Tensor& part : parts) {
-    part.copy_(flat.narrow(0, at, part.numel()).view(part.sizes()));
+    all.narrow(0, at, part.numel()).view(part.sizes()).copy_(part);
+    at += part.numel();
+  }
+  return all;
+}
+
+/// Copies a plain tensor to one of any shape and layout, with which it may share memory.
+void copy_elements(const at::Tensor& from, const at::Tensor& to) {
+  to.copy_((from.is_alias_of(to) ? from.clone() : from).view(to.sizes()));
+}
+
+/// Does the reverse of joined().
+void copy_parts(const at::Tensor& all, const std::vector<at::Tensor>& parts) {
+  std::int64_t at = 0;
+  for (const at::Tensor& part : parts) {
+    part.copy_(all.narrow(0, at, part.numel()).view(part.sizes()));
     at += part.numel();
   }
 }
@@ -132,12 +163,6 @@ at::Tensor sparse_sum(at::TensorList indices, at::TensorList values, const at::T
 
 }  // namespace
 
-at::Tensor joined(const std::vector<at::Tensor>& tensors) {
-  std::vector<at::Tensor> flat;
-  for (const at::Tensor& tensor : tensors) flat.push_back(tensor.reshape(-1));
-  return at::cat(flat);
-}
-
 at::Tensor plain(const at::Tensor& tensor) {
   // The memory of a view such as conj() has other values than the view.
   if (tensor.is_conj() || tensor.is_neg()) return tensor.resolve_conj().resolve_neg().contiguous();
@@ -210,6 +235,11 @@ void reduce_scatter(Communicator& group, const at::Tensor& input, const at::Tens
   });
 }
 
+void reduce_scatter(Connection& group, const std::vector<at::Tensor>& inputs, const at::Tensor& output,
+                    const c10d::ReduceOp& op) {
+  reduce_scatter(group, joined(inputs, scratch_for(group, inputs, output)), output, op);
+}
+
 // Where nothing is added, all element types are transferred as bytes.
 
 void allgather(Communicator& group, const at::Tensor& input, const at::Tensor& output) {
@@ -226,27 +256,47 @@ void broadcast(Communicator& group, const at::Tensor& tensor, Rank root) {
   group.rank() == root ? use(plain(tensor)) : change(tensor, use);
 }
 
-void allgather(Communicator& group, const at::Tensor& input, const std::vector<at::Tensor>& outputs) {
-  const at::Tensor all = at::empty({group.size(), input.numel()}, input.options());
-  allgather(group, input, all);
+void allgather(Connection& group, const at::Tensor& input, const std::vector<at::Tensor>& outputs) {
+  const std::vector<std::size_t> sizes = sizes_of(outputs);
+  const at::Tensor all = scratch_for(group, outputs, input);
+  if (std::ranges::count(sizes, input.nbytes()) == group.size()) {
+    allgather(group, input, all);
+  } else {
+    const at::Tensor data = plain(input);
+    group.allgatherv(data.data_ptr(), data.nbytes(), all.data_ptr(), all.nbytes(), sizes, DType::u8,
+                     typed(data));
+  }
   copy_parts(all, outputs);
 }
 
-void gather(Communicator& group, const at::Tensor& input, const std::vector<at::Tensor>& outputs, Rank root) {
+// The root passes its own block to libtutti as if it were in place, and copies it only once, itself.
+
+void gather(Connection& group, const at::Tensor& input, const std::vector<at::Tensor>& outputs, Rank root) {
   const at::Tensor data = plain(input);
-  const at::Tensor all =
-      at::empty({static_cast<std::int64_t>(outputs.size()), input.numel()}, input.options());
-  group.gather_async(data.data_ptr(), all.data_ptr(), data.nbytes(), DType::u8, root, typed(data)).wait();
-  copy_parts(all, outputs);
+  if (group.rank() != root)
+    return group.gather_async(data.data_ptr(), nullptr, data.nbytes(), DType::u8, root, typed(data)).wait();
+  const at::Tensor all = scratch_for(group, outputs, input).view({group.size(), input.numel()});
+  group.gather_async(all[root].data_ptr(), all.data_ptr(), data.nbytes(), DType::u8, root, typed(data))
+      .wait();
+  copy_elements(data, outputs[static_cast<std::size_t>(root)]);
+  for (Rank rank = 0; rank < group.size(); ++rank) {
+    if (rank != root) copy_elements(all[rank], outputs[static_cast<std::size_t>(rank)]);
+  }
 }
 
-void scatter(Communicator& group, const std::vector<at::Tensor>& inputs, const at::Tensor& output,
-             Rank root) {
-  const at::Tensor all = inputs.empty() ? at::Tensor() : joined(inputs);
-  change(output, [&](const at::Tensor& block) {
-    const void* const blocks = inputs.empty() ? nullptr : all.data_ptr();
-    group.scatter_async(blocks, block.data_ptr(), block.nbytes(), DType::u8, root, typed(block)).wait();
-  });
+void scatter(Connection& group, const std::vector<at::Tensor>& inputs, const at::Tensor& output, Rank root) {
+  if (group.rank() != root) {
+    return change(output, [&](const at::Tensor& block) {
+      group.scatter_async(nullptr, block.data_ptr(), block.nbytes(), DType::u8, root, typed(block)).wait();
+    });
+  }
+  const at::Tensor all = scratch_for(group, inputs, output).view({group.size(), output.numel()});
+  for (Rank rank = 0; rank < group.size(); ++rank) {
+    if (rank != root) copy_elements(plain(inputs[static_cast<std::size_t>(rank)]), all[rank]);
+  }
+  group.scatter_async(all.data_ptr(), all[root].data_ptr(), output.nbytes(), DType::u8, root, typed(output))
+      .wait();
+  copy_elements(plain(inputs[static_cast<std::size_t>(root)]), output);
 }
 
 void alltoall(Communicator& group, const at::Tensor& input, std::span<const std::size_t> sent,
@@ -265,15 +315,15 @@ void alltoall(Communicator& group, const at::Tensor& input, std::span<const std:
   });
 }
 
-void alltoall(Communicator& group, const std::vector<at::Tensor>& inputs,
+void alltoall(Connection& group, const std::vector<at::Tensor>& inputs,
               const std::vector<at::Tensor>& outputs) {
-  const auto sizes_of = [](const std::vector<at::Tensor>& tensors) {
-    std::vector<std::size_t> sizes;
-    for (const at::Tensor& tensor : tensors) sizes.push_back(tensor.nbytes());
-    return sizes;
-  };
-  const at::Tensor received = joined(outputs);
-  alltoall(group, joined(inputs), sizes_of(inputs), received, sizes_of(outputs));
+  std::vector<at::Tensor> both = inputs;
+  both.insert(both.end(), outputs.begin(), outputs.end());
+  std::int64_t sent = 0;
+  for (const at::Tensor& input : inputs) sent += input.numel();
+  const at::Tensor scratch = scratch_for(group, both, inputs[0]);
+  const at::Tensor received = scratch.slice(0, sent);
+  alltoall(group, joined(inputs, scratch.slice(0, 0, sent)), sizes_of(inputs), received, sizes_of(outputs));
   copy_parts(received, outputs);
 }
 

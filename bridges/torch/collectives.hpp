@@ -6,7 +6,7 @@
 #include <torch/csrc/distributed/c10d/Types.hpp>
 #include <vector>
 
-#include "tutti/communicator.hpp"
+#include "group.hpp"
 
 /// Collectives on tensors of any element type and with any strides. All functions block. They rely on the
 /// checks of checks.hpp, and throw MismatchError if ranks differ in types or sizes.
@@ -19,26 +19,26 @@ void reduce(Communicator& group, const at::Tensor& tensor, const c10d::ReduceOp&
 /// Reduces `input`, which has one block for each rank, and writes the block of this rank to `output`.
 void reduce_scatter(Communicator& group, const at::Tensor& input, const at::Tensor& output,
                     const c10d::ReduceOp& op);
+/// Does the same for a list of the blocks.
+void reduce_scatter(Connection& group, const std::vector<at::Tensor>& inputs, const at::Tensor& output,
+                    const c10d::ReduceOp& op);
 /// Writes `input` of every rank to `output`, which has one block for each rank.
 void allgather(Communicator& group, const at::Tensor& input, const at::Tensor& output);
-/// Writes `input` of every rank to the tensors of a list.
-void allgather(Communicator& group, const at::Tensor& input, const std::vector<at::Tensor>& outputs);
+/// Writes `input` of every rank to the tensors of a list. Their sizes may differ.
+void allgather(Connection& group, const at::Tensor& input, const std::vector<at::Tensor>& outputs);
 /// Writes `input` of every rank to `outputs` of the root. Other ranks have no outputs.
-void gather(Communicator& group, const at::Tensor& input, const std::vector<at::Tensor>& outputs, Rank root);
+void gather(Connection& group, const at::Tensor& input, const std::vector<at::Tensor>& outputs, Rank root);
 /// Writes inputs[r] of the root to `output` of rank r. Other ranks have no inputs.
-void scatter(Communicator& group, const std::vector<at::Tensor>& inputs, const at::Tensor& output, Rank root);
+void scatter(Connection& group, const std::vector<at::Tensor>& inputs, const at::Tensor& output, Rank root);
 void broadcast(Communicator& group, const at::Tensor& tensor, Rank root);
 /// Sends inputs[r] to each rank r, and receives outputs[r] from it. Sizes may differ between ranks, but both
 /// sides of a pair agree.
-void alltoall(Communicator& group, const std::vector<at::Tensor>& inputs,
+void alltoall(Connection& group, const std::vector<at::Tensor>& inputs,
               const std::vector<at::Tensor>& outputs);
 /// Does the same with parts of two tensors. If `sent` and `received`, the bytes of each part, are empty on
 /// all ranks, all parts are equal.
 void alltoall(Communicator& group, const at::Tensor& input, std::span<const std::size_t> sent,
               const at::Tensor& output, std::span<const std::size_t> received);
-
-/// Returns a tensor with the elements of all these, one after another.
-at::Tensor joined(const std::vector<at::Tensor>& tensors);
 
 /// Returns the tensor if its memory contains just its values in order, and otherwise such a copy.
 at::Tensor plain(const at::Tensor& tensor);

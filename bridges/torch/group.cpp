@@ -1,8 +1,11 @@
 #include "group.hpp"
 
 #include <pthread.h>
+#include <semaphore.h>
 
 #include <algorithm>
+#include <cerrno>
+#include <csignal>
 #include <cstdio>
 #include <cstdlib>
 #include <thread>
@@ -12,6 +15,11 @@ namespace {
 
 /// What must be finished when this process ends.
 struct Process {
+  Process() { sem_init(&interrupts, 0, 0); }
+
+  const pid_t id = getpid();  ///< saves a system call in each operation
+  sem_t interrupts{};         ///< a signal handler may post a semaphore, but not notify a condition variable
+  std::atomic<bool> watches_interrupts = false;
   Mutex mutex;
   std::vector<std::weak_ptr<Group>> groups TUTTI_TORCH_GUARDED_BY(mutex);
   std::vector<std::shared_ptr<Disagreement>> disagreements TUTTI_TORCH_GUARDED_BY(mutex);
@@ -58,7 +66,59 @@ std::shared_ptr<Disagreement> add_disagreement(const Error& error) {
   return disagreement;
 }
 
+std::atomic<void (*)(int)> handler_of_python = nullptr;
+std::atomic<bool> has_interrupted = false;
+
+void on_interrupt(int signal) {
+  const int error = errno;
+  handler_of_python.load()(signal);
+  sem_post(&this_process().interrupts);
+  errno = error;
+}
+
+void abort_waiting_groups() {
+  std::vector<std::pair<std::weak_ptr<Group>, std::uint64_t>> waiting;
+  for (const auto& group : live_groups()) {
+    if (const auto wait = group->current_wait()) waiting.emplace_back(group, *wait);
+  }
+  if (waiting.empty()) return;
+  std::this_thread::sleep_for(std::chrono::seconds(1));
+  for (const auto& [each, wait] : waiting) {
+    const auto group = each.lock();
+    if (!group || group->current_wait() != wait) continue;
+    has_interrupted = true;
+    group->abort("it was interrupted by Ctrl-C (SIGINT)");
+  }
+}
+
 }  // namespace
+
+bool take_interruption() {
+  return has_interrupted.exchange(false);
+}
+
+void abort_on_interrupt() {
+  Process& process = this_process();
+
+  struct sigaction action {};
+
+  sigaction(SIGINT, nullptr, &action);
+  if (action.sa_handler == SIG_DFL || action.sa_handler == SIG_IGN || (action.sa_flags & SA_SIGINFO) != 0)
+    return;
+  // Another library may have put its handler in front of this one, and then calls it. Wrapping that would
+  // recurse.
+  void (*known)(int) = nullptr;
+  if (handler_of_python.compare_exchange_strong(known, action.sa_handler) || known == action.sa_handler) {
+    action.sa_handler = on_interrupt;
+    sigaction(SIGINT, &action, nullptr);
+  }
+  if (process.watches_interrupts.exchange(true)) return;
+  std::thread([&process] {
+    for (;;) {
+      if (sem_wait(&process.interrupts) == 0) abort_waiting_groups();
+    }
+  }).detach();
+}
 
 std::shared_ptr<Disagreement> record_disagreement(const std::exception_ptr& error) {
   try {
@@ -126,20 +186,57 @@ void Connection::remove(const Synchronized* synchronized) {
   synchronized_.erase(found);
 }
 
-Group::Group(Communicator communicator, std::chrono::milliseconds timeout)
-    : timeout_(std::make_shared<std::atomic<std::chrono::milliseconds>>(timeout)),
-      connection_(new Connection(std::move(communicator)), [limit = timeout_](Connection* connection) {
-        // The destructor delivers messages within the time limit, which is still that of the last operation.
-        connection->set_timeout(std::max(std::chrono::duration<double>(limit->load()).count(), 0.0));
-        delete connection;
-      }) {}
+Group::Group(Communicator communicator, std::chrono::milliseconds timeout, Identity identity)
+    : identity_(std::move(identity)),
+      rank_(communicator.rank()),
+      timeout_(std::make_shared<std::atomic<std::chrono::milliseconds>>(timeout)),
+      connection_(
+          new Connection(std::move(communicator)),
+          [limit = timeout_](Connection* connection) {
+            // The destructor delivers messages within the time limit, which is still that of the last
+            // operation.
+            connection->set_timeout(std::max(std::chrono::duration<double>(limit->load()).count(), 0.0));
+            delete connection;
+          }),
+      abortable_(connection_) {}
 
-std::shared_ptr<Group> Group::create(Communicator communicator, std::chrono::milliseconds timeout) {
-  std::shared_ptr<Group> group(new Group(std::move(communicator), timeout));
+std::shared_ptr<Group> Group::create(Communicator communicator, std::chrono::milliseconds timeout,
+                                     Identity identity) {
+  std::shared_ptr<Group> group(new Group(std::move(communicator), timeout, std::move(identity)));
   Process& process = this_process();
   const Lock lock(process.mutex);
   track(process.groups, group);
   return group;
+}
+
+std::shared_ptr<Group> Group::find(std::string_view name) {
+  for (std::shared_ptr<Group>& group : live_groups()) {
+    const Identity& identity = group->identity_;
+    if (group->is_open_ && (name.empty() ? identity.spans_world : identity.name == name))
+      return std::move(group);
+  }
+  return nullptr;
+}
+
+bool Group::is_inherited() const {
+  return process_ != this_process().id;
+}
+
+void Group::abort(std::string_view reason) {
+  require_own("abort");
+  is_aborted_ = true;
+  std::shared_ptr<Connection> connection;
+  {
+    const Lock lock(mutex_);
+    connection = abortable_.lock();
+    if (disagreement_) disagreement_->is_read = true;
+  }
+  if (connection) connection->abort(reason);
+}
+
+std::optional<std::uint64_t> Group::current_wait() const {
+  const std::uint64_t ended = waits_ended_;
+  return waits_begun_ > ended ? std::optional(ended) : std::nullopt;
 }
 
 void Group::require_own(std::string_view call) const {
@@ -173,6 +270,7 @@ std::shared_ptr<Message> Group::start_message(std::string_view call,
 
 std::shared_ptr<Disagreement> Group::record(const std::exception_ptr& error) {
   const Lock lock(mutex_);
+  if (is_aborted_) return nullptr;
   // After a failure, all collectives fail with errors that repeat it. Reading any of them is enough.
   if (disagreement_) return disagreement_;
   try {
@@ -199,6 +297,7 @@ void Group::close() {
     const Lock lock(mutex_);
     if (!connection_) return;
   }
+  is_open_ = false;
   queue_->close();
   queue_->drain(deadline_after(timeout()));
   // An operation that is still running on another thread has its own reference to the connection.

@@ -6,6 +6,7 @@
 #include <exception>
 #include <functional>
 #include <memory>
+#include <optional>
 #include <string>
 #include <string_view>
 #include <utility>
@@ -64,6 +65,10 @@ class Connection : public Communicator {
 
   explicit Connection(Communicator communicator) : Communicator(std::move(communicator)) {}
 
+  /// Memory that an operation may use as it likes. It is kept, because fresh pages cost more than a long
+  /// collective in shared memory does.
+  std::vector<std::byte> scratch;
+
   /// These two functions are thread-safe.
   Synchronized* add(std::unique_ptr<Synchronized> synchronized);
   void remove(const Synchronized* synchronized);
@@ -76,13 +81,42 @@ class Connection : public Communicator {
 /// The state of a process group. Thread-safe.
 class Group {
  public:
+  /// What identifies a group within its process.
+  struct Identity {
+    std::string backend;       ///< name under which PyTorch knows the backend, for its profiler
+    std::string name = {};     ///< ProcessGroup.group_name; empty if PyTorch does not manage the group
+    bool spans_world = false;  ///< whether it has all ranks of the default group
+  };
+
+  /// Marks the time in which a thread waits for other ranks of the group; see abort_on_interrupt().
+  class Busy {
+   public:
+    explicit Busy(Group& group) : group_(group) { ++group_.waits_begun_; }
+
+    Busy(const Busy&) = delete;
+    Busy& operator=(const Busy&) = delete;
+
+    ~Busy() { ++group_.waits_ended_; }
+
+   private:
+    Group& group_;
+  };
+
   /// Creates a group and registers it for cleanup at exit; see drain_groups() and finish_process().
-  static std::shared_ptr<Group> create(Communicator communicator, std::chrono::milliseconds timeout);
+  static std::shared_ptr<Group> create(Communicator communicator, std::chrono::milliseconds timeout,
+                                       Identity identity);
+  /// Returns the open group with this name. For an empty name, that is the oldest one that spans the world.
+  /// Null if there is none.
+  static std::shared_ptr<Group> find(std::string_view name);
+
+  const Identity& identity() const { return identity_; }
+
+  Rank rank() const { return rank_; }
 
   /// Whether this process is a fork of the one that created the group. It then has a copy of the memory, with
   /// mutexes that may be locked forever, and the parent's sockets. So it must neither use nor destroy the
   /// group.
-  bool is_inherited() const { return process_ != getpid(); }
+  bool is_inherited() const;
 
   /// Throws Error if the group is inherited. `call` is for the message.
   void require_own(std::string_view call) const;
@@ -105,24 +139,51 @@ class Group {
   /// Returns the first disagreement in a collective, or null.
   std::shared_ptr<Disagreement> disagreement();
 
+  /// Makes all operations and messages fail, now and later, without waiting; see Communicator::abort(). The
+  /// program need not wait for them.
+  void abort(std::string_view reason);
+
+  bool is_aborted() const { return is_aborted_; }
+
+  /// If a thread is waiting for other ranks, returns a number that changes when any such wait ends.
+  std::optional<std::uint64_t> current_wait() const;
+
   /// Waits for the queued operations, within the time limit. Then releases all messages and leaves the group.
   void close();
 
  private:
-  Group(Communicator communicator, std::chrono::milliseconds timeout);
+  Group(Communicator communicator, std::chrono::milliseconds timeout, Identity identity);
 
   const pid_t process_ = getpid();
+  const Identity identity_;
+  const Rank rank_;
+  std::atomic<bool> is_open_ = true;
+  std::atomic<bool> is_aborted_ = false;
+  std::atomic<std::uint64_t> waits_begun_ = 0;
+  std::atomic<std::uint64_t> waits_ended_ = 0;
   const std::shared_ptr<CallQueue> queue_ = std::make_shared<CallQueue>();
   /// Shared with the deleter of the connection, which may outlive this object.
   const std::shared_ptr<std::atomic<std::chrono::milliseconds>> timeout_;
   Mutex mutex_;
   std::shared_ptr<Connection> connection_ TUTTI_TORCH_GUARDED_BY(mutex_);  ///< null after close()
+  std::weak_ptr<Connection> abortable_
+      TUTTI_TORCH_GUARDED_BY(mutex_);  ///< valid while operations outlast close()
   std::vector<std::weak_ptr<Message>> messages_ TUTTI_TORCH_GUARDED_BY(mutex_);
   std::shared_ptr<Disagreement> disagreement_ TUTTI_TORCH_GUARDED_BY(mutex_);
 };
 
 /// Throws the error of a call in a group that is closed.
 [[noreturn]] void throw_closed(std::string_view call);
+
+/// Makes Ctrl-C end waits for other ranks. Call it while Python's handler of SIGINT is installed.
+///
+/// That handler only sets a flag, which Python reads when the main thread has returned from C++. tutti cannot
+/// poll the flag, since the main thread may be waiting in PyTorch's code, as at the end of DDP's backward
+/// pass. So a second handler wakes a thread, which aborts each group that is still in the same wait a second
+/// later. Operations that end by then leave their group usable, for a program that catches KeyboardInterrupt.
+void abort_on_interrupt();
+/// Returns whether that has aborted a group since the last call.
+bool take_interruption();
 
 /// Waits for the queued operations of all groups. Their callbacks need Python, so this precedes its shutdown.
 void drain_groups();

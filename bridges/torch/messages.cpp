@@ -59,7 +59,7 @@ Backend::Handle Backend::gather(std::vector<Tensors>& outputs, Tensors& inputs,
   const at::Tensor& input = only_tensor("gather", inputs);
   const Tensors list = list_of_root("gather", outputs, input, rank_ == root, size_);
   return start({c10d::OpType::GATHER, "gather", inputs, list}, options,
-               [input, list, root](Communicator& group) { pytorch::gather(group, input, list, root); });
+               [input, list, root](Connection& group) { pytorch::gather(group, input, list, root); });
 }
 
 Backend::Handle Backend::scatter(Tensors& outputs, std::vector<Tensors>& inputs,
@@ -68,7 +68,7 @@ Backend::Handle Backend::scatter(Tensors& outputs, std::vector<Tensors>& inputs,
   const at::Tensor& output = only_tensor("scatter", outputs);
   const Tensors list = list_of_root("scatter", inputs, output, rank_ == root, size_);
   return start({c10d::OpType::SCATTER, "scatter", list, outputs}, options,
-               [output, list, root](Communicator& group) { pytorch::scatter(group, list, output, root); });
+               [output, list, root](Connection& group) { pytorch::scatter(group, list, output, root); });
 }
 
 Backend::Handle Backend::alltoall(Tensors& outputs, Tensors& inputs, const c10d::AllToAllOptions& options) {
@@ -82,7 +82,7 @@ Backend::Handle Backend::alltoall(Tensors& outputs, Tensors& inputs, const c10d:
   const auto own = static_cast<std::size_t>(rank_);
   require_own_part("all_to_all", inputs[own].nbytes(), outputs[own].nbytes());
   return start({c10d::OpType::ALLTOALL, "all_to_all", inputs, outputs}, options,
-               [inputs, outputs](Communicator& group) { pytorch::alltoall(group, inputs, outputs); });
+               [inputs, outputs](Connection& group) { pytorch::alltoall(group, inputs, outputs); });
 }
 
 Backend::Handle Backend::alltoall_base(at::Tensor& output, at::Tensor& input,
@@ -99,7 +99,7 @@ Backend::Handle Backend::alltoall_base(at::Tensor& output, at::Tensor& input,
     received.clear();
   }
   return start({c10d::OpType::ALLTOALL_BASE, "all_to_all", {input}, {output}}, options,
-               [input, output, sent = std::move(sent), received = std::move(received)](Communicator& group) {
+               [input, output, sent = std::move(sent), received = std::move(received)](Connection& group) {
                  pytorch::alltoall(group, input, sent, output, received);
                });
 }
@@ -109,7 +109,7 @@ c10::intrusive_ptr<MessageWork> Backend::message(c10d::OpType type, const char* 
   const at::Tensor& tensor = only_tensor(title, tensors);
   type == c10d::OpType::SEND ? require_readable(title, tensor) : require_writable(title, tensor);
   TORCH_CHECK_VALUE(tag >= 0, title, ": the tag must not be negative, but is ", tag);
-  return c10::make_intrusive<MessageWork>(group_, rank_, type, name_ + ":" + title, tensor);
+  return c10::make_intrusive<MessageWork>(group_, type, title, tensor);
 }
 
 Backend::Handle Backend::send(Tensors& tensors, int to, int tag) {
@@ -132,7 +132,7 @@ Backend::Handle Backend::recvAnysource(Tensors& tensors, int tag) {
 
 Backend::Handle Backend::barrier(const c10d::BarrierOptions& options) {
   return start({c10d::OpType::BARRIER, "barrier", {}, {}}, options,
-               [](Communicator& group) { group.barrier(); });
+               [](Connection& group) { group.barrier(); });
 }
 
 void Backend::announce(const std::string& key) {
@@ -140,7 +140,10 @@ void Backend::announce(const std::string& key) {
 }
 
 bool Backend::is_announced(const std::string& key, Clock::time_point deadline) {
+  const Group::Busy busy(*group_);
   while (!store_->check({key})) {
+    TORCH_CHECK_WITH(DistBackendError, !group_->is_aborted(),
+                     "monitored_barrier: the communicator was aborted");
     if (Clock::now() > deadline) return false;
     std::this_thread::sleep_for(std::chrono::milliseconds(1));
   }

@@ -16,13 +16,13 @@ using Unlocked = pybind11::call_guard<pybind11::gil_scoped_release>;
 
 c10::intrusive_ptr<Backend> create(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
                                    std::chrono::milliseconds timeout, const std::string& common_host,
-                                   const std::string& name) {
+                                   const std::string& name, const std::string& group_name, bool spans_world) {
   return c10::make_intrusive<Backend>(Backend::Place{.store = store,
                                                      .rank = rank,
                                                      .size = size,
                                                      .timeout = timeout,
                                                      .common_host = common_host,
-                                                     .name = name});
+                                                     .identity = {name, group_name, spans_world}});
 }
 
 c10::intrusive_ptr<ModelSynchronizer> create_synchronizer(
@@ -93,9 +93,18 @@ PYBIND11_MODULE(engine, module) {
   pybind11::module::import("torch.distributed");  // defines the base class
   pybind11::class_<Backend, c10d::Backend, c10::intrusive_ptr<Backend>>(module, "Backend")
       .def(pybind11::init(&create), pybind11::arg("store"), pybind11::arg("rank"), pybind11::arg("size"),
-           pybind11::arg("timeout"), pybind11::arg("common_host"), pybind11::arg("name"), Unlocked())
+           pybind11::arg("timeout"), pybind11::arg("common_host"), pybind11::arg("name"),
+           pybind11::arg("group_name") = "", pybind11::arg("spans_world") = false, Unlocked())
+      .def("allocate", &Backend::allocate, pybind11::arg("bytes"), Unlocked())
       .def("_set_default_timeout", &Backend::setTimeout, pybind11::arg("timeout"));  // as in ProcessGroupGloo
+  // After Ctrl-C has aborted a group, the program expects KeyboardInterrupt from the call, not the error of
+  // that group.
+  pybind11::register_exception_translator(
+      [](std::exception_ptr error) {  // NOLINT(performance-unnecessary-value-param)
+        if (!tutti::pytorch::take_interruption() || PyErr_CheckSignals() == 0) std::rethrow_exception(error);
+      });
   define_synchronizer(module);
+  module.def("abort_on_interrupt", &tutti::pytorch::abort_on_interrupt);
   module.def("drain_groups", &tutti::pytorch::drain_groups, Unlocked());
   module.def("finish_process", &tutti::pytorch::finish_process, Unlocked());
 }

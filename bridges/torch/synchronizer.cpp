@@ -77,6 +77,7 @@ ModelSynchronizer::ModelSynchronizer(c10::intrusive_ptr<Backend> backend, const 
       ->wait();
   with_errors_for_pytorch([&] {
     const std::shared_ptr<Connection> connection = backend_->group().connection("synchronize");
+    const Group::Busy busy(backend_->group());
     owned_ = connection->add(
         std::make_unique<Connection::Synchronized>(std::move(**split), std::move(all), options));
   });

@@ -46,6 +46,7 @@ class ModelSynchronizer final : public torch::CustomClassHolder {
   auto call(const Body& body) {
     return with_errors_for_pytorch([&] {
       const std::shared_ptr<Connection> keeps_open = backend_->group().connection("synchronize");
+      const Group::Busy busy(backend_->group());
       require_same_memory();
       owned_->communicator.set_timeout(timeout());
       return body(owned_->synchronizer);

@@ -2,11 +2,13 @@
 
 #include <ATen/ThreadLocalState.h>
 #include <ATen/core/grad_mode.h>
+#include <ATen/record_function.h>
 #include <c10/core/InferenceMode.h>
 
 #include <algorithm>
 #include <span>
 
+#include "checks.hpp"
 #include "collectives.hpp"
 #include "tutti/messages.hpp"
 
@@ -43,6 +45,93 @@ void require_in_time(bool is_complete, std::chrono::milliseconds timeout) {
                    " ms; the operation continues, and you can wait for it again");
 }
 
+/// Where the elements of a dense tensor are. Sizes are checked in the call, but a queued operation reads the
+/// tensor later, and Python can meanwhile assign to `tensor.data` or resize its storage.
+struct Extent {
+  explicit Extent(const at::Tensor& tensor)
+      : data(tensor.storage().data()),
+        capacity(tensor.storage().nbytes()),
+        offset(tensor.storage_offset()),
+        bytes(tensor.nbytes()) {}
+
+  bool operator==(const Extent&) const = default;
+
+  const void* data;
+  std::size_t capacity;
+  std::int64_t offset;
+  std::size_t bytes;
+};
+
+/// Returns a body that first checks that the tensors of the operation are still where they are now.
+Body guard_extents(const Operation& operation, Body body) {
+  std::vector<std::pair<at::Tensor, Extent>> extents;
+  for (const Tensors* tensors : {&operation.inputs, &operation.outputs}) {
+    for (const at::Tensor& tensor : *tensors) extents.emplace_back(tensor, Extent(tensor));
+  }
+  return [extents = std::move(extents), body = std::move(body), title = operation.title](Connection& group) {
+    if (std::ranges::all_of(extents, [](const auto& each) { return Extent(each.first) == each.second; }))
+      return body(group);
+    // This tells the other ranks. If this rank only skipped the operation, they would pair it with its next
+    // one.
+    group.allreduce(nullptr, nullptr, 0, DType::u8, Op::max, {.name = "resized tensor"});
+    throw Error(std::string(title) +
+                ": a tensor was resized or replaced before the operation was complete; wait for it first");
+  };
+}
+
+std::exception_ptr recorded(Group& group, const std::exception_ptr& error) {
+  return error_for_pytorch(error, group.record(error));
+}
+
+/// Returns the error of `body`, or null. A `timeout` that is not positive means none.
+std::exception_ptr execute(Group& group, Connection& connection, const Body& body,
+                           std::chrono::milliseconds timeout) {
+  const at::NoGradGuard no_gradients;
+  const Group::Busy busy(group);
+  try {
+    connection.set_timeout(std::max(std::chrono::duration<double>(timeout).count(), 0.0));
+    body(connection);
+    return nullptr;
+  } catch (...) {
+    return recorded(group, std::current_exception());
+  }
+}
+
+c10::intrusive_ptr<c10::ivalue::Future> future_of_tensors() {
+  return c10::make_intrusive<c10::ivalue::Future>(c10::ListType::ofTensors());
+}
+
+/// Handle of a blocking collective on an idle group. It has ended before anybody else gets the handle, so it
+/// needs no place in the queue, no copy of the caller's thread-local state, and a future only on request.
+class InlineWork final : public RecordedWork {
+ public:
+  InlineWork(Group& group, Connection& connection, Operation& operation, const Body& body)
+      : RecordedWork(group, operation.type, operation.title, operation.inputs),
+        outputs_(std::move(operation.outputs)) {
+    end(execute(group, connection, body, operation.timeout));
+  }
+
+  bool wait(std::chrono::milliseconds /*timeout*/) override {
+    if (exception_) std::rethrow_exception(exception_);
+    return true;
+  }
+
+  c10::intrusive_ptr<c10::ivalue::Future> getFuture() override {
+    auto future = future_of_tensors();
+    exception_ ? future->setError(exception_) : future->markCompleted(c10::IValue(outputs_));
+    return future;
+  }
+
+  Tensors result() override { return outputs_; }
+
+ private:
+  Tensors outputs_;
+};
+
+c10::IValue outcome_of(const std::exception_ptr& error) {
+  return static_cast<std::int64_t>(error ? c10d::WorkResult::COMM_ERROR : c10d::WorkResult::SUCCESS);
+}
+
 }  // namespace
 
 std::exception_ptr error_for_pytorch(const std::exception_ptr& error,
@@ -69,8 +158,59 @@ std::exception_ptr error_for_pytorch(const std::exception_ptr& error,
   }
 }
 
-void Work::start(const char* title, std::function<void(Connection&)> body, std::chrono::milliseconds timeout,
-                 bool blocking) {
+c10::intrusive_ptr<c10d::Work> start(const std::shared_ptr<Group>& group, Operation operation, Body body) {
+  if (operation.type != c10d::OpType::_ALLREDUCE_SPARSE) {
+    for (const at::Tensor& tensor : operation.inputs) require_readable(operation.title, tensor);
+    if (operation.writes) {
+      for (const at::Tensor& tensor : operation.outputs) require_writable(operation.title, tensor);
+    }
+    if (operation.is_async) body = guard_extents(operation, std::move(body));
+  }
+  if (operation.timeout == c10d::kUnsetTimeout) operation.timeout = group->timeout();
+  return with_errors_for_pytorch([&] {
+    c10::intrusive_ptr<c10d::Work> work;
+    if (!operation.is_async) {
+      const std::shared_ptr<Connection> connection = group->connection(operation.title);
+      const auto run = [&] { work = c10::make_intrusive<InlineWork>(*group, *connection, operation, body); };
+      if (group->queue().run_if_idle(run)) return work;
+    }
+    auto queued = c10::make_intrusive<QueuedWork>(group, operation);
+    queued->start(operation.title, std::move(body), operation.timeout);
+    return work = std::move(queued);
+  });
+}
+
+RecordedWork::RecordedWork(const Group& group, c10d::OpType type, const char* title, const Tensors& inputs)
+    : c10d::Work(group.rank(), type,
+                 at::hasCallbacks() ? (group.identity().backend + ":" + title).c_str() : nullptr,
+                 at::hasCallbacks() ? std::optional(inputs) : std::nullopt) {}
+
+c10::intrusive_ptr<c10::ivalue::Future> RecordedWork::getFutureResult() {
+  const std::scoped_lock lock(mutex_);  // that of c10d::Work
+  if (!outcome_) {
+    outcome_ = c10::make_intrusive<c10::ivalue::Future>(c10::IntType::get());
+    if (completed_) outcome_->markCompleted(outcome_of(exception_));
+  }
+  return outcome_;
+}
+
+void RecordedWork::end(const std::exception_ptr& error) {
+  finish(error);
+  c10::intrusive_ptr<c10::ivalue::Future> outcome;
+  {
+    const std::scoped_lock lock(mutex_);  // that of c10d::Work
+    outcome = outcome_;
+  }
+  if (outcome && !outcome->completed()) outcome->markCompleted(outcome_of(error));
+}
+
+QueuedWork::QueuedWork(std::shared_ptr<Group> group, Operation& operation)
+    : RecordedWork(*group, operation.type, operation.title, operation.inputs),
+      group_(std::move(group)),
+      outputs_(std::move(operation.outputs)),
+      future_(future_of_tensors()) {}
+
+void QueuedWork::start(const char* title, Body body, std::chrono::milliseconds timeout) {
   auto connection = group_->connection(title);
   call_->deadline = deadline_after(timeout);
   // `notify` keeps this object alive for both functions, until the queue drops them.
@@ -78,17 +218,11 @@ void Work::start(const char* title, std::function<void(Connection&)> body, std::
   call_->execute = [this, state, connection = std::move(connection),
                     body = std::move(body)](const std::exception_ptr& failure) {
     const at::ThreadLocalStateGuard as_in_caller(*state);
-    const at::NoGradGuard no_gradients;
-    try {
-      if (failure) std::rethrow_exception(failure);
-      const auto left = std::chrono::ceil<std::chrono::milliseconds>(call_->deadline - Clock::now());
-      connection->set_timeout(std::max(std::chrono::duration<double>(left).count(), 1e-3));
-      body(*connection);
-    } catch (...) {
-      error_ = error_for_pytorch(std::current_exception(), group_->record(std::current_exception()));
-    }
+    const auto left = std::chrono::ceil<std::chrono::milliseconds>(call_->deadline - Clock::now());
+    error_ = failure ? recorded(*group_, failure)
+                     : execute(*group_, *connection, body, std::max(left, std::chrono::milliseconds(1)));
   };
-  call_->notify = [self = c10::intrusive_ptr<Work>::reclaim_copy(this), state] {
+  call_->notify = [self = c10::intrusive_ptr<QueuedWork>::reclaim_copy(this), state] {
     const at::ThreadLocalStateGuard as_in_caller(*state);
     const at::NoGradGuard no_gradients;
     if (self->error_) {
@@ -96,19 +230,19 @@ void Work::start(const char* title, std::function<void(Connection&)> body, std::
     } else if (!self->future_->completed()) {  // the program can complete it, too
       self->future_->markCompleted(c10::IValue(self->outputs_));
     }
-    self->finish(self->error_);
+    self->end(self->error_);
   };
-  if (group_->queue().add(call_, blocking)) return;
+  if (group_->queue().add(call_)) return;
   call_->notify = nullptr;
   throw_closed(title);
 }
 
-bool Work::isCompleted() {
+bool QueuedWork::isCompleted() {
   require_own(*group_, "is_completed");
   return group_->queue().wait(*call_, {});
 }
 
-bool Work::wait(std::chrono::milliseconds timeout) {
+bool QueuedWork::wait(std::chrono::milliseconds timeout) {
   require_own(*group_, "wait");
   require_in_time(group_->queue().wait(*call_, deadline_after(timeout)), timeout);
   if (error_) std::rethrow_exception(error_);
@@ -116,15 +250,15 @@ bool Work::wait(std::chrono::milliseconds timeout) {
   return true;
 }
 
-c10::intrusive_ptr<c10::ivalue::Future> Work::getFuture() {
+c10::intrusive_ptr<c10::ivalue::Future> QueuedWork::getFuture() {
   require_own(*group_, "get_future");
   group_->queue().reserve(call_);
   return future_;
 }
 
-MessageWork::MessageWork(std::shared_ptr<Group> group, int rank, c10d::OpType type, const std::string& title,
+MessageWork::MessageWork(std::shared_ptr<Group> group, c10d::OpType type, const char* title,
                          const at::Tensor& tensor)
-    : c10d::Work(rank, type, title.c_str(), Tensors{tensor}),
+    : RecordedWork(*group, type, title, {tensor}),
       group_(std::move(group)),
       tensor_(tensor),
       data_(plain(tensor)) {}
@@ -141,7 +275,7 @@ void MessageWork::start(const char* title, const std::function<tutti::Work(Commu
   message_ = with_errors_for_pytorch([&] {
     return group_->start_message(
         title, [&](Communicator& group) { return post(group, seconds); },
-        [this](const std::exception_ptr& error) { end(error); });
+        [this](const std::exception_ptr& error) { deliver(error); });
   });
 }
 
@@ -155,20 +289,23 @@ void MessageWork::send(Rank to, std::uint32_t tag) {
 void MessageWork::receive(std::optional<Rank> from, std::uint32_t tag) {
   start("recv", [&](Communicator& group, double seconds) {
     const std::span bytes(static_cast<std::byte*>(data_.data_ptr()), data_.nbytes());
-    return tutti::receive(group, bytes, from, tag, &source_, seconds);
+    return tutti::receive(group, bytes, from, tag, &source_, seconds, &received_bytes_);
   });
 }
 
-void MessageWork::end(const std::exception_ptr& error) {
+void MessageWork::deliver(const std::exception_ptr& error) {
   try {
+    TORCH_CHECK_WITH(DistBackendError, error || received_bytes_ % data_.itemsize() == 0, "recv: rank ",
+                     source_, " sent ", received_bytes_, " bytes, but the tensor expects elements of ",
+                     data_.itemsize(), " bytes; use the same type on both ranks");
     if (!error && source_ >= 0 && !data_.is_same(tensor_)) {
       // Any thread may get here, in any mode. This one allows changes to all tensors.
       const c10::InferenceMode no_gradients;
       tensor_.copy_(data_);
     }
-    finish(error ? error_for_pytorch(error, record_disagreement(error)) : nullptr);
+    end(error ? error_for_pytorch(error, record_disagreement(error)) : nullptr);
   } catch (...) {
-    finish(std::current_exception());
+    end(std::current_exception());
   }
 }
 
@@ -179,6 +316,7 @@ bool MessageWork::isCompleted() {
 
 bool MessageWork::wait(std::chrono::milliseconds timeout) {
   require_own(*group_, "wait");
+  const Group::Busy busy(*group_);
   require_in_time(message_->wait(deadline_after(timeout)), timeout);
   return c10d::Work::wait(kNoTimeout);  // throws the error of the message
 }

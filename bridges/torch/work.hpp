@@ -38,20 +38,51 @@ void never_destroy(Pointer pointer) {
   static_cast<void>(new Pointer(std::move(pointer)));  // NOLINT(clang-analyzer-cplusplus.NewDeleteLeaks)
 }
 
-/// Handle of a collective. Its future contains the output tensors. Thread-safe.
-class Work final : public c10d::Work {
- public:
-  /// `title` is shown by PyTorch's profiler, such as "tutti:all_reduce".
-  Work(std::shared_ptr<Group> group, int rank, c10d::OpType type, const std::string& title,
-       const Tensors& inputs, Tensors outputs)
-      : c10d::Work(rank, type, title.c_str(), inputs),
-        group_(std::move(group)),
-        outputs_(std::move(outputs)),
-        future_(c10::make_intrusive<c10::ivalue::Future>(c10::ListType::create(c10::TensorType::get()))) {}
+/// A collective: its name, and the tensors that it uses.
+struct Operation {
+  c10d::OpType type;
+  const char* title;  ///< for errors and the profiler
+  Tensors inputs;
+  Tensors outputs;  ///< the result of its handle
+  /// Whether this rank writes to the outputs. The root of a broadcast does not, for example.
+  bool writes = true;
+  bool is_async = true;  ///< whether the program continues before the operation is complete
+  std::chrono::milliseconds timeout = c10d::kUnsetTimeout;  ///< if unset, that of the group applies
+};
 
-  /// Queues `body`, which executes the operation or throws. The time limit includes the time in the queue.
-  void start(const char* title, std::function<void(Connection&)> body, std::chrono::milliseconds timeout,
-             bool blocking);
+/// Executes an operation, or throws.
+using Body = std::function<void(Connection&)>;
+
+/// Checks the tensors of an operation and starts it. `body` executes it after all earlier ones of the group.
+/// If `body` throws, the returned handle reports the error.
+c10::intrusive_ptr<c10d::Work> start(const std::shared_ptr<Group>& group, Operation operation, Body body);
+
+/// What all handles have in common: a range in PyTorch's profiler, such as "tutti:all_reduce", and the future
+/// from which its flight recorder learns that an operation has ended.
+class RecordedWork : public c10d::Work {
+ public:
+  // Older versions of PyTorch do not declare this function.
+  bool hasFutureResult() const { return true; }
+
+  c10::intrusive_ptr<c10::ivalue::Future> getFutureResult() override;
+
+ protected:
+  RecordedWork(const Group& group, c10d::OpType type, const char* title, const Tensors& inputs);
+
+  /// Ends the range and completes the future. `error` is null after a success.
+  void end(const std::exception_ptr& error);
+
+ private:
+  c10::intrusive_ptr<c10::ivalue::Future> outcome_;  ///< null until somebody asks for it
+};
+
+/// Handle of a collective that has waited in the queue. Its future contains the output tensors. Thread-safe.
+class QueuedWork final : public RecordedWork {
+ public:
+  QueuedWork(std::shared_ptr<Group> group, Operation& operation);
+
+  /// Queues `body`. The time limit includes the time in the queue.
+  void start(const char* title, Body body, std::chrono::milliseconds timeout);
 
   bool isCompleted() override;
   /// If `timeout` passes, this throws and the operation continues. Without one, the time limit of the
@@ -70,19 +101,18 @@ class Work final : public c10d::Work {
 };
 
 /// Handle of a message between two ranks. Thread-safe. Its destructor does not wait: see Message::release().
-class MessageWork final : public c10d::Work {
+class MessageWork final : public RecordedWork {
  public:
   /// `tensor` is sent or received.
-  MessageWork(std::shared_ptr<Group> group, int rank, c10d::OpType type, const std::string& title,
-              const at::Tensor& tensor);
+  MessageWork(std::shared_ptr<Group> group, c10d::OpType type, const char* title, const at::Tensor& tensor);
   ~MessageWork() override;
 
   void send(Rank to, std::uint32_t tag);
-  /// If `from` is empty, the message may come from any rank.
+  /// If `from` is empty, the message may come from any rank. It may be shorter than the tensor, as with Gloo.
   void receive(std::optional<Rank> from, std::uint32_t tag);
 
   bool isCompleted() override;
-  /// As Work::wait().
+  /// As QueuedWork::wait().
   bool wait(std::chrono::milliseconds timeout) override;
   int sourceRank() const override;
 
@@ -90,12 +120,13 @@ class MessageWork final : public c10d::Work {
 
  private:
   void start(const char* title, const std::function<tutti::Work(Communicator&, double seconds)>& post);
-  void end(const std::exception_ptr& error);
+  void deliver(const std::exception_ptr& error);
 
   std::shared_ptr<Group> group_;
   at::Tensor tensor_;
   at::Tensor data_;   ///< the tensor, or a plain copy
   Rank source_ = -1;  ///< set when a message has been received
+  std::size_t received_bytes_ = 0;
   std::shared_ptr<Message> message_;
 };
 

@@ -134,6 +134,15 @@ class TUTTI_API Communicator {
   /// first it is that of JoinOptions or TUTTI_TIMEOUT. Communicators that split() creates inherit it.
   void set_timeout(double seconds);
 
+  /// Gives up this communicator and all that were split from it, for example because a rank hangs. Any thread
+  /// may call it at any time, also while another one waits in a call. It does not wait for other ranks.
+  ///
+  /// On this rank, pending collectives and messages that cannot complete at once throw PeerLostError, and so
+  /// do all later calls. Messages that are still queued are dropped. The collectives of the other ranks throw
+  /// PeerLostError with this rank and `reason`. A collective of the backend `mpi` that has begun is not
+  /// ended.
+  void abort(std::string_view reason = "the program has called abort()");
+
   /// Divides the ranks into new communicators, as MPI_Comm_split. Collective and blocking. Ranks with the
   /// same color form a group; in it they are numbered by key, then by old rank. If any rank passes a negative
   /// color, all throw InvalidArgument. Threads that split different communicators must do so in the same

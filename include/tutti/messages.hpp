@@ -15,8 +15,8 @@
 ///     if (group.rank() == 1) tutti::receive(group, std::as_writable_bytes(std::span(row)), 0).wait();
 namespace tutti {
 
-/// Starts to send `data`, which is in host memory, to rank `to`, as MPI_Isend. The data is copied before this
-/// function returns. Messages with the same tag arrive in the order in which they were sent.
+/// Starts to send `data`, which is in host memory, to rank `to`, as MPI_Isend. The data is sent or copied
+/// before this function returns. Messages with the same tag arrive in the order in which they were sent.
 ///
 /// `timeout` is a time limit in seconds, instead of that of the communicator; 0 means none. After it, wait()
 /// throws TimeoutError. If the other rank has ended or left, wait() throws PeerLostError.
@@ -25,19 +25,22 @@ namespace tutti {
 /// and is still delivered, so do not send it again. The end of the communicator waits for such messages, up
 /// to its time limit. As in MPI, a complete send does not prove that the other rank will ask for the message.
 ///
-/// Throws InvalidArgument if `to` is this rank or no rank.
+/// `to` may be this rank. Throws InvalidArgument if it is no rank.
 [[nodiscard]] TUTTI_API Work send(Communicator& group, std::span<const std::byte> data, Rank to,
                                   std::uint32_t tag = 0, std::optional<double> timeout = {});
 
 /// Starts to receive the next message with this tag, as MPI_Irecv. It must have the size of `data`; otherwise
 /// wait() throws MismatchError. If `from` is empty, the message may come from any rank. If `source` is not
-/// null, the number of the sender is written to it. `timeout` and errors are those of send().
+/// null, the number of the sender is written to it. If `size` is not null, the message may also be shorter
+/// than `data`, whose rest stays unchanged, and its bytes are written to `size`. `timeout` and errors are
+/// those of send().
 ///
 /// A receive that times out, or whose handle is released before wait() or test() has reported its end, is
 /// withdrawn: its message goes to the next receive, even if it has already arrived. The content of `data` is
 /// unspecified after a release, and unchanged after an error.
 [[nodiscard]] TUTTI_API Work receive(Communicator& group, std::span<std::byte> data,
                                      std::optional<Rank> from = {}, std::uint32_t tag = 0,
-                                     Rank* source = nullptr, std::optional<double> timeout = {});
+                                     Rank* source = nullptr, std::optional<double> timeout = {},
+                                     std::size_t* size = nullptr);
 
 }  // namespace tutti

@@ -47,7 +47,6 @@ def test_configure_as_a_subfolder_leaves_the_parent_as_it_was(tmp_path):
         find_package(MPI)
         add_executable(own own.cpp)
         target_link_libraries(own PRIVATE $<TARGET_NAME_IF_EXISTS:MPI::MPI_CXX>)
-        add_custom_target(wheel)
         file(WRITE ${CMAKE_BINARY_DIR}/variables "${CMAKE_MODULE_PATH} ${CMAKE_CXX_STANDARD} ${CMAKE_PROJECT_VERSION}")"""
     build = tmp_path / "build"
 

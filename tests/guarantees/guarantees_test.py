@@ -40,7 +40,8 @@ WITHOUT_ROW = {
     "they only prepare what Synchronizer::next does": "Synchronizer::ready Synchronizer::is_late Synchronizer::request_stop",
     "each asynchronous call uses them": "wait test",
     "Reducer::finish uses them": "Reducer::ready Reducer::pack Reducer::unpack Reducer::add_rows Reducer::rows",
-    "they start and end a job, as tests/session and tests/mpi check": "Session join abort",
+    "they start and end a job, as tests/session and tests/mpi check": "Session join",
+    "it is a column, and tests/session checks that of Session": "abort",
 }
 
 Column = namedtuple("Column", "backend ranks launcher variables")

@@ -125,6 +125,13 @@ void receive_and_give_up(Job& job, Communicator& group) {
 
 void values(Job& job, Communicator& group, const Call& call) {
   const std::size_t bytes = bytes_of(job);
+  send(group, payload(bytes, 3), group.rank()).wait();
+  std::vector<std::byte> larger(bytes + 9, std::byte{5});
+  std::size_t size = 0;
+  receive(group, larger, group.rank(), 0, nullptr, {}, &size).wait();
+  expect(size == bytes && std::ranges::count(std::span(larger).last(9), std::byte{5}) == 9,
+         "a shorter message is reported with {} bytes, or has changed the rest of the buffer", size);
+  expect_payload(std::span(larger).first(bytes), 3, "a message to the own rank");
   if (group.rank() == sender) {
     const auto first = payload(bytes, 1);
     const auto second = payload(bytes, 2);
@@ -153,7 +160,8 @@ void bounds(Job& job, Communicator& group, const Call& call) {
       send(group, buffer.bytes(), receiver).wait();
     } else if (group.rank() == receiver) {
       try {
-        receive(group, buffer.bytes(), sender).wait();
+        std::size_t size = 0;
+        receive(group, buffer.bytes(), sender, 0, nullptr, {}, call.name == "send" ? nullptr : &size).wait();
       } catch (const MismatchError&) {  // NOLINT(bugprone-empty-catch): see disagreement()
       }
       expect(buffer.is_pattern_intact(), "a message of {} bytes was written beside the buffer", sent);
@@ -205,6 +213,23 @@ void time_limit(Job& job, Communicator& group, const Call& call) {
   expect(has_timed_out || group.rank() != sender || call.name == "send", "a receive ended without a message");
   group.set_timeout(0);
   if (call.name == "send" && group.rank() == receiver) receive(group, data, sender).wait();
+}
+
+/// The other end makes no call. A send may complete without it, so they are repeated until the buffers are
+/// full.
+void abort(Job& job, Communicator& group, const Call& call) {
+  std::vector<std::byte> data(bytes_of(job));
+  std::string text;
+  if (group.rank() == sender) {
+    const std::jthread aborter = abort_soon(group, sender);
+    try {
+      for (;;) (call.name == "send" ? send(group, data, receiver) : receive(group, data, receiver)).wait();
+    } catch (const PeerLostError& error) {
+      text = error.what();
+    }
+  }
+  job.world().barrier();
+  expect(group.rank() != sender || text.find("abort") != std::string::npos, "the error is '{}'", text);
 }
 
 void no_loss(Job& job, Communicator& group, const Call& call) {

@@ -211,6 +211,26 @@ void time_limit_kept(Job& job, Communicator& group, const Call& call) {
   if (failure) std::rethrow_exception(failure);
 }
 
+/// The last rank never makes the call. A second thread of rank 0 aborts, which must end it on all others.
+void abort_ends_call(Job& job, Communicator& group, const Call& call) {
+  auto subject = call.prepare(job, group, arguments_for(job.path(), 0));
+  wait_until_all_are_prepared(job);
+  std::exception_ptr failure;
+  try {
+    if (group.rank() != group.size() - 1) {
+      const std::jthread aborter = abort_soon(group, 0);
+      const std::string text = expect_error<PeerLostError>("an abort", [&] { subject->start().wait(); });
+      expect(text.find("abort") != std::string::npos, "the error does not mention the abort: {}", text);
+      expect_no_wrong_writes(*subject, "after an abort");
+      expect_error<PeerLostError>("a call after an abort", [&] { group.barrier(); });
+    }
+  } catch (...) {
+    failure = std::current_exception();
+  }
+  job.world().barrier();  // the communicator from which this one was split is not affected
+  if (failure) std::rethrow_exception(failure);
+}
+
 void nothing_lost(Job& job, Communicator& group, const Call& call) {
   // A message that is on its way during the call must not be taken for a part of it.
   const Rank next = (group.rank() + 1) % group.size();
@@ -295,6 +315,11 @@ std::span<const Promise> promises() {
       {"bounds", nothing_outside, messages::bounds, if_supported},
       {"disagreement", disagreement_reported, messages::disagreement, if_supported},
       {"time-limit", time_limit_kept, messages::time_limit, if_supported},
+      // MPI takes a second to give up a long message, and the time limit has shown that it does.
+      {"abort", abort_ends_call, messages::abort,
+       [](const Path& path, const Call& call) {
+         return !call.is_refused(path) && (path.launcher == "tcp" || path.count == short_count);
+       }},
       {"no-loss", nothing_lost, messages::no_loss, if_supported},
       {"fork", child_refused, messages::fork_safety, if_supported},
       {"refusal", refused_clearly, messages::refusal,
@@ -348,6 +373,15 @@ void test_dead_rank(Job& job, std::span<const Call* const> tried, const std::str
     if (peer != survivors.rank()) send(survivors, {}, peer).wait();
   }
   for (Rank peer = 1; peer < survivors.size(); ++peer) receive(survivors, {}).wait();
+}
+
+std::jthread abort_soon(Communicator& group, Rank rank) {
+  return std::jthread([&group, rank] {
+    if (group.rank() != rank) return;
+    // Any order is valid. The pause only makes it likely that the call is waiting.
+    std::this_thread::sleep_for(std::chrono::milliseconds(3));
+    group.abort();
+  });
 }
 
 void in_child(const std::function<void()>& body) {

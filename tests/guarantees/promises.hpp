@@ -7,6 +7,7 @@
 #include <stdexcept>
 #include <string>
 #include <string_view>
+#include <thread>
 
 #include "guarantees/calls.hpp"
 #include "guarantees/paths.hpp"
@@ -40,6 +41,7 @@ void values(Job& job, Communicator& group, const Call& call);
 void bounds(Job& job, Communicator& group, const Call& call);
 void disagreement(Job& job, Communicator& group, const Call& call);
 void time_limit(Job& job, Communicator& group, const Call& call);
+void abort(Job& job, Communicator& group, const Call& call);
 void no_loss(Job& job, Communicator& group, const Call& call);
 void fork_safety(Job& job, Communicator& group, const Call& call);
 void refusal(Job& job, Communicator& group, const Call& call);
@@ -66,6 +68,9 @@ std::string expect_error(std::string_view what, const std::function<void()>& act
   }
   throw std::logic_error(fmt::format("{}: no error", what));
 }
+
+/// Returns a thread that aborts the communicator on this rank, and does nothing on others.
+std::jthread abort_soon(Communicator& group, Rank rank);
 
 /// Runs `body` in a forked child, and throws unless it returns there.
 void in_child(const std::function<void()>& body);

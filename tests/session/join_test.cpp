@@ -180,6 +180,6 @@ TEST_CASE("a process that does not come is named, and wrong arguments are refuse
   place.rank = 0;
   place.size = 1;
   Communicator alone = join(place);
-  CHECK_THROWS_WITH(receive(alone, {}, 0), ContainsSubstring("not another rank"));
+  CHECK_THROWS_WITH(receive(alone, {}, 1), ContainsSubstring("not a rank"));
   CHECK_THROWS_WITH(join(Rendezvous{}), ContainsSubstring("`put` and `get`"));
 }

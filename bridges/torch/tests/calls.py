@@ -107,7 +107,7 @@ class Call:
     in_place: bool = False  # whether the inputs are the outputs
     reduces: bool = False
     rooted: bool = False
-    kind: str = "collective"  # or "sparse", "message" or "barrier"
+    kind: str = "collective"  # or "blocking", "sparse", "message" or "barrier"
 
 
 def _options(kind, case):
@@ -190,6 +190,8 @@ CALLS = {
                           lambda g, c, i, o: distributed.all_to_all_single(o[0], i[0], group=g, async_op=True)),
     "alltoall_base with sizes": Call(lambda c, r: [torch.cat([c.part(r, to) for to in range(c.size)])],
                                      lambda c, r: [torch.cat([c.part(source, r) for source in range(c.size)])], _all_to_all_uneven),
+    "allgather of different sizes": Call(lambda c, r: [c.part(r, 0)], lambda c, r: [c.part(source, 0) for source in range(c.size)],
+                                         lambda g, c, i, o: distributed.all_gather(o, i[0], g, async_op=True)),
     "send": _message(rank_0_sends=True),
     "recv": _message(rank_0_sends=False),
     "recvAnysource": _message(rank_0_sends=False, from_anyone=True),
@@ -197,6 +199,23 @@ CALLS = {
     # A negative time stands for that of the group.
     "monitoredBarrier": Call(_nothing, _nothing, lambda g, c, i, o: g.monitored_barrier(distributed.BarrierOptions().timeout),
                              kind="barrier"),
+}
+
+
+def _call_operator(group, case, _inputs, outputs):
+    torch.ops.tutti.all_reduce_(outputs[0], case.op.name.lower(), group.group_name)
+
+
+def _blocking(name, start):
+    return dataclasses.replace(CALLS[name], start=start, kind="blocking")
+
+
+# On an idle group, blocking calls take a shorter path to the same collectives.
+CALLS |= {
+    "allreduce blocking": _blocking("allreduce", lambda g, c, i, o: distributed.all_reduce(o[0], c.op, g)),
+    "allreduce operator": _blocking("allreduce", _call_operator),
+    "_allgather_base blocking": _blocking("_allgather_base", lambda g, c, i, o: distributed.all_gather_into_tensor(o[0], i[0], g)),
+    "scatter blocking": _blocking("scatter", lambda g, c, i, o: distributed.scatter(o[0], i or None, c.root, g)),
 }
 
 
@@ -241,8 +260,8 @@ class Attempt:
 def _replace_output(attempt, change):
     if not attempt.outputs or attempt.call.kind == "sparse" or math.prod(attempt.case.shape) < 2:
         return False
-    # The sizes of an all_to_all follow from its tensors, so only those of the own part can be wrong on one rank.
-    index = distributed.get_rank() if attempt.call is CALLS["alltoall"] else -1
+    # The sizes of these calls follow from their tensors, so only those of the own part can be wrong on one rank.
+    index = distributed.get_rank() if any(attempt.call is CALLS[name] for name in ("alltoall", "allgather", "allgather of different sizes")) else -1
     attempt.outputs[index] = change(attempt.outputs[index])
     return True
 

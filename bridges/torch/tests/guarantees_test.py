@@ -1,11 +1,13 @@
 """The table of guarantees: each promise of docs/guarantees.md, for each call of the backend, on each path."""
 import concurrent.futures
+import contextlib
 import dataclasses
 import functools
 import os
 import pathlib
 import re
 import signal
+import threading
 import time
 
 import pytest
@@ -31,7 +33,8 @@ def promise(*kinds, killed=()):
     return add
 
 
-WITH_DATA = ("collective", "sparse", "message")
+WITH_HANDLE = ("collective", "sparse", "message")
+WITH_DATA = (*WITH_HANDLE, "blocking")
 ALL = (*WITH_DATA, "barrier")
 
 
@@ -106,7 +109,7 @@ def other_types_reported(rank, calls, barrier):
         check_disagreement(rank, call, barrier, dtype=torch.int32)  # as many bytes as float32
 
 
-@promise("collective")
+@promise("collective", "blocking")
 def other_arguments_reported(rank, calls, barrier):
     for call in calls:
         if call.rooted:
@@ -196,7 +199,23 @@ def time_limit_kept_in_queue(rank, calls, barrier):
     check_time_limit(rank, calls, barrier, lambda group: distributed.barrier(set_timeout(group, 60), async_op=True))
 
 
-@promise(*WITH_DATA)
+@promise(*ALL)
+def abort_ends_the_call(rank, calls, barrier):
+    """The last rank never comes. A second thread of rank 0 aborts, before the call or during it."""
+    for call in calls:
+        group = distributed.new_group()
+        barrier.wait(PATIENCE)
+        aborter = threading.Timer(0.005, group.abort if rank == 0 else lambda: None)
+        aborter.start()
+        if rank == 0 or (rank != LAST and call is not CALLS["monitoredBarrier"]):
+            assert fail_without_last_rank(rank, call, group, "abort") < PATIENCE
+        aborter.join()
+        barrier.wait(PATIENCE)
+        distributed.destroy_process_group(group)
+    distributed.barrier()
+
+
+@promise(*WITH_HANDLE)
 def nothing_lost_after_timed_wait(rank, calls, barrier):
     """A wait with a limit fails on rank 0. Then several threads wait at once, and each finds the result."""
     for call in calls:
@@ -220,7 +239,7 @@ def nothing_lost_after_timed_wait(rank, calls, barrier):
             side_by_side(finish, [False, False, True])
 
 
-@promise(*WITH_DATA)
+@promise(*WITH_HANDLE)
 def nothing_lost_with_released_handle(rank, calls, barrier):
     """Rank 0 releases its handle before the others begin. A collective or send continues; a receive leaves its message to the next."""
     for call in calls:
@@ -309,38 +328,40 @@ def test_column(column, path):
 def test_every_call_has_a_row():
     header = (pathlib.Path(__file__).parent.parent / "backend.hpp").read_text()
     overrides = set(re.findall(r"(\w+)\([^()]*\)\s*(?:const\s+)?override", header))
-    without_peers = {"Backend", "getBackendName", "setSequenceNumberForGroup", "getSequenceNumberForGroup"}
-    # shutdown() is a part of several columns, and of promises_test.py.
-    assert overrides - without_peers - {"shutdown"} == {name.split()[0] for name in CALLS}
+    without_peers = {"Backend", "getBackendName", "setSequenceNumberForGroup", "getSequenceNumberForGroup", "supportsSplitting"}
+    # abort() is a column. shutdown() is a part of several, and of promises_test.py.
+    assert overrides - without_peers - {"abort", "shutdown"} == {name.split()[0] for name in CALLS}
 
 
-def gather_other_sizes(rank):
-    outputs = [torch.zeros(1), torch.zeros(2)]
-    distributed.all_gather(outputs, torch.ones(rank + 1))
-    assert torch.cat(outputs).all()
+def test_receive_into_a_larger_tensor():
+    def body(rank):
+        for layout in Guarded.LAYOUTS if rank else ():
+            tensor = Guarded(torch.full((3, 2), 7.0), layout)
+            distributed.recv(tensor.tensor, 0)
+            assert tensor.tensor.flatten().tolist() == [0, 1, 2, 7, 7, 7] and tensor.is_unchanged_outside()
+        for _ in () if rank else Guarded.LAYOUTS:
+            distributed.send(torch.arange(3.0), 1)
+        with pytest.raises(DistBackendError, match="3 bytes.* same type") if rank else contextlib.nullcontext():
+            distributed.recv(torch.zeros(2), 0) if rank else distributed.send(torch.ones(3, dtype=torch.uint8), 1)
+    run_ranks(2, body)
 
 
-def receive_into_larger_tensor(rank):
-    distributed.recv(torch.zeros(5), 0) if rank else distributed.send(torch.ones(3), 1)
+@pytest.mark.parametrize("size", [1, 2])
+def test_messages_to_the_own_rank(size):
+    def body(rank):
+        received = torch.zeros(size, 100_000)
+        sent = [torch.full((100_000,), 10.0 * rank + peer) for peer in range(size)]
+        operations = [distributed.P2POp(call, tensors[peer], peer) for call, tensors in ((distributed.irecv, received), (distributed.isend, sent))
+                      for peer in range(size)]
+        for work in distributed.batch_isend_irecv(operations):
+            work.wait()
+        assert [row.unique().item() for row in received] == [10 * peer + rank for peer in range(size)]
+    run_ranks(size, body)
 
 
-def send_to_own_rank(rank):
-    received = torch.zeros(1)
-    for work in [world().send([torch.ones(1)], rank, 0), world().recv([received], rank, 0)]:
-        work.wait()
-    assert received.all()
-
-
-def give_sizes_on_one_rank(rank):
-    sizes = [1, 1] if rank else None
-    distributed.all_to_all_single(torch.zeros(2), torch.ones(2), sizes, sizes)
-
-
-@pytest.mark.parametrize("body", [pytest.param(body, marks=pytest.mark.xfail(reason=reason, strict=True)) for body, reason in [
-    (gather_other_sizes, "all_gather refuses tensors of different sizes"),
-    (receive_into_larger_tensor, "a message must have exactly the size of the tensor that receives it"),
-    (send_to_own_rank, "a rank cannot send to itself"),
-    (give_sizes_on_one_rank, "all_to_all_single with sizes and without are different collectives, even if the sizes are equal"),
-]])
-def test_valid_call_that_is_still_refused(body):
+@pytest.mark.xfail(reason="all_to_all_single with sizes and without are different collectives, even if the sizes are equal", strict=True)
+def test_sizes_of_all_to_all_on_one_rank_only():
+    def body(rank):
+        sizes = [1, 1] if rank else None
+        distributed.all_to_all_single(torch.zeros(2), torch.ones(2), sizes, sizes)
     run_ranks(2, body)

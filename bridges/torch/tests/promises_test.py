@@ -531,7 +531,7 @@ def test_compression_checks_its_gradients():
         _, compression = compressed()
         for numbers, gradient in (([0], torch.ones(3)), ([0], torch.ones(1024).int()), ([9], torch.ones(1024)), ([0, 1], torch.ones(1024))):
             with pytest.raises(ValueError):
-                compression._engine.write_gradients(numbers, [gradient])
+                compression._buckets.engine.write_gradients(numbers, [gradient])
         with contextlib.suppress(TypeError), pytest.raises(ValueError, match="every bucket"):  # older versions lack the option
             compressed(find_unused_parameters=True, skip_all_reduce_unused_params=True)
         with pytest.raises(DistBackendError, match="rank 1 has .* codec .int4"):

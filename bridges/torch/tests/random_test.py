@@ -27,7 +27,8 @@ def ops_of(dtype):
 def gloo_can(name, case):
     """Gloo lacks some types and reductions, rounds averages differently, and ends the process at some empty tensors."""
     has_type = case.dtype in FLOATS + INTEGERS and case.dtype != torch.int16
-    return has_type and case.op != ReduceOp.AVG and 0 not in case.shape and name not in ("alltoall", "monitoredBarrier")
+    has_call = name not in ("alltoall", "monitoredBarrier", "allgather of different sizes", "allreduce operator")
+    return has_type and has_call and case.op != ReduceOp.AVG and 0 not in case.shape
 
 
 def random_case(shared, call, size):

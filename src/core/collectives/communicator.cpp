@@ -72,6 +72,10 @@ Communicator::~Communicator() {
   if (state_ && state_->process().is_inherited()) base::leak(state_);
 }
 
+void Communicator::abort(std::string_view reason) {
+  state_->abort(reason);
+}
+
 Rank Communicator::rank() const noexcept {
   return state_->rank();
 }

@@ -52,6 +52,22 @@ void CommunicatorState::end() {
   if (size() > 1) detector_.announce_end();
 }
 
+void CommunicatorState::abort(std::string_view reason) {
+  process_.require_owner("abort");
+  if (ended_) return;
+  unseen_->mark_seen();  // the program wants its pending operations to fail
+  // This may become the last owner of a part, whose destructor takes the lock.
+  std::vector<std::shared_ptr<CommunicatorState>> parts;
+  {
+    const std::scoped_lock lock(runtime_->progress->lock());
+    detector_.abort(fmt::format("{} has aborted the communicator: {}", transport_->describe(rank()), reason));
+    for (const auto& part : parts_) parts.push_back(part.lock());
+  }
+  for (const auto& part : parts) {
+    if (part) part->abort(reason);
+  }
+}
+
 void OpenCommunicators::add(CommunicatorState& state) {
   const std::scoped_lock lock(mutex_);
   open_.push_back(&state);
@@ -139,6 +155,7 @@ void CommunicatorState::check_open(std::string_view call) const {
         call, transport_->describe(rank()));
   }
   if (ended_) base::fail<Error>("{}: the tutti::Session of this communicator has ended", call);
+  if (detector_.is_aborted()) base::fail<PeerLostError>("{}: the communicator was aborted", call);
 }
 
 void CommunicatorState::check_alive(std::string_view call) {
@@ -365,6 +382,8 @@ std::shared_ptr<CommunicatorState> CommunicatorState::create_part(int color, int
   transport->show_ranks_as(std::move(shown_ranks));
   auto part = std::make_shared<CommunicatorState>(runtime_, std::move(transport));
   part->set_timeout(timeout_);
+  std::erase_if(parts_, [](const auto& each) { return each.expired(); });
+  parts_.push_back(part);
   return part;
 }
 

@@ -39,6 +39,9 @@ class CommunicatorState : private base::NonCopyable {
   /// Operations that have started continue. Called at the end of the session or by the destructor.
   void end();
 
+  /// See Communicator::abort(). Thread-safe.
+  void abort(std::string_view reason);
+
   Rank rank() const { return transport_->rank(); }
 
   Rank size() const { return transport_->size(); }
@@ -180,7 +183,8 @@ class CommunicatorState : private base::NonCopyable {
   std::string failure_;  ///< describes the first operation that failed; empty if none has
   std::exception_ptr first_error_;
   std::shared_ptr<UnseenFailure> unseen_ = std::make_shared<UnseenFailure>(runtime_->log);
-  std::atomic<bool> ended_ = false;  ///< messages read it in any thread
+  std::atomic<bool> ended_ = false;                      ///< messages read it in any thread
+  std::vector<std::weak_ptr<CommunicatorState>> parts_;  ///< for abort(); the progress lock guards it
   base::OwningProcess process_;
   const int exceptions_ = std::uncaught_exceptions();
 };

@@ -1,5 +1,6 @@
 #pragma once
 
+#include <atomic>
 #include <cstdint>
 #include <functional>
 #include <map>
@@ -72,6 +73,14 @@ class FailureDetector {
   void report_failure(transport::ControlMessage::Kind kind, std::uint32_t sequence,
                       const std::string& text) noexcept;
 
+  /// Reports a failure that also ends this rank's messages; see Communicator::abort().
+  void abort(const std::string& text) noexcept {
+    if (!is_aborted_.exchange(true)) report_failure(transport::ControlMessage::Kind::peer_lost, 0, text);
+  }
+
+  /// Needs no lock.
+  bool is_aborted() const { return is_aborted_.load(std::memory_order_relaxed); }
+
   /// Tells the other ranks that this one destroys its communicator. Their later operations would wait for
   /// this rank forever, so they fail.
   void announce_end() noexcept;
@@ -100,6 +109,7 @@ class FailureDetector {
   const CallLog& calls_;
   shm::Group* node_ = nullptr;
   shm::Group* part_ = nullptr;
+  std::atomic<bool> is_aborted_ = false;
   std::optional<transport::ControlMessage>
       failure_;  ///< the first failure; its text names the rank that found it
   /// Ranks that have destroyed their communicator, each with the number of the first operation that it did

@@ -17,6 +17,7 @@ class PeerCheck {
   /// Throws PeerLostError a moment after the peer has gone, since its last messages may still be on their
   /// way.
   void operator()(const std::string& title, Seconds idle) {
+    if (detector_.is_aborted()) base::fail<PeerLostError>("{}: the communicator was aborted", title);
     const std::string reason = detector_.silence_of(peer_);
     if (reason.empty()) {
       gone_since_.reset();
@@ -35,20 +36,27 @@ class PeerCheck {
 
 }  // namespace
 
-/// Hands one message to the transport.
+/// Hands one message to the transport. Only the first advance() reads the caller's buffer, and that is a part
+/// of ProgressEngine::add().
 class Mailbox::Delivery final : public Operation {
  public:
-  Delivery(Mailbox& mailbox, std::string title, transport::UserMessage message)
+  Delivery(Mailbox& mailbox, std::string title, std::span<const std::byte> data, Rank to, std::uint32_t tag)
       : mailbox_(mailbox),
         title_(std::move(title)),
-        check_(mailbox.detector_, message.peer),
-        message_(std::move(message)) {}
+        check_(mailbox.detector_, to),
+        data_(data),
+        to_(to),
+        tag_(tag) {}
 
   ~Delivery() override { cancel({}); }
 
   Status advance() override {
     transport::Transport& transport = mailbox_.detector_.transport();
-    if (!request_) request_ = transport.send_message(std::move(message_));
+    if (to_ == transport.rank()) {
+      mailbox_.add(transport::copied_message(to_, tag_, data_));
+      return Status::complete;
+    }
+    if (!request_) request_ = transport.send_copy(to_, tag_, data_);
     if (!transport.test(*request_)) {
       mailbox_.collect();  // two ranks that send to each other must not wait for each other
       return Status::waiting;
@@ -70,7 +78,9 @@ class Mailbox::Delivery final : public Operation {
   Mailbox& mailbox_;
   std::string title_;
   PeerCheck check_;
-  transport::UserMessage message_;
+  std::span<const std::byte> data_;
+  Rank to_;
+  std::uint32_t tag_;
   std::optional<transport::RequestId> request_;
 };
 
@@ -102,12 +112,12 @@ class Mailbox::DeliveryWatch final : public Operation {
 
 class Mailbox::Receive final : public Operation {
  public:
-  Receive(Mailbox& mailbox, std::string title, std::span<std::byte> data, Request request, Rank* source)
+  Receive(Mailbox& mailbox, std::string title, std::span<std::byte> data, Request request, Envelope envelope)
       : mailbox_(mailbox),
         title_(std::move(title)),
         check_(mailbox.detector_, request.from),
         data_(data),
-        source_(source),
+        envelope_(envelope),
         request_(std::make_shared<Request>(std::move(request))) {}
 
   ~Receive() override {
@@ -123,8 +133,9 @@ class Mailbox::Receive final : public Operation {
     if (request_->matched.empty()) return Status::waiting;
     has_message_ = true;
     const transport::UserMessage& message = request_->matched.mapped();
-    if (source_ != nullptr) *source_ = message.peer;
-    if (message.bytes != data_.size())
+    if (envelope_.source != nullptr) *envelope_.source = message.peer;
+    if (envelope_.size != nullptr) *envelope_.size = message.bytes;
+    if (envelope_.size != nullptr ? message.bytes > data_.size() : message.bytes != data_.size())
       base::fail<MismatchError>("{}: {} sent {} bytes; send and receive a message with the same size", title_,
                                 mailbox_.detector_.transport().describe(message.peer), message.bytes);
     std::copy_n(message.data.get(), message.bytes, data_.data());
@@ -145,7 +156,7 @@ class Mailbox::Receive final : public Operation {
   std::string title_;
   PeerCheck check_;
   std::span<std::byte> data_;
-  Rank* source_;
+  Envelope envelope_;
   std::shared_ptr<Request> request_;
   bool is_posted_ = false;
   bool has_message_ = false;
@@ -153,18 +164,16 @@ class Mailbox::Receive final : public Operation {
 
 std::shared_ptr<AsyncOperation> Mailbox::send(const std::string& title, std::span<const std::byte> data,
                                               Rank to, std::uint32_t tag, Seconds timeout) {
-  transport::UserMessage message{to, tag, data.size(), transport::allocate_payload(data.size())};
-  std::ranges::copy(data, message.data.get());
   auto delivery =
-      track({progress_.add(std::make_unique<Delivery>(*this, title, std::move(message)), Seconds(0)), title});
+      track({progress_.add(std::make_unique<Delivery>(*this, title, data, to, tag), Seconds(0)), title});
   if (delivery->finished()) return delivery;
   return track({progress_.add(std::make_unique<DeliveryWatch>(title, std::move(delivery)), timeout)});
 }
 
 std::shared_ptr<AsyncOperation> Mailbox::receive(std::string title, std::span<std::byte> data,
-                                                 std::optional<Rank> from, std::uint32_t tag, Rank* source,
-                                                 Seconds timeout) {
-  auto operation = std::make_unique<Receive>(*this, std::move(title), data, Request{from, tag}, source);
+                                                 std::optional<Rank> from, std::uint32_t tag,
+                                                 Envelope envelope, Seconds timeout) {
+  auto operation = std::make_unique<Receive>(*this, std::move(title), data, Request{from, tag}, envelope);
   return track({progress_.add(std::move(operation), timeout, unseen_)});
 }
 
@@ -198,14 +207,16 @@ void Mailbox::wait_for_all(Seconds patience) {
   started_.clear();  // receives share the ownership of this object, which would otherwise never be freed
 }
 
+void Mailbox::add(transport::UserMessage message) {
+  unmatched_.emplace(arrivals_++, std::move(message));
+  must_match_ = true;
+}
+
 /// Takes the messages that have arrived, and gives them to the receives that wait.
 void Mailbox::collect() {
   transport::Transport& transport = detector_.transport();
   try {
-    while (auto message = transport.take_message()) {
-      unmatched_.emplace(arrivals_++, std::move(*message));
-      must_match_ = true;
-    }
+    while (auto message = transport.take_message()) add(std::move(*message));
   } catch (const std::bad_alloc&) {
     base::fail<SystemError>("{} has no memory for a message that is arriving; free some, and receive again",
                             transport.describe(transport.rank()));

@@ -19,9 +19,10 @@ namespace tutti::collectives {
 /// The point-to-point messages in one communicator; see tutti/messages.hpp. Thread-safe.
 ///
 /// A caller can give up at any moment, by a time limit or by releasing the handle, but no transport can take
-/// back half a message. So the transport never sees the caller's buffer, and never matches:
+/// back half a message. So the transport never keeps the caller's buffer, and never matches:
 ///
-/// - A send copies its payload and starts a delivery, an operation without a time limit that belongs to the
+/// - A send copies what cannot leave at once, and starts a delivery, an operation without a time limit that
+/// belongs to the
 ///   mailbox. The handle only watches the delivery.
 /// - The transport receives every message into memory of its own. The mailbox gives it to the oldest receive
 ///   that fits, which copies it.
@@ -29,6 +30,12 @@ namespace tutti::collectives {
 ///   handle is released before, the message returns to its place in the order of arrival.
 class Mailbox : public std::enable_shared_from_this<Mailbox> {
  public:
+  /// Where a receive stores facts about its message. Both may be null; see tutti::receive().
+  struct Envelope {
+    Rank* source = nullptr;
+    std::size_t* size = nullptr;
+  };
+
   /// The arguments must be valid until wait_for_all() has returned.
   Mailbox(FailureDetector& detector, ProgressEngine& progress, base::Log log)
       : detector_(detector), progress_(progress), unseen_(std::make_shared<UnseenFailure>(std::move(log))) {}
@@ -37,7 +44,7 @@ class Mailbox : public std::enable_shared_from_this<Mailbox> {
   std::shared_ptr<AsyncOperation> send(const std::string& title, std::span<const std::byte> data, Rank to,
                                        std::uint32_t tag, Seconds timeout);
   std::shared_ptr<AsyncOperation> receive(std::string title, std::span<std::byte> data,
-                                          std::optional<Rank> from, std::uint32_t tag, Rank* source,
+                                          std::optional<Rank> from, std::uint32_t tag, Envelope envelope,
                                           Seconds timeout);
 
   /// Waits until all messages were sent, or their receivers are gone. After `patience`, unless that is 0, it
@@ -69,6 +76,7 @@ class Mailbox : public std::enable_shared_from_this<Mailbox> {
 
   std::shared_ptr<AsyncOperation> track(Started started);
   std::vector<Started> unfinished();
+  void add(transport::UserMessage message);
   void collect();
   void match(Request& request);
   void withdraw(Request& request);

@@ -14,9 +14,9 @@ namespace {
 std::string checked_title(collectives::CommunicatorState& state, std::string title,
                           std::span<const std::byte> data, std::optional<Rank> peer,
                           std::optional<double> timeout) {
-  base::require(!peer || (*peer >= 0 && *peer < state.size() && *peer != state.rank()),
-                "{}rank {}, which is not another rank of this communicator (0 to {})", title,
-                peer.value_or(0), state.size() - 1);
+  base::require(!peer || (*peer >= 0 && *peer < state.size()),
+                "{}rank {}, which is not a rank of this communicator (0 to {})", title, peer.value_or(0),
+                state.size() - 1);
   title += peer ? state.transport().describe(*peer) : "any rank";
   state.check_open(title);
   base::require(data.empty() || data.data() != nullptr, "{}: the buffer is a null pointer", title);
@@ -40,12 +40,12 @@ Work send(Communicator& group, std::span<const std::byte> data, Rank to, std::ui
 }
 
 Work receive(Communicator& group, std::span<std::byte> data, std::optional<Rank> from, std::uint32_t tag,
-             Rank* source, std::optional<double> timeout) {
+             Rank* source, std::optional<double> timeout, std::size_t* size) {
   collectives::CommunicatorState& state = group.state();
   const std::string title = checked_title(
       state, fmt::format("receive of {} bytes with tag {} from ", data.size(), tag), data, from, timeout);
-  return Work(
-      state.mailbox().receive(title, data, from, tag, source, timeout ? Seconds(*timeout) : state.timeout()));
+  return Work(state.mailbox().receive(title, data, from, tag, {source, size},
+                                      timeout ? Seconds(*timeout) : state.timeout()));
 }
 
 }  // namespace tutti

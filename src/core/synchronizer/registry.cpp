@@ -250,8 +250,8 @@ class RankClientStepper final : public Stepper {
     first_version_ = link_.version();
     ++part_;
     has_begun_part_ = false;
-    stop_signal_ = Work(
-        signals_.state().mailbox().receive("request to stop", {}, std::nullopt, part_, nullptr, Seconds(0)));
+    stop_signal_ =
+        Work(signals_.state().mailbox().receive("request to stop", {}, std::nullopt, part_, {}, Seconds(0)));
   }
 
   void signal_stop() {

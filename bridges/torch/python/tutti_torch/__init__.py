@@ -3,23 +3,32 @@
     import tutti_torch
     torch.distributed.init_process_group("tutti")
 
-synchronize() trains any model by local SGD, DiLoCo, gossip and other methods. compress() compresses the gradients of DDP.
+synchronize() trains any model by local SGD, DiLoCo, gossip and other methods. compress() compresses the gradients of DDP
+and FSDP2. The module `operators` describes torch.ops.tutti.all_reduce_, for the shortest latency.
 """
 import atexit
 import functools
 import multiprocessing.util
 import os
+import signal
 import sys
 import threading
 
 from torch import distributed
 
-from .callbacks import lightning_callback, trainer_callback  # noqa: F401
-from .compression import compress  # noqa: F401
+from .version import __version__  # first, because it checks that the engine fits this PyTorch
+
+# isort: split
+from . import engine
+from .callbacks import lightning_callback, trainer_callback
+from .compression import Compression, compress
 from .launch import read_launcher
-from .synchronization import Synchronizer, synchronize  # noqa: F401
+from .operators import symmetric_zeros
+from .synchronization import Synchronizer, synchronize
 from .views import pass_views_to_backend
 
+__all__ = ["Compression", "Synchronizer", "__version__", "compress", "lightning_callback", "register", "symmetric_zeros", "synchronize",
+           "trainer_callback"]
 
 _inherited_world = None  # in a forked child, the default group of its parent
 
@@ -38,7 +47,6 @@ def _host_of(store):
 
 def _finish_worker():
     """Does what exit(0) would do, for a forked process of multiprocessing, which ends without calling it."""
-    from .engine import finish_process
     error = sys.exc_info()[1]
     succeeds = error is None or (isinstance(error, SystemExit) and not error.code)
     if not succeeds:
@@ -49,7 +57,7 @@ def _finish_worker():
         for thread in others:  # they may still need their groups
             thread.join()
         sys.stdout.flush()
-        finish_process()
+        engine.finish_process()
 
     if others:
         # Some threads end only when this one has returned. multiprocessing waits for them, and for this new one.
@@ -61,28 +69,28 @@ def _finish_worker():
 @functools.cache
 def _prepare_exit(_process_id):
     """Makes the process complete its operations before it ends, even without destroy_process_group. Runs once in each process."""
-    from .engine import drain_groups
-    atexit.register(drain_groups)
+    atexit.register(engine.drain_groups)
     if multiprocessing.parent_process() and not isinstance(multiprocessing.current_process(), multiprocessing.context.SpawnProcess):
         multiprocessing.util.Finalize(None, _finish_worker, exitpriority=-1000)
 
 
-def _create_backend(store, rank, size, timeout, name):
-    # The engine is loaded when a group is formed, so that other processes can import this package at low cost.
-    from .engine import Backend
+def _create_backend(store, rank, size, timeout, name, group_name="", spans_world=False):
     _prepare_exit(os.getpid())
     pass_views_to_backend()
-    return Backend(store, rank, size, timeout, _host_of(store), name)
+    if signal.getsignal(signal.SIGINT) is signal.default_int_handler:  # with another handler, Ctrl-C is the program's business
+        engine.abort_on_interrupt()
+    return engine.Backend(store, rank, size, timeout, _host_of(store), name, group_name, spans_world)
 
 
 def _create(name, options, _):
     if distributed.is_initialized() and distributed.group.WORLD is _inherited_world:
         raise RuntimeError(f"tutti: new_group in process {os.getpid()}, a fork of the process that owns the default group, whose "
                            "store it would change; call destroy_process_group and init_process_group here first")
-    return _create_backend(options.store, options.group_rank, options.group_size, options.timeout, name)
+    spans_world = not distributed.is_initialized() or options.group_size == distributed.get_world_size()
+    return _create_backend(options.store, options.group_rank, options.group_size, options.timeout, name, options.group_id, spans_world)
 
 
-def register(name="tutti"):
+def register(name: str = "tutti") -> None:
     """Makes tutti available as a backend with this name. With "gloo", it replaces Gloo."""
     distributed.Backend.register_backend(name, functools.partial(_create, name), extended_api=True, devices=["cpu"])
 

@@ -6,6 +6,7 @@ import inspect
 import math
 import os
 import warnings
+from typing import Any
 
 import torch
 from torch import distributed
@@ -71,7 +72,7 @@ def _calling_trainer(trainer_type):
     return trainer, checkpoint
 
 
-def trainer_callback(method, codec=None, **options):
+def trainer_callback(method: str, codec: str | None = None, **options: Any) -> Any:
     """Returns a callback for the Trainer of Hugging Face. The arguments are those of synchronize(), which its attribute `sync` returns.
 
     Evaluations and checkpoints have the common model. Each rank also writes its own state into the folder of a checkpoint, so that a
@@ -141,7 +142,7 @@ def trainer_callback(method, codec=None, **options):
     return TuttiCallback()
 
 
-def lightning_callback(method, codec=None, **options):
+def lightning_callback(method: str, codec: str | None = None, **options: Any) -> Any:
     """Returns a callback for Lightning, with its strategy DDP. It is otherwise like trainer_callback().
 
     A checkpoint is one file, so all ranks send their states to rank 0 for it.

@@ -1,101 +1,205 @@
-"""Compression of the gradients of DistributedDataParallel by the codecs of tutti."""
-import torch
-from torch import distributed
+"""Compression of the gradients of DistributedDataParallel and FSDP2 by the codecs of tutti."""
+from typing import Any
 
+import torch
+from torch import distributed, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from . import engine
 from .gradients import FOREVER, checked_arrays, checked_number, describe, restore, trained_parameters, tutti_backend
 
 
-class Compression:
-    """Compresses the gradients of a model. Create it with compress().
+class _Averager:
+    """Averages a fixed list of gradients with a codec. It is the method bsp of synchronize() without the optimizer."""
 
-    It is the method bsp of synchronize() without the optimizer: each backward pass is a step.
-    What a codec has not sent yet is added to the next gradient. It is a part of checkpoints: see state_dict().
-    """
-
-    def __init__(self, model, codec):
-        from .engine import Role, Synchronizer
-        self._group, self._codec = model.process_group or distributed.group.WORLD, codec
-        backend = tutti_backend(self._group)
+    def __init__(self, group, named, codec):
+        """`named` has the name of each gradient, and a tensor with its shape and type."""
+        backend = tutti_backend(group)
         if backend is None:
-            raise ValueError(f"compress: the process group of the model uses {distributed.get_backend(self._group)}; create it with the "
+            raise ValueError(f"compress: the process group of the model uses {distributed.get_backend(group)}; create it with the "
                              "backend tutti")
-        if getattr(model, "skip_all_reduce_unused_params", False):
-            raise ValueError("compress: codecs need every bucket in every step; create the model without skip_all_reduce_unused_params")
-        named = trained_parameters(model.module, model)
-        for name, parameter in named:
-            if parameter.dtype not in (torch.float32, torch.bfloat16, torch.float16):
-                raise ValueError(f"compress: the parameter {name} is {parameter.dtype}; codecs compress at most torch.float32")
-        # DDP keeps the parameters equal, so the engine is shown only zeros.
-        engine = Synchronizer(backend, [describe(name, parameter, Role.parameter) for name, parameter in named], method="bsp", codec=codec,
-                              steps=0, seed=0, totals=0, uneven_data=False, access=lambda _tensor, _offset, view, _writes: view.zero_())
+        for name, tensor in named:
+            if tensor.dtype not in (torch.float32, torch.bfloat16, torch.float16):
+                raise ValueError(f"compress: the parameter {name} is {tensor.dtype}; codecs compress at most torch.float32")
+        self.group, self._codec, self._wants_gradient = group, codec, False
+        # DDP and FSDP keep the parameters equal, so the engine is shown only zeros.
+        self.engine = engine.Synchronizer(backend, [describe(name, tensor, engine.Role.parameter) for name, tensor in named], method="bsp",
+                                          codec=codec, steps=0, seed=0, totals=0, uneven_data=False,
+                                          access=lambda _tensor, _offset, view, _writes: view.zero_())
+        self.begin_step()
 
-        self._engine, self._wants_gradient, self._buckets = engine, False, []
-        self._numbers = {parameter: number for number, (_, parameter) in enumerate(named)}
-        self._begin()
+    def __reduce__(self):
+        """A copy of a model, such as one for a moving average, gets None instead of this object. DDP does not copy its hook."""
+        return type(None), ()
 
-    def _begin(self):
+    def begin_step(self):
         if not self._wants_gradient:
-            self._wants_gradient = self._engine.next(FOREVER).wants_gradient
+            self.exchange()
 
-    def _average(self, bucket):
-        """Passes a bucket to the engine while backward runs.
-
-        The buckets of DDP may change, and those of the engine are others, so all of a step are complete together: the hook of the last
-        one waits for the engine, as the end of backward would anyway.
-        """
-        self._begin()
-        numbers, gradients = [self._numbers[parameter] for parameter in bucket.parameters()], bucket.gradients()
-        future = torch.futures.Future()
-        self._buckets.append((future, bucket.buffer(), numbers, gradients))
-        self._engine.write_gradients(numbers, gradients)
-        if bucket.is_last():
-            buckets, self._buckets = self._buckets, []
-            self._wants_gradient = self._engine.next(FOREVER).wants_gradient
-            for done, buffer, numbers, gradients in buckets:
-                self._engine.read_gradients(numbers, gradients)
-                done.set_result(buffer)
-        return future
+    def exchange(self):
+        self._wants_gradient = self.engine.next(FOREVER).wants_gradient
 
     def state_dict(self):
-        """Returns the state of all ranks, on every rank. All ranks call it together, between two steps.
-
-        So any rank may save it, or torch.distributed.checkpoint may. It is about as large as the model times the number of ranks.
-        """
-        self._begin()
-        saved = [self._engine.save(True)[5]]
-        distributed.broadcast_object_list(saved, distributed.get_global_rank(self._group, 0), self._group, torch.device("cpu"))
+        self.begin_step()
+        saved = [self.engine.save(True)[5]]
+        distributed.broadcast_object_list(saved, distributed.get_global_rank(self.group, 0), self.group, torch.device("cpu"))
         step, ranks, arrays, checksum = saved[0]
         # torch.distributed.checkpoint loads only the keys that the state of a new object has, and that has no arrays yet.
         # It looks into dicts and lists, but takes a tuple as one value.
         return {"codec": self._codec, "step": step, "ranks": ranks, "arrays": tuple(arrays), "checksum": checksum}
 
-    def load_state_dict(self, state, strict=True):
-        """Continues from a result of state_dict(), to the bit. All ranks call it together, with the same state.
-
-        Raises ValueError on all ranks, and changes nothing, if the state is incomplete, differs between ranks, or belongs to another
-        model. With strict=False, it may come from another codec or number of ranks; its unsent gradients are then carried over.
-        """
+    def load_state_dict(self, state, strict):
         def fields_of(state):
             step, ranks = checked_number(state["step"]), checked_number(state["ranks"], 1, 2**31)
-            if strict and (state["codec"], ranks) != (self._codec, self._group.size()):
+            if strict and (state["codec"], ranks) != (self._codec, self.group.size()):
                 raise ValueError(f"it is that of the codec {state['codec']!r} on {ranks} ranks, but this is {self._codec!r} on "
-                                 f"{self._group.size()}; pass strict=False to continue with its unsent gradients, though not to the bit")
+                                 f"{self.group.size()}; pass strict=False to continue with its unsent gradients, though not to the bit")
             return step, step, step, False, [], (step, ranks, checked_arrays(state["arrays"]), checked_number(state["checksum"], 1)), True, 0
 
-        self._begin()
-        restore(self._engine, fields_of, state)
+        self.begin_step()
+        restore(self.engine, fields_of, state)
         self._wants_gradient = False
 
 
-def compress(model, codec):
-    """Compresses the gradients of a DistributedDataParallel model, with a codec such as "int8" or "topk:density=0.01".
+class _Buckets(_Averager):
+    """The communication hook of DDP. Each backward pass is a step."""
 
-    All ranks call it together, before the first step.
+    def __init__(self, model, codec):
+        if getattr(model, "skip_all_reduce_unused_params", False):
+            raise ValueError("compress: codecs need every bucket in every step; create the model without skip_all_reduce_unused_params")
+        sparse = {module.weight for module in model.modules() if isinstance(module, (nn.Embedding, nn.EmbeddingBag)) and module.sparse}
+        named = [(name, parameter) for name, parameter in trained_parameters(model.module, model) if parameter not in sparse]
+        if not named:
+            raise ValueError("compress: the model has no dense gradients, and sparse ones are not compressed")
+        super().__init__(model.process_group or distributed.group.WORLD, named, codec)
+        self._numbers = {parameter: number for number, (_, parameter) in enumerate(named)}
+        self._buckets = []
+        model.register_comm_hook(self, _Buckets.average)
+
+    def average(self, bucket: distributed.GradBucket) -> torch.futures.Future[torch.Tensor]:
+        """Passes a bucket to the engine while backward runs.
+
+        The buckets of DDP may change, and those of the engine are others, so all of a step are complete together: the hook of the last
+        one waits for the engine, as the end of backward would anyway.
+        """
+        self.begin_step()
+        if bucket.buffer().is_sparse:  # only the rows in use are sent anyway
+            work = distributed.all_reduce(bucket.buffer().div_(self.group.size()), group=self.group, async_op=True)
+            future = work.get_future().then(lambda done: done.value()[0])
+        else:
+            numbers, gradients = [self._numbers[parameter] for parameter in bucket.parameters()], bucket.gradients()
+            future = torch.futures.Future()
+            self._buckets.append((future, bucket.buffer(), numbers, gradients))
+            self.engine.write_gradients(numbers, gradients)
+        if bucket.is_last():
+            buckets, self._buckets = self._buckets, []
+            self.exchange()
+            for done, buffer, numbers, gradients in buckets:
+                self.engine.read_gradients(numbers, gradients)
+                done.set_result(buffer)
+        return future
+
+
+class _ReduceScatter(_Averager):
+    """Replaces the reduce-scatter of one unit of FSDP2, the parameters of one call of fully_shard(). Each call is a step.
+
+    It averages the whole gradients, and keeps this rank's shard.
     """
-    compression = Compression(model, codec)
-    model.register_comm_hook(compression, _hook)
-    return compression
+
+    def __init__(self, unit, names, codec):
+        group = unit.mesh_info.shard_process_group
+        trained = [each for each in unit.fsdp_params if each.sharded_param.requires_grad]
+        shapes = [each.padded_sharded_param_size for each in trained]
+        self._shard_sizes = [shape.numel() for shape in shapes]
+        whole = [torch.empty(group.size() * shape[0], *shape[1:], dtype=each.sharded_param.dtype, device="meta")
+                 for each, shape in zip(trained, shapes)]
+        super().__init__(group, [(names[each.sharded_param], tensor) for each, tensor in zip(trained, whole)], codec)
+
+    def allocate(self, size, *, dtype, device):
+        return torch.empty(*size, dtype=dtype, device=device)
+
+    def __call__(self, output_tensor, input_tensor, group, op, async_op=False):
+        is_average = op == distributed.ReduceOp.AVG
+        # FSDP leaves out parameters without a gradient, and does not tell which. Residuals must not go to other ones.
+        if output_tensor.numel() != sum(self._shard_sizes) or not (is_average or op == distributed.ReduceOp.SUM):
+            return distributed.reduce_scatter_tensor(output_tensor, input_tensor, op, group, async_op)
+        rows = input_tensor.view(group.size(), -1)  # one for each rank, with its shards of all parameters
+        gradients = rows.split(self._shard_sizes, dim=1)
+        numbers = range(len(gradients))
+        self.begin_step()
+        self.engine.write_gradients(numbers[::-1], gradients[::-1])
+        self.exchange()
+        self.engine.read_gradients(numbers, gradients)
+        torch.mul(rows[group.rank()], 1 if is_average else group.size(), out=output_tensor)
+        return None
 
 
-def _hook(state: Compression, bucket: distributed.GradBucket) -> torch.futures.Future[torch.Tensor]:
-    return state._average(bucket)
+def _compress_units(model, codec):
+    """Returns an averager for each unit of FSDP2 that has a reduce-scatter, by the name of its module."""
+    from torch.distributed.fsdp import FSDPModule
+    modules = {name: module for name, module in model.named_modules() if isinstance(module, FSDPModule)}
+    if not modules:
+        raise ValueError(f"compress: expected a model in DistributedDataParallel or sharded by fully_shard(), but got a {type(model).__name__}; "
+                         "synchronize() takes other models")
+    if not hasattr(FSDPModule, "set_custom_reduce_scatter"):
+        raise ValueError(f"compress: FSDP2 needs PyTorch 2.9 or later, but this is {torch.__version__}")
+    for module in modules.values():
+        module.reshard()
+    names = {parameter: name for name, parameter in model.named_parameters()}
+    averagers, seen = {}, set()
+    for name, module in modules.items():
+        state = module._get_fsdp_state()  # several modules may share one
+        units = state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else filter(None, [state._fsdp_param_group])
+        for unit in units:
+            if unit not in seen and any(each.sharded_param.requires_grad for each in unit.fsdp_params):
+                seen.add(unit)
+                averagers[f"model.{name}".rstrip(".")] = averager = _ReduceScatter(unit, names, codec)
+                module.set_custom_reduce_scatter(averager)
+    return averagers
+
+
+class Compression:
+    """What the codec has not sent yet, and adds to the next gradient. It is a part of checkpoints. Create it with compress()."""
+
+    def __init__(self, model: nn.Module, codec: str):
+        ddp = next((module for module in model.modules() if isinstance(module, DistributedDataParallel)), None)
+        self._buckets = None if ddp is None else _Buckets(ddp, codec)
+        self._units = _compress_units(model, codec) if ddp is None else {}
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns the state of all ranks, on every rank. All ranks call it together, between two steps.
+
+        So any rank may save it, or torch.distributed.checkpoint may. It is about as large as the model times the number of ranks.
+        """
+        return self._buckets.state_dict() if self._buckets else {name: unit.state_dict() for name, unit in self._units.items()}
+
+    def load_state_dict(self, state: dict[str, Any], strict: bool = True) -> None:
+        """Continues from a result of state_dict(), to the bit. All ranks call it together, with the same state.
+
+        Raises ValueError on all ranks, and changes nothing, if the state is incomplete, differs between ranks, or belongs to another
+        model. With strict=False, it may come from another codec, and with DDP from another number of ranks; its unsent gradients are
+        then carried over.
+        """
+        if self._buckets:
+            self._buckets.load_state_dict(state, strict)
+            return
+        before = self.state_dict()
+        fits = isinstance(state, dict) and state.keys() == before.keys()
+        try:
+            for name, unit in self._units.items():
+                unit.load_state_dict(state[name] if fits else {}, strict)
+        except ValueError:
+            for name, unit in self._units.items():
+                unit.load_state_dict(before[name], strict=True)
+            raise
+
+
+def compress(model: nn.Module, codec: str) -> Compression:
+    """Compresses the gradients of a model, with a codec such as "int8" or "topk:density=0.01". All ranks call it together.
+
+    model: in DistributedDataParallel or sharded by FSDP2, with float32, bfloat16 or float16 parameters. Sparse gradients are sent as
+        they are. With FSDP2, only the reduce-scatter is compressed, and each rank keeps whole gradients and residuals in float32.
+
+    Raises ValueError for invalid arguments, and DistBackendError if ranks disagree or fail.
+    """
+    return Compression(model, codec)

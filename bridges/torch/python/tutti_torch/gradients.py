@@ -3,6 +3,8 @@ import operator
 
 import torch
 
+from .engine import Backend
+
 FOREVER = 2**64 - 1
 # A state that no rank accepts, since a real checksum is odd.
 INVALID_STATE = (0, 0, 0, False, [], (0, 0, [], 0), False, 2)
@@ -15,11 +17,11 @@ def local(tensor):
 
 def tutti_backend(group):
     """Returns the backend of a process group for the CPU, or None if it is not tutti."""
-    from .engine import Backend
     try:
         backend = group._get_backend(torch.device("cpu"))
     except RuntimeError:  # the group has only a backend for GPUs
         return None
+    backend = getattr(backend, "wrapped_pg", backend)  # TORCH_DISTRIBUTED_DEBUG=DETAIL wraps it
     return backend if isinstance(backend, Backend) else None
 
 

@@ -3,14 +3,18 @@ import contextlib
 import functools
 import time
 import weakref
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, TypeVar
 
 import torch
 from torch import distributed
 from torch.nn.parallel import DistributedDataParallel
 
+from . import engine
 from .bypass import Bypass
 from .gradients import FOREVER, checked_arrays, checked_number, describe, local, restore, trained_parameters, tutti_backend
 
+_Batch = TypeVar("_Batch")
 _FLOATS = (torch.float32, torch.bfloat16, torch.float16)
 # The settings of an optimizer that schedulers change. Each travels as a fixed-point number, one byte in each total, since sums of those
 # are exact.
@@ -78,7 +82,6 @@ class Synchronizer:
     """
 
     def __init__(self, model, optimizer, method, codec, group, steps, scheduler, scaler, seed):
-        from . import engine
         if not distributed.is_initialized():
             raise ValueError('synchronize: call torch.distributed.init_process_group("tutti") first')
         self._optimizers = [_unwrapped(each) for each in (optimizer if isinstance(optimizer, (list, tuple)) else [optimizer])]
@@ -126,16 +129,16 @@ class Synchronizer:
     # ---- For programs
 
     @property
-    def step(self):
+    def step(self) -> int:
         """The completed steps of the run. With methods that depend on time, it can stand still or jump."""
         return self._engine.step()
 
-    def statistics(self):
+    def statistics(self) -> dict[str, float]:
         """Returns this rank's exchanges, the bytes that it has sent, and the seconds that it has spent in tutti instead of computing."""
         exchanges, sent_bytes = self._engine.statistics()
         return {"exchanges": exchanges, "sent_bytes": sent_bytes, "seconds": self._seconds}
 
-    def batches(self, loader, until=None):
+    def batches(self, loader: Iterable[_Batch], until: int | None = None) -> Iterator[_Batch]:
         """Yields batches until the run has completed `until` steps, or no rank has any left. Then all ranks have met.
 
         Fast ranks take more batches than slow ones if the method permits it. To go on with the same data, pass an iterator.
@@ -160,7 +163,7 @@ class Synchronizer:
         self._resume()
 
     @contextlib.contextmanager
-    def common_model(self):
+    def common_model(self) -> Iterator[None]:
         """Gives all ranks the same model, to evaluate or save it, and their own ones back afterwards. It meets the other ranks.
 
         That model is the mean of the replicas. If `local` has a codec, fragments or a delay, it is the center instead, which costs no
@@ -184,7 +187,7 @@ class Synchronizer:
                 buffer.copy_(own)
         self._resume()
 
-    def finish(self):
+    def finish(self) -> None:
         """Ends training: meets the other ranks, sends what is unsent, and leaves the same model on all. Removes the hooks."""
         if self._is_finished:
             return
@@ -198,7 +201,7 @@ class Synchronizer:
         if self._scaler:
             del self._scaler.update
 
-    def state_dict(self):
+    def state_dict(self) -> dict[str, Any]:
         """Returns the state of this rank. Store it beside this rank's own model and optimizer, since replicas differ.
 
         It meets the other ranks, but sends no tensor. If all have taken the same steps, it changes no result. Otherwise the meeting may
@@ -213,7 +216,7 @@ class Synchronizer:
         self._resume()
         return state
 
-    def load_state_dict(self, state):
+    def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continues from this rank's result of state_dict(); to the bit, unless the method depends on time.
 
         First call synchronize(), which copies the model of rank 0, then load this rank's own model and optimizer, and then call this.
@@ -611,7 +614,10 @@ class Synchronizer:
         self._has_stepped = False
 
 
-def synchronize(model, optimizer, method="bsp", codec=None, *, group=None, steps=0, scheduler=None, scaler=None, seed=0):
+def synchronize(model: torch.nn.Module, optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer], method: str = "bsp",
+                codec: str | None = None, *, group: distributed.ProcessGroup | None = None, steps: int = 0,
+                scheduler: torch.optim.lr_scheduler.LRScheduler | None = None, scaler: torch.amp.GradScaler | None = None,
+                seed: int = 0) -> Synchronizer:
     """Trains a model on all ranks by a synchronization method. From now on, optimizer.step() exchanges what the method needs.
 
     All ranks call it together, before the first step, and get the model of rank 0. After the last step, all call finish() of the

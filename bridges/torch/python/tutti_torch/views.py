@@ -9,13 +9,13 @@ import torch
 from torch import distributed
 from torch.utils._pytree import tree_map_only
 
+from .gradients import tutti_backend
+
 
 def _uses_tutti(argument):
-    from .engine import Backend
     if not isinstance(argument, torch.ScriptObject) or argument._type().name() != "ProcessGroup":
         return False
-    group, cpu = distributed.ProcessGroup.unbox(argument), torch.device("cpu")
-    return cpu in group._device_types and isinstance(group._get_backend(cpu), Backend)
+    return tutti_backend(distributed.ProcessGroup.unbox(argument)) is not None
 
 
 def _kernel(operator, key, keys, *arguments):

@@ -119,7 +119,7 @@ std::optional<transport::Signature> Group::call_of(Rank rank, std::uint32_t sequ
 
 void Group::report_failure(transport::ControlMessage::Kind kind, const std::string& text) noexcept {
   RankStatus& status = own().status;
-  if (status.failure.load(std::memory_order_relaxed) != 0) return;
+  if (has_reported_.exchange(true)) return;
   text.copy(status.text.data(), status.text.size() - 1);
   status.failure.store(1 + static_cast<std::uint32_t>(kind), std::memory_order_release);
   wake();

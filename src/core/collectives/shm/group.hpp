@@ -156,6 +156,7 @@ class Group {
   SymmetricHeap heap_;
   std::vector<std::string> names_;
   transport::ProcessMonitor process_monitor_;
+  std::atomic<bool> has_reported_ = false;  ///< abort() can race with an operation that fails
 };
 
 /// Marks exceptions whose text already names the operation that failed.

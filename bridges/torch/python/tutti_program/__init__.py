@@ -1,0 +1,12 @@
+"""Starts the program tutti, which pip has installed into this folder. It is a package of its own, so that it imports no PyTorch."""
+import os
+import signal
+import sys
+
+
+def main() -> None:
+    """Replaces this process by the program."""
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these, and the program would inherit that
+        signal.signal(number, signal.SIG_DFL)
+    program = os.path.join(os.path.dirname(__file__), "tutti")
+    os.execv(program, [program, *sys.argv[1:]])

@@ -1,0 +1,269 @@
+"""Features of PyTorch around the collectives, the direct operator, and compress() with other models than dense DDP."""
+import copy
+import json
+import os
+import pickle
+import signal
+import threading
+
+import pytest
+import torch
+import torch.distributed.fsdp
+from promises_test import create_model, start_sum, train
+from ranks import PATIENCE, PROCESSES, run_ranks, seconds, wait_until
+from torch import distributed, nn
+from torch.distributed import DistBackendError
+from torch.nn.parallel import DistributedDataParallel
+
+import tutti_torch
+
+all_reduce_ = torch.ops.tutti.all_reduce_
+
+
+def newer_than(version):
+    return pytest.mark.skipif(torch.__version__ < version, reason=f"needs PyTorch {version}")
+
+
+# ---- The operator
+
+def test_operator_keeps_its_place_among_queued_operations():
+    def body(rank):
+        works, tensor = [start_sum(value) for value in range(20)], torch.full((3,), rank + 1.0)
+        all_reduce_(tensor, "max")
+        assert tensor.tolist() == [2] * 3 and [work.get_future().wait()[0].item() for work in works] == list(range(0, 40, 2))
+        view = torch.tensor([1 + 2j]).conj()
+        all_reduce_(view)
+        assert view.item() == 2 - 4j
+    run_ranks(2, body)
+
+
+def test_operator_and_autograd():
+    def body(_):
+        weight = torch.ones(2, requires_grad=True)
+        with pytest.raises(ValueError, match="no derivative"):
+            all_reduce_(weight)
+        factor = torch.ones(2)
+        loss = (weight * factor).sum()
+        all_reduce_(factor)
+        with pytest.raises(RuntimeError, match="inplace"):
+            loss.backward()
+        with torch.inference_mode():
+            all_reduce_(ones := torch.ones(2))
+        assert ones.tolist() == [2, 2]
+        with pytest.raises(DistBackendError, match="the name 'other'"):
+            all_reduce_(factor, "sum", "other")
+        distributed.destroy_process_group()
+        with pytest.raises(DistBackendError, match="no open group"):
+            all_reduce_(factor)
+    run_ranks(2, body)
+
+
+@pytest.mark.parametrize("compiler", ["aot_eager", pytest.param("inductor", marks=pytest.mark.skipif(
+    "TUTTI_TEST_LONG" not in os.environ, reason="it compiles C++ for a minute"))])
+def test_operator_under_torch_compile(compiler):
+    def layer(x, total, name):
+        y = x * 2
+        all_reduce_(y, "sum", name)
+        all_reduce_(total[1:], "max")
+        return y + 1
+
+    def body(rank):
+        compiled, total = torch.compile(layer, backend=compiler, fullgraph=True), torch.full((3,), float(rank))
+        for value in (1.0, 5.0):
+            result = compiled(torch.full((4,), value + rank), total, distributed.group.WORLD.group_name)
+            assert result.tolist() == [4 * value + 3] * 4 and total.tolist() == [rank, 1, 1]
+    run_ranks(2, body, limit=600)
+
+
+def test_symmetric_tensors_outlive_their_group():
+    def body(rank):
+        tensor = tutti_torch.symmetric_zeros((3, 50_000), torch.bfloat16)
+        assert tutti_torch.symmetric_zeros((0, 2)).shape == (0, 2) and tutti_torch.symmetric_zeros(()).item() == 0
+        with open("/proc/self/maps") as maps:
+            ranges = [[int(end, 16) for end in line.split()[0].split("-")] for line in maps if "memfd:tutti" in line]
+        assert any(first <= tensor.data_ptr() < last for first, last in ranges)
+        all_reduce_(tensor[1].add_(rank + 1))
+        distributed.destroy_process_group()
+        assert [row.unique().item() for row in tensor] == [0, 3, 0]
+    run_ranks(2, body)
+
+
+# ---- Groups and tools
+
+@newer_than("2.16")
+def test_split_group():
+    def body(rank):
+        for ranks in ([[2, 0], [1]], [[2, 0], [1]], [[0, 1]]):
+            group = distributed.split_group(split_ranks=ranks, timeout=seconds(PATIENCE))
+            own = next((each for each in ranks if rank in each), None)
+            if own is None:
+                assert group == distributed.GroupMember.NON_GROUP_MEMBER
+                continue
+            found = torch.zeros(len(own), dtype=torch.int64)
+            distributed.all_gather_into_tensor(found, torch.tensor([rank]), group)
+            assert found.tolist() == own == distributed.get_process_group_ranks(group)
+            all_reduce_(found, "sum", group.group_name)
+            assert found.tolist() == [len(own) * each for each in own]
+            distributed.destroy_process_group(group)
+    run_ranks(3, body)
+
+
+def test_profiler_shows_every_kind_of_call():
+    def body(rank):
+        tensor = torch.ones(7)
+        with torch.profiler.profile(record_shapes=True) as profile:
+            distributed.broadcast(tensor, 0)
+            distributed.reduce(tensor, 0, async_op=True).wait()
+            all_reduce_(tensor)
+            (distributed.recv if rank else distributed.send)(tensor, 1 - rank)
+        events = [(event.name, event.input_shapes) for event in profile.events() if event.name.startswith("tutti:") and "::" not in event.name]
+        assert events == [(f"tutti:{name}", [[7]]) for name in ("broadcast", "reduce", "all_reduce", "recv" if rank else "send")]
+    run_ranks(2, body)
+
+
+@newer_than("2.16")
+def test_flight_recorder_shows_the_operation_that_hangs():
+    has_dumped = PROCESSES.Event()
+
+    def states():
+        trace = json.loads(torch._C._distributed_c10d._dump_fr_trace_json(backend="tutti"))
+        return [(entry["profiling_name"], entry["state"]) for entry in trace["entries"]]
+
+    def body(rank):
+        distributed.broadcast(torch.ones(1), 0)
+        assert rank == 0 or has_dumped.wait(PATIENCE)
+        work = start_sum(1)
+        assert rank == 1 or states() == [("tutti:broadcast", "completed"), ("tutti:all_reduce", "scheduled")]
+        has_dumped.set()
+        work.wait()
+        wait_until(lambda: states()[1] == ("tutti:all_reduce", "completed"))
+    run_ranks(2, body, {"TORCH_FR_BUFFER_SIZE": "100"})
+
+
+def step_with_synchronize():
+    model = nn.Linear(2, 2)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    tutti_torch.synchronize(model, optimizer)
+    model(torch.ones(2)).sum().backward()
+    return optimizer.step
+
+
+def step_of_ddp():
+    model = create_model()
+    return lambda: model(torch.ones(16)).sum().backward()
+
+
+WAITS = {"blocking": lambda: distributed.barrier, "handle": lambda: lambda: start_sum(1).wait(), "DDP": step_of_ddp,
+         "recv": lambda: lambda: distributed.recv(torch.ones(1), 1), "synchronize": step_with_synchronize}
+
+
+@pytest.mark.parametrize("wait", WAITS)
+def test_ctrl_c_ends_a_wait(wait):
+    has_ended = PROCESSES.Event()
+
+    def body(rank):
+        call = WAITS[wait]()
+        if rank == 1:
+            return has_ended.wait(PATIENCE)
+        with pytest.raises(KeyboardInterrupt):
+            threading.Timer(0.1, os.kill, (os.getpid(), signal.SIGINT)).start()
+            call()
+        return has_ended.set()
+    assert run_ranks(2, body)[1]
+
+
+def test_ctrl_c_outside_of_a_wait_or_with_a_handler_leaves_the_group_alone():
+    def body(rank):
+        with pytest.raises(KeyboardInterrupt):
+            signal.raise_signal(signal.SIGINT)
+        caught = []
+        signal.signal(signal.SIGINT, lambda *_: caught.append(True))
+        group = distributed.new_group()
+        if rank == 0:
+            work = distributed.barrier(group, async_op=True)
+            signal.raise_signal(signal.SIGINT)
+            with pytest.raises(DistBackendError, match="wait.. timed out"):
+                work.wait(seconds(1.5))
+        assert start_sum(1).get_future().wait()[0].item() == 2
+        (work if rank == 0 else distributed.barrier(group, async_op=True)).wait()
+        assert len(caught) == 1 - rank
+    run_ranks(2, body)
+
+
+# ---- compress()
+
+def create_sharded(dtype=torch.float32, codec=None, **options):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(16, 33), nn.Linear(33, 33), nn.Linear(33, 5)).to(dtype)  # FSDP pads these
+    model[2].bias.requires_grad_(False)
+    mesh = distributed.init_device_mesh("cpu", (2,))
+    for module in (model[1], model):
+        torch.distributed.fsdp.fully_shard(module, mesh=mesh, **options)
+    return model, codec and tutti_torch.compress(model, codec)
+
+
+def train_sharded(model, steps):
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for step in steps:
+        inputs = torch.randn(8, 16, generator=torch.Generator().manual_seed(10 * step + distributed.get_rank()))
+        optimizer.zero_grad()
+        model(inputs.to(model[0].weight.dtype)).square().mean().backward()
+        optimizer.step()
+    return torch.cat([parameter.full_tensor().flatten() for parameter in model.parameters()]).float().detach()
+
+
+@newer_than("2.9")
+def test_compress_with_fsdp2():
+    def body(_):
+        start, exact = (train_sharded(create_sharded()[0], range(steps)) for steps in (0, 8))
+        assert torch.equal(train_sharded(create_sharded(codec="topk:density=1")[0], range(8)), exact)
+        bf16 = torch.distributed.fsdp.MixedPrecisionPolicy(torch.bfloat16)
+        for options in ({}, {"dtype": torch.bfloat16}, {"mp_policy": bf16}):
+            error = (train_sharded(create_sharded(codec="int8", **options)[0], range(8)) - exact).norm()
+            assert 0 < error < (0.2 if "dtype" in options else 0.02) * (exact - start).norm(), options
+
+        (whole, saved), (resumed, loaded) = create_sharded(codec="int4"), create_sharded(codec="int4")
+        train_sharded(whole, range(3))
+        resumed.load_state_dict(whole.state_dict())
+        state = saved.state_dict()
+        loaded.load_state_dict(state)
+        for other in ({}, {"model": state["model"]}, {**create_sharded(codec="int4")[1].state_dict(), "model.1": {}}):
+            with pytest.raises(ValueError):
+                loaded.load_state_dict(other)
+        assert torch.equal(train_sharded(whole, range(3, 6)), train_sharded(resumed, range(3, 6)))
+    run_ranks(2, body)
+
+
+def test_compress_with_bf16_sparse_gradients_and_copies():
+    def gradients(dtype, sparse_first, codec):
+        torch.manual_seed(0)
+        layers = {"table": nn.EmbeddingBag(50, 8, sparse=True), "linear": nn.Linear(8, 2)}
+
+        class Model(nn.ModuleDict):
+            def forward(self, rows):
+                return self.linear(self.table(rows))
+
+        model = DistributedDataParallel(Model(list(layers.items())[::1 if sparse_first else -1]).to(dtype))
+        if codec:
+            tutti_torch.compress(model, codec)
+        for _ in range(3):  # DDP rearranges its buckets after the first pass
+            model.zero_grad()
+            model(torch.arange(6).view(2, 3) + distributed.get_rank()).sum().backward()
+        return torch.cat([parameter.grad.to_dense().flatten() for parameter in model.parameters()])
+
+    def body(_):
+        for dtype in (torch.float32, torch.bfloat16):
+            for sparse_first in (False, True):
+                assert torch.equal(gradients(dtype, sparse_first, "topk:density=1"), gradients(dtype, sparse_first, None))
+        model = create_model()
+        tutti_torch.compress(model, "int8")
+        trained = train(model, range(2))
+        assert torch.equal(train(copy.deepcopy(model), [2]), train(pickle.loads(pickle.dumps(model)), [2]))
+        assert torch.equal(train(model, []), trained)
+        with pytest.raises(ValueError, match="but got a Linear"):
+            tutti_torch.compress(nn.Linear(2, 2), "int8")
+        distributed.set_debug_level(distributed.DebugLevel.DETAIL)
+        checked = create_model(process_group=distributed.new_group())
+        tutti_torch.compress(checked, "int8")
+        assert torch.equal(train(checked, range(2)), trained)
+    run_ranks(2, body)

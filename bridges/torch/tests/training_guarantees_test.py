@@ -1,0 +1,160 @@
+"""The rows of the table of guarantees for the calls that tutti_torch adds to PyTorch. Unlike those of guarantees_test.py, they have state.
+
+A row is a generator. It prepares its call and yields, makes the call and yields, and then checks the result.
+"""
+import functools
+import os
+import signal
+import threading
+
+import pytest
+import torch
+import torch.distributed.fsdp
+from guarantees_test import LAST, PATHS, SIZE
+from ranks import PATIENCE, PROCESSES, in_forked_child, run_ranks, set_timeout
+from torch import distributed, nn
+from torch.distributed import DistBackendError
+from torch.nn.parallel import DistributedDataParallel
+
+import tutti_torch
+
+torch.optim.SGD([torch.zeros(1)])  # the first optimizer imports much, which each rank would repeat
+LOSSLESS = "topk:density=1"
+
+
+def create(width):
+    model = nn.Linear(width, 6, bias=False)
+    nn.init.zeros_(model.weight)
+    return model
+
+
+def inputs_of(rank, width):
+    """They are also each row of that rank's gradient. Their sums round, so the result depends on the order of additions."""
+    return torch.randn(width, generator=torch.Generator().manual_seed(rank))
+
+
+def backward(model, width):
+    model(inputs_of(distributed.get_rank(), width)).sum().backward()
+
+
+def require_mean(tensor, width):
+    expected = functools.reduce(torch.add, [inputs_of(rank, width) for rank in range(SIZE)]) / SIZE
+    assert torch.equal(tensor, expected.expand_as(tensor))
+
+
+def synchronize(group, width, method, codec=None, call=None):
+    model = create(width)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1)
+    sync = tutti_torch.synchronize(model, optimizer, method, codec, group=group)
+    backward(model, width)
+    if call:
+        optimizer.step()  # a local one
+    yield
+    call(sync) if call else optimizer.step()
+    yield
+    sync.finish()
+    require_mean(-model.weight.detach(), width)
+
+
+def use_common_model(sync):
+    with sync.common_model():
+        pass
+
+
+def compress(group, width, shards):
+    model = create(width)
+    if shards:
+        torch.distributed.fsdp.fully_shard(model, mesh=distributed.DeviceMesh.from_group(group, "cpu"), reshard_after_forward=False)
+    else:
+        model = DistributedDataParallel(model, process_group=group, init_sync=False)
+    tutti_torch.compress(model, LOSSLESS)
+    loss = model(inputs_of(distributed.get_rank(), width)).sum()
+    yield
+    loss.backward()
+    yield
+    gradient = next(model.parameters()).grad
+    require_mean(gradient.to_local() if shards else gradient, width)
+
+
+def symmetric_zeros(group, width):
+    yield
+    tensor = tutti_torch.symmetric_zeros((5000, width), group=group)
+    yield
+    distributed.all_reduce(tensor.add_(inputs_of(distributed.get_rank(), width)), distributed.ReduceOp.AVG, group)
+    require_mean(tensor, width)
+
+
+ROWS = {
+    "step that averages gradients": functools.partial(synchronize, method="bsp"),
+    "step that averages replicas": functools.partial(synchronize, method="local:period=1"),
+    "step that sends compressed changes": functools.partial(synchronize, method="local:period=1", codec=LOSSLESS),
+    "common_model": functools.partial(synchronize, method="local:period=9", call=use_common_model),
+    "state_dict": functools.partial(synchronize, method="local:period=9", call=tutti_torch.Synchronizer.state_dict),
+    "finish": functools.partial(synchronize, method="local:period=9", call=tutti_torch.Synchronizer.finish),
+    "backward with compress() and DDP": functools.partial(compress, shards=False),
+    "backward with compress() and FSDP2": functools.partial(compress, shards=True),
+    "symmetric_zeros": symmetric_zeros,
+}
+
+
+def prepare_all():
+    """Returns the group and the prepared generator of each row. Each has a group of its own, since a failure ends that."""
+    prepared = []
+    for row in ROWS.values():
+        group = distributed.new_group()
+        next(call := row(group, 8))
+        prepared.append((group, call))
+    return prepared
+
+
+def right_bits_also_after_a_fork(rank, _):
+    def child(call):
+        with pytest.raises(RuntimeError, match="fork"):
+            next(call)
+
+    for _, call in prepare_all():
+        if rank == 0:
+            in_forked_child(functools.partial(child, call))
+        list(call)
+
+
+def other_sizes_reported(rank, barrier):
+    for row in ROWS.values():
+        with pytest.raises(DistBackendError, match=f"rank {LAST}"):
+            list(row(distributed.new_group(), 9 if rank == LAST else 8))
+        barrier.wait(PATIENCE)
+
+
+def dead_rank_named(rank, barrier):
+    prepared = prepare_all()
+    barrier.wait(PATIENCE)
+    if rank == LAST:
+        os.kill(os.getpid(), signal.SIGKILL)
+    for _, call in prepared:
+        with pytest.raises(RuntimeError, match=f"rank {LAST}"):
+            next(call)
+
+
+def fail_without_last_rank(rank, barrier, begin, text):
+    for group, call in prepare_all():
+        barrier.wait(PATIENCE)
+        if rank != LAST:
+            begin(group)
+            with pytest.raises(RuntimeError, match=text):
+                next(call)
+        barrier.wait(PATIENCE)
+
+
+def time_limit_kept(rank, barrier):
+    fail_without_last_rank(rank, barrier, lambda group: set_timeout(group, 0.1), "timeout")
+
+
+def abort_ends_the_call(rank, barrier):
+    fail_without_last_rank(rank, barrier, lambda group: rank or threading.Timer(0.005, group.abort).start(), "abort")
+
+
+@pytest.mark.parametrize("path", PATHS)
+@pytest.mark.parametrize("promise", [right_bits_also_after_a_fork, other_sizes_reported, dead_rank_named, time_limit_kept, abort_ends_the_call])
+def test_column(promise, path):
+    barrier = PROCESSES.Barrier(SIZE)
+    run_ranks(SIZE, lambda rank: promise(rank, barrier), PATHS[path], killed=[LAST] * (promise is dead_rank_named), limit=3 * PATIENCE)
