@@ -95,6 +95,8 @@ ROWS = {
     "backward with compress() and FSDP2": functools.partial(compress, shards=True),
     "symmetric_zeros": symmetric_zeros,
 }
+if torch.__version__ < "2.9":
+    del ROWS["backward with compress() and FSDP2"]
 
 
 def prepare_all():
