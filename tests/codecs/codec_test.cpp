@@ -238,6 +238,27 @@ TEST_CASE("NaN and infinity in a gradient are not lost") {
   }
 }
 
+TEST_CASE("the steps after a gradient that has overflowed everywhere are finite") {
+  for (const std::string& name : variants()) {
+    for (const float bad :
+         {std::numeric_limits<float>::quiet_NaN(), std::numeric_limits<float>::infinity()}) {
+      const auto codec = make_codec(name);
+      CodecState state(1000);
+      for (std::uint64_t step = 0; step < 5; ++step) {
+        TensorSlice piece = piece_of(1000);
+        piece.step = step;
+        std::vector<std::byte> out(codec->max_bytes(1000));
+        out.resize(
+            codec->encode(piece, step == 1 ? std::vector(1000, bad) : values(1000, 41 + step), state, out));
+        std::vector<float> decoded(1000);
+        codec->decode(piece, out, decoded);
+        INFO(name << ", " << bad << ", step " << step);
+        CHECK(std::ranges::all_of(decoded, [](float x) { return std::isfinite(x); }) == (step != 1));
+      }
+    }
+  }
+}
+
 TEST_CASE("zeros are decoded as zeros, and an encoding of a wrong length is refused") {
   for (const std::string& name : variants()) {
     const auto codec = make_codec(name);

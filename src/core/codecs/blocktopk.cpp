@@ -87,6 +87,7 @@ class BlockTopK final : public Codec {
       const std::size_t count = std::min(block_, in.size() - at);
       for (std::size_t i = at; decay_ != 1 && i < at + count; ++i) residual[i] *= decay_;
       select(in.subspan(at, count), residual.subspan(at, count), thresholds[(piece.offset + at) / block_]);
+      entries_.drop_overflow_from(residual.subspan(at, count));
       used += write(residual.subspan(at, count), out.subspan(used));
     }
     return used;

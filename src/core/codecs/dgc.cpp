@@ -59,11 +59,13 @@ class Dgc final : public Codec {
     const auto sums = state.array(residual_name).subspan(piece.offset, in.size());
     if (selection_.corrects_gradients()) {
       correct(piece, in, sums, state.array(momentum_name).subspan(piece.offset, in.size()));
+      entries_.drop_overflow_from(state.array(momentum_name).subspan(piece.offset, in.size()));
     } else {
       select_largest_by_sample(
           add_pass(in, sums), sums, selection_.target_count(in.size(), piece.step),
           piece.draws().of(piece.offset), [&](std::size_t i) { return in[i] + sums[i]; }, entries_);
     }
+    entries_.drop_overflow_from(sums);
     return format_.write(in.size(), entries_.index, entries_.value, out);
   }
 

@@ -77,6 +77,7 @@ class RedSync final : public Codec {
     } else {
       searched(piece, in, residual, side, state);
     }
+    entries_.drop_overflow_from(residual);
     if (!settings_.quantized) return format_.write(in.size(), entries_.index, entries_.value, out);
     const std::array<float, 1> mean{mean_of(entries_.value)};
     for (std::size_t i = 0; i < entries_.size(); ++i)

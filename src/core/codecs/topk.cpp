@@ -66,6 +66,7 @@ class TopK final : public Codec {
         residual[entries_.index[i]] = residual_after(value, from_bfloat16(to_bfloat16(value)));
       }
     }
+    entries_.drop_overflow_from(residual);
     return format_.write(in.size(), entries_.index, entries_.value, out);
   }
 

@@ -1,5 +1,7 @@
 #pragma once
 
+#include <algorithm>
+#include <cmath>
 #include <cstddef>
 #include <cstdint>
 #include <functional>
@@ -26,6 +28,14 @@ struct SparseValues {
   void clear() {
     index.clear();
     value.clear();
+  }
+
+  /// If NaN or infinity is among the values, sets all such elements of `kept` to zero. After an overflow
+  /// there are more of them than one encoding holds, and the rest would spoil the following steps.
+  void drop_overflow_from(std::span<float> kept) const {
+    if (std::ranges::all_of(value, [](float x) { return std::isfinite(x); })) return;
+    std::ranges::replace_if(
+        kept, [](float x) { return !std::isfinite(x); }, 0.0F);
   }
 };
 
