@@ -165,10 +165,7 @@ Backend::Handle Backend::reduce(Tensors& tensors, const c10d::ReduceOptions& opt
 Backend::Handle Backend::allgather(std::vector<Tensors>& outputs, Tensors& inputs,
                                    const c10d::AllgatherOptions& options) {
   const at::Tensor& input = only_tensor("all_gather", inputs);
-  const Tensors& list = list_for_ranks("all_gather", outputs, input, size_);
-  const at::Tensor& own = list[static_cast<std::size_t>(rank_)];
-  TORCH_CHECK_VALUE(own.numel() == input.numel(), "all_gather: the input of rank ", rank_, " has ",
-                    input.numel(), " elements, but its place in the list of outputs has ", own.numel());
+  const Tensors& list = list_for_ranks("all_gather", outputs, input, rank_, size_);
   return start({c10d::OpType::ALLGATHER, "all_gather", inputs, list}, options,
                [input, list](Connection& group) { pytorch::allgather(group, input, list); });
 }
@@ -214,7 +211,7 @@ Backend::Handle Backend::allgather_into_tensor_coalesced(Tensors& outputs, Tenso
 Backend::Handle Backend::reduce_scatter(Tensors& outputs, std::vector<Tensors>& inputs,
                                         const c10d::ReduceScatterOptions& options) {
   const at::Tensor& output = only_tensor("reduce_scatter", outputs);
-  const Tensors& list = list_of_blocks("reduce_scatter", inputs, output, size_);
+  const Tensors& list = list_for_ranks("reduce_scatter", inputs, output, rank_, size_);
   require_reduction("reduce_scatter", options.reduceOp, output.scalar_type());
   return start({c10d::OpType::REDUCE_SCATTER, "reduce_scatter", list, outputs}, options,
                [list, output, op = options.reduceOp](Connection& group) {

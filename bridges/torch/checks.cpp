@@ -44,9 +44,10 @@ void require_readable(const char* call, const at::Tensor& tensor) {
   TORCH_CHECK_VALUE(tensor.defined(), call, ": expected a tensor, but got None");
   TORCH_CHECK_VALUE(tensor.is_cpu(), "tutti: ", call, " of a tensor on ", tensor.device(),
                     "; it must be on the CPU. Use the backend \"cpu:tutti,cuda:nccl\"");
-  TORCH_CHECK_VALUE(tensor.layout() == at::kStrided && !tensor.is_nested() && !tensor.is_quantized(), call,
-                    ": expected a dense tensor, but got a ", tensor.toString(),
-                    "; only all_reduce accepts sparse tensors, one at a time and in COO format");
+  TORCH_CHECK_VALUE(
+      tensor.layout() == at::kStrided && !tensor.is_nested() && !tensor.is_quantized(), call,
+      ": expected a dense tensor, but got a ", tensor.toString(),
+      "; only torch.distributed.all_reduce accepts sparse tensors, one at a time and in COO format");
   if (tensor.numel() == 0) return;
   const auto needed =
       static_cast<std::size_t>(tensor.storage_offset() + extent_of(tensor)) * tensor.itemsize();
@@ -86,17 +87,18 @@ void require_blocks(const char* call, const at::Tensor& all, const at::Tensor& b
 
 const std::vector<at::Tensor>& list_for_ranks(const char* call,
                                               const std::vector<std::vector<at::Tensor>>& lists,
-                                              const at::Tensor& block, int ranks) {
+                                              const at::Tensor& block, int rank, int ranks) {
   require_length(call, lists.size(), 1, "list of tensors");
   require_length(call, lists[0].size(), static_cast<std::size_t>(ranks), "tensors, one for each rank");
   for (const at::Tensor& tensor : lists[0]) require_same_type(call, tensor, block);
+  require_blocks(call, lists[0][static_cast<std::size_t>(rank)], block, 1);
   return lists[0];
 }
 
 const std::vector<at::Tensor>& list_of_blocks(const char* call,
                                               const std::vector<std::vector<at::Tensor>>& lists,
                                               const at::Tensor& block, int ranks) {
-  for (const at::Tensor& tensor : list_for_ranks(call, lists, block, ranks))
+  for (const at::Tensor& tensor : list_for_ranks(call, lists, block, 0, ranks))
     require_blocks(call, tensor, block, 1);
   return lists[0];
 }

@@ -27,12 +27,12 @@ const at::Tensor& only_tensor(const char* call, const std::vector<at::Tensor>& t
 void require_same_type(const char* call, const at::Tensor& a, const at::Tensor& b);
 /// Checks that `all` has the type of `block`, and `blocks` times as many elements.
 void require_blocks(const char* call, const at::Tensor& all, const at::Tensor& block, int blocks);
-/// Returns lists[0]. Checks that it is the only list, and that it has one tensor per rank, each with the
-/// dtype of `block`.
+/// Returns lists[0]. Checks that it is the only list, that it has one tensor per rank, each with the dtype of
+/// `block`, and that the one of `rank` has as many elements as `block`.
 const std::vector<at::Tensor>& list_for_ranks(const char* call,
                                               const std::vector<std::vector<at::Tensor>>& lists,
-                                              const at::Tensor& block, int ranks);
-/// Also checks that each has as many elements as `block`.
+                                              const at::Tensor& block, int rank, int ranks);
+/// Checks that all have as many elements.
 const std::vector<at::Tensor>& list_of_blocks(const char* call,
                                               const std::vector<std::vector<at::Tensor>>& lists,
                                               const at::Tensor& block, int ranks);

@@ -237,7 +237,15 @@ void reduce_scatter(Communicator& group, const at::Tensor& input, const at::Tens
 
 void reduce_scatter(Connection& group, const std::vector<at::Tensor>& inputs, const at::Tensor& output,
                     const c10d::ReduceOp& op) {
-  reduce_scatter(group, joined(inputs, scratch_for(group, inputs, output)), output, op);
+  const at::Tensor all = joined(inputs, scratch_for(group, inputs, output));
+  const std::vector<std::size_t> sizes = sizes_of(inputs);
+  if (std::ranges::count(sizes, output.nbytes()) == group.size())
+    return reduce_scatter(group, all, output, op);
+  // libtutti scatters only equal blocks.
+  require_same_lists(group, inputs);
+  allreduce(group, all, op);
+  const std::size_t before = std::accumulate(sizes.begin(), sizes.begin() + group.rank(), std::size_t{0});
+  copy_elements(all.narrow(0, static_cast<std::int64_t>(before / all.itemsize()), output.numel()), output);
 }
 
 // Where nothing is added, all element types are transferred as bytes.

@@ -19,7 +19,7 @@ void reduce(Communicator& group, const at::Tensor& tensor, const c10d::ReduceOp&
 /// Reduces `input`, which has one block for each rank, and writes the block of this rank to `output`.
 void reduce_scatter(Communicator& group, const at::Tensor& input, const at::Tensor& output,
                     const c10d::ReduceOp& op);
-/// Does the same for a list of the blocks.
+/// Does the same for a list of the blocks, whose sizes may differ.
 void reduce_scatter(Connection& group, const std::vector<at::Tensor>& inputs, const at::Tensor& output,
                     const c10d::ReduceOp& op);
 /// Writes `input` of every rank to `output`, which has one block for each rank.

@@ -1,11 +1,8 @@
 #include "group.hpp"
 
 #include <pthread.h>
-#include <semaphore.h>
 
 #include <algorithm>
-#include <cerrno>
-#include <csignal>
 #include <cstdio>
 #include <cstdlib>
 #include <thread>
@@ -15,11 +12,7 @@ namespace {
 
 /// What must be finished when this process ends.
 struct Process {
-  Process() { sem_init(&interrupts, 0, 0); }
-
   const pid_t id = getpid();  ///< saves a system call in each operation
-  sem_t interrupts{};         ///< a signal handler may post a semaphore, but not notify a condition variable
-  std::atomic<bool> watches_interrupts = false;
   Mutex mutex;
   std::vector<std::weak_ptr<Group>> groups TUTTI_TORCH_GUARDED_BY(mutex);
   std::vector<std::shared_ptr<Disagreement>> disagreements TUTTI_TORCH_GUARDED_BY(mutex);
@@ -39,16 +32,6 @@ Process& this_process() {
   return *process;
 }
 
-std::vector<std::shared_ptr<Group>> live_groups() {
-  Process& process = this_process();
-  const Lock lock(process.mutex);
-  std::vector<std::shared_ptr<Group>> groups;
-  for (const std::weak_ptr<Group>& each : process.groups) {
-    if (auto group = each.lock()) groups.push_back(std::move(group));
-  }
-  return groups;
-}
-
 /// Appends to a list, and removes its expired entries whenever it would have to grow.
 template <class T>
 void track(std::vector<std::weak_ptr<T>>& list, const std::shared_ptr<T>& added) {
@@ -66,58 +49,16 @@ std::shared_ptr<Disagreement> add_disagreement(const Error& error) {
   return disagreement;
 }
 
-std::atomic<void (*)(int)> handler_of_python = nullptr;
-std::atomic<bool> has_interrupted = false;
-
-void on_interrupt(int signal) {
-  const int error = errno;
-  handler_of_python.load()(signal);
-  sem_post(&this_process().interrupts);
-  errno = error;
-}
-
-void abort_waiting_groups() {
-  std::vector<std::pair<std::weak_ptr<Group>, std::uint64_t>> waiting;
-  for (const auto& group : live_groups()) {
-    if (const auto wait = group->current_wait()) waiting.emplace_back(group, *wait);
-  }
-  if (waiting.empty()) return;
-  std::this_thread::sleep_for(std::chrono::seconds(1));
-  for (const auto& [each, wait] : waiting) {
-    const auto group = each.lock();
-    if (!group || group->current_wait() != wait) continue;
-    has_interrupted = true;
-    group->abort("it was interrupted by Ctrl-C (SIGINT)");
-  }
-}
-
 }  // namespace
 
-bool take_interruption() {
-  return has_interrupted.exchange(false);
-}
-
-void abort_on_interrupt() {
+std::vector<std::shared_ptr<Group>> live_groups() {
   Process& process = this_process();
-
-  struct sigaction action {};
-
-  sigaction(SIGINT, nullptr, &action);
-  if (action.sa_handler == SIG_DFL || action.sa_handler == SIG_IGN || (action.sa_flags & SA_SIGINFO) != 0)
-    return;
-  // Another library may have put its handler in front of this one, and then calls it. Wrapping that would
-  // recurse.
-  void (*known)(int) = nullptr;
-  if (handler_of_python.compare_exchange_strong(known, action.sa_handler) || known == action.sa_handler) {
-    action.sa_handler = on_interrupt;
-    sigaction(SIGINT, &action, nullptr);
+  const Lock lock(process.mutex);
+  std::vector<std::shared_ptr<Group>> groups;
+  for (const std::weak_ptr<Group>& each : process.groups) {
+    if (auto group = each.lock()) groups.push_back(std::move(group));
   }
-  if (process.watches_interrupts.exchange(true)) return;
-  std::thread([&process] {
-    for (;;) {
-      if (sem_wait(&process.interrupts) == 0) abort_waiting_groups();
-    }
-  }).detach();
+  return groups;
 }
 
 std::shared_ptr<Disagreement> record_disagreement(const std::exception_ptr& error) {

@@ -88,7 +88,7 @@ class Group {
     bool spans_world = false;  ///< whether it has all ranks of the default group
   };
 
-  /// Marks the time in which a thread waits for other ranks of the group; see abort_on_interrupt().
+  /// Marks the time in which a thread waits for other ranks of the group; see interrupts.hpp.
   class Busy {
    public:
     explicit Busy(Group& group) : group_(group) { ++group_.waits_begun_; }
@@ -175,15 +175,8 @@ class Group {
 /// Throws the error of a call in a group that is closed.
 [[noreturn]] void throw_closed(std::string_view call);
 
-/// Makes Ctrl-C end waits for other ranks. Call it while Python's handler of SIGINT is installed.
-///
-/// That handler only sets a flag, which Python reads when the main thread has returned from C++. tutti cannot
-/// poll the flag, since the main thread may be waiting in PyTorch's code, as at the end of DDP's backward
-/// pass. So a second handler wakes a thread, which aborts each group that is still in the same wait a second
-/// later. Operations that end by then leave their group usable, for a program that catches KeyboardInterrupt.
-void abort_on_interrupt();
-/// Returns whether that has aborted a group since the last call.
-bool take_interruption();
+/// Returns the groups of this process, oldest first.
+std::vector<std::shared_ptr<Group>> live_groups();
 
 /// Waits for the queued operations of all groups. Their callbacks need Python, so this precedes its shutdown.
 void drain_groups();

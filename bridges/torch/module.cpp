@@ -5,6 +5,7 @@
 
 #include <torch/csrc/distributed/c10d/Store.hpp>
 
+#include "interrupts.hpp"
 #include "synchronizer.hpp"
 
 namespace {
@@ -97,14 +98,13 @@ PYBIND11_MODULE(engine, module) {
            pybind11::arg("group_name") = "", pybind11::arg("spans_world") = false, Unlocked())
       .def("allocate", &Backend::allocate, pybind11::arg("bytes"), Unlocked())
       .def("_set_default_timeout", &Backend::setTimeout, pybind11::arg("timeout"));  // as in ProcessGroupGloo
-  // After Ctrl-C has aborted a group, the program expects KeyboardInterrupt from the call, not the error of
-  // that group.
   pybind11::register_exception_translator(
       [](std::exception_ptr error) {  // NOLINT(performance-unnecessary-value-param)
-        if (!tutti::pytorch::take_interruption() || PyErr_CheckSignals() == 0) std::rethrow_exception(error);
+        tutti::pytorch::throw_if_interrupted();
+        std::rethrow_exception(error);
       });
   define_synchronizer(module);
-  module.def("abort_on_interrupt", &tutti::pytorch::abort_on_interrupt);
+  module.def("watch_interrupts", &tutti::pytorch::watch_interrupts);
   module.def("drain_groups", &tutti::pytorch::drain_groups, Unlocked());
   module.def("finish_process", &tutti::pytorch::finish_process, Unlocked());
 }

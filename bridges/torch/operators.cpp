@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "collectives.hpp"
+#include "interrupts.hpp"
 #include "types.hpp"
 #include "work.hpp"
 
@@ -37,25 +38,34 @@ void all_reduce_operator(at::Tensor& tensor, std::string_view reduce_op, std::st
       "; call init_process_group(\"tutti\"), also in a forked child, or pass the group_name of such a group");
   // As for every operation in place, autograd must notice if it has saved the old values.
   if (!tensor.is_inference()) tensor.unsafeGetTensorImpl()->bump_version();
-  start(group,
-        {.type = c10d::OpType::ALLREDUCE,
-         .title = "all_reduce",
-         .inputs = {tensor},
-         .outputs = {tensor},
-         .is_async = false},
-        [tensor, op](Communicator& communicator) { allreduce(communicator, tensor, op); })
-      ->wait();
+  const auto work = start(group,
+                          {.type = c10d::OpType::ALLREDUCE,
+                           .title = "all_reduce",
+                           .inputs = {tensor},
+                           .outputs = {tensor},
+                           .is_async = false},
+                          [tensor, op](Communicator& communicator) { allreduce(communicator, tensor, op); });
+  try {
+    work->wait();
+  } catch (const c10::DistBackendError&) {
+    throw_if_interrupted();  // torch.ops does not use pybind11's translators
+    throw;
+  }
 }
 
 }  // namespace
 
-// The operator returns nothing, since torch.compile supports only such operators if they change an argument.
-// The kernel is registered for all devices, so that tensors on others get tutti's error message.
+// The kernel is registered for all devices, so that tensors on others get tutti's error message. It checks
+// for gradients itself, which is faster than PyTorch's fallback for autograd. operators.py adds what
+// torch.compile needs.
 TORCH_LIBRARY(tutti, library) {
   library.def("all_reduce_(Tensor(a!) tensor, str reduce_op=\"sum\", str group_name=\"\") -> ()",
               torch::dispatch(c10::DispatchKey::CompositeExplicitAutograd, &all_reduce_operator));
   library.impl("all_reduce_", c10::DispatchKey::Autograd, torch::CppFunction::makeFallthrough());
-  library.impl("all_reduce_", c10::DispatchKey::Meta, [](at::Tensor&, std::string_view, std::string_view) {});
+  // allreduce() handles views such as conj(). PyTorch's fallback for them assumes that the operator returns
+  // its argument, and would corrupt the heap.
+  for (const auto key : {c10::DispatchKey::Conjugate, c10::DispatchKey::Negative})
+    library.impl("all_reduce_", key, torch::CppFunction::makeFallthrough());
 }
 
 }  // namespace tutti::pytorch

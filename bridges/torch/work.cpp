@@ -266,7 +266,8 @@ MessageWork::MessageWork(std::shared_ptr<Group> group, c10d::OpType type, const 
 MessageWork::~MessageWork() {
   if (group_->is_inherited())
     never_destroy(std::move(message_));
-  else if (message_)
+  else if (message_ &&
+           !(opType_ == c10d::OpType::SEND && message_->test()))  // a receive would lose its message
     message_->release();
 }
 
@@ -293,11 +294,13 @@ void MessageWork::receive(std::optional<Rank> from, std::uint32_t tag) {
   });
 }
 
-void MessageWork::deliver(const std::exception_ptr& error) {
+void MessageWork::deliver(std::exception_ptr error) {
   try {
-    TORCH_CHECK_WITH(DistBackendError, error || received_bytes_ % data_.itemsize() == 0, "recv: rank ",
-                     source_, " sent ", received_bytes_, " bytes, but the tensor expects elements of ",
-                     data_.itemsize(), " bytes; use the same type on both ranks");
+    if (!error && received_bytes_ % data_.itemsize() != 0) {
+      error = std::make_exception_ptr(MismatchError(c10::str(
+          "recv: rank ", source_, " sent ", received_bytes_, " bytes, but the tensor expects elements of ",
+          data_.itemsize(), " bytes; use the same type on both ranks")));
+    }
     if (!error && source_ >= 0 && !data_.is_same(tensor_)) {
       // Any thread may get here, in any mode. This one allows changes to all tensors.
       const c10::InferenceMode no_gradients;

@@ -120,7 +120,7 @@ class MessageWork final : public RecordedWork {
 
  private:
   void start(const char* title, const std::function<tutti::Work(Communicator&, double seconds)>& post);
-  void deliver(const std::exception_ptr& error);
+  void deliver(std::exception_ptr error);
 
   std::shared_ptr<Group> group_;
   at::Tensor tensor_;

@@ -192,6 +192,10 @@ CALLS = {
                                      lambda c, r: [torch.cat([c.part(source, r) for source in range(c.size)])], _all_to_all_uneven),
     "allgather of different sizes": Call(lambda c, r: [c.part(r, 0)], lambda c, r: [c.part(source, 0) for source in range(c.size)],
                                          lambda g, c, i, o: distributed.all_gather(o, i[0], g, async_op=True)),
+    "reduce_scatter of different sizes": Call(
+        lambda c, r: [c.block(r, to, more_rows=to) for to in range(c.size)],
+        lambda c, r: [dataclasses.replace(c, shape=(c.shape[0] + r, *c.shape[1:])).reduced(r)],
+        lambda g, c, i, o: distributed.reduce_scatter(o[0], i, c.op, g, async_op=True), reduces=True),
     "send": _message(rank_0_sends=True),
     "recv": _message(rank_0_sends=False),
     "recvAnysource": _message(rank_0_sends=False, from_anyone=True),

@@ -1,4 +1,5 @@
 """Features of PyTorch around the collectives, the direct operator, and compress() with other models than dense DDP."""
+import asyncio
 import copy
 import json
 import os
@@ -12,7 +13,7 @@ import torch.distributed.fsdp
 from promises_test import create_model, start_sum, train
 from ranks import PATIENCE, PROCESSES, run_ranks, seconds, wait_until
 from torch import distributed, nn
-from torch.distributed import DistBackendError
+from torch.distributed import DistBackendError, checkpoint
 from torch.nn.parallel import DistributedDataParallel
 
 import tutti_torch
@@ -31,9 +32,17 @@ def test_operator_keeps_its_place_among_queued_operations():
         works, tensor = [start_sum(value) for value in range(20)], torch.full((3,), rank + 1.0)
         all_reduce_(tensor, "max")
         assert tensor.tolist() == [2] * 3 and [work.get_future().wait()[0].item() for work in works] == list(range(0, 40, 2))
-        view = torch.tensor([1 + 2j]).conj()
-        all_reduce_(view)
-        assert view.item() == 2 - 4j
+    run_ranks(2, body)
+
+
+@pytest.mark.parametrize("view", [torch.conj, torch._neg_view])
+def test_operator_on_views_whose_memory_has_other_values(view):
+    # PyTorch's fallback for these views frees a tensor twice, which hardly ever crashes. So this checks that it is not used.
+    assert torch._C._dispatch_has_kernel_for_dispatch_key("tutti::all_reduce_", "Conjugate" if view is torch.conj else "Negative")
+
+    def body(_):
+        all_reduce_(view(memory := torch.tensor([1 + 2j])))
+        assert memory.item() == 2 + 4j
     run_ranks(2, body)
 
 
@@ -67,11 +76,23 @@ def test_operator_under_torch_compile(compiler):
         all_reduce_(total[1:], "max")
         return y + 1
 
+    def reduce_for_rank_0(x, rank):
+        all_reduce_(y := x * 2)
+        return y if rank == 0 else x + 0  # other ranks must make the call although they do not use its result
+
+    def reduce_activations(x):
+        all_reduce_(y := x * 2)
+        return y
+
     def body(rank):
         compiled, total = torch.compile(layer, backend=compiler, fullgraph=True), torch.full((3,), float(rank))
         for value in (1.0, 5.0):
             result = compiled(torch.full((4,), value + rank), total, distributed.group.WORLD.group_name)
             assert result.tolist() == [4 * value + 3] * 4 and total.tolist() == [rank, 1, 1]
+        result = torch.compile(reduce_for_rank_0, backend=compiler, fullgraph=True)(torch.ones(1), rank)
+        assert result.item() == (1 if rank else 4) and start_sum(100).get_future().wait()[0].item() == 200
+        with pytest.raises((ValueError, RuntimeError), match="no derivative"):
+            torch.compile(reduce_activations, backend=compiler)(torch.ones(1, requires_grad=True))
     run_ranks(2, body, limit=600)
 
 
@@ -153,8 +174,14 @@ def step_of_ddp():
     return lambda: model(torch.ones(16)).sum().backward()
 
 
+def after_asyncio():
+    asyncio.run(asyncio.sleep(0))  # it sets the handler of SIGINT, and then Python's again
+    return distributed.barrier
+
+
 WAITS = {"blocking": lambda: distributed.barrier, "handle": lambda: lambda: start_sum(1).wait(), "DDP": step_of_ddp,
-         "recv": lambda: lambda: distributed.recv(torch.ones(1), 1), "synchronize": step_with_synchronize}
+         "recv": lambda: lambda: distributed.recv(torch.ones(1), 1), "synchronize": step_with_synchronize,
+         "operator": lambda: lambda: all_reduce_(torch.ones(1)), "after asyncio": after_asyncio}
 
 
 @pytest.mark.parametrize("wait", WAITS)
@@ -166,37 +193,57 @@ def test_ctrl_c_ends_a_wait(wait):
         if rank == 1:
             return has_ended.wait(PATIENCE)
         with pytest.raises(KeyboardInterrupt):
-            threading.Timer(0.1, os.kill, (os.getpid(), signal.SIGINT)).start()
+            threading.Timer(0.5, os.kill, (os.getpid(), signal.SIGINT)).start()
             call()
         return has_ended.set()
     assert run_ranks(2, body)[1]
 
 
-def test_ctrl_c_outside_of_a_wait_or_with_a_handler_leaves_the_group_alone():
+def test_ctrl_c_ends_a_wait_that_begins_after_it():
+    was_sent, has_ended = PROCESSES.Event(), PROCESSES.Event()
+
     def body(rank):
+        if rank == 1:
+            was_sent.wait(PATIENCE)
+            start_sum(1).wait()
+            return has_ended.wait(PATIENCE)
+        first = start_sum(1)
         with pytest.raises(KeyboardInterrupt):
-            signal.raise_signal(signal.SIGINT)
-        caught = []
-        signal.signal(signal.SIGINT, lambda *_: caught.append(True))
-        group = distributed.new_group()
+            threading.Timer(0.5, lambda: (os.kill(os.getpid(), signal.SIGINT), was_sent.set())).start()
+            distributed.barrier()
+        first.wait()
+        return has_ended.set()
+    assert run_ranks(2, body)[1]
+
+
+@pytest.mark.parametrize("has_handler", [False, True])
+def test_ctrl_c_that_the_program_handles_leaves_the_group_alone(has_handler):
+    has_waited = PROCESSES.Event()
+
+    def body(rank):
+        assert rank == 0 or has_waited.wait(PATIENCE)
+        work = start_sum(1)
         if rank == 0:
-            work = distributed.barrier(group, async_op=True)
-            signal.raise_signal(signal.SIGINT)
+            if has_handler:
+                signal.signal(signal.SIGINT, lambda *_: None)
+                threading.Timer(0.3, os.kill, (os.getpid(), signal.SIGINT)).start()
+            else:
+                with pytest.raises(KeyboardInterrupt):
+                    signal.raise_signal(signal.SIGINT)
             with pytest.raises(DistBackendError, match="wait.. timed out"):
-                work.wait(seconds(1.5))
-        assert start_sum(1).get_future().wait()[0].item() == 2
-        (work if rank == 0 else distributed.barrier(group, async_op=True)).wait()
-        assert len(caught) == 1 - rank
+                work.wait(seconds(2))
+            has_waited.set()
+        assert work.get_future().wait()[0].item() == 2
     run_ranks(2, body)
 
 
 # ---- compress()
 
-def create_sharded(dtype=torch.float32, codec=None, **options):
+def create_sharded(dtype=torch.float32, codec=None, shape=(2,), **options):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(16, 33), nn.Linear(33, 33), nn.Linear(33, 5)).to(dtype)  # FSDP pads these
     model[2].bias.requires_grad_(False)
-    mesh = distributed.init_device_mesh("cpu", (2,))
+    mesh = distributed.init_device_mesh("cpu", shape, mesh_dim_names=("replicate", "shard")[-len(shape):])
     for module in (model[1], model):
         torch.distributed.fsdp.fully_shard(module, mesh=mesh, **options)
     return model, codec and tutti_torch.compress(model, codec)
@@ -231,6 +278,48 @@ def test_compress_with_fsdp2():
             with pytest.raises(ValueError):
                 loaded.load_state_dict(other)
         assert torch.equal(train_sharded(whole, range(3, 6)), train_sharded(resumed, range(3, 6)))
+    run_ranks(2, body)
+
+
+@newer_than("2.9")
+def test_each_replica_of_hsdp_gets_its_own_state_back(tmp_path):
+    def body(_):
+        for way in ("from rank 0", "dcp"):
+            (whole, saved), (resumed, loaded) = (create_sharded(codec="topk:density=0.1", shape=(2, 2)) for _ in range(2))
+            train_sharded(whole, range(2))
+            resumed.load_state_dict(whole.state_dict())
+            if way == "dcp":
+                checkpoint.save({"compression": saved}, checkpoint_id=tmp_path)
+                checkpoint.load({"compression": loaded}, checkpoint_id=tmp_path)
+            else:
+                distributed.broadcast_object_list(state := [saved.state_dict()])
+                loaded.load_state_dict(state[0])
+                with pytest.raises(ValueError):  # also on the other replica
+                    loaded.load_state_dict({**state[0], "model.1@1": {}})
+            assert torch.equal(train_sharded(whole, range(2, 4)), train_sharded(resumed, range(2, 4)))
+    run_ranks(4, body)
+
+
+@newer_than("2.9")
+def test_fsdp2_with_another_divisor_and_other_frozen_parameters():
+    def trained(codec, change):
+        model, _ = create_sharded(codec=codec)
+        change(model)
+        return train_sharded(model, range(2))
+
+    def divide(model):
+        for unit in (model, model[1]):
+            unit.set_gradient_divide_factor(8)
+
+    def swap(model):
+        model[0].bias.requires_grad_(False)
+        model[2].bias.requires_grad_(True)
+
+    def body(_):
+        assert torch.equal(trained("topk:density=1", divide), trained(None, divide))
+        assert not torch.equal(trained("int4", divide), trained(None, divide))
+        with pytest.warns(match="uncompressed"):
+            assert torch.equal(trained("topk:density=1", swap), trained(None, swap))
     run_ranks(2, body)
 
 

@@ -22,8 +22,7 @@ namespace tutti::collectives {
 /// back half a message. So the transport never keeps the caller's buffer, and never matches:
 ///
 /// - A send copies what cannot leave at once, and starts a delivery, an operation without a time limit that
-/// belongs to the
-///   mailbox. The handle only watches the delivery.
+///   belongs to the mailbox. The handle only watches the delivery.
 /// - The transport receives every message into memory of its own. The mailbox gives it to the oldest receive
 ///   that fits, which copies it.
 /// - A message counts as consumed only when the program has learned of it, from wait() or test(). If the

@@ -13,8 +13,8 @@
 
 namespace tutti::transport {
 
-/// A byte stream between two processes of a machine: a ring buffer in shared memory for each direction. No
-/// call blocks, and none but the first makes a system call. One thread at a time may use an end.
+/// A byte stream between two processes of a machine: a ring buffer in shared memory for each direction.
+/// Reading and writing never block, and make no system call. One thread at a time may use an end.
 ///
 /// Each ring has two counters that only grow. The writer copies bytes and then advances `written`; the reader
 /// copies them out and then advances `read`. What a process has written stays readable after its end.
@@ -69,7 +69,8 @@ class Pipe : private base::NonCopyable {
   struct Counters {
     alignas(128) std::atomic<std::uint64_t> written;
     alignas(128) std::atomic<std::uint64_t> read;
-    alignas(128) std::atomic<bool> reader_sleeps;
+    alignas(128)
+        std::atomic<bool> reader_sleeps;  ///< whether it waits for input here, or for room in the other ring
   };
 
   /// The first page of the memory. The rings follow.
@@ -86,6 +87,7 @@ class Pipe : private base::NonCopyable {
     std::uint64_t position = 0;
   };
 
+  /// `end` is the number of the ring that this process writes: 0 for the creator, 1 for the other.
   Pipe(Descriptor file, const Offer& offer, std::size_t end);
 
   static std::size_t total_bytes(std::size_t ring_bytes) { return sizeof(Head) + 2 * ring_bytes; }

@@ -10,7 +10,6 @@ import atexit
 import functools
 import multiprocessing.util
 import os
-import signal
 import sys
 import threading
 
@@ -77,8 +76,7 @@ def _prepare_exit(_process_id):
 def _create_backend(store, rank, size, timeout, name, group_name="", spans_world=False):
     _prepare_exit(os.getpid())
     pass_views_to_backend()
-    if signal.getsignal(signal.SIGINT) is signal.default_int_handler:  # with another handler, Ctrl-C is the program's business
-        engine.abort_on_interrupt()
+    engine.watch_interrupts()
     return engine.Backend(store, rank, size, timeout, _host_of(store), name, group_name, spans_world)
 
 

@@ -1,4 +1,5 @@
 """Compression of the gradients of DistributedDataParallel and FSDP2 by the codecs of tutti."""
+import warnings
 from typing import Any
 
 import torch
@@ -29,19 +30,23 @@ class _Averager:
         self.begin_step()
 
     def __reduce__(self):
-        """A copy of a model, such as one for a moving average, gets None instead of this object. DDP does not copy its hook."""
+        """Makes copy.deepcopy() and pickle put None in the place of this object. DDP lists its hooks, but never calls those of a copy."""
         return type(None), ()
 
     def begin_step(self):
+        """Makes the engine wait for gradients. If it has got those of a step, it averages them first."""
         if not self._wants_gradient:
-            self.exchange()
+            self._wants_gradient = self.engine.next(FOREVER).wants_gradient
 
     def exchange(self):
-        self._wants_gradient = self.engine.next(FOREVER).wants_gradient
+        """Averages the gradients that have been written."""
+        self._wants_gradient = False
+        self.begin_step()
 
     def state_dict(self):
         self.begin_step()
-        saved = [self.engine.save(True)[5]]
+        _step, _updates, _batch, _ranks_differ, _arrays, codec_state, *_ = self.engine.save(True)
+        saved = [codec_state]  # complete on rank 0 only
         distributed.broadcast_object_list(saved, distributed.get_global_rank(self.group, 0), self.group, torch.device("cpu"))
         step, ranks, arrays, checksum = saved[0]
         # torch.distributed.checkpoint loads only the keys that the state of a new object has, and that has no arrays yet.
@@ -54,7 +59,8 @@ class _Averager:
             if strict and (state["codec"], ranks) != (self._codec, self.group.size()):
                 raise ValueError(f"it is that of the codec {state['codec']!r} on {ranks} ranks, but this is {self._codec!r} on "
                                  f"{self.group.size()}; pass strict=False to continue with its unsent gradients, though not to the bit")
-            return step, step, step, False, [], (step, ranks, checked_arrays(state["arrays"]), checked_number(state["checksum"], 1)), True, 0
+            codec_state = step, ranks, checked_arrays(state["arrays"]), checked_number(state["checksum"], 1)
+            return step, step, step, False, [], codec_state, True, 0  # the fields of save(); bsp has no state but that of its codec
 
         self.begin_step()
         restore(self.engine, fields_of, state)
@@ -109,6 +115,11 @@ class _ReduceScatter(_Averager):
     def __init__(self, unit, names, codec):
         group = unit.mesh_info.shard_process_group
         trained = [each for each in unit.fsdp_params if each.sharded_param.requires_grad]
+        self._unit, self._trained = unit, trained
+        # With HSDP or tensor parallelism, several groups have this unit. They differ in the other dimensions of its mesh.
+        mesh = max((each.sharded_param.device_mesh for each in trained), key=lambda each: each.ndim)
+        ranks = distributed.get_process_group_ranks(group)
+        self.other_dimensions = [each for each in mesh.get_all_groups() if distributed.get_process_group_ranks(each) != ranks]
         shapes = [each.padded_sharded_param_size for each in trained]
         self._shard_sizes = [shape.numel() for shape in shapes]
         whole = [torch.empty(group.size() * shape[0], *shape[1:], dtype=each.sharded_param.dtype, device="meta")
@@ -119,23 +130,26 @@ class _ReduceScatter(_Averager):
         return torch.empty(*size, dtype=dtype, device=device)
 
     def __call__(self, output_tensor, input_tensor, group, op, async_op=False):
-        is_average = op == distributed.ReduceOp.AVG
         # FSDP leaves out parameters without a gradient, and does not tell which. Residuals must not go to other ones.
-        if output_tensor.numel() != sum(self._shard_sizes) or not (is_average or op == distributed.ReduceOp.SUM):
+        trained = [each for each in self._unit.fsdp_params if each.sharded_param.requires_grad]
+        if trained != self._trained or output_tensor.numel() != sum(self._shard_sizes):
+            warnings.warn("compress: a unit of FSDP2 is sent uncompressed, because a parameter has no gradient, or has been frozen or "
+                          "unfrozen since compress()", stacklevel=1)
             return distributed.reduce_scatter_tensor(output_tensor, input_tensor, op, group, async_op)
+        factor = 1 if op == distributed.ReduceOp.AVG else group.size() * (1 if op == distributed.ReduceOp.SUM else op.factor)
         rows = input_tensor.view(group.size(), -1)  # one for each rank, with its shards of all parameters
         gradients = rows.split(self._shard_sizes, dim=1)
         numbers = range(len(gradients))
         self.begin_step()
-        self.engine.write_gradients(numbers[::-1], gradients[::-1])
+        self.engine.write_gradients(numbers[::-1], gradients[::-1])  # the order in which the engine fills its buckets
         self.exchange()
         self.engine.read_gradients(numbers, gradients)
-        torch.mul(rows[group.rank()], 1 if is_average else group.size(), out=output_tensor)
+        torch.mul(rows[group.rank()], factor, out=output_tensor)
         return None
 
 
 def _compress_units(model, codec):
-    """Returns an averager for each unit of FSDP2 that has a reduce-scatter, by the name of its module."""
+    """Returns an averager for each unit of FSDP2 that has a reduce-scatter, by the name of its module and the place of its group."""
     from torch.distributed.fsdp import FSDPModule
     modules = {name: module for name, module in model.named_modules() if isinstance(module, FSDPModule)}
     if not modules:
@@ -153,9 +167,21 @@ def _compress_units(model, codec):
         for unit in units:
             if unit not in seen and any(each.sharded_param.requires_grad for each in unit.fsdp_params):
                 seen.add(unit)
-                averagers[f"model.{name}".rstrip(".")] = averager = _ReduceScatter(unit, names, codec)
+                averager = _ReduceScatter(unit, names, codec)
+                place = "".join(f"@{each.rank()}" for each in averager.other_dimensions)
+                averagers[f"model.{name}".rstrip(".") + place] = averager
                 module.set_custom_reduce_scatter(averager)
     return averagers
+
+
+def _of_all_groups(unit, name, value):
+    """Returns a dict with the names and values of all groups that have this unit."""
+    found = {name: value}
+    for group in unit.other_dimensions:
+        parts = [None] * group.size()
+        distributed.all_gather_object(parts, found, group)
+        found = {key: each for part in parts for key, each in part.items()}
+    return found
 
 
 class Compression:
@@ -171,7 +197,9 @@ class Compression:
 
         So any rank may save it, or torch.distributed.checkpoint may. It is about as large as the model times the number of ranks.
         """
-        return self._buckets.state_dict() if self._buckets else {name: unit.state_dict() for name, unit in self._units.items()}
+        if self._buckets:
+            return self._buckets.state_dict()
+        return {key: state for name, unit in self._units.items() for key, state in _of_all_groups(unit, name, unit.state_dict()).items()}
 
     def load_state_dict(self, state: dict[str, Any], strict: bool = True) -> None:
         """Continues from a result of state_dict(), to the bit. All ranks call it together, with the same state.
@@ -185,13 +213,16 @@ class Compression:
             return
         before = self.state_dict()
         fits = isinstance(state, dict) and state.keys() == before.keys()
-        try:
-            for name, unit in self._units.items():
+        for name, unit in self._units.items():
+            try:
                 unit.load_state_dict(state[name] if fits else {}, strict)
-        except ValueError:
-            for name, unit in self._units.items():
-                unit.load_state_dict(before[name], strict=True)
-            raise
+                problem = None
+            except ValueError as error:
+                problem = str(error)
+            if problem := next(filter(None, _of_all_groups(unit, name, problem).values()), None):
+                for each_name, each in self._units.items():
+                    each.load_state_dict(before[each_name], strict=True)
+                raise ValueError(problem)
 
 
 def compress(model: nn.Module, codec: str) -> Compression:

@@ -1,8 +1,9 @@
 """The direct operator, and tensors in symmetric memory.
 
-torch.ops.tutti.all_reduce_(tensor, reduce_op="sum", group_name="") replaces a CPU tensor by its reduction over all ranks, and returns
+torch.ops.tutti.all_reduce_(tensor, reduce_op="sum", group_name="") replaces a dense CPU tensor by its reduction over all ranks, and returns
 None. It blocks, as torch.distributed.all_reduce does, and has the same results, errors and place in the order of the group's
-collectives. But it skips that function's wrappers, including the flight recorder, and torch.compile keeps it in its graph.
+collectives. But it skips that function's wrappers, including the flight recorder. It has no derivative.
+Under torch.compile it needs no graph break, and reduces a copy of the tensor.
 
 reduce_op: "sum", "avg", "product", "min", "max", "band", "bor" or "bxor".
 group_name: that of a process group with the backend tutti. By default, the oldest such group that has all ranks.
@@ -12,8 +13,36 @@ from collections.abc import Sequence
 
 import torch
 from torch import distributed
+from torch._higher_order_ops import effects
 
 from .gradients import tutti_backend
+
+# torch.compile may drop or reorder an operator that only changes its argument, and then ranks would pair different collectives. Operators
+# with an ordered effect stay as they are, but they must not change arguments. So the compiler is shown such a one, followed by a copy.
+
+
+@torch.library.custom_op("tutti::_all_reduce", mutates_args=())
+def _all_reduce(tensor: torch.Tensor, reduce_op: str, group_name: str) -> torch.Tensor:
+    result = tensor.clone(memory_format=torch.contiguous_format)
+    torch.ops.tutti.all_reduce_(result, reduce_op, group_name)
+    return result
+
+
+_all_reduce.register_fake(lambda tensor, _reduce_op, _group_name: tensor.new_empty(tensor.shape))
+effects._register_effectful_op(torch.ops.tutti._all_reduce.default, effects._EffectType.ORDERED)
+
+
+@torch.library.register_fake("tutti::all_reduce_")
+def _check_traced_call(tensor, reduce_op="sum", group_name=""):
+    if tensor.requires_grad and torch.is_grad_enabled():
+        raise ValueError("all_reduce_: the tensor requires a gradient, but this operator has no derivative; use torch.no_grad(), or "
+                         "torch.distributed.nn.functional.all_reduce")
+
+
+@torch.ops.tutti.all_reduce_.default.py_impl(torch.DispatchKey.CompositeImplicitAutograd)  # only tracing uses such a kernel
+def _decompose(tensor, reduce_op="sum", group_name=""):
+    _check_traced_call(tensor)
+    tensor.copy_(_all_reduce(tensor, reduce_op, group_name))
 
 
 def symmetric_zeros(shape: int | Sequence[int], dtype: torch.dtype = torch.float32,
