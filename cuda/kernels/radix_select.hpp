@@ -223,7 +223,8 @@ class Keeper {
       list_.index[at] = index;
       list_.value[at] = value;
     } else if (there) {
-      list_.residual[index] = value;
+      list_.residual[index] =
+          codecs::key_of(value) < codecs::infinity_key ? value : 0.0F;  // see drop_overflow_from()
     }
     size += more;
     cta_.sync();

@@ -248,6 +248,14 @@ TUTTI_DEVICE inline void take_entry(const TopK& args, std::uint32_t at, std::uin
   if (args.correction.momentum != nullptr) args.correction.momentum[element] = 0;
 }
 
+/// Clears an element that is NaN or infinite, and for which the entries have no room; see
+/// drop_overflow_from().
+TUTTI_DEVICE inline void drop_overflow(const TopK& args, std::uint64_t element) {
+  args.residual[element] = 0;
+  float* const momentum = args.correction.momentum;
+  if (momentum != nullptr && codecs::key_of(momentum[element]) >= codecs::infinity_key) momentum[element] = 0;
+}
+
 /// Selects all candidates with a larger key than the smallest selected one, and the first ones with the same
 /// key.
 struct TakeLargest : OverChunks {
@@ -266,8 +274,7 @@ struct TakeLargest : OverChunks {
         const std::uint32_t equal_taken = equal_before < wanted.rank ? equal_before : wanted.rank;
         const bool takes = there && (key > wanted.key || (key == wanted.key && equal_before < wanted.rank));
         if (takes) take_entry(args, larger + ones_in(above & lanes_before) + equal_taken, element);
-        if (there && !takes && key > codecs::infinity_key)
-          args.residual[element] = codecs::canonical(args.residual[element]);
+        if (there && !takes && key >= codecs::infinity_key) drop_overflow(args, element);
         larger += ones_in(above);
         equal += ones_in(same);
       });
