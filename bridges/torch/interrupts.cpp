@@ -26,8 +26,18 @@ std::atomic<Handler> handler_of_python = nullptr;
 std::atomic<bool> is_interrupt_pending = false;
 std::atomic<bool> has_aborted = false;
 
+/// Python runs a pending call where it also runs the handlers of signals.
+int mark_handled(void* /*unused*/) {
+  is_interrupt_pending = false;
+  return 0;
+}
+
 void on_interrupt(int signal) {
   const int error = errno;
+  // The watcher would be too late for this: the main thread may have caught KeyboardInterrupt and left Python
+  // again. The function takes a lock that Python holds only while it adds or removes a pending call.
+  if (!is_interrupt_pending.exchange(true) && Py_AddPendingCall(mark_handled, nullptr) != 0)
+    is_interrupt_pending = false;
   handler_of_python.load()(signal);
   sem_post(&interrupts);
   errno = error;
@@ -68,13 +78,6 @@ void abort_waits_while_pending() {
     Clock::time_point since;
   };
 
-  // Python makes such calls where it also runs the handlers of signals.
-  const auto mark_handled = [](void*) {
-    is_interrupt_pending = false;
-    return 0;
-  };
-  is_interrupt_pending = true;
-  if (Py_IsInitialized() == 0 || Py_AddPendingCall(mark_handled, nullptr) != 0) return;
   std::map<const Group*, Wait> waits;
   for (; is_interrupt_pending; std::this_thread::sleep_for(watch_interval)) {
     for (const auto& group : live_groups()) {
@@ -103,6 +106,7 @@ void watch_interrupts() {
   static std::atomic<pid_t> watching_process = 0;  // a forked child lacks the thread
   if (watching_process.exchange(getpid()) != getpid()) {
     sem_init(&interrupts, 0, 0);
+    is_interrupt_pending = false;
     std::thread(watch).detach();
   }
   wrap_handler();

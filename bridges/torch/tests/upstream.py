@@ -8,6 +8,7 @@ import os
 import re
 import tempfile
 
+os.environ.pop("CI", None)  # PyTorch would write reports for its own CI, with further packages
 home = os.environ.setdefault("TEMP_DIR", tempfile.mkdtemp())
 for folder in ("barrier", "test_dir", "init_dir"):
     os.makedirs(os.path.join(home, folder), exist_ok=True)
