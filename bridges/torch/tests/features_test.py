@@ -19,6 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 import tutti_torch
 
 all_reduce_ = torch.ops.tutti.all_reduce_
+signal.signal(signal.SIGINT, signal.default_int_handler)  # the background jobs of a shell inherit "ignore"
 
 
 def newer_than(version):
