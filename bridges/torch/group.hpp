@@ -65,8 +65,8 @@ class Connection : public Communicator {
 
   explicit Connection(Communicator communicator) : Communicator(std::move(communicator)) {}
 
-  /// Memory that an operation may use as it likes. It is kept, because fresh pages cost more than a long
-  /// collective in shared memory does.
+  /// Staging buffer for collectives on tensor lists. It is reused, because the page faults of a new
+  /// allocation cost more than a large collective in shared memory.
   std::vector<std::byte> scratch;
 
   /// These two functions are thread-safe.
@@ -81,14 +81,14 @@ class Connection : public Communicator {
 /// The state of a process group. Thread-safe.
 class Group {
  public:
-  /// What identifies a group within its process.
+  /// The names by which the profiler and torch.ops.tutti refer to a process group.
   struct Identity {
     std::string backend;       ///< name under which PyTorch knows the backend, for its profiler
     std::string name = {};     ///< ProcessGroup.group_name; empty if PyTorch does not manage the group
     bool spans_world = false;  ///< whether it has all ranks of the default group
   };
 
-  /// Marks the time in which a thread waits for other ranks of the group; see interrupts.hpp.
+  /// Scope guard for a thread that is blocked on other ranks; see interrupts.hpp.
   class Busy {
    public:
     explicit Busy(Group& group) : group_(group) { ++group_.waits_begun_; }
@@ -175,7 +175,7 @@ class Group {
 /// Throws the error of a call in a group that is closed.
 [[noreturn]] void throw_closed(std::string_view call);
 
-/// Returns the groups of this process, oldest first.
+/// Returns the live process groups of this process, in order of creation.
 std::vector<std::shared_ptr<Group>> live_groups();
 
 /// Waits for the queued operations of all groups. Their callbacks need Python, so this precedes its shutdown.

@@ -71,8 +71,8 @@ Body guard_extents(const Operation& operation, Body body) {
   return [extents = std::move(extents), body = std::move(body), title = operation.title](Connection& group) {
     if (std::ranges::all_of(extents, [](const auto& each) { return Extent(each.first) == each.second; }))
       return body(group);
-    // This tells the other ranks. If this rank only skipped the operation, they would pair it with its next
-    // one.
+    // Issue a deliberately mismatched collective, so that the other ranks fail too. If this rank just skipped
+    // the operation, theirs would be matched with its next collective.
     group.allreduce(nullptr, nullptr, 0, DType::u8, Op::max, {.name = "resized tensor"});
     throw Error(std::string(title) +
                 ": a tensor was resized or replaced before the operation was complete; wait for it first");

@@ -38,7 +38,7 @@ void never_destroy(Pointer pointer) {
   static_cast<void>(new Pointer(std::move(pointer)));  // NOLINT(clang-analyzer-cplusplus.NewDeleteLeaks)
 }
 
-/// A collective: its name, and the tensors that it uses.
+/// Describes one collective call.
 struct Operation {
   c10d::OpType type;
   const char* title;  ///< for errors and the profiler
@@ -57,8 +57,8 @@ using Body = std::function<void(Connection&)>;
 /// If `body` throws, the returned handle reports the error.
 c10::intrusive_ptr<c10d::Work> start(const std::shared_ptr<Group>& group, Operation operation, Body body);
 
-/// What all handles have in common: a range in PyTorch's profiler, such as "tutti:all_reduce", and the future
-/// from which its flight recorder learns that an operation has ended.
+/// Base class of the work handles. It records a profiler range, such as "tutti:all_reduce", and provides the
+/// future that tells the flight recorder when the operation completes.
 class RecordedWork : public c10d::Work {
  public:
   // Older versions of PyTorch do not declare this function.
@@ -76,7 +76,8 @@ class RecordedWork : public c10d::Work {
   c10::intrusive_ptr<c10::ivalue::Future> outcome_;  ///< null until somebody asks for it
 };
 
-/// Handle of a collective that has waited in the queue. Its future contains the output tensors. Thread-safe.
+/// Work handle of a collective that runs on a worker thread: an asynchronous one, or a blocking one on a busy
+/// group. Its future holds the output tensors. Thread-safe.
 class QueuedWork final : public RecordedWork {
  public:
   QueuedWork(std::shared_ptr<Group> group, Operation& operation);

@@ -134,13 +134,13 @@ class TUTTI_API Communicator {
   /// first it is that of JoinOptions or TUTTI_TIMEOUT. Communicators that split() creates inherit it.
   void set_timeout(double seconds);
 
-  /// Gives up this communicator and all that were split from it, for example because a rank hangs. Any thread
-  /// may call it at any time, also while another one waits in a call. It does not wait for other ranks.
+  /// Aborts this communicator and every communicator split from it, like ncclCommAbort. Use it to recover
+  /// from a hung rank. Thread-safe: it may be called while another thread is blocked in a collective. Not
+  /// collective.
   ///
-  /// On this rank, pending collectives and messages that cannot complete at once throw PeerLostError, and so
-  /// do all later calls. Messages that are still queued are dropped. The collectives of the other ranks throw
-  /// PeerLostError with this rank and `reason`. A collective of the backend `mpi` that has begun is not
-  /// ended.
+  /// On this rank, pending operations and all later calls throw PeerLostError, and queued sends are dropped.
+  /// On the other ranks, collectives throw a PeerLostError that names this rank and includes `reason`. A
+  /// collective already running inside MPI (the `mpi` backend) cannot be interrupted.
   void abort(std::string_view reason = "the program has called abort()");
 
   /// Divides the ranks into new communicators, as MPI_Comm_split. Collective and blocking. Ranks with the

@@ -25,15 +25,14 @@ namespace tutti {
 /// and is still delivered, so do not send it again. The end of the communicator waits for such messages, up
 /// to its time limit. As in MPI, a complete send does not prove that the other rank will ask for the message.
 ///
-/// `to` may be this rank. Throws InvalidArgument if it is no rank.
+/// A rank may send to itself. Throws InvalidArgument if `to` is out of range.
 [[nodiscard]] TUTTI_API Work send(Communicator& group, std::span<const std::byte> data, Rank to,
                                   std::uint32_t tag = 0, std::optional<double> timeout = {});
 
-/// Starts to receive the next message with this tag, as MPI_Irecv. It must have the size of `data`; otherwise
-/// wait() throws MismatchError. If `from` is empty, the message may come from any rank. If `source` is not
-/// null, the number of the sender is written to it. If `size` is not null, the message may also be shorter
-/// than `data`, whose rest stays unchanged, and its bytes are written to `size`. `timeout` and errors are
-/// those of send().
+/// Posts a receive for the next message with this tag, like MPI_Irecv. An empty `from` matches any source. If
+/// `source` is not null, it receives the rank of the sender. The message must be exactly as long as `data`,
+/// or wait() throws MismatchError. If `size` is not null, a shorter message is accepted too: `size` receives
+/// its length in bytes, and the rest of `data` is left unchanged. For `timeout` and errors, see send().
 ///
 /// A receive that times out, or whose handle is released before wait() or test() has reported its end, is
 /// withdrawn: its message goes to the next receive, even if it has already arrived. The content of `data` is

@@ -36,8 +36,8 @@ class PeerCheck {
 
 }  // namespace
 
-/// Hands one message to the transport. Only the first advance() reads the caller's buffer, and that is a part
-/// of ProgressEngine::add().
+/// Passes one message to the transport. The caller's buffer is read only by the first advance(), which
+/// ProgressEngine::add() calls before send() returns.
 class Mailbox::Delivery final : public Operation {
  public:
   Delivery(Mailbox& mailbox, std::string title, std::span<const std::byte> data, Rank to, std::uint32_t tag)

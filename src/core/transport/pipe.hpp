@@ -19,10 +19,10 @@ namespace tutti::transport {
 /// Each ring has two counters that only grow. The writer copies bytes and then advances `written`; the reader
 /// copies them out and then advances `read`. What a process has written stays readable after its end.
 ///
-/// A pipe cannot wake a process or notice its end, so its owner keeps a socket for both. Before it sleeps on
-/// that socket, it calls prepare_sleep(), which sets a flag and then looks at the counters. The other end
-/// advances a counter and then looks at the flag, in must_wake(). All four accesses are sequentially
-/// consistent, so at least one of the two sees the other's store, and no wake-up is lost.
+/// A pipe can neither wake the peer nor detect that it has exited, so the owner keeps a socket for both.
+/// Before blocking on that socket, it calls prepare_sleep(), which stores a sleep flag and then reloads the
+/// counters. The peer stores a counter and then loads the flag, in must_wake(). All four accesses are
+/// sequentially consistent, so at least one side sees the other's store, and there is no lost wakeup.
 class Pipe : private base::NonCopyable {
  public:
   /// What the other process needs to open a pipe.
@@ -87,7 +87,7 @@ class Pipe : private base::NonCopyable {
     std::uint64_t position = 0;
   };
 
-  /// `end` is the number of the ring that this process writes: 0 for the creator, 1 for the other.
+  /// `end` is the index of the outgoing ring: 0 in the process that creates the pipe, 1 in its peer.
   Pipe(Descriptor file, const Offer& offer, std::size_t end);
 
   static std::size_t total_bytes(std::size_t ring_bytes) { return sizeof(Head) + 2 * ring_bytes; }

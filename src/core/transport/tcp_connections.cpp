@@ -38,7 +38,7 @@ constexpr std::uint32_t long_link_lanes = 16;
 /// have left, or may be unable to reach a rank behind NAT.
 constexpr Seconds receivers_call_delay{0.2};
 
-/// The rings that a process writes have this size together, if it talks to all others of its machine.
+/// Memory budget for a process's outgoing rings, divided among the ranks of its machine.
 constexpr std::size_t all_rings_bytes = 4 << 20;
 
 /// How long a sender waits for room in a pipe before it copies the rest of its message.
@@ -204,8 +204,9 @@ void TcpConnections::move_to_pipe(Lane& lane, const Message& message) {
   send_some(lane);
 }
 
-/// Returns the number of bytes read. If there are none, it removes the wake-ups from the socket, which also
-/// finds its end. The peer may have written its last bytes in between.
+/// Returns the number of bytes read. If the pipe is empty, first drains the wakeup bytes from the socket,
+/// which also detects EOF. The pipe is read afterwards, since the peer may have written to it just before
+/// exiting.
 std::size_t TcpConnections::read_pipe(Lane& lane, std::span<std::byte> bytes) {
   if (!lane.pipe->has_input()) {
     std::array<std::byte, 64> wake_ups{};
@@ -596,7 +597,7 @@ void TcpConnections::watch_output(Lane& lane, bool is_full) {
   epoll_ctl(events_.number(), EPOLL_CTL_MOD, lane.stream->socket().descriptor(), &event);
 }
 
-/// Asks the peers behind pipes for a wake-up. Returns false if there is work already.
+/// Sets the sleep flag of every pipe. Returns false if one is already readable or writable.
 bool TcpConnections::may_sleep() {
   const std::scoped_lock lock(connector_.mutex());
   return std::ranges::all_of(connected_, [](Lane* lane) {

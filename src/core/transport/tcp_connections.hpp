@@ -102,7 +102,7 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   /// keeps that memory alive.
   Handle send(Rank peer, const Header& header, const void* data, std::uint32_t segment = 0,
               std::shared_ptr<std::byte[]> owner = {});
-  /// Does the same, but does not use `data` after the call: it copies what it cannot send at once.
+  /// Like send(), but `data` may be reused on return: what cannot be sent immediately is buffered.
   Handle send_copy(Rank peer, const Header& header, const std::byte* data);
   /// Starts to receive the next message with the key of `expected`. If the size or signature of the message
   /// is another one, nothing is written to `data`, and Message::other is set.
@@ -167,8 +167,8 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
     std::span<std::byte> unread = {};    ///< part of `buffer` that belongs to no message yet
     std::unique_ptr<Pipe> pipe = {};
     bool has_offered = false;  ///< whether this process has tried to create a pipe
-    bool reads_pipe = false;   ///< whether `moved` has arrived
-    bool writes_pipe = false;  ///< whether `moved` has been sent
+    bool reads_pipe = false;   ///< whether incoming data has switched to the pipe
+    bool writes_pipe = false;  ///< whether outgoing data has switched to the pipe
 
     bool is_open() const { return stream && !has_ended; }
 
@@ -241,7 +241,7 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   Descriptor events_;        ///< an epoll instance that watches all sockets
   std::uint32_t tests_ = 0;  ///< number of calls of test() that found an incomplete message
   Seconds next_check_{0};
-  std::size_t ring_bytes_ = 0;  ///< of new pipes; 0 if there are to be none
+  std::size_t ring_bytes_ = 0;  ///< ring size of new pipes; 0 disables them
   std::uint64_t shared_limit_ = 0;
   bool has_failed_ = false;  ///< whether this process has announced a failure
 };

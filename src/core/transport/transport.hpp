@@ -103,7 +103,7 @@ inline std::shared_ptr<std::byte[]> allocate_payload(std::size_t bytes) {
   return std::make_unique_for_overwrite<std::byte[]>(bytes);
 }
 
-/// Returns a message that owns a copy of `data`.
+/// Copies `data` into a newly allocated message.
 inline UserMessage copied_message(Rank peer, std::uint32_t tag, std::span<const std::byte> data) {
   UserMessage message{peer, tag, data.size(), allocate_payload(data.size())};
   std::ranges::copy(data, message.data.get());
@@ -136,8 +136,8 @@ class Transport : private base::NonCopyable {
   /// take_message(), if not earlier.
   virtual RequestId send_message(UserMessage message) = 0;
 
-  /// Does the same for a buffer of the caller, which is not used after this call. A transport need not copy
-  /// the part that it can send at once.
+  /// Like send_message(), but the caller may reuse `data` as soon as this returns. A transport needs to
+  /// buffer only the part that it cannot send immediately.
   virtual RequestId send_copy(Rank peer, std::uint32_t tag, std::span<const std::byte> data) {
     return send_message(copied_message(peer, tag, data));
   }
