@@ -1,4 +1,4 @@
-tutti_layer(cuda SOURCES blas.cpp coded.cpp coded_entries.cpp coded_factors.cpp dense_exchange.cpp device.cpp devices.cpp message_transfer.cpp nccl.cpp nccl_group.cpp runtime.cpp shared_library.cpp system.cpp LIBRARIES ${CMAKE_DL_LIBS})
+tutti_layer(cuda SOURCES blas.cpp coded.cpp coded_entries.cpp coded_factors.cpp command_list.cpp dense.cpp device.cpp device_tasks.cpp devices.cpp gpu.cpp levels.cpp nccl.cpp nccl_group.cpp runtime.cpp shared_library.cpp system.cpp LIBRARIES ${CMAKE_DL_LIBS})
 # Tests replace the function in this file, which works only if it has an object file of its own.
 set_source_files_properties(system.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
 if(TUTTI_HAVE_CUDA)

@@ -113,13 +113,15 @@ using NcclComm = void*;
 /// NCCL supports all element types of tutti.
 class NcclApi : private base::NonCopyable {
  public:
+  static constexpr const char* in_progress = "in progress";
+
   virtual ~NcclApi() = default;
 
   virtual std::string version() = 0;
   virtual NcclId make_id() = 0;
   /// Starts to join a communicator, on the current device. state() says when all ranks have joined it.
   virtual NcclComm join(const NcclId& id, Rank rank, Rank ranks) = 0;
-  /// Returns the state of a communicator. It is empty if all calls have succeeded, and "in progress" while
+  /// Returns the state of a communicator. It is empty if all calls have succeeded, and `in_progress` while
   /// join() or another call is not complete. Otherwise it describes the error.
   virtual std::string state(NcclComm comm) = 0;
   virtual void leave(NcclComm comm) noexcept = 0;

@@ -1,69 +1,58 @@
 #include "cuda/coded.hpp"
 
 #include <algorithm>
+#include <numeric>
+#include <utility>
+#include <vector>
 
 #include "codecs/loops/block.hpp"
-#include "cuda/coded_entries.hpp"
+#include "cuda/dense.hpp"
 
 namespace tutti::cuda {
 
+using compressed_allreduce::CompressedAllreduce;
 using compressed_allreduce::ParameterSlice;
 
 namespace {
 
+static_assert(compressed_allreduce::max_ranks_of_rail_node <= static_cast<Rank>(most_peers));
+
 /// Reduces slices at their owners, as compressed_allreduce/by_owner.cpp does on the host. Each step is one
 /// kernel launch for up to most_segments slices. Unlike on the host, the encoding of each slice begins at a
 /// multiple of 16 bytes.
-class CodedSlices final : public Exchange {
+class CodedSlices {
  public:
-  CodedSlices(KernelApi& kernels, const compressed_allreduce::CompressedAllreduce& request, Rank rank,
-              Rank ranks)
-      : kernels_(kernels), request_(request), rank_(rank), ranks_(ranks) {
+  CodedSlices(CommandList& commands, const CodedExchange& exchange)
+      : commands_(commands),
+        exchange_(exchange),
+        request_(exchange.request),
+        shape_(request_.codec->block_shape()) {
     std::size_t at = 0;
-    for (Rank owner = 0; owner < ranks; ++owner) {
+    for (const Rank owner : exchange.group.ranks) {
+      const std::size_t begin = at;
       for (const ParameterSlice& run : (*request_.slices)[static_cast<std::size_t>(owner)]) {
         all_.push_back(segment_of(run, false, at));
-        if (owner == rank) owned_.push_back(segment_of(run, true, at - offsets_.back()));
+        if (owner == own_rank()) owned_.push_back(segment_of(run, true, at - begin));
         at += padded(request_.codec->max_bytes(run.count));
       }
-      offsets_.push_back(at);
+      encodings_.push_back({begin, at - begin});
     }
   }
 
-  bool has_owners() const override { return true; }
-
-  void pack(std::byte* all, std::byte* /*scratch*/, Stream stream) override {
-    if (request_.codec->block_shape() != nullptr)
-      return kernels_.encode_blocks(encoding_as(rank_, all), all_, stream);
-    kernels_.sum_halves({.type = *request_.codec->cast_type(), .add = true, .out = all}, {}, all_, stream);
+  void record() {
+    const std::size_t bytes = encodings_.back().offset + encodings_.back().bytes;
+    std::byte* const gradients = commands_.allocate(bytes);
+    std::byte* const results = commands_.allocate(bytes);
+    encode(gradients);
+    const auto contributions = send_to_owners(commands_, exchange_.group, gradients, encodings_);
+    encode_sum(contributions, results + encodings_[exchange_.group.own].offset);
+    gather_from_owners(commands_, exchange_.group, results, encodings_);
+    decode({{results}, 1}, all_, false);
   }
-
-  /// Reduces the contributions of up to most_peers ranks in one launch. If there are more, all launches but
-  /// the last one add their sums to the values in the bucket.
-  void reduce(std::span<const std::byte* const> sent, std::byte* out, Stream stream) override {
-    const std::uint32_t divisor = request_.op == Op::average ? static_cast<std::uint32_t>(ranks_) : 0;
-    for (std::size_t first = 0; first < sent.size(); first += most_peers) {
-      const Messages messages =
-          messages_of(sent.subspan(first, std::min<std::size_t>(sent.size() - first, most_peers)));
-      const bool add = first > 0;
-      if (first + messages.count < sent.size()) {
-        decode(messages, owned_, add, stream);
-      } else if (request_.codec->block_shape() != nullptr) {
-        Encoding encoding = encoding_as(ranks_, out);
-        encoding.divisor = divisor;
-        encoding.add = add;
-        kernels_.encode_sum(encoding, messages, owned_, stream);
-      } else {
-        kernels_.sum_halves(
-            {.type = *request_.codec->cast_type(), .divisor = divisor, .add = add, .out = out}, messages,
-            owned_, stream);
-      }
-    }
-  }
-
-  void unpack(const std::byte* all, Stream stream) override { decode({{all}, 1}, all_, false, stream); }
 
  private:
+  Rank own_rank() const { return exchange_.group.ranks[exchange_.group.own]; }
+
   float* residual(const ParameterSlice& run, bool as_owner) const {
     if (!request_.codec->has_feedback()) return nullptr;
     const compressed_allreduce::ParameterCodecState& state = *request_.states[run.parameter];
@@ -79,53 +68,204 @@ class CodedSlices final : public Exchange {
             .parameter = run.parameter};
   }
 
+  /// `rank` selects the random numbers; see piece_of().
   Encoding encoding_as(Rank rank, std::byte* out) const {
-    const codecs::BlockShape& shape = *request_.codec->block_shape();
-    return {.format = shape.format,
-            .block = static_cast<std::uint32_t>(shape.block),
-            .stochastic = shape.stochastic,
-            .draws = compressed_allreduce::piece_of(request_, {}, rank, ranks_).draws(),
+    return {.format = shape_->format,
+            .block = static_cast<std::uint32_t>(shape_->block),
+            .stochastic = shape_->stochastic,
+            .draws = compressed_allreduce::piece_of(request_, {}, rank, exchange_.ranks).draws(),
             .out = out};
   }
 
-  void decode(const Messages& messages, std::span<const Segment> segments, bool add, Stream stream) const {
-    if (const codecs::BlockShape* shape = request_.codec->block_shape())
-      return kernels_.decode_blocks(shape->format, static_cast<std::uint32_t>(shape->block), messages,
-                                    segments, add, stream);
-    kernels_.sum_halves({.type = *request_.codec->cast_type(), .add = add}, messages, segments, stream);
+  void sum_halves(HalfSum sum, const Messages& messages, const std::vector<Segment>& segments) {
+    sum.type = *request_.codec->cast_type();
+    commands_.add(
+        [=](DeviceApi& api, Stream stream) { api.kernels().sum_halves(sum, messages, segments, stream); });
   }
 
-  KernelApi& kernels_;
-  compressed_allreduce::CompressedAllreduce request_;
+  void encode(std::byte* out) {
+    if (shape_ == nullptr) return sum_halves({.add = true, .out = out}, {}, all_);
+    commands_.add([encoding = encoding_as(own_rank(), out), all = all_](DeviceApi& api, Stream stream) {
+      api.kernels().encode_blocks(encoding, all, stream);
+    });
+  }
+
+  /// One launch takes up to most_peers contributions. Earlier ones are first summed in the bucket.
+  void encode_sum(std::span<const std::byte* const> contributions, std::byte* out) {
+    if (contributions.empty()) return;
+    bool add = false;
+    for (; contributions.size() > most_peers; contributions = contributions.subspan(most_peers))
+      decode(messages_of(contributions.first(most_peers)), owned_, std::exchange(add, true));
+    const Messages messages = messages_of(contributions);
+    if (shape_ == nullptr)
+      return sum_halves({.divisor = exchange_.divisor, .add = add, .out = out}, messages, owned_);
+    Encoding encoding = encoding_as(exchange_.ranks, out);
+    encoding.divisor = exchange_.divisor;
+    encoding.add = add;
+    commands_.add([encoding, messages, owned = owned_](DeviceApi& api, Stream stream) {
+      api.kernels().encode_sum(encoding, messages, owned, stream);
+    });
+  }
+
+  void decode(const Messages& messages, const std::vector<Segment>& segments, bool add) {
+    if (shape_ == nullptr) return sum_halves({.add = add}, messages, segments);
+    commands_.add([=, shape = *shape_](DeviceApi& api, Stream stream) {
+      api.kernels().decode_blocks(shape.format, static_cast<std::uint32_t>(shape.block), messages, segments,
+                                  add, stream);
+    });
+  }
+
+  CommandList& commands_;
+  const CodedExchange& exchange_;
+  const CompressedAllreduce& request_;
+  const codecs::BlockShape* shape_;   ///< null for fp16 and bf16
+  std::vector<Segment> all_;          ///< all slices, and their places among the encodings
+  std::vector<Segment> owned_;        ///< slices that this rank owns, and their places in its encoding
+  std::vector<ByteRange> encodings_;  ///< one for each owner
+};
+
+void record_exchange(CommandList& commands, const CodedExchange& exchange) {
+  if (exchange.runs.empty()) return;
+  if (exchange.request.codec->selection()) return record_entries(commands, exchange);
+  if (exchange.request.codec->rank() > 0) return record_factors(commands, exchange);
+  CodedSlices(commands, exchange).record();
+}
+
+/// The allreduce in two levels. Links inside a node are too fast to be worth a codec, so each GPU first sums
+/// one share of the bucket over its node, exactly. Only these sums are compressed, each along one rail.
+/// Finally the GPUs of a node send each other their results.
+///
+/// A rank has a residual only for its share, as the part of the node's sum that it has not sent. So the sum
+/// of all residuals means the same as with one level, and a saved state fits both.
+class RailAllreduce {
+ public:
+  RailAllreduce(CommandList& commands, const CompressedAllreduce& request,
+                const collectives::Topology& topology, Rank rank, Rank ranks)
+      : commands_(commands),
+        request_(request),
+        topology_(topology),
+        rank_(rank),
+        ranks_(ranks),
+        node_(node_level(topology, rank)),
+        shares_(divide_bucket()) {}
+
+  void record() {
+    std::vector<ByteRange> ranges;
+    for (const auto& share : shares_) ranges.push_back(range_of(share));
+    if (request_.shares_are_new) flush_other_residuals();
+    const auto contributions = send_to_owners(commands_, node_, request_.bucket.data(), ranges);
+    if (!contributions.empty()) reduce_share(contributions, ranges[node_.own]);
+    gather_from_owners(commands_, node_, request_.bucket.data(), ranges);
+    gather_common_state();
+  }
+
+ private:
+  /// Returns the runs of each rail. Without owners, a codec needs whole parameters, so shares can be uneven.
+  std::vector<std::vector<ParameterSlice>> divide_bucket() const {
+    if (request_.codec->aggregation() != codecs::Aggregation::by_owner)
+      return compressed_allreduce::slices_of(request_.runs, topology_.smallest(), request_.bucket.size());
+    std::vector<std::vector<ParameterSlice>> shares(node_.owners);
+    for (std::size_t rail = 0; rail < shares.size(); ++rail) {
+      for (const Rank owner : rail_level(topology_, node_.ranks[rail]).ranks)
+        std::ranges::copy((*request_.slices)[static_cast<std::size_t>(owner)],
+                          std::back_inserter(shares[rail]));
+    }
+    return shares;
+  }
+
+  void reduce_share(std::span<const std::byte* const> contributions, ByteRange share) {
+    // The sum of a node could exceed the range of fp16 although the average does not, so it is divided early.
+    const bool averages = request_.op == Op::average;
+    const Rank early =
+        averages && request_.codec->cast_type() == DType::f16
+            ? std::reduce(topology_.sizes.begin(), topology_.sizes.end(), 0, std::gcd<Rank, Rank>)
+            : 1;
+    record_reduce(
+        commands_, {.op = request_.op, .divisor = early > 1 ? static_cast<std::uint64_t>(early) : 0},
+        contributions, request_.bucket.data() + share.offset / sizeof(float), share.bytes / sizeof(float));
+    const Level rail = rail_level(topology_, rank_);
+    record_exchange(commands_, {.request = request_,
+                                .runs = shares_[node_.own],
+                                .group = rail,
+                                .levels = split_level(rail),
+                                .ranks = ranks_,
+                                .divisor = averages ? static_cast<std::uint32_t>(ranks_ / early) : 0});
+  }
+
+  /// Returns an array of the codec state at the start of a run, or null if the parameter has none of this
+  /// name.
+  float* state_of(const ParameterSlice& run, std::string_view name) const {
+    const compressed_allreduce::ParameterCodecState& state = *request_.states[run.parameter];
+    return state.device_local.contains(name) ? state.on_device(name) + run.offset : nullptr;
+  }
+
+  /// After a restore or a change of buckets, a rank can have residuals outside its share, which it would
+  /// never encode. They are added to its gradients instead, and so reach the rank that has their share now.
+  /// The momentum of dgc starts again there.
+  void flush_other_residuals() {
+    for (std::size_t rail = 0; rail < shares_.size(); ++rail) {
+      if (rail == node_.own) continue;
+      for (const ParameterSlice& run : shares_[rail]) {
+        if (float* const momentum = state_of(run, codecs::momentum_name))
+          commands_.zero(momentum, run.count * sizeof(float));
+        float* const residual = state_of(run, codecs::residual_name);
+        if (residual == nullptr) continue;
+        float* const values = request_.bucket.data() + run.at;
+        const std::byte* const both[] = {reinterpret_cast<std::byte*>(values),
+                                         reinterpret_cast<std::byte*>(residual)};
+        record_reduce(commands_, {}, both, values, run.count);
+        commands_.zero(residual, run.count * sizeof(float));
+      }
+    }
+  }
+
+  /// Some state must be equal on all ranks, such as the factor Q of powersgd, but only one rail has updated
+  /// it.
+  void gather_common_state() {
+    for (std::size_t rail = 0; rail < shares_.size(); ++rail) {
+      for (const ParameterSlice& run : shares_[rail]) {
+        for (const codecs::DeviceArray& array : request_.codec->device_arrays(run.size, run.rows)) {
+          if (!request_.codec->same_on_all_ranks(array.name)) continue;
+          std::vector<ByteRange> only_this_rail(shares_.size());
+          only_this_rail[rail].bytes = array.size * sizeof(float);
+          gather_from_owners(commands_, node_, state_of(run, array.name), only_this_rail);
+        }
+      }
+    }
+  }
+
+  CommandList& commands_;
+  const CompressedAllreduce& request_;
+  const collectives::Topology& topology_;
   Rank rank_;
   Rank ranks_;
-  std::vector<Segment> all_;    ///< all slices, and their places in the messages to their owners
-  std::vector<Segment> owned_;  ///< slices that this rank owns, and their places in its part
+  Level node_;
+  std::vector<std::vector<ParameterSlice>> shares_;  ///< one for each rail
 };
 
 }  // namespace
 
-Messages messages_of(std::span<const std::byte* const> sent) {
-  Messages messages{};
-  messages.count = static_cast<unsigned>(sent.size());
-  std::ranges::copy(sent, messages.of);
-  return messages;
+ByteRange range_of(std::span<const ParameterSlice> runs) {
+  if (runs.empty()) return {};
+  return {runs.front().at * sizeof(float),
+          (runs.back().at + runs.back().count - runs.front().at) * sizeof(float)};
 }
 
-void divide_bucket(KernelApi& kernels, const compressed_allreduce::CompressedAllreduce& request, Rank ranks,
-                   Stream stream) {
-  if (request.op != Op::average) return;
-  const Messages one{{reinterpret_cast<const std::byte*>(request.bucket.data())}, 1};
-  kernels.reduce_many({.op = Op::average, .divisor = static_cast<std::uint64_t>(ranks)}, one,
-                      request.bucket.data(), request.bucket.size(), stream);
+void record_division(CommandList& commands, const CodedExchange& exchange) {
+  if (exchange.divisor == 0) return;
+  record_divide(commands, DType::f32, exchange.request.bucket.data() + exchange.runs.front().at,
+                range_of(exchange.runs).bytes / sizeof(float), exchange.divisor);
 }
 
-std::unique_ptr<Exchange> make_coded_exchange(DeviceApi& api,
-                                              const compressed_allreduce::CompressedAllreduce& request,
-                                              Rank rank, Rank ranks) {
-  if (request.codec->selection()) return std::make_unique<CodedEntries>(api, request, rank, ranks);
-  if (request.codec->rank() > 0) return make_factor_exchange(api, request, rank, ranks);
-  return std::make_unique<CodedSlices>(api.kernels(), request, rank, ranks);
+void record_coded_allreduce(CommandList& commands, const CompressedAllreduce& request,
+                            const collectives::Topology& topology, Rank rank, Rank ranks) {
+  if (request.by_rails) return RailAllreduce(commands, request, topology, rank, ranks).record();
+  record_exchange(commands, {.request = request,
+                             .runs = request.runs,
+                             .group = level_of_all(ranks, rank),
+                             .levels = levels_of_all(topology, ranks, rank, false),
+                             .ranks = ranks,
+                             .divisor = request.op == Op::average ? static_cast<std::uint32_t>(ranks) : 0});
 }
 
 }  // namespace tutti::cuda

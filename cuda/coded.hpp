@@ -2,58 +2,52 @@
 
 #include <cstddef>
 #include <cstdint>
-#include <memory>
 #include <span>
-#include <vector>
 
 #include "compressed_allreduce/compressed_allreduce.hpp"
-#include "compressed_allreduce/exchange.hpp"
-#include "cuda/api.hpp"
+#include "cuda/levels.hpp"
 
+/// Allreduce of compressed gradients in GPU memory. The functions record commands, and do not use the device.
 namespace tutti::cuda {
 
-using compressed_allreduce::Exchange;
+/// Records the allreduce of a bucket; see CompressedAllreduce::by_rails for its two forms. The request need
+/// not outlive the call, but the device memory that it refers to must outlive the commands.
+void record_coded_allreduce(CommandList& commands, const compressed_allreduce::CompressedAllreduce& request,
+                            const collectives::Topology& topology, Rank rank, Rank ranks);
 
-/// Calls visit(exchange) for this exchange and all that follow it.
-template <class Visit>
-void for_each_exchange(Exchange& first, const Visit& visit) {
-  visit(first);
-  for (auto next = first.next(); next; next = next->next()) visit(*next);
-}
+/// Gradients that some ranks compress and add: the whole bucket among all ranks, or a share of it along a
+/// rail.
+struct CodedExchange {
+  const compressed_allreduce::CompressedAllreduce& request;
+  std::span<const compressed_allreduce::ParameterSlice> runs;  ///< consecutive parts of the bucket
+  Level group;
+  Levels levels;          ///< the same ranks, for sums in canonical order
+  Rank ranks = 1;         ///< of the whole communicator
+  std::uint32_t divisor;  ///< of the result; 0 for none
+};
 
-/// Parts of messages begin at multiples of 16 bytes.
-constexpr std::size_t padded(std::size_t bytes) {
-  return (bytes + 15) / 16 * 16;
-}
+/// Returns the bytes of the bucket that consecutive runs cover.
+ByteRange range_of(std::span<const compressed_allreduce::ParameterSlice> runs);
+/// Divides the sums in the runs by the divisor, if there is one.
+void record_division(CommandList& commands, const CodedExchange& exchange);
 
-/// Whether a kernel, ours or NCCL's, may access elements of this size at this address. The API accepts other
-/// addresses too, so exchanges reduce those buffers in their scratch memory.
-inline bool is_aligned(const void* buffer, std::size_t element_bytes) {
-  return reinterpret_cast<std::uintptr_t>(buffer) % element_bytes == 0;
-}
+/// For topk and dgc. Every rank receives the selected entries of all ranks and adds them in rank order, as
+/// compressed_allreduce/by_allgather.cpp does on the host.
+void record_entries(CommandList& commands, const CodedExchange& exchange);
+/// For powersgd, as in compressed_allreduce/by_allreduce.cpp: an allreduce of the factors P of all matrices,
+/// together with the parameters that are not compressed, and then one of the factors Q.
+void record_factors(CommandList& commands, const CodedExchange& exchange);
 
-/// Collects the addresses of up to most_peers messages for a kernel.
-Messages messages_of(std::span<const std::byte* const> sent);
+/// The layout of the entries that a rank selects from one run. It starts with their number and the threshold,
+/// unless that is reused and so belongs to the codec state. There is room for as many entries as the step may
+/// select, so ranks need not tell each other how many they have.
+struct EntriesLayout {
+  EntriesLayout(const codecs::Selection& selection, std::uint64_t count, std::uint64_t step);
 
-/// Divides the sums in the whole bucket by the number of ranks if the call is an average.
-void divide_bucket(KernelApi& kernels, const compressed_allreduce::CompressedAllreduce& request, Rank ranks,
-                   Stream stream);
-
-/// Creates the exchange for any collective on GPU buffers. The prescale of the call must be 1, and a
-/// reduction can have at most most_peers ranks. The buffers must outlive the exchange, but the array
-/// `call.counts` need not.
-std::unique_ptr<Exchange> make_dense_exchange(DeviceApi& api, const collectives::Call& call, Rank rank,
-                                              Rank ranks);
-
-/// Creates the exchange for powersgd. Throws InvalidArgument if there are more ranks than one launch adds up.
-std::unique_ptr<Exchange> make_factor_exchange(DeviceApi& api,
-                                               const compressed_allreduce::CompressedAllreduce& request,
-                                               Rank rank, Rank ranks);
-
-/// Creates the exchange for the codec of the request. `api` and everything that the request refers to must
-/// outlive it.
-std::unique_ptr<Exchange> make_coded_exchange(DeviceApi& api,
-                                              const compressed_allreduce::CompressedAllreduce& request,
-                                              Rank rank, Rank ranks);
+  std::uint32_t max_count;  ///< largest number of entries
+  std::size_t index = 16;   ///< offset of the indices in bytes
+  std::size_t value;        ///< offset of the values in bytes
+  std::size_t bytes;        ///< size of the message
+};
 
 }  // namespace tutti::cuda

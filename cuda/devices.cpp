@@ -1,19 +1,18 @@
 #include "cuda/devices.hpp"
 
 #include <algorithm>
-#include <array>
-#include <cstring>
-#include <exception>
-#include <functional>
 #include <limits>
+#include <map>
+#include <mutex>
+#include <optional>
 #include <utility>
 
 #include "base/error.hpp"
 #include "base/options.hpp"
 #include "compressed_allreduce/device.hpp"
 #include "cuda/coded.hpp"
-#include "cuda/message_transfer.hpp"
-#include "cuda/nccl_group.hpp"
+#include "cuda/dense.hpp"
+#include "cuda/device_tasks.hpp"
 #include "simd/simd.hpp"
 
 namespace tutti::cuda {
@@ -22,176 +21,44 @@ namespace {
 using collectives::Call;
 using collectives::CommunicatorState;
 using collectives::NumberedCall;
-using collectives::Status;
 
-/// A task on GPU memory. It is complete when all ranks have started the call and the work has ended.
-class DeviceWork final : public collectives::Task {
+/// The GPUs of a session, and the libraries that it has found.
+class ProcessDevices final : public collectives::Devices {
  public:
-  DeviceWork(std::shared_ptr<DeviceApi> api, int device) : api_(std::move(api)), device_(device) {}
+  ProcessDevices(CudaSystem found, bool aware) : system(std::move(found)), has_cuda_aware_mpi(aware) {}
 
-  /// Calls create(), which sets `work`. Its errors are thrown by advance(), so that all ranks get them.
-  template <class Create>
-  void start(const Create& create) {
-    try {
-      const DeviceGuard use(*api_, device_);
-      create();
-    } catch (...) {
-      error_ = std::current_exception();
-    }
+  std::unique_ptr<collectives::DeviceBackend> attach(CommunicatorState& communicator) override;
+
+  /// Returns the current device, which the first call prepares. Thread-safe.
+  Gpu& current_gpu() {
+    const int device = system.api->device();
+    const std::scoped_lock lock(mutex_);
+    return gpus_.try_emplace(device, system.api, device).first->second;
   }
 
-  Status advance() override {
-    if (error_) std::rethrow_exception(error_);
-    const DeviceGuard use(*api_, device_);
-    const bool moved = advance(arrival);
-    const bool worked = advance(work);
-    if (!arrival && !work) return Status::complete;
-    return moved || worked ? Status::progressed : Status::waiting;
-  }
-
-  std::string waiting_for() const override { return work ? work->waiting_for() : "waits for nothing"; }
-
-  std::vector<collectives::Operation*> children() const override {
-    if (arrival) return {arrival.get()};
-    return work ? work->children() : std::vector<collectives::Operation*>();
-  }
-
-  void check(Seconds idle) override {
-    if (work) work->check(idle);
-  }
-
-  std::function<void()> stream_order() override { return order; }
-
-  void cancel(const std::string& reason) noexcept override {
-    if (work) work->cancel(reason);
-  }
-
-  /// Completes when all ranks have started the call. Null when complete.
-  std::unique_ptr<collectives::Operation> arrival;
-  std::unique_ptr<collectives::Task> work;  ///< null when complete
-  std::function<void()> order;              ///< see stream_order()
+  const CudaSystem system;
+  const bool has_cuda_aware_mpi;
 
  private:
-  /// Deletes a part that is complete. Returns whether it has made progress.
-  template <class Part>
-  static bool advance(std::unique_ptr<Part>& part) {
-    if (!part) return false;
-    const Status turn = part->advance();
-    if (turn == Status::complete) part.reset();
-    return turn != Status::waiting;
-  }
-
-  std::shared_ptr<DeviceApi> api_;
-  int device_;
-  std::exception_ptr error_;
+  std::mutex mutex_;
+  std::map<int, Gpu> gpus_;
 };
 
-/// Carries out a call on GPU buffers in host memory: copies them to pinned memory, calls the collective of
-/// the host, and copies the result back. For calls that the kernels do not support.
-class HostTask final : public collectives::Task {
- public:
-  /// All ranks must create the task in the same order, since it numbers the call on the host.
-  HostTask(const std::shared_ptr<DeviceApi>& api, MemoryPool& pinned, collectives::CommunicatorState& whole,
-           const collectives::NumberedCall& numbered)
-      : api_(api),
-        stream_(api),
-        copied_(api),
-        program_call_{.sequence = numbered.sequence, .signature = numbered.signature} {
-    Call call = numbered.call;
-    const Rank rank = whole.rank();
-    const std::size_t size = call.element_bytes();
-    const std::size_t input_bytes = call.input_count(rank, whole.size()) * size;
-    const std::size_t output_bytes = call.output_count(whole.size()) * size;
-    const std::size_t all = std::max(input_bytes, output_bytes);
-    const bool separate = call.collective == schedule::Collective::alltoall;  // it cannot be called in place
-    const std::size_t own_block = call.block_start(rank) * size;
-    memory_ = pinned.take(separate ? 2 * all : all);
-    std::byte* const input = memory_.get() + (input_bytes < all ? own_block : 0);
-    std::byte* const output = memory_.get() + (separate ? all : output_bytes < all ? own_block : 0);
-
-    if (call.stream) {
-      const EventHandle ready(api);
-      api->record(ready.get(), *call.stream);
-      api->wait(stream_.get(), ready.get());
-    }
-    if (input_bytes > 0 && (call.collective != schedule::Collective::broadcast || rank == call.root))
-      api->copy(input, call.input, input_bytes, stream_.get());
-    api->record(copied_.get(), stream_.get());
-    if (call.collective != schedule::Collective::reduce || rank == call.root)
-      result_ = {.device = static_cast<std::byte*>(call.output), .host = output, .bytes = output_bytes};
-
-    call.input = input;
-    call.output = result_.host;
-    call.on_device = false;
-    call.stream = {};
-    call.algorithm = {};
-    call.program_call = &program_call_;
-    operation_ = whole.make(call);
-  }
-
-  /// After a timeout, the copy of the result may still be writing to the caller's buffer. By then the stream
-  /// waits for nothing else. An unfinished copy of the input only writes to the pool, and a communicator that
-  /// has failed takes nothing from that any more.
-  ~HostTask() override {
-    try {
-      if (started_ && !operation_) api_->synchronize(stream_.get());
-    } catch (const SystemError&) {  // NOLINT(bugprone-empty-catch): the next CUDA call reports the same error
-    }
-  }
-
-  collectives::Status advance() override {
-    if (!operation_ || !started_) {
-      if (!api_->done(copied_.get())) return Status::waiting;
-      if (!operation_) return Status::complete;
-      started_ = true;
-    }
-    const Status turn = operation_->advance();
-    if (turn != Status::complete) return turn;
-    operation_.reset();
-    if (result_.bytes > 0) api_->copy(result_.device, result_.host, result_.bytes, stream_.get());
-    api_->record(copied_.get(), stream_.get());
-    return Status::progressed;
-  }
-
-  std::string waiting_for() const override { return "waits for copies between host and device"; }
-
-  std::vector<collectives::Operation*> children() const override {
-    return started_ && operation_ ? std::vector{operation_.get()} : std::vector<collectives::Operation*>();
-  }
-
- private:
-  struct Copy {
-    std::byte* device = nullptr;
-    std::byte* host = nullptr;
-    std::size_t bytes = 0;
-  };
-
-  std::shared_ptr<DeviceApi> api_;
-  StreamHandle stream_;
-  EventHandle copied_;  ///< after the last copy
-  std::shared_ptr<std::byte> memory_;
-  Copy result_;
-  collectives::ProgramCall program_call_;
-  std::unique_ptr<collectives::Operation> operation_;  ///< null when it is complete
-  bool started_ = false;                               ///< whether the input is in host memory
-};
-
-/// The ways to carry out a call: a collective of NCCL, an exchange whose parts are sent by NCCL or as
-/// messages, or a collective in host memory.
-enum class Way : std::uint8_t { nccl_collective, nccl, messages, host };
+/// Returns why only the host can carry out a call, or an empty string.
+std::string_view why_only_on_host(const Call& call) {
+  if (call.prescale != 1.0) return "GPU kernels have no prescale";
+  if (schedule::is_reduction(call.collective) && simd::accumulator(call.type, call.op) == detail::i128)
+    return "GPU kernels have no averages of 64-bit integers, which need sums of 128 bits";
+  return {};
+}
 
 /// Collectives of one communicator on GPU memory. The first call decides, for all ranks together, whether
 /// they use NCCL or messages.
 class CommunicatorDevices final : public collectives::DeviceBackend,
-                                  public compressed_allreduce::DeviceExchange {
+                                  public compressed_allreduce::DeviceCodecs {
  public:
-  CommunicatorDevices(std::shared_ptr<DeviceApi> api, std::shared_ptr<NcclApi> nccl, std::string no_nccl,
-                      bool aware, CommunicatorState& communicator)
-      : api_(std::move(api)),
-        nccl_(std::move(nccl)),
-        no_nccl_(std::move(no_nccl)),
-        aware_(aware),
-        communicator_(communicator) {}
+  CommunicatorDevices(ProcessDevices& process, CommunicatorState& communicator)
+      : process_(process), api_(process.system.api), communicator_(communicator) {}
 
   bool is_device_call(const Call& call) override {
     if (call.count == 0) return false;
@@ -213,40 +80,33 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
         text_of(in), text_of(out));
     const int device = in_there ? in.device : out.device;
     base::require(
-        device_ < 0 || device == device_,
+        gpu_ == nullptr || device == gpu_->number,
         "{} on {}: the buffers are on device {}, but earlier calls used device {}; on each rank, use one "
         "device for all calls of a communicator",
         schedule::name_of(call.collective), communicator_.transport().describe(communicator_.rank()), device,
-        device_);
+        gpu_ == nullptr ? -1 : gpu_->number);
     checked_device_ = device;
     return true;
   }
 
-  void set_up() override {
-    if (device_ < 0) agree_on_nccl();
-  }
+  void set_up() override;
 
-  std::string unsupported(const Call& call) const override;
+  std::string unsupported(const Call& call) const override {
+    if (!call.on_device) return "only for GPUs";
+    const std::string_view named = call.algorithm.backend;
+    if (named.empty() || named == "host") return {};
+    if (call.prescale == 1.0 && !why_only_on_host(call).empty())
+      return fmt::format("{}; use 'host', or name no algorithm", why_only_on_host(call));
+    return named == "nccl" && call.prescale == 1.0 ? no_nccl_ : std::string();
+  }
 
   Seconds predict(const Call& /*call*/) override { return Seconds(std::numeric_limits<double>::infinity()); }
 
   std::string_view reason() const override { return "the buffers are in GPU memory"; }
 
   std::unique_ptr<collectives::Operation> start(const NumberedCall& numbered) override {
-    const Call& call = numbered.call;
-    auto whole = make_task(numbered, [&](DeviceWork& task) {
-      const Way way = way_of(call);
-      if (way == Way::host) {
-        task.work = std::make_unique<HostTask>(api_, pinned_, communicator_, numbered);
-      } else if (way == Way::nccl_collective) {
-        start_exchange(task, numbered, group_->own_collective(call), false);
-      } else {
-        auto exchange = make_dense_exchange(*api_, call, communicator_.rank(), communicator_.size());
-        start_exchange(task, numbered, std::move(exchange), way == Way::messages);
-      }
-    });
-    return std::make_unique<collectives::TaskOperation>(call, numbered.sequence, communicator_.detector(),
-                                                        std::move(whole));
+    return std::make_unique<collectives::TaskOperation>(numbered.call, numbered.sequence,
+                                                        communicator_.detector(), make_dense_task(numbered));
   }
 
   std::unique_ptr<collectives::Task> make_coded_task(
@@ -254,9 +114,9 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
       const compressed_allreduce::CompressedAllreduce& request) override {
     const NumberedCall numbered{
         .call = call, .sequence = sequence, .signature = communicator_.detector().calls().at(sequence)};
-    return make_task(numbered, [&](DeviceWork& task) {
-      auto exchange = make_coded_exchange(*api_, request, communicator_.rank(), communicator_.size());
-      start_exchange(task, numbered, std::move(exchange), !group_);
+    return make_device_task(*gpu_, communicator_, numbered, route_of(call), [&](CommandList& commands) {
+      record_coded_allreduce(commands, request, communicator_.topology(), communicator_.rank(),
+                             communicator_.size());
     });
   }
 
@@ -289,14 +149,23 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
     api_->kernels().reduce_many({}, both, to, count, stream);
   }
 
-  void synchronize(void* stream) override { api_->synchronize(stream); }
+  void divide(float* values, std::size_t count, std::uint64_t divisor, void* stream) override {
+    const Messages sums{{reinterpret_cast<const std::byte*>(values)}, 1};
+    const DeviceGuard use = use_memory_device();
+    api_->kernels().reduce_many({.op = Op::average, .divisor = divisor}, sums, values, count, stream);
+  }
+
+  void synchronize(void* stream) override {
+    const DeviceGuard use = use_memory_device();
+    api_->synchronize(stream);
+  }
 
   std::string connection() const override {
-    if (device_ < 0) return {};
-    if (communicator_.size() == 1) return fmt::format("device {}, alone", device_);
-    if (group_) return fmt::format("device {}, NCCL {}", device_, nccl_->version());
-    return fmt::format("device {}, messages from {} memory (no NCCL: {})", device_,
-                       aware_ ? "device" : "pinned host", no_nccl_);
+    if (gpu_ == nullptr) return {};
+    if (communicator_.size() == 1) return fmt::format("device {}, alone", gpu_->number);
+    if (group_) return fmt::format("device {}, NCCL {}", gpu_->number, process_.system.nccl->version());
+    return fmt::format("device {}, messages from {} memory (no NCCL: {})", gpu_->number,
+                       messages_ == Route::Kind::gpu_messages ? "device" : "pinned host", no_nccl_);
   }
 
  private:
@@ -313,193 +182,130 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
     return place.device < 0 ? "in host memory" : fmt::format("on device {}", place.device);
   }
 
-  Way way_of(const Call& call) const;
-  template <class Create>
-  std::unique_ptr<collectives::Task> make_task(const NumberedCall& numbered, const Create& create);
-  void start_exchange(DeviceWork& task, const NumberedCall& numbered, std::unique_ptr<Exchange> exchange,
-                      bool by_messages);
-  std::string why_no_group(const std::vector<std::string>& devices,
-                           const std::vector<std::string>& nccls) const;
-  void agree_on_nccl();
-  void join_group();
+  Route route_of(const Call& call) const {
+    const bool by_nccl = communicator_.size() == 1 || (group_ && call.algorithm.backend != "mpi");
+    return {by_nccl ? Route::Kind::nccl : messages_, group_.get()};
+  }
 
+  template <class... Args>
+  void warn_once(fmt::format_string<Args...> format, Args&&... args) const {
+    if (communicator_.rank() == 0)
+      communicator_.runtime().log.once(base::Level::warning, format, std::forward<Args>(args)...);
+  }
+
+  std::unique_ptr<collectives::Task> make_dense_task(const NumberedCall& numbered);
+  std::string why_nccl_cannot_work(const Gpu& gpu);
+  void choose_route(Gpu& gpu);
+
+  ProcessDevices& process_;
   std::shared_ptr<DeviceApi> api_;
-  std::shared_ptr<NcclApi> nccl_;
-  std::string no_nccl_;
-  bool aware_;  ///< whether MPI reads device memory; after set-up, whether it does so on all ranks
   CommunicatorState& communicator_;
-  int device_ = -1;                                ///< device of all calls; -1 before the first one
-  int checked_device_ = -1;                        ///< device of the call that is being checked
-  int memory_device_ = -1;                         ///< device of allocated memory; -1 before the first use
-  MemoryPool pinned_{api_, Memory::Kind::pinned};  ///< for HostTask
+  Gpu* gpu_ = nullptr;       ///< that of all calls; null before the first one
+  int checked_device_ = -1;  ///< device of the call that is being checked
+  int memory_device_ = -1;   ///< device of allocated memory; -1 before the first use
   std::unique_ptr<NcclGroup> group_;
-  std::unique_ptr<MessageGroup> messages_;
+  std::string no_nccl_;  ///< why several ranks have no group
+  Route::Kind messages_ = Route::Kind::host_messages;
+  Levels canonical_levels_;
+  Levels fastest_levels_;
 };
 
-std::string CommunicatorDevices::why_no_group(const std::vector<std::string>& devices,
-                                              const std::vector<std::string>& nccls) const {
-  for (std::size_t r = 0; r < nccls.size(); ++r) {
-    const auto rank = static_cast<Rank>(r);
-    if (nccls[r].empty()) return fmt::format("{} has no NCCL", communicator_.transport().describe(rank));
-    const auto same = std::ranges::find(devices, devices[r]);
-    if (same != devices.begin() + rank)
-      return fmt::format("{} and {} use the same device, which NCCL refuses",
-                         communicator_.transport().describe(static_cast<Rank>(same - devices.begin())),
-                         communicator_.transport().describe(rank));
-    if (nccls[r] != nccls[0])
-      return fmt::format("{} has {}, {} has {}", communicator_.transport().describe(0), nccls[0],
-                         communicator_.transport().describe(rank), nccls[r]);
-  }
-  return {};
+std::unique_ptr<collectives::DeviceBackend> ProcessDevices::attach(CommunicatorState& communicator) {
+  return std::make_unique<CommunicatorDevices>(*this, communicator);
 }
 
-void CommunicatorDevices::agree_on_nccl() {
+void CommunicatorDevices::set_up() {
+  if (gpu_ != nullptr) return;
+  std::optional<DeviceGuard> use;
+  Gpu* gpu = nullptr;
+  std::string problem;
+  try {
+    use.emplace(*api_, checked_device_);
+    gpu = &process_.current_gpu();
+  } catch (const SystemError& error) {
+    problem = error.what();
+  }
+  problem = communicator_.first_problem(problem);
+  if (!problem.empty()) base::fail<SystemError>("cannot use the GPU of {}", problem);
+  const Rank ranks = communicator_.size();
+  if (ranks > 1) choose_route(*gpu);
+  canonical_levels_ = levels_of_all(communicator_.topology(), ranks, communicator_.rank(), false);
+  fastest_levels_ = levels_of_all(communicator_.topology(), ranks, communicator_.rank(), true);
+  gpu_ = gpu;
+}
+
+/// Collective. Returns the same on every rank.
+std::string CommunicatorDevices::why_nccl_cannot_work(const Gpu& gpu) {
+  const CudaSystem& system = process_.system;
+  const std::string missing =
+      communicator_.first_problem(system.nccl ? "" : fmt::format("no NCCL ({})", system.no_nccl));
+  if (!missing.empty()) return missing;
   // NCCL refuses ranks that use the same device of one host. It identifies a host by this variable if it is
   // set.
   const std::string host = base::environment("NCCL_HOSTID").value_or("");
   const std::vector<Rank>& nodes = communicator_.topology().node_of;
   const Rank node = nodes.empty() ? 0 : nodes[static_cast<std::size_t>(communicator_.rank())];
-  const std::string mine = fmt::format("{} {} {}", node, api_->bus_id(checked_device_), host);
-  const auto devices = communicator_.gather_texts(mine, "device");
-  const auto nccls = communicator_.gather_texts(nccl_ ? nccl_->version() : std::string(), "NCCL");
-  device_ = checked_device_;
-  if (communicator_.size() == 1) return;
-  aware_ = std::ranges::count(communicator_.gather_texts(aware_ ? "" : "no", "CUDA-aware"), "") ==
-           communicator_.size();
-  std::string reason = why_no_group(devices, nccls);
-  if (reason.empty()) {
-    try {
-      join_group();
-    } catch (const SystemError& error) {
-      reason = error.what();
-    } catch (const TimeoutError& error) {
-      reason = error.what();
-    }
-    // NCCL is used only if all ranks have joined the communicator.
-    const auto reasons = communicator_.gather_texts(reason, "NCCL joined");
-    for (std::size_t r = 0; r < reasons.size() && reason.empty(); ++r) {
-      if (!reasons[r].empty())
-        reason = fmt::format("{}: {}", communicator_.transport().describe(static_cast<Rank>(r)), reasons[r]);
-    }
-    if (!reason.empty()) group_.reset();
+  const auto devices =
+      communicator_.gather_texts(fmt::format("{} {} {}", node, api_->bus_id(gpu.number), host), "device");
+  const auto versions = communicator_.gather_texts(system.nccl->version(), "NCCL");
+  const transport::Transport& transport = communicator_.transport();
+  std::map<std::string_view, Rank> users;
+  for (Rank rank = 0; rank < communicator_.size(); ++rank) {
+    const auto r = static_cast<std::size_t>(rank);
+    if (const auto [first, is_new] = users.emplace(devices[r], rank); !is_new)
+      return fmt::format("{} and {} use the same device, which NCCL refuses",
+                         transport.describe(first->second), transport.describe(rank));
+    if (versions[r] != versions[0])
+      return fmt::format("{} has {}, {} has {}", transport.describe(0), versions[0], transport.describe(rank),
+                         versions[r]);
   }
-  if (reason.empty()) return;
-  no_nccl_ = reason;
-  if (communicator_.rank() != 0) return;
-  if (aware_)
+  return {};
+}
+
+void CommunicatorDevices::choose_route(Gpu& gpu) {
+  if (communicator_.first_problem(process_.has_cuda_aware_mpi ? "" : "not CUDA-aware").empty())
+    messages_ = Route::Kind::gpu_messages;
+  no_nccl_ = why_nccl_cannot_work(gpu);
+  if (no_nccl_.empty()) {
+    auto group = std::make_unique<NcclGroup>(gpu, *process_.system.nccl, communicator_);
+    no_nccl_ = group->connect();
+    if (no_nccl_.empty()) group_ = std::move(group);
+  }
+  if (group_) return;
+  if (messages_ == Route::Kind::host_messages)
+    warn_once("without NCCL, GPU buffers are copied to host memory and sent as messages: {}", no_nccl_);
+  else if (communicator_.rank() == 0)
     communicator_.runtime().log(base::Level::info, "without NCCL, GPU buffers are sent as MPI messages: {}",
                                 no_nccl_);
-  else
-    communicator_.runtime().log(
-        base::Level::warning, "without NCCL, GPU buffers are copied to host memory and sent as messages: {}",
-        no_nccl_);
 }
 
-void CommunicatorDevices::join_group() {
-  std::string id(sizeof(NcclId), '\0');
-  std::string problem;
-  if (communicator_.rank() == 0) {
-    try {
-      const NcclId made = nccl_->make_id();
-      std::memcpy(id.data(), made.data(), made.size());
-    } catch (const SystemError& error) {
-      problem = error.what();
-    }
+std::unique_ptr<collectives::Task> CommunicatorDevices::make_dense_task(const NumberedCall& numbered) {
+  const Call& call = numbered.call;
+  if (call.algorithm.backend == "host") return make_host_task(*gpu_, communicator_, numbered);
+  if (const std::string_view reason = why_only_on_host(call); !reason.empty()) {
+    warn_once("{} of {} on GPU buffers goes through host memory, which is slow: {}", call.operation(),
+              name_of(call.type), reason);
+    return make_host_task(*gpu_, communicator_, numbered);
   }
-  const auto ids = communicator_.gather_texts(problem.empty() ? id : std::string(), "NCCL id");
-  if (ids[0].empty()) throw SystemError(problem.empty() ? "rank 0 could not create an NCCL id" : problem);
-  NcclId shared;
-  std::memcpy(shared.data(), ids[0].data(), shared.size());
-  const DeviceGuard use(*api_, device_);
-  group_ = std::make_unique<NcclGroup>(api_, nccl_, communicator_, shared);
+  const Route route = route_of(call);
+  const Rank rank = communicator_.rank();
+  const Rank ranks = communicator_.size();
+  return make_device_task(*gpu_, communicator_, numbered, route, [&](CommandList& commands) {
+    if (ranks > 1 && route.kind == Route::Kind::nccl && nccl_keeps_promises(call))
+      return record_nccl_collective(commands, call, rank, ranks);
+    const bool is_free = call.any_order || collectives::any_order_gives_equal_bits(call, ranks);
+    record_collective(commands, call, is_free ? fastest_levels_ : canonical_levels_, rank, ranks);
+  });
 }
-
-/// Whether only the host can add the elements, or has an algorithm for the collective. GPU kernels add
-/// integers in 64 bits, but averages of 64-bit integers need 128.
-bool needs_host(const Call& call) {
-  if (!schedule::is_reduction(call.collective)) return call.collective == schedule::Collective::alltoall;
-  return simd::accumulator(call.type, call.op) == detail::i128;
-}
-
-std::string CommunicatorDevices::unsupported(const Call& call) const {
-  if (!call.on_device) return "only for GPUs";
-  const std::string_view named = call.algorithm.backend;
-  if (named.empty() || named == "host") return {};
-  if (needs_host(call))
-    return fmt::format("only 'host' has {} of {} on a device; use it, or name no algorithm",
-                       schedule::is_reduction(call.collective) ? "averages" : "alltoall", name_of(call.type));
-  if (call.prescale != 1.0 || communicator_.size() == 1) return {};
-  if (named == "nccl" && !group_) return no_nccl_;
-  if (way_of(call) != Way::host) return {};
-  return fmt::format("GPU kernels add the buffers of at most {} ranks; use 'host'", most_peers);
-}
-
-Way CommunicatorDevices::way_of(const Call& call) const {
-  const std::string_view named = call.algorithm.backend;
-  if (named == "host" || call.prescale != 1.0 || needs_host(call)) return Way::host;
-  if (communicator_.size() == 1) return Way::messages;
-  const bool by_nccl = group_ && named != "mpi";
-  // Integer sums wrap, so their bits do not depend on the order. Integer averages must not wrap before they
-  // are divided.
-  const bool adds = schedule::is_reduction(call.collective);
-  const bool free = !adds || call.any_order || (!is_floating(call.type) && call.op != Op::average);
-  if (by_nccl && free && call.counts.empty()) return Way::nccl_collective;
-  if (adds && communicator_.size() > static_cast<Rank>(most_peers)) return Way::host;
-  return by_nccl ? Way::nccl : Way::messages;
-}
-
-/// Creates the task of a call. create(task) creates the work.
-template <class Create>
-std::unique_ptr<collectives::Task> CommunicatorDevices::make_task(const NumberedCall& numbered,
-                                                                  const Create& create) {
-  const Call nothing{.type = DType::u8, .op = Op::max};
-  auto task = std::make_unique<DeviceWork>(api_, device_);
-  task->arrival = communicator_.arrival_barrier(
-      {.call = nothing, .sequence = numbered.sequence, .signature = numbered.signature});
-  task->start([&] { create(*task); });
-  return task;
-}
-
-void CommunicatorDevices::start_exchange(DeviceWork& task, const NumberedCall& numbered,
-                                         std::unique_ptr<Exchange> exchange, bool by_messages) {
-  const std::optional<void*> stream = numbered.call.stream;
-  if (by_messages && !messages_) messages_ = std::make_unique<MessageGroup>(api_, communicator_, aware_);
-  auto transfer =
-      by_messages ? messages_->transfer(numbered, *exchange) : group_->transfer(stream, task.arrival);
-  const auto finished = transfer->finished();
-  const bool on_stream = transfer->on_stream();
-  task.work = std::make_unique<compressed_allreduce::ExchangeTask>(
-      std::move(exchange), std::move(transfer), communicator_.rank(), communicator_.size());
-  if (!on_stream) return;
-  while (task.work->advance() == Status::progressed) {
-  }
-  if (stream) task.order = [api = api_, finished, stream] { api->wait(*stream, finished->get()); };
-}
-
-/// Creates the CommunicatorDevices of each communicator of the process.
-class ProcessDevices final : public collectives::Devices {
- public:
-  ProcessDevices(std::shared_ptr<DeviceApi> api, std::shared_ptr<NcclApi> nccl, std::string no_nccl,
-                 bool aware)
-      : api_(std::move(api)), nccl_(std::move(nccl)), no_nccl_(std::move(no_nccl)), aware_(aware) {}
-
-  std::unique_ptr<collectives::DeviceBackend> attach(CommunicatorState& communicator) override {
-    return std::make_unique<CommunicatorDevices>(api_, nccl_, no_nccl_, aware_, communicator);
-  }
-
- private:
-  std::shared_ptr<DeviceApi> api_;
-  std::shared_ptr<NcclApi> nccl_;
-  std::string no_nccl_;
-  bool aware_;
-};
 
 }  // namespace
 
 std::shared_ptr<collectives::Devices> make_devices(std::shared_ptr<DeviceApi> api,
                                                    std::shared_ptr<NcclApi> nccl, std::string no_nccl,
                                                    bool aware) {
-  return std::make_shared<ProcessDevices>(std::move(api), std::move(nccl), std::move(no_nccl), aware);
+  return std::make_shared<ProcessDevices>(
+      CudaSystem{.api = std::move(api), .nccl = std::move(nccl), .reason = {}, .no_nccl = std::move(no_nccl)},
+      aware);
 }
 
 }  // namespace tutti::cuda

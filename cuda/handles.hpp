@@ -8,6 +8,7 @@
 #include <mutex>
 #include <utility>
 
+#include "base/host.hpp"
 #include "base/non_copyable.hpp"
 #include "cuda/api.hpp"
 
@@ -15,6 +16,9 @@
 namespace tutti::cuda {
 
 /// Makes a device the current one of this thread, and restores the previous one when it is destroyed.
+///
+/// tutti's own threads stay on the device. They begin on device 0, and since CUDA 12 returning to it would
+/// create a context there, which takes half a gigabyte for each rank.
 class DeviceGuard : private base::NonCopyable {
  public:
   DeviceGuard(DeviceApi& api, int device) : api_(api), before_(api.device()), device_(device) {
@@ -23,7 +27,7 @@ class DeviceGuard : private base::NonCopyable {
 
   ~DeviceGuard() {
     try {
-      if (before_ != device_) api_.use(before_);
+      if (before_ != device_ && !base::is_library_thread()) api_.use(before_);
     } catch (...) {  // NOLINT(bugprone-empty-catch): the next CUDA call reports the same error
     }
   }
@@ -33,6 +37,14 @@ class DeviceGuard : private base::NonCopyable {
   int before_;
   int device_;
 };
+
+/// Waits for a stream while a call is given up, when a further error is of no interest.
+inline void drain(DeviceApi& api, Stream stream) noexcept {
+  try {
+    api.synchronize(stream);
+  } catch (...) {  // NOLINT(bugprone-empty-catch): the next CUDA call reports the same error
+  }
+}
 
 /// Owns memory of a device, or pinned host memory.
 class Memory {

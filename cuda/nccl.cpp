@@ -84,7 +84,7 @@ class RuntimeNccl final : public NcclApi {
     ncclResult_t state = ncclSuccess;
     check(async_error_(comm_of(comm), &state), "ncclCommGetAsyncError");
     if (state == ncclSuccess) return {};
-    if (state == ncclInProgress) return "in progress";
+    if (state == ncclInProgress) return in_progress;
     return fmt::format("{} ({})", error_text_(state), last_error_(comm_of(comm)));
   }
 

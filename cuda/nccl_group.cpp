@@ -1,274 +1,169 @@
 #include "cuda/nccl_group.hpp"
 
-#include <algorithm>
-#include <chrono>
+#include <cstdint>
+#include <cstring>
 #include <mutex>
-#include <thread>
+#include <optional>
 #include <utility>
 
 #include "base/error.hpp"
-#include "cuda/coded.hpp"
+#include "base/wait.hpp"
 
 namespace tutti::cuda {
-
-using collectives::Call;
-using collectives::Status;
-using schedule::Collective;
-
 namespace {
 
-/// Time limit for creating the NCCL communicator and for starting a call, if TUTTI_TIMEOUT is not set.
-constexpr Seconds join_limit{60};
+/// The state of a rank in a stage of the set-up. The maximum over all ranks is that of the communicator.
+enum class Progress : std::int32_t { done, busy, failed };
 
-constexpr const char* busy = "in progress";
-
-constexpr unsigned turns_before_sleep = 100;
+constexpr Seconds first_warning{60};
 
 }  // namespace
 
-NcclGroup::NcclGroup(std::shared_ptr<DeviceApi> api, std::shared_ptr<NcclApi> nccl,
-                     collectives::CommunicatorState& communicator, const NcclId& id)
-    : api_(std::move(api)),
-      nccl_(std::move(nccl)),
-      communicator_(communicator),
-      device_(api_->device()),
-      stream_(api_),
-      comm_(nccl_->join(id, communicator.rank(), communicator.size())) {
+NcclGroup::~NcclGroup() {
+  if (comm_ == nullptr) return;
+  // Both ways to end a communicator wait for the device. This thread may be the only one that can end the
+  // kernels of another communicator, if their peers have died.
+  collectives::ProgressEngine& progress = *communicator_.runtime().progress;
+  progress.advance_until([this] { return gpu_.launches.is_idle(); });
+  const bool has_failed = [&] {
+    const std::scoped_lock lock(progress.lock());
+    return communicator_.detector().has_failed();
+  }();
+  // ncclCommDestroy delivers what is still on its way, and for that waits for the other ranks of the node.
+  has_failed ? nccl_.abort(comm_) : nccl_.leave(comm_);
+}
+
+std::string NcclGroup::connect() {
+  NcclId id{};
+  std::string problem = await_on_all_ranks(
+      "creating an NCCL id", [&] { id = communicator_.rank() == 0 ? nccl_.make_id() : id; },
+      [] { return true; });
+  if (!problem.empty()) return problem;
+  communicator_.run({.collective = schedule::Collective::broadcast,
+                     .input = id.data(),
+                     .output = id.data(),
+                     .count = id.size(),
+                     .type = DType::u8,
+                     .name = "NCCL id"});
+  LaunchQueue::Ticket ticket(gpu_.launches, &communicator_);
+  communicator_.runtime().progress->advance_until([&] { return ticket.try_begin(); });
+  return join_and_try(id);
+}
+
+std::string NcclGroup::join_and_try(const NcclId& id) {
+  DeviceApi& api = *gpu_.api;
+  const Stream stream = gpu_.nccl_stream.get();
+  std::shared_ptr<std::byte> on_device;
+  std::shared_ptr<std::byte> on_host;
+  std::optional<EventHandle> copied;
+  const auto join = [&] { comm_ = nccl_.join(id, communicator_.rank(), communicator_.size()); };
+  const auto start_sum = [&] {
+    on_device = gpu_.nccl_scratch.take(sizeof(std::uint32_t));
+    on_host = gpu_.pinned.take(sizeof(std::uint32_t));
+    copied.emplace(gpu_.api);
+    api.fill(on_device.get(), 1, sizeof(std::uint32_t), stream);
+    enqueue([&](NcclApi& nccl, NcclComm comm, Stream on) {
+      nccl.all_reduce(on_device.get(), on_device.get(), 1, DType::u32, Op::sum, comm, on);
+    });
+  };
+  const auto fetch_sum = [&] {
+    api.copy(on_host.get(), on_device.get(), sizeof(std::uint32_t), stream);
+    api.record(copied->get(), stream);
+  };
+  const auto has_right_sum = [&] {
+    if (!is_ready() || !api.done(copied->get())) return false;
+    const std::uint32_t expected = 0x01010101U * static_cast<std::uint32_t>(communicator_.size());
+    if (std::memcmp(on_host.get(), &expected, sizeof expected) != 0) throw SystemError("its sum is wrong");
+    return true;
+  };
+  const auto ready = [this] { return is_ready(); };
   try {
-    settle("joining NCCL");
+    std::string problem = await_on_all_ranks("joining NCCL", join, ready);
+    if (problem.empty()) problem = await_on_all_ranks("connecting NCCL", start_sum, ready);
+    if (problem.empty())
+      problem = await_on_all_ranks("the first allreduce of NCCL", fetch_sum, has_right_sum);
+    if (!problem.empty()) abort(problem);
+    return problem;
   } catch (const std::exception& error) {
     abort(error.what());
     throw;
   }
 }
 
-NcclGroup::~NcclGroup() {
-  if (failed()) return;
-  try {
-    const DeviceGuard use(*api_, device_);
-    api_->synchronize(stream_.get());
-    nccl_->leave(comm_);
-  } catch (const std::exception& error) {
-    abort(error.what());
-  }
-}
-
-void NcclGroup::settle(const char* what) {
-  const Seconds timeout = communicator_.runtime().options.timeout;
-  const Seconds limit = timeout == Seconds(0) ? join_limit : timeout;
+/// Calls start(), and polls is_done() until it is true on all ranks. Returns the first error of any rank, or
+/// an empty string. NCCL would wait forever for a rank that has failed or died, so the ranks compare their
+/// progress after each poll.
+std::string NcclGroup::await_on_all_ranks(const char* what, const std::function<void()>& start,
+                                          const std::function<bool()>& is_done) {
   const base::SteadyClock clock;
   const Seconds begin = clock.now();
-  for (unsigned turns = 0;; ++turns) {
-    const std::string state = poll_state();
-    if (state.empty()) return;
-    if (state != busy) base::fail<SystemError>("{}: {}", what, state);
-    const Seconds waited = clock.now() - begin;
-    if (waited > limit)
-      base::fail<TimeoutError>(
-          "{} did not complete within {} s; if this is normal here, increase TUTTI_TIMEOUT", what,
-          limit.count());
-    if (turns < turns_before_sleep) {
-      std::this_thread::yield();
-    } else {
-      call_the_roll(waited);
-      std::this_thread::sleep_for(std::chrono::microseconds(200));
+  const Seconds timeout = communicator_.timeout();
+  Seconds next_warning = first_warning;
+  base::Backoff backoff({.longest_sleep = Seconds(20e-3)});
+  for (bool is_first = true;; is_first = false) {
+    Progress progress = Progress::failed;
+    std::string problem;
+    try {
+      if (is_first) start();
+      progress = is_done() ? Progress::done : Progress::busy;
+    } catch (const Error& error) {
+      problem = error.what();
     }
+    const Seconds waited = clock.now() - begin;
+    if (progress == Progress::busy && timeout > Seconds(0) && waited > timeout) {
+      progress = Progress::failed;
+      problem = fmt::format("it did not complete within {} s; if this is normal here, increase TUTTI_TIMEOUT",
+                            timeout.count());
+    }
+    if (progress == Progress::busy && waited > next_warning) {
+      communicator_.runtime().log(base::Level::warning,
+                                  "{} has taken {:.0f} s so far; NCCL_DEBUG=INFO shows why", what,
+                                  waited.count());
+      next_warning *= 2;
+    }
+    communicator_.run({.input = &progress,
+                       .output = &progress,
+                       .count = 1,
+                       .type = DType::i32,
+                       .op = Op::max,
+                       .name = what});
+    if (progress == Progress::done) return {};
+    if (progress == Progress::failed)
+      return fmt::format("{} has failed on {}", what, communicator_.first_problem(problem));
+    backoff.wait_once();
   }
 }
 
-/// Finds out which rank has not started the call, while NCCL waits for it.
-void NcclGroup::call_the_roll(Seconds idle) {
-  if (entry_ == nullptr || !*entry_) return;
-  const std::scoped_lock lock(communicator_.runtime().progress->lock());
-  if ((*entry_)->advance() == Status::complete)
-    entry_->reset();
-  else
-    (*entry_)->check_peers(idle);
+void NcclGroup::enqueue(const NcclCalls& calls) {
+  nccl_.group_start();
+  try {
+    calls(nccl_, comm_, gpu_.nccl_stream.get());
+  } catch (...) {
+    // A group belongs to the thread. If it stayed open, none of the program's own NCCL calls would be
+    // launched.
+    try {
+      nccl_.group_end();
+    } catch (const SystemError&) {  // NOLINT(bugprone-empty-catch): it repeats the first error
+    }
+    throw;
+  }
+  nccl_.group_end();
 }
 
-bool NcclGroup::failed() const {
-  const std::scoped_lock lock(mutex_);
-  return !failure_.empty();
-}
-
-/// NCCL allows one thread at a time, and none after an abort. Even this query changes the communicator: it
-/// completes a call that is in progress. A second thread would find that call done before it is on its
-/// stream.
-std::string NcclGroup::poll_state() const {
-  const std::scoped_lock lock(mutex_);
-  require_not_aborted();
-  return nccl_->state(comm_);
-}
-
-void NcclGroup::require_not_aborted() const {
-  if (!failure_.empty()) base::fail<PeerLostError>("NCCL was aborted: {}", failure_);
-}
-
-void NcclGroup::check() const {
-  const std::string state = poll_state();
-  if (!state.empty() && state != busy)
+bool NcclGroup::is_ready() {
+  if (comm_ == nullptr) base::fail<PeerLostError>("NCCL was aborted: {}", abort_reason_);
+  const std::string state = nccl_.state(comm_);
+  if (!state.empty() && state != NcclApi::in_progress)
     base::fail<PeerLostError>("NCCL reports: {}; a rank or its network may be gone", state);
+  return state.empty();
 }
 
 void NcclGroup::abort(const std::string& reason) noexcept {
-  const std::scoped_lock lock(mutex_);
-  if (!failure_.empty()) return;
-  failure_ = reason.empty() ? "no reason" : reason;
-  nccl_->abort(comm_);
-}
-
-template <class Calls>
-void NcclGroup::grouped(const Calls& calls) {
-  {
-    const std::scoped_lock lock(mutex_);
-    require_not_aborted();
-    nccl_->group_start();
-    calls();
-    nccl_->group_end();
+  if (comm_ != nullptr) {
+    abort_reason_ = reason;
+    nccl_.abort(std::exchange(comm_, nullptr));
   }
-  settle("a call of NCCL");
-}
-
-/// Enqueues the messages of a call. From then on, it only checks for errors.
-class NcclTransfer final : public DeviceTransfer {
- public:
-  NcclTransfer(NcclGroup& group, std::optional<void*> stream,
-               std::unique_ptr<collectives::Operation>& arrival)
-      : DeviceTransfer(group.api_, group.stream_.get(), stream), group_(group) {
-    group.check();
-    group.entry_ = &arrival;
-  }
-
-  ~NcclTransfer() override {
-    if (!complete()) group_.abort("an operation was cancelled");
-  }
-
-  bool on_stream() const override { return true; }
-
-  std::byte* reserve(std::size_t parts, std::size_t scratch) override {
-    return group_.scratch(parts + scratch);
-  }
-
-  void send(Rank peer, std::span<const std::byte> part) override {
-    if (!part.empty()) sent_.emplace_back(peer, part);
-  }
-
-  void receive(Rank peer, std::span<std::byte> part) override {
-    if (!part.empty()) received_.emplace_back(peer, part);
-  }
-
-  Status advance() override {
-    if (sent_.empty() && received_.empty()) return Status::complete;
-    group_.grouped([&] {
-      for (const auto& [peer, part] : sent_)
-        group_.nccl_->send(part.data(), part.size(), DType::u8, peer, group_.comm_, stream());
-      for (const auto& [peer, part] : received_)
-        group_.nccl_->receive(part.data(), part.size(), DType::u8, peer, group_.comm_, stream());
-    });
-    sent_.clear();
-    received_.clear();
-    return Status::complete;
-  }
-
-  Status finish() override {
-    if (group_.failed()) group_.check();
-    return DeviceTransfer::finish();
-  }
-
-  std::string waiting_for() const override { return "waits for NCCL"; }
-
-  void check() override { group_.check(); }
-
-  void cancel(const std::string& reason) noexcept override { group_.abort(reason); }
-
- private:
-  NcclGroup& group_;
-  std::vector<std::pair<Rank, std::span<const std::byte>>> sent_;
-  std::vector<std::pair<Rank, std::span<std::byte>>> received_;
-};
-
-/// A collective of NCCL. It has no parts.
-class NcclCollective final : public Exchange {
- public:
-  NcclCollective(NcclGroup& group, const Call& call) : group_(group), call_(call) {
-    offsets_.resize(static_cast<std::size_t>(group.communicator_.size()) + 1);
-  }
-
-  bool has_owners() const override { return false; }
-
-  std::size_t scratch_bytes() const override { return reduces_in_scratch() ? padded(input_bytes()) : 0; }
-
-  void pack(std::byte* /*out*/, std::byte* scratch, Stream /*stream*/) override { scratch_ = scratch; }
-
-  void unpack(const std::byte* /*parts*/, Stream stream) override {
-    if (!reduces_in_scratch()) return group_.enqueue_own(call_, stream);
-    // The copy is reduced in place. For a reduce-scatter, that means into the block of this rank.
-    const std::size_t bytes = call_.count * call_.element_bytes();
-    const bool scatters = call_.collective == Collective::reduce_scatter;
-    Call aligned = call_;
-    aligned.input = scratch_;
-    aligned.output = scratch_ + (scatters ? static_cast<std::size_t>(rank()) * bytes : 0);
-    group_.api_->copy(scratch_, call_.input, input_bytes(), stream);
-    group_.enqueue_own(aligned, stream);
-    if (has_output()) group_.api_->copy(call_.output, aligned.output, bytes, stream);
-  }
-
- private:
-  Rank rank() const { return group_.communicator_.rank(); }
-
-  bool has_output() const { return call_.collective != Collective::reduce || rank() == call_.root; }
-
-  std::size_t input_bytes() const {
-    return call_.input_count(rank(), group_.communicator_.size()) * call_.element_bytes();
-  }
-
-  bool reduces_in_scratch() const {
-    const std::size_t size = call_.element_bytes();
-    return schedule::is_reduction(call_.collective) &&
-           (!is_aligned(call_.input, size) || (has_output() && !is_aligned(call_.output, size)));
-  }
-
-  NcclGroup& group_;
-  Call call_;
-  std::byte* scratch_ = nullptr;
-};
-
-std::unique_ptr<DeviceTransfer> NcclGroup::transfer(std::optional<void*> stream,
-                                                    std::unique_ptr<collectives::Operation>& arrival) {
-  return std::make_unique<NcclTransfer>(*this, stream, arrival);
-}
-
-std::unique_ptr<Exchange> NcclGroup::own_collective(const Call& call) {
-  return std::make_unique<NcclCollective>(*this, call);
-}
-
-void NcclGroup::enqueue_own(const Call& call, Stream stream) {
-  const auto& r = call;
-  const std::size_t bytes = r.count * r.element_bytes();  // copies go as bytes, which need no alignment
-  grouped([&] {
-    switch (r.collective) {
-      case Collective::allreduce:
-        return nccl_->all_reduce(r.input, r.output, r.count, r.type, r.op, comm_, stream);
-      case Collective::reduce_scatter:
-        return nccl_->reduce_scatter(r.input, r.output, r.count, r.type, r.op, comm_, stream);
-      case Collective::allgather:
-        return nccl_->all_gather(r.input, r.output, bytes, DType::u8, comm_, stream);
-      case Collective::broadcast: return nccl_->broadcast(r.output, bytes, DType::u8, r.root, comm_, stream);
-      case Collective::reduce:
-        return nccl_->reduce(r.input, r.output, r.count, r.type, r.op, r.root, comm_, stream);
-      case Collective::alltoall: break;  // it uses Way::host
-    }
-  });
-}
-
-/// Returns memory for an exchange. All of them use the same, since they follow each other on the stream.
-/// Memory that has become too small is kept, since earlier calls may still use it; see also MemoryPool. Each
-/// block has at least twice the size of the one before, so all old ones together are smaller than the last.
-std::byte* NcclGroup::scratch(std::size_t bytes) {
-  const std::size_t size = scratch_.empty() ? 0 : scratch_.back().bytes();
-  if (scratch_.empty() || size < bytes)
-    scratch_.emplace_back(api_, Memory::Kind::device, std::max(bytes, 2 * size));
-  return scratch_.back().data();
+  drain(*gpu_.api, gpu_.nccl_stream.get());
 }
 
 }  // namespace tutti::cuda

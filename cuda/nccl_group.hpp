@@ -1,63 +1,51 @@
 #pragma once
 
-#include <cstdint>
-#include <memory>
-#include <mutex>
+#include <functional>
 #include <string>
-#include <vector>
 
 #include "base/non_copyable.hpp"
 #include "collectives/communicator_state.hpp"
-#include "cuda/device_transfer.hpp"
+#include "cuda/command_list.hpp"
+#include "cuda/gpu.hpp"
 
 namespace tutti::cuda {
 
-/// The NCCL communicator of some ranks. It carries out collectives of NCCL, and transfers the parts of other
-/// exchanges.
+/// The NCCL communicator of a communicator's ranks, in nonblocking mode.
+///
+/// NCCL allows one thread at a time on a communicator, even for queries, and none after an abort. So callers
+/// of enqueue(), is_ready() and abort() must hold the progress lock, and have begun their ticket of the GPU.
 class NcclGroup : private base::NonCopyable {
  public:
-  /// Creates the NCCL communicator `id` for the ranks of `communicator`, on the current device. Waits until
-  /// all ranks have joined it. Throws SystemError or TimeoutError.
-  NcclGroup(std::shared_ptr<DeviceApi> api, std::shared_ptr<NcclApi> nccl,
-            collectives::CommunicatorState& communicator, const NcclId& id);
+  /// All arguments must outlive the object.
+  NcclGroup(Gpu& gpu, NcclApi& nccl, collectives::CommunicatorState& communicator)
+      : gpu_(gpu), nccl_(nccl), communicator_(communicator) {}
+
+  /// Must not be called under the progress lock. No call of the communicator may be pending.
   ~NcclGroup();
 
-  /// Returns a transfer for a call that is being started. `stream` is the one of the caller, if there is one.
-  /// `arrival` completes when all ranks have started the call, and is deleted then.
-  std::unique_ptr<DeviceTransfer> transfer(std::optional<void*> stream,
-                                           std::unique_ptr<collectives::Operation>& arrival);
-  /// Returns an exchange that only calls the collective of NCCL, which adds in an order of its own.
-  std::unique_ptr<Exchange> own_collective(const collectives::Call& call);
+  /// Creates the NCCL communicator and tries it with an allreduce, since NCCL makes its connections only at
+  /// their first use. Returns why that has failed on any rank, or an empty string. Collective and blocking;
+  /// throws the errors of a collective. The GPU must be the current device.
+  std::string connect();
 
-  std::string version() const { return nccl_->version(); }
-
- private:
-  friend class NcclTransfer;
-  friend class NcclCollective;
-
-  void enqueue_own(const collectives::Call& call, Stream stream);
-  template <class Calls>
-  void grouped(const Calls& calls);
-  std::byte* scratch(std::size_t bytes);
-  std::string poll_state() const;
-  void require_not_aborted() const;
-  /// Waits until NCCL has accepted its calls. Kernels that follow on the stream must not be launched before.
-  void settle(const char* what);
-  void call_the_roll(Seconds idle);
-  bool failed() const;
-  void check() const;
+  /// Passes one group of calls to NCCL. Nothing else may be put on the stream until is_ready() is true.
+  void enqueue(const NcclCalls& calls);
+  /// Returns whether NCCL has put all calls on the stream. Throws PeerLostError if it has failed or was
+  /// aborted.
+  bool is_ready();
+  /// Ends the kernels of NCCL, and waits for the stream. So the buffers of all calls are not used afterwards.
   void abort(const std::string& reason) noexcept;
 
-  std::shared_ptr<DeviceApi> api_;
-  std::shared_ptr<NcclApi> nccl_;
+ private:
+  std::string join_and_try(const NcclId& id);
+  std::string await_on_all_ranks(const char* what, const std::function<void()>& start,
+                                 const std::function<bool()>& is_done);
+
+  Gpu& gpu_;
+  NcclApi& nccl_;
   collectives::CommunicatorState& communicator_;
-  int device_;
-  StreamHandle stream_;
-  std::vector<Memory> scratch_;  ///< see scratch()
-  NcclComm comm_ = nullptr;
-  std::unique_ptr<collectives::Operation>* entry_ = nullptr;  ///< arrival of the call that is being started
-  mutable std::mutex mutex_;
-  std::string failure_;  ///< why it was aborted; guarded by mutex_
+  NcclComm comm_ = nullptr;  ///< null before connect() and after abort()
+  std::string abort_reason_;
 };
 
 }  // namespace tutti::cuda

@@ -37,7 +37,8 @@ struct CallOptions {
   /// Factor for the contribution of each rank, applied in the accumulator type before the reduction. It needs
   /// a floating element type. Only allreduce, reduce_scatter and reduce accept a factor other than 1.
   double prescale = 1.0;
-  /// Order of additions. If empty, the order of the session is used: TUTTI_ORDER, or canonical.
+  /// Order of additions. If empty, it is that of TUTTI_ORDER. If that is not set either, it is canonical for
+  /// host memory and any for GPU buffers, which can then use NCCL's own collectives.
   std::optional<Order> order = {};
   /// Algorithm to use, such as "ring" or "mpi". If empty, tutti selects one. A named algorithm is used even
   /// if it does not add in canonical order. `tutti verify` lists the names. The text need not outlive the
@@ -45,8 +46,12 @@ struct CallOptions {
   std::string_view algorithm = {};
   /// CUDA stream (a cudaStream_t) of a call on GPU buffers. The operation starts after the work that is on
   /// the stream. Work put on the stream after the call, or after wait(), sees the result without
-  /// synchronizing. If empty, the buffers must be ready before the call, and the result is complete when the
-  /// call, or wait(), returns. A null pointer is not empty: it is the default stream of CUDA.
+  /// synchronizing. The host waits until all ranks have made the call, but with NCCL not for the GPU. So the
+  /// operation can still fail, and later work then sees wrong values: call Communicator::wait_all() before
+  /// you keep a result.
+  ///
+  /// If empty, the buffers must be ready before the call, and the result is complete when the call, or
+  /// wait(), returns. A null pointer is not empty: it is the default stream of CUDA.
   std::optional<void*> stream = {};
 };
 
@@ -100,7 +105,8 @@ class TUTTI_API Work {
 /// **Buffers** may have any alignment and any size, including zero. Input and output are either the same
 /// memory (in place) or do not overlap; otherwise the call throws InvalidArgument. Some ranks may call in
 /// place and others not. All buffers of a call are in host memory, or all are on the GPU that this rank uses.
-/// The first call with GPU buffers connects the GPUs of all ranks, and blocks.
+/// The first call with GPU buffers connects the GPUs of all ranks, and blocks. As with NCCL, ranks must make
+/// their calls on GPU buffers in the same order even across communicators.
 ///
 /// **Threads**: only one thread at a time may use a communicator. Several threads may use different
 /// communicators at the same time if MPI was initialized with MPI_THREAD_MULTIPLE. If it was initialized
@@ -133,6 +139,13 @@ class TUTTI_API Communicator {
   /// Sets the time limit in seconds of the operations that start afterwards on this rank; 0 means none. At
   /// first it is that of JoinOptions or TUTTI_TIMEOUT. Communicators that split() creates inherit it.
   void set_timeout(double seconds);
+
+  /// Blocks until all collectives that this rank has started are complete, on the GPU too. If any has failed,
+  /// throws its error, even if its handle is gone. Not collective.
+  ///
+  /// This tells whether calls with CallOptions::stream have succeeded. Call it before cudaStreamSynchronize,
+  /// which knows no time limit and reports no error of a collective.
+  void wait_all();
 
   /// Aborts this communicator and every communicator split from it, like ncclCommAbort. Use it to recover
   /// from a hung rank. Thread-safe: it may be called while another thread is blocked in a collective. Not

@@ -37,26 +37,30 @@ enum class MissingGradient : std::uint8_t {
 /// Settings of a Reducer. They must be the same on every rank. Only `stream` and `on_codec_decision` may
 /// differ, but `stream` is set on all ranks or on none.
 struct ReducerOptions {
-  /// Size of a bucket in bytes of fp32 gradients. The gradients of a bucket are reduced together.
-  std::size_t bucket_bytes = 4 << 20;
+  /// Size of a bucket in bytes of fp32 gradients. The gradients of a bucket are reduced together. If 0, it
+  /// is 4 MiB in host memory and 25 MiB on GPUs.
+  std::size_t bucket_bytes = 0;
   std::size_t first_bucket_bytes = 1 << 20;  ///< size of the first bucket; small, to start early
   Op op = Op::average;                       ///< average or sum
-  std::optional<Order> order = {};           ///< as in CallOptions; not used for compressed gradients
-  std::string algorithm = {};                ///< as in CallOptions; not used for compressed gradients
+  /// As in CallOptions. Codecs depend on it only on GPUs of several nodes. Unless it is canonical, each node
+  /// then adds up its gradients first, and compresses only their sum.
+  std::optional<Order> order = {};
+  std::string algorithm = {};  ///< as in CallOptions; not used for compressed gradients
   MissingGradient missing_gradients = MissingGradient::zero;
   /// Number of shards into which the program cuts each batch, a power of two. The results then have the same
   /// bits for every number of ranks. shards_of_rank() tells which shards a rank has. For each of them,
   /// backward overwrites all views and calls ready(), and finish() follows once. An average is that of all
-  /// shards.
+  /// shards. Shards imply Order::canonical, on GPUs too.
   ///
-  /// If it is 0, each rank computes its part of a batch at once. Codecs, sparse parameters, uneven inputs and
-  /// gradients on GPUs cannot be used with shards.
+  /// If it is 0, each rank computes its part of a batch at once. Codecs, sparse parameters and uneven inputs
+  /// cannot be used with shards.
   std::size_t shards = 0;
   /// If true, ranks may run out of data in different steps. See finish_without_data().
   bool uneven_inputs = false;
   /// CUDA stream (a cudaStream_t) on which the gradients are written. They are then on the GPU that is
   /// current in the constructor. Put the work that writes a gradient on this stream before ready(). Work put
-  /// on it after finish() sees the averages; the host need not synchronize.
+  /// on it after finish() sees the averages; the host need not synchronize. The step can then still fail; to
+  /// be sure before the optimizer uses it, call Communicator::wait_all().
   ///
   /// Uneven inputs and sparse parameters are not supported on GPUs. Codecs are: fp16, bf16, int8, int4, fp8,
   /// ternary, onebit, qsgd, topk, dgc and powersgd. If empty, the gradients are in host memory.

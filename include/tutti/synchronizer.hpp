@@ -40,17 +40,22 @@ struct SyncOptions {
   /// changes of the parameters. Methods that send whole replicas refuse it.
   ///
   /// With Op::average, a gradient is the mean over the batch of its rank. With Op::sum, it is already divided
-  /// by the size of the global batch, and is always kept in gradient(). `stream` and `shards` need the method
+  /// by the size of the global batch, and is always kept in gradient(). `shards` needs the method
   /// bsp. `uneven_inputs` and `missing_gradients` must keep their defaults.
+  ///
+  /// With `stream`, gradient() and totals() are on the GPU, and all accesses to them and to tensors on the
+  /// GPU are ordered on that stream. bsp reduces the gradients there, and next() waits until that has
+  /// succeeded, so no optimizer step uses the result of a failed call. Other methods copy what they exchange
+  /// to host memory.
   ReducerOptions reducer = {};
   /// Whether ranks may run out of data in different steps; see next_without_data(). It costs a small message
   /// for each exchange, which overlaps with it. It has no effect with ReducerOptions::shards.
   bool uneven_data = true;
   /// Number of values, such as the loss, that are summed with the gradients; see totals(). With
-  /// ReducerOptions::stream, they need Op::sum.
+  /// ReducerOptions::stream and bsp, they need Op::sum.
   std::size_t totals = 0;
 
-  /// Copy elements of a tensor that has no `values`, because it has another type or is on a GPU. The span
+  /// Copy elements of a tensor that has no `values`, for example because it has another type. The span
   /// begins at element `offset` of the tensor. They are called only inside functions of the Synchronizer, on
   /// the caller's thread. write() may round.
   std::function<void(std::size_t tensor, std::size_t offset, std::span<float> to)> read = {};
@@ -141,10 +146,11 @@ class TUTTI_API Synchronizer {
   /// One tensor of the program. Functions refer to it by its index in the list given to the constructor. List
   /// the parameters in the order in which forward uses them.
   struct Tensor {
-    std::string name;              ///< distinct among the parameters
-    std::span<float> values = {};  ///< if empty, SyncOptions::read and write access `count` elements
-    std::size_t count = 0;         ///< needed only without `values`
-    std::size_t rows = 0;          ///< as in Reducer::Parameter
+    std::string name;  ///< distinct among the parameters
+    /// In host or GPU memory. If empty, SyncOptions::read and write access `count` elements.
+    std::span<float> values = {};
+    std::size_t count = 0;  ///< needed only without `values`
+    std::size_t rows = 0;   ///< as in Reducer::Parameter
     Role role = Role::parameter;
   };
 

@@ -47,7 +47,7 @@ TEST_CASE("core options are read from the environment, and errors name the varia
     const Variable flight("TUTTI_SEGMENTS_IN_FLIGHT", "3");
     const Variable timeout("TUTTI_TIMEOUT", "2.5");
     const auto options = CoreOptions::from_environment();
-    CHECK(options.any_order);
+    CHECK(options.any_order == true);
     CHECK(options.segment_bytes == 65536);
     CHECK(options.segments_in_flight == 3);
     CHECK(options.timeout.count() == 2.5);

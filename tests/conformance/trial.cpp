@@ -177,8 +177,12 @@ Work Trial::start() {
   const void* const in = input_ ? address(*input_, in_, input_copy_) : address(*output_, in_, output_copy_);
   void* const out = address(*output_, out_, output_copy_);
   CallOptions options{.name = test_.name, .prescale = test_.prescale, .algorithm = test_.algorithm};
-  if (test_.any_order) options.order = Order::any;
-  if (other_memory_ != nullptr) options.stream = other_memory_->stream();
+  if (other_memory_ != nullptr) {
+    options.stream = other_memory_->stream();
+    if (!test_.any_order) options.order = Order::canonical;  // the default of GPU buffers is any
+  } else if (test_.any_order) {
+    options.order = Order::any;
+  }
   if (test_.async) return call_async(in, out, options);
   call_blocking(in, out, options);
   return {};

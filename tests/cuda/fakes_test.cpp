@@ -6,6 +6,7 @@
 
 #include <csignal>
 #include <functional>
+#include <thread>
 #include <vector>
 
 #include "fakes/fake_nccl.hpp"
@@ -85,6 +86,8 @@ TEST_CASE("data are wrong in some schedules without waiting for an event, and ri
 
 TEST_CASE("addresses are recognized as device memory, and allocations are limited") {
   FakeDevice device({.first_device = 2, .limit = 1000});
+  CHECK(device.device() == 0);
+  device.use(2);
   std::byte* const memory = device.allocate(600);
   CHECK(device.place(memory + 599).device == 2);
   CHECK(device.place(&device).kind == cuda::MemoryKind::host);
@@ -120,4 +123,28 @@ TEST_CASE("a kernel that is started during a call of NCCL reads wrong data") {
   };
   CHECK(run(true) == 5);
   CHECK(run(false) == 0);
+}
+
+TEST_CASE("the simulated NCCL ends the process on what the real one leaves undefined") {
+  const auto device = std::make_shared<FakeDevice>();
+  fakes::FakeNccl nccl(device);
+  cuda::NcclComm comm = nccl.join(nccl.make_id(), 0, 1);
+  std::byte* const memory = device->allocate(8);
+  const auto call = [&] { nccl.all_reduce(memory, memory, 1, DType::u32, Op::sum, comm, nullptr); };
+  const std::function<void()> misuses[] = {[&] {
+                                             nccl.abort(comm);
+                                             nccl.state(comm);
+                                           },
+                                           [&] {
+                                             call();
+                                             call();
+                                           },
+                                           [&] {
+                                             nccl.group_start();
+                                             call();
+                                             std::thread([&] { nccl.state(comm); }).join();
+                                           }};
+  CHECK(signal_of(call) == 0);
+  for (const auto& misuse : misuses) CHECK(signal_of(misuse) == SIGABRT);
+  nccl.leave(comm);
 }

@@ -32,6 +32,7 @@ struct Plan {
   std::size_t bucket_bytes = 0;
   std::string codec = {};
   Op op = Op::average;
+  std::optional<Order> order_of_additions = Order::canonical;
 };
 
 inline Plan plan_of(std::uint64_t seed) {
@@ -46,7 +47,11 @@ inline Plan plan_of(std::uint64_t seed) {
 }
 
 inline ReducerOptions options_of(const Plan& plan) {
-  return {.bucket_bytes = plan.bucket_bytes, .first_bucket_bytes = 64, .op = plan.op, .codec = plan.codec};
+  return {.bucket_bytes = plan.bucket_bytes,
+          .first_bucket_bytes = 64,
+          .op = plan.op,
+          .order = plan.order_of_additions,
+          .codec = plan.codec};
 }
 
 /// Returns the rows of a parameter with `count` elements, so that some parameters are matrices.
@@ -91,10 +96,10 @@ struct Outcome {
 /// gradient, and `take` copies the result after the step.
 template <class Put, class Take>
 Outcome run(Communicator& world, Reducer& reducer, const Plan& plan, const Put& put, const Take& take,
-            const ReducerState& state) {
+            const ReducerState& state, std::size_t count = steps) {
   if (state.ranks > 0) reducer.restore(state);
   Outcome all;
-  for (std::size_t step = state.step; step < state.step + steps; ++step) {
+  for (std::size_t step = state.step; step < state.step + count; ++step) {
     for (const std::size_t i : plan.order) {
       if (step + 1 == steps && i == plan.missing) continue;
       put(reducer.gradient(i), values_of(plan.seed, world.rank(), step, i, plan.counts[i]));
@@ -119,7 +124,7 @@ inline Outcome on_host(Communicator& world, const Plan& plan, const ReducerState
 }
 
 inline Outcome on_device(Communicator& world, const Plan& plan, const std::shared_ptr<cuda::DeviceApi>& api,
-                         const ReducerState& state = {}) {
+                         const ReducerState& state = {}, std::size_t count = steps) {
   const cuda::StreamHandle stream(api);
   ReducerOptions options = options_of(plan);
   options.stream = stream.get();
@@ -139,7 +144,7 @@ inline Outcome on_device(Communicator& world, const Plan& plan, const std::share
         const auto* const values = reinterpret_cast<const float*>(host.data());
         return std::vector<float>(values, values + from.size());
       },
-      state);
+      state, count);
 }
 
 /// Returns the state of rank 0 on every rank.

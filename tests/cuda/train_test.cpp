@@ -348,6 +348,7 @@ TEST_CASE("training with codecs on devices agrees with the host, and a restart k
     options.lr = 0.01F;
     options.steps = 30;
     options.codec = codec;
+    options.order = "canonical";  // the parts of the run differ in NCCL
     Setup setup(3, true, 3);
     const Ending whole = run(3, &setup, options);
     const Ending host = run(3, nullptr, options);
@@ -367,17 +368,34 @@ TEST_CASE("training with codecs on devices agrees with the host, and a restart k
   CHECK_THAT(failure(2, setup, options), ContainsSubstring("those that have kernels: fp16, bf16, int8"));
 }
 
-TEST_CASE("the bits of training on devices do not depend on stream order, bucket size or NCCL") {
+TEST_CASE(
+    "in canonical order, the bits of training on devices do not depend on stream order, bucket size or "
+    "NCCL") {
   std::vector<std::uint64_t> hashes;
   for (std::uint64_t seed = 1; seed <= 6; ++seed) {
     train::TrainOptions options = short_run();
     options.steps = 10;
+    options.order = "canonical";
     options.bucket_size = std::size_t{256} << seed;
     options.first_bucket_size = 256;
     Setup setup(3, seed % 2 == 0, seed);
     hashes.push_back(run(3, &setup, options).summary.replica_hash);
   }
   CHECK(std::ranges::count(hashes, hashes[0]) == 6);
+}
+
+TEST_CASE("with shards, the bits of training on devices do not depend on the number of ranks") {
+  train::TrainOptions options = short_run();
+  options.steps = 8;
+  options.shards = 8;
+  std::vector<std::uint64_t> hashes;
+  for (const Rank ranks : {1, 2, 3, 6}) {
+    Setup setup(ranks, true, 1);
+    const Ending ending = run(ranks, &setup, options);
+    hashes.push_back(ending.summary.replica_hash);
+    if (ranks == 3) check_alike(ending, run(ranks, nullptr, options));
+  }
+  CHECK(std::ranges::count(hashes, hashes[0]) == 4);
 }
 
 TEST_CASE("an error on a device ends training on every rank") {

@@ -17,6 +17,17 @@
 
 namespace tutti::fakes {
 
+namespace {
+
+/// Unlike std::thread::id, this number is never given to a later thread.
+std::uint64_t thread_number() {
+  static std::atomic<std::uint64_t> next = 0;
+  thread_local const std::uint64_t number = next++;
+  return number;
+}
+
+}  // namespace
+
 struct FakeDevice::Stream {
   struct Item {
     Task task;
@@ -158,6 +169,7 @@ std::uint64_t FakeDevice::draw() {
 
 void FakeDevice::count_call(const char* name) {
   const std::scoped_lock lock(mutex_);
+  contexts_.insert(device());
   if (++calls_ == options_.fail_at)
     base::fail<SystemError>("{} on device {}: injected failure (error 700)", name, options_.first_device);
 }
@@ -171,15 +183,21 @@ void FakeDevice::count_launch(cuda::Stream where) {
 
 int FakeDevice::device() {
   const std::scoped_lock lock(mutex_);
-  const auto chosen = current_.find(std::this_thread::get_id());
-  return chosen == current_.end() ? options_.first_device : chosen->second;
+  const auto chosen = current_.find(thread_number());
+  return chosen == current_.end() ? 0 : chosen->second;
 }
 
 void FakeDevice::use(int device) {
   if (device < 0 || device >= options_.devices + options_.first_device)
     base::fail<SystemError>("cudaSetDevice: invalid device ordinal {}", device);
   const std::scoped_lock lock(mutex_);
-  current_[std::this_thread::get_id()] = device;
+  current_[thread_number()] = device;
+  contexts_.insert(device);
+}
+
+std::set<int> FakeDevice::contexts() const {
+  const std::scoped_lock lock(mutex_);
+  return contexts_;
 }
 
 std::string FakeDevice::bus_id(int device) {
@@ -324,6 +342,7 @@ void FakeDevice::fill(void* memory, std::uint8_t value, std::size_t bytes, cuda:
 
 void FakeDevice::synchronize(cuda::Stream handle) {
   count_call("cudaStreamSynchronize");
+  ++synchronizations_;
   drain([&] { return stream(handle).tasks.empty(); });
 }
 

@@ -8,8 +8,8 @@
 #include <memory>
 #include <mutex>
 #include <optional>
+#include <set>
 #include <string>
-#include <thread>
 #include <vector>
 
 #include "base/random.hpp"
@@ -27,8 +27,8 @@ void require_aligned(const void* buffer, DType type);
 struct FakeOptions {
   std::uint64_t seed = 1;
   int devices = 1;
-  int first_device = 0;                       ///< current device of threads that have not selected one
-  std::string bus = "0000:00";                ///< devices with equal names are the same device
+  int first_device = 0;         ///< number of the first of them; threads begin on device 0 all the same
+  std::string bus = "0000:00";  ///< devices with equal names are the same device
   std::size_t limit = std::size_t{1} << 30U;  ///< largest number of allocated bytes
   /// The largest number of queries before the work on a stream is complete.
   unsigned lateness = 3;
@@ -90,6 +90,15 @@ class FakeDevice final : public cuda::DeviceApi {
   /// Returns how often memory was freed, which waits for the whole device.
   std::uint64_t releases() const { return releases_; }
 
+  /// Returns how often the host has waited for a stream.
+  std::uint64_t synchronizations() const { return synchronizations_; }
+
+  /// Returns the devices on which CUDA would have created a context: those that were selected, or were
+  /// current during a call.
+  std::set<int> contexts() const;
+
+  int first_device() const { return options_.first_device; }
+
   /// Returns the number of kernel launches so far.
   std::uint64_t launches() const;
 
@@ -126,7 +135,9 @@ class FakeDevice final : public cuda::DeviceApi {
   std::uint64_t calls_ = 0;
   std::uint64_t launches_ = 0;
   std::atomic<std::uint64_t> releases_ = 0;
-  std::map<std::thread::id, int> current_;  ///< device that each thread has selected
+  std::atomic<std::uint64_t> synchronizations_ = 0;
+  std::map<std::uint64_t, int> current_;  ///< device that each thread has selected
+  std::set<int> contexts_;
   unsigned opened_ = 0;
 };
 

@@ -21,7 +21,7 @@ struct FakeDevice::Block {
 class FakeDevice::Opened {
  public:
   explicit Opened(FakeDevice& fake) : fake_(fake) {
-    if (fake_.opened_++ == 0) protect(PROT_READ | PROT_WRITE);
+    if (fake_.opened_++ == 0 && !fake_.options_.open) protect(PROT_READ | PROT_WRITE);
   }
 
   Opened(const Opened&) = delete;

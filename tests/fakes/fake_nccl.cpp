@@ -7,104 +7,260 @@
 #include <algorithm>
 #include <array>
 #include <atomic>
+#include <cmath>
 #include <cstring>
+#include <deque>
 #include <functional>
 #include <random>
-#include <thread>
+#include <set>
 #include <utility>
 
 #include "base/error.hpp"
 #include "simd/simd.hpp"
 
 namespace tutti::fakes {
-
 namespace {
 
-constexpr std::size_t channel_bytes = 16 << 10;
-constexpr std::size_t most_ranks = 8;
+[[noreturn]] void misuse(std::string_view what) {
+  fmt::print(stderr, "undefined use of NCCL: {}\n", what);
+  std::abort();
+}
 
-/// Transfers bytes from one rank to another.
-struct Channel {
-  std::atomic<std::uint64_t> written{0};
-  std::atomic<std::uint64_t> read{0};
-  std::array<std::byte, channel_bytes> data;
+/// A ring buffer from one rank to another, in shared memory that begins as zeros.
+struct Connection {
+  std::atomic<bool> has_sender;
+  std::atomic<bool> has_receiver;
+  std::atomic<std::uint64_t> written;
+  std::atomic<std::uint64_t> read;
+  std::array<std::byte, 16 << 10> data;
+
+  /// Writes or reads as many of the bytes as it can, and returns their number.
+  std::size_t move(bool sends, std::byte* here, std::size_t wanted) {
+    const std::uint64_t end = written.load(std::memory_order_acquire);
+    const std::uint64_t begin = read.load(std::memory_order_acquire);
+    const std::uint64_t at = sends ? end : begin;
+    const std::size_t possible = sends ? data.size() - (end - begin) : end - begin;
+    const std::size_t bytes = std::min({possible, wanted, data.size() - at % data.size()});
+    std::byte* const there = data.data() + at % data.size();
+    std::memcpy(sends ? there : here, sends ? here : there, bytes);
+    (sends ? written : read).store(at + bytes, std::memory_order_release);
+    return bytes;
+  }
 };
 
-/// The memory that the ranks of a communicator share. Its initial state is all zeros.
-struct Segment {
-  std::atomic<std::uint32_t> joined;
-  std::array<Channel, most_ranks * most_ranks> channels;
-};
-
-}  // namespace
-
-struct FakeNccl::Transfer {
-  Rank peer = 0;
+/// One message: its size, and then its bytes.
+struct Transfer {
+  Connection* connection = nullptr;
   bool sends = false;
   std::byte* data = nullptr;
   std::size_t bytes = 0;
+  std::uint64_t header = bytes;
   std::size_t moved = 0;
+
+  /// Returns whether it is complete.
+  bool advance() {
+    for (std::size_t step = 1; step > 0 && moved < sizeof header + bytes; moved += step) {
+      if (moved < sizeof header) {
+        step = connection->move(sends, reinterpret_cast<std::byte*>(&header) + moved, sizeof header - moved);
+        if (moved + step == sizeof header && header != bytes)
+          misuse(fmt::format("{} bytes were sent, but {} are received", header, bytes));
+      } else {
+        step = connection->move(sends, data + (moved - sizeof header), sizeof header + bytes - moved);
+      }
+    }
+    return moved == sizeof header + bytes;
+  }
 };
 
-/// Calls that are added to a stream together.
-struct FakeNccl::Group {
-  std::shared_ptr<Comm> comm = {};
-  cuda::Stream stream = nullptr;
-  std::vector<Transfer> transfers = {};
-  std::vector<std::function<void()>> after = {};  ///< called when all transfers are complete
-  std::vector<std::vector<std::byte>> aside = {};
-  bool hangs = false;
-  int depth = 0;
+bool is_nan(DType type, const std::byte* element) {
+  double value = 0;
+  if (type == DType::f64) std::memcpy(&value, element, sizeof value);
+  float single = 0;
+  if (type != DType::f64) simd::convert(type, Op::sum, {&single, DType::f32}, {element, type}, 1);
+  return std::isnan(value) || std::isnan(single);
+}
 
-  bool advance();
-};
+void multiply(DType type, std::byte* values, std::size_t count, double factor) {
+  const DType wide = simd::accumulator(type, Op::sum);
+  std::vector<double> products(count);  // large enough for any type
+  simd::scale(type, Op::sum, {products.data(), wide}, {values, type}, count, factor);
+  simd::convert(type, Op::sum, {values, type}, {products.data(), wide}, count);
+}
+
+/// Replaces `values` by values op others, rounded to the element type.
+void combine(DType type, Op op, std::byte* values, std::byte* others, std::size_t count) {
+  const std::size_t size = size_of(type);
+  for (std::size_t at = 0; is_floating(type) && (op == Op::min || op == Op::max) && at < count * size;
+       at += size) {
+    if (is_nan(type, values + at)) std::memcpy(values + at, others + at, size);
+    if (is_nan(type, others + at)) std::memcpy(others + at, values + at, size);
+  }
+  const void* const both[] = {others, values};
+  simd::reduce_many(op == Op::average ? Op::sum : op, type, {values, type}, both, type, count, 0);
+}
+
+}  // namespace
 
 struct FakeNccl::Comm {
   std::string name;
-  Segment* segment = nullptr;
   Rank rank = 0;
   Rank ranks = 0;
-  std::vector<std::shared_ptr<Group>> waiting;  ///< accepted groups that are not yet on their stream
+  /// One for each ordered pair. The connection of rank 0 to itself counts the ranks that have joined.
+  std::span<Connection> connections;
+  std::atomic<std::thread::id> user;
   std::atomic<bool> aborted{false};
+  std::shared_ptr<Kernel> unlaunched;
   std::string failure;
-  unsigned asked = 0;
-  bool is_launching = false;  ///< whether a thread is putting `waiting` on the streams
+  unsigned polls = 0;
 
-  ~Comm() {
-    if (segment != nullptr) munmap(segment, sizeof(Segment));
-  }
+  ~Comm() { munmap(connections.data(), connections.size_bytes()); }
 
-  Channel& channel(Rank from, Rank to) const {
-    return segment->channels[static_cast<std::size_t>(from) * most_ranks + static_cast<std::size_t>(to)];
+  std::atomic<std::uint64_t>& joined() const { return connections.front().written; }
+
+  Connection& connection(Rank from, Rank to) const {
+    return connections[static_cast<std::size_t>(from * ranks + to)];
   }
 };
 
-bool FakeNccl::Group::advance() {
-  if (comm->aborted) return true;
-  if (hangs) return false;
-  std::array<bool, 2 * most_ranks> busy{};  // one transfer in each direction at a time, in the order of calls
-  bool all = true;
-  for (Transfer& t : transfers) {
-    if (t.moved == t.bytes) continue;
-    all = false;
-    bool& taken = busy[static_cast<std::size_t>(t.peer) * 2 + (t.sends ? 1 : 0)];
-    if (std::exchange(taken, true)) continue;
-    Channel& channel = t.sends ? comm->channel(comm->rank, t.peer) : comm->channel(t.peer, comm->rank);
-    const std::uint64_t written = channel.written.load(std::memory_order_acquire);
-    const std::uint64_t read = channel.read.load(std::memory_order_acquire);
-    const std::uint64_t at = t.sends ? written : read;
-    const std::size_t most = t.sends ? channel_bytes - (written - read) : written - read;
-    const std::size_t bytes = std::min({most, t.bytes - t.moved, channel_bytes - at % channel_bytes});
-    std::byte* const there = channel.data.data() + at % channel_bytes;
-    std::byte* const here = t.data + t.moved;
-    std::memcpy(t.sends ? there : here, t.sends ? here : there, bytes);
-    (t.sends ? channel.written : channel.read).store(at + bytes, std::memory_order_release);
-    t.moved += bytes;
+/// Marks a communicator as used by this thread.
+class FakeNccl::Use {
+ public:
+  explicit Use(std::shared_ptr<Comm> used) : comm(std::move(used)) {
+    if (comm->user.exchange(std::this_thread::get_id()) != std::thread::id())
+      misuse("two threads use one communicator, or one does while its group is open");
   }
-  if (!all) return false;
-  for (const auto& run : after) run();
-  return true;
-}
+
+  Use(const Use&) = delete;
+  Use& operator=(const Use&) = delete;
+
+  ~Use() { comm->user = std::thread::id(); }
+
+  const std::shared_ptr<Comm> comm;
+};
+
+/// The work of one group: phases that follow each other, each with transfers and then a computation.
+class FakeNccl::Kernel {
+ public:
+  Kernel(std::shared_ptr<Comm> comm, cuda::Stream on) : stream(on), comm_(std::move(comm)) {}
+
+  const cuda::Stream stream;
+  bool hangs = false;
+
+  /// Adds a transfer to the last phase, unless that has a computation.
+  void transfer(bool sends, Rank peer, const void* data, std::size_t bytes) {
+    if (peer < 0 || peer >= comm_->ranks || peer == comm_->rank) misuse("a peer that is no other rank");
+    Connection& connection =
+        sends ? comm_->connection(comm_->rank, peer) : comm_->connection(peer, comm_->rank);
+    if (phases_.empty() || phases_.back().then) phases_.emplace_back();
+    phases_.back().transfers.push_back(
+        {&connection, sends, static_cast<std::byte*>(const_cast<void*>(data)), bytes});
+  }
+
+  /// Ends a phase.
+  void then(std::function<void()> compute = [] {}) {
+    if (phases_.empty() || phases_.back().then) phases_.emplace_back();
+    phases_.back().then = std::move(compute);
+  }
+
+  /// Reduces `count` elements so that this rank has the result of its chunk, or all of it with `gathers`.
+  /// Returns the buffer that will hold them.
+  std::byte* reduce_in_ring(const void* in, std::size_t count, DType type, Op op, bool gathers) {
+    const std::size_t size = size_of(type);
+    const auto ranks = static_cast<std::uint64_t>(comm_->ranks);
+    std::byte* const values = scratch_.emplace_back(count * size).data();
+    std::byte* const received = scratch_.emplace_back(count * size).data();
+    then([=] {
+      std::memcpy(values, in, count * size);
+      if (op == Op::average && is_floating(type))
+        multiply(type, values, count, 1.0 / static_cast<double>(ranks));
+    });
+    for (Rank step = 1; step < comm_->ranks; ++step) {
+      const std::span<std::byte> sent = chunk(values, count, size, -step);
+      const std::span<std::byte> added = chunk(values, count, size, -step - 1);
+      transfer(true, neighbor(1), sent.data(), sent.size());
+      transfer(false, neighbor(-1), received, added.size());
+      then([=] { combine(type, op, added.data(), received, added.size() / size); });
+    }
+    if (op == Op::average && !is_floating(type)) {
+      then([=, own = chunk(values, count, size, 0)] {
+        const void* const sums[] = {own.data()};
+        simd::reduce_many(op, type, {own.data(), type}, sums, type, own.size() / size, ranks);
+      });
+    }
+    if (gathers) gather_in_ring(values, count, size);
+    return values;
+  }
+
+  void gather_in_ring(std::byte* values, std::size_t count, std::size_t size) {
+    for (Rank step = 1; step < comm_->ranks; ++step) {
+      const std::span<std::byte> sent = chunk(values, count, size, 1 - step);
+      const std::span<std::byte> received = chunk(values, count, size, -step);
+      transfer(true, neighbor(1), sent.data(), sent.size());
+      transfer(false, neighbor(-1), received.data(), received.size());
+      then();
+    }
+  }
+
+  Rank neighbor(Rank distance) const { return (comm_->rank + distance + 2 * comm_->ranks) % comm_->ranks; }
+
+  /// Announces this rank on its connections. Returns whether all peers have done the same.
+  bool connect() {
+    bool is_connected = true;
+    for (const Phase& phase : phases_) {
+      for (const Transfer& transfer : phase.transfers) {
+        (transfer.sends ? transfer.connection->has_sender : transfer.connection->has_receiver) = true;
+        is_connected = is_connected && transfer.connection->has_sender && transfer.connection->has_receiver;
+      }
+    }
+    return is_connected;
+  }
+
+  /// Runs on the device. `running` is the kernel that occupies it. Returns whether this one has ended.
+  bool run(const Kernel*& running) {
+    if (running != nullptr && running != this) return false;
+    const bool is_aborted = comm_->aborted;
+    if (is_aborted && running == this && !hangs) send_without_waiting();
+    const bool has_ended = is_aborted || (!hangs && advance());
+    running = has_ended ? nullptr : this;
+    return has_ended;
+  }
+
+ private:
+  struct Phase {
+    std::vector<Transfer> transfers;
+    std::function<void()> then;
+  };
+
+  /// Returns the chunk of the rank at a distance.
+  std::span<std::byte> chunk(std::byte* values, std::size_t count, std::size_t size, Rank distance) const {
+    const auto border = [&](Rank rank) {
+      return count * static_cast<std::size_t>(rank) / static_cast<std::size_t>(comm_->ranks) * size;
+    };
+    return {values + border(neighbor(distance)), values + border(neighbor(distance) + 1)};
+  }
+
+  bool advance() {
+    for (; !phases_.empty(); phases_.pop_front()) {
+      std::set<const Connection*> busy;  // the transfers of a connection go in order
+      for (Transfer& transfer : phases_.front().transfers) {
+        if (!busy.contains(transfer.connection) && !transfer.advance()) busy.insert(transfer.connection);
+      }
+      if (!busy.empty()) return false;
+      if (phases_.front().then) phases_.front().then();
+    }
+    return true;
+  }
+
+  void send_without_waiting() {
+    for (Phase& phase : phases_)
+      std::erase_if(phase.transfers, [](const Transfer& each) { return !each.sends; });
+    advance();
+  }
+
+  std::shared_ptr<Comm> comm_;
+  std::deque<Phase> phases_;
+  std::deque<std::vector<std::byte>> scratch_;
+};
 
 FakeNccl::FakeNccl(std::shared_ptr<FakeDevice> device, const FakeNcclOptions& options)
     : device_(std::move(device)), options_(options) {}
@@ -121,56 +277,61 @@ cuda::NcclId FakeNccl::make_id() {
 
 cuda::NcclComm FakeNccl::join(const cuda::NcclId& id, Rank rank, Rank ranks) {
   if (options_.fail_join) throw SystemError("ncclCommInitRank: injected failure");
-  auto comm = std::make_shared<Comm>();
-  comm->name = reinterpret_cast<const char*>(id.data());
-  comm->rank = rank;
-  comm->ranks = ranks;
-  const int file = shm_open(comm->name.c_str(), O_RDWR | O_CREAT, 0600);
-  if (file < 0 || ftruncate(file, sizeof(Segment)) != 0) throw SystemError("ncclCommInitRank: no memory");
-  void* const memory = mmap(nullptr, sizeof(Segment), PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+  const std::string name = reinterpret_cast<const char*>(id.data());
+  const auto pairs = static_cast<std::size_t>(ranks) * static_cast<std::size_t>(ranks);
+  const int file = shm_open(name.c_str(), O_RDWR | O_CREAT, 0600);
+  if (file < 0 || ftruncate(file, static_cast<off_t>(pairs * sizeof(Connection))) != 0)
+    throw SystemError("ncclCommInitRank: no memory");
+  void* const memory = mmap(nullptr, pairs * sizeof(Connection), PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
   close(file);
   if (memory == MAP_FAILED) throw SystemError("ncclCommInitRank: mmap failed");
-  comm->segment = static_cast<Segment*>(memory);
-  if (comm->segment->joined.fetch_add(1) + 1 == static_cast<std::uint32_t>(ranks))
-    shm_unlink(comm->name.c_str());
+  auto comm = std::make_shared<Comm>();
+  comm->name = name;
+  comm->rank = rank;
+  comm->ranks = ranks;
+  comm->connections = {static_cast<Connection*>(memory), pairs};
+  if (++comm->joined() == static_cast<std::uint64_t>(ranks)) shm_unlink(name.c_str());
   const std::scoped_lock lock(mutex_);
   comms_.push_back(comm);
   return comm.get();
 }
 
-std::string FakeNccl::state(cuda::NcclComm handle) {
-  std::vector<std::shared_ptr<Group>> ready;
-  {
-    const std::scoped_lock lock(mutex_);
-    Comm& comm = *static_cast<Comm*>(handle);
-    if (!comm.failure.empty()) return comm.failure;
-    if (comm.segment->joined.load() < static_cast<std::uint32_t>(comm.ranks)) return "in progress";
-    if (comm.is_launching) return "two threads use the communicator at the same time";
-    if (comm.waiting.empty()) return {};
-    if (++comm.asked % 3 != 0) return "in progress";
-    ready = std::exchange(comm.waiting, {});
-    comm.is_launching = true;
-  }
-  std::this_thread::yield();  // a launch takes time, in which another thread could come
-  for (const auto& group : ready) device_->enqueue(group->stream, [group] { return group->advance(); });
+std::shared_ptr<FakeNccl::Comm> FakeNccl::find(cuda::NcclComm handle) const {
   const std::scoped_lock lock(mutex_);
-  ready.front()->comm->is_launching = false;
+  const auto found = std::ranges::find_if(comms_, [&](const auto& comm) { return comm.get() == handle; });
+  if (found == comms_.end()) misuse("a communicator that was aborted or destroyed");
+  return *found;
+}
+
+std::string FakeNccl::state(cuda::NcclComm handle) {
+  const Use use(find(handle));
+  Comm& comm = *use.comm;
+  if (!comm.failure.empty()) return comm.failure;
+  if (comm.joined() < static_cast<std::uint64_t>(comm.ranks)) return in_progress;
+  if (!comm.unlaunched) return {};
+  if (!comm.unlaunched->connect() || ++comm.polls % 3 != 0) return in_progress;
+  std::this_thread::yield();  // a launch takes time, in which another thread could come
+  const std::shared_ptr<Kernel> kernel = std::exchange(comm.unlaunched, nullptr);
+  device_->enqueue(kernel->stream, [kernel, running = running_] { return kernel->run(*running); });
   return {};
 }
 
-void FakeNccl::leave(cuda::NcclComm handle) noexcept {
+void FakeNccl::destroy(cuda::NcclComm handle, bool aborts) noexcept {
+  const Use use(find(handle));
+  use.comm->aborted = aborts;
+  use.comm->unlaunched.reset();  // it owns the communicator
+  shm_unlink(use.comm->name.c_str());
+  device_->finish();
   const std::scoped_lock lock(mutex_);
-  std::erase_if(comms_, [&](const auto& comm) { return comm.get() == handle; });
+  std::erase(comms_, use.comm);
 }
 
-void FakeNccl::abort(cuda::NcclComm handle) noexcept {
-  const std::scoped_lock lock(mutex_);
-  const auto found = std::ranges::find_if(comms_, [&](const auto& comm) { return comm.get() == handle; });
-  if (found == comms_.end()) std::terminate();  // destroyed twice, or after leave()
-  (*found)->aborted = true;
-  (*found)->waiting.clear();  // they own the communicator
-  shm_unlink((*found)->name.c_str());
-  comms_.erase(found);
+void FakeNccl::leave(cuda::NcclComm comm) noexcept {
+  destroy(comm, false);
+}
+
+void FakeNccl::abort(cuda::NcclComm comm) noexcept {
+  destroy(comm, true);
 }
 
 std::size_t FakeNccl::joined() const {
@@ -178,155 +339,128 @@ std::size_t FakeNccl::joined() const {
   return comms_.size();
 }
 
+std::size_t FakeNccl::open_groups() const {
+  const std::scoped_lock lock(mutex_);
+  return open_.size();
+}
+
+FakeNccl::Traffic FakeNccl::take_traffic() {
+  const std::scoped_lock lock(mutex_);
+  return std::exchange(traffic_, {});
+}
+
 void FakeNccl::group_start() {
   const std::scoped_lock lock(mutex_);
-  if (!open_) open_ = std::make_shared<Group>();
-  ++open_->depth;
+  if (open_[std::this_thread::get_id()].depth++ == 0) ++groups_;
 }
 
 void FakeNccl::group_end() {
   const std::scoped_lock lock(mutex_);
-  if (--open_->depth > 0) return;
-  const auto group = std::exchange(open_, nullptr);
-  if (!group->comm) return;
-  ++groups_;
-  if (options_.fail_at != 0 && groups_ >= options_.fail_at) {
-    group->comm->failure = "remote process exited or there was a network error (injected)";
-    group->hangs = true;
-  }
-  if (groups_ == options_.hang_at) group->hangs = true;
-  group->comm->waiting.push_back(group);
+  const auto open = open_.find(std::this_thread::get_id());
+  if (open == open_.end()) misuse("ncclGroupEnd without ncclGroupStart");
+  if (--open->second.depth > 0) return;
+  const OpenGroup group = std::move(open_.extract(open).mapped());
+  if (!group.kernel) return;
+  const bool fails = options_.fail_at != 0 && groups_ >= options_.fail_at;
+  if (fails) group.use->comm->failure = "remote process exited or there was a network error (injected)";
+  group.kernel->hangs = fails || groups_ == options_.hang_at;
+  group.use->comm->unlaunched = group.kernel;
 }
 
-void FakeNccl::add(cuda::NcclComm handle, cuda::Stream stream, Transfer transfer) {
-  const auto found = std::ranges::find_if(comms_, [&](const auto& comm) { return comm.get() == handle; });
-  if (found == comms_.end()) throw SystemError("invalid usage: no such communicator");
-  if (!(*found)->waiting.empty()) throw SystemError("invalid usage: a call before this is in progress");
-  if (open_->comm && (open_->comm != *found || open_->stream != stream))
-    throw SystemError("invalid usage: one communicator and stream a group, here");
-  open_->comm = *found;
-  open_->stream = stream;
-  if (transfer.bytes > 0) open_->transfers.push_back(transfer);
+template <class Add>
+void FakeNccl::in_group(cuda::NcclComm handle, cuda::Stream stream, const Add& add) {
+  const std::shared_ptr<Comm> comm = find(handle);
+  {
+    const std::scoped_lock lock(mutex_);
+    if (open_.contains(std::this_thread::get_id()) && groups_ == options_.throw_at)
+      throw SystemError("a call of NCCL: internal error (injected)");
+  }
+  group_start();
+  {
+    const std::scoped_lock lock(mutex_);
+    OpenGroup& group = open_[std::this_thread::get_id()];
+    if (!group.kernel) {
+      group.use = std::make_shared<Use>(comm);
+      group.kernel = std::make_shared<Kernel>(comm, stream);
+    }
+    if (comm->unlaunched || comm->joined() < static_cast<std::uint64_t>(comm->ranks))
+      misuse("a call while the communicator is in progress");
+    if (group.use->comm != comm || group.kernel->stream != stream)
+      misuse("this simulation has one communicator and one stream for each group");
+    add(*group.kernel, *comm);
+  }
+  group_end();
 }
 
 void FakeNccl::send(const void* data, std::size_t count, DType type, Rank peer, cuda::NcclComm comm,
                     cuda::Stream stream) {
-  group_start();
-  auto* const bytes = static_cast<std::byte*>(const_cast<void*>(data));
-  add(comm, stream, {.peer = peer, .sends = true, .data = bytes, .bytes = count * size_of(type)});
-  group_end();
+  in_group(comm, stream, [&](Kernel& kernel, const Comm&) {
+    traffic_.sent[peer] += count * size_of(type);
+    kernel.transfer(true, peer, data, count * size_of(type));
+  });
 }
 
 void FakeNccl::receive(void* data, std::size_t count, DType type, Rank peer, cuda::NcclComm comm,
                        cuda::Stream stream) {
-  group_start();
-  add(comm, stream,
-      {.peer = peer, .sends = false, .data = static_cast<std::byte*>(data), .bytes = count * size_of(type)});
-  group_end();
-}
-
-/// Each rank receives its own blocks from all ranks and adds them.
-void FakeNccl::reduce_scatter(const void* in, void* out, std::size_t count, DType type, Op op,
-                              cuda::NcclComm handle, cuda::Stream stream) {
-  const Comm& comm = *static_cast<Comm*>(handle);
-  const std::size_t bytes = count * size_of(type);
-  const auto* const blocks = static_cast<const std::byte*>(in);
-  const auto me = static_cast<std::size_t>(comm.rank);
-  require_aligned(in, type);
-  require_aligned(out, type);
-  group_start();
-  std::vector<const void*> contributions;
-  for (Rank r = comm.ranks - 1; r >= 0; --r) {
-    const auto peer = static_cast<std::size_t>(r);
-    open_->aside.emplace_back(bytes);
-    std::byte* const copy = open_->aside.back().data();
-    contributions.push_back(copy);
-    if (r == comm.rank) {
-      // The rank's own block is also copied when the stream reaches this point, not earlier.
-      open_->after.emplace_back(
-          [copy, from = blocks + me * bytes, bytes] { std::memcpy(copy, from, bytes); });
-    } else {
-      send(blocks + peer * bytes, count, type, r, handle, stream);
-      receive(copy, count, type, r, handle, stream);
-    }
-  }
-  if (comm.ranks == 1) add(handle, stream, {});
-  const std::uint64_t divisor = op == Op::average ? static_cast<std::uint64_t>(comm.ranks) : 0;
-  open_->after.emplace_back([=] {
-    simd::reduce_many(op, type, {out, type}, contributions, type, count, divisor);
-  });
-  group_end();
+  in_group(comm, stream,
+           [&](Kernel& kernel, const Comm&) { kernel.transfer(false, peer, data, count * size_of(type)); });
 }
 
 void FakeNccl::all_reduce(const void* in, void* out, std::size_t count, DType type, Op op,
-                          cuda::NcclComm handle, cuda::Stream stream) {
-  reduce(in, out, count, type, op, -1, handle, stream);
+                          cuda::NcclComm comm, cuda::Stream stream) {
+  reduce(in, out, count, type, op, find(comm)->rank, comm, stream);
 }
 
-/// If root is -1, all ranks receive the result.
 void FakeNccl::reduce(const void* in, void* out, std::size_t count, DType type, Op op, Rank root,
-                      cuda::NcclComm handle, cuda::Stream stream) {
-  const Comm& comm = *static_cast<Comm*>(handle);
-  const std::size_t bytes = count * size_of(type);
-  const bool receives = root < 0 || root == comm.rank;
+                      cuda::NcclComm comm, cuda::Stream stream) {
+  const bool is_root = find(comm)->rank == root;
   require_aligned(in, type);
-  if (receives) require_aligned(out, type);
-  group_start();
-  std::vector<const void*> contributions;
-  for (Rank r = comm.ranks - 1; r >= 0; --r) {
-    if (r != comm.rank && (root < 0 || root == r)) send(in, count, type, r, handle, stream);
-    if (!receives) continue;
-    if (r == comm.rank) {
-      contributions.push_back(in);
-      continue;
-    }
-    open_->aside.emplace_back(bytes);
-    contributions.push_back(open_->aside.back().data());
-    receive(open_->aside.back().data(), count, type, r, handle, stream);
-  }
-  if (comm.ranks == 1) add(handle, stream, {});
-  const std::uint64_t divisor = op == Op::average ? static_cast<std::uint64_t>(comm.ranks) : 0;
-  if (receives) {
-    open_->after.emplace_back([=] {
-      simd::reduce_many(op, type, {out, type}, contributions, type, count, divisor);
-    });
-  }
-  group_end();
+  if (is_root) require_aligned(out, type);
+  in_group(comm, stream, [&](Kernel& kernel, const Comm&) {
+    ++traffic_.collectives;
+    const std::byte* const result = kernel.reduce_in_ring(in, count, type, op, true);
+    if (is_root) kernel.then([=] { std::memcpy(out, result, count * size_of(type)); });
+  });
 }
 
-void FakeNccl::all_gather(const void* in, void* out, std::size_t count, DType type, cuda::NcclComm handle,
-                          cuda::Stream stream) {
-  const Comm& comm = *static_cast<Comm*>(handle);
-  const std::size_t bytes = count * size_of(type);
-  auto* const blocks = static_cast<std::byte*>(out);
+void FakeNccl::reduce_scatter(const void* in, void* out, std::size_t count, DType type, Op op,
+                              cuda::NcclComm comm, cuda::Stream stream) {
   require_aligned(in, type);
   require_aligned(out, type);
-  group_start();
-  for (Rank r = 0; r < comm.ranks; ++r) {
-    if (r == comm.rank) continue;
-    send(in, count, type, r, handle, stream);
-    receive(blocks + static_cast<std::size_t>(r) * bytes, count, type, r, handle, stream);
-  }
-  if (comm.ranks == 1) add(handle, stream, {});
-  open_->after.emplace_back(
-      [=, own = blocks + static_cast<std::size_t>(comm.rank) * bytes] { std::memmove(own, in, bytes); });
-  group_end();
+  in_group(comm, stream, [&](Kernel& kernel, const Comm& ring) {
+    ++traffic_.collectives;
+    const std::size_t bytes = count * size_of(type);
+    const std::byte* const all =
+        kernel.reduce_in_ring(in, count * static_cast<std::size_t>(ring.ranks), type, op, false);
+    kernel.then(
+        [=, own = all + static_cast<std::size_t>(ring.rank) * bytes] { std::memcpy(out, own, bytes); });
+  });
 }
 
-void FakeNccl::broadcast(void* data, std::size_t count, DType type, Rank root, cuda::NcclComm handle,
+void FakeNccl::all_gather(const void* in, void* out, std::size_t count, DType type, cuda::NcclComm comm,
+                          cuda::Stream stream) {
+  require_aligned(in, type);
+  require_aligned(out, type);
+  in_group(comm, stream, [&](Kernel& kernel, const Comm& ring) {
+    ++traffic_.collectives;
+    const std::size_t bytes = count * size_of(type);
+    auto* const all = static_cast<std::byte*>(out);
+    kernel.then(
+        [=, own = all + static_cast<std::size_t>(ring.rank) * bytes] { std::memmove(own, in, bytes); });
+    kernel.gather_in_ring(all, count * static_cast<std::size_t>(ring.ranks), size_of(type));
+  });
+}
+
+void FakeNccl::broadcast(void* data, std::size_t count, DType type, Rank root, cuda::NcclComm comm,
                          cuda::Stream stream) {
-  const Comm& comm = *static_cast<Comm*>(handle);
   require_aligned(data, type);
-  group_start();
-  if (comm.rank == root) {
-    for (Rank r = 0; r < comm.ranks; ++r) {
-      if (r != root) send(data, count, type, r, handle, stream);
-    }
-    if (comm.ranks == 1) add(handle, stream, {});
-  } else {
-    receive(data, count, type, root, handle, stream);
-  }
-  group_end();
+  in_group(comm, stream, [&](Kernel& kernel, const Comm& ring) {
+    ++traffic_.collectives;
+    if (ring.rank != root) kernel.transfer(false, kernel.neighbor(-1), data, count * size_of(type));
+    kernel.then();
+    if (kernel.neighbor(1) != root) kernel.transfer(true, kernel.neighbor(1), data, count * size_of(type));
+    kernel.then();
+  });
 }
 
 }  // namespace tutti::fakes

@@ -1,30 +1,50 @@
 #pragma once
 
 #include <cstdint>
+#include <map>
 #include <memory>
 #include <mutex>
 #include <string>
+#include <thread>
 #include <vector>
 
 #include "fakes/fake_device.hpp"
 
 namespace tutti::fakes {
 
+/// Faults count the groups of calls from 1. tutti's set-up makes the first.
 struct FakeNcclOptions {
   std::string version = "2.99.0";
   bool fail_join = false;
-  /// The number of the first call or group after which state() reports a failure and nothing is
-  /// transferred. 0: none.
+  /// The first group after which state() reports a failure and nothing is transferred. 0: none.
   std::uint64_t fail_at = 0;
-  /// The number of the call that never completes, as after the loss of a rank. 0: none.
+  /// The group that never completes, as after the loss of a rank. 0: none.
   std::uint64_t hang_at = 0;
+  /// The group whose first call throws. 0: none.
+  std::uint64_t throw_at = 0;
 };
 
-/// Simulates NCCL between threads or processes of one host, through shared memory. Calls do not block: work
-/// is added to the stream only during calls of state(), which returns "in progress" until then.
-/// Integers are not added in canonical order.
+/// Simulates NCCL in nonblocking mode, between threads or processes of one host, through shared memory. It
+/// does what NCCL's user guide and source allow that is worst for a caller:
+///
+/// - A group reaches its stream only during later calls of state(). The first use of a connection stays in
+///   progress until the peer uses it too.
+/// - The GPU runs one NCCL kernel at a time, so communicators that are launched in different orders deadlock.
+/// - Collectives run in a ring and compute in the element type. An average of floating-point numbers
+/// multiplies
+///   each contribution first, and minimum and maximum drop NaN.
+/// - abort() and leave() wait for the whole device. An aborted kernel stops waiting, and sends what it has.
+/// - What NCCL leaves undefined ends the process: two threads in one communicator, a call on a communicator
+/// that
+///   is gone or still in progress, and different sizes at the two ends of a connection.
 class FakeNccl final : public cuda::NcclApi {
  public:
+  /// What this rank has asked for.
+  struct Traffic {
+    std::map<Rank, std::uint64_t> sent;  ///< bytes of send(), by peer
+    std::uint64_t collectives = 0;
+  };
+
   explicit FakeNccl(std::shared_ptr<FakeDevice> device, const FakeNcclOptions& options = {});
   ~FakeNccl() override;
 
@@ -54,20 +74,37 @@ class FakeNccl final : public cuda::NcclApi {
 
   /// Returns the number of communicators that have not been destroyed.
   std::size_t joined() const;
+  /// Returns the number of threads that are between group_start() and group_end().
+  std::size_t open_groups() const;
+  /// Returns the traffic since the last call.
+  Traffic take_traffic();
 
  private:
   struct Comm;
-  struct Transfer;
-  struct Group;
+  class Kernel;
+  class Use;
 
-  void add(cuda::NcclComm comm, cuda::Stream stream, Transfer transfer);
+  /// The calls of one thread between group_start() and group_end().
+  struct OpenGroup {
+    int depth = 0;
+    std::shared_ptr<Use> use;
+    std::shared_ptr<Kernel> kernel;
+  };
+
+  std::shared_ptr<Comm> find(cuda::NcclComm handle) const;
+  void destroy(cuda::NcclComm handle, bool aborts) noexcept;
+  /// Calls add(kernel) with the kernel of the open group, or of one for this call alone.
+  template <class Add>
+  void in_group(cuda::NcclComm handle, cuda::Stream stream, const Add& add);
 
   std::shared_ptr<FakeDevice> device_;
   FakeNcclOptions options_;
+  std::shared_ptr<const Kernel*> running_ = std::make_shared<const Kernel*>();  ///< guarded by the device
   mutable std::mutex mutex_;
   std::vector<std::shared_ptr<Comm>> comms_;
-  std::shared_ptr<Group> open_;  ///< group between group_start() and group_end()
+  std::map<std::thread::id, OpenGroup> open_;
   std::uint64_t groups_ = 0;
+  Traffic traffic_;
 };
 
 }  // namespace tutti::fakes

@@ -31,6 +31,7 @@ struct Setup {
     options.core.log_level = "error";
     options.devices = [this, direct](Rank rank) {
       const auto r = static_cast<std::size_t>(rank);
+      devices[r]->use(devices[r]->first_device());  // this is the thread of the rank
       return cuda::make_devices(devices[r], nccls[r], nccls[r] ? "" : "not in this test", direct);
     };
   }

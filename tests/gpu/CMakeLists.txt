@@ -16,6 +16,14 @@ add_executable(gpu_kernels kernels.cpp)
 target_link_libraries(gpu_kernels PRIVATE tutti_cuda tutti_warnings)
 add_executable(gpu_kernels_with_fake_devices kernels.cpp ../fakes/system.cpp)
 target_link_libraries(gpu_kernels_with_fake_devices PRIVATE tutti_fakes tutti_warnings)
+add_library(tutti_gpu_collectives OBJECT collectives.cpp ${PROJECT_SOURCE_DIR}/tools/device.cpp)  # tests/ptx links it too
+target_include_directories(tutti_gpu_collectives PRIVATE ${PROJECT_SOURCE_DIR}/tests)
+target_compile_options(tutti_gpu_collectives PRIVATE ${TUTTI_TEST_OPTIONS})
+target_link_libraries(tutti_gpu_collectives PUBLIC tutti_session tutti_reducer tutti_bench tutti_conformance PRIVATE tutti_warnings)
+add_executable(gpu_collectives $<TARGET_OBJECTS:tutti_gpu_collectives>)
+target_link_libraries(gpu_collectives PRIVATE tutti_gpu_collectives)
+add_executable(gpu_collectives_with_fake_devices ../fakes/system.cpp)
+target_link_libraries(gpu_collectives_with_fake_devices PRIVATE tutti_gpu_collectives tutti_fakes tutti_warnings)
 
 function(tutti_selftest_test name program status)
   cmake_parse_arguments(arg "" "" "EXPECT;RUN" ${ARGN})
@@ -34,3 +42,5 @@ tutti_selftest_test(gpu_selftest.usage gpu_selftest 1 RUN gpu EXPECT "1^usage: g
 
 add_test(NAME gpu_run COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/run_test.sh $<TARGET_FILE_DIR:gpu_selftest> $<TARGET_FILE:tutti_fake_program>)
 set_tests_properties(gpu_run PROPERTIES TIMEOUT 300 LABELS mpi RUN_SERIAL TRUE ENVIRONMENT "${TUTTI_MPI_ENVIRONMENT}")
+add_test(NAME gpu_kills COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/kills.py $<TARGET_FILE:tutti_fake_program> 3 20 1200)
+set_tests_properties(gpu_kills PROPERTIES TIMEOUT 600 LABELS long ENVIRONMENT TUTTI_TUNING_FILE=off)

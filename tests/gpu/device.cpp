@@ -6,7 +6,6 @@
 #include "codecs/sparse/wire.hpp"
 #include "compressed_allreduce/device.hpp"
 #include "cuda/coded.hpp"
-#include "cuda/coded_entries.hpp"
 #include "cuda/handles.hpp"
 #include "gpu/subject.hpp"
 #include "tutti/error.hpp"
@@ -211,7 +210,7 @@ class DeviceSubject final : public Implementation {
   Bytes entries(const codecs::Codec& codec, const std::byte* part, std::size_t count,
                 std::size_t step) const {
     const codecs::Selection selection = *codec.selection();
-    const auto message = cuda::CodedEntries::message_of(selection, count, step);
+    const cuda::EntriesLayout message(selection, count, step);
     const Bytes bytes = download(part, message.bytes);
     std::uint32_t taken = 0;
     std::memcpy(&taken, bytes.data(), sizeof taken);

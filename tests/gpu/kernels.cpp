@@ -263,7 +263,7 @@ class Table {
     if (!system_.nccl) return fmt::print("\nno NCCL: {}\n", system_.no_nccl);
     cuda::NcclApi& nccl = *system_.nccl;
     const auto settle = [&](cuda::NcclComm comm) {
-      while (nccl.state(comm) == "in progress") std::this_thread::yield();
+      while (nccl.state(comm) == cuda::NcclApi::in_progress) std::this_thread::yield();
       return nccl.state(comm);
     };
     const cuda::NcclComm comm = nccl.join(nccl.make_id(), 0, 1);

@@ -9,6 +9,7 @@
 #include "conformance/guarded_buffer.hpp"
 #include "conformance/reference.hpp"
 #include "conformance/trial.hpp"
+#include "cuda/handles.hpp"
 #include "tutti/reducer.hpp"
 #include "tutti/synchronizer.hpp"
 
@@ -19,7 +20,7 @@ using conformance::Case;
 using conformance::GuardedBuffer;
 using schedule::Collective;
 
-class CollectiveSubject final : public Subject {
+class CollectiveSubject : public Subject {
  public:
   CollectiveSubject(Job& job, Communicator& group, const Case& test)
       : symmetric_(allocate(job.path(), group)),
@@ -42,6 +43,28 @@ class CollectiveSubject final : public Subject {
 
   Buffer<std::uint8_t> symmetric_;
   conformance::Trial trial_;
+};
+
+/// An asynchronous allreduce, whose result and errors come from wait_all(). On a GPU it always has a stream.
+class WaitAllSubject final : public CollectiveSubject {
+ public:
+  WaitAllSubject(Job& job, Communicator& group, const Case& test)
+      : CollectiveSubject(job, group, asynchronous(test)), group_(group) {}
+
+  Work start() override {
+    Work work = CollectiveSubject::start();
+    group_.wait_all();
+    if (!work.test()) throw Error("wait_all() has returned before the call was complete");
+    return {};
+  }
+
+ private:
+  static Case asynchronous(Case test) {
+    test.async = test.streamed = true;
+    return test;
+  }
+
+  Communicator& group_;
 };
 
 class SplitSubject final : public Subject {
@@ -167,6 +190,7 @@ class ReducerSubject final : public Subject {
     if (kind_ == Kind::codec) options.codec = "bf16";  // exact for the small integers of an exact case
     if (kind_ == Kind::save || kind_ == Kind::restore) options.codec = "topk:density=0.25";  // has a residual
     if (gpu_ != nullptr) options.stream = gpu_->stream();
+    if (gpu_ != nullptr && !test_.exact) options.order = Order::canonical;
     const bool sparse = kind_ == Kind::sparse;
     const Reducer::Parameter weight{.name = std::string(test_.name),
                                     .count = test_.count,
@@ -187,6 +211,7 @@ class ReducerSubject final : public Subject {
       reducer_->pack({&source, 1});
       if (kind_ == Kind::started) reducer_->start_all();
       reducer_->finish();
+      if (gpu_ != nullptr) group_.wait_all();
     }
     reducer_->unpack({&target, 1});
   }
@@ -268,14 +293,21 @@ class SynchronizerSubject final : public Subject {
     restore
   };
 
-  SynchronizerSubject(Job& /*job*/, Communicator& group, Case test, Kind kind)
+  SynchronizerSubject(Job& job, Communicator& group, Case test, Kind kind)
       : group_(group),
         test_(std::move(test)),
         kind_(kind),
         model_(test_.count * sizeof(float),
-               test_.seed % 2 == 0 ? GuardedBuffer::Side::start : GuardedBuffer::Side::end) {
+               test_.seed % 2 == 0 ? GuardedBuffer::Side::start : GuardedBuffer::Side::end),
+        values_(model_.as<float>()),
+        device_(job.device()) {
     test_.type = DType::f32;
     std::ranges::fill(model_.as<float>(), 0.0F);
+    if (device_) {
+      on_gpu_ = cuda::Memory(device_, cuda::Memory::Kind::device, values_.size_bytes());
+      values_ = {reinterpret_cast<float*>(on_gpu_.data()), values_.size()};
+      copy(values_, model_.bytes().data());
+    }
     if (kind == Kind::construct) return;
     construct();
     const bool is_at_rest =
@@ -304,6 +336,7 @@ class SynchronizerSubject final : public Subject {
     }
     if (kind_ == Kind::save) sync_->restore(state_);
     if (kind_ == Kind::save || kind_ == Kind::restore) sync_->finish();
+    if (device_) copy(model_.as<float>(), values_.data());
     Case mean = test_;
     mean.op = Op::average;
     const Rank contributors = group_.size() - (kind_ == Kind::without_data ? 1 : 0);
@@ -325,14 +358,15 @@ class SynchronizerSubject final : public Subject {
 
   void construct() {
     SyncOptions options;
+    if (device_) options.reducer.stream = nullptr;
+    if (!test_.exact) options.reducer.order = Order::canonical;
     if (!shares_gradients()) options.method = "local:period=1";
     if (kind_ == Kind::common || kind_ == Kind::finish || kind_ == Kind::restore)
       options.method = "local:period=9";
     if (kind_ == Kind::changes || kind_ == Kind::save) options.reducer.codec = "topk:density=1";
     if (kind_ == Kind::construct)
       options.steps = static_cast<std::uint64_t>(test_.op) + 2;  // for a disagreement
-    sync_.emplace(group_, std::vector<Synchronizer::Tensor>{{std::string(test_.name), model_.as<float>()}},
-                  options);
+    sync_.emplace(group_, std::vector<Synchronizer::Tensor>{{std::string(test_.name), values_}}, options);
   }
 
   void begin_step() {
@@ -342,19 +376,26 @@ class SynchronizerSubject final : public Subject {
     mean.op = Op::average;
     const auto own = conformance::contribution(mean, group_.rank(), test_.count);
     if (!shares_gradients()) sync_->next(1);
-    std::ranges::copy(
-        own, std::as_writable_bytes(shares_gradients() ? sync_->gradients() : model_.as<float>()).begin());
+    copy(shares_gradients() ? sync_->gradients() : values_, own.data());
   }
 
   void end_step() {
-    while (is_idle() ? sync_->next_without_data(1) : sync_->next(1))
-      std::ranges::copy(sync_->gradients(), model_.as<float>().begin());
+    while (is_idle() ? sync_->next_without_data(1) : sync_->next(1)) copy(values_, sync_->gradients().data());
+  }
+
+  void copy(std::span<float> to, const void* from) const {
+    if (!device_) return static_cast<void>(std::memcpy(to.data(), from, to.size_bytes()));
+    device_->copy(to.data(), from, to.size_bytes(), nullptr);
+    device_->synchronize(nullptr);
   }
 
   Communicator& group_;
   Case test_;
   Kind kind_;
   GuardedBuffer model_;
+  std::span<float> values_;                  ///< those of `model_`, or their copy on the GPU
+  std::shared_ptr<cuda::DeviceApi> device_;  ///< null if the path has no GPU
+  cuda::Memory on_gpu_;
   SyncState state_;
   std::optional<Synchronizer> sync_;
 };
@@ -404,6 +445,7 @@ std::vector<Call> list_calls() {
   add_collective(all, "alltoallv", {.collective = Collective::alltoall, .uneven = true});
   for (const char* title : {"gather", "scatter", "barrier"})
     add_collective(all, title, {.collective = Collective::broadcast, .title = title});
+  all.push_back({.name = "wait_all", .prepare = prepare<WaitAllSubject>(), .arguments = {Argument::count}});
   all.push_back({.name = "split", .prepare = prepare<SplitSubject>()});
   all.push_back({.name = "allocate", .prepare = prepare<AllocateSubject>(), .arguments = {Argument::count}});
 

@@ -47,6 +47,12 @@ std::span<const Path> paths() {
       // MPICH polls without yielding, so it gets no more ranks than a small machine has cores.
       {.name = "mpich-long", .backend = "p2p", .ranks = 2, .launcher = "mpich", .variable = no_shm},
       {.name = "gpu-nccl", .backend = "nccl", .count = 1001, .gpu = Path::Gpu::nccl},
+      {.name = "gpu-nodes",
+       .backend = "nccl",
+       .ranks = 4,
+       .count = 1001,
+       .ranks_per_node = 2,
+       .gpu = Path::Gpu::nccl},
       {.name = "gpu-messages",
        .backend = "nccl",
        .count = 1001,

@@ -50,6 +50,9 @@ class Job {
   /// Memory of the simulated GPU, used with a stream or without. Null if the path has no GPU.
   conformance::BufferMemory* gpu_memory(bool streamed) const { return gpu_memories_[streamed ? 1 : 0].get(); }
 
+  /// Null if the path has no GPU.
+  const std::shared_ptr<fakes::FakeDevice>& device() const { return device_; }
+
  private:
   void rebuild_world();
 

@@ -55,6 +55,7 @@ void right_values(Job& job, Communicator& group, const Call& call) {
     test.type = type;
     test.op = op;
     test.streamed = type == DType::f32;
+    if (test.streamed && job.path().gpu != Path::Gpu::none) test.any_order = true;  // NCCL's own collective
     call_and_compare(job, group, call, test);
   }
 }
@@ -124,6 +125,7 @@ std::string try_disagreement(Job& job, Communicator& parent, const Call& call, A
   Communicator group = parent.split(0);
   Case test = arguments_for(job.path(), static_cast<std::uint64_t>(odd) + 2);
   test.root = 0;
+  test.streamed = odd % 2 == 0;
   if (group.rank() == odd) {
     switch (argument) {
       case Argument::count: test.count = odd == 0 ? test.count + 1 : test.count - test.count / 4; break;

@@ -133,6 +133,18 @@ std::string host_name() {
   return name.data();
 }
 
+namespace {
+thread_local bool started_by_library = false;
+}  // namespace
+
+void mark_library_thread() {
+  started_by_library = true;
+}
+
+bool is_library_thread() {
+  return started_by_library;
+}
+
 void raise_descriptor_limit() {
   // Not the hard limit itself, which may be a billion: some child processes close every possible descriptor.
   constexpr rlim_t enough = 1 << 16;

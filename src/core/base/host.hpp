@@ -14,6 +14,10 @@ int installed_processors();
 /// Whether the processors of this machine are made by Intel.
 bool has_intel_processor();
 
+/// Marks the calling thread as one that tutti has started, so that no program relies on its state.
+void mark_library_thread();
+bool is_library_thread();
+
 /// Raises the soft limit of open files towards the hard one. The usual 1,024 exist for programs that call
 /// select(), and are too few for the connections and the shared memory of some hundred ranks.
 void raise_descriptor_limit();

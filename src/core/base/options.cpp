@@ -200,7 +200,8 @@ CoreOptions CoreOptions::from_environment() {
   };
   constexpr std::uint64_t unlimited = std::numeric_limits<std::uint64_t>::max();
   CoreOptions options;
-  options.any_order = variables.choice("TUTTI_ORDER", {"canonical", "any"}) == "any";
+  if (!variables.text("TUTTI_ORDER", "").empty())
+    options.any_order = variables.choice("TUTTI_ORDER", {"canonical", "any"}) == "any";
   options.algorithm = variables.text("TUTTI_ALGORITHM", "");
   refuse_old_names("--algorithm", "TUTTI_ALGORITHM", options.algorithm);
   if (const std::string link = variables.text("TUTTI_EMULATE_LINK", ""); !link.empty())

@@ -83,7 +83,8 @@ struct NetworkOptions {
 struct CoreOptions {
   // These settings can change results.
   /// TUTTI_ORDER=any|canonical: whether sums may be added in any order, which ring and double tree need.
-  bool any_order = false;
+  /// Empty if it is not set; the default then depends on where the buffers are.
+  std::optional<bool> any_order = {};
   std::string algorithm;  ///< TUTTI_ALGORITHM: algorithm for allreduce; if empty, the fastest is selected
   // These settings only change the speed.
   /// TUTTI_EMULATE_LINK: each rank communicates as if it were on its own host, behind a link with this rate

@@ -35,8 +35,10 @@ struct Call {
   double prescale = 1.0;                     ///< factor that each input is multiplied by
   std::span<const std::size_t> counts = {};  ///< for allgatherv, the elements of each rank; otherwise empty
   bool any_order = false;                    ///< allows other orders of additions than the canonical one
-  AlgorithmChoice algorithm = {};            ///< if automatic, Selector selects the backend
-  std::string_view name = {};                ///< name of the tensor, for error messages
+  /// Whether neither the call nor the session has named an order. GPU buffers are then added in any.
+  bool has_default_order = false;
+  AlgorithmChoice algorithm = {};  ///< if automatic, Selector selects the backend
+  std::string_view name = {};      ///< name of the tensor, for error messages
   /// Name of an operation that is no schedule::Collective, such as gather. If it is not empty, error messages
   /// show it instead of `collective`.
   std::string_view title = {};
@@ -132,6 +134,9 @@ class Operation : private base::NonCopyable {
   /// Returns a function that makes the CUDA stream of the call wait for the result. Empty if the host must
   /// wait for it. Called once, before advance().
   virtual std::function<void()> stream_order() { return {}; }
+
+  /// Whether all work is on a stream of the GPU, so that the function of stream_order() may be called.
+  virtual bool is_enqueued() const { return false; }
 
   /// Returns a function that undoes the operation if the program releases its handle without having learned
   /// the result. It runs under the progress lock, after the operation was destroyed. Empty if the handle must

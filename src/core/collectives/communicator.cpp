@@ -90,6 +90,10 @@ void Communicator::set_timeout(double seconds) {
   state_->set_timeout(Seconds(seconds));
 }
 
+void Communicator::wait_all() {
+  state_->wait_all();
+}
+
 Communicator Communicator::split(int color, int key) {
   return Communicator(state_->split(color, key));
 }

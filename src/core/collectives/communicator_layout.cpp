@@ -36,7 +36,7 @@ void CommunicatorState::lay_out(std::shared_ptr<transport::SharedMemoryFactory> 
   if (size() == 1) return;
   p2p_.set_remote(topology_.nodes() > 1);
   if (memory_factory_ && topology_.nodes() == 1) shm_.open(*memory_factory_, place());
-  if (memory_factory_ && topology_.nodes() > 1 && topology_.largest() > 1) connect_nodes();
+  if (memory_factory_ && topology_.has_rails()) connect_nodes();
   if (runtime_->profile) selector_.use_profile(*runtime_->profile, topology_.nodes());
 }
 

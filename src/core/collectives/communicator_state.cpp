@@ -91,9 +91,11 @@ void OpenCommunicators::end_all() {
 /// it.
 const Call& CommunicatorState::prepare(Call&& call, const CallOptions& options) {
   call.prescale = options.prescale;
-  call.any_order = options.order ? *options.order == Order::any : runtime_->options.any_order;
+  call.any_order = options.order ? *options.order == Order::any : runtime_->options.any_order.value_or(false);
+  call.has_default_order = !options.order && !runtime_->options.any_order;
   call.name = options.name;
   call.stream = options.stream;
+  if (options.stream) require_devices(call.operation());
   if (options.algorithm.empty() && default_algorithm_.automatic()) return call;
   process_.require_owner(call.operation());  // CUDA does not survive a fork
   const bool on_device = is_on_device(call);
@@ -104,6 +106,13 @@ const Call& CommunicatorState::prepare(Call&& call, const CallOptions& options) 
     if (default_algorithm_.algorithm == nullptr && !selector_.unsupported(call).empty()) call.algorithm = {};
   }
   return call;
+}
+
+DeviceBackend& CommunicatorState::require_devices(std::string_view what) const {
+  if (!devices_)
+    base::fail<InvalidArgument>("{} on {}: a CUDA stream was given, but this process has no device: {}", what,
+                                transport_->describe(rank()), runtime_->no_devices);
+  return *devices_;
 }
 
 std::string CommunicatorState::problem(const Call& call) const {
@@ -162,6 +171,19 @@ void CommunicatorState::check_alive(std::string_view call) {
   check_open(call);
   if (!unfinished_.empty()) forget_finished();
   if (!failure_.empty()) throw_failed_before();
+}
+
+void CommunicatorState::wait_all() {
+  process_.require_owner("wait_all");
+  if (!detector_.is_aborted()) check_open("wait_all");  // after an abort, the buffers are still to be freed
+  for (const auto& [sequence, pending] : unfinished_) ProgressEngine::cancel_after(*pending, Seconds(0));
+  const bool had_failed = !failure_.empty();
+  forget_finished();
+  if (!had_failed && first_error_) {
+    unseen_->mark_seen();
+    std::rethrow_exception(first_error_);
+  }
+  check_alive("wait_all");
 }
 
 /// Throws the same exception type as the original failure. If that operation was asynchronous, as in a
@@ -301,6 +323,7 @@ std::shared_ptr<AsyncOperation> CommunicatorState::start(const Call& call, const
 std::shared_ptr<AsyncOperation> CommunicatorState::start_checked(Call call, bool on_device,
                                                                  const TaskMaker& make, Seconds timeout) {
   call.on_device = on_device;
+  if (on_device && call.has_default_order) call.any_order = true;
   if (on_device) devices_->set_up();
   if (!call.algorithm.automatic()) selector_.select(call);  // throws before the call is numbered
   transport::Signature signature;
@@ -346,6 +369,14 @@ std::vector<std::string> CommunicatorState::gather_texts(const std::string& mine
     at += length;
   }
   return texts;
+}
+
+std::string CommunicatorState::first_problem(const std::string& own) {
+  Rank first = own.empty() ? size() : rank();
+  run({.input = &first, .output = &first, .count = 1, .type = DType::i32, .op = Op::min, .name = "problems"});
+  if (first == size()) return {};
+  const auto problems = gather_texts(rank() == first ? own : std::string(), "first problem");
+  return fmt::format("{}: {}", transport_->describe(first), problems[static_cast<std::size_t>(first)]);
 }
 
 /// Returns the colors of all ranks. When it returns, all ranks have called split(). So the blocking MPI call

@@ -72,6 +72,8 @@ class CommunicatorState : private base::NonCopyable {
   void run(const Call& call);
   /// Starts a call and returns at once.
   std::shared_ptr<AsyncOperation> start(const Call& call);
+  /// See Communicator::wait_all().
+  void wait_all();
 
   /// Creates the task of an operation of a higher layer, such as an allreduce of compressed gradients.
   using TaskMaker = std::function<std::unique_ptr<Task>(FailureDetector& detector, std::uint32_t sequence)>;
@@ -113,11 +115,18 @@ class CommunicatorState : private base::NonCopyable {
   /// The backend for GPU memory. Null if there is no GPU.
   DeviceBackend* devices() const { return devices_.get(); }
 
+  /// Returns that backend, or throws InvalidArgument with the reason why there is none. `what` names the
+  /// call.
+  DeviceBackend& require_devices(std::string_view what) const;
+
   /// Whether a buffer is on a GPU. False if it is empty.
   bool is_device_memory(std::span<const std::byte> buffer) const;
 
   /// Returns the texts of all ranks. Collective and blocking. Backends that are set up during a call use it.
   std::vector<std::string> gather_texts(const std::string& mine, std::string_view name);
+  /// Returns the first of the ranks' strings that is not empty, behind a description of its rank. Empty if
+  /// all are. Collective and blocking.
+  std::string first_problem(const std::string& own);
 
   /// The shared memory of the ranks. Null unless all of them share memory.
   shm::Group* node() const { return backends_.get<shm::SharedMemoryBackend>().group().get(); }

@@ -41,6 +41,7 @@ class DeviceBackend : public Backend {
   virtual void copy_many(std::span<const simd::Copy> copies, float factor, void* stream) = 0;
   /// Adds `count` values to `to`.
   virtual void add(float* to, const float* values, std::size_t count, void* stream) = 0;
+  virtual void divide(float* values, std::size_t count, std::uint64_t divisor, void* stream) = 0;
   /// Waits until all work on the stream is done.
   virtual void synchronize(void* stream) = 0;
 };

@@ -15,7 +15,7 @@ namespace tutti::collectives {
 
 /// Sends and receives messages with several peers at the same time, for operations that do not use a
 /// schedule. Long messages are split into parts of at most `longest` bytes, so that MPI can send them
-/// eagerly. For each channel, there is at most one message to each peer and one from it.
+/// eagerly. Messages between two ranks on one channel match in order.
 ///
 /// Callers must hold the progress lock.
 class PeerMessages : private base::NonCopyable {

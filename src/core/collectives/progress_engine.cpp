@@ -4,6 +4,7 @@
 #include <utility>
 
 #include "base/error.hpp"
+#include "base/host.hpp"
 
 namespace tutti::collectives {
 namespace {
@@ -106,6 +107,8 @@ bool ProgressEngine::advance(AsyncOperation& pending) {
   try {
     const Status turn = pending.operation_->advance();
     check_if_idle(*pending.operation_, turn, pending.idle_);
+    if (pending.order_stream_ && !pending.enqueued_ && pending.operation_->is_enqueued())
+      announce(pending.enqueued_);
     if (turn == Status::complete) finish(pending, nullptr);
     if (turn != Status::complete && pending.deadline_ != Seconds(0) && clock_->now() > pending.deadline_) {
       const std::string text = fmt::format("timeout: {}; {}", pending.operation_->describe(), timeout_advice);
@@ -120,7 +123,7 @@ bool ProgressEngine::advance(AsyncOperation& pending) {
   }
 }
 
-/// Ends an operation, with an error or without one, and wakes the threads that wait for it.
+/// Ends an operation, with an error or without one.
 void ProgressEngine::finish(AsyncOperation& pending, std::exception_ptr error) {
   pending.operation_.reset();
   pending.failed_.store(error != nullptr, std::memory_order_relaxed);
@@ -129,9 +132,14 @@ void ProgressEngine::finish(AsyncOperation& pending, std::exception_ptr error) {
   if (error && pending.unseen_ && (!pending.withdraw_ || is_mismatch(error)))
     pending.unseen_->record(pending.reason_);
   pending.error_ = std::move(error);
+  announce(pending.finished_);
+}
+
+/// Sets a flag of an operation, and wakes the threads that wait for it.
+void ProgressEngine::announce(std::atomic<bool>& flag) {
   {
     const std::scoped_lock lock(sleep_mutex_);
-    pending.finished_.store(true, std::memory_order_release);
+    flag.store(true, std::memory_order_release);
   }
   finished_signal_.notify_all();
 }
@@ -165,11 +173,15 @@ bool ProgressEngine::try_advance_all() {
 }
 
 void ProgressEngine::finish_all() {
+  advance_until([this]() TUTTI_REQUIRES(mutex_) { return pending_.empty(); });
+}
+
+void ProgressEngine::advance_until(const std::function<bool()>& condition) {
   base::Backoff backoff(limits_);
   for (;;) {
     {
       const base::Lock lock(mutex_);
-      if (pending_.empty()) return;
+      if (condition()) return;
       if (advance_all()) backoff.reset();
     }
     backoff.wait_once();
@@ -287,6 +299,7 @@ std::shared_ptr<AsyncOperation> ProgressEngine::add(std::unique_ptr<Operation> o
 /// operations itself, this one mostly sleeps: it would only take the lock from that thread, and a core from
 /// another rank.
 void ProgressEngine::run_thread() {
+  base::mark_library_thread();
   base::Backoff backoff(limits_);
   for (std::uint64_t own_last_turn = 0;;) {
     bool has_help = false;
@@ -307,7 +320,7 @@ void ProgressEngine::run_thread() {
 }
 
 void ProgressEngine::wait(AsyncOperation& pending) {
-  if (!pending.finished() && !pending.order_stream_) pending.progress_->wait_for(pending, Seconds(0));
+  if (!pending.finished()) pending.progress_->wait_for(pending, Seconds(0), Until::usable);
   pending.mark_reported();
   if (pending.finished() && pending.failed()) {
     if (pending.unseen_) pending.unseen_->mark_seen();
@@ -325,13 +338,15 @@ void ProgressEngine::release(AsyncOperation& pending, bool unwinding) {
     std::exchange(pending.withdraw_, nullptr)();
     return;
   }
-  if (unwinding || !pending.order_stream_)
-    cancel_after(pending, unwinding ? patience_while_unwinding : Seconds(0));
+  if (unwinding)
+    cancel_after(pending, patience_while_unwinding);
+  else if (!pending.finished())
+    pending.progress_->wait_for(pending, Seconds(0), Until::usable);
   if (pending.order_stream_ && !(pending.finished() && pending.failed())) pending.order_stream_();
 }
 
 bool ProgressEngine::cancel_after(AsyncOperation& pending, Seconds patience) {
-  if (pending.finished() || pending.progress_->wait_for(pending, patience)) return true;
+  if (pending.finished() || pending.progress_->wait_for(pending, patience, Until::finished)) return true;
   ProgressEngine& progress = *pending.progress_;
   const base::Lock lock(progress.mutex_);
   const bool has_finished = pending.finished();
@@ -351,17 +366,18 @@ void ProgressEngine::cancel(AsyncOperation& pending) {
   std::erase_if(pending_, [](const auto& other) { return other->finished(); });
 }
 
-bool ProgressEngine::wait_for(AsyncOperation& pending, Seconds patience) {
+bool ProgressEngine::wait_for(AsyncOperation& pending, Seconds patience, Until until) {
   base::Backoff backoff(limits_);
   const Seconds deadline = clock_->now() + patience;
-  while (!pending.finished()) {
+  const auto is_over = [&] { return pending.finished() || (until == Until::usable && pending.enqueued_); };
+  while (!is_over()) {
     if (patience != Seconds(0) && clock_->now() > deadline) return false;
     if (try_advance_all()) {
       backoff.reset();
     } else if (has_thread() && backoff.will_sleep()) {
       // The background thread advances the operation and wakes this one when it has finished.
       std::unique_lock lock(sleep_mutex_);
-      finished_signal_.wait_for(lock, std::chrono::milliseconds(10), [&] { return pending.finished(); });
+      finished_signal_.wait_for(lock, std::chrono::milliseconds(10), is_over);
     } else {
       backoff.wait_once(sleep_);
     }

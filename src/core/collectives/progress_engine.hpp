@@ -71,6 +71,7 @@ class AsyncOperation {
   std::string reason_;
   std::atomic<bool> failed_{false};
   std::atomic<bool> finished_{false};
+  std::atomic<bool> enqueued_{false};      ///< whether `order_stream_` may be called before it has finished
   std::atomic<bool> reported_{false};      ///< whether wait() or test() has told the program the result
   std::shared_ptr<UnseenFailure> unseen_;  ///< null if a failure concerns only this operation
   base::OwningProcess process_;
@@ -105,6 +106,8 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
 
   /// Waits until all operations of all communicators have ended.
   void finish_all() TUTTI_EXCLUDES(mutex_);
+  /// Advances all operations until `condition`, which is called under the progress lock, is true.
+  void advance_until(const std::function<bool()>& condition) TUTTI_EXCLUDES(mutex_);
 
   /// Whether a background thread advances operations.
   bool has_thread() const { return mode_ == ProgressMode::background_thread; }
@@ -130,8 +133,8 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   /// Waits until the operation is complete. Throws the exception of a failed operation, in every call.
   /// Several threads may wait for the same operation, or test it.
   ///
-  /// If the operation has a stream_order(), only the CUDA stream of the caller waits, and this function
-  /// returns at once.
+  /// If the operation has a stream_order(), this function waits only until its work is enqueued on the GPU.
+  /// The CUDA stream of the caller waits for the rest.
   static void wait(AsyncOperation& pending);
   /// Returns whether the operation has finished. If not, first advances all operations once, unless another
   /// thread does.
@@ -151,6 +154,10 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   base::Mutex& lock() TUTTI_THREAD_ATTRIBUTE(lock_returned(mutex_)) { return mutex_; }
 
  private:
+  /// What a thread waits for: the end of an operation, or only until the caller's stream can wait for that.
+  enum class Until : std::uint8_t { finished, usable };
+
+  void announce(std::atomic<bool>& flag);
   void check_if_idle(Operation& operation, Status turn, IdleTime& idle) TUTTI_REQUIRES(mutex_);
   void warn_if_late(const Operation& operation, Seconds waited, IdleTime& idle) const;
   void count_turn() TUTTI_REQUIRES(mutex_);
@@ -166,9 +173,8 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   bool advance(AsyncOperation& pending) TUTTI_REQUIRES(mutex_);
   void finish(AsyncOperation& pending, std::exception_ptr error) TUTTI_REQUIRES(mutex_);
   void run_thread() TUTTI_EXCLUDES(mutex_);
-  /// Waits until the operation has finished. Returns false after `patience`; if that is 0, it waits without
-  /// limit.
-  bool wait_for(AsyncOperation& pending, Seconds patience) TUTTI_EXCLUDES(mutex_);
+  /// Returns false after `patience`; if that is 0, it waits without limit.
+  bool wait_for(AsyncOperation& pending, Seconds patience, Until until) TUTTI_EXCLUDES(mutex_);
 
   std::shared_ptr<const base::Clock> clock_;
   base::BackoffLimits limits_;
@@ -183,7 +189,7 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   std::condition_variable work_;  ///< wakes the thread when there is an operation
   bool stop_ TUTTI_GUARDED_BY(mutex_) = false;
   std::mutex sleep_mutex_;
-  std::condition_variable finished_signal_;  ///< wakes threads in wait_for() when an operation has finished
+  std::condition_variable finished_signal_;  ///< wakes threads in wait_for()
   std::thread thread_;
 };
 

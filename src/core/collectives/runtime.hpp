@@ -3,6 +3,7 @@
 #include <memory>
 #include <mutex>
 #include <optional>
+#include <string>
 #include <thread>
 #include <vector>
 
@@ -47,7 +48,8 @@ struct Runtime {
   std::optional<schedule::LinkCost> remote_link = {};
   unsigned processors = base::usable_processors();  ///< number that the ranks of this node may use together
   shm::SizeThresholds thresholds = shm::SizeThresholds::for_this_processor();
-  std::shared_ptr<Devices> devices = {};  ///< null if there is no GPU
+  std::shared_ptr<Devices> devices = {};           ///< null if there is no GPU
+  std::string no_devices = "none was looked for";  ///< why there is none, for error messages
   std::shared_ptr<OpenCommunicators> communicators = std::make_shared<OpenCommunicators>();
 };
 

@@ -34,8 +34,8 @@ class Task : private base::NonCopyable {
   /// Whether the next call of the CallQueue may start, although this one is not complete.
   virtual bool next_may_start() const { return false; }
 
-  /// False while the task still compares arguments with its peers that the signature does not contain, such
-  /// as the counts of an alltoallv. See with_agreement().
+  /// False while the task may still find a fault that all ranks must learn of, such as different counts in an
+  /// alltoallv, which the signature does not contain. See with_agreement().
   virtual bool has_checked_peers() const { return true; }
 
   /// Does the rest of the work in the thread of the caller, which it may block. Called after advance() has
@@ -46,8 +46,10 @@ class Task : private base::NonCopyable {
   /// progress. Throws if the task cannot complete.
   virtual void check(Seconds /*idle*/) {}
 
-  /// See Operation::stream_order().
+  /// See Operation::stream_order() and is_enqueued().
   virtual std::function<void()> stream_order() { return {}; }
+
+  virtual bool is_enqueued() const { return false; }
 
   /// Ends the work after a failure on any rank. The buffers are not accessed afterwards.
   virtual void cancel(const std::string& /*reason*/) noexcept {}
@@ -87,6 +89,8 @@ class TaskOperation final : public Operation {
   void run_in_caller() noexcept override;
 
   std::function<void()> stream_order() override { return task_->stream_order(); }
+
+  bool is_enqueued() const override { return task_->is_enqueued(); }
 
  private:
   bool waits_for_turn() const { return number_ && !queue_->is_next(*number_); }

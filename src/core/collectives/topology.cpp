@@ -12,6 +12,10 @@ Rank Topology::largest() const {
   return *std::ranges::max_element(sizes);
 }
 
+Rank Topology::smallest() const {
+  return *std::ranges::min_element(sizes);
+}
+
 bool Topology::even() const {
   return std::ranges::all_of(sizes, [this](Rank size) { return size == sizes.front(); });
 }

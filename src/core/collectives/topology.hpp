@@ -20,6 +20,12 @@ struct Topology {
 
   /// The largest number of ranks of a node.
   Rank largest() const;
+  /// The smallest one, and so the number of rails that reach all nodes.
+  Rank smallest() const;
+
+  /// Whether there are several nodes, and some have several ranks.
+  bool has_rails() const { return nodes() > 1 && largest() > 1; }
+
   /// Whether all nodes have the same number of ranks.
   bool even() const;
 };

@@ -30,12 +30,10 @@ class GatheredEncodings final : public Exchange {
 
   bool has_owners() const override { return false; }
 
-  void pack(std::byte* out, std::byte* /*scratch*/, Stream /*stream*/) override {
-    std::ranges::copy(mine_, out);
-  }
+  void pack(std::byte* out) override { std::ranges::copy(mine_, out); }
 
   /// Adds one run of all ranks after the other, so that it stays in the caches.
-  void unpack(const std::byte* parts, Stream /*stream*/) override {
+  void unpack(const std::byte* parts) override {
     std::vector<std::size_t> at(offsets_.begin(), offsets_.end() - 1);
     for (std::size_t r = 0; r < call_.runs().size(); ++r) {
       const ParameterSlice& run = call_.runs()[r];
@@ -68,7 +66,7 @@ class EncodingSizes final : public Exchange {
 
   bool has_owners() const override { return false; }
 
-  void pack(std::byte* out, std::byte* /*scratch*/, Stream /*stream*/) override {
+  void pack(std::byte* out) override {
     std::size_t most = 0;
     for (const ParameterSlice& run : call_.runs()) most += call_.codec().max_bytes(run.count);
     mine_.resize(most);
@@ -83,7 +81,7 @@ class EncodingSizes final : public Exchange {
     mine_.resize(used);
   }
 
-  void unpack(const std::byte* parts, Stream /*stream*/) override {
+  void unpack(const std::byte* parts) override {
     sizes_.resize(bytes() / sizeof(std::uint64_t));
     if (bytes() > 0) std::memcpy(sizes_.data(), parts, bytes());
   }

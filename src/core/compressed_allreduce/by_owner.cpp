@@ -22,7 +22,7 @@ class SlicesByOwner final : public Exchange {
   void pack_for(Rank owner, std::byte* out) override { encode(owner, call_.rank(), out); }
 
   /// This rank's own contribution is encoded and decoded like all others.
-  void reduce(std::span<const std::byte* const> contributions, std::byte* out, Stream /*stream*/) override {
+  void reduce(std::span<const std::byte* const> contributions, std::byte* out) override {
     const Rank me = call_.rank();
     each_run(me, contributions[static_cast<std::size_t>(me)],
              [&](const ParameterSlice& run, std::span<const std::byte> part) {
@@ -37,7 +37,7 @@ class SlicesByOwner final : public Exchange {
     encode(me, call_.ranks(), out);
   }
 
-  void unpack(const std::byte* parts, Stream /*stream*/) override {
+  void unpack(const std::byte* parts) override {
     for (Rank owner = 0; owner < call_.ranks(); ++owner)
       each_run(owner, parts + offset(owner), [&](const ParameterSlice& run, std::span<const std::byte> part) {
         if (!call_.codec().all_finite(part)) {

@@ -62,7 +62,8 @@ std::shared_ptr<collectives::AsyncOperation> start_coded_allreduce(
                                .type = DType::f32,
                                .op = request.op,
                                .name = "compressed gradients",
-                               .parent_signature = 1 + request.codec->max_bytes(request.bucket.size()),
+                               .parent_signature = 1 + request.codec->max_bytes(request.bucket.size()) +
+                                                   (request.by_rails ? std::uint64_t{1} << 63U : 0),
                                .stream = request.stream};
   if (request.stream) return start_on_device(communicator, call, request);
   const CodecCall codec_call(request, communicator.rank(), communicator.size());

@@ -59,10 +59,19 @@ struct ParameterSlice {
 std::vector<std::vector<ParameterSlice>> slices_of(std::span<const ParameterSlice> whole, Rank ranks,
                                                    std::size_t block);
 
+/// Does the same, but gives the ranks of each rail consecutive slices. If nodes differ in size, the ranks
+/// beyond the size of the smallest get none.
+std::vector<std::vector<ParameterSlice>> slices_by_rail(std::span<const ParameterSlice> whole,
+                                                        const collectives::Topology& topology,
+                                                        std::size_t block);
+
 /// Sends the residuals of owners to the new owners after slices have changed. `mine` lists the slices that
 /// this rank now owns, in all buckets. Collective, between steps.
 void hand_over(Communicator& communicator, const codecs::Codec& codec,
                std::span<ParameterCodecState* const> states, std::span<const ParameterSlice> mine);
+
+/// CompressedAllreduce::by_rails needs nodes with at most this many ranks, which one kernel adds up.
+inline constexpr Rank max_ranks_of_rail_node = 64;
 
 /// The arguments of start_coded_allreduce(), which reduces one bucket.
 struct CompressedAllreduce {
@@ -77,6 +86,11 @@ struct CompressedAllreduce {
   std::uint64_t step = 0;
   std::uint64_t seed = 0;
   std::optional<void*> stream = {};  ///< the CUDA stream of the bucket, if it is in GPU memory
+  /// On GPUs: whether each node adds up its gradients first, and only these sums are compressed, along the
+  /// rails. `slices` must then be those of slices_by_rail(). Otherwise the result has the bits of the host.
+  bool by_rails = false;
+  /// Whether the codec state may come from other buckets or ranks than those of this request.
+  bool shares_are_new = false;
 };
 
 /// Describes a slice for the codec. `rank` selects the random numbers.

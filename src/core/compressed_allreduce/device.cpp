@@ -29,7 +29,7 @@ void require_kernels(std::string_view codec) {
 std::shared_ptr<collectives::AsyncOperation> start_on_device(collectives::CommunicatorState& communicator,
                                                              const collectives::Call& call,
                                                              const CompressedAllreduce& request) {
-  auto* const coder = dynamic_cast<DeviceExchange*>(communicator.devices());
+  auto* const coder = dynamic_cast<DeviceCodecs*>(communicator.devices());
   base::require(coder != nullptr, "encoded gradients on a device, but this process has none with kernels");
   return communicator.start(call, [&](collectives::FailureDetector&, std::uint32_t sequence) {
     return coder->make_coded_task(call, sequence, request);

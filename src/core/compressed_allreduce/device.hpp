@@ -11,11 +11,11 @@ namespace tutti::compressed_allreduce {
 
 /// Reduces compressed gradients in device memory. A DeviceBackend with kernels for codecs also implements
 /// this class.
-class DeviceExchange : private base::NonCopyable {
+class DeviceCodecs : private base::NonCopyable {
  public:
-  virtual ~DeviceExchange() = default;
+  virtual ~DeviceCodecs() = default;
 
-  /// Creates the task of an allreduce of compressed gradients. The result has the same bits as on the host.
+  /// Creates the task of an allreduce of compressed gradients.
   virtual std::unique_ptr<collectives::Task> make_coded_task(const collectives::Call& call,
                                                              std::uint32_t sequence,
                                                              const CompressedAllreduce& request) = 0;

@@ -1,129 +1,134 @@
 #include "compressed_allreduce/exchange.hpp"
 
+#include <optional>
+#include <string>
 #include <utility>
 
+#include "collectives/messages.hpp"
+#include "collectives/task_operation.hpp"
+
 namespace tutti::compressed_allreduce {
+namespace {
 
 using collectives::Status;
 
-PartLayout::PartLayout(const Exchange& exchange, Rank ranks, Rank rank) {
-  if (exchange.has_owners()) {
-    received = exchange.bytes();
-    results = received + exchange.bytes(rank) * static_cast<std::size_t>(ranks);
+/// Sends the parts of exchanges as messages. Its memory has the contributions to all owners, then those of
+/// all ranks to this one, and then the parts of the result.
+class ExchangeTask final : public collectives::Task {
+ public:
+  ExchangeTask(std::unique_ptr<Exchange> exchange, collectives::CommunicatorState& communicator,
+               std::uint32_t sequence)
+      : exchange_(std::move(exchange)),
+        communicator_(communicator),
+        sequence_(sequence),
+        rank_(communicator.rank()),
+        ranks_(communicator.size()) {}
+
+  Status advance() override {
+    if (messages_) {
+      const bool moved = messages_->advance();
+      if (!messages_->complete()) return moved ? Status::progressed : Status::waiting;
+      messages_.reset();
+    }
+    switch (step_) {
+      case Step::pack: pack(); break;
+      case Step::reduce: reduce(); break;
+      case Step::unpack: unpack(); break;
+    }
+    return exchange_ ? Status::progressed : Status::complete;
   }
-  end = results + exchange.bytes();
-}
 
-std::byte* MessageTransfer::reserve(std::size_t parts, std::size_t scratch) {
-  const std::shared_ptr<std::byte[]> memory = std::make_unique_for_overwrite<std::byte[]>(parts + scratch);
-  memory_ = memory;
-  return memory.get();
-}
+  std::string waiting_for() const override {
+    return "waits for " + (messages_ ? messages_->awaited_peer() : "its next round");
+  }
 
-collectives::PeerMessages& MessageTransfer::messages() {
-  if (!messages_) {
-    const auto channel = static_cast<std::uint8_t>(channel_ + round_);
-    messages_.emplace(detector_, sequence_, channel, longest_, on_device_);
+  void cancel(const std::string& /*reason*/) noexcept override { messages_.reset(); }
+
+ private:
+  enum class Step : std::uint8_t { pack, reduce, unpack };
+
+  void begin_round() {
+    // Messages with equal tags match in order, so two channels are enough for any number of rounds.
+    const auto channel = static_cast<std::uint8_t>(rounds_++ % 2);
+    messages_.emplace(communicator_.detector(), sequence_, channel,
+                      communicator_.runtime().options.message_bytes);
     messages_->keep_alive(memory_);
   }
-  return *messages_;
-}
 
-Status MessageTransfer::advance() {
-  if (messages_) {
-    const bool moved = messages_->advance();
-    if (!messages_->complete()) return moved ? Status::progressed : Status::waiting;
-    messages_.reset();
+  /// Returns the contribution of a rank to the part of this rank.
+  std::byte* contribution(Rank from) const {
+    if (from == rank_) return memory_.get() + exchange_->offset(rank_);
+    return memory_.get() + exchange_->bytes() + exchange_->bytes(rank_) * static_cast<std::size_t>(from);
   }
-  // Messages with equal tags match in order, so two channels are enough for any number of rounds.
-  round_ = static_cast<std::uint8_t>(1 - round_);
-  return Status::complete;
-}
 
-Status ExchangeTask::advance() {
-  if (!exchange_) return transfer_->finish();
-  if (step_ != Step::pack) {
-    const Status turn = transfer_->advance();
-    if (turn != Status::complete) return turn;
+  void pack() {
+    const std::size_t own = exchange_->bytes(rank_);
+    const std::size_t contributions =
+        exchange_->has_owners() ? exchange_->bytes() + own * static_cast<std::size_t>(ranks_) : 0;
+    memory_ = std::make_unique_for_overwrite<std::byte[]>(contributions + exchange_->bytes());
+    results_ = memory_.get() + contributions;
+    if (!exchange_->has_owners()) {
+      exchange_->pack(results_ + exchange_->offset(rank_));
+      return spread();
+    }
+    begin_round();
+    for (Rank i = 1; i < ranks_; ++i) {
+      const Rank peer = (rank_ + i) % ranks_;
+      messages_->receive(peer, {contribution(peer), own});
+    }
+    // Each rank begins with the next one, so that not all send to the same rank.
+    for (Rank i = 1; i <= ranks_; ++i) {
+      const Rank owner = (rank_ + i) % ranks_;
+      std::byte* const part = memory_.get() + exchange_->offset(owner);
+      exchange_->pack_for(owner, part);
+      if (owner != rank_) messages_->send(owner, {part, exchange_->bytes(owner)});
+    }
+    step_ = Step::reduce;
   }
-  switch (step_) {
-    case Step::pack: pack(); break;
-    case Step::reduce: reduce(); break;
-    case Step::unpack: unpack(); break;
+
+  void reduce() {
+    std::vector<const std::byte*> contributions;
+    for (Rank from = 0; from < ranks_; ++from) contributions.push_back(contribution(from));
+    exchange_->reduce(contributions, results_ + exchange_->offset(rank_));
+    spread();
   }
-  return exchange_ ? Status::progressed : transfer_->finish();
-}
 
-std::string ExchangeTask::waiting_for() const {
-  std::string other = transfer_->waiting_for();
-  if (!other.empty()) return other;
-  return step_ == Step::reduce ? "waits for contributions of other ranks"
-                               : "waits for results of other ranks";
-}
-
-/// Returns the contribution of a rank to the part of this rank.
-std::byte* ExchangeTask::contribution(Rank from) const {
-  if (from == rank_) return memory_ + exchange_->offset(rank_);
-  return memory_ + layout_->received + exchange_->bytes(rank_) * static_cast<std::size_t>(from);
-}
-
-void ExchangeTask::pack() {
-  layout_.emplace(*exchange_, ranks_, rank_);
-  memory_ = transfer_->reserve(layout_->end, exchange_->scratch_bytes());
-  std::byte* const scratch = memory_ + layout_->end;
-  if (!exchange_->has_owners()) {
-    exchange_->pack(memory_ + layout_->results + exchange_->offset(rank_), scratch, transfer_->stream());
-    return spread();
+  void spread() {
+    begin_round();
+    const std::span<const std::byte> mine(results_ + exchange_->offset(rank_), exchange_->bytes(rank_));
+    for (Rank i = 1; i < ranks_; ++i) {
+      const Rank peer = (rank_ + i) % ranks_;
+      messages_->receive(peer, {results_ + exchange_->offset(peer), exchange_->bytes(peer)});
+      messages_->send(peer, mine);
+    }
+    step_ = Step::unpack;
   }
-  const std::size_t own = exchange_->bytes(rank_);
-  for (Rank i = 1; i < ranks_; ++i) {
-    const Rank peer = (rank_ + i) % ranks_;
-    transfer_->receive(peer, {contribution(peer), own});
-  }
-  exchange_->pack(memory_, scratch, transfer_->stream());
-  // Each rank begins with the next one, so that not all send to the same rank.
-  for (Rank i = 1; i <= ranks_; ++i) {
-    const Rank owner = (rank_ + i) % ranks_;
-    std::byte* const part = memory_ + exchange_->offset(owner);
-    exchange_->pack_for(owner, part);
-    if (owner != rank_) transfer_->send(owner, {part, exchange_->bytes(owner)});
-  }
-  step_ = Step::reduce;
-}
 
-void ExchangeTask::reduce() {
-  std::vector<const std::byte*> contributions;
-  for (Rank from = 0; from < ranks_; ++from) contributions.push_back(contribution(from));
-  exchange_->reduce(contributions, memory_ + layout_->results + exchange_->offset(rank_),
-                    transfer_->stream());
-  exchange_->spreads() ? spread() : unpack();
-}
-
-void ExchangeTask::spread() {
-  std::byte* const results = memory_ + layout_->results;
-  const std::span<const std::byte> mine(results + exchange_->offset(rank_), exchange_->bytes(rank_));
-  for (Rank i = 1; i < ranks_; ++i) {
-    const Rank peer = (rank_ + i) % ranks_;
-    transfer_->receive(peer, {results + exchange_->offset(peer), exchange_->bytes(peer)});
-    transfer_->send(peer, mine);
+  void unpack() {
+    exchange_->unpack(results_);
+    exchange_ = exchange_->next();
+    step_ = Step::pack;
   }
-  step_ = Step::unpack;
-}
 
-void ExchangeTask::unpack() {
-  exchange_->unpack(memory_ + layout_->results, transfer_->stream());
-  exchange_ = exchange_->next();
-  step_ = Step::pack;
-}
+  std::unique_ptr<Exchange> exchange_;  ///< null after the last one
+  collectives::CommunicatorState& communicator_;
+  std::uint32_t sequence_;
+  Rank rank_;
+  Rank ranks_;
+  Step step_ = Step::pack;
+  unsigned rounds_ = 0;
+  std::shared_ptr<std::byte[]> memory_;
+  std::byte* results_ = nullptr;
+  std::optional<collectives::PeerMessages> messages_;
+};
+
+}  // namespace
 
 std::shared_ptr<collectives::AsyncOperation> start_exchange(collectives::CommunicatorState& communicator,
                                                             const collectives::Call& call,
                                                             std::unique_ptr<Exchange> exchange) {
-  const std::size_t longest = communicator.runtime().options.message_bytes;
-  return communicator.start(call, [&](collectives::FailureDetector& detector, std::uint32_t sequence) {
-    return std::make_unique<ExchangeTask>(std::move(exchange),
-                                          std::make_unique<MessageTransfer>(detector, sequence, longest),
-                                          communicator.rank(), communicator.size());
+  return communicator.start(call, [&](collectives::FailureDetector&, std::uint32_t sequence) {
+    return std::make_unique<ExchangeTask>(std::move(exchange), communicator, sequence);
   });
 }
 

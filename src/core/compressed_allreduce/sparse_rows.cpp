@@ -30,13 +30,13 @@ class GatheredRows final : public Exchange {
 
   bool has_owners() const override { return false; }
 
-  void pack(std::byte* out, std::byte* /*scratch*/, Stream /*stream*/) override {
+  void pack(std::byte* out) override {
     out = std::ranges::copy(std::as_bytes(std::span(request_.mine->rows)), out).out;
     std::ranges::copy(std::as_bytes(std::span(request_.mine->values)), out);
   }
 
   /// Adds one row after the other, from all ranks that have it.
-  void unpack(const std::byte* parts, Stream /*stream*/) override {
+  void unpack(const std::byte* parts) override {
     std::vector<Rows> all;
     for (std::size_t r = 0; r + 1 < offsets_.size(); ++r) all.push_back(rows_of(parts, r));
     RowSet& result = *request_.result;
@@ -98,14 +98,12 @@ class RowCounts final : public Exchange {
 
   bool has_owners() const override { return false; }
 
-  void pack(std::byte* out, std::byte* /*scratch*/, Stream /*stream*/) override {
+  void pack(std::byte* out) override {
     const std::uint64_t count = request_.mine->rows.size();
     std::memcpy(out, &count, sizeof count);
   }
 
-  void unpack(const std::byte* parts, Stream /*stream*/) override {
-    std::memcpy(counts_.data(), parts, bytes());
-  }
+  void unpack(const std::byte* parts) override { std::memcpy(counts_.data(), parts, bytes()); }
 
   std::unique_ptr<Exchange> next() override { return std::make_unique<GatheredRows>(request_, counts_); }
 

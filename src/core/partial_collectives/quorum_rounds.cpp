@@ -4,6 +4,7 @@
 #include <utility>
 
 #include "base/error.hpp"
+#include "base/host.hpp"
 #include "partial_collectives/neighbor_exchange.hpp"
 #include "simd/simd.hpp"
 
@@ -100,6 +101,7 @@ void QuorumRounds::drain() {
 }
 
 void QuorumRounds::serve() {
+  base::mark_library_thread();
   try {
     std::uint64_t number = options_.first;
     while (serve_round(number)) ++number;

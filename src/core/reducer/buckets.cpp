@@ -12,6 +12,14 @@ CallOptions BucketSettings::call_options() const {
       .name = "gradients", .order = options.order, .algorithm = options.algorithm, .stream = options.stream};
 }
 
+bool BucketSettings::compresses_by_rails() const {
+  const collectives::CommunicatorState& state = communicator.state();
+  const bool any_order =
+      options.order ? *options.order == Order::any : state.runtime().options.any_order.value_or(true);
+  return options.stream && any_order && state.topology().has_rails() &&
+         state.topology().largest() <= compressed_allreduce::max_ranks_of_rail_node;
+}
+
 void DenseBucket::start() {
   work_ = settings_.communicator.allreduce_async(values_, settings_.exact_op(), settings_.call_options());
 }
@@ -26,7 +34,7 @@ void DenseBucket::finish() {
 }
 
 void DenseBucket::average_over(Rank active) {
-  simd::divide(values_, static_cast<std::uint64_t>(active));
+  settings_.buffer.divide(values_, static_cast<std::uint64_t>(active));
 }
 
 CompressedBucket::CompressedBucket(const BucketSettings& settings, std::span<float> values,
@@ -41,20 +49,28 @@ CompressedBucket::CompressedBucket(const BucketSettings& settings, std::span<flo
       // them: starting more than 64 operations would block.
       chunks_(split_into_chunks(
           contents, codec, settings.communicator.size(),
-          settings.options.stream ? values.size() + 1 : std::max(chunk_elements, values.size() / 24))) {}
+          settings.options.stream ? values.size() + 1 : std::max(chunk_elements, values.size() / 24))) {
+  if (!settings.compresses_by_rails() || codec.aggregation() != codecs::Aggregation::by_owner) return;
+  for (EncodedChunk& chunk : chunks_)
+    chunk.slices = compressed_allreduce::slices_by_rail(chunk.runs, settings.communicator.state().topology(),
+                                                        codec.block());
+}
 
 void CompressedBucket::start() {
   for (const EncodedChunk& chunk : chunks_)
-    works_.emplace_back(compressed_allreduce::start_coded_allreduce(settings_.communicator.state(),
-                                                                    {.bucket = values_,
-                                                                     .runs = chunk.runs,
-                                                                     .slices = &chunk.slices,
-                                                                     .states = states_.all(),
-                                                                     .codec = &codec_,
-                                                                     .op = settings_.options.op,
-                                                                     .step = step_,
-                                                                     .seed = settings_.options.seed,
-                                                                     .stream = settings_.options.stream}));
+    works_.emplace_back(compressed_allreduce::start_coded_allreduce(
+        settings_.communicator.state(), {.bucket = values_,
+                                         .runs = chunk.runs,
+                                         .slices = &chunk.slices,
+                                         .states = states_.all(),
+                                         .codec = &codec_,
+                                         .op = settings_.options.op,
+                                         .step = step_,
+                                         .seed = settings_.options.seed,
+                                         .stream = settings_.options.stream,
+                                         .by_rails = settings_.compresses_by_rails(),
+                                         .shares_are_new = is_new_}));
+  is_new_ = false;
 }
 
 void CompressedBucket::finish() {

@@ -9,6 +9,7 @@
 
 #include "base/clock.hpp"
 #include "base/non_copyable.hpp"
+#include "reducer/gradient_buffer.hpp"
 #include "reducer/layout.hpp"
 #include "reducer/sparse.hpp"
 #include "reducer/states.hpp"
@@ -17,12 +18,15 @@
 
 namespace tutti::reducer {
 
-/// The communicator and the options of a Reducer, which all of its buckets use.
+/// The parts of a Reducer that all of its buckets use.
 struct BucketSettings {
   Communicator& communicator;
   const ReducerOptions& options;
+  GradientBuffer& buffer;
 
   CallOptions call_options() const;
+  /// See CompressedAllreduce::by_rails. Its results depend on the nodes, so canonical order rules it out.
+  bool compresses_by_rails() const;
 
   /// The operation for uncompressed gradients. If ranks may run out of data, or have shards, it is a sum,
   /// which is divided at the end of the step.
@@ -85,6 +89,7 @@ class CompressedBucket final : public GradientBucket {
   const std::uint64_t& step_;
   std::vector<EncodedChunk> chunks_;
   std::vector<Work> works_;  ///< one for each chunk
+  bool is_new_ = true;       ///< whether start() has never been called
 };
 
 /// The changed rows of one sparse parameter.

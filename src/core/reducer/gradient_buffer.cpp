@@ -27,6 +27,16 @@ class HostStorage final : public GradientBuffer {
     for (std::size_t i = 0; i < part.size(); ++i) part[i] += values[i];
   }
 
+  void divide(std::span<float> part, std::uint64_t divisor) override { simd::divide(part, divisor); }
+
+  void add_partial_sum(std::span<float> part, std::size_t level) override {
+    add(part, {partial_sum(part, level), part.size()});
+  }
+
+  void set_partial_sum(std::span<const float> part, std::size_t level) override {
+    std::ranges::copy(part, partial_sum(part, level));
+  }
+
   void copy(std::span<const simd::Copy> copies, float factor) override { simd::copy_many(copies, factor); }
 
   void rearrange(const std::vector<Move>& moves) override {
@@ -38,7 +48,13 @@ class HostStorage final : public GradientBuffer {
   std::optional<void*> stream() const override { return {}; }
 
  private:
+  float* partial_sum(std::span<const float> part, std::size_t level) {
+    while (partial_sums_.size() <= level) partial_sums_.emplace_back(buffer_.size());
+    return partial_sums_[level].data() + (part.data() - buffer_.data());
+  }
+
   Buffer<float> buffer_;
+  std::vector<std::vector<float>> partial_sums_;  ///< each like the buffer
 };
 
 class DeviceStorage final : public GradientBuffer {
@@ -72,6 +88,18 @@ class DeviceStorage final : public GradientBuffer {
     engine_.synchronize(stream_);
   }
 
+  void divide(std::span<float> part, std::uint64_t divisor) override {
+    engine_.divide(part.data(), part.size(), divisor, stream_);
+  }
+
+  void add_partial_sum(std::span<float> part, std::size_t level) override {
+    if (!part.empty()) engine_.add(part.data(), partial_sum(part, level), part.size(), stream_);
+  }
+
+  void set_partial_sum(std::span<const float> part, std::size_t level) override {
+    if (!part.empty()) engine_.copy(partial_sum(part, level), part.data(), part.size_bytes(), stream_);
+  }
+
   void copy(std::span<const simd::Copy> copies, float factor) override {
     engine_.copy_many(copies, factor, stream_);
   }
@@ -90,10 +118,16 @@ class DeviceStorage final : public GradientBuffer {
   std::optional<void*> stream() const override { return stream_; }
 
  private:
+  float* partial_sum(std::span<const float> part, std::size_t level) {
+    while (partial_sums_.size() <= level) partial_sums_.push_back(engine_.allocate(count_ * sizeof(float)));
+    return reinterpret_cast<float*>(partial_sums_[level].get()) + (part.data() - all().data());
+  }
+
   collectives::DeviceBackend& engine_;
   void* stream_;
   std::size_t count_;
   std::shared_ptr<std::byte> memory_;
+  std::vector<std::shared_ptr<std::byte>> partial_sums_;  ///< each like the buffer
 };
 
 }  // namespace
@@ -101,9 +135,7 @@ class DeviceStorage final : public GradientBuffer {
 std::unique_ptr<GradientBuffer> make_storage(Communicator& communicator, std::size_t count,
                                              std::optional<void*> stream) {
   if (!stream) return std::make_unique<HostStorage>(communicator, count);
-  collectives::DeviceBackend* const engine = communicator.state().devices();
-  base::require(engine != nullptr, "ReducerOptions::stream is set, but this process has no device");
-  return std::make_unique<DeviceStorage>(*engine, count, *stream);
+  return std::make_unique<DeviceStorage>(communicator.state().require_devices("a Reducer"), count, *stream);
 }
 
 }  // namespace tutti::reducer

@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstddef>
+#include <cstdint>
 #include <memory>
 #include <optional>
 #include <span>
@@ -26,6 +27,10 @@ class GradientBuffer : private base::NonCopyable {
   virtual bool is_zero(std::span<const float> part) = 0;
   /// Adds `values`, which are in host memory, to a part of the buffer.
   virtual void add(std::span<float> part, std::span<const float> values) = 0;
+  virtual void divide(std::span<float> part, std::uint64_t divisor) = 0;
+  /// With shards: adds the partial sum of a level to a part of the buffer, or replaces it by that part.
+  virtual void add_partial_sum(std::span<float> part, std::size_t level) = 0;
+  virtual void set_partial_sum(std::span<const float> part, std::size_t level) = 0;
   /// Copies many arrays to or from the buffer and multiplies them by `factor`, see simd::copy_many(). The
   /// other arrays must be in the same kind of memory.
   virtual void copy(std::span<const simd::Copy> copies, float factor) = 0;

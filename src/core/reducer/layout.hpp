@@ -60,6 +60,12 @@ class GradientOrder {
   bool learned_ = false;
 };
 
+/// Returns the size of buckets for a ReducerOptions::bucket_bytes that may be 0. A call on GPUs costs tens of
+/// microseconds, in which NVLink would move 4 MiB; the size for them is that of DistributedDataParallel.
+constexpr std::size_t bucket_bytes_or_default(std::size_t bytes, bool on_gpu) {
+  return bytes > 0 ? bytes : std::size_t{on_gpu ? 25U : 4U} << 20U;
+}
+
 /// Computes the layout. `counts` and `kinds` have an entry for each parameter. `order` lists the parameters
 /// in the order in which their gradients are ready.
 ///

@@ -57,10 +57,8 @@ void require_valid(std::span<const Reducer::Parameter> parameters, const Reducer
   }
   const bool sparse = std::ranges::any_of(parameters, &Reducer::Parameter::sparse);
   if (options.shards > 0) {
-    base::require(
-        !sparse && !options.uneven_inputs && !options.stream && options.codec.empty(),
-        "ReducerOptions::shards cannot be used with sparse parameters, uneven inputs, gradients on a "
-        "GPU or codecs");
+    base::require(!sparse && !options.uneven_inputs && options.codec.empty(),
+                  "ReducerOptions::shards cannot be used with sparse parameters, uneven inputs or codecs");
     base::require(options.order.value_or(Order::canonical) == Order::canonical,
                   "ReducerOptions::shards needs Order::canonical, but the order is Order::any");
   }
@@ -117,9 +115,10 @@ class Reducer::Impl {
     require_valid(parameters_, options);
     if (options.shards > 0) {
       options_.order = Order::canonical;
-      const Shards own = shards_of_rank(options.shards, communicator.rank(), communicator.size());
-      shard_sums_.assign(parameters_.size(), ShardSum<float>(own.count()));
+      own_shards_ = shards_of_rank(options.shards, communicator.rank(), communicator.size()).count();
     }
+    options_.bucket_bytes =
+        reducer::bucket_bytes_or_default(options.bucket_bytes, options.stream.has_value());
     std::vector<std::uint8_t> uncompressed;
     for (std::size_t i = 0; i < parameters_.size(); ++i) {
       const Parameter& parameter = parameters_[i];
@@ -167,7 +166,18 @@ class Reducer::Impl {
 
   void ready(std::size_t parameter) {
     require_open(parameter);
-    if (shard_sums_.empty() || shard_sums_[parameter].add(gradient(parameter))) start(parameter);
+    if (own_shards_ == 1 || add_shard(parameter)) start(parameter);
+  }
+
+  /// Adds the gradient of a shard to those before, in the order of ShardSum. After the last shard of this
+  /// rank, returns true, and the view has the sum of all.
+  bool add_shard(std::size_t parameter) {
+    std::size_t& shards = gradients_[parameter].shards;
+    std::size_t level = 0;
+    for (; (shards >> level & 1U) != 0; ++level) buffer_->add_partial_sum(gradient(parameter), level);
+    shards = (shards + 1) % own_shards_;
+    if (shards > 0) buffer_->set_partial_sum(gradient(parameter), level);
+    return shards == 0;
   }
 
   /// Marks a gradient as complete, and starts its bucket if nothing else is missing there.
@@ -235,10 +245,10 @@ class Reducer::Impl {
   }
 
   void finish() {
-    for (std::size_t i = 0; i < shard_sums_.size(); ++i)
-      base::require(shard_sums_[i].count() == 0,
+    for (std::size_t i = 0; i < gradients_.size(); ++i)
+      base::require(gradients_[i].shards == 0,
                     "the gradient of '{}' was ready for only {} of this rank's shards; call ready() for each",
-                    parameters_[i].name, shard_sums_[i].count());
+                    parameters_[i].name, gradients_[i].shards);
     participation_.start_counting_ranks(true);
     complete(true);
   }
@@ -304,6 +314,7 @@ class Reducer::Impl {
   struct Gradient {
     std::optional<SparseGradient> sparse = {};  ///< empty if the gradient is in the buffer
     bool ready = false;
+    std::size_t shards = 0;  ///< those that have been added, while more are to come
     /// Whether the view was 0 after the last finish(), so that it contains only what was added in this step.
     bool cleared = true;
   };
@@ -359,6 +370,7 @@ class Reducer::Impl {
 
   /// Moves the gradients in the buffer to the places that follow from their order.
   void rearrange() {
+    if (options_.stream) communicator_.wait_all();  // freeing the old buffer would wait without a time limit
     const reducer::Layout before = layout_;
     lay_out();
     layout_.version = before.version + 1;
@@ -382,7 +394,7 @@ class Reducer::Impl {
   }
 
   void create_buckets() {
-    const reducer::BucketSettings settings{communicator_, options_};
+    const reducer::BucketSettings settings{communicator_, options_, *buffer_};
     std::vector<std::unique_ptr<reducer::GradientBucket>> buckets;
     for (std::size_t i = 0; i < layout_.buckets.size(); ++i) {
       const reducer::Bucket& place = layout_.buckets[i];
@@ -455,17 +467,17 @@ class Reducer::Impl {
   }
 
   void require_between_steps(std::string_view what) const {
-    base::require(std::ranges::none_of(gradients_, &Gradient::ready) &&
-                      std::ranges::all_of(shard_sums_, [](const auto& sum) { return sum.count() == 0; }),
-                  "{} of a Reducer in the middle of a step; call finish() first", what);
+    base::require(
+        std::ranges::none_of(gradients_, [](const Gradient& each) { return each.ready || each.shards > 0; }),
+        "{} of a Reducer in the middle of a step; call finish() first", what);
   }
 
   base::OwningProcess process_;
   Communicator& communicator_;
   std::vector<Parameter> parameters_;
   ReducerOptions options_;
-  std::vector<Gradient> gradients_;          ///< one for each parameter
-  std::vector<ShardSum<float>> shard_sums_;  ///< the same, or empty without ReducerOptions::shards
+  std::vector<Gradient> gradients_;  ///< one for each parameter
+  std::size_t own_shards_ = 1;       ///< calls of ready() for each gradient in a step
   reducer::Participation participation_;
   reducer::GradientOrder order_;
   reducer::BucketCodecs codecs_;

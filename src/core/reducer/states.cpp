@@ -172,7 +172,9 @@ void CodecStates::use_device(collectives::DeviceBackend& engine, void* stream) {
 }
 
 void CodecStates::fetch() {
-  if (on_device_) on_device_->copy_to_host(pointers_);
+  if (!on_device_) return;
+  communicator_.wait_all();  // a step that fails after finish() has returned leaves wrong residuals
+  on_device_->copy_to_host(pointers_);
 }
 
 void CodecStates::put() {

@@ -97,9 +97,11 @@ Settings agreed_settings(const transport::Job& job, const WorldOptions& given) {
   if (!options.cuda_aware) options.cuda_aware = job.supports_gpu_memory();
   const std::string common = fmt::format(
       "order={} algorithm={} segment={} message={} shared={} cell={} tcp={} connections={} link={}",
-      options.any_order ? "any" : "canonical", options.algorithm, options.segment_bytes,
-      options.message_bytes, options.shared_memory, options.shared_cell, options.tcp, connections,
-      options.link ? options.link->text : "none");
+      !options.any_order   ? "default"
+      : *options.any_order ? "any"
+                           : "canonical",
+      options.algorithm, options.segment_bytes, options.message_bytes, options.shared_memory,
+      options.shared_cell, options.tcp, connections, options.link ? options.link->text : "none");
   std::uint64_t hash = 0;
   for (const char letter : common) hash = base::mix(hash + static_cast<unsigned char>(letter));
   // TCP cannot send GPU memory.
@@ -204,6 +206,7 @@ std::shared_ptr<collectives::Runtime> make_runtime(const transport::Job& job, co
   if (network.connections && remote) network.connections->set_latency(Seconds(remote->latency_s));
   if (!options.uses_gpus) return runtime;
   cuda::CudaSystem system = cuda::open_system();
+  runtime->no_devices = system.reason;
   if (network.is_encrypted() && !job.has_one_node()) {
     system.nccl = nullptr;
     system.no_nccl = "NCCL does not encrypt; set TUTTI_ENCRYPT=off to use it";

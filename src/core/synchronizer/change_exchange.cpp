@@ -62,7 +62,7 @@ ChangeExchange::ChangeExchange(Run& run, sync::Center& center, std::size_t fragm
     fragments_.push_back(std::move(fragment));
   }
   // A replica that is only pulled towards the center differs from it anyway.
-  if (!run.parameters.is_direct() && center.replaces_replica()) rounded_center_ = run.parameters.read_all();
+  if (run.may_round && center.replaces_replica()) rounded_center_ = run.parameters.read_all();
 }
 
 void ChangeExchange::start(std::size_t fragment, std::uint64_t due) {

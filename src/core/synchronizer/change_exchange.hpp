@@ -82,7 +82,7 @@ class ChangeExchange : private base::NonCopyable {
   std::vector<Fragment> fragments_;
   std::optional<Flight> flight_;
   std::vector<float> sent_;            ///< the fragment in flight as it was at start(); empty without a delay
-  std::vector<float> rounded_center_;  ///< empty if the tensors are fp32 in host memory
+  std::vector<float> rounded_center_;  ///< empty unless Run::may_round
 };
 
 }  // namespace tutti::synchronizer

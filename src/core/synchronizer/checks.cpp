@@ -91,12 +91,9 @@ void require_valid_options(const SyncOptions& options, std::span<const sync::Pha
     if (is_measured) refuse(what, sync::why_no_measured_codec(phases));
   }
   if (!options.replay.empty()) refuse("a replay", sync::why_no_replay(phases));
-  if (!sync::is_bsp(phases)) {
-    if (reducer.shards > 0)
-      refuse("shards", "only bsp has results that do not depend on the number of ranks");
-    if (reducer.stream) refuse("a stream", "only bsp keeps gradients on a GPU; copy them to gradient()");
-  }
-  base::require(!reducer.stream || options.totals == 0 || reducer.op == Op::sum,
+  if (!sync::is_bsp(phases) && reducer.shards > 0)
+    refuse("shards", "only bsp has results that do not depend on the number of ranks");
+  base::require(!reducer.stream || !sync::is_bsp(phases) || options.totals == 0 || reducer.op == Op::sum,
                 "totals on a GPU need Op::sum, but the op is {}", name_of(reducer.op));
 }
 
@@ -110,6 +107,7 @@ std::vector<sync::Phase> checked_phases(const Run& run) {
     phases = sync::make_phases(run.options.method, run.world.rank(), run.world.size(), run.options.steps,
                                run.options.reducer.seed);
     require_valid_options(run.options, phases);
+    if (run.options.reducer.stream) run.world.state().require_devices("a Synchronizer");
   });
   return phases;
 }

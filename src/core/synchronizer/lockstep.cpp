@@ -299,6 +299,12 @@ class LockstepStepper final : public Stepper {
       if (!is_complete && !order_.is_ready(i)) send(i);
     }
     passes_ = 0;
+    if (run_.options.reducer.stream) {
+      // finish() does not wait for the GPU. If a rank died now, the program would apply wrong sums to its
+      // model.
+      reducer_->start_all();
+      run_.world.wait_all();
+    }
     reducer_->finish();
     const Payload sum(run_, payload());
     const Control all = is_announced_ ? announcements_.back().wait() : sum.control();

@@ -19,12 +19,13 @@ constexpr unsigned digit_bits = 16;
 
 }  // namespace
 
-Run::Run(Communicator& communicator, std::span<const Synchronizer::Tensor> tensors, SyncOptions given)
+Run::Run(Communicator& communicator, const GpuStaging& program)
     : world(communicator),
-      options(std::move(given)),
-      parameters(tensors, {Tensors::Role::parameter}, options),
-      buffers(tensors, {Tensors::Role::buffer}, options),
-      optimizer(tensors, {Tensors::Role::momentum, Tensors::Role::second_moment}, options),
+      options(program.options()),
+      parameters(program.tensors(), {Tensors::Role::parameter}, options),
+      buffers(program.tensors(), {Tensors::Role::buffer}, options),
+      optimizer(program.tensors(), {Tensors::Role::momentum, Tensors::Role::second_moment}, options),
+      may_round(program.may_round_parameters()),
       has_codec_state(!options.reducer.codec.empty()),
       global_samples(static_cast<std::uint64_t>(communicator.size())) {}
 

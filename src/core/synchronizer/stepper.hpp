@@ -11,6 +11,7 @@
 #include "base/clock.hpp"
 #include "base/non_copyable.hpp"
 #include "sync/policy.hpp"
+#include "synchronizer/gpu_staging.hpp"
 #include "synchronizer/replay.hpp"
 #include "synchronizer/tensors.hpp"
 #include "tutti/synchronizer.hpp"
@@ -22,7 +23,7 @@ using Replicas = Synchronizer::Replicas;
 
 /// What the steppers of one Synchronizer share, and hand on from phase to phase.
 struct Run : private base::NonCopyable {
-  Run(Communicator& communicator, std::span<const Synchronizer::Tensor> tensors, SyncOptions given);
+  Run(Communicator& communicator, const GpuStaging& program);
 
   /// Passes a line to the journal, on rank 0.
   void journal(std::string_view line) const;
@@ -34,10 +35,11 @@ struct Run : private base::NonCopyable {
   std::optional<double> distance_to(std::span<const float> reference, std::size_t first = 0) const;
 
   Communicator& world;
-  const SyncOptions options;
+  SyncOptions options;  ///< has a stream only if the steppers keep gradients on the GPU
   const Tensors parameters;
   const Tensors buffers;
   const Tensors optimizer;  ///< momentum and second moments
+  const bool may_round;  ///< whether parameters are behind SyncOptions::write, and so perhaps of another type
   const base::SteadyClock clock;
   std::shared_ptr<const Replay> replay;  ///< null unless this run is a replay
 

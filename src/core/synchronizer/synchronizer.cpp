@@ -10,7 +10,9 @@
 #include "base/error.hpp"
 #include "base/fork.hpp"
 #include "collectives/common_errors.hpp"
+#include "collectives/communicator_state.hpp"
 #include "synchronizer/checks.hpp"
+#include "synchronizer/gpu_staging.hpp"
 #include "synchronizer/stepper.hpp"
 
 namespace tutti {
@@ -24,12 +26,14 @@ using synchronizer::Tensors;
 class Synchronizer::Impl {
  public:
   Impl(Communicator& communicator, const std::vector<Tensor>& tensors, const SyncOptions& options)
-      : run_(communicator, tensors, options),
+      : gpu_(communicator, tensors, options),
+        run_(communicator, gpu_),
         phases_(synchronizer::checked_phases(run_)),
         parameter_of_(tensors.size(), none),
         sent_before_(synchronizer::sent_bytes_of(communicator)) {
     for (std::size_t i = 0; i < run_.parameters.entries().size(); ++i)
       parameter_of_[run_.parameters.entries()[i].index] = i;
+    if (!sync::is_bsp(phases_) && (options.reducer.stream || gpu_.has_gpu_tensors())) stage_through_host();
     for (const Tensors* const part : {&run_.parameters, &run_.buffers})
       broadcast(communicator, *part, differing_ranges(communicator, *part), "model of rank 0");
   }
@@ -61,7 +65,13 @@ class Synchronizer::Impl {
     }
     until_ = until;
     had_data_ = has_data;
-    guarded([&] { request_ = advance(has_data); });
+    guarded([&] {
+      if (request_ && request_->wants_gradient && has_data && !is_given_up_ && is_staged(*request_))
+        gpu_.copy(gpu_.payload(), stepper_->payload().data());
+      request_ = advance(has_data);
+      if (request_ && !request_->wants_gradient && is_staged(*request_))
+        gpu_.copy(stepper_->payload(), gpu_.payload().data());
+    });
     if (run_.stopped) run_.stop_requested = false;
     has_met_ = !request_;
     return request_;
@@ -76,13 +86,13 @@ class Synchronizer::Impl {
 
   Payload payload() {
     base::require(request_.has_value(), "there is no gradient without a request; call next() first");
-    return {run_, stepper_->payload()};
+    return {run_, gpu_.payload().empty() ? stepper_->payload() : gpu_.payload()};
   }
 
   void ready(std::size_t tensor) {
     base::require(request_ && request_->wants_gradient, "ready() without a request for a gradient");
     const std::size_t parameter = parameter_of(tensor);
-    guarded([&] { stepper_->ready(parameter); });
+    if (gpu_.payload().empty()) guarded([&] { stepper_->ready(parameter); });
   }
 
   void set_batch_size(std::uint64_t own, std::uint64_t global) {
@@ -231,6 +241,21 @@ class Synchronizer::Impl {
     has_failed_ = false;
   }
 
+  /// Only bsp leaves everything on the GPU. The other methods work on copies in host memory.
+  void stage_through_host() {
+    if (std::exchange(run_.options.reducer.stream, std::nullopt))
+      collectives::agreed(run_.world, [&] { gpu_.create_payload(Payload::size_for(run_)); });
+    if (run_.world.rank() == 0)
+      run_.world.state().runtime().log.once(base::Level::warning,
+                                            "the method '{}' exchanges tensors of GPUs through host memory",
+                                            run_.options.method);
+  }
+
+  /// Whether the program has the gradient of this request on its GPU, and the stepper uses it too.
+  bool is_staged(const Request& request) const {
+    return !gpu_.payload().empty() && (request.shares_gradient || run_.options.reducer.op == Op::sum);
+  }
+
   std::size_t parameter_of(std::size_t tensor) const {
     base::require(tensor < parameter_of_.size() && parameter_of_[tensor] != none,
                   "tensor {} of {} is not a parameter, so it has no gradient", tensor, parameter_of_.size());
@@ -329,6 +354,7 @@ class Synchronizer::Impl {
   }
 
   base::OwningProcess process_;
+  synchronizer::GpuStaging gpu_;
   synchronizer::Run run_;
   std::vector<sync::Phase> phases_;
   std::vector<std::size_t> parameter_of_;  ///< for each tensor, its index among the parameters, or `none`

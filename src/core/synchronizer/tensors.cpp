@@ -45,11 +45,6 @@ Tensors::Tensors(std::span<const Synchronizer::Tensor> all, std::initializer_lis
   }
 }
 
-bool Tensors::is_direct() const {
-  return std::ranges::all_of(
-      entries_, [](const Entry& entry) { return entry.tensor.values.size() == entry.tensor.count; });
-}
-
 /// Calls visit(entry, offset in the tensor, count) for each tensor that has elements in the range.
 template <class Visit>
 void Tensors::for_each_part(base::Range range, const Visit& visit) const {

@@ -35,9 +35,6 @@ class Tensors {
 
   base::Range all() const { return {0, size_}; }
 
-  /// Whether all values are fp32 in host memory, so that writing never rounds them.
-  bool is_direct() const;
-
   /// Copies to.size() elements, from element `first` on.
   void read(std::size_t first, std::span<float> to) const;
   std::vector<float> read_all() const;

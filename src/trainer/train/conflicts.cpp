@@ -58,7 +58,6 @@ constexpr std::array conflicts{
              "ranks with parts of a model wait for each other while they compute"},
     Conflict{any_interleave, on_gpu, "it divides the time of processors"},
     Conflict{any_layout, any_shards, depends_on_ranks},
-    Conflict{on_gpu, any_shards, depends_on_ranks},
     Conflict{any_codec, any_shards, depends_on_ranks},
     Conflict{any_order, any_shards, depends_on_ranks},
     Conflict{any_partition, any_shards, depends_on_ranks},

@@ -78,14 +78,14 @@ TUTTI_OPTION(std::string, layout, "data", "LAYOUT", "Communication", replay,
 TUTTI_OPTION(
     std::string, codec, "", "CODEC", "Communication", replay,
     "Compress gradients, or the changes that --sync local sends, for example int8:block=128; auto selects by measured speed. See --list-codecs")
-TUTTI_OPTION(std::size_t, bucket_size, 4 << 20, "BYTES", "Communication", replay,
-             "Reduce gradients in buckets of about this size during the backward pass, for example 4M")
+TUTTI_OPTION(std::size_t, bucket_size, 0, "BYTES", "Communication", replay,
+             "Reduce gradients in buckets of about this size during the backward pass; 0 means 4M, or 25M on GPUs")
 TUTTI_OPTION(std::size_t, first_bucket_size, 1 << 20, "BYTES", "Communication", replay,
              "Make the first bucket of a step smaller, so that communication starts earlier")
 TUTTI_OPTION(std::string, algorithm, "", "NAME", "Communication", replay,
              "Use this allreduce algorithm, for example ring; tutti verify lists all")
 TUTTI_OPTION(std::string, order, "", "canonical|any", "Communication", replay,
-             "Add gradients in canonical order, with the same bits for every algorithm, or in any order")
+             "Add gradients in canonical order, with the same bits for every algorithm, or in any order, which is the default on GPUs")
 
 TUTTI_OPTION(std::string, emulate_link, "", "LINK", "Experiments", ranks,
              "Emulate a slower network: every rank is a host behind a link of this rate and delay, for "

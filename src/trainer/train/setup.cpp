@@ -6,6 +6,7 @@
 #include "collectives/choice.hpp"
 #include "collectives/communicator_state.hpp"
 #include "data/text.hpp"
+#include "reducer/layout.hpp"
 #include "train/agreement.hpp"
 #include "train/conflicts.hpp"
 #include "train/layouts/placement.hpp"
@@ -14,10 +15,19 @@
 
 namespace tutti::train {
 
+namespace {
+
+TrainOptions with_bucket_size(TrainOptions options) {
+  options.bucket_size = reducer::bucket_bytes_or_default(options.bucket_size, options.device != "cpu");
+  return options;
+}
+
+}  // namespace
+
 Setup::Setup(Communicator& world, TrainOptions options, const TrainerEnvironment& environment,
              std::size_t first_step)
     : world_(world),
-      options_(std::move(options)),
+      options_(with_bucket_size(std::move(options))),
       environment_(environment),
       output_(world.state().runtime().log) {
   const MemoryCheck memory = MemoryCheck::of(world_);
@@ -34,7 +44,8 @@ Setup::Setup(Communicator& world, TrainOptions options, const TrainerEnvironment
 void Setup::load_data(const MemoryCheck& memory) {
   order_of(options_);  // checks it
   if (!options_.algorithm.empty())
-    collectives::parse_choice(schedule::Collective::allreduce, options_.algorithm);
+    collectives::parse_choice(schedule::Collective::allreduce, options_.algorithm,
+                              options_.device != "cpu" && options_.sync == "bsp");
   require_combinable(options_, world_.size());
   replica_.emplace(world_.rank(), world_.size(), options_, memory);
   phases_ =

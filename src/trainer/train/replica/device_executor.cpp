@@ -12,8 +12,8 @@ namespace {
 
 using cuda::Memory;
 
-/// Computes on a GPU. All work of a step is put on one stream, and the host waits for it once, to read the
-/// totals.
+/// Computes on a GPU. All work of a step is put on one stream, and the host waits for it here only to read
+/// the totals.
 class DeviceExecutor : public ModelExecutor {
  public:
   /// If `takes_steps` is true, the optimizer is also on the GPU.
@@ -35,12 +35,8 @@ class DeviceExecutor : public ModelExecutor {
     load();
   }
 
-  ~DeviceExecutor() override {
-    try {
-      api_->synchronize(stream_.get());  // kernels may still use the memory
-    } catch (...) {                      // NOLINT(bugprone-empty-catch): a destructor must not throw
-    }
-  }
+  /// Kernels may still use the memory.
+  ~DeviceExecutor() override { cuda::drain(*api_, stream_.get()); }
 
   std::optional<void*> stream() const override { return stream_.get(); }
 
@@ -48,9 +44,13 @@ class DeviceExecutor : public ModelExecutor {
 
   void forward_backward(const Batch& batch, float scale, std::span<float> gradient, std::span<float> totals,
                         const Completed& completed) override {
-    const Inputs inputs = upload(batch);
-    forward(inputs, batch.samples, totals.data(), scale);
-    network_.backward(values(), inputs.x, gradient.data(), stream_.get(), completed);
+    // Each shard goes to the same addresses, since cuBLAS chooses its kernels by alignment too.
+    std::size_t samples_before = 0;
+    for (const Batch& shard : shards_of(batch)) {
+      const Inputs inputs = upload(shard, std::exchange(samples_before, samples_before + shard.samples));
+      forward(inputs, shard.samples, totals.data(), scale);
+      network_.backward(values(), inputs.x, gradient.data(), stream_.get(), completed);
+    }
   }
 
   Outcome update(std::span<const float> gradient, std::span<const float> totals, float rate,
@@ -119,9 +119,9 @@ class DeviceExecutor : public ModelExecutor {
 
   std::size_t features() const { return model_.network->inputs(); }
 
-  std::size_t batch_bytes() const {
-    return max_samples_ * (features() + 1 + model_.network->outputs()) * sizeof(float);
-  }
+  std::size_t sample_bytes() const { return (features() + 1 + model_.network->outputs()) * sizeof(float); }
+
+  std::size_t batch_bytes() const { return max_samples_ * sample_bytes(); }
 
   DeviceTotals read_totals() {
     api_->copy(pinned_.data(), totals_.data(), sizeof(DeviceTotals), stream_.get());
@@ -138,16 +138,17 @@ class DeviceExecutor : public ModelExecutor {
   DeviceTotals* device_totals() const { return reinterpret_cast<DeviceTotals*>(totals_.data()); }
 
   /// Copies a batch to the GPU. The pinned memory can be overwritten, since the host has waited for every
-  /// earlier use of it.
-  Inputs upload(const Batch& batch) {
-    base::require(batch.samples <= max_samples_,
-                  "the batch has {} samples, but GPU memory was allocated for {}", batch.samples,
-                  max_samples_);
-    std::byte* at = pinned_.data();
+  /// earlier use of it, except for the `samples_before` of the same step.
+  Inputs upload(const Batch& batch, std::size_t samples_before = 0) {
+    base::require(samples_before + batch.samples <= max_samples_,
+                  "the batch has {} samples, but GPU memory was allocated for {}",
+                  samples_before + batch.samples, max_samples_);
+    std::byte* const begin = pinned_.data() + samples_before * sample_bytes();
+    std::byte* at = begin;
     const auto place = [&](const void* from, std::size_t bytes) -> std::byte* {
       if (bytes == 0) return nullptr;
       std::memcpy(at, from, bytes);
-      std::byte* const there = batch_.data() + (at - pinned_.data());
+      std::byte* const there = batch_.data() + (at - begin);
       at += bytes;
       return there;
     };
@@ -155,8 +156,7 @@ class DeviceExecutor : public ModelExecutor {
     const auto* const labels = place(batch.labels.data(), batch.labels.size_bytes());
     const bool squared = model_.loss == model::Loss::squared;
     const auto* const targets = squared ? place(batch.targets.data(), batch.targets.size_bytes()) : nullptr;
-    if (at != pinned_.data())
-      api_->copy(batch_.data(), pinned_.data(), static_cast<std::size_t>(at - pinned_.data()), stream_.get());
+    if (at != begin) api_->copy(batch_.data(), begin, static_cast<std::size_t>(at - begin), stream_.get());
     return {reinterpret_cast<const float*>(x), reinterpret_cast<const std::uint32_t*>(labels),
             reinterpret_cast<const float*>(targets)};
   }

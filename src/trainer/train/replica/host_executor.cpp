@@ -68,22 +68,6 @@ class HostExecutor final : public ModelExecutor {
     return result;
   }
 
-  /// Returns the shards of a batch, or the whole batch if it has none.
-  static std::vector<Batch> shards_of(const Batch& batch) {
-    if (batch.shards.empty()) return {batch};
-    std::vector<Batch> shards;
-    std::size_t first = 0;
-    for (const std::size_t samples : batch.shards) {
-      const auto part = [&](auto values) {
-        const std::size_t width = values.size() / std::max<std::size_t>(1, batch.samples);
-        return values.subspan(first * width, samples * width);
-      };
-      shards.push_back({part(batch.x), part(batch.labels), part(batch.targets), samples});
-      first += samples;
-    }
-    return shards;
-  }
-
   /// Computes the outputs of the other models. This must happen before the model's own forward pass, since
   /// backward needs the activations of that pass.
   void compute_teacher_outputs(const Batch& batch) {
@@ -124,6 +108,21 @@ class HostExecutor final : public ModelExecutor {
 };
 
 }  // namespace
+
+std::vector<ModelExecutor::Batch> ModelExecutor::shards_of(const Batch& batch) {
+  if (batch.shards.empty()) return {batch};
+  std::vector<Batch> shards;
+  std::size_t first = 0;
+  for (const std::size_t samples : batch.shards) {
+    const auto part = [&](auto values) {
+      const std::size_t width = values.size() / std::max<std::size_t>(1, batch.samples);
+      return values.subspan(first * width, samples * width);
+    };
+    shards.push_back({part(batch.x), part(batch.labels), part(batch.targets), samples});
+    first += samples;
+  }
+  return shards;
+}
 
 model::BatchResult ModelExecutor::gradient(const Batch& /*batch*/, float /*scale*/, std::span<float> /*out*/,
                                            const Completed& /*completed*/) {

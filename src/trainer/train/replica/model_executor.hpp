@@ -131,6 +131,9 @@ class ModelExecutor : private base::NonCopyable {
   virtual void load() {}
 
  protected:
+  /// Returns the shards of a batch, or the whole batch if it has none.
+  static std::vector<Batch> shards_of(const Batch& batch);
+
   Model& model_;
   float own_loss_ = 0;  ///< sum over the samples of this rank in the last step
 };

@@ -1,0 +1,92 @@
+#pragma once
+
+#include <cstddef>
+#include <functional>
+#include <memory>
+#include <span>
+#include <variant>
+#include <vector>
+
+#include "cuda/handles.hpp"
+
+namespace tutti::cuda {
+
+/// Bytes of device memory that go to another rank, or come from it.
+struct PeerBuffer {
+  Rank peer = 0;
+  std::byte* data = nullptr;
+  std::size_t bytes = 0;
+};
+
+/// Sends and receives that are in flight together. Between two ranks they match in order, and both ranks give
+/// the same size.
+struct Round {
+  std::vector<PeerBuffer> sends;
+  std::vector<PeerBuffer> receives;
+};
+
+/// Enqueues kernels or copies.
+using Launch = std::function<void(DeviceApi& api, Stream stream)>;
+/// Makes the calls of one NCCL group.
+using NcclCalls = std::function<void(NcclApi& nccl, NcclComm comm, Stream stream)>;
+
+/// The place of a collective on host memory, which the task that executes the list owns.
+struct HostCollective {};
+
+using Command = std::variant<Launch, Round, NcclCalls, HostCollective>;
+
+/// Everything that one call does on the GPU of this rank, in stream order. Algorithms record it when the call
+/// starts, as straight-line code that knows nothing of how bytes travel. A task of device_tasks.hpp executes
+/// it later, so commands must capture their arguments by value.
+class CommandList {
+ public:
+  /// `pool` provides the scratch memory, on the current device.
+  explicit CommandList(MemoryPool& pool) : pool_(&pool) {}
+
+  /// Returns scratch memory, aligned to 16 bytes or more. Its content is undefined.
+  std::byte* allocate(std::size_t bytes);
+  /// Lets later commands use the scratch memory of all earlier ones.
+  void reuse_scratch();
+
+  /// Returns the scratch memory to the pool at once. This is valid only if all lists of the pool run on one
+  /// stream, each as a whole.
+  void release_scratch() { scratch_.clear(); }
+
+  void add(Command command) { commands_.push_back(std::move(command)); }
+
+  /// These do nothing for 0 bytes. Neither does copy() if both addresses are equal.
+  void copy(void* to, const void* from, std::size_t bytes);
+  void zero(void* memory, std::size_t bytes);
+
+  /// These add a message to the current round, unless it is empty. Any other command ends the round, as does
+  /// end_round(); later commands see what was received.
+  void send(Rank peer, const void* data, std::size_t bytes);
+  void receive(Rank peer, void* data, std::size_t bytes);
+
+  void end_round() { round_ = none; }
+
+  std::span<const Command> commands() const { return commands_; }
+
+ private:
+  static constexpr std::size_t none = ~std::size_t{0};
+
+  struct Block {
+    std::shared_ptr<std::byte> memory;
+    std::size_t bytes = 0;
+    bool is_used = true;
+  };
+
+  Round& current_round();
+
+  MemoryPool* pool_;
+  std::vector<Block> scratch_;
+  std::vector<Command> commands_;
+  std::size_t round_ = none;  ///< index of the round that takes further messages if it is the last command
+};
+
+/// Rounds up to a multiple of 16 bytes, at which kernels access memory fastest.
+constexpr std::size_t padded(std::size_t bytes) {
+  return (bytes + 15) / 16 * 16;
+}
+
+}  // namespace tutti::cuda

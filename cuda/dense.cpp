@@ -1,0 +1,323 @@
+#include "cuda/dense.hpp"
+
+#include <algorithm>
+#include <cstdint>
+#include <utility>
+#include <vector>
+
+namespace tutti::cuda {
+
+using collectives::Call;
+using schedule::Collective;
+
+namespace {
+
+/// If all contributions together are at most this long, every rank receives and adds all of them, which saves
+/// a round.
+constexpr std::size_t one_round_bytes = std::size_t{128} << 10U;
+
+/// Longer buffers are handled piece by piece. This bounds scratch memory, and pinned memory for messages.
+constexpr std::size_t piece_bytes = std::size_t{64} << 20U;
+
+/// Slices have multiples of this many elements, so that they stay aligned in every type.
+constexpr std::size_t slice_granularity = 16;
+
+/// Whether a kernel, ours or NCCL's, may access elements of this size at this address. The API accepts other
+/// addresses too, so those buffers are copied to scratch memory.
+bool is_aligned(const void* buffer, std::size_t element_bytes) {
+  return reinterpret_cast<std::uintptr_t>(buffer) % element_bytes == 0;
+}
+
+/// Returns the bytes that two ranges have in common.
+ByteRange intersection(ByteRange a, ByteRange b) {
+  const std::size_t begin = std::max(a.offset, b.offset);
+  const std::size_t end = std::min(a.offset + a.bytes, b.offset + b.bytes);
+  return begin < end ? ByteRange{begin, end - begin} : ByteRange{};
+}
+
+/// Calls record(range) for consecutive pieces of `bytes` bytes. A piece is a `parts`-th of piece_bytes.
+template <class Record>
+void for_each_piece(CommandList& commands, std::size_t bytes, std::size_t parts, const Record& record) {
+  const std::size_t longest = padded(piece_bytes / parts);
+  for (std::size_t offset = 0; offset < bytes; offset += longest) {
+    record(ByteRange{offset, std::min(longest, bytes - offset)});
+    commands.reuse_scratch();
+  }
+}
+
+std::vector<ByteRange> equal_slices(std::size_t count, std::size_t owners, std::size_t element_bytes) {
+  const std::size_t unit = owners * slice_granularity;
+  const std::size_t each = (count + unit - 1) / unit * slice_granularity;
+  std::vector<ByteRange> slices;
+  for (std::size_t owner = 0; owner < owners; ++owner) {
+    const std::size_t first = std::min(owner * each, count);
+    slices.push_back({first * element_bytes, std::min(each, count - first) * element_bytes});
+  }
+  return slices;
+}
+
+/// Does a reduce-scatter in the lowest level, an allreduce of this rank's slice in the others, and an
+/// allgather. Reduction::wide_contributions tells the type of `in`; `out` always has the element type.
+void reduce_through_levels(CommandList& commands, std::span<const Level> levels, const Reduction& reduction,
+                           const void* in, std::byte* out, std::size_t count) {
+  const Level& level = levels.front();
+  const std::size_t element = size_of(reduction.type);
+  const std::size_t accumulator = size_of(simd::accumulator(reduction.type, reduction.op));
+  const std::vector<ByteRange> slices = equal_slices(count, level.owners, element);
+  const auto contributions =
+      send_to_owners(commands, level, in,
+                     equal_slices(count, level.owners, reduction.wide_contributions ? accumulator : element));
+  if (!contributions.empty()) {
+    std::byte* const result = out + slices[level.own].offset;
+    const std::size_t own_count = slices[level.own].bytes / element;
+    if (levels.size() == 1) {
+      record_reduce(commands, reduction, contributions, result, own_count);
+    } else {
+      Reduction here = reduction;
+      Reduction above = reduction;
+      here.divisor = 0;
+      here.wide_target = above.wide_contributions = accumulator != element;
+      std::byte* const partial = commands.allocate(own_count * accumulator);
+      record_reduce(commands, here, contributions, partial, own_count);
+      reduce_through_levels(commands, levels.subspan(1), above, partial, result, own_count);
+    }
+  }
+  gather_from_owners(commands, level, out, slices);
+  commands.end_round();
+}
+
+/// Records the collective of one call.
+class DenseCall {
+ public:
+  DenseCall(CommandList& commands, const Call& call, Rank rank, Rank ranks)
+      : commands_(commands),
+        call_(call),
+        rank_(rank),
+        ranks_(ranks),
+        element_(call.element_bytes()),
+        in_(static_cast<const std::byte*>(call.input)),
+        out_(static_cast<std::byte*>(call.output)) {}
+
+  void by_nccl() {
+    if (schedule::is_reduction(call_.collective)) return reduce_by_nccl();
+    // Copies go as bytes, which need no alignment.
+    if (call_.collective == Collective::broadcast) {
+      commands_.add([out = out_, bytes = call_.count * element_, root = call_.root](
+                        NcclApi& nccl, NcclComm comm, Stream stream) {
+        nccl.broadcast(out, bytes, DType::u8, root, comm, stream);
+      });
+    } else if (call_.counts.empty()) {
+      commands_.add([in = in_, out = out_, bytes = call_.count * element_](NcclApi& nccl, NcclComm comm,
+                                                                           Stream stream) {
+        nccl.all_gather(in, out, bytes, DType::u8, comm, stream);
+      });
+    } else {
+      allgatherv_by_nccl();
+    }
+  }
+
+  void by_rounds(const Levels& levels) {
+    switch (call_.collective) {
+      case Collective::broadcast: return broadcast();
+      case Collective::allgather: return allgather();
+      case Collective::alltoall: return alltoall();
+      case Collective::reduce_scatter:
+        if (levels.front().owners == peers()) return reduce_scatter(levels.front());
+        [[fallthrough]];
+      case Collective::reduce:
+      case Collective::allreduce: return reduce(levels);
+    }
+  }
+
+ private:
+  std::size_t peers() const { return static_cast<std::size_t>(ranks_); }
+
+  std::size_t input_bytes() const { return call_.input_count(rank_, ranks_) * element_; }
+
+  /// Returns the block of each rank in a buffer that has those of all.
+  std::vector<ByteRange> blocks() const {
+    std::vector<ByteRange> all;
+    for (Rank rank = 0; rank < ranks_; ++rank)
+      all.push_back(
+          {all.empty() ? 0 : all.back().offset + all.back().bytes, call_.block_count(rank) * element_});
+    return all;
+  }
+
+  /// Returns the same piece of each block.
+  std::vector<ByteRange> pieces_of_blocks(ByteRange piece) const {
+    std::vector<ByteRange> pieces = blocks();
+    for (ByteRange& block : pieces) block = intersection(block, {block.offset + piece.offset, piece.bytes});
+    return pieces;
+  }
+
+  ByteRange own_block() const {
+    return {call_.block_start(rank_) * element_, call_.block_count(rank_) * element_};
+  }
+
+  /// Returns the part of a reduction that this rank gets, relative to the input.
+  ByteRange own_result() const {
+    if (call_.collective == Collective::reduce_scatter) return own_block();
+    const bool gets_all = call_.collective == Collective::allreduce || rank_ == call_.root;
+    return {0, gets_all ? input_bytes() : 0};
+  }
+
+  bool are_aligned() const {
+    return is_aligned(in_, element_) && (own_result().bytes == 0 || is_aligned(out_, element_));
+  }
+
+  Reduction reduction() const {
+    return {.op = call_.op, .type = call_.type, .divisor = ranks_ > 1 ? call_.divisor(peers()) : 0};
+  }
+
+  /// ncclAvg multiplies each contribution by 1 / ranks, but an average must be divided after the last
+  /// addition. So NCCL only sums.
+  void reduce_by_nccl() {
+    const ByteRange result = own_result();
+    const std::byte* in = in_;
+    std::byte* out = out_;
+    if (!are_aligned()) {
+      std::byte* const copy = commands_.allocate(input_bytes());
+      commands_.copy(copy, in_, input_bytes());
+      in = copy;
+      out = copy + result.offset;
+    }
+    commands_.add(
+        [in, out, collective = call_.collective, count = call_.count, type = call_.type, root = call_.root,
+         op = call_.op == Op::average ? Op::sum : call_.op](NcclApi& nccl, NcclComm comm, Stream stream) {
+          if (collective == Collective::allreduce) nccl.all_reduce(in, out, count, type, op, comm, stream);
+          if (collective == Collective::reduce_scatter)
+            nccl.reduce_scatter(in, out, count, type, op, comm, stream);
+          if (collective == Collective::reduce) nccl.reduce(in, out, count, type, op, root, comm, stream);
+        });
+    if (result.bytes == 0) return;
+    if (call_.op == Op::average) record_divide(commands_, call_.type, out, call_.count, peers());
+    commands_.copy(out_, out, result.bytes);
+  }
+
+  /// NCCL has no allgatherv. A broadcast from each rank uses its rings, whereas sends would connect all
+  /// pairs.
+  void allgatherv_by_nccl() {
+    commands_.copy(out_ + own_block().offset, in_, own_block().bytes);
+    commands_.add([out = out_, all = blocks()](NcclApi& nccl, NcclComm comm, Stream stream) {
+      for (std::size_t root = 0; root < all.size(); ++root) {
+        if (all[root].bytes > 0)
+          nccl.broadcast(out + all[root].offset, all[root].bytes, DType::u8, static_cast<Rank>(root), comm,
+                         stream);
+      }
+    });
+  }
+
+  void broadcast() {
+    for_each_piece(commands_, call_.count * element_, 1, [&](ByteRange piece) {
+      if (rank_ != call_.root) return commands_.receive(call_.root, out_ + piece.offset, piece.bytes);
+      for (Rank peer = 0; peer < ranks_; ++peer) {
+        if (peer != rank_) commands_.send(peer, out_ + piece.offset, piece.bytes);
+      }
+    });
+  }
+
+  void allgather() {
+    commands_.copy(out_ + own_block().offset, in_, own_block().bytes);
+    const std::size_t longest = std::ranges::max(blocks(), {}, &ByteRange::bytes).bytes;
+    for_each_piece(commands_, longest, peers(), [&](ByteRange piece) {
+      gather_from_owners(commands_, level_of_all(ranks_, rank_), out_, pieces_of_blocks(piece));
+    });
+  }
+
+  void alltoall() {
+    const ByteRange own = own_block();
+    commands_.copy(out_ + own.offset, in_ + own.offset, own.bytes);
+    for_each_piece(commands_, own.bytes, peers(), [&](ByteRange piece) {
+      for (Rank peer = 0; peer < ranks_; ++peer) {
+        if (peer == rank_) continue;
+        const std::size_t offset = static_cast<std::size_t>(peer) * own.bytes + piece.offset;
+        commands_.send(peer, in_ + offset, piece.bytes);
+        commands_.receive(peer, out_ + offset, piece.bytes);
+      }
+    });
+  }
+
+  /// In a single level, the blocks are the slices, and nothing is gathered.
+  void reduce_scatter(const Level& level) {
+    for_each_piece(commands_, own_block().bytes, peers(), [&](ByteRange piece) {
+      auto contributions = send_to_owners(commands_, level, in_, pieces_of_blocks(piece));
+      std::byte* target = out_ + piece.offset;
+      if (!are_aligned()) {
+        target = commands_.allocate(piece.bytes);
+        commands_.copy(target, contributions[level.own], piece.bytes);
+        contributions[level.own] = target;
+      }
+      record_reduce(commands_, reduction(), contributions, target, piece.bytes / element_);
+      commands_.copy(out_ + piece.offset, target, piece.bytes);
+    });
+  }
+
+  /// Does an allreduce. A rank that gets only a part of the result, or none, keeps it in scratch memory.
+  void reduce(const Levels& levels) {
+    const ByteRange result = own_result();
+    const bool uses_scratch = !are_aligned() || result.bytes != input_bytes();
+    for_each_piece(commands_, input_bytes(), 1, [&](ByteRange piece) {
+      const std::byte* in = in_ + piece.offset;
+      std::byte* const out = uses_scratch ? commands_.allocate(piece.bytes) : out_ + piece.offset;
+      if (!are_aligned()) commands_.copy(out, std::exchange(in, out), piece.bytes);
+      record_allreduce(commands_, levels, reduction(), in, out, piece.bytes / element_);
+      if (const ByteRange kept = intersection(piece, result); kept.bytes > 0)
+        commands_.copy(out_ + (kept.offset - result.offset), out + (kept.offset - piece.offset), kept.bytes);
+    });
+  }
+
+  CommandList& commands_;
+  const Call& call_;
+  Rank rank_;
+  Rank ranks_;
+  std::size_t element_;  ///< bytes of an element
+  const std::byte* in_;
+  std::byte* out_;
+};
+
+}  // namespace
+
+// NCCL computes in the element type (reduce_kernel.h). So it rounds half types after every addition, and the
+// sum for an integer average wraps. Its minimum and maximum drop NaN, and do not order the two zeros.
+bool nccl_keeps_promises(const Call& call) {
+  if (!schedule::is_reduction(call.collective)) return call.collective != Collective::alltoall;
+  if (!is_floating(call.type)) return call.op != Op::average;
+  return call.any_order && !is_half(call.type) && call.op != Op::min && call.op != Op::max;
+}
+
+void record_nccl_collective(CommandList& commands, const Call& call, Rank rank, Rank ranks) {
+  DenseCall(commands, call, rank, ranks).by_nccl();
+}
+
+void record_collective(CommandList& commands, const Call& call, const Levels& levels, Rank rank, Rank ranks) {
+  DenseCall(commands, call, rank, ranks).by_rounds(levels);
+}
+
+void record_allreduce(CommandList& commands, std::span<const Level> levels, const Reduction& reduction,
+                      const void* in, void* out, std::size_t count) {
+  const Level& level = levels.front();
+  const std::size_t bytes = count * size_of(reduction.type);
+  // A rank that owns nothing has a single level too, although there are more.
+  const bool is_only_level = levels.size() == 1 && level.is_owner();
+  if (is_only_level && level.ranks.size() == 1) return commands.copy(out, in, bytes);
+  if (!is_only_level || bytes * level.ranks.size() > one_round_bytes)
+    return reduce_through_levels(commands, levels, reduction, in, static_cast<std::byte*>(out), count);
+  const std::vector<ByteRange> everything(level.owners, {0, bytes});
+  record_reduce(commands, reduction, send_to_owners(commands, level, in, everything), out, count);
+}
+
+void record_reduce(CommandList& commands, const Reduction& reduction,
+                   std::span<const std::byte* const> contributions, void* target, std::size_t count) {
+  if (contributions.empty()) return;
+  commands.add([=, messages = messages_of(contributions)](DeviceApi& api, Stream stream) {
+    api.kernels().reduce_many(reduction, messages, target, count, stream);
+  });
+}
+
+void record_divide(CommandList& commands, DType type, void* values, std::size_t count,
+                   std::uint64_t divisor) {
+  const auto* const sums = static_cast<const std::byte*>(values);
+  record_reduce(commands, {.op = Op::average, .type = type, .divisor = divisor}, {&sums, 1}, values, count);
+}
+
+}  // namespace tutti::cuda

@@ -1,0 +1,35 @@
+#pragma once
+
+#include <cstddef>
+#include <span>
+
+#include "collectives/call.hpp"
+#include "cuda/levels.hpp"
+
+/// Collectives on uncompressed GPU buffers. The functions record commands, and do not use the device.
+namespace tutti::cuda {
+
+/// Whether NCCL's own collective gives what tutti/types.hpp promises, in the order that the call allows.
+bool nccl_keeps_promises(const collectives::Call& call);
+
+/// Records NCCL's own collective. nccl_keeps_promises() must be true.
+void record_nccl_collective(CommandList& commands, const collectives::Call& call, Rank rank, Rank ranks);
+
+/// Records a collective as sends and receives; tutti's kernels add. `levels` are those of all ranks. The
+/// prescale must be 1, and the accumulator type may have at most 64 bits.
+void record_collective(CommandList& commands, const collectives::Call& call, const Levels& levels, Rank rank,
+                       Rank ranks);
+
+/// Records an allreduce of `count` aligned elements, with the operation, type and divisor of `reduction`.
+/// Partial results have the accumulator type, so the result is rounded once. `in` may be `out`.
+void record_allreduce(CommandList& commands, std::span<const Level> levels, const Reduction& reduction,
+                      const void* in, void* out, std::size_t count);
+
+/// Records a kernel that combines contributions; see reduce_many(). Does nothing without contributions.
+void record_reduce(CommandList& commands, const Reduction& reduction,
+                   std::span<const std::byte* const> contributions, void* target, std::size_t count);
+
+/// Records a kernel that divides floating-point values in place.
+void record_divide(CommandList& commands, DType type, void* values, std::size_t count, std::uint64_t divisor);
+
+}  // namespace tutti::cuda

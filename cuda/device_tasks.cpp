@@ -1,0 +1,409 @@
+#include "cuda/device_tasks.hpp"
+
+#include <algorithm>
+#include <exception>
+#include <map>
+#include <optional>
+#include <utility>
+#include <vector>
+
+#include "collectives/agreement.hpp"
+#include "collectives/messages.hpp"
+
+namespace tutti::cuda {
+namespace {
+
+using collectives::Call;
+using collectives::CommunicatorState;
+using collectives::NumberedCall;
+using collectives::Operation;
+using collectives::Status;
+using collectives::Task;
+
+/// The two events between which the commands of a call run.
+struct Events {
+  explicit Events(const std::shared_ptr<DeviceApi>& api) : inputs_ready(api), finished(api) {}
+
+  EventHandle inputs_ready;  ///< on the caller's stream. Without one it is never recorded, and so always done
+  EventHandle finished;
+  bool is_enqueued = false;  ///< whether `finished` has been recorded
+};
+
+/// Steps 3 and 4 of a call whose rounds go through NCCL. The host waits for nothing but NCCL's launches.
+class NcclTask final : public Task {
+ public:
+  NcclTask(Gpu& gpu, const CommunicatorState& communicator, NcclGroup* group, CommandList commands,
+           std::shared_ptr<Events> events)
+      : gpu_(gpu),
+        group_(group),
+        commands_(std::move(commands)),
+        events_(std::move(events)),
+        ticket_(gpu.launches, &communicator) {
+    commands_.release_scratch();
+  }
+
+  ~NcclTask() override { cancel("an operation has failed"); }
+
+  Status advance() override {
+    DeviceApi& api = *gpu_.api;
+    const Stream stream = gpu_.nccl_stream.get();
+    if (events_->is_enqueued) {
+      if (!api.done(events_->finished.get())) return Status::waiting;
+      check({});  // after an abort, the stream goes on without the data
+      is_running_ = false;
+      return Status::complete;
+    }
+    Status status = Status::waiting;
+    if (!is_running_) {
+      if (!ticket_.try_begin()) return status;
+      is_running_ = true;
+      api.wait(stream, events_->inputs_ready.get());
+    }
+    for (; group_ == nullptr || group_->is_ready(); status = Status::progressed) {
+      if (next_ == commands_.commands().size()) {
+        api.record(events_->finished.get(), stream);
+        events_->is_enqueued = true;
+        ticket_.mark_launched();
+        return Status::progressed;
+      }
+      execute(commands_.commands()[next_++]);
+    }
+    return status;
+  }
+
+  std::string waiting_for() const override {
+    if (!is_running_) return "waits for an earlier call on this GPU, perhaps of another communicator";
+    return group_ == nullptr ? "waits for the GPU" : "waits for NCCL, or for earlier work on the GPU";
+  }
+
+  /// Holds the barrier of with_agreement() back until the kernels have ended.
+  bool has_checked_peers() const override { return false; }
+
+  void check(Seconds /*idle*/) override {
+    if (is_running_ && group_ != nullptr) group_->is_ready();
+  }
+
+  void cancel(const std::string& reason) noexcept override {
+    if (!std::exchange(is_running_, false)) return;
+    group_ != nullptr ? group_->abort(reason) : drain(*gpu_.api, gpu_.nccl_stream.get());
+  }
+
+ private:
+  void execute(const Command& command) {
+    if (const auto* const launch = std::get_if<Launch>(&command))
+      return (*launch)(*gpu_.api, gpu_.nccl_stream.get());
+    if (const auto* const calls = std::get_if<NcclCalls>(&command)) return group_->enqueue(*calls);
+    group_->enqueue([&round = std::get<Round>(command)](NcclApi& nccl, NcclComm comm, Stream stream) {
+      for (const PeerBuffer& to : round.sends) nccl.send(to.data, to.bytes, DType::u8, to.peer, comm, stream);
+      for (const PeerBuffer& from : round.receives)
+        nccl.receive(from.data, from.bytes, DType::u8, from.peer, comm, stream);
+    });
+  }
+
+  Gpu& gpu_;
+  NcclGroup* group_;
+  CommandList commands_;
+  std::shared_ptr<Events> events_;
+  LaunchQueue::Ticket ticket_;
+  std::size_t next_ = 0;     ///< index of the next command
+  bool is_running_ = false;  ///< whether the stream may have work of this call
+};
+
+/// Where the messages of a round lie in the staging memory.
+struct StagedRound {
+  explicit StagedRound(const Round& round) {
+    // A buffer that goes to several ranks is staged once.
+    std::map<std::pair<const std::byte*, std::size_t>, std::size_t> staged;
+    for (const PeerBuffer& to : round.sends) {
+      const auto [found, is_new] = staged.try_emplace({to.data, to.bytes}, bytes);
+      sends.push_back({found->second, is_new});
+      if (is_new) bytes += padded(to.bytes);
+    }
+    for (const PeerBuffer& from : round.receives)
+      receives.push_back(std::exchange(bytes, bytes + padded(from.bytes)));
+  }
+
+  struct Send {
+    std::size_t offset;
+    bool needs_copy;
+  };
+
+  std::vector<Send> sends;
+  std::vector<std::size_t> receives;  ///< offsets
+  std::size_t bytes = 0;
+};
+
+/// A collective of the host on pinned memory, in place of a call on GPU buffers.
+struct HostCall {
+  collectives::ProgramCall program_call;
+  std::unique_ptr<Operation> operation;
+};
+
+/// Steps 3 and 4 of a call in which the host communicates. Before each round it waits for the stream.
+///
+/// Messages use staging memory even if MPI can read the GPU's, because MPI may still write to it after a
+/// failure.
+class MessageTask final : public Task {
+ public:
+  MessageTask(Gpu& gpu, CommunicatorState& communicator, std::uint32_t sequence, bool stages_on_gpu,
+              CommandList commands, std::shared_ptr<Events> events)
+      : gpu_(gpu),
+        communicator_(communicator),
+        sequence_(sequence),
+        stages_on_gpu_(stages_on_gpu),
+        commands_(std::move(commands)),
+        events_(std::move(events)),
+        staged_(gpu.api) {
+    std::size_t bytes = 0;
+    for (const Command& command : commands_.commands()) {
+      if (const auto* const round = std::get_if<Round>(&command))
+        bytes = std::max(bytes, StagedRound(*round).bytes);
+    }
+    staging_ = (stages_on_gpu ? gpu.message_scratch : gpu.pinned).take(bytes);
+  }
+
+  ~MessageTask() override { cancel({}); }
+
+  /// Passes the operation for the command HostCollective, and the memory that it uses.
+  void set_host_call(std::unique_ptr<HostCall> call, std::shared_ptr<std::byte> memory) {
+    staging_ = std::move(memory);
+    host_call_ = std::move(call);
+  }
+
+  Status advance() override {
+    DeviceApi& api = *gpu_.api;
+    if (events_->is_enqueued) {
+      is_running_ = !api.done(events_->finished.get());
+      return is_running_ ? Status::waiting : Status::complete;
+    }
+    // The host waits for the inputs, not the stream. They may be behind an NCCL kernel that never ends.
+    if (!is_running_ && !api.done(events_->inputs_ready.get())) return Status::waiting;
+    is_running_ = true;
+    for (const std::size_t first = next_; next_ < commands_.commands().size(); ++next_) {
+      const Status status = execute(commands_.commands()[next_]);
+      if (status != Status::complete) return next_ > first ? Status::progressed : status;
+    }
+    api.record(events_->finished.get(), stream());
+    events_->is_enqueued = true;
+    return Status::progressed;
+  }
+
+  std::string waiting_for() const override {
+    return messages_ ? "waits for " + messages_->awaited_peer() : "waits for the GPU";
+  }
+
+  std::vector<Operation*> children() const override {
+    if (phase_ != Phase::communicating || !host_call_) return {};
+    return {host_call_->operation.get()};
+  }
+
+  void cancel(const std::string& /*reason*/) noexcept override {
+    messages_.reset();
+    if (std::exchange(is_running_, false)) drain(*gpu_.api, stream());
+  }
+
+ private:
+  enum class Phase : std::uint8_t { launching, staging, communicating };
+
+  /// The barrier of signatures uses the channels 0 and 1. Ranks take part in different rounds, so all rounds
+  /// use the same channel, and rely on messages matching in order.
+  static constexpr std::uint8_t channel = 2;
+
+  Stream stream() const { return gpu_.message_stream.get(); }
+
+  /// Continues a command. Returns Status::complete if the next one may follow.
+  Status execute(const Command& command) {
+    DeviceApi& api = *gpu_.api;
+    if (const auto* const launch = std::get_if<Launch>(&command)) {
+      (*launch)(api, stream());
+      return Status::complete;
+    }
+    const Round* const round = std::get_if<Round>(&command);
+    if (phase_ == Phase::launching) {
+      if (round != nullptr) stage_sends(*round);
+      api.record(staged_.get(), stream());
+      phase_ = Phase::staging;
+    }
+    if (phase_ == Phase::staging) {
+      if (!api.done(staged_.get())) return Status::waiting;
+      if (round != nullptr) post(*round);
+      phase_ = Phase::communicating;
+    }
+    const Status status = round != nullptr ? advance_messages(*round) : host_call_->operation->advance();
+    if (status != Status::complete) return status;
+    host_call_.reset();
+    phase_ = Phase::launching;
+    return status;
+  }
+
+  void stage_sends(const Round& round) {
+    layout_.emplace(round);
+    for (std::size_t i = 0; i < round.sends.size(); ++i) {
+      const auto [offset, needs_copy] = layout_->sends[i];
+      if (needs_copy)
+        gpu_.api->copy(staging_.get() + offset, round.sends[i].data, round.sends[i].bytes, stream());
+    }
+  }
+
+  void post(const Round& round) {
+    messages_.emplace(communicator_.detector(), sequence_, channel,
+                      communicator_.runtime().options.message_bytes, stages_on_gpu_);
+    messages_->keep_alive(staging_);
+    for (std::size_t i = 0; i < round.receives.size(); ++i)
+      messages_->receive(round.receives[i].peer,
+                         {staging_.get() + layout_->receives[i], round.receives[i].bytes});
+    for (std::size_t i = 0; i < round.sends.size(); ++i)
+      messages_->send(round.sends[i].peer, {staging_.get() + layout_->sends[i].offset, round.sends[i].bytes});
+  }
+
+  Status advance_messages(const Round& round) {
+    const bool moved = messages_->advance();
+    if (!messages_->complete()) return moved ? Status::progressed : Status::waiting;
+    messages_.reset();
+    for (std::size_t i = 0; i < round.receives.size(); ++i)
+      gpu_.api->copy(round.receives[i].data, staging_.get() + layout_->receives[i], round.receives[i].bytes,
+                     stream());
+    return Status::complete;
+  }
+
+  Gpu& gpu_;
+  CommunicatorState& communicator_;
+  std::uint32_t sequence_;
+  bool stages_on_gpu_;
+  CommandList commands_;
+  std::shared_ptr<Events> events_;
+  std::shared_ptr<std::byte> staging_;
+  EventHandle staged_;  ///< after the copies to the staging memory, and those of the previous round from it
+  std::optional<StagedRound> layout_;
+  std::optional<collectives::PeerMessages> messages_;
+  std::unique_ptr<HostCall> host_call_;
+  std::size_t next_ = 0;  ///< index of the current command
+  Phase phase_ = Phase::launching;
+  bool is_running_ = false;  ///< whether the stream may have work of this call
+};
+
+/// Takes a call through all its steps, with the GPU as the current device.
+class DeviceTask final : public Task {
+ public:
+  using Maker = std::function<std::unique_ptr<Task>(const std::shared_ptr<Events>& events)>;
+
+  /// `make` creates the task for the steps after the barrier.
+  DeviceTask(Gpu& gpu, CommunicatorState& communicator, const NumberedCall& numbered, const Maker& make)
+      : gpu_(gpu), caller_(numbered.call.stream) {
+    const Call nothing{.type = DType::u8, .op = Op::max};
+    arrival_ = communicator.arrival_barrier(
+        {.call = nothing, .sequence = numbered.sequence, .signature = numbered.signature});
+    try {
+      const DeviceGuard use(*gpu_.api, gpu_.number);
+      events_ = std::make_shared<Events>(gpu_.api);
+      if (caller_) gpu_.api->record(events_->inputs_ready.get(), *caller_);
+      work_ = make(events_);
+    } catch (...) {
+      error_ = std::current_exception();
+    }
+  }
+
+  Status advance() override {
+    if (error_) std::rethrow_exception(error_);
+    const DeviceGuard use(*gpu_.api, gpu_.number);
+    const bool arrives = arrival_ != nullptr;
+    if (arrives) {
+      const Status status = arrival_->advance();
+      if (status != Status::complete) return status;
+      arrival_.reset();
+    }
+    const Status status = work_->advance();
+    return arrives && status == Status::waiting ? Status::progressed : status;
+  }
+
+  std::string waiting_for() const override { return work_ ? work_->waiting_for() : "has failed"; }
+
+  std::vector<Operation*> children() const override {
+    return arrival_ ? std::vector{arrival_.get()} : work_->children();
+  }
+
+  void check(Seconds idle) override {
+    if (work_) work_->check(idle);
+  }
+
+  std::function<void()> stream_order() override {
+    if (!caller_ || !work_) return {};
+    // The default stream is that of the current device.
+    return [api = gpu_.api, device = gpu_.number, events = events_, stream = *caller_] {
+      const DeviceGuard use(*api, device);
+      api->wait(stream, events->finished.get());
+    };
+  }
+
+  bool is_enqueued() const override { return events_ && events_->is_enqueued; }
+
+  void cancel(const std::string& reason) noexcept override {
+    if (work_) work_->cancel(reason);
+  }
+
+ private:
+  Gpu& gpu_;
+  std::optional<void*> caller_;         ///< the stream of the call
+  std::unique_ptr<Operation> arrival_;  ///< null when all ranks have made the call
+  std::shared_ptr<Events> events_;
+  std::unique_ptr<Task> work_;
+  std::exception_ptr error_;
+};
+
+}  // namespace
+
+std::unique_ptr<Task> make_device_task(Gpu& gpu, CommunicatorState& communicator, const NumberedCall& call,
+                                       Route route, const Recorder& record) {
+  const auto make = [&](const std::shared_ptr<Events>& events) -> std::unique_ptr<Task> {
+    CommandList commands(route.kind == Route::Kind::nccl ? gpu.nccl_scratch : gpu.message_scratch);
+    record(commands);
+    if (route.kind != Route::Kind::nccl)
+      return std::make_unique<MessageTask>(gpu, communicator, call.sequence,
+                                           route.kind == Route::Kind::gpu_messages, std::move(commands),
+                                           events);
+    return with_agreement(
+        std::make_unique<NcclTask>(gpu, communicator, route.group, std::move(commands), events),
+        communicator.detector(), call.sequence);
+  };
+  return std::make_unique<DeviceTask>(gpu, communicator, call, make);
+}
+
+std::unique_ptr<Task> make_host_task(Gpu& gpu, CommunicatorState& communicator,
+                                     const NumberedCall& numbered) {
+  const auto make = [&](const std::shared_ptr<Events>& events) {
+    Call call = numbered.call;
+    const Rank rank = communicator.rank();
+    const std::size_t input_bytes = call.input_count(rank, communicator.size()) * call.element_bytes();
+    const std::size_t output_bytes = call.output_count(communicator.size()) * call.element_bytes();
+    const std::size_t all = std::max(input_bytes, output_bytes);
+    const bool separate = call.collective == schedule::Collective::alltoall;  // it cannot be called in place
+    const std::size_t own_block = call.block_start(rank) * call.element_bytes();
+    const bool reads = call.collective != schedule::Collective::broadcast || rank == call.root;
+    const bool writes = call.collective != schedule::Collective::reduce || rank == call.root;
+    std::shared_ptr<std::byte> memory = gpu.pinned.take(separate ? 2 * all : all);
+    std::byte* const input = memory.get() + (input_bytes < all ? own_block : 0);
+    std::byte* const output = memory.get() + (separate ? all : output_bytes < all ? own_block : 0);
+
+    CommandList commands(gpu.message_scratch);
+    if (reads) commands.copy(input, call.input, input_bytes);
+    commands.add(HostCollective{});
+    if (writes) commands.copy(call.output, output, output_bytes);
+    auto task = std::make_unique<MessageTask>(gpu, communicator, numbered.sequence, false,
+                                              std::move(commands), events);
+
+    auto host = std::make_unique<HostCall>(
+        HostCall{{.sequence = numbered.sequence, .signature = numbered.signature}, nullptr});
+    call.input = input;
+    call.output = writes ? output : nullptr;
+    call.on_device = false;
+    call.stream = {};
+    call.algorithm = {};
+    call.program_call = &host->program_call;
+    host->operation = communicator.make(call);
+    task->set_host_call(std::move(host), std::move(memory));
+    return task;
+  };
+  return std::make_unique<DeviceTask>(gpu, communicator, numbered, make);
+}
+
+}  // namespace tutti::cuda

@@ -1,0 +1,50 @@
+#pragma once
+
+#include <functional>
+#include <memory>
+
+#include "collectives/communicator_state.hpp"
+#include "cuda/command_list.hpp"
+#include "cuda/gpu.hpp"
+#include "cuda/nccl_group.hpp"
+
+/// Executes the commands of a call on GPU buffers. The progress engine takes it through these steps:
+///
+/// 1. When the call starts, its commands are recorded, and an event marks the end of the caller's stream.
+/// 2. A barrier compares the signatures. NCCL's behavior is undefined if ranks pass different counts, and it
+///    cannot tell which rank is late. So nothing is launched until all ranks have made the same call.
+/// 3. The commands are put on a stream of tutti, behind that event. From then on the caller's stream can wait
+///    for the result, and the host need not.
+/// 4. The stream reaches the end of the commands.
+/// 5. With NCCL, a second barrier confirms that all ranks got that far. The kernel of a rank that aborts
+/// stops
+///    waiting but can still signal its peers, whose kernels then end normally with wrong sums.
+namespace tutti::cuda {
+
+/// How the rounds of a call travel.
+struct Route {
+  enum class Kind : std::uint8_t {
+    nccl,           ///< also for a single rank, which has no rounds
+    host_messages,  ///< messages from pinned host memory
+    gpu_messages    ///< messages from GPU memory, for a CUDA-aware MPI
+  };
+
+  Kind kind = Kind::nccl;
+  NcclGroup* group = nullptr;  ///< for Kind::nccl with more than one rank
+};
+
+/// Records the commands of a call. The GPU is the current device meanwhile.
+using Recorder = std::function<void(CommandList& commands)>;
+
+/// Creates the task that executes what `record` records. Errors of CUDA are thrown by Task::advance(), so
+/// that all ranks get them. `gpu`, `communicator` and the group must outlive the task.
+std::unique_ptr<collectives::Task> make_device_task(Gpu& gpu, collectives::CommunicatorState& communicator,
+                                                    const collectives::NumberedCall& call, Route route,
+                                                    const Recorder& record);
+
+/// Does the same for a call that the kernels do not support. It copies the buffers to pinned memory, runs the
+/// collective of the host, and copies the result back.
+std::unique_ptr<collectives::Task> make_host_task(Gpu& gpu, collectives::CommunicatorState& communicator,
+                                                  const collectives::NumberedCall& call);
+
+}  // namespace tutti::cuda

@@ -1,0 +1,35 @@
+#include "cuda/gpu.hpp"
+
+#include <algorithm>
+
+namespace tutti::cuda {
+
+LaunchQueue::Ticket::Ticket(LaunchQueue& queue, const void* communicator) : queue_(queue) {
+  const std::scoped_lock lock(queue_.mutex_);
+  entry_ = queue_.entries_.insert(queue_.entries_.end(), {communicator});
+}
+
+LaunchQueue::Ticket::~Ticket() {
+  const std::scoped_lock lock(queue_.mutex_);
+  queue_.entries_.erase(entry_);
+}
+
+bool LaunchQueue::Ticket::try_begin() {
+  const std::scoped_lock lock(queue_.mutex_);
+  entry_->has_begun = std::all_of(queue_.entries_.begin(), entry_, [this](const Entry& earlier) {
+    return earlier.is_launched && earlier.communicator == entry_->communicator;
+  });
+  return entry_->has_begun;
+}
+
+void LaunchQueue::Ticket::mark_launched() {
+  const std::scoped_lock lock(queue_.mutex_);
+  entry_->is_launched = true;
+}
+
+bool LaunchQueue::is_idle() const {
+  const std::scoped_lock lock(mutex_);
+  return std::ranges::none_of(entries_, &Entry::has_begun);
+}
+
+}  // namespace tutti::cuda

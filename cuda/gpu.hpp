@@ -1,0 +1,80 @@
+#pragma once
+
+#include <list>
+#include <memory>
+#include <mutex>
+
+#include "base/non_copyable.hpp"
+#include "cuda/handles.hpp"
+
+namespace tutti::cuda {
+
+/// Decides when the calls of all communicators may put their NCCL kernels on one GPU. It keeps two
+/// invariants:
+///
+/// - Calls are launched in the order in which the program made them. NCCL kernels wait for other ranks while
+/// they
+///   occupy the GPU, so ranks that launched them in different orders could deadlock.
+/// - Only one communicator has kernels on the GPU at a time. ncclCommAbort waits for the whole device, so it
+/// would
+///   never return behind a hung kernel of another communicator.
+///
+/// Thread-safe.
+class LaunchQueue : private base::NonCopyable {
+  struct Entry {
+    const void* communicator;
+    bool has_begun = false;
+    bool is_launched = false;
+  };
+
+ public:
+  /// The place of one call in the queue. Destroy it when the call has no work on the GPU any more.
+  class Ticket : private base::NonCopyable {
+   public:
+    /// `communicator` only tells communicators apart.
+    Ticket(LaunchQueue& queue, const void* communicator);
+    ~Ticket();
+
+    /// Returns whether the call may launch its kernels. Once true, it stays so.
+    bool try_begin();
+    /// Tells that all of them are on the stream, so that the next call of the communicator may begin.
+    void mark_launched();
+
+   private:
+    LaunchQueue& queue_;
+    std::list<Entry>::iterator entry_;
+  };
+
+  /// Whether no call has work on the GPU.
+  bool is_idle() const;
+
+ private:
+  mutable std::mutex mutex_;
+  std::list<Entry> entries_;  ///< in the order of the calls
+};
+
+/// What all communicators of a session share on one GPU. It lives as long as the session, so no call ever
+/// frees memory.
+struct Gpu : private base::NonCopyable {
+  /// `device` must be the current one.
+  Gpu(const std::shared_ptr<DeviceApi>& runtime, int device)
+      : api(runtime),
+        number(device),
+        nccl_stream(runtime),
+        message_stream(runtime),
+        nccl_scratch(runtime, Memory::Kind::device),
+        message_scratch(runtime, Memory::Kind::device),
+        pinned(runtime, Memory::Kind::pinned) {}
+
+  std::shared_ptr<DeviceApi> api;
+  int number;
+  LaunchQueue launches;      ///< for `nccl_stream`
+  StreamHandle nccl_stream;  ///< for calls in whose transfers the host has no part
+  StreamHandle
+      message_stream;  ///< for the others. It never waits for another stream, so its work always ends
+  MemoryPool nccl_scratch;
+  MemoryPool message_scratch;
+  MemoryPool pinned;
+};
+
+}  // namespace tutti::cuda

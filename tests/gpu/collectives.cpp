@@ -1,0 +1,261 @@
+// Checks and measures collectives on the GPUs of all ranks, on any number of nodes. Results are compared with
+// those of tutti on the host, and times with a plain ncclAllReduce. tests/gpu/run adds the output to its
+// report. Usage: gpu_collectives [LARGEST_BYTES [REPETITIONS]]
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <cmath>
+#include <cstdio>
+#include <functional>
+#include <limits>
+#include <string>
+#include <thread>
+#include <vector>
+
+#include "base/error.hpp"
+#include "base/options.hpp"
+#include "base/random.hpp"
+#include "collectives/common_errors.hpp"
+#include "collectives/communicator_state.hpp"
+#include "conformance/cases.hpp"
+#include "cuda/handles.hpp"
+#include "cuda/reducer_runs.hpp"
+#include "fakes/device_buffer_memory.hpp"
+#include "tools/device.hpp"
+#include "tutti/session.hpp"
+
+using namespace tutti;
+using cuda::Memory;
+
+namespace {
+
+/// An NCCL communicator that tutti knows nothing of.
+class PlainNccl : private base::NonCopyable {
+ public:
+  PlainNccl(Communicator& world, std::shared_ptr<cuda::NcclApi> nccl) : nccl_(std::move(nccl)) {
+    cuda::NcclId id = world.rank() == 0 ? nccl_->make_id() : cuda::NcclId{};
+    world.broadcast(id.data(), id.size(), DType::u8, 0);
+    comm_ = nccl_->join(id, world.rank(), world.size());
+    settle();
+  }
+
+  ~PlainNccl() { nccl_->leave(comm_); }
+
+  void sum(std::span<float> values, cuda::Stream stream) {
+    nccl_->all_reduce(values.data(), values.data(), values.size(), DType::f32, Op::sum, comm_, stream);
+    settle();
+  }
+
+ private:
+  void settle() {
+    std::string state;
+    while ((state = nccl_->state(comm_)) == cuda::NcclApi::in_progress) std::this_thread::yield();
+    if (!state.empty()) throw SystemError("plain NCCL: " + state);
+  }
+
+  std::shared_ptr<cuda::NcclApi> nccl_;
+  cuda::NcclComm comm_ = nullptr;
+};
+
+class Checks {
+ public:
+  Checks(Communicator& world, std::size_t largest_bytes, int repetitions)
+      : world_(world),
+        api_(tools::choose_device(world).api),
+        stream_(api_),
+        memory_(api_, Memory::Kind::device, largest_bytes),
+        repetitions_(repetitions) {}
+
+  /// Returns whether all checks have passed.
+  bool run() {
+    world_.allreduce(values(1), Op::max);
+    const std::string connection = world_.state().devices()->connection();
+    say("{} ranks on {} nodes; rank 0: {}\n\n", world_.size(), world_.state().topology().nodes(), connection);
+    if (connection.find(", NCCL ") != std::string::npos) plain_.emplace(world_, cuda::open_system().nccl);
+    check("random collectives against a scalar reference", [&] { return random_calls(); });
+    check("canonical order has the bits of the host", [&] { return long_sum(Way::canonical); });
+    check("the default order is within rounding of the host", [&] { return long_sum(Way::standard); });
+    if (plain_) check("so is ncclAllReduce", [&] { return long_sum(Way::plain); });
+    for (const char* const codec : {"bf16", "int8", "topk:density=0.1", "powersgd:rank=1"})
+      check(fmt::format("codec {}", codec), [&] { return compress(codec); });
+    if (world_.size() > 1) {
+      check("a call that differs is a MismatchError", [&] { return mismatch(); });
+      check("abort() ends calls in flight, and other communicators go on", [&] { return abort_in_flight(); });
+    }
+    measure();
+    return has_passed_;
+  }
+
+ private:
+  enum class Way : std::uint8_t { plain, standard, canonical };
+
+  template <class... Args>
+  void say(fmt::format_string<Args...> format, Args&&... args) const {
+    if (world_.rank() == 0) fmt::print(format, std::forward<Args>(args)...);
+    std::fflush(stdout);
+  }
+
+  /// `problem` returns what is wrong on this rank, or an empty string.
+  void check(const std::string& name, const std::function<std::string()>& problem) {
+    const std::string first = world_.state().first_problem(problem());
+    has_passed_ = has_passed_ && first.empty();
+    say("- {}: {}\n", name, first.empty() ? "passed" : "FAILED on " + first);
+  }
+
+  std::span<float> values(std::size_t count) const {
+    return {reinterpret_cast<float*>(memory_.data()), count};
+  }
+
+  std::size_t capacity() const { return memory_.bytes() / sizeof(float); }
+
+  void copy(float* to, std::span<const float> from) const {
+    api_->copy(to, from.data(), from.size_bytes(), stream_.get());
+    api_->synchronize(stream_.get());
+  }
+
+  void sum(Way way, std::span<float> data) {
+    if (way == Way::plain) return plain_->sum(data, stream_.get());
+    const std::optional<Order> order = way == Way::canonical ? std::optional(Order::canonical) : std::nullopt;
+    world_.allreduce(data, Op::sum, {.order = order, .stream = stream_.get()});
+  }
+
+  std::string random_calls() {
+    fakes::DeviceBufferMemory plain(*api_, false);
+    fakes::DeviceBufferMemory streamed(*api_, true);
+    std::string first;
+    for (std::uint64_t seed = 0; seed < 20 * static_cast<std::uint64_t>(repetitions_); ++seed) {
+      const std::string problem = run_case(world_, conformance::random_device_case(seed, world_.size()),
+                                           seed % 2 == 0 ? &streamed : &plain);
+      if (first.empty()) first = problem;
+    }
+    return first;
+  }
+
+  std::string long_sum(Way way) {
+    std::vector<float> expected = reducer_runs::values_of(1, world_.rank(), 0, 0, capacity());
+    copy(values(0).data(), expected);
+    sum(way, values(capacity()));
+    world_.wait_all();
+    std::vector<float> found(capacity());
+    copy(found.data(), values(capacity()));
+    world_.allreduce(std::span(expected), Op::sum, {.order = Order::canonical});
+    // No partial sum of these normal deviates exceeds 8 per rank, and each addition rounds once.
+    const auto ranks = static_cast<float>(world_.size());
+    const float tolerance =
+        way == Way::canonical ? 0 : 8 * ranks * ranks * std::numeric_limits<float>::epsilon();
+    for (std::size_t i = 0; i < found.size(); ++i) {
+      if (!(std::abs(found[i] - expected[i]) <= tolerance))
+        return fmt::format("element {} is {}, expected {}", i, found[i], expected[i]);
+    }
+    return {};
+  }
+
+  /// In canonical order a codec has the bits of the host. By default it works in two levels if there are
+  /// several nodes, and must then be about as close to the exact average.
+  std::string compress(const char* codec) {
+    reducer_runs::Plan plan{
+        .counts = {340, 7, 600, 1200}, .order = {3, 2, 1, 0}, .missing = 4, .bucket_bytes = 4096};
+    const std::vector<float> exact = on_host(world_, plan).values;
+    plan.codec = codec;
+    const reducer_runs::Outcome host = on_host(world_, plan);
+    const bool has_same_bits = on_device(world_, plan, api_) == host;
+    plan.order_of_additions = {};
+    const std::vector<float> by_default = on_device(world_, plan, api_).values;
+    const auto error = [&](const std::vector<float>& result) {
+      double squares = 0;
+      for (std::size_t i = 0; i < exact.size(); ++i)
+        squares += std::pow(static_cast<double>(result[i] - exact[i]), 2);
+      return std::sqrt(squares);
+    };
+    if (!has_same_bits) return "canonical order has other bits than the host";
+    if (error(by_default) <= 1.5 * error(host.values)) return {};
+    return fmt::format("its error is {:.3g}, but {:.3g} on the host", error(by_default), error(host.values));
+  }
+
+  std::string mismatch() {
+    Communicator group = world_.split(0);
+    try {
+      group.allreduce(values(group.rank() == 0 ? 1 : 2), Op::sum, {.stream = stream_.get()});
+    } catch (const MismatchError&) {
+      return {};
+    }
+    return "no error";
+  }
+
+  std::string abort_in_flight() {
+    Communicator group = world_.split(0);
+    group.allreduce(values(1), Op::max);
+    world_.barrier();
+    try {
+      for (int call = 0;; ++call) {
+        group.allreduce(values(capacity()), Op::sum, {.stream = stream_.get()});
+        if (call == 3 && group.rank() == 0) group.abort();
+      }
+    } catch (const PeerLostError&) {
+      return long_sum(Way::canonical);
+    }
+  }
+
+  /// Returns the microseconds of a call on the slowest rank, in a series that the host does not wait for.
+  double time_of(Way way, std::span<float> data) {
+    constexpr int calls = 5;
+    const base::SteadyClock clock;
+    world_.barrier();
+    const Seconds begin = clock.now();
+    for (int call = 0; call < calls; ++call) sum(way, data);
+    world_.wait_all();
+    api_->synchronize(stream_.get());
+    double time = 1e6 * (clock.now() - begin).count() / calls;
+    world_.allreduce(std::span(&time, 1), Op::max);
+    return time;
+  }
+
+  void measure() {
+    say("\nSum of fp32 in microseconds, medians of {} runs in turns:\n\n", repetitions_);
+    say("| bytes | ncclAllReduce | default | ratio | canonical | ratio |\n|---|---|---|---|---|---|\n");
+    api_->fill(memory_.data(), 0, memory_.bytes(), stream_.get());
+    for (std::size_t count = std::min<std::size_t>(1024, capacity()); count <= capacity(); count *= 16) {
+      std::array<std::vector<double>, 3> times;
+      for (int run = -1; run < repetitions_; ++run) {  // the first one makes the connections
+        for (const Way way : {Way::plain, Way::standard, Way::canonical}) {
+          const double time = way == Way::plain && !plain_ ? std::nan("") : time_of(way, values(count));
+          if (run >= 0) times[static_cast<std::size_t>(way)].push_back(time);
+        }
+      }
+      const auto median = [&](Way way) {
+        std::vector<double>& all = times[static_cast<std::size_t>(way)];
+        if (!std::isnan(all.front())) std::ranges::sort(all);
+        return all[all.size() / 2];
+      };
+      say("| {} | {:.1f} | {:.1f} | {:.2f} | {:.1f} | {:.2f} |\n", count * sizeof(float), median(Way::plain),
+          median(Way::standard), median(Way::standard) / median(Way::plain), median(Way::canonical),
+          median(Way::canonical) / median(Way::plain));
+    }
+  }
+
+  Communicator& world_;
+  std::shared_ptr<cuda::DeviceApi> api_;
+  cuda::StreamHandle stream_;
+  Memory memory_;
+  int repetitions_;
+  std::optional<PlainNccl> plain_;  ///< empty if tutti does not use NCCL either
+  bool has_passed_ = true;
+};
+
+}  // namespace
+
+int main(int argc, char* argv[]) {
+  try {
+    const std::size_t largest = base::parse_bytes(argc > 1 ? argv[1] : "256M", "LARGEST_BYTES");
+    const int repetitions = argc > 2 ? std::atoi(argv[2]) : 9;
+    base::require(largest >= 8 && repetitions > 0, "usage: gpu_collectives [LARGEST_BYTES [REPETITIONS]]");
+    Session session;
+    return Checks(session.world(), largest, repetitions).run() ? 0 : 1;
+  } catch (const tools::NoDevice& error) {
+    fmt::print(stderr, "no device: {}\n", error.what());
+    return 2;
+  } catch (const std::exception& error) {
+    fmt::print(stderr, "error: {}\n", error.what());
+    return 1;
+  }
+}
