@@ -32,7 +32,7 @@ foreach(file IN LISTS files)
 endforeach()
 configure_file(python/tutti_torch/version.py.in ${package}/version.py @ONLY)
 Python_add_library(tutti_torch MODULE WITH_SOABI backend.cpp call_queue.cpp checks.cpp collectives.cpp group.cpp interrupts.cpp
-                   messages.cpp module.cpp operators.cpp synchronizer.cpp types.cpp work.cpp)
+                   messages.cpp module.cpp operators.cpp staging.cpp synchronizer.cpp types.cpp work.cpp)
 set_target_properties(tutti_torch PROPERTIES OUTPUT_NAME engine LIBRARY_OUTPUT_DIRECTORY ${package})
 file(STRINGS ${torch}/include/torch/csrc/distributed/c10d/Types.hpp factor REGEX "^struct [A-Za-z]*PreMulSumSupplement ")
 string(REGEX REPLACE "^struct ([A-Za-z]*) .*" "\\1" factor "${factor}")
@@ -69,11 +69,18 @@ if(SKBUILD)
 endif()
 
 if(TUTTI_DEVELOPER)
+  # tests/fake_device.py looks for it beside the package.
+  add_library(tutti_fake_device MODULE tests/fake_device.cpp)
+  set_target_properties(tutti_fake_device PROPERTIES LIBRARY_OUTPUT_DIRECTORY ${PROJECT_BINARY_DIR}/python)
+  target_link_libraries(tutti_fake_device PRIVATE tutti_warnings Libtorch::Libtorch)
+  target_compile_options(tutti_fake_device PRIVATE -O0)  # compiles faster
+
   # One run of pytest has several files, because importing PyTorch takes seconds.
   set(pytest ${Python_EXECUTABLE} -m pytest -q -p no:cacheprovider)
   set(tests ${CMAKE_CURRENT_SOURCE_DIR}/tests)
   add_test(NAME torch.backend COMMAND ${pytest} ${tests}/backend_test.py ${tests}/promises_test.py ${tests}/features_test.py ${tests}/networks_test.py)
-  add_test(NAME torch.guarantees COMMAND ${pytest} ${tests}/guarantees_test.py ${tests}/random_test.py ${tests}/training_guarantees_test.py)
+  add_test(NAME torch.guarantees COMMAND ${pytest} ${tests}/guarantees_test.py ${tests}/random_test.py ${tests}/training_guarantees_test.py
+           ${tests}/device_test.py)
   add_test(NAME torch.synchronize COMMAND ${pytest} ${tests}/synchronize_test.py ${tests}/frameworks_test.py)
   add_test(NAME torch.locks COMMAND ${pytest} ${tests}/locks_test.py)
   add_test(NAME torch.random.long COMMAND ${pytest} -s ${tests}/random_test.py ${tests}/features_test.py -k "random or inductor")
@@ -86,6 +93,9 @@ if(TUTTI_DEVELOPER)
   add_test(NAME torch.frameworks.long COMMAND ${pytest} ${tests}/against_gloo_test.py)
   set_tests_properties(torch.frameworks.long PROPERTIES TIMEOUT 1800 LABELS "torch;long" PROCESSORS 2
                        ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;PYTHONDONTWRITEBYTECODE=1;OMP_NUM_THREADS=1")
+  add_test(NAME torch.device.long COMMAND ${pytest} ${tests}/device_test.py -k test_program)
+  set_tests_properties(torch.device.long PROPERTIES TIMEOUT 1200 LABELS "torch;long" PROCESSORS 2
+                       ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;PYTHONDONTWRITEBYTECODE=1;OMP_NUM_THREADS=1;TUTTI_TEST_LONG=1")
   add_test(NAME torch.upstream COMMAND ${Python_EXECUTABLE} ${tests}/upstream.py)
   set_tests_properties(torch.upstream PROPERTIES TIMEOUT 240 LABELS torch PROCESSORS 2
                        ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;OMP_NUM_THREADS=1;BACKEND=gloo;AS_GLOO=1;WORLD_SIZE=2")

@@ -101,8 +101,9 @@ c10::intrusive_ptr<c10d::Backend> Backend::split(const c10::intrusive_ptr<c10d::
 
 at::Tensor Backend::allocate(std::size_t bytes) {
   const auto memory = std::make_shared<Buffer<std::uint8_t>>();
-  start({.type = c10d::OpType::UNKNOWN, .title = "allocate", .inputs = {}, .outputs = {}, .is_async = false},
-        [memory, bytes](Connection& group) { *memory = group.allocate<std::uint8_t>(bytes); })
+  start(
+      {.type = c10d::OpType::UNKNOWN, .title = "allocate", .inputs = {}, .outputs = {}, .is_async = false},
+      [memory, bytes](Connection& group, const Operands&) { *memory = group.allocate<std::uint8_t>(bytes); })
       ->wait();
   return at::from_blob(
       memory->data(), {static_cast<std::int64_t>(bytes)}, [memory](void*) {}, at::kByte);
@@ -116,10 +117,12 @@ Backend::Handle Backend::start(Operation operation, Body body) {
 }
 
 Backend::Handle Backend::broadcast(Tensors& tensors, const c10d::BroadcastOptions& options) {
-  const at::Tensor& tensor = only_tensor("broadcast", tensors);
+  require_length("broadcast", tensors.size(), 1, "tensor");
   const Rank root = valid_root("broadcast", options.rootRank, size_);
   return start({c10d::OpType::BROADCAST, "broadcast", tensors, tensors, rank_ != root}, options,
-               [tensor, root](Connection& group) { pytorch::broadcast(group, tensor, root); });
+               [root](Connection& group, const Operands& on_host) {
+                 pytorch::broadcast(group, on_host.output(), root);
+               });
 }
 
 Backend::Handle Backend::allreduce(Tensors& tensors, const c10d::AllreduceOptions& options) {
@@ -127,18 +130,22 @@ Backend::Handle Backend::allreduce(Tensors& tensors, const c10d::AllreduceOption
   if (tensor.layout() == at::kSparse) return allreduce_sparse(tensors, options);
   require_reduction("all_reduce", options.reduceOp, tensor.scalar_type());
   return start({c10d::OpType::ALLREDUCE, "all_reduce", tensors, tensors}, options,
-               [tensor, op = options.reduceOp](Connection& group) { pytorch::allreduce(group, tensor, op); });
+               [op = options.reduceOp](Connection& group, const Operands& on_host) {
+                 pytorch::allreduce(group, on_host.output(), op);
+               });
 }
 
 Backend::Handle Backend::allreduce_sparse(Tensors& tensors, const c10d::AllreduceOptions& options) {
   const at::Tensor& tensor = only_tensor("all_reduce", tensors);
   TORCH_CHECK_VALUE(tensor.layout() == at::kSparse && tensor.is_cpu(),
-                    "all_reduce: expected a sparse tensor on the CPU, but got a ", tensor.toString());
+                    "all_reduce: expected a sparse tensor on the CPU, but got a ", tensor.toString(),
+                    "; use cpu() or to_dense()");
   TORCH_CHECK_VALUE(options.reduceOp.op_ == c10d::ReduceOp::SUM,
                     "tutti: unsupported reduction operation for sparse tensors; they can only be summed");
   require_reduction("all_reduce", options.reduceOp, tensor.scalar_type());
-  return start({c10d::OpType::_ALLREDUCE_SPARSE, "sparse_all_reduce", tensors, tensors}, options,
-               [tensor](Connection& group) { pytorch::allreduce_sparse(group, tensor); });
+  return start(
+      {c10d::OpType::_ALLREDUCE_SPARSE, "sparse_all_reduce", tensors, tensors}, options,
+      [](Connection& group, const Operands& on_host) { pytorch::allreduce_sparse(group, on_host.output()); });
 }
 
 Backend::Handle Backend::allreduce_coalesced(Tensors& tensors,
@@ -147,9 +154,9 @@ Backend::Handle Backend::allreduce_coalesced(Tensors& tensors,
   for (const at::Tensor& tensor : tensors)
     require_reduction("all_reduce_coalesced", options.reduceOp, tensor.scalar_type());
   return start({c10d::OpType::ALLREDUCE, "all_reduce", tensors, tensors}, options,
-               [tensors, op = options.reduceOp](Connection& group) {
-                 require_same_lists(group, tensors);
-                 for (const at::Tensor& tensor : tensors) pytorch::allreduce(group, tensor, op);
+               [op = options.reduceOp](Connection& group, const Operands& on_host) {
+                 require_same_lists(group, on_host.outputs);
+                 for (const at::Tensor& tensor : on_host.outputs) pytorch::allreduce(group, tensor, op);
                });
 }
 
@@ -157,9 +164,10 @@ Backend::Handle Backend::reduce(Tensors& tensors, const c10d::ReduceOptions& opt
   const at::Tensor& tensor = only_tensor("reduce", tensors);
   const Rank root = valid_root("reduce", options.rootRank, size_);
   require_reduction("reduce", options.reduceOp, tensor.scalar_type());
-  return start(
-      {c10d::OpType::REDUCE, "reduce", tensors, tensors, rank_ == root}, options,
-      [tensor, op = options.reduceOp, root](Connection& group) { pytorch::reduce(group, tensor, op, root); });
+  return start({c10d::OpType::REDUCE, "reduce", tensors, tensors, rank_ == root}, options,
+               [op = options.reduceOp, root](Connection& group, const Operands& on_host) {
+                 pytorch::reduce(group, on_host.output(), op, root);
+               });
 }
 
 Backend::Handle Backend::allgather(std::vector<Tensors>& outputs, Tensors& inputs,
@@ -167,7 +175,9 @@ Backend::Handle Backend::allgather(std::vector<Tensors>& outputs, Tensors& input
   const at::Tensor& input = only_tensor("all_gather", inputs);
   const Tensors& list = list_for_ranks("all_gather", outputs, input, rank_, size_);
   return start({c10d::OpType::ALLGATHER, "all_gather", inputs, list}, options,
-               [input, list](Connection& group) { pytorch::allgather(group, input, list); });
+               [](Connection& group, const Operands& on_host) {
+                 pytorch::allgather(group, on_host.input(), on_host.outputs);
+               });
 }
 
 Backend::Handle Backend::allgather_coalesced(std::vector<Tensors>& outputs, Tensors& inputs,
@@ -180,12 +190,14 @@ Backend::Handle Backend::allgather_coalesced(std::vector<Tensors>& outputs, Tens
     all.insert(all.end(), of_rank.begin(), of_rank.end());
   }
   return start({c10d::OpType::ALLGATHER_COALESCED, "all_gather", inputs, std::move(all)}, options,
-               [inputs, outputs](Connection& group) {
-                 require_same_lists(group, inputs);
-                 for (std::size_t i = 0; i < inputs.size(); ++i) {
+               [](Connection& group, const Operands& on_host) {
+                 require_same_lists(group, on_host.inputs);
+                 const std::size_t count = on_host.inputs.size();
+                 for (std::size_t i = 0; i < count; ++i) {
                    Tensors list;
-                   for (const Tensors& of_rank : outputs) list.push_back(of_rank[i]);
-                   pytorch::allgather(group, inputs[i], list);
+                   for (std::size_t at = i; at < on_host.outputs.size(); at += count)
+                     list.push_back(on_host.outputs[at]);
+                   pytorch::allgather(group, on_host.inputs[i], list);
                  }
                });
 }
@@ -194,17 +206,19 @@ Backend::Handle Backend::_allgather_base(at::Tensor& output, at::Tensor& input,
                                          const c10d::AllgatherOptions& options) {
   require_blocks("all_gather_into_tensor", output, input, size_);
   return start({c10d::OpType::_ALLGATHER_BASE, "_all_gather_base", {input}, {output}}, options,
-               [input, output](Connection& group) { pytorch::allgather(group, input, output); });
+               [](Connection& group, const Operands& on_host) {
+                 pytorch::allgather(group, on_host.input(), on_host.output());
+               });
 }
 
 Backend::Handle Backend::allgather_into_tensor_coalesced(Tensors& outputs, Tensors& inputs,
                                                          const c10d::AllgatherOptions& options) {
   require_pairs("all_gather_into_tensor_coalesced", outputs, inputs, size_);
   return start({c10d::OpType::COALESCED, "all_gather_into_tensor", inputs, outputs}, options,
-               [inputs, outputs](Connection& group) {
-                 require_same_lists(group, inputs);
-                 for (std::size_t i = 0; i < inputs.size(); ++i)
-                   pytorch::allgather(group, inputs[i], outputs[i]);
+               [](Connection& group, const Operands& on_host) {
+                 require_same_lists(group, on_host.inputs);
+                 for (std::size_t i = 0; i < on_host.inputs.size(); ++i)
+                   pytorch::allgather(group, on_host.inputs[i], on_host.outputs[i]);
                });
 }
 
@@ -214,8 +228,8 @@ Backend::Handle Backend::reduce_scatter(Tensors& outputs, std::vector<Tensors>& 
   const Tensors& list = list_for_ranks("reduce_scatter", inputs, output, rank_, size_);
   require_reduction("reduce_scatter", options.reduceOp, output.scalar_type());
   return start({c10d::OpType::REDUCE_SCATTER, "reduce_scatter", list, outputs}, options,
-               [list, output, op = options.reduceOp](Connection& group) {
-                 pytorch::reduce_scatter(group, list, output, op);
+               [op = options.reduceOp](Connection& group, const Operands& on_host) {
+                 pytorch::reduce_scatter(group, on_host.inputs, on_host.output(), op);
                });
 }
 
@@ -224,8 +238,8 @@ Backend::Handle Backend::_reduce_scatter_base(at::Tensor& output, at::Tensor& in
   require_blocks("reduce_scatter_tensor", input, output, size_);
   require_reduction("reduce_scatter_tensor", options.reduceOp, output.scalar_type());
   return start({c10d::OpType::_REDUCE_SCATTER_BASE, "_reduce_scatter_base", {input}, {output}}, options,
-               [input, output, op = options.reduceOp](Connection& group) {
-                 pytorch::reduce_scatter(group, input, output, op);
+               [op = options.reduceOp](Connection& group, const Operands& on_host) {
+                 pytorch::reduce_scatter(group, on_host.input(), on_host.output(), op);
                });
 }
 
@@ -235,10 +249,10 @@ Backend::Handle Backend::reduce_scatter_tensor_coalesced(Tensors& outputs, Tenso
   for (const at::Tensor& output : outputs)
     require_reduction("reduce_scatter_tensor_coalesced", options.reduceOp, output.scalar_type());
   return start({c10d::OpType::COALESCED, "reduce_scatter_tensor", inputs, outputs}, options,
-               [inputs, outputs, op = options.reduceOp](Connection& group) {
-                 require_same_lists(group, inputs);
-                 for (std::size_t i = 0; i < inputs.size(); ++i)
-                   pytorch::reduce_scatter(group, inputs[i], outputs[i], op);
+               [op = options.reduceOp](Connection& group, const Operands& on_host) {
+                 require_same_lists(group, on_host.inputs);
+                 for (std::size_t i = 0; i < on_host.inputs.size(); ++i)
+                   pytorch::reduce_scatter(group, on_host.inputs[i], on_host.outputs[i], op);
                });
 }
 

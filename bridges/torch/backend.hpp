@@ -12,7 +12,8 @@
 
 namespace tutti::pytorch {
 
-/// The group of processes of torch.distributed, whose collectives tutti carries out. Tensors are on the CPU.
+/// The group of processes of torch.distributed, whose collectives tutti carries out. Tensors are on the CPU,
+/// or on an accelerator; see Staging.
 ///
 /// Each function starts an operation and returns its handle. PyTorch documents them in Backend.hpp.
 /// Thread-safe.

@@ -1,6 +1,7 @@
 #include "checks.hpp"
 
 #include <ATen/ATen.h>
+#include <ATen/DeviceAccelerator.h>
 
 #include <algorithm>
 #include <utility>
@@ -42,8 +43,8 @@ bool overlaps_itself(const at::Tensor& tensor) {
 
 void require_readable(const char* call, const at::Tensor& tensor) {
   TORCH_CHECK_VALUE(tensor.defined(), call, ": expected a tensor, but got None");
-  TORCH_CHECK_VALUE(tensor.is_cpu(), "tutti: ", call, " of a tensor on ", tensor.device(),
-                    "; it must be on the CPU. Use the backend \"cpu:tutti,cuda:nccl\"");
+  TORCH_CHECK_VALUE(tensor.is_cpu() || at::isAccelerator(tensor.device().type()), call,
+                    ": expected a tensor on the CPU or on an accelerator, but got one on ", tensor.device());
   TORCH_CHECK_VALUE(
       tensor.layout() == at::kStrided && !tensor.is_nested() && !tensor.is_quantized(), call,
       ": expected a dense tensor, but got a ", tensor.toString(),
@@ -60,6 +61,18 @@ void require_writable(const char* call, const at::Tensor& tensor) {
   require_readable(call, tensor);
   TORCH_CHECK_VALUE(!overlaps_itself(tensor), call, ": elements of the output share their memory (shape ",
                     tensor.sizes(), ", strides ", tensor.strides(), "); pass a clone() of it");
+}
+
+c10::Device common_device(const char* call, const std::vector<at::Tensor>& inputs,
+                          const std::vector<at::Tensor>& outputs) {
+  if (inputs.empty() && outputs.empty()) return at::kCPU;
+  const c10::Device device = (inputs.empty() ? outputs : inputs).front().device();
+  for (const auto* tensors : {&inputs, &outputs}) {
+    for (const at::Tensor& tensor : *tensors)
+      TORCH_CHECK_VALUE(tensor.device() == device, call, ": the tensors are on different devices, ", device,
+                        " and ", tensor.device(), "; move them to one");
+  }
+  return device;
 }
 
 void require_length(const char* call, std::size_t length, std::size_t expected, const char* what) {

@@ -13,10 +13,14 @@
 /// usable.
 namespace tutti::pytorch {
 
-/// Checks that a tensor is dense, is on the CPU, and has memory for all its elements.
+/// Checks that a tensor is dense, is on the CPU or an accelerator, and has memory for all its elements.
 void require_readable(const char* call, const at::Tensor& tensor);
 /// Also checks that no two elements share their memory, as they do after expand().
 void require_writable(const char* call, const at::Tensor& tensor);
+
+/// Returns the device of all tensors of a call, or the CPU if it has none. Checks that it is the same one.
+c10::Device common_device(const char* call, const std::vector<at::Tensor>& inputs,
+                          const std::vector<at::Tensor>& outputs);
 
 /// Checks the length of a list. `what` names its items.
 void require_length(const char* call, std::size_t length, std::size_t expected, const char* what);

@@ -71,6 +71,23 @@ std::shared_ptr<Disagreement> record_disagreement(const std::exception_ptr& erro
   }
 }
 
+bool poll(const std::function<bool()>& condition, Clock::time_point until) {
+  // Each pause is a small fraction of the time so far, so it adds little to it.
+  using std::chrono::microseconds;
+  const Clock::time_point start = Clock::now();
+  while (!condition()) {
+    const Clock::time_point now = Clock::now();
+    if (now >= until) return false;
+    if (now - start < microseconds(50)) continue;  // a peer on this machine often answers that fast
+    const Clock::duration pause = std::min<Clock::duration>((now - start) / 32, microseconds(1000));
+    if (pause < microseconds(50))
+      std::this_thread::yield();
+    else
+      std::this_thread::sleep_for(pause);
+  }
+  return true;
+}
+
 bool Message::test() {
   const Lock lock(mutex_);
   if (!on_end_) return true;
@@ -87,21 +104,8 @@ bool Message::test() {
 }
 
 bool Message::wait(Clock::time_point until) {
-  // This polls, because tutti::Work::wait() could be interrupted neither by `until` nor by release(). Each
-  // pause is a small fraction of the time so far, so it adds little to it.
-  using std::chrono::microseconds;
-  const Clock::time_point start = Clock::now();
-  while (!test()) {
-    const Clock::time_point now = Clock::now();
-    if (now >= until) return false;
-    if (now - start < microseconds(50)) continue;  // a peer on this machine often answers that fast
-    const Clock::duration pause = std::min<Clock::duration>((now - start) / 32, microseconds(1000));
-    if (pause < microseconds(50))
-      std::this_thread::yield();
-    else
-      std::this_thread::sleep_for(pause);
-  }
-  return true;
+  // tutti::Work::wait() could be interrupted neither by `until` nor by release().
+  return poll([this] { return test(); }, until);
 }
 
 void Message::release() {
@@ -239,8 +243,10 @@ void Group::close() {
     if (!connection_) return;
   }
   is_open_ = false;
-  queue_->close();
-  queue_->drain(deadline_after(timeout()));
+  for (CallQueue* queue : {queue_.get(), send_queue_.get()}) {  // in this order, since callbacks may send
+    queue->close();
+    queue->drain(deadline_after(timeout()));
+  }
   // An operation that is still running on another thread has its own reference to the connection.
   std::shared_ptr<Connection> connection;
   std::vector<std::weak_ptr<Message>> messages;
@@ -255,7 +261,10 @@ void Group::close() {
 }
 
 void drain_groups() {
-  for (const auto& group : live_groups()) group->queue().drain(deadline_after(group->timeout()));
+  for (const auto& group : live_groups()) {
+    for (CallQueue* queue : {&group->queue(), &group->send_queue()})
+      queue->drain(deadline_after(group->timeout()));
+  }
 }
 
 void finish_process() {

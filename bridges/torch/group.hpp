@@ -3,8 +3,10 @@
 #include <unistd.h>
 
 #include <atomic>
+#include <cstdint>
 #include <exception>
 #include <functional>
+#include <map>
 #include <memory>
 #include <optional>
 #include <string>
@@ -29,6 +31,9 @@ struct Disagreement {
 
 /// Returns a new Disagreement if `error` is a MismatchError, and otherwise null.
 std::shared_ptr<Disagreement> record_disagreement(const std::exception_ptr& error);
+
+/// Calls `condition` until it returns true. Returns false if `until` has passed before.
+bool poll(const std::function<bool()>& condition, Clock::time_point until);
 
 /// A message in transit. Thread-safe.
 class Message {
@@ -68,6 +73,9 @@ class Connection : public Communicator {
   /// Staging buffer for collectives on tensor lists. It is reused, because the page faults of a new
   /// allocation cost more than a large collective in shared memory.
   std::vector<std::byte> scratch;
+  /// The ID of the side stream of all collectives, by the name of its device. It orders their copies, so that
+  /// a collective finds the results of earlier ones in its tensors, as on the CPU.
+  std::map<std::string, std::int64_t> side_streams;
 
   /// These two functions are thread-safe.
   Synchronized* add(std::unique_ptr<Synchronized> synchronized);
@@ -125,6 +133,10 @@ class Group {
 
   CallQueue& queue() { return *queue_; }
 
+  /// Keeps sends in order while one waits for its data from an accelerator. They cannot use queue(), since a
+  /// message must not wait for an earlier collective.
+  CallQueue& send_queue() { return *send_queue_; }
+
   std::chrono::milliseconds timeout() const { return *timeout_; }
 
   void set_timeout(std::chrono::milliseconds timeout) { *timeout_ = timeout; }
@@ -162,6 +174,7 @@ class Group {
   std::atomic<std::uint64_t> waits_begun_ = 0;
   std::atomic<std::uint64_t> waits_ended_ = 0;
   const std::shared_ptr<CallQueue> queue_ = std::make_shared<CallQueue>();
+  const std::shared_ptr<CallQueue> send_queue_ = std::make_shared<CallQueue>();
   /// Shared with the deleter of the connection, which may outlive this object.
   const std::shared_ptr<std::atomic<std::chrono::milliseconds>> timeout_;
   Mutex mutex_;

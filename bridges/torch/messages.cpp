@@ -59,7 +59,9 @@ Backend::Handle Backend::gather(std::vector<Tensors>& outputs, Tensors& inputs,
   const at::Tensor& input = only_tensor("gather", inputs);
   const Tensors list = list_of_root("gather", outputs, input, rank_ == root, size_);
   return start({c10d::OpType::GATHER, "gather", inputs, list}, options,
-               [input, list, root](Connection& group) { pytorch::gather(group, input, list, root); });
+               [root](Connection& group, const Operands& on_host) {
+                 pytorch::gather(group, on_host.input(), on_host.outputs, root);
+               });
 }
 
 Backend::Handle Backend::scatter(Tensors& outputs, std::vector<Tensors>& inputs,
@@ -68,7 +70,9 @@ Backend::Handle Backend::scatter(Tensors& outputs, std::vector<Tensors>& inputs,
   const at::Tensor& output = only_tensor("scatter", outputs);
   const Tensors list = list_of_root("scatter", inputs, output, rank_ == root, size_);
   return start({c10d::OpType::SCATTER, "scatter", list, outputs}, options,
-               [output, list, root](Connection& group) { pytorch::scatter(group, list, output, root); });
+               [root](Connection& group, const Operands& on_host) {
+                 pytorch::scatter(group, on_host.inputs, on_host.output(), root);
+               });
 }
 
 Backend::Handle Backend::alltoall(Tensors& outputs, Tensors& inputs, const c10d::AllToAllOptions& options) {
@@ -82,7 +86,9 @@ Backend::Handle Backend::alltoall(Tensors& outputs, Tensors& inputs, const c10d:
   const auto own = static_cast<std::size_t>(rank_);
   require_own_part("all_to_all", inputs[own].nbytes(), outputs[own].nbytes());
   return start({c10d::OpType::ALLTOALL, "all_to_all", inputs, outputs}, options,
-               [inputs, outputs](Connection& group) { pytorch::alltoall(group, inputs, outputs); });
+               [](Connection& group, const Operands& on_host) {
+                 pytorch::alltoall(group, on_host.inputs, on_host.outputs);
+               });
 }
 
 Backend::Handle Backend::alltoall_base(at::Tensor& output, at::Tensor& input,
@@ -98,10 +104,11 @@ Backend::Handle Backend::alltoall_base(at::Tensor& output, at::Tensor& input,
     sent.clear();
     received.clear();
   }
-  return start({c10d::OpType::ALLTOALL_BASE, "all_to_all", {input}, {output}}, options,
-               [input, output, sent = std::move(sent), received = std::move(received)](Connection& group) {
-                 pytorch::alltoall(group, input, sent, output, received);
-               });
+  return start(
+      {c10d::OpType::ALLTOALL_BASE, "all_to_all", {input}, {output}}, options,
+      [sent = std::move(sent), received = std::move(received)](Connection& group, const Operands& on_host) {
+        pytorch::alltoall(group, on_host.input(), sent, on_host.output(), received);
+      });
 }
 
 c10::intrusive_ptr<MessageWork> Backend::message(c10d::OpType type, const char* title, const Tensors& tensors,
@@ -109,11 +116,14 @@ c10::intrusive_ptr<MessageWork> Backend::message(c10d::OpType type, const char* 
   const at::Tensor& tensor = only_tensor(title, tensors);
   type == c10d::OpType::SEND ? require_readable(title, tensor) : require_writable(title, tensor);
   TORCH_CHECK_VALUE(tag >= 0, title, ": the tag must not be negative, but is ", tag);
+  // A forked child can use neither the accelerator nor the send queue.
+  with_errors_for_pytorch([&] { group_->require_own(title); });
   return c10::make_intrusive<MessageWork>(group_, type, title, tensor);
 }
 
 Backend::Handle Backend::send(Tensors& tensors, int to, int tag) {
   auto work = message(c10d::OpType::SEND, "send", tensors, tag);
+  TORCH_CHECK_VALUE(to >= 0 && to < size_, "send: invalid rank ", to, "; expected 0 to ", size_ - 1);
   work->send(to, static_cast<std::uint32_t>(tag));
   return work;
 }
@@ -131,8 +141,10 @@ Backend::Handle Backend::recvAnysource(Tensors& tensors, int tag) {
 }
 
 Backend::Handle Backend::barrier(const c10d::BarrierOptions& options) {
-  return start({c10d::OpType::BARRIER, "barrier", {}, {}}, options,
-               [](Connection& group) { group.barrier(); });
+  return start({c10d::OpType::BARRIER, "barrier", {}, {}}, options, [](Connection& group, const Operands&) {
+    group.barrier();
+    synchronize_side_streams(group);
+  });
 }
 
 void Backend::announce(const std::string& key) {

@@ -97,6 +97,9 @@ PYBIND11_MODULE(engine, module) {
            pybind11::arg("timeout"), pybind11::arg("common_host"), pybind11::arg("name"),
            pybind11::arg("group_name") = "", pybind11::arg("spans_world") = false, Unlocked())
       .def("allocate", &Backend::allocate, pybind11::arg("bytes"), Unlocked())
+      // If the default group has a device_id, new_group() calls this on the other ranks, which tutti does not
+      // need.
+      .def("perform_nocolor_split", [](Backend&, const pybind11::object& /*device*/) {})
       .def("_set_default_timeout", &Backend::setTimeout, pybind11::arg("timeout"));  // as in ProcessGroupGloo
   pybind11::register_exception_translator(
       [](std::exception_ptr error) {  // NOLINT(performance-unnecessary-value-param)

@@ -44,7 +44,9 @@ void all_reduce_operator(at::Tensor& tensor, std::string_view reduce_op, std::st
                            .inputs = {tensor},
                            .outputs = {tensor},
                            .is_async = false},
-                          [tensor, op](Communicator& communicator) { allreduce(communicator, tensor, op); });
+                          [op](Communicator& communicator, const Operands& on_host) {
+                            allreduce(communicator, on_host.output(), op);
+                          });
   try {
     work->wait();
   } catch (const c10::DistBackendError&) {
@@ -55,9 +57,8 @@ void all_reduce_operator(at::Tensor& tensor, std::string_view reduce_op, std::st
 
 }  // namespace
 
-// The kernel is registered for all devices, so that tensors on others get tutti's error message. It checks
-// for gradients itself, which is faster than PyTorch's fallback for autograd. operators.py adds what
-// torch.compile needs.
+// The kernel is registered for all devices. It checks for gradients itself, which is faster than PyTorch's
+// fallback for autograd. operators.py adds what torch.compile needs.
 TORCH_LIBRARY(tutti, library) {
   library.def("all_reduce_(Tensor(a!) tensor, str reduce_op=\"sum\", str group_name=\"\") -> ()",
               torch::dispatch(c10::DispatchKey::CompositeExplicitAutograd, &all_reduce_operator));

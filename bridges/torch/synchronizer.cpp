@@ -73,7 +73,7 @@ ModelSynchronizer::ModelSynchronizer(c10::intrusive_ptr<Backend> backend, const 
                .inputs = {},
                .outputs = {},
                .is_async = false},
-              [split](Communicator& group) { split->emplace(group.split(0, group.rank())); })
+              [split](Communicator& group, const Operands&) { split->emplace(group.split(0, group.rank())); })
       ->wait();
   with_errors_for_pytorch([&] {
     const std::shared_ptr<Connection> connection = backend_->group().connection("synchronize");

@@ -4,9 +4,11 @@
 #include <ATen/core/grad_mode.h>
 #include <ATen/record_function.h>
 #include <c10/core/InferenceMode.h>
+#include <c10/core/StreamGuard.h>
 
 #include <algorithm>
 #include <span>
+#include <unordered_map>
 
 #include "checks.hpp"
 #include "collectives.hpp"
@@ -68,9 +70,10 @@ Body guard_extents(const Operation& operation, Body body) {
   for (const Tensors* tensors : {&operation.inputs, &operation.outputs}) {
     for (const at::Tensor& tensor : *tensors) extents.emplace_back(tensor, Extent(tensor));
   }
-  return [extents = std::move(extents), body = std::move(body), title = operation.title](Connection& group) {
+  return [extents = std::move(extents), body = std::move(body), title = operation.title](
+             Connection& group, const Operands& operands) {
     if (std::ranges::all_of(extents, [](const auto& each) { return Extent(each.first) == each.second; }))
-      return body(group);
+      return body(group, operands);
     // Issue a deliberately mismatched collective, so that the other ranks fail too. If this rank just skipped
     // the operation, theirs would be matched with its next collective.
     group.allreduce(nullptr, nullptr, 0, DType::u8, Op::max, {.name = "resized tensor"});
@@ -79,26 +82,92 @@ Body guard_extents(const Operation& operation, Body body) {
   };
 }
 
+/// Converts a time limit for libtutti, to which 0 means none.
+double seconds_of(std::chrono::milliseconds timeout) {
+  return std::max(std::chrono::duration<double>(timeout).count(), 0.0);
+}
+
+/// Returns the rest of a time limit. It is positive.
+std::chrono::milliseconds time_until(Clock::time_point deadline) {
+  return std::max(std::chrono::ceil<std::chrono::milliseconds>(deadline - Clock::now()),
+                  std::chrono::milliseconds(1));
+}
+
 std::exception_ptr recorded(Group& group, const std::exception_ptr& error) {
   return error_for_pytorch(error, group.record(error));
 }
 
 /// Returns the error of `body`, or null. A `timeout` that is not positive means none.
-std::exception_ptr execute(Group& group, Connection& connection, const Body& body,
+std::exception_ptr execute(Group& group, Connection& connection, const Body& body, const Operands& operands,
                            std::chrono::milliseconds timeout) {
   const at::NoGradGuard no_gradients;
   const Group::Busy busy(group);
   try {
-    connection.set_timeout(std::max(std::chrono::duration<double>(timeout).count(), 0.0));
-    body(connection);
+    connection.set_timeout(seconds_of(timeout));
+    body(connection, operands);
     return nullptr;
   } catch (...) {
     return recorded(group, std::current_exception());
   }
 }
 
-c10::intrusive_ptr<c10::ivalue::Future> future_of_tensors() {
-  return c10::make_intrusive<c10::ivalue::Future>(c10::ListType::ofTensors());
+c10::intrusive_ptr<c10::ivalue::Future> future_of_tensors(c10::Device device = at::kCPU) {
+  return c10::make_intrusive<c10::ivalue::Future>(
+      c10::ListType::ofTensors(), device.is_cpu() ? std::vector<c10::Device>() : std::vector{device});
+}
+
+std::unique_ptr<Staging> staging_for(const char* call, c10::Device device) {
+  return device.is_cpu() ? nullptr : std::make_unique<Staging>(call, device);
+}
+
+/// Returns the inputs and the outputs for Operands. The inputs have their values after
+/// Staging::wait_for_copies().
+std::pair<Tensors, Tensors> copy_to_host(Staging& staging, const Operands& on_device) {
+  std::unordered_map<const c10::TensorImpl*, at::Tensor> copies;
+  Tensors inputs;
+  Tensors outputs;
+  for (const at::Tensor& tensor : on_device.inputs) {
+    at::Tensor& copy = copies[tensor.unsafeGetTensorImpl()];
+    if (!copy.defined()) copy = staging.copy_to_host(tensor);
+    inputs.push_back(copy);
+  }
+  for (const at::Tensor& tensor : on_device.outputs) {
+    const at::Tensor& copy = copies[tensor.unsafeGetTensorImpl()];
+    outputs.push_back(copy.defined() ? copy : Staging::host_buffer(tensor));
+  }
+  return {std::move(inputs), std::move(outputs)};
+}
+
+/// Returns a body that executes `body` on copies of the tensors in host memory, and starts to copy the
+/// results back.
+///
+/// If the device fails or is too late, it aborts the communicator. If this rank just skipped the operation,
+/// that of the other ranks would be matched with its next one.
+Body with_staging(const Operation& operation, Body body, Group& group, Staging& staging) {
+  return [&group, &staging, body = std::move(body), title = operation.title, writes = operation.writes,
+          deadline = deadline_after(operation.timeout)](Connection& connection, const Operands& on_device) {
+    bool has_inputs = false;
+    try {
+      staging.switch_to(staging.stream_of(connection), group, deadline);
+      const auto [inputs, outputs] = copy_to_host(staging, on_device);
+      staging.wait_for_copies(group, deadline);
+      has_inputs = true;
+      // The factor of PREMUL_SUM can be a tensor on the device, which `body` reads on the current stream.
+      const c10::StreamGuard on_side_stream(staging.stream());
+      connection.set_timeout(seconds_of(time_until(deadline)));
+      body(connection, {inputs, outputs});
+      for (std::size_t i = 0; writes && i < outputs.size(); ++i)
+        staging.copy_to_device(outputs[i], on_device.outputs[i]);
+    } catch (const TimeoutError& late) {
+      if (!has_inputs) connection.abort(late.what());
+      throw;
+    } catch (const c10::Error& error) {
+      const std::string reason =
+          c10::str(title, " has failed on ", staging.device(), ": ", error.what_without_backtrace());
+      connection.abort(reason);
+      throw PeerLostError("tutti: " + reason);
+    }
+  };
 }
 
 /// Handle of a blocking collective on an idle group. It has ended before anybody else gets the handle, so it
@@ -108,7 +177,7 @@ class InlineWork final : public RecordedWork {
   InlineWork(Group& group, Connection& connection, Operation& operation, const Body& body)
       : RecordedWork(group, operation.type, operation.title, operation.inputs),
         outputs_(std::move(operation.outputs)) {
-    end(execute(group, connection, body, operation.timeout));
+    end(execute(group, connection, body, {operation.inputs, outputs_}, operation.timeout));
   }
 
   bool wait(std::chrono::milliseconds /*timeout*/) override {
@@ -164,18 +233,19 @@ c10::intrusive_ptr<c10d::Work> start(const std::shared_ptr<Group>& group, Operat
     if (operation.writes) {
       for (const at::Tensor& tensor : operation.outputs) require_writable(operation.title, tensor);
     }
-    if (operation.is_async) body = guard_extents(operation, std::move(body));
   }
+  const c10::Device device = common_device(operation.title, operation.inputs, operation.outputs);
   if (operation.timeout == c10d::kUnsetTimeout) operation.timeout = group->timeout();
   return with_errors_for_pytorch([&] {
     c10::intrusive_ptr<c10d::Work> work;
-    if (!operation.is_async) {
+    if (!operation.is_async && device.is_cpu()) {
       const std::shared_ptr<Connection> connection = group->connection(operation.title);
       const auto run = [&] { work = c10::make_intrusive<InlineWork>(*group, *connection, operation, body); };
       if (group->queue().run_if_idle(run)) return work;
     }
-    auto queued = c10::make_intrusive<QueuedWork>(group, operation);
-    queued->start(operation.title, std::move(body), operation.timeout);
+    group->require_own(operation.title);  // a forked child cannot use the accelerator
+    auto queued = c10::make_intrusive<QueuedWork>(group, operation, device);
+    queued->start(operation, std::move(body));
     return work = std::move(queued);
   });
 }
@@ -204,23 +274,32 @@ void RecordedWork::end(const std::exception_ptr& error) {
   if (outcome && !outcome->completed()) outcome->markCompleted(outcome_of(error));
 }
 
-QueuedWork::QueuedWork(std::shared_ptr<Group> group, Operation& operation)
+QueuedWork::QueuedWork(std::shared_ptr<Group> group, const Operation& operation, c10::Device device)
     : RecordedWork(*group, operation.type, operation.title, operation.inputs),
       group_(std::move(group)),
-      outputs_(std::move(operation.outputs)),
-      future_(future_of_tensors()) {}
+      staging_(staging_for(operation.title, device)),
+      future_(future_of_tensors(device)) {}
 
-void QueuedWork::start(const char* title, Body body, std::chrono::milliseconds timeout) {
-  auto connection = group_->connection(title);
-  call_->deadline = deadline_after(timeout);
+QueuedWork::~QueuedWork() {
+  if (staging_ && group_->is_inherited())
+    never_destroy(std::pair(std::move(staging_), std::move(future_)));  // both have events
+}
+
+void QueuedWork::start(Operation& operation, Body body) {
+  auto connection = group_->connection(operation.title);
+  call_->deadline = deadline_after(operation.timeout);
+  if (staging_) body = with_staging(operation, std::move(body), *group_, *staging_);
+  // The caller of a blocking operation cannot change the tensors. Sparse ones have no extent.
+  if (operation.is_async && operation.type != c10d::OpType::_ALLREDUCE_SPARSE)
+    body = guard_extents(operation, std::move(body));
+  outputs_ = std::move(operation.outputs);
   // `notify` keeps this object alive for both functions, until the queue drops them.
   const auto state = std::make_shared<const at::ThreadLocalState>();
-  call_->execute = [this, state, connection = std::move(connection),
+  call_->execute = [this, state, connection = std::move(connection), inputs = std::move(operation.inputs),
                     body = std::move(body)](const std::exception_ptr& failure) {
     const at::ThreadLocalStateGuard as_in_caller(*state);
-    const auto left = std::chrono::ceil<std::chrono::milliseconds>(call_->deadline - Clock::now());
     error_ = failure ? recorded(*group_, failure)
-                     : execute(*group_, *connection, body, std::max(left, std::chrono::milliseconds(1)));
+                     : execute(*group_, *connection, body, {inputs, outputs_}, time_until(call_->deadline));
   };
   call_->notify = [self = c10::intrusive_ptr<QueuedWork>::reclaim_copy(this), state] {
     const at::ThreadLocalStateGuard as_in_caller(*state);
@@ -228,24 +307,28 @@ void QueuedWork::start(const char* title, Body body, std::chrono::milliseconds t
     if (self->error_) {
       self->future_->setErrorIfNeeded(self->error_);
     } else if (!self->future_->completed()) {  // the program can complete it, too
+      // The future records an event on the current stream, for which its callbacks and waiters then wait.
+      c10::OptionalStreamGuard after_copies;
+      if (self->staging_) after_copies.reset_stream(self->staging_->stream());
       self->future_->markCompleted(c10::IValue(self->outputs_));
     }
     self->end(self->error_);
   };
   if (group_->queue().add(call_)) return;
   call_->notify = nullptr;
-  throw_closed(title);
+  throw_closed(operation.title);
 }
 
 bool QueuedWork::isCompleted() {
   require_own(*group_, "is_completed");
-  return group_->queue().wait(*call_, {});
+  return group_->queue().wait(*call_, {}) && (error_ || !staging_ || staging_->has_results());
 }
 
 bool QueuedWork::wait(std::chrono::milliseconds timeout) {
   require_own(*group_, "wait");
   require_in_time(group_->queue().wait(*call_, deadline_after(timeout)), timeout);
   if (error_) std::rethrow_exception(error_);
+  if (staging_) staging_->block_current_stream();
   synchronize();
   return true;
 }
@@ -261,36 +344,70 @@ MessageWork::MessageWork(std::shared_ptr<Group> group, c10d::OpType type, const 
     : RecordedWork(*group, type, title, {tensor}),
       group_(std::move(group)),
       tensor_(tensor),
-      data_(plain(tensor)) {}
+      staging_(staging_for(title, tensor.device())),
+      data_(staging_ ? at::Tensor() : plain(tensor)) {}
 
 MessageWork::~MessageWork() {
-  if (group_->is_inherited())
+  if (group_->is_inherited()) {
     never_destroy(std::move(message_));
-  else if (message_ &&
-           !(opType_ == c10d::OpType::SEND && message_->test()))  // a receive would lose its message
+    if (staging_) never_destroy(std::pair(std::move(staging_), std::move(data_)));
+  } else if (message_ &&
+             !(opType_ == c10d::OpType::SEND && message_->test())) {  // a receive would lose its message
     message_->release();
+  }
 }
 
-void MessageWork::start(const char* title, const std::function<tutti::Work(Communicator&, double)>& post) {
-  const double seconds = std::max(std::chrono::duration<double>(group_->timeout()).count(), 0.0);
-  message_ = with_errors_for_pytorch([&] {
-    return group_->start_message(
-        title, [&](Communicator& group) { return post(group, seconds); },
-        [this](const std::exception_ptr& error) { deliver(error); });
+void MessageWork::start(const char* title, const std::function<tutti::Work(Communicator&)>& post) {
+  message_ = group_->start_message(title, post, [this](const std::exception_ptr& error) { deliver(error); });
+}
+
+void MessageWork::start_send(Rank to, std::uint32_t tag, std::chrono::milliseconds timeout) {
+  start("send", [&](Communicator& group) {
+    const std::span bytes(static_cast<const std::byte*>(data_.const_data_ptr()), data_.nbytes());
+    return tutti::send(group, bytes, to, tag, seconds_of(timeout));
   });
 }
 
 void MessageWork::send(Rank to, std::uint32_t tag) {
-  start("send", [&](Communicator& group, double seconds) {
-    const std::span bytes(static_cast<const std::byte*>(data_.const_data_ptr()), data_.nbytes());
-    return tutti::send(group, bytes, to, tag, seconds);
+  with_errors_for_pytorch([&] {
+    if (staging_ || !group_->send_queue().run_if_idle([&] { start_send(to, tag, group_->timeout()); }))
+      queue_send(to, tag);
   });
 }
 
+void MessageWork::queue_send(Rank to, std::uint32_t tag) {
+  if (!staging_) data_ = data_.clone();  // libtutti would have copied it in the call, too
+  queued_send_ = std::make_shared<CallQueue::Call>();
+  queued_send_->deadline = deadline_after({});  // each send keeps its own limit, and the queue stays usable
+  queued_send_->execute = [this, to, tag,
+                           deadline = deadline_after(group_->timeout())](const std::exception_ptr&) {
+    try {
+      if (staging_) {
+        staging_->switch_to(staging_->stream_from_pool(), *group_, deadline);
+        require_readable("send", tensor_);  // its storage may have been resized since the call
+        data_ = staging_->copy_to_host(tensor_);
+        staging_->wait_for_copies(*group_, deadline);
+      }
+      start_send(to, tag, time_until(deadline));
+    } catch (...) {
+      deliver(std::current_exception());
+    }
+  };
+  // This keeps the object alive until the queue drops both functions.
+  queued_send_->notify = [self = c10::intrusive_ptr<MessageWork>::reclaim_copy(this)] {};
+  if (group_->send_queue().add(queued_send_)) return;
+  queued_send_->notify = nullptr;
+  throw_closed("send");
+}
+
 void MessageWork::receive(std::optional<Rank> from, std::uint32_t tag) {
-  start("recv", [&](Communicator& group, double seconds) {
-    const std::span bytes(static_cast<std::byte*>(data_.data_ptr()), data_.nbytes());
-    return tutti::receive(group, bytes, from, tag, &source_, seconds, &received_bytes_);
+  if (staging_) data_ = Staging::host_buffer(tensor_);
+  with_errors_for_pytorch([&] {
+    start("recv", [&](Communicator& group) {
+      const std::span bytes(static_cast<std::byte*>(data_.data_ptr()), data_.nbytes());
+      return tutti::receive(group, bytes, from, tag, &source_, seconds_of(group_->timeout()),
+                            &received_bytes_);
+    });
   });
 }
 
@@ -301,7 +418,11 @@ void MessageWork::deliver(std::exception_ptr error) {
           "recv: rank ", source_, " sent ", received_bytes_, " bytes, but the tensor expects elements of ",
           data_.itemsize(), " bytes; use the same type on both ranks")));
     }
-    if (!error && source_ >= 0 && !data_.is_same(tensor_)) {
+    const bool has_received = !error && source_ >= 0;
+    if (has_received && staging_) {
+      require_writable("recv", tensor_);  // its storage may have been resized since the call
+      staging_->copy_to_device(data_, tensor_, static_cast<std::int64_t>(received_bytes_ / data_.itemsize()));
+    } else if (has_received && !data_.is_same(tensor_)) {
       // Any thread may get here, in any mode. This one allows changes to all tensors.
       const c10::InferenceMode no_gradients;
       tensor_.copy_(data_);
@@ -312,21 +433,27 @@ void MessageWork::deliver(std::exception_ptr error) {
   }
 }
 
+bool MessageWork::has_ended(Clock::time_point until) {
+  if (queued_send_ && !group_->send_queue().wait(*queued_send_, until)) return false;
+  return !message_ || message_->wait(until);
+}
+
 bool MessageWork::isCompleted() {
   require_own(*group_, "is_completed");
-  return message_->test();
+  return has_ended({}) && (!staging_ || staging_->has_results());
 }
 
 bool MessageWork::wait(std::chrono::milliseconds timeout) {
   require_own(*group_, "wait");
   const Group::Busy busy(*group_);
-  require_in_time(message_->wait(deadline_after(timeout)), timeout);
+  require_in_time(has_ended(deadline_after(timeout)), timeout);
+  if (staging_) staging_->block_current_stream();
   return c10d::Work::wait(kNoTimeout);  // throws the error of the message
 }
 
 int MessageWork::sourceRank() const {
   require_own(*group_, "source_rank");
-  return message_->test() ? source_ : -1;
+  return opType_ != c10d::OpType::SEND && message_->test() ? source_ : -1;
 }
 
 }  // namespace tutti::pytorch

@@ -11,10 +11,9 @@
 #include <vector>
 
 #include "group.hpp"
+#include "staging.hpp"
 
 namespace tutti::pytorch {
-
-using Tensors = std::vector<at::Tensor>;
 
 /// Converts an exception of tutti to the type that PyTorch has for it. If there is a `disagreement`, it
 /// counts as read when the exception reaches the program.
@@ -50,8 +49,19 @@ struct Operation {
   std::chrono::milliseconds timeout = c10d::kUnsetTimeout;  ///< if unset, that of the group applies
 };
 
+/// The tensors of an operation in host memory: those of the caller, or their copies from an accelerator. A
+/// tensor that is both an input and an output has one copy. Other outputs may be uninitialized.
+struct Operands {
+  const Tensors& inputs;
+  const Tensors& outputs;
+
+  const at::Tensor& input() const { return inputs.front(); }
+
+  const at::Tensor& output() const { return outputs.front(); }
+};
+
 /// Executes an operation, or throws.
-using Body = std::function<void(Connection&)>;
+using Body = std::function<void(Connection&, const Operands&)>;
 
 /// Checks the tensors of an operation and starts it. `body` executes it after all earlier ones of the group.
 /// If `body` throws, the returned handle reports the error.
@@ -76,14 +86,16 @@ class RecordedWork : public c10d::Work {
   c10::intrusive_ptr<c10::ivalue::Future> outcome_;  ///< null until somebody asks for it
 };
 
-/// Work handle of a collective that runs on a worker thread: an asynchronous one, or a blocking one on a busy
-/// group. Its future holds the output tensors. Thread-safe.
+/// Work handle of a collective that runs on a worker thread: an asynchronous one, one with tensors on an
+/// accelerator, or a blocking one on a busy group. Its future holds the output tensors. Thread-safe.
 class QueuedWork final : public RecordedWork {
  public:
-  QueuedWork(std::shared_ptr<Group> group, Operation& operation);
+  /// `device` is that of the tensors.
+  QueuedWork(std::shared_ptr<Group> group, const Operation& operation, c10::Device device);
+  ~QueuedWork() override;
 
-  /// Queues `body`. The time limit includes the time in the queue.
-  void start(const char* title, Body body, std::chrono::milliseconds timeout);
+  /// Queues `body`, and takes the tensors of `operation`. The time limit includes the time in the queue.
+  void start(Operation& operation, Body body);
 
   bool isCompleted() override;
   /// If `timeout` passes, this throws and the operation continues. Without one, the time limit of the
@@ -95,6 +107,7 @@ class QueuedWork final : public RecordedWork {
 
  private:
   std::shared_ptr<Group> group_;
+  std::unique_ptr<Staging> staging_;  ///< null on the CPU
   std::shared_ptr<CallQueue::Call> call_ = std::make_shared<CallQueue::Call>();
   Tensors outputs_;
   c10::intrusive_ptr<c10::ivalue::Future> future_;
@@ -120,15 +133,22 @@ class MessageWork final : public RecordedWork {
   Tensors result() override { return {tensor_}; }
 
  private:
-  void start(const char* title, const std::function<tutti::Work(Communicator&, double seconds)>& post);
+  void start(const char* title, const std::function<tutti::Work(Communicator&)>& post);
   void deliver(std::exception_ptr error);
+  void start_send(Rank to, std::uint32_t tag, std::chrono::milliseconds timeout);
+  /// Calls start_send() on a thread of the send queue, when the data are in host memory.
+  void queue_send(Rank to, std::uint32_t tag);
+  /// Waits until the message has ended, and returns false if `until` has passed before.
+  bool has_ended(Clock::time_point until);
 
   std::shared_ptr<Group> group_;
   at::Tensor tensor_;
-  at::Tensor data_;   ///< the tensor, or a plain copy
-  Rank source_ = -1;  ///< set when a message has been received
+  std::unique_ptr<Staging> staging_;  ///< null on the CPU
+  at::Tensor data_;                   ///< the tensor, or a plain copy in host memory
+  Rank source_ = -1;                  ///< set when a message has been received
   std::size_t received_bytes_ = 0;
-  std::shared_ptr<Message> message_;
+  std::shared_ptr<CallQueue::Call> queued_send_;  ///< if it is not null, read `message_` only after its end
+  std::shared_ptr<Message> message_;              ///< stays null if a queued send fails before it has started
 };
 
 }  // namespace tutti::pytorch

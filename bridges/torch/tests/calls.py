@@ -7,6 +7,7 @@ import mmap
 from collections.abc import Callable
 
 import torch
+from ranks import tensor_device
 from torch import distributed
 from torch.distributed import ReduceOp
 
@@ -16,11 +17,14 @@ _FILLER = 0xA5
 
 
 class Guarded:
-    """A copy of a tensor that touches an inaccessible page, behind it or before it. All other bytes have a known value."""
+    """A copy of a tensor that touches an inaccessible page, behind it or before it. All other bytes have a known value.
+
+    On an accelerator, it has only these bytes around it, and gets its values as work of the current stream.
+    """
 
     LAYOUTS = ("contiguous", "after the guard", "transposed", "with gaps")
 
-    def __init__(self, values, layout="contiguous"):
+    def __init__(self, values, layout="contiguous", device=None):
         step = 2 if layout == "with gaps" else 1
         size = values.numel() * values.element_size() * step
         inner = (size // mmap.PAGESIZE + 1) * mmap.PAGESIZE
@@ -36,12 +40,16 @@ class Guarded:
             self.tensor = flat.view(values.shape)
         self.tensor.copy_(values)
         self._before = self._bytes.clone()
+        device = device or tensor_device()
+        if device.type != "cpu":
+            self._bytes = self._bytes.pin_memory().to(device, non_blocking=True)
+            self.tensor = self._bytes.view(values.dtype).as_strided(self.tensor.shape, self.tensor.stride(), self.tensor.storage_offset())
 
     def is_unchanged(self):
-        return torch.equal(self._bytes, self._before)
+        return torch.equal(self._bytes.cpu(), self._before)
 
     def is_unchanged_outside(self):
-        now = self._bytes.clone()
+        now = self._bytes.to("cpu", copy=True)
         place = (self.tensor.shape, self.tensor.stride(), self.tensor.storage_offset())
         self._before.view(self.tensor.dtype).as_strided(*place).copy_(now.view(self.tensor.dtype).as_strided(*place))
         return torch.equal(now, self._before)
@@ -230,10 +238,10 @@ def bits(tensor):
 class Attempt:
     """One call on one rank, with its tensors. A test may replace them before start()."""
 
-    def __init__(self, call, case, rank, layout=lambda: "contiguous"):
+    def __init__(self, call, case, rank, layout=lambda: "contiguous", device=None):
         self.call, self.case, self.expected = call, case, call.results(case, rank)
-        self._read = [Guarded(values, layout()) for values in call.inputs(case, rank)]
-        self._written = [Guarded(torch.zeros_like(values), layout()) for values in self.expected if not call.in_place]
+        self._read = [Guarded(values, layout(), device) for values in call.inputs(case, rank)]
+        self._written = [Guarded(torch.zeros_like(values), layout(), device) for values in self.expected if not call.in_place]
         if call.in_place:
             self._read, self._written = [], self._read
         self.inputs, self.outputs = ([each.tensor for each in guarded] for guarded in (self._read, self._written))
@@ -250,7 +258,7 @@ class Attempt:
 
     def check_results(self):
         for found, expected in zip(self.outputs, self.expected, strict=True):
-            found = found.to_dense()
+            found = found.cpu().to_dense()
             assert found.dtype == expected.dtype and torch.equal(bits(found), bits(expected)), f"{self.case}: {found} instead of {expected}"
 
     def check_outside(self):
@@ -314,7 +322,7 @@ DAMAGES = {
     "a third of the output": _unlike_input(lambda tensor: tensor[len(tensor) - len(tensor) // 3:]),
     "a larger output": _unlike_input(lambda tensor: torch.cat([tensor, tensor])),
     "an output of another type": _unlike_input(
-        lambda tensor: torch.zeros(tensor.shape, dtype=torch.float32 if tensor.dtype == torch.int32 else torch.int32)),
+        lambda tensor: tensor.new_zeros(tensor.shape, dtype=torch.float32 if tensor.dtype == torch.int32 else torch.int32)),
     "an expanded output": _unwritable(lambda tensor: tensor.as_strided(tensor.shape, (0,) * tensor.dim())),
     "a freed output": _unwritable(_freed),
     "a shorter list": _shorter_list,

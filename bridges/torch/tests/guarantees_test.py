@@ -13,11 +13,11 @@ import time
 import pytest
 import torch
 from calls import CALLS, DAMAGES, Attempt, Case, Guarded
-from ranks import PATIENCE, PROCESSES, in_forked_child, run_ranks, seconds, set_timeout
+from ranks import ON_FAKE_DEVICE, PATIENCE, PROCESSES, in_forked_child, run_ranks, seconds, set_timeout
 from torch import distributed
 from torch.distributed import DistBackendError, ReduceOp
 
-PATHS = {"shared memory": {}, "TCP": {"TUTTI_SHM": "off"}}
+PATHS = {"shared memory": {}, "TCP": {"TUTTI_SHM": "off"}, "device": ON_FAKE_DEVICE}
 SIZE = 3
 LAST = SIZE - 1
 LONG = (8_001, 3)  # too long for the paths of short calls
@@ -283,8 +283,9 @@ UNTYPED = "a message is only bytes, so its receiver notices another size but not
 EXPECTED_FAILURES = {("other_types_reported", name): UNTYPED for name in ("send", "recv", "recvAnysource")}
 
 
-def rows_of(column):
-    return [name for name, call in CALLS.items() if call.kind in PROMISES[column][1]]
+def rows_of(column, path):
+    """Sparse tensors must be on the CPU."""
+    return [name for name, call in CALLS.items() if call.kind in PROMISES[column][1] and (call.kind, path) != ("sparse", "device")]
 
 
 def run_cells(column, names, path):
@@ -297,7 +298,7 @@ def run_cells(column, names, path):
 def error_of_column(column, path):
     """Tries all cells of a column in the same processes, which is much faster than one by one."""
     try:
-        run_cells(column, [name for name in rows_of(column) if (column, name) not in EXPECTED_FAILURES], path)
+        run_cells(column, [name for name in rows_of(column, path) if (column, name) not in EXPECTED_FAILURES], path)
     except AssertionError as error:
         return str(error)
     return None
@@ -306,7 +307,7 @@ def error_of_column(column, path):
 def cells():
     for column in PROMISES:
         for path in PATHS:
-            for name in rows_of(column):
+            for name in rows_of(column, path):
                 reason = EXPECTED_FAILURES.get((column, name))
                 yield pytest.param(column, name, path, marks=[pytest.mark.xfail(reason=reason, strict=True)] if reason else [])
 

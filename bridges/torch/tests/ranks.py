@@ -9,6 +9,7 @@ import tempfile
 import time
 import traceback
 
+import fake_device
 import torch
 from torch import distributed
 
@@ -16,6 +17,11 @@ import tutti_torch
 
 PROCESSES = multiprocessing.get_context("fork")  # PyTorch is imported once, not in each process
 PATIENCE = 20  # seconds after which something that should happen at once has failed, even on a busy machine
+ON_FAKE_DEVICE = {"TUTTI_TEST_DEVICE": "fake:0"}  # an environment for run_ranks()
+
+
+def tensor_device():
+    return torch.device(os.environ.get("TUTTI_TEST_DEVICE", "cpu"))
 
 
 def seconds(count):
@@ -58,6 +64,8 @@ def in_forked_child(body):
 def _run_rank(body, environment, folder, rank, size, results):
     os.environ.update(environment)
     try:
+        if environment == ON_FAKE_DEVICE:
+            fake_device.load()
         join(folder, rank, size)
         result = body(rank)
         if distributed.is_initialized():

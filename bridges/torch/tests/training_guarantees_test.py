@@ -11,7 +11,7 @@ import pytest
 import torch
 import torch.distributed.fsdp
 from guarantees_test import LAST, PATHS, SIZE
-from ranks import PATIENCE, PROCESSES, in_forked_child, run_ranks, set_timeout
+from ranks import PATIENCE, PROCESSES, in_forked_child, run_ranks, set_timeout, tensor_device
 from torch import distributed, nn
 from torch.distributed import DistBackendError
 from torch.nn.parallel import DistributedDataParallel
@@ -25,7 +25,7 @@ LOSSLESS = "topk:density=1"
 def create(width):
     model = nn.Linear(width, 6, bias=False)
     nn.init.zeros_(model.weight)
-    return model
+    return model.to(tensor_device())
 
 
 def inputs_of(rank, width):
@@ -33,13 +33,17 @@ def inputs_of(rank, width):
     return torch.randn(width, generator=torch.Generator().manual_seed(rank))
 
 
+def loss_of(model, width):
+    return model(inputs_of(distributed.get_rank(), width).to(tensor_device())).sum()
+
+
 def backward(model, width):
-    model(inputs_of(distributed.get_rank(), width)).sum().backward()
+    loss_of(model, width).backward()
 
 
 def require_mean(tensor, width):
     expected = functools.reduce(torch.add, [inputs_of(rank, width) for rank in range(SIZE)]) / SIZE
-    assert torch.equal(tensor, expected.expand_as(tensor))
+    assert torch.equal(tensor.cpu(), expected.expand_as(tensor))
 
 
 def synchronize(group, width, method, codec=None, call=None):
@@ -64,11 +68,11 @@ def use_common_model(sync):
 def compress(group, width, shards):
     model = create(width)
     if shards:
-        torch.distributed.fsdp.fully_shard(model, mesh=distributed.DeviceMesh.from_group(group, "cpu"), reshard_after_forward=False)
+        torch.distributed.fsdp.fully_shard(model, mesh=distributed.DeviceMesh.from_group(group, tensor_device().type), reshard_after_forward=False)
     else:
         model = DistributedDataParallel(model, process_group=group, init_sync=False)
     tutti_torch.compress(model, LOSSLESS)
-    loss = model(inputs_of(distributed.get_rank(), width)).sum()
+    loss = loss_of(model, width)
     yield
     loss.backward()
     yield

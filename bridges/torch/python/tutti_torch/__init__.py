@@ -13,6 +13,7 @@ import os
 import sys
 import threading
 
+import torch
 from torch import distributed
 
 from .version import __version__  # first, because it checks that the engine fits this PyTorch
@@ -89,8 +90,13 @@ def _create(name, options, _):
 
 
 def register(name: str = "tutti") -> None:
-    """Makes tutti available as a backend with this name. With "gloo", it replaces Gloo."""
-    distributed.Backend.register_backend(name, functools.partial(_create, name), extended_api=True, devices=["cpu"])
+    """Makes tutti available as a backend with this name. With "gloo", it replaces Gloo.
+
+    It serves the CPU and PyTorch's accelerator. If another package adds that after `import tutti_torch`, call this again.
+    """
+    accelerator = torch.accelerator.current_accelerator()  # the one that PyTorch is built for; this does not initialize it
+    devices = ["cpu", accelerator.type] if accelerator else ["cpu"]
+    distributed.Backend.register_backend(name, functools.partial(_create, name), extended_api=True, devices=devices)
 
 
 os.register_at_fork(after_in_child=_remember_world)

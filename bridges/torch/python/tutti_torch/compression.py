@@ -7,7 +7,8 @@ from torch import distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from . import engine
-from .gradients import FOREVER, checked_arrays, checked_number, describe, restore, trained_parameters, tutti_backend
+from .gradients import FOREVER, checked_arrays, checked_number, copy_from, describe, group_of_tutti, restore, trained_parameters, tutti_backend
+from .sites import Site, is_rail
 
 
 class _Averager:
@@ -67,20 +68,44 @@ class _Averager:
         self._wants_gradient = False
 
 
-class _Buckets(_Averager):
-    """The communication hook of DDP. Each backward pass is a step."""
+def _require_rail(group, site_group):
+    if not is_rail(group, site_group):
+        raise ValueError(f"compress: group= has the ranks {distributed.get_process_group_ranks(group)}, but the model already has "
+                         f"{distributed.get_process_group_ranks(site_group)}; give the model the ranks of its site, and pass one rank of each site")
 
-    def __init__(self, model, codec):
+
+class _Buckets(_Averager):
+    """The communication hook of DDP. Each backward pass is a step.
+
+    With a `rail`, the group of DDP is a site: reduce-scatter inside it, the codec along the rail, and allgather inside it.
+    """
+
+    def __init__(self, model, codec, rail):
         if getattr(model, "skip_all_reduce_unused_params", False):
             raise ValueError("compress: codecs need every bucket in every step; create the model without skip_all_reduce_unused_params")
         sparse = {module.weight for module in model.modules() if isinstance(module, (nn.Embedding, nn.EmbeddingBag)) and module.sparse}
         named = [(name, parameter) for name, parameter in trained_parameters(model.module, model) if parameter not in sparse]
         if not named:
             raise ValueError("compress: the model has no dense gradients, and sparse ones are not compressed")
-        super().__init__(model.process_group or distributed.group.WORLD, named, codec)
+        group = model.process_group or distributed.group.WORLD
+        self._site, self.other_dimensions = (Site(group), [group]) if rail else (None, [])
+        if rail:
+            _require_rail(rail, group)
+            if sparse or model.find_unused_parameters:
+                raise ValueError("compress: with group=, a model can have neither sparse gradients nor find_unused_parameters, since DDP "
+                                 "would handle them only inside the site; use synchronize()")
+        super().__init__(rail or group, [(name, self._own_shard(parameter)) for name, parameter in named], codec)
+        if rail:  # DDP has made the model equal only inside each site
+            for name, tensor in [*model.module.named_parameters(), *model.module.named_buffers()]:
+                if name not in model.parameters_to_ignore:
+                    copy_from(0, [self._site.shard(tensor)], rail)
+                    self._site.all_gather(tensor)
         self._numbers = {parameter: number for number, (_, parameter) in enumerate(named)}
         self._buckets = []
         model.register_comm_hook(self, _Buckets.average)
+
+    def _own_shard(self, tensor):
+        return self._site.shard(tensor) if self._site else tensor
 
     def average(self, bucket: distributed.GradBucket) -> torch.futures.Future[torch.Tensor]:
         """Passes a bucket to the engine while backward runs.
@@ -94,61 +119,95 @@ class _Buckets(_Averager):
             future = work.get_future().then(lambda done: done.value()[0])
         else:
             numbers, gradients = [self._numbers[parameter] for parameter in bucket.parameters()], bucket.gradients()
-            future = torch.futures.Future()
+            device = bucket.buffer().device
+            future = torch.futures.Future(devices=[] if device.type == "cpu" else [device])
+            for gradient in gradients if self._site else ():
+                self._site.reduce_scatter(gradient)
             self._buckets.append((future, bucket.buffer(), numbers, gradients))
-            self.engine.write_gradients(numbers, gradients)
+            self.engine.write_gradients(numbers, [self._own_shard(gradient) for gradient in gradients])
         if bucket.is_last():
             buckets, self._buckets = self._buckets, []
             self.exchange()
             for done, buffer, numbers, gradients in buckets:
-                self.engine.read_gradients(numbers, gradients)
+                self.engine.read_gradients(numbers, [self._own_shard(gradient) for gradient in gradients])
+                for gradient in gradients if self._site else ():
+                    self._site.all_gather(gradient)
                 done.set_result(buffer)
         return future
 
 
-class _ReduceScatter(_Averager):
-    """Replaces the reduce-scatter of one unit of FSDP2, the parameters of one call of fully_shard(). Each call is a step.
+class _Unit(_Averager):
+    """Averages the gradients of one unit of FSDP2, the parameters of one call of fully_shard(). Each call is a step."""
 
-    It averages the whole gradients, and keeps this rank's shard.
-    """
-
-    def __init__(self, unit, names, codec):
-        group = unit.mesh_info.shard_process_group
-        trained = [each for each in unit.fsdp_params if each.sharded_param.requires_grad]
-        self._unit, self._trained = unit, trained
-        # With HSDP or tensor parallelism, several groups have this unit. They differ in the other dimensions of its mesh.
+    def __init__(self, unit, names, codec, group, shards):
+        """This rank averages so many shards of each gradient."""
+        self._unit = unit
+        self._trained = trained = self._trained_now()
+        # With HSDP, sites or tensor parallelism, several groups have this unit. They differ in the other dimensions of its mesh.
         mesh = max((each.sharded_param.device_mesh for each in trained), key=lambda each: each.ndim)
         ranks = distributed.get_process_group_ranks(group)
         self.other_dimensions = [each for each in mesh.get_all_groups() if distributed.get_process_group_ranks(each) != ranks]
         shapes = [each.padded_sharded_param_size for each in trained]
         self._shard_sizes = [shape.numel() for shape in shapes]
-        whole = [torch.empty(group.size() * shape[0], *shape[1:], dtype=each.sharded_param.dtype, device="meta")
-                 for each, shape in zip(trained, shapes)]
-        super().__init__(group, [(names[each.sharded_param], tensor) for each, tensor in zip(trained, whole)], codec)
+        gradients = [torch.empty(shards * shape[0], *shape[1:], dtype=each.sharded_param.dtype, device="meta")
+                     for each, shape in zip(trained, shapes)]
+        super().__init__(group, [(names[each.sharded_param], tensor) for each, tensor in zip(trained, gradients)], codec)
 
-    def allocate(self, size, *, dtype, device):
-        return torch.empty(*size, dtype=dtype, device=device)
+    def _trained_now(self):
+        return [each for each in self._unit.fsdp_params if each.sharded_param.requires_grad]
 
-    def __call__(self, output_tensor, input_tensor, group, op, async_op=False):
+    def _average(self, rows):
+        """Each row has one shard of all gradients. Returns false, and does nothing, if these are not the expected gradients."""
         # FSDP leaves out parameters without a gradient, and does not tell which. Residuals must not go to other ones.
-        trained = [each for each in self._unit.fsdp_params if each.sharded_param.requires_grad]
-        if trained != self._trained or output_tensor.numel() != sum(self._shard_sizes):
+        if self._trained_now() != self._trained or rows.shape[1] != sum(self._shard_sizes):
             warnings.warn("compress: a unit of FSDP2 is sent uncompressed, because a parameter has no gradient, or has been frozen or "
                           "unfrozen since compress()", stacklevel=1)
-            return distributed.reduce_scatter_tensor(output_tensor, input_tensor, op, group, async_op)
-        factor = 1 if op == distributed.ReduceOp.AVG else group.size() * (1 if op == distributed.ReduceOp.SUM else op.factor)
-        rows = input_tensor.view(group.size(), -1)  # one for each rank, with its shards of all parameters
+            return False
         gradients = rows.split(self._shard_sizes, dim=1)
         numbers = range(len(gradients))
         self.begin_step()
         self.engine.write_gradients(numbers[::-1], gradients[::-1])  # the order in which the engine fills its buckets
         self.exchange()
         self.engine.read_gradients(numbers, gradients)
+        return True
+
+
+class _AlongRail(_Unit):
+    """Averages this rank's shards with the other sites, after FSDP2 has reduced them inside the site."""
+
+    def __init__(self, unit, names, codec, rail):
+        for each in unit.fsdp_params:
+            for group in each.sharded_param.device_mesh.get_all_groups():
+                _require_rail(rail, group)
+        super().__init__(unit, names, codec, rail, shards=1)
+
+    def __call__(self, shards):
+        if not self._average(shards.view(1, -1)):
+            on_cpu = shards.cpu()
+            distributed.all_reduce(on_cpu, distributed.ReduceOp.AVG, self.group)
+            shards.copy_(on_cpu)
+
+
+class _ReduceScatter(_Unit):
+    """Replaces the reduce-scatter of a unit. It averages the whole gradients, and keeps this rank's shard."""
+
+    def __init__(self, unit, names, codec):
+        group = unit.mesh_info.shard_process_group
+        super().__init__(unit, names, codec, group, shards=group.size())
+
+    def allocate(self, size, *, dtype, device):
+        return torch.empty(*size, dtype=dtype, device=device)
+
+    def __call__(self, output_tensor, input_tensor, group, op, async_op=False):
+        rows = input_tensor.view(group.size(), -1)
+        if not self._average(rows):
+            return distributed.reduce_scatter_tensor(output_tensor, input_tensor, op, group, async_op)
+        factor = 1 if op == distributed.ReduceOp.AVG else group.size() * (1 if op == distributed.ReduceOp.SUM else op.factor)
         torch.mul(rows[group.rank()], factor, out=output_tensor)
         return None
 
 
-def _compress_units(model, codec):
+def _compress_units(model, codec, rail):
     """Returns an averager for each unit of FSDP2 that has a reduce-scatter, by the name of its module and the place of its group."""
     from torch.distributed.fsdp import FSDPModule
     modules = {name: module for name, module in model.named_modules() if isinstance(module, FSDPModule)}
@@ -167,11 +226,16 @@ def _compress_units(model, codec):
         for unit in units:
             if unit not in seen and any(each.sharded_param.requires_grad for each in unit.fsdp_params):
                 seen.add(unit)
-                averager = _ReduceScatter(unit, names, codec)
-                place = "".join(f"@{each.rank()}" for each in averager.other_dimensions)
-                averagers[f"model.{name}".rstrip(".") + place] = averager
-                module.set_custom_reduce_scatter(averager)
+                averager = _AlongRail(unit, names, codec, rail) if rail else _ReduceScatter(unit, names, codec)
+                averagers[f"model.{name}".rstrip(".") + _place_of(averager)] = averager
+                (module.set_all_reduce_hook if rail else module.set_custom_reduce_scatter)(averager)
+    if rail:
+        copy_from(0, [*model.parameters(), *model.buffers()], rail)
     return averagers
+
+
+def _place_of(averager):
+    return "".join(f"@{each.rank()}" for each in averager.other_dimensions)
 
 
 def _of_all_groups(unit, name, value):
@@ -187,10 +251,13 @@ def _of_all_groups(unit, name, value):
 class Compression:
     """What the codec has not sent yet, and adds to the next gradient. It is a part of checkpoints. Create it with compress()."""
 
-    def __init__(self, model: nn.Module, codec: str):
+    def __init__(self, model: nn.Module, codec: str, group: distributed.ProcessGroup | None = None):
         ddp = next((module for module in model.modules() if isinstance(module, DistributedDataParallel)), None)
-        self._buckets = None if ddp is None else _Buckets(ddp, codec)
-        self._units = _compress_units(model, codec) if ddp is None else {}
+        rail = group and group_of_tutti(group)
+        self._buckets = None if ddp is None else _Buckets(ddp, codec, rail)
+        self._units = _compress_units(model, codec, rail) if ddp is None else {}
+        if self._buckets and rail:  # each rail has a state of its own, as for a unit of FSDP2
+            self._buckets, self._units = None, {"model" + _place_of(self._buckets): self._buckets}
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the state of all ranks, on every rank. All ranks call it together, between two steps.
@@ -225,12 +292,15 @@ class Compression:
                 raise ValueError(problem)
 
 
-def compress(model: nn.Module, codec: str) -> Compression:
+def compress(model: nn.Module, codec: str, *, group: distributed.ProcessGroup | None = None) -> Compression:
     """Compresses the gradients of a model, with a codec such as "int8" or "topk:density=0.01". All ranks call it together.
 
     model: in DistributedDataParallel or sharded by FSDP2, with float32, bfloat16 or float16 parameters. Sparse gradients are sent as
         they are. With FSDP2, only the reduce-scatter is compressed, and each rank keeps whole gradients and residuals in float32.
+    group: for sites with a slow link between them. The model has only the ranks of its site, with any backend, and this is the rail,
+        which has one rank of each site. Gradients are reduced inside the site as they are, and each rank compresses only its shard of
+        them. All sites get the model of the first one.
 
     Raises ValueError for invalid arguments, and DistBackendError if ranks disagree or fail.
     """
-    return Compression(model, codec)
+    return Compression(model, codec, group)

@@ -2,6 +2,7 @@
 import operator
 
 import torch
+from torch import distributed
 
 from .engine import Backend
 
@@ -15,14 +16,30 @@ def local(tensor):
     return getattr(tensor, "_local_tensor", tensor)
 
 
-def tutti_backend(group):
-    """Returns the backend of a process group for the CPU, or None if it is not tutti."""
+def tutti_backend(group, device="cpu"):
+    """Returns the backend of a process group for a device, or None if it is not tutti."""
     try:
-        backend = group._get_backend(torch.device("cpu"))
-    except RuntimeError:  # the group has only a backend for GPUs
+        backend = group._get_backend(torch.device(device))
+    except RuntimeError:  # the group has no backend for this device
         return None
     backend = getattr(backend, "wrapped_pg", backend)  # TORCH_DISTRIBUTED_DEBUG=DETAIL wraps it
     return backend if isinstance(backend, Backend) else None
+
+
+def group_of_tutti(group):
+    """Returns a process group of the same ranks whose backend for the CPU is tutti."""
+    if tutti_backend(group) is not None:
+        return group
+    return distributed.new_group(distributed.get_process_group_ranks(group), backend="tutti", use_local_synchronization=True)
+
+
+def copy_from(rank, tensors, group):
+    """Gives all ranks of a group_of_tutti() the values of one of them."""
+    for tensor in tensors:
+        values = local(tensor).detach()
+        on_cpu = values.cpu()  # the group may have another backend for GPUs, which need not reach other sites
+        distributed.broadcast(on_cpu, distributed.get_global_rank(group, rank), group)
+        values.copy_(on_cpu)
 
 
 def describe(name, tensor, role, is_fixed=False):

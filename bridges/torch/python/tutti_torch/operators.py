@@ -1,6 +1,6 @@
 """The direct operator, and tensors in symmetric memory.
 
-torch.ops.tutti.all_reduce_(tensor, reduce_op="sum", group_name="") replaces a dense CPU tensor by its reduction over all ranks, and returns
+torch.ops.tutti.all_reduce_(tensor, reduce_op="sum", group_name="") replaces a dense tensor by its reduction over all ranks, and returns
 None. It blocks, as torch.distributed.all_reduce does, and has the same results, errors and place in the order of the group's
 collectives. But it skips that function's wrappers, including the flight recorder. It has no derivative.
 Under torch.compile it needs no graph break, and reduces a copy of the tensor.

@@ -1,6 +1,7 @@
 """The synchronization methods of tutti for any model and optimizer. tutti::Synchronizer decides; hooks carry out its requests."""
 import contextlib
 import functools
+import itertools
 import time
 import weakref
 from collections.abc import Iterable, Iterator, Sequence
@@ -12,7 +13,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from . import engine
 from .bypass import Bypass
-from .gradients import FOREVER, checked_arrays, checked_number, describe, local, restore, trained_parameters, tutti_backend
+from .gradients import FOREVER, checked_arrays, checked_number, copy_from, describe, group_of_tutti, local, restore, trained_parameters, tutti_backend
+from .sites import Site, is_rail
 
 _Batch = TypeVar("_Batch")
 _FLOATS = (torch.float32, torch.bfloat16, torch.float16)
@@ -37,16 +39,54 @@ def _flat(tensor):
     return values.permute(sorted(range(values.dim()), key=values.stride, reverse=True)).view(-1)
 
 
-def _access(getters, tensor, offset, view, writes):
-    """Copies between the engine and a tensor that it cannot access directly."""
-    values = getters[tensor]()
-    if values is None:  # the optimizer has not created this state yet
-        if not writes:
-            view.zero_()
-    elif writes:
-        _flat(values)[offset:offset + len(view)].copy_(view)
-    else:
-        view.copy_(_flat(values)[offset:offset + len(view)])
+class _Tensors:
+    """Gives the engine access to the tensors of a model and its optimizers. With a site, it sees only this rank's shards."""
+
+    def __init__(self, site):
+        self.descriptions, self._getters, self._site = [], [], site
+        self._is_written = {}  # by the number of each sharded tensor, since the last all_gather()
+        self._site_on_cpu = site and group_of_tutti(site.group)
+
+    def add(self, name, like, role, get):
+        """get() returns a tensor with the shape of `like`, or None for an optimizer state that does not exist yet."""
+        is_sharded = self._site is not None and role != engine.Role.buffer  # buffers differ inside a site
+        if is_sharded:
+            self._is_written[len(self._getters)] = False
+            like = self._site.shard(like)
+            try:
+                _flat(like)
+            except RuntimeError:
+                raise ValueError(f"synchronize: the rows of {name} are not contiguous, so a site cannot share them out; "
+                                 "make the parameter contiguous") from None
+        self.descriptions.append(describe(name, like, role, is_fixed=role == engine.Role.parameter and not is_sharded))
+        self._getters.append(get)
+
+    def access(self, tensor, offset, view, writes):
+        """Copies between the engine and a tensor that it cannot access directly. On a GPU, it waits for the current stream."""
+        values = self._getters[tensor]()
+        if values is None:
+            if not writes:
+                view.zero_()
+            return
+        if tensor in self._is_written:
+            self._is_written[tensor] |= writes
+            values = self._site.shard(values)
+        part = _flat(values)[offset:offset + len(view)]
+        if writes:
+            part.copy_(view)
+        else:
+            view.copy_(part)
+
+    def all_gather(self):
+        """Passes what the engine has written to the other ranks of the site. All of them call it after the same calls of the engine."""
+        if self._site is None:
+            return
+        # Shards differ in size, so a fragment has other tensors on each rank. Ranks agree on the CPU, which does not wait for the GPU.
+        is_written = torch.tensor(list(self._is_written.values()), device="cpu")
+        distributed.all_reduce(is_written, distributed.ReduceOp.MAX, self._site_on_cpu)
+        for tensor in itertools.compress(self._is_written, is_written.tolist()):
+            self._site.all_gather(self._getters[tensor]())
+        self._is_written = dict.fromkeys(self._is_written, False)
 
 
 def _state_keys(optimizer):
@@ -65,13 +105,6 @@ def _number_in(setting):
 def _unwrapped(optimizer):
     """Accelerate and Lightning wrap optimizers in objects that have no hooks of their own."""
     return _unwrapped(optimizer.optimizer) if hasattr(optimizer, "optimizer") else optimizer
-
-
-def _group_of_tutti(group):
-    """Returns a process group of the same ranks whose backend for the CPU is tutti."""
-    if tutti_backend(group) is not None:
-        return group
-    return distributed.new_group(distributed.get_process_group_ranks(group), backend="tutti", use_local_synchronization=True)
 
 
 class Synchronizer:
@@ -96,19 +129,25 @@ class Synchronizer:
         self._parameters = [parameter for _, parameter in named]
         self._frozen = [(name, parameter) for name, parameter in self._module.named_parameters() if not parameter.requires_grad]
         self._check(named, group)
-        self._group = _group_of_tutti(group or (self._ddp.process_group if self._ddp else distributed.group.WORLD))
+        inner = self._ddp.process_group if self._ddp else None
+        self._site = Site(inner) if inner and group and inner.size() > 1 and is_rail(group, inner) else None
+        self._group = group_of_tutti(group or inner or distributed.group.WORLD)
 
-        tensors, getters = self._tensors(named, engine.Role)
+        self._tensors = self._list_tensors(named, engine.Role)
         # The totals count the ranks that have a gradient at all, then those of each parameter, and add up their settings.
         self._totals = 1 + len(named) + _SETTING_BYTES * len(self._settings())
-        self._engine = engine.Synchronizer(tutti_backend(self._group), tensors, method=method, codec=codec or "", steps=steps, seed=seed,
-                                           totals=self._totals, uneven_data=True, access=functools.partial(_access, getters))
+        self._engine = engine.Synchronizer(tutti_backend(self._group), self._tensors.descriptions, method=method, codec=codec or "",
+                                           steps=steps, seed=seed, totals=self._totals, uneven_data=True, access=self._tensors.access)
         self.depends_on_time = self._engine.depends_on_time()
         """Whether results depend on the speed of ranks. Then call collectives only after batches() and inside common_model()."""
         if self.depends_on_time and any(local(parameter) is not parameter for parameter in self._parameters):
             raise ValueError(f"synchronize: the method {method!r} depends on time, so each shard of FSDP2 would decide differently; use "
                              "bsp, local, easgd or gossip:wait=on")
-        self._copy_from(0, self._integer_buffers())
+        if self._site and (self.depends_on_time or method.partition(":")[0] == "selsync"):
+            raise ValueError(f"synchronize: with the method {method!r}, the ranks of a site would exchange in different steps; use bsp, "
+                             "local, easgd or gossip:wait=on")
+        self._tensors.all_gather()
+        copy_from(0, self._integer_buffers(), self._group)
 
         self._request, self._until, self._seconds = None, FOREVER, 0.0
         self._has_stepped = self._is_in_batches = self._is_finished = self._has_common_model = False
@@ -119,7 +158,7 @@ class Synchronizer:
         self._unsent = None  # during backward with DDP, the numbers of the gradients that the engine does not have yet
         self._forward_hook = None
         self._loading_hook = self._module.register_load_state_dict_post_hook(_note_loading)  # until the first step
-        self._hooks = [Bypass(self._ddp, self._parameters, self)] if self._ddp else []
+        self._hooks = [Bypass(self._ddp, self._parameters, self)] if self._ddp and not self._site else []
         for each in self._optimizers:
             self._hooks += [each.register_step_pre_hook(self._before_step), each.register_step_post_hook(self._after_step)]
         if scaler:
@@ -175,7 +214,8 @@ class Synchronizer:
         self._meet("common_model()")
         integers = [(buffer, buffer.clone()) for buffer in self._integer_buffers()]
         self._engine.use_common_model()
-        self._copy_from(0, self._integer_buffers())
+        self._tensors.all_gather()
+        copy_from(0, self._integer_buffers(), self._group)
         self._has_common_model = True
         try:
             yield
@@ -183,6 +223,7 @@ class Synchronizer:
             self._has_common_model = False
             self._reshard()
             self._engine.use_own_model()
+            self._tensors.all_gather()
             for buffer, own in integers:
                 buffer.copy_(own)
         self._resume()
@@ -194,7 +235,8 @@ class Synchronizer:
         self._require_training("finish")
         self._meet("finish()")
         self._timed(self._engine.finish)
-        self._copy_from(0, self._integer_buffers())
+        self._timed(self._tensors.all_gather)
+        copy_from(0, self._integer_buffers(), self._group)
         self._is_finished = True
         for hook in [*self._hooks, *filter(None, [self._forward_hook])]:
             hook.remove()
@@ -233,6 +275,7 @@ class Synchronizer:
         self._complete_update()
         self._reshard()
         restore(self._engine, fields_of, state)
+        self._tensors.all_gather()
         self._request, self._scheduled_steps = None, self.step
         if self._scheduler and state.get("scheduler"):
             self._scheduler.load_state_dict(state["scheduler"])
@@ -294,8 +337,7 @@ class Synchronizer:
         """Returns the buffers that are not averaged, such as counters. The common model has those of rank 0."""
         return [get() for _, get in self._buffers() if get().dtype not in _FLOATS]
 
-    def _tensors(self, named, roles):
-        """Returns the descriptions of all tensors for the engine, and a function that returns each."""
+    def _list_tensors(self, named, roles):
         def constant(tensor):
             return lambda: tensor
 
@@ -303,27 +345,28 @@ class Synchronizer:
             optimizer = self._optimizer_of[parameter]
             return lambda: optimizer.state.get(parameter, {}).get(key)
 
-        rows = [(describe(name, parameter, roles.parameter, is_fixed=True), constant(parameter)) for name, parameter in named]
+        tensors = _Tensors(self._site)
+        for name, parameter in named:
+            tensors.add(name, parameter, roles.parameter, constant(parameter))
         ignored = getattr(self._ddp, "parameters_to_ignore", ())
         frozen = [(name, constant(parameter)) for name, parameter in self._frozen if name not in ignored]
-        rows += [(describe(name, get(), roles.buffer), get) for name, get in [*frozen, *self._buffers()] if get().dtype in _FLOATS]
+        for name, get in [*frozen, *self._buffers()]:
+            if get().dtype in _FLOATS:
+                tensors.add(name, get(), roles.buffer, get)
         for name, parameter in named:
-            keys = zip(_state_keys(self._optimizer_of[parameter]), (roles.momentum, roles.second_moment))
-            rows += [(describe(f"{key} of {name}", parameter, role), state_of(parameter, key)) for key, role in keys if key]
-        return [description for description, _ in rows], [get for _, get in rows]
+            for key, role in zip(_state_keys(self._optimizer_of[parameter]), (roles.momentum, roles.second_moment)):
+                if key:
+                    tensors.add(f"{key} of {name}", parameter, role, state_of(parameter, key))
+        return tensors
+
+    def _own_shard(self, gradient):
+        return self._site.shard(gradient) if self._site else gradient
 
     def _reshard(self):
         """Makes FSDP2 drop the whole parameters that a forward pass without backward has left, so that it uses the shards again."""
         for module in self._module.modules():
             if hasattr(module, "reshard") and hasattr(module, "unshard"):
                 module.reshard()
-
-    def _copy_from(self, rank, tensors):
-        for tensor in tensors:
-            values = local(tensor).detach()
-            on_cpu = values.cpu()
-            distributed.broadcast(on_cpu, distributed.get_global_rank(self._group, rank), self._group)
-            values.copy_(on_cpu)
 
     # ---- Requests
 
@@ -337,12 +380,16 @@ class Synchronizer:
         self._seconds += time.perf_counter() - begin
         return result
 
+    def _next(self, has_data=True):
+        self._request = self._timed(self._engine.next if has_data else self._engine.next_without_data, self._until)
+        self._timed(self._tensors.all_gather)
+        return self._request
+
     def _advance(self, has_data=True):
         """Completes the open request, and takes optimizer steps until the engine wants a gradient or nothing. Returns that request."""
-        ask = self._engine.next if has_data else self._engine.next_without_data
         self._stepped.clear()
         while True:
-            request = self._request = self._timed(ask, self._until)
+            request = self._next(has_data)
             if self._scheduler:
                 for _ in range(self._scheduled_steps, request.step if request else self.step):
                     self._scheduler.step()
@@ -365,8 +412,7 @@ class Synchronizer:
         if self._request and self._request.wants_gradient:
             if self._request.shares_gradient:
                 self._write_gradients([None] * len(self._parameters))
-            self._request = self._timed(self._engine.next, self._until)
-            if self._request.shares_gradient:
+            if self._next().shares_gradient:
                 self._step_with_common_gradient()
         self._complete_update()
 
@@ -393,7 +439,7 @@ class Synchronizer:
     def _repair_idle_replicas(self, source):
         """A program may clip the average before a step, or clamp weights after it, which a rank without data has not done."""
         states = [values for parameter in self._parameters for values in self._optimizer_of[parameter].state.get(parameter, {}).values()]
-        self._copy_from(source, [*self._parameters, *filter(torch.is_tensor, states)])
+        copy_from(source, [*self._parameters, *filter(torch.is_tensor, states)], self._group)
         if self._scaler and self._scaler.is_enabled():
             scale = [self._scaler.state_dict()]
             distributed.broadcast_object_list(scale, distributed.get_global_rank(self._group, source), self._group, torch.device("cpu"))
@@ -447,7 +493,8 @@ class Synchronizer:
         if numbers is None:
             self._write_totals([gradient is not None for gradient in gradients])
             gradients, numbers = gradients[::-1], list(reversed(range(len(gradients))))
-        self._timed(self._engine.write_gradients, numbers, [each if each is None else local(each).to_dense() for each in gradients])
+        shards = [each if each is None else self._own_shard(local(each).to_dense()) for each in gradients]
+        self._timed(self._engine.write_gradients, numbers, shards)
 
     def _read_gradients(self):
         counts = self._engine.read_totals()[1:]
@@ -457,7 +504,10 @@ class Synchronizer:
                 parameter.grad = None  # no rank has used it, so the optimizer leaves it alone
             elif parameter.grad is None or parameter.grad.is_sparse:
                 parameter.grad = torch.empty_like(parameter)
-        self._timed(self._engine.read_gradients, numbers, [local(self._parameters[number].grad) for number in numbers])
+        gradients = [local(self._parameters[number].grad) for number in numbers]
+        self._timed(self._engine.read_gradients, numbers, [self._own_shard(gradient) for gradient in gradients])
+        for gradient in gradients if self._site else ():
+            self._timed(self._site.all_gather, gradient)
         for parameter in self._parameters:
             if parameter.grad is not None and isinstance(self._optimizer_of[parameter], torch.optim.SparseAdam):
                 parameter.grad = parameter.grad.to_sparse(1)
@@ -549,8 +599,7 @@ class Synchronizer:
     # ---- Hooks of the optimizers and the scaler
 
     def _exchange_gradient(self):
-        self._request = self._timed(self._engine.next, self._until)
-        if self._request.shares_gradient:
+        if self._next().shares_gradient:
             self._read_gradients()
 
     def _after_backward(self, optimizer):
@@ -628,7 +677,8 @@ def synchronize(model: torch.nn.Module, optimizer: torch.optim.Optimizer | Seque
         of optimizers, all of which take every step.
     method: such as "local:period=16:fragments=4:delay=3"; docs/methods.md describes all.
     codec: compresses the gradients or changes that the method sends, such as "int4".
-    group: the ranks that have a replica. By default, those of DDP or all. With FSDP2, those that have the same shard.
+    group: the ranks that have a replica. By default, those of DDP or all. With FSDP2, those that have the same shard. If DDP has
+        only the ranks of a site, pass the rail, which has one rank of each site. DDP then goes on averaging gradients inside the site.
     steps: the planned number of steps, which sync-switch and smooth-switch need.
     scheduler: a schedule of the learning rate that is to follow the steps of the run. The program must then not call its step().
     scaler: the GradScaler, if there is one. A step that it skips on one rank is then counted, so that all ranks exchange in the same

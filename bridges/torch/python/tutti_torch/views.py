@@ -7,19 +7,20 @@ import functools
 
 import torch
 from torch import distributed
-from torch.utils._pytree import tree_map_only
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from .gradients import tutti_backend
 
 
-def _uses_tutti(argument):
+def _uses_tutti(argument, device):
     if not isinstance(argument, torch.ScriptObject) or argument._type().name() != "ProcessGroup":
         return False
-    return tutti_backend(distributed.ProcessGroup.unbox(argument)) is not None
+    return tutti_backend(distributed.ProcessGroup.unbox(argument), device) is not None
 
 
 def _kernel(operator, key, keys, *arguments):
-    if not any(map(_uses_tutti, arguments)):  # other backends get copies, as before
+    device = next(filter(torch.is_tensor, tree_leaves(arguments))).device
+    if not any(_uses_tutti(argument, device) for argument in arguments):  # other backends get copies, as before
         arguments = tree_map_only(torch.Tensor, lambda tensor: tensor.resolve_conj().resolve_neg(), arguments)
     return operator.redispatch(keys.remove(key), *arguments)
 
