@@ -33,12 +33,22 @@ def test_checks_of_the_program(size, names):
     run_on_device(size, lambda _, device: [on_gpu.CHECKS[name](device) for name in names])
 
 
-@pytest.mark.skipif(not IS_LONG, reason="each rank imports PyTorch; set TUTTI_TEST_LONG=1")
+def torchrun(size, *arguments):
+    if not IS_LONG:
+        pytest.skip("each rank imports PyTorch; set TUTTI_TEST_LONG=1")
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={size}", *arguments]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
+
+
 @pytest.mark.parametrize("size", [1, 3, 4])
 def test_program(size):
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={size}", pathlib.Path(on_gpu.__file__), "--fake"]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
-    assert result.returncode == 0 and result.stdout.count(": good") == len(on_gpu.CHECKS), result.stdout + result.stderr
+    assert torchrun(size, on_gpu.__file__, "--fake").count(": good") == len(on_gpu.CHECKS)
+
+
+def test_program_for_sites():
+    assert torchrun(4, pathlib.Path(__file__).parents[3] / "examples" / "sites.py").count("the first weight is 1.00") == 4
 
 
 # The checks that must fail without each kind of wait. Together they cover each wait of staging.hpp.

@@ -1,0 +1,24 @@
+import os
+
+import torch
+import tutti_torch
+from torch import distributed
+from torch.nn.parallel import DistributedDataParallel
+
+device = torch.device("cuda", int(os.environ["LOCAL_RANK"])) if torch.cuda.is_available() else torch.device("cpu")
+if device.type == "cuda":
+    torch.cuda.set_device(device)
+distributed.init_process_group("tutti")
+ranks = torch.arange(distributed.get_world_size()).view(2, -1)  # two sites of equal size
+site, _ = distributed.new_subgroups_by_enumeration(ranks.tolist(), backend="nccl" if device.type == "cuda" else "gloo")
+rail, _ = distributed.new_subgroups_by_enumeration(ranks.T.tolist(), backend="tutti")  # one rank of each site
+
+model = DistributedDataParallel(torch.nn.Linear(16, 8).to(device), process_group=site)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+tutti_torch.compress(model, "int8", group=rail)
+for x in torch.randn(100, 32, 16, device=device):
+    optimizer.zero_grad()
+    (model(x) - x[:, :8]).square().mean().backward()
+    optimizer.step()
+print(f"the first weight is {model.module.weight[0, 0]:.2f}")
+distributed.destroy_process_group()
