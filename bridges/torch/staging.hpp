@@ -19,10 +19,9 @@ using Tensors = std::vector<at::Tensor>;
 ///
 /// 1. The constructor records an event on the caller's current stream, so the caller does not wait.
 /// 2. A worker thread waits for that event, copies the inputs to the host on a side stream, and waits for the
-/// copies.
-/// 3. It communicates. Then it enqueues the copies of the results on the side stream, and does not wait for
-/// them.
-/// 4. Work::wait() makes the current stream of its caller wait for them.
+///    copies.
+/// 3. It communicates. Then it enqueues the copies of the results on the side stream, and does not wait.
+/// 4. Work::wait() makes the current stream of its caller wait for these.
 ///
 /// In step 2, the side stream does not wait for the event itself, because it is from a pool that all groups
 /// share. It would hold up the copies of earlier operations, for which other ranks may be waiting before they
@@ -49,8 +48,8 @@ class Staging {
   /// These two functions return a side stream. Only operations of the group may call the second.
   c10::Stream stream_from_pool() const;
   c10::Stream stream_of(Connection& connection) const;
-  /// Waits until the stream of the call has reached it, and then uses `side_stream`. Throws TimeoutError at
-  /// the deadline, and Error if the group is aborted.
+  /// Waits for the work that preceded the call on its stream, and then uses `side_stream`. Throws
+  /// TimeoutError at the deadline, and Error if the group is aborted.
   void switch_to(c10::Stream side_stream, Group& group, Clock::time_point deadline);
 
   /// Returns contiguous, uninitialized pinned memory with the shape and type of a tensor.

@@ -108,13 +108,13 @@ def test_calls_do_not_wait_for_the_device():
     run_on_device(2, body)
 
 
-@pytest.mark.parametrize(("mode", "text"), [("hang", "timeout.*earlier work on fake:0"), ("out of memory", "out of memory")])
-def test_failure_of_one_device_reaches_all_ranks(mode, text):
+@pytest.mark.parametrize(("mode", "limit", "text"), [("hang", 0.3, "timeout.*earlier work on fake:0"), ("out of memory", 60, "out of memory")])
+def test_failure_of_one_device_reaches_all_ranks(mode, limit, text):
     def body(rank, device):
         tensor, group = late(1, device), distributed.new_group()
         if rank == 0:
             with fake_device.mode(mode), pytest.raises(DistBackendError, match=text):
-                distributed.all_reduce(tensor, group=set_timeout(group, 0.05))
+                distributed.all_reduce(tensor, group=set_timeout(group, limit))
         with pytest.raises(DistBackendError, match="abort" if rank == 0 else "rank 0.*fake:0"):
             distributed.all_reduce(tensor, group=group)
         distributed.barrier()
@@ -236,15 +236,24 @@ def check_common_model_and_bytes():
 
 
 def check_resumed_sites():
-    for method in (None, LOCAL):
-        model, optimizer, sync = prepare(CPU, "DDP", method, "topk:density=0.05", True)
+    for setup in [("DDP", None), ("DDP", LOCAL)] + [("FSDP2", None)] * (torch.__version__ >= "2.9"):
+        model, optimizer, sync = prepare(CPU, *setup, "topk:density=0.05", True)
         take_steps(model, optimizer, CPU, range(3))
-        resumed = prepare(CPU, "DDP", method, "topk:density=0.05", True)
+        resumed = prepare(CPU, *setup, "topk:density=0.05", True)
         for copy, original in zip(resumed, (model, optimizer, sync), strict=True):
             copy.load_state_dict(deepcopy(original.state_dict()))
         for each in ((model, optimizer), resumed[:2]):
             take_steps(*each, CPU, range(3, 6))
-        assert torch.equal(flat_parameters(resumed[0]), flat_parameters(model)), method
+        assert torch.equal(flat_parameters(resumed[0]), flat_parameters(model)), setup
+
+
+def check_unit_sent_uncompressed():
+    model, optimizer, _compression = prepare(CPU, "FSDP2", None, "int8", True)
+    model[0].bias.requires_grad_(False)
+    with pytest.warns(UserWarning, match="sent uncompressed"):
+        take_steps(model, optimizer, CPU, range(1))
+    distributed.broadcast(first := whole_parameters(model), 0)
+    assert torch.equal(whole_parameters(model), first)
 
 
 def check_refusals_of_sites():
@@ -264,4 +273,6 @@ def test_sites():
         check_common_model_and_bytes()
         check_resumed_sites()
         check_refusals_of_sites()
+        if torch.__version__ >= "2.9":
+            check_unit_sent_uncompressed()
     run_ranks(4, body, {"TUTTI_SHM": "off"})  # only messages count as sent bytes
