@@ -3,6 +3,7 @@
 #include <cmath>
 #include <cstdint>
 
+#include "base/bits.hpp"
 #include "cuda/kernels/thread_block.hpp"
 #include "cuda/network.hpp"
 
@@ -47,7 +48,7 @@ TUTTI_DEVICE inline float activation_slope(float y, Activation activation) {
 
 template <>
 struct NetworkKernel<BiasActivation> : ElementKernel<BiasActivation> {
-  TUTTI_DEVICE static std::uint64_t elements(const Args& args) { return args.count; }
+  TUTTI_HD static std::uint64_t elements(const Args& args) { return args.count; }
 
   template <class Cta>
   TUTTI_DEVICE static void element(Cta& /*cta*/, const Args& args, std::uint64_t i) {
@@ -57,7 +58,7 @@ struct NetworkKernel<BiasActivation> : ElementKernel<BiasActivation> {
 
 template <>
 struct NetworkKernel<ActivationGradient> : ElementKernel<ActivationGradient> {
-  TUTTI_DEVICE static std::uint64_t elements(const Args& args) { return args.count; }
+  TUTTI_HD static std::uint64_t elements(const Args& args) { return args.count; }
 
   template <class Cta>
   TUTTI_DEVICE static void element(Cta& /*cta*/, const Args& args, std::uint64_t i) {
@@ -80,7 +81,7 @@ struct Softmax {
 
 template <>
 struct NetworkKernel<DistillationGradient> : ElementKernel<DistillationGradient> {
-  TUTTI_DEVICE static std::uint64_t elements(const Args& args) { return args.batch; }
+  TUTTI_HD static std::uint64_t elements(const Args& args) { return args.batch; }
 
   template <class Cta>
   TUTTI_DEVICE static void element(Cta& /*cta*/, const Args& args, std::uint64_t sample) {
@@ -102,7 +103,7 @@ struct NetworkKernel<DistillationGradient> : ElementKernel<DistillationGradient>
 
 template <>
 struct NetworkKernel<SgdStep> : ElementKernel<SgdStep> {
-  TUTTI_DEVICE static std::uint64_t elements(const Args& args) { return args.count; }
+  TUTTI_HD static std::uint64_t elements(const Args& args) { return args.count; }
 
   template <class Cta>
   TUTTI_DEVICE static void element(Cta& cta, const Args& args, std::uint64_t i) {
@@ -116,7 +117,7 @@ struct NetworkKernel<SgdStep> : ElementKernel<SgdStep> {
 
 template <>
 struct NetworkKernel<AdamStep> : ElementKernel<AdamStep> {
-  TUTTI_DEVICE static std::uint64_t elements(const Args& args) { return args.count; }
+  TUTTI_HD static std::uint64_t elements(const Args& args) { return args.count; }
 
   template <class Cta>
   TUTTI_DEVICE static void element(Cta& cta, const Args& args, std::uint64_t i) {
@@ -134,7 +135,7 @@ struct NetworkKernel<AdamStep> : ElementKernel<AdamStep> {
 
 template <>
 struct NetworkKernel<Im2Col> : ElementKernel<Im2Col> {
-  TUTTI_DEVICE static std::uint64_t elements(const Args& args) {
+  TUTTI_HD static std::uint64_t elements(const Args& args) {
     return std::uint64_t{args.batch} * args.window.patch() * args.window.places();
   }
 
@@ -158,7 +159,7 @@ struct NetworkKernel<Im2Col> : ElementKernel<Im2Col> {
 
 template <>
 struct NetworkKernel<Col2Im> : ElementKernel<Col2Im> {
-  TUTTI_DEVICE static std::uint64_t elements(const Args& args) {
+  TUTTI_HD static std::uint64_t elements(const Args& args) {
     return std::uint64_t{args.batch} * args.window.image();
   }
 
@@ -196,7 +197,7 @@ TUTTI_DEVICE inline std::uint64_t largest_of_four(const float* x, std::uint64_t 
 
 template <>
 struct NetworkKernel<MaxPool> : ElementKernel<MaxPool> {
-  TUTTI_DEVICE static std::uint64_t elements(const Args& args) {
+  TUTTI_HD static std::uint64_t elements(const Args& args) {
     return args.images * (args.height / 2) * (args.width / 2);
   }
 
@@ -212,9 +213,7 @@ struct NetworkKernel<MaxPool> : ElementKernel<MaxPool> {
 
 template <>
 struct NetworkKernel<MaxPoolGradient> : ElementKernel<MaxPoolGradient> {
-  TUTTI_DEVICE static std::uint64_t elements(const Args& args) {
-    return args.images * args.height * args.width;
-  }
+  TUTTI_HD static std::uint64_t elements(const Args& args) { return args.images * args.height * args.width; }
 
   template <class Cta>
   TUTTI_DEVICE static void element(Cta& /*cta*/, const Args& args, std::uint64_t i) {

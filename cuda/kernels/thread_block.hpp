@@ -15,6 +15,8 @@
 ///   ballot(condition)              returns the conditions of lanes 0 to 31 as bits; all lanes must call it
 ///   add(place, value)              adds atomically, and returns the previous value
 /// All functions that a kernel calls must be declared with TUTTI_DEVICE, so that they are compiled for both.
+/// Those that blocks_for() calls as well need TUTTI_HD. Without it, nvcc replaces their body on the host by
+/// exit(1), and does not warn if the caller is a template.
 #ifdef __CUDACC__
 #define TUTTI_DEVICE __device__
 #else
