@@ -32,12 +32,16 @@ struct Place {
   int device = -1;  ///< number of the device; -1 for host memory
 };
 
-/// Launches kernels on a stream of the current device, without waiting for them. Each function has the
+/// Launches kernels on a stream of the current device, without waiting for them. Each launch has the
 /// arguments of the function with the same name in blocks.hpp, reduce.hpp, topk.hpp, lowrank.hpp or
 /// network.hpp. Errors are thrown as SystemError.
 class KernelApi : private base::NonCopyable {
  public:
   virtual ~KernelApi() = default;
+
+  /// Loads all of tutti's kernels on the current device. CUDA would otherwise load each one at its first
+  /// launch, which can wait for a running NCCL kernel, and so block the thread that has to abort that.
+  virtual void load() = 0;
 
   virtual void encode_blocks(const Encoding& encoding, std::span<const Segment> segments, Stream stream) = 0;
   virtual void encode_sum(const Encoding& encoding, const Messages& messages,

@@ -223,7 +223,10 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
   }
 
   void set_up() override {
-    if (device_ < 0) agree_on_nccl();
+    if (device_ >= 0) return;
+    agree_on_nccl();
+    const DeviceGuard use(*api_, device_);
+    api_->kernels().load();
   }
 
   std::string unsupported(const Call& call) const override;

@@ -8,6 +8,7 @@
 #include "base/non_copyable.hpp"
 #include "cuda/blas.hpp"
 #include "cuda/device.hpp"
+#include "cuda/kernels/registry.hpp"
 #include "tutti_config.hpp"
 
 #if TUTTI_HAVE_CUDA
@@ -52,6 +53,13 @@ struct ClockEvent : private base::NonCopyable {
 
 class RuntimeKernels final : public KernelApi {
  public:
+  void load() override {
+    for (const void* kernel : registered_kernels()) {
+      cudaFuncAttributes attributes{};
+      check(cudaFuncGetAttributes(&attributes, kernel), "cudaFuncGetAttributes");
+    }
+  }
+
   void encode_blocks(const Encoding& encoding, std::span<const Segment> segments, Stream stream) override {
     check(cuda::encode_blocks(encoding, segments, stream), "encode_blocks");
   }

@@ -4,6 +4,7 @@
 
 #include <cstdint>
 
+#include "cuda/kernels/registry.hpp"
 #include "cuda/kernels/thread_block.hpp"
 
 /// Implements the interface of thread_block.hpp on a GPU, and launches kernels. Only nvcc can compile it.
@@ -48,9 +49,16 @@ __global__ void __launch_bounds__(Kernel::threads, 2)
 /// process the remaining work in a loop.
 inline constexpr std::uint64_t most_blocks = 132 * 16;
 
+/// Adds a kernel to registered_kernels() when the program starts. launch() names this variable, so it is
+/// instantiated for every kernel that can be launched.
+template <class Kernel>
+inline const void* const registration =
+    registered_kernels().emplace_back(reinterpret_cast<const void*>(&run_kernel<Kernel>));
+
 template <class Kernel>
 cudaError_t launch(const typename Kernel::Args& args, cudaStream_t stream) {
   static_assert(sizeof args <= 4096, "the arguments of a kernel may have 4096 bytes");
+  static_cast<void>(&registration<Kernel>);
   const std::uint64_t blocks = Kernel::blocks_for(args);
   if (blocks == 0) return cudaSuccess;
   run_kernel<Kernel>

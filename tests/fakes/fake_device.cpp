@@ -39,6 +39,8 @@ class FakeDevice::Kernels final : public cuda::KernelApi {
  public:
   explicit Kernels(FakeDevice& fake) : fake_(fake) {}
 
+  void load() override {}
+
   void encode_blocks(const cuda::Encoding& encoding, std::span<const cuda::Segment> segments,
                      cuda::Stream stream) override {
     check(dispatch_encode(Launch{fake_, stream}, encoding, cuda::MemorySource{}, segments));
