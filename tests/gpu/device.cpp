@@ -1,5 +1,6 @@
 #include <algorithm>
 #include <cstring>
+#include <functional>
 #include <utility>
 
 #include "codecs/loops/lowrank.hpp"
@@ -221,6 +222,9 @@ class DeviceSubject final : public Implementation {
       std::memcpy(index.data(), bytes.data() + message.index, index.size() * sizeof(std::uint32_t));
       std::memcpy(value.data(), bytes.data() + message.value, value.size() * sizeof(float));
     }
+    // Indices of a wrong kernel would crash the encoder. The raw bytes differ from any message.
+    const bool ascends = std::ranges::adjacent_find(index, std::greater_equal()) == index.end();
+    if (!ascends || (!index.empty() && index.back() >= count)) return bytes;
     using codecs::SparseFormat;
     const SparseFormat format(selection.sends_bf16 ? SparseFormat::Values::bf16 : SparseFormat::Values::fp32);
     Bytes out(codec.max_bytes(count));

@@ -61,7 +61,10 @@ class Check {
   Group losses() {
     Group group{"losses"};
     for (const std::size_t batch : {1, 7, 300}) {
-      for (const bool squared : {false, true}) loss(group, batch, squared);
+      for (const bool squared : {false, true}) {
+        loss(group, batch, squared);
+        distillation(group, batch, squared);
+      }
     }
     return group;
   }
@@ -151,6 +154,29 @@ class Check {
     const bool good = alike(download(result.data(), gradient.size()), gradient) &&
                       std::abs(found - expected) <= tolerance * std::abs(expected);
     add(group, good, fmt::format("{}, batch of {}", squared ? "squared" : "cross-entropy", batch));
+  }
+
+  void distillation(Group& group, std::size_t batch, bool squared) {
+    constexpr std::uint32_t width = 10;
+    constexpr float scale = 0.5F;
+    const std::vector<float> student = normals(batch * width, 8);
+    const std::vector<float> teacher = normals(batch * width, 9);
+    std::vector<float> gradient = normals(batch * width, 10);
+    const Memory outputs = upload(student);
+    const Memory others = upload(teacher);
+    const Memory result = upload(gradient);
+    api_->kernels().run(cuda::DistillationGradient{.outputs = floats(outputs),
+                                                   .others = floats(others),
+                                                   .gradient = floats(result),
+                                                   .batch = batch,
+                                                   .width = width,
+                                                   .scale = scale,
+                                                   .squared = squared},
+                        stream_.get());
+    model::add_distance(squared ? model::OutputDistance::squared : model::OutputDistance::kl, student,
+                        teacher, width, scale, gradient);
+    add(group, alike(download(result.data(), gradient.size()), gradient),
+        fmt::format("distillation with {}, batch of {}", squared ? "squares" : "KL divergence", batch));
   }
 
   void step(Group& group, const model::OptimizerOptions& o, std::size_t count) {

@@ -93,8 +93,8 @@ class Check {
 
   Group codec(std::string_view name, std::size_t most) {
     Group group{fmt::format("codec {}", name)};
-    for (const char* options :
-         {"", ":rounding=stochastic", ":rounding=nearest:feedback=on", ":reuse=1", ":clip=1:warmup=1"}) {
+    for (const char* options : {"", ":rounding=stochastic", ":rounding=nearest:feedback=on", ":reuse=1",
+                                ":clip=1:warmup=1", ":bits=4"}) {
       const std::string text = fmt::format("{}{}", name, options);
       if (!exists(text)) continue;
       for (const Rank ranks : {1, 2, 5}) {
@@ -102,6 +102,7 @@ class Check {
           exchange(group,
                    {.codec = text, .op = ranks == 5 ? Op::average : Op::sum, .ranks = ranks, .count = count});
       }
+      exchange(group, {.codec = text, .count = long_count});
     }
     exchange(group, {.codec = std::string(name), .ranks = 2, .count = most});
     return group;

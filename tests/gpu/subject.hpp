@@ -36,9 +36,15 @@ struct CodecCase {
   std::size_t count = 0;
 };
 
+/// A matrix of this shape needs the kernels for long arrays: it is too long for topk to search with one block
+/// of threads, and powersgd adds its rows in several groups.
+inline constexpr std::size_t long_rows = 129;
+inline constexpr std::size_t long_count = long_rows * 131;
+static_assert(long_count > cuda::small_array && long_rows > codecs::rows_in_group);
+
 /// Returns the rows of a matrix with `count` elements, or 0 if the values are not a matrix.
 constexpr std::size_t rows_of(std::size_t count) {
-  for (const std::size_t rows : {64UL, 50UL, 17UL}) {
+  for (const std::size_t rows : {64UL, 50UL, 17UL, long_rows}) {
     if (count % rows == 0) return rows;
   }
   return 0;
