@@ -43,10 +43,19 @@ if(Git_FOUND AND EXISTS ${PROJECT_SOURCE_DIR}/.git)  # otherwise git could answe
 endif()
 configure_file(${CMAKE_CURRENT_LIST_DIR}/config.hpp.in ${PROJECT_BINARY_DIR}/generated/tutti_config.hpp @ONLY)
 
-set(TUTTI_CUDA_ARCHITECTURES "80;90;100;120" CACHE STRING
-    "Compute capabilities of the kernels, for example 80;90; the last one is also compiled to PTX. native: that of this machine's GPU, or 80 without one")
+set(TUTTI_CUDA_ARCHITECTURES default CACHE STRING
+    "Compute capabilities of the kernels, for example 80;90. default: those from V100 to Blackwell that nvcc supports. native: that of this machine's GPU, or 80 without one")
 set(TUTTI_CUDA_TARGETS ${TUTTI_CUDA_ARCHITECTURES})
-if(TUTTI_HAVE_CUDA AND TUTTI_CUDA_ARCHITECTURES STREQUAL "native")
+if(TUTTI_HAVE_CUDA AND TUTTI_CUDA_ARCHITECTURES STREQUAL "default")
+  # No compiler needs to have them all: CUDA 12.8 added 100 and 120, and CUDA 13 removed 70.
+  execute_process(COMMAND ${CUDAToolkit_NVCC_EXECUTABLE} --list-gpu-arch OUTPUT_VARIABLE supported COMMAND_ERROR_IS_FATAL ANY)
+  string(REGEX MATCHALL "[0-9]+" TUTTI_CUDA_TARGETS "${supported}")
+  list(FILTER TUTTI_CUDA_TARGETS INCLUDE REGEX "^(70|75|80|90|100|120)$")
+  if(NOT TUTTI_CUDA_TARGETS)
+    message(FATAL_ERROR "${CUDAToolkit_NVCC_EXECUTABLE} supports none of the default architectures: "
+                        "set TUTTI_CUDA_ARCHITECTURES to numbers that nvcc --list-gpu-arch prints")
+  endif()
+elseif(TUTTI_HAVE_CUDA AND TUTTI_CUDA_ARCHITECTURES STREQUAL "native")
   execute_process(COMMAND nvidia-smi --query-gpu=compute_cap --format=csv,noheader
                   OUTPUT_VARIABLE capabilities ERROR_QUIET RESULT_VARIABLE status)
   string(REGEX MATCHALL "[0-9]+\\.[0-9]" TUTTI_CUDA_TARGETS "${capabilities}")
@@ -54,27 +63,37 @@ if(TUTTI_HAVE_CUDA AND TUTTI_CUDA_ARCHITECTURES STREQUAL "native")
     set(TUTTI_CUDA_TARGETS 8.0)
   endif()
   list(TRANSFORM TUTTI_CUDA_TARGETS REPLACE "\\." "")
-  list(REMOVE_DUPLICATES TUTTI_CUDA_TARGETS)
-  list(SORT TUTTI_CUDA_TARGETS COMPARE NATURAL)
+endif()
+list(REMOVE_DUPLICATES TUTTI_CUDA_TARGETS)
+list(SORT TUTTI_CUDA_TARGETS COMPARE NATURAL)
+
+# The driver compiles PTX for GPUs that have no machine code in the program. That of the newest architecture serves future GPUs,
+# and that of the oldest serves those in between.
+if(TUTTI_HAVE_CUDA)
+  list(GET TUTTI_CUDA_TARGETS 0 -1 TUTTI_PTX_TARGETS)
+  list(REMOVE_DUPLICATES TUTTI_PTX_TARGETS)
 endif()
 
 # tutti_cuda_sources(target files…) compiles files with nvcc and adds them to the target.
 # Products and sums are not contracted, so GPUs and CPUs compute the same bits.
 # The registers and memory that ptxas reports are written beside each object. A test in
-# tests/cuda compares them with a budget.
+# tests/cuda compares them with a budget. The PTX is kept as ptx/ARCHITECTURE/NAME.ptx, and tests/ptx runs it.
 function(tutti_cuda_sources target)
   set(flags -std=c++20 -O3 --fmad=false --expt-relaxed-constexpr --threads 2 -Xcompiler=-fPIC -Xptxas=-v,-warn-spills,-warn-lmem-usage
       -I${PROJECT_SOURCE_DIR} -I${PROJECT_SOURCE_DIR}/src/core -I${PROJECT_SOURCE_DIR}/src/trainer -I${PROJECT_SOURCE_DIR}/include)
   foreach(architecture IN LISTS TUTTI_CUDA_TARGETS)
     list(APPEND flags -gencode=arch=compute_${architecture},code=sm_${architecture})
   endforeach()
-  list(GET TUTTI_CUDA_TARGETS -1 newest)
-  list(APPEND flags -gencode=arch=compute_${newest},code=compute_${newest})
+  foreach(architecture IN LISTS TUTTI_PTX_TARGETS)
+    list(APPEND flags -gencode=arch=compute_${architecture},code=compute_${architecture})
+  endforeach()
   foreach(file IN LISTS ARGN)
     set(object ${CMAKE_CURRENT_BINARY_DIR}/${file}.o)
-    add_custom_command(OUTPUT ${object} ${object}.ptxas
-      COMMAND ${PROJECT_SOURCE_DIR}/cmake/nvcc.sh ${object}.ptxas ${CUDAToolkit_NVCC_EXECUTABLE} ${flags} -MD -MF ${object}.d -MT ${object}
-              -c ${CMAKE_CURRENT_SOURCE_DIR}/${file} -o ${object}
+    cmake_path(GET file STEM name)
+    list(TRANSFORM TUTTI_PTX_TARGETS REPLACE ".+" "${CMAKE_CURRENT_BINARY_DIR}/ptx/\\0/${name}.ptx" OUTPUT_VARIABLE ptx_files)
+    add_custom_command(OUTPUT ${object} ${object}.ptxas ${ptx_files}
+      COMMAND ${PROJECT_SOURCE_DIR}/cmake/nvcc.sh ${object}.ptxas ${ptx_files} -- ${CUDAToolkit_NVCC_EXECUTABLE} ${flags}
+              -MD -MF ${object}.d -MT ${object} -c ${CMAKE_CURRENT_SOURCE_DIR}/${file} -o ${object}
       DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/${file} ${PROJECT_SOURCE_DIR}/cmake/nvcc.sh DEPFILE ${object}.d
       COMMENT "Building CUDA object ${file}" VERBATIM)
     target_sources(${target} PRIVATE ${object})

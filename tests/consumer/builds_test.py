@@ -3,6 +3,7 @@
 The plain CMake commands of docs/install.md are run with the rest of the documentation."""
 
 import os
+import platform
 import re
 import shutil
 import subprocess
@@ -113,6 +114,45 @@ def test_configure_with_another_eigen(tmp_path, version, accepted):
     assert ("needs Eigen 3.4 or later" in output) != accepted
 
 
+def configure_cuda(build, *options, succeeds=True):
+    common = ["-DTUTTI_CUDA=ON", "-DTUTTI_MPI=OFF", "-DTUTTI_TORCH=OFF", "-DTUTTI_DEVELOPER=OFF", "-DTUTTI_SIMD=native"]
+    return configure(ROOT, build, *common, *options, succeeds=succeeds)
+
+
+def gpu_code_of(build):
+    """Returns the architectures for which the kernels get machine code, and those for which they get PTX."""
+    commands = commands_of(build, "tutti_cuda")
+    return tuple(sorted({int(number) for number in re.findall(rf"code={kind}_(\d+)", commands)}) for kind in ("sm", "compute"))
+
+
+def installed_nvcc():
+    nvcc = cache_of(usual_build()).get("CUDAToolkit_NVCC_EXECUTABLE", "NOTFOUND")
+    if nvcc.endswith("NOTFOUND"):
+        pytest.skip("needs nvcc")
+    return Path(nvcc).resolve()
+
+
+def test_configure_keeps_the_default_architectures_that_nvcc_has(tmp_path):
+    # This is the installed toolkit, with an nvcc that prints another list.
+    nvcc, toolkit, build = installed_nvcc(), tmp_path / "toolkit", tmp_path / "build"
+    (toolkit / "bin").mkdir(parents=True)
+    (toolkit / "bin/nvcc").write_text(f'#!/bin/sh\n[ "$1" = --list-gpu-arch ] && exec cat "{tmp_path}/list"\nexec "{nvcc}" "$@"\n')
+    (toolkit / "bin/nvcc").chmod(0o755)
+    for folder in nvcc.parents[1].iterdir():
+        if folder.name != "bin":
+            (toolkit / folder.name).symlink_to(folder)
+
+    def configure_with(architectures, succeeds=True):
+        (tmp_path / "list").write_text("".join(f"compute_{number}\n" for number in architectures))
+        return configure_cuda(build, f"-DCUDAToolkit_ROOT={toolkit}", succeeds=succeeds)
+
+    configure_with([50, 52, 53, 60, 61, 62, 70, 72, 75, 80, 86, 87, 89, 90])  # CUDA 12.6
+    assert gpu_code_of(build) == ([70, 75, 80, 90], [70, 90])
+    configure_with([75, 80, 86, 87, 88, 89, 90, 100, 110, 103, 120, 121])  # CUDA 13.0
+    assert gpu_code_of(build) == ([75, 80, 90, 100, 120], [75, 120])
+    assert "TUTTI_CUDA_ARCHITECTURES" in configure_with([170, 200], succeeds=False)
+
+
 def test_build_as_a_subfolder(tmp_path):
     (tmp_path / "asserts.cpp").write_text("#ifdef NDEBUG\n#error the parent has lost its assertions\n#endif\n")
     write_parent(
@@ -132,16 +172,30 @@ def test_build_as_a_subfolder(tmp_path):
     assert "average over 2 ranks: 0.5" in run(ROOT / "scripts/run-mpi", "2", build / "average")
 
 
-def eigen_5():
-    """Returns the folder of Eigen 5's CMake package, which Debian 12 does not have."""
-    prefix = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tutti/eigen5"
-    package = prefix / "share/eigen3/cmake"
-    if not package.exists():
+def from_conda_forge(name, *packages):
+    """Returns a folder with these packages, without their dependencies. They are installed on first use."""
+    prefix = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tutti" / name
+    if not prefix.exists():
         conda = shutil.which("micromamba") or shutil.which("conda")
         if not conda:
-            pytest.skip(f"install Eigen 5 into {prefix}, or install micromamba, which gets it from conda-forge")
-        run(conda, "create", "--yes", "--prefix", prefix, "--override-channels", "--channel", "conda-forge", "--no-deps", "eigen=5")
-    return package
+            pytest.skip(f"install {', '.join(packages)} into {prefix}, or install micromamba, which gets them from conda-forge")
+        run(conda, "create", "--yes", "--prefix", prefix, "--override-channels", "--channel", "conda-forge", "--no-deps", *packages)
+    return prefix
+
+
+def eigen_5():
+    """Returns the folder of Eigen 5's CMake package, which Debian 12 does not have."""
+    return from_conda_forge("eigen5", "eigen=5") / "share/eigen3/cmake"
+
+
+def cuda_12():
+    """Returns a CUDA 12.6 toolkit. The package cuda-nvcc would also bring a GCC, and libcublas-dev all of cuBLAS."""
+    if platform.machine() != "x86_64":
+        pytest.skip("the packages of CUDA 12.6 are named for x86-64")
+    programs = ["cuda-nvcc-tools", "cuda-nvcc-impl", "cuda-nvvm-tools", "cuda-nvvm-impl", "cuda-crt-tools", "libcublas-dev"]
+    parts = ["nvcc-dev", "nvvm-dev", "crt-dev", "cccl", "cudart", "cudart-dev", "cudart-static"]
+    packages = programs + [f"cuda-{part}_linux-64" for part in parts]
+    return from_conda_forge("cuda12.6", *(f"{package}=12.6" for package in packages))
 
 
 def build_alone(build, *options):
@@ -175,3 +229,19 @@ def test_build_with_eigen_5(tmp_path):
     assert train(tmp_path, "32") == train(usual_build(), "32")
     # Recurrent layers use Eigen's functions, whose last bits depend on its version.
     assert train(tmp_path, "lstm:8")[0] == pytest.approx(train(usual_build(), "lstm:8")[0], abs=2e-4)
+
+
+def build_with_cuda(build, *options):
+    """Builds the program with kernels for the default architectures. Returns what `tutti info` prints."""
+    build_alone(build, "-DTUTTI_CUDA=ON", "-DTUTTI_MPI=OFF", *options)
+    assert "exit" not in run("nm", "--undefined-only", *build.glob("cuda/*.cu.o")).split()
+    return run(build / "tutti", "info")
+
+
+def test_build_with_cuda_12(tmp_path):
+    assert "CUDA runtime 12.6" in build_with_cuda(tmp_path, f"-DCUDAToolkit_ROOT={cuda_12()}")
+    assert gpu_code_of(tmp_path) == ([70, 75, 80, 90], [70, 90])
+
+
+def test_build_with_the_default_architectures(tmp_path):
+    assert "CUDA runtime" in build_with_cuda(tmp_path, f"-DCUDAToolkit_ROOT={installed_nvcc().parents[1]}")
