@@ -8,6 +8,7 @@
 #include <memory>
 #include <mutex>
 #include <optional>
+#include <span>
 #include <string>
 #include <thread>
 #include <vector>
@@ -78,6 +79,9 @@ class FakeDevice final : public cuda::DeviceApi {
 
   /// Adds a kernel or a call of NCCL to a stream. `task` may access device memory.
   void enqueue(cuda::Stream stream, Task task);
+  /// Returns the device or pinned memory that contains the address, with the size that was requested for it.
+  /// It is empty for other addresses.
+  std::span<std::byte> allocation_of(const void* memory) const;
   /// Waits for all streams.
   void finish();
   /// Returns the number of allocated bytes. It is 0 after everything was freed.

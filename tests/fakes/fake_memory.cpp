@@ -25,6 +25,12 @@ FakeDevice::Block* FakeDevice::block_of(const void* memory) const {
   return found == blocks_.end() || memory < found->second->data ? nullptr : found->second.get();
 }
 
+std::span<std::byte> FakeDevice::allocation_of(const void* memory) const {
+  const std::scoped_lock lock(mutex_);
+  const Block* const block = block_of(memory);
+  return block == nullptr ? std::span<std::byte>() : std::span(block->data, block->asked);
+}
+
 cuda::Place FakeDevice::place(const void* memory) {
   const std::scoped_lock lock(mutex_);
   const Block* const block = block_of(memory);

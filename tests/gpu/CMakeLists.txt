@@ -8,10 +8,12 @@ target_link_libraries(tutti_gpu_selftest PUBLIC tutti_model_cuda PRIVATE tutti_w
 tutti_test(test_selftest SOURCES selftest_test.cpp LAYERS model_cuda LIBRARIES tutti_gpu_selftest tutti_fakes TIMEOUT 300)
 tutti_long_tests(test_selftest)
 
-add_executable(gpu_selftest selftest_main.cpp)
-target_link_libraries(gpu_selftest PRIVATE tutti_gpu_selftest tutti_warnings)
-add_executable(gpu_selftest_with_fake_devices selftest_main.cpp ../fakes/system.cpp)
-target_link_libraries(gpu_selftest_with_fake_devices PRIVATE tutti_gpu_selftest tutti_fakes tutti_warnings)
+add_library(tutti_gpu_selftest_main OBJECT selftest_main.cpp)  # tests/ptx links it too
+target_link_libraries(tutti_gpu_selftest_main PUBLIC tutti_gpu_selftest PRIVATE tutti_warnings)
+add_executable(gpu_selftest $<TARGET_OBJECTS:tutti_gpu_selftest_main>)
+target_link_libraries(gpu_selftest PRIVATE tutti_gpu_selftest_main)
+add_executable(gpu_selftest_with_fake_devices ../fakes/system.cpp)
+target_link_libraries(gpu_selftest_with_fake_devices PRIVATE tutti_gpu_selftest_main tutti_fakes tutti_warnings)
 add_executable(gpu_kernels kernels.cpp)
 target_link_libraries(gpu_kernels PRIVATE tutti_cuda tutti_warnings)
 add_executable(gpu_kernels_with_fake_devices kernels.cpp ../fakes/system.cpp)
@@ -28,8 +30,10 @@ if(TUTTI_SIMD_ONLY)
 else()
   tutti_selftest_test(gpu_selftest.cpu gpu_selftest zero RUN cpu 5000 EXPECT "1^[0-9]+ cases in .* s: all good$")
 endif()
-tutti_selftest_test(gpu_selftest.cuda gpu_selftest_with_fake_devices zero RUN cuda 20000
-                    EXPECT "1^fake device 0 against [A-Z0-9_]+ loops$" "1^  codec int8 +[0-9]+ cases  good$" "1^[0-9]+ cases in .* s: all good$")
+if(NOT TUTTI_HAVE_CUDA)  # with nvcc, tests/ptx runs the same cases
+  tutti_selftest_test(gpu_selftest.cuda gpu_selftest_with_fake_devices zero RUN cuda 20000
+                      EXPECT "1^fake device 0 against [A-Z0-9_]+ loops$" "1^  codec int8 +[0-9]+ cases  good$" "1^[0-9]+ cases in .* s: all good$")
+endif()
 tutti_selftest_test(gpu_selftest.usage gpu_selftest 1 RUN gpu EXPECT "1^usage: gpu_selftest ")
 
 add_test(NAME gpu_run COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/run_test.sh $<TARGET_FILE_DIR:gpu_selftest> $<TARGET_FILE:tutti_fake_program>)
