@@ -9,16 +9,17 @@ write=0
 budget=$1
 shift
 
-# Prints "registers shared stack spills kernel" with the largest values of all architectures.
+# Prints "registers shared stack spills kernel" with the largest values of all architectures. The table of registers is for sm_80
+# and later, so those of V100 and T4 do not count.
 table() {
   awk '
-    /Compiling entry function/ { split($0, q, "\047"); kernel = q[2] }
+    /Compiling entry function/ { split($0, q, "\047"); kernel = q[2]; is_old = q[4] ~ /^sm_7/ }
     /bytes stack frame/ { stack = $1; spills = $5 + $9 }
     /Used [0-9]+ registers/ {
       shared = 0
       for (i = 1; i <= NF; ++i) { if ($i == "Used") registers = $(i + 1); if ($i == "bytes" && $(i + 1) ~ /^smem/) shared = $(i - 1) }
       if (!(kernel in r)) { r[kernel] = s[kernel] = f[kernel] = p[kernel] = 0 }
-      if (registers > r[kernel]) r[kernel] = registers
+      if (!is_old && registers > r[kernel]) r[kernel] = registers
       if (shared > s[kernel]) s[kernel] = shared
       if (stack > f[kernel]) f[kernel] = stack
       if (spills > p[kernel]) p[kernel] = spills
