@@ -222,6 +222,7 @@ void CommunicatorDevices::set_up() {
   try {
     use.emplace(*api_, checked_device_);
     gpu = &process_.current_gpu();
+    api_->kernels().load();
   } catch (const SystemError& error) {
     problem = error.what();
   }
