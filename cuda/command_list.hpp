@@ -67,6 +67,9 @@ class CommandList {
 
   std::span<const Command> commands() const { return commands_; }
 
+  /// Returns the result of an earlier call of allocate(), from 0. The self-test reads encodings there.
+  const std::byte* scratch(std::size_t index) const { return scratch_.at(index).memory.get(); }
+
  private:
   static constexpr std::size_t none = ~std::size_t{0};
 

@@ -18,10 +18,10 @@ void gather_parts(std::vector<std::unique_ptr<Exchange>>& exchanges) {
   std::vector<std::byte> parts(exchanges[0]->bytes());
   for (std::size_t rank = 0; rank < exchanges.size(); ++rank) {
     CHECK(exchanges[rank]->bytes() == parts.size());
-    exchanges[rank]->pack(parts.data() + exchanges[rank]->offset(static_cast<Rank>(rank)), nullptr, nullptr);
+    exchanges[rank]->pack(parts.data() + exchanges[rank]->offset(static_cast<Rank>(rank)));
   }
   for (auto& exchange : exchanges) {
-    exchange->unpack(parts.data(), nullptr);
+    exchange->unpack(parts.data());
     exchange = exchange->next();
   }
 }
@@ -56,9 +56,9 @@ TEST_CASE("a rank that announces more bytes than an encoding can have is named")
   const Setup setup("topk:density=0.1", {100}, 2);
   const auto exchange = make_by_gathering({setup.request(bucket, Op::sum), 0, 2});
   std::vector<std::byte> sizes(exchange->bytes());
-  exchange->pack(sizes.data(), nullptr, nullptr);
+  exchange->pack(sizes.data());
   const std::uint64_t wrong = std::uint64_t{1} << 40U;
   std::memcpy(sizes.data() + exchange->offset(1), &wrong, sizeof wrong);
-  exchange->unpack(sizes.data(), nullptr);
+  exchange->unpack(sizes.data());
   CHECK_THROWS_WITH(exchange->next(), ContainsSubstring("rank 1 says that its encoding of 100 elements"));
 }

@@ -38,7 +38,7 @@ std::vector<Setup> exchange_by_owner(std::vector<std::vector<float>>& buckets, c
     exchanges[static_cast<std::size_t>(owner)]->reduce(contributions, results.data() + mine.offset(owner),
                                                        nullptr);
   }
-  for (const auto& exchange : exchanges) exchange->unpack(results.data(), nullptr);
+  for (const auto& exchange : exchanges) exchange->unpack(results.data());
   return setups;
 }
 

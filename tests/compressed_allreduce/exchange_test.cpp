@@ -16,7 +16,6 @@ namespace {
 
 struct Options {
   bool owners = false;
-  bool spreads = true;
   int rounds = 1;
 };
 
@@ -31,15 +30,13 @@ class Numbers final : public Exchange {
 
   bool has_owners() const override { return options_.owners; }
 
-  bool spreads() const override { return options_.spreads; }
-
-  void pack(std::byte* out, std::byte* /*scratch*/, Stream /*stream*/) override {
+  void pack(std::byte* out) override {
     if (!options_.owners) fill(out, rank_);
   }
 
   void pack_for(Rank owner, std::byte* out) override { fill(out, owner); }
 
-  void reduce(std::span<const std::byte* const> contributions, std::byte* out, Stream /*stream*/) override {
+  void reduce(std::span<const std::byte* const> contributions, std::byte* out) override {
     for (std::size_t i = 0; i < static_cast<std::size_t>(rank_); ++i) {
       int sum = 0;
       for (const std::byte* from : contributions) {
@@ -51,10 +48,8 @@ class Numbers final : public Exchange {
     }
   }
 
-  void unpack(const std::byte* parts, Stream /*stream*/) override {
-    const Rank first = options_.spreads ? 0 : rank_;
-    const Rank last = options_.spreads ? ranks_ : rank_ + 1;
-    for (std::size_t at = offset(first); at < offset(last); at += sizeof(int)) {
+  void unpack(const std::byte* parts) override {
+    for (std::size_t at = 0; at < bytes(); at += sizeof(int)) {
       results_.emplace_back();
       std::memcpy(&results_.back(), parts + at, sizeof(int));
     }
@@ -79,11 +74,10 @@ class Numbers final : public Exchange {
   std::vector<int>& results_;
 };
 
-std::vector<int> expected(const Options& options, Rank rank, Rank ranks) {
+std::vector<int> expected(const Options& options, Rank ranks) {
   std::vector<int> values;
   for (int round = options.rounds; round > 0; --round) {
     for (Rank owner = 0; owner < ranks; ++owner) {
-      if (!options.spreads && owner != rank) continue;
       const int sum = ranks * 100 * round + ranks * (ranks - 1) / 2;
       values.insert(values.end(), static_cast<std::size_t>(owner),
                     options.owners ? sum : 100 * round + owner);
@@ -97,15 +91,14 @@ std::vector<int> expected(const Options& options, Rank rank, Rank ranks) {
 TEST_CASE("exchanges pass every part to the ranks that need it") {
   for (const Rank ranks : {1, 2, 3, 5}) {
     for (const Options& options :
-         {Options{}, Options{.owners = true}, Options{.owners = true, .spreads = false}, Options{.rounds = 3},
-          Options{.owners = true, .rounds = 4}, Options{.owners = true, .spreads = false, .rounds = 5}}) {
+         {Options{}, Options{.owners = true}, Options{.rounds = 3}, Options{.owners = true, .rounds = 4}}) {
       run_local(ranks, {}, [&](Communicator& world) {
         std::vector<int> results;
         const collectives::Call call{.input = &results, .output = &results, .count = 1, .name = "numbers"};
         Work(start_exchange(world.state(), call,
                             std::make_unique<Numbers>(options, world.rank(), ranks, results)))
             .wait();
-        if (results != expected(options, world.rank(), ranks)) throw Error("wrong values");
+        if (results != expected(options, ranks)) throw Error("wrong values");
       });
     }
   }

@@ -1,6 +1,8 @@
 #include <algorithm>
 #include <cstring>
+#include <deque>
 #include <functional>
+#include <map>
 #include <utility>
 
 #include "codecs/loops/lowrank.hpp"
@@ -46,7 +48,7 @@ class DeviceSubject final : public Implementation {
     return download(target, c.count * size_of(c.target));
   }
 
-  /// Simulates the ranks one after the other. The first rank owns all slices.
+  /// Simulates all ranks on this device. The first rank owns all slices.
   std::vector<Bytes> exchange(const CodecCase& c, std::span<const std::vector<float>> gradients) override {
     const auto codec = codecs::make_codec(c.codec);
     if (codec->rank() > 0) return exchange_factors(c, *codec, gradients);
@@ -82,39 +84,69 @@ class DeviceSubject final : public Implementation {
     const compressed_allreduce::ParameterSlice whole{.count = c.count, .size = c.count};
     std::vector<std::vector<compressed_allreduce::ParameterSlice>> slices(states.size());
     slices[0].push_back(whole);
-    std::vector<Memory> sent;
-    std::vector<const std::byte*> messages;
-    Memory parts;
+    cuda::MemoryPool pool(api_, Memory::Kind::device);
+    std::vector<Memory> buckets;
+    std::vector<cuda::CommandList> lists;
     for (std::size_t r = 0; r < states.size(); ++r) {
-      const Memory bucket = upload(std::as_bytes(std::span(gradients[r])));
+      buckets.push_back(upload(std::as_bytes(std::span(gradients[r]))));
       compressed_allreduce::ParameterCodecState* const state = &states[r];
-      const auto exchange =
-          cuda::make_coded_exchange(*api_,
-                                    {.bucket = {reinterpret_cast<float*>(bucket.data()), c.count},
-                                     .runs = {&whole, 1},
-                                     .slices = &slices,
-                                     .states = {&state, 1},
-                                     .codec = &codec,
-                                     .op = c.op,
-                                     .step = step},
-                                    static_cast<Rank>(r), c.ranks);
-      if (r == 0) parts = allocate(exchange->bytes());
-      const Memory scratch = allocate(exchange->scratch_bytes());
-      sent.push_back(allocate(exchange->bytes()));
-      messages.push_back(sent.back().data());
-      std::byte* const part = parts.data() + exchange->offset(static_cast<Rank>(r));
-      exchange->pack(exchange->has_owners() ? sent.back().data() : part, scratch.data(), stream_.get());
-      outcome.push_back(exchange->has_owners() ? download(sent.back().data(), codec.max_bytes(c.count))
-                                               : entries(codec, part, c.count, step));
-      if (r + 1 < states.size()) continue;
-      // Every rank would compute the same bits for this slice.
-      if (exchange->has_owners()) {
-        add_up(c, codec, slices, state, messages, parts.data(), step);
-        outcome.push_back(download(parts.data(), codec.max_bytes(c.count)));
-      }
-      exchange->unpack(parts.data(), stream_.get());
-      outcome.push_back(download(bucket, c.count * sizeof(float)));
+      cuda::record_coded_allreduce(lists.emplace_back(pool),
+                                   {.bucket = {reinterpret_cast<float*>(buckets.back().data()), c.count},
+                                    .runs = {&whole, 1},
+                                    .slices = &slices,
+                                    .states = {&state, 1},
+                                    .codec = &codec,
+                                    .op = c.op,
+                                    .step = step},
+                                   {}, static_cast<Rank>(r), c.ranks);
     }
+    execute(lists);
+    // The first scratch memory has the encodings. With owners, the second one has that of the sum.
+    const bool has_owners = codec.aggregation() == codecs::Aggregation::by_owner;
+    for (std::size_t r = 0; r < lists.size(); ++r) {
+      const std::byte* const encodings = lists[r].scratch(0);
+      outcome.push_back(has_owners ? download(encodings, codec.max_bytes(c.count))
+                                   : entries(codec, encodings, r, c.count, step));
+    }
+    if (has_owners) outcome.push_back(download(lists.back().scratch(1), codec.max_bytes(c.count)));
+    outcome.push_back(download(buckets.back(), c.count * sizeof(float)));
+  }
+
+  /// Executes the commands of all ranks on this device. Each runs until it needs a message that is not sent
+  /// yet.
+  void execute(std::span<const cuda::CommandList> lists) {
+    std::map<std::pair<Rank, Rank>, std::deque<Bytes>> in_flight;  // by sender and receiver
+    std::vector<std::size_t> next(lists.size());
+    std::vector<bool> has_sent(lists.size());
+    for (bool has_moved = true; std::exchange(has_moved, false);) {
+      for (std::size_t r = 0; r < lists.size(); ++r) {
+        const auto own = static_cast<Rank>(r);
+        for (; next[r] < lists[r].commands().size(); ++next[r], has_moved = true) {
+          const cuda::Command& command = lists[r].commands()[next[r]];
+          if (const auto* const launch = std::get_if<cuda::Launch>(&command)) {
+            (*launch)(*api_, stream_.get());
+            continue;
+          }
+          const auto& [sends, receives] = std::get<cuda::Round>(command);
+          if (!has_sent[r]) {
+            for (const cuda::PeerBuffer& to : sends)
+              in_flight[{own, to.peer}].push_back(download(to.data, to.bytes));
+            has_sent[r] = has_moved = true;
+          }
+          if (std::ranges::any_of(receives, [&](const auto& from) {
+                return in_flight[{from.peer, own}].empty();
+              }))
+            break;
+          for (const cuda::PeerBuffer& from : receives) {
+            api_->copy(from.data, in_flight[{from.peer, own}].front().data(), from.bytes, stream_.get());
+            api_->synchronize(stream_.get());
+            in_flight[{from.peer, own}].pop_front();
+          }
+          has_sent[r] = false;
+        }
+      }
+    }
+    api_->synchronize(stream_.get());
   }
 
   /// Runs the codec on every rank separately, and adds the results.
@@ -159,28 +191,21 @@ class DeviceSubject final : public Implementation {
     const compressed_allreduce::ParameterSlice whole{
         .count = c.count, .size = c.count, .rows = rows_of(c.count)};
     compressed_allreduce::ParameterCodecState* const one = &state;
-    auto exchange = cuda::make_coded_exchange(*api_,
-                                              {.bucket = {reinterpret_cast<float*>(bucket.data()), c.count},
-                                               .runs = {&whole, 1},
-                                               .states = {&one, 1},
-                                               .codec = &codec,
-                                               .op = Op::sum,
-                                               .step = step},
-                                              0, 1);
-    Bytes message;
-    for (; exchange; exchange = exchange->next()) {
-      const Memory sums = allocate(exchange->bytes());
-      const Memory scratch = allocate(exchange->scratch_bytes());
-      exchange->pack(sums.data(), scratch.data(), stream_.get());
-      exchange->unpack(sums.data(), stream_.get());
-      message = download(sums, exchange->bytes());
-    }
+    cuda::MemoryPool pool(api_, Memory::Kind::device);
+    cuda::CommandList commands(pool);
+    cuda::record_coded_allreduce(commands,
+                                 {.bucket = {reinterpret_cast<float*>(bucket.data()), c.count},
+                                  .runs = {&whole, 1},
+                                  .states = {&one, 1},
+                                  .codec = &codec,
+                                  .op = Op::sum,
+                                  .step = step},
+                                 {}, 0, 1);
+    execute({&commands, 1});
+    // The first scratch memory has P or the values as they are, and the second one Q.
     const auto shape = codecs::loops::low_rank_of(codec.rank(), whole.rows, c.count);
-    if (shape.rank == 0) {
-      message.resize(c.count * sizeof(float));
-      return message;
-    }
-    message.resize(shape.rank * shape.columns * sizeof(float));
+    if (shape.rank == 0) return download(commands.scratch(0), c.count * sizeof(float));
+    const Bytes message = download(commands.scratch(1), shape.rank * shape.columns * sizeof(float));
     const std::size_t size = shape.rank * shape.rows;
     Bytes basis = download(state.on_device<std::byte>(codecs::factor_p_name) + size * sizeof(double),
                            size * sizeof(float));
@@ -188,31 +213,12 @@ class DeviceSubject final : public Implementation {
     return basis;
   }
 
-  /// Adds the messages as the first rank does.
-  void add_up(const CodecCase& c, codecs::Codec& codec,
-              const std::vector<std::vector<compressed_allreduce::ParameterSlice>>& slices,
-              compressed_allreduce::ParameterCodecState* const& state,
-              std::span<const std::byte* const> messages, std::byte* sum, std::size_t step) {
-    const Memory bucket = allocate(c.count * sizeof(float));
-    const auto exchange =
-        cuda::make_coded_exchange(*api_,
-                                  {.bucket = {reinterpret_cast<float*>(bucket.data()), c.count},
-                                   .slices = &slices,
-                                   .states = {&state, 1},
-                                   .codec = &codec,
-                                   .op = c.op,
-                                   .step = step},
-                                  0, c.ranks);
-    exchange->reduce(messages, sum, stream_.get());
-    api_->synchronize(stream_.get());
-  }
-
   /// Returns the message that the codec would send for the values that the device selected.
-  Bytes entries(const codecs::Codec& codec, const std::byte* part, std::size_t count,
+  Bytes entries(const codecs::Codec& codec, const std::byte* all, std::size_t rank, std::size_t count,
                 std::size_t step) const {
     const codecs::Selection selection = *codec.selection();
     const cuda::EntriesLayout message(selection, count, step);
-    const Bytes bytes = download(part, message.bytes);
+    const Bytes bytes = download(all + rank * message.bytes, message.bytes);
     std::uint32_t taken = 0;
     std::memcpy(&taken, bytes.data(), sizeof taken);
     std::vector<std::uint32_t> index(std::min(taken, message.max_count));

@@ -12,7 +12,6 @@ import tempfile
 import time
 from pathlib import Path
 
-sys.dont_write_bytecode = True
 sys.path.append(str(Path(__file__).resolve().parents[1] / "train"))
 from jobs import SAME_COMMAND, Job, first_steps, hash_in
 

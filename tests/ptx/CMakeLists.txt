@@ -36,6 +36,7 @@ function(tutti_program_with_ptx name objects)
 endfunction()
 tutti_program_with_ptx(tutti_with_ptx tutti_tools)
 tutti_program_with_ptx(gpu_selftest_with_ptx tutti_gpu_selftest_main)
+tutti_program_with_ptx(gpu_collectives_with_ptx tutti_gpu_collectives)
 
 # tutti_ptx_test(name architecture labels [options of pytest…])
 function(tutti_ptx_test name architecture labels)

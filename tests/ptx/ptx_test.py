@@ -80,6 +80,12 @@ def test_collectives_on_three_ranks(collective, order):
     assert "# Out of bounds values : 0 OK" in output
 
 
+@pytest.mark.skipif(not LONG, reason="long")
+def test_the_checks_of_tests_gpu_run_pass():
+    output = run(Path(__file__).resolve().parents[2] / "scripts/run-mpi", "3", BUILD / "tests/ptx/gpu_collectives_with_ptx", "64K", "1")
+    assert output.count(": passed") >= 9, output
+
+
 FAULTS = {
     "arithmetic": ("reduce", r"add\.rn\.f32", "sub.rn.f32", r"reductions of f32 .* WRONG"),
     "alignment": ("reduce", r"(st\.global\.v4\.\w32\s+\[%\w+)\]", r"\1+4]", r"misaligned address at `st\.global.* in .*Reduce<"),
