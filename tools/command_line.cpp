@@ -58,7 +58,7 @@ std::string help_of(const Option& option) {
     left += option.alone.empty() ? " " + form : fmt::format(" [{}]", form);
     std::string otherwise = base::text_of(option.value);
     if (const auto* const* bytes = std::get_if<std::uint64_t*>(&option.value);
-        bytes != nullptr && option.form == "BYTES" && **bytes % (1 << 20) == 0)
+        bytes != nullptr && option.form == "BYTES" && **bytes > 0 && **bytes % (1 << 20) == 0)
       otherwise = fmt::format("{}M", **bytes >> 20U);
     if (!otherwise.empty() && otherwise != "-1") left += fmt::format(" [{}]", otherwise);
   }

@@ -35,8 +35,7 @@ std::vector<Setup> exchange_by_owner(std::vector<std::vector<float>>& buckets, c
       contributions.push_back(parts.back().data());
     }
     const Exchange& mine = *exchanges[static_cast<std::size_t>(owner)];
-    exchanges[static_cast<std::size_t>(owner)]->reduce(contributions, results.data() + mine.offset(owner),
-                                                       nullptr);
+    exchanges[static_cast<std::size_t>(owner)]->reduce(contributions, results.data() + mine.offset(owner));
   }
   for (const auto& exchange : exchanges) exchange->unpack(results.data());
   return setups;
