@@ -212,9 +212,14 @@ TEST_CASE("codecs in two levels lose no gradient, and continue to the bit from a
               add(values_of(seed, rank, step, parameter, lost.size()), 1);
             add(std::span((step < steps ? first : second).values).subspan(step % steps * elements + at), -1);
           }
+          std::vector<int> holders(lost.size());
           for (const ReducerState::Array& array : state.arrays) {
-            if (array.name.ends_with(fmt::format("|residual|p{}", parameter))) add(array.values, -1);
+            if (!array.name.ends_with(fmt::format("|residual|p{}", parameter))) continue;
+            add(array.values, -1);
+            for (std::size_t i = 0; i < lost.size() && array.name.find("|local|") != std::string::npos; ++i)
+              holders[i] += array.values[i] != 0 ? 1 : 0;
           }
+          expect(std::ranges::max(holders) <= 2, "more than one rank of a node has a residual, which stays unsent");
           for (const double each : lost)
             expect(std::abs(each) < 1e-3, "{} of parameter {} is lost", each, parameter);
         }
