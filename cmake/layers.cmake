@@ -11,6 +11,7 @@ set(TUTTI_LAYERS
   "reducer:compressed_allreduce"
   "cuda:compressed_allreduce"
   "session:cuda"
+  "membership:session"
   "sync:base,simd"
   "partial_collectives:collectives,sync"
   "registry:base"
@@ -20,7 +21,7 @@ set(TUTTI_LAYERS
   "parallel:collectives,codecs,model"
   "data:base,simd"
   "feed:transport,data"
-  "train:synchronizer,session,parallel,feed,model_cuda"
+  "train:synchronizer,membership,parallel,feed,model_cuda"
   "bench:collectives"
   "tools:train,bench,session,registry")
 

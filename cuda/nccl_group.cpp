@@ -2,7 +2,6 @@
 
 #include <cstdint>
 #include <cstring>
-#include <mutex>
 #include <optional>
 #include <utility>
 
@@ -23,14 +22,9 @@ NcclGroup::~NcclGroup() {
   if (comm_ == nullptr) return;
   // Both ways to end a communicator wait for the device. This thread may be the only one that can end the
   // kernels of another communicator, if their peers have died.
-  collectives::ProgressEngine& progress = *communicator_.runtime().progress;
-  progress.advance_until([this] { return gpu_.launches.is_idle(); });
-  const bool has_failed = [&] {
-    const std::scoped_lock lock(progress.lock());
-    return communicator_.detector().has_failed();
-  }();
+  communicator_.runtime().progress->advance_until([this] { return gpu_.launches.is_idle(); });
   // ncclCommDestroy delivers what is still on its way, and for that waits for the other ranks of the node.
-  has_failed ? nccl_.abort(comm_) : nccl_.leave(comm_);
+  communicator_.failure().empty() ? nccl_.leave(comm_) : nccl_.abort(comm_);
 }
 
 std::string NcclGroup::connect() {

@@ -1,4 +1,4 @@
-set(parts support layers lint base simd schedule transport collectives codecs compressed_allreduce reducer conformance session
+set(parts support layers lint base simd schedule transport collectives codecs compressed_allreduce reducer conformance session membership
           sync partial_collectives registry synchronizer)
 if(TUTTI_PARTS STREQUAL "all")
   list(APPEND parts bench model parallel data feed bits fakes simt)

@@ -17,6 +17,7 @@
 #include "tutti/communicator.hpp"
 #include "tutti/error.hpp"
 #include "tutti/join.hpp"
+#include "tutti/membership.hpp"
 #include "tutti/messages.hpp"
 #include "tutti/reducer.hpp"
 #include "tutti/session.hpp"

@@ -68,6 +68,11 @@ void CommunicatorState::abort(std::string_view reason) {
   }
 }
 
+std::string CommunicatorState::failure() const {
+  const std::scoped_lock lock(runtime_->progress->lock());
+  return detector_.has_failed() ? detector_.failure() : failure_;
+}
+
 void OpenCommunicators::add(CommunicatorState& state) {
   const std::scoped_lock lock(mutex_);
   open_.push_back(&state);

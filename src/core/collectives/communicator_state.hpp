@@ -42,6 +42,10 @@ class CommunicatorState : private base::NonCopyable {
   /// See Communicator::abort(). Thread-safe.
   void abort(std::string_view reason);
 
+  /// Describes the first failure of any rank that is known here. Empty if there is none. Takes the progress
+  /// lock.
+  std::string failure() const;
+
   Rank rank() const { return transport_->rank(); }
 
   Rank size() const { return transport_->size(); }

@@ -64,6 +64,9 @@ class FailureDetector {
   /// Whether an operation of this communicator is known to have failed.
   bool has_failed() const { return failure_.has_value(); }
 
+  /// The message of that failure; empty if there is none.
+  std::string failure() const { return failure_ ? failure_->text : std::string(); }
+
   /// Throws if an operation of this communicator has already failed.
   void throw_if_failed(const std::function<std::string()>& describe) const;
   /// Reports a failure to all ranks and throws the matching exception with this text.

@@ -204,7 +204,10 @@ std::shared_ptr<collectives::Runtime> make_runtime(const transport::Job& job, co
   const auto remote =
       runtime->profile && runtime->profile->remote ? runtime->profile->remote : runtime->remote_link;
   if (network.connections && remote) network.connections->set_latency(Seconds(remote->latency_s));
-  if (!options.uses_gpus) return runtime;
+  if (!options.uses_gpus) {
+    runtime->no_devices = "only the communicators of a Session use GPUs";
+    return runtime;
+  }
   cuda::CudaSystem system = cuda::open_system();
   runtime->no_devices = system.reason;
   if (network.is_encrypted() && !job.has_one_node()) {

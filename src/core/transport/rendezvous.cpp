@@ -72,13 +72,23 @@ class Patience {
                        participant_.timeout.count(), awaited());
       next_warning_ = 4 * waited;
     }
+    if (participant_.check) {
+      if (waited >= next_check_) {
+        participant_.check();
+        next_check_ = waited + check_interval;
+      }
+      poller.wake_at(began_ + next_check_);
+    }
     poller.wake_at(began_ + std::min(next_warning_, participant_.timeout));
     poller.wait();
   }
 
  private:
+  static constexpr Seconds check_interval{0.1};
+
   const Participant& participant_;
   Seconds began_;
+  Seconds next_check_ = check_interval;
   Seconds next_warning_{5};
 };
 

@@ -1,5 +1,6 @@
 #pragma once
 
+#include <functional>
 #include <vector>
 
 #include "base/clock.hpp"
@@ -45,6 +46,8 @@ struct Participant {
   base::Log log;
   /// Whether all ranks are known to be on this host. Then not even the rendezvous port is open to others.
   bool is_single_host = false;
+  /// Called several times a second while the rendezvous waits. It may throw to end the wait.
+  std::function<void()> check = {};
 };
 
 /// Meets the others through a store, of which only `put` and `get` are used. `common_host` is described in

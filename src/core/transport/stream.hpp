@@ -82,6 +82,8 @@ class Stream : private base::NonCopyable {
 
   const base::Socket& socket() const { return socket_; }
 
+  base::Socket& socket() { return socket_; }
+
  private:
   std::size_t receive(std::span<std::byte> bytes, int flags = 0);
   std::size_t transmit(std::span<const std::byte> first, std::span<const std::byte> second = {});

@@ -168,12 +168,15 @@ Participant make_participant(Rank rank, Rank size, Seconds timeout, const base::
 
 std::unique_ptr<Job> join_job(const Rendezvous& rendezvous, const JoinOptions& options,
                               const base::Log& log) {
+  return join_job(make_participant(rendezvous.rank, rendezvous.size, Seconds(options.timeout), log),
+                  rendezvous, options.common_host);
+}
+
+std::unique_ptr<Job> join_job(const Participant& participant, const Rendezvous& rendezvous,
+                              const std::string& common_host) {
   base::raise_descriptor_limit();
-  const Participant participant =
-      make_participant(rendezvous.rank, rendezvous.size, Seconds(options.timeout), log);
   return std::make_unique<TcpJob>(
-      rendezvous_through_store(participant, rendezvous, base::without_brackets(options.common_host)),
-      participant);
+      rendezvous_through_store(participant, rendezvous, base::without_brackets(common_host)), participant);
 }
 
 std::unique_ptr<Job> start_tcp_job(const base::LaunchHint& hint, Seconds start_limit) {

@@ -5,6 +5,7 @@
 #include "base/log.hpp"
 #include "base/options.hpp"
 #include "transport/job.hpp"
+#include "transport/rendezvous.hpp"
 #include "tutti/join.hpp"
 
 /// Jobs without MPI: TCP connects the processes, and they find each other as rendezvous.hpp describes.
@@ -13,6 +14,9 @@ namespace tutti::transport {
 /// Connects the processes that the store of `rendezvous` brings together. Collective. Throws what
 /// rendezvous_through_store() throws, and PeerLostError if a process cannot be reached.
 std::unique_ptr<Job> join_job(const Rendezvous& rendezvous, const JoinOptions& options, const base::Log& log);
+/// Does the same with other settings than those of the environment.
+std::unique_ptr<Job> join_job(const Participant& participant, const Rendezvous& rendezvous,
+                              const std::string& common_host);
 
 /// Connects the processes that torchrun or `tutti --ranks` has started. They meet through the store that the
 /// variables MASTER_ADDR and MASTER_PORT name. If the launcher has none there, rank 0 listens there. A

@@ -1,0 +1,133 @@
+#pragma once
+
+#include <cstdint>
+#include <functional>
+#include <memory>
+#include <optional>
+#include <string>
+
+#include "tutti/communicator.hpp"
+#include "tutti/export.hpp"
+
+/// Elastic training: processes die, hang or join, and the others go on. A failed communicator is never
+/// repaired. The processes answer a roll call in a store, and those that it lists form the next *generation*.
+///
+///     tutti::Membership members(tutti::open_store("/shared/run/members"), {.min_ranks = 2});
+///     members.run(step, [&](tutti::Communicator& group) {  // rank 0 has the highest `step`
+///       take_state_of_rank_0(group);                       // a broadcast into a copy, then a swap
+///       tutti::Reducer reducer(group, parameters, {.shards = 16});
+///       for (bool regroup = false; step < steps && !regroup; ++step)
+///         regroup = train_step(reducer, members.someone_waits());  // the flag is summed with the gradients
+///       return step == steps;
+///     });
+namespace tutti {
+
+/// A key-value store whose keys are written once. It makes every decision, so it must not live in a process
+/// that may fail. Its functions are called from several threads, and throw SystemError while it cannot be
+/// reached.
+class TUTTI_API Store {
+ public:
+  Store() = default;
+  Store(const Store&) = delete;
+  Store& operator=(const Store&) = delete;
+  virtual ~Store();
+
+  /// Stores the value unless the key has one, atomically. Returns the value that the key has then. Values are
+  /// never empty.
+  virtual std::string propose(const std::string& key, const std::string& value) = 0;
+  /// Returns the value of a key, without waiting for one.
+  virtual std::optional<std::string> find(const std::string& key) = 0;
+
+  /// A host that all processes can reach, as in JoinOptions::common_host. Empty if there is none.
+  virtual std::string host() const { return {}; }
+};
+
+/// Opens a store. `location` is one of these:
+/// - A folder that all hosts share. It is created for this user only. Its file system needs hard links.
+/// - "etcd://HOST:PORT/PREFIX", for etcd 3.4 or later, without TLS. Several HOST:PORT, separated by
+///   commas, are tried in turn. Each run needs a PREFIX of its own.
+///
+/// Throws InvalidArgument for an invalid location, and SystemError if the folder cannot be created.
+TUTTI_API std::shared_ptr<Store> open_store(const std::string& location);
+
+/// Settings of a Membership. All but `on_wait` should be the same in all processes.
+struct MembershipOptions {
+  Rank min_ranks = 1;  ///< fewer processes do not form a generation, but wait for more
+  Rank max_ranks = 0;  ///< further processes wait as spares; 0 means no limit
+  /// Processes that are started together. The first generation waits for so many, but only for a roll call.
+  Rank expected_ranks = 1;
+  /// Describes the run, such as its options and data, in lines. A process with another identity is refused
+  /// before it can disturb the others.
+  std::string identity = {};
+  /// Time limit of operations in seconds, after which a rank that hangs is left behind. 0 means that of
+  /// TUTTI_TIMEOUT, or else 300.
+  double timeout = 0;
+  /// Seconds of silence after which a host counts as lost. 0 means TUTTI_HOST_TIMEOUT, or else 20. A roll
+  /// call waits for half of this time, or for two steps if they take longer. A process waits for the store,
+  /// or for enough others, for 15 times this time.
+  double host_timeout = 0;
+  /// Called again and again while this process waits outside of a generation. The argument tells that there
+  /// are fewer than `min_ranks`, so that it is time for a checkpoint. It may throw to end the wait.
+  std::function<void(bool has_too_few)> on_wait = {};
+};
+
+/// The part of one process in an elastic run. Only one thread at a time may use it. Destroying it leaves the
+/// run, and the others notice that at once.
+///
+/// At most one generation can complete a collective at any time: a collective needs all ranks, and a new
+/// generation needs a rank that has left the old one for good. The only exception is a generation of which no
+/// rank answers for five minutes. It is aborted as soon as it reaches the store again.
+///
+/// Each process listens on one further TCP port, which only shows that it is alive.
+class TUTTI_API Membership {
+ public:
+  /// Does not wait, and does not use the store yet. Throws InvalidArgument and SystemError.
+  explicit Membership(std::shared_ptr<Store> store, const MembershipOptions& options = {});
+  Membership(const Membership&) = delete;
+  Membership& operator=(const Membership&) = delete;
+  ~Membership();
+
+  /// Calls `train` once for each generation that this process is in, until the run has ended. `train` returns
+  /// true, on all ranks, when the run is complete, and false to form the next generation. It may throw
+  /// PeerLostError and TimeoutError, which also lead to the next one; other errors are passed on. `step` is
+  /// read as for next().
+  ///
+  /// Returns whether this process has completed the run itself, and so has its result. Throws as next().
+  bool run(const std::uint64_t& step, const std::function<bool(Communicator& group)>& train);
+
+  /// Leaves the present generation, and returns the communicator of the next one that this process is in.
+  /// Returns null if the run has ended. First destroy all that uses the old communicator, or was split from
+  /// it.
+  ///
+  /// `step` tells how far the state of this process is; 0 if it has none. Rank 0 is the process with the
+  /// highest. All others must take its state, even if they have the same step: they may have computed it
+  /// differently.
+  ///
+  /// Throws InvalidArgument if the run has another identity or secret file. Throws TimeoutError if the store
+  /// or enough processes stay away, or if the same processes fail three times without a step.
+  Communicator* next(std::uint64_t step);
+
+  /// Whether a process wants to join. Call it once in each step; it costs no message. Ranks learn it at
+  /// different times, so sum it with the gradients, and call next() on all ranks after the step in which the
+  /// sum is not 0.
+  bool someone_waits();
+
+  /// Ends the run for all processes, also for spares. Collective over the generation; rank 0 should first
+  /// save the result. Unless it `is_complete`, processes that start later continue the run. Returns false if
+  /// the others have gone on without this generation; call next() then. Throws the errors of a barrier.
+  bool end(bool is_complete = true);
+  /// Whether the run has ended as complete.
+  bool is_complete() const;
+
+  /// Number of the present generation, from 1.
+  std::uint64_t generation() const;
+  /// Describes how it differs from the one before, such as "rank 0 (node1, pid 4711) has ended; 3 ranks
+  /// continue after step 1200".
+  const std::string& change() const;
+
+ private:
+  class Impl;
+  std::unique_ptr<Impl> impl_;
+};
+
+}  // namespace tutti

@@ -1,0 +1,524 @@
+// The protocol. G is the number of the next generation, and all keys are written once.
+//
+// 1. Leave. A rank closes its communicator, which ends the calls of the others. Nobody has to find out
+//    whose fault it was. It never returns to that generation, so no collective of it can complete any more.
+// 2. Answer. The process proposes G/entry/0, G/entry/1, ... until it wins one. The thread that trains does
+//    this, so a rank that hangs does not answer, even if its other threads run.
+// 3. Decide. When the ranks of G - 1 have answered or ended, or the roll call has timed out, anyone
+//    proposes G/decision. Processes may propose different lists; the store picks one, and all read it. The
+//    end of the run is a decision too, so a run cannot both end and go on.
+// 4. Join. The ranks of the list form a group, under the prefix G/. After an error, go to 1.
+//
+// A process that is not in G - 1 answers only when it can reach a rank of it, and there is room. A thread
+// of each rank looks for that answer, so a step costs no message. It also aborts a generation that has been
+// replaced.
+#include "tutti/membership.hpp"
+
+#include <algorithm>
+#include <atomic>
+#include <cmath>
+#include <condition_variable>
+#include <mutex>
+#include <thread>
+#include <utility>
+
+#include "base/error.hpp"
+#include "base/fork.hpp"
+#include "base/host.hpp"
+#include "base/wait.hpp"
+#include "collectives/communicator_state.hpp"
+#include "membership/presence.hpp"
+#include "membership/roll_call.hpp"
+#include "membership/stores.hpp"
+#include "session/world.hpp"
+#include "transport/handshake.hpp"
+#include "transport/tcp_job.hpp"
+
+namespace tutti {
+namespace {
+
+using membership::Decision;
+using membership::Entry;
+using membership::Liveness;
+using membership::RollCall;
+
+constexpr Seconds default_timeout{300};
+constexpr Seconds default_host_timeout{20};
+/// Generations of the same ranks, or of any, that may fail in a row without a step.
+constexpr int max_repeated_failures = 3;
+constexpr int max_failures = 20;
+
+/// Polls begin fast, since most roll calls take milliseconds, and slow down, since one store serves all.
+constexpr base::BackoffLimits polls{.first_sleep = Seconds(1e-3), .longest_sleep = Seconds(0.1)};
+
+std::string key_of(std::uint64_t generation, std::string_view name) {
+  return fmt::format("{}/{}", generation, name);
+}
+
+std::string entry_key(std::uint64_t generation, std::size_t slot) {
+  return key_of(generation, fmt::format("entry/{}", slot));
+}
+
+std::string decision_key(std::uint64_t generation) {
+  return key_of(generation, "decision");
+}
+
+base::NetworkOptions network_options(const MembershipOptions& options) {
+  base::NetworkOptions network = base::NetworkOptions::from_environment();
+  if (options.host_timeout > 0)
+    network.host_timeout = Seconds(options.host_timeout);
+  else if (!base::environment("TUTTI_HOST_TIMEOUT"))
+    network.host_timeout = default_host_timeout;
+  return network;
+}
+
+/// A process with another secret could never join, but its entry would spoil every generation. Two bytes of
+/// the key find that mistake, and tell too little to guess the secret.
+std::string identity_with_secret(const std::string& identity, const base::NetworkOptions& network) {
+  const auto key = transport::Credentials::create(network).key;
+  const std::string secret =
+      key ? fmt::format("with the fingerprint {:02x}{:02x}", std::to_integer<unsigned>(key->bytes[0]),
+                        std::to_integer<unsigned>(key->bytes[1]))
+          : "not set";
+  return fmt::format("TUTTI_SECRET_FILE {}\n{}", secret, identity);
+}
+
+/// Returns the line of `text` in which it first differs from `other`.
+std::string first_differing_line(const std::string& text, const std::string& other) {
+  const auto at = static_cast<std::size_t>(std::ranges::mismatch(text, other).in1 - text.begin());
+  const std::size_t begin = at == 0 ? 0 : text.rfind('\n', at - 1) + 1;
+  return text.substr(begin, text.find('\n', begin) - begin);
+}
+
+const MembershipOptions& checked(const std::shared_ptr<Store>& store, const MembershipOptions& options) {
+  base::require(store != nullptr, "a Membership needs a store");
+  base::require(options.min_ranks >= 1 && (options.max_ranks == 0 || options.max_ranks >= options.min_ranks),
+                "a Membership of {} to {} ranks: expected at least 1, and a maximum that is not lower, or 0",
+                options.min_ranks, options.max_ranks);
+  for (const double limit : {options.timeout, options.host_timeout})
+    base::require(limit >= 0 && limit < 1e9,
+                  "a time limit of {} s for a Membership: expected a positive number, or 0", limit);
+  return options;
+}
+
+}  // namespace
+
+class Membership::Impl {
+ public:
+  Impl(std::shared_ptr<Store> store, const MembershipOptions& options)
+      : options_(checked(store, options)),
+        store_(std::move(store)),
+        network_(network_options(options)),
+        identity_(identity_with_secret(options.identity, network_)),
+        rules_{options.min_ranks, options.max_ranks, options.expected_ranks, 15 * network_.host_timeout},
+        presence_(store_->host(), network_),
+        watcher_([this] { watch(); }) {}
+
+  ~Impl() {
+    leave();
+    {
+      const std::scoped_lock lock(mutex_);
+      stops_ = true;
+    }
+    wake_.notify_one();
+    watcher_.join();
+  }
+
+  const base::OwningProcess& process() const { return process_; }
+
+  Communicator* next(std::uint64_t step) {
+    leave();
+    if (step != std::exchange(step_, step)) failures_ = repeated_failures_ = 0;
+    while (!has_ended_) {
+      if (repeated_failures_ >= max_repeated_failures || failures_ >= max_failures)
+        base::fail<TimeoutError>(
+            "{} generations in a row have ended without a step after step {}; the last error was: {}",
+            failures_, step_, last_error_.empty() ? "none" : last_error_);
+      catch_up();
+      if (has_ended_ || (!decision_.rank_of(name_) && !wait_for_turn())) continue;
+      take_part_in_roll_call();
+      if (const std::optional<Rank> rank = decision_.rank_of(name_); rank && join(*rank)) return &*group_;
+    }
+    return nullptr;
+  }
+
+  void note_error(const Error& error) { last_error_ = error.what(); }
+
+  bool someone_waits() {
+    const Seconds now = clock_.now();
+    if (last_step_at_) longest_step_ = std::max(longest_step_, now - *last_step_at_);
+    last_step_at_ = now;
+    return someone_waits_.load(std::memory_order_relaxed);
+  }
+
+  bool end(bool is_complete) {
+    base::require(group_.has_value(), "Membership::end() outside of a generation; call next() first");
+    group_->barrier();  // so rank 0 has saved the result
+    const Decision last{.kind = is_complete ? Decision::Kind::complete : Decision::Kind::stopped,
+                        .identity = identity_};
+    const Decision winner = Decision::decode(propose(decision_key(generation_ + 1), last.encode()));
+    if (winner.kind != Decision::Kind::generation) adopt(winner, generation_ + 1);
+    return has_ended_;
+  }
+
+  bool is_complete() const { return has_ended_ && decision_.kind == Decision::Kind::complete; }
+
+  std::uint64_t generation() const { return generation_; }
+
+  const std::string& change() const { return change_; }
+
+ private:
+  // ---- The store
+
+  /// Repeats a call of the store while that cannot be reached.
+  template <class Call>
+  auto with_retries(const Call& call) {
+    base::Backoff backoff({.first_sleep = Seconds(0.01), .longest_sleep = Seconds(1)});
+    const Seconds begin = clock_.now();
+    for (bool has_warned = false;; backoff.wait_once()) {
+      try {
+        return call();
+      } catch (const SystemError& error) {
+        if (clock_.now() - begin > rules_.patience)
+          base::fail<TimeoutError>("the store has been out of reach for {:g} s: {}", rules_.patience.count(),
+                                   error.what());
+        if (!std::exchange(has_warned, true))
+          log_(base::Level::warning, "{}; trying again for {:g} s", error.what(), rules_.patience.count());
+      }
+      if (options_.on_wait) options_.on_wait(false);
+    }
+  }
+
+  std::optional<std::string> find(const std::string& key) {
+    return with_retries([&] { return store_->find(key); });
+  }
+
+  std::string propose(const std::string& key, const std::string& value) {
+    return with_retries([&] { return store_->propose(key, value); });
+  }
+
+  // ---- Decisions
+
+  void adopt(Decision decision, std::uint64_t generation) {
+    decision_ = std::move(decision);
+    generation_ = generation;
+    has_ended_ = decision_.kind != Decision::Kind::generation;
+  }
+
+  /// Reads the newest decision. Generations are numbered without gaps, so a binary search finds it.
+  void catch_up() {
+    std::uint64_t newest = generation_;
+    std::optional<std::string> found;
+    bool doubles = true;
+    for (std::uint64_t stride = 1; stride > 0; stride = doubles ? 2 * stride : stride / 2) {
+      std::optional<std::string> value = find(decision_key(newest + stride));
+      doubles = doubles && value;
+      if (!value) continue;
+      newest += stride;
+      found = std::move(value);
+    }
+    const bool is_new = !std::exchange(has_read_store_, true);
+    if (!found) return;
+    adopt(Decision::decode(*found), newest);
+    // An end before this process has started is that of an earlier run, unless that has done the same work.
+    if (is_new && (decision_.kind == Decision::Kind::stopped || decision_.identity != identity_))
+      has_ended_ = false;
+  }
+
+  void require_identity(const std::string& theirs) const {
+    base::require(
+        theirs == identity_,
+        "this process has {}, but the run has {}; start all processes alike, or give each run its own store",
+        first_differing_line(identity_, theirs), first_differing_line(theirs, identity_));
+  }
+
+  std::vector<Liveness> probe(const std::vector<Entry>& entries) const {
+    std::vector<transport::Contact> contacts;
+    for (const Entry& entry : entries) contacts.push_back(entry.contact);
+    return presence_.probe(contacts, network_.host_timeout / 20);
+  }
+
+  /// Waits until a process that is not in the generation should answer. Returns false if there is a new
+  /// decision.
+  bool wait_for_turn() {
+    const bool is_full = rules_.max_ranks > 0 && std::ssize(decision_.ranks) >= rules_.max_ranks;
+    base::Backoff backoff(polls);
+    Seconds last_seen = clock_.now();
+    for (Seconds next_probe{0};; backoff.wait_once()) {
+      if (find(decision_key(generation_ + 1))) return false;
+      if (clock_.now() >= next_probe) {
+        const std::vector<Liveness> ranks = probe(decision_.ranks);
+        if (std::ranges::count(ranks, Liveness::ended) == std::ssize(ranks)) return true;
+        require_identity(decision_.identity);
+        const bool reaches_rank = std::ranges::count(ranks, Liveness::alive) > 0;
+        if (reaches_rank) last_seen = clock_.now();
+        // Without a connection, an answer would only interrupt the generation. But its hosts may be gone for
+        // good.
+        if (reaches_rank ? !is_full : clock_.now() - last_seen > rules_.patience / 10) return true;
+        next_probe = clock_.now() + network_.host_timeout / 10;
+      }
+      if (find(entry_key(generation_ + 1, 0))) return true;
+      if (options_.on_wait) options_.on_wait(false);
+    }
+  }
+
+  void answer() {
+    Entry own{.name = name_,
+              .contact = presence_.contact(),
+              .step = step_,
+              .roll_call = roll_call_time(),
+              .identity = identity_};
+    const Entry first = Entry::decode(propose(entry_key(generation_ + 1, 0), own.encode()));
+    if (first.name == name_) return;
+    const Liveness liveness = probe({first}).front();
+    if (liveness == Liveness::alive && !decision_.rank_of(name_)) require_identity(first.identity);
+    own.reaches_first = liveness != Liveness::unreachable;
+    for (std::size_t slot = 1;; ++slot) {
+      // Reading is cheaper than a proposal that loses.
+      const std::string key = entry_key(generation_ + 1, slot);
+      const std::optional<std::string> taken = find(key);
+      if (Entry::decode(taken ? *taken : propose(key, own.encode())).name == name_) return;
+    }
+  }
+
+  Seconds roll_call_time() const { return std::max(network_.host_timeout / 2, 2 * longest_step_); }
+
+  /// Adds those of the processes that have ended to `ended`. Returns whether the hosts of all have answered.
+  bool find_ended(const std::vector<Entry>& processes, std::set<std::string>& ended) const {
+    const std::vector<Liveness> results = probe(processes);
+    for (std::size_t i = 0; i < results.size(); ++i) {
+      if (results[i] == Liveness::ended) ended.insert(processes[i].name);
+    }
+    return std::ranges::count(results, Liveness::unreachable) == 0;
+  }
+
+  /// Answers, and waits for the decision.
+  void take_part_in_roll_call() {
+    answer();
+    const std::string key = decision_key(generation_ + 1);
+    const Seconds begin = clock_.now();
+    std::optional<Seconds> first_rank_at;
+    RollCall call{.previous = decision_};
+    std::optional<std::string> decided;
+    for (base::Backoff backoff(polls); !(decided = find(key)); backoff.wait_once()) {
+      find_ended(call.missing(), call.ended);
+      // The time is taken before the entries are read. Otherwise an outage of the store could exclude a rank
+      // that has answered meanwhile.
+      const Seconds now = clock_.now();
+      while (const auto entry = find(entry_key(generation_ + 1, call.entries.size()))) {
+        call.entries.push_back(Entry::decode(*entry));
+        if (!first_rank_at && decision_.rank_of(call.entries.back().name)) first_rank_at = clock_.now();
+        backoff.reset();
+      }
+      call.waited = now - begin;
+      if (first_rank_at) call.since_first_rank = now - *first_rank_at;
+      // Those that have answered are probed only now, since that may change the result.
+      if (call.is_over(rules_)) call.reaches_all = find_ended(call.entries, call.ended);
+      const bool is_over = call.is_over(rules_);
+      const std::optional<Decision> proposal = is_over ? call.decide(rules_) : std::nullopt;
+      if (proposal) {
+        propose(key, proposal->encode());
+        backoff.reset();
+      } else if (is_over && call.waited > rules_.patience) {
+        base::fail<TimeoutError>("fewer than {} processes have come within {:g} s", rules_.min_ranks,
+                                 rules_.patience.count());
+      } else if (options_.on_wait) {
+        options_.on_wait(is_over);
+      }
+    }
+    Decision decision = Decision::decode(*decided);
+    if (decision.rank_of(name_)) {
+      // Another process may have decided before this one has probed anybody.
+      std::vector<Entry> gone = decision_.ranks;
+      std::erase_if(gone, [&](const Entry& entry) {
+        return decision.rank_of(entry.name) || call.ended.contains(entry.name);
+      });
+      if (decision.rank_of(name_) == 0) find_ended(gone, call.ended);
+      change_ = describe_change(decision_, decision, call.ended);
+      const bool is_same =
+          std::ranges::is_permutation(decision.ranks, decision_.ranks, {}, &Entry::name, &Entry::name);
+      repeated_failures_ = is_same ? repeated_failures_ + 1 : 1;
+      ++failures_;  // until next() is told of a step
+    }
+    adopt(std::move(decision), generation_ + 1);
+  }
+
+  // ---- Generations
+
+  /// Throws if the group that is forming will never be complete.
+  void require_ranks(Rank rank) {
+    // Rank 0 waits for all, and the others for rank 0.
+    const std::vector<Entry> awaited(decision_.ranks.begin(),
+                                     rank == 0 ? decision_.ranks.end() : decision_.ranks.begin() + 1);
+    std::set<std::string> ended;
+    find_ended(awaited, ended);
+    if (!ended.empty())
+      base::fail<PeerLostError>("rank {} has ended before it could join", *decision_.rank_of(*ended.begin()));
+    for (std::size_t slot = 0; const auto entry = find(entry_key(generation_ + 1, slot)); ++slot) {
+      if (const auto other = decision_.rank_of(Entry::decode(*entry).name))
+        base::fail<PeerLostError>("rank {} has given up this generation before it was complete", *other);
+    }
+  }
+
+  /// Forms the group of the present generation. Returns false if a rank has failed.
+  bool join(Rank rank) {
+    const Rendezvous rendezvous{
+        .rank = rank,
+        .size = static_cast<Rank>(decision_.ranks.size()),
+        .put = [&](const std::string& key,
+                   const std::string& value) { propose(key_of(generation_, key), value); },
+        .get = [&](const std::string& key) { return find(key_of(generation_, key)).value_or(""); }};
+    const transport::Participant participant{.rank = rank,
+                                             .size = rendezvous.size,
+                                             .timeout = network_.host_timeout,
+                                             .options = network_,
+                                             .log = log_,
+                                             .check = [&] { require_ranks(rank); }};
+    const Seconds given =
+        options_.timeout > 0 ? Seconds(options_.timeout) : base::CoreOptions::from_environment().timeout;
+    try {
+      const auto job = transport::join_job(participant, rendezvous, store_->host());
+      Communicator group =
+          make_world(*job, {.timeout = given > Seconds(0) ? given : default_timeout, .uses_gpus = false});
+      const std::scoped_lock lock(mutex_);
+      group_.emplace(std::move(group));
+      watched_ = generation_;
+    } catch (const PeerLostError& error) {
+      note_error(error);
+    } catch (const TimeoutError& error) {
+      note_error(error);
+    }
+    wake_.notify_one();
+    return group_.has_value();
+  }
+
+  void leave() {
+    std::optional<Communicator> old;
+    {
+      const std::scoped_lock lock(mutex_);
+      old = std::exchange(group_, std::nullopt);
+      watched_ = 0;
+      someone_waits_ = false;
+    }
+    last_step_at_.reset();
+    const std::string failure = old ? old->state().failure() : "";
+    if (failure.empty()) return;
+    last_error_ = failure;
+    old->abort("it has left the generation");  // or its end would wait for messages to lost ranks
+  }
+
+  /// The loop of the thread that looks for newcomers, and for a decision without this rank.
+  void watch() {
+    base::mark_library_thread();
+    std::unique_lock lock(mutex_);
+    while (!stops_) {
+      // One rank is enough to notice a newcomer. The others look in case that it cannot reach the store.
+      wake_.wait_for(lock, Seconds(group_ && group_->rank() == 0 ? 0.1 : 1.0));
+      const std::uint64_t generation = watched_;
+      lock.unlock();
+      presence_.discard_probes();
+      bool has_answer = false;
+      bool is_replaced = false;
+      try {
+        has_answer = generation > 0 && store_->find(entry_key(generation + 1, 0));
+        const auto decision = has_answer ? store_->find(decision_key(generation + 1)) : std::nullopt;
+        is_replaced = decision && Decision::decode(*decision).kind == Decision::Kind::generation;
+      } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch): training does not need the store
+      }
+      lock.lock();
+      if (generation != watched_ || !has_answer) continue;
+      someone_waits_ = true;
+      if (is_replaced) group_->abort("the run has gone on without this generation");
+    }
+  }
+
+  base::OwningProcess process_;
+  const MembershipOptions options_;
+  const std::shared_ptr<Store> store_;
+  const base::NetworkOptions network_;
+  const std::string identity_;
+  const membership::Rules rules_;
+  const std::string name_ = transport::make_token().substr(0, 16);
+  const base::Log log_{base::Level::warning,
+                       fmt::format("{}, pid {}", base::host_name(), base::process_id())};
+  const base::SteadyClock clock_;
+  membership::Presence presence_;
+
+  std::uint64_t generation_ = 0;  ///< of `decision_`
+  Decision decision_;             ///< the newest that this process knows
+  bool has_read_store_ = false;
+  bool has_ended_ = false;
+  std::string change_;
+  std::uint64_t step_ = 0;
+  int failures_ = 0;  ///< generations since `step_` has changed
+  int repeated_failures_ = 0;
+  std::string last_error_;
+  std::optional<Seconds> last_step_at_;
+  Seconds longest_step_{0};
+
+  std::mutex
+      mutex_;  ///< guards the members below against the watcher. Only the caller's thread changes `group_`
+  std::optional<Communicator> group_;
+  std::uint64_t watched_ = 0;  ///< the generation of `group_`; 0 without one
+  bool stops_ = false;
+  std::atomic<bool> someone_waits_ = false;
+  std::condition_variable wake_;
+  std::thread watcher_;
+};
+
+Store::~Store() = default;
+
+std::shared_ptr<Store> open_store(const std::string& location) {
+  if (location.starts_with(membership::etcd_scheme)) return membership::open_etcd_store(location);
+  base::require(!location.empty() && location.find("://") == std::string::npos,
+                "invalid store '{}': expected a folder, or etcd://HOST:PORT/PREFIX", location);
+  return membership::open_folder_store(location);
+}
+
+Membership::Membership(std::shared_ptr<Store> store, const MembershipOptions& options)
+    : impl_(std::make_unique<Impl>(std::move(store), options)) {}
+
+Membership::~Membership() {
+  if (impl_->process().is_inherited()) base::leak(impl_);
+}
+
+bool Membership::run(const std::uint64_t& step, const std::function<bool(Communicator&)>& train) {
+  while (Communicator* const group = next(step)) {
+    try {
+      if (train(*group) && end()) return true;
+    } catch (const PeerLostError& error) {
+      impl_->note_error(error);
+    } catch (const TimeoutError& error) {
+      impl_->note_error(error);
+    }
+  }
+  return false;
+}
+
+Communicator* Membership::next(std::uint64_t step) {
+  impl_->process().require_owner("Membership::next");
+  return impl_->next(step);
+}
+
+bool Membership::someone_waits() {
+  return impl_->someone_waits();
+}
+
+bool Membership::end(bool is_complete) {
+  impl_->process().require_owner("Membership::end");
+  return impl_->end(is_complete);
+}
+
+bool Membership::is_complete() const {
+  return impl_->is_complete();
+}
+
+std::uint64_t Membership::generation() const {
+  return impl_->generation();
+}
+
+const std::string& Membership::change() const {
+  return impl_->change();
+}
+
+}  // namespace tutti

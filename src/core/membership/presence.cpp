@@ -1,0 +1,61 @@
+#include "membership/presence.hpp"
+
+#include <cerrno>
+#include <list>
+
+#include "transport/poller.hpp"
+
+namespace tutti::membership {
+
+Presence::Presence(const std::string& common_host, const base::NetworkOptions& options)
+    : listener_(contact_.listen(common_host.empty() ? "" : transport::outside_address_towards(common_host),
+                                options)) {}
+
+void Presence::discard_probes() {
+  try {
+    while (listener_.socket().try_accept()) {
+    }
+  } catch (
+      const SystemError&) {  // NOLINT(bugprone-empty-catch): no descriptor is left; the next call tries again
+  }
+}
+
+std::vector<Liveness> Presence::probe(std::span<const transport::Contact> others, Seconds limit) const {
+  struct Attempt {
+    std::size_t process;
+    base::Socket socket;
+  };
+
+  std::vector<Liveness> results(others.size(), Liveness::unreachable);
+  std::list<Attempt> attempts;
+  for (std::size_t i = 0; i < others.size(); ++i) {
+    for (const base::Address& address : others[i].addresses_for(contact_)) {
+      // Hosts can have the same address on a private network, such as that of Docker. It would lead to this
+      // one.
+      if (others[i].stack != contact_.stack && base::source_address_towards(address.host) == address.host)
+        continue;
+      try {
+        attempts.push_back({i, base::Socket::start_connect(address)});
+      } catch (const Error&) {  // NOLINT(bugprone-empty-catch): it stays unreachable at this address
+      }
+    }
+  }
+  transport::Poller poller;
+  for (const Seconds deadline = poller.now() + limit; !attempts.empty() && poller.now() < deadline;) {
+    std::erase_if(attempts, [&](const Attempt& attempt) {
+      const std::optional<int> error = attempt.socket.connect_result();
+      Liveness& result = results[attempt.process];
+      if (error == 0) result = Liveness::alive;
+      if (error == ECONNREFUSED && result == Liveness::unreachable) result = Liveness::ended;
+      return error.has_value();
+    });
+    std::erase_if(attempts,
+                  [&](const Attempt& attempt) { return results[attempt.process] != Liveness::unreachable; });
+    for (const Attempt& attempt : attempts) poller.watch(attempt.socket.descriptor(), POLLOUT);
+    poller.wake_at(deadline);
+    if (!attempts.empty()) poller.wait();
+  }
+  return results;
+}
+
+}  // namespace tutti::membership

@@ -1,0 +1,41 @@
+#pragma once
+
+#include <cstdint>
+#include <span>
+#include <string>
+#include <vector>
+
+#include "transport/addresses.hpp"
+#include "transport/stream.hpp"
+
+namespace tutti::membership {
+
+/// What the kernel of a process tells about it.
+enum class Liveness : std::uint8_t {
+  alive,       ///< its port is open. It may still hang, or be stopped
+  ended,       ///< its host has refused the connection
+  unreachable  ///< there was no answer
+};
+
+/// A port that is open for as long as this process takes part in a run. Nothing is sent through it. With it,
+/// a roll call need not wait for a process that has died. A wrong answer, as from a firewall or from a later
+/// user of the port, costs time or a generation, but never correctness.
+class Presence {
+ public:
+  /// `common_host` selects the network, as in JoinOptions. Throws InvalidArgument and SystemError.
+  Presence(const std::string& common_host, const base::NetworkOptions& options);
+
+  const transport::Contact& contact() const { return contact_; }
+
+  /// Closes the connections of probes, which would otherwise fill the queue of the port.
+  void discard_probes();
+
+  /// Probes other processes, all at once, for at most `limit`. Thread-safe.
+  std::vector<Liveness> probe(std::span<const transport::Contact> others, Seconds limit) const;
+
+ private:
+  transport::Contact contact_ = transport::Contact::of_this_process();
+  transport::Stream listener_;  ///< a Stream, so that a forked child does not keep the port open
+};
+
+}  // namespace tutti::membership

@@ -1,0 +1,191 @@
+#include "membership/roll_call.hpp"
+
+#include <algorithm>
+#include <tuple>
+
+#include "base/error.hpp"
+#include "base/json.hpp"
+
+namespace tutti::membership {
+namespace {
+
+using base::Json;
+
+/// Version of the protocol. It is the first field of all values.
+constexpr int format = 1;
+
+bool has_name(const std::vector<Entry>& entries, const std::string& name) {
+  return std::ranges::find(entries, name, &Entry::name) != entries.end();
+}
+
+template <class Read>
+auto decode_fields(const std::string& encoded, const Read& read) {
+  try {
+    const Json fields = Json::parse(encoded);
+    if (fields.at("format").get<int>() == format) return read(fields);
+  } catch (const Json::Error&) {  // NOLINT(bugprone-empty-catch): reported below
+  }
+  base::fail<InvalidArgument>(
+      "the store has a value that this version of tutti cannot read, '{:.60}'; use the same version "
+      "everywhere, and "
+      "a store for this run only",
+      encoded);
+}
+
+std::vector<std::string> encode_all(const std::vector<Entry>& entries) {
+  std::vector<std::string> all;
+  for (const Entry& entry : entries) all.push_back(entry.encode());
+  return all;
+}
+
+std::vector<Entry> decode_all(const Json& array) {
+  std::vector<Entry> all;
+  for (const Json& each : array) all.push_back(Entry::decode(each.get<std::string>()));
+  return all;
+}
+
+}  // namespace
+
+std::string Entry::encode() const {
+  return Json{{"format", format},
+              {"name", name},
+              {"contact", contact.encode()},
+              {"step", step},
+              {"roll call", roll_call.count()},
+              {"reaches first", reaches_first},
+              {"identity", identity}}
+      .dump();
+}
+
+Entry Entry::decode(const std::string& encoded) {
+  return decode_fields(encoded, [](const Json& fields) {
+    return Entry{.name = fields.at("name").get<std::string>(),
+                 .contact = transport::Contact::decode(fields.at("contact").get<std::string>()),
+                 .step = fields.at("step").get<std::uint64_t>(),
+                 .roll_call = Seconds(fields.at("roll call").get<double>()),
+                 .reaches_first = fields.at("reaches first").get<bool>(),
+                 .identity = fields.at("identity").get<std::string>()};
+  });
+}
+
+std::optional<Rank> Decision::rank_of(const std::string& name) const {
+  const auto found = std::ranges::find(ranks, name, &Entry::name);
+  return found == ranks.end() ? std::nullopt : std::optional(static_cast<Rank>(found - ranks.begin()));
+}
+
+std::string Decision::encode() const {
+  return Json{{"format", format},
+              {"kind", static_cast<int>(kind)},
+              {"identity", identity},
+              {"ranks", encode_all(ranks)},
+              {"spares", encode_all(spares)}}
+      .dump();
+}
+
+Decision Decision::decode(const std::string& encoded) {
+  return decode_fields(encoded, [](const Json& fields) {
+    const auto kind = fields.at("kind").get<unsigned>();
+    if (kind > static_cast<unsigned>(Kind::stopped) || (kind == 0) != (fields.at("ranks").size() > 0))
+      throw Json::Error("no decision");
+    return Decision{.kind = static_cast<Kind>(kind),
+                    .identity = fields.at("identity").get<std::string>(),
+                    .ranks = decode_all(fields.at("ranks")),
+                    .spares = decode_all(fields.at("spares"))};
+  });
+}
+
+std::vector<Entry> RollCall::missing() const {
+  std::vector<Entry> all;
+  for (const std::vector<Entry>* const group : {&previous.ranks, &previous.spares}) {
+    for (const Entry& entry : *group) {
+      if (!has_name(entries, entry.name) && !ended.contains(entry.name)) all.push_back(entry);
+    }
+  }
+  return all;
+}
+
+bool RollCall::is_over(const Rules& rules) const {
+  Seconds roll_call{0};
+  Rank living = 0;
+  bool has_living_rank = false;
+  for (const Entry& entry : entries) {
+    if (ended.contains(entry.name)) continue;
+    roll_call = std::max(roll_call, entry.roll_call);
+    ++living;
+    has_living_rank = has_living_rank || previous.rank_of(entry.name);
+  }
+  const std::vector<Entry> awaited = missing();
+  if (has_living_rank) return awaited.empty() || since_first_rank >= roll_call;
+  // Only newcomers are here. A rank that may be alive has the newest state, and its generation may still
+  // train.
+  if (std::ranges::any_of(awaited,
+                          [&](const Entry& entry) { return previous.rank_of(entry.name).has_value(); }))
+    return waited >= rules.patience;
+  return living >= rules.expected_ranks || waited >= roll_call;
+}
+
+std::optional<Decision> RollCall::decide(const Rules& rules) const {
+  const auto was_rank = [&](const Entry& entry) { return previous.rank_of(entry.name).has_value(); };
+  std::vector<Entry> living = entries;
+  std::erase_if(living, [&](const Entry& entry) { return ended.contains(entry.name); });
+  if (living.empty()) return std::nullopt;
+  Decision decision{
+      .kind = Decision::Kind::generation,
+      .identity = std::ranges::any_of(living, was_rank) ? previous.identity : living.front().identity};
+  std::erase_if(living, [&](const Entry& entry) { return entry.identity != decision.identity; });
+
+  std::vector<Entry> sides[2];
+  for (Entry& entry : living) {
+    entry.identity.clear();
+    sides[entry.reaches_first || reaches_all ? 0 : 1].push_back(std::move(entry));
+  }
+  const auto strength = [&](const std::vector<Entry>& side) {
+    return std::pair(std::ranges::any_of(side, was_rank), side.size());
+  };
+  std::vector<Entry>& chosen = sides[strength(sides[1]) > strength(sides[0]) ? 1 : 0];
+  if (std::ssize(chosen) < rules.min_ranks) return std::nullopt;
+
+  // A process that was left out may have computed the same step in another way, so it loses a tie.
+  std::ranges::stable_sort(chosen, std::greater(),
+                           [&](const Entry& entry) { return std::pair(entry.step, was_rank(entry)); });
+  const auto end =
+      chosen.begin() + (rules.max_ranks > 0 ? std::min<std::ptrdiff_t>(rules.max_ranks, std::ssize(chosen))
+                                            : std::ssize(chosen));
+  decision.ranks.assign(chosen.begin(), end);
+  decision.spares.assign(end, chosen.end());
+  // The ranks of a machine become neighbors, so that canonical order can add them in its shared memory.
+  const std::string first_machine = decision.ranks.front().contact.machine;
+  std::ranges::stable_sort(decision.ranks, {}, [&](const Entry& entry) {
+    return std::pair(entry.contact.machine != first_machine, entry.contact.machine);
+  });
+  return decision;
+}
+
+std::string describe_change(const Decision& before, const Decision& after,
+                            const std::set<std::string>& ended) {
+  std::vector<std::string> changes;
+  for (std::size_t rank = 0; rank < before.ranks.size(); ++rank) {
+    const Entry& entry = before.ranks[rank];
+    if (after.rank_of(entry.name)) continue;
+    changes.push_back(fmt::format("rank {} ({}) {}", rank, entry.contact.location,
+                                  ended.contains(entry.name) ? "has ended" : "hangs or is cut off"));
+  }
+  const bool begins = changes.size() == before.ranks.size();
+  for (const Entry& entry : after.ranks) {
+    if (!begins && !before.rank_of(entry.name))
+      changes.push_back(fmt::format("a process ({}) has joined", entry.contact.location));
+  }
+  constexpr std::size_t max_changes = 8;
+  if (const std::size_t all = changes.size(); all > max_changes) {
+    changes.resize(max_changes);
+    changes.push_back(fmt::format("{} more changes", all - max_changes));
+  }
+  const bool is_one = after.ranks.size() == 1;
+  changes.push_back(fmt::format("{} rank{} {}{}{}", after.ranks.size(), is_one ? "" : "s",
+                                begins ? "begin" : "continue", is_one ? "s" : "",
+                                begins ? "" : fmt::format(" after step {}", after.ranks.front().step)));
+  if (!after.spares.empty()) changes.push_back(fmt::format("spares: {}", after.spares.size()));
+  return fmt::format("{}", fmt::join(changes, "; "));
+}
+
+}  // namespace tutti::membership

@@ -1,0 +1,80 @@
+#pragma once
+
+#include <cstdint>
+#include <optional>
+#include <set>
+#include <string>
+#include <vector>
+
+#include "base/clock.hpp"
+#include "transport/addresses.hpp"
+#include "tutti/types.hpp"
+
+/// What processes write to the store in a roll call, and how it is decided. Nothing here communicates or
+/// reads a clock.
+namespace tutti::membership {
+
+/// The answer of one process.
+struct Entry {
+  std::string name;  ///< random, and the same in all generations
+  transport::Contact contact = {};
+  std::uint64_t step = 0;
+  Seconds roll_call{0};       ///< how long it asks to wait for the others
+  bool reaches_first = true;  ///< whether it has reached the host of the first entry
+  std::string identity = {};
+
+  std::string encode() const;
+  /// Throws InvalidArgument if encode() has not written the string.
+  static Entry decode(const std::string& encoded);
+};
+
+/// The result of a roll call, or the end of the run.
+struct Decision {
+  enum class Kind : std::uint8_t { generation, complete, stopped };
+
+  Kind kind = Kind::stopped;  ///< by default, as before the first generation
+  std::string identity = {};
+  std::vector<Entry> ranks = {};  ///< without their identities
+  std::vector<Entry> spares = {};
+
+  std::optional<Rank> rank_of(const std::string& name) const;
+
+  std::string encode() const;
+  /// Throws InvalidArgument if encode() has not written the string.
+  static Decision decode(const std::string& encoded);
+};
+
+struct Rules {
+  Rank min_ranks = 1;
+  Rank max_ranks = 0;  ///< 0: no limit
+  Rank expected_ranks = 1;
+  Seconds patience{300};  ///< how long newcomers wait for the ranks of the last generation
+};
+
+/// What one process knows of a roll call at one moment.
+struct RollCall {
+  Decision previous = {};
+  std::vector<Entry> entries = {};   ///< in the order of the store
+  std::set<std::string> ended = {};  ///< names of processes whose hosts say so
+  bool reaches_all = false;          ///< whether this process has just reached the hosts of all entries
+  Seconds waited{0};                 ///< since this process has answered
+  /// Since this process has seen the first answer of a rank of the last generation; empty if there is none.
+  std::optional<Seconds> since_first_rank = {};
+
+  /// The ranks and spares of the last generation that have neither answered nor ended.
+  std::vector<Entry> missing() const;
+  /// Whether nobody needs to be waited for any more.
+  bool is_over(const Rules& rules) const;
+  /// Returns the generation of a roll call that is over, or nothing if there are too few processes for one.
+  ///
+  /// After a partition, those that reach the first entry are one side, and the others the second. The larger
+  /// side wins, but only if it has a rank of the last generation, provided that any has answered.
+  std::optional<Decision> decide(const Rules& rules) const;
+};
+
+/// Describes for people how a generation differs from the one before. `ended` has the names of processes that
+/// are known to have ended.
+std::string describe_change(const Decision& before, const Decision& after,
+                            const std::set<std::string>& ended);
+
+}  // namespace tutti::membership

@@ -1,0 +1,17 @@
+#pragma once
+
+#include <memory>
+#include <string>
+#include <string_view>
+
+#include "tutti/membership.hpp"
+
+/// The stores of open_store().
+namespace tutti::membership {
+
+inline constexpr std::string_view etcd_scheme = "etcd://";
+
+std::shared_ptr<Store> open_folder_store(const std::string& path);
+std::shared_ptr<Store> open_etcd_store(const std::string& location);
+
+}  // namespace tutti::membership

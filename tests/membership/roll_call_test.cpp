@@ -1,0 +1,130 @@
+// Tests the decision of a roll call, which is a function of what a process has seen.
+#include "membership/roll_call.hpp"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+
+#include "base/random.hpp"
+#include "support/amount.hpp"
+#include "support/catch.hpp"
+#include "tutti/error.hpp"
+
+using namespace tutti;
+using namespace tutti::membership;
+
+namespace {
+
+Entry entry(std::string name, std::uint64_t step, bool reaches_first = true) {
+  return {.name = std::move(name), .step = step, .roll_call = Seconds(10), .reaches_first = reaches_first};
+}
+
+Decision generation_of(std::string_view letters) {
+  Decision decision{.kind = Decision::Kind::generation};
+  for (const char letter : letters) decision.ranks.push_back(entry(std::string(1, letter), 0));
+  return decision;
+}
+
+/// Returns the names of the ranks, "-" if there are too few, and "wait" if the roll call goes on.
+std::string outcome(const RollCall& call, const Rules& rules = {}) {
+  if (!call.is_over(rules)) return "wait";
+  const auto decision = call.decide(rules);
+  if (!decision) return "-";
+  std::string names;
+  for (const Entry& each : decision->ranks) names += each.name;
+  for (const Entry& each : decision->spares) names += "+" + each.name;
+  return names;
+}
+
+}  // namespace
+
+TEST_CASE(
+    "a roll call waits for the ranks of the last generation, unless they have ended or its time is up") {
+  RollCall call{.previous = generation_of("abc"),
+                .entries = {entry("x", 0), entry("b", 7), entry("c", 8)},
+                .since_first_rank = Seconds(9)};
+  CHECK(outcome(call) == "wait");
+  call.ended = {"a"};
+  CHECK(outcome(call) == "cbx");
+  CHECK(outcome(call, {.max_ranks = 2}) == "cb+x");
+  CHECK(outcome(call, {.min_ranks = 4}) == "-");
+  call.ended = {"c"};
+  call.since_first_rank = Seconds(10);
+  CHECK(outcome(call) == "bx");
+  call.entries[1].roll_call = Seconds(60);  // its steps are long
+  CHECK(outcome(call) == "wait");
+}
+
+TEST_CASE("newcomers begin alone only if the last generation has ended, or after five minutes") {
+  RollCall call{
+      .previous = generation_of("ab"), .entries = {entry("x", 0)}, .ended = {"a"}, .waited = Seconds(299)};
+  CHECK(outcome(call) == "wait");
+  call.waited = Seconds(300);
+  CHECK(outcome(call) == "x");
+  call.waited = Seconds(0);
+  call.ended.insert("b");
+  CHECK(outcome(call) == "x");
+  CHECK(outcome(call, {.expected_ranks = 2}) == "wait");
+  call.waited = Seconds(10);
+  CHECK(outcome(call, {.expected_ranks = 2}) == "x");
+}
+
+TEST_CASE("after a partition the larger side goes on, if it has a rank of the last generation") {
+  RollCall call{.previous = generation_of("abcd"),
+                .entries = {entry("a", 6), entry("b", 5, false), entry("c", 5, false), entry("d", 5, false)}};
+  CHECK(outcome(call) == "bcd");
+  call.entries[1].reaches_first = true;
+  CHECK(outcome(call) == "ab");
+  CHECK(outcome(call, {.min_ranks = 3}) == "-");
+  call.reaches_all = true;  // it has healed
+  CHECK(outcome(call, {.min_ranks = 3}) == "abcd");
+  CHECK(outcome({.previous = generation_of("a"),
+                 .entries = {entry("x", 5), entry("y", 5), entry("a", 5, false)}}) == "a");
+  CHECK(outcome({.previous = generation_of("a"), .entries = {entry("x", 5), entry("a", 5)}}) == "ax");
+}
+
+TEST_CASE("whatever a process has seen, it proposes a valid generation") {
+  base::Random random(1);
+  std::size_t decided = 0;
+  for (int trial = 0; trial < amount(5'000, 100'000); ++trial) {
+    const Rules rules{.min_ranks = static_cast<Rank>(1 + random.below(2)),
+                      .max_ranks = static_cast<Rank>(2 * random.below(3))};
+    RollCall call{.previous = generation_of(std::string_view("abcde").substr(0, 1 + random.below(5)))};
+    std::string names = "abcdexyz";
+    for (std::size_t i = names.size(); i-- > 1;) std::swap(names[i], names[random.below(i + 1)]);
+    // Events come in a random order, and the process looks after each.
+    for (const char letter : names) {
+      const std::string name(1, letter);
+      if (random.below(4) > 0) call.entries.push_back(entry(name, random.below(3), random.below(3) > 0));
+      if (random.below(4) == 0) call.ended.insert(name);
+      const Seconds passed(random.below(3) == 0 ? static_cast<double>(random.below(200)) : 0);
+      call.waited += passed;
+      if (call.since_first_rank) *call.since_first_rank += passed;
+      if (!call.since_first_rank && !call.entries.empty() && call.previous.rank_of(call.entries.back().name))
+        call.since_first_rank = Seconds(0);
+      const auto decision = call.is_over(rules) ? call.decide(rules) : std::nullopt;
+      if (!decision) continue;
+      ++decided;
+      const std::vector<Entry> ranks = Decision::decode(decision->encode()).ranks;
+      const auto is_old = [&](const Entry& each) { return call.previous.rank_of(each.name).has_value(); };
+      const auto has_ended = [&](const Entry& each) { return call.ended.contains(each.name); };
+      const bool old_one_cannot_go_on = std::ranges::any_of(ranks, is_old) ||
+                                        std::ranges::any_of(decision->spares, is_old) ||
+                                        std::ranges::all_of(call.previous.ranks, has_ended);
+      const bool is_valid = (old_one_cannot_go_on || call.waited >= rules.patience) &&
+                            std::ranges::none_of(ranks, has_ended) && std::ssize(ranks) >= rules.min_ranks &&
+                            (rules.max_ranks == 0 || std::ssize(ranks) <= rules.max_ranks) &&
+                            ranks.front().step == std::ranges::max(ranks, {}, &Entry::step).step;
+      if (!is_valid) FAIL(fmt::format("trial {}: {}", trial, decision->encode()));
+    }
+  }
+  CHECK(decided > 5'000);
+}
+
+TEST_CASE("values of other programs or versions are refused") {
+  for (const char* const value :
+       {"", "x", "{}", R"({"format":2})", R"({"format":1,"kind":0,"identity":"","ranks":[],"spares":[]})"}) {
+    CHECK_THROWS_AS(Entry::decode(value), InvalidArgument);
+    CHECK_THROWS_AS(Decision::decode(value), InvalidArgument);
+  }
+}
