@@ -123,12 +123,12 @@ class NcclApi : private base::NonCopyable {
 
   virtual std::string version() = 0;
   virtual NcclId make_id() = 0;
-  /// Starts to join a communicator, on the current device. state() says when all ranks have joined it.
-  virtual NcclComm join(const NcclId& id, Rank rank, Rank ranks) = 0;
+  /// Joins a communicator, on the current device. Unless it `is_blocking`, this and all later calls return at
+  /// once, so that a lost rank cannot block this one, and state() tells when they are complete.
+  virtual NcclComm join(const NcclId& id, Rank rank, Rank ranks, bool is_blocking) = 0;
   /// Returns the state of a communicator. It is empty if all calls have succeeded, and `in_progress` while
   /// join() or another call is not complete. Otherwise it describes the error.
   virtual std::string state(NcclComm comm) = 0;
-  virtual void leave(NcclComm comm) noexcept = 0;
   /// Ends the communicator on this rank at once, including kernels that are running.
   virtual void abort(NcclComm comm) noexcept = 0;
 

@@ -1,7 +1,6 @@
 #include "cuda/coded.hpp"
 
 #include <algorithm>
-#include <numeric>
 #include <utility>
 #include <vector>
 
@@ -85,9 +84,8 @@ class CodedSlices {
 
   void encode(std::byte* out) {
     if (shape_ == nullptr) return sum_halves({.add = true, .out = out}, {}, all_);
-    commands_.add([encoding = encoding_as(own_rank(), out), all = all_](DeviceApi& api, Stream stream) {
-      api.kernels().encode_blocks(encoding, all, stream);
-    });
+    commands_.add([encoding = encoding_as(exchange_.encoder, out), all = all_](
+                      DeviceApi& api, Stream stream) { api.kernels().encode_blocks(encoding, all, stream); });
   }
 
   /// One launch takes up to most_peers contributions. Earlier ones are first summed in the bucket.
@@ -132,8 +130,9 @@ void record_exchange(CommandList& commands, const CodedExchange& exchange) {
 }
 
 /// The allreduce in two levels. Links inside a node are too fast to be worth a codec, so each GPU first sums
-/// one share of the bucket over its node, exactly. Only these sums are compressed, each along one rail.
-/// Finally the GPUs of a node send each other their results.
+/// one *share* of the bucket over its node, exactly. It compresses this sum and adds it to those of the GPUs
+/// with the same share on the other nodes, which form a *rail*. Finally the GPUs of a node send each other
+/// their results. A share consists of *runs*, which are whole parameters or parts of them.
 ///
 /// A rank has a residual only for its share, as the part of the node's sum that it has not sent. So the sum
 /// of all residuals means the same as with one level, and a saved state fits both.
@@ -152,7 +151,10 @@ class RailAllreduce {
   void record() {
     std::vector<ByteRange> ranges;
     for (const auto& share : shares_) ranges.push_back(range_of(share));
-    if (request_.shares_are_new) flush_other_residuals();
+    if (request_.shares_are_new) {
+      for (const std::string_view name : {codecs::residual_name, codecs::momentum_name})
+        move_to_shares(name, ranges);
+    }
     const auto contributions = send_to_owners(commands_, node_, request_.bucket.data(), ranges);
     if (!contributions.empty()) reduce_share(contributions, ranges[node_.own]);
     gather_from_owners(commands_, node_, request_.bucket.data(), ranges);
@@ -174,12 +176,11 @@ class RailAllreduce {
   }
 
   void reduce_share(std::span<const std::byte* const> contributions, ByteRange share) {
-    // The sum of a node could exceed the range of fp16 although the average does not, so it is divided early.
+    // The sum of a node could exceed the range of fp16 although the average does not. So a factor of the rank
+    // count, no smaller than any node, is divided out before the encoding, and the rest after it.
     const bool averages = request_.op == Op::average;
-    const Rank early =
-        averages && request_.codec->cast_type() == DType::f16
-            ? std::reduce(topology_.sizes.begin(), topology_.sizes.end(), 0, std::gcd<Rank, Rank>)
-            : 1;
+    Rank early = averages && request_.codec->cast_type() == DType::f16 ? topology_.largest() : 1;
+    while (ranks_ % early != 0) ++early;
     record_reduce(
         commands_, {.op = request_.op, .divisor = early > 1 ? static_cast<std::uint64_t>(early) : 0},
         contributions, request_.bucket.data() + share.offset / sizeof(float), share.bytes / sizeof(float));
@@ -189,6 +190,7 @@ class RailAllreduce {
                                 .group = rail,
                                 .levels = split_level(rail),
                                 .ranks = ranks_,
+                                .encoder = node_.ranks.front(),
                                 .divisor = averages ? static_cast<std::uint32_t>(ranks_ / early) : 0});
   }
 
@@ -199,24 +201,29 @@ class RailAllreduce {
     return state.device_local.contains(name) ? state.on_device(name) + run.offset : nullptr;
   }
 
-  /// After a restore or a change of buckets, a rank can have residuals outside its share, which it would
-  /// never encode. They are added to its gradients instead, and so reach the rank that has their share now.
-  /// The momentum of dgc starts again there.
-  void flush_other_residuals() {
-    for (std::size_t rail = 0; rail < shares_.size(); ++rail) {
-      if (rail == node_.own) continue;
-      for (const ParameterSlice& run : shares_[rail]) {
-        if (float* const momentum = state_of(run, codecs::momentum_name))
-          commands_.zero(momentum, run.count * sizeof(float));
-        float* const residual = state_of(run, codecs::residual_name);
-        if (residual == nullptr) continue;
-        float* const values = request_.bucket.data() + run.at;
-        const std::byte* const both[] = {reinterpret_cast<std::byte*>(values),
-                                         reinterpret_cast<std::byte*>(residual)};
-        record_reduce(commands_, {}, both, values, run.count);
-        commands_.zero(residual, run.count * sizeof(float));
+  /// After a restore or a change of buckets, a rank can have residuals or momentum outside its share, which
+  /// it would never use. Both are linear in the gradients, so they are summed at the rank that has the share
+  /// now.
+  void move_to_shares(std::string_view name, std::span<const ByteRange> ranges) {
+    const auto has_array = [&](const ParameterSlice& run) { return state_of(run, name) != nullptr; };
+    if (std::ranges::none_of(request_.runs, has_array)) return;
+    auto* const values = reinterpret_cast<float*>(commands_.allocate(request_.bucket.size_bytes()));
+    commands_.zero(values, request_.bucket.size_bytes());
+    for (const ParameterSlice& run : request_.runs) {
+      if (!has_array(run)) continue;
+      commands_.copy(values + run.at, state_of(run, name), run.count * sizeof(float));
+      commands_.zero(state_of(run, name), run.count * sizeof(float));
+    }
+    if (const auto contributions = send_to_owners(commands_, node_, values, ranges); !contributions.empty()) {
+      const ByteRange share = ranges[node_.own];
+      record_reduce(commands_, {}, contributions, values + share.offset / sizeof(float),
+                    share.bytes / sizeof(float));
+      for (const ParameterSlice& run : shares_[node_.own]) {
+        if (has_array(run)) commands_.copy(state_of(run, name), values + run.at, run.count * sizeof(float));
       }
     }
+    commands_.end_round();
+    commands_.reuse_scratch();
   }
 
   /// Some state must be equal on all ranks, such as the factor Q of powersgd, but only one rail has updated
@@ -265,6 +272,7 @@ void record_coded_allreduce(CommandList& commands, const CompressedAllreduce& re
                              .group = level_of_all(ranks, rank),
                              .levels = levels_of_all(topology, ranks, rank, false),
                              .ranks = ranks,
+                             .encoder = rank,
                              .divisor = request.op == Op::average ? static_cast<std::uint32_t>(ranks) : 0});
 }
 

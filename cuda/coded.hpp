@@ -23,6 +23,7 @@ struct CodedExchange {
   Level group;
   Levels levels;          ///< the same ranks, for sums in canonical order
   Rank ranks = 1;         ///< of the whole communicator
+  Rank encoder = 0;       ///< selects the random numbers of this rank; with rails they belong to its node
   std::uint32_t divisor;  ///< of the result; 0 for none
 };
 

@@ -32,9 +32,10 @@ struct Events {
 /// Steps 3 and 4 of a call whose rounds go through NCCL. The host waits for nothing but NCCL's launches.
 class NcclTask final : public Task {
  public:
-  NcclTask(Gpu& gpu, const CommunicatorState& communicator, NcclGroup* group, CommandList commands,
+  NcclTask(Gpu& gpu, CommunicatorState& communicator, NcclGroup* group, CommandList commands,
            std::shared_ptr<Events> events)
       : gpu_(gpu),
+        detector_(communicator.detector()),
         group_(group),
         commands_(std::move(commands)),
         events_(std::move(events)),
@@ -50,13 +51,15 @@ class NcclTask final : public Task {
     if (events_->is_enqueued) {
       if (!api.done(events_->finished.get())) return Status::waiting;
       check({});  // after an abort, the stream goes on without the data
-      is_running_ = false;
+      uses_stream_ = false;
       return Status::complete;
     }
     Status status = Status::waiting;
-    if (!is_running_) {
-      if (!ticket_.try_begin()) return status;
-      is_running_ = true;
+    if (!uses_stream_) {
+      // An earlier call may have failed before its launch on this rank only. NCCL would then match this call
+      // with that one of the peers.
+      if (detector_.has_failed() || !ticket_.try_begin()) return status;
+      uses_stream_ = true;
       api.wait(stream, events_->inputs_ready.get());
     }
     for (; group_ == nullptr || group_->is_ready(); status = Status::progressed) {
@@ -72,19 +75,19 @@ class NcclTask final : public Task {
   }
 
   std::string waiting_for() const override {
-    if (!is_running_) return "waits for an earlier call on this GPU, perhaps of another communicator";
+    if (!uses_stream_) return "waits for an earlier call on this GPU, perhaps of another communicator";
     return group_ == nullptr ? "waits for the GPU" : "waits for NCCL, or for earlier work on the GPU";
   }
 
-  /// Holds the barrier of with_agreement() back until the kernels have ended.
+  /// The barrier of with_agreement() is step 5, so it must not start before the kernels have ended.
   bool has_checked_peers() const override { return false; }
 
   void check(Seconds /*idle*/) override {
-    if (is_running_ && group_ != nullptr) group_->is_ready();
+    if (uses_stream_ && group_ != nullptr) group_->is_ready();
   }
 
   void cancel(const std::string& reason) noexcept override {
-    if (!std::exchange(is_running_, false)) return;
+    if (!std::exchange(uses_stream_, false)) return;
     group_ != nullptr ? group_->abort(reason) : drain(*gpu_.api, gpu_.nccl_stream.get());
   }
 
@@ -101,12 +104,13 @@ class NcclTask final : public Task {
   }
 
   Gpu& gpu_;
+  const collectives::FailureDetector& detector_;
   NcclGroup* group_;
   CommandList commands_;
   std::shared_ptr<Events> events_;
   LaunchQueue::Ticket ticket_;
-  std::size_t next_ = 0;     ///< index of the next command
-  bool is_running_ = false;  ///< whether the stream may have work of this call
+  std::size_t next_ = 0;      ///< index of the next command
+  bool uses_stream_ = false;  ///< whether the stream may have work of this call
 };
 
 /// Where the messages of a round lie in the staging memory.
@@ -173,12 +177,13 @@ class MessageTask final : public Task {
   Status advance() override {
     DeviceApi& api = *gpu_.api;
     if (events_->is_enqueued) {
-      is_running_ = !api.done(events_->finished.get());
-      return is_running_ ? Status::waiting : Status::complete;
+      if (!api.done(events_->finished.get())) return Status::waiting;
+      uses_stream_ = false;
+      return Status::complete;
     }
     // The host waits for the inputs, not the stream. They may be behind an NCCL kernel that never ends.
-    if (!is_running_ && !api.done(events_->inputs_ready.get())) return Status::waiting;
-    is_running_ = true;
+    if (!uses_stream_ && !api.done(events_->inputs_ready.get())) return Status::waiting;
+    uses_stream_ = true;
     for (const std::size_t first = next_; next_ < commands_.commands().size(); ++next_) {
       const Status status = execute(commands_.commands()[next_]);
       if (status != Status::complete) return next_ > first ? Status::progressed : status;
@@ -199,7 +204,7 @@ class MessageTask final : public Task {
 
   void cancel(const std::string& /*reason*/) noexcept override {
     messages_.reset();
-    if (std::exchange(is_running_, false)) drain(*gpu_.api, stream());
+    if (std::exchange(uses_stream_, false)) drain(*gpu_.api, stream());
   }
 
  private:
@@ -218,6 +223,7 @@ class MessageTask final : public Task {
       (*launch)(api, stream());
       return Status::complete;
     }
+    // The rest is a round of messages or a HostCollective. Both first wait until the stream has their inputs.
     const Round* const round = std::get_if<Round>(&command);
     if (phase_ == Phase::launching) {
       if (round != nullptr) stage_sends(*round);
@@ -279,7 +285,7 @@ class MessageTask final : public Task {
   std::unique_ptr<HostCall> host_call_;
   std::size_t next_ = 0;  ///< index of the current command
   Phase phase_ = Phase::launching;
-  bool is_running_ = false;  ///< whether the stream may have work of this call
+  bool uses_stream_ = false;  ///< whether the stream may have work of this call
 };
 
 /// Takes a call through all its steps, with the GPU as the current device.

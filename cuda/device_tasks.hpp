@@ -17,8 +17,7 @@
 ///    for the result, and the host need not.
 /// 4. The stream reaches the end of the commands.
 /// 5. With NCCL, a second barrier confirms that all ranks got that far. The kernel of a rank that aborts
-/// stops
-///    waiting but can still signal its peers, whose kernels then end normally with wrong sums.
+///    stops waiting but can still signal its peers, whose kernels then end normally with wrong sums.
 namespace tutti::cuda {
 
 /// How the rounds of a call travel.

@@ -124,7 +124,10 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
     const DeviceGuard use = use_memory_device();
     auto memory = std::make_shared<Memory>(api_, Memory::Kind::device, bytes);
     std::byte* const data = memory->data();
-    return {std::move(memory), data};
+    return {data, [this, memory](std::byte* /*data*/) mutable {
+              if (gpu_ != nullptr) gpu_->wait_until_idle(*communicator_.runtime().progress);
+              memory.reset();
+            }};
   }
 
   void zero(void* memory, std::size_t bytes, void* stream) override {

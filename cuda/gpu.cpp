@@ -32,4 +32,8 @@ bool LaunchQueue::is_idle() const {
   return std::ranges::none_of(entries_, &Entry::has_begun);
 }
 
+void Gpu::wait_until_idle(collectives::ProgressEngine& progress) const {
+  progress.advance_until([this] { return launches.is_idle(); });
+}
+
 }  // namespace tutti::cuda

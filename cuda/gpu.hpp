@@ -5,19 +5,17 @@
 #include <mutex>
 
 #include "base/non_copyable.hpp"
+#include "collectives/runtime.hpp"
 #include "cuda/handles.hpp"
 
 namespace tutti::cuda {
 
-/// Decides when the calls of all communicators may put their NCCL kernels on one GPU. It keeps two
-/// invariants:
+/// Decides when the calls of all communicators may put their NCCL kernels on one GPU. Its invariants:
 ///
-/// - Calls are launched in the order in which the program made them. NCCL kernels wait for other ranks while
-/// they
-///   occupy the GPU, so ranks that launched them in different orders could deadlock.
-/// - Only one communicator has kernels on the GPU at a time. ncclCommAbort waits for the whole device, so it
-/// would
-///   never return behind a hung kernel of another communicator.
+/// - Calls are launched in the order in which the program made them. NCCL kernels wait for other ranks
+///   while they occupy the GPU, so ranks that launched them in different orders could deadlock.
+/// - Only one communicator has kernels on the GPU at a time. ncclCommAbort waits for the whole device, so
+///   it would never return behind a hung kernel of another communicator.
 ///
 /// Thread-safe.
 class LaunchQueue : private base::NonCopyable {
@@ -66,12 +64,17 @@ struct Gpu : private base::NonCopyable {
         message_scratch(runtime, Memory::Kind::device),
         pinned(runtime, Memory::Kind::pinned) {}
 
+  /// Advances all operations until no call has NCCL kernels on the GPU. Call it before anything that waits
+  /// for the whole device, such as cudaFree: this thread may be the only one that can abort kernels whose
+  /// peers have died. Must not be called under the progress lock.
+  void wait_until_idle(collectives::ProgressEngine& progress) const;
+
   std::shared_ptr<DeviceApi> api;
   int number;
   LaunchQueue launches;      ///< for `nccl_stream`
   StreamHandle nccl_stream;  ///< for calls in whose transfers the host has no part
-  StreamHandle
-      message_stream;  ///< for the others. It never waits for another stream, so its work always ends
+  /// For the others. It never waits for another stream, so its work always ends.
+  StreamHandle message_stream;
   MemoryPool nccl_scratch;
   MemoryPool message_scratch;
   MemoryPool pinned;

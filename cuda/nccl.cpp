@@ -69,11 +69,11 @@ class RuntimeNccl final : public NcclApi {
     return result;
   }
 
-  NcclComm join(const NcclId& id, Rank rank, Rank ranks) override {
+  NcclComm join(const NcclId& id, Rank rank, Rank ranks, bool is_blocking) override {
     ncclUniqueId native{};
     std::memcpy(&native, id.data(), sizeof native);
     ncclConfig_t config = NCCL_CONFIG_INITIALIZER;
-    config.blocking = 0;  // calls return at once, so that a lost rank cannot block this one
+    config.blocking = is_blocking ? 1 : 0;
     ncclComm_t comm = nullptr;
     const ncclResult_t answer = init_(&comm, ranks, native, rank, &config);
     if (answer != ncclInProgress) check(answer, "ncclCommInitRank");
@@ -87,8 +87,6 @@ class RuntimeNccl final : public NcclApi {
     if (state == ncclInProgress) return in_progress;
     return fmt::format("{} ({})", error_text_(state), last_error_(comm_of(comm)));
   }
-
-  void leave(NcclComm comm) noexcept override { destroy_(comm_of(comm)); }
 
   void abort(NcclComm comm) noexcept override { abort_(comm_of(comm)); }
 
@@ -155,7 +153,6 @@ class RuntimeNccl final : public NcclApi {
       find<decltype(ncclCommGetAsyncError)>("ncclCommGetAsyncError");
   decltype(&ncclGetErrorString) error_text_ = find<decltype(ncclGetErrorString)>("ncclGetErrorString");
   decltype(&ncclGetLastError) last_error_ = find<decltype(ncclGetLastError)>("ncclGetLastError");
-  decltype(&ncclCommDestroy) destroy_ = find<decltype(ncclCommDestroy)>("ncclCommDestroy");
   decltype(&ncclCommAbort) abort_ = find<decltype(ncclCommAbort)>("ncclCommAbort");
   decltype(&ncclGroupStart) group_start_ = find<decltype(ncclGroupStart)>("ncclGroupStart");
   decltype(&ncclGroupEnd) group_end_ = find<decltype(ncclGroupEnd)>("ncclGroupEnd");

@@ -20,11 +20,10 @@ constexpr Seconds first_warning{60};
 
 NcclGroup::~NcclGroup() {
   if (comm_ == nullptr) return;
-  // Both ways to end a communicator wait for the device. This thread may be the only one that can end the
-  // kernels of another communicator, if their peers have died.
-  communicator_.runtime().progress->advance_until([this] { return gpu_.launches.is_idle(); });
-  // ncclCommDestroy delivers what is still on its way, and for that waits for the other ranks of the node.
-  communicator_.failure().empty() ? nccl_.leave(comm_) : nccl_.abort(comm_);
+  gpu_.wait_until_idle(*communicator_.runtime().progress);
+  // ncclCommDestroy would wait for the other ranks of the node, without a time limit. An abort loses nothing:
+  // a call completes only after the kernels of all ranks have ended.
+  nccl_.abort(comm_);
 }
 
 std::string NcclGroup::connect() {
@@ -50,7 +49,7 @@ std::string NcclGroup::join_and_try(const NcclId& id) {
   std::shared_ptr<std::byte> on_device;
   std::shared_ptr<std::byte> on_host;
   std::optional<EventHandle> copied;
-  const auto join = [&] { comm_ = nccl_.join(id, communicator_.rank(), communicator_.size()); };
+  const auto join = [&] { comm_ = nccl_.join(id, communicator_.rank(), communicator_.size(), false); };
   const auto start_sum = [&] {
     on_device = gpu_.nccl_scratch.take(sizeof(std::uint32_t));
     on_host = gpu_.pinned.take(sizeof(std::uint32_t));

@@ -9,9 +9,11 @@
 #include "cuda/blas.hpp"
 #include "cuda/device.hpp"
 #include "cuda/kernels/registry.hpp"
+#include "cuda/shared_library.hpp"
 #include "tutti_config.hpp"
 
 #if TUTTI_HAVE_CUDA
+#include <cuda.h>
 #include <cuda_runtime_api.h>
 #endif
 
@@ -146,16 +148,21 @@ class Runtime final : public DeviceApi {
                        properties.minor);
   }
 
+  /// Asks the driver, since cudaPointerGetAttributes creates a context on the current device. Every
+  /// collective gets here, so each rank would take memory on GPU 0, even one that uses another GPU or none.
   Place place(const void* memory) override {
-    cudaPointerAttributes attributes{};
-    check(cudaPointerGetAttributes(&attributes, memory), "cudaPointerGetAttributes");
-    switch (attributes.type) {
-      case cudaMemoryTypeUnregistered: return {};
-      case cudaMemoryTypeHost: return {MemoryKind::pinned, -1};
-      case cudaMemoryTypeDevice: return {MemoryKind::device, attributes.device};
-      case cudaMemoryTypeManaged: return {MemoryKind::managed, attributes.device};
-    }
-    return {};
+    CUpointer_attribute names[] = {CU_POINTER_ATTRIBUTE_MEMORY_TYPE, CU_POINTER_ATTRIBUTE_IS_MANAGED,
+                                   CU_POINTER_ATTRIBUTE_DEVICE_ORDINAL};
+    unsigned type = 0;  // stays 0 for memory that CUDA does not know
+    unsigned is_managed = 0;
+    int device = -1;
+    void* values[] = {&type, &is_managed, &device};
+    const CUresult error = pointer_attributes_(3, names, values, reinterpret_cast<CUdeviceptr>(memory));
+    if (error != CUDA_SUCCESS)
+      base::fail<SystemError>("cuPointerGetAttributes: error {}", static_cast<int>(error));
+    if (is_managed != 0) return {MemoryKind::managed, device};
+    if (type == CU_MEMORYTYPE_DEVICE) return {MemoryKind::device, device};
+    return {type == CU_MEMORYTYPE_HOST ? MemoryKind::pinned : MemoryKind::host, -1};
   }
 
   std::byte* allocate(std::size_t bytes) override {
@@ -233,6 +240,9 @@ class Runtime final : public DeviceApi {
 
  private:
   int devices_;
+  SharedLibrary driver_{"libcuda.so.1"};  ///< the runtime has loaded it already
+  decltype(&cuPointerGetAttributes) pointer_attributes_ =
+      driver_.find<decltype(cuPointerGetAttributes)>("cuPointerGetAttributes");
   RuntimeKernels kernels_;
 };
 

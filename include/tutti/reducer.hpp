@@ -251,9 +251,10 @@ class TUTTI_API Reducer {
   /// checksum.
   ReducerState save_local();
   /// Continues from what save_local() has returned on this rank, without any communication. The rank count
-  /// must be the same, and gradients must become ready last parameter first, since the slices that a rank
-  /// owns follow from that order. Throws InvalidArgument if the state belongs to other parameters or another
-  /// number of ranks.
+  /// must be the same. The bits are those of an undisturbed run if the nodes are the same too, and gradients
+  /// become ready last parameter first, since the slices that a rank owns follow from both. Otherwise some
+  /// residuals are added to the gradients of the next 32 steps. Throws InvalidArgument if the state belongs
+  /// to other parameters or another number of ranks.
   void restore_local(const ReducerState& state);
 
   /// Measurements of all buckets in the last step, in the order in which they start. Valid until the next

@@ -99,7 +99,7 @@ TEST_CASE("a kernel that is started during a call of NCCL reads wrong data") {
   const auto run = [](bool settles) {
     const auto device = std::make_shared<FakeDevice>();
     fakes::FakeNccl nccl(device);
-    cuda::NcclComm comm = nccl.join(nccl.make_id(), 0, 1);
+    cuda::NcclComm comm = nccl.join(nccl.make_id(), 0, 1, false);
     while (!nccl.state(comm).empty()) {
     }
     std::byte* const memory = device->allocate(8);
@@ -118,7 +118,7 @@ TEST_CASE("a kernel that is started during a call of NCCL reads wrong data") {
     device->release(memory);
     device->release_pinned(host);
     device->destroy_stream(stream);
-    nccl.leave(comm);
+    nccl.abort(comm);
     return value;
   };
   CHECK(run(true) == 5);
@@ -128,7 +128,7 @@ TEST_CASE("a kernel that is started during a call of NCCL reads wrong data") {
 TEST_CASE("the simulated NCCL ends the process on what the real one leaves undefined") {
   const auto device = std::make_shared<FakeDevice>();
   fakes::FakeNccl nccl(device);
-  cuda::NcclComm comm = nccl.join(nccl.make_id(), 0, 1);
+  cuda::NcclComm comm = nccl.join(nccl.make_id(), 0, 1, false);
   std::byte* const memory = device->allocate(8);
   const auto call = [&] { nccl.all_reduce(memory, memory, 1, DType::u32, Op::sum, comm, nullptr); };
   const std::function<void()> misuses[] = {[&] {
@@ -146,5 +146,5 @@ TEST_CASE("the simulated NCCL ends the process on what the real one leaves undef
                                            }};
   CHECK(signal_of(call) == 0);
   for (const auto& misuse : misuses) CHECK(signal_of(misuse) == SIGABRT);
-  nccl.leave(comm);
+  nccl.abort(comm);
 }

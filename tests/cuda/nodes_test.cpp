@@ -246,13 +246,65 @@ TEST_CASE("in canonical order, codecs on several nodes have the bits of the host
   }
 }
 
-TEST_CASE("the sum of a node does not overflow fp16 if the average fits") {
-  Cluster cluster(even_nodes(2, 3));
+TEST_CASE("codecs in two levels continue to the bit, in whatever order gradients become ready") {
+  using namespace reducer_runs;
+  for (const std::string codec : {"int8:feedback=on", "dgc:density=0.1:momentum=0.9", "powersgd:rank=1"}) {
+    Cluster cluster(even_nodes(2, 2));
+    cluster.run([&](Communicator& world) {
+      const auto device = cluster.devices[static_cast<std::size_t>(world.rank())];
+      const Plan plan{.counts = {340, 7, 600, 1200, 90},
+                      .order = {0, 3, 1, 4, 2},
+                      .missing = 5,
+                      .bucket_bytes = 6000,
+                      .codec = codec,
+                      .order_of_additions = {}};
+      const Outcome whole = on_device(world, plan, device, {}, 4);
+      const Outcome first = on_device(world, plan, device, {}, 2);
+      const Outcome second = on_device(world, plan, device, shared(world, first.state), 2);
+      expect(std::ranges::equal(second.values, std::span(whole.values).last(second.values.size())),
+             "{}: other bits after a restore", codec);
+    });
+  }
+}
+
+TEST_CASE("restore_local() keeps the residuals of slices that a rank no longer owns") {
+  using namespace reducer_runs;
+  Cluster cluster(even_nodes(2, 2));
   cluster.run([&](Communicator& world) {
-    DeviceArray<float> gradient(cluster, world, std::vector(100, 60000.0F));
-    Reducer reducer(world, {{.name = "w", .count = 100}}, {.stream = gradient.stream(), .codec = "fp16"});
-    reducer.pack(std::array{Reducer::Source{0, gradient.span().data()}});
-    reducer.finish();
-    expect(gradient.read(reducer.gradient(0)) == std::vector(100, 60000.0F), "wrong averages");
+    constexpr std::size_t count = 3000;
+    DeviceArray<float> gradient(cluster, world, values_of(1, world.rank(), 0, 0, count));
+    const auto make = [&](Order order) {
+      return Reducer(world, {{.name = "w", .count = count}},
+                     {.order = order, .stream = gradient.stream(), .codec = "onebit"});
+    };
+    // Returns what this rank has yet to add to the average.
+    const auto unsent = [&](Reducer& reducer) {
+      std::vector<float> sum(count);
+      for (const ReducerState::Array& array : reducer.save_local().arrays) {
+        const float weight = array.name.find("|owner|") != std::string::npos ? 1 : 0.25F;
+        for (std::size_t i = 0; i < count && array.name.ends_with("|residual|w"); ++i)
+          sum[i] += weight * array.values[i];
+      }
+      return sum;
+    };
+    Reducer flat = make(Order::canonical);
+    flat.pack(std::array{Reducer::Source{0, gradient.span().data()}});
+    flat.finish();
+    Reducer by_rails = make(Order::any);
+    by_rails.restore_local(flat.save_local());
+    expect(unsent(by_rails) == unsent(flat), "residuals were lost");
   });
+}
+
+TEST_CASE("the sum of a node does not overflow fp16 if the average fits") {
+  for (const Nodes& nodes : {even_nodes(2, 3), Nodes{0, 0, 0, 1, 1}}) {
+    Cluster cluster(nodes);
+    cluster.run([&](Communicator& world) {
+      DeviceArray<float> gradient(cluster, world, std::vector(100, 60000.0F));
+      Reducer reducer(world, {{.name = "w", .count = 100}}, {.stream = gradient.stream(), .codec = "fp16"});
+      reducer.pack(std::array{Reducer::Source{0, gradient.span().data()}});
+      reducer.finish();
+      expect(gradient.read(reducer.gradient(0)) == std::vector(100, 60000.0F), "wrong averages");
+    });
+  }
 }

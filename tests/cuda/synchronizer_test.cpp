@@ -101,6 +101,7 @@ TEST_CASE("a Synchronizer never asks for a step with the sums of a failed call")
         updates += request->wants_gradient ? 0 : 1;
         if (updates == 3 && request->wants_gradient) world.set_timeout(0.2);
       }
+      expect(false, "no timeout");
     } catch (const TimeoutError&) {
       expect(updates == 3 && sync.save().step == 3 && sync.save().updates == 3, "{} updates", updates);
     }

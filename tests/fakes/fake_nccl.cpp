@@ -108,6 +108,7 @@ struct FakeNccl::Comm {
   /// One for each ordered pair. The connection of rank 0 to itself counts the ranks that have joined.
   std::span<Connection> connections;
   std::atomic<std::thread::id> user;
+  bool is_blocking = false;
   std::atomic<bool> aborted{false};
   std::shared_ptr<Kernel> unlaunched;
   std::string failure;
@@ -275,7 +276,7 @@ cuda::NcclId FakeNccl::make_id() {
   return id;
 }
 
-cuda::NcclComm FakeNccl::join(const cuda::NcclId& id, Rank rank, Rank ranks) {
+cuda::NcclComm FakeNccl::join(const cuda::NcclId& id, Rank rank, Rank ranks, bool is_blocking) {
   if (options_.fail_join) throw SystemError("ncclCommInitRank: injected failure");
   const std::string name = reinterpret_cast<const char*>(id.data());
   const auto pairs = static_cast<std::size_t>(ranks) * static_cast<std::size_t>(ranks);
@@ -291,9 +292,17 @@ cuda::NcclComm FakeNccl::join(const cuda::NcclId& id, Rank rank, Rank ranks) {
   comm->ranks = ranks;
   comm->connections = {static_cast<Connection*>(memory), pairs};
   if (++comm->joined() == static_cast<std::uint64_t>(ranks)) shm_unlink(name.c_str());
-  const std::scoped_lock lock(mutex_);
-  comms_.push_back(comm);
+  comm->is_blocking = is_blocking;
+  {
+    const std::scoped_lock lock(mutex_);
+    comms_.push_back(comm);
+  }
+  block(*comm);
   return comm.get();
+}
+
+void FakeNccl::block(Comm& comm) {
+  while (comm.is_blocking && state(&comm) == in_progress) std::this_thread::yield();
 }
 
 std::shared_ptr<FakeNccl::Comm> FakeNccl::find(cuda::NcclComm handle) const {
@@ -316,22 +325,14 @@ std::string FakeNccl::state(cuda::NcclComm handle) {
   return {};
 }
 
-void FakeNccl::destroy(cuda::NcclComm handle, bool aborts) noexcept {
+void FakeNccl::abort(cuda::NcclComm handle) noexcept {
   const Use use(find(handle));
-  use.comm->aborted = aborts;
+  use.comm->aborted = true;
   use.comm->unlaunched.reset();  // it owns the communicator
   shm_unlink(use.comm->name.c_str());
   device_->finish();
   const std::scoped_lock lock(mutex_);
   std::erase(comms_, use.comm);
-}
-
-void FakeNccl::leave(cuda::NcclComm comm) noexcept {
-  destroy(comm, false);
-}
-
-void FakeNccl::abort(cuda::NcclComm comm) noexcept {
-  destroy(comm, true);
 }
 
 std::size_t FakeNccl::joined() const {
@@ -355,16 +356,20 @@ void FakeNccl::group_start() {
 }
 
 void FakeNccl::group_end() {
-  const std::scoped_lock lock(mutex_);
+  std::unique_lock lock(mutex_);
   const auto open = open_.find(std::this_thread::get_id());
   if (open == open_.end()) misuse("ncclGroupEnd without ncclGroupStart");
   if (--open->second.depth > 0) return;
-  const OpenGroup group = std::move(open_.extract(open).mapped());
+  OpenGroup group = std::move(open_.extract(open).mapped());
   if (!group.kernel) return;
   const bool fails = options_.fail_at != 0 && groups_ >= options_.fail_at;
   if (fails) group.use->comm->failure = "remote process exited or there was a network error (injected)";
   group.kernel->hangs = fails || groups_ == options_.hang_at;
-  group.use->comm->unlaunched = group.kernel;
+  const std::shared_ptr<Comm> comm = group.use->comm;
+  comm->unlaunched = group.kernel;
+  group.use.reset();
+  lock.unlock();
+  block(*comm);
 }
 
 template <class Add>

@@ -24,19 +24,17 @@ struct FakeNcclOptions {
   std::uint64_t throw_at = 0;
 };
 
-/// Simulates NCCL in nonblocking mode, between threads or processes of one host, through shared memory. It
+/// Simulates NCCL between threads or processes of one host, through shared memory. It
 /// does what NCCL's user guide and source allow that is worst for a caller:
 ///
 /// - A group reaches its stream only during later calls of state(). The first use of a connection stays in
 ///   progress until the peer uses it too.
 /// - The GPU runs one NCCL kernel at a time, so communicators that are launched in different orders deadlock.
 /// - Collectives run in a ring and compute in the element type. An average of floating-point numbers
-/// multiplies
-///   each contribution first, and minimum and maximum drop NaN.
-/// - abort() and leave() wait for the whole device. An aborted kernel stops waiting, and sends what it has.
+///   multiplies each contribution first, and minimum and maximum drop NaN.
+/// - abort() waits for the whole device. An aborted kernel stops waiting, and sends what it has.
 /// - What NCCL leaves undefined ends the process: two threads in one communicator, a call on a communicator
-/// that
-///   is gone or still in progress, and different sizes at the two ends of a connection.
+///   that is gone or still in progress, and different sizes at the two ends of a connection.
 class FakeNccl final : public cuda::NcclApi {
  public:
   /// What this rank has asked for.
@@ -51,9 +49,8 @@ class FakeNccl final : public cuda::NcclApi {
   std::string version() override { return options_.version; }
 
   cuda::NcclId make_id() override;
-  cuda::NcclComm join(const cuda::NcclId& id, Rank rank, Rank ranks) override;
+  cuda::NcclComm join(const cuda::NcclId& id, Rank rank, Rank ranks, bool is_blocking) override;
   std::string state(cuda::NcclComm comm) override;
-  void leave(cuda::NcclComm comm) noexcept override;
   void abort(cuda::NcclComm comm) noexcept override;
   void group_start() override;
   void group_end() override;
@@ -92,7 +89,8 @@ class FakeNccl final : public cuda::NcclApi {
   };
 
   std::shared_ptr<Comm> find(cuda::NcclComm handle) const;
-  void destroy(cuda::NcclComm handle, bool aborts) noexcept;
+  /// Waits while a blocking communicator is in progress.
+  void block(Comm& comm);
   /// Calls add(kernel) with the kernel of the open group, or of one for this call alone.
   template <class Add>
   void in_group(cuda::NcclComm handle, cuda::Stream stream, const Add& add);

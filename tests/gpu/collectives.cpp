@@ -1,6 +1,8 @@
 // Checks and measures collectives on the GPUs of all ranks, on any number of nodes. Results are compared with
 // those of tutti on the host, and times with a plain ncclAllReduce. tests/gpu/run adds the output to its
-// report. Usage: gpu_collectives [LARGEST_BYTES [REPETITIONS]]
+// report.
+// Usage: gpu_collectives [LARGEST_BYTES [REPETITIONS [nccl|messages]]]
+// The last argument is the route that several ranks must take.
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -9,7 +11,6 @@
 #include <functional>
 #include <limits>
 #include <string>
-#include <thread>
 #include <vector>
 
 #include "base/error.hpp"
@@ -29,30 +30,22 @@ using cuda::Memory;
 
 namespace {
 
-/// An NCCL communicator that tutti knows nothing of.
+/// An NCCL communicator that tutti knows nothing of. It is blocking, in which mode NCCL launches fastest.
 class PlainNccl : private base::NonCopyable {
  public:
   PlainNccl(Communicator& world, std::shared_ptr<cuda::NcclApi> nccl) : nccl_(std::move(nccl)) {
     cuda::NcclId id = world.rank() == 0 ? nccl_->make_id() : cuda::NcclId{};
     world.broadcast(id.data(), id.size(), DType::u8, 0);
-    comm_ = nccl_->join(id, world.rank(), world.size());
-    settle();
+    comm_ = nccl_->join(id, world.rank(), world.size(), true);
   }
 
-  ~PlainNccl() { nccl_->leave(comm_); }
+  ~PlainNccl() { nccl_->abort(comm_); }
 
   void sum(std::span<float> values, cuda::Stream stream) {
     nccl_->all_reduce(values.data(), values.data(), values.size(), DType::f32, Op::sum, comm_, stream);
-    settle();
   }
 
  private:
-  void settle() {
-    std::string state;
-    while ((state = nccl_->state(comm_)) == cuda::NcclApi::in_progress) std::this_thread::yield();
-    if (!state.empty()) throw SystemError("plain NCCL: " + state);
-  }
-
   std::shared_ptr<cuda::NcclApi> nccl_;
   cuda::NcclComm comm_ = nullptr;
 };
@@ -67,11 +60,14 @@ class Checks {
         repetitions_(repetitions) {}
 
   /// Returns whether all checks have passed.
-  bool run() {
+  bool run(bool expects_nccl) {
     world_.allreduce(values(1), Op::max);
     const std::string connection = world_.state().devices()->connection();
     say("{} ranks on {} nodes; rank 0: {}\n\n", world_.size(), world_.state().topology().nodes(), connection);
     if (connection.find(", NCCL ") != std::string::npos) plain_.emplace(world_, cuda::open_system().nccl);
+    if (world_.size() > 1)
+      check(expects_nccl ? "NCCL is used" : "messages are used",
+            [&] { return plain_.has_value() == expects_nccl ? "" : connection; });
     check("random collectives against a scalar reference", [&] { return random_calls(); });
     check("canonical order has the bits of the host", [&] { return long_sum(Way::canonical); });
     check("the default order is within rounding of the host", [&] { return long_sum(Way::standard); });
@@ -214,7 +210,9 @@ class Checks {
     say("\nSum of fp32 in microseconds, medians of {} runs in turns:\n\n", repetitions_);
     say("| bytes | ncclAllReduce | default | ratio | canonical | ratio |\n|---|---|---|---|---|---|\n");
     api_->fill(memory_.data(), 0, memory_.bytes(), stream_.get());
-    for (std::size_t count = std::min<std::size_t>(1024, capacity()); count <= capacity(); count *= 16) {
+    std::size_t smallest = capacity();
+    while (smallest / 16 >= 256) smallest /= 16;
+    for (std::size_t count = smallest; count <= capacity(); count *= 16) {
       std::array<std::vector<double>, 3> times;
       for (int run = -1; run < repetitions_; ++run) {  // the first one makes the connections
         for (const Way way : {Way::plain, Way::standard, Way::canonical}) {
@@ -248,9 +246,11 @@ int main(int argc, char* argv[]) {
   try {
     const std::size_t largest = base::parse_bytes(argc > 1 ? argv[1] : "256M", "LARGEST_BYTES");
     const int repetitions = argc > 2 ? std::atoi(argv[2]) : 9;
-    base::require(largest >= 8 && repetitions > 0, "usage: gpu_collectives [LARGEST_BYTES [REPETITIONS]]");
+    const std::string route = argc > 3 ? argv[3] : "nccl";
+    base::require(largest >= 8 && repetitions > 0 && (route == "nccl" || route == "messages"),
+                  "usage: gpu_collectives [LARGEST_BYTES [REPETITIONS [nccl|messages]]]");
     Session session;
-    return Checks(session.world(), largest, repetitions).run() ? 0 : 1;
+    return Checks(session.world(), largest, repetitions).run(route == "nccl") ? 0 : 1;
   } catch (const tools::NoDevice& error) {
     fmt::print(stderr, "no device: {}\n", error.what());
     return 2;

@@ -266,7 +266,7 @@ class Table {
       while (nccl.state(comm) == cuda::NcclApi::in_progress) std::this_thread::yield();
       return nccl.state(comm);
     };
-    const cuda::NcclComm comm = nccl.join(nccl.make_id(), 0, 1);
+    const cuda::NcclComm comm = nccl.join(nccl.make_id(), 0, 1, false);
     std::string state = settle(comm);
     const auto reduce = [&] {
       nccl.all_reduce(values_.data(), out_.data(), most_, DType::f32, Op::sum, comm, stream());
@@ -277,7 +277,7 @@ class Table {
     fmt::print("\nNCCL {}, one rank, allreduce: {}\n", nccl.version(),
                state.empty() ? fmt::format("{:.1f} us", 1e6 * time) : "FAILED: " + state);
     api_->synchronize(stream());
-    nccl.leave(comm);
+    nccl.abort(comm);
   }
 
   cuda::CudaSystem system_;

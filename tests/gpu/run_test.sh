@@ -25,6 +25,9 @@ if ! nvidia-smi >/dev/null 2>&1; then
   done
 fi
 
+output=$(TUTTI_TEST_DEVICES=shared "$here/../../scripts/run-mpi" 2 "$work/programs/gpu_collectives" 1K 1 2>&1) && complain "passed without NCCL"
+[[ "$output" == *"NCCL is used: FAILED"* ]] || complain "without NCCL: $output"
+
 stub nvidia-smi 'echo "Fake, 1.2, 9.0"; echo "Fake, 1.2, 9.0"'
 # This replacement of compute-sanitizer reports a race although there is none.
 stub compute-sanitizer 'case "$*" in "--tool memcheck --error-exitcode 1 /"*"/gpu_selftest cuda "*) exit 0;; esac; echo planted; exit 1'

@@ -116,6 +116,10 @@ void launch_kernel(const void* stub, const CallConfiguration& call, void** argum
 
 }  // namespace
 
+cuda::Place place_of(const void* address) {
+  return device().place(address);
+}
+
 cuda::NcclApi& simulated_nccl() {
   return *fakes::process_devices().nccl;
 }
@@ -243,21 +247,7 @@ cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int number) {
   });
 }
 
-// Memory
-
-cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* attributes, const void* memory) {
-  return api_call([&] {
-    const cuda::Place place = device().place(memory);
-    *attributes = {};
-    attributes->device = place.device;
-    switch (place.kind) {
-      case cuda::MemoryKind::host: attributes->type = cudaMemoryTypeUnregistered; break;
-      case cuda::MemoryKind::pinned: attributes->type = cudaMemoryTypeHost; break;
-      case cuda::MemoryKind::device: attributes->type = cudaMemoryTypeDevice; break;
-      case cuda::MemoryKind::managed: attributes->type = cudaMemoryTypeManaged; break;
-    }
-  });
-}
+// Memory. cudaPointerGetAttributes is left out on purpose: it creates a context, so tutti must not use it.
 
 cudaError_t cudaMalloc(void** memory, size_t bytes) {
   return api_call([&] { *memory = device().allocate(bytes); });

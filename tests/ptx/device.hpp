@@ -6,11 +6,13 @@
 
 #include "cuda/api.hpp"
 
-/// What the stand-ins for NCCL and cuBLAS need of the simulated device. They are shared libraries, and there
-/// must be only one device, so the program exports these functions to them.
+/// What the stand-ins for the driver, NCCL and cuBLAS need of the simulated device. They are shared
+/// libraries, and there must be only one device, so the program exports these functions to them.
 namespace tutti::ptx {
 
 [[gnu::visibility("default")]] cuda::NcclApi& simulated_nccl();
+
+[[gnu::visibility("default")]] cuda::Place place_of(const void* address);
 
 /// See FakeDevice::allocation_of().
 [[gnu::visibility("default")]] std::span<std::byte> allocation_of(const void* address);

@@ -84,13 +84,11 @@ ncclResult_t ncclGetUniqueId(ncclUniqueId* id) {
 ncclResult_t ncclCommInitRankConfig(ncclComm_t* comm, int ranks, ncclUniqueId id, int rank,
                                     ncclConfig_t* config) {
   const auto join = [&](cuda::NcclApi& nccl) {
-    if (config == nullptr || config->blocking != 0)
-      throw std::invalid_argument("tests/ptx implements only non-blocking communicators");
     cuda::NcclId bytes;
     std::memcpy(bytes.data(), &id, sizeof id);
-    *comm = static_cast<ncclComm_t>(nccl.join(bytes, rank, ranks));
+    *comm = static_cast<ncclComm_t>(nccl.join(bytes, rank, ranks, config->blocking != 0));
   };
-  return forward(join, ncclInProgress);
+  return forward(join, config->blocking != 0 ? ncclSuccess : ncclInProgress);
 }
 
 ncclResult_t ncclCommGetAsyncError(ncclComm_t comm, ncclResult_t* result) {
@@ -105,10 +103,6 @@ ncclResult_t ncclCommGetAsyncError(ncclComm_t comm, ncclResult_t* result) {
       last_message = state;
     }
   });
-}
-
-ncclResult_t ncclCommDestroy(ncclComm_t comm) {
-  return forward([&](cuda::NcclApi& nccl) { nccl.leave(comm); });
 }
 
 ncclResult_t ncclCommAbort(ncclComm_t comm) {

@@ -196,17 +196,19 @@ void CodecStates::add_pending(Slot& slot, std::span<const float> values, float f
   add(slot.pending, values, factor);
 }
 
-/// The residual of an owner belongs to the result. For an average, gradients must therefore receive it times
-/// the number of ranks.
+float CodecStates::owner_factor() const {
+  return op_ == Op::average ? static_cast<float>(communicator_.size()) : 1;
+}
+
 void CodecStates::move_to_pending(Slot& slot) {
   if (!slot.state) return;
   const auto residual = [](const codecs::CodecState& state) {
     const auto found = state.arrays().find(codecs::residual_name);
     return found == state.arrays().end() ? std::span<const float>() : std::span(found->second);
   };
-  const float owned = op_ == Op::average ? static_cast<float>(communicator_.size()) : 1;
   if (const auto local = residual(slot.state->local); !local.empty()) add_pending(slot, local, 1);
-  if (const auto owner = residual(slot.state->owner); !owner.empty()) add_pending(slot, owner, owned);
+  if (const auto owner = residual(slot.state->owner); !owner.empty())
+    add_pending(slot, owner, owner_factor());
 }
 
 void CodecStates::hand_over(std::span<const compressed_allreduce::ParameterSlice> mine) {
@@ -382,25 +384,35 @@ void CodecStates::restore(const ReducerState& state,
     const bool residual = label.array == codecs::residual_name;
     // Residuals of another codec cannot be restored as state; they are added to the next gradients.
     if (slot.codec == nullptr || slot.text != label.codec || label.place == "pending") {
-      const float owned = op_ == Op::average ? static_cast<float>(ranks) : 1;
       if (label.array == "#settling" && state.ranks == ranks && label.rank == communicator_.rank())
         slot.pending_steps = number_of(array.values);
       if (residual && label.rank % ranks == communicator_.rank())
-        add_pending(slot, array.values, label.place == "owner" ? owned : rescale);
+        add_pending(slot, array.values, label.place == "owner" ? owner_factor() : rescale);
     } else if (label.place == "local") {
       // Arrays that all ranks have in common are taken from rank 0, whose copy a local state lacks.
       const bool is_common = is_local && slot.codec->same_on_all_ranks(label.array);
       restore_array(slot, label.array, is_common ? 0 : label.rank, array.values, state.ranks);
     } else {
-      const auto kept = slot.state->owner.array(label.array);
-      for (const compressed_allreduce::ParameterSlice& run : mine) {
-        if (run.parameter != parameter) continue;
-        const auto of_run = std::span(array.values).subspan(run.offset, run.count);
-        std::ranges::copy(of_run, kept.begin() + static_cast<std::ptrdiff_t>(run.offset));
-      }
+      restore_owner_residual(parameter, array.values, mine, is_local);
     }
   }
   put();
+}
+
+void CodecStates::restore_owner_residual(std::size_t parameter, std::vector<float> values,
+                                         std::span<const compressed_allreduce::ParameterSlice> mine,
+                                         bool is_local) {
+  Slot& slot = slots_[parameter];
+  const auto kept = slot.state->owner.array(codecs::residual_name);
+  for (const compressed_allreduce::ParameterSlice& run : mine) {
+    if (run.parameter != parameter) continue;
+    const auto of_run = std::span(values).subspan(run.offset, run.count);
+    std::ranges::copy(of_run, kept.begin() + static_cast<std::ptrdiff_t>(run.offset));
+    std::ranges::fill(of_run, 0.0F);
+  }
+  // No other rank has the rest of a local state. It remains if this rank owned other slices before.
+  if (is_local && std::ranges::any_of(values, [](float value) { return value != 0; }))
+    add_pending(slot, values, owner_factor());
 }
 
 void CodecStates::restore_array(Slot& slot, std::string_view array, Rank from, std::span<const float> values,

@@ -91,6 +91,8 @@ class CodecStates {
   void fetch();
   /// Copies the state from the host to the device, if it is on a device.
   void put();
+  /// The residual of an owner belongs to the result. Gradients must receive it times this factor.
+  float owner_factor() const;
   /// Moves the residual of the current codec to `pending`.
   void move_to_pending(Slot& slot);
   /// Adds values, times a factor, to `pending`.
@@ -100,6 +102,9 @@ class CodecStates {
   std::size_t find(std::string_view parameter) const;
   /// Returns the value of ReducerState::checksum, which is never 0.
   std::uint64_t checksum_of(const ReducerState& state) const;
+  /// Restores the parts of a saved residual that lie in the slices `mine`.
+  void restore_owner_residual(std::size_t parameter, std::vector<float> values,
+                              std::span<const compressed_allreduce::ParameterSlice> mine, bool is_local);
   /// Restores one array or number that rank `from` of `saved` ranks had.
   void restore_array(Slot& slot, std::string_view array, Rank from, std::span<const float> values,
                      Rank saved);
