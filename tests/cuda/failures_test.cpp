@@ -154,32 +154,41 @@ TEST_CASE("a Reducer can be destroyed while its step hangs on the GPU, and wait_
 }
 
 TEST_CASE("no call is launched behind one that has failed before its launch") {
-  Setup setup(2, true, 1);
-  setup.options.background_thread = true;
-  std::atomic<bool> has_failed = false;
-  run_local(2, setup.options, [&](Communicator& world) {
-    Communicator other = world.split(0);
-    DeviceArray<float> first(setup, world, std::vector(100, 1.0F));
-    DeviceArray<float> second(setup, world, std::vector(300, 1.0F));
-    DeviceArray<float> blocker(setup, world, {1});
-    world.allreduce(blocker.span(), Op::max);
-    other.allreduce(blocker.span(), Op::max);
-    // A call of another communicator keeps the GPU busy until the first call has timed out on rank 0.
-    const auto ends = blocker.occupy_stream();
-    blocker.allreduce(other).wait();
-    world.set_timeout(world.rank() == 0 ? 0.2 : 20);
-    Work fails = first.allreduce(world);
-    world.set_timeout(20);
-    Work next = second.allreduce(world);
-    fakes::FakeNccl& nccl = *setup.nccls[static_cast<std::size_t>(world.rank())];
-    nccl.take_traffic();
-    if (world.rank() == 0) has_failed = throws<TimeoutError>([&] { fails.wait(); });
-    wait_for_flag(has_failed);
-    *ends = true;
-    other.wait_all();
-    expect(throws<Error>([&] { world.wait_all(); }), "no error");
-    expect(world.rank() != 0 || nccl.take_traffic().collectives == 0, "the second call was launched");
-  });
+  // The second call notices the failure by itself after a few turns, so a single run could miss its launch.
+  for (int run = 0; run < 8; ++run) {
+    Setup setup(2, true, 1);
+    setup.options.background_thread = true;
+    setup.options.shared_memory = true;
+    std::atomic<bool> has_failed = false;
+    run_local(2, setup.options, [&](Communicator& world) {
+      Communicator other = world.split(0);
+      DeviceArray<float> first(setup, world, std::vector(100, 1.0F));
+      DeviceArray<float> second(setup, world, std::vector(300, 1.0F));
+      DeviceArray<float> blocker(setup, world, {1});
+      world.allreduce(blocker.span(), Op::max);
+      other.allreduce(blocker.span(), Op::max);
+      // A call of another communicator keeps the GPU busy until the first call has timed out on rank 0.
+      const auto ends = blocker.occupy_stream();
+      *ends = world.rank() != 0;
+      blocker.allreduce(other).wait();
+      world.set_timeout(world.rank() == 0 ? 0.1 : 20);
+      Work fails = first.allreduce(world);
+      world.set_timeout(20);
+      Work next = second.allreduce(world);
+      fakes::FakeNccl& nccl = *setup.nccls[static_cast<std::size_t>(world.rank())];
+      nccl.take_traffic();
+      if (world.rank() == 0) {
+        expect(throws<TimeoutError>([&] { fails.wait(); }), "no timeout");
+        *ends = true;
+        static_cast<void>(blocker.get());
+        has_failed = true;
+      }
+      wait_for_flag(has_failed);
+      other.wait_all();
+      expect(throws<Error>([&] { world.wait_all(); }), "no error");
+      expect(world.rank() != 0 || nccl.take_traffic().collectives == 0, "the second call was launched");
+    });
+  }
 }
 
 TEST_CASE("the caller and the progress thread never use NCCL together, and each stays on its own GPU") {
