@@ -121,6 +121,7 @@ class Backend final : public c10d::Backend {
   void close();
   c10::intrusive_ptr<MessageWork> message(c10d::OpType type, const char* title, const Tensors& tensors,
                                           int tag);
+  std::chrono::milliseconds timeout_of(const c10d::BarrierOptions& options) const;
   /// Stores that this rank has reached a place of a monitored barrier.
   void announce(const std::string& key);
   /// Waits until a rank has stored `key`. Returns false if none has before `deadline`.

@@ -57,6 +57,9 @@ class Message {
   OnEnd on_end_ TUTTI_TORCH_GUARDED_BY(mutex_);  ///< null after the end
 };
 
+/// The ID of a stream for copies between host and device, by the name of the device; see Staging.
+using SideStreams = std::map<std::string, std::int64_t>;
+
 /// The communicator of a group, which only operations may use, and the synchronizers that end with it.
 class Connection : public Communicator {
  public:
@@ -73,9 +76,10 @@ class Connection : public Communicator {
   /// Staging buffer for collectives on tensor lists. It is reused, because the page faults of a new
   /// allocation cost more than a large collective in shared memory.
   std::vector<std::byte> scratch;
-  /// The ID of the side stream of all collectives, by the name of its device. It orders their copies, so that
-  /// a collective finds the results of earlier ones in its tensors, as on the CPU.
-  std::map<std::string, std::int64_t> side_streams;
+  /// All collectives share a stream, so that each finds the results of earlier ones in its tensors, as on the
+  /// CPU.
+  SideStreams collective_streams;
+  SideStreams send_streams;  ///< only the send queue may use them
 
   /// These two functions are thread-safe.
   Synchronized* add(std::unique_ptr<Synchronized> synchronized);

@@ -141,10 +141,16 @@ Backend::Handle Backend::recvAnysource(Tensors& tensors, int tag) {
 }
 
 Backend::Handle Backend::barrier(const c10d::BarrierOptions& options) {
-  return start({c10d::OpType::BARRIER, "barrier", {}, {}}, options, [](Connection& group, const Operands&) {
-    group.barrier();
-    synchronize_side_streams(group);
-  });
+  const auto deadline = deadline_after(timeout_of(options));
+  return start({c10d::OpType::BARRIER, "barrier", {}, {}}, options,
+               [group = group_, deadline](Connection& connection, const Operands&) {
+                 connection.barrier();
+                 wait_for_side_streams("barrier", connection.collective_streams, *group, deadline);
+               });
+}
+
+std::chrono::milliseconds Backend::timeout_of(const c10d::BarrierOptions& options) const {
+  return options.timeout == c10d::kUnsetTimeout ? group_->timeout() : options.timeout;
 }
 
 void Backend::announce(const std::string& key) {
@@ -165,7 +171,7 @@ bool Backend::is_announced(const std::string& key, Clock::time_point deadline) {
 void Backend::monitoredBarrier(const c10d::BarrierOptions& options, bool wait_all_ranks) {
   // A forked child would use the parent's connection to the store, and arrive in its place.
   with_errors_for_pytorch([this] { group_->connection("monitored_barrier"); });
-  const auto timeout = options.timeout == c10d::kUnsetTimeout ? group_->timeout() : options.timeout;
+  const auto timeout = timeout_of(options);
   const auto deadline = timeout.count() > 0 ? deadline_after(timeout) : Clock::now();
   const std::string barrier = "monitored barrier " + std::to_string(monitored_barriers_++) + " ";
   if (rank_ != 0) {

@@ -24,30 +24,54 @@ bool is_capturing(const auto& stream) {
   return false;
 }
 
+void wait_for_event(const char* call, const c10::Event& event, const Group& group,
+                    Clock::time_point deadline) {
+  // Neither the deadline nor abort() could interrupt Event::synchronize() or Stream::synchronize().
+  if (!poll([&] { return group.is_aborted() || event.query(); }, deadline)) {
+    throw TimeoutError(c10::str(call, " was still waiting for earlier work on ",
+                                c10::Device(event.device_type(), event.device_index()),
+                                ", such as a collective of another backend"));
+  }
+  if (group.is_aborted()) throw Error(c10::str("tutti: ", call, " in a process group that was aborted"));
+}
+
+void wait_for_stream(const char* call, c10::Stream stream, const Group& group, Clock::time_point deadline) {
+  const c10::DeviceGuard on_device(stream.device());  // barrier() may run on a thread that has no device yet
+  c10::Event end(stream.device_type());
+  end.record(stream);
+  wait_for_event(call, end, group, deadline);
+}
+
 }  // namespace
 
 Staging::Staging(const char* call, c10::Device device)
-    : call_(call), stream_(current_stream(device)), is_ready_(device.type()), has_results_(device.type()) {
-  TORCH_CHECK_VALUE(!is_capturing(stream_), call,
+    : call_(call),
+      call_stream_(current_stream(device)),
+      is_ready_(device.type()),
+      has_results_(device.type()) {
+  TORCH_CHECK_VALUE(!is_capturing(call_stream_), call,
                     ": the current stream is capturing a graph, which cannot contain tutti's work on the "
                     "host; make this call outside of the graph");
-  is_ready_.record(stream_);
+  is_ready_.record(call_stream_);
 }
 
-c10::Stream Staging::stream_from_pool() const {
-  // Programs rarely use the streams with high priority, so the copies will not queue up behind their kernels.
-  return c10::impl::VirtualGuardImpl(device().type()).getStreamFromGlobalPool(device(), true);
+void Staging::set_device_of_worker() const noexcept {
+  try {
+    c10::impl::VirtualGuardImpl(device().type()).setDevice(device());
+  } catch (const c10::Error&) {  // NOLINT(bugprone-empty-catch)
+    // The device has failed. The first use of it reports that, as an error of the operation.
+  }
 }
 
-c10::Stream Staging::stream_of(Connection& connection) const {
+void Staging::switch_to_side_stream(SideStreams& streams, const Group& group, Clock::time_point deadline) {
+  wait_for_event(call_, is_ready_, group, deadline);
   const std::string name = device().str();
-  if (!connection.side_streams.contains(name)) connection.side_streams[name] = stream_from_pool().id();
-  return c10::Stream(c10::Stream::UNSAFE, device(), connection.side_streams[name]);
-}
-
-void Staging::switch_to(c10::Stream side_stream, Group& group, Clock::time_point deadline) {
-  wait_for(is_ready_, group, deadline);
-  stream_ = side_stream;
+  if (!streams.contains(name)) {
+    // NCCL and the callbacks of futures take their streams from the pool with normal priority.
+    const c10::impl::VirtualGuardImpl accelerator(device().type());
+    streams[name] = accelerator.getStreamFromGlobalPool(device(), /*isHighPriority=*/true).id();
+  }
+  side_stream_ = c10::Stream(c10::Stream::UNSAFE, device(), streams[name]);
 }
 
 at::Tensor Staging::host_buffer(const at::Tensor& like) {
@@ -55,7 +79,8 @@ at::Tensor Staging::host_buffer(const at::Tensor& like) {
 }
 
 void Staging::record_stream(const at::Tensor& tensor) const {
-  c10::impl::VirtualGuardImpl(device().type()).recordDataPtrOnStream(tensor.storage().data_ptr(), stream_);
+  c10::impl::VirtualGuardImpl(device().type())
+      .recordDataPtrOnStream(tensor.storage().data_ptr(), copy_stream());
 }
 
 // Both copies bypass autograd, as the collectives do that write to the memory of a CPU tensor: they accept
@@ -64,7 +89,7 @@ void Staging::record_stream(const at::Tensor& tensor) const {
 
 at::Tensor Staging::copy_to_host(const at::Tensor& tensor) {
   const at::AutoDispatchBelowADInplaceOrView no_autograd;
-  const c10::StreamGuard on_stream(stream_);
+  const c10::StreamGuard on_stream(copy_stream());
   at::Tensor host = host_buffer(tensor);
   if (tensor.numel() == 0) return host;
   record_stream(tensor);
@@ -75,28 +100,16 @@ void Staging::copy_to_device(const at::Tensor& host, const at::Tensor& tensor, s
   count = std::min(count, tensor.numel());
   if (count == 0) return;
   const at::AutoDispatchBelowADInplaceOrView no_autograd;
-  const c10::StreamGuard on_stream(stream_);
+  const c10::StreamGuard on_stream(copy_stream());
   record_stream(tensor);
   const at::Tensor data = plain(tensor);
   data.view(-1).narrow(0, 0, count).copy_(host.view(-1).narrow(0, 0, count), /*non_blocking=*/true);
   if (!data.is_same(tensor)) tensor.copy_(data, /*non_blocking=*/true);
-  has_results_.record(stream_);
+  has_results_.record(copy_stream());
 }
 
-void Staging::wait_for_copies(Group& group, Clock::time_point deadline) const {
-  c10::Event is_copied(device().type());
-  is_copied.record(stream_);
-  wait_for(is_copied, group, deadline);
-}
-
-void Staging::wait_for(const c10::Event& event, Group& group, Clock::time_point deadline) const {
-  const c10::DeviceGuard on_device(device());  // a new thread would otherwise create a context on device 0
-  // Neither the deadline nor abort() could interrupt Event::synchronize().
-  if (!poll([&] { return group.is_aborted() || event.query(); }, deadline)) {
-    throw TimeoutError(c10::str(call_, " was still waiting for earlier work on ", device(),
-                                ", such as a collective of another backend"));
-  }
-  if (group.is_aborted()) throw Error(c10::str("tutti: ", call_, " in a process group that was aborted"));
+void Staging::wait_for_copies(const Group& group, Clock::time_point deadline) const {
+  wait_for_stream(call_, copy_stream(), group, deadline);
 }
 
 bool Staging::has_results() const {
@@ -108,9 +121,10 @@ void Staging::block_current_stream() const {
   has_results_.block(current_stream(device()));
 }
 
-void synchronize_side_streams(const Connection& connection) {
-  for (const auto& [name, id] : connection.side_streams)
-    c10::Stream(c10::Stream::UNSAFE, c10::Device(name), id).synchronize();
+void wait_for_side_streams(const char* call, const SideStreams& streams, const Group& group,
+                           Clock::time_point deadline) {
+  for (const auto& [name, id] : streams)
+    wait_for_stream(call, c10::Stream(c10::Stream::UNSAFE, c10::Device(name), id), group, deadline);
 }
 
 }  // namespace tutti::pytorch

@@ -47,38 +47,18 @@ void require_in_time(bool is_complete, std::chrono::milliseconds timeout) {
                    " ms; the operation continues, and you can wait for it again");
 }
 
-/// Where the elements of a dense tensor are. Sizes are checked in the call, but a queued operation reads the
-/// tensor later, and Python can meanwhile assign to `tensor.data` or resize its storage.
-struct Extent {
-  explicit Extent(const at::Tensor& tensor)
-      : data(tensor.storage().data()),
-        capacity(tensor.storage().nbytes()),
-        offset(tensor.storage_offset()),
-        bytes(tensor.nbytes()) {}
-
-  bool operator==(const Extent&) const = default;
-
-  const void* data;
-  std::size_t capacity;
-  std::int64_t offset;
-  std::size_t bytes;
-};
+constexpr const char* resized_text =
+    "a tensor was resized or replaced before the operation was complete; wait for it first";
 
 /// Returns a body that first checks that the tensors of the operation are still where they are now.
 Body guard_extents(const Operation& operation, Body body) {
-  std::vector<std::pair<at::Tensor, Extent>> extents;
-  for (const Tensors* tensors : {&operation.inputs, &operation.outputs}) {
-    for (const at::Tensor& tensor : *tensors) extents.emplace_back(tensor, Extent(tensor));
-  }
-  return [extents = std::move(extents), body = std::move(body), title = operation.title](
-             Connection& group, const Operands& operands) {
-    if (std::ranges::all_of(extents, [](const auto& each) { return Extent(each.first) == each.second; }))
-      return body(group, operands);
+  return [extents = Extents({operation.inputs, operation.outputs}), body = std::move(body),
+          title = operation.title](Connection& group, const Operands& operands) {
+    if (extents.are_unchanged()) return body(group, operands);
     // Issue a deliberately mismatched collective, so that the other ranks fail too. If this rank just skipped
     // the operation, theirs would be matched with its next collective.
     group.allreduce(nullptr, nullptr, 0, DType::u8, Op::max, {.name = "resized tensor"});
-    throw Error(std::string(title) +
-                ": a tensor was resized or replaced before the operation was complete; wait for it first");
+    throw Error(c10::str(title, ": ", resized_text));
   };
 }
 
@@ -138,35 +118,51 @@ std::pair<Tensors, Tensors> copy_to_host(Staging& staging, const Operands& on_de
   return {std::move(inputs), std::move(outputs)};
 }
 
+/// Calls `step`, which waits for the device or copies. If the device fails or is too late, or a tensor was
+/// resized, this aborts the communicator. If this rank just skipped the collective or send, its next one
+/// would take that place for the other ranks.
+void abort_on_failure(Connection& connection, const char* title, c10::Device device,
+                      const std::function<void()>& step) {
+  try {
+    step();
+  } catch (const TimeoutError& late) {
+    connection.abort(late.what());
+    throw;
+  } catch (const c10::Error& error) {
+    const std::string reason =
+        c10::str(title, " has failed on ", device, ": ", error.what_without_backtrace());
+    connection.abort(reason);
+    throw PeerLostError("tutti: " + reason);
+  }
+}
+
 /// Returns a body that executes `body` on copies of the tensors in host memory, and starts to copy the
 /// results back.
-///
-/// If the device fails or is too late, it aborts the communicator. If this rank just skipped the operation,
-/// that of the other ranks would be matched with its next one.
 Body with_staging(const Operation& operation, Body body, Group& group, Staging& staging) {
   return [&group, &staging, body = std::move(body), title = operation.title, writes = operation.writes,
+          extents = Extents({operation.inputs, operation.outputs}),
           deadline = deadline_after(operation.timeout)](Connection& connection, const Operands& on_device) {
-    bool has_inputs = false;
-    try {
-      staging.switch_to(staging.stream_of(connection), group, deadline);
+    std::exception_ptr error_of_ranks;  // libtutti has told the other ranks, so it needs no abort
+    abort_on_failure(connection, title, staging.device(), [&] {
+      staging.switch_to_side_stream(connection.collective_streams, group, deadline);
+      extents.require_unchanged();  // the program has gone on during each of the waits
       const auto [inputs, outputs] = copy_to_host(staging, on_device);
       staging.wait_for_copies(group, deadline);
-      has_inputs = true;
       // The factor of PREMUL_SUM can be a tensor on the device, which `body` reads on the current stream.
-      const c10::StreamGuard on_side_stream(staging.stream());
+      const c10::StreamGuard on_side_stream(staging.side_stream());
       connection.set_timeout(seconds_of(time_until(deadline)));
-      body(connection, {inputs, outputs});
-      for (std::size_t i = 0; writes && i < outputs.size(); ++i)
+      try {
+        body(connection, {inputs, outputs});
+      } catch (const Error&) {
+        error_of_ranks = std::current_exception();
+        return;
+      }
+      if (!writes) return;
+      extents.require_unchanged();
+      for (std::size_t i = 0; i < outputs.size(); ++i)
         staging.copy_to_device(outputs[i], on_device.outputs[i]);
-    } catch (const TimeoutError& late) {
-      if (!has_inputs) connection.abort(late.what());
-      throw;
-    } catch (const c10::Error& error) {
-      const std::string reason =
-          c10::str(title, " has failed on ", staging.device(), ": ", error.what_without_backtrace());
-      connection.abort(reason);
-      throw PeerLostError("tutti: " + reason);
-    }
+    });
+    if (error_of_ranks) std::rethrow_exception(error_of_ranks);
   };
 }
 
@@ -225,6 +221,26 @@ std::exception_ptr error_for_pytorch(const std::exception_ptr& error,
   } catch (...) {
     return error;
   }
+}
+
+Extents::Extent::Extent(const at::Tensor& tensor)
+    : data(tensor.storage().data()),
+      capacity(tensor.storage().nbytes()),
+      offset(tensor.storage_offset()),
+      bytes(tensor.nbytes()) {}
+
+Extents::Extents(const Operands& operands) {
+  for (const Tensors* tensors : {&operands.inputs, &operands.outputs}) {
+    for (const at::Tensor& tensor : *tensors) extents_.emplace_back(tensor, Extent(tensor));
+  }
+}
+
+bool Extents::are_unchanged() const {
+  return std::ranges::all_of(extents_, [](const auto& each) { return Extent(each.first) == each.second; });
+}
+
+void Extents::require_unchanged() const {
+  TORCH_CHECK_WITH(DistBackendError, are_unchanged(), resized_text);
 }
 
 c10::intrusive_ptr<c10d::Work> start(const std::shared_ptr<Group>& group, Operation operation, Body body) {
@@ -288,16 +304,19 @@ QueuedWork::~QueuedWork() {
 void QueuedWork::start(Operation& operation, Body body) {
   auto connection = group_->connection(operation.title);
   call_->deadline = deadline_after(operation.timeout);
-  if (staging_) body = with_staging(operation, std::move(body), *group_, *staging_);
-  // The caller of a blocking operation cannot change the tensors. Sparse ones have no extent.
-  if (operation.is_async && operation.type != c10d::OpType::_ALLREDUCE_SPARSE)
+  if (staging_) {
+    body = with_staging(operation, std::move(body), *group_, *staging_);
+  } else if (operation.is_async && operation.type != c10d::OpType::_ALLREDUCE_SPARSE) {
+    // The caller of a blocking operation cannot change the tensors. Sparse ones have no extent.
     body = guard_extents(operation, std::move(body));
+  }
   outputs_ = std::move(operation.outputs);
   // `notify` keeps this object alive for both functions, until the queue drops them.
   const auto state = std::make_shared<const at::ThreadLocalState>();
   call_->execute = [this, state, connection = std::move(connection), inputs = std::move(operation.inputs),
                     body = std::move(body)](const std::exception_ptr& failure) {
     const at::ThreadLocalStateGuard as_in_caller(*state);
+    if (staging_) staging_->set_device_of_worker();
     error_ = failure ? recorded(*group_, failure)
                      : execute(*group_, *connection, body, {inputs, outputs_}, time_until(call_->deadline));
   };
@@ -309,7 +328,7 @@ void QueuedWork::start(Operation& operation, Body body) {
     } else if (!self->future_->completed()) {  // the program can complete it, too
       // The future records an event on the current stream, for which its callbacks and waiters then wait.
       c10::OptionalStreamGuard after_copies;
-      if (self->staging_) after_copies.reset_stream(self->staging_->stream());
+      if (self->staging_) after_copies.reset_stream(self->staging_->side_stream());
       self->future_->markCompleted(c10::IValue(self->outputs_));
     }
     self->end(self->error_);
@@ -345,6 +364,7 @@ MessageWork::MessageWork(std::shared_ptr<Group> group, c10d::OpType type, const 
       group_(std::move(group)),
       tensor_(tensor),
       staging_(staging_for(title, tensor.device())),
+      extents_(staging_ ? Extents({{tensor}, {}}) : Extents()),
       data_(staging_ ? at::Tensor() : plain(tensor)) {}
 
 MessageWork::~MessageWork() {
@@ -375,6 +395,22 @@ void MessageWork::send(Rank to, std::uint32_t tag) {
   });
 }
 
+bool MessageWork::stage_send(Connection& connection, Clock::time_point deadline) {
+  try {
+    abort_on_failure(connection, "send", staging_->device(), [&] {
+      staging_->set_device_of_worker();
+      staging_->switch_to_side_stream(connection.send_streams, *group_, deadline);
+      extents_.require_unchanged();
+      data_ = staging_->copy_to_host(tensor_);
+      staging_->wait_for_copies(*group_, deadline);
+    });
+    return true;
+  } catch (const Error&) {
+    end(recorded(*group_, std::current_exception()));  // programs often do not wait for a send
+    return false;
+  }
+}
+
 void MessageWork::queue_send(Rank to, std::uint32_t tag) {
   if (!staging_) data_ = data_.clone();  // libtutti would have copied it in the call, too
   queued_send_ = std::make_shared<CallQueue::Call>();
@@ -382,13 +418,8 @@ void MessageWork::queue_send(Rank to, std::uint32_t tag) {
   queued_send_->execute = [this, to, tag,
                            deadline = deadline_after(group_->timeout())](const std::exception_ptr&) {
     try {
-      if (staging_) {
-        staging_->switch_to(staging_->stream_from_pool(), *group_, deadline);
-        require_readable("send", tensor_);  // its storage may have been resized since the call
-        data_ = staging_->copy_to_host(tensor_);
-        staging_->wait_for_copies(*group_, deadline);
-      }
-      start_send(to, tag, time_until(deadline));
+      if (!staging_ || stage_send(*group_->connection("send"), deadline))
+        start_send(to, tag, time_until(deadline));
     } catch (...) {
       deliver(std::current_exception());
     }
@@ -420,7 +451,7 @@ void MessageWork::deliver(std::exception_ptr error) {
     }
     const bool has_received = !error && source_ >= 0;
     if (has_received && staging_) {
-      require_writable("recv", tensor_);  // its storage may have been resized since the call
+      extents_.require_unchanged();
       staging_->copy_to_device(data_, tensor_, static_cast<std::int64_t>(received_bytes_ / data_.itemsize()));
     } else if (has_received && !data_.is_same(tensor_)) {
       // Any thread may get here, in any mode. This one allows changes to all tensors.

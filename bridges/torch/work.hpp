@@ -60,6 +60,32 @@ struct Operands {
   const at::Tensor& output() const { return outputs.front(); }
 };
 
+/// Remembers where the elements of dense tensors are. Sizes are checked in the call, but a queued operation
+/// accesses its tensors later, and Python can meanwhile assign to `tensor.data` or resize a storage.
+class Extents {
+ public:
+  Extents() = default;
+  explicit Extents(const Operands& operands);
+
+  bool are_unchanged() const;
+  /// Throws c10::Error unless they are.
+  void require_unchanged() const;
+
+ private:
+  struct Extent {
+    explicit Extent(const at::Tensor& tensor);
+
+    bool operator==(const Extent&) const = default;
+
+    const void* data;
+    std::size_t capacity;
+    std::int64_t offset;
+    std::size_t bytes;
+  };
+
+  std::vector<std::pair<at::Tensor, Extent>> extents_;
+};
+
 /// Executes an operation, or throws.
 using Body = std::function<void(Connection&, const Operands&)>;
 
@@ -138,12 +164,15 @@ class MessageWork final : public RecordedWork {
   void start_send(Rank to, std::uint32_t tag, std::chrono::milliseconds timeout);
   /// Calls start_send() on a thread of the send queue, when the data are in host memory.
   void queue_send(Rank to, std::uint32_t tag);
+  /// Copies the tensor of a send to host memory. After a failure it ends the send, and returns false.
+  bool stage_send(Connection& connection, Clock::time_point deadline);
   /// Waits until the message has ended, and returns false if `until` has passed before.
   bool has_ended(Clock::time_point until);
 
   std::shared_ptr<Group> group_;
   at::Tensor tensor_;
   std::unique_ptr<Staging> staging_;  ///< null on the CPU
+  Extents extents_;                   ///< empty on the CPU
   at::Tensor data_;                   ///< the tensor, or a plain copy in host memory
   Rank source_ = -1;                  ///< set when a message has been received
   std::size_t received_bytes_ = 0;

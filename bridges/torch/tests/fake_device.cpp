@@ -6,6 +6,7 @@
 //   events. So a reader that does not wait finds old values. The streams that one waits for run before it
 //   as far as they can, so a writer that does not wait is too early.
 // - The first query of a pending event returns false.
+// - Streams come from two pools, one for each priority, which hand them out in turn.
 // - Freed memory is overwritten and reused as early as PyTorch's caching allocators could do it.
 //
 // Operators run on the CPU. They read their arguments at once, after the work of the current stream, and
@@ -46,6 +47,12 @@ std::mutex mutex;
 
 /// How the device deviates from a correct one; see fake_device.py. Empty if it does not.
 std::string mode;
+
+/// There is only device 0, but in one mode new threads begin with another one, as they do in a process that
+/// uses a GPU other than the first. PyTorch 2.7 creates a context there if they record or destroy an event.
+std::atomic<c10::DeviceIndex> device_of_new_threads = 0;
+thread_local c10::DeviceIndex current_device = device_of_new_threads;
+std::atomic<int> events_on_other_device = 0;
 
 // ---- Streams
 
@@ -249,6 +256,15 @@ at::Tensor empty_strided(at::IntArrayRef sizes, at::IntArrayRef strides, std::op
                                            c10::dtype_or_default(type));
 }
 
+/// Returns a sparse tensor without elements, which is all that a test of its refusal needs.
+at::Tensor empty_sparse(at::IntArrayRef sizes, std::optional<at::ScalarType> type, std::optional<at::Layout>,
+                        std::optional<at::Device>, std::optional<bool>, std::optional<at::MemoryFormat>) {
+  TORCH_CHECK(sizes.equals({0}), "sparse tensors of the fake device must have the shape (0,)");
+  return at::detail::make_tensor<c10::TensorImpl>(c10::DispatchKeySet(c10::DispatchKey::SparsePrivateUse1),
+                                                  c10::scalarTypeToTypeMeta(c10::dtype_or_default(type)),
+                                                  device);
+}
+
 /// Keeps the bytes that fit.
 void resize_storage(const c10::Storage& storage, std::size_t bytes) {
   c10::DataPtr memory = device_allocator.allocate(bytes);
@@ -291,27 +307,33 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
 
   c10::DeviceIndex deviceCount() const noexcept override { return 1; }
 
-  c10::Device getDevice() const override { return device; }
+  c10::Device getDevice() const override { return {device_type, current_device}; }
 
-  c10::Device exchangeDevice(c10::Device) const override { return device; }
+  c10::Device exchangeDevice(c10::Device next) const override {
+    return {device_type, std::exchange(current_device, next.index())};
+  }
 
-  void setDevice(c10::Device) const override {}
+  void setDevice(c10::Device next) const override { current_device = next.index(); }
 
-  void uncheckedSetDevice(c10::Device) const noexcept override {}
+  void uncheckedSetDevice(c10::Device next) const noexcept override { current_device = next.index(); }
 
   c10::Stream getStream(c10::Device) const override { return stream_with(current_stream); }
 
   c10::Stream getDefaultStream(c10::Device) const override { return stream_with(0); }
 
-  c10::Stream getNewStream(c10::Device, int) const override { return getStreamFromGlobalPool(device, false); }
+  c10::Stream getNewStream(c10::Device, int priority) const override {
+    return getStreamFromGlobalPool(device, priority < 0);
+  }
 
   c10::Stream exchangeStream(c10::Stream stream) const override {
     return stream_with(std::exchange(current_stream, stream.id()));
   }
 
   c10::Stream getStreamFromGlobalPool(c10::Device, bool has_high_priority) const override {
-    static std::atomic<c10::StreamId> taken = 0;
-    return stream_with(1 + (has_high_priority ? pool_size : 0) + taken++ % pool_size);
+    static std::atomic<c10::StreamId> taken_normal = 0;
+    static std::atomic<c10::StreamId> taken_high = 0;
+    return stream_with(
+        1 + (has_high_priority ? pool_size + taken_high++ % pool_size : taken_normal++ % pool_size));
   }
 
   // Older versions of PyTorch do not declare this function.
@@ -322,11 +344,13 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
 
   void record(void** event, const c10::Stream& stream, c10::DeviceIndex, c10::EventFlag) const override {
     const std::scoped_lock lock(mutex);
+    if (current_device != 0) ++events_on_other_device;
     if (*event == nullptr) *event = new Event;
     *static_cast<Event*>(*event) = {.mark = end_of(stream.id())};
   }
 
   void destroyEvent(void* event, c10::DeviceIndex) const noexcept override {
+    if (current_device != 0) ++events_on_other_device;
     delete static_cast<Event*>(event);
   }
 
@@ -398,6 +422,16 @@ C10_REGISTER_GUARD_IMPL(PrivateUse1, Guard);
 extern "C" __attribute__((visibility("default"))) void set_fake_device_mode(const char* name) {
   const std::scoped_lock lock(mutex);
   mode = name;
+  current_device = 0;
+  device_of_new_threads = mode == "new threads have another device" ? 1 : 0;
+}
+
+extern "C" __attribute__((visibility("default"))) int count_events_on_other_device() {
+  return events_on_other_device;
+}
+
+TORCH_LIBRARY_IMPL(aten, SparsePrivateUse1, library) {
+  library.impl("empty.memory_format", empty_sparse);
 }
 
 TORCH_LIBRARY_IMPL(aten, PrivateUse1, library) {

@@ -9,11 +9,11 @@ import torch
 
 import tutti_torch
 
-# Each of these modes has the effect of leaving out one kind of wait. Side streams are those with high priority, which only tutti uses.
+# Each of these modes has the effect of leaving out one kind of wait. Side streams are those with high priority, so FSDP2 has such streams too.
 MISSING_WAITS = ("the host does not wait for the caller", "the host does not wait for side streams", "streams do not wait",
                  "reuse device memory", "reuse pinned memory")
 # In the mode "hang", no event completes, and a blocking wait of the host raises an error.
-MODES = (*MISSING_WAITS, "hang", "out of memory", "capture")
+MODES = (*MISSING_WAITS, "hang", "out of memory", "capture", "new threads have another device")
 
 
 class Stream(torch.Stream):
