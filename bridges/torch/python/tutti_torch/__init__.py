@@ -92,10 +92,13 @@ def _create(name, options, _):
 def register(name: str = "tutti") -> None:
     """Makes tutti available as a backend with this name. With "gloo", it replaces Gloo.
 
-    It serves the CPU and PyTorch's accelerator. If another package adds that after `import tutti_torch`, call this again.
+    It serves the CPU and PyTorch's accelerator. If that becomes available only after `import tutti_torch`, call this again.
     """
     accelerator = torch.accelerator.current_accelerator()  # the one that PyTorch is built for; this does not initialize it
-    devices = ["cpu", accelerator.type] if accelerator else ["cpu"]
+    # Parts of PyTorch move CPU tensors to any other device that a backend claims, so it must exist. Unlike is_available(),
+    # torch.cuda.device_count() asks NVML first, which leaves CUDA usable in a forked child.
+    is_present = accelerator is not None and torch.get_device_module(accelerator).device_count() > 0
+    devices = ["cpu", accelerator.type] if is_present else ["cpu"]
     distributed.Backend.register_backend(name, functools.partial(_create, name), extended_api=True, devices=devices)
 
 

@@ -8,7 +8,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from . import engine
 from .gradients import FOREVER, checked_arrays, checked_number, copy_from, describe, group_of_tutti, restore, trained_parameters, tutti_backend
-from .sites import Site, is_rail
+from .sites import Site, is_rail, sites_of_shards
 
 
 class _Averager:
@@ -56,6 +56,9 @@ class _Averager:
 
     def load_state_dict(self, state, strict):
         def fields_of(state):
+            if "step" not in state:  # see Compression.state_dict()
+                raise ValueError("it is incomplete, or was saved with other sites or other units of FSDP2; not even strict=False can carry "
+                                 "its unsent gradients over, so continue without loading it")
             step, ranks = checked_number(state["step"]), checked_number(state["ranks"], 1, 2**31)
             if strict and (state["codec"], ranks) != (self._codec, self.group.size()):
                 raise ValueError(f"it is that of the codec {state['codec']!r} on {ranks} ranks, but this is {self._codec!r} on "
@@ -88,12 +91,13 @@ class _Buckets(_Averager):
         if not named:
             raise ValueError("compress: the model has no dense gradients, and sparse ones are not compressed")
         group = model.process_group or distributed.group.WORLD
-        self._site, self.other_dimensions = (Site(group), [group]) if rail else (None, [])
+        self._site, self.other_dimensions = (Site(group, model.device), [group]) if rail else (None, [])
         if rail:
             _require_rail(rail, group)
-            if sparse or model.find_unused_parameters:
-                raise ValueError("compress: with group=, a model can have neither sparse gradients nor find_unused_parameters, since DDP "
-                                 "would handle them only inside the site; use synchronize()")
+            self._site.require_matching_rails("compress", rail)
+            if sparse or model.find_unused_parameters or model.static_graph:
+                raise ValueError("compress: with group=, a model can have neither sparse gradients, nor find_unused_parameters, nor "
+                                 "static_graph, since DDP would find the used rows and parameters only inside the site; use synchronize()")
         super().__init__(rail or group, [(name, self._own_shard(parameter)) for name, parameter in named], codec)
         if rail:  # DDP has made the model equal only inside each site
             for name, tensor in [*model.module.named_parameters(), *model.module.named_buffers()]:
@@ -176,9 +180,6 @@ class _AlongRail(_Unit):
     """Averages this rank's shards with the other sites, after FSDP2 has reduced them inside the site."""
 
     def __init__(self, unit, names, codec, rail):
-        for each in unit.fsdp_params:
-            for group in each.sharded_param.device_mesh.get_all_groups():
-                _require_rail(rail, group)
         super().__init__(unit, names, codec, rail, shards=1)
 
     def __call__(self, shards):
@@ -219,6 +220,12 @@ def _compress_units(model, codec, rail):
     for module in modules.values():
         module.reshard()
     names = {parameter: name for name, parameter in model.named_parameters()}
+    if rail:
+        for mesh in dict.fromkeys(parameter.device_mesh for parameter in names if hasattr(parameter, "device_mesh")):
+            for group in mesh.get_all_groups():
+                _require_rail(rail, group)
+        for site in sites_of_shards(names):
+            site.require_matching_rails("compress", rail)
     averagers, seen = {}, set()
     for name, module in modules.items():
         state = module._get_fsdp_state()  # several modules may share one
@@ -272,8 +279,8 @@ class Compression:
         """Continues from a result of state_dict(), to the bit. All ranks call it together, with the same state.
 
         Raises ValueError on all ranks, and changes nothing, if the state is incomplete, differs between ranks, or belongs to another
-        model. With strict=False, it may come from another codec, and with DDP from another number of ranks; its unsent gradients are
-        then carried over.
+        model. With strict=False, it may come from another codec, and with DDP and no sites from another number of ranks; its unsent
+        gradients are then carried over.
         """
         if self._buckets:
             self._buckets.load_state_dict(state, strict)

@@ -27,10 +27,19 @@ def tutti_backend(group, device="cpu"):
 
 
 def group_of_tutti(group):
-    """Returns a process group of the same ranks whose backend for the CPU is tutti."""
+    """Returns a process group with the same ranks and timeout, whose backend for the CPU is tutti."""
     if tutti_backend(group) is not None:
         return group
-    return distributed.new_group(distributed.get_process_group_ranks(group), backend="tutti", use_local_synchronization=True)
+    options = getattr(group._get_backend(group._device_types[0]), "options", None)  # not every backend has them
+    return distributed.new_group(distributed.get_process_group_ranks(group), timeout=getattr(options, "_timeout", None), backend="tutti",
+                                 use_local_synchronization=True)
+
+
+def all_gather_numbers(numbers, group, device="cpu"):
+    """Returns the list of integers of each rank. All lists must have the same length."""
+    found = torch.empty(group.size() * len(numbers), dtype=torch.int64, device=device)
+    distributed.all_gather_into_tensor(found, torch.tensor(numbers, dtype=torch.int64, device=device), group=group)
+    return found.view(group.size(), -1).tolist()
 
 
 def copy_from(rank, tensors, group):

@@ -13,8 +13,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from . import engine
 from .bypass import Bypass
-from .gradients import FOREVER, checked_arrays, checked_number, copy_from, describe, group_of_tutti, local, restore, trained_parameters, tutti_backend
-from .sites import Site, is_rail
+from .gradients import FOREVER, all_gather_numbers, checked_arrays, checked_number, copy_from, describe, group_of_tutti, local, restore, trained_parameters, tutti_backend
+from .sites import Site, is_rail, sites_of_shards
 
 _Batch = TypeVar("_Batch")
 _FLOATS = (torch.float32, torch.bfloat16, torch.float16)
@@ -45,11 +45,10 @@ class _Tensors:
     def __init__(self, site):
         self.descriptions, self._getters, self._site = [], [], site
         self._is_written = {}  # by the number of each sharded tensor, since the last all_gather()
-        self._site_on_cpu = site and group_of_tutti(site.group)
 
-    def add(self, name, like, role, get):
+    def add(self, name, like, role, get, differs_in_site=False):
         """get() returns a tensor with the shape of `like`, or None for an optimizer state that does not exist yet."""
-        is_sharded = self._site is not None and role != engine.Role.buffer  # buffers differ inside a site
+        is_sharded = self._site is not None and not differs_in_site
         if is_sharded:
             self._is_written[len(self._getters)] = False
             like = self._site.shard(like)
@@ -81,10 +80,8 @@ class _Tensors:
         """Passes what the engine has written to the other ranks of the site. All of them call it after the same calls of the engine."""
         if self._site is None:
             return
-        # Shards differ in size, so a fragment has other tensors on each rank. Ranks agree on the CPU, which does not wait for the GPU.
-        is_written = torch.tensor(list(self._is_written.values()), device="cpu")
-        distributed.all_reduce(is_written, distributed.ReduceOp.MAX, self._site_on_cpu)
-        for tensor in itertools.compress(self._is_written, is_written.tolist()):
+        # Shards differ in size, so a fragment has other tensors on each rank.
+        for tensor in itertools.compress(self._is_written, self._site.on_any_rank(list(self._is_written.values()))):
             self._site.all_gather(self._getters[tensor]())
         self._is_written = dict.fromkeys(self._is_written, False)
 
@@ -130,8 +127,11 @@ class Synchronizer:
         self._frozen = [(name, parameter) for name, parameter in self._module.named_parameters() if not parameter.requires_grad]
         self._check(named, group)
         inner = self._ddp.process_group if self._ddp else None
-        self._site = Site(inner) if inner and group and inner.size() > 1 and is_rail(group, inner) else None
         self._group = group_of_tutti(group or inner or distributed.group.WORLD)
+        ddp_site = Site(inner, self._ddp.device) if inner and group and is_rail(group, inner) else None
+        for site in [ddp_site] if ddp_site else sites_of_shards(self._parameters):
+            site.require_matching_rails("synchronize", self._group)
+        self._site = ddp_site if ddp_site and inner.size() > 1 else None
 
         self._tensors = self._list_tensors(named, engine.Role)
         # The totals count the ranks that have a gradient at all, then those of each parameter, and add up their settings.
@@ -349,10 +349,12 @@ class Synchronizer:
         for name, parameter in named:
             tensors.add(name, parameter, roles.parameter, constant(parameter))
         ignored = getattr(self._ddp, "parameters_to_ignore", ())
-        frozen = [(name, constant(parameter)) for name, parameter in self._frozen if name not in ignored]
-        for name, get in [*frozen, *self._buffers()]:
+        for name, parameter in self._frozen:
+            if name not in ignored and parameter.dtype in _FLOATS:
+                tensors.add(name, parameter, roles.buffer, constant(parameter))
+        for name, get in self._buffers():
             if get().dtype in _FLOATS:
-                tensors.add(name, get(), roles.buffer, get)
+                tensors.add(name, get(), roles.buffer, get, differs_in_site=True)
         for name, parameter in named:
             for key, role in zip(_state_keys(self._optimizer_of[parameter]), (roles.momentum, roles.second_moment)):
                 if key:
@@ -425,9 +427,7 @@ class Synchronizer:
         self._advance(has_data=False)
         if self.step >= until:  # the other ranks need not be here, and this one has taken the same steps as they
             return
-        found = [torch.zeros(2, dtype=torch.int64) for _ in range(self._group.size())]
-        distributed.all_gather(found, torch.tensor([_PURPOSES.index(purpose), self._steps_without_data]), self._group)
-        purposes, idle_steps = torch.stack(found).T.tolist()
+        purposes, idle_steps = zip(*all_gather_numbers([_PURPOSES.index(purpose), self._steps_without_data], self._group))
         for rank, other in enumerate(purposes):
             if other != purposes[0]:
                 raise RuntimeError(f"synchronize: rank 0 is at {_PURPOSES[purposes[0]]}, but rank {rank} is at {_PURPOSES[other]}; all ranks "
