@@ -219,7 +219,8 @@ TEST_CASE("codecs in two levels lose no gradient, and continue to the bit from a
             for (std::size_t i = 0; i < lost.size() && array.name.find("|local|") != std::string::npos; ++i)
               holders[i] += array.values[i] != 0 ? 1 : 0;
           }
-          expect(std::ranges::max(holders) <= 2, "more than one rank of a node has a residual, which stays unsent");
+          expect(std::ranges::max(holders) <= 2,
+                 "more than one rank of a node has a residual, which stays unsent");
           for (const double each : lost)
             expect(std::abs(each) < 1e-3, "{} of parameter {} is lost", each, parameter);
         }

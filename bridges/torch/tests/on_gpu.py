@@ -7,6 +7,7 @@ Start it with torchrun, on any number of ranks and hosts:
 It prints a line for each check. The exit status is 1 after a fault, and 77 if there is no accelerator; torchrun turns both into 1.
 """
 import argparse
+import dataclasses
 import functools
 import os
 import sys
@@ -23,6 +24,7 @@ from torch.nn.parallel import DistributedDataParallel
 import tutti_torch
 
 COUNT = 1000
+COMPRESSES_FSDP2 = torch.__version__ >= "2.9"
 
 
 def is_fake(device):
@@ -162,7 +164,8 @@ def order_of_streams(device):
 def site_and_rail(backend):
     """Returns the groups of this rank if each two ranks are a site, or each rank if their number is odd."""
     size = distributed.get_world_size()
-    ranks = torch.arange(size).view(-1, 2 - size % 2)
+    ranks_per_site = 2 if size % 2 == 0 else 1
+    ranks = torch.arange(size).view(-1, ranks_per_site)
     return (distributed.new_subgroups_by_enumeration(ranks.tolist(), backend=backend)[0],
             distributed.new_subgroups_by_enumeration(ranks.T.tolist(), backend="tutti")[0])
 
@@ -193,23 +196,32 @@ def flat_parameters(model):
     return torch.cat([getattr(each, "_local_tensor", each).detach().cpu().flatten() for each in model.parameters()])
 
 
-def prepare(device, wrapper, method=None, codec=None, has_sites=False):
+@dataclasses.dataclass(frozen=True)
+class Setup:
+    wrapper: str  # "DDP", "FSDP2", or "module" for none
+    _: dataclasses.KW_ONLY
+    method: str | None = None
+    codec: str | None = None
+    has_sites: bool = False
+
+
+def prepare(device, setup):
     """Returns a model, its optimizer, and the result of synchronize() if there is a method, or else of compress()."""
-    site, rail = site_and_rail(backend_of_sites(device)) if has_sites else (distributed.group.WORLD, None)
+    site, rail = site_and_rail(backend_of_sites(device)) if setup.has_sites else (distributed.group.WORLD, None)
     model = create_model(seed=rail.rank() if rail else 0).to(device)  # tutti must make the sites equal
-    if wrapper == "DDP":
+    if setup.wrapper == "DDP":
         model = DistributedDataParallel(model, process_group=site, bucket_cap_mb=0.0005)
-    elif wrapper == "FSDP2":
+    elif setup.wrapper == "FSDP2":
         torch.distributed.fsdp.fully_shard(model, mesh=distributed.DeviceMesh.from_group(site, device.type))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.125, momentum=0.5, foreach=False)
-    if method:
-        return model, optimizer, tutti_torch.synchronize(model, optimizer, method, codec, group=rail)
-    return model, optimizer, codec and tutti_torch.compress(model, codec, group=rail)
+    if setup.method:
+        return model, optimizer, tutti_torch.synchronize(model, optimizer, setup.method, setup.codec, group=rail)
+    return model, optimizer, setup.codec and tutti_torch.compress(model, setup.codec, group=rail)
 
 
-def train(device, *setup):
+def train(device, setup):
     """Returns how far the parameters have moved."""
-    model, optimizer, sync = prepare(device, *setup)
+    model, optimizer, sync = prepare(device, setup)
     before = flat_parameters(model)
     take_steps(model, optimizer, device, range(5))
     if isinstance(sync, tutti_torch.Synchronizer):
@@ -217,12 +229,18 @@ def train(device, *setup):
     return flat_parameters(model) - before
 
 
-def require_result_of_cpu(device, *setup):
+def tolerance(device, setup):
     """A real GPU rounds differently, and a codec may then make other choices for a few values."""
-    found, expected = train(device, *setup), train(torch.device("cpu"), *setup)
+    if is_fake(device):
+        return 0
+    return 0.05 if setup.codec else 0.001
+
+
+def require_result_of_cpu(device, setup):
+    found, expected = train(device, setup), train(torch.device("cpu"), setup)
     error = float((found - expected).norm() / expected.norm())
-    assert error <= (0 if is_fake(device) else 0.05), f"{setup}: the change of the parameters differs from the CPU's by {error:.2g} of its norm"
-    if setup[0] != "FSDP2":
+    assert error <= tolerance(device, setup), f"{setup}: the change of the parameters differs from the CPU's by {error:.2g} of its norm"
+    if setup.wrapper != "FSDP2":
         first = found.clone()
         distributed.broadcast(first, 0)
         assert torch.equal(found, first), f"{setup}: the parameters differ from those of rank 0"
@@ -230,18 +248,20 @@ def require_result_of_cpu(device, *setup):
 
 CODECS = (None, "int8", "topk:density=0.05")
 LOCAL = "local:period=2:fragments=2"
-# The arguments of prepare().
 TRAININGS = {
-    "DDP and compress()": [("DDP", None, codec) for codec in CODECS],
-    "synchronize()": [(wrapper, method, codec) for wrapper, method in (("DDP", "bsp"), ("module", LOCAL)) for codec in CODECS],
-    "sites of DDP": [("DDP", None, "int8", True), ("DDP", "bsp", CODECS[2], True), ("DDP", LOCAL, "int8", True)],
-    "FSDP2 and its sites": [("FSDP2", None, "int8"), ("FSDP2", None, "int8", True), ("FSDP2", LOCAL, "int8", True)] * (torch.__version__ >= "2.9"),
+    "DDP and compress()": [Setup("DDP", codec=codec) for codec in CODECS],
+    "synchronize()": [Setup(wrapper, method=method, codec=codec) for wrapper, method in (("DDP", "bsp"), ("module", LOCAL)) for codec in CODECS],
+    "sites of DDP": [Setup("DDP", codec="int8", has_sites=True), Setup("DDP", method="bsp", codec="topk:density=0.05", has_sites=True),
+                     Setup("DDP", method=LOCAL, codec="int8", has_sites=True)],
 }
+if COMPRESSES_FSDP2:
+    TRAININGS["FSDP2 and its sites"] = [Setup("FSDP2", codec="int8"), Setup("FSDP2", codec="int8", has_sites=True),
+                                        Setup("FSDP2", method=LOCAL, codec="int8", has_sites=True)]
 
 
 def training(setups, device):
     for setup in setups:
-        require_result_of_cpu(device, *setup)
+        require_result_of_cpu(device, setup)
 
 
 CHECKS = {"all calls": all_calls, "order of streams": order_of_streams,
@@ -269,6 +289,8 @@ def main():
             raise
         distributed.barrier()
         say(f"{name}: good")
+    if not COMPRESSES_FSDP2:
+        say("FSDP2 and its sites: skipped, since it needs PyTorch 2.9")
     distributed.destroy_process_group()
 
 
