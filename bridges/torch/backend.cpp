@@ -1,11 +1,15 @@
 #include "backend.hpp"
 
 #include <ATen/ATen.h>
+#include <c10/util/ScopeExit.h>
+#include <c10/util/hash.h>
 #include <pybind11/pybind11.h>
 
 #include <algorithm>
-#include <optional>
+#include <memory>
+#include <random>
 #include <utility>
+#include <variant>
 
 #include "checks.hpp"
 #include "collectives.hpp"
@@ -17,17 +21,49 @@ namespace {
 
 Communicator join_through(const Backend::Place& place) {
   const auto put = [&place](const std::string& key, const std::string& value) {
-    place.store->set(key, std::vector<std::uint8_t>(value.begin(), value.end()));
+    place.store->set(place.identity.generation + key, std::vector<std::uint8_t>(value.begin(), value.end()));
   };
   const auto get = [&place](const std::string& key) {
     // get() alone would wait, and for the time limit of the store, which is that of the first group.
-    if (!place.store->check({key})) return std::string();
-    const std::vector<std::uint8_t> value = place.store->get(key);
+    if (!place.store->check({place.identity.generation + key})) return std::string();
+    const std::vector<std::uint8_t> value = place.store->get(place.identity.generation + key);
     return std::string(value.begin(), value.end());
   };
   const std::chrono::duration<double> timeout = place.timeout;
   return join({.rank = place.rank, .size = place.size, .put = put, .get = get},
               {.common_host = place.common_host, .timeout = timeout.count()});
+}
+
+constexpr std::string_view member_prefix = "tutti:";
+
+std::string random_member_name() {
+  std::random_device random;
+  return c10::str(member_prefix, getpid(), ":", random(), ":", random(), ":", random());
+}
+
+#ifdef C10D_BACKEND_HAS_RECONFIGURE
+/// Returns the checked handles in the order of ranks.
+std::vector<std::string> members_of(const c10d::ReconfigureOptions& options) {
+  auto members =
+      std::visit([](const auto& given) { return std::vector<std::string>(given.begin(), given.end()); },
+                 options.handles);
+  if (!std::holds_alternative<std::vector<std::string>>(options.handles)) std::ranges::sort(members);
+  std::set<std::string_view> seen;
+  for (const std::string& member : members) {
+    TORCH_CHECK_VALUE(
+        member.starts_with(member_prefix), "reconfigure: '", member,
+        "' is not a handle of the backend tutti; pass the result of get_reconfigure_handle() of each member");
+    TORCH_CHECK_VALUE(seen.insert(member).second, "reconfigure: the handle '", member,
+                      "' appears twice; pass one for each member");
+  }
+  return members;
+}
+#endif
+
+/// Lets other threads run Python while it exists. Operations may need that to end.
+std::unique_ptr<pybind11::gil_scoped_release> release_gil_if_held() {
+  const bool is_held = Py_IsInitialized() != 0 && PyGILState_Check() != 0;
+  return is_held ? std::make_unique<pybind11::gil_scoped_release>() : nullptr;
 }
 
 /// Checks the two lists of a coalesced call, in which all[i] has a block like blocks[i] for each rank.
@@ -45,12 +81,14 @@ Backend::Backend(const Place& place)
       common_host_(place.common_host),
       options_(c10::make_intrusive<Options>(place.identity.backend, place.timeout)),
       store_(place.store),
-      group_(Group::create(with_errors_for_pytorch([&] { return join_through(place); }), place.timeout,
-                           place.identity)) {}
+      group_(Group::create(place.rank, place.timeout, place.identity)),
+      member_name_(random_member_name()) {
+  if (!place.waits_for_reconfigure) with_errors_for_pytorch([&] { group_->connect(join_through(place)); });
+}
 
 Backend::~Backend() {
   if (group_->is_inherited()) {
-    never_destroy(std::move(group_));
+    never_destroy(group());
     never_destroy(std::move(store_));  // its destructor would stop the parent's server, or delete its file
   } else {
     close();
@@ -58,9 +96,7 @@ Backend::~Backend() {
 }
 
 void Backend::close() {
-  // Python may hold its lock here, which an operation may need to end.
-  std::optional<pybind11::gil_scoped_release> unlocked;
-  if (Py_IsInitialized() != 0 && PyGILState_Check() != 0) unlocked.emplace();
+  const auto unlocked = release_gil_if_held();
   group_->close();
 }
 
@@ -99,6 +135,51 @@ c10::intrusive_ptr<c10d::Backend> Backend::split(const c10::intrusive_ptr<c10d::
                                             .identity = {group_->identity().backend, name_in(*options)}});
 }
 
+#ifdef C10D_BACKEND_HAS_RECONFIGURE
+Backend::Handle Backend::reconfigure(const c10d::ReconfigureOptions& options) {
+  with_errors_for_pytorch([this] { group_->require_own("reconfigure"); });
+  const std::vector<std::string> members = members_of(options);
+  const auto own = std::ranges::find(members, member_name_);
+  TORCH_CHECK_VALUE(own != members.end(), "reconfigure: the ", members.size(),
+                    " handles lack that of this process, '", member_name_,
+                    "'; only the new members may call it");
+  const std::chrono::milliseconds timeout = options.timeout.value_or(group_->timeout());
+  TORCH_CHECK_VALUE(timeout.count() >= 0, "reconfigure: the timeout is ", timeout.count(),
+                    " ms; expected a positive one");
+  TORCH_CHECK_WITH(DistBackendError, !is_reconfiguring_.exchange(true),
+                   "reconfigure: another thread is in this call; wait until it has returned");
+  const auto end = c10::make_scope_exit([this] { is_reconfiguring_ = false; });
+  TORCH_CHECK_VALUE(used_uuids_.insert(options.uuid).second, "reconfigure: the uuid ", options.uuid,
+                    " was already used; pass a new one, also after a failed attempt");
+
+  // A failed communicator is never repaired: the members join anew, under keys of their own. These depend on
+  // the handles too, so that processes with different lists time out instead of forming a group that nobody
+  // has asked for.
+  const std::string generation =
+      c10::str("generation ", options.uuid, " ", c10::sha1(c10::Join(" ", members)).str(), "/");
+  const auto unlocked = release_gil_if_held();
+  with_errors_for_pytorch([&] {
+    const int rank = static_cast<int>(own - members.begin());
+    const int size = static_cast<int>(members.size());
+    const std::shared_ptr<Group> successor = group_.replace(rank, generation);
+    Communicator communicator = join_through({.store = store_,
+                                              .rank = rank,
+                                              .size = size,
+                                              .timeout = timeout,
+                                              .common_host = common_host_,
+                                              .identity = successor->identity()});
+    rank_ = rank;
+    size_ = size;
+    operations_ = 0;  // as on a newcomer
+    monitored_barriers_ = 0;
+    successor->connect(std::move(communicator));
+  });
+  return start(
+      {.type = c10d::OpType::UNKNOWN, .title = "reconfigure", .inputs = {}, .outputs = {}, .is_async = false},
+      [](Connection&, const Operands&) {});  // a handle that is complete
+}
+#endif
+
 at::Tensor Backend::allocate(std::size_t bytes) {
   const auto memory = std::make_shared<Buffer<std::uint8_t>>();
   start(
@@ -111,7 +192,7 @@ at::Tensor Backend::allocate(std::size_t bytes) {
 
 Backend::Handle Backend::start(Operation operation, Body body) {
   const bool counts = operation.type != c10d::OpType::UNKNOWN;  // those of tutti itself do not
-  Handle work = pytorch::start(group_, std::move(operation), std::move(body));
+  Handle work = pytorch::start(group(), std::move(operation), std::move(body));
   if (counts) ++operations_;
   return work;
 }

@@ -4,6 +4,7 @@
 #include <chrono>
 #include <functional>
 #include <memory>
+#include <set>
 #include <string>
 #include <torch/csrc/distributed/c10d/Backend.hpp>
 
@@ -31,9 +32,10 @@ class Backend final : public c10d::Backend {
     std::chrono::milliseconds timeout{0};  ///< time limit of each operation
     std::string common_host = {};          ///< see JoinOptions
     Group::Identity identity = {};
+    bool waits_for_reconfigure = false;  ///< if set, the group has no members until reconfigure()
   };
 
-  /// Collective and blocking.
+  /// Collective and blocking, unless it `waits_for_reconfigure`.
   explicit Backend(const Place& place);
   ~Backend() override;
 
@@ -54,6 +56,22 @@ class Backend final : public c10d::Backend {
                                           const std::vector<int>& ranks,
                                           const c10::intrusive_ptr<Options>& options);
 
+#ifdef C10D_BACKEND_HAS_RECONFIGURE
+  bool supportsReconfigure() const override {
+    return true;
+  }
+
+  /// Returns a name of this member, which never changes. Members find each other's addresses in the store.
+  c10d::ReconfigureHandle get_reconfigure_handle() const override {
+    return member_name_;
+  }
+
+  /// Leaves the present members, whose pending operations fail, and joins the new ones. Collective over
+  /// these, and blocking, as with Gloo. If that fails, the group has no members until the next call. Invalid
+  /// options raise ValueError and change nothing. No other thread may start an operation meanwhile.
+  Handle reconfigure(const c10d::ReconfigureOptions& options) override;
+#endif
+
   /// Returns so many zero bytes in symmetric memory; see Communicator::allocate(). Collective and blocking.
   at::Tensor allocate(std::size_t bytes);
 
@@ -69,10 +87,15 @@ class Backend final : public c10d::Backend {
     return start(std::move(operation), std::move(body));
   }
 
-  Group& group() { return *group_; }
+  /// Returns the present generation, which reconfigure() replaces.
+  std::shared_ptr<Group> group() const {
+    return group_.get();
+  }
 
   // PyTorch 2.7 does not declare the next two functions.
-  c10::intrusive_ptr<Options> getBackendOptions() { return options_; }
+  c10::intrusive_ptr<Options> getBackendOptions() {
+    return options_;
+  }
 
   /// Sets the time limit of the operations and messages that start afterwards.
   void setTimeout(std::chrono::milliseconds timeout) {
@@ -82,7 +105,9 @@ class Backend final : public c10d::Backend {
 
   void setSequenceNumberForGroup() override {}
 
-  std::uint64_t getSequenceNumberForGroup() override { return operations_; }
+  std::uint64_t getSequenceNumberForGroup() override {
+    return operations_;
+  }
 
   Handle broadcast(Tensors& tensors, const c10d::BroadcastOptions& options) override;
   Handle allreduce(Tensors& tensors, const c10d::AllreduceOptions& options) override;
@@ -125,14 +150,17 @@ class Backend final : public c10d::Backend {
   /// Stores that this rank has reached a place of a monitored barrier.
   void announce(const std::string& key);
   /// Waits until a rank has stored `key`. Returns false if none has before `deadline`.
-  bool is_announced(const std::string& key, Clock::time_point deadline);
+  bool is_announced(Group& group, const std::string& key, Clock::time_point deadline);
 
   std::string common_host_;
   c10::intrusive_ptr<Options> options_;
   c10::intrusive_ptr<c10d::Store> store_;
-  std::shared_ptr<Group> group_;
-  std::atomic<std::uint64_t> operations_ = 0;          ///< number of operations so far
-  std::atomic<std::uint64_t> monitored_barriers_ = 0;  ///< number of monitored barriers so far
+  CurrentGroup group_;
+  const std::string member_name_;
+  std::atomic<bool> is_reconfiguring_ = false;
+  std::set<std::int64_t> used_uuids_;          ///< belongs to the thread that has set `is_reconfiguring_`
+  std::atomic<std::uint64_t> operations_ = 0;  ///< number of operations of this generation
+  std::atomic<std::uint64_t> monitored_barriers_ = 0;  ///< the same for monitored barriers
 };
 
 }  // namespace tutti::pytorch

@@ -80,6 +80,11 @@ void CallQueue::drain(Clock::time_point until) {
   while ((busy_threads_ > 0 || !deadlines_.empty()) && Clock::now() < until) mutex_.wait(has_ended_, until);
 }
 
+bool CallQueue::has_pending_calls() {
+  const Lock lock(mutex_);
+  return is_executing_ || !deadlines_.empty();
+}
+
 void CallQueue::close() {
   const Lock lock(mutex_);
   is_closed_ = true;

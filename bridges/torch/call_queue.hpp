@@ -83,6 +83,8 @@ class CallQueue : public std::enable_shared_from_this<CallQueue> {
   /// Waits until the threads of the queue have nothing left to do, or `until` has passed. Returns at once on
   /// one of these threads.
   void drain(Clock::time_point until);
+  /// Returns whether a call is queued or being executed. Callbacks do not count.
+  bool has_pending_calls();
   /// Refuses further calls, except those of callbacks that are still to run.
   void close();
 

@@ -114,7 +114,7 @@ void Message::release() {
   work_ = {};
   std::exchange(on_end_, nullptr)(std::make_exception_ptr(
       Error("tutti: the process group was shut down before this message was complete; wait for messages "
-            "before destroy_process_group")));
+            "before destroy_process_group or reconfigure()")));
 }
 
 Connection::Synchronized* Connection::add(std::unique_ptr<Synchronized> synchronized) {
@@ -131,27 +131,41 @@ void Connection::remove(const Synchronized* synchronized) {
   synchronized_.erase(found);
 }
 
-Group::Group(Communicator communicator, std::chrono::milliseconds timeout, Identity identity)
-    : identity_(std::move(identity)),
-      rank_(communicator.rank()),
-      timeout_(std::make_shared<std::atomic<std::chrono::milliseconds>>(timeout)),
-      connection_(
-          new Connection(std::move(communicator)),
-          [limit = timeout_](Connection* connection) {
-            // The destructor delivers messages within the time limit, which is still that of the last
-            // operation.
-            connection->set_timeout(std::max(std::chrono::duration<double>(limit->load()).count(), 0.0));
-            delete connection;
-          }),
-      abortable_(connection_) {}
+bool Connection::has_exchanges_in_background() {
+  const Lock lock(mutex_);
+  return std::ranges::any_of(synchronized_,
+                             [](const auto& each) { return each->exchanges_in_background.load(); });
+}
 
-std::shared_ptr<Group> Group::create(Communicator communicator, std::chrono::milliseconds timeout,
-                                     Identity identity) {
-  std::shared_ptr<Group> group(new Group(std::move(communicator), timeout, std::move(identity)));
+Group::Group(Rank rank, std::chrono::milliseconds timeout, Identity identity)
+    : identity_(std::move(identity)),
+      rank_(rank),
+      timeout_(std::make_shared<std::atomic<std::chrono::milliseconds>>(timeout)) {}
+
+std::shared_ptr<Group> Group::create(Rank rank, std::chrono::milliseconds timeout, Identity identity,
+                                     const Group* predecessor) {
+  std::shared_ptr<Group> group(new Group(rank, timeout, std::move(identity)));
   Process& process = this_process();
   const Lock lock(process.mutex);
-  track(process.groups, group);
+  std::erase_if(process.groups, [](const auto& each) { return each.expired(); });
+  const auto is_predecessor = [&](const auto& each) {
+    return predecessor && each.lock().get() == predecessor;
+  };
+  process.groups.insert(std::ranges::find_if(process.groups, is_predecessor), group);
   return group;
+}
+
+void Group::connect(Communicator communicator) {
+  const std::shared_ptr<Connection> connection(
+      new Connection(std::move(communicator)), [limit = timeout_](Connection* ending) {
+        // The destructor delivers messages within the time limit, which is still that of the last operation.
+        ending->set_timeout(std::max(std::chrono::duration<double>(limit->load()).count(), 0.0));
+        delete ending;
+      });
+  const Lock lock(mutex_);
+  if (is_aborted_ || !is_open_)
+    throw Error("tutti: the process group was aborted or shut down while its members met");
+  abortable_ = connection_ = connection;
 }
 
 std::shared_ptr<Group> Group::find(std::string_view name) {
@@ -191,8 +205,16 @@ void Group::require_own(std::string_view call) const {
               ", to which the process group belongs; communicate in the parent, or create a new group here");
 }
 
-void throw_closed(std::string_view call) {
-  throw Error("tutti: " + std::string(call) + " in a process group that was shut down");
+void Group::throw_closed(std::string_view call) const {
+  const std::string place = "tutti: " + std::string(call) + " in a process group ";
+  if (has_successor_) {
+    throw Error(place +
+                "that has been reconfigured since; after reconfigure(), wrap the model anew and call "
+                "compress() or synchronize() again");
+  }
+  if (is_open_)
+    throw Error(place + "that has no members; call reconfigure() first, or again if it has failed");
+  throw Error(place + "that was shut down");
 }
 
 std::shared_ptr<Connection> Group::connection(std::string_view call) {
@@ -238,11 +260,11 @@ std::shared_ptr<Disagreement> Group::disagreement() {
 }
 
 void Group::close() {
+  is_open_ = false;
   {
     const Lock lock(mutex_);
     if (!connection_) return;
   }
-  is_open_ = false;
   for (CallQueue* queue : {queue_.get(), send_queue_.get()}) {  // in this order, since callbacks may send
     queue->close();
     queue->drain(deadline_after(timeout()));
@@ -258,6 +280,44 @@ void Group::close() {
   for (const std::weak_ptr<Message>& each : messages) {
     if (const auto message = each.lock(); message && !message->test()) message->release();
   }
+}
+
+bool Group::is_idle() {
+  if (queue_->has_pending_calls() || send_queue_->has_pending_calls() || current_wait()) return false;
+  const Lock lock(mutex_);
+  return !disagreement_ && !(connection_ && connection_->has_exchanges_in_background());
+}
+
+void Group::close_for_successor() {
+  has_successor_ = true;
+  // An idle group is not aborted, since a slower rank would get the error from a collective that this one has
+  // completed. Ranks that wait for this one fail anyway when its connections close.
+  if (!is_idle()) abort("the program has called reconfigure()");
+  // The new members are waiting, so neither a callback nor a send to a frozen rank may take the whole
+  // timeout.
+  set_timeout(std::chrono::seconds(1));
+  close();
+}
+
+std::shared_ptr<Group> CurrentGroup::get() const {
+  if (process_ != this_process().id) return get_in_forked_child();  // its mutex may be locked forever
+  const Lock lock(mutex_);
+  return group_;
+}
+
+std::shared_ptr<Group> CurrentGroup::replace(Rank rank, std::string generation) {
+  const std::shared_ptr<Group> old = get();
+  old->require_own("reconfigure");
+  if (!old->is_open()) old->throw_closed("reconfigure");
+  Group::Identity identity = old->identity();
+  identity.generation = std::move(generation);
+  std::shared_ptr<Group> successor = Group::create(rank, old->timeout(), std::move(identity), old.get());
+  {
+    const Lock lock(mutex_);
+    group_ = successor;
+  }
+  old->close_for_successor();
+  return successor;
 }
 
 void drain_groups() {

@@ -65,10 +65,14 @@ class Connection : public Communicator {
  public:
   struct Synchronized {
     Synchronized(Communicator own, std::vector<Synchronizer::Tensor> tensors, const SyncOptions& options)
-        : communicator(std::move(own)), synchronizer(communicator, std::move(tensors), options) {}
+        : communicator(std::move(own)),
+          synchronizer(communicator, std::move(tensors), options),
+          exchanges_in_background(options.method != "bsp") {}
 
     Communicator communicator;
     Synchronizer synchronizer;
+    /// Whether an exchange may be in flight between two steps. False after finish().
+    std::atomic<bool> exchanges_in_background;
   };
 
   explicit Connection(Communicator communicator) : Communicator(std::move(communicator)) {}
@@ -81,16 +85,17 @@ class Connection : public Communicator {
   SideStreams collective_streams;
   SideStreams send_streams;  ///< only the send queue may use them
 
-  /// These two functions are thread-safe.
+  /// These three functions are thread-safe.
   Synchronized* add(std::unique_ptr<Synchronized> synchronized);
   void remove(const Synchronized* synchronized);
+  bool has_exchanges_in_background();
 
  private:
   Mutex mutex_;
   std::vector<std::unique_ptr<Synchronized>> synchronized_ TUTTI_TORCH_GUARDED_BY(mutex_);
 };
 
-/// The state of a process group. Thread-safe.
+/// The state of a process group with one list of members. Backend::reconfigure() replaces it. Thread-safe.
 class Group {
  public:
   /// The names by which the profiler and torch.ops.tutti refer to a process group.
@@ -98,6 +103,8 @@ class Group {
     std::string backend;       ///< name under which PyTorch knows the backend, for its profiler
     std::string name = {};     ///< ProcessGroup.group_name; empty if PyTorch does not manage the group
     bool spans_world = false;  ///< whether it has all ranks of the default group
+    std::string generation =
+        {};  ///< prefix of its keys in the store; empty unless reconfigure() has formed it
   };
 
   /// Scope guard for a thread that is blocked on other ranks; see interrupts.hpp.
@@ -114,12 +121,16 @@ class Group {
     Group& group_;
   };
 
-  /// Creates a group and registers it for cleanup at exit; see drain_groups() and finish_process().
-  static std::shared_ptr<Group> create(Communicator communicator, std::chrono::milliseconds timeout,
-                                       Identity identity);
+  /// Creates a group and registers it for cleanup at exit; see drain_groups() and finish_process(). It
+  /// refuses all calls until connect(). For find(), it is as old as its `predecessor`.
+  static std::shared_ptr<Group> create(Rank rank, std::chrono::milliseconds timeout, Identity identity,
+                                       const Group* predecessor = nullptr);
   /// Returns the open group with this name. For an empty name, that is the oldest one that spans the world.
   /// Null if there is none.
   static std::shared_ptr<Group> find(std::string_view name);
+
+  /// Call it at most once. Throws Error if the group has been aborted or closed.
+  void connect(Communicator communicator);
 
   const Identity& identity() const { return identity_; }
 
@@ -132,7 +143,9 @@ class Group {
 
   /// Throws Error if the group is inherited. `call` is for the message.
   void require_own(std::string_view call) const;
-  /// Returns the connection. Throws Error if the group is inherited or closed.
+  /// Throws the error of a call in a group that is closed or not connected.
+  [[noreturn]] void throw_closed(std::string_view call) const;
+  /// Returns the connection. Throws Error if the group is inherited, closed or not connected.
   std::shared_ptr<Connection> connection(std::string_view call);
 
   CallQueue& queue() { return *queue_; }
@@ -161,20 +174,30 @@ class Group {
 
   bool is_aborted() const { return is_aborted_; }
 
+  /// False once close() has begun.
+  bool is_open() const { return is_open_; }
+
   /// If a thread is waiting for other ranks, returns a number that changes when any such wait ends.
   std::optional<std::uint64_t> current_wait() const;
 
   /// Waits for the queued operations, within the time limit. Then releases all messages and leaves the group.
   void close();
+  /// Closes the group because another one takes its place. Pending operations fail instead of being waited
+  /// for.
+  void close_for_successor();
 
  private:
-  Group(Communicator communicator, std::chrono::milliseconds timeout, Identity identity);
+  Group(Rank rank, std::chrono::milliseconds timeout, Identity identity);
+
+  /// Returns whether no operation is pending, and none has failed.
+  bool is_idle();
 
   const pid_t process_ = getpid();
   const Identity identity_;
   const Rank rank_;
   std::atomic<bool> is_open_ = true;
   std::atomic<bool> is_aborted_ = false;
+  std::atomic<bool> has_successor_ = false;
   std::atomic<std::uint64_t> waits_begun_ = 0;
   std::atomic<std::uint64_t> waits_ended_ = 0;
   const std::shared_ptr<CallQueue> queue_ = std::make_shared<CallQueue>();
@@ -182,15 +205,36 @@ class Group {
   /// Shared with the deleter of the connection, which may outlive this object.
   const std::shared_ptr<std::atomic<std::chrono::milliseconds>> timeout_;
   Mutex mutex_;
-  std::shared_ptr<Connection> connection_ TUTTI_TORCH_GUARDED_BY(mutex_);  ///< null after close()
+  std::shared_ptr<Connection> connection_
+      TUTTI_TORCH_GUARDED_BY(mutex_);  ///< null before connect() and after close()
   std::weak_ptr<Connection> abortable_
       TUTTI_TORCH_GUARDED_BY(mutex_);  ///< valid while operations outlast close()
   std::vector<std::weak_ptr<Message>> messages_ TUTTI_TORCH_GUARDED_BY(mutex_);
   std::shared_ptr<Disagreement> disagreement_ TUTTI_TORCH_GUARDED_BY(mutex_);
 };
 
-/// Throws the error of a call in a group that is closed.
-[[noreturn]] void throw_closed(std::string_view call);
+/// The Group that a backend has now. Thread-safe.
+class CurrentGroup {
+ public:
+  explicit CurrentGroup(std::shared_ptr<Group> group) : group_(std::move(group)) {}
+
+  std::shared_ptr<Group> get() const;
+
+  std::shared_ptr<Group> operator->() const { return get(); }
+
+  /// Closes the group, and returns its successor, which is not connected yet. Throws Error if the group has
+  /// been shut down, or is inherited. One thread at a time may call it.
+  std::shared_ptr<Group> replace(Rank rank, std::string generation);
+
+ private:
+  std::shared_ptr<Group> get_in_forked_child() const TUTTI_TORCH_LOCKING(no_thread_safety_analysis) {
+    return group_;
+  }
+
+  const pid_t process_ = getpid();
+  mutable Mutex mutex_;
+  std::shared_ptr<Group> group_ TUTTI_TORCH_GUARDED_BY(mutex_);
+};
 
 /// Returns the live process groups of this process, in order of creation.
 std::vector<std::shared_ptr<Group>> live_groups();

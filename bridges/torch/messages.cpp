@@ -118,7 +118,7 @@ c10::intrusive_ptr<MessageWork> Backend::message(c10d::OpType type, const char* 
   TORCH_CHECK_VALUE(tag >= 0, title, ": the tag must not be negative, but is ", tag);
   // A forked child can use neither the accelerator nor the send queue.
   with_errors_for_pytorch([&] { group_->require_own(title); });
-  return c10::make_intrusive<MessageWork>(group_, type, title, tensor);
+  return c10::make_intrusive<MessageWork>(group(), type, title, tensor);
 }
 
 Backend::Handle Backend::send(Tensors& tensors, int to, int tag) {
@@ -143,7 +143,7 @@ Backend::Handle Backend::recvAnysource(Tensors& tensors, int tag) {
 Backend::Handle Backend::barrier(const c10d::BarrierOptions& options) {
   const auto deadline = deadline_after(timeout_of(options));
   return start({c10d::OpType::BARRIER, "barrier", {}, {}}, options,
-               [group = group_, deadline](Connection& connection, const Operands&) {
+               [group = group(), deadline](Connection& connection, const Operands&) {
                  connection.barrier();
                  wait_for_side_streams("barrier", connection.collective_streams, *group, deadline);
                });
@@ -157,10 +157,10 @@ void Backend::announce(const std::string& key) {
   store_->set(key, std::vector<std::uint8_t>{1});
 }
 
-bool Backend::is_announced(const std::string& key, Clock::time_point deadline) {
-  const Group::Busy busy(*group_);
+bool Backend::is_announced(Group& group, const std::string& key, Clock::time_point deadline) {
+  const Group::Busy busy(group);
   while (!store_->check({key})) {
-    TORCH_CHECK_WITH(DistBackendError, !group_->is_aborted(),
+    TORCH_CHECK_WITH(DistBackendError, !group.is_aborted(),
                      "monitored_barrier: the communicator was aborted");
     if (Clock::now() > deadline) return false;
     std::this_thread::sleep_for(std::chrono::milliseconds(1));
@@ -169,16 +169,18 @@ bool Backend::is_announced(const std::string& key, Clock::time_point deadline) {
 }
 
 void Backend::monitoredBarrier(const c10d::BarrierOptions& options, bool wait_all_ranks) {
+  const std::shared_ptr<Group> group = group_.get();
   // A forked child would use the parent's connection to the store, and arrive in its place.
-  with_errors_for_pytorch([this] { group_->connection("monitored_barrier"); });
+  with_errors_for_pytorch([&] { group->connection("monitored_barrier"); });
   const auto timeout = timeout_of(options);
   const auto deadline = timeout.count() > 0 ? deadline_after(timeout) : Clock::now();
-  const std::string barrier = "monitored barrier " + std::to_string(monitored_barriers_++) + " ";
+  const std::string barrier =
+      group->identity().generation + "monitored barrier " + std::to_string(monitored_barriers_++) + " ";
   if (rank_ != 0) {
     announce(barrier + std::to_string(rank_));
     // The first part of this text is that of Gloo, for which programs may search.
     TORCH_CHECK(
-        is_announced(barrier + "complete", deadline), "Rank ", rank_,
+        is_announced(*group, barrier + "complete", deadline), "Rank ", rank_,
         " successfully reached monitoredBarrier, but received errors while waiting for send/recv from "
         "rank 0. Rank ",
         rank_, " timed out in monitoredBarrier after ", timeout.count(),
@@ -188,7 +190,7 @@ void Backend::monitoredBarrier(const c10d::BarrierOptions& options, bool wait_al
   TORCH_CHECK(timeout.count() > 0, "Rank 0 timed out in monitoredBarrier after 0 ms");
   std::vector<int> missing;
   for (int rank = 1; rank < size_ && (missing.empty() || wait_all_ranks); ++rank) {
-    if (!is_announced(barrier + std::to_string(rank), deadline)) missing.push_back(rank);
+    if (!is_announced(*group, barrier + std::to_string(rank), deadline)) missing.push_back(rank);
   }
   TORCH_CHECK(missing.empty(), missing.size() > 1 ? "Ranks " : "Rank ", c10::Join(", ", missing),
               " failed to pass monitoredBarrier in ", timeout.count(), " ms");

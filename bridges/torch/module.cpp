@@ -17,13 +17,15 @@ using Unlocked = pybind11::call_guard<pybind11::gil_scoped_release>;
 
 c10::intrusive_ptr<Backend> create(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
                                    std::chrono::milliseconds timeout, const std::string& common_host,
-                                   const std::string& name, const std::string& group_name, bool spans_world) {
+                                   const std::string& name, const std::string& group_name, bool spans_world,
+                                   bool waits_for_reconfigure) {
   return c10::make_intrusive<Backend>(Backend::Place{.store = store,
                                                      .rank = rank,
                                                      .size = size,
                                                      .timeout = timeout,
                                                      .common_host = common_host,
-                                                     .identity = {name, group_name, spans_world}});
+                                                     .identity = {name, group_name, spans_world},
+                                                     .waits_for_reconfigure = waits_for_reconfigure});
 }
 
 c10::intrusive_ptr<ModelSynchronizer> create_synchronizer(
@@ -69,7 +71,7 @@ void define_synchronizer(pybind11::module& module) {
       .def("next_without_data", forward<std::uint64_t>(&Synchronizer::next_without_data), Unlocked())
       .def("use_common_model", forward(&Synchronizer::use_common_model), Unlocked())
       .def("use_own_model", forward(&Synchronizer::use_own_model), Unlocked())
-      .def("finish", forward(&Synchronizer::finish), Unlocked())
+      .def("finish", &ModelSynchronizer::finish, Unlocked())
       .def("set_learning_rate", forward<float>(&Synchronizer::set_learning_rate))
       .def("step", forward(&Synchronizer::step))
       .def("depends_on_time", forward(&Synchronizer::depends_on_time))
@@ -95,7 +97,8 @@ PYBIND11_MODULE(engine, module) {
   pybind11::class_<Backend, c10d::Backend, c10::intrusive_ptr<Backend>>(module, "Backend")
       .def(pybind11::init(&create), pybind11::arg("store"), pybind11::arg("rank"), pybind11::arg("size"),
            pybind11::arg("timeout"), pybind11::arg("common_host"), pybind11::arg("name"),
-           pybind11::arg("group_name") = "", pybind11::arg("spans_world") = false, Unlocked())
+           pybind11::arg("group_name") = "", pybind11::arg("spans_world") = false,
+           pybind11::arg("waits_for_reconfigure") = false, Unlocked())
       .def("allocate", &Backend::allocate, pybind11::arg("bytes"), Unlocked())
       // If the default group has a device_id, new_group() calls this on the other ranks, which tutti does not
       // need.

@@ -46,7 +46,7 @@ std::vector<Array> to_arrays(const ModelSynchronizer::Arrays& tensors) {
 
 ModelSynchronizer::ModelSynchronizer(c10::intrusive_ptr<Backend> backend, const std::vector<Tensor>& tensors,
                                      SyncOptions options, Access access)
-    : backend_(std::move(backend)), access_(std::move(access)) {
+    : backend_(std::move(backend)), group_(backend_->group()), access_(std::move(access)) {
   std::vector<Synchronizer::Tensor> all;
   for (const auto& [name, count, rows, role, tensor] : tensors) {
     all.push_back({.name = name, .count = count, .rows = rows, .role = role});
@@ -76,8 +76,8 @@ ModelSynchronizer::ModelSynchronizer(c10::intrusive_ptr<Backend> backend, const 
               [split](Communicator& group, const Operands&) { split->emplace(group.split(0, group.rank())); })
       ->wait();
   with_errors_for_pytorch([&] {
-    const std::shared_ptr<Connection> connection = backend_->group().connection("synchronize");
-    const Group::Busy busy(backend_->group());
+    const std::shared_ptr<Connection> connection = group_->connection("synchronize");
+    const Group::Busy busy(*group_);
     owned_ = connection->add(
         std::make_unique<Connection::Synchronized>(std::move(**split), std::move(all), options));
   });
@@ -85,14 +85,14 @@ ModelSynchronizer::ModelSynchronizer(c10::intrusive_ptr<Backend> backend, const 
 
 ModelSynchronizer::~ModelSynchronizer() {
   try {
-    backend_->group().connection("synchronize")->remove(owned_);
+    group_->connection("synchronize")->remove(owned_);
   } catch (const Error&) {  // NOLINT(bugprone-empty-catch)
     // The group is closed and has destroyed it, or it belongs to the parent process.
   }
 }
 
 double ModelSynchronizer::timeout() const {
-  return std::max(std::chrono::duration<double>(backend_->group().timeout()).count(), 0.0);
+  return std::max(std::chrono::duration<double>(group_->timeout()).count(), 0.0);
 }
 
 void ModelSynchronizer::require_same_memory() const {
@@ -139,6 +139,13 @@ std::vector<float> ModelSynchronizer::read_totals() {
   return call([](Synchronizer& synchronizer) {
     const std::span<const float> totals = synchronizer.totals();
     return std::vector<float>(totals.begin(), totals.end());
+  });
+}
+
+void ModelSynchronizer::finish() {
+  call([this](Synchronizer& synchronizer) {
+    synchronizer.finish();
+    owned_->exchanges_in_background = false;
   });
 }
 

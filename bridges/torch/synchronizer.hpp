@@ -17,8 +17,8 @@ namespace tutti::pytorch {
 /// A tutti::Synchronizer for tensors of PyTorch, behind synchronize() and compress(). It decides nothing.
 ///
 /// It runs on the caller's thread, with a communicator of its own, so its exchanges never queue up with the
-/// collectives of the program. It has the time limit of its group, and ends with it. One thread at a time may
-/// use it.
+/// collectives of the program. It has the time limit of its group, and ends with it, or when it is
+/// reconfigured. One thread at a time may use it.
 class ModelSynchronizer final : public torch::CustomClassHolder {
  public:
   /// Name, elements, rows and role; and the tensor itself if it is contiguous fp32 on the CPU.
@@ -45,8 +45,8 @@ class ModelSynchronizer final : public torch::CustomClassHolder {
   template <class Body>
   auto call(const Body& body) {
     return with_errors_for_pytorch([&] {
-      const std::shared_ptr<Connection> keeps_open = backend_->group().connection("synchronize");
-      const Group::Busy busy(backend_->group());
+      const std::shared_ptr<Connection> keeps_open = group_->connection("synchronize");
+      const Group::Busy busy(*group_);
       require_same_memory();
       owned_->communicator.set_timeout(timeout());
       return body(owned_->synchronizer);
@@ -61,6 +61,7 @@ class ModelSynchronizer final : public torch::CustomClassHolder {
   void write_totals(const std::vector<float>& totals);
   std::vector<float> read_totals();
 
+  void finish();
   State save(bool gathers_codec);
   void restore(const State& state);
 
@@ -77,6 +78,7 @@ class ModelSynchronizer final : public torch::CustomClassHolder {
   void require_same_memory() const;
 
   c10::intrusive_ptr<Backend> backend_;
+  std::shared_ptr<Group> group_;  ///< the generation of the backend at the start
   Access access_;
   std::vector<DirectTensor> direct_;
   Connection::Synchronized* owned_ = nullptr;  ///< belongs to the connection of the group

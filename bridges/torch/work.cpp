@@ -335,7 +335,7 @@ void QueuedWork::start(Operation& operation, Body body) {
   };
   if (group_->queue().add(call_)) return;
   call_->notify = nullptr;
-  throw_closed(operation.title);
+  group_->throw_closed(operation.title);
 }
 
 bool QueuedWork::isCompleted() {
@@ -428,7 +428,7 @@ void MessageWork::queue_send(Rank to, std::uint32_t tag) {
   queued_send_->notify = [self = c10::intrusive_ptr<MessageWork>::reclaim_copy(this)] {};
   if (group_->send_queue().add(queued_send_)) return;
   queued_send_->notify = nullptr;
-  throw_closed("send");
+  group_->throw_closed("send");
 }
 
 void MessageWork::receive(std::optional<Rank> from, std::uint32_t tag) {

@@ -74,11 +74,11 @@ def _prepare_exit(_process_id):
         multiprocessing.util.Finalize(None, _finish_worker, exitpriority=-1000)
 
 
-def _create_backend(store, rank, size, timeout, name, group_name="", spans_world=False):
+def _create_backend(store, rank, size, timeout, name, group_name="", spans_world=False, waits_for_reconfigure=False):
     _prepare_exit(os.getpid())
     pass_views_to_backend()
     engine.watch_interrupts()
-    return engine.Backend(store, rank, size, timeout, _host_of(store), name, group_name, spans_world)
+    return engine.Backend(store, rank, size, timeout, _host_of(store), name, group_name, spans_world, waits_for_reconfigure)
 
 
 def _create(name, options, _):
@@ -86,7 +86,8 @@ def _create(name, options, _):
         raise RuntimeError(f"tutti: new_group in process {os.getpid()}, a fork of the process that owns the default group, whose "
                            "store it would change; call destroy_process_group and init_process_group here first")
     spans_world = not distributed.is_initialized() or options.group_size == distributed.get_world_size()
-    return _create_backend(options.store, options.group_rank, options.group_size, options.timeout, name, options.group_id, spans_world)
+    return _create_backend(options.store, options.group_rank, options.group_size, options.timeout, name, options.group_id, spans_world,
+                           waits_for_reconfigure=getattr(options, "enable_reconfigure", False))  # older versions of PyTorch lack it
 
 
 def register(name: str = "tutti") -> None:
