@@ -329,9 +329,10 @@ def test_column(column, path):
 def test_every_call_has_a_row():
     header = (pathlib.Path(__file__).parent.parent / "backend.hpp").read_text()
     overrides = set(re.findall(r"(\w+)\([^()]*\)\s*(?:const\s+)?override", header))
-    without_peers = {"Backend", "getBackendName", "setSequenceNumberForGroup", "getSequenceNumberForGroup", "supportsSplitting"}
-    # abort() is a column. shutdown() is a part of several, and of promises_test.py.
-    assert overrides - without_peers - {"abort", "shutdown"} == {name.split()[0] for name in CALLS}
+    without_peers = {"Backend", "getBackendName", "setSequenceNumberForGroup", "getSequenceNumberForGroup", "supportsSplitting",
+                     "supportsReconfigure", "get_reconfigure_handle"}
+    # abort() is a column. shutdown() is a part of several, and of promises_test.py. reconfigure_test.py has the row of reconfigure().
+    assert overrides - without_peers - {"abort", "shutdown", "reconfigure"} == {name.split()[0] for name in CALLS}
 
 
 def test_receive_into_a_larger_tensor():
