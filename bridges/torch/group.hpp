@@ -103,8 +103,8 @@ class Group {
     std::string backend;       ///< name under which PyTorch knows the backend, for its profiler
     std::string name = {};     ///< ProcessGroup.group_name; empty if PyTorch does not manage the group
     bool spans_world = false;  ///< whether it has all ranks of the default group
-    std::string generation =
-        {};  ///< prefix of its keys in the store; empty unless reconfigure() has formed it
+    /// The prefix of its keys in the store. Empty unless reconfigure() has formed it.
+    std::string generation = {};
   };
 
   /// Scope guard for a thread that is blocked on other ranks; see interrupts.hpp.
