@@ -74,11 +74,11 @@ def _prepare_exit(_process_id):
         multiprocessing.util.Finalize(None, _finish_worker, exitpriority=-1000)
 
 
-def _create_backend(store, rank, size, timeout, name, group_name="", spans_world=False):
+def _create_backend(store, rank, size, timeout, name, group_name="", spans_world=False, waits_for_reconfigure=False):
     _prepare_exit(os.getpid())
     pass_views_to_backend()
     engine.watch_interrupts()
-    return engine.Backend(store, rank, size, timeout, _host_of(store), name, group_name, spans_world)
+    return engine.Backend(store, rank, size, timeout, _host_of(store), name, group_name, spans_world, waits_for_reconfigure)
 
 
 def _create(name, options, _):
@@ -86,16 +86,20 @@ def _create(name, options, _):
         raise RuntimeError(f"tutti: new_group in process {os.getpid()}, a fork of the process that owns the default group, whose "
                            "store it would change; call destroy_process_group and init_process_group here first")
     spans_world = not distributed.is_initialized() or options.group_size == distributed.get_world_size()
-    return _create_backend(options.store, options.group_rank, options.group_size, options.timeout, name, options.group_id, spans_world)
+    return _create_backend(options.store, options.group_rank, options.group_size, options.timeout, name, options.group_id, spans_world,
+                           waits_for_reconfigure=getattr(options, "enable_reconfigure", False))  # older versions of PyTorch lack it
 
 
 def register(name: str = "tutti") -> None:
     """Makes tutti available as a backend with this name. With "gloo", it replaces Gloo.
 
-    It serves the CPU and PyTorch's accelerator. If another package adds that after `import tutti_torch`, call this again.
+    It serves the CPU and PyTorch's accelerator. If that becomes available only after `import tutti_torch`, call this again.
     """
     accelerator = torch.accelerator.current_accelerator()  # the one that PyTorch is built for; this does not initialize it
-    devices = ["cpu", accelerator.type] if accelerator else ["cpu"]
+    # Parts of PyTorch move CPU tensors to any other device that a backend claims, so it must exist. Unlike is_available(),
+    # torch.cuda.device_count() asks NVML first, which leaves CUDA usable in a forked child.
+    is_present = accelerator is not None and torch.get_device_module(accelerator).device_count() > 0
+    devices = ["cpu", accelerator.type] if is_present else ["cpu"]
     distributed.Backend.register_backend(name, functools.partial(_create, name), extended_api=True, devices=devices)
 
 
