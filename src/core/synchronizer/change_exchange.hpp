@@ -18,8 +18,8 @@ namespace tutti::synchronizer {
 ///
 /// The model is cut into fragments of equal size, of which at most one is in flight:
 /// 1. start() sends `replica - base` through the Reducer of the fragment. The base is the center, as the
-/// program's
-///    tensors hold it. If they round, as bf16 does, the rounding error would otherwise count as a change.
+///    program's tensors hold it. If they round, as bf16 does, the rounding error would otherwise count as
+///    a change.
 /// 2. The program goes on training for `delay` steps.
 /// 3. merge() moves the center by the mean change, through the outer optimizer. The replica is reset to the
 ///    new center plus its local updates since start(), which the next exchange will send.
