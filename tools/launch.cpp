@@ -67,39 +67,31 @@ std::vector<std::string> environment_of(Rank rank, Rank ranks, const base::Addre
 class Ranks {
  public:
   /// Starts them. Throws SystemError.
-  explicit Ranks(Rank ranks) : processes_(static_cast<std::size_t>(ranks), 0) {
+  Ranks(Rank ranks, bool is_elastic)
+      : processes_(static_cast<std::size_t>(ranks), 0), is_elastic_(is_elastic) {
     sigemptyset(&signals_);
     sigaddset(&signals_, SIGCHLD);
     for (const int signal : passed_signals) sigaddset(&signals_, signal);
-    sigset_t before{};
-    pthread_sigmask(SIG_BLOCK, &signals_, &before);
-    const std::string token = transport::make_token();
-    posix_spawnattr_t attributes{};
-    posix_spawnattr_init(&attributes);
-    posix_spawnattr_setflags(&attributes, POSIX_SPAWN_SETSIGMASK);
-    posix_spawnattr_setsigmask(&attributes, &before);
-    std::vector<std::string> arguments = own_arguments();
+    pthread_sigmask(SIG_BLOCK, &signals_, &first_mask_);
     int error = 0;
-    for (Rank rank = 0; rank < ranks && error == 0; ++rank) {
-      std::vector<std::string> environment = environment_of(rank, ranks, port_.local(), token);
-      error = posix_spawn(&processes_[static_cast<std::size_t>(rank)], "/proc/self/exe", nullptr, &attributes,
-                          pointers_to(arguments).data(), pointers_to(environment).data());
-    }
-    posix_spawnattr_destroy(&attributes);
+    for (std::size_t rank = 0; rank < processes_.size() && error == 0; ++rank) error = start(rank);
     if (error == 0) return;
     send(SIGKILL);
     base::fail<SystemError>("--ranks {}: cannot start so many processes: {}", ranks, base::errno_text(error));
   }
 
   /// Waits until all have ended, and passes signals on. Returns 0, or the status of the first one that
-  /// failed.
+  /// failed; in an elastic run, of the last one.
   int wait() {
     while (std::ranges::any_of(processes_, is_running)) {
       const int signal = sigwaitinfo(&signals_, nullptr);
       if (signal == SIGCHLD) {
         collect();
       } else if (signal > 0) {
+        replacements_left_ = 0;
         send(signal);
+        if (is_elastic_)
+          send(SIGCONT);  // the run has gone on without a stopped process, so it may be forgotten
       }
     }
     return status_;
@@ -107,6 +99,21 @@ class Ranks {
 
  private:
   static bool is_running(pid_t process) { return process > 0; }
+
+  /// Returns 0, or the number of the error.
+  int start(std::size_t rank) {
+    posix_spawnattr_t attributes{};
+    posix_spawnattr_init(&attributes);
+    posix_spawnattr_setflags(&attributes, POSIX_SPAWN_SETSIGMASK);
+    posix_spawnattr_setsigmask(&attributes, &first_mask_);
+    std::vector<std::string> arguments = own_arguments();
+    std::vector<std::string> environment =
+        environment_of(static_cast<Rank>(rank), static_cast<Rank>(processes_.size()), port_.local(), token_);
+    const int error = posix_spawn(&processes_[rank], "/proc/self/exe", nullptr, &attributes,
+                                  pointers_to(arguments).data(), pointers_to(environment).data());
+    posix_spawnattr_destroy(&attributes);
+    return error;
+  }
 
   void send(int signal) const {
     for (const pid_t process : processes_) {
@@ -120,16 +127,21 @@ class Ranks {
       int result = 0;
       if (!is_running(processes_[rank]) || waitpid(processes_[rank], &result, WNOHANG) <= 0) continue;
       const pid_t process = std::exchange(processes_[rank], 0);
+      if (is_decided_) continue;
       int status = WEXITSTATUS(result);
-      if (WIFSIGNALED(result) && !refused_) {
+      if (WIFSIGNALED(result)) {
         status = 128 + WTERMSIG(result);  // as shells report it
-        fmt::print(stderr, "tutti: rank {} (pid {}) was ended by a signal: {}\n", rank, process,
-                   strsignal(WTERMSIG(result)));
+        const bool is_replaced = is_elastic_ && replacements_left_-- > 0 && start(rank) == 0;
+        // In an elastic run, the ranks are not the numbers that the processes were started with.
+        fmt::print(stderr, "tutti: {} (pid {}) was ended by a signal: {}{}\n",
+                   is_elastic_ ? "a process" : fmt::format("rank {}", rank), process,
+                   strsignal(WTERMSIG(result)), is_replaced ? "; a new one replaces it" : "");
       }
-      if (status_ == 0) status_ = status;
-      // All ranks have refused their arguments. Rank 0 has printed why, and the others would repeat it.
-      if (rank != 0 || status != wrong_arguments) continue;
-      refused_ = true;
+      if (status_ == 0 || is_elastic_) status_ = status;
+      // If all ranks have refused their arguments, rank 0 has printed why, and the others would repeat it. If
+      // an elastic run is complete, its model is saved, and processes that are frozen would never end.
+      is_decided_ = (rank == 0 && status == wrong_arguments) || (is_elastic_ && status == 0);
+      if (!is_decided_) continue;
       send(SIGKILL);
     }
   }
@@ -137,10 +149,14 @@ class Ranks {
   static constexpr int wrong_arguments = 2;
 
   std::vector<pid_t> processes_;  ///< process of each rank; 0 if it has ended
+  bool is_elastic_;
+  int replacements_left_ = 100;  ///< a limit, since each new process may crash like the one before
   sigset_t signals_{};
+  sigset_t first_mask_{};  ///< the blocked signals that the ranks start with
+  std::string token_ = transport::make_token();
   base::Socket port_ = base::Socket::reserve({"127.0.0.1", 0}, false);  ///< for rank 0
   int status_ = 0;
-  bool refused_ = false;  ///< whether all ranks have refused their arguments
+  bool is_decided_ = false;  ///< whether the status is final, and the remaining processes are killed
 };
 
 }  // namespace
@@ -153,11 +169,11 @@ bool is_extra_copy() {
   return std::ranges::any_of(launchers, [&parent](const char* name) { return parent.starts_with(name); });
 }
 
-Subcommand with_ranks(Subcommand subcommand) {
+Subcommand with_ranks(Subcommand subcommand, std::function<bool()> is_elastic) {
   const auto ranks = std::make_shared<Rank>(-1);
   subcommand.options.push_back({"--ranks", ranks.get(), "1..4096",
                                 "Start this many processes on this machine, without mpirun", "Start"});
-  subcommand.run = [ranks, run = subcommand.run] {
+  subcommand.run = [ranks, run = subcommand.run, is_elastic = std::move(is_elastic)] {
     const base::LaunchHint hint = base::launch_hint();
     const Rank started = hint.size.value_or(1);
     // If the first process is killed, the ranks stop with a checkpoint.
@@ -166,7 +182,7 @@ Subcommand with_ranks(Subcommand subcommand) {
     base::require(started == 1,
                   "--ranks {}: {} has already started {} processes; omit the option, or the launcher", *ranks,
                   hint.launcher, started);
-    return Ranks(*ranks).wait();
+    return Ranks(*ranks, is_elastic && is_elastic()).wait();
   };
   return subcommand;
 }

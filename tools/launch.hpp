@@ -1,5 +1,7 @@
 #pragma once
 
+#include <functional>
+
 #include "tools/command_line.hpp"
 
 namespace tutti::tools {
@@ -8,7 +10,10 @@ namespace tutti::tools {
 ///
 /// The process that reads this option starts the ranks, and then only waits for them. It forwards signals to
 /// all ranks. If a rank dies, the others are not killed, so that they can save the model.
-Subcommand with_ranks(Subcommand subcommand);
+///
+/// If `is_elastic` returns true once the options are read, a process that is killed is replaced, and the job
+/// has succeeded as soon as one process has.
+Subcommand with_ranks(Subcommand subcommand, std::function<bool()> is_elastic = {});
 
 /// For commands that need no ranks: whether mpirun or srun has started this process beside a rank 0, which
 /// does the work. The variables of a launcher do not tell that, since a script on any rank passes them on.

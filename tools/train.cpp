@@ -3,6 +3,7 @@
 
 #include <algorithm>
 #include <chrono>
+#include <csignal>
 #include <cstdint>
 #include <cstdio>
 #include <exception>
@@ -25,6 +26,7 @@
 #include "tools/launch.hpp"
 #include "tools/stop_signal.hpp"
 #include "train/conflicts.hpp"
+#include "train/elastic.hpp"
 #include "train/options.hpp"
 #include "train/trainer.hpp"
 #include "tutti/session.hpp"
@@ -67,8 +69,9 @@ bool on_terminal() {
 class Printer final : public train::Reporter {
  public:
   /// After a signal only the summary is printed, since the launcher may no longer read the output.
-  Printer(const StopSignal& stop, const Communicator& world)
-      : stop_(stop), world_(world), bar_(on_terminal()) {}
+  /// `process` names this process in errors.
+  Printer(const StopSignal& stop, std::string process)
+      : stop_(stop), process_(std::move(process)), bar_(on_terminal()) {}
 
   void started(const std::string& description) override { line(description); }
 
@@ -102,7 +105,7 @@ class Printer final : public train::Reporter {
   void failed(const std::exception& error) override {
     if (std::exchange(failed_, true)) return;
     const bool killed = base::find_memory().kills > memory_kills_;
-    fmt::print(stderr, "tutti: error on rank {} of {}: {}{}\n", world_.rank(), world_.size(), error.what(),
+    fmt::print(stderr, "tutti: error on {}: {}{}\n", process_, error.what(),
                killed ? "; the kernel has ended a process of this node for lack of memory" : "");
   }
 
@@ -117,7 +120,7 @@ class Printer final : public train::Reporter {
   }
 
   const StopSignal& stop_;
-  const Communicator& world_;
+  std::string process_;
   std::uint64_t memory_kills_ = base::find_memory().kills;  ///< before the run
   bool failed_ = false;
   bool bar_;
@@ -146,13 +149,38 @@ bool is_restarted() {
          base::environment("RUN_MPI_RESTART_COUNT").value_or("0") != "0";
 }
 
+int run_elastic(const train::TrainOptions& options) {
+  const base::LaunchHint hint = base::launch_hint();
+  // srun may set the variables of PMI too, and has --no-kill.
+  const bool is_srun = hint.launcher != "Open MPI" && !hint.uses_store && base::environment("SLURM_PROCID");
+  base::require(
+      hint.size.value_or(1) == 1 || hint.launcher == "tutti --ranks" || is_srun,
+      "--elastic cannot be used under {}, which ends all ranks when one dies; start the processes by "
+      "--ranks, by srun or one by one, or leave out --elastic and use run-mpi --restart N or torchrun "
+      "--max-restarts N",
+      hint.launcher);
+  const StopSignal stop;
+  Printer printer(stop, base::host_name());
+  const base::SteadyClock clock;
+  try {
+    const train::ElasticResult result =
+        train::train_elastic(options, {clock, printer, [&] { return stop.requested(); }},
+                             hint.size.value_or(1), [&] { return stop.received() == SIGUSR1; });
+    if (!result.message.empty()) fmt::print("tutti: {}\n", result.message);
+    return result.is_complete ? 0 : stopped_early;
+  } catch (const train::TrainingFailed& error) {
+    throw FailedRun(error.what());
+  }
+}
+
 int run(const train::TrainOptions& options) {
+  if (options.elastic) return run_elastic(options);
   if (!options.emulate_link.empty()) base::parse_link(options.emulate_link, "--emulate-link");
   StopSignal stop;  // before MPI starts threads, which inherit the blocked signals
   stop.set_waiting(true);
   Session session({.emulate_link = options.emulate_link});
   stop.set_waiting(false);
-  Printer printer(stop, session.world());
+  Printer printer(stop, fmt::format("rank {} of {}", session.world().rank(), session.world().size()));
   const base::SteadyClock clock;
   const auto stop_requested = [&] { return stop.requested(); };
   try {
@@ -212,6 +240,7 @@ Subcommand describe_train() {
       "which\n"
       "is installed beside tutti (scripts/run-mpi in the source): mpirun itself kills the ranks two seconds\n"
       "after a signal or a failure, even if they are still writing. run-mpi --restart N also restarts them.\n"
+      "With --elastic, only SIGUSR1 stops all ranks; the other signals make one process leave the run.\n"
       "Exit status: 0 complete; 75 stopped early by a signal (continue with --resume); 2 an option, or a\n"
       "file that it names, is wrong; 3 training has failed and would fail again, as when the model\n"
       "diverges; 1 any other error, such as a lost rank. If an option is given twice, the last value "
@@ -240,7 +269,7 @@ Subcommand describe_train() {
     if (model.needs_words && !is_chosen("--weight-decay")) arguments->options.weight_decay = 0;
     return run(arguments->options);
   };
-  return with_ranks(train);
+  return with_ranks(train, [arguments] { return arguments->options.elastic; });
 }
 
 }  // namespace tutti::tools

@@ -21,6 +21,10 @@ set_tests_properties(failures PROPERTIES TIMEOUT 300 LABELS mpi ENVIRONMENT "${T
 tutti_pytest(failures.long failures_test.py -q)
 set_tests_properties(failures.long PROPERTIES TIMEOUT 600 LABELS "mpi;long"
                      ENVIRONMENT "${TUTTI_MPI_ENVIRONMENT};TUTTI_BUILD=${PROJECT_BINARY_DIR};TUTTI_TEST_LONG=1")
+tutti_pytest(elastic elastic_test.py -q)
+set_tests_properties(elastic PROPERTIES TIMEOUT 300 ENVIRONMENT "TUTTI_BUILD=${PROJECT_BINARY_DIR}")
+tutti_pytest(elastic.long elastic_test.py -q)
+set_tests_properties(elastic.long PROPERTIES TIMEOUT 1200 LABELS long ENVIRONMENT "TUTTI_BUILD=${PROJECT_BINARY_DIR};TUTTI_TEST_LONG=1")
 foreach(launcher torchrun run_mpi slurm)
   tutti_pytest(launchers.${launcher} launchers_test.py -s -k ${launcher})
   set_tests_properties(launchers.${launcher} PROPERTIES TIMEOUT 3600 LABELS "mpi;long" SKIP_REGULAR_EXPRESSION "= [0-9]+ skipped"

@@ -60,6 +60,24 @@ TEST_CASE("with --keep 1 there is only the newest checkpoint beside the best") {
   CHECK(names_in(folder.path()) == Names{"checkpoint.tutti", "checkpoint-best.tutti"});
 }
 
+TEST_CASE("a former rank 0 that wakes up with an old step does not hide newer checkpoints") {
+  const Folder folder;
+  CheckpointStore frozen(folder.path(), 1, {});
+  CheckpointStore present(folder.path(), 1, {});
+  frozen.allow_other_writers();
+  present.allow_other_writers();
+  present.save(at(20, 0.5));
+  present.save(at(30, 0.4));
+  frozen.save(at(10, 0.6));
+  CHECK(read_step(folder.path("checkpoint.tutti")) == 30);
+  CHECK(read_step(folder.path("checkpoint-best.tutti")) == 30);
+
+  // It may also have been frozen just before it gave its file the name of the newest.
+  std::filesystem::rename(folder.path("checkpoint-10.tutti"), folder.path("checkpoint.tutti"));
+  std::filesystem::remove(folder.path("checkpoint-best.tutti"));
+  CHECK(find_checkpoint(folder.path()).checkpoint.step == 30);
+}
+
 TEST_CASE("a model that has diverged replaces no other checkpoint and is not resumed") {
   const Folder folder;
   CheckpointStore store(folder.path(), 2, {});

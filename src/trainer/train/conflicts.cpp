@@ -41,7 +41,12 @@ constexpr Setting on_gpu{"--device", "cuda", [](const TrainOptions& o) { return 
 constexpr Setting any_order{"--order", "any", [](const TrainOptions& o) { return o.order == "any"; }};
 constexpr Setting from_feed{"--data", "feed:NAME",
                             [](const TrainOptions& o) { return o.data.starts_with("feed:"); }};
+constexpr Setting is_elastic{"--elastic", "", [](const TrainOptions& o) { return o.elastic; }};
+constexpr Setting any_link{"--emulate-link", "",
+                           [](const TrainOptions& o) { return !o.emulate_link.empty(); }};
 
+constexpr std::string_view state_of_one_rank = "a rank that dies would take a part of the state with it";
+constexpr std::string_view fixed_ranks = "it needs the same ranks for the whole run";
 constexpr std::string_view depends_on_ranks = "the model would depend on the number of ranks";
 constexpr std::string_view feed_decides = "the feed has read the samples, and decides their order";
 
@@ -65,6 +70,13 @@ constexpr std::array conflicts{
     Conflict{any_replay, from_feed, feed_decides},
     Conflict{any_label, from_feed, feed_decides},
     Conflict{any_ignore, from_feed, feed_decides},
+    Conflict{is_elastic, any_layout, state_of_one_rank},
+    Conflict{is_elastic, on_gpu, "elastic runs have no communicator for GPUs"},
+    Conflict{is_elastic, any_partition, fixed_ranks},
+    Conflict{is_elastic, from_feed, fixed_ranks},
+    Conflict{is_elastic, any_replay, fixed_ranks},
+    Conflict{is_elastic, any_interleave, fixed_ranks},
+    Conflict{is_elastic, any_link, fixed_ranks},
 };
 
 /// A conflict of a setting with some methods. `reason` returns nothing for the others.
@@ -85,6 +97,9 @@ constexpr std::array method_conflicts{
     MethodConflict{
         any_shards,
         [](std::span<const sync::Phase> phases) { return sync::is_bsp(phases) ? "" : depends_on_ranks; }},
+    MethodConflict{
+        is_elastic,
+        [](std::span<const sync::Phase> phases) { return sync::is_bsp(phases) ? "" : state_of_one_rank; }},
     MethodConflict{any_interleave,
                    [](std::span<const sync::Phase> phases) -> std::string_view {
                      if (std::ranges::all_of(phases, sync::has<sync::LockstepPolicy>)) return {};
@@ -109,6 +124,8 @@ void require_combinable(const TrainOptions& options, Rank ranks) {
   } catch (const InvalidArgument& error) {
     base::fail<InvalidArgument>("--codec {} (see --list-codecs): {}", options.codec, error.what());
   }
+  base::require(options.elastic || (options.min_ranks == 1 && options.store.empty()),
+                "--min-ranks and --store need --elastic");
   const auto values = values_of(options, Agreement::none);
   const auto refuse = [&](std::string_view first, std::string_view second, std::string_view reason) {
     const auto value = [&](std::string_view flag) {

@@ -87,6 +87,15 @@ TUTTI_OPTION(std::string, algorithm, "", "NAME", "Communication", replay,
 TUTTI_OPTION(std::string, order, "", "canonical|any", "Communication", replay,
              "Add gradients in canonical order, with the same bits for every algorithm, or in any order, which is the default on GPUs")
 
+TUTTI_OPTION(bool, elastic, false, "", "Elastic training", ranks,
+             "Go on when processes die or hang, and let new ones join at any time. All processes with the same "
+             "--output-dir form one run, which the same command begins, joins or continues")
+TUTTI_OPTION(std::uint64_t, min_ranks, 1, "1..4096", "Elastic training", ranks,
+             "With fewer processes, write a checkpoint and wait five minutes for more")
+TUTTI_OPTION(std::string, store, "", "LOCATION", "Elastic training", none,
+             "Let the processes find each other here: in a folder that all hosts share, or in "
+             "etcd://HOST:PORT/PREFIX. By default, it is the folder members in --output-dir")
+
 TUTTI_OPTION(std::string, emulate_link, "", "LINK", "Experiments", ranks,
              "Emulate a slower network: every rank is a host behind a link of this rate and delay, for "
              "example 100mbit,1ms")

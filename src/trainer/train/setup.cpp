@@ -25,11 +25,12 @@ TrainOptions with_bucket_size(TrainOptions options) {
 }  // namespace
 
 Setup::Setup(Communicator& world, TrainOptions options, const TrainerEnvironment& environment,
-             std::size_t first_step)
+             std::size_t first_step, std::shared_ptr<Replica> loaded)
     : world_(world),
       options_(with_bucket_size(std::move(options))),
       environment_(environment),
-      output_(world.state().runtime().log) {
+      output_(world.state().runtime().log),
+      replica_(std::move(loaded)) {
   const MemoryCheck memory = MemoryCheck::of(world_);
   agreed(world_, [&] { load_data(memory); });
   require_same_data(world_, options_.data, replica_->data());
@@ -47,7 +48,10 @@ void Setup::load_data(const MemoryCheck& memory) {
     collectives::parse_choice(schedule::Collective::allreduce, options_.algorithm,
                               options_.device != "cpu" && options_.sync == "bsp");
   require_combinable(options_, world_.size());
-  replica_.emplace(world_.rank(), world_.size(), options_, memory);
+  if (replica_)
+    replica_->set_rank(world_.rank(), world_.size());
+  else
+    replica_ = std::make_shared<Replica>(world_.rank(), world_.size(), options_, memory);
   phases_ =
       sync::make_phases(options_.sync, world_.rank(), world_.size(), replica_->total_steps(), options_.seed);
 }

@@ -37,9 +37,10 @@ synchronizer::JournalHeader journal_header(const TrainOptions& options, const st
 class Setup : private base::NonCopyable {
  public:
   /// Checks the options, loads the data and creates the model. `first_step` is the number of previous steps.
-  /// Collective. Throws base::AgreedError.
+  /// `loaded` is a replica with these options whose data are used again, or null. Collective. Throws
+  /// base::AgreedError.
   Setup(Communicator& world, TrainOptions options, const TrainerEnvironment& environment,
-        std::size_t first_step);
+        std::size_t first_step, std::shared_ptr<Replica> loaded = {});
 
   Communicator& world() const { return world_; }
 
@@ -91,7 +92,7 @@ class Setup : private base::NonCopyable {
   const TrainerEnvironment& environment_;
   RunOutput output_;
   std::unique_ptr<parallel::Placement> placement_;
-  std::optional<Replica> replica_;
+  std::shared_ptr<Replica> replica_;
   std::optional<LayoutSelector> layout_selector_;  ///< only for --layout auto
   std::vector<sync::Phase> phases_;
   std::optional<StepContext> context_;

@@ -206,17 +206,25 @@ void CheckpointStore::save(Checkpoint checkpoint) {
                                               : "there is no good one");
     return;
   }
-  // The present file gets another name first, so that it still exists when the new one has replaced it.
-  if (const auto step = read_step(newest.string());
-      step && keep_ > 1 && *step != checkpoint.step && !replaces_all_)
-    link_as(newest, path_of_step(folder, *step));
-  base::stream_atomically(newest.string(), contents);
-  if (std::exchange(replaces_all_, false)) remove_all_but_newest();
+  if (has_other_writers_) {
+    if (!write_by_step(checkpoint)) {
+      newest_ = path_of_step(folder, checkpoint.step).string();
+      problem_.clear();
+      return;
+    }
+  } else {
+    // The present file gets another name first, so that it still exists when the new one has replaced it.
+    if (const auto step = read_step(newest.string());
+        step && keep_ > 1 && *step != checkpoint.step && !replaces_all_)
+      link_as(newest, path_of_step(folder, *step));
+    base::stream_atomically(newest.string(), contents);
+    if (std::exchange(replaces_all_, false)) remove_all_but_newest();
+  }
   newest_ = newest.string();
   problem_.clear();
   best_test_loss_ = checkpoint.best_test_loss;
   if (best) link_as(newest, folder / best_name);
-  remove_older(keep_ - 1);
+  if (!has_other_writers_) remove_older(keep_ - 1);
   fs::remove(folder / partial_name, error);
 }
 
@@ -229,9 +237,15 @@ void CheckpointStore::rescue(const Checkpoint& checkpoint, std::optional<double>
   const Checkpoint tested{.identity = {}, .test_loss = last_test_loss, .arrays = checkpoint.arrays};
   if (const std::string reason = divergence(tested, best_test_loss_); !reason.empty())
     base::fail("the model has diverged: {}", reason);
+  write_by_step(checkpoint);
+}
 
-  // The file is named after its step, so that it cannot replace a newer one that another rank writes
-  // meanwhile. Whoever then wins the name of the newest, search_checkpoint() finds the highest step.
+/// The file is named after its step, so that it cannot replace a newer one that another rank writes
+/// meanwhile. Whoever then wins the name of the newest, search_checkpoint() finds the highest step. Returns
+/// whether the file has got that name.
+bool CheckpointStore::write_by_step(const Checkpoint& checkpoint) const {
+  const fs::path folder(folder_);
+  const CheckpointPosition position = position_of(checkpoint);
   std::error_code error;
   fs::create_directories(folder, error);
   const fs::path file = checkpoint.partial ? folder / partial_name : path_of_step(folder, checkpoint.step);
@@ -239,7 +253,7 @@ void CheckpointStore::rescue(const Checkpoint& checkpoint, std::optional<double>
   base::stream_atomically(file.string(), [&](const base::ByteWriter& write) { encoded.write(write); });
   const fs::path newest = folder / newest_name;
   const auto before = read_position(newest.string());
-  if (checkpoint.partial || before >= position) return;
+  if (checkpoint.partial || before > position) return false;
   if (before && before->generation == position.generation &&
       !fs::exists(path_of_step(folder, before->step), error))
     link_as(newest, path_of_step(folder, before->step));
@@ -248,6 +262,7 @@ void CheckpointStore::rescue(const Checkpoint& checkpoint, std::optional<double>
     if (other.generation < position.generation) fs::remove(replaced, error);
   }
   remove_older(keep_);
+  return true;
 }
 
 void CheckpointStore::remove_unfinished() const {

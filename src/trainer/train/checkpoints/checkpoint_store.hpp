@@ -63,7 +63,12 @@ class CheckpointStore {
   /// deletes them only after it has written the new one.
   void replace_all() { replaces_all_ = true; }
 
+  /// Makes save() safe beside another writer, as rescue() is. In an elastic run, a former rank 0 may wake up
+  /// in the middle of saving an old step. The newest checkpoint then also has the name of its step.
+  void allow_other_writers() { has_other_writers_ = true; }
+
  private:
+  bool write_by_step(const Checkpoint& checkpoint) const;
   bool remove_older(std::size_t kept) const;
   void remove_all_but_newest() const;
 
@@ -71,6 +76,7 @@ class CheckpointStore {
   std::size_t keep_;
   std::optional<double> best_test_loss_;
   bool replaces_all_ = false;
+  bool has_other_writers_ = false;
   std::string newest_;
   std::string problem_;
 };

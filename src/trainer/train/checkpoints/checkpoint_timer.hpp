@@ -38,6 +38,12 @@ class CheckpointTimer {
   /// Begins a new interval, since a checkpoint was written after this step.
   void restart(std::size_t step);
 
+  /// Time since the last checkpoint. An elastic run carries it from one generation to the next, or frequent
+  /// changes would prevent every checkpoint.
+  double unsaved_seconds() const { return context_.now() - saved_at_; }
+
+  void add_unsaved_seconds(double seconds) { saved_at_ -= seconds; }
+
  private:
   void plan(std::size_t step, std::size_t distance);
 

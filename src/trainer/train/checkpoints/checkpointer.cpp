@@ -26,8 +26,10 @@ Checkpoint Checkpointer::snapshot(std::size_t step) {
   return checkpoint;
 }
 
-void Checkpointer::require_same_run(const Resumed& resumed) {
+std::optional<Summary> Checkpointer::check_resumed(const Resumed& resumed) {
   agreed(setup_.world(), [&] { require_same_identity(resumed.checkpoint, snapshot(0), resumed.path); });
+  if (resumed.checkpoint.step < setup_.replica().total_steps()) return std::nullopt;
+  return report_complete(resumed);
 }
 
 /// The attempt that wrote the checkpoint may have failed before it could print the hash.
@@ -136,6 +138,27 @@ void Checkpointer::write(Stepper& stepper, Metrics& metrics, std::size_t step, b
     setup_.output().save(std::move(common), last, setup_.environment().stop_requested);
   }
   if (states) states->finish();
+}
+
+Checkpoint Checkpointer::copy_of(Checkpoint checkpoint) {
+  setup_.replica().executor().save();
+  setup_.output().add_history(checkpoint);
+  return decode(EncodedCheckpoint(checkpoint).text(), "the state of this rank");
+}
+
+Checkpoint Checkpointer::copy_state(Stepper& stepper, std::size_t step) {
+  Checkpoint common = snapshot(step);
+  Checkpoint own = state_of_run(setup_.model(), step);
+  stepper.save(common, own);
+  // Only rank 0 has the codec state of all ranks, and it may be the one that leaves.
+  common.codec_state = broadcast_without_arrays(setup_.world(), 0, common, "the state of rank 0").codec_state;
+  return copy_of(std::move(common));
+}
+
+Checkpoint Checkpointer::copy_state_alone(Stepper& stepper, std::size_t step) {
+  Checkpoint checkpoint = snapshot(step);
+  stepper.save_alone(checkpoint);
+  return copy_of(std::move(checkpoint));
 }
 
 void Checkpointer::save_after_failure(const std::exception& error, Stepper* stepper, std::size_t step,

@@ -13,16 +13,15 @@
 
 namespace tutti::train {
 
-/// Turns the state of a run into checkpoints, and back. All functions but save_after_failure() are
-/// collective.
+/// Turns the state of a run into checkpoints, and back. All functions but copy_state_alone() and
+/// save_after_failure() are collective.
 class Checkpointer {
  public:
   explicit Checkpointer(Setup& setup) : setup_(setup) {}
 
-  /// Throws AgreedError if the checkpoint belongs to another run.
-  void require_same_run(const Resumed& resumed);
-  /// Reports that a checkpoint contains all steps of this run. A chain of jobs that continue a run ends so.
-  Summary report_complete(const Resumed& resumed);
+  /// Throws AgreedError if the checkpoint belongs to another run. If it contains all steps of this run,
+  /// reports that and returns the results. A chain of jobs that continue a run ends so.
+  std::optional<Summary> check_resumed(const Resumed& resumed);
   /// Loads the model that all ranks have in common, and returns the rest of the common state.
   StepperStart load(const Resumed& resumed);
   /// Says what the run continues, for people.
@@ -37,6 +36,12 @@ class Checkpointer {
   /// `last` is true.
   void write(Stepper& stepper, Metrics& metrics, std::size_t step, bool last);
 
+  /// Returns a checkpoint that owns its arrays, on every rank. It is for methods whose ranks all have the
+  /// same model and optimizer.
+  Checkpoint copy_state(Stepper& stepper, std::size_t step);
+  /// Does the same after a failure. Codec state is left out if other ranks had a part of it.
+  Checkpoint copy_state_alone(Stepper& stepper, std::size_t step);
+
   /// Saves the model of one rank, without what all ranks would have to contribute: their state, and a test.
   /// `stepper` may be null. `longest_step` bounds the time until all ranks have noticed the failure.
   void save_after_failure(const std::exception& error, Stepper* stepper, std::size_t step,
@@ -44,6 +49,8 @@ class Checkpointer {
 
  private:
   Checkpoint snapshot(std::size_t step);
+  Checkpoint copy_of(Checkpoint checkpoint);
+  Summary report_complete(const Resumed& resumed);
   std::uint64_t more_checkpoint_bytes();
   std::string place_of(const Resumed& resumed);
   bool continues_states(const Checkpoint& found) const;

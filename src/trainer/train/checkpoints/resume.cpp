@@ -109,28 +109,43 @@ std::string inherit_options(Communicator& world, TrainOptions& options, const Ch
 /// Gives all ranks what rank `source` has found in `run`, except for the arrays. Collective.
 Resumed share_checkpoint(Communicator& world, Rank source, const std::string& run, FoundCheckpoint found) {
   std::string folder;
-  std::string bytes;
   if (world.rank() == source) {
     if (found.path != run)
       folder = run;
     else if (is_newest(run))
       folder = run.find('/') == std::string::npos ? "." : std::filesystem::path(run).parent_path().string();
-    Checkpoint common = found.checkpoint;
-    common.arrays.clear();
-    bytes = EncodedCheckpoint(common).text();
   }
   Resumed resumed{.source = source,
                   .path = broadcast_text(world, found.path, source),
-                  .folder = broadcast_text(world, folder, source),
-                  .checkpoint = std::move(found.checkpoint)};
-  bytes = broadcast_text(world, std::move(bytes), source);
-  agreed(world, [&] {
-    if (world.rank() != source) resumed.checkpoint = decode(std::move(bytes), resumed.path);
-  });
+                  .folder = broadcast_text(world, folder, source)};
+  resumed.checkpoint = broadcast_without_arrays(world, source, std::move(found.checkpoint), resumed.path);
   return resumed;
 }
 
 }  // namespace
+
+Checkpoint broadcast_without_arrays(Communicator& world, Rank source, Checkpoint checkpoint,
+                                    const std::string& name) {
+  std::string bytes;
+  if (world.rank() == source) {
+    Checkpoint common = checkpoint;
+    common.arrays.clear();
+    bytes = EncodedCheckpoint(common).text();
+  }
+  bytes = broadcast_text(world, std::move(bytes), source);
+  agreed(world, [&] {
+    if (world.rank() != source) checkpoint = decode(std::move(bytes), name);
+  });
+  return checkpoint;
+}
+
+Resumed resume_from_memory(Communicator& world, Checkpoint state, const std::string& folder) {
+  const std::string name = "the state of rank 0";
+  return {.path = name,
+          .folder = folder,
+          .checkpoint = broadcast_without_arrays(world, 0, std::move(state), name),
+          .is_from_memory = true};
+}
 
 std::string take_options(TrainOptions& options, const Checkpoint& checkpoint,
                          const std::function<bool(const std::string& flag)>& is_wanted) {

@@ -20,9 +20,18 @@ struct Resumed {
   std::string folder = {};
   std::string options =
       {};  ///< those that were taken from the checkpoint, such as "--lr 0.1"; without defaults
-  Checkpoint checkpoint = {};  ///< its arrays are on rank `source` only
-  bool restarted = false;      ///< whether the launcher has started this command before
+  Checkpoint checkpoint = {};   ///< its arrays are on rank `source` only
+  bool restarted = false;       ///< whether the launcher has started this command before
+  bool is_from_memory = false;  ///< whether it is the state of the generation before, in an elastic run
 };
+
+/// Gives all ranks the checkpoint of rank `source`. Its arrays stay on that rank. `name` is used only in
+/// error messages. Collective.
+Checkpoint broadcast_without_arrays(Communicator& world, Rank source, Checkpoint checkpoint,
+                                    const std::string& name);
+
+/// Continues the run of `folder` from the `state` of rank 0, without reading a file. Collective.
+Resumed resume_from_memory(Communicator& world, Checkpoint state, const std::string& folder);
 
 /// Sets the options whose flags `is_wanted` accepts to their values in a checkpoint. Returns those that
 /// changed, such as "--lr 0.1".

@@ -1,7 +1,6 @@
 #include "train/output/metrics.hpp"
 
 #include <algorithm>
-#include <numeric>
 #include <utility>
 
 #include "train/agreement.hpp"
@@ -9,11 +8,18 @@
 
 namespace tutti::train {
 
+Metrics::OpenEpoch Metrics::open_epoch(const Stepper& stepper) const {
+  OpenEpoch epoch = epoch_;
+  epoch.totals += stepper.shared_sums();
+  return epoch;
+}
+
 void Metrics::add_step(StepResult result, double seconds, const Stepper& stepper) {
   test_.reset();
   common_model_ = std::vector<float>();
   step_seconds_.push_back(seconds);
-  waiting_seconds_ += result.waited;
+  epoch_.seconds += seconds;
+  epoch_.waiting_seconds += result.waited;
   summary_.waited.ranks += result.waited;
   if (setup_.placement() != nullptr) summary_.sent_in_step = static_cast<double>(result.sent_bytes);
   if (setup_.world().rank() != 0) return;
@@ -48,23 +54,23 @@ void Metrics::end_epoch(Stepper& stepper, std::size_t step, bool last) {
   const Replica& replica = setup_.replica();
   const std::size_t steps = replica.steps_per_epoch();
   take_totals(stepper);
-  const SampleTotals sums = std::exchange(earlier_totals_, {});
+  const Test& tested = test(stepper);
+  // After a failure up to here, or up to the end of the run, the next generation ends this epoch again.
+  const auto [sums, seconds, waiting_seconds] = last ? epoch_ : std::exchange(epoch_, {});
   EpochMetrics metrics{.epoch = (step + steps - 1) / steps, .step = step};
   metrics.train_loss = sums.loss / sums.samples;
   metrics.train_accuracy = sums.correct / sums.samples;
   metrics.rate = static_cast<double>(replica.rate(step));
 
-  const double seconds = std::accumulate(step_seconds_.begin(), step_seconds_.end(), 0.0);
   const auto middle = step_seconds_.begin() + static_cast<std::ptrdiff_t>(step_seconds_.size() / 2);
   std::nth_element(step_seconds_.begin(), middle, step_seconds_.end());
-  metrics.step_seconds = *middle;
-  metrics.communication_fraction = seconds > 0 ? waiting_seconds_ / seconds : 0;
+  metrics.step_seconds = step_seconds_.empty() ? 0 : *middle;
+  metrics.communication_fraction = seconds > 0 ? waiting_seconds / seconds : 0;
   metrics.samples_per_second = seconds > 0 ? sums.samples / seconds : 0;
   step_seconds_.clear();
-  waiting_seconds_ = 0;
 
-  metrics.test_loss = test(stepper).loss;
-  metrics.test_accuracy = test(stepper).accuracy;
+  metrics.test_loss = tested.loss;
+  metrics.test_accuracy = tested.accuracy;
   metrics.train_rmse = rmse(replica.data().format, metrics.train_loss);
   metrics.test_rmse = rmse(replica.data().format, metrics.test_loss);
   metrics.advice = advice(setup_.options(), replica.data(), metrics.train_loss, step);

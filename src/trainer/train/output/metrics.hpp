@@ -22,12 +22,22 @@ class Metrics {
     double accuracy = 0;
   };
 
-  explicit Metrics(Setup& setup) : setup_(setup) {}
+  /// Sums over the steps since the last end of an epoch.
+  struct OpenEpoch {
+    SampleTotals totals = {};
+    double seconds = 0;
+    double waiting_seconds = 0;
+  };
+
+  Metrics(Setup& setup, const OpenEpoch& epoch) : setup_(setup), epoch_(epoch) {}
+
+  /// Needs no communication, so it has only those totals of the stepper that all ranks know.
+  OpenEpoch open_epoch(const Stepper& stepper) const;
 
   void add_step(StepResult result, double seconds, const Stepper& stepper);
 
   /// Keeps the totals of a stepper that is replaced in the middle of an epoch. Collective.
-  void take_totals(Stepper& stepper) { earlier_totals_ += stepper.sums(); }
+  void take_totals(Stepper& stepper) { epoch_.totals += stepper.sums(); }
 
   /// Evaluates the model on the test set, or returns the cached result of this step. Collective.
   const Test& test(Stepper& stepper);
@@ -50,10 +60,8 @@ class Metrics {
   std::vector<float> common_model_;
   std::uint64_t sent_bytes_ = 0;
 
-  // The present epoch.
-  SampleTotals earlier_totals_;
-  std::vector<double> step_seconds_;
-  double waiting_seconds_ = 0;
+  OpenEpoch epoch_;                   ///< without the totals that the stepper still has
+  std::vector<double> step_seconds_;  ///< of the steps of this epoch that this object has seen
 };
 
 }  // namespace tutti::train

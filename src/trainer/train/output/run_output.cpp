@@ -92,7 +92,7 @@ RunFolder::RunFolder(const TrainOptions& options, const std::string& resumed) : 
   make_folder(path_);  // before the comparison, since the checkpoint may come from another host
   continues_ = !resumed.empty() && fs::equivalent(path_, resumed, error);
   if (!continues_ && !options.overwrite) require_no_run(path_);
-  lock();
+  lock(options.elastic);
   require_writable_names();
 }
 
@@ -104,12 +104,13 @@ void RunFolder::make_new(const std::string& data) {
 }
 
 /// Locks the file of metrics. The system removes the lock when the process ends.
-void RunFolder::lock() {
+void RunFolder::lock(bool is_shared) {
   const std::string path = fmt::format("{}/{}", path_, RunLog::metrics_name);
-  lock_ = transport::Descriptor(open(path.c_str(), O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0644));
+  const int access = is_shared ? O_RDWR : O_WRONLY;  // on NFS, a shared lock needs reading
+  lock_ = transport::Descriptor(open(path.c_str(), access | O_CREAT | O_APPEND | O_CLOEXEC, 0644));
   if (!lock_) base::fail<SystemError>("cannot write '{}': {}", path, base::errno_text(errno));
   // On network file systems without locks, this fails with other errors, and nothing protects the folder.
-  if (flock(lock_.number(), LOCK_EX | LOCK_NB) != 0 && errno == EWOULDBLOCK)
+  if (flock(lock_.number(), (is_shared ? LOCK_SH : LOCK_EX) | LOCK_NB) != 0 && errno == EWOULDBLOCK)
     base::fail<SystemError>("another run writes to '{}' now; choose another --output-dir", path_);
 }
 
@@ -137,6 +138,7 @@ void RunOutput::open(const TrainOptions& options, const std::optional<Resumed>& 
                   resumed->path);
   CheckpointStore checkpoints(folder_->path(), options.keep,
                               resumed ? resumed->checkpoint.best_test_loss : std::nullopt);
+  if (options.elastic) checkpoints.allow_other_writers();
   checkpoints.remove_unfinished();
   checkpoints.require_room(example, more_bytes, writes);
   // If the checkpoint comes from another host, this one may still have the run that was replaced.
@@ -173,9 +175,13 @@ void RunOutput::note_test_loss(double loss) {
   if (std::isfinite(loss) && (!best_test_loss_ || loss < *best_test_loss_)) best_test_loss_ = loss;
 }
 
-bool RunOutput::rescue(Checkpoint checkpoint) {
+void RunOutput::add_history(Checkpoint& checkpoint) const {
   checkpoint.generation = generation_;
   checkpoint.best_test_loss = best_test_loss_;
+}
+
+bool RunOutput::rescue(Checkpoint checkpoint) {
+  add_history(checkpoint);
   try {
     CheckpointStore(path_, keep_, best_test_loss_).rescue(checkpoint, last_test_loss_);
     mark_as_latest(path_);

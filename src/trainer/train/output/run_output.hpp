@@ -30,6 +30,7 @@ std::string time_stamp();
 bool is_locked(const std::string& folder);
 
 /// The output folder of a run, which no other run can use at the same time. The lock ends with the process.
+/// The processes of an elastic run share it, since a former rank 0 that is frozen cannot release it.
 class RunFolder {
  public:
   /// Chooses the folder by --output-dir, --overwrite and --data, creates it and locks it. `resumed` is
@@ -44,7 +45,7 @@ class RunFolder {
 
  private:
   void make_new(const std::string& data);
-  void lock();
+  void lock(bool is_shared);
   void require_writable_names() const;
 
   std::string path_;
@@ -53,7 +54,7 @@ class RunFolder {
 };
 
 /// Everything that a run writes: its folder, checkpoints and logs. Only rank 0 opens it; on other ranks, and
-/// with an empty --output-dir, all functions do nothing. Only rescue() works on any rank.
+/// with an empty --output-dir, all functions do nothing. Only add_history() and rescue() work on any rank.
 ///
 /// A problem with a file does not end the run, since the next attempt may succeed. It is logged once, and
 /// problem() tells at the end what is still wrong.
@@ -72,6 +73,9 @@ class RunOutput {
 
   /// Tells every rank the test loss of a checkpoint, which rescue() needs.
   void note_test_loss(double loss);
+
+  /// Sets what a checkpoint tells about the run before it: its generation and its lowest test loss.
+  void add_history(Checkpoint& checkpoint) const;
 
   /// Writes a checkpoint after a failure, and tells the user how to continue. Returns whether that succeeded.
   bool rescue(Checkpoint checkpoint);

@@ -61,18 +61,13 @@ std::vector<base::Range> test_batches(std::size_t samples, Rank rank, Rank ranks
 }
 
 Replica::Replica(Rank rank, Rank ranks, const TrainOptions& options, const MemoryCheck& memory)
-    : rank_(rank),
-      ranks_(ranks),
-      reader_(rank),
-      readers_(ranks),
-      reducing_ranks_{0, static_cast<std::size_t>(ranks)},
-      shards_(shards_for(options, rank, ranks)),
-      options_(options),
+    : options_(options),
       feed_(feed_of(options)),
       split_(feed_ ? feed_->samples().split()
                    : (memory.require_data(options.data), data::load(source_of(options)))),
       augmentation_(feed_ ? feed_->samples().changes().augment : options.augment,
                     feed_ ? feed_->samples().changes().seed : options.seed) {
+  set_rank(rank, ranks);
   const data::Dataset& train = split_.train;
   augmentation_.require_images(train, options.data);
   order_ = std::make_unique<data::SampleOrder>(
@@ -110,6 +105,13 @@ Replica::Replica(Rank rank, Rank ranks, const TrainOptions& options, const Memor
            .base = *options_.lr,
            .warmup_steps = options.warmup_steps,
            .total_steps = total_steps_};
+}
+
+void Replica::set_rank(Rank rank, Rank ranks) {
+  shards_ = shards_for(options_, rank, ranks);
+  rank_ = reader_ = rank;
+  ranks_ = readers_ = ranks;
+  reducing_ranks_ = {0, static_cast<std::size_t>(ranks)};
 }
 
 std::size_t Replica::samples_in_batch(std::size_t batch_number) const {

@@ -61,6 +61,10 @@ class Replica {
   /// too large for the memory.
   Replica(Rank rank, Rank ranks, const TrainOptions& options, const MemoryCheck& memory);
 
+  /// Gives this replica another place among the ranks, and keeps its data. Then call create_model() and
+  /// select_device() again.
+  void set_rank(Rank rank, Rank ranks);
+
   /// All layers of the model that --model names, for these data.
   const model::ModelShape& model_shape() const { return shape_; }
 
@@ -152,12 +156,12 @@ class Replica {
   SampleTotals test_part();
   void exchange_model(std::vector<float>& parameters);
 
-  Rank rank_;
-  Rank ranks_;
-  Rank reader_;                       ///< number of this rank among those that read different samples
-  Rank readers_;                      ///< number of these ranks
+  Rank rank_ = 0;
+  Rank ranks_ = 1;
+  Rank reader_ = 0;                   ///< number of this rank among those that read different samples
+  Rank readers_ = 1;                  ///< number of these ranks
   std::size_t readers_together_ = 1;  ///< number of readers whose samples this rank computes at the same time
-  base::Range reducing_ranks_;        ///< ranks that add up their gradients
+  base::Range reducing_ranks_{};      ///< ranks that add up their gradients
   Shards shards_;                     ///< shards of each batch that this rank computes, with --shards
   TrainOptions options_;
   std::unique_ptr<feed::Reader> feed_;  ///< owns the features of split_

@@ -50,6 +50,10 @@ class Stepper : private base::NonCopyable {
   virtual StepResult advance(bool stop, std::size_t until) = 0;
   /// Returns the totals of all ranks since the last call. Collective.
   virtual SampleTotals sums() = 0;
+
+  /// Returns the part of sums() that was added up with the gradients, without communication, and keeps it.
+  virtual SampleTotals shared_sums() const { return {}; }
+
   /// Returns the bytes that this rank has sent so far, without those of StepResult::sent_bytes.
   virtual std::uint64_t sent_bytes(const StepContext& context) const;
 

@@ -108,6 +108,8 @@ class SynchronizedStepper final : public Stepper {
     return all += std::exchange(shared_, {});
   }
 
+  SampleTotals shared_sums() const override { return shared_; }
+
   std::uint64_t sent_bytes(const StepContext& /*context*/) const override {
     return sync_.statistics().sent_bytes;
   }

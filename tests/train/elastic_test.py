@@ -1,0 +1,356 @@
+"""Tests `tutti train --elastic`: processes are killed, frozen and added, and the run ends with the hash of an undisturbed one.
+
+TUTTI_BUILD names the folder of the program. TUTTI_TEST_LONG adds the long tests."""
+
+import contextlib
+import json
+import os
+import random
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import urllib.request
+from pathlib import Path
+
+import pytest
+from jobs import Job, hash_in, saved_step, train, wait_for
+
+SHARDS = ("--shards", 16)
+SLOW = ("--stragglers", "5ms")  # so that a run is far from its end when it is disturbed
+ENDLESS = 1_000_000  # steps of a run that a signal ends. It needs a learning rate that does not depend on its length
+SHORT_LIMITS = {"TUTTI_TIMEOUT": "2", "TUTTI_HOST_TIMEOUT": "2"}
+long = pytest.mark.skipif(not os.environ.get("TUTTI_TEST_LONG"), reason="a long test")
+
+
+def plain(folder, steps, *options):
+    """Returns the output of a run without --elastic."""
+    return subprocess.check_output(train("--steps", steps, "--lr-schedule", "constant", *options), cwd=folder, text=True, timeout=120)
+
+
+def lines_of(path):
+    """Returns the complete lines of a log."""
+    return [json.loads(line) for line in path.read_text().split("\n")[:-1]] if path.exists() else []
+
+
+class Run(Job):
+    """The processes of an elastic run in the folder `run`. They are numbered in the order of their start."""
+
+    def __init__(self, folder, *options, steps=ENDLESS, variables=None):
+        super().__init__(folder / "log")
+        self.folder = folder
+        self.variables = variables
+        self.command = train("--elastic", "--output-dir", "run", "--steps", steps, "--lr-schedule", "constant", *SLOW, *options)
+
+    def add(self, *options):
+        return self.start([*self.command, *map(str, options)], self.folder, self.variables)
+
+    def generations(self):
+        return [line for line in lines_of(self.folder / "run/journal.jsonl") if line["event"] == "generation"]
+
+    def epochs(self):
+        return [line for line in lines_of(self.folder / "run/metrics.jsonl") if line["event"] == "epoch"]
+
+    def wait_until(self, condition, what):
+        try:
+            return wait_for(condition, what, 30)
+        except AssertionError as error:
+            raise AssertionError(f"{error}\n{self.log[-4000:]}") from None
+
+    @contextlib.contextmanager
+    def change_to(self, ranks):
+        """Waits until what the body has done has led to a generation of so many ranks."""
+        before = len(self.generations())
+        yield
+        self.wait_until(lambda: [line["ranks"] for line in self.generations()[before:]][-1:] == [ranks], f"generation of {ranks} ranks")
+
+    def grow_to(self, ranks):
+        with self.change_to(ranks):
+            for _ in range(ranks - len(self.living())):
+                self.add()
+
+    def train_an_epoch(self):
+        before = len(self.epochs())
+        self.wait_until(lambda: len(self.epochs()) > before, "further epoch")
+
+    def living(self):
+        return [number for number, process in enumerate(self.processes) if process.poll() is None]
+
+    def rank_0(self):
+        """Rank 0 is the process that has the file of metrics locked."""
+        def has_lock(number):
+            with contextlib.suppress(OSError):  # it has closed a descriptor meanwhile
+                return any(link.readlink().name == "metrics.jsonl" for link in Path(f"/proc/{self.processes[number].pid}/fd").iterdir())
+
+        return self.wait_until(lambda: [number for number in self.living() if has_lock(number)], "rank 0")[0]
+
+    def other_rank(self):
+        first = self.rank_0()
+        return next(number for number in self.living() if number != first)
+
+    def first_child(self):
+        """Returns the ID of a process that --ranks has started."""
+        launcher = self.processes[0].pid
+        return int(Path(f"/proc/{launcher}/task/{launcher}/children").read_text().split()[0])
+
+    def end(self, number, sent=signal.SIGKILL):
+        """Returns the exit status of the process."""
+        with self.change_to(len(self.living()) - 1):
+            self.send(sent, number)
+        return self.processes[number].wait(30)
+
+    def stop(self):
+        """Stops the whole run by a signal to one process. Returns its last step."""
+        living = self.living()
+        self.send(signal.SIGUSR1, self.rank_0())
+        assert [self.processes[number].wait(30) for number in living] == [75] * len(living), self.log
+        return saved_step(self.folder / "run")
+
+    def check_against_undisturbed(self, *options, compares_losses=True):
+        steps = self.stop()
+        assert hash_in(self.log) == hash_in(plain(self.folder, steps, "--output-dir", "plain", *options)), self.log
+        if not compares_losses:
+            return
+        # The sums of an epoch are handed over too. Only a rank 0 that dies at the end of an epoch loses its line.
+        expected = {line["step"]: line["train_loss"] for line in lines_of(self.folder / "plain/metrics.jsonl") if line["event"] == "epoch"}
+        assert [line["train_loss"] for line in self.epochs()] == [expected[line["step"]] for line in self.epochs()]
+
+
+def free_port():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return server.getsockname()[1]
+
+
+@pytest.fixture
+def store(request, tmp_path):
+    """The options that select the store."""
+    if request.param == "folder":
+        yield ()
+        return
+    if not shutil.which("etcd"):
+        pytest.skip("needs etcd")
+    clients, peers = f"127.0.0.1:{free_port()}", f"http://127.0.0.1:{free_port()}"
+
+    def is_healthy():
+        with contextlib.suppress(OSError):
+            return urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{clients}/health", timeout=5).status == 200
+
+    with Job(tmp_path / "etcd.log") as etcd:
+        etcd.start(["etcd", "--listen-client-urls", f"http://{clients}", "--advertise-client-urls", f"http://{clients}",
+                    "--listen-peer-urls", peers, "--initial-advertise-peer-urls", peers, "--initial-cluster", f"default={peers}",
+                    "--heartbeat-interval", "10", "--election-timeout", "100"], tmp_path)
+        wait_for(is_healthy, "answer of etcd")
+        yield ("--store", f"etcd://{clients}/run")
+
+
+@pytest.mark.parametrize("store, optimizer", [("folder", "sgd"), ("etcd", "adam")], indirect=["store"])
+def test_ranks_die_leave_and_join(tmp_path, store, optimizer):
+    options = (*SHARDS, "--optimizer", optimizer)
+    with Run(tmp_path, *options, *store) as run:
+        run.grow_to(1)
+        run.train_an_epoch()
+        run.grow_to(4)
+        first = run.rank_0()
+        run.end(first)
+        assert re.search(rf"rank 0 \(.*pid {run.processes[first].pid}\) has ended; 3 ranks continue after step", run.log), run.log
+        run.end(run.other_rank())
+        assert saved_step(tmp_path / "run") == 0  # so no state has come from a file
+        assert run.end(run.rank_0(), signal.SIGTERM) == 75
+        run.grow_to(2)
+        run.train_an_epoch()
+        run.check_against_undisturbed(*options)
+
+
+def test_a_frozen_rank_0_is_left_behind_and_joins_again(tmp_path):
+    with Run(tmp_path, *SHARDS, "--checkpoint-interval", 1, variables=SHORT_LIMITS) as run:
+        run.grow_to(2)
+        run.train_an_epoch()
+        frozen = run.rank_0()
+        with run.change_to(1):
+            run.send(signal.SIGSTOP, frozen)
+        assert "hangs or is cut off" in run.log
+        run.train_an_epoch()
+        with run.change_to(2):
+            run.send(signal.SIGCONT, frozen)
+        run.check_against_undisturbed(*SHARDS)
+
+
+def test_too_few_ranks_save_and_wait(tmp_path):
+    with Run(tmp_path, *SHARDS, "--min-ranks", 2, variables={"TUTTI_HOST_TIMEOUT": "2"}) as run:
+        run.grow_to(2)
+        run.train_an_epoch()
+        waits = run.log.count("waiting for more")
+        run.kill(run.rank_0())
+        run.wait_for("fewer than --min-ranks 2 processes; waiting for more", waits + 1)
+        saved = saved_step(tmp_path / "run")
+        with run.change_to(2):
+            run.add()
+        assert run.generations()[-1]["step"] == saved > 0
+        run.check_against_undisturbed(*SHARDS)
+
+
+@long
+def test_too_few_ranks_give_up(tmp_path):
+    with Run(tmp_path, "--min-ranks", 2, variables={"TUTTI_HOST_TIMEOUT": "2"}) as run:
+        run.grow_to(2)
+        run.train_an_epoch()
+        run.kill(0)
+        assert run.processes[1].wait(120) == 75
+        assert "fewer than 2 processes have come" in run.log and saved_step(tmp_path / "run") > 0
+
+
+def test_the_same_command_continues_after_all_have_ended(tmp_path):
+    with Run(tmp_path, *SHARDS) as run:
+        run.grow_to(2)
+        run.train_an_epoch()
+        run.send(signal.SIGTERM, 0, 1)
+        assert run.wait() == [75, 75], run.log
+        saved = saved_step(tmp_path / "run")
+        run.grow_to(1)
+        assert run.generations()[-1]["step"] == saved > 0
+        run.check_against_undisturbed(*SHARDS, compares_losses=False)  # a checkpoint lacks the sums of its epoch
+
+
+def test_the_launcher_replaces_a_process(tmp_path):
+    with Run(tmp_path, *SHARDS, "--ranks", 2) as run:
+        with run.change_to(2):
+            run.add()
+        with run.change_to(2):
+            os.kill(run.first_child(), signal.SIGKILL)
+        run.send(signal.SIGUSR1, 0)
+        assert run.wait() == [75] and "a new one replaces it" in run.log, run.log
+        assert hash_in(run.log) == hash_in(plain(tmp_path, saved_step(tmp_path / "run"), "--output-dir", "", *SHARDS))
+
+
+def test_a_complete_run_is_not_trained_again_unless_it_gets_more_steps(tmp_path):
+    with Run(tmp_path, *SHARDS, "--ranks", 2, steps=10) as run:
+        assert run.add().wait() == [0], run.log
+        assert run.add().wait() == [0, 0] and "have completed the run" in run.log and len(run.generations()) == 1
+        assert run.add("--steps", 20).wait() == [0, 0, 0] and run.generations()[-1]["step"] == 10
+        assert hash_in(run.log) == hash_in(plain(tmp_path, 20, "--output-dir", "", *SHARDS))
+
+
+@long
+def test_the_launcher_does_not_wait_for_a_frozen_process(tmp_path):
+    with Run(tmp_path, *SHARDS, "--ranks", 2, steps=1000, variables=SHORT_LIMITS) as run:
+        with run.change_to(2):
+            run.add()
+        os.kill(run.first_child(), signal.SIGSTOP)
+        assert run.wait() == [0] and "bit-identical on 1 rank," in run.log, run.log
+
+
+@long
+def test_a_spare_takes_the_place_of_a_rank(tmp_path):
+    with Run(tmp_path, "--shards", 2) as run:
+        run.grow_to(2)
+        run.add()
+        with run.change_to(2):
+            run.kill(0)
+        run.processes[0].wait()
+        run.check_against_undisturbed("--shards", 2)
+
+
+def test_a_process_with_other_options_is_refused_alone(tmp_path):
+    with Run(tmp_path) as run:
+        run.grow_to(1)
+        assert run.add("--lr", 0.01).processes[1].wait(30) == 2
+        assert "this process has --lr '0.01', but the run has --lr 'auto'" in run.log
+        run.train_an_epoch()
+        assert len(run.generations()) == 1
+        run.stop()
+
+
+@long
+def test_frequent_changes_do_not_put_off_the_checkpoint(tmp_path):
+    with Run(tmp_path, *SHARDS, "--checkpoint-seconds", 1) as run:
+        run.grow_to(1)
+
+        def is_saved_after_two_changes():
+            run.grow_to(2)
+            run.end(run.rank_0())
+            return saved_step(tmp_path / "run") > 0
+
+        run.wait_until(is_saved_after_two_changes, "checkpoint")
+        run.check_against_undisturbed(*SHARDS)
+
+
+def test_divergence_ends_all_ranks(tmp_path):
+    with Run(tmp_path, "--ranks", 2, "--lr", 1e30) as run:
+        assert run.add().wait() == [3], run.log
+
+
+@pytest.mark.parametrize("options, variables, message", [
+    (("--sync", "local"), {}, "cannot be used with --sync local"),
+    (("--layout", "tensor"), {}, "cannot be used with --layout tensor"),
+    (("--device", "cuda"), {}, "cannot be used with --device cuda"),
+    (("--output-dir", ""), {}, "needs an --output-dir"),
+    (("--overwrite",), {}, "remove the folder run first"),
+    (("--resume", "other"), {}, "always continues the run in its --output-dir"),
+    (("--shards", 2, "--min-ranks", 3), {}, "work for at most 2 ranks"),
+    (("--elastic=off", "--min-ranks", 2), {}, "need --elastic"),
+    ((), {"OMPI_COMM_WORLD_SIZE": "2", "OMPI_COMM_WORLD_RANK": "0"}, "cannot be used under Open MPI"),
+])
+def test_what_cannot_be_elastic_is_refused(tmp_path, options, variables, message):
+    with Run(tmp_path, *options, variables=variables) as run:
+        assert run.add().wait() == [2] and message in run.log, run.log
+        assert "epoch" not in run.log
+
+
+@pytest.mark.parametrize("codec", ["topk", *(pytest.param(codec, marks=long) for codec in ("", "int8", "powersgd"))])
+def test_planned_changes_equal_runs_that_are_resumed_by_hand(tmp_path, codec):
+    """Without shards the result depends on the ranks of each step, and on the residuals, which a planned change keeps."""
+    with Run(tmp_path, "--codec", codec) as run:
+        for ranks in (1, 3):
+            run.grow_to(ranks)
+            run.train_an_epoch()
+        run.end(run.rank_0(), signal.SIGTERM)
+        last = run.stop()
+        generations = run.generations()
+        assert not any(line["drops_codec_state"] for line in generations), run.log
+        for line, until in zip(generations, [line["step"] for line in generations[1:]] + [last], strict=True):
+            by_hand = plain(tmp_path, until, "--codec", codec, "--ranks", line["ranks"], "--resume", "plain", "--output-dir", "plain")
+        assert hash_in(run.log) == hash_in(by_hand)
+
+
+def test_a_failure_drops_the_residuals(tmp_path):
+    with Run(tmp_path, "--codec", "topk") as run:
+        run.grow_to(3)
+        run.train_an_epoch()
+        run.end(run.rank_0())
+        assert run.generations()[-1]["drops_codec_state"] and "the state of the codec" in run.log
+        run.train_an_epoch()
+        run.stop()
+        assert "bit-identical on 2 ranks" in run.log
+
+
+@long
+@pytest.mark.parametrize("store, optimizer", [("folder", "adam"), ("etcd", "sgd")], indirect=["store"])
+def test_random_kills_freezes_and_joins(tmp_path, store, optimizer):
+    options = (*SHARDS, "--optimizer", optimizer)
+    choices = random.Random(optimizer)
+    with Run(tmp_path, *options, *store, "--checkpoint-interval", 10, variables=SHORT_LIMITS) as run:
+        run.grow_to(3)
+        for _ in range(100):
+            ranks = len(run.living())
+            victim = run.rank_0() if choices.random() < 1 / 3 else run.other_rank()
+            event = choices.choices(["kill", "two kills", "join", "freeze"], [6 * (ranks > 2), 2 * (ranks > 3), 10 * (ranks < 8), 1])[0]
+            if event == "kill":
+                run.end(victim)
+            elif event == "two kills":  # the second one hits the roll call, the join or the transfer of the state
+                with run.change_to(ranks - 2):
+                    decisions = run.log.count(" after step ")
+                    run.kill(victim)
+                    run.processes[victim].wait()
+                    if choices.random() < 0.5:
+                        run.wait_for(" after step ", decisions + 1)
+                    run.kill(second := choices.choice(run.living()))
+                    run.processes[second].wait()
+            elif event == "join":
+                run.grow_to(ranks + 1)
+            else:
+                with run.change_to(ranks - 1):
+                    run.send(signal.SIGSTOP, victim)
+                with run.change_to(ranks):
+                    run.send(signal.SIGCONT, victim)
+        run.check_against_undisturbed(*options)
