@@ -11,11 +11,15 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 import urllib.request
 from pathlib import Path
 
 import pytest
 from jobs import Job, hash_in, saved_step, train, wait_for
+
+sys.path.append(str(Path(__file__).resolve().parents[1] / "hosts"))
+import network
 
 SHARDS = ("--shards", 16)
 SLOW = ("--stragglers", "5ms")  # so that a run is far from its end when it is disturbed
@@ -122,6 +126,12 @@ def free_port():
         return server.getsockname()[1]
 
 
+def etcd_command(clients, peers):
+    return ["etcd", "--listen-client-urls", f"http://{clients}", "--advertise-client-urls", f"http://{clients}",
+            "--listen-peer-urls", peers, "--initial-advertise-peer-urls", peers, "--initial-cluster", f"default={peers}",
+            "--heartbeat-interval", "10", "--election-timeout", "100"]
+
+
 @pytest.fixture
 def store(request, tmp_path):
     """The options that select the store."""
@@ -137,9 +147,7 @@ def store(request, tmp_path):
             return urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{clients}/health", timeout=5).status == 200
 
     with Job(tmp_path / "etcd.log") as etcd:
-        etcd.start(["etcd", "--listen-client-urls", f"http://{clients}", "--advertise-client-urls", f"http://{clients}",
-                    "--listen-peer-urls", peers, "--initial-advertise-peer-urls", peers, "--initial-cluster", f"default={peers}",
-                    "--heartbeat-interval", "10", "--election-timeout", "100"], tmp_path)
+        etcd.start(etcd_command(clients, peers), tmp_path)
         wait_for(is_healthy, "answer of etcd")
         yield ("--store", f"etcd://{clients}/run")
 
@@ -174,6 +182,23 @@ def test_a_frozen_rank_0_is_left_behind_and_joins_again(tmp_path):
         with run.change_to(2):
             run.send(signal.SIGCONT, frozen)
         run.check_against_undisturbed(*SHARDS)
+
+
+@long
+def test_a_process_that_was_left_behind_prefers_a_newer_checkpoint(tmp_path):
+    with Run(tmp_path, *SHARDS, variables=SHORT_LIMITS) as run:
+        run.grow_to(2)
+        run.train_an_epoch()
+        with run.change_to(1):
+            run.send(signal.SIGSTOP, 0)
+        run.train_an_epoch()
+        run.send(signal.SIGTERM, 1)
+        assert run.processes[1].wait(30) == 75
+        saved = saved_step(tmp_path / "run")
+        with run.change_to(1):
+            run.send(signal.SIGCONT, 0)
+        assert run.generations()[-1]["step"] == saved
+        run.check_against_undisturbed(*SHARDS, compares_losses=False)
 
 
 def test_too_few_ranks_save_and_wait(tmp_path):
@@ -354,3 +379,64 @@ def test_random_kills_freezes_and_joins(tmp_path, store, optimizer):
                 with run.change_to(ranks):
                     run.send(signal.SIGCONT, victim)
         run.check_against_undisturbed(*options)
+
+
+@long
+@pytest.mark.parametrize("store", ["etcd"], indirect=True)
+def test_processes_without_a_shared_folder(tmp_path, store):
+    with Run(tmp_path, *SHARDS, *store) as run:
+        run.start(run.command, tmp_path / "first").wait_for("^epoch")
+        run.add().wait_for("2 ranks continue")
+        run.wait_for("^epoch", run.log.count("\nepoch") + 2)
+        run.end(0)
+        assert run.generations()[-1]["step"] > 0
+        run.check_against_undisturbed(*SHARDS)
+
+
+@long
+@pytest.mark.parametrize("uses_etcd", [False, True])
+@pytest.mark.parametrize("first_side", [1, 2, 3])
+def test_a_partition_heals(tmp_path, first_side, uses_etcd):
+    """Four hosts are divided. Both sides reach the folder, but only the first reaches etcd."""
+    if not network.is_available() or (uses_etcd and not shutil.which("etcd")):
+        pytest.skip("needs root, ip, nft and etcd")
+    store = ("--store", f"etcd://{network.MASTER}:2379/run") if uses_etcd else ()
+    with network.Hosts(4) as hosts, Run(tmp_path, *SHARDS, *store, variables={"TUTTI_HOST_TIMEOUT": "4"}) as run:
+        if uses_etcd:
+            hosts.start(1, *etcd_command(f"{network.MASTER}:2379", "http://127.0.0.1:2380")).wait_for("serving insecure client")
+        with run.change_to(4):
+            for host in hosts.numbers:
+                run.start([hosts.folder / "on", f"h{host}", *run.command], tmp_path, run.variables)
+        run.train_an_epoch()
+        with run.change_to(first_side if uses_etcd else max(first_side, 4 - first_side)):
+            for host in hosts.numbers:
+                others = [f"10.94.0.{other}" for other in hosts.numbers if (other <= first_side) != (host <= first_side)]
+                hosts.filter_input(host, f"ip saddr {{ {', '.join(others)} }} drop")
+        run.train_an_epoch()
+        with run.change_to(4):
+            for host in hosts.numbers:
+                hosts.run(host, "nft flush ruleset")
+        steps = [line["step"] for line in run.epochs()]
+        assert steps == sorted(set(steps))  # only one side has trained
+        run.check_against_undisturbed(*SHARDS)
+
+
+@long
+def test_a_hundred_generations_leave_nothing_behind(tmp_path):
+    with Run(tmp_path, *SHARDS) as run:
+        run.grow_to(1)
+        process = Path(f"/proc/{run.processes[0].pid}")
+
+        def usage_after(generations):
+            """Returns descriptors, threads and resident KiB of the first process, when it is alone again."""
+            for _ in range(generations // 2):
+                run.grow_to(2)
+                run.end(run.living()[-1])
+            run.train_an_epoch()
+            # The lowest of some counts leaves out files that are open for a moment.
+            counts = [min(len(os.listdir(process / name)) for _ in range(20)) for name in ("fd", "task")]
+            return *counts, int(re.search(r"VmRSS:\s*(\d+)", (process / "status").read_text())[1])
+
+        before, after = usage_after(20), usage_after(100)
+        print(f"descriptors, threads and KiB: {before}, then {after}")
+        assert after[:2] == before[:2] and after[2] < before[2] + 1024

@@ -146,6 +146,11 @@ class Member {
     }
   }
 
+  /// A process that was left behind may outlive the others, and their checkpoints are newer then.
+  bool has_newest_state() const {
+    return state_ && position_of(*state_) >= newest_position(options_.output_dir);
+  }
+
   void keep_state(Checkpoint state, const TrainingLoop& loop) {
     step_ = state.step;
     progress_ = loop.progress();
@@ -173,7 +178,7 @@ class Member {
     TrainOptions options = options_;
     std::optional<Resumed> resumed;
     Progress progress;
-    if (on_any_rank(group, group.rank() == 0 && state_)) {
+    if (on_any_rank(group, group.rank() == 0 && has_newest_state())) {
       resumed = resume_from_memory(group, state_.value_or(Checkpoint{}), options.output_dir);
       progress = progress_;
       group.broadcast(&progress, sizeof(progress), DType::u8, 0, {.name = "progress of the run"});

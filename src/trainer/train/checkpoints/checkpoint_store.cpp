@@ -357,6 +357,10 @@ bool has_checkpoint(const std::string& folder) {
   return !checkpoints_in(folder).empty();
 }
 
+std::optional<CheckpointPosition> newest_position(const std::string& folder) {
+  return read_position((fs::path(folder) / newest_name).string());
+}
+
 std::uint64_t next_generation(const std::string& folder) {
   std::uint64_t next = 0;
   for (const fs::directory_entry& file : checkpoints_in(folder)) {

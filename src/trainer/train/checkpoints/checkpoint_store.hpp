@@ -101,6 +101,10 @@ bool is_newest(const std::string& path);
 /// Whether the folder has a checkpoint of a run, also of one that diverged.
 bool has_checkpoint(const std::string& folder);
 
+/// Returns the position of checkpoint.tutti in a folder, without verifying the file. Nothing if there is
+/// none.
+std::optional<CheckpointPosition> newest_position(const std::string& folder);
+
 /// Returns a generation that is higher than those of all checkpoints in the folder.
 std::uint64_t next_generation(const std::string& folder);
 
