@@ -166,7 +166,8 @@ bool Setup::adapt_layout(std::size_t step, double step_seconds, const std::funct
 
 synchronizer::JournalHeader journal_header(const TrainOptions& options, const std::string& data,
                                            std::size_t step) {
-  synchronizer::JournalHeader header{.step = step, .options = values_of(options, Agreement::replay)};
+  synchronizer::JournalHeader header{.step = step,
+                                     .options = values_of(with_bucket_size(options), Agreement::replay)};
   header.options.emplace_back("data", data);
   // The Synchronizer looks for its own entries when it replays this journal.
   for (auto& option : synchronizer::journal_header(step, options.sync, options.codec).options)
