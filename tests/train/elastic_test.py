@@ -65,9 +65,12 @@ class Run(Job):
     @contextlib.contextmanager
     def change_to(self, ranks):
         """Waits until what the body has done has led to a generation of so many ranks."""
-        before = len(self.generations())
+        def newest():
+            return [{"generation": 0}, *self.generations()][-1]
+
+        before = newest()["generation"]
         yield
-        self.wait_until(lambda: [line["ranks"] for line in self.generations()[before:]][-1:] == [ranks], f"generation of {ranks} ranks")
+        self.wait_until(lambda: (line := newest())["generation"] > before and line["ranks"] == ranks, f"generation of {ranks} ranks")
 
     def grow_to(self, ranks):
         with self.change_to(ranks):
