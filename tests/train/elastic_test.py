@@ -173,6 +173,7 @@ def test_ranks_die_leave_and_join(tmp_path, store, optimizer):
         run.check_against_undisturbed(*options)
 
 
+@long
 def test_a_frozen_rank_0_is_left_behind_and_joins_again(tmp_path):
     with Run(tmp_path, *SHARDS, "--checkpoint-interval", 1, variables=SHORT_LIMITS) as run:
         run.grow_to(2)

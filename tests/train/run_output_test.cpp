@@ -90,3 +90,14 @@ TEST_CASE("a run that continues takes the options that are not given from the ch
     CHECK(options.steps == 9);
   });
 }
+
+TEST_CASE("the processes of an elastic run share the lock of their folder, and keep other runs out") {
+  const Folder folder;
+  TrainOptions options;
+  options.output_dir = folder.path();
+  options.elastic = true;
+  const RunFolder frozen(options);
+  const RunFolder next(options);
+  options.elastic = false;
+  CHECK_THROWS_WITH(RunFolder(options), ContainsSubstring("another run writes"));
+}
