@@ -63,7 +63,12 @@ class CheckpointStore {
   /// deletes them only after it has written the new one.
   void replace_all() { replaces_all_ = true; }
 
+  /// Makes save() safe beside another writer, as rescue() is. In an elastic run, a former rank 0 may wake up
+  /// in the middle of saving an old step. The newest checkpoint then also has the name of its step.
+  void allow_other_writers() { has_other_writers_ = true; }
+
  private:
+  bool write_by_step(const Checkpoint& checkpoint) const;
   bool remove_older(std::size_t kept) const;
   void remove_all_but_newest() const;
 
@@ -71,6 +76,7 @@ class CheckpointStore {
   std::size_t keep_;
   std::optional<double> best_test_loss_;
   bool replaces_all_ = false;
+  bool has_other_writers_ = false;
   std::string newest_;
   std::string problem_;
 };
@@ -94,6 +100,10 @@ bool is_newest(const std::string& path);
 
 /// Whether the folder has a checkpoint of a run, also of one that diverged.
 bool has_checkpoint(const std::string& folder);
+
+/// Returns the position of checkpoint.tutti in a folder, without verifying the file. Nothing if there is
+/// none.
+std::optional<CheckpointPosition> newest_position(const std::string& folder);
 
 /// Returns a generation that is higher than those of all checkpoints in the folder.
 std::uint64_t next_generation(const std::string& folder);
