@@ -7,6 +7,7 @@ set_tests_properties(public_headers PROPERTIES TIMEOUT 240 LABELS consumer RUN_S
 
 tutti_pytest(consumer.configure builds_test.py -k test_configure)
 set_tests_properties(consumer.configure PROPERTIES TIMEOUT 240 LABELS consumer)
+set_property(TEST consumer.configure APPEND PROPERTY ENVIRONMENT USUAL_BUILD=${PROJECT_BINARY_DIR})
 foreach(case as_a_subfolder without_mpi_and_openssl with_eigen_5 with_cuda_12 with_the_default_architectures)
   tutti_pytest(consumer.${case} builds_test.py::test_build_${case})
   set_tests_properties(consumer.${case} PROPERTIES TIMEOUT 3600 LABELS "consumer;long" RUN_SERIAL TRUE SKIP_REGULAR_EXPRESSION "= 1 skipped"
