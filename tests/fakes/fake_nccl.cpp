@@ -119,7 +119,8 @@ struct FakeNccl::Comm {
   std::atomic<std::uint64_t>& joined() const { return connections.front().written; }
 
   Connection& connection(Rank from, Rank to) const {
-    return connections[static_cast<std::size_t>(from * ranks + to)];
+    const Rank pair = from * ranks + to;
+    return connections[static_cast<std::size_t>(pair)];
   }
 };
 
