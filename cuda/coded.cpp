@@ -222,7 +222,6 @@ class RailAllreduce {
         if (has_array(run)) commands_.copy(state_of(run, name), values + run.at, run.count * sizeof(float));
       }
     }
-    commands_.end_round();
     commands_.reuse_scratch();
   }
 

@@ -156,12 +156,13 @@ std::shared_ptr<Group> Group::create(Rank rank, std::chrono::milliseconds timeou
 }
 
 void Group::connect(Communicator communicator) {
-  const std::shared_ptr<Connection> connection(
-      new Connection(std::move(communicator)), [limit = timeout_](Connection* ending) {
-        // The destructor delivers messages within the time limit, which is still that of the last operation.
-        ending->set_timeout(std::max(std::chrono::duration<double>(limit->load()).count(), 0.0));
-        delete ending;
-      });
+  const std::shared_ptr<Connection> connection(new Connection(std::move(communicator)),
+                                               [limit = timeout_](Connection* ending) {
+                                                 // The destructor delivers messages within the time limit,
+                                                 // which is still that of the last operation.
+                                                 ending->set_timeout(seconds_of(limit->load()));
+                                                 delete ending;
+                                               });
   const Lock lock(mutex_);
   if (is_aborted_ || !is_open_)
     throw Error("tutti: the process group was aborted or shut down while its members met");

@@ -2,6 +2,7 @@
 
 #include <unistd.h>
 
+#include <algorithm>
 #include <atomic>
 #include <cstdint>
 #include <exception>
@@ -31,6 +32,11 @@ struct Disagreement {
 
 /// Returns a new Disagreement if `error` is a MismatchError, and otherwise null.
 std::shared_ptr<Disagreement> record_disagreement(const std::exception_ptr& error);
+
+/// Converts a PyTorch timeout to seconds for libtutti, where 0 means no timeout.
+inline double seconds_of(std::chrono::milliseconds timeout) {
+  return std::max(std::chrono::duration<double>(timeout).count(), 0.0);
+}
 
 /// Calls `condition` until it returns true. Returns false if `until` has passed before.
 bool poll(const std::function<bool()>& condition, Clock::time_point until);

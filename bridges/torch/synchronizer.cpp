@@ -92,7 +92,7 @@ ModelSynchronizer::~ModelSynchronizer() {
 }
 
 double ModelSynchronizer::timeout() const {
-  return std::max(std::chrono::duration<double>(group_->timeout()).count(), 0.0);
+  return seconds_of(group_->timeout());
 }
 
 void ModelSynchronizer::require_same_memory() const {

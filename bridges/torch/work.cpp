@@ -62,11 +62,6 @@ Body guard_extents(const Operation& operation, Body body) {
   };
 }
 
-/// Converts a time limit for libtutti, to which 0 means none.
-double seconds_of(std::chrono::milliseconds timeout) {
-  return std::max(std::chrono::duration<double>(timeout).count(), 0.0);
-}
-
 /// Returns the rest of a time limit. It is positive.
 std::chrono::milliseconds time_until(Clock::time_point deadline) {
   return std::max(std::chrono::ceil<std::chrono::milliseconds>(deadline - Clock::now()),

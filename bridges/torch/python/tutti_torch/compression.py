@@ -8,7 +8,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from . import engine
 from .gradients import FOREVER, checked_arrays, checked_number, copy_from, describe, group_of_tutti, restore, trained_parameters, tutti_backend
-from .sites import Site, is_rail, sites_of_shards
+from .sites import Site, is_rail, own_shard, sites_of_shards
 
 
 class _Averager:
@@ -98,7 +98,7 @@ class _Buckets(_Averager):
             if sparse or model.find_unused_parameters or model.static_graph:
                 raise ValueError("compress: with group=, a model can have neither sparse gradients, nor find_unused_parameters, nor "
                                  "static_graph, since DDP would find the used rows and parameters only inside the site; use synchronize()")
-        super().__init__(rail or group, [(name, self._own_shard(parameter)) for name, parameter in named], codec)
+        super().__init__(rail or group, [(name, own_shard(self._site, parameter)) for name, parameter in named], codec)
         if rail:  # DDP has made the model equal only inside each site
             for name, tensor in [*model.module.named_parameters(), *model.module.named_buffers()]:
                 if name not in model.parameters_to_ignore:
@@ -107,9 +107,6 @@ class _Buckets(_Averager):
         self._numbers = {parameter: number for number, (_, parameter) in enumerate(named)}
         self._buckets = []
         model.register_comm_hook(self, _Buckets.average)
-
-    def _own_shard(self, tensor):
-        return self._site.shard(tensor) if self._site else tensor
 
     def average(self, bucket: distributed.GradBucket) -> torch.futures.Future[torch.Tensor]:
         """Passes a bucket to the engine while backward runs.
@@ -128,12 +125,12 @@ class _Buckets(_Averager):
             for gradient in gradients if self._site else ():
                 self._site.reduce_scatter(gradient)
             self._buckets.append((future, bucket.buffer(), numbers, gradients))
-            self.engine.write_gradients(numbers, [self._own_shard(gradient) for gradient in gradients])
+            self.engine.write_gradients(numbers, [own_shard(self._site, gradient) for gradient in gradients])
         if bucket.is_last():
             buckets, self._buckets = self._buckets, []
             self.exchange()
             for done, buffer, numbers, gradients in buckets:
-                self.engine.read_gradients(numbers, [self._own_shard(gradient) for gradient in gradients])
+                self.engine.read_gradients(numbers, [own_shard(self._site, gradient) for gradient in gradients])
                 for gradient in gradients if self._site else ():
                     self._site.all_gather(gradient)
                 done.set_result(buffer)

@@ -34,6 +34,11 @@ def is_rail(group, site_group):
     return set(distributed.get_process_group_ranks(group)) & set(distributed.get_process_group_ranks(site_group)) == {distributed.get_rank()}
 
 
+def own_shard(site, tensor):
+    """Returns this rank's shard of a tensor, or the whole tensor if `site` is None."""
+    return site.shard(tensor) if site else tensor
+
+
 class Site:
     """The collectives inside a site. They use the backend that its group has for the device of the tensors."""
 

@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 from . import engine
 from .bypass import Bypass
 from .gradients import FOREVER, all_gather_numbers, checked_arrays, checked_number, copy_from, describe, group_of_tutti, local, restore, trained_parameters, tutti_backend
-from .sites import Site, is_rail, sites_of_shards
+from .sites import Site, is_rail, own_shard, sites_of_shards
 
 _Batch = TypeVar("_Batch")
 _FLOATS = (torch.float32, torch.bfloat16, torch.float16)
@@ -361,9 +361,6 @@ class Synchronizer:
                     tensors.add(f"{key} of {name}", parameter, role, state_of(parameter, key))
         return tensors
 
-    def _own_shard(self, gradient):
-        return self._site.shard(gradient) if self._site else gradient
-
     def _reshard(self):
         """Makes FSDP2 drop the whole parameters that a forward pass without backward has left, so that it uses the shards again."""
         for module in self._module.modules():
@@ -493,7 +490,7 @@ class Synchronizer:
         if numbers is None:
             self._write_totals([gradient is not None for gradient in gradients])
             gradients, numbers = gradients[::-1], list(reversed(range(len(gradients))))
-        shards = [each if each is None else self._own_shard(local(each).to_dense()) for each in gradients]
+        shards = [each if each is None else own_shard(self._site, local(each).to_dense()) for each in gradients]
         self._timed(self._engine.write_gradients, numbers, shards)
 
     def _read_gradients(self):
@@ -505,7 +502,7 @@ class Synchronizer:
             elif parameter.grad is None or parameter.grad.is_sparse:
                 parameter.grad = torch.empty_like(parameter)
         gradients = [local(self._parameters[number].grad) for number in numbers]
-        self._timed(self._engine.read_gradients, numbers, [self._own_shard(gradient) for gradient in gradients])
+        self._timed(self._engine.read_gradients, numbers, [own_shard(self._site, gradient) for gradient in gradients])
         for gradient in gradients if self._site else ():
             self._timed(self._site.all_gather, gradient)
         for parameter in self._parameters:
