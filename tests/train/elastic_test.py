@@ -35,7 +35,10 @@ def plain(folder, steps, *options):
 
 def lines_of(path):
     """Returns the complete lines of a log."""
-    return [json.loads(line) for line in path.read_text().split("\n")[:-1]] if path.exists() else []
+    try:
+        return [json.loads(line) for line in path.read_text().split("\n")[:-1]]
+    except FileNotFoundError:  # not written yet, or removed by a generation that starts again from step 0
+        return []
 
 
 class Run(Job):
