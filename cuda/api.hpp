@@ -123,8 +123,8 @@ class NcclApi : private base::NonCopyable {
 
   virtual std::string version() = 0;
   virtual NcclId make_id() = 0;
-  /// Joins a communicator, on the current device. Unless it `is_blocking`, this and all later calls return at
-  /// once, so that a lost rank cannot block this one, and state() tells when they are complete.
+  /// Calls ncclCommInitRankConfig on the current device. On a nonblocking communicator all calls return
+  /// immediately, so a dead peer cannot hang the caller; poll state() for their completion.
   virtual NcclComm join(const NcclId& id, Rank rank, Rank ranks, bool is_blocking) = 0;
   /// Returns the state of a communicator. It is empty if all calls have succeeded, and `in_progress` while
   /// join() or another call is not complete. Otherwise it describes the error.

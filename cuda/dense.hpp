@@ -9,7 +9,7 @@
 /// Collectives on uncompressed GPU buffers. The functions record commands, and do not use the device.
 namespace tutti::cuda {
 
-/// Whether NCCL's own collective gives what tutti/types.hpp promises, in the order that the call allows.
+/// Whether NCCL's own collective has the semantics of tutti/types.hpp, given the call's reduction order.
 bool nccl_keeps_promises(const collectives::Call& call);
 
 /// Records NCCL's own collective. nccl_keeps_promises() must be true.

@@ -12,8 +12,8 @@ namespace tutti::cuda {
 
 /// Decides when the calls of all communicators may put their NCCL kernels on one GPU. Its invariants:
 ///
-/// - Calls are launched in the order in which the program made them. NCCL kernels wait for other ranks
-///   while they occupy the GPU, so ranks that launched them in different orders could deadlock.
+/// - Calls are launched in program order. An NCCL kernel occupies the GPU while it waits for its peers, so
+///   different launch orders on different ranks could deadlock.
 /// - Only one communicator has kernels on the GPU at a time. ncclCommAbort waits for the whole device, so
 ///   it would never return behind a hung kernel of another communicator.
 ///

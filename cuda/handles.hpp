@@ -38,7 +38,7 @@ class DeviceGuard : private base::NonCopyable {
   int device_;
 };
 
-/// Waits for a stream while a call is given up, when a further error is of no interest.
+/// Synchronizes a stream during cleanup, and ignores errors.
 inline void drain(DeviceApi& api, Stream stream) noexcept {
   try {
     api.synchronize(stream);

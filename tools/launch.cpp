@@ -90,8 +90,8 @@ class Ranks {
       } else if (signal > 0) {
         replacements_left_ = 0;
         send(signal);
-        if (is_elastic_)
-          send(SIGCONT);  // the run has gone on without a stopped process, so it may be forgotten
+        // An elastic run may have left a suspended process behind, which must wake up to handle the signal.
+        if (is_elastic_) send(SIGCONT);
       }
     }
     return status_;
@@ -138,8 +138,9 @@ class Ranks {
                    strsignal(WTERMSIG(result)), is_replaced ? "; a new one replaces it" : "");
       }
       if (status_ == 0 || is_elastic_) status_ = status;
-      // If all ranks have refused their arguments, rank 0 has printed why, and the others would repeat it. If
-      // an elastic run is complete, its model is saved, and processes that are frozen would never end.
+      // Two exits end the job early. After a usage error, rank 0 has printed the message and the others would
+      // only repeat it. After an elastic run has succeeded, the model is saved and a hung process would never
+      // exit.
       is_decided_ = (rank == 0 && status == wrong_arguments) || (is_elastic_ && status == 0);
       if (!is_decided_) continue;
       send(SIGKILL);

@@ -66,7 +66,7 @@ class Backend final : public c10d::Backend {
     return member_name_;
   }
 
-  /// Leaves the present members, whose pending operations fail, and joins the new ones. Collective over
+  /// Leaves the current group, whose pending operations fail, and joins the new members. Collective over
   /// these, and blocking, as with Gloo. If that fails, the group has no members until the next call. Invalid
   /// options raise ValueError and change nothing. No other thread may start an operation meanwhile.
   Handle reconfigure(const c10d::ReconfigureOptions& options) override;
@@ -87,7 +87,7 @@ class Backend final : public c10d::Backend {
     return start(std::move(operation), std::move(body));
   }
 
-  /// Returns the present generation, which reconfigure() replaces.
+  /// Returns the current generation, which reconfigure() replaces.
   std::shared_ptr<Group> group() const {
     return group_.get();
   }

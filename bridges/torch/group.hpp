@@ -77,7 +77,7 @@ class Connection : public Communicator {
 
     Communicator communicator;
     Synchronizer synchronizer;
-    /// Whether an exchange may be in flight between two steps. False after finish().
+    /// True if the method may communicate in the background between steps; reset by finish().
     std::atomic<bool> exchanges_in_background;
   };
 

@@ -47,9 +47,9 @@ class Staging {
 
   c10::Device device() const { return call_stream_.device(); }
 
-  /// Makes the device current on a worker thread, and leaves it so. A new thread has device 0, on which older
+  /// Sets the current device of a worker thread permanently. New threads default to device 0, where older
   /// versions of PyTorch create a context whenever the thread records or destroys an event (pytorch#135273).
-  /// A guard would not do, since the worker may drop the last reference to a handle or future at any time.
+  /// A DeviceGuard is not enough: the worker may drop the last reference to a handle or future at any time.
   void set_device_of_worker() const noexcept;
 
   /// Waits for the work that preceded the call on its stream. Later copies use the stream that `streams` has

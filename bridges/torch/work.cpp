@@ -366,10 +366,12 @@ MessageWork::~MessageWork() {
   if (group_->is_inherited()) {
     never_destroy(std::move(message_));
     if (staging_) never_destroy(std::pair(std::move(staging_), std::move(data_)));
-  } else if (message_ &&
-             !(opType_ == c10d::OpType::SEND && message_->test())) {  // a receive would lose its message
-    message_->release();
+    return;
   }
+  if (!message_) return;
+  // Only sends are polled here. Polling a receive could consume a message that belongs to the next receive.
+  const bool is_sent = opType_ == c10d::OpType::SEND && message_->test();
+  if (!is_sent) message_->release();
 }
 
 void MessageWork::start(const char* title, const std::function<tutti::Work(Communicator&)>& post) {

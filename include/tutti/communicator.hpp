@@ -144,7 +144,7 @@ class TUTTI_API Communicator {
   /// throws its error, even if its handle is gone. Not collective.
   ///
   /// This tells whether calls with CallOptions::stream have succeeded. Call it before cudaStreamSynchronize,
-  /// which knows no time limit and reports no error of a collective.
+  /// which has no timeout and does not report failed collectives.
   void wait_all();
 
   /// Aborts this communicator and every communicator split from it, like ncclCommAbort. Use it to recover

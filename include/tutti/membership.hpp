@@ -43,35 +43,35 @@ class TUTTI_API Store {
 };
 
 /// Opens a store. `location` is one of these:
-/// - A folder that all hosts share. It is created for this user only. Its file system needs hard links.
-/// - "etcd://HOST:PORT/PREFIX", for etcd 3.4 or later, without TLS. Several HOST:PORT, separated by
-///   commas, are tried in turn. Each run needs a PREFIX of its own.
+/// - A directory on a shared file system that supports hard links. It is created with mode 0700.
+/// - "etcd://HOST:PORT/PREFIX", for etcd 3.4 or later, without TLS. For failover, give a comma-separated
+///   list of HOST:PORT endpoints. Each run needs its own key prefix.
 ///
 /// Throws InvalidArgument for an invalid location, and SystemError if the folder cannot be created.
 TUTTI_API std::shared_ptr<Store> open_store(const std::string& location);
 
 /// Settings of a Membership. All but `on_wait` should be the same in all processes.
 struct MembershipOptions {
-  Rank min_ranks = 1;  ///< fewer processes do not form a generation, but wait for more
-  Rank max_ranks = 0;  ///< further processes wait as spares; 0 means no limit
-  /// Processes that are started together. The first generation waits for so many, but only for a roll call.
+  Rank min_ranks = 1;  ///< minimum size of a generation; with fewer processes, they wait for more
+  Rank max_ranks = 0;  ///< maximum size; further processes wait as spares. 0 means no limit
+  /// Number of processes that were launched together. The first roll call waits for them until it times out.
   Rank expected_ranks = 1;
-  /// Describes the run, such as its options and data, in lines. A process with another identity is refused
-  /// before it can disturb the others.
+  /// A multi-line description of the run, such as its options and data. A process whose identity differs is
+  /// rejected before it can disturb the others.
   std::string identity = {};
-  /// Time limit of operations in seconds, after which a rank that hangs is left behind. 0 means that of
-  /// TUTTI_TIMEOUT, or else 300.
+  /// Timeout of collectives in seconds, after which a hung rank is dropped. 0 means TUTTI_TIMEOUT, or 300 if
+  /// that is not set.
   double timeout = 0;
-  /// Seconds of silence after which a host counts as lost. 0 means TUTTI_HOST_TIMEOUT, or else 20. A roll
-  /// call waits for half of this time, or for two steps if they take longer. A process waits for the store,
-  /// or for enough others, for 15 times this time.
+  /// Seconds of silence after which a host counts as dead. 0 means TUTTI_HOST_TIMEOUT, or 20 if that is not
+  /// set. A roll call times out after half of it, or after two steps if they take longer. Waiting for the
+  /// store or for `min_ranks` processes times out after 15 times this value.
   double host_timeout = 0;
-  /// Called again and again while this process waits outside of a generation. The argument tells that there
-  /// are fewer than `min_ranks`, so that it is time for a checkpoint. It may throw to end the wait.
+  /// Called periodically while this process waits to enter a generation. `has_too_few` is true if fewer than
+  /// `min_ranks` processes are left, which is a good time for a checkpoint. It may throw to end the wait.
   std::function<void(bool has_too_few)> on_wait = {};
 };
 
-/// The part of one process in an elastic run. Only one thread at a time may use it. Destroying it leaves the
+/// One process's membership in an elastic run. Only one thread at a time may use it. Destroying it leaves the
 /// run, and the others notice that at once.
 ///
 /// At most one generation can complete a collective at any time: a collective needs all ranks, and a new
@@ -95,16 +95,17 @@ class TUTTI_API Membership {
   /// Returns whether this process has completed the run itself, and so has its result. Throws as next().
   bool run(const std::uint64_t& step, const std::function<bool(Communicator& group)>& train);
 
-  /// Leaves the present generation, and returns the communicator of the next one that this process is in.
-  /// Returns null if the run has ended. First destroy all that uses the old communicator, or was split from
+  /// Leaves the current generation, and returns the communicator of the next one that includes this process,
+  /// or null if the run has ended. First destroy everything that uses the old communicator or was split from
   /// it.
   ///
-  /// `step` tells how far the state of this process is; 0 if it has none. Rank 0 is the process with the
-  /// highest. All others must take its state, even if they have the same step: they may have computed it
-  /// differently.
+  /// `step` is the number of steps that this process's state includes, or 0 if it has no state. The process
+  /// with the highest step becomes rank 0. All others must copy its state, even at the same step, since
+  /// theirs may differ.
   ///
   /// Throws InvalidArgument if the run has another identity or secret file. Throws TimeoutError if the store
-  /// or enough processes stay away, or if the same processes fail three times without a step.
+  /// stays unreachable, too few processes arrive, or the same processes fail three times without completing a
+  /// step.
   Communicator* next(std::uint64_t step);
 
   /// Whether a process wants to join. Call it once in each step; it costs no message. Ranks learn it at
@@ -113,13 +114,13 @@ class TUTTI_API Membership {
   bool someone_waits();
 
   /// Ends the run for all processes, also for spares. Collective over the generation; rank 0 should first
-  /// save the result. Unless it `is_complete`, processes that start later continue the run. Returns false if
+  /// save the result. If `is_complete` is false, processes that start later resume the run. Returns false if
   /// the others have gone on without this generation; call next() then. Throws the errors of a barrier.
   bool end(bool is_complete = true);
   /// Whether the run has ended as complete.
   bool is_complete() const;
 
-  /// Number of the present generation, from 1.
+  /// Number of the current generation, starting at 1.
   std::uint64_t generation() const;
   /// Describes how it differs from the one before, such as "rank 0 (node1, pid 4711) has ended; 3 ranks
   /// continue after step 1200".

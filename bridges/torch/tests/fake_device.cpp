@@ -2,9 +2,9 @@
 // does what a GPU may do to code that lacks a wait:
 //
 // - The host cannot access device memory.
-// - Each stream has its own queue, and its work runs only when the host waits for it, directly or through
-//   events. So a reader that does not wait finds old values. The streams that one waits for run before it
-//   as far as they can, so a writer that does not wait is too early.
+// - Each stream has its own queue, which runs only when the host waits for it, directly or through events.
+//   So a read without synchronization sees stale data. Producer streams run ahead as far as possible, so a
+//   write without synchronization overwrites data that is still needed.
 // - The first query of a pending event returns false.
 // - Streams come from two pools, one for each priority, which hand them out in turn.
 // - Freed memory is overwritten and reused as early as PyTorch's caching allocators could do it.
@@ -56,7 +56,7 @@ std::atomic<int> events_on_other_device = 0;
 
 // ---- Streams
 
-/// The point in a stream at which so many of its tasks have run.
+/// A position in a stream, as a number of completed tasks.
 struct Mark {
   c10::StreamId stream = 0;
   std::size_t tasks = 0;
@@ -113,7 +113,8 @@ void wait_on_host(Mark mark) {
 
 // ---- Memory
 
-/// There are three ranges of addresses: device memory, which is inaccessible; its contents; pinned memory.
+/// One mapping has three regions of this size: device addresses, which fault on host access; the backing
+/// store that holds their data; and pinned host memory.
 constexpr std::size_t range = std::size_t{8} << 30U;
 char* const device_memory = [] {
   void* const all = mmap(nullptr, 3 * range, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
@@ -190,7 +191,7 @@ class CachingAllocator final : public c10::Allocator {
     });
   }
 
-  /// Does what the next owner of a block could do. The bytes are NaN in all floating-point types.
+  /// Poisons a freed block. The byte pattern is NaN in all floating-point types.
   void poison(const Block& block) const {
     if (where_.is_cpu())
       std::memset(block.address, 0xFF, block.bytes);

@@ -14,7 +14,7 @@ int installed_processors();
 /// Whether the processors of this machine are made by Intel.
 bool has_intel_processor();
 
-/// Marks the calling thread as one that tutti has started, so that no program relies on its state.
+/// Marks the calling thread as internal to tutti, so its current CUDA device need not be restored.
 void mark_library_thread();
 bool is_library_thread();
 

@@ -35,7 +35,7 @@ struct Call {
   double prescale = 1.0;                     ///< factor that each input is multiplied by
   std::span<const std::size_t> counts = {};  ///< for allgatherv, the elements of each rank; otherwise empty
   bool any_order = false;                    ///< allows other orders of additions than the canonical one
-  /// Whether neither the call nor the session has named an order. GPU buffers are then added in any.
+  /// True if neither the call nor the session specifies a reduction order. GPU buffers then use Order::any.
   bool has_default_order = false;
   AlgorithmChoice algorithm = {};  ///< if automatic, Selector selects the backend
   std::string_view name = {};      ///< name of the tensor, for error messages

@@ -128,8 +128,8 @@ class CommunicatorState : private base::NonCopyable {
 
   /// Returns the texts of all ranks. Collective and blocking. Backends that are set up during a call use it.
   std::vector<std::string> gather_texts(const std::string& mine, std::string_view name);
-  /// Returns the first of the ranks' strings that is not empty, behind a description of its rank. Empty if
-  /// all are. Collective and blocking.
+  /// Returns the error message of the lowest rank that passes one, prefixed with that rank's description.
+  /// Empty if no rank has an error. Collective and blocking.
   std::string first_problem(const std::string& own);
 
   /// The shared memory of the ranks. Null unless all of them share memory.

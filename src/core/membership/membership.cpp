@@ -44,7 +44,7 @@ using membership::RollCall;
 
 constexpr Seconds default_timeout{300};
 constexpr Seconds default_host_timeout{20};
-/// Generations of the same ranks, or of any, that may fail in a row without a step.
+/// Limits on consecutive generations that complete no step: with the same ranks, and with any ranks.
 constexpr int max_repeated_failures = 3;
 constexpr int max_failures = 20;
 
@@ -93,11 +93,13 @@ std::string first_differing_line(const std::string& text, const std::string& oth
 const MembershipOptions& checked(const std::shared_ptr<Store>& store, const MembershipOptions& options) {
   base::require(store != nullptr, "a Membership needs a store");
   base::require(options.min_ranks >= 1 && (options.max_ranks == 0 || options.max_ranks >= options.min_ranks),
-                "a Membership of {} to {} ranks: expected at least 1, and a maximum that is not lower, or 0",
+                "invalid min_ranks {} or max_ranks {}: expected 1 <= min_ranks <= max_ranks, or max_ranks 0 "
+                "for no limit",
                 options.min_ranks, options.max_ranks);
   for (const double limit : {options.timeout, options.host_timeout})
     base::require(limit >= 0 && limit < 1e9,
-                  "a time limit of {} s for a Membership: expected a positive number, or 0", limit);
+                  "invalid Membership timeout of {} s: expected a positive number, or 0 for the default",
+                  limit);
   return options;
 }
 
@@ -153,7 +155,7 @@ class Membership::Impl {
 
   bool end(bool is_complete) {
     base::require(group_.has_value(), "Membership::end() outside of a generation; call next() first");
-    group_->barrier();  // so rank 0 has saved the result
+    group_->barrier();  // ensures that rank 0 has saved the result before the run is marked as ended
     const Decision last{.kind = is_complete ? Decision::Kind::complete : Decision::Kind::stopped,
                         .identity = identity_};
     const Decision winner = Decision::decode(propose(decision_key(generation_ + 1), last.encode()));
@@ -170,7 +172,7 @@ class Membership::Impl {
  private:
   // ---- The store
 
-  /// Repeats a call of the store while that cannot be reached.
+  /// Retries a store operation while the store is unreachable.
   template <class Call>
   auto with_retries(const Call& call) {
     base::Backoff backoff({.first_sleep = Seconds(0.01), .longest_sleep = Seconds(1)});
@@ -404,7 +406,7 @@ class Membership::Impl {
     const std::string failure = old ? old->state().failure() : "";
     if (failure.empty()) return;
     last_error_ = failure;
-    old->abort("it has left the generation");  // or its end would wait for messages to lost ranks
+    old->abort("it has left the generation");  // otherwise its destructor would wait for dead ranks
   }
 
   /// The loop of the thread that looks for newcomers, and for a decision without this rank.
@@ -456,8 +458,8 @@ class Membership::Impl {
   std::optional<Seconds> last_step_at_;
   Seconds longest_step_{0};
 
-  std::mutex
-      mutex_;  ///< guards the members below against the watcher. Only the caller's thread changes `group_`
+  /// Guards the members below, which the watcher thread shares. Only the caller's thread changes `group_`.
+  std::mutex mutex_;
   std::optional<Communicator> group_;
   std::uint64_t watched_ = 0;  ///< the generation of `group_`; 0 without one
   bool stops_ = false;

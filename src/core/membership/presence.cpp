@@ -15,8 +15,7 @@ void Presence::discard_probes() {
   try {
     while (listener_.socket().try_accept()) {
     }
-  } catch (
-      const SystemError&) {  // NOLINT(bugprone-empty-catch): no descriptor is left; the next call tries again
+  } catch (const SystemError&) {  // NOLINT(bugprone-empty-catch): out of descriptors; retried later
   }
 }
 

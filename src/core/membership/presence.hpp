@@ -10,7 +10,7 @@
 
 namespace tutti::membership {
 
-/// What the kernel of a process tells about it.
+/// The result of a TCP probe of a process.
 enum class Liveness : std::uint8_t {
   alive,       ///< its port is open. It may still hang, or be stopped
   ended,       ///< its host has refused the connection

@@ -27,8 +27,7 @@ auto decode_fields(const std::string& encoded, const Read& read) {
   }
   base::fail<InvalidArgument>(
       "the store has a value that this version of tutti cannot read, '{:.60}'; use the same version "
-      "everywhere, and "
-      "a store for this run only",
+      "everywhere, and a store for this run only",
       encoded);
 }
 

@@ -314,7 +314,7 @@ class Reducer::Impl {
   struct Gradient {
     std::optional<SparseGradient> sparse = {};  ///< empty if the gradient is in the buffer
     bool ready = false;
-    std::size_t shards = 0;  ///< those that have been added, while more are to come
+    std::size_t shards = 0;  ///< shards accumulated so far; 0 again after the last
     /// Whether the view was 0 after the last finish(), so that it contains only what was added in this step.
     bool cleared = true;
   };

@@ -39,7 +39,8 @@ struct Run : private base::NonCopyable {
   const Tensors parameters;
   const Tensors buffers;
   const Tensors optimizer;  ///< momentum and second moments
-  const bool may_round;  ///< whether parameters are behind SyncOptions::write, and so perhaps of another type
+  /// True if parameters are stored through SyncOptions::write, which may round them, for example to bf16.
+  const bool may_round;
   const base::SteadyClock clock;
   std::shared_ptr<const Replay> replay;  ///< null unless this run is a replay
 

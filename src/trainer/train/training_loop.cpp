@@ -37,8 +37,8 @@ void TrainingLoop::take_steps(const std::function<bool()>& stop_requested) {
 Summary TrainingLoop::finish() {
   metrics_.end_epoch(*stepper_, step_, true);
   const double seconds = now() - begin_;
-  checkpoints_.write(*stepper_, metrics_, step_,
-                     true);  // first, so that the model exists if an error follows
+  // The checkpoint comes first, so that the model is saved even if an error follows.
+  checkpoints_.write(*stepper_, metrics_, step_, true);
   return metrics_.finish(step_, stopped_, seconds);
 }
 
