@@ -1,0 +1,300 @@
+#include "synchronizer/driver.hpp"
+
+#include <array>
+#include <utility>
+#include <variant>
+
+#include "base/error.hpp"
+#include "collectives/common_errors.hpp"
+#include "collectives/communicator_state.hpp"
+#include "synchronizer/checks.hpp"
+
+namespace tutti::synchronizer {
+
+Driver::Driver(Communicator& communicator, const std::vector<Synchronizer::Tensor>& tensors,
+               const SyncOptions& options)
+    : gpu_(communicator, tensors, options),
+      run_(communicator, gpu_),
+      phases_(checked_phases(run_)),
+      parameter_of_(tensors.size(), none),
+      sent_before_(sent_bytes_of(communicator)) {
+  for (std::size_t i = 0; i < run_.parameters.entries().size(); ++i)
+    parameter_of_[run_.parameters.entries()[i].index] = i;
+  if (!sync::is_bsp(phases_) && (options.reducer.stream || gpu_.has_gpu_tensors())) stage_through_host();
+  for (const Tensors* const part : {&run_.parameters, &run_.buffers})
+    broadcast(communicator, *part, differing_ranges(communicator, *part), "model of rank 0");
+}
+
+Driver& Driver::usable(std::string_view call) {
+  process_.require_owner(call);
+  if (has_failed_) base::fail<Error>("{} after an error of this Synchronizer; create a new one", call);
+  base::require(!is_finished_, "{} after finish()", call);
+  return *this;
+}
+
+std::optional<Request> Driver::next(std::uint64_t until, bool has_data) {
+  base::require(!own_model_, "next() while the tensors hold the common model; call use_own_model() first");
+  if (request_) {
+    base::require(
+        until == until_ || !depends_on_time(),
+        "next() was called for step {} before the run had reached step {}; with the method '{}', keep "
+        "`until` until next() returns nothing",
+        until, until_, run_.options.method);
+    base::require(had_data_ || !has_data,
+                  "next() after next_without_data(); call that until it returns nothing");
+    base::require(has_data || !request_->wants_gradient || !stepper_->is_sending(),
+                  "next_without_data() after ready(); complete the gradient and call next()");
+  } else {
+    run_.stopped = run_.out_of_data = false;
+  }
+  until_ = until;
+  had_data_ = has_data;
+  guarded([&] {
+    if (request_ && request_->wants_gradient && has_data && !is_given_up_ && is_staged(*request_))
+      gpu_.copy(gpu_.payload(), stepper_->payload().data());
+    request_ = advance(has_data);
+    if (request_ && !request_->wants_gradient && is_staged(*request_))
+      gpu_.copy(stepper_->payload(), gpu_.payload().data());
+  });
+  if (run_.stopped) run_.stop_requested = false;
+  has_met_ = !request_;
+  return request_;
+}
+
+std::span<float> Driver::gradient(std::size_t tensor) {
+  const Tensors::Entry& entry = run_.parameters.entries()[parameter_of(tensor)];
+  return payload().gradients().subspan(entry.first, entry.tensor.count);
+}
+
+Payload Driver::payload() {
+  base::require(request_.has_value(), "there is no gradient without a request; call next() first");
+  return {run_, gpu_.payload().empty() ? stepper_->payload() : gpu_.payload()};
+}
+
+void Driver::ready(std::size_t tensor) {
+  base::require(request_ && request_->wants_gradient, "ready() without a request for a gradient");
+  const std::size_t parameter = parameter_of(tensor);
+  if (gpu_.payload().empty()) guarded([&] { stepper_->ready(parameter); });
+}
+
+void Driver::set_batch_size(std::uint64_t own, std::uint64_t global) {
+  base::require(global > 0 && own <= global, "a batch of {} samples cannot be a part of one of {}", own,
+                global);
+  run_.own_samples = own;
+  run_.global_samples = global;
+}
+
+bool Driver::is_late(double wait_seconds) {
+  base::require(request_ && request_->wants_gradient, "is_late() without a request for a gradient");
+  base::require(wait_seconds >= 0 && wait_seconds < 1e9, "is_late() cannot wait for {} s", wait_seconds);
+  is_given_up_ = is_given_up_ || stepper_->is_late(Seconds(wait_seconds));
+  return is_given_up_;
+}
+
+void Driver::request_stop() {
+  run_.stop_requested = true;
+  if (stepper_) stepper_->request_stop();
+}
+
+SyncStatistics Driver::statistics() const {
+  process_.require_owner("Synchronizer::statistics");
+  SyncStatistics statistics = run_.statistics;
+  statistics.sent_bytes += sent_bytes_of(run_.world) - sent_before_;
+  return statistics;
+}
+
+void Driver::use_common_model() {
+  base::require(!request_,
+                "use_common_model() while a request is open; call it after next() or "
+                "next_without_data() has returned nothing");
+  if (own_model_) return;
+  OwnModel own;
+  guarded([&] { make_model_common(&own); });
+  own_model_ = std::move(own);
+}
+
+void Driver::use_own_model() {
+  if (!own_model_) return;
+  for (const OwnValues& part : *own_model_) part.tensors->write(part.first, part.values);
+  own_model_.reset();
+}
+
+void Driver::finish() {
+  use_own_model();
+  // If ranks may differ in their data, some may go on training even now.
+  bool has_all_met = has_met_ && !may_run_out();
+  while (!has_all_met) {
+    base::require(!next(request_ ? until_ : Synchronizer::forever, false),
+                  "finish() while other ranks go on, whose gradients this rank must apply; first take the "
+                  "optimizer steps that next_without_data() asks for, until it returns nothing");
+    has_all_met = run_.out_of_data || run_.stopped || !may_run_out();
+  }
+  guarded([&] {
+    if (stepper_) stepper_->finish();
+    if (stepper_) stepper_->close();
+    make_model_common(nullptr);
+  });
+  stepper_.reset();
+  is_finished_ = true;
+}
+
+SyncState Driver::save(bool gathers_codec) {
+  process_.require_owner("Synchronizer::save");
+  base::require(!is_finished_, "Synchronizer::save after finish()");
+  base::require(!own_model_, "save() while the tensors hold the common model; call use_own_model() first");
+  const bool is_between_steps = !request_ || (request_->wants_gradient && !stepper_->is_sending());
+  base::require(is_between_steps || has_failed_, "save() in the middle of a step; call next() first");
+  SyncState state{.step = run_.step,
+                  .updates = run_.updates,
+                  .batch = run_.batch,
+                  .ranks_differ = run_.replicas != Replicas::identical};
+  if (stepper_) {
+    stepper_->save(state);
+    if (run_.step > 0 && run_.step == phase_->first_step) save_number(state, phase_has_begun, 1);
+    if (Reducer* const reducer = run_.has_codec_state ? stepper_->gradient_reducer() : nullptr) {
+      state.codec = gathers_codec ? reducer->save() : reducer->save_local();
+      state.is_codec_gathered = gathers_codec;
+    }
+  }
+  state.checksum = checksum_of(state, run_, !depends_on_time());
+  return state;
+}
+
+void Driver::restore(const SyncState& state) {
+  base::require(!own_model_, "restore() while the tensors hold the common model; call use_own_model() first");
+  base::require(!request_ || (request_->wants_gradient && !stepper_->is_sending()),
+                "restore() in the middle of a step; call next() first");
+  require_restorable(state, run_, !depends_on_time());
+  // A gathered codec state has checks of its own. The present Reducer makes them while nothing has changed
+  // yet.
+  const bool is_gathered = state.is_codec_gathered && state.codec.ranks > 0;
+  if (Reducer* const present =
+          is_gathered && stepper_ && !depends_on_time() ? stepper_->gradient_reducer() : nullptr)
+    present->restore(state.codec);
+  guarded([&] {
+    if (stepper_) stepper_->close();
+    stepper_.reset();
+    request_.reset();
+    is_given_up_ = false;
+    run_.step = state.step;
+    run_.updates = state.updates;
+    run_.batch = state.batch;
+    run_.rounds = 0;
+    run_.replay.reset();
+    has_begun_ = false;
+    run_.replicas = state.ranks_differ ? Replicas::parameters_differ : Replicas::identical;
+    run_.has_codec_state = !run_.options.reducer.codec.empty() || state.codec.ranks > 0;
+    const SavedArrays arrays(state.arrays);
+    create_stepper(!arrays.number(phase_has_begun));
+    stepper_->restore(arrays);
+    Reducer* const reducer = stepper_->gradient_reducer();
+    if (reducer == nullptr || state.codec.ranks == 0) return;
+    state.is_codec_gathered ? reducer->restore(state.codec) : reducer->restore_local(state.codec);
+  });
+}
+
+void Driver::stage_through_host() {
+  if (std::exchange(run_.options.reducer.stream, std::nullopt))
+    collectives::agreed(run_.world, [&] { gpu_.create_payload(Payload::size_for(run_)); });
+  if (run_.world.rank() == 0)
+    run_.world.state().runtime().log.once(base::Level::warning,
+                                          "the method '{}' exchanges tensors of GPUs through host memory",
+                                          run_.options.method);
+}
+
+bool Driver::is_staged(const Request& request) const {
+  return !gpu_.payload().empty() && (request.shares_gradient || run_.options.reducer.op == Op::sum);
+}
+
+std::size_t Driver::parameter_of(std::size_t tensor) const {
+  base::require(tensor < parameter_of_.size() && parameter_of_[tensor] != none,
+                "tensor {} of {} is not a parameter, so it has no gradient", tensor, parameter_of_.size());
+  return parameter_of_[tensor];
+}
+
+std::optional<Request> Driver::advance(bool has_data) {
+  const bool is_computed = !std::exchange(is_given_up_, false);
+  if (request_ && !request_->wants_gradient) {
+    stepper_->after_update(limit());
+  } else if (request_ && has_data) {
+    if (auto request = stepper_->after_gradient(limit(), is_computed)) return request;
+  }
+  while (run_.step < until_ && !run_.stopped && !run_.out_of_data) {
+    if (!stepper_ || run_.step >= run_.boundary) cross_boundary(has_data);
+    if (auto request = stepper_->begin_step(limit(), has_data)) return request;
+  }
+  return {};
+}
+
+void Driver::set_boundary() {
+  run_.boundary = phase_ == &phases_.back() ? Synchronizer::forever : std::next(phase_)->first_step;
+  if (run_.step < run_.options.steps) run_.boundary = std::min(run_.boundary, run_.options.steps);
+}
+
+void Driver::cross_boundary(bool has_data) {
+  if (stepper_ && phase_ == &sync::phase_at(phases_, run_.step)) return set_boundary();
+  Reducer* reducer = stepper_ && run_.has_codec_state ? stepper_->gradient_reducer() : nullptr;
+  const ReducerState residuals = reducer != nullptr ? reducer->save_local() : ReducerState{};
+  stepper_.reset();
+  // A phase begins with identical replicas, of which it may make a center. The program may have broken
+  // that, as when it clips the common gradient only on ranks that have data.
+  const Rank source = collectives::lowest_rank_with(run_.world, has_data) % run_.world.size();
+  broadcast(run_.world, run_.parameters, differing_ranges(run_.world, run_.parameters), "model of a phase",
+            source);
+  create_stepper(true);
+  reducer = stepper_->gradient_reducer();
+  if (reducer != nullptr && residuals.ranks > 0) reducer->restore_local(residuals);
+}
+
+void Driver::create_stepper(bool may_begin_phase) {
+  if (!std::exchange(has_begun_, true)) begin_journal();
+  phase_ = &sync::phase_at(phases_, run_.step);
+  set_boundary();
+  if (may_begin_phase && run_.step > 0 && run_.step == phase_->first_step) {
+    // A step with the gradient of one rank is not comparable to one with the average of all.
+    if (phase_->momentum == sync::MomentumPolicy::reset) scale_momentum(run_, 0);
+    if (phase_->momentum == sync::MomentumPolicy::rescale)
+      scale_momentum(run_, 1.0F / static_cast<float>(run_.world.size()));
+  }
+  std::visit(
+      [this](auto& policy) {
+        // checked_phases() has refused the policies that have no stepper here.
+        if constexpr (requires { make_stepper(run_, policy); }) stepper_ = make_stepper(run_, policy);
+      },
+      phase_->policy);
+}
+
+void Driver::begin_journal() {
+  if (!depends_on_time()) return;
+  const auto header = journal_header(run_.step, run_.options.method, run_.options.reducer.codec);
+  if (!run_.options.replay.empty())
+    collectives::agreed(run_.world, [&] {
+      run_.replay = std::make_shared<Replay>(run_.options.replay, run_.world.size(), header);
+    });
+  run_.journal(journal_line(header));
+}
+
+void Driver::make_model_common(OwnModel* own) {
+  const auto keep = [own](const Tensors& tensors, std::span<const base::Range> ranges) {
+    for (std::size_t i = 0; own != nullptr && i < ranges.size(); ++i) {
+      own->push_back({&tensors, ranges[i].first, std::vector<float>(ranges[i].size())});
+      tensors.read(ranges[i].first, own->back().values);
+    }
+  };
+  const auto average_differing = [&](const Tensors& tensors) {
+    const std::vector<base::Range> ranges = differing_ranges(run_.world, tensors);
+    keep(tensors, ranges);
+    average(run_.world, tensors, ranges, "common model");
+  };
+  const std::span<const float> center = stepper_ ? stepper_->common_center() : std::span<const float>();
+  if (center.empty() || run_.replicas != Replicas::parameters_differ) {
+    average_differing(run_.parameters);
+  } else {
+    keep(run_.parameters, std::array{run_.parameters.all()});
+    run_.parameters.write(0, center);
+  }
+  if (!is_finite(run_.parameters)) throw_divergence(run_);
+  if (!run_.buffers.entries().empty()) average_differing(run_.buffers);
+}
+
+}  // namespace tutti::synchronizer

@@ -1,0 +1,117 @@
+#pragma once
+
+#include <algorithm>
+#include <cstddef>
+#include <cstdint>
+#include <memory>
+#include <optional>
+#include <span>
+#include <string_view>
+#include <vector>
+
+#include "base/fork.hpp"
+#include "synchronizer/gpu_staging.hpp"
+#include "synchronizer/stepper.hpp"
+
+namespace tutti::synchronizer {
+
+/// Drives the stepper of the present phase, replaces it when the next phase begins, and keeps the program to
+/// the order of calls. Its functions are those of Synchronizer, for one communicator.
+class Driver {
+ public:
+  Driver(Communicator& communicator, const std::vector<Synchronizer::Tensor>& tensors,
+         const SyncOptions& options);
+
+  const base::OwningProcess& process() const { return process_; }
+
+  /// Returns this object for a call that may communicate.
+  Driver& usable(std::string_view call);
+  std::optional<Request> next(std::uint64_t until, bool has_data);
+
+  bool may_run_out() const { return run_.options.uneven_data; }
+
+  std::span<float> gradient(std::size_t tensor);
+  Payload payload();
+  void ready(std::size_t tensor);
+  void set_batch_size(std::uint64_t own, std::uint64_t global);
+
+  void set_learning_rate(float rate) { run_.learning_rate = rate; }
+
+  bool is_late(double wait_seconds);
+  void request_stop();
+
+  const Run& run() const { return run_; }
+
+  bool depends_on_time() const { return std::ranges::any_of(phases_, &sync::Phase::depends_on_time); }
+
+  SyncStatistics statistics() const;
+  void use_common_model();
+  void use_own_model();
+  void finish();
+  SyncState save(bool gathers_codec);
+  void restore(const SyncState& state);
+
+ private:
+  static constexpr std::size_t none = ~std::size_t{0};
+  /// Marks a state of the first step of a phase whose change of momentum has been applied.
+  static constexpr const char* phase_has_begun = "phase has begun";
+
+  /// Values of this rank that the common model has replaced.
+  struct OwnValues {
+    const Tensors* tensors;
+    std::size_t first;
+    std::vector<float> values;
+  };
+
+  using OwnModel = std::vector<OwnValues>;
+
+  /// Runs `body`. If it throws, later calls fail too, since the ranks' collectives may no longer match.
+  template <class Body>
+  void guarded(const Body& body) {
+    has_failed_ = true;
+    body();
+    has_failed_ = false;
+  }
+
+  /// Only bsp leaves everything on the GPU. The other methods work on copies in host memory.
+  void stage_through_host();
+
+  /// Whether the program has the gradient of this request on its GPU, and the stepper uses it too.
+  bool is_staged(const Request& request) const;
+  std::size_t parameter_of(std::size_t tensor) const;
+
+  std::uint64_t limit() const { return std::min(until_, run_.boundary); }
+
+  std::optional<Request> advance(bool has_data);
+  void set_boundary();
+
+  /// Goes on at the start of the run, of a phase, or after the planned steps. Collective.
+  void cross_boundary(bool has_data);
+
+  /// `may_begin_phase` is false if the first step of the phase has been prepared before a checkpoint.
+  void create_stepper(bool may_begin_phase);
+  void begin_journal();
+
+  /// Writes the common model to the tensors, and what it replaces to `own` unless that is null.
+  void make_model_common(OwnModel* own);
+
+  base::OwningProcess process_;
+  GpuStaging gpu_;
+  Run run_;
+  std::vector<sync::Phase> phases_;
+  std::vector<std::size_t> parameter_of_;  ///< for each tensor, its index among the parameters, or `none`
+  std::uint64_t sent_before_;
+  sync::Phase* phase_ = nullptr;  ///< that of `stepper_`
+  std::unique_ptr<Stepper> stepper_;
+  std::optional<Request> request_;               ///< the open one
+  std::uint64_t until_ = Synchronizer::forever;  ///< of the last call of next()
+  bool had_data_ = true;                         ///< whether that was not next_without_data()
+  bool is_given_up_ = false;                     ///< whether is_late() has returned true for the open request
+  bool has_begun_ = false;
+  bool has_met_ = false;  ///< whether next() has last returned nothing
+  bool has_failed_ = false;
+  bool is_finished_ = false;
+  std::optional<OwnModel> own_model_;  ///< set while the tensors hold the common model
+};
+
+}  // namespace tutti::synchronizer
