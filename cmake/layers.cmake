@@ -15,13 +15,13 @@ set(TUTTI_LAYERS
   "sync:base,simd"
   "partial_collectives:collectives,sync"
   "registry:base"
-  "synchronizer:reducer,partial_collectives,registry"
+  "synchronizer:reducer,partial_collectives,registry,membership"
   "model:base,simd"
   "model_cuda:model,cuda"
   "parallel:collectives,codecs,model"
   "data:base,simd"
   "feed:transport,data"
-  "train:synchronizer,membership,parallel,feed,model_cuda"
+  "train:synchronizer,parallel,feed,model_cuda"
   "bench:collectives"
   "tools:train,bench,session,registry")
 

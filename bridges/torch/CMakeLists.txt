@@ -32,7 +32,7 @@ foreach(file IN LISTS files)
 endforeach()
 configure_file(python/tutti_torch/version.py.in ${package}/version.py @ONLY)
 Python_add_library(tutti_torch MODULE WITH_SOABI backend.cpp call_queue.cpp checks.cpp collectives.cpp group.cpp interrupts.cpp
-                   messages.cpp module.cpp operators.cpp staging.cpp synchronizer.cpp types.cpp work.cpp)
+                   membership.cpp messages.cpp module.cpp operators.cpp staging.cpp synchronizer.cpp types.cpp work.cpp)
 set_target_properties(tutti_torch PROPERTIES OUTPUT_NAME engine LIBRARY_OUTPUT_DIRECTORY ${package})
 file(STRINGS ${torch}/include/torch/csrc/distributed/c10d/Types.hpp factor REGEX "^struct [A-Za-z]*PreMulSumSupplement ")
 string(REGEX REPLACE "^struct ([A-Za-z]*) .*" "\\1" factor "${factor}")
@@ -81,7 +81,7 @@ if(TUTTI_DEVELOPER)
   add_test(NAME torch.backend COMMAND ${pytest} ${tests}/backend_test.py ${tests}/promises_test.py ${tests}/features_test.py ${tests}/networks_test.py)
   add_test(NAME torch.guarantees COMMAND ${pytest} ${tests}/guarantees_test.py ${tests}/random_test.py ${tests}/training_guarantees_test.py
            ${tests}/device_test.py ${tests}/reconfigure_test.py)
-  add_test(NAME torch.synchronize COMMAND ${pytest} ${tests}/synchronize_test.py ${tests}/frameworks_test.py)
+  add_test(NAME torch.synchronize COMMAND ${pytest} ${tests}/synchronize_test.py ${tests}/frameworks_test.py ${tests}/elastic_test.py)
   add_test(NAME torch.locks COMMAND ${pytest} ${tests}/locks_test.py)
   add_test(NAME torch.random.long COMMAND ${pytest} -s ${tests}/random_test.py ${tests}/features_test.py -k "random or inductor")
   set_tests_properties(torch.backend torch.guarantees torch.synchronize torch.locks torch.random.long PROPERTIES TIMEOUT 400 LABELS torch
@@ -95,6 +95,9 @@ if(TUTTI_DEVELOPER)
                        ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;PYTHONDONTWRITEBYTECODE=1;OMP_NUM_THREADS=1")
   add_test(NAME torch.device.long COMMAND ${pytest} ${tests}/device_test.py -k test_program)
   set_tests_properties(torch.device.long PROPERTIES TIMEOUT 1200 LABELS "torch;long" PROCESSORS 2
+                       ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;PYTHONDONTWRITEBYTECODE=1;OMP_NUM_THREADS=1;TUTTI_TEST_LONG=1")
+  add_test(NAME torch.elastic.long COMMAND ${pytest} ${tests}/elastic_test.py)
+  set_tests_properties(torch.elastic.long PROPERTIES TIMEOUT 900 LABELS "torch;long" PROCESSORS 2
                        ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;PYTHONDONTWRITEBYTECODE=1;OMP_NUM_THREADS=1;TUTTI_TEST_LONG=1")
   add_test(NAME torch.upstream COMMAND ${Python_EXECUTABLE} ${tests}/upstream.py)
   set_tests_properties(torch.upstream PROPERTIES TIMEOUT 240 LABELS torch PROCESSORS 2

@@ -1,9 +1,11 @@
 // The Python module tutti_torch.engine.
 #include <pybind11/chrono.h>
 #include <pybind11/functional.h>
+#include <pybind11/stl.h>
 #include <torch/csrc/utils/pybind.h>
 
 #include <torch/csrc/distributed/c10d/Store.hpp>
+#include <variant>
 
 #include "interrupts.hpp"
 #include "synchronizer.hpp"
@@ -12,6 +14,7 @@ namespace {
 
 using tutti::Synchronizer;
 using tutti::pytorch::Backend;
+using tutti::pytorch::ElasticRun;
 using tutti::pytorch::ModelSynchronizer;
 using Unlocked = pybind11::call_guard<pybind11::gil_scoped_release>;
 
@@ -28,18 +31,61 @@ c10::intrusive_ptr<Backend> create(const c10::intrusive_ptr<c10d::Store>& store,
                                                      .waits_for_reconfigure = waits_for_reconfigure});
 }
 
+/// `ranks` is a Backend or an ElasticRun.
+template <class Ranks>
 c10::intrusive_ptr<ModelSynchronizer> create_synchronizer(
-    c10::intrusive_ptr<Backend> backend, const std::vector<ModelSynchronizer::Tensor>& tensors,
-    const std::string& method, const std::string& codec, std::uint64_t steps, std::uint64_t seed,
-    std::size_t totals, bool uneven_data, ModelSynchronizer::Access access) {
+    Ranks ranks, const std::vector<ModelSynchronizer::Tensor>& tensors, const std::string& method,
+    const std::string& codec, std::uint64_t steps, std::uint64_t seed, std::size_t totals, bool uneven_data,
+    ModelSynchronizer::Access access, std::function<std::string(bool)> pack_state,
+    std::function<void(const pybind11::bytes&)> unpack_state) {
   const pybind11::gil_scoped_release unlocked;
   tutti::SyncOptions options{.method = method,
                              .steps = steps,
                              .reducer = {.codec = codec, .seed = seed},
                              .uneven_data = uneven_data,
-                             .totals = totals};
-  return c10::make_intrusive<ModelSynchronizer>(std::move(backend), tensors, std::move(options),
+                             .totals = totals,
+                             .pack_state = std::move(pack_state)};
+  if (unpack_state) {
+    options.unpack_state = [unpack = std::move(unpack_state)](std::string_view bytes) {
+      const pybind11::gil_scoped_acquire lock;
+      unpack(pybind11::bytes(bytes));
+    };
+  }
+  return c10::make_intrusive<ModelSynchronizer>(std::move(ranks), tensors, std::move(options),
                                                 std::move(access));
+}
+
+void define_membership(pybind11::module& module) {
+  using pybind11::arg;
+  using tutti::pytorch::with_errors_for_pytorch;
+  using Location = std::variant<std::string, c10::intrusive_ptr<c10d::Store>>;
+  const auto create_run = [](const Location& location, const std::string& host, tutti::Rank min_ranks,
+                             tutti::Rank max_ranks, tutti::Rank expected_ranks, const std::string& identity,
+                             double timeout, double host_timeout, const std::function<void(bool)>& on_wait) {
+    return with_errors_for_pytorch([&] {
+      const std::string* const name = std::get_if<std::string>(&location);
+      return std::make_shared<ElasticRun>(name != nullptr
+                                              ? tutti::open_store(*name)
+                                              : tutti::pytorch::adapt_store(std::get<1>(location), host),
+                                          tutti::MembershipOptions{min_ranks, max_ranks, expected_ranks,
+                                                                   identity, timeout, host_timeout, on_wait});
+    });
+  };
+  const auto generation = [](ElasticRun& self) {
+    const auto member = with_errors_for_pytorch([&] { return self.member(); });
+    const tutti::Membership& members = member->membership;
+    return std::tuple(members.generation(), members.rank(), members.size(), members.change());
+  };
+  pybind11::class_<ElasticRun, std::shared_ptr<ElasticRun>>(module, "Membership")
+      .def(pybind11::init(create_run), arg("store"), arg("host"), arg("min_ranks"), arg("max_ranks"),
+           arg("expected_ranks"), arg("identity"), arg("timeout"), arg("host_timeout"), arg("on_wait"))
+      .def("generation", generation)
+      .def("someone_waits", [](ElasticRun& self) { return self.member()->membership.someone_waits(); })
+      .def("add_identity",
+           [](ElasticRun& self, const std::string& lines) {
+             with_errors_for_pytorch([&] { self.member()->membership.add_identity(lines); });
+           })
+      .def("close", &ElasticRun::close, Unlocked());
 }
 
 /// Returns a function that calls a member of the Synchronizer behind a ModelSynchronizer.
@@ -64,10 +110,16 @@ void define_synchronizer(pybind11::module& module) {
       .def_readonly("shares_gradient", &Request::shares_gradient)
       .def_readonly("step", &Request::step)
       .def_readonly("rate_factor", &Request::rate_factor);
-  pybind11::class_<ModelSynchronizer, c10::intrusive_ptr<ModelSynchronizer>>(module, "Synchronizer")
-      .def(pybind11::init(&create_synchronizer), arg("backend"), arg("tensors"), arg("method"), arg("codec"),
-           arg("steps"), arg("seed"), arg("totals"), arg("uneven_data"), arg("access"))
-      .def("next", forward<std::uint64_t>(&Synchronizer::next), Unlocked())
+  pybind11::class_<ModelSynchronizer, c10::intrusive_ptr<ModelSynchronizer>> synchronizer(module,
+                                                                                          "Synchronizer");
+  const auto define_constructor = [&](auto create_with_ranks) {
+    synchronizer.def(pybind11::init(create_with_ranks), arg("ranks"), arg("tensors"), arg("method"),
+                     arg("codec"), arg("steps"), arg("seed"), arg("totals"), arg("uneven_data"),
+                     arg("access"), arg("pack_state") = nullptr, arg("unpack_state") = nullptr);
+  };
+  define_constructor(&create_synchronizer<c10::intrusive_ptr<Backend>>);
+  define_constructor(&create_synchronizer<std::shared_ptr<ElasticRun>>);
+  synchronizer.def("next", forward<std::uint64_t>(&Synchronizer::next), Unlocked())
       .def("next_without_data", forward<std::uint64_t>(&Synchronizer::next_without_data), Unlocked())
       .def("use_common_model", forward(&Synchronizer::use_common_model), Unlocked())
       .def("use_own_model", forward(&Synchronizer::use_own_model), Unlocked())
@@ -109,6 +161,7 @@ PYBIND11_MODULE(engine, module) {
         tutti::pytorch::throw_if_interrupted();
         std::rethrow_exception(error);
       });
+  define_membership(module);
   define_synchronizer(module);
   module.def("watch_interrupts", &tutti::pytorch::watch_interrupts);
   module.def("drain_groups", &tutti::pytorch::drain_groups, Unlocked());

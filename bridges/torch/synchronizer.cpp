@@ -47,24 +47,7 @@ std::vector<Array> to_arrays(const ModelSynchronizer::Arrays& tensors) {
 ModelSynchronizer::ModelSynchronizer(c10::intrusive_ptr<Backend> backend, const std::vector<Tensor>& tensors,
                                      SyncOptions options, Access access)
     : backend_(std::move(backend)), group_(backend_->group()), access_(std::move(access)) {
-  std::vector<Synchronizer::Tensor> all;
-  for (const auto& [name, count, rows, role, tensor] : tensors) {
-    all.push_back({.name = name, .count = count, .rows = rows, .role = role});
-    if (!tensor) continue;
-    require_writable("synchronize", *tensor);
-    TORCH_CHECK_VALUE(tensor->is_contiguous() && std::cmp_equal(tensor->numel(), count),
-                      "synchronize: ", name, " must have ", count, " contiguous values");
-    all.back().values = {tensor->data_ptr<float>(), count};
-    direct_.push_back({name, *tensor, tensor->storage(), tensor->const_data_ptr()});
-  }
-  // These functions hold no Python object, since the group may destroy them after the interpreter has ended.
-  options.read = [this](std::size_t tensor, std::size_t offset, std::span<float> to) {
-    access_(tensor, offset, view_of(to), false);
-  };
-  options.write = [this](std::size_t tensor, std::size_t offset, std::span<const float> from) {
-    access_(tensor, offset, view_of(from), true);
-  };
-
+  std::vector<Synchronizer::Tensor> all = connect(tensors, options);
   // Only operations of the group may use its communicator.
   const auto split = std::make_shared<std::optional<Communicator>>();
   backend_
@@ -83,7 +66,44 @@ ModelSynchronizer::ModelSynchronizer(c10::intrusive_ptr<Backend> backend, const 
   });
 }
 
+ModelSynchronizer::ModelSynchronizer(std::shared_ptr<ElasticRun> run, const std::vector<Tensor>& tensors,
+                                     SyncOptions options, Access access)
+    : elastic_(std::move(run)), access_(std::move(access)) {
+  std::vector<Synchronizer::Tensor> all = connect(tensors, options);
+  with_errors_for_pytorch([&] {
+    const std::shared_ptr<ElasticRun::Member> member = elastic_->member();
+    TORCH_CHECK_VALUE(
+        !member->synchronizer,
+        "synchronize: this Membership has been used already; create a new one, with a new store, "
+        "for each run");
+    member->synchronizer.emplace(member->membership, std::move(all), options);
+  });
+}
+
+std::vector<Synchronizer::Tensor> ModelSynchronizer::connect(const std::vector<Tensor>& tensors,
+                                                             SyncOptions& options) {
+  std::vector<Synchronizer::Tensor> all;
+  for (const auto& [name, count, rows, role, tensor] : tensors) {
+    all.push_back({.name = name, .count = count, .rows = rows, .role = role});
+    if (!tensor) continue;
+    require_writable("synchronize", *tensor);
+    TORCH_CHECK_VALUE(tensor->is_contiguous() && std::cmp_equal(tensor->numel(), count),
+                      "synchronize: ", name, " must have ", count, " contiguous values");
+    all.back().values = {tensor->data_ptr<float>(), count};
+    direct_.push_back({name, *tensor, tensor->storage(), tensor->const_data_ptr()});
+  }
+  // These functions hold no Python object, since the group may destroy them after the interpreter has ended.
+  options.read = [this](std::size_t tensor, std::size_t offset, std::span<float> to) {
+    access_(tensor, offset, view_of(to), false);
+  };
+  options.write = [this](std::size_t tensor, std::size_t offset, std::span<const float> from) {
+    access_(tensor, offset, view_of(from), true);
+  };
+  return all;
+}
+
 ModelSynchronizer::~ModelSynchronizer() {
+  if (elastic_) return;  // nothing can call its Synchronizer any more
   try {
     group_->connection("synchronize")->remove(owned_);
   } catch (const Error&) {  // NOLINT(bugprone-empty-catch)
@@ -145,7 +165,7 @@ std::vector<float> ModelSynchronizer::read_totals() {
 void ModelSynchronizer::finish() {
   call([this](Synchronizer& synchronizer) {
     synchronizer.finish();
-    owned_->exchanges_in_background = false;
+    if (owned_ != nullptr) owned_->exchanges_in_background = false;
   });
 }
 

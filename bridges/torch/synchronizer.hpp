@@ -10,6 +10,8 @@
 #include <vector>
 
 #include "backend.hpp"
+#include "interrupts.hpp"
+#include "membership.hpp"
 #include "tutti/synchronizer.hpp"
 
 namespace tutti::pytorch {
@@ -18,7 +20,8 @@ namespace tutti::pytorch {
 ///
 /// It runs on the caller's thread, with a communicator of its own, so its exchanges never queue up with the
 /// collectives of the program. It has the time limit of its group, and ends with it, or when it is
-/// reconfigured. One thread at a time may use it.
+/// reconfigured. With a membership, it has no group, and ends with the ElasticRun. One thread at a time may
+/// use it.
 class ModelSynchronizer final : public torch::CustomClassHolder {
  public:
   /// Name, elements, rows and role; and the tensor itself if it is contiguous fp32 on the CPU.
@@ -38,6 +41,9 @@ class ModelSynchronizer final : public torch::CustomClassHolder {
   /// Collective and blocking. `options` has no functions.
   ModelSynchronizer(c10::intrusive_ptr<Backend> backend, const std::vector<Tensor>& tensors,
                     SyncOptions options, Access access);
+  /// Does not wait. `options` may have pack_state and unpack_state.
+  ModelSynchronizer(std::shared_ptr<ElasticRun> run, const std::vector<Tensor>& tensors, SyncOptions options,
+                    Access access);
   ~ModelSynchronizer() override;
 
   /// Returns body(synchronizer), and converts its errors. Throws if the group is closed or inherited, or if a
@@ -45,9 +51,14 @@ class ModelSynchronizer final : public torch::CustomClassHolder {
   template <class Body>
   auto call(const Body& body) {
     return with_errors_for_pytorch([&] {
+      require_same_memory();
+      if (elastic_) {
+        const std::shared_ptr<ElasticRun::Member> member = elastic_->member();
+        const InterruptibleWait wait([member](std::string_view reason) { member->membership.abort(reason); });
+        return body(*member->synchronizer);
+      }
       const std::shared_ptr<Connection> keeps_open = group_->connection("synchronize");
       const Group::Busy busy(*group_);
-      require_same_memory();
       owned_->communicator.set_timeout(timeout());
       return body(owned_->synchronizer);
     });
@@ -74,9 +85,12 @@ class ModelSynchronizer final : public torch::CustomClassHolder {
     const void* data;
   };
 
+  /// Returns the tensors for the Synchronizer, and adds the functions that access them to `options`.
+  std::vector<Synchronizer::Tensor> connect(const std::vector<Tensor>& tensors, SyncOptions& options);
   double timeout() const;
   void require_same_memory() const;
 
+  std::shared_ptr<ElasticRun> elastic_;  ///< if it is set, there is no backend
   c10::intrusive_ptr<Backend> backend_;
   std::shared_ptr<Group> group_;  ///< the generation of the backend at the start
   Access access_;

@@ -5,6 +5,7 @@
 #include <memory>
 #include <optional>
 #include <string>
+#include <string_view>
 
 #include "tutti/communicator.hpp"
 #include "tutti/export.hpp"
@@ -20,6 +21,8 @@
 ///         regroup = train_step(reducer, members.someone_waits());  // the flag is summed with the gradients
 ///       return step == steps;
 ///     });
+///
+/// A Synchronizer that is given a Membership does all this itself; see tutti/synchronizer.hpp.
 namespace tutti {
 
 /// A key-value store whose keys are written once. It makes every decision, so it must not live in a process
@@ -87,6 +90,9 @@ class TUTTI_API Membership {
   Membership& operator=(const Membership&) = delete;
   ~Membership();
 
+  /// Appends lines to MembershipOptions::identity. Throws InvalidArgument after the first call of next().
+  void add_identity(std::string_view lines);
+
   /// Calls `train` once for each generation that this process is in, until the run has ended. `train` returns
   /// true, on all ranks, when the run is complete, and false to form the next generation. It may throw
   /// PeerLostError and TimeoutError, which also lead to the next one; other errors are passed on. `step` is
@@ -120,6 +126,14 @@ class TUTTI_API Membership {
   /// Whether the run has ended as complete.
   bool is_complete() const;
 
+  /// Aborts the communicator of the current generation, if there is one; see Communicator::abort(). Unlike
+  /// the other functions, any thread may call it at any time.
+  void abort(std::string_view reason);
+
+  /// The rank of this process in the current generation, and the number of ranks. Outside of a generation,
+  /// they are 0 and 1.
+  Rank rank() const;
+  Rank size() const;
   /// Number of the current generation, starting at 1.
   std::uint64_t generation() const;
   /// Describes how it differs from the one before, such as "rank 0 (node1, pid 4711) has ended; 3 ranks

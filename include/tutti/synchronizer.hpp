@@ -13,6 +13,7 @@
 #include <vector>
 
 #include "tutti/communicator.hpp"
+#include "tutti/membership.hpp"
 #include "tutti/reducer.hpp"
 
 /// Trains the program's own model with a synchronization method: local SGD, DiLoCo, gossip, backup workers
@@ -60,6 +61,13 @@ struct SyncOptions {
   /// the caller's thread. write() may round.
   std::function<void(std::size_t tensor, std::size_t offset, std::span<float> to)> read = {};
   std::function<void(std::size_t tensor, std::size_t offset, std::span<const float> from)> write = {};
+
+  /// With a Membership: the state of the program that is not in its tensors, as bytes. If `for_training`,
+  /// they go to a process that joins, and must include the optimizer state; tensors with the roles of the
+  /// optimizer are then not sent. Otherwise finish() sends those of rank 0 to all, for the rest of the model,
+  /// such as counters. Set both or neither. They are called like read and write.
+  std::function<std::string(bool for_training)> pack_state = {};
+  std::function<void(std::string_view bytes)> unpack_state = {};
 
   /// Methods that do not wait for slow ranks queue the results that such a rank has not applied yet. When its
   /// queue has this many bytes, all ranks wait for it. A queue holds at least 4 results and at most 32.
@@ -139,7 +147,7 @@ class TUTTI_API Synchronizer {
     /// Has no gradient, such as the running variance of batch normalization. It is averaged for the common
     /// model only, and never passes through a codec or an outer optimizer. It may be infinite.
     buffer,
-    momentum,      ///< of the optimizer; used only by the option momentum=average|reset|rescale of a method
+    momentum,      ///< of the optimizer; for the option momentum= of a method, and for newcomers
     second_moment  ///< of the optimizer; averaged like momentum, but never reset or rescaled
   };
 
@@ -176,6 +184,22 @@ class TUTTI_API Synchronizer {
   /// blocking. Throws InvalidArgument for invalid tensors or options, and MismatchError if ranks differ in
   /// them.
   Synchronizer(Communicator& communicator, std::vector<Tensor> tensors, const SyncOptions& options = {});
+  /// Trains in an elastic run, with the method bsp or local; docs/elastic.md tells more. `members` must be
+  /// new, and outlive this object. The constructor does not wait. The first next() joins the run, and
+  /// receives parameters, buffers, optimizer state, the state of the method and the step from a rank that has
+  /// them. Tensors must be in host memory, or behind SyncOptions::read and write. Throws InvalidArgument.
+  ///
+  /// - When a rank fails or a process joins, next() and finish() go on in the next generation. A gradient may
+  ///   then be dropped, so that two requests for gradients follow each other, and the step may jump. Select
+  ///   each batch by Request::batch, Membership::rank() and size(), and end the loop by the step.
+  /// - Only they communicate. Ranks do not meet at `until`, and may pass different values. use_common_model()
+  ///   gives the center if the method sends changes, and otherwise leaves this rank's replica. The result of
+  ///   save() has no codec state, and fits any process. Pass it to restore() before the first next(); the run
+  ///   continues from the newest state that any process has.
+  /// - finish() ends the run for all processes. After request_stop(), later processes can resume it.
+  /// - They throw the errors of Membership::next(), after which save() still works, and PeerLostError if the
+  ///   run has ended without this process.
+  Synchronizer(Membership& members, std::vector<Tensor> tensors, const SyncOptions& options = {});
   Synchronizer(Synchronizer&&) noexcept;
   Synchronizer& operator=(Synchronizer&&) noexcept;
   Synchronizer(const Synchronizer&) = delete;

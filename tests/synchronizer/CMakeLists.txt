@@ -1,2 +1,2 @@
-tutti_test(test_synchronizer SOURCES lockstep_test.cpp methods_test.cpp misuse_test.cpp replay_test.cpp rounds_test.cpp state_test.cpp
+tutti_test(test_synchronizer SOURCES elastic_test.cpp lockstep_test.cpp methods_test.cpp misuse_test.cpp replay_test.cpp rounds_test.cpp state_test.cpp
            LAYERS synchronizer LIBRARIES tutti_test_support)

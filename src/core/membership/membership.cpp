@@ -128,6 +128,12 @@ class Membership::Impl {
 
   const base::OwningProcess& process() const { return process_; }
 
+  void add_identity(std::string_view lines) {
+    base::require(!has_read_store_,
+                  "this Membership has been used already; create a new one, with a new store, for each run");
+    identity_ += fmt::format("\n{}", lines);
+  }
+
   Communicator* next(std::uint64_t step) {
     leave();
     if (step != std::exchange(step_, step)) failures_ = repeated_failures_ = 0;
@@ -164,6 +170,13 @@ class Membership::Impl {
   }
 
   bool is_complete() const { return has_ended_ && decision_.kind == Decision::Kind::complete; }
+
+  void abort(std::string_view reason) {
+    const std::scoped_lock lock(mutex_);
+    if (group_) group_->abort(reason);
+  }
+
+  const std::optional<Communicator>& group() const { return group_; }
 
   std::uint64_t generation() const { return generation_; }
 
@@ -438,7 +451,7 @@ class Membership::Impl {
   const MembershipOptions options_;
   const std::shared_ptr<Store> store_;
   const base::NetworkOptions network_;
-  const std::string identity_;
+  std::string identity_;
   const membership::Rules rules_;
   const std::string name_ = transport::make_token().substr(0, 16);
   const base::Log log_{base::Level::warning,
@@ -484,6 +497,11 @@ Membership::~Membership() {
   if (impl_->process().is_inherited()) base::leak(impl_);
 }
 
+void Membership::add_identity(std::string_view lines) {
+  impl_->process().require_owner("Membership::add_identity");
+  impl_->add_identity(lines);
+}
+
 bool Membership::run(const std::uint64_t& step, const std::function<bool(Communicator&)>& train) {
   while (Communicator* const group = next(step)) {
     try {
@@ -513,6 +531,19 @@ bool Membership::end(bool is_complete) {
 
 bool Membership::is_complete() const {
   return impl_->is_complete();
+}
+
+void Membership::abort(std::string_view reason) {
+  impl_->process().require_owner("Membership::abort");
+  impl_->abort(reason);
+}
+
+Rank Membership::rank() const {
+  return impl_->group() ? impl_->group()->rank() : 0;
+}
+
+Rank Membership::size() const {
+  return impl_->group() ? impl_->group()->size() : 1;
 }
 
 std::uint64_t Membership::generation() const {

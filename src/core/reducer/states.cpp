@@ -76,33 +76,26 @@ struct Summary {
   std::uint64_t checksum = 0;  ///< as computed from the state
 };
 
-/// Collective. Returns the arrays of rank `root` on every rank.
-std::vector<Array> broadcast(Communicator& communicator, std::vector<Array> arrays, Rank root) {
-  std::string names;
-  std::vector<std::uint64_t> sizes;
-  for (const Array& array : arrays) {
-    names += array.name + '\n';
-    sizes.push_back(array.values.size());
-  }
-  std::array<std::uint64_t, 2> lengths{names.size(), sizes.size()};
-  communicator.broadcast(std::span<std::uint64_t>(lengths), root, {.name = "state: lengths"});
-  names.resize(lengths[0]);
-  sizes.resize(lengths[1]);
-  communicator.broadcast(names.data(), names.size(), DType::u8, root, {.name = "state: names"});
-  communicator.broadcast(std::span(sizes), root, {.name = "state: sizes"});
-  arrays.resize(sizes.size());
-  std::size_t at = 0;
-  for (std::size_t i = 0; i < arrays.size(); ++i) {
-    const std::size_t end = names.find('\n', at);
-    arrays[i].name = names.substr(at, end - at);
-    arrays[i].values.resize(sizes[i]);
-    communicator.broadcast(std::span(arrays[i].values), root, {.name = "state: values"});
-    at = end + 1;
-  }
-  return arrays;
-}
-
 }  // namespace
+
+ReducerState adopt_residuals(ReducerState local, const Communicator& communicator, Op op) {
+  ReducerState state{.step = local.step, .ranks = communicator.size(), .arrays = {}};
+  const auto ranks = static_cast<float>(communicator.size());
+  for (Array& array : local.arrays) {
+    const Label label = parse(array.name);
+    if (label.array != codecs::residual_name) continue;
+    // Slices have other owners now, so the residual of an owner goes back to this rank's gradients.
+    const bool is_of_owner = label.place == "owner";
+    if (op == Op::average) {
+      const float factor = is_of_owner ? ranks : ranks / static_cast<float>(local.ranks);
+      for (float& value : array.values) value *= factor;
+    }
+    state.arrays.push_back({join(label.codec, is_of_owner ? "pending" : label.place, communicator.rank(),
+                                 label.array, label.parameter),
+                            std::move(array.values)});
+  }
+  return state;
+}
 
 CodecStates::CodecStates(Communicator& communicator, std::span<const Reducer::Parameter> parameters, Op op)
     : communicator_(communicator), op_(op), pointers_(parameters.size()) {
@@ -251,8 +244,8 @@ ReducerState CodecStates::save(std::uint64_t step) {
   fetch();
   std::vector<Array> all;
   for (Rank rank = 0; rank < communicator_.size(); ++rank) {
-    auto arrays =
-        broadcast(communicator_, communicator_.rank() == rank ? own_arrays() : std::vector<Array>(), rank);
+    std::vector<Array> arrays = communicator_.rank() == rank ? own_arrays() : std::vector<Array>();
+    broadcast_arrays(communicator_, arrays, rank);
     if (communicator_.rank() == 0)
       all.insert(all.end(), std::make_move_iterator(arrays.begin()), std::make_move_iterator(arrays.end()));
   }
@@ -338,8 +331,8 @@ std::optional<ReducerState> CodecStates::agree_on(const ReducerState& state) {
       "the saved state does not match its checksum: it is incomplete, was changed, or belongs to other "
       "parameters; rank 0 must pass all that save() has returned on rank 0");
   if (!some_lack_arrays) return std::nullopt;
-  std::vector<Array> arrays =
-      broadcast(communicator_, communicator_.rank() == 0 ? state.arrays : std::vector<Array>(), 0);
+  std::vector<Array> arrays = communicator_.rank() == 0 ? state.arrays : std::vector<Array>();
+  broadcast_arrays(communicator_, arrays, 0);
   if (own.has_arrays != 0) return std::nullopt;
   return ReducerState{.step = state.step, .ranks = state.ranks, .arrays = std::move(arrays)};
 }

@@ -1,19 +1,50 @@
 #pragma once
 
+#include <algorithm>
 #include <cstdint>
 #include <memory>
 #include <optional>
 #include <span>
 #include <string>
 #include <string_view>
+#include <utility>
 #include <vector>
 
 #include "codecs/codec.hpp"
+#include "collectives/common_errors.hpp"
 #include "compressed_allreduce/compressed_allreduce.hpp"
 #include "reducer/device_states.hpp"
 #include "tutti/reducer.hpp"
 
 namespace tutti::reducer {
+
+/// Gives all ranks the named arrays of `root`, which replace their own. Collective.
+template <class Array>
+void broadcast_arrays(Communicator& communicator, std::vector<Array>& arrays, Rank root) {
+  std::string names;
+  std::vector<std::uint64_t> sizes;
+  for (const Array& array : arrays) {
+    names += array.name + '\n';
+    sizes.push_back(array.values.size());
+  }
+  names = collectives::broadcast_text(communicator, std::move(names), root);
+  sizes.resize(static_cast<std::size_t>(std::ranges::count(names, '\n')));
+  communicator.broadcast(std::span(sizes), root, {.name = "state: sizes"});
+  arrays.resize(sizes.size());
+  std::size_t at = 0;
+  for (std::size_t i = 0; i < arrays.size(); ++i) {
+    const std::size_t end = names.find('\n', at);
+    arrays[i].name = names.substr(at, end - at);
+    arrays[i].values.resize(sizes[i]);
+    communicator.broadcast(std::span(arrays[i].values), root, {.name = "state: values"});
+    at = end + 1;
+  }
+}
+
+/// Converts what Reducer::save_local() has returned in another communicator, with any rank and size, into a
+/// state for restore_local() in this one. It keeps the residuals. Other state begins anew, since it may have
+/// to be equal on all ranks.
+ReducerState adopt_residuals(ReducerState local, const Communicator& communicator, Op op);
 
 /// Codec state of each parameter, such as residuals. It survives changes of buckets, codec and rank count.
 ///

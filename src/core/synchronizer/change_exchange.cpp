@@ -8,6 +8,7 @@
 
 #include "base/finite.hpp"
 #include "base/random.hpp"
+#include "reducer/states.hpp"
 #include "simd/simd.hpp"
 
 namespace tutti::synchronizer {
@@ -77,12 +78,12 @@ void ChangeExchange::start(std::size_t fragment, std::uint64_t due) {
                         .subspan(part.range.first);
   for (std::size_t i = 0; i < change.size(); ++i) change[i] -= base[i];
 
-  // In this order, the Reducer never rearranges its buffer.
-  for (std::size_t piece = part.pieces; piece-- > 0;) part.reducer->ready(piece);
-  if (due > run_.step) part.reducer->start_all();
   part.sent_at = run_.step;
   ++part.exchanges;
   flight_ = Flight{.fragment = fragment, .due = due};
+  // In this order, the Reducer never rearranges its buffer.
+  for (std::size_t piece = part.pieces; piece-- > 0;) part.reducer->ready(piece);
+  if (due > run_.step) part.reducer->start_all();
 }
 
 void ChangeExchange::await() {
@@ -117,15 +118,32 @@ void ChangeExchange::merge() {
   for (std::size_t i = 0; i < sent_.size(); ++i) rounded[i] -= sent_[i];
 }
 
-void ChangeExchange::save(SyncState& state) {
-  await();
+void ChangeExchange::save_progress(SyncState& state, std::optional<std::size_t> unsent) const {
   if (rounds_center()) state.arrays.push_back({"rounded center", rounded_center_});
   for (std::size_t i = 0; i < fragments_.size(); ++i) {
-    save_number(state, name_in(i, "sent at"), fragments_[i].sent_at);
+    save_number(state, name_in(i, "sent at"), i == unsent ? 0 : fragments_[i].sent_at);
     save_number(state, name_in(i, "exchanges"), fragments_[i].exchanges);
-    for (ReducerState::Array& array : fragments_[i].reducer->save_local().arrays)
-      state.arrays.push_back({name_in(i, "codec " + array.name), std::move(array.values)});
   }
+}
+
+void ChangeExchange::save_codec(std::size_t fragment, std::vector<SyncState::Array>& arrays) const {
+  for (ReducerState::Array& array : fragments_[fragment].reducer->save_local().arrays)
+    arrays.push_back({name_in(fragment, "codec " + array.name), std::move(array.values)});
+}
+
+void ChangeExchange::save_portable(PortableState& portable) {
+  const auto in_flight = flight_ ? std::optional(flight_->fragment) : std::nullopt;
+  save_progress(portable.state, in_flight);
+  portable.ranks = run_.world.size();
+  for (std::size_t i = 0; i < fragments_.size(); ++i) {
+    if (i != in_flight) save_codec(i, portable.change_codec);
+  }
+}
+
+void ChangeExchange::save(SyncState& state) {
+  await();
+  save_progress(state, {});
+  for (std::size_t i = 0; i < fragments_.size(); ++i) save_codec(i, state.arrays);
   if (!flight_) return;
   const std::span<const float> change = fragments_[flight_->fragment].reducer->buffer();
   save_number(state, name_in(flight_->fragment, "due"), flight_->due);
@@ -141,9 +159,11 @@ void ChangeExchange::restore(const SavedArrays& arrays) {
     Fragment& part = fragments_[i];
     part.sent_at = arrays.number(name_in(i, "sent at")).value_or(run_.step);
     part.exchanges = arrays.number(name_in(i, "exchanges")).value_or(0);
-    part.reducer->restore_local({.step = part.exchanges,
-                                 .ranks = run_.world.size(),
-                                 .arrays = arrays.with_prefix(name_in(i, "codec "))});
+    ReducerState codec{.step = part.exchanges,
+                       .ranks = run_.world.size(),
+                       .arrays = arrays.with_prefix(name_in(i, "codec "))};
+    if (run_.is_elastic) codec = reducer::adopt_residuals(std::move(codec), run_.world, Op::sum);
+    part.reducer->restore_local(codec);
     const std::optional<std::uint64_t> due = arrays.number(name_in(i, "due"));
     if (!due) continue;
     sent_.resize(part.range.size());

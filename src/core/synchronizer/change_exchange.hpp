@@ -55,6 +55,9 @@ class ChangeExchange : private base::NonCopyable {
   void merge();
 
   void save(SyncState& state);
+  /// See Stepper::save_portable(). The replica still contains the change of a fragment in flight, so only the
+  /// residual of that fragment is lost.
+  void save_portable(PortableState& portable);
   /// Collective.
   void restore(const SavedArrays& arrays);
 
@@ -76,6 +79,10 @@ class ChangeExchange : private base::NonCopyable {
 
   /// Whether the base of the changes is `rounded_center_`.
   bool rounds_center() const { return !rounded_center_.empty(); }
+
+  /// Saves the base of the changes, and when each fragment was sent. `unsent` counts as never sent.
+  void save_progress(SyncState& state, std::optional<std::size_t> unsent) const;
+  void save_codec(std::size_t fragment, std::vector<SyncState::Array>& arrays) const;
 
   Run& run_;
   sync::Center& center_;

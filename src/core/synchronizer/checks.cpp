@@ -21,21 +21,6 @@ std::uint64_t hash_text(std::string_view text, std::uint64_t hash) {
   return base::mix(hash + text.size());
 }
 
-/// Describes everything that must be equal on all ranks, and that no Reducer is sure to compare.
-std::string settings_of(const Run& run) {
-  const SyncOptions& options = run.options;
-  const std::uint64_t layout =
-      hash_of_layout(run.parameters) ^
-      base::mix(hash_of_layout(run.buffers) + base::mix(hash_of_layout(run.optimizer)));
-  return fmt::format(
-      "method '{}', codec '{}', {} steps, op {}, seed {}, {} totals, uneven data {}, a journal of {} bytes, "
-      "and {} "
-      "parameters with {} elements (hash of all names and shapes: {:016x})",
-      options.method, options.reducer.codec, options.steps, name_of(options.reducer.op), options.reducer.seed,
-      options.totals, options.uneven_data ? "on" : "off", options.replay.size(),
-      run.parameters.entries().size(), run.parameters.size(), layout);
-}
-
 void require_same_settings(const Run& run) {
   const std::string own = settings_of(run);
   const std::string reference = collectives::broadcast_text(run.world, own);
@@ -97,7 +82,32 @@ void require_valid_options(const SyncOptions& options, std::span<const sync::Pha
                 "totals on a GPU need Op::sum, but the op is {}", name_of(reducer.op));
 }
 
+void require_valid_for_membership(const SyncOptions& options) {
+  const std::string_view name = std::string_view(options.method).substr(0, options.method.find(':'));
+  base::require(name == "bsp" || name == "local",
+                "the method '{}' cannot be used with a membership; use bsp or local", options.method);
+  base::require(!options.reducer.stream,
+                "ReducerOptions::stream cannot be used with a membership; keep the gradients in host memory, "
+                "and access tensors on a GPU through SyncOptions::read and write");
+  base::require(!options.pack_state == !options.unpack_state,
+                "only one of SyncOptions::pack_state and unpack_state is set; set both or neither");
+}
+
 }  // namespace
+
+std::string settings_of(const Run& run) {
+  const SyncOptions& options = run.options;
+  const std::uint64_t layout =
+      hash_of_layout(run.parameters) ^
+      base::mix(hash_of_layout(run.buffers) + base::mix(hash_of_layout(run.optimizer)));
+  return fmt::format(
+      "method '{}', codec '{}', {} steps, op {}, seed {}, {} totals, uneven data {}, a journal of {} bytes, "
+      "and {} "
+      "parameters with {} elements (hash of all names and shapes: {:016x})",
+      options.method, options.reducer.codec, options.steps, name_of(options.reducer.op), options.reducer.seed,
+      options.totals, options.uneven_data ? "on" : "off", options.replay.size(),
+      run.parameters.entries().size(), run.parameters.size(), layout);
+}
 
 std::vector<sync::Phase> checked_phases(const Run& run) {
   require_same_settings(run);
@@ -107,6 +117,7 @@ std::vector<sync::Phase> checked_phases(const Run& run) {
     phases = sync::make_phases(run.options.method, run.world.rank(), run.world.size(), run.options.steps,
                                run.options.reducer.seed);
     require_valid_options(run.options, phases);
+    if (run.is_elastic) require_valid_for_membership(run.options);
     if (run.options.reducer.stream) run.world.state().require_devices("a Synchronizer");
   });
   return phases;
@@ -124,10 +135,13 @@ std::uint64_t hash_of_layout(const Tensors& tensors) {
 }
 
 std::uint64_t checksum_of(const SyncState& state, const Run& run, bool with_parameters) {
+  // The state of an elastic run fits any rank.
+  const Rank rank = run.is_elastic ? 0 : run.world.rank();
+  const Rank ranks = run.is_elastic ? 0 : run.world.size();
   std::uint64_t hash =
       hash_text(fmt::format("{} {} {} {} {} {} {} {} {} {} {}", run.options.method, run.options.reducer.codec,
-                            run.world.rank(), run.world.size(), state.step, state.updates, state.batch,
-                            state.ranks_differ, state.codec.step, state.codec.ranks, state.is_codec_gathered),
+                            rank, ranks, state.step, state.updates, state.batch, state.ranks_differ,
+                            state.codec.step, state.codec.ranks, state.is_codec_gathered),
                 hash_of_layout(run.parameters));
   for (const SyncState::Array& array : state.arrays)
     hash = hash_values(array.values, hash_text(array.name, hash));
@@ -152,11 +166,15 @@ void require_restorable(const SyncState& state, const Run& run, bool with_parame
         position, reference);
     if (state.checksum == 0) return;
     const std::uint64_t difference = state.checksum ^ checksum_of(state, run, with_parameters);
+    const std::string saver = run.is_elastic
+                                  ? "a process of an elastic run"
+                                  : fmt::format("rank {} of {}", run.world.rank(), run.world.size());
     base::require(
         (difference & 0xFFFFFFFFU) == 0,
-        "the saved state is incomplete, or was not saved by rank {} of {} with the method '{}', the codec "
-        "'{}' and these parameters; each rank must load its own state",
-        run.world.rank(), run.world.size(), run.options.method, run.options.reducer.codec);
+        "the saved state is incomplete, or was not saved by {} with the method '{}', the codec '{}' "
+        "and these parameters{}",
+        saver, run.options.method, run.options.reducer.codec,
+        run.is_elastic ? "" : "; each rank must load its own state");
     base::require(
         difference == 0,
         "the parameters are not those that this rank had when its state was saved; load each rank's own "

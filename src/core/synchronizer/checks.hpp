@@ -2,6 +2,7 @@
 
 #include <cstdint>
 #include <span>
+#include <string>
 #include <vector>
 
 #include "sync/policy.hpp"
@@ -9,6 +10,10 @@
 
 /// Checks of what a program passes to a Synchronizer.
 namespace tutti::synchronizer {
+
+/// Describes, in one line, everything that must be equal on all ranks, and that no Reducer is sure to
+/// compare.
+std::string settings_of(const Run& run);
 
 /// Returns the phases of the method. Throws MismatchError if ranks have different tensors or options, and
 /// InvalidArgument if they are invalid. Collective.

@@ -7,20 +7,22 @@
 #include "base/error.hpp"
 #include "collectives/common_errors.hpp"
 #include "collectives/communicator_state.hpp"
+#include "reducer/states.hpp"
 #include "synchronizer/checks.hpp"
 
 namespace tutti::synchronizer {
 
 Driver::Driver(Communicator& communicator, const std::vector<Synchronizer::Tensor>& tensors,
-               const SyncOptions& options)
+               const SyncOptions& options, bool is_elastic)
     : gpu_(communicator, tensors, options),
-      run_(communicator, gpu_),
+      run_(communicator, gpu_, is_elastic),
       phases_(checked_phases(run_)),
       parameter_of_(tensors.size(), none),
       sent_before_(sent_bytes_of(communicator)) {
   for (std::size_t i = 0; i < run_.parameters.entries().size(); ++i)
     parameter_of_[run_.parameters.entries()[i].index] = i;
   if (!sync::is_bsp(phases_) && (options.reducer.stream || gpu_.has_gpu_tensors())) stage_through_host();
+  if (is_elastic) return;
   for (const Tensors* const part : {&run_.parameters, &run_.buffers})
     broadcast(communicator, *part, differing_ranges(communicator, *part), "model of rank 0");
 }
@@ -32,8 +34,12 @@ Driver& Driver::usable(std::string_view call) {
   return *this;
 }
 
+void Driver::require_own_model(std::string_view call) const {
+  base::require(!own_model_, "{} while the tensors hold the common model; call use_own_model() first", call);
+}
+
 std::optional<Request> Driver::next(std::uint64_t until, bool has_data) {
-  base::require(!own_model_, "next() while the tensors hold the common model; call use_own_model() first");
+  require_own_model("next()");
   if (request_) {
     base::require(
         until == until_ || !depends_on_time(),
@@ -109,13 +115,13 @@ void Driver::use_common_model() {
                 "next_without_data() has returned nothing");
   if (own_model_) return;
   OwnModel own;
-  guarded([&] { make_model_common(&own); });
+  guarded([&] { make_model_common(&own, !run_.is_elastic); });
   own_model_ = std::move(own);
 }
 
 void Driver::use_own_model() {
   if (!own_model_) return;
-  for (const OwnValues& part : *own_model_) part.tensors->write(part.first, part.values);
+  for (const TensorValues& part : *own_model_) part.write();
   own_model_.reset();
 }
 
@@ -124,33 +130,58 @@ void Driver::finish() {
   // If ranks may differ in their data, some may go on training even now.
   bool has_all_met = has_met_ && !may_run_out();
   while (!has_all_met) {
-    base::require(!next(request_ ? until_ : Synchronizer::forever, false),
-                  "finish() while other ranks go on, whose gradients this rank must apply; first take the "
-                  "optimizer steps that next_without_data() asks for, until it returns nothing");
+    base::require(!next(request_ ? until_ : Synchronizer::forever, false), "{}", finish_too_early);
     has_all_met = run_.out_of_data || run_.stopped || !may_run_out();
   }
+  make_final_model();
+  close();
+}
+
+void Driver::make_final_model() {
   guarded([&] {
     if (stepper_) stepper_->finish();
     if (stepper_) stepper_->close();
-    make_model_common(nullptr);
+    make_model_common(nullptr, true);
   });
+}
+
+void Driver::close() {
   stepper_.reset();
   is_finished_ = true;
+}
+
+void Driver::drain() {
+  if (stepper_) guarded([&] { stepper_->drain(); });
+}
+
+SyncState Driver::position() const {
+  SyncState state{.step = run_.step,
+                  .updates = run_.updates,
+                  .batch = run_.batch,
+                  .ranks_differ = run_.replicas != Replicas::identical};
+  if (stepper_ && run_.step > 0 && run_.step == phase_->first_step) save_number(state, phase_has_begun, 1);
+  if (run_.is_elastic) save_number(state, merges_name, run_.merges);
+  return state;
+}
+
+PortableState Driver::save_portable() {
+  PortableState portable{.state = position()};
+  if (!stepper_) return portable;
+  stepper_->save_portable(portable);
+  // A step that has failed leaves residuals that are half updated.
+  Reducer* const reducer = run_.has_codec_state && !has_failed_ ? stepper_->gradient_reducer() : nullptr;
+  if (reducer != nullptr) portable.gradient_codec = reducer->save_local();
+  return portable;
 }
 
 SyncState Driver::save(bool gathers_codec) {
   process_.require_owner("Synchronizer::save");
   base::require(!is_finished_, "Synchronizer::save after finish()");
-  base::require(!own_model_, "save() while the tensors hold the common model; call use_own_model() first");
-  const bool is_between_steps = !request_ || (request_->wants_gradient && !stepper_->is_sending());
-  base::require(is_between_steps || has_failed_, "save() in the middle of a step; call next() first");
-  SyncState state{.step = run_.step,
-                  .updates = run_.updates,
-                  .batch = run_.batch,
-                  .ranks_differ = run_.replicas != Replicas::identical};
-  if (stepper_) {
+  require_own_model("save()");
+  base::require(is_between_steps() || has_failed_, "save() in the middle of a step; call next() first");
+  SyncState state = run_.is_elastic ? save_portable().state : position();
+  if (stepper_ && !run_.is_elastic) {
     stepper_->save(state);
-    if (run_.step > 0 && run_.step == phase_->first_step) save_number(state, phase_has_begun, 1);
     if (Reducer* const reducer = run_.has_codec_state ? stepper_->gradient_reducer() : nullptr) {
       state.codec = gathers_codec ? reducer->save() : reducer->save_local();
       state.is_codec_gathered = gathers_codec;
@@ -161,9 +192,8 @@ SyncState Driver::save(bool gathers_codec) {
 }
 
 void Driver::restore(const SyncState& state) {
-  base::require(!own_model_, "restore() while the tensors hold the common model; call use_own_model() first");
-  base::require(!request_ || (request_->wants_gradient && !stepper_->is_sending()),
-                "restore() in the middle of a step; call next() first");
+  require_own_model("restore()");
+  base::require(is_between_steps(), "restore() in the middle of a step; call next() first");
   require_restorable(state, run_, !depends_on_time());
   // A gathered codec state has checks of its own. The present Reducer makes them while nothing has changed
   // yet.
@@ -185,12 +215,26 @@ void Driver::restore(const SyncState& state) {
     run_.replicas = state.ranks_differ ? Replicas::parameters_differ : Replicas::identical;
     run_.has_codec_state = !run_.options.reducer.codec.empty() || state.codec.ranks > 0;
     const SavedArrays arrays(state.arrays);
+    run_.merges = arrays.number(merges_name).value_or(0);
     create_stepper(!arrays.number(phase_has_begun));
     stepper_->restore(arrays);
-    Reducer* const reducer = stepper_->gradient_reducer();
-    if (reducer == nullptr || state.codec.ranks == 0) return;
-    state.is_codec_gathered ? reducer->restore(state.codec) : reducer->restore_local(state.codec);
+    restore_codec(state);
   });
+}
+
+void Driver::restore_codec(const SyncState& state) {
+  Reducer* const reducer = stepper_->gradient_reducer();
+  if (reducer == nullptr) return;
+  if (state.is_codec_gathered && state.codec.ranks > 0) {
+    reducer->restore(state.codec);
+  } else if (run_.is_elastic && run_.has_codec_state) {
+    // Codecs depend on their step, so it must be the same on ranks with and without residuals.
+    ReducerState codec = reducer::adopt_residuals(state.codec, run_.world, run_.options.reducer.op);
+    codec.step = state.step;
+    reducer->restore_local(codec);
+  } else if (state.codec.ranks > 0) {
+    reducer->restore_local(state.codec);
+  }
 }
 
 void Driver::stage_through_host() {
@@ -274,7 +318,7 @@ void Driver::begin_journal() {
   run_.journal(journal_line(header));
 }
 
-void Driver::make_model_common(OwnModel* own) {
+void Driver::make_model_common(OwnModel* own, bool averages) {
   const auto keep = [own](const Tensors& tensors, std::span<const base::Range> ranges) {
     for (std::size_t i = 0; own != nullptr && i < ranges.size(); ++i) {
       own->push_back({&tensors, ranges[i].first, std::vector<float>(ranges[i].size())});
@@ -287,12 +331,13 @@ void Driver::make_model_common(OwnModel* own) {
     average(run_.world, tensors, ranges, "common model");
   };
   const std::span<const float> center = stepper_ ? stepper_->common_center() : std::span<const float>();
-  if (center.empty() || run_.replicas != Replicas::parameters_differ) {
-    average_differing(run_.parameters);
-  } else {
+  if (!center.empty() && run_.replicas == Replicas::parameters_differ) {
     keep(run_.parameters, std::array{run_.parameters.all()});
     run_.parameters.write(0, center);
+  } else if (averages) {
+    average_differing(run_.parameters);
   }
+  if (!averages) return;
   if (!is_finite(run_.parameters)) throw_divergence(run_);
   if (!run_.buffers.entries().empty()) average_differing(run_.buffers);
 }

@@ -15,17 +15,27 @@
 
 namespace tutti::synchronizer {
 
+/// The error of finish() on a rank that is asked for an optimizer step.
+inline constexpr std::string_view finish_too_early =
+    "finish() while other ranks go on, whose gradients this rank must apply; first take the optimizer steps "
+    "that next_without_data() asks for, until it returns nothing";
+
 /// Drives the stepper of the present phase, replaces it when the next phase begins, and keeps the program to
 /// the order of calls. Its functions are those of Synchronizer, for one communicator.
 class Driver {
  public:
+  /// With `is_elastic`, the communicator is a generation, and each rank keeps its own model; see Elastic.
   Driver(Communicator& communicator, const std::vector<Synchronizer::Tensor>& tensors,
-         const SyncOptions& options);
-
-  const base::OwningProcess& process() const { return process_; }
+         const SyncOptions& options, bool is_elastic);
 
   /// Returns this object for a call that may communicate.
   Driver& usable(std::string_view call);
+
+  /// Throws Error in a forked child.
+  void require_owner(std::string_view call) const { process_.require_owner(call); }
+
+  void require_own_model(std::string_view call) const;
+
   std::optional<Request> next(std::uint64_t until, bool has_data);
 
   bool may_run_out() const { return run_.options.uneven_data; }
@@ -40,6 +50,8 @@ class Driver {
   bool is_late(double wait_seconds);
   void request_stop();
 
+  bool is_stopped() const { return run_.stopped; }
+
   const Run& run() const { return run_; }
 
   bool depends_on_time() const { return std::ranges::any_of(phases_, &sync::Phase::depends_on_time); }
@@ -51,19 +63,22 @@ class Driver {
   SyncState save(bool gathers_codec);
   void restore(const SyncState& state);
 
+  /// The two parts of finish() that follow the meeting of all ranks. The first is collective, and can be
+  /// repeated in another generation.
+  void make_final_model();
+  void close();
+
+  /// See the functions of Stepper with these names. Call them between steps; the second also after an error.
+  void drain();
+  PortableState save_portable();
+
  private:
   static constexpr std::size_t none = ~std::size_t{0};
   /// Marks a state of the first step of a phase whose change of momentum has been applied.
   static constexpr const char* phase_has_begun = "phase has begun";
 
   /// Values of this rank that the common model has replaced.
-  struct OwnValues {
-    const Tensors* tensors;
-    std::size_t first;
-    std::vector<float> values;
-  };
-
-  using OwnModel = std::vector<OwnValues>;
+  using OwnModel = std::vector<TensorValues>;
 
   /// Runs `body`. If it throws, later calls fail too, since the ranks' collectives may no longer match.
   template <class Body>
@@ -80,7 +95,15 @@ class Driver {
   bool is_staged(const Request& request) const;
   std::size_t parameter_of(std::size_t tensor) const;
 
-  std::uint64_t limit() const { return std::min(until_, run_.boundary); }
+  /// The step at which ranks meet. In an elastic run they do not meet at `until`, which a newcomer cannot
+  /// know.
+  std::uint64_t limit() const { return run_.is_elastic ? run_.boundary : std::min(until_, run_.boundary); }
+
+  bool is_between_steps() const { return !request_ || (request_->wants_gradient && !stepper_->is_sending()); }
+
+  /// Returns a state with the counters of the run.
+  SyncState position() const;
+  void restore_codec(const SyncState& state);
 
   std::optional<Request> advance(bool has_data);
   void set_boundary();
@@ -92,8 +115,9 @@ class Driver {
   void create_stepper(bool may_begin_phase);
   void begin_journal();
 
-  /// Writes the common model to the tensors, and what it replaces to `own` unless that is null.
-  void make_model_common(OwnModel* own);
+  /// Writes the common model to the tensors, and what it replaces to `own` unless that is null. Unless
+  /// `averages`, it does not communicate, and the common model is the center, or else this rank's own.
+  void make_model_common(OwnModel* own, bool averages);
 
   base::OwningProcess process_;
   GpuStaging gpu_;

@@ -153,14 +153,20 @@ class LockstepStepper final : public Stepper {
   Reducer* gradient_reducer() override { return reducer_.get(); }
 
   void save(SyncState& state) override {
-    save_arrays(state, policy_.center.state(), true);
-    save_arrays(state, policy_.vote_state, false);
-    if (policy_.payload == sync::Payload::gradient) return;
-    save_number(state, "last own step", last_own_step_);
-    save_number(state, "last exchange", last_exchange_);
+    save_method(state);
     if (!changes_) return;
     await_change();
     changes_->save(state);
+  }
+
+  void drain() override {
+    if (changes_ && changes_->due()) merge_change();
+    read_announcements(0);
+  }
+
+  void save_portable(PortableState& portable) override {
+    save_method(portable.state);
+    if (changes_) changes_->save_portable(portable);
   }
 
   void restore(const SavedArrays& arrays) override {
@@ -179,6 +185,15 @@ class LockstepStepper final : public Stepper {
   }
 
  private:
+  /// Saves all but the state of `changes_`.
+  void save_method(SyncState& state) {
+    save_arrays(state, policy_.center.state(), true);
+    save_arrays(state, policy_.vote_state, false);
+    if (policy_.payload == sync::Payload::gradient) return;
+    save_number(state, "last own step", last_own_step_);
+    save_number(state, "last exchange", last_exchange_);
+  }
+
   bool exchanges_in(std::uint64_t step, bool vote) const {
     return !policy_.exchanges || policy_.exchanges({.step = step, .steps = run_.options.steps, .vote = vote});
   }

@@ -19,13 +19,14 @@ constexpr unsigned digit_bits = 16;
 
 }  // namespace
 
-Run::Run(Communicator& communicator, const GpuStaging& program)
+Run::Run(Communicator& communicator, const GpuStaging& program, bool elastic)
     : world(communicator),
       options(program.options()),
       parameters(program.tensors(), {Tensors::Role::parameter}, options),
       buffers(program.tensors(), {Tensors::Role::buffer}, options),
       optimizer(program.tensors(), {Tensors::Role::momentum, Tensors::Role::second_moment}, options),
       may_round(program.may_round_parameters()),
+      is_elastic(elastic),
       has_codec_state(!options.reducer.codec.empty()),
       global_samples(static_cast<std::uint64_t>(communicator.size())) {}
 
@@ -39,6 +40,7 @@ float Run::batch_fraction() const {
 }
 
 void Run::count_exchange(std::optional<double> staleness, std::optional<double> distance) {
+  ++merges;
   ++statistics.exchanges;
   statistics.staleness = staleness;
   statistics.distance = distance;
@@ -120,6 +122,10 @@ void save_number(SyncState& state, std::string name, std::uint64_t number) {
   for (std::size_t i = digits.size(); i-- > 0; number >>= digit_bits)
     digits[i] = static_cast<float>(number % (1U << digit_bits));
   state.arrays.push_back({std::move(name), {digits.begin(), digits.end()}});
+}
+
+bool has_size_of_number(const SyncState::Array& array) {
+  return array.values.size() == Digits().size();
 }
 
 void save_arrays(SyncState& state, std::span<const sync::StateArray> arrays, bool are_common) {

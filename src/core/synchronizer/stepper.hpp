@@ -23,7 +23,7 @@ using Replicas = Synchronizer::Replicas;
 
 /// What the steppers of one Synchronizer share, and hand on from phase to phase.
 struct Run : private base::NonCopyable {
-  Run(Communicator& communicator, const GpuStaging& program);
+  Run(Communicator& communicator, const GpuStaging& program, bool elastic);
 
   /// Passes a line to the journal, on rank 0.
   void journal(std::string_view line) const;
@@ -41,6 +41,8 @@ struct Run : private base::NonCopyable {
   const Tensors optimizer;  ///< momentum and second moments
   /// True if parameters are stored through SyncOptions::write, which may round them, for example to bf16.
   const bool may_round;
+  /// Whether `world` is a generation of an elastic run. Ranks then communicate only in steps and to finish.
+  const bool is_elastic;
   const base::SteadyClock clock;
   std::shared_ptr<const Replay> replay;  ///< null unless this run is a replay
 
@@ -48,6 +50,7 @@ struct Run : private base::NonCopyable {
   std::uint64_t updates = 0;  ///< optimizer steps so far
   std::uint64_t batch = 0;    ///< number of this rank's next batch
   std::uint64_t rounds = 0;   ///< rounds so far; each has its own number in the journal
+  std::uint64_t merges = 0;   ///< exchanges that the model includes; an elastic run counts all generations
   /// The step at which the current phase or the planned run ends. Steppers get an `until` capped at it.
   std::uint64_t boundary = Synchronizer::forever;
   bool has_codec_state;  ///< whether gradients have a codec, or residuals of the codec of an earlier run
@@ -131,8 +134,23 @@ class SavedArrays {
   std::span<const SyncState::Array> arrays_;
 };
 
+/// The name under which the state of an elastic run has Run::merges.
+inline constexpr const char* merges_name = "merges";
+
+/// What a rank takes from one generation of an elastic run to the next.
+struct PortableState {
+  /// Valid on any rank of a group of any size. It has no codec state, and no exchange in flight.
+  SyncState state = {};
+  /// Codec state of this rank's own gradients and changes, as in SyncState::codec and SyncState::arrays.
+  ReducerState gradient_codec = {};
+  std::vector<SyncState::Array> change_codec = {};
+  Rank ranks = 1;  ///< of the generation that has left `change_codec`
+};
+
 /// Adds a number to a state, exactly.
 void save_number(SyncState& state, std::string name, std::uint64_t number);
+/// Whether an array has the size of one that save_number() has stored.
+bool has_size_of_number(const SyncState::Array& array);
 void save_arrays(SyncState& state, std::span<const sync::StateArray> arrays, bool are_common);
 
 /// Carries out the policy of one phase. A step has at most one gradient and then at most one update, so
@@ -187,6 +205,13 @@ class Stepper : private base::NonCopyable {
 
   /// Continues from them. Collective.
   virtual void restore(const SavedArrays& /*arrays*/) {}
+
+  /// Waits for the exchange in flight, and merges it before it is due. Only for elastic runs.
+  virtual void drain() {}
+
+  /// Like save(), but it waits for nobody, so it also works after a failure. An exchange in flight counts as
+  /// not sent. Only for elastic runs.
+  virtual void save_portable(PortableState& /*portable*/) {}
 };
 
 /// These functions create the stepper of a policy, which must outlive it. It begins at the present

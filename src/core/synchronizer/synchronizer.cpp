@@ -1,21 +1,48 @@
 #include "tutti/synchronizer.hpp"
 
+#include <optional>
 #include <utility>
 
 #include "base/error.hpp"
 #include "base/fork.hpp"
 #include "synchronizer/driver.hpp"
+#include "synchronizer/elastic.hpp"
 
 namespace tutti {
 
-class Synchronizer::Impl : public synchronizer::Driver {
+using synchronizer::Driver;
+using synchronizer::Elastic;
+
+class Synchronizer::Impl {
  public:
-  using Driver::Driver;
+  Impl(Communicator& communicator, const std::vector<Tensor>& tensors, const SyncOptions& options)
+      : fixed_(std::in_place, communicator, tensors, options, false) {}
+
+  Impl(Membership& members, std::vector<Tensor> tensors, const SyncOptions& options)
+      : elastic_(std::in_place, members, std::move(tensors), options) {}
+
+  const base::OwningProcess& process() const { return process_; }
+
+  Driver& driver() { return elastic_ ? elastic_->driver() : *fixed_; }
+
+  /// Returns call(elastic) or call(driver), for the functions that a membership changes.
+  template <class Call>
+  auto visit(const Call& call) {
+    return elastic_ ? call(*elastic_) : call(*fixed_);
+  }
+
+ private:
+  base::OwningProcess process_;
+  std::optional<Driver> fixed_;  ///< one of the two is set
+  std::optional<Elastic> elastic_;
 };
 
 Synchronizer::Synchronizer(Communicator& communicator, std::vector<Tensor> tensors,
                            const SyncOptions& options)
     : impl_(std::make_unique<Impl>(communicator, tensors, options)) {}
+
+Synchronizer::Synchronizer(Membership& members, std::vector<Tensor> tensors, const SyncOptions& options)
+    : impl_(std::make_unique<Impl>(members, std::move(tensors), options)) {}
 
 Synchronizer::Synchronizer(Synchronizer&&) noexcept = default;
 
@@ -30,84 +57,86 @@ Synchronizer::~Synchronizer() {
 }
 
 std::optional<Synchronizer::Request> Synchronizer::next(std::uint64_t until) {
-  return impl_->usable("Synchronizer::next").next(until, true);
+  return impl_->visit([&](auto& self) { return self.usable("Synchronizer::next").next(until, true); });
 }
 
 std::optional<Synchronizer::Request> Synchronizer::next_without_data(std::uint64_t until) {
-  base::require(impl_->may_run_out(), "next_without_data() needs SyncOptions::uneven_data on all ranks");
-  return impl_->usable("Synchronizer::next_without_data").next(until, false);
+  base::require(impl_->driver().may_run_out(),
+                "next_without_data() needs SyncOptions::uneven_data on all ranks");
+  return impl_->visit(
+      [&](auto& self) { return self.usable("Synchronizer::next_without_data").next(until, false); });
 }
 
 std::span<float> Synchronizer::gradient(std::size_t tensor) {
-  return impl_->gradient(tensor);
+  return impl_->driver().gradient(tensor);
 }
 
 std::span<float> Synchronizer::gradients() {
-  return impl_->payload().gradients();
+  return impl_->driver().payload().gradients();
 }
 
 std::span<float> Synchronizer::totals() {
-  return impl_->payload().totals();
+  return impl_->driver().payload().totals();
 }
 
 void Synchronizer::ready(std::size_t tensor) {
-  impl_->usable("Synchronizer::ready").ready(tensor);
+  impl_->visit([&](auto& self) { self.usable("Synchronizer::ready").ready(tensor); });
 }
 
 void Synchronizer::set_batch_size(std::uint64_t own, std::uint64_t global) {
-  impl_->set_batch_size(own, global);
+  impl_->visit([&](auto& self) { self.set_batch_size(own, global); });
 }
 
 void Synchronizer::set_learning_rate(float rate) {
-  impl_->set_learning_rate(rate);
+  impl_->driver().set_learning_rate(rate);
 }
 
 bool Synchronizer::is_late(double wait_seconds) {
-  return impl_->usable("Synchronizer::is_late").is_late(wait_seconds);
+  return impl_->driver().usable("Synchronizer::is_late").is_late(wait_seconds);
 }
 
 void Synchronizer::request_stop() {
-  impl_->usable("Synchronizer::request_stop").request_stop();
+  impl_->visit([&](auto& self) { self.usable("Synchronizer::request_stop").request_stop(); });
 }
 
 bool Synchronizer::is_stopped() const {
-  return impl_->run().stopped;
+  return impl_->visit([&](auto& self) { return self.is_stopped(); });
 }
 
 std::uint64_t Synchronizer::step() const {
-  return impl_->run().step;
+  return impl_->driver().run().step;
 }
 
 bool Synchronizer::depends_on_time() const {
-  return impl_->depends_on_time();
+  return impl_->driver().depends_on_time();
 }
 
 Synchronizer::Replicas Synchronizer::replicas() const {
-  return impl_->run().replicas;
+  return impl_->driver().run().replicas;
 }
 
 SyncStatistics Synchronizer::statistics() const {
-  return impl_->statistics();
+  return impl_->visit([&](auto& self) { return self.statistics(); });
 }
 
 void Synchronizer::use_common_model() {
-  impl_->usable("Synchronizer::use_common_model").use_common_model();
+  impl_->driver().usable("Synchronizer::use_common_model").use_common_model();
 }
 
 void Synchronizer::use_own_model() {
-  impl_->use_own_model();
+  impl_->driver().use_own_model();
 }
 
 void Synchronizer::finish() {
-  impl_->usable("Synchronizer::finish").finish();
+  impl_->visit([&](auto& self) { self.usable("Synchronizer::finish").finish(); });
 }
 
 SyncState Synchronizer::save(bool gathers_codec) {
-  return impl_->save(gathers_codec);
+  return impl_->driver().save(gathers_codec);
 }
 
 void Synchronizer::restore(const SyncState& state) {
-  impl_->usable("Synchronizer::restore").restore(state);
+  impl_->visit([&](auto& self) { self.usable("Synchronizer::restore").restore(state); });
 }
 
 }  // namespace tutti

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <bit>
 #include <cmath>
+#include <utility>
 
 #include "base/finite.hpp"
 #include "base/random.hpp"
@@ -13,22 +14,29 @@ namespace {
 /// Elements that are staged at once for SyncOptions::read and write: few enough to stay in the cache, and
 /// enough to hide the cost of a call into Python.
 constexpr std::size_t staged_elements = std::size_t{1} << 18U;
-/// Elements in one collective of average() and broadcast(), which bounds their memory.
+/// Elements in one collective of the functions below, which bounds their memory.
 constexpr std::size_t sent_elements = std::size_t{1} << 24U;
+
+/// Calls visit(piece) for the part of the ranges that each collective sends.
+template <class Visit>
+void for_each_piece(std::span<const base::Range> ranges, const Visit& visit) {
+  for (const base::Range& range : ranges) {
+    for (std::size_t at = range.first; at < range.last; at += sent_elements)
+      visit(base::Range{at, std::min(at + sent_elements, range.last)});
+  }
+}
 
 /// Runs a collective in place on the ranges, in pieces.
 template <class Collective>
 void exchange_ranges(const Tensors& tensors, std::span<const base::Range> ranges,
                      const Collective& collective) {
   std::vector<float> piece;
-  for (const base::Range& range : ranges) {
-    for (std::size_t at = range.first; at < range.last; at += sent_elements) {
-      piece.resize(std::min(sent_elements, range.last - at));
-      tensors.read(at, piece);
-      collective(std::span(piece));
-      tensors.write(at, piece);
-    }
-  }
+  for_each_piece(ranges, [&](base::Range range) {
+    piece.resize(range.size());
+    tensors.read(range.first, piece);
+    collective(std::span(piece));
+    tensors.write(range.first, piece);
+  });
 }
 
 }  // namespace
@@ -143,6 +151,16 @@ void broadcast(Communicator& world, const Tensors& tensors, std::span<const base
                std::string_view name, Rank root) {
   exchange_ranges(tensors, ranges,
                   [&](std::span<float> piece) { world.broadcast(piece, root, {.name = name}); });
+}
+
+void broadcast_to_copies(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
+                         std::vector<TensorValues>& received) {
+  for_each_piece(ranges, [&](base::Range range) {
+    TensorValues piece{&tensors, range.first, std::vector<float>(range.size())};
+    if (world.rank() == 0) tensors.read(range.first, piece.values);
+    world.broadcast(std::span(piece.values), 0, {.name = "state: tensors"});
+    if (world.rank() != 0) received.push_back(std::move(piece));
+  });
 }
 
 bool is_finite(const Tensors& tensors) {

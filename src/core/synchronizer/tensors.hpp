@@ -60,6 +60,15 @@ class Tensors {
   std::size_t size_ = 0;
 };
 
+/// Values for some consecutive elements of tensors, which are to be written later.
+struct TensorValues {
+  const Tensors* tensors;
+  std::size_t first;
+  std::vector<float> values;
+
+  void write() const { tensors->write(first, values); }
+};
+
 /// Returns the ranges of the tensors whose values differ between ranks. Only hashes are sent. Collective.
 std::vector<base::Range> differing_ranges(Communicator& world, const Tensors& tensors);
 
@@ -69,6 +78,11 @@ void average(Communicator& world, const Tensors& tensors, std::span<const base::
 /// Replaces ranges by the values of `root`. Collective.
 void broadcast(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
                std::string_view name, Rank root = 0);
+
+/// Like broadcast() from rank 0, but the other ranks leave their tensors alone, and append what they receive
+/// to `received`. Collective.
+void broadcast_to_copies(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
+                         std::vector<TensorValues>& received);
 
 /// Whether no value of the tensors is infinite or NaN.
 bool is_finite(const Tensors& tensors);

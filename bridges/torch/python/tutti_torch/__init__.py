@@ -3,8 +3,9 @@
     import tutti_torch
     torch.distributed.init_process_group("tutti")
 
-synchronize() trains any model by local SGD, DiLoCo, gossip and other methods. compress() compresses the gradients of DDP
-and FSDP2. The module `operators` describes torch.ops.tutti.all_reduce_, for the shortest latency.
+synchronize() trains any model by local SGD, DiLoCo, gossip and other methods; with a Membership, also while processes die and
+join. compress() compresses the gradients of DDP and FSDP2.
+The module `operators` describes torch.ops.tutti.all_reduce_, for the shortest latency.
 """
 import atexit
 import functools
@@ -23,12 +24,13 @@ from . import engine
 from .callbacks import lightning_callback, trainer_callback
 from .compression import Compression, compress
 from .launch import read_launcher
+from .membership import Membership, host_of
 from .operators import symmetric_zeros
 from .synchronization import Synchronizer, synchronize
 from .views import pass_views_to_backend
 
-__all__ = ["Compression", "Synchronizer", "__version__", "compress", "lightning_callback", "register", "symmetric_zeros", "synchronize",
-           "trainer_callback"]
+__all__ = ["Compression", "Membership", "Synchronizer", "__version__", "compress", "lightning_callback", "register", "symmetric_zeros",
+           "synchronize", "trainer_callback"]
 
 _inherited_world = None  # in a forked child, the default group of its parent
 
@@ -36,13 +38,6 @@ _inherited_world = None  # in a forked child, the default group of its parent
 def _remember_world():
     global _inherited_world
     _inherited_world = distributed.group.WORLD
-
-
-def _host_of(store):
-    """Returns the host of a store, which all processes can reach. Empty if it has none, such as a file."""
-    while hasattr(store, "underlying_store"):
-        store = store.underlying_store
-    return getattr(store, "host", "")
 
 
 def _finish_worker():
@@ -78,7 +73,7 @@ def _create_backend(store, rank, size, timeout, name, group_name="", spans_world
     _prepare_exit(os.getpid())
     pass_views_to_backend()
     engine.watch_interrupts()
-    return engine.Backend(store, rank, size, timeout, _host_of(store), name, group_name, spans_world, waits_for_reconfigure)
+    return engine.Backend(store, rank, size, timeout, host_of(store), name, group_name, spans_world, waits_for_reconfigure)
 
 
 def _create(name, options, _):

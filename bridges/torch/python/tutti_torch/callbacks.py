@@ -19,12 +19,15 @@ class _Training:
 
     def __init__(self, framework, model, optimizer, first_step, last_step, saved, arguments):
         """`saved` is this rank's result of own_state() at `first_step`, or None."""
-        self._run = (distributed.get_world_size(), arguments["method"], arguments["codec"])
-        fits = [None] * distributed.get_world_size()
-        distributed.all_gather_object(fits, saved is not None and saved["run"] == self._run)
+        is_elastic = arguments.get("membership") is not None
+        self._run = (0 if is_elastic else distributed.get_world_size(), arguments["method"], arguments["codec"])
+        fits = [saved is not None and saved["run"] == self._run] * max(self._run[0], 1)
+        if not is_elastic:
+            distributed.all_gather_object(fits, fits[0])
         saved = saved if all(fits) else None
         self._module, self._optimizer = getattr(model, "module", model), optimizer
-        self._offset = saved["offset"] if saved else first_step  # without its state, the method counts from the checkpoint on
+        # Without its state, the method counts from the checkpoint on. Processes of an elastic run may have different checkpoints.
+        self._offset = saved["offset"] if saved else 0 if is_elastic else first_step
         self._common = contextlib.ExitStack()
         self.sync = synchronize(model, optimizer, steps=max(last_step - self._offset, 0), **arguments)
         if self.sync.depends_on_time:
@@ -77,11 +80,25 @@ def trainer_callback(method: str, codec: str | None = None, **options: Any) -> A
 
     Evaluations and checkpoints have the common model. Each rank also writes its own state into the folder of a checkpoint, so that a
     resumed run has the bits of an uninterrupted one. In a single process, the callback does nothing.
+
+    With `membership=`, start each process on its own, with another `data_seed` and `output_dir`. The step and the learning rate of the
+    Trainer then follow the step of the run.
     """
     import transformers
 
+    is_elastic = options.get("membership") is not None
+
     def own_file(folder):
-        return os.path.join(folder, f"tutti_rank_{distributed.get_rank()}.pt")
+        return os.path.join(folder, f"tutti_rank_{0 if is_elastic else distributed.get_rank()}.pt")
+
+    def follow_run(step, state, control, lr_scheduler):
+        if step == state.global_step:
+            return
+        state.global_step, control.should_training_stop = step, step >= state.max_steps
+        scheduler = getattr(lr_scheduler, "scheduler", lr_scheduler)  # Accelerate wraps it
+        if isinstance(scheduler, torch.optim.lr_scheduler.LambdaLR):  # as all that depend on the step are
+            scheduler.last_epoch = step - 1
+            scheduler.step()
 
     class LastCallback(transformers.TrainerCallback):
         """Any callback may ask for an evaluation or a checkpoint, so this one looks after all the others."""
@@ -98,8 +115,8 @@ def trainer_callback(method: str, codec: str | None = None, **options: Any) -> A
     class TuttiCallback(transformers.TrainerCallback):
         sync = _training = _handler = None
 
-        def on_train_begin(self, args, state, control, optimizer=None, **_):
-            if not distributed.is_initialized():
+        def on_train_begin(self, args, state, control, optimizer=None, lr_scheduler=None, **_):
+            if not distributed.is_initialized() and not is_elastic:
                 return
             args.average_tokens_across_devices = False  # it is a collective in each step
             trainer, checkpoint = _calling_trainer(transformers.Trainer)
@@ -110,6 +127,8 @@ def trainer_callback(method: str, codec: str | None = None, **options: Any) -> A
             self.sync = self._training.sync
             self._handler = trainer.callback_handler
             self._handler.callbacks = [*self._others(), LastCallback(self._training)]  # a new list, since the Trainer iterates over it
+            if is_elastic:
+                follow_run(self.sync.step, state, control, lr_scheduler)
 
         def _others(self):
             return [callback for callback in self._handler.callbacks if not isinstance(callback, LastCallback)]
@@ -118,8 +137,10 @@ def trainer_callback(method: str, codec: str | None = None, **options: Any) -> A
             if self._training:
                 self._training.use_own_model()
 
-        def on_step_end(self, args, state, control, **_):
-            if self._training:
+        def on_step_end(self, args, state, control, lr_scheduler=None, **_):
+            if is_elastic:
+                follow_run(self.sync.step, state, control, lr_scheduler)
+            elif self._training:
                 self._training.end_step(state.global_step)
 
         def on_save(self, args, state, control, **_):
@@ -147,6 +168,9 @@ def lightning_callback(method: str, codec: str | None = None, **options: Any) ->
 
     A checkpoint is one file, so all ranks send their states to rank 0 for it.
     """
+    if options.get("membership") is not None:
+        raise ValueError("lightning_callback: Lightning counts steps by itself, so it cannot take a membership; use synchronize() in a "
+                         "loop of your own, or trainer_callback()")
     import lightning.pytorch as lightning
 
     class TuttiCallback(lightning.Callback):

@@ -1,6 +1,7 @@
 """The synchronization methods of tutti for any model and optimizer. tutti::Synchronizer decides; hooks carry out its requests."""
 import contextlib
 import functools
+import io
 import itertools
 import time
 import weakref
@@ -14,6 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from . import engine
 from .bypass import Bypass
 from .gradients import FOREVER, all_gather_numbers, checked_arrays, checked_number, copy_from, describe, group_of_tutti, local, restore, trained_parameters, tutti_backend
+from .membership import Membership
 from .sites import Site, is_rail, own_shard, sites_of_shards
 
 _Batch = TypeVar("_Batch")
@@ -108,16 +110,17 @@ class Synchronizer:
     """Keeps the replicas of a model together. Create it with synchronize(), which describes the arguments.
 
     All ranks call its functions in the same order, between two steps. Those that meet the other ranks let this one take part in their
-    exchanges until all have called them, so ranks may have taken different numbers of steps.
+    exchanges until all have called them, so ranks may have taken different numbers of steps. With a membership, only finish()
+    meets the others, and any process may call the other functions alone.
     """
 
-    def __init__(self, model, optimizer, method, codec, group, steps, scheduler, scaler, seed):
-        if not distributed.is_initialized():
+    def __init__(self, model, optimizer, method, codec, group, steps, scheduler, scaler, seed, membership):
+        if not membership and not distributed.is_initialized():
             raise ValueError('synchronize: call torch.distributed.init_process_group("tutti") first')
         self._optimizers = [_unwrapped(each) for each in (optimizer if isinstance(optimizer, (list, tuple)) else [optimizer])]
         self._optimizer_of = {parameter: each for each in self._optimizers for settings in each.param_groups
                               for parameter in settings["params"]}
-        self._scheduler, self._scaler, self._method = scheduler, scaler, method
+        self._scheduler, self._scaler, self._method, self._membership = scheduler, scaler, method, membership
         self._ddp = next((module for module in model.modules() if isinstance(module, DistributedDataParallel)), None)
         module = self._ddp.module if self._ddp else model
         self._module = getattr(module, "_orig_mod", module)  # so that torch.compile changes no name
@@ -126,18 +129,19 @@ class Synchronizer:
         self._parameters = [parameter for _, parameter in named]
         self._frozen = [(name, parameter) for name, parameter in self._module.named_parameters() if not parameter.requires_grad]
         self._check(named, group)
-        inner = self._ddp.process_group if self._ddp else None
-        self._group = group_of_tutti(group or inner or distributed.group.WORLD)
-        ddp_site = Site(inner, self._ddp.device) if inner and group and is_rail(group, inner) else None
-        for site in [ddp_site] if ddp_site else sites_of_shards(self._parameters):
-            site.require_matching_rails("synchronize", self._group)
-        self._site = ddp_site if ddp_site and inner.size() > 1 else None
+        self._group, self._site = (None, None) if membership else self._find_ranks(group)
 
         self._tensors = self._list_tensors(named, engine.Role)
         # The totals count the ranks that have a gradient at all, then those of each parameter, and add up their settings.
         self._totals = 1 + len(named) + _SETTING_BYTES * len(self._settings())
-        self._engine = engine.Synchronizer(tutti_backend(self._group), self._tensors.descriptions, method=method, codec=codec or "",
-                                           steps=steps, seed=seed, totals=self._totals, uneven_data=True, access=self._tensors.access)
+        proxy = weakref.proxy(self)  # the garbage collector cannot see references of the engine
+        transfer = {"pack_state": functools.partial(Synchronizer._pack_state, proxy),
+                    "unpack_state": functools.partial(Synchronizer._unpack_state, proxy)} if membership else {}
+        self._engine = engine.Synchronizer(membership._engine if membership else tutti_backend(self._group), self._tensors.descriptions,
+                                           method=method, codec=codec or "", steps=steps, seed=seed, totals=self._totals, uneven_data=True,
+                                           access=self._tensors.access, **transfer)
+        if membership:  # _unpack_state() needs the same objects
+            membership._engine.add_identity(self._describe_parts())
         self.depends_on_time = self._engine.depends_on_time()
         """Whether results depend on the speed of ranks. Then call collectives only after batches() and inside common_model()."""
         if self.depends_on_time and any(local(parameter) is not parameter for parameter in self._parameters):
@@ -147,10 +151,12 @@ class Synchronizer:
             raise ValueError(f"synchronize: with the method {method!r}, the ranks of a site would exchange in different steps; use bsp, "
                              "local, easgd or gossip:wait=on")
         self._tensors.all_gather()
-        copy_from(0, self._integer_buffers(), self._group)
+        self._share_integer_buffers()
 
         self._request, self._until, self._seconds = None, FOREVER, 0.0
-        self._has_stepped = self._is_in_batches = self._is_finished = self._has_common_model = False
+        self._has_begun = self._has_stepped = self._is_in_batches = self._is_finished = self._has_common_model = False
+        self._must_join = membership is not None  # it joins late, so that the program can first load a checkpoint
+        self._is_dropped = False  # whether the members have changed since the gradient of the present step was computed
         self._scheduled_steps = self._steps_without_data = 0
         self._depth = 0  # of calls of step(), which a subclass of an optimizer may nest
         self._stepped = set()  # the optimizers that have taken the present step
@@ -169,7 +175,12 @@ class Synchronizer:
 
     @property
     def step(self) -> int:
-        """The completed steps of the run. With methods that depend on time, it can stand still or jump."""
+        """The completed steps of the run. With methods that depend on time, it can stand still or jump.
+
+        So it can with a membership. Its first use then joins the run, unless a step has done so.
+        """
+        if self._membership and not self._has_begun:
+            self._open_request()
         return self._engine.step()
 
     def statistics(self) -> dict[str, float]:
@@ -206,7 +217,8 @@ class Synchronizer:
         """Gives all ranks the same model, to evaluate or save it, and their own ones back afterwards. It meets the other ranks.
 
         That model is the mean of the replicas. If `local` has a codec, fragments or a delay, it is the center instead, which costs no
-        message but lacks the steps since the last exchanges.
+        message but lacks the steps since the last exchanges. With a membership it sends nothing, so without a center it is this rank's
+        replica, which is the common one after each exchange.
         """
         if self._is_finished or self._has_common_model:
             yield
@@ -215,7 +227,7 @@ class Synchronizer:
         integers = [(buffer, buffer.clone()) for buffer in self._integer_buffers()]
         self._engine.use_common_model()
         self._tensors.all_gather()
-        copy_from(0, self._integer_buffers(), self._group)
+        self._share_integer_buffers()
         self._has_common_model = True
         try:
             yield
@@ -236,7 +248,7 @@ class Synchronizer:
         self._meet("finish()")
         self._timed(self._engine.finish)
         self._timed(self._tensors.all_gather)
-        copy_from(0, self._integer_buffers(), self._group)
+        self._share_integer_buffers()
         self._is_finished = True
         for hook in [*self._hooks, *filter(None, [self._forward_hook])]:
             hook.remove()
@@ -262,6 +274,7 @@ class Synchronizer:
         """Continues from this rank's result of state_dict(); to the bit, unless the method depends on time.
 
         First call synchronize(), which copies the model of rank 0, then load this rank's own model and optimizer, and then call this.
+        With a membership, call it before the first step; the run continues from the newest state that any process has.
         Raises ValueError on all ranks if a state is incomplete, or belongs to another rank, method, model or step.
         """
         def fields_of(state):
@@ -276,14 +289,28 @@ class Synchronizer:
         self._reshard()
         restore(self._engine, fields_of, state)
         self._tensors.all_gather()
-        self._request, self._scheduled_steps = None, self.step
+        self._request, self._scheduled_steps = None, self._engine.step()
         if self._scheduler and state.get("scheduler"):
             self._scheduler.load_state_dict(state["scheduler"])
         self._resume()
 
     # ---- The model
 
+    def _find_ranks(self, group):
+        """Returns the process group of the replicas, and the Site of this rank, if DDP averages inside of one."""
+        inner = self._ddp.process_group if self._ddp else None
+        replicas = group_of_tutti(group or inner or distributed.group.WORLD)
+        ddp_site = Site(inner, self._ddp.device) if inner and group and is_rail(group, inner) else None
+        for site in [ddp_site] if ddp_site else sites_of_shards(self._parameters):
+            site.require_matching_rails("synchronize", replicas)
+        return replicas, ddp_site if ddp_site and inner.size() > 1 else None
+
     def _check(self, named, group):
+        if self._membership is not None and not isinstance(self._membership, Membership):
+            raise TypeError(f"synchronize: membership= is a {type(self._membership).__name__}; expected tutti_torch.Membership(store)")
+        if self._membership and (self._ddp or group or any(local(parameter) is not parameter for _, parameter in named)):
+            raise ValueError("synchronize: a membership cannot be used with group=, DDP or FSDP2, whose process groups end when a rank "
+                             "fails; pass the plain module")
         for name, parameter in named:
             if parameter.dtype not in _FLOATS:
                 raise ValueError(f"synchronize: the parameter {name} is {parameter.dtype}; expected float32, bfloat16 or float16")
@@ -337,6 +364,39 @@ class Synchronizer:
         """Returns the buffers that are not averaged, such as counters. The common model has those of rank 0."""
         return [get() for _, get in self._buffers() if get().dtype not in _FLOATS]
 
+    def _share_integer_buffers(self):
+        if self._group:  # with a membership, they are part of _pack_state()
+            copy_from(0, self._integer_buffers(), self._group)
+
+    def _pack_state(self, for_training):
+        """Returns what another process needs beyond the floating-point tensors of the model; see SyncOptions::pack_state."""
+        state = {"buffers": self._integer_buffers()}
+        if for_training:
+            state.update(parts=[part.state_dict() for part in self._stateful_parts()], scheduled_steps=self._scheduled_steps)
+        packed = io.BytesIO()
+        torch.save(state, packed)
+        return packed.getvalue()
+
+    @torch.no_grad()
+    def _unpack_state(self, packed):
+        state = torch.load(io.BytesIO(packed), map_location="cpu", weights_only=True)
+        for buffer, values in zip(self._integer_buffers(), state["buffers"]):
+            buffer.copy_(values)
+        for part, values in zip(self._stateful_parts(), state.get("parts", ())):
+            part.load_state_dict(values)
+        self._scheduled_steps = state.get("scheduled_steps", self._scheduled_steps)
+
+    def _stateful_parts(self):
+        return [*self._optimizers, *filter(None, [self._scheduler, self._scaler])]
+
+    def _describe_parts(self):
+        lines = [f"the optimizer {type(each).__name__} with groups of {[len(group['params']) for group in each.param_groups]} parameters"
+                 for each in self._optimizers]
+        lines += [f"a {role} {type(part).__name__}" if part else f"no {role}"
+                  for role, part in (("scheduler", self._scheduler), ("scaler", self._scaler))]
+        lines += [f"the buffer {name} of {get().dtype}{list(get().shape)}" for name, get in self._buffers() if get().dtype not in _FLOATS]
+        return "\n".join(lines)
+
     def _list_tensors(self, named, roles):
         def constant(tensor):
             return lambda: tensor
@@ -380,19 +440,40 @@ class Synchronizer:
         return result
 
     def _next(self, has_data=True):
+        self._request, self._has_begun = None, True
+        self._must_join = self._membership is not None  # after an error, the process is in no generation
         self._request = self._timed(self._engine.next if has_data else self._engine.next_without_data, self._until)
+        self._must_join = False
         self._timed(self._tensors.all_gather)
+        if self._membership:
+            self._membership._report_change()
         return self._request
+
+    def _follow_schedule(self):
+        for _ in range(self._scheduled_steps, self._request.step if self._request else self.step) if self._scheduler else ():
+            self._scheduler.step()
+            self._scheduled_steps += 1
+
+    def _submit_gradient(self):
+        """Completes the request for a gradient. Returns whether an optimizer step with a common gradient follows."""
+        request = self._next()
+        if self._membership and (not request or request.wants_gradient):
+            self._drop_step()
+        return not self._is_dropped and request.shares_gradient
+
+    def _drop_step(self):
+        """The program's call of step() cannot be cancelled, but optimizers leave parameters without a gradient alone."""
+        self._is_dropped = True
+        self._follow_schedule()
+        for parameter in self._parameters:
+            parameter.grad = None
 
     def _advance(self, has_data=True):
         """Completes the open request, and takes optimizer steps until the engine wants a gradient or nothing. Returns that request."""
         self._stepped.clear()
         while True:
             request = self._next(has_data)
-            if self._scheduler:
-                for _ in range(self._scheduled_steps, request.step if request else self.step):
-                    self._scheduler.step()
-                    self._scheduled_steps += 1
+            self._follow_schedule()
             if not request and not self._is_in_batches:
                 self._until = FOREVER
             if not request or request.wants_gradient:
@@ -411,8 +492,9 @@ class Synchronizer:
         if self._request and self._request.wants_gradient:
             if self._request.shares_gradient:
                 self._write_gradients([None] * len(self._parameters))
-            if self._next().shares_gradient:
+            if self._submit_gradient():
                 self._step_with_common_gradient()
+            self._is_dropped = False
         self._complete_update()
 
     @torch.inference_mode(False)  # a rank without data may take its first optimizer step here, which creates state
@@ -421,6 +503,13 @@ class Synchronizer:
         self._complete_update()
         self._reshard()
         until = self._until
+        if self._membership:
+            # Only finish() waits for the others. Otherwise the open request is just withdrawn.
+            self._until = FOREVER if purpose == "finish()" else self._engine.step()
+            if self._request or purpose == "finish()":
+                self._advance(has_data=False)
+            self._until = until
+            return
         self._advance(has_data=False)
         if self.step >= until:  # the other ranks need not be here, and this one has taken the same steps as they
             return
@@ -446,7 +535,7 @@ class Synchronizer:
         """Goes on after the ranks have met. Rounds begin with the next forward pass, so that nothing changes the model until then."""
         if self._request or self._is_finished:
             return
-        if not self.depends_on_time:
+        if not self.depends_on_time and not self._must_join:
             self._advance()
         elif not self._forward_hook:  # a hook of the model itself would keep programs from copying it
             self._forward_hook = torch.nn.modules.module.register_module_forward_pre_hook(torch.compiler.disable(self._before_forward))
@@ -596,17 +685,26 @@ class Synchronizer:
     # ---- Hooks of the optimizers and the scaler
 
     def _exchange_gradient(self):
-        if self._next().shares_gradient:
+        if self._submit_gradient():
             self._read_gradients()
 
     def _after_backward(self, optimizer):
+        if self._is_dropped:  # by an earlier optimizer of this step
+            return
+        joins = self._must_join
         self._open_request()
-        if self._request.wants_gradient:
+        if not self._request:
+            raise distributed.DistBackendError(f"synchronize: other processes have ended the run after step {self.step}; call finish(), "
+                                               "and end the loop by sync.step instead of by the data")
+        if joins:  # no hook has seen the forward pass, so the gradient belongs to the model from before
+            self._drop_step()
+        elif self._request.wants_gradient:
             if self._request.shares_gradient:
                 self._unscale(optimizer)
                 self._write_gradients([parameter.grad for parameter in self._parameters])
             self._exchange_gradient()
-        self._prepare_update(self._sent_settings)
+        if not self._is_dropped:
+            self._prepare_update(self._sent_settings)
 
     def _before_step(self, optimizer, arguments, keywords):
         self._depth += 1
@@ -651,7 +749,11 @@ class Synchronizer:
         if getattr(optimizer, "found_inf", None) is not None and self.depends_on_time:
             optimizer.grad_scale, optimizer.found_inf = None, None  # for the steps with gradients of other ranks
         self._has_stepped = True
-        self._advance()
+        if self._is_dropped:  # the next request is open already
+            self._is_dropped = False
+            self._stepped.clear()
+        else:
+            self._advance()
 
     def _update_scaler(self, update, *arguments, **keywords):
         update(*arguments, **keywords)
@@ -663,7 +765,7 @@ class Synchronizer:
 def synchronize(model: torch.nn.Module, optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer], method: str = "bsp",
                 codec: str | None = None, *, group: distributed.ProcessGroup | None = None, steps: int = 0,
                 scheduler: torch.optim.lr_scheduler.LRScheduler | None = None, scaler: torch.amp.GradScaler | None = None,
-                seed: int = 0) -> Synchronizer:
+                seed: int = 0, membership: Membership | None = None) -> Synchronizer:
     """Trains a model on all ranks by a synchronization method. From now on, optimizer.step() exchanges what the method needs.
 
     All ranks call it together, before the first step, and get the model of rank 0. After the last step, all call finish() of the
@@ -681,7 +783,10 @@ def synchronize(model: torch.nn.Module, optimizer: torch.optim.Optimizer | Seque
     scaler: the GradScaler, if there is one. A step that it skips on one rank is then counted, so that all ranks exchange in the same
         iteration. Without that, a loop that has collectives of its own could deadlock.
     seed: of random choices of the method and the codec.
+    membership: makes the run elastic, with the method bsp or local and a plain module. Processes may then fail and join at any time,
+        and a newcomer receives model, optimizer, scheduler, scaler and step. A step that a failure interrupts changes nothing, so end
+        the loop by `sync.step`. The process joins when it first reads that, or at its first forward pass.
 
     Raises ValueError for invalid arguments, and DistBackendError if ranks disagree or fail.
     """
-    return Synchronizer(model, optimizer, method, codec, group, steps, scheduler, scaler, seed)
+    return Synchronizer(model, optimizer, method, codec, group, steps, scheduler, scaler, seed, membership)

@@ -1,0 +1,89 @@
+"""Elastic training: processes die, hang or join, and the others go on. docs/elastic.md tells how."""
+import logging
+import os
+import weakref
+
+from torch import distributed
+
+from . import engine
+
+_log = logging.getLogger("tutti")
+
+
+def host_of(store):
+    """Returns the host of a store, which all processes can reach. Empty if it has none, such as a file."""
+    while hasattr(store, "underlying_store"):
+        store = store.underlying_store
+    return getattr(store, "host", "")
+
+
+def _close(run, _store, process):
+    """Keeps the store alive until the end, since the engine does not own the Python part of one."""
+    if os.getpid() == process:
+        run.close()
+
+
+class _Waiting:
+    """Called while the engine waits for a generation. Running Python code also raises a pending KeyboardInterrupt."""
+
+    def __init__(self, min_ranks):
+        self._min_ranks, self.has_warned = min_ranks, False
+
+    def __call__(self, has_too_few):
+        if has_too_few and not self.has_warned:
+            self.has_warned = True
+            _log.warning("tutti: there are fewer than min_ranks=%d processes; waiting for more", self._min_ranks)
+
+
+class Membership:
+    """One process's membership in an elastic run. Pass it to synchronize(); init_process_group is not needed.
+
+    store: where the processes find each other. It must outlive each of them, and serves one run. It is a folder that all hosts share,
+        "etcd://HOST:PORT/PREFIX", or a torch.distributed.Store.
+    min_ranks: with fewer processes, they wait for more, and raise DistBackendError after 15 times `host_timeout`.
+    max_ranks: further processes wait as spares. 0 means no limit.
+    expected_ranks: the number of processes that were launched together. The first step waits for them, at most for half of
+        `host_timeout`.
+    identity: lines that describe the run, such as its data. A process is refused with ValueError if they differ from those of the run,
+        or if its method, codec or shapes do.
+    timeout: seconds after which a rank that hangs is left behind. 0 means TUTTI_TIMEOUT, or 300. It must exceed the longest time that
+        ranks wait for each other, such as an evaluation or the transfer of the state to a newcomer.
+    host_timeout: seconds of silence after which a host counts as dead. 0 means TUTTI_HOST_TIMEOUT, or 20.
+
+    Changes of the members are reported to the logger "tutti": the start as information, and later ones as warnings.
+    """
+
+    def __init__(self, store: str | os.PathLike | distributed.Store, min_ranks: int = 1, max_ranks: int = 0, expected_ranks: int = 1, *,
+                 identity: str = "", timeout: float = 0, host_timeout: float = 0):
+        if not isinstance(store, (str, os.PathLike, distributed.Store)):
+            raise TypeError(f"Membership: the store is a {type(store).__name__}; expected a folder, an etcd location or a torch.distributed.Store")
+        engine.watch_interrupts()
+        self._waiting, self._reported = _Waiting(min_ranks), 0
+        self._engine = engine.Membership(store if isinstance(store, distributed.Store) else os.fspath(store), host_of(store), min_ranks,
+                                         max_ranks, expected_ranks, identity, timeout, host_timeout, self._waiting)
+        self._finalizer = weakref.finalize(self, _close, self._engine, store, os.getpid())  # also at exit
+
+    @property
+    def generation(self) -> int:
+        """Counts the changes of the members. It is 0 until this process has joined, which `sync.step` or the first step does."""
+        return self._engine.generation()[0]
+
+    @property
+    def rank(self) -> int:
+        """The rank of this process in the current generation. It can change in any step."""
+        return self._engine.generation()[1]
+
+    @property
+    def size(self) -> int:
+        """The number of ranks in the current generation."""
+        return self._engine.generation()[2]
+
+    def close(self) -> None:
+        """Leaves the run; the others go on at once. The end of the process does the same."""
+        self._finalizer()
+
+    def _report_change(self):
+        generation, _, _, change = self._engine.generation()
+        if generation != self._reported:
+            _log.log(logging.INFO if generation == 1 else logging.WARNING, "tutti: %s", change)
+            self._reported, self._waiting.has_warned = generation, False

@@ -1,0 +1,250 @@
+#include "synchronizer/elastic.hpp"
+
+#include <fmt/format.h>
+
+#include <array>
+#include <map>
+#include <string>
+
+#include "base/error.hpp"
+#include "collectives/common_errors.hpp"
+#include "synchronizer/checks.hpp"
+#include "synchronizer/state_transfer.hpp"
+#include "tutti/join.hpp"
+
+namespace tutti::synchronizer {
+namespace {
+
+constexpr std::string_view reason_to_abort = "it has left the generation";
+
+Communicator group_of_one() {
+  std::map<std::string, std::string> keys;
+  return join({.put = [&](const std::string& key, const std::string& value) { keys[key] = value; },
+               .get = [&](const std::string& key) { return keys[key]; }});
+}
+
+/// Everything in which a newcomer must not differ, since that would be an error on all ranks.
+std::string identity_of(const Run& run) {
+  const ReducerOptions& reducer = run.options.reducer;
+  return fmt::format("{}\n{} shards, buckets of {} and {} bytes, order {}, algorithm '{}', and {} pack_state",
+                     settings_of(run), reducer.shards, reducer.first_bucket_bytes, reducer.bucket_bytes,
+                     reducer.order ? (*reducer.order == Order::any ? "any" : "canonical") : "not set",
+                     reducer.algorithm, run.options.pack_state ? "a" : "no");
+}
+
+}  // namespace
+
+Elastic::Elastic(Membership& members, std::vector<Synchronizer::Tensor> tensors, SyncOptions options)
+    : members_(members), tensors_(std::move(tensors)), options_(std::move(options)) {
+  be_alone();
+  members_.add_identity(identity_of(driver_->run()));
+}
+
+Elastic::~Elastic() {
+  // Without the abort, the Driver would wait for its exchanges. After a meeting it has none, and an abort
+  // could fail the collective of that meeting on a slower rank.
+  if (!meeting_) members_.abort(reason_to_abort);
+}
+
+template <class Body>
+bool Elastic::survives(const Body& body) {
+  try {
+    body();
+    return true;
+  } catch (const PeerLostError&) {
+    has_failed_ = true;
+  } catch (const TimeoutError&) {
+    has_failed_ = true;
+  }
+  members_.abort(reason_to_abort);
+  return false;
+}
+
+Driver& Elastic::driver() const {
+  if (!driver_)
+    base::fail<Error>("this Synchronizer has lost its state in an earlier error; create a new one");
+  return *driver_;
+}
+
+Elastic& Elastic::usable(std::string_view call) {
+  if (has_failed_)
+    driver().require_owner(call);
+  else
+    driver().usable(call);
+  return *this;
+}
+
+std::optional<Request> Elastic::next(std::uint64_t until, bool has_data) {
+  for (bool regroups = alone_ || has_failed_;; regroups = true) {
+    if (regroups) regroup();
+    if (is_ending_ && !is_finishing_) {
+      is_stopped_ = true;
+      meeting_ = Meeting::stop;
+      return {};
+    }
+    std::optional<Request> request;
+    const bool has_survived = survives([&] {
+      request = driver_->next(until, has_data);
+      const bool meets = !request && (driver_->run().stopped || driver_->run().out_of_data);
+      meeting_ = meets ? std::optional(meet()) : std::nullopt;
+    });
+    if (!has_survived || meeting_ == Meeting::regroup || (request && leaves_before(*request))) continue;
+    is_stopped_ = meeting_ == Meeting::stop;
+    if (is_stopped_) wants_stop_ = false;
+    return request;
+  }
+}
+
+bool Elastic::leaves_before(const Request& request) {
+  if (!request.wants_gradient || !members_.someone_waits()) return false;
+  if (request.shares_gradient) driver_->request_stop();
+  // A process that tries to join again and again must not keep the others from their steps.
+  return !request.shares_gradient && request.step > first_step_;
+}
+
+Elastic::Meeting Elastic::meet() {
+  const Run& run = driver_->run();
+  // A request that came after the last exchange has not caused this meeting, and is left for the next one.
+  std::array<int, 2> any{wants_stop_ && run.stopped ? 1 : 0, is_finishing_ ? 0 : 1};
+  run.world.allreduce(std::span<int>(any), Op::max, {.name = "reason for a meeting"});
+  const auto [stops, goes_on] = any;
+  if (run.out_of_data && goes_on == 0) return Meeting::finish;
+  if (stops != 0) return Meeting::stop;
+  return run.out_of_data ? Meeting::pause : Meeting::regroup;
+}
+
+void Elastic::ready(std::size_t tensor) {
+  if (!has_failed_) survives([&] { driver_->ready(tensor); });
+}
+
+void Elastic::set_batch_size(std::uint64_t own, std::uint64_t global) {
+  driver().set_batch_size(own, global);
+  batch_size_ = {own, global};
+}
+
+void Elastic::request_stop() {
+  wants_stop_ = true;
+  driver_->request_stop();
+}
+
+SyncStatistics Elastic::statistics() const {
+  SyncStatistics statistics = driver().statistics();
+  statistics.exchanges += earlier_.exchanges;
+  statistics.sent_bytes += earlier_.sent_bytes;
+  return statistics;
+}
+
+void Elastic::restore(const SyncState& state) {
+  base::require(
+      !has_joined_,
+      "restore() after this process has joined the run; with a membership, restore a state before the "
+      "first step");
+  driver_->restore(state);
+}
+
+void Elastic::finish() {
+  driver_->use_own_model();
+  const bool is_complete = !is_stopped_ || is_ending_;
+  const bool was_ending = std::exchange(is_ending_, is_ending_ || meeting_);
+  is_finishing_ = true;
+  try {
+    while (!try_to_finish(is_complete)) has_failed_ = true;
+  } catch (const PeerLostError&) {
+    // The run has ended. If it did so in the generation that gave this rank the final model, only the last
+    // barrier has failed here.
+    if (final_generation_ == 0 || members_.generation() != final_generation_ + 1) throw;
+  } catch (...) {
+    is_finishing_ = false;
+    is_ending_ = was_ending;
+    throw;
+  }
+  driver_->close();
+}
+
+bool Elastic::try_to_finish(bool is_complete) {
+  do {
+    base::require(!next(Synchronizer::forever, false), "{}", finish_too_early);
+  } while (meeting_ != Meeting::finish);
+  bool has_ended = false;
+  survives([&] {
+    driver_->make_final_model();
+    transfer_final_state(driver_->run());
+    final_generation_ = members_.generation();
+    has_ended = members_.end(is_complete);
+  });
+  return has_ended;
+}
+
+void Elastic::regroup() {
+  driver_->require_own_model("next()");
+  if (!has_failed_) survives([&] { driver_->drain(); });
+  PortableState own = driver_->save_portable();
+  meeting_.reset();
+  try {
+    for (bool has_entered = false; !has_entered;) {
+      drop_driver();
+      Communicator* const group = members_.next(own.state.step);
+      if (group == nullptr)
+        base::fail<PeerLostError>(
+            "the run has ended without this process, which has the model of step {}; take the result from "
+            "another process, or use a new store for a new run",
+            own.state.step);
+      has_entered = survives([&] { enter(*group, own); });
+    }
+  } catch (...) {
+    members_.abort(reason_to_abort);
+    be_alone();
+    continue_from(own);
+    throw;
+  }
+}
+
+void Elastic::enter(Communicator& group, PortableState& own) {
+  create_driver(group);
+  earlier_.sent_bytes += transfer_state(driver_->run(), own);
+  has_joined_ = true;
+  is_ending_ = collectives::on_any_rank(group, is_ending_);
+  first_step_ = own.state.step;
+  continue_from(own);
+}
+
+void Elastic::drop_driver() {
+  if (driver_) earlier_ = statistics();
+  driver_.reset();
+  alone_.reset();
+  has_failed_ = false;
+}
+
+void Elastic::create_driver(Communicator& group) {
+  driver_ = std::make_unique<Driver>(group, tensors_, options_, true);
+  if (batch_size_) driver_->set_batch_size(batch_size_->first, batch_size_->second);
+}
+
+void Elastic::be_alone() {
+  drop_driver();
+  create_driver(alone_.emplace(group_of_one()));
+}
+
+void Elastic::continue_from(PortableState& own) {
+  // The arrays are as large as the model, so they are not copied. If this fails, only the residuals are lost.
+  SyncState& state = own.state;
+  const std::size_t portable_arrays = state.arrays.size();
+  state.codec = std::exchange(own.gradient_codec, {});
+  // The sum of all changes is divided by the number of ranks, so this keeps the weight of a residual.
+  const float weight = static_cast<float>(driver_->run().world.size()) / static_cast<float>(own.ranks);
+  for (SyncState::Array& array : own.change_codec) {
+    for (float& value : array.values) value *= weight;
+    state.arrays.push_back(std::move(array));
+  }
+  own.change_codec.clear();
+  try {
+    driver_->restore(state);
+  } catch (...) {
+    state.codec = {};
+    state.arrays.resize(portable_arrays);
+    throw;
+  }
+  if (wants_stop_) driver_->request_stop();
+}
+
+}  // namespace tutti::synchronizer
