@@ -4,11 +4,16 @@ Start it on each host, with that host's number as --node-rank:
 
     torchrun --nnodes 2 --node-rank 0 --master-addr HOST0 examples/finetune.py book.txt
 
+If hosts may fail or join, start it without torchrun, and give all the same store, which is a shared folder or etcd:
+
+    python examples/finetune.py book.txt --store etcd://HOST:2379/run1 --hosts 3
+
 It needs the packages tutti_torch, transformers and accelerate. Each host needs the text; the model is loaded by name or from a folder.
 The same command continues a run that was interrupted. The result is in --output.
 """
 import argparse
 import os
+import random
 
 import torch
 import transformers
@@ -27,7 +32,12 @@ parser.add_argument("--batch", type=int, default=1, help="sequences for each ran
 parser.add_argument("--lr", type=float, default=1e-4)
 parser.add_argument("--save-steps", type=int, default=500)
 parser.add_argument("--output", default="finetuned")
+parser.add_argument("--store", help="makes the run elastic; see docs/elastic.md")
+parser.add_argument("--hosts", type=int, default=1, help="with --store: the processes that start together")
+parser.add_argument("--seed", type=int, help="of the order of the data; with --store it must differ between hosts, and is random by default")
 options = parser.parse_args()
+if options.seed is None:
+    options.seed = random.randrange(2**31) if options.store else 42
 
 try:
     with open(options.text, encoding="utf-8") as file:
@@ -41,9 +51,10 @@ if len(sequences) < 10:
 samples = [{"input_ids": tokens, "labels": tokens} for tokens in sequences]
 held_out = min(len(samples) // 10, 16)
 
-if "RANK" in os.environ:
+members = tutti_torch.Membership(options.store, expected_ranks=options.hosts) if options.store else None
+if "RANK" in os.environ and not members:
     torch.distributed.init_process_group("cpu:tutti,cuda:nccl" if torch.cuda.is_available() else "tutti")
-callback = tutti_torch.trainer_callback(options.method, options.codec)
+callback = tutti_torch.trainer_callback(options.method, options.codec, membership=members)
 checkpoint = get_last_checkpoint(options.output) if os.path.isdir(options.output) else None
 is_complete = checkpoint and int(checkpoint.rpartition("-")[2]) >= options.steps  # the Trainer would take one more step
 model = transformers.AutoModelForCausalLM.from_pretrained(checkpoint if is_complete else options.model)
@@ -53,7 +64,7 @@ trainer = transformers.Trainer(
     transformers.TrainingArguments(
         options.output, max_steps=options.steps, per_device_train_batch_size=options.batch, per_device_eval_batch_size=options.batch,
         learning_rate=options.lr, logging_steps=16, save_steps=options.save_steps, save_total_limit=2, save_on_each_node=True,
-        use_cpu=not torch.cuda.is_available(), report_to=[]),
+        seed=options.seed, use_cpu=not torch.cuda.is_available(), report_to=[]),
     train_dataset=samples[:-held_out], eval_dataset=samples[-held_out:], processing_class=tokenizer,
     data_collator=transformers.default_data_collator, callbacks=[callback])
 

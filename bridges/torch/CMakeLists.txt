@@ -96,7 +96,7 @@ if(TUTTI_DEVELOPER)
   add_test(NAME torch.device.long COMMAND ${pytest} ${tests}/device_test.py -k test_program)
   set_tests_properties(torch.device.long PROPERTIES TIMEOUT 1200 LABELS "torch;long" PROCESSORS 2
                        ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;PYTHONDONTWRITEBYTECODE=1;OMP_NUM_THREADS=1;TUTTI_TEST_LONG=1")
-  add_test(NAME torch.elastic.long COMMAND ${pytest} ${tests}/elastic_test.py)
+  add_test(NAME torch.elastic.long COMMAND ${pytest} ${tests}/elastic_test.py ${tests}/training_guarantees_test.py -k elastic)
   set_tests_properties(torch.elastic.long PROPERTIES TIMEOUT 900 LABELS "torch;long" PROCESSORS 2
                        ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;PYTHONDONTWRITEBYTECODE=1;OMP_NUM_THREADS=1;TUTTI_TEST_LONG=1")
   add_test(NAME torch.upstream COMMAND ${Python_EXECUTABLE} ${tests}/upstream.py)

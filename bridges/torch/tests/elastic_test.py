@@ -389,7 +389,7 @@ def test_a_forked_child_gets_errors_and_does_not_hide_the_death_of_its_parent(pr
 
 
 def test_a_rank_that_hangs_is_left_behind_and_catches_up(processes, tmp_path):
-    is_left_behind = PROCESSES.Event()
+    is_left_behind, start = PROCESSES.Event(), PROCESSES.Barrier(2)
 
     def hook(program):
         step, members = program.sync.step, program.members
@@ -402,7 +402,9 @@ def test_a_rank_that_hangs_is_left_behind_and_catches_up(processes, tmp_path):
     def body():
         changes = []
         logging.getLogger("tutti").addFilter(lambda record: changes.append(record.getMessage()))
-        return Program().join(tmp_path, expected_ranks=2, timeout=1, host_timeout=1).train(hook).parameters(), changes[-1]
+        program = Program().join(tmp_path, expected_ranks=2, timeout=1, host_timeout=3)
+        start.wait(PATIENCE)
+        return program.train(hook).parameters(), changes[-1]
 
     processes.start(body)
     processes.start(body)

@@ -1,5 +1,6 @@
 """synchronize() under the Trainer of Hugging Face, Accelerate and Lightning."""
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -7,7 +8,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from ranks import run_ranks
+from elastic_test import Processes
+from ranks import PATIENCE, PROCESSES, run_ranks, wait_until
 from synchronize_test import require_equal_replicas, values
 from torch import distributed
 
@@ -199,3 +201,38 @@ def test_the_example_continues_on_hosts_with_separate_folders(tmp_path):
     for host in hosts:
         host.mkdir()
     assert not torch.equal(finetune(20), finetune(24))
+
+
+def test_trainer_follows_an_elastic_run_through_a_death_and_an_arrival(tmp_path):
+    is_alone = PROCESSES.Event()
+
+    def train(seed):
+        members, rates = tutti_torch.Membership(tmp_path / "store", expected_ranks=2), {}
+
+        class Disturb(transformers.TrainerCallback):
+            def on_step_begin(self, args, state, control, optimizer=None, **_):
+                rates[state.global_step] = optimizer.param_groups[0]["lr"]
+                if state.global_step == 3 and members.generation == 1 and members.rank == 0:
+                    os.kill(os.getpid(), signal.SIGKILL)
+                if state.global_step == 6 and not is_alone.is_set():
+                    is_alone.set()
+                    wait_until(members._engine.someone_waits)
+
+        callback = tutti_torch.trainer_callback("bsp", membership=members)
+        settings = transformers.TrainingArguments(tmp_path / str(seed), max_steps=14, learning_rate=0.014, seed=seed, save_steps=10,
+                                                  use_cpu=True, disable_tqdm=True, report_to=[], logging_strategy="no")
+        trainer = Trainer(gpt(), settings, train_dataset=[{"input_ids": row, "labels": row} for row in ROWS], callbacks=[callback, Disturb()])
+        trainer.train()
+        assert trainer.state.global_step == callback.sync.step == 14 and min(rates) == (0 if seed < 2 else 8)
+        assert rates == pytest.approx({step: 0.001 * (14 - step) for step in rates})
+        return values(trainer.model).tolist()
+
+    processes = Processes()
+    try:
+        for seed in range(3):
+            assert seed < 2 or is_alone.wait(3 * PATIENCE)
+            processes.start(lambda seed=seed: train(seed))
+        survivor, newcomer = processes.results()
+    finally:
+        processes.kill()
+    assert survivor == newcomer

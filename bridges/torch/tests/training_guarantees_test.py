@@ -164,3 +164,45 @@ def abort_ends_the_call(rank, barrier):
 def test_column(promise, path):
     barrier = PROCESSES.Barrier(SIZE)
     run_ranks(SIZE, lambda rank: promise(rank, barrier), PATHS[path], killed=[LAST] * (promise is dead_rank_named), limit=3 * PATIENCE)
+
+
+# With a membership, a failure is no error: the other ranks complete the call.
+ELASTIC_ROWS = {"step that averages gradients": ("bsp", None), "step that averages replicas": ("local:period=1", None),
+                "step that sends compressed changes": ("local:period=1", LOSSLESS), "finish": ("local:period=9", None)}
+
+
+@pytest.mark.parametrize("path", PATHS)
+@pytest.mark.parametrize("fault", ["none", "death", "hang"] if os.environ.get("TUTTI_TEST_LONG") else ["none", "death"])
+def test_elastic_column(fault, path, tmp_path):
+    barrier = PROCESSES.Barrier(SIZE)
+    has_gone_on = PROCESSES.Event()
+
+    def body(rank):
+        prepared = []
+        for number, (method, codec) in enumerate(ELASTIC_ROWS.values()):
+            model = create(8)
+            optimizer = torch.optim.SGD(model.parameters(), lr=1)
+            limits = {"timeout": 1, "host_timeout": 4} if fault == "hang" else {}
+            members = tutti_torch.Membership(tmp_path / str(number), expected_ranks=SIZE, **limits)
+            sync = tutti_torch.synchronize(model, optimizer, method, codec, membership=members)
+            barrier.wait(PATIENCE)
+            assert sync.step == 0
+            prepared.append((model, optimizer, members, sync))
+        barrier.wait(PATIENCE)
+        if rank == LAST and fault != "none":
+            assert fault == "death" or has_gone_on.wait(2 * PATIENCE)
+            os.kill(os.getpid(), signal.SIGKILL)
+        for model, optimizer, members, sync in prepared:
+            while sync.step < 1:
+                optimizer.zero_grad()
+                model(inputs_of(members.rank if fault == "none" else 0, 8).to(tensor_device())).sum().backward()
+                optimizer.step()
+            sync.finish()
+            if fault == "none":
+                require_mean(-model.weight.detach(), 8)
+            else:
+                assert members.size == SIZE - 1 and torch.equal(-model.weight.cpu(), inputs_of(0, 8).expand(6, 8))
+            members.close()
+        has_gone_on.set()
+
+    run_ranks(SIZE, body, PATHS[path], killed=[LAST] * (fault != "none"), limit=3 * PATIENCE)
