@@ -12,10 +12,10 @@ import statistics
 import sys
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[3]
-sys.path.append(str(ROOT / "tests/hosts"))
+sys.path.append(str(Path(__file__).resolve().parents[3] / "tests/hosts"))
 from network import Hosts, wait_until
 
+EXAMPLE = Path(__file__).resolve().parents[3] / "examples/finetune.py"
 PATIENCE = 1800  # seconds
 STEPS = 64
 
@@ -46,7 +46,7 @@ def run(arguments, seed, has_failures=False):
     """Returns the held-out loss, after checking that all hosts have saved the same model."""
     with Hosts(4) as hosts:
         def start(host):
-            return hosts.start(host, sys.executable, ROOT / "examples/finetune.py", *arguments, "--store=store", "--hosts=3", f"--steps={STEPS}",
+            return hosts.start(host, sys.executable, EXAMPLE, *arguments, "--store=store", "--hosts=3", f"--steps={STEPS}",
                                f"--seed={10 * seed + host}", f"--output=host{host}", OMP_NUM_THREADS=1,
                                TUTTI_HOST_TIMEOUT=40)
 
