@@ -81,11 +81,12 @@ if(TUTTI_DEVELOPER)
   add_test(NAME torch.backend COMMAND ${pytest} ${tests}/backend_test.py ${tests}/promises_test.py ${tests}/features_test.py ${tests}/networks_test.py)
   add_test(NAME torch.guarantees COMMAND ${pytest} ${tests}/guarantees_test.py ${tests}/random_test.py ${tests}/training_guarantees_test.py
            ${tests}/device_test.py ${tests}/reconfigure_test.py)
-  add_test(NAME torch.synchronize COMMAND ${pytest} ${tests}/synchronize_test.py ${tests}/frameworks_test.py ${tests}/elastic_test.py)
+  add_test(NAME torch.synchronize COMMAND ${pytest} ${tests}/synchronize_test.py ${tests}/frameworks_test.py)
+  add_test(NAME torch.elastic COMMAND ${pytest} ${tests}/elastic_test.py)  # it mostly waits, so it shares the processors
   add_test(NAME torch.locks COMMAND ${pytest} ${tests}/locks_test.py)
   add_test(NAME torch.random.long COMMAND ${pytest} -s ${tests}/random_test.py ${tests}/features_test.py -k "random or inductor")
-  set_tests_properties(torch.backend torch.guarantees torch.synchronize torch.locks torch.random.long PROPERTIES TIMEOUT 400 LABELS torch
-                       ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;PYTHONDONTWRITEBYTECODE=1;OMP_NUM_THREADS=1")
+  set_tests_properties(torch.backend torch.guarantees torch.synchronize torch.elastic torch.locks torch.random.long
+                       PROPERTIES TIMEOUT 400 LABELS torch ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;PYTHONDONTWRITEBYTECODE=1;OMP_NUM_THREADS=1")
   set_tests_properties(torch.backend torch.guarantees torch.synchronize torch.random.long PROPERTIES PROCESSORS 2)
   set_tests_properties(torch.synchronize PROPERTIES TIMEOUT 600)
   set_tests_properties(torch.random.long PROPERTIES TIMEOUT 1200 LABELS "torch;long")

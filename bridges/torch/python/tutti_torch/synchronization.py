@@ -440,12 +440,12 @@ class Synchronizer:
         return result
 
     def _next(self, has_data=True):
-        self._request, self._has_begun = None, True
-        self._must_join = self._membership is not None  # after an error, the process is in no generation
+        if self._membership:  # if the call raises an error, the process is in no generation
+            self._request, self._has_begun, self._must_join = None, True, True
         self._request = self._timed(self._engine.next if has_data else self._engine.next_without_data, self._until)
-        self._must_join = False
         self._timed(self._tensors.all_gather)
         if self._membership:
+            self._must_join = False
             self._membership._report_change()
         return self._request
 
