@@ -2,6 +2,7 @@
 
 #include <fmt/format.h>
 
+#include <optional>
 #include <string_view>
 #include <utility>
 
@@ -13,6 +14,15 @@ namespace tutti::base {
 class AgreedError : public InvalidArgument {
  public:
   using InvalidArgument::InvalidArgument;
+
+  /// The rank on which the error was a SystemError, if it was one. A group without that rank may succeed.
+  std::optional<int> faulty_rank;
+};
+
+/// The SystemError of another rank, which has made a collective call fail on this one too.
+class PeerSystemError : public SystemError {
+ public:
+  using SystemError::SystemError;
 };
 
 /// Throws an exception of type E with a message in the format of {fmt}. It is not inlined, so that a check

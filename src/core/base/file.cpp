@@ -29,18 +29,25 @@ bool write_all(int file, std::span<const std::byte> bytes) {
   return true;
 }
 
+void require_readable_or_missing(const std::filesystem::path& path, const std::error_code& error) {
+  const int number = error.value();
+  if (number != 0 && number != ENOENT && number != ENOTDIR && number != EACCES)
+    fail<SystemError>("cannot read '{}': {}", path.string(), errno_text(number));
+}
+
 /// Removes temporary files that processes of this host have left because they were killed.
-void remove_abandoned(const std::filesystem::path& path) {
+void remove_abandoned(const std::filesystem::path& path) try {
   const std::string begin = fmt::format("{}.{}.", path.filename().string(), host_name());
   std::error_code ignored;
-  for (const auto& entry :
-       std::filesystem::directory_iterator(std::filesystem::absolute(path).parent_path(), ignored)) {
+  for (const auto& entry : list_folder(std::filesystem::absolute(path).parent_path())) {
     const std::string name = entry.path().filename().string();
     if (!name.starts_with(begin) || !name.ends_with(".new")) continue;
     const int process = std::atoi(name.c_str() + begin.size());
     if (process > 0 && kill(process, 0) != 0 && errno == ESRCH)
       std::filesystem::remove(entry.path(), ignored);
   }
+
+} catch (const SystemError&) {  // NOLINT(bugprone-empty-catch): the next write tries again
 }
 
 }  // namespace
@@ -107,6 +114,23 @@ std::shared_ptr<const std::string_view> map_file(const std::string& path) {
   if (error != 0) fail<SystemError>("cannot read '{}': {}", path, errno_text(error));
   if (size > 0) mapped->contents = {static_cast<const char*>(mapped->at), size};
   return {mapped, &mapped->contents};
+}
+
+std::filesystem::file_status status_of(const std::filesystem::path& path) {
+  std::error_code error;
+  const std::filesystem::file_status status = std::filesystem::status(path, error);
+  require_readable_or_missing(path, error);
+  return status;
+}
+
+std::vector<std::filesystem::directory_entry> list_folder(const std::filesystem::path& folder) {
+  std::vector<std::filesystem::directory_entry> entries;
+  std::error_code error;
+  for (std::filesystem::directory_iterator next(folder, error), end; !error && next != end;
+       next.increment(error))
+    entries.push_back(*next);
+  require_readable_or_missing(folder, error);
+  return entries;
 }
 
 void require_writable(const std::string& path) {

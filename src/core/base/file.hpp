@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstddef>
+#include <filesystem>
 #include <functional>
 #include <memory>
 #include <span>
@@ -24,6 +25,13 @@ void stream_atomically(const std::string& path, const std::function<void(const B
 /// large file needs little memory. Throws InvalidArgument if it cannot be opened, and SystemError if reading
 /// fails.
 std::shared_ptr<const std::string_view> map_file(const std::string& path);
+
+/// Like std::filesystem::status(). Throws SystemError if the file system fails, since a caller that took the
+/// file for missing might replace it. A file that the user may not access counts as missing.
+std::filesystem::file_status status_of(const std::filesystem::path& path);
+
+/// Returns the entries of a folder; none if it is missing. Throws SystemError as status_of() does.
+std::vector<std::filesystem::directory_entry> list_folder(const std::filesystem::path& folder);
 
 /// Checks that write_atomically() can write this file, and creates missing folders. Throws SystemError if
 /// not. Call it before a long computation, so that its result is not lost because of the path.

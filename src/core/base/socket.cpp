@@ -109,10 +109,9 @@ std::optional<tcp_info> tcp_info_of(int descriptor) {
                                                                           : std::nullopt;
 }
 
-Address local_address_of(int descriptor) {
+std::optional<Address> local_address_of(int descriptor) {
   SystemAddress name;
-  static_cast<void>(getsockname(descriptor, name.get(), &name.size));
-  return name.address();
+  return getsockname(descriptor, name.get(), &name.size) == 0 ? std::optional(name.address()) : std::nullopt;
 }
 
 int open_socket(const SystemAddress& address) {
@@ -290,7 +289,9 @@ Socket Socket::accept() {
 }
 
 Address Socket::local() const {
-  return local_address_of(descriptor_);
+  std::optional<Address> address = local_address_of(descriptor_);
+  if (!address) fail<SystemError>("cannot find the address of a socket: {}", errno_text(errno));
+  return std::move(*address);
 }
 
 Address Socket::remote() const {
@@ -410,8 +411,9 @@ std::map<std::string, std::uint64_t> received_bytes_by_address() {
   for (const auto& entry : std::filesystem::directory_iterator("/proc/self/fd", error)) {
     int descriptor = -1;
     if (!read_number(entry.path().filename().string(), descriptor)) continue;
-    if (const auto info = tcp_info_of(descriptor))
-      bytes[local_address_of(descriptor).host] += info->tcpi_bytes_received;
+    const auto info = tcp_info_of(descriptor);
+    if (const auto address = info ? local_address_of(descriptor) : std::nullopt)
+      bytes[address->host] += info->tcpi_bytes_received;
   }
   return bytes;
 }

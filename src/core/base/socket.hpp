@@ -93,7 +93,7 @@ class Socket {
   Socket accept();
   /// Returns whether the address of this end is a loopback address, which other machines cannot reach.
   bool on_loopback() const;
-  /// Returns the address of this end in numbers.
+  /// Returns the address of this end in numbers. Throws SystemError.
   Address local() const;
   /// Returns the address of the other end in numbers.
   Address remote() const;

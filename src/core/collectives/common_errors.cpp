@@ -22,14 +22,15 @@ std::string broadcast_text(Communicator& world, std::string text, Rank root) {
   return text;
 }
 
-void agree_on_error(Communicator& world, const std::string& message) {
+void agree_on_error(Communicator& world, const std::string& message, bool is_system_error) {
   const Rank first = lowest_rank_with(world, !message.empty());
   if (first == world.size()) return;
   const std::string where =
       world.size() == 1 ? "" : fmt::format("rank {} of {} ({}): ", first, world.size(), base::host_name());
-  const std::string text = broadcast_text(world, where + message, first);
-  world.barrier();  // a rank that exits now could end the others before they have the message
-  throw base::AgreedError(text);
+  base::AgreedError error(broadcast_text(world, where + message, first));
+  // This is a barrier too. Without one, a rank that exits could end the others before they have the message.
+  if (on_any_rank(world, world.rank() == first && is_system_error)) error.faulty_rank = first;
+  throw base::AgreedError(error);
 }
 
 }  // namespace tutti::collectives

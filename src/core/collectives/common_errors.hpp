@@ -5,20 +5,23 @@
 #include <string>
 
 #include "tutti/communicator.hpp"
+#include "tutti/error.hpp"
 
 /// Turns what only some ranks know, above all an error, into knowledge of all ranks.
 namespace tutti::collectives {
 
 /// Makes an error of one rank an error of all ranks, so that none waits for a rank that has given up.
 /// `message` is that of this rank, or empty if it has no error. If any rank has one, throws
-/// base::AgreedError with the message of the first such rank, on every rank. Collective.
-void agree_on_error(Communicator& world, const std::string& message);
+/// base::AgreedError with the message of the first such rank, on every rank. `is_system_error` sets its
+/// `faulty_rank`. Collective.
+void agree_on_error(Communicator& world, const std::string& message, bool is_system_error = false);
 
 /// Runs `body`, which may fail on some ranks only, for example because a file is missing there. Then agrees
 /// on the outcome as agree_on_error() does. `body` must not communicate. Collective.
 template <class Body>
 void agreed(Communicator& world, const Body& body) {
   std::string message;
+  bool is_system_error = false;
   try {
     body();
   } catch (const std::bad_alloc&) {
@@ -26,8 +29,9 @@ void agreed(Communicator& world, const Body& body) {
   } catch (const std::exception& error) {
     message = error.what();
     if (message.empty()) message = "unknown error";
+    is_system_error = dynamic_cast<const SystemError*>(&error) != nullptr;
   }
-  agree_on_error(world, message);
+  agree_on_error(world, message, is_system_error);
 }
 
 /// Returns the lowest rank on which `condition` is true, or the number of ranks if there is none. Collective.

@@ -106,18 +106,18 @@ std::shared_ptr<std::byte> CommunicatorState::allocate_over_nodes(std::size_t by
   }
   require_same_bytes(bytes);
   std::shared_ptr<std::byte> memory;
-  std::string problem;
+  std::exception_ptr problem;
   try {
     memory = hierarchical_.node().allocate(bytes);
-  } catch (const SystemError& error) {
-    problem = error.what();
+  } catch (const SystemError&) {
+    problem = std::current_exception();
   }
-  const std::vector<std::int32_t> worked = gather_numbers(problem.empty() ? 1 : 0, "allocated");
+  const std::vector<std::int32_t> worked = gather_numbers(problem ? 0 : 1, "allocated");
   const auto failed = std::ranges::find(worked, 0);
   if (failed == worked.end()) return memory;
   const auto whose = static_cast<Rank>(failed - worked.begin());
-  if (!problem.empty()) throw SystemError(problem);
-  base::fail<SystemError>(
+  if (problem) std::rethrow_exception(problem);
+  base::fail<base::PeerSystemError>(
       "allocate: cannot reserve {} bytes of shared memory on the node of {}; see the message of that rank",
       bytes, transport_->describe(whose));
 }

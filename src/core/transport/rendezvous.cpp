@@ -327,6 +327,8 @@ class RendezvousClient {
     invited_by_.clear();
     dial_.reset();
     stream_.reset();
+    // The address book may have been lost with the connection. The others must not wait at this address then.
+    listener_ = {};
     missing_.clear();
     next_lookup_ = poller_.now() + pause_;
   }
@@ -341,7 +343,6 @@ class RendezvousClient {
     dial_.reset();
     stream_->socket().keep_alive(rendezvous_keep_alive, rendezvous_keep_alive);
     next_lookup_ = poller_.now() + pause_while_promising;
-    listener_ = {};
     self_ = Contact::of_this_process();
     const std::string host = stream_->socket().local().host;
     const bool is_beside_rank_0 = is_loopback(host) || host == stream_->socket().remote().host;

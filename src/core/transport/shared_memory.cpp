@@ -78,14 +78,16 @@ std::string_view text_of(const SetupRecord& record) {
 }
 
 /// Throws SystemError on every rank if any rank passes an error message. The text is that of the lowest such
-/// rank. Collective.
+/// rank, and for ranks without a message the error is a base::PeerSystemError. Collective.
 void agree(const LocalRank& place, const std::string& complaint) {
   for (const SetupRecord& record : place.gather(record_of(complaint))) {
-    if (!text_of(record).empty()) throw SystemError(std::string(text_of(record)));
+    if (text_of(record).empty()) continue;
+    if (complaint.empty()) throw base::PeerSystemError(std::string(text_of(record)));
+    throw SystemError(std::string(text_of(record)));
   }
 }
 
-/// Returns a text that identifies the file of a descriptor.
+/// Returns a text that identifies the file of a descriptor. Sets errno and returns "" if that fails.
 std::string identity_of(int descriptor) {
   struct stat status {};
 
@@ -115,9 +117,6 @@ class ProcessSharer final : public SharedMemoryFactory {
     std::shared_ptr<Mapping> mapping;
     std::string complaint;
     try {
-      if (!memory)
-        base::fail<SystemError>("cannot open the shared memory of rank 0 on {}, as rank {} of {}",
-                                base::host_name(), place.rank, place.ranks);
       mapping = std::make_shared<Mapping>(memory.number(), total);
       reserve_memory(memory, part_bytes * static_cast<std::size_t>(place.rank), part_bytes);
     } catch (const SystemError& error) {
@@ -134,17 +133,20 @@ class ProcessSharer final : public SharedMemoryFactory {
   /// Creates the memory on rank 0 and sends its descriptor to the other ranks. Collective with receive().
   Descriptor create_and_send(const LocalRank& place, std::size_t total) const {
     Descriptor memory;
+    std::string identity;
     std::optional<DescriptorServer> server;
     std::string complaint;
     try {
       memory = create_memory(total, limit_);
+      identity = identity_of(memory.number());
+      if (identity.empty())
+        base::fail<SystemError>("cannot examine new shared memory: {}", base::errno_text(errno));
       server.emplace();
     } catch (const SystemError& error) {
       complaint = error.what();
     }
     agree(place, complaint);
-    place.gather(record_of(
-        fmt::format("{} {} {} {}", server->name(), getpid(), memory.number(), identity_of(memory.number()))));
+    place.gather(record_of(fmt::format("{} {} {} {}", server->name(), getpid(), memory.number(), identity)));
     int callers = 0;
     for (const SetupRecord& record : place.gather(SetupRecord{})) callers += record[0] == 'c' ? 1 : 0;
     server->serve(memory.number(), callers);
@@ -152,7 +154,7 @@ class ProcessSharer final : public SharedMemoryFactory {
     return memory;
   }
 
-  /// Receives the descriptor from rank 0. Returns no descriptor if that fails.
+  /// Receives the descriptor from rank 0. Collective with create_and_send().
   static Descriptor receive(const LocalRank& place) {
     agree(place, "");
     std::istringstream offer{std::string(text_of(place.gather(SetupRecord{})[0]))};
@@ -168,9 +170,15 @@ class ProcessSharer final : public SharedMemoryFactory {
       const std::string path = fmt::format("/proc/{}/fd/{}", process, number);
       memory = Descriptor(open(path.c_str(), O_RDWR | O_CLOEXEC));
     }
+    const std::string found = memory ? identity_of(memory.number()) : "";
+    std::string complaint;
     // In another PID namespace, the path may refer to a file of another process.
-    if (memory && identity_of(memory.number()) != identity) memory = Descriptor();
-    agree(place, "");
+    if (found != identity) {
+      const std::string reason = found.empty() ? base::errno_text(errno) : "it is in another PID namespace";
+      complaint = fmt::format("cannot open the shared memory of rank 0 on {}, as rank {} of {}: {}",
+                              base::host_name(), place.rank, place.ranks, reason);
+    }
+    agree(place, complaint);
     return memory;
   }
 

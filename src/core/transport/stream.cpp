@@ -24,6 +24,11 @@ Stream::End end_after(int error) {
                                                                                : Stream::End::timed_out;
 }
 
+/// Whether a call has left the connection intact, and may succeed later.
+bool is_temporary(int error) {
+  return error == EAGAIN || error == ENOBUFS || error == ENOMEM;
+}
+
 }  // namespace
 
 Stream::Stream(base::Socket socket)
@@ -35,7 +40,7 @@ std::size_t Stream::receive(std::span<std::byte> bytes, int flags) {
   if (count > 0) return static_cast<std::size_t>(count);
   // The kernel reports an error only once. If a write has received it, this read sees an orderly end.
   if (count == 0) end_ = end_after(write_error_);
-  if (count < 0 && errno != EAGAIN && errno != EINTR) end_ = end_after(errno);
+  if (count < 0 && !is_temporary(errno) && errno != EINTR) end_ = end_after(errno);
   return 0;
 }
 
@@ -51,7 +56,7 @@ std::size_t Stream::transmit(std::span<const std::byte> first, std::span<const s
       written_ += static_cast<std::uint64_t>(count);
       return static_cast<std::size_t>(count);
     }
-    if (errno == EAGAIN || errno == ENOBUFS || errno == ENOMEM) break;
+    if (is_temporary(errno)) break;
     if (errno != EINTR) write_error_ = errno;
   }
   return 0;

@@ -164,7 +164,12 @@ class Member {
       environment_.reporter.decided(members_.change() + note_on_shards(options_.shards, group.size()));
     try {
       return resume_and_train(group);
-    } catch (const base::AgreedError&) {
+    } catch (const base::PeerSystemError& error) {
+      throw PeerLostError(error.what());
+    } catch (const base::AgreedError& error) {
+      // A full disk or a lack of descriptors ends only the process that has it.
+      if (error.faulty_rank == group.rank()) throw SystemError(error.what());
+      if (error.faulty_rank) throw PeerLostError(error.what());
       // Otherwise the spares would take over, and meet the same error.
       try {
         members_.end(false);
@@ -198,9 +203,9 @@ class Member {
     state_.reset();
     try {
       return train(group, loop);
-    } catch (const base::AgreedError& error) {
-      throw TrainingFailed(error.what());
-    } catch (const std::exception&) {
+    } catch (const std::exception& error) {
+      const auto* const common = dynamic_cast<const base::AgreedError*>(&error);
+      if (common != nullptr && !common->faulty_rank) throw TrainingFailed(error.what());
       setup.output().flush();
       keep_state(loop.copy_state_alone(), loop);
       throw;

@@ -61,7 +61,7 @@ fs::path path_of_step(const fs::path& folder, std::uint64_t step) {
 std::vector<fs::directory_entry> checkpoints_in(const fs::path& folder) {
   std::vector<std::pair<fs::file_time_type, fs::directory_entry>> found;
   std::error_code error;
-  for (const auto& entry : fs::directory_iterator(folder, error)) {
+  for (const auto& entry : base::list_folder(folder)) {
     if (is_checkpoint(entry.path().filename().string()))
       found.emplace_back(entry.last_write_time(error), entry);
   }
@@ -98,8 +98,8 @@ void link_as(const fs::path& from, const fs::path& to) {
 std::vector<std::pair<CheckpointPosition, fs::path>> complete_checkpoints(const fs::path& folder) {
   std::vector<std::pair<CheckpointPosition, fs::path>> files;
   const auto add = [&](const fs::path& file, CheckpointPosition if_damaged) {
-    std::error_code error;
-    if (fs::exists(file, error)) files.emplace_back(read_position(file.string()).value_or(if_damaged), file);
+    if (fs::exists(base::status_of(file)))
+      files.emplace_back(read_position(file.string()).value_or(if_damaged), file);
   };
   constexpr std::uint64_t highest = std::numeric_limits<std::uint64_t>::max();
   add(folder / newest_name, {highest, highest});
@@ -265,9 +265,13 @@ bool CheckpointStore::write_by_step(const Checkpoint& checkpoint) const {
   return true;
 }
 
+bool CheckpointStore::has_diverged() const {
+  return fs::path(newest_).filename() == diverged_name;
+}
+
 void CheckpointStore::remove_unfinished() const {
   std::error_code error;
-  for (const auto& entry : fs::directory_iterator(folder_, error)) {
+  for (const auto& entry : base::list_folder(folder_)) {
     const std::string name = entry.path().filename().string();
     if (name.starts_with(name_start) && name.ends_with(".new")) fs::remove(entry.path(), error);
   }
@@ -275,7 +279,11 @@ void CheckpointStore::remove_unfinished() const {
 
 /// Removes older checkpoints except the `kept` newest of them. Returns whether that has made room.
 bool CheckpointStore::remove_older(std::size_t kept) const {
-  const std::vector<fs::path> older = older_checkpoints(folder_);
+  std::vector<fs::path> older;
+  try {
+    older = older_checkpoints(folder_);
+  } catch (const SystemError&) {  // NOLINT(bugprone-empty-catch): that must not fail a save
+  }
   bool freed = false;
   std::error_code error;
   for (std::size_t i = kept; i < older.size(); ++i) {
@@ -377,12 +385,12 @@ std::string path_of_run(const std::string& run) {
 
 CheckpointSearch search_checkpoint(const std::string& run, std::optional<CheckpointPosition> known) {
   std::vector<fs::path> files;
-  std::error_code error;
-  if (fs::is_directory(run, error)) {
+  const fs::file_status status = base::status_of(run);
+  if (fs::is_directory(status)) {
     for (const auto& [position, file] : complete_checkpoints(run)) {
       if (!known || position > *known) files.push_back(file);
     }
-  } else if (!known && fs::exists(run, error)) {
+  } else if (!known && fs::exists(status)) {
     files.emplace_back(run);
   }
   CheckpointSearch search;

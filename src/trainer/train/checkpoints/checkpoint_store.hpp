@@ -54,6 +54,9 @@ class CheckpointStore {
   /// Empty if all is well.
   const std::string& problem() const { return problem_; }
 
+  /// Whether the model of the last checkpoint has diverged.
+  bool has_diverged() const;
+
   /// Checks that the folder has room for `writes` checkpoints like this one, but not more than are kept and
   /// one more. `more_bytes` is the size of codec state and replicas. Throws SystemError that says how much is
   /// missing.

@@ -30,9 +30,12 @@ constexpr Seconds lock_timeout{30};
 bool is_same_folder(const std::filesystem::path& a, const std::filesystem::path& b) {
   const auto resolved = [](const std::filesystem::path& path) {
     std::error_code error;
-    return std::filesystem::weakly_canonical(std::filesystem::absolute(path, error), error) / "";
+    const auto result = std::filesystem::weakly_canonical(std::filesystem::absolute(path, error), error);
+    if (error)
+      base::fail<SystemError>("cannot open '{}': {}", path.string(), base::errno_text(error.value()));
+    return result / "";
   };
-  return !b.empty() && resolved(a) == resolved(b);
+  return !b.empty() && (a == b || resolved(a) == resolved(b));
 }
 
 /// Waits until no process of an earlier attempt has the folder. It may still be writing a checkpoint, which
@@ -178,11 +181,14 @@ std::optional<Resumed> read_resumed(Communicator& world, TrainOptions& options,
     return std::nullopt;
   }
   std::string run;
+  bool is_output = false;
   agreed(world, [&] {
-    if (world.rank() == 0) run = path_of_run(options.resume);
+    if (world.rank() != 0) return;
+    run = path_of_run(options.resume);
+    is_output = is_same_folder(run, options.output_dir);
   });
   run = broadcast_text(world, run);
-  const bool may_begin = on_any_rank(world, world.rank() == 0 && is_same_folder(run, options.output_dir));
+  const bool may_begin = on_any_rank(world, is_output);
   if (may_begin || restarted) await_earlier_attempt(world, run, environment);
 
   CheckpointSearch search;

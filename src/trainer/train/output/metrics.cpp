@@ -99,7 +99,7 @@ Summary Metrics::finish(std::size_t step, bool stopped, double seconds) {
   setup_.output().logs().metrics(json_of(summary_));
   setup_.output().flush();
   if (setup_.world().rank() == 0) setup_.environment().reporter.finished(summary_);
-  agree_on_error(setup_.world(), setup_.output().problem());
+  agree_on_error(setup_.world(), setup_.output().problem(), !setup_.output().has_diverged());
   return summary_;
 }
 

@@ -16,6 +16,7 @@
 #include <utility>
 
 #include "base/error.hpp"
+#include "base/file.hpp"
 #include "base/spelling.hpp"
 #include "train/agreement.hpp"
 
@@ -48,11 +49,11 @@ void mark_as_latest(const std::string& path) {
 }
 
 void require_no_run(const std::string& folder) {
-  std::error_code error;
-  base::require(!has_checkpoint(folder) && !fs::exists(fs::path(folder) / RunLog::journal_name, error),
-                "'{}' has the model of another run. Continue that run with --resume {}, choose another "
-                "--output-dir, or replace the run with --overwrite",
-                folder, base::shell_word(folder));
+  base::require(
+      !has_checkpoint(folder) && !fs::exists(base::status_of(fs::path(folder) / RunLog::journal_name)),
+      "'{}' has the model of another run. Continue that run with --resume {}, choose another "
+      "--output-dir, or replace the run with --overwrite",
+      folder, base::shell_word(folder));
 }
 
 /// Shortens the name of the data for the name of a folder: "wine" for "/data/wine.csv.gz".
@@ -84,13 +85,15 @@ bool is_locked(const std::string& folder) {
 RunFolder::RunFolder(const TrainOptions& options, const std::string& resumed) : path_(options.output_dir) {
   std::error_code error;
   if (path_ == new_run_folder) {
-    if (!resumed.empty() && fs::exists(fs::path(resumed) / RunLog::metrics_name, error))
+    if (!resumed.empty() && fs::exists(base::status_of(fs::path(resumed) / RunLog::metrics_name)))
       path_ = resumed;
     else
       make_new(options.data);
   }
   make_folder(path_);  // before the comparison, since the checkpoint may come from another host
-  continues_ = !resumed.empty() && fs::equivalent(path_, resumed, error);
+  continues_ =
+      !resumed.empty() && fs::exists(base::status_of(resumed)) && fs::equivalent(path_, resumed, error);
+  if (error) base::fail<SystemError>("cannot open '{}': {}", path_, base::errno_text(error.value()));
   if (!continues_ && !options.overwrite) require_no_run(path_);
   lock(options.elastic);
   require_writable_names();
@@ -116,15 +119,18 @@ void RunFolder::lock(bool is_shared) {
 
 /// Checks that the files that the run may replace are regular and writable.
 void RunFolder::require_writable_names() const {
-  std::error_code error;
-  for (const auto& entry : fs::directory_iterator(path_, error)) {
+  for (const auto& entry : base::list_folder(path_)) {
     const std::string name = entry.path().filename().string();
     if (!name.starts_with("checkpoint") && !name.ends_with(".jsonl")) continue;
-    const bool writable = entry.is_regular_file(error) && access(entry.path().c_str(), W_OK) == 0;
-    if (!writable)
-      base::fail<SystemError>("cannot write '{}': it is {}; choose another --output-dir",
-                              entry.path().string(),
-                              entry.is_regular_file(error) ? "write-protected" : "not a file");
+    std::error_code ignored;
+    std::string reason = "it is not a file";
+    if (entry.is_regular_file(ignored)) {
+      // In an elastic run, another writer may have renamed or removed the file meanwhile.
+      if (access(entry.path().c_str(), W_OK) == 0 || errno == ENOENT) continue;
+      reason = errno == EACCES ? "it is write-protected" : base::errno_text(errno);
+    }
+    base::fail<SystemError>("cannot write '{}': {}; choose another --output-dir", entry.path().string(),
+                            reason);
   }
 }
 

@@ -100,6 +100,9 @@ class RunOutput {
   /// Says what the user must know about the files at the end of the run. Empty if all is well.
   std::string problem() const { return problem_.empty() ? unwritten_ : problem_; }
 
+  /// Whether the newest checkpoint has a model that has diverged. All other problems are those of files.
+  bool has_diverged() const { return is_open() && checkpoints_->has_diverged(); }
+
  private:
   base::Log log_;
   std::optional<RunFolder> folder_;
