@@ -51,6 +51,7 @@ ERRORS = {
     ]
     for call in calls.split()
 }
+OTHER_WORDS = {errno.ECONNRESET: "|has ended|has left", errno.ENOSPC: "|has no room"}  # in which an error may name its cause
 # A kill before any other call leaves the same to the other processes as one before the next of these.
 KILL_POINTS = ("connect", "accept4", "send", "sendmsg", "write", "link", "rename", "remove")
 
@@ -68,6 +69,7 @@ class Scenario:
 
 TCP = (("TUTTI_SHM", "off"),)  # each message is a system call
 SCENARIOS = {
+    "plain-alone": Scenario(1, victims=(0,), resumes=True),  # no other rank finds the checkpoint
     "plain-shm": Scenario(2, victims=(0, 1), resumes=True),
     "plain-tcp": Scenario(2, victims=(0, 1), variables=TCP),
     # Process 2 is a spare, and receives the state from process 1.
@@ -140,6 +142,7 @@ class Trial(Job):
     def run_plain(self):
         if self.scenario.resumes:
             plain(self.folder, CHECKPOINT_INTERVAL, *SAME_COMMAND, *self.options)
+            (self.folder / "run/checkpoint-best.tutti").unlink()  # so that there is no second copy
         group = {"WORLD_SIZE": str(self.scenario.processes), "MASTER_ADDR": own_address(), "MASTER_PORT": str(free_port())}
         for rank in range(self.scenario.processes):
             self.add(SAME_COMMAND, group | {"RANK": str(rank)})
@@ -183,7 +186,7 @@ class Trial(Job):
         if failed:
             assert fault.error != KILL, f"a survivor has failed: {statuses}"
             assert not scenario.is_elastic or failed == [fault.victim], f"the others have not gone on: {statuses}"
-            cause = "has ended|has left|reset" if fault.error == errno.ECONNRESET else os.strerror(fault.error)
+            cause = os.strerror(fault.error) + OTHER_WORDS.get(fault.error, "")
             assert re.search(f"^tutti: error.*({cause})", log, re.MULTILINE), f"no error names the cause: {statuses}"
         if scenario.is_elastic or not failed:
             assert "hash" in log and saved_step(self.folder / "run") == STEPS, f"the run is not complete: {statuses}"
@@ -192,7 +195,7 @@ class Trial(Job):
             assert saved >= CHECKPOINT_INTERVAL and 0 not in first_steps(log), "the checkpoint of the earlier run is lost"
         resumed = plain(self.folder, STEPS + 1, *SAME_COMMAND, *self.options)
         assert first_steps(resumed) == [saved] and hash_in(resumed) == undisturbed(STEPS + 1, scenario.shards), resumed
-        if f"injected: {fault.kind} {fault.call}" not in log:
+        if f"injected in {self.processes[fault.victim].pid}: " not in log:
             return "not reached"
         if failed:
             return "error"
@@ -227,7 +230,8 @@ class Sweep:
             assert trial.statuses()[victim] == 0, trial.log
             counts = collections.Counter(re.findall(r"call: (\w+) (\w+)", trial.log))
         # Otherwise the program calls other functions than the library replaces.
-        assert {("socket", "sendmsg"), ("socket", "recv")} <= set(counts), counts
+        assert ("checkpoint", "rename") in counts or victim > 0, counts
+        assert {("socket", "sendmsg"), ("socket", "recv")} <= set(counts) or self.scenario.processes == 1, counts
         assert not self.scenario.is_elastic or ("store", "send" if self.store_options else "link") in counts, counts
         if self.scenario.kills:
             return [Fault(victim, *key, count, KILL) for key, count in sorted(counts.items()) if key[1] in KILL_POINTS]
@@ -276,7 +280,9 @@ def test_a_sample_of_faults(tmp_path, store, names):  # noqa: F811
 def test_a_fault_at_every_call(tmp_path, store, name):  # noqa: F811
     sweep = Sweep(tmp_path, name, store)
     lasts = [last for victim in sweep.scenario.victims for last in sweep.last_faults(victim)]
-    faults = [dataclasses.replace(last, number=number) for last in lasts for number in range(1, last.number + 1)]
+    # With etcd, every fourth kill between the ranks is enough, since those with the folder are the same.
+    faults = [dataclasses.replace(last, number=number) for last in lasts
+              for number in range(last.number, 0, -4 if store and last.kind != "store" else -1)]
     outcomes = {}
     with concurrent.futures.ThreadPoolExecutor(PARALLEL_RUNS) as pool:
         # The number of calls depends on timing, so each series goes on until a run makes fewer.

@@ -36,6 +36,7 @@ namespace {
 using Kind = std::string_view;  ///< empty for calls that are left alone
 
 struct Fault {
+  std::string text;
   std::string kind;
   std::string call;
   int number = 0;  ///< from 1
@@ -47,16 +48,15 @@ const Fault& fault() {
   // It is never destroyed, since threads make calls during exit().
   static const Fault* const parsed = [] {
     auto* const result = new Fault;
-    if (const char* const text = std::getenv("INJECT_FAULT"))
-      std::istringstream(text) >> result->kind >> result->call >> result->number >> result->error;
+    if (const char* const text = std::getenv("INJECT_FAULT")) result->text = text;
+    std::istringstream(result->text) >> result->kind >> result->call >> result->number >> result->error;
     if (const char* const text = std::getenv("INJECT_ETCD_PORT")) result->etcd_port = std::atoi(text);
     return result;
   }();
   return *parsed;
 }
 
-void print(std::string_view label, Kind kind, std::string_view call) {
-  const std::string line = std::string(label).append(kind).append(" ").append(call).append("\n");
+void print(const std::string& line) {
   syscall(SYS_write, STDERR_FILENO, line.data(), line.size());
 }
 
@@ -64,9 +64,9 @@ void print(std::string_view label, Kind kind, std::string_view call) {
 bool fails(Kind kind, std::string_view call) {
   static std::atomic<int> count = 0;
   if (kind.empty()) return false;
-  if (fault().kind == "trace") print("call: ", kind, call);
+  if (fault().kind == "trace") print(std::string("call: ").append(kind).append(" ").append(call).append("\n"));
   if (kind != fault().kind || call != fault().call || ++count != fault().number) return false;
-  print("injected: ", kind, call);
+  print("injected in " + std::to_string(getpid()) + ": " + fault().text + "\n");
   if (fault().error == 0) kill(getpid(), SIGKILL);
   errno = fault().error;
   return true;
@@ -148,12 +148,12 @@ dirent* read_folder(DIR* folder, dirent* (*real)(DIR*)) {
 
 /// Replaces a function of libc. The expression can use `real`, which is the original, and `call`, its name.
 /// The replacement has the name only as a symbol, so that it need not match the declaration of libc.
-#define REPLACE(name, Result, parameters, expression)                                            \
-  [[gnu::visibility("default")]] Result replaced_##name parameters __asm__(#name);               \
-  Result replaced_##name parameters {                                                            \
-    constexpr const char* call = #name;                                                          \
+#define REPLACE(name, Result, parameters, expression)                                              \
+  [[gnu::visibility("default")]] Result replaced_##name parameters __asm__(#name);                 \
+  Result replaced_##name parameters {                                                              \
+    constexpr const char* call = #name;                                                            \
     static const auto real = reinterpret_cast<decltype(&replaced_##name)>(dlsym(RTLD_NEXT, call)); \
-    return expression;                                                                           \
+    return expression;                                                                             \
   }
 
 // clang-format off
