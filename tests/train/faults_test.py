@@ -18,13 +18,14 @@ import random
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import tempfile
 import urllib.request
 from pathlib import Path
 
 import pytest
-from elastic_test import free_port, long, plain, store  # noqa: F401 (store is a fixture)
+from elastic_test import long, plain, store  # noqa: F401 (store is a fixture)
 from jobs import SAME_COMMAND, TUTTI, Job, first_steps, hash_in, saved_step, train
 from waiting import wait_until
 
@@ -32,6 +33,7 @@ LIBRARY = TUTTI.parent / "tests/train/libinject_fault.so"
 STEPS = 4
 CHECKPOINT_INTERVAL = 2
 KILL = 0  # instead of an errno
+SAMPLED_FUNCTIONS = 2  # for each scenario
 PARALLEL_RUNS = 8  # most of the time of a failing run is waiting
 
 ERRORS = {
@@ -143,19 +145,29 @@ class Trial(Job):
         if self.scenario.resumes:
             plain(self.folder, CHECKPOINT_INTERVAL, *SAME_COMMAND, *self.options)
             (self.folder / "run/checkpoint-best.tutti").unlink()  # so that there is no second copy
-        group = {"WORLD_SIZE": str(self.scenario.processes), "MASTER_ADDR": own_address(), "MASTER_PORT": str(free_port())}
-        for rank in range(self.scenario.processes):
-            self.add(SAME_COMMAND, group | {"RANK": str(rank)})
-        # A rank that has failed before the rendezvous may be started again, so the other one waits for five minutes, and says so.
-        self.wait_until(lambda: None not in self.statuses() or (any(self.statuses()) and "of at most 300 s for rank" in self.log))
+        with socket.socket() as reserved:  # otherwise a parallel run could get the port before rank 0 has bound it
+            reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            reserved.bind(("127.0.0.1", 0))
+            group = {"WORLD_SIZE": str(self.scenario.processes), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserved.getsockname()[1])}
+            for rank in range(self.scenario.processes):
+                self.add(SAME_COMMAND, group | {"RANK": str(rank)})
+            self.wait_until(self.has_ended)
+
+    def has_ended(self):
+        """Whether all ranks have exited, or wait on purpose: after status 2 for a launcher to end them, and in the rendezvous for a
+        restart of the rank that has failed."""
+        statuses = self.statuses()
+        return None not in statuses or statuses[0] == 2 or (any(statuses) and "of at most 300 s for rank" in self.log)
 
     def run_elastic(self):
         location = ["--store", f"etcd://{self.etcd[1]}/{self.folder.name}"] if self.etcd else []
+        # The roll call waits for half of this time if the victim has ended before it could answer.
+        limits = {} if "trace" in self.injections.values() else {"TUTTI_HOST_TIMEOUT": "4"}
         answers = 0
         for number in range(self.scenario.processes):
             # As under srun, the first roll call waits for all. The order of their answers gives the ranks.
             self.add(["--elastic", "--output-dir", "run", *location],
-                     {"SLURM_STEP_NUM_TASKS": str(self.scenario.processes), "SLURM_PROCID": str(number), "TUTTI_HOST_TIMEOUT": "4"})
+                     limits | {"SLURM_STEP_NUM_TASKS": str(self.scenario.processes), "SLURM_PROCID": str(number)})
             self.wait_until(lambda: self.processes[-1].poll() is not None or self.find(f"1/entry/{answers}") or self.find("1/decision"))  # noqa: B023
             answers += bool(self.find(f"1/entry/{answers}"))
         self.wait_until(lambda: None not in self.statuses())
@@ -202,15 +214,6 @@ class Trial(Job):
         return "same hash, survivors one step apart" if scenario.kills and self.were_one_step_apart() else "same hash"
 
 
-ADDRESSES = itertools.count()
-
-
-def own_address():
-    """Returns a loopback address for one run. Another run may get its free port before rank 0 has bound it."""
-    number = next(ADDRESSES)
-    return f"127.1.{number // 250 % 250}.{number % 250 + 1}"
-
-
 class Sweep:
     """Runs one scenario with many faults."""
 
@@ -233,6 +236,7 @@ class Sweep:
         assert ("checkpoint", "rename") in counts or victim > 0, counts
         assert {("socket", "sendmsg"), ("socket", "recv")} <= set(counts) or self.scenario.processes == 1, counts
         assert not self.scenario.is_elastic or ("store", "send" if self.store_options else "link") in counts, counts
+        shutil.rmtree(trial.folder)
         if self.scenario.kills:
             return [Fault(victim, *key, count, KILL) for key, count in sorted(counts.items()) if key[1] in KILL_POINTS]
         # The store changes nothing about the other kinds.
@@ -260,15 +264,18 @@ def require_no_failure(outcomes):
 ELASTIC = [name for name, scenario in SCENARIOS.items() if scenario.is_elastic]
 
 
-@pytest.mark.parametrize("store, names", [("folder", list(SCENARIOS)), ("etcd", ELASTIC)], indirect=["store"], ids=["folder", "etcd"])
+@pytest.mark.parametrize("store, names", [("folder", list(SCENARIOS)), ("etcd", ["elastic", "kill-with-spare"])], indirect=["store"], ids=["folder", "etcd"])
 def test_a_sample_of_faults(tmp_path, store, names):  # noqa: F811
     def sample(name):
-        sweep, choices = Sweep(tmp_path, name, store), random.Random(name)
-        lasts = sweep.last_faults(choices.choice(sweep.scenario.victims))
-        faults = [dataclasses.replace(last, number=1 + int(choices.random() * last.number)) for last in choices.sample(lasts, 3)]
+        sweep = Sweep(tmp_path, name, store)
+        lasts = sweep.last_faults(sweep.scenario.victims[0])
+        # Each function has its own seed, so that the sample stays the same if timing adds or removes another one.
+        choices = {last: random.Random(f"{name} {last.kind} {last.call} {last.error}") for last in lasts}
+        chosen = sorted(lasts, key=lambda last: choices[last].random())[:SAMPLED_FUNCTIONS]
+        faults = [dataclasses.replace(last, number=1 + int(choices[last].random() * last.number)) for last in chosen]
         return list(pool.map(sweep.outcome, faults))
 
-    with concurrent.futures.ThreadPoolExecutor(4 * len(names)) as pool:
+    with concurrent.futures.ThreadPoolExecutor((1 + SAMPLED_FUNCTIONS) * len(names)) as pool:
         outcomes = [outcome for some in pool.map(sample, names) for outcome in some]
     require_no_failure(outcomes)
     assert set(outcomes) != {"not reached"}

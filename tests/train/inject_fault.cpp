@@ -64,7 +64,8 @@ void print(const std::string& line) {
 bool fails(Kind kind, std::string_view call) {
   static std::atomic<int> count = 0;
   if (kind.empty()) return false;
-  if (fault().kind == "trace") print(std::string("call: ").append(kind).append(" ").append(call).append("\n"));
+  if (fault().kind == "trace")
+    print(std::string("call: ").append(kind).append(" ").append(call).append("\n"));
   if (kind != fault().kind || call != fault().call || ++count != fault().number) return false;
   print("injected in " + std::to_string(getpid()) + ": " + fault().text + "\n");
   if (fault().error == 0) kill(getpid(), SIGKILL);

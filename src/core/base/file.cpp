@@ -36,18 +36,21 @@ void require_readable_or_missing(const std::filesystem::path& path, const std::e
 }
 
 /// Removes temporary files that processes of this host have left because they were killed.
-void remove_abandoned(const std::filesystem::path& path) try {
+void remove_abandoned(const std::filesystem::path& path) {
   const std::string begin = fmt::format("{}.{}.", path.filename().string(), host_name());
+  std::vector<std::filesystem::directory_entry> entries;
+  try {
+    entries = list_folder(std::filesystem::absolute(path).parent_path());
+  } catch (const SystemError&) {  // NOLINT(bugprone-empty-catch): the next write tries again
+  }
   std::error_code ignored;
-  for (const auto& entry : list_folder(std::filesystem::absolute(path).parent_path())) {
+  for (const auto& entry : entries) {
     const std::string name = entry.path().filename().string();
     if (!name.starts_with(begin) || !name.ends_with(".new")) continue;
     const int process = std::atoi(name.c_str() + begin.size());
     if (process > 0 && kill(process, 0) != 0 && errno == ESRCH)
       std::filesystem::remove(entry.path(), ignored);
   }
-
-} catch (const SystemError&) {  // NOLINT(bugprone-empty-catch): the next write tries again
 }
 
 }  // namespace
