@@ -287,9 +287,12 @@ def test_a_sample_of_faults(tmp_path, store, names):  # noqa: F811
 def test_a_fault_at_every_call(tmp_path, store, name):  # noqa: F811
     sweep = Sweep(tmp_path, name, store)
     lasts = [last for victim in sweep.scenario.victims for last in sweep.last_faults(victim)]
-    # With etcd, every fourth kill between the ranks is enough, since those with the folder are the same.
-    faults = [dataclasses.replace(last, number=number) for last in lasts
-              for number in range(last.number, 0, -4 if store and last.kind != "store" else -1)]
+
+    def stride(last):
+        """Each poll of etcd is several calls. So only the errors of one process are tried for every n there."""
+        return 4 if store and (last.error == KILL or last.victim != sweep.scenario.victims[0]) else 1
+
+    faults = [dataclasses.replace(last, number=number) for last in lasts for number in range(last.number, 0, -stride(last))]
     outcomes = {}
     with concurrent.futures.ThreadPoolExecutor(PARALLEL_RUNS) as pool:
         # The number of calls depends on timing, so each series goes on until a run makes fewer.
