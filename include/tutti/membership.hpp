@@ -63,8 +63,8 @@ struct MembershipOptions {
   /// that is not set.
   double timeout = 0;
   /// Seconds of silence after which a host counts as dead. 0 means TUTTI_HOST_TIMEOUT, or 20 if that is not
-  /// set. A roll call times out after half of it, or after two steps if they take longer. Waiting for the
-  /// store or for `min_ranks` processes times out after 15 times this value.
+  /// set. A roll call times out after half of it, or after two steps (at most `timeout`) if that is longer.
+  /// Waiting for the store or for `min_ranks` processes times out after 15 times this value.
   double host_timeout = 0;
   /// Called periodically while this process waits to enter a generation. `has_too_few` is true if fewer than
   /// `min_ranks` processes are left, which is a good time for a checkpoint. It may throw to end the wait.

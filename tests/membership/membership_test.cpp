@@ -10,6 +10,7 @@
 
 #include "base/tls.hpp"
 #include "membership/etcd.hpp"
+#include "membership/roll_call.hpp"
 #include "support/amount.hpp"
 #include "support/catch.hpp"
 #include "tutti/reducer.hpp"
@@ -130,6 +131,12 @@ void check_death_and_arrival(const std::string& store, const std::function<void(
   CHECK(train_model(store, {}).empty());  // it comes too late
 }
 
+/// Returns the roll call time that the last rank of a generation has asked for.
+Seconds roll_call_of_last_rank(const std::string& store, std::uint64_t generation) {
+  const auto decision = open_store(store)->find(std::to_string(generation) + "/decision");
+  return membership::Decision::decode(decision.value_or("")).ranks.back().roll_call;
+}
+
 std::ptrdiff_t count_files(const char* folder) {
   return std::distance(std::filesystem::directory_iterator(folder), {});
 }
@@ -164,17 +171,32 @@ TEST_CASE("a rank that hangs is left behind, and joins again when it wakes") {
   const Folder folder;
   std::atomic<bool> has_hung = false;
   std::atomic<bool> is_left_behind = false;
+  std::atomic<std::uint64_t> generation_of_return = 0;
   Processes processes(folder.path("store"));
-  processes.start(3, {.expected_ranks = 3, .timeout = 1, .host_timeout = 2},
+  processes.start(3, {.expected_ranks = 3, .timeout = 1.25, .host_timeout = 2},
                   [&](Membership& members, Communicator& group, std::uint64_t step) {
                     if (step == 5 && group.rank() == 1 && !has_hung.exchange(true))
                       spin_until([&] { return is_left_behind.load(); });
                     if (step != 15 || group.rank() != 0 || group.size() == 3) return;
+                    generation_of_return = members.generation() + 1;
                     is_left_behind = true;
                     spin_until([&] { return members.someone_waits(); });
                   });
   CHECK(processes.finishers() == 3);
-  CHECK(is_left_behind);
+  REQUIRE(is_left_behind);
+  // The time for which it has hung does not count as a step, which would lengthen all later roll calls.
+  CHECK(roll_call_of_last_rank(folder.path("store"), generation_of_return) == Seconds(1));
+}
+
+TEST_CASE("a long step lengthens the roll call, but not beyond the timeout of collectives") {
+  const Folder folder;
+  Membership members(open_store(folder.path("store")), {.timeout = 1.25, .host_timeout = 2});
+  members.next(0);
+  members.someone_waits();
+  std::this_thread::sleep_for(Seconds(0.7));  // the step
+  members.someone_waits();
+  members.next(1);
+  CHECK(roll_call_of_last_rank(folder.path("store"), 2) == Seconds(1.25));
 }
 
 TEST_CASE("a spare does not disturb the run, and takes the place of a rank that dies") {

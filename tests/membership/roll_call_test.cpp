@@ -55,6 +55,32 @@ TEST_CASE(
   CHECK(outcome(call) == "wait");
 }
 
+TEST_CASE("a majority does not wait for a rank whose host has been silent and is still unreachable") {
+  RollCall call{.previous = generation_of("abcd"),
+                .entries = {entry("a", 5), entry("b", 5), entry("c", 5)},
+                .unreachable = {"d"},
+                .silent = {"d"},
+                .since_first_rank = Seconds(1)};
+  CHECK(outcome(call) == "abc");
+  SECTION("a host that is back is waited for") {
+    call.unreachable.clear();
+  }
+  SECTION("so is one that has only missed a probe") {
+    call.silent.clear();
+  }
+  SECTION("so is a slow rank beside the silent one") {
+    call.previous = generation_of("abcde");
+  }
+  SECTION("half of the ranks wait for the other half, even with a newcomer") {
+    call.entries.back() = entry("x", 0);
+    call.unreachable = call.silent = {"c", "d"};
+  }
+  SECTION("answers from two sides are no majority") {
+    call.entries.back().reaches_first = false;
+  }
+  CHECK(outcome(call) == "wait");
+}
+
 TEST_CASE("newcomers begin alone only if the last generation has ended, or after five minutes") {
   RollCall call{
       .previous = generation_of("ab"), .entries = {entry("x", 0)}, .ended = {"a"}, .waited = Seconds(299)};
@@ -97,6 +123,8 @@ TEST_CASE("whatever a process has seen, it proposes a valid generation") {
       const std::string name(1, letter);
       if (random.below(4) > 0) call.entries.push_back(entry(name, random.below(3), random.below(3) > 0));
       if (random.below(4) == 0) call.ended.insert(name);
+      if (random.below(2) == 0) call.silent.insert(name);
+      if (random.below(2) == 0) call.unreachable.insert(name);
       const Seconds passed(random.below(3) == 0 ? static_cast<double>(random.below(200)) : 0);
       call.waited += passed;
       if (call.since_first_rank) *call.since_first_rank += passed;

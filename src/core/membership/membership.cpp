@@ -32,6 +32,7 @@
 #include "membership/stores.hpp"
 #include "session/world.hpp"
 #include "transport/handshake.hpp"
+#include "transport/tcp_connections.hpp"
 #include "transport/tcp_job.hpp"
 
 namespace tutti {
@@ -203,6 +204,9 @@ class Membership::Impl {
 
   void adopt(Decision decision, std::uint64_t generation) {
     decision_ = std::move(decision);
+    silent_ranks_.clear();
+    // A process that was left behind may have measured the time for which it was frozen as a step.
+    if (!decision_.rank_of(name_)) longest_step_ = Seconds(0);
     generation_ = generation;
     has_ended_ = decision_.kind != Decision::Kind::generation;
   }
@@ -283,13 +287,28 @@ class Membership::Impl {
     }
   }
 
-  Seconds roll_call_time() const { return std::max(network_.host_timeout / 2, 2 * longest_step_); }
+  Seconds collective_timeout() const {
+    const Seconds given =
+        options_.timeout > 0 ? Seconds(options_.timeout) : base::CoreOptions::from_environment().timeout;
+    return given > Seconds(0) ? given : default_timeout;
+  }
 
-  /// Adds those of the processes that have ended to `ended`. Returns whether the hosts of all have answered.
-  bool find_ended(const std::vector<Entry>& processes, std::set<std::string>& ended) const {
+  /// A healthy rank notices a failure only at its next collective, so the roll call lasts two steps. The
+  /// longest step may include a pause of the whole run, and no collective would wait that long for a rank.
+  Seconds roll_call_time() const {
+    return std::max(network_.host_timeout / 2, std::min(2 * longest_step_, collective_timeout()));
+  }
+
+  /// Probes processes, and records the results in `call`. Returns whether the hosts of all have answered.
+  bool record_liveness(const std::vector<Entry>& processes, RollCall& call) const {
     const std::vector<Liveness> results = probe(processes);
     for (std::size_t i = 0; i < results.size(); ++i) {
-      if (results[i] == Liveness::ended) ended.insert(processes[i].name);
+      const std::string& name = processes[i].name;
+      if (results[i] == Liveness::ended) call.ended.insert(name);
+      if (results[i] == Liveness::unreachable)
+        call.unreachable.insert(name);
+      else
+        call.unreachable.erase(name);
     }
     return std::ranges::count(results, Liveness::unreachable) == 0;
   }
@@ -299,11 +318,11 @@ class Membership::Impl {
     answer();
     const std::string key = decision_key(generation_ + 1);
     const Seconds begin = clock_.now();
-    std::optional<Seconds> first_rank_at;
-    RollCall call{.previous = decision_};
+    std::optional<Seconds> first_rank_at = decision_.rank_of(name_) ? std::optional(begin) : std::nullopt;
+    RollCall call{.previous = decision_, .silent = silent_ranks_};
     std::optional<std::string> decided;
     for (base::Backoff backoff(polls); !(decided = find(key)); backoff.wait_once()) {
-      find_ended(call.missing(), call.ended);
+      record_liveness(call.missing(), call);
       // The time is taken before the entries are read. Otherwise an outage of the store could exclude a rank
       // that has answered meanwhile.
       const Seconds now = clock_.now();
@@ -315,7 +334,7 @@ class Membership::Impl {
       call.waited = now - begin;
       if (first_rank_at) call.since_first_rank = now - *first_rank_at;
       // Those that have answered are probed only now, since that may change the result.
-      if (call.is_over(rules_)) call.reaches_all = find_ended(call.entries, call.ended);
+      if (call.is_over(rules_)) call.reaches_all = record_liveness(call.entries, call);
       const bool is_over = call.is_over(rules_);
       const std::optional<Decision> proposal = is_over ? call.decide(rules_) : std::nullopt;
       if (proposal) {
@@ -333,9 +352,10 @@ class Membership::Impl {
       // Another process may have decided before this one has probed anybody.
       std::vector<Entry> gone = decision_.ranks;
       std::erase_if(gone, [&](const Entry& entry) {
-        return decision.rank_of(entry.name) || call.ended.contains(entry.name);
+        return decision.rank_of(entry.name) || call.ended.contains(entry.name) ||
+               call.unreachable.contains(entry.name);
       });
-      if (decision.rank_of(name_) == 0) find_ended(gone, call.ended);
+      if (decision.rank_of(name_) == 0) record_liveness(gone, call);
       change_ = describe_change(decision_, decision, call.ended);
       const bool is_same =
           std::ranges::is_permutation(decision.ranks, decision_.ranks, {}, &Entry::name, &Entry::name);
@@ -352,10 +372,9 @@ class Membership::Impl {
     // Rank 0 waits for all, and the others for rank 0.
     const std::vector<Entry> awaited(decision_.ranks.begin(),
                                      rank == 0 ? decision_.ranks.end() : decision_.ranks.begin() + 1);
-    std::set<std::string> ended;
-    find_ended(awaited, ended);
-    if (!ended.empty())
-      base::fail<PeerLostError>("rank {} has ended before it could join", *decision_.rank_of(*ended.begin()));
+    const std::vector<Liveness> results = probe(awaited);
+    if (const auto ended = std::ranges::find(results, Liveness::ended); ended != results.end())
+      base::fail<PeerLostError>("rank {} has ended before it could join", ended - results.begin());
     for (std::size_t slot = 0; const auto entry = find(entry_key(generation_ + 1, slot)); ++slot) {
       if (const auto other = decision_.rank_of(Entry::decode(*entry).name))
         base::fail<PeerLostError>("rank {} has given up this generation before it was complete", *other);
@@ -376,12 +395,11 @@ class Membership::Impl {
                                              .options = network_,
                                              .log = log_,
                                              .check = [&] { require_ranks(rank); }};
-    const Seconds given =
-        options_.timeout > 0 ? Seconds(options_.timeout) : base::CoreOptions::from_environment().timeout;
+    const Seconds timeout = collective_timeout();
     try {
       const auto job = transport::join_job(participant, rendezvous, store_->host());
-      Communicator group =
-          make_world(*job, {.timeout = given > Seconds(0) ? given : default_timeout, .uses_gpus = false});
+      Communicator group = make_world(*job, {.timeout = timeout, .uses_gpus = false});
+      connections_ = job->connections();
       const std::scoped_lock lock(mutex_);
       group_.emplace(std::move(group));
       watched_ = generation_;
@@ -392,6 +410,16 @@ class Membership::Impl {
     }
     wake_.notify_one();
     return group_.has_value();
+  }
+
+  /// Keeps what the failure detector of the generation has found, for the next roll call.
+  void note_silent_ranks() {
+    const auto connections = connections_.lock();
+    if (!connections) return;
+    for (const transport::Loss& loss : connections->watch().losses()) {
+      if (loss.kind == transport::Loss::Kind::silent)
+        silent_ranks_.insert(decision_.ranks[static_cast<std::size_t>(loss.rank)].name);
+    }
   }
 
   void leave() {
@@ -406,6 +434,7 @@ class Membership::Impl {
     const std::string failure = old ? old->state().failure() : "";
     if (failure.empty()) return;
     last_error_ = failure;
+    if (!has_ended_) note_silent_ranks();
     old->abort("it has left the generation");  // otherwise its destructor would wait for dead ranks
   }
 
@@ -457,6 +486,8 @@ class Membership::Impl {
   std::string last_error_;
   std::optional<Seconds> last_step_at_;
   Seconds longest_step_{0};
+  std::weak_ptr<transport::TcpConnections> connections_;  ///< of `group_`
+  std::set<std::string> silent_ranks_;                    ///< see RollCall::silent
 
   /// Guards the members below, which the watcher thread shares. Only the caller's thread changes `group_`.
   std::mutex mutex_;

@@ -106,15 +106,20 @@ std::vector<Entry> RollCall::missing() const {
 bool RollCall::is_over(const Rules& rules) const {
   Seconds roll_call{0};
   Rank living = 0;
-  bool has_living_rank = false;
+  std::size_t ranks_on_side[2] = {};
   for (const Entry& entry : entries) {
     if (ended.contains(entry.name)) continue;
     roll_call = std::max(roll_call, entry.roll_call);
     ++living;
-    has_living_rank = has_living_rank || previous.rank_of(entry.name);
+    if (previous.rank_of(entry.name)) ++ranks_on_side[entry.reaches_first ? 0 : 1];
   }
   const std::vector<Entry> awaited = missing();
-  if (has_living_rank) return awaited.empty() || since_first_rank >= roll_call;
+  const std::size_t most_on_one_side = std::ranges::max(ranks_on_side);
+  const auto is_lost = [&](const Entry& entry) {
+    return silent.contains(entry.name) && unreachable.contains(entry.name);
+  };
+  if (2 * most_on_one_side > previous.ranks.size() && std::ranges::all_of(awaited, is_lost)) return true;
+  if (most_on_one_side > 0) return awaited.empty() || since_first_rank >= roll_call;
   // Only newcomers are here. A rank that may be alive has the newest state, and its generation may still
   // train.
   if (std::ranges::any_of(awaited,

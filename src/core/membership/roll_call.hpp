@@ -56,14 +56,21 @@ struct RollCall {
   Decision previous = {};
   std::vector<Entry> entries = {};   ///< in the order of the store
   std::set<std::string> ended = {};  ///< names of processes whose hosts say so
-  bool reaches_all = false;          ///< whether this process has just reached the hosts of all entries
-  Seconds waited{0};                 ///< since this process has answered
+  /// Names of processes whose hosts have not answered the last probe of this process.
+  std::set<std::string> unreachable = {};
+  /// Names of ranks whose hosts had been silent for the host timeout when their generation failed.
+  std::set<std::string> silent = {};
+  bool reaches_all = false;  ///< whether this process has just reached the hosts of all entries
+  Seconds waited{0};         ///< since this process has answered
   /// Since this process has seen the first answer of a rank of the last generation; empty if there is none.
   std::optional<Seconds> since_first_rank = {};
 
   /// The ranks and spares of the last generation that have neither answered nor ended.
   std::vector<Entry> missing() const;
   /// Whether nobody needs to be waited for any more.
+  ///
+  /// A rank that is silent and still unreachable has had its time. But it may be on the other side of a
+  /// partition, and about to answer. So it is given up early only if one side has most of the ranks already.
   bool is_over(const Rules& rules) const;
   /// Returns the generation of a roll call that is over, or nothing if there are too few processes for one.
   ///
