@@ -25,6 +25,10 @@ tutti_pytest(elastic elastic_test.py -q)
 set_tests_properties(elastic PROPERTIES TIMEOUT 300 ENVIRONMENT "TUTTI_BUILD=${PROJECT_BINARY_DIR}")
 tutti_pytest(elastic.long elastic_test.py -q)
 set_tests_properties(elastic.long PROPERTIES TIMEOUT 1200 LABELS long ENVIRONMENT "TUTTI_BUILD=${PROJECT_BINARY_DIR};TUTTI_TEST_LONG=1")
+tutti_pytest(elastic.hosts elastic_hosts_test.py -s -k "not soak")
+tutti_pytest(elastic.soak elastic_hosts_test.py -s -k soak)
+# The time limit leaves room for TUTTI_TEST_SOAK_SECONDS=3600.
+set_tests_properties(elastic.hosts elastic.soak PROPERTIES TIMEOUT 9000 LABELS long ENVIRONMENT "TUTTI_BUILD=${PROJECT_BINARY_DIR}")
 foreach(launcher torchrun run_mpi slurm)
   tutti_pytest(launchers.${launcher} launchers_test.py -s -k ${launcher})
   set_tests_properties(launchers.${launcher} PROPERTIES TIMEOUT 3600 LABELS "mpi;long" SKIP_REGULAR_EXPRESSION "= [0-9]+ skipped"

@@ -10,16 +10,14 @@ import re
 import shutil
 import signal
 import socket
+import struct
 import subprocess
-import sys
 import urllib.request
+import zlib
 from pathlib import Path
 
 import pytest
 from jobs import Job, hash_in, saved_step, train, wait_for
-
-sys.path.append(str(Path(__file__).resolve().parents[1] / "hosts"))
-import network
 
 SHARDS = ("--shards", 16)
 SLOW = ("--stragglers", "5ms")  # so that a run is far from its end when it is disturbed
@@ -41,8 +39,31 @@ def lines_of(path):
         return []
 
 
+def last_line(path, event):
+    """Returns the last line of this event, or {}. It reads only the end of the log, so that polling stays cheap."""
+    with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
+        start = file.seek(max(0, file.seek(0, os.SEEK_END) - 16384))
+        for text in reversed(file.read().split(b"\n")[1 if start else 0:-1]):
+            if (line := json.loads(text))["event"] == event:
+                return line
+    return {}
+
+
+def drop_codec_state(path):
+    """Rewrites a checkpoint without the state of the codec, whose arrays are its last."""
+    contents = path.read_bytes()
+    length = struct.unpack_from("<Q", contents, 12)[0]
+    header = json.loads(contents[20:20 + length])
+    header.pop("codec_state", None)
+    arrays = contents[20 + length:][:4 * sum(size for _, size in header["arrays"])]
+    contents = contents[:20] + json.dumps(header, separators=(",", ":")).encode().ljust(length) + arrays
+    path.write_bytes(contents + struct.pack("<I", zlib.crc32(contents)))
+
+
 class Run(Job):
     """The processes of an elastic run in the folder `run`. They are numbered in the order of their start."""
+
+    patience = 30  # seconds for which a test waits for a condition
 
     def __init__(self, folder, *options, steps=ENDLESS, variables=None):
         super().__init__(folder / "log")
@@ -61,19 +82,19 @@ class Run(Job):
 
     def wait_until(self, condition, what):
         try:
-            return wait_for(condition, what, 30)
+            return wait_for(condition, what, self.patience)
         except AssertionError as error:
             raise AssertionError(f"{error}\n{self.log[-4000:]}") from None
 
     @contextlib.contextmanager
-    def change_to(self, ranks):
-        """Waits until what the body has done has led to a generation of so many ranks."""
+    def change_to(self, *ranks):
+        """Waits until what the body has done has led to a generation with one of these numbers of ranks."""
         def newest():
-            return [{"generation": 0}, *self.generations()][-1]
+            return last_line(self.folder / "run/journal.jsonl", "generation") or {"generation": 0}
 
         before = newest()["generation"]
         yield
-        self.wait_until(lambda: (line := newest())["generation"] > before and line["ranks"] == ranks, f"generation of {ranks} ranks")
+        self.wait_until(lambda: (line := newest())["generation"] > before and line["ranks"] in ranks, f"generation of {ranks} ranks")
 
     def grow_to(self, ranks):
         with self.change_to(ranks):
@@ -81,23 +102,34 @@ class Run(Job):
                 self.add()
 
     def train_an_epoch(self):
-        before = len(self.epochs())
-        self.wait_until(lambda: len(self.epochs()) > before, "further epoch")
+        def newest():
+            return last_line(self.folder / "run/metrics.jsonl", "epoch").get("step", 0)
+
+        before = newest()
+        self.wait_until(lambda: newest() > before, "further epoch")
 
     def living(self):
         return [number for number, process in enumerate(self.processes) if process.poll() is None]
 
+    def has_open(self, number, pattern):
+        """Whether a process has a file open whose name matches. None if it has closed a descriptor meanwhile."""
+        with contextlib.suppress(OSError):
+            return any(link.readlink().match(pattern) for link in Path(f"/proc/{self.processes[number].pid}/fd").iterdir())
+
     def rank_0(self):
         """Rank 0 is the process that has the file of metrics locked."""
-        def has_lock(number):
-            with contextlib.suppress(OSError):  # it has closed a descriptor meanwhile
-                return any(link.readlink().name == "metrics.jsonl" for link in Path(f"/proc/{self.processes[number].pid}/fd").iterdir())
-
-        return self.wait_until(lambda: [number for number in self.living() if has_lock(number)], "rank 0")[0]
+        return self.wait_until(lambda: [number for number in self.living() if self.has_open(number, "metrics.jsonl")], "rank 0")[0]
 
     def other_rank(self):
         first = self.rank_0()
         return next(number for number in self.living() if number != first)
+
+    def usage(self, number):
+        """Returns the descriptors, threads and resident KiB of a process."""
+        process = Path(f"/proc/{self.processes[number].pid}")
+        # The lowest of some counts leaves out files that are open for a moment.
+        counts = [min(len(os.listdir(process / name)) for _ in range(20)) for name in ("fd", "task")]
+        return *counts, int(re.search(r"VmRSS:\s*(\d+)", (process / "status").read_text())[1])
 
     def first_child(self):
         """Returns the ID of a process that --ranks has started."""
@@ -125,6 +157,16 @@ class Run(Job):
         # The sums of an epoch are handed over too. Only a rank 0 that dies at the end of an epoch loses its line.
         expected = {line["step"]: line["train_loss"] for line in lines_of(self.folder / "plain/metrics.jsonl") if line["event"] == "epoch"}
         assert [line["train_loss"] for line in self.epochs()] == [expected[line["step"]] for line in self.epochs()]
+
+    def check_against_resumed_by_hand(self, *options):
+        """Stops the run, and repeats each generation of its journal without --elastic."""
+        last = self.stop()
+        generations = self.generations()
+        for line, until in zip(generations, [line["step"] for line in generations[1:]] + [last], strict=True):
+            if line["drops_codec_state"]:
+                drop_codec_state(self.folder / "plain/checkpoint.tutti")
+            by_hand = plain(self.folder, until, *options, "--ranks", line["ranks"], "--resume", "plain", "--output-dir", "plain")
+        assert hash_in(self.log) == hash_in(by_hand)
 
 
 def free_port():
@@ -337,12 +379,8 @@ def test_planned_changes_equal_runs_that_are_resumed_by_hand(tmp_path, codec):
             run.grow_to(ranks)
             run.train_an_epoch()
         run.end(run.rank_0(), signal.SIGTERM)
-        last = run.stop()
-        generations = run.generations()
-        assert not any(line["drops_codec_state"] for line in generations), run.log
-        for line, until in zip(generations, [line["step"] for line in generations[1:]] + [last], strict=True):
-            by_hand = plain(tmp_path, until, "--codec", codec, "--ranks", line["ranks"], "--resume", "plain", "--output-dir", "plain")
-        assert hash_in(run.log) == hash_in(by_hand)
+        run.check_against_resumed_by_hand("--codec", codec)
+        assert not any(line["drops_codec_state"] for line in run.generations()), run.log
 
 
 def test_a_failure_drops_the_residuals(tmp_path):
@@ -401,48 +439,17 @@ def test_processes_without_a_shared_folder(tmp_path, store):
 
 
 @long
-@pytest.mark.parametrize("uses_etcd", [False, True])
-@pytest.mark.parametrize("first_side", [1, 2, 3])
-def test_a_partition_heals(tmp_path, first_side, uses_etcd):
-    """Four hosts are divided. Both sides reach the folder, but only the first reaches etcd."""
-    if not network.is_available() or (uses_etcd and not shutil.which("etcd")):
-        pytest.skip("needs root, ip, nft and etcd")
-    store = ("--store", f"etcd://{network.MASTER}:2379/run") if uses_etcd else ()
-    with network.Hosts(4) as hosts, Run(tmp_path, *SHARDS, *store, variables={"TUTTI_HOST_TIMEOUT": "4"}) as run:
-        if uses_etcd:
-            hosts.start(1, *etcd_command(f"{network.MASTER}:2379", "http://127.0.0.1:2380")).wait_for("serving insecure client")
-        with run.change_to(4):
-            for host in hosts.numbers:
-                run.start([hosts.folder / "on", f"h{host}", *run.command], tmp_path, run.variables)
-        run.train_an_epoch()
-        with run.change_to(first_side if uses_etcd else max(first_side, 4 - first_side)):
-            for host in hosts.numbers:
-                others = [f"10.94.0.{other}" for other in hosts.numbers if (other <= first_side) != (host <= first_side)]
-                hosts.filter_input(host, f"ip saddr {{ {', '.join(others)} }} drop")
-        run.train_an_epoch()
-        with run.change_to(4):
-            for host in hosts.numbers:
-                hosts.run(host, "nft flush ruleset")
-        steps = [line["step"] for line in run.epochs()]
-        assert steps == sorted(set(steps))  # only one side has trained
-        run.check_against_undisturbed(*SHARDS)
-
-
-@long
 def test_a_hundred_generations_leave_nothing_behind(tmp_path):
     with Run(tmp_path, *SHARDS) as run:
         run.grow_to(1)
-        process = Path(f"/proc/{run.processes[0].pid}")
 
         def usage_after(generations):
-            """Returns descriptors, threads and resident KiB of the first process, when it is alone again."""
+            """Returns the usage of the first process, when it is alone again."""
             for _ in range(generations // 2):
                 run.grow_to(2)
                 run.end(run.living()[-1])
             run.train_an_epoch()
-            # The lowest of some counts leaves out files that are open for a moment.
-            counts = [min(len(os.listdir(process / name)) for _ in range(20)) for name in ("fd", "task")]
-            return *counts, int(re.search(r"VmRSS:\s*(\d+)", (process / "status").read_text())[1])
+            return run.usage(0)
 
         before, after = usage_after(20), usage_after(100)
         print(f"descriptors, threads and KiB: {before}, then {after}")
