@@ -19,7 +19,8 @@
 namespace tutti::pytorch {
 namespace {
 
-Communicator join_through(const Backend::Place& place) {
+/// Returns the communicator for `group`. Aborting or closing the group, as Ctrl-C does, ends the wait.
+Communicator join_through(const Backend::Place& place, Group& group) {
   const auto put = [&place](const std::string& key, const std::string& value) {
     place.store->set(place.identity.generation + key, std::vector<std::uint8_t>(value.begin(), value.end()));
   };
@@ -30,8 +31,10 @@ Communicator join_through(const Backend::Place& place) {
     return std::string(value.begin(), value.end());
   };
   const std::chrono::duration<double> timeout = place.timeout;
+  const auto on_wait = [&group] { group.require_connectable(); };
+  const Group::Busy busy(group);
   return join({.rank = place.rank, .size = place.size, .put = put, .get = get},
-              {.common_host = place.common_host, .timeout = timeout.count()});
+              {.common_host = place.common_host, .timeout = timeout.count(), .on_wait = on_wait});
 }
 
 constexpr std::string_view member_prefix = "tutti:";
@@ -83,7 +86,8 @@ Backend::Backend(const Place& place)
       store_(place.store),
       group_(Group::create(place.rank, place.timeout, place.identity)),
       member_name_(random_member_name()) {
-  if (!place.waits_for_reconfigure) with_errors_for_pytorch([&] { group_->connect(join_through(place)); });
+  if (place.waits_for_reconfigure) return;
+  with_errors_for_pytorch([&] { group_->connect(join_through(place, *group())); });
 }
 
 Backend::~Backend() {
@@ -167,7 +171,8 @@ Backend::Handle Backend::reconfigure(const c10d::ReconfigureOptions& options) {
                                               .size = size,
                                               .timeout = timeout,
                                               .common_host = common_host_,
-                                              .identity = successor->identity()});
+                                              .identity = successor->identity()},
+                                             *successor);
     rank_ = rank;
     size_ = size;
     operations_ = 0;  // as on a newcomer

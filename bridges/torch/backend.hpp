@@ -67,8 +67,9 @@ class Backend final : public c10d::Backend {
   }
 
   /// Leaves the current group, whose pending operations fail, and joins the new members. Collective over
-  /// these, and blocking, as with Gloo. If that fails, the group has no members until the next call. Invalid
-  /// options raise ValueError and change nothing. No other thread may start an operation meanwhile.
+  /// these, and blocking, as with Gloo; abort() and Ctrl-C end the wait for them. If that fails, the group
+  /// has no members until the next call. Invalid options raise ValueError and change nothing. No other thread
+  /// may start an operation meanwhile.
   Handle reconfigure(const c10d::ReconfigureOptions& options) override;
 #endif
 

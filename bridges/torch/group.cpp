@@ -164,9 +164,13 @@ void Group::connect(Communicator communicator) {
                                                  delete ending;
                                                });
   const Lock lock(mutex_);
+  require_connectable();
+  abortable_ = connection_ = connection;
+}
+
+void Group::require_connectable() const {
   if (is_aborted_ || !is_open_)
     throw Error("tutti: the process group was aborted or shut down while its members met");
-  abortable_ = connection_ = connection;
 }
 
 std::shared_ptr<Group> Group::find(std::string_view name) {

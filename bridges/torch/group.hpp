@@ -135,8 +135,10 @@ class Group {
   /// Null if there is none.
   static std::shared_ptr<Group> find(std::string_view name);
 
-  /// Call it at most once. Throws Error if the group has been aborted or closed.
+  /// Call it at most once. Throws as require_connectable().
   void connect(Communicator communicator);
+  /// Throws Error if the group has been aborted or closed.
+  void require_connectable() const;
 
   const Identity& identity() const { return identity_; }
 

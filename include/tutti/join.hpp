@@ -33,6 +33,9 @@ struct JoinOptions {
   /// Time limit in seconds for each wait of join(), and for each operation. 0 means that TUTTI_TIMEOUT
   /// applies to operations, and five minutes to join().
   double timeout = 0;
+  /// Called several times a second, on the caller's thread, until all processes have come. It may throw to
+  /// end the wait; join() passes the exception on.
+  std::function<void()> on_wait = {};
 };
 
 /// Creates a group. Its processes call this together; others need not call it. A process can be in any number

@@ -182,7 +182,7 @@ def after_asyncio():
 
 WAITS = {"blocking": lambda: distributed.barrier, "handle": lambda: lambda: start_sum(1).wait(), "DDP": step_of_ddp,
          "recv": lambda: lambda: distributed.recv(torch.ones(1), 1), "synchronize": step_with_synchronize,
-         "operator": lambda: lambda: all_reduce_(torch.ones(1)), "after asyncio": after_asyncio}
+         "operator": lambda: lambda: all_reduce_(torch.ones(1)), "after asyncio": after_asyncio, "new_group": lambda: distributed.new_group}
 
 
 @pytest.mark.parametrize("wait", WAITS)

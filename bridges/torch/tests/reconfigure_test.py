@@ -7,6 +7,7 @@ import pathlib
 import runpy
 import signal
 import sys
+import threading
 import time
 
 import pytest
@@ -151,6 +152,31 @@ def test_member_that_never_comes(run_members, members):
             distributed.barrier()
         member.regroup_and_check(3, [1, 0])
     run_members(3, body)
+
+
+def test_abort_and_ctrl_c_end_the_wait_for_members(run_members):
+    """Member 0 waits as rank 0, which listens for the others, and member 1 as rank 1, which polls the store."""
+    def body(member):
+        def wait_for_absent_member(uuid):
+            handles = ["tutti:absent"]
+            handles.insert(member.number, distributed._get_reconfigure_handle())
+            distributed._reconfigure(uuid, handles, timeout=seconds(PATIENCE))
+
+        start = time.monotonic()
+        with concurrent.futures.ThreadPoolExecutor(1) as thread:
+            call = thread.submit(wait_for_absent_member, 1)
+            while concurrent.futures.wait([call], 0.2).not_done:  # repeated, since an abort() before the call does not apply to it
+                distributed.group.WORLD.abort()
+        with pytest.raises(DistBackendError, match="aborted or shut down while its members met"):
+            call.result()
+        with pytest.raises(KeyboardInterrupt):
+            threading.Timer(0.5, os.kill, (os.getpid(), signal.SIGINT)).start()
+            wait_for_absent_member(2)
+        assert time.monotonic() - start < PATIENCE
+        with pytest.raises(DistBackendError, match="no members; call reconfigure"):
+            distributed.barrier()
+        member.regroup_and_check(3, [1, 0])
+    run_members(2, body)
 
 
 def test_different_lists_form_no_group(run_members):

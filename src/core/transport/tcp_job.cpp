@@ -168,8 +168,9 @@ Participant make_participant(Rank rank, Rank size, Seconds timeout, const base::
 
 std::unique_ptr<Job> join_job(const Rendezvous& rendezvous, const JoinOptions& options,
                               const base::Log& log) {
-  return join_job(make_participant(rendezvous.rank, rendezvous.size, Seconds(options.timeout), log),
-                  rendezvous, options.common_host);
+  Participant participant = make_participant(rendezvous.rank, rendezvous.size, Seconds(options.timeout), log);
+  participant.check = options.on_wait;
+  return join_job(participant, rendezvous, options.common_host);
 }
 
 std::unique_ptr<Job> join_job(const Participant& participant, const Rendezvous& rendezvous,
