@@ -28,7 +28,7 @@ prepare_quick() {
 prepare_long() {
   block_limit=1800
   need_namespaces
-  install_packages --data --torch
+  install_packages --data --frameworks
   link_build
   export PYTHON=$torch/bin/python TUTTI_TEST_HOSTS=tutti-d
   clean_up+=("$hosts down")

@@ -1,4 +1,4 @@
-"""Runs the programs of docs/frameworks.md on tutti and on Gloo, and lets torchft lose a replica."""
+"""Runs the programs of docs/frameworks.md on tutti and on Gloo, lets torchft lose a replica, and runs the benchmark against it."""
 import contextlib
 import importlib.util
 import json
@@ -16,6 +16,9 @@ import pytest
 import torch
 from ranks import run_ranks, seconds
 from torch import distributed
+
+sys.path.append(str(Path(__file__).resolve().parents[3] / "tests/hosts"))
+from network import is_available
 
 ROOT = Path(__file__).resolve().parents[3]
 EXAMPLES = ROOT / "examples/frameworks"
@@ -179,3 +182,17 @@ def test_torchft_continues_without_a_killed_replica(victim):
     (sizes, weights), (_, other_weights) = filter(None, run_ranks(3, body, killed=[victim]))
     assert None in sizes[sizes.index(3):]
     assert weights == other_weights and weights[0] != weights[1] != weights[2]
+
+
+def test_benchmark_against_torchft():
+    """The program itself checks that the replicas are equal after each change. Its times are not judged."""
+    require("torchft")
+    if not is_available():
+        pytest.skip("needs root, ip and nft")
+    command = [sys.executable, Path(__file__).with_name("recovery.py"), "--turns=1", "--steps=8", "--heartbeat-timeout=500", "--timeout=5000"]
+    table = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=LIMIT).stdout
+    rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines()[2:]]
+    assert len(rows) == 10
+    for _, contender, kill, _, newcomer, _, step, _ in rows:
+        assert step and bool(kill) == bool(newcomer) == (contender != "tutti-fixed")
+        assert contender.startswith("torchft") or ">" not in kill  # tutti has recovered
