@@ -108,9 +108,10 @@ def train_elastic(store, model, optimizer, method, _host):
     members = tutti_torch.Membership(store, min_ranks=RANKS - 1, expected_ranks=RANKS - 1)
     sync = tutti_torch.synchronize(model, optimizer, specification(method), membership=members)
     while True:
-        before = sync.step
+        step, generation = sync.step, members.generation
         take_step(model, optimizer)
-        if sync.step == before + 1 and sync.step % PERIODS[method] == 0:
+        # If the members have changed in a step, its exchange has failed or was one of the old generation.
+        if (sync.step, members.generation) == (step + 1, generation) and sync.step % PERIODS[method] == 0:
             yield sync.step, members.size
 
 
