@@ -63,7 +63,8 @@ class EtcdStore final : public Store {
     Json put;
     put["request_put"] = Json{{"key", name}, {"value", to_base64(value)}};
     transaction["success"].push_back(put);
-    post("txn", transaction);
+    const Json answer = post("txn", transaction);
+    if (answer.contains("succeeded") && answer.at("succeeded").dump() == "true") return value;
     std::optional<std::string> winner = find(key);
     if (!winner) base::fail<SystemError>("the key '{}{}' has vanished from etcd", prefix_, key);
     return std::move(*winner);

@@ -332,14 +332,13 @@ class Membership::Impl {
       const bool is_over = call.is_over(rules_);
       const std::optional<Decision> proposal = is_over ? call.decide(rules_) : std::nullopt;
       if (proposal) {
-        propose(key, proposal->encode());
-        backoff.reset();
-      } else if (is_over && call.waited > rules_.patience) {
+        decided = propose(key, proposal->encode());
+        break;
+      }
+      if (is_over && call.waited > rules_.patience)
         base::fail<TimeoutError>("fewer than {} processes have come within {:g} s", rules_.min_ranks,
                                  rules_.patience.count());
-      } else if (options_.on_wait) {
-        options_.on_wait(is_over);
-      }
+      if (options_.on_wait) options_.on_wait(is_over);
     }
     Decision decision = Decision::decode(*decided);
     if (decision.rank_of(name_)) {
@@ -426,16 +425,19 @@ class Membership::Impl {
   void watch() {
     base::mark_library_thread();
     std::unique_lock lock(mutex_);
-    while (!stops_) {
+    for (Seconds next_lookup{0}; !stops_;) {
       // One rank is enough to notice a newcomer. The others look in case that it cannot reach the store.
-      wake_.wait_for(lock, Seconds(group_ && group_->rank() == 0 ? 0.1 : 1.0));
+      // A newcomer that has answered keeps probing the ranks, and the port is cheaper to poll than the store.
+      // So rank 0 reads the store after each probe, and otherwise ten times a second.
+      wake_.wait_for(lock, Seconds(group_ && group_->rank() == 0 ? 0.01 : 1.0));
       const std::uint64_t generation = watched_;
       lock.unlock();
-      presence_.discard_probes();
+      const bool reads_store = presence_.discard_probes() || clock_.now() >= next_lookup;
+      if (reads_store) next_lookup = clock_.now() + Seconds(0.1);
       bool has_answer = false;
       bool is_replaced = false;
       try {
-        has_answer = generation > 0 && store_->find(entry_key(generation + 1, 0));
+        has_answer = reads_store && generation > 0 && store_->find(entry_key(generation + 1, 0));
         const auto decision = has_answer ? store_->find(decision_key(generation + 1)) : std::nullopt;
         is_replaced = decision && Decision::decode(*decision).kind == Decision::Kind::generation;
       } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch): training does not need the store

@@ -11,12 +11,13 @@ Presence::Presence(const std::string& common_host, const base::NetworkOptions& o
     : listener_(contact_.listen(common_host.empty() ? "" : transport::outside_address_towards(common_host),
                                 options)) {}
 
-void Presence::discard_probes() {
+bool Presence::discard_probes() {
+  bool was_probed = false;
   try {
-    while (listener_.socket().try_accept()) {
-    }
+    while (listener_.socket().try_accept()) was_probed = true;
   } catch (const SystemError&) {  // NOLINT(bugprone-empty-catch): out of descriptors; retried later
   }
+  return was_probed;
 }
 
 std::vector<Liveness> Presence::probe(std::span<const transport::Contact> others, Seconds limit) const {

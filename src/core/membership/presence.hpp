@@ -27,8 +27,9 @@ class Presence {
 
   const transport::Contact& contact() const { return contact_; }
 
-  /// Closes the connections of probes, which would otherwise fill the queue of the port.
-  void discard_probes();
+  /// Closes the connections of probes, which would otherwise fill the queue of the port. Returns whether
+  /// there were any.
+  bool discard_probes();
 
   /// Probes other processes, all at once, for at most `limit`. Thread-safe.
   std::vector<Liveness> probe(std::span<const transport::Contact> others, Seconds limit) const;
