@@ -93,10 +93,10 @@ def train_torchft(limits, model, optimizer, method, host):
         wrapped = torchft.DistributedDataParallel(manager, model), torchft.Optimizer(manager, optimizer)
     with LocalSGD(manager, model, optimizer, PERIODS[method]) if method == "local" else contextlib.nullcontext():
         while True:
-            before = manager.batches_committed()
+            before = manager.current_step()
             take_step(*wrapped)
-            # A newcomer that has only received the state does not count as a participant yet.
-            if manager.batches_committed() != before and not manager.errored():
+            # In the step in which a newcomer receives the state, it sends zeros and is not a participant.
+            if manager.current_step() > before and not manager.errored():
                 yield manager.current_step() * PERIODS[method], manager.num_participants()
 
 
@@ -245,8 +245,8 @@ def time_kill(workers, victim):
     time.sleep(random.uniform(0, 0.1))
     start = time.monotonic()
     victim.process.kill()
-    wait_until(lambda: find_exchange(survivors, after=start) or time.monotonic() > start + MAX_RECOVERY, "the clock stands still")
-    exchange = find_exchange(survivors, after=start)
+    while not (exchange := find_exchange(survivors, after=start)) and time.monotonic() < start + MAX_RECOVERY:
+        time.sleep(0.01)
     return exchange.time - start if exchange else math.inf
 
 
@@ -259,7 +259,8 @@ def measure(contender, method, turn, options):
             for worker in workers:
                 worker.start()
             return {"step": time_step(workers, options.steps)}
-        return {"newcomer": time_newcomer(workers), "step": time_step(workers, options.steps), "kill": time_kill(workers, workers[turn % RANKS])}
+        return {"newcomer": time_newcomer(workers), "step": time_step(workers, options.steps),
+                "kill": time_kill(workers, victim=workers[turn % RANKS])}
 
 
 def milliseconds(duration):
