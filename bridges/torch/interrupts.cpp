@@ -14,6 +14,7 @@
 #include <vector>
 
 #include "group.hpp"
+#include "interruptible_wait.hpp"
 
 namespace tutti::pytorch {
 namespace {
@@ -29,30 +30,6 @@ std::atomic<bool> is_interrupt_pending = false;
 std::atomic<bool> has_aborted = false;
 
 constexpr std::string_view reason_to_abort = "it was interrupted by Ctrl-C (SIGINT)";
-
-/// The live objects of InterruptibleWait.
-struct OtherWaits {
-  struct Wait {
-    Clock::time_point since;
-    std::function<void(std::string_view)> abort;
-  };
-
-  Mutex mutex;
-  std::map<const InterruptibleWait*, Wait> all TUTTI_TORCH_GUARDED_BY(mutex);
-};
-
-/// Set by watch_interrupts(), also in a forked child. Never freed, since the watcher outlives static objects.
-OtherWaits* other_waits = nullptr;
-
-/// Returns the functions that abort those that have lasted for the grace period.
-std::vector<std::function<void(std::string_view)>> long_other_waits() {
-  std::vector<std::function<void(std::string_view)>> aborts;
-  const Lock lock(other_waits->mutex);
-  for (const auto& [guard, wait] : other_waits->all) {
-    if (Clock::now() - wait.since >= grace_period) aborts.push_back(wait.abort);
-  }
-  return aborts;
-}
 
 /// Python runs a pending call where it also runs the handlers of signals.
 int mark_handled(void* /*unused*/) {
@@ -108,7 +85,7 @@ void abort_waits_while_pending() {
 
   std::map<const Group*, Wait> waits;
   for (; is_interrupt_pending; std::this_thread::sleep_for(watch_interval)) {
-    auto aborts = long_other_waits();
+    auto aborts = InterruptibleWait::aborts_of_waits_since(Clock::now() - grace_period);
     for (const auto& group : live_groups()) {
       Wait& wait = waits[group.get()];
       if (const auto number = group->current_wait(); number != wait.number) wait = {number, Clock::now()};
@@ -137,22 +114,12 @@ void abort_waits_while_pending() {
 void watch_interrupts() {
   static std::atomic<pid_t> watching_process = 0;  // a forked child lacks the thread
   if (watching_process.exchange(getpid()) != getpid()) {
-    other_waits = new OtherWaits;
+    InterruptibleWait::begin_list();
     sem_init(&interrupts, 0, 0);
     is_interrupt_pending = false;
     std::thread(watch).detach();
   }
   wrap_handler();
-}
-
-InterruptibleWait::InterruptibleWait(std::function<void(std::string_view)> abort) {
-  const Lock lock(other_waits->mutex);
-  other_waits->all[this] = {Clock::now(), std::move(abort)};
-}
-
-InterruptibleWait::~InterruptibleWait() {
-  const Lock lock(other_waits->mutex);
-  other_waits->all.erase(this);
 }
 
 void throw_if_interrupted() {

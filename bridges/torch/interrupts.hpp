@@ -1,8 +1,5 @@
 #pragma once
 
-#include <functional>
-#include <string_view>
-
 /// Ctrl-C during a wait for other ranks.
 ///
 /// Python's handler of SIGINT only sets a flag, which the main thread reads when it has returned from C++.
@@ -15,16 +12,6 @@ namespace tutti::pytorch {
 
 /// Starts the watcher, unless this process has one.
 void watch_interrupts();
-
-/// Scope guard like Group::Busy, for a wait that belongs to no process group. The watcher calls `abort`,
-/// possibly just after the wait has ended. Call watch_interrupts() first.
-class InterruptibleWait {
- public:
-  explicit InterruptibleWait(std::function<void(std::string_view reason)> abort);
-  InterruptibleWait(const InterruptibleWait&) = delete;
-  InterruptibleWait& operator=(const InterruptibleWait&) = delete;
-  ~InterruptibleWait();
-};
 
 /// Call it before an error goes to Python, with or without Python's lock. If the error may be due to Ctrl-C,
 /// this throws the pending KeyboardInterrupt instead, which would otherwise arrive only after the program's

@@ -4,8 +4,6 @@
 
 #include <memory>
 #include <optional>
-#include <string>
-#include <torch/csrc/distributed/c10d/Store.hpp>
 #include <utility>
 
 #include "mutex.hpp"
@@ -13,9 +11,6 @@
 #include "tutti/synchronizer.hpp"
 
 namespace tutti::pytorch {
-
-/// Returns a store of PyTorch as one for a Membership. `host` is that of Store::host().
-std::shared_ptr<Store> adapt_store(c10::intrusive_ptr<c10d::Store> store, std::string host);
 
 /// The Membership behind tutti_torch.Membership, and the Synchronizer that ends with it. Thread-safe.
 class ElasticRun {

@@ -8,6 +8,7 @@
 #include <variant>
 
 #include "interrupts.hpp"
+#include "store.hpp"
 #include "synchronizer.hpp"
 
 namespace {
@@ -85,6 +86,9 @@ void define_membership(pybind11::module& module) {
            [](ElasticRun& self, const std::string& lines) {
              with_errors_for_pytorch([&] { self.member()->membership.add_identity(lines); });
            })
+      .def(
+          "abort", [](ElasticRun& self) { self.member()->membership.abort("it is leaving the run"); },
+          Unlocked())
       .def("close", &ElasticRun::close, Unlocked());
 }
 

@@ -10,8 +10,9 @@
 #include <vector>
 
 #include "backend.hpp"
-#include "interrupts.hpp"
+#include "interruptible_wait.hpp"
 #include "membership.hpp"
+#include "tutti/error.hpp"
 #include "tutti/synchronizer.hpp"
 
 namespace tutti::pytorch {
@@ -55,7 +56,11 @@ class ModelSynchronizer final : public torch::CustomClassHolder {
       if (elastic_) {
         const std::shared_ptr<ElasticRun::Member> member = elastic_->member();
         const InterruptibleWait wait([member](std::string_view reason) { member->membership.abort(reason); });
-        return body(*member->synchronizer);
+        try {
+          return body(*member->synchronizer);
+        } catch (const TimeoutError& error) {
+          throw Error(error.what());  // without the advice on process groups
+        }
       }
       const std::shared_ptr<Connection> keeps_open = group_->connection("synchronize");
       const Group::Busy busy(*group_);

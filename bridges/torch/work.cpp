@@ -206,7 +206,7 @@ std::exception_ptr error_for_pytorch(const std::exception_ptr& error,
   } catch (const InvalidArgument& invalid) {
     return std::make_exception_ptr(c10::ValueError({__func__, __FILE__, __LINE__}, invalid.what()));
   } catch (const TimeoutError& late) {
-    // The rest of the text recommends an environment variable, which does not apply here.
+    // The rest of the text recommends an environment variable, which does not apply to a process group.
     const std::string text = late.what();
     return backend_error("the timeout of the process group or of this call has passed: " +
                          text.substr(0, text.rfind("; if the network")) +

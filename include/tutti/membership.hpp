@@ -66,7 +66,8 @@ struct MembershipOptions {
   /// that is not set.
   double timeout = 0;
   /// Seconds of silence after which a host counts as dead. 0 means TUTTI_HOST_TIMEOUT, or 20 if that is not
-  /// set. A roll call times out after half of it, or after two steps (at most `timeout`) if that is longer.
+  /// set. A roll call waits half of it for a process that cannot be reached. For a rank that is only busy, it
+  /// waits until `timeout` has passed since the last step.
   /// Waiting for the store or for `min_ranks` processes times out after 15 times this value.
   double host_timeout = 0;
   /// Called periodically while this process waits to enter a generation. `has_too_few` is true if fewer than
@@ -109,9 +110,9 @@ class TUTTI_API Membership {
   /// with the highest step becomes rank 0. All others must copy its state, even at the same step, since
   /// theirs may differ.
   ///
-  /// Throws InvalidArgument if the run has another identity or secret file. Throws TimeoutError if the store
-  /// stays unreachable, too few processes arrive, or the same processes fail three times without completing a
-  /// step.
+  /// Throws InvalidArgument if the run has another identity, secret file or options of the library, such as
+  /// TUTTI_ORDER. Throws TimeoutError if the store stays unreachable, too few processes arrive, the same
+  /// processes fail three times without completing a step, or three generations do so that this one joins.
   Communicator* next(std::uint64_t step);
 
   /// Whether a process wants to join. Call it once in each step; it costs no message. Ranks learn it at

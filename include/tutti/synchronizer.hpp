@@ -194,11 +194,11 @@ class TUTTI_API Synchronizer {
   ///   each batch by Request::batch, Membership::rank() and size(), and end the loop by the step.
   /// - Only they communicate. Ranks do not meet at `until`, and may pass different values. use_common_model()
   ///   gives the center if the method sends changes, and otherwise leaves this rank's replica. The result of
-  ///   save() has no codec state, and fits any process. Pass it to restore() before the first next(); the run
-  ///   continues from the newest state that any process has.
+  ///   save() has neither codec state nor an exchange in flight, so it fits any process. Pass it to restore()
+  ///   before the first next(); the run continues from the newest state that any process has.
   /// - finish() ends the run for all processes. After request_stop(), later processes can resume it.
   /// - They throw the errors of Membership::next(), after which save() still works, and PeerLostError if the
-  ///   run has ended without this process.
+  ///   run has ended without this process. MembershipOptions::on_wait may call save(), too.
   Synchronizer(Membership& members, std::vector<Tensor> tensors, const SyncOptions& options = {});
   Synchronizer(Synchronizer&&) noexcept;
   Synchronizer& operator=(Synchronizer&&) noexcept;

@@ -4,27 +4,11 @@
 
 #include "base/spelling.hpp"
 #include "support/catch.hpp"
+#include "support/variable.hpp"
 #include "tutti/error.hpp"
 
 using namespace tutti;
 using namespace tutti::base;
-
-namespace {
-
-/// Sets a variable for the lifetime of the object. Only tests do this: the library never writes
-/// the environment.
-struct Variable {
-  const char* name;
-
-  Variable(const char* n, const char* value) : name(n) { setenv(n, value, 1); }
-
-  Variable(const Variable&) = delete;
-  Variable& operator=(const Variable&) = delete;
-
-  ~Variable() { unsetenv(name); }
-};
-
-}  // namespace
 
 TEST_CASE("byte sizes accept the usual units") {
   CHECK(parse_bytes("0", "x") == 0);

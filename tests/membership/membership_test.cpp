@@ -3,16 +3,15 @@
 #include "tutti/membership.hpp"
 
 #include <atomic>
-#include <cstdlib>
 #include <future>
 #include <list>
 #include <thread>
 
 #include "base/tls.hpp"
 #include "membership/etcd.hpp"
-#include "membership/roll_call.hpp"
 #include "support/amount.hpp"
 #include "support/catch.hpp"
+#include "support/variable.hpp"
 #include "tutti/reducer.hpp"
 #include "tutti/shards.hpp"
 
@@ -131,12 +130,6 @@ void check_death_and_arrival(const std::string& store, const std::function<void(
   CHECK(train_model(store, {}).empty());  // it comes too late
 }
 
-/// Returns the roll call time that the last rank of a generation has asked for.
-Seconds roll_call_of_last_rank(const std::string& store, std::uint64_t generation) {
-  const auto decision = open_store(store)->find(std::to_string(generation) + "/decision");
-  return membership::Decision::decode(decision.value_or("")).ranks.back().roll_call;
-}
-
 std::ptrdiff_t count_files(const char* folder) {
   return std::distance(std::filesystem::directory_iterator(folder), {});
 }
@@ -171,32 +164,62 @@ TEST_CASE("a rank that hangs is left behind, and joins again when it wakes") {
   const Folder folder;
   std::atomic<bool> has_hung = false;
   std::atomic<bool> is_left_behind = false;
-  std::atomic<std::uint64_t> generation_of_return = 0;
   Processes processes(folder.path("store"));
   processes.start(3, {.expected_ranks = 3, .timeout = 1.25, .host_timeout = 2},
                   [&](Membership& members, Communicator& group, std::uint64_t step) {
                     if (step == 5 && group.rank() == 1 && !has_hung.exchange(true))
                       spin_until([&] { return is_left_behind.load(); });
                     if (step != 15 || group.rank() != 0 || group.size() == 3) return;
-                    generation_of_return = members.generation() + 1;
                     is_left_behind = true;
                     spin_until([&] { return members.someone_waits(); });
                   });
   CHECK(processes.finishers() == 3);
-  REQUIRE(is_left_behind);
-  // The time for which it has hung does not count as a step, which would lengthen all later roll calls.
-  CHECK(roll_call_of_last_rank(folder.path("store"), generation_of_return) == Seconds(1));
+  CHECK(is_left_behind);
 }
 
-TEST_CASE("a long step lengthens the roll call, but not beyond the timeout of collectives") {
+TEST_CASE("a roll call waits for a rank that is only busy, until the timeout of collectives") {
   const Folder folder;
-  Membership members(open_store(folder.path("store")), {.timeout = 1.25, .host_timeout = 2});
-  members.next(0);
-  members.someone_waits();
-  std::this_thread::sleep_for(Seconds(0.7));  // the step
-  members.someone_waits();
-  members.next(1);
-  CHECK(roll_call_of_last_rank(folder.path("store"), 2) == Seconds(1.25));
+  const auto store = open_store(folder.path("store"));
+  const Seconds roll_call(0.25);
+  std::atomic<int> waits = 0;
+  const auto size_after_regrouping = [&](bool is_busy) {
+    Membership members(store, {.min_ranks = 1,
+                               .expected_ranks = 2,
+                               .host_timeout = 2 * roll_call.count(),
+                               .on_wait = [&](bool) { ++waits; }});
+    std::uint64_t step = 0;
+    while (members.next(step)->size() < 2) ++step;
+    if (is_busy) {
+      // Polls slow down to ten a second, so the other rank has then waited for much longer than the roll
+      // call.
+      waits = 0;
+      spin_until(
+          [&] { return waits > 18 || store->find(fmt::format("{}/decision", members.generation() + 1)); });
+    }
+    const std::uint64_t generation = members.generation();
+    const Rank size = members.next(step + 1)->size();
+    return members.generation() == generation + 1 ? size : 0;
+  };
+  auto busy = std::async(std::launch::async, size_after_regrouping, true);
+  CHECK(size_after_regrouping(false) == 2);
+  CHECK(busy.get() == 2);
+}
+
+TEST_CASE("a newcomer that fails each generation before a step gives up, and the others make progress") {
+  const Folder folder;
+  const std::string store = folder.path("store");
+  std::atomic<bool> has_begun = false;
+  std::atomic<bool> has_given_up = false;
+  Processes processes(store);
+  processes.start(2, {.expected_ranks = 2}, [&](Membership& members, Communicator& group, std::uint64_t) {
+    has_begun = true;
+    if (group.rank() == 0) spin_until([&] { return has_given_up || members.someone_waits(); });
+  });
+  spin_until([&] { return has_begun.load(); });
+  const auto fail = [](Membership&, Communicator&, std::uint64_t) { throw TimeoutError("too impatient"); };
+  CHECK_THROWS_WITH(train_model(store, {}, fail), ContainsSubstring("has joined 3 generations in a row"));
+  has_given_up = true;
+  CHECK(processes.finishers() == 2);
 }
 
 TEST_CASE("a spare does not disturb the run, and takes the place of a rank that dies") {
@@ -218,7 +241,7 @@ TEST_CASE("a spare does not disturb the run, and takes the place of a rank that 
   CHECK(last_generation == 2);
 }
 
-TEST_CASE("a process with another identity or secret is refused, and the run does not notice") {
+TEST_CASE("a process with another identity, secret or variable is refused, and the run does not notice") {
   const Folder folder;
   const std::string store = folder.path("store");
   std::atomic<bool> has_begun = false;
@@ -232,10 +255,23 @@ TEST_CASE("a process with another identity or secret is refused, and the run doe
   CHECK_THROWS_WITH(train_model(store, {.identity = "--model 16\n--lr 0.2\n"}),
                     ContainsSubstring("this process has --lr 0.2, but the run has --lr 0.1"));
   if (base::PreSharedKey::available()) {
-    setenv("TUTTI_SECRET_FILE", folder.write("secret", "0123456789abcdef").c_str(), 1);
+    const Variable secret("TUTTI_SECRET_FILE", folder.write("secret", "0123456789abcdef").c_str());
     CHECK_THROWS_WITH(train_model(store, {.identity = "--model 16\n--lr 0.1\n"}),
                       ContainsSubstring("but the run has TUTTI_SECRET_FILE not set"));
-    unsetenv("TUTTI_SECRET_FILE");
+  }
+  for (const auto& [name, value] : {std::pair("TUTTI_ORDER", "any"),
+                                    {"TUTTI_ALGORITHM", "ring"},
+                                    {"TUTTI_ALGORITHM", "rng"},
+                                    {"TUTTI_SEGMENT_BYTES", "4096"},
+                                    {"TUTTI_MAX_MESSAGE_BYTES", "65536"},
+                                    {"TUTTI_SHM", "off"},
+                                    {"TUTTI_SHM_CHUNK_BYTES", "8192"},
+                                    {"TUTTI_TCP", "off"},
+                                    {"TUTTI_CONNECTIONS", "2"},
+                                    {"TUTTI_EMULATE_LINK", "100mbit,1ms"},
+                                    {"TUTTI_TUNING_FILE", "/nonexistent"}}) {
+    const Variable variable(name, value);
+    CHECK_THROWS_WITH(train_model(store, {.identity = "--model 16\n--lr 0.1\n"}), ContainsSubstring(value));
   }
   CHECK_FALSE(open_store(store)->find("2/entry/0"));
   is_refused = true;

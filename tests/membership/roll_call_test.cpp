@@ -4,6 +4,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <span>
 
 #include "base/random.hpp"
 #include "support/amount.hpp"
@@ -51,8 +52,59 @@ TEST_CASE(
   call.ended = {"c"};
   call.since_first_rank = Seconds(10);
   CHECK(outcome(call) == "bx");
-  call.entries[1].roll_call = Seconds(60);  // its steps are long
+  call.entries[1].roll_call = Seconds(60);
   CHECK(outcome(call) == "wait");
+}
+
+TEST_CASE("a rank that can be reached has the rest of the timeout of collectives to answer") {
+  RollCall call{.previous = generation_of("ab"), .entries = {entry("a", 7)}, .since_first_rank = Seconds(99)};
+  call.entries[0].grace = Seconds(100);
+  CHECK(outcome(call) == "wait");
+  SECTION("but no more") {
+    call.since_first_rank = Seconds(100);
+  }
+  SECTION("one that cannot be reached has not") {
+    call.unreachable = {"b"};
+  }
+  SECTION("nor has a spare") {
+    call.previous = generation_of("a");
+    call.previous.spares = {entry("b", 0)};
+  }
+  CHECK(outcome(call) == "a");
+}
+
+TEST_CASE("of two processes that cannot reach each other, one is left out") {
+  RollCall call{.previous = generation_of("abcd"),
+                .entries = {entry("a", 6), entry("b", 5), entry("c", 5), entry("d", 5), entry("x", 9)}};
+  call.entries[4].cannot_reach = {"b"};
+  CHECK(outcome(call) == "abcd");
+  CHECK(outcome(call, {.min_ranks = 5}) == "xabcd");  // the link may have been repaired
+  call.entries[1].cannot_reach = {"c"};
+  CHECK(outcome(call) == "abd");
+  call.entries[3].cannot_reach = {"b"};
+  CHECK(outcome(call) == "acd");
+}
+
+TEST_CASE("after newcomers have failed to complete a step, the next generation has none") {
+  RollCall call{.previous = generation_of("ab"), .entries = {entry("a", 5), entry("b", 5), entry("x", 0)}};
+  call.previous = call.decide({}).value();
+  call.entries = {entry("a", 5), entry("b", 5), entry("x", 5), entry("y", 0)};
+  CHECK(outcome(call) == "ab");
+  CHECK(outcome(call, {.min_ranks = 3}) == "abxy");
+  SECTION("a step admits them") {
+    call.entries[0].step = 6;
+    CHECK(outcome(call) == "abxy");
+  }
+  SECTION("so does the end of another rank") {
+    call.ended = {"a"};
+    CHECK(outcome(call) == "bxy");
+    call.ended = {"a", "b"};
+    CHECK(outcome(call) == "xy");
+  }
+  SECTION("it takes only one generation") {
+    call.previous = call.decide({}).value();
+    CHECK(outcome(call) == "abxy");
+  }
 }
 
 TEST_CASE("a majority does not wait for a rank whose host has been silent and is still unreachable") {
@@ -116,12 +168,17 @@ TEST_CASE("whatever a process has seen, it proposes a valid generation") {
     const Rules rules{.min_ranks = static_cast<Rank>(1 + random.below(2)),
                       .max_ranks = static_cast<Rank>(2 * random.below(3))};
     RollCall call{.previous = generation_of(std::string_view("abcde").substr(0, 1 + random.below(5)))};
+    for (Entry& rank : std::span(call.previous.ranks).subspan(1)) rank.is_newcomer = random.below(3) == 0;
     std::string names = "abcdexyz";
     for (std::size_t i = names.size(); i-- > 1;) std::swap(names[i], names[random.below(i + 1)]);
     // Events come in a random order, and the process looks after each.
     for (const char letter : names) {
       const std::string name(1, letter);
       if (random.below(4) > 0) call.entries.push_back(entry(name, random.below(3), random.below(3) > 0));
+      if (!call.entries.empty() && random.below(4) == 0) {
+        const std::string& other = call.previous.ranks[random.below(call.previous.ranks.size())].name;
+        if (other != call.entries.back().name) call.entries.back().cannot_reach.push_back(other);
+      }
       if (random.below(4) == 0) call.ended.insert(name);
       if (random.below(2) == 0) call.silent.insert(name);
       if (random.below(2) == 0) call.unreachable.insert(name);

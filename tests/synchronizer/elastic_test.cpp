@@ -1,6 +1,7 @@
 // Tests a Synchronizer with a Membership. Processes are threads; one that throws Dies has died.
 #include <atomic>
 #include <future>
+#include <latch>
 #include <list>
 #include <mutex>
 #include <optional>
@@ -334,6 +335,59 @@ TEST_CASE("a rank of an elastic run that has no data follows the others through 
   const std::vector<Values> models = run.models();
   CHECK(models.size() == 2);
   CHECK(has_learned(models));
+}
+
+TEST_CASE("if a rank without data becomes the source, the last changes of the others are still averaged") {
+  const std::string method = GENERATE(as<std::string>{}, "local:period=16:fragments=2", "local:period=16");
+  const auto final_model = [&](bool fails) {
+    ElasticRun run({.method = method});
+    std::latch have_met(3);
+    std::atomic<bool> has_answered = false;
+    run.start(3, [&](Process& process) {
+      process.gradient = [](float, float, std::uint64_t) { return 1.0F; };
+      process.train(1);
+      const bool is_idle = process.members.rank() == 2;
+      process.train(is_idle ? 4 : 30);
+      while (const auto request = process.sync.next_without_data()) process.answer(*request);
+      if (!fails) return;
+      have_met.arrive_and_wait();
+      // All have the same step, so the first one to answer the roll call becomes the source.
+      if (is_idle) return process.members.abort("a test");
+      await([&] { return has_answered || process.members.someone_waits(); });
+      has_answered = true;
+    });
+    return run.models().front();
+  };
+  CHECK(final_model(true) == final_model(false));
+}
+
+TEST_CASE("a process can save while it waits for a generation, but cannot train") {
+  ElasticRun run({.method = streaming});
+  std::atomic<Process*> survivor = nullptr;
+  std::optional<SyncState> saved;
+  std::string refusal;
+  const auto save = [&](bool has_too_few) {
+    if (!has_too_few || survivor == nullptr) return;
+    saved = survivor.load()->sync.save();
+    try {
+      survivor.load()->sync.next();
+    } catch (const InvalidArgument& error) {
+      refusal = error.what();
+    }
+    throw Dies{};
+  };
+  run.start(2,
+            [&](Process& process) {
+              process.train(9);
+              if (process.members.rank() == 1) throw Dies{};
+              survivor = &process;
+              process.train(30);
+            },
+            {.min_ranks = 2, .on_wait = save});
+  CHECK(run.models().empty());
+  REQUIRE(saved);
+  CHECK((saved->step >= 9 && saved->step <= 12));
+  CHECK_THAT(refusal, ContainsSubstring("while this process waits for a generation"));
 }
 
 TEST_CASE("an elastic Synchronizer refuses what it cannot do before it joins") {

@@ -118,6 +118,23 @@ def test_a_partition_heals(tmp_path, cluster, size, store_on_both_sides):
         run.check_against_undisturbed(*SHARDS)
 
 
+@pytest.mark.parametrize("victim", ["a rank", "a newcomer"])
+def test_one_broken_link_leaves_out_one_process_until_it_is_repaired(tmp_path, cluster, victim):
+    with ClusterRun(cluster, tmp_path, *SHARDS, variables=SHORT_LIMITS) as run:
+        run.grow_to(4 if victim == "a rank" else 3)
+        run.train_an_epoch()
+        with run.change_to(3):
+            cluster.hosts.filter_input(4, "ip saddr 10.94.0.2 drop")
+            if victim == "a newcomer":
+                run.add(host=4)
+        run.train_an_epoch()
+        assert "cannot connect to the process" in run.log and len(run.living()) == 4
+        with run.change_to(4):
+            cluster.heal()
+        run.train_an_epoch()
+        run.check_against_undisturbed(*SHARDS)
+
+
 def test_a_kill_and_a_silent_host_with_the_default_limits(tmp_path, cluster):
     """Prints the times that docs/elastic.md quotes. Each lasts until the end of an epoch, so it includes up to 23 steps."""
     options = (*SHARDS, "--model", 128)

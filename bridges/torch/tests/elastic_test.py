@@ -1,5 +1,6 @@
 """synchronize() with a Membership. Unless a test says otherwise, all processes use the same batch in each step. The mean of one or two
 equal values is exact, so a run must then end with the parameters of plain PyTorch in one process, whatever has happened to it."""
+import concurrent.futures
 import gc
 import itertools
 import logging
@@ -10,6 +11,7 @@ import threading
 import time
 import traceback
 
+import numpy
 import pytest
 import torch
 from ranks import PATIENCE, PROCESSES, in_forked_child, run_ranks, wait_until
@@ -129,6 +131,10 @@ def die():
     os.kill(os.getpid(), signal.SIGKILL)
 
 
+def with_numpy(parameters, lr):
+    return torch.optim.AdamW(parameters, numpy.float64(lr))
+
+
 def death_and_arrival(processes, store, method, codec=None, own_data=False, **arguments):
     """Rank 0 of two dies in step 10. A process with other weights joins in step 21 or soon after. Returns the results of both."""
     is_alone = PROCESSES.Event()
@@ -143,7 +149,8 @@ def death_and_arrival(processes, store, method, codec=None, own_data=False, **ar
     def arrive():
         program = Program(seed=1, **arguments).join(store(), method, codec)
         assert program.members.generation == 0
-        assert 20 < program.sync.step < 25 and program.members.size == 2
+        with torch.inference_mode():  # as if it joined during an evaluation
+            assert 20 < program.sync.step < 25 and program.members.size == 2
         return program.train(own_data=own_data).result()
 
     for _ in range(2):
@@ -156,7 +163,8 @@ def death_and_arrival(processes, store, method, codec=None, own_data=False, **ar
 
 
 @pytest.mark.parametrize(("method", "arguments"), [
-    ("bsp", {}), ("bsp", {"dtype": torch.bfloat16, "optimizer": torch.optim.Adagrad}), ("local:period=4", {}), ("local:period=4:warmup=12", {})])
+    ("bsp", {}), ("bsp", {"dtype": torch.bfloat16, "optimizer": torch.optim.NAdam}), ("local:period=4", {"optimizer": with_numpy}),
+    ("local:period=4:warmup=12", {"optimizer": torch.optim.Adagrad})])
 def test_a_death_and_an_arrival_change_no_bit(processes, tmp_path, method, arguments):
     assert death_and_arrival(processes, lambda: tmp_path, method, **arguments)["parameters"] == plain_parameters(**arguments)
 
@@ -319,6 +327,10 @@ def test_a_process_that_differs_or_comes_too_late_gets_an_error_and_disturbs_nob
         program.model.append(nn.BatchNorm1d(2, affine=False))
         with pytest.raises(ValueError, match="hash of all names and shapes"):
             program.join(tmp_path).train()
+        with pytest.raises(ValueError, match="has tensors of torch.bfloat16.*the run has tensors of torch.float32"):
+            Program(dtype=torch.bfloat16).join(tmp_path).train()
+        with pytest.raises(ValueError, match="hash of their order"):
+            Program(optimizer=lambda parameters, lr: torch.optim.AdamW([*parameters][::-1], lr)).join(tmp_path).train()
         members = Membership(tmp_path)
         program = Program()
         with pytest.raises(ValueError, match="no scheduler.*the run has a scheduler"):
@@ -353,6 +365,9 @@ def test_invalid_arguments(tmp_path):
         with pytest.raises(ValueError, match="min_ranks 3 or max_ranks 2"):
             Membership(tmp_path, 3, 2)
         program = Program()
+        program.scheduler.warm_up = lambda step: step / 10
+        with pytest.raises(ValueError, match="ExponentialLR cannot be sent to a newcomer"):
+            synchronize(program.model, program.optimizer, scheduler=program.scheduler, membership=members)
         sync = synchronize(program.model, program.optimizer, membership=members)
         with pytest.raises(ValueError, match="has been used already"):
             synchronize(program.model, program.optimizer, membership=members)
@@ -410,6 +425,102 @@ def test_a_rank_that_hangs_is_left_behind_and_catches_up(processes, tmp_path):
     processes.start(body)
     for parameters, change in processes.results():
         assert parameters == plain_parameters() and "has joined; 2 ranks continue after step 17" in change
+
+
+def test_a_newcomer_changes_nothing_while_a_program_saves_or_evaluates(processes, tmp_path):
+    is_due = PROCESSES.Event()
+
+    def look(program):
+        before = program.parameters()
+        with program.sync.common_model():
+            pass
+        program.sync.state_dict()
+        assert program.members.generation == 1 and program.parameters() == before
+
+    def body():
+        program = Program().join(tmp_path, *STREAMING)
+        for batch in program.sync.batches(itertools.count(), until=6):
+            program.take_step(batch)
+            if batch == 4:  # an exchange is in flight
+                is_due.set()
+                wait_until(program.members._engine.someone_waits)
+                look(program)
+            if batch == 5:  # no request is open
+                break
+        look(program)
+        return program.train().result()
+
+    processes.start(body)
+    assert is_due.wait(PATIENCE)
+    processes.start(lambda: Program().join(tmp_path, *STREAMING).train().result())
+    first, second = processes.results()
+    assert first == second
+
+
+def test_a_signal_handler_can_save_while_the_process_waits(processes, tmp_path):
+    def body():
+        def save(*_):
+            raise InterruptedError(program.sync.state_dict()["step"])
+
+        def hook(program):
+            if program.sync.step == 10 and program.members.rank == 0:
+                die()
+
+        signal.signal(signal.SIGTERM, save)
+        logging.getLogger("tutti").addFilter(lambda record: program.members.generation > 0 and "min_ranks" in record.msg and signal.raise_signal(signal.SIGTERM))
+        program = Program().join(tmp_path, min_ranks=2)
+        with pytest.raises(InterruptedError, match="^(9|10)$"):
+            program.train(hook)
+
+    processes.start(body)
+    processes.start(body)
+    assert processes.results() == [None]
+
+
+def test_a_second_membership_with_the_same_store_replaces_the_first(processes, tmp_path):
+    def body():
+        first = Program().join(tmp_path, host_timeout=10 * PATIENCE)
+        first.take_step(first.sync.step)
+        return Program().join(tmp_path, host_timeout=10 * PATIENCE).train().parameters()
+
+    processes.start(body)
+    assert processes.results() == [plain_parameters()]
+
+
+def test_a_store_that_never_answers_does_not_block_the_process(processes, tmp_path):
+    class FrozenStore(distributed.Store):
+        def check(self, _):
+            threading.Event().wait()
+
+    def body():
+        with pytest.raises(distributed.DistBackendError, match="^the store has been out of reach.*has not answered within 5 s$"):
+            Program().join(FrozenStore(), host_timeout=0.1).train()
+
+    processes.start(body)
+    processes.results()
+
+
+@pytest.mark.parametrize("waits_for", ["a generation", "a rank"])
+def test_close_ends_the_wait_of_another_thread_and_returns_after_it(processes, tmp_path, waits_for):
+    """The end of the interpreter calls close(), and would then abort the process if a thread were still in the engine."""
+    is_closed = PROCESSES.Event()
+
+    def body():
+        program = Program().join(tmp_path, min_ranks=2)
+        if waits_for == "a rank" and program.sync.step == 0 and program.members.rank == 1:
+            return is_closed.wait(PATIENCE)
+        lock = program.members._waiting.lock
+        with concurrent.futures.ThreadPoolExecutor() as threads:
+            training = threads.submit(program.train)
+            wait_until(lambda: not lock.acquire(blocking=False) or lock.release())
+            program.members.close()
+            assert "has been closed" in str(training.exception(PATIENCE))
+        is_closed.set()
+        return True
+
+    for _ in range(1 if waits_for == "a generation" else 2):
+        processes.start(body)
+    assert all(processes.results())
 
 
 @pytest.mark.parametrize("waits_for", ["a generation", "a rank"])

@@ -203,6 +203,16 @@ def test_the_example_continues_on_hosts_with_separate_folders(tmp_path):
     assert not torch.equal(finetune(20), finetune(24))
 
 
+def test_trainer_refuses_to_load_the_best_model_of_an_elastic_run(tmp_path):
+    def body(_):
+        rows = [{"input_ids": row, "labels": row} for row in ROWS]
+        settings = transformers.TrainingArguments(tmp_path, load_best_model_at_end=True, eval_strategy="steps", use_cpu=True, report_to=[])
+        callback = tutti_torch.trainer_callback("bsp", membership=tutti_torch.Membership(tmp_path / "store"))
+        with pytest.raises(ValueError, match="load_best_model_at_end cannot be used with a membership"):
+            Trainer(gpt(), settings, train_dataset=rows, eval_dataset=rows, callbacks=[callback]).train()
+    run_ranks(1, body)
+
+
 def test_trainer_follows_an_elastic_run_through_a_death_and_an_arrival(tmp_path):
     is_alone = PROCESSES.Event()
 

@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 FOLDER = pathlib.Path(__file__).resolve().parent.parent
-WITH_LOCKS = ("call_queue.cpp", "group.cpp")
+WITH_LOCKS = ("call_queue.cpp", "group.cpp", "interruptible_wait.cpp", "membership.cpp")
 needs_clang = pytest.mark.skipif(not shutil.which("clang++"), reason="clang++ is not installed")
 
 

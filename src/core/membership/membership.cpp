@@ -9,7 +9,7 @@
 //    end of the run is a decision too, so a run cannot both end and go on.
 // 4. Join. The ranks of the list form a group, under the prefix G/. After an error, go to 1.
 //
-// A process that is not in G - 1 answers only when it can reach a rank of it, and there is room. A thread
+// A process that is not in G - 1 answers only when it can reach its ranks, and there is room. A thread
 // of each rank looks for that answer, so a step costs no message. It also aborts a generation that has been
 // replaced.
 #include "tutti/membership.hpp"
@@ -48,6 +48,8 @@ constexpr Seconds default_host_timeout{20};
 /// Limits on consecutive generations that complete no step: with the same ranks, and with any ranks.
 constexpr int max_repeated_failures = 3;
 constexpr int max_failures = 20;
+/// Limit on consecutive generations that had this process as a newcomer, and completed no step.
+constexpr int max_failed_joins = 3;
 
 /// Polls begin fast, since most roll calls take milliseconds, and slow down, since one store serves all.
 constexpr base::BackoffLimits polls{.first_sleep = Seconds(1e-3), .longest_sleep = Seconds(0.1)};
@@ -73,15 +75,21 @@ base::NetworkOptions network_options(const MembershipOptions& options) {
   return network;
 }
 
-/// A process with another secret could never join, but its entry would spoil every generation. Two bytes of
-/// the key find that mistake, and tell too little to guess the secret.
-std::string identity_with_secret(const std::string& identity, const base::NetworkOptions& network) {
+Seconds collective_timeout(const MembershipOptions& options) {
+  const Seconds given =
+      options.timeout > 0 ? Seconds(options.timeout) : base::CoreOptions::from_environment().timeout;
+  return given > Seconds(0) ? given : default_timeout;
+}
+
+/// A process with another secret or other options of the library could never join, but its entry would spoil
+/// every generation. Two bytes of the key find the first mistake, and tell too little to guess the secret.
+std::string complete_identity(const std::string& identity, const base::NetworkOptions& network) {
   const auto key = transport::Credentials::create(network).key;
   const std::string secret =
       key ? fmt::format("with the fingerprint {:02x}{:02x}", std::to_integer<unsigned>(key->bytes[0]),
                         std::to_integer<unsigned>(key->bytes[1]))
           : "not set";
-  return fmt::format("TUTTI_SECRET_FILE {}\n{}", secret, identity);
+  return fmt::format("TUTTI_SECRET_FILE {}\n{}\n{}", secret, fmt::join(common_options(), "\n"), identity);
 }
 
 /// Returns the line of `text` in which it first differs from `other`.
@@ -112,7 +120,8 @@ class Membership::Impl {
       : options_(checked(store, options)),
         store_(std::move(store)),
         network_(network_options(options)),
-        identity_(identity_with_secret(options.identity, network_)),
+        timeout_(collective_timeout(options)),
+        identity_(complete_identity(options.identity, network_)),
         rules_{options.min_ranks, options.max_ranks, options.expected_ranks, 15 * network_.host_timeout},
         presence_(store_->host(), network_),
         watcher_([this] { watch(); }) {}
@@ -136,6 +145,7 @@ class Membership::Impl {
   }
 
   Communicator* next(std::uint64_t step) {
+    grace_ = last_step_at_ ? std::max(Seconds(0), *last_step_at_ + timeout_ - clock_.now()) : Seconds(0);
     leave();
     if (step != std::exchange(step_, step)) failures_ = repeated_failures_ = 0;
     while (!has_ended_) {
@@ -143,6 +153,12 @@ class Membership::Impl {
         base::fail<TimeoutError>(
             "{} generations in a row have ended without a step after step {}; the last error was: {}",
             failures_, step_, last_error_.empty() ? "none" : last_error_);
+      if (failed_joins_ >= max_failed_joins)
+        base::fail<TimeoutError>(
+            "this process has joined {} generations in a row, and each has failed before its first step; the "
+            "others go on without it. Check its network and its time limits; the last error was: {}",
+            failed_joins_, last_error_.empty() ? "none" : last_error_);
+      if (options_.on_wait) options_.on_wait(false);
       catch_up();
       if (has_ended_ || (!decision_.rank_of(name_) && !wait_for_turn())) continue;
       take_part_in_roll_call();
@@ -154,9 +170,7 @@ class Membership::Impl {
   void note_error(const Error& error) { last_error_ = error.what(); }
 
   bool someone_waits() {
-    const Seconds now = clock_.now();
-    if (last_step_at_) longest_step_ = std::max(longest_step_, now - *last_step_at_);
-    last_step_at_ = now;
+    last_step_at_ = clock_.now();
     return someone_waits_.load(std::memory_order_relaxed);
   }
 
@@ -218,8 +232,7 @@ class Membership::Impl {
   void adopt(Decision decision, std::uint64_t generation) {
     decision_ = std::move(decision);
     silent_ranks_.clear();
-    // A process that was left behind may have measured the time for which it was frozen as a step.
-    if (!decision_.rank_of(name_)) longest_step_ = Seconds(0);
+    grace_ = Seconds(0);
     generation_ = generation;
     has_ended_ = decision_.kind != Decision::Kind::generation;
   }
@@ -269,11 +282,11 @@ class Membership::Impl {
         const std::vector<Liveness> ranks = probe(decision_.ranks);
         if (std::ranges::count(ranks, Liveness::ended) == std::ssize(ranks)) return true;
         require_identity(decision_.identity);
-        const bool reaches_rank = std::ranges::count(ranks, Liveness::alive) > 0;
-        if (reaches_rank) last_seen = clock_.now();
-        // Without a connection, an answer would only interrupt the generation. But its hosts may be gone for
-        // good.
-        if (reaches_rank ? !is_full : clock_.now() - last_seen > rules_.patience / 10) return true;
+        const bool reaches_all = std::ranges::count(ranks, Liveness::unreachable) == 0;
+        if (reaches_all) last_seen = clock_.now();
+        // Without a connection to each rank, an answer would only interrupt the generation. But its hosts may
+        // be gone for good.
+        if (reaches_all ? !is_full : clock_.now() - last_seen > rules_.patience / 10) return true;
         next_probe = clock_.now() + network_.host_timeout / 10;
       }
       if (find(entry_key(generation_ + 1, 0))) return true;
@@ -281,11 +294,25 @@ class Membership::Impl {
     }
   }
 
+  /// Returns Entry::cannot_reach.
+  std::vector<std::string> unreachable_ranks() {
+    if (decision_.rank_of(name_) && failures_ == 0) return {};
+    RollCall probes;
+    if (record_liveness(decision_.ranks, probes)) return {};
+    const std::string& first = *probes.unreachable.begin();
+    const auto rank = static_cast<std::size_t>(decision_.rank_of(first).value_or(0));
+    log_.once(base::Level::warning, "cannot connect to the process ({}); check the network and its firewalls",
+              decision_.ranks[rank].contact.location);
+    return {probes.unreachable.begin(), probes.unreachable.end()};
+  }
+
   void answer() {
     Entry own{.name = name_,
               .contact = presence_.contact(),
               .step = step_,
-              .roll_call = roll_call_time(),
+              .roll_call = network_.host_timeout / 2,
+              .grace = grace_,
+              .cannot_reach = unreachable_ranks(),
               .identity = identity_};
     const Entry first = Entry::decode(propose(entry_key(generation_ + 1, 0), own.encode()));
     if (first.name == name_) return;
@@ -298,18 +325,6 @@ class Membership::Impl {
       const std::optional<std::string> taken = find(key);
       if (Entry::decode(taken ? *taken : propose(key, own.encode())).name == name_) return;
     }
-  }
-
-  Seconds collective_timeout() const {
-    const Seconds given =
-        options_.timeout > 0 ? Seconds(options_.timeout) : base::CoreOptions::from_environment().timeout;
-    return given > Seconds(0) ? given : default_timeout;
-  }
-
-  /// A healthy rank notices a failure only at its next collective, so the roll call lasts two steps. The
-  /// longest step may include a pause of the whole run, and no collective would wait that long for a rank.
-  Seconds roll_call_time() const {
-    return std::max(network_.host_timeout / 2, std::min(2 * longest_step_, collective_timeout()));
   }
 
   /// Probes processes, and records the results in `call`. Returns whether the hosts of all have answered.
@@ -334,6 +349,7 @@ class Membership::Impl {
     std::optional<Seconds> first_rank_at = decision_.rank_of(name_) ? std::optional(begin) : std::nullopt;
     RollCall call{.previous = decision_, .silent = silent_ranks_};
     std::optional<std::string> decided;
+    bool has_warned = false;
     for (base::Backoff backoff(polls); !(decided = find(key)); backoff.wait_once()) {
       record_liveness(call.missing(), call);
       // The time is taken before the entries are read. Otherwise an outage of the store could exclude a rank
@@ -357,9 +373,31 @@ class Membership::Impl {
       if (is_over && call.waited > rules_.patience)
         base::fail<TimeoutError>("fewer than {} processes have come within {:g} s", rules_.min_ranks,
                                  rules_.patience.count());
+      if (!is_over && call.waited > network_.host_timeout && !std::exchange(has_warned, true))
+        warn_of_wait(call);
       if (options_.on_wait) options_.on_wait(is_over);
     }
-    Decision decision = Decision::decode(*decided);
+    conclude(call, Decision::decode(*decided));
+  }
+
+  void warn_of_wait(const RollCall& call) const {
+    const std::vector<Entry> missing = call.missing();
+    if (missing.empty()) return;
+    log_(base::Level::warning,
+         "waiting for the process ({}), which has not answered the roll call for {:.0f} s; it may be in a "
+         "long "
+         "step, hang, or be cut off",
+         missing.front().contact.location, call.waited.count());
+  }
+
+  /// Describes and counts the change, and adopts the decision.
+  void conclude(RollCall& call, Decision decision) {
+    const auto is_newcomer_in = [this](const Decision& generation) {
+      const std::optional<Rank> rank = generation.rank_of(name_);
+      return rank && generation.ranks[static_cast<std::size_t>(*rank)].is_newcomer;
+    };
+    if (!decision.rank_of(name_) && is_newcomer_in(decision_)) ++failed_joins_;
+    if (decision.rank_of(name_) && !is_newcomer_in(decision)) failed_joins_ = 0;
     if (decision.rank_of(name_)) {
       // Another process may have decided before this one has probed anybody.
       std::vector<Entry> gone = decision_.ranks;
@@ -368,7 +406,7 @@ class Membership::Impl {
                call.unreachable.contains(entry.name);
       });
       if (decision.rank_of(name_) == 0) record_liveness(gone, call);
-      change_ = describe_change(decision_, decision, call.ended);
+      change_ = describe_change(decision_, decision, call.ended, last_error_);
       const bool is_same =
           std::ranges::is_permutation(decision.ranks, decision_.ranks, {}, &Entry::name, &Entry::name);
       repeated_failures_ = is_same ? repeated_failures_ + 1 : 1;
@@ -407,11 +445,12 @@ class Membership::Impl {
                                              .options = network_,
                                              .log = log_,
                                              .check = [&] { require_ranks(rank); }};
-    const Seconds timeout = collective_timeout();
+    last_error_.clear();
     try {
       const auto job = transport::join_job(participant, rendezvous, store_->host());
-      Communicator group = make_world(*job, {.timeout = timeout, .uses_gpus = false});
+      Communicator group = make_world(*job, {.timeout = timeout_, .uses_gpus = false});
       connections_ = job->connections();
+      last_step_at_ = clock_.now();
       const std::scoped_lock lock(mutex_);
       group_.emplace(std::move(group));
       watched_ = generation_;
@@ -482,6 +521,7 @@ class Membership::Impl {
   const MembershipOptions options_;
   const std::shared_ptr<Store> store_;
   const base::NetworkOptions network_;
+  const Seconds timeout_;  ///< of collectives
   std::string identity_;
   const membership::Rules rules_;
   const std::string name_ = transport::make_token().substr(0, 16);
@@ -498,9 +538,10 @@ class Membership::Impl {
   std::uint64_t step_ = 0;
   int failures_ = 0;  ///< generations since `step_` has changed
   int repeated_failures_ = 0;
-  std::string last_error_;
-  std::optional<Seconds> last_step_at_;
-  Seconds longest_step_{0};
+  int failed_joins_ = 0;
+  std::string last_error_;               ///< of the last generation of this process
+  std::optional<Seconds> last_step_at_;  ///< or else the start of the generation; empty outside of one
+  Seconds grace_{0};                     ///< see Entry::grace
   std::weak_ptr<transport::TcpConnections> connections_;  ///< of `group_`
   std::set<std::string> silent_ranks_;                    ///< see RollCall::silent
 

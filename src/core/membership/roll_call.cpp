@@ -1,6 +1,7 @@
 #include "membership/roll_call.hpp"
 
 #include <algorithm>
+#include <map>
 #include <tuple>
 
 #include "base/error.hpp"
@@ -37,10 +38,59 @@ std::vector<std::string> encode_all(const std::vector<Entry>& entries) {
   return all;
 }
 
+std::vector<std::string> strings_in(const Json& array) {
+  std::vector<std::string> all;
+  for (const Json& each : array) all.push_back(each.get<std::string>());
+  return all;
+}
+
 std::vector<Entry> decode_all(const Json& array) {
   std::vector<Entry> all;
-  for (const Json& each : array) all.push_back(Entry::decode(each.get<std::string>()));
+  for (const std::string& each : strings_in(array)) all.push_back(Entry::decode(each));
   return all;
+}
+
+/// Removes processes until all can reach each other, as far as they have told. `processes` is sorted by
+/// preference. Newcomers go first, so a rank of `previous` remains if there was one.
+std::vector<Entry> connected(std::vector<Entry> processes, const Decision& previous) {
+  for (;;) {
+    std::map<std::string, std::size_t> broken_links;
+    for (const Entry& entry : processes) {
+      for (const std::string& other : entry.cannot_reach) {
+        if (!has_name(processes, other)) continue;
+        ++broken_links[entry.name];
+        ++broken_links[other];
+      }
+    }
+    if (broken_links.empty()) return processes;
+    const auto blame = [&](const Entry& entry) {
+      const std::size_t links = broken_links[entry.name];
+      return std::pair(links > 0 && !previous.rank_of(entry.name), links);
+    };
+    const auto last_worst = std::ranges::max_element(processes.rbegin(), processes.rend(), {}, blame);
+    processes.erase(std::prev(last_worst.base()));
+  }
+}
+
+/// Sets Entry::is_newcomer, and returns the processes that may form the next generation.
+std::vector<Entry> admitted(std::vector<Entry> processes, const Decision& previous, Rank min_ranks) {
+  const bool has_stepped = previous.ranks.empty() || processes.front().step > previous.ranks.front().step;
+  for (Entry& entry : processes) {
+    const std::optional<Rank> rank = previous.rank_of(entry.name);
+    entry.is_newcomer =
+        !rank || (!has_stepped && previous.ranks[static_cast<std::size_t>(*rank)].is_newcomer);
+  }
+  const auto veterans = std::ranges::count(processes, false, &Entry::is_newcomer);
+  // If another rank is gone, that explains the failure.
+  const auto earlier_veterans = std::ranges::count(previous.ranks, false, &Entry::is_newcomer);
+  const bool blames_newcomers =
+      !has_stepped && veterans == earlier_veterans && earlier_veterans < std::ssize(previous.ranks);
+  if (veterans == 0) {
+    for (Entry& entry : processes) entry.is_newcomer = false;
+  } else if (blames_newcomers && veterans >= min_ranks) {
+    std::erase_if(processes, [](const Entry& entry) { return entry.is_newcomer; });
+  }
+  return processes;
 }
 
 }  // namespace
@@ -51,7 +101,10 @@ std::string Entry::encode() const {
               {"contact", contact.encode()},
               {"step", step},
               {"roll call", roll_call.count()},
+              {"grace", grace.count()},
               {"reaches first", reaches_first},
+              {"cannot reach", cannot_reach},
+              {"is newcomer", is_newcomer},
               {"identity", identity}}
       .dump();
 }
@@ -62,7 +115,10 @@ Entry Entry::decode(const std::string& encoded) {
                  .contact = transport::Contact::decode(fields.at("contact").get<std::string>()),
                  .step = fields.at("step").get<std::uint64_t>(),
                  .roll_call = Seconds(fields.at("roll call").get<double>()),
+                 .grace = Seconds(fields.at("grace").get<double>()),
                  .reaches_first = fields.at("reaches first").get<bool>(),
+                 .cannot_reach = strings_in(fields.at("cannot reach")),
+                 .is_newcomer = fields.at("is newcomer").get<bool>(),
                  .identity = fields.at("identity").get<std::string>()};
   });
 }
@@ -105,11 +161,13 @@ std::vector<Entry> RollCall::missing() const {
 
 bool RollCall::is_over(const Rules& rules) const {
   Seconds roll_call{0};
+  Seconds grace{0};
   Rank living = 0;
   std::size_t ranks_on_side[2] = {};
   for (const Entry& entry : entries) {
     if (ended.contains(entry.name)) continue;
     roll_call = std::max(roll_call, entry.roll_call);
+    grace = std::max(grace, entry.grace);
     ++living;
     if (previous.rank_of(entry.name)) ++ranks_on_side[entry.reaches_first ? 0 : 1];
   }
@@ -119,6 +177,10 @@ bool RollCall::is_over(const Rules& rules) const {
     return silent.contains(entry.name) && unreachable.contains(entry.name);
   };
   if (2 * most_on_one_side > previous.ranks.size() && std::ranges::all_of(awaited, is_lost)) return true;
+  const auto is_busy = [&](const Entry& entry) {
+    return previous.rank_of(entry.name) && !unreachable.contains(entry.name);
+  };
+  if (std::ranges::any_of(awaited, is_busy)) roll_call = std::max(roll_call, grace);
   if (most_on_one_side > 0) return awaited.empty() || since_first_rank >= roll_call;
   // Only newcomers are here. A rank that may be alive has the newest state, and its generation may still
   // train.
@@ -152,6 +214,10 @@ std::optional<Decision> RollCall::decide(const Rules& rules) const {
   // A process that was left out may have computed the same step in another way, so it loses a tie.
   std::ranges::stable_sort(chosen, std::greater(),
                            [&](const Entry& entry) { return std::pair(entry.step, was_rank(entry)); });
+  if (std::vector<Entry> fewer = connected(chosen, previous); std::ssize(fewer) >= rules.min_ranks)
+    chosen = std::move(fewer);
+  chosen = admitted(std::move(chosen), previous, rules.min_ranks);
+  for (Entry& entry : chosen) entry.cannot_reach.clear();
   const auto end =
       chosen.begin() + (rules.max_ranks > 0 ? std::min<std::ptrdiff_t>(rules.max_ranks, std::ssize(chosen))
                                             : std::ssize(chosen));
@@ -165,8 +231,8 @@ std::optional<Decision> RollCall::decide(const Rules& rules) const {
   return decision;
 }
 
-std::string describe_change(const Decision& before, const Decision& after,
-                            const std::set<std::string>& ended) {
+std::string describe_change(const Decision& before, const Decision& after, const std::set<std::string>& ended,
+                            const std::string& error) {
   std::vector<std::string> changes;
   for (std::size_t rank = 0; rank < before.ranks.size(); ++rank) {
     const Entry& entry = before.ranks[rank];
@@ -179,6 +245,8 @@ std::string describe_change(const Decision& before, const Decision& after,
     if (!begins && !before.rank_of(entry.name))
       changes.push_back(fmt::format("a process ({}) has joined", entry.contact.location));
   }
+  if (changes.empty() && !begins && !error.empty())
+    changes.push_back(fmt::format("a step has failed ({})", error));
   constexpr std::size_t max_changes = 8;
   if (const std::size_t all = changes.size(); all > max_changes) {
     changes.resize(max_changes);

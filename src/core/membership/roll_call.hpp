@@ -19,8 +19,15 @@ struct Entry {
   std::string name;  ///< random, and the same in all generations
   transport::Contact contact = {};
   std::uint64_t step = 0;
-  Seconds roll_call{0};       ///< how long it asks to wait for the others
+  Seconds roll_call{0};  ///< how long it asks to wait for the others
+  /// How long it asks to wait for a rank that can be reached, and so may only be in a long step or an
+  /// evaluation: what was left of the timeout of collectives when this process left its generation.
+  Seconds grace{0};
   bool reaches_first = true;  ///< whether it has reached the host of the first entry
+  /// Names of ranks of the last generation whose hosts it cannot reach. Empty after most failures, since
+  /// only newcomers and ranks of a generation without a step probe them all.
+  std::vector<std::string> cannot_reach = {};
+  bool is_newcomer = false;  ///< in a Decision: whether it has yet to complete a step with the other ranks
   std::string identity = {};
 
   std::string encode() const;
@@ -76,12 +83,17 @@ struct RollCall {
   ///
   /// After a partition, those that reach the first entry are one side, and the others the second. The larger
   /// side wins, but only if it has a rank of the last generation, provided that any has answered.
+  ///
+  /// One process must not make generation after generation fail. So of two that cannot reach each other, one
+  /// is left out. And if a generation with newcomers has ended without a step, although no other rank is
+  /// gone, the next one has none. Both rules yield to `min_ranks`.
   std::optional<Decision> decide(const Rules& rules) const;
 };
 
 /// Describes for people how a generation differs from the one before. `ended` has the names of processes that
-/// are known to have ended.
-std::string describe_change(const Decision& before, const Decision& after,
-                            const std::set<std::string>& ended);
+/// are known to have ended. `error` has ended the old generation, if it is not empty; it is named if no
+/// process has come or gone.
+std::string describe_change(const Decision& before, const Decision& after, const std::set<std::string>& ended,
+                            const std::string& error);
 
 }  // namespace tutti::membership

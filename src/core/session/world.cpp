@@ -64,6 +64,32 @@ ProfileFile read_profile(const base::CoreOptions& options, const std::string& ma
   return file;
 }
 
+/// Reads the options of this process. Throws InvalidArgument.
+base::CoreOptions checked_options(const WorldOptions& given) {
+  base::CoreOptions options = base::CoreOptions::from_environment();
+  if (!given.session.emulate_link.empty())
+    options.link = base::parse_link(given.session.emulate_link, "link");
+  if (given.timeout > Seconds(0)) options.timeout = given.timeout;
+  if (!options.algorithm.empty())
+    collectives::parse_choice(schedule::Collective::allreduce, options.algorithm);
+  return options;
+}
+
+/// Throws InvalidArgument if an option of the network is invalid.
+std::vector<std::string> common_part_of(const base::CoreOptions& options) {
+  const auto on_or_off = [](bool value) { return value ? "on" : "off"; };
+  const char* const order = options.any_order.value_or(false) ? "any" : "canonical";
+  return {fmt::format("TUTTI_ORDER={}", options.any_order ? order : ""),
+          fmt::format("TUTTI_ALGORITHM={}", options.algorithm),
+          fmt::format("TUTTI_SEGMENT_BYTES={}", options.segment_bytes),
+          fmt::format("TUTTI_MAX_MESSAGE_BYTES={}", options.message_bytes),
+          fmt::format("TUTTI_SHM={}", on_or_off(options.shared_memory)),
+          fmt::format("TUTTI_SHM_CHUNK_BYTES={}", options.shared_cell),
+          fmt::format("TUTTI_TCP={}", on_or_off(options.tcp)),
+          fmt::format("TUTTI_CONNECTIONS={}", base::NetworkOptions::from_environment().connections),
+          fmt::format("TUTTI_EMULATE_LINK={}", options.link ? options.link->text : "")};
+}
+
 /// What the ranks settle before they connect.
 struct Settings {
   base::CoreOptions options;
@@ -78,16 +104,11 @@ struct Settings {
 Settings agreed_settings(const transport::Job& job, const WorldOptions& given) {
   Settings settings;
   base::CoreOptions& options = settings.options;
-  std::uint32_t connections = 0;
+  std::string common;
   std::string complaint;
   try {
-    options = base::CoreOptions::from_environment();
-    connections = base::NetworkOptions::from_environment().connections;
-    if (!given.session.emulate_link.empty())
-      options.link = base::parse_link(given.session.emulate_link, "link");
-    if (given.timeout > Seconds(0)) options.timeout = given.timeout;
-    if (!options.algorithm.empty())
-      collectives::parse_choice(schedule::Collective::allreduce, options.algorithm);
+    options = checked_options(given);
+    common = fmt::format("{}", fmt::join(common_part_of(options), " "));
     if (job.rank() == 0 && given.session.use_tuning_profile)
       settings.profile = read_profile(options, collectives::fingerprint(job.library()));
     complaint = settings.profile.complaint;
@@ -95,13 +116,6 @@ Settings agreed_settings(const transport::Job& job, const WorldOptions& given) {
     complaint = error.what();
   }
   if (!options.cuda_aware) options.cuda_aware = job.supports_gpu_memory();
-  const std::string common = fmt::format(
-      "order={} algorithm={} segment={} message={} shared={} cell={} tcp={} connections={} link={}",
-      !options.any_order   ? "default"
-      : *options.any_order ? "any"
-                           : "canonical",
-      options.algorithm, options.segment_bytes, options.message_bytes, options.shared_memory,
-      options.shared_cell, options.tcp, connections, options.link ? options.link->text : "none");
   std::uint64_t hash = 0;
   for (const char letter : common) hash = base::mix(hash + static_cast<unsigned char>(letter));
   // TCP cannot send GPU memory.
@@ -112,12 +126,7 @@ Settings agreed_settings(const transport::Job& job, const WorldOptions& given) {
   job.minimize(facts);
   const auto [all_are_valid, min_hash, inverted_max_hash, all_may_use_tcp, lacks_profile] = facts;
   if (all_are_valid == 0) job.throw_if_any_failed(complaint);
-  if (min_hash != ~inverted_max_hash)
-    job.require_same(
-        "the options of tutti (variables TUTTI_ORDER, TUTTI_ALGORITHM, TUTTI_SEGMENT_BYTES, "
-        "TUTTI_MAX_MESSAGE_BYTES, TUTTI_SHM, TUTTI_SHM_CHUNK_BYTES, TUTTI_TCP, TUTTI_CONNECTIONS, "
-        "TUTTI_EMULATE_LINK)",
-        common);
+  if (min_hash != ~inverted_max_hash) job.require_same("the options of tutti", common);
   settings.may_use_tcp = all_may_use_tcp != 0;
   settings.has_profile = lacks_profile == 0;
   return settings;
@@ -234,6 +243,13 @@ std::pair<collectives::ProgressMode, std::string> select_progress(const transpor
           fmt::format("the program initialized MPI at thread level {}; use MPI_THREAD_MULTIPLE, "
                       "or let tutti initialize MPI",
                       name_of(level))};
+}
+
+std::vector<std::string> common_options() {
+  const base::CoreOptions options = checked_options({});
+  const std::string complaint = read_profile(options, "").complaint;  // any process may become rank 0
+  base::require(complaint.empty(), "{}", complaint);
+  return common_part_of(options);
 }
 
 Communicator make_world(const transport::Job& job, const WorldOptions& options) {

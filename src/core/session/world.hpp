@@ -2,6 +2,7 @@
 
 #include <string>
 #include <utility>
+#include <vector>
 
 #include "collectives/progress_engine.hpp"
 #include "transport/job.hpp"
@@ -21,6 +22,10 @@ struct WorldOptions {
 /// tuning profile, measures the network, and finds GPUs. Collective. Throws AgreedError on every rank if an
 /// option is invalid on any rank.
 Communicator make_world(const transport::Job& job, const WorldOptions& options);
+
+/// Returns the options of this process that make_world() needs to be equal on all ranks, as VARIABLE=value.
+/// Throws InvalidArgument if any option is invalid.
+std::vector<std::string> common_options();
 
 /// Decides whether a progress thread may use the connections of the job at any time, beside the threads of
 /// the program. Returns the decision and its reason.

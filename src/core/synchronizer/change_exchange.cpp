@@ -78,9 +78,8 @@ void ChangeExchange::start(std::size_t fragment, std::uint64_t due) {
                         .subspan(part.range.first);
   for (std::size_t i = 0; i < change.size(); ++i) change[i] -= base[i];
 
-  part.sent_at = run_.step;
+  flight_ = Flight{.fragment = fragment, .due = due, .sent_before = std::exchange(part.sent_at, run_.step)};
   ++part.exchanges;
-  flight_ = Flight{.fragment = fragment, .due = due};
   // In this order, the Reducer never rearranges its buffer.
   for (std::size_t piece = part.pieces; piece-- > 0;) part.reducer->ready(piece);
   if (due > run_.step) part.reducer->start_all();
@@ -121,7 +120,8 @@ void ChangeExchange::merge() {
 void ChangeExchange::save_progress(SyncState& state, std::optional<std::size_t> unsent) const {
   if (rounds_center()) state.arrays.push_back({"rounded center", rounded_center_});
   for (std::size_t i = 0; i < fragments_.size(); ++i) {
-    save_number(state, name_in(i, "sent at"), i == unsent ? 0 : fragments_[i].sent_at);
+    save_number(state, name_in(i, "sent at"),
+                flight_ && i == unsent ? flight_->sent_before : fragments_[i].sent_at);
     save_number(state, name_in(i, "exchanges"), fragments_[i].exchanges);
   }
 }

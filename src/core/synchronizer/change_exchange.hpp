@@ -73,6 +73,7 @@ class ChangeExchange : private base::NonCopyable {
   struct Flight {
     std::size_t fragment = 0;
     std::uint64_t due = 0;
+    std::uint64_t sent_before = 0;  ///< Fragment::sent_at without this exchange
     std::optional<std::uint64_t> contributors = {};
     bool has_arrived = false;
   };

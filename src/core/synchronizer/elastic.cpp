@@ -60,13 +60,18 @@ bool Elastic::survives(const Body& body) {
   return false;
 }
 
-Driver& Elastic::driver() const {
+Driver& Elastic::driver() {
+  if (!driver_ && waiting_state_ != nullptr) {
+    be_alone();
+    driver_->restore(waiting_state_->state);
+  }
   if (!driver_)
     base::fail<Error>("this Synchronizer has lost its state in an earlier error; create a new one");
   return *driver_;
 }
 
 Elastic& Elastic::usable(std::string_view call) {
+  base::require(waiting_state_ == nullptr, "{} while this process waits for a generation", call);
   if (has_failed_)
     driver().require_owner(call);
   else
@@ -96,10 +101,14 @@ std::optional<Request> Elastic::next(std::uint64_t until, bool has_data) {
 }
 
 bool Elastic::leaves_before(const Request& request) {
-  if (!request.wants_gradient || !members_.someone_waits()) return false;
+  if (!request.wants_gradient) return false;
+  // A rank leaves only directly after a step. Otherwise a process that tries to join again and again could
+  // keep the others from their steps, and a program that withdraws a request to save could see its model
+  // change.
+  const bool follows_step = request.step > std::exchange(last_requested_, request.step);
+  if (!members_.someone_waits()) return false;
   if (request.shares_gradient) driver_->request_stop();
-  // A process that tries to join again and again must not keep the others from their steps.
-  return !request.shares_gradient && request.step > first_step_;
+  return !request.shares_gradient && follows_step;
 }
 
 Elastic::Meeting Elastic::meet() {
@@ -127,7 +136,7 @@ void Elastic::request_stop() {
   driver_->request_stop();
 }
 
-SyncStatistics Elastic::statistics() const {
+SyncStatistics Elastic::statistics() {
   SyncStatistics statistics = driver().statistics();
   statistics.exchanges += earlier_.exchanges;
   statistics.sent_bytes += earlier_.sent_bytes;
@@ -183,7 +192,11 @@ void Elastic::regroup() {
   try {
     for (bool has_entered = false; !has_entered;) {
       drop_driver();
+      waiting_state_ = &own;
       Communicator* const group = members_.next(own.state.step);
+      waiting_state_ = nullptr;
+      if (driver_) driver_->use_own_model();
+      drop_driver();
       if (group == nullptr)
         base::fail<PeerLostError>(
             "the run has ended without this process, which has the model of step {}; take the result from "
@@ -192,6 +205,7 @@ void Elastic::regroup() {
       has_entered = survives([&] { enter(*group, own); });
     }
   } catch (...) {
+    waiting_state_ = nullptr;
     members_.abort(reason_to_abort);
     be_alone();
     continue_from(own);
@@ -204,7 +218,7 @@ void Elastic::enter(Communicator& group, PortableState& own) {
   earlier_.sent_bytes += transfer_state(driver_->run(), own);
   has_joined_ = true;
   is_ending_ = collectives::on_any_rank(group, is_ending_);
-  first_step_ = own.state.step;
+  last_requested_ = own.state.step;
   continue_from(own);
 }
 

@@ -32,7 +32,7 @@ class Elastic : private base::NonCopyable {
   ~Elastic();
 
   /// The functions of Synchronizer that are not listed here are those of this Driver.
-  Driver& driver() const;
+  Driver& driver();
 
   std::optional<Request> next(std::uint64_t until, bool has_data);
   void ready(std::size_t tensor);
@@ -41,7 +41,7 @@ class Elastic : private base::NonCopyable {
 
   bool is_stopped() const { return is_stopped_; }
 
-  SyncStatistics statistics() const;
+  SyncStatistics statistics();
   void finish();
   void restore(const SyncState& state);
 
@@ -80,9 +80,13 @@ class Elastic : private base::NonCopyable {
 
   std::optional<Communicator> alone_;  ///< empty inside a generation
   std::unique_ptr<Driver> driver_;
-  std::uint64_t first_step_ = 0;  ///< of the generation
-  bool has_failed_ = false;       ///< whether a rank of the generation has failed
-  bool has_joined_ = false;       ///< whether this process has ever been in a generation
+  /// The state of this rank while it waits for a generation, during which MembershipOptions::on_wait may
+  /// save.
+  const PortableState* waiting_state_ = nullptr;
+  std::uint64_t last_requested_ =
+      0;                     ///< the last step whose gradient was requested, or the first of the generation
+  bool has_failed_ = false;  ///< whether a rank of the generation has failed
+  bool has_joined_ = false;  ///< whether this process has ever been in a generation
 
   bool wants_stop_ = false;  ///< whether the program has asked for a stop that has not come yet
   bool is_stopped_ = false;

@@ -179,7 +179,7 @@ class LockstepStepper final : public Stepper {
       run_.world.allreduce(policy_.center.state().front().values, Op::average, {.name = "center"});
     }
     for (const sync::StateArray& array : policy_.vote_state) arrays.load(array.name, array.values);
-    last_own_step_ = arrays.number("last own step").value_or(run_.step);
+    last_own_step_ = arrays.number(last_own_step_name).value_or(run_.step);
     last_exchange_ = arrays.number("last exchange").value_or(0);
     if (changes_) changes_->restore(arrays);
   }
@@ -190,7 +190,7 @@ class LockstepStepper final : public Stepper {
     save_arrays(state, policy_.center.state(), true);
     save_arrays(state, policy_.vote_state, false);
     if (policy_.payload == sync::Payload::gradient) return;
-    save_number(state, "last own step", last_own_step_);
+    save_number(state, last_own_step_name, last_own_step_);
     save_number(state, "last exchange", last_exchange_);
   }
 

@@ -35,6 +35,10 @@ Summary summary_of(const Run& run, const SyncState& state) {
   return {merges, state.step, state.updates, state.ranks_differ ? 1U : 0U, hash};
 }
 
+bool is_common_counter(const SyncState::Array& array) {
+  return has_size_of_number(array) && array.name != last_own_step_name;
+}
+
 /// The state of the source, on a rank that has received it.
 struct Received {
   std::vector<TensorValues> tensors;
@@ -73,7 +77,7 @@ std::uint64_t transfer_state(const Run& run, PortableState& own) {
 
   // The counters of the method decide which collectives a rank makes, so all ranks need those of the source.
   std::vector<SyncState::Array> counters;
-  std::ranges::copy_if(own.state.arrays, std::back_inserter(counters), has_size_of_number);
+  std::ranges::copy_if(own.state.arrays, std::back_inserter(counters), is_common_counter);
   reducer::broadcast_arrays(world, counters, source);
 
   Received received;
@@ -91,7 +95,7 @@ std::uint64_t transfer_state(const Run& run, PortableState& own) {
     if (run.options.unpack_state) run.options.unpack_state(received.packed);
     own = {.state = {.updates = newest.updates, .arrays = std::move(received.arrays)}};
   } else {
-    std::erase_if(own.state.arrays, has_size_of_number);
+    std::erase_if(own.state.arrays, is_common_counter);
     std::ranges::move(counters, std::back_inserter(own.state.arrays));
   }
   own.state.batch = own.state.step = std::ranges::max(all, {}, &Summary::step).step;

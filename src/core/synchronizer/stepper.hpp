@@ -136,6 +136,9 @@ class SavedArrays {
 
 /// The name under which the state of an elastic run has Run::merges.
 inline constexpr const char* merges_name = "merges";
+/// The name of the last step in which a rank has used only its own gradient. Of the numbers in the state of a
+/// lockstep method, only this one differs between ranks.
+inline constexpr const char* last_own_step_name = "last own step";
 
 /// What a rank takes from one generation of an elastic run to the next.
 struct PortableState {

@@ -82,7 +82,8 @@ def trainer_callback(method: str, codec: str | None = None, **options: Any) -> A
     resumed run has the bits of an uninterrupted one. In a single process, the callback does nothing.
 
     With `membership=`, start each process on its own, with another `data_seed` and `output_dir`. The step and the learning rate of the
-    Trainer then follow the step of the run.
+    Trainer then follow the step of the run. A step that fails uses up its batch, so if the last epoch has none to spare, the run ends
+    that many steps early.
     """
     import transformers
 
@@ -118,6 +119,9 @@ def trainer_callback(method: str, codec: str | None = None, **options: Any) -> A
         def on_train_begin(self, args, state, control, optimizer=None, lr_scheduler=None, **_):
             if not distributed.is_initialized() and not is_elastic:
                 return
+            if is_elastic and args.load_best_model_at_end:
+                raise ValueError("trainer_callback: load_best_model_at_end cannot be used with a membership, since each process has other "
+                                 "checkpoints; load the best one of a single process after training")
             args.average_tokens_across_devices = False  # it is a collective in each step
             trainer, checkpoint = _calling_trainer(transformers.Trainer)
             is_saved = checkpoint and os.path.exists(own_file(checkpoint))
@@ -156,6 +160,9 @@ def trainer_callback(method: str, codec: str | None = None, **options: Any) -> A
             # The Trainer has loaded the best model already.
             best = copy.deepcopy(model.state_dict()) if args.load_best_model_at_end and state.best_model_checkpoint else None
             self._training.finish()
+            if is_elastic and self.sync.step < state.max_steps and state.epoch >= state.num_train_epochs:
+                warnings.warn(f"tutti: the run ends after step {self.sync.step} of {state.max_steps}, since failed steps have used up batches "
+                              "of the last epoch", stacklevel=2)
             self._training, self._handler.callbacks = None, self._others()
             if best:
                 model.load_state_dict(best)

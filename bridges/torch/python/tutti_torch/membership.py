@@ -1,6 +1,7 @@
 """Elastic training: processes die, hang or join, and the others go on. docs/elastic.md tells how."""
 import logging
 import os
+import threading
 import weakref
 
 from torch import distributed
@@ -8,6 +9,7 @@ from torch import distributed
 from . import engine
 
 _log = logging.getLogger("tutti")
+_by_store = weakref.WeakValueDictionary()  # the newest Membership of this process for each store
 
 
 def host_of(store):
@@ -17,19 +19,28 @@ def host_of(store):
     return getattr(store, "host", "")
 
 
-def _close(run, _store, process):
+def _close(run, waiting, _store, process):
     """Keeps the store alive until the end, since the engine does not own the Python part of one."""
-    if os.getpid() == process:
-        run.close()
+    if os.getpid() != process:
+        return
+    waiting.is_closed = True
+    # Another thread must first leave the engine. If the interpreter ended that thread there, the process would abort.
+    while not waiting.lock.acquire(timeout=0.05):
+        run.abort()
+    run.close()
+    waiting.lock.release()
 
 
 class _Waiting:
     """Called while the engine waits for a generation. Running Python code also raises a pending KeyboardInterrupt."""
 
     def __init__(self, min_ranks):
-        self._min_ranks, self.has_warned = min_ranks, False
+        self._min_ranks, self.has_warned, self.is_closed = min_ranks, False, False
+        self.lock = threading.RLock()  # held during each call of the engine that may wait for other processes
 
     def __call__(self, has_too_few):
+        if self.is_closed:
+            raise distributed.DistBackendError("tutti: the Membership has been closed")
         if has_too_few and not self.has_warned:
             self.has_warned = True
             _log.warning("tutti: there are fewer than min_ranks=%d processes; waiting for more", self._min_ranks)
@@ -39,13 +50,13 @@ class Membership:
     """One process's membership in an elastic run. Pass it to synchronize(); init_process_group is not needed.
 
     store: where the processes find each other. It must outlive each of them, and serves one run. It is a folder that all hosts share,
-        "etcd://HOST:PORT/PREFIX", or a torch.distributed.Store.
+        "etcd://HOST:PORT/PREFIX", or a torch.distributed.Store. An earlier Membership of this process with the same store is closed.
     min_ranks: with fewer processes, they wait for more, and raise DistBackendError after 15 times `host_timeout`.
     max_ranks: further processes wait as spares. 0 means no limit.
     expected_ranks: the number of processes that were launched together. The first step waits for them, at most for half of
         `host_timeout`.
     identity: lines that describe the run, such as its data. A process is refused with ValueError if they differ from those of the run,
-        or if its method, codec or shapes do.
+        or if its method, codec, tensors, optimizers or TUTTI_ variables do.
     timeout: seconds after which a rank that hangs is left behind. 0 means TUTTI_TIMEOUT, or 300. It must exceed the longest time that
         ranks wait for each other, such as an evaluation or the transfer of the state to a newcomer.
     host_timeout: seconds of silence after which a host counts as dead. 0 means TUTTI_HOST_TIMEOUT, or 20.
@@ -61,7 +72,12 @@ class Membership:
         self._waiting, self._reported = _Waiting(min_ranks), 0
         self._engine = engine.Membership(store if isinstance(store, distributed.Store) else os.fspath(store), host_of(store), min_ranks,
                                          max_ranks, expected_ranks, identity, timeout, host_timeout, self._waiting)
-        self._finalizer = weakref.finalize(self, _close, self._engine, store, os.getpid())  # also at exit
+        self._finalizer = weakref.finalize(self, _close, self._engine, self._waiting, store, os.getpid())  # also at exit
+        # If a cell of a notebook is run again, its earlier Membership would look like a rank that hangs.
+        key = id(store) if isinstance(store, distributed.Store) else os.path.abspath(store)
+        if earlier := _by_store.get(key):
+            earlier.close()
+        _by_store[key] = self
 
     @property
     def generation(self) -> int:
@@ -79,7 +95,7 @@ class Membership:
         return self._engine.generation()[2]
 
     def close(self) -> None:
-        """Leaves the run; the others go on at once. The end of the process does the same."""
+        """Leaves the run; the others go on at once. The end of the process does the same. Any thread may call it."""
         self._finalizer()
 
     def _report_change(self):

@@ -1,6 +1,7 @@
 """The synchronization methods of tutti for any model and optimizer. tutti::Synchronizer decides; hooks carry out its requests."""
 import contextlib
 import functools
+import hashlib
 import io
 import itertools
 import time
@@ -101,6 +102,26 @@ def _number_in(setting):
     return float(setting[0] if isinstance(setting, (tuple, list)) else setting)
 
 
+def _without_numpy(state):
+    """Replaces the scalars of NumPy, which schedules often produce, by equal Python numbers. torch.load(weights_only=True) refuses them."""
+    if type(state) is dict:
+        return {key: _without_numpy(value) for key, value in state.items()}
+    if type(state) in (list, tuple):
+        return type(state)(map(_without_numpy, state))
+    return state.item() if type(state).__module__ == "numpy" and getattr(state, "ndim", None) == 0 else state
+
+
+def _packed(state):
+    packed = io.BytesIO()
+    torch.save(_without_numpy(state), packed)
+    return packed.getvalue()
+
+
+def _unpacked(packed):
+    """Runs no code of the sender."""
+    return torch.load(io.BytesIO(packed), map_location="cpu", weights_only=True)
+
+
 def _unwrapped(optimizer):
     """Accelerate and Lightning wrap optimizers in objects that have no hooks of their own."""
     return _unwrapped(optimizer.optimizer) if hasattr(optimizer, "optimizer") else optimizer
@@ -129,6 +150,9 @@ class Synchronizer:
         self._parameters = [parameter for _, parameter in named]
         self._frozen = [(name, parameter) for name, parameter in self._module.named_parameters() if not parameter.requires_grad]
         self._check(named, group)
+        if membership:
+            self._require_portable_parts()
+        self._waiting = membership._waiting.lock if membership else contextlib.nullcontext()
         self._group, self._site = (None, None) if membership else self._find_ranks(group)
 
         self._tensors = self._list_tensors(named, engine.Role)
@@ -274,7 +298,8 @@ class Synchronizer:
         """Continues from this rank's result of state_dict(); to the bit, unless the method depends on time.
 
         First call synchronize(), which copies the model of rank 0, then load this rank's own model and optimizer, and then call this.
-        With a membership, call it before the first step; the run continues from the newest state that any process has.
+        With a membership, call it before the first step; the run continues from the newest state that any process has. That state
+        lacks the residuals of a codec and an exchange in flight, so with a codec or a delay the bits differ.
         Raises ValueError on all ranks if a state is incomplete, or belongs to another rank, method, model or step.
         """
         def fields_of(state):
@@ -373,25 +398,48 @@ class Synchronizer:
         state = {"buffers": self._integer_buffers()}
         if for_training:
             state.update(parts=[part.state_dict() for part in self._stateful_parts()], scheduled_steps=self._scheduled_steps)
-        packed = io.BytesIO()
-        torch.save(state, packed)
-        return packed.getvalue()
+        return _packed(state)
 
+    @torch.inference_mode(False)  # optimizers could not update tensors that were created in that mode
     @torch.no_grad()
     def _unpack_state(self, packed):
-        state = torch.load(io.BytesIO(packed), map_location="cpu", weights_only=True)
+        state = _unpacked(packed)
         for buffer, values in zip(self._integer_buffers(), state["buffers"]):
             buffer.copy_(values)
         for part, values in zip(self._stateful_parts(), state.get("parts", ())):
             part.load_state_dict(values)
+        for optimizer, sent in zip(self._optimizers, state.get("parts", ())):  # it has cast its state to the type of the parameters
+            for number, parameter in enumerate(each for group in optimizer.param_groups for each in group["params"]):
+                loaded = optimizer.state.get(parameter, {})
+                for key, values in sent["state"].get(number, {}).items():
+                    if torch.is_tensor(values) and torch.is_tensor(loaded.get(key)) and loaded[key].dtype != values.dtype:
+                        loaded[key] = values.to(loaded[key].device)
         self._scheduled_steps = state.get("scheduled_steps", self._scheduled_steps)
 
     def _stateful_parts(self):
         return [*self._optimizers, *filter(None, [self._scheduler, self._scaler])]
 
+    def _require_portable_parts(self):
+        """Otherwise the first newcomer would end the process that sends it the state."""
+        for part in self._stateful_parts():
+            state = part.state_dict()
+            try:
+                _unpacked(_packed(state["param_groups"] if part in self._optimizers else state))
+            except Exception as error:
+                raise ValueError(f"synchronize: the state_dict() of {type(part).__name__} cannot be sent to a newcomer; make it return only "
+                                 "tensors, numbers, strings, lists and dictionaries, without functions") from error
+
     def _describe_parts(self):
-        lines = [f"the optimizer {type(each).__name__} with groups of {[len(group['params']) for group in each.param_groups]} parameters"
-                 for each in self._optimizers]
+        def short_hash(values):
+            return hashlib.sha256(repr(values).encode()).hexdigest()[:8]
+
+        names = {parameter: name for name, parameter in self._module.named_parameters()}
+        dtypes = [str(tensor.dtype) for tensor in [*names, *(get() for _, get in self._buffers())]]
+        lines = [f"tensors of {' and '.join(sorted(set(dtypes)))} (hash of all types {short_hash(dtypes)})"]
+        for each in self._optimizers:  # their state is matched by position
+            groups = [[names[parameter] for parameter in group["params"]] for group in each.param_groups]
+            lines.append(f"the optimizer {type(each).__name__} with groups of {list(map(len, groups))} parameters (hash of their order "
+                         f"{short_hash(groups)})")
         lines += [f"a {role} {type(part).__name__}" if part else f"no {role}"
                   for role, part in (("scheduler", self._scheduler), ("scaler", self._scaler))]
         lines += [f"the buffer {name} of {get().dtype}{list(get().shape)}" for name, get in self._buffers() if get().dtype not in _FLOATS]
@@ -435,7 +483,8 @@ class Synchronizer:
 
     def _timed(self, function, *arguments):
         begin = time.perf_counter()
-        result = function(*arguments)
+        with self._waiting:
+            result = function(*arguments)
         self._seconds += time.perf_counter() - begin
         return result
 
@@ -508,6 +557,8 @@ class Synchronizer:
             self._until = FOREVER if purpose == "finish()" else self._engine.step()
             if self._request or purpose == "finish()":
                 self._advance(has_data=False)
+            else:  # a new request could change the members, and so the model, while the program saves or evaluates it
+                self._must_join = True
             self._until = until
             return
         self._advance(has_data=False)
