@@ -1,0 +1,109 @@
+"""Options, errors and exit statuses of the scripts."""
+
+import argparse
+import os
+import re
+import shlex
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+BUILD = Path(os.environ.get("TUTTI_BUILD") or ROOT / "build")
+EXIT_STOPPED = 75  # EX_TEMPFAIL, as for `tutti train`
+
+
+class Failure(Exception):
+    """Ends the script with this message."""
+
+
+class Stopped(Exception):
+    """Ends the script after a signal. The message tells the user how to continue."""
+
+
+def warn(text):
+    try:
+        print(f"{Path(sys.argv[0]).name}: {text}", file=sys.stderr, flush=True)
+    except OSError:  # a closed terminal must not keep the script from ending its ranks
+        pass
+
+
+def run_script(main, failure_status=1):
+    """Calls `main`, and exits with the status that it returns or that its exception stands for."""
+    sys.stdout.reconfigure(line_buffering=True)
+    try:
+        sys.exit(main())
+    except Stopped as stop:
+        warn(f"stopped by a signal. {stop}".strip())
+        sys.exit(EXIT_STOPPED)
+    except (Failure, OSError) as error:
+        warn(error)
+        sys.exit(failure_status)
+
+
+class Parser(argparse.ArgumentParser):
+    """Unlike its base class, accepts values that look like options, as in `--launcher-args --mpi=pmix`, and raises Failure."""
+
+    def __init__(self, description, **more):
+        self.takes_value = {}
+        super().__init__(description=description, allow_abbrev=False, formatter_class=argparse.RawDescriptionHelpFormatter, **more)
+
+    def add_argument(self, *names, **more):
+        action = super().add_argument(*names, **more)
+        self.takes_value.update(dict.fromkeys(action.option_strings, action.nargs != 0))
+        return action
+
+    def error(self, message):
+        raise Failure(f"{message}; --help lists the options")
+
+    def parse(self):
+        """Returns the options, and the other arguments. The latter include everything after `--`."""
+        options, others = [], []
+        arguments = iter(sys.argv[1:])
+        for argument in arguments:
+            if argument == "--":
+                others.extend(arguments)
+            elif not argument.startswith("-"):
+                others.append(argument)
+            elif argument.partition("=")[0] not in self.takes_value:
+                self.error(f"unknown option '{argument}'")
+            elif self.takes_value.get(argument):
+                value = next(arguments, None)
+                if value is None:
+                    self.error(f"{argument} needs a value")
+                options.append(f"{argument}={value}")
+            else:
+                options.append(argument)
+        return self.parse_args(options), others
+
+
+def positive(text):
+    if not re.fullmatch(r"[1-9][0-9]*", text):
+        raise argparse.ArgumentTypeError(f"'{text}' is not a whole number from 1")
+    return int(text)
+
+
+def byte_count(text):
+    match = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?)([KMGT]?)", text.upper())
+    count = int(float(match[1]) * 1024 ** ["", "K", "M", "G", "T"].index(match[2])) if match else 0
+    if count < 1:
+        raise argparse.ArgumentTypeError(f"'{text}' is not a number of bytes such as 65536, 64K or 1M")
+    return count
+
+
+def list_of(convert):
+    """Returns the type of an option whose values are separated by spaces. Repeated values count once."""
+
+    def parse(text):
+        if not text.split():
+            raise argparse.ArgumentTypeError("the list is empty")
+        return list(dict.fromkeys(map(convert, text.split())))
+
+    return parse
+
+
+def words(text):
+    """Splits the value of an option as a shell does."""
+    try:
+        return shlex.split(text)
+    except ValueError as error:
+        raise Failure(f"cannot split <{text}> into words: {error}") from None

@@ -1,0 +1,174 @@
+"""Runs one job at a time, passes signals on to it, and makes sure that none of its processes is left. This needs Linux.
+
+A job has a session of its own, so only the script decides which signals reach it, whoever signals the terminal or the process
+group. The script blocks its signals and receives them while it waits, so they never interrupt the writing of a result.
+
+After the first signal, a job is stopped in three stages. Each begins when the time of the previous one is over, or at once if the
+user repeats Ctrl-C or SIGTERM:
+1. The launcher gets SIGUSR1 if the job can write a checkpoint, and otherwise SIGTERM.
+2. It gets SIGTERM, on which scripts/run-mpi and srun end all ranks at once.
+3. It is killed.
+The script is a subreaper: processes that lose their parent become its children, and are ended after the job. If the script itself
+is killed, the kernel sends the signal of the first stage.
+"""
+
+import contextlib
+import ctypes
+import os
+import shlex
+import signal
+import subprocess
+import tempfile
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+from .command_line import ROOT, Failure, Stopped
+
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU)
+CHECKPOINT_SECONDS = 60
+EXIT_SECONDS = 10
+TICK_SECONDS = 0.5
+PR_SET_PDEATHSIG = 1
+PR_SET_CHILD_SUBREAPER = 36
+
+
+def mpirun(ranks):
+    """Returns the command that starts this many ranks with the options that this machine's MPI needs."""
+    return [ROOT / "scripts/run-mpi", ranks]
+
+
+@dataclass
+class Result:
+    command: list
+    status: int  # as in a shell: 128 + N after signal N
+    output: str  # standard output and standard error
+    seconds: float
+    interrupted: bool
+
+    def failure(self, problem):
+        return Failure(f"this command {problem}:\n  {shlex.join(self.command)}\n---- what it printed:\n{self.output.rstrip()}")
+
+    def require_success(self):
+        if self.status != 0:
+            raise self.failure(f"failed with exit status {self.status}")
+        return self
+
+
+def children():
+    found = set()
+    for path in Path("/proc").glob("[0-9]*/stat"):
+        with contextlib.suppress(OSError):  # the process has ended
+            if int(path.read_bytes().rpartition(b")")[2].split()[1]) == os.getpid():
+                found.add(int(path.parent.name))
+    return found
+
+
+class Runner:
+    """A script has one Runner, and starts all its processes through it."""
+
+    def __init__(self, progress):
+        self.progress = progress
+        self.signals_received = 0
+        self.last_signal_time = 0.0
+        self.prctl = ctypes.CDLL(None).prctl
+        self.prctl(PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
+        self.inherited = children()  # such as the `tee` of `script > >(tee log)`
+        # A signal that the caller ignores, as nohup does, stays ignored.
+        self.signals = {number for number in (*STOP_SIGNALS, signal.SIGTSTP) if signal.getsignal(number) != signal.SIG_IGN}
+        self.signals.add(signal.SIGCHLD)
+        self.original_mask = signal.pthread_sigmask(signal.SIG_BLOCK, self.signals)
+
+    def run(self, command, **options):
+        """Like `run_to_end`, but raises Stopped if the script has received a signal."""
+        self.raise_if_signaled()
+        result = self.run_to_end(command, **options)
+        if result.interrupted:
+            raise Stopped()
+        return result
+
+    def raise_if_signaled(self, seconds=0.0):
+        """Raises Stopped if a signal has arrived, or arrives within this time."""
+        deadline = time.monotonic() + seconds
+        while not self.signals_received and self.receive_signal(max(0.0, deadline - time.monotonic())):
+            pass
+        if self.signals_received:
+            raise Stopped()
+
+    def run_to_end(self, command, *, env=None, saves_checkpoint=False):
+        """Runs a command without input, and returns its Result. A signal that has arrived before does not stop it."""
+        command = [str(word) for word in command]
+        first_stage = (signal.SIGUSR1, CHECKPOINT_SECONDS) if saves_checkpoint else (signal.SIGTERM, EXIT_SECONDS)
+
+        def prepare_child():
+            self.prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(first_stage[0]))
+            signal.pthread_sigmask(signal.SIG_SETMASK, self.original_mask)
+
+        with tempfile.TemporaryFile("w+", errors="replace") as output:
+            begin = time.monotonic()
+            try:
+                job = subprocess.Popen(command, env=env, stdin=subprocess.DEVNULL, stdout=output, stderr=output,
+                                       start_new_session=True, preexec_fn=prepare_child)
+            except OSError as error:
+                raise Failure(f"cannot start '{command[0]}': {error.strerror}") from None
+            try:
+                self.wait_for(job, [first_stage, (signal.SIGTERM, EXIT_SECONDS), (signal.SIGKILL, EXIT_SECONDS)])
+                seconds = time.monotonic() - begin
+            finally:
+                self.end_children()
+            while self.receive_signal(0):  # a signal that was sent to all processes may have ended the job first
+                pass
+            output.seek(0)
+            status = job.returncode if job.returncode >= 0 else 128 - job.returncode
+            return Result(command, status, output.read(), seconds, self.signals_received > 0)
+
+    def wait_for(self, job, stages):
+        """`stages` contains a signal and a time in seconds for each stage of stopping the job."""
+        handled, deadline = self.signals_received, float("inf")
+        while job.poll() is None:
+            if stages and (self.signals_received > handled or time.monotonic() > deadline):
+                number, seconds = stages.pop(0)
+                if number == signal.SIGUSR1:
+                    self.progress.print("All ranks are asked to save their state and to stop. A second Ctrl-C or SIGTERM ends them at once.")
+                job.send_signal(number)
+                handled, deadline = self.signals_received, time.monotonic() + seconds
+            self.progress.refresh()
+            self.receive_signal(TICK_SECONDS, job)
+
+    def receive_signal(self, seconds, job=None):
+        """Waits at most this long for a signal or the end of a child, and returns whether one has come."""
+        received = signal.sigtimedwait(self.signals, seconds)
+        if received is None:
+            return False
+        if received.si_signo == signal.SIGTSTP:
+            self.pause(job)
+        elif received.si_signo in STOP_SIGNALS:
+            # `timeout` sends the same signal twice in a row: to this process, and to its group.
+            is_repeated = received.si_signo in (signal.SIGINT, signal.SIGTERM) and time.monotonic() - self.last_signal_time > 0.2
+            if not self.signals_received or is_repeated:
+                self.signals_received += 1
+            self.last_signal_time = time.monotonic()
+        return True
+
+    @staticmethod
+    def pause(job):
+        """Ctrl-Z pauses the job and the script, until `fg` or `bg`."""
+        if job:
+            job.send_signal(signal.SIGTSTP)
+        os.kill(os.getpid(), signal.SIGSTOP)
+        if job:
+            job.send_signal(signal.SIGCONT)
+
+    def end_children(self):
+        """Sends SIGTERM first, so that a launcher among them can end its ranks on other hosts."""
+        deadline = time.monotonic() + EXIT_SECONDS
+        terminated = set()
+        while remaining := children() - self.inherited:
+            for child in remaining:
+                if time.monotonic() > deadline:
+                    os.kill(child, signal.SIGKILL)
+                elif child not in terminated:
+                    os.kill(child, signal.SIGTERM)
+                    terminated.add(child)
+                os.waitpid(child, os.WNOHANG)
+            time.sleep(0.01)

@@ -1,0 +1,106 @@
+"""Shows how much of a measurement is done, and the time to go: as a bar in a terminal, and as plain lines in a log file."""
+
+import contextlib
+import os
+import sys
+import time
+from collections import Counter, defaultdict
+from statistics import fmean
+
+LOG_INTERVAL_SECONDS = 30
+BAR_WIDTH = 20
+
+
+def duration(seconds):
+    minutes, seconds = divmod(round(seconds), 60)
+    hours, minutes = divmod(minutes, 60)
+    if hours:
+        return f"{hours} h {minutes} min"
+    return f"{minutes} min {seconds} s" if minutes else f"{seconds} s"
+
+
+class Progress:
+    """As a context manager, it removes the bar at the end.
+
+    Each task has a key. Tasks with the same key, such as the repeats of a measurement, are expected to take equally long; for a key
+    that has not run yet, the mean of all others is used.
+    """
+
+    def __init__(self, stream=None, clock=time.monotonic):
+        self.stream = stream or sys.stderr
+        self.clock = clock
+        self.is_terminal = self.stream.isatty() and os.environ.get("TERM") != "dumb"
+        self.waiting = Counter()
+        self.seconds = defaultdict(list)  # of the finished tasks, by key
+        self.total = 0
+        self.running = None  # key, label and start time
+        self.last_line_time = clock()
+        self.has_bar = False
+
+    def add(self, keys):
+        self.waiting.update(keys)
+        self.total += len(keys)
+
+    @contextlib.contextmanager
+    def task(self, key, label):
+        begin = self.clock()
+        self.waiting[key] -= 1
+        self.running = key, label, begin
+        self.refresh()
+        try:
+            yield
+        finally:
+            self.seconds[key].append(self.clock() - begin)
+            self.running = None
+
+    def seconds_to_go(self):
+        """Returns None until a task has finished."""
+        if not self.seconds:
+            return None
+        expected = {key: fmean(times) for key, times in self.seconds.items()}
+        default = fmean(expected.values())
+        key, _, begin = self.running
+        rest_of_running = max(0.0, expected.get(key, default) - (self.clock() - begin))
+        return rest_of_running + sum(count * expected.get(key, default) for key, count in self.waiting.items())
+
+    def refresh(self):
+        if not self.running:
+            return
+        done = sum(map(len, self.seconds.values()))
+        to_go = self.seconds_to_go()
+        text = f"{done}/{self.total}" + ("" if to_go is None else f", {duration(to_go)} to go") + f"; now {self.running[1]}"
+        if self.is_terminal:
+            filled = BAR_WIDTH * done // self.total
+            line = f"[{'#' * filled:-<{BAR_WIDTH}}] {text}"
+            self.write(f"\r{line[:self.columns() - 1]}\x1b[K")  # a line that wraps could not be overwritten
+            self.has_bar = True
+        elif self.clock() - self.last_line_time >= LOG_INTERVAL_SECONDS:
+            self.write(f"progress: {text}\n")
+            self.last_line_time = self.clock()
+
+    def print(self, text, file=None):
+        """Prints a line above the bar, by default to standard output."""
+        self.clear()
+        with contextlib.suppress(OSError):
+            print(text, file=file, flush=True)
+
+    def clear(self):
+        if self.has_bar:
+            self.write("\r\x1b[K")
+            self.has_bar = False
+
+    def columns(self):
+        with contextlib.suppress(OSError):
+            return os.get_terminal_size(self.stream.fileno()).columns or 80
+        return 80
+
+    def write(self, text):
+        with contextlib.suppress(OSError):  # a closed terminal must not end the script before its job
+            self.stream.write(text)
+            self.stream.flush()
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *error):
+        self.clear()
