@@ -20,8 +20,8 @@ import signal
 import subprocess
 import tempfile
 import time
-from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from .command_line import ROOT, Failure, Stopped
 
@@ -38,8 +38,7 @@ def mpirun(ranks):
     return [ROOT / "scripts/run-mpi", ranks]
 
 
-@dataclass
-class Result:
+class Result(NamedTuple):
     command: list
     status: int  # as in a shell: 128 + N after signal N
     output: str  # standard output and standard error
@@ -56,6 +55,10 @@ class Result:
 
 
 def children():
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:  # the usual case, which needs no search of all processes
+        return set()
     found = set()
     for path in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):  # the process has ended
@@ -152,7 +155,7 @@ class Runner:
 
     @staticmethod
     def pause(job):
-        """Ctrl-Z pauses the job and the script, until `fg` or `bg`."""
+        """Handles Ctrl-Z, until `fg` or `bg`. A job pauses only if its launcher handles SIGTSTP, as mpirun does."""
         if job:
             job.send_signal(signal.SIGTSTP)
         os.kill(os.getpid(), signal.SIGSTOP)

@@ -71,7 +71,7 @@ class Progress:
         text = f"{done}/{self.total}" + ("" if to_go is None else f", {duration(to_go)} to go") + f"; now {self.running[1]}"
         if self.is_terminal:
             filled = BAR_WIDTH * done // self.total
-            line = f"[{'#' * filled:-<{BAR_WIDTH}}] {text}"
+            line = f"[{'#' * filled:.<{BAR_WIDTH}}] {text}"
             self.write(f"\r{line[:self.columns() - 1]}\x1b[K")  # a line that wraps could not be overwritten
             self.has_bar = True
         elif self.clock() - self.last_line_time >= LOG_INTERVAL_SECONDS:

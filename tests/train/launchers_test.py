@@ -8,12 +8,12 @@ import re
 import shutil
 import signal
 import subprocess
-import tempfile
 import time
 from pathlib import Path
 
 import pytest
 from jobs import ROOT, RUN_MPI, SAME_COMMAND, TUTTI, Job, first_steps, hash_in, ranks_in, saved_step, train, wait_for
+from slurm import needs_slurm, slurm_cluster  # noqa: F401 (a fixture)
 
 RANKS = 3
 KILLS_IN_A_RUN = 10
@@ -65,21 +65,7 @@ def test_run_mpi(tmp_path):
     kill_ranks(tmp_path, lambda options: [RUN_MPI, "--restart", str(KILLS_IN_A_RUN), str(RANKS), *train(*SAME_COMMAND, *options)])
 
 
-@pytest.fixture
-def cluster(monkeypatch):
-    """Runs a Slurm of its own, until the input of the script ends."""
-    script = """source "$1"; on_host() { "${@:2}"; }; address_of() { echo 127.0.0.1; }
-                trap stop_slurm EXIT; start_slurm "$2" "$(hostname -s)" >&2 </dev/null && echo started && read -r"""
-    with tempfile.TemporaryDirectory() as folder:
-        os.chmod(folder, 0o755)  # for the user munge
-        with subprocess.Popen(["bash", "-c", script, "bash", ROOT / "tests/slurm/slurm.sh", folder], stdin=subprocess.PIPE,
-                              stdout=subprocess.PIPE, text=True) as services:
-            assert services.stdout.readline() == "started\n"
-            monkeypatch.setenv("SLURM_CONF", f"{folder}/slurm.conf")
-            yield
-
-
-@pytest.mark.skipif(os.getuid() != 0 or not shutil.which("slurmctld"), reason="needs root and Slurm: scripts/setup --slurm")
+@needs_slurm
 def test_slurm(tmp_path, cluster, monkeypatch):
     monkeypatch.setenv("RESTARTS", str(KILLS_IN_A_RUN))
     monkeypatch.setenv("TUTTI_BUILD", str(TUTTI.parent))

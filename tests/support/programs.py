@@ -1,0 +1,97 @@
+"""Runs the programs and scripts of the project in tests. A test works in a folder of its own, which is the current one."""
+
+import contextlib
+import os
+import re
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+from waiting import wait_until
+
+ROOT = Path(__file__).resolve().parents[2]
+SCRIPTS = ROOT / "scripts"
+BUILD = Path(os.environ.get("TUTTI_BUILD", ROOT / "build")).resolve()
+TUTTI = BUILD / "tutti"
+
+
+def run(*command, status=0, env=None, timeout=120):
+    """Returns all output of a command, which must end with this exit status, or with one of several."""
+    result = subprocess.run(list(map(str, command)), env=os.environ | (env or {}), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
+                            stderr=subprocess.STDOUT, text=True, timeout=timeout)
+    assert result.returncode in (status if isinstance(status, tuple) else (status,)), result.stdout
+    return result.stdout
+
+
+def assert_line(pattern, text):
+    assert re.search(pattern, text, re.MULTILINE), f"no line matches {pattern} in:\n{text}"
+
+
+def write_program(path, text):
+    """Writes a bash script, and returns its absolute path."""
+    path = Path(path).absolute()
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(f"#!/usr/bin/env bash\n{text}\n")
+    path.chmod(0o755)
+    return path
+
+
+def text_of(path):
+    return Path(path).read_text() if Path(path).exists() else ""
+
+
+def csv_rows(path, separator=","):
+    header, *lines = [line.split(separator) for line in Path(path).read_text().splitlines() if not line.startswith("#")]
+    assert all(len(line) == len(header) for line in lines) and Path(path).read_text().endswith("\n")
+    return [dict(zip(header, line)) for line in lines]
+
+
+def processes_in(folder):
+    """Returns the command line of each other process that works in this folder."""
+    found = {}
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):  # it has ended, or is not ours
+            if (process / "cwd").readlink() == Path(folder).resolve() and int(process.name) != os.getpid():
+                found[int(process.name)] = (process / "cmdline").read_text().replace("\0", " ")
+    return found
+
+
+class Background(subprocess.Popen):
+    """A command in a process group of its own, as a shell starts it. Its output is in the file `log`."""
+
+    def __init__(self, *command, env=None):
+        with open("log", "w") as log:
+            super().__init__(list(map(str, command)), env=os.environ | (env or {}), stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                             preexec_fn=self.prepare_child)
+
+    @staticmethod
+    def prepare_child():
+        os.setpgrp()
+        for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTSTP):  # whoever has started the test may ignore them
+            signal.signal(number, signal.SIG_DFL)
+
+    def wait_for(self, path, text=""):
+        """Waits until this file contains this text, or any text."""
+        wait_until(lambda: text_of(path) and text in text_of(path) or self.poll() is not None, lambda: text_of("log"))
+        assert self.poll() is None, text_of("log")
+
+    def finish(self, status):
+        assert self.wait(60) == status, text_of("log")
+        return text_of("log")
+
+
+@pytest.fixture(autouse=True, name="folder")
+def own_folder(tmp_path, monkeypatch):
+    """Also fails the test if it leaves a process behind."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("TUTTI_BUILD", str(BUILD))
+    monkeypatch.setenv("TUTTI_TUNING_FILE", "off")
+    for name in [name for name in os.environ if name.startswith("SLURM_") and name != "SLURM_CONF"]:
+        monkeypatch.delenv(name)
+    yield tmp_path
+    left = processes_in(tmp_path)
+    for process in left:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(process, signal.SIGKILL)
+    assert not left
