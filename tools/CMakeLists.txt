@@ -1,6 +1,6 @@
 # Each subcommand has one file. The objects are separate from the program, because the tests
 # also link them with simulated devices.
-add_library(tutti_tools OBJECT tutti.cpp bench.cpp command_line.cpp device.cpp explain.cpp feed.cpp info.cpp launch.cpp predict.cpp registry.cpp stop_signal.cpp train.cpp tune.cpp verify.cpp)
+add_library(tutti_tools OBJECT tutti.cpp bench.cpp command_line.cpp device.cpp explain.cpp feed.cpp info.cpp launch.cpp predict.cpp registry.cpp report.cpp stop_signal.cpp train.cpp tune.cpp verify.cpp)
 target_include_directories(tutti_tools PUBLIC ${PROJECT_SOURCE_DIR})
 target_link_libraries(tutti_tools PUBLIC tutti_train tutti_bench tutti_session tutti_registry CLI11::CLI11 PRIVATE tutti_warnings)
 tutti_precompiled(tutti_tools)
@@ -9,6 +9,8 @@ tutti_compile_quickly(tutti_tools)
 add_executable(tutti_program $<TARGET_OBJECTS:tutti_tools>)
 set_target_properties(tutti_program PROPERTIES OUTPUT_NAME tutti RUNTIME_OUTPUT_DIRECTORY ${PROJECT_BINARY_DIR})
 target_link_libraries(tutti_program PRIVATE tutti_tools tutti_warnings)
+# `tutti report` starts the script of this name beside the program.
+file(CREATE_LINK ${PROJECT_SOURCE_DIR}/scripts/report ${PROJECT_BINARY_DIR}/tutti-report SYMBOLIC)
 
 add_executable(tutti_narx examples/narx.cpp)  # uses only the public API
 set_target_properties(tutti_narx PROPERTIES OUTPUT_NAME narx RUNTIME_OUTPUT_DIRECTORY ${PROJECT_BINARY_DIR})

@@ -30,6 +30,7 @@ constexpr std::array commands{
             tools::describe_bench},
     Command{"tune", "Find the fastest algorithms on this machine and save them for later sessions",
             tools::describe_tune},
+    Command{"report", "Turn runs, traces and measurements into a page with findings and plots", tools::describe_report},
     Command{"registry", "Serve one shared model to independent training jobs", tools::describe_registry},
     Command{"feed", "Change images once for several training jobs of this machine", tools::describe_feed},
     Command{"info", "Show the features of this build and of this machine", tools::describe_info},

@@ -6,6 +6,10 @@ import sys
 
 def main() -> None:
     """Replaces this process by the program."""
+    if sys.argv[1:2] == ["report"]:  # needs the Python of this environment, which the program does not know
+        from tutti_report.command import main as report
+
+        sys.exit(report(sys.argv[2:]))
     for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these, and the program would inherit that
         signal.signal(number, signal.SIG_DFL)
     program = os.path.join(os.path.dirname(__file__), "tutti")

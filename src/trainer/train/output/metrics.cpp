@@ -14,6 +14,11 @@ Metrics::OpenEpoch Metrics::open_epoch(const Stepper& stepper) const {
   return epoch;
 }
 
+std::uint64_t Metrics::take_sent_bytes(const Stepper& stepper) {
+  const std::uint64_t sent = stepper.sent_bytes(setup_.context());
+  return sent - std::exchange(sent_bytes_, sent);
+}
+
 void Metrics::add_step(StepResult result, double seconds, const Stepper& stepper) {
   test_.reset();
   common_model_ = std::vector<float>();
@@ -23,11 +28,9 @@ void Metrics::add_step(StepResult result, double seconds, const Stepper& stepper
   summary_.waited.ranks += result.waited;
   if (setup_.placement() != nullptr) summary_.sent_in_step = static_cast<double>(result.sent_bytes);
   if (setup_.world().rank() != 0) return;
-  if (setup_.options().log_steps) {
-    const std::uint64_t sent = stepper.sent_bytes(setup_.context());
-    result.sent_bytes += sent - std::exchange(sent_bytes_, sent);
-    setup_.output().logs().step(result, seconds);
-  }
+  if (setup_.options().log_steps) result.sent_bytes += take_sent_bytes(stepper);
+  epoch_.sent_bytes += result.sent_bytes;
+  setup_.output().logs().step(result, seconds);
   setup_.environment().reporter.step(result.step, setup_.replica().total_steps());
 }
 
@@ -53,10 +56,11 @@ std::uint64_t Metrics::replica_hash() {
 void Metrics::end_epoch(Stepper& stepper, std::size_t step, bool last) {
   const Replica& replica = setup_.replica();
   const std::size_t steps = replica.steps_per_epoch();
+  if (setup_.world().rank() == 0) epoch_.sent_bytes += take_sent_bytes(stepper);
   take_totals(stepper);
   const Test& tested = test(stepper);
   // After a failure up to here, or up to the end of the run, the next generation ends this epoch again.
-  const auto [sums, seconds, waiting_seconds] = last ? epoch_ : std::exchange(epoch_, {});
+  const auto [sums, seconds, waiting_seconds, sent_bytes] = last ? epoch_ : std::exchange(epoch_, {});
   EpochMetrics metrics{.epoch = (step + steps - 1) / steps, .step = step};
   metrics.train_loss = sums.loss / sums.samples;
   metrics.train_accuracy = sums.correct / sums.samples;
@@ -67,6 +71,8 @@ void Metrics::end_epoch(Stepper& stepper, std::size_t step, bool last) {
   metrics.step_seconds = step_seconds_.empty() ? 0 : *middle;
   metrics.communication_fraction = seconds > 0 ? waiting_seconds / seconds : 0;
   metrics.samples_per_second = seconds > 0 ? sums.samples / seconds : 0;
+  metrics.seconds = seconds;
+  metrics.sent_bytes = sent_bytes;
   step_seconds_.clear();
 
   metrics.test_loss = tested.loss;

@@ -27,6 +27,7 @@ class Metrics {
     SampleTotals totals = {};
     double seconds = 0;
     double waiting_seconds = 0;
+    std::uint64_t sent_bytes = 0;  ///< counted on rank 0 only
   };
 
   Metrics(Setup& setup, const OpenEpoch& epoch) : setup_(setup), epoch_(epoch) {}
@@ -54,6 +55,10 @@ class Metrics {
   Summary finish(std::size_t step, bool stopped, double seconds);
 
  private:
+  /// Returns the bytes that were sent since the last call. This may wait for the progress thread, so it is
+  /// called after each step only if steps are logged.
+  std::uint64_t take_sent_bytes(const Stepper& stepper);
+
   Setup& setup_;
   Summary summary_;
   std::optional<Test> test_;

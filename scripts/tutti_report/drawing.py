@@ -1,0 +1,151 @@
+"""Draws the charts of `content` with matplotlib."""
+import io
+import math
+import textwrap
+import warnings
+
+import matplotlib
+from matplotlib import ticker
+from matplotlib.figure import Figure
+from matplotlib.patches import Patch
+
+from . import content
+from .content import printable, rounded
+
+# The palette of Okabe and Ito, which readers with color blindness can tell apart. Markers do the same in print.
+COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
+MARKERS = "osD^v<>P"
+PART_COLORS = {content.COMPUTE: "#0072B2", content.UPDATE: "#56B4E9", content.SLOWER_RANK: "#E69F00", content.COMMUNICATION: "#D55E00",
+               content.WAITING: "#D55E00", content.IN_FLIGHT: "#222222"}
+LINE_STYLES = {"measured": "-", "baseline": ":", "model": "--", "limit": "-."}
+WIDTH, HEIGHT, ROW_HEIGHT = 4.8, 3.0, 0.19  # inches; the last is for a line of the legend
+SETTINGS = {
+    "font.size": 9, "axes.titlesize": 10, "axes.titleweight": "bold", "axes.spines.top": False, "axes.spines.right": False,
+    "axes.axisbelow": True, "grid.color": "#e4e4e4", "legend.frameon": False, "legend.fontsize": 8.5,
+    "text.parse_math": False,  # names may contain dollar signs
+    "svg.fonttype": "none",  # text stays text, which is smaller and can be edited
+    "svg.hashsalt": "tutti",  # the same input gives the same file
+}
+
+
+def shortened(text, most):
+    text = printable(text)
+    return text if len(text) <= most else f"{text[:most // 2]}…{text[-(most // 2 - 1):]}"
+
+
+def add_legend(figure, entries):
+    """Puts the legend below the axes, where it hides no data, and makes the figure taller by its height."""
+    # matplotlib leaves out labels that begin with an underscore.
+    labels = [(" " if label.startswith("_") else "") + shortened(label, 64) for _, label in entries]
+    columns = max(1, min(len(labels), 72 // (max(map(len, labels), default=0) + 8)))
+    height = ROW_HEIGHT * math.ceil(len(labels) / columns) + 0.1
+    figure.set_figheight(figure.get_figheight() + height)
+    share = height / figure.get_figheight()
+    figure.get_layout_engine().set(rect=(0, share, 1, 1 - share))
+    figure.legend([handle for handle, _ in entries], labels, loc="lower center", ncol=columns, columnspacing=1.2)
+
+
+def set_scale(axis, set_axis_scale, scale, values):
+    positive = [value for value in values if 0 < value < math.inf]
+    if scale in ("linear", "from zero") or not positive:
+        return
+    set_axis_scale("log")
+    axis.set_minor_formatter(ticker.NullFormatter())
+    axis.set_major_formatter(lambda value, _: content.size(value) if scale == "bytes" else rounded(value) if value >= 1e-4 else f"{value:g}")
+    low, high = min(positive), max(positive)
+    if scale == "log":
+        if high > 3 * low:
+            axis.set_major_locator(ticker.LogLocator(subs=(1, 2, 5) if high < 300 * low else (1,)))
+        else:
+            axis.set_major_locator(ticker.MaxNLocator(5))
+        return
+    axis.set_minor_locator(ticker.NullLocator())
+    if len(set(positive)) <= 6 and high <= 64 * low:
+        axis.set_ticks(sorted(set(positive)))
+    else:
+        first, last = math.ceil(math.log2(low)), math.floor(math.log2(high))
+        axis.set_ticks([2.0**power for power in range(first, last + 1, (last - first) // 6 + 1)])
+
+
+def draw_lines(figure, axes, chart):
+    entries = []
+    points = [point for curve in chart.curves for point in curve.points]
+    set_scale(axes.xaxis, axes.set_xscale, chart.x_scale, [x for x, _ in points])
+    set_scale(axes.yaxis, axes.set_yscale, chart.y_scale, [y for _, y in points])
+    for curve in chart.curves:
+        color = "#777777" if curve.color < 0 else COLORS[curve.color % len(COLORS)]
+        has_markers = curve.style in ("measured", "baseline") and len(curve.points) <= 30 or len(curve.points) == 1
+        (line,) = axes.plot(*zip(*curve.points), color=color, linestyle=LINE_STYLES[curve.style],
+                            linewidth=0.9 if curve.style == "limit" else 1.5, markersize=4,
+                            marker=MARKERS[curve.color % len(MARKERS)] if has_markers else "",
+                            markerfacecolor=color if curve.style == "measured" else "white")
+        entries.append((line, curve.label))
+    if chart.y_scale == "from zero":
+        axes.set_ylim(0, 1.08 * max((y for _, y in points), default=0) or 1)
+    axes.set_ylim(axes.get_ylim())  # outliers in the bands must not squeeze the curves
+    for curve, (line, _) in zip(chart.curves, entries):
+        if curve.band:
+            axes.fill_between(*zip(*curve.band), color=line.get_color(), alpha=0.13, linewidth=0)
+    axes.set(xlabel=chart.x_label, ylabel=chart.y_label)
+    axes.grid(True)
+    add_legend(figure, entries)
+
+
+def label_rows(figure, axes, rows, parts):
+    figure.set_figheight(max(1.6, 1.0 + 0.32 * len(rows)))
+    axes.set_yticks(range(len(rows)), [shortened(row, 26) for row in rows])
+    axes.set_ylim(len(rows) - 0.4, -0.6)
+    axes.grid(True, axis="x")
+    add_legend(figure, [(Patch(color=PART_COLORS[part]), part) for part in parts])
+
+
+def draw_bars(figure, axes, chart):
+    ends = [0] * len(chart.rows)
+    for part, values in chart.parts.items():
+        axes.barh(range(len(ends)), values, 0.65, left=ends, color=PART_COLORS[part])
+        ends = [end + value for end, value in zip(ends, values)]
+    axes.set(xlabel=chart.x_label, xlim=(0, 1.03 * max(ends) or 1))
+    label_rows(figure, axes, chart.rows, chart.parts)
+
+
+def draw_timeline(figure, axes, chart):
+    groups = {}
+    for row, part, start, length in chart.spans:
+        groups.setdefault((part, row), []).append((start, length))
+    for (part, row), spans in groups.items():
+        place = (row + 0.2, 0.18) if part == content.IN_FLIGHT else (row - 0.38, 0.52)
+        axes.broken_barh(spans, place, facecolor=PART_COLORS[part], edgecolor="white", linewidth=0.4)
+    axes.set_xlabel("ms")
+    label_rows(figure, axes, chart.rows, dict.fromkeys(part for part, _ in groups))
+
+
+def draw_matrix(figure, axes, chart):
+    names = chart.names
+    cells = [[chart.values.get((sender, receiver), math.nan) for receiver in names] for sender in names]
+    highest = max(chart.values.values())
+    image = axes.imshow(cells, cmap="viridis", vmin=0, vmax=highest, aspect="auto", interpolation="none")
+    figure.colorbar(image, label=chart.unit)
+    places = range(0, len(names), math.ceil(len(names) / 12))
+    labels = [shortened(names[place], 14) for place in places]
+    axes.set_xticks(places, labels, rotation=90 if sum(map(len, labels)) > 32 else 0)
+    axes.set_yticks(places, labels)
+    axes.set(xlabel="to", ylabel="from")
+    if len(names) <= 6:
+        for (sender, receiver), value in chart.values.items():
+            axes.text(names.index(receiver), names.index(sender), rounded(value), ha="center", va="center",
+                      color="black" if value > 0.6 * highest else "white")
+
+
+DRAWERS = {content.Lines: draw_lines, content.Bars: draw_bars, content.Timeline: draw_timeline, content.Matrix: draw_matrix}
+
+
+def draw(chart, file_format):
+    """Returns the bytes of an "svg" or "png" file."""
+    with matplotlib.rc_context(SETTINGS), warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Glyph .* missing")  # the viewer of an SVG file has fonts of its own
+        figure = Figure(figsize=(WIDTH, HEIGHT), layout="constrained")
+        figure.suptitle(textwrap.fill(printable(chart.title), 52), fontsize=10, fontweight="bold")
+        DRAWERS[type(chart)](figure, figure.add_subplot(), chart)
+        file = io.BytesIO()
+        figure.savefig(file, format=file_format, dpi=300, metadata={"Date": None} if file_format == "svg" else None)
+        return file.getvalue()

@@ -1,0 +1,103 @@
+"""Writes a report as one HTML page. It has no scripts, and its pictures are part of it."""
+import base64
+import html
+import re
+
+from .content import FAILURE, NOTABLE_CAUSE, NOTABLE_OVERHEAD, listed, percent, printable
+
+NOTHING_FOUND = "Nothing stands out."
+LONG_TABLE = 12  # rows from which a table is folded
+STYLE = """
+body { font: 16px/1.5 system-ui, sans-serif; color: #1c1c1c; background: white; max-width: 76rem; margin: 0 auto; padding: 1rem 1rem 3rem;
+       overflow-wrap: anywhere; }
+h1 { font-size: 1.6rem; margin: .5rem 0 0; }
+h2 { font-size: 1.25rem; margin: 2rem 0 .75rem; border-bottom: 1px solid #ddd; }
+h3 { font-size: 1.1rem; line-height: 1.3; margin: 0; }
+p { margin: .4rem 0; max-width: 52rem; }
+code { font-size: .9em; background: #ececec; padding: 0 .25em; border-radius: 3px; display: inline-block; }
+ol { list-style: none; padding: 0; }
+.finding, .healthy { border-left: 5px solid #D55E00; background: #faf7f4; padding: .75rem 1rem; margin: .75rem 0; }
+.healthy { border-color: #009E73; background: #f3faf7; }
+.detail, figcaption { color: #555; font-size: .875rem; }
+.figures { display: grid; grid-template-columns: repeat(auto-fill, minmax(min(100%, 26rem), 1fr)); gap: 1.5rem 2rem; margin-top: 1rem; }
+figure { margin: 0; max-width: 38rem; }
+img { width: 100%; }
+.table { overflow-x: auto; margin: .75rem 0; }
+table { border-collapse: collapse; font-size: .875rem; white-space: nowrap; font-variant-numeric: tabular-nums; }
+th, td { padding: .2rem .7rem; text-align: right; border-bottom: 1px solid #e4e4e4; }
+th:first-child, td:first-child { text-align: left; padding-left: 0; }
+summary { cursor: pointer; }
+"""
+
+
+def escaped(text):
+    return html.escape(printable(text))
+
+
+def prose(text):
+    """Escapes a sentence, shows `words` as code, and keeps a number with its percent sign."""
+    return re.sub("`([^`]+)`", r"<code>\1</code>", escaped(text)).replace(" %", "&nbsp;%")
+
+
+def finding_html(number, finding):
+    cost = "a failure" if finding.cost == FAILURE else f"costs about {percent(finding.cost)} of the time"
+    return (f'<li class="finding"><h3>{number}. {prose(finding.title)}</h3>\n'
+            f'<p class="detail">{escaped(finding.source)} · {prose(cost)}</p>\n'
+            f"<p><b>Evidence.</b> {prose(finding.evidence)}</p>\n<p><b>What to try.</b> {prose(finding.advice)}</p></li>")
+
+
+def findings_html(report):
+    items = [finding_html(number, finding) for number, finding in enumerate(report.findings, 1)]
+    parts = ["<ol>", *items, "</ol>"] if items else []
+    sources = {finding.source for finding in report.findings}
+    if healthy := [name for name in report.names if name not in sources]:
+        title = f"Nothing stands out in {listed(healthy)}." if items else NOTHING_FOUND
+        text = (f"No single cause was found that costs {percent(NOTABLE_CAUSE)} of the time, and no general overhead, such as "
+                f"communication, that costs {percent(NOTABLE_OVERHEAD)}.")
+        parts.append(f'<div class="healthy"><h3>{escaped(title)}</h3><p>{prose(text)}</p></div>')
+    return "\n".join(parts)
+
+
+def table_html(table):
+    def row_html(tag, cells):
+        return "<tr>" + "".join(f"<{tag}>{escaped(cell)}</{tag}>" for cell in cells) + "</tr>"
+
+    rows = "\n".join([row_html("th", table.header), *(row_html("td", row) for row in table.rows)])
+    text = f'<div class="table"><table>\n{rows}\n</table></div>'
+    return f"<details><summary>Table of {len(table.rows)} rows</summary>{text}</details>" if len(table.rows) >= LONG_TABLE else text
+
+
+def figure_html(chart, svg):
+    # As an image, each drawing keeps its own element names and styles.
+    return (f'<figure><img alt="{escaped(chart.title)}" src="data:image/svg+xml;base64,{base64.b64encode(svg).decode()}">'
+            f"<figcaption>{prose(chart.caption)}</figcaption></figure>")
+
+
+def section_html(section, pictures):
+    return "\n".join([f"<h2>{escaped(section.title)}</h2>", *(f"<p>{prose(note)}</p>" for note in section.notes),
+                      *map(table_html, section.tables),
+                      '<div class="figures">', *(figure_html(chart, pictures[chart]) for chart in section.charts), "</div>"])
+
+
+def html_of(report, pictures):
+    """`pictures` maps each chart to the bytes of its SVG file."""
+    names = escaped(listed(report.names))
+    sections = "\n".join(section_html(section, pictures) for section in report.sections)
+    return f"""<!DOCTYPE html>
+<html lang="en">
+<head>
+<meta charset="utf-8">
+<meta name="viewport" content="width=device-width, initial-scale=1">
+<meta http-equiv="Content-Security-Policy" content="default-src 'none'; img-src data:; style-src 'unsafe-inline'">
+<title>tutti report: {names}</title>
+<style>{STYLE}</style>
+</head>
+<body>
+<h1>tutti report</h1>
+<p class="detail">{names}</p>
+<h2>Findings</h2>
+{findings_html(report)}
+{sections}
+</body>
+</html>
+"""

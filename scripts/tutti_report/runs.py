@@ -1,0 +1,150 @@
+"""Runs of `tutti train`: metrics.jsonl, and steps.jsonl if there is one."""
+import math
+from dataclasses import dataclass
+from itertools import accumulate
+from statistics import fmean
+
+from .content import (COMPUTE, FAILURE, NOTABLE_OVERHEAD, WAITING, Bars, Curve, Finding, Lines, Section, Table, duration, percent,
+                      rounded, size)
+from .files import InputError, json_lines, number, reading
+
+METRICS = "metrics.jsonl"
+MOST_POINTS = 300  # of the loss of single steps
+
+
+@dataclass
+class Epoch:
+    step: float  # its last one
+    train_loss: float  # NaN if the model has diverged
+    test_loss: float
+    accuracy: float | None
+    seconds: float
+    sent_bytes: float
+    waiting: float  # share of the seconds
+    advice: str
+
+
+@dataclass
+class Run:
+    name: str
+    epochs: list
+    losses: list  # (step, loss)
+    ranks: float | None  # None until the run has ended
+    steps: float = 0  # in these epochs; fewer than the last step if the run has continued one in another folder
+
+    @property
+    def seconds(self):
+        return sum(epoch.seconds for epoch in self.epochs)
+
+    @property
+    def waiting(self):
+        return sum(epoch.seconds * epoch.waiting for epoch in self.epochs) / self.seconds if self.seconds else 0
+
+    @property
+    def step_ms(self):
+        return 1e3 * self.seconds / self.steps if self.steps else 0
+
+
+def loss_of(record, key):
+    return math.nan if record[key] is None else float(record[key])
+
+
+def read(path, name):
+    metrics = path / METRICS if path.is_dir() else path
+    run = Run(name, [], [], None)
+    for line_number, record in json_lines(metrics):
+        with reading(f"{metrics}:{line_number}"):
+            if record["event"] == "summary":
+                run.ranks = number(record, "ranks")
+            elif record["event"] == "epoch":
+                step = number(record, "step")
+                while run.epochs and run.epochs[-1].step >= step:  # the run was resumed from an earlier checkpoint
+                    run.epochs.pop()
+                seconds = number(record, "seconds", required=False)
+                if seconds is None:  # older versions have logged only the median
+                    seconds = number(record, "step_seconds") * (step - (run.epochs[-1].step if run.epochs else 0))
+                run.epochs.append(Epoch(step, loss_of(record, "train_loss"), loss_of(record, "test_loss"),
+                                        number(record, "test_accuracy", required=False), seconds,
+                                        number(record, "sent_bytes", required=False) or 0, number(record, "communication_fraction"),
+                                        str(record.get("advice", ""))))
+                if len(run.epochs) == 1:
+                    earlier_steps = step - step / max(1, number(record, "epoch"))
+                run.steps = step - earlier_steps
+    if not run.epochs:
+        raise InputError(f"'{metrics}' has no finished epoch yet")
+    if (steps := metrics.with_name("steps.jsonl")).exists() and metrics.name == METRICS:
+        losses = {}
+        for line_number, record in json_lines(steps):
+            with reading(f"{steps}:{line_number}"):
+                losses[number(record, "step")] = loss_of(record, "loss")
+        run.losses = sorted(losses.items())
+    return run
+
+
+def findings_of(run, traces):
+    last = run.epochs[-1]
+    if not math.isfinite(last.train_loss) or last.advice:
+        yield Finding(run.name, "The model does not learn", FAILURE,
+                      f"The training loss is {last.train_loss:.4g} after step {last.step:.0f}.", last.advice or "Try a smaller `--lr`.")
+    # A trace with the same ranks and steps is taken to be of this run. It tells why the ranks wait, so the symptom is left out.
+    is_traced = any(len(trace.ranks) == run.ranks and abs(trace.last_step - last.step) <= 1 for trace in traces)
+    if run.waiting >= NOTABLE_OVERHEAD and run.ranks != 1 and not is_traced:
+        sent = sum(epoch.sent_bytes for epoch in run.epochs) / max(1, run.steps)
+        yield Finding(run.name, f"Rank 0 waits for communication or for other ranks in {percent(run.waiting)} of a step", run.waiting,
+                      f"It waits for {duration(1e3 * run.step_ms * run.waiting)} of {duration(1e3 * run.step_ms)}"
+                      + (f", and sends {size(sent)} in each step." if sent else "."),
+                      "Run again with `--trace FILE` and report on that file, which tells a slow rank from a slow network. "
+                      + ("For a slow network, try `--codec int8`." if sent else "A larger `--global-batch-size` needs fewer exchanges."))
+
+
+def loss_chart(runs, title, x_label, positions):
+    curves = []
+    for color, run in enumerate(runs):
+        xs = list(positions(run.epochs))
+        prefix = f"{run.name}, " if len(runs) > 1 else ""
+        curves.append(Curve(prefix + "training", [(x, epoch.train_loss) for x, epoch in zip(xs, run.epochs)], color))
+        if len(runs) <= 3:
+            curves.append(Curve(prefix + "test", [(x, epoch.test_loss) for x, epoch in zip(xs, run.epochs)], color, "baseline"))
+    return Lines(title, x_label, "loss", curves, y_scale="log")
+
+
+def step_loss_chart(runs):
+    curves = []
+    for color, run in enumerate(runs):
+        if run.losses:
+            width = math.ceil(len(run.losses) / MOST_POINTS)
+            windows = [run.losses[first:first + width] for first in range(0, len(run.losses), width)]
+            curves.append(Curve(run.name, [(window[-1][0], fmean(loss for _, loss in window)) for window in windows], color))
+    return Lines("Loss of the batches", "step", "loss", curves, y_scale="log",
+                 caption=f"From steps.jsonl. Long runs are averaged to {MOST_POINTS} points.")
+
+
+def row_of(run):
+    last = run.epochs[-1]
+    return [run.name, f"{run.ranks:.0f}" if run.ranks else "–", f"{last.step:.0f}", rounded(run.seconds), rounded(run.step_ms),
+            percent(run.waiting), size(sum(epoch.sent_bytes for epoch in run.epochs)), f"{last.test_loss:.4g}",
+            "–" if last.accuracy is None else f"{100 * last.accuracy:.2f} %"]
+
+
+def describe(runs, traces, report):
+    if not runs:
+        return
+    section = Section("Training")
+    section.tables.append(Table(["run", "ranks", "steps", "seconds", "ms per step", "waiting", "sent by rank 0", "test loss",
+                                 "test accuracy"], [row_of(run) for run in runs]))
+    section.charts = [loss_chart(runs, "Loss against steps", "step", lambda epochs: (epoch.step for epoch in epochs)),
+                      loss_chart(runs, "Loss against seconds", "seconds of training, without tests and checkpoints",
+                                 lambda epochs: accumulate(epoch.seconds for epoch in epochs))]
+    if any(epoch.sent_bytes for run in runs for epoch in run.epochs):
+        section.charts.append(loss_chart(runs, "Loss against bytes", "MB sent by rank 0",
+                                         lambda epochs: accumulate(epoch.sent_bytes / 1e6 for epoch in epochs)))
+    else:
+        section.notes.append("There is no plot of the loss against bytes, since the logs count no bytes that were sent to other nodes.")
+    if any(run.losses for run in runs):
+        section.charts.append(step_loss_chart(runs))
+    section.charts.append(Bars("Parts of a step on rank 0", "ms, mean", [run.name for run in runs],
+                               {COMPUTE: [run.step_ms * (1 - run.waiting) for run in runs],
+                                WAITING: [run.step_ms * run.waiting for run in runs]}))
+    report.sections.append(section)
+    for run in runs:
+        report.findings += findings_of(run, traces)

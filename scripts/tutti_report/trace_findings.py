@@ -1,0 +1,213 @@
+"""Finds the causes of lost time in a trace.
+
+Each cause claims only the time that removing it would save. The general findings, about communication and about ranks that are
+late in turns, get what the specific ones leave. So a cause comes before its symptom, unless it explains less than half of it.
+"""
+import math
+from collections import Counter
+from statistics import fmean, median, median_low
+
+from .content import (FAILURE, NOTABLE_CAUSE, NOTABLE_OVERHEAD, Finding, bit_rate, counted, duration, listed, percent, size)
+from .traces import covered
+
+SLOW_LINK = 3  # how many times slower than the fast links
+LATE_BYTES = 0.75  # share of the gradient that starts at the end of the backward pass, if buckets are too large
+SMALLEST_BUCKET = 64 << 10  # bytes; below this, latency costs more than overlap gains
+
+
+def capitalized(text):
+    return text[0].upper() + text[1:]
+
+
+def whole(trace):
+    return "a step" if trace.steps else "the time"
+
+
+def failure(trace):
+    if not trace.failures:
+        return None
+    first = min(trace.failures)
+    silent = [trace.label(pid) for pid in trace.ranks if pid not in {failure.pid for failure in trace.failures}]
+    return Finding(trace.name, f"The collective {first.name} has failed on {trace.label(first.pid)}", FAILURE,
+                   f"The first error is: {first.error}." + (f" No error was recorded by {listed(silent)}." if silent else ""),
+                   "Read the output of the rank that the error names. A rank that was killed records no error.")
+
+
+def slow_pids(trace):
+    """Returns the ranks that work notably longer than the typical one, the slowest first."""
+    means = {pid: fmean(excess) for pid, excess in trace.excess.items()}
+    typical = median_low(means.values())
+
+    def stands_out(pid):
+        excess, longer = trace.excess[pid], means[pid] - typical
+        # If all ranks jitter, one of them has the highest mean by chance.
+        standard_error = math.sqrt(fmean((time - means[pid]) ** 2 for time in excess) / len(excess))
+        return longer * len(excess) >= NOTABLE_CAUSE * trace.total and longer >= 4 * standard_error
+
+    return sorted(filter(stands_out, means), key=means.get, reverse=True)
+
+
+def slow_rank(trace):
+    pids = slow_pids(trace)
+    others = [pid for pid in trace.excess if pid not in pids]
+    if not pids or not others:
+        return None
+    if trace.steps:
+        waiting = fmean(trace.parts[pid].slower_rank for pid in others) * len(trace.steps)
+    else:
+        waiting = fmean(trace.in_collectives[pid] for pid in others)
+    lost = min(sum(trace.excess[pids[0]]), waiting)
+    if lost < NOTABLE_CAUSE * trace.total:
+        return None
+
+    # Without steps, most collectives may follow each other at once. They count by the work before them.
+    weights = Counter()
+    for ranks in trace.rounds:
+        weights[max(ranks, key=lambda pid, ranks=ranks: ranks[pid][1])] += 1 if trace.steps else max(work for work, _ in ranks.values())
+    last = sum(weights[pid] for pid in pids) / sum(weights.values())
+    slow, usual = (fmean(ranks[pid][0] for ranks in trace.rounds for pid in group if pid in ranks) for group in (pids, others))
+    hosts = listed(dict.fromkeys(trace.hosts[pid] for pid in pids))
+    if len(pids) == 1:
+        title = f"{capitalized(trace.label(pids[0]))} is slow: it was last"
+    else:
+        title = f"Ranks {listed(sorted(trace.ranks[pid] for pid in pids))} on {hosts} are slow: one of them was last"
+    unit = "in a step" if trace.steps else "between two collectives"
+    return Finding(trace.name, f"{title} in {percent(last)} of the {'steps' if trace.steps else 'collectives, weighted by time'}",
+                   lost / trace.total,
+                   f"{'It computes' if len(pids) == 1 else 'They compute'} for {duration(slow)} {unit}, and the other ranks for "
+                   f"{duration(usual)}. These wait for {percent(lost / trace.total)} of {whole(trace)}.",
+                   f"Look on {hosts} for other load, a throttled processor, or slower input of data, and check that all ranks get equal "
+                   "work. If that cannot be changed, `--sync backup` and `--sync async` do not wait for the slowest rank.")
+
+
+def uneven_ranks(trace):
+    if not trace.steps or slow_pids(trace):
+        return None
+    # The median keeps a few long steps from causing this finding.
+    lag = median(max(step.work for step in ranks.values()) - fmean(step.work for step in ranks.values()) for ranks in trace.steps.values())
+    share = min(lag, trace.mean_parts.slower_rank) / trace.mean_parts.total
+    if share < NOTABLE_OVERHEAD:
+        return None
+    return Finding(trace.name, f"Ranks are late in turns, and {percent(share)} of a step waits for the slowest", share,
+                   f"In the median step, the slowest rank computes for {duration(lag)} longer than the mean. No rank stands out.",
+                   "Check that each rank has cores of its own, and that batches take equally long. With `--sync local`, the differences "
+                   "even out over several steps.")
+
+
+def rate_of(link):
+    return link.bytes / link.busy
+
+
+def slow_link(trace):
+    rates = sorted(map(rate_of, trace.links.values()))
+    if len(rates) < 2:
+        return None
+    # The upper quartile, since the link of one host may be part of most pairs.
+    fast = rates[len(rates) * 3 // 4]
+    slow = {pair: link for pair, link in trace.links.items() if SLOW_LINK * rate_of(link) < fast}
+    if not slow:
+        return None
+    usual = median(rate_of(link) for pair, link in trace.links.items() if pair not in slow)
+    worst = max(slow.values(), key=lambda link: link.busy)
+    cost = min((worst.busy - worst.bytes / usual) / trace.total, trace.communication * (1 - rate_of(worst) / usual))
+    if cost < NOTABLE_CAUSE:
+        return None
+    shared = set.intersection(*map(set, slow))
+    if len(shared) == 1:
+        where = f"link of {min(shared)}"
+    elif shared:
+        where = "link from {} to {}".format(*min(slow)) if len(slow) == 1 else "link between {} and {}".format(*min(slow))
+    else:
+        where = f"network between {listed(sorted({place for pair in slow for place in pair}))}"
+    rate = median(map(rate_of, slow.values()))
+    return Finding(trace.name, f"The {where} is slow: {bit_rate(rate)}, against {bit_rate(usual)} elsewhere", cost,
+                   f"Messages from {listed(f'{a} to {b}' for a, b in slow)} arrive {usual / rate:.0f} times as slowly as the others, "
+                   f"counted from when both sides are ready. Communication takes {percent(trace.communication)} of {whole(trace)}.",
+                   f"Check the {where}: negotiated speed (`ethtool`), errors, routes and other traffic, or leave that host out. "
+                   "If the link must stay, `--codec int8` sends a quarter of the bytes.")
+
+
+def large_buckets(trace, communication):
+    """`communication` is the share of a step that no other finding explains."""
+    steps = [step for ranks in trace.steps.values() for step in ranks.values() if step.buckets and step.first_gradient is not None]
+    # In shared memory, the processor itself does the communication, so overlap would gain nothing.
+    if not steps or not trace.links:
+        return None
+
+    def late_bytes(step):
+        late = step.gradient_end - 0.1 * (step.gradient_end - step.first_gradient)
+        return sum(bucket.bytes for bucket in step.buckets if bucket.start >= late)
+
+    gradient = median(sum(bucket.bytes for bucket in step.buckets) for step in steps)
+    largest = median(max(bucket.bytes for bucket in step.buckets) for step in steps)
+    late = median(map(late_bytes, steps))
+    backward = median(step.gradient_end - step.first_gradient for step in steps)
+    exposed = communication * trace.mean_parts.total
+    cost = min(backward, exposed) / trace.mean_parts.total
+    if gradient < 4 * SMALLEST_BUCKET or late < LATE_BYTES * gradient or largest < gradient / 2 or cost < NOTABLE_CAUSE:
+        return None
+    proposal = max(SMALLEST_BUCKET, 2 ** int(math.log2(gradient / 8))) >> 10
+    return Finding(trace.name, "Buckets are too large: communication does not overlap with the backward pass", cost,
+                   f"The gradient of {size(gradient)} is sent in {counted(median(len(step.buckets) for step in steps), 'bucket')}, and "
+                   f"{percent(late / gradient)} of it starts only at the end of the backward pass. That pass takes {duration(backward)} "
+                   f"from its first gradient, and then the ranks wait {duration(exposed)} for the network.",
+                   f"Try `--bucket-size {proposal}K --first-bucket-size {proposal}K`; in a program, `bucket_bytes`. A bucket has whole "
+                   "tensors, so this does not help if one tensor is most of the model.")
+
+
+def codecs_of(trace):
+    return sorted({bucket.codec for ranks in trace.steps.values() for step in ranks.values() for bucket in step.buckets if bucket.codec})
+
+
+def costly_codec(trace):
+    if not trace.codec_spans:
+        return None
+    share = fmean(map(covered, trace.codec_spans.values())) / trace.total
+    cost = min(share, trace.communication)
+    if cost < NOTABLE_OVERHEAD:
+        return None
+    return Finding(trace.name, f"Encoding and decoding take {percent(min(1, share))} of {whole(trace)}", cost,
+                   f"The ranks spend that time in {listed(codecs_of(trace) or ['the codec'])}. Communication takes "
+                   f"{percent(trace.communication)} of {whole(trace)}, including the codec.",
+                   "Try a cheaper codec such as `--codec bf16`, or none. `--codec auto` measures which is fastest.")
+
+
+def network(trace, unexplained):
+    if unexplained < NOTABLE_OVERHEAD:
+        return None
+    medium = "the network" if trace.links else "communication"
+    if trace.steps:
+        title = f"{percent(trace.communication)} of a step waits for {medium}"
+        evidence = (f"That is {duration(trace.mean_parts.communication)} of {duration(trace.mean_parts.total)}, without the time of "
+                    "waiting for slower ranks.")
+    else:
+        title = f"Collectives take {percent(trace.communication)} of the time"
+        evidence = "That is without waiting for late ranks. The trace has no steps, so it does not show whether computation overlaps them."
+    if unexplained < trace.communication:
+        evidence += f" Other findings explain {percent(1 - unexplained / trace.communication)} of it."
+    if trace.links:
+        evidence += f" A link carries {bit_rate(median(map(rate_of, trace.links.values())))} while it is in use."
+    typical = median(size for _, size, _ in trace.call_sizes.values()) if trace.call_sizes else 0
+    if not trace.links:
+        advice = "Give each rank more work with a larger `--global-batch-size`, and check that each rank has a core of its own."
+    elif codecs_of(trace):
+        advice = "Try a codec that sends less, such as `--codec topk`, or exchange less often with `--sync local`."
+    elif typical < SMALLEST_BUCKET:
+        advice = (f"The median collective has only {size(typical)}, so latency may decide: use a larger `--bucket-size`, or exchange less "
+                  "often with `--sync local`. If bandwidth decides, try `--codec int8`.")
+    else:
+        advice = "Try `--codec int8`, which sends a quarter of the bytes, or exchange less often with `--sync local`."
+    return Finding(trace.name, title, unexplained, evidence, advice)
+
+
+def findings_of(trace):
+    findings = [failure(trace)]
+    if len(trace.ranks) > 1:
+        causes = [slow_link(trace), costly_codec(trace)]
+
+        def unexplained():
+            return max(0, trace.communication - sum(cause.cost for cause in causes if cause))
+
+        causes.append(large_buckets(trace, unexplained()))
+        findings += [slow_rank(trace), uneven_ranks(trace), *causes, network(trace, unexplained())]
+    return [finding for finding in findings if finding]

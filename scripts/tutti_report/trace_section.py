@@ -1,0 +1,95 @@
+"""The plots of traces."""
+from statistics import median
+
+from .content import (COMMUNICATION, COMPUTE, IN_FLIGHT, SLOWER_RANK, UPDATE, WAITING, Bars, Matrix, Section, Table, Timeline, counted,
+                      duration, percent, size)
+from .files import grouped
+from .trace_findings import findings_of, rate_of
+
+MOST_ROWS = 12  # of ranks in a plot, and of collectives in the table
+SPAN_PARTS = {"gradient": COMPUTE, "update": UPDATE, "synchronize": WAITING}
+
+
+def shown(trace, pids):
+    """Returns the pids for the rows of a plot, and a remark if these are not all."""
+    if len(pids) <= MOST_ROWS:
+        return sorted(pids, key=trace.ranks.get), ""
+    by_work = sorted(pids, key=lambda pid: sum(trace.excess[pid]))
+    half = MOST_ROWS // 2
+    return sorted(by_work[:half] + by_work[-half:], key=trace.ranks.get), f" The {half} fastest and {half} slowest of {len(pids)} ranks."
+
+
+def parts_chart(title, rows, all_parts, caption):
+    fields = {COMPUTE: "gradient", UPDATE: "update", SLOWER_RANK: "slower_rank", COMMUNICATION: "communication"}
+    return Bars(title, "ms, mean", rows, {name: [getattr(parts, key) / 1e3 for parts in all_parts] for name, key in fields.items()}, caption)
+
+
+def timeline(trace):
+    by_length = sorted(trace.steps, key=lambda number: max(step.work + step.synchronize for step in trace.steps[number].values()))
+    number = by_length[len(by_length) // 2]
+    ranks = trace.steps[number]
+    pids, remark = shown(trace, ranks)
+    origin = min(start for pid in pids for _, start, _ in ranks[pid].spans)
+    spans = []
+    for row, pid in enumerate(pids):
+        spans += [(row, SPAN_PARTS[name], (start - origin) / 1e3, length / 1e3) for name, start, length in ranks[pid].spans]
+        spans += [(row, IN_FLIGHT, (bucket.start - origin) / 1e3, (bucket.end - bucket.start) / 1e3) for bucket in ranks[pid].buckets]
+    return Timeline("A typical step", [trace.label(pid) for pid in pids], spans,
+                    f"Step {number}, which has the median duration. A bucket in flight below compute overlaps with it." + remark)
+
+
+def link_chart(trace):
+    places = [f"rank {rank}" for rank in sorted(trace.ranks.values())] + [trace.hosts[pid] for pid in sorted(trace.ranks, key=trace.ranks.get)]
+    used = {place for pair in trace.links for place in pair}
+    return Matrix("Throughput of the links", "Mbit/s", [place for place in dict.fromkeys(places) if place in used],
+                  {pair: 8 * rate_of(link) for pair, link in trace.links.items()},
+                  "Bytes by the time in which messages were under way. Empty cells carry little or nothing.")
+
+
+def collectives_table(trace):
+    rows = []
+    for (name, count, ranks), keys in grouped(trace.calls, trace.call_sizes.get).items():
+        calls = [trace.calls[key].values() for key in keys]
+        waits = [max(call.start for call in parts) - min(call.start for call in parts) for parts in calls]
+        times = [max(call.end for call in parts) - max(call.start for call in parts) for parts in calls]
+        rows.append((sum(times), [name, size(count), str(ranks), str(len(keys)), duration(median(waits)), duration(median(times))]))
+    rows.sort(key=lambda row: -row[0])
+    return Table(["collective", "size", "ranks", "calls", "first to last arrival", "then until complete"],
+                 [row for _, row in rows[:MOST_ROWS // 2]])
+
+
+def section_of(trace):
+    summary = f"{counted(len(trace.ranks), 'rank')} on {counted(len(set(trace.hosts.values())), 'host')}"
+    section = Section(f"Trace {trace.name}")
+    if trace.steps:
+        mean = trace.mean_parts
+        section.notes.append(f"{summary}, {counted(len(trace.steps), 'step')} of {duration(mean.total)}. In the mean, a rank computes for "
+                             f"{percent((mean.gradient + mean.update) / mean.total)} of a step, waits for a slower rank for "
+                             f"{percent(mean.slower_rank / mean.total)}, and for communication for {percent(trace.communication)}.")
+        pids, remark = shown(trace, trace.parts)
+        section.charts += [parts_chart("Parts of a step", [trace.label(pid) for pid in pids], [trace.parts[pid] for pid in pids],
+                                       "Exposed communication is what the program waits for although no rank is behind." + remark),
+                           timeline(trace)]
+    else:
+        section.notes.append(f"{summary}, {counted(len(trace.calls), 'collective')} in {duration(trace.total)}. The program marks no steps.")
+        pids, remark = shown(trace, trace.in_collectives)
+        inside = [trace.in_collectives[pid] / 1e3 for pid in pids]
+        section.charts.append(Bars("Time inside and outside of collectives", "ms", [trace.label(pid) for pid in pids],
+                                   {COMPUTE: [trace.total / 1e3 - time for time in inside], WAITING: inside},
+                                   "Computation may go on while a collective is open." + remark))
+    if trace.links:
+        section.charts.append(link_chart(trace))
+    if trace.calls:
+        section.notes.append("The table has the collectives that take the most time, with their medians.")
+        section.tables.append(collectives_table(trace))
+    return section
+
+
+def describe(traces, report):
+    if len(with_steps := [trace for trace in traces if trace.steps]) > 1:
+        chart = parts_chart("Parts of a step in each trace", [trace.name for trace in with_steps],
+                            [trace.mean_parts for trace in with_steps], "Means over all ranks.")
+        report.sections.append(Section("Traces side by side", charts=[chart]))
+    for trace in traces:
+        report.findings += findings_of(trace)
+        report.sections.append(section_of(trace))

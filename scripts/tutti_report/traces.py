@@ -1,0 +1,227 @@
+"""Reads a trace, and works out where its time goes. All times are in microseconds.
+
+A file is read line by line, and only the numbers that the report needs are kept.
+"""
+from collections import defaultdict, namedtuple
+from dataclasses import dataclass, field
+from functools import cached_property
+from statistics import fmean, median_low
+
+from .files import InputError, json_lines, malformed
+
+Bucket = namedtuple("Bucket", "start end bytes codec")  # from its start until the program has its result
+Call = namedtuple("Call", "start end")
+Failure = namedtuple("Failure", "time pid name error")
+Link = namedtuple("Link", "bytes busy")  # `busy` is the time in which a message was under way
+CODEC_PHASES = ("encode", "decode", "reduce")
+LONG_TRACE = 5  # steps from which the first is left out, since it opens connections and touches memory for the first time
+
+
+@dataclass(slots=True)
+class RankStep:
+    """What one rank did in one step."""
+
+    spans: list = field(default_factory=list)  # (name, start, duration)
+    buckets: list = field(default_factory=list)
+    gradient: float = 0
+    update: float = 0
+    synchronize: float = 0
+    gradient_end: float = 0
+    first_gradient: float | None = None  # when the backward pass delivered it
+
+    @property
+    def work(self):
+        return self.gradient + self.update
+
+
+@dataclass
+class Parts:
+    """The mean step of a rank. Waiting counts as `slower_rank` as far as another rank has worked longer, and else as `communication`."""
+
+    gradient: float
+    update: float
+    slower_rank: float
+    communication: float
+
+    @property
+    def total(self):
+        return self.gradient + self.update + self.slower_rank + self.communication
+
+
+def covered(intervals):
+    """Returns the time that lies in at least one of the intervals, which are (start, end)."""
+    total, reached = 0, float("-inf")
+    for start, end in sorted(intervals):
+        total += max(0, end - max(start, reached))
+        reached = max(reached, end)
+    return total
+
+
+class Trace:
+    """Processes are identified by their pid in the trace."""
+
+    def __init__(self, name):
+        self.name = name
+        self.ranks = {}  # pid: rank
+        self.hosts = {}  # pid: host
+        self.calls = defaultdict(dict)  # (group, sequence): {pid: Call}
+        self.call_sizes = {}  # (group, sequence): (name, bytes, ranks)
+        self.failures = []
+        self.codec_spans = defaultdict(list)  # pid: [(start, end)]
+        self._steps = defaultdict(lambda: defaultdict(RankStep))  # step: pid
+        self._sends = {}  # (sender, receiver, id): when it was posted
+        self._receives = []
+
+    def add(self, event):
+        pid, name, args = event.get("pid"), event.get("name"), event.get("args", {})
+        if event["ph"] == "M" and name == "process_name" and "rank" in args:
+            self.ranks[pid], self.hosts[pid] = int(args["rank"]), str(args["host"])
+        if event["ph"] != "X":
+            return
+        category, start, length = event.get("cat"), float(event["ts"]), float(event["dur"])
+        end = start + length
+        if not -1e18 < start <= end < 1e18:
+            raise ValueError(f"ts is {start} and dur is {length}; expected finite times, and a duration of at least 0")
+        if category == "message" and name == "send":
+            self._sends[pid, args["to"], args["id"]] = start
+        elif category == "message":
+            self._receives.append((int(args["from"]), pid, args["id"], start, end, int(args["bytes"])))
+        elif category == "collective":
+            key = args["group"], args["sequence"]
+            self.calls[key][pid] = Call(start, end)
+            self.call_sizes[key] = str(name), int(args["bytes"]), int(args["ranks"])
+            if "error" in args:
+                self.failures.append(Failure(end, pid, str(name), str(args["error"])))
+        elif category == "phase" and name in CODEC_PHASES:
+            self.codec_spans[pid].append((start, end))
+        elif category == "step" and name in ("gradient", "update", "synchronize"):
+            step = self._steps[int(args["step"])][pid]
+            step.spans.append((name, start, length))
+            setattr(step, name, getattr(step, name) + length)
+            if name == "gradient":
+                step.gradient_end = max(step.gradient_end, end)
+        elif category == "bucket" and name == "in flight":
+            self._steps[int(args["step"])][pid].buckets.append(Bucket(start, end, int(args["bytes"]), str(args["codec"])))
+        elif category == "bucket" and name == "waiting for gradients":
+            self._steps[int(args["step"])][pid].first_gradient = start
+
+    def label(self, pid):
+        return f"rank {self.ranks[pid]} on {self.hosts[pid]}"
+
+    @property
+    def last_step(self):
+        return max(self._steps, default=0)
+
+    @cached_property
+    def steps(self):
+        """Maps step numbers to {pid: RankStep}. Leaves out steps that are incomplete on a rank, as the last one after a crash."""
+        steps = {number: ranks for number, ranks in sorted(self._steps.items())
+                 if all(step.gradient and step.synchronize for step in ranks.values())}
+        if len(steps) >= LONG_TRACE:
+            del steps[min(steps)]
+        return steps
+
+    @cached_property
+    def parts(self):
+        """Maps pids to their Parts. Empty if the program has no steps."""
+        rows = defaultdict(list)
+        for ranks in self.steps.values():
+            longest = max(step.work for step in ranks.values())
+            for pid, step in ranks.items():
+                rows[pid].append((step.gradient, step.update, longest - step.work, step.synchronize))
+        parts = {}
+        for pid in sorted(rows, key=self.ranks.get):
+            gradient, update, behind, waiting = map(fmean, zip(*rows[pid]))
+            # With an asynchronous method, a rank waits for less than the others are behind.
+            parts[pid] = Parts(gradient, update, min(behind, waiting), waiting - min(behind, waiting))
+        return parts
+
+    @cached_property
+    def mean_parts(self):
+        return Parts(*map(fmean, zip(*(vars(parts).values() for parts in self.parts.values()))))
+
+    @cached_property
+    def rounds(self):
+        """A list with {pid: (time of its own work, time of its arrival)} for each step, or without steps for each collective.
+
+        Slow ranks are found by their work, not by their arrival: a rank behind a slow link arrives last, too, because it got
+        the previous result last. Before a collective, the work is the time since the rank was last in one.
+        """
+        if self.steps:
+            return [{pid: (step.work, step.gradient_end) for pid, step in ranks.items()} for ranks in self.steps.values()]
+        rounds, reached = defaultdict(dict), {}
+        for call, key, pid in sorted(((call, key, pid) for key, calls in self.calls.items() for pid, call in calls.items()),
+                                     key=lambda entry: entry[0]):
+            rounds[key][pid] = max(0, call.start - reached.get(pid, call.start)), call.start
+            reached[pid] = max(call.end, reached.get(pid, call.end))
+        return list(rounds.values())
+
+    @cached_property
+    def total(self):
+        """The time of all rounds."""
+        if self.steps:
+            return self.mean_parts.total * len(self.steps)
+        calls = [call for calls in self.calls.values() for call in calls.values()]
+        return max(call.end for call in calls) - min(call.start for call in calls)
+
+    @cached_property
+    def in_collectives(self):
+        """Maps pids to the time in which they had an open collective."""
+        intervals = defaultdict(list)
+        for calls in self.calls.values():
+            for pid, call in calls.items():
+                intervals[pid].append(call)
+        return {pid: covered(intervals[pid]) for pid in sorted(intervals, key=self.ranks.get)}
+
+    @cached_property
+    def communication(self):
+        """The share of the time that communication takes when no rank is missing. Without steps, computation may overlap it."""
+        if self.steps:
+            return self.mean_parts.communication / self.mean_parts.total
+        return covered((max(call.start for call in calls.values()), max(call.end for call in calls.values()))
+                       for calls in self.calls.values() if len(calls) > 1) / self.total
+
+    @cached_property
+    def excess(self):
+        """Maps pids to a list, with the time by which they have worked longer than the typical rank in each of their rounds."""
+        excess = defaultdict(list)
+        for ranks in self.rounds:
+            typical = median_low(work for work, _ in ranks.values())
+            for pid, (work, _) in ranks.items():
+                excess[pid].append(work - typical)
+        return excess
+
+    @cached_property
+    def links(self):
+        """Maps (sender, receiver) to a Link. These are hosts, or ranks if all are on one host, as with emulated links.
+
+        A message is under way from when both sides have posted it, so a late rank does not make its links look slow.
+        """
+        has_hosts = len(set(self.hosts.values())) > 1
+        places = self.hosts if has_hosts else {pid: f"rank {rank}" for pid, rank in self.ranks.items()}
+        intervals, sizes = defaultdict(list), defaultdict(int)
+        for sender, receiver, number, posted, arrived, size in self._receives:
+            sent = self._sends.get((sender, receiver, number))
+            if sent is not None and sender in places and places[sender] != places[receiver]:
+                pair = places[sender], places[receiver]
+                intervals[pair].append((max(sent, posted), arrived))
+                sizes[pair] += size
+        # Links that carry little, such as the short messages of a barrier, say nothing about bandwidth.
+        least = max(sizes.values(), default=0) / 10
+        return {pair: Link(sizes[pair], busy) for pair in sorted(sizes) if sizes[pair] > least and (busy := covered(intervals[pair]))}
+
+
+def read(path, name):
+    trace, pids = Trace(name), set()
+    for line_number, event in json_lines(path):
+        try:  # a `with` statement for each line would take a quarter of the time
+            trace.add(event)
+            if event["ph"] == "X":
+                pids.add(event["pid"])
+        except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
+            raise malformed(f"{path}:{line_number}", error) from None
+    if unnamed := pids - set(trace.ranks):
+        raise InputError(f"'{path}' does not name the rank of pid {unnamed.pop()}; expected a trace that tutti has written")
+    if not (trace.steps or trace.calls) or trace.total <= 0:
+        raise InputError(f"'{path}' has no steps and no collectives; expected a trace that tutti has written, with one event in each line")
+    return trace

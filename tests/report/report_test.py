@@ -1,0 +1,190 @@
+"""`tutti report`: its findings on traces with known times, its plots, its errors, and real output of the program."""
+import base64
+import json
+import os
+import random
+import re
+import subprocess
+import sys
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+from simulated import write_trace
+
+SCRIPTS = Path(__file__).resolve().parents[2] / "scripts"
+sys.path.append(str(SCRIPTS))
+from tutti_report.command import main  # noqa: E402
+from tutti_report.inputs import analyze  # noqa: E402
+
+PROGRAM = os.environ["TESTED_PROGRAM"]
+SCALING = "kind,ranks,size,repeat,hosts,bytes,time_us,p1_us,p99_us,mpi_us,ratio,busbw_GBps,batch,step_ms,samples_per_s,communication_percent\n"
+BENCH = "bytes,count,type,op,median_us,p1_us,p99_us,algbw_GBps,busbw_GBps,wrong,in_place_us,mpi_us,mpi_ratio,limit_us\n"
+COMPARE = "options;ranks;link;pace;method;seed;step;samples;seconds;sent_bytes;step_ms;exposed_ms;accuracy;peak_MB;chosen\n"
+
+
+@pytest.fixture(autouse=True)
+def in_a_new_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def written(name, text):
+    Path(name).parent.mkdir(exist_ok=True)
+    Path(name).write_text(text)
+    return Path(name)
+
+
+def titles(*paths):
+    return [finding.title for finding in analyze(paths).findings]
+
+
+def curves(report, title):
+    chart = next(chart for section in report.sections for chart in section.charts if chart.title == title)
+    return {curve.label: curve for curve in chart.curves}
+
+
+def epoch(number, **fields):
+    return json.dumps({"event": "epoch", "epoch": number, "step": 10 * number, "train_loss": 1 / number, "test_loss": 1, "seconds": 2,
+                       "sent_bytes": 3e6, "communication_fraction": 0.1, **fields}) + "\n"
+
+
+def tutti(*words):
+    return subprocess.run([PROGRAM, *words], stdout=subprocess.PIPE, text=True, check=True, timeout=120).stdout
+
+
+# Without a cause, a step computes for 100 ms, 60 of them in the backward pass, and its 8 buckets need 5 ms each.
+@pytest.mark.parametrize("cause, title, cost", [
+    (dict(slow={3: 2}), "Rank 3 on node3 is slow: it was last in 100 % of the steps", 100 / 205),
+    (dict(slow={1: 2, 2: 2}), "Ranks 1 and 2 on node1 and node2 are slow", 100 / 205),
+    (dict(slow={0: 2}, ranks=2), "Rank 0 on node0 is slow", 100 / 205),
+    (dict(slow={3: 2}, has_steps=False, buckets=1, transfer=2), "Rank 3 on node3 is slow", 100 / 202),
+    (dict(slow_links={(1, 2): 10}), "The link from node1 to node2 is slow", 0.7),
+    (dict(slow_links={(1, 2): 10, (2, 1): 10}), "The link between node1 and node2 is slow", 0.7),
+    (dict(slow_links={pair: 10 for other in (0, 1, 3) for pair in ((2, other), (other, 2))}), "The link of node2 is slow", 0.7),
+    (dict(buckets=1), "Buckets are too large", 40 / 140),
+    (dict(transfer=400), "78 % of a step waits for the network", 0.78),
+    (dict(buckets=1, transfer=400), "80 % of a step waits for the network", 340 / 500),
+    (dict(transfer=400, encoding=0.9), "Encoding and decoding take", 0.78),
+    (dict(jitter=6), "Ranks are late in turns", 0.35),
+])
+def test_the_first_finding_names_the_cause(cause, title, cost):
+    first = analyze([write_trace("trace.json", **cause)]).findings[0]
+    assert first.title.startswith(title) and first.cost == pytest.approx(cost, abs=0.06)
+
+
+@pytest.mark.parametrize("harmless", [{}, dict(jitter=0.3), dict(ranks=1), dict(slow={3: 1.08}), dict(buckets=1, transfer=5),
+                                      dict(slow_links={(1, 2): 5}, transfer=4), dict(has_steps=False, buckets=1, transfer=5)])
+def test_what_costs_little_is_no_finding(harmless):
+    assert titles(write_trace("trace.json", **harmless)) == []
+
+
+def test_two_causes_are_ranked_by_their_cost():
+    assert [title[:7] for title in titles(write_trace("a.json", buckets=1, slow={3: 2}))] == ["Rank 3 ", "Buckets"]
+    assert [title[:7] for title in titles(write_trace("b.json", buckets=1, slow={3: 1.25}))] == ["Buckets", "Rank 3 "]
+
+
+def test_a_trace_may_be_cut_anywhere_and_a_failure_comes_first():
+    text = write_trace("trace.json", slow={3: 2}).read_text()
+    for length in random.Random(1).sample(range(len(text) // 2, len(text)), 5):
+        assert titles(written("cut.json", text[:length]))[0].startswith("Rank 3 on node3 is slow")
+    failed = text.replace('"sequence": 40,', '"sequence": 40, "error": "rank 2 has left",', 1)
+    assert [title[:26] for title in titles(written("failed.json", failed))] == ["The collective allreduce h", "Rank 3 on node3 is slow: i"]
+
+
+def test_a_run_adds_up_its_epochs_and_forgets_those_that_were_repeated():
+    written("run/metrics.jsonl", epoch(1) + epoch(2, seconds=50) + epoch(3) + epoch(2) + epoch(3) + '{"event":"ep')
+    report = analyze([Path("run")])
+    for name, xs in (("steps", [10, 20, 30]), ("seconds", [2, 4, 6]), ("bytes", [3, 6, 9])):
+        assert curves(report, f"Loss against {name}")["training"].points == list(zip(xs, [1, 1 / 2, 1 / 3]))
+    assert report.findings == []
+
+
+def test_findings_of_a_run_and_its_trace():
+    summary = '{"event":"summary","ranks":4}\n'
+    run = written("run/metrics.jsonl", epoch(1, communication_fraction=0.9) + epoch(2, communication_fraction=0.9) + summary)
+    assert titles(run) == ["Rank 0 waits for communication or for other ranks in 90 % of a step"]
+    assert titles(run, write_trace("trace.json", slow={3: 2})) == ["Rank 3 on node3 is slow: it was last in 100 % of the steps"]
+    assert titles(written("nan/metrics.jsonl", epoch(1, train_loss=None))) == ["The model does not learn"]
+
+
+def test_findings_of_a_benchmark():
+    healthy = BENCH + "1024,,,,10,9,11,,0.1,0,,12,,\n2048,,,,10,9,11,,0.2,N/A,,,,\n"
+    assert titles(written("good.csv", healthy + "4096,,,,100,10,900,,0.04,0,,,,\n")) == []  # its fastest calls show that this is noise
+    assert titles(written("bad.csv", healthy + "4096,,,,100,90,110,,0.04,7,,50,,\n")) == [
+        "Results are wrong at 4 KiB", "The bus bandwidth drops at 4 KiB", "MPI is faster than tutti at 4 KiB"]
+
+
+def test_scaling_is_continued_by_its_model():
+    def rows(*cases):
+        return SCALING + "".join(f"command-strong,{ranks},64,1,,,,,,,,,64,{ms},{64e3 / ms},\n" for ranks, ms in cases)
+
+    measured = written("s.csv", "# a comment\n" + rows((1, 80), (2, 40), (2, 50), (2, 500), (8, 20)))
+    model = written("s.model.csv", rows((8, 16), (1000, 8)))
+    report = analyze([measured, model])
+    assert [finding.title for finding in report.findings] == ["Strong scaling of the command falls to an efficiency of 50 % on 8 ranks"]
+    efficiency = curves(report, "Strong scaling of the command: efficiency")
+    assert efficiency["work 64"].points == [(1, 100), (2, 80), (8, 50)]
+    assert efficiency["work 64, model"].points == [(8, 62.5), (1000, 1)] and efficiency["work 64, model"].style == "model"
+    assert titles(written("good.csv", rows((1, 80), (8, 11)))) == []
+
+
+def test_a_comparison_recommends_the_fastest_method_that_keeps_the_accuracy():
+    rows = [f";2;none;none;{method};1;10;640;1;1000;{ms};1;{accuracy};;\n" for method, ms, accuracy in
+            (("none", 10, 0.95), ("--codec int8", 5, 0.948), ("--codec topk", 2, 0.9))]
+    assert titles(written("c.csv", COMPARE + "".join(rows) + ";2;none;none;--lr 9;1;;;;;;;diverged;;\n")) == [
+        "The method `--lr 9` has diverged with 1 of 1 seed", "A step with `--codec int8` takes 50 % less time than with `none`"]
+
+
+@pytest.mark.parametrize("text, message", [
+    (None, "cannot read 'input': No such file"),
+    ("\n", "'input' is empty"),
+    ("\0\1binary", "expected the folder of a run, a trace"),
+    ("[]", "has no steps and no collectives"),
+    ('[\n{"ph":"X","ts":1}\n]', "input:2: the field 'dur' is missing"),
+    ('[\n{"ph":\n{"ph":"M"}\n]', "input:2: expected one JSON object in each line"),
+    ('[\n7,\n]', "input:2: unexpected value"),
+    (epoch(1, seconds="long"), "input:1: unexpected value: seconds is 'long'"),
+    ('{"collective": "allreduce", "rows": [', "input: unexpected value"),
+    (BENCH, "has no rows"),
+    (BENCH + "4,,,,nan,1,1,,1,0,,,,\n", "input:2: unexpected value: median_us is 'nan'"),
+    (SCALING + "train-weak,2\n", "input:2: 2 columns where 16 are expected"),
+])
+def test_bad_input_is_named(text, message, capsys):
+    if text is not None:
+        written("input", text)
+    assert main(["input"]) == 2 and message in capsys.readouterr().err
+    assert not Path("report.html").exists()
+
+
+def test_names_are_escaped():
+    name = '<script>"&$\\bad{$\x01'
+    assert main([str(write_trace("_<img src=x>.json", slow={1: 2}, ranks=2, steps=2, host=name))]) == 0
+    page = Path("report.html").read_text()
+    assert "<script" not in page and "<img src=x" not in page and "&lt;script&gt;" in page
+    pictures = [ElementTree.fromstring(base64.b64decode(data)) for data in re.findall('base64,([^"]+)', page)]
+    assert len(pictures) == 3 and "$\\bad{$" in "".join(pictures[0].itertext())
+
+
+def test_the_error_without_matplotlib_says_what_to_install():
+    result = subprocess.run([sys.executable, "-BS", "-m", "tutti_report", "run"], env={"PYTHONPATH": SCRIPTS}, capture_output=True, text=True)
+    assert result.returncode == 1 and "pip install matplotlib" in result.stderr
+
+
+def test_the_program_reports_on_its_own_output():
+    train = ["train", "--ranks", "2", "--epochs", "2", "--global-batch-size", "256", "--emulate-link", "10gbit"]
+    tutti(*train, "--output-dir", "plain")
+    tutti(*train, "--output-dir", "logged", "--log-steps", "--stragglers", "1ms:persistent=1x50", "--trace", "trace.json")
+    steps = [json.loads(line) for line in Path("logged/steps.jsonl").read_text().splitlines()]
+    report = analyze([Path("plain"), Path("logged")])
+    sent, seconds = curves(report, "Loss against bytes"), curves(report, "Loss against seconds")
+    assert sent["plain, training"].points[-1][0] == pytest.approx(sum(step["sent_bytes"] for step in steps) / 1e6, rel=0.01)
+    assert sent["logged, training"].points[-1][0] == pytest.approx(sum(step["sent_bytes"] for step in steps) / 1e6)
+    assert seconds["logged, training"].points[-1][0] == pytest.approx(sum(step["step_ms"] for step in steps) / 1e3, rel=0.001)
+
+    for name in ("json", "csv"):
+        written(name, tutti("bench", "--ranks", "2", "-b", "4K", "-e", "8K", "-n", "2", "--format", name))
+        assert [x for x, _ in curves(analyze([Path(name)]), "Bus bandwidth against size")["tutti"].points] == [4096, 8192]
+
+    output = tutti("report", "logged", "trace.json", "--output", "page.html", "--figures", "figures")
+    assert re.search(r"trace.json: Rank 1 on \S+ is slow", output), output
+    assert len(list(Path("figures").glob("*.svg"))) == Path("page.html").read_text().count("<img ") == 8

@@ -1,0 +1,57 @@
+#include <unistd.h>
+
+#include <cerrno>
+#include <filesystem>
+#include <memory>
+#include <string>
+#include <vector>
+
+#include "base/error.hpp"
+#include "tools/command_line.hpp"
+#include "tools/launch.hpp"
+
+namespace tutti::tools {
+namespace {
+
+struct Options {
+  std::vector<std::string> inputs;
+  std::string output = "report.html";
+  std::string figures;
+  std::string format = "svg";
+};
+
+/// Replaces this process by scripts/report. The build and the installation link it beside the program.
+int run(const Options& options) {
+  if (options.inputs.empty())
+    throw UsageError("name a run, a trace or a file of measurements: tutti report tutti-runs/latest");
+  if (is_extra_copy()) return 0;
+  const std::string script = std::filesystem::read_symlink("/proc/self/exe").replace_filename("tutti-report");
+  std::vector<std::string> words{script, "--output=" + options.output, "--format=" + options.format};
+  if (!options.figures.empty()) words.push_back("--figures=" + options.figures);
+  words.emplace_back("--");
+  words.insert(words.end(), options.inputs.begin(), options.inputs.end());
+  std::vector<char*> arguments;
+  arguments.reserve(words.size() + 1);
+  for (std::string& word : words) arguments.push_back(word.data());
+  arguments.push_back(nullptr);
+  execv(script.c_str(), arguments.data());
+  base::fail<SystemError>("cannot start '{}': {}; install tutti again, or use scripts/report of its source",
+                          script, base::errno_text(errno));
+}
+
+}  // namespace
+
+Subcommand describe_report() {
+  const auto o = std::make_shared<Options>();
+  return {.options = {{"INPUT...", &o->inputs, "",
+                       "Read these folders of runs, traces, results of tutti bench --format json or csv, and CSV "
+                       "files of the scripts for scaling and comparison"},
+                      {"--output", &o->output, "FILE", "Write the page to this file"},
+                      {"--figures", &o->figures, "FOLDER", "Also write each plot to a file in this folder"},
+                      {"--format", &o->format, "svg|png", "Choose the format of these files"}},
+          .notes = "The page needs no network. This command needs Python 3 with matplotlib.\n"
+                   "Example: tutti report tutti-runs/latest trace.json",
+          .run = [o] { return run(*o); }};
+}
+
+}  // namespace tutti::tools
