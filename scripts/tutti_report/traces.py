@@ -68,7 +68,8 @@ class Trace:
         self.call_sizes = {}  # (group, sequence): (name, bytes, ranks)
         self.failures = []
         self.codec_spans = defaultdict(list)  # pid: [(start, end)]
-        self._steps = defaultdict(lambda: defaultdict(RankStep))  # step: pid
+        self.last_step = 0
+        self._step_events = defaultdict(list)  # pid: [(start, name, duration, step number or Bucket)]
         self._sends = {}  # (sender, receiver, id): when it was posted
         self._receives = []
 
@@ -95,28 +96,37 @@ class Trace:
         elif category == "phase" and name in CODEC_PHASES:
             self.codec_spans[pid].append((start, end))
         elif category == "step" and name in ("gradient", "update", "synchronize"):
-            step = self._steps[int(args["step"])][pid]
-            step.spans.append((name, start, length))
-            setattr(step, name, getattr(step, name) + length)
-            if name == "gradient":
-                step.gradient_end = max(step.gradient_end, end)
+            self._step_events[pid].append((start, name, length, int(args["step"])))
+            self.last_step = max(self.last_step, int(args["step"]))
         elif category == "bucket" and name == "in flight":
-            self._steps[int(args["step"])][pid].buckets.append(Bucket(start, end, int(args["bytes"]), str(args["codec"])))
+            self._step_events[pid].append((start, name, length, Bucket(start, end, int(args["bytes"]), str(args["codec"]))))
         elif category == "bucket" and name == "waiting for gradients":
-            self._steps[int(args["step"])][pid].first_gradient = start
+            self._step_events[pid].append((start, name, length, None))
 
     def label(self, pid):
         return f"rank {self.ranks[pid]} on {self.hosts[pid]}"
 
-    @property
-    def last_step(self):
-        return max(self._steps, default=0)
-
     @cached_property
     def steps(self):
-        """Maps step numbers to {pid: RankStep}. Leaves out steps that are incomplete on a rank, as the last one after a crash."""
-        steps = {number: ranks for number, ranks in sorted(self._steps.items())
-                 if all(step.gradient and step.synchronize for step in ranks.values())}
+        """Maps step numbers to {pid: RankStep}. Leaves out steps that are incomplete on a rank, as the last one after a crash.
+
+        A step of a rank lasts from one gradient to the next. With asynchronous methods, the updates in it have other numbers.
+        """
+        steps = defaultdict(lambda: defaultdict(RankStep))
+        for pid, events in self._step_events.items():
+            step = RankStep()  # takes what comes before the first gradient
+            for start, name, length, detail in sorted(events, key=lambda event: event[:2]):
+                if name == "gradient":
+                    step = steps[detail][pid]
+                    step.gradient_end = start + length
+                if name == "in flight":
+                    step.buckets.append(detail)
+                elif name == "waiting for gradients":
+                    step.first_gradient = start
+                else:
+                    step.spans.append((name, start, length))
+                    setattr(step, name, getattr(step, name) + length)
+        steps = {number: ranks for number, ranks in sorted(steps.items()) if all(step.synchronize for step in ranks.values())}
         if len(steps) >= LONG_TRACE:
             del steps[min(steps)]
         return steps
