@@ -139,7 +139,7 @@ void add(CLI::App& app, const Option& option, const std::shared_ptr<std::vector<
   }
   CLI::Option* const added = app.add_option(option.names, set);
   if (std::holds_alternative<std::vector<std::string>*>(option.value)) {
-    added->expected(1, 1000);
+    added->expected(1, 1000)->allow_extra_args(is_positional(option));
   } else {
     added->take_last();  // scripts put their defaults before the options of their user
     if (!option.alone.empty()) added->expected(0, 1)->default_str(option.alone);
