@@ -1,15 +1,17 @@
 """Results of `tutti bench --format json` and `--format csv`."""
 import json
 from dataclasses import dataclass
+from itertools import compress
 
 from .content import FAILURE, NOTABLE_CAUSE, Curve, Finding, Lines, Section, Table, counted, duration, listed, rounded, size
-from .files import InputError, csv_rows, number, open_text, reading
+from .files import InputError, csv_rows, grouped, number, open_text, reading
 
 
 @dataclass
 class Row:
     """Times are in microseconds."""
 
+    variant: tuple  # data type, operation and root
     bytes: float
     time: float
     p1: float
@@ -25,7 +27,10 @@ class Row:
 
 @dataclass
 class Benchmark:
+    """The rows of one variant in a file, by rising size."""
+
     name: str
+    label: str  # the name, with the variant if the file has several
     description: str
     rows: list
 
@@ -33,7 +38,7 @@ class Benchmark:
 def row_of(record):
     values = (number(record, key) for key in ("bytes", "median_us", "p1_us", "p99_us", "busbw_GBps"))
     wrong, mpi_time, limit = (number(record, key, required=False) for key in ("wrong", "mpi_us", "limit_us"))
-    return Row(*values, wrong or 0, mpi_time, limit)
+    return Row(tuple(str(record.get(key, "")) for key in ("type", "op", "root")), *values, wrong or 0, mpi_time, limit)
 
 
 def row_of_json(record):
@@ -44,15 +49,18 @@ def row_of_json(record):
 def read(path, name):
     with open_text(path) as file:
         text = file.read()
-    if not text.lstrip().startswith("{"):
-        return Benchmark(name, "", sorted(csv_rows(path, row_of), key=lambda row: row.bytes))
-    with reading(path):
-        result = json.loads(text)
-        description = f"{result['collective']} of {result['type']} on {counted(number(result, 'ranks'), 'rank')}"
-        rows = sorted(map(row_of_json, result["rows"]), key=lambda row: row.bytes)
-    if not rows:
-        raise InputError(f"'{path}' has no rows: nothing was measured")
-    return Benchmark(name, description, rows)
+    if text.lstrip().startswith("{"):
+        with reading(path):
+            result = json.loads(text)
+            description = f"{result['collective']} of {result['type']} on {counted(number(result, 'ranks'), 'rank')}"
+            rows = [row_of_json(record) for record in result["rows"]]
+        if not rows:
+            raise InputError(f"'{path}' has no rows: nothing was measured")
+    else:
+        description, rows = "–", csv_rows(path, row_of)
+    variants = grouped(sorted(rows, key=lambda row: row.bytes), lambda row: row.variant)
+    differs = [len(set(values)) > 1 for values in zip(*variants)]
+    return [Benchmark(name, " ".join([name, *compress(variant, differs)]), description, rows) for variant, rows in variants.items()]
 
 
 def slower_than_mpi(source, cases):
@@ -86,7 +94,7 @@ def curves_of(benchmarks, value):
     """`value(row, time)` is what the curves show."""
     for color, benchmark in enumerate(benchmarks):
         rows = benchmark.rows
-        prefix = f"{benchmark.name}, " if len(benchmarks) > 1 else ""
+        prefix = f"{benchmark.label}, " if len(benchmarks) > 1 else ""
         yield Curve(prefix + "tutti", [(row.bytes, value(row, row.time)) for row in rows], color,
                     band=[(row.bytes, value(row, row.p1), value(row, row.p99)) for row in rows])
         if mpi := [(row.bytes, value(row, row.mpi_time)) for row in rows if row.mpi_time]:
@@ -95,7 +103,8 @@ def curves_of(benchmarks, value):
             yield Curve(prefix + "limit", limit, color, "limit")
 
 
-def describe(benchmarks, report):
+def describe(files, report):
+    benchmarks = [benchmark for file in files for benchmark in file]
     if not benchmarks:
         return
     caption = "Medians. The band reaches from the 1st to the 99th percentile."
@@ -106,8 +115,11 @@ def describe(benchmarks, report):
     rows = []
     for benchmark in benchmarks:
         first, best = benchmark.rows[0], max(benchmark.rows, key=lambda row: row.busbw)
-        rows.append([benchmark.name, benchmark.description or "–", f"{duration(first.time)} for {size(first.bytes)}",
+        rows.append([benchmark.label, benchmark.description, f"{duration(first.time)} for {size(first.bytes)}",
                      f"{rounded(best.busbw)} GB/s at {size(best.bytes)}"])
-        report.findings += findings_of(benchmark)
-    table = Table(["file", "collective", "smallest message", "highest bus bandwidth"], rows)
+        for finding in findings_of(benchmark):
+            if benchmark.label != benchmark.name:
+                finding.title += f" ({benchmark.label})"
+            report.findings.append(finding)
+    table = Table("Results", ["file", "collective", "smallest message", "highest bus bandwidth"], rows)
     report.sections.append(Section("Collectives", charts=charts, tables=[table]))

@@ -74,7 +74,7 @@ def section_of(source, setting, methods):
     section.charts.append(Bars("Parts of a step on rank 0", "ms, mean", [method.name for method in methods],
                                {COMPUTE: [method.last["step_ms"] - method.last["exposed_ms"] for method in methods],
                                 WAITING: [method.last["exposed_ms"] for method in methods]}))
-    section.tables.append(Table(["method", "seeds", "ms per step", "MB sent by rank 0", "test accuracy"],
+    section.tables.append(Table("Results", ["method", "seeds", "ms per step", "MB sent by rank 0", "test accuracy"],
                                 [[method.name, str(method.seeds), rounded(method.last["step_ms"]), rounded(method.last["sent_bytes"] / 1e6),
                                   f"{100 * method.last['accuracy']:.2f} %"] for method in methods]))
     return section

@@ -68,6 +68,7 @@ class Matrix:
 
 @dataclass
 class Table:
+    title: str
     header: list
     rows: list
 

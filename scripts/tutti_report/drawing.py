@@ -1,7 +1,6 @@
 """Draws the charts of `content` with matplotlib."""
 import io
 import math
-import textwrap
 import warnings
 
 import matplotlib
@@ -20,7 +19,7 @@ PART_COLORS = {content.COMPUTE: "#0072B2", content.UPDATE: "#56B4E9", content.SL
 LINE_STYLES = {"measured": "-", "baseline": ":", "model": "--", "limit": "-."}
 WIDTH, HEIGHT, ROW_HEIGHT = 4.8, 3.0, 0.19  # inches; the last is for a line of the legend
 SETTINGS = {
-    "font.size": 9, "axes.titlesize": 10, "axes.titleweight": "bold", "axes.spines.top": False, "axes.spines.right": False,
+    "font.size": 9.5, "axes.spines.top": False, "axes.spines.right": False,
     "axes.axisbelow": True, "grid.color": "#e4e4e4", "legend.frameon": False, "legend.fontsize": 8.5,
     "text.parse_math": False,  # names may contain dollar signs
     "svg.fonttype": "none",  # text stays text, which is smaller and can be edited
@@ -144,7 +143,7 @@ def draw(chart, file_format):
     with matplotlib.rc_context(SETTINGS), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Glyph .* missing")  # the viewer of an SVG file has fonts of its own
         figure = Figure(figsize=(WIDTH, HEIGHT), layout="constrained")
-        figure.suptitle(textwrap.fill(printable(chart.title), 52), fontsize=10, fontweight="bold")
+        figure.suptitle(chart.title, fontsize=11, fontweight="bold")
         DRAWERS[type(chart)](figure, figure.add_subplot(), chart)
         file = io.BytesIO()
         figure.savefig(file, format=file_format, dpi=300, metadata={"Date": None} if file_format == "svg" else None)

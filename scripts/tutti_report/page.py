@@ -25,8 +25,9 @@ img { width: 100%; }
 .table { overflow-x: auto; margin: .75rem 0; }
 table { border-collapse: collapse; font-size: .875rem; white-space: nowrap; font-variant-numeric: tabular-nums; }
 th, td { padding: .2rem .7rem; text-align: right; border-bottom: 1px solid #e4e4e4; }
+th { white-space: normal; overflow-wrap: normal; vertical-align: bottom; }
 th:first-child, td:first-child { text-align: left; padding-left: 0; }
-summary { cursor: pointer; }
+summary { cursor: pointer; margin-top: 1rem; font-weight: bold; }
 """
 
 
@@ -35,8 +36,9 @@ def escaped(text):
 
 
 def prose(text):
-    """Escapes a sentence, shows `words` as code, and keeps a number with its percent sign."""
-    return re.sub("`([^`]+)`", r"<code>\1</code>", escaped(text)).replace(" %", "&nbsp;%")
+    """Escapes a sentence, shows `words` as code, and keeps a number with its unit."""
+    text = re.sub(r"(?<=\d) (?=%|([mµ]?s|([KMG]i)?B|[MG]bit)\b)", "&nbsp;", escaped(text))
+    return re.sub("`([^`]+)`", r"<code>\1</code>", text)
 
 
 def finding_html(number, finding):
@@ -64,7 +66,7 @@ def table_html(table):
 
     rows = "\n".join([row_html("th", table.header), *(row_html("td", row) for row in table.rows)])
     text = f'<div class="table"><table>\n{rows}\n</table></div>'
-    return f"<details><summary>Table of {len(table.rows)} rows</summary>{text}</details>" if len(table.rows) >= LONG_TABLE else text
+    return f"<details{' open' if len(table.rows) < LONG_TABLE else ''}><summary>{escaped(table.title)}</summary>{text}</details>"
 
 
 def figure_html(chart, svg):
@@ -75,8 +77,8 @@ def figure_html(chart, svg):
 
 def section_html(section, pictures):
     return "\n".join([f"<h2>{escaped(section.title)}</h2>", *(f"<p>{prose(note)}</p>" for note in section.notes),
-                      *map(table_html, section.tables),
-                      '<div class="figures">', *(figure_html(chart, pictures[chart]) for chart in section.charts), "</div>"])
+                      '<div class="figures">', *(figure_html(chart, pictures[chart]) for chart in section.charts), "</div>",
+                      *map(table_html, section.tables)])
 
 
 def html_of(report, pictures):

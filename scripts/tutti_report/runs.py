@@ -130,8 +130,8 @@ def describe(runs, traces, report):
     if not runs:
         return
     section = Section("Training")
-    section.tables.append(Table(["run", "ranks", "steps", "seconds", "ms per step", "waiting", "sent by rank 0", "test loss",
-                                 "test accuracy"], [row_of(run) for run in runs]))
+    header = ["run", "ranks", "steps", "seconds", "ms per step", "waiting", "sent by rank 0", "test loss", "test accuracy"]
+    section.tables.append(Table("Results", header, [row_of(run) for run in runs]))
     section.charts = [loss_chart(runs, "Loss against steps", "step", lambda epochs: (epoch.step for epoch in epochs)),
                       loss_chart(runs, "Loss against seconds", "seconds of training, without tests and checkpoints",
                                  lambda epochs: accumulate(epoch.seconds for epoch in epochs))]

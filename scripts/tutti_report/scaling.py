@@ -161,5 +161,5 @@ def describe(files, report):
                  for ranks, ours in medians(series.measured, "time_us").items() if ranks in mpi and ranks > 1]
         report.findings += slower_than_mpi(file[0].source, cases)
     if rows := [row for series in all_series for row in table_rows(series)]:
-        section.tables.append(Table(["file", "kind", "size", "ranks", "time", "efficiency", "time by the model"], rows))
+        section.tables.append(Table("Medians", ["file", "kind", "size", "ranks", "time", "efficiency", "time by the model"], rows))
     report.sections.append(section)

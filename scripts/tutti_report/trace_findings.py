@@ -121,7 +121,7 @@ def slow_link(trace):
         where = f"network between {listed(sorted({place for pair in slow for place in pair}))}"
     rate = median(map(rate_of, slow.values()))
     return Finding(trace.name, f"The {where} is slow: {bit_rate(rate)}, against {bit_rate(usual)} elsewhere", cost,
-                   f"Messages from {listed(f'{a} to {b}' for a, b in slow)} arrive {usual / rate:.0f} times as slowly as the others, "
+                   f"The slow connections are {listed(f'{a} → {b}' for a, b in slow)}. Their bytes take {usual / rate:.0f} times as long, "
                    f"counted from when both sides are ready. Communication takes {percent(trace.communication)} of {whole(trace)}.",
                    f"Check the {where}: negotiated speed (`ethtool`), errors, routes and other traffic, or leave that host out. "
                    "If the link must stay, `--codec int8` sends a quarter of the bytes.")
@@ -151,8 +151,8 @@ def large_buckets(trace, communication):
                    f"The gradient of {size(gradient)} is sent in {counted(median(len(step.buckets) for step in steps), 'bucket')}, and "
                    f"{percent(late / gradient)} of it starts only at the end of the backward pass. That pass takes {duration(backward)} "
                    f"from its first gradient, and then the ranks wait {duration(exposed)} for the network.",
-                   f"Try `--bucket-size {proposal}K --first-bucket-size {proposal}K`; in a program, `bucket_bytes`. A bucket has whole "
-                   "tensors, so this does not help if one tensor is most of the model.")
+                   f"Try `--bucket-size {proposal}K` with `--first-bucket-size {proposal}K`; in a program, `bucket_bytes`. "
+                   "A bucket has whole tensors, so this does not help if one tensor is most of the model.")
 
 
 def codecs_of(trace):

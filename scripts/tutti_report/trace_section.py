@@ -35,7 +35,7 @@ def timeline(trace):
         spans += [(row, SPAN_PARTS[name], (start - origin) / 1e3, length / 1e3) for name, start, length in ranks[pid].spans]
         spans += [(row, IN_FLIGHT, (bucket.start - origin) / 1e3, (bucket.end - bucket.start) / 1e3) for bucket in ranks[pid].buckets]
     return Timeline("A typical step", [trace.label(pid) for pid in pids], spans,
-                    f"Step {number}, which has the median duration. A bucket in flight below compute overlaps with it." + remark)
+                    f"Step {number}, which has the median duration. Where a black bar lies below a blue one, communication overlaps." + remark)
 
 
 def link_chart(trace):
@@ -43,7 +43,7 @@ def link_chart(trace):
     used = {place for pair in trace.links for place in pair}
     return Matrix("Throughput of the links", "Mbit/s", [place for place in dict.fromkeys(places) if place in used],
                   {pair: 8 * rate_of(link) for pair, link in trace.links.items()},
-                  "Bytes by the time in which messages were under way. Empty cells carry little or nothing.")
+                  "Bytes divided by the time in which messages were under way. Empty cells carry little or nothing.")
 
 
 def collectives_table(trace):
@@ -54,7 +54,8 @@ def collectives_table(trace):
         times = [max(call.end for call in parts) - max(call.start for call in parts) for parts in calls]
         rows.append((sum(times), [name, size(count), str(ranks), str(len(keys)), duration(median(waits)), duration(median(times))]))
     rows.sort(key=lambda row: -row[0])
-    return Table(["collective", "size", "ranks", "calls", "first to last arrival", "then until complete"],
+    return Table("Medians of the collectives that take the most time",
+                 ["collective", "size", "ranks", "calls", "first to last arrival", "then until complete"],
                  [row for _, row in rows[:MOST_ROWS // 2]])
 
 
@@ -80,7 +81,6 @@ def section_of(trace):
     if trace.links:
         section.charts.append(link_chart(trace))
     if trace.calls:
-        section.notes.append("The table has the collectives that take the most time, with their medians.")
         section.tables.append(collectives_table(trace))
     return section
 

@@ -114,6 +114,11 @@ def test_findings_of_a_benchmark():
         "Results are wrong at 4 KiB", "The bus bandwidth drops at 4 KiB", "MPI is faster than tutti at 4 KiB"]
 
 
+def test_each_data_type_of_a_benchmark_has_its_curve():
+    report = analyze([written("b.csv", BENCH + "1024,,f32,sum,10,9,11,,0.1,0,,,,\n2048,,bf16,sum,99,98,99,,0.02,0,,,,\n")])
+    assert list(curves(report, "Time against size")) == ["b.csv f32, tutti", "b.csv bf16, tutti"] and report.findings == []
+
+
 def test_scaling_is_continued_by_its_model():
     def rows(*cases):
         return SCALING + "".join(f"command-strong,{ranks},64,1,,,,,,,,,64,{ms},{64e3 / ms},\n" for ranks, ms in cases)

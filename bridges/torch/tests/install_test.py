@@ -84,5 +84,10 @@ def test_from_a_git_address_to_training(tmp_path):
 
     status, output = run("tutti", "train", "--ranks", "2", "--epochs", "1", env=bare, cwd=tmp_path)
     assert status == 0, output
+    status, output = run(programs / "pip", "install", "matplotlib", env=environment)  # which --no-deps has left out
+    assert status == 0, output
+    for command in (["tutti", "report"], ["python", "-m", "tutti_report"]):
+        status, output = run(*command, "tutti-runs/latest", env=bare, cwd=tmp_path)
+        assert status == 0 and "wrote report.html" in output, output
     packages = next(tmp_path.glob("venv/lib/python*/site-packages"))
     assert (packages / "tutti_torch/py.typed").exists() and list(packages.glob("tutti_torch-*/licenses/THIRD_PARTY_LICENSES.md"))
