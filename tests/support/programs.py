@@ -58,11 +58,12 @@ def processes_in(folder):
 
 
 class Background(subprocess.Popen):
-    """A command in a process group of its own, as a shell starts it. Its output is in the file `log`."""
+    """A command in a process group of its own, as a shell starts it. `log` is the file of its output."""
 
-    def __init__(self, *command, env=None):
-        with open("log", "w") as log:
-            super().__init__(list(map(str, command)), env=os.environ | (env or {}), stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+    def __init__(self, *command, env=None, log="log"):
+        self.log = log
+        with open(log, "w") as file:
+            super().__init__(list(map(str, command)), env=os.environ | (env or {}), stdin=subprocess.DEVNULL, stdout=file, stderr=file,
                              preexec_fn=self.prepare_child)
 
     @staticmethod
@@ -71,14 +72,20 @@ class Background(subprocess.Popen):
         for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTSTP):  # whoever has started the test may ignore them
             signal.signal(number, signal.SIG_DFL)
 
-    def wait_for(self, path, text=""):
-        """Waits until this file contains this text, or any text."""
-        wait_until(lambda: text_of(path) and text in text_of(path) or self.poll() is not None, lambda: text_of("log"))
-        assert self.poll() is None, text_of("log")
+    def wait_for(self, path, pattern="(?s)."):
+        """Waits until this file has a match, or by default any text. Fails if the command ends before."""
+
+        def found():
+            has_ended = self.poll() is not None
+            match = re.search(pattern, text_of(path), re.MULTILINE)
+            assert match or not has_ended, text_of(self.log)
+            return match
+
+        wait_until(found, lambda: text_of(self.log))
 
     def finish(self, status):
-        assert self.wait(60) == status, text_of("log")
-        return text_of("log")
+        assert self.wait(120) == status, text_of(self.log)
+        return text_of(self.log)
 
 
 @pytest.fixture(autouse=True, name="folder")

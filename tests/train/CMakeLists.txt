@@ -14,8 +14,10 @@ add_test(NAME restarts COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/restarts.sh $<TARGET_
 set_tests_properties(restarts PROPERTIES TIMEOUT 120 LABELS mpi ENVIRONMENT "${TUTTI_MPI_ENVIRONMENT}" RUN_SERIAL TRUE)
 tutti_long_tests(restarts)  # test_methods does the same with ranks in one process
 tutti_mpi_command(launch 2 60)
-add_test(NAME output COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/output.sh $<TARGET_FILE:tutti_program> ${launch})
-set_tests_properties(output PROPERTIES TIMEOUT 120 LABELS mpi ENVIRONMENT "${TUTTI_MPI_ENVIRONMENT}")
+list(JOIN launch " " launcher)
+tutti_pytest(output output_test.py -q)
+set_tests_properties(output PROPERTIES TIMEOUT 120 LABELS mpi
+                     ENVIRONMENT "${TUTTI_MPI_ENVIRONMENT};TUTTI_BUILD=${PROJECT_BINARY_DIR};TUTTI_TEST_LAUNCHER=${launcher}")
 tutti_pytest(failures failures_test.py -q)
 set_tests_properties(failures PROPERTIES TIMEOUT 300 LABELS mpi ENVIRONMENT "${TUTTI_MPI_ENVIRONMENT};TUTTI_BUILD=${PROJECT_BINARY_DIR}")
 tutti_pytest(failures.long failures_test.py -q)

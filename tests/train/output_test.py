@@ -1,0 +1,108 @@
+"""Tests that no run loses a model: folders of runs, --resume, full disks, removed folders and killed ranks."""
+
+import contextlib
+import os
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+from jobs import ranks_in
+from programs import TUTTI, Background, assert_line, own_folder, run  # noqa: F401 (a fixture)
+
+TRAIN = [TUTTI, "train", "--log-interval", 1000]
+SLOW = ["--steps", 3000, "--stragglers", "0.5ms"]
+REFUSED, FAILED = 2, 3
+
+
+def train(*options, status=0):
+    return run(*TRAIN, *options, status=status)
+
+
+def start(folder, *options, launcher=()):
+    job = Background(*launcher, *TRAIN, *options, "--output-dir", folder)
+    job.wait_for(f"{folder}/metrics.jsonl")
+    return job
+
+
+def step(folder):
+    """Returns the step of the newest checkpoint."""
+    return int(re.findall(rb'"step":(\d+)', Path(folder, "checkpoint.tutti").read_bytes()[:100000])[-1])
+
+
+def test_runs_have_folders_of_their_own_and_continue():
+    train("--steps", 40, "--model", 16, "--seed", 5)
+    train("--steps", 20)
+    first, _, latest = sorted(Path("tutti-runs").iterdir())
+    assert latest.name == "latest" and latest.is_symlink()
+    train("--resume", "--steps", 30)
+    assert (step(latest), step(first)) == (30, 40)
+    assert "--model 16 --seed 5" in train("--resume", first, "--steps", 50)
+    assert (first / "checkpoint-40.tutti").exists()
+    assert "its --seed is 5, this run's is 6" in train("--resume", first, "--steps", 60, "--seed", 6, status=REFUSED)
+
+    refusal = train("--steps", 5, "--output-dir", first, status=REFUSED)
+    assert all(option in refusal for option in ("--resume", "--output-dir", "--overwrite"))
+    assert step(first) == 50
+    train("--steps", 5, "--output-dir", first, "--overwrite")
+    assert step(first) == 5 and not list(first.glob("*[0-9]*.tutti"))
+
+
+def test_the_good_model_survives_a_divergence():
+    Path("price.csv").write_text("".join(f"{i % 8 + 1},{2 * (i % 8 + 1) + i % 3},{7 * (i % 8 + 1) + 3 * (i % 3)}\n" for i in range(1, 501)))
+    train("--data", "price.csv", "--loss", "squared", "--standardize", "off", "--model", "none", "--lr-schedule", "constant",
+          "--checkpoint-interval", 10, "--lr", 0.0001, "--epochs", 10, "--output-dir", "price")
+    train("--resume", "price", "--lr", 0.05, "--epochs", 60, status=FAILED)
+    assert Path("price/checkpoint-diverged.tutti").exists()
+    assert_line(r"^test RMSE *0\.[0-3]", train("--resume", "price", "--lr", 0.0001, "--epochs", 60))
+
+
+def test_the_advised_command_is_quoted():
+    train("--steps", 5, "--output-dir", "my run")
+    advice = re.search("(--resume 'my run'), ", train("--steps", 5, "--output-dir", "my run", status=REFUSED))[1]
+    train("--steps", 9, *shlex.split(advice))
+
+
+def test_a_run_whose_folder_is_removed_has_a_checkpoint():
+    job = start("gone", *SLOW)
+    shutil.rmtree("gone", ignore_errors=True)
+    job.finish(0)
+    assert step("gone") == 3000
+
+
+def test_a_folder_in_use_is_refused():
+    job = start("busy", "--epochs", 100000)
+    assert "another run writes to 'busy'" in train("--steps", 5, "--output-dir", "busy", "--overwrite", status=REFUSED)
+    job.terminate()
+    job.finish(75)
+
+
+def test_after_the_loss_of_a_rank_the_others_save_the_model(folder):
+    job = start("killed", "--epochs", 100000, launcher=shlex.split(os.environ["TUTTI_TEST_LAUNCHER"]))
+    os.kill(ranks_in(folder)[1], signal.SIGKILL)
+    job.wait(60)
+    assert step("killed") >= 23
+
+
+@pytest.fixture
+def disk():
+    Path("disk").mkdir()
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=100k", "tmpfs", "disk"]).returncode != 0:
+        pytest.skip("cannot mount a file system")
+    yield
+    subprocess.run(["umount", "--lazy", "disk"])
+
+
+def test_a_full_disk(disk, folder):
+    assert "has no room for 2 checkpoints of" in train("--epochs", 100000, "--output-dir", "disk/run", status=REFUSED)
+    run("mount", "-o", "remount,size=400k", "disk")
+    job = start("disk/run", *SLOW)
+    with contextlib.suppress(OSError):
+        Path("disk/other").write_bytes(bytes(2**20))
+    assert f"The model is in '{folder}/tutti-rescued-" in job.finish(FAILED)
+    [rescued] = Path().glob("tutti-rescued-*")
+    assert step(rescued) == 3000
+    train("--resume", rescued, "--steps", 3001, "--output-dir", "saved")
