@@ -43,15 +43,17 @@ int run(const Options& options) {
 
 Subcommand describe_report() {
   const auto o = std::make_shared<Options>();
-  return {.options = {{"INPUT...", &o->inputs, "",
-                       "Read these folders of runs, traces, results of tutti bench --format json or csv, and CSV "
-                       "files of the scripts for scaling and comparison"},
-                      {"--output", &o->output, "FILE", "Write the page to this file"},
-                      {"--figures", &o->figures, "FOLDER", "Also write each plot to a file in this folder"},
-                      {"--format", &o->format, "svg|png", "Choose the format of these files"}},
-          .notes = "The page needs no network. This command needs Python 3 with matplotlib.\n"
-                   "Example: tutti report tutti-runs/latest trace.json",
-          .run = [o] { return run(*o); }};
+  return {
+      .options = {{"INPUT...", &o->inputs, "",
+                   "Read these folders of runs, traces, results of tutti bench --format json or csv, and CSV "
+                   "files of the scripts for scaling and comparison"},
+                  {"--output", &o->output, "FILE", "Write the page to this file"},
+                  {"--figures", &o->figures, "FOLDER", "Also write each plot to a file in this folder"},
+                  {"--format", &o->format, "svg|png", "Choose the format of these files"}},
+      .notes =
+          "The page needs no network. This command needs Python 3 with matplotlib.\n"
+          "Example: tutti report tutti-runs/latest trace.json",
+      .run = [o] { return run(*o); }};
 }
 
 }  // namespace tutti::tools

@@ -50,7 +50,8 @@ def set_scale(axis, set_axis_scale, scale, values):
         return
     set_axis_scale("log")
     axis.set_minor_formatter(ticker.NullFormatter())
-    axis.set_major_formatter(lambda value, _: content.size(value) if scale == "bytes" else rounded(value) if value >= 1e-4 else f"{value:g}")
+    text_of = content.size if scale == "bytes" else rounded
+    axis.set_major_formatter(lambda value, _: text_of(value) if value >= 1e-4 else f"{value:g}")
     low, high = min(positive), max(positive)
     if scale == "log":
         if high > 3 * low:

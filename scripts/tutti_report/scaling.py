@@ -87,7 +87,8 @@ def read(path, name):
 
 def efficiency_finding(all_series):
     """Yields one finding for the series of a plot that scales worst."""
-    cases = [(efficiency[max(efficiency)], series, efficiency) for series in all_series if (efficiency := series.efficiency(series.measured))]
+    cases = [(efficiency[max(efficiency)], series, efficiency) for series in all_series
+             if (efficiency := series.efficiency(series.measured))]
     if not cases:
         return
     worst, series, efficiency = min(cases, key=lambda case: case[0])

@@ -121,8 +121,9 @@ def slow_link(trace):
         where = f"network between {listed(sorted({place for pair in slow for place in pair}))}"
     rate = median(map(rate_of, slow.values()))
     return Finding(trace.name, f"The {where} is slow: {bit_rate(rate)}, against {bit_rate(usual)} elsewhere", cost,
-                   f"The slow connections are {listed(f'{a} → {b}' for a, b in slow)}. Their bytes take {usual / rate:.0f} times as long, "
-                   f"counted from when both sides are ready. Communication takes {percent(trace.communication)} of {whole(trace)}.",
+                   f"The slow connections are {listed(f'{a} → {b}' for a, b in slow)}. Their bytes take {usual / rate:.0f} times as "
+                   "long, counted from when both sides are ready. "
+                   f"Communication takes {percent(trace.communication)} of {whole(trace)}.",
                    f"Check the {where}: negotiated speed (`ethtool`), errors, routes and other traffic, or leave that host out. "
                    "If the link must stay, `--codec int8` sends a quarter of the bytes.")
 

@@ -21,7 +21,8 @@ def shown(trace, pids):
 
 def parts_chart(title, rows, all_parts, caption):
     fields = {COMPUTE: "gradient", UPDATE: "update", SLOWER_RANK: "slower_rank", COMMUNICATION: "communication"}
-    return Bars(title, "ms, mean", rows, {name: [getattr(parts, key) / 1e3 for parts in all_parts] for name, key in fields.items()}, caption)
+    values = {name: [getattr(parts, key) / 1e3 for parts in all_parts] for name, key in fields.items()}
+    return Bars(title, "ms, mean", rows, values, caption)
 
 
 def timeline(trace):
@@ -35,11 +36,11 @@ def timeline(trace):
         spans += [(row, SPAN_PARTS[name], (start - origin) / 1e3, length / 1e3) for name, start, length in ranks[pid].spans]
         spans += [(row, IN_FLIGHT, (bucket.start - origin) / 1e3, (bucket.end - bucket.start) / 1e3) for bucket in ranks[pid].buckets]
     return Timeline("A typical step", [trace.label(pid) for pid in pids], spans,
-                    f"Step {number}, which has the median duration. Where a black bar lies below a blue one, communication overlaps." + remark)
+                    f"Step {number}, of median duration. Where a black bar lies below a blue one, communication overlaps." + remark)
 
 
 def link_chart(trace):
-    places = [f"rank {rank}" for rank in sorted(trace.ranks.values())] + [trace.hosts[pid] for pid in sorted(trace.ranks, key=trace.ranks.get)]
+    places = [trace.places[pid] for pid in sorted(trace.ranks, key=trace.ranks.get)]
     used = {place for pair in trace.links for place in pair}
     return Matrix("Throughput of the links", "Mbit/s", [place for place in dict.fromkeys(places) if place in used],
                   {pair: 8 * rate_of(link) for pair, link in trace.links.items()},
@@ -72,7 +73,8 @@ def section_of(trace):
                                        "Exposed communication is what the program waits for although no rank is behind." + remark),
                            timeline(trace)]
     else:
-        section.notes.append(f"{summary}, {counted(len(trace.calls), 'collective')} in {duration(trace.total)}. The program marks no steps.")
+        section.notes.append(f"{summary}, {counted(len(trace.calls), 'collective')} in {duration(trace.total)}. "
+                             "The program marks no steps.")
         pids, remark = shown(trace, trace.in_collectives)
         inside = [trace.in_collectives[pid] / 1e3 for pid in pids]
         section.charts.append(Bars("Time inside and outside of collectives", "ms", [trace.label(pid) for pid in pids],

@@ -202,13 +202,17 @@ class Trace:
         return excess
 
     @cached_property
+    def places(self):
+        """Maps pids to the ends of links: hosts, or ranks if all are on one host, as with emulated links."""
+        return self.hosts if len(set(self.hosts.values())) > 1 else {pid: f"rank {rank}" for pid, rank in self.ranks.items()}
+
+    @cached_property
     def links(self):
-        """Maps (sender, receiver) to a Link. These are hosts, or ranks if all are on one host, as with emulated links.
+        """Maps the places of sender and receiver to a Link.
 
         A message is under way from when both sides have posted it, so a late rank does not make its links look slow.
         """
-        has_hosts = len(set(self.hosts.values())) > 1
-        places = self.hosts if has_hosts else {pid: f"rank {rank}" for pid, rank in self.ranks.items()}
+        places = self.places
         intervals, sizes = defaultdict(list), defaultdict(int)
         for sender, receiver, number, posted, arrived, size in self._receives:
             sent = self._sends.get((sender, receiver, number))

@@ -37,8 +37,8 @@ void check(const std::string& name, const std::string& text) {
 
 TEST_CASE("the help texts equal their baselines") {
   check("help.txt", output_of("--help"));
-  for (const std::string command :
-       {"train", "predict", "export", "bench", "tune", "report", "registry", "feed", "info", "verify", "explain"})
+  for (const std::string command : {"train", "predict", "export", "bench", "tune", "report", "registry",
+                                    "feed", "info", "verify", "explain"})
     check("help-" + command + ".txt", output_of(command + " --help"));
 }
 

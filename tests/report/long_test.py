@@ -24,7 +24,7 @@ RATE, SLOW_RATE = "600mbit", "60mbit"
 
 def report(folder, *words):
     """Returns the lines that the command prints."""
-    return subprocess.run([PROGRAM, "report", *words], cwd=folder, stdout=subprocess.PIPE, text=True, check=True, timeout=300).stdout.splitlines()
+    return subprocess.check_output([PROGRAM, "report", *words], cwd=folder, text=True, timeout=300).splitlines()
 
 
 @pytest.mark.skipif(not network.is_available(), reason="hosts need root, and a kernel that permits namespaces")
@@ -40,7 +40,8 @@ def test_the_first_finding_names_the_hidden_cause(options, slow_host, expected, 
             limit = f"root tbf rate {SLOW_RATE if host == slow_host else RATE} burst 32kb latency 200ms"
             hosts.run(host, f"tc qdisc add dev net0 {limit}")
             hosts.run("switch", f"tc qdisc add dev port0-{host} {limit}")
-        for rank in hosts.start_ranks(PROGRAM, "train", *HEALTHY, *options, "--output-dir", tmp_path / "run", "--trace", tmp_path / "trace.json"):
+        files = ["--output-dir", tmp_path / "run", "--trace", tmp_path / "trace.json"]
+        for rank in hosts.start_ranks(PROGRAM, "train", *HEALTHY, *options, *files):
             assert rank.status(240) == 0, rank.output
     lines = report(tmp_path, "trace.json")
     assert expected in lines[0], lines

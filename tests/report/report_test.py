@@ -18,7 +18,8 @@ from tutti_report.command import main  # noqa: E402
 from tutti_report.inputs import analyze  # noqa: E402
 
 PROGRAM = os.environ["TESTED_PROGRAM"]
-SCALING = "kind,ranks,size,repeat,hosts,bytes,time_us,p1_us,p99_us,mpi_us,ratio,busbw_GBps,batch,step_ms,samples_per_s,communication_percent\n"
+SCALING = ("kind,ranks,size,repeat,hosts,bytes,time_us,p1_us,p99_us,mpi_us,ratio,busbw_GBps,batch,step_ms,samples_per_s,"
+           "communication_percent\n")
 BENCH = "bytes,count,type,op,median_us,p1_us,p99_us,algbw_GBps,busbw_GBps,wrong,in_place_us,mpi_us,mpi_ratio,limit_us\n"
 COMPARE = "options;ranks;link;pace;method;seed;step;samples;seconds;sent_bytes;step_ms;exposed_ms;accuracy;peak_MB;chosen\n"
 
@@ -171,7 +172,8 @@ def test_names_are_escaped():
 
 
 def test_the_error_without_matplotlib_says_what_to_install():
-    result = subprocess.run([sys.executable, "-BS", "-m", "tutti_report", "run"], env={"PYTHONPATH": SCRIPTS}, capture_output=True, text=True)
+    result = subprocess.run([sys.executable, "-BS", "-m", "tutti_report", "run"], env={"PYTHONPATH": SCRIPTS},
+                            capture_output=True, text=True)
     assert result.returncode == 1 and "pip install matplotlib" in result.stderr
 
 
