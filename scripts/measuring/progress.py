@@ -69,7 +69,7 @@ class Progress:
         done = sum(map(len, self.seconds.values()))
         to_go = self.seconds_to_go()
         text = f"{done}/{self.total}" + ("" if to_go is None else f", {duration(to_go)} to go") + f"; now {self.running[1]}"
-        if self.is_terminal:
+        if self.is_terminal and not self.is_in_background():
             filled = BAR_WIDTH * done // self.total
             line = f"[{'#' * filled:.<{BAR_WIDTH}}] {text}"
             self.write(f"\r{line[:self.columns() - 1]}\x1b[K")  # a line that wraps could not be overwritten
@@ -88,6 +88,12 @@ class Progress:
         if self.has_bar:
             self.write("\r\x1b[K")
             self.has_bar = False
+
+    def is_in_background(self):
+        """A bar would then overwrite what the user types."""
+        with contextlib.suppress(OSError):  # not the controlling terminal
+            return os.tcgetpgrp(self.stream.fileno()) != os.getpgrp()
+        return False
 
     def columns(self):
         with contextlib.suppress(OSError):

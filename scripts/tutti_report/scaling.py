@@ -1,4 +1,5 @@
 """Results of scripts/scaling/run, and the predictions for them."""
+import re
 from dataclasses import dataclass
 from statistics import median
 
@@ -21,6 +22,7 @@ class Series:
     size: str
     measured: dict
     model: dict
+    name: str  # of what was measured, such as "allgather" or "training"
 
     @property
     def is_collective(self):
@@ -82,7 +84,9 @@ def read(path, name):
         measured, model = {}, rows_by_key(path)
     else:
         measured, model = rows_by_key(path), rows_by_key(model_of(path)) if model_of(path).exists() else {}
-    return [Series(name, *key, measured.get(key, {}), model.get(key, {})) for key in {**measured, **model}]
+    collective = re.search(r"^# bench:.* --collective[ =](\w+)", path.read_text(errors="replace"), re.MULTILINE)
+    names = KINDS | ({"bench": collective[1]} if collective else {})
+    return [Series(name, *key, measured.get(key, {}), model.get(key, {}), names[key[0]]) for key in {**measured, **model}]
 
 
 def efficiency_finding(all_series):
@@ -106,7 +110,7 @@ def efficiency_finding(all_series):
         advice = "Short messages are bound by latency, which grows with the ranks, so combine them. For long ones, run `tutti tune`."
     else:
         advice = "Give each rank more work, or send less with a codec. A trace of the largest job shows where its time goes."
-    yield Finding(series.source, f"{series.mode.capitalize()} scaling of {KINDS[series.subject]} falls to an efficiency of "
+    yield Finding(series.source, f"{series.mode.capitalize()} scaling of {series.name} falls to an efficiency of "
                   f"{percent(worst)} on {most} ranks", 1 - worst, evidence, advice + " Check that each rank has a core of its own.")
 
 
@@ -125,7 +129,7 @@ def charts_of(all_series, has_several_files):
         for rows, name, style in ((series.measured, label, "measured"), (series.model, f"{label}, model", "model")):
             if efficiency := series.efficiency(rows):
                 efficiencies.append(Curve(name, [(ranks, 100 * value) for ranks, value in efficiency.items()], color, style))
-    title = f"{first.mode.capitalize()} scaling of {KINDS[first.subject]}"
+    title = f"{first.mode.capitalize()} scaling of {first.name}"
     model = " Dashed lines are a model, not a measurement." if any(series.model for series in all_series) else ""
     unit = "µs" if first.is_collective else "ms per step" if first.subject == "train" else "ms"
     if times:
@@ -152,7 +156,7 @@ def describe(files, report):
         return
     all_series = [series for file in files for series in file]
     section = Section("Scaling", ["Strong scaling keeps the total work constant, and weak scaling the work of each rank."])
-    for group in grouped(all_series, lambda series: (series.subject, series.mode)).values():
+    for group in grouped(all_series, lambda series: (series.name, series.mode)).values():
         section.charts += charts_of(group, len(files) > 1)
         for of_file in grouped(group, lambda series: series.source).values():
             report.findings += efficiency_finding(of_file)

@@ -134,6 +134,12 @@ def test_scaling_is_continued_by_its_model():
     assert titles(written("good.csv", rows((1, 80), (8, 11)))) == []
 
 
+def test_scaling_names_the_collective_that_was_measured():
+    rows = SCALING + "bench-strong,2,64,1,,64,1,1,1,,,4,,,,\nbench-strong,4,64,1,,64,4,4,4,,,1,,,,\n"
+    assert titles(written("s.csv", "# bench: -n 3 --collective allgather\n" + rows)) == [
+        "Strong scaling of allgather falls to an efficiency of 25 % on 4 ranks"]
+
+
 def test_a_comparison_recommends_the_fastest_method_that_keeps_the_accuracy():
     rows = [f";2;none;none;{method};1;10;640;1;1000;{ms};1;{accuracy};;\n" for method, ms, accuracy in
             (("none", 10, 0.95), ("--codec int8", 5, 0.948), ("--codec topk", 2, 0.9))]

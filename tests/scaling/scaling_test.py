@@ -272,10 +272,12 @@ bench-strong,2,4096,1,h=0-1,4096,5,4,6,10,2,1.5,,,,
     assert lines[-1].startswith("16 ")
 
 
-def test_real_measurement():
+def test_real_measurement(folder):
+    # As the Python of a virtual environment does, this program hides one in /usr/bin.
+    write_program("bin/tac", "echo $RANK $LOCAL_RANK $WORLD_SIZE $MASTER_ADDR $MASTER_PORT >>variables")
     run(*RUN, "--ranks", 3, "--repeats", 1, "--kinds", "bench-strong train-strong command-weak", "--sizes", "4K", "--batches", 32,
         "--bench", "-n 3 --collective allgather", "--train", "--model none --steps 60", "--torchrun-variables",
-        "--", "sh", "-c", "echo $RANK $LOCAL_RANK $WORLD_SIZE $MASTER_ADDR $MASTER_PORT >>variables")
+        "--", "tac", env={"PATH": f"{folder}/bin:{os.environ['PATH']}"})
     host, csv = socket.gethostname(), text_of("scaling.csv")
     assert_line(rf"^bench-strong,3,4096,1,{host}=0-2,4092(,[0-9.]+){{6}},,,,$", csv)
     assert_line(rf"^train-strong,3,32,1,{host}=0-2,2600(,[0-9.]+){{6}},32(,[0-9.]+){{3}}$", csv)
