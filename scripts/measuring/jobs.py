@@ -132,7 +132,7 @@ class Runner:
             if stages and (self.signals_received > handled or time.monotonic() > deadline):
                 number, seconds = stages.pop(0)
                 if number == signal.SIGUSR1:
-                    self.progress.print("All ranks are asked to save their state and to stop. A second Ctrl-C or SIGTERM ends them at once.")
+                    self.progress.print("All ranks are asked to save their state and stop. A second Ctrl-C or SIGTERM ends them at once.")
                 job.send_signal(number)
                 handled, deadline = self.signals_received, time.monotonic() + seconds
             self.progress.refresh()

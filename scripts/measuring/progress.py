@@ -54,7 +54,7 @@ class Progress:
             self.running = None
 
     def seconds_to_go(self):
-        """Returns None until a task has finished."""
+        """Returns None until a task has finished, and 0 if the last one takes longer than expected."""
         if not self.seconds:
             return None
         expected = {key: fmean(times) for key, times in self.seconds.items()}
@@ -68,7 +68,7 @@ class Progress:
             return
         done = sum(map(len, self.seconds.values()))
         to_go = self.seconds_to_go()
-        text = f"{done}/{self.total}" + ("" if to_go is None else f", {duration(to_go)} to go") + f"; now {self.running[1]}"
+        text = f"{done}/{self.total}" + (f", {duration(to_go)} to go" if to_go else "") + f"; now {self.running[1]}"
         if self.is_terminal and not self.is_in_background():
             filled = BAR_WIDTH * done // self.total
             line = f"[{'#' * filled:.<{BAR_WIDTH}}] {text}"

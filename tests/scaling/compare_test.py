@@ -26,7 +26,9 @@ def fake_tutti(folder):
         if [ -n "${HANG:-}" ]; then echo >started; exec sleep 600; fi
         while [ "$1" != --output-dir ]; do shift; done
         echo 'training digits (95 samples, 5 to test): global batch 10, 20 steps'
-        for n in {1..20}; do echo "{\"step\":$n,\"loss\":-nan,\"step_ms\":$n,\"exposed_communication_ms\":1,\"sent_bytes\":5}"; done >"$2/steps.jsonl"
+        for n in {1..20}; do
+          printf '{"step":%s,"loss":-nan,"step_ms":%s,"exposed_communication_ms":1,"sent_bytes":5}\n' $n $n
+        done >"$2/steps.jsonl"
         printf '{"event":"epoch","step":%s,"test_accuracy":0.5}\n' 10 20 >"$2/metrics.jsonl" """)
     return ["env", "TUTTI=./tutti", COMPARE, "--launcher", "env"]
 
@@ -36,7 +38,8 @@ def test_methods_run_in_turns_and_only_once(fake_tutti):
     run(*command)
     assert runs() == [(link, method, seed) for seed in "12" for link in ("none", "100mbit") for method in ("none", "--codec int8")]
     lines = text_of("compare.csv").splitlines(keepends=True)
-    Path("compare.csv").write_text("".join(line for line in lines if not re.search(";none;none;--codec int8;2;|;100mbit;none;none;1;", line)))
+    kept = [line for line in lines if not re.search(";none;none;--codec int8;2;|;100mbit;none;none;1;", line)]
+    Path("compare.csv").write_text("".join(kept))
     run(*command)
     assert runs()[-2:] == [("100mbit", "none", "1"), ("none", "--codec int8", "2")]
     assert len(rows()) == 16
@@ -111,7 +114,8 @@ x;8;1gbit;none;none;1;30;300;9;3000000;150;60;0.80;10;
     assert "| bsp | 94.00 (80.00..98.00) | +0.00 | +0.00 | 2 | 250 (200..300) | 3.00 (2.00..4.00) | 2.50 (2.00..3.00) |" in lines
     # Speedups and differences are taken seed by seed, without the run that has diverged.
     assert "| auto | 4 | 50.00 (25.00..50.00) | 3.50 | 20.00 | 0.020 | - | dense,int8 |" in lines
-    assert "| auto | 90.00 (86.00..99.00) (1 diverged) | +1.00 | -4.00 | 1 | 300 (300..300) | 1.00 (1.00..1.00) | 0.60 (0.60..0.60) |" in lines
+    assert ("| auto | 90.00 (86.00..99.00) (1 diverged) | +1.00 | -4.00 | 1 | 300 (300..300) | 1.00 (1.00..1.00) | "
+            "0.60 (0.60..0.60) |") in lines
     assert_line(r"^\| none \| .* \| 1 \| 300 \(300\.\.300\) \| 9\.00 ", run(COMPARE, "--table", "--target", 80))
 
 

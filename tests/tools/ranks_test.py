@@ -16,7 +16,8 @@ TRAIN = [TUTTI, "train"]
 
 
 def start_slow_job(ranks):
-    job = Background(*TRAIN, "--ranks", ranks, "--model", 16, "--steps", 100000, "--stragglers", "20ms", "--log-steps", "--output-dir", "run")
+    job = Background(*TRAIN, "--ranks", ranks, "--model", 16, "--steps", 100000, "--stragglers", "20ms", "--log-steps",
+                     "--output-dir", "run")
     job.wait_for("run/steps.jsonl")
     return job
 
