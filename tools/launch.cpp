@@ -170,6 +170,19 @@ bool is_extra_copy() {
   return std::ranges::any_of(launchers, [&parent](const char* name) { return parent.starts_with(name); });
 }
 
+Subcommand with_trace(Subcommand subcommand) {
+  const auto path = std::make_shared<std::string>();
+  subcommand.options.push_back({"--trace", path.get(), "FILE",
+                                "Record what all ranks do in this file, for tutti report or Perfetto",
+                                "Output"});
+  subcommand.run = [path, run = subcommand.run] {
+    if (!path->empty())
+      setenv("TUTTI_TRACE", path->c_str(), 1);  // NOLINT(concurrency-mt-unsafe): there is one thread
+    return run();
+  };
+  return subcommand;
+}
+
 Subcommand with_ranks(Subcommand subcommand, std::function<bool()> is_elastic) {
   const auto ranks = std::make_shared<Rank>(-1);
   subcommand.options.push_back({"--ranks", ranks.get(), "1..4096",

@@ -15,6 +15,9 @@ namespace tutti::tools {
 /// has succeeded as soon as one process has.
 Subcommand with_ranks(Subcommand subcommand, std::function<bool()> is_elastic = {});
 
+/// Returns the subcommand with the option --trace, which sets TUTTI_TRACE.
+Subcommand with_trace(Subcommand subcommand);
+
 /// For commands that need no ranks: whether mpirun or srun has started this process beside a rank 0, which
 /// does the work. The variables of a launcher do not tell that, since a script on any rank passes them on.
 bool is_extra_copy();

@@ -269,7 +269,7 @@ Subcommand describe_train() {
     if (model.needs_words && !is_chosen("--weight-decay")) arguments->options.weight_decay = 0;
     return run(arguments->options);
   };
-  return with_ranks(train, [arguments] { return arguments->options.elastic; });
+  return with_ranks(with_trace(train), [arguments] { return arguments->options.elastic; });
 }
 
 }  // namespace tutti::tools

@@ -78,7 +78,7 @@ constexpr Renamed table[] = {
 
 /// Everything that tutti reads from the environment: TUTTI_CONFIG in the program, TUTTI_DATA_DIR in the
 /// trainer, all others in libtutti. Without the prefix.
-constexpr std::array<std::string_view, 23> variables{"ORDER",
+constexpr std::array<std::string_view, 24> variables{"ORDER",
                                                      "ALGORITHM",
                                                      "EMULATE_LINK",
                                                      "SEGMENT_BYTES",
@@ -87,6 +87,7 @@ constexpr std::array<std::string_view, 23> variables{"ORDER",
                                                      "TIMEOUT",
                                                      "SHM",
                                                      "SHM_LIMIT",
+                                                     "TRACE",
                                                      "SHM_CHUNK_BYTES",
                                                      "TCP",
                                                      "INTERFACE",

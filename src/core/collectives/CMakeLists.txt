@@ -1,6 +1,6 @@
 tutti_layer(collectives SOURCES
   agreement.cpp call.cpp choice.cpp common_errors.cpp communicator.cpp communicator_blocks.cpp communicator_layout.cpp communicator_state.cpp
-  failure_detector.cpp mailbox.cpp messages.cpp progress_engine.cpp selector.cpp signature.cpp task_operation.cpp topology.cpp tuning_profile.cpp
+  failure_detector.cpp mailbox.cpp messages.cpp progress_engine.cpp selector.cpp signature.cpp task_operation.cpp topology.cpp traced_call.cpp tuning_profile.cpp
   unseen_failure.cpp
   hierarchical/backend.cpp hierarchical/task.cpp hierarchical/two_step.cpp
   mpi/backend.cpp

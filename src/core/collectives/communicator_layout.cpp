@@ -42,12 +42,8 @@ void CommunicatorState::lay_out(std::shared_ptr<transport::SharedMemoryFactory> 
 
 /// Creates the communicators of this rank's node and rail, for the hierarchical backend.
 void CommunicatorState::connect_nodes() {
-  const auto me = static_cast<std::size_t>(rank());
-  const auto part = [&](const std::vector<Rank>& colors) {
-    return create_part(colors[me], rank(), ranks_with(colors, colors[me]));
-  };
-  const auto node_part = part(topology_.node_of);
-  const auto rail = part(topology_.place_of);
+  const auto node_part = create_part(topology_.node_of, rank(), true);
+  const auto rail = create_part(topology_.place_of, rank(), true);
   rail->p2p_.set_remote(true);
   node_part->lay_out(memory_factory_, node_number_);
   // The hierarchical backend is used only if the ranks of every node share memory.

@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "base/error.hpp"
+#include "base/random.hpp"
 #include "collectives/shm/short_call.hpp"
 
 namespace tutti::collectives {
@@ -22,9 +23,11 @@ bool has_known_type_and_op(const Call& call) {
 }  // namespace
 
 CommunicatorState::CommunicatorState(std::shared_ptr<const Runtime> runtime,
-                                     std::unique_ptr<transport::Transport> transport)
+                                     std::unique_ptr<transport::Transport> transport,
+                                     std::shared_ptr<const TracedGroup> traced)
     : runtime_(std::move(runtime)),
-      transport_(std::move(transport)),
+      traced_(std::move(traced)),
+      transport_(traced_ ? make_traced_transport(std::move(transport), traced_) : std::move(transport)),
       detector_(*transport_, calls_),
       devices_(runtime_->devices ? runtime_->devices->attach(*this) : nullptr),
       selector_(*transport_, all_backends()) {
@@ -264,7 +267,23 @@ bool CommunicatorState::is_device_memory(std::span<const std::byte> buffer) cons
   return is_on_device({.input = buffer.data(), .count = buffer.size(), .type = DType::u8});
 }
 
-void CommunicatorState::run(const Call& call) {
+void CommunicatorState::run_traced(const Call& call) {
+  // A call that is refused has no number, and in a forked child the trace must not be used.
+  check_alive(schedule::name_of(call.collective));
+  check(call);
+  if (is_on_device(call)) return execute(call);  // start_checked() records it
+  const std::uint32_t sequence = calls_.next();
+  const TracedCall span(*traced_, call, sequence);
+  try {
+    execute(call);
+  } catch (const std::exception& error) {
+    if (calls_.next() != sequence) span.end(error.what());
+    throw;
+  }
+  span.end({});
+}
+
+void CommunicatorState::execute(const Call& call) {
   check_alive(schedule::name_of(call.collective));
   check(call);
   if (is_on_device(call)) return ProgressEngine::wait(*start_checked(call, true, {}, timeout_));
@@ -307,7 +326,11 @@ std::unique_ptr<Operation> CommunicatorState::operation_for(const NumberedCall& 
 std::unique_ptr<Operation> CommunicatorState::make(const Call& call) {
   transport::Signature signature;
   const std::uint32_t sequence = number(call, signature);
-  return operation_for({.call = call, .sequence = sequence, .signature = signature});
+  auto operation = operation_for({.call = call, .sequence = sequence, .signature = signature});
+  if (!traced_) return operation;
+  const std::uint64_t id = call.program_call != nullptr ? traced_->parent_id : traced_->id;
+  return traced(std::move(operation), TracedPhases(traced_.get(), id, shown_number(call, sequence)),
+                transfer_phase());
 }
 
 std::shared_ptr<AsyncOperation> CommunicatorState::start(const Call& call) {
@@ -333,10 +356,11 @@ std::shared_ptr<AsyncOperation> CommunicatorState::start_checked(Call call, bool
   if (!call.algorithm.automatic()) selector_.select(call);  // throws before the call is numbered
   transport::Signature signature;
   const std::uint32_t sequence = number(call, signature);
-  auto pending = runtime_->progress->add(
-      make ? std::make_unique<TaskOperation>(call, sequence, detector_, make(detector_, sequence))
-           : operation_for({.call = call, .sequence = sequence, .signature = signature}),
-      timeout, unseen_);
+  auto operation = make
+                       ? std::make_unique<TaskOperation>(call, sequence, detector_, make(detector_, sequence))
+                       : operation_for({.call = call, .sequence = sequence, .signature = signature});
+  if (traced_) operation = traced(std::move(operation), TracedCall(*traced_, call, sequence));
+  auto pending = runtime_->progress->add(std::move(operation), timeout, unseen_);
   unfinished_.emplace_back(sequence, pending);
   return pending;
 }
@@ -408,15 +432,33 @@ std::vector<Rank> CommunicatorState::ranks_with(const std::vector<std::int32_t>&
   return ranks;
 }
 
-/// Splits the transport. Error messages of the part show `shown_ranks`, the numbers of its ranks here, as
-/// this communicator would show them. If it is empty, they show the part's own numbers.
-std::shared_ptr<CommunicatorState> CommunicatorState::create_part(int color, int key,
-                                                                  std::vector<Rank> shown_ranks) {
+/// Describes a part with these ranks for the trace. Collective.
+std::shared_ptr<const TracedGroup> CommunicatorState::traced_part(std::vector<Rank> members, int key) {
+  const std::vector<std::int32_t> keys = gather_numbers(key, "split");
+  std::ranges::stable_sort(members, {}, [&](Rank member) { return keys[static_cast<std::size_t>(member)]; });
+  const std::uint64_t hash =
+      base::mix(base::mix(traced_->id + calls_.next()) + static_cast<std::uint64_t>(members.front()));
+  TracedGroup part{traced_->trace, transport::trace_id(hash), traced_->id, {}};
+  for (const Rank member : members)
+    part.processes.push_back(traced_->processes[static_cast<std::size_t>(member)]);
+  // As in gather_colors(), the blocking split must follow a barrier.
+  run({.type = DType::u8, .op = Op::max, .name = "split"});
+  return std::make_shared<const TracedGroup>(std::move(part));
+}
+
+/// Splits the transport. Error messages of an internal part show the numbers that its ranks have here, as
+/// this communicator would show them. Those of other parts show their own numbers. Collective.
+std::shared_ptr<CommunicatorState> CommunicatorState::create_part(const std::vector<std::int32_t>& colors,
+                                                                  int key, bool is_internal) {
+  const std::int32_t color = colors[static_cast<std::size_t>(rank())];
+  const std::vector<Rank> members = ranks_with(colors, color);
+  auto traced = traced_ ? traced_part(members, key) : nullptr;
   const std::scoped_lock lock(runtime_->progress->lock());
   auto transport = transport_->split(color, key, timeout_);
+  std::vector<Rank> shown_ranks = is_internal ? members : std::vector<Rank>();
   for (Rank& rank : shown_ranks) rank = transport_->shown_rank(rank);
-  transport->show_ranks_as(std::move(shown_ranks));
-  auto part = std::make_shared<CommunicatorState>(runtime_, std::move(transport));
+  auto part = std::make_shared<CommunicatorState>(runtime_, std::move(transport), std::move(traced));
+  part->transport().show_ranks_as(std::move(shown_ranks));
   part->set_timeout(timeout_);
   std::erase_if(parts_, [](const auto& each) { return each.expired(); });
   parts_.push_back(part);
@@ -424,15 +466,14 @@ std::shared_ptr<CommunicatorState> CommunicatorState::create_part(int color, int
 }
 
 std::shared_ptr<CommunicatorState> CommunicatorState::split(int color, int key) {
-  gather_colors(color);
-  auto part = create_part(color, key);
+  auto part = create_part(gather_colors(color), key, false);
   runtime_->communicators->add(*part);
   if (laid_out_) part->lay_out(memory_factory_, node_number_);
   return part;
 }
 
 std::shared_ptr<CommunicatorState> CommunicatorState::split_internally(int color) {
-  auto part = create_part(color, rank(), ranks_with(gather_colors(color), color));
+  auto part = create_part(gather_colors(color), rank(), true);
   if (laid_out_) part->lay_out(memory_factory_, node_number_);
   return part;
 }

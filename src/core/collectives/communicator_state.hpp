@@ -21,6 +21,7 @@
 #include "collectives/signature.hpp"
 #include "collectives/task_operation.hpp"
 #include "collectives/topology.hpp"
+#include "collectives/traced_call.hpp"
 #include "transport/transport.hpp"
 #include "tutti/communicator.hpp"
 
@@ -30,7 +31,9 @@ namespace tutti::collectives {
 /// the operation to the progress engine.
 class CommunicatorState : private base::NonCopyable {
  public:
-  CommunicatorState(std::shared_ptr<const Runtime> runtime, std::unique_ptr<transport::Transport> transport);
+  /// `traced` is null unless the communicator records its calls and messages. It is so on all ranks or none.
+  CommunicatorState(std::shared_ptr<const Runtime> runtime, std::unique_ptr<transport::Transport> transport,
+                    std::shared_ptr<const TracedGroup> traced = {});
   /// Waits until all pending operations have ended. While an exception unwinds the stack, it cancels those
   /// that take longer than patience_while_unwinding.
   ~CommunicatorState();
@@ -60,6 +63,14 @@ class CommunicatorState : private base::NonCopyable {
 
   const Runtime& runtime() const { return *runtime_; }
 
+  /// Null without a trace.
+  const TracedGroup* traced_group() const { return traced_.get(); }
+
+  base::Trace* trace() const { return traced_ ? &traced_->trace : nullptr; }
+
+  /// The name of the phase in which ranks of this communicator exchange data.
+  std::string_view transfer_phase() const { return topology_.nodes() == 1 ? "node" : "network"; }
+
   /// The time limit of operations that start now; 0 means none.
   Seconds timeout() const { return timeout_; }
 
@@ -73,7 +84,12 @@ class CommunicatorState : private base::NonCopyable {
   void check(const Call& call) const;
 
   /// Executes a call and returns when it is complete.
-  void run(const Call& call);
+  void run(const Call& call) {
+    if (traced_) [[unlikely]]
+      return run_traced(call);
+    execute(call);
+  }
+
   /// Starts a call and returns at once.
   std::shared_ptr<AsyncOperation> start(const Call& call);
   /// See Communicator::wait_all().
@@ -136,7 +152,11 @@ class CommunicatorState : private base::NonCopyable {
   shm::Group* node() const { return backends_.get<shm::SharedMemoryBackend>().group().get(); }
 
  private:
-  std::shared_ptr<CommunicatorState> create_part(int color, int key, std::vector<Rank> shown_ranks = {});
+  void execute(const Call& call);
+  void run_traced(const Call& call);
+  std::shared_ptr<const TracedGroup> traced_part(std::vector<Rank> members, int key);
+  std::shared_ptr<CommunicatorState> create_part(const std::vector<std::int32_t>& colors, int key,
+                                                 bool is_internal);
   std::vector<std::int32_t> gather_colors(int color);
   std::vector<Rank> ranks_with(const std::vector<std::int32_t>& colors, std::int32_t color) const;
   std::string problem(const Call& call) const;
@@ -176,6 +196,7 @@ class CommunicatorState : private base::NonCopyable {
 
   std::shared_ptr<const Runtime> runtime_;
   std::atomic<Seconds> timeout_ = runtime_->options.timeout;  ///< messages read it in any thread
+  std::shared_ptr<const TracedGroup> traced_;
   std::unique_ptr<transport::Transport> transport_;
   CallLog calls_;
   FailureDetector detector_;

@@ -11,8 +11,10 @@ using collectives::Status;
 /// round.
 class SumsTask final : public collectives::Task {
  public:
-  SumsTask(const CodecCall& call, collectives::CommunicatorState& communicator)
-      : call_(call), codec_(dynamic_cast<codecs::LinearCodec&>(call.codec())) {
+  SumsTask(const CodecCall& call, collectives::CommunicatorState& communicator, std::uint32_t sequence)
+      : call_(call),
+        codec_(dynamic_cast<codecs::LinearCodec&>(call.codec())),
+        phases_(communicator.traced_group(), sequence) {
     rounds_.resize(codec_.rounds());
     for (std::size_t round = 0; round < rounds_.size(); ++round) {
       std::size_t count = 0;
@@ -32,7 +34,9 @@ class SumsTask final : public collectives::Task {
 
   Status advance() override {
     if (!contributed_) {
+      phases_.enter("encode");
       contribute();
+      phases_.enter({});
       contributed_ = true;
       return Status::progressed;
     }
@@ -44,7 +48,9 @@ class SumsTask final : public collectives::Task {
     take_sums();
     contributed_ = false;
     if (++round_ < rounds_.size()) return Status::progressed;
+    phases_.enter("decode");
     conclude();
+    phases_.enter({});
     return Status::complete;
   }
 
@@ -96,6 +102,7 @@ class SumsTask final : public collectives::Task {
 
   CodecCall call_;
   codecs::LinearCodec& codec_;
+  collectives::TracedPhases phases_;
   std::vector<Round> rounds_;
   std::vector<std::vector<float>> gathered_;  ///< for each slice, the sums of all rounds so far
   std::size_t round_ = 0;
@@ -105,8 +112,9 @@ class SumsTask final : public collectives::Task {
 }  // namespace
 
 std::unique_ptr<collectives::Task> make_by_sums(const CodecCall& call,
-                                                collectives::CommunicatorState& communicator) {
-  return std::make_unique<SumsTask>(call, communicator);
+                                                collectives::CommunicatorState& communicator,
+                                                std::uint32_t sequence) {
+  return std::make_unique<SumsTask>(call, communicator, sequence);
 }
 
 }  // namespace tutti::compressed_allreduce

@@ -55,6 +55,7 @@ std::unique_ptr<Exchange> make_by_owners(const CodecCall& call);
 std::unique_ptr<Exchange> make_by_gathering(const CodecCall& call);
 /// Creates the task for codecs with Aggregation::allreduce.
 std::unique_ptr<collectives::Task> make_by_sums(const CodecCall& call,
-                                                collectives::CommunicatorState& communicator);
+                                                collectives::CommunicatorState& communicator,
+                                                std::uint32_t sequence);
 
 }  // namespace tutti::compressed_allreduce

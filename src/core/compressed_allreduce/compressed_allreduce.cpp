@@ -69,8 +69,8 @@ std::shared_ptr<collectives::AsyncOperation> start_coded_allreduce(
   const CodecCall codec_call(request, communicator.rank(), communicator.size());
   switch (request.codec->aggregation()) {
     case codecs::Aggregation::allreduce:
-      return communicator.start(call, [&](collectives::FailureDetector&, std::uint32_t) {
-        return make_by_sums(codec_call, communicator);
+      return communicator.start(call, [&](collectives::FailureDetector&, std::uint32_t sequence) {
+        return make_by_sums(codec_call, communicator, sequence);
       });
     case codecs::Aggregation::allgather:
       return start_exchange(communicator, call, make_by_gathering(codec_call));

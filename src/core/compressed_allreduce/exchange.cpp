@@ -22,7 +22,8 @@ class ExchangeTask final : public collectives::Task {
         communicator_(communicator),
         sequence_(sequence),
         rank_(communicator.rank()),
-        ranks_(communicator.size()) {}
+        ranks_(communicator.size()),
+        phases_(communicator.traced_group(), sequence) {}
 
   Status advance() override {
     if (messages_) {
@@ -35,6 +36,7 @@ class ExchangeTask final : public collectives::Task {
       case Step::reduce: reduce(); break;
       case Step::unpack: unpack(); break;
     }
+    phases_.enter(messages_ ? communicator_.transfer_phase() : "");
     return exchange_ ? Status::progressed : Status::complete;
   }
 
@@ -62,6 +64,7 @@ class ExchangeTask final : public collectives::Task {
   }
 
   void pack() {
+    phases_.enter("encode");
     const std::size_t own = exchange_->bytes(rank_);
     const std::size_t contributions =
         exchange_->has_owners() ? exchange_->bytes() + own * static_cast<std::size_t>(ranks_) : 0;
@@ -87,6 +90,7 @@ class ExchangeTask final : public collectives::Task {
   }
 
   void reduce() {
+    phases_.enter("reduce");
     std::vector<const std::byte*> contributions;
     for (Rank from = 0; from < ranks_; ++from) contributions.push_back(contribution(from));
     exchange_->reduce(contributions, results_ + exchange_->offset(rank_));
@@ -105,6 +109,7 @@ class ExchangeTask final : public collectives::Task {
   }
 
   void unpack() {
+    phases_.enter("decode");
     exchange_->unpack(results_);
     exchange_ = exchange_->next();
     step_ = Step::pack;
@@ -115,6 +120,7 @@ class ExchangeTask final : public collectives::Task {
   std::uint32_t sequence_;
   Rank rank_;
   Rank ranks_;
+  collectives::TracedPhases phases_;
   Step step_ = Step::pack;
   unsigned rounds_ = 0;
   std::shared_ptr<std::byte[]> memory_;

@@ -1,5 +1,7 @@
 #include "reducer/buckets.hpp"
 
+#include <fmt/format.h>
+
 #include <algorithm>
 #include <utility>
 
@@ -99,33 +101,56 @@ void SparseBucket::finish() {
 }
 
 void BucketQueue::assign(std::vector<std::unique_ptr<GradientBucket>> buckets,
-                         const std::vector<Bucket>& places) {
+                         const std::vector<Bucket>& places, std::vector<std::string> codecs) {
   places_ = places;
+  codecs_ = std::move(codecs);
   buckets_ = std::move(buckets);
   begin_step();
 }
 
 void BucketQueue::begin_step() {
   started_ = 0;
+  first_gradient_at_.reset();
+  started_at_.clear();
   missing_.clear();
   for (const Bucket& place : places_) missing_.push_back(place.parameters);
 }
 
+void BucketQueue::start_next() {
+  if (trace_ != nullptr) started_at_.push_back(clock_.now());
+  buckets_[started_++]->start();
+}
+
 void BucketQueue::ready(std::size_t bucket) {
+  if (trace_ != nullptr && !first_gradient_at_) first_gradient_at_ = clock_.now();
   --missing_[bucket];
-  while (started_ + 1 < buckets_.size() && missing_[started_] == 0) buckets_[started_++]->start();
+  while (started_ + 1 < buckets_.size() && missing_[started_] == 0) start_next();
 }
 
 void BucketQueue::start_all() {
-  while (started_ < buckets_.size()) buckets_[started_++]->start();
+  while (started_ < buckets_.size()) start_next();
 }
 
-void BucketQueue::finish() {
+void BucketQueue::trace_bucket(std::size_t bucket, std::uint64_t step, Seconds wait_began,
+                               Seconds end) const {
+  const Seconds start = bucket < started_at_.size() ? started_at_[bucket] : wait_began;
+  const std::string args =
+      fmt::format(R"("bucket":{},"step":{},"bytes":{},"buckets":{},"codec":{})", bucket, step,
+                  times_[bucket].bytes, buckets_.size(), base::json_string(codecs_[bucket]));
+  trace_->add({base::TraceCategory::bucket, "waiting for gradients", first_gradient_at_.value_or(start),
+               start, args});
+  trace_->add({base::TraceCategory::bucket, "in flight", start, end, args});
+  trace_->add({base::TraceCategory::bucket, "exposed", wait_began, end, args});
+}
+
+void BucketQueue::finish(std::uint64_t step) {
   times_.resize(buckets_.size());
   for (std::size_t i = 0; i < buckets_.size(); ++i) {
     const Seconds begin = clock_.now();
     buckets_[i]->finish();
-    times_[i] = {places_[i].count * sizeof(float), (clock_.now() - begin).count()};
+    const Seconds end = clock_.now();
+    times_[i] = {places_[i].count * sizeof(float), (end - begin).count()};
+    if (trace_ != nullptr) trace_bucket(i, step, begin, end);
   }
   begin_step();
 }

@@ -5,10 +5,12 @@
 #include <memory>
 #include <optional>
 #include <span>
+#include <string>
 #include <vector>
 
 #include "base/clock.hpp"
 #include "base/non_copyable.hpp"
+#include "base/trace.hpp"
 #include "reducer/gradient_buffer.hpp"
 #include "reducer/layout.hpp"
 #include "reducer/sparse.hpp"
@@ -112,16 +114,21 @@ class SparseBucket final : public GradientBucket {
 /// All buckets of a Reducer. They start in a fixed order, which is the same on all ranks.
 class BucketQueue {
  public:
-  /// Replaces the buckets between two steps. `places` has an element for each.
-  void assign(std::vector<std::unique_ptr<GradientBucket>> buckets, const std::vector<Bucket>& places);
+  /// `trace` may be null.
+  explicit BucketQueue(base::Trace* trace) : trace_(trace) {}
+
+  /// Replaces the buckets between two steps. `places` has an element for each, and so has `codecs`, which
+  /// names them for the trace.
+  void assign(std::vector<std::unique_ptr<GradientBucket>> buckets, const std::vector<Bucket>& places,
+              std::vector<std::string> codecs);
 
   /// Tells that one gradient of a bucket is ready. Starts each bucket that is complete and whose predecessors
   /// have started, except the last one: nothing is left to compute beside it.
   void ready(std::size_t bucket);
   /// Starts the last bucket too. All gradients must be ready.
   void start_all();
-  /// Waits for all buckets, and measures how long. All gradients must be ready.
-  void finish();
+  /// Waits for all buckets, and measures how long. All gradients must be ready. `step` is for the trace.
+  void finish(std::uint64_t step);
   void average_over(Rank active);
 
   /// Returns the slices whose sums a rank encodes.
@@ -134,6 +141,8 @@ class BucketQueue {
 
  private:
   void begin_step();
+  void start_next();
+  void trace_bucket(std::size_t bucket, std::uint64_t step, Seconds wait_began, Seconds end) const;
 
   std::vector<Bucket> places_;
   std::vector<std::unique_ptr<GradientBucket>> buckets_;
@@ -141,6 +150,12 @@ class BucketQueue {
   std::size_t started_ = 0;
   std::vector<BucketTime> times_;
   base::SteadyClock clock_;
+
+  base::Trace* trace_;
+  std::vector<std::string> codecs_;
+  // Of the current step, and only with a trace.
+  std::optional<Seconds> first_gradient_at_;
+  std::vector<Seconds> started_at_;
 };
 
 }  // namespace tutti::reducer

@@ -111,7 +111,8 @@ class Reducer::Impl {
         participation_(communicator, names_of(parameters_), options.missing_gradients, options.uneven_inputs),
         order_(parameters_.size()),
         codecs_(communicator, options.codec, options.on_codec_decision),
-        states_(communicator, parameters_, options.op) {
+        states_(communicator, parameters_, options.op),
+        buckets_(communicator.state().trace()) {
     require_valid(parameters_, options);
     if (options.shards > 0) {
       options_.order = Order::canonical;
@@ -340,7 +341,7 @@ class Reducer::Impl {
     }
     // All ranks have started the same calls by now.
     participation_.find_gradients(had, std::move(gets));
-    buckets_.finish();
+    buckets_.finish(step_);
     if (options_.uneven_inputs) {
       const Rank ranks = participation_.wait_for_active_ranks();
       if (options_.op == Op::average) buckets_.average_over(ranks);
@@ -396,11 +397,13 @@ class Reducer::Impl {
   void create_buckets() {
     const reducer::BucketSettings settings{communicator_, options_, *buffer_};
     std::vector<std::unique_ptr<reducer::GradientBucket>> buckets;
+    std::vector<std::string> codec_names;
     for (std::size_t i = 0; i < layout_.buckets.size(); ++i) {
       const reducer::Bucket& place = layout_.buckets[i];
       const std::span<float> values = buffer().subspan(place.first, place.count);
       codecs::Codec* const codec =
           place.kind == reducer::BucketKind::encoded ? codecs_.of(i, step_) : nullptr;
+      codec_names.emplace_back(codec != nullptr ? codecs_.text_of(i) : "");
       if (place.kind == reducer::BucketKind::sparse) {
         const auto parameter = std::ranges::find(layout_.bucket_of, i) - layout_.bucket_of.begin();
         buckets.push_back(std::make_unique<reducer::SparseBucket>(
@@ -412,7 +415,7 @@ class Reducer::Impl {
         buckets.push_back(std::make_unique<reducer::DenseBucket>(settings, values));
       }
     }
-    buckets_.assign(std::move(buckets), layout_.buckets);
+    buckets_.assign(std::move(buckets), layout_.buckets, std::move(codec_names));
   }
 
   reducer::BucketKind kind_of(std::size_t parameter) const {

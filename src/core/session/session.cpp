@@ -11,6 +11,7 @@
 #include "base/fork.hpp"
 #include "base/options.hpp"
 #include "collectives/communicator_state.hpp"
+#include "session/tracing.hpp"
 #include "session/world.hpp"
 #include "transport/job.hpp"
 #include "transport/process_watch.hpp"
@@ -156,6 +157,7 @@ const SessionInfo& Session::info() const {
 
 void Session::abort(int status) {
   if (impl_->process().is_inherited()) std::_Exit(status);  // the job belongs to the parent
+  tracing::flush();
   impl_->job().abort(status);
   std::abort();
 }

@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "base/error.hpp"
+#include "base/file.hpp"
 #include "base/host.hpp"
 #include "base/random.hpp"
 #include "base/wait.hpp"
@@ -16,6 +17,7 @@
 #include "collectives/tuning_profile.hpp"
 #include "cuda/devices.hpp"
 #include "schedule/schedule.hpp"
+#include "session/tracing.hpp"
 #include "transport/emulated_link.hpp"
 #include "transport/network.hpp"
 #include "transport/shared_memory.hpp"
@@ -94,8 +96,9 @@ std::vector<std::string> common_part_of(const base::CoreOptions& options) {
 struct Settings {
   base::CoreOptions options;
   bool may_use_tcp = false;
-  bool has_profile = false;  ///< whether rank 0 has found a tuning profile
-  ProfileFile profile = {};  ///< only on rank 0
+  bool has_profile = false;             ///< whether rank 0 has found a tuning profile
+  ProfileFile profile = {};             ///< only on rank 0
+  std::optional<Rank> trace_root = {};  ///< see tracing::start(); empty if no rank wants a trace
 };
 
 /// Reads the options of this process, and on rank 0 the tuning profile. Throws AgreedError on every rank if
@@ -120,11 +123,17 @@ Settings agreed_settings(const transport::Job& job, const WorldOptions& given) {
   for (const char letter : common) hash = base::mix(hash + static_cast<unsigned char>(letter));
   // TCP cannot send GPU memory.
   const bool may_use_tcp = options.tcp && !options.link && !*options.cuda_aware;
-  std::array<std::int64_t, 5> facts{complaint.empty(), static_cast<std::int64_t>(hash),
-                                    ~static_cast<std::int64_t>(hash), may_use_tcp,
-                                    settings.profile.text.empty()};
+  // The root of a trace is the first rank that records one already, or else the first that has the variable.
+  const std::int64_t ranks = job.size();
+  const std::int64_t claim = job.rank() + (tracing::is_active()    ? 0
+                                           : options.trace.empty() ? 2 * ranks
+                                                                   : ranks);
+  std::array<std::int64_t, 6> facts{
+      complaint.empty(), static_cast<std::int64_t>(hash), ~static_cast<std::int64_t>(hash),
+      may_use_tcp,       settings.profile.text.empty(),   claim};
   job.minimize(facts);
-  const auto [all_are_valid, min_hash, inverted_max_hash, all_may_use_tcp, lacks_profile] = facts;
+  const auto [all_are_valid, min_hash, inverted_max_hash, all_may_use_tcp, lacks_profile, best_claim] = facts;
+  if (given.may_trace && best_claim < 2 * ranks) settings.trace_root = static_cast<Rank>(best_claim % ranks);
   if (all_are_valid == 0) job.throw_if_any_failed(complaint);
   if (min_hash != ~inverted_max_hash) job.require_same("the options of tutti", common);
   settings.may_use_tcp = all_may_use_tcp != 0;
@@ -249,6 +258,7 @@ std::vector<std::string> common_options() {
   const base::CoreOptions options = checked_options({});
   const std::string complaint = read_profile(options, "").complaint;  // any process may become rank 0
   base::require(complaint.empty(), "{}", complaint);
+  if (!options.trace.empty()) base::require_writable(options.trace);
   return common_part_of(options);
 }
 
@@ -269,7 +279,10 @@ Communicator make_world(const transport::Job& job, const WorldOptions& options) 
     node = transport->rank();
     transport = make_emulated_link(std::move(transport), *link, std::make_shared<base::SteadyClock>());
   }
-  auto state = std::make_shared<collectives::CommunicatorState>(std::move(runtime), std::move(transport));
+  auto traced =
+      settings.trace_root ? tracing::start(job, *settings.trace_root, settings.options.trace, log) : nullptr;
+  auto state = std::make_shared<collectives::CommunicatorState>(std::move(runtime), std::move(transport),
+                                                                std::move(traced));
   state->runtime().communicators->add(*state);
   const Seconds timeout = state->timeout();
   if (timeout == Seconds(0)) state->set_timeout(job.setup_timeout());

@@ -78,7 +78,10 @@ void ChangeExchange::start(std::size_t fragment, std::uint64_t due) {
                         .subspan(part.range.first);
   for (std::size_t i = 0; i < change.size(); ++i) change[i] -= base[i];
 
-  flight_ = Flight{.fragment = fragment, .due = due, .sent_before = std::exchange(part.sent_at, run_.step)};
+  flight_ = Flight{.fragment = fragment,
+                   .due = due,
+                   .sent_before = std::exchange(part.sent_at, run_.step),
+                   .began = run_.call_began};
   ++part.exchanges;
   // In this order, the Reducer never rearranges its buffer.
   for (std::size_t piece = part.pieces; piece-- > 0;) part.reducer->ready(piece);
@@ -100,7 +103,7 @@ void ChangeExchange::merge() {
   if (const std::uint64_t ranks = flight.contributors.value_or(0); ranks > 1) simd::divide(change, ranks);
   center_.move_by(range.first, change);
   const std::span<const float> center = center_.values().subspan(range.first, range.size());
-  run_.count_exchange({}, run_.distance_to(center, range.first));
+  run_.count_exchange({}, run_.distance_to(center, range.first), flight.began);
 
   // sent_ becomes the steps since start().
   run_.parameters.update(range, [&](std::size_t first, std::span<float> replica) {

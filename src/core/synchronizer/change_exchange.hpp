@@ -73,7 +73,8 @@ class ChangeExchange : private base::NonCopyable {
   struct Flight {
     std::size_t fragment = 0;
     std::uint64_t due = 0;
-    std::uint64_t sent_before = 0;  ///< Fragment::sent_at without this exchange
+    std::uint64_t sent_before = 0;      ///< Fragment::sent_at without this exchange
+    std::optional<Seconds> began = {};  ///< empty if it was restored
     std::optional<std::uint64_t> contributors = {};
     bool has_arrived = false;
   };

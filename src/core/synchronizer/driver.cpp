@@ -1,5 +1,7 @@
 #include "synchronizer/driver.hpp"
 
+#include <fmt/format.h>
+
 #include <array>
 #include <utility>
 #include <variant>
@@ -55,6 +57,7 @@ std::optional<Request> Driver::next(std::uint64_t until, bool has_data) {
   }
   until_ = until;
   had_data_ = has_data;
+  const std::optional<Request> answered = request_;
   guarded([&] {
     if (request_ && request_->wants_gradient && has_data && !is_given_up_ && is_staged(*request_))
       gpu_.copy(gpu_.payload(), stepper_->payload().data());
@@ -64,7 +67,18 @@ std::optional<Request> Driver::next(std::uint64_t until, bool has_data) {
   });
   if (run_.stopped) run_.stop_requested = false;
   has_met_ = !request_;
+  if (run_.trace != nullptr) trace_call(answered);
   return request_;
+}
+
+void Driver::trace_call(const std::optional<Request>& answered) {
+  const Seconds now = run_.clock.now();
+  const std::string args = fmt::format(R"("step":{})", answered ? answered->step : run_.step);
+  if (answered)
+    run_.trace->add({base::TraceCategory::step, answered->wants_gradient ? "gradient" : "update",
+                     returned_at_, run_.call_began, args});
+  run_.trace->add({base::TraceCategory::step, "synchronize", run_.call_began, now, args});
+  returned_at_ = now;
 }
 
 std::span<float> Driver::gradient(std::size_t tensor) {

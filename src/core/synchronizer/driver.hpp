@@ -83,10 +83,14 @@ class Driver {
   /// Runs `body`. If it throws, later calls fail too, since the ranks' collectives may no longer match.
   template <class Body>
   void guarded(const Body& body) {
+    if (run_.trace != nullptr) run_.call_began = run_.clock.now();
     has_failed_ = true;
     body();
     has_failed_ = false;
   }
+
+  /// Records the end of next(): the request that the program has `answered` before, and the call itself.
+  void trace_call(const std::optional<Request>& answered);
 
   /// Only bsp leaves everything on the GPU. The other methods work on copies in host memory.
   void stage_through_host();
@@ -127,6 +131,7 @@ class Driver {
   std::uint64_t sent_before_;
   sync::Phase* phase_ = nullptr;  ///< that of `stepper_`
   std::unique_ptr<Stepper> stepper_;
+  Seconds returned_at_{0};                       ///< with a trace, when next() has last returned
   std::optional<Request> request_;               ///< the open one
   std::uint64_t until_ = Synchronizer::forever;  ///< of the last call of next()
   bool had_data_ = true;                         ///< whether that was not next_without_data()

@@ -7,9 +7,12 @@
 #include <string>
 
 #include "base/error.hpp"
+#include "base/host.hpp"
 #include "collectives/common_errors.hpp"
+#include "session/world.hpp"
 #include "synchronizer/checks.hpp"
 #include "synchronizer/state_transfer.hpp"
+#include "transport/tcp_job.hpp"
 #include "tutti/join.hpp"
 
 namespace tutti::synchronizer {
@@ -19,8 +22,12 @@ constexpr std::string_view reason_to_abort = "it has left the generation";
 
 Communicator group_of_one() {
   std::map<std::string, std::string> keys;
-  return join({.put = [&](const std::string& key, const std::string& value) { keys[key] = value; },
-               .get = [&](const std::string& key) { return keys[key]; }});
+  const Rendezvous rendezvous{
+      .put = [&](const std::string& key, const std::string& value) { keys[key] = value; },
+      .get = [&](const std::string& key) { return keys[key]; }};
+  const auto job = transport::join_job(rendezvous, {}, base::Log(base::Level::warning, base::host_name()));
+  // A newcomer would otherwise begin a trace of its own, and replace that of the run.
+  return make_world(*job, {.uses_gpus = false, .may_trace = false});
 }
 
 /// Everything in which a newcomer must not differ, since that would be an error on all ranks.

@@ -1,5 +1,7 @@
 #include "synchronizer/stepper.hpp"
 
+#include <fmt/format.h>
+
 #include <algorithm>
 #include <array>
 #include <mutex>
@@ -27,6 +29,7 @@ Run::Run(Communicator& communicator, const GpuStaging& program, bool elastic)
       optimizer(program.tensors(), {Tensors::Role::momentum, Tensors::Role::second_moment}, options),
       may_round(program.may_round_parameters()),
       is_elastic(elastic),
+      trace(communicator.state().trace()),
       has_codec_state(!options.reducer.codec.empty()),
       global_samples(static_cast<std::uint64_t>(communicator.size())) {}
 
@@ -39,7 +42,11 @@ float Run::batch_fraction() const {
   return static_cast<float>(static_cast<double>(own_samples) / static_cast<double>(global_samples));
 }
 
-void Run::count_exchange(std::optional<double> staleness, std::optional<double> distance) {
+void Run::count_exchange(std::optional<double> staleness, std::optional<double> distance,
+                         std::optional<Seconds> began) {
+  if (trace != nullptr)
+    trace->add({base::TraceCategory::exchange, "exchange", began.value_or(call_began), clock.now(),
+                fmt::format(R"("step":{},"method":{})", step, base::json_string(options.method))});
   ++merges;
   ++statistics.exchanges;
   statistics.staleness = staleness;

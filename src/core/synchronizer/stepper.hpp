@@ -10,6 +10,7 @@
 
 #include "base/clock.hpp"
 #include "base/non_copyable.hpp"
+#include "base/trace.hpp"
 #include "sync/policy.hpp"
 #include "synchronizer/gpu_staging.hpp"
 #include "synchronizer/replay.hpp"
@@ -29,8 +30,10 @@ struct Run : private base::NonCopyable {
   void journal(std::string_view line) const;
   /// Returns the fraction of a global batch that this rank's gradient stands for.
   float batch_fraction() const;
-  /// Counts an exchange in the statistics.
-  void count_exchange(std::optional<double> staleness, std::optional<double> distance);
+  /// Counts an exchange in the statistics, and records it in the trace. It has lasted since `began`, or else
+  /// since `call_began`.
+  void count_exchange(std::optional<double> staleness, std::optional<double> distance,
+                      std::optional<Seconds> began = {});
   /// Returns the distance of the parameters from `first` on to `reference`, if the program wants to know it.
   std::optional<double> distance_to(std::span<const float> reference, std::size_t first = 0) const;
 
@@ -44,6 +47,8 @@ struct Run : private base::NonCopyable {
   /// Whether `world` is a generation of an elastic run. Ranks then communicate only in steps and to finish.
   const bool is_elastic;
   const base::SteadyClock clock;
+  base::Trace* const trace;              ///< null without one
+  Seconds call_began{0};                 ///< with a trace, when the program has last called the Synchronizer
   std::shared_ptr<const Replay> replay;  ///< null unless this run is a replay
 
   std::uint64_t step = 0;     ///< completed steps of the run

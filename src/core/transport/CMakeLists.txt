@@ -1,6 +1,6 @@
 tutti_layer(transport SOURCES addresses.cpp connector.cpp descriptor.cpp emulated_link.cpp handshake.cpp job.cpp rendezvous.cpp mixed_transport.cpp
                               mpi_module.cpp network.cpp pipe.cpp process_watch.cpp setup_collectives.cpp shared_memory.cpp store.cpp stream.cpp
-                              tcp_connections.cpp tcp_job.cpp tcp_transport.cpp
+                              tcp_connections.cpp tcp_job.cpp tcp_transport.cpp traced_transport.cpp
             LIBRARIES ${CMAKE_DL_LIBS})
 
 # Everything that includes mpi.h is compiled once for each MPI library, as a module that start_mpi() loads.

@@ -8,6 +8,7 @@
 
 #include "base/random.hpp"
 #include "base/slots.hpp"
+#include "transport/decorator.hpp"
 
 namespace tutti::transport {
 namespace {
@@ -34,22 +35,13 @@ class Link {
   Seconds arrived_{-1e9};  ///< when the last message arrives; no later one may overtake it
 };
 
-class Shaped final : public Transport {
+class Shaped final : public Decorator {
  public:
   Shaped(std::unique_ptr<Transport> below, std::shared_ptr<Link> link,
          std::shared_ptr<const base::Clock> clock)
-      : below_(std::move(below)), link_(std::move(link)), clock_(std::move(clock)) {}
-
-  ~Shaped() override {
-    // MPI may access this memory even after this object was destroyed.
-    for (auto& memory : take_kept_alive()) below_->keep_alive(std::move(memory));
-  }
+      : Decorator(std::move(below)), link_(std::move(link)), clock_(std::move(clock)) {}
 
   std::string_view name() const override { return "emulated"; }
-
-  Rank rank() const override { return below_->rank(); }
-
-  Rank size() const override { return below_->size(); }
 
   RequestId send(Rank peer, Tag tag, const Signature* opening, const void* data, std::size_t bytes) override {
     Message message{.peer = peer, .tag = tag, .data = data, .bytes = bytes};
@@ -68,8 +60,6 @@ class Shaped final : public Transport {
 
   std::optional<UserMessage> take_message() override { return below_->take_message(); }
 
-  bool is_message_arriving(Rank from) const override { return below_->is_message_arriving(from); }
-
   bool test(RequestId ticket) override {
     release_due();
     const Message& message = messages_[ticket];
@@ -87,25 +77,8 @@ class Shaped final : public Transport {
     return free;
   }
 
-  void send_control(const ControlMessage& notice) noexcept override { below_->send_control(notice); }
-
-  std::optional<ControlMessage> receive_control() override { return below_->receive_control(); }
-
   std::unique_ptr<Transport> split(int color, int key, Seconds timeout) override {
     return std::make_unique<Shaped>(below_->split(color, key, timeout), link_, clock_);
-  }
-
-  std::vector<Rank> lost_ranks() override { return below_->lost_ranks(); }
-
-  std::string describe_loss(Rank peer) const override { return below_->describe_loss(peer); }
-
-  bool has_left(Rank peer) override { return below_->has_left(peer); }
-
-  std::string describe(Rank peer) const override { return below_->describe(peer); }
-
-  void show_ranks_as(std::vector<Rank> numbers) override {
-    below_->show_ranks_as(numbers);
-    Transport::show_ranks_as(std::move(numbers));
   }
 
  private:
@@ -167,7 +140,6 @@ class Shaped final : public Transport {
     }
   }
 
-  std::unique_ptr<Transport> below_;
   std::shared_ptr<Link> link_;
   std::shared_ptr<const base::Clock> clock_;
   base::SlotMap<Message> messages_;

@@ -44,7 +44,7 @@ struct Credentials {
 std::string make_token();
 
 /// What a connection is for.
-enum class Purpose : std::uint8_t { rendezvous, watch, messages };
+enum class Purpose : std::uint8_t { rendezvous, watch, messages, trace };
 
 /// Tells the listener who calls, and why.
 struct Hello {

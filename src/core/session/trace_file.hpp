@@ -1,0 +1,51 @@
+#pragma once
+
+#include <cstdint>
+#include <map>
+#include <string>
+#include <string_view>
+#include <utility>
+
+#include "base/non_copyable.hpp"
+#include "base/trace.hpp"
+
+namespace tutti::tracing {
+
+/// A file in Chrome's trace format. After each call it is a complete JSON array, with one event in each line.
+/// Several processes may append to it.
+class TraceFile : private base::NonCopyable {
+ public:
+  /// Viewers cannot open larger files.
+  static constexpr std::uint64_t max_bytes = std::uint64_t{1} << 30U;
+
+  /// Opens the file, and creates missing folders. It is emptied unless it has the trace with this `id`.
+  /// Throws SystemError.
+  TraceFile(std::string path, const std::string& id);
+  ~TraceFile();
+
+  /// Appends the events, and one for each collective that all ranks have now reported, which names the last
+  /// rank. Throws SystemError, and leaves the file as it was, if that fails or would exceed `max_bytes`.
+  void append(base::TraceBatch batch);
+
+ private:
+  /// A collective that some ranks have reported.
+  struct Arrivals {
+    double first;
+    base::TraceArrival last;
+    std::int32_t count = 0;
+  };
+
+  void add_arrival(const base::TraceArrival& arrival, std::string& events);
+  void begin_with(const std::string& header);
+  std::uint64_t size() const;
+  /// Returns errno, or 0.
+  int write_at(std::uint64_t offset, std::string_view bytes) const;
+  [[noreturn]] void throw_write_error(int error) const;
+
+  std::string path_;
+  int descriptor_ = -1;
+  std::map<std::pair<std::uint64_t, std::uint32_t>, Arrivals> incomplete_;  ///< by group and sequence
+  std::map<base::TraceProcess, base::TraceRows> rows_;
+};
+
+}  // namespace tutti::tracing

@@ -1,0 +1,259 @@
+#include "session/trace_writer.hpp"
+
+#include <pthread.h>
+
+#include <algorithm>
+#include <csignal>
+#include <cstring>
+#include <thread>
+#include <utility>
+
+#include "base/error.hpp"
+#include "base/host.hpp"
+#include "transport/job.hpp"
+
+namespace tutti::tracing {
+namespace {
+
+using base::Trace;
+using base::TraceArrival;
+using base::TraceBatch;
+using transport::Poller;
+using transport::Stream;
+
+constexpr Seconds write_interval{0.1};
+constexpr Seconds flush_limit{2};
+/// Clocks drift apart by some microseconds in a second.
+constexpr Seconds round_interval{2};
+/// A round ends after this many pings, or on a long link after this time.
+constexpr int pings_per_round = 16;
+constexpr Seconds longest_round{0.3};
+constexpr std::size_t max_request_bytes = std::size_t{1} << 29U;
+
+/// The answer to each request.
+struct Answer {
+  double seconds;  ///< the aligned clock of the collector
+  std::uint64_t is_stopped;
+};
+
+/// A request is the number of arrivals, the arrivals, and the events. A ping is a request without events.
+std::string encoded(const TraceBatch& batch) {
+  const std::uint64_t count = batch.arrivals.size();
+  std::string request(reinterpret_cast<const char*>(&count), sizeof count);
+  for (const TraceArrival& each : batch.arrivals)
+    request.append(reinterpret_cast<const char*>(&each), sizeof each);
+  return request += batch.events;
+}
+
+std::optional<TraceBatch> decoded(std::string_view request) {
+  std::uint64_t count = 0;
+  if (request.size() < sizeof count) return std::nullopt;
+  std::memcpy(&count, request.data(), sizeof count);
+  request.remove_prefix(sizeof count);
+  if (count > request.size() / sizeof(TraceArrival)) return std::nullopt;
+  TraceBatch batch{std::string(request.substr(count * sizeof(TraceArrival))),
+                   std::vector<TraceArrival>(count)};
+  if (count > 0) std::memcpy(batch.arrivals.data(), request.data(), count * sizeof(TraceArrival));
+  return batch;
+}
+
+void send_answer(Stream& stream, const Answer& answer) {
+  stream.send({reinterpret_cast<const char*>(&answer), sizeof answer});
+  stream.flush();
+}
+
+}  // namespace
+
+TraceWriter::TraceWriter(TraceIdentity identity, base::TraceProcess process, Rank rank, Seconds offset,
+                         base::Log log)
+    : identity_(std::move(identity)),
+      log_(std::move(log)),
+      credentials_(transport::Credentials::create(base::NetworkOptions::from_environment(false))),
+      trace_(process, rank, offset) {}
+
+void TraceWriter::use_collector(std::vector<base::Address> addresses, const std::string& token,
+                                Seconds their_offset) {
+  transport::Credentials theirs = credentials_;
+  theirs.token = token;
+  transport::Dial dial(std::move(addresses), theirs, {.purpose = transport::Purpose::trace});
+  Poller poller;
+  const Seconds deadline = poller.now() + transport::own_connection_limit;
+  // The first round of pings is complete before any event is recorded.
+  for (; poller.now() < deadline; poller.wait()) {
+    if (upstream_) {
+      receive_answer(poller);
+    } else if (std::unique_ptr<Stream> stream = dial.advance(poller)) {
+      upstream_.emplace(Upstream{std::move(stream), ClockOffset(their_offset)});
+    }
+    if (upstream_ && !upstream_->awaits_answer) {
+      if (!is_ping_due(poller.now())) return;
+      send_request({});
+    }
+    if (upstream_) upstream_->stream->watch(poller);
+    poller.wake_at(deadline);
+  }
+  if (upstream_) return;
+  log_(base::Level::warning,
+       "cannot connect to the process that writes the trace: {}; this one appends to '{}' by itself, and its "
+       "times are "
+       "only as exact as the date of its host. TUTTI_PORTS and TUTTI_INTERFACE choose ports and network",
+       dial.problem().empty() ? "no answer" : dial.problem(), identity_.path);
+}
+
+void TraceWriter::start() {
+  std::thread([this] { run(); }).detach();
+}
+
+void TraceWriter::listen(std::optional<base::Socket> socket) {
+  const std::scoped_lock lock(mutex_);
+  listener_ =
+      socket ? std::make_unique<transport::Listener>(std::move(*socket), credentials_, log_) : nullptr;
+  wake_.raise();
+}
+
+void TraceWriter::flush(bool waits_for_others) {
+  const auto deadline = std::chrono::steady_clock::now() + flush_limit;
+  std::unique_lock lock(mutex_);
+  const auto pass_on_all = [&] {
+    const std::uint64_t own = ++requested_flushes_;
+    wake_.raise();
+    changed_.wait_until(lock, deadline, [&] { return completed_flushes_ >= own; });
+  };
+  pass_on_all();
+  if (!waits_for_others) return;
+  changed_.wait_until(lock, deadline, [this] { return !has_senders_; });
+  if (trace_.dropped() > 0)
+    log_(base::Level::warning, "the trace lacks {} events, which could not be written in time",
+         trace_.dropped());
+}
+
+void TraceWriter::run() {
+  base::mark_library_thread();
+  sigset_t all;  // signals are for the program
+  sigfillset(&all);
+  pthread_sigmask(SIG_BLOCK, &all, nullptr);
+  Seconds next_write{0};
+  std::uint64_t begun_flushes = 0;
+  for (Poller poller;; poller.wait()) {
+    wake_.reset();
+    std::unique_lock lock(mutex_);
+    const std::uint64_t requested = requested_flushes_;
+    lock.unlock();
+    const auto is_free = [this] { return !upstream_ || !upstream_->awaits_answer; };
+    try {
+      serve(poller);
+      if (upstream_) receive_answer(poller);
+      const bool is_due =
+          requested > begun_flushes || poller.now() >= next_write || !unanswered_senders_.empty();
+      if (is_free() && is_due) {
+        begun_flushes = requested;
+        next_write = poller.now() + write_interval;
+        pass_on(trace_.take());
+      }
+      if (upstream_ && is_free() && is_ping_due(poller.now())) send_request({});
+    } catch (const std::exception& error) {
+      log_(base::Level::warning, "{}; the run continues without tracing", error.what());
+      stop();
+    }
+    if (upstream_) upstream_->stream->watch(poller);
+    poller.watch(wake_.descriptor());
+    if (is_free()) poller.wake_at(next_write);
+    lock.lock();
+    if (!upstream_ || upstream_->unanswered.empty()) completed_flushes_ = begun_flushes;
+    has_senders_ = !senders_.empty();
+    changed_.notify_all();
+  }
+}
+
+void TraceWriter::serve(Poller& poller) {
+  if (const std::scoped_lock lock(mutex_); listener_) {
+    for (transport::Caller& caller : listener_->advance(poller)) {
+      listener_->welcome(*caller.stream);
+      senders_.push_back(std::move(caller.stream));
+    }
+  }
+  std::erase_if(senders_, [&](const std::unique_ptr<Stream>& sender) {
+    const bool may_have_input = !poller.is_quiet(sender->socket().descriptor()) || sender->has_input();
+    if (const auto request = may_have_input ? sender->take_frame(max_request_bytes) : std::nullopt) {
+      const std::optional<TraceBatch> batch = decoded(*request);
+      if (!batch) {
+        sender->reject();
+      } else if (batch->empty()) {
+        send_answer(*sender, {(Trace::now() + trace_.offset()).count(), is_stopped_ ? 1U : 0U});
+      } else {
+        trace_.add(*batch);
+        unanswered_senders_.push_back(sender.get());
+      }
+    }
+    sender->flush();
+    const bool has_ended = sender->end() != Stream::End::none;
+    if (has_ended) std::erase(unanswered_senders_, sender.get());
+    if (!has_ended) sender->watch(poller);
+    return has_ended;
+  });
+}
+
+void TraceWriter::receive_answer(Poller& poller) {
+  Upstream& upstream = *upstream_;
+  upstream.stream->flush();
+  const std::optional<std::string> bytes = upstream.stream->take(sizeof(Answer));
+  const Seconds now = Trace::now();
+  if (!bytes) {
+    if (upstream.stream->end() == Stream::End::none) return;
+    TraceBatch unanswered = std::move(upstream.unanswered);
+    upstream_.reset();
+    poller.wake_at(now);
+    return write(std::move(unanswered));
+  }
+  Answer answer{};
+  std::memcpy(&answer, bytes->data(), sizeof answer);
+  upstream.awaits_answer = false;
+  if (answer.is_stopped != 0) stop();
+  if (!std::exchange(upstream.unanswered, {}).empty()) return;
+  upstream.clock.add_ping(upstream.sent_at, Seconds(answer.seconds), now);
+  if (upstream.pings++ == 0) upstream.round_began = upstream.sent_at;
+  if (upstream.pings < pings_per_round && now - upstream.round_began < longest_round) return;
+  upstream.pings = 0;
+  trace_.set_offset(upstream.clock.end_round());
+}
+
+bool TraceWriter::is_ping_due(Seconds now) const {
+  if (is_stopped_ || upstream_->clock.is_same_clock()) return false;
+  return upstream_->pings > 0 || upstream_->round_began == Seconds(0) ||
+         now >= upstream_->round_began + round_interval;
+}
+
+void TraceWriter::send_request(TraceBatch batch) {
+  const std::string request = encoded(batch);
+  upstream_->unanswered = std::move(batch);
+  upstream_->awaits_answer = true;
+  upstream_->sent_at = Trace::now();
+  upstream_->stream->send_frame(request);
+  upstream_->stream->flush();
+}
+
+void TraceWriter::pass_on(TraceBatch batch) {
+  if (upstream_ && !batch.empty())
+    send_request(std::move(batch));
+  else
+    write(std::move(batch));
+  for (Stream* const sender : std::exchange(unanswered_senders_, {}))
+    send_answer(*sender, {0, is_stopped_ ? 1U : 0U});
+}
+
+void TraceWriter::write(TraceBatch batch) {
+  if (batch.empty() || is_stopped_) return;
+  if (!file_) {
+    file_ = std::make_unique<TraceFile>(identity_.path, identity_.id);
+    log_(base::Level::info, "no other process collects the trace, so this one appends to '{}'",
+         identity_.path);
+  }
+  file_->append(std::move(batch));
+}
+
+void TraceWriter::stop() {
+  is_stopped_ = true;
+  trace_.stop();
+}
+
+}  // namespace tutti::tracing

@@ -1,0 +1,113 @@
+#pragma once
+
+#include <condition_variable>
+#include <cstdint>
+#include <list>
+#include <memory>
+#include <mutex>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "base/fork.hpp"
+#include "base/log.hpp"
+#include "base/non_copyable.hpp"
+#include "base/socket.hpp"
+#include "base/trace.hpp"
+#include "session/clock_offset.hpp"
+#include "session/trace_file.hpp"
+#include "transport/handshake.hpp"
+
+namespace tutti::tracing {
+
+/// What all processes of a trace know of it.
+struct TraceIdentity {
+  std::string path;
+  std::string id;        ///< random
+  double start_of_time;  ///< the date of the time 0, in seconds since 1970
+};
+
+/// Takes the events of this process ten times a second, on a thread of its own, and brings them into the
+/// file.
+///
+/// One process, the *collector*, writes the file. The others send it their events over TCP connections that
+/// carry nothing else, so hosts need no shared folder, and gradients never queue up behind events. A process
+/// sends one request at a time: a ping, which is answered with the time, or a batch, which is answered when
+/// it has been passed on. If the collector is gone, a process appends to the file by itself, beginning with
+/// the unanswered batch. With a shared folder, that still is the same file.
+///
+/// The object is never destroyed, since operations may still record events while the process exits.
+class TraceWriter : private base::NonCopyable {
+ public:
+  /// `offset` is a first guess for Trace::offset(). Throws InvalidArgument if the secret file is invalid.
+  TraceWriter(TraceIdentity identity, base::TraceProcess process, Rank rank, Seconds offset, base::Log log);
+
+  // Call one of these two, and then start().
+  void use_file(std::unique_ptr<TraceFile> file) { file_ = std::move(file); }
+
+  /// Connects to a collector, and aligns the clock. `their_offset` is its Trace::offset(). Logs a warning if
+  /// that fails.
+  void use_collector(std::vector<base::Address> addresses, const std::string& token, Seconds their_offset);
+  void start();
+
+  const TraceIdentity& identity() const { return identity_; }
+
+  const base::OwningProcess& process() const { return process_; }
+
+  base::Trace& trace() { return trace_; }
+
+  /// What processes must present to be accepted.
+  const std::string& token() const { return credentials_.token; }
+
+  /// Accepts processes at this socket, or at none, from now on.
+  void listen(std::optional<base::Socket> socket);
+
+  /// Waits until all events so far have been passed on, but at most two seconds. With `waits_for_others`, it
+  /// also waits until the processes that send to this one have ended.
+  void flush(bool waits_for_others);
+
+ private:
+  /// The connection to the collector.
+  struct Upstream {
+    std::unique_ptr<transport::Stream> stream;
+    ClockOffset clock;
+    bool awaits_answer = false;
+    base::TraceBatch unanswered = {};  ///< empty if the request is a ping
+    Seconds sent_at{0};
+    int pings = 0;  ///< answered in this round
+    Seconds round_began{0};
+  };
+
+  [[noreturn]] void run();
+  void serve(transport::Poller& poller);
+  /// Reads the answer to the last request, or notices that the collector is gone.
+  void receive_answer(transport::Poller& poller);
+  bool is_ping_due(Seconds now) const;
+  void send_request(base::TraceBatch batch);
+  void pass_on(base::TraceBatch batch);
+  void write(base::TraceBatch batch);
+  void stop();
+
+  const base::OwningProcess process_;
+  const TraceIdentity identity_;
+  const base::Log log_;
+  const transport::Credentials credentials_;
+  base::Trace trace_;
+  base::Interrupt wake_;
+
+  // Only the thread uses these, after start().
+  std::unique_ptr<TraceFile> file_;
+  std::optional<Upstream> upstream_;
+  std::list<std::unique_ptr<transport::Stream>> senders_;
+  std::vector<transport::Stream*> unanswered_senders_;
+  bool is_stopped_ = false;
+
+  std::mutex mutex_;  ///< guards the members below
+  std::unique_ptr<transport::Listener> listener_;
+  std::uint64_t requested_flushes_ = 0;
+  std::uint64_t completed_flushes_ = 0;
+  bool has_senders_ = false;
+  std::condition_variable changed_;
+};
+
+}  // namespace tutti::tracing

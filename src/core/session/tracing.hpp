@@ -1,0 +1,29 @@
+#pragma once
+
+#include <memory>
+#include <string>
+
+#include "base/log.hpp"
+#include "transport/job.hpp"
+#include "transport/traced_transport.hpp"
+
+/// A process has at most one trace, from the first group that wants one until it exits. So all process groups
+/// of a PyTorch program, and all generations of an elastic run, are in one file.
+namespace tutti::tracing {
+
+/// Whether this process records a trace.
+bool is_active();
+
+/// Makes all processes of a job record into one trace, and returns their description. Collective.
+///
+/// `root` is the lowest rank for which is_active() is true, if there is one; the others then send their
+/// events there. Otherwise it is a rank that has a `path`, and it replaces that file. Throws AgreedError on
+/// every rank if the file cannot be written.
+std::shared_ptr<const transport::TracedGroup> start(const transport::Job& job, Rank root,
+                                                    const std::string& path, const base::Log& log);
+
+/// Writes the events of this process so far, for a process that is about to end without exit(). Waits at most
+/// two seconds.
+void flush();
+
+}  // namespace tutti::tracing
