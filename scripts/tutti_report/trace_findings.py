@@ -187,7 +187,7 @@ def network(trace, unexplained):
     if unexplained < trace.communication:
         evidence += f" Other findings explain {percent(1 - unexplained / trace.communication)} of it."
     if trace.links:
-        evidence += f" A link carries {bit_rate(median(map(rate_of, trace.links.values())))} while it is in use."
+        evidence += f" A connection carries {bit_rate(median(map(rate_of, trace.links.values())))} while it is in use."
     typical = median(size for _, size, _ in trace.call_sizes.values()) if trace.call_sizes else 0
     if not trace.links:
         advice = "Give each rank more work with a larger `--global-batch-size`, and check that each rank has a core of its own."

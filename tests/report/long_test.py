@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from statistics import median
 
 import pytest
 from simulated import write_trace
@@ -16,10 +17,8 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "hosts"))
 import network  # noqa: E402
 
 PROGRAM = os.environ["TESTED_PROGRAM"]
-# Ranks sleep for a part of each step, so that four of them need few cores. A later option replaces an earlier one.
-HEALTHY = ["--model", ",".join(["192"] * 16), "--global-batch-size", "1400", "--lr", "0.01", "--steps", "30", "--stragglers", "40ms",
-           "--bucket-size", "128K", "--first-bucket-size", "128K"]
-RATE, SLOW_RATE = "600mbit", "60mbit"
+TEXT = Path(__file__).resolve().parents[2] / "README.md"
+TRAIN = [PROGRAM, "train", "--model", "transformer:64x6", "--data", f"text:{TEXT}", "--global-batch-size", "64", "--lr", "0.01"]
 
 
 def report(folder, *words):
@@ -27,21 +26,31 @@ def report(folder, *words):
     return subprocess.check_output([PROGRAM, "report", *words], cwd=folder, text=True, timeout=300).splitlines()
 
 
+@pytest.fixture
+def step(tmp_path):
+    """The seconds that four ranks compute for a step on this machine, and the bytes of their gradient."""
+    subprocess.run([*TRAIN, "--ranks", "4", "--steps", "5", "--log-steps", "--output-dir", tmp_path / "trial"], check=True, timeout=120)
+    steps = [json.loads(line) for line in (tmp_path / "trial/steps.jsonl").read_text().splitlines()]
+    return median(step["step_ms"] for step in steps) / 1e3, steps[0]["gradient_bytes"]
+
+
 @pytest.mark.skipif(not network.is_available(), reason="hosts need root, and a kernel that permits namespaces")
-@pytest.mark.parametrize("options, slow_host, expected", [
-    (["--stragglers", "40ms:persistent=2x4"], None, "Rank 2 on h3 is slow"),
-    ([], 2, "The link of h2 is slow"),
-    (["--bucket-size", "64M", "--first-bucket-size", "64M"], None, "Buckets are too large"),
-    ([], None, "Nothing stands out"),
-], ids=["rank", "link", "buckets", "healthy"])
-def test_the_first_finding_names_the_hidden_cause(options, slow_host, expected, tmp_path):
+@pytest.mark.parametrize("cause, expected", [("rank", "Rank 2 on h3 is slow"), ("link", "The link of h2 is slow"),
+                                             ("buckets", "Buckets are too large"), ("none", "Nothing stands out")])
+def test_the_first_finding_names_the_hidden_cause(cause, expected, step, tmp_path):
+    seconds, gradient_bytes = step
+    # An allreduce on four hosts sends 1.5 times its bytes. At this rate, the backward pass is long enough to hide that.
+    rate = 8 * 1.5 * gradient_bytes / (0.4 * seconds)
+    bucket = "64M" if cause == "buckets" else "128K"
+    options = ["--steps", "20", "--bucket-size", bucket, "--first-bucket-size", bucket,
+               "--stragglers", f"{250 * seconds:.0f}ms" + (":persistent=2x8" if cause == "rank" else "")]
     with network.Hosts(4) as hosts:
         for host in hosts.numbers:
-            limit = f"root tbf rate {SLOW_RATE if host == slow_host else RATE} burst 32kb latency 200ms"
+            limit = f"root tbf rate {rate / 10 if (cause, host) == ('link', 2) else rate:.0f}bit burst 32kb latency 2s"
             hosts.run(host, f"tc qdisc add dev net0 {limit}")
             hosts.run("switch", f"tc qdisc add dev port0-{host} {limit}")
         files = ["--output-dir", tmp_path / "run", "--trace", tmp_path / "trace.json"]
-        for rank in hosts.start_ranks(PROGRAM, "train", *HEALTHY, *options, *files):
+        for rank in hosts.start_ranks(*TRAIN, *options, *files):
             assert rank.status(240) == 0, rank.output
     lines = report(tmp_path, "trace.json")
     assert expected in lines[0], lines
