@@ -184,8 +184,8 @@ def test_a_signal_leaves_no_row_and_no_process(number):
 
 def test_repeated_signals_end_a_command_that_does_not_stop():
     job = start_command("trap 'echo >>ignored' TERM; echo >started; while :; do sleep 0.05; done")
-    # Signals count only if they are 0.2 s apart.
-    for _ in range(20):
+    # Signals count only if they are 0.2 s apart. Without repeated ones, the script would wait for 20 s.
+    for _ in range(55):
         job.send_signal(signal.SIGINT)
         try:
             job.wait(0.3)
