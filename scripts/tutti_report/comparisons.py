@@ -62,7 +62,7 @@ def findings_of(source, setting, methods):
 
 def section_of(source, setting, methods):
     methods = [method for method in methods if method.tests]
-    section = Section(f"Comparison {source}", [f"Setting: {setting}. Values are medians over the seeds."])
+    section = Section(f"Comparison: {source}", [f"Setting: {setting}. Values are medians over the seeds."])
     if not methods:
         return section
     for column, name, label, unit in (("step", "steps", "step", 1), ("seconds", "seconds", "seconds of training", 1),

@@ -86,6 +86,7 @@ class Report:
     names: list
     findings: list = field(default_factory=list)
     sections: list = field(default_factory=list)
+    traced_runs: set = field(default_factory=set)  # names of runs whose time is judged by their trace
 
 
 # The parts of a step, which have the same color in all plots.

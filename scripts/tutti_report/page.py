@@ -51,7 +51,7 @@ def finding_html(number, finding):
 def findings_html(report):
     items = [finding_html(number, finding) for number, finding in enumerate(report.findings, 1)]
     parts = ["<ol>", *items, "</ol>"] if items else []
-    sources = {finding.source for finding in report.findings}
+    sources = {finding.source for finding in report.findings} | report.traced_runs
     if healthy := [name for name in report.names if name not in sources]:
         title = f"Nothing stands out in {listed(healthy)}." if items else NOTHING_FOUND
         text = (f"No single cause was found that costs {percent(NOTABLE_CAUSE)} of the time, and no general overhead, such as "

@@ -81,13 +81,11 @@ def read(path, name):
     return run
 
 
-def findings_of(run, traces):
+def findings_of(run, is_traced):
     last = run.epochs[-1]
     if not math.isfinite(last.train_loss) or last.advice:
         yield Finding(run.name, "The model does not learn", FAILURE,
                       f"The training loss is {last.train_loss:.4g} after step {last.step:.0f}.", last.advice or "Try a smaller `--lr`.")
-    # A trace with the same ranks and steps is taken to be of this run. It tells why the ranks wait, so the symptom is left out.
-    is_traced = any(len(trace.ranks) == run.ranks and abs(trace.last_step - last.step) <= 1 for trace in traces)
     if run.waiting >= NOTABLE_OVERHEAD and run.ranks != 1 and not is_traced:
         sent = sum(epoch.sent_bytes for epoch in run.epochs) / max(1, run.steps)
         yield Finding(run.name, f"Rank 0 waits for communication or for other ranks in {percent(run.waiting)} of a step", run.waiting,
@@ -147,4 +145,7 @@ def describe(runs, traces, report):
                                 WAITING: [run.step_ms * run.waiting for run in runs]}))
     report.sections.append(section)
     for run in runs:
-        report.findings += findings_of(run, traces)
+        # A trace with the same ranks and steps is taken to be of this run. It tells why the ranks wait, so the symptom is left out.
+        if any(len(trace.ranks) == run.ranks and abs(trace.last_step - run.epochs[-1].step) <= 1 for trace in traces):
+            report.traced_runs.add(run.name)
+        report.findings += findings_of(run, run.name in report.traced_runs)

@@ -62,7 +62,7 @@ def collectives_table(trace):
 
 def section_of(trace):
     summary = f"{counted(len(trace.ranks), 'rank')} on {counted(len(set(trace.hosts.values())), 'host')}"
-    section = Section(f"Trace {trace.name}")
+    section = Section(f"Trace: {trace.name}")
     if trace.steps:
         mean = trace.mean_parts
         section.notes.append(f"{summary}, {counted(len(trace.steps), 'step')} of {duration(mean.total)}. In the mean, a rank computes for "

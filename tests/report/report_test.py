@@ -16,6 +16,7 @@ SCRIPTS = Path(__file__).resolve().parents[2] / "scripts"
 sys.path.append(str(SCRIPTS))
 from tutti_report.command import main  # noqa: E402
 from tutti_report.inputs import analyze  # noqa: E402
+from tutti_report.page import findings_html  # noqa: E402
 
 PROGRAM = os.environ["TESTED_PROGRAM"]
 SCALING = ("kind,ranks,size,repeat,hosts,bytes,time_us,p1_us,p99_us,mpi_us,ratio,busbw_GBps,batch,step_ms,samples_per_s,"
@@ -105,6 +106,8 @@ def test_findings_of_a_run_and_its_trace():
     run = written("run/metrics.jsonl", epoch(1, communication_fraction=0.9) + epoch(2, communication_fraction=0.9) + summary)
     assert titles(run) == ["Rank 0 waits for communication or for other ranks in 90 % of a step"]
     assert titles(run, write_trace("trace.json", slow={3: 2})) == ["Rank 3 on node3 is slow: it was last in 100 % of the steps"]
+    assert "Nothing stands out" not in findings_html(analyze([run, Path("trace.json")]))
+    assert "Nothing stands out in good.json" in findings_html(analyze([Path("trace.json"), write_trace("good.json")]))
     assert titles(written("nan/metrics.jsonl", epoch(1, train_loss=None))) == ["The model does not learn"]
 
 
