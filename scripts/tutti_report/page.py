@@ -14,7 +14,8 @@ h1 { font-size: 1.6rem; margin: .5rem 0 0; }
 h2 { font-size: 1.25rem; margin: 2rem 0 .75rem; border-bottom: 1px solid #ddd; }
 h3 { font-size: 1.1rem; line-height: 1.3; margin: 0; }
 p { margin: .4rem 0; max-width: 52rem; }
-code { font-size: .9em; background: #ececec; padding: 0 .25em; border-radius: 3px; display: inline-block; }
+code { font-size: .9em; background: #ececec; padding: 0 .25em; border-radius: 3px; }
+.word { display: inline-block; }
 ol { list-style: none; padding: 0; }
 .finding, .healthy { border-left: 5px solid #D55E00; background: #faf7f4; padding: .75rem 1rem; margin: .75rem 0; }
 .healthy { border-color: #009E73; background: #f3faf7; }
@@ -38,7 +39,7 @@ def escaped(text):
 def prose(text):
     """Escapes a sentence, shows `words` as code, and keeps a number with its unit."""
     text = re.sub(r"(?<=\d) (?=%|([mµ]?s|([KMG]i)?B|[MG]bit)\b)", "&nbsp;", escaped(text))
-    return re.sub("`([^`]+)`", r"<code>\1</code>", text)
+    return re.sub("`([^`]+)`([.,;)]*)", r'<span class="word"><code>\1</code>\2</span>', text)
 
 
 def finding_html(number, finding):
