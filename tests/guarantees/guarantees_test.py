@@ -70,7 +70,9 @@ def run_job(path, command, *arguments, seconds=600, survives_death=False):
     column = PATHS[path]
     environment = {**os.environ, **column.variables, "TUTTI_TUNING_FILE": "off"}
     words = [PROGRAM, command, path, *map(str, arguments)]
-    with tempfile.TemporaryFile("w+", errors="replace") as log, socket.socket() as reservation:
+    with tempfile.TemporaryFile("w+", errors="replace") as log, socket.socket() as reservation, tempfile.NamedTemporaryFile() as trace:
+        if "TUTTI_TRACE" in column.variables:
+            environment["TUTTI_TRACE"] = trace.name
         if column.launcher == "tcp":
             # While this socket is bound but does not listen, only a server that also sets SO_REUSEADDR gets its port.
             reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -29,6 +29,16 @@ std::span<const Path> paths() {
        .backend = "p2p",
        .variable = "TUTTI_SHM=off TUTTI_SECRET_FILE=/proc/sys/kernel/random/boot_id TUTTI_CONNECTIONS=3 "
                    "TUTTI_MAX_MESSAGE_BYTES=8K"},
+      // guarantees_test.py gives each job its own file.
+      {.name = "shm-traced",
+       .backend = "shm",
+       .ranks = 2,
+       .count = short_count,
+       .variable = "TUTTI_TRACE=trace.json"},
+      {.name = "tcp-traced",
+       .backend = "p2p",
+       .count = short_count,
+       .variable = "TUTTI_SHM=off TUTTI_TRACE=trace.json"},
       {.name = "emulated-link", .backend = "p2p", .variable = "TUTTI_EMULATE_LINK=10gbit"},
       {.name = "hierarchical-short",
        .backend = "hierarchical",

@@ -120,7 +120,8 @@ def test_a_partition_heals(tmp_path, cluster, size, store_on_both_sides):
 
 @pytest.mark.parametrize("victim", ["a rank", "a newcomer"])
 def test_one_broken_link_leaves_out_one_process_until_it_is_repaired(tmp_path, cluster, victim):
-    with ClusterRun(cluster, tmp_path, *SHARDS, variables=SHORT_LIMITS) as run:
+    # Other algorithms do not use every link.
+    with ClusterRun(cluster, tmp_path, *SHARDS, variables={**SHORT_LIMITS, "TUTTI_ALGORITHM": "direct"}) as run:
         run.grow_to(4 if victim == "a rank" else 3)
         run.train_an_epoch()
         with run.change_to(3):

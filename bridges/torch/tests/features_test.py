@@ -357,3 +357,23 @@ def test_compress_with_bf16_sparse_gradients_and_copies():
         tutti_torch.compress(checked, "int8")
         assert torch.equal(train(checked, range(2)), trained)
     run_ranks(2, body)
+
+
+def test_one_trace_has_all_groups_and_the_steps_of_synchronize(tmp_path):
+    def body(rank):
+        pair = distributed.new_group([1, 2])
+        if rank > 0:
+            distributed.all_reduce(torch.ones(77), group=pair)
+        model = nn.Linear(4, 1)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        sync = tutti_torch.synchronize(model, optimizer, "local:period=2")
+        for _ in range(4):
+            model(torch.ones(4)).backward()
+            optimizer.step()
+        sync.finish()
+
+    run_ranks(3, body, environment={"TUTTI_TRACE": str(tmp_path / "trace.json")})
+    events = [event for event in json.loads((tmp_path / "trace.json").read_text()) if event["ph"] == "X"]
+    assert sorted(event["pid"] for event in events if event["cat"] == "collective" and event["args"]["bytes"] == 4 * 77) == [2, 3]
+    assert sorted((event["pid"], event["args"]["step"]) for event in events if event["cat"] == "exchange") == [
+        (pid, step) for pid in (1, 2, 3) for step in (2, 4)]
