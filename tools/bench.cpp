@@ -1,27 +1,38 @@
 #include <fmt/format.h>
 
+#include <algorithm>
+#include <cstdint>
 #include <cstdio>
 #include <memory>
+#include <span>
 #include <string>
+#include <string_view>
 #include <utility>
+#include <vector>
 
 #include "base/clock.hpp"
 #include "base/error.hpp"
+#include "base/file.hpp"
+#include "base/named_options.hpp"
 #include "base/options.hpp"
 #include "bench/measure.hpp"
 #include "bench/report.hpp"
+#include "collectives/common_errors.hpp"
 #include "collectives/communicator_state.hpp"
 #include "tools/command_line.hpp"
 #include "tools/device.hpp"
 #include "tools/launch.hpp"
+#include "tools/launcher_mpi.hpp"
+#include "tools/nccl_tests.hpp"
 #include "train/replica/memory_check.hpp"
 #include "tutti/session.hpp"
 
 namespace tutti::tools {
 namespace {
 
-/// Options as text. They are parsed in run().
-struct Text {
+/// Options that bench::Options has in another form, or not at all.
+struct Arguments {
+  std::string program;
   std::string collective = "allreduce";
   std::string op = "sum";
   std::string type = "f32";
@@ -32,95 +43,250 @@ struct Text {
   std::string device = "cpu";
   std::string link;
   std::string link_rate;
+  std::string root = "0";
+  std::string check = "2";
+  std::string json_file;
+  std::uint64_t over_ranks = 3;
+  std::uint64_t cycles = 1;
+  std::uint64_t timeout = 0;
+  std::uint64_t registration = 0;
+  Rank threads = 1;
+  Rank gpus = 1;
+  NcclOnlyOptions nccl_only;
+  std::shared_ptr<std::vector<std::string>> given;
+
+  bool has(std::string_view name) const { return std::ranges::find(*given, name) != given->end(); }
 };
 
-int run(bench::Options options, const Text& text) {
-  options.collective = schedule::parse_collective(text.collective);
-  options.op = op_from(text.op);
-  options.type = dtype_from(text.type);
-  options.compare_mpi = text.compare == "mpi";
-  options.mode = text.mode == "batch" ? bench::Mode::batch : bench::Mode::fresh;
-  options.host_memory =
-      text.buffer == "symmetric" ? bench::HostMemory::symmetric_memory : bench::HostMemory::private_memory;
-  const bench::Format format = bench::format_from(text.format);
-  options.link = text.link;
-  if (!text.link.empty()) base::parse_link(text.link, "--emulate-link");
-  if (!text.link_rate.empty()) {
-    options.wire_bytes_per_second = base::parse_rate(text.link_rate, "--link-rate");
+/// Returns the ranks that a process of nccl-tests would have. In tutti, each of them is a process.
+Rank ranks_per_process(const Arguments& arguments) {
+  const Rank ranks = arguments.threads * arguments.gpus;
+  const base::LaunchHint hint = base::launch_hint();
+  const Rank started = hint.size.value_or(1);
+  base::require(
+      ranks == 1 || started == 1 || hint.launcher == "tutti --ranks",
+      "-t {} -g {} asks for {} ranks in each of the {} processes of {}, but in tutti each rank is a "
+      "process; start {} processes, and leave out -t and -g",
+      arguments.threads, arguments.gpus, ranks, started, hint.launcher, std::int64_t{ranks} * started);
+  return ranks;
+}
+
+/// As in nccl-tests, a factor above 1 has precedence over an increment, and a factor of 1 selects one.
+void set_sizes(bench::Options& options, const Arguments& arguments, std::vector<std::string>& notes) {
+  if (options.factor == 1 && options.increment == 0) options.increment = 1 << 20;
+  if (options.factor > 1 && arguments.has("--stepfactor") && std::exchange(options.increment, 0) > 0)
+    notes.emplace_back("-i (--stepbytes) has no effect: -f sets the sizes");
+}
+
+void set_check(bench::Options& options, const std::string& text) {
+  if (base::read_number(text, options.checked_samples)) {
+    options.check = options.checked_samples > 0;
+    return;
+  }
+  try {
+    base::set_option(&options.check, "", {&text, 1});
+  } catch (const InvalidArgument&) {
+    base::fail<InvalidArgument>("--check: expected a number of samples, on or off, not '{}'", text);
+  }
+}
+
+void set_memory(bench::Options& options, const Arguments& arguments, std::vector<std::string>& notes) {
+  base::require(arguments.registration == 0 || arguments.device == "cpu",
+                "-R {} (--local_register) cannot be measured: tutti does not register GPU buffers with NCCL. "
+                "Leave out the option",
+                arguments.registration);
+  if (arguments.registration == 1)
+    notes.emplace_back("-R 1 (--local_register) has no effect: host memory needs no registration");
+  if (arguments.buffer == "symmetric" || arguments.registration == 2)
+    options.host_memory = bench::HostMemory::symmetric_memory;
+}
+
+/// Completes the options, as far as that needs no session. Returns notes on those that have no effect.
+std::vector<std::string> read_arguments(bench::Options& options, const Arguments& arguments) {
+  std::vector<std::string> notes = arguments.nccl_only.check(arguments.device == "cuda");
+  options.collective = schedule::parse_collective(arguments.collective);
+  if (!arguments.program.empty()) {
+    const schedule::Collective named =
+        std::exchange(options.collective, collective_of_program(arguments.program));
+    base::require(!arguments.has("--collective") || named == options.collective,
+                  "--collective {} contradicts {}; leave out one of them", arguments.collective,
+                  arguments.program);
+  }
+  if (arguments.op != "all") options.op = op_from(arguments.op);
+  if (arguments.type != "all") options.type = dtype_from(arguments.type);
+  base::require(
+      arguments.root == "all" || (base::read_number(arguments.root, options.root) && options.root >= 0),
+      "--root: expected a rank or all, not '{}'", arguments.root);
+  options.compare_mpi = arguments.compare == "mpi";
+  options.mode = arguments.mode == "batch" ? bench::Mode::batch : bench::Mode::fresh;
+  options.over_ranks = static_cast<bench::OverRanks>(arguments.over_ranks);
+  set_sizes(options, arguments, notes);
+  set_check(options, arguments.check);
+  set_memory(options, arguments, notes);
+  options.link = arguments.link;
+  if (!arguments.link.empty()) base::parse_link(arguments.link, "--emulate-link");
+  if (!arguments.link_rate.empty()) {
+    options.wire_bytes_per_second = base::parse_rate(arguments.link_rate, "--link-rate");
     base::require(options.limit, "--link-rate has no effect without --limit; add that option");
   }
-  if (options.limit && format == bench::Format::osu)
-    base::fail<InvalidArgument>("--format osu has no column for --limit; choose nccl, csv or json");
-  Session session({.emulate_link = text.link});
-  Communicator& world = session.world();
-  if (text.device == "cuda") options.device_memory = bench_memory(choose_device(world));
-  if (text.device == "cpu") train::MemoryCheck::require_buffers(world, options.end);
-  transport::MpiCollectives* const native = world.state().transport().mpi_collectives();
-  const base::SteadyClock clock;
-  const bool speaks = world.rank() == 0;
-  const std::string& mpi = session.info().mpi_library;
-  const auto print = [&](const std::string& part) {
-    if (!speaks) return;
-    fmt::print("{}", part);
-    std::fflush(stdout);
+  if (arguments.device == "cpu" && arguments.has("--ngpus") && !arguments.has("--device"))
+    notes.emplace_back("-g counts ranks, whose buffers are in host memory; add --device cuda to use GPUs");
+  return notes;
+}
+
+void check_format(bench::Format format, const bench::Options& options, const Arguments& arguments) {
+  if (format == bench::Format::osu) {
+    base::require(!options.limit, "--format osu has no column for --limit; choose nccl, csv or json");
+    base::require(arguments.type != "all" && arguments.op != "all" && arguments.root != "all",
+                  "--format osu has no columns for all types, ops or roots; choose nccl, csv or json");
+  }
+  base::require(arguments.cycles > 0 || (format != bench::Format::json && arguments.json_file.empty()),
+                "-N 0 (--run_cycles) never ends, but JSON is written at the end; set a number of cycles");
+}
+
+/// Returns the options for each combination that the value `all` stands for. An op or a root counts only if
+/// the collective has one.
+std::vector<bench::Options> combinations(const bench::Options& options, const Arguments& arguments,
+                                         Rank ranks) {
+  std::vector<bench::Options> all{options};
+  const auto vary = [&all]<class T>(T bench::Options::*field, std::size_t count) {
+    for (bench::Options& one : std::exchange(all, {})) {
+      for (std::size_t value = 0; value < count; ++value) {
+        one.*field = static_cast<T>(value);
+        all.push_back(one);
+      }
+    }
   };
+  const schedule::CollectiveProperties& collective = schedule::properties_of(options.collective);
+  if (arguments.type == "all") vary(&bench::Options::type, dtype_count);
+  if (arguments.op == "all" && collective.reduces) vary(&bench::Options::op, op_count);
+  if (arguments.root == "all" && collective.rooted)
+    vary(&bench::Options::root, static_cast<std::size_t>(ranks));
+  return all;
+}
+
+int run(bench::Options options, const Arguments& arguments) {
+  std::vector<std::string> notes = read_arguments(options, arguments);
+  const bench::Format format = bench::format_from(arguments.format);
+  check_format(format, options, arguments);
+  if (options.compare_mpi) load_mpi_of_launcher();
+  Session session({.emulate_link = arguments.link});
+  Communicator& world = session.world();
+  const std::string& mpi = session.info().mpi_library;
+  if (options.compare_mpi) require_mpi_of_launcher(mpi);
+  if (arguments.timeout > 0) world.set_timeout(static_cast<double>(arguments.timeout));
+  if (arguments.device == "cuda") options.device_memory = bench_memory(choose_device(world));
+  if (arguments.device == "cpu") train::MemoryCheck::require_buffers(world, options.end);
+  const bool speaks = world.rank() == 0;
+  const bool saves = speaks && !arguments.json_file.empty();
+  collectives::agreed(world, [&] {
+    if (saves) base::require_writable(arguments.json_file);
+  });
+  transport::MpiCollectives* const native = world.state().transport().mpi_collectives();
+  std::vector<bench::Options> sweeps = combinations(options, arguments, world.size());
+  if (options.compare_mpi && native != nullptr && arguments.type == "all" &&
+      std::erase_if(sweeps, [&](const bench::Options& one) { return !native->supports(one.type, 1); }) > 0)
+    notes.emplace_back("-d all leaves out the types that MPI does not have");
+  const auto print = [&](std::FILE* file, const std::string& part) {
+    if (!speaks) return;
+    fmt::print(file, "{}", part);
+    std::fflush(file);
+  };
+  for (const std::string& note : notes) print(stderr, fmt::format("tutti: note: {}\n", note));
   // The header is printed with the first row, so that an invalid option does not leave an empty table.
   std::string header = bench::header(format, options, world.size(), mpi);
-  const auto rows = bench::measure(world, native, clock, options, [&](const bench::Row& row) {
-    print(std::exchange(header, {}) + bench::line(format, options, row));
-  });
-  print(bench::footer(format, options, rows, world.size(), mpi));
+  std::vector<bench::Row> rows;
+  const auto add_row = [&](const bench::Row& row) {
+    print(stdout, std::exchange(header, {}) + bench::line(format, row, mpi));
+    rows.push_back(row);
+  };
+  for (std::uint64_t cycle = 0; arguments.cycles == 0 || cycle < arguments.cycles; ++cycle) {
+    for (const bench::Options& sweep : sweeps)
+      bench::measure(world, native, base::SteadyClock(), sweep, add_row);
+  }
+  print(stdout, bench::footer(format, options, rows, world.size(), mpi));
+  if (saves) {
+    const std::string json = bench::footer(bench::Format::json, options, rows, world.size(), mpi);
+    base::write_atomically(arguments.json_file, {std::as_bytes(std::span(json))});
+  }
   return bench::count_wrong(rows) == 0 ? 0 : 1;
+}
+
+/// Describes the options that nccl-tests has, too.
+std::vector<Option> options_of_nccl_tests(bench::Options& o, Arguments& a) {
+  return {
+      {.names = "PROGRAM",
+       .value = &a.program,
+       .form = "NAME",
+       .help = "Measure the collective of this program of nccl-tests, such as all_reduce_perf",
+       .is_optional = true},
+      {"-b,--minbytes", &o.begin, "BYTES", "Start with messages of this size, such as 4, 64K or 1M"},
+      {"-e,--maxbytes", &o.end, "BYTES", "End with messages of this size"},
+      {"-f,--stepfactor", &o.factor, "FACTOR", "Multiply the size by this after each measurement"},
+      {"-i,--stepbytes", &o.increment, "BYTES", "Add this to the size instead; with -f 1, the default is 1M"},
+      {"-n,--iters", &o.iterations, "N",
+       "Take this many samples; 0 means 300 for short messages, 9 for long ones"},
+      {"-w,--warmup_iters", &o.warmup, "N", "Discard this many samples first"},
+      {"-N,--run_cycles", &a.cycles, "N",
+       "Measure everything this many times; 0 means until it is interrupted"},
+      {"-o,--op", &a.op, "OP", "Set the reduction: sum, avg, min, max, prod or all"},
+      {"-d,--datatype", &a.type, "TYPE",
+       "Set the type: f32 f64 f16 bf16 i8 u8 i32 u32 i64 u64, a name such as float or half, or all"},
+      {"-r,--root", &a.root, "RANK", "Set the root of broadcast and reduce: a rank, or all"},
+      {"-c,--check", &a.check, "N", "Compare the last N results of each size with the expected ones"},
+      {"-a,--average", &a.over_ranks, "0..3",
+       "Take the time of a sample from rank 0 (0), or the mean (1), minimum (2) or maximum (3) over the "
+       "ranks"},
+      {"-g,--ngpus", &a.gpus, "1..4096",
+       "Start this many ranks on this machine, times those of -t and --ranks. Under a launcher, it must be "
+       "1"},
+      {"-t,--nthreads", &a.threads, "1..4096", "Do the same; each rank is a process, not a thread"},
+      {"-R,--local_register", &a.registration, "0..2", "Use symmetric memory if this is 2, as --buffer does"},
+      {"-T,--timeout", &a.timeout, "N",
+       "Fail if a call of tutti takes this many seconds; 0 means the limit of TUTTI_TIMEOUT"},
+      {"-J,--output_file", &a.json_file, "FILE",
+       "Also write the results to this file, as --format json prints them"}};
 }
 
 }  // namespace
 
 Subcommand describe_bench() {
   const auto o = std::make_shared<bench::Options>();
-  const auto text = std::make_shared<Text>();
-  return with_ranks(
-      {.options =
-           {{"--collective", &text->collective, "NAME",
-             "Measure this collective: " + schedule::collective_names()},
-            {"-b,--minbytes", &o->begin, "BYTES", "Start with messages of this size, such as 4, 64K or 1M"},
-            {"-e,--maxbytes", &o->end, "BYTES", "End with messages of this size"},
-            {"-f,--stepfactor", &o->factor, "FACTOR", "Multiply the size by this after each measurement"},
-            {"-n,--iters", &o->iterations, "N",
-             "Take this many samples; 0 means 300 for short messages, 9 for long ones"},
-            {"-w,--warmup_iters", &o->warmup, "N", "Discard this many samples first"},
-            {"-o,--op", &text->op, "sum|average|min|max|product", "Set the reduction"},
-            {"-d,--datatype", &text->type, "TYPE", "Set the type: f32 f64 f16 bf16 i8 u8 i32 u32 i64 u64"},
-            {"-r,--root", &o->root, "RANK", "Set the root of broadcast and reduce"},
-            {"-c,--check", &o->check, "", "Compare the results with the expected ones"},
-            {"--algorithm", &o->algorithm, "NAME",
-             "Use this algorithm, such as ring or shm; for GPU buffers nccl, mpi or host"},
-            {"--order", &o->order, "canonical|any", "Set the order of additions"},
-            {"--compare", &text->compare, "mpi", "Measure the collective of the MPI library, too, in turns"},
-            {"--limit", &o->limit, "", "Show the lowest time that the memory or the network allows, too"},
-            {"--link-rate", &text->link_rate, "RATE",
-             "Calculate that limit for this rate of a node's link, such as 1gbit, instead of the measured "
-             "one"},
-            {"--emulate-link", &text->link, "LINK",
-             "Emulate a slower network: every rank is a host behind a link of this "
-             "RATE[,DELAY][,jitter=TIME][,burst=BYTES], for example 100mbit,1ms"},
-            {"--mode", &text->mode, "fresh|batch",
-             "Write new inputs before every call, or make calls back to back"},
-            {"--buffer", &text->buffer, "private|symmetric",
-             "Use private memory, or symmetric memory, which the ranks of a node share"},
-            {"--device", &text->device, "cpu|cuda",
-             "Use buffers in host memory, or on one GPU for each rank"},
-            {"--format", &text->format, "nccl|osu|csv|json", "Print the results in this format"}},
-       .notes =
-           "Columns are those of nccl-tests: algbw is the message size divided by the time, busbw the "
-           "bandwidth that a\n"
-           "link must carry, #wrong the number of wrong elements. The time is the median over all calls, "
-           "where\n"
-           "each call takes as long as its slowest rank. On one node with more ranks than cores, a call in "
-           "shared\n"
-           "memory is timed from the earliest start on any rank to the latest end.\n"
-           "The exit status is 1 if an element is wrong. Example: mpirun -n 4 tutti bench -b 4 -e 1M "
-           "--compare mpi",
-       .run = [o, text] { return run(*o, *text); }});
+  const auto a = std::make_shared<Arguments>();
+  Subcommand command{
+      .options = options_of_nccl_tests(*o, *a), .notes = {}, .run = [o, a] { return run(*o, *a); }};
+  a->given = command.given;
+  command.options.insert(
+      command.options.end(),
+      {{"--collective", &a->collective, "NAME", "Measure this collective: " + schedule::collective_names()},
+       {"--algorithm", &o->algorithm, "NAME",
+        "Use this algorithm, such as ring or shm; for GPU buffers nccl, mpi or host"},
+       {"--order", &o->order, "canonical|any", "Set the order of additions"},
+       {"--compare", &a->compare, "mpi", "Also measure the MPI library of the launcher, in turns"},
+       {"--limit", &o->limit, "", "Show the lowest time that the memory or the network allows, too"},
+       {"--link-rate", &a->link_rate, "RATE",
+        "Calculate that limit for this rate of a node's link, such as 1gbit, instead of the measured "
+        "one"},
+       {"--emulate-link", &a->link, "LINK",
+        "Emulate a slower network: every rank is a host behind a link of this "
+        "RATE[,DELAY][,jitter=TIME][,burst=BYTES], for example 100mbit,1ms"},
+       {"--mode", &a->mode, "fresh|batch", "Write new inputs before every call, or make calls back to back"},
+       {"--buffer", &a->buffer, "private|symmetric",
+        "Use private memory, or symmetric memory, which the ranks of a node share"},
+       {"--device", &a->device, "cpu|cuda", "Use buffers in host memory, or on one GPU for each rank"},
+       {"--format", &a->format, "nccl|osu|csv|json", "Print the results in this format"}});
+  a->nccl_only.describe(command.options);
+  command.notes =
+      "Columns are those of nccl-tests: algbw is the message size divided by the time, busbw the bandwidth "
+      "that a\n"
+      "link must carry, #wrong the number of wrong elements. The time is the median over all calls, where\n"
+      "each call takes as long as its slowest rank. On one node with more ranks than cores, a call in "
+      "shared\n"
+      "memory is timed from the earliest start on any rank to the latest end.\n"
+      "The exit status is 1 if an element is wrong. Examples:\n"
+      "mpirun -n 4 tutti bench -b 4 -e 1M --compare mpi\n"
+      "tutti bench all_reduce_perf -b 8 -e 128M -f 2 -g 4";
+  return with_ranks(command, {}, [a] { return ranks_per_process(*a); });
 }
 
 }  // namespace tutti::tools

@@ -68,7 +68,7 @@ std::string help_of(const Option& option) {
 std::string help_of(const Command& command, const Subcommand& subcommand) {
   std::string text = fmt::format("{}\nUsage: tutti {}", command.summary, command.name);
   for (const Option& option : subcommand.options) {
-    if (is_positional(option)) text += " " + option.names;
+    if (is_positional(option)) text += option.is_optional ? " [" + option.names + "]" : " " + option.names;
   }
   text += " [OPTIONS]\n";
   std::string group;

@@ -10,8 +10,8 @@
 #include <algorithm>
 #include <cerrno>
 #include <csignal>
+#include <cstdint>
 #include <cstring>
-#include <fstream>
 #include <iterator>
 #include <memory>
 #include <string>
@@ -21,6 +21,7 @@
 #include "base/error.hpp"
 #include "base/options.hpp"
 #include "base/socket.hpp"
+#include "tools/process.hpp"
 #include "transport/handshake.hpp"
 
 namespace tutti::tools {
@@ -35,14 +36,6 @@ std::vector<char*> pointers_to(std::vector<std::string>& texts) {
   for (std::string& text : texts) pointers.push_back(text.data());
   pointers.push_back(nullptr);
   return pointers;
-}
-
-/// Returns the command line of this process.
-std::vector<std::string> own_arguments() {
-  std::ifstream file("/proc/self/cmdline");
-  std::vector<std::string> arguments;
-  for (std::string argument; std::getline(file, argument, '\0');) arguments.push_back(argument);
-  return arguments;
 }
 
 /// Returns the environment of a rank: that of this process, with the variables of torchrun. Rank 0 listens
@@ -106,7 +99,7 @@ class Ranks {
     posix_spawnattr_init(&attributes);
     posix_spawnattr_setflags(&attributes, POSIX_SPAWN_SETSIGMASK);
     posix_spawnattr_setsigmask(&attributes, &first_mask_);
-    std::vector<std::string> arguments = own_arguments();
+    std::vector<std::string> arguments = Process::self().arguments();
     std::vector<std::string> environment =
         environment_of(static_cast<Rank>(rank), static_cast<Rank>(processes_.size()), port_.local(), token_);
     const int error = posix_spawn(&processes_[rank], "/proc/self/exe", nullptr, &attributes,
@@ -164,21 +157,26 @@ class Ranks {
 
 bool is_extra_copy() {
   if (base::launch_hint().rank.value_or(0) == 0) return false;
-  std::string parent;
-  std::ifstream(fmt::format("/proc/{}/comm", getppid())) >> parent;
-  constexpr const char* launchers[] = {"mpirun", "mpiexec", "orte", "prte", "hydra", "slurmstepd"};
-  return std::ranges::any_of(launchers, [&parent](const char* name) { return parent.starts_with(name); });
+  const Process parent = Process::with_id(Process::self().parent);
+  return parent.is_mpi_launcher() || parent.name == "slurmstepd";
 }
 
-Subcommand with_ranks(Subcommand subcommand, std::function<bool()> is_elastic) {
+Subcommand with_ranks(Subcommand subcommand, std::function<bool()> is_elastic, std::function<Rank()> factor) {
   const auto ranks = std::make_shared<Rank>(-1);
   subcommand.options.push_back({"--ranks", ranks.get(), "1..4096",
                                 "Start this many processes on this machine, without mpirun", "Start"});
-  subcommand.run = [ranks, run = subcommand.run, is_elastic = std::move(is_elastic)] {
+  subcommand.run = [ranks, run = subcommand.run, is_elastic = std::move(is_elastic),
+                    factor = std::move(factor)] {
     const base::LaunchHint hint = base::launch_hint();
     const Rank started = hint.size.value_or(1);
     // If the first process is killed, the ranks stop with a checkpoint.
     if (hint.launcher == "tutti --ranks") prctl(PR_SET_PDEATHSIG, SIGTERM);
+    if (factor) {
+      const std::int64_t product = std::int64_t{std::max(*ranks, 1)} * factor();
+      base::require(product <= 4096, "these options ask for {} ranks on this machine; expected at most 4096",
+                    product);
+      *ranks = static_cast<Rank>(product);
+    }
     if (*ranks <= 1 || *ranks == started) return run();
     base::require(started == 1,
                   "--ranks {}: {} has already started {} processes; omit the option, or the launcher", *ranks,

@@ -3,6 +3,7 @@
 #include <functional>
 
 #include "tools/command_line.hpp"
+#include "tutti/types.hpp"
 
 namespace tutti::tools {
 
@@ -12,8 +13,9 @@ namespace tutti::tools {
 /// all ranks. If a rank dies, the others are not killed, so that they can save the model.
 ///
 /// If `is_elastic` returns true once the options are read, a process that is killed is replaced, and the job
-/// has succeeded as soon as one process has.
-Subcommand with_ranks(Subcommand subcommand, std::function<bool()> is_elastic = {});
+/// has succeeded as soon as one process has. `factor` multiplies the number of ranks; it is called then, too.
+Subcommand with_ranks(Subcommand subcommand, std::function<bool()> is_elastic = {},
+                      std::function<Rank()> factor = {});
 
 /// For commands that need no ranks: whether mpirun or srun has started this process beside a rank 0, which
 /// does the work. The variables of a launcher do not tell that, since a script on any rank passes them on.

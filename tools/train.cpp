@@ -1,5 +1,4 @@
 #include <fmt/format.h>
-#include <unistd.h>
 
 #include <algorithm>
 #include <chrono>
@@ -7,7 +6,6 @@
 #include <cstdint>
 #include <cstdio>
 #include <exception>
-#include <filesystem>
 #include <memory>
 #include <string>
 #include <thread>
@@ -24,7 +22,9 @@
 #include "tools/command_line.hpp"
 #include "tools/device.hpp"
 #include "tools/launch.hpp"
+#include "tools/progress.hpp"
 #include "tools/stop_signal.hpp"
+#include "tools/terminal.hpp"
 #include "train/conflicts.hpp"
 #include "train/elastic.hpp"
 #include "train/options.hpp"
@@ -55,33 +55,17 @@ int list_sync() {
   return 0;
 }
 
-/// Returns whether the output is shown on a terminal. Open MPI creates a terminal for each process that it
-/// starts. So under a launcher this function examines the standard output of the launcher instead.
-bool on_terminal() {
-  if (isatty(STDOUT_FILENO) == 0) return false;
-  if (!base::launch_hint().size) return true;
-  std::error_code error;
-  const auto target = std::filesystem::read_symlink(fmt::format("/proc/{}/fd/1", getppid()), error).string();
-  return target.starts_with("/dev/pts/") || target.starts_with("/dev/tty");
-}
-
-/// Prints the progress of training: a progress bar on a terminal, and one line for each epoch.
+/// Prints the progress of training, and one line for each epoch.
 class Printer final : public train::Reporter {
  public:
   /// After a signal only the summary is printed, since the launcher may no longer read the output.
   /// `process` names this process in errors.
-  Printer(const StopSignal& stop, std::string process)
-      : stop_(stop), process_(std::move(process)), bar_(on_terminal()) {}
+  Printer(const StopSignal& stop, std::string process) : stop_(stop), process_(std::move(process)) {}
 
   void started(const std::string& description) override { line(description); }
 
   void step(std::size_t done, std::size_t all) override {
-    constexpr std::size_t width = 40;
-    if (!bar_ || stop_.requested() || (done % 10 != 0 && done != all)) return;
-    const std::size_t full = width * done / all;
-    fmt::print("\r[{:#<{}}{:.<{}}] {}/{}", "", full, "", width - full, done, all);
-    std::fflush(stdout);
-    drawn_ = true;
+    if (!stop_.requested()) progress_.update(done, all);
   }
 
   void epoch(const train::EpochMetrics& m, std::size_t epochs, bool classification) override {
@@ -98,33 +82,37 @@ class Printer final : public train::Reporter {
   }
 
   void decided(const std::string& text) override {
+    progress_.reset();  // another codec or number of ranks has another speed
     if (!stop_.requested()) line(text);
   }
 
   /// Prints the first error of this rank.
   void failed(const std::exception& error) override {
     if (std::exchange(failed_, true)) return;
+    progress_.reset();
     const bool killed = base::find_memory().kills > memory_kills_;
     fmt::print(stderr, "tutti: error on {}: {}{}\n", process_, error.what(),
                killed ? "; the kernel has ended a process of this node for lack of memory" : "");
   }
 
-  void finished(const train::Summary& summary) override { line(table_of(summary)); }
+  void finished(const train::Summary& summary) override { last_line(table_of(summary)); }
+
+  /// Prints a line that replaces the progress bar.
+  void last_line(const std::string& text) {
+    progress_.reset();
+    line(text);
+  }
 
  private:
-  void line(const std::string& text) {
-    if (drawn_) fmt::print("\r{:60}\r", "");
-    drawn_ = false;
-    fmt::print("{}\n", text);
-    std::fflush(stdout);
-  }
+  void line(const std::string& text) { progress_.print(text); }
 
   const StopSignal& stop_;
   std::string process_;
   std::uint64_t memory_kills_ = base::find_memory().kills;  ///< before the run
   bool failed_ = false;
-  bool bar_;
-  bool drawn_ = false;
+  base::SteadyClock clock_;
+  StandardOutput output_;
+  ProgressMeter progress_{clock_, output_, "", "steps"};
   bool warned_ = false;  ///< whether the last epoch had an advice
 };
 
@@ -166,7 +154,7 @@ int run_elastic(const train::TrainOptions& options) {
     const train::ElasticResult result =
         train::train_elastic(options, {clock, printer, [&] { return stop.requested(); }},
                              hint.size.value_or(1), [&] { return stop.received() == SIGUSR1; });
-    if (!result.message.empty()) fmt::print("tutti: {}\n", result.message);
+    if (!result.message.empty()) printer.last_line("tutti: " + result.message);
     return result.is_complete ? 0 : stopped_early;
   } catch (const train::TrainingFailed& error) {
     throw FailedRun(error.what());

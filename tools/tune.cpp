@@ -20,6 +20,8 @@
 #include "collectives/communicator_state.hpp"
 #include "tools/command_line.hpp"
 #include "tools/launch.hpp"
+#include "tools/progress.hpp"
+#include "tools/terminal.hpp"
 #include "train/replica/memory_check.hpp"
 #include "tutti/session.hpp"
 
@@ -72,13 +74,12 @@ std::string times(const bench::SizeResult& race, std::size_t which) {
   return fmt::format("{:<26} {:>11.2f}", text_of(candidate.choice), candidate.median * 1e6);
 }
 
-void print_race(const bench::SizeResult& race) {
+std::string row_of(const bench::SizeResult& race) {
   const std::string mpi = race.mpi_seconds == 0 ? "-"
                                                 : fmt::format("{:.2f}{}", race.mpi_seconds * 1e6,
                                                               race.is_behind_mpi ? " (faster)" : "");
-  fmt::print("{:>14} {:>10}  {}  {}  {}\n", schedule::name_of(race.collective), race.bytes,
-             times(race, race.winner[0]), times(race, race.winner[1]), mpi);
-  std::fflush(stdout);
+  return fmt::format("{:>14} {:>10}  {}  {}  {}", schedule::name_of(race.collective), race.bytes,
+                     times(race, race.winner[0]), times(race, race.winner[1]), mpi);
 }
 
 /// Writes the profile on rank 0. Returns the error instead of throwing it, so that all ranks learn of it.
@@ -137,14 +138,22 @@ int run(Options options) {
                "(us)", "any order", "(us)", "MPI's own (us)");
   }
   const base::SteadyClock clock;
+  StandardOutput output;
+  ProgressMeter progress(clock, output, "# ", "");
+  constexpr std::uint64_t whole = 1'000'000'000;
+  if (speaks) progress.update(0, whole);
   std::size_t compared = 0;
   std::size_t behind = 0;
   const collectives::TuningProfile profile =
       bench::tune(world, clock, options.tune, machine, [&](const bench::SizeResult& race) {
-        if (speaks) print_race(race);
+        if (speaks) {
+          progress.print(row_of(race));
+          progress.update(static_cast<std::uint64_t>(race.progress * whole), whole);
+        }
         if (race.mpi_seconds > 0) ++compared;
         if (race.is_behind_mpi) ++behind;
       });
+  progress.reset();
   if (speaks && compared > 0) fmt::print("# MPI's own call is faster in {} of {} rows\n", behind, compared);
   agree(world, speaks ? save(profile, path) : std::string());
   if (speaks) fmt::print("# profile: {} ({} rules)\n", path, profile.rules.size());

@@ -96,7 +96,11 @@ class Bench {
   Row run(std::uint64_t bytes) {
     shape_ = shape_of(options_, bytes, world_.size());
     bytes = std::max(shape_.in, shape_.out) * size_of(options_.type);
-    Row row{.bytes = bytes, .count = shape_.count};
+    Row row{.bytes = bytes,
+            .count = shape_.count,
+            .type = options_.type,
+            .op = options_.op,
+            .root = options_.root};
     const std::size_t iterations = row.iterations = iterations_for(options_, bytes);
     std::vector<Interval> ours;
     std::vector<Interval> mpis;
@@ -109,8 +113,7 @@ class Bench {
         const Interval interval = sample(native, false, i);
         if (i < options_.warmup) continue;
         (native ? mpis : ours).push_back(interval);
-        if (options_.check && i + 2 >= options_.warmup + iterations)
-          (native ? mpi_wrong : wrong) += count_wrong(native, false, i);
+        if (is_checked(i, iterations)) (native ? mpi_wrong : wrong) += count_wrong(native, false, i);
       }
     }
     row.out_of_place = timing(ours, wrong, bytes, checks(false, false));
@@ -136,6 +139,22 @@ class Bench {
     row.sent_bytes = sent[1];
   }
 
+  bool is_checked(std::size_t sample, std::size_t iterations) const {
+    return options_.check && sample + options_.checked_samples >= options_.warmup + iterations;
+  }
+
+  /// Collective. Returns the duration of each sample in seconds.
+  std::vector<double> durations(std::span<const Interval> intervals) {
+    if (options_.over_ranks == OverRanks::max) return durations_of(world_, intervals);
+    std::vector<double> seconds;
+    for (const Interval& interval : intervals) seconds.push_back((interval.end - interval.begin).count());
+    if (options_.over_ranks == OverRanks::rank_0)
+      world_.broadcast(std::span(seconds), 0);
+    else
+      world_.allreduce(std::span(seconds), options_.over_ranks == OverRanks::mean ? Op::average : Op::min);
+    return seconds;
+  }
+
   std::size_t most_bytes() const {
     return std::max<std::size_t>(options_.end,
                                  static_cast<std::size_t>(world_.size()) * size_of(options_.type));
@@ -147,7 +166,7 @@ class Bench {
     for (std::size_t i = 0; i < options_.warmup + iterations; ++i) {
       const Interval interval = sample(false, true, i);
       if (i >= options_.warmup) samples.push_back(interval);
-      if (options_.check && i + 2 >= options_.warmup + iterations) wrong += count_wrong(false, true, i);
+      if (is_checked(i, iterations)) wrong += count_wrong(false, true, i);
     }
     return timing(samples, wrong, bytes, checks(false, true));
   }
@@ -266,9 +285,9 @@ class Bench {
     return wrong;
   }
 
-  /// Collective. Summarizes the samples of all ranks; see durations_of().
+  /// Collective. Summarizes the samples of all ranks.
   Timing timing(std::span<const Interval> intervals, std::size_t wrong, std::uint64_t bytes, bool checked) {
-    std::vector<double> samples = durations_of(world_, intervals);
+    std::vector<double> samples = durations(intervals);
     for (double& seconds : samples) seconds /= static_cast<double>(calls_in_sample());
     std::uint64_t all_wrong = wrong;
     world_.allreduce(std::span(&all_wrong, 1), Op::sum);
@@ -323,7 +342,8 @@ void check_options(Communicator& world, const transport::MpiCollectives* mpi, co
   base::require(options.begin > 0 && options.begin <= options.end,
                 "invalid size range: --minbytes {} must be at least 1 and at most --maxbytes {}",
                 options.begin, options.end);
-  base::require(options.factor >= 2, "invalid size factor {}: expected at least 2", options.factor);
+  base::require(options.factor >= 2 || options.increment > 0, "invalid size factor {}: expected at least 2",
+                options.factor);
   base::require(!options.device_memory || options.host_memory == HostMemory::private_memory,
                 "--buffer symmetric is host memory and cannot be combined with --device");
   if (options.limit) check_limit(world, options);
@@ -369,11 +389,13 @@ std::vector<Row> measure(Communicator& world, transport::MpiCollectives* mpi, co
   check_options(world, mpi, options);
   Bench bench(world, options.compare_mpi ? mpi : nullptr, clock, options);
   std::vector<Row> rows;
-  for (std::uint64_t bytes = options.begin; bytes <= options.end; bytes *= options.factor) {
+  for (std::uint64_t bytes = options.begin;;) {
     rows.push_back(bench.run(bytes));
     on_row(rows.back());
+    const bool adds = options.increment > 0;
+    if (adds ? options.increment > options.end - bytes : options.factor > options.end / bytes) return rows;
+    bytes = adds ? bytes + options.increment : bytes * options.factor;
   }
-  return rows;
 }
 
 double percentile(std::span<const double> sorted, double q) {

@@ -23,6 +23,9 @@ enum class Mode : std::uint8_t {
   batch,  ///< 64 calls with the same data, timed together; the result is their mean
 };
 
+/// How the times of all ranks become that of a sample. The numbers are those of nccl-tests' option -a.
+enum class OverRanks : std::uint8_t { rank_0, mean, min, max };
+
 /// The kind of host memory that buffers are in.
 enum class HostMemory : std::uint8_t {
   private_memory,    ///< private memory of each process
@@ -61,7 +64,7 @@ struct Options {
   DType type = DType::f32;
   Op op = Op::sum;
   Rank root = 0;
-  bool check = true;         ///< verify the last two results
+  bool check = true;         ///< verify the last results
   bool compare_mpi = false;  ///< also measure the MPI library
   /// Whether to compute Row::limit_seconds. See bench/limit.hpp.
   bool limit = false;
@@ -71,10 +74,13 @@ struct Options {
   HostMemory host_memory = HostMemory::private_memory;
   /// Memory of a GPU for the buffers; null for host memory. It cannot be combined with symmetric memory.
   std::shared_ptr<BufferMemory> device_memory = {};
-  std::string algorithm;  ///< as in CallOptions; empty for automatic selection
-  std::string order;      ///< "any" or "canonical"; empty for the session's default
-  std::string link;       ///< description of the emulated link, for the report; empty if there is none
-  bool phases = false;    ///< for explain_plan(): also measure the phases of the call
+  std::string algorithm;        ///< as in CallOptions; empty for automatic selection
+  std::string order;            ///< "any" or "canonical"; empty for the session's default
+  std::string link;             ///< description of the emulated link, for the report; empty if there is none
+  bool phases = false;          ///< for explain_plan(): also measure the phases of the call
+  std::uint64_t increment = 0;  ///< difference of consecutive sizes in bytes; if not 0, it replaces `factor`
+  std::size_t checked_samples = 2;  ///< how many of the last samples of each size `check` verifies
+  OverRanks over_ranks = OverRanks::max;
 
   /// Returns whether the in-place variant of the collective is timed too. It is skipped for broadcast and
   /// alltoall, and when comparing with MPI.
@@ -133,7 +139,7 @@ struct Timing {
   Spread spread;
   double algbw = 0;                ///< message bytes per second
   double busbw = 0;                ///< algbw times bus_factor()
-  std::size_t wrong_elements = 0;  ///< wrong elements in the last two results, over all ranks
+  std::size_t wrong_elements = 0;  ///< wrong elements in the verified results, over all ranks
   bool checked = true;             ///< false if results were not verified
 };
 
@@ -149,6 +155,10 @@ struct Row {
   std::uint64_t sent_bytes = 0;     ///< bytes in these messages
   double ratio = 0;                 ///< median time of MPI divided by ours
   double limit_seconds = 0;         ///< lower limit for the time; 0 if not measured
+  /// As in the options. They differ between the rows of one report with `-d all`, `-o all` or `-r all`.
+  DType type = DType::f32;
+  Op op = Op::sum;
+  Rank root = 0;
 };
 
 /// Returns how many bytes each link must carry for each byte of the message. As in nccl-tests

@@ -19,6 +19,25 @@ std::string memory_of(const Options& options) {
   return options.host_memory == HostMemory::symmetric_memory ? "symmetric" : "private";
 }
 
+std::string_view statistic_name(OverRanks over_ranks) {
+  constexpr std::string_view names[] = {"rank 0", "mean", "min", "max"};
+  return names[static_cast<std::size_t>(over_ranks)];
+}
+
+/// Returns the end of a title, if the times are not those of the slowest rank.
+std::string note_on_ranks(const Options& options) {
+  if (options.over_ranks == OverRanks::max) return "";
+  return fmt::format(", time over ranks: {}", statistic_name(options.over_ranks));
+}
+
+/// Returns the name of the type or op that all rows have, or "all" if they differ.
+template <class T>
+std::string_view common_name(const std::vector<Row>& rows, T Row::*field, T of_no_rows) {
+  const T first = rows.empty() ? of_no_rows : rows.front().*field;
+  const bool is_common = std::ranges::all_of(rows, [&](const Row& row) { return row.*field == first; });
+  return is_common ? name_of(first) : "all";
+}
+
 double us(double seconds) {
   return seconds * 1e6;
 }
@@ -49,7 +68,11 @@ base::Json json_of(const Timing& timing) {
 }
 
 base::Json json_of(const Row& row) {
-  base::Json json{{"bytes", row.bytes}, {"count", row.count}};
+  base::Json json{{"bytes", row.bytes},
+                  {"count", row.count},
+                  {"type", name_of(row.type)},
+                  {"op", name_of(row.op)},
+                  {"root", row.root}};
   json["out_of_place"] = json_of(row.out_of_place);
   if (row.in_place) json["in_place"] = json_of(*row.in_place);
   if (row.mpi) {
@@ -65,13 +88,13 @@ base::Json json_of(const Row& row) {
   return json;
 }
 
-std::string nccl_line(const Options& options, const Row& row) {
+std::string nccl_line(const Row& row) {
   const auto columns = [&](const Timing& timing) {
     return fmt::format("{:>11.2f} {:>7.2f} {:>7.2f} {:>6}", us(timing.spread.median), timing.algbw / 1e9,
                        timing.busbw / 1e9, wrong_text(timing));
   };
-  std::string text = fmt::format("{:>12} {:>12} {:>6} {:>8} {:>5}", row.bytes, row.count,
-                                 name_of(options.type), name_of(options.op), options.root) +
+  std::string text = fmt::format("{:>12} {:>12} {:>6} {:>8} {:>5}", row.bytes, row.count, name_of(row.type),
+                                 name_of(row.op), row.root) +
                      columns(row.out_of_place);
   if (row.in_place) text += columns(*row.in_place);
   if (row.mpi) text += columns(*row.mpi) + fmt::format(" {:>7.2f}", row.ratio);
@@ -84,10 +107,10 @@ std::string nccl_line(const Options& options, const Row& row) {
 
 std::string nccl_header(const Options& options, Rank ranks, const std::string& mpi) {
   const bool in_place = options.measures_in_place();
-  std::string text =
-      fmt::format("# tutti bench: {} on {} ranks, {} buffers, {}{}\n", schedule::name_of(options.collective),
-                  ranks, memory_of(options), options.mode == Mode::batch ? "back to back" : "fresh inputs",
-                  options.link.empty() ? "" : ", each with an emulated link of " + options.link);
+  std::string text = fmt::format(
+      "# tutti bench: {} on {} ranks, {} buffers, {}{}{}\n", schedule::name_of(options.collective), ranks,
+      memory_of(options), options.mode == Mode::batch ? "back to back" : "fresh inputs",
+      options.link.empty() ? "" : ", each with an emulated link of " + options.link, note_on_ranks(options));
   text += fmt::format("# MPI: {}\n", mpi);
   text += fmt::format("#{:>11} {:>12} {:>6} {:>8} {:>5}{:^34}{}{}\n", "", "", "", "", "", "out-of-place",
                       in_place ? fmt::format("{:^34}", "in-place") : "",
@@ -132,35 +155,41 @@ std::string header(Format format, const Options& options, Rank ranks, const std:
   switch (format) {
     case Format::nccl: return nccl_header(options, ranks, mpi);
     case Format::osu:
-      return fmt::format("# tutti {} latency, {} ranks\n# {:<10}{:>20}{:>20}{:>20}{:>12}\n",
-                         schedule::name_of(options.collective), ranks, "Size", "Median Latency(us)",
-                         "p1 Latency(us)", "p99 Latency(us)", "Iterations");
+      return fmt::format("# tutti {} latency, {} ranks{}\n{}# {:<10}{:>20}{:>20}{:>20}{:>12}{}\n",
+                         schedule::name_of(options.collective), ranks, note_on_ranks(options),
+                         options.compare_mpi ? fmt::format("# MPI: {}\n", mpi) : "", "Size",
+                         "Median Latency(us)", "p1 Latency(us)", "p99 Latency(us)", "Iterations",
+                         options.compare_mpi ? fmt::format("{:>20}", "MPI Latency(us)") : "");
     case Format::csv:
       return "bytes,count,type,op,median_us,p1_us,p99_us,algbw_GBps,busbw_GBps,wrong,in_place_us,mpi_us,"
-             "mpi_ratio,limit_us\n";
+             "mpi_ratio,limit_us,root,mpi_library\n";
     case Format::json: break;
   }
   return {};
 }
 
-std::string line(Format format, const Options& options, const Row& row) {
+std::string line(Format format, const Row& row, const std::string& mpi) {
   const Timing& ours = row.out_of_place;
   switch (format) {
-    case Format::nccl: return nccl_line(options, row);
+    case Format::nccl: return nccl_line(row);
     case Format::osu:
-      return fmt::format("{:<12}{:>20.2f}{:>20.2f}{:>20.2f}{:>12}\n", row.bytes, us(ours.spread.median),
-                         us(ours.spread.p1), us(ours.spread.p99), row.iterations);
+      return fmt::format("{:<12}{:>20.2f}{:>20.2f}{:>20.2f}{:>12}{}\n", row.bytes, us(ours.spread.median),
+                         us(ours.spread.p1), us(ours.spread.p99), row.iterations,
+                         row.mpi ? fmt::format("{:>20.2f}", us(row.mpi->spread.median)) : "");
     case Format::csv: {
       const auto optional = [](bool there, double value) {
         return there ? fmt::format("{:.3f}", value) : "";
       };
+      // The name and version of a library end at its first comma, so the field needs no quotes.
+      const std::string library = row.mpi ? mpi.substr(0, mpi.find_first_of(",\"")) : "";
       return fmt::format(
-          "{},{},{},{},{:.3f},{:.3f},{:.3f},{:.4f},{:.4f},{},{},{},{},{}\n", row.bytes, row.count,
-          name_of(options.type), name_of(options.op), us(ours.spread.median), us(ours.spread.p1),
-          us(ours.spread.p99), ours.algbw / 1e9, ours.busbw / 1e9, wrong_text(ours),
+          "{},{},{},{},{:.3f},{:.3f},{:.3f},{:.4f},{:.4f},{},{},{},{},{},{},{}\n", row.bytes, row.count,
+          name_of(row.type), name_of(row.op), us(ours.spread.median), us(ours.spread.p1), us(ours.spread.p99),
+          ours.algbw / 1e9, ours.busbw / 1e9, wrong_text(ours),
           optional(row.in_place.has_value(), row.in_place ? us(row.in_place->spread.median) : 0),
           optional(row.mpi.has_value(), row.mpi ? us(row.mpi->spread.median) : 0),
-          optional(row.mpi.has_value(), row.ratio), optional(row.limit_seconds > 0, us(row.limit_seconds)));
+          optional(row.mpi.has_value(), row.ratio), optional(row.limit_seconds > 0, us(row.limit_seconds)),
+          row.root, library);
     }
     case Format::json: break;
   }
@@ -174,8 +203,9 @@ std::string footer(Format format, const Options& options, const std::vector<Row>
   if (format == Format::json) {
     base::Json json{{"collective", schedule::name_of(options.collective)},
                     {"ranks", ranks},
-                    {"type", name_of(options.type)},
-                    {"op", name_of(options.op)},
+                    {"type", common_name(rows, &Row::type, options.type)},
+                    {"op", common_name(rows, &Row::op, options.op)},
+                    {"time_over_ranks", statistic_name(options.over_ranks)},
                     {"mode", options.mode == Mode::batch ? "batch" : "fresh"},
                     {"buffer", memory_of(options)},
                     {"mpi_library", mpi}};

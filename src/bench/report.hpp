@@ -17,7 +17,7 @@ Format format_from(std::string_view name);
 /// Returns the text before the rows; empty for json. `mpi` describes the MPI library.
 std::string header(Format format, const Options& options, Rank ranks, const std::string& mpi);
 /// Returns the text of one row; empty for json.
-std::string line(Format format, const Options& options, const Row& row);
+std::string line(Format format, const Row& row, const std::string& mpi);
 /// Returns the text after the rows: wrong elements, averages, ratios to MPI, and a warning if the machine was
 /// too noisy. For json it is the whole report.
 std::string footer(Format format, const Options& options, const std::vector<Row>& rows, Rank ranks,

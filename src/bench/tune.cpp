@@ -297,6 +297,19 @@ std::uint64_t between(std::uint64_t a, std::uint64_t b) {
   return static_cast<std::uint64_t>(std::sqrt(static_cast<double>(a) * static_cast<double>(b)));
 }
 
+/// Estimates how long the measurement of one size takes, in an arbitrary unit. The time of a call is that of
+/// a latency plus that of its bytes.
+double work_of(std::uint64_t bytes) {
+  constexpr double bytes_of_latency = 64 << 10;
+  return bytes_of_latency + static_cast<double>(bytes);
+}
+
+double work_of(const std::vector<std::uint64_t>& sizes) {
+  double sum = 0;
+  for (const std::uint64_t bytes : sizes) sum += work_of(bytes);
+  return sum;
+}
+
 }  // namespace
 
 std::vector<std::uint64_t> sizes_between_winners(const std::vector<SizeResult>& races) {
@@ -349,17 +362,29 @@ collectives::TuningProfile tune(Communicator& world, const base::Clock& clock, c
   if (world.size() > 1) measure_links(world, clock, profile);
   Racer racer(world, clock, options);
   std::vector<SizeResult> races;
+  std::vector<std::uint64_t> sizes;
+  for (std::uint64_t bytes = options.begin; bytes <= options.end; bytes *= options.factor)
+    sizes.push_back(bytes);
+  // Each collective is an equal part of the work. A fixed part of that is reserved for the sizes in between,
+  // which are known only after the others.
+  constexpr double reserved = 0.2;
+  double collectives_done = 0;
   for (const Collective collective : options.collectives) {
-    const auto race = [&](std::uint64_t bytes) {
-      SizeResult result = racer.run(collective, bytes);
-      done(result);
-      return result;
-    };
     std::vector<SizeResult> row;
-    for (std::uint64_t bytes = options.begin; bytes <= options.end; bytes *= options.factor)
-      row.push_back(race(bytes));
-    const std::vector<std::uint64_t> unsettled = sizes_between_winners(row);
-    for (const std::uint64_t bytes : unsettled) row.push_back(race(bytes));
+    const auto race_all = [&](const std::vector<std::uint64_t>& list, double from, double to) {
+      const double all_work = work_of(list);
+      double work = 0;
+      for (const std::uint64_t bytes : list) {
+        SizeResult& result = row.emplace_back(racer.run(collective, bytes));
+        work += work_of(bytes);
+        result.progress = (collectives_done + std::lerp(from, to, work / all_work)) /
+                          static_cast<double>(options.collectives.size());
+        done(result);
+      }
+    };
+    race_all(sizes, 0, 1 - reserved);
+    race_all(sizes_between_winners(row), 1 - reserved, 1);
+    ++collectives_done;
     std::ranges::sort(row, {}, &SizeResult::bytes);
     std::ranges::move(row, std::back_inserter(races));
   }

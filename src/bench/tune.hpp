@@ -45,6 +45,8 @@ struct SizeResult {
 
   /// Whether MPI's collective was more than 3 % faster than the algorithm chosen for canonical order.
   bool is_behind_mpi = false;
+  /// The estimated part of the work of tune() that is complete with this result, from 0 to 1.
+  double progress = 0;
 };
 
 /// Collective. Finds the fastest backend and algorithm for every message size, and returns a tuning profile,

@@ -57,14 +57,12 @@ TEST_CASE("JSON output contains all measured values and their ratios") {
 }
 
 TEST_CASE("the table has the columns of nccl-tests") {
-  Options options;
-  options.in_place = true;
   Row row{.bytes = 4096, .count = 1024, .out_of_place = timing(10), .in_place = timing(12)};
-  const std::string text = line(Format::nccl, options, row);
+  const std::string text = line(Format::nccl, row, "none");
   CHECK_THAT(text, ContainsSubstring("4096") && ContainsSubstring("10.00") && ContainsSubstring("12.00"));
   CHECK(words_in(text) == 5 + 4 + 4 + 1);
   row.in_place->checked = false;
-  CHECK_THAT(line(Format::nccl, options, row), ContainsSubstring("N/A"));
+  CHECK_THAT(line(Format::nccl, row, "none"), ContainsSubstring("N/A"));
 }
 
 TEST_CASE("every column of the table has a heading, and every heading a value") {
@@ -79,7 +77,7 @@ TEST_CASE("every column of the table has a heading, and every heading a value") 
       std::string values;
       run_local(2, {.shared_memory = true, .nodes = {0, 1}}, [&](Communicator& world) {
         const auto rows = measure(world, nullptr, base::SteadyClock(), options, [](const Row&) {});
-        if (world.rank() == 0) values = line(Format::nccl, options, rows.front());
+        if (world.rank() == 0) values = line(Format::nccl, rows.front(), "none");
       });
       const std::string text = header(Format::nccl, options, 2, "none");
       const std::size_t first = text.find("size");
@@ -94,7 +92,8 @@ TEST_CASE("CSV lines have as many fields as their header") {
   Options options;
   const auto commas = [](const std::string& text) { return std::count(text.begin(), text.end(), ','); };
   for (const Row& row : compared())
-    CHECK(commas(line(Format::csv, options, row)) == commas(header(Format::csv, options, 2, "some MPI")));
+    CHECK(commas(line(Format::csv, row, "some MPI, with commas")) ==
+          commas(header(Format::csv, options, 2, "some MPI")));
 }
 
 TEST_CASE("wrong values and noisy measurements are reported") {

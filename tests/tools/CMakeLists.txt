@@ -46,7 +46,7 @@ foreach(ranks 2 5)
                      EXPECT "1^  \"wrong\": 0," "1^  \"emulated_link\": \"1gbit,200us\"")
 endforeach()
 tutti_program_test(bench_link_limit 2 zero RUN bench --collective broadcast -b 125K -e 125K -n 2 --emulate-link 1gbit --limit --format csv
-                   EXPECT "1,,1024.000$")
+                   EXPECT "1,,1024.000,0,$")
 tutti_program_test(bench_no_link_rate 2 nonzero RUN bench --limit --link-rate slow EXPECT "1--link-rate='slow': expected a rate")
 tutti_program_test(bench_bad_link 2 nonzero RUN bench --emulate-link fast EXPECT "1--emulate-link='fast': expected a rate")
 tutti_program_test(bench_link_mpi 2 nonzero RUN bench --emulate-link 1gbit --compare mpi EXPECT "1cannot be used with --emulate-link")
@@ -117,6 +117,15 @@ tutti_program_test(train_device_shared 3 zero PROGRAM tutti_fake_program VARIABL
 tutti_long_tests(tutti.bench_device.p1 tutti.bench_device.p2 tutti.bench_device.p4 tutti.bench_device.p8 tutti.train_device.p1
                  tutti.train_device.p2 tutti.train_device.p4 tutti.train_device.p8 tutti.train_device_residual.p1
                  tutti.train_device_residual.p2 tutti.train_device_residual.p4)
+
+tutti_test(tools_progress SOURCES progress_test.cpp ${PROJECT_SOURCE_DIR}/tools/progress.cpp LAYERS base)
+target_include_directories(tools_progress PRIVATE ${PROJECT_SOURCE_DIR})
+tutti_pytest(tools.bench bench_test.py -q)
+tutti_pytest(tools.terminal terminal_test.py -q)
+tutti_pytest(tools.terminal.long terminal_test.py -q)
+set_tests_properties(tools.bench tools.terminal PROPERTIES TIMEOUT 120 LABELS mpi ENVIRONMENT "${TUTTI_MPI_ENVIRONMENT};TUTTI_BUILD=${PROJECT_BINARY_DIR}")
+set_tests_properties(tools.terminal.long PROPERTIES TIMEOUT 300 LABELS "mpi;long"
+                     ENVIRONMENT "${TUTTI_MPI_ENVIRONMENT};TUTTI_BUILD=${PROJECT_BINARY_DIR};TUTTI_TEST_LONG=1")
 
 tutti_test(tools_registry SOURCES registry_test.cpp LAYERS registry)
 target_compile_definitions(tools_registry PRIVATE TUTTI_PROGRAM="$<TARGET_FILE:tutti_program>")
