@@ -14,12 +14,16 @@
 namespace tutti::tools {
 namespace {
 
-/// Returns the nearest ancestor that belongs to an mpirun. Its id is 0 if there is none, as under srun.
+/// Returns the nearest ancestor that belongs to Hydra or to the launcher of Open MPI. Its id is 0 under other
+/// launchers, such as srun, which have no library of their own.
 Process mpi_launcher() {
   Process process = Process::with_id(Process::self().parent);
   while (process.id != 0 && !process.is_mpi_launcher() && process.name != "slurmstepd")
     process = Process::with_id(process.parent);
-  return process.is_mpi_launcher() ? process : Process{};
+  const base::LaunchHint hint = base::launch_hint();
+  const bool is_known =
+      process.is_hydra_proxy() || (process.is_mpi_launcher() && hint.launcher == "Open MPI");
+  return is_known && hint.size ? process : Process{};
 }
 
 }  // namespace
@@ -32,7 +36,7 @@ void load_mpi_of_launcher() {
       "instead, as in: mpirun -n 2 tutti bench --compare mpi",
       hint.launcher);
   const Process launcher = mpi_launcher();
-  if (launcher.id == 0 || !hint.size) return;
+  if (launcher.id == 0) return;
   // Debian has all launchers in /usr/bin and their libraries in none of these folders. There, the modules are
   // linked with the right ones.
   const std::filesystem::path program = launcher.target_of("exe");
@@ -51,7 +55,7 @@ void load_mpi_of_launcher() {
 
 void require_mpi_of_launcher(const std::string& library) {
   const Process launcher = mpi_launcher();
-  if (launcher.id == 0 || !base::launch_hint().size) return;
+  if (launcher.id == 0) return;
   const bool uses_open_mpi = dlsym(RTLD_DEFAULT, "ompi_mpi_comm_world") != nullptr;
   base::require(
       uses_open_mpi != launcher.is_hydra_proxy(),

@@ -60,6 +60,27 @@ TEST_CASE(
   CHECK(durations(1, {0, 0, 2}) == std::vector{1.0, 5.0});
 }
 
+TEST_CASE("the time of a sample is that of rank 0, or the mean, minimum or maximum over the ranks") {
+  struct TickingClock final : base::Clock {
+    Seconds now() const override { return time += tick; }
+
+    Seconds tick{0};
+    mutable Seconds time{0};
+  };
+
+  std::vector<double> found;
+  run_local(3, {.nodes = {0, 1, 2}}, [&](Communicator& world) {
+    TickingClock clock;
+    clock.tick = Seconds(std::vector{2, 9, 1}.at(static_cast<std::size_t>(world.rank())));
+    for (const OverRanks over : {OverRanks::rank_0, OverRanks::mean, OverRanks::min, OverRanks::max}) {
+      const auto rows =
+          measure(world, nullptr, clock, {.end = 4, .iterations = 1, .over_ranks = over}, [](const Row&) {});
+      if (world.rank() == 1) found.push_back(rows.front().out_of_place.spread.median);
+    }
+  });
+  CHECK(found == std::vector{2.0, 4.0, 1.0, 9.0});
+}
+
 TEST_CASE("busbw is computed from the bytes that a link must carry") {
   CHECK(bus_factor(Collective::allreduce, 4) == 1.5);
   CHECK(bus_factor(Collective::allgather, 4) == 0.75);

@@ -81,6 +81,8 @@ TEST_CASE("every supported algorithm is measured, and the winner is a supported 
                 }) == 1);
         }
       }
+      CHECK(std::ranges::is_sorted(races, {}, &SizeResult::progress));
+      CHECK((races.front().progress > 0 && races.back().progress > 0.8 && races.back().progress <= 1));
       CHECK(profile.memory.has_value() == shared);
       CHECK(profile.local.has_value() == shared);
       CHECK(profile.remote.has_value() != shared);

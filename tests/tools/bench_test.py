@@ -76,9 +76,8 @@ def test_threads_and_gpus_multiply_the_ranks():
     assert result.stderr.count("add --device cuda") == result.stderr.count("-z 0 (--blocking) has no effect") == 1
 
 
-@needs_mpich
 def test_a_launcher_must_start_all_ranks():
-    assert "start 8 processes" in error_of("-g 4", ["mpirun.mpich", "-n", "2"])
+    assert "start 8 processes" in error_of("-g 4", OMPI_COMM_WORLD_SIZE="2", OMPI_COMM_WORLD_RANK="0")
 
 
 def test_results_go_to_a_file_as_well(tmp_path):
