@@ -198,7 +198,7 @@ int run(bench::Options options, const Arguments& arguments) {
   std::vector<bench::Row> rows;
   const auto add_row = [&](const bench::Row& row) {
     print(stdout, std::exchange(header, {}) + bench::line(format, row, mpi));
-    rows.push_back(row);
+    if (arguments.cycles > 0) rows.push_back(row);  // an endless run has no summary
   };
   for (std::uint64_t cycle = 0; arguments.cycles == 0 || cycle < arguments.cycles; ++cycle) {
     for (const bench::Options& sweep : sweeps)

@@ -80,7 +80,7 @@ void NcclOnlyOptions::describe(std::vector<Option>& options) {
     options.push_back(
         {std::string(option.names), &values_[i], std::string(option.form),
          fmt::format("{}: {}", verbs[static_cast<std::size_t>(option.treatment)], option.reason),
-         "Options of nccl-tests that tutti accepts with their defaults"});
+         "Further options of nccl-tests"});
   }
 }
 

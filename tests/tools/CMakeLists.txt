@@ -122,9 +122,10 @@ tutti_test(tools_progress SOURCES progress_test.cpp ${PROJECT_SOURCE_DIR}/tools/
 target_include_directories(tools_progress PRIVATE ${PROJECT_SOURCE_DIR})
 tutti_pytest(tools.bench bench_test.py -q)
 tutti_pytest(tools.terminal terminal_test.py -q)
+tutti_pytest(tools.bench.long bench_test.py -q)
 tutti_pytest(tools.terminal.long terminal_test.py -q)
 set_tests_properties(tools.bench tools.terminal PROPERTIES TIMEOUT 120 LABELS mpi ENVIRONMENT "${TUTTI_MPI_ENVIRONMENT};TUTTI_BUILD=${PROJECT_BINARY_DIR}")
-set_tests_properties(tools.terminal.long PROPERTIES TIMEOUT 300 LABELS "mpi;long"
+set_tests_properties(tools.bench.long tools.terminal.long PROPERTIES TIMEOUT 300 LABELS "mpi;long"
                      ENVIRONMENT "${TUTTI_MPI_ENVIRONMENT};TUTTI_BUILD=${PROJECT_BINARY_DIR};TUTTI_TEST_LONG=1")
 
 tutti_test(tools_registry SOURCES registry_test.cpp LAYERS registry)

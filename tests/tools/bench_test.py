@@ -106,6 +106,13 @@ def test_what_cannot_be_measured_is_refused(options, reason):
     assert re.search(reason, error_of(options))
 
 
+@pytest.mark.skipif(not os.environ.get("TUTTI_TEST_LONG"), reason="only in the long tests")
+def test_a_call_fails_after_the_timeout():
+    result = bench("-g 2 -T 1 -b 1M -e 1M --emulate-link 100kbit")
+    assert result.returncode == 1
+    assert re.search(r"\b1 s\b", result.stderr), result.stderr
+
+
 def test_groups_of_ranks_are_refused():
     output_of("", NCCL_TESTS_SPLIT_MASK="0x0")
     assert "one group" in error_of("", NCCL_TESTS_SPLIT_MASK="0x7")
