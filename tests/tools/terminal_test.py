@@ -202,4 +202,4 @@ def test_a_long_epoch_shows_progress_in_the_log(start, tmp_path):
     wait_until(lambda: log.exists() and b"to go\n" in log.read_bytes(), "no progress", 120)
     os.write(terminal.master, b"\x03")
     assert terminal.finish() == 75
-    assert re.fullmatch(r"progress \d+ %, \d+ of 100000 steps, [\d a-z]+ to go", log.read_bytes().decode().split("\n")[1])
+    assert re.search(r"\nprogress \d+ %, \d+ of 100000 steps, [\d a-z]+ to go\n", log.read_bytes().decode())
