@@ -286,7 +286,7 @@ Subcommand describe_bench() {
       "The exit status is 1 if an element is wrong. Examples:\n"
       "mpirun -n 4 tutti bench -b 4 -e 1M --compare mpi\n"
       "tutti bench all_reduce_perf -b 8 -e 128M -f 2 -g 4";
-  return with_ranks(command, {}, [a] { return ranks_per_process(*a); });
+  return with_ranks(with_trace(command), {}, [a] { return ranks_per_process(*a); });
 }
 
 }  // namespace tutti::tools
