@@ -228,7 +228,7 @@ class Trace:
 def read(path, name):
     trace, pids = Trace(name), set()
     for line_number, event in json_lines(path):
-        try:  # a `with` statement for each line would take a quarter of the time
+        try:  # cheaper than reading(), which matters for millions of lines
             trace.add(event)
             if event["ph"] == "X":
                 pids.add(event["pid"])
