@@ -23,7 +23,8 @@ set(TUTTI_LAYERS
   "feed:transport,data"
   "train:synchronizer,parallel,feed,model_cuda"
   "bench:collectives"
-  "tools:train,bench,session,registry")
+  "prediction:train,bench"
+  "tools:prediction,session,registry")
 
 function(tutti_layer_edges layer out)
   foreach(row IN LISTS TUTTI_LAYERS)

@@ -1,7 +1,7 @@
 set(parts support layers lint base simd schedule transport collectives codecs compressed_allreduce reducer conformance session membership
           sync partial_collectives registry synchronizer)
 if(TUTTI_PARTS STREQUAL "all")
-  list(APPEND parts bench model parallel data feed bits fakes simt)
+  list(APPEND parts bench prediction model parallel data feed bits fakes simt)
 endif()
 # These parts also start programs with mpirun.
 if(TUTTI_MPI_FLAVOUR)

@@ -4,13 +4,18 @@
 #include <cerrno>
 #include <fstream>
 #include <memory>
+#include <sstream>
+#include <vector>
 
 #include "base/clock.hpp"
 #include "base/error.hpp"
 #include "base/options.hpp"
 #include "bench/measure.hpp"
+#include "collectives/communicator_state.hpp"
+#include "prediction/table.hpp"
 #include "schedule/explain.hpp"
 #include "tools/command_line.hpp"
+#include "transport/tcp_transport.hpp"
 #include "tutti/session.hpp"
 
 namespace tutti::tools {
@@ -30,17 +35,55 @@ struct Options {
   std::uint32_t radix = 0;
   Rank rank = -1;
   std::string svg;
+  std::string predict;
+  Rank ranks_per_node = 0;
+  std::string latency;
+  std::string add_rate;
+  bool compare = false;
+  std::string format = "text";
+  std::string compute;
+  std::string codec;
+  std::uint64_t bucket_size = 0;
+  std::uint64_t first_bucket_size = ReducerOptions().first_bucket_bytes;
+  std::uint32_t local_steps = 0;
 };
 
 /// The heading in --help of the options that require --bytes.
 constexpr const char* call_group = "A call on these ranks, under mpirun";
 /// The heading in --help of the options that cannot be combined with --bytes.
 constexpr const char* schedule_group = "The schedule of an algorithm";
+/// The heading in --help of the options that require --predict.
+constexpr const char* prediction_group = "A prediction for other rank counts";
+/// The heading in --help of the options that require --compute.
+constexpr const char* step_group = "A prediction of a training step";
+
+constexpr Rank most_predicted_ranks = 1 << 17;
+
+/// Throws InvalidArgument if an option that the user has given has no effect on a prediction.
+void refuse_unused_by_prediction(const Option& option, const Options& options) {
+  const bool is_of_other_calls = option.names == "--collective" || option.names == "--root" ||
+                                 option.names == "--type" || option.names == "--op";
+  base::require(option.group != schedule_group && option.names != "--measure" && !is_of_other_calls,
+                "{} has no effect with --predict, which predicts an allreduce of f32 sums; omit one of them",
+                option.names);
+  base::require(option.group != step_group || !options.compute.empty(),
+                "{} has no effect without --compute; add that option, such as --compute 50ms", option.names);
+  base::require(option.names != "--compare" || (options.compute.empty() && options.algorithm.empty()),
+                "--compare compares the selected algorithm of an allreduce; omit --compute and --algorithm");
+}
 
 /// Throws InvalidArgument if the user has given an option that would have no effect.
-void refuse_unused(const Subcommand& explain, bool has_bytes) {
+void refuse_unused(const Subcommand& explain, const Options& options) {
+  const bool has_bytes = !options.bytes.empty();
   for (const Option& option : explain.options) {
     if (std::ranges::find(*explain.given, option.names) == explain.given->end()) continue;
+    if (!options.predict.empty()) {
+      refuse_unused_by_prediction(option, options);
+      continue;
+    }
+    base::require(option.group != prediction_group && option.group != step_group,
+                  "{} has no effect without --predict; add that option, such as --predict 64,1000",
+                  option.names);
     if (!has_bytes && option.group == call_group)
       base::fail<InvalidArgument>("{} has no effect without --bytes; add that option, such as --bytes 1M",
                                   option.names);
@@ -72,7 +115,142 @@ int run_plan(const Options& options) {
   return 0;
 }
 
+std::vector<std::string> items_of(const std::string& list) {
+  std::vector<std::string> items;
+  std::istringstream stream(list);
+  for (std::string item; std::getline(stream, item, ',');) items.push_back(item);
+  return items;
+}
+
+/// Parses the number of an option whose value is a list.
+Rank count_in(const std::string& text, Rank most, std::string_view option) {
+  Rank count = 0;
+  try {
+    base::set_option(&count, fmt::format("1..{}", most), {&text, 1});
+  } catch (const InvalidArgument& error) {
+    base::fail<InvalidArgument>("{}: {}", option, error.what());
+  }
+  return count;
+}
+
+/// Parses a list such as "1M,4Mx3", where x3 repeats a size.
+std::vector<std::uint64_t> sizes_in(const std::string& list) {
+  constexpr Rank most_repeats = 10'000;
+  constexpr std::uint64_t most_bytes = std::uint64_t{1} << 40U;
+  base::require(!list.empty(), "--predict needs sizes; add them, such as --bytes 4K,1M");
+  std::vector<std::uint64_t> sizes;
+  for (const std::string& item : items_of(list)) {
+    const std::size_t times = item.find('x');
+    const std::uint64_t bytes = base::parse_bytes(item.substr(0, times), "--bytes");
+    base::require(bytes > 0 && bytes <= most_bytes && bytes % sizeof(float) == 0,
+                  "--bytes {}: expected a multiple of 4, the size of an f32, up to 1024G", item);
+    const Rank count = times == item.npos ? 1 : count_in(item.substr(times + 1), most_repeats, "--bytes");
+    sizes.insert(sizes.end(), static_cast<std::size_t>(count), bytes);
+  }
+  return sizes;
+}
+
+/// The cluster whose nodes and links are like those of this session, unless the options say otherwise.
+prediction::Cluster cluster_like(collectives::CommunicatorState& world, const Options& options) {
+  const collectives::Runtime& runtime = world.runtime();
+  prediction::Cluster cluster{
+      .options = runtime.options,
+      .link = collectives::AlgorithmSelector(runtime, world.size()).remote_link(),
+      .profile = runtime.profile ? *runtime.profile : collectives::TuningProfile(),
+      .ranks_per_node = options.ranks_per_node > 0 ? options.ranks_per_node : world.topology().largest()};
+  // A session on one node has not seen the transport between nodes.
+  if (world.topology().nodes() == 1 && !base::environment("TUTTI_MAX_MESSAGE_BYTES"))
+    cluster.options.message_bytes = transport::tcp_message_bytes;
+  if (!options.order.empty()) cluster.options.any_order = options.order == "any";
+  if (!options.algorithm.empty()) cluster.options.algorithm = options.algorithm;
+  if (!options.latency.empty())
+    cluster.link.latency_s = base::parse_time(options.latency, "--latency").count();
+  if (!options.link_rate.empty())
+    cluster.link.seconds_per_byte = 1 / base::parse_rate(options.link_rate, "--link-rate");
+  if (!options.add_rate.empty()) {
+    const std::uint64_t rate = base::parse_bytes(options.add_rate, "--add-rate");
+    base::require(rate > 0, "--add-rate {}: expected bytes per second, such as 20G", options.add_rate);
+    cluster.link.reduce_seconds_per_byte = 1 / static_cast<double>(rate);
+  }
+  return cluster;
+}
+
+/// The constants of a prediction, and where they are from.
+base::Json describe_cluster(const prediction::Cluster& cluster, const collectives::Runtime& runtime,
+                            const Options& options) {
+  const bool is_tuned = runtime.profile && runtime.profile->remote;
+  const auto source = [&](const std::string& option, bool is_in_session) {
+    if (!option.empty()) return "given";
+    if (is_tuned) return "tuning profile";
+    if (is_in_session && runtime.remote_link) return "measured";
+    return is_in_session && runtime.options.link ? "emulated link" : "assumed";
+  };
+  return {{"ranks_per_node", cluster.ranks_per_node},
+          {"order", cluster.options.any_order.value_or(false) ? "any" : "canonical"},
+          {"latency_us", cluster.link.latency_s * 1e6},
+          {"latency_source", source(options.latency, true)},
+          {"link_Gbps", 8e-9 / cluster.link.seconds_per_byte},
+          {"link_source", source(options.link_rate, true)},
+          {"add_GBps", 1e-9 / cluster.link.reduce_seconds_per_byte},
+          {"add_source", source(options.add_rate, false)}};
+}
+
+prediction::Training training_of(const Options& options) {
+  prediction::Training training{.tensors = sizes_in(options.bytes),
+                                .compute = train::StragglerModel::parse(options.compute, "--compute"),
+                                .bucket_bytes = options.bucket_size,
+                                .first_bucket_bytes = options.first_bucket_size,
+                                .local_steps = options.local_steps};
+  if (options.codec.empty()) return training;
+  training.codec = {.text = options.codec, .codec = codecs::make_codec(options.codec)};
+  reducer::measure_codec(training.codec);
+  return training;
+}
+
+/// Predicts calls or training steps. The ranks that were started only serve to measure the network.
+int run_prediction(const Options& options) {
+  std::vector<Rank> ranks;
+  for (const std::string& item : items_of(options.predict))
+    ranks.push_back(count_in(item, most_predicted_ranks, "--predict"));
+  const prediction::Training training = training_of(options);
+  prediction::Cluster cluster;
+  base::Json result;
+  {
+    Session session;
+    collectives::CommunicatorState& world = session.world().state();
+    cluster = cluster_like(world, options);
+    if (world.rank() != 0) return 0;
+    result = describe_cluster(cluster, world.runtime(), options);
+  }
+  result["rows"] = options.compute.empty()
+                       ? prediction::allreduce_table(cluster, ranks, training.tensors, options.compare)
+                       : prediction::step_table(cluster, ranks, training);
+  if (options.format == "json") {
+    fmt::print("{}
+", result.dump(2));
+    return 0;
+  }
+  const auto text = [&](const char* key) { return result.at(key).get<std::string>(); };
+  const auto number = [&](const char* key) { return result.at(key).get<double>(); };
+  fmt::print(
+      "prediction of {} in {} order, with {} rank{} in each node
+      ",
+          options.compute.empty()
+          ? "an allreduce"
+          : "a training step",
+      text("order"), cluster.ranks_per_node, cluster.ranks_per_node == 1 ? "" : "s");
+  fmt::print(
+      "latency {:.4g} us ({}), link {:.4g} Gbit/s ({}), adding {:.4g} GB/s ({})
+
+      {} ",
+      number("latency_us"),
+      text("latency_source"), number("link_Gbps"), text("link_source"), number("add_GBps"),
+      text("add_source"), prediction::text_of(result.at("rows")));
+  return 0;
+}
+
 int run(const Options& options) {
+  if (!options.predict.empty()) return run_prediction(options);
   if (!options.bytes.empty()) return run_plan(options);
   base::require(
       !options.algorithm.empty(),
@@ -124,10 +302,39 @@ Subcommand describe_explain() {
            {"--ranks", &o->ranks, "1..4096", "Show the schedule for this many ranks", schedule_group},
            {"--radix", &o->radix, "N", "Set the radix of a tree; 0 means the default", schedule_group},
            {"--rank", &o->rank, "RANK", "Show only the steps of this rank", schedule_group},
-           {"--svg", &o->svg, "FILE", "Write a drawing to this file, too", schedule_group}},
-      .notes = "Examples: tutti explain --algorithm ring --ranks 5; mpirun -n 4 tutti explain --bytes 1M"};
+           {"--svg", &o->svg, "FILE", "Write a drawing to this file, too", schedule_group},
+           {"--predict", &o->predict, "RANKS,...",
+            "Predict an allreduce on so many ranks, for each size of a list such as --bytes 4K,1M; also uses "
+            "--algorithm, --order and --link-rate. Under mpirun, the network is measured",
+            prediction_group},
+           {"--ranks-per-node", &o->ranks_per_node, "0..1024",
+            "Set the size of nodes; 0 means as for the ranks that were started", prediction_group},
+           {"--latency", &o->latency, "TIME", "Set the time of a short message between nodes, such as 25us",
+            prediction_group},
+           {"--add-rate", &o->add_rate, "BYTES", "Set the bytes that a rank adds in a second, such as 20G",
+            prediction_group},
+           {"--compare", &o->compare, "",
+            "Compare with the best permitted algorithm, the best in any order, and a lower bound",
+            prediction_group},
+           {"--format", &o->format, "text|json", "Choose the output", prediction_group},
+           {"--compute", &o->compute, "TIME",
+            "Predict a step that computes this long, with stragglers as in tutti train: 50ms:exp=2ms. "
+            "--bytes "
+            "then lists the tensors of the model, such as 128K,4Mx24",
+            step_group},
+           {"--codec", &o->codec, "CODEC", "Compress the gradients; the speed of the codec is measured here",
+            step_group},
+           {"--bucket-size", &o->bucket_size, "BYTES", "Set the size of buckets; 0 means 4M", step_group},
+           {"--first-bucket-size", &o->first_bucket_size, "BYTES", "Set the size of the first bucket",
+            step_group},
+           {"--local-steps", &o->local_steps, "0..1000",
+            "Average the model after so many steps, as --sync local does; 0 averages each gradient",
+            step_group}},
+      .notes =
+          "Examples: tutti explain --algorithm ring --ranks 5; mpirun -n 4 tutti explain --bytes 1M;\n"
+          "tutti explain --predict 64,1000 --ranks-per-node 8 --bytes 4K,16M"};
   explain.run = [o, explain] {
-    refuse_unused(explain, !o->bytes.empty());
+    refuse_unused(explain, *o);
     return run(*o);
   };
   return explain;

@@ -36,7 +36,7 @@ std::string algorithm_of(Rank count_of_ranks, const Call& call, const schedule::
   std::vector<std::string> names(static_cast<std::size_t>(count_of_ranks));
   run_local(count_of_ranks, {.profile = profile}, [&](Communicator& world) {
     ScheduleBackend backend(world.state());
-    backend.set_remote(is_remote);
+    backend.selector().set_remote(is_remote);
     names[static_cast<std::size_t>(world.rank())] = text_of(backend.choose(call));
   });
   CHECK(std::ranges::count(names, names[0]) == count_of_ranks);
@@ -105,7 +105,7 @@ TEST_CASE("segments have the size of the call, of the session, or one that suits
   const auto described = [](const char* algorithm, const base::CoreOptions& options, bool remote) {
     std::string text;
     on_rank_0(4, options, [&](ScheduleBackend& backend) {
-      backend.set_remote(remote);
+      backend.selector().set_remote(remote);
       text = backend.describe_schedule(
           {.count = 1 << 20, .algorithm = parse_choice(Collective::allreduce, algorithm)}, " here");
     });

@@ -35,8 +35,8 @@ TEST_CASE("verify() can be limited to some ranks and algorithms, and invalid lim
 
 TEST_CASE("predicted times depend on rounds for short messages and on bytes for long ones") {
   const LinkCost link{.latency_s = 1e-6, .seconds_per_byte = 1e-9, .reduce_seconds_per_byte = 0};
-  const auto seconds = [&](const char* name, Rank ranks, std::uint64_t bytes) {
-    return predict(GeneratedSchedule(*find(Collective::allreduce, name), ranks), 0, bytes, link);
+  const auto seconds = [&](const char* name, Rank ranks, double bytes) {
+    return predict(GeneratedSchedule(*find(Collective::allreduce, name), ranks), {link}, {bytes});
   };
   CHECK(seconds("recursive_doubling", 8, 0) == Approx(3e-6));
   CHECK(seconds("ring", 8, 0) == Approx(14e-6));
@@ -49,7 +49,7 @@ TEST_CASE("predicted times depend on rounds for short messages and on bytes for 
 TEST_CASE("predicted times include that partial sums of half types are sent as fp32") {
   const LinkCost link{.latency_s = 0, .seconds_per_byte = 1e-9, .reduce_seconds_per_byte = 0};
   const auto seconds = [&](const char* name, Rank ranks, const SizeFactors& widths) {
-    return predict(GeneratedSchedule(*find(Collective::allreduce, name), ranks), 0, 8'000'000, link, widths);
+    return predict(GeneratedSchedule(*find(Collective::allreduce, name), ranks), {link}, {8e6}, widths);
   };
   // A ring sends contributions in the first round, then partial sums, and then results in as many rounds.
   CHECK(seconds("ring", 8, {.contribution = 1, .sum = 2}) == Approx(1e-3 * (1 + 2 * 6 + 7)).epsilon(1e-6));

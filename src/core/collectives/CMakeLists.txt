@@ -4,5 +4,5 @@ tutti_layer(collectives SOURCES
   unseen_failure.cpp
   hierarchical/backend.cpp hierarchical/task.cpp hierarchical/two_step.cpp
   mpi/backend.cpp
-  p2p/backend.cpp p2p/geometry.cpp p2p/plan.cpp p2p/schedule_task.cpp
+  p2p/algorithm_selector.cpp p2p/backend.cpp p2p/geometry.cpp p2p/plan.cpp p2p/schedule_task.cpp
   shm/backend.cpp shm/group.cpp shm/operation.cpp shm/short_call.cpp shm/staged_collective.cpp shm/symmetric_heap.cpp)

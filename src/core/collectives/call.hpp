@@ -21,6 +21,14 @@ namespace tutti::collectives {
 
 struct ProgramCall;
 
+/// How many equal calls use the link of a node at the same time. That makes bytes more costly than rounds.
+struct LinkUse {
+  std::uint32_t rails = 1;  ///< ranks of the node that make such calls
+  std::uint32_t calls = 1;  ///< calls that each of them has in flight
+
+  friend bool operator==(LinkUse, LinkUse) = default;
+};
+
 /// The arguments of a collective call. CommunicatorState has checked them before a backend receives them.
 struct Call {
   schedule::Collective collective = schedule::Collective::allreduce;
@@ -53,6 +61,7 @@ struct Call {
   std::uint64_t contributors = 0;    ///< the divisor of an average; if 0, the number of ranks
   bool on_device = false;            ///< whether the buffers are in device memory
   std::optional<void*> stream = {};  ///< the CUDA stream on which the buffers are used, if any
+  LinkUse link_use = {};             ///< set by the hierarchical backend, for the selection of the algorithm
 
   /// Whether input and output are the same memory on this rank, as tutti/communicator.hpp defines it.
   bool in_place(Rank rank) const;

@@ -34,7 +34,7 @@ void CommunicatorState::lay_out(std::shared_ptr<transport::SharedMemoryFactory> 
   laid_out_ = true;
   topology_ = topology_of(size() == 1 ? std::vector{node} : gather_numbers(node, "layout"));
   if (size() == 1) return;
-  p2p_.set_remote(topology_.nodes() > 1);
+  p2p_.selector().set_remote(topology_.nodes() > 1, topology_.consecutive_ranks());
   if (memory_factory_ && topology_.nodes() == 1) shm_.open(*memory_factory_, place());
   if (memory_factory_ && topology_.has_rails()) connect_nodes();
   if (runtime_->profile) selector_.use_profile(*runtime_->profile, topology_.nodes());
@@ -48,14 +48,13 @@ void CommunicatorState::connect_nodes() {
   };
   const auto node_part = part(topology_.node_of);
   const auto rail = part(topology_.place_of);
-  rail->p2p_.set_remote(true);
+  rail->p2p_.selector().set_remote(true);
   node_part->lay_out(memory_factory_, node_number_);
   // The hierarchical backend is used only if the ranks of every node share memory.
   const bool shares = node_part->size() == 1 || node_part->node() != nullptr;
   const auto sharing = gather_numbers(shares ? 1 : 0, "sharing");
   if (std::ranges::find(sharing, 0) == sharing.end())
-    hierarchical_.connect(node_part, rail,
-                          p2p_.segments_to_fill_link() / ScheduleBackend::min_remote_segments);
+    hierarchical_.connect(node_part, rail, HierarchicalBackend::segment_bytes_for(p2p_.selector()));
 }
 
 std::shared_ptr<std::byte> CommunicatorState::allocate(std::size_t bytes) {

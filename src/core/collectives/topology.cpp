@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <span>
+#include <unordered_map>
 
 #include "base/canonical.hpp"
 #include "base/random.hpp"
@@ -20,6 +21,12 @@ bool Topology::even() const {
   return std::ranges::all_of(sizes, [this](Rank size) { return size == sizes.front(); });
 }
 
+Rank Topology::consecutive_ranks() const {
+  const Rank k = sizes.front();
+  Rank rank = 0;
+  return std::ranges::all_of(node_of, [&](Rank node) { return node == rank++ / k; }) ? k : 1;
+}
+
 namespace {
 
 /// Returns a hash of the tree in which canonical order adds these values. Like a floating-point sum, it does
@@ -36,13 +43,12 @@ std::uint64_t tree_of(std::span<const std::uint64_t> leaves) {
 
 Topology topology_of(const std::vector<std::int32_t>& nodes) {
   Topology topology;
-  std::vector<std::int32_t> numbers;
+  std::unordered_map<std::int32_t, std::size_t> numbers;
   std::vector<std::uint64_t> leaves;
   std::vector<std::vector<std::uint64_t>> leaves_of;
   for (const std::int32_t node : nodes) {
-    const auto at = static_cast<std::size_t>(std::ranges::find(numbers, node) - numbers.begin());
-    if (at == numbers.size()) {
-      numbers.push_back(node);
+    const std::size_t at = numbers.try_emplace(node, numbers.size()).first->second;
+    if (at == topology.sizes.size()) {
       topology.sizes.push_back(0);
       leaves_of.emplace_back();
     }

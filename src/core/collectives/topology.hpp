@@ -28,6 +28,13 @@ struct Topology {
 
   /// Whether all nodes have the same number of ranks.
   bool even() const;
+
+  /// Number of slices into which the ranks of a node divide a buffer for the rails.
+  Rank slices() const { return even() ? sizes.front() : 1; }
+
+  /// The number k if node i has the ranks from i k on, so that only the last node may have fewer than k. For
+  /// all other distributions it is 1.
+  Rank consecutive_ranks() const;
 };
 
 /// Creates the topology from any numbers that tell the nodes of the ranks apart.

@@ -36,24 +36,6 @@ double median_time(int times, const Call& call) {
   return seconds[seconds.size() / 2];
 }
 
-void measure_codec(CodecCandidate& candidate, std::span<const float> values) {
-  codecs::Codec& codec = *candidate.codec;
-  codecs::CodecState state(values.size());
-  std::vector<std::byte> out(codec.max_bytes(values.size()));
-  std::vector<float> sum(values.size());
-  codecs::TensorSlice piece{.size = values.size(), .rows = sample_side};
-  std::size_t bytes = 0;
-  const double encode = median_time(5, [&] {
-    bytes = codec.encode(piece, values, state, out);
-    ++piece.step;
-  });
-  const double decode = median_time(5, [&] { codec.decode_add(piece, std::span(out).first(bytes), sum); });
-  const auto n = static_cast<double>(values.size());
-  candidate.encode = encode / n;
-  candidate.decode = decode / n;
-  candidate.bytes = static_cast<double>(bytes) / n;
-}
-
 /// Returns the largest time of all ranks. Collective.
 double agreed_time(Communicator& communicator, double seconds) {
   communicator.allreduce(std::span(&seconds, 1), Op::max, {.name = "measured time"});
@@ -160,15 +142,33 @@ std::vector<CodecCandidate> candidates_of(codecs::ErrorClass most) {
   return candidates;
 }
 
-NetworkCost measure(Communicator& communicator, std::span<CodecCandidate> candidates) {
+void measure_codec(CodecCandidate& candidate) {
   base::Random random(1);
   std::vector<float> values(sample_size);
   for (float& x : values) x = static_cast<float>(random.normal());
+  codecs::Codec& codec = *candidate.codec;
+  codecs::CodecState state(values.size());
+  std::vector<std::byte> out(codec.max_bytes(values.size()));
+  std::vector<float> sum(values.size());
+  codecs::TensorSlice piece{.size = values.size(), .rows = sample_side};
+  std::size_t bytes = 0;
+  const double encode = median_time(5, [&] {
+    bytes = codec.encode(piece, values, state, out);
+    ++piece.step;
+  });
+  const double decode = median_time(5, [&] { codec.decode_add(piece, std::span(out).first(bytes), sum); });
+  const auto n = static_cast<double>(values.size());
+  candidate.encode = encode / n;
+  candidate.decode = decode / n;
+  candidate.bytes = static_cast<double>(bytes) / n;
+}
+
+NetworkCost measure(Communicator& communicator, std::span<CodecCandidate> candidates) {
   CodecCandidate bf16{.text = "bf16", .codec = codecs::make_codec("bf16")};
-  measure_codec(bf16, values);
+  measure_codec(bf16);
   std::vector<double> slowest{bf16.encode, bf16.decode};
   for (CodecCandidate& candidate : candidates) {
-    if (candidate.codec) measure_codec(candidate, values);
+    if (candidate.codec) measure_codec(candidate);
     slowest.insert(slowest.end(), {candidate.encode, candidate.decode});
   }
   communicator.allreduce(std::span(slowest), Op::max, {.name = "rates of codecs"});

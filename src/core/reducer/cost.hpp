@@ -40,6 +40,9 @@ double predict(const NetworkCost& wire, const CodecCandidate& candidate, Rank ra
 /// Returns all candidates up to a class of error. The first one is uncompressed.
 std::vector<CodecCandidate> candidates_of(codecs::ErrorClass most);
 
+/// Measures the speed and the bytes of a candidate that has a codec, on this rank.
+void measure_codec(CodecCandidate& candidate);
+
 /// Collective. Measures the network, and the speed of the candidates, which it updates. All ranks receive the
 /// values of the slowest one. It takes some tenths of a second, and longer if a transfer of 1 MiB does.
 NetworkCost measure(Communicator& communicator, std::span<CodecCandidate> candidates);

@@ -1,6 +1,10 @@
 #include "schedule/cost.hpp"
 
 #include <algorithm>
+#include <set>
+#include <vector>
+
+#include "base/bits.hpp"
 
 namespace tutti::schedule {
 namespace {
@@ -9,30 +13,53 @@ bool receives_contribution(const Step& step) {
   return step.kind == StepKind::recv_reduce || step.kind == StepKind::recv_apart;
 }
 
-double round_seconds(std::span<const Step> steps, double block_bytes, Rank ranks, const LinkCost& link) {
+/// Messages and bytes over one kind of link.
+struct Traffic {
   double sent = 0;
   double received = 0;
-  double reduced = 0;
   int sends = 0;
   int receives = 0;
-  for (const Step& step : steps) {
-    const double bytes = block_bytes * step.blocks.size();
-    if (step.kind == StepKind::send) {
-      sent += bytes;
-      sends += step.joined ? 0 : 1;
-    } else if (step.kind == StepKind::reduce_apart) {
-      reduced += bytes * (ranks - 1);
-    } else {
-      received += bytes;
-      receives += step.joined ? 0 : 1;
-      if (step.kind == StepKind::recv_reduce) reduced += bytes;
-    }
+
+  void add(const Step& step, double bytes) {
+    (step.kind == StepKind::send ? sent : received) += bytes;
+    (step.kind == StepKind::send ? sends : receives) += step.joined ? 0 : 1;
   }
-  const int messages = std::max(sends, receives);
-  if (messages == 0) return reduced * link.reduce_seconds_per_byte;
-  return link.latency_s * (1 + link.further_message * (messages - 1)) +
-         std::max(sent, received) * link.seconds_per_byte + reduced * link.reduce_seconds_per_byte;
-}
+
+  void add_bytes(const Traffic& other) {
+    sent += other.sent;
+    received += other.received;
+  }
+
+  int messages() const { return std::max(sends, receives); }
+
+  double transfer_seconds(const LinkCost& link) const {
+    return std::max(sent, received) * link.seconds_per_byte;
+  }
+
+  double processor_seconds(const LinkCost& link) const {
+    return messages() * link.further_message * link.latency_s;
+  }
+};
+
+/// What one rank does in one round.
+struct RoundWork {
+  Traffic remote;
+  Traffic local;
+  double reduced = 0;  ///< bytes
+
+  double processor_seconds(const Network& network) const {
+    return remote.processor_seconds(network.link) + local.processor_seconds(network.local) +
+           local.transfer_seconds(network.local) + reduced * network.link.reduce_seconds_per_byte;
+  }
+
+  /// The time of the round if the rank has the link of its node to itself.
+  double seconds(const Network& network) const {
+    if (remote.messages() + local.messages() == 0) return processor_seconds(network);
+    const LinkCost& link = remote.messages() > 0 ? network.link : network.local;
+    return processor_seconds(network) + remote.transfer_seconds(network.link) +
+           link.latency_s * (1 - link.further_message);
+  }
+};
 
 /// The last round in which a rank reduces something. Later messages carry final values.
 std::uint32_t last_addition(const Schedule& schedule, Rank rank, std::uint32_t channel, StepList& sink) {
@@ -43,31 +70,120 @@ std::uint32_t last_addition(const Schedule& schedule, Rank rank, std::uint32_t c
   return schedule.rounds(rank, channel);
 }
 
-}  // namespace
+/// Adds up the cost of one segment from the steps of some nodes.
+class SegmentFormula {
+ public:
+  SegmentFormula(const Schedule& schedule, const Network& network, double block_bytes,
+                 const SizeFactors& widths)
+      : schedule_(schedule),
+        network_(network),
+        block_bytes_(block_bytes),
+        widths_(widths),
+        rounds_(schedule.channels()) {}
 
-double predict(const Schedule& schedule, Rank rank, std::uint64_t bytes, const LinkCost& link,
-               const SizeFactors& widths) {
-  StepList sink;
-  const double block_bytes = static_cast<double>(bytes) / schedule.blocks();
-  double slowest = 0;
-  for (std::uint32_t channel = 0; channel < schedule.channels(); ++channel) {
-    double seconds = 0;
-    double width = widths.contribution;
-    const std::uint32_t last = widths.sum == 1 ? 0 : last_addition(schedule, rank, channel, sink);
-    for (std::uint32_t round = 0; round < schedule.rounds(rank, channel); ++round) {
-      schedule.emit(rank, channel, round, sink);
+  void add_node(Rank node) {
+    const Rank first = node * network_.ranks_per_node;
+    const Rank last = std::min(first + network_.ranks_per_node, schedule_.ranks());
+    std::vector<double> processors(static_cast<std::size_t>(last - first));
+    Traffic of_segment;
+    for (std::uint32_t channel = 0; channel < schedule_.channels(); ++channel) {
+      std::vector<double>& seconds = rounds_[channel];
+      std::vector<Traffic> of_round;
+      for (Rank rank = first; rank < last; ++rank) {
+        of_round.resize(std::max<std::size_t>(of_round.size(), schedule_.rounds(rank, channel)));
+        seconds.resize(std::max(seconds.size(), of_round.size()));
+        each_round(rank, channel, [&](std::uint32_t round, const RoundWork& work) {
+          processors[static_cast<std::size_t>(rank - first)] += work.processor_seconds(network_);
+          of_segment.add_bytes(work.remote);
+          of_round[round].add_bytes(work.remote);
+          seconds[round] = std::max(seconds[round], work.seconds(network_));
+          if (work.remote.messages() == 0) return;
+          const double on_link = network_.link.latency_s + of_round[round].transfer_seconds(network_.link);
+          seconds[round] = std::max(seconds[round], on_link);
+        });
+      }
+    }
+    busy_ = std::max({busy_, of_segment.transfer_seconds(network_.link), std::ranges::max(processors)});
+  }
+
+  SegmentCost cost() const {
+    SegmentCost cost{.busy = busy_};
+    for (const std::vector<double>& channel : rounds_) {
+      double sum = 0;
+      for (const double seconds : channel) sum += seconds;
+      cost.seconds = std::max(cost.seconds, sum);
+    }
+    return cost;
+  }
+
+ private:
+  /// Calls visit(round, work) for each round of a rank.
+  template <class Visit>
+  void each_round(Rank rank, std::uint32_t channel, const Visit& visit) {
+    double width = widths_.contribution;
+    const std::uint32_t last = widths_.sum == 1 ? 0 : last_addition(schedule_, rank, channel, sink_);
+    for (std::uint32_t round = 0; round < schedule_.rounds(rank, channel); ++round) {
+      schedule_.emit(rank, channel, round, sink_);
       // In each round, a rank sends and receives the same kind of values: first contributions, then partial
       // sums, then results.
-      const auto steps = sink.steps();
+      const auto steps = sink_.steps();
       const bool gets =
           std::ranges::any_of(steps, [](const Step& step) { return step.kind == StepKind::recv; });
       if (gets || round > last) width = 1;
-      seconds += round_seconds(steps, block_bytes * width, schedule.ranks(), link);
-      if (std::ranges::any_of(steps, receives_contribution)) width = widths.sum;
+      visit(round, work_of(rank, steps, block_bytes_ * width));
+      if (std::ranges::any_of(steps, receives_contribution)) width = widths_.sum;
     }
-    slowest = std::max(slowest, seconds);
   }
-  return slowest;
+
+  RoundWork work_of(Rank rank, std::span<const Step> steps, double block_bytes) const {
+    RoundWork work;
+    for (const Step& step : steps) {
+      const double bytes = block_bytes * step.blocks.size();
+      if (step.kind == StepKind::reduce_apart) {
+        work.reduced += bytes * (schedule_.ranks() - 1);
+        continue;
+      }
+      (network_.node_of(step.peer) == network_.node_of(rank) ? work.local : work.remote).add(step, bytes);
+      if (step.kind == StepKind::recv_reduce) work.reduced += bytes;
+    }
+    return work;
+  }
+
+  const Schedule& schedule_;
+  const Network& network_;
+  double block_bytes_;
+  SizeFactors widths_;
+  StepList sink_;
+  std::vector<std::vector<double>> rounds_;  ///< for each channel and round, the seconds of the slowest node
+  double busy_ = 0;
+};
+
+}  // namespace
+
+double SegmentCost::pipelined(const Segments& segments) const {
+  const auto turns = static_cast<double>(base::ceil_div(segments.count, std::uint64_t{segments.in_flight}));
+  return std::max(turns * seconds, static_cast<double>(segments.count) * busy);
+}
+
+double predict(const GeneratedSchedule& schedule, const Network& network, const Segments& segments,
+               const SizeFactors& widths) {
+  const double block_bytes = segments.bytes / schedule.blocks();
+  SegmentFormula formula(schedule, network, block_bytes, widths);
+  // These ranks have the roles that the algorithms know: the root, one of a folded pair, an inner node of a
+  // tree, and one that is not folded.
+  const Rank last = schedule.ranks() - 1;
+  std::set<Rank> nodes;
+  for (const Rank rank : {schedule.root(), Rank{0}, std::min(Rank{2}, last), last})
+    nodes.insert(network.node_of(rank));
+  for (const Rank node : nodes) formula.add_node(node);
+  SegmentCost cost = formula.cost();
+  // At each level of a binary tree, the blocks of two children pass one link, and they are added on the way
+  // up.
+  const LinkCost& link = network.link;
+  const double level = link.latency_s * (1 + link.further_message / 2) +
+                       block_bytes * (2 * link.seconds_per_byte + link.reduce_seconds_per_byte);
+  cost.seconds = std::max(cost.seconds, schedule.depth() * level);
+  return cost.pipelined(segments);
 }
 
 }  // namespace tutti::schedule

@@ -23,11 +23,37 @@ struct SizeFactors {
   double sum = 1;           ///< for partial sums
 };
 
-/// Predicts the seconds that one rank takes for a buffer of `bytes`. Each round costs a latency, the larger
-/// of sent and received bytes, and the reduced bytes. Further messages of a round cost a part of a latency.
-/// The result is the time of the slowest channel. It reads only the steps of this rank, so it is fast at any
-/// rank count.
-double predict(const Schedule& schedule, Rank rank, std::uint64_t bytes, const LinkCost& link,
+/// The links between the ranks of a schedule. Consecutive ranks form a node, and share its link to the other
+/// nodes. That link carries bytes in both directions at once; the switch behind it is no limit.
+struct Network {
+  LinkCost link;        ///< between nodes; its gamma holds for all reductions
+  LinkCost local = {};  ///< between the ranks of a node
+  Rank ranks_per_node = 1;
+
+  Rank node_of(Rank rank) const { return rank / ranks_per_node; }
+};
+
+/// A buffer in equal segments. The schedule is executed once for each of them.
+struct Segments {
+  double bytes = 0;  ///< of one segment
+  std::uint64_t count = 1;
+  std::uint32_t in_flight = 1;  ///< most segments that a rank executes at the same time
+};
+
+/// What one segment costs if no other is in flight.
+struct SegmentCost {
+  double seconds = 0;  ///< until all ranks have finished it
+  double busy = 0;     ///< seconds for which it occupies the busiest link or processor
+
+  /// The seconds of all segments. Either their number in flight is the limit, or that link or processor.
+  double pipelined(const Segments& segments) const;
+};
+
+/// Predicts the seconds of a schedule by a formula. Each round costs a latency, the larger of sent and
+/// received bytes, and the reduced bytes. Further messages of a round cost a part of a latency. It reads only
+/// the steps of a few nodes, and takes the slowest of them in each round. So it is fast at any rank count,
+/// and all ranks get the same result. Simulator executes the same model message by message.
+double predict(const GeneratedSchedule& schedule, const Network& network, const Segments& segments,
                const SizeFactors& widths = {});
 
 }  // namespace tutti::schedule

@@ -155,6 +155,9 @@ struct Algorithm {
   std::uint32_t (*channels)(Shape) = [](Shape) { return 1U; };  ///< number of channels
   /// Valid values of Shape::radix. By default, the algorithm ignores it.
   std::span<const std::uint32_t> radices = only_radix_two;
+  /// For the cost model: the longest chain of messages of which each waits for the one before. It is needed
+  /// only if this chain is longer than the rounds of a rank, as in a tree.
+  std::uint32_t (*depth)(Shape) = [](Shape) { return 0U; };
 };
 
 /// Whether this rank has an input for a block of the schedule.
@@ -201,6 +204,9 @@ class GeneratedSchedule final : public Schedule {
   std::uint32_t blocks() const override { return blocks_; }
 
   std::uint32_t channels() const override { return channels_; }
+
+  /// See Algorithm::depth.
+  std::uint32_t depth() const { return algorithm_.depth(shape_); }
 
   std::uint32_t rounds(Rank rank, std::uint32_t channel) const override;
   void emit(Rank rank, std::uint32_t channel, std::uint32_t round, StepList& sink) const override;

@@ -28,7 +28,7 @@ class TcpTransport final : public Transport {
 
   Rank size() const override { return static_cast<Rank>(members_.size()); }
 
-  std::uint64_t best_message_bytes() const override { return 240 << 10; }
+  std::uint64_t best_message_bytes() const override { return tcp_message_bytes; }
 
   std::uint32_t lanes() const override { return connections_->lanes(); }
 

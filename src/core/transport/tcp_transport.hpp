@@ -1,11 +1,15 @@
 #pragma once
 
+#include <cstdint>
 #include <memory>
 
 #include "transport/tcp_connections.hpp"
 #include "transport/transport.hpp"
 
 namespace tutti::transport {
+
+/// Transport::best_message_bytes() of TCP.
+inline constexpr std::uint64_t tcp_message_bytes = 240 << 10;
 
 /// Creates a transport for all processes of a group that are connected by TCP. It needs no MPI.
 /// All processes must create their transports in the same order, and before any of them is split.

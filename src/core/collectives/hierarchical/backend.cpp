@@ -8,6 +8,7 @@
 #include "collectives/agreement.hpp"
 #include "collectives/communicator_state.hpp"
 #include "collectives/hierarchical/task.hpp"
+#include "collectives/p2p/algorithm_selector.hpp"
 #include "collectives/p2p/workspace.hpp"
 #include "collectives/shm/backend.hpp"
 
@@ -28,6 +29,16 @@ constexpr std::size_t short_link_segment_bytes = 1 << 20;
 /// Number of segments that the rails may be reducing while the node adds up the next one.
 constexpr std::size_t segments_ahead = 3;
 
+/// Whether an allreduce is divided into segments, and these into slices.
+bool is_divided(const Call& call) {
+  return call.count * call.element_bytes() > leader_bytes;
+}
+
+/// The number of elements in a whole segment, a multiple of the number of slices.
+std::size_t segment_count(const Call& call, std::size_t segment_bytes, std::size_t slices) {
+  return std::max(segment_bytes / call.element_bytes() / slices, std::size_t{1}) * slices;
+}
+
 }  // namespace
 
 /// An allreduce in segments. Every rank starts the operations of its node in the same order. The operations
@@ -35,12 +46,12 @@ constexpr std::size_t segments_ahead = 3;
 class HierarchicalAllreduce final : public HierarchicalTask {
  public:
   HierarchicalAllreduce(HierarchicalBackend& hierarchy, const Call& call, std::uint32_t sequence)
-      : HierarchicalTask(hierarchy, call, sequence) {
-    const auto slices = static_cast<std::size_t>(hierarchy.slices());
-    const std::size_t size = call.element_bytes();
+      : HierarchicalTask(hierarchy, call, sequence),
+        link_use_(RailCalls(call, topology(), hierarchy.segment_bytes()).call.link_use) {
+    const auto slices = static_cast<std::size_t>(topology().slices());
     std::size_t done = 0;
-    if (call.count * size > leader_bytes) {
-      const std::size_t most = std::max(hierarchy.segment_bytes() / size / slices, std::size_t{1}) * slices;
+    if (is_divided(call)) {
+      const std::size_t most = segment_count(call, hierarchy.segment_bytes(), slices);
       const std::size_t sliced = call.count / slices * slices;
       for (; done < sliced; done += parts_.back().count)
         parts_.push_back({done, std::min(most, sliced - done), slices > 1});
@@ -82,7 +93,7 @@ class HierarchicalAllreduce final : public HierarchicalTask {
   /// The elements of this rank's slice of a part.
   std::pair<std::size_t, std::size_t> share(const Part& part) const {
     if (!part.sliced) return {part.first, part.count};
-    const std::size_t slice = part.count / static_cast<std::size_t>(hierarchy().slices());
+    const std::size_t slice = part.count / static_cast<std::size_t>(topology().slices());
     return {part.first + slice * static_cast<std::size_t>(node().rank()), slice};
   }
 
@@ -175,9 +186,12 @@ class HierarchicalAllreduce final : public HierarchicalTask {
     Call call = of_rail(Collective::allreduce, part.sums.data());
     call.output = output(first);
     call.count = count;
+    // The few elements that the slices leave over are reduced by the first ranks alone.
+    if (part.sliced || topology().slices() == 1) call.link_use = link_use_;
     part.rail = rail().make(call);
   }
 
+  LinkUse link_use_;
   std::vector<Part> parts_;
   std::vector<AlignedBytes> free_sums_;
   std::size_t reduced_ = 0;   ///< parts that the node has added up
@@ -186,13 +200,47 @@ class HierarchicalAllreduce final : public HierarchicalTask {
   std::unique_ptr<Operation> node_operation_;
 };
 
+RailCalls::RailCalls(const Call& whole, const Topology& topology, std::size_t segment_bytes) : call(whole) {
+  call.algorithm = {};
+  if (!is_divided(whole)) return;
+  const auto slices = static_cast<std::size_t>(topology.slices());
+  call.count /= slices;
+  if (whole.collective != Collective::allreduce || call.count == 0) return;
+  call.count = std::min(call.count, segment_count(whole, segment_bytes, slices) / slices);
+  count = static_cast<double>(whole.count) / static_cast<double>(call.count * slices);
+  call.link_use = {.rails = static_cast<std::uint32_t>(slices),
+                   .calls = static_cast<std::uint32_t>(std::min<double>(count, segments_ahead))};
+}
+
+Seconds predict_hierarchical(const Call& whole, const Topology& topology, const Runtime& runtime,
+                             const RailCalls& calls, Seconds on_rails) {
+  Call part = whole;
+  const auto in_node = [&](Collective collective) {
+    part.collective = collective;
+    return shm::predict_shared_memory(part, topology.largest(), runtime);
+  };
+  const bool is_sliced = is_divided(whole) && topology.slices() > 1;
+  if (is_sliced) part.count /= static_cast<std::size_t>(topology.slices());
+  const Seconds node = is_sliced ? in_node(Collective::reduce_scatter) + in_node(Collective::allgather)
+                                 : in_node(Collective::reduce) + in_node(Collective::broadcast);
+  // Nodes and rails work at the same time, so the slower of them determines the duration. Of the faster one,
+  // only the first and the last segment add to it.
+  return std::max(node, on_rails) + std::min(node, on_rails) / calls.count;
+}
+
 HierarchicalBackend::HierarchicalBackend(CommunicatorState& communicator)
     : detector_(communicator.detector()), topology_(communicator.topology()) {}
 
+std::size_t HierarchicalBackend::segment_bytes_for(const AlgorithmSelector& selector) {
+  // So many times more bytes than on a short link must be in flight. A rail divides a long segment further,
+  // and so also uses all lanes of a long link.
+  const std::size_t factor = selector.segments_to_fill_link() / AlgorithmSelector::min_remote_segments;
+  return short_link_segment_bytes * (2 * factor - 1);
+}
+
 void HierarchicalBackend::connect(std::shared_ptr<CommunicatorState> node,
-                                  std::shared_ptr<CommunicatorState> rail, std::size_t link_factor) {
-  // A rail divides a long segment further, and so also uses all lanes of a long link.
-  segment_bytes_ = short_link_segment_bytes * (2 * link_factor - 1);
+                                  std::shared_ptr<CommunicatorState> rail, std::size_t segment_bytes) {
+  segment_bytes_ = segment_bytes;
   node_ = std::move(node);
   rail_ = std::move(rail);
   detector_.report_in(node_->node());
@@ -207,58 +255,36 @@ std::string HierarchicalBackend::connection() const {
                      topology_.canonical ? "" : "; messages between all where the order of additions counts");
 }
 
-/// The part of a call that each rail executes, if the message is long.
-Call HierarchicalBackend::rail_call(const Call& call) const {
-  Call part = call;
-  part.algorithm = {};
-  part.count /= static_cast<std::size_t>(slices());
-  return part;
-}
-
 std::string HierarchicalBackend::describe_schedule(const Call& call, std::string_view /*where*/) {
-  const Call part = rail_call(call);
+  const Call part = RailCalls(call, topology_, segment_bytes_).call;
   return rail_->selector().select(part).backend->describe_schedule(
       part, fmt::format(" on each rail of {} ranks", rail_->size()));
 }
 
 Seconds HierarchicalBackend::predict(const Call& call) {
-  const std::size_t bytes = call.count * call.element_bytes();
-  const auto in_node = [&](Call part, Collective collective) {
-    part.collective = collective;
-    return shm::predict_shared_memory(part, topology_.largest(), node_->runtime());
-  };
-  const auto on_rail = [&](const Call& part) {
-    return rail_->selector().select(part).backend->predict(part);
-  };
-  Call wire = call;
-  wire.algorithm = {};
-  if (bytes <= leader_bytes)
-    return in_node(call, Collective::reduce) + on_rail(wire) + in_node(call, Collective::broadcast);
-  const Call part = rail_call(call);
-  const Seconds node = in_node(part, Collective::reduce_scatter) + in_node(part, Collective::allgather);
-  const Seconds rails = on_rail(part);
-  // Nodes and rails work at the same time, so the slower of them determines the duration. Of the faster one,
-  // only the first and the last segment add to it.
-  const double segments = std::max(1.0, static_cast<double>(bytes) / static_cast<double>(segment_bytes_));
-  return std::max(node, rails) + std::min(node, rails) / segments;
+  const RailCalls calls(call, topology_, segment_bytes_);
+  const Seconds in_flight = rail_->selector().select(calls.call).backend->predict(calls.call);
+  return predict_hierarchical(call, topology_, node_->runtime(), calls,
+                              in_flight * calls.count / calls.call.link_use.calls);
 }
 
 std::string HierarchicalBackend::unsupported(const Call& call) const {
   if (!connected()) return "all ranks are on one node, or each rank is on a node of its own";
-  return accepts(call) ? "" : "this call is not supported for this distribution of ranks over nodes";
+  return accepts(call, topology_) ? ""
+                                  : "this call is not supported for this distribution of ranks over nodes";
 }
 
-bool HierarchicalBackend::accepts(const Call& call) const {
+bool HierarchicalBackend::accepts(const Call& call, const Topology& topology) {
   const bool free = !is_floating(call.type) || call.op == Op::min || call.op == Op::max;
-  const bool in_order = topology_.canonical || call.any_order || free;
+  const bool in_order = topology.canonical || call.any_order || free;
   // Every node must have a rank with the same local rank as the root.
   const bool crosses =
-      topology_.place_of[static_cast<std::size_t>(call.root)] < *std::ranges::min_element(topology_.sizes);
+      topology.place_of[static_cast<std::size_t>(call.root)] < *std::ranges::min_element(topology.sizes);
   switch (call.collective) {
     case Collective::allreduce: return in_order;
     case Collective::reduce: return in_order && crosses;
-    case Collective::reduce_scatter: return in_order && topology_.even();
-    case Collective::allgather: return call.counts.empty() && topology_.even();
+    case Collective::reduce_scatter: return in_order && topology.even();
+    case Collective::allgather: return call.counts.empty() && topology.even();
     case Collective::broadcast: return crosses;
     case Collective::alltoall: break;
   }

@@ -11,7 +11,22 @@
 
 namespace tutti::collectives {
 
+class AlgorithmSelector;
 class CommunicatorState;
+struct Runtime;
+
+/// The calls that a collective over several nodes makes on a rail.
+struct RailCalls {
+  Call call;         ///< the first one; the others are like it
+  double count = 1;  ///< a shorter last one counts in part
+
+  /// `segment_bytes` is that of HierarchicalBackend.
+  RailCalls(const Call& whole, const Topology& topology, std::size_t segment_bytes);
+};
+
+/// Predicts the duration of a collective over several nodes. `on_rails` is that of all its `calls`.
+Seconds predict_hierarchical(const Call& whole, const Topology& topology, const Runtime& runtime,
+                             const RailCalls& calls, Seconds on_rails);
 
 /// Collectives over several nodes, whose ranks share memory. An allreduce has three steps: a reduce-scatter
 /// in each node, an allreduce on each rail, and an allgather in each node. Long messages are split into
@@ -25,10 +40,14 @@ class HierarchicalBackend final : public Backend {
   /// `communicator` is the one of all ranks. It must outlive the object.
   explicit HierarchicalBackend(CommunicatorState& communicator);
 
-  /// Enables the backend with the communicators of this rank's node and rail. `link_factor` tells how many
-  /// times more bytes than on a short link must be in flight between the nodes.
+  /// The size of segments that keeps the link between the nodes busy.
+  static std::size_t segment_bytes_for(const AlgorithmSelector& selector);
+  /// Whether the backend supports a call on these nodes.
+  static bool accepts(const Call& call, const Topology& topology);
+
+  /// Enables the backend with the communicators of this rank's node and rail.
   void connect(std::shared_ptr<CommunicatorState> node, std::shared_ptr<CommunicatorState> rail,
-               std::size_t link_factor);
+               std::size_t segment_bytes);
 
   /// Size of the segments of an allreduce.
   std::size_t segment_bytes() const { return segment_bytes_; }
@@ -43,9 +62,6 @@ class HierarchicalBackend final : public Backend {
 
   const Topology& topology() const { return topology_; }
 
-  /// Number of slices into which the ranks of a node divide a segment.
-  Rank slices() const { return topology_.even() ? topology_.sizes.front() : 1; }
-
   std::string_view name() const override { return own_name; }
 
   std::string unsupported(const Call& call) const override;
@@ -59,9 +75,6 @@ class HierarchicalBackend final : public Backend {
   std::string describe_schedule(const Call& call, std::string_view where) override;
 
  private:
-  bool accepts(const Call& call) const;
-  Call rail_call(const Call& call) const;
-
   FailureDetector& detector_;
   const Topology& topology_;
   std::shared_ptr<CommunicatorState> node_;

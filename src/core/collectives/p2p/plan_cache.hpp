@@ -45,7 +45,7 @@ class PlanCache {
              call.op == other.op && call.root == other.root && call.prescale == other.prescale &&
              call.any_order == other.any_order && call.partial_input == other.partial_input &&
              call.contributors == other.contributors && in_place == other_in_place &&
-             call.algorithm == other.algorithm &&
+             call.algorithm == other.algorithm && call.link_use == other.link_use &&
              std::equal(counts.begin(), counts.end(), other.counts.begin(), other.counts.end());
     }
   };

@@ -3,7 +3,6 @@
 #include <array>
 #include <bit>
 #include <cstdint>
-#include <optional>
 
 #include "schedule/schedule.hpp"
 
@@ -45,8 +44,9 @@ inline Block block_of(Rank rank) {
 }
 
 /// Reduces any rank count to a power of two, as the canonical order requires. The first pairs of neighbouring
-/// ranks are folded: the even rank of a pair works for both. Folded pairs and single ranks are the leaves of
-/// a binary tree. For example, 5 ranks have the leaves (0, 1), 2, 3 and 4.
+/// ranks are folded. Unless an algorithm divides the work, the even rank of a pair works for both. Folded
+/// pairs and single ranks are the leaves of a binary tree. For example, 5 ranks have the leaves (0, 1), 2, 3
+/// and 4.
 struct FoldedRanks {
   std::uint32_t leaves;  ///< the largest power of two that is not above the rank count
   std::uint32_t folded;  ///< number of pairs
@@ -74,25 +74,5 @@ struct FoldedRanks {
     return static_cast<Rank>(leaf_index < folded ? 2 * leaf_index : leaf_index + folded);
   }
 };
-
-/// Emits the rounds with which ranks that have a proxy take part in an allreduce: in the first of `rounds`,
-/// they send their input, and in the last, they receive the result. Returns the number of the round among the
-/// others if this rank takes part in it.
-inline std::optional<std::uint32_t> round_of_worker(Shape shape, const FoldedRanks& fold, std::uint32_t round,
-                                                    std::uint32_t rounds, Block all, StepList& sink) {
-  if (fold.folded == 0) return round;
-  const bool aside = fold.has_proxy(shape.rank);
-  const bool is_proxy = fold.in_pair(shape.rank) && !aside;
-  if (round == 0) {
-    if (aside) sink.send(shape.rank - 1, all);
-    if (is_proxy) sink.recv_reduce(shape.rank + 1, all);
-  } else if (round + 1 == rounds) {
-    if (aside) sink.recv(shape.rank - 1, all);
-    if (is_proxy) sink.send(shape.rank + 1, all);
-  } else if (!aside) {
-    return round - 1;
-  }
-  return std::nullopt;
-}
 
 }  // namespace tutti::schedule::algorithm

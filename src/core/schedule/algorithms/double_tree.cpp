@@ -40,6 +40,11 @@ std::uint32_t rounds(Shape shape, std::uint32_t) {
   return shape.ranks > 1 ? 5 : 0;
 }
 
+/// Up the tree and down again.
+std::uint32_t depth(Shape shape) {
+  return 2 * static_cast<std::uint32_t>(std::bit_width(static_cast<std::uint32_t>(shape.ranks - 1)));
+}
+
 /// The neighbours of a position in the tree. Position 0 is the root. Its only child is the root of an
 /// in-order binary tree of the positions 1 to p - 1. The odd positions are its leaves. A missing neighbour is
 /// -1.
@@ -110,6 +115,7 @@ const Algorithm double_tree_allreduce{
     .rounds = rounds,
     .emit = emit,
     .blocks = blocks,
-    .channels = channels};
+    .channels = channels,
+    .depth = depth};
 
 }  // namespace tutti::schedule::algorithm

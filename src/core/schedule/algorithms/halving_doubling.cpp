@@ -1,8 +1,13 @@
 // Halving-doubling: a reduce-scatter in which ranks exchange half of what they exchanged before, followed by
 // an allgather with the same rounds in reverse order. It takes 2 log2 p rounds, and each rank sends 2 (p-1)/p
 // of the buffer, so it suits long messages. The distance between partners doubles in each round. In most
-// libraries it halves, but only doubling gives the canonical order. If p is not a power of two, some ranks
-// first send their input to their neighbour, and receive the result in a last round; see FoldedRanks.
+// libraries it halves, but only doubling gives the canonical order.
+//
+// If p is not a power of two, some leaves of the canonical tree are pairs of ranks; see FoldedRanks. The two
+// halves of the buffer are then reduced separately. Each rank of a pair adds up one half in a first round,
+// works for that half, and receives the other in a last round. A rank that is a leaf alone works for both. So
+// no rank sends more than twice the buffer. If one rank worked for its pair, it would send three times the
+// buffer.
 //
 // clang-format off
 // Worked out (allreduce halving_doubling, 5 ranks; tutti explain reads it back):
@@ -20,7 +25,8 @@ namespace tutti::schedule::algorithm {
 namespace {
 
 std::uint32_t blocks(Shape shape) {
-  return FoldedRanks(shape.ranks).leaves;
+  const FoldedRanks fold(shape.ranks);
+  return fold.leaves * (fold.folded > 0 ? 2 : 1);
 }
 
 std::uint32_t rounds(Shape shape, std::uint32_t) {
@@ -29,9 +35,8 @@ std::uint32_t rounds(Shape shape, std::uint32_t) {
 }
 
 /// The blocks that a leaf still reduces after `halvings` rounds. Bit s of its number selects the half that it
-/// keeps in round s.
-Block kept(const FoldedRanks& fold, std::uint32_t leaf, std::uint32_t halvings) {
-  Block range{0, fold.leaves};
+/// keeps in round s. It begins with `range`.
+Block kept(Block range, std::uint32_t leaf, std::uint32_t halvings) {
   for (std::uint32_t s = 0; s < halvings; ++s) {
     const std::uint32_t middle = range.first + range.size() / 2;
     ((leaf >> s) & 1U) != 0 ? range.first = middle : range.last = middle;
@@ -39,23 +44,44 @@ Block kept(const FoldedRanks& fold, std::uint32_t leaf, std::uint32_t halvings) 
   return range;
 }
 
-void emit(Shape shape, std::uint32_t channel, std::uint32_t round, StepList& sink) {
-  const FoldedRanks fold(shape.ranks);
-  const auto exchange = round_of_worker(shape, fold, round, rounds(shape, channel), {0, fold.leaves}, sink);
-  if (!exchange) return;
-  const std::uint32_t leaf = fold.leaf(shape.rank);
-  const bool reducing = *exchange < fold.levels();
-  const std::uint32_t s = reducing ? *exchange : 2 * fold.levels() - 1 - *exchange;
-  const std::uint32_t partner = leaf ^ (1U << s);
-  const Block mine = kept(fold, leaf, s + 1);
-  const Block theirs = kept(fold, partner, s + 1);
-  const Rank peer = fold.worker(partner);
+/// The blocks of half 0 or 1 of the buffer. If no ranks are folded, half 0 is the whole buffer.
+Block blocks_of_half(const FoldedRanks& fold, std::uint32_t half) {
+  return {half * fold.leaves, (half + 1) * fold.leaves};
+}
+
+/// Sends the blocks of the peer and adds up those of this rank, or else does the reverse with the sums.
+void exchange(Rank peer, Block mine, Block theirs, bool reducing, StepList& sink) {
   if (reducing) {
     sink.send(peer, theirs);
     sink.recv_reduce(peer, mine);
   } else {
     sink.send(peer, mine);
     sink.recv(peer, theirs);
+  }
+}
+
+/// Emits one of the rounds between the leaves, for one half of the buffer.
+void emit_for_half(const FoldedRanks& fold, Rank rank, std::uint32_t half, std::uint32_t round,
+                   StepList& sink) {
+  const bool reducing = round < fold.levels();
+  const std::uint32_t s = reducing ? round : 2 * fold.levels() - 1 - round;
+  const std::uint32_t leaf = fold.leaf(rank);
+  const std::uint32_t partner = leaf ^ (1U << s);
+  const Rank peer = fold.worker(partner) + (partner < fold.folded ? static_cast<Rank>(half) : 0);
+  const Block all = blocks_of_half(fold, half);
+  exchange(peer, kept(all, leaf, s + 1), kept(all, partner, s + 1), reducing, sink);
+}
+
+void emit(Shape shape, std::uint32_t channel, std::uint32_t round, StepList& sink) {
+  const FoldedRanks fold(shape.ranks);
+  if (fold.folded == 0) return emit_for_half(fold, shape.rank, 0, round, sink);
+  const bool is_inside_pairs = round == 0 || round + 1 == rounds(shape, channel);
+  if (fold.in_pair(shape.rank)) {
+    const auto half = static_cast<std::uint32_t>(shape.rank % 2);
+    if (!is_inside_pairs) return emit_for_half(fold, shape.rank, half, round - 1, sink);
+    exchange(shape.rank ^ 1, blocks_of_half(fold, half), blocks_of_half(fold, 1 - half), round == 0, sink);
+  } else if (!is_inside_pairs) {
+    for (const std::uint32_t half : {0U, 1U}) emit_for_half(fold, shape.rank, half, round - 1, sink);
   }
 }
 

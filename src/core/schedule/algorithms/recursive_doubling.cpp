@@ -11,6 +11,8 @@
 //       2  >3[0] +3[0]          >4[0] +4[0]  >0[0] +0[0]  >2[0] +2[0]
 //       3  >1[0]        <0[0]
 // clang-format on
+#include <optional>
+
 #include "schedule/algorithms/algorithms.hpp"
 
 namespace tutti::schedule::algorithm {
@@ -19,6 +21,26 @@ namespace {
 std::uint32_t rounds(Shape shape, std::uint32_t) {
   const FoldedRanks fold(shape.ranks);
   return fold.levels() + (fold.folded > 0 ? 2 : 0);
+}
+
+/// Emits the rounds with which ranks that have a proxy take part in an allreduce: in the first of `rounds`,
+/// they send their input, and in the last, they receive the result. Returns the number of the round among the
+/// others if this rank takes part in it.
+std::optional<std::uint32_t> round_of_worker(Shape shape, const FoldedRanks& fold, std::uint32_t round,
+                                             std::uint32_t rounds, Block all, StepList& sink) {
+  if (fold.folded == 0) return round;
+  const bool aside = fold.has_proxy(shape.rank);
+  const bool is_proxy = fold.in_pair(shape.rank) && !aside;
+  if (round == 0) {
+    if (aside) sink.send(shape.rank - 1, all);
+    if (is_proxy) sink.recv_reduce(shape.rank + 1, all);
+  } else if (round + 1 == rounds) {
+    if (aside) sink.recv(shape.rank - 1, all);
+    if (is_proxy) sink.send(shape.rank + 1, all);
+  } else if (!aside) {
+    return round - 1;
+  }
+  return std::nullopt;
 }
 
 void emit(Shape shape, std::uint32_t channel, std::uint32_t round, StepList& sink) {

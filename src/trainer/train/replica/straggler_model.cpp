@@ -55,7 +55,7 @@ double factor_in(std::string_view text) {
 
 }  // namespace
 
-StragglerModel StragglerModel::parse(std::string_view text) {
+StragglerModel StragglerModel::parse(std::string_view text, std::string_view option) {
   StragglerModel model;
   if (text.empty()) return model;
   try {
@@ -65,7 +65,7 @@ StragglerModel StragglerModel::parse(std::string_view text) {
     model.add(options);
     options.finish();
   } catch (const InvalidArgument& error) {
-    base::fail<InvalidArgument>("--stragglers '{}': {}\n  expected {}", text, error.what(), grammar);
+    base::fail<InvalidArgument>("{} '{}': {}\n  expected {}", option, text, error.what(), grammar);
   }
   return model;
 }

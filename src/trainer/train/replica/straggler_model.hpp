@@ -31,8 +31,8 @@ class StragglerModel {
   /// Simulates no stragglers.
   StragglerModel() = default;
   /// Parses the text form. An empty text simulates no stragglers. Throws InvalidArgument that shows the
-  /// grammar.
-  static StragglerModel parse(std::string_view text);
+  /// grammar, and names `option`.
+  static StragglerModel parse(std::string_view text, std::string_view option = "--stragglers");
 
   /// Returns how long the rank sleeps before a step: at most one minute, also with a heavy tail.
   Seconds at(Rank rank, std::uint64_t step, std::uint64_t seed) const;

@@ -1,0 +1,79 @@
+#pragma once
+
+#include <cstdint>
+#include <map>
+#include <optional>
+#include <utility>
+#include <vector>
+
+#include "collectives/call.hpp"
+#include "collectives/runtime.hpp"
+#include "schedule/cost.hpp"
+
+namespace tutti::collectives {
+
+/// The cost of messages between nodes if nothing was measured. It assumes a network of 10 Gbit/s with TCP.
+inline constexpr schedule::LinkCost default_remote_link{
+    .latency_s = 25e-6, .seconds_per_byte = 8e-10, .reduce_seconds_per_byte = 5e-11};
+
+/// Selects the algorithm and the segments of the backend `p2p`. Of the valid algorithms, it selects the one
+/// with the shortest predicted time. If a call requires the canonical order, an algorithm is valid only after
+/// schedule::check() has proved that property for this rank count.
+///
+/// It sends no messages and gives the same answers on every rank, so it also serves to predict a job that
+/// does not run.
+class AlgorithmSelector {
+ public:
+  /// Segments in flight between nearby nodes. They keep the network busy while this rank reduces; more would
+  /// only wait in socket buffers.
+  static constexpr std::uint32_t min_remote_segments = 8;
+
+  /// Uses the measured costs of messages, if there are any. `runtime` must outlive the object. The order is
+  /// proved for `proved_ranks` instead if that is set, which is only for predictions.
+  AlgorithmSelector(const Runtime& runtime, Rank ranks, std::optional<Rank> proved_ranks = {});
+
+  /// Tells whether the ranks are on several nodes, and how many consecutive ones share a node. This
+  /// determines the costs of messages and the size of segments.
+  void set_remote(bool remote, Rank ranks_per_node = 1) {
+    remote_ = remote;
+    ranks_per_node_ = ranks_per_node;
+  }
+
+  const schedule::LinkCost& remote_link() const { return remote_link_; }
+
+  /// The number of segments in flight that the measured latency and rate between nodes need.
+  std::uint32_t segments_to_fill_link() const;
+
+  /// As in Backend. The first call for an algorithm runs the checker.
+  bool keeps_canonical_order(const Call& call);
+  /// The duration with the algorithm that the call names, or else with the fastest one. It is that of all
+  /// calls that are in flight together; see Call::link_use.
+  Seconds predict(const Call& call);
+  /// As in Backend.
+  AlgorithmChoice choose(const Call& call);
+  std::vector<AlgorithmChoice> choices(const Call& call);
+
+  /// The size of segments in bytes, as Geometry expects it, for a call that names its algorithm.
+  std::uint64_t segment_for(const schedule::Schedule& schedule, const Call& call) const;
+  /// The number of segments in flight.
+  std::uint32_t in_flight(const AlgorithmChoice& choice) const;
+
+  /// The arguments of the cost model for a call that names its algorithm.
+  schedule::Network network_for(const Call& call) const;
+  schedule::Segments segments_of(const schedule::Schedule& schedule, const Call& call) const;
+
+ private:
+  bool is_canonical(const schedule::Algorithm& algorithm, Rank root, std::uint32_t radix);
+
+  const base::CoreOptions& options_;
+  Rank ranks_;
+  Rank proved_ranks_;
+  bool remote_ = false;
+  Rank ranks_per_node_ = 1;
+  schedule::LinkCost local_link_;
+  schedule::LinkCost remote_link_;
+  /// Results of the checker: whether (algorithm, (root, radix)) is canonical.
+  std::map<std::pair<const schedule::Algorithm*, std::pair<Rank, std::uint32_t>>, bool> canonical_;
+};
+
+}  // namespace tutti::collectives

@@ -1,0 +1,1 @@
+tutti_layer(prediction SOURCES allreduce.cpp step.cpp table.cpp)

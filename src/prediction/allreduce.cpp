@@ -1,0 +1,169 @@
+#include "prediction/allreduce.hpp"
+
+#include <algorithm>
+#include <cmath>
+#include <functional>
+#include <memory>
+#include <queue>
+#include <vector>
+
+#include "base/error.hpp"
+#include "collectives/shm/backend.hpp"
+
+namespace tutti::prediction {
+
+using collectives::AlgorithmChoice;
+using collectives::AlgorithmSelector;
+using collectives::Call;
+using collectives::HierarchicalBackend;
+
+namespace {
+
+/// The checker needs memory that grows with the square of the rank count. Whether an algorithm keeps the
+/// canonical order is the same for all counts from this one on, as far as `tutti verify` has been run.
+constexpr Rank most_proved_ranks = 100;
+
+/// With more ranks, a schedule with a quadratic number of messages is not executed.
+constexpr Rank most_quadratic_ranks = 128;
+
+/// An alternative is executed only if its formula gives less than so many times the best time so far.
+constexpr double worth_executing = 1.5;
+
+collectives::Runtime runtime_of(const Cluster& cluster) {
+  auto profile = std::make_shared<collectives::TuningProfile>(cluster.profile);
+  profile->remote = cluster.link;
+  collectives::Runtime runtime;
+  runtime.options = cluster.options;
+  runtime.profile = std::move(profile);
+  runtime.processors = static_cast<unsigned>(cluster.ranks_per_node);
+  return runtime;
+}
+
+collectives::Topology consecutive_nodes(Rank ranks, Rank ranks_per_node) {
+  std::vector<std::int32_t> nodes;
+  for (Rank rank = 0; rank < ranks; ++rank) nodes.push_back(rank / ranks_per_node);
+  return collectives::topology_of(nodes);
+}
+
+/// Whether a rank sends at least as many messages as there are other ranks.
+bool is_quadratic(const schedule::Schedule& schedule) {
+  schedule::StepList sink;
+  std::ptrdiff_t sends = 0;
+  for (std::uint32_t round = 0; round < schedule.rounds(0, 0); ++round) {
+    schedule.emit(0, 0, round, sink);
+    sends += std::ranges::count(sink.steps(), schedule::StepKind::send, &schedule::Step::kind);
+  }
+  return sends >= schedule.ranks() - 1;
+}
+
+/// The time of the fastest broadcast of an empty message to all nodes (Karp et al., Optimal broadcast and
+/// summation in the LogP model, 1993): each rank of a node that has it passes it on as often as it can.
+double fastest_broadcast(const collectives::Topology& topology, const schedule::LinkCost& link) {
+  std::priority_queue<double, std::vector<double>, std::greater<>> next_sends;
+  double arrival = 0;
+  const Rank ranks_per_node = topology.largest();
+  for (Rank node = 1; node < topology.nodes(); ++node) {
+    for (Rank rank = 0; rank < ranks_per_node; ++rank) next_sends.push(arrival);
+    const double send = next_sends.top();
+    next_sends.pop();
+    next_sends.push(send + link.further_message * link.latency_s);
+    arrival = send + link.latency_s;
+  }
+  return arrival;
+}
+
+}  // namespace
+
+AllreducePredictor::AllreducePredictor(const Cluster& cluster, Rank ranks)
+    : runtime_(runtime_of(cluster)),
+      topology_(consecutive_nodes(ranks, cluster.ranks_per_node)),
+      all_(runtime_, ranks, std::min(ranks, most_proved_ranks)),
+      rail_(runtime_, topology_.nodes(), std::min(topology_.nodes(), most_proved_ranks)) {
+  all_.set_remote(topology_.nodes() > 1, topology_.consecutive_ranks());
+  rail_.set_remote(true);
+}
+
+Call AllreducePredictor::call_of(std::uint64_t bytes, bool any_order) const {
+  return {.count = bytes / sizeof(float),
+          .any_order = any_order || runtime_.options.any_order.value_or(false)};
+}
+
+bool AllreducePredictor::may_use_rails(const Call& call) const {
+  return runtime_.options.shared_memory && topology_.has_rails() &&
+         HierarchicalBackend::accepts(call, topology_);
+}
+
+collectives::RailCalls AllreducePredictor::rail_calls(const Call& call) const {
+  return {call, topology_, HierarchicalBackend::segment_bytes_for(all_)};
+}
+
+Estimate AllreducePredictor::estimate(const Call& call, bool on_rails, const AlgorithmChoice& choice,
+                                      bool may_execute) {
+  const collectives::RailCalls calls = rail_calls(call);
+  const AlgorithmSelector& selector = on_rails ? rail_ : all_;
+  Call named = on_rails ? calls.call : call;
+  named.algorithm = choice;
+  const schedule::GeneratedSchedule schedule(*choice.algorithm, on_rails ? topology_.nodes() : ranks(), 0,
+                                             choice.radix);
+  const schedule::Network network = selector.network_for(named);
+  schedule::Segments segments = selector.segments_of(schedule, named);
+  if (on_rails) {
+    // All rails do the same, so one is executed with its share of the link. The segments of all its calls
+    // follow each other like those of one call.
+    const double all = static_cast<double>(segments.count) / named.link_use.calls * calls.count;
+    segments.count = static_cast<std::uint64_t>(std::ceil(all));
+    segments.bytes *= all / std::ceil(all);
+  }
+  Estimate result{.algorithm = text_of(choice)};
+  result.executed = may_execute && (schedule.ranks() <= most_quadratic_ranks || !is_quadratic(schedule));
+  result.seconds = result.executed ? simulators_.try_emplace({choice.algorithm, schedule.ranks()}, schedule)
+                                         .first->second.seconds(network, segments)
+                                   : schedule::predict(schedule, network, segments);
+  if (on_rails) {
+    result.algorithm = fmt::format("{}/{}", HierarchicalBackend::own_name, result.algorithm);
+    result.seconds = predict_hierarchical(call, topology_, runtime_, calls, Seconds(result.seconds)).count();
+  }
+  return result;
+}
+
+// The backends are tried in the order of HostBackends.
+Estimate AllreducePredictor::selected(std::uint64_t bytes) {
+  const Call call = call_of(bytes, false);
+  if (const std::string& name = runtime_.options.algorithm; !name.empty()) {
+    const AlgorithmChoice choice = collectives::parse_choice(call.collective, name);
+    base::require(choice.algorithm != nullptr,
+                  "'{}' is a backend, but a prediction needs an algorithm such as ring, or none", name);
+    return estimate(call, false, choice, true);
+  }
+  if (ranks() == 1) return {.algorithm = "none"};
+  if (topology_.nodes() == 1 && runtime_.options.shared_memory) {
+    return {.algorithm = std::string(collectives::shm::SharedMemoryBackend::own_name),
+            .seconds = collectives::shm::predict_shared_memory(call, ranks(), runtime_).count()};
+  }
+  if (may_use_rails(call)) return estimate(call, true, rail_.choose(rail_calls(call).call), true);
+  return estimate(call, false, all_.choose(call), true);
+}
+
+Estimate AllreducePredictor::best(std::uint64_t bytes, bool any_order) {
+  const Call call = call_of(bytes, any_order);
+  Estimate best = selected(bytes);
+  const auto consider = [&](bool on_rails, const std::vector<AlgorithmChoice>& choices) {
+    for (const AlgorithmChoice& choice : choices) {
+      const Estimate rough = estimate(call, on_rails, choice, false);
+      if (rough.algorithm == best.algorithm || rough.seconds >= worth_executing * best.seconds) continue;
+      Estimate exact = estimate(call, on_rails, choice, true);
+      if (exact.seconds < best.seconds) best = std::move(exact);
+    }
+  };
+  if (may_use_rails(call)) consider(true, rail_.choices(rail_calls(call).call));
+  consider(false, all_.choices(call));
+  return best;
+}
+
+double AllreducePredictor::lower_bound(std::uint64_t bytes) const {
+  const double nodes = topology_.nodes();
+  const double transfer = 2 * (nodes - 1) / nodes * static_cast<double>(bytes) * link().seconds_per_byte;
+  return std::max(transfer, fastest_broadcast(topology_, link()));
+}
+
+}  // namespace tutti::prediction

@@ -1,0 +1,71 @@
+#pragma once
+
+#include <cstdint>
+#include <map>
+#include <string>
+#include <utility>
+
+#include "base/non_copyable.hpp"
+#include "collectives/hierarchical/backend.hpp"
+#include "collectives/p2p/algorithm_selector.hpp"
+#include "collectives/runtime.hpp"
+#include "collectives/topology.hpp"
+#include "schedule/simulator.hpp"
+
+namespace tutti::prediction {
+
+/// A cluster of equal nodes, in which each rank has a processor.
+struct Cluster {
+  base::CoreOptions options = {};  ///< as a session would have them; they determine order and segments
+  schedule::LinkCost link = collectives::default_remote_link;
+  /// Costs inside a node. Those that it lacks have their defaults, and its rules are ignored.
+  collectives::TuningProfile profile = {};
+  Rank ranks_per_node = 1;  ///< consecutive ranks; the last node may have fewer
+};
+
+/// The predicted time of one way to carry out a call.
+struct Estimate {
+  std::string algorithm;  ///< such as "shm", "ring" or "hierarchical/ring"
+  double seconds = 0;
+  bool executed = false;  ///< false if the time is from a formula
+};
+
+/// Predicts allreduces of fp32 sums on some ranks of a cluster. Sizes are bytes of the buffer.
+class AllreducePredictor : private base::NonCopyable {
+ public:
+  AllreducePredictor(const Cluster& cluster, Rank ranks);
+
+  Rank ranks() const { return static_cast<Rank>(topology_.node_of.size()); }
+
+  const collectives::Topology& topology() const { return topology_; }
+
+  const schedule::LinkCost& link() const { return all_.remote_link(); }
+
+  /// What the library selects with the options of the cluster. Throws InvalidArgument if these name a backend
+  /// instead of an algorithm.
+  Estimate selected(std::uint64_t bytes);
+
+  /// The fastest of all algorithms, on the rails and between all ranks, that keep the order which the options
+  /// require. With `any_order`, the others count too.
+  Estimate best(std::uint64_t bytes, bool any_order);
+
+  /// Seconds that no algorithm can beat in this model; 0 on a single node. It is the longer of two times: to
+  /// tell all nodes of one contribution, and to send 2 (nodes - 1) / nodes of the buffer over each link.
+  double lower_bound(std::uint64_t bytes) const;
+
+ private:
+  collectives::Call call_of(std::uint64_t bytes, bool any_order) const;
+  bool may_use_rails(const collectives::Call& call) const;
+  collectives::RailCalls rail_calls(const collectives::Call& call) const;
+  Estimate estimate(const collectives::Call& call, bool on_rails, const collectives::AlgorithmChoice& choice,
+                    bool may_execute);
+
+  collectives::Runtime runtime_;
+  collectives::Topology topology_;
+  collectives::AlgorithmSelector all_;   ///< for messages between all ranks
+  collectives::AlgorithmSelector rail_;  ///< for those of one rail
+  /// By algorithm and rank count.
+  std::map<std::pair<const schedule::Algorithm*, Rank>, schedule::Simulator> simulators_;
+};
+
+}  // namespace tutti::prediction

@@ -1,0 +1,111 @@
+#include "prediction/step.hpp"
+
+#include <algorithm>
+#include <cmath>
+#include <map>
+
+#include "base/bits.hpp"
+#include "base/error.hpp"
+#include "reducer/layout.hpp"
+
+namespace tutti::prediction {
+namespace {
+
+/// The times of stragglers are averaged over the first so many steps.
+constexpr std::size_t sampled_steps = 200;
+
+/// Backward computes two products for each one of forward.
+constexpr double backward_share = 2.0 / 3;
+
+struct BucketCost {
+  double ready = 0;  ///< the part of the computation after which its gradients are complete
+  double seconds = 0;
+};
+
+/// The constants that reducer::measure() would find on these ranks.
+reducer::NetworkCost network_cost(AllreducePredictor& allreduce) {
+  constexpr std::uint64_t long_bytes = reducer::chunk_elements * sizeof(float);
+  const double latency = allreduce.selected(sizeof(float)).seconds;
+  const double per_byte = (allreduce.selected(long_bytes).seconds - latency) / long_bytes;
+  reducer::NetworkCost cost{latency, per_byte, latency / 2, per_byte / 2};
+  if (allreduce.topology().nodes() == 1) return cost;
+  // Encoded parts do not use the rails. Each rank sends to every other, over the link of its node.
+  const schedule::LinkCost& link = allreduce.link();
+  const double neighbors = allreduce.topology().largest();
+  const double remote_peers = allreduce.ranks() - neighbors;
+  cost.message_latency = link.latency_s * (1 + link.further_message * (remote_peers - 1));
+  cost.message_per_byte = link.seconds_per_byte * neighbors * remote_peers / (allreduce.ranks() - 1);
+  return cost;
+}
+
+std::vector<BucketCost> buckets_of(AllreducePredictor& allreduce, const Training& training) {
+  std::vector<std::size_t> counts;
+  std::vector<Reducer::Parameter> parameters;
+  for (const std::uint64_t bytes : training.tensors) {
+    counts.push_back(bytes / sizeof(float));
+    // A codec that needs a matrix gets a square one, as far as the count has such a factor.
+    auto rows = static_cast<std::size_t>(std::sqrt(counts.back()));
+    while (counts.back() % rows != 0) --rows;
+    parameters.push_back({.name = {}, .count = counts.back(), .rows = rows});
+  }
+  const codecs::Codec* const codec = training.codec.codec.get();
+  const std::vector kinds(counts.size(), codec ? reducer::BucketKind::encoded : reducer::BucketKind::exact);
+  const bool overlaps = training.local_steps == 0;
+  const reducer::Layout layout =
+      reducer::lay_out(counts, kinds, reducer::GradientOrder(counts.size()).parameters(),
+                       overlaps ? training.first_bucket_bytes : ~std::size_t{0},
+                       reducer::bucket_bytes_or_default(training.bucket_bytes, false));
+  const reducer::NetworkCost network = codec ? network_cost(allreduce) : reducer::NetworkCost{};
+  std::map<std::size_t, double> known;  // seconds by element count, since most buckets are equal
+  const auto seconds_of = [&](std::size_t bucket) {
+    const std::size_t count = layout.buckets[bucket].count;
+    if (codec == nullptr) {
+      if (!known.contains(count)) known[count] = allreduce.selected(count * sizeof(float)).seconds;
+      return known[count];
+    }
+    double seconds = 0;
+    // Chunks do not depend on the number of ranks; only their slices do, which are not needed here.
+    for (const auto& chunk :
+         reducer::split_into_chunks(reducer::contents_of(layout, bucket, parameters), *codec, 1))
+      seconds += reducer::predict(network, training.codec, allreduce.ranks(), chunk.runs);
+    return seconds;
+  };
+  std::vector<BucketCost> buckets;
+  for (std::size_t i = 0; i < layout.buckets.size(); ++i) {
+    const double left = static_cast<double>(layout.buckets[i].first) / static_cast<double>(layout.size);
+    buckets.push_back({.ready = 1 - backward_share * left, .seconds = seconds_of(i)});
+  }
+  return buckets;
+}
+
+}  // namespace
+
+StepEstimate predict_step(AllreducePredictor& allreduce, const Training& training) {
+  const Rank ranks = allreduce.ranks();
+  base::require(training.compute.least_ranks() <= ranks,
+                "the stragglers include rank {}, but there are only {} ranks",
+                training.compute.least_ranks() - 1, ranks);
+  const std::vector<BucketCost> buckets = buckets_of(allreduce, training);
+  StepEstimate step{.buckets = buckets.size()};
+  const std::size_t period = std::max(training.local_steps, 1U);
+  const std::size_t steps = base::ceil_div(sampled_steps, period) * period;
+  const double weight = 1 / static_cast<double>(steps);
+  for (std::size_t first = 0; first < steps; first += period) {
+    double slowest = 0;
+    double sum = 0;
+    for (Rank rank = 0; rank < ranks; ++rank) {
+      double seconds = 0;
+      for (std::size_t i = first; i < first + period; ++i) seconds += training.compute.at(rank, i, 0).count();
+      slowest = std::max(slowest, seconds);
+      sum += seconds;
+    }
+    double end = 0;
+    for (const BucketCost& bucket : buckets) end = std::max(end, bucket.ready * slowest) + bucket.seconds;
+    step.compute += weight * sum / ranks;
+    step.waiting += weight * std::max(0.0, slowest - sum / ranks);
+    step.communication += weight * (end - slowest);
+  }
+  return step;
+}
+
+}  // namespace tutti::prediction

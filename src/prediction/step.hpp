@@ -1,0 +1,40 @@
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <vector>
+
+#include "prediction/allreduce.hpp"
+#include "reducer/cost.hpp"
+#include "train/replica/straggler_model.hpp"
+
+namespace tutti::prediction {
+
+/// A data-parallel training run.
+struct Training {
+  std::vector<std::uint64_t> tensors;  ///< bytes of each tensor as fp32, from the first layer to the last
+  train::StragglerModel compute = {};  ///< the time of a step of each rank without communication
+  std::size_t bucket_bytes = 0;        ///< as in ReducerOptions
+  std::size_t first_bucket_bytes = 1 << 20;
+  /// The codec with its measured cost; see reducer::measure_codec().
+  reducer::CodecCandidate codec = {.text = "dense"};
+  /// If not 0, ranks take so many steps alone and then average the whole model, as with `--sync local`.
+  std::uint32_t local_steps = 0;
+};
+
+/// The mean time of a step, in seconds, and its parts.
+struct StepEstimate {
+  double compute = 0;        ///< of an average rank
+  double waiting = 0;        ///< for the slowest rank
+  double communication = 0;  ///< the part that backward does not hide, with encoding and decoding
+  std::size_t buckets = 0;
+
+  double seconds() const { return compute + waiting + communication; }
+};
+
+/// Predicts a step on the ranks of `allreduce`. Backward takes the last two thirds of the computation, and
+/// each tensor a part of that by its size. A bucket starts when the slowest rank has computed it and the
+/// bucket before is complete. Throws InvalidArgument if `compute` names a rank that does not exist.
+StepEstimate predict_step(AllreducePredictor& allreduce, const Training& training);
+
+}  // namespace tutti::prediction

@@ -1,0 +1,26 @@
+#pragma once
+
+#include <cstdint>
+#include <span>
+#include <string>
+
+#include "base/json.hpp"
+#include "prediction/allreduce.hpp"
+#include "prediction/step.hpp"
+
+/// Predictions for several rank counts. A table is a JSON array with an object for each row;
+/// docs/prediction.md names the keys.
+namespace tutti::prediction {
+
+/// A row for each rank count and size in bytes. With `compare`, rows also have the best algorithms and the
+/// lower bound.
+base::Json allreduce_table(const Cluster& cluster, std::span<const Rank> ranks,
+                           std::span<const std::uint64_t> sizes, bool compare);
+
+/// A row for each rank count.
+base::Json step_table(const Cluster& cluster, std::span<const Rank> ranks, const Training& training);
+
+/// Formats a table of either kind for people. It must have a row.
+std::string text_of(const base::Json& table);
+
+}  // namespace tutti::prediction

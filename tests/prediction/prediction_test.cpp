@@ -1,0 +1,135 @@
+#include <cmath>
+#include <memory>
+#include <string>
+#include <vector>
+
+#include "collectives/communicator_state.hpp"
+#include "prediction/allreduce.hpp"
+#include "prediction/step.hpp"
+#include "support/amount.hpp"
+#include "support/catch.hpp"
+#include "support/local.hpp"
+
+using namespace tutti;
+using namespace tutti::prediction;
+
+namespace {
+
+constexpr std::uint64_t mebibyte = 1 << 20;
+
+Cluster cluster_of(Rank ranks_per_node, bool any_order = false) {
+  Cluster cluster{.ranks_per_node = ranks_per_node};
+  cluster.options.any_order = any_order;
+  cluster.options.message_bytes = 240 << 10;
+  return cluster;
+}
+
+/// Nodes of one rank, on which only the bytes of messages take time.
+Cluster with_rate(double bytes_per_second) {
+  return {.link = {.seconds_per_byte = 1 / bytes_per_second}};
+}
+
+train::StragglerModel computing(const char* text) {
+  return train::StragglerModel::parse(text);
+}
+
+}  // namespace
+
+TEST_CASE("the predicted algorithm is the one that a communicator on such nodes selects") {
+  for (const auto& [ranks, ranks_per_node] : {std::pair(4, 4), {6, 1}, {12, 2}, {9, 3}, {7, 2}}) {
+    const Cluster cluster = cluster_of(ranks_per_node);
+    AllreducePredictor predictor(cluster, ranks);
+    const auto profile = std::make_shared<collectives::TuningProfile>();
+    profile->remote = cluster.link;
+    const LocalOptions options{.core = cluster.options,
+                               .shared_memory = true,
+                               .nodes = predictor.topology().node_of,
+                               .profile = profile};
+    const std::vector<std::uint64_t> sizes{4, 16 << 10, 128 << 10, 8 * mebibyte};
+    std::vector<std::string> selected;
+    run_local(ranks, options, [&](Communicator& world) {
+      if (world.rank() != 0) return;
+      for (const std::uint64_t bytes : sizes) {
+        const collectives::Call call{.count = bytes / sizeof(float)};
+        collectives::Backend& backend = *world.state().selector().select(call).backend;
+        const std::string schedule = backend.describe_schedule(call, " ");
+        const std::string algorithm = schedule.substr(0, schedule.find(' '));
+        const std::string name(backend.name());
+        selected.push_back(name == "p2p" ? algorithm : name == "shm" ? name : name + "/" + algorithm);
+      }
+    });
+    for (std::size_t i = 0; i < sizes.size(); ++i) {
+      CAPTURE(ranks, ranks_per_node, sizes[i]);
+      CHECK(predictor.selected(sizes[i]).algorithm == selected[i]);
+    }
+  }
+}
+
+TEST_CASE("the selected algorithm is close to the best one, and none beats the lower bound") {
+  for (const Rank nodes : amount(std::vector{3, 6, 25}, std::vector{3, 6, 8, 25, 64, 125, 1000})) {
+    for (const Rank ranks_per_node : amount(std::vector{1, 4}, std::vector{1, 8})) {
+      AllreducePredictor predictor(cluster_of(ranks_per_node), nodes * ranks_per_node);
+      for (const std::uint64_t bytes : {4UL, 16UL << 10, 256UL << 10, 16 * mebibyte}) {
+        CAPTURE(nodes, ranks_per_node, bytes);
+        const double best = predictor.best(bytes, false).seconds;
+        const double in_any_order = predictor.best(bytes, true).seconds;
+        CHECK(predictor.selected(bytes).seconds <= 1.1 * best);
+        CHECK(in_any_order <= best);
+        CHECK(in_any_order >= predictor.lower_bound(bytes));
+      }
+    }
+  }
+}
+
+TEST_CASE("long messages in canonical order come close to the lower bound on many nodes") {
+  AllreducePredictor predictor(cluster_of(1), amount(130, 1000));
+  CHECK(predictor.selected(64 * mebibyte).seconds < 1.15 * predictor.lower_bound(64 * mebibyte));
+}
+
+TEST_CASE("in any order, a deep tree is not selected for short messages") {
+  CHECK(AllreducePredictor(cluster_of(1, true), 256).selected(4).algorithm == "recursive_doubling");
+}
+
+TEST_CASE("backward hides the buckets that are complete before it ends") {
+  // Two ranks need 10 ms for each tensor. Backward finishes the three after 50, 70 and 90 ms.
+  AllreducePredictor predictor(with_rate(100.0 * mebibyte), 2);
+  Training training{.tensors = {mebibyte, mebibyte, mebibyte}, .compute = computing("90ms")};
+  training.bucket_bytes = mebibyte;
+  const StepEstimate small = predict_step(predictor, training);
+  CHECK(small.buckets == 3);
+  CHECK(small.seconds() == Approx(0.100));
+  training.first_bucket_bytes = 4 * mebibyte;
+  CHECK(predict_step(predictor, training).seconds() == Approx(0.120));
+  training.local_steps = 6;
+  CHECK(predict_step(predictor, training).seconds() == Approx(0.095));
+}
+
+TEST_CASE("a step waits for the slowest rank, and local steps even out random delays") {
+  AllreducePredictor predictor(with_rate(1e12), 100);
+  Training training{.tensors = {4}, .compute = computing("10ms:persistent=7x3")};
+  CHECK(predict_step(predictor, training).seconds() == Approx(0.030));
+  // The mean of the largest of n exponential times is the n-th harmonic number.
+  training.compute = computing("10ms:exp=1ms");
+  const StepEstimate together = predict_step(predictor, training);
+  CHECK(together.compute == Approx(0.011).epsilon(0.01));
+  CHECK(together.waiting == Approx(1e-3 * (std::log(100) + 0.577 - 1)).epsilon(0.1));
+  training.local_steps = 20;
+  CHECK(predict_step(predictor, training).waiting < together.waiting / 4);
+  training.compute = computing("10ms:persistent=100x3");
+  CHECK_THROWS_WITH(predict_step(predictor, training), ContainsSubstring("rank 100, but there are only 100"));
+}
+
+TEST_CASE("a codec saves bytes, but all ranks of a node send theirs over its link") {
+  const auto seconds = [](Rank ranks_per_node, const char* codec) {
+    Cluster cluster = with_rate(mebibyte);
+    cluster.ranks_per_node = ranks_per_node;
+    AllreducePredictor predictor(cluster, 4 * ranks_per_node);
+    Training training{.tensors = {4 * mebibyte}};
+    if (codec != nullptr) training.codec = {.text = codec, .codec = codecs::make_codec(codec), .bytes = 2};
+    return predict_step(predictor, training).communication;
+  };
+  CHECK(seconds(1, nullptr) == Approx(6).epsilon(0.01));
+  CHECK(seconds(1, "bf16") == Approx(3).epsilon(0.01));
+  CHECK(seconds(4, nullptr) == Approx(6).epsilon(0.01));
+  CHECK(seconds(4, "bf16") == Approx(12).epsilon(0.01));
+}
