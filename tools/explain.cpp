@@ -16,6 +16,7 @@
 #include "schedule/explain.hpp"
 #include "tools/command_line.hpp"
 #include "transport/tcp_transport.hpp"
+#include "tutti/reducer.hpp"
 #include "tutti/session.hpp"
 
 namespace tutti::tools {
@@ -226,26 +227,17 @@ int run_prediction(const Options& options) {
                        ? prediction::allreduce_table(cluster, ranks, training.tensors, options.compare)
                        : prediction::step_table(cluster, ranks, training);
   if (options.format == "json") {
-    fmt::print("{}
-", result.dump(2));
+    fmt::print("{}\n", result.dump(2));
     return 0;
   }
   const auto text = [&](const char* key) { return result.at(key).get<std::string>(); };
   const auto number = [&](const char* key) { return result.at(key).get<double>(); };
-  fmt::print(
-      "prediction of {} in {} order, with {} rank{} in each node
-      ",
-          options.compute.empty()
-          ? "an allreduce"
-          : "a training step",
-      text("order"), cluster.ranks_per_node, cluster.ranks_per_node == 1 ? "" : "s");
-  fmt::print(
-      "latency {:.4g} us ({}), link {:.4g} Gbit/s ({}), adding {:.4g} GB/s ({})
-
-      {} ",
-      number("latency_us"),
-      text("latency_source"), number("link_Gbps"), text("link_source"), number("add_GBps"),
-      text("add_source"), prediction::text_of(result.at("rows")));
+  fmt::print("prediction of {} in {} order, with {} rank{} in each node\n",
+             options.compute.empty() ? "an allreduce" : "a training step", text("order"),
+             cluster.ranks_per_node, cluster.ranks_per_node == 1 ? "" : "s");
+  fmt::print("latency {:.4g} us ({}), link {:.4g} Gbit/s ({}), adding {:.4g} GB/s ({})\n\n{}",
+             number("latency_us"), text("latency_source"), number("link_Gbps"), text("link_source"),
+             number("add_GBps"), text("add_source"), prediction::text_of(result.at("rows")));
   return 0;
 }
 

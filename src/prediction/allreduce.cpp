@@ -19,8 +19,8 @@ using collectives::HierarchicalBackend;
 
 namespace {
 
-/// The checker needs memory that grows with the square of the rank count. Whether an algorithm keeps the
-/// canonical order is the same for all counts from this one on, as far as `tutti verify` has been run.
+/// The checker needs memory that grows with the square of the rank count. So a prediction for more ranks
+/// assumes that an algorithm keeps the canonical order if it does so for this many.
 constexpr Rank most_proved_ranks = 100;
 
 /// With more ranks, a schedule with a quadratic number of messages is not executed.

@@ -87,33 +87,38 @@ class SegmentFormula {
     std::vector<double> processors(static_cast<std::size_t>(last - first));
     Traffic of_segment;
     for (std::uint32_t channel = 0; channel < schedule_.channels(); ++channel) {
-      std::vector<double>& seconds = rounds_[channel];
+      std::vector<SegmentCost>& costs = rounds_[channel];
       std::vector<Traffic> of_round;
       for (Rank rank = first; rank < last; ++rank) {
         of_round.resize(std::max<std::size_t>(of_round.size(), schedule_.rounds(rank, channel)));
-        seconds.resize(std::max(seconds.size(), of_round.size()));
+        costs.resize(std::max(costs.size(), of_round.size()));
         each_round(rank, channel, [&](std::uint32_t round, const RoundWork& work) {
           processors[static_cast<std::size_t>(rank - first)] += work.processor_seconds(network_);
           of_segment.add_bytes(work.remote);
           of_round[round].add_bytes(work.remote);
-          seconds[round] = std::max(seconds[round], work.seconds(network_));
-          if (work.remote.messages() == 0) return;
-          const double on_link = network_.link.latency_s + of_round[round].transfer_seconds(network_.link);
-          seconds[round] = std::max(seconds[round], on_link);
+          const double transfer = of_round[round].transfer_seconds(network_.link);
+          const double on_link = work.remote.messages() > 0 ? network_.link.latency_s + transfer : 0;
+          SegmentCost& cost = costs[round];
+          cost.seconds = std::max({cost.seconds, work.seconds(network_), on_link});
+          cost.busy = std::max({cost.busy, work.processor_seconds(network_), transfer});
         });
       }
     }
     busy_ = std::max({busy_, of_segment.transfer_seconds(network_.link), std::ranges::max(processors)});
   }
 
-  SegmentCost cost() const {
-    SegmentCost cost{.busy = busy_};
-    for (const std::vector<double>& channel : rounds_) {
+  /// See SegmentCost::busy.
+  double busy() const { return busy_; }
+
+  /// The seconds of so many segments that start together, and so pass through each round together.
+  double seconds(std::uint32_t segments) const {
+    double slowest = 0;
+    for (const std::vector<SegmentCost>& channel : rounds_) {
       double sum = 0;
-      for (const double seconds : channel) sum += seconds;
-      cost.seconds = std::max(cost.seconds, sum);
+      for (const SegmentCost& round : channel) sum += round.pipelined({0, segments, segments});
+      slowest = std::max(slowest, sum);
     }
-    return cost;
+    return slowest;
   }
 
  private:
@@ -154,7 +159,7 @@ class SegmentFormula {
   double block_bytes_;
   SizeFactors widths_;
   StepList sink_;
-  std::vector<std::vector<double>> rounds_;  ///< for each channel and round, the seconds of the slowest node
+  std::vector<std::vector<SegmentCost>> rounds_;  ///< for each channel and round, the largest of all nodes
   double busy_ = 0;
 };
 
@@ -176,14 +181,17 @@ double predict(const GeneratedSchedule& schedule, const Network& network, const 
   for (const Rank rank : {schedule.root(), Rank{0}, std::min(Rank{2}, last), last})
     nodes.insert(network.node_of(rank));
   for (const Rank node : nodes) formula.add_node(node);
-  SegmentCost cost = formula.cost();
   // At each level of a binary tree, the blocks of two children pass one link, and they are added on the way
   // up.
   const LinkCost& link = network.link;
   const double level = link.latency_s * (1 + link.further_message / 2) +
                        block_bytes * (2 * link.seconds_per_byte + link.reduce_seconds_per_byte);
-  cost.seconds = std::max(cost.seconds, schedule.depth() * level);
-  return cost.pipelined(segments);
+  const SegmentCost cost{std::max(formula.seconds(1), schedule.depth() * level), formula.busy()};
+  // If the busiest node is not the same in all rounds, the first segments take longer than later ones, which
+  // have spread over the rounds.
+  const auto first = static_cast<std::uint32_t>(std::min<std::uint64_t>(segments.count, segments.in_flight));
+  const double later = static_cast<double>(segments.count - first) * cost.busy;
+  return std::max(cost.pipelined(segments), formula.seconds(first) + later);
 }
 
 }  // namespace tutti::schedule
