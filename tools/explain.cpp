@@ -11,6 +11,7 @@
 #include "base/error.hpp"
 #include "base/options.hpp"
 #include "bench/measure.hpp"
+#include "bench/tune.hpp"
 #include "collectives/communicator_state.hpp"
 #include "prediction/table.hpp"
 #include "schedule/explain.hpp"
@@ -151,14 +152,28 @@ std::vector<std::uint64_t> sizes_in(const std::string& list) {
   return sizes;
 }
 
+/// The costs of the tuning profile. If it lacks those of these ranks, they are measured as `tutti tune` does,
+/// since the measurement at the start of a session is too short for a prediction. Collective.
+collectives::TuningProfile costs_of(Communicator& world) {
+  const collectives::CommunicatorState& state = world.state();
+  const auto& tuned = state.runtime().profile;
+  if (tuned && (tuned->remote || state.topology().nodes() == 1)) return *tuned;
+  collectives::TuningProfile measured;
+  if (world.size() > 1) bench::measure_links(world, base::SteadyClock(), measured);
+  return measured;
+}
+
 /// The cluster whose nodes and links are like those of this session, unless the options say otherwise.
-prediction::Cluster cluster_like(collectives::CommunicatorState& world, const Options& options) {
-  const collectives::Runtime& runtime = world.runtime();
+/// Collective.
+prediction::Cluster cluster_like(Communicator& communicator, const Options& options) {
+  const collectives::CommunicatorState& world = communicator.state();
   prediction::Cluster cluster{
-      .options = runtime.options,
-      .link = collectives::AlgorithmSelector(runtime, world.size()).remote_link(),
-      .profile = runtime.profile ? *runtime.profile : collectives::TuningProfile(),
+      .options = world.runtime().options,
+      .profile = costs_of(communicator),
       .ranks_per_node = options.ranks_per_node > 0 ? options.ranks_per_node : world.topology().largest()};
+  if (const auto& local = cluster.profile.local)
+    cluster.link.reduce_seconds_per_byte = local->reduce_seconds_per_byte;
+  cluster.link = cluster.profile.remote.value_or(cluster.link);
   // A session on one node has not seen the transport between nodes.
   if (world.topology().nodes() == 1 && !base::environment("TUTTI_MAX_MESSAGE_BYTES"))
     cluster.options.message_bytes = transport::tcp_message_bytes;
@@ -177,23 +192,21 @@ prediction::Cluster cluster_like(collectives::CommunicatorState& world, const Op
 }
 
 /// The constants of a prediction, and where they are from.
-base::Json describe_cluster(const prediction::Cluster& cluster, const collectives::Runtime& runtime,
-                            const Options& options) {
-  const bool is_tuned = runtime.profile && runtime.profile->remote;
-  const auto source = [&](const std::string& option, bool is_in_session) {
+base::Json describe_cluster(const prediction::Cluster& cluster, const Options& options) {
+  const collectives::TuningProfile& costs = cluster.profile;
+  const auto source = [&](const std::string& option, bool is_known) {
     if (!option.empty()) return "given";
-    if (is_tuned) return "tuning profile";
-    if (is_in_session && runtime.remote_link) return "measured";
-    return is_in_session && runtime.options.link ? "emulated link" : "assumed";
+    if (!is_known) return "assumed";
+    return costs.path.empty() ? "measured" : "tuning profile";
   };
   return {{"ranks_per_node", cluster.ranks_per_node},
           {"order", cluster.options.any_order.value_or(false) ? "any" : "canonical"},
           {"latency_us", cluster.link.latency_s * 1e6},
-          {"latency_source", source(options.latency, true)},
+          {"latency_source", source(options.latency, costs.remote.has_value())},
           {"link_Gbps", 8e-9 / cluster.link.seconds_per_byte},
-          {"link_source", source(options.link_rate, true)},
+          {"link_source", source(options.link_rate, costs.remote.has_value())},
           {"add_GBps", 1e-9 / cluster.link.reduce_seconds_per_byte},
-          {"add_source", source(options.add_rate, false)}};
+          {"add_source", source(options.add_rate, costs.remote || costs.local)}};
 }
 
 prediction::Training training_of(const Options& options) {
@@ -215,14 +228,12 @@ int run_prediction(const Options& options) {
     ranks.push_back(count_in(item, most_predicted_ranks, "--predict"));
   const prediction::Training training = training_of(options);
   prediction::Cluster cluster;
-  base::Json result;
   {
     Session session;
-    collectives::CommunicatorState& world = session.world().state();
-    cluster = cluster_like(world, options);
-    if (world.rank() != 0) return 0;
-    result = describe_cluster(cluster, world.runtime(), options);
+    cluster = cluster_like(session.world(), options);
+    if (session.world().rank() != 0) return 0;
   }
+  base::Json result = describe_cluster(cluster, options);
   result["rows"] = options.compute.empty()
                        ? prediction::allreduce_table(cluster, ranks, training.tensors, options.compare)
                        : prediction::step_table(cluster, ranks, training);

@@ -81,10 +81,8 @@ schedule::LinkCost link_to(Communicator& world, Rank peer, const base::Clock& cl
           .reduce_seconds_per_byte = gamma};
 }
 
-/// Measures the parameters of the cost model and stores them in `profile`, the same on all ranks. Collective.
-///
-/// It measures messages between rank 0 and one rank of its node, and one of another node: the latency with 8
-/// bytes, and the rate with 4 MiB. It also measures additions, and a barrier and a copy in shared memory.
+}  // namespace
+
 void measure_links(Communicator& world, const base::Clock& clock, collectives::TuningProfile& profile) {
   const double gamma = agreed(world, adding(clock));
   const std::vector<Rank>& nodes = world.state().topology().node_of;
@@ -103,8 +101,6 @@ void measure_links(Communicator& world, const base::Clock& clock, collectives::T
                     .seconds_per_byte = agreed(world, copying(clock)),
                     .reduce_seconds_per_byte = gamma};
 }
-
-}  // namespace
 
 using collectives::AlgorithmChoice;
 using collectives::Backend;

@@ -45,6 +45,38 @@ collectives::Topology consecutive_nodes(Rank ranks, Rank ranks_per_node) {
   return collectives::topology_of(nodes);
 }
 
+/// A schedule that runs on several rails at once. With k rails, its rank i stands for the ranks from i k on.
+class OnRails final : public schedule::Schedule {
+ public:
+  OnRails(const Schedule& rail, Rank rails) : rail_(rail), rails_(rails) {}
+
+  schedule::Collective collective() const override { return rail_.collective(); }
+
+  Rank ranks() const override { return rail_.ranks() * rails_; }
+
+  Rank root() const override { return rail_.root() * rails_; }
+
+  std::uint32_t blocks() const override { return rail_.blocks(); }
+
+  std::uint32_t channels() const override { return rail_.channels(); }
+
+  std::uint32_t rounds(Rank rank, std::uint32_t channel) const override {
+    return rail_.rounds(rank / rails_, channel);
+  }
+
+  void emit(Rank rank, std::uint32_t channel, std::uint32_t round, schedule::StepList& sink) const override {
+    rail_.emit(rank / rails_, channel, round, steps_);
+    sink.begin(channel);
+    for (const schedule::Step& step : steps_.steps())
+      sink.add(step.kind, step.peer < 0 ? -1 : step.peer * rails_ + rank % rails_, step.blocks, step.joined);
+  }
+
+ private:
+  const Schedule& rail_;
+  Rank rails_;
+  mutable schedule::StepList steps_;
+};
+
 /// Whether a rank sends at least as many messages as there are other ranks.
 bool is_quadratic(const schedule::Schedule& schedule) {
   schedule::StepList sink;
@@ -108,17 +140,23 @@ Estimate AllreducePredictor::estimate(const Call& call, bool on_rails, const Alg
   const schedule::Network network = selector.network_for(named);
   schedule::Segments segments = selector.segments_of(schedule, named);
   if (on_rails) {
-    // All rails do the same, so one is executed with its share of the link. The segments of all its calls
-    // follow each other like those of one call.
+    // The segments of all calls on a rail follow each other like those of one call.
     const double all = static_cast<double>(segments.count) / named.link_use.calls * calls.count;
     segments.count = static_cast<std::uint64_t>(std::ceil(all));
     segments.bytes *= all / std::ceil(all);
   }
   Estimate result{.algorithm = text_of(choice)};
   result.executed = may_execute && (schedule.ranks() <= most_quadratic_ranks || !is_quadratic(schedule));
-  result.seconds = result.executed ? simulators_.try_emplace({choice.algorithm, schedule.ranks()}, schedule)
-                                         .first->second.seconds(network, segments)
-                                   : schedule::predict(schedule, network, segments);
+  if (result.executed) {
+    // The formula gives a rail its share of the link. Here all rails are executed, and take turns on it.
+    const auto rails = static_cast<Rank>(named.link_use.rails);
+    const schedule::Network shared{link(), network.local, network.ranks_per_node * rails};
+    const auto known =
+        simulators_.try_emplace({choice.algorithm, schedule.ranks(), rails}, OnRails(schedule, rails));
+    result.seconds = known.first->second.seconds(topology_.nodes() > 1 ? shared : network, segments);
+  } else {
+    result.seconds = schedule::predict(schedule, network, segments);
+  }
   if (on_rails) {
     result.algorithm = fmt::format("{}/{}", HierarchicalBackend::own_name, result.algorithm);
     result.seconds = predict_hierarchical(call, topology_, runtime_, calls, Seconds(result.seconds)).count();

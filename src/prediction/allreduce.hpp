@@ -3,7 +3,7 @@
 #include <cstdint>
 #include <map>
 #include <string>
-#include <utility>
+#include <tuple>
 
 #include "base/non_copyable.hpp"
 #include "collectives/hierarchical/backend.hpp"
@@ -64,8 +64,8 @@ class AllreducePredictor : private base::NonCopyable {
   collectives::Topology topology_;
   collectives::AlgorithmSelector all_;   ///< for messages between all ranks
   collectives::AlgorithmSelector rail_;  ///< for those of one rail
-  /// By algorithm and rank count.
-  std::map<std::pair<const schedule::Algorithm*, Rank>, schedule::Simulator> simulators_;
+  /// By algorithm, ranks of its schedule, and rails.
+  std::map<std::tuple<const schedule::Algorithm*, Rank, Rank>, schedule::Simulator> simulators_;
 };
 
 }  // namespace tutti::prediction

@@ -65,7 +65,7 @@ def run_on(hosts, places, words):
 
 
 def predicted_rows(hosts, places, words):
-    """Predicts from the latency and rate that a session measures on these hosts."""
+    """Predicts from the latency and rate that it measures on these hosts."""
     result = json.loads(run_on(hosts, places, f"explain --predict {len(places)} --format json {words}"))
     assert result["link_source"] == "measured"
     return result["rows"]

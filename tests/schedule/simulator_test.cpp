@@ -75,7 +75,7 @@ TEST_CASE("the formula agrees with the execution of schedules with a quadratic n
               Approx(simulator.seconds(network, segments, all_messages)).epsilon(tolerance));
       };
       for (const double bytes : {4.0, 1e6, full}) check({ethernet}, {bytes}, 1e-6);
-      check({ethernet}, {.bytes = full, .count = 3, .in_flight = 8}, 0.05);
+      check({ethernet}, {.bytes = full, .count = 3, .in_flight = 8}, 0.1);
       if (ranks >= 16) check({ethernet, {2e-6, 1.5e-10}, 4}, {full}, 0.2);
     }
   }

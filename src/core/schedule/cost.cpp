@@ -56,7 +56,12 @@ struct RoundWork {
   double seconds(const Network& network) const {
     if (remote.messages() + local.messages() == 0) return processor_seconds(network);
     const LinkCost& link = remote.messages() > 0 ? network.link : network.local;
-    return processor_seconds(network) + remote.transfer_seconds(network.link) +
+    // Sending and receiving overlap, also if one is inside the node and the other is not.
+    const double local_rate = network.local.seconds_per_byte;
+    const double remote_rate = network.link.seconds_per_byte;
+    const double transfer = std::max(local.sent * local_rate + remote.sent * remote_rate,
+                                     local.received * local_rate + remote.received * remote_rate);
+    return processor_seconds(network) - local.transfer_seconds(network.local) + transfer +
            link.latency_s * (1 - link.further_message);
   }
 };

@@ -44,11 +44,10 @@ Simulator::Simulator(const Schedule& schedule)
   const auto add_step = [&](Rank rank, const Step& step) {
     const auto receiver = [&](Rank to) { return static_cast<std::uint32_t>(to) * channels_ + step.channel; };
     Round& round = rounds_.back();
-    const auto blocks = static_cast<float>(step.blocks.size());
-    if (step.kind == StepKind::reduce_apart) {
-      round.reduced_blocks += blocks * static_cast<float>(ranks_ - 1);
-    } else if (step.kind != StepKind::send) {
-      if (step.kind == StepKind::recv_reduce) round.reduced_blocks += blocks;
+    // Contributions that are kept apart count as added in the round that receives them.
+    if (step.kind == StepKind::reduce_apart) return;
+    if (step.kind != StepKind::send) {
+      if (step.kind != StepKind::recv) round.reduced_blocks += static_cast<float>(step.blocks.size());
       if (step.joined) return;
       ++round.receives;
       received.push_back({step.peer, receiver(rank), end_of(rounds_) - 1});
