@@ -131,6 +131,8 @@ collectives::RailCalls AllreducePredictor::rail_calls(const Call& call) const {
 
 Estimate AllreducePredictor::estimate(const Call& call, bool on_rails, const AlgorithmChoice& choice,
                                       bool may_execute) {
+  const auto key = std::tuple(call.count, on_rails, text_of(choice));
+  if (const auto known = executed_.find(key); known != executed_.end()) return known->second;
   const collectives::RailCalls calls = rail_calls(call);
   const AlgorithmSelector& selector = on_rails ? rail_ : all_;
   Call named = on_rails ? calls.call : call;
@@ -161,6 +163,7 @@ Estimate AllreducePredictor::estimate(const Call& call, bool on_rails, const Alg
     result.algorithm = fmt::format("{}/{}", HierarchicalBackend::own_name, result.algorithm);
     result.seconds = predict_hierarchical(call, topology_, runtime_, calls, Seconds(result.seconds)).count();
   }
+  if (result.executed) executed_.emplace(key, result);
   return result;
 }
 

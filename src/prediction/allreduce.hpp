@@ -66,6 +66,8 @@ class AllreducePredictor : private base::NonCopyable {
   collectives::AlgorithmSelector rail_;  ///< for those of one rail
   /// By algorithm, ranks of its schedule, and rails.
   std::map<std::tuple<const schedule::Algorithm*, Rank, Rank>, schedule::Simulator> simulators_;
+  /// By element count, use of rails, and algorithm.
+  std::map<std::tuple<std::size_t, bool, std::string>, Estimate> executed_;
 };
 
 }  // namespace tutti::prediction

@@ -2,7 +2,6 @@
 
 #include <algorithm>
 #include <cmath>
-#include <map>
 
 #include "base/bits.hpp"
 #include "base/error.hpp"
@@ -56,13 +55,9 @@ std::vector<BucketCost> buckets_of(AllreducePredictor& allreduce, const Training
                        overlaps ? training.first_bucket_bytes : ~std::size_t{0},
                        reducer::bucket_bytes_or_default(training.bucket_bytes, false));
   const reducer::NetworkCost network = codec ? network_cost(allreduce) : reducer::NetworkCost{};
-  std::map<std::size_t, double> known;  // seconds by element count, since most buckets are equal
   const auto seconds_of = [&](std::size_t bucket) {
     const std::size_t count = layout.buckets[bucket].count;
-    if (codec == nullptr) {
-      if (!known.contains(count)) known[count] = allreduce.selected(count * sizeof(float)).seconds;
-      return known[count];
-    }
+    if (codec == nullptr) return allreduce.selected(count * sizeof(float)).seconds;
     double seconds = 0;
     // Chunks do not depend on the number of ranks; only their slices do, which are not needed here.
     for (const auto& chunk :
