@@ -43,6 +43,7 @@ def fakes(folder):
           train) echo 'training digits (1437 samples, 360 to test)'
                  printf 'epoch 1/4  step %s ms  communication %s %%\n' 90 99 1 10 4 40 2 30
                  echo 'parameters  650' ;;
+          explain) exec "$TUTTI_BUILD/tutti" "$@" ;;
         esac""")
 
 
@@ -223,6 +224,23 @@ def test_a_terminal_shows_a_bar_and_a_log_does_not():
             while True:
                 shown += os.read(reader, 4096)
     assert re.search(rb"\r\[#{10}\.{10}\] 6/12, \d+ s to go; now bench-weak, 1 ranks", shown) and shown.endswith(b"\r\x1b[K")
+
+
+def test_the_model_continues_the_measured_points():
+    shutil.copytree(SCRIPTS, "scripts", ignore=shutil.ignore_patterns("report", "tutti_report"))
+    write_program("scripts/report", "ls *.csv")
+    command = ["scripts/scaling/run", *FAKE[2:], *ONCE, "--kinds", "bench-weak train", "--sizes", "1M", "--batches", 32]
+    assert "scaling.model.csv" in run(*command, env={"TUTTI_TUNING_FILE": "off"})
+    rows = {(row["kind"], int(row["ranks"])): row for row in csv_rows("scaling.model.csv")}
+    assert list(rows) == [(kind, ranks) for kind in ("bench-weak", "train-strong", "train-weak") for ranks in (2, 8, 32, 128)
+                          if (kind, ranks) != ("train-strong", 128)]
+    # The assumed link carries 1.25 GB/s. The measured step computes for 1.4 ms.
+    assert rows["bench-weak", 128]["bytes"] == str(128 << 20)
+    assert float(rows["bench-weak", 128]["busbw_GBps"]) == pytest.approx(1.25, rel=0.02)
+    assert float(rows["train-weak", 2]["step_ms"]) == pytest.approx(1.4, rel=0.01)
+    assert float(rows["train-weak", 128]["step_ms"]) > 1.5 > 1 > float(rows["train-strong", 32]["step_ms"])
+    output = run(*command, "--output", "other.csv", "--bench", "--collective allgather", "--train", "--sync gossip")
+    assert "no model for bench: the prediction does not cover --collective" in output and "other.model.csv" not in output
 
 
 def test_the_report_comes_last_and_may_fail():
