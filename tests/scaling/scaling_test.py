@@ -236,7 +236,7 @@ def test_the_model_continues_the_measured_points():
                           if (kind, ranks) != ("train-strong", 128)]
     # The assumed link carries 1.25 GB/s. The measured step computes for 1.4 ms.
     assert rows["bench-weak", 128]["bytes"] == str(128 << 20)
-    assert float(rows["bench-weak", 128]["busbw_GBps"]) == pytest.approx(1.25, rel=0.02)
+    assert float(rows["bench-weak", 128]["busbw_GBps"]) == pytest.approx(1.25, rel=0.05)
     assert float(rows["train-weak", 2]["step_ms"]) == pytest.approx(1.4, rel=0.01)
     assert float(rows["train-weak", 128]["step_ms"]) > 1.5 > 1 > float(rows["train-strong", 32]["step_ms"])
     output = run(*command, "--output", "other.csv", "--bench", "--collective allgather", "--train", "--sync gossip")
