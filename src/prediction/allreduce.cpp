@@ -150,12 +150,11 @@ Estimate AllreducePredictor::estimate(const Call& call, bool on_rails, const Alg
   Estimate result{.algorithm = text_of(choice)};
   result.executed = may_execute && (schedule.ranks() <= most_quadratic_ranks || !is_quadratic(schedule));
   if (result.executed) {
-    // The formula gives a rail its share of the link. Here all rails are executed, and take turns on it.
-    const auto rails = static_cast<Rank>(named.link_use.rails);
-    const schedule::Network shared{link(), network.local, network.ranks_per_node * rails};
+    const auto rails = static_cast<Rank>(network.rails);
+    const schedule::Network of_all_rails{network.link, network.local, network.ranks_per_node * rails};
     const auto known =
         simulators_.try_emplace({choice.algorithm, schedule.ranks(), rails}, OnRails(schedule, rails));
-    result.seconds = known.first->second.seconds(topology_.nodes() > 1 ? shared : network, segments);
+    result.seconds = known.first->second.seconds(of_all_rails, segments);
   } else {
     result.seconds = schedule::predict(schedule, network, segments);
   }

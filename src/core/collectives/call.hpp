@@ -21,10 +21,12 @@ namespace tutti::collectives {
 
 struct ProgramCall;
 
-/// How many equal calls use the link of a node at the same time. That makes bytes more costly than rounds.
+/// How many equal calls share the link of a node. That makes bytes more costly than rounds.
 struct LinkUse {
+  static constexpr std::uint32_t calls_in_flight = 3;  ///< at most, of one rank
+
   std::uint32_t rails = 1;  ///< ranks of the node that make such calls
-  std::uint32_t calls = 1;  ///< calls that each of them has in flight
+  std::uint32_t calls = 1;  ///< calls that each of them makes in a row
 
   friend bool operator==(LinkUse, LinkUse) = default;
 };

@@ -101,7 +101,7 @@ class SegmentFormula {
           processors[static_cast<std::size_t>(rank - first)] += work.processor_seconds(network_);
           of_segment.add_bytes(work.remote);
           of_round[round].add_bytes(work.remote);
-          const double transfer = of_round[round].transfer_seconds(network_.link);
+          const double transfer = link_seconds(of_round[round]);
           const double on_link = work.remote.messages() > 0 ? network_.link.latency_s + transfer : 0;
           SegmentCost& cost = costs[round];
           cost.seconds = std::max({cost.seconds, work.seconds(network_), on_link});
@@ -109,7 +109,7 @@ class SegmentFormula {
         });
       }
     }
-    busy_ = std::max({busy_, of_segment.transfer_seconds(network_.link), std::ranges::max(processors)});
+    busy_ = std::max({busy_, link_seconds(of_segment), std::ranges::max(processors)});
   }
 
   /// See SegmentCost::busy.
@@ -127,6 +127,10 @@ class SegmentFormula {
   }
 
  private:
+  double link_seconds(const Traffic& of_node) const {
+    return network_.rails * of_node.transfer_seconds(network_.link);
+  }
+
   /// Calls visit(round, work) for each round of a rank.
   template <class Visit>
   void each_round(Rank rank, std::uint32_t channel, const Visit& visit) {
@@ -189,8 +193,9 @@ double predict(const GeneratedSchedule& schedule, const Network& network, const 
   // At each level of a binary tree, the blocks of two children pass one link, and they are added on the way
   // up.
   const LinkCost& link = network.link;
-  const double level = link.latency_s * (1 + link.further_message / 2) +
-                       block_bytes * (2 * link.seconds_per_byte + link.reduce_seconds_per_byte);
+  const double level =
+      link.latency_s * (1 + link.further_message / 2) +
+      block_bytes * (2 * network.rails * link.seconds_per_byte + link.reduce_seconds_per_byte);
   const SegmentCost cost{std::max(formula.seconds(1), schedule.depth() * level), formula.busy()};
   // If the busiest node is not the same in all rounds, the first segments take longer than later ones, which
   // have spread over the rounds.

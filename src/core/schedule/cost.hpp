@@ -29,6 +29,8 @@ struct Network {
   LinkCost link;        ///< between nodes; its gamma holds for all reductions
   LinkCost local = {};  ///< between the ranks of a node
   Rank ranks_per_node = 1;
+  /// For predict(): so many equal schedules share each link, on processors of their own.
+  std::uint32_t rails = 1;
 
   Rank node_of(Rank rank) const { return rank / ranks_per_node; }
 };

@@ -9,6 +9,9 @@
 namespace tutti::schedule {
 namespace {
 
+/// Up to so many segments are all executed, since it depends most on the details how they overlap.
+constexpr std::uint64_t always_executed = 3;
+
 /// A send or a receive. After both kinds are sorted, the n-th send belongs to the n-th receive.
 struct MessageEnd {
   Rank from = 0;
@@ -282,12 +285,14 @@ double Simulator::seconds(const Network& network, const Segments& segments,
   if (messages() == 0) return 0;
   Segments executed = segments;
   executed.count = std::clamp<std::uint64_t>(most_messages / messages(), 1, segments.count);
-  if (executed.count == segments.count) return Execution(*this, network, segments).run().seconds;
+  if (executed.count == segments.count || segments.count <= always_executed)
+    return Execution(*this, network, segments).run().seconds;
   // Whole turns of the segments in flight, so that the others continue them evenly.
   if (executed.count > executed.in_flight) executed.count -= executed.count % executed.in_flight;
   const SegmentCost one = Execution(*this, network, {.bytes = segments.bytes}).run();
   const double first = executed.count == 1 ? one.seconds : Execution(*this, network, executed).run().seconds;
-  return first + one.pipelined(segments) - one.pipelined(executed);
+  const double on_busiest = static_cast<double>(segments.count - executed.count) * one.busy;
+  return first + std::max(on_busiest, one.pipelined(segments) - one.pipelined(executed));
 }
 
 }  // namespace tutti::schedule

@@ -27,7 +27,10 @@ constexpr std::size_t leader_bytes = 32 << 10;
 constexpr std::size_t short_link_segment_bytes = 1 << 20;
 
 /// Number of segments that the rails may be reducing while the node adds up the next one.
-constexpr std::size_t segments_ahead = 3;
+constexpr std::size_t segments_ahead = LinkUse::calls_in_flight;
+
+/// A rail selects the same for all longer rows of calls, so that they share one plan.
+constexpr double longest_row_of_calls = 32;
 
 /// Whether an allreduce is divided into segments, and these into slices.
 bool is_divided(const Call& call) {
@@ -209,7 +212,7 @@ RailCalls::RailCalls(const Call& whole, const Topology& topology, std::size_t se
   call.count = std::min(call.count, segment_count(whole, segment_bytes, slices) / slices);
   count = static_cast<double>(whole.count) / static_cast<double>(call.count * slices);
   call.link_use = {.rails = static_cast<std::uint32_t>(slices),
-                   .calls = static_cast<std::uint32_t>(std::min<double>(count, segments_ahead))};
+                   .calls = static_cast<std::uint32_t>(std::min(count, longest_row_of_calls))};
 }
 
 Seconds predict_hierarchical(const Call& whole, const Topology& topology, const Runtime& runtime,
@@ -263,9 +266,9 @@ std::string HierarchicalBackend::describe_schedule(const Call& call, std::string
 
 Seconds HierarchicalBackend::predict(const Call& call) {
   const RailCalls calls(call, topology_, segment_bytes_);
-  const Seconds in_flight = rail_->selector().select(calls.call).backend->predict(calls.call);
+  const Seconds row = rail_->selector().select(calls.call).backend->predict(calls.call);
   return predict_hierarchical(call, topology_, node_->runtime(), calls,
-                              in_flight * calls.count / calls.call.link_use.calls);
+                              row * calls.count / calls.call.link_use.calls);
 }
 
 std::string HierarchicalBackend::unsupported(const Call& call) const {

@@ -82,9 +82,7 @@ bool AlgorithmSelector::keeps_canonical_order(const Call& call) {
 
 schedule::Network AlgorithmSelector::network_for(const Call& call) const {
   if (!remote_) return {.link = local_link_};
-  schedule::Network network{.link = remote_link_, .local = local_link_, .ranks_per_node = ranks_per_node_};
-  network.link.seconds_per_byte *= call.link_use.rails;
-  return network;
+  return {remote_link_, local_link_, ranks_per_node_, call.link_use.rails};
 }
 
 schedule::Segments AlgorithmSelector::segments_of(const schedule::Schedule& schedule,
@@ -97,7 +95,7 @@ schedule::Segments AlgorithmSelector::segments_of(const schedule::Schedule& sche
   const auto window = static_cast<std::uint32_t>(std::min<std::uint64_t>(count, in_flight(call.algorithm)));
   return {.bytes = static_cast<double>(bytes) / static_cast<double>(count),
           .count = count * call.link_use.calls,
-          .in_flight = window * call.link_use.calls};
+          .in_flight = window * std::min(call.link_use.calls, LinkUse::calls_in_flight)};
 }
 
 Seconds AlgorithmSelector::predict(const Call& call) {

@@ -47,7 +47,7 @@ class AlgorithmSelector {
   /// As in Backend. The first call for an algorithm runs the checker.
   bool keeps_canonical_order(const Call& call);
   /// The duration with the algorithm that the call names, or else with the fastest one. It is that of all
-  /// calls that are in flight together; see Call::link_use.
+  /// calls of Call::link_use.
   Seconds predict(const Call& call);
   /// As in Backend.
   AlgorithmChoice choose(const Call& call);
