@@ -1,6 +1,8 @@
 #include "schedule/simulator.hpp"
 
 #include <cstdint>
+#include <string_view>
+#include <vector>
 
 #include "schedule/stored.hpp"
 #include "support/amount.hpp"
@@ -86,10 +88,12 @@ TEST_CASE("segments that are not executed add about the time that they would tak
     const Simulator simulator(allreduce_named(name, amount(25, 200)));
     const Segments segments{.bytes = 480 << 10, .count = 100, .in_flight = 8};
     const double all = simulator.seconds({ethernet}, segments, all_messages);
+    // The segments of a deep tree also hold each other up on links that are not the busiest.
+    const double tolerance = std::string_view(name) == "double_tree" ? 0.25 : 0.15;
     for (const std::uint64_t count : {1U, 20U}) {
       CAPTURE(name, count);
       CHECK(simulator.seconds({ethernet}, segments, count * simulator.messages()) ==
-            Approx(all).epsilon(0.15));
+            Approx(all).epsilon(tolerance));
     }
   }
 }
