@@ -15,7 +15,7 @@ from .content import printable, rounded
 COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
 MARKERS = "osD^v<>P"
 PART_COLORS = {content.COMPUTE: "#0072B2", content.UPDATE: "#56B4E9", content.SLOWER_RANK: "#E69F00", content.COMMUNICATION: "#D55E00",
-               content.WAITING: "#D55E00", content.IN_FLIGHT: "#222222"}
+               content.WAITING: "#999999", content.IN_FLIGHT: "#222222"}
 LINE_STYLES = {"measured": "-", "baseline": ":", "model": "--", "limit": "-."}
 WIDTH, HEIGHT, ROW_HEIGHT = 4.8, 3.0, 0.19  # inches; the last is for a line of the legend
 SETTINGS = {

@@ -77,7 +77,8 @@ def slow_rank(trace):
                    f"{'It computes' if len(pids) == 1 else 'They compute'} for {duration(slow)} {unit}, and the other ranks for "
                    f"{duration(usual)}. These wait for {percent(lost / trace.total)} of {whole(trace)}.",
                    f"Look on {hosts} for other load, a throttled processor, or slower input of data, and check that all ranks get equal "
-                   "work. If that cannot be changed, `--sync backup` and `--sync async` do not wait for the slowest rank.")
+                   "work. If that cannot be changed, `--sync backup` and `--sync async` do not wait for the slowest rank, but may need "
+                   "more steps to converge.")
 
 
 def uneven_ranks(trace):

@@ -28,8 +28,8 @@ std::vector<std::vector<float>> reduced_by_sums(Rank ranks, const std::string& c
       bucket.push_back(static_cast<float>(world.rank() + 1) * value(i));
     const CodecCall call(setup.request(bucket, op), world.rank(), ranks);
     const collectives::Call whole{.input = bucket.data(), .output = bucket.data(), .count = setup.size};
-    const auto make = [&](collectives::FailureDetector&, std::uint32_t) {
-      return make_by_sums(call, world.state());
+    const auto make = [&](collectives::FailureDetector&, std::uint32_t sequence) {
+      return make_by_sums(call, world.state(), sequence);
     };
     Work(world.state().start(whole, make)).wait();
   });

@@ -89,9 +89,10 @@ TEST_CASE("buckets start in order, and the last one only at the end") {
   std::string calls;
   std::vector<std::unique_ptr<GradientBucket>> buckets;
   for (const char name : {'a', 'b', 'c'}) buckets.push_back(std::make_unique<Recorder>(calls, name));
-  BucketQueue queue;
+  BucketQueue queue(nullptr);
   queue.assign(std::move(buckets),
-               {{.count = 1, .parameters = 1}, {.count = 2, .parameters = 2}, {.count = 3, .parameters = 1}});
+               {{.count = 1, .parameters = 1}, {.count = 2, .parameters = 2}, {.count = 3, .parameters = 1}},
+               {"", "", ""});
   for (int step = 0; step < 2; ++step) {
     calls.clear();
     queue.ready(1);
@@ -100,7 +101,7 @@ TEST_CASE("buckets start in order, and the last one only at the end") {
     CHECK(calls.empty());
     queue.ready(0);
     CHECK(calls == "ab");
-    queue.finish();
+    queue.finish(0);
     CHECK(calls == "abABC");
     CHECK(queue.times()[1].bytes == 2 * sizeof(float));
   }

@@ -49,14 +49,14 @@ TEST_CASE("spans that overlap get different rows, and the clock is aligned") {
   trace.add({TraceCategory::phase, "b", Seconds(102), Seconds(104)});
   trace.add({TraceCategory::phase, "c", Seconds(103), Seconds(105),
              R"("tensor":)" + base::json_string("\"\\\n\xff")});
-  TraceFile(folder.path("new/trace.json"), "id").append(trace.take());
+  TraceFile(folder.path("new/trace.json"), 1.5).append(trace.take());
   CHECK(spans_in(folder.path("new/trace.json")) == "a@0 1+2; b@1 2+2; c@0 3+2; ");
 }
 
 TEST_CASE("the rank that starts a collective last is named when all have reported") {
   const Folder folder;
   const std::string path = folder.path("trace.json");
-  TraceFile file(path, "id");
+  TraceFile file(path, 1.5);
   for (const auto& [rank, start] : {std::pair(0, 2.0), {2, 5.0}, {1, 1.0}}) {
     CHECK(spans_in(path).empty());
     file.append(
@@ -70,19 +70,30 @@ TEST_CASE("the rank that starts a collective last is named when all have reporte
 TEST_CASE("processes of one trace append to its file, and another trace replaces it") {
   const Folder folder;
   const std::string path = folder.path("trace.json");
-  TraceFile first(path, "one");
+  TraceFile first(path, 1.5);
   first.append(batch_with("a"));
-  TraceFile(path, "one").append(batch_with("b"));
+  TraceFile(path, 1.5).append(batch_with("b"));
   first.append(batch_with("c"));
   CHECK(spans_in(path) == "a@0 1+1; b@0 1+1; c@0 1+1; ");
-  TraceFile(path, "two").append(batch_with("d"));
+  TraceFile(path, 2.5).append(batch_with("d"));
   CHECK(spans_in(path) == "d@0 1+1; ");
+}
+
+TEST_CASE("the next write removes a line that a killed process has cut") {
+  const Folder folder;
+  const std::string path = folder.path("trace.json");
+  TraceFile file(path, 1.5);
+  file.append(batch_with("a"));
+  file.append(batch_with("b"));
+  std::filesystem::resize_file(path, std::filesystem::file_size(path) - 20);
+  file.append(batch_with("c"));
+  CHECK(spans_in(path) == "a@0 1+1; c@0 1+1; ");
 }
 
 TEST_CASE("a trace stays valid when the disk is full") {
   const Folder folder;
   const std::string path = folder.path("trace.json");
-  TraceFile file(path, "id");
+  TraceFile file(path, 1.5);
   file.append(batch_with("a"));
   rlimit before{};
   getrlimit(RLIMIT_FSIZE, &before);

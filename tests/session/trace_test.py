@@ -1,6 +1,7 @@
 """Tests --trace and TUTTI_TRACE with real processes. TUTTI_BUILD names the folder of the program, and TUTTI_TEST_LONG adds the long tests."""
 
 import collections
+import fcntl
 import itertools
 import json
 import os
@@ -15,7 +16,7 @@ import pytest
 sys.path += [str(Path(__file__).resolve().parents[1] / folder) for folder in ("train", "hosts")]
 import network
 from elastic_test import Run
-from jobs import Job, hash_in, train, wait_for
+from jobs import Job, hash_in, saved_step, train, wait_for
 
 needs_hosts = pytest.mark.skipif(not network.is_available(), reason="needs root, ip and nft")
 long = pytest.mark.skipif(not os.environ.get("TUTTI_TEST_LONG"), reason="a long test")
@@ -91,6 +92,22 @@ def test_a_file_that_cannot_be_written_is_an_error_before_training(tmp_path):
     assert result.returncode == 2 and result.stderr.count("cannot write the trace") == 1 and "epoch" not in result.stdout
 
 
+def test_groups_that_know_nothing_of_each_other_share_the_file(tmp_path):
+    options = ("--ranks", 2, "--trace", "trace.json")
+    with Job(tmp_path / "log") as job:
+        job.start(train("--steps", 10**6, "--stragglers", "5ms", "--output-dir", "", *options), tmp_path)
+        wait_for(lambda: len(pids_in(tmp_path / "trace.json")) == 2, "step in the trace")
+        assert run(tmp_path, "--steps", 3, *options).returncode == 0
+        job.send(signal.SIGTERM, 0)
+        job.wait()
+    trace = Trace(tmp_path / "trace.json")
+    assert [trace.steps(pid)[:3] for pid in trace.processes] == [[0, 1, 2]] * 4
+    with open(tmp_path / "trace.json", "a") as locked:  # another program's lock neither blocks a run nor keeps the old trace
+        fcntl.lockf(locked, fcntl.LOCK_EX)
+        assert run(tmp_path, "--steps", 3, "--trace", "trace.json").returncode == 0
+    assert len(Trace(tmp_path / "trace.json").processes) == 1
+
+
 @pytest.mark.parametrize("victims", [[0], [1], [0, 1]])
 def test_the_file_is_valid_after_a_crash_and_has_the_failure(tmp_path, victims):
     with Job(tmp_path / "log") as job:
@@ -119,6 +136,35 @@ def test_one_trace_has_all_generations_of_an_elastic_run(tmp_path):
     assert len(trace.processes) == 3
     starts = {event["args"]["step"]: event["ts"] for event in trace.spans("step", "gradient")}
     assert sorted(starts, key=starts.get) == list(range(last))  # the clock has survived its collector
+
+
+def test_a_newcomer_that_cannot_write_its_trace_does_not_end_an_elastic_run(tmp_path):
+    with Run(tmp_path, "--shards", 16) as elastic:
+        elastic.grow_to(1)
+        with elastic.change_to(2):
+            elastic.add("--trace", tmp_path)
+        assert "cannot write the trace" in elastic.log
+        elastic.stop()
+
+
+@long
+@needs_hosts
+@pytest.mark.parametrize("ends_at_once", [False, True])
+def test_the_others_write_by_themselves_if_the_host_of_the_collector_vanishes(ends_at_once):
+    with network.Hosts(2) as hosts:
+        path = hosts.folder / "trace.json"
+        command = train("--elastic", "--shards", 16, "--steps", 10**6, "--stragglers", "5ms", "--output-dir", "run", "--trace", path)
+        first = hosts.start(1, *command, TUTTI_HOST_TIMEOUT=3)
+        wait_for(lambda: pids_in(path), "step in the trace")
+        second = hosts.start(2, *command, TUTTI_HOST_TIMEOUT=3)
+        wait_for(lambda: len(pids_in(path)) == 2, "step of the second process")
+        hosts.cut_off(1)
+        first.signal(signal.SIGKILL)
+        second.wait_for("1 rank continues" if ends_at_once else "does not answer; this one appends")
+        second.signal(signal.SIGTERM)
+        assert second.status() == 75
+        trace = Trace(path)
+        assert max(trace.steps(max(trace.processes))) + 1 == saved_step(hosts.folder / "run")
 
 
 def trace_on_hosts(hosts, places, *options, steps=30, **variables):
@@ -155,7 +201,7 @@ def test_no_message_between_hosts_arrives_before_it_was_sent(places):
 def test_a_rank_that_cannot_reach_the_collector_says_so_and_writes_by_itself():
     with network.Hosts(2) as hosts:
         hosts.filter_input(1, "tcp dport 29602-29610 drop")  # the ports that are left for the trace
-        path, ranks = trace_on_hosts(hosts, (1, 2), TUTTI_PORTS="29601-29610")
+        path, ranks = trace_on_hosts(hosts, (1, 2), TUTTI_PORTS="29601-29610", TUTTI_TIMEOUT=4)
         assert "cannot connect to the process that writes the trace" in ranks[1].output
         trace = Trace(path)
     assert all(trace.steps(pid) == list(range(30)) for pid in (1, 2))

@@ -223,6 +223,7 @@ CoreOptions CoreOptions::from_environment() {
   options.shared_limit = bytes("TUTTI_SHM_LIMIT", 0, 0, unlimited);
   options.profile = variables.text("TUTTI_TUNING_FILE", "");
   options.trace = variables.text("TUTTI_TRACE", "");
+  if (options.trace == "off") options.trace.clear();
   options.log_level = variables.choice("TUTTI_LOG_LEVEL", {"warning", "error", "info", "debug"});
   if (const auto cache = environment("XDG_CACHE_HOME"); cache && !cache->empty())
     options.cache_folder = *cache + "/tutti";

@@ -107,7 +107,7 @@ struct CoreOptions {
   /// cache folder is used if it exists.
   std::string profile;
   std::string cache_folder;  ///< $XDG_CACHE_HOME/tutti or $HOME/.cache/tutti; empty if neither is set
-  std::string trace;         ///< TUTTI_TRACE: file of the trace; empty for none
+  std::string trace;         ///< TUTTI_TRACE: file of the trace, or "off"; empty for none
   std::string log_level = "warning";  ///< TUTTI_LOG_LEVEL=error|warning|info|debug
 
   /// Reads the environment. Throws InvalidArgument that names the variable, its value and what is allowed.

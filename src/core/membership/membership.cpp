@@ -448,7 +448,7 @@ class Membership::Impl {
     last_error_.clear();
     try {
       const auto job = transport::join_job(participant, rendezvous, store_->host());
-      Communicator group = make_world(*job, {.timeout = timeout_, .uses_gpus = false});
+      Communicator group = make_world(*job, {.timeout = timeout_, .uses_gpus = false, .is_generation = true});
       connections_ = job->connections();
       last_step_at_ = clock_.now();
       const std::scoped_lock lock(mutex_);

@@ -6,10 +6,12 @@
 
 #include <algorithm>
 #include <cerrno>
+#include <charconv>
 #include <filesystem>
 #include <system_error>
 
 #include "base/error.hpp"
+#include "base/wait.hpp"
 
 namespace tutti::tracing {
 namespace {
@@ -17,38 +19,52 @@ namespace {
 /// Each append overwrites it, and writes it again.
 constexpr std::string_view end_of_array = "\n]\n";
 
-/// Keeps other processes away from the end of the file. Some cluster file systems have no locks. That matters
-/// only after a failure, when more than one process writes.
-class FileLock : private base::NonCopyable {
+constexpr std::string_view start_of_header =
+    "[\n"
+    R"({"ph":"M","name":"tutti_trace","pid":0,"args":{"start":)";
+
+// Locks of single bytes, whatever these contain. Some cluster file systems have no locks. That matters only
+// if several processes write.
+constexpr off_t appending_byte = 0;  ///< locked by the process that changes the file
+constexpr off_t open_byte = 1;       ///< shared by all that have the file open
+
+/// Calls fcntl(), and returns the type of the lock that it reports, or -errno.
+int lock_byte(int descriptor, int command, short type, off_t byte) {
+  struct flock lock {};
+
+  lock.l_type = type;
+  lock.l_start = byte;
+  lock.l_len = 1;
+  return fcntl(descriptor, command, &lock) == 0 ? lock.l_type : -errno;
+}
+
+/// Keeps other processes away from the end of the file. It does without the lock rather than wait for a
+/// process that was stopped.
+class AppendLock : private base::NonCopyable {
  public:
-  explicit FileLock(int descriptor) : descriptor_(descriptor) { set(F_WRLCK); }
-
-  ~FileLock() { set(F_UNLCK); }
-
- private:
-  void set(short type) const {
-    struct flock whole {};
-
-    whole.l_type = type;
-    while (fcntl(descriptor_, F_SETLKW, &whole) != 0 && errno == EINTR) {
+  explicit AppendLock(int descriptor) : descriptor_(descriptor) {
+    const Seconds deadline = base::Trace::now() + Seconds(1);
+    for (base::Backoff backoff({}); base::Trace::now() < deadline; backoff.wait_once()) {
+      const int result = lock_byte(descriptor, F_SETLK, F_WRLCK, appending_byte);
+      if (result != -EAGAIN && result != -EACCES) return;
     }
   }
 
+  ~AppendLock() { lock_byte(descriptor_, F_SETLK, F_UNLCK, appending_byte); }
+
+ private:
   int descriptor_;
 };
 
 }  // namespace
 
-TraceFile::TraceFile(std::string path, const std::string& id) : path_(std::move(path)) {
+TraceFile::TraceFile(std::string path, double start) : path_(std::move(path)), start_(start) {
   std::error_code ignored;  // open() reports it
   std::filesystem::create_directories(std::filesystem::path(path_).parent_path(), ignored);
   descriptor_ = open(path_.c_str(), O_RDWR | O_CREAT | O_CLOEXEC, 0666);
   if (descriptor_ < 0) throw_write_error(errno);
   try {
-    begin_with(
-        fmt::format("[\n"
-                    R"({{"ph":"M","name":"tutti_trace","pid":0,"args":{{"id":"{}"}}}})",
-                    id));
+    begin();
   } catch (...) {
     close(descriptor_);
     throw;
@@ -59,28 +75,33 @@ TraceFile::~TraceFile() {
   close(descriptor_);
 }
 
-void TraceFile::begin_with(const std::string& header) {
-  const FileLock lock(descriptor_);
-  std::string found(header.size(), '\0');
-  if (pread(descriptor_, found.data(), found.size(), 0) > 0 && found == header) return;
-  const int error = ftruncate(descriptor_, 0) != 0 ? errno : write_at(0, header + std::string(end_of_array));
+void TraceFile::begin() {
+  const AppendLock lock(descriptor_);
+  const bool is_open_elsewhere = lock_byte(descriptor_, F_GETLK, F_WRLCK, open_byte) == F_RDLCK;
+  lock_byte(descriptor_, F_SETLK, F_RDLCK, open_byte);
+  const std::string header = read_at(0, start_of_header.size() + 32);
+  double found = 0;
+  if (header.starts_with(start_of_header))
+    std::from_chars(header.data() + start_of_header.size(), header.data() + header.size(), found);
+  if (found > 0 && is_open_elsewhere) start_ = found;
+  if (found == start_) return;
+  const std::string empty = fmt::format("{}{}}}}}{}", start_of_header, start_, end_of_array);
+  const int error = ftruncate(descriptor_, 0) != 0 ? errno : write_at(0, empty);
   if (error != 0) throw_write_error(error);
 }
 
 void TraceFile::append(base::TraceBatch batch) {
   for (const base::TraceArrival& arrival : batch.arrivals) add_arrival(arrival, batch.events);
   batch.events += end_of_array;
-  const FileLock lock(descriptor_);
-  const std::uint64_t before = size();
-  if (before < end_of_array.size())
-    base::fail<SystemError>("another program has emptied the trace '{}'", path_);
-  if (before + batch.events.size() > max_bytes)
+  const AppendLock lock(descriptor_);
+  const std::uint64_t offset = end_of_events();
+  if (offset + batch.events.size() > max_bytes)
     base::fail<SystemError>("the trace '{}' has reached {} GiB, which is all that viewers can open", path_,
                             max_bytes >> 30U);
-  const std::uint64_t offset = before - end_of_array.size();
   const int error = write_at(offset, batch.events);
   if (error == 0) return;
-  if (ftruncate(descriptor_, static_cast<off_t>(before)) == 0) write_at(offset, end_of_array);
+  if (ftruncate(descriptor_, static_cast<off_t>(offset + end_of_array.size())) == 0)
+    write_at(offset, end_of_array);
   throw_write_error(error);
 }
 
@@ -102,10 +123,26 @@ void TraceFile::add_arrival(const base::TraceArrival& arrival, std::string& even
   incomplete_.erase(entry);
 }
 
-std::uint64_t TraceFile::size() const {
-  const off_t end = lseek(descriptor_, 0, SEEK_END);
-  if (end < 0) throw_write_error(errno);
-  return static_cast<std::uint64_t>(end);
+std::uint64_t TraceFile::end_of_events() const {
+  constexpr off_t longest_event = 16 << 10;
+  const off_t size = lseek(descriptor_, 0, SEEK_END);
+  if (size < 0) throw_write_error(errno);
+  const auto first = static_cast<std::uint64_t>(std::max<off_t>(0, size - longest_event));
+  const std::string tail = read_at(first, longest_event);
+  if (tail.ends_with(end_of_array)) return first + tail.size() - end_of_array.size();
+  // A process was killed in the middle of a write.
+  const std::size_t cut = tail.rfind(",\n");
+  if (cut == std::string::npos) base::fail<SystemError>("another program has changed the trace '{}'", path_);
+  if (ftruncate(descriptor_, static_cast<off_t>(first + cut)) != 0) throw_write_error(errno);
+  return first + cut;
+}
+
+std::string TraceFile::read_at(std::uint64_t offset, std::size_t max_bytes_read) const {
+  std::string bytes(max_bytes_read, '\0');
+  const ssize_t count = pread(descriptor_, bytes.data(), bytes.size(), static_cast<off_t>(offset));
+  if (count < 0) throw_write_error(errno);
+  bytes.resize(static_cast<std::size_t>(count));
+  return bytes;
 }
 
 int TraceFile::write_at(std::uint64_t offset, std::string_view bytes) const {

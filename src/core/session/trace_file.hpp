@@ -18,10 +18,13 @@ class TraceFile : private base::NonCopyable {
   /// Viewers cannot open larger files.
   static constexpr std::uint64_t max_bytes = std::uint64_t{1} << 30U;
 
-  /// Opens the file, and creates missing folders. It is emptied unless it has the trace with this `id`.
-  /// Throws SystemError.
-  TraceFile(std::string path, const std::string& id);
+  /// Opens the file, and creates missing folders. It is emptied unless it has a trace with this `start`, or
+  /// one that another process is still writing. Throws SystemError.
+  TraceFile(std::string path, double start);
   ~TraceFile();
+
+  /// The date of the time 0, in seconds since 1970. It also identifies the trace.
+  double start() const { return start_; }
 
   /// Appends the events, and one for each collective that all ranks have now reported, which names the last
   /// rank. Throws SystemError, and leaves the file as it was, if that fails or would exceed `max_bytes`.
@@ -36,13 +39,16 @@ class TraceFile : private base::NonCopyable {
   };
 
   void add_arrival(const base::TraceArrival& arrival, std::string& events);
-  void begin_with(const std::string& header);
-  std::uint64_t size() const;
+  void begin();
+  /// Returns where the last complete event ends.
+  std::uint64_t end_of_events() const;
+  std::string read_at(std::uint64_t offset, std::size_t max_bytes_read) const;
   /// Returns errno, or 0.
   int write_at(std::uint64_t offset, std::string_view bytes) const;
   [[noreturn]] void throw_write_error(int error) const;
 
   std::string path_;
+  double start_;
   int descriptor_ = -1;
   std::map<std::pair<std::uint64_t, std::uint32_t>, Arrivals> incomplete_;  ///< by group and sequence
   std::map<base::TraceProcess, base::TraceRows> rows_;

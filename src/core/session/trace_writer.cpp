@@ -10,7 +10,6 @@
 
 #include "base/error.hpp"
 #include "base/host.hpp"
-#include "transport/job.hpp"
 
 namespace tutti::tracing {
 namespace {
@@ -23,6 +22,8 @@ using transport::Stream;
 
 constexpr Seconds write_interval{0.1};
 constexpr Seconds flush_limit{2};
+/// A collector whose host has vanished closes no connection.
+constexpr Seconds longest_silence{20};
 /// Clocks drift apart by some microseconds in a second.
 constexpr Seconds round_interval{2};
 /// A round ends after this many pings, or on a long link after this time.
@@ -72,12 +73,12 @@ TraceWriter::TraceWriter(TraceIdentity identity, base::TraceProcess process, Ran
       trace_(process, rank, offset) {}
 
 void TraceWriter::use_collector(std::vector<base::Address> addresses, const std::string& token,
-                                Seconds their_offset) {
+                                Seconds their_offset, Seconds limit) {
   transport::Credentials theirs = credentials_;
   theirs.token = token;
   transport::Dial dial(std::move(addresses), theirs, {.purpose = transport::Purpose::trace});
   Poller poller;
-  const Seconds deadline = poller.now() + transport::own_connection_limit;
+  const Seconds deadline = poller.now() + limit;
   // The first round of pings is complete before any event is recorded.
   for (; poller.now() < deadline; poller.wait()) {
     if (upstream_) {
@@ -104,24 +105,30 @@ void TraceWriter::start() {
   std::thread([this] { run(); }).detach();
 }
 
-void TraceWriter::listen(std::optional<base::Socket> socket) {
+std::shared_ptr<void> TraceWriter::listen(base::Socket socket) {
   const std::scoped_lock lock(mutex_);
-  listener_ =
-      socket ? std::make_unique<transport::Listener>(std::move(*socket), credentials_, log_) : nullptr;
+  const auto listener = listeners_.emplace(listeners_.end(), std::move(socket), credentials_, log_);
   wake_.raise();
+  return {&*listener, [this, listener](void*) {
+            const std::scoped_lock closing(mutex_);
+            listeners_.erase(listener);
+            wake_.raise();
+          }};
 }
 
-void TraceWriter::flush(bool waits_for_others) {
-  const auto deadline = std::chrono::steady_clock::now() + flush_limit;
+void TraceWriter::flush(bool is_exiting) {
   std::unique_lock lock(mutex_);
+  const std::uint64_t own = ++requested_flushes_;
   const auto pass_on_all = [&] {
-    const std::uint64_t own = ++requested_flushes_;
     wake_.raise();
-    changed_.wait_until(lock, deadline, [&] { return completed_flushes_ >= own; });
+    return changed_.wait_for(lock, flush_limit, [&] { return completed_flushes_ >= own; });
   };
-  pass_on_all();
-  if (!waits_for_others) return;
-  changed_.wait_until(lock, deadline, [this] { return !has_senders_; });
+  const bool is_complete = pass_on_all();
+  if (!is_exiting) return;
+  is_out_of_time_ = !is_complete;
+  if (!is_complete && !pass_on_all())
+    log_(base::Level::warning, "the trace lacks the last events of this process");
+  changed_.wait_for(lock, flush_limit, [this] { return !has_senders_; });
   if (trace_.dropped() > 0)
     log_(base::Level::warning, "the trace lacks {} events, which could not be written in time",
          trace_.dropped());
@@ -157,7 +164,7 @@ void TraceWriter::run() {
     }
     if (upstream_) upstream_->stream->watch(poller);
     poller.watch(wake_.descriptor());
-    if (is_free()) poller.wake_at(next_write);
+    poller.wake_at(is_free() ? next_write : poller.now() + write_interval);
     lock.lock();
     if (!upstream_ || upstream_->unanswered.empty()) completed_flushes_ = begun_flushes;
     has_senders_ = !senders_.empty();
@@ -166,12 +173,14 @@ void TraceWriter::run() {
 }
 
 void TraceWriter::serve(Poller& poller) {
-  if (const std::scoped_lock lock(mutex_); listener_) {
-    for (transport::Caller& caller : listener_->advance(poller)) {
-      listener_->welcome(*caller.stream);
+  std::unique_lock lock(mutex_);
+  for (transport::Listener& listener : listeners_) {
+    for (transport::Caller& caller : listener.advance(poller)) {
+      listener.welcome(*caller.stream);
       senders_.push_back(std::move(caller.stream));
     }
   }
+  lock.unlock();
   std::erase_if(senders_, [&](const std::unique_ptr<Stream>& sender) {
     const bool may_have_input = !poller.is_quiet(sender->socket().descriptor()) || sender->has_input();
     if (const auto request = may_have_input ? sender->take_frame(max_request_bytes) : std::nullopt) {
@@ -199,7 +208,15 @@ void TraceWriter::receive_answer(Poller& poller) {
   const std::optional<std::string> bytes = upstream.stream->take(sizeof(Answer));
   const Seconds now = Trace::now();
   if (!bytes) {
-    if (upstream.stream->end() == Stream::End::none) return;
+    const bool has_sent_more =
+        std::exchange(upstream.written, upstream.stream->written()) != upstream.stream->written();
+    if (has_sent_more || !upstream.awaits_answer) upstream.moved_at = now;
+    const bool is_silent = now - upstream.moved_at >= longest_silence || is_out_of_time_;
+    if (upstream.stream->end() == Stream::End::none && !is_silent) return;
+    if (is_silent)
+      log_(base::Level::warning,
+           "the process that writes the trace does not answer; this one appends to '{}' by itself",
+           identity_.path);
     TraceBatch unanswered = std::move(upstream.unanswered);
     upstream_.reset();
     poller.wake_at(now);
@@ -244,7 +261,7 @@ void TraceWriter::pass_on(TraceBatch batch) {
 void TraceWriter::write(TraceBatch batch) {
   if (batch.empty() || is_stopped_) return;
   if (!file_) {
-    file_ = std::make_unique<TraceFile>(identity_.path, identity_.id);
+    file_ = std::make_unique<TraceFile>(identity_.path, identity_.start);
     log_(base::Level::info, "no other process collects the trace, so this one appends to '{}'",
          identity_.path);
   }

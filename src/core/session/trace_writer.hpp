@@ -1,5 +1,6 @@
 #pragma once
 
+#include <atomic>
 #include <condition_variable>
 #include <cstdint>
 #include <list>
@@ -23,8 +24,7 @@ namespace tutti::tracing {
 /// What all processes of a trace know of it.
 struct TraceIdentity {
   std::string path;
-  std::string id;        ///< random
-  double start_of_time;  ///< the date of the time 0, in seconds since 1970
+  double start;  ///< see TraceFile::start()
 };
 
 /// Takes the events of this process ten times a second, on a thread of its own, and brings them into the
@@ -33,8 +33,8 @@ struct TraceIdentity {
 /// One process, the *collector*, writes the file. The others send it their events over TCP connections that
 /// carry nothing else, so hosts need no shared folder, and gradients never queue up behind events. A process
 /// sends one request at a time: a ping, which is answered with the time, or a batch, which is answered when
-/// it has been passed on. If the collector is gone, a process appends to the file by itself, beginning with
-/// the unanswered batch. With a shared folder, that still is the same file.
+/// it has been passed on. If the collector is gone or silent, a process appends to the file by itself,
+/// beginning with the unanswered batch. With a shared folder, that still is the same file.
 ///
 /// The object is never destroyed, since operations may still record events while the process exits.
 class TraceWriter : private base::NonCopyable {
@@ -47,7 +47,8 @@ class TraceWriter : private base::NonCopyable {
 
   /// Connects to a collector, and aligns the clock. `their_offset` is its Trace::offset(). Logs a warning if
   /// that fails.
-  void use_collector(std::vector<base::Address> addresses, const std::string& token, Seconds their_offset);
+  void use_collector(std::vector<base::Address> addresses, const std::string& token, Seconds their_offset,
+                     Seconds limit);
   void start();
 
   const TraceIdentity& identity() const { return identity_; }
@@ -59,12 +60,12 @@ class TraceWriter : private base::NonCopyable {
   /// What processes must present to be accepted.
   const std::string& token() const { return credentials_.token; }
 
-  /// Accepts processes at this socket, or at none, from now on.
-  void listen(std::optional<base::Socket> socket);
+  /// Accepts processes at this socket, as long as the result exists.
+  [[nodiscard]] std::shared_ptr<void> listen(base::Socket socket);
 
-  /// Waits until all events so far have been passed on, but at most two seconds. With `waits_for_others`, it
-  /// also waits until the processes that send to this one have ended.
-  void flush(bool waits_for_others);
+  /// Waits until all events so far have been passed on, but at most two seconds. If the process `is_exiting`,
+  /// it then writes the rest by itself, and waits as long for the end of the processes that send to this one.
+  void flush(bool is_exiting);
 
  private:
   /// The connection to the collector.
@@ -74,6 +75,8 @@ class TraceWriter : private base::NonCopyable {
     bool awaits_answer = false;
     base::TraceBatch unanswered = {};  ///< empty if the request is a ping
     Seconds sent_at{0};
+    std::uint64_t written = 0;  ///< bytes that the socket had taken at `moved_at`
+    Seconds moved_at{0};
     int pings = 0;  ///< answered in this round
     Seconds round_began{0};
   };
@@ -101,9 +104,10 @@ class TraceWriter : private base::NonCopyable {
   std::list<std::unique_ptr<transport::Stream>> senders_;
   std::vector<transport::Stream*> unanswered_senders_;
   bool is_stopped_ = false;
+  std::atomic<bool> is_out_of_time_ = false;  ///< set at exit, to give up a collector that does not answer
 
   std::mutex mutex_;  ///< guards the members below
-  std::unique_ptr<transport::Listener> listener_;
+  std::list<transport::Listener> listeners_;
   std::uint64_t requested_flushes_ = 0;
   std::uint64_t completed_flushes_ = 0;
   bool has_senders_ = false;

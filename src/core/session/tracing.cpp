@@ -1,10 +1,12 @@
 #include "session/tracing.hpp"
 
+#include <algorithm>
 #include <atomic>
 #include <chrono>
 #include <cstdlib>
 #include <filesystem>
 #include <functional>
+#include <mutex>
 #include <utility>
 #include <vector>
 
@@ -22,6 +24,8 @@ using base::Trace;
 using transport::Contact;
 
 std::atomic<TraceWriter*> writer_of_process = nullptr;
+/// Held while a writer is created, but never during a collective.
+std::mutex creation_mutex;
 
 /// Null without a trace, and in a forked child, which lacks the thread.
 TraceWriter* active_writer() {
@@ -29,14 +33,13 @@ TraceWriter* active_writer() {
   return writer != nullptr && !writer->process().is_inherited() ? writer : nullptr;
 }
 
-TraceWriter* activate(std::unique_ptr<TraceWriter> writer) {
+void activate(std::unique_ptr<TraceWriter> writer) {
   writer->start();
   // A forked child inherits the handler. Failing to register it loses only the last events.
-  if (writer_of_process.exchange(writer.get()) == nullptr)
+  if (writer_of_process.exchange(writer.release()) == nullptr)
     static_cast<void>(std::atexit([] {
       if (TraceWriter* const last = active_writer()) last->flush(true);
     }));
-  return writer.release();
 }
 
 double seconds_since_1970() {
@@ -47,63 +50,89 @@ std::uint64_t random_id() {
   return transport::trace_id(std::hash<std::string>()(transport::make_token()));
 }
 
-TraceWriter* begin_trace(const std::string& path, Rank rank, const base::Log& log) {
-  std::error_code ignored;  // TraceFile reports it
-  const TraceIdentity identity{std::filesystem::absolute(path, ignored),
-                               transport::make_token().substr(0, 16), seconds_since_1970()};
-  auto writer = std::make_unique<TraceWriter>(identity, rank + 1, rank, -Trace::now(), log);
-  writer->use_file(std::make_unique<TraceFile>(identity.path, identity.id));
-  return activate(std::move(writer));
+/// Returns the rank by which the trace names this process. If the group is only a part of the launcher's job,
+/// that is the rank in the job, since other parts may write to the same file.
+Rank name_of_rank(const transport::Job& job, bool is_generation) {
+  const base::LaunchHint hint = base::launch_hint();
+  return !is_generation && hint.rank && hint.size > job.size() ? *hint.rank : job.rank();
 }
 
-/// Opens a port for the processes that have no trace yet, and returns what they need to know.
-std::string invite(TraceWriter& writer, bool is_one_host, const base::Log& log) {
+/// Only the processes of the first group in a file can be numbered by their ranks.
+std::unique_ptr<TraceWriter> make_writer(const TraceIdentity& identity, Rank rank, bool is_first_group,
+                                         const base::Log& log) {
+  const auto process =
+      is_first_group ? rank + 1 : static_cast<base::TraceProcess>(1'000'000 + random_id() % 999'000'000);
+  const Seconds offset_by_date = Seconds(seconds_since_1970() - identity.start) - Trace::now();
+  return std::make_unique<TraceWriter>(identity, process, rank, offset_by_date, log);
+}
+
+/// Makes this process write the file, unless it has a trace. Returns whether the file has no other events.
+bool begin_trace(const std::string& path, Rank rank, const base::Log& log) {
+  const std::scoped_lock lock(creation_mutex);
+  if (is_active()) return false;
+  std::error_code ignored;  // TraceFile reports it
+  const std::string absolute = std::filesystem::absolute(path, ignored);
+  const double now = seconds_since_1970();
+  auto file = std::make_unique<TraceFile>(absolute, now);
+  const bool is_new = file->start() == now;
+  auto writer = make_writer({absolute, file->start()}, rank, is_new, log);
+  writer->use_file(std::move(file));
+  activate(std::move(writer));
+  return is_new;
+}
+
+/// Returns the address at which the other ranks reach this one. Empty if it has several, or is behind a NAT.
+std::string own_address(const transport::Job& job, const base::NetworkOptions& options) {
+  const transport::ProcessWatch* const watch =
+      job.connections() ? &job.connections()->watch() : job.watch().get();
+  if (watch == nullptr || !options.address.empty()) return "";
+  const std::vector<std::string>& hosts = watch->connector().contact(job.rank()).hosts;
+  return hosts.size() == 1 ? hosts.front() : "";
+}
+
+/// Opens a port for the processes that have no trace yet, as long as `port` exists. Returns what they need to
+/// know.
+std::string invite(const transport::Job& job, bool is_one_host, std::shared_ptr<void>& port,
+                   const base::Log& log) {
+  TraceWriter& writer = *active_writer();
   Contact contact = Contact::of_this_process();
   try {
-    writer.listen(contact.listen(is_one_host ? "127.0.0.1" : "", base::NetworkOptions::from_environment()));
+    const auto options = base::NetworkOptions::from_environment();
+    port = writer.listen(contact.listen(is_one_host ? "127.0.0.1" : own_address(job, options), options));
   } catch (const Error& error) {
     log(base::Level::warning, "cannot collect the trace: {}; each process appends to the file by itself",
         error.what());
   }
-  const TraceIdentity& identity = writer.identity();
-  return base::Json{{"id", identity.id},
-                    {"start of time", identity.start_of_time},
+  return base::Json{{"start", writer.identity().start},
                     {"contact", contact.encode()},
                     {"token", writer.token()},
                     {"offset", writer.trace().offset().count()}}
       .dump();
 }
 
-TraceWriter* accept(const base::Json& invitation, const std::string& path, base::TraceProcess process,
-                    Rank rank, const base::Log& log) {
-  const TraceIdentity identity{path, invitation.at("id").get<std::string>(),
-                               invitation.at("start of time").get<double>()};
-  const Seconds offset_by_date = Seconds(seconds_since_1970() - identity.start_of_time) - Trace::now();
-  auto writer = std::make_unique<TraceWriter>(identity, process, rank, offset_by_date, log);
-  if (const Contact collector = Contact::decode(invitation.at("contact").get<std::string>());
-      collector.port != 0)
-    writer->use_collector(collector.addresses_for(Contact::of_this_process()),
-                          invitation.at("token").get<std::string>(),
-                          Seconds(invitation.at("offset").get<double>()));
-  return activate(std::move(writer));
-}
-
 /// Connects the processes that have no trace to that of `root`. Collective.
-void extend_trace(const transport::Job& job, Rank root, bool has_just_begun, const base::Log& log) {
-  const std::string stack = Contact::of_this_process().stack;
-  const bool is_one_host = job.all_true(job.broadcast(stack) == stack);
-  TraceWriter* const collector = job.rank() == root ? active_writer() : nullptr;
-  const std::shared_ptr<void> closes_port(nullptr, [collector](void*) {
-    if (collector != nullptr) collector->listen({});
-  });
-  const std::string invitation =
-      job.broadcast(collector != nullptr ? invite(*collector, is_one_host, log) : "", root);
-  const std::string path = job.broadcast(collector != nullptr ? collector->identity().path : "", root);
-  // A process that joins later may have the rank of an earlier one.
-  const auto process = static_cast<base::TraceProcess>(
-      has_just_begun ? job.rank() + 1 : 1'000'000 + random_id() % 999'000'000);
-  if (!is_active()) accept(base::Json::parse(invitation), path, process, job.rank(), log);
-  job.all_true(true);
+void extend_trace(const transport::Job& job, Rank root, Rank rank, bool is_first_group,
+                  const base::Log& log) {
+  const Contact own = Contact::of_this_process();
+  const bool is_one_host = job.all_true(job.broadcast(own.stack) == own.stack);
+  const bool is_root = job.rank() == root;
+  std::shared_ptr<void> port;
+  const auto invitation =
+      base::Json::parse(job.broadcast(is_root ? invite(job, is_one_host, port, log) : "", root));
+  const std::string path = job.broadcast(is_root ? active_writer()->identity().path : "", root);
+  if (const std::scoped_lock lock(creation_mutex); !is_active()) {
+    auto writer = make_writer({path, invitation.at("start").get<double>()}, rank, is_first_group, log);
+    // The other ranks wait for this one meanwhile, under the time limit of the job.
+    const Seconds limit = job.setup_timeout() > Seconds(0)
+                              ? std::min(job.setup_timeout() / 2, transport::own_connection_limit)
+                              : transport::own_connection_limit;
+    if (const Contact collector = Contact::decode(invitation.at("contact").get<std::string>());
+        collector.port != 0)
+      writer->use_collector(collector.addresses_for(own), invitation.at("token").get<std::string>(),
+                            Seconds(invitation.at("offset").get<double>()), limit);
+    activate(std::move(writer));
+  }
+  job.all_true(true);  // keeps the port open until all have connected
 }
 
 }  // namespace
@@ -113,16 +142,20 @@ bool is_active() {
 }
 
 std::shared_ptr<const transport::TracedGroup> start(const transport::Job& job, Rank root,
-                                                    const std::string& path, const base::Log& log) {
-  const bool begins = job.all_true(!is_active());
+                                                    const std::string& path, bool is_generation,
+                                                    const base::Log& log) {
+  const Rank rank = name_of_rank(job, is_generation);
+  bool is_first_group = true;
   std::string complaint;
   try {
-    if (begins && job.rank() == root) begin_trace(path, root, log);
+    if (job.rank() == root) is_first_group = begin_trace(path, rank, log);
   } catch (const Error& error) {
     complaint = fmt::format("{}; give --trace or TUTTI_TRACE another file", error.what());
+    if (is_generation) log(base::Level::warning, "{}. The run continues without tracing", complaint);
   }
-  if (begins) job.throw_if_any_failed(complaint);
-  if (!job.all_true(is_active())) extend_trace(job, root, begins, log);
+  if (!is_generation) job.throw_if_any_failed(complaint);
+  if (is_generation && !job.all_true(complaint.empty())) return nullptr;
+  if (!job.all_true(is_active())) extend_trace(job, root, rank, job.all_true(is_first_group), log);
 
   Trace& trace = active_writer()->trace();
   // An allgather: the last value is the ID of the group, and the smallest proposal wins.

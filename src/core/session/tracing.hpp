@@ -16,11 +16,13 @@ bool is_active();
 
 /// Makes all processes of a job record into one trace, and returns their description. Collective.
 ///
-/// `root` is the lowest rank for which is_active() is true, if there is one; the others then send their
-/// events there. Otherwise it is a rank that has a `path`, and it replaces that file. Throws AgreedError on
-/// every rank if the file cannot be written.
+/// `root` is the lowest rank for which is_active() is true, if there is one, and else a rank that has a
+/// `path`. Those that have no trace yet send their events there. If the file cannot be written, it throws
+/// AgreedError on every rank, or for a generation of an elastic run logs a warning and returns null. Several
+/// threads may call it for different jobs.
 std::shared_ptr<const transport::TracedGroup> start(const transport::Job& job, Rank root,
-                                                    const std::string& path, const base::Log& log);
+                                                    const std::string& path, bool is_generation,
+                                                    const base::Log& log);
 
 /// Writes the events of this process so far, for a process that is about to end without exit(). Waits at most
 /// two seconds.

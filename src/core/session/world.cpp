@@ -9,7 +9,6 @@
 #include <utility>
 
 #include "base/error.hpp"
-#include "base/file.hpp"
 #include "base/host.hpp"
 #include "base/random.hpp"
 #include "base/wait.hpp"
@@ -258,7 +257,6 @@ std::vector<std::string> common_options() {
   const base::CoreOptions options = checked_options({});
   const std::string complaint = read_profile(options, "").complaint;  // any process may become rank 0
   base::require(complaint.empty(), "{}", complaint);
-  if (!options.trace.empty()) base::require_writable(options.trace);
   return common_part_of(options);
 }
 
@@ -279,8 +277,9 @@ Communicator make_world(const transport::Job& job, const WorldOptions& options) 
     node = transport->rank();
     transport = make_emulated_link(std::move(transport), *link, std::make_shared<base::SteadyClock>());
   }
-  auto traced =
-      settings.trace_root ? tracing::start(job, *settings.trace_root, settings.options.trace, log) : nullptr;
+  auto traced = settings.trace_root ? tracing::start(job, *settings.trace_root, settings.options.trace,
+                                                     options.is_generation, log)
+                                    : nullptr;
   auto state = std::make_shared<collectives::CommunicatorState>(std::move(runtime), std::move(transport),
                                                                 std::move(traced));
   state->runtime().communicators->add(*state);
