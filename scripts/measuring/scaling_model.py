@@ -46,7 +46,8 @@ def largest_node(hosts):
 
 def fit_computation(rows):
     """Returns a function from the samples of a rank to its milliseconds without communication: a line through the measured rows."""
-    samples = [float(row["batch"]) / point.ranks for point, row in rows]
+    # The mean step has fewer samples than `batch` if epochs end with a short batch.
+    samples = [round(float(row["samples_per_s"]) * float(row["step_ms"]) / 1000, 1) / point.ranks for point, row in rows]
     times = [float(row["step_ms"]) * (1 - float(row["communication_percent"]) / 100) for _, row in rows]
     slope, constant = linear_regression(samples, times) if len(set(samples)) > 1 else (0, -1)
     if slope < 0:

@@ -40,9 +40,11 @@ def fakes(folder):
           info) printf '%s\n' 'version  tutti 1' 'build  Release' 'MPI  Some MPI' "ranks  ${FOUND_RANKS:-$RANKS}" \
                   "layout  ${LAYOUT:-h: ranks $(seq -s ', ' 0 $((RANKS - 1)))}" "variables set  TUTTI_BUILD=$TUTTI_BUILD ${SETTING:-}" ;;
           bench) printf '%s\n' 'a warning' bytes,median_us,p1_us,p99_us,busbw_GBps,mpi_us,mpi_ratio "$3,10,9,11,1.5,${MPI_US-20},2" ;;
-          train) echo 'training digits (1437 samples, 360 to test)'
-                 printf 'epoch 1/4  step %s ms  communication %s %%\n' 90 99 1 10 4 40 2 30
-                 echo 'parameters  650' ;;
+          train) echo "training digits (1437 samples, 360 to test): global batch $3, 40 steps"
+                 echo 'parameters  650'
+                 mkdir -p "$5"
+                 epoch='{"event":"epoch","step":%s,"seconds":%s,"step_seconds":0.001,"samples_per_second":%s,"communication_fraction":%s}'
+                 [ "${NO_METRICS:-}" = $RANKS ] || printf "$epoch\n" ${EPOCHS:-10 9 1 0.99 30 0.04 $((500 * $3)) 0.3} >"$5/metrics.jsonl" ;;
           explain) exec "$TUTTI_BUILD/tutti" "$@" ;;
         esac""")
 
@@ -83,6 +85,21 @@ def test_killed_runs_continue_and_have_each_row_once(folder):
     assert lines[6] == HEADER
     assert "bench-weak,2,65536,1,h=0-1,131072,10,9,11,20,2,1.5,,,," in lines
     assert "train-strong,2,32,1,h=0-1,2600,10,9,11,20,2,1.5,32,2.0000,16000.0,30.0" in lines
+
+
+@pytest.mark.parametrize("epochs, expected", [
+    # After the first epoch, 15 steps with 400 samples take 0.4 s, of which rank 0 waits for 0.25 s. The median step takes 1 ms.
+    ("10 9 1 0.99  20 0.1 2800 0.1  25 0.3 400 0.8", "32,26.6667,1000.0,62.5"),
+    ("10 0.5 640 0.2", "32,50.0000,640.0,20.0"),
+])
+def test_training_counts_all_steps_after_the_first_epoch(epochs, expected):
+    run(*FAKE, *ONCE, "--kinds", "train-strong", "--batches", 32, env={"EPOCHS": epochs})
+    assert text_of("scaling.csv").endswith(f",{expected}\n")
+
+
+def test_training_does_not_take_the_times_of_the_previous_row():
+    output = run(*FAKE, "--ranks", "1 2", "--repeats", 1, "--kinds", "train-strong", status=1, env={"NO_METRICS": "2"})
+    assert "--output must be in a shared folder" in output and keys() == [("train-strong", 1, 128, 1)]
 
 
 def test_other_experiments_and_damaged_files_are_refused():
