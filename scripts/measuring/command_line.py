@@ -107,3 +107,21 @@ def words(text):
         return shlex.split(text)
     except ValueError as error:
         raise Failure(f"cannot split <{text}> into words: {error}") from None
+
+
+def options_in(text):
+    """Returns the value of each option of tutti in `text`, however it is written: `-b 1K`, `-b1K`, `--minbytes 1K` or `--minbytes=1K`.
+
+    An option without a value has an empty one. So has a word that belongs to no option, such as all_gather_perf.
+    """
+    options, awaits_value = {}, None
+    for word in words(text):
+        if match := re.fullmatch(r"(--[^=]+)=?(.*)|(-[A-Za-z])(.*)", word, re.DOTALL):
+            name, value = match.group(1, 2) if match[1] else match.group(3, 4)
+            options[name] = value
+            awaits_value = name if name == word else None
+        elif awaits_value:
+            options[awaits_value], awaits_value = word, None
+        else:
+            options[word] = ""
+    return options

@@ -4,7 +4,7 @@ import json
 import re
 from statistics import linear_regression, median
 
-from .command_line import words
+from .command_line import options_in
 from .results import group_by
 from .scaling_csv import COLUMNS, HEADER, Point
 
@@ -12,17 +12,11 @@ from .scaling_csv import COLUMNS, HEADER, Point
 FURTHER = (4, 16, 64)
 MOST_RANKS = 100_000
 
-# Options of tutti bench that change only how it measures. With any other, it does not measure the predicted call.
-NEUTRAL_BENCH_OPTIONS = {"-n", "--iters", "-w", "--warmup_iters", "-c", "--check"}
+# Arguments of tutti bench that change only how it measures. With any other, it does not measure the predicted call.
+NEUTRAL_BENCH_OPTIONS = {"-n", "--iters", "-w", "--warmup_iters", "-c", "--check", "all_reduce_perf"}
 # Options of tutti train that the prediction of a step has too, and those that it cannot follow.
 SHARED_TRAIN_OPTIONS = {"--codec", "--bucket-size", "--first-bucket-size"}
 UNPREDICTED_TRAIN_OPTIONS = {"--sync", "--layout", "--stragglers", "--device", "--emulate-link"}
-
-
-def options_in(text):
-    """Returns each option with the word after it."""
-    parts = [part for word in words(text) for part in (word.split("=", 1) if word.startswith("--") else [word])]
-    return {name: value for name, value in zip(parts, [*parts[1:], ""]) if name.startswith("-")}
 
 
 def obstacles(program, options):

@@ -5,6 +5,7 @@ Since mpirun needs most of a second for each job, only the tests named test_real
 import os
 import pty
 import re
+import shlex
 import shutil
 import signal
 import socket
@@ -39,8 +40,8 @@ def fakes(folder):
         case $1 in
           info) printf '%s\n' 'version  tutti 1' 'build  Release' 'MPI  Some MPI' "ranks  ${FOUND_RANKS:-$RANKS}" \
                   "layout  ${LAYOUT:-h: ranks $(seq -s ', ' 0 $((RANKS - 1)))}" "variables set  TUTTI_BUILD=$TUTTI_BUILD ${SETTING:-}" ;;
-          bench) printf '%s\n' 'a warning' bytes,median_us,p1_us,p99_us,busbw_GBps,mpi_us,mpi_ratio "$3,10,9,11,1.5,${MPI_US-20},2" ;;
-          train) echo "training digits (1437 samples, 360 to test): global batch $3, 40 steps"
+          bench) printf '%s\n' 'a warning' bytes,median_us,p1_us,p99_us,busbw_GBps,mpi_us,mpi_ratio "${SIZE:-$3},10,9,11,1.5,${MPI_US-20},2" ;;
+          train) echo "training digits (1437 samples, 360 to test): global batch ${SIZE:-$3}, 40 steps"
                  echo 'parameters  650'
                  mkdir -p "$5"
                  epoch='{"event":"epoch","step":%s,"seconds":%s,"step_seconds":0.001,"samples_per_second":%s,"communication_fraction":%s}'
@@ -144,14 +145,20 @@ def test_a_name_for_the_hosts_permits_other_ones():
     ("--work 3 cannot be divided among 4 ranks", "--ranks 4 --work 3 -- echo {work_per_rank}"),
     ("expected one of {s}, {ms} and {us}", "--time-from took --kinds command-weak -- true"),
     ("--launcher none is only for", "--launcher none"),
+    ("--bench contains -b, which this script sets; use the script's own --sizes", "--bench -b1K"),
+    ("--bench contains --maxbytes", "--bench --maxbytes=1K"),
+    ("--bench contains --format, which this script sets; leave it out", "--bench '-n 3 --limit --format json'"),
+    ("--train contains --global-batch-size", "--train '--steps 30 --global-batch-size 16'"),
 ])
 def test_wrong_options(text, options):
-    assert_refused(text, *FAKE, *options.split())
+    assert_refused(text, *FAKE, *shlex.split(options))
 
 
 @pytest.mark.parametrize("text, options, env", [
     ("there are only 1437 samples", ["--kinds", "train-weak", "--batches", 1000], {}),
     ("with the times of tutti and MPI", ["--kinds", "bench"], {"MPI_US": ""}),
+    ("was to measure 4096 bytes, but has measured 4080", ["--kinds", "bench-strong", "--sizes", "4K"], {"SIZE": "4080"}),
+    ("batches of 256, but has used 16", ["--kinds", "train-weak"], {"SIZE": "16"}),
     ("to start 2 ranks, but tutti has found 1", [], {"FOUND_RANKS": "1"}),
     ("printed nothing like 'took {s}'", ["--kinds", "command-weak", "--time-from", "took {s}", "--", "echo", "5"], {}),
     ("failed with exit status 3:\n  ./launcher -n 2 sh", ["--kinds", "command-weak", "--", "sh", "-c", "exit 3"], {}),
@@ -169,6 +176,17 @@ def test_placeholders_and_the_time_from_the_output():
         "command-strong,1,8,1,h=0,,,,,,,,8,800,10,", "command-strong,3,8,1,h=0-2,,,,,,,,6,200,30,",
         "command-weak,1,8,1,h=0,,,,,,,,8,800,10,", "command-weak,3,8,1,h=0-2,,,,,,,,24,800,30,"]
     assert_line(r"^ +3 +1 +200\.000 \S+ +30 +3\.00 \S+ +100 \S+$", output)
+
+
+@pytest.mark.parametrize("printed, status, expected", [
+    ("took 1,234.5 s for 64 samples", 0, "work 1 in 1.2345e+06 ms"),
+    ("1,234 s", 1, "printed the time '1,234'"),
+    ("0,5 s", 1, "printed the time '0,5'"),
+    ("1:02.5 s", 1, "printed the time '1:02.5'"),
+    ("took -3 s", 1, "printed the time '-3'"),
+])
+def test_a_time_is_read_whole_or_refused(printed, status, expected):
+    assert expected in run(*FAKE, *ONCE, "--kinds", "command-strong", "--time-from", "{s} s", "--", "echo", printed, status=status)
 
 
 def test_a_command_that_starts_its_own_ranks():
@@ -258,6 +276,8 @@ def test_the_model_continues_the_measured_points():
     assert float(rows["train-weak", 128]["step_ms"]) > 1.5 > 1 > float(rows["train-strong", 32]["step_ms"])
     output = run(*command, "--output", "other.csv", "--bench", "--collective allgather", "--train", "--sync gossip")
     assert "no model for bench: the prediction does not cover --collective" in output and "other.model.csv" not in output
+    output = run(*command, "--output", "third.csv", "--kinds", "bench-weak", "--bench", "-n3 all_gather_perf -w 1")
+    assert "no model for bench: the prediction does not cover all_gather_perf\n" in output and "third.model.csv" not in output
 
 
 def test_the_report_comes_last_and_may_fail():
