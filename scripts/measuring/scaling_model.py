@@ -66,7 +66,8 @@ class Model:
         self.experiment = experiment
         self.node_sizes = {point.ranks: largest_node(row["hosts"]) for point, row in rows.items()}
         self.explain = [experiment.options.tutti, "explain", "--format", "json"]
-        ranks = max(experiment.options.ranks)
+        # A rank count without rows may be one that the launcher cannot start.
+        ranks = max(self.node_sizes.keys() & experiment.options.ranks, default=min(experiment.options.ranks))
         self.network = json_in(experiment.launch(ranks, [*self.explain, "--predict", 1, "--bytes", 4]))
 
     def comment(self):

@@ -27,11 +27,12 @@ ENDLESS_TRAINING = [*ONCE, "--kinds", "train-strong", "--batches", 32, "--train"
 
 @pytest.fixture(autouse=True)
 def fakes(folder):
-    """The launcher starts one process for all ranks, and logs its calls. It hangs in the call whose number is in $HALT."""
+    """The launcher starts one process for up to $SLOTS ranks, and logs its calls. It hangs in the call whose number is in $HALT."""
     write_program("launcher", """
         echo "$*" >>calls
         mapfile calls <calls
         if [ ${#calls[@]} = "${HALT:-}" ]; then echo $$ >halted; exec sleep 600; fi
+        if [ "$2" -gt "${SLOTS:-$2}" ]; then echo not enough slots; exit 1; fi
         export RANKS=$2
         shift 2
         while [[ $1 == --* ]]; do if [ "$1" = --hostfile ]; then shift; fi; shift; done
@@ -287,6 +288,25 @@ def test_the_report_comes_last_and_may_fail():
     assert run(*command).endswith("report of a.b.csv --output a.b.html with 3 rows\n")
     write_program("scripts/report", "echo install matplotlib; exit 1")
     assert re.search("all results are in 'a.b.csv', but there is no report.*install matplotlib", run(*command), re.DOTALL)
+
+
+def test_failed_rows_block_neither_the_others_nor_the_report():
+    shutil.copytree(SCRIPTS, "scripts", ignore=shutil.ignore_patterns("report", "tutti_report"))
+    write_program("scripts/report", "echo report of *.csv")
+    command = ["scripts/scaling/run", *FAKE[2:], "--ranks", "4 2 1", "--repeats", 1, "--kinds", "train-weak bench-strong", "--sizes", 4,
+               "--batches", 800]
+    for counts in "3 rows measured, 0 were there, 3 failed", "0 rows measured, 3 were there, 3 failed":
+        output = run(*command, status=1, env={"SLOTS": "2"})
+        assert counts in output and "not enough slots" in output and "report of scaling.csv scaling.model.csv" in output
+        assert output.splitlines()[-3:] == ["  train-weak, 4 ranks, size 800, repeat 1", "  bench-strong, 4 ranks, size 4, repeat 1",
+                                            "  train-weak, 2 ranks, size 800, repeat 1"]
+        assert keys() == [("train-weak", 1, 800, 1), ("bench-strong", 2, 4, 1), ("bench-strong", 1, 4, 1)]
+
+
+def test_default_batches_beyond_the_data_set_are_skipped():
+    output = run(*FAKE, "--ranks", "11 12", "--repeats", 1, "--kinds", "train")
+    assert "train-weak, 12 ranks, size 128, repeat 1: skipped, since the batch is 1536, but there are only 1437 samples" in output
+    assert "3 rows measured, 0 were there, 1 skipped\n" in output and "--global-batch-size 1536" not in text_of("calls")
 
 
 def batch_job(folder, *options):
