@@ -27,6 +27,7 @@ def fake_tutti(folder):
         while [ "$1" != --output-dir ]; do shift; done
         echo 'training digits (95 samples, 5 to test): global batch 10, 20 steps'
         for n in {1..20}; do
+          if [ $n = 1 ] && [ -n "${STEP_0_MS:-}" ]; then echo '{"step":0,"step_ms":'$STEP_0_MS'}'; fi
           printf '{"step":%s,"loss":-nan,"step_ms":%s,"exposed_communication_ms":1,"sent_bytes":5}\n' $n $n
         done >"$2/steps.jsonl"
         printf '{"event":"epoch","step":%s,"test_accuracy":0.5}\n' 10 20 >"$2/metrics.jsonl" """)
@@ -55,6 +56,22 @@ def test_totals_and_means_of_the_last_steps(fake_tutti):
         " (times of the last 5 steps);env;none;none;none;1;10;95;0.0550;50;8.0000;1.0000;0.5;;",
         " (times of the last 5 steps);env;none;none;none;1;20;190;0.2100;100;18.0000;1.0000;0.5;;",
     ]
+
+
+def test_the_mean_includes_records_before_the_first_step_of_the_run(fake_tutti):
+    run(*fake_tutti, "--seeds", 1, env={"STEP_0_MS": "90"})
+    assert (rows()[-1]["seconds"], rows()[-1]["step_ms"]) == ("0.3000", "15.0000")
+
+
+def test_speed_is_compared_for_the_same_samples():
+    Path("compare.csv").write_text(f"""{HEADER}
+-;2;none;none;none;1;100;6400;0.3;0;3;1;0.9;;
+-;2;none;none;--global-batch-size 16;1;400;6400;0.8;0;2;1;0.9;;
+-;2;none;none;--steps 50;1;50;3200;0.15;0;3;1;0.9;;
+""")
+    output = run(COMPARE, "--table")
+    assert "| --global-batch-size 16 | 1 | 2.00 (2.00..2.00) | 0.38 |" in output
+    assert "| --steps 50 | 1 | 3.00 (3.00..3.00) | 1.00 |" in output
 
 
 def test_a_signal_leaves_no_row(fake_tutti):
