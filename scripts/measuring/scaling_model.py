@@ -4,7 +4,7 @@ import json
 import re
 from statistics import linear_regression, median
 
-from .command_line import words
+from .command_line import options_in
 from .results import group_by
 from .scaling_csv import COLUMNS, HEADER, Point
 
@@ -12,17 +12,11 @@ from .scaling_csv import COLUMNS, HEADER, Point
 FURTHER = (4, 16, 64)
 MOST_RANKS = 100_000
 
-# Options of tutti bench that change only how it measures. With any other, it does not measure the predicted call.
-NEUTRAL_BENCH_OPTIONS = {"-n", "--iters", "-w", "--warmup_iters", "-c", "--check"}
+# Arguments of tutti bench that change only how it measures. With any other, it does not measure the predicted call.
+NEUTRAL_BENCH_OPTIONS = {"-n", "--iters", "-w", "--warmup_iters", "-c", "--check", "all_reduce_perf"}
 # Options of tutti train that the prediction of a step has too, and those that it cannot follow.
 SHARED_TRAIN_OPTIONS = {"--codec", "--bucket-size", "--first-bucket-size"}
 UNPREDICTED_TRAIN_OPTIONS = {"--sync", "--layout", "--stragglers", "--device", "--emulate-link"}
-
-
-def options_in(text):
-    """Returns each option with the word after it."""
-    parts = [part for word in words(text) for part in (word.split("=", 1) if word.startswith("--") else [word])]
-    return {name: value for name, value in zip(parts, [*parts[1:], ""]) if name.startswith("-")}
 
 
 def obstacles(program, options):
@@ -46,7 +40,8 @@ def largest_node(hosts):
 
 def fit_computation(rows):
     """Returns a function from the samples of a rank to its milliseconds without communication: a line through the measured rows."""
-    samples = [float(row["batch"]) / point.ranks for point, row in rows]
+    # The mean step has fewer samples than `batch` if epochs end with a short batch.
+    samples = [round(float(row["samples_per_s"]) * float(row["step_ms"]) / 1000, 1) / point.ranks for point, row in rows]
     times = [float(row["step_ms"]) * (1 - float(row["communication_percent"]) / 100) for _, row in rows]
     slope, constant = linear_regression(samples, times) if len(set(samples)) > 1 else (0, -1)
     if slope < 0:
@@ -71,7 +66,8 @@ class Model:
         self.experiment = experiment
         self.node_sizes = {point.ranks: largest_node(row["hosts"]) for point, row in rows.items()}
         self.explain = [experiment.options.tutti, "explain", "--format", "json"]
-        ranks = max(experiment.options.ranks)
+        # A rank count without rows may be one that the launcher cannot start.
+        ranks = max(self.node_sizes.keys() & experiment.options.ranks, default=min(experiment.options.ranks))
         self.network = json_in(experiment.launch(ranks, [*self.explain, "--predict", 1, "--bytes", 4]))
 
     def comment(self):

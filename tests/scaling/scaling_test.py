@@ -5,6 +5,7 @@ Since mpirun needs most of a second for each job, only the tests named test_real
 import os
 import pty
 import re
+import shlex
 import shutil
 import signal
 import socket
@@ -26,11 +27,12 @@ ENDLESS_TRAINING = [*ONCE, "--kinds", "train-strong", "--batches", 32, "--train"
 
 @pytest.fixture(autouse=True)
 def fakes(folder):
-    """The launcher starts one process for all ranks, and logs its calls. It hangs in the call whose number is in $HALT."""
+    """The launcher starts one process for up to $SLOTS ranks, and logs its calls. It hangs in the call whose number is in $HALT."""
     write_program("launcher", """
         echo "$*" >>calls
         mapfile calls <calls
         if [ ${#calls[@]} = "${HALT:-}" ]; then echo $$ >halted; exec sleep 600; fi
+        if [ "$2" -gt "${SLOTS:-$2}" ]; then echo not enough slots; exit 1; fi
         export RANKS=$2
         shift 2
         while [[ $1 == --* ]]; do if [ "$1" = --hostfile ]; then shift; fi; shift; done
@@ -39,10 +41,12 @@ def fakes(folder):
         case $1 in
           info) printf '%s\n' 'version  tutti 1' 'build  Release' 'MPI  Some MPI' "ranks  ${FOUND_RANKS:-$RANKS}" \
                   "layout  ${LAYOUT:-h: ranks $(seq -s ', ' 0 $((RANKS - 1)))}" "variables set  TUTTI_BUILD=$TUTTI_BUILD ${SETTING:-}" ;;
-          bench) printf '%s\n' 'a warning' bytes,median_us,p1_us,p99_us,busbw_GBps,mpi_us,mpi_ratio "$3,10,9,11,1.5,${MPI_US-20},2" ;;
-          train) echo 'training digits (1437 samples, 360 to test)'
-                 printf 'epoch 1/4  step %s ms  communication %s %%\n' 90 99 1 10 4 40 2 30
-                 echo 'parameters  650' ;;
+          bench) printf '%s\n' 'a warning' bytes,median_us,p1_us,p99_us,busbw_GBps,mpi_us,mpi_ratio "${SIZE:-$3},10,9,11,1.5,${MPI_US-20},2" ;;
+          train) echo "training digits (1437 samples, 360 to test): global batch ${SIZE:-$3}, 40 steps"
+                 echo 'parameters  650'
+                 mkdir -p "$5"
+                 epoch='{"event":"epoch","step":%s,"seconds":%s,"step_seconds":0.001,"samples_per_second":%s,"communication_fraction":%s}'
+                 [ "${NO_METRICS:-}" = $RANKS ] || printf "$epoch\n" ${EPOCHS:-10 9 1 0.99 30 0.04 $((500 * $3)) 0.3} >"$5/metrics.jsonl" ;;
           explain) exec "$TUTTI_BUILD/tutti" "$@" ;;
         esac""")
 
@@ -83,6 +87,21 @@ def test_killed_runs_continue_and_have_each_row_once(folder):
     assert lines[6] == HEADER
     assert "bench-weak,2,65536,1,h=0-1,131072,10,9,11,20,2,1.5,,,," in lines
     assert "train-strong,2,32,1,h=0-1,2600,10,9,11,20,2,1.5,32,2.0000,16000.0,30.0" in lines
+
+
+@pytest.mark.parametrize("epochs, expected", [
+    # After the first epoch, 15 steps with 400 samples take 0.4 s, of which rank 0 waits for 0.25 s. The median step takes 1 ms.
+    ("10 9 1 0.99  20 0.1 2800 0.1  25 0.3 400 0.8", "32,26.6667,1000.0,62.5"),
+    ("10 0.5 640 0.2", "32,50.0000,640.0,20.0"),
+])
+def test_training_counts_all_steps_after_the_first_epoch(epochs, expected):
+    run(*FAKE, *ONCE, "--kinds", "train-strong", "--batches", 32, env={"EPOCHS": epochs})
+    assert text_of("scaling.csv").endswith(f",{expected}\n")
+
+
+def test_training_does_not_take_the_times_of_the_previous_row():
+    output = run(*FAKE, "--ranks", "1 2", "--repeats", 1, "--kinds", "train-strong", status=1, env={"NO_METRICS": "2"})
+    assert "--output must be in a shared folder" in output and keys() == [("train-strong", 1, 128, 1)]
 
 
 def test_other_experiments_and_damaged_files_are_refused():
@@ -127,14 +146,20 @@ def test_a_name_for_the_hosts_permits_other_ones():
     ("--work 3 cannot be divided among 4 ranks", "--ranks 4 --work 3 -- echo {work_per_rank}"),
     ("expected one of {s}, {ms} and {us}", "--time-from took --kinds command-weak -- true"),
     ("--launcher none is only for", "--launcher none"),
+    ("--bench contains -b, which this script sets; use the script's own --sizes", "--bench -b1K"),
+    ("--bench contains --maxbytes", "--bench --maxbytes=1K"),
+    ("--bench contains --format, which this script sets; leave it out", "--bench '-n 3 --limit --format json'"),
+    ("--train contains --global-batch-size", "--train '--steps 30 --global-batch-size 16'"),
 ])
 def test_wrong_options(text, options):
-    assert_refused(text, *FAKE, *options.split())
+    assert_refused(text, *FAKE, *shlex.split(options))
 
 
 @pytest.mark.parametrize("text, options, env", [
     ("there are only 1437 samples", ["--kinds", "train-weak", "--batches", 1000], {}),
     ("with the times of tutti and MPI", ["--kinds", "bench"], {"MPI_US": ""}),
+    ("was to measure 4096 bytes, but has measured 4080", ["--kinds", "bench-strong", "--sizes", "4K"], {"SIZE": "4080"}),
+    ("batches of 256, but has used 16", ["--kinds", "train-weak"], {"SIZE": "16"}),
     ("to start 2 ranks, but tutti has found 1", [], {"FOUND_RANKS": "1"}),
     ("printed nothing like 'took {s}'", ["--kinds", "command-weak", "--time-from", "took {s}", "--", "echo", "5"], {}),
     ("failed with exit status 3:\n  ./launcher -n 2 sh", ["--kinds", "command-weak", "--", "sh", "-c", "exit 3"], {}),
@@ -152,6 +177,17 @@ def test_placeholders_and_the_time_from_the_output():
         "command-strong,1,8,1,h=0,,,,,,,,8,800,10,", "command-strong,3,8,1,h=0-2,,,,,,,,6,200,30,",
         "command-weak,1,8,1,h=0,,,,,,,,8,800,10,", "command-weak,3,8,1,h=0-2,,,,,,,,24,800,30,"]
     assert_line(r"^ +3 +1 +200\.000 \S+ +30 +3\.00 \S+ +100 \S+$", output)
+
+
+@pytest.mark.parametrize("printed, status, expected", [
+    ("took 1,234.5 s for 64 samples", 0, "work 1 in 1.2345e+06 ms"),
+    ("1,234 s", 1, "printed the time '1,234'"),
+    ("0,5 s", 1, "printed the time '0,5'"),
+    ("1:02.5 s", 1, "printed the time '1:02.5'"),
+    ("took -3 s", 1, "printed the time '-3'"),
+])
+def test_a_time_is_read_whole_or_refused(printed, status, expected):
+    assert expected in run(*FAKE, *ONCE, "--kinds", "command-strong", "--time-from", "{s} s", "--", "echo", printed, status=status)
 
 
 def test_a_command_that_starts_its_own_ranks():
@@ -241,6 +277,8 @@ def test_the_model_continues_the_measured_points():
     assert float(rows["train-weak", 128]["step_ms"]) > 1.5 > 1 > float(rows["train-strong", 32]["step_ms"])
     output = run(*command, "--output", "other.csv", "--bench", "--collective allgather", "--train", "--sync gossip")
     assert "no model for bench: the prediction does not cover --collective" in output and "other.model.csv" not in output
+    output = run(*command, "--output", "third.csv", "--kinds", "bench-weak", "--bench", "-n3 all_gather_perf -w 1")
+    assert "no model for bench: the prediction does not cover all_gather_perf\n" in output and "third.model.csv" not in output
 
 
 def test_the_report_comes_last_and_may_fail():
@@ -250,6 +288,25 @@ def test_the_report_comes_last_and_may_fail():
     assert run(*command).endswith("report of a.b.csv --output a.b.html with 3 rows\n")
     write_program("scripts/report", "echo install matplotlib; exit 1")
     assert re.search("all results are in 'a.b.csv', but there is no report.*install matplotlib", run(*command), re.DOTALL)
+
+
+def test_failed_rows_block_neither_the_others_nor_the_report():
+    shutil.copytree(SCRIPTS, "scripts", ignore=shutil.ignore_patterns("report", "tutti_report"))
+    write_program("scripts/report", "echo report of *.csv")
+    command = ["scripts/scaling/run", *FAKE[2:], "--ranks", "4 2 1", "--repeats", 1, "--kinds", "train-weak bench-strong", "--sizes", 4,
+               "--batches", 800]
+    for counts in "3 rows measured, 0 were there, 3 failed", "0 rows measured, 3 were there, 3 failed":
+        output = run(*command, status=1, env={"SLOTS": "2"})
+        assert counts in output and "not enough slots" in output and "report of scaling.csv scaling.model.csv" in output
+        assert output.splitlines()[-3:] == ["  train-weak, 4 ranks, size 800, repeat 1", "  bench-strong, 4 ranks, size 4, repeat 1",
+                                            "  train-weak, 2 ranks, size 800, repeat 1"]
+        assert keys() == [("train-weak", 1, 800, 1), ("bench-strong", 2, 4, 1), ("bench-strong", 1, 4, 1)]
+
+
+def test_default_batches_beyond_the_data_set_are_skipped():
+    output = run(*FAKE, "--ranks", "11 12", "--repeats", 1, "--kinds", "train")
+    assert "train-weak, 12 ranks, size 128, repeat 1: skipped, since the batch is 1536, but there are only 1437 samples" in output
+    assert "3 rows measured, 0 were there, 1 skipped\n" in output and "--global-batch-size 1536" not in text_of("calls")
 
 
 def batch_job(folder, *options):
