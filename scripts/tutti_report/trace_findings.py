@@ -71,11 +71,15 @@ def slow_rank(trace):
         title = f"{capitalized(trace.label(pids[0]))} is slow: it was last"
     else:
         title = f"Ranks {listed(sorted(trace.ranks[pid] for pid in pids))} on {hosts} are slow: one of them was last"
-    unit = "in a step" if trace.steps else "between two collectives"
+    if trace.steps:
+        unit, loss = "in a step", f"These wait for {percent(lost / trace.total)} of a step."
+    else:
+        unit, loss = "between two collectives", (f"That costs about {percent(lost / trace.total)} of the time. This is uncertain, since a "
+                                                 "trace without steps does not show what ranks compute while a collective is open.")
     return Finding(trace.name, f"{title} in {percent(last)} of the {'steps' if trace.steps else 'collectives, weighted by time'}",
                    lost / trace.total,
                    f"{'It computes' if len(pids) == 1 else 'They compute'} for {duration(slow)} {unit}, and the other ranks for "
-                   f"{duration(usual)}. These wait for {percent(lost / trace.total)} of {whole(trace)}.",
+                   f"{duration(usual)}. {loss}",
                    f"Look on {hosts} for other load, a throttled processor, or slower input of data, and check that all ranks get equal "
                    "work. If that cannot be changed, `--sync backup` and `--sync async` do not wait for the slowest rank, but may need "
                    "more steps to converge.")

@@ -15,6 +15,7 @@ Failure = namedtuple("Failure", "time pid name error")
 Link = namedtuple("Link", "bytes busy")  # `busy` is the time in which a message was under way
 CODEC_PHASES = ("encode", "decode", "reduce")
 LONG_TRACE = 5  # steps from which the first is left out, since it opens connections and touches memory for the first time
+QUEUED = 1000  # a collective that starts less than this after the previous one may have been waiting in a queue
 
 
 @dataclass(slots=True)
@@ -156,6 +157,9 @@ class Trace:
 
         Slow ranks are found by their work, not by their arrival: a rank behind a slow link arrives last, too, because it got
         the previous result last. Before a collective, the work is the time since the rank was last in one.
+
+        That misses work during an open collective. A rank that is ahead in the backward pass of DDP starts each bucket as soon as the
+        previous one ends, and seems to do nothing. Such collectives are left out, so that a delay counts once, not for each bucket.
         """
         if self.steps:
             return [{pid: (step.work, step.gradient_end) for pid, step in ranks.items()} for ranks in self.steps.values()]
@@ -164,7 +168,8 @@ class Trace:
                                      key=lambda entry: entry[0]):
             rounds[key][pid] = max(0, call.start - reached.get(pid, call.start)), call.start
             reached[pid] = max(call.end, reached.get(pid, call.end))
-        return list(rounds.values())
+        return [ranks for ranks in rounds.values()
+                if median_low(works := [work for work, _ in ranks.values()]) >= min(QUEUED, max(works) / 10)]
 
     @cached_property
     def total(self):

@@ -10,7 +10,7 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
-from simulated import write_trace
+from simulated import allreduce, write_spans, write_trace
 
 SCRIPTS = Path(__file__).resolve().parents[2] / "scripts"
 sys.path.append(str(SCRIPTS))
@@ -109,6 +109,17 @@ def test_findings_of_a_run_and_its_trace():
     assert "Nothing stands out" not in findings_html(analyze([run, Path("trace.json")]))
     assert "Nothing stands out in good.json" in findings_html(analyze([Path("trace.json"), write_trace("good.json")]))
     assert titles(written("nan/metrics.jsonl", epoch(1, train_loss=None))) == ["The model does not learn"]
+
+
+def test_a_delay_counts_once_for_all_buckets_of_ddp():
+    # Rank 1 begins each step of 150 ms with a delay of 25 ms. Both ranks need 20 ms for each bucket, and rank 0 queues its own.
+    spans = []
+    for sequence in range(120):
+        step, bucket = divmod(sequence, 6)
+        late = 150 * step + 50 + 20 * bucket
+        spans += [allreduce(0, late - (19.7 if bucket else 25), late + 0.1, sequence), allreduce(1, late, late + 0.1, sequence)]
+    [finding] = analyze([write_spans("ddp.json", [0, 1], spans)]).findings
+    assert finding.title.startswith("Rank 1 on node is slow") and finding.cost == pytest.approx(25 / 150, abs=0.01)
 
 
 def test_findings_of_a_benchmark():

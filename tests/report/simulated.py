@@ -9,6 +9,19 @@ COMPUTE_MS = 100
 BACKWARD = 0.6  # share of the computation
 
 
+def write_spans(name, ranks, spans):
+    """Returns the path. `ranks` has the rank of each pid, all on one host. A span is (pid, category, name, start ms, end ms, args)."""
+    events = [{"ph": "M", "name": "process_name", "pid": pid, "args": {"rank": rank, "host": "node"}} for pid, rank in enumerate(ranks)]
+    events += [{"ph": "X", "pid": pid, "cat": category, "name": what, "ts": 1e3 * start, "dur": 1e3 * (end - start), "args": args}
+               for pid, category, what, start, end, args in spans]
+    Path(name).write_text("[\n" + ",\n".join(map(json.dumps, events)) + "\n]\n")
+    return Path(name)
+
+
+def allreduce(pid, start, end, sequence, **args):
+    return pid, "collective", "allreduce", start, end, {"group": 0, "sequence": sequence, "ranks": 2, "bytes": 1 << 20, **args}
+
+
 def write_trace(name, ranks=4, steps=20, buckets=8, transfer=40, slow=None, slow_links=None, jitter=0, encoding=0, has_steps=True,
                 host="node"):
     """Returns the path. Each rank has a host, and sends a part of each bucket to every other rank.
