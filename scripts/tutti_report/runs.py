@@ -1,5 +1,6 @@
 """Runs of `tutti train`: metrics.jsonl, and steps.jsonl if there is one."""
 import math
+from collections import Counter
 from dataclasses import dataclass
 from itertools import accumulate
 from statistics import fmean
@@ -10,6 +11,7 @@ from .files import InputError, json_lines, number, reading
 
 METRICS = "metrics.jsonl"
 MOST_POINTS = 300  # of the loss of single steps
+PARTIAL = 0.9  # an epoch with less than this share of the expected samples or time was resumed in its middle
 
 
 @dataclass
@@ -22,6 +24,9 @@ class Epoch:
     sent_bytes: float
     waiting: float  # share of the seconds
     advice: str
+    steps: float  # that `seconds` and `sent_bytes` cover
+    samples: int  # in these steps; 0 if unknown
+    median_seconds: float  # of a step; 0 if unknown
 
 
 @dataclass
@@ -30,7 +35,11 @@ class Run:
     epochs: list
     losses: list  # (step, loss)
     ranks: float | None  # None until the run has ended
-    steps: float = 0  # in these epochs; fewer than the last step if the run has continued one in another folder
+
+    @property
+    def steps(self):
+        """Fewer than the last step if the run was resumed."""
+        return sum(epoch.steps for epoch in self.epochs)
 
     @property
     def seconds(self):
@@ -49,6 +58,36 @@ def loss_of(record, key):
     return math.nan if record[key] is None else float(record[key])
 
 
+def epoch_of(record, previous):
+    """`previous` is the Epoch before it in the log, or None."""
+    step, median_seconds = number(record, "step"), number(record, "step_seconds", required=False) or 0
+    steps = step - previous.step if previous else step / max(1, number(record, "epoch"))
+    seconds = number(record, "seconds", required=False)
+    if seconds is None:  # older versions have logged only the median
+        seconds = number(record, "step_seconds") * steps
+    return Epoch(step, loss_of(record, "train_loss"), loss_of(record, "test_loss"), number(record, "test_accuracy", required=False),
+                 seconds, number(record, "sent_bytes", required=False) or 0, number(record, "communication_fraction"),
+                 str(record.get("advice", "")), steps, round(seconds * (number(record, "samples_per_second", required=False) or 0)),
+                 median_seconds)
+
+
+def shorten_resumed(epochs):
+    """Corrects the steps of epochs that were resumed in their middle. The log does not say at which step that was.
+
+    The samples tell it if other epochs agree on their number. Otherwise the median step does, which is too short for methods
+    that exchange only in some steps.
+    """
+    counts = Counter(epoch.samples / epoch.steps for epoch in epochs if epoch.samples and epoch.steps)
+    batch = max((batch for batch, count in counts.items() if count > 1), key=counts.get, default=None)
+    for epoch in epochs:
+        if batch and epoch.samples:
+            steps = epoch.samples / batch
+        else:
+            steps = epoch.seconds / epoch.median_seconds if epoch.median_seconds else epoch.steps
+        if steps < PARTIAL * epoch.steps:
+            epoch.steps = steps
+
+
 def read(path, name):
     metrics = path / METRICS if path.is_dir() else path
     run = Run(name, [], [], None)
@@ -60,16 +99,8 @@ def read(path, name):
                 step = number(record, "step")
                 while run.epochs and run.epochs[-1].step >= step:  # the run was resumed from an earlier checkpoint
                     run.epochs.pop()
-                seconds = number(record, "seconds", required=False)
-                if seconds is None:  # older versions have logged only the median
-                    seconds = number(record, "step_seconds") * (step - (run.epochs[-1].step if run.epochs else 0))
-                run.epochs.append(Epoch(step, loss_of(record, "train_loss"), loss_of(record, "test_loss"),
-                                        number(record, "test_accuracy", required=False), seconds,
-                                        number(record, "sent_bytes", required=False) or 0, number(record, "communication_fraction"),
-                                        str(record.get("advice", ""))))
-                if len(run.epochs) == 1:
-                    earlier_steps = step - step / max(1, number(record, "epoch"))
-                run.steps = step - earlier_steps
+                run.epochs.append(epoch_of(record, run.epochs[-1] if run.epochs else None))
+    shorten_resumed(run.epochs)
     if not run.epochs:
         raise InputError(f"'{metrics}' has no finished epoch yet")
     if (steps := metrics.with_name("steps.jsonl")).exists() and metrics.name == METRICS:

@@ -122,6 +122,17 @@ def test_a_delay_counts_once_for_all_buckets_of_ddp():
     assert finding.title.startswith("Rank 1 on node is slow") and finding.cost == pytest.approx(25 / 150, abs=0.01)
 
 
+@pytest.mark.parametrize("log", [
+    epoch(1, seconds=0.4, step_seconds=0.2),
+    epoch(1, step_seconds=0.2) + epoch(2, seconds=0.4, step_seconds=0.2),
+    # With local SGD, the median step has no exchange.
+    "".join(epoch(number, seconds=seconds, step_seconds=0.001, samples_per_second=320) for number, seconds in ((1, 2), (2, 0.4), (3, 2))),
+])
+def test_an_epoch_that_was_resumed_covers_only_its_last_steps(log):
+    [table] = analyze([written("run/metrics.jsonl", log)]).sections[0].tables
+    assert table.rows[0][table.header.index("ms per step")] == "200"
+
+
 def test_findings_of_a_benchmark():
     healthy = BENCH + "1024,,,,10,9,11,,0.1,0,,12,,\n2048,,,,10,9,11,,0.2,N/A,,,,\n"
     assert titles(written("good.csv", healthy + "4096,,,,100,10,900,,0.04,0,,,,\n")) == []  # its fastest calls show that this is noise
