@@ -2,6 +2,7 @@
 import csv
 import json
 import math
+import re
 from contextlib import contextmanager
 
 
@@ -38,6 +39,14 @@ def number(record, key, required=True):
     raise ValueError(f"{key} is {record[key]!r}; expected a number of at least 0")
 
 
+def json_value(text):
+    """Also accepts nan and inf, as steps.jsonl has them after a model has diverged, and returns None for them."""
+    try:
+        return json.loads(text)
+    except json.JSONDecodeError:
+        return json.loads(re.sub(r":-?(nan|inf)\b", ":null", text))
+
+
 def json_lines(path):
     """Yields the line number and the value of each line of a JSON Lines file, or of an array with one element in each line.
 
@@ -51,7 +60,7 @@ def json_lines(path):
             if problem:
                 raise problem
             try:
-                yield line_number, json.loads(text)
+                yield line_number, json_value(text)
             except json.JSONDecodeError as error:
                 problem = InputError(f"{path}:{line_number}: expected one JSON object in each line: {error.msg}")
 

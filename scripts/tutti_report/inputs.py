@@ -18,6 +18,8 @@ def kind_of(path):
         return runs
     with open_text(path) as file:
         start = file.read(1 << 16).strip()
+    if not start and path.name == runs.METRICS:
+        return runs
     if not start:
         raise InputError(f"'{path}' is empty; {EXPECTED}")
     first = next((line for line in start.splitlines() if line and not line.startswith("#")), "")

@@ -7,7 +7,7 @@ from statistics import fmean
 
 from .content import (COMPUTE, FAILURE, NOTABLE_OVERHEAD, WAITING, Bars, Curve, Finding, Lines, Section, Table, duration, percent,
                       rounded, size)
-from .files import InputError, json_lines, number, reading
+from .files import json_lines, number, reading
 
 METRICS = "metrics.jsonl"
 MOST_POINTS = 300  # of the loss of single steps
@@ -96,13 +96,12 @@ def read(path, name):
             if record["event"] == "summary":
                 run.ranks = number(record, "ranks")
             elif record["event"] == "epoch":
+                run.ranks = None  # an earlier summary is of a run that this one has continued
                 step = number(record, "step")
                 while run.epochs and run.epochs[-1].step >= step:  # the run was resumed from an earlier checkpoint
                     run.epochs.pop()
                 run.epochs.append(epoch_of(record, run.epochs[-1] if run.epochs else None))
     shorten_resumed(run.epochs)
-    if not run.epochs:
-        raise InputError(f"'{metrics}' has no finished epoch yet")
     if (steps := metrics.with_name("steps.jsonl")).exists() and metrics.name == METRICS:
         losses = {}
         for line_number, record in json_lines(steps):
@@ -113,10 +112,15 @@ def read(path, name):
 
 
 def findings_of(run, is_traced):
-    last = run.epochs[-1]
-    if not math.isfinite(last.train_loss) or last.advice:
+    last = run.epochs[-1] if run.epochs else None
+    if last and (not math.isfinite(last.train_loss) or last.advice):
         yield Finding(run.name, "The model does not learn", FAILURE,
                       f"The training loss is {last.train_loss:.4g} after step {last.step:.0f}.", last.advice or "Try a smaller `--lr`.")
+    elif run.ranks is None:
+        yield Finding(run.name, "The run has not finished: it has failed, or is still running", FAILURE,
+                      f"{METRICS} has no summary. " + (f"Its last epoch ends at step {last.step:.0f}." if last else "No epoch has ended."),
+                      "If it no longer runs, its output tells why. After a crash, continue it with `--resume`. If the loss has diverged, "
+                      "try a smaller `--lr`.")
     if run.waiting >= NOTABLE_OVERHEAD and run.ranks != 1 and not is_traced:
         sent = sum(epoch.sent_bytes for epoch in run.epochs) / max(1, run.steps)
         yield Finding(run.name, f"Rank 0 waits for communication or for other ranks in {percent(run.waiting)} of a step", run.waiting,
@@ -156,9 +160,7 @@ def row_of(run):
             "–" if last.accuracy is None else f"{100 * last.accuracy:.2f} %"]
 
 
-def describe(runs, traces, report):
-    if not runs:
-        return
+def section_of(runs):
     section = Section("Training")
     header = ["run", "ranks", "steps", "seconds", "ms per step", "waiting", "sent by rank 0", "test loss", "test accuracy"]
     section.tables.append(Table("Results", header, [row_of(run) for run in runs]))
@@ -175,9 +177,14 @@ def describe(runs, traces, report):
     section.charts.append(Bars("Parts of a step on rank 0", "ms, mean", [run.name for run in runs],
                                {COMPUTE: [run.step_ms * (1 - run.waiting) for run in runs],
                                 WAITING: [run.step_ms * run.waiting for run in runs]}))
-    report.sections.append(section)
+    return section
+
+
+def describe(runs, traces, report):
+    if with_epochs := [run for run in runs if run.epochs]:
+        report.sections.append(section_of(with_epochs))
     for run in runs:
         # A trace with the same ranks and steps is taken to be of this run. It tells why the ranks wait, so the symptom is left out.
-        if any(len(trace.ranks) == run.ranks and abs(trace.last_step - run.epochs[-1].step) <= 1 for trace in traces):
+        if run.epochs and any(len(trace.ranks) == run.ranks and abs(trace.last_step - run.epochs[-1].step) <= 1 for trace in traces):
             report.traced_runs.add(run.name)
         report.findings += findings_of(run, run.name in report.traced_runs)

@@ -33,6 +33,17 @@ def failure(trace):
                    "Read the output of the rank that the error names. A rank that was killed records no error.")
 
 
+def early_end(trace):
+    # A file that is cut may end between the events of one collective.
+    missed = {pid: keys for pid, keys in trace.missed_calls.items() if len(keys) > 1}
+    if not missed or trace.failures:
+        return None
+    return Finding(trace.name, f"The events of {listed(map(trace.label, missed))} end before those of the other ranks", FAILURE,
+                   f"These have recorded up to {max(map(len, missed.values()))} more collectives, and no error.",
+                   "Read the output of the job: a rank that is killed loses its last events. They are also missing while the job runs, "
+                   "and if tracing has stopped with a warning.")
+
+
 def slow_pids(trace):
     """Returns the ranks that work notably longer than the typical one, the slowest first."""
     means = {pid: fmean(excess) for pid, excess in trace.excess.items()}
@@ -207,7 +218,7 @@ def network(trace, unexplained):
 
 
 def findings_of(trace):
-    findings = [failure(trace)]
+    findings = [failure(trace), early_end(trace)]
     if len(trace.ranks) > 1:
         causes = [slow_link(trace), costly_codec(trace)]
 

@@ -89,7 +89,7 @@ class Trace:
         elif category == "message":
             self._receives.append((int(args["from"]), pid, args["id"], start, end, int(args["bytes"])))
         elif category == "collective":
-            key = args["group"], args["sequence"]
+            key = args["group"], int(args["sequence"])
             self.calls[key][pid] = Call(start, end)
             self.call_sizes[key] = str(name), int(args["bytes"]), int(args["ranks"])
             if "error" in args:
@@ -106,6 +106,21 @@ class Trace:
 
     def label(self, pid):
         return f"rank {self.ranks[pid]} on {self.hosts[pid]}"
+
+    @cached_property
+    def missed_calls(self):
+        """Maps pids to the keys of collectives that other ranks of their groups have recorded after their own last one."""
+        last = defaultdict(dict)  # group: {pid: sequence}
+        for (group, sequence), calls in self.calls.items():
+            for pid in calls:
+                last[group][pid] = max(sequence, last[group].get(pid, sequence))
+        missed = defaultdict(list)
+        for (group, sequence), calls in self.calls.items():
+            if len(calls) < self.call_sizes[group, sequence][2]:
+                for pid, reached in last[group].items():
+                    if reached < sequence:
+                        missed[pid].append((group, sequence))
+        return missed
 
     @cached_property
     def steps(self):

@@ -22,6 +22,7 @@ PROGRAM = os.environ["TESTED_PROGRAM"]
 SCALING = ("kind,ranks,size,repeat,hosts,bytes,time_us,p1_us,p99_us,mpi_us,ratio,busbw_GBps,batch,step_ms,samples_per_s,"
            "communication_percent\n")
 BENCH = "bytes,count,type,op,median_us,p1_us,p99_us,algbw_GBps,busbw_GBps,wrong,in_place_us,mpi_us,mpi_ratio,limit_us\n"
+SUMMARY = '{"event":"summary","ranks":4}\n'
 COMPARE = "options;ranks;link;pace;method;seed;step;samples;seconds;sent_bytes;step_ms;exposed_ms;accuracy;peak_MB;chosen\n"
 
 
@@ -94,7 +95,7 @@ def test_a_trace_may_be_cut_anywhere_and_a_failure_comes_first():
 
 
 def test_a_run_adds_up_its_epochs_and_forgets_those_that_were_repeated():
-    written("run/metrics.jsonl", epoch(1) + epoch(2, seconds=50) + epoch(3) + epoch(2) + epoch(3) + '{"event":"ep')
+    written("run/metrics.jsonl", epoch(1) + epoch(2, seconds=50) + epoch(3) + epoch(2) + epoch(3) + SUMMARY + '{"event":"ep')
     report = analyze([Path("run")])
     for name, xs in (("steps", [10, 20, 30]), ("seconds", [2, 4, 6]), ("bytes", [3, 6, 9])):
         assert curves(report, f"Loss against {name}")["training"].points == list(zip(xs, [1, 1 / 2, 1 / 3]))
@@ -102,8 +103,7 @@ def test_a_run_adds_up_its_epochs_and_forgets_those_that_were_repeated():
 
 
 def test_findings_of_a_run_and_its_trace():
-    summary = '{"event":"summary","ranks":4}\n'
-    run = written("run/metrics.jsonl", epoch(1, communication_fraction=0.9) + epoch(2, communication_fraction=0.9) + summary)
+    run = written("run/metrics.jsonl", epoch(1, communication_fraction=0.9) + epoch(2, communication_fraction=0.9) + SUMMARY)
     assert titles(run) == ["Rank 0 waits for communication or for other ranks in 90 % of a step"]
     assert titles(run, write_trace("trace.json", slow={3: 2})) == ["Rank 3 on node3 is slow: it was last in 100 % of the steps"]
     assert "Nothing stands out" not in findings_html(analyze([run, Path("trace.json")]))
@@ -131,6 +131,23 @@ def test_a_delay_counts_once_for_all_buckets_of_ddp():
 def test_an_epoch_that_was_resumed_covers_only_its_last_steps(log):
     [table] = analyze([written("run/metrics.jsonl", log)]).sections[0].tables
     assert table.rows[0][table.header.index("ms per step")] == "200"
+
+
+def test_a_run_without_a_summary_has_not_finished():
+    unfinished = ["The run has not finished: it has failed, or is still running"]
+    assert titles(written("crashed/metrics.jsonl", epoch(1))) == unfinished
+    assert titles(written("resumed/metrics.jsonl", epoch(1) + SUMMARY + epoch(2))) == unfinished
+    written("diverged/steps.jsonl", '{"step":1,"loss":inf}\n{"step":2,"loss":-nan}\n')
+    for path in (written("diverged/metrics.jsonl", ""), Path("diverged")):
+        report = analyze([path, written("good/metrics.jsonl", epoch(1) + SUMMARY)])
+        assert [(finding.source, finding.title) for finding in report.findings] == [("diverged", *unfinished)]
+        assert [row[0] for row in report.sections[0].tables[0].rows] == ["good"]
+
+
+def test_a_rank_whose_events_end_early_is_named():
+    spans = [allreduce(pid, 10 * call, 10 * call + 1, call) for pid, calls in enumerate((20, 12)) for call in range(calls)]
+    [finding] = analyze([write_spans("trace.json", [0, 1], spans)]).findings
+    assert finding.title == "The events of rank 1 on node end before those of the other ranks" and "8 more" in finding.evidence
 
 
 def test_findings_of_a_benchmark():
