@@ -5,7 +5,7 @@ from statistics import median
 from .content import (COMPUTE, FAILURE, NOTABLE_CAUSE, WAITING, Bars, Curve, Finding, Lines, Section, Table, counted, percent, rounded)
 from .files import csv_rows, grouped, number
 
-VALUES = ("step", "seconds", "sent_bytes", "step_ms", "exposed_ms", "accuracy")
+VALUES = ("step", "samples", "seconds", "sent_bytes", "step_ms", "exposed_ms", "accuracy")
 TOLERATED_LOSS = 0.01  # of test accuracy, for a method that is recommended
 
 
@@ -19,6 +19,11 @@ class Method:
     @property
     def last(self):
         return self.tests[-1]
+
+    @property
+    def sample_seconds(self):
+        """The time of training for each sample; 0 if unknown. Steps cannot be compared, since methods differ in their samples."""
+        return self.last["seconds"] / self.last["samples"] if self.last["samples"] else 0
 
 
 def row_of(record):
@@ -49,13 +54,14 @@ def findings_of(source, setting, methods):
     first = methods[0]
     if not first.tests:
         return
-    candidates = [method for method in methods if method.tests and not method.diverged and method.last["step_ms"] > 0
+    candidates = [method for method in methods if method.tests and not method.diverged and method.sample_seconds > 0
                   and method.last["accuracy"] >= first.last["accuracy"] - TOLERATED_LOSS]
-    best = min(candidates, key=lambda method: method.last["step_ms"], default=first)
-    slow, fast = first.last["step_ms"], best.last["step_ms"]
-    if fast < (1 - NOTABLE_CAUSE) * slow:
-        yield Finding(source, f"A step with `{best.name}` takes {percent(1 - fast / slow)} less time than with `{first.name}`",
-                      1 - fast / slow, f"It takes {rounded(fast)} ms instead of {rounded(slow)} ms, and the test accuracy is "
+    best = min(candidates, key=lambda method: method.sample_seconds, default=first)
+    slow, fast = first.last["seconds"], best.sample_seconds * first.last["samples"]
+    if 0 < fast < (1 - NOTABLE_CAUSE) * slow:
+        yield Finding(source, f"Training with `{best.name}` takes {percent(1 - fast / slow)} less time than with `{first.name}`",
+                      1 - fast / slow, f"For {counted(first.last['samples'], 'sample')}, it takes {rounded(fast)} s instead of "
+                      f"{rounded(slow)} s. The test accuracy is "
                       f"{100 * best.last['accuracy']:.2f} % against {100 * first.last['accuracy']:.2f} %. Setting: {setting}.",
                       f"Use `{best.name}` in this setting.")
 

@@ -183,10 +183,10 @@ def test_scaling_names_the_collective_that_was_measured():
 
 
 def test_a_comparison_recommends_the_fastest_method_that_keeps_the_accuracy():
-    rows = [f";2;none;none;{method};1;10;640;1;1000;{ms};1;{accuracy};;\n" for method, ms, accuracy in
-            (("none", 10, 0.95), ("--codec int8", 5, 0.948), ("--codec topk", 2, 0.9))]
+    rows = [f";2;none;none;{method};1;{steps};640;{steps * ms / 1e3};1000;{ms};1;{accuracy};;\n" for method, steps, ms, accuracy in
+            (("none", 10, 10, 0.95), ("--codec int8", 10, 5, 0.948), ("--codec topk", 10, 2, 0.9), ("--global-batch-size 16", 40, 4, 0.96))]
     assert titles(written("c.csv", COMPARE + "".join(rows) + ";2;none;none;--lr 9;1;;;;;;;diverged;;\n")) == [
-        "The method `--lr 9` has diverged with 1 of 1 seed", "A step with `--codec int8` takes 50 % less time than with `none`"]
+        "The method `--lr 9` has diverged with 1 of 1 seed", "Training with `--codec int8` takes 50 % less time than with `none`"]
 
 
 @pytest.mark.parametrize("text, message", [
