@@ -11,6 +11,7 @@ from .files import json_lines, number, reading
 
 METRICS = "metrics.jsonl"
 MOST_POINTS = 300  # of the loss of single steps
+SPAN_OVERHEAD = 60  # microseconds by which the log and the trace may differ in a step
 PARTIAL = 0.9  # an epoch with less than this share of the expected samples or time was resumed in its middle
 
 
@@ -180,11 +181,19 @@ def section_of(runs):
     return section
 
 
+def is_trace_of(run, trace):
+    """Neither file names the other. But both have measured the same steps of rank 0, so their times agree closely."""
+    logged = 1e6 * run.seconds, 1e6 * run.seconds * run.waiting
+    tolerance = 1e-4 * logged[0] + SPAN_OVERHEAD * run.steps
+    return len(trace.ranks) == run.ranks and any(math.dist(logged, trace.time_in_steps(pid)) <= tolerance
+                                                 for pid, rank in trace.ranks.items() if rank == 0)
+
+
 def describe(runs, traces, report):
     if with_epochs := [run for run in runs if run.epochs]:
         report.sections.append(section_of(with_epochs))
     for run in runs:
-        # A trace with the same ranks and steps is taken to be of this run. It tells why the ranks wait, so the symptom is left out.
-        if run.epochs and any(len(trace.ranks) == run.ranks and abs(trace.last_step - run.epochs[-1].step) <= 1 for trace in traces):
+        # Its trace tells why the ranks wait, so the symptom is left out.
+        if run.epochs and any(is_trace_of(run, trace) for trace in traces):
             report.traced_runs.add(run.name)
         report.findings += findings_of(run, run.name in report.traced_runs)

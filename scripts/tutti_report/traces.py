@@ -13,6 +13,7 @@ Bucket = namedtuple("Bucket", "start end bytes codec")  # from its start until t
 Call = namedtuple("Call", "start end")
 Failure = namedtuple("Failure", "time pid name error")
 Link = namedtuple("Link", "bytes busy")  # `busy` is the time in which a message was under way
+STEP_SPANS = ("gradient", "update", "synchronize")
 CODEC_PHASES = ("encode", "decode", "reduce")
 LONG_TRACE = 5  # steps from which the first is left out, since it opens connections and touches memory for the first time
 QUEUED = 1000  # a collective that starts less than this after the previous one may have been waiting in a queue
@@ -69,7 +70,6 @@ class Trace:
         self.call_sizes = {}  # (group, sequence): (name, bytes, ranks)
         self.failures = []
         self.codec_spans = defaultdict(list)  # pid: [(start, end)]
-        self.last_step = 0
         self._step_events = defaultdict(list)  # pid: [(start, name, duration, step number or Bucket)]
         self._sends = {}  # (sender, receiver, id): when it was posted
         self._receives = []
@@ -96,9 +96,8 @@ class Trace:
                 self.failures.append(Failure(end, pid, str(name), str(args["error"])))
         elif category == "phase" and name in CODEC_PHASES:
             self.codec_spans[pid].append((start, end))
-        elif category == "step" and name in ("gradient", "update", "synchronize"):
+        elif category == "step" and name in STEP_SPANS:
             self._step_events[pid].append((start, name, length, int(args["step"])))
-            self.last_step = max(self.last_step, int(args["step"]))
         elif category == "bucket" and name == "in flight":
             self._step_events[pid].append((start, name, length, Bucket(start, end, int(args["bytes"]), str(args["codec"]))))
         elif category == "bucket" and name == "waiting for gradients":
@@ -106,6 +105,11 @@ class Trace:
 
     def label(self, pid):
         return f"rank {self.ranks[pid]} on {self.hosts[pid]}"
+
+    def time_in_steps(self, pid):
+        """Returns the time of all steps of a rank, including those that `steps` leaves out, and its part inside tutti."""
+        events = self._step_events.get(pid, [])
+        return tuple(sum(length for _, name, length, _ in events if name in names) for names in (STEP_SPANS, ["synchronize"]))
 
     @cached_property
     def missed_calls(self):

@@ -103,8 +103,10 @@ def test_a_run_adds_up_its_epochs_and_forgets_those_that_were_repeated():
 
 
 def test_findings_of_a_run_and_its_trace():
-    run = written("run/metrics.jsonl", epoch(1, communication_fraction=0.9) + epoch(2, communication_fraction=0.9) + SUMMARY)
-    assert titles(run) == ["Rank 0 waits for communication or for other ranks in 90 % of a step"]
+    times = {"seconds": 2.05, "communication_fraction": 105 / 205}
+    run = written("run/metrics.jsonl", epoch(1, **times) + epoch(2, **times) + SUMMARY)
+    assert titles(run) == ["Rank 0 waits for communication or for other ranks in 51 % of a step"]
+    assert titles(run)[0] in titles(run, write_trace("other.json", slow={3: 2.02}))
     assert titles(run, write_trace("trace.json", slow={3: 2})) == ["Rank 3 on node3 is slow: it was last in 100 % of the steps"]
     assert "Nothing stands out" not in findings_html(analyze([run, Path("trace.json")]))
     assert "Nothing stands out in good.json" in findings_html(analyze([Path("trace.json"), write_trace("good.json")]))
