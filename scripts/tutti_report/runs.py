@@ -128,8 +128,7 @@ def findings_of(run, is_traced):
                       f"It waits for {duration(1e3 * run.step_ms * run.waiting)} of {duration(1e3 * run.step_ms)}"
                       + (f", and sends {size(sent)} in each step." if sent else "."),
                       "Run again with `--trace FILE` and report on that file, which tells a slow rank from a slow network. "
-                      + ("On a slow network, send less with `--codec` or `--sync local`." if sent
-                         else "A larger `--global-batch-size` needs fewer exchanges."))
+                      "A larger `--global-batch-size` needs fewer exchanges.")
 
 
 def loss_chart(runs, title, x_label, positions):

@@ -23,6 +23,15 @@ def whole(trace):
     return "a step" if trace.steps else "the time"
 
 
+def is_plain(trace):
+    """Tells whether all ranks exchange in every step. Only then is another `--sync` method advised."""
+    return trace.methods <= {"bsp"}
+
+
+def has_codec(trace):
+    return bool(trace.codec_spans or codecs_of(trace))
+
+
 def failure(trace):
     if not trace.failures:
         return None
@@ -92,8 +101,8 @@ def slow_rank(trace):
                    f"{'It computes' if len(pids) == 1 else 'They compute'} for {duration(slow)} {unit}, and the other ranks for "
                    f"{duration(usual)}. {loss}",
                    f"Look on {hosts} for other load, a throttled processor, or slower input of data, and check that all ranks get equal "
-                   "work. If that cannot be changed, `--sync backup` and `--sync async` do not wait for the slowest rank, but may need "
-                   "more steps to converge.")
+                   "work." + (" If that cannot be changed, `--sync backup` and `--sync async` do not wait for the slowest rank, but may "
+                              "need more steps to converge." if is_plain(trace) else ""))
 
 
 def uneven_ranks(trace):
@@ -106,8 +115,8 @@ def uneven_ranks(trace):
         return None
     return Finding(trace.name, f"Ranks are late in turns, and {percent(share)} of a step waits for the slowest", share,
                    f"In the median step, the slowest rank computes for {duration(lag)} longer than the mean. No rank stands out.",
-                   "Check that each rank has cores of its own, and that batches take equally long. With `--sync local`, the differences "
-                   "even out over several steps.")
+                   "Check that each rank has cores of its own, and that batches take equally long."
+                   + (" With `--sync local`, the differences even out over several steps." if is_plain(trace) else ""))
 
 
 def rate_of(link):
@@ -140,8 +149,8 @@ def slow_link(trace):
                    f"The slow connections are {listed(f'{a} → {b}' for a, b in slow)}. Their bytes take {usual / rate:.0f} times as "
                    "long, counted from when both sides are ready. "
                    f"Communication takes {percent(trace.communication)} of {whole(trace)}.",
-                   f"Check the {where}: negotiated speed (`ethtool`), errors, routes and other traffic, or leave that host out. "
-                   "If the link must stay, `--codec int8` sends a quarter of the bytes.")
+                   f"Check the {where}: negotiated speed (`ethtool`), errors, routes and other traffic, or leave that host out."
+                   + ("" if has_codec(trace) else " If the link must stay, `--codec int8` sends a quarter of the bytes."))
 
 
 def large_buckets(trace, communication):
@@ -186,7 +195,7 @@ def costly_codec(trace):
     return Finding(trace.name, f"Encoding and decoding take {percent(min(1, share))} of {whole(trace)}", cost,
                    f"The ranks spend that time in {listed(codecs_of(trace) or ['the codec'])}. Communication takes "
                    f"{percent(trace.communication)} of {whole(trace)}, including the codec.",
-                   "Try a cheaper codec such as `--codec bf16`, or none. `--codec auto` measures which is fastest.")
+                   "Try a cheaper codec, or none. `--codec auto` measures which is fastest.")
 
 
 def network(trace, unexplained):
@@ -204,16 +213,16 @@ def network(trace, unexplained):
         evidence += f" Other findings explain {percent(1 - unexplained / trace.communication)} of it."
     if trace.links:
         evidence += f" A connection carries {bit_rate(median(map(rate_of, trace.links.values())))} while it is in use."
-    typical = median(size for _, size, _ in trace.call_sizes.values()) if trace.call_sizes else 0
+    less_often = "Exchange less often" + (" with `--sync local`." if is_plain(trace) else ", if the method has an option for that.")
     if not trace.links:
         advice = "Give each rank more work with a larger `--global-batch-size`, and check that each rank has a core of its own."
-    elif codecs_of(trace):
-        advice = "Try a codec that sends less, such as `--codec topk`, or exchange less often with `--sync local`."
-    elif typical < SMALLEST_BUCKET:
-        advice = (f"The median collective has only {size(typical)}, so latency may decide: use a larger `--bucket-size`, or exchange less "
-                  "often with `--sync local`. If bandwidth decides, try `--codec int8`.")
+    elif has_codec(trace):
+        advice = f"{less_often} `--codec auto` measures whether another codec is faster."
+    elif trace.calls and trace.typical_size < SMALLEST_BUCKET:
+        advice = (f"Half of that time is in collectives of at most {size(trace.typical_size)}, so latency may decide: use a larger "
+                  f"`--bucket-size`. {less_often} If bandwidth decides, try `--codec int8`.")
     else:
-        advice = "Try `--codec int8`, which sends a quarter of the bytes, or exchange less often with `--sync local`."
+        advice = f"Try `--codec int8`, which sends a quarter of the bytes. {less_often}"
     return Finding(trace.name, title, unexplained, evidence, advice)
 
 

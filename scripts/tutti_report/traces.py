@@ -2,9 +2,11 @@
 
 A file is read line by line, and only the numbers that the report needs are kept.
 """
+from bisect import bisect_left
 from collections import defaultdict, namedtuple
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import accumulate
 from statistics import fmean, median_low
 
 from .files import InputError, json_lines, malformed
@@ -69,6 +71,7 @@ class Trace:
         self.calls = defaultdict(dict)  # (group, sequence): {pid: Call}
         self.call_sizes = {}  # (group, sequence): (name, bytes, ranks)
         self.failures = []
+        self.methods = set()  # such as "bsp"
         self.codec_spans = defaultdict(list)  # pid: [(start, end)]
         self._step_events = defaultdict(list)  # pid: [(start, name, duration, step number or Bucket)]
         self._sends = {}  # (sender, receiver, id): when it was posted
@@ -94,6 +97,8 @@ class Trace:
             self.call_sizes[key] = str(name), int(args["bytes"]), int(args["ranks"])
             if "error" in args:
                 self.failures.append(Failure(end, pid, str(name), str(args["error"])))
+        elif category == "exchange":
+            self.methods.add(str(args["method"]))
         elif category == "phase" and name in CODEC_PHASES:
             self.codec_spans[pid].append((start, end))
         elif category == "step" and name in STEP_SPANS:
@@ -214,6 +219,14 @@ class Trace:
             return self.mean_parts.communication / self.mean_parts.total
         return covered((max(call.start for call in calls.values()), max(call.end for call in calls.values()))
                        for calls in self.calls.values() if len(calls) > 1) / self.total
+
+    @cached_property
+    def typical_size(self):
+        """The median bytes of the collectives, weighted by time, so that short calls for control do not count. None without any."""
+        times = sorted((self.call_sizes[key][1], max(call.end for call in calls.values()) - max(call.start for call in calls.values()))
+                       for key, calls in self.calls.items())
+        sums = list(accumulate(time for _, time in times))
+        return times[bisect_left(sums, sums[-1] / 2)][0] if times else None
 
     @cached_property
     def excess(self):

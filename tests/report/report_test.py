@@ -152,6 +152,17 @@ def test_a_rank_whose_events_end_early_is_named():
     assert finding.title == "The events of rank 1 on node end before those of the other ranks" and "8 more" in finding.evidence
 
 
+@pytest.mark.parametrize("job, advised, not_advised", [
+    (dict(control_calls=20), "--codec int8", "latency"),
+    (dict(buckets=256, steps=2, ranks=2), "at most 32 KiB, so latency", "quarter"),
+    (dict(encoding=0.01), "--sync local", "--codec topk"),
+    (dict(method="local"), "--codec int8", "--sync local"),
+])
+def test_the_advice_on_the_network_fits_the_job(job, advised, not_advised):
+    [finding] = analyze([write_trace("trace.json", **{"transfer": 400, "steps": 4, **job})]).findings
+    assert advised in finding.advice and not_advised not in finding.advice
+
+
 def test_findings_of_a_benchmark():
     healthy = BENCH + "1024,,,,10,9,11,,0.1,0,,12,,\n2048,,,,10,9,11,,0.2,N/A,,,,\n"
     assert titles(written("good.csv", healthy + "4096,,,,100,10,900,,0.04,0,,,,\n")) == []  # its fastest calls show that this is noise

@@ -23,18 +23,19 @@ def allreduce(pid, start, end, sequence, **args):
 
 
 def write_trace(name, ranks=4, steps=20, buckets=8, transfer=40, slow=None, slow_links=None, jitter=0, encoding=0, has_steps=True,
-                host="node"):
+                host="node", method="bsp", control_calls=0):
     """Returns the path. Each rank has a host, and sends a part of each bucket to every other rank.
 
     `transfer` is the time of the whole gradient in ms, and `encoding` the share of it in a codec. `slow` maps ranks, and `slow_links`
     pairs of ranks, to factors of their time. Each computation is longer by a random share of up to `jitter`.
+    Each step ends with `control_calls` collectives of 4 bytes, which take no time.
     """
     slow, slow_links = slow or {}, slow_links or {}
     generator, ids = random.Random(0), itertools.count()
     size, bucket_ms = GRADIENT_BYTES // buckets, transfer / buckets
     with open(name, "w") as file:
         def span(rank, category, name, start, end, **args):
-            if has_steps or category not in ("step", "bucket"):
+            if has_steps or category not in ("step", "bucket", "exchange"):
                 event = {"ph": "X", "pid": rank, "tid": 0, "cat": category, "name": name, "ts": 1e3 * start, "dur": 1e3 * (end - start)}
                 file.write(",\n" + json.dumps({**event, "args": args}))
 
@@ -63,5 +64,8 @@ def write_trace(name, ranks=4, steps=20, buckets=8, transfer=40, slow=None, slow
             for rank, time in enumerate(computed):
                 span(rank, "step", "gradient", begin, begin + time, step=step)
                 span(rank, "step", "synchronize", begin + time, now, step=step)
+                span(rank, "exchange", "exchange", begin + time, now, step=step, method=method)
+                for call in range(control_calls):
+                    span(rank, "collective", "allreduce", now, now, group=1, sequence=step * control_calls + call, ranks=ranks, bytes=4)
         file.write("\n]\n")
     return Path(name)
