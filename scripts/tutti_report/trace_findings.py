@@ -129,7 +129,10 @@ def slow_link(trace):
         return None
     # The upper quartile, since the link of one host may be part of most pairs.
     fast = rates[len(rates) * 3 // 4]
-    slow = {pair: link for pair, link in trace.links.items() if SLOW_LINK * rate_of(link) < fast}
+    # Latency lowers the rate of short messages. So a link is slow only if its messages also take longer than those of the fast links.
+    message_time = median(link.busy / link.messages for link in trace.links.values() if rate_of(link) >= fast)
+    slow = {pair: link for pair, link in trace.links.items()
+            if SLOW_LINK * rate_of(link) < fast and link.busy / link.messages > message_time}
     if not slow:
         return None
     usual = median(rate_of(link) for pair, link in trace.links.items() if pair not in slow)
@@ -157,7 +160,7 @@ def large_buckets(trace, communication):
     """`communication` is the share of a step that no other finding explains."""
     steps = [step for ranks in trace.steps.values() for step in ranks.values() if step.buckets and step.first_gradient is not None]
     # In shared memory, the processor itself does the communication, so overlap would gain nothing.
-    if not steps or not trace.links:
+    if not steps or not trace.uses_network:
         return None
 
     def late_bytes(step):
@@ -201,7 +204,7 @@ def costly_codec(trace):
 def network(trace, unexplained):
     if unexplained < NOTABLE_OVERHEAD:
         return None
-    medium = "the network" if trace.links else "communication"
+    medium = "the network" if trace.uses_network else "communication"
     if trace.steps:
         title = f"{percent(trace.communication)} of a step waits for {medium}"
         evidence = (f"That is {duration(trace.mean_parts.communication)} of {duration(trace.mean_parts.total)}, without the time of "
@@ -214,7 +217,7 @@ def network(trace, unexplained):
     if trace.links:
         evidence += f" A connection carries {bit_rate(median(map(rate_of, trace.links.values())))} while it is in use."
     less_often = "Exchange less often" + (" with `--sync local`." if is_plain(trace) else ", if the method has an option for that.")
-    if not trace.links:
+    if not trace.uses_network:
         advice = "Give each rank more work with a larger `--global-batch-size`, and check that each rank has a core of its own."
     elif has_codec(trace):
         advice = f"{less_often} `--codec auto` measures whether another codec is faster."

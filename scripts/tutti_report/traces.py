@@ -14,10 +14,12 @@ from .files import InputError, json_lines, malformed
 Bucket = namedtuple("Bucket", "start end bytes codec")  # from its start until the program has its result
 Call = namedtuple("Call", "start end")
 Failure = namedtuple("Failure", "time pid name error")
-Link = namedtuple("Link", "bytes busy")  # `busy` is the time in which a message was under way
+Link = namedtuple("Link", "bytes busy messages")  # `busy` is the time in which a message was under way
 STEP_SPANS = ("gradient", "update", "synchronize")
 CODEC_PHASES = ("encode", "decode", "reduce")
 LONG_TRACE = 5  # steps from which the first is left out, since it opens connections and touches memory for the first time
+SMALLEST_MESSAGE = 8 << 10  # bytes; the time of shorter ones is mostly latency
+FEWEST_MESSAGES = 8  # from which a link has a rate
 QUEUED = 1000  # a collective that starts less than this after the previous one may have been waiting in a queue
 
 
@@ -253,13 +255,21 @@ class Trace:
         intervals, sizes = defaultdict(list), defaultdict(int)
         for sender, receiver, number, posted, arrived, size in self._receives:
             sent = self._sends.get((sender, receiver, number))
-            if sent is not None and sender in places and places[sender] != places[receiver]:
+            if size >= SMALLEST_MESSAGE and sent is not None and sender in places and places[sender] != places[receiver]:
                 pair = places[sender], places[receiver]
                 intervals[pair].append((max(sent, posted), arrived))
                 sizes[pair] += size
-        # Links that carry little, such as the short messages of a barrier, say nothing about bandwidth.
+        # Links that carry little say nothing about bandwidth.
         least = max(sizes.values(), default=0) / 10
-        return {pair: Link(sizes[pair], busy) for pair in sorted(sizes) if sizes[pair] > least and (busy := covered(intervals[pair]))}
+        return {pair: Link(sizes[pair], busy, len(intervals[pair])) for pair in sorted(sizes)
+                if sizes[pair] > least and len(intervals[pair]) >= FEWEST_MESSAGES and (busy := covered(intervals[pair]))}
+
+    @cached_property
+    def uses_network(self):
+        """Tells whether collectives send messages. Ranks that use shared memory send only a few, while their group forms."""
+        begin = min(step.gradient_end for step in self.steps[min(self.steps)].values()) if self.steps else float("-inf")
+        calls = sum(min(call.start for call in calls.values()) >= begin for calls in self.calls.values())
+        return bool(self.links) or sum(posted >= begin for _, _, _, posted, _, _ in self._receives) > calls
 
 
 def read(path, name):

@@ -163,6 +163,20 @@ def test_the_advice_on_the_network_fits_the_job(job, advised, not_advised):
     assert advised in finding.advice and not_advised not in finding.advice
 
 
+@pytest.mark.parametrize("size, count, ms, plotted, is_slow", [(5 << 10, 200, 1.4, 2, False), (10 << 10, 200, 4, 3, False),
+                                                               (64 << 10, 5, 60, 2, False), (64 << 10, 20, 60, 3, True)])
+def test_a_link_is_judged_by_enough_long_messages(size, count, ms, plotted, is_slow):
+    spans = [allreduce(pid, 0, 1200, 0, ranks=3) for pid in range(3)]
+    for sender, (length, messages, time) in enumerate([(size, count, ms), (64 << 10, 20, 6), (64 << 10, 20, 6)]):
+        for number in range(messages):
+            receiver, args = (sender + 1) % 3, {"bytes": length, "id": number}
+            spans += [(sender, "message", "send", number * time, number * time, {"to": receiver, **args}),
+                      (receiver, "message", "receive", number * time, (number + 1) * time, {"from": sender, **args})]
+    report = analyze([write_spans("trace.json", range(3), spans)])
+    assert len(report.sections[0].charts[-1].values) == plotted
+    assert any("link from rank 0 to rank 1 is slow" in finding.title for finding in report.findings) == is_slow
+
+
 def test_findings_of_a_benchmark():
     healthy = BENCH + "1024,,,,10,9,11,,0.1,0,,12,,\n2048,,,,10,9,11,,0.2,N/A,,,,\n"
     assert titles(written("good.csv", healthy + "4096,,,,100,10,900,,0.04,0,,,,\n")) == []  # its fastest calls show that this is noise
