@@ -11,6 +11,7 @@ from .content import (FAILURE, NOTABLE_CAUSE, NOTABLE_OVERHEAD, Finding, bit_rat
 from .traces import covered
 
 SLOW_LINK = 3  # how many times slower than the fast links
+SLOW_GRADIENT = 1.5  # how many times longer than on the median rank, with an asynchronous method
 LATE_BYTES = 0.75  # share of the gradient that starts at the end of the backward pass, if buckets are too large
 SMALLEST_BUCKET = 64 << 10  # bytes; below this, latency costs more than overlap gains
 
@@ -67,13 +68,29 @@ def slow_pids(trace):
     return sorted(filter(stands_out, means), key=means.get, reverse=True)
 
 
+def hosts_of(trace, pids):
+    return listed(dict.fromkeys(trace.hosts[pid] for pid in pids))
+
+
+def slow_title(trace, pids):
+    if len(pids) == 1:
+        return f"{capitalized(trace.label(pids[0]))} is slow"
+    return f"Ranks {listed(sorted(trace.ranks[pid] for pid in pids))} on {hosts_of(trace, pids)} are slow"
+
+
+def slow_advice(trace, pids):
+    return (f"Look on {hosts_of(trace, pids)} for other load, a throttled processor, or slower input of data, and check that all ranks "
+            "get equal work." + (" If that cannot be changed, `--sync backup` and `--sync async` do not wait for the slowest rank, but "
+                                 "may need more steps to converge." if is_plain(trace) else ""))
+
+
 def slow_rank(trace):
     pids = slow_pids(trace)
     others = [pid for pid in trace.excess if pid not in pids]
     if not pids or not others:
         return None
     if trace.steps:
-        waiting = fmean(trace.parts[pid].slower_rank for pid in others) * len(trace.steps)
+        waiting = fmean(trace.parts[pid].slower_rank for pid in others) * trace.step_count
     else:
         waiting = fmean(trace.in_collectives[pid] for pid in others)
     lost = min(sum(trace.excess[pids[0]]), waiting)
@@ -86,11 +103,7 @@ def slow_rank(trace):
         weights[max(ranks, key=lambda pid, ranks=ranks: ranks[pid][1])] += 1 if trace.steps else max(work for work, _ in ranks.values())
     last = sum(weights[pid] for pid in pids) / sum(weights.values())
     slow, usual = (fmean(ranks[pid][0] for ranks in trace.rounds for pid in group if pid in ranks) for group in (pids, others))
-    hosts = listed(dict.fromkeys(trace.hosts[pid] for pid in pids))
-    if len(pids) == 1:
-        title = f"{capitalized(trace.label(pids[0]))} is slow: it was last"
-    else:
-        title = f"Ranks {listed(sorted(trace.ranks[pid] for pid in pids))} on {hosts} are slow: one of them was last"
+    title = f"{slow_title(trace, pids)}: {'it' if len(pids) == 1 else 'one of them'} was last"
     if trace.steps:
         unit, loss = "in a step", f"These wait for {percent(lost / trace.total)} of a step."
     else:
@@ -99,10 +112,26 @@ def slow_rank(trace):
     return Finding(trace.name, f"{title} in {percent(last)} of the {'steps' if trace.steps else 'collectives, weighted by time'}",
                    lost / trace.total,
                    f"{'It computes' if len(pids) == 1 else 'They compute'} for {duration(slow)} {unit}, and the other ranks for "
-                   f"{duration(usual)}. {loss}",
-                   f"Look on {hosts} for other load, a throttled processor, or slower input of data, and check that all ranks get equal "
-                   "work." + (" If that cannot be changed, `--sync backup` and `--sync async` do not wait for the slowest rank, but may "
-                              "need more steps to converge." if is_plain(trace) else ""))
+                   f"{duration(usual)}. {loss}", slow_advice(trace, pids))
+
+
+def slow_asynchronous_rank(trace):
+    """Ranks differ in their gradients per step, so single gradients are compared. The extra time of a slow rank is lost, too."""
+    counts = {pid: sum(step.gradients for step in steps) for pid, (steps, _) in trace.rank_steps.items()}
+    times = {pid: median(step.gradient / step.gradients for step in steps) for pid, (steps, _) in trace.rank_steps.items()}
+    usual = median_low(times.values())
+    pids = [pid for pid in times if times[pid] > SLOW_GRADIENT * usual]
+    if not pids:
+        return None
+    extra = sum(counts[pid] * (times[pid] - usual) for pid in pids)
+    waiting = sum(trace.parts[pid].slower_rank for pid in times if pid not in pids) * trace.step_count
+    cost = min(1, (extra + waiting) / (len(times) * trace.total))
+    if cost < NOTABLE_CAUSE:
+        return None
+    slow = fmean(times[pid] for pid in pids)
+    return Finding(trace.name, f"{slow_title(trace, pids)}: a gradient takes {duration(slow)}, against {duration(usual)} elsewhere", cost,
+                   f"Faster ranks compute more gradients in its place. The extra time, and waiting for it, are {percent(cost)} of the "
+                   "time of all ranks.", slow_advice(trace, pids))
 
 
 def uneven_ranks(trace):
@@ -238,5 +267,6 @@ def findings_of(trace):
             return max(0, trace.communication - sum(cause.cost for cause in causes if cause))
 
         causes.append(large_buckets(trace, unexplained()))
-        findings += [slow_rank(trace), uneven_ranks(trace), *causes, network(trace, unexplained())]
+        findings += [slow_asynchronous_rank(trace)] if trace.is_asynchronous else [slow_rank(trace), uneven_ranks(trace)]
+        findings += [*causes, network(trace, unexplained())]
     return [finding for finding in findings if finding]

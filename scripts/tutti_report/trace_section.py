@@ -65,7 +65,7 @@ def section_of(trace):
     section = Section(f"Trace: {trace.name}")
     if trace.steps:
         mean = trace.mean_parts
-        section.notes.append(f"{summary}, {counted(len(trace.steps), 'step')} of {duration(mean.total)}. In the mean, a rank computes for "
+        section.notes.append(f"{summary}, {counted(trace.step_count, 'step')} of {duration(mean.total)}. In the mean, a rank computes for "
                              f"{percent((mean.gradient + mean.update) / mean.total)} of a step, waits for a slower rank for "
                              f"{percent(mean.slower_rank / mean.total)}, and for communication for {percent(trace.communication)}.")
         pids, remark = shown(trace, trace.parts)

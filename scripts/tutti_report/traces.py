@@ -29,6 +29,7 @@ class RankStep:
 
     spans: list = field(default_factory=list)  # (name, start, duration)
     buckets: list = field(default_factory=list)
+    gradients: int = 0  # several if an asynchronous method lets the rank run ahead
     gradient: float = 0
     update: float = 0
     synchronize: float = 0
@@ -137,7 +138,7 @@ class Trace:
     def steps(self):
         """Maps step numbers to {pid: RankStep}. Leaves out steps that are incomplete on a rank, as the last one after a crash.
 
-        A step of a rank lasts from one gradient to the next. With asynchronous methods, the updates in it have other numbers.
+        A step of a rank lasts from one gradient to the next with another number. With asynchronous methods, a slow rank skips numbers.
         """
         steps = defaultdict(lambda: defaultdict(RankStep))
         for pid, events in self._step_events.items():
@@ -146,6 +147,7 @@ class Trace:
                 if name == "gradient":
                     step = steps[detail][pid]
                     step.gradient_end = start + length
+                    step.gradients += 1
                 if name == "in flight":
                     step.buckets.append(detail)
                 elif name == "waiting for gradients":
@@ -158,6 +160,25 @@ class Trace:
             del steps[min(steps)]
         return steps
 
+    @property
+    def step_count(self):
+        return max(self.steps) - min(self.steps) + 1
+
+    @cached_property
+    def rank_steps(self):
+        """Maps pids to their RankSteps, and to the number of steps that the job has made meanwhile."""
+        numbers = defaultdict(list)
+        for number, ranks in self.steps.items():
+            for pid in ranks:
+                numbers[pid].append(number)
+        return {pid: ([self.steps[number][pid] for number in own], own[-1] - own[0] + 1) for pid, own in numbers.items()}
+
+    @cached_property
+    def is_asynchronous(self):
+        """Tells whether some ranks compute notably more gradients than others."""
+        rates = [sum(step.gradients for step in steps) / count for steps, count in self.rank_steps.values()]
+        return bool(rates) and max(rates) > 1.1 * min(rates)
+
     @cached_property
     def parts(self):
         """Maps pids to their Parts. Empty if the program has no steps."""
@@ -168,7 +189,7 @@ class Trace:
                 rows[pid].append((step.gradient, step.update, longest - step.work, step.synchronize))
         parts = {}
         for pid in sorted(rows, key=self.ranks.get):
-            gradient, update, behind, waiting = map(fmean, zip(*rows[pid]))
+            gradient, update, behind, waiting = (sum(times) / self.rank_steps[pid][1] for times in zip(*rows[pid]))
             # With an asynchronous method, a rank waits for less than the others are behind.
             parts[pid] = Parts(gradient, update, min(behind, waiting), waiting - min(behind, waiting))
         return parts
@@ -201,7 +222,7 @@ class Trace:
     def total(self):
         """The time of all rounds."""
         if self.steps:
-            return self.mean_parts.total * len(self.steps)
+            return self.mean_parts.total * self.step_count
         calls = [call for calls in self.calls.values() for call in calls.values()]
         return max(call.end for call in calls) - min(call.start for call in calls)
 

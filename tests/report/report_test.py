@@ -10,7 +10,7 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
-from simulated import allreduce, write_spans, write_trace
+from simulated import allreduce, step_spans, write_spans, write_trace
 
 SCRIPTS = Path(__file__).resolve().parents[2] / "scripts"
 sys.path.append(str(SCRIPTS))
@@ -175,6 +175,17 @@ def test_a_link_is_judged_by_enough_long_messages(size, count, ms, plotted, is_s
     report = analyze([write_spans("trace.json", range(3), spans)])
     assert len(report.sections[0].charts[-1].values) == plotted
     assert any("link from rank 0 to rank 1 is slow" in finding.title for finding in report.findings) == is_slow
+
+
+def test_an_asynchronous_job_has_steps_of_the_job_and_a_slow_rank():
+    # The job makes a step every 20 ms. Ranks 0 and 1 compute two gradients in each, and rank 2 one in every second.
+    spans = [span for pid, ms in enumerate((10, 10, 40)) for start in range(0, 4000, ms)
+             for span in step_spans(pid, start, start + 0.99 * ms, start + ms, start // 20)]
+    report = analyze([write_spans("trace.json", range(3), spans)])
+    assert "199 steps of 20 ms" in report.sections[0].notes[0]
+    [finding] = report.findings
+    assert finding.title == "Rank 2 on node is slow: a gradient takes 39.6 ms, against 9.9 ms elsewhere"
+    assert finding.cost == pytest.approx(0.75 / 3, abs=0.01)
 
 
 def test_findings_of_a_benchmark():

@@ -22,6 +22,10 @@ def allreduce(pid, start, end, sequence, **args):
     return pid, "collective", "allreduce", start, end, {"group": 0, "sequence": sequence, "ranks": 2, "bytes": 1 << 20, **args}
 
 
+def step_spans(pid, start, computed, end, step):
+    return [(pid, "step", "gradient", start, computed, {"step": step}), (pid, "step", "synchronize", computed, end, {"step": step})]
+
+
 def write_trace(name, ranks=4, steps=20, buckets=8, transfer=40, slow=None, slow_links=None, jitter=0, encoding=0, has_steps=True,
                 host="node", method="bsp", control_calls=0):
     """Returns the path. Each rank has a host, and sends a part of each bucket to every other rank.
