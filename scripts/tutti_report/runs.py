@@ -184,7 +184,7 @@ def is_trace_of(run, trace):
     """Neither file names the other. But both have measured the same steps of rank 0, so their times agree closely."""
     logged = 1e6 * run.seconds, 1e6 * run.seconds * run.waiting
     tolerance = 1e-4 * logged[0] + SPAN_OVERHEAD * run.steps
-    return len(trace.ranks) == run.ranks and any(math.dist(logged, trace.time_in_steps(pid)) <= tolerance
+    return trace.rank_count == run.ranks and any(math.dist(logged, trace.time_in_steps(pid)) <= tolerance
                                                  for pid, rank in trace.ranks.items() if rank == 0)
 
 

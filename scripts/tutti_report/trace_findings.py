@@ -34,10 +34,12 @@ def has_codec(trace):
 
 
 def failure(trace):
-    if not trace.failures:
+    if not trace.fatal_failures:
         return None
-    first = min(trace.failures)
-    silent = [trace.label(pid) for pid in trace.ranks if pid not in {failure.pid for failure in trace.failures}]
+    first = min(trace.fatal_failures)
+    failed = {failure.pid for failure in trace.fatal_failures}
+    members = {pid for (group, _), calls in trace.calls.items() if group == first.group for pid in calls}
+    silent = [trace.label(pid) for pid in trace.ranks if pid in members - failed]
     return Finding(trace.name, f"The collective {first.name} has failed on {trace.label(first.pid)}", FAILURE,
                    f"The first error is: {first.error}." + (f" No error was recorded by {listed(silent)}." if silent else ""),
                    "Read the output of the rank that the error names. A rank that was killed records no error.")
@@ -45,8 +47,9 @@ def failure(trace):
 
 def early_end(trace):
     # A file that is cut may end between the events of one collective.
-    missed = {pid: keys for pid, keys in trace.missed_calls.items() if len(keys) > 1}
-    if not missed or trace.failures:
+    missed = {pid: keys for pid, keys in trace.missed_calls.items()
+              if len(keys) > 1 and min(call.start for key in keys for call in trace.calls[key].values()) >= trace.last_group_start}
+    if not missed or trace.fatal_failures:
         return None
     return Finding(trace.name, f"The events of {listed(map(trace.label, missed))} end before those of the other ranks", FAILURE,
                    f"These have recorded up to {max(map(len, missed.values()))} more collectives, and no error.",

@@ -61,7 +61,9 @@ def collectives_table(trace):
 
 
 def section_of(trace):
-    summary = f"{counted(len(trace.ranks), 'rank')} on {counted(len(set(trace.hosts.values())), 'host')}"
+    summary = f"{counted(trace.rank_count, 'rank')} on {counted(len(set(trace.hosts.values())), 'host')}"
+    if trace.rank_count < len(trace.ranks):
+        summary = f"Up to {summary}, in {len(trace.ranks)} processes"
     section = Section(f"Trace: {trace.name}")
     if trace.steps:
         mean = trace.mean_parts
@@ -80,6 +82,8 @@ def section_of(trace):
         section.charts.append(Bars("Time inside and outside of collectives", "ms", [trace.label(pid) for pid in pids],
                                    {COMPUTE: [trace.total / 1e3 - time for time in inside], WAITING: inside},
                                    "Computation may go on while a collective is open." + remark))
+    if recovered := set(trace.failures) - set(trace.fatal_failures):
+        section.notes.append(f"The job has continued in a new group after this error: {min(recovered).error}")
     if trace.links:
         section.charts.append(link_chart(trace))
     if trace.calls:

@@ -2,8 +2,9 @@
 
 A file is read line by line, and only the numbers that the report needs are kept.
 """
+import math
 from bisect import bisect_left
-from collections import defaultdict, namedtuple
+from collections import Counter, defaultdict, namedtuple
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import accumulate
@@ -13,7 +14,7 @@ from .files import InputError, json_lines, malformed
 
 Bucket = namedtuple("Bucket", "start end bytes codec")  # from its start until the program has its result
 Call = namedtuple("Call", "start end")
-Failure = namedtuple("Failure", "time pid name error")
+Failure = namedtuple("Failure", "time pid name error group")
 Link = namedtuple("Link", "bytes busy messages")  # `busy` is the time in which a message was under way
 STEP_SPANS = ("gradient", "update", "synchronize")
 CODEC_PHASES = ("encode", "decode", "reduce")
@@ -57,7 +58,7 @@ class Parts:
 
 def covered(intervals):
     """Returns the time that lies in at least one of the intervals, which are (start, end)."""
-    total, reached = 0, float("-inf")
+    total, reached = 0, -math.inf
     for start, end in sorted(intervals):
         total += max(0, end - max(start, reached))
         reached = max(reached, end)
@@ -99,7 +100,7 @@ class Trace:
             self.calls[key][pid] = Call(start, end)
             self.call_sizes[key] = str(name), int(args["bytes"]), int(args["ranks"])
             if "error" in args:
-                self.failures.append(Failure(end, pid, str(name), str(args["error"])))
+                self.failures.append(Failure(end, pid, str(name), str(args["error"]), args["group"]))
         elif category == "exchange":
             self.methods.add(str(args["method"]))
         elif category == "phase" and name in CODEC_PHASES:
@@ -111,8 +112,51 @@ class Trace:
         elif category == "bucket" and name == "waiting for gradients":
             self._step_events[pid].append((start, name, length, None))
 
+    @cached_property
+    def lifetimes(self):
+        """Maps pids to the start of their first collective and the end of their last."""
+        lifetimes = {}
+        for calls in self.calls.values():
+            for pid, call in calls.items():
+                start, end = lifetimes.get(pid, call)
+                lifetimes[pid] = min(start, call.start), max(end, call.end)
+        return lifetimes
+
+    @cached_property
+    def rank_count(self):
+        """The most ranks at a time. An elastic run may have had more processes."""
+        if len(set(self.ranks.values())) == len(self.ranks):
+            return len(self.ranks)
+        lives = self.lifetimes.values()
+        return max((sum(start <= time <= end for start, end in lives) for time, _ in lives), default=len(self.ranks))
+
+    @cached_property
+    def names(self):
+        """Maps pids to "rank 2", or to "rank 2 (process 2)" if an earlier process of an elastic run had that rank."""
+        names, counts = {}, Counter()
+        for pid in sorted(self.ranks, key=lambda pid: self.lifetimes.get(pid, ())):
+            counts[rank := self.ranks[pid]] += 1
+            names[pid] = f"rank {rank}" + (f" (process {counts[rank]})" if counts[rank] > 1 else "")
+        return names
+
     def label(self, pid):
-        return f"rank {self.ranks[pid]} on {self.hosts[pid]}"
+        return f"{self.names[pid]} on {self.hosts[pid]}"
+
+    @cached_property
+    def last_group_start(self):
+        """When the newest group began in which no collective has failed. A job has recovered from what has failed before."""
+        failed = {failure.group for failure in self.failures}
+        starts = {}
+        for (group, _), calls in self.calls.items():
+            if group not in failed:
+                starts[group] = min(starts.get(group, math.inf), *(call.start for call in calls.values()))
+        return max(starts.values(), default=-math.inf)
+
+    @cached_property
+    def fatal_failures(self):
+        """The failures after which no new group has formed. A rank may notice one late, so the first of each group decides."""
+        recovered = {failure.group for failure in self.failures if failure.time < self.last_group_start}
+        return [failure for failure in self.failures if failure.group not in recovered]
 
     def time_in_steps(self, pid):
         """Returns the time of all steps of a rank, including those that `steps` leaves out, and its part inside tutti."""
@@ -264,7 +308,7 @@ class Trace:
     @cached_property
     def places(self):
         """Maps pids to the ends of links: hosts, or ranks if all are on one host, as with emulated links."""
-        return self.hosts if len(set(self.hosts.values())) > 1 else {pid: f"rank {rank}" for pid, rank in self.ranks.items()}
+        return self.hosts if len(set(self.hosts.values())) > 1 else self.names
 
     @cached_property
     def links(self):
@@ -288,7 +332,7 @@ class Trace:
     @cached_property
     def uses_network(self):
         """Tells whether collectives send messages. Ranks that use shared memory send only a few, while their group forms."""
-        begin = min(step.gradient_end for step in self.steps[min(self.steps)].values()) if self.steps else float("-inf")
+        begin = min(step.gradient_end for step in self.steps[min(self.steps)].values()) if self.steps else -math.inf
         calls = sum(min(call.start for call in calls.values()) >= begin for calls in self.calls.values())
         return bool(self.links) or sum(posted >= begin for _, _, _, posted, _, _ in self._receives) > calls
 

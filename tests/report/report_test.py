@@ -188,6 +188,19 @@ def test_an_asynchronous_job_has_steps_of_the_job_and_a_slow_rank():
     assert finding.cost == pytest.approx(0.75 / 3, abs=0.01)
 
 
+def test_an_elastic_job_that_has_recovered_has_not_failed():
+    def generation(group, pids, start):
+        return [allreduce(pid, start + 10 * call, start + 10 * call + 1, call, group=group) for pid in pids for call in range(10)]
+
+    # Process 1 is killed and loses its last events. Process 2 takes its rank.
+    before = [*generation(0, [0, 1], 0)[:-3], allreduce(0, 100, 101, 10, error="rank 1 has exited")]
+    assert titles(write_spans("failed.json", [0, 1], before)) == ["The collective allreduce has failed on rank 0 on node"]
+    report = analyze([write_spans("trace.json", [0, 1, 1], before + generation(1, [0, 2], 110))])
+    [section] = report.sections
+    assert report.findings == [] and section.notes[0].startswith("Up to 2 ranks") and "rank 1 has exited" in section.notes[1]
+    assert section.charts[0].rows == ["rank 0 on node", "rank 1 on node", "rank 1 (process 2) on node"]
+
+
 def test_findings_of_a_benchmark():
     healthy = BENCH + "1024,,,,10,9,11,,0.1,0,,12,,\n2048,,,,10,9,11,,0.2,N/A,,,,\n"
     assert titles(written("good.csv", healthy + "4096,,,,100,10,900,,0.04,0,,,,\n")) == []  # its fastest calls show that this is noise
