@@ -75,6 +75,15 @@ def model_of(path):
     return path.with_suffix(MODEL_SUFFIX)
 
 
+def collective_of(path):
+    """The options of `tutti bench` in the comment name it with --collective, or by a program of nccl-tests."""
+    options = " ".join(re.findall(r"^# bench:(.*)", path.read_text(errors="replace"), re.MULTILINE))
+    if option := re.search(r"--collective[ =](\w+)", options):
+        return option[1]
+    program = re.search(r"(\w+)_perf\w*(?!\S)", options)
+    return program[1].replace("all_", "all") if program else KINDS["bench"]
+
+
 def read(path, name):
     def rows_by_key(file):
         groups = grouped(csv_rows(file, row_of), lambda row: row["key"])
@@ -84,8 +93,7 @@ def read(path, name):
         measured, model = {}, rows_by_key(path)
     else:
         measured, model = rows_by_key(path), rows_by_key(model_of(path)) if model_of(path).exists() else {}
-    collective = re.search(r"^# bench:.* --collective[ =](\w+)", path.read_text(errors="replace"), re.MULTILINE)
-    names = KINDS | ({"bench": collective[1]} if collective else {})
+    names = KINDS | {"bench": collective_of(path)}
     return [Series(name, *key, measured.get(key, {}), model.get(key, {}), names[key[0]]) for key in {**measured, **model}]
 
 

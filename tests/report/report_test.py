@@ -227,9 +227,10 @@ def test_scaling_is_continued_by_its_model():
     assert titles(written("good.csv", rows((1, 80), (8, 11)))) == []
 
 
-def test_scaling_names_the_collective_that_was_measured():
+@pytest.mark.parametrize("options", ["-n 3 --collective allgather", "all_gather_perf -n 5", "-n 5 ./build/all_gather_perf_mpi"])
+def test_scaling_names_the_collective_that_was_measured(options):
     rows = SCALING + "bench-strong,2,64,1,,64,1,1,1,,,4,,,,\nbench-strong,4,64,1,,64,4,4,4,,,1,,,,\n"
-    assert titles(written("s.csv", "# bench: -n 3 --collective allgather\n" + rows)) == [
+    assert titles(written("s.csv", f"# bench: {options}\n" + rows)) == [
         "Strong scaling of allgather falls to an efficiency of 25 % on 4 ranks"]
 
 
