@@ -168,9 +168,12 @@ def slow_link(trace):
     if not slow:
         return None
     usual = median(rate_of(link) for pair, link in trace.links.items() if pair not in slow)
+    rate = median(map(rate_of, slow.values()))
     worst = max(slow.values(), key=lambda link: link.busy)
     cost = min((worst.busy - worst.bytes / usual) / trace.total, trace.communication * (1 - rate_of(worst) / usual))
-    if cost < NOTABLE_CAUSE:
+    # Messages that a sender posts together queue at its interface, so on equal links their rates fall as 1, 1/2, 1/3 and so on.
+    # The last are slow against the first, but not against the median.
+    if cost < NOTABLE_CAUSE or SLOW_LINK * rate > usual:
         return None
     shared = set.intersection(*map(set, slow))
     if len(shared) == 1:
@@ -179,7 +182,6 @@ def slow_link(trace):
         where = "link from {} to {}".format(*min(slow)) if len(slow) == 1 else "link between {} and {}".format(*min(slow))
     else:
         where = f"network between {listed(sorted({place for pair in slow for place in pair}))}"
-    rate = median(map(rate_of, slow.values()))
     return Finding(trace.name, f"The {where} is slow: {bit_rate(rate)}, against {bit_rate(usual)} elsewhere", cost,
                    f"The slow connections are {listed(f'{a} → {b}' for a, b in slow)}. Their bytes take {usual / rate:.0f} times as "
                    "long, counted from when both sides are ready. "

@@ -1,5 +1,6 @@
 """`tutti report`: its findings on traces with known times, its plots, its errors, and real output of the program."""
 import base64
+import itertools
 import json
 import os
 import random
@@ -10,7 +11,7 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
-from simulated import allreduce, step_spans, write_spans, write_trace
+from simulated import allreduce, message_spans, step_spans, write_spans, write_trace
 
 SCRIPTS = Path(__file__).resolve().parents[2] / "scripts"
 sys.path.append(str(SCRIPTS))
@@ -169,12 +170,17 @@ def test_a_link_is_judged_by_enough_long_messages(size, count, ms, plotted, is_s
     spans = [allreduce(pid, 0, 1200, 0, ranks=3) for pid in range(3)]
     for sender, (length, messages, time) in enumerate([(size, count, ms), (64 << 10, 20, 6), (64 << 10, 20, 6)]):
         for number in range(messages):
-            receiver, args = (sender + 1) % 3, {"bytes": length, "id": number}
-            spans += [(sender, "message", "send", number * time, number * time, {"to": receiver, **args}),
-                      (receiver, "message", "receive", number * time, (number + 1) * time, {"from": sender, **args})]
+            spans += message_spans(sender, (sender + 1) % 3, number * time, (number + 1) * time, length, number)
     report = analyze([write_spans("trace.json", range(3), spans)])
     assert len(report.sections[0].charts[-1].values) == plotted
     assert any("link from rank 0 to rank 1 is slow" in finding.title for finding in report.findings) == is_slow
+
+
+def test_messages_that_queue_at_their_sender_make_no_link_slow():
+    spans = [allreduce(pid, 0, 800, 0, ranks=8) for pid in range(8)]
+    for sender, place, number in itertools.product(range(8), range(1, 8), range(10)):
+        spans += message_spans(sender, (sender + place) % 8, 80 * number, 80 * number + 10 * place, 64 << 10, number)
+    assert titles(write_spans("trace.json", range(8), spans)) == ["Collectives take 100 % of the time"]
 
 
 def test_an_asynchronous_job_has_steps_of_the_job_and_a_slow_rank():

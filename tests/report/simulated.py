@@ -22,6 +22,12 @@ def allreduce(pid, start, end, sequence, **args):
     return pid, "collective", "allreduce", start, end, {"group": 0, "sequence": sequence, "ranks": 2, "bytes": 1 << 20, **args}
 
 
+def message_spans(sender, receiver, start, end, size, number):
+    args = {"bytes": size, "id": number}
+    return [(sender, "message", "send", start, start, {"to": receiver, **args}),
+            (receiver, "message", "receive", start, end, {"from": sender, **args})]
+
+
 def step_spans(pid, start, computed, end, step):
     return [(pid, "step", "gradient", start, computed, {"step": step}), (pid, "step", "synchronize", computed, end, {"step": step})]
 
