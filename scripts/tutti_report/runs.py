@@ -1,15 +1,18 @@
 """Runs of `tutti train`: metrics.jsonl, and steps.jsonl if there is one."""
 import math
+from collections import Counter
 from dataclasses import dataclass
 from itertools import accumulate
 from statistics import fmean
 
 from .content import (COMPUTE, FAILURE, NOTABLE_OVERHEAD, WAITING, Bars, Curve, Finding, Lines, Section, Table, duration, percent,
                       rounded, size)
-from .files import InputError, json_lines, number, reading
+from .files import json_lines, number, reading
 
 METRICS = "metrics.jsonl"
 MOST_POINTS = 300  # of the loss of single steps
+SPAN_OVERHEAD = 60  # microseconds by which the log and the trace may differ in a step
+PARTIAL = 0.9  # an epoch with less than this share of the expected samples or time was resumed in its middle
 
 
 @dataclass
@@ -22,6 +25,9 @@ class Epoch:
     sent_bytes: float
     waiting: float  # share of the seconds
     advice: str
+    steps: float  # that `seconds` and `sent_bytes` cover
+    samples: int  # in these steps; 0 if unknown
+    median_seconds: float  # of a step; 0 if unknown
 
 
 @dataclass
@@ -30,7 +36,11 @@ class Run:
     epochs: list
     losses: list  # (step, loss)
     ranks: float | None  # None until the run has ended
-    steps: float = 0  # in these epochs; fewer than the last step if the run has continued one in another folder
+
+    @property
+    def steps(self):
+        """Fewer than the last step if the run was resumed."""
+        return sum(epoch.steps for epoch in self.epochs)
 
     @property
     def seconds(self):
@@ -49,6 +59,36 @@ def loss_of(record, key):
     return math.nan if record[key] is None else float(record[key])
 
 
+def epoch_of(record, previous):
+    """`previous` is the Epoch before it in the log, or None."""
+    step, median_seconds = number(record, "step"), number(record, "step_seconds", required=False) or 0
+    steps = step - previous.step if previous else step / max(1, number(record, "epoch"))
+    seconds = number(record, "seconds", required=False)
+    if seconds is None:  # older versions have logged only the median
+        seconds = number(record, "step_seconds") * steps
+    return Epoch(step, loss_of(record, "train_loss"), loss_of(record, "test_loss"), number(record, "test_accuracy", required=False),
+                 seconds, number(record, "sent_bytes", required=False) or 0, number(record, "communication_fraction"),
+                 str(record.get("advice", "")), steps, round(seconds * (number(record, "samples_per_second", required=False) or 0)),
+                 median_seconds)
+
+
+def shorten_resumed(epochs):
+    """Corrects the steps of epochs that were resumed in their middle. The log does not say at which step that was.
+
+    The samples tell it if other epochs agree on their number. Otherwise the median step does, which is too short for methods
+    that exchange only in some steps.
+    """
+    counts = Counter(epoch.samples / epoch.steps for epoch in epochs if epoch.samples and epoch.steps)
+    batch = max((batch for batch, count in counts.items() if count > 1), key=counts.get, default=None)
+    for epoch in epochs:
+        if batch and epoch.samples:
+            steps = epoch.samples / batch
+        else:
+            steps = epoch.seconds / epoch.median_seconds if epoch.median_seconds else epoch.steps
+        if steps < PARTIAL * epoch.steps:
+            epoch.steps = steps
+
+
 def read(path, name):
     metrics = path / METRICS if path.is_dir() else path
     run = Run(name, [], [], None)
@@ -57,21 +97,12 @@ def read(path, name):
             if record["event"] == "summary":
                 run.ranks = number(record, "ranks")
             elif record["event"] == "epoch":
+                run.ranks = None  # an earlier summary is of a run that this one has continued
                 step = number(record, "step")
                 while run.epochs and run.epochs[-1].step >= step:  # the run was resumed from an earlier checkpoint
                     run.epochs.pop()
-                seconds = number(record, "seconds", required=False)
-                if seconds is None:  # older versions have logged only the median
-                    seconds = number(record, "step_seconds") * (step - (run.epochs[-1].step if run.epochs else 0))
-                run.epochs.append(Epoch(step, loss_of(record, "train_loss"), loss_of(record, "test_loss"),
-                                        number(record, "test_accuracy", required=False), seconds,
-                                        number(record, "sent_bytes", required=False) or 0, number(record, "communication_fraction"),
-                                        str(record.get("advice", ""))))
-                if len(run.epochs) == 1:
-                    earlier_steps = step - step / max(1, number(record, "epoch"))
-                run.steps = step - earlier_steps
-    if not run.epochs:
-        raise InputError(f"'{metrics}' has no finished epoch yet")
+                run.epochs.append(epoch_of(record, run.epochs[-1] if run.epochs else None))
+    shorten_resumed(run.epochs)
     if (steps := metrics.with_name("steps.jsonl")).exists() and metrics.name == METRICS:
         losses = {}
         for line_number, record in json_lines(steps):
@@ -82,18 +113,22 @@ def read(path, name):
 
 
 def findings_of(run, is_traced):
-    last = run.epochs[-1]
-    if not math.isfinite(last.train_loss) or last.advice:
+    last = run.epochs[-1] if run.epochs else None
+    if last and (not math.isfinite(last.train_loss) or last.advice):
         yield Finding(run.name, "The model does not learn", FAILURE,
                       f"The training loss is {last.train_loss:.4g} after step {last.step:.0f}.", last.advice or "Try a smaller `--lr`.")
+    elif run.ranks is None:
+        yield Finding(run.name, "The run has not finished: it has failed, or is still running", FAILURE,
+                      f"{METRICS} has no summary. " + (f"Its last epoch ends at step {last.step:.0f}." if last else "No epoch has ended."),
+                      "If it no longer runs, its output tells why. After a crash, continue it with `--resume`. If the loss has diverged, "
+                      "try a smaller `--lr`.")
     if run.waiting >= NOTABLE_OVERHEAD and run.ranks != 1 and not is_traced:
         sent = sum(epoch.sent_bytes for epoch in run.epochs) / max(1, run.steps)
         yield Finding(run.name, f"Rank 0 waits for communication or for other ranks in {percent(run.waiting)} of a step", run.waiting,
                       f"It waits for {duration(1e3 * run.step_ms * run.waiting)} of {duration(1e3 * run.step_ms)}"
                       + (f", and sends {size(sent)} in each step." if sent else "."),
                       "Run again with `--trace FILE` and report on that file, which tells a slow rank from a slow network. "
-                      + ("On a slow network, send less with `--codec` or `--sync local`." if sent
-                         else "A larger `--global-batch-size` needs fewer exchanges."))
+                      "A larger `--global-batch-size` needs fewer exchanges.")
 
 
 def loss_chart(runs, title, x_label, positions):
@@ -125,9 +160,7 @@ def row_of(run):
             "–" if last.accuracy is None else f"{100 * last.accuracy:.2f} %"]
 
 
-def describe(runs, traces, report):
-    if not runs:
-        return
+def section_of(runs):
     section = Section("Training")
     header = ["run", "ranks", "steps", "seconds", "ms per step", "waiting", "sent by rank 0", "test loss", "test accuracy"]
     section.tables.append(Table("Results", header, [row_of(run) for run in runs]))
@@ -144,9 +177,22 @@ def describe(runs, traces, report):
     section.charts.append(Bars("Parts of a step on rank 0", "ms, mean", [run.name for run in runs],
                                {COMPUTE: [run.step_ms * (1 - run.waiting) for run in runs],
                                 WAITING: [run.step_ms * run.waiting for run in runs]}))
-    report.sections.append(section)
+    return section
+
+
+def is_trace_of(run, trace):
+    """Neither file names the other. But both have measured the same steps of rank 0, so their times agree closely."""
+    logged = 1e6 * run.seconds, 1e6 * run.seconds * run.waiting
+    tolerance = 1e-4 * logged[0] + SPAN_OVERHEAD * run.steps
+    return trace.rank_count == run.ranks and any(math.dist(logged, trace.time_in_steps(pid)) <= tolerance
+                                                 for pid, rank in trace.ranks.items() if rank == 0)
+
+
+def describe(runs, traces, report):
+    if with_epochs := [run for run in runs if run.epochs]:
+        report.sections.append(section_of(with_epochs))
     for run in runs:
-        # A trace with the same ranks and steps is taken to be of this run. It tells why the ranks wait, so the symptom is left out.
-        if any(len(trace.ranks) == run.ranks and abs(trace.last_step - run.epochs[-1].step) <= 1 for trace in traces):
+        # Its trace tells why the ranks wait, so the symptom is left out.
+        if run.epochs and any(is_trace_of(run, trace) for trace in traces):
             report.traced_runs.add(run.name)
         report.findings += findings_of(run, run.name in report.traced_runs)

@@ -11,6 +11,7 @@ from .content import (FAILURE, NOTABLE_CAUSE, NOTABLE_OVERHEAD, Finding, bit_rat
 from .traces import covered
 
 SLOW_LINK = 3  # how many times slower than the fast links
+SLOW_GRADIENT = 1.5  # how many times longer than on the median rank, with an asynchronous method
 LATE_BYTES = 0.75  # share of the gradient that starts at the end of the backward pass, if buckets are too large
 SMALLEST_BUCKET = 64 << 10  # bytes; below this, latency costs more than overlap gains
 
@@ -23,14 +24,37 @@ def whole(trace):
     return "a step" if trace.steps else "the time"
 
 
+def is_plain(trace):
+    """Tells whether all ranks exchange in every step. Only then is another `--sync` method advised."""
+    return trace.methods <= {"bsp"}
+
+
+def has_codec(trace):
+    return bool(trace.codec_spans or codecs_of(trace))
+
+
 def failure(trace):
-    if not trace.failures:
+    if not trace.fatal_failures:
         return None
-    first = min(trace.failures)
-    silent = [trace.label(pid) for pid in trace.ranks if pid not in {failure.pid for failure in trace.failures}]
+    first = min(trace.fatal_failures)
+    failed = {failure.pid for failure in trace.fatal_failures}
+    members = {pid for (group, _), calls in trace.calls.items() if group == first.group for pid in calls}
+    silent = [trace.label(pid) for pid in trace.ranks if pid in members - failed]
     return Finding(trace.name, f"The collective {first.name} has failed on {trace.label(first.pid)}", FAILURE,
                    f"The first error is: {first.error}." + (f" No error was recorded by {listed(silent)}." if silent else ""),
                    "Read the output of the rank that the error names. A rank that was killed records no error.")
+
+
+def early_end(trace):
+    # A file that is cut may end between the events of one collective.
+    missed = {pid: keys for pid, keys in trace.missed_calls.items()
+              if len(keys) > 1 and min(call.start for key in keys for call in trace.calls[key].values()) >= trace.last_group_start}
+    if not missed or trace.fatal_failures:
+        return None
+    return Finding(trace.name, f"The events of {listed(map(trace.label, missed))} end before those of the other ranks", FAILURE,
+                   f"These have recorded up to {max(map(len, missed.values()))} more collectives, and no error.",
+                   "Read the output of the job: a rank that is killed loses its last events. They are also missing while the job runs, "
+                   "and if tracing has stopped with a warning.")
 
 
 def slow_pids(trace):
@@ -47,13 +71,29 @@ def slow_pids(trace):
     return sorted(filter(stands_out, means), key=means.get, reverse=True)
 
 
+def hosts_of(trace, pids):
+    return listed(dict.fromkeys(trace.hosts[pid] for pid in pids))
+
+
+def slow_title(trace, pids):
+    if len(pids) == 1:
+        return f"{capitalized(trace.label(pids[0]))} is slow"
+    return f"Ranks {listed(sorted(trace.ranks[pid] for pid in pids))} on {hosts_of(trace, pids)} are slow"
+
+
+def slow_advice(trace, pids):
+    return (f"Look on {hosts_of(trace, pids)} for other load, a throttled processor, or slower input of data, and check that all ranks "
+            "get equal work." + (" If that cannot be changed, `--sync backup` and `--sync async` do not wait for the slowest rank, but "
+                                 "may need more steps to converge." if is_plain(trace) else ""))
+
+
 def slow_rank(trace):
     pids = slow_pids(trace)
     others = [pid for pid in trace.excess if pid not in pids]
     if not pids or not others:
         return None
     if trace.steps:
-        waiting = fmean(trace.parts[pid].slower_rank for pid in others) * len(trace.steps)
+        waiting = fmean(trace.parts[pid].slower_rank for pid in others) * trace.step_count
     else:
         waiting = fmean(trace.in_collectives[pid] for pid in others)
     lost = min(sum(trace.excess[pids[0]]), waiting)
@@ -66,19 +106,35 @@ def slow_rank(trace):
         weights[max(ranks, key=lambda pid, ranks=ranks: ranks[pid][1])] += 1 if trace.steps else max(work for work, _ in ranks.values())
     last = sum(weights[pid] for pid in pids) / sum(weights.values())
     slow, usual = (fmean(ranks[pid][0] for ranks in trace.rounds for pid in group if pid in ranks) for group in (pids, others))
-    hosts = listed(dict.fromkeys(trace.hosts[pid] for pid in pids))
-    if len(pids) == 1:
-        title = f"{capitalized(trace.label(pids[0]))} is slow: it was last"
+    title = f"{slow_title(trace, pids)}: {'it' if len(pids) == 1 else 'one of them'} was last"
+    if trace.steps:
+        unit, loss = "in a step", f"These wait for {percent(lost / trace.total)} of a step."
     else:
-        title = f"Ranks {listed(sorted(trace.ranks[pid] for pid in pids))} on {hosts} are slow: one of them was last"
-    unit = "in a step" if trace.steps else "between two collectives"
+        unit, loss = "between two collectives", (f"That costs about {percent(lost / trace.total)} of the time. This is uncertain, since a "
+                                                 "trace without steps does not show what ranks compute while a collective is open.")
     return Finding(trace.name, f"{title} in {percent(last)} of the {'steps' if trace.steps else 'collectives, weighted by time'}",
                    lost / trace.total,
                    f"{'It computes' if len(pids) == 1 else 'They compute'} for {duration(slow)} {unit}, and the other ranks for "
-                   f"{duration(usual)}. These wait for {percent(lost / trace.total)} of {whole(trace)}.",
-                   f"Look on {hosts} for other load, a throttled processor, or slower input of data, and check that all ranks get equal "
-                   "work. If that cannot be changed, `--sync backup` and `--sync async` do not wait for the slowest rank, but may need "
-                   "more steps to converge.")
+                   f"{duration(usual)}. {loss}", slow_advice(trace, pids))
+
+
+def slow_asynchronous_rank(trace):
+    """Ranks differ in their gradients per step, so single gradients are compared. The extra time of a slow rank is lost, too."""
+    counts = {pid: sum(step.gradients for step in steps) for pid, (steps, _) in trace.rank_steps.items()}
+    times = {pid: median(step.gradient / step.gradients for step in steps) for pid, (steps, _) in trace.rank_steps.items()}
+    usual = median_low(times.values())
+    pids = [pid for pid in times if times[pid] > SLOW_GRADIENT * usual]
+    if not pids:
+        return None
+    extra = sum(counts[pid] * (times[pid] - usual) for pid in pids)
+    waiting = sum(trace.parts[pid].slower_rank for pid in times if pid not in pids) * trace.step_count
+    cost = min(1, (extra + waiting) / (len(times) * trace.total))
+    if cost < NOTABLE_CAUSE:
+        return None
+    slow = fmean(times[pid] for pid in pids)
+    return Finding(trace.name, f"{slow_title(trace, pids)}: a gradient takes {duration(slow)}, against {duration(usual)} elsewhere", cost,
+                   f"Faster ranks compute more gradients in its place. The extra time, and waiting for it, are {percent(cost)} of the "
+                   "time of all ranks.", slow_advice(trace, pids))
 
 
 def uneven_ranks(trace):
@@ -91,8 +147,8 @@ def uneven_ranks(trace):
         return None
     return Finding(trace.name, f"Ranks are late in turns, and {percent(share)} of a step waits for the slowest", share,
                    f"In the median step, the slowest rank computes for {duration(lag)} longer than the mean. No rank stands out.",
-                   "Check that each rank has cores of its own, and that batches take equally long. With `--sync local`, the differences "
-                   "even out over several steps.")
+                   "Check that each rank has cores of its own, and that batches take equally long."
+                   + (" With `--sync local`, the differences even out over several steps." if is_plain(trace) else ""))
 
 
 def rate_of(link):
@@ -105,13 +161,19 @@ def slow_link(trace):
         return None
     # The upper quartile, since the link of one host may be part of most pairs.
     fast = rates[len(rates) * 3 // 4]
-    slow = {pair: link for pair, link in trace.links.items() if SLOW_LINK * rate_of(link) < fast}
+    # Latency lowers the rate of short messages. So a link is slow only if its messages also take longer than those of the fast links.
+    message_time = median(link.busy / link.messages for link in trace.links.values() if rate_of(link) >= fast)
+    slow = {pair: link for pair, link in trace.links.items()
+            if SLOW_LINK * rate_of(link) < fast and link.busy / link.messages > message_time}
     if not slow:
         return None
     usual = median(rate_of(link) for pair, link in trace.links.items() if pair not in slow)
+    rate = median(map(rate_of, slow.values()))
     worst = max(slow.values(), key=lambda link: link.busy)
     cost = min((worst.busy - worst.bytes / usual) / trace.total, trace.communication * (1 - rate_of(worst) / usual))
-    if cost < NOTABLE_CAUSE:
+    # Messages that a sender posts together queue at its interface, so on equal links their rates fall as 1, 1/2, 1/3 and so on.
+    # The last are slow against the first, but not against the median.
+    if cost < NOTABLE_CAUSE or SLOW_LINK * rate > usual:
         return None
     shared = set.intersection(*map(set, slow))
     if len(shared) == 1:
@@ -120,20 +182,19 @@ def slow_link(trace):
         where = "link from {} to {}".format(*min(slow)) if len(slow) == 1 else "link between {} and {}".format(*min(slow))
     else:
         where = f"network between {listed(sorted({place for pair in slow for place in pair}))}"
-    rate = median(map(rate_of, slow.values()))
     return Finding(trace.name, f"The {where} is slow: {bit_rate(rate)}, against {bit_rate(usual)} elsewhere", cost,
                    f"The slow connections are {listed(f'{a} → {b}' for a, b in slow)}. Their bytes take {usual / rate:.0f} times as "
                    "long, counted from when both sides are ready. "
                    f"Communication takes {percent(trace.communication)} of {whole(trace)}.",
-                   f"Check the {where}: negotiated speed (`ethtool`), errors, routes and other traffic, or leave that host out. "
-                   "If the link must stay, `--codec int8` sends a quarter of the bytes.")
+                   f"Check the {where}: negotiated speed (`ethtool`), errors, routes and other traffic, or leave that host out."
+                   + ("" if has_codec(trace) else " If the link must stay, `--codec int8` sends a quarter of the bytes."))
 
 
 def large_buckets(trace, communication):
     """`communication` is the share of a step that no other finding explains."""
     steps = [step for ranks in trace.steps.values() for step in ranks.values() if step.buckets and step.first_gradient is not None]
     # In shared memory, the processor itself does the communication, so overlap would gain nothing.
-    if not steps or not trace.links:
+    if not steps or not trace.uses_network:
         return None
 
     def late_bytes(step):
@@ -171,13 +232,13 @@ def costly_codec(trace):
     return Finding(trace.name, f"Encoding and decoding take {percent(min(1, share))} of {whole(trace)}", cost,
                    f"The ranks spend that time in {listed(codecs_of(trace) or ['the codec'])}. Communication takes "
                    f"{percent(trace.communication)} of {whole(trace)}, including the codec.",
-                   "Try a cheaper codec such as `--codec bf16`, or none. `--codec auto` measures which is fastest.")
+                   "Try a cheaper codec, or none. `--codec auto` measures which is fastest.")
 
 
 def network(trace, unexplained):
     if unexplained < NOTABLE_OVERHEAD:
         return None
-    medium = "the network" if trace.links else "communication"
+    medium = "the network" if trace.uses_network else "communication"
     if trace.steps:
         title = f"{percent(trace.communication)} of a step waits for {medium}"
         evidence = (f"That is {duration(trace.mean_parts.communication)} of {duration(trace.mean_parts.total)}, without the time of "
@@ -189,21 +250,21 @@ def network(trace, unexplained):
         evidence += f" Other findings explain {percent(1 - unexplained / trace.communication)} of it."
     if trace.links:
         evidence += f" A connection carries {bit_rate(median(map(rate_of, trace.links.values())))} while it is in use."
-    typical = median(size for _, size, _ in trace.call_sizes.values()) if trace.call_sizes else 0
-    if not trace.links:
+    less_often = "Exchange less often" + (" with `--sync local`." if is_plain(trace) else ", if the method has an option for that.")
+    if not trace.uses_network:
         advice = "Give each rank more work with a larger `--global-batch-size`, and check that each rank has a core of its own."
-    elif codecs_of(trace):
-        advice = "Try a codec that sends less, such as `--codec topk`, or exchange less often with `--sync local`."
-    elif typical < SMALLEST_BUCKET:
-        advice = (f"The median collective has only {size(typical)}, so latency may decide: use a larger `--bucket-size`, or exchange less "
-                  "often with `--sync local`. If bandwidth decides, try `--codec int8`.")
+    elif has_codec(trace):
+        advice = f"{less_often} `--codec auto` measures whether another codec is faster."
+    elif trace.calls and trace.typical_size < SMALLEST_BUCKET:
+        advice = (f"Half of that time is in collectives of at most {size(trace.typical_size)}, so latency may decide: use a larger "
+                  f"`--bucket-size`. {less_often} If bandwidth decides, try `--codec int8`.")
     else:
-        advice = "Try `--codec int8`, which sends a quarter of the bytes, or exchange less often with `--sync local`."
+        advice = f"Try `--codec int8`, which sends a quarter of the bytes. {less_often}"
     return Finding(trace.name, title, unexplained, evidence, advice)
 
 
 def findings_of(trace):
-    findings = [failure(trace)]
+    findings = [failure(trace), early_end(trace)]
     if len(trace.ranks) > 1:
         causes = [slow_link(trace), costly_codec(trace)]
 
@@ -211,5 +272,6 @@ def findings_of(trace):
             return max(0, trace.communication - sum(cause.cost for cause in causes if cause))
 
         causes.append(large_buckets(trace, unexplained()))
-        findings += [slow_rank(trace), uneven_ranks(trace), *causes, network(trace, unexplained())]
+        findings += [slow_asynchronous_rank(trace)] if trace.is_asynchronous else [slow_rank(trace), uneven_ranks(trace)]
+        findings += [*causes, network(trace, unexplained())]
     return [finding for finding in findings if finding]

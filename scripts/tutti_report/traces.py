@@ -2,19 +2,26 @@
 
 A file is read line by line, and only the numbers that the report needs are kept.
 """
-from collections import defaultdict, namedtuple
+import math
+from bisect import bisect_left
+from collections import Counter, defaultdict, namedtuple
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import accumulate
 from statistics import fmean, median_low
 
 from .files import InputError, json_lines, malformed
 
 Bucket = namedtuple("Bucket", "start end bytes codec")  # from its start until the program has its result
 Call = namedtuple("Call", "start end")
-Failure = namedtuple("Failure", "time pid name error")
-Link = namedtuple("Link", "bytes busy")  # `busy` is the time in which a message was under way
+Failure = namedtuple("Failure", "time pid name error group")
+Link = namedtuple("Link", "bytes busy messages")  # `busy` is the time in which a message was under way
+STEP_SPANS = ("gradient", "update", "synchronize")
 CODEC_PHASES = ("encode", "decode", "reduce")
 LONG_TRACE = 5  # steps from which the first is left out, since it opens connections and touches memory for the first time
+SMALLEST_MESSAGE = 8 << 10  # bytes; the time of shorter ones is mostly latency
+FEWEST_MESSAGES = 8  # from which a link has a rate
+QUEUED = 1000  # a collective that starts less than this after the previous one may have been waiting in a queue
 
 
 @dataclass(slots=True)
@@ -23,6 +30,7 @@ class RankStep:
 
     spans: list = field(default_factory=list)  # (name, start, duration)
     buckets: list = field(default_factory=list)
+    gradients: int = 0  # several if an asynchronous method lets the rank run ahead
     gradient: float = 0
     update: float = 0
     synchronize: float = 0
@@ -50,7 +58,7 @@ class Parts:
 
 def covered(intervals):
     """Returns the time that lies in at least one of the intervals, which are (start, end)."""
-    total, reached = 0, float("-inf")
+    total, reached = 0, -math.inf
     for start, end in sorted(intervals):
         total += max(0, end - max(start, reached))
         reached = max(reached, end)
@@ -67,8 +75,8 @@ class Trace:
         self.calls = defaultdict(dict)  # (group, sequence): {pid: Call}
         self.call_sizes = {}  # (group, sequence): (name, bytes, ranks)
         self.failures = []
+        self.methods = set()  # such as "bsp"
         self.codec_spans = defaultdict(list)  # pid: [(start, end)]
-        self.last_step = 0
         self._step_events = defaultdict(list)  # pid: [(start, name, duration, step number or Bucket)]
         self._sends = {}  # (sender, receiver, id): when it was posted
         self._receives = []
@@ -88,29 +96,93 @@ class Trace:
         elif category == "message":
             self._receives.append((int(args["from"]), pid, args["id"], start, end, int(args["bytes"])))
         elif category == "collective":
-            key = args["group"], args["sequence"]
+            key = args["group"], int(args["sequence"])
             self.calls[key][pid] = Call(start, end)
             self.call_sizes[key] = str(name), int(args["bytes"]), int(args["ranks"])
             if "error" in args:
-                self.failures.append(Failure(end, pid, str(name), str(args["error"])))
+                self.failures.append(Failure(end, pid, str(name), str(args["error"]), args["group"]))
+        elif category == "exchange":
+            self.methods.add(str(args["method"]))
         elif category == "phase" and name in CODEC_PHASES:
             self.codec_spans[pid].append((start, end))
-        elif category == "step" and name in ("gradient", "update", "synchronize"):
+        elif category == "step" and name in STEP_SPANS:
             self._step_events[pid].append((start, name, length, int(args["step"])))
-            self.last_step = max(self.last_step, int(args["step"]))
         elif category == "bucket" and name == "in flight":
             self._step_events[pid].append((start, name, length, Bucket(start, end, int(args["bytes"]), str(args["codec"]))))
         elif category == "bucket" and name == "waiting for gradients":
             self._step_events[pid].append((start, name, length, None))
 
+    @cached_property
+    def lifetimes(self):
+        """Maps pids to the start of their first collective and the end of their last."""
+        lifetimes = {}
+        for calls in self.calls.values():
+            for pid, call in calls.items():
+                start, end = lifetimes.get(pid, call)
+                lifetimes[pid] = min(start, call.start), max(end, call.end)
+        return lifetimes
+
+    @cached_property
+    def rank_count(self):
+        """The most ranks at a time. An elastic run may have had more processes."""
+        if len(set(self.ranks.values())) == len(self.ranks):
+            return len(self.ranks)
+        lives = self.lifetimes.values()
+        return max((sum(start <= time <= end for start, end in lives) for time, _ in lives), default=len(self.ranks))
+
+    @cached_property
+    def names(self):
+        """Maps pids to "rank 2", or to "rank 2 (process 2)" if an earlier process of an elastic run had that rank."""
+        names, counts = {}, Counter()
+        for pid in sorted(self.ranks, key=lambda pid: self.lifetimes.get(pid, ())):
+            counts[rank := self.ranks[pid]] += 1
+            names[pid] = f"rank {rank}" + (f" (process {counts[rank]})" if counts[rank] > 1 else "")
+        return names
+
     def label(self, pid):
-        return f"rank {self.ranks[pid]} on {self.hosts[pid]}"
+        return f"{self.names[pid]} on {self.hosts[pid]}"
+
+    @cached_property
+    def last_group_start(self):
+        """When the newest group began in which no collective has failed. A job has recovered from what has failed before."""
+        failed = {failure.group for failure in self.failures}
+        starts = {}
+        for (group, _), calls in self.calls.items():
+            if group not in failed:
+                starts[group] = min(starts.get(group, math.inf), *(call.start for call in calls.values()))
+        return max(starts.values(), default=-math.inf)
+
+    @cached_property
+    def fatal_failures(self):
+        """The failures after which no new group has formed. A rank may notice one late, so the first of each group decides."""
+        recovered = {failure.group for failure in self.failures if failure.time < self.last_group_start}
+        return [failure for failure in self.failures if failure.group not in recovered]
+
+    def time_in_steps(self, pid):
+        """Returns the time of all steps of a rank, including those that `steps` leaves out, and its part inside tutti."""
+        events = self._step_events.get(pid, [])
+        return tuple(sum(length for _, name, length, _ in events if name in names) for names in (STEP_SPANS, ["synchronize"]))
+
+    @cached_property
+    def missed_calls(self):
+        """Maps pids to the keys of collectives that other ranks of their groups have recorded after their own last one."""
+        last = defaultdict(dict)  # group: {pid: sequence}
+        for (group, sequence), calls in self.calls.items():
+            for pid in calls:
+                last[group][pid] = max(sequence, last[group].get(pid, sequence))
+        missed = defaultdict(list)
+        for (group, sequence), calls in self.calls.items():
+            if len(calls) < self.call_sizes[group, sequence][2]:
+                for pid, reached in last[group].items():
+                    if reached < sequence:
+                        missed[pid].append((group, sequence))
+        return missed
 
     @cached_property
     def steps(self):
         """Maps step numbers to {pid: RankStep}. Leaves out steps that are incomplete on a rank, as the last one after a crash.
 
-        A step of a rank lasts from one gradient to the next. With asynchronous methods, the updates in it have other numbers.
+        A step of a rank lasts from one gradient to the next with another number. With asynchronous methods, a slow rank skips numbers.
         """
         steps = defaultdict(lambda: defaultdict(RankStep))
         for pid, events in self._step_events.items():
@@ -119,6 +191,7 @@ class Trace:
                 if name == "gradient":
                     step = steps[detail][pid]
                     step.gradient_end = start + length
+                    step.gradients += 1
                 if name == "in flight":
                     step.buckets.append(detail)
                 elif name == "waiting for gradients":
@@ -131,6 +204,25 @@ class Trace:
             del steps[min(steps)]
         return steps
 
+    @property
+    def step_count(self):
+        return max(self.steps) - min(self.steps) + 1
+
+    @cached_property
+    def rank_steps(self):
+        """Maps pids to their RankSteps, and to the number of steps that the job has made meanwhile."""
+        numbers = defaultdict(list)
+        for number, ranks in self.steps.items():
+            for pid in ranks:
+                numbers[pid].append(number)
+        return {pid: ([self.steps[number][pid] for number in own], own[-1] - own[0] + 1) for pid, own in numbers.items()}
+
+    @cached_property
+    def is_asynchronous(self):
+        """Tells whether some ranks compute notably more gradients than others."""
+        rates = [sum(step.gradients for step in steps) / count for steps, count in self.rank_steps.values()]
+        return bool(rates) and max(rates) > 1.1 * min(rates)
+
     @cached_property
     def parts(self):
         """Maps pids to their Parts. Empty if the program has no steps."""
@@ -141,7 +233,7 @@ class Trace:
                 rows[pid].append((step.gradient, step.update, longest - step.work, step.synchronize))
         parts = {}
         for pid in sorted(rows, key=self.ranks.get):
-            gradient, update, behind, waiting = map(fmean, zip(*rows[pid]))
+            gradient, update, behind, waiting = (sum(times) / self.rank_steps[pid][1] for times in zip(*rows[pid]))
             # With an asynchronous method, a rank waits for less than the others are behind.
             parts[pid] = Parts(gradient, update, min(behind, waiting), waiting - min(behind, waiting))
         return parts
@@ -156,6 +248,9 @@ class Trace:
 
         Slow ranks are found by their work, not by their arrival: a rank behind a slow link arrives last, too, because it got
         the previous result last. Before a collective, the work is the time since the rank was last in one.
+
+        That misses work during an open collective. A rank that is ahead in the backward pass of DDP starts each bucket as soon as the
+        previous one ends, and seems to do nothing. Such collectives are left out, so that a delay counts once, not for each bucket.
         """
         if self.steps:
             return [{pid: (step.work, step.gradient_end) for pid, step in ranks.items()} for ranks in self.steps.values()]
@@ -164,13 +259,14 @@ class Trace:
                                      key=lambda entry: entry[0]):
             rounds[key][pid] = max(0, call.start - reached.get(pid, call.start)), call.start
             reached[pid] = max(call.end, reached.get(pid, call.end))
-        return list(rounds.values())
+        return [ranks for ranks in rounds.values()
+                if median_low(works := [work for work, _ in ranks.values()]) >= min(QUEUED, max(works) / 10)]
 
     @cached_property
     def total(self):
         """The time of all rounds."""
         if self.steps:
-            return self.mean_parts.total * len(self.steps)
+            return self.mean_parts.total * self.step_count
         calls = [call for calls in self.calls.values() for call in calls.values()]
         return max(call.end for call in calls) - min(call.start for call in calls)
 
@@ -192,6 +288,14 @@ class Trace:
                        for calls in self.calls.values() if len(calls) > 1) / self.total
 
     @cached_property
+    def typical_size(self):
+        """The median bytes of the collectives, weighted by time, so that short calls for control do not count. None without any."""
+        times = sorted((self.call_sizes[key][1], max(call.end for call in calls.values()) - max(call.start for call in calls.values()))
+                       for key, calls in self.calls.items())
+        sums = list(accumulate(time for _, time in times))
+        return times[bisect_left(sums, sums[-1] / 2)][0] if times else None
+
+    @cached_property
     def excess(self):
         """Maps pids to a list, with the time by which they have worked longer than the typical rank in each of their rounds."""
         excess = defaultdict(list)
@@ -204,7 +308,7 @@ class Trace:
     @cached_property
     def places(self):
         """Maps pids to the ends of links: hosts, or ranks if all are on one host, as with emulated links."""
-        return self.hosts if len(set(self.hosts.values())) > 1 else {pid: f"rank {rank}" for pid, rank in self.ranks.items()}
+        return self.hosts if len(set(self.hosts.values())) > 1 else self.names
 
     @cached_property
     def links(self):
@@ -216,13 +320,21 @@ class Trace:
         intervals, sizes = defaultdict(list), defaultdict(int)
         for sender, receiver, number, posted, arrived, size in self._receives:
             sent = self._sends.get((sender, receiver, number))
-            if sent is not None and sender in places and places[sender] != places[receiver]:
+            if size >= SMALLEST_MESSAGE and sent is not None and sender in places and places[sender] != places[receiver]:
                 pair = places[sender], places[receiver]
                 intervals[pair].append((max(sent, posted), arrived))
                 sizes[pair] += size
-        # Links that carry little, such as the short messages of a barrier, say nothing about bandwidth.
+        # Links that carry little say nothing about bandwidth.
         least = max(sizes.values(), default=0) / 10
-        return {pair: Link(sizes[pair], busy) for pair in sorted(sizes) if sizes[pair] > least and (busy := covered(intervals[pair]))}
+        return {pair: Link(sizes[pair], busy, len(intervals[pair])) for pair in sorted(sizes)
+                if sizes[pair] > least and len(intervals[pair]) >= FEWEST_MESSAGES and (busy := covered(intervals[pair]))}
+
+    @cached_property
+    def uses_network(self):
+        """Tells whether collectives send messages. Ranks that use shared memory send only a few, while their group forms."""
+        begin = min(step.gradient_end for step in self.steps[min(self.steps)].values()) if self.steps else -math.inf
+        calls = sum(min(call.start for call in calls.values()) >= begin for calls in self.calls.values())
+        return bool(self.links) or sum(posted >= begin for _, _, _, posted, _, _ in self._receives) > calls
 
 
 def read(path, name):

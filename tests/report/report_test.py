@@ -1,5 +1,6 @@
 """`tutti report`: its findings on traces with known times, its plots, its errors, and real output of the program."""
 import base64
+import itertools
 import json
 import os
 import random
@@ -10,7 +11,7 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
-from simulated import write_trace
+from simulated import allreduce, message_spans, step_spans, write_spans, write_trace
 
 SCRIPTS = Path(__file__).resolve().parents[2] / "scripts"
 sys.path.append(str(SCRIPTS))
@@ -22,6 +23,7 @@ PROGRAM = os.environ["TESTED_PROGRAM"]
 SCALING = ("kind,ranks,size,repeat,hosts,bytes,time_us,p1_us,p99_us,mpi_us,ratio,busbw_GBps,batch,step_ms,samples_per_s,"
            "communication_percent\n")
 BENCH = "bytes,count,type,op,median_us,p1_us,p99_us,algbw_GBps,busbw_GBps,wrong,in_place_us,mpi_us,mpi_ratio,limit_us\n"
+SUMMARY = '{"event":"summary","ranks":4}\n'
 COMPARE = "options;ranks;link;pace;method;seed;step;samples;seconds;sent_bytes;step_ms;exposed_ms;accuracy;peak_MB;chosen\n"
 
 
@@ -94,7 +96,7 @@ def test_a_trace_may_be_cut_anywhere_and_a_failure_comes_first():
 
 
 def test_a_run_adds_up_its_epochs_and_forgets_those_that_were_repeated():
-    written("run/metrics.jsonl", epoch(1) + epoch(2, seconds=50) + epoch(3) + epoch(2) + epoch(3) + '{"event":"ep')
+    written("run/metrics.jsonl", epoch(1) + epoch(2, seconds=50) + epoch(3) + epoch(2) + epoch(3) + SUMMARY + '{"event":"ep')
     report = analyze([Path("run")])
     for name, xs in (("steps", [10, 20, 30]), ("seconds", [2, 4, 6]), ("bytes", [3, 6, 9])):
         assert curves(report, f"Loss against {name}")["training"].points == list(zip(xs, [1, 1 / 2, 1 / 3]))
@@ -102,13 +104,107 @@ def test_a_run_adds_up_its_epochs_and_forgets_those_that_were_repeated():
 
 
 def test_findings_of_a_run_and_its_trace():
-    summary = '{"event":"summary","ranks":4}\n'
-    run = written("run/metrics.jsonl", epoch(1, communication_fraction=0.9) + epoch(2, communication_fraction=0.9) + summary)
-    assert titles(run) == ["Rank 0 waits for communication or for other ranks in 90 % of a step"]
+    times = {"seconds": 2.05, "communication_fraction": 105 / 205}
+    run = written("run/metrics.jsonl", epoch(1, **times) + epoch(2, **times) + SUMMARY)
+    assert titles(run) == ["Rank 0 waits for communication or for other ranks in 51 % of a step"]
+    assert titles(run)[0] in titles(run, write_trace("other.json", slow={3: 2.02}))
     assert titles(run, write_trace("trace.json", slow={3: 2})) == ["Rank 3 on node3 is slow: it was last in 100 % of the steps"]
     assert "Nothing stands out" not in findings_html(analyze([run, Path("trace.json")]))
     assert "Nothing stands out in good.json" in findings_html(analyze([Path("trace.json"), write_trace("good.json")]))
     assert titles(written("nan/metrics.jsonl", epoch(1, train_loss=None))) == ["The model does not learn"]
+
+
+def test_a_delay_counts_once_for_all_buckets_of_ddp():
+    # Rank 1 begins each step of 150 ms with a delay of 25 ms. Both ranks need 20 ms for each bucket, and rank 0 queues its own.
+    spans = []
+    for sequence in range(120):
+        step, bucket = divmod(sequence, 6)
+        late = 150 * step + 50 + 20 * bucket
+        spans += [allreduce(0, late - (19.7 if bucket else 25), late + 0.1, sequence), allreduce(1, late, late + 0.1, sequence)]
+    [finding] = analyze([write_spans("ddp.json", [0, 1], spans)]).findings
+    assert finding.title.startswith("Rank 1 on node is slow") and finding.cost == pytest.approx(25 / 150, abs=0.01)
+
+
+@pytest.mark.parametrize("log", [
+    epoch(1, seconds=0.4, step_seconds=0.2),
+    epoch(1, step_seconds=0.2) + epoch(2, seconds=0.4, step_seconds=0.2),
+    # With local SGD, the median step has no exchange.
+    "".join(epoch(number, seconds=seconds, step_seconds=0.001, samples_per_second=320) for number, seconds in ((1, 2), (2, 0.4), (3, 2))),
+])
+def test_an_epoch_that_was_resumed_covers_only_its_last_steps(log):
+    [table] = analyze([written("run/metrics.jsonl", log)]).sections[0].tables
+    assert table.rows[0][table.header.index("ms per step")] == "200"
+
+
+def test_a_run_without_a_summary_has_not_finished():
+    unfinished = ["The run has not finished: it has failed, or is still running"]
+    assert titles(written("crashed/metrics.jsonl", epoch(1))) == unfinished
+    assert titles(written("resumed/metrics.jsonl", epoch(1) + SUMMARY + epoch(2))) == unfinished
+    written("diverged/steps.jsonl", '{"step":1,"loss":inf}\n{"step":2,"loss":-nan}\n')
+    for path in (written("diverged/metrics.jsonl", ""), Path("diverged")):
+        report = analyze([path, written("good/metrics.jsonl", epoch(1) + SUMMARY)])
+        assert [(finding.source, finding.title) for finding in report.findings] == [("diverged", *unfinished)]
+        assert [row[0] for row in report.sections[0].tables[0].rows] == ["good"]
+
+
+def test_a_rank_whose_events_end_early_is_named():
+    spans = [allreduce(pid, 10 * call, 10 * call + 1, call) for pid, calls in enumerate((20, 12)) for call in range(calls)]
+    [finding] = analyze([write_spans("trace.json", [0, 1], spans)]).findings
+    assert finding.title == "The events of rank 1 on node end before those of the other ranks" and "8 more" in finding.evidence
+
+
+@pytest.mark.parametrize("job, advised, not_advised", [
+    (dict(control_calls=20), "--codec int8", "latency"),
+    (dict(buckets=256, steps=2, ranks=2), "at most 32 KiB, so latency", "quarter"),
+    (dict(encoding=0.01), "--sync local", "--codec topk"),
+    (dict(method="local"), "--codec int8", "--sync local"),
+])
+def test_the_advice_on_the_network_fits_the_job(job, advised, not_advised):
+    [finding] = analyze([write_trace("trace.json", **{"transfer": 400, "steps": 4, **job})]).findings
+    assert advised in finding.advice and not_advised not in finding.advice
+
+
+@pytest.mark.parametrize("size, count, ms, plotted, is_slow", [(5 << 10, 200, 1.4, 2, False), (10 << 10, 200, 4, 3, False),
+                                                               (64 << 10, 5, 60, 2, False), (64 << 10, 20, 60, 3, True)])
+def test_a_link_is_judged_by_enough_long_messages(size, count, ms, plotted, is_slow):
+    spans = [allreduce(pid, 0, 1200, 0, ranks=3) for pid in range(3)]
+    for sender, (length, messages, time) in enumerate([(size, count, ms), (64 << 10, 20, 6), (64 << 10, 20, 6)]):
+        for number in range(messages):
+            spans += message_spans(sender, (sender + 1) % 3, number * time, (number + 1) * time, length, number)
+    report = analyze([write_spans("trace.json", range(3), spans)])
+    assert len(report.sections[0].charts[-1].values) == plotted
+    assert any("link from rank 0 to rank 1 is slow" in finding.title for finding in report.findings) == is_slow
+
+
+def test_messages_that_queue_at_their_sender_make_no_link_slow():
+    spans = [allreduce(pid, 0, 800, 0, ranks=8) for pid in range(8)]
+    for sender, place, number in itertools.product(range(8), range(1, 8), range(10)):
+        spans += message_spans(sender, (sender + place) % 8, 80 * number, 80 * number + 10 * place, 64 << 10, number)
+    assert titles(write_spans("trace.json", range(8), spans)) == ["Collectives take 100 % of the time"]
+
+
+def test_an_asynchronous_job_has_steps_of_the_job_and_a_slow_rank():
+    # The job makes a step every 20 ms. Ranks 0 and 1 compute two gradients in each, and rank 2 one in every second.
+    spans = [span for pid, ms in enumerate((10, 10, 40)) for start in range(0, 4000, ms)
+             for span in step_spans(pid, start, start + 0.99 * ms, start + ms, start // 20)]
+    report = analyze([write_spans("trace.json", range(3), spans)])
+    assert "199 steps of 20 ms" in report.sections[0].notes[0]
+    [finding] = report.findings
+    assert finding.title == "Rank 2 on node is slow: a gradient takes 39.6 ms, against 9.9 ms elsewhere"
+    assert finding.cost == pytest.approx(0.75 / 3, abs=0.01)
+
+
+def test_an_elastic_job_that_has_recovered_has_not_failed():
+    def generation(group, pids, start):
+        return [allreduce(pid, start + 10 * call, start + 10 * call + 1, call, group=group) for pid in pids for call in range(10)]
+
+    # Process 1 is killed and loses its last events. Process 2 takes its rank.
+    before = [*generation(0, [0, 1], 0)[:-3], allreduce(0, 100, 101, 10, error="rank 1 has exited")]
+    assert titles(write_spans("failed.json", [0, 1], before)) == ["The collective allreduce has failed on rank 0 on node"]
+    report = analyze([write_spans("trace.json", [0, 1, 1], before + generation(1, [0, 2], 110))])
+    [section] = report.sections
+    assert report.findings == [] and section.notes[0].startswith("Up to 2 ranks") and "rank 1 has exited" in section.notes[1]
+    assert section.charts[0].rows == ["rank 0 on node", "rank 1 on node", "rank 1 (process 2) on node"]
 
 
 def test_findings_of_a_benchmark():
@@ -137,17 +233,18 @@ def test_scaling_is_continued_by_its_model():
     assert titles(written("good.csv", rows((1, 80), (8, 11)))) == []
 
 
-def test_scaling_names_the_collective_that_was_measured():
+@pytest.mark.parametrize("options", ["-n 3 --collective allgather", "all_gather_perf -n 5", "-n 5 ./build/all_gather_perf_mpi"])
+def test_scaling_names_the_collective_that_was_measured(options):
     rows = SCALING + "bench-strong,2,64,1,,64,1,1,1,,,4,,,,\nbench-strong,4,64,1,,64,4,4,4,,,1,,,,\n"
-    assert titles(written("s.csv", "# bench: -n 3 --collective allgather\n" + rows)) == [
+    assert titles(written("s.csv", f"# bench: {options}\n" + rows)) == [
         "Strong scaling of allgather falls to an efficiency of 25 % on 4 ranks"]
 
 
 def test_a_comparison_recommends_the_fastest_method_that_keeps_the_accuracy():
-    rows = [f";2;none;none;{method};1;10;640;1;1000;{ms};1;{accuracy};;\n" for method, ms, accuracy in
-            (("none", 10, 0.95), ("--codec int8", 5, 0.948), ("--codec topk", 2, 0.9))]
+    rows = [f";2;none;none;{method};1;{steps};640;{steps * ms / 1e3};1000;{ms};1;{accuracy};;\n" for method, steps, ms, accuracy in
+            (("none", 10, 10, 0.95), ("--codec int8", 10, 5, 0.948), ("--codec topk", 10, 2, 0.9), ("--global-batch-size 16", 40, 4, 0.96))]
     assert titles(written("c.csv", COMPARE + "".join(rows) + ";2;none;none;--lr 9;1;;;;;;;diverged;;\n")) == [
-        "The method `--lr 9` has diverged with 1 of 1 seed", "A step with `--codec int8` takes 50 % less time than with `none`"]
+        "The method `--lr 9` has diverged with 1 of 1 seed", "Training with `--codec int8` takes 50 % less time than with `none`"]
 
 
 @pytest.mark.parametrize("text, message", [
