@@ -1,9 +1,11 @@
 // Tests the parts of a trace that need no second process; trace_test.py has the others.
 #include "base/trace.hpp"
 
+#include <fmt/format.h>
 #include <sys/resource.h>
 
 #include <csignal>
+#include <filesystem>
 #include <string>
 
 #include "base/file.hpp"
