@@ -316,6 +316,10 @@ def test_soak(tmp_path, cluster):
         run.grow_to(2)
         permanent = run.living()
         events, usages = [], []
+
+        def usage():
+            return [sum(both) for both in zip(*map(run.usage, permanent), strict=True)]
+
         begin = time.monotonic()
         while len(usages) < 3 or time.monotonic() < begin + seconds:
             events += [disturb(run, choices, permanent) for _ in range(12)]
@@ -324,10 +328,11 @@ def test_soak(tmp_path, cluster):
                 run.end(number)
             run.train_an_epoch()
             assert run.living() == permanent, run.log[-4000:]
-            usages.append([sum(both) for both in zip(*map(run.usage, permanent), strict=True)])
+            usages.append(usage())
             print(f"{time.monotonic() - begin:.0f} s, {len(events)} events: descriptors, threads and KiB {usages[-1]}", flush=True)
+        # The first round is left out, in which code is still paged in. A request to etcd holds a descriptor for a moment.
+        descriptors, threads, memory = usages[1]
+        run.wait_until(lambda: usage()[0] <= descriptors, f"return to {descriptors} descriptors")
         run.check_against_undisturbed(*options)
         print({event: events.count(event) for event in sorted(set(events))}, run.generations()[-1])
-        # The first round is left out, in which code is still paged in.
-        (descriptors, threads, memory), last = usages[1], usages[-1]
-        assert last[0] <= descriptors and last[1] <= threads and last[2] < memory + 2048, usages
+        assert usages[-1][1] <= threads and usages[-1][2] < memory + 2048, usages
