@@ -199,14 +199,16 @@ base::Json describe_cluster(const prediction::Cluster& cluster, const Options& o
     if (!is_known) return "assumed";
     return costs.path.empty() ? "measured" : "tuning profile";
   };
-  return {{"ranks_per_node", cluster.ranks_per_node},
-          {"order", cluster.options.any_order.value_or(false) ? "any" : "canonical"},
-          {"latency_us", cluster.link.latency_s * 1e6},
-          {"latency_source", source(options.latency, costs.remote.has_value())},
-          {"link_Gbps", 8e-9 / cluster.link.seconds_per_byte},
-          {"link_source", source(options.link_rate, costs.remote.has_value())},
-          {"add_GBps", 1e-9 / cluster.link.reduce_seconds_per_byte},
-          {"add_source", source(options.add_rate, costs.remote || costs.local)}};
+  return {
+      {"ranks_per_node", cluster.ranks_per_node},
+      {"order",
+       cluster.options.any_order.value_or(false) || !cluster.options.algorithm.empty() ? "any" : "canonical"},
+      {"latency_us", cluster.link.latency_s * 1e6},
+      {"latency_source", source(options.latency, costs.remote.has_value())},
+      {"link_Gbps", 8e-9 / cluster.link.seconds_per_byte},
+      {"link_source", source(options.link_rate, costs.remote.has_value())},
+      {"add_GBps", 1e-9 / cluster.link.reduce_seconds_per_byte},
+      {"add_source", source(options.add_rate, costs.remote || costs.local)}};
 }
 
 prediction::Training training_of(const Options& options) {
@@ -216,6 +218,8 @@ prediction::Training training_of(const Options& options) {
                                 .first_bucket_bytes = options.first_bucket_size,
                                 .local_steps = options.local_steps};
   if (options.codec.empty()) return training;
+  base::require(!options.codec.starts_with("auto"), "--codec {}: a prediction needs one codec, such as int8",
+                options.codec);
   training.codec = {.text = options.codec, .codec = codecs::make_codec(options.codec)};
   reducer::measure_codec(training.codec);
   return training;

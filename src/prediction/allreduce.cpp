@@ -166,8 +166,14 @@ Estimate AllreducePredictor::estimate(const Call& call, bool on_rails, const Alg
   return result;
 }
 
-// The backends are tried in the order of HostBackends.
+// A model has many buckets of one size, and selecting takes seconds for large nodes.
 Estimate AllreducePredictor::selected(std::uint64_t bytes) {
+  if (!selected_.contains(bytes)) selected_.emplace(bytes, select(bytes));
+  return selected_.at(bytes);
+}
+
+// The backends are tried in the order of HostBackends.
+Estimate AllreducePredictor::select(std::uint64_t bytes) {
   const Call call = call_of(bytes, false);
   if (const std::string& name = runtime_.options.algorithm; !name.empty()) {
     const AlgorithmChoice choice = collectives::parse_choice(call.collective, name);

@@ -54,6 +54,7 @@ class AllreducePredictor : private base::NonCopyable {
   double lower_bound(std::uint64_t bytes) const;
 
  private:
+  Estimate select(std::uint64_t bytes);
   collectives::Call call_of(std::uint64_t bytes, bool any_order) const;
   bool may_use_rails(const collectives::Call& call) const;
   collectives::RailCalls rail_calls(const collectives::Call& call) const;
@@ -68,6 +69,7 @@ class AllreducePredictor : private base::NonCopyable {
   std::map<std::tuple<const schedule::Algorithm*, Rank, Rank>, schedule::Simulator> simulators_;
   /// By element count, use of rails, and algorithm.
   std::map<std::tuple<std::size_t, bool, std::string>, Estimate> executed_;
+  std::map<std::uint64_t, Estimate> selected_;  ///< by bytes
 };
 
 }  // namespace tutti::prediction

@@ -263,6 +263,7 @@ TEST_CASE("a process with another identity, secret or variable is refused, and t
                                     {"TUTTI_ALGORITHM", "ring"},
                                     {"TUTTI_ALGORITHM", "rng"},
                                     {"TUTTI_SEGMENT_BYTES", "4096"},
+                                    {"TUTTI_SEGMENTS_IN_FLIGHT", "13"},
                                     {"TUTTI_MAX_MESSAGE_BYTES", "65536"},
                                     {"TUTTI_SHM", "off"},
                                     {"TUTTI_SHM_CHUNK_BYTES", "8192"},

@@ -90,6 +90,15 @@ TEST_CASE("long messages in canonical order come close to the lower bound on man
   CHECK(predictor.selected(64 * mebibyte).seconds < 1.15 * predictor.lower_bound(64 * mebibyte));
 }
 
+TEST_CASE("so it is on links that are nearly as fast as adding") {
+  Cluster cluster = cluster_of(1);
+  cluster.link = {.latency_s = 5e-6, .seconds_per_byte = 8e-11, .reduce_seconds_per_byte = 5e-11};
+  for (const Rank ranks : {8, 16, 48}) {
+    AllreducePredictor predictor(cluster, ranks);
+    CHECK(predictor.selected(16 * mebibyte).seconds <= 1.1 * predictor.best(16 * mebibyte, false).seconds);
+  }
+}
+
 TEST_CASE("in any order, a deep tree is not selected for short messages") {
   CHECK(AllreducePredictor(cluster_of(1, true), 256).selected(4).algorithm == "recursive_doubling");
 }

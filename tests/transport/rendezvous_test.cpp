@@ -102,7 +102,7 @@ TEST_CASE("strangers neither join nor delay a rendezvous, and its port is closed
   const base::Address address = endpoint(store);
   std::vector<base::Socket> strangers;
   for (int i = 0; i < 200; ++i) strangers.push_back(base::Socket::connect(address, Seconds(20)));
-  for (const std::string& guess : {"TUTTI/02" + std::string(48, 'a'), std::string(100, '\xff')}) {
+  for (const std::string& guess : {"TUTTI/03" + std::string(48, 'a'), std::string(100, '\xff')}) {
     base::Socket stranger = base::Socket::connect(address, Seconds(20));
     stranger.send(std::as_bytes(std::span(guess)));
     std::byte answer{};

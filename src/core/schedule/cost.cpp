@@ -45,7 +45,8 @@ struct Traffic {
 struct RoundWork {
   Traffic remote;
   Traffic local;
-  double reduced = 0;  ///< bytes
+  double reduced = 0;          ///< bytes
+  double reduced_at_once = 0;  ///< the part of them that StepKind::reduce_apart adds
 
   double processor_seconds(const Network& network) const {
     return remote.processor_seconds(network.link) + local.processor_seconds(network.local) +
@@ -91,6 +92,7 @@ class SegmentFormula {
     const Rank last = std::min(first + network_.ranks_per_node, schedule_.ranks());
     std::vector<double> processors(static_cast<std::size_t>(last - first));
     Traffic of_segment;
+    double reduced_at_once = 0;
     for (std::uint32_t channel = 0; channel < schedule_.channels(); ++channel) {
       std::vector<SegmentCost>& costs = rounds_[channel];
       std::vector<Traffic> of_round;
@@ -100,6 +102,7 @@ class SegmentFormula {
         each_round(rank, channel, [&](std::uint32_t round, const RoundWork& work) {
           processors[static_cast<std::size_t>(rank - first)] += work.processor_seconds(network_);
           of_segment.add_bytes(work.remote);
+          reduced_at_once = std::max(reduced_at_once, work.reduced_at_once);
           of_round[round].add_bytes(work.remote);
           const double transfer = link_seconds(of_round[round]);
           const double on_link = work.remote.messages() > 0 ? network_.link.latency_s + transfer : 0;
@@ -109,7 +112,10 @@ class SegmentFormula {
         });
       }
     }
-    busy_ = std::max({busy_, link_seconds(of_segment), std::ranges::max(processors)});
+    // The segments in flight reach such an addition together, so a link of a single rank is idle meanwhile.
+    const double idle =
+        network_.rails * (last - first) == 1 ? reduced_at_once * network_.link.reduce_seconds_per_byte : 0;
+    busy_ = std::max({busy_, link_seconds(of_segment) + idle, std::ranges::max(processors)});
   }
 
   /// See SegmentCost::busy.
@@ -155,6 +161,7 @@ class SegmentFormula {
       const double bytes = block_bytes * step.blocks.size();
       if (step.kind == StepKind::reduce_apart) {
         work.reduced += bytes * (schedule_.ranks() - 1);
+        work.reduced_at_once += bytes * (schedule_.ranks() - 1);
         continue;
       }
       (network_.node_of(step.peer) == network_.node_of(rank) ? work.local : work.remote).add(step, bytes);

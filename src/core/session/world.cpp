@@ -83,6 +83,7 @@ std::vector<std::string> common_part_of(const base::CoreOptions& options) {
   return {fmt::format("TUTTI_ORDER={}", options.any_order ? order : ""),
           fmt::format("TUTTI_ALGORITHM={}", options.algorithm),
           fmt::format("TUTTI_SEGMENT_BYTES={}", options.segment_bytes),
+          fmt::format("TUTTI_SEGMENTS_IN_FLIGHT={}", options.segments_in_flight),
           fmt::format("TUTTI_MAX_MESSAGE_BYTES={}", options.message_bytes),
           fmt::format("TUTTI_SHM={}", on_or_off(options.shared_memory)),
           fmt::format("TUTTI_SHM_CHUNK_BYTES={}", options.shared_cell),

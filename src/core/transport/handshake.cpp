@@ -15,7 +15,7 @@ namespace tutti::transport {
 namespace {
 
 /// Begins the hello and the answer. The digits change with any protocol between the ranks.
-constexpr std::string_view protocol_name = "TUTTI/02";
+constexpr std::string_view protocol_name = "TUTTI/03";
 
 enum class Verdict : std::uint8_t { welcome, needs_secret, has_no_secret, other_encryption };
 
