@@ -163,9 +163,13 @@ bool is_extra_copy() {
 
 Subcommand with_trace(Subcommand subcommand) {
   const auto path = std::make_shared<std::string>();
-  subcommand.options.push_back({"--trace", path.get(), "FILE",
-                                "Record what all ranks do in this file, for tutti report or Perfetto",
-                                "Output"});
+  // The help text has a heading wherever the group changes.
+  auto& options = subcommand.options;
+  const auto last =
+      std::find_if(options.rbegin(), options.rend(), [](const auto& each) { return each.group == "Output"; });
+  options.insert(last == options.rend() ? options.end() : last.base(),
+                 {"--trace", path.get(), "FILE",
+                  "Record what all ranks do in this file, for tutti report or Perfetto", "Output"});
   subcommand.run = [path, run = subcommand.run] {
     if (!path->empty())
       setenv("TUTTI_TRACE", path->c_str(), 1);  // NOLINT(concurrency-mt-unsafe): there is one thread

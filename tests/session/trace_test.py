@@ -184,7 +184,7 @@ def trace_on_hosts(hosts, places, *options, steps=30, **variables):
 def test_no_message_between_hosts_arrives_before_it_was_sent(places):
     with network.Hosts(max(places)) as hosts:
         (hosts.folder / "secret").write_text("0123456789abcdef0123456789abcdef")
-        secret = {"TUTTI_SECRET_FILE": hosts.folder / "secret"} if places[1] == 1 and os.environ.get("TUTTI_HAS_TLS") != "0" else {}
+        secret = {"TUTTI_SECRET_FILE": hosts.folder / "secret"} if places[1] == 1 and os.environ.get("TUTTI_TEST_TLS") != "0" else {}
         path, _ = trace_on_hosts(hosts, places, "--model", 256, "--stragglers", "1ms:persistent=2x40", **secret)
         trace = Trace(path)
     assert [(each["rank"], each["host"]) for _, each in sorted(trace.processes.items())] == [(rank, f"h{host}") for rank, host in enumerate(places)]
