@@ -126,3 +126,33 @@ TEST_CASE("segments have the size of the call, of the session, or one that suits
   CHECK_THAT(described("ring:segment=1M:in-flight=3", options, true),
              ContainsSubstring("4 segments of up to 1048576 bytes, 3 in flight"));
 }
+
+TEST_CASE("no algorithm completes a call with empty blocks unless all ranks have made it") {
+  constexpr Rank ranks = 5;
+  for (const schedule::Algorithm& algorithm : schedule::algorithms()) {
+    if (schedule::properties_of(algorithm.collective).rooted) continue;
+    INFO(schedule::name_of(algorithm.collective) << " " << algorithm.name);
+    for (const bool has_elements : {false, true}) {
+      if (has_elements && algorithm.collective != Collective::allgather) continue;
+      // Rank 0 differs, and has no elements. So its signature reaches only its neighbors with the data.
+      const auto errors = run_local_catching(ranks, {}, [&](Communicator& world) {
+        const std::vector<std::size_t> counts{0, 0, 0, 0, 1};
+        std::int32_t input = 0;
+        std::int32_t output = 0;
+        Call call{
+            .collective = algorithm.collective,
+            .type = DType::i32,
+            .algorithm = {.backend = "p2p", .algorithm = &algorithm, .radix = algorithm.radices.front()},
+            .name = world.rank() == 0 ? "other" : "same"};
+        if (has_elements) {
+          call.input = &input;
+          call.output = &output;
+          call.count = 1;
+          call.counts = counts;
+        }
+        world.state().run(call);
+      });
+      CHECK(std::ranges::count(errors, nullptr) == 0);
+    }
+  }
+}

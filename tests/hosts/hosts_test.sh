@@ -32,7 +32,7 @@ crosses() {
     sed -n 's/.*"sent_bytes": \([0-9]*\).*/\1/p')
   each=$(((totals[2] - 2 * totals[1] + totals[0]) / n / (2 * calls)))
   echo "$n hosts x $slots ranks, $bytes bytes: bytes sent by each host in a call: $each, at least $((bytes * factor / 100))"
-  grep -q "^$bytes,.*,0,[0-9.]*,,,$" <<<"$output" || { echo "wrong or no result: $output"; failed=1; }
+  grep -q "^$bytes,.*,0,[0-9.]*,,,,0,$" <<<"$output" || { echo "wrong or no result: $output"; failed=1; }
   [ "${counted:-0}" = $((bytes * 2 * (n - 1))) ] ||
     { echo "tutti counted ${counted:-no} sent bytes, expected $((bytes * 2 * (n - 1)))"; failed=1; }
   [ $((each * 100)) -ge $((bytes * factor)) ] || { echo "too few bytes were sent over the network"; failed=1; }

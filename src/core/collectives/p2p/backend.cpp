@@ -7,6 +7,18 @@
 #include "collectives/tuning_profile.hpp"
 
 namespace tutti::collectives {
+namespace {
+
+/// Whether a rank could complete the schedule without news of every other rank. Besides calls with a root,
+/// that concerns empty blocks, which a ring does not pass on. Without elements, a ring is used only if it is
+/// named.
+bool needs_agreement(const Call& call) {
+  const bool has_empty_block = std::ranges::find(call.counts, 0U) != call.counts.end();
+  return schedule::properties_of(call.collective).rooted || has_empty_block ||
+         (call.count == 0 && call.algorithm.algorithm != nullptr);
+}
+
+}  // namespace
 
 ScheduleBackend::ScheduleBackend(CommunicatorState& communicator)
     : transport_(communicator.transport()),
@@ -57,8 +69,7 @@ std::shared_ptr<Plan> ScheduleBackend::plan_for(const Call& call) {
 std::unique_ptr<Operation> ScheduleBackend::start(const NumberedCall& numbered) {
   const auto& [call, sequence, signature, blocking] = numbered;
   std::unique_ptr<Task> task = make_schedule_task(plan_for(call), call, detector_, sequence);
-  if (schedule::properties_of(call.collective).rooted)
-    task = with_agreement(std::move(task), detector_, sequence);
+  if (needs_agreement(call)) task = with_agreement(std::move(task), detector_, sequence);
   return std::make_unique<TaskOperation>(call, sequence, detector_, std::move(task));
 }
 
