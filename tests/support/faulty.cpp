@@ -5,25 +5,22 @@
 
 #include "base/error.hpp"
 #include "base/random.hpp"
+#include "transport/decorator.hpp"
 
 namespace tutti {
 namespace {
 
 using namespace transport;
 
-class Faulty final : public Transport {
+class Faulty final : public Decorator {
  public:
   Faulty(std::unique_ptr<Transport> below, FaultPlan plan, std::uint64_t* calls)
-      : below_(std::move(below)),
+      : Decorator(std::move(below)),
         plan_(plan),
         calls_(calls),
         random_(plan.seed, static_cast<std::uint64_t>(below_->rank())) {}
 
   std::string_view name() const override { return "faulty"; }
-
-  Rank rank() const override { return below_->rank(); }
-
-  Rank size() const override { return below_->size(); }
 
   RequestId send(Rank peer, Tag tag, const Signature* opening, const void* data, std::size_t bytes) override {
     count(peer);
@@ -61,25 +58,8 @@ class Faulty final : public Transport {
     return below_->cancel(ticket);
   }
 
-  void send_control(const ControlMessage& notice) noexcept override { below_->send_control(notice); }
-
-  std::optional<ControlMessage> receive_control() override { return below_->receive_control(); }
-
   std::unique_ptr<Transport> split(int color, int key, Seconds timeout) override {
     return make_faulty(below_->split(color, key, timeout), plan_, calls_);
-  }
-
-  std::vector<Rank> lost_ranks() override { return below_->lost_ranks(); }
-
-  std::string describe_loss(Rank peer) const override { return below_->describe_loss(peer); }
-
-  bool has_left(Rank peer) override { return below_->has_left(peer); }
-
-  std::string describe(Rank peer) const override { return below_->describe(peer); }
-
-  void show_ranks_as(std::vector<Rank> numbers) override {
-    below_->show_ranks_as(numbers);
-    Transport::show_ranks_as(std::move(numbers));
   }
 
  private:
@@ -95,7 +75,6 @@ class Faulty final : public Transport {
     return ticket;
   }
 
-  std::unique_ptr<Transport> below_;
   FaultPlan plan_;
   std::uint64_t* calls_;
   base::Random random_;
