@@ -20,7 +20,7 @@ struct Option {
   std::string help;
   std::string group = "Options";  ///< heading in the help text
   std::string alone = {};         ///< the value if the option is given without one; empty if it needs one
-  bool is_optional = false;  ///< for an argument without a flag: whether the help text shows it in brackets
+  bool is_optional = false;  ///< whether a positional argument is optional; the usage line then brackets it
 };
 
 /// Describes the options of a subcommand and what it does. The result of `run` is the exit status.

@@ -48,7 +48,7 @@ ModelSynchronizer::ModelSynchronizer(c10::intrusive_ptr<Backend> backend, const 
                                      SyncOptions options, Access access)
     : backend_(std::move(backend)), group_(backend_->group()), access_(std::move(access)) {
   std::vector<Synchronizer::Tensor> all = connect(tensors, options);
-  // Only operations of the group may use its communicator.
+  // The split is queued like a collective, since only queued operations may use the group's communicator.
   const auto split = std::make_shared<std::optional<Communicator>>();
   backend_
       ->start({.type = c10d::OpType::UNKNOWN,

@@ -83,7 +83,7 @@ class Trace : private NonCopyable {
   void set_offset(Seconds offset) { offset_ = offset; }
 
   void add(const TraceSpan& span);
-  /// Also records the start of the span as this rank's arrival.
+  /// Like add(), and reports the start time to the collector, which finds the straggler of each collective.
   void add_collective(const TraceSpan& span, std::uint64_t group, std::uint32_t sequence, std::int32_t ranks);
   /// Also records one end of an arrow, from the start of the send to the end of the receive with the same
   /// `id`.

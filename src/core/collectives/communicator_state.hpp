@@ -68,7 +68,7 @@ class CommunicatorState : private base::NonCopyable {
 
   base::Trace* trace() const { return traced_ ? &traced_->trace : nullptr; }
 
-  /// The name of the phase in which ranks of this communicator exchange data.
+  /// The trace label of this communicator's transfers: intra-node or inter-node.
   std::string_view transfer_phase() const { return topology_.nodes() == 1 ? "node" : "network"; }
 
   /// The time limit of operations that start now; 0 means none.

@@ -32,7 +32,7 @@ class TracedCall {
 /// Returns an operation that records `call` when `operation` ends.
 std::unique_ptr<Operation> traced(std::unique_ptr<Operation> operation, TracedCall call);
 
-/// Records the phases of one collective, such as its encoding. All functions do nothing without a trace.
+/// Records the phases of one collective, such as encode and decode. A no-op if tracing is off.
 class TracedPhases {
  public:
   /// `group` may be null. `id` is that of the communicator on which the program has made the call.

@@ -385,8 +385,7 @@ class Membership::Impl {
     if (missing.empty()) return;
     log_(base::Level::warning,
          "waiting for the process ({}), which has not answered the roll call for {:.0f} s; it may be in a "
-         "long "
-         "step, hang, or be cut off",
+         "long step, hang, or be cut off",
          missing.front().contact.location, call.waited.count());
   }
 

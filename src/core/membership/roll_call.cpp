@@ -50,7 +50,7 @@ std::vector<Entry> decode_all(const Json& array) {
   return all;
 }
 
-/// Removes processes until all can reach each other, as far as they have told. `processes` is sorted by
+/// Removes processes until no reported broken link is left between the rest. `processes` is sorted by
 /// preference. Newcomers go first, so a rank of `previous` remains if there was one.
 std::vector<Entry> connected(std::vector<Entry> processes, const Decision& previous) {
   for (;;) {

@@ -84,9 +84,10 @@ struct RollCall {
   /// After a partition, those that reach the first entry are one side, and the others the second. The larger
   /// side wins, but only if it has a rank of the last generation, provided that any has answered.
   ///
-  /// One process must not make generation after generation fail. So of two that cannot reach each other, one
-  /// is left out. And if a generation with newcomers has ended without a step, although no other rank is
-  /// gone, the next one has none. Both rules yield to `min_ranks`.
+  /// Two rules keep one faulty process from blocking progress, unless they would leave fewer than
+  /// `min_ranks`. If the link between two processes is down, one of them is excluded. If a generation with
+  /// newcomers fails before its first step and no other rank was lost, the next generation excludes all
+  /// newcomers.
   std::optional<Decision> decide(const Rules& rules) const;
 };
 

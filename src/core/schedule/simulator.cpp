@@ -108,7 +108,8 @@ class Simulator::Execution {
     SegmentCost cost{.seconds = end_};
     for (const RankState& rank : ranks_) cost.busy = std::max(cost.busy, rank.processor.busy);
     for (const NodeState& node : nodes_) cost.busy = std::max({cost.busy, node.out.busy, node.in.busy});
-    base::require(finished_ == cursors_.size(), "this schedule does not end; check() tells why");
+    base::require(finished_ == cursors_.size(),
+                  "deadlock: this schedule does not end; see schedule::check()");
     return cost;
   }
 

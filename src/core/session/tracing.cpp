@@ -57,7 +57,7 @@ Rank name_of_rank(const transport::Job& job, bool is_generation) {
   return !is_generation && hint.rank && hint.size > job.size() ? *hint.rank : job.rank();
 }
 
-/// Only the processes of the first group in a file can be numbered by their ranks.
+/// The trace pid is rank + 1 in the first group of a file. Later groups reuse ranks, so they get random pids.
 std::unique_ptr<TraceWriter> make_writer(const TraceIdentity& identity, Rank rank, bool is_first_group,
                                          const base::Log& log) {
   const auto process =

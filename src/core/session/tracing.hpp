@@ -14,7 +14,7 @@ namespace tutti::tracing {
 /// Whether this process records a trace.
 bool is_active();
 
-/// Makes all processes of a job record into one trace, and returns their description. Collective.
+/// Starts tracing on all ranks of a job, and returns the group's ID and each rank's trace pid. Collective.
 ///
 /// `root` is the lowest rank for which is_active() is true, if there is one, and else a rank that has a
 /// `path`. Those that have no trace yet send their events there. If the file cannot be written, it throws

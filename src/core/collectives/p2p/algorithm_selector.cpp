@@ -16,7 +16,7 @@ using schedule::Algorithm;
 namespace {
 
 /// With more ranks, algorithms in which each rank sends to all others are used only if the call names them.
-/// Checking one takes time that grows with the square of the rank count, and they would hardly be fastest.
+/// Verifying such a schedule takes quadratic time, and it is rarely the fastest at that scale.
 constexpr Rank direct_limit = 128;
 
 /// The cost of messages between processes of one node if nothing was measured.

@@ -28,8 +28,8 @@ class AlgorithmSelector {
   /// only wait in socket buffers.
   static constexpr std::uint32_t min_remote_segments = 8;
 
-  /// Uses the measured costs of messages, if there are any. `runtime` must outlive the object. The order is
-  /// proved for `proved_ranks` instead if that is set, which is only for predictions.
+  /// Uses measured latency and bandwidth if available. `runtime` must outlive the object. Predictions set
+  /// `proved_ranks` to verify the reduction order on fewer ranks than `ranks`, which is cheaper.
   AlgorithmSelector(const Runtime& runtime, Rank ranks, std::optional<Rank> proved_ranks = {});
 
   /// Tells whether the ranks are on several nodes, and how many consecutive ones share a node. This
