@@ -19,7 +19,7 @@ using collectives::HierarchicalBackend;
 
 namespace {
 
-/// The checker needs memory that grows with the square of the rank count. So a prediction for more ranks
+/// A comparison includes algorithms whose proof takes quadratic time. So a prediction for more ranks
 /// assumes that an algorithm keeps the canonical order if it does so for this many.
 constexpr Rank most_proved_ranks = 100;
 

@@ -1,3 +1,5 @@
+#include <sys/resource.h>
+
 #include <algorithm>
 #include <cmath>
 #include <memory>
@@ -97,6 +99,22 @@ TEST_CASE("so it is on links that are nearly as fast as adding") {
     AllreducePredictor predictor(cluster, ranks);
     CHECK(predictor.selected(16 * mebibyte).seconds <= 1.1 * predictor.best(16 * mebibyte, false).seconds);
   }
+}
+
+TEST_CASE("a job of 10,000 nodes proves its algorithms in little memory") {
+  const auto peak_mebibytes = [] {
+    rusage usage{};
+    getrusage(RUSAGE_SELF, &usage);
+    return usage.ru_maxrss >> 10;
+  };
+  const auto before = peak_mebibytes();
+  const collectives::Runtime runtime;
+  collectives::AlgorithmSelector selector(runtime, 10'000);
+  selector.set_remote(true);
+  CHECK(selector.choose({.count = 1024 * mebibyte}).algorithm->name == "halving_doubling");
+  const collectives::Call scattered{.collective = schedule::Collective::reduce_scatter, .count = mebibyte};
+  CHECK(selector.choose(scattered).algorithm->name == "direct");
+  CHECK(peak_mebibytes() - before < 500);  // a symbol for each block of each rank would take 4 GB
 }
 
 TEST_CASE("in any order, a deep tree is not selected for short messages") {

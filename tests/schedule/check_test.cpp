@@ -49,6 +49,26 @@ TEST_CASE("all algorithms are correct on up to 40 ranks, and all but ring and do
   }
 }
 
+TEST_CASE("a message may carry blocks that were added in different orders") {
+  // The first block is (0 + 1) + 2 and the rest (0 + 2) + 1. No step of rank 2 tells them apart.
+  Stored schedule(GeneratedSchedule(algorithm_of(Collective::allreduce, "direct"), 3));
+  const Block first{0, 1};
+  const Block rest{1, 3};
+  const Block all{0, 3};
+  const auto send = [](Rank to, Block blocks) { return Step{StepKind::send, 0, false, to, blocks}; };
+  const auto take = [](Rank from, Block blocks) { return Step{StepKind::recv, 0, false, from, blocks}; };
+  const auto add = [](Rank from, Block blocks) {
+    return Step{StepKind::recv_reduce, 0, false, from, blocks};
+  };
+  schedule.programs[0][0] = {{add(1, first)}, {add(2, all)}, {add(1, rest)}, {send(1, all), send(2, all)}};
+  schedule.programs[1][0] = {{send(0, first)}, {send(0, rest)}, {take(0, all)}};
+  schedule.programs[2][0] = {{send(0, all)}, {take(0, all)}};
+  const CheckResult verdict = check(schedule);
+  CHECK(verdict.first_error.empty());
+  CHECK(verdict.equal_bits);
+  CHECK_FALSE(verdict.canonical);
+}
+
 TEST_CASE("rounds can be generated in any order and repeatedly") {
   base::Random random(4);
   for (const Algorithm& algorithm : algorithms()) {

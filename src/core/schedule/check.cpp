@@ -3,10 +3,11 @@
 // block holds the wrapping sum of its contributions, which shows that all are included once, and a hash of
 // its addition tree. The hash is commutative, like the reduction loops, but not associative: equal hashes
 // mean equal trees and equal bits.
+//
+// A message never moves a value to another block, so a symbol need not name its block. Consecutive blocks
+// that all steps of a rank treat alike can therefore share one symbol; see Cells.
 #include <algorithm>
-#include <numeric>
 #include <string>
-#include <unordered_map>
 #include <utility>
 #include <vector>
 
@@ -29,6 +30,7 @@ struct Value {
   std::uint64_t sum = 0;   ///< wrapping sum of the contributions
   std::uint64_t tree = 0;  ///< hash of the addition tree
   std::uint64_t set = 0;   ///< bit r: includes the contribution of rank r; 0 above exact_limit ranks
+  friend bool operator==(const Value&, const Value&) = default;
 };
 
 /// The content of a block: nothing, an input to which nothing was added, or anything else.
@@ -47,15 +49,87 @@ template <class... Args>
   throw Defect{fmt::format(format, std::forward<Args>(args)...)};
 }
 
+/// Divides the blocks of each rank into cells: ranges of blocks that have one symbolic value. With a cell for
+/// each block, halving-doubling on p ranks needs p² values, which are gigabytes at 10,000 ranks. Its steps
+/// cut the buffer of a rank in only log p places.
+class Cells {
+ public:
+  /// A cell for each block.
+  explicit Cells(const Schedule& schedule)
+      : blocks_(schedule.blocks()), count_(static_cast<std::size_t>(schedule.ranks()) * blocks_) {}
+
+  /// The largest cells that no step divides.
+  static Cells coarsest(const Schedule& schedule) {
+    Cells cells(schedule);
+    StepList steps;
+    const bool results_differ_by_block = properties_of(schedule.collective()).output_by_rank;
+    if (results_differ_by_block || cuts_of(schedule, 0, steps).size() > schedule.blocks()) return cells;
+    for (Rank rank = 0; rank < schedule.ranks(); ++rank) {
+      const std::vector<std::uint32_t> cuts = cuts_of(schedule, rank, steps);
+      cells.first_of_rank_.push_back(cells.ends_.size());
+      cells.ends_.insert(cells.ends_.end(), cuts.begin() + 1, cuts.end());
+    }
+    cells.count_ = cells.ends_.size();
+    cells.first_of_rank_.push_back(cells.count_);
+    return cells;
+  }
+
+  std::size_t count() const { return count_; }
+
+  /// The index of the cell that contains a block, among the cells of all ranks.
+  std::size_t index(Rank rank, std::uint32_t block) const {
+    const auto r = static_cast<std::size_t>(rank);
+    if (ends_.empty()) return r * blocks_ + block;
+    const std::uint32_t* const all = ends_.data();
+    return static_cast<std::size_t>(
+        std::upper_bound(all + first_of_rank_[r], all + first_of_rank_[r + 1], block) - all);
+  }
+
+  /// The first block after that cell.
+  std::uint32_t next(Rank rank, std::uint32_t block) const {
+    return ends_.empty() ? block + 1 : ends_[index(rank, block)];
+  }
+
+ private:
+  /// The sorted boundaries of the cells of a rank, from 0 to the number of blocks.
+  static std::vector<std::uint32_t> cuts_of(const Schedule& schedule, Rank rank, StepList& steps) {
+    std::vector<std::uint32_t> cuts{0, schedule.blocks()};
+    const auto cut_around = [&](Block blocks) {
+      for (const std::uint32_t cut : {blocks.first, blocks.last})
+        cuts.push_back(std::min(cut, schedule.blocks()));
+    };
+    const auto own = static_cast<std::uint32_t>(rank);
+    if (is_by_rank(schedule.collective())) cut_around({own, own + 1});
+    for (std::uint32_t channel = 0; channel < schedule.channels(); ++channel) {
+      for (std::uint32_t round = 0; round < schedule.rounds(rank, channel); ++round) {
+        schedule.emit(rank, channel, round, steps);
+        for (const Step& step : steps.steps()) cut_around(step.blocks);
+      }
+    }
+    std::ranges::sort(cuts);
+    cuts.erase(std::unique(cuts.begin(), cuts.end()), cuts.end());
+    return cuts;
+  }
+
+  std::uint32_t blocks_;
+  std::size_t count_;
+  std::vector<std::uint32_t> ends_;         ///< where each cell ends; empty if each block is a cell
+  std::vector<std::size_t> first_of_rank_;  ///< index into ends_
+};
+
+/// Thrown when the blocks of one cell would get different values.
+struct CellsTooCoarse {};
+
 class Checker {
  public:
-  explicit Checker(const Schedule& schedule)
+  Checker(const Schedule& schedule, Cells cells)
       : schedule_(schedule),
+        cells_(std::move(cells)),
         p_(schedule.ranks()),
         blocks_(schedule.blocks()),
         channels_(schedule.channels()),
         exact_(p_ <= exact_limit),
-        values_(static_cast<std::size_t>(p_) * blocks_),
+        values_(cells_.count()),
         holds_(values_.size(), Holds::nothing),
         received_(values_.size(), 0),
         channel_of_(channels_ > 1 ? values_.size() : 0, no_channel),
@@ -112,9 +186,7 @@ class Checker {
     Block received;  ///< all blocks of its message; they must also be added in one step
   };
 
-  std::size_t at(Rank rank, std::uint32_t block) const {
-    return static_cast<std::size_t>(rank) * blocks_ + block;
-  }
+  std::size_t at(Rank rank, std::uint32_t block) const { return cells_.index(rank, block); }
 
   Rank rank_of(std::size_t lane) const { return static_cast<Rank>(lane / channels_); }
 
@@ -124,25 +196,19 @@ class Checker {
     return fmt::format("rank {} channel {} round {}", rank_of(lane), channel_of(lane), lanes_[lane].round);
   }
 
-  /// The number that stands for a contribution. It is linear in the block, so that the sum over all ranks is
-  /// cheap to compute. The factors are odd, so that different blocks have different numbers.
-  std::uint64_t number(Rank rank, std::uint32_t block) const {
-    return mix(static_cast<std::uint64_t>(rank) + 1) * (2 * std::uint64_t{block} + 1);
-  }
-
-  Value contribution(Rank rank, std::uint32_t block) const {
-    const std::uint64_t n = number(rank, block);
+  Value contribution(Rank rank) const {
+    const std::uint64_t n = mix(static_cast<std::uint64_t>(rank) + 1);
     return {n, mix(n), exact_ ? std::uint64_t{1} << static_cast<unsigned>(rank % exact_limit) : 0};
   }
 
   bool reduces() const { return is_reduction(schedule_.collective()); }
 
   void start() {
-    for (Rank rank = 0; rank < p_; ++rank) rank_total_ += mix(static_cast<std::uint64_t>(rank) + 1);
+    for (Rank rank = 0; rank < p_; ++rank) rank_total_ += contribution(rank).sum;
     for (Rank rank = 0; rank < p_; ++rank) {
-      for (std::uint32_t block = 0; block < blocks_; ++block) {
+      for (std::uint32_t block = 0; block < blocks_; block = cells_.next(rank, block)) {
         if (!has_input(schedule_.collective(), rank, schedule_.root(), block)) continue;
-        values_[at(rank, block)] = contribution(rank, block);
+        values_[at(rank, block)] = contribution(rank);
         holds_[at(rank, block)] = Holds::contribution;
       }
     }
@@ -150,20 +216,20 @@ class Checker {
 
   /// The value of a block at the end.
   Value expected(Rank rank, std::uint32_t block) const {
-    if (schedule_.collective() == Collective::broadcast) return contribution(schedule_.root(), block);
-    if (schedule_.collective() == Collective::allgather) return contribution(static_cast<Rank>(block), block);
+    if (schedule_.collective() == Collective::broadcast) return contribution(schedule_.root());
+    if (schedule_.collective() == Collective::allgather) return contribution(static_cast<Rank>(block));
     if (schedule_.collective() == Collective::alltoall)
-      return contribution((rank + p_ - static_cast<Rank>(block)) % p_, block);
+      return contribution((rank + p_ - static_cast<Rank>(block)) % p_);
     const std::uint64_t everybody = p_ == exact_limit
                                         ? ~std::uint64_t{0}
                                         : (std::uint64_t{1} << static_cast<unsigned>(p_ % exact_limit)) - 1;
-    return {rank_total_ * (2 * std::uint64_t{block} + 1), 0, exact_ ? everybody : 0};
+    return {rank_total_, 0, exact_ ? everybody : 0};
   }
 
-  std::uint64_t canonical_tree(std::uint32_t block) const {
+  std::uint64_t canonical_tree() const {
     return base::canonical_sum(
         static_cast<std::uint32_t>(p_),
-        [&](std::uint32_t rank) { return mix(number(static_cast<Rank>(rank), block)); }, add_trees);
+        [&](std::uint32_t rank) { return contribution(static_cast<Rank>(rank)).tree; }, add_trees);
   }
 
   void advance(std::size_t index) {
@@ -224,7 +290,8 @@ class Checker {
              step.peer, p_);
     }
     const std::uint32_t stamp = lanes_[index].round + 1;
-    for (std::uint32_t block = step.blocks.first; block < step.blocks.last; ++block) {
+    for (std::uint32_t block = step.blocks.first; block < step.blocks.last;
+         block = cells_.next(rank, block)) {
       if (channels_ > 1) {
         std::uint8_t& owner = channel_of_[at(rank, block)];
         if (owner == no_channel) owner = static_cast<std::uint8_t>(channel_of(index));
@@ -258,7 +325,9 @@ class Checker {
              receive.rank);
     Lane& lane = lanes_[to];
     lane.arrived.push_back({receive.step.kind, send.rank, blocks, lane.incoming.size()});
-    for (std::uint32_t block = blocks.first; block < blocks.last; ++block) {
+    std::uint32_t next_cell = blocks.first;  // of the receiver, whose cells need not be those of the sender
+    for (std::uint32_t block = blocks.first; block < blocks.last;
+         block = std::min(cells_.next(send.rank, block), next_cell)) {
       const std::size_t source = at(send.rank, block);
       if (receive.step.kind == StepKind::recv_apart && holds_[source] != Holds::contribution) {
         defect("{}: sends block {} to rank {}, which keeps it apart, but something was already added to it",
@@ -269,7 +338,11 @@ class Checker {
         defect("{}: sends block {} as final to rank {}, but its sum is not complete", where(from), block,
                receive.rank);
       }
-      lane.incoming.push_back(values_[source]);
+      if (block == next_cell) {
+        lane.incoming.push_back(values_[source]);
+        next_cell = cells_.next(receive.rank, block);
+      }
+      if (values_[source] != lane.incoming.back()) throw CellsTooCoarse{};
     }
     close(from);
     close(to);
@@ -283,8 +356,10 @@ class Checker {
     Lane& lane = lanes_[index];
     const Rank rank = rank_of(index);
     for (const Arrived& message : lane.arrived) {
-      for (std::uint32_t block = message.blocks.first; block < message.blocks.last; ++block) {
-        const Value& value = lane.incoming[message.first + (block - message.blocks.first)];
+      std::size_t next_value = message.first;
+      for (std::uint32_t block = message.blocks.first; block < message.blocks.last;
+           block = cells_.next(rank, block)) {
+        const Value& value = lane.incoming[next_value++];
         if (message.kind == StepKind::recv_apart) {
           apart_[static_cast<std::size_t>(rank)].push_back({message.peer, block, value, message.blocks});
         } else {
@@ -293,7 +368,8 @@ class Checker {
       }
     }
     for (const Block blocks : lane.sums_apart) {
-      for (std::uint32_t block = blocks.first; block < blocks.last; ++block) add_apart(index, block, blocks);
+      for (std::uint32_t block = blocks.first; block < blocks.last; block = cells_.next(rank, block))
+        add_apart(index, block, blocks);
     }
     lane.arrived.clear();
     lane.incoming.clear();
@@ -365,22 +441,22 @@ class Checker {
 
   void conclude(CheckResult& verdict) const {
     verdict = {.correct = true, .equal_bits = true, .canonical = true};
-    for (std::uint32_t block = 0; block < blocks_; ++block) {
-      const std::uint64_t tree = reduces() ? canonical_tree(block) : 0;
-      const Value* first = nullptr;
-      for (Rank rank = 0; rank < p_; ++rank) {
+    const std::uint64_t tree = canonical_tree();
+    for (Rank rank = 0; rank < p_; ++rank) {
+      for (std::uint32_t block = 0; block < blocks_; block = cells_.next(rank, block)) {
         if (!has_output(schedule_.collective(), rank, schedule_.root(), block)) continue;
         const Value wanted = expected(rank, block);
         const Value& found = values_[at(rank, block)];
         if (holds_[at(rank, block)] == Holds::nothing) defect("rank {} ends without block {}", rank, block);
         if (found.sum != wanted.sum || found.set != wanted.set) wrong_end(rank, block, found, wanted);
         if (!reduces()) continue;
-        if (first == nullptr) first = &found;
-        if (found.tree != first->tree) verdict.equal_bits = false;
         if (found.tree != tree) verdict.canonical = false;
+        // In the other reductions, only one rank gets each block.
+        if (schedule_.collective() != Collective::allreduce) continue;
+        for (std::uint32_t b = block; b < cells_.next(rank, block); b = cells_.next(0, b))
+          if (found.tree != values_[at(0, b)].tree) verdict.equal_bits = false;
       }
     }
-    if (!verdict.equal_bits) verdict.canonical = false;
   }
 
   [[noreturn]] void wrong_end(Rank rank, std::uint32_t block, const Value& found, const Value& wanted) const {
@@ -394,6 +470,7 @@ class Checker {
   }
 
   const Schedule& schedule_;
+  const Cells cells_;
   const Rank p_;
   const std::uint32_t blocks_;
   const std::uint32_t channels_;
@@ -401,8 +478,8 @@ class Checker {
   std::uint64_t rank_total_ = 0;
   std::vector<Value> values_;
   std::vector<Holds> holds_;
-  std::vector<std::uint32_t> received_;   ///< for each block, 1 + the last round that wrote it
-  std::vector<std::uint8_t> channel_of_;  ///< for each block, the only channel that may use it
+  std::vector<std::uint32_t> received_;   ///< for each cell, 1 + the last round that wrote it
+  std::vector<std::uint8_t> channel_of_;  ///< for each cell, the only channel that may use it
   std::vector<Lane> lanes_;
   std::vector<std::vector<Contribution>> apart_;
   std::vector<Value> contributions_;
@@ -416,7 +493,11 @@ class Checker {
 }  // namespace
 
 CheckResult check(const Schedule& schedule) {
-  return Checker(schedule).run();
+  try {
+    return Checker(schedule, Cells::coarsest(schedule)).run();
+  } catch (const CellsTooCoarse&) {
+    return Checker(schedule, Cells(schedule)).run();
+  }
 }
 
 }  // namespace tutti::schedule

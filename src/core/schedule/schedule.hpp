@@ -230,8 +230,8 @@ struct CheckResult {
   std::string first_error;  ///< the error with its rank, channel, round and blocks; empty if correct
 };
 
-/// Executes the schedule for all ranks with symbols instead of numbers. Takes time and memory proportional to
-/// the steps and blocks of all ranks.
+/// Executes the schedule for all ranks with symbols instead of numbers. For a reduction, time and memory are
+/// proportional to the steps of all ranks; otherwise they can be proportional to the blocks of all ranks.
 CheckResult check(const Schedule& schedule);
 CheckResult check(const Algorithm& algorithm, Rank ranks, Rank root = 0, std::uint32_t radix = 2);
 

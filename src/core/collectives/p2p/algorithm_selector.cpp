@@ -65,13 +65,19 @@ bool AlgorithmSelector::is_canonical(const Algorithm& algorithm, Rank root, std:
   const auto key = std::pair(&algorithm, std::pair(root, radix));
   const auto known = canonical_.find(key);
   if (known != canonical_.end()) return known->second;
-  const schedule::CheckResult verdict = schedule::check(algorithm, proved_ranks_, root, radix);
-  if (!verdict.correct) {
-    base::fail<Error>(
-        "{} algorithm '{}' is wrong for {} ranks: {}; please report this bug and name another one",
-        schedule::name_of(algorithm.collective), algorithm.name, proved_ranks_, verdict.first_error);
-  }
-  return canonical_[key] = verdict.canonical;
+  const auto prove = [&](Rank ranks) {
+    const schedule::CheckResult verdict = schedule::check(algorithm, ranks, root % ranks, radix);
+    if (!verdict.correct) {
+      base::fail<Error>(
+          "{} algorithm '{}' is wrong for {} ranks: {}; please report this bug and name another one",
+          schedule::name_of(algorithm.collective), algorithm.name, ranks, verdict.first_error);
+    }
+    return verdict.canonical;
+  };
+  // A ring has a quadratic number of steps. A small one shows that a proof for all ranks is not worth trying.
+  constexpr Rank trial_ranks = 12;
+  const bool is_promising = proved_ranks_ <= direct_limit || prove(trial_ranks);
+  return canonical_[key] = is_promising && prove(proved_ranks_);
 }
 
 bool AlgorithmSelector::keeps_canonical_order(const Call& call) {
