@@ -131,3 +131,12 @@ mark_as_advanced(TUTTI_PYTHON)
 function(tutti_pytest name file)
   add_test(NAME ${name} COMMAND ${TUTTI_PYTHON} -B -m pytest -p no:cacheprovider -ra ${CMAKE_CURRENT_SOURCE_DIR}/${file} ${ARGN})
 endfunction()
+
+# tutti_mpi_pytest(name file timeout [options of pytest…]) defines such an entry for tests that start MPI jobs; see `mpirun` in
+# tests/support/programs.py.
+function(tutti_mpi_pytest name file timeout)
+  tutti_pytest(${name} ${file} ${ARGN})
+  string(JOIN " " launcher ${MPIEXEC_EXECUTABLE} ${TUTTI_MPI_FLAGS} ${MPIEXEC_NUMPROC_FLAG})
+  set_tests_properties(${name} PROPERTIES TIMEOUT ${timeout} LABELS mpi SKIP_REGULAR_EXPRESSION "= [0-9]+ skipped"
+                       ENVIRONMENT "${TUTTI_MPI_ENVIRONMENT};TUTTI_BUILD=${PROJECT_BINARY_DIR};TUTTI_TEST_LAUNCHER=${launcher}")
+endfunction()

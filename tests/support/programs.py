@@ -24,6 +24,12 @@ def run(*command, status=0, env=None, timeout=120):
     return result.stdout
 
 
+def mpirun(ranks):
+    """Returns the command that starts an MPI job: the plain launcher of the build, or scripts/run-mpi outside ctest."""
+    launcher = os.environ.get("TUTTI_TEST_LAUNCHER")
+    return [*(launcher.split() if launcher else [SCRIPTS / "run-mpi"]), ranks]
+
+
 def assert_line(pattern, text):
     assert re.search(pattern, text, re.MULTILINE), f"no line matches {pattern} in:\n{text}"
 

@@ -1,12 +1,9 @@
 tutti_test(test_train SOURCES agreement_test.cpp rank_states_test.cpp run_state_test.cpp checkpoint_test.cpp checkpoint_store_test.cpp checkpoint_timer_test.cpp survivors_test.cpp memory_check_test.cpp run_log_test.cpp run_output_test.cpp defaults_test.cpp trained_model_test.cpp distillation_test.cpp subnetwork_test.cpp options_test.cpp straggler_model_test.cpp partition_test.cpp reporter_test.cpp trainer_test.cpp conflicts_test.cpp host_executor_test.cpp replica_test.cpp LAYERS train LIBRARIES tutti_test_support)
 tutti_test(test_methods SOURCES compressed_sum_test.cpp compute_lock_test.cpp layout_selector_test.cpp placed_test.cpp placement_test.cpp resumed_runs_test.cpp sync_test.cpp LAYERS train LIBRARIES tutti_test_support TIMEOUT 300)
-function(tutti_bad_input_test name labels)
-  add_test(NAME bad_input.${name} COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/bad_input.sh $<TARGET_FILE:tutti_program> ${PROJECT_SOURCE_DIR} ${ARGN})
-  set_tests_properties(bad_input.${name} PROPERTIES TIMEOUT 240 LABELS "${labels}" ENVIRONMENT "${TUTTI_MPI_ENVIRONMENT}")
-endfunction()
+tutti_mpi_pytest(bad_input.p1 bad_input_test.py 240 -k one_process)
+tutti_mpi_pytest(bad_input.p3 bad_input_test.py 240 -k three_ranks)
+tutti_long_tests(bad_input.p3)  # the launcher of Open MPI waits two seconds after each failure
 tutti_mpi_command(launch 3 60)
-tutti_bad_input_test(p1 mpi)
-tutti_bad_input_test(p3 "mpi;long" ${launch})  # the launcher of Open MPI waits two seconds after each failure
 add_test(NAME stop_signal COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/stop_signal.sh $<TARGET_FILE:tutti_program> ${PROJECT_SOURCE_DIR} ${launch})
 set_tests_properties(stop_signal PROPERTIES TIMEOUT 120 LABELS mpi ENVIRONMENT "${TUTTI_MPI_ENVIRONMENT}" RUN_SERIAL TRUE)
 tutti_mpi_command(launch 4 60)
@@ -14,10 +11,7 @@ add_test(NAME restarts COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/restarts.sh $<TARGET_
 set_tests_properties(restarts PROPERTIES TIMEOUT 120 LABELS mpi ENVIRONMENT "${TUTTI_MPI_ENVIRONMENT}" RUN_SERIAL TRUE)
 tutti_long_tests(restarts)  # test_methods does the same with ranks in one process
 tutti_mpi_command(launch 2 60)
-list(JOIN launch " " launcher)
-tutti_pytest(output output_test.py -q)
-set_tests_properties(output PROPERTIES TIMEOUT 120 LABELS mpi
-                     ENVIRONMENT "${TUTTI_MPI_ENVIRONMENT};TUTTI_BUILD=${PROJECT_BINARY_DIR};TUTTI_TEST_LAUNCHER=${launcher}")
+tutti_mpi_pytest(output output_test.py 120)
 tutti_pytest(failures failures_test.py -q)
 set_tests_properties(failures PROPERTIES TIMEOUT 300 LABELS mpi ENVIRONMENT "${TUTTI_MPI_ENVIRONMENT};TUTTI_BUILD=${PROJECT_BINARY_DIR}")
 tutti_pytest(failures.long failures_test.py -q)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from jobs import ranks_in
-from programs import TUTTI, Background, assert_line, own_folder, run  # noqa: F401 (a fixture)
+from programs import TUTTI, Background, assert_line, mpirun, own_folder, run  # noqa: F401 (a fixture)
 
 TRAIN = [TUTTI, "train", "--log-interval", 1000]
 SLOW = ["--steps", 3000, "--stragglers", "0.5ms"]
@@ -81,7 +81,7 @@ def test_a_folder_in_use_is_refused():
 
 
 def test_after_the_loss_of_a_rank_the_others_save_the_model(folder):
-    job = start("killed", "--epochs", 100000, launcher=shlex.split(os.environ["TUTTI_TEST_LAUNCHER"]))
+    job = start("killed", "--epochs", 100000, launcher=mpirun(2))
     os.kill(ranks_in(folder)[1], signal.SIGKILL)
     job.wait(60)
     assert step("killed") >= 23
