@@ -10,6 +10,7 @@ from statistics import fmean, median, median_low
 from .content import (FAILURE, NOTABLE_CAUSE, NOTABLE_OVERHEAD, Finding, bit_rate, counted, duration, listed, percent, size)
 from .traces import covered
 
+EXIT_STOPPED = 75  # the status of a run that has saved its state after a signal
 SLOW_LINK = 3  # how many times slower than the fast links
 SLOW_GRADIENT = 1.5  # how many times longer than on the median rank, with an asynchronous method
 LATE_BYTES = 0.75  # share of the gradient that starts at the end of the backward pass, if buckets are too large
@@ -45,11 +46,29 @@ def failure(trace):
                    "Read the output of the rank that the error names. A rank that was killed records no error.")
 
 
+def failed_exit(trace):
+    failed = {pid: status for pid in trace.final_pids if (status := trace.exit_statuses.get(pid, 0)) not in (0, EXIT_STOPPED)}
+    if not failed:
+        return None
+    return Finding(trace.name, f"{capitalized(listed(map(trace.label, failed)))} exited with status {listed(sorted(set(failed.values())))}",
+                   FAILURE, "No collective has failed, so the error is probably in the program itself.", "Read the output of the job.")
+
+
+def unfinished(trace):
+    # One orderly end is enough, since a process that outlives the collector may record none.
+    if any(pid in trace.exit_statuses or not trace.open_groups[pid] for pid in trace.final_pids):
+        return None
+    return Finding(trace.name, "The job has not finished: it was killed, has crashed, or is still running", FAILURE,
+                   "No rank has recorded its exit or destroyed its groups, and no collective has failed.",
+                   "Look for a signal, a time limit or a lack of memory in the output of the job and its launcher. A trace also ends like "
+                   "this if tracing has stopped with a warning, or if the program calls `os._exit()` without destroying its groups.")
+
+
 def early_end(trace):
     # A file that is cut may end between the events of one collective.
     missed = {pid: keys for pid, keys in trace.missed_calls.items()
               if len(keys) > 1 and min(call.start for key in keys for call in trace.calls[key].values()) >= trace.last_group_start}
-    if not missed or trace.fatal_failures:
+    if not missed:
         return None
     return Finding(trace.name, f"The events of {listed(map(trace.label, missed))} end before those of the other ranks", FAILURE,
                    f"These have recorded up to {max(map(len, missed.values()))} more collectives, and no error.",
@@ -264,7 +283,7 @@ def network(trace, unexplained):
 
 
 def findings_of(trace):
-    findings = [failure(trace), early_end(trace)]
+    findings = [failure(trace) or failed_exit(trace) or early_end(trace) or unfinished(trace)]
     if len(trace.ranks) > 1:
         causes = [slow_link(trace), costly_codec(trace)]
 

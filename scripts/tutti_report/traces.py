@@ -75,16 +75,28 @@ class Trace:
         self.calls = defaultdict(dict)  # (group, sequence): {pid: Call}
         self.call_sizes = {}  # (group, sequence): (name, bytes, ranks)
         self.failures = []
+        self.open_groups = defaultdict(set)  # pid: the groups that it has created and not destroyed
+        self.exit_statuses = {}  # pid: status
         self.methods = set()  # such as "bsp"
         self.codec_spans = defaultdict(list)  # pid: [(start, end)]
         self._step_events = defaultdict(list)  # pid: [(start, name, duration, step number or Bucket)]
         self._sends = {}  # (sender, receiver, id): when it was posted
         self._receives = []
 
+    def add_metadata(self, pid, name, args):
+        if name == "process_name" and "rank" in args:
+            self.ranks[pid], self.hosts[pid] = int(args["rank"]), str(args["host"])
+        elif name == "tutti_group_created":
+            self.open_groups[pid].add(args["group"])
+        elif name == "tutti_group_destroyed":
+            self.open_groups[pid].discard(args["group"])
+        elif name == "tutti_exit":
+            self.exit_statuses[pid] = int(args["status"])
+
     def add(self, event):
         pid, name, args = event.get("pid"), event.get("name"), event.get("args", {})
-        if event["ph"] == "M" and name == "process_name" and "rank" in args:
-            self.ranks[pid], self.hosts[pid] = int(args["rank"]), str(args["host"])
+        if event["ph"] == "M":
+            self.add_metadata(pid, name, args)
         if event["ph"] != "X":
             return
         category, start, length = event.get("cat"), float(event["ts"]), float(event["dur"])
@@ -157,6 +169,14 @@ class Trace:
         """The failures after which no new group has formed. A rank may notice one late, so the first of each group decides."""
         recovered = {failure.group for failure in self.failures if failure.time < self.last_group_start}
         return [failure for failure in self.failures if failure.group not in recovered]
+
+    @cached_property
+    def final_pids(self):
+        """The processes that have taken part since the newest group began, unlike those that an elastic run has lost before."""
+        failed = {failure.group for failure in self.failures}
+        pids = {pid for (group, _), calls in self.calls.items() if group not in failed
+                for pid, call in calls.items() if call.start >= self.last_group_start}
+        return sorted(pids or self.ranks, key=self.ranks.get)
 
     def time_in_steps(self, pid):
         """Returns the time of all steps of a rank, including those that `steps` leaves out, and its part inside tutti."""

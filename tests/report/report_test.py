@@ -153,6 +153,34 @@ def test_a_rank_whose_events_end_early_is_named():
     assert finding.title == "The events of rank 1 on node end before those of the other ranks" and "8 more" in finding.evidence
 
 
+UNFINISHED = "The job has not finished: it was killed, has crashed, or is still running"
+
+
+@pytest.mark.parametrize("destroyed, statuses, expected", [
+    ([], {}, [UNFINISHED]),
+    ([1], {}, [UNFINISHED]),
+    ([0, 1], {}, []),  # workers of multiprocessing end by os._exit()
+    ([], {0: 0, 1: 75}, []),
+    ([], {0: 0}, []),  # rank 1 has outlived the collector
+    ([], {1: 1}, ["Rank 1 on node exited with status 1"]),
+    ([0, 1], {0: 3, 1: 3}, ["Rank 0 on node and rank 1 on node exited with status 3"]),
+])
+def test_how_a_job_ends_whose_collectives_have_all_completed(destroyed, statuses, expected):
+    spans = [allreduce(pid, 10 * call, 10 * call + 1, call) for pid in (0, 1) for call in range(20)]
+    metadata = [(pid, f"tutti_group_{what}", {"group": group})
+                for what, groups in (("created", [0, 1]), ("destroyed", destroyed)) for group in groups for pid in (0, 1)]
+    metadata += [(pid, "tutti_exit", {"status": status}) for pid, status in statuses.items()]
+    assert titles(write_spans("trace.json", [0, 1], spans, metadata)) == expected
+
+
+@pytest.mark.parametrize("statuses, expected", [({0: 0}, []), ({0: 0, 1: 1}, []), ({1: 75}, [UNFINISHED])])
+def test_only_the_last_generation_tells_how_an_elastic_run_has_ended(statuses, expected):
+    spans = [allreduce(0, 0, 1, 0), allreduce(1, 0, 1, 0), allreduce(0, 100, 101, 0, group=1, ranks=1)]
+    metadata = [(pid, "tutti_group_created", {"group": group}) for pid, group in ((0, 0), (1, 0), (0, 1))]
+    metadata += [(pid, "tutti_exit", {"status": status}) for pid, status in statuses.items()]
+    assert titles(write_spans("trace.json", [0, 1], spans, metadata)) == expected
+
+
 @pytest.mark.parametrize("job, advised, not_advised", [
     (dict(control_calls=20), "--codec int8", "latency"),
     (dict(buckets=256, steps=2, ranks=2), "at most 32 KiB, so latency", "quarter"),

@@ -9,11 +9,15 @@ COMPUTE_MS = 100
 BACKWARD = 0.6  # share of the computation
 
 
-def write_spans(name, ranks, spans):
-    """Returns the path. `ranks` has the rank of each pid, all on one host. A span is (pid, category, name, start ms, end ms, args)."""
+def write_spans(name, ranks, spans, metadata=()):
+    """Returns the path. `ranks` has the rank of each pid, all on one host. A span is (pid, category, name, start ms, end ms, args).
+
+    `metadata` has further events as (pid, name, args).
+    """
     events = [{"ph": "M", "name": "process_name", "pid": pid, "args": {"rank": rank, "host": "node"}} for pid, rank in enumerate(ranks)]
     events += [{"ph": "X", "pid": pid, "cat": category, "name": what, "ts": 1e3 * start, "dur": 1e3 * (end - start), "args": args}
                for pid, category, what, start, end, args in spans]
+    events += [{"ph": "M", "pid": pid, "name": what, "args": args} for pid, what, args in metadata]
     Path(name).write_text("[\n" + ",\n".join(map(json.dumps, events)) + "\n]\n")
     return Path(name)
 

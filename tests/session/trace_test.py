@@ -42,6 +42,9 @@ class Trace:
     def spans(self, category, name=None):
         return [event for event in self.events if event.get("cat") == category and name in (None, event["name"])]
 
+    def metadata(self, name, key):
+        return sorted((event["pid"], event["args"][key]) for event in self.events if event["name"] == name)
+
     def names(self, category):
         return {event["name"] for event in self.spans(category)}
 
@@ -84,6 +87,8 @@ def test_a_trace_has_each_step_and_changes_no_bit(tmp_path, options, phases, exc
     calls = collections.Counter((event["args"]["group"], event["args"]["sequence"]) for event in trace.spans("collective"))
     assert set(calls.values()) == {2} and len(trace.spans("late")) == len(calls)
     assert trace.check_messages() > 0
+    assert trace.metadata("tutti_group_created", "group") == trace.metadata("tutti_group_destroyed", "group") != []
+    assert trace.metadata("tutti_exit", "status") == [(1, 0), (2, 0)]
 
 
 def test_a_file_that_cannot_be_written_is_an_error_before_training(tmp_path):
@@ -121,6 +126,8 @@ def test_the_file_is_valid_after_a_crash_and_has_the_failure(tmp_path, victims):
     trace = Trace(tmp_path / "trace.json")
     failed = {event["pid"] - 1 for event in trace.spans("collective") if f"rank {victims[0]} (" in event["args"].get("error", "")}
     assert trace.steps(1) and trace.steps(2) and failed == {0, 1} - set(victims)
+    ends = trace.metadata("tutti_exit", "status") + trace.metadata("tutti_group_destroyed", "group")
+    assert len(trace.metadata("tutti_group_created", "group")) == 2 and not [pid for pid, _ in ends if pid - 1 in victims]
 
 
 def test_one_trace_has_all_generations_of_an_elastic_run(tmp_path):
@@ -136,6 +143,7 @@ def test_one_trace_has_all_generations_of_an_elastic_run(tmp_path):
     assert len(trace.processes) == 3
     starts = {event["args"]["step"]: event["ts"] for event in trace.spans("step", "gradient")}
     assert sorted(starts, key=starts.get) == list(range(last))  # the clock has survived its collector
+    assert 75 in dict(trace.metadata("tutti_exit", "status")).values()
 
 
 def test_a_newcomer_that_cannot_write_its_trace_does_not_end_an_elastic_run(tmp_path):

@@ -377,3 +377,18 @@ def test_one_trace_has_all_groups_and_the_steps_of_synchronize(tmp_path):
     assert sorted(event["pid"] for event in events if event["cat"] == "collective" and event["args"]["bytes"] == 4 * 77) == [2, 3]
     assert sorted((event["pid"], event["args"]["step"]) for event in events if event["cat"] == "exchange") == [
         (pid, step) for pid in (1, 2, 3) for step in (2, 4)]
+
+
+def test_a_forked_worker_ends_its_trace_without_destroy_process_group(tmp_path):
+    """Otherwise `tutti report` would take it for killed, since it ends by os._exit()."""
+    models = []
+
+    def body(rank):
+        distributed.destroy_process_group = lambda: None
+        models.append(create_model())
+        tutti_torch.compress(models[0], "int8")
+        train(models[0], range(2))
+
+    run_ranks(2, body, environment={"TUTTI_TRACE": str(tmp_path / "trace.json")})
+    names = [event["name"] for event in json.loads((tmp_path / "trace.json").read_text()) if event["pid"] == 1]
+    assert names.count("tutti_group_destroyed") == names.count("tutti_group_created") > 0

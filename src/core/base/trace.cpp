@@ -67,12 +67,10 @@ int TraceRows::append(const TraceSpan& span, std::string& events) {
 Trace::Trace(TraceProcess process, std::int32_t rank, Seconds offset)
     : process_(process), rank_(rank), offset_(offset) {
   const std::string host = host_name();
-  const auto add_metadata = [&](const char* name, const Json& args) {
-    batch_.events += ",\n" + Json{{"ph", "M"}, {"name", name}, {"pid", process}, {"args", args}}.dump();
-  };
   add_metadata("process_name",
-               Json{{"name", fmt::format("rank {} ({})", rank, host)}, {"rank", rank}, {"host", host}});
-  add_metadata("process_sort_index", Json{{"sort_index", rank}});
+               fmt::format(R"("name":{},"rank":{},"host":{})",
+                           json_string(fmt::format("rank {} ({})", rank, host)), rank, json_string(host)));
+  add_metadata("process_sort_index", fmt::format(R"("sort_index":{})", rank));
 }
 
 bool Trace::has_room() {
@@ -114,6 +112,13 @@ void Trace::add_message(TraceSpan span, bool is_send, std::uint64_t id) {
                    FMT_COMPILE(",\n{{\"ph\":\"{}\",\"bp\":\"e\",\"cat\":\"arrow\",\"name\":\"message\","
                                "\"id\":{},\"pid\":{},\"tid\":{},\"ts\":{}.{:03}}}"),
                    is_send ? 's' : 'f', id, process_, row, at / 1000, at % 1000);
+}
+
+void Trace::add_metadata(std::string_view name, std::string_view args) {
+  const std::scoped_lock lock(mutex_);
+  if (!has_room()) return;
+  batch_.events +=
+      fmt::format(",\n{{\"ph\":\"M\",\"name\":\"{}\",\"pid\":{},\"args\":{{{}}}}}", name, process_, args);
 }
 
 void Trace::add(const TraceBatch& batch) {

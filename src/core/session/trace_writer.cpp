@@ -116,6 +116,11 @@ std::shared_ptr<void> TraceWriter::listen(base::Socket socket) {
           }};
 }
 
+void TraceWriter::record_end(std::string_view name, std::string_view args) {
+  const std::scoped_lock lock(mutex_);
+  if (has_destination_) trace_.add_metadata(name, args);
+}
+
 void TraceWriter::flush(bool is_exiting) {
   std::unique_lock lock(mutex_);
   const std::uint64_t own = ++requested_flushes_;
@@ -168,6 +173,7 @@ void TraceWriter::run() {
     lock.lock();
     if (!upstream_ || upstream_->unanswered.empty()) completed_flushes_ = begun_flushes;
     has_senders_ = !senders_.empty();
+    has_destination_ = upstream_ || file_;
     changed_.notify_all();
   }
 }

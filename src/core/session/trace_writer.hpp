@@ -8,6 +8,7 @@
 #include <mutex>
 #include <optional>
 #include <string>
+#include <string_view>
 #include <vector>
 
 #include "base/fork.hpp"
@@ -63,6 +64,10 @@ class TraceWriter : private base::NonCopyable {
   /// Accepts processes at this socket, as long as the result exists.
   [[nodiscard]] std::shared_ptr<void> listen(base::Socket socket);
 
+  /// Records the end of a group or of the process, unless this process would have to open the file only for
+  /// that. Long after the collector has exited, the file may belong to another run.
+  void record_end(std::string_view name, std::string_view args);
+
   /// Waits until all events so far have been passed on, but at most two seconds. If the process `is_exiting`,
   /// it then writes the rest by itself, and waits as long for the end of the processes that send to this one.
   void flush(bool is_exiting);
@@ -111,6 +116,7 @@ class TraceWriter : private base::NonCopyable {
   std::uint64_t requested_flushes_ = 0;
   std::uint64_t completed_flushes_ = 0;
   bool has_senders_ = false;
+  bool has_destination_ = true;  ///< a collector or an open file
   std::condition_variable changed_;
 };
 

@@ -33,13 +33,17 @@ TraceWriter* active_writer() {
   return writer != nullptr && !writer->process().is_inherited() ? writer : nullptr;
 }
 
+void finish_at_exit(int status, void*) {
+  TraceWriter* const writer = active_writer();
+  if (writer == nullptr) return;
+  writer->record_end("tutti_exit", fmt::format(R"("status":{})", static_cast<std::uint8_t>(status)));
+  writer->flush(true);
+}
+
 void activate(std::unique_ptr<TraceWriter> writer) {
   writer->start();
   // A forked child inherits the handler. Failing to register it loses only the last events.
-  if (writer_of_process.exchange(writer.release()) == nullptr)
-    static_cast<void>(std::atexit([] {
-      if (TraceWriter* const last = active_writer()) last->flush(true);
-    }));
+  if (writer_of_process.exchange(writer.release()) == nullptr) on_exit(finish_at_exit, nullptr);
 }
 
 double seconds_since_1970() {
@@ -165,11 +169,15 @@ std::shared_ptr<const transport::TracedGroup> start(const transport::Job& job, R
   job.minimize(values);
   const auto id = static_cast<std::uint64_t>(values.back());
   values.pop_back();
+  const std::string args = fmt::format(R"("group":{})", id);
+  trace.add_metadata("tutti_group_created", args);
   // A program may end by _exit() after it has destroyed its group, as the children of Python's
   // multiprocessing do.
   return {new transport::TracedGroup{trace, id, 0, {values.begin(), values.end()}},
-          [](const transport::TracedGroup* group) {
+          [args](const transport::TracedGroup* group) {
             delete group;
+            if (TraceWriter* const writer = active_writer())
+              writer->record_end("tutti_group_destroyed", args);
             flush();
           }};
 }
