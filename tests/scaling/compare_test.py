@@ -47,6 +47,7 @@ def test_methods_run_in_turns_and_only_once(fake_tutti):
 
 
 def test_totals_and_means_of_the_last_steps(fake_tutti):
+    Path("compare.csv").touch()  # as mktemp leaves it
     run(*fake_tutti, "--seeds", 1)
     run(*fake_tutti, "--seeds", 1, "--last", 5)
     assert text_of("compare.csv").splitlines() == [
@@ -72,6 +73,11 @@ def test_speed_is_compared_for_the_same_samples():
     output = run(COMPARE, "--table")
     assert "| --global-batch-size 16 | 1 | 2.00 (2.00..2.00) | 0.38 |" in output
     assert "| --steps 50 | 1 | 3.00 (3.00..3.00) | 1.00 |" in output
+
+
+def test_an_accuracy_that_equals_the_target_reaches_it():
+    Path("compare.csv").write_text(f"{HEADER}\n-;2;none;none;none;1;100;6400;0.3;0;3;1;0.57;;\n")
+    assert "| 1 | 6400 (6400..6400) |" in run(COMPARE, "--table", "--target", 57)
 
 
 def test_a_signal_leaves_no_row(fake_tutti):

@@ -65,6 +65,11 @@ def assert_refused(text, *command, env=None):
     assert {path: path.read_text() for path in Path().glob("*.csv")} == before
 
 
+def test_a_file_system_without_locks(folder):
+    Path("sitecustomize.py").write_text("import errno, fcntl\ndef flock(*_): raise OSError(errno.ENOSYS, 'no locks')\nfcntl.flock = flock\n")
+    assert "12 rows measured" in run(*FAKE, *SMALL, env={"PYTHONPATH": str(folder)})
+
+
 def test_killed_runs_continue_and_have_each_row_once(folder):
     # Calls 1 and 2 find the hosts of the ranks. A row of bench then needs one call, and a row of train two.
     for halt, rows in (1, None), (3, 0), (4, 1), (6, 4), (4, 4), (5, 5):
