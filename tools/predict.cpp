@@ -81,18 +81,9 @@ int predict(const Options& options) {
   const data::Inputs inputs = data::read_inputs(options.data, format);
   const std::vector<float> outputs = model.predict(inputs.x);
   std::string text = header_of(format);
-  const std::string empty = std::string(format.classes.size(), ',') + "\n";
-  std::size_t sample = 0;
-  for (std::size_t row = 1; row <= inputs.rows.size() + inputs.skipped.size(); ++row) {
-    const bool skipped = std::ranges::binary_search(inputs.skipped, row);
-    text += skipped
-                ? empty
-                : line_of(format, std::span(outputs).subspan(sample++ * model.outputs(), model.outputs()));
-  }
-  if (!inputs.skipped.empty())
-    fmt::print(stderr,
-               "tutti: warning: '{}': {} rows lack a value and have an empty result; the first is row {}\n",
-               options.data, inputs.skipped.size(), inputs.skipped.front());
+  for (std::size_t row = 0; row < inputs.rows.size(); ++row)
+    text += line_of(format, std::span(outputs).subspan(row * model.outputs(), model.outputs()));
+  for (const std::string& warning : inputs.warnings) fmt::print(stderr, "tutti: warning: {}\n", warning);
   if (!options.output.empty()) {
     write_file(options.output, text, options.data);
   } else if (std::fwrite(text.data(), 1, text.size(), stdout) != text.size() || std::fflush(stdout) != 0) {
@@ -127,7 +118,7 @@ Subcommand describe_export() {
   export_command.notes =
       "Example: tutti export tutti-runs/latest model.safetensors\n"
       "Names and shapes are those of the same layers in a torch.nn.Sequential. The metadata tell how inputs "
-      "are scaled.\nOutputs of a regression have the unit of the target.";
+      "are encoded.\nOutputs of a regression have the unit of the target.";
   export_command.run = [options] {
     if (is_extra_copy()) return 0;
     if (options->output.empty()) throw UsageError("name a run and a file: tutti export RUN FILE");

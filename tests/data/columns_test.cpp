@@ -2,6 +2,7 @@
 
 #include <fmt/format.h>
 
+#include <functional>
 #include <string>
 #include <vector>
 
@@ -22,6 +23,13 @@ SourceOptions table_options(const std::string& path, const std::string& label = 
   return options;
 }
 
+/// A table of 400 rows whose second column has `cell(row)`.
+std::string table_with(const std::function<std::string(int)>& cell) {
+  std::string text = "size,my city,kind\n";
+  for (int i = 0; i < 400; ++i) text += fmt::format("{}.5,{},{}\n", i, cell(i), i % 2);
+  return text;
+}
+
 }  // namespace
 
 TEST_CASE("columns that number the rows are no features, unless --ignore none keeps them") {
@@ -33,7 +41,7 @@ TEST_CASE("columns that number the rows are no features, unless --ignore none ke
     auto options = table_options(folder.write("d.csv", text));
     options.ignore = ignore;
     const Split split = load(options);
-    const bool said = split.summary.find("left out column 1") != std::string::npos;
+    const bool said = split.summary.find("left out: column 1") != std::string::npos;
     CHECK(said == (split.train.features == 2));
     return split.train.features;
   };
@@ -61,27 +69,47 @@ TEST_CASE("columns that number the rows are no features, unless --ignore none ke
   CHECK(load(options).format.label == 0);
 }
 
-TEST_CASE("dates and the columns of --ignore are left out, and this is said") {
+TEST_CASE("a text column is categorical if it has few values, and otherwise left out and named") {
   const Folder folder;
-  std::string text = "date,day,my city,price,kind\n";
-  for (int i = 0; i < 28; ++i)
-    text += fmt::format("2026-01-{:02},{:02}.{:02},Rome{},{}.{},{}\n", i + 1, i + 1, i % 12 + 1, i, i % 30,
-                        10 + i, i % 2);
-  auto options = table_options(folder.write("d.csv", text));
-  CHECK_THROWS_WITH(load(options), ContainsSubstring("leave the column out with --ignore 'my city'"));
+  const auto summary = [&](const std::function<std::string(int)>& cell) {
+    return load(table_options(folder.write("d.csv", table_with(cell)))).summary;
+  };
+  CHECK_THAT(summary([](int i) { return i % 7 == 0 ? " ?" : fmt::format(" town {}", i % 3); }),
+             ContainsSubstring("categories: 3 in column 2 ('my city')"));
+  CHECK_THAT(summary([](int i) { return i % 20 == 0 ? "3+" : std::to_string(i % 3); }),
+             ContainsSubstring("categories: 4 in"));
+  CHECK_THAT(summary([](int i) { return fmt::format("t{}", i % 100); }), ContainsSubstring("categories: "));
+  CHECK_THAT(summary([](int i) { return fmt::format("{}-01-28 12:30", 1900 + i % 101); }),
+             ContainsSubstring(
+                 "left out: column 2 ('my city') has 101 different values such as '1900-01-28 12:30'"));
+  CHECK_THAT(summary([](int i) { return fmt::format("{}{}", i % 30 < 6 ? "B" : "", i % 30); }),
+             ContainsSubstring("categories: 30 in"));
+  // Cabins are few but do not repeat, and most tickets are numbers.
+  CHECK_THAT(summary([](int i) { return i < 50 ? fmt::format("C{}", i) : ""; }),
+             ContainsSubstring("left out: column 2"));
+  CHECK_THAT(summary([](int i) { return fmt::format("{}{}", i % 4 == 0 ? "PC " : "", i); }),
+             ContainsSubstring("left out: column 2"));
+  CHECK_THROWS_WITH(summary([](int i) { return i == 9 ? "x" : std::to_string(i % 3); }),
+                    ContainsSubstring("line 11 column 2 ('my city'): 'x' is not a number"));
+  CHECK_THROWS_WITH(summary([](int i) { return i % 4 == 0 ? "unknown" : std::to_string(i % 80); }),
+                    ContainsSubstring("the first of 100 such cells"));
+  CHECK_THROWS_WITH(load(table_options(folder.write("d.csv", "name,kind\nAl,0\nBo,1\nCy,0\n"))),
+                    ContainsSubstring("no feature is left: column 1 ('name') has 3 different values"));
+}
+
+TEST_CASE("the columns of --ignore are left out, whatever they contain") {
+  const Folder folder;
+  auto options = table_options(folder.write("d.csv", table_with([](int) { return "\"1,5\""; })));
   for (const char* ignore : {"my city", "2", "MY CITY"}) {
     options.ignore = ignore;
-    const Split split = load(options);
-    CHECK(split.format.features == std::vector<std::size_t>{3});
-    CHECK_THAT(split.summary,
-               ContainsSubstring("column 1 ('date'), which contains dates such as '2026-01-01'") &&
-                   ContainsSubstring("column 2 ('day'), which contains dates such as '01.01'"));
+    CHECK(load(options).format.features == std::vector<std::size_t>{0});
   }
-  options.ignore = "my city,date,none";
-  CHECK(load(options).train.features == 2);
-  options.ignore = "town";
-  CHECK_THROWS_WITH(load(options),
-                    ContainsSubstring("--ignore 'town': expected the name of a column, none or"));
+  for (const std::string ignore : {"town", "0", "4"}) {
+    options.ignore = ignore;
+    CHECK_THROWS_WITH(load(options),
+                      ContainsSubstring("--ignore '" + ignore +
+                                        "': expected the name of a column, none or a number from 1 to 3"));
+  }
   options.ignore = "kind";
   options.label = "kind";
   CHECK_THROWS_WITH(load(options), ContainsSubstring("--label kind and --ignore name the same column"));

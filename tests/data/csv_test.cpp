@@ -1,10 +1,10 @@
 #include "data/csv.hpp"
 
+#include <numeric>
 #include <string>
 #include <vector>
 
 #include "data/dataset.hpp"
-#include "data/date.hpp"
 #include "data/header.hpp"
 #include "data/order.hpp"
 #include "data/table.hpp"
@@ -39,12 +39,20 @@ void check_values(const WrittenTable& table, const Split& split) {
 }
 
 std::vector<double> values(const std::string& text) {
-  return parse_table(text, "f").values;
+  Table table = parse_table(text, "'f'");
+  std::vector<std::size_t> columns(table.columns.size());
+  std::iota(columns.begin(), columns.end(), std::size_t{0});
+  require_numbers(table, columns, "advice");
+  std::vector<double> all;
+  for (std::size_t row = 0; row < table.rows(); ++row) {
+    for (const Column& column : table.columns) all.push_back(column.values[row]);
+  }
+  return all;
 }
 
 void refuses(const std::string& text, const std::string& message) {
   INFO(text);
-  CHECK_THROWS_WITH(parse_table(text, "'f'"), ContainsSubstring(message));
+  CHECK_THROWS_WITH(values(text), ContainsSubstring(message));
 }
 
 }  // namespace
@@ -90,6 +98,10 @@ TEST_CASE("a file has one separator, which is found from its numbers") {
   }
   CHECK(find_separator("3,25;1,50;0\n") == ';');
   CHECK(find_separator("3,25 red 1,50\n") == ' ');
+  for (const char* text : {"39, State-gov, 77516, ?\n", "12 Main St,red,yes\n", "2026-01-28 12:30,5,1\n",
+                           "a,x|y,b\n", "a b, c\n1, 2\n3, 4\n"})
+    CHECK(find_separator(text) == ',');
+  CHECK(find_separator("Doe, Jane;red;yes\n") == ';');
   CHECK(values("sep=;\n1;2\n") == std::vector<double>{1, 2});
   CHECK(values("1  2\n 3 4 \n") == std::vector<double>{1, 2, 3, 4});
   refuses("1,2,3\n1;2,3\n1,2,3\n", "'f' line 2: found 2 values, but most rows have 3");
@@ -107,7 +119,10 @@ TEST_CASE("separators of thousands are never read as decimal signs") {
 
 TEST_CASE("a header is found by comparison with the rows below") {
   using Names = std::vector<std::string>;
-  const auto names = [](const std::string& text) { return parse_table(text, "f").names; };
+  const auto names = [](const std::string& text) {
+    const Table table = parse_table(text, "f");
+    return table.has_names() ? table.names() : Names{};
+  };
   CHECK(names("a,b\n1,2\n") == Names{"a", "b"});
   CHECK(names("\"a, b\",\"c\nd\"\n1,2\n") == Names{"a, b", "c d"});
   CHECK(names("0,1,2,3\n1.5,2.5,3.5,0\n2.5,1.5,0.5,1\n") == Names{"0", "1", "2", "3"});
@@ -121,68 +136,31 @@ TEST_CASE("a header is found by comparison with the rows below") {
   for (const char* data : {"1,2,3\n4,5,6\n", "0,1\n1,0\n", ",2,3\n5,1,0\n6,1,1\n",
                            "5.1,red\n4.9,blue\n5.0,red\n", "1.5,x2,0\n1.5,2,0\n", "x1,red\n2,red\n3,blue\n"})
     CHECK(names(data).empty());
-  CHECK(parse_table("a,b\n1,2\na,b\n3,4\n", "f").rows == 2);
+  CHECK(parse_table("a,b\n1,2\na,b\n3,4\n", "f").rows() == 2);
+  CHECK(names("cap,class\nx,e\nb,p\nx,e\ncap,class\n") == Names{"cap", "class"});
+  CHECK(names("a,b,spam\n1,2,spam\n3,4,ham\n") == Names{"a", "b", "spam"});
+  CHECK(names("rare,e\nx,p\nx,e\n").empty());
+  CHECK(names("red,small,3\n").empty());
   CHECK(usual_length(std::vector<TextRow>{{1, {"a"}}, {2, {"1", "2"}}, {3, {"3", "4"}}}) == 2);
 }
 
 TEST_CASE("quotes, lengths of rows and texts are checked") {
-  refuses("1,2\n\"3,4\n5,6\n", "'f' line 2: a quote is missing");
-  refuses("1,2\n3\"5,4\n", "'f' line 2: a quote is missing");
+  refuses("1,2\n\"3,4\n5,6\n", "'f' line 2: unbalanced quote");
+  refuses("1,2\n3\"5,4\n", "'f' line 2: unbalanced quote");
   refuses("1,2,3\n4,5\n6,7,8\n", "'f' line 2: found 2 values, but most rows have 3");
-  const std::vector<std::size_t> columns{0, 1};
-  Table table = parse_table("a,b\n1,2\n3,4\n5,x\n", "'f'");
-  CHECK_THROWS_WITH(require_numbers(table, columns, "'f'"),
-                    ContainsSubstring("'f' line 4 column 2 ('b'): 'x' is not a number"));
-  table = parse_table("a,b\n1,red\n3,blue\n", "'f'");
-  CHECK_THROWS_WITH(require_numbers(table, columns, "'f'"),
-                    ContainsSubstring("column 2 ('b') contains texts, such as 'red' in line 2") &&
-                        ContainsSubstring("--ignore b") && ContainsSubstring("--label b"));
-  table = parse_table("1,True\n3,false\n4,None\n", "'f'");
-  require_numbers(table, columns, "'f'");
-  CHECK(table.values[1] == 1);
-  CHECK(table.values[3] == 0);
-  CHECK(std::isnan(table.values[5]));
-  CHECK_THAT(table.notes.back(), ContainsSubstring("read 'True' and other words in column 2 as 1 and 0"));
+  refuses("a,b\n1,2\ninf,4\n5,x\n",
+          "'f' line 3 column 1 ('a'): 'inf' is not a finite number; line 4 column 2 ('b'): 'x' is not a "
+          "number; advice");
+  refuses("a;b\n1;1.234,5\n2;3\n", "remove separators of thousands");
 }
 
 TEST_CASE("a dash is a missing value, or a class beside '+'") {
   const Table signs = parse_table("1,-\n2,+\n3,-\n4,+\n", "f");
-  CHECK(*signs.text(0, 1) == "-");
-  CHECK(*signs.text(3, 1) == "+");
+  CHECK(signs.columns[1].string(0) == "-");
+  CHECK(signs.columns[1].string(3) == "+");
   const Table gaps = parse_table("1,-\n2,no\n-,yes\n4,no\n", "f");
-  CHECK(gaps.is_missing(0, 1));
-  CHECK(gaps.is_missing(2, 0));
-}
-
-TEST_CASE("a column contains dates if all of its cells say so") {
-  using Cells = std::vector<std::string>;
-  const auto date = [](const Cells& cells) {
-    DateEvidence evidence;
-    for (const std::string& cell : cells) evidence.add(cell);
-    return evidence.example();
-  };
-  for (const std::string text :
-       {"28.01.2026", "2026-01-28", "01/28/2026 12:30", "28.1.26", "28.01.", "2026-01-28T12:30:05.5Z",
-        "1/28/26, 9:05 PM", "28-Jan-2026", "2026/01", "12:30", "2026-01-28 12:30:00+01:00", "09.12"})
-    CHECK(date({text, text}) == text);
-  for (const std::string text : {"28.01", "3.99", "17.35", "5", "-1.05", "2026", "1.2.3.4", "32.01.2026",
-                                 "28.13.2026", "120/80", "may", "16:9", "red", "12345678", "1/2"})
-    CHECK(date({text, text}).empty());
-  CHECK(date({"28.01", "03.02", "17.12"}) == "28.01");
-  CHECK(date({"28.01", "03.02", "17.35"}).empty());
-  CHECK(date({"28.01", "3.99", "17.35"}).empty());
-  CHECK(date({"10.01", "10.02", "10.05", "11.03", "10.08", "11.01", "10.11", "10.12", "10.09"})
-            .empty());  // centimetres
-  Cells days;
-  Cells numbers;
-  for (int day = 10; day < 30; ++day) {
-    days.push_back(fmt::format("{}.01", day));
-    numbers.push_back(fmt::format("202601{}", day));
-  }
-  CHECK(date(days) == "10.01");
-  CHECK(date(numbers) == "20260110");
-  // The points of dates say nothing about the decimal sign.
-  CHECK(values("28.01;3,5\n03.02;1,5\n")[1] == 3.5);
+  CHECK(gaps.columns[1].is_missing(0));
+  CHECK(gaps.columns[0].is_missing(2));
 }
 
 TEST_CASE("text in other encodings is converted, and binary files are named") {

@@ -41,7 +41,7 @@ TEST_CASE("new inputs are read as the training data, with or without header and 
   for (const bool header : {true, false}) {
     SourceOptions options;
     options.source = folder.write("train.csv", table(header, true));
-    options.label = "1";
+    options.label = "2";
     const Split split = load(options);
     CHECK(split.format.classes == std::vector<std::string>{"no", "yes"});
     const Format format = format_from(base::Json::parse(to_json(split.format).dump()));
@@ -52,15 +52,41 @@ TEST_CASE("new inputs are read as the training data, with or without header and 
     }
     if (!header) continue;
     const Inputs turned = read_inputs(folder.write("new.csv", "b;x;a\n4;1;2,5\n;1;3\n9;1;3,5\n"), format);
-    CHECK(turned.rows == std::vector<std::size_t>{1, 3});
-    CHECK(turned.skipped == std::vector<std::size_t>{2});
+    CHECK(turned.rows == std::vector<std::size_t>{1, 2, 3});
+    CHECK(turned.x[3] == 0);
+    CHECK_THAT(turned.warnings.at(0), ContainsSubstring("missing values: 1 in column 1 ('b')"));
     CHECK(turned.x[0] == format.scaled(0, 2.5));
     CHECK(turned.x[1] == format.scaled(1, 4));
     CHECK_THROWS_WITH(read_inputs(folder.write("new.csv", "a,c\n1,2\n"), format),
                       ContainsSubstring("there is no column 'b', which the model needs; found a, c"));
     CHECK_THROWS_WITH(read_inputs(folder.write("new.csv", "1,2,3,4\n"), format),
-                      ContainsSubstring("found 4 columns; expected the 2 features"));
+                      ContainsSubstring("found 4 columns; expected the 3 columns"));
   }
+}
+
+TEST_CASE("every new row is encoded, also with gaps and unknown categories") {
+  const Folder folder;
+  std::string text = "color,size,doors,label\n";
+  for (int i = 0; i < 10; ++i) text += "red,7,2,0\nblue,NA,more,1\n";
+  SourceOptions options{.source = folder.write("train.csv", text), .standardize = false};
+  const Format format = format_from(to_json(load(options).format));
+  CHECK(format.categories == std::vector<std::string>{"", "blue", "red", "2", "more"});
+  const auto read = [&](const std::string& rows) {
+    return read_inputs(folder.write("new.csv", rows), format);
+  };
+  const Inputs inputs = read("doors,color,size\n2.0,green,1\n,,\n");
+  CHECK(inputs.x == std::vector<float>{1, 0, 0, 1, 0, 7, 0, 0, 0, 0});
+  CHECK_THAT(inputs.warnings.at(1), ContainsSubstring("1 in column 2 ('color') such as 'green' in line 2"));
+  for (const char* one_row : {"red,,more\n", "color,size,doors\nred,?,more\n"})
+    CHECK(read(one_row).x == std::vector<float>{7, 0, 1, 0, 1});
+  CHECK_THROWS_WITH(read("size,x\n1,2\n"), ContainsSubstring("there is no column 'color' or 'doors'"));
+  CHECK_THROWS_WITH(read("red,big,2\n"), ContainsSubstring("line 1 column 2: 'big' is not a number"));
+
+  base::Json damaged = to_json(format);
+  damaged["fill"].push_back(1);
+  CHECK_THROWS_WITH(format_from(damaged), ContainsSubstring("is damaged"));
+  options.max_bytes = 399;
+  CHECK_THROWS_WITH(load(options), ContainsSubstring("20 rows of 5 features would need 400 bytes"));
 }
 
 TEST_CASE("new images are read from a table or an IDX file") {

@@ -49,11 +49,11 @@ TEST_CASE("a CSV file is split into training and test data, and labels may be in
   CHECK_THAT(split.summary,
              ContainsSubstring("2 features, label in column 3 ('class'), 3 classes: 0 (7 samples), "
                                "1 (7), 2 (6)\nfile: line 1 is the header"));
-  for (const char* label : {"kind", "KIND", "1"}) {
+  for (const char* label : {"kind", "KIND", "2"}) {
     options.label = label;
     CHECK(load(options).train.classes == 4);
   }
-  for (const char* label : {"last", "class", "2"}) {
+  for (const char* label : {"last", "class", "3"}) {
     options.label = label;
     CHECK(load(options).hash == split.hash);
   }
@@ -66,8 +66,8 @@ TEST_CASE("a CSV file is split into training and test data, and labels may be in
   CHECK(load(options).train.targets != regression.train.targets);
   options.label = "kinds";
   CHECK_THROWS_WITH(load(options),
-                    ContainsSubstring("expected the name of a column, first, last or a number from 0 "
-                                      "to 2; did you mean 'kind'?"));
+                    ContainsSubstring("expected the name of a column, first, last or a number from 1 "
+                                      "to 3; did you mean 'kind'?"));
 }
 
 TEST_CASE("without --label, a column with the name of labels is used") {
@@ -111,24 +111,25 @@ TEST_CASE("standardized features have mean 0 and variance 1 over the training da
   CHECK(squares / 8 == Approx(1));
 }
 
-TEST_CASE("rows that lack a value and columns without meaning are left out, and this is said") {
+TEST_CASE("gaps are filled, rows without a label and columns without meaning are left out") {
   const Folder folder;
   const auto summary = [&](const std::string& text) {
     return load(csv(folder.write("d.csv", text))).summary;
   };
   const Split split = load(csv(folder.write("d.csv", "1.5,?,0\n" + rows("NA,3,1\n2.5,3,\n"))));
-  CHECK(split.train.samples() + split.test.samples() == 20);
-  CHECK_THAT(split.summary, ContainsSubstring("skipped 3 rows that lack a value, first in line 1"));
+  CHECK(split.train.samples() + split.test.samples() == 22);
+  CHECK_THAT(split.summary, ContainsSubstring("skipped 1 row without a label, first in line 23") &&
+                                ContainsSubstring("filled with the mean: 1 in column 1, 1 in column 2"));
   std::string ended = "a,b,c\n" + rows();
   for (std::size_t at = ended.find('\n', 6); at != std::string::npos; at = ended.find('\n', at + 2))
     ended.insert(at, ",");
   CHECK_THAT(summary(ended), ContainsSubstring("2 features, label in column 3 ('c')") &&
-                                 ContainsSubstring("left out column 4, which is empty"));
+                                 ContainsSubstring("left out: column 4 is empty"));
   std::string numbered = ",a,b\n";
   for (int i = 0; i < 20; ++i) numbered += fmt::format("{},{}.5,{}\n", i, i, i % 2);
   CHECK_THAT(summary(numbered), ContainsSubstring("1 feature,") &&
-                                    ContainsSubstring("left out column 1, which only numbers the rows"));
-  refused("1,,0\n2,,1\n3,,0\n4,1,1\n", "3 of 4 rows lack a value, most often in column 2 (3 rows)");
+                                    ContainsSubstring("left out: column 1 only numbers the rows"));
+  refused("1,2,0\n2,3,\n3,5,\n", "1 of 3 rows have a label in column 3");
 }
 
 TEST_CASE("real targets are scaled to mean 0 and variance 1, and their unit is kept") {
@@ -166,14 +167,25 @@ TEST_CASE("a label column that cannot be learned is an error that names it") {
   CHECK_THROWS_WITH(load(options), ContainsSubstring("the target is 5 in all 3 rows of column 2 ('b')"));
   options = csv(folder.write("d.csv", "a,b\n1,red\n2,blue\n3,red\n"));
   options.regression = true;
-  CHECK_THROWS_WITH(load(options),
-                    ContainsSubstring("column 2 ('b') contains texts, such as 'red' in line 2"));
+  CHECK_THROWS_WITH(load(options), ContainsSubstring("line 2 column 2 ('b'): 'red' is not a number"));
+}
+
+TEST_CASE("labels that look like a quantity are named as one") {
+  const auto labels = [](int step) {
+    std::string text;
+    for (int i = 0; i < 1000; ++i) text += fmt::format("{},{}\n", i % 7, i % 200 * step);
+    return text;
+  };
+  refused(labels(100), "it looks like a quantity, which needs --loss squared");
+  const Folder folder;
+  CHECK_THAT(load(csv(folder.write("d.csv", labels(1)))).summary,
+             ContainsSubstring("if column 2 is a quantity"));
 }
 
 TEST_CASE("labels are numbered in ascending order, whatever their values") {
   const Table table = parse_table("1,2\n1,-1\n1,2\n1,1.0\n1,-1\n1,1\n", "f");
   const std::vector<std::size_t> all{0, 1, 2, 3, 4, 5};
-  const Classes classes = find_classes(table, 1, all, "f");
+  const Classes classes = find_classes(table, table.columns[1], all);
   CHECK(classes.names == std::vector<std::string>{"-1", "1", "2"});
   CHECK(classes.labels == std::vector<std::uint32_t>{2, 0, 2, 1, 0, 1});
 }
@@ -187,7 +199,8 @@ TEST_CASE("spellings of a label are one class, and codes keep their zeros") {
       text += fmt::format("1,{}\n", labels[i % labels.size()]);
       rows.push_back(i);
     }
-    return find_classes(parse_table(text, "f"), 1, rows, "f");
+    const Table table = parse_table(text, "f");
+    return find_classes(table, table.columns[1], rows);
   };
   CHECK(classes({"TRUE", "True", "true", "False", "True"}).names == Names{"False", "True"});
   CHECK(classes({"TRUE", "True", "true", "False", "True"}).notes ==
@@ -218,7 +231,7 @@ TEST_CASE("a missing label is no class, however it is written") {
                                          : "1");
       const Split split = load(csv(folder.write("d.csv", text)));
       CHECK(split.train.classes == 2);
-      CHECK_THAT(split.summary, ContainsSubstring("skipped 6 rows that lack a value, first in line 5"));
+      CHECK_THAT(split.summary, ContainsSubstring("skipped 6 rows without a label, first in line 5"));
     }
   }
 }
@@ -230,7 +243,7 @@ TEST_CASE("invalid files and options are errors that name the expected values") 
   refused("a,b\n", "0 samples");
   refused("1\n2\n", "at least one feature and a label");
   refused(rows("1e39,2,0\n"), "line 21 column 1: the value 1e+39 is too large");
-  refused(rows(), "--label '7': expected first, last or a number from 0 to 2", "7");
+  refused(rows(), "--label '7': expected first, last or a number from 1 to 3", "7");
   CHECK_THROWS_WITH(load(csv("digits", "last")), ContainsSubstring("--label last: only tables have columns"));
   auto options = csv(folder.write("good.csv", rows()));
   options.test_fraction = 1;

@@ -65,7 +65,7 @@ class TableWriter {
     end_ = std::vector<std::string>{"\n", "\r\n", "\r"}[pick(3)];
     encoding_ = pick(5);
     members_ = pick(4);
-    table_.label = std::to_string(label_);
+    table_.label = std::to_string(label_ + 1);
     table_.way = fmt::format(
         "{} rows, {} columns, label {}, separator '{}', decimal {}, quotes {}, labels {}, header {}{}, line "
         "end "

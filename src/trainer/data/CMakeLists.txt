@@ -1,4 +1,4 @@
-tutti_layer(data SOURCES augment.cpp characters.cpp columns.cpp csv.cpp dataset.cpp date.cpp digits.cpp format.cpp header.cpp idx.cpp order.cpp samples.cpp table.cpp text.cpp words.cpp
+tutti_layer(data SOURCES augment.cpp characters.cpp columns.cpp csv.cpp dataset.cpp digits.cpp format.cpp header.cpp idx.cpp libsvm.cpp order.cpp samples.cpp table.cpp text.cpp words.cpp
             LIBRARIES ZLIB::ZLIB Iconv::Iconv tutti_libcsv)
 set_source_files_properties(digits.cpp PROPERTIES
   COMPILE_DEFINITIONS "TUTTI_DIGITS_FILE=\"${PROJECT_SOURCE_DIR}/tools/data/digits.csv.gz\""

@@ -3,10 +3,10 @@
 #include <algorithm>
 #include <array>
 #include <cctype>
-#include <charconv>
 #include <cmath>
 #include <limits>
 #include <map>
+#include <optional>
 #include <span>
 #include <string_view>
 #include <unordered_set>
@@ -22,11 +22,16 @@ namespace {
 
 using Columns = std::vector<std::size_t>;
 
-/// The value of --ignore that keeps all columns that would be left out by a guess.
+/// The value of --ignore that keeps row numbers.
 constexpr std::string_view ignore_none = "none";
 
+/// Each category costs a feature, and beyond this number the texts are more likely dates or identifiers.
+constexpr std::size_t max_categories = 100;
+/// The same for a column that has mostly numbers, such as 0, 1, 2 and 3+.
+constexpr std::size_t max_numeric_categories = 20;
+
 /// Splits the name of a column into lower-case words: "customerID" and "Customer id" have the same two.
-std::vector<std::string> words_of(const std::string& name) {
+std::vector<std::string> split_name(const std::string& name) {
   std::vector<std::string> words;
   char previous = ' ';
   for (const char c : name) {
@@ -49,150 +54,153 @@ bool is_named_as_row_number(const std::string& name) {
   constexpr std::array<std::string_view, 14> whole{"index",     "idx",     "row",      "rowid",    "rownum",
                                                    "rownumber", "rowname", "rownames", "rowindex", "number",
                                                    "serial",    "key",     "sno",      "slno"};
-  const std::vector<std::string> words = words_of(name);
+  const std::vector<std::string> words = split_name(name);
   if (words.empty()) return false;
   const std::string joined = fmt::format("{}", fmt::join(words, ""));
   return words.front() == "id" || std::ranges::find(ends, words.back()) != ends.end() ||
          std::ranges::find(whole, joined) != whole.end();
 }
 
-/// Describes the values of a column.
-struct Numbering {
-  std::size_t values = 0;    ///< number of cells that are not missing
-  std::size_t distinct = 0;  ///< number of different ones
-  bool whole = true;         ///< whether all are texts, or whole numbers from 0
+struct ColumnProfile {
+  std::size_t numbers = 0;
+  std::size_t texts = 0;
+  std::size_t distinct = 0;  ///< among numbers and texts
+  std::size_t distinct_texts = 0;
+  bool natural = true;  ///< whether all numbers are whole and not negative
   double largest = 0;
 };
 
-Numbering numbering_of(const Table& table, std::size_t column) {
-  Numbering found;
+ColumnProfile profile_of(const Column& column) {
+  ColumnProfile profile;
   std::unordered_set<double> numbers;
   std::unordered_set<std::string_view> texts;
-  for (std::size_t i = 0; i < table.rows; ++i) {
-    const double value = table.row(i)[column];
-    if (const std::string* text = table.text(i, column)) {
-      texts.insert(*text);
-    } else if (std::isnan(value)) {
-      continue;
-    } else if (value < 0 || value != std::floor(value)) {
-      found.whole = false;
-      return found;
-    } else {
+  for (std::size_t row = 0; row < column.values.size(); ++row) {
+    if (const double value = column.values[row]; !std::isnan(value)) {
+      ++profile.numbers;
       numbers.insert(value);
-      found.largest = std::max(found.largest, value);
+      profile.natural = profile.natural && value >= 0 && value == std::floor(value);
+      profile.largest = std::max(profile.largest, value);
+    } else if (!column.is_missing(row)) {
+      ++profile.texts;
+      texts.insert(column.string(row));
     }
-    ++found.values;
   }
-  found.distinct = numbers.size() + texts.size();
-  return found;
+  profile.distinct = numbers.size() + texts.size();
+  profile.distinct_texts = texts.size();
+  return profile;
 }
 
-/// Returns whether a column only numbers or names the rows. Its values are different whole numbers or texts,
-/// in any order, and its name or place is usual for them.
+/// Returns whether a column only numbers the rows. Its values are different whole numbers, in any order, and
+/// its name or place is usual for them.
 bool numbers_rows(const Table& table, std::size_t column) {
-  const std::string name = table.names.empty() ? "" : table.names[column];
+  const std::string& name = table.columns[column].name;
   const bool unnamed = name.empty() || name.starts_with("Unnamed:");  // as pandas writes and reads them
   if (unnamed ? column > 0 && name.empty() : !is_named_as_row_number(name)) return false;
-  const Numbering found = numbering_of(table, column);
-  if (!found.whole || found.distinct == 0) return false;
-  if (!unnamed) return found.distinct == found.values;
+  const ColumnProfile found = profile_of(table.columns[column]);
+  if (!found.natural) return false;
+  if (!unnamed) return found.distinct == found.numbers;
   // Tables that were joined may have the same numbers several times.
-  if (!table.names.empty()) return 4 * found.distinct >= found.values;
+  if (table.has_names()) return 4 * found.distinct >= found.numbers;
   // Without a header, only numbers that leave few gaps are clear, and only if there are many.
   constexpr std::size_t many = 20;
-  return found.distinct == found.values && found.values >= many && found.largest > 0 &&
-         found.largest <= 2 * static_cast<double>(found.values);
+  return found.distinct == found.numbers && found.numbers >= many &&
+         found.largest <= 2 * static_cast<double>(found.numbers);
 }
 
-/// Returns the column that an option such as --label names: by its name, or by its number from 0. Returns
-/// table.columns if there is none.
-std::size_t find_column(const Table& table, const std::string& text, std::string_view flag,
-                        const std::string& what) {
-  if (!table.names.empty()) {
-    const auto exactly = std::ranges::count(table.names, text);
-    base::require(exactly <= 1, "{}: {} columns are named '{}'; give {} the number of the column, from 0",
-                  what, exactly, text, flag);
-    const auto find = [&](auto&& same) {
-      return static_cast<std::size_t>(std::ranges::find_if(table.names, same) - table.names.begin());
-    };
-    const std::size_t exact = find([&](const std::string& name) { return name == text; });
-    if (exact < table.columns) return exact;
-    const std::size_t similar =
-        find([&](const std::string& name) { return lower_case(name) == lower_case(text); });
-    if (similar < table.columns) return similar;
+enum class ColumnType { numeric, categorical, free_text, row_numbers, empty, ignored };
+
+bool has_content(ColumnType type) {
+  return type == ColumnType::numeric || type == ColumnType::categorical || type == ColumnType::free_text;
+}
+
+ColumnType type_of(const Table& table, std::size_t c) {
+  const Column& column = table.columns[c];
+  if (column.cells(CellKind::missing).count == table.rows()) return ColumnType::empty;
+  if (column.cells(CellKind::text).count == 0)
+    return numbers_rows(table, c) ? ColumnType::row_numbers : ColumnType::numeric;
+  const ColumnProfile found = profile_of(column);
+  const std::size_t values = found.numbers + found.texts;
+  const bool has_few_values = found.distinct <= std::clamp<std::size_t>(values / 2, 2, max_categories);
+  // Rare texts among numbers are typos, and a few frequent ones are placeholders. Many different ones mean
+  // identifiers, such as ticket numbers of which some have letters.
+  const bool has_stray_texts =
+      found.numbers > found.texts && (10 * found.texts <= values || found.distinct_texts <= 3);
+  if (!has_stray_texts) return has_few_values ? ColumnType::categorical : ColumnType::free_text;
+  const bool is_ordinal =
+      has_few_values && found.distinct <= max_numeric_categories && found.texts >= 2 * found.distinct_texts;
+  return is_ordinal ? ColumnType::categorical : ColumnType::numeric;
+}
+
+/// Returns the column that an option such as --label names: by its name, or by its number from 1. Returns
+/// nothing for one of the option's `keywords`, and throws InvalidArgument for all else.
+std::optional<std::size_t> find_column(const Table& table, const std::string& text, std::string_view flag,
+                                       const std::vector<std::string_view>& keywords) {
+  const std::vector<std::string> names = table.names();
+  const auto exactly = std::ranges::count(names, text);
+  base::require(exactly <= 1, "{}: {} columns are named '{}'; give {} the number of the column, from 1",
+                table.file, exactly, text, flag);
+  // A number means what it does in messages, even if pandas has named the columns 0, 1, 2.
+  if (std::size_t number = 0; base::read_number(text, number) && number >= 1 && number <= names.size())
+    return number - 1;
+  for (std::size_t c = 0; c < names.size(); ++c) {
+    if (exactly == 1 ? names[c] == text : lower_case(names[c]) == lower_case(text)) return c;
   }
-  std::size_t column = table.columns;
-  return base::read_number(text, column) ? std::min(column, table.columns) : table.columns;
+  if (std::ranges::count(keywords, text) > 0) return std::nullopt;
+  base::fail<InvalidArgument>(
+      "{}: {} '{}': expected {}{} or a number from 1 to {}{}", table.file, flag, text,
+      table.has_names() ? "the name of a column, " : "", fmt::join(keywords, ", "), names.size(),
+      table.has_names() ? base::suggestion(text, std::vector<std::string_view>(names.begin(), names.end()))
+                        : "");
 }
 
-/// Throws InvalidArgument that says what an option may name. `others` are values that are not columns.
-[[noreturn]] void refuse_column(const Table& table, const std::string& text, std::string_view flag,
-                                std::string_view others, const std::string& what) {
-  const std::vector<std::string_view> names(table.names.begin(), table.names.end());
-  base::fail<InvalidArgument>("{}: {} '{}': expected {}{} or a number from 0 to {}{}", what, flag, text,
-                              names.empty() ? "" : "the name of a column, ", others, table.columns - 1,
-                              base::suggestion(text, names));
-}
-
-/// Returns the label column if --label does not name it: the one named label, class or target, or else the
-/// last one.
-std::size_t usual_label(const Table& table, const Columns& columns) {
-  constexpr std::array<std::string_view, 3> usual{"label", "class", "target"};
-  // If several columns have such names, the last one is the label.
-  const auto found = std::find_if(columns.rbegin(), columns.rend(), [&](std::size_t column) {
-    return !table.names.empty() && std::ranges::find(usual, lower_case(table.names[column])) != usual.end();
-  });
-  return found == columns.rend() ? columns.back() : *found;
-}
-
-/// The columns that --ignore names, and whether it keeps those that would be left out by a guess.
-struct Ignored {
-  Columns columns;
-  bool no_guess = false;
-};
-
-Ignored read_ignored(const Table& table, const std::string& ignore, const std::string& what) {
-  Ignored ignored;
-  std::string_view rest = ignore;
-  while (!rest.empty()) {
-    const std::string part(rest.substr(0, rest.find(',')));
-    rest.remove_prefix(std::min(part.size() + 1, rest.size()));
-    const std::size_t column = find_column(table, part, "--ignore", what);
-    if (column < table.columns) {
-      ignored.columns.push_back(column);
-    } else if (part == ignore_none) {
-      ignored.no_guess = true;
-    } else {
-      refuse_column(table, part, "--ignore", ignore_none, what);
-    }
+/// The type of each column, after --ignore.
+std::vector<ColumnType> column_types(const Table& table, std::string_view ignore) {
+  std::vector<ColumnType> types(table.columns.size());
+  for (std::size_t c = 0; c < types.size(); ++c) types[c] = type_of(table, c);
+  bool keep_row_numbers = false;
+  while (!ignore.empty()) {
+    const std::string part(ignore.substr(0, ignore.find(',')));
+    ignore.remove_prefix(std::min(part.size() + 1, ignore.size()));
+    const auto column = find_column(table, part, "--ignore", {ignore_none});
+    if (column) types[*column] = ColumnType::ignored;
+    keep_row_numbers = keep_row_numbers || !column;
   }
-  return ignored;
+  // If there is only the label besides, they must be meant as the feature.
+  if (keep_row_numbers || std::ranges::count_if(types, has_content) < 2)
+    std::ranges::replace(types, ColumnType::row_numbers, ColumnType::numeric);
+  return types;
 }
 
-bool contains(const Columns& columns, std::size_t column) {
-  return std::ranges::find(columns, column) != columns.end();
-}
-
-/// Returns why a column is left out by a guess, for a message. Empty if it is used.
-std::string reason_to_leave_out(const Table& table, std::size_t column) {
-  if (!table.dates[column].empty())
-    return fmt::format(
-        "contains dates such as '{}' (to use them, replace them by numbers, such as the month)",
-        shown(table.dates[column]));
-  return numbers_rows(table, column)
-             ? fmt::format("only numbers the rows (--ignore {} keeps it)", ignore_none)
-             : "";
+std::size_t choose_label(const Table& table, const std::string& label, const std::vector<ColumnType>& types) {
+  if (const auto named =
+          label.empty() ? std::nullopt : find_column(table, label, "--label", {"first", "last"})) {
+    base::require(types[*named] != ColumnType::ignored, "{}: --label {} and --ignore name the same column",
+                  table.file, label);
+    return *named;
+  }
+  Columns candidates;
+  Columns named_as_labels;
+  for (std::size_t c = 0; c < types.size(); ++c) {
+    if (!has_content(types[c])) continue;
+    candidates.push_back(c);
+    const std::string name = lower_case(table.columns[c].name);
+    if (name == "label" || name == "class" || name == "target") named_as_labels.push_back(c);
+  }
+  base::require(candidates.size() >= 2,
+                "{}: found {} value in each line; at least one feature and a label are needed, separated by "
+                "commas, semicolons, tabs, spaces or '|'",
+                table.file, candidates.size());
+  if (label.empty() && !named_as_labels.empty()) return named_as_labels.back();
+  return label == "first" ? candidates.front() : candidates.back();
 }
 
 /// A label as a pair that sorts numbers before texts: (infinity, text) for a text, (number, "") for a number,
 /// and (number, digits) for a code such as 01067.
 using Label = std::pair<double, std::string>;
 
-Label label_of(const Table& table, std::size_t row, std::size_t column) {
-  if (const std::string* text = table.text(row, column))
-    return {std::numeric_limits<double>::infinity(), *text};
-  const auto code = table.codes.find(row * table.columns + column);
-  return {table.row(row)[column] + 0.0, code == table.codes.end() ? "" : code->second};
+Label label_of(const Column& column, std::size_t row) {
+  const double value = column.values[row];
+  return {std::isnan(value) ? std::numeric_limits<double>::infinity() : value + 0.0, column.string(row)};
 }
 
 /// Returns whether labels that differ only in capital letters are the same. Short ones may be symbols, such
@@ -239,11 +247,10 @@ void join_spellings(Members& found, std::vector<std::string>& notes) {
 }
 
 /// Throws for a single text among numbers, or a single number among texts, since it is a mistake.
-void refuse_outlier(const Table& table, std::size_t column, std::span<const std::size_t> rows,
-                    const Members& found, const std::string& what) {
+void refuse_outlier(const Table& table, const Column& column, std::size_t rows, const Members& found) {
   for (const bool texts : {true, false}) {
     std::size_t count = 0;
-    std::size_t first = table.rows;
+    std::size_t first = table.rows();
     bool repeated = false;
     for (const auto& [label, members] : found) {
       if (std::isinf(label.first) != texts) continue;
@@ -251,59 +258,67 @@ void refuse_outlier(const Table& table, std::size_t column, std::span<const std:
       first = std::min(first, members[0]);
       repeated = repeated || members.size() > 1;
     }
-    if (count == 0 || repeated || count * 5 > rows.size()) continue;
-    const double value = table.row(first)[column];
-    base::fail<InvalidArgument>("{} line {} {}: the label '{}' is a {}, but most labels are {}", what,
-                                table.lines[first], table.column_name(column),
-                                texts ? shown(*table.text(first, column)) : fmt::format("{}", value),
+    if (count == 0 || repeated || count * 5 > rows) continue;
+    base::fail<InvalidArgument>("{} line {} {}: the label '{}' is a {}, but most labels are {}", table.file,
+                                table.lines[first], column.title, shown(column.category(first)),
                                 texts ? "text" : "number", texts ? "numbers" : "texts");
   }
 }
 
+constexpr std::string_view other_label = "choose another label column with --label";
+constexpr std::string_view quantity_advice = "it looks like a quantity, which needs --loss squared";
+
+/// Throws if there are too many labels for classes. Notes if they could as well be a quantity.
+void check_class_count(const Table& table, const Column& column, std::size_t rows, const Members& found,
+                       std::vector<std::string>& notes) {
+  base::require(found.size() > 1,
+                "{}: all {} rows have the same label in {}, so there is nothing to learn; {}", table.file,
+                rows, column.title, other_label);
+  const bool many = found.size() > 10;
+  const bool numbers =
+      std::ranges::all_of(found, [](const auto& label) { return label.first.second.empty(); });
+  // Classes are numbered almost without gaps, unlike prices.
+  const double range = found.rbegin()->first.first - found.begin()->first.first;
+  const bool scattered =
+      numbers && found.size() > max_categories && range > 2 * static_cast<double>(found.size());
+  const bool too_rare = found.size() > 2 && found.size() * (many ? 4 : 2) > rows;
+  base::require(!scattered && !too_rare,
+                "{}: {} has {} different values in {} rows, which are too many for classes; {}{}", table.file,
+                column.title, found.size(), rows, numbers ? fmt::format("{}; or ", quantity_advice) : "",
+                other_label);
+  if (numbers && many)
+    notes.push_back(fmt::format("if {} is a quantity rather than a class, use --loss squared", column.title));
+}
+
 }  // namespace
 
-UsedColumns choose_columns(Table& table, const std::string& label, const std::string& ignore,
-                           const std::string& what) {
-  const Ignored ignored = read_ignored(table, ignore, what);
-  const std::size_t named = label.empty() ? table.columns : find_column(table, label, "--label", what);
-  base::require(!contains(ignored.columns, named), "{}: --label {} and --ignore name the same column", what,
-                label);
-  Columns columns;
-  std::vector<std::string> notes;
-  std::size_t guessed = 0;
-  for (std::size_t c = 0; c < table.columns; ++c) {
-    if (contains(ignored.columns, c)) continue;
-    bool empty = table.rows > 0;
-    for (std::size_t i = 0; empty && i < table.rows; ++i) empty = table.is_missing(i, c);
-    const std::string reason = empty                            ? "is empty"
-                               : c == named || ignored.no_guess ? ""
-                                                                : reason_to_leave_out(table, c);
-    if (reason.empty()) {
-      columns.push_back(c);
-      continue;
-    }
-    notes.push_back(fmt::format("left out {}, which {}", table.column_name(c), reason));
-    guessed += empty ? 0U : 1U;
-  }
-  if (columns.size() < 2 && guessed > 0 && !ignored.no_guess)
-    return choose_columns(table, label, ignore + (ignore.empty() ? "" : ",") + std::string(ignore_none),
-                          what);
-  base::require(columns.size() >= 2,
-                "{}: found {} value in each line; at least one feature and a label are needed, separated by "
-                "commas, semicolons, tabs, spaces or '|'",
-                what, columns.size());
+UsedColumns choose_columns(const Table& table, const std::string& label, const std::string& ignore) {
+  const std::vector<ColumnType> types = column_types(table, ignore);
   UsedColumns used;
-  used.label = named < table.columns ? named
-               : label.empty()       ? usual_label(table, columns)
-               : label == "first"    ? columns.front()
-               : label == "last"     ? columns.back()
-                                     : table.columns;
-  if (used.label == table.columns) refuse_column(table, label, "--label", "first, last", what);
-  base::require(contains(columns, used.label), "{}: --label {}: {} has no labels", what, label,
-                table.column_name(used.label));
-  std::ranges::copy_if(columns, std::back_inserter(used.features),
-                       [&](std::size_t column) { return column != used.label; });
-  table.notes.insert(table.notes.end(), notes.begin(), notes.end());
+  used.label = choose_label(table, label, types);
+  for (std::size_t c = 0; c < types.size(); ++c) {
+    if (c == used.label) continue;
+    const Column& column = table.columns[c];
+    switch (types[c]) {
+      case ColumnType::numeric: used.numeric.push_back(c); break;
+      case ColumnType::categorical: used.categorical.push_back(c); break;
+      case ColumnType::free_text:
+        used.left_out.push_back(fmt::format("{} has {} different values such as '{}'", column.title,
+                                            profile_of(column).distinct,
+                                            shown(column.cells(CellKind::text).first)));
+        break;
+      case ColumnType::row_numbers:
+        used.left_out.push_back(
+            fmt::format("{} only numbers the rows (--ignore {} keeps it)", column.title, ignore_none));
+        break;
+      case ColumnType::empty: used.left_out.push_back(column.title + " is empty"); break;
+      case ColumnType::ignored: break;
+    }
+  }
+  base::require(
+      !used.numeric.empty() || !used.categorical.empty(),
+      "{}: no feature is left{}{}; expected a column of numbers, or of at most {} texts that repeat",
+      table.file, used.left_out.empty() ? "" : ": ", fmt::join(used.left_out, "; "), max_categories);
   return used;
 }
 
@@ -319,37 +334,26 @@ std::string Classes::describe() const {
   return fmt::format("{} classes: {}", names.size(), fmt::join(each, ", "));
 }
 
-Classes find_classes(const Table& table, std::size_t column, std::span<const std::size_t> rows,
-                     const std::string& what) {
-  constexpr const char* advice =
-      "choose the label column with --label, or use --loss squared for real targets";
+Classes find_classes(const Table& table, const Column& column, std::span<const std::size_t> rows) {
   Members found;
   for (const std::size_t row : rows) {
-    const std::string* text = table.text(row, column);
-    const double value = table.row(row)[column];
-    base::require(text != nullptr || value == std::floor(value),
-                  "{} line {} {}: the label {} is no class, but a fraction; {}", what, table.lines[row],
-                  table.column_name(column), value, advice);
-    found[label_of(table, row, column)].push_back(row);
+    const Label label = label_of(column, row);
+    base::require(label.first == std::floor(label.first),
+                  "{} line {} {}: the label {} is no class; {}; or {}", table.file, table.lines[row],
+                  column.title, label.first, quantity_advice, other_label);
+    found[label].push_back(row);
   }
   Classes classes;
   join_spellings(found, classes.notes);
-  refuse_outlier(table, column, rows, found, what);
-  base::require(found.size() > 1,
-                "{}: all {} rows have the same label in {}, so there is nothing to learn; {}", what,
-                rows.size(), table.column_name(column), advice);
-  // Few rows may have few samples of a class, but many different values are not classes.
-  const std::size_t least = found.size() > 10 ? 4 : 2;
-  base::require(found.size() == 2 || found.size() * least <= rows.size(),
-                "{}: {} has {} different values in {} rows, which are too many for classes; {}", what,
-                table.column_name(column), found.size(), rows.size(), advice);
-  std::vector<std::uint32_t> number(table.rows);
+  refuse_outlier(table, column, rows.size(), found);
+  check_class_count(table, column, rows.size(), found, classes.notes);
+  classes.labels.resize(table.rows());
   for (const auto& [label, members] : found) {
-    for (const std::size_t row : members) number[row] = static_cast<std::uint32_t>(classes.names.size());
+    for (const std::size_t row : members)
+      classes.labels[row] = static_cast<std::uint32_t>(classes.names.size());
     classes.names.push_back(label.second.empty() ? fmt::format("{}", label.first) : label.second);
     classes.counts.push_back(members.size());
   }
-  for (const std::size_t row : rows) classes.labels.push_back(number[row]);
   return classes;
 }
 

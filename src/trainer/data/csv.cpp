@@ -1,26 +1,15 @@
 #include "data/csv.hpp"
 
 #include <algorithm>
-#include <array>
 #include <map>
 #include <new>
-#include <optional>
 
 #include "base/error.hpp"
-#include "data/date.hpp"
 #include "data/table.hpp"
+#include "data/text.hpp"
 
 namespace tutti::data {
 namespace {
-
-/// Removes the first line from a text and returns it with its end: LF, CR LF or CR.
-std::string_view take_line(std::string_view& text) {
-  std::size_t end = std::min(text.find_first_of("\r\n"), text.size());
-  if (text.substr(end, 2) == "\r\n") ++end;
-  const std::string_view line = text.substr(0, end + 1);
-  text.remove_prefix(line.size());
-  return line;
-}
 
 bool is_blank(std::string_view line) {
   return line.find_first_not_of(" \t\r\n") == std::string_view::npos;
@@ -28,15 +17,41 @@ bool is_blank(std::string_view line) {
 
 constexpr std::string_view separators = ";\t|, ";
 
-/// Rates a cell: numbers speak for a separator, and texts against it. Those with digits and other separators
-/// are probably several cells.
+/// Rates a cell as evidence for a separator. A number speaks for it, and a text that looks like several cells
+/// against it.
 std::ptrdiff_t rate(const std::string& cell) {
   const CellKind kind = parse_cell(cell).kind;
-  if (kind == CellKind::missing) return 0;
-  if (kind != CellKind::text || is_date(cell)) return 1;
-  const bool several = cell.find_first_of(separators) != std::string::npos &&
-                       cell.find_first_of("0123456789") != std::string::npos;
-  return several ? -3 : -1;
+  if (kind != CellKind::text) return kind == CellKind::missing ? 0 : 1;
+  const bool has_spaced_digits =
+      cell.find(' ') != std::string::npos && cell.find_first_of("0123456789") != std::string::npos;
+  const auto others = std::ranges::count_if(
+      cell, [](char c) { return c != ' ' && separators.find(c) != std::string_view::npos; });
+  return -others - (has_spaced_digits ? 1 : 0);
+}
+
+struct SeparatorFit {
+  char separator = ',';
+  std::size_t regular_lines = 0;  ///< lines with the most frequent number of cells; 0 if that number is 1
+  std::ptrdiff_t score = 0;
+};
+
+SeparatorFit fit_of(char separator, std::string_view text) {
+  SeparatorFit fit{.separator = separator};
+  std::map<std::size_t, std::size_t> lines_by_length;
+  const std::string unnamed;
+  // Each line is read alone, so that a wrong quote spoils no other.
+  RowReader row("", separator, unnamed, RowReader::Quotes::lenient);
+  for (std::size_t lines = 0; lines < sampled_lines && !text.empty();) {
+    row.restart(take_line(text));
+    if (!row.next()) continue;
+    ++lines;
+    ++lines_by_length[row.cells().size()];
+    for (const std::string& cell : row.cells()) fit.score += rate(cell);
+  }
+  const auto usual =
+      std::ranges::max_element(lines_by_length, {}, [](const auto& length) { return length.second; });
+  if (usual != lines_by_length.end() && usual->first > 1) fit.regular_lines = usual->second;
+  return fit;
 }
 
 }  // namespace
@@ -64,7 +79,7 @@ void RowReader::add_cell(const char* data, std::size_t size) {
 void RowReader::refuse() const {
   if (failed_ || parser_.status == CSV_ENOMEM) throw std::bad_alloc();
   base::fail<InvalidArgument>(
-      "{} line {}: a quote is missing or too much; a cell in quotes ends with a quote before the "
+      "{} line {}: unbalanced quote; a cell in quotes ends with a quote before the "
       "separator, and a quote inside it is written twice",
       what_, line_);
 }
@@ -99,35 +114,13 @@ bool RowReader::next() {
 }
 
 char find_separator(std::string_view text) {
-  constexpr std::size_t most_lines = 100;
-  std::vector<std::string_view> lines;
-  while (!text.empty() && lines.size() < most_lines) {
-    const std::string_view line = take_line(text);
-    if (!is_blank(line)) lines.push_back(line);
-  }
-  const std::string what;
-  char best = ',';
-  std::optional<std::ptrdiff_t> most;
-  for (const char separator : separators) {
-    // The number of rows of each length, and the sum of the rates of their cells.
-    std::map<std::size_t, std::pair<std::size_t, std::ptrdiff_t>> lengths;
-    // Each line is read alone, so that a wrong quote spoils no other.
-    RowReader row("", separator, what, RowReader::Quotes::lenient);
-    for (const std::string_view line : lines) {
-      row.restart(line);
-      if (!row.next()) continue;
-      auto& [rows, score] = lengths[row.cells().size()];
-      ++rows;
-      for (const std::string& cell : row.cells()) score += rate(cell);
-    }
-    const auto usual =
-        std::ranges::max_element(lengths, {}, [](const auto& length) { return length.second.first; });
-    if (usual == lengths.end() || usual->first < 2) continue;
-    if (most && usual->second.second <= *most) continue;
-    most = usual->second.second;
-    best = separator;
-  }
-  return best;
+  std::vector<SeparatorFit> fits;
+  for (const char separator : separators) fits.push_back(fit_of(separator, text));
+  const std::size_t max_lines = std::ranges::max(fits, {}, &SeparatorFit::regular_lines).regular_lines;
+  if (max_lines == 0) return ',';
+  // Comments and damaged rows make a few lines irregular even with the right separator.
+  std::erase_if(fits, [&](const SeparatorFit& fit) { return 3 * fit.regular_lines < 2 * max_lines; });
+  return std::ranges::max(fits, {}, &SeparatorFit::score).separator;
 }
 
 }  // namespace tutti::data

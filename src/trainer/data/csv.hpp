@@ -52,7 +52,8 @@ class RowReader : private base::NonCopyable {
   std::size_t next_line_ = 1;
 };
 
-/// The separator that divides the first lines of a text into most numbers: ';', tab, '|', ',' or ' '.
+/// The separator that splits the first lines into rows of equal length, with most numbers: ';', tab, '|', ','
+/// or ' '.
 char find_separator(std::string_view text);
 
 }  // namespace tutti::data

@@ -28,9 +28,13 @@ std::uint64_t hash_of(const Split& split) {
     add(std::bit_cast<std::uint64_t>(split.format.target_mean));
     add(std::bit_cast<std::uint64_t>(split.format.target_scale));
   }
-  for (const std::string& name : split.format.classes) {
+  const auto add_name = [&](const std::string& name) {
     add(name.size());
     for (const char c : name) add(static_cast<unsigned char>(c));
+  };
+  for (const std::string& name : split.format.classes) add_name(name);
+  for (const std::string& name : split.format.categories) {
+    if (!name.empty()) add_name(name);
   }
   return base::mix(hash);
 }
@@ -54,10 +58,10 @@ Split load_source(const SourceOptions& options) {
   if (options.source == "fashion-mnist") return load_fashion_mnist();
   if (folder) return load_idx_folder(options.source);
   if (text) return load_text(options);
-  if (std::filesystem::exists(options.source, error)) return load_csv(options);
+  if (std::filesystem::exists(options.source, error)) return load_table(options);
   base::fail<SystemError>(
       "data '{}': no such file or folder; expected digits (built in), fashion-mnist (installed), a folder "
-      "with IDX files, a CSV file, text:FILE, or words:FILE",
+      "with IDX files, a CSV or LIBSVM file, text:FILE, or words:FILE",
       options.source);
 }
 

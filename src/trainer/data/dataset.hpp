@@ -2,6 +2,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <limits>
 #include <optional>
 #include <span>
 #include <string>
@@ -46,8 +47,8 @@ struct Split {
   Dataset test;
   Format format;        ///< how the samples were read
   std::string summary;  ///< a few lines for people: features, labels, and all guesses
-  /// Hash of all values, labels and names of classes. It depends neither on the path nor on how the file is
-  /// written or compressed.
+  /// Hash of all values, labels and names of classes and categories. It depends neither on the path nor on
+  /// how the file is written or compressed.
   std::uint64_t hash = 0;
 
   /// Size of all samples in memory.
@@ -57,22 +58,23 @@ struct Split {
   std::string identity() const;
 };
 
-/// Selects a data set and how it is read. Options marked CSV are ignored for the other kinds.
+/// Selects a data set and how it is read. A table is a CSV or LIBSVM file.
 struct SourceOptions {
-  /// "digits", "fashion-mnist", a folder with IDX files, a CSV file, text:FILE or words:FILE
+  /// "digits", "fashion-mnist", a folder with IDX files, a table, text:FILE or words:FILE
   std::string source = "digits";
-  std::uint64_t split_seed = 1;  ///< seed of the random split of digits, texts and CSV files
-  double test_fraction = 0.2;    ///< CSV and text: fraction of the samples that is used for testing
-  /// CSV: name of the column with the labels, "first", "last", or its number from 0. If empty, it is the
+  std::uint64_t split_seed = 1;  ///< seed of the random split of digits, texts and tables
+  double test_fraction = 0.2;    ///< tables and texts: fraction of the samples that is used for testing
+  /// CSV: name of the column with the labels, "first", "last", or its number from 1. If empty, it is the
   /// column named label, class or target, or else the last one.
   std::string label;
-  bool regression = false;  ///< CSV: if true, the label column contains real targets
-  /// CSV: columns to leave out, by name or number from 0, separated by commas. Empty columns, row numbers and
-  /// dates are left out, too, unless one of the names is "none", which keeps row numbers and dates.
+  bool regression = false;  ///< tables: if true, the label column contains real targets
+  /// CSV: columns to leave out, by name or number from 1, separated by commas. "none" keeps row numbers.
   std::string ignore;
-  /// CSV: if true, features and real targets are scaled to mean 0 and variance 1 in the training part. The
-  /// same factors are applied to the test part.
+  /// Tables: if true, numeric features and real targets are scaled to mean 0 and variance 1 in the training
+  /// part; features of LIBSVM files to a largest magnitude of 1. The test part gets the same factors.
   bool standardize = true;
+  /// Tables: the memory for the samples, which categories and sparse features make much larger than the file.
+  double max_bytes = std::numeric_limits<double>::infinity();
 };
 
 /// Reads the data set that `options.source` names. Throws SystemError if a file is missing or cannot be read,
@@ -112,9 +114,9 @@ Split load_idx_folder(const std::string& folder);
 /// dataset-fashion-mnist installs it. If TUTTI_DATA_DIR is set, loads it from the folder `fashion-mnist`
 /// there. If there is none, throws SystemError that says how to get it.
 Split load_fashion_mnist();
-/// Loads a table with one sample in each row; see parse_table() in data/table.hpp. Rows that lack a value are
-/// left out, and the others are split at random by `split_seed`.
-Split load_csv(const SourceOptions& options);
+/// Loads a CSV or LIBSVM file with one sample in each row. Rows without a label are left out, and the others
+/// are split at random by `split_seed`.
+Split load_table(const SourceOptions& options);
 
 /// A text that --data names.
 struct TextSource {

@@ -38,10 +38,10 @@ constexpr std::size_t digit_pixels = 64;  // with values from 0 to 16
 Split load_digits(std::uint64_t split_seed) {
   const std::string text = decompress({tutti_digits_begin, tutti_digits_end}, "the built-in digits");
   const Table table = parse_table(text, "the built-in digits");
-  base::require(table.rows == digit_samples && table.columns == digit_pixels + 1,
+  base::require(table.rows() == digit_samples && table.columns.size() == digit_pixels + 1,
                 "the built-in digits are damaged: found {} rows of {} numbers; expected {} rows of {}. Build "
                 "tutti again",
-                table.rows, table.columns, digit_samples, digit_pixels + 1);
+                table.rows(), table.columns.size(), digit_samples, digit_pixels + 1);
   // Stream 0 is the split; the streams from 1 on are the epochs of SampleOrder.
   const auto order = permutation(digit_samples, split_seed, 0);
   Split split;
@@ -52,9 +52,9 @@ Split load_digits(std::uint64_t split_seed) {
   }
   for (std::size_t i = 0; i < digit_samples; ++i) {
     Dataset& part = i < digit_train_samples ? split.train : split.test;
-    const auto row = table.row(order[i]);
-    for (std::size_t p = 0; p < digit_pixels; ++p) part.x.push_back(static_cast<float>(row[p] / 16));
-    part.labels.push_back(static_cast<std::uint32_t>(row[digit_pixels]));
+    const auto cell = [&](std::size_t column) { return table.columns[column].values[order[i]]; };
+    for (std::size_t p = 0; p < digit_pixels; ++p) part.x.push_back(static_cast<float>(cell(p) / 16));
+    part.labels.push_back(static_cast<std::uint32_t>(cell(digit_pixels)));
   }
   describe_images(split, 16);
   // New digits may be given as a table in the same form, whose last column is the label.

@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstddef>
+#include <span>
 #include <string>
 #include <vector>
 
@@ -8,11 +9,13 @@
 
 namespace tutti::data {
 
+struct Table;
+
 /// Tells how a data set was read, so that new inputs for a trained model can be read in the same way.
 struct Format {
   /// Names of all columns of the table; an empty text for a column without a name.
   std::vector<std::string> columns;
-  std::vector<std::size_t> features;  ///< positions of the features among the columns, from 0
+  std::vector<std::size_t> features;  ///< the column of each feature, from 0; categories share their column
   /// Position of the label or target among the columns. Equal to columns.size() if the file has none, as
   /// with IDX images.
   std::size_t label = 0;
@@ -28,6 +31,14 @@ struct Format {
   std::size_t width = 0;
   std::size_t labels_per_sample = 1;  ///< as in Dataset
   bool words = false;                 ///< whether features are words, given by their number among the classes
+  /// For each feature of a table, the category that it encodes as 1; an empty string if it is numeric.
+  std::vector<std::string> categories;
+  std::vector<double> fill;  ///< for each feature of a table, what replaces a missing value before scaling
+  bool libsvm = false;       ///< whether the file has LIBSVM format; its indices are the column names
+
+  bool is_categorical(std::size_t feature) const {
+    return !categories.empty() && !categories[feature].empty();
+  }
 
   /// Returns what the model gets for a value of feature `feature`.
   float scaled(std::size_t feature, double value) const {
@@ -45,11 +56,17 @@ base::Json to_json(const Format& format);
 /// Converts JSON to a format. Throws InvalidArgument if keys are missing, or values do not fit together.
 Format format_from(const base::Json& json);
 
+/// Returns the features of the given rows, a row for each. `columns` has the table's column for each feature.
+/// A missing or unknown category is 0 in all features of its column. Throws InvalidArgument if a scaled value
+/// overflows.
+std::vector<float> encode_rows(const Table& table, std::span<const std::size_t> rows,
+                               std::span<const std::size_t> columns, const Format& format);
+
 /// New inputs for a trained model.
 struct Inputs {
-  std::vector<float> x;              ///< features, a row for each sample, scaled as the training data
-  std::vector<std::size_t> rows;     ///< for each sample, the number of its row in the file, from 1
-  std::vector<std::size_t> skipped;  ///< numbers of the rows that lack a value, and are not in `x`
+  std::vector<float> x;               ///< features, a row for each sample, scaled as the training data
+  std::vector<std::size_t> rows;      ///< for each sample, the number of its row in the file, from 1
+  std::vector<std::string> warnings;  ///< about missing values, and what the training data did not have
 };
 
 /// Reads new inputs from a table, from an IDX file for a model of images, or from a text for a model of

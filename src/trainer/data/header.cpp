@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <map>
 #include <optional>
+#include <set>
+#include <string_view>
 
 #include "data/table.hpp"
 
@@ -15,6 +17,7 @@ struct ColumnCells {
   std::size_t fractions = 0;
   std::size_t texts = 0;
   std::size_t missing = 0;
+  std::set<std::string_view> distinct_texts;
   bool repeated = false;  ///< whether one of them equals that of the first row
 };
 
@@ -22,11 +25,12 @@ ColumnCells cells_below(std::span<const TextRow> rows, std::size_t column) {
   ColumnCells found;
   const std::string& first = rows[0].cells[column];
   for (const TextRow& row : rows.subspan(1)) {
-    if (column >= row.cells.size()) continue;
+    if (column >= row.cells.size() || row.cells == rows[0].cells) continue;
     const std::string& text = row.cells[column];
     const CellKind kind = parse_cell(text).kind;
     if (kind == CellKind::missing) ++found.missing;
     if (kind == CellKind::text) ++found.texts;
+    if (kind == CellKind::text) found.distinct_texts.insert(text);
     if (kind != CellKind::missing && kind != CellKind::text) ++found.numbers;
     if (kind != CellKind::missing && kind != CellKind::text && kind != CellKind::whole) ++found.fractions;
     found.repeated = found.repeated || text == first;
@@ -49,10 +53,12 @@ std::optional<double> counted_from(const TextRow& row) {
 }
 
 bool is_header(std::span<const TextRow> rows) {
-  std::size_t names = 0;    // texts above numbers
-  std::size_t numbers = 0;  // numbers above numbers
-  bool unlike = false;      // whether a number is written unlike all values below it
-  bool unnamed = false;     // whether the first cell is empty, but none below it
+  std::size_t names = 0;             // texts above numbers
+  std::size_t numbers = 0;           // numbers above numbers
+  std::size_t repeated = 0;          // texts that occur again below
+  std::size_t above_categories = 0;  // texts that do not, although the others repeat
+  bool unlike = false;               // whether a number is written unlike all values below it
+  bool unnamed = false;              // whether the first cell is empty, but none below it
   for (std::size_t c = 0; c < rows[0].cells.size(); ++c) {
     const CellKind kind = parse_cell(rows[0].cells[c]).kind;
     const ColumnCells below = cells_below(rows, c);
@@ -60,16 +66,23 @@ bool is_header(std::span<const TextRow> rows) {
     if (kind == CellKind::missing) {
       unnamed = unnamed || (c == 0 && below.missing == 0);
     } else if (kind == CellKind::text) {
-      if (of_texts && below.repeated) return false;
-      if (!of_texts) ++names;
+      if (below.repeated) {
+        ++repeated;
+      } else if (!of_texts) {
+        ++names;
+      } else if (below.distinct_texts.size() < below.texts) {
+        ++above_categories;
+      }
     } else {
       ++numbers;
       unlike = unlike || of_texts || (below.fractions > 0 && below.fractions == below.numbers);
     }
   }
+  if (numbers == 0) return names + above_categories > repeated;
+  if (repeated > 0 || rows.size() < 2) return false;
   if (names > numbers) return true;
   const std::optional<double> start = counted_from(rows[0]);
-  if (!start || numbers < 2 || rows.size() < 2 || counted_from(rows[1])) return false;
+  if (!start || numbers < 2 || counted_from(rows[1])) return false;
   // pandas writes row numbers into a column without a name, and then counts the others from 0.
   return unlike || numbers >= 4 || (numbers == 3 && *start == 0) || (unnamed && *start == -1);
 }
@@ -92,7 +105,7 @@ std::size_t usual_length(std::span<const TextRow> rows) {
   return usual == lengths.end() ? 0 : usual->first;
 }
 
-std::vector<std::string> header_of(std::span<const TextRow> rows, std::size_t columns) {
+std::vector<std::string> header_of(std::span<const TextRow> rows, std::size_t columns, const Format& known) {
   if (rows.empty()) return {};
   std::vector<TextRow> own(rows.begin(), rows.end());
   std::vector<std::string>& first = own[0].cells;
@@ -108,9 +121,16 @@ std::vector<std::string> header_of(std::span<const TextRow> rows, std::size_t co
     });
     if (!named) return {};
   }
-  if (first.size() != columns || !is_header(own)) return {};
+  if (first.size() != columns) return {};
   std::vector<std::string> names;
-  for (std::string& name : first) names.push_back(clean_name(std::move(name)));
+  std::ptrdiff_t evidence = 0;  // known names minus known categories
+  for (const std::string& cell : first) {
+    names.push_back(clean_name(cell));
+    if (parse_cell(cell).kind != CellKind::text) continue;
+    evidence += std::ranges::count(known.columns, names.back()) > 0 ? 1 : 0;
+    evidence -= std::ranges::count(known.categories, cell) > 0 ? 1 : 0;
+  }
+  if (evidence < 0 || (evidence == 0 && !is_header(own))) return {};
   return names;
 }
 

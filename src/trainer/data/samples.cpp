@@ -1,11 +1,13 @@
 #include <algorithm>
 #include <cmath>
-#include <limits>
+#include <numeric>
+#include <set>
 #include <utility>
 
 #include "base/error.hpp"
 #include "data/columns.hpp"
 #include "data/dataset.hpp"
+#include "data/libsvm.hpp"
 #include "data/order.hpp"
 #include "data/table.hpp"
 #include "data/text.hpp"
@@ -13,173 +15,174 @@
 namespace tutti::data {
 namespace {
 
-/// Returns the rows that lack no value of the given columns. Notes how many others are left out. Throws
-/// InvalidArgument if these are most rows.
-std::vector<std::size_t> complete_rows(Table& table, std::span<const std::size_t> columns,
-                                       const std::string& what) {
-  std::vector<std::size_t> complete;
-  std::vector<std::size_t> missing(table.columns);
-  std::size_t first = 0;
-  std::size_t left_out = 0;
-  std::size_t empty = 0;  // rows of nothing but separators
-  for (std::size_t i = 0; i < table.rows; ++i) {
-    std::size_t lacks = 0;
-    for (const std::size_t c : columns) {
-      const bool lacking = table.is_missing(i, c);
-      missing[c] += lacking ? 1U : 0U;
-      lacks += lacking ? 1U : 0U;
-    }
-    if (lacks == 0) complete.push_back(i);
-    if (lacks > 0 && left_out++ == 0) first = table.lines[i];
-    if (lacks == columns.size()) ++empty;
-  }
-  if (left_out == 0) return complete;
-  const auto worst = std::ranges::max_element(missing);
-  base::require(
-      complete.size() >= left_out - empty,
-      "{}: {} of {} rows lack a value, most often in {} ({} rows); fill in the values, or remove the "
-      "column",
-      what, left_out - empty, table.rows - empty,
-      table.column_name(static_cast<std::size_t>(worst - missing.begin())), *worst - empty);
-  table.notes.push_back(fmt::format("skipped {} row{} that lack{} a value, first in line {}", left_out,
-                                    left_out == 1 ? "" : "s", left_out == 1 ? "s" : "", first));
-  return complete;
+/// Reads the file, and sets `format.libsvm` and `format.columns`.
+Table read_table(const SourceOptions& options, Format& format) {
+  const std::string file = fmt::format("'{}'", options.source);
+  const Text text = to_text(read_file(options.source), file);
+  format.libsvm = is_libsvm(text.content);
+  Table table =
+      format.libsvm ? parse_libsvm(text.content, file, options.max_bytes) : parse_table(text.content, file);
+  if (!text.encoding.empty()) table.notes.push_back("converted from " + text.encoding);
+  base::require(table.rows() >= 2,
+                "{}: found {} samples; at least one for training and one for testing are needed", file,
+                table.rows());
+  base::require(!format.libsvm || (options.label.empty() && options.ignore.empty()),
+                "{} has LIBSVM format, whose label is always first; --label and --ignore are for CSV files",
+                file);
+  format.columns = table.names();
+  return table;
 }
 
-/// Mean and standard deviation of a column.
+/// Returns the rows that have a label, and notes how many others there are.
+std::vector<std::size_t> labeled_rows(Table& table, const Column& label) {
+  std::vector<std::size_t> rows;
+  std::vector<std::size_t> skipped;
+  for (std::size_t row = 0; row < table.rows(); ++row)
+    (label.is_missing(row) ? skipped : rows).push_back(row);
+  base::require(rows.size() >= 2, "{}: {} of {} rows have a label in {}; expected at least 2", table.file,
+                rows.size(), table.rows(), label.title);
+  if (!skipped.empty())
+    table.notes.push_back(fmt::format("skipped {} row{} without a label, first in line {}", skipped.size(),
+                                      skipped.size() == 1 ? "" : "s", table.lines[skipped[0]]));
+  return rows;
+}
+
+/// Statistics of the values that are not missing; all 0 if there are none.
 struct Spread {
   double mean = 0;
   double deviation = 0;  ///< exactly 0 if all values are equal
+  double max_magnitude = 0;
 };
 
-Spread spread_of(const Table& table, std::span<const std::size_t> rows, std::size_t column) {
-  const auto count = static_cast<double>(rows.size());
-  double sum = 0;
-  bool constant = true;
+Spread spread_of(const Column& column, std::span<const std::size_t> rows) {
+  std::vector<double> values;
   for (const std::size_t row : rows) {
-    sum += table.row(row)[column];
-    constant = constant && table.row(row)[column] == table.row(rows[0])[column];
+    if (!std::isnan(column.values[row])) values.push_back(column.values[row]);
   }
-  const double mean = sum / count;
+  if (values.empty()) return {};
+  const auto count = static_cast<double>(values.size());
+  const double mean = std::accumulate(values.begin(), values.end(), 0.0) / count;
   double squares = 0;
-  for (const std::size_t row : rows)
-    squares += (table.row(row)[column] - mean) * (table.row(row)[column] - mean);
-  return {mean, constant ? 0 : std::sqrt(squares / count)};
+  for (const double value : values) squares += (value - mean) * (value - mean);
+  const auto [min, max] = std::ranges::minmax(values);
+  return {mean, min == max ? 0 : std::sqrt(squares / count), std::max(max, -min)};
 }
 
-/// Sets mean and scale of each feature, and of real targets, to those of the given rows, so that other rows
-/// cannot influence training.
-void standardize(const Table& table, std::span<const std::size_t> rows, bool regression, Format& format) {
-  for (std::size_t f = 0; f < format.features.size(); ++f) {
-    const Spread spread = spread_of(table, rows, format.features[f]);
-    format.mean[f] = spread.mean;
-    // A feature that is constant in the training part contains no information, so it becomes 0.
-    format.scale[f] = spread.deviation;
+/// Defines the features: the numeric ones first, then one for each category. Only the training rows count, so
+/// that the test rows are treated like new inputs.
+void fit_features(const Table& table, const UsedColumns& used, std::span<const std::size_t> rows,
+                  bool standardize, Format& format) {
+  const auto add_feature = [&](std::size_t column, const std::string& category, double fill) {
+    format.features.push_back(column);
+    format.categories.push_back(category);
+    format.fill.push_back(fill);
+    format.mean.push_back(0);
+    format.scale.push_back(1);
+  };
+  for (const std::size_t c : used.numeric) {
+    const Spread spread = spread_of(table.columns[c], rows);
+    add_feature(c, "", spread.mean);
+    if (!standardize) continue;
+    // Variance 1 would make the rare features of sparse data huge, and the model would overfit them.
+    format.mean.back() = format.libsvm ? 0 : spread.mean;
+    format.scale.back() = format.libsvm ? spread.max_magnitude : spread.deviation;
   }
-  if (!regression) return;
-  const Spread spread = spread_of(table, rows, format.label);
-  format.target_mean = spread.mean;
-  if (spread.deviation > 0) format.target_scale = spread.deviation;
-}
-
-/// Throws if a number does not fit into 32 bits, in which models compute.
-void require_range(const Table& table, std::span<const std::size_t> columns, const std::string& what) {
-  constexpr double largest = std::numeric_limits<float>::max();
-  for (std::size_t i = 0; i < table.rows; ++i) {
-    for (const std::size_t c : columns)
-      base::require(!(std::abs(table.row(i)[c]) > largest),
-                    "{} line {} {}: the value {} is too large; expected at most {:.3g}", what, table.lines[i],
-                    table.column_name(c), table.row(i)[c], largest);
+  for (const std::size_t c : used.categorical) {
+    std::set<std::string> categories;
+    for (const std::size_t row : rows) categories.insert(table.columns[c].category(row));
+    categories.erase("");
+    for (const std::string& category : categories) add_feature(c, category, 0);
   }
+  base::require(!format.features.empty(),
+                "{}: all features of the {} training rows are missing; add rows that have some", table.file,
+                rows.size());
 }
 
-/// Throws if all targets of a regression are equal.
-void require_different_targets(const Table& table, std::size_t column, std::span<const std::size_t> rows,
-                               const std::string& what) {
-  const double first = table.row(rows[0])[column];
-  base::require(
-      !std::ranges::all_of(rows, [&](std::size_t row) { return table.row(row)[column] == first; }),
-      "{}: the target is {} in all {} rows of {}, so there is nothing to learn; choose another column "
-      "with --label",
-      what, first, rows.size(), table.column_name(column));
+/// Checks all columns that must be numeric, so that one error names them all.
+void require_numeric_columns(Table& table, const UsedColumns& used, bool regression) {
+  std::vector<std::size_t> columns = used.numeric;
+  const bool has_text_labels = table.columns[used.label].cells(CellKind::text).count > 0;
+  if (regression || !has_text_labels) columns.push_back(used.label);
+  require_numbers(table, columns,
+                  regression && has_text_labels
+                      ? "correct or empty such cells, or choose a numeric target with --label"
+                      : "correct or empty such cells, or leave their columns out with --ignore");
 }
 
-std::string summary_of(const Table& table, const Format& format, const Classes& classes) {
+std::string summary_of(const Table& table, const UsedColumns& used, const Format& format,
+                       const Classes& classes) {
   std::string text = fmt::format("data: {} feature{}, {} in {}", format.features.size(),
                                  format.features.size() == 1 ? "" : "s",
-                                 classes.names.empty() ? "target" : "label", table.column_name(format.label));
+                                 classes.names.empty() ? "target" : "label", table.columns[used.label].title);
   if (!classes.names.empty()) {
     text += ", " + classes.describe();
   } else if (format.target_scale != 1) {
     text += fmt::format(", mean {:.6g}, standard deviation {:.6g}", format.target_mean, format.target_scale);
   }
-  std::vector<std::string> notes = table.notes;
-  notes.insert(notes.end(), classes.notes.begin(), classes.notes.end());
-  if (table.separator != ',')
-    notes.insert(notes.begin(), table.separator == '\t'  ? "separated by tabs"
-                                : table.separator == ' ' ? "separated by spaces"
-                                                         : fmt::format("separated by '{}'", table.separator));
-  if (!notes.empty()) text += fmt::format("\nfile: {}", fmt::join(notes, "; "));
+  std::vector<std::string> categories;
+  for (const std::size_t c : used.categorical)
+    categories.push_back(
+        fmt::format("{} in {}", std::ranges::count(format.features, c), table.columns[c].title));
+  const auto add_line = [&](std::string_view topic, const std::vector<std::string>& items) {
+    if (!items.empty() && !items[0].empty()) text += fmt::format("\n{}: {}", topic, fmt::join(items, "; "));
+  };
+  add_line("file", table.notes);
+  add_line("labels", classes.notes);
+  add_line("categories", {shown_list(categories)});
+  add_line("missing values, filled with the mean", {describe_missing(table, used.numeric)});
+  add_line("left out", used.left_out);
   return text;
 }
 
 }  // namespace
 
-Split load_csv(const SourceOptions& options) {
-  const std::string file_name = fmt::format("'{}'", options.source);  // in quotes, for error messages
-  const Text text = to_text(read_file(options.source), file_name);
-  Table table = parse_table(text.content, file_name);
-  if (!text.encoding.empty()) table.notes.push_back("converted from " + text.encoding);
-  base::require(table.rows >= 2,
-                "{}: found {} samples; at least one for training and one for testing are needed", file_name,
-                table.rows);
+Split load_table(const SourceOptions& options) {
   Split split;
   Format& format = split.format;
-  UsedColumns chosen = choose_columns(table, options.label, options.ignore, file_name);
-  format.label = chosen.label;
-  format.features = std::move(chosen.features);
-  std::vector<std::size_t> used = format.features;
-  used.push_back(format.label);
-  require_numbers(table, options.regression ? used : format.features, file_name);
-  require_range(table, options.regression ? used : format.features, file_name);
-  const std::vector<std::size_t> rows = complete_rows(table, used, file_name);
-  Classes classes;
-  if (options.regression) {
-    require_different_targets(table, format.label, rows, file_name);
-  } else {
-    classes = find_classes(table, format.label, rows, file_name);
-  }
-  format.columns = table.names.empty() ? std::vector<std::string>(table.columns) : table.names;
+  Table table = read_table(options, format);
+  const UsedColumns used = choose_columns(table, options.label, options.ignore);
+  require_numeric_columns(table, used, options.regression);
+  const Column& label = table.columns[used.label];
+  const std::vector<std::size_t> rows = labeled_rows(table, label);
+  base::require(!options.regression || spread_of(label, rows).deviation > 0,
+                "{}: the target is {} in all {} rows of {}, so there is nothing to learn; choose another "
+                "column with --label",
+                table.file, label.values[rows[0]], rows.size(), label.title);
+  const Classes classes = options.regression ? Classes{} : find_classes(table, label, rows);
+  format.label = used.label;
   format.classes = classes.names;
-  format.mean.assign(format.features.size(), 0);
-  format.scale.assign(format.features.size(), 1);
+
   // Rows are often sorted by class, so the test part is chosen at random.
-  const auto order = permutation(rows.size(), options.split_seed, 0);
+  std::vector<std::size_t> shuffled;
+  for (const std::size_t i : permutation(rows.size(), options.split_seed, 0)) shuffled.push_back(rows[i]);
   const auto held_out = std::max<std::size_t>(
       1, static_cast<std::size_t>(options.test_fraction * static_cast<double>(rows.size())));
-  std::vector<std::size_t> training;
-  for (std::size_t i = 0; i + held_out < rows.size(); ++i) training.push_back(rows[order[i]]);
-  if (options.standardize) standardize(table, training, options.regression, format);
-  for (Dataset* part : {&split.train, &split.test}) {
-    part->name = options.source;
-    part->features = format.features.size();
-    part->classes = classes.names.size();
+  const auto training = std::span(shuffled).first(rows.size() - held_out);
+
+  fit_features(table, used, training, options.standardize, format);
+  if (options.regression && options.standardize) {
+    const Spread spread = spread_of(label, training);
+    format.target_mean = spread.mean;
+    if (spread.deviation > 0) format.target_scale = spread.deviation;
   }
-  for (std::size_t i = 0; i < rows.size(); ++i) {
-    Dataset& part = i + held_out < rows.size() ? split.train : split.test;
-    const auto row = table.row(rows[order[i]]);
-    for (std::size_t f = 0; f < format.features.size(); ++f) {
-      part.x.push_back(format.scaled(f, row[format.features[f]]));
-      base::require(std::isfinite(part.x.back()), "{} line {} {}: the value {} is too far from all others",
-                    file_name, table.lines[rows[order[i]]], table.column_name(format.features[f]),
-                    row[format.features[f]]);
+  require_memory(table, format.features.size(), sizeof(float), options.max_bytes);
+  const auto fill_part = [&](Dataset& part, std::span<const std::size_t> part_rows) {
+    part.name = options.source;
+    part.features = format.features.size();
+    part.classes = classes.names.size();
+    part.x = encode_rows(table, part_rows, format.features, format);
+    for (const std::size_t row : part_rows) {
+      if (options.regression) {
+        part.targets.push_back(
+            static_cast<float>((label.values[row] - format.target_mean) / format.target_scale));
+      } else {
+        part.labels.push_back(classes.labels[row]);
+      }
     }
-    if (options.regression)
-      part.targets.push_back(
-          static_cast<float>((row[format.label] - format.target_mean) / format.target_scale));
-    if (!options.regression) part.labels.push_back(classes.labels[order[i]]);
-  }
-  split.summary = summary_of(table, format, classes);
+  };
+  fill_part(split.train, training);
+  fill_part(split.test, std::span(shuffled).last(held_out));
+  split.summary = summary_of(table, used, format, classes);
   return split;
 }
 

@@ -5,16 +5,13 @@
 #include <charconv>
 #include <cmath>
 #include <cstdlib>
-#include <iterator>
 #include <limits>
-#include <map>
-#include <optional>
+#include <unordered_map>
 #include <utility>
 
 #include "base/error.hpp"
-#include "base/spelling.hpp"
+#include "base/host.hpp"
 #include "data/csv.hpp"
-#include "data/date.hpp"
 #include "data/header.hpp"
 #include "data/text.hpp"
 
@@ -73,12 +70,6 @@ bool is_grouped(std::string_view number, std::size_t sign) {
          is_digits(number.substr(0, sign)) && is_digits(number.substr(sign + 1));
 }
 
-/// Returns whether a text has only the characters of numbers with separated thousands, such as 1,234.50.
-bool has_thousands(std::string_view text) {
-  return text.find_first_of("0123456789") != std::string_view::npos &&
-         text.find_first_not_of("0123456789.,' +-") == std::string_view::npos;
-}
-
 /// Returns whether the digits of a whole number mean more than its value: they begin with 0, or are too many
 /// for a floating-point number.
 bool is_code(std::string_view text) {
@@ -86,68 +77,56 @@ bool is_code(std::string_view text) {
   return text.size() > 1 && (text[0] == '0' || text.size() > exact_digits) && is_digits(text);
 }
 
-/// The number that a word in a column of numbers means.
-std::optional<double> number_of(const std::string& word) {
-  const std::string lower = lower_case(word);
-  if (lower == "true" || lower == "yes") return 1;
-  return lower == "false" || lower == "no" ? std::optional(0.0) : std::nullopt;
-}
-
-/// The first cell of a kind in a column, and how many there are.
-struct Example {
-  std::size_t count = 0;
-  std::size_t line = 0;
-  std::string text;
-};
-
-/// Collects what the cells of a column have in common.
-struct ColumnSummary {
-  std::array<Example, 7> kinds;  ///< by CellKind
-  DateEvidence dates;
-  bool has_plus = false;            ///< whether a cell is '+'
-  std::vector<std::size_t> dashes;  ///< indices in Table::values of the cells that are '-'
-};
-
 class TableReader {
  public:
-  explicit TableReader(const std::string& what) : what_(what) {}
+  explicit TableReader(const std::string& file) : table_{.file = file} {}
 
-  Table read(std::string_view text) {
+  Table read(std::string_view text, const Format& known) {
     // Excel writes and reads a first line that tells the separator.
     const bool told = text.starts_with("sep=") && text.size() > 5 && (text[5] == '\r' || text[5] == '\n');
     table_.separator = told ? text[4] : find_separator(text);
-    RowReader reader(text, table_.separator, what_);
+    RowReader reader(text, table_.separator, table_.file);
     if (told) reader.next();
-    constexpr std::size_t sample = 100;
+    if (table_.separator != ',')
+      table_.notes.push_back(table_.separator == '\t'  ? "separated by tabs"
+                             : table_.separator == ' ' ? "separated by spaces"
+                                                       : fmt::format("separated by '{}'", table_.separator));
     std::vector<TextRow> first;
-    while (first.size() < sample && reader.next())
+    while (first.size() < sampled_lines && reader.next())
       first.push_back({reader.line(), {reader.cells().begin(), reader.cells().end()}});
-    take_header(first);
-    columns_.resize(table_.columns);
+    take_header(first, known);
+    ids_.resize(table_.columns.size());
     for (const TextRow& row : first) add(row.cells, row.line);
     first.clear();
     while (reader.next()) add(reader.cells(), reader.line());
     if (repeated_headers_ > 0)
       table_.notes.push_back(
           fmt::format("skipped {} repeated header{}", repeated_headers_, repeated_headers_ == 1 ? "" : "s"));
-    interpret_columns();
-    choose_decimal_sign();
+    // A dash is a class beside '+', and otherwise a missing value.
+    for (std::size_t c = 0; c < ids_.size(); ++c) {
+      if (ids_[c].contains("-") && !ids_[c].contains("+")) table_.columns[c].strings[ids_[c]["-"]].clear();
+    }
     return std::move(table_);
   }
 
  private:
-  /// Sets the number of columns, and removes comments and the header from the first rows.
-  void take_header(std::vector<TextRow>& first) {
-    table_.columns = usual_length(first);
-    const auto data = std::ranges::find_if_not(first, [this](const TextRow& row) {
-      return row.cells[0].starts_with('#') && row.cells.size() != table_.columns;
+  /// Creates the columns, and removes comments and the header from the first rows.
+  void take_header(std::vector<TextRow>& first, const Format& known) {
+    const std::size_t columns = usual_length(first);
+    const auto data = std::ranges::find_if_not(first, [&](const TextRow& row) {
+      return row.cells[0].starts_with('#') && row.cells.size() != columns;
     });
     if (data != first.begin())
       table_.notes.push_back(fmt::format("skipped {} comment line{}", data - first.begin(),
                                          data - first.begin() == 1 ? "" : "s"));
     first.erase(first.begin(), data);
-    table_.names = header_of(first, table_.columns);
-    if (table_.names.empty()) return;
+    const std::vector<std::string> names = header_of(first, columns, known);
+    for (std::size_t c = 0; c < columns; ++c) {
+      const std::string name = names.empty() ? "" : names[c];
+      table_.columns.push_back(
+          {name, fmt::format("column {}{}", c + 1, name.empty() ? "" : " ('" + shown(name) + "')")});
+    }
+    if (names.empty()) return;
     table_.notes.push_back(fmt::format("line {} is the header", first[0].line));
     header_ = std::move(first[0].cells);
     first.erase(first.begin());
@@ -159,92 +138,82 @@ class TableReader {
       ++repeated_headers_;
       return;
     }
-    base::require(cells.size() == table_.columns,
+    base::require(cells.size() == table_.columns.size(),
                   "{} line {}: found {} value{}, but most rows have {}; correct the line, or delete it",
-                  what_, line, cells.size(), cells.size() == 1 ? "" : "s", table_.columns);
-    for (std::size_t c = 0; c < cells.size(); ++c) add(trim(cells[c]), line, columns_[c]);
+                  table_.file, line, cells.size(), cells.size() == 1 ? "" : "s", table_.columns.size());
+    for (std::size_t c = 0; c < cells.size(); ++c) add(trim(cells[c]), line, c);
     table_.lines.push_back(line);
-    ++table_.rows;
   }
 
-  void add(std::string_view text, std::size_t line, ColumnSummary& column) {
+  void add(std::string_view text, std::size_t line, std::size_t c) {
+    Column& column = table_.columns[c];
     const Cell cell = parse_cell(text);
-    const std::size_t index = table_.values.size();
-    Example& example = column.kinds[static_cast<std::size_t>(cell.kind)];
-    if (++example.count == 1) {
-      example.line = line;
-      example.text = text;
+    CellCount& cells = column.kinds[static_cast<std::size_t>(cell.kind)];
+    if (++cells.count == 1) cells = {1, line, std::string(text)};
+    if (cell.kind == CellKind::text || is_code(text) || text == "-") {
+      const auto [id, is_new] =
+          ids_[c].try_emplace(std::string(text), static_cast<std::uint32_t>(column.strings.size()));
+      if (is_new) column.strings.emplace_back(text);
+      column.string_ids.resize(column.values.size());
+      column.string_ids.push_back(id->second);
     }
-    if (cell.kind == CellKind::text) table_.texts.emplace(index, text);
-    if (cell.kind == CellKind::whole && is_code(text)) table_.codes.emplace(index, text);
-    if (cell.kind != CellKind::missing) column.dates.add(text);
-    if (text == "-") column.dashes.push_back(index);
-    column.has_plus = column.has_plus || text == "+";
-    table_.values.push_back(cell.value);
+    column.values.push_back(cell.value);
   }
 
-  /// Decides what depends on all cells of a column: '-' is a class beside '+', and otherwise a missing value.
-  void interpret_columns() {
-    for (const ColumnSummary& column : columns_) {
-      table_.dates.push_back(column.dates.example());
-      for (const std::size_t index : column.dashes) {
-        if (column.has_plus) table_.texts.emplace(index, "-");
-      }
-    }
-  }
-
-  /// The first number of a kind in a column. Dates are not numbers.
-  const Example& example(std::size_t column, CellKind kind) const {
-    static const Example none;
-    return table_.dates[column].empty() ? columns_[column].kinds[static_cast<std::size_t>(kind)] : none;
-  }
-
-  std::size_t count(CellKind kind) const {
-    std::size_t sum = 0;
-    for (std::size_t c = 0; c < columns_.size(); ++c) sum += example(c, kind).count;
-    return sum;
-  }
-
-  /// Throws if a number has another decimal sign than the others, or can be read in two ways.
-  void choose_decimal_sign() {
-    const std::size_t points = count(CellKind::point);
-    const std::size_t commas = count(CellKind::comma);
-    const bool clear = points + commas > 0;
-    const bool comma =
-        clear ? commas > points : count(CellKind::grouped_comma) > count(CellKind::grouped_point);
-    if (comma) {
-      table_.decimal = ',';
-      table_.notes.emplace_back("decimal commas");
-    }
-    const CellKind grouped = comma ? CellKind::grouped_comma : CellKind::grouped_point;
-    for (std::size_t c = 0; c < columns_.size(); ++c) {
-      for (const CellKind other : comma ? std::array{CellKind::point, CellKind::grouped_point}
-                                        : std::array{CellKind::comma, CellKind::grouped_comma}) {
-        const Example& found = example(c, other);
-        base::require(
-            found.count == 0,
-            "{} line {} {}: '{}' has a decimal {}, but other numbers have a decimal {}; use one sign "
-            "in the whole file, and none for thousands",
-            what_, found.line, table_.column_name(c), shown(found.text), comma ? "point" : "comma",
-            comma ? "comma" : "point");
-      }
-      // Tables in the style of countries with decimal commas may also have points between thousands.
-      const Example& found = example(c, grouped);
-      const bool doubtful = comma || table_.separator == ';';
-      base::require(
-          clear || found.count == 0 || !doubtful,
-          "{} line {} {}: '{}' may be a fraction, or have a separator for thousands like all numbers of "
-          "the file; write thousands without one, or a fraction with another number of digits",
-          what_, found.line, table_.column_name(c), shown(found.text));
-    }
-  }
-
-  const std::string& what_;
   Table table_;
-  std::vector<ColumnSummary> columns_;
+  std::vector<std::unordered_map<std::string, std::uint32_t>> ids_;  ///< the inverse of each Column::strings
   std::vector<std::string> header_;  ///< cells of the header as they are in the file
   std::size_t repeated_headers_ = 0;
 };
+
+/// Throws if a number has another decimal sign than the others, or can be read in two ways.
+void require_one_decimal_sign(Table& table, std::span<const std::size_t> columns) {
+  const auto count = [&](CellKind kind) {
+    std::size_t sum = 0;
+    for (const std::size_t c : columns) sum += table.columns[c].cells(kind).count;
+    return sum;
+  };
+  const std::size_t points = count(CellKind::point);
+  const std::size_t commas = count(CellKind::comma);
+  const bool clear = points + commas > 0;
+  const bool comma =
+      clear ? commas > points : count(CellKind::grouped_comma) > count(CellKind::grouped_point);
+  if (comma) table.notes.emplace_back("decimal commas");
+  for (const std::size_t c : columns) {
+    const Column& column = table.columns[c];
+    for (const CellKind other : comma ? std::array{CellKind::point, CellKind::grouped_point}
+                                      : std::array{CellKind::comma, CellKind::grouped_comma}) {
+      const CellCount& found = column.cells(other);
+      base::require(found.count == 0,
+                    "{} line {} {}: '{}' has a decimal {}, but other numbers have a decimal {}; use one sign "
+                    "in the whole file, and none for thousands",
+                    table.file, found.first_line, column.title, shown(found.first), comma ? "point" : "comma",
+                    comma ? "comma" : "point");
+    }
+    // Tables in the style of countries with decimal commas may also have points between thousands.
+    const CellCount& found = column.cells(comma ? CellKind::grouped_comma : CellKind::grouped_point);
+    const bool doubtful = comma || table.separator == ';';
+    base::require(
+        clear || found.count == 0 || !doubtful,
+        "{} line {} {}: '{}' may be a fraction, or have a separator for thousands like all numbers of "
+        "the file; write thousands without one, or a fraction with another number of digits",
+        table.file, found.first_line, column.title, shown(found.first));
+  }
+}
+
+/// Says where the first text of a numeric column is, and what is probably wrong with it.
+std::string describe_stray_text(const Table& table, const Column& column) {
+  const auto& [count, line, text] = column.cells(CellKind::text);
+  const bool is_infinite = std::isinf(std::strtod(text.c_str(), nullptr));
+  std::string message = fmt::format("line {} {}: '{}' is not a {}number", line, column.title, shown(text),
+                                    is_infinite ? "finite " : "");
+  if (count > 1) message += fmt::format(" (the first of {} such cells)", count);
+  if (text.find_first_not_of("0123456789.,' ", text.starts_with('-') ? 1 : 0) == std::string::npos)
+    return message + " (remove separators of thousands)";
+  if (line == table.lines[0] && !table.has_names())
+    return message + " (if this line is the header, name every column in it)";
+  return message;
+}
 
 }  // namespace
 
@@ -276,60 +245,60 @@ Cell parse_cell(std::string_view text) {
   return cell;
 }
 
-std::string Table::column_name(std::size_t column) const {
-  if (names.empty() || names[column].empty()) return fmt::format("column {}", column + 1);
-  return fmt::format("column {} ('{}')", column + 1, shown(names[column]));
+std::string Column::category(std::size_t row) const {
+  // A dash always counts as missing here, so that its encoding does not depend on the other rows of a file.
+  if (is_missing(row) || string(row) == "-") return "";
+  return string(row).empty() ? fmt::format("{}", values[row]) : string(row);
 }
 
-std::string Table::column_option(std::size_t column) const {
-  const bool unique =
-      !names.empty() && !names[column].empty() && std::ranges::count(names, names[column]) == 1;
-  return unique ? base::shell_word(names[column]) : std::to_string(column);
+std::vector<std::string> Table::names() const {
+  std::vector<std::string> all(columns.size());
+  std::ranges::transform(columns, all.begin(), &Column::name);
+  return all;
 }
 
-Table parse_table(std::string_view text, const std::string& what) {
-  return TableReader(what).read(text);
+bool Table::has_names() const {
+  return std::ranges::any_of(columns, [](const Column& column) { return !column.name.empty(); });
 }
 
-void require_numbers(Table& table, std::span<const std::size_t> columns, const std::string& what) {
-  std::map<std::size_t, std::vector<std::size_t>> found;  // for each column, the rows with a text
-  for (const auto& [cell, text] : table.texts) found[cell % table.columns].push_back(cell / table.columns);
-  for (const std::size_t column : columns) {
-    if (!found.contains(column)) continue;
-    std::vector<std::size_t>& rows = found[column];
-    std::ranges::sort(rows);
-    const auto wrong = std::ranges::find_if(
-        rows, [&](std::size_t row) { return !number_of(*table.text(row, column)).has_value(); });
-    if (wrong == rows.end()) {
-      table.notes.push_back(fmt::format("read '{}' and other words in {} as 1 and 0",
-                                        shown(*table.text(rows[0], column)), table.column_name(column)));
-      for (const std::size_t row : rows) {
-        table.values[row * table.columns + column] = *number_of(*table.text(row, column));
-        table.texts.erase(row * table.columns + column);
-      }
-      continue;
+Table parse_table(std::string_view text, const std::string& file, const Format& known) {
+  return TableReader(file).read(text, known);
+}
+
+void require_numbers(Table& table, std::span<const std::size_t> columns, std::string_view advice) {
+  constexpr double largest = std::numeric_limits<float>::max();
+  std::vector<std::string> errors;
+  for (const std::size_t c : columns) {
+    const Column& column = table.columns[c];
+    if (column.cells(CellKind::text).count > 0) errors.push_back(describe_stray_text(table, column));
+    for (std::size_t row = 0; row < table.rows(); ++row) {
+      if (!(std::abs(column.values[row]) > largest)) continue;
+      errors.push_back(fmt::format("line {} {}: the value {} is too large, expected at most {:.3g}",
+                                   table.lines[row], column.title, column.values[row], largest));
+      break;
     }
-    const std::string& text = *table.text(*wrong, column);
-    const std::size_t line = table.lines[*wrong];
-    std::size_t numbers = 0;
-    for (std::size_t i = 0; i < table.rows; ++i) numbers += std::isnan(table.row(i)[column]) ? 0U : 1U;
-    base::require(
-        numbers > 0 && numbers >= rows.size(),
-        "{}: {} contains texts, such as '{}' in line {}, but only labels of classes may be texts; "
-        "leave the column out with --ignore {}, or replace its texts by numbers. If it has the labels, use "
-        "--label {}",
-        what, table.column_name(column), shown(text), line, table.column_option(column),
-        table.column_option(column));
-    base::fail<InvalidArgument>(
-        "{} line {} {}: '{}' is not a {}number{}", what, line, table.column_name(column), shown(text),
-        text.find_first_of("0123456789") == std::string::npos && text.find("inf") != std::string::npos
-            ? "finite "
-            : "",
-        is_date(text)                        ? ", but a date"
-        : has_thousands(text)                ? "; remove separators of thousands"
-        : *wrong == 0 && table.names.empty() ? "; if this line is the header, name every column in it"
-                                             : "");
   }
+  base::require(errors.empty(), "{} {}; {}", table.file, fmt::join(errors, "; "), advice);
+  require_one_decimal_sign(table, columns);
+}
+
+std::string describe_missing(const Table& table, std::span<const std::size_t> columns) {
+  std::vector<std::string> counts;
+  for (const std::size_t c : columns) {
+    const auto missing =
+        std::ranges::count_if(table.columns[c].values, [](double value) { return std::isnan(value); });
+    if (missing > 0) counts.push_back(fmt::format("{} in {}", missing, table.columns[c].title));
+  }
+  return shown_list(counts);
+}
+
+void require_memory(const Table& table, std::size_t features, std::size_t value_bytes, double max_bytes) {
+  const double bytes = static_cast<double>(table.rows()) * static_cast<double>(features * value_bytes);
+  if (bytes <= max_bytes) return;
+  base::fail<SystemError>(
+      "{}: {} rows of {} features would need {} of memory as a dense matrix, but this process has {}; use "
+      "fewer features or rows, or fewer ranks on a node",
+      table.file, table.rows(), features, base::text_of_bytes(bytes), base::text_of_bytes(max_bytes));
 }
 
 }  // namespace tutti::data

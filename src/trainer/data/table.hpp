@@ -1,14 +1,20 @@
 #pragma once
 
+#include <array>
+#include <cmath>
 #include <cstddef>
 #include <cstdint>
 #include <span>
 #include <string>
 #include <string_view>
-#include <unordered_map>
 #include <vector>
 
+#include "data/format.hpp"
+
 namespace tutti::data {
+
+/// The number of lines from which the format, the separator and the header of a file are guessed.
+constexpr std::size_t sampled_lines = 100;
 
 /// Tells how a cell of a table is written. In "grouped" numbers, the sign has three digits after it and one
 /// to three before it, so it may also separate thousands: 1.234 or 12,500.
@@ -24,52 +30,63 @@ struct Cell {
 /// text, also infinity.
 Cell parse_cell(std::string_view text);
 
-/// A table of numbers and texts, whose rows have the same length.
-struct Table {
-  std::size_t rows = 0;
-  std::size_t columns = 0;
-  std::vector<double> values;                          ///< rows × columns; NaN where there is no number
-  std::unordered_map<std::size_t, std::string> texts;  ///< by index in `values`; missing values have none
-  /// Maps an index in `values` to the digits of whole numbers that a number cannot keep, such as the postal
-  /// code 01067.
-  std::unordered_map<std::size_t, std::string> codes;
-  std::vector<std::string> dates;  ///< for each column, its first date; empty if it does not contain dates
-  std::vector<std::size_t> lines;  ///< line of the file that contains each row, from 1
-  std::vector<std::string> names;  ///< the cells of the header; empty if there is none
-  char separator = ',';
-  char decimal = '.';
-  std::vector<std::string> notes;  ///< remarks for people, such as "line 1 is the header"
-
-  std::span<const double> row(std::size_t i) const { return std::span(values).subspan(i * columns, columns); }
-
-  /// Returns the text of a cell; null if it has a number or no value.
-  const std::string* text(std::size_t row, std::size_t column) const {
-    const auto found = texts.find(row * columns + column);
-    return found == texts.end() ? nullptr : &found->second;
-  }
-
-  /// Returns whether a cell has neither a number nor a text.
-  bool is_missing(std::size_t row, std::size_t column) const {
-    const double value = values[row * columns + column];
-    return value != value && text(row, column) == nullptr;
-  }
-
-  /// Names a column for options such as --label, as a word of a shell command: by name, or by number from 0.
-  std::string column_option(std::size_t column) const;
-
-  /// Names a column for messages, from 1: "column 3 ('price')".
-  std::string column_name(std::size_t column) const;
+/// How many cells of a kind a column has, and the first of them.
+struct CellCount {
+  std::size_t count = 0;
+  std::size_t first_line = 0;
+  std::string first;
 };
 
-/// Reads a table in CSV format. Separator, decimal sign and header are found from the content.
-///
-/// Throws InvalidArgument for rows of different length, wrong quotes, and numbers that can be read in two
-/// ways. The error contains `what`, a name for the text, and the line.
-Table parse_table(std::string_view text, const std::string& what);
+struct Column {
+  std::string name;            ///< empty without a header
+  std::string title;           ///< for messages, such as "column 3 ('price')"
+  std::vector<double> values;  ///< one for each row; NaN for texts and missing values
+  /// The distinct texts, and the codes whose digits a number would lose, such as 01067. The first is empty.
+  std::vector<std::string> strings = {""};
+  std::vector<std::uint32_t> string_ids;  ///< index into `strings` for each row; trailing 0s are omitted
+  std::array<CellCount, 7> kinds = {};
 
-/// Checks that the given columns contain numbers and missing values only. The words true, yes, false and no
-/// are converted to 1 and 0, which is noted. Throws InvalidArgument that names the column, and the line of
-/// the text in it.
-void require_numbers(Table& table, std::span<const std::size_t> columns, const std::string& what);
+  const CellCount& cells(CellKind kind) const { return kinds[static_cast<std::size_t>(kind)]; }
+
+  /// The text or code in a row; otherwise empty.
+  const std::string& string(std::size_t row) const {
+    return strings[row < string_ids.size() ? string_ids[row] : 0];
+  }
+
+  bool is_missing(std::size_t row) const { return std::isnan(values[row]) && string(row).empty(); }
+
+  /// Any cell as the name of a category; empty for a missing value.
+  std::string category(std::size_t row) const;
+};
+
+struct Table {
+  std::string file;  ///< its name for messages
+  std::vector<Column> columns;
+  std::vector<std::size_t> lines;  ///< line of the file that contains each row, from 1
+  char separator = ',';
+  std::vector<std::string> notes;  ///< remarks for people, such as "line 1 is the header"
+
+  std::size_t rows() const { return lines.size(); }
+
+  std::vector<std::string> names() const;
+  bool has_names() const;
+};
+
+/// Reads a table in CSV format. Separator and header are found from the content, and for new inputs with the
+/// help of the format of the training data. Throws InvalidArgument for rows of different length and
+/// unbalanced quotes.
+Table parse_table(std::string_view text, const std::string& file, const Format& known = {});
+
+/// Throws InvalidArgument unless the given columns contain only missing values and numbers that fit into a
+/// float, with one unambiguous decimal sign. The error names all columns that have a text, and then gives
+/// `advice`.
+void require_numbers(Table& table, std::span<const std::size_t> columns, std::string_view advice);
+
+/// Counts the missing values of the given columns for people, such as "3 in column 2, 1 in column 5". Empty
+/// if there are none.
+std::string describe_missing(const Table& table, std::span<const std::size_t> columns);
+
+/// Throws SystemError if `features` values of `value_bytes` for each row of the table exceed `max_bytes`.
+void require_memory(const Table& table, std::size_t features, std::size_t value_bytes, double max_bytes);
 
 }  // namespace tutti::data

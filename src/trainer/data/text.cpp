@@ -149,6 +149,14 @@ Text to_utf8(std::string content, const std::string& what) {
   return text;
 }
 
+std::string_view take_line(std::string_view& text) {
+  std::size_t end = std::min(text.find_first_of("\r\n"), text.size());
+  if (text.substr(end, 2) == "\r\n") ++end;
+  const std::string_view line = text.substr(0, end + 1);
+  text.remove_prefix(line.size());
+  return line;
+}
+
 std::string shown(std::string_view text) {
   constexpr std::size_t most = 40;
   std::size_t end = std::min(text.size(), most);
@@ -158,6 +166,12 @@ std::string shown(std::string_view text) {
   std::ranges::replace_if(
       out, [](char c) { return static_cast<unsigned char>(c) < 0x20 || c == '\x7f'; }, ' ');
   return end < text.size() ? out + "…" : out;
+}
+
+std::string shown_list(std::span<const std::string> items) {
+  constexpr std::size_t max_items = 12;
+  if (items.size() <= max_items) return fmt::format("{}", fmt::join(items, ", "));
+  return fmt::format("{} and {} more", fmt::join(items.first(max_items), ", "), items.size() - max_items);
 }
 
 std::string lower_case(std::string text) {

@@ -21,8 +21,14 @@ Text to_utf8(std::string content, const std::string& what);
 /// Does the same for a table. The error names the format if the file has another well-known one.
 Text to_text(std::string content, const std::string& what);
 
+/// Removes the first line from a text and returns it with its end: LF, CR LF or CR.
+std::string_view take_line(std::string_view& text);
+
 /// Shortens a text for a message, and replaces control characters by spaces.
 std::string shown(std::string_view text);
+
+/// Joins items by commas for a message. Of a long list, it shows the start and counts the rest.
+std::string shown_list(std::span<const std::string> items);
 
 /// Replaces the letters A to Z by small ones.
 std::string lower_case(std::string text);

@@ -5,21 +5,22 @@
 // TUTTI_OPTION(type, field, default, form, group, agreement, help); see TrainOption for the columns.
 
 TUTTI_OPTION(std::string, data, "digits", "SOURCE", "Data", none,
-             "Train on these samples: digits (built in), fashion-mnist (if installed), a CSV file, a folder "
-             "with the IDX files of MNIST, the characters of text:FILE[:length=64], or words:FILE. Files may "
-             "end in .gz. Or take images from tutti feed --name NAME: feed:NAME")
+             "Train on these samples: digits (built in), fashion-mnist (if installed), a CSV or LIBSVM file, "
+             "a folder with the IDX files of MNIST, the characters of text:FILE[:length=64], or words:FILE. "
+             "Files may end in .gz. Or take images from tutti feed --name NAME: feed:NAME")
 TUTTI_OPTION(std::uint64_t, split_seed, 1, "SEED", "Data", checkpoint,
              "Choose the test samples of data without a test set by this seed")
 TUTTI_OPTION(double, test_fraction, 0.2, "FRACTION", "Data", replay,
-             "CSV and text: use this fraction of the samples for testing")
+             "Tables and text: use this fraction of the samples for testing")
 TUTTI_OPTION(std::string, label, "", "COLUMN", "Data", replay,
-             "CSV: read labels from this column: its name, first, last, or a number from 0. By default, it is "
+             "CSV: read labels from this column: its name, first, last, or a number from 1. By default, it is "
              "the column named label, class or target, or else the last one")
 TUTTI_OPTION(std::string, ignore, "", "COLUMNS", "Data", replay,
-             "CSV: leave out these columns, for example name,city. Row numbers and dates are left out, too, "
-             "unless the list contains none")
+             "CSV: leave out these columns, for example city,3. Text columns with many different values are "
+             "always left out, and row numbers unless the list contains none")
 TUTTI_OPTION(bool, standardize, true, "", "Data", replay,
-             "CSV: scale each feature, and real targets, to mean 0 and variance 1")
+             "Tables: scale numeric features and real targets to mean 0 and variance 1; features of LIBSVM "
+             "files to a largest magnitude of 1")
 TUTTI_OPTION(std::string, augment, "", "CHANGES", "Data", replay,
              "Images: change those for training at random, in each epoch differently. For example, "
              "affine:shift=2:rotate=10:elastic=1 shifts by up to 2 pixels, rotates by up to 10 degrees, and "
@@ -32,7 +33,7 @@ TUTTI_OPTION(std::string, model, "128", "MODEL", "Model and optimizer", replay,
 TUTTI_OPTION(std::string, activation, "relu", "relu|tanh", "Model and optimizer", replay,
              "Choose the activation function")
 TUTTI_OPTION(std::string, loss, "cross_entropy", "cross_entropy|squared", "Model and optimizer", checkpoint,
-             "Choose the loss function; squared is for real targets in a CSV file")
+             "Choose the loss function; squared is for real targets in a table")
 TUTTI_OPTION(std::string, optimizer, "sgd", "sgd|adam", "Model and optimizer", checkpoint,
              "Choose the optimizer; for text and words, the default is adam")
 TUTTI_OPTION(std::optional<float>, lr, {}, "RATE", "Model and optimizer", replay,

@@ -41,9 +41,10 @@ class MemoryCheck {
   /// Otherwise returns an empty text.
   std::string warning(double bytes) const;
 
- private:
+  /// This rank's part of the available memory, in bytes.
   double part() const { return static_cast<double>(memory_.available) / static_cast<double>(sharing_); }
 
+ private:
   std::string shared() const;
 
   base::Memory memory_;  ///< before training has allocated any

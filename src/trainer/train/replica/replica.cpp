@@ -17,14 +17,15 @@ namespace {
 
 constexpr std::size_t most_steps = 1'000'000'000'000;
 
-data::SourceOptions source_of(const TrainOptions& options) {
+data::SourceOptions source_of(const TrainOptions& options, const MemoryCheck& memory) {
   return {.source = options.data,
           .split_seed = options.split_seed,
           .test_fraction = options.test_fraction,
           .label = options.label,
           .regression = options.loss == "squared" && options.data != "digits",
           .ignore = options.ignore,
-          .standardize = options.standardize};
+          .standardize = options.standardize,
+          .max_bytes = memory.part()};
 }
 
 /// Returns the shards of a rank, or none without --shards.
@@ -64,7 +65,7 @@ Replica::Replica(Rank rank, Rank ranks, const TrainOptions& options, const Memor
     : options_(options),
       feed_(feed_of(options)),
       split_(feed_ ? feed_->samples().split()
-                   : (memory.require_data(options.data), data::load(source_of(options)))),
+                   : (memory.require_data(options.data), data::load(source_of(options, memory)))),
       augmentation_(feed_ ? feed_->samples().changes().augment : options.augment,
                     feed_ ? feed_->samples().changes().seed : options.seed) {
   set_rank(rank, ranks);
