@@ -5,52 +5,65 @@
 
 #include <algorithm>
 #include <cmath>
-#include <cstdlib>
 #include <string>
+#include <vector>
 
 #include "base/error.hpp"
 #include "data/dataset.hpp"
+#include "driver.hpp"
 
-using namespace tutti;
-
+namespace tutti::fuzz {
 namespace {
 
-void check(bool ok) {
-  if (!ok) std::abort();
+void check_part(const data::Dataset& part) {
+  check(part.samples() > 0 && part.x.size() == part.samples() * part.features, "whole samples");
+  check(std::ranges::all_of(part.x, [](float x) { return std::isfinite(x); }), "finite features");
+  check((part.classes == 0 ? part.targets.size() : part.labels.size()) == part.samples(),
+        "a label for each sample");
+  check(std::ranges::all_of(part.labels, [&](std::uint32_t label) { return label < part.classes; }),
+        "known classes");
 }
 
-void check_part(const data::Dataset& part) {
-  check(part.samples() > 0 && part.x.size() == part.samples() * part.features);
-  check(std::ranges::all_of(part.x, [](float x) { return std::isfinite(x); }));
-  check(part.classes == 0 ? part.targets.size() == part.samples() : part.labels.size() == part.samples());
-  check(std::ranges::all_of(part.labels, [&](std::uint32_t label) { return label < part.classes; }));
+/// Replaces the content of a file in memory, and returns its path.
+std::string write_file(const std::string& content) {
+  static const int file = memfd_create("data", 0);
+  check(ftruncate(file, 0) == 0 && pwrite(file, content.data(), content.size(), 0) == std::ssize(content),
+        "a file in memory");
+  return "/proc/self/fd/" + std::to_string(file);
 }
 
 }  // namespace
 
-extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* bytes, std::size_t size) {
-  if (size == 0) return 0;
-  static const int file = memfd_create("data", 0);
-  check(file >= 0 && ftruncate(file, 0) == 0);
-  // The first byte selects the options, and the others are the file.
-  check(pwrite(file, bytes + 1, size - 1, 0) == static_cast<ssize_t>(size - 1));
-  data::SourceOptions options;
-  options.source = "/proc/self/fd/" + std::to_string(file);
-  options.regression = bytes[0] % 2 == 1;
-  options.standardize = bytes[0] / 2 % 2 == 1;
-  options.label = std::to_string(bytes[0] / 4 % 8);
-  if (bytes[0] / 4 % 8 == 7) options.label.clear();
+// The first step is the training file, and each further one a file of new inputs.
+std::vector<Input> examples() {
+  return {{2,
+           {{0, "id,name,port,age,label\n1,\"A, B\",S,2.5,no\n2,C,Q,NA,yes\n3,D,S,7,no\n4,E,,1,yes\n"},
+            {0, "age,port\n,C\n"}}},
+          {3, {{0, "1,5;+;01\n2,5;-;20\n?;+;35\n"}, {0, "1;-\n"}}},
+          {2, {{0, "# comment\n+1 1:0.5 7:1\n-1 qid:2 0:-3 7:nan\n+1\n"}, {0, "1:1 4000000000:2\n"}}}};
+}
+
+void run(const Input& input) {
+  if (input.steps.empty()) return;
+  const int label = input.setting / 4 % 8;
   try {
-    const data::Split split = data::load(options);
+    const data::Split split = data::load({.source = write_file(input.steps[0].bytes),
+                                          .label = label == 0 ? "" : std::to_string(label),
+                                          .regression = input.setting % 2 == 1,
+                                          .standardize = input.setting / 2 % 2 == 1,
+                                          .max_bytes = 1e6});
     check_part(split.train);
     check_part(split.test);
-    // New inputs may be the same file.
     const data::Format format = data::format_from(base::Json::parse(data::to_json(split.format).dump()));
-    const data::Inputs inputs = data::read_inputs(options.source, format);
-    check(inputs.rows.size() >= split.train.samples() + split.test.samples());
-    check(inputs.x.size() == inputs.rows.size() * split.train.features);
+    for (const Step& step : input.steps) {
+      const data::Inputs inputs = data::read_inputs(write_file(step.bytes), format);
+      check(inputs.x.size() == inputs.rows.size() * split.train.features, "whole inputs");
+      if (&step == &input.steps.front())
+        check(inputs.rows.size() >= split.train.samples() + split.test.samples(), "an input for each sample");
+    }
   } catch (const Error&) {
     // The file was refused.
   }
-  return 0;
 }
+
+}  // namespace tutti::fuzz

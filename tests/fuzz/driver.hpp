@@ -5,7 +5,7 @@
 #include <string_view>
 #include <vector>
 
-/// What the fuzz targets for protocols and JSON files have in common. Such a target defines examples() and
+/// What the fuzz targets for protocols and text files have in common. Such a target defines examples() and
 /// run(), and needs no stored corpus.
 namespace tutti::fuzz {
 
