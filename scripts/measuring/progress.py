@@ -78,11 +78,11 @@ class Progress:
             self.write(f"progress: {text}\n")
             self.last_line_time = self.clock()
 
-    def print(self, text, file=None):
-        """Prints a line above the bar, by default to standard output."""
+    def print(self, text):
+        """Prints a line to standard output, above the bar."""
         self.clear()
         with contextlib.suppress(OSError):
-            print(text, file=file, flush=True)
+            print(text, flush=True)
 
     def clear(self):
         if self.has_bar:

@@ -1,4 +1,4 @@
-"""Continues the points of a scaling run by `tutti explain --predict`, and writes them to NAME.model.csv."""
+"""Extrapolates the points of a scaling run with `tutti explain --predict`, and writes them to NAME.model.csv."""
 
 import json
 import re

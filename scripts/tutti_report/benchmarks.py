@@ -107,7 +107,7 @@ def describe(files, report):
     benchmarks = [benchmark for file in files for benchmark in file]
     if not benchmarks:
         return
-    caption = "Medians. The band reaches from the 1st to the 99th percentile."
+    caption = "Medians. The band extends from the 1st to the 99th percentile."
     peaks = [max(row.busbw for row in benchmark.rows) for benchmark in benchmarks]
     charts = [Lines("Bus bandwidth against size", "message size", "GB/s", list(curves_of(benchmarks, Row.busbw_at)), "bytes",
                     "log" if max(peaks) > 10 * min(peaks) else "from zero", caption),

@@ -20,7 +20,7 @@ class Finding:
 
 @dataclass
 class Curve:
-    label: str  # empty: not in the legend
+    label: str
     points: list  # (x, y)
     color: int = 0  # curves of the same subject have the same number
     style: str = "measured"  # or "baseline" (another library), "model", "limit"

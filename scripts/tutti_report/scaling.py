@@ -115,7 +115,7 @@ def efficiency_finding(all_series):
     if share := medians(series.measured, "communication_percent").get(most):
         evidence += f" On {most} ranks, {share:.0f} % of a step is communication and waiting."
     if series.is_collective:
-        advice = "Short messages are bound by latency, which grows with the ranks, so combine them. For long ones, run `tutti tune`."
+        advice = "Short messages are limited by latency, which grows with the ranks, so combine them. For long ones, run `tutti tune`."
     else:
         advice = "Give each rank more work, or send less with a codec. A trace of the largest job shows where its time goes."
     yield Finding(series.source, f"{series.mode.capitalize()} scaling of {series.name} falls to an efficiency of "

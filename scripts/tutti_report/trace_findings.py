@@ -1,7 +1,7 @@
 """Finds the causes of lost time in a trace.
 
-Each cause claims only the time that removing it would save. The general findings, about communication and about ranks that are
-late in turns, get what the specific ones leave. So a cause comes before its symptom, unless it explains less than half of it.
+Each cause claims only the time that removing it would save. The general findings, about communication and about random
+stragglers, get what the specific ones leave. So a cause comes before its symptom, unless it explains less than half of it.
 """
 import math
 from collections import Counter
@@ -164,7 +164,7 @@ def uneven_ranks(trace):
     share = min(lag, trace.mean_parts.slower_rank) / trace.mean_parts.total
     if share < NOTABLE_OVERHEAD:
         return None
-    return Finding(trace.name, f"Ranks are late in turns, and {percent(share)} of a step waits for the slowest", share,
+    return Finding(trace.name, f"The slowest rank varies, and {percent(share)} of a step waits for it", share,
                    f"In the median step, the slowest rank computes for {duration(lag)} longer than the mean. No rank stands out.",
                    "Check that each rank has cores of its own, and that batches take equally long."
                    + (" With `--sync local`, the differences even out over several steps." if is_plain(trace) else ""))

@@ -44,7 +44,7 @@ def link_chart(trace):
     used = {place for pair in trace.links for place in pair}
     return Matrix("Throughput of the links", "Mbit/s", [place for place in dict.fromkeys(places) if place in used],
                   {pair: 8 * rate_of(link) for pair, link in trace.links.items()},
-                  "Bytes divided by the time in which messages were under way. Empty cells carry little or nothing.")
+                  "Bytes divided by the time in which messages were in flight. Empty cells carry little or nothing.")
 
 
 def collectives_table(trace):
@@ -67,7 +67,7 @@ def section_of(trace):
     section = Section(f"Trace: {trace.name}")
     if trace.steps:
         mean = trace.mean_parts
-        section.notes.append(f"{summary}, {counted(trace.step_count, 'step')} of {duration(mean.total)}. In the mean, a rank computes for "
+        section.notes.append(f"{summary}, {counted(trace.step_count, 'step')} of {duration(mean.total)}. On average, a rank computes for "
                              f"{percent((mean.gradient + mean.update) / mean.total)} of a step, waits for a slower rank for "
                              f"{percent(mean.slower_rank / mean.total)}, and for communication for {percent(trace.communication)}.")
         pids, remark = shown(trace, trace.parts)

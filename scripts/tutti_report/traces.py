@@ -15,7 +15,7 @@ from .files import InputError, json_lines, malformed
 Bucket = namedtuple("Bucket", "start end bytes codec")  # from its start until the program has its result
 Call = namedtuple("Call", "start end")
 Failure = namedtuple("Failure", "time pid name error group")
-Link = namedtuple("Link", "bytes busy messages")  # `busy` is the time in which a message was under way
+Link = namedtuple("Link", "bytes busy messages")  # `busy` is the time in which a message was in flight
 STEP_SPANS = ("gradient", "update", "synchronize")
 CODEC_PHASES = ("encode", "decode", "reduce")
 LONG_TRACE = 5  # steps from which the first is left out, since it opens connections and touches memory for the first time
@@ -334,7 +334,7 @@ class Trace:
     def links(self):
         """Maps the places of sender and receiver to a Link.
 
-        A message is under way from when both sides have posted it, so a late rank does not make its links look slow.
+        A message is in flight from when both sides have posted it, so a late rank does not make its links look slow.
         """
         places = self.places
         intervals, sizes = defaultdict(list), defaultdict(int)

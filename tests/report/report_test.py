@@ -69,7 +69,7 @@ def tutti(*words):
     (dict(transfer=400), "78 % of a step waits for the network", 0.78),
     (dict(buckets=1, transfer=400), "80 % of a step waits for the network", 340 / 500),
     (dict(transfer=400, encoding=0.9), "Encoding and decoding take", 0.78),
-    (dict(jitter=6), "Ranks are late in turns", 0.35),
+    (dict(jitter=6), "The slowest rank varies", 0.35),
 ])
 def test_the_first_finding_names_the_cause(cause, title, cost):
     first = analyze([write_trace("trace.json", **cause)]).findings[0]

@@ -41,5 +41,5 @@ def test_a_measurement_continues_only_on_the_same_hosts(hosts):
         (kind, ranks, size, repeat, where) for repeat in "12" for kind, size in (("bench-strong", "1048576"), ("train-weak", "32"))
         for ranks, where in (("1", "tutti-s1=0"), ("2", "tutti-s1=0;tutti-s2=1"))]
     Path("hosts").write_text("tutti-s1 slots=2\n")
-    assert "is of other hosts" in run(*command, "--repeats", 3, status=1)
+    assert "was measured on other hosts" in run(*command, "--repeats", 3, status=1)
     run(SCRIPTS / "scaling/summary", "scaling.csv")

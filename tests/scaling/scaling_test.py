@@ -163,7 +163,7 @@ def test_wrong_options(text, options):
 @pytest.mark.parametrize("text, options, env", [
     ("there are only 1437 samples", ["--kinds", "train-weak", "--batches", 1000], {}),
     ("with the times of tutti and MPI", ["--kinds", "bench"], {"MPI_US": ""}),
-    ("was to measure 4096 bytes, but has measured 4080", ["--kinds", "bench-strong", "--sizes", "4K"], {"SIZE": "4080"}),
+    ("should have measured 4096 bytes, but has measured 4080", ["--kinds", "bench-strong", "--sizes", "4K"], {"SIZE": "4080"}),
     ("batches of 256, but has used 16", ["--kinds", "train-weak"], {"SIZE": "16"}),
     ("to start 2 ranks, but tutti has found 1", [], {"FOUND_RANKS": "1"}),
     ("printed nothing like 'took {s}'", ["--kinds", "command-weak", "--time-from", "took {s}", "--", "echo", "5"], {}),
