@@ -14,6 +14,8 @@ ROOT = Path(__file__).resolve().parents[2]
 SCRIPTS = ROOT / "scripts"
 BUILD = Path(os.environ.get("TUTTI_BUILD", ROOT / "build")).resolve()
 TUTTI = BUILD / "tutti"
+ANY_FAILURE = tuple(range(1, 256))  # exit statuses
+NO_GRACE_PERIOD = {"OMPI_MCA_odls_base_sigkill_timeout": "0"}  # Open MPI otherwise sleeps for up to two seconds after a failure
 
 
 def run(*command, status=0, env=None, timeout=120):
@@ -63,6 +65,16 @@ def processes_in(folder):
     return found
 
 
+def wait_for_no_process():
+    """Waits until no other process works in the current folder. Ranks and helpers may end shortly after their launcher."""
+    wait_until(lambda: not processes_in("."), lambda: f"processes are left: {processes_in('.')}", 10)
+
+
+def state_of(process):
+    """Returns the letter that `ps` shows, such as T for a paused process."""
+    return Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[0]
+
+
 class Background(subprocess.Popen):
     """A command in a process group of its own, as a shell starts it. `log` is the file of its output."""
 
@@ -107,4 +119,4 @@ def own_folder(tmp_path, monkeypatch):
     for process in left:
         with contextlib.suppress(ProcessLookupError):
             os.kill(process, signal.SIGKILL)
-    assert not left
+    assert not left, left

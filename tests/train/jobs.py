@@ -35,6 +35,26 @@ def hash_in(log):
     return hashes[-1]
 
 
+def accuracy_in(log):
+    """Returns the test accuracy in percent."""
+    found = re.search(r"^test accuracy +([0-9.]+) %$", log, re.MULTILINE)
+    assert found, log
+    return float(found[1])
+
+
+def listed_names(option):
+    """Returns the names that --list-codecs or --list-sync prints, without auto."""
+    names = re.findall(r"^(?!auto )([a-z0-9-]+) ", subprocess.check_output([TUTTI, "train", option], text=True), re.MULTILINE)
+    assert names
+    return names
+
+
+def wait_for_compute_lock(job, path, is_blocked=False):
+    """Waits until a Background job holds the lock of `--interleave path`, or until it is blocked by that lock."""
+    wait_for(Path(path).exists, path)
+    job.wait_for("/proc/locks", rf"^\d+: {'-> ' if is_blocked else ''}OFDLCK .*:{Path(path).stat().st_ino} 0 ")
+
+
 def first_steps(log):
     """Returns, for each attempt that has started to train, the step after which it has."""
     lines = re.findall(r"^training .* on \d+ ranks?:.*", log, re.MULTILINE)

@@ -1,0 +1,19 @@
+"""Tests --interleave with real jobs."""
+
+from jobs import TUTTI, hash_in, wait_for_compute_lock
+from programs import Background, assert_line, mpirun, own_folder, processes_in, run, wait_for_no_process  # noqa: F401 (a fixture)
+
+
+def test_a_job_waits_while_another_computes_and_continues_when_that_is_killed(folder):
+    train = [*mpirun(2), TUTTI, "train", "--steps", 50, "--output-dir", ""]
+    expected = hash_in(run(*train))
+    computing = Background(*train, "--interleave", "lock", "--stragglers", "60s", log="computing.log")
+    wait_for_compute_lock(computing, "lock")
+    victims = processes_in(folder)
+    waiting = Background(*train, "--interleave", "lock")
+    wait_for_compute_lock(waiting, "lock", is_blocked=True)
+    run("kill", "-KILL", *victims)
+    output = waiting.finish(0)
+    assert hash_in(output) == expected
+    assert_line("^use of this time .* % waiting for other jobs", output)
+    wait_for_no_process()
