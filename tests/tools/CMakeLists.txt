@@ -53,23 +53,18 @@ tutti_program_test(bench_link_mpi 2 nonzero RUN bench --emulate-link 1gbit --com
 tutti_program_test(bench_link_variable_mpi 2 nonzero VARIABLES TUTTI_EMULATE_LINK=1gbit RUN bench --compare mpi
                    EXPECT "1cannot be used with .*TUTTI_EMULATE_LINK" "!^# tutti bench")
 
-tutti_mpi_command(launch 4 30)
-add_test(NAME tutti.killed.p4 COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/killed.sh $<TARGET_FILE:tutti_program> 8 6 ${launch})
-set_tests_properties(tutti.killed.p4 PROPERTIES TIMEOUT 200 LABELS mpi RUN_SERIAL TRUE ENVIRONMENT "${TUTTI_MPI_ENVIRONMENT}")
+tutti_mpi_pytest(tutti.killed.p4 killed_test.py 200)
+tutti_mpi_pytest(tutti.tune.p3 tune_test.py 120)
+set_tests_properties(tutti.killed.p4 tutti.tune.p3 PROPERTIES RUN_SERIAL TRUE)
 
-tutti_mpi_command(launch 3 60)
-add_test(NAME tutti.tune.p3 COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/tune.sh $<TARGET_FILE:tutti_program> ${launch})
-set_tests_properties(tutti.tune.p3 PROPERTIES TIMEOUT 120 LABELS mpi RUN_SERIAL TRUE ENVIRONMENT "${TUTTI_MPI_ENVIRONMENT}")
-
-add_test(NAME scripts.launch COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/launch_test.sh ${PROJECT_SOURCE_DIR})
+tutti_pytest(scripts.launch launch_test.py)
 set_tests_properties(scripts.launch PROPERTIES TIMEOUT 30 LABELS unit)
-foreach(case ctrl_c ctrl_z hangup time_limit every_process killed twice input memory)
-  add_test(NAME run_mpi.${case} COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/run_mpi.sh $<TARGET_FILE:tutti_program> ${PROJECT_SOURCE_DIR} ${case})
-  set_tests_properties(run_mpi.${case} PROPERTIES TIMEOUT 90 LABELS mpi SKIP_RETURN_CODE 77 ENVIRONMENT TUTTI_TUNING_FILE=off)
-endforeach()
-tutti_long_tests(run_mpi.ctrl_z run_mpi.hangup run_mpi.every_process run_mpi.twice)
-add_test(NAME narx COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/narx.sh $<TARGET_FILE:tutti_narx> ${PROJECT_SOURCE_DIR})
-set_tests_properties(narx PROPERTIES TIMEOUT 90 LABELS mpi ENVIRONMENT TUTTI_TUNING_FILE=off)
+tutti_mpi_pytest(run_mpi run_mpi_test.py 180 -k "not test_long")
+tutti_mpi_pytest(run_mpi.long run_mpi_test.py 180 -k test_long)
+# The script must find the options of the launcher by itself, so these run without TUTTI_MPI_ENVIRONMENT.
+set_tests_properties(run_mpi run_mpi.long PROPERTIES ENVIRONMENT TUTTI_BUILD=${PROJECT_BINARY_DIR})
+tutti_long_tests(run_mpi.long)
+tutti_mpi_pytest(narx narx_test.py 90)
 if(TARGET digits)  # needs PyTorch
   execute_process(COMMAND gzip -dc ${PROJECT_SOURCE_DIR}/tools/data/digits.csv.gz OUTPUT_FILE ${CMAKE_CURRENT_BINARY_DIR}/digits.csv
                   COMMAND_ERROR_IS_FATAL ANY)
