@@ -44,7 +44,7 @@ if(NOT TUTTI_HAVE_CUDA)  # with nvcc, tests/ptx runs the same cases
 endif()
 tutti_selftest_test(gpu_selftest.usage gpu_selftest 1 RUN gpu EXPECT "1^usage: gpu_selftest ")
 
-add_test(NAME gpu_run COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/run_test.sh $<TARGET_FILE_DIR:gpu_selftest> $<TARGET_FILE:tutti_fake_program>)
-set_tests_properties(gpu_run PROPERTIES TIMEOUT 300 LABELS mpi RUN_SERIAL TRUE ENVIRONMENT "${TUTTI_MPI_ENVIRONMENT}")
+tutti_mpi_pytest(gpu_run run_test.py 300)
+set_tests_properties(gpu_run PROPERTIES RUN_SERIAL TRUE)
 add_test(NAME gpu_kills COMMAND ${TUTTI_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/kills.py $<TARGET_FILE:tutti_fake_program> 3 20 1200)
 set_tests_properties(gpu_kills PROPERTIES TIMEOUT 600 LABELS long ENVIRONMENT TUTTI_TUNING_FILE=off)
