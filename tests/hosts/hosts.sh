@@ -3,7 +3,6 @@
 # rate connects them.
 # Usage: hosts.sh up N RATE | rate N RATE | run N SLOTS COMMAND… | sent I | down
 # RATE has the format of tc, such as 1gbit or 100mbit. The script needs root, iproute2 and Open MPI.
-# HOSTS_NETWORKS contains the networks that MPI uses.
 # The addresses 10.78.0.I exist only inside the namespaces. The names of these begin with TUTTI_TEST_HOSTS, or else tutti-h.
 # Different names allow two tests at the same time.
 set -euo pipefail
@@ -34,7 +33,7 @@ run)
   trap 'rm -f "$file"' EXIT
   for i in $(seq "$n"); do echo "$prefix$i slots=$slots"; done >"$file"
   "$self" _enter "${prefix}1" mpirun.openmpi --allow-run-as-root --hostfile "$file" -n $((n * slots)) --map-by slot --bind-to none \
-    --mca plm rsh --mca plm_rsh_agent "$self _agent" --mca btl tcp,vader,self --mca btl_tcp_if_include "${HOSTS_NETWORKS:-10.78.0.0/24}" \
+    --mca plm rsh --mca plm_rsh_agent "$self _agent" --mca btl tcp,vader,self --mca btl_tcp_if_include 10.78.0.0/24 \
     --mca oob_tcp_if_include 10.78.0.0/24 --mca mpi_yield_when_idle 1 "$@" ;;
 _agent) # Open MPI passes [options] host command…
   shift

@@ -16,6 +16,9 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "support"))
 from waiting import wait_until
 
 MASTER = "10.94.0.1"
+# With these options, mpirun lets the other ranks live after one has died. --quiet turns off the warning about the lost connection:
+# two threads of mpirun 4.1 race for it, and mpirun sometimes crashes before it has printed the output of the ranks.
+RECOVERY = ("--enable-recovery", "--quiet")
 _names = (f"tutti-{os.getpid()}-{number}" for number in itertools.count())
 
 
@@ -127,6 +130,11 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.f
             if rate:
                 self.run(host, f"tc qdisc add dev far{host} root tbf rate {rate}bit burst 128kb latency 50ms")
 
+    def limit_links(self, rate):
+        """Limits what each host sends on net0, as hosts.sh does. `rate` has the format of tc, such as 1gbit."""
+        for host in self.numbers:
+            self.run(host, f"tc qdisc replace dev net0 root tbf rate {rate} burst 128kb latency 50ms")
+
     def cut_off(self, host):
         self._ip("switch", [f"link set port0-{host} nomaster"])
 
@@ -164,10 +172,10 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.f
         places = places or self.numbers
         return [self.start_rank(rank, *words, host=host, WORLD_SIZE=len(places), **variables) for rank, host in enumerate(places)]
 
-    def start_mpirun(self, *words, network="net0", **variables):
-        """Starts Open MPI with a rank on each host. It sends messages over `network`."""
+    def start_mpirun(self, *words, places=None, network="net0", **variables):
+        """Starts Open MPI with a rank on each host, or on each of `places`. It sends messages over `network`."""
         exports = [word for name in ("TUTTI_TUNING_FILE", *variables) for word in ("-x", name)]
-        return self.start(1, "mpirun.openmpi", "--allow-run-as-root", "--host", ",".join(f"h{host}" for host in self.numbers),
+        return self.start(1, "mpirun.openmpi", "--allow-run-as-root", "--host", ",".join(f"h{host}" for host in places or self.numbers),
                           "--bind-to", "none", "--mca", "plm", "rsh", "--mca", "plm_rsh_agent", self.folder / "agent",
-                          "--mca", "btl", "tcp,self", "--mca", "btl_tcp_if_include", network, "--mca", "oob_tcp_if_include", "net0",
+                          "--mca", "btl", "tcp,vader,self", "--mca", "btl_tcp_if_include", network, "--mca", "oob_tcp_if_include", "net0",
                           "--mca", "mpi_yield_when_idle", "1", *exports, *words, **variables)

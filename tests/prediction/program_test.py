@@ -71,12 +71,6 @@ def predicted_rows(hosts, places, words):
     return result["rows"]
 
 
-def limit_links(hosts, rate):
-    """The same limit as in tests/hosts/hosts.sh."""
-    for host in hosts.numbers:
-        hosts.run(host, f"tc qdisc add dev net0 root tbf rate {rate} burst 128kb latency 50ms")
-
-
 def report_error(what, predicted_ms, measured_ms):
     error = predicted_ms / measured_ms - 1
     print(f"{what:58} predicted {predicted_ms:7.1f} ms, measured {measured_ms:7.1f} ms: {100 * error:+6.1f} %")
@@ -96,7 +90,7 @@ def test_long_predicted_allreduces_match_limited_links():
                                                 (6, 1, "100mbit", "--algorithm halving_doubling"), (5, 1, "100mbit", "--algorithm ring"),
                                                 (5, 1, "100mbit", "--algorithm recursive_doubling")]:
         with Hosts(count) as hosts:
-            limit_links(hosts, rate)
+            hosts.limit_links(rate)
             places = [host for host in hosts.numbers for _ in range(ranks_per_host)]
             for row in predicted_rows(hosts, places, f"--bytes 2M,4M {option}"):
                 output = run_on(hosts, places, f"bench -b {row['bytes']} -e {row['bytes']} -w 1 -n 3 --format csv {option}")
@@ -115,7 +109,7 @@ def test_long_predicted_steps_match_limited_links():
                                                (4, "20ms", "--codec int8", "--codec int8"), (3, "20ms", "--codec bf16", "--codec bf16"),
                                                (4, "20ms:exp=10ms", "--local-steps 4", "--sync local:period=4")]:
         with Hosts(count) as hosts:
-            limit_links(hosts, "50mbit")
+            hosts.limit_links("50mbit")
             places = list(hosts.numbers)
             row, = predicted_rows(hosts, places, f"--bytes {tensors} --compute {compute} {predicted}")
             steps = 16

@@ -1,0 +1,113 @@
+"""Tests jobs of Open MPI on several hosts: their results, their failures, and the bytes that the network interfaces count."""
+
+import os
+import re
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+from network import RECOVERY, Hosts, is_available, wait_until
+
+sys.path.append(str(Path(__file__).resolve().parents[1] / "train"))
+from jobs import hash_in, ranks_in, saved_step
+from programs import BUILD, TUTTI, assert_line, text_of
+
+pytestmark = pytest.mark.skipif(not is_available(), reason="hosts need root, iproute2 and nftables")
+TWO_BY_TWO = (1, 1, 2, 2)
+THREE_BY_TWO = (1, 1, 2, 2, 3, 3)
+
+
+@pytest.fixture
+def hosts():
+    with Hosts(3) as hosts:
+        hosts.limit_links("1gbit")
+        yield hosts
+
+
+def output_of(job, status=0):
+    assert job.status() == status, job.output
+    return job.output
+
+
+@pytest.mark.parametrize("places, size", [((1, 2), 4 << 20), ((1, 2, 3), 4 << 20), (TWO_BY_TWO, 8 << 20)])
+def test_an_allreduce_sends_at_most_7_percent_more_than_it_must(hosts, places, size):
+    def bench(*options):
+        return output_of(hosts.start_mpirun(TUTTI, "bench", "-b", size, "-e", size, *options, places=places))
+
+    def sent():
+        return sum(hosts.sent_bytes(host, "net0") for host in set(places))
+
+    def traffic(iterations):
+        before = sent()
+        assert_line(f"^{size},.*,0,[0-9.]*,,,,0,$", bench("-n", iterations, "-w", 1, "-c", 1, "--format", "csv"))
+        return sent() - before
+
+    needed = 2 * size * (max(places) - 1)
+    # An iteration has two calls, out of place and in place. Other traffic is the same in both runs.
+    assert needed <= (traffic(10) - traffic(2)) / 16 <= 1.07 * needed
+    assert_line(rf'"sent_bytes": {needed}\b', bench("-n", 1, "-w", 0, "-c", 0, "--format", "json"))
+
+
+@pytest.mark.parametrize("case, places, options, survivors", [
+    *((case, TWO_BY_TWO, (), 4) for case in ("roots", "counts", "uneven", "outlive")),
+    ("roots", (1, 2, 3), (), 3),
+    ("killed", (1, 2, 3), RECOVERY, 2),  # with several ranks on a host, mpirun itself would not end
+])
+def test_all_ranks_learn_of_a_fault(hosts, case, places, options, survivors):
+    job = hosts.start_mpirun(*options, BUILD / "tests/mpi/mpi_faults", case, places=places)
+    job.status()
+    assert len(re.findall(r"^rank \d+: right$", job.output, re.MULTILINE)) == survivors, job.output
+
+
+def test_behind_a_firewall_mpi_sends_all_messages(hosts):
+    def bench(**variables):
+        job = hosts.start_mpirun(TUTTI, "bench", "-b", 4, "-e", 4, "-n", 10, places=(1, 2), TUTTI_LOG_LEVEL="info", **variables)
+        assert "Out of bounds values : 0 OK" in output_of(job)
+        return job.output
+
+    assert_line("by MPI, and .* by TCP", bench())
+    hosts.filter_input(1, "tcp dport 29500 reject")
+    assert_line("cannot connect the ranks by TCP, on rank 1:.*TUTTI_PORTS", bench(TUTTI_PORTS=29500))
+
+
+def test_training_has_the_same_result_with_and_without_mpi(hosts):
+    train = [TUTTI, "train", "--steps", 60, "--output-dir", ""]
+    with_mpi = output_of(hosts.start_mpirun(*train, places=THREE_BY_TWO))
+    # Ranks share /dev/shm only if one command starts them.
+    pair = ["sh", "-c", 'RANK=$((RANK + 1)) "$@" & "$@" && wait $!', "sh", *train]
+    without, *_ = map(output_of, [hosts.start_rank(2 * host - 2, *pair, host=host, WORLD_SIZE=6) for host in hosts.numbers])
+    assert all("bit-identical on 6 ranks" in output for output in (with_mpi, without)) and hash_in(with_mpi) == hash_in(without)
+
+
+def stop_last_rank(hosts, job):
+    ranks = ranks_in(hosts.folder)
+    os.kill(ranks[max(ranks)], signal.SIGTERM)
+    assert_line("tutti: stopped by SIGTERM .*--resume run/", output_of(job, 75))
+    assert saved_step(hosts.folder / "run") > 0
+
+
+def test_a_signal_to_one_rank_stops_all_hosts(hosts):
+    job = hosts.start_mpirun(TUTTI, "train", "--steps", 10**6, "--stragglers", "5ms", "--output-dir", "run", places=THREE_BY_TWO)
+    wait_until(lambda: text_of(hosts.folder / "run/metrics.jsonl"), lambda: job.output)
+    stop_last_rank(hosts, job)
+
+
+def test_the_layout_is_chosen_again_when_the_network_becomes_slower(hosts):
+    job = hosts.start_mpirun(TUTTI, "train", "--model", "512,512", "--global-batch-size", 16, "--steps", 10**6, "--layout", "auto:again=20",
+                             "--output-dir", "run", places=(1, 2))
+    journal = hosts.folder / "run/journal.jsonl"
+    wait_until(lambda: "layout_duration" in text_of(journal), lambda: job.output)
+    hosts.limit_links("20mbit")
+    wait_until(lambda: text_of(journal).count("layout_choice") >= 2, lambda: text_of(journal))
+    stop_last_rank(hosts, job)
+
+
+def test_the_error_names_an_address_that_all_hosts_have(hosts):
+    """Docker gives its network the same address on every host, so MPI connects to the wrong one and hangs."""
+    for host in (1, 2):
+        hosts.run(host, "ip link add docker0 up type bridge")
+        hosts.run(host, "ip address add 172.17.0.1/16 dev docker0")
+    job = hosts.start_mpirun(TUTTI, "train", "--steps", 1, "--output-dir", "", places=(1, 2), network="net0,docker0", TUTTI_TIMEOUT=2)
+    assert job.status(30) != 0
+    assert_line("btl_tcp_if_include .* docker0 172.17.0.1/16", job.output)
