@@ -140,7 +140,7 @@ def test_a_name_for_the_hosts_permits_other_ones():
 
 @pytest.mark.parametrize("text, options", [
     ("unknown option '--rank'", "--rank 2"),
-    ("--ranks: '0' is not a whole number", "--ranks 0"),
+    ("--ranks: '0' is not a positive whole number", "--ranks 0"),
     ("--sizes: 'big' is not a number of bytes", "--sizes big"),
     ("unknown kind 'strong'", "--kinds strong"),
     ("cannot read --hostfile 'none'", "--hostfile none"),
@@ -165,7 +165,7 @@ def test_wrong_options(text, options):
     ("with the times of tutti and MPI", ["--kinds", "bench"], {"MPI_US": ""}),
     ("should have measured 4096 bytes, but has measured 4080", ["--kinds", "bench-strong", "--sizes", "4K"], {"SIZE": "4080"}),
     ("batches of 256, but has used 16", ["--kinds", "train-weak"], {"SIZE": "16"}),
-    ("to start 2 ranks, but tutti has found 1", [], {"FOUND_RANKS": "1"}),
+    ("should have started 2 ranks, but tutti has found 1", [], {"FOUND_RANKS": "1"}),
     ("printed nothing like 'took {s}'", ["--kinds", "command-weak", "--time-from", "took {s}", "--", "echo", "5"], {}),
     ("failed with exit status 3:\n  ./launcher -n 2 sh", ["--kinds", "command-weak", "--", "sh", "-c", "exit 3"], {}),
 ])
