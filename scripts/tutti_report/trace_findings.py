@@ -58,10 +58,11 @@ def unfinished(trace):
     # One orderly end is enough, since a process that outlives the collector may record none.
     if any(pid in trace.exit_statuses or not trace.open_groups[pid] for pid in trace.final_pids):
         return None
-    return Finding(trace.name, "The job has not finished: it was killed, has crashed, or is still running", FAILURE,
-                   "No rank has recorded its exit or destroyed its groups, and no collective has failed.",
+    return Finding(trace.name, "The job has not finished: it was killed or aborted, has crashed, or is still running", FAILURE,
+                   "No rank of the newest group has recorded its exit or destroyed its groups, and no collective has failed.",
                    "Look for a signal, a time limit or a lack of memory in the output of the job and its launcher. A trace also ends like "
-                   "this if tracing has stopped with a warning, or if the program calls `os._exit()` without destroying its groups.")
+                   "this if tracing has stopped with a warning, or if the program calls `tutti_abort()`, or "
+                   "`os._exit()` without destroying its groups.")
 
 
 def early_end(trace):

@@ -75,6 +75,7 @@ class Trace:
         self.calls = defaultdict(dict)  # (group, sequence): {pid: Call}
         self.call_sizes = {}  # (group, sequence): (name, bytes, ranks)
         self.failures = []
+        self.created_groups = set()  # all but those that were split from another
         self.open_groups = defaultdict(set)  # pid: the groups that it has created and not destroyed
         self.exit_statuses = {}  # pid: status
         self.methods = set()  # such as "bsp"
@@ -87,6 +88,7 @@ class Trace:
         if name == "process_name" and "rank" in args:
             self.ranks[pid], self.hosts[pid] = int(args["rank"]), str(args["host"])
         elif name == "tutti_group_created":
+            self.created_groups.add(args["group"])
             self.open_groups[pid].add(args["group"])
         elif name == "tutti_group_destroyed":
             self.open_groups[pid].discard(args["group"])
@@ -156,11 +158,14 @@ class Trace:
 
     @cached_property
     def last_group_start(self):
-        """When the newest group began in which no collective has failed. A job has recovered from what has failed before."""
+        """When the newest group began in which no collective has failed. A job has recovered from what has failed before.
+
+        A split does not count, since the ranks outside of it still belong to the job.
+        """
         failed = {failure.group for failure in self.failures}
         starts = {}
         for (group, _), calls in self.calls.items():
-            if group not in failed:
+            if group not in failed and (group in self.created_groups or not self.created_groups):
                 starts[group] = min(starts.get(group, math.inf), *(call.start for call in calls.values()))
         return max(starts.values(), default=-math.inf)
 

@@ -153,7 +153,7 @@ def test_a_rank_whose_events_end_early_is_named():
     assert finding.title == "The events of rank 1 on node end before those of the other ranks" and "8 more" in finding.evidence
 
 
-UNFINISHED = "The job has not finished: it was killed, has crashed, or is still running"
+UNFINISHED = "The job has not finished: it was killed or aborted, has crashed, or is still running"
 
 
 @pytest.mark.parametrize("destroyed, statuses, expected", [
@@ -179,6 +179,12 @@ def test_only_the_last_generation_tells_how_an_elastic_run_has_ended(statuses, e
     metadata = [(pid, "tutti_group_created", {"group": group}) for pid, group in ((0, 0), (1, 0), (0, 1))]
     metadata += [(pid, "tutti_exit", {"status": status}) for pid, status in statuses.items()]
     assert titles(write_spans("trace.json", [0, 1], spans, metadata)) == expected
+
+
+def test_the_exit_of_a_rank_outside_of_a_split_group_counts():
+    spans = [allreduce(0, 0, 1, 0), allreduce(1, 0, 1, 0), allreduce(1, 100, 101, 0, group=1, ranks=1)]
+    metadata = [(pid, "tutti_group_created", {"group": 0}) for pid in (0, 1)] + [(0, "tutti_exit", {"status": 3})]
+    assert titles(write_spans("trace.json", [0, 1], spans, metadata)) == ["Rank 0 on node exited with status 3"]
 
 
 @pytest.mark.parametrize("job, advised, not_advised", [
