@@ -84,6 +84,9 @@ TEST_CASE("a text column is categorical if it has few values, and otherwise left
                  "left out: column 2 ('my city') has 101 different values such as '1900-01-28 12:30'"));
   CHECK_THAT(summary([](int i) { return fmt::format("{}{}", i % 30 < 6 ? "B" : "", i % 30); }),
              ContainsSubstring("categories: 30 in"));
+  for (const char* end : {",700,903", ".6%"})
+    CHECK_THAT(summary([&](int i) { return fmt::format("\"{}{}\"", i, end); }),
+               ContainsSubstring("remove units and separators of thousands"));
   // Cabins are few but do not repeat, and most tickets are numbers.
   CHECK_THAT(summary([](int i) { return i < 50 ? fmt::format("C{}", i) : ""; }),
              ContainsSubstring("left out: column 2"));

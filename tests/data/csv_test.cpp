@@ -134,11 +134,13 @@ TEST_CASE("a header is found by comparison with the rows below") {
   CHECK(names("#a b\n1 2\n3 4\n") == Names{"a", "b"});
   CHECK(names("\"a\" \"b\"\n\"1\" 2 3\n\"2\" 4 5\n") == Names{"", "a", "b"});  // as R writes it
   for (const char* data : {"1,2,3\n4,5,6\n", "0,1\n1,0\n", ",2,3\n5,1,0\n6,1,1\n",
-                           "5.1,red\n4.9,blue\n5.0,red\n", "1.5,x2,0\n1.5,2,0\n", "x1,red\n2,red\n3,blue\n"})
+                           "5.1,red\n4.9,blue\n5.0,red\n", "1.5,x2,0\n1.5,2,0\n"})
     CHECK(names(data).empty());
   CHECK(parse_table("a,b\n1,2\na,b\n3,4\n", "f").rows() == 2);
   CHECK(names("cap,class\nx,e\nb,p\nx,e\ncap,class\n") == Names{"cap", "class"});
   CHECK(names("a,b,spam\n1,2,spam\n3,4,ham\n") == Names{"a", "b", "spam"});
+  CHECK(names("smoker,y\nsmoker,0\nno,1\n") == Names{"smoker", "y"});
+  CHECK(names("a,b,c,age\na,b,c,30\nno,no,no,40\n") == Names{"a", "b", "c", "age"});
   CHECK(names("rare,e\nx,p\nx,e\n").empty());
   CHECK(names("red,small,3\n").empty());
   CHECK(usual_length(std::vector<TextRow>{{1, {"a"}}, {2, {"1", "2"}}, {3, {"3", "4"}}}) == 2);

@@ -34,6 +34,18 @@ void check_same(const Inputs& inputs, const Split& split) {
   }
 }
 
+using Features = std::vector<float>;
+
+/// Trains without scaling on ten copies of `rows`, and returns the features of `inputs`.
+Features encoded(std::string header, const std::string& rows, const std::string& inputs,
+                 SourceOptions options = {}) {
+  const Folder folder;
+  for (int i = 0; i < 10; ++i) header += rows;
+  options.source = folder.write("train.csv", header);
+  options.standardize = false;
+  return read_inputs(folder.write("new.csv", inputs), format_from(to_json(load(options).format))).x;
+}
+
 }  // namespace
 
 TEST_CASE("new inputs are read as the training data, with or without header and label") {
@@ -87,6 +99,35 @@ TEST_CASE("every new row is encoded, also with gaps and unknown categories") {
   CHECK_THROWS_WITH(format_from(damaged), ContainsSubstring("is damaged"));
   options.max_bytes = 399;
   CHECK_THROWS_WITH(load(options), ContainsSubstring("20 rows of 5 features would need 400 bytes"));
+}
+
+TEST_CASE("columns of one name are matched in their order, including unused ones") {
+  SourceOptions options;
+  options.label = "1";
+  options.ignore = "2";
+  const auto read = [&](const char* inputs) {
+    return encoded("a,a,a,b\n", "0,2,3,4\n1,2,3,4\n", inputs, options);
+  };
+  for (const char* inputs : {"a,a,a,b\n5,6,7,8\n", "b,a,a\n8,6,7\n", "a,b\n7,8\n"})
+    CHECK(read(inputs) == Features{7, 8});
+  CHECK_THROWS_WITH(read("a,b,b\n7,8,9\n"), ContainsSubstring("'b' in 2 of its columns; expected 1"));
+}
+
+TEST_CASE("new inputs have the separator and the decimal sign of the training data") {
+  for (const char* inputs : {"city\nNew York\nSan Jose\n", "New York\nSan Jose\n"})
+    CHECK(encoded("city,y\n", "New York,0\nSan Jose,1\n", inputs) == Features{1, 0, 0, 1});
+  CHECK(encoded("x;y\n", "0,5;0\n1,5;1\n", "1,234\n") == Features{1.234F});
+  CHECK(encoded("x;y\n", "0.5;0\n1.5;1\n", "1.234;0\n") == Features{1.234F});
+  CHECK_THROWS_WITH(encoded("x;y\n", "0,5;0\n1,5;1\n", "1.234\n"),
+                    ContainsSubstring("the training data have a decimal comma"));
+}
+
+TEST_CASE("a category may have the name of its column") {
+  CHECK(encoded("smoker,y\n", "smoker,0\nno,1\n", "smoker\nno\nsmoker\n") == Features{1, 0, 0, 1});
+}
+
+TEST_CASE("categories that are numbers are compared by value, except for codes") {
+  CHECK(encoded("c,y\n", "01,0\n1.10,1\nx,0\n", "c\n01\n1\n1.1\n") == Features{1, 0, 0, 0, 0, 0, 0, 1, 0});
 }
 
 TEST_CASE("new images are read from a table or an IDX file") {

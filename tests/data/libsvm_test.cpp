@@ -38,12 +38,14 @@ TEST_CASE("malformed LIBSVM lines are named") {
                       ContainsSubstring("f line 2: found '" + pair + "'; expected INDEX:VALUE"));
   CHECK_THROWS_WITH(parse("1,2 1:1"), ContainsSubstring("line 2: found '1,2'; expected a single number"));
   CHECK_THROWS_WITH(parse("1 3:1 3:2"), ContainsSubstring("line 2: index 3 occurs twice"));
+  for (const char* times : {"0\t0:30\t0:15\t0\n", "0\t8:30\t9:15\t0\n"})
+    CHECK_THROWS_WITH(parse_libsvm(times, "f", 1000), ContainsSubstring("give it a header"));
 }
 
 TEST_CASE("new LIBSVM inputs may lack labels, and have fewer or more indices") {
   const Folder folder;
   std::string text;
-  for (int i = 0; i < 10; ++i) text += "+1 1:-4 3:1\n-1 1:2 5:1\n";
+  for (int i = 0; i < 10; ++i) text += "+1 1:-4 3:1\n-1 1:2 5:1\n-1\n";
   SourceOptions options{.source = folder.write("train", text)};
   const Format format = format_from(to_json(load(options).format));
   CHECK(format.classes == std::vector<std::string>{"-1", "1"});
@@ -55,4 +57,16 @@ TEST_CASE("new LIBSVM inputs may lack labels, and have fewer or more indices") {
   CHECK_THROWS_WITH(read_inputs(options.source, load({}).format), ContainsSubstring("expected a CSV file"));
   options.label = "2";
   CHECK_THROWS_WITH(load(options), ContainsSubstring("--label and --ignore are for CSV files"));
+}
+
+TEST_CASE("a LIBSVM feature without zeros is standardized as in a CSV file") {
+  const Folder folder;
+  std::string libsvm;
+  std::string csv;
+  for (int i = 0; i < 10; ++i) {
+    libsvm += "0 1:2000 2:-1\n1 1:2006 2:5\n";
+    csv += "2000,-1,0\n2006,5,1\n";
+  }
+  CHECK(load({.source = folder.write("a", libsvm)}).train.x ==
+        load({.source = folder.write("b", csv)}).train.x);
 }

@@ -131,6 +131,15 @@ ColumnType type_of(const Table& table, std::size_t c) {
   return is_ordinal ? ColumnType::categorical : ColumnType::numeric;
 }
 
+std::string describe_free_text(const Column& column) {
+  const std::string& example = column.cells(CellKind::text).first;
+  const bool like_number =
+      example.find_first_not_of("0123456789.,' %$", example.starts_with('-') ? 1 : 0) == std::string::npos;
+  return fmt::format("{} has {} different values such as '{}'{}", column.title, profile_of(column).distinct,
+                     shown(example),
+                     like_number ? " (if they are numbers, remove units and separators of thousands)" : "");
+}
+
 /// Returns the column that an option such as --label names: by its name, or by its number from 1. Returns
 /// nothing for one of the option's `keywords`, and throws InvalidArgument for all else.
 std::optional<std::size_t> find_column(const Table& table, const std::string& text, std::string_view flag,
@@ -265,7 +274,23 @@ void refuse_outlier(const Table& table, const Column& column, std::size_t rows, 
   }
 }
 
-constexpr std::string_view other_label = "choose another label column with --label";
+/// Throws if the first row may be a header that was not recognized, whose label would become a class.
+void refuse_header_as_class(const Table& table, const Column& label, const Members& found) {
+  const auto first = found.find(label_of(label, 0));
+  const auto lacks_number = [](const Column& column) { return std::isnan(column.values[0]); };
+  if (table.has_names() || first == found.end() || first->second.size() > 1 ||
+      !std::ranges::all_of(table.columns, lacks_number))
+    return;
+  base::fail<InvalidArgument>(
+      "{} line {} {}: no other row has the label '{}'; if this line is the header, give the columns names "
+      "that are not among their values, and otherwise add a header",
+      table.file, table.lines[0], label.title, shown(label.string(0)));
+}
+
+std::string_view label_advice(const Table& table) {
+  return table.separator.empty() ? "correct the labels" : "choose another label column with --label";
+}
+
 constexpr std::string_view quantity_advice = "it looks like a quantity, which needs --loss squared";
 
 /// Throws if there are too many labels for classes. Notes if they could as well be a quantity.
@@ -273,7 +298,7 @@ void check_class_count(const Table& table, const Column& column, std::size_t row
                        std::vector<std::string>& notes) {
   base::require(found.size() > 1,
                 "{}: all {} rows have the same label in {}, so there is nothing to learn; {}", table.file,
-                rows, column.title, other_label);
+                rows, column.title, label_advice(table));
   const bool many = found.size() > 10;
   const bool numbers =
       std::ranges::all_of(found, [](const auto& label) { return label.first.second.empty(); });
@@ -285,7 +310,7 @@ void check_class_count(const Table& table, const Column& column, std::size_t row
   base::require(!scattered && !too_rare,
                 "{}: {} has {} different values in {} rows, which are too many for classes; {}{}", table.file,
                 column.title, found.size(), rows, numbers ? fmt::format("{}; or ", quantity_advice) : "",
-                other_label);
+                label_advice(table));
   if (numbers && many)
     notes.push_back(fmt::format("if {} is a quantity rather than a class, use --loss squared", column.title));
 }
@@ -302,11 +327,7 @@ UsedColumns choose_columns(const Table& table, const std::string& label, const s
     switch (types[c]) {
       case ColumnType::numeric: used.numeric.push_back(c); break;
       case ColumnType::categorical: used.categorical.push_back(c); break;
-      case ColumnType::free_text:
-        used.left_out.push_back(fmt::format("{} has {} different values such as '{}'", column.title,
-                                            profile_of(column).distinct,
-                                            shown(column.cells(CellKind::text).first)));
-        break;
+      case ColumnType::free_text: used.left_out.push_back(describe_free_text(column)); break;
       case ColumnType::row_numbers:
         used.left_out.push_back(
             fmt::format("{} only numbers the rows (--ignore {} keeps it)", column.title, ignore_none));
@@ -340,13 +361,14 @@ Classes find_classes(const Table& table, const Column& column, std::span<const s
     const Label label = label_of(column, row);
     base::require(label.first == std::floor(label.first),
                   "{} line {} {}: the label {} is no class; {}; or {}", table.file, table.lines[row],
-                  column.title, label.first, quantity_advice, other_label);
+                  column.title, label.first, quantity_advice, label_advice(table));
     found[label].push_back(row);
   }
   Classes classes;
   join_spellings(found, classes.notes);
   refuse_outlier(table, column, rows.size(), found);
   check_class_count(table, column, rows.size(), found, classes.notes);
+  refuse_header_as_class(table, column, found);
   classes.labels.resize(table.rows());
   for (const auto& [label, members] : found) {
     for (const std::size_t row : members)

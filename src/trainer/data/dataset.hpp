@@ -71,7 +71,7 @@ struct SourceOptions {
   /// CSV: columns to leave out, by name or number from 1, separated by commas. "none" keeps row numbers.
   std::string ignore;
   /// Tables: if true, numeric features and real targets are scaled to mean 0 and variance 1 in the training
-  /// part; features of LIBSVM files to a largest magnitude of 1. The test part gets the same factors.
+  /// part; sparse features of LIBSVM files to a largest magnitude of 1. The test part gets the same factors.
   bool standardize = true;
   /// Tables: the memory for the samples, which categories and sparse features make much larger than the file.
   double max_bytes = std::numeric_limits<double>::infinity();

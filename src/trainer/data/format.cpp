@@ -18,21 +18,45 @@
 namespace tutti::data {
 namespace {
 
-/// Maps the columns that the model uses from their position in the training data to that in a new table.
+/// Maps columns from their position in the training data to that in a new table.
 using ColumnMap = std::map<std::size_t, std::size_t>;
 
+/// Pairs columns of the training data with those of a new table, in their order. The table may lack the
+/// label, or all unused columns. Returns false if it has another number of columns.
+bool match_in_order(std::vector<std::size_t> trained, const std::vector<std::size_t>& found,
+                    std::size_t label, const std::set<std::size_t>& used, ColumnMap& map) {
+  if (trained.size() > found.size() && !used.contains(label)) std::erase(trained, label);
+  if (trained.size() > found.size()) std::erase_if(trained, [&](std::size_t c) { return !used.contains(c); });
+  if (trained.size() != found.size()) return false;
+  for (std::size_t i = 0; i < found.size(); ++i) map[trained[i]] = found[i];
+  return true;
+}
+
+std::map<std::string, std::vector<std::size_t>> positions_by_name(const std::vector<std::string>& names) {
+  std::map<std::string, std::vector<std::size_t>> positions;
+  for (std::size_t c = 0; c < names.size(); ++c) positions[names[c]].push_back(c);
+  return positions;
+}
+
+std::vector<std::size_t> positions_below(std::size_t count) {
+  std::vector<std::size_t> positions(count);
+  std::iota(positions.begin(), positions.end(), std::size_t{0});
+  return positions;
+}
+
 ColumnMap match_by_name(const Table& table, const Format& format, const std::set<std::size_t>& used) {
-  std::multimap<std::string, std::size_t> unmatched;  // equal names are matched in their order
-  for (std::size_t c = 0; c < table.columns.size(); ++c) unmatched.emplace(table.columns[c].name, c);
+  auto trained = positions_by_name(format.columns);
+  auto found = positions_by_name(table.names());
   ColumnMap map;
   std::vector<std::string> absent;
   for (const std::size_t c : used) {
-    const auto [first, last] = unmatched.equal_range(format.columns[c]);
-    if (first == last) {
-      absent.push_back(shown(format.columns[c]));
-    } else {
-      map[c] = unmatched.extract(first).mapped();
-    }
+    const std::string& name = format.columns[c];
+    if (map.contains(c) || match_in_order(trained[name], found[name], format.label, used, map)) continue;
+    base::require(
+        found[name].empty(),
+        "{}: the header has the name '{}' in {} of its columns; expected {}, as in the training data",
+        table.file, shown(name), found[name].size(), trained[name].size());
+    absent.push_back(shown(name));
   }
   base::require(absent.empty(), "{}: there is no column '{}', which the model needs; found {}", table.file,
                 fmt::join(absent, "' or '"), shown_list(table.names()));
@@ -42,19 +66,11 @@ ColumnMap match_by_name(const Table& table, const Format& format, const std::set
 ColumnMap match_by_position(const Table& table, const Format& format, const std::set<std::size_t>& used) {
   const std::size_t all = format.columns.size();
   const std::size_t found = table.columns.size();
-  const bool without_label = format.label < all && found + 1 == all;
-  base::require(found == all || without_label || found == used.size(),
+  ColumnMap map;
+  base::require(match_in_order(positions_below(all), positions_below(found), format.label, used, map),
                 "{}: found {} columns; expected the {} columns of the training data, with or without the "
                 "label, or the {} that the model uses",
                 table.file, found, all, used.size());
-  ColumnMap map;
-  for (const std::size_t c : used) {
-    if (without_label) {
-      map.emplace(c, c > format.label ? c - 1 : c);
-    } else {
-      map.emplace(c, found == all ? c : map.size());
-    }
-  }
   return map;
 }
 
@@ -105,8 +121,7 @@ Inputs inputs_from_table(std::string_view text, const Format& format, const std:
   }
   require_numbers(table, numeric, "correct or empty such cells");
   require_memory(table, columns.size(), sizeof(float), max_bytes);
-  std::vector<std::size_t> rows(table.rows());
-  std::iota(rows.begin(), rows.end(), std::size_t{0});
+  const std::vector<std::size_t> rows = positions_below(table.rows());
 
   Inputs inputs;
   inputs.x = encode_rows(table, rows, columns, format);
@@ -156,7 +171,9 @@ base::Json to_json(const Format& format) {
           {"words", format.words},
           {"categories", format.categories},
           {"fill", format.fill},
-          {"libsvm", format.libsvm}};
+          {"libsvm", format.libsvm},
+          {"separator", format.separator},
+          {"decimal_sign", format.decimal_sign}};
 }
 
 Format format_from(const base::Json& json) {
@@ -176,7 +193,9 @@ Format format_from(const base::Json& json) {
               .words = json.value("words", false),
               .categories = json.value("categories", std::vector<std::string>{}),
               .fill = json.value("fill", std::vector<double>{}),
-              .libsvm = json.value("libsvm", false)};
+              .libsvm = json.value("libsvm", false),
+              .separator = json.value("separator", std::string{}),
+              .decimal_sign = json.value("decimal_sign", std::string{})};
   } catch (const base::Json::Error& error) {
     base::fail<InvalidArgument>("the format of the training data cannot be read: {}", error.what());
   }

@@ -35,6 +35,8 @@ struct Format {
   std::vector<std::string> categories;
   std::vector<double> fill;  ///< for each feature of a table, what replaces a missing value before scaling
   bool libsvm = false;       ///< whether the file has LIBSVM format; its indices are the column names
+  std::string separator;     ///< of a CSV file; otherwise empty
+  std::string decimal_sign;  ///< "." or ","; empty if no number has shown it
 
   bool is_categorical(std::size_t feature) const {
     return !categories.empty() && !categories[feature].empty();

@@ -57,6 +57,7 @@ bool is_header(std::span<const TextRow> rows) {
   std::size_t numbers = 0;           // numbers above numbers
   std::size_t repeated = 0;          // texts that occur again below
   std::size_t above_categories = 0;  // texts that do not, although the others repeat
+  bool above_numbers = false;        // whether a text has only numbers below it
   bool unlike = false;               // whether a number is written unlike all values below it
   bool unnamed = false;              // whether the first cell is empty, but none below it
   for (std::size_t c = 0; c < rows[0].cells.size(); ++c) {
@@ -70,6 +71,7 @@ bool is_header(std::span<const TextRow> rows) {
         ++repeated;
       } else if (!of_texts) {
         ++names;
+        above_numbers = above_numbers || (below.numbers > 0 && below.texts == 0);
       } else if (below.distinct_texts.size() < below.texts) {
         ++above_categories;
       }
@@ -78,7 +80,7 @@ bool is_header(std::span<const TextRow> rows) {
       unlike = unlike || of_texts || (below.fractions > 0 && below.fractions == below.numbers);
     }
   }
-  if (numbers == 0) return names + above_categories > repeated;
+  if (numbers == 0) return above_numbers || names + above_categories > repeated;
   if (repeated > 0 || rows.size() < 2) return false;
   if (names > numbers) return true;
   const std::optional<double> start = counted_from(rows[0]);
@@ -130,6 +132,11 @@ std::vector<std::string> header_of(std::span<const TextRow> rows, std::size_t co
     evidence += std::ranges::count(known.columns, names.back()) > 0 ? 1 : 0;
     evidence -= std::ranges::count(known.categories, cell) > 0 ? 1 : 0;
   }
+  const auto is_named = [&](std::size_t c) {
+    return parse_cell(known.columns[c]).kind == CellKind::text &&
+           std::ranges::count(names, known.columns[c]) > 0;
+  };
+  if (!known.features.empty() && std::ranges::all_of(known.features, is_named)) return names;
   if (evidence < 0 || (evidence == 0 && !is_header(own))) return {};
   return names;
 }

@@ -70,6 +70,10 @@ Table parse_libsvm(std::string_view text, const std::string& file, double max_by
   for (std::size_t line = 1; !text.empty(); ++line) {
     const auto tokens = tokens_of(take_line(text));
     if (tokens.empty()) continue;
+    // Times such as 12:30 look like pairs.
+    const std::string_view advice = table.rows() == 0 && known_names.empty()
+                                        ? "; if this is a table and no LIBSVM file, give it a header"
+                                        : "";
     const bool has_label = tokens[0].find(':') == std::string_view::npos;
     const Cell label = parse_cell(has_label ? tokens[0] : "");
     base::require(
@@ -82,11 +86,11 @@ Table parse_libsvm(std::string_view text, const std::string& file, double max_by
       if (!pair)
         base::fail<InvalidArgument>(
             "{} line {}: found '{}'; expected INDEX:VALUE of the LIBSVM format, such as 3:0.5, with an index "
-            "below 2^64 and a finite value",
-            file, line, shown(token));
+            "below 2^64 and a finite value{}",
+            file, line, shown(token), advice);
       auto& column = entries[pair->index];
       base::require(column.empty() || column.back().first != table.rows(),
-                    "{} line {}: index {} occurs twice; remove one", file, line, pair->index);
+                    "{} line {}: index {} occurs twice; remove one{}", file, line, pair->index, advice);
       column.emplace_back(table.rows(), pair->value);
     }
     table.lines.push_back(line);

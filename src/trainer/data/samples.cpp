@@ -52,6 +52,7 @@ struct Spread {
   double mean = 0;
   double deviation = 0;  ///< exactly 0 if all values are equal
   double max_magnitude = 0;
+  bool has_zeros = false;
 };
 
 Spread spread_of(const Column& column, std::span<const std::size_t> rows) {
@@ -65,7 +66,8 @@ Spread spread_of(const Column& column, std::span<const std::size_t> rows) {
   double squares = 0;
   for (const double value : values) squares += (value - mean) * (value - mean);
   const auto [min, max] = std::ranges::minmax(values);
-  return {mean, min == max ? 0 : std::sqrt(squares / count), std::max(max, -min)};
+  return {mean, min == max ? 0 : std::sqrt(squares / count), std::max(max, -min),
+          std::ranges::count(values, 0.0) > 0};
 }
 
 /// Defines the features: the numeric ones first, then one for each category. Only the training rows count, so
@@ -84,8 +86,9 @@ void fit_features(const Table& table, const UsedColumns& used, std::span<const s
     add_feature(c, "", spread.mean);
     if (!standardize) continue;
     // Variance 1 would make the rare features of sparse data huge, and the model would overfit them.
-    format.mean.back() = format.libsvm ? 0 : spread.mean;
-    format.scale.back() = format.libsvm ? spread.max_magnitude : spread.deviation;
+    const bool sparse = format.libsvm && spread.has_zeros;
+    format.mean.back() = sparse ? 0 : spread.mean;
+    format.scale.back() = sparse ? spread.max_magnitude : spread.deviation;
   }
   for (const std::size_t c : used.categorical) {
     std::set<std::string> categories;
@@ -149,6 +152,8 @@ Split load_table(const SourceOptions& options) {
                 "column with --label",
                 table.file, label.values[rows[0]], rows.size(), label.title);
   const Classes classes = options.regression ? Classes{} : find_classes(table, label, rows);
+  format.separator = table.separator;
+  format.decimal_sign = table.decimal_sign;
   format.label = used.label;
   format.classes = classes.names;
 

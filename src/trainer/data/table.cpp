@@ -6,6 +6,7 @@
 #include <cmath>
 #include <cstdlib>
 #include <limits>
+#include <set>
 #include <unordered_map>
 #include <utility>
 
@@ -77,6 +78,15 @@ bool is_code(std::string_view text) {
   return text.size() > 1 && (text[0] == '0' || text.size() > exact_digits) && is_digits(text);
 }
 
+/// New inputs are often too few for a guess, so they have the separator of the training data, unless that
+/// gives their first row fewer columns than the model needs.
+char choose_separator(std::string_view text, const std::string& file, const Format& known) {
+  if (known.separator.empty()) return find_separator(text);
+  RowReader first(text, known.separator[0], file, RowReader::Quotes::lenient);
+  const std::set<std::size_t> needed(known.features.begin(), known.features.end());
+  return first.next() && first.cells().size() >= needed.size() ? known.separator[0] : find_separator(text);
+}
+
 class TableReader {
  public:
   explicit TableReader(const std::string& file) : table_{.file = file} {}
@@ -84,13 +94,15 @@ class TableReader {
   Table read(std::string_view text, const Format& known) {
     // Excel writes and reads a first line that tells the separator.
     const bool told = text.starts_with("sep=") && text.size() > 5 && (text[5] == '\r' || text[5] == '\n');
-    table_.separator = told ? text[4] : find_separator(text);
-    RowReader reader(text, table_.separator, table_.file);
+    const char separator = told ? text[4] : choose_separator(text, table_.file, known);
+    table_.separator = separator;
+    if (table_.separator == known.separator) table_.decimal_sign = known.decimal_sign;
+    RowReader reader(text, separator, table_.file);
     if (told) reader.next();
-    if (table_.separator != ',')
-      table_.notes.push_back(table_.separator == '\t'  ? "separated by tabs"
-                             : table_.separator == ' ' ? "separated by spaces"
-                                                       : fmt::format("separated by '{}'", table_.separator));
+    if (separator != ',')
+      table_.notes.push_back(separator == '\t'  ? "separated by tabs"
+                             : separator == ' ' ? "separated by spaces"
+                                                : fmt::format("separated by '{}'", separator));
     std::vector<TextRow> first;
     while (first.size() < sampled_lines && reader.next())
       first.push_back({reader.line(), {reader.cells().begin(), reader.cells().end()}});
@@ -128,7 +140,10 @@ class TableReader {
     }
     if (names.empty()) return;
     table_.notes.push_back(fmt::format("line {} is the header", first[0].line));
-    header_ = std::move(first[0].cells);
+    const auto is_category = [&](const std::string& name) {
+      return std::ranges::count(known.categories, name) > 0;
+    };
+    if (!std::ranges::all_of(names, is_category)) header_ = std::move(first[0].cells);
     first.erase(first.begin());
   }
 
@@ -162,7 +177,7 @@ class TableReader {
 
   Table table_;
   std::vector<std::unordered_map<std::string, std::uint32_t>> ids_;  ///< the inverse of each Column::strings
-  std::vector<std::string> header_;  ///< cells of the header as they are in the file
+  std::vector<std::string> header_;  ///< as it is in the file; empty if a row of data may equal it
   std::size_t repeated_headers_ = 0;
 };
 
@@ -175,9 +190,10 @@ void require_one_decimal_sign(Table& table, std::span<const std::size_t> columns
   };
   const std::size_t points = count(CellKind::point);
   const std::size_t commas = count(CellKind::comma);
-  const bool clear = points + commas > 0;
+  if (points + commas > 0) table.decimal_sign = commas > points ? "," : ".";
+  const bool clear = !table.decimal_sign.empty();
   const bool comma =
-      clear ? commas > points : count(CellKind::grouped_comma) > count(CellKind::grouped_point);
+      clear ? table.decimal_sign == "," : count(CellKind::grouped_comma) > count(CellKind::grouped_point);
   if (comma) table.notes.emplace_back("decimal commas");
   for (const std::size_t c : columns) {
     const Column& column = table.columns[c];
@@ -185,14 +201,15 @@ void require_one_decimal_sign(Table& table, std::span<const std::size_t> columns
                                       : std::array{CellKind::comma, CellKind::grouped_comma}) {
       const CellCount& found = column.cells(other);
       base::require(found.count == 0,
-                    "{} line {} {}: '{}' has a decimal {}, but other numbers have a decimal {}; use one sign "
+                    "{} line {} {}: '{}' has a decimal {}, but {} have a decimal {}; use one sign "
                     "in the whole file, and none for thousands",
                     table.file, found.first_line, column.title, shown(found.first), comma ? "point" : "comma",
+                    clear && points + commas == 0 ? "the training data" : "other numbers",
                     comma ? "comma" : "point");
     }
     // Tables in the style of countries with decimal commas may also have points between thousands.
     const CellCount& found = column.cells(comma ? CellKind::grouped_comma : CellKind::grouped_point);
-    const bool doubtful = comma || table.separator == ';';
+    const bool doubtful = comma || table.separator == ";";
     base::require(
         clear || found.count == 0 || !doubtful,
         "{} line {} {}: '{}' may be a fraction, or have a separator for thousands like all numbers of "
@@ -248,7 +265,7 @@ Cell parse_cell(std::string_view text) {
 std::string Column::category(std::size_t row) const {
   // A dash always counts as missing here, so that its encoding does not depend on the other rows of a file.
   if (is_missing(row) || string(row) == "-") return "";
-  return string(row).empty() ? fmt::format("{}", values[row]) : string(row);
+  return string(row).empty() ? fmt::format("{}", values[row] + 0.0) : string(row);
 }
 
 std::vector<std::string> Table::names() const {

@@ -63,7 +63,8 @@ struct Table {
   std::string file;  ///< its name for messages
   std::vector<Column> columns;
   std::vector<std::size_t> lines;  ///< line of the file that contains each row, from 1
-  char separator = ',';
+  std::string separator;           ///< empty for LIBSVM format
+  std::string decimal_sign;        ///< as in Format; require_numbers() updates it
   std::vector<std::string> notes;  ///< remarks for people, such as "line 1 is the header"
 
   std::size_t rows() const { return lines.size(); }

@@ -19,8 +19,8 @@ TUTTI_OPTION(std::string, ignore, "", "COLUMNS", "Data", replay,
              "CSV: leave out these columns, for example city,3. Text columns with many different values are "
              "always left out, and row numbers unless the list contains none")
 TUTTI_OPTION(bool, standardize, true, "", "Data", replay,
-             "Tables: scale numeric features and real targets to mean 0 and variance 1; features of LIBSVM "
-             "files to a largest magnitude of 1")
+             "Tables: scale numeric features and real targets to mean 0 and variance 1; sparse features of "
+             "LIBSVM files to a largest magnitude of 1")
 TUTTI_OPTION(std::string, augment, "", "CHANGES", "Data", replay,
              "Images: change those for training at random, in each epoch differently. For example, "
              "affine:shift=2:rotate=10:elastic=1 shifts by up to 2 pixels, rotates by up to 10 degrees, and "
