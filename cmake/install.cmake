@@ -4,7 +4,8 @@ include(CMakePackageConfigHelpers)
 
 set(tutti_package ${CMAKE_INSTALL_LIBDIR}/cmake/tutti)
 set_target_properties(tutti PROPERTIES INSTALL_RPATH $ORIGIN/tutti)
-install(TARGETS tutti EXPORT tuttiTargets FILE_SET HEADERS)
+set_target_properties(tutti_c PROPERTIES INSTALL_RPATH $ORIGIN)
+install(TARGETS tutti tutti_c EXPORT tuttiTargets FILE_SET HEADERS)
 if(TUTTI_MPI_MODULES)
   install(TARGETS ${TUTTI_MPI_MODULES} LIBRARY DESTINATION ${CMAKE_INSTALL_LIBDIR}/tutti)
 endif()
@@ -15,8 +16,10 @@ write_basic_package_version_file(${PROJECT_BINARY_DIR}/tuttiConfigVersion.cmake 
 install(FILES ${PROJECT_BINARY_DIR}/tuttiConfig.cmake ${PROJECT_BINARY_DIR}/tuttiConfigVersion.cmake cmake/FindLibtorch.cmake
         DESTINATION ${tutti_package})
 file(RELATIVE_PATH TUTTI_PC_TO_PREFIX /${CMAKE_INSTALL_LIBDIR}/pkgconfig /)  # relative, so that the installed folder can be moved
-configure_file(${PROJECT_SOURCE_DIR}/cmake/tutti.pc.in ${PROJECT_BINARY_DIR}/tutti.pc @ONLY)
-install(FILES ${PROJECT_BINARY_DIR}/tutti.pc DESTINATION ${CMAKE_INSTALL_LIBDIR}/pkgconfig)
+foreach(library tutti tutti_c)
+  configure_file(${PROJECT_SOURCE_DIR}/cmake/tutti.pc.in ${PROJECT_BINARY_DIR}/${library}.pc @ONLY)
+  install(FILES ${PROJECT_BINARY_DIR}/${library}.pc DESTINATION ${CMAKE_INSTALL_LIBDIR}/pkgconfig)
+endforeach()
 install(FILES LICENSE DESTINATION ${CMAKE_INSTALL_DATADIR}/doc/tutti)
 if(TARGET tutti_program)
   file(RELATIVE_PATH folder /${CMAKE_INSTALL_BINDIR} /${CMAKE_INSTALL_LIBDIR}/tutti)

@@ -16,6 +16,7 @@ set(TUTTI_LAYERS
   "partial_collectives:collectives,sync"
   "registry:base"
   "synchronizer:reducer,partial_collectives,registry,membership"
+  "c_api:synchronizer"
   "model:base,simd"
   "model_cuda:model,cuda"
   "parallel:collectives,codecs,model"

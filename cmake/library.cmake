@@ -13,9 +13,16 @@ foreach(layer IN LISTS tutti_library_layers)
   target_sources(tutti PRIVATE $<TARGET_OBJECTS:tutti_${layer}>)
   target_link_libraries(tutti PRIVATE tutti_${layer})
 endforeach()
-target_sources(tutti PUBLIC FILE_SET HEADERS BASE_DIRS ${PROJECT_SOURCE_DIR}/include FILES
-  ${PROJECT_SOURCE_DIR}/include/tutti/buffer.hpp ${PROJECT_SOURCE_DIR}/include/tutti/communicator.hpp ${PROJECT_SOURCE_DIR}/include/tutti/error.hpp ${PROJECT_SOURCE_DIR}/include/tutti/reducer.hpp
-  ${PROJECT_SOURCE_DIR}/include/tutti/export.hpp ${PROJECT_SOURCE_DIR}/include/tutti/join.hpp ${PROJECT_SOURCE_DIR}/include/tutti/membership.hpp
-  ${PROJECT_SOURCE_DIR}/include/tutti/messages.hpp ${PROJECT_SOURCE_DIR}/include/tutti/session.hpp ${PROJECT_SOURCE_DIR}/include/tutti/shards.hpp
-  ${PROJECT_SOURCE_DIR}/include/tutti/synchronizer.hpp ${PROJECT_SOURCE_DIR}/include/tutti/tutti.hpp ${PROJECT_SOURCE_DIR}/include/tutti/types.hpp
-  ${PROJECT_SOURCE_DIR}/include/tutti/version.hpp)
+file(GLOB tutti_headers CONFIGURE_DEPENDS ${PROJECT_SOURCE_DIR}/include/tutti/*.hpp)
+target_sources(tutti PUBLIC FILE_SET HEADERS BASE_DIRS ${PROJECT_SOURCE_DIR}/include FILES ${tutti_headers})
+
+# The C API; see src/c_api/README.md. The linker makes sure that it uses only what libtutti exports.
+add_library(tutti_c SHARED $<TARGET_OBJECTS:tutti_c_api>)
+add_library(tutti::c ALIAS tutti_c)
+set(tutti_c_symbols ${PROJECT_SOURCE_DIR}/src/c_api/tutti_c.map)
+set_target_properties(tutti_c PROPERTIES VERSION 1.${PROJECT_VERSION} SOVERSION 1 EXPORT_NAME c LINKER_LANGUAGE CXX LINK_DEPENDS ${tutti_c_symbols})
+target_link_libraries(tutti_c PRIVATE tutti fmt::fmt ZLIB::ZLIB Threads::Threads)
+# dlclose() must not unload it while threads of tutti run.
+target_link_options(tutti_c PRIVATE LINKER:--version-script=${tutti_c_symbols} LINKER:-z,nodelete $<$<NOT:$<BOOL:${TUTTI_SANITIZE}>>:LINKER:--no-undefined>)
+target_sources(tutti_c PUBLIC FILE_SET HEADERS BASE_DIRS ${PROJECT_SOURCE_DIR}/include
+               FILES ${PROJECT_SOURCE_DIR}/include/tutti.h ${PROJECT_SOURCE_DIR}/include/tutti_mpi.h)

@@ -249,9 +249,9 @@ std::string CommunicatorDevices::why_nccl_cannot_work(const Gpu& gpu) {
   const std::string host = base::environment("NCCL_HOSTID").value_or("");
   const std::vector<Rank>& nodes = communicator_.topology().node_of;
   const Rank node = nodes.empty() ? 0 : nodes[static_cast<std::size_t>(communicator_.rank())];
-  const auto devices =
-      communicator_.gather_texts(fmt::format("{} {} {}", node, api_->bus_id(gpu.number), host), "device");
-  const auto versions = communicator_.gather_texts(system.nccl->version(), "NCCL");
+  const auto devices = communicator_.allgather_strings(
+      fmt::format("{} {} {}", node, api_->bus_id(gpu.number), host), "device");
+  const auto versions = communicator_.allgather_strings(system.nccl->version(), "NCCL");
   const transport::Transport& transport = communicator_.transport();
   std::map<std::string_view, Rank> users;
   for (Rank rank = 0; rank < communicator_.size(); ++rank) {

@@ -1,6 +1,7 @@
 foreach(layer base simd schedule transport collectives codecs compressed_allreduce reducer session membership sync partial_collectives registry synchronizer)
   add_subdirectory(core/${layer})
 endforeach()
+add_subdirectory(c_api)
 if(TUTTI_PARTS STREQUAL "all")
   foreach(layer model model/cuda parallel data feed train)
     add_subdirectory(trainer/${layer})

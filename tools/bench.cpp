@@ -182,7 +182,7 @@ int run(bench::Options options, const Arguments& arguments) {
   collectives::agreed(world, [&] {
     if (saves) base::require_writable(arguments.json_file);
   });
-  transport::MpiCollectives* const native = world.state().transport().mpi_collectives();
+  transport::MpiCollectives* const native = collectives::state_of(world).transport().mpi_collectives();
   std::vector<bench::Options> sweeps = combinations(options, arguments, world.size());
   if (options.compare_mpi && native != nullptr && arguments.type == "all" &&
       std::erase_if(sweeps, [&](const bench::Options& one) { return !native->supports(one.type, 1); }) > 0)

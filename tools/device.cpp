@@ -1,6 +1,5 @@
 #include "tools/device.hpp"
 
-#include <algorithm>
 #include <utility>
 #include <vector>
 
@@ -12,18 +11,15 @@ namespace tutti::tools {
 
 ChosenDevice choose_device(Communicator& world) {
   const cuda::CudaSystem system = cuda::open_system();
-  const auto reasons = world.state().gather_texts(system.api ? std::string() : system.reason, "device");
+  const auto reasons = world.allgather_strings(system.api ? std::string() : system.reason, "device");
   for (std::size_t r = 0; r < reasons.size(); ++r) {
     if (!reasons[r].empty())
       base::fail<NoDevice>(
           "--device cuda: {} has no device: {}; tutti info shows the devices of each machine",
-          world.state().transport().describe(static_cast<Rank>(r)), reasons[r]);
+          collectives::state_of(world).transport().describe(static_cast<Rank>(r)), reasons[r]);
   }
-  const auto& nodes = world.state().topology().node_of;
-  const auto me = nodes.begin() + world.rank();
-  const auto before = static_cast<int>(std::count(nodes.begin(), me, *me));
   const int first = system.api->device();
-  const int device = first + before % system.api->devices();
+  const int device = first + world.local_rank() % system.api->devices();
   system.api->use(device);
   return {.api = system.api, .device = device, .description = system.api->describe(device)};
 }

@@ -155,7 +155,7 @@ std::vector<std::uint64_t> sizes_in(const std::string& list) {
 /// The costs of the tuning profile. If it lacks those of these ranks, they are measured as `tutti tune` does,
 /// since the measurement at the start of a session is too short for a prediction. Collective.
 collectives::TuningProfile costs_of(Communicator& world) {
-  const collectives::CommunicatorState& state = world.state();
+  const collectives::CommunicatorState& state = collectives::state_of(world);
   const auto& tuned = state.runtime().profile;
   if (tuned && (tuned->remote || state.topology().nodes() == 1)) return *tuned;
   collectives::TuningProfile measured;
@@ -166,7 +166,7 @@ collectives::TuningProfile costs_of(Communicator& world) {
 /// The cluster whose nodes and links are like those of this session, unless the options say otherwise.
 /// Collective.
 prediction::Cluster cluster_like(Communicator& communicator, const Options& options) {
-  const collectives::CommunicatorState& world = communicator.state();
+  const collectives::CommunicatorState& world = collectives::state_of(communicator);
   prediction::Cluster cluster{
       .options = world.runtime().options,
       .profile = costs_of(communicator),

@@ -66,8 +66,7 @@ std::vector<Place> gather_places(Communicator& world) {
   host.copy(mine.host.data(), mine.host.size() - 1);
   mine.process = base::process_id();
   mine.processors = base::usable_processors();
-  std::vector<Place> all(static_cast<std::size_t>(world.size()));
-  world.allgather(&mine, all.data(), sizeof mine, DType::u8);
+  std::vector<Place> all = world.allgather_value(mine);
   return all;
 }
 
@@ -184,8 +183,8 @@ std::vector<Row> collect(Session& session) {
       {"ranks", fmt::format("{}", world.size()), world.size()},
       layout(places),
       processors(places),
-      row("paths", world.state().selector().connection()),
-      profile_row(world.state().runtime().profile.get()),
+      row("paths", collectives::state_of(world).selector().connection()),
+      profile_row(collectives::state_of(world).runtime().profile.get()),
       row("shared memory", shared_memory()),
       memory_row(),
       simd(),

@@ -120,7 +120,7 @@ class Printer final : public train::Reporter {
 /// received the signal. Collective.
 void report_stop(Communicator& world, const StopSignal& stop, const train::Summary& summary) {
   int signal = stop.received();
-  world.allreduce(std::span(&signal, 1), Op::max, {.name = "signal that stopped the run"});
+  world.allreduce(signal, Op::max, {.name = "signal that stopped the run"});
   if (world.rank() != 0) return;
   const std::string advice = summary.checkpoint.empty()
                                  ? "There is no checkpoint, because --output-dir is empty"

@@ -107,7 +107,7 @@ std::string problem_with(const std::string& path) {
 /// Throws AgreedError on every rank if rank 0 has a problem with the file of the profile. Collective.
 void agree(Communicator& world, const std::string& problem) {
   std::uint8_t failed = problem.empty() ? 0 : 1;
-  world.broadcast(std::span(&failed, 1), 0);
+  world.broadcast(failed, 0);
   if (failed != 0)
     base::fail<base::AgreedError>(
         "the tuning profile cannot be written: {}; choose another file with --output",
@@ -126,14 +126,15 @@ int run(Options options) {
   Communicator& world = session.world();
   const bool speaks = world.rank() == 0;
   base::require(world.size() > 1, "tutti tune needs at least two ranks: start it with mpirun");
-  base::require(!world.state().runtime().options.link,
+  base::require(!collectives::state_of(world).runtime().options.link,
                 "tutti tune cannot measure an emulated link: unset TUTTI_EMULATE_LINK");
   const std::string machine = collectives::fingerprint(session.info().mpi_library);
-  const std::string path = target_of(options, world.state().runtime().options, machine);
+  const std::string path = target_of(options, collectives::state_of(world).runtime().options, machine);
   train::MemoryCheck::require_buffers(world, options.tune.end);
   agree(world, speaks ? problem_with(path) : std::string());
   if (speaks) {
-    fmt::print("# {}\n# {} ranks, {}\n", machine, world.size(), world.state().selector().connection());
+    fmt::print("# {}\n# {} ranks, {}\n", machine, world.size(),
+               collectives::state_of(world).selector().connection());
     fmt::print("#{:>13} {:>10}  {:<26} {:>11}  {:<26} {:>11}  {}\n", "collective", "bytes", "canonical order",
                "(us)", "any order", "(us)", "MPI's own (us)");
   }

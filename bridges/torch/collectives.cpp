@@ -85,8 +85,9 @@ void copy_parts(const at::Tensor& all, const std::vector<at::Tensor>& parts) {
   }
 }
 
-std::size_t count_of(const at::Tensor& tensor) {
-  return static_cast<std::size_t>(tensor.numel());
+/// The memory of a contiguous tensor, as elements of this type.
+View view_of(const at::Tensor& tensor, DType type = DType::u8) {
+  return {tensor.data_ptr(), tensor.nbytes() / size_of(type), type};
 }
 
 /// Combines two tensors by an operation that tutti does not have for their type.
@@ -110,7 +111,7 @@ at::Tensor reduce_by_gathering(Communicator& group, const at::Tensor& tensor, co
                                const std::string& call) {
   const at::Tensor all = at::empty({group.size(), tensor.numel()}, tensor.options());
   const std::string name = c10::str(tensor.scalar_type(), " ", name_of_reduction(op), " ", call);
-  group.allgather(tensor.data_ptr(), all.data_ptr(), tensor.nbytes(), DType::u8, {.name = name});
+  group.allgather(view_of(tensor), view_of(all), {.name = name});
   // Only int16 is averaged here. Its sum may not fit into that type.
   const bool averages = op.op_ == c10d::ReduceOp::AVG;
   at::Tensor result = averages ? all[0].to(at::kLong) : all[0];
@@ -133,14 +134,14 @@ std::vector<at::Tensor> gather_slices(Communicator& group, const at::Tensor& ten
   const auto ranks = static_cast<std::size_t>(group.size());
   std::vector<std::int64_t> sizes(ranks);
   const std::int64_t own = slices.size(0);
-  group.allgather(std::span(&own, 1), std::span(sizes), {.name = name});
+  group.allgather(own, sizes, {.name = name});
   std::vector<std::int64_t> shape = slices.sizes().vec();
   shape[0] = std::accumulate(sizes.begin(), sizes.end(), std::int64_t{0});
   const at::Tensor all = at::empty(shape, slices.options());
   const std::size_t slice_bytes = shape[0] == 0 ? 0 : all.nbytes() / static_cast<std::size_t>(shape[0]);
   std::vector<std::size_t> bytes;
   for (const std::int64_t size : sizes) bytes.push_back(static_cast<std::size_t>(size) * slice_bytes);
-  group.allgatherv(slices.data_ptr(), slices.nbytes(), all.data_ptr(), all.nbytes(), bytes, DType::u8);
+  group.allgatherv(view_of(slices), view_of(all), bytes);
   std::vector<at::Tensor> parts = all.split_with_sizes(sizes);
   for (at::Tensor& part : parts) part = part.movedim(0, dimension);
   return parts;
@@ -175,15 +176,14 @@ void require_same_lists(Communicator& group, const std::vector<at::Tensor>& tens
   for (const at::Tensor& tensor : tensors)
     name += " " + std::to_string(tensor.numel()) + " " + c10::toString(tensor.scalar_type());
   std::uint8_t unused = 0;
-  group.allreduce(std::span(&unused, 1), Op::max, {.name = name});
+  group.allreduce(unused, Op::max, {.name = name});
 }
 
 void allreduce(Communicator& group, const at::Tensor& tensor, const c10d::ReduceOp& op) {
   change(tensor, [&](const at::Tensor& values) {
     const at::Tensor data = as_real(values, op);
     if (const auto known = reduction_for(op, data.scalar_type())) {
-      group.allreduce(data.data_ptr(), data.data_ptr(), count_of(data), known->type, known->op,
-                      typed(tensor, known->prescale));
+      group.allreduce(view_of(data, known->type), known->op, typed(tensor, known->prescale));
     } else {
       data.view(-1).copy_(reduce_by_gathering(group, data, op, "all_reduce"));
     }
@@ -210,8 +210,7 @@ void reduce(Communicator& group, const at::Tensor& tensor, const c10d::ReduceOp&
   const auto use = [&](const at::Tensor& values) {
     const at::Tensor data = as_real(values, op);
     if (const auto known = reduction_for(op, data.scalar_type())) {
-      group.reduce(data.data_ptr(), data.data_ptr(), count_of(data), known->type, known->op, root,
-                   typed(tensor, known->prescale));
+      group.reduce(view_of(data, known->type), known->op, root, typed(tensor, known->prescale));
     } else {
       const at::Tensor result = reduce_by_gathering(group, data, op, "reduce to " + std::to_string(root));
       if (is_root) data.view(-1).copy_(result);
@@ -226,7 +225,7 @@ void reduce_scatter(Communicator& group, const at::Tensor& input, const at::Tens
     const at::Tensor data = as_real(apart_from(block, plain(input), -offset_of_own(group, block)), op);
     const at::Tensor result = as_real(block, op);
     if (const auto known = reduction_for(op, data.scalar_type())) {
-      group.reduce_scatter(data.data_ptr(), result.data_ptr(), count_of(result), known->type, known->op,
+      group.reduce_scatter(view_of(data, known->type), view_of(result, known->type), known->op,
                            typed(input, known->prescale));
     } else {
       const at::Tensor all = reduce_by_gathering(group, data, op, "reduce_scatter");
@@ -253,14 +252,12 @@ void reduce_scatter(Connection& group, const std::vector<at::Tensor>& inputs, co
 void allgather(Communicator& group, const at::Tensor& input, const at::Tensor& output) {
   change(output, [&](const at::Tensor& all) {
     const at::Tensor data = apart_from(all, plain(input), offset_of_own(group, input));
-    group.allgather(data.data_ptr(), all.data_ptr(), data.nbytes(), DType::u8, typed(data));
+    group.allgather(view_of(data), view_of(all), typed(data));
   });
 }
 
 void broadcast(Communicator& group, const at::Tensor& tensor, Rank root) {
-  const auto use = [&](const at::Tensor& data) {
-    group.broadcast(data.data_ptr(), data.nbytes(), DType::u8, root, typed(data));
-  };
+  const auto use = [&](const at::Tensor& data) { group.broadcast(view_of(data), root, typed(data)); };
   group.rank() == root ? use(plain(tensor)) : change(tensor, use);
 }
 
@@ -271,8 +268,7 @@ void allgather(Connection& group, const at::Tensor& input, const std::vector<at:
     allgather(group, input, all);
   } else {
     const at::Tensor data = plain(input);
-    group.allgatherv(data.data_ptr(), data.nbytes(), all.data_ptr(), all.nbytes(), sizes, DType::u8,
-                     typed(data));
+    group.allgatherv(view_of(data), view_of(all), sizes, typed(data));
   }
   copy_parts(all, outputs);
 }
@@ -281,11 +277,9 @@ void allgather(Connection& group, const at::Tensor& input, const std::vector<at:
 
 void gather(Connection& group, const at::Tensor& input, const std::vector<at::Tensor>& outputs, Rank root) {
   const at::Tensor data = plain(input);
-  if (group.rank() != root)
-    return group.gather_async(data.data_ptr(), nullptr, data.nbytes(), DType::u8, root, typed(data)).wait();
+  if (group.rank() != root) return group.gather(view_of(data), {}, root, typed(data));
   const at::Tensor all = scratch_for(group, outputs, input).view({group.size(), input.numel()});
-  group.gather_async(all[root].data_ptr(), all.data_ptr(), data.nbytes(), DType::u8, root, typed(data))
-      .wait();
+  group.gather(view_of(all[root]), view_of(all), root, typed(data));
   copy_elements(data, outputs[static_cast<std::size_t>(root)]);
   for (Rank rank = 0; rank < group.size(); ++rank) {
     if (rank != root) copy_elements(all[rank], outputs[static_cast<std::size_t>(rank)]);
@@ -294,16 +288,14 @@ void gather(Connection& group, const at::Tensor& input, const std::vector<at::Te
 
 void scatter(Connection& group, const std::vector<at::Tensor>& inputs, const at::Tensor& output, Rank root) {
   if (group.rank() != root) {
-    return change(output, [&](const at::Tensor& block) {
-      group.scatter_async(nullptr, block.data_ptr(), block.nbytes(), DType::u8, root, typed(block)).wait();
-    });
+    return change(output,
+                  [&](const at::Tensor& block) { group.scatter({}, view_of(block), root, typed(block)); });
   }
   const at::Tensor all = scratch_for(group, inputs, output).view({group.size(), output.numel()});
   for (Rank rank = 0; rank < group.size(); ++rank) {
     if (rank != root) copy_elements(plain(inputs[static_cast<std::size_t>(rank)]), all[rank]);
   }
-  group.scatter_async(all.data_ptr(), all[root].data_ptr(), output.nbytes(), DType::u8, root, typed(output))
-      .wait();
+  group.scatter(view_of(all), view_of(all[root]), root, typed(output));
   copy_elements(plain(inputs[static_cast<std::size_t>(root)]), output);
 }
 
@@ -312,13 +304,9 @@ void alltoall(Communicator& group, const at::Tensor& input, std::span<const std:
   change(output, [&](const at::Tensor& result) {
     const at::Tensor data = apart_from(result, plain(input));
     if (sent.empty()) {
-      const std::size_t block = data.nbytes() / static_cast<std::size_t>(group.size());
-      group.alltoall(data.data_ptr(), result.data_ptr(), block, DType::u8, typed(data));
+      group.alltoall(view_of(data), view_of(result), typed(data));
     } else {
-      group
-          .alltoallv_async(data.data_ptr(), data.nbytes(), sent, result.data_ptr(), result.nbytes(), received,
-                           DType::u8, typed(data))
-          .wait();
+      group.alltoallv(view_of(data), sent, view_of(result), received, typed(data));
     }
   });
 }

@@ -12,7 +12,7 @@
 
 #include "checks.hpp"
 #include "collectives.hpp"
-#include "tutti/messages.hpp"
+#include "tutti/communicator.hpp"
 
 namespace tutti::pytorch {
 namespace {
@@ -57,7 +57,7 @@ Body guard_extents(const Operation& operation, Body body) {
     if (extents.are_unchanged()) return body(group, operands);
     // Issue a deliberately mismatched collective, so that the other ranks fail too. If this rank just skipped
     // the operation, theirs would be matched with its next collective.
-    group.allreduce(nullptr, nullptr, 0, DType::u8, Op::max, {.name = "resized tensor"});
+    group.allreduce({}, Op::max, {.name = "resized tensor"});
     throw Error(c10::str(title, ": ", resized_text));
   };
 }
@@ -381,7 +381,7 @@ void MessageWork::start(const char* title, const std::function<tutti::Work(Commu
 void MessageWork::start_send(Rank to, std::uint32_t tag, std::chrono::milliseconds timeout) {
   start("send", [&](Communicator& group) {
     const std::span bytes(static_cast<const std::byte*>(data_.const_data_ptr()), data_.nbytes());
-    return tutti::send(group, bytes, to, tag, seconds_of(timeout));
+    return group.send_async(bytes, to, tag, seconds_of(timeout));
   });
 }
 
@@ -433,8 +433,9 @@ void MessageWork::receive(std::optional<Rank> from, std::uint32_t tag) {
   with_errors_for_pytorch([&] {
     start("recv", [&](Communicator& group) {
       const std::span bytes(static_cast<std::byte*>(data_.data_ptr()), data_.nbytes());
-      return tutti::receive(group, bytes, from, tag, &source_, seconds_of(group_->timeout()),
-                            &received_bytes_);
+      return group.receive_async(
+          bytes, from, tag,
+          {.source = &source_, .count = &received_bytes_, .timeout = seconds_of(group_->timeout())});
     });
   });
 }

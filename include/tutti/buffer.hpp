@@ -11,7 +11,7 @@ namespace tutti {
 /// buffers copy less than on private memory.
 ///
 ///     tutti::Buffer<float> gradients = session.world().allocate<float>(1'000'000);
-///     session.world().allreduce(gradients.span(), tutti::Op::average);
+///     session.world().allreduce(gradients, tutti::Op::average);
 ///
 /// The elements are zero at first, and start on a cache line. Copies of a Buffer share the memory, which is
 /// freed with the last copy. Each rank may free it at any time, but not while an operation uses it.
@@ -29,7 +29,6 @@ class Buffer {
   /// Number of elements.
   std::size_t size() const noexcept { return size_; }
 
-  /// All elements, in the form that collectives take.
   std::span<T> span() const noexcept { return {data(), size_}; }
 
   /// Element `i`. The index is not checked.

@@ -7,19 +7,22 @@
 #include <span>
 #include <string>
 #include <string_view>
+#include <utility>
+#include <vector>
 
 #include "tutti/buffer.hpp"
 #include "tutti/error.hpp"
 #include "tutti/export.hpp"
 #include "tutti/types.hpp"
+#include "tutti/view.hpp"
 
-/// Collective operations among the ranks of a communicator. They correspond to those of MPI, but take spans,
-/// count elements in size_t, and report a failed operation as an exception on every rank:
+/// Collectives and messages among the ranks of a communicator. They correspond to those of MPI, but take
+/// containers, count elements in size_t, and report a failed operation as an exception on every rank:
 ///
 ///     tutti::Communicator& world = session.world();
-///     world.allreduce(std::span(loss), tutti::Op::average);  // blocking, in place
-///     world.allreduce(std::span<const float>(mine), std::span(sums), tutti::Op::sum);  // out of place
-///     tutti::Work work = world.allreduce_async(std::span(gradients), tutti::Op::average);
+///     world.allreduce(loss, tutti::Op::average);  // blocking, in place
+///     world.allreduce(mine, sums, tutti::Op::sum);  // out of place
+///     tutti::Work work = world.allreduce_async(gradients, tutti::Op::average);
 ///     compute_something_else();
 ///     work.wait();  // now `gradients` contains the averages
 namespace tutti {
@@ -55,6 +58,39 @@ struct CallOptions {
   std::optional<void*> stream = {};
 };
 
+/// Optional settings of a receive. The pointers must be valid until it has ended.
+struct ReceiveOptions {
+  Rank* source = nullptr;  ///< receives the rank of the sender
+  /// Receives the number of elements in the message. If it is set, a message may be shorter than the buffer,
+  /// whose rest is left unchanged.
+  std::size_t* count = nullptr;
+  std::optional<double> timeout = {};  ///< in seconds, instead of that of the communicator; 0 means none
+};
+
+namespace detail {
+/// A collective without its buffers, as the templates of Communicator pass it to the library.
+struct CallArguments {
+  enum class Kind : std::uint8_t {
+    allreduce,
+    reduce_scatter,
+    allgather,
+    allgatherv,
+    alltoall,
+    alltoallv,
+    gather,
+    scatter,
+    broadcast,
+    reduce
+  };
+
+  Kind kind = Kind::allreduce;
+  Op op = Op::sum;
+  Rank root = 0;
+  std::span<const std::size_t> in_counts = {};
+  std::span<const std::size_t> out_counts = {};
+};
+}  // namespace detail
+
 namespace collectives {
 class CommunicatorState;
 class AsyncOperation;
@@ -69,7 +105,7 @@ class AsyncOperation;
 /// error of the collective: if the program never receives an error of that communicator, tutti prints it at
 /// exit and turns the exit status 0 into 1.
 ///
-/// The destructor never waits for a send or a receive; see tutti/messages.hpp.
+/// The destructor never waits for a send or a receive; see Communicator::receive_async().
 class TUTTI_API Work {
  public:
   /// A handle without an operation: wait() returns at once.
@@ -135,6 +171,15 @@ class TUTTI_API Communicator {
   Rank rank() const noexcept;
   /// Number of ranks.
   Rank size() const noexcept;
+  /// Number of nodes that the ranks are on.
+  Rank node_count() const noexcept;
+  /// The node of a rank, from 0 to node_count() − 1. Nodes are numbered in the order of their lowest ranks.
+  /// Throws InvalidArgument if there is no such rank.
+  Rank node_of(Rank rank) const;
+  /// Number of this rank among those of its node, from 0, for example to select a GPU.
+  Rank local_rank() const noexcept;
+  /// What this rank has sent on this communicator so far, without the communicators split from it.
+  Traffic traffic() const;
 
   /// Sets the time limit in seconds of the operations that start afterwards on this rank; 0 means none. At
   /// first it is that of JoinOptions or TUTTI_TIMEOUT. Communicators that split() creates inherit it.
@@ -174,185 +219,199 @@ class TUTTI_API Communicator {
     return {allocate_bytes(count, sizeof(T)), count};
   }
 
-  // ---- Collectives on spans. The element type follows from the span.
+  // ---- Collectives. tutti/view.hpp tells what `data`, `in` and `out` may be. Sizes are in elements.
 
   /// Replaces each element of `data` by its reduction over all ranks. `data` has the same size on every rank.
-  template <class T>
-  void allreduce(std::span<T> data, Op op, const CallOptions& options = {}) {
-    allreduce(data.data(), data.data(), data.size(), dtype_of<T>, op, options);
+  template <class Data = View>
+  void allreduce(Data&& data, Op op, const CallOptions& options = {}) {
+    run({.kind = Kind::allreduce, .op = op}, detail::in_place<detail::reduces, Data>(data), options);
   }
 
   /// Writes the reduction of `in` over all ranks to `out`, which has the same size. `in` is not changed.
-  template <class T>
-  void allreduce(std::span<const T> in, std::span<T> out, Op op, const CallOptions& options = {}) {
-    require_equal("allreduce", in.size(), out.size());
-    allreduce(in.data(), out.data(), in.size(), dtype_of<T>, op, options);
+  template <class In = ConstView, detail::NotOp Out = View>
+  void allreduce(In&& in, Out&& out, Op op, const CallOptions& options = {}) {
+    run({.kind = Kind::allreduce, .op = op}, detail::operands<detail::reduces, In, Out>(in, out), options);
   }
 
   /// The nonblocking allreduce, in place.
-  template <class T>
-  [[nodiscard]] Work allreduce_async(std::span<T> data, Op op, const CallOptions& options = {}) {
-    return allreduce_async(data.data(), data.data(), data.size(), dtype_of<T>, op, options);
+  template <class Data = View>
+  [[nodiscard]] Work allreduce_async(Data&& data, Op op, const CallOptions& options = {}) {
+    return start({.kind = Kind::allreduce, .op = op}, detail::in_place<detail::reduces, Data>(data), options);
   }
 
   /// The nonblocking allreduce, out of place.
-  template <class T>
-  [[nodiscard]] Work allreduce_async(std::span<const T> in, std::span<T> out, Op op,
-                                     const CallOptions& options = {}) {
-    require_equal("allreduce_async", in.size(), out.size());
-    return allreduce_async(in.data(), out.data(), in.size(), dtype_of<T>, op, options);
+  template <class In = ConstView, detail::NotOp Out = View>
+  [[nodiscard]] Work allreduce_async(In&& in, Out&& out, Op op, const CallOptions& options = {}) {
+    return start({.kind = Kind::allreduce, .op = op},
+                 detail::operands<detail::reduces | detail::nonblocking, In, Out>(in, out), options);
   }
 
   /// Reduces `in` over all ranks and gives each rank one block of the result, as MPI_Reduce_scatter_block.
   /// `in` has size() blocks of out.size() elements; rank r receives block r in `out`. To call in place, pass
   /// block rank() of `in` as `out`. The other blocks are not changed.
-  template <class T>
-  void reduce_scatter(std::span<const T> in, std::span<T> out, Op op, const CallOptions& options = {}) {
-    require_equal("reduce_scatter", in.size(), out.size() * static_cast<std::size_t>(size()));
-    reduce_scatter(in.data(), out.data(), out.size(), dtype_of<T>, op, options);
+  template <class In = ConstView, class Out = View>
+  void reduce_scatter(In&& in, Out&& out, Op op, const CallOptions& options = {}) {
+    run({.kind = Kind::reduce_scatter, .op = op}, detail::operands<detail::reduces, In, Out>(in, out),
+        options);
   }
 
   /// The nonblocking reduce_scatter.
-  template <class T>
-  [[nodiscard]] Work reduce_scatter_async(std::span<const T> in, std::span<T> out, Op op,
-                                          const CallOptions& options = {}) {
-    require_equal("reduce_scatter_async", in.size(), out.size() * static_cast<std::size_t>(size()));
-    return reduce_scatter_async(in.data(), out.data(), out.size(), dtype_of<T>, op, options);
+  template <class In = ConstView, class Out = View>
+  [[nodiscard]] Work reduce_scatter_async(In&& in, Out&& out, Op op, const CallOptions& options = {}) {
+    return start({.kind = Kind::reduce_scatter, .op = op},
+                 detail::operands<detail::reduces | detail::nonblocking, In, Out>(in, out), options);
   }
 
   /// Collects `in` of every rank on all ranks. `out` has size() blocks of in.size() elements; block r is `in`
   /// of rank r. To call in place, pass block rank() of `out` as `in`.
-  template <class T>
-  void allgather(std::span<const T> in, std::span<T> out, const CallOptions& options = {}) {
-    require_equal("allgather", in.size() * static_cast<std::size_t>(size()), out.size());
-    allgather(in.data(), out.data(), in.size(), dtype_of<T>, options);
+  template <class In = ConstView, class Out = View>
+  void allgather(In&& in, Out&& out, const CallOptions& options = {}) {
+    run({.kind = Kind::allgather}, detail::operands<detail::copies, In, Out>(in, out), options);
   }
 
   /// The nonblocking allgather.
-  template <class T>
-  [[nodiscard]] Work allgather_async(std::span<const T> in, std::span<T> out,
-                                     const CallOptions& options = {}) {
-    require_equal("allgather_async", in.size() * static_cast<std::size_t>(size()), out.size());
-    return allgather_async(in.data(), out.data(), in.size(), dtype_of<T>, options);
+  template <class In = ConstView, class Out = View>
+  [[nodiscard]] Work allgather_async(In&& in, Out&& out, const CallOptions& options = {}) {
+    return start({.kind = Kind::allgather}, detail::operands<detail::nonblocking, In, Out>(in, out), options);
   }
+
+  /// Returns the value of each rank, in rank order. It is a number, a plain struct, or a std::array of these.
+  template <class T>
+  std::vector<std::decay_t<T>> allgather_value(const T& value, const CallOptions& options = {}) {
+    if constexpr (std::is_array_v<T> || !detail::PlainData<typename detail::Innermost<T>::type>) {
+      static_assert(
+          detail::always_false<T>,
+          "tutti: allgather_value takes a number or a plain struct; see allgather and allgather_strings");
+      return {};
+    } else {
+      const auto ranks = static_cast<std::size_t>(size());
+      const auto all = std::make_unique<T[]>(ranks);  // vector<bool> is not contiguous
+      allgather(value, std::span(all.get(), ranks), options);
+      return std::vector<T>(all.get(), all.get() + ranks);
+    }
+  }
+
+  /// Returns the string of each rank, in rank order. They may differ in length, up to 2 GiB, and contain any
+  /// bytes. `name` is as in CallOptions.
+  std::vector<std::string> allgather_strings(std::string_view string, std::string_view name = {});
 
   /// An allgather of blocks of different sizes. Rank r passes counts[r] elements; `out` receives the blocks
   /// in rank order, without gaps. `counts` has size() elements, the same on every rank. It is copied.
-  template <class T>
-  void allgatherv(std::span<const T> in, std::span<T> out, std::span<const std::size_t> counts,
-                  const CallOptions& options = {}) {
-    allgatherv(in.data(), in.size(), out.data(), out.size(), counts, dtype_of<T>, options);
+  template <class In = ConstView, class Out = View>
+  void allgatherv(In&& in, Out&& out, std::span<const std::size_t> counts, const CallOptions& options = {}) {
+    run({.kind = Kind::allgatherv, .out_counts = counts}, detail::operands<detail::copies, In, Out>(in, out),
+        options);
   }
 
   /// The nonblocking allgatherv.
-  template <class T>
-  [[nodiscard]] Work allgatherv_async(std::span<const T> in, std::span<T> out,
-                                      std::span<const std::size_t> counts, const CallOptions& options = {}) {
-    return allgatherv_async(in.data(), in.size(), out.data(), out.size(), counts, dtype_of<T>, options);
+  template <class In = ConstView, class Out = View>
+  [[nodiscard]] Work allgatherv_async(In&& in, Out&& out, std::span<const std::size_t> counts,
+                                      const CallOptions& options = {}) {
+    return start({.kind = Kind::allgatherv, .out_counts = counts},
+                 detail::operands<detail::nonblocking, In, Out>(in, out), options);
   }
 
   /// Sends one block to each rank, as MPI_Alltoall. `in` and `out` have size() blocks of equal size. Block r
   /// of `in` is sent to rank r; block r of `out` is received from rank r. It cannot be called in place.
-  template <class T>
-  void alltoall(std::span<const T> in, std::span<T> out, const CallOptions& options = {}) {
-    alltoall(in.data(), out.data(), block_size("alltoall", in.size(), out.size()), dtype_of<T>, options);
+  template <class In = ConstView, class Out = View>
+  void alltoall(In&& in, Out&& out, const CallOptions& options = {}) {
+    run({.kind = Kind::alltoall}, detail::operands<detail::copies, In, Out>(in, out), options);
   }
 
   /// The nonblocking alltoall.
-  template <class T>
-  [[nodiscard]] Work alltoall_async(std::span<const T> in, std::span<T> out,
-                                    const CallOptions& options = {}) {
-    const std::size_t count = block_size("alltoall_async", in.size(), out.size());
-    return alltoall_async(in.data(), out.data(), count, dtype_of<T>, options);
+  template <class In = ConstView, class Out = View>
+  [[nodiscard]] Work alltoall_async(In&& in, Out&& out, const CallOptions& options = {}) {
+    return start({.kind = Kind::alltoall}, detail::operands<detail::nonblocking, In, Out>(in, out), options);
   }
 
   /// An alltoall of blocks of different sizes, as MPI_Alltoallv. This rank sends in_counts[r] elements to
   /// each rank r, and receives out_counts[r] from it; both ranks must agree. The blocks are in rank order,
   /// without gaps. The counts are copied. It cannot be called in place.
-  template <class T>
-  void alltoallv(std::span<const T> in, std::span<const std::size_t> in_counts, std::span<T> out,
+  template <class In = ConstView, class Out = View>
+  void alltoallv(In&& in, std::span<const std::size_t> in_counts, Out&& out,
                  std::span<const std::size_t> out_counts, const CallOptions& options = {}) {
-    alltoallv_async(in, in_counts, out, out_counts, options).wait();
+    run({.kind = Kind::alltoallv, .in_counts = in_counts, .out_counts = out_counts},
+        detail::operands<detail::copies, In, Out>(in, out), options);
   }
 
   /// The nonblocking alltoallv.
-  template <class T>
-  [[nodiscard]] Work alltoallv_async(std::span<const T> in, std::span<const std::size_t> in_counts,
-                                     std::span<T> out, std::span<const std::size_t> out_counts,
+  template <class In = ConstView, class Out = View>
+  [[nodiscard]] Work alltoallv_async(In&& in, std::span<const std::size_t> in_counts, Out&& out,
+                                     std::span<const std::size_t> out_counts,
                                      const CallOptions& options = {}) {
-    return alltoallv_async(in.data(), in.size(), in_counts, out.data(), out.size(), out_counts, dtype_of<T>,
-                           options);
+    return start({.kind = Kind::alltoallv, .in_counts = in_counts, .out_counts = out_counts},
+                 detail::operands<detail::nonblocking, In, Out>(in, out), options);
   }
 
   /// Copies `in` of all ranks to `out` of rank `root`, in rank order, as MPI_Gather. On the root, `out` must
   /// have in.size() * size() elements. It is not used on other ranks, and may be empty there. For a call in
   /// place, `in` of the root is the part of `out` that belongs to the root.
-  template <class T>
-  void gather(std::span<const T> in, std::span<T> out, Rank root, const CallOptions& options = {}) {
-    gather_async(in, out, root, options).wait();
+  template <class In = ConstView, class Out = View>
+  void gather(In&& in, Out&& out, Rank root, const CallOptions& options = {}) {
+    run({.kind = Kind::gather, .root = root}, detail::operands<detail::copies, In, Out>(in, out), options);
   }
 
   /// The nonblocking gather.
-  template <class T>
-  [[nodiscard]] Work gather_async(std::span<const T> in, std::span<T> out, Rank root,
-                                  const CallOptions& options = {}) {
-    if (rank() == root) require_equal("gather", in.size() * static_cast<std::size_t>(size()), out.size());
-    return gather_async(in.data(), out.data(), in.size(), dtype_of<T>, root, options);
+  template <class In = ConstView, class Out = View>
+  [[nodiscard]] Work gather_async(In&& in, Out&& out, Rank root, const CallOptions& options = {}) {
+    return start({.kind = Kind::gather, .root = root},
+                 detail::operands<detail::nonblocking, In, Out>(in, out), options);
   }
 
   /// Divides `in` of rank `root` into equal blocks, and copies block r to `out` of rank r, as MPI_Scatter. On
   /// the root, `in` must have out.size() * size() elements. It is not used on other ranks, and may be empty
   /// there. If `out` of the root is its own block of `in`, that block is not copied, as with MPI_IN_PLACE.
-  template <class T>
-  void scatter(std::span<const T> in, std::span<T> out, Rank root, const CallOptions& options = {}) {
-    scatter_async(in, out, root, options).wait();
+  template <class In = ConstView, class Out = View>
+  void scatter(In&& in, Out&& out, Rank root, const CallOptions& options = {}) {
+    run({.kind = Kind::scatter, .root = root}, detail::operands<detail::copies, In, Out>(in, out), options);
   }
 
   /// The nonblocking scatter.
-  template <class T>
-  [[nodiscard]] Work scatter_async(std::span<const T> in, std::span<T> out, Rank root,
-                                   const CallOptions& options = {}) {
-    if (rank() == root) require_equal("scatter", in.size(), out.size() * static_cast<std::size_t>(size()));
-    return scatter_async(in.data(), out.data(), out.size(), dtype_of<T>, root, options);
+  template <class In = ConstView, class Out = View>
+  [[nodiscard]] Work scatter_async(In&& in, Out&& out, Rank root, const CallOptions& options = {}) {
+    return start({.kind = Kind::scatter, .root = root},
+                 detail::operands<detail::nonblocking, In, Out>(in, out), options);
   }
 
   /// Copies `data` of rank `root` to `data` of all other ranks.
-  template <class T>
-  void broadcast(std::span<T> data, Rank root, const CallOptions& options = {}) {
-    broadcast(data.data(), data.size(), dtype_of<T>, root, options);
+  template <class Data = View>
+  void broadcast(Data&& data, Rank root, const CallOptions& options = {}) {
+    run({.kind = Kind::broadcast, .root = root}, detail::in_place<detail::copies, Data>(data), options);
   }
 
   /// The nonblocking broadcast.
-  template <class T>
-  [[nodiscard]] Work broadcast_async(std::span<T> data, Rank root, const CallOptions& options = {}) {
-    return broadcast_async(data.data(), data.size(), dtype_of<T>, root, options);
+  template <class Data = View>
+  [[nodiscard]] Work broadcast_async(Data&& data, Rank root, const CallOptions& options = {}) {
+    return start({.kind = Kind::broadcast, .root = root}, detail::in_place<detail::copies, Data>(data),
+                 options);
   }
 
   /// Replaces `data` on rank `root` by its reduction over all ranks. On other ranks `data` is not changed.
-  template <class T>
-  void reduce(std::span<T> data, Op op, Rank root, const CallOptions& options = {}) {
-    reduce(data.data(), data.data(), data.size(), dtype_of<T>, op, root, options);
+  template <class Data = View>
+  void reduce(Data&& data, Op op, Rank root, const CallOptions& options = {}) {
+    run({.kind = Kind::reduce, .op = op, .root = root}, detail::in_place<detail::reduces, Data>(data),
+        options);
   }
 
   /// Writes the reduction of `in` to `out` on rank `root`. Other ranks may pass an empty `out`.
-  template <class T>
-  void reduce(std::span<const T> in, std::span<T> out, Op op, Rank root, const CallOptions& options = {}) {
-    if (rank() == root) require_equal("reduce", in.size(), out.size());
-    reduce(in.data(), out.data(), in.size(), dtype_of<T>, op, root, options);
+  template <class In = ConstView, detail::NotOp Out = View>
+  void reduce(In&& in, Out&& out, Op op, Rank root, const CallOptions& options = {}) {
+    run({.kind = Kind::reduce, .op = op, .root = root}, detail::operands<detail::reduces, In, Out>(in, out),
+        options);
   }
 
   /// The nonblocking reduce, in place.
-  template <class T>
-  [[nodiscard]] Work reduce_async(std::span<T> data, Op op, Rank root, const CallOptions& options = {}) {
-    return reduce_async(data.data(), data.data(), data.size(), dtype_of<T>, op, root, options);
+  template <class Data = View>
+  [[nodiscard]] Work reduce_async(Data&& data, Op op, Rank root, const CallOptions& options = {}) {
+    return start({.kind = Kind::reduce, .op = op, .root = root},
+                 detail::in_place<detail::reduces, Data>(data), options);
   }
 
   /// The nonblocking reduce, out of place.
-  template <class T>
-  [[nodiscard]] Work reduce_async(std::span<const T> in, std::span<T> out, Op op, Rank root,
-                                  const CallOptions& options = {}) {
-    if (rank() == root) require_equal("reduce_async", in.size(), out.size());
-    return reduce_async(in.data(), out.data(), in.size(), dtype_of<T>, op, root, options);
+  template <class In = ConstView, detail::NotOp Out = View>
+  [[nodiscard]] Work reduce_async(In&& in, Out&& out, Op op, Rank root, const CallOptions& options = {}) {
+    return start({.kind = Kind::reduce, .op = op, .root = root},
+                 detail::operands<detail::reduces | detail::nonblocking, In, Out>(in, out), options);
   }
 
   /// Blocks until every rank has called it.
@@ -360,62 +419,64 @@ class TUTTI_API Communicator {
   /// The nonblocking barrier. It is complete when every rank has called it.
   [[nodiscard]] Work barrier_async();
 
-  // ---- The same collectives for element types that are known only at run time. Counts are in elements, not
-  // bytes. To call in place, pass the same pointer twice, or the block described above.
+  // ---- Messages between two ranks, in host memory. They are independent of collectives: any thread may
+  // call these functions at any time, unless MPI was initialized below MPI_THREAD_MULTIPLE.
 
-  /// `count`: elements of the whole buffer.
-  void allreduce(const void* in, void* out, std::size_t count, DType type, Op op,
-                 const CallOptions& options = {});
-  [[nodiscard]] Work allreduce_async(const void* in, void* out, std::size_t count, DType type, Op op,
-                                     const CallOptions& options = {});
-  /// `count`: elements of one block, so `in` has size() * count elements.
-  void reduce_scatter(const void* in, void* out, std::size_t count, DType type, Op op,
-                      const CallOptions& options = {});
-  [[nodiscard]] Work reduce_scatter_async(const void* in, void* out, std::size_t count, DType type, Op op,
-                                          const CallOptions& options = {});
-  /// `count`: elements of one block, so `out` has size() * count elements.
-  void allgather(const void* in, void* out, std::size_t count, DType type, const CallOptions& options = {});
-  [[nodiscard]] Work allgather_async(const void* in, void* out, std::size_t count, DType type,
-                                     const CallOptions& options = {});
-  /// `in_count` must equal counts[rank()], and `out_count` the sum of all counts.
-  void allgatherv(const void* in, std::size_t in_count, void* out, std::size_t out_count,
-                  std::span<const std::size_t> counts, DType type, const CallOptions& options = {});
-  [[nodiscard]] Work allgatherv_async(const void* in, std::size_t in_count, void* out, std::size_t out_count,
-                                      std::span<const std::size_t> counts, DType type,
-                                      const CallOptions& options = {});
-  /// `count`: elements of one block, so both buffers have size() * count elements.
-  void alltoall(const void* in, void* out, std::size_t count, DType type, const CallOptions& options = {});
-  [[nodiscard]] Work alltoall_async(const void* in, void* out, std::size_t count, DType type,
-                                    const CallOptions& options = {});
-  /// `in_count` and `out_count` must equal the sums of the counts.
-  [[nodiscard]] Work alltoallv_async(const void* in, std::size_t in_count,
-                                     std::span<const std::size_t> in_counts, void* out, std::size_t out_count,
-                                     std::span<const std::size_t> out_counts, DType type,
-                                     const CallOptions& options = {});
-  /// `count`: elements of one block. `out` may be null on ranks other than `root`.
-  [[nodiscard]] Work gather_async(const void* in, void* out, std::size_t count, DType type, Rank root,
-                                  const CallOptions& options = {});
-  /// `count`: elements of one block. `in` may be null on ranks other than `root`.
-  [[nodiscard]] Work scatter_async(const void* in, void* out, std::size_t count, DType type, Rank root,
-                                   const CallOptions& options = {});
-  /// `count`: elements of the whole buffer.
-  void broadcast(void* data, std::size_t count, DType type, Rank root, const CallOptions& options = {});
-  [[nodiscard]] Work broadcast_async(void* data, std::size_t count, DType type, Rank root,
-                                     const CallOptions& options = {});
-  /// `count`: elements of the whole buffer. `out` may be null on ranks other than `root`.
-  void reduce(const void* in, void* out, std::size_t count, DType type, Op op, Rank root,
-              const CallOptions& options = {});
-  [[nodiscard]] Work reduce_async(const void* in, void* out, std::size_t count, DType type, Op op, Rank root,
-                                  const CallOptions& options = {});
+  /// Sends `data` to rank `to`, which may be this rank, as MPI_Send. Messages with the same tag arrive in the
+  /// order in which they were sent. As in MPI, a complete send does not prove that the other rank will ask
+  /// for the message.
+  ///
+  /// `timeout` is in seconds, and replaces that of the communicator; 0 means none. Throws TimeoutError after
+  /// it, PeerLostError if the other rank has ended or left, and InvalidArgument if `to` is out of range.
+  ///
+  /// A send cannot be taken back. After a TimeoutError the message stays queued and is still delivered, so do
+  /// not send it again. The end of the communicator waits for such messages, up to its time limit.
+  template <class Data = ConstView>
+  void send(const Data& data, Rank to, std::uint32_t tag = 0, std::optional<double> timeout = {}) {
+    send_async(data, to, tag, timeout).wait();
+  }
 
-  /// For the tools and tests of tutti.
-  collectives::CommunicatorState& state() noexcept { return *state_; }
+  /// The nonblocking send. The data is sent or copied before it returns, and is delivered even if the handle
+  /// is released.
+  template <class Data = ConstView>
+  [[nodiscard]] Work send_async(const Data& data, Rank to, std::uint32_t tag = 0,
+                                std::optional<double> timeout = {}) {
+    View none;
+    return start_send(detail::operands<detail::copies, const Data&, View>(data, none).in, to, tag, timeout);
+  }
+
+  /// Receives the next message with this tag, as MPI_Recv. An empty `from` matches any sender. Throws as
+  /// send(), and MismatchError if the message has another size in bytes than `data`; see
+  /// ReceiveOptions::count. As in MPI, the element types of sender and receiver are not compared.
+  ///
+  /// After an error, `data` is unchanged. A receive that times out leaves its message to the next one.
+  template <class Data = View>
+  void receive(Data&& data, std::optional<Rank> from = {}, std::uint32_t tag = 0,
+               const ReceiveOptions& options = {}) {
+    receive_async(std::forward<Data>(data), from, tag, options).wait();
+  }
+
+  /// The nonblocking receive. If its handle is released before wait() or test() has reported its end, it is
+  /// withdrawn: the message goes to the next receive, even if it has already arrived, and the content of
+  /// `data` is unspecified.
+  template <class Data = View>
+  [[nodiscard]] Work receive_async(Data&& data, std::optional<Rank> from = {}, std::uint32_t tag = 0,
+                                   const ReceiveOptions& options = {}) {
+    return start_receive(detail::in_place<detail::copies, Data>(data), from, tag, options);
+  }
 
  private:
+  friend class collectives::CommunicatorState;
+  using Kind = detail::CallArguments::Kind;
+
+  void run(const detail::CallArguments& arguments, const detail::Operands& buffers,
+           const CallOptions& options);
+  Work start(const detail::CallArguments& arguments, const detail::Operands& buffers,
+             const CallOptions& options);
+  Work start_send(ConstView data, Rank to, std::uint32_t tag, std::optional<double> timeout);
+  Work start_receive(const detail::Operands& buffers, std::optional<Rank> from, std::uint32_t tag,
+                     const ReceiveOptions& options);
   std::shared_ptr<std::byte> allocate_bytes(std::size_t count, std::size_t size);
-  static void require_equal(const char* call, std::size_t found, std::size_t expected);
-  /// Returns the elements of one block. Throws if `in` and `out` differ or cannot be divided.
-  std::size_t block_size(const char* call, std::size_t in, std::size_t out) const;
 
   std::shared_ptr<collectives::CommunicatorState> state_;
 };

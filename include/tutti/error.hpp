@@ -9,7 +9,7 @@
 /// argument throws only on the rank that passed it.
 ///
 ///     try {
-///       world.allreduce(std::span(gradients), tutti::Op::average);
+///       world.allreduce(gradients, tutti::Op::average);
 ///     } catch (const tutti::PeerLostError& error) {
 ///       std::fprintf(stderr, "%s\n", error.what());  // names the rank, its host and the operation
 ///       return 1;

@@ -10,7 +10,7 @@
 /// have, such as the store of torchrun, a database or a shared folder:
 ///
 ///     tutti::Communicator group = tutti::join({.rank = 0, .size = 2, .put = put, .get = get});
-///     group.allreduce(std::span(gradient), tutti::Op::average);
+///     group.allreduce(gradient, tutti::Op::average);
 namespace tutti {
 
 /// The rank of this process in a new group, and the store through which the processes find each other.

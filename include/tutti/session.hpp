@@ -1,6 +1,7 @@
 #pragma once
 
 #include <memory>
+#include <optional>
 #include <string>
 
 #include "tutti/communicator.hpp"
@@ -34,6 +35,10 @@ struct SessionOptions {
   /// If true, algorithms are selected by the tuning profile that `tutti tune` wrote, if there is one;
   /// TUTTI_TUNING_FILE names its file. If false, only the built-in cost model selects them.
   bool use_tuning_profile = true;
+  /// For a program that has initialized MPI: MPI_Comm_c2f(comm) of an intracommunicator that replaces
+  /// MPI_COMM_WORLD. Only its processes create the session, and they keep their ranks. The program may go on
+  /// using it, or free it.
+  std::optional<int> mpi_communicator = {};
 };
 
 /// The use of tutti by one process. All processes of the job create it together. A process can have one

@@ -21,7 +21,7 @@
 ///       compute(shard, values);
 ///       sum.add(values);
 ///     }
-///     world.allreduce(std::span(values), tutti::Op::sum, {.order = tutti::Order::canonical});
+///     world.allreduce(values, tutti::Op::sum, {.order = tutti::Order::canonical});
 ///
 /// The sum then has the same bits on any number of ranks, if the result of each shard always has the same.
 namespace tutti {

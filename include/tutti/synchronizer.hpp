@@ -137,7 +137,8 @@ struct SyncStatistics {
 /// the program can skip a step.
 ///
 /// Only one thread at a time may use a Synchronizer. Its communicator and the memory of its tensors must
-/// outlive it. If it is destroyed without finish() while other ranks still train, they get an error.
+/// outlive it. If it is destroyed without finish() while other ranks still train, they get an error, at the
+/// latest when this rank makes another collective call or ends its communicator.
 class TUTTI_API Synchronizer {
  public:
   static constexpr std::uint64_t forever = std::numeric_limits<std::uint64_t>::max();

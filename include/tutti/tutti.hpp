@@ -8,7 +8,7 @@
 ///     int main(int argc, char* argv[]) {
 ///       tutti::Session session(&argc, &argv);   // initializes MPI, unless the program has done so
 ///       std::vector<float> gradient(1000, 1.0F);
-///       session.world().allreduce(std::span(gradient), tutti::Op::average);
+///       session.world().allreduce(gradient, tutti::Op::average);
 ///     }
 ///
 /// Start with session.hpp, then communicator.hpp for collectives, reducer.hpp for gradients, and
@@ -18,10 +18,10 @@
 #include "tutti/error.hpp"
 #include "tutti/join.hpp"
 #include "tutti/membership.hpp"
-#include "tutti/messages.hpp"
 #include "tutti/reducer.hpp"
 #include "tutti/session.hpp"
 #include "tutti/shards.hpp"
 #include "tutti/synchronizer.hpp"
 #include "tutti/types.hpp"
 #include "tutti/version.hpp"
+#include "tutti/view.hpp"

@@ -1,5 +1,6 @@
 #pragma once
 
+#include <concepts>
 #include <cstddef>
 #include <cstdint>
 #include <string_view>
@@ -8,11 +9,18 @@
 #include "tutti/export.hpp"
 
 /// Ranks, element types and reductions. Collectives deduce the element type from a C++ type:
-/// `std::span<float>` is DType::f32. Programs that know it only at run time pass a DType and a void pointer.
+/// `std::vector<float>` is DType::f32. Programs that know it only at run time pass a View with a DType.
 namespace tutti {
 
 /// Number of a process in a communicator, from 0 to size − 1, as in MPI.
 using Rank = std::int32_t;
+
+/// Payload of the messages that a rank has sent. Headers and control messages do not count, and collectives
+/// in shared memory send no messages.
+struct Traffic {
+  std::uint64_t messages = 0;
+  std::uint64_t bytes = 0;
+};
 
 /// Element types of collectives: f is floating, i signed, u unsigned; the number is the size in bits. f16 is
 /// IEEE binary16; bf16 is the upper half of an IEEE binary32.
@@ -95,6 +103,13 @@ template <class T>
 constexpr bool always_false = false;
 
 template <class T>
+constexpr bool has_dtype = std::is_same_v<T, float> || std::is_same_v<T, double> ||
+                           std::is_same_v<T, float16> || std::is_same_v<T, bfloat16>;
+template <std::integral T>
+inline constexpr bool has_dtype<T> =
+    !std::is_same_v<T, bool> && (sizeof(T) == 1 || sizeof(T) == 4 || sizeof(T) == 8);
+
+template <class T>
 consteval DType dtype_of() {
   using U = std::remove_cv_t<T>;
   if constexpr (std::is_same_v<U, float>) {
@@ -105,20 +120,17 @@ consteval DType dtype_of() {
     return DType::f16;
   } else if constexpr (std::is_same_v<U, bfloat16>) {
     return DType::bf16;
-  } else if constexpr (std::is_integral_v<U> && !std::is_same_v<U, bool>) {
-    if constexpr (sizeof(U) == 1) {
-      return std::is_signed_v<U> ? DType::i8 : DType::u8;
-    } else if constexpr (sizeof(U) == 4) {
-      return std::is_signed_v<U> ? DType::i32 : DType::u32;
-    } else if constexpr (sizeof(U) == 8) {
-      return std::is_signed_v<U> ? DType::i64 : DType::u64;
-    } else {
-      static_assert(always_false<T>, "tutti has no element type of this size");
-    }
-  } else {
+  } else if constexpr (!has_dtype<U>) {
     static_assert(
         always_false<T>,
-        "tutti reduces float, double, tutti::float16, tutti::bfloat16 and integers of 8, 32 or 64 bits");
+        "tutti: expected float, double, tutti::float16, tutti::bfloat16, or an integer of 8, 32 or 64 bits");
+    return DType::u8;
+  } else if constexpr (sizeof(U) == 1) {
+    return std::is_signed_v<U> ? DType::i8 : DType::u8;
+  } else if constexpr (sizeof(U) == 4) {
+    return std::is_signed_v<U> ? DType::i32 : DType::u32;
+  } else {
+    return std::is_signed_v<U> ? DType::i64 : DType::u64;
   }
 }
 }  // namespace detail

@@ -26,14 +26,14 @@ MemoryLimit::MemoryLimit(Communicator& world, const base::Clock& clock, std::uin
       source_(most, 1),
       target_(most, 1),
       shared_(world.allocate<std::uint8_t>(most)) {
-  base::require(world.state().node() != nullptr,
+  base::require(collectives::state_of(world).node() != nullptr,
                 "--limit measures shared memory, but these ranks share none; start all of them on one node");
   std::fill(shared_.begin(), shared_.end(), std::uint8_t{1});
 }
 
 std::uint8_t* MemoryLimit::peer_buffer(Rank peer) const {
   return reinterpret_cast<std::uint8_t*>(
-      world_.state().node()->heap().peer_address(shared_.data(), most_, peer));
+      collectives::state_of(world_).node()->heap().peer_address(shared_.data(), most_, peer));
 }
 
 double MemoryLimit::copy_once(std::uint64_t bytes) {
@@ -76,7 +76,7 @@ double MemoryLimit::seconds(std::uint64_t bytes, std::size_t iterations) {
 
 LinkRate link_rate(Communicator& world, double bytes_per_second) {
   if (bytes_per_second > 0) return {1 / bytes_per_second, "the given rate"};
-  const collectives::Runtime& runtime = world.state().runtime();
+  const collectives::Runtime& runtime = collectives::state_of(world).runtime();
   if (runtime.profile && runtime.profile->remote)
     return {runtime.profile->remote->seconds_per_byte, "the rate in the tuning profile"};
   if (runtime.options.link)

@@ -130,11 +130,11 @@ class Bench {
  private:
   /// Collective. Counts the messages of one more call.
   void count_messages(Row& row) {
-    const transport::Traffic before = world_.state().traffic();
+    const Traffic before = world_.traffic();
     call_there(false, input(false, false).data(), output(false, false).data());
-    const transport::Traffic after = world_.state().traffic();
+    const Traffic after = world_.traffic();
     std::array<std::uint64_t, 2> sent{after.messages - before.messages, after.bytes - before.bytes};
-    world_.allreduce(std::span<std::uint64_t>(sent), Op::sum);
+    world_.allreduce(sent, Op::sum);
     row.sent_messages = sent[0];
     row.sent_bytes = sent[1];
   }
@@ -149,9 +149,9 @@ class Bench {
     std::vector<double> seconds;
     for (const Interval& interval : intervals) seconds.push_back((interval.end - interval.begin).count());
     if (options_.over_ranks == OverRanks::rank_0)
-      world_.broadcast(std::span(seconds), 0);
+      world_.broadcast(seconds, 0);
     else
-      world_.allreduce(std::span(seconds), options_.over_ranks == OverRanks::mean ? Op::average : Op::min);
+      world_.allreduce(seconds, options_.over_ranks == OverRanks::mean ? Op::average : Op::min);
     return seconds;
   }
 
@@ -239,7 +239,7 @@ class Bench {
   void call(const void* in, void* out) {
     const auto& o = options_;
     const schedule::CollectiveProperties& what = schedule::properties_of(o.collective);
-    collectives::CommunicatorState& state = world_.state();
+    collectives::CommunicatorState& state = collectives::state_of(world_);
     state.run(state.prepare({.collective = o.collective,
                              .input = o.collective == Collective::broadcast ? out : in,
                              .output = out,
@@ -290,7 +290,7 @@ class Bench {
     std::vector<double> samples = durations(intervals);
     for (double& seconds : samples) seconds /= static_cast<double>(calls_in_sample());
     std::uint64_t all_wrong = wrong;
-    world_.allreduce(std::span(&all_wrong, 1), Op::sum);
+    world_.allreduce(all_wrong, Op::sum);
     Timing timing{.spread = spread_of(std::move(samples)), .wrong_elements = all_wrong, .checked = checked};
     timing.algbw = static_cast<double>(bytes) / timing.spread.median;
     timing.busbw = timing.algbw * bus_factor(options_.collective, world_.size());
@@ -298,9 +298,8 @@ class Bench {
   }
 
   double limit(std::uint64_t bytes, std::size_t iterations) {
-    if (world_.state().node() == nullptr) {
-      const double factor =
-          bus_factor(options_.collective, static_cast<Rank>(world_.state().topology().nodes()));
+    if (collectives::state_of(world_).node() == nullptr) {
+      const double factor = bus_factor(options_.collective, static_cast<Rank>(world_.node_count()));
       return factor * static_cast<double>(bytes) *
              link_rate(world_, options_.wire_bytes_per_second).seconds_per_byte;
     }
@@ -325,8 +324,8 @@ class Bench {
 void check_limit(Communicator& world, const Options& options) {
   base::require(world.size() > 1, "--limit needs at least two ranks: use mpirun or --ranks 2");
   base::require(!options.device_memory, "--limit supports only buffers in host memory");
-  if (world.state().node() == nullptr) {
-    base::require(world.state().topology().nodes() > 1,
+  if (collectives::state_of(world).node() == nullptr) {
+    base::require(world.node_count() > 1,
                   "--limit needs shared memory or several nodes, but this job has neither; check TUTTI_SHM");
     base::require(link_rate(world, options.wire_bytes_per_second).seconds_per_byte > 0,
                   "--limit: these ranks share no memory, and the rate of the network is unknown; set it, for "
@@ -347,11 +346,11 @@ void check_options(Communicator& world, const transport::MpiCollectives* mpi, co
   base::require(!options.device_memory || options.host_memory == HostMemory::private_memory,
                 "--buffer symmetric is host memory and cannot be combined with --device");
   if (options.limit) check_limit(world, options);
-  base::require(options.wire_bytes_per_second == 0 || world.state().topology().nodes() > 1,
+  base::require(options.wire_bytes_per_second == 0 || world.node_count() > 1,
                 "--link-rate has no effect, since this job does not use a network; omit the option");
   if (!options.compare_mpi) return;
   base::require(
-      !world.state().runtime().options.link,
+      !collectives::state_of(world).runtime().options.link,
       "--compare mpi cannot be used with --emulate-link or TUTTI_EMULATE_LINK: the calls of the MPI "
       "library do not use that link");
   base::require(mpi != nullptr,
@@ -413,14 +412,15 @@ Spread spread_of(std::vector<double> samples) {
 }
 
 std::vector<double> durations_of(Communicator& world, std::span<const Interval> intervals) {
-  const bool shares_processors = world.state().node() != nullptr &&
-                                 static_cast<unsigned>(world.size()) > world.state().runtime().processors;
+  const bool shares_processors =
+      collectives::state_of(world).node() != nullptr &&
+      static_cast<unsigned>(world.size()) > collectives::state_of(world).runtime().processors;
   std::vector<double> begins;
   for (const Interval& interval : intervals) begins.push_back(interval.begin.count());
-  if (shares_processors) world.allreduce(std::span(begins), Op::min);
+  if (shares_processors) world.allreduce(begins, Op::min);
   std::vector<double> seconds;
   for (std::size_t i = 0; i < intervals.size(); ++i) seconds.push_back(intervals[i].end.count() - begins[i]);
-  world.allreduce(std::span(seconds), Op::max);
+  world.allreduce(seconds, Op::max);
   return seconds;
 }
 

@@ -40,9 +40,9 @@ class PhaseBench {
   PhaseBench(Communicator& world, const base::Clock& clock, std::size_t count)
       : world_(world),
         clock_(clock),
-        node_(*world.state().node()),
+        node_(*collectives::state_of(world).node()),
         flags_(world.allocate<std::uint64_t>(1)),
-        thresholds_(world.state().runtime().thresholds),
+        thresholds_(collectives::state_of(world).runtime().thresholds),
         input_(count),
         output_(count),
         call_{.collective = schedule::Collective::allreduce,
@@ -111,7 +111,7 @@ class PhaseBench {
     const std::uint64_t number = flags_[0] + 1;
     std::atomic_ref(flags_[0]).store(number, std::memory_order_release);
     base::Backoff backoff(base::BackoffLimits::for_load(static_cast<unsigned>(world_.size()),
-                                                        world_.state().runtime().processors));
+                                                        collectives::state_of(world_).runtime().processors));
     for (Rank rank = 0; rank < world_.size(); ++rank) {
       if (rank == world_.rank()) continue;
       auto& flag = *reinterpret_cast<std::uint64_t*>(

@@ -68,7 +68,7 @@ struct PhysicalLimit {
 
 PhysicalLimit limit_of(Communicator& world, const base::Clock& clock, const Options& options) {
   if (world.size() == 1) return {0, "none, since one rank exchanges no data"};
-  CommunicatorState& state = world.state();
+  CommunicatorState& state = collectives::state_of(world);
   const auto bytes = static_cast<double>(options.begin);
   if (state.node() != nullptr) {
     if (options.collective != Collective::allreduce)
@@ -87,15 +87,15 @@ PhysicalLimit limit_of(Communicator& world, const base::Clock& clock, const Opti
 
 void check_phases(Communicator& world, const Options& options) {
   base::require(world.size() > 1, "--measure needs at least two ranks: start it with mpirun");
-  base::require(world.state().node() != nullptr && options.collective == Collective::allreduce &&
-                    options.type == DType::f32,
+  base::require(collectives::state_of(world).node() != nullptr &&
+                    options.collective == Collective::allreduce && options.type == DType::f32,
                 "--measure supports only an allreduce of f32 on ranks that all share memory");
 }
 
 }  // namespace
 
 std::string explain_plan(Communicator& world, const base::Clock& clock, Options options) {
-  CommunicatorState& state = world.state();
+  CommunicatorState& state = collectives::state_of(world);
   if (options.phases) check_phases(world, options);
   const std::size_t blocks =
       schedule::is_by_rank(options.collective) ? static_cast<std::size_t>(world.size()) : 1;

@@ -33,7 +33,7 @@ double median_of(const base::Clock& clock, std::size_t samples, std::size_t call
 
 /// Returns the value of rank 0 on every rank.
 double agreed(Communicator& world, double mine) {
-  world.broadcast(std::span(&mine, 1), 0);
+  world.broadcast(mine, 0);
   return mine;
 }
 
@@ -63,8 +63,8 @@ double half_round_trip(Communicator& pair, bool takes_part, const base::Clock& c
   std::vector<std::byte> data(bytes, std::byte{1});
   const CallOptions over_messages{.algorithm = "binomial"};
   const auto there_and_back = [&] {
-    pair.broadcast(data.data(), bytes, DType::u8, 0, over_messages);
-    pair.broadcast(data.data(), bytes, DType::u8, 1, over_messages);
+    pair.broadcast({data.data(), bytes, DType::u8}, 0, over_messages);
+    pair.broadcast({data.data(), bytes, DType::u8}, 1, over_messages);
   };
   const bool is_short = bytes < 1024;
   return median_of(clock, is_short ? 25 : 7, is_short ? 16 : 1, there_and_back) / 2;
@@ -85,7 +85,7 @@ schedule::LinkCost link_to(Communicator& world, Rank peer, const base::Clock& cl
 
 void measure_links(Communicator& world, const base::Clock& clock, collectives::TuningProfile& profile) {
   const double gamma = agreed(world, adding(clock));
-  const std::vector<Rank>& nodes = world.state().topology().node_of;
+  const std::vector<Rank>& nodes = collectives::state_of(world).topology().node_of;
   const auto first = [&](bool same) {
     const auto at = std::find_if(nodes.begin() + 1, nodes.end(),
                                  [&](Rank node) { return (node == nodes.front()) == same; });
@@ -95,7 +95,7 @@ void measure_links(Communicator& world, const base::Clock& clock, collectives::T
     profile.local = link_to(world, static_cast<Rank>(peer), clock, gamma);
   if (const std::size_t peer = first(false); peer < nodes.size())
     profile.remote = link_to(world, static_cast<Rank>(peer), clock, gamma);
-  if (world.state().node() == nullptr) return;
+  if (collectives::state_of(world).node() == nullptr) return;
   const double flags = agreed(world, median_of(clock, 25, 64, [&] { world.barrier(); }));
   profile.memory = {.latency_s = flags,
                     .seconds_per_byte = agreed(world, copying(clock)),
@@ -150,7 +150,7 @@ class Racer {
     return std::max<std::size_t>(options_.end, sizeof(float) * static_cast<std::size_t>(world_.size()));
   }
 
-  collectives::CommunicatorState& state() { return world_.state(); }
+  collectives::CommunicatorState& state() { return collectives::state_of(world_); }
 
   /// Whether the MPI library can be timed for the current collective, type and count. MPI_Reduce can crash in
   /// MPICH 4.0, but it works as it is called here: with root 0 and not in place.
@@ -384,7 +384,7 @@ collectives::TuningProfile tune(Communicator& world, const base::Clock& clock, c
     std::ranges::sort(row, {}, &SizeResult::bytes);
     std::ranges::move(row, std::back_inserter(races));
   }
-  profile.rules = rules_of(races, world.size(), world.state().topology().nodes());
+  profile.rules = rules_of(races, world.size(), world.node_count());
   return profile;
 }
 

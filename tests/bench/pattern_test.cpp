@@ -21,7 +21,7 @@ TEST_CASE(
         constexpr std::size_t count = 2500;
         std::vector<std::byte> data(count * size_of(type));
         pattern.fill(data, world.rank(), 7);
-        world.allreduce(data.data(), data.data(), count, type, op);
+        world.allreduce({data.data(), count, type}, op);
         std::size_t wrong = pattern.wrong_part(data, 7);
         data[1700 * size_of(type)] ^= std::byte{1};
         wrong += 100 * (pattern.wrong_part(data, 7) - 1);

@@ -87,9 +87,9 @@ TEST_CASE("a plan measures only the size that it explains") {
   run_local(2, {}, [](Communicator& world) {
     const base::SteadyClock clock;
     const auto sent_bytes = [&](std::uint64_t end) {
-      const std::uint64_t before = world.state().traffic().bytes;
+      const std::uint64_t before = world.traffic().bytes;
       explain_plan(world, clock, {.begin = 4096, .end = end, .iterations = 3});
-      return world.state().traffic().bytes - before;
+      return world.traffic().bytes - before;
     };
     const std::uint64_t expected = sent_bytes(4096);
     const std::uint64_t actual = sent_bytes(65536);

@@ -118,18 +118,20 @@ Bytes reduced(Communicator& world, const Way& way, DType type, Op op, std::size_
     const Bytes input = contribution(type, world.rank(), part * ranks);
     Bytes mine(part * width);
     Bytes result(input.size());
-    world.reduce_scatter(input.data(), mine.data(), part, type, op, options);
-    world.allgather(mine.data(), result.data(), part, type);
+    world.reduce_scatter({input.data(), part * static_cast<std::size_t>(world.size()), type},
+                         {mine.data(), part, type}, op, options);
+    world.allgather({mine.data(), part, type},
+                    {result.data(), part * static_cast<std::size_t>(world.size()), type});
     result.resize(count * width);
     return result;
   }
   Bytes result = contribution(type, world.rank(), count);
   if (way.collective == Collective::allreduce) {
-    world.allreduce(result.data(), result.data(), count, type, op, options);
+    world.allreduce({result.data(), count, type}, op, options);
   } else {
     const Rank root = world.size() - 1;
-    world.reduce(result.data(), result.data(), count, type, op, root, options);
-    world.broadcast(result.data(), count, type, root);
+    world.reduce({result.data(), count, type}, op, root, options);
+    world.broadcast({result.data(), count, type}, root);
   }
   return result;
 }

@@ -26,18 +26,20 @@ inline std::vector<std::byte> all_collectives(Communicator& world, std::size_t c
   std::vector<std::byte> out(count * size);
   std::vector<std::byte> many(count * ranks * size);
   for (const Op op : {Op::sum, Op::average, Op::max}) {
-    world.allreduce(one.data(), out.data(), count, type, op);
+    world.allreduce({one.data(), count, type}, {out.data(), count, type}, op);
     keep(out);
   }
-  world.reduce(one.data(), out.data(), count, type, Op::sum, 1);
+  world.reduce({one.data(), count, type}, {out.data(), count, type}, Op::sum, 1);
   if (world.rank() == 1) keep(out);
-  world.allgather(one.data(), many.data(), count, type);
+  world.allgather({one.data(), count, type},
+                  {many.data(), count * static_cast<std::size_t>(world.size()), type});
   keep(many);
-  world.reduce_scatter(many.data(), out.data(), count, type, Op::sum);
+  world.reduce_scatter({many.data(), count * static_cast<std::size_t>(world.size()), type},
+                       {out.data(), count, type}, Op::sum);
   keep(out);
-  world.broadcast(one.data(), count, type, world.size() - 1);
+  world.broadcast({one.data(), count, type}, world.size() - 1);
   keep(one);
-  world.allreduce(one.data(), one.data(), count, type, Op::sum);
+  world.allreduce({one.data(), count, type}, Op::sum);
   keep(one);
   return results;
 }

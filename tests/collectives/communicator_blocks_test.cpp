@@ -36,15 +36,15 @@ TEST_CASE("only the data of a call are sent") {
     const std::size_t count = 100'000;
     std::vector<char> own(count);
     std::vector<char> all(5 * count);
-    std::uint64_t before = group.state().traffic().bytes;
+    std::uint64_t before = group.traffic().bytes;
     const auto expect = [&](std::uint64_t bytes) {
-      const std::uint64_t now = group.state().traffic().bytes;
+      const std::uint64_t now = group.traffic().bytes;
       base::require(now - before == bytes, "{} bytes were sent instead of {}", now - before, bytes);
       before = now;
     };
-    group.gather(std::span<const char>(own), std::span(all), 2);
+    group.gather(own, all, 2);
     expect(group.rank() == 2 ? 0 : count);
-    group.scatter(std::span<const char>(all), std::span(own), 2);
+    group.scatter(all, own, 2);
     expect(group.rank() == 2 ? 4 * count : 0);
     // Rank 0 sends one element to rank 1, and nobody sends anything else but its counts.
     const std::vector<std::size_t> none(5);
@@ -84,7 +84,7 @@ TEST_CASE("ranks that disagree about a block call get an error") {
   const auto roots = errors_of(3, [&](Communicator& group) {
     std::vector<int> own(100'000);
     std::vector<int> all(300'000);
-    group.gather(std::span<const int>(own), std::span(all), group.rank() == 2 ? 1 : 0);
+    group.gather(own, all, group.rank() == 2 ? 1 : 0);
     group.barrier();
   });
   for (const std::string& error : roots) CHECK_THAT(error, ContainsSubstring("gather of 100000 i32 root"));
@@ -94,8 +94,7 @@ TEST_CASE("ranks that disagree about a block call get an error") {
     const std::vector<std::size_t> fives(3, 5);
     const std::vector<std::size_t> other{5, 4, 5};
     const bool differs = group.rank() == 0;
-    group.alltoallv(std::span<const int>(in), fives, std::span(out).first(differs ? 14 : 15),
-                    differs ? other : fives);
+    group.alltoallv(in, fives, std::span(out).first(differs ? 14 : 15), differs ? other : fives);
     group.barrier();
   });
   for (const std::string& error : sizes) CHECK_THAT(error, ContainsSubstring("alltoallv of i32"));
@@ -105,7 +104,7 @@ TEST_CASE("a time limit of a communicator applies to the operations that follow"
   const auto errors = errors_of(2, [&](Communicator& group) {
     group.set_timeout(0.1);
     std::vector<int> data(2);
-    if (group.rank() == 0) group.gather(std::span<const int>(data).first(1), std::span(data), 0);
+    if (group.rank() == 0) group.gather(std::span<const int>(data).first(1), data, 0);
     if (group.rank() == 1) std::this_thread::sleep_for(std::chrono::milliseconds(400));
   });
   CHECK_THAT(errors[0], ContainsSubstring("timeout") && ContainsSubstring("waits for rank 1"));

@@ -35,7 +35,7 @@ class LimitedFactory final : public transport::SharedMemoryFactory {
 TEST_CASE("the backend follows from the nodes of the ranks") {
   const auto check = [](const std::vector<std::int32_t>& nodes, std::string_view backend, bool shared) {
     run_local(4, {.shared_memory = true, .nodes = nodes}, [&](Communicator& world) {
-      CommunicatorState& state = world.state();
+      CommunicatorState& state = collectives::state_of(world);
       base::require(state.topology().sizes == topology_of(nodes).sizes, "another topology");
       base::require((state.node() != nullptr) == shared, "shared memory is wrong");
       const auto selected = state.selector().select({.count = 100}).choice.backend;
@@ -52,11 +52,11 @@ TEST_CASE("ranks use messages if one node cannot share memory") {
   options.core.log_level = "error";
   run_local(4, options, [](Communicator& world) {
     const Rank node = world.rank() / 2;
-    world.state().lay_out(std::make_shared<LimitedFactory>(node == 1 ? 0 : 1 << 30), node);
-    const auto selected = world.state().selector().select({.count = 100}).choice.backend;
+    collectives::state_of(world).lay_out(std::make_shared<LimitedFactory>(node == 1 ? 0 : 1 << 30), node);
+    const auto selected = collectives::state_of(world).selector().select({.count = 100}).choice.backend;
     base::require(selected == "p2p", "the backend is {}", selected);
     std::int32_t sum = world.rank();
-    world.allreduce(std::span(&sum, 1), Op::sum);
+    world.allreduce(sum, Op::sum);
     base::require(sum == 6, "the sum is {}", sum);
   });
 }
@@ -65,7 +65,8 @@ TEST_CASE("an allocation that fails on one node fails on all ranks, and smaller 
   std::vector<std::string> errors(4);
   run_local(4, {}, [&](Communicator& world) {
     const Rank node = world.rank() / 2;
-    world.state().lay_out(std::make_shared<LimitedFactory>(node == 1 ? 1 << 21 : 1 << 30), node);
+    collectives::state_of(world).lay_out(std::make_shared<LimitedFactory>(node == 1 ? 1 << 21 : 1 << 30),
+                                         node);
     try {
       static_cast<void>(world.allocate<float>(1 << 20));
     } catch (const SystemError& error) {

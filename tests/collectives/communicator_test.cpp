@@ -48,25 +48,25 @@ TEST_CASE("typed calls return the documented results") {
       const auto me = static_cast<float>(world.rank());
       const auto r = static_cast<std::size_t>(world.rank());
       std::vector<float> data{me, 2 * me};
-      world.allreduce(std::span(data), Op::sum);
+      world.allreduce(data, Op::sum);
       findings.expect(data[0] == p * (p - 1) / 2 && data[1] == p * (p - 1), "allreduce in place");
       const std::vector<double> in{1.0 + me};
       std::vector<double> out(1);
-      world.allreduce(std::span<const double>(in), std::span(out), Op::max);
+      world.allreduce(in, out, Op::max);
       findings.expect(out[0] == p && in[0] == 1.0 + me, "allreduce out of place");
       std::vector<std::int32_t> all(static_cast<std::size_t>(ranks), world.rank());
       std::vector<std::int32_t> block(1);
-      world.reduce_scatter(std::span<const std::int32_t>(all), std::span(block), Op::sum);
+      world.reduce_scatter(all, block, Op::sum);
       findings.expect(block[0] == ranks * (ranks - 1) / 2, "reduce_scatter");
       block[0] = world.rank();
       std::vector<std::int32_t> gathered(all.size());
-      world.allgather(std::span<const std::int32_t>(block), std::span(gathered));
+      world.allgather(block, gathered);
       findings.expect(gathered[r] == world.rank() && gathered.back() == ranks - 1, "allgather");
       std::vector<std::uint8_t> text(3, static_cast<std::uint8_t>(world.rank()));
-      world.broadcast(std::span(text), ranks - 1);
+      world.broadcast(text, ranks - 1);
       findings.expect(text[2] == ranks - 1, "broadcast");
       std::vector<std::int64_t> total{world.rank()};
-      world.reduce(std::span(total), Op::sum, ranks / 2);
+      world.reduce(total, Op::sum, ranks / 2);
       findings.expect(total[0] == (world.rank() == ranks / 2 ? ranks * (ranks - 1) / 2 : world.rank()),
                       "reduce");
       world.barrier();
@@ -90,13 +90,13 @@ TEST_CASE("an average of 64-bit integers is right on every backend, although the
       Findings findings;
       run_local(ranks, options, [&](Communicator& world) {
         std::vector<std::int64_t> times{nanoseconds + 2 * world.rank(), lowest, -3 * world.rank()};
-        world.allreduce(std::span(times), Op::average);
+        world.allreduce(times, Op::average);
         // The third sum is -3 · ranks · (ranks - 1) / 2; quotients are rounded toward zero.
         findings.expect(
             times == std::vector<std::int64_t>{nanoseconds + ranks - 1, lowest, -3 * (ranks - 1) / 2}, "i64");
         std::vector<std::uint64_t> large(static_cast<std::size_t>(ranks), highest);
         std::vector<std::uint64_t> block(1);
-        world.reduce_scatter(std::span<const std::uint64_t>(large), std::span(block), Op::average);
+        world.reduce_scatter(large, block, Op::average);
         findings.expect(block[0] == highest, "u64");
       });
       INFO(ranks << " ranks");
@@ -117,9 +117,9 @@ TEST_CASE("many asynchronous operations can be in flight and can be waited for i
       std::vector<Work> works;
       for (int i = 0; i < operations; ++i)
         buffers.emplace_back(static_cast<std::size_t>(i) + 1, static_cast<float>(world.rank() + i));
-      for (auto& buffer : buffers) works.push_back(world.allreduce_async(std::span(buffer), Op::sum));
+      for (auto& buffer : buffers) works.push_back(world.allreduce_async(buffer, Op::sum));
       float one = 1;
-      world.allreduce(std::span(&one, 1), Op::sum);  // a blocking call between asynchronous ones
+      world.allreduce(one, Op::sum);  // a blocking call between asynchronous ones
       findings.expect(one == 4, "blocking between asynchronous");
       for (std::size_t i = operations; i-- > 0;) {
         works[i].wait();
@@ -137,13 +137,13 @@ TEST_CASE("Work::test() makes progress without a thread, and the destructor of W
   Findings findings;
   run_local(3, with_timeout(), [&](Communicator& world) {
     std::vector<float> data(1000, 1.0F);
-    Work work = world.allreduce_async(std::span(data), Op::sum);
+    Work work = world.allreduce_async(data, Op::sum);
     while (!work.test()) {
     }
     findings.expect(data[999] == 3, "polled");
-    { const Work dropped = world.allreduce_async(std::span(data), Op::sum); }
+    { const Work dropped = world.allreduce_async(data, Op::sum); }
     findings.expect(data[0] == 9, "dropped");
-    Work replaced = world.allreduce_async(std::span(data), Op::sum);
+    Work replaced = world.allreduce_async(data, Op::sum);
     replaced = Work();
     findings.expect(data[0] == 27, "replaced");
   });
@@ -156,12 +156,12 @@ TEST_CASE("split communicators work independently and can be split again") {
     Communicator half = world.split(world.rank() % 2, -world.rank());
     Communicator pair = half.split(half.rank() / 2);
     std::vector<std::int32_t> value{world.rank()};
-    half.allreduce(std::span(value), Op::sum);
+    half.allreduce(value, Op::sum);
     findings.expect(value[0] == (world.rank() % 2 == 0 ? 12 : 16), "sum in half");
     findings.expect(half.size() == 4 && half.rank() == 3 - world.rank() / 2, "numbers in half");
     std::vector<std::int32_t> one{1};
-    pair.allreduce(std::span(one), Op::sum);
-    world.allreduce(std::span(one), Op::sum);
+    pair.allreduce(one, Op::sum);
+    world.allreduce(one, Op::sum);
     findings.expect(one[0] == 16, "pairs, then world");
   });
   CHECK(findings.text().empty());
@@ -170,14 +170,14 @@ TEST_CASE("split communicators work independently and can be split again") {
 TEST_CASE("calls with zero elements keep the order of calls and access no memory") {
   run_local(3, with_timeout(), [&](Communicator& world) {
     float one = 1;
-    world.allreduce(nullptr, nullptr, 0, DType::f32, Op::sum);
-    world.allreduce(std::span(&one, 1), Op::sum);
-    world.allgather(nullptr, nullptr, 0, DType::f32);
+    world.allreduce({nullptr, 0, DType::f32}, Op::sum);
+    world.allreduce(one, Op::sum);
+    world.allgather({nullptr, 0, DType::f32}, {nullptr, 0, DType::f32});
     const std::vector<std::size_t> none(3, 0);
-    world.allgatherv(nullptr, 0, nullptr, 0, none, DType::i8);
-    world.allreduce_async(nullptr, nullptr, 0, DType::f64, Op::max).wait();
-    world.broadcast(nullptr, 0, DType::u8, 2);
-    world.allreduce(std::span(&one, 1), Op::sum);
+    world.allgatherv({nullptr, 0, DType::i8}, {nullptr, 0, DType::i8}, none);
+    world.allreduce_async({nullptr, 0, DType::f64}, Op::max).wait();
+    world.broadcast({nullptr, 0, DType::u8}, 2);
+    world.allreduce(one, Op::sum);
     base::require(one == 9, "{} is not 9", one);
   });
 }
@@ -195,28 +195,31 @@ TEST_CASE("invalid arguments are refused with the valid ones, before anything is
       }
     };
     rejects("unknown allreduce algorithm 'fancy'; known are recursive_doubling, halving_doubling",
-            [&] { world.allreduce(std::span(data), Op::sum, {.algorithm = "fancy"}); });
-    rejects("overlap in part", [&] { world.allreduce(&data[0], &data[1], 5, DType::f32, Op::sum); });
-    rejects("root 2 is not a rank", [&] { world.broadcast(std::span(data), 2); });
-    rejects("root -1 is not a rank", [&] { world.reduce(std::span(data), Op::sum, -1); });
-    rejects("null pointer", [&] { world.allreduce(nullptr, nullptr, 3, DType::f32, Op::sum); });
+            [&] { world.allreduce(data, Op::sum, {.algorithm = "fancy"}); });
+    rejects("overlap in part", [&] {
+      world.allreduce({&data[0], 5, DType::f32}, {&data[1], 5, DType::f32}, Op::sum);
+    });
+    rejects("root 2 is not a rank", [&] { world.broadcast(data, 2); });
+    rejects("root -1 is not a rank", [&] { world.reduce(data, Op::sum, -1); });
+    rejects("null pointer", [&] { world.allreduce({nullptr, 3, DType::f32}, Op::sum); });
     rejects("prescale 2 needs a floating element type, not i32", [&] {
       std::vector<std::int32_t> ints(3);
-      world.allreduce(std::span(ints), Op::sum, {.name = "t", .prescale = 2});
+      world.allreduce(ints, Op::sum, {.name = "t", .prescale = 2});
     });
-    rejects("finite", [&] { world.allreduce(std::span(data), Op::sum, {.prescale = 1.0 / 0.0}); });
-    rejects("`counts` has 3 entries, but the communicator has 2 ranks", [&] {
+    rejects("finite", [&] { world.allreduce(data, Op::sum, {.prescale = 1.0 / 0.0}); });
+    rejects("3 counts for the output, but the communicator has 2 ranks", [&] {
       const std::array<std::size_t, 3> counts{1, 1, 1};
       world.allgatherv(std::span<const float>(data).first(1), std::span(data).subspan(4, 3), counts);
     });
-    rejects("do not match: 10 and 5 elements", [&] {
+    rejects("the input (10 f32) and the output (5 f32) do not match", [&] {
       std::vector<float> out(5);
-      world.allreduce(std::span<const float>(data), std::span(out), Op::sum);
+      world.allreduce(data, out, Op::sum);
     });
     rejects("split: color -1 of rank 0", [&] { world.split(-1); });
-    rejects("do not fit in memory",
-            [&] { world.allreduce(data.data(), data.data(), ~std::size_t{0} / 2, DType::f32, Op::sum); });
-    world.allreduce(std::span(data), Op::sum);  // refused calls do not affect the communicator
+    rejects("do not fit in memory", [&] {
+      world.allreduce({data.data(), ~std::size_t{0} / 2, DType::f32}, Op::sum);
+    });
+    world.allreduce(data, Op::sum);  // refused calls do not affect the communicator
     findings.expect(data[9] == 2, "after the errors");
   });
   INFO(findings.text());

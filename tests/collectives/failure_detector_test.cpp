@@ -74,19 +74,19 @@ TEST_CASE("a waiting operation fails if other ranks call a different operation")
         const bool odd = world.rank() == 3;
         try {
           if (odd && kind == 0)
-            world.broadcast(std::span(data), 0);
+            world.broadcast(data, 0);
           else if (odd && kind == 1)
-            world.allreduce(data.data(), data.data(), 100, DType::bf16, Op::sum);
+            world.allreduce({data.data(), 100, DType::bf16}, Op::sum);
           else if (odd && kind == 2)
-            world.allreduce(std::span(data), Op::average);
+            world.allreduce(data, Op::average);
           else if (odd && kind == 3)
-            world.allreduce(std::span(data), Op::sum, {.algorithm = "direct"});
+            world.allreduce(data, Op::sum, {.algorithm = "direct"});
           else if (kind == 4 && world.rank() >= 2)
             world.allreduce(std::span(data).first(50), Op::sum);
           else if (kind == 5 && world.rank() >= 2)
             world.allreduce(std::span(data).first(200'000), Op::sum);
           else
-            world.allreduce(std::span(data), Op::sum);
+            world.allreduce(data, Op::sum);
           world.barrier();
         } catch (const MismatchError&) {
           ++told;

@@ -32,7 +32,7 @@ TEST_CASE("if any call of the transport fails, no rank hangs, and errors name th
       options.core.timeout = Seconds(60);
       const auto errors = run_local_catching(3, options, [](Communicator& world) {
         std::vector<float> data(50, 1.0F);
-        world.allreduce(std::span(data), Op::sum, {.name = "weights", .algorithm = "halving_doubling"});
+        world.allreduce(data, Op::sum, {.name = "weights", .algorithm = "halving_doubling"});
       });
       std::size_t failed = 0;
       for (const auto& error : errors) {
@@ -51,7 +51,7 @@ TEST_CASE("a communicator refuses operations after a failure, and says why") {
   const auto errors = run_local_catching(2, options, [](Communicator& world) {
     float one = 1;
     try {
-      world.allreduce(std::span(&one, 1), Op::sum);
+      world.allreduce(one, Op::sum);
     } catch (const PeerLostError&) {
       world.barrier();
     }
@@ -64,7 +64,7 @@ TEST_CASE("the error of an asynchronous operation is thrown by wait(), and ends 
     LocalOptions options{.background_thread = thread};
     const auto errors = run_local_catching(2, options, [](Communicator& world) {
       std::vector<float> data(static_cast<std::size_t>(world.rank()) + 1, 1.0F);
-      Work work = world.allreduce_async(std::span(data), Op::sum, {.algorithm = "recursive_doubling"});
+      Work work = world.allreduce_async(data, Op::sum, {.algorithm = "recursive_doubling"});
       bool thrown = false;
       try {
         work.wait();
@@ -93,9 +93,9 @@ TEST_CASE("a rank that does not call the operation is named when the timeout end
       std::vector<float> data(100, 1.0F);
       const CallOptions call{.name = "conv1.weight", .algorithm = "ring"};
       if (async) {
-        world.allreduce_async(std::span(data), Op::sum, call).wait();
+        world.allreduce_async(data, Op::sum, call).wait();
       } else {
-        world.allreduce(std::span(data), Op::sum, call);
+        world.allreduce(data, Op::sum, call);
       }
     });
     CHECK_FALSE(errors[1]);

@@ -64,8 +64,10 @@ TEST_CASE("allreduce is correct on nodes of different sizes, and if ranks altern
         options.core.any_order = any_order;
         options.core.timeout = Seconds(60);
         run_local(ranks, options, [&](Communicator& world) {
-          const auto way =
-              world.state().selector().select({.count = count, .any_order = any_order}).choice.backend;
+          const auto way = collectives::state_of(world)
+                               .selector()
+                               .select({.count = count, .any_order = any_order})
+                               .choice.backend;
           const bool expected = any_order || topology_of(nodes).canonical;
           base::require((way == "hierarchical") == expected, "the backend is {}", way);
           std::vector<float> data(count);
@@ -74,8 +76,8 @@ TEST_CASE("allreduce is correct on nodes of different sizes, and if ranks altern
             data[i] = static_cast<float>(i % 100) + static_cast<float>(world.rank());
             numbers[i] = static_cast<std::int32_t>(i) * (world.rank() + 1);
           }
-          world.allreduce(std::span(data), Op::average);
-          world.allreduce(std::span(numbers), Op::sum);
+          world.allreduce(data, Op::average);
+          world.allreduce(numbers, Op::sum);
           for (std::size_t i = 0; i < count; ++i) {
             const auto sum = static_cast<float>(i % 100) * static_cast<float>(ranks) +
                              static_cast<float>(ranks * (ranks - 1) / 2);
@@ -132,8 +134,10 @@ TEST_CASE("half types and integer averages are rounded once, with the same bits 
     std::atomic<bool> alike = true;
     run_local(8, options, [&](Communicator& world) {
       if (!nodes.empty() && nodes.front() != nodes.back()) {
-        const auto way =
-            world.state().selector().select({.count = count, .type = type, .op = op}).choice.backend;
+        const auto way = collectives::state_of(world)
+                             .selector()
+                             .select({.count = count, .type = type, .op = op})
+                             .choice.backend;
         base::require((way == "hierarchical") == (topology_of(nodes).canonical || !is_floating(type)),
                       "the backend is {}", way);
       }
@@ -141,7 +145,7 @@ TEST_CASE("half types and integer averages are rounded once, with the same bits 
       base::Random random(7, static_cast<std::uint64_t>(world.rank()));
       // Bytes below 64 keep half types small, while their sums need every bit.
       for (std::uint8_t& x : data) x = static_cast<std::uint8_t>(random() >> 58U);
-      world.allreduce(data.data(), data.data(), count, type, op, {.prescale = prescale});
+      world.allreduce({data.data(), count, type}, op, {.prescale = prescale});
       std::uint64_t mine = 1;
       for (const std::uint8_t x : data) mine = base::mix(mine ^ x);
       std::uint64_t none = 0;
@@ -172,7 +176,7 @@ TEST_CASE("a mismatch between nodes is an error on every rank") {
   run_local(4, options, [&told](Communicator& world) {
     std::vector<float> data(world.rank() == 3 ? 100 : 200, 1.0F);
     try {
-      world.allreduce(std::span(data), Op::sum, {.name = "weights"});
+      world.allreduce(data, Op::sum, {.name = "weights"});
     } catch (const MismatchError&) {
       ++told;
     }

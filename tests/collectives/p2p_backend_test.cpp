@@ -22,7 +22,7 @@ void on_rank_0(Rank ranks, const base::CoreOptions& options,
                const std::function<void(ScheduleBackend&)>& body) {
   run_local(ranks, {.core = options}, [&](Communicator& world) {
     if (world.rank() != 0) return;
-    ScheduleBackend backend(world.state());
+    ScheduleBackend backend(collectives::state_of(world));
     body(backend);
   });
 }
@@ -35,7 +35,7 @@ std::string algorithm_of(Rank count_of_ranks, const Call& call, const schedule::
   profile->remote = remote;
   std::vector<std::string> names(static_cast<std::size_t>(count_of_ranks));
   run_local(count_of_ranks, {.profile = profile}, [&](Communicator& world) {
-    ScheduleBackend backend(world.state());
+    ScheduleBackend backend(collectives::state_of(world));
     backend.selector().set_remote(is_remote);
     names[static_cast<std::size_t>(world.rank())] = text_of(backend.choose(call));
   });
@@ -150,7 +150,7 @@ TEST_CASE("no algorithm completes a call with empty blocks unless all ranks have
           call.count = 1;
           call.counts = counts;
         }
-        world.state().run(call);
+        collectives::state_of(world).run(call);
       });
       CHECK(std::ranges::count(errors, nullptr) == 0);
     }

@@ -57,9 +57,9 @@ TEST_CASE("symmetric buffers are zeroed, visible to all ranks, and can be freed 
     for (float& x : last) x = static_cast<float>(world.rank() + 1);
     world.allreduce(last.span(), Op::sum);
     base::require(last[99'999] == 6, "wrong sum {}", last[99'999]);
-    base::require(world.state().node() != nullptr, "ranks share no memory");
+    base::require(collectives::state_of(world).node() != nullptr, "ranks share no memory");
     const std::byte* peers =
-        world.state().node()->heap().peer_address(last.data(), 4, (world.rank() + 1) % 3);
+        collectives::state_of(world).node()->heap().peer_address(last.data(), 4, (world.rank() + 1) % 3);
     base::require(*reinterpret_cast<const float*>(peers) == 6, "the peer's buffer reads wrong");
     world.barrier();
   });
@@ -116,12 +116,12 @@ TEST_CASE("chunks cover all elements and fit into a staging buffer") {
 TEST_CASE("a rank that does not call the operation is named, with the state of every rank") {
   const auto errors = run_local_catching(3, sharing(0.3), [](Communicator& world) {
     std::vector<float> data(5000, 1.0F);
-    world.allreduce(std::span(data), Op::sum, {.name = "first"});
+    world.allreduce(data, Op::sum, {.name = "first"});
     if (world.rank() == 1) {
       std::this_thread::sleep_for(std::chrono::seconds(1));
       return;
     }
-    world.allreduce(std::span(data), Op::sum, {.name = "second"});
+    world.allreduce(data, Op::sum, {.name = "second"});
   });
   for (const std::size_t rank : {0U, 2U}) {
     CHECK_THAT(text_of(errors[rank]),
@@ -135,9 +135,9 @@ TEST_CASE("a mismatch is an error on every rank, in blocking and asynchronous ca
     const auto errors = run_local_catching(4, sharing(20), [async](Communicator& world) {
       std::vector<float> data(world.rank() == 2 ? 300 : 200, 1.0F);
       if (async) {
-        world.allreduce_async(std::span(data), Op::sum, {.name = "weights"}).wait();
+        world.allreduce_async(data, Op::sum, {.name = "weights"}).wait();
       } else {
-        world.allreduce(std::span(data), Op::sum, {.name = "weights"});
+        world.allreduce(data, Op::sum, {.name = "weights"});
       }
     });
     for (const auto& error : errors) {
@@ -166,7 +166,8 @@ TEST_CASE("a mismatch leaves inputs and outputs unchanged, at all sizes and in b
     int* const data = symmetric ? shared.data() : ordinary.data();
     std::ranges::copy(before, data);
     try {
-      world.allreduce(data, data + count, count, DType::i32, world.rank() == 1 ? Op::max : Op::sum);
+      world.allreduce({data, count, DType::i32}, {data + count, count, DType::i32},
+                      world.rank() == 1 ? Op::max : Op::sum);
     } catch (const MismatchError&) {
       return base::require(std::equal(before.begin(), before.end(), data), "the buffers have changed");
     }
@@ -186,11 +187,13 @@ TEST_CASE("a late rank fails, and does not write to the symmetric buffer of a ra
   run_local(2, options, [&](Communicator& world) {
     const Buffer<int> data = world.allocate<int>(2 * count);
     std::ranges::fill(data, 1);
-    if (world.rank() == 0) world.state().set_timeout(Seconds(0.05));
+    if (world.rank() == 0) collectives::state_of(world).set_timeout(Seconds(0.05));
     if (world.rank() == 1) both.arrive_and_wait();
     try {
-      if (to_all) world.allreduce(data.data(), data.data() + output, count, DType::i32, Op::sum);
-      if (!to_all) world.reduce(data.data(), data.data() + output, count, DType::i32, Op::sum, 0);
+      if (to_all)
+        world.allreduce({data.data(), count, DType::i32}, {data.data() + output, count, DType::i32}, Op::sum);
+      if (!to_all)
+        world.reduce({data.data(), count, DType::i32}, {data.data() + output, count, DType::i32}, Op::sum, 0);
     } catch (const TimeoutError&) {
       timed_out[static_cast<std::size_t>(world.rank())] = true;
     }
@@ -228,7 +231,7 @@ TEST_CASE("allreduce works with small and with large staging buffers") {
     options.core.shared_cell = cell;
     run_local(2, options, [](Communicator& world) {
       std::vector<double> data(100'000, 1.5);
-      world.allreduce(std::span(data), Op::sum);
+      world.allreduce(data, Op::sum);
       base::require(data[99'999] == 3.0, "wrong sum");
     });
   }
@@ -253,8 +256,8 @@ TEST_CASE("consecutive reductions are correct and keep their inputs, whatever bu
         int* const in = memory();
         int* const out = own.below(3) == 0 ? in : memory() + count;
         std::iota(in, in + count, call + world.rank());
-        if (to_all) world.allreduce(in, out, count, DType::i32, Op::sum);
-        if (!to_all) world.reduce(in, out, count, DType::i32, Op::sum, root);
+        if (to_all) world.allreduce({in, count, DType::i32}, {out, count, DType::i32}, Op::sum);
+        if (!to_all) world.reduce({in, count, DType::i32}, {out, count, DType::i32}, Op::sum, root);
         const bool receives = to_all || world.rank() == root;
         for (int i = 0; i < static_cast<int>(count); ++i) {
           const int sum = ranks * (call + i) + ranks * (ranks - 1) / 2;
@@ -307,8 +310,8 @@ TEST_CASE("operations after a failed one end too, and several operations can be 
 TEST_CASE("an additional call on some ranks is an error, because the other rank has ended") {
   const auto errors = run_local_catching(3, sharing(20), [](Communicator& world) {
     float one = 1;
-    world.allreduce(std::span(&one, 1), Op::sum);
-    if (world.rank() != 1) world.allreduce(std::span(&one, 1), Op::sum);
+    world.allreduce(one, Op::sum);
+    if (world.rank() != 1) world.allreduce(one, Op::sum);
   });
   CHECK_FALSE(errors[1]);
   for (const std::size_t rank : {0U, 2U})
@@ -338,7 +341,7 @@ TEST_CASE("memory that all ranks have freed can be used by the next allocation")
     }
     const auto next = world.allocate<float>(1000);
     if (reinterpret_cast<const std::byte*>(next.data()) == old) return;
-    base::require(world.state().node()->heap().peer_address(old, 4, 0) == nullptr,
+    base::require(collectives::state_of(world).node()->heap().peer_address(old, 4, 0) == nullptr,
                   "the old buffer is still mapped");
   });
 }
@@ -351,12 +354,12 @@ TEST_CASE("prescale is refused for collectives that do not add") {
       std::vector<float> data(20, 1.0F);
       int thrown = 0;
       try {
-        world.broadcast(std::span(data), 0, {.prescale = 0.5});
+        world.broadcast(data, 0, {.prescale = 0.5});
       } catch (const InvalidArgument&) {
         ++thrown;
       }
       try {
-        world.allgather(std::span<const float>(data).first(10), std::span(data), {.prescale = 0.5});
+        world.allgather(std::span<const float>(data).first(10), data, {.prescale = 0.5});
       } catch (const InvalidArgument&) {
         ++thrown;
       }

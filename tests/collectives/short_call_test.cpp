@@ -27,8 +27,8 @@ void run_in_place(Communicator& world, Collective collective, std::span<int> dat
                                .count = data.size(),
                                .type = DType::i32,
                                .root = schedule::properties_of(collective).rooted ? root : 0};
-  if (blocks) return world.state().run(call);
-  collectives::ProgressEngine::wait(*world.state().start(call));
+  if (blocks) return collectives::state_of(world).run(call);
+  collectives::ProgressEngine::wait(*collectives::state_of(world).start(call));
 }
 
 }  // namespace
@@ -69,7 +69,7 @@ TEST_CASE("a short allreduce completes without spinning if the other rank has ar
   std::array<bool, 2> completed{};
   std::latch first_has_tried(1);
   run_local(2, {.shared_memory = true}, [&](Communicator& world) {
-    collectives::shm::Group& group = *world.state().node();
+    collectives::shm::Group& group = *collectives::state_of(world).node();
     const auto rank = static_cast<std::size_t>(world.rank());
     const int contribution = 10 + world.rank();
     const collectives::Call call{

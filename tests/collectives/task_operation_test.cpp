@@ -44,7 +44,7 @@ class CountingTask final : public Task {
 
 TEST_CASE("tasks of a queue start in the order of their calls, and end with the first failure") {
   run_local(1, {}, [](Communicator& world) {
-    FailureDetector& detector = world.state().detector();
+    FailureDetector& detector = collectives::state_of(world).detector();
     const Call call{.name = "weights"};
     CallQueue queue;
     std::string log;
@@ -79,7 +79,7 @@ TEST_CASE("an error of a task is reported on every rank, with the name of the op
       return std::make_unique<CountingTask>(log, '.', fails ? 5 : 0, fails);
     };
     try {
-      Work(world.state().start({.name = "weights"}, make)).wait();
+      Work(collectives::state_of(world).start({.name = "weights"}, make)).wait();
     } catch (const PeerLostError& error) {
       errors[static_cast<std::size_t>(world.rank())] = error.what();
     }
@@ -95,7 +95,8 @@ TEST_CASE("a call that waits for its turn does not fail because of a rank that e
     std::string log;
     CallQueue queue;
     const auto make = [&](char number) {
-      return std::make_unique<TaskOperation>(Call{.name = "weights"}, 0, world.state().detector(),
+      return std::make_unique<TaskOperation>(Call{.name = "weights"}, 0,
+                                             collectives::state_of(world).detector(),
                                              std::make_unique<CountingTask>(log, number, 1), &queue);
     };
     const auto first = make('1');

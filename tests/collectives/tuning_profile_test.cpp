@@ -28,7 +28,7 @@ std::string chosen(const std::string& rules, const Call& call, Rank ranks = 3) {
   std::string text;
   run_local(ranks, options, [&](Communicator& world) {
     if (world.rank() == 0) {
-      const Selector::Selection selected = world.state().selector().select(call);
+      const Selector::Selection selected = collectives::state_of(world).selector().select(call);
       text = selected.rule == nullptr ? "no rule" : text_of(selected.choice);
     }
     world.barrier();
@@ -139,7 +139,7 @@ TEST_CASE("a tuning profile does not change the bits of results") {
       std::vector<float> data(1000);
       for (std::size_t i = 0; i < data.size(); ++i)
         data[i] = 1.0F / static_cast<float>(i + 1 + 7 * static_cast<std::size_t>(world.rank()));
-      world.allreduce(std::span(data), Op::average);
+      world.allreduce(data, Op::average);
       if (world.rank() != 0) return;
       if (expected.empty()) expected = data;
       CHECK(data == expected);

@@ -26,7 +26,7 @@ TEST_CASE("reduce_scatter, allgather, broadcast and reduce have the same bits on
       using schedule::Collective;
       for (const Collective collective :
            {Collective::reduce_scatter, Collective::allgather, Collective::broadcast, Collective::reduce}) {
-        const auto way = world.state().selector().select(
+        const auto way = collectives::state_of(world).selector().select(
             {.collective = collective, .count = count, .type = type, .root = 1});
         base::require(nodes.empty() || way.choice.backend == "hierarchical", "{} is not hierarchical",
                       schedule::name_of(collective));

@@ -95,7 +95,7 @@ TEST_CASE("exchanges pass every part to the ranks that need it") {
       run_local(ranks, {}, [&](Communicator& world) {
         std::vector<int> results;
         const collectives::Call call{.input = &results, .output = &results, .count = 1, .name = "numbers"};
-        Work(start_exchange(world.state(), call,
+        Work(start_exchange(collectives::state_of(world), call,
                             std::make_unique<Numbers>(options, world.rank(), ranks, results)))
             .wait();
         if (results != expected(options, ranks)) throw Error("wrong values");

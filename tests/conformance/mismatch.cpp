@@ -92,13 +92,28 @@ class Guarded {
 void carry_out(Communicator& c, const Call& call, void* in, void* out) {
   const CallOptions options{.name = call.name, .prescale = call.prescale, .algorithm = call.algorithm};
   switch (call.what) {
-    case What::allreduce: c.allreduce(in, out, call.count, call.type, call.op, options); break;
-    case What::reduce_scatter: c.reduce_scatter(in, out, call.count, call.type, call.op, options); break;
-    case What::allgather: c.allgather(in, out, call.count, call.type, options); break;
-    case What::broadcast: c.broadcast(out, call.count, call.type, call.root, options); break;
-    case What::reduce: c.reduce(in, out, call.count, call.type, call.op, call.root, options); break;
-    case What::alltoall: c.alltoall(in, out, call.count, call.type, options); break;
-    case What::async: c.allreduce_async(in, out, call.count, call.type, call.op, options).wait(); break;
+    case What::allreduce:
+      c.allreduce({in, call.count, call.type}, {out, call.count, call.type}, call.op, options);
+      break;
+    case What::reduce_scatter:
+      c.reduce_scatter({in, call.count * static_cast<std::size_t>(c.size()), call.type},
+                       {out, call.count, call.type}, call.op, options);
+      break;
+    case What::allgather:
+      c.allgather({in, call.count, call.type},
+                  {out, call.count * static_cast<std::size_t>(c.size()), call.type}, options);
+      break;
+    case What::broadcast: c.broadcast({out, call.count, call.type}, call.root, options); break;
+    case What::reduce:
+      c.reduce({in, call.count, call.type}, {out, call.count, call.type}, call.op, call.root, options);
+      break;
+    case What::alltoall:
+      c.alltoall({in, call.count * static_cast<std::size_t>(c.size()), call.type},
+                 {out, call.count * static_cast<std::size_t>(c.size()), call.type}, options);
+      break;
+    case What::async:
+      c.allreduce_async({in, call.count, call.type}, {out, call.count, call.type}, call.op, options).wait();
+      break;
   }
 }
 

@@ -169,7 +169,7 @@ std::span<std::byte> Trial::bytes_of(const GuardedBuffer& buffer, Part part) con
   return buffer.bytes().subspan(part.first * size_of(test_.type), part.count * size_of(test_.type));
 }
 
-Work Trial::start() {
+Trial::Arguments Trial::arguments() const {
   const auto address = [this](const GuardedBuffer& buffer, Part part, std::byte* copy) {
     std::byte* const here = bytes_of(buffer, part).data();
     return copy == nullptr ? here : copy + (here - buffer.pages().data());
@@ -183,48 +183,51 @@ Work Trial::start() {
   } else if (test_.any_order) {
     options.order = Order::any;
   }
-  if (test_.async) return call_async(in, out, options);
-  call_blocking(in, out, options);
+  return {{in, in_.count, test_.type}, {out, out_.count, test_.type}, in_counts_, out_counts_, options};
+}
+
+Work Trial::start() {
+  if (test_.async) return call_async();
+  call_blocking();
   return {};
 }
 
-void Trial::call_blocking(const void* in, void* out, const CallOptions& options) {
-  const std::size_t n = test_.count;
-  const DType type = test_.type;
-  const bool is_alltoallv = test_.collective == Collective::alltoall && test_.uneven;
+void Trial::call_blocking() {
+  const auto [in, out, in_counts, out_counts, options] = arguments();
   if (test_.title == "barrier") return world_.barrier();
-  // For these, only the functions on spans block. They wait for the asynchronous call.
-  if (!test_.title.empty() || is_alltoallv) return call_async(in, out, options).wait();
+  if (test_.title == "gather") return world_.gather(in, out, test_.root, options);
+  if (test_.title == "scatter") return world_.scatter(in, out, test_.root, options);
   switch (test_.collective) {
-    case Collective::allreduce: return world_.allreduce(in, out, n, type, test_.op, options);
-    case Collective::reduce_scatter: return world_.reduce_scatter(in, out, n, type, test_.op, options);
-    case Collective::reduce: return world_.reduce(in, out, n, type, test_.op, test_.root, options);
-    case Collective::broadcast: return world_.broadcast(out, n, type, test_.root, options);
-    case Collective::alltoall: return world_.alltoall(in, out, n, type, options);
-    case Collective::allgather:
-      if (!test_.uneven) return world_.allgather(in, out, n, type, options);
-      return world_.allgatherv(in, in_.count, out, out_.count, out_counts_, type, options);
-  }
-}
-
-Work Trial::call_async(const void* in, void* out, const CallOptions& options) {
-  const std::size_t n = test_.count;
-  const DType type = test_.type;
-  if (test_.title == "barrier") return world_.barrier_async();
-  if (test_.title == "gather") return world_.gather_async(in, out, n, type, test_.root, options);
-  if (test_.title == "scatter") return world_.scatter_async(in, out, n, type, test_.root, options);
-  switch (test_.collective) {
-    case Collective::allreduce: return world_.allreduce_async(in, out, n, type, test_.op, options);
-    case Collective::reduce_scatter: return world_.reduce_scatter_async(in, out, n, type, test_.op, options);
-    case Collective::reduce: return world_.reduce_async(in, out, n, type, test_.op, test_.root, options);
-    case Collective::broadcast: return world_.broadcast_async(out, n, type, test_.root, options);
+    case Collective::allreduce: return world_.allreduce(in, out, test_.op, options);
+    case Collective::reduce_scatter: return world_.reduce_scatter(in, out, test_.op, options);
+    case Collective::reduce: return world_.reduce(in, out, test_.op, test_.root, options);
+    case Collective::broadcast: return world_.broadcast(out, test_.root, options);
     case Collective::alltoall:
-      if (!test_.uneven) return world_.alltoall_async(in, out, n, type, options);
-      return world_.alltoallv_async(in, in_.count, in_counts_, out, out_.count, out_counts_, type, options);
+      if (!test_.uneven) return world_.alltoall(in, out, options);
+      return world_.alltoallv(in, in_counts, out, out_counts, options);
     case Collective::allgather: break;
   }
-  if (!test_.uneven) return world_.allgather_async(in, out, n, type, options);
-  return world_.allgatherv_async(in, in_.count, out, out_.count, out_counts_, type, options);
+  if (!test_.uneven) return world_.allgather(in, out, options);
+  return world_.allgatherv(in, out, out_counts, options);
+}
+
+Work Trial::call_async() {
+  const auto [in, out, in_counts, out_counts, options] = arguments();
+  if (test_.title == "barrier") return world_.barrier_async();
+  if (test_.title == "gather") return world_.gather_async(in, out, test_.root, options);
+  if (test_.title == "scatter") return world_.scatter_async(in, out, test_.root, options);
+  switch (test_.collective) {
+    case Collective::allreduce: return world_.allreduce_async(in, out, test_.op, options);
+    case Collective::reduce_scatter: return world_.reduce_scatter_async(in, out, test_.op, options);
+    case Collective::reduce: return world_.reduce_async(in, out, test_.op, test_.root, options);
+    case Collective::broadcast: return world_.broadcast_async(out, test_.root, options);
+    case Collective::alltoall:
+      if (!test_.uneven) return world_.alltoall_async(in, out, options);
+      return world_.alltoallv_async(in, in_counts, out, out_counts, options);
+    case Collective::allgather: break;
+  }
+  if (!test_.uneven) return world_.allgather_async(in, out, options);
+  return world_.allgatherv_async(in, out, out_counts, options);
 }
 
 void Trial::fetch_copies() {

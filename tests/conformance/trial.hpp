@@ -23,6 +23,16 @@ class Trial : private base::NonCopyable {
 
   static std::size_t symmetric_bytes(const Case& test, Rank ranks);
 
+  struct Arguments {
+    ConstView in;
+    View out;
+    std::span<const std::size_t> in_counts;
+    std::span<const std::size_t> out_counts;
+    CallOptions options;
+  };
+
+  /// What start() passes, for a test that makes the call in another way.
+  Arguments arguments() const;
   /// Makes the call. The handle is empty unless the case is asynchronous.
   [[nodiscard]] Work start();
 
@@ -43,8 +53,8 @@ class Trial : private base::NonCopyable {
   void describe_blocks();
   void describe_alltoall();
   std::span<std::byte> bytes_of(const GuardedBuffer& buffer, Part part) const;
-  void call_blocking(const void* in, void* out, const CallOptions& options);
-  Work call_async(const void* in, void* out, const CallOptions& options);
+  void call_blocking();
+  Work call_async();
   void fetch_copies();
 
   Communicator& world_;

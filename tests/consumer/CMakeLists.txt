@@ -13,3 +13,7 @@ foreach(case as_a_subfolder without_mpi_and_openssl with_eigen_5 with_cuda_12 wi
   set_tests_properties(consumer.${case} PROPERTIES TIMEOUT 3600 LABELS "consumer;long" RUN_SERIAL TRUE SKIP_REGULAR_EXPRESSION "= 1 skipped"
                        ENVIRONMENT "${TUTTI_MPI_ENVIRONMENT};USUAL_BUILD=${PROJECT_BINARY_DIR}")
 endforeach()
+
+tutti_pytest(consumer.diagnostics diagnostics_test.py)
+set_tests_properties(consumer.diagnostics PROPERTIES TIMEOUT 240 LABELS consumer
+                     ENVIRONMENT "CXX=${CMAKE_CXX_COMPILER};EIGEN=$<TARGET_PROPERTY:Eigen3::Eigen,INTERFACE_INCLUDE_DIRECTORIES>")

@@ -105,7 +105,7 @@ TEST_CASE("`counts` may be changed as soon as an asynchronous call returns") {
       auto* const own = reinterpret_cast<std::int32_t*>(memory.data());
       api->copy(own, mine.data(), 12, stream.get());
       api->synchronize(stream.get());
-      Work work = world.allgatherv_async(own, own_count, own + 4, 6, counts, DType::i32);
+      Work work = world.allgatherv_async({own, own_count, DType::i32}, {own + 4, 6, DType::i32}, counts);
       std::ranges::fill(counts, 1);
       work.wait();
       std::vector<std::int32_t> all(6);
@@ -149,9 +149,9 @@ TEST_CASE("a call that differs between ranks is an error on every rank that name
         const cuda::Memory memory(setup.devices[static_cast<std::size_t>(world.rank())],
                                   cuda::Memory::Kind::device, 4096);
         auto* const data = reinterpret_cast<float*>(memory.data());
-        world.allreduce(data, data, 1000, DType::f32, Op::sum, {.name = "before"});
+        world.allreduce({data, 1000, DType::f32}, Op::sum, {.name = "before"});
         try {
-          world.allreduce(data, data, world.rank() == odd ? 999 : 1000, DType::f32, Op::sum, {.name = "odd"});
+          world.allreduce({data, world.rank() == odd ? 999 : 1000, DType::f32}, Op::sum, {.name = "odd"});
         } catch (const MismatchError& error) {
           device.finish();
           throw;
@@ -173,11 +173,11 @@ TEST_CASE("buffers in both host and device memory are refused") {
       const cuda::Memory memory(device, cuda::Memory::Kind::device, 4096);
       std::vector<float> host(1000);
       auto* const data = reinterpret_cast<float*>(memory.data());
-      CHECK_THROWS_WITH(world.allreduce(host.data(), data, 1000, DType::f32, Op::sum),
+      CHECK_THROWS_WITH(world.allreduce({host.data(), 1000, DType::f32}, {data, 1000, DType::f32}, Op::sum),
                         ContainsSubstring("the input is in host memory, but the output is on device"));
-      world.allreduce(data, data, 1000, DType::f32, Op::sum);
+      world.allreduce({data, 1000, DType::f32}, Op::sum);
       float* const mine = world.rank() == 0 ? data : host.data();
-      world.allreduce(mine, mine, 1000, DType::f32, Op::sum);
+      world.allreduce({mine, 1000, DType::f32}, Op::sum);
     });
     for (const std::string& error : errors) CHECK_THAT(error, ContainsSubstring("allreduce sum of 1000 f32"));
   }
@@ -189,11 +189,10 @@ TEST_CASE("ranks use messages if they share a device, lack NCCL or cannot initia
     run_local(2, setup.options, [&](Communicator& world) {
       const auto device = setup.devices[static_cast<std::size_t>(world.rank())];
       const cuda::Memory memory(device, cuda::Memory::Kind::device, 64);
-      world.allreduce(memory.data(), memory.data(), 16, DType::f32, Op::sum);
-      CHECK_THROWS_WITH(
-          world.allreduce(memory.data(), memory.data(), 16, DType::f32, Op::sum, {.algorithm = "no"}),
-          ContainsSubstring("unknown algorithm 'no' for GPU buffers"));
-      if (world.rank() == 0) text = world.state().devices()->connection();
+      world.allreduce({memory.data(), 16, DType::f32}, Op::sum);
+      CHECK_THROWS_WITH(world.allreduce({memory.data(), 16, DType::f32}, Op::sum, {.algorithm = "no"}),
+                        ContainsSubstring("unknown algorithm 'no' for GPU buffers"));
+      if (world.rank() == 0) text = collectives::state_of(world).devices()->connection();
     });
     return text;
   };
@@ -225,7 +224,7 @@ TEST_CASE("if a call of NCCL fails or hangs, the operation ends on every rank wi
       const auto device = setup.devices[static_cast<std::size_t>(world.rank())];
       const cuda::Memory memory(device, cuda::Memory::Kind::device, 4000);
       for (int i = 0; i < 8; ++i)
-        world.allreduce(memory.data(), memory.data(), 1000, DType::f32, Op::sum, {.name = "layer"});
+        world.allreduce({memory.data(), 1000, DType::f32}, Op::sum, {.name = "layer"});
     });
     for (const std::string& error : errors) {
       INFO(text);
@@ -251,7 +250,7 @@ TEST_CASE("if any call of CUDA fails, the operation ends on every rank and frees
       const auto errors = local_errors(2, setup.options, [&](Communicator& world) {
         const auto device = setup.devices[static_cast<std::size_t>(world.rank())];
         const cuda::Memory memory(device, cuda::Memory::Kind::device, 4000);
-        for (int i = 0; i < 4; ++i) world.allreduce(memory.data(), memory.data(), 1000, DType::f32, Op::sum);
+        for (int i = 0; i < 4; ++i) world.allreduce({memory.data(), 1000, DType::f32}, Op::sum);
         world.barrier();  // ranks that have completed their calls learn of the failure here
       });
       if (errors[1].find("injected failure") != std::string::npos) {

@@ -280,7 +280,7 @@ TEST_CASE("ranks change to messages if NCCL fails at its first use") {
       DeviceArray<float> values(setup, world, std::vector(100, 1.0F));
       values.allreduce(world).wait();
       expect(values.get() == std::vector(100, 3.0F), "wrong sums");
-      const std::string way = world.state().devices()->connection();
+      const std::string way = collectives::state_of(world).devices()->connection();
       expect(
           way.find("has failed on rank 1") != std::string::npos && way.find("injected") != std::string::npos,
           "{}", way);

@@ -197,7 +197,7 @@ TEST_CASE("codecs in two levels lose no gradient, and continue to the bit from a
         const Outcome second = on_device(world, by_rails, device, shared(world, first.state));
         const ReducerState state = shared(world, second.state);
         std::vector<float> of_rank_0 = second.values;
-        world.broadcast(std::span(of_rank_0), 0);
+        world.broadcast(of_rank_0, 0);
         expect(second.values == of_rank_0, "the ranks have different results");
 
         std::size_t at = 0;

@@ -73,12 +73,12 @@ std::int32_t wrong(Communicator& world, const std::vector<Case>& cases) {
     problems.push_back(problem.empty() ? 0 : 1);
   }
   UNSCOPED_INFO(first);
-  world.allreduce(std::span(problems), Op::max);
+  world.allreduce(problems, Op::max);
   return static_cast<std::int32_t>(std::ranges::count(problems, 1));
 }
 
 std::string way(Communicator& world) {
-  return world.state().devices()->connection();
+  return collectives::state_of(world).devices()->connection();
 }
 
 }  // namespace
@@ -121,8 +121,8 @@ TEST_CASE("several operations in flight give right results") {
   device()->copy(there, values.data(), memory.bytes(), stream.get());
   std::vector<Work> works;
   for (std::size_t i = 0; i < 8; ++i)
-    works.push_back(world.allreduce_async(there + i * count, there + i * count, count, DType::i32, Op::sum,
-                                          {.stream = stream.get()}));
+    works.push_back(
+        world.allreduce_async({there + i * count, count, DType::i32}, Op::sum, {.stream = stream.get()}));
   for (Work& work : works) work.wait();
   device()->copy(values.data(), there, memory.bytes(), stream.get());
   device()->synchronize(stream.get());
@@ -148,7 +148,7 @@ TEST_CASE("if a call of CUDA fails in one process, the operation ends in all of 
     const cuda::Memory memory(device(), cuda::Memory::Kind::device, 4000);
     std::string error;
     try {
-      for (int i = 0; i < 30; ++i) world.allreduce(memory.data(), memory.data(), 1000, DType::f32, Op::sum);
+      for (int i = 0; i < 30; ++i) world.allreduce({memory.data(), 1000, DType::f32}, Op::sum);
       world.barrier();  // ranks that have completed their calls learn of the failure here
     } catch (const Error& thrown) {
       error = thrown.what();

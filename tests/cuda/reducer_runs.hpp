@@ -151,15 +151,15 @@ inline Outcome on_device(Communicator& world, const Plan& plan, const std::share
 inline ReducerState shared(Communicator& world, const ReducerState& state) {
   ReducerState all{.step = state.step, .ranks = state.ranks};
   std::uint64_t arrays = state.arrays.size();
-  world.broadcast(std::span(&arrays, 1), 0);
+  world.broadcast(arrays, 0);
   for (std::size_t i = 0; i < arrays; ++i) {
     ReducerState::Array array = i < state.arrays.size() ? state.arrays[i] : ReducerState::Array();
     std::uint64_t sizes[2] = {array.name.size(), array.values.size()};
-    world.broadcast(std::span<std::uint64_t>(sizes), 0);
+    world.broadcast(sizes, 0);
     array.name.resize(sizes[0]);
     array.values.resize(sizes[1]);
-    world.broadcast(array.name.data(), sizes[0], DType::u8, 0);
-    world.broadcast(std::span(array.values), 0);
+    world.broadcast({array.name.data(), sizes[0], DType::u8}, 0);
+    world.broadcast(array.values, 0);
     all.arrays.push_back(std::move(array));
   }
   return all;

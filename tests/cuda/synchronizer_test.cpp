@@ -78,7 +78,7 @@ TEST_CASE("methods that do not wait for slow ranks train parameters on GPUs") {
       DeviceArray<float> model(setup, world, std::vector(model_size, 0.0F));
       const std::vector<float> trained = train_toy(world, {.method = method}, &model);
       std::vector<float> of_rank_0 = trained;
-      world.broadcast(std::span(of_rank_0), 0);
+      world.broadcast(of_rank_0, 0);
       expect(trained == of_rank_0, "the replicas differ");
       // Each step takes an eighth off what is left of the first model, so its projection shrinks.
       const std::vector<float> first = reducer_runs::values_of(1, 0, 99, 0, model_size);

@@ -35,7 +35,7 @@ class PlainNccl : private base::NonCopyable {
  public:
   PlainNccl(Communicator& world, std::shared_ptr<cuda::NcclApi> nccl) : nccl_(std::move(nccl)) {
     cuda::NcclId id = world.rank() == 0 ? nccl_->make_id() : cuda::NcclId{};
-    world.broadcast(id.data(), id.size(), DType::u8, 0);
+    world.broadcast({id.data(), id.size(), DType::u8}, 0);
     comm_ = nccl_->join(id, world.rank(), world.size(), true);
   }
 
@@ -62,8 +62,8 @@ class Checks {
   /// Returns whether all checks have passed.
   bool run(bool expects_nccl) {
     world_.allreduce(values(1), Op::max);
-    const std::string connection = world_.state().devices()->connection();
-    say("{} ranks on {} nodes; rank 0: {}\n\n", world_.size(), world_.state().topology().nodes(), connection);
+    const std::string connection = collectives::state_of(world_).devices()->connection();
+    say("{} ranks on {} nodes; rank 0: {}\n\n", world_.size(), world_.node_count(), connection);
     if (connection.find(", NCCL ") != std::string::npos) plain_.emplace(world_, cuda::open_system().nccl);
     if (world_.size() > 1)
       check(expects_nccl ? "NCCL is used" : "messages are used",
@@ -93,7 +93,7 @@ class Checks {
 
   /// `problem` returns what is wrong on this rank, or an empty string.
   void check(const std::string& name, const std::function<std::string()>& problem) {
-    const std::string first = world_.state().first_problem(problem());
+    const std::string first = collectives::state_of(world_).first_problem(problem());
     has_passed_ = has_passed_ && first.empty();
     say("- {}: {}\n", name, first.empty() ? "passed" : "FAILED on " + first);
   }
@@ -134,7 +134,7 @@ class Checks {
     world_.wait_all();
     std::vector<float> found(capacity());
     copy(found.data(), values(capacity()));
-    world_.allreduce(std::span(expected), Op::sum, {.order = Order::canonical});
+    world_.allreduce(expected, Op::sum, {.order = Order::canonical});
     // No partial sum of these normal deviates exceeds 8 per rank, and each addition rounds once.
     const auto ranks = static_cast<float>(world_.size());
     const float tolerance =
@@ -202,7 +202,7 @@ class Checks {
     world_.wait_all();
     api_->synchronize(stream_.get());
     double time = 1e6 * (clock.now() - begin).count() / calls;
-    world_.allreduce(std::span(&time, 1), Op::max);
+    world_.allreduce(time, Op::max);
     return time;
   }
 

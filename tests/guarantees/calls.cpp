@@ -10,6 +10,7 @@
 #include "conformance/reference.hpp"
 #include "conformance/trial.hpp"
 #include "cuda/handles.hpp"
+#include "guarantees/c_calls.hpp"
 #include "tutti/reducer.hpp"
 #include "tutti/synchronizer.hpp"
 
@@ -83,13 +84,48 @@ class SplitSubject final : public Subject {
     }
     const Rank own = group_.rank();
     std::vector<Rank> members(static_cast<std::size_t>(part_->size()));
-    part_->allgather(std::span(&own, 1), std::span(members));
+    part_->allgather(own, members);
     return members == expected ? "" : "the part has other members";
   }
 
  private:
   Communicator& group_;
   std::optional<Communicator> part_;
+};
+
+/// allgather_strings, or else allgather_value.
+class ValuesSubject final : public Subject {
+ public:
+  ValuesSubject(Job& /*job*/, Communicator& group, Case test, bool of_strings)
+      : group_(group), test_(std::move(test)), of_strings_(of_strings) {}
+
+  Work start() override {
+    if (of_strings_) {
+      strings_ = group_.allgather_strings(string_of(group_.rank()), test_.name);
+    } else {
+      for (const Rank rank : group_.allgather_value(group_.rank(), {.name = test_.name}))
+        strings_.push_back(string_of(rank));
+    }
+    return {};
+  }
+
+  std::string wrong_values() override {
+    std::vector<std::string> expected;
+    for (Rank rank = 0; rank < group_.size(); ++rank) expected.push_back(string_of(rank));
+    return strings_ == expected ? "" : "the values are not those of the ranks";
+  }
+
+ private:
+  /// That of rank 0 is empty, and that of rank 1 consists of null characters.
+  std::string string_of(Rank rank) const {
+    std::string string(static_cast<std::size_t>(rank) * test_.count, static_cast<char>(rank - 1));
+    return string;
+  }
+
+  Communicator& group_;
+  Case test_;
+  bool of_strings_;
+  std::vector<std::string> strings_;
 };
 
 class AllocateSubject final : public Subject {
@@ -231,15 +267,15 @@ class ReducerSubject final : public Subject {
   ReducerState share(ReducerState state) {
     const auto share_size = [this](auto& container) {
       std::uint64_t size = container.size();
-      group_.broadcast(std::span(&size, 1), 0);
+      group_.broadcast(size, 0);
       container.resize(size);
     };
     share_size(state.arrays);
     for (auto& [name, values] : state.arrays) {
       share_size(name);
-      group_.broadcast(std::span(name), 0);
+      group_.broadcast(name, 0);
       share_size(values);
-      group_.broadcast(std::span(values), 0);
+      group_.broadcast(values, 0);
     }
     return state;
   }
@@ -407,7 +443,8 @@ auto prepare(More... more) {
   };
 }
 
-/// Adds the blocking and the asynchronous call. `form` has the fields of a case that select the collective.
+/// Adds the blocking and the asynchronous call, of C++ and of C. `form` has the fields of a case that select
+/// the collective.
 void add_collective(std::vector<Call>& all, const std::string& name, const Case& form) {
   const bool adds = schedule::is_reduction(form.collective);
   const bool is_barrier = name == "barrier";
@@ -422,14 +459,17 @@ void add_collective(std::vector<Call>& all, const std::string& name, const Case&
     return path.gpu != Path::Gpu::none && !has_schedule;
   };
   for (const bool async : {false, true}) {
-    const auto prepare_call = [=](Job& job, Communicator& group, Case test) {
+    const auto prepare_call = [=](bool in_c, Job& job, Communicator& group, Case test) {
       test.collective = form.collective;
       test.title = form.title;
       test.uneven = form.uneven;
       test.async = async;
-      return prepare<CollectiveSubject>()(job, group, test);
+      return in_c ? prepare_c_collective(job, group, test) : prepare<CollectiveSubject>()(job, group, test);
     };
-    all.push_back({async ? name + "_async" : name, prepare_call, arguments, async, adds, is_refused});
+    all.push_back({async ? name + "_async" : name, std::bind_front(prepare_call, false), arguments, async,
+                   adds, is_refused});
+    all.push_back({(async ? "tutti_i" : "tutti_") + name, std::bind_front(prepare_call, true), arguments,
+                   false, adds, is_refused});
   }
 }
 
@@ -446,6 +486,8 @@ std::vector<Call> list_calls() {
   for (const char* title : {"gather", "scatter", "barrier"})
     add_collective(all, title, {.collective = Collective::broadcast, .title = title});
   all.push_back({.name = "wait_all", .prepare = prepare<WaitAllSubject>(), .arguments = {Argument::count}});
+  all.push_back({"allgather_value", prepare<ValuesSubject>(false), {Argument::name}});
+  all.push_back({"allgather_strings", prepare<ValuesSubject>(true), {Argument::name}});
   all.push_back({.name = "split", .prepare = prepare<SplitSubject>()});
   all.push_back({.name = "allocate", .prepare = prepare<AllocateSubject>(), .arguments = {Argument::count}});
 
@@ -482,7 +524,9 @@ std::vector<Call> list_calls() {
   add_step("restore", Step::restore, false);
 
   const auto on_gpu = [](const Path& path) { return path.gpu != Path::Gpu::none; };
-  for (const char* name : {"send", "receive"}) all.push_back({.name = name, .is_refused = on_gpu});
+  for (const char* name : {"send", "receive", "tutti_send", "tutti_recv"})
+    all.push_back({.name = name, .is_refused = on_gpu});
+  add_c_calls(all);
   return all;
 }
 

@@ -43,6 +43,8 @@ struct Call {
   bool adds = false;  ///< whether the bits of its result depend on an order of additions
   /// Whether the call must throw InvalidArgument on a path, as its documentation says.
   std::function<bool(const Path&)> is_refused = [](const Path&) { return false; };
+
+  bool is_of_c_api() const { return name.starts_with("tutti_"); }
 };
 
 const std::vector<Call>& calls();

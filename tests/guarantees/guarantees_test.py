@@ -21,6 +21,7 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 import pytest
+from public_api import public_functions
 
 PROGRAM = os.environ["GUARANTEES"]
 SOURCE = Path(__file__).resolve().parents[2]
@@ -32,12 +33,14 @@ KNOWN_FAULTS = {}
 
 # Public functions that have no row, and why.
 WITHOUT_ROW = {
-    "they do not communicate": "rank size set_timeout state world info shards_of_rank name_of dtype_from op_from Communicator Work"
+    "they do not communicate": "rank size node_count node_of local_rank traffic set_timeout world info"
+    " shards_of_rank name_of dtype_from op_from Communicator Work"
     " Reducer::gradient Reducer::buffer Reducer::layout_version Reducer::clear Reducer::active_ranks Reducer::has_gradient"
     " Reducer::bucket_times Reducer::bucket_count Reducer::save_local Reducer::restore_local"
     + "".join(f" Synchronizer::{name}" for name in "gradient gradients totals set_batch_size set_learning_rate is_stopped step "
               "depends_on_time replicas statistics use_own_model".split()),
     "they only prepare what Synchronizer::next does": "Synchronizer::ready Synchronizer::is_late Synchronizer::request_stop",
+    "the rows of send and receive call them": "send_async receive_async",
     "each asynchronous call uses them": "wait test",
     "Reducer::finish uses them": "Reducer::ready Reducer::pack Reducer::unpack Reducer::add_rows Reducer::rows",
     "they start and end a job, as tests/session and tests/mpi check": "Session join",
@@ -148,21 +151,8 @@ def test_cell(jobs, path, promise, call):
         pytest.fail(problem, pytrace=False)
 
 
-def public_functions():
-    """Returns the exported functions of include/tutti: free ones, and the public members of exported classes."""
-    names = set()
-    for header in (SOURCE / "include/tutti").glob("*.hpp"):
-        code = re.sub(r"//.*|\[\[\w+\]\] ", "", header.read_text())
-        names.update(re.findall(r"TUTTI_API (?!class)[\w:<> ]+? (\w+)\(", code))
-        for owner, body in re.findall(r"^class TUTTI_API (\w+)[^\n]*\n(.*?)^(?: private:|};)", code, re.S | re.M):
-            members = re.findall(r"^  (?! )[^(\n;=]*?(?<![~\w])(\w+)\(", body, re.M)
-            is_qualified = owner not in ("Communicator", "Work", "Session")
-            names.update(f"{owner}::{member}" if is_qualified else member for member in members)
-    return names
-
-
 def test_every_public_call_has_its_rows():
-    with_row = {call.partition("+")[0] for _, _, call in CELLS}
+    with_row = {call.partition("+")[0] for _, _, call in CELLS if not call.startswith("tutti_")}  # tests/c_api checks that C has all
     excused = set(" ".join(WITHOUT_ROW.values()).split())
     assert public_functions() == with_row | excused, "add the call to calls.cpp, or to WITHOUT_ROW if it does not communicate"
 

@@ -16,7 +16,7 @@
 #include "collectives/devices.hpp"
 #include "guarantees/promises.hpp"
 #include "guarantees/random_calls.hpp"
-#include "tutti/messages.hpp"
+#include "tutti/communicator.hpp"
 
 using namespace tutti;
 using namespace tutti::guarantees;
@@ -38,6 +38,7 @@ void list() {
   for (const Path& path : paths()) {
     fmt::print("path {} {} {} {} {}\n", path.name, path.backend, path.ranks, path.launcher, path.variable);
     for (const Call& call : calls()) {
+      if (call.is_of_c_api() && !path.with_c_api) continue;
       for (const Promise& promise : promises()) {
         if (promise.applies(path, call)) fmt::print("cell {} {} {}\n", path.name, promise.name, call.name);
       }
@@ -72,6 +73,7 @@ void run_cells(Job& job, const std::string& folder, unsigned seconds, std::span<
     const Promise& promise = named(promises(), name);
     Communicator group = job.world().split(0);
     report(cell, [&] {
+      messages::use_api_of(call);
       Communicator used = std::move(group);
       (call.prepare ? promise.of_collective : promise.of_message)(job, used, call);
     });
@@ -87,8 +89,8 @@ void disagree_without_waiting(Job& job, const Call& call) {
   if (call.name == "receive") {
     Communicator& world = job.world();
     std::byte data[2] = {};
-    send(world, data, (world.rank() + 1) % world.size()).wait();
-    Work polled = receive(world, std::span(data).first(1));
+    world.send(data, (world.rank() + 1) % world.size());
+    Work polled = world.receive_async(std::span(data).first(1));
     while (!polled.test()) usleep(100);
     return;
   }

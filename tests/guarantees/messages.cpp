@@ -1,5 +1,4 @@
 // The promises for send and receive. Rank 0 sends and rank 1 receives; other ranks only watch.
-#include "tutti/messages.hpp"
 
 #include <algorithm>
 #include <atomic>
@@ -7,6 +6,7 @@
 #include <thread>
 
 #include "conformance/guarded_buffer.hpp"
+#include "guarantees/c_calls.hpp"
 #include "guarantees/promises.hpp"
 
 namespace tutti::guarantees::messages {
@@ -21,6 +21,33 @@ constexpr std::uint32_t signal_tag = 99;
 
 /// More than socket buffers hold, so that a message of this size is on its way for some time.
 constexpr std::size_t huge_bytes = 24 << 20;
+
+bool uses_c_api = false;
+
+Work take_work(tutti_work_t handle) {
+  Work work = std::move(c_api::find<c_api::WorkObject>(handle)->work);
+  check_c(tutti_work_free(&handle));
+  return work;
+}
+
+Work send(Communicator& group, std::span<const std::byte> data, Rank to, std::uint32_t tag = 0,
+          std::optional<double> timeout = {}) {
+  if (!uses_c_api) return group.send_async(data, to, tag, timeout);
+  const tutti_message_t options{sizeof options, timeout.value_or(0)};
+  tutti_work_t work = nullptr;
+  check_c(tutti_isend(data.data(), data.size(), TUTTI_U8, to, tag, CHandle(group).get(), &options, &work));
+  return take_work(work);
+}
+
+Work receive(Communicator& group, std::span<std::byte> data, std::optional<Rank> from, std::uint32_t tag = 0,
+             Rank* source = nullptr, std::optional<double> timeout = {}, std::size_t* count = nullptr) {
+  if (!uses_c_api) return group.receive_async(data, from, tag, {source, count, timeout});
+  const tutti_message_t options{sizeof options, timeout.value_or(0), source, count};
+  tutti_work_t work = nullptr;
+  check_c(tutti_irecv(data.data(), data.size(), TUTTI_U8, from.value_or(TUTTI_ANY_SOURCE), tag,
+                      CHandle(group).get(), &options, &work));
+  return take_work(work);
+}
 
 std::size_t bytes_of(const Job& job) {
   return job.path().count * sizeof(float);
@@ -123,6 +150,10 @@ void receive_and_give_up(Job& job, Communicator& group) {
 
 }  // namespace
 
+void use_api_of(const Call& call) {
+  uses_c_api = call.is_of_c_api();
+}
+
 void values(Job& job, Communicator& group, const Call& call) {
   const std::size_t bytes = bytes_of(job);
   send(group, payload(bytes, 3), group.rank()).wait();
@@ -140,7 +171,7 @@ void values(Job& job, Communicator& group, const Call& call) {
     for (Work& work : works) work.wait();
   }
   if (group.rank() != receiver) return;
-  const std::optional<Rank> from = call.name == "send" ? std::optional(sender) : std::nullopt;
+  const std::optional<Rank> from = call.name.ends_with("send") ? std::optional(sender) : std::nullopt;
   for (const auto& [tag, number] : {std::pair(8U, 1), std::pair(7U, 1), std::pair(7U, 2)}) {
     std::vector<std::byte> data(bytes);
     Rank source = -1;
@@ -154,14 +185,15 @@ void bounds(Job& job, Communicator& group, const Call& call) {
   const std::size_t bytes = bytes_of(job);
   for (const std::size_t sent : {bytes, bytes + 1, 3 * bytes, bytes - 1}) {
     const GuardedBuffer buffer(group.rank() == sender ? sent : bytes,
-                               call.name == "send" ? Side::start : Side::end);
+                               call.name.ends_with("send") ? Side::start : Side::end);
     if (group.rank() == sender) {
       buffer.make_read_only();
       send(group, buffer.bytes(), receiver).wait();
     } else if (group.rank() == receiver) {
       try {
         std::size_t size = 0;
-        receive(group, buffer.bytes(), sender, 0, nullptr, {}, call.name == "send" ? nullptr : &size).wait();
+        receive(group, buffer.bytes(), sender, 0, nullptr, {}, call.name.ends_with("send") ? nullptr : &size)
+            .wait();
       } catch (const MismatchError&) {  // NOLINT(bugprone-empty-catch): see disagreement()
       }
       expect(buffer.is_pattern_intact(), "a message of {} bytes was written beside the buffer", sent);
@@ -169,8 +201,8 @@ void bounds(Job& job, Communicator& group, const Call& call) {
   }
   const Rank other = (group.rank() + 1) % group.size();
   const auto call_with = [&](std::span<std::byte> data, Rank peer, double timeout) {
-    (call.name == "send" ? send(group, data, peer, 0, timeout)
-                         : receive(group, data, peer, 0, nullptr, timeout))
+    (call.name.ends_with("send") ? send(group, data, peer, 0, timeout)
+                                 : receive(group, data, peer, 0, nullptr, timeout))
         .wait();
   };
   expect_error<InvalidArgument>("a null pointer", [&] {
@@ -184,7 +216,7 @@ void bounds(Job& job, Communicator& group, const Call& call) {
 /// Only the receiver can know of a difference, and later messages are not affected.
 void disagreement(Job& job, Communicator& group, const Call& call) {
   const std::size_t bytes = bytes_of(job);
-  const std::size_t sent = call.name == "send" ? 2 * bytes : bytes / 2;
+  const std::size_t sent = call.name.ends_with("send") ? 2 * bytes : bytes / 2;
   if (group.rank() == sender) {
     send(group, payload(sent, 1), receiver).wait();
     send(group, payload(bytes, 2), receiver).wait();
@@ -204,15 +236,16 @@ void time_limit(Job& job, Communicator& group, const Call& call) {
   bool has_timed_out = false;
   try {
     if (group.rank() == sender)
-      (call.name == "send" ? send(group, data, receiver) : receive(group, data, receiver)).wait();
+      (call.name.ends_with("send") ? send(group, data, receiver) : receive(group, data, receiver)).wait();
   } catch (const TimeoutError&) {
     has_timed_out = true;
   }
   job.world().barrier();
   // A send may complete without its receiver.
-  expect(has_timed_out || group.rank() != sender || call.name == "send", "a receive ended without a message");
+  expect(has_timed_out || group.rank() != sender || call.name.ends_with("send"),
+         "a receive ended without a message");
   group.set_timeout(0);
-  if (call.name == "send" && group.rank() == receiver) receive(group, data, sender).wait();
+  if (call.name.ends_with("send") && group.rank() == receiver) receive(group, data, sender).wait();
 }
 
 /// The other end makes no call. A send may complete without it, so they are repeated until the buffers are
@@ -223,7 +256,8 @@ void abort(Job& job, Communicator& group, const Call& call) {
   if (group.rank() == sender) {
     const std::jthread aborter = abort_soon(group, sender);
     try {
-      for (;;) (call.name == "send" ? send(group, data, receiver) : receive(group, data, receiver)).wait();
+      for (;;)
+        (call.name.ends_with("send") ? send(group, data, receiver) : receive(group, data, receiver)).wait();
     } catch (const PeerLostError& error) {
       text = error.what();
     }
@@ -243,13 +277,13 @@ void no_loss(Job& job, Communicator& group, const Call& call) {
     }
     if (part.rank() == receiver && is_received) receive_payload(part, 8, 2, "after an unreceived message");
   }
-  call.name == "send" ? send_and_give_up(job, group) : receive_and_give_up(job, group);
+  call.name.ends_with("send") ? send_and_give_up(job, group) : receive_and_give_up(job, group);
 }
 
 /// The child tries the call while a message waits for its parent.
 void fork_safety(Job& job, Communicator& group, const Call& call) {
   const std::size_t bytes = bytes_of(job);
-  const Rank parent = call.name == "send" ? sender : receiver;
+  const Rank parent = call.name.ends_with("send") ? sender : receiver;
   if (group.rank() == parent) {
     std::vector<std::byte> data = payload(bytes, 2);
     in_child([&] {
@@ -269,15 +303,17 @@ void refusal(Job& job, Communicator& group, const Call& call) {
   const std::span<std::byte> on_gpu(job.gpu_memory(false)->put(content), content.size());
   const Rank other = (group.rank() + 1) % group.size();
   expect_error<InvalidArgument>("a buffer on a GPU", [&] {
-    (call.name == "send" ? send(group, on_gpu, other, 0, 1) : receive(group, on_gpu, other, 0, nullptr, 1))
+    (call.name.ends_with("send") ? send(group, on_gpu, other, 0, 1)
+                                 : receive(group, on_gpu, other, 0, nullptr, 1))
         .wait();
   });
   job.gpu_memory(false)->take(on_gpu.data(), content);
 }
 
 void call_dead_rank(Communicator& group, const Call& call, Rank dead) {
+  use_api_of(call);
   std::vector<std::byte> data(huge_bytes);
-  (call.name == "send" ? send(group, data, dead) : receive(group, data, dead)).wait();
+  (call.name.ends_with("send") ? send(group, data, dead) : receive(group, data, dead)).wait();
 }
 
 }  // namespace tutti::guarantees::messages

@@ -16,7 +16,7 @@ std::span<const Path> paths() {
   constexpr std::string_view no_shm = "TUTTI_SHM=off";
   static constexpr Path all[] = {
       // Two ranks have methods of their own in shared memory.
-      {.name = "shm-short", .backend = "shm", .count = short_count},
+      {.name = "shm-short", .backend = "shm", .count = short_count, .with_c_api = true},
       {.name = "shm-short-pair", .backend = "shm", .ranks = 2, .count = short_count},
       {.name = "shm-staged", .backend = "shm"},
       {.name = "shm-staged-pair", .backend = "shm", .ranks = 2},
@@ -38,7 +38,8 @@ std::span<const Path> paths() {
       {.name = "tcp-traced",
        .backend = "p2p",
        .count = short_count,
-       .variable = "TUTTI_SHM=off TUTTI_TRACE=trace.json"},
+       .variable = "TUTTI_SHM=off TUTTI_TRACE=trace.json",
+       .with_c_api = true},
       {.name = "emulated-link", .backend = "p2p", .variable = "TUTTI_EMULATE_LINK=10gbit"},
       {.name = "hierarchical-short",
        .backend = "hierarchical",
@@ -51,12 +52,13 @@ std::span<const Path> paths() {
        .ranks = 4,
        .count = short_count,
        .launcher = "openmpi",
-       .variable = no_shm},
+       .variable = no_shm,
+       .with_c_api = true},
       {.name = "openmpi-long", .backend = "p2p", .launcher = "openmpi", .variable = no_shm},
       {.name = "openmpi-collectives", .backend = "mpi", .launcher = "openmpi", .algorithm = "mpi"},
       // MPICH polls without yielding, so it gets no more ranks than a small machine has cores.
       {.name = "mpich-long", .backend = "p2p", .ranks = 2, .launcher = "mpich", .variable = no_shm},
-      {.name = "gpu-nccl", .backend = "nccl", .count = 1001, .gpu = Path::Gpu::nccl},
+      {.name = "gpu-nccl", .backend = "nccl", .count = 1001, .gpu = Path::Gpu::nccl, .with_c_api = true},
       {.name = "gpu-nodes",
        .backend = "nccl",
        .ranks = 4,
@@ -74,7 +76,7 @@ std::span<const Path> paths() {
 
 Job::Job(const Path& path) : path_(path) {
   if (path.ranks_per_node > 0 || path.gpu != Path::Gpu::none) rebuild_world();
-  collectives::CommunicatorState& state = world().state();
+  collectives::CommunicatorState& state = collectives::state_of(world());
   collectives::Call call{.count = path.count, .type = DType::i32, .on_device = device_ != nullptr};
   if (!path.algorithm.empty()) call.algorithm = collectives::parse_choice(call.collective, path.algorithm);
   const std::string_view selected = state.selector().select(call).backend->name();
@@ -88,7 +90,7 @@ Job::Job(const Path& path) : path_(path) {
 
 /// Does what a session does on several nodes, or on a machine with GPUs.
 void Job::rebuild_world() {
-  collectives::CommunicatorState& real = session_.world().state();
+  collectives::CommunicatorState& real = collectives::state_of(session_.world());
   auto runtime = std::make_shared<collectives::Runtime>(real.runtime());
   if (path_.gpu != Path::Gpu::none) {
     device_ = std::make_shared<fakes::FakeDevice>(fakes::FakeOptions{

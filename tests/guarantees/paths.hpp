@@ -33,6 +33,8 @@ struct Path {
   Rank ranks_per_node = 0;  ///< 0: the real distribution, so one node
   Gpu gpu = Gpu::none;
   std::string_view algorithm = {};
+  /// The C API only calls the C++ API, so it has its cells on one path of each kind.
+  bool with_c_api = false;
 };
 
 std::span<const Path> paths();

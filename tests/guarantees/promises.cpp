@@ -11,7 +11,7 @@
 #include <list>
 #include <thread>
 
-#include "tutti/messages.hpp"
+#include "tutti/communicator.hpp"
 
 namespace tutti::guarantees {
 namespace {
@@ -91,9 +91,9 @@ void refuse_invalid_sizes(Communicator& group, const Call& call) {
   const std::string& name = call.name;
   if (name == "allreduce") {
     refused("a short output", [&] { group.allreduce(in(8), out(7), Op::sum); });
-    refused("a negative count", [&] { group.allreduce(nowhere, nowhere, minus_one, DType::i32, Op::sum); });
-    refused("an unknown type", [&] { group.allreduce(nowhere, nowhere, 1, DType{99}, Op::sum); });
-    refused("an unknown op", [&] { group.allreduce(nowhere, nowhere, 1, DType::i32, Op{99}); });
+    refused("a negative count", [&] { group.allreduce({nowhere, minus_one, DType::i32}, Op::sum); });
+    refused("an unknown type", [&] { group.allreduce({nowhere, 1, DType{99}}, Op::sum); });
+    refused("an unknown op", [&] { group.allreduce({nowhere, 1, DType::i32}, Op{99}); });
   }
   if (name == "reduce") refused("a short output", [&] { group.reduce(in(8), out(7), Op::sum, me); });
   if (name == "broadcast") refused("no root", [&] { group.broadcast(out(1), group.size()); });
@@ -108,8 +108,12 @@ void refuse_invalid_sizes(Communicator& group, const Call& call) {
   if (name == "alltoallv")
     refused("counts that overflow", [&] { group.alltoallv(in(1), wrapping, out(1), wrapping); });
   if (name == "gather_async")
-    refused("bytes that overflow",
-            [&] { group.gather_async(nowhere, nowhere, minus_one / 4 + 2, DType::i32, me).wait(); });
+    refused("bytes that overflow", [&] {
+      group
+          .gather_async({nowhere, minus_one / 4 + 2, DType::i32},
+                        {nowhere, (minus_one / 4 + 2) * ranks, DType::i32}, me)
+          .wait();
+    });
   if (name == "allocate") refused("bytes that overflow", [&] { group.allocate<double>(minus_one / 4); });
 }
 
@@ -178,7 +182,7 @@ void disagreement_reported(Job& job, Communicator& group, const Call& call) {
   wait_until_all_are_prepared(job);
   expect_error<MismatchError>("one rank makes another call", [&] {
     std::int32_t value = 0;
-    group.rank() == odd ? group.allreduce(std::span(&value, 1), Op::max) : subject->start().wait();
+    group.rank() == odd ? group.allreduce(value, Op::max) : subject->start().wait();
   });
 }
 
@@ -238,13 +242,13 @@ void nothing_lost(Job& job, Communicator& group, const Call& call) {
   const Rank next = (group.rank() + 1) % group.size();
   const Rank previous = (group.rank() + group.size() - 1) % group.size();
   const std::vector<Rank> sent(job.path().count, group.rank());
-  Work sending = send(group, std::as_bytes(std::span(sent)), next);
+  Work sending = group.send_async(sent, next);
   const Case test = arguments_for(job.path(), 1);
   const auto subject = call.prepare(job, group, test);
   static_cast<void>(subject->start());  // releasing the handle must complete the call
   expect_right(*subject, test);
   std::vector<Rank> received(sent.size(), -1);
-  receive(group, std::as_writable_bytes(std::span(received)), previous).wait();
+  group.receive(received, previous);
   expect(received == std::vector(sent.size(), previous), "a message changed during the call");
   sending.wait();
   if (!call.is_async) return;
@@ -254,7 +258,7 @@ void nothing_lost(Job& job, Communicator& group, const Call& call) {
   shared->start().wait();  // the first call on GPUs blocks
   const auto second = call.prepare(job, group, test);
   if (group.rank() != 0) {
-    receive(group, {}, 0, 1).wait();
+    group.receive({}, 0, 1);
     second->start().wait();
     return;
   }
@@ -270,7 +274,7 @@ void nothing_lost(Job& job, Communicator& group, const Call& call) {
     std::this_thread::yield();
     ended_early = ended_early || work.test();
   }
-  for (Rank peer = 1; peer < group.size(); ++peer) send(group, {}, peer, 1).wait();
+  for (Rank peer = 1; peer < group.size(); ++peer) group.send({}, peer, 1);
   work.wait();
   expect(!ended_early, "test() was true in a second thread before the other ranks had made the call");
   expect_right(*second, test);
@@ -345,9 +349,9 @@ void test_dead_rank(Job& job, std::span<const Call* const> tried, const std::str
   // A barrier is not enough: the others must have left it before the rank dies.
   if (world.rank() != dead) {
     survivors.barrier();
-    send(world, {}, dead).wait();
+    world.send({}, dead);
   } else {
-    for (Rank peer = 0; peer < dead; ++peer) receive(world, {}, peer).wait();
+    for (Rank peer = 0; peer < dead; ++peer) world.receive({}, peer);
     // The child stands for a worker of a data loader. It has inherited the connections of the rank.
     if (fork() == 0) {
       for (const int standard : {0, 1, 2}) close(standard);
@@ -358,7 +362,7 @@ void test_dead_rank(Job& job, std::span<const Call* const> tried, const std::str
   }
   // MPI can block forever in a send to a rank that has just died, and tutti then ends the process.
   if (job.path().launcher != "tcp")
-    expect_error<PeerLostError>("a dead rank", [&] { receive(world, {}, dead).wait(); });
+    expect_error<PeerLostError>("a dead rank", [&] { world.receive({}, dead); });
   auto group = groups.begin();
   for (std::size_t i = 0; i < tried.size(); ++i, ++group) {
     report(tried[i]->name, [&] {
@@ -372,9 +376,9 @@ void test_dead_rank(Job& job, std::span<const Call* const> tried, const std::str
   }
   // No survivor may end before the others have seen which rank died.
   for (Rank peer = 0; peer < survivors.size(); ++peer) {
-    if (peer != survivors.rank()) send(survivors, {}, peer).wait();
+    if (peer != survivors.rank()) survivors.send({}, peer);
   }
-  for (Rank peer = 1; peer < survivors.size(); ++peer) receive(survivors, {}).wait();
+  for (Rank peer = 1; peer < survivors.size(); ++peer) survivors.receive({});
 }
 
 std::jthread abort_soon(Communicator& group, Rank rank) {

@@ -37,6 +37,8 @@ void test_dead_rank(Job& job, std::span<const Call* const> tried, const std::str
 
 /// The tests for send and receive.
 namespace messages {
+/// Makes the following tests send and receive through the C API or the C++ API.
+void use_api_of(const Call& call);
 void values(Job& job, Communicator& group, const Call& call);
 void bounds(Job& job, Communicator& group, const Call& call);
 void disagreement(Job& job, Communicator& group, const Call& call);

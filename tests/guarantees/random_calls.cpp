@@ -10,7 +10,7 @@
 #include "conformance/reference.hpp"
 #include "conformance/trial.hpp"
 #include "guarantees/promises.hpp"
-#include "tutti/messages.hpp"
+#include "tutti/communicator.hpp"
 
 namespace tutti::guarantees {
 namespace {
@@ -85,12 +85,12 @@ void exchange_messages(Communicator& group, const Case& test, base::Random& own)
   const Rank from = (group.rank() + group.size() - distance) % group.size();
   const auto tag = static_cast<std::uint32_t>(test.seed % 3);
   const auto sent = conformance::contribution(test, group.rank(), test.count);
-  Work sending = send(group, sent, (group.rank() + distance) % group.size(), tag);
+  Work sending = group.send_async(sent, (group.rank() + distance) % group.size(), tag);
   if (own.below(2) == 0) sending = {};
   const conformance::GuardedBuffer buffer(sent.size(), conformance::GuardedBuffer::Side::end,
                                           test.misalignment);
-  if (own.below(4) == 0) static_cast<void>(receive(group, buffer.bytes(), from, tag));
-  receive(group, buffer.bytes(), from, tag).wait();
+  if (own.below(4) == 0) static_cast<void>(group.receive_async(buffer.bytes(), from, tag));
+  group.receive(buffer.bytes(), from, tag);
   sending.wait();
   expect(std::ranges::equal(buffer.bytes(), conformance::contribution(test, from, test.count)) &&
              buffer.is_pattern_intact(),

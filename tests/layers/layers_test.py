@@ -41,7 +41,7 @@ def forbidden_includes(sources):
                 # Headers of the standard library have neither a folder nor a suffix.
                 if not re.fullmatch(r"[a-z_]+" if quote == "<" else r"tutti/.*", header):
                     yield f"{path}: a public header may include only the standard library, not {header}"
-            elif header == "mpi.h" and layer != "transport":
+            elif header == "mpi.h" and layer != "transport" and not path.startswith("tools/examples/"):
                 yield f"{path}: only transport may call MPI"
             elif layer and quote == '"' and layer_of(header) not in LAYERS[layer] | {None}:
                 yield f"{path}: {layer} may not use {layer_of(header)}; see cmake/layers.cmake"
@@ -80,6 +80,10 @@ def test_the_library_contains_no_part_of_the_trainer():
     top_layers = re.search(r"tutti_closure\(tutti_library_layers (.*)\)", (ROOT / "cmake/library.cmake").read_text())[1].split()
     library = set().union(*(LAYERS[layer] for layer in top_layers))
     assert library == {layer_of(path) for path in SOURCES if path.startswith(("src/core/", "cuda/"))}
+
+
+def test_the_trainer_does_not_look_inside_a_communicator():
+    assert [path for path, text in SOURCES.items() if path.startswith("src/trainer/") and "communicator_state.hpp" in text] == []
 
 
 def test_private_names_are_unique_within_a_layer():

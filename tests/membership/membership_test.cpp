@@ -36,8 +36,8 @@ std::vector<float> train_model(const std::string& store, MembershipOptions optio
   const auto train = [&](Membership& members, Communicator& group) {
     std::vector<float> received = model;
     std::uint64_t received_step = step;
-    group.broadcast(std::span(received), 0);
-    group.broadcast(std::span(&received_step, 1), 0);
+    group.broadcast(received, 0);
+    group.broadcast(received_step, 0);
     model = received;
     step = received_step;
     Reducer reducer(group, {{"model", model.size()}, {"regroup", 1}}, {.op = Op::sum, .shards = shards});

@@ -79,16 +79,16 @@ TEST_CASE("a call that the MPI library cannot carry out is refused with the reas
   Session session;
   std::vector<float> data(8, 1.0F);
   const auto call = [&](Op op, double scale) {
-    session.world().allreduce(std::span(data), op, {.prescale = scale, .algorithm = "mpi"});
+    session.world().allreduce(data, op, {.prescale = scale, .algorithm = "mpi"});
   };
   CHECK_THROWS_WITH(call(Op::max, 1.0), ContainsSubstring("NaN"));
   CHECK_THROWS_WITH(call(Op::sum, 0.5), ContainsSubstring("does not scale"));
   if (session.world().size() > 2) CHECK_THROWS_WITH(call(Op::sum, 1.0), ContainsSubstring("canonical order"));
   std::vector<std::int64_t> times(8, 1);
-  CHECK_THROWS_WITH(session.world().allreduce(std::span(times), Op::average, {.algorithm = "mpi"}),
+  CHECK_THROWS_WITH(session.world().allreduce(times, Op::average, {.algorithm = "mpi"}),
                     ContainsSubstring("may overflow"));
   // Refused calls have no number, so the communicator can still be used.
-  session.world().allreduce(std::span(data), Op::sum);
+  session.world().allreduce(data, Op::sum);
   CHECK(data[0] == static_cast<float>(session.world().size()));
 }
 

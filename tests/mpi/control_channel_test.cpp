@@ -13,7 +13,7 @@ TEST_CASE("control messages arrive in order, each at the communicator that it is
   int size = 1;
   MPI_Comm_rank(MPI_COMM_WORLD, &rank);
   MPI_Comm_size(MPI_COMM_WORLD, &size);
-  transport::ControlChannel channel;
+  transport::ControlChannel channel(MPI_COMM_WORLD);
   const Rank next = (rank + 1) % size;
   const Rank before = (rank + size - 1) % size;
   for (std::uint32_t i = 0; i < 100; ++i) {

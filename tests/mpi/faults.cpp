@@ -58,13 +58,13 @@ void roots(Communicator& all) {
     std::vector<float> x(kind == 1 ? 100'000 : 10, static_cast<float>(rank));
     const std::string text = error_of<MismatchError>([&] {
       if (kind == 2 && rank == 0) {
-        world.broadcast(std::span(x), 0);
+        world.broadcast(x, 0);
       } else if (kind == 2) {
-        world.reduce(std::span(x), Op::sum, 0);
+        world.reduce(x, Op::sum, 0);
       } else if (kind == 1) {
-        world.reduce(std::span(x), Op::sum, rank);
+        world.reduce(x, Op::sum, rank);
       } else {
-        world.broadcast(std::span(x), rank);
+        world.broadcast(x, rank);
       }
     });
     check_contains(text, " called ");
@@ -81,7 +81,7 @@ void counts(Communicator& all) {
       const std::size_t mine = world.rank() < first ? count : 2 * count;
       std::vector<float> data(mine, 1.0F);
       const std::string text =
-          error_of<MismatchError>([&] { world.allreduce(std::span(data), Op::sum, {.name = "weight"}); });
+          error_of<MismatchError>([&] { world.allreduce(data, Op::sum, {.name = "weight"}); });
       check_contains(text, fmt::format("allreduce sum of {} f32 'weight'", count));
       check_contains(text, fmt::format("allreduce sum of {} f32 'weight'", 2 * count));
       check(text.find("reduce_scatter") == std::string::npos, "names an inner step: " + text);
@@ -93,7 +93,7 @@ void counts(Communicator& all) {
 /// Rank 0 has one more batch than the others.
 void uneven(Communicator& world) {
   float x = 1;
-  const auto step = [&] { world.allreduce(std::span(&x, 1), Op::average); };
+  const auto step = [&] { world.allreduce(x, Op::average); };
   for (int i = 0; i < 5; ++i) step();
   if (world.rank() != 0) return;
   check_contains(error_of<PeerLostError>(step), "before this operation");
@@ -106,14 +106,13 @@ void killed(Communicator& world) {
   const auto begin = std::chrono::steady_clock::now();
   std::vector<float> x(1000, 1.0F);
   const auto bytes = std::as_writable_bytes(std::span(x));
-  check_contains(error_of<PeerLostError>([&] { receive(part, bytes, 1).wait(); }), "rank 1 (");
+  check_contains(error_of<PeerLostError>([&] { part.receive(bytes, 1); }), "rank 1 (");
   const std::vector<std::size_t> counts(3, 100);
   std::vector<float> blocks(300);
-  check_contains(error_of<PeerLostError>([&] {
-                   part.alltoallv(std::span<const float>(x).first(300), counts, std::span(blocks), counts);
-                 }),
+  check_contains(error_of<PeerLostError>(
+                     [&] { part.alltoallv(std::span<const float>(x).first(300), counts, blocks, counts); }),
                  "rank 1 (");
-  check_contains(error_of<PeerLostError>([&] { world.allreduce(std::span(x), Op::sum); }), "rank 1 (");
+  check_contains(error_of<PeerLostError>([&] { world.allreduce(x, Op::sum); }), "rank 1 (");
   check(std::chrono::steady_clock::now() - begin < std::chrono::seconds(5), "took more than 5 s");
   check(x[0] == 1.0F, "the buffer was changed");
   std::this_thread::sleep_for(
@@ -153,13 +152,13 @@ Rank outlive() {
     size = session.world().size();
     part = session.world().split(0);
     reducer.emplace(*part, std::vector<Reducer::Parameter>{{.name = "weight", .count = 10}});
-    work = part->allreduce_async(std::span(data), Op::sum);
-    if (rank == 0) lonely = part->allreduce_async(std::span(other), Op::sum);
+    work = part->allreduce_async(data, Op::sum);
+    if (rank == 0) lonely = part->allreduce_async(other, Op::sum);
   }
   work.wait();
   check(data[0] == static_cast<float>(size), "the operation under way did not finish");
   if (rank == 0 && size > 1) check_contains(error_of<Error>([&] { lonely.wait(); }), "before this operation");
-  check_contains(error_of<Error>([&] { part->allreduce(std::span(&x, 1), Op::sum); }), "has ended");
+  check_contains(error_of<Error>([&] { part->allreduce(x, Op::sum); }), "has ended");
   check_contains(error_of<Error>([&] { part->split(0); }), "has ended");
   check_contains(error_of<Error>([&] {
                    reducer->ready(0);
@@ -186,7 +185,7 @@ Rank own_messages() {
     if (rank == 0) MPI_Isend(data.data(), count, MPI_FLOAT, 1, 7, MPI_COMM_WORLD, &request);
     if (rank == 1) MPI_Recv(data.data(), count, MPI_FLOAT, 0, 7, MPI_COMM_WORLD, MPI_STATUS_IGNORE);
     float x = 1;
-    session.world().allreduce(std::span(&x, 1), Op::sum);
+    session.world().allreduce(x, Op::sum);
     check(x == static_cast<float>(session.world().size()), "wrong sum");
     MPI_Wait(&request, MPI_STATUS_IGNORE);
     check(rank > 1 || (data.front() == 0 && data.back() == 0), "wrong message");

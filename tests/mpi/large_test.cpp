@@ -63,9 +63,9 @@ TEST_CASE("allreduce and broadcast support more than 2^31 elements") {
   Communicator& world = session.world();
   std::vector<std::uint8_t> data(large);
   fill(data, pattern(world.rank()));
-  world.allreduce(std::span(data), Op::max);
+  world.allreduce(data, Op::max);
   CHECK(equals(data, pattern(world.size() - 1)));
   if (world.rank() == 1) data[large - 1] = 200;
-  world.broadcast(std::span(data), 1);
+  world.broadcast(data, 1);
   CHECK(data[large - 1] == 200);
 }

@@ -1,4 +1,4 @@
-#include "tutti/messages.hpp"
+#include "tutti/communicator.hpp"
 
 #include <limits>
 
@@ -24,7 +24,7 @@ TEST_CASE("a message may have a tag that MPI does not have") {
   constexpr std::uint32_t tag = std::numeric_limits<std::uint32_t>::max();
   const Rank other = 1 - world.rank();
   std::byte value{static_cast<std::uint8_t>(world.rank())};
-  send(world, {&value, 1}, other, tag).wait();
-  receive(world, {&value, 1}, other, tag).wait();
+  world.send(value, other, tag);
+  world.receive(value, other, tag);
   CHECK(static_cast<Rank>(value) == other);
 }

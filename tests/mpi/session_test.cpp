@@ -21,7 +21,7 @@ TEST_CASE("sessions can follow one another, and communicators can be split over 
     Communicator& world = session.world();
     Communicator part = world.split(world.rank() % 2, -world.rank());
     std::vector<std::int64_t> value{world.rank()};
-    part.allreduce(std::span(value), Op::sum);
+    part.allreduce(value, Op::sum);
     std::int64_t expected = 0;
     for (Rank r = world.rank() % 2; r < world.size(); r += 2) expected += r;
     CHECK(value[0] == expected);
@@ -52,9 +52,9 @@ TEST_CASE("a communicator can be split while others are in use") {
   std::vector<float> data(100'000, 1.0F);
   // Rank 0 starts these operations late, after the other ranks have called split().
   Work early;
-  if (world.rank() != 0) early = other.allreduce_async(std::span(data), Op::sum);
+  if (world.rank() != 0) early = other.allreduce_async(data, Op::sum);
   Communicator part = world.split(world.rank() % 2);
-  if (world.rank() == 0) early = other.allreduce_async(std::span(data), Op::sum);
+  if (world.rank() == 0) early = other.allreduce_async(data, Op::sum);
   early.wait();
   CHECK(data.back() == static_cast<float>(world.size()));
   part.barrier();
@@ -66,7 +66,7 @@ TEST_CASE("asynchronous operations over MPI complete in any order") {
   std::vector<std::vector<float>> buffers;
   std::vector<Work> works;
   for (std::size_t i = 0; i < 100; ++i) buffers.emplace_back(1000 + i, static_cast<float>(world.rank()));
-  for (auto& buffer : buffers) works.push_back(world.allreduce_async(std::span(buffer), Op::sum));
+  for (auto& buffer : buffers) works.push_back(world.allreduce_async(buffer, Op::sum));
   const auto p = static_cast<float>(world.size());
   for (std::size_t i = works.size(); i-- > 0;) {
     works[i].wait();

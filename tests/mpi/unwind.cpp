@@ -19,7 +19,7 @@ int main(int argc, char** argv) {
     std::vector<float> data(1000, 1.0F);
     const bool throws = where == "all" || world.rank() == 1;
     if (where == "work" && throws) {
-      const tutti::Work work = world.allreduce_async(std::span(data), tutti::Op::sum);
+      const tutti::Work work = world.allreduce_async(data, tutti::Op::sum);
       throw std::runtime_error("thrown beside work");
     }
     if (throws) throw std::runtime_error("thrown in a session");

@@ -60,7 +60,7 @@ TEST_CASE("elements that all ranks own have the bits of an allreduce") {
       for (std::size_t i = 0; i < values.size(); ++i)
         values[i] = 1 / static_cast<float>(i + 1 + 7 * static_cast<std::size_t>(world.rank()));
       std::vector<float> expected = values;
-      world.allreduce(std::span(expected), Op::sum);
+      world.allreduce(expected, Op::sum);
       OwnerGroups(world, {{0, 30, all}, {30, 70, all}}).sum(values, partial_collectives::plain_sum({}));
       CHECK(values == expected);
     });

@@ -47,7 +47,7 @@ TEST_CASE("a round of all ranks has the bits of an allreduce") {
       for (std::size_t i = 0; i < values.size(); ++i)
         values[i] = 1.0F / static_cast<float>(i + 1 + 7 * static_cast<std::size_t>(world.rank()));
       std::vector<float> expected = values;
-      world.allreduce(std::span(expected), Op::sum);
+      world.allreduce(expected, Op::sum);
       QuorumRounds rounds(
           world, {.count = values.size(), .contributions = 3 * static_cast<std::uint64_t>(ranks)}, clock);
       for (std::uint64_t number = 1; number <= 3; ++number) {

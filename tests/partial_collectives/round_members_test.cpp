@@ -26,12 +26,12 @@ RoundMembers decide_members(const std::function<void(Rank, RoundMembersRequest&)
                                 .result = std::make_shared<RoundMembers>()};
     request.slot->begin({.version = 0, .batch = static_cast<std::uint64_t>(world.rank())});
     prepare(world.rank(), request);
-    Work(start_member_decision(world.state(), request, clock)).wait();
+    Work(start_member_decision(collectives::state_of(world), request, clock)).wait();
     const RoundMembers& mine = *request.result;
     base::require(mine.reports.size() == (world.rank() == 0 ? 3U : 0U), "reports are on a wrong rank");
     if (world.rank() == 0) decided = mine;
     std::vector<std::uint8_t> first = mine.members;
-    world.broadcast(std::span(first), 0);
+    world.broadcast(first, 0);
     base::require(first == mine.members && mine.members.size() == 3, "ranks have other members");
   });
   return decided;

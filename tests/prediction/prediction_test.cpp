@@ -54,7 +54,7 @@ TEST_CASE("the predicted algorithm is the one that a communicator on such nodes 
       if (world.rank() != 0) return;
       for (const std::uint64_t bytes : sizes) {
         const collectives::Call call{.count = bytes / sizeof(float)};
-        collectives::Backend& backend = *world.state().selector().select(call).backend;
+        collectives::Backend& backend = *collectives::state_of(world).selector().select(call).backend;
         const std::string schedule = backend.describe_schedule(call, " ");
         const std::string algorithm = schedule.substr(0, schedule.find(' '));
         const std::string name(backend.name());

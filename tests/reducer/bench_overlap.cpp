@@ -19,7 +19,7 @@ using namespace tutti;
 namespace {
 
 double median(Communicator& world, std::vector<double> values) {
-  world.allreduce(std::span(values), Op::max);
+  world.allreduce(values, Op::max);
   std::ranges::sort(values);
   return values[values.size() / 2];
 }

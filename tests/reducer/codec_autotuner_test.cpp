@@ -150,7 +150,7 @@ TEST_CASE(
         for (std::size_t i = 0; i < last.size(); ++i) sum[i] += static_cast<double>(last[i]);
         if (steps % 50 != 49) continue;
         if (world.rank() == 0) chosen = journal.find("codec_choice") != std::string::npos ? 1 : 0;
-        world.broadcast(std::span<int>(&chosen, 1), 0);
+        world.broadcast(chosen, 0);
       }
       // The residual is small compared with the sum of all steps.
       const double off = std::abs(sum[77] / steps - 1);

@@ -87,7 +87,7 @@ TEST_CASE("sparse gradients have the bits of a dense allreduce, for every densit
           for (const double density : {0.001, 0.01, 0.3, 1.0, 1.0, 1.0, 0.01, 0.01, 0.0}) {
             const Touched mine = touched(world.rank(), ++step, density);
             auto dense = densified(mine);
-            world.allreduce(std::span(dense), op);
+            world.allreduce(dense, op);
             const std::size_t half = mine.rows.size() / 2;
             const auto all = std::span(mine.rows);
             const auto values = std::span(mine.values);

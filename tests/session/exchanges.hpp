@@ -9,7 +9,6 @@
 #include <vector>
 
 #include "tutti/communicator.hpp"
-#include "tutti/messages.hpp"
 
 /// Messages between ranks, and collectives that consist of them, with their expected results. All transports
 /// run them. Each function returns the first wrong result, or "" if there is none.
@@ -33,11 +32,11 @@ inline std::string wrong_message(Communicator& group) {
   for (std::uint32_t tag = 0; tag < counts.size(); ++tag) {
     sent.emplace_back(counts[tag], number_for(group.rank(), next) + static_cast<int>(tag));
     received.emplace_back(counts[tag]);
-    works.push_back(send(group, std::as_bytes(std::span(sent.back())), next, tag));
+    works.push_back(group.send_async(std::span(sent.back()), next, tag));
   }
   for (auto tag = static_cast<std::uint32_t>(counts.size()); tag-- > 0;) {
     Rank source = -1;
-    receive(group, std::as_writable_bytes(std::span(received[tag])), before, tag, &source).wait();
+    group.receive(std::span(received[tag]), before, tag, {.source = &source});
     if (source != before) return fmt::format("tag {}: source {} instead of {}", tag, source, before);
     if (received[tag] !=
         std::vector<int>(counts[tag], number_for(before, group.rank()) + static_cast<int>(tag)))
@@ -54,13 +53,13 @@ inline std::string wrong_source(Communicator& group) {
   const auto bytes = std::as_writable_bytes(std::span(data));
   for (int i = 0; i < 2 && group.rank() != 0; ++i) {
     data.assign(data.size(), number_for(group.rank(), i));
-    send(group, bytes, 0, tag).wait();
+    group.send(bytes, 0, tag);
   }
   if (group.rank() != 0) return "";
   std::vector<int> seen(static_cast<std::size_t>(group.size()));
   for (Rank i = 0; i < 2 * (group.size() - 1); ++i) {
     Rank source = 0;
-    receive(group, bytes, {}, tag, &source).wait();
+    group.receive(bytes, {}, tag, {.source = &source});
     const int number = seen.at(static_cast<std::size_t>(source))++;
     if (data != std::vector<int>(data.size(), number_for(source, number)))
       return fmt::format("message {} of rank {} is wrong", number, source);
@@ -80,13 +79,13 @@ inline std::string wrong_block(Communicator& group, std::size_t count, Rank root
     std::ranges::copy(own, all.begin() + place);
     mine = std::span(all).subspan(static_cast<std::size_t>(place), count);
   }
-  group.gather(std::span<const int>(mine), std::span(all), root);
+  group.gather(mine, all, root);
   for (std::size_t i = 0; i < all.size(); ++i) {
     const auto from = static_cast<Rank>(i / count);
     if (all[i] != number_for(from, root)) return fmt::format("gather to {}: block of {}", root, from);
     all[i] = number_for(root, from);
   }
-  group.scatter(std::span<const int>(all), mine, root);
+  group.scatter(all, mine, root);
   const std::vector<int> expected(count, number_for(root, group.rank()));
   return std::ranges::equal(mine, expected) ? "" : fmt::format("scatter from {} of {}", root, count);
 }
@@ -105,7 +104,7 @@ inline std::string wrong_alltoallv(Communicator& group, std::size_t unit) {
     expected.insert(expected.end(), out_counts.back(), number_for(peer, group.rank()));
   }
   std::vector<int> out(expected.size());
-  group.alltoallv(std::span<const int>(in), in_counts, std::span(out), out_counts);
+  group.alltoallv(in, in_counts, out, out_counts);
   return out == expected ? "" : fmt::format("alltoallv with units of {}", unit);
 }
 
@@ -126,14 +125,14 @@ inline std::string wrong_error(Communicator& group) {
   if (last == 0) return "";
   std::vector<std::byte> data(100'000);
   if (group.rank() == last) {
-    send(group, data, 0, tag).wait();
-    send(group, std::span(data).first(4), 0, tag).wait();
-    send(group, std::span(data).first(4), 0, tag).wait();
+    group.send(data, 0, tag);
+    group.send(std::span(data).first(4), 0, tag);
+    group.send(std::span(data).first(4), 0, tag);
   }
   if (group.rank() != 0) return "";
   const auto error_of = [&](std::size_t bytes, std::uint32_t of_tag, double timeout = 60) -> std::string {
     try {
-      receive(group, std::span(data).first(bytes), last, of_tag, nullptr, timeout).wait();
+      group.receive(std::span(data).first(bytes), last, of_tag, {.timeout = timeout});
     } catch (const MismatchError& error) {
       return error.what();
     } catch (const TimeoutError& error) {

@@ -14,7 +14,7 @@
 #include "session/processes.hpp"
 #include "support/catch.hpp"
 #include "support/folder.hpp"
-#include "tutti/messages.hpp"
+#include "tutti/communicator.hpp"
 
 using namespace tutti;
 
@@ -57,7 +57,7 @@ TEST_CASE("the last message of a process arrives, even if the process ends with 
             group.barrier();
             // Rank 1 waits so long that it asks rank 0 for its operation.
             if (rank == 0) std::this_thread::sleep_for(std::chrono::milliseconds(500));
-            group.broadcast(std::span(data), 0);
+            group.broadcast(data, 0);
           }
           return std::ranges::count(data, 3.0F) == 500'000;
         }).empty());
@@ -71,7 +71,7 @@ TEST_CASE("the reason of a failure arrives, even if the process that reports it 
             std::vector<float> data(rank == 0 ? 5'000'000 : 4'000'000);
             Communicator group = join(in_folder(folder, rank, 2), {.timeout = 30});
             try {
-              group.allreduce(std::span(data), Op::sum);
+              group.allreduce(data, Op::sum);
             } catch (const MismatchError&) {
               return true;
             }
@@ -147,7 +147,7 @@ TEST_CASE("a split names a lost process, whether a lower rank is late, has left 
       if (rank == 1) {
         std::byte data{};
         try {
-          receive(group, {&data, 1}, 2).wait();
+          group.receive(data, 2);
         } catch (const PeerLostError&) {
           place.put("noticed", "");
         }
@@ -159,7 +159,7 @@ TEST_CASE("a split names a lost process, whether a lower rank is late, has left 
       std::this_thread::sleep_for(std::chrono::milliseconds(100));  // lets rank 1 end first
       try {
         // Communicator::split() begins with a collective. This is the step after it.
-        group.state().transport().split(0, 0);
+        collectives::state_of(group).transport().split(0, 0);
       } catch (const PeerLostError& error) {
         place.put("named", "");
         if (std::string(error.what()).find("the process of rank 2") != std::string::npos) return true;
@@ -180,6 +180,6 @@ TEST_CASE("a process that does not come is named, and wrong arguments are refuse
   place.rank = 0;
   place.size = 1;
   Communicator alone = join(place);
-  CHECK_THROWS_WITH(receive(alone, {}, 1), ContainsSubstring("not a rank"));
+  CHECK_THROWS_WITH(alone.receive_async({}, 1), ContainsSubstring("not a rank"));
   CHECK_THROWS_WITH(join(Rendezvous{}), ContainsSubstring("`put` and `get`"));
 }

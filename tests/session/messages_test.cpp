@@ -1,4 +1,4 @@
-#include "tutti/messages.hpp"
+#include "tutti/communicator.hpp"
 
 #include <unistd.h>
 
@@ -43,7 +43,7 @@ TEST_CASE("a message from a process that has ended or left does not come") {
     for (const std::optional<Rank> from :
          {std::optional<Rank>(1), std::optional<Rank>(2), std::optional<Rank>()}) {
       try {
-        receive(group, {&data, 1}, from).wait();
+        group.receive(data, from);
         return false;
       } catch (const PeerLostError& error) {
         fmt::print(stderr, "{}\n", error.what());
@@ -62,7 +62,7 @@ TEST_CASE("a complete send survives the end of its process, also if the receiver
             Communicator group = join(place, {.timeout = 30});
             const std::vector<std::byte> sent(bytes, std::byte{5});
             if (rank == 0) {
-              Work work = send(group, sent, 1);
+              Work work = group.send_async(sent, 1);
               // The socket buffers could hold all of it. If the send claims to be complete, it must be safe
               // to end.
               if (!work.test()) place.put("ready", "waits");
@@ -71,9 +71,9 @@ TEST_CASE("a complete send survives the end of its process, also if the receiver
               _exit(0);
             }
             place.get("ready");
-            static_cast<void>(send(group, {}, 0, 1));
+            static_cast<void>(group.send_async({}, 0, 1));
             std::vector<std::byte> received(bytes);
-            receive(group, received, 0).wait();
+            group.receive(received, 0);
             return received == sent;
           }).empty());
   }
@@ -84,9 +84,9 @@ TEST_CASE("a long send completes while its receiver waits in shared memory") {
   CHECK(failed_processes(2, [&](Rank rank) {
           Communicator group = join(in_folder(folder, rank, 2), {.timeout = 30});
           std::vector<std::byte> data(16 << 20);
-          if (rank == 0) send(group, data, 1).wait();
+          if (rank == 0) group.send(data, 1);
           group.barrier();
-          if (rank == 1) receive(group, data, 0).wait();
+          if (rank == 1) group.receive(data, 0);
           return true;
         }).empty());
 }

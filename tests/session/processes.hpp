@@ -62,7 +62,7 @@ inline std::vector<Rank> failed_processes(Rank size, const std::function<bool(Ra
 /// Whether an allreduce gives the right sum.
 inline bool adds_up(Communicator& group, std::size_t count) {
   std::vector<float> values(count, static_cast<float>(group.rank() + 1));
-  group.allreduce(std::span(values), Op::sum);
+  group.allreduce(values, Op::sum);
   const auto size = static_cast<float>(group.size());
   return values == std::vector<float>(count, size * (size + 1) / 2);
 }

@@ -61,7 +61,7 @@ TEST_CASE("ranks may run out of data in different steps, with every method, agai
       const auto own = static_cast<std::size_t>(world.rank());
       const auto require_same_step = [&] {
         std::uint64_t first = program.sync.step();
-        world.broadcast(std::span(&first, 1), 0);
+        world.broadcast(first, 0);
         if (first != program.sync.step()) throw Error("ranks have met at different steps");
       };
       for (const std::size_t batches :

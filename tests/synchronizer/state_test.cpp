@@ -57,7 +57,7 @@ TEST_CASE("a run that is saved and evaluated after every step keeps its bits, an
         checkpoints.push_back({program.w, program.velocity, program.sync.save(step % 2 == 1)});
         program.sync.use_common_model();
         Values first = program.w;
-        world.broadcast(std::span(first), 0);
+        world.broadcast(first, 0);
         if (first != program.w) wrong += " common model";
         program.sync.use_own_model();
       }

@@ -32,7 +32,7 @@ TEST_CASE("jobs compute one after the other, and none keeps others out") {
           computing = 0;
         }
         lock.release();
-        world.broadcast(std::span(&last, 1), 0);
+        world.broadcast(last, 0);
         if (last != 0) return;
       }
     });

@@ -1,8 +1,10 @@
+# A short call passes through the eight files of the first line. They form one batch of a unity build, and can inline each other.
 tutti_layer(collectives SOURCES
-  agreement.cpp call.cpp choice.cpp common_errors.cpp communicator.cpp communicator_blocks.cpp communicator_layout.cpp communicator_state.cpp
-  failure_detector.cpp mailbox.cpp messages.cpp progress_engine.cpp selector.cpp signature.cpp task_operation.cpp topology.cpp traced_call.cpp tuning_profile.cpp
+  call.cpp communicator.cpp communicator_state.cpp selector.cpp signature.cpp shm/backend.cpp shm/group.cpp shm/short_call.cpp
+  agreement.cpp choice.cpp common_errors.cpp communicator_blocks.cpp communicator_layout.cpp communicator_messages.cpp
+  failure_detector.cpp mailbox.cpp messages.cpp progress_engine.cpp task_operation.cpp topology.cpp traced_call.cpp tuning_profile.cpp
   unseen_failure.cpp
   hierarchical/backend.cpp hierarchical/task.cpp hierarchical/two_step.cpp
   mpi/backend.cpp
   p2p/algorithm_selector.cpp p2p/backend.cpp p2p/geometry.cpp p2p/plan.cpp p2p/schedule_task.cpp
-  shm/backend.cpp shm/group.cpp shm/operation.cpp shm/short_call.cpp shm/staged_collective.cpp shm/symmetric_heap.cpp)
+  shm/operation.cpp shm/staged_collective.cpp shm/symmetric_heap.cpp)

@@ -1,7 +1,6 @@
 #include "collectives/common_errors.hpp"
 
 #include <cstdint>
-#include <span>
 
 #include "base/error.hpp"
 #include "base/host.hpp"
@@ -10,15 +9,15 @@ namespace tutti::collectives {
 
 Rank lowest_rank_with(Communicator& world, bool condition) {
   Rank lowest = condition ? world.rank() : world.size();
-  world.allreduce(std::span(&lowest, 1), Op::min, {.name = "agreement"});
+  world.allreduce(lowest, Op::min, {.name = "agreement"});
   return lowest;
 }
 
 std::string broadcast_text(Communicator& world, std::string text, Rank root) {
   std::uint64_t length = text.size();
-  world.broadcast(std::span(&length, 1), root, {.name = "text length"});
+  world.broadcast(length, root, {.name = "text length"});
   text.resize(length);
-  world.broadcast(text.data(), length, DType::u8, root, {.name = "text"});
+  world.broadcast(text, root, {.name = "text"});
   return text;
 }
 

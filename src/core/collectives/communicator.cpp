@@ -1,16 +1,19 @@
 #include "tutti/communicator.hpp"
 
+#include <array>
 #include <cmath>
 #include <exception>
 #include <limits>
 #include <utility>
 
 #include "base/error.hpp"
+#include "collectives/communicator_blocks.hpp"
 #include "collectives/communicator_state.hpp"
 
 namespace tutti {
 
 using collectives::Call;
+using collectives::CommunicatorState;
 using schedule::Collective;
 
 // ---- Work
@@ -84,6 +87,26 @@ Rank Communicator::size() const noexcept {
   return state_->size();
 }
 
+Rank Communicator::node_count() const noexcept {
+  return state_->topology().nodes();
+}
+
+Rank Communicator::node_of(Rank rank) const {
+  base::require(rank >= 0 && rank < size(), "node_of: {} is not a rank of this communicator (0 to {})", rank,
+                size() - 1);
+  return state_->topology().node_of[static_cast<std::size_t>(rank)];
+}
+
+Rank Communicator::local_rank() const noexcept {
+  return state_->topology().place_of[static_cast<std::size_t>(rank())];
+}
+
+Traffic Communicator::traffic() const {
+  state_->process().require_owner("traffic");
+  const std::scoped_lock lock(state_->runtime().progress->lock());
+  return state_->traffic();
+}
+
 void Communicator::set_timeout(double seconds) {
   base::require(seconds >= 0 && std::isfinite(seconds),
                 "set_timeout: {} s; expected a positive number, or 0 for no limit", seconds);
@@ -106,145 +129,204 @@ std::shared_ptr<std::byte> Communicator::allocate_bytes(std::size_t count, std::
 
 namespace {
 
-/// Returns a call without options. `count` is that of Call::count.
-Call request(Collective collective, const void* in, void* out, std::size_t count, DType type, Op op = Op::sum,
-             Rank root = 0) {
-  return {.collective = collective,
-          .input = in,
-          .output = out,
-          .count = count,
-          .type = type,
-          .op = op,
-          .root = root};
+using CallKind = detail::CallArguments::Kind;
+
+std::string_view title_of(CallKind kind) {
+  constexpr std::array<std::string_view, 10> titles{"allreduce", "reduce_scatter", "allgather", "allgatherv",
+                                                    "alltoall",  "alltoallv",      "gather",    "scatter",
+                                                    "broadcast", "reduce"};
+  return titles[static_cast<std::size_t>(kind)];
 }
 
-}  // namespace
-
-void Communicator::allreduce(const void* in, void* out, std::size_t count, DType type, Op op,
-                             const CallOptions& options) {
-  state_->run(state_->prepare(request(Collective::allreduce, in, out, count, type, op), options));
+[[noreturn, gnu::cold]] void refuse_buffers(CommunicatorState& state, CallKind kind,
+                                            const detail::Operands& buffers, std::string_view rule) {
+  const auto describe = [](const auto& view) {
+    return fmt::format(
+        "{} {}", view.count,
+        static_cast<std::size_t>(view.type) < dtype_count ? name_of(view.type) : "of an unknown type");
+  };
+  base::fail<InvalidArgument>("{} on {}: the input ({}) and the output ({}) do not match; {}", title_of(kind),
+                              state.transport().describe(state.rank()), describe(buffers.in),
+                              describe(buffers.out), fmt::format(fmt::runtime(rule), state.size()));
 }
 
-Work Communicator::allreduce_async(const void* in, void* out, std::size_t count, DType type, Op op,
-                                   const CallOptions& options) {
-  return Work(
-      state_->start(state_->prepare(request(Collective::allreduce, in, out, count, type, op), options)));
+/// The call as an allreduce has it. This is a function of its own because GCC would clear a local Call by
+/// `rep stos`, which adds a tenth to the time of a short call.
+Call as_allreduce(const detail::CallArguments& arguments, const detail::Operands& buffers) {
+  return {.collective = Collective::allreduce,
+          .input = buffers.in.data,
+          .output = buffers.out.data,
+          .count = buffers.in.count,
+          .type = buffers.in.type,
+          .op = arguments.op,
+          .root = arguments.root};
 }
 
-void Communicator::reduce_scatter(const void* in, void* out, std::size_t count, DType type, Op op,
-                                  const CallOptions& options) {
-  state_->run(state_->prepare(request(Collective::reduce_scatter, in, out, count, type, op), options));
-}
+/// Checks the sizes and types of the buffers against each other, and returns the call without its options.
+/// CommunicatorState checks the rest.
+Call checked_call(CommunicatorState& state, const detail::CallArguments& arguments,
+                  const detail::Operands& buffers) {
+  const ConstView& in = buffers.in;
+  const View& out = buffers.out;
+  const auto expect = [&](bool holds, const char* rule) {
+    if (!holds) refuse_buffers(state, arguments.kind, buffers, rule);
+  };
+  const auto ranks = [&] { return static_cast<std::size_t>(state.size()); };
+  const auto is_root = [&] { return state.rank() == arguments.root; };
+  constexpr const char* same_size = "both must have the same size";
+  constexpr const char* larger_input = "the input must be {} times as large, with a block for each rank";
+  constexpr const char* larger_output = "the output must be {} times as large, with a block for each rank";
 
-Work Communicator::reduce_scatter_async(const void* in, void* out, std::size_t count, DType type, Op op,
-                                        const CallOptions& options) {
-  return Work(
-      state_->start(state_->prepare(request(Collective::reduce_scatter, in, out, count, type, op), options)));
-}
-
-void Communicator::allgather(const void* in, void* out, std::size_t count, DType type,
-                             const CallOptions& options) {
-  state_->run(state_->prepare(request(Collective::allgather, in, out, count, type), options));
-}
-
-Work Communicator::allgather_async(const void* in, void* out, std::size_t count, DType type,
-                                   const CallOptions& options) {
-  return Work(state_->start(state_->prepare(request(Collective::allgather, in, out, count, type), options)));
-}
-
-namespace {
-
-Call allgatherv_request(const Communicator& communicator, const void* in, std::size_t in_count, void* out,
-                        std::size_t out_count, std::span<const std::size_t> counts, DType type) {
-  const Rank rank = communicator.rank();
-  const Rank size = communicator.size();
-  base::require(std::cmp_equal(counts.size(), size),
-                "allgatherv: `counts` has {} entries, but the communicator has {} ranks", counts.size(),
-                size);
-  const std::size_t total = collectives::sum_of_counts("allgatherv", counts);
-  base::require(total == out_count, "allgatherv: the counts add up to {} elements, but the output has {}",
-                total, out_count);
-  const std::size_t own = counts[static_cast<std::size_t>(rank)];
-  base::require(own == in_count, "allgatherv: counts[{}] is {}, but the input of rank {} has {} elements",
-                rank, own, rank, in_count);
-  Call call = request(Collective::allgather, in, out, total, type);
-  call.counts = counts;
+  Call call = as_allreduce(arguments, buffers);
+  if (in.type != out.type) {
+    // A rank passes {} for a buffer that it does not need, which then has the default type.
+    if (in.count == 0 && in.type == ConstView().type) call.type = out.type;
+    expect(call.type == out.type || out.count == 0, "both must have the same element type");
+  }
+  switch (arguments.kind) {
+    case CallKind::allreduce: expect(in.count == out.count, same_size); break;
+    case CallKind::broadcast: call.collective = Collective::broadcast; break;
+    case CallKind::reduce:
+      expect(!is_root() || in.count == out.count, same_size);
+      call.collective = Collective::reduce;
+      break;
+    case CallKind::reduce_scatter:
+      expect(in.count == out.count * ranks(), larger_input);
+      call.collective = Collective::reduce_scatter;
+      call.count = out.count;
+      break;
+    case CallKind::allgather:
+      expect(out.count == in.count * ranks(), larger_output);
+      call.collective = Collective::allgather;
+      break;
+    case CallKind::allgatherv:
+      call.collective = Collective::allgather;
+      call.count = out.count;
+      break;
+    case CallKind::alltoall:
+      expect(in.count == out.count, same_size);
+      expect(in.count / buffers.in_width % ranks() == 0, "they cannot be divided into {} blocks");
+      call.collective = Collective::alltoall;
+      call.count = in.count / ranks();
+      break;
+    case CallKind::alltoallv:
+      call.collective = Collective::alltoall;
+      call.title = "alltoallv";
+      call.count = 0;  // the counts differ between ranks, so they are not part of what the ranks compare
+      break;
+    case CallKind::gather:
+      expect(!is_root() || out.count == in.count * ranks(), larger_output);
+      call.collective = Collective::broadcast;
+      call.title = "gather";
+      if (!is_root()) call.output = const_cast<void*>(in.data);
+      break;
+    case CallKind::scatter:
+      expect(!is_root() || in.count == out.count * ranks(), larger_input);
+      call.collective = Collective::broadcast;
+      call.title = "scatter";
+      call.count = out.count;
+      if (!is_root()) call.input = out.data;
+      break;
+  }
   return call;
 }
 
+/// Checks that `counts` divides a buffer of `values` values among the ranks, and converts them from the
+/// elements of the program to values. An element has `width` values.
+std::vector<std::size_t> checked_counts(std::string_view title, std::string_view buffer,
+                                        std::span<const std::size_t> counts, std::size_t values,
+                                        std::size_t width, Rank ranks) {
+  base::require(std::cmp_equal(counts.size(), ranks),
+                "{}: there are {} counts for the {}, but the communicator has {} ranks", title, counts.size(),
+                buffer, ranks);
+  const std::size_t sum = collectives::sum_of_counts(title, counts);
+  base::require(sum == values / width, "{}: the counts add up to {} elements, but the {} has {}", title, sum,
+                buffer, values / width);
+  std::vector<std::size_t> scaled(counts.begin(), counts.end());
+  for (std::size_t& count : scaled) count *= width;
+  return scaled;
+}
+
+std::vector<std::size_t> allgatherv_counts(const CommunicatorState& state,
+                                           std::span<const std::size_t> counts,
+                                           const detail::Operands& buffers) {
+  std::vector<std::size_t> scaled =
+      checked_counts("allgatherv", "output", counts, buffers.out.count, buffers.out_width, state.size());
+  const auto own = static_cast<std::size_t>(state.rank());
+  base::require(scaled[own] == buffers.in.count,
+                "allgatherv: counts[{}] is {}, but the input of rank {} has {} elements", own, counts[own],
+                own, buffers.in.count / buffers.out_width);
+  return scaled;
+}
+
+[[gnu::noinline]] void check_and_run(CommunicatorState& state, const detail::CallArguments& arguments,
+                                     const detail::Operands& buffers, const CallOptions& options) {
+  Call call = checked_call(state, arguments, buffers);
+  std::vector<std::size_t> counts;
+  if (arguments.kind == CallKind::allgatherv)
+    call.counts = counts = allgatherv_counts(state, arguments.out_counts, buffers);
+  state.run(state.prepare(std::move(call), options));
+}
+
 }  // namespace
 
-void Communicator::allgatherv(const void* in, std::size_t in_count, void* out, std::size_t out_count,
-                              std::span<const std::size_t> counts, DType type, const CallOptions& options) {
-  state_->run(
-      state_->prepare(allgatherv_request(*this, in, in_count, out, out_count, counts, type), options));
+void Communicator::run(const detail::CallArguments& arguments, const detail::Operands& buffers,
+                       const CallOptions& options) {
+  // A short allreduce takes 200 ns, of which the general checks would be a noticeable part.
+  if (arguments.kind == Kind::allreduce && buffers.in.count == buffers.out.count &&
+      buffers.in.type == buffers.out.type)
+    return state_->run(state_->prepare(as_allreduce(arguments, buffers), options));
+  const bool has_blocking_path =
+      arguments.kind != Kind::gather && arguments.kind != Kind::scatter && arguments.kind != Kind::alltoallv;
+  if (!has_blocking_path) return start(arguments, buffers, options).wait();
+  check_and_run(*state_, arguments, buffers, options);
 }
 
-Work Communicator::allgatherv_async(const void* in, std::size_t in_count, void* out, std::size_t out_count,
-                                    std::span<const std::size_t> counts, DType type,
-                                    const CallOptions& options) {
-  return Work(state_->start(
-      state_->prepare(allgatherv_request(*this, in, in_count, out, out_count, counts, type), options)));
+Work Communicator::start(const detail::CallArguments& arguments, const detail::Operands& buffers,
+                         const CallOptions& options) {
+  Call plain = checked_call(*state_, arguments, buffers);
+  std::vector<std::size_t> counts;
+  if (arguments.kind == Kind::allgatherv)
+    plain.counts = counts = allgatherv_counts(*state_, arguments.out_counts, buffers);
+  const Call& call = state_->prepare(std::move(plain), options);
+  switch (arguments.kind) {
+    case Kind::gather: return collectives::start_gather(*state_, call);
+    case Kind::scatter: return collectives::start_scatter(*state_, call);
+    case Kind::alltoallv:
+      counts = checked_counts(call.title, "input", arguments.in_counts, buffers.in.count, buffers.in_width,
+                              size());
+      return collectives::start_alltoallv(*state_, call, counts,
+                                          checked_counts(call.title, "output", arguments.out_counts,
+                                                         buffers.out.count, buffers.out_width, size()));
+    default: return Work(state_->start(call));
+  }
 }
 
-void Communicator::alltoall(const void* in, void* out, std::size_t count, DType type,
-                            const CallOptions& options) {
-  state_->run(state_->prepare(request(Collective::alltoall, in, out, count, type), options));
-}
-
-Work Communicator::alltoall_async(const void* in, void* out, std::size_t count, DType type,
-                                  const CallOptions& options) {
-  return Work(state_->start(state_->prepare(request(Collective::alltoall, in, out, count, type), options)));
-}
-
-std::size_t Communicator::block_size(const char* call, std::size_t in, std::size_t out) const {
-  require_equal(call, in, out);
-  const auto ranks = static_cast<std::size_t>(size());
-  base::require(in % ranks == 0, "{}: the buffers have {} elements, which cannot be divided into {} blocks",
-                call, in, ranks);
-  return in / ranks;
-}
-
-void Communicator::broadcast(void* data, std::size_t count, DType type, Rank root,
-                             const CallOptions& options) {
-  state_->run(
-      state_->prepare(request(Collective::broadcast, data, data, count, type, Op::sum, root), options));
-}
-
-Work Communicator::broadcast_async(void* data, std::size_t count, DType type, Rank root,
-                                   const CallOptions& options) {
-  return Work(state_->start(
-      state_->prepare(request(Collective::broadcast, data, data, count, type, Op::sum, root), options)));
-}
-
-void Communicator::reduce(const void* in, void* out, std::size_t count, DType type, Op op, Rank root,
-                          const CallOptions& options) {
-  state_->run(state_->prepare(request(Collective::reduce, in, out, count, type, op, root), options));
-}
-
-Work Communicator::reduce_async(const void* in, void* out, std::size_t count, DType type, Op op, Rank root,
-                                const CallOptions& options) {
-  return Work(
-      state_->start(state_->prepare(request(Collective::reduce, in, out, count, type, op, root), options)));
+std::vector<std::string> Communicator::allgather_strings(std::string_view string, std::string_view name) {
+  return state_->allgather_strings(string, name);
 }
 
 // A barrier is an allreduce of zero elements: no rank can complete it before all ranks have started it.
 static constexpr CallOptions barrier_options{.name = "barrier"};
 
 void Communicator::barrier() {
-  allreduce(nullptr, nullptr, 0, DType::u8, Op::max, barrier_options);
+  allreduce({}, Op::max, barrier_options);
 }
 
 Work Communicator::barrier_async() {
-  return allreduce_async(nullptr, nullptr, 0, DType::u8, Op::max, barrier_options);
+  return allreduce_async({}, Op::max, barrier_options);
 }
 
-void Communicator::require_equal(const char* call, std::size_t found, std::size_t expected) {
-  base::require(
-      found == expected,
-      "{}: the sizes of input and output do not match: {} and {} elements, counting the blocks of all "
-      "ranks; see tutti/communicator.hpp",
-      call, found, expected);
+CommunicatorState& collectives::state_of(Communicator& communicator) {
+  return CommunicatorState::of(communicator);
+}
+
+const base::Log& collectives::log_of(Communicator& communicator) {
+  return state_of(communicator).runtime().log;
+}
+
+Communicator collectives::split_internally(Communicator& parent, int color) {
+  return Communicator(state_of(parent).split_internally(color));
 }
 
 }  // namespace tutti

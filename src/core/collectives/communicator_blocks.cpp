@@ -1,5 +1,5 @@
-// The functions of Communicator in which each pair of ranks has a block of its own: gather, scatter and
-// alltoallv. They send the blocks directly, without a schedule.
+#include "collectives/communicator_blocks.hpp"
+
 #include <algorithm>
 #include <cstring>
 #include <map>
@@ -12,8 +12,7 @@
 #include "collectives/communicator_state.hpp"
 #include "collectives/messages.hpp"
 
-namespace tutti {
-namespace collectives {
+namespace tutti::collectives {
 namespace {
 
 using Blocks = std::vector<std::span<std::byte>>;
@@ -212,73 +211,38 @@ Work start_rooted(CommunicatorState& state, const Call& call, const void* block,
   return start_transfer(state, call, std::move(transfer));
 }
 
-void require_counts(const char* what, std::span<const std::size_t> counts, std::size_t total, Rank ranks) {
-  base::require(std::cmp_equal(counts.size(), ranks),
-                "alltoallv: there are {} counts for the {}, but the communicator has {} ranks", counts.size(),
-                what, ranks);
-  const std::size_t sum = sum_of_counts("alltoallv", counts);
-  base::require(sum == total, "alltoallv: the counts for the {} add up to {} elements, but it has {}", what,
-                sum, total);
-}
-
 }  // namespace
-}  // namespace collectives
 
-using collectives::Call;
-using schedule::Collective;
-
-Work Communicator::gather_async(const void* in, void* out, std::size_t count, DType type, Rank root,
-                                const CallOptions& options) {
-  Call call{.collective = Collective::broadcast,
-            .input = in,
-            .output = rank() == root ? out : const_cast<void*>(in),
-            .count = count,
-            .type = type,
-            .root = root,
-            .title = "gather"};
-  return collectives::start_rooted(*state_, state_->prepare(std::move(call), options), in, out, false);
+Work start_gather(CommunicatorState& state, const Call& call) {
+  return start_rooted(state, call, call.input, call.output, false);
 }
 
-Work Communicator::scatter_async(const void* in, void* out, std::size_t count, DType type, Rank root,
-                                 const CallOptions& options) {
-  Call call{.collective = Collective::broadcast,
-            .input = rank() == root ? in : out,
-            .output = out,
-            .count = count,
-            .type = type,
-            .root = root,
-            .title = "scatter"};
-  return collectives::start_rooted(*state_, state_->prepare(std::move(call), options), out, in, true);
+Work start_scatter(CommunicatorState& state, const Call& call) {
+  return start_rooted(state, call, call.output, call.input, true);
 }
 
-Work Communicator::alltoallv_async(const void* in, std::size_t in_count,
-                                   std::span<const std::size_t> in_counts, void* out, std::size_t out_count,
-                                   std::span<const std::size_t> out_counts, DType type,
-                                   const CallOptions& options) {
-  collectives::require_counts("input", in_counts, in_count, size());
-  collectives::require_counts("output", out_counts, out_count, size());
-  const auto own = static_cast<std::size_t>(rank());
+Work start_alltoallv(CommunicatorState& state, const Call& call, std::span<const std::size_t> in_counts,
+                     std::span<const std::size_t> out_counts) {
+  const auto own = static_cast<std::size_t>(state.rank());
   base::require(in_counts[own] == out_counts[own],
                 "alltoallv: rank {} sends {} elements to itself, but expects {}", own, in_counts[own],
                 out_counts[own]);
-  // The counts differ between ranks, so they are not part of the call that the ranks compare.
-  Call call{
-      .collective = Collective::alltoall, .input = in, .output = out, .type = type, .title = "alltoallv"};
-  collectives::BlockTransfer transfer{.in = collectives::bytes_of(in, in_count * size_of(type)),
-                                      .out = collectives::bytes_of(out, out_count * size_of(type)),
-                                      .sent_counts = {in_counts.begin(), in_counts.end()},
-                                      .expected_counts = {out_counts.begin(), out_counts.end()}};
-  const auto sent = collectives::blocks_of(transfer.in, in_counts, size_of(type));
-  const auto received = collectives::blocks_of(transfer.out, out_counts, size_of(type));
+  BlockTransfer transfer{
+      .in = bytes_of(call.input, sum_of_counts(call.title, in_counts) * call.element_bytes()),
+      .out = bytes_of(call.output, sum_of_counts(call.title, out_counts) * call.element_bytes()),
+      .sent_counts = {in_counts.begin(), in_counts.end()},
+      .expected_counts = {out_counts.begin(), out_counts.end()}};
+  const auto sent = blocks_of(transfer.in, in_counts, call.element_bytes());
+  const auto received = blocks_of(transfer.out, out_counts, call.element_bytes());
   transfer.own = sent[own];
   transfer.place = received[own];
   // In step i, each rank sends to the rank i places after it, and receives from the one i places before.
-  for (const Rank to : collectives::ranks_after(rank(), size())) {
-    const Rank from = (2 * rank() + size() - to) % size();
+  for (const Rank to : ranks_after(state.rank(), state.size())) {
+    const Rank from = (2 * state.rank() + state.size() - to) % state.size();
     transfer.send(to, sent[static_cast<std::size_t>(to)]);
     transfer.receive(from, received[static_cast<std::size_t>(from)]);
   }
-  return collectives::start_transfer(*state_, state_->prepare(std::move(call), options), std::move(transfer));
+  return start_transfer(state, call, std::move(transfer));
 }
 
-}  // namespace tutti
+}  // namespace tutti::collectives

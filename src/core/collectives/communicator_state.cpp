@@ -249,8 +249,8 @@ void CommunicatorState::poison(std::uint32_t sequence, std::exception_ptr error,
   first_error_ = std::move(error);
 }
 
-transport::Traffic CommunicatorState::traffic() const {
-  transport::Traffic sum = transport_->traffic();
+Traffic CommunicatorState::traffic() const {
+  Traffic sum = transport_->traffic();
   if (!hierarchical_.connected()) return sum;
   for (const CommunicatorState* part : {&hierarchical_.node(), &hierarchical_.rail()}) {
     sum.messages += part->traffic().messages;
@@ -376,7 +376,9 @@ std::vector<std::int32_t> CommunicatorState::gather_numbers(std::int32_t mine, s
   return all;
 }
 
-std::vector<std::string> CommunicatorState::gather_texts(const std::string& mine, std::string_view name) {
+std::vector<std::string> CommunicatorState::allgather_strings(std::string_view mine, std::string_view name) {
+  base::require(std::in_range<std::int32_t>(mine.size()),
+                "allgather_strings: the string has {} bytes; expected less than 2 GiB", mine.size());
   std::vector<std::size_t> counts;
   std::size_t total = 0;
   for (const std::int32_t length : gather_numbers(static_cast<std::int32_t>(mine.size()), name)) {
@@ -391,20 +393,20 @@ std::vector<std::string> CommunicatorState::gather_texts(const std::string& mine
        .type = DType::u8,
        .counts = counts,
        .name = name});
-  std::vector<std::string> texts;
+  std::vector<std::string> strings;
   std::size_t at = 0;
   for (const std::size_t length : counts) {
-    texts.push_back(all.substr(at, length));
+    strings.push_back(all.substr(at, length));
     at += length;
   }
-  return texts;
+  return strings;
 }
 
 std::string CommunicatorState::first_problem(const std::string& own) {
   Rank first = own.empty() ? size() : rank();
   run({.input = &first, .output = &first, .count = 1, .type = DType::i32, .op = Op::min, .name = "problems"});
   if (first == size()) return {};
-  const auto problems = gather_texts(rank() == first ? own : std::string(), "first problem");
+  const auto problems = allgather_strings(rank() == first ? own : std::string(), "first problem");
   return fmt::format("{}: {}", transport_->describe(first), problems[static_cast<std::size_t>(first)]);
 }
 

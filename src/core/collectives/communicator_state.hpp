@@ -14,6 +14,7 @@
 #include "base/non_copyable.hpp"
 #include "collectives/backend_list.hpp"
 #include "collectives/devices.hpp"
+#include "collectives/internal.hpp"
 #include "collectives/mailbox.hpp"
 #include "collectives/progress_engine.hpp"
 #include "collectives/runtime.hpp"
@@ -37,6 +38,8 @@ class CommunicatorState : private base::NonCopyable {
   /// Waits until all pending operations have ended. While an exception unwinds the stack, it cancels those
   /// that take longer than patience_while_unwinding.
   ~CommunicatorState();
+
+  static CommunicatorState& of(Communicator& communicator) { return *communicator.state_; }
 
   /// Refuses all further calls, delivers the messages that are still queued, and tells the other ranks.
   /// Operations that have started continue. Called at the end of the session or by the destructor.
@@ -105,8 +108,7 @@ class CommunicatorState : private base::NonCopyable {
                                         std::optional<Seconds> timeout = {});
   /// Creates a communicator for the ranks with the same color; see Communicator::split().
   std::shared_ptr<CommunicatorState> split(int color, int key);
-  /// Creates a communicator for the ranks with the same color, in the same order. Error messages show the
-  /// numbers that ranks have here. Use it for communicators that the user does not know.
+  /// See collectives::split_internally().
   std::shared_ptr<CommunicatorState> split_internally(int color);
 
   /// Sets the number of the node that this rank is on. Collective, and must be the first call.
@@ -122,7 +124,7 @@ class CommunicatorState : private base::NonCopyable {
   const Topology& topology() const { return topology_; }
 
   /// Payload of the messages that this rank has sent, including those of hierarchical operations.
-  transport::Traffic traffic() const;
+  Traffic traffic() const;
 
   /// Numbers a call and creates its operation, as a part of another operation.
   std::unique_ptr<Operation> make(const Call& call);
@@ -142,8 +144,8 @@ class CommunicatorState : private base::NonCopyable {
   /// Whether a buffer is on a GPU. False if it is empty.
   bool is_device_memory(std::span<const std::byte> buffer) const;
 
-  /// Returns the texts of all ranks. Collective and blocking. Backends that are set up during a call use it.
-  std::vector<std::string> gather_texts(const std::string& mine, std::string_view name);
+  /// See Communicator::allgather_strings(). Backends that are set up during a call use it.
+  std::vector<std::string> allgather_strings(std::string_view mine, std::string_view name);
   /// Returns the error message of the lowest rank that passes one, prefixed with that rank's description.
   /// Empty if no rank has an error. Collective and blocking.
   std::string first_problem(const std::string& own);

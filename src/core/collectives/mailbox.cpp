@@ -134,8 +134,9 @@ class Mailbox::Receive final : public Operation {
     has_message_ = true;
     const transport::UserMessage& message = request_->matched.mapped();
     if (envelope_.source != nullptr) *envelope_.source = message.peer;
-    if (envelope_.size != nullptr) *envelope_.size = message.bytes;
-    if (envelope_.size != nullptr ? message.bytes > data_.size() : message.bytes != data_.size())
+    if (envelope_.count != nullptr) *envelope_.count = message.bytes / envelope_.element_bytes;
+    const bool may_be_shorter = envelope_.count != nullptr && message.bytes % envelope_.element_bytes == 0;
+    if (may_be_shorter ? message.bytes > data_.size() : message.bytes != data_.size())
       base::fail<MismatchError>("{}: {} sent {} bytes; send and receive a message with the same size", title_,
                                 mailbox_.detector_.transport().describe(message.peer), message.bytes);
     std::copy_n(message.data.get(), message.bytes, data_.data());

@@ -16,7 +16,7 @@
 
 namespace tutti::collectives {
 
-/// The point-to-point messages in one communicator; see tutti/messages.hpp. Thread-safe.
+/// The point-to-point messages in one communicator; see Communicator::send(). Thread-safe.
 ///
 /// A caller can give up at any moment, by a time limit or by releasing the handle, but no transport can take
 /// back half a message. So the transport never keeps the caller's buffer, and never matches:
@@ -29,10 +29,11 @@ namespace tutti::collectives {
 ///   handle is released before, the message returns to its place in the order of arrival.
 class Mailbox : public std::enable_shared_from_this<Mailbox> {
  public:
-  /// Where a receive stores facts about its message. Both may be null; see tutti::receive().
+  /// Where a receive stores facts about its message. The pointers may be null; see ReceiveOptions.
   struct Envelope {
     Rank* source = nullptr;
-    std::size_t* size = nullptr;
+    std::size_t* count = nullptr;
+    std::size_t element_bytes = 1;
   };
 
   /// The arguments must be valid until wait_for_all() has returned.

@@ -481,7 +481,7 @@ class Membership::Impl {
       someone_waits_ = false;
     }
     last_step_at_.reset();
-    const std::string failure = old ? old->state().failure() : "";
+    const std::string failure = old ? collectives::state_of(*old).failure() : "";
     if (failure.empty()) return;
     last_error_ = failure;
     if (!has_ended_) note_silent_ranks();

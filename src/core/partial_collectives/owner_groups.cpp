@@ -3,7 +3,7 @@
 #include <algorithm>
 
 #include "base/error.hpp"
-#include "collectives/communicator_state.hpp"
+#include "collectives/internal.hpp"
 
 namespace tutti::partial_collectives {
 
@@ -26,7 +26,7 @@ OwnerGroups::OwnerGroups(Communicator& world, const std::vector<OwnedRange>& run
     const std::size_t size = set.owners.size();
     if (size > 1 && size < gives_.size()) {
       // All ranks must split; the others' part of it is of no use to anybody.
-      Communicator part(world.state().split_internally(member ? 0 : 1));
+      Communicator part(collectives::split_internally(world, member ? 0 : 1));
       if (member) set.own.emplace(std::move(part));
     }
     if (!member || size == 1) continue;
@@ -73,7 +73,7 @@ void OwnerGroups::complete(std::span<float> values) {
     mine.insert(mine.end(), part.begin(), part.end());
   }
   std::vector<float> given(all);
-  world_.allgatherv(std::span<const float>(mine), std::span(given), counts, {.name = "parts of the model"});
+  world_.allgatherv(mine, given, counts, {.name = "parts of the model"});
   const float* from = given.data();
   for (const std::vector<base::Range>& gifts : gives_) {
     for (const base::Range& run : gifts) {
@@ -86,7 +86,7 @@ void OwnerGroups::complete(std::span<float> values) {
 std::uint64_t OwnerGroups::sent() {
   std::uint64_t bytes = 0;
   for (Set* set : mine_) {
-    if (set->own) bytes += set->own->state().traffic().bytes;
+    if (set->own) bytes += set->own->traffic().bytes;
   }
   return bytes;
 }

@@ -18,12 +18,12 @@ constexpr std::string_view usual_deadlock =
     "only after Synchronizer::next() has returned nothing, or in PyTorch after sync.batches() or inside "
     "sync.common_model()";
 
-std::shared_ptr<collectives::CommunicatorState> own_communicator(Communicator& world) {
+Communicator own_communicator(Communicator& world) {
   base::require(
-      world.state().runtime().progress->has_thread(),
+      collectives::state_of(world).runtime().progress->has_thread(),
       "rounds that do not wait for slow ranks need a background progress thread, which this process does "
       "not have; see the line 'background progress' of tutti info");
-  return world.state().split_internally(0);
+  return collectives::split_internally(world, 0);
 }
 
 }  // namespace
@@ -70,7 +70,7 @@ bool QuorumRounds::enough(Seconds most) const {
 }
 
 Round QuorumRounds::take() {
-  const Seconds timeout = world_.state().timeout();
+  const Seconds timeout = collectives::state_of(world_).timeout();
   std::unique_lock lock(mutex_);
   const auto there = [this] { return !ended_.empty() || error_; };
   const Seconds begin = clock_.now();
@@ -82,9 +82,9 @@ Round QuorumRounds::take() {
           "round {} did not get enough ranks within {} s; if ranks are this slow, increase "
           "TUTTI_TIMEOUT. {}",
           settled() + 1, timeout.count(), usual_deadlock);
-    communicator_.state().runtime().log(base::Level::warning,
-                                        "round {} has waited for enough ranks for {} s. {}", settled() + 1,
-                                        warning.count(), usual_deadlock);
+    collectives::log_of(communicator_)(base::Level::warning,
+                                       "round {} has waited for enough ranks for {} s. {}", settled() + 1,
+                                       warning.count(), usual_deadlock);
   }
   if (ended_.empty()) std::rethrow_exception(error_);
   Round round = std::move(ended_.front());
@@ -133,7 +133,7 @@ std::shared_ptr<RoundMembers> QuorumRounds::decide_members(std::uint64_t number)
                                     .made = made_so_far(),
                                     .result = result,
                                     .flags = late_flags_};
-  Work(start_member_decision(communicator_.state(), request, clock_)).wait();
+  Work(start_member_decision(collectives::state_of(communicator_), request, clock_)).wait();
   return result;
 }
 
@@ -198,17 +198,15 @@ void QuorumRounds::add_peers(Round& round) {
   for (const Rank peer : peers.from) round.parts += round.members[static_cast<std::size_t>(peer)];
   const auto models = std::make_shared<NeighborModels>();
   models->mine.assign(buffer_.span().begin(), buffer_.span().end());
-  Work(start_neighbor_exchange(communicator_.state(), round.number, std::move(peers), models)).wait();
+  Work(start_neighbor_exchange(collectives::state_of(communicator_), round.number, std::move(peers), models))
+      .wait();
   round.sum.assign(options_.count, 0.0F);
   for (std::size_t i = 0; i < models->theirs.size(); ++i) round.sum[i % options_.count] += models->theirs[i];
 }
 
 void QuorumRounds::publish(Round round) {
-  {
-    const std::scoped_lock lock(communicator_.state().runtime().progress->lock());
-    const std::uint64_t sent = communicator_.state().traffic().bytes;
-    round.sent_bytes = sent - std::exchange(sent_bytes_, sent);
-  }
+  const std::uint64_t sent = communicator_.traffic().bytes;
+  round.sent_bytes = sent - std::exchange(sent_bytes_, sent);
   std::unique_lock lock(mutex_);
   changed_.wait(lock, [this] { return ended_.size() < options_.max_queued || leaves_; });
   ended_.push_back(std::move(round));

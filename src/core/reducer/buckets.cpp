@@ -15,7 +15,7 @@ CallOptions BucketSettings::call_options() const {
 }
 
 bool BucketSettings::compresses_by_rails() const {
-  const collectives::CommunicatorState& state = communicator.state();
+  const collectives::CommunicatorState& state = collectives::state_of(communicator);
   const bool any_order =
       options.order ? *options.order == Order::any : state.runtime().options.any_order.value_or(true);
   return options.stream && any_order && state.topology().has_rails() &&
@@ -54,24 +54,24 @@ CompressedBucket::CompressedBucket(const BucketSettings& settings, std::span<flo
           settings.options.stream ? values.size() + 1 : std::max(chunk_elements, values.size() / 24))) {
   if (!settings.compresses_by_rails() || codec.aggregation() != codecs::Aggregation::by_owner) return;
   for (EncodedChunk& chunk : chunks_)
-    chunk.slices = compressed_allreduce::slices_by_rail(chunk.runs, settings.communicator.state().topology(),
-                                                        codec.block());
+    chunk.slices = compressed_allreduce::slices_by_rail(
+        chunk.runs, collectives::state_of(settings.communicator).topology(), codec.block());
 }
 
 void CompressedBucket::start() {
   for (const EncodedChunk& chunk : chunks_)
     works_.emplace_back(compressed_allreduce::start_coded_allreduce(
-        settings_.communicator.state(), {.bucket = values_,
-                                         .runs = chunk.runs,
-                                         .slices = &chunk.slices,
-                                         .states = states_.all(),
-                                         .codec = &codec_,
-                                         .op = settings_.options.op,
-                                         .step = step_,
-                                         .seed = settings_.options.seed,
-                                         .stream = settings_.options.stream,
-                                         .by_rails = settings_.compresses_by_rails(),
-                                         .shares_are_new = is_new_}));
+        collectives::state_of(settings_.communicator), {.bucket = values_,
+                                                        .runs = chunk.runs,
+                                                        .slices = &chunk.slices,
+                                                        .states = states_.all(),
+                                                        .codec = &codec_,
+                                                        .op = settings_.options.op,
+                                                        .step = step_,
+                                                        .seed = settings_.options.seed,
+                                                        .stream = settings_.options.stream,
+                                                        .by_rails = settings_.compresses_by_rails(),
+                                                        .shares_are_new = is_new_}));
   is_new_ = false;
 }
 

@@ -127,7 +127,7 @@ bool CodecAutotuner::after_step(double seconds, std::uint64_t step) {
     OnlineRace::Decision decision;
     if (communicator_.rank() == 0) decision = race_->decide();
     std::array<std::uint64_t, 4> words{decision.turn, decision.keep, decision.again, decision.window};
-    communicator_.broadcast(std::span<std::uint64_t>(words), 0, {.name = "choice of codecs"});
+    communicator_.broadcast(words, 0, {.name = "choice of codecs"});
     decision = {.turn = words[0], .keep = words[1], .again = words[2], .window = words[3]};
     race_->apply(decision);
     if (racing && !race_->racing()) log_choice(step);

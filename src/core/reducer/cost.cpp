@@ -38,7 +38,7 @@ double median_time(int times, const Call& call) {
 
 /// Returns the largest time of all ranks. Collective.
 double agreed_time(Communicator& communicator, double seconds) {
-  communicator.allreduce(std::span(&seconds, 1), Op::max, {.name = "measured time"});
+  communicator.allreduce(seconds, Op::max, {.name = "measured time"});
   return seconds;
 }
 
@@ -77,7 +77,7 @@ void measure_messages(Communicator& communicator, NetworkCost& wire, const Codec
   const LinearCost line = measure_cost(communicator, [&](std::size_t count) {
     const std::vector<compressed_allreduce::ParameterSlice> runs{{.count = count, .size = count}};
     const auto slices = compressed_allreduce::slices_of(runs, communicator.size(), bf16.codec->block());
-    Work(compressed_allreduce::start_coded_allreduce(communicator.state(),
+    Work(compressed_allreduce::start_coded_allreduce(collectives::state_of(communicator),
                                                      {.bucket = bucket.span().first(count),
                                                       .runs = runs,
                                                       .slices = &slices,
@@ -171,7 +171,7 @@ NetworkCost measure(Communicator& communicator, std::span<CodecCandidate> candid
     if (candidate.codec) measure_codec(candidate);
     slowest.insert(slowest.end(), {candidate.encode, candidate.decode});
   }
-  communicator.allreduce(std::span(slowest), Op::max, {.name = "rates of codecs"});
+  communicator.allreduce(slowest, Op::max, {.name = "rates of codecs"});
   bf16.encode = slowest[0];
   bf16.decode = slowest[1];
   for (std::size_t i = 0; i < candidates.size(); ++i) {

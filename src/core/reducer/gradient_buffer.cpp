@@ -135,7 +135,8 @@ class DeviceStorage final : public GradientBuffer {
 std::unique_ptr<GradientBuffer> make_storage(Communicator& communicator, std::size_t count,
                                              std::optional<void*> stream) {
   if (!stream) return std::make_unique<HostStorage>(communicator, count);
-  return std::make_unique<DeviceStorage>(communicator.state().require_devices("a Reducer"), count, *stream);
+  return std::make_unique<DeviceStorage>(collectives::state_of(communicator).require_devices("a Reducer"),
+                                         count, *stream);
 }
 
 }  // namespace tutti::reducer

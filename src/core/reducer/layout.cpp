@@ -26,7 +26,7 @@ void GradientOrder::record(std::size_t parameter) {
 bool GradientOrder::learn(Communicator& communicator) {
   learned_ = true;
   std::vector<std::uint32_t> order = std::exchange(seen_, {});
-  communicator.broadcast(std::span(order), 0, {.name = "order of gradients"});
+  communicator.broadcast(order, 0, {.name = "order of gradients"});
   std::swap(order, order_);
   return order != order_;
 }

@@ -38,13 +38,13 @@ Rank Participation::wait_for_active_ranks() {
 void Participation::find_gradients(const std::vector<std::uint8_t>& had, std::vector<std::uint8_t> gets) {
   if (missing_gradients_ == MissingGradient::zero) return;
   anywhere_ = std::move(gets);
-  communicator_.allreduce(std::span(anywhere_), Op::max, {.name = "gradients that are there"});
+  communicator_.allreduce(anywhere_, Op::max, {.name = "gradients that are there"});
   if (missing_gradients_ == MissingGradient::skip) return;
   // The minimum names the first rank without a gradient; size() stands for none.
   std::vector<std::int32_t> lacking(had.size());
   for (std::size_t i = 0; i < had.size(); ++i)
     lacking[i] = had[i] == 0 ? communicator_.rank() : communicator_.size();
-  communicator_.allreduce(std::span(lacking), Op::min, {.name = "gradients that are missing"});
+  communicator_.allreduce(lacking, Op::min, {.name = "gradients that are missing"});
   std::vector<std::string> names;
   for (std::size_t i = 0; i < lacking.size(); ++i) {
     if (lacking[i] < communicator_.size())

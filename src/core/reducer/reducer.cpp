@@ -90,7 +90,7 @@ void require_same_everywhere(Communicator& communicator, std::span<const Reducer
   hash = hash_of(options.codec, base::mix(hash ^ options.seed));
   for (const std::uint8_t each : uncompressed) hash = base::mix(hash + each);
   std::vector<std::uint64_t> all(static_cast<std::size_t>(communicator.size()));
-  communicator.allgather(std::span(&std::as_const(hash), 1), std::span(all), {.name = "parameters"});
+  communicator.allgather(std::span(&std::as_const(hash), 1), all, {.name = "parameters"});
   const auto other = std::ranges::find_if(all, [&](std::uint64_t h) { return h != all[0]; });
   if (other == all.end()) return;
   base::fail<MismatchError>(
@@ -112,7 +112,7 @@ class Reducer::Impl {
         order_(parameters_.size()),
         codecs_(communicator, options.codec, options.on_codec_decision),
         states_(communicator, parameters_, options.op),
-        buckets_(communicator.state().trace()) {
+        buckets_(collectives::state_of(communicator).trace()) {
     require_valid(parameters_, options);
     if (options.shards > 0) {
       options_.order = Order::canonical;
@@ -132,7 +132,8 @@ class Reducer::Impl {
     require_same_everywhere(communicator_, parameters_, options_, uncompressed);
     lay_out();
     buffer_ = reducer::make_storage(communicator_, layout_.size, options_.stream);
-    if (options_.stream) states_.use_device(*communicator_.state().devices(), *options_.stream);
+    if (options_.stream)
+      states_.use_device(*collectives::state_of(communicator_).devices(), *options_.stream);
     create_buckets();
   }
 

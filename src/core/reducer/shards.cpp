@@ -9,6 +9,7 @@
 namespace tutti {
 
 Shards shards_of_rank(std::size_t shards, Rank rank, Rank ranks) {
+  base::require(rank >= 0 && rank < ranks, "shards_of_rank: there is no rank {} among {} ranks", rank, ranks);
   base::require(std::has_single_bit(shards), "{} shards: expected a power of two, such as 16", shards);
   base::require(std::cmp_greater_equal(shards, ranks),
                 "{} shards for {} ranks: each rank needs at least one; use more shards or fewer ranks",

@@ -60,7 +60,7 @@ Work SparseGradient::start(Communicator& communicator, Op op) {
   parts_ = op == Op::average ? communicator.size() : 1;
   if (!dense_)
     return Work(compressed_allreduce::start_rows_allreduce(
-        communicator.state(),
+        collectives::state_of(communicator),
         {.rows = rows_, .width = width_, .op = op, .mine = mine, .result = result_, .sent = row_count_}));
   dense_operand_.assign(rows_ * (width_ + 1), 0.0F);
   for (std::size_t i = 0; i < mine->rows.size(); ++i) {
@@ -68,7 +68,7 @@ Work SparseGradient::start(Communicator& communicator, Op op) {
     std::copy_n(mine->values.data() + i * width_, width_, row);
     row[width_] = 1;
   }
-  return communicator.allreduce_async(std::span(dense_operand_), op,
+  return communicator.allreduce_async(dense_operand_, op,
                                       {.name = "sparse gradients", .order = Order::canonical});
 }
 

@@ -147,7 +147,7 @@ std::string CodecStates::find_overflow(std::uint64_t step) {
     largest[i] = report.largest;
     if (report.infinite_gradient) largest.back() = 1;
   }
-  communicator_.allreduce(std::span(largest), Op::max, {.name = "overflow of codecs"});
+  communicator_.allreduce(largest, Op::max, {.name = "overflow of codecs"});
   if (largest.back() != 0) return {};  // the model itself has diverged
   const auto worst = std::ranges::max_element(largest);
   if (*worst == 0) return {};
@@ -254,13 +254,13 @@ ReducerState CodecStates::save(std::uint64_t step) {
     // Owners have different slices and zeros elsewhere, so their sum is the whole residual.
     const auto residual = slot.state->owner.array(codecs::residual_name);
     std::vector<float> whole(residual.begin(), residual.end());
-    communicator_.reduce(std::span(whole), Op::sum, 0, {.name = "owner residuals"});
+    communicator_.reduce(whole, Op::sum, 0, {.name = "owner residuals"});
     if (communicator_.rank() == 0)
       all.push_back({join(slot.text, "owner", 0, codecs::residual_name, slot.name), std::move(whole)});
   }
   ReducerState state{.step = step, .ranks = communicator_.size(), .arrays = std::move(all)};
   state.checksum = checksum_of(state);
-  communicator_.broadcast(std::span(&state.checksum, 1), 0, {.name = "state: checksum"});
+  communicator_.broadcast(state.checksum, 0, {.name = "state: checksum"});
   return state;
 }
 
@@ -312,8 +312,7 @@ std::optional<ReducerState> CodecStates::agree_on(const ReducerState& state) {
                     .header = base::mix(base::mix(base::mix(state.step) ^ state.checksum) +
                                         static_cast<std::uint64_t>(state.ranks)),
                     .checksum = checksum_of(state)};
-  std::vector<Summary> all(static_cast<std::size_t>(communicator_.size()));
-  communicator_.allgather(&own, all.data(), sizeof own, DType::u8, {.name = "state: summary"});
+  std::vector<Summary> all = communicator_.allgather_value(own, {.name = "state: summary"});
   if (error) std::rethrow_exception(error);
 
   const Summary& first = all.front();

@@ -29,7 +29,7 @@ void broadcast_arrays(Communicator& communicator, std::vector<Array>& arrays, Ra
   }
   names = collectives::broadcast_text(communicator, std::move(names), root);
   sizes.resize(static_cast<std::size_t>(std::ranges::count(names, '\n')));
-  communicator.broadcast(std::span(sizes), root, {.name = "state: sizes"});
+  communicator.broadcast(sizes, root, {.name = "state: sizes"});
   arrays.resize(sizes.size());
   std::size_t at = 0;
   for (std::size_t i = 0; i < arrays.size(); ++i) {

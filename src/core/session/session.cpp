@@ -69,7 +69,7 @@ class StuckCallGuard {
 class Session::Impl {
  public:
   Impl(int* argc, char*** argv, const SessionOptions& options)
-      : job_(transport::start_job(argc, argv, start_limit())),
+      : job_(transport::start_job(argc, argv, start_limit(), options.mpi_communicator)),
         exceptions_(std::uncaught_exceptions()),
         world_(std::make_unique<Communicator>(make_world(*job_, {.session = options}))) {
     guard_calls(true);
@@ -96,7 +96,7 @@ class Session::Impl {
       return;
     }
     // Communicators and operations may exist longer than the session, so all of them end here.
-    const collectives::Runtime& runtime = world_->state().runtime();
+    const collectives::Runtime& runtime = collectives::state_of(*world_).runtime();
     runtime.communicators->end_all();
     runtime.progress->finish_all();
     guard_calls(false);
@@ -117,7 +117,7 @@ class Session::Impl {
   void guard_calls(bool on) {
     if (!job_->watch()) return;
     if (!on) return job_->watch()->after_loss({});
-    collectives::CommunicatorState& state = world_->state();
+    collectives::CommunicatorState& state = collectives::state_of(*world_);
     const auto lost = [&transport = state.transport()] {
       return transport.describe_loss(transport.lost_rank().value_or(0));
     };
@@ -127,7 +127,7 @@ class Session::Impl {
   /// Returns whether all ranks are ending their session. Takes the progress lock, because the progress thread
   /// may be calling MPI.
   bool all_arrive() {
-    const std::scoped_lock lock(world_->state().runtime().progress->lock());
+    const std::scoped_lock lock(collectives::state_of(*world_).runtime().progress->lock());
     const base::SteadyClock clock;
     const Seconds deadline = clock.now() + collectives::patience_while_unwinding;
     return job_->barrier_unless([&] { return clock.now() > deadline; });

@@ -6,7 +6,6 @@
 
 #include "base/error.hpp"
 #include "base/finite.hpp"
-#include "collectives/communicator_state.hpp"
 #include "partial_collectives/quorum_rounds.hpp"
 #include "simd/simd.hpp"
 #include "synchronizer/diverged_alone.hpp"
@@ -226,11 +225,11 @@ class BackgroundStepper final : public Stepper {
     rounds_.reset();
     ++part_;
     const std::string own = journal_line(run_.world.rank(), std::exchange(merges_, {}), run_.batch);
-    for (const std::string& line : run_.world.state().gather_texts(own, "journal")) run_.journal(line);
+    for (const std::string& line : run_.world.allgather_strings(own, "journal")) run_.journal(line);
 
     std::uint64_t local_steps = run_.batch - first_batch_;
-    run_.world.allreduce(std::span(&local_steps, 1), Op::sum, {.name = "local steps"});
-    run_.world.allreduce(std::span(&run_.step, 1), Op::max, {.name = "step"});
+    run_.world.allreduce(local_steps, Op::sum, {.name = "local steps"});
+    run_.world.allreduce(run_.step, Op::max, {.name = "step"});
     const bool is_complete = local_steps >= step_budget_;
     if (is_complete) run_.step = until;
     const bool is_end_of_replay = run_.replay && run_.rounds == run_.replay->last_round();

@@ -60,6 +60,8 @@ void require_valid_tensors(const Run& run) {
 
 void require_valid_options(const SyncOptions& options, std::span<const sync::Phase> phases) {
   const ReducerOptions& reducer = options.reducer;
+  base::require(options.totals <= collectives::max_elements, "{} totals do not fit in memory",
+                options.totals);
   base::require(reducer.op == Op::average || reducer.op == Op::sum,
                 "invalid op {} for a Synchronizer: expected average or sum", name_of(reducer.op));
   base::require(!reducer.uneven_inputs && reducer.missing_gradients == MissingGradient::zero,
@@ -118,7 +120,7 @@ std::vector<sync::Phase> checked_phases(const Run& run) {
                                run.options.reducer.seed);
     require_valid_options(run.options, phases);
     if (run.is_elastic) require_valid_for_membership(run.options);
-    if (run.options.reducer.stream) run.world.state().require_devices("a Synchronizer");
+    if (run.options.reducer.stream) collectives::state_of(run.world).require_devices("a Synchronizer");
   });
   return phases;
 }

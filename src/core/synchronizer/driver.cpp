@@ -8,7 +8,7 @@
 
 #include "base/error.hpp"
 #include "collectives/common_errors.hpp"
-#include "collectives/communicator_state.hpp"
+#include "collectives/internal.hpp"
 #include "reducer/states.hpp"
 #include "synchronizer/checks.hpp"
 
@@ -20,7 +20,7 @@ Driver::Driver(Communicator& communicator, const std::vector<Synchronizer::Tenso
       run_(communicator, gpu_, is_elastic),
       phases_(checked_phases(run_)),
       parameter_of_(tensors.size(), none),
-      sent_before_(sent_bytes_of(communicator)) {
+      sent_before_(communicator.traffic().bytes) {
   for (std::size_t i = 0; i < run_.parameters.entries().size(); ++i)
     parameter_of_[run_.parameters.entries()[i].index] = i;
   if (!sync::is_bsp(phases_) && (options.reducer.stream || gpu_.has_gpu_tensors())) stage_through_host();
@@ -119,7 +119,7 @@ void Driver::request_stop() {
 SyncStatistics Driver::statistics() const {
   process_.require_owner("Synchronizer::statistics");
   SyncStatistics statistics = run_.statistics;
-  statistics.sent_bytes += sent_bytes_of(run_.world) - sent_before_;
+  statistics.sent_bytes += run_.world.traffic().bytes - sent_before_;
   return statistics;
 }
 
@@ -255,9 +255,9 @@ void Driver::stage_through_host() {
   if (std::exchange(run_.options.reducer.stream, std::nullopt))
     collectives::agreed(run_.world, [&] { gpu_.create_payload(Payload::size_for(run_)); });
   if (run_.world.rank() == 0)
-    run_.world.state().runtime().log.once(base::Level::warning,
-                                          "the method '{}' exchanges tensors of GPUs through host memory",
-                                          run_.options.method);
+    collectives::log_of(run_.world)
+        .once(base::Level::warning, "the method '{}' exchanges tensors of GPUs through host memory",
+              run_.options.method);
 }
 
 bool Driver::is_staged(const Request& request) const {

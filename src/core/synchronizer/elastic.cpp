@@ -122,7 +122,7 @@ Elastic::Meeting Elastic::meet() {
   const Run& run = driver_->run();
   // A request that came after the last exchange has not caused this meeting, and is left for the next one.
   std::array<int, 2> any{wants_stop_ && run.stopped ? 1 : 0, is_finishing_ ? 0 : 1};
-  run.world.allreduce(std::span<int>(any), Op::max, {.name = "reason for a meeting"});
+  run.world.allreduce(any, Op::max, {.name = "reason for a meeting"});
   const auto [stops, goes_on] = any;
   if (run.out_of_data && goes_on == 0) return Meeting::finish;
   if (stops != 0) return Meeting::stop;

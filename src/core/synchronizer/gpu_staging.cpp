@@ -11,7 +11,7 @@ GpuStaging::GpuStaging(Communicator& world, std::vector<Synchronizer::Tensor> te
       tensors_(std::move(tensors)),
       options_(std::move(options)),
       stream_(options_.reducer.stream.value_or(nullptr)) {
-  world.state().check_open("Synchronizer");  // CUDA does not survive a fork
+  collectives::state_of(world).check_open("Synchronizer");  // CUDA does not survive a fork
   bool lacks_values = false;
   for (std::size_t i = 0; i < tensors_.size(); ++i) {
     Synchronizer::Tensor& tensor = tensors_[i];
@@ -19,7 +19,7 @@ GpuStaging::GpuStaging(Communicator& world, std::vector<Synchronizer::Tensor> te
       lacks_values = true;
       if (tensor.role == Synchronizer::Role::parameter) may_round_parameters_ = true;
     }
-    if (!world.state().is_device_memory(std::as_bytes(tensor.values))) continue;
+    if (!collectives::state_of(world).is_device_memory(std::as_bytes(tensor.values))) continue;
     on_gpu_.resize(tensors_.size());
     on_gpu_[i] = tensor.values.data();
     tensor.count = std::exchange(tensor.values, {}).size();
@@ -37,14 +37,14 @@ GpuStaging::GpuStaging(Communicator& world, std::vector<Synchronizer::Tensor> te
 }
 
 void GpuStaging::create_payload(std::size_t count) {
-  collectives::DeviceBackend& gpu = world_.state().require_devices("a Synchronizer");
+  collectives::DeviceBackend& gpu = collectives::state_of(world_).require_devices("a Synchronizer");
   payload_ = gpu.allocate(count * sizeof(float));
   payload_count_ = count;
   gpu.zero(payload_.get(), count * sizeof(float), stream_);
 }
 
 void GpuStaging::copy(std::span<const float> from, float* to) const {
-  collectives::DeviceBackend& gpu = *world_.state().devices();
+  collectives::DeviceBackend& gpu = *collectives::state_of(world_).devices();
   gpu.copy(to, from.data(), from.size_bytes(), stream_);
   gpu.synchronize(stream_);
 }

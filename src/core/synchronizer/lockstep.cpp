@@ -285,7 +285,7 @@ class LockstepStepper final : public Stepper {
   /// No rank has data. They may have run out in different steps since the last exchange.
   void meet() {
     std::uint64_t last = run_.step;
-    run_.world.allreduce(std::span(&last, 1), Op::max, {.name = "last step"});
+    run_.world.allreduce(last, Op::max, {.name = "last step"});
     skip_to(last);
     read_announcements(0);
     run_.out_of_data = true;
@@ -375,7 +375,7 @@ class LockstepStepper final : public Stepper {
       run_.parameters.read(0, mean_);
     else
       std::ranges::fill(mean_, 0.0F);
-    run_.world.allreduce(std::span(mean_), Op::sum, {.name = "parameters"});
+    run_.world.allreduce(mean_, Op::sum, {.name = "parameters"});
     if (!base::all_finite(mean_)) throw_divergence(run_);
     simd::divide(mean_, static_cast<std::uint64_t>(announcements_.back().wait().weight));
     return mean_;
@@ -396,7 +396,9 @@ class LockstepStepper final : public Stepper {
     const sync::Peers peers = policy_.graph(run_.step);
     const auto models = std::make_shared<partial_collectives::NeighborModels>();
     models->mine = run_.parameters.read_all();
-    Work(partial_collectives::start_neighbor_exchange(run_.world.state(), run_.step, peers, models)).wait();
+    Work(partial_collectives::start_neighbor_exchange(collectives::state_of(run_.world), run_.step, peers,
+                                                      models))
+        .wait();
     const std::size_t count = models->mine.size();
     std::vector<const float*> replicas;
     for (std::size_t i = 0; i < peers.from.size(); ++i) replicas.push_back(models->theirs.data() + i * count);

@@ -6,7 +6,7 @@
 
 #include "base/error.hpp"
 #include "base/finite.hpp"
-#include "collectives/communicator_state.hpp"
+#include "collectives/internal.hpp"
 #include "partial_collectives/quorum_rounds.hpp"
 #include "simd/simd.hpp"
 #include "synchronizer/stepper.hpp"
@@ -41,7 +41,7 @@ std::optional<double> mean_staleness(const Round& round) {
 class CompressedRounds {
  public:
   explicit CompressedRounds(const Run& run)
-      : communicator_(run.world.state().split_internally(0)),
+      : communicator_(collectives::split_internally(run.world, 0)),
         reducer_(make_gradient_reducer(run, communicator_)),
         parameters_(run.parameters.entries().size() + 1) {}
 
@@ -60,7 +60,7 @@ class CompressedRounds {
 
   /// Returns the bytes that were sent since the last call.
   std::uint64_t take_sent_bytes() {
-    const std::uint64_t sent = sent_bytes_of(communicator_);
+    const std::uint64_t sent = communicator_.traffic().bytes;
     return sent - std::exchange(sent_bytes_, sent);
   }
 

@@ -100,7 +100,7 @@ class RegistryLink {
   /// Gives all ranks the model that rank 0 has pulled. Collective.
   void share_from_rank_0() {
     broadcast(run_.world, run_.parameters, std::array{run_.parameters.all()}, "model of the registry");
-    run_.world.broadcast(std::span(&version_, 1), 0, {.name = "version of the model"});
+    run_.world.broadcast(version_, 0, {.name = "version of the model"});
     if (policy_.proximal > 0) pulled_ = run_.parameters.read_all();
     if (!own_registry_) return;
     for (const std::string& line : own_registry_->take_lines()) run_.journal(line);
@@ -112,7 +112,7 @@ class RegistryLink {
     std::string address;
     collectives::agreed(run_.world, [&] {
       base::require(
-          run_.world.state().topology().nodes() <= 1,
+          run_.world.node_count() <= 1,
           "the method registry on several nodes needs a common registry: start tutti registry on one of "
           "them, and use registry:address=HOST:PORT");
       if (run_.world.rank() == 0) address = own_registry_.emplace(policy_).address();
@@ -184,7 +184,10 @@ class JobClientStepper final : public Stepper {
 class RankClientStepper final : public Stepper {
  public:
   RankClientStepper(Run& run, const sync::RegistryPolicy& policy)
-      : run_(run), policy_(policy), link_(run, policy), signals_(run.world.state().split_internally(0)) {
+      : run_(run),
+        policy_(policy),
+        link_(run, policy),
+        signals_(collectives::split_internally(run.world, 0)) {
     if (run.world.size() > 1) run.replicas = Replicas::optimizers_differ;
     begin_part();
   }
@@ -250,12 +253,12 @@ class RankClientStepper final : public Stepper {
     first_version_ = link_.version();
     ++part_;
     has_begun_part_ = false;
-    stop_signal_ =
-        Work(signals_.state().mailbox().receive("request to stop", {}, std::nullopt, part_, {}, Seconds(0)));
+    stop_signal_ = Work(collectives::state_of(signals_).mailbox().receive("request to stop", {}, std::nullopt,
+                                                                          part_, {}, Seconds(0)));
   }
 
   void signal_stop() {
-    collectives::CommunicatorState& signals = signals_.state();
+    collectives::CommunicatorState& signals = collectives::state_of(signals_);
     for (Rank rank = 0; rank < signals.size(); ++rank) {
       if (rank != signals.rank())
         Work(signals.mailbox().send("request to stop", {}, rank, part_, signals.timeout()));
@@ -276,8 +279,7 @@ class RankClientStepper final : public Stepper {
   void meet(std::uint64_t step, std::uint64_t until) {
     if (run_.stop_requested) signal_stop();
     std::array<std::uint64_t, 2> step_and_stop{step, run_.stop_requested ? 1U : 0U};
-    run_.world.allreduce(std::span<std::uint64_t>(step_and_stop), Op::max,
-                         {.name = "clients of the registry"});
+    run_.world.allreduce(step_and_stop, Op::max, {.name = "clients of the registry"});
     run_.step = step_and_stop[0];
     run_.stopped = step_and_stop[1] != 0;
     run_.out_of_data = !run_.stopped && run_.step < until;

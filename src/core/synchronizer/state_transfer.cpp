@@ -65,8 +65,7 @@ Received send_state(Communicator& group, const Run& run, std::vector<SyncState::
 std::uint64_t transfer_state(const Run& run, PortableState& own) {
   Communicator& world = run.world;
   const Summary mine = summary_of(run, own.state);
-  std::vector<Summary> all(static_cast<std::size_t>(world.size()));
-  world.allgather(&mine, all.data(), sizeof mine, DType::u8, {.name = "state: summary"});
+  std::vector<Summary> all = world.allgather_value(mine, {.name = "state: summary"});
   const Summary& newest = *std::ranges::max_element(
       all, {}, [](const Summary& each) { return std::pair(each.merges, each.step); });
   const auto source = static_cast<Rank>(&newest - all.data());
@@ -87,7 +86,7 @@ std::uint64_t transfer_state(const Run& run, PortableState& own) {
     const bool takes_part = receives || world.rank() == source;
     Communicator group = world.split(takes_part ? 0 : 1, world.rank() == source ? 0 : 1);
     if (takes_part) received = send_state(group, run, own.state.arrays);
-    sent_bytes = sent_bytes_of(group);
+    sent_bytes = group.traffic().bytes;
   }
 
   if (receives) {

@@ -29,7 +29,7 @@ Run::Run(Communicator& communicator, const GpuStaging& program, bool elastic)
       optimizer(program.tensors(), {Tensors::Role::momentum, Tensors::Role::second_moment}, options),
       may_round(program.may_round_parameters()),
       is_elastic(elastic),
-      trace(communicator.state().trace()),
+      trace(collectives::state_of(communicator).trace()),
       has_codec_state(!options.reducer.codec.empty()),
       global_samples(static_cast<std::uint64_t>(communicator.size())) {}
 
@@ -148,11 +148,6 @@ bool Stepper::is_late(Seconds wait) {
 std::size_t max_queued_rounds(const Run& run) {
   const std::size_t result_bytes = Payload::size_for(run) * sizeof(float);
   return std::clamp<std::size_t>(run.options.max_queued_bytes / result_bytes, 4, 32);
-}
-
-std::uint64_t sent_bytes_of(Communicator& communicator) {
-  const std::scoped_lock lock(communicator.state().runtime().progress->lock());
-  return communicator.state().traffic().bytes;
 }
 
 void scale_momentum(const Run& run, float factor) {

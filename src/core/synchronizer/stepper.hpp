@@ -232,9 +232,6 @@ std::unique_ptr<Stepper> make_stepper(Run& run, sync::RegistryPolicy& policy);
 /// Returns how many results of rounds a slow rank may leave in its queue; see SyncOptions::max_queued_bytes.
 std::size_t max_queued_rounds(const Run& run);
 
-/// Returns the bytes that this rank has sent on a communicator, whose operations may be in flight.
-std::uint64_t sent_bytes_of(Communicator& communicator);
-
 /// Sets the momentum of the optimizer to `factor` times its value.
 void scale_momentum(const Run& run, float factor);
 

@@ -128,7 +128,7 @@ std::vector<base::Range> differing_ranges(Communicator& world, const Tensors& te
   std::vector<std::uint64_t> extremes = tensors.hashes();
   const std::size_t count = extremes.size();
   for (std::size_t i = 0; i < count; ++i) extremes.push_back(~extremes[i]);
-  world.allreduce(std::span(extremes), Op::max, {.name = "hashes of tensors"});
+  world.allreduce(extremes, Op::max, {.name = "hashes of tensors"});
   std::vector<base::Range> ranges;
   for (std::size_t i = 0; i < count; ++i) {
     if (extremes[i] == ~extremes[count + i]) continue;
@@ -158,7 +158,7 @@ void broadcast_to_copies(Communicator& world, const Tensors& tensors, std::span<
   for_each_piece(ranges, [&](base::Range range) {
     TensorValues piece{&tensors, range.first, std::vector<float>(range.size())};
     if (world.rank() == 0) tensors.read(range.first, piece.values);
-    world.broadcast(std::span(piece.values), 0, {.name = "state: tensors"});
+    world.broadcast(piece.values, 0, {.name = "state: tensors"});
     if (world.rank() != 0) received.push_back(std::move(piece));
   });
 }

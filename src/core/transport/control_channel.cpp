@@ -23,8 +23,8 @@ struct ControlChannel::Data {
   std::array<char, 2000> text{};
 };
 
-ControlChannel::ControlChannel() {
-  mpi_check(MPI_Comm_dup(MPI_COMM_WORLD, &comm_), "MPI_Comm_dup");
+ControlChannel::ControlChannel(MPI_Comm world) {
+  mpi_check(MPI_Comm_dup(world, &comm_), "MPI_Comm_dup");
   mpi_check(MPI_Comm_set_errhandler(comm_, MPI_ERRORS_RETURN), "MPI_Comm_set_errhandler");
 }
 

@@ -20,12 +20,15 @@ namespace tutti::transport {
 /// communicator with the same context ID. Not thread-safe: callers hold the progress lock.
 class ControlChannel : private base::NonCopyable {
  public:
-  /// Collective over MPI_COMM_WORLD.
-  ControlChannel();
+  /// Collective over `world`, the processes of the session.
+  explicit ControlChannel(MPI_Comm world);
   ~ControlChannel();
 
+  /// A communicator with the ranks of the session.
+  MPI_Comm world() const { return comm_; }
+
   /// Sends a message about the communicator with this identity. `to` contains the receivers, as ranks in
-  /// MPI_COMM_WORLD. Does not wait, and ignores errors. An inquiry or answer is omitted while an earlier
+  /// the session. Does not wait, and ignores errors. An inquiry or answer is omitted while an earlier
   /// one to the same rank about the same communicator is still being sent.
   void send(const std::vector<Rank>& to, std::uint64_t identity, const ControlMessage& message) noexcept;
   /// Returns the next message about this communicator, if one has arrived.

@@ -143,11 +143,15 @@ std::optional<NetworkCost> Job::measure_network(Transport& world) const {
   return cost;
 }
 
-std::unique_ptr<Job> start_job(int* argc, char*** argv, Seconds start_limit) {
+std::unique_ptr<Job> start_job(int* argc, char*** argv, Seconds start_limit,
+                               std::optional<int> mpi_communicator) {
+  base::require(!mpi_communicator || program_uses_mpi(),
+                "an MPI communicator was given, but MPI is not initialized; call MPI_Init first");
   const base::LaunchHint hint = base::launch_hint();
   base::raise_descriptor_limit();
   if (!program_uses_mpi()) base::require_usable_variables(hint);
-  if (program_uses_mpi() || (hint.size && !hint.uses_store)) return start_mpi(argc, argv, start_limit);
+  if (program_uses_mpi() || (hint.size && !hint.uses_store))
+    return start_mpi(argc, argv, start_limit, mpi_communicator);
   return start_tcp_job(hint, start_limit);
 }
 

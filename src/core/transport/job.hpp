@@ -123,7 +123,7 @@ class Job : private base::NonCopyable {
   /// network, 0.1 s at 100 Mbit/s, and about ten round trips on a long link. Collective.
   virtual std::optional<NetworkCost> measure_network(Transport& world) const;
 
-  /// Creates a transport for all ranks. With MPI it uses a duplicate of MPI_COMM_WORLD. Destroy it before
+  /// Creates a transport for all ranks. With MPI it uses a communicator of its own. Destroy it before
   /// this object. Collective.
   virtual std::unique_ptr<Transport> make_world_transport() const = 0;
 
@@ -162,10 +162,11 @@ class Job : private base::NonCopyable {
 ///
 /// Throws TimeoutError with advice about the network if the processes have not met after `start_limit`. If
 /// that is 0, the limit is one minute for MPI, and five for TCP. See start_mpi() and start_tcp_job().
-std::unique_ptr<Job> start_job(int* argc, char*** argv, Seconds start_limit);
+std::unique_ptr<Job> start_job(int* argc, char*** argv, Seconds start_limit,
+                               std::optional<int> mpi_communicator = {});
 
 /// Starts the use of MPI. If the program has not initialized MPI, this does so with MPI_THREAD_SERIALIZED.
-/// Both pointers may be null, as in MPI_Init_thread. Collective.
+/// Both pointers may be null, as in MPI_Init_thread. `mpi_communicator` is as in SessionOptions. Collective.
 ///
 /// The MPI library is the one that the program has loaded, else that of the launcher, else any. Everything
 /// that calls MPI is in modules, one for each MPI library, and the first call loads the module.
@@ -177,7 +178,8 @@ std::unique_ptr<Job> start_job(int* argc, char*** argv, Seconds start_limit);
 /// All ranks first meet in a barrier. If they have not met after `start_limit`, it throws TimeoutError.
 /// Without a limit, a program that has initialized MPI only gets a warning after a minute: it may create its
 /// session late on some ranks.
-std::unique_ptr<Job> start_mpi(int* argc, char*** argv, Seconds start_limit);
+std::unique_ptr<Job> start_mpi(int* argc, char*** argv, Seconds start_limit,
+                               std::optional<int> mpi_communicator = {});
 
 /// Whether this program has initialized MPI. It does not load an MPI library.
 bool program_uses_mpi();

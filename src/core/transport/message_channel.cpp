@@ -28,8 +28,8 @@ struct MessageChannel::Transfer {
   std::vector<MPI_Request> requests = {};  ///< those that are not complete
 };
 
-MessageChannel::MessageChannel() {
-  mpi_check(MPI_Comm_dup(MPI_COMM_WORLD, &comm_), "MPI_Comm_dup");
+MessageChannel::MessageChannel(MPI_Comm world) {
+  mpi_check(MPI_Comm_dup(world, &comm_), "MPI_Comm_dup");
   mpi_check(MPI_Comm_set_errhandler(comm_, MPI_ERRORS_RETURN), "MPI_Comm_set_errhandler");
 }
 

@@ -15,7 +15,7 @@
 namespace tutti::transport {
 
 /// Carries the point-to-point messages over MPI, for all communicators of a session. Ranks are those of
-/// MPI_COMM_WORLD, and `identity` names the communicator, as in ControlChannel. Callers hold the progress
+/// the session, and `identity` names the communicator, as in ControlChannel. Callers hold the progress
 /// lock.
 ///
 /// It has an MPI communicator of its own, which is never freed. A message may still be on its way when its
@@ -27,8 +27,8 @@ class MessageChannel : private base::NonCopyable {
  public:
   struct Transfer;
 
-  /// Collective over MPI_COMM_WORLD.
-  MessageChannel();
+  /// Collective over `world`, the processes of the session.
+  explicit MessageChannel(MPI_Comm world);
   ~MessageChannel();
 
   /// Starts a send. It continues if the result is dropped.

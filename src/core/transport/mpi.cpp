@@ -94,11 +94,11 @@ std::vector<std::string> gather_locations(MPI_Comm comm, Rank size) {
   return places;
 }
 
-std::vector<Rank> ranks_in_world(MPI_Comm comm, Rank size) {
+std::vector<Rank> ranks_in_world(MPI_Comm comm, Rank size, MPI_Comm all) {
   MPI_Group group = MPI_GROUP_NULL;
   MPI_Group world = MPI_GROUP_NULL;
   mpi_check(MPI_Comm_group(comm, &group), "MPI_Comm_group");
-  mpi_check(MPI_Comm_group(MPI_COMM_WORLD, &world), "MPI_Comm_group");
+  mpi_check(MPI_Comm_group(all, &world), "MPI_Comm_group");
   std::vector<Rank> ranks(static_cast<std::size_t>(size));
   std::iota(ranks.begin(), ranks.end(), 0);
   std::vector<Rank> world_ranks(ranks.size());
@@ -111,10 +111,21 @@ std::vector<Rank> ranks_in_world(MPI_Comm comm, Rank size) {
 
 namespace {
 
+MPI_Comm intracommunicator(int fortran_handle) {
+  MPI_Comm comm = MPI_Comm_f2c(fortran_handle);
+  base::require(comm != MPI_COMM_NULL && comm != MPI_Comm{},
+                "the MPI communicator is null or was freed; only its members may start tutti on it");
+  int is_inter = 0;
+  mpi_check(MPI_Comm_test_inter(comm, &is_inter), "MPI_Comm_test_inter");
+  base::require(is_inter == 0,
+                "the MPI communicator is an intercommunicator; pass the result of MPI_Intercomm_merge");
+  return comm;
+}
+
 /// Implements Job with calls to MPI.
 class Environment final : public Job {
  public:
-  Environment(int* argc, char*** argv, Seconds start_limit) {
+  Environment(int* argc, char*** argv, Seconds start_limit, std::optional<int> communicator) {
     base::require(!is_finalized(),
                   "cannot create a tutti::Session: "
                   "MPI was already finalized, and a process can initialize it only once");
@@ -128,19 +139,22 @@ class Environment final : public Job {
       mpi_check(MPI_Query_thread(&provided), "MPI_Query_thread");
     }
     level_ = level_from(provided);
-    mpi_check(MPI_Comm_rank(MPI_COMM_WORLD, &rank_), "MPI_Comm_rank");
-    mpi_check(MPI_Comm_size(MPI_COMM_WORLD, &size_), "MPI_Comm_size");
+    if (communicator) world_ = intracommunicator(*communicator);
+    mpi_check(MPI_Comm_rank(world_, &rank_), "MPI_Comm_rank");
+    mpi_check(MPI_Comm_size(world_, &size_), "MPI_Comm_size");
     library_ = library_version();
     claim();
     ignore_broken_pipes();
     if (size_ > 1) meet(start_limit);
+    // The program may free its communicator. MPI_Comm_dup has no timeout, so the ranks have met first.
+    if (world_ != MPI_COMM_WORLD) mpi_check(MPI_Comm_dup(world_, &world_), "MPI_Comm_dup");
     MPI_Comm node = MPI_COMM_NULL;
-    mpi_check(MPI_Comm_split_type(MPI_COMM_WORLD, MPI_COMM_TYPE_SHARED, 0, MPI_INFO_NULL, &node),
+    mpi_check(MPI_Comm_split_type(world_, MPI_COMM_TYPE_SHARED, 0, MPI_INFO_NULL, &node),
               "MPI_Comm_split_type");
     Rank first = rank_;
     mpi_check(MPI_Bcast(&first, 1, MPI_INT, 0, node), "MPI_Bcast");
     nodes_.resize(static_cast<std::size_t>(size_));
-    mpi_check(MPI_Allgather(&first, 1, MPI_INT, nodes_.data(), 1, MPI_INT, MPI_COMM_WORLD), "MPI_Allgather");
+    mpi_check(MPI_Allgather(&first, 1, MPI_INT, nodes_.data(), 1, MPI_INT, world_), "MPI_Allgather");
     base::ProcessorMask mask = base::usable_processor_mask();
     mpi_check(
         MPI_Allreduce(MPI_IN_PLACE, mask.data(), static_cast<int>(mask.size()), MPI_UINT64_T, MPI_BOR, node),
@@ -197,6 +211,7 @@ class Environment final : public Job {
   ~Environment() override {
     const bool finalized = is_finalized();
     if (!finalized) MPI_Comm_set_name(MPI_COMM_SELF, name_before_.c_str());
+    if (!finalized && world_ != MPI_COMM_WORLD && !has_open_barrier_) MPI_Comm_free(&world_);
     // If this object initialized MPI but does not finalize it, the process ends because of an error. Then the
     // other processes must not take its end for an orderly one.
     if (watch_ && finalizes_ == initialized_here_) watch_->leave();
@@ -206,41 +221,44 @@ class Environment final : public Job {
 
   bool barrier_unless(const std::function<bool()>& stop) const override {
     MPI_Request request = MPI_REQUEST_NULL;
-    if (MPI_Ibarrier(MPI_COMM_WORLD, &request) != MPI_SUCCESS) return false;
+    if (MPI_Ibarrier(world_, &request) != MPI_SUCCESS) return false;
     base::Backoff backoff(base::BackoffLimits{});
     for (;;) {
       int done = 0;
       if (MPI_Test(&request, &done, MPI_STATUS_IGNORE) != MPI_SUCCESS) return false;
       if (done != 0) return true;
-      if (stop()) return false;
+      if (stop()) {
+        has_open_barrier_ = true;
+        return false;
+      }
       backoff.wait_once();
     }
   }
 
   void minimize(std::span<std::int64_t> values) const override {
     mpi_check(MPI_Allreduce(MPI_IN_PLACE, values.data(), static_cast<int>(values.size()), MPI_INT64_T,
-                            MPI_MIN, MPI_COMM_WORLD),
+                            MPI_MIN, world_),
               "MPI_Allreduce");
   }
 
   std::string broadcast(const std::string& mine, Rank root) const override {
     std::string text = mine;
     int length = static_cast<int>(text.size());
-    mpi_check(MPI_Bcast(&length, 1, MPI_INT, root, MPI_COMM_WORLD), "MPI_Bcast");
+    mpi_check(MPI_Bcast(&length, 1, MPI_INT, root, world_), "MPI_Bcast");
     text.resize(static_cast<std::size_t>(length));
-    mpi_check(MPI_Bcast(text.data(), length, MPI_CHAR, root, MPI_COMM_WORLD), "MPI_Bcast");
+    mpi_check(MPI_Bcast(text.data(), length, MPI_CHAR, root, world_), "MPI_Bcast");
     return text;
   }
 
   std::unique_ptr<Transport> make_world_transport() const override {
     MPI_Comm duplicate = MPI_COMM_NULL;
-    mpi_check(MPI_Comm_dup(MPI_COMM_WORLD, &duplicate), "MPI_Comm_dup");
+    mpi_check(MPI_Comm_dup(world_, &duplicate), "MPI_Comm_dup");
     std::uint64_t identity =
         static_cast<std::uint64_t>(std::chrono::steady_clock::now().time_since_epoch().count());
     mpi_check(MPI_Bcast(&identity, 1, MPI_UINT64_T, 0, duplicate), "MPI_Bcast");
     return make_mpi_transport(
         duplicate, identity,
-        {std::make_shared<ControlChannel>(), std::make_shared<MessageChannel>(), watch_});
+        {std::make_shared<ControlChannel>(world_), std::make_shared<MessageChannel>(world_), watch_});
   }
 
   bool supports_gpu_memory() const override {
@@ -281,7 +299,7 @@ class Environment final : public Job {
     const int width = 1 - smallest(-static_cast<int>(mine.size()));  // with the null character
     mine.resize(static_cast<std::size_t>(width));
     std::vector<char> all(mine.size() * static_cast<std::size_t>(size_));
-    mpi_check(MPI_Allgather(mine.data(), width, MPI_CHAR, all.data(), width, MPI_CHAR, MPI_COMM_WORLD),
+    mpi_check(MPI_Allgather(mine.data(), width, MPI_CHAR, all.data(), width, MPI_CHAR, world_),
               "MPI_Allgather");
     std::vector<std::string> strings;
     for (std::size_t at = 0; at < all.size(); at += mine.size()) strings.emplace_back(&all[at]);
@@ -297,8 +315,7 @@ class Environment final : public Job {
     constexpr int probe_bytes = 32 << 10;
     MPI_Comm firsts = MPI_COMM_NULL;
     const auto before = base::received_bytes_by_address();
-    mpi_check(MPI_Comm_split(MPI_COMM_WORLD, rank_ == node() ? 0 : MPI_UNDEFINED, rank_, &firsts),
-              "MPI_Comm_split");
+    mpi_check(MPI_Comm_split(world_, rank_ == node() ? 0 : MPI_UNDEFINED, rank_, &firsts), "MPI_Comm_split");
     if (firsts == MPI_COMM_NULL) return "";
     int index = 0;
     int nodes = 0;
@@ -373,15 +390,18 @@ class Environment final : public Job {
     mpi_check(MPI_Comm_set_name(MPI_COMM_SELF, claimed_name), "MPI_Comm_set_name");
   }
 
-  std::string name_before_;            ///< name of MPI_COMM_SELF before claim() changed it
-  bool ignores_broken_pipes_ = false;  ///< whether the constructor has changed the action of SIGPIPE
+  MPI_Comm world_ = MPI_COMM_WORLD;        ///< the processes of the session
+  mutable bool has_open_barrier_ = false;  ///< whether barrier_unless() has given up
+  std::string name_before_;                ///< name of MPI_COMM_SELF before claim() changed it
+  bool ignores_broken_pipes_ = false;      ///< whether the constructor has changed the action of SIGPIPE
 };
 
 }  // namespace
 
 /// The only function that a module exports. The caller owns the result.
-extern "C" TUTTI_API Job* tutti_start_mpi(int* argc, char*** argv, const Seconds& start_limit) {
-  return std::make_unique<Environment>(argc, argv, start_limit).release();
+extern "C" TUTTI_API Job* tutti_start_mpi(int* argc, char*** argv, const Seconds& start_limit,
+                                          const std::optional<int>& communicator) {
+  return std::make_unique<Environment>(argc, argv, start_limit, communicator).release();
 }
 
 }  // namespace tutti::transport

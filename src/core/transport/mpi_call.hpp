@@ -33,8 +33,8 @@ bool is_finalized();
 /// Returns the host and the process ID of every rank as text. Collective.
 std::vector<std::string> gather_locations(MPI_Comm comm, Rank size);
 
-/// Returns the rank in MPI_COMM_WORLD of each rank of a communicator.
-std::vector<Rank> ranks_in_world(MPI_Comm comm, Rank size);
+/// Returns the rank in `all` of each rank of `comm`.
+std::vector<Rank> ranks_in_world(MPI_Comm comm, Rank size, MPI_Comm all);
 
 /// Memory that MPI may still access; see Transport::keep_alive().
 using Parked = std::vector<std::shared_ptr<const void>>;

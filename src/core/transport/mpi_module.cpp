@@ -23,7 +23,8 @@ constexpr std::array families{
     MpiFamily{"MPICH", "libtutti-mpi-mpich.so", "MPIR_Dup_fn"},
 };
 
-using Start = Job*(int* argc, char*** argv, const Seconds& start_limit);
+using Start = Job*(int* argc, char*** argv, const Seconds& start_limit,
+                   const std::optional<int>& communicator);
 
 /// The module that this process uses.
 struct LoadedModule {
@@ -77,10 +78,12 @@ bool program_uses_mpi() {
   return query != nullptr && query(&initialized) == 0 && initialized != 0;
 }
 
-std::unique_ptr<Job> start_mpi(int* argc, char*** argv, Seconds start_limit) {
+std::unique_ptr<Job> start_mpi(int* argc, char*** argv, Seconds start_limit,
+                               std::optional<int> mpi_communicator) {
   static const LoadedModule module = load_module();
-  std::unique_ptr<Job> mpi(module.start(argc, argv, start_limit));
-  base::require_same_size(base::launch_hint(), mpi->size(), mpi->library() + module.report);
+  std::unique_ptr<Job> mpi(module.start(argc, argv, start_limit, mpi_communicator));
+  if (!mpi_communicator)
+    base::require_same_size(base::launch_hint(), mpi->size(), mpi->library() + module.report);
   mpi->start_watch();
   return mpi;
 }

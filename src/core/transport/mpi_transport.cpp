@@ -66,7 +66,8 @@ class MpiTransport final : public Transport {
     mpi_check(MPI_Comm_size(comm_, &size_), "MPI_Comm_size");
     int* upper = nullptr;
     int found = 0;
-    mpi_check(MPI_Comm_get_attr(comm_, MPI_TAG_UB, static_cast<void*>(&upper), &found), "MPI_Comm_get_attr");
+    mpi_check(MPI_Comm_get_attr(MPI_COMM_WORLD, MPI_TAG_UB, static_cast<void*>(&upper), &found),
+              "MPI_Comm_get_attr");
     const std::uint32_t last_tag = found != 0 ? static_cast<std::uint32_t>(*upper) : 32767U;
     sequence_count_ = std::clamp(last_tag / 1024, sequence_window + 1, 4096U);
     notice_tag_ = static_cast<int>(sequence_count_ * segment_window * channel_limit);
@@ -75,7 +76,7 @@ class MpiTransport final : public Transport {
     links_.messages->open(identity_);  // before the collective call below, after which the others may send
     locations_ = gather_locations(comm_, size_);
     contacted_.resize(locations_.size());
-    world_ranks_ = ranks_in_world(comm_, size_);
+    world_ranks_ = ranks_in_world(comm_, size_, links_.control->world());
     native_ = make_mpi_collectives(comm_);
   }
 
@@ -462,7 +463,7 @@ class MpiTransport final : public Transport {
   MPI_Comm comm_;
   std::uint64_t identity_;  ///< the same on all ranks; differs from that of other communicators
   SessionLinks links_;
-  std::vector<Rank> world_ranks_;  ///< the rank in MPI_COMM_WORLD of each rank
+  std::vector<Rank> world_ranks_;  ///< the rank in the session of each rank
   std::uint64_t splits_ = 0;       ///< number of calls of split()
   Rank rank_ = 0;
   Rank size_ = 1;

@@ -40,12 +40,6 @@ inline constexpr std::uint32_t sequence_window = 64;
 inline constexpr std::uint32_t segment_window = 64;
 inline constexpr std::uint32_t channel_limit = 4;
 
-/// Amount of payload that a rank has sent so far. Headers and control messages do not count.
-struct Traffic {
-  std::uint64_t messages = 0;
-  std::uint64_t bytes = 0;
-};
-
 /// Handle of a posted send or receive. It is valid until test() returns true or cancel() is called.
 using RequestId = std::uint32_t;
 

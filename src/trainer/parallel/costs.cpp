@@ -94,7 +94,7 @@ CostCurve measure_collective(Communicator& world, const base::Clock& clock,
     const double begin = clock.now().count();
     for (int i = 0; i < calls; ++i) call(values);
     double seconds = (clock.now().count() - begin) / calls;
-    world.allreduce(std::span(&seconds, 1), Op::average, {.name = "measured duration"});
+    world.allreduce(seconds, Op::average, {.name = "measured duration"});
     curve.add(static_cast<double>(values.size() * sizeof(float)), seconds);
     if (seconds * factor > most_seconds) break;
   }
@@ -114,7 +114,7 @@ std::vector<LayerCost> measure_layers(Communicator& world, const base::Clock& cl
   }
   std::vector<double> seconds;
   for (const LayerCost& cost : costs) seconds.insert(seconds.end(), {cost.forward, cost.backward});
-  world.allreduce(std::span(seconds), Op::average, {.name = "measured durations"});
+  world.allreduce(seconds, Op::average, {.name = "measured durations"});
   for (std::size_t i = 0; i < costs.size(); ++i) costs[i] = {seconds[2 * i], seconds[2 * i + 1]};
   return costs;
 }

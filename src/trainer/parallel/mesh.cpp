@@ -5,7 +5,6 @@
 #include <numeric>
 
 #include "base/range.hpp"
-#include "collectives/communicator_state.hpp"
 
 namespace tutti::parallel {
 namespace {
@@ -32,10 +31,7 @@ class Mesh::Border final : public model::Layer<T> {
     std::vector<std::size_t>& samples = mesh_.samples_;
     if (!shape_.gathers_samples) return samples[static_cast<std::size_t>(mesh_.grid_.rank())];
     samples.resize(static_cast<std::size_t>(mesh_.grid_.size()));
-    mesh_.timed([&] {
-      mesh_.grid_.allgather(std::span<const std::size_t>(&batch, 1), std::span(samples),
-                            {.name = "batch sizes"});
-    });
+    mesh_.timed([&] { mesh_.grid_.allgather(batch, samples, {.name = "batch sizes"}); });
     return std::accumulate(samples.begin(), samples.end(), std::size_t{0});
   }
 
@@ -61,7 +57,7 @@ class Mesh::Border final : public model::Layer<T> {
     for (std::size_t& count : counts) count *= shape_.width;
     const std::size_t samples = all.size() / part_;
     buffer_.resize(samples * shape_.width);
-    mesh_.timed([&] { mesh_.grid_.allgatherv(own, std::span(buffer_), counts, {.name = "samples"}); });
+    mesh_.timed([&] { mesh_.grid_.allgatherv(own, buffer_, counts, {.name = "samples"}); });
     const std::size_t own_columns = part_ / shape_.steps;
     copy_columns(buffer_.data() + shape_.features.index * own_columns, shape_.width / shape_.steps,
                  all.data(), own_columns, samples * shape_.steps, own_columns);
@@ -140,7 +136,7 @@ std::string Mesh::description(std::size_t samples) const {
 std::uint64_t Mesh::sent_bytes() {
   std::uint64_t bytes = 0;
   for (Communicator* const part : {&everyone_, &copies_, &grid_, &axes_[0], &axes_[1]})
-    bytes += part->state().traffic().bytes;
+    bytes += part->traffic().bytes;
   return bytes;
 }
 

@@ -8,7 +8,6 @@
 
 #include "base/error.hpp"
 #include "base/range.hpp"
-#include "collectives/communicator_state.hpp"
 
 namespace tutti::parallel {
 namespace {
@@ -229,19 +228,18 @@ void Pipeline::require_constrained(std::span<const float> parameters) const {
 std::optional<double> Pipeline::largest_error() {
   if (stages_.stages.size() == 1 || (!subspace_ && !codec_)) return std::nullopt;
   double largest = largest_error_;
-  world().allreduce(std::span(&largest, 1), Op::max, {.name = "largest error"});
+  world().allreduce(largest, Op::max, {.name = "largest error"});
   return largest;
 }
 
 std::uint64_t Pipeline::sent_bytes() {
-  std::uint64_t bytes = copies_.state().traffic().bytes;
-  for (Communicator& pair : pairs_) bytes += pair.state().traffic().bytes;
+  std::uint64_t bytes = copies_.traffic().bytes;
+  for (Communicator& pair : pairs_) bytes += pair.traffic().bytes;
   return bytes;
 }
 
 void Pipeline::start(Communicator& pair, Message& message, Rank sender) {
-  message.work = pair.broadcast_async(message.bytes.data(), message.bytes.size(), DType::u8, sender,
-                                      {.name = "activations"});
+  message.work = pair.broadcast_async(message.bytes, sender, {.name = "activations"});
 }
 
 void Pipeline::send(Communicator& pair, Message& message, std::span<const float> values,

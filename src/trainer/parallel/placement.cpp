@@ -5,7 +5,7 @@
 #include <cstring>
 #include <utility>
 
-#include "collectives/communicator_state.hpp"
+#include "collectives/internal.hpp"
 
 namespace tutti::parallel {
 
@@ -19,7 +19,7 @@ Placement::Placement(Communicator& world, const base::Clock& clock, const model:
       first_(first) {}
 
 Communicator Placement::split(Rank color) const {
-  return Communicator(world_.state().split_internally(color));
+  return collectives::split_internally(world_, color);
 }
 
 template <class Each>
@@ -51,7 +51,7 @@ void Placement::assemble(std::span<const float> own, const base::ByteWriter& wri
     };
     copy_own();
     // Ranks without a value pass 0, so the largest bit pattern is that of the ranks that have it.
-    world_.allreduce(std::span(piece), Op::max, {.name = "whole model"});
+    world_.allreduce(piece, Op::max, {.name = "whole model"});
     copy_own();
     write(std::as_bytes(std::span(piece)));
   }

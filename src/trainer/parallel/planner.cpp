@@ -81,7 +81,7 @@ Planner::Planner(const Run& run) : run_(run) {
   const double begin = run.clock.now().count();
   for (std::size_t step = 1; step <= 4; ++step) optimizer->apply(parameters, gradient, 0, step);
   update_ = (run.clock.now().count() - begin) / 4 / static_cast<double>(parameters.size());
-  run.world.allreduce(std::span(&update_, 1), Op::average, {.name = "measured duration"});
+  run.world.allreduce(update_, Op::average, {.name = "measured duration"});
   if (divisible_.find('b') == std::string::npos) return;
   for (Rank rows = 2; rows <= ranks; ++rows) {
     for (Rank columns = 1; columns <= rows && columns <= ranks / rows; ++columns) {
@@ -92,7 +92,7 @@ Planner::Planner(const Run& run) : run_(run) {
 
 bool Planner::stopped() const {
   float stop = run_.stop_requested && run_.stop_requested() ? 1 : 0;
-  run_.world.allreduce(std::span(&stop, 1), Op::max, {.name = "request to stop"});
+  run_.world.allreduce(stop, Op::max, {.name = "request to stop"});
   return stop > 0;
 }
 
@@ -118,8 +118,7 @@ void Planner::measure(Layout layout) {
     std::vector<float> own;
     return measure_collective(run_.world, run_.clock, [&](std::span<float> values) {
       own.resize(values.size() / static_cast<std::size_t>(ranks.size()));
-      ranks.allgather(std::span<const float>(own),
-                      values.first(own.size() * static_cast<std::size_t>(ranks.size())));
+      ranks.allgather(own, values.first(own.size() * static_cast<std::size_t>(ranks.size())));
     });
   };
   for (const std::uint32_t axis : {0U, 1U, whole_grid}) {
@@ -228,7 +227,7 @@ double Planner::try_out(const Layout& layout) const {
     sums.wait();
     optimizer->apply(parameters, gradient, 0, 1);
     double seconds = run_.clock.now().count() - begin;
-    run_.world.allreduce(std::span(&seconds, 1), Op::average, {.name = "measured duration"});
+    run_.world.allreduce(seconds, Op::average, {.name = "measured duration"});
     if (steps > 0) total += seconds;
   }
   return total / (steps - 1);

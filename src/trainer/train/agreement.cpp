@@ -72,7 +72,7 @@ std::uint64_t verify_replicas(Communicator& world, std::size_t count,
                               const std::function<void(const base::ByteWriter&)>& read) {
   const std::uint64_t mine = hash_of_pieces(count, read);
   std::vector<std::uint64_t> all(static_cast<std::size_t>(world.size()));
-  world.allgather(std::span<const std::uint64_t>(&mine, 1), std::span(all), {.name = "replica hashes"});
+  world.allgather(mine, all, {.name = "replica hashes"});
   std::vector<std::size_t> others;
   for (std::size_t rank = 1; rank < all.size(); ++rank) {
     if (all[rank] != all[0]) others.push_back(rank);

@@ -186,7 +186,7 @@ class Member {
     if (on_any_rank(group, group.rank() == 0 && has_newest_state())) {
       resumed = resume_from_memory(group, state_.value_or(Checkpoint{}), options.output_dir);
       progress = progress_;
-      group.broadcast(&progress, sizeof(progress), DType::u8, 0, {.name = "progress of the run"});
+      group.broadcast(progress, 0, {.name = "progress of the run"});
     } else {
       resumed = read_resumed(group, options, environment_);
     }
@@ -241,7 +241,7 @@ class Member {
     // A step carries one flag only, so the ranks now tell each other why it was set.
     const bool leaves = is_asked_to_stop();
     Rank counts[2] = {leaves ? 1 : 0, leaves && stops_run_() ? 1 : 0};
-    group.allreduce(std::span<Rank>(counts), Op::sum, {.name = "ranks that leave"});
+    group.allreduce(counts, Op::sum, {.name = "ranks that leave"});
     const auto [leaving, stopping] = counts;
     if (stopping > 0) {
       finish(loop);

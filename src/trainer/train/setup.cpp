@@ -4,7 +4,7 @@
 #include <utility>
 
 #include "collectives/choice.hpp"
-#include "collectives/communicator_state.hpp"
+#include "collectives/internal.hpp"
 #include "data/text.hpp"
 #include "reducer/layout.hpp"
 #include "train/agreement.hpp"
@@ -29,7 +29,7 @@ Setup::Setup(Communicator& world, TrainOptions options, const TrainerEnvironment
     : world_(world),
       options_(with_bucket_size(std::move(options))),
       environment_(environment),
-      output_(world.state().runtime().log),
+      output_(collectives::log_of(world)),
       replica_(std::move(loaded)) {
   const MemoryCheck memory = MemoryCheck::of(world_);
   agreed(world_, [&] { load_data(memory); });
@@ -72,7 +72,7 @@ void Setup::create_model(const MemoryCheck& memory) {
   replica_->create_model(memory, placement_.get());
   require_divisible(replica_->model_shape(), phases_, world_.size());
   if (const std::string warning = memory.warning(expected_bytes()); !warning.empty() && world_.rank() == 0)
-    world_.state().runtime().log(base::Level::warning, "{}", warning);
+    collectives::log_of(world_)(base::Level::warning, "{}", warning);
 }
 
 sync::Footprint Setup::footprint() const {

@@ -36,7 +36,7 @@ bool CheckpointTimer::is_due(std::size_t step) {
   if (step < next_step_) return false;
   const double now = context_.now();
   double seconds[2] = {(now - measured_at_) / static_cast<double>(step - measured_step_), now - saved_at_};
-  context_.world.allreduce(std::span<double>(seconds), Op::max, {.name = "time since the checkpoint"});
+  context_.world.allreduce(seconds, Op::max, {.name = "time since the checkpoint"});
   const auto [per_step, unsaved] = seconds;
   measured_step_ = step;
   measured_at_ = now;

@@ -38,7 +38,7 @@ Summary Checkpointer::report_complete(const Resumed& resumed) {
   Summary summary;
   if (const auto parameters = find_array(resumed.checkpoint, "parameters"))
     summary.replica_hash = hash_of_parameters(*parameters);
-  setup_.world().broadcast(std::span(&summary.replica_hash, 1), resumed.source, {.name = "hash"});
+  setup_.world().broadcast(summary.replica_hash, resumed.source, {.name = "hash"});
   const std::string place = place_of(resumed);
   if (setup_.world().rank() == 0)
     setup_.environment().reporter.started(fmt::format(

@@ -16,7 +16,7 @@
 #include "base/host.hpp"
 #include "base/named_options.hpp"
 #include "base/spelling.hpp"
-#include "collectives/communicator_state.hpp"
+#include "collectives/internal.hpp"
 #include "train/agreement.hpp"
 #include "train/checkpoints/checkpoint_store.hpp"
 #include "train/output/run_output.hpp"
@@ -44,9 +44,9 @@ void await_earlier_attempt(Communicator& world, const std::string& folder,
                            const TrainerEnvironment& environment) {
   bool locked = world.rank() == 0 && is_locked(folder);
   if (locked)
-    world.state().runtime().log(base::Level::warning,
-                                "another run writes to '{}' now; waiting up to {} s for its end", folder,
-                                lock_timeout.count());
+    collectives::log_of(world)(base::Level::warning,
+                               "another run writes to '{}' now; waiting up to {} s for its end", folder,
+                               lock_timeout.count());
   const Seconds deadline = environment.clock.now() + lock_timeout;
   while (locked && environment.clock.now() < deadline &&
          !(environment.stop_requested && environment.stop_requested())) {
@@ -76,9 +76,9 @@ Rank search_on_all_ranks(Communicator& world, const std::string& run, Checkpoint
   const auto newest_of_all = [&] {
     // Two maxima give the order of CheckpointPosition. A generation of -1 stands for no checkpoint.
     std::int64_t generation = own() ? static_cast<std::int64_t>(own()->generation) : -1;
-    world.allreduce(std::span(&generation, 1), Op::max, {.name = "newest generation"});
+    world.allreduce(generation, Op::max, {.name = "newest generation"});
     std::uint64_t step = own() && std::cmp_equal(own()->generation, generation) ? own()->step : 0;
-    world.allreduce(std::span(&step, 1), Op::max, {.name = "newest step"});
+    world.allreduce(step, Op::max, {.name = "newest step"});
     return generation < 0 ? std::nullopt
                           : std::optional(CheckpointPosition{static_cast<std::uint64_t>(generation), step});
   };
@@ -177,7 +177,7 @@ std::optional<Resumed> read_resumed(Communicator& world, TrainOptions& options,
         "--output-dir RUN, which both begins a run in the folder RUN and continues it";
     // Whoever asks for no output, as in a measurement, has nothing to lose.
     if (!options.output_dir.empty()) throw base::AgreedError(std::string(problem));
-    if (world.rank() == 0) world.state().runtime().log(base::Level::warning, "{}", problem);
+    if (world.rank() == 0) collectives::log_of(world)(base::Level::warning, "{}", problem);
     return std::nullopt;
   }
   std::string run;
@@ -195,7 +195,7 @@ std::optional<Resumed> read_resumed(Communicator& world, TrainOptions& options,
   const Rank source = search_on_all_ranks(world, run, search);
   const std::string damage = first_text(world, search.damage);
   const auto warn = [&](const std::string& text) {
-    if (world.rank() == 0 && !text.empty()) world.state().runtime().log(base::Level::warning, "{}", text);
+    if (world.rank() == 0 && !text.empty()) collectives::log_of(world)(base::Level::warning, "{}", text);
   };
   if (source == world.size()) {
     // A run whose checkpoints are all damaged must not be replaced by a new one.

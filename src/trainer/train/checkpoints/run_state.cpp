@@ -41,7 +41,7 @@ void broadcast_bytes(Communicator& world, Rank root, std::uint64_t bytes,
                      const base::ByteWriter& write) {
   std::vector<std::byte> piece(std::min<std::uint64_t>(bytes, piece_bytes));
   const auto pass = [&](std::size_t count) {
-    world.broadcast(piece.data(), count, DType::u8, root, {.name = "state of a rank"});
+    world.broadcast({piece.data(), count, DType::u8}, root, {.name = "state of a rank"});
     write(std::span(piece).first(count));
   };
   if (world.rank() != root) {
@@ -88,14 +88,14 @@ std::vector<SyncState::Array> receive_method_arrays(Communicator& world, const R
   if (world.rank() == resumed.source) arrays = method_arrays(resumed.checkpoint);
   const auto share_size = [&](auto& container) {
     std::uint64_t size = container.size();
-    world.broadcast(std::span(&size, 1), resumed.source, {.name = "size of the method's state"});
+    world.broadcast(size, resumed.source, {.name = "size of the method's state"});
     container.resize(size);
   };
   share_size(arrays);
   for (SyncState::Array& array : arrays) {
     array.name = broadcast_text(world, array.name, resumed.source);
     share_size(array.values);
-    world.broadcast(std::span(array.values), resumed.source, {.name = "state of the method"});
+    world.broadcast(array.values, resumed.source, {.name = "state of the method"});
   }
   return arrays;
 }
@@ -126,7 +126,7 @@ void receive_arrays(Communicator& world, const Resumed& resumed, Model& model,
                                placement ? placement->whole_size() : own.size());
     });
     std::uint64_t bytes = whole.size_bytes();
-    world.broadcast(std::span(&bytes, 1), resumed.source, {.name = "size of an array"});
+    world.broadcast(bytes, resumed.source, {.name = "size of an array"});
     const base::ByteWriter copy =
         [to = std::as_writable_bytes(own)](std::span<const std::byte> piece) mutable {
           std::ranges::copy(piece, to.begin());
@@ -144,7 +144,7 @@ RankStates::RankStates(Communicator& world, const Checkpoint& own, Checkpoint::R
   own_.emplace(own);
   bytes_.resize(static_cast<std::size_t>(world.size()));
   const std::uint64_t mine = own_->size();
-  world.allgather(std::span(&mine, 1), std::span(bytes_), {.name = "sizes of states"});
+  world.allgather(mine, bytes_, {.name = "sizes of states"});
 }
 
 void RankStates::add_to(Checkpoint& checkpoint) {
@@ -172,7 +172,7 @@ void RankStates::finish() {
 /// Tells all ranks whether rank 0 writes the checkpoint, perhaps once more. Returns the answer of rank 0.
 bool RankStates::announce(bool writes) {
   std::int32_t answer = writes ? 1 : 0;
-  world_.broadcast(std::span(&answer, 1), 0, {.name = "checkpoint"});
+  world_.broadcast(answer, 0, {.name = "checkpoint"});
   return answer != 0;
 }
 
@@ -189,7 +189,7 @@ Checkpoint receive_state(Communicator& world, const Checkpoint& found, const std
   for (Rank rank = 0; rank < world.size(); ++rank) {
     const auto values = find_array(found, name_of_state(rank)).value_or(std::span<const float>());
     std::uint64_t bytes = values.size_bytes();
-    world.broadcast(std::span(&bytes, 1), source, {.name = "size of a state"});
+    world.broadcast(bytes, source, {.name = "size of a state"});
     if (rank == world.rank()) own.reserve(bytes);
     broadcast_bytes(
         world, source, bytes, [&](const base::ByteWriter& write) { write(std::as_bytes(values)); },

@@ -5,8 +5,8 @@
 #include <span>
 #include <vector>
 
+#include "tutti/communicator.hpp"
 #include "tutti/error.hpp"
-#include "tutti/messages.hpp"
 
 namespace tutti::train {
 namespace {
@@ -30,10 +30,8 @@ void tell_higher_ranks(Communicator& world, SaverState state) {
     }
   };
   for (Rank higher = world.rank() + 1; higher < world.size(); ++higher) {
-    unless_lost([&] {
-      sends.push_back(
-          send(world, std::as_bytes(std::span(&state, 1)), higher, saver_tag, announcement_timeout.count()));
-    });
+    unless_lost(
+        [&] { sends.push_back(world.send_async(state, higher, saver_tag, announcement_timeout.count())); });
   }
   for (Work& work : sends) unless_lost([&] { work.wait(); });
 }
@@ -42,8 +40,7 @@ void tell_higher_ranks(Communicator& world, SaverState state) {
 SaverState state_of_saver(Communicator& world, Rank saver, Seconds timeout) {
   SaverState state{};
   try {
-    receive(world, std::as_writable_bytes(std::span(&state, 1)), saver, saver_tag, nullptr, timeout.count())
-        .wait();
+    world.receive(state, saver, saver_tag, {.timeout = timeout.count()});
     return state;
   } catch (const Error&) {
     return SaverState::failed;

@@ -42,7 +42,7 @@ std::unique_ptr<parallel::Placement> LayoutSelector::after_step(std::size_t step
   std::ranges::nth_element(seconds_, middle);
   double now = *middle;
   seconds_.clear();
-  world_.allreduce(std::span(&now, 1), Op::average, {.name = "duration of steps"});
+  world_.allreduce(now, Op::average, {.name = "duration of steps"});
   if (!usual_) {
     usual_ = now;
     report_duration(step, now);

@@ -173,7 +173,7 @@ void RunOutput::share(Communicator& world, const TrainOptions& options,
     const auto date = std::chrono::system_clock::now().time_since_epoch();
     generation_ = std::max(generation_, static_cast<std::uint64_t>(date / std::chrono::milliseconds(1)));
   }
-  world.allreduce(std::span(&generation_, 1), Op::max, {.name = "generation"});
+  world.allreduce(generation_, Op::max, {.name = "generation"});
 }
 
 void RunOutput::note_test_loss(double loss) {

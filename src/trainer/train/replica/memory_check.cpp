@@ -7,7 +7,6 @@
 
 #include "base/error.hpp"
 #include "base/host.hpp"
-#include "collectives/communicator_state.hpp"
 #include "train/agreement.hpp"
 #include "train/options.hpp"
 
@@ -40,7 +39,7 @@ double bytes_to_read(const std::filesystem::path& path) {
 MemoryCheck MemoryCheck::of(Communicator& world) {
   base::Memory memory = base::find_memory();
   const std::string mine = base::host_name() + ":" + memory.group;
-  const std::vector<std::string> all = world.state().gather_texts(mine, "memory");
+  const std::vector<std::string> all = world.allgather_strings(mine, "memory");
   return {std::move(memory), static_cast<std::size_t>(std::ranges::count(all, mine))};
 }
 

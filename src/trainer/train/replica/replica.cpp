@@ -286,7 +286,7 @@ void join_feed(Communicator& world, Replica& replica, std::size_t step) {
                             : fmt::format("the feed has {} here, but {} on rank 0; start all feeds "
                                           "with the same options",
                                           mine, reference));
-  world.allreduce(std::span(&begin, 1), Op::max, {.name = "first sample of the feed"});
+  world.allreduce(begin, Op::max, {.name = "first sample of the feed"});
   feed->skip_to(begin);
   const std::size_t samples = replica.data().train.samples();
   replica.steps_to_feed_ = (begin / samples - position / samples) * replica.steps_per_epoch();

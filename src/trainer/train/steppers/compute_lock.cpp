@@ -51,7 +51,7 @@ void ComputeLock::acquire() {
     lock_byte(file_, F_OFD_SETLK, F_UNLCK, next_byte);
   }
   char begins = 1;
-  world_->broadcast(std::span(&begins, 1), 0, {.name = "lock of --interleave"});
+  world_->broadcast(begins, 0, {.name = "lock of --interleave"});
   acquired_ = true;
   waited_ += clock_->now() - begin;
 }

@@ -5,7 +5,7 @@
 #include "base/error.hpp"
 #include "base/random.hpp"
 #include "base/range.hpp"
-#include "collectives/communicator_state.hpp"
+#include "collectives/internal.hpp"
 #include "data/order.hpp"
 #include "train/agreement.hpp"
 #include "train/steppers/stepper.hpp"
@@ -24,8 +24,8 @@ class DistillationStepper final : public Stepper {
         step_(step),
         count_(context.replica.model().parameters.size()),
         group_(group_of(context.world.rank())),
-        own_(context.world.state().split_internally(static_cast<int>(group_))),
-        leaders_(context.world.state().split_internally(leads() ? 0 : 1)) {
+        own_(collectives::split_internally(context.world, static_cast<int>(group_))),
+        leaders_(collectives::split_internally(context.world, leads() ? 0 : 1)) {
     context.replica.set_reducing_ranks(members(group_));
     Model& model = context.replica.model();
     if (step == 0 && group_ > 0)
@@ -48,7 +48,7 @@ class DistillationStepper final : public Stepper {
     step_ = result.step;
     wants_stop_ = wants_stop_ || result.stop;
     result.stop = (step_ == until || all_stop_) && any_stops();
-    const std::uint64_t sent = own_.state().traffic().bytes + leaders_.state().traffic().bytes;
+    const std::uint64_t sent = own_.traffic().bytes + leaders_.traffic().bytes;
     result.sent_bytes = sent - std::exchange(sent_, sent);
     return result;
   }
@@ -62,7 +62,7 @@ class DistillationStepper final : public Stepper {
 
   std::vector<float> common_model(const StepContext& context) override {
     std::vector<float> first = context.replica.model().parameters;
-    context.world.broadcast(std::span(first), 0, {.name = "model of the first group"});
+    context.world.broadcast(first, 0, {.name = "model of the first group"});
     return first;
   }
 
@@ -89,7 +89,7 @@ class DistillationStepper final : public Stepper {
     if (saved == nullptr) return start_group({});
     const Checkpoint& own = *saved;
     Model& model = context_.replica.model();
-    own_.broadcast(std::span(model.parameters), 0, {.name = "model of the group"});
+    own_.broadcast(model.parameters, 0, {.name = "model of the group"});
     for (const model::StateArray& array : model.optimizer->state())
       own_.broadcast(array.values, 0, {.name = "optimizer of the group"});
     start_group(own.codec_state);
@@ -124,9 +124,9 @@ class DistillationStepper final : public Stepper {
     const auto found = find_array(own, name).value_or(std::span<const float>());
     std::vector<float> models(found.begin(), found.end());
     std::uint64_t size = models.size();
-    context_.world.broadcast(std::span(&size, 1), 0, {.name = "size of models"});
+    context_.world.broadcast(size, 0, {.name = "size of models"});
     models.resize(size);
-    context_.world.broadcast(std::span(models), 0, {.name = "models"});
+    context_.world.broadcast(models, 0, {.name = "models"});
     return models;
   }
 
@@ -135,10 +135,9 @@ class DistillationStepper final : public Stepper {
     next_.resize(count_ * static_cast<std::size_t>(policy_.groups));
     known_at_ = step_ + policy_.lag;
     if (!leads()) return;
-    models_sent_ =
-        leaders_.allgather_async(std::span<const float>(sent_model_), std::span(next_), {.name = "models"});
+    models_sent_ = leaders_.allgather_async(sent_model_, next_, {.name = "models"});
     stop_flag_ = wants_stop_ ? 1 : 0;
-    stop_vote_ = leaders_.allreduce_async(std::span(&stop_flag_, 1), Op::max, {.name = "stop"});
+    stop_vote_ = leaders_.allreduce_async(stop_flag_, Op::max, {.name = "stop"});
   }
 
   void finish_exchange() {
@@ -146,9 +145,9 @@ class DistillationStepper final : public Stepper {
       models_sent_.wait();
       stop_vote_.wait();
     }
-    own_.broadcast(std::span(next_), 0, {.name = "models"});
+    own_.broadcast(next_, 0, {.name = "models"});
     // All groups do this in the same step, so they end together.
-    own_.broadcast(std::span(&stop_flag_, 1), 0, {.name = "stop"});
+    own_.broadcast(stop_flag_, 0, {.name = "stop"});
     all_stop_ = all_stop_ || stop_flag_ != 0;
     known_at_.reset();
     std::swap(known_, next_);
@@ -178,7 +177,7 @@ class DistillationStepper final : public Stepper {
   bool any_stops() {
     agree_on_error(context_.world, failure_);
     std::int32_t stop = wants_stop_ ? 1 : 0;
-    context_.world.allreduce(std::span(&stop, 1), Op::max, {.name = "stop"});
+    context_.world.allreduce(stop, Op::max, {.name = "stop"});
     return stop != 0;
   }
 

@@ -5,13 +5,12 @@
 #include <utility>
 #include <variant>
 
-#include "collectives/communicator_state.hpp"
 #include "train/agreement.hpp"
 
 namespace tutti::train {
 
 std::uint64_t Stepper::sent_bytes(const StepContext& context) const {
-  return context.world.state().traffic().bytes;
+  return context.world.traffic().bytes;
 }
 
 void Stepper::average_array(const StepContext& context, std::span<const float> own,
@@ -21,7 +20,7 @@ void Stepper::average_array(const StepContext& context, std::span<const float> o
   for (std::size_t at = 0; at < own.size(); at += piece) {
     const auto part = own.subspan(at, std::min(piece, own.size() - at));
     mean.assign(part.begin(), part.end());
-    context.world.allreduce(std::span(mean), Op::average, {.name = "optimizer state"});
+    context.world.allreduce(mean, Op::average, {.name = "optimizer state"});
     write(std::as_bytes(std::span(mean)));
   }
 }
@@ -50,7 +49,7 @@ ReducerOptions reducer_options(const TrainOptions& options) {
 
 SampleTotals sum_over(Communicator& world, const SampleTotals& own) {
   double all[3] = {own.loss, own.correct, own.samples};
-  world.allreduce(std::span<double>(all), Op::sum, {.name = "sums of an epoch"});
+  world.allreduce(all, Op::sum, {.name = "sums of an epoch"});
   return {all[0], all[1], all[2]};
 }
 

@@ -205,7 +205,7 @@ class SubnetworkStepper final : public Stepper {
     Model& model = context_.replica.model();
     const auto of_all_ranks = [&](std::uint64_t bytes) {
       std::vector<std::uint64_t> all(static_cast<std::size_t>(context_.world.size()));
-      context_.world.allgather(std::span<const std::uint64_t>(&bytes, 1), std::span(all), {.name = "memory"});
+      context_.world.allgather(bytes, all, {.name = "memory"});
       return fmt::format("{}", fmt::join(all, ","));
     };
     std::uint64_t own = 0;

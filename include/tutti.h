@@ -1,0 +1,583 @@
+#ifndef TUTTI_H
+#define TUTTI_H
+
+/// The C API of tutti, for C99, C++11 and every language that can call C. Link with -ltutti_c.
+///
+///     tutti_comm_t world;
+///     if (tutti_init(NULL, &world) != TUTTI_SUCCESS) fail(tutti_last_error());
+///     tutti_allreduce(gradient, gradient, count, TUTTI_F32, TUTTI_AVERAGE, world, NULL);
+///     tutti_finalize();
+///
+/// Each function calls its namesake of the C++ API, and keeps the same guarantees; the headers in tutti/ have
+/// further details. These rules hold for all of them:
+///
+/// - **Results.** No function throws. After a failure, tutti_last_error() has the message.
+/// - **Handles** are checked: a null, freed or foreign one gives TUTTI_INVALID_ARGUMENT. A function that
+///   frees a handle takes its address, sets it to null, and accepts one that is null already.
+/// - **Structs** begin with their size. Initialize them with their macro, such as TUTTI_CALL_INIT, and then
+///   set fields. Zero is the default of every field, and a null pointer to settings selects all defaults.
+///   Structs and strings are copied. Flags are int32_t, and true unless 0.
+/// - **Callbacks** get the `user` pointer of their struct. They return TUTTI_SUCCESS, or a result with which
+///   the calling function then fails. Whatever that result is, the reducer or synchronizer cannot train on.
+///   They must not use longjmp.
+/// - **Threads.** Only one thread at a time may use a handle, unless its function says otherwise.
+/// - **The ABI is stable.** Later versions of libtutti_c.so.1 only add functions and constants, and append
+///   fields to structs. An older library refuses a field that it does not know, unless that is zero.
+
+// NOLINTBEGIN(modernize-*, readability-identifier-naming): this is C
+#include <stddef.h>
+#include <stdint.h>
+
+#ifdef __cplusplus
+extern "C" {
+#endif
+#pragma GCC visibility push(default)
+
+// ---- Results and types
+
+typedef int32_t tutti_result_t;
+
+/// After a collective has failed with MISMATCH, PEER_LOST or TIMEOUT, all later ones of its communicator do.
+enum {
+  TUTTI_SUCCESS = 0,
+  TUTTI_INVALID_ARGUMENT = 1,  ///< the call was refused, and may be repeated with valid arguments
+  TUTTI_MISMATCH = 2,          ///< ranks have made different calls
+  TUTTI_PEER_LOST = 3,         ///< a rank has died, cannot be reached, or has aborted the communicator
+  TUTTI_TIMEOUT = 4,
+  TUTTI_SYSTEM_ERROR = 5,  ///< of the operating system, a file or a device
+  TUTTI_OUT_OF_MEMORY = 6,
+  TUTTI_OTHER_ERROR = 7,    ///< for example, an error of MPI, or a call in a forked child
+  TUTTI_INTERNAL_ERROR = 8  ///< a bug in tutti, or an exception from a callback
+};
+
+/// Element types: F is floating, I signed and U unsigned, with the size in bits.
+typedef int32_t tutti_dtype_t;
+
+enum {
+  TUTTI_F32 = 0,
+  TUTTI_F64 = 1,
+  TUTTI_F16 = 2,
+  TUTTI_BF16 = 3,
+  TUTTI_I8 = 4,
+  TUTTI_U8 = 5,
+  TUTTI_I32 = 6,
+  TUTTI_U32 = 7,
+  TUTTI_I64 = 8,
+  TUTTI_U64 = 9
+};
+
+typedef int32_t tutti_op_t;
+
+enum { TUTTI_SUM = 0, TUTTI_AVERAGE = 1, TUTTI_MIN = 2, TUTTI_MAX = 3, TUTTI_PRODUCT = 4 };
+
+/// Order of additions. The default is that of the variable TUTTI_ORDER, or else canonical in host memory and
+/// any on GPUs. The canonical order gives the same bits for every algorithm, message size and node layout.
+typedef int32_t tutti_order_t;
+
+enum { TUTTI_ORDER_DEFAULT = 0, TUTTI_ORDER_CANONICAL = 1, TUTTI_ORDER_ANY = 2 };
+
+typedef struct tutti_comm* tutti_comm_t;
+typedef struct tutti_work* tutti_work_t;
+typedef struct tutti_reducer* tutti_reducer_t;
+typedef struct tutti_sync* tutti_sync_t;
+typedef struct tutti_membership* tutti_membership_t;
+
+/// The version of the library, as MAJOR.MINOR.PATCH.
+const char* tutti_version(void);
+/// The name of a result, such as "TUTTI_TIMEOUT". Never null.
+const char* tutti_result_string(tutti_result_t result);
+/// The message of this thread's last failed call, or "". Valid until its next failed call.
+const char* tutti_last_error(void);
+
+// ---- Starting and ending
+
+typedef struct {
+  size_t struct_size;
+  const char* emulate_link;  ///< a slower network, such as "100mbit,1ms"
+  const int32_t* mpi_comm;   ///< the Fortran handle of an MPI communicator; see tutti_mpi.h
+  int32_t ignore_tuning_profile;
+  int32_t reserved;
+} tutti_config_t;
+
+#define TUTTI_CONFIG_INIT \
+  { sizeof(tutti_config_t), 0, 0, 0, 0 }
+
+/// Connects the processes that mpirun, srun or torchrun has started, and returns the communicator of all.
+/// Collective. A process that was started alone is the only rank. Fails if tutti is already initialized.
+///
+/// A program that calls MPI itself must initialize MPI first, and finalize it after tutti_finalize().
+tutti_result_t tutti_init(const tutti_config_t* config, tutti_comm_t* world);
+/// Frees `world` and all communicators, reducers and synchronizers that stem from it. Collective: after an
+/// error that other ranks do not know of, call tutti_abort() instead.
+tutti_result_t tutti_finalize(void);
+/// Ends this process with an exit status, and under MPI all others. Returns only without tutti_init().
+tutti_result_t tutti_abort(int32_t status);
+
+/// A group of processes without a launcher, which find each other through the program's key-value store.
+typedef struct {
+  size_t struct_size;
+  int32_t rank;
+  int32_t ranks;
+  /// Stores a value, and replaces an earlier one. Groups that form at the same time need their own keys.
+  tutti_result_t (*put)(void* user, const char* key, const void* value, size_t bytes);
+  /// Points `value` to that of a key, which must stay valid until the next callback. If there is none yet,
+  /// it leaves `bytes` at 0, and is called again.
+  tutti_result_t (*get)(void* user, const char* key, const void** value, size_t* bytes);
+  tutti_result_t (*on_wait)(void* user);  ///< optional; called several times a second until all have come
+  void* user;
+  const char* common_host;  ///< optional: a host that all processes reach, which selects the network
+  double timeout;           ///< seconds, for joining and for each operation
+} tutti_rendezvous_t;
+
+#define TUTTI_RENDEZVOUS_INIT \
+  { sizeof(tutti_rendezvous_t), 0, 0, 0, 0, 0, 0, 0, 0 }
+
+/// Creates a group, for buffers in host memory. Collective over its processes. Needs no tutti_init().
+tutti_result_t tutti_join(const tutti_rendezvous_t* rendezvous, tutti_comm_t* comm);
+
+// ---- Communicators
+
+tutti_result_t tutti_comm_rank(tutti_comm_t comm, int32_t* rank);
+tutti_result_t tutti_comm_size(tutti_comm_t comm, int32_t* ranks);
+tutti_result_t tutti_comm_node_count(tutti_comm_t comm, int32_t* nodes);
+/// Nodes are numbered from 0, in the order of their lowest ranks.
+tutti_result_t tutti_comm_node_of(tutti_comm_t comm, int32_t rank, int32_t* node);
+/// The number of this rank among those of its node.
+tutti_result_t tutti_comm_local_rank(tutti_comm_t comm, int32_t* local_rank);
+/// The payload that this rank has sent so far. Collectives in shared memory send no messages.
+tutti_result_t tutti_comm_traffic(tutti_comm_t comm, uint64_t* messages, uint64_t* bytes);
+/// Sets the timeout of later operations on this rank; 0 means none.
+tutti_result_t tutti_comm_set_timeout(tutti_comm_t comm, double seconds);
+/// Waits for all collectives that this rank has started, on the GPU too, and reports whether one has failed.
+tutti_result_t tutti_comm_wait_all(tutti_comm_t comm);
+/// Makes pending and later calls fail with TUTTI_PEER_LOST, here and in the collectives of the other ranks,
+/// also on communicators split from this one. Any thread may call it. `reason` may be null.
+tutti_result_t tutti_comm_abort(tutti_comm_t comm, const char* reason);
+/// As MPI_Comm_split, but `color` must not be negative. Collective.
+tutti_result_t tutti_comm_split(tutti_comm_t comm, int32_t color, int32_t key, tutti_comm_t* part);
+/// Frees a result of tutti_comm_split() or tutti_join(), with its reducers and synchronizers. Waits for its
+/// operations. Communicators that were split from it stay valid.
+tutti_result_t tutti_comm_free(tutti_comm_t* comm);
+
+/// Allocates zeroed symmetric memory, in which collectives copy less. Collective, with the same size on all
+/// ranks. The memory may outlive the communicator. For 0 bytes, the result is null.
+tutti_result_t tutti_alloc(tutti_comm_t comm, size_t bytes, void** memory);
+/// Frees a result of tutti_alloc(), or null. Not collective.
+tutti_result_t tutti_free(void* memory);
+
+// ---- Collectives
+//
+// All ranks make the same calls in the same order. Counts are in elements, and p is the number of ranks.
+// Buffers are all in host memory or all on this rank's GPU. They do not overlap, except for a call in place.
+// The functions with an `i` only start the operation; do not touch its buffers before tutti_wait().
+
+typedef struct {
+  size_t struct_size;
+  const char* name;       ///< of the tensor, for errors; the same on all ranks
+  const char* algorithm;  ///< such as "ring"; by default, tutti selects one
+  double prescale;        ///< factor for each contribution to a floating-point reduction; 0 means 1
+  /// The cudaStream_t on which a call on GPU buffers is ordered. Such a call can fail after it has returned;
+  /// see tutti_comm_wait_all(). Without a stream, the buffers must be ready, and the host waits.
+  void* stream;
+  int32_t has_stream;  ///< needed only for the default stream, which is null
+  tutti_order_t order;
+} tutti_call_t;
+
+#define TUTTI_CALL_INIT \
+  { sizeof(tutti_call_t), 0, 0, 0, 0, 0, 0 }
+
+/// Reduces `count` elements over all ranks. In place if `in` is `out`.
+tutti_result_t tutti_allreduce(const void* in, void* out, size_t count, tutti_dtype_t type, tutti_op_t op,
+                               tutti_comm_t comm, const tutti_call_t* options);
+tutti_result_t tutti_iallreduce(const void* in, void* out, size_t count, tutti_dtype_t type, tutti_op_t op,
+                                tutti_comm_t comm, const tutti_call_t* options, tutti_work_t* work);
+/// The same, but only `root` gets the result. `out` may be null on the others.
+tutti_result_t tutti_reduce(const void* in, void* out, size_t count, tutti_dtype_t type, tutti_op_t op,
+                            int32_t root, tutti_comm_t comm, const tutti_call_t* options);
+tutti_result_t tutti_ireduce(const void* in, void* out, size_t count, tutti_dtype_t type, tutti_op_t op,
+                             int32_t root, tutti_comm_t comm, const tutti_call_t* options,
+                             tutti_work_t* work);
+/// Reduces p blocks of `count` elements, and gives block r to rank r. In place if `out` is that block of
+/// `in`.
+tutti_result_t tutti_reduce_scatter(const void* in, void* out, size_t count, tutti_dtype_t type,
+                                    tutti_op_t op, tutti_comm_t comm, const tutti_call_t* options);
+tutti_result_t tutti_ireduce_scatter(const void* in, void* out, size_t count, tutti_dtype_t type,
+                                     tutti_op_t op, tutti_comm_t comm, const tutti_call_t* options,
+                                     tutti_work_t* work);
+/// Copies `data` of `root` to all ranks.
+tutti_result_t tutti_broadcast(void* data, size_t count, tutti_dtype_t type, int32_t root, tutti_comm_t comm,
+                               const tutti_call_t* options);
+tutti_result_t tutti_ibroadcast(void* data, size_t count, tutti_dtype_t type, int32_t root, tutti_comm_t comm,
+                                const tutti_call_t* options, tutti_work_t* work);
+/// Collects `count` elements of each rank in the p blocks of `out`. In place if `in` is this rank's block.
+tutti_result_t tutti_allgather(const void* in, void* out, size_t count, tutti_dtype_t type, tutti_comm_t comm,
+                               const tutti_call_t* options);
+tutti_result_t tutti_iallgather(const void* in, void* out, size_t count, tutti_dtype_t type,
+                                tutti_comm_t comm, const tutti_call_t* options, tutti_work_t* work);
+/// The same with counts[r] elements of rank r, without gaps. All ranks pass the same p counts.
+tutti_result_t tutti_allgatherv(const void* in, void* out, const size_t* counts, tutti_dtype_t type,
+                                tutti_comm_t comm, const tutti_call_t* options);
+tutti_result_t tutti_iallgatherv(const void* in, void* out, const size_t* counts, tutti_dtype_t type,
+                                 tutti_comm_t comm, const tutti_call_t* options, tutti_work_t* work);
+/// Sends block r of `in` to rank r, and receives block r of `out` from it. Blocks have `count` elements.
+tutti_result_t tutti_alltoall(const void* in, void* out, size_t count, tutti_dtype_t type, tutti_comm_t comm,
+                              const tutti_call_t* options);
+tutti_result_t tutti_ialltoall(const void* in, void* out, size_t count, tutti_dtype_t type, tutti_comm_t comm,
+                               const tutti_call_t* options, tutti_work_t* work);
+/// The same with p counts for each buffer, without gaps. Host memory only.
+tutti_result_t tutti_alltoallv(const void* in, const size_t* in_counts, void* out, const size_t* out_counts,
+                               tutti_dtype_t type, tutti_comm_t comm, const tutti_call_t* options);
+tutti_result_t tutti_ialltoallv(const void* in, const size_t* in_counts, void* out, const size_t* out_counts,
+                                tutti_dtype_t type, tutti_comm_t comm, const tutti_call_t* options,
+                                tutti_work_t* work);
+/// An allgather whose result only `root` gets. `out` may be null on the others. Host memory only.
+tutti_result_t tutti_gather(const void* in, void* out, size_t count, tutti_dtype_t type, int32_t root,
+                            tutti_comm_t comm, const tutti_call_t* options);
+tutti_result_t tutti_igather(const void* in, void* out, size_t count, tutti_dtype_t type, int32_t root,
+                             tutti_comm_t comm, const tutti_call_t* options, tutti_work_t* work);
+/// Gives rank r block r of the root's `in`, with `count` elements. `in` may be null on the others. Host
+/// memory only.
+tutti_result_t tutti_scatter(const void* in, void* out, size_t count, tutti_dtype_t type, int32_t root,
+                             tutti_comm_t comm, const tutti_call_t* options);
+tutti_result_t tutti_iscatter(const void* in, void* out, size_t count, tutti_dtype_t type, int32_t root,
+                              tutti_comm_t comm, const tutti_call_t* options, tutti_work_t* work);
+/// Waits until all ranks have called it.
+tutti_result_t tutti_barrier(tutti_comm_t comm);
+tutti_result_t tutti_ibarrier(tutti_comm_t comm, tutti_work_t* work);
+
+// ---- Messages between two ranks, in host memory
+//
+// They are independent of collectives. Any thread may send and receive, unless the program has initialized
+// MPI below MPI_THREAD_MULTIPLE. Messages with the same tag arrive in order.
+
+enum { TUTTI_ANY_SOURCE = -1 };
+
+typedef struct {
+  size_t struct_size;
+  double timeout;   ///< seconds, instead of the timeout of the communicator; INFINITY means none
+  int32_t* source;  ///< a receive stores the rank of the sender here
+  size_t* count;    ///< a receive stores the number of elements here, and then accepts a shorter message
+} tutti_message_t;
+
+#define TUTTI_MESSAGE_INIT \
+  { sizeof(tutti_message_t), 0, 0, 0 }
+
+/// The data is sent or copied before either function returns. It is delivered even after a timeout.
+tutti_result_t tutti_send(const void* data, size_t count, tutti_dtype_t type, int32_t to, uint32_t tag,
+                          tutti_comm_t comm, const tutti_message_t* options);
+tutti_result_t tutti_isend(const void* data, size_t count, tutti_dtype_t type, int32_t to, uint32_t tag,
+                           tutti_comm_t comm, const tutti_message_t* options, tutti_work_t* work);
+/// A message of another size gives TUTTI_MISMATCH. After a timeout, the next receive gets the message.
+tutti_result_t tutti_recv(void* data, size_t count, tutti_dtype_t type, int32_t from, uint32_t tag,
+                          tutti_comm_t comm, const tutti_message_t* options);
+tutti_result_t tutti_irecv(void* data, size_t count, tutti_dtype_t type, int32_t from, uint32_t tag,
+                           tutti_comm_t comm, const tutti_message_t* options, tutti_work_t* work);
+
+// ---- Nonblocking operations. A null handle counts as complete.
+
+/// Waits for an operation, frees its handle, and returns its result.
+tutti_result_t tutti_wait(tutti_work_t* work);
+/// If the operation has ended, sets `done` to 1 and does what tutti_wait() does. Otherwise sets it to 0.
+tutti_result_t tutti_test(tutti_work_t* work, int32_t* done);
+/// Calls tutti_wait() for all handles, and returns the first failure.
+tutti_result_t tutti_waitall(size_t count, tutti_work_t* works);
+/// Frees a handle without its result. It waits for a collective, withdraws a receive, and lets a send go on.
+tutti_result_t tutti_work_free(tutti_work_t* work);
+
+// ---- Reducer: averages the fp32 gradients of a model, bucket by bucket, while backward runs
+//
+// In each step, backward writes each gradient to tutti_reducer_gradient() and calls tutti_reducer_ready().
+// After tutti_reducer_finish(), the same memory has the averages. A parameter is named by its index.
+
+typedef struct {
+  size_t struct_size;
+  const char* name;      ///< by default, its index
+  size_t count;          ///< number of elements
+  size_t rows;           ///< of a matrix that is stored row by row, for codecs such as powersgd; else 0
+  int32_t uncompressed;  ///< exempts it from the codec
+  int32_t sparse;        ///< each step changes few rows; see tutti_reducer_add_rows()
+} tutti_parameter_t;
+
+#define TUTTI_PARAMETER_INIT \
+  { sizeof(tutti_parameter_t), 0, 0, 0, 0, 0 }
+
+/// What happens to a parameter without a gradient on this rank. With SKIP it counts as zero too, and
+/// tutti_reducer_has_gradient() tells whether any rank had one.
+enum { TUTTI_MISSING_ZERO = 0, TUTTI_MISSING_SKIP = 1, TUTTI_MISSING_ERROR = 2 };
+
+/// All ranks need the same settings, except for the stream and the callback.
+typedef struct {
+  size_t struct_size;
+  const char* codec;          ///< such as "int8" or "topk:density=0.01"; by default, none
+  uint64_t seed;              ///< of stochastic rounding
+  size_t bucket_bytes;        ///< by default 4 MiB, or 25 MiB on GPUs
+  size_t first_bucket_bytes;  ///< by default 1 MiB
+  size_t shards;              ///< of each batch, for bits that do not depend on the number of ranks
+  const char* algorithm;      ///< as in tutti_call_t
+  void* stream;               ///< as in tutti_call_t; the gradients are then on the current GPU
+  int32_t has_stream;
+  tutti_order_t order;
+  int32_t sum;                ///< sums the gradients instead of averaging them
+  int32_t missing_gradients;  ///< TUTTI_MISSING_…
+  int32_t uneven_inputs;      ///< permits tutti_reducer_finish_without_data()
+  int32_t reserved;
+  /// Called on rank 0 with a line of JSON for each decision of the codec "auto".
+  tutti_result_t (*on_codec_decision)(void* user, const char* line);
+  void* user;
+} tutti_reducer_config_t;
+
+#define TUTTI_REDUCER_CONFIG_INIT \
+  { sizeof(tutti_reducer_config_t), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0 }
+
+/// List the parameters in the order in which forward uses them. Collective.
+tutti_result_t tutti_reducer_create(tutti_comm_t comm, const tutti_parameter_t* parameters, size_t count,
+                                    const tutti_reducer_config_t* config, tutti_reducer_t* reducer);
+tutti_result_t tutti_reducer_free(tutti_reducer_t* reducer);
+/// The gradient of a parameter. The first step can move it, so ask again after tutti_reducer_finish().
+tutti_result_t tutti_reducer_gradient(tutti_reducer_t reducer, size_t parameter, float** values);
+/// All gradients that are not sparse, in the order of the buckets.
+tutti_result_t tutti_reducer_buffer(tutti_reducer_t reducer, float** values, size_t* count);
+/// A number that increases when the gradients have moved.
+tutti_result_t tutti_reducer_layout_version(tutti_reducer_t reducer, uint64_t* version);
+/// Sets all gradients to zero, for a step that accumulates them.
+tutti_result_t tutti_reducer_clear(tutti_reducer_t reducer);
+/// Tells that a gradient is written. Do not touch it until tutti_reducer_finish() has returned.
+tutti_result_t tutti_reducer_ready(tutti_reducer_t reducer, size_t parameter);
+/// For a program with its own gradients: copies `scale` times sources[i] to the gradient of parameters[i],
+/// for `count` values of i, and marks these as ready.
+tutti_result_t tutti_reducer_pack(tutti_reducer_t reducer, const size_t* parameters,
+                                  const float* const* sources, size_t count, float scale);
+/// Copies the results back, after tutti_reducer_finish().
+tutti_result_t tutti_reducer_unpack(tutti_reducer_t reducer, const size_t* parameters, float* const* targets,
+                                    size_t count, float scale);
+/// Adds to rows of a sparse gradient. `values` has a full row for each of `rows`, in all `value_count`
+/// elements.
+tutti_result_t tutti_reducer_add_rows(tutti_reducer_t reducer, size_t parameter, const uint32_t* rows,
+                                      size_t row_count, const float* values, size_t value_count);
+/// The reduced rows of a sparse gradient, in ascending order. Valid until the next step ends.
+tutti_result_t tutti_reducer_rows(tutti_reducer_t reducer, size_t parameter, const uint32_t** rows,
+                                  size_t* row_count, const float** values);
+/// Starts the last bucket too, without waiting. All gradients must be ready.
+tutti_result_t tutti_reducer_start_all(tutti_reducer_t reducer);
+/// Ends a step, and waits for all buckets. Collective.
+tutti_result_t tutti_reducer_finish(tutti_reducer_t reducer);
+/// Takes part in a step after this rank has run out of data. `has_result` is 0 when all ranks have.
+tutti_result_t tutti_reducer_finish_without_data(tutti_reducer_t reducer, int32_t* has_result);
+/// The number of ranks that had data in the last step.
+tutti_result_t tutti_reducer_active_ranks(tutti_reducer_t reducer, int32_t* ranks);
+tutti_result_t tutti_reducer_has_gradient(tutti_reducer_t reducer, size_t parameter, int32_t* has_gradient);
+tutti_result_t tutti_reducer_bucket_count(tutti_reducer_t reducer, size_t* count);
+/// The size of a bucket of the last step, and how long tutti_reducer_finish() waited for it.
+tutti_result_t tutti_reducer_bucket_time(tutti_reducer_t reducer, size_t bucket, size_t* bytes,
+                                         double* exposed_seconds);
+/// Returns the state of the codec, for a checkpoint; rank 0 gets that of all ranks. Collective, between
+/// steps. The bytes belong to the reducer, and are valid until it saves again.
+tutti_result_t tutti_reducer_save(tutti_reducer_t reducer, const void** state, size_t* bytes);
+/// Every rank passes the state of rank 0, which fits any number of ranks, or its own. Collective. If any
+/// state is damaged or belongs to other parameters, all ranks get TUTTI_INVALID_ARGUMENT.
+tutti_result_t tutti_reducer_restore(tutti_reducer_t reducer, const void* state, size_t bytes);
+/// The same for the state of this rank alone, without communication. The number of ranks must not change.
+tutti_result_t tutti_reducer_save_local(tutti_reducer_t reducer, const void** state, size_t* bytes);
+tutti_result_t tutti_reducer_restore_local(tutti_reducer_t reducer, const void* state, size_t bytes);
+/// The shards [first, last) that a rank computes. `shards` is a power of two, and at least `ranks`.
+tutti_result_t tutti_shards_of_rank(size_t shards, int32_t rank, int32_t ranks, size_t* first, size_t* last);
+
+// ---- Membership: elastic runs, in which processes die and join; see docs/elastic.md
+
+typedef struct {
+  size_t struct_size;
+  const char* store;       ///< a shared folder, or "etcd://HOST:PORT/PREFIX"
+  const char* identity;    ///< describes the run; a process with another one is refused
+  int32_t min_ranks;       ///< by default 1; with fewer processes, they wait for more
+  int32_t max_ranks;       ///< by default no limit; further processes wait as spares
+  int32_t expected_ranks;  ///< processes that were launched together, for which the start waits
+  int32_t reserved;
+  double timeout;       ///< seconds after which a hung rank is dropped; by default 300
+  double host_timeout;  ///< seconds of silence after which a host counts as dead; by default 20
+  /// Called periodically while this process waits for a generation. If `has_too_few`, save a checkpoint.
+  tutti_result_t (*on_wait)(void* user, int32_t has_too_few);
+  void* user;
+} tutti_membership_config_t;
+
+#define TUTTI_MEMBERSHIP_CONFIG_INIT \
+  { sizeof(tutti_membership_config_t), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0 }
+
+/// Does not wait, and needs no tutti_init(). Pass the result to tutti_sync_create_elastic(), or drive it with
+/// tutti_membership_next().
+tutti_result_t tutti_membership_create(const tutti_membership_config_t* config,
+                                       tutti_membership_t* membership);
+/// Leaves the run, and frees all communicators, reducers and synchronizers that stem from the membership.
+tutti_result_t tutti_membership_free(tutti_membership_t* membership);
+/// Frees the communicator of the current generation with all that stems from it, and returns that of the next
+/// one, or null if the run has ended. Call it again after TUTTI_PEER_LOST or TUTTI_TIMEOUT of a collective.
+/// The process with the highest `step` becomes rank 0, and all others must copy its state.
+tutti_result_t tutti_membership_next(tutti_membership_t membership, uint64_t step, tutti_comm_t* comm);
+/// Whether a process wants to join. Sum it over the ranks in each step, and regroup if the sum is not 0.
+tutti_result_t tutti_membership_someone_waits(tutti_membership_t membership, int32_t* waits);
+/// Ends the run for all processes; unless `is_complete`, later ones can resume it. Collective. `has_ended` is
+/// 0 if the others have gone on without this generation.
+tutti_result_t tutti_membership_end(tutti_membership_t membership, int32_t is_complete, int32_t* has_ended);
+tutti_result_t tutti_membership_is_complete(tutti_membership_t membership, int32_t* is_complete);
+/// Aborts the current generation. Unlike tutti_comm_abort(), it is safe while another thread regroups.
+tutti_result_t tutti_membership_abort(tutti_membership_t membership, const char* reason);
+/// Outside of a generation, the rank is 0 and the size 1.
+tutti_result_t tutti_membership_rank(tutti_membership_t membership, int32_t* rank);
+tutti_result_t tutti_membership_size(tutti_membership_t membership, int32_t* ranks);
+/// Generations are numbered from 1.
+tutti_result_t tutti_membership_generation(tutti_membership_t membership, uint64_t* generation);
+/// A sentence that tells who has left and joined. Valid until the next generation.
+tutti_result_t tutti_membership_change(tutti_membership_t membership, const char** change);
+
+// ---- Synchronizer: trains the program's model by any method of docs/methods.md
+//
+//     tutti_request_t request = TUTTI_REQUEST_INIT;
+//     while (tutti_sync_next(sync, 1000, &request) == TUTTI_SUCCESS && request.kind != TUTTI_DONE) {
+//       tutti_sync_gradient(sync, 0, &gradient);
+//       if (request.kind == TUTTI_GRADIENT) backward(batch(request.batch), w, gradient);
+//       else optimizer_step(w, gradient, request.rate_factor * rate);
+//     }
+//     tutti_sync_finish(sync);
+//
+// Evaluate, save and call collectives only after TUTTI_DONE. Before, ranks may be at different steps.
+
+/// Roles of tensors. A buffer, such as a running variance, has no gradient. The last two are the optimizer's.
+enum { TUTTI_PARAMETER = 0, TUTTI_BUFFER = 1, TUTTI_MOMENTUM = 2, TUTTI_SECOND_MOMENT = 3 };
+
+typedef struct {
+  size_t struct_size;
+  float* values;     ///< must outlive the synchronizer; if null, the callbacks `read` and `write` are used
+  size_t count;      ///< number of elements
+  const char* name;  ///< by default, its index
+  size_t rows;       ///< as in tutti_parameter_t
+  int32_t role;
+  int32_t reserved;
+} tutti_tensor_t;
+
+#define TUTTI_TENSOR_INIT \
+  { sizeof(tutti_tensor_t), 0, 0, 0, 0, 0, 0 }
+
+/// All ranks need the same settings, except for the callbacks, which run on the thread that calls tutti.
+typedef struct {
+  size_t struct_size;
+  const char* method;                     ///< such as "local:period=16"; by default "bsp"
+  const char* codec;                      ///< compresses what the method sends; replaces that of `reducer`
+  uint64_t steps;                         ///< the planned number, which sync-switch and smooth-switch need
+  const tutti_reducer_config_t* reducer;  ///< buckets, shards, order, seed and stream
+  size_t totals;                          ///< values, such as the loss, that are reduced with the gradients
+  size_t max_queued_bytes;                ///< of results for a straggler; by default 32 MiB
+  int32_t even_data;                      ///< no rank runs out of data early, which saves a small message
+  int32_t measures_distance;              ///< see tutti_sync_statistics_t
+  /// Copy `count` elements of a tensor without `values`, from element `offset` on.
+  tutti_result_t (*read)(void* user, size_t tensor, size_t offset, float* to, size_t count);
+  tutti_result_t (*write)(void* user, size_t tensor, size_t offset, const float* from, size_t count);
+  /// In an elastic run: the state of the program beyond its tensors, and if `for_training`, that of its
+  /// optimizer. The bytes must stay valid until the next callback. Set both or neither.
+  tutti_result_t (*pack_state)(void* user, int32_t for_training, const void** state, size_t* bytes);
+  tutti_result_t (*unpack_state)(void* user, const void* state, size_t bytes);
+  /// Called on rank 0 with a line of JSON for each decision that depended on time.
+  tutti_result_t (*on_journal)(void* user, const char* line);
+  void* user;
+  const char* replay;             ///< those lines, each with a line break, to repeat a run
+  const char* registry_identity;  ///< common to all clients of a registry; by default, names and sizes
+} tutti_sync_config_t;
+
+#define TUTTI_SYNC_CONFIG_INIT \
+  { sizeof(tutti_sync_config_t), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0 }
+
+enum {
+  TUTTI_DONE = 0,      ///< on all ranks: the run has reached `until`, or a rank has asked to stop
+  TUTTI_GRADIENT = 1,  ///< compute the gradient of a batch
+  TUTTI_UPDATE = 2     ///< take an optimizer step
+};
+
+typedef struct {
+  size_t struct_size;
+  int32_t kind;
+  int32_t blocks;  ///< whether the next call may wait for other ranks
+  /// The gradients of all parameters in a row: write them here, or take them from here for an update. If
+  /// null, an update uses this rank's last gradient, which may stay in the program's own memory.
+  float* gradients;
+  double rate_factor;  ///< multiply the learning rate of this update by it
+  uint64_t batch;      ///< number of the batch among those of this rank, from 0
+  uint64_t step;       ///< completed steps of the run; can repeat or jump in asynchronous methods
+  uint64_t update;     ///< number of this optimizer step, from 1
+} tutti_request_t;
+
+#define TUTTI_REQUEST_INIT \
+  { sizeof(tutti_request_t), 0, 0, 0, 0, 0, 0, 0 }
+
+typedef struct {
+  size_t struct_size;
+  uint64_t exchanges;   ///< how often results of other ranks were merged
+  uint64_t sent_bytes;  ///< payload of this rank's messages
+  double staleness;     ///< age in steps of what was merged last; NaN if it is not known
+  double distance;      ///< |replica - mean| / |mean| before the last merge; NaN unless it is measured
+} tutti_sync_statistics_t;
+
+#define TUTTI_SYNC_STATISTICS_INIT \
+  { sizeof(tutti_sync_statistics_t), 0, 0, 0, 0 }
+
+/// Gives all ranks the parameters and buffers of rank 0. List them in the order of forward. Collective.
+tutti_result_t tutti_sync_create(tutti_comm_t comm, const tutti_tensor_t* tensors, size_t count,
+                                 const tutti_sync_config_t* config, tutti_sync_t* sync);
+/// The same in an elastic run, with bsp or local. `membership` must be new. The first tutti_sync_next() joins
+/// the run and receives its state; later ones regroup by themselves. Select each batch by the request, and by
+/// the current rank and size of the membership.
+tutti_result_t tutti_sync_create_elastic(tutti_membership_t membership, const tutti_tensor_t* tensors,
+                                         size_t count, const tutti_sync_config_t* config, tutti_sync_t* sync);
+/// Without tutti_sync_finish(), ranks that still train get an error, at the latest when this rank makes
+/// another collective call or ends its communicator.
+tutti_result_t tutti_sync_free(tutti_sync_t* sync);
+/// Completes the previous request and returns the next. It may communicate and change the tensors. All ranks
+/// pass the same step `until`, or UINT64_MAX. After TUTTI_DONE, a higher one continues the run.
+tutti_result_t tutti_sync_next(tutti_sync_t sync, uint64_t until, tutti_request_t* request);
+/// Replaces it on a rank that has run out of data, which is then asked only for updates.
+tutti_result_t tutti_sync_next_without_data(tutti_sync_t sync, uint64_t until, tutti_request_t* request);
+/// The gradient of a parameter, those of all in a row, and the totals. Valid until the next request.
+tutti_result_t tutti_sync_gradient(tutti_sync_t sync, size_t tensor, float** values);
+tutti_result_t tutti_sync_gradients(tutti_sync_t sync, float** values, size_t* count);
+tutti_result_t tutti_sync_totals(tutti_sync_t sync, float** values);
+/// Tells that a gradient is written, so that its reduction overlaps with backward. Only shards require it.
+tutti_result_t tutti_sync_ready(tutti_sync_t sync, size_t tensor);
+/// The samples in this rank's batch and in those of all ranks; by default 1 and the number of ranks.
+tutti_result_t tutti_sync_set_batch_size(tutti_sync_t sync, uint64_t own, uint64_t global);
+/// Only the method registry with `proximal` needs it.
+tutti_result_t tutti_sync_set_learning_rate(tutti_sync_t sync, float rate);
+/// Whether the others have gone on without the requested gradient. Waits up to `wait_seconds` for that.
+tutti_result_t tutti_sync_is_late(tutti_sync_t sync, double wait_seconds, int32_t* is_late);
+/// Asks all ranks to stop at their next exchange. Any rank may call it alone, but not in a signal handler.
+tutti_result_t tutti_sync_request_stop(tutti_sync_t sync);
+/// Whether that was the reason for the last TUTTI_DONE.
+tutti_result_t tutti_sync_is_stopped(tutti_sync_t sync, int32_t* is_stopped);
+tutti_result_t tutti_sync_step(tutti_sync_t sync, uint64_t* completed_steps);
+/// Whether the results of the method depend on the speed of ranks and network.
+tutti_result_t tutti_sync_depends_on_time(tutti_sync_t sync, int32_t* depends);
+
+enum { TUTTI_REPLICAS_IDENTICAL = 0, TUTTI_OPTIMIZERS_DIFFER = 1, TUTTI_PARAMETERS_DIFFER = 2 };
+
+/// How far the ranks are apart after TUTTI_DONE, as one of these constants.
+tutti_result_t tutti_sync_replicas(tutti_sync_t sync, int32_t* replicas);
+tutti_result_t tutti_sync_statistics(tutti_sync_t sync, tutti_sync_statistics_t* statistics);
+/// Writes one model for all ranks to the tensors, to evaluate it. Collective, after TUTTI_DONE.
+tutti_result_t tutti_sync_use_common_model(tutti_sync_t sync);
+/// Gives this rank its own replica back. Call it before the run continues.
+tutti_result_t tutti_sync_use_own_model(tutti_sync_t sync);
+/// Ends the run, and leaves the common model in the tensors of all ranks. Collective.
+tutti_result_t tutti_sync_finish(tutti_sync_t sync);
+/// Returns the state that this rank stores beside its model and optimizer. Collective, after TUTTI_DONE. The
+/// bytes belong to the synchronizer, and are valid until it saves again.
+///
+/// If `portable`, the state of rank 0 fits every rank of a run with the same parameters, by any method
+/// and on any number of ranks. It lacks what differs between ranks, so store it with the common model.
+tutti_result_t tutti_sync_save(tutti_sync_t sync, int32_t portable, const void** state, size_t* bytes);
+/// Continues from a state. Create the synchronizer, load model and optimizer, and then call this. Collective.
+/// If any state is damaged or belongs elsewhere, all ranks get TUTTI_INVALID_ARGUMENT.
+tutti_result_t tutti_sync_restore(tutti_sync_t sync, const void* state, size_t bytes);
+
+#pragma GCC visibility pop
+#ifdef __cplusplus
+}
+#endif
+// NOLINTEND(modernize-*, readability-identifier-naming)
+
+#endif

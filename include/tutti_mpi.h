@@ -1,0 +1,31 @@
+#ifndef TUTTI_MPI_H
+#define TUTTI_MPI_H
+
+/// For programs that call MPI themselves. The function is inline because MPI libraries disagree on the type
+/// of MPI_Comm, while one libtutti_c serves them all.
+#include <mpi.h>
+
+#include "tutti.h"
+
+/// As tutti_init(), but for the processes of an intracommunicator, which keep their ranks. Collective over
+/// `comm`; other processes take no part. The program may go on using `comm`, or free it. For further groups,
+/// use tutti_comm_split(). Call tutti_finalize() before MPI_Finalize().
+///
+/// Below MPI_THREAD_MULTIPLE, operations advance only inside calls of tutti, and the synchronization methods
+/// that need a background thread are refused.
+static inline tutti_result_t tutti_init_mpi(MPI_Comm comm, const tutti_config_t* config,
+                                            tutti_comm_t* world) {
+  tutti_config_t with_comm = TUTTI_CONFIG_INIT;
+  int32_t handle = 0;
+  int initialized = 0;
+  int finalized = 0;
+  if (config) with_comm = *config;
+  // Without a running MPI, the conversion would end the process. tutti_init() reports that instead.
+  MPI_Initialized(&initialized);
+  MPI_Finalized(&finalized);
+  if (initialized && !finalized) handle = MPI_Comm_c2f(comm);
+  with_comm.mpi_comm = &handle;
+  return tutti_init(&with_comm, world);
+}
+
+#endif

@@ -1,0 +1,19 @@
+#pragma once
+
+#include "base/log.hpp"
+#include "tutti/communicator.hpp"
+
+/// What tutti's own layers need of a Communicator beyond its public functions.
+namespace tutti::collectives {
+
+/// For layers that add operations of their own, and for tools that inspect the backends.
+CommunicatorState& state_of(Communicator& communicator);
+
+/// The log of the session, whose lines name this rank and its host.
+const base::Log& log_of(Communicator& communicator);
+
+/// Creates a communicator for the ranks with the same color, in the same order. Its error messages show the
+/// numbers that ranks have in `parent`, so use it for communicators that the user does not know. Collective.
+Communicator split_internally(Communicator& parent, int color);
+
+}  // namespace tutti::collectives

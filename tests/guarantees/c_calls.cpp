@@ -1,0 +1,202 @@
+#include "guarantees/c_calls.hpp"
+
+#include <algorithm>
+#include <cstring>
+#include <string>
+#include <utility>
+
+#include "conformance/reference.hpp"
+#include "conformance/trial.hpp"
+
+namespace tutti::guarantees {
+namespace {
+
+class CCollective final : public Subject {
+ public:
+  CCollective(Job& job, Communicator& group, const conformance::Case& test)
+      : test_(test),
+        trial_(group, test, {}, test.title == "barrier" ? nullptr : job.gpu_memory(test.streamed)),
+        comm_(group) {}
+
+  Work start() override {
+    check_c(dispatch());
+    check_c(tutti_wait(&work_));
+    return {};
+  }
+
+  std::string wrong_values() override { return trial_.wrong_values(); }
+
+  std::string wrong_writes() override { return trial_.wrong_writes(); }
+
+ private:
+  tutti_result_t dispatch() {
+    using schedule::Collective;
+    const conformance::Trial::Arguments given = trial_.arguments();
+    const std::string name(test_.name);
+    tutti_call_t options{.struct_size = sizeof options,
+                         .name = name.c_str(),
+                         .algorithm = test_.algorithm.c_str(),
+                         .stream = given.options.stream.value_or(nullptr),
+                         .has_stream = given.options.stream ? 1 : 0};
+    if (given.options.order)
+      options.order = given.options.order == Order::any ? TUTTI_ORDER_ANY : TUTTI_ORDER_CANONICAL;
+    const auto call = [&](auto blocking, auto nonblocking, auto... arguments) {
+      return test_.async ? nonblocking(arguments..., comm_.get(), &options, &work_)
+                         : blocking(arguments..., comm_.get(), &options);
+    };
+    const void* const in = given.in.data;
+    void* const out = given.out.data;
+    const std::size_t n = test_.count;
+    const auto type = static_cast<tutti_dtype_t>(test_.type);
+    const auto op = static_cast<tutti_op_t>(test_.op);
+    if (test_.title == "barrier")
+      return test_.async ? tutti_ibarrier(comm_.get(), &work_) : tutti_barrier(comm_.get());
+    if (test_.title == "gather") return call(tutti_gather, tutti_igather, in, out, n, type, test_.root);
+    if (test_.title == "scatter") return call(tutti_scatter, tutti_iscatter, in, out, n, type, test_.root);
+    switch (test_.collective) {
+      case Collective::allreduce: return call(tutti_allreduce, tutti_iallreduce, in, out, n, type, op);
+      case Collective::reduce_scatter:
+        return call(tutti_reduce_scatter, tutti_ireduce_scatter, in, out, n, type, op);
+      case Collective::reduce: return call(tutti_reduce, tutti_ireduce, in, out, n, type, op, test_.root);
+      case Collective::broadcast: return call(tutti_broadcast, tutti_ibroadcast, out, n, type, test_.root);
+      case Collective::alltoall:
+        if (!test_.uneven) return call(tutti_alltoall, tutti_ialltoall, in, out, n, type);
+        return call(tutti_alltoallv, tutti_ialltoallv, in, given.in_counts.data(), out,
+                    given.out_counts.data(), type);
+      case Collective::allgather: break;
+    }
+    if (!test_.uneven) return call(tutti_allgather, tutti_iallgather, in, out, n, type);
+    return call(tutti_allgatherv, tutti_iallgatherv, in, out, given.out_counts.data(), type);
+  }
+
+  conformance::Case test_;
+  conformance::Trial trial_;
+  CHandle comm_;
+  tutti_work_t work_ = nullptr;
+};
+
+/// A small program that averages a vector over all ranks, as a list of steps. The row's own step is the call
+/// under test. Those before it are its preparation, and those after it complete the result.
+class CProgram final : public Subject {
+ public:
+  CProgram(Communicator& group, conformance::Case test, const std::string& function)
+      : test_(std::move(test)),
+        ranks_(group.size()),
+        vector_(test_.count * sizeof(float), conformance::GuardedBuffer::Side::end),
+        comm_(group) {
+    test_.type = DType::f32;
+    test_.op = Op::average;
+    own_ = conformance::contribution(test_, group.rank(), test_.count);
+    contribute(values());
+    steps_ = function.starts_with("reducer") ? with_reducer()
+             : function.starts_with("sync")  ? with_synchronizer()
+                                             : with_allreduce();
+    while (steps_.at(next_).first != function) check_c(steps_[next_++].second());
+  }
+
+  ~CProgram() override { tutti_free(memory_); }
+
+  Work start() override {
+    check_c(steps_[next_].second());
+    return {};
+  }
+
+  std::string wrong_values() override {
+    while (++next_ < steps_.size()) check_c(steps_[next_].second());
+    return std::ranges::equal(vector_.bytes(), conformance::reduced(test_, ranks_, test_.count))
+               ? ""
+               : "the average is not that of the reference";
+  }
+
+  std::string wrong_writes() override {
+    return vector_.is_pattern_intact() ? "" : "it wrote beside the vector";
+  }
+
+ private:
+  using Steps = std::vector<std::pair<std::string_view, std::function<tutti_result_t()>>>;
+
+  float* values() const { return vector_.as<float>().data(); }
+
+  tutti_result_t contribute(void* to) const {
+    std::memcpy(to, own_.data(), own_.size());
+    return TUTTI_SUCCESS;
+  }
+
+  Steps with_allreduce() {
+    return {{"alloc", [this] { return tutti_alloc(comm_.get(), own_.size(), &memory_); }},
+            {"", [this] { return contribute(memory_); }},
+            {"comm_split", [this] { return tutti_comm_split(comm_.get(), 0, 0, &part_); }},
+            {"", [this] {
+               return tutti_allreduce(memory_, values(), test_.count, TUTTI_F32, TUTTI_AVERAGE, part_,
+                                      nullptr);
+             }}};
+  }
+
+  Steps with_reducer() {
+    const tutti_parameter_t parameter{.struct_size = sizeof parameter, .count = test_.count};
+    static constexpr std::size_t index = 0;
+    float* const tensor = values();
+    return {{"reducer_create",
+             [=, this] { return tutti_reducer_create(comm_.get(), &parameter, 1, nullptr, &reducer_); }},
+            {"", [=, this] { return tutti_reducer_pack(reducer_, &index, &tensor, 1, 1); }},
+            {"reducer_finish", [this] { return tutti_reducer_finish(reducer_); }},
+            {"", [=, this] { return tutti_reducer_unpack(reducer_, &index, &tensor, 1, 1); }},
+            {"", [this] { return tutti_reducer_save(reducer_, &state_, &state_bytes_); }},
+            {"reducer_restore", [this] { return tutti_reducer_restore(reducer_, state_, state_bytes_); }}};
+  }
+
+  /// Three steps of local SGD. The second ends with an exchange, and the third is left to tutti_sync_finish.
+  Steps with_synchronizer() {
+    const tutti_tensor_t tensor{.struct_size = sizeof tensor, .values = values(), .count = test_.count};
+    const tutti_sync_config_t config{.struct_size = sizeof config, .method = "local:period=2"};
+    const auto train = [this](std::uint64_t until) -> tutti_result_t {
+      for (tutti_request_t request = TUTTI_REQUEST_INIT;;) {
+        const tutti_result_t result = tutti_sync_next(sync_, until, &request);
+        if (request.kind == TUTTI_DONE) return result;
+        if (request.kind == TUTTI_UPDATE) contribute(values());
+      }
+    };
+    return {
+        {"sync_create", [=, this] { return tutti_sync_create(comm_.get(), &tensor, 1, &config, &sync_); }},
+        {"sync_next", [=] { return train(3); }},
+        {"", [this] { return tutti_sync_save(sync_, 0, &state_, &state_bytes_); }},
+        {"sync_restore", [this] { return tutti_sync_restore(sync_, state_, state_bytes_); }},
+        {"sync_use_common_model", [this] { return tutti_sync_use_common_model(sync_); }},
+        {"", [this] { return tutti_sync_use_own_model(sync_); }},
+        {"sync_finish", [this] { return tutti_sync_finish(sync_); }}};
+  }
+
+  conformance::Case test_;
+  Rank ranks_;
+  conformance::GuardedBuffer vector_;
+  std::vector<std::byte> own_;
+  CHandle comm_;  ///< owns the next three
+  tutti_comm_t part_ = nullptr;
+  tutti_reducer_t reducer_ = nullptr;
+  tutti_sync_t sync_ = nullptr;
+  void* memory_ = nullptr;
+  const void* state_ = nullptr;
+  std::size_t state_bytes_ = 0;
+  Steps steps_;
+  std::size_t next_ = 0;
+};
+
+}  // namespace
+
+std::unique_ptr<Subject> prepare_c_collective(Job& job, Communicator& group, const conformance::Case& test) {
+  return std::make_unique<CCollective>(job, group, test);
+}
+
+void add_c_calls(std::vector<Call>& all) {
+  for (const std::string function :
+       {"alloc", "comm_split", "reducer_create", "reducer_finish", "reducer_restore", "sync_create",
+        "sync_next", "sync_restore", "sync_use_common_model", "sync_finish"}) {
+    const auto prepare = [function](Job&, Communicator& group, const conformance::Case& test) {
+      return std::make_unique<CProgram>(group, test, function);
+    };
+    all.push_back({.name = "tutti_" + function, .prepare = prepare, .adds = function.ends_with("finish")});
+    if (function == "alloc" || function.ends_with("create")) all.back().arguments = {Argument::count};
+  }
+}
+
+}  // namespace tutti::guarantees

@@ -1,0 +1,41 @@
+#pragma once
+
+#include <dlib/dnn.h>
+
+#include <chrono>
+#include <cstdint>
+#include <string>
+#include <vector>
+
+/// A small convolutional network of dlib, with its solvers and Fashion-MNIST. It knows nothing of tutti.
+class Model {
+ public:
+  static constexpr std::size_t global_batch = 128;
+
+  /// `folder` has the four uncompressed files of the data set.
+  explicit Model(const std::string& folder);
+
+  /// Forward and backward for this rank's part of a batch.
+  void compute_gradients(std::uint64_t batch, int rank, int ranks);
+  /// One step of the solvers. The learning rate falls to zero as `progress` goes from 0 to 1.
+  void update(double progress, double rate_factor = 1);
+  /// Copy the gradients of all layers to and from one array.
+  void export_gradients(float* flat) const;
+  void import_gradients(const float* flat);
+  /// Prints the time of a step since the first gradient, and the accuracy on the test images.
+  void report(std::uint64_t steps);
+
+  std::vector<dlib::tensor*> parameters;
+
+ private:
+  using Image = dlib::matrix<float>;
+  using Features = dlib::relu<dlib::con<8, 5, 5, 2, 2, dlib::input<Image>>>;
+  using Network = dlib::loss_multiclass_log<dlib::fc<10, dlib::relu<dlib::fc<256, Features>>>>;
+
+  Network network_;
+  std::vector<dlib::sgd> solvers_;
+  std::vector<dlib::tensor*> gradients_;
+  std::vector<dlib::matrix<unsigned char>> images_, test_images_;
+  std::vector<unsigned long> labels_, test_labels_;
+  std::chrono::steady_clock::time_point start_;
+};
