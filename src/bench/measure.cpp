@@ -299,7 +299,7 @@ class Bench {
 
   double limit(std::uint64_t bytes, std::size_t iterations) {
     if (collectives::state_of(world_).node() == nullptr) {
-      const double factor = bus_factor(options_.collective, static_cast<Rank>(world_.node_count()));
+      const double factor = bus_factor(options_.collective, world_.node_count());
       return factor * static_cast<double>(bytes) *
              link_rate(world_, options_.wire_bytes_per_second).seconds_per_byte;
     }

@@ -162,10 +162,40 @@ Call as_allreduce(const detail::CallArguments& arguments, const detail::Operands
           .root = arguments.root};
 }
 
-/// Checks the sizes and types of the buffers against each other, and returns the call without its options.
-/// CommunicatorState checks the rest.
-Call checked_call(CommunicatorState& state, const detail::CallArguments& arguments,
-                  const detail::Operands& buffers) {
+/// Checks that `counts` divides a buffer of `values` values among the ranks, and converts them from the
+/// elements of the program to values. An element has `width` values.
+std::vector<std::size_t> checked_counts(std::string_view title, std::string_view buffer,
+                                        std::span<const std::size_t> counts, std::size_t values,
+                                        std::size_t width, Rank ranks) {
+  base::require(std::cmp_equal(counts.size(), ranks),
+                "{}: there are {} counts for the {}, but the communicator has {} ranks", title, counts.size(),
+                buffer, ranks);
+  const std::size_t sum = collectives::sum_of_counts(title, counts);
+  base::require(sum == values / width, "{}: the counts add up to {} elements, but the {} has {}", title, sum,
+                buffer, values / width);
+  std::vector<std::size_t> scaled(counts.begin(), counts.end());
+  for (std::size_t& count : scaled) count *= width;
+  return scaled;
+}
+
+std::vector<std::size_t> allgatherv_counts(const CommunicatorState& state,
+                                           std::span<const std::size_t> counts,
+                                           const detail::Operands& buffers) {
+  std::vector<std::size_t> scaled =
+      checked_counts("allgatherv", "output", counts, buffers.out.count, buffers.out_width, state.size());
+  const auto own = static_cast<std::size_t>(state.rank());
+  base::require(scaled[own] == buffers.in.count,
+                "allgatherv: counts[{}] is {}, but the input of rank {} has {} elements", own, counts[own],
+                own, buffers.in.count / buffers.out_width);
+  return scaled;
+}
+
+/// Checks that the input and output buffers match, and builds the Call; CommunicatorState checks the rest.
+/// `counts` provides the storage for Call::counts. Inlined because it is on the small-message path.
+[[gnu::always_inline]] inline Call checked_call(CommunicatorState& state,
+                                                const detail::CallArguments& arguments,
+                                                const detail::Operands& buffers,
+                                                std::vector<std::size_t>& counts) {
   const ConstView& in = buffers.in;
   const View& out = buffers.out;
   const auto expect = [&](bool holds, const char* rule) {
@@ -200,6 +230,8 @@ Call checked_call(CommunicatorState& state, const detail::CallArguments& argumen
       call.collective = Collective::allgather;
       break;
     case CallKind::allgatherv:
+      counts = allgatherv_counts(state, arguments.out_counts, buffers);
+      call.counts = counts;
       call.collective = Collective::allgather;
       call.count = out.count;
       break;
@@ -231,63 +263,21 @@ Call checked_call(CommunicatorState& state, const detail::CallArguments& argumen
   return call;
 }
 
-/// Checks that `counts` divides a buffer of `values` values among the ranks, and converts them from the
-/// elements of the program to values. An element has `width` values.
-std::vector<std::size_t> checked_counts(std::string_view title, std::string_view buffer,
-                                        std::span<const std::size_t> counts, std::size_t values,
-                                        std::size_t width, Rank ranks) {
-  base::require(std::cmp_equal(counts.size(), ranks),
-                "{}: there are {} counts for the {}, but the communicator has {} ranks", title, counts.size(),
-                buffer, ranks);
-  const std::size_t sum = collectives::sum_of_counts(title, counts);
-  base::require(sum == values / width, "{}: the counts add up to {} elements, but the {} has {}", title, sum,
-                buffer, values / width);
-  std::vector<std::size_t> scaled(counts.begin(), counts.end());
-  for (std::size_t& count : scaled) count *= width;
-  return scaled;
-}
-
-std::vector<std::size_t> allgatherv_counts(const CommunicatorState& state,
-                                           std::span<const std::size_t> counts,
-                                           const detail::Operands& buffers) {
-  std::vector<std::size_t> scaled =
-      checked_counts("allgatherv", "output", counts, buffers.out.count, buffers.out_width, state.size());
-  const auto own = static_cast<std::size_t>(state.rank());
-  base::require(scaled[own] == buffers.in.count,
-                "allgatherv: counts[{}] is {}, but the input of rank {} has {} elements", own, counts[own],
-                own, buffers.in.count / buffers.out_width);
-  return scaled;
-}
-
-[[gnu::noinline]] void check_and_run(CommunicatorState& state, const detail::CallArguments& arguments,
-                                     const detail::Operands& buffers, const CallOptions& options) {
-  Call call = checked_call(state, arguments, buffers);
-  std::vector<std::size_t> counts;
-  if (arguments.kind == CallKind::allgatherv)
-    call.counts = counts = allgatherv_counts(state, arguments.out_counts, buffers);
-  state.run(state.prepare(std::move(call), options));
-}
-
 }  // namespace
 
 void Communicator::run(const detail::CallArguments& arguments, const detail::Operands& buffers,
                        const CallOptions& options) {
-  // A short allreduce takes 200 ns, of which the general checks would be a noticeable part.
-  if (arguments.kind == Kind::allreduce && buffers.in.count == buffers.out.count &&
-      buffers.in.type == buffers.out.type)
-    return state_->run(state_->prepare(as_allreduce(arguments, buffers), options));
   const bool has_blocking_path =
       arguments.kind != Kind::gather && arguments.kind != Kind::scatter && arguments.kind != Kind::alltoallv;
   if (!has_blocking_path) return start(arguments, buffers, options).wait();
-  check_and_run(*state_, arguments, buffers, options);
+  std::vector<std::size_t> counts;
+  state_->run(state_->prepare(checked_call(*state_, arguments, buffers, counts), options));
 }
 
 Work Communicator::start(const detail::CallArguments& arguments, const detail::Operands& buffers,
                          const CallOptions& options) {
-  Call plain = checked_call(*state_, arguments, buffers);
   std::vector<std::size_t> counts;
-  if (arguments.kind == Kind::allgatherv)
-    plain.counts = counts = allgatherv_counts(*state_, arguments.out_counts, buffers);
+  Call plain = checked_call(*state_, arguments, buffers, counts);
   const Call& call = state_->prepare(std::move(plain), options);
   switch (arguments.kind) {
     case Kind::gather: return collectives::start_gather(*state_, call);

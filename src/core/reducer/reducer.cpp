@@ -89,8 +89,7 @@ void require_same_everywhere(Communicator& communicator, std::span<const Reducer
   hash = base::mix(hash + static_cast<std::uint64_t>(options.op));
   hash = hash_of(options.codec, base::mix(hash ^ options.seed));
   for (const std::uint8_t each : uncompressed) hash = base::mix(hash + each);
-  std::vector<std::uint64_t> all(static_cast<std::size_t>(communicator.size()));
-  communicator.allgather(std::span(&std::as_const(hash), 1), all, {.name = "parameters"});
+  const std::vector<std::uint64_t> all = communicator.allgather_value(hash, {.name = "parameters"});
   const auto other = std::ranges::find_if(all, [&](std::uint64_t h) { return h != all[0]; });
   if (other == all.end()) return;
   base::fail<MismatchError>(
