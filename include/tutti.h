@@ -8,8 +8,8 @@
 ///     tutti_allreduce(gradient, gradient, count, TUTTI_F32, TUTTI_AVERAGE, world, NULL);
 ///     tutti_finalize();
 ///
-/// Each function calls its namesake of the C++ API, and keeps the same guarantees; the headers in tutti/ have
-/// further details. These rules hold for all of them:
+/// Each function wraps the C++ function of the same name and has the same guarantees; see the headers in
+/// tutti/ for details. Conventions:
 ///
 /// - **Results.** No function throws. After a failure, tutti_last_error() has the message.
 /// - **Handles** are checked: a null, freed or foreign one gives TUTTI_INVALID_ARGUMENT. A function that
@@ -18,8 +18,8 @@
 ///   set fields. Zero is the default of every field, and a null pointer to settings selects all defaults.
 ///   Structs and strings are copied. Flags are int32_t, and true unless 0.
 /// - **Callbacks** get the `user` pointer of their struct. They return TUTTI_SUCCESS, or a result with which
-///   the calling function then fails. Whatever that result is, the reducer or synchronizer cannot train on.
-///   They must not use longjmp.
+///   the calling function then fails. The reducer or synchronizer cannot continue training afterwards.
+///   Callbacks must not use longjmp.
 /// - **Threads.** Only one thread at a time may use a handle, unless its function says otherwise.
 /// - **The ABI is stable.** Later versions of libtutti_c.so.1 only add functions and constants, and append
 ///   fields to structs. An older library refuses a field that it does not know, unless that is zero.
@@ -37,7 +37,7 @@ extern "C" {
 
 typedef int32_t tutti_result_t;
 
-/// After a collective has failed with MISMATCH, PEER_LOST or TIMEOUT, all later ones of its communicator do.
+/// After MISMATCH, PEER_LOST or TIMEOUT in a collective, all later collectives on that communicator fail.
 enum {
   TUTTI_SUCCESS = 0,
   TUTTI_INVALID_ARGUMENT = 1,  ///< the call was refused, and may be repeated with valid arguments
@@ -107,10 +107,10 @@ typedef struct {
 ///
 /// A program that calls MPI itself must initialize MPI first, and finalize it after tutti_finalize().
 tutti_result_t tutti_init(const tutti_config_t* config, tutti_comm_t* world);
-/// Frees `world` and all communicators, reducers and synchronizers that stem from it. Collective: after an
-/// error that other ranks do not know of, call tutti_abort() instead.
+/// Frees `world` and all communicators, reducers and synchronizers derived from it. Collective, so call
+/// tutti_abort() instead after a local error.
 tutti_result_t tutti_finalize(void);
-/// Ends this process with an exit status, and under MPI all others. Returns only without tutti_init().
+/// Exits with `status`; under MPI, aborts the whole job. Returns only if tutti is not initialized.
 tutti_result_t tutti_abort(int32_t status);
 
 /// A group of processes without a launcher, which find each other through the program's key-value store.
@@ -120,8 +120,8 @@ typedef struct {
   int32_t ranks;
   /// Stores a value, and replaces an earlier one. Groups that form at the same time need their own keys.
   tutti_result_t (*put)(void* user, const char* key, const void* value, size_t bytes);
-  /// Points `value` to that of a key, which must stay valid until the next callback. If there is none yet,
-  /// it leaves `bytes` at 0, and is called again.
+  /// Looks up a key. `*value` must stay valid until the next callback. If the key is not set yet, leave
+  /// `*bytes` at 0, and tutti will retry.
   tutti_result_t (*get)(void* user, const char* key, const void** value, size_t* bytes);
   tutti_result_t (*on_wait)(void* user);  ///< optional; called several times a second until all have come
   void* user;
@@ -142,7 +142,7 @@ tutti_result_t tutti_comm_size(tutti_comm_t comm, int32_t* ranks);
 tutti_result_t tutti_comm_node_count(tutti_comm_t comm, int32_t* nodes);
 /// Nodes are numbered from 0, in the order of their lowest ranks.
 tutti_result_t tutti_comm_node_of(tutti_comm_t comm, int32_t rank, int32_t* node);
-/// The number of this rank among those of its node.
+/// The rank of this process within its node, like LOCAL_RANK in torchrun.
 tutti_result_t tutti_comm_local_rank(tutti_comm_t comm, int32_t* local_rank);
 /// The payload that this rank has sent so far. Collectives in shared memory send no messages.
 tutti_result_t tutti_comm_traffic(tutti_comm_t comm, uint64_t* messages, uint64_t* bytes);
@@ -169,7 +169,7 @@ tutti_result_t tutti_free(void* memory);
 //
 // All ranks make the same calls in the same order. Counts are in elements, and p is the number of ranks.
 // Buffers are all in host memory or all on this rank's GPU. They do not overlap, except for a call in place.
-// The functions with an `i` only start the operation; do not touch its buffers before tutti_wait().
+// Functions with the prefix `i` are nonblocking; do not touch their buffers before tutti_wait().
 
 typedef struct {
   size_t struct_size;
@@ -245,7 +245,7 @@ tutti_result_t tutti_iscatter(const void* in, void* out, size_t count, tutti_dty
 tutti_result_t tutti_barrier(tutti_comm_t comm);
 tutti_result_t tutti_ibarrier(tutti_comm_t comm, tutti_work_t* work);
 
-// ---- Messages between two ranks, in host memory
+// ---- Point-to-point messages, in host memory
 //
 // They are independent of collectives. Any thread may send and receive, unless the program has initialized
 // MPI below MPI_THREAD_MULTIPLE. Messages with the same tag arrive in order.
@@ -281,13 +281,15 @@ tutti_result_t tutti_wait(tutti_work_t* work);
 tutti_result_t tutti_test(tutti_work_t* work, int32_t* done);
 /// Calls tutti_wait() for all handles, and returns the first failure.
 tutti_result_t tutti_waitall(size_t count, tutti_work_t* works);
-/// Frees a handle without its result. It waits for a collective, withdraws a receive, and lets a send go on.
+/// Frees a handle and discards its result. Waits for a collective and cancels a receive; a send is still
+/// delivered.
 tutti_result_t tutti_work_free(tutti_work_t* work);
 
 // ---- Reducer: averages the fp32 gradients of a model, bucket by bucket, while backward runs
 //
-// In each step, backward writes each gradient to tutti_reducer_gradient() and calls tutti_reducer_ready().
-// After tutti_reducer_finish(), the same memory has the averages. A parameter is named by its index.
+// In each step, write each gradient to the buffer from tutti_reducer_gradient() and call
+// tutti_reducer_ready(). tutti_reducer_finish() leaves the averages in those buffers. `parameter` is an index
+// into the array passed to tutti_reducer_create().
 
 typedef struct {
   size_t struct_size;
@@ -333,7 +335,8 @@ typedef struct {
 tutti_result_t tutti_reducer_create(tutti_comm_t comm, const tutti_parameter_t* parameters, size_t count,
                                     const tutti_reducer_config_t* config, tutti_reducer_t* reducer);
 tutti_result_t tutti_reducer_free(tutti_reducer_t* reducer);
-/// The gradient of a parameter. The first step can move it, so ask again after tutti_reducer_finish().
+/// Returns a parameter's gradient buffer. Buckets may be rebuilt after the first step, so fetch the pointer
+/// again after tutti_reducer_finish().
 tutti_result_t tutti_reducer_gradient(tutti_reducer_t reducer, size_t parameter, float** values);
 /// All gradients that are not sparse, in the order of the buckets.
 tutti_result_t tutti_reducer_buffer(tutti_reducer_t reducer, float** values, size_t* count);
@@ -341,7 +344,7 @@ tutti_result_t tutti_reducer_buffer(tutti_reducer_t reducer, float** values, siz
 tutti_result_t tutti_reducer_layout_version(tutti_reducer_t reducer, uint64_t* version);
 /// Sets all gradients to zero, for a step that accumulates them.
 tutti_result_t tutti_reducer_clear(tutti_reducer_t reducer);
-/// Tells that a gradient is written. Do not touch it until tutti_reducer_finish() has returned.
+/// Marks a gradient as ready. Do not access it until tutti_reducer_finish() returns.
 tutti_result_t tutti_reducer_ready(tutti_reducer_t reducer, size_t parameter);
 /// For a program with its own gradients: copies `scale` times sources[i] to the gradient of parameters[i],
 /// for `count` values of i, and marks these as ready.
@@ -350,8 +353,8 @@ tutti_result_t tutti_reducer_pack(tutti_reducer_t reducer, const size_t* paramet
 /// Copies the results back, after tutti_reducer_finish().
 tutti_result_t tutti_reducer_unpack(tutti_reducer_t reducer, const size_t* parameters, float* const* targets,
                                     size_t count, float scale);
-/// Adds to rows of a sparse gradient. `values` has a full row for each of `rows`, in all `value_count`
-/// elements.
+/// Accumulates into a sparse gradient. `values` holds one full row per index in `rows`, `value_count`
+/// elements in total.
 tutti_result_t tutti_reducer_add_rows(tutti_reducer_t reducer, size_t parameter, const uint32_t* rows,
                                       size_t row_count, const float* values, size_t value_count);
 /// The reduced rows of a sparse gradient, in ascending order. Valid until the next step ends.
@@ -361,7 +364,8 @@ tutti_result_t tutti_reducer_rows(tutti_reducer_t reducer, size_t parameter, con
 tutti_result_t tutti_reducer_start_all(tutti_reducer_t reducer);
 /// Ends a step, and waits for all buckets. Collective.
 tutti_result_t tutti_reducer_finish(tutti_reducer_t reducer);
-/// Takes part in a step after this rank has run out of data. `has_result` is 0 when all ranks have.
+/// Joins a step after this rank has run out of data, like DDP's Join. `has_result` is 0 once all ranks are
+/// out of data.
 tutti_result_t tutti_reducer_finish_without_data(tutti_reducer_t reducer, int32_t* has_result);
 /// The number of ranks that had data in the last step.
 tutti_result_t tutti_reducer_active_ranks(tutti_reducer_t reducer, int32_t* ranks);
@@ -406,11 +410,11 @@ typedef struct {
 /// tutti_membership_next().
 tutti_result_t tutti_membership_create(const tutti_membership_config_t* config,
                                        tutti_membership_t* membership);
-/// Leaves the run, and frees all communicators, reducers and synchronizers that stem from the membership.
+/// Leaves the run, and frees all communicators, reducers and synchronizers derived from the membership.
 tutti_result_t tutti_membership_free(tutti_membership_t* membership);
-/// Frees the communicator of the current generation with all that stems from it, and returns that of the next
-/// one, or null if the run has ended. Call it again after TUTTI_PEER_LOST or TUTTI_TIMEOUT of a collective.
-/// The process with the highest `step` becomes rank 0, and all others must copy its state.
+/// Re-forms the group. Frees the current communicator and everything derived from it, and returns the new
+/// one, or null if the run is over. Call it again when a collective fails with TUTTI_PEER_LOST or
+/// TUTTI_TIMEOUT. The process with the highest `step` becomes rank 0, and the others must copy its state.
 tutti_result_t tutti_membership_next(tutti_membership_t membership, uint64_t step, tutti_comm_t* comm);
 /// Whether a process wants to join. Sum it over the ranks in each step, and regroup if the sum is not 0.
 tutti_result_t tutti_membership_someone_waits(tutti_membership_t membership, int32_t* waits);
@@ -470,8 +474,9 @@ typedef struct {
   /// Copy `count` elements of a tensor without `values`, from element `offset` on.
   tutti_result_t (*read)(void* user, size_t tensor, size_t offset, float* to, size_t count);
   tutti_result_t (*write)(void* user, size_t tensor, size_t offset, const float* from, size_t count);
-  /// In an elastic run: the state of the program beyond its tensors, and if `for_training`, that of its
-  /// optimizer. The bytes must stay valid until the next callback. Set both or neither.
+  /// For elastic runs: serialize and restore application state that is not in the tensors, including the
+  /// optimizer state if `for_training` is set. The bytes must stay valid until the next callback. Set both or
+  /// neither.
   tutti_result_t (*pack_state)(void* user, int32_t for_training, const void** state, size_t* bytes);
   tutti_result_t (*unpack_state)(void* user, const void* state, size_t bytes);
   /// Called on rank 0 with a line of JSON for each decision that depended on time.
@@ -494,8 +499,8 @@ typedef struct {
   size_t struct_size;
   int32_t kind;
   int32_t blocks;  ///< whether the next call may wait for other ranks
-  /// The gradients of all parameters in a row: write them here, or take them from here for an update. If
-  /// null, an update uses this rank's last gradient, which may stay in the program's own memory.
+  /// The flattened gradients of all parameters: write them for TUTTI_GRADIENT, read them for TUTTI_UPDATE.
+  /// Null for a local step, whose gradients can stay in the caller's own buffers.
   float* gradients;
   double rate_factor;  ///< multiply the learning rate of this update by it
   uint64_t batch;      ///< number of the batch among those of this rank, from 0
@@ -517,7 +522,7 @@ typedef struct {
 #define TUTTI_SYNC_STATISTICS_INIT \
   { sizeof(tutti_sync_statistics_t), 0, 0, 0, 0 }
 
-/// Gives all ranks the parameters and buffers of rank 0. List them in the order of forward. Collective.
+/// Broadcasts rank 0's parameters and buffers. List the tensors in forward-pass order. Collective.
 tutti_result_t tutti_sync_create(tutti_comm_t comm, const tutti_tensor_t* tensors, size_t count,
                                  const tutti_sync_config_t* config, tutti_sync_t* sync);
 /// The same in an elastic run, with bsp or local. `membership` must be new. The first tutti_sync_next() joins
@@ -528,18 +533,19 @@ tutti_result_t tutti_sync_create_elastic(tutti_membership_t membership, const tu
 /// Without tutti_sync_finish(), ranks that still train get an error, at the latest when this rank makes
 /// another collective call or ends its communicator.
 tutti_result_t tutti_sync_free(tutti_sync_t* sync);
-/// Completes the previous request and returns the next. It may communicate and change the tensors. All ranks
-/// pass the same step `until`, or UINT64_MAX. After TUTTI_DONE, a higher one continues the run.
+/// Completes the previous request and returns the next one; may communicate and modify the tensors. `until`
+/// is the step at which to return TUTTI_DONE, or UINT64_MAX for no limit, and must be the same on all ranks.
+/// To continue afterwards, call again with a larger `until`.
 tutti_result_t tutti_sync_next(tutti_sync_t sync, uint64_t until, tutti_request_t* request);
-/// Replaces it on a rank that has run out of data, which is then asked only for updates.
+/// Call this instead of tutti_sync_next() once this rank is out of data. It requests only optimizer steps.
 tutti_result_t tutti_sync_next_without_data(tutti_sync_t sync, uint64_t until, tutti_request_t* request);
-/// The gradient of a parameter, those of all in a row, and the totals. Valid until the next request.
+/// Return one gradient, the flattened gradients, and the `totals` values. Valid until the next request.
 tutti_result_t tutti_sync_gradient(tutti_sync_t sync, size_t tensor, float** values);
 tutti_result_t tutti_sync_gradients(tutti_sync_t sync, float** values, size_t* count);
 tutti_result_t tutti_sync_totals(tutti_sync_t sync, float** values);
-/// Tells that a gradient is written, so that its reduction overlaps with backward. Only shards require it.
+/// Marks a gradient as ready, to overlap its reduction with backward. Optional unless `shards` is set.
 tutti_result_t tutti_sync_ready(tutti_sync_t sync, size_t tensor);
-/// The samples in this rank's batch and in those of all ranks; by default 1 and the number of ranks.
+/// Sets the local and global batch size. The defaults are 1 and the number of ranks.
 tutti_result_t tutti_sync_set_batch_size(tutti_sync_t sync, uint64_t own, uint64_t global);
 /// Only the method registry with `proximal` needs it.
 tutti_result_t tutti_sync_set_learning_rate(tutti_sync_t sync, float rate);
@@ -547,7 +553,7 @@ tutti_result_t tutti_sync_set_learning_rate(tutti_sync_t sync, float rate);
 tutti_result_t tutti_sync_is_late(tutti_sync_t sync, double wait_seconds, int32_t* is_late);
 /// Asks all ranks to stop at their next exchange. Any rank may call it alone, but not in a signal handler.
 tutti_result_t tutti_sync_request_stop(tutti_sync_t sync);
-/// Whether that was the reason for the last TUTTI_DONE.
+/// Whether the last TUTTI_DONE was caused by tutti_sync_request_stop().
 tutti_result_t tutti_sync_is_stopped(tutti_sync_t sync, int32_t* is_stopped);
 tutti_result_t tutti_sync_step(tutti_sync_t sync, uint64_t* completed_steps);
 /// Whether the results of the method depend on the speed of ranks and network.
@@ -555,7 +561,7 @@ tutti_result_t tutti_sync_depends_on_time(tutti_sync_t sync, int32_t* depends);
 
 enum { TUTTI_REPLICAS_IDENTICAL = 0, TUTTI_OPTIMIZERS_DIFFER = 1, TUTTI_PARAMETERS_DIFFER = 2 };
 
-/// How far the ranks are apart after TUTTI_DONE, as one of these constants.
+/// Whether parameters or optimizer states differ between ranks after TUTTI_DONE; see the constants above.
 tutti_result_t tutti_sync_replicas(tutti_sync_t sync, int32_t* replicas);
 tutti_result_t tutti_sync_statistics(tutti_sync_t sync, tutti_sync_statistics_t* statistics);
 /// Writes one model for all ranks to the tensors, to evaluate it. Collective, after TUTTI_DONE.
@@ -567,11 +573,11 @@ tutti_result_t tutti_sync_finish(tutti_sync_t sync);
 /// Returns the state that this rank stores beside its model and optimizer. Collective, after TUTTI_DONE. The
 /// bytes belong to the synchronizer, and are valid until it saves again.
 ///
-/// If `portable`, the state of rank 0 fits every rank of a run with the same parameters, by any method
-/// and on any number of ranks. It lacks what differs between ranks, so store it with the common model.
+/// With `portable`, rank 0's state can be restored on any number of ranks and with any method. It omits
+/// per-rank state, so save it with the model from tutti_sync_use_common_model().
 tutti_result_t tutti_sync_save(tutti_sync_t sync, int32_t portable, const void** state, size_t* bytes);
-/// Continues from a state. Create the synchronizer, load model and optimizer, and then call this. Collective.
-/// If any state is damaged or belongs elsewhere, all ranks get TUTTI_INVALID_ARGUMENT.
+/// Resumes from a saved state. Create the synchronizer and load the model and optimizer first. Collective. If
+/// any state is corrupt or does not match this run, all ranks get TUTTI_INVALID_ARGUMENT.
 tutti_result_t tutti_sync_restore(tutti_sync_t sync, const void* state, size_t bytes);
 
 #pragma GCC visibility pop

@@ -176,7 +176,7 @@ class TUTTI_API Communicator {
   /// The node of a rank, from 0 to node_count() − 1. Nodes are numbered in the order of their lowest ranks.
   /// Throws InvalidArgument if there is no such rank.
   Rank node_of(Rank rank) const;
-  /// Number of this rank among those of its node, from 0, for example to select a GPU.
+  /// The rank of this process within its node, like LOCAL_RANK in torchrun.
   Rank local_rank() const noexcept;
   /// What this rank has sent on this communicator so far, without the communicators split from it.
   Traffic traffic() const;

@@ -17,16 +17,16 @@
 ///
 ///     world.allreduce(vector, op);                         // any contiguous range: array, span, Buffer, …
 ///     world.allreduce(loss, op);                           // a single value
-///     world.allreduce(matrix.col(2), op);                  // a dense object of Eigen, in storage order
+///     world.allreduce(matrix.col(2), op);                  // a dense Eigen object, in storage order
 ///     world.allreduce({pointer, count}, op);               // a View of numbers, also on a GPU
 ///     world.allreduce({address, count, DType::bf16}, op);  // … whose type is known only at run time
 ///
 /// Reductions need elements that have a DType. Calls that only move data also take bool, enums, other numbers
 /// and plain structs, and send their bytes; pointers inside a struct mean nothing to other ranks.
 ///
-/// The compiler rejects other types, an output that is const or a temporary, and a temporary input of a
-/// nonblocking collective; it cannot see that a span or a block refers to a temporary. A block of Eigen with
-/// gaps between its elements throws InvalidArgument.
+/// Other types, const or temporary outputs, and temporary inputs of nonblocking collectives are compile
+/// errors. A span or Eigen block that refers to a temporary is not detected. Passing a non-contiguous Eigen
+/// block throws InvalidArgument.
 namespace tutti {
 
 /// `count` consecutive elements of one type. It does not own them.
@@ -79,7 +79,7 @@ template <class T>
 concept EigenTensor = requires(T& x) { T::NumIndices; x.dimensions(); *x.data(); };
 template <class T>
 concept ContiguousRange = requires(T& x) { { std::ranges::begin(x) } -> std::contiguous_iterator; std::ranges::size(x); };
-/// An element whose bytes are all of its value. A struct with data() or begin() only points to its own.
+/// A type that can be sent as raw bytes. Structs with data() or begin() are excluded, as they may be views.
 template <class T>
 concept PlainData = std::is_trivially_copyable_v<T> && !requires(T x) { x.data(); } && !requires(T x) { x.begin(); } &&
     (std::is_arithmetic_v<T> || std::is_enum_v<T> || std::is_aggregate_v<T> || requires(T x) { x.imag(); });
@@ -96,8 +96,8 @@ struct Innermost<T[n]> : Innermost<std::remove_cv_t<T>> {};
 template <class T, std::size_t n>
 struct Innermost<std::array<T, n>> : Innermost<std::remove_cv_t<T>> {};
 
-/// Returns the first element of an argument and the number of elements. Whatever is no container counts as a
-/// single value here; operands() decides whether it is a valid one.
+/// Returns a pointer and an element count. Anything that is not a container is treated as a scalar;
+/// operands() validates the type.
 template <class T>
 auto elements_of(T& x) {
   if constexpr (AnyView<T>) {
@@ -107,8 +107,8 @@ auto elements_of(T& x) {
                           (x.outerSize() > 1 && x.outerStride() != x.innerSize());
     if (has_gaps && x.size() != 0)
       throw InvalidArgument(
-          "tutti needs contiguous elements, but this object of Eigen has gaps, as a row of a column-major "
-          "matrix does; copy it to a vector or matrix of its own");
+          "tutti needs contiguous memory, but this Eigen block is strided, like a row of a column-major "
+          "matrix; copy it to a separate vector or matrix");
     return std::pair(x.data(), static_cast<std::size_t>(x.size()));
   } else if constexpr (EigenTensor<T>) {
     return std::pair(x.data(), static_cast<std::size_t>(x.size()));
@@ -141,7 +141,7 @@ struct BufferTraits {
         typename Object::StoragePointerType;
       };  // only TensorMap has it
     } else if constexpr (ContiguousRange<Object>) {
-      // The spans of all libraries have two things in common: they free nothing, and their const is shallow.
+      // Detect span-like types: they are trivially destructible and have shallow const.
       return !std::is_trivially_destructible_v<Object> ||
              !std::is_same_v<typename BufferTraits<const Object>::Element,
                              typename BufferTraits<std::remove_const_t<Object>>::Element>;
@@ -169,7 +169,7 @@ struct BufferTraits {
   }
 };
 
-/// The buffers of a call. Counts that the program passes beside them are multiplied by the widths.
+/// Type-erased buffers. A width is the number of DType values per element, such as the bytes of a struct.
 struct Operands {
   ConstView in;
   View out;

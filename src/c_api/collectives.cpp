@@ -16,7 +16,7 @@ Op reduction(tutti_op_t op) {
   return enumerator(op, Op::product, "op");
 }
 
-/// The arguments that all collectives have. It gives the buffers the sizes that their counts imply.
+/// Converts the arguments common to all collectives, and builds views from pointers and per-rank counts.
 class Call {
  public:
   Call(tutti_comm_t comm, tutti_dtype_t type, const tutti_call_t* options)
@@ -69,7 +69,7 @@ class Call {
   CallOptions options_;
 };
 
-/// The body of a nonblocking function. `post` returns its Work.
+/// Starts a nonblocking operation by calling `post`, and stores its handle in `*work`.
 template <class Post>
 tutti_result_t start(const char* function, tutti_work_t* work, const Post& post) {
   return guard(function, work, [&] { return add_handle<tutti_work_t>(WorkObject{post()}); });

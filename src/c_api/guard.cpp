@@ -10,7 +10,7 @@
 namespace tutti::c_api {
 namespace {
 
-// An array needs no allocation when memory has run out, and is still there in the handlers of exit().
+// A fixed buffer works when out of memory, and remains valid in atexit handlers.
 thread_local std::array<char, 4096> last_error{};
 
 }  // namespace
@@ -79,7 +79,7 @@ std::optional<Order> order_from(tutti_order_t order) {
 std::size_t stated_size(const void* given, const char* name) {
   constexpr std::size_t max_size = 1024;
   const std::size_t size = required(static_cast<const std::size_t*>(given), name);
-  // The size of a pointer is no valid size: it is the mistake sizeof(&settings), which would drop them all.
+  // Reject the size of a pointer: the typo sizeof(&config) would silently drop every setting.
   base::require(size > sizeof size && size <= max_size && size % sizeof size == 0,
                 "`{}` has the struct_size {}; initialize it with its TUTTI_…_INIT macro, or set that field "
                 "to the size of the struct",

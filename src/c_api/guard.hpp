@@ -34,15 +34,15 @@ tutti_result_t guard(const char* function, const Body& body) noexcept {
 /// Throws if a callback of the program has failed.
 void check_callback(tutti_result_t result, const char* name);
 
-/// The object behind a pointer argument. Take the outputs of a function first, so that a refused call has no
-/// effect.
+/// Dereferences a pointer argument after a null check. Check outputs first, so that a rejected call has no
+/// side effects.
 template <class T>
 T& required(T* pointer, const char* name) {
   base::require(pointer != nullptr, "`{}` is a null pointer", name);
   return *pointer;
 }
 
-/// The body of a function that stores one value. If it fails, the output is unchanged.
+/// Like guard() above, but stores the result of `get` in `*output`, which is unchanged on failure.
 template <class T, class Get>
 tutti_result_t guard(const char* function, T* output, const Get& get) noexcept {
   return guard(function, [&] {
@@ -51,7 +51,7 @@ tutti_result_t guard(const char* function, T* output, const Get& get) noexcept {
   });
 }
 
-/// Refuses a null pointer with elements, and counts that are negative numbers by mistake.
+/// Rejects a null pointer with a nonzero count, and huge counts such as a negative int cast to size_t.
 void check_array(const void* first, std::size_t count, const char* name);
 
 template <class T>

@@ -23,10 +23,10 @@ struct Table {
   std::uintptr_t last_handle = std::uintptr_t{0x74} << 56U;  ///< neither an address nor a small number
 };
 
-/// It is never destroyed: at exit(), the destructors of its objects would wait for other ranks.
+/// Leaked on purpose: running the destructors at exit() would block on other ranks.
 Table& table() {
   static Table* const instance = [] {
-    // A child must not inherit the mutex from a thread that it does not have.
+    // Hold the mutex across fork(), or the child could inherit it locked by another thread.
     const auto unlock = [] { table().mutex.unlock(); };
     pthread_atfork([] { table().mutex.lock(); }, unlock, unlock);
     return new Table;

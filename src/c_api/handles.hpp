@@ -18,8 +18,8 @@ namespace tutti::c_api {
 struct CommObject {
   static constexpr const char* kind = "communicator";
   std::shared_ptr<Communicator> communicator;
-  /// The communicator of the session or generation that this one stems from, or is. It owns all that are
-  /// split from it, directly or not. Null for the groups of tutti_join().
+  /// The world communicator of the session or generation, which owns all communicators split from it. Null
+  /// for groups from tutti_join().
   tutti_comm_t root = nullptr;
 };
 

@@ -19,8 +19,8 @@ using collectives::HierarchicalBackend;
 
 namespace {
 
-/// A comparison includes algorithms whose proof takes quadratic time. So a prediction for more ranks
-/// assumes that an algorithm keeps the canonical order if it does so for this many.
+/// Verifying the reduction order takes O(p²) time for some algorithms. Predictions therefore verify it on at
+/// most this many ranks, and assume that it also holds for larger jobs.
 constexpr Rank most_proved_ranks = 100;
 
 /// With more ranks, a schedule with a quadratic number of messages is not executed.

@@ -88,7 +88,7 @@ class Trace : private NonCopyable {
   /// Also records one end of an arrow, from the start of the send to the end of the receive with the same
   /// `id`.
   void add_message(TraceSpan span, bool is_send, std::uint64_t id);
-  /// Records a fact about this process, which has no time. `args` is as in TraceSpan.
+  /// Records a metadata event, which has no timestamp. `args` is as in TraceSpan.
   void add_metadata(std::string_view name, std::string_view args);
   /// Adds what another process has recorded.
   void add(const TraceBatch& batch);

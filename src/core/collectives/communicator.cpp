@@ -150,8 +150,8 @@ std::string_view title_of(CallKind kind) {
                               describe(buffers.out), fmt::format(fmt::runtime(rule), state.size()));
 }
 
-/// The call as an allreduce has it. This is a function of its own because GCC would clear a local Call by
-/// `rep stos`, which adds a tenth to the time of a short call.
+/// Fills in the fields of an allreduce. Kept as a separate function because GCC would zero a local Call with
+/// `rep stos`, which is slow for small messages.
 Call as_allreduce(const detail::CallArguments& arguments, const detail::Operands& buffers) {
   return {.collective = Collective::allreduce,
           .input = buffers.in.data,
@@ -162,8 +162,7 @@ Call as_allreduce(const detail::CallArguments& arguments, const detail::Operands
           .root = arguments.root};
 }
 
-/// Checks that `counts` divides a buffer of `values` values among the ranks, and converts them from the
-/// elements of the program to values. An element has `width` values.
+/// Checks that the per-rank counts add up to the buffer size, and scales them by `width` (see Operands).
 std::vector<std::size_t> checked_counts(std::string_view title, std::string_view buffer,
                                         std::span<const std::size_t> counts, std::size_t values,
                                         std::size_t width, Rank ranks) {

@@ -1,4 +1,4 @@
-// The functions of Communicator for messages between two ranks. Mailbox carries them out.
+// Point-to-point send and receive: validates the arguments and forwards to Mailbox.
 #include <cmath>
 #include <string>
 

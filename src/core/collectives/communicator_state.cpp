@@ -376,18 +376,18 @@ std::vector<std::int32_t> CommunicatorState::gather_numbers(std::int32_t mine, s
   return all;
 }
 
-std::vector<std::string> CommunicatorState::allgather_strings(std::string_view mine, std::string_view name) {
-  base::require(std::in_range<std::int32_t>(mine.size()),
-                "allgather_strings: the string has {} bytes; expected less than 2 GiB", mine.size());
+std::vector<std::string> CommunicatorState::allgather_strings(std::string_view input, std::string_view name) {
+  base::require(std::in_range<std::int32_t>(input.size()),
+                "allgather_strings: the string has {} bytes; expected less than 2 GiB", input.size());
   std::vector<std::size_t> counts;
   std::size_t total = 0;
-  for (const std::int32_t length : gather_numbers(static_cast<std::int32_t>(mine.size()), name)) {
+  for (const std::int32_t length : gather_numbers(static_cast<std::int32_t>(input.size()), name)) {
     counts.push_back(static_cast<std::size_t>(length));
     total += counts.back();
   }
   std::string all(total, '\0');
   run({.collective = Collective::allgather,
-       .input = mine.data(),
+       .input = input.data(),
        .output = all.data(),
        .count = total,
        .type = DType::u8,

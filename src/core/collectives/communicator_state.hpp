@@ -145,7 +145,7 @@ class CommunicatorState : private base::NonCopyable {
   bool is_device_memory(std::span<const std::byte> buffer) const;
 
   /// See Communicator::allgather_strings(). Backends that are set up during a call use it.
-  std::vector<std::string> allgather_strings(std::string_view mine, std::string_view name);
+  std::vector<std::string> allgather_strings(std::string_view input, std::string_view name);
   /// Returns the error message of the lowest rank that passes one, prefixed with that rank's description.
   /// Empty if no rank has an error. Collective and blocking.
   std::string first_problem(const std::string& own);

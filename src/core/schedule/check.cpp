@@ -325,9 +325,10 @@ class Checker {
              receive.rank);
     Lane& lane = lanes_[to];
     lane.arrived.push_back({receive.step.kind, send.rank, blocks, lane.incoming.size()});
-    std::uint32_t next_cell = blocks.first;  // of the receiver, whose cells need not be those of the sender
+    // Sender and receiver may have different cell boundaries, so stop at both.
+    std::uint32_t next_receiver_cell = blocks.first;
     for (std::uint32_t block = blocks.first; block < blocks.last;
-         block = std::min(cells_.next(send.rank, block), next_cell)) {
+         block = std::min(cells_.next(send.rank, block), next_receiver_cell)) {
       const std::size_t source = at(send.rank, block);
       if (receive.step.kind == StepKind::recv_apart && holds_[source] != Holds::contribution) {
         defect("{}: sends block {} to rank {}, which keeps it apart, but something was already added to it",
@@ -338,9 +339,9 @@ class Checker {
         defect("{}: sends block {} as final to rank {}, but its sum is not complete", where(from), block,
                receive.rank);
       }
-      if (block == next_cell) {
+      if (block == next_receiver_cell) {
         lane.incoming.push_back(values_[source]);
-        next_cell = cells_.next(receive.rank, block);
+        next_receiver_cell = cells_.next(receive.rank, block);
       }
       if (values_[source] != lane.incoming.back()) throw CellsTooCoarse{};
     }

@@ -121,8 +121,8 @@ ColumnType type_of(const Table& table, std::size_t c) {
   const ColumnProfile found = profile_of(column);
   const std::size_t values = found.numbers + found.texts;
   const bool has_few_values = found.distinct <= std::clamp<std::size_t>(values / 2, 2, max_categories);
-  // Rare texts among numbers are typos, and a few frequent ones are placeholders. Many different ones mean
-  // identifiers, such as ticket numbers of which some have letters.
+  // In a mostly numeric column, rare strings are typos and a few repeated ones mark missing values. Many
+  // distinct strings suggest identifiers, such as alphanumeric ticket numbers.
   const bool has_stray_texts =
       found.numbers > found.texts && (10 * found.texts <= values || found.distinct_texts <= 3);
   if (!has_stray_texts) return has_few_values ? ColumnType::categorical : ColumnType::free_text;

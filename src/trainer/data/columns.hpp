@@ -30,7 +30,7 @@ struct Classes {
   std::vector<std::string> names;     ///< numbers in ascending order, then texts in alphabetical order
   std::vector<std::size_t> counts;    ///< number of rows of each class
   std::vector<std::uint32_t> labels;  ///< the class of each row of the table; 0 for rows that were not given
-  std::vector<std::string> notes;     ///< remarks for people on how the labels were read
+  std::vector<std::string> notes;     ///< notes for the user on how the labels were read
 
   /// Describes the classes for people, such as "2 classes: no (51 samples), yes (49)".
   std::string describe() const;

@@ -17,8 +17,7 @@ bool is_blank(std::string_view line) {
 
 constexpr std::string_view separators = ";\t|, ";
 
-/// Rates a cell as evidence for a separator. A number speaks for it, and a text that looks like several cells
-/// against it.
+/// Scores a cell for separator detection: positive for a number, negative if it looks like several cells.
 std::ptrdiff_t rate(const std::string& cell) {
   const CellKind kind = parse_cell(cell).kind;
   if (kind != CellKind::text) return kind == CellKind::missing ? 0 : 1;

@@ -21,8 +21,8 @@ namespace {
 /// Maps columns from their position in the training data to that in a new table.
 using ColumnMap = std::map<std::size_t, std::size_t>;
 
-/// Pairs columns of the training data with those of a new table, in their order. The table may lack the
-/// label, or all unused columns. Returns false if it has another number of columns.
+/// Matches training columns to input columns by position. The input may omit the label, or every column that
+/// the model does not use. Returns false if the column counts still differ.
 bool match_in_order(std::vector<std::size_t> trained, const std::vector<std::size_t>& found,
                     std::size_t label, const std::set<std::size_t>& used, ColumnMap& map) {
   if (trained.size() > found.size() && !used.contains(label)) std::erase(trained, label);

@@ -20,10 +20,9 @@ std::size_t usual_length(std::span<const TextRow> rows);
 
 /// Returns the names of the columns if the first row is a header, otherwise an empty list.
 ///
-/// A header has texts where the rows below have numbers, or other texts that repeat. It may also consist of
-/// numbers that count up, as pandas writes them for columns without names, if the rows below look different.
-/// A first row with a few texts among numbers is no header, but a damaged row. The column names and
-/// categories in `known` take precedence over this guess.
+/// The first row is a header if it has strings above numeric or categorical columns. pandas' default column
+/// names (0, 1, 2, …) also count, unless the data rows look the same. A mostly numeric row with a few strings
+/// is treated as malformed data. The column names and categories in `known` override this heuristic.
 std::vector<std::string> header_of(std::span<const TextRow> rows, std::size_t columns, const Format& known);
 
 }  // namespace tutti::data

@@ -65,7 +65,7 @@ struct Table {
   std::vector<std::size_t> lines;  ///< line of the file that contains each row, from 1
   std::string separator;           ///< empty for LIBSVM format
   std::string decimal_sign;        ///< as in Format; require_numbers() updates it
-  std::vector<std::string> notes;  ///< remarks for people, such as "line 1 is the header"
+  std::vector<std::string> notes;  ///< notes for the user, such as "line 1 is the header"
 
   std::size_t rows() const { return lines.size(); }
 
@@ -83,8 +83,8 @@ Table parse_table(std::string_view text, const std::string& file, const Format& 
 /// `advice`.
 void require_numbers(Table& table, std::span<const std::size_t> columns, std::string_view advice);
 
-/// Counts the missing values of the given columns for people, such as "3 in column 2, 1 in column 5". Empty
-/// if there are none.
+/// Formats the number of missing values per column, such as "3 in column 2, 1 in column 5". Returns an empty
+/// string if none are missing.
 std::string describe_missing(const Table& table, std::span<const std::size_t> columns);
 
 /// Throws SystemError if `features` values of `value_bytes` for each row of the table exceed `max_bytes`.

@@ -7,7 +7,7 @@
 #include <string>
 #include <vector>
 
-/// A small convolutional network of dlib, with its solvers and Fashion-MNIST. It knows nothing of tutti.
+/// A small dlib CNN with its SGD optimizer and the Fashion-MNIST data. It does not depend on tutti.
 class Model {
  public:
   static constexpr std::size_t global_batch = 128;
@@ -17,7 +17,7 @@ class Model {
 
   /// Forward and backward for this rank's part of a batch.
   void compute_gradients(std::uint64_t batch, int rank, int ranks);
-  /// One step of the solvers. The learning rate falls to zero as `progress` goes from 0 to 1.
+  /// One optimizer step. The learning rate decays linearly to zero as `progress` goes from 0 to 1.
   void update(double progress, double rate_factor = 1);
   /// Copy the gradients of all layers to and from one array.
   void export_gradients(float* flat) const;

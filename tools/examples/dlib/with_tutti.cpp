@@ -1,4 +1,4 @@
-// Trains a network of dlib by any method and codec, in C++14:
+// Trains a dlib network with any method and codec, in C++14:
 //   mpirun -n 4 with_tutti FOLDER 1400 local:period=8 int8
 #include <tutti.h>
 

@@ -74,7 +74,7 @@ bool AlgorithmSelector::is_canonical(const Algorithm& algorithm, Rank root, std:
     }
     return verdict.canonical;
   };
-  // A ring has a quadratic number of steps. A small one shows that a proof for all ranks is not worth trying.
+  // Verifying a ring takes O(p²) time, so first rule out non-canonical algorithms on a small group.
   constexpr Rank trial_ranks = 12;
   const bool is_promising = proved_ranks_ <= direct_limit || prove(trial_ranks);
   return canonical_[key] = is_promising && prove(proved_ranks_);
