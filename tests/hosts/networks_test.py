@@ -412,16 +412,47 @@ def bits_per_byte(data):
     return -sum(count / len(data) * math.log2(count / len(data)) for count in Counter(data).values())
 
 
+# Writes each direction of each TCP connection to a file, until it sees a UDP packet.
 LISTENER = """
-import socket
+import os, socket, struct
 tap = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
-tap.setsockopt(socket.SOL_SOCKET, 33, 64 << 20)  # SO_RCVBUFFORCE
+tap.setsockopt(socket.SOL_SOCKET, 33, 256 << 20)  # SO_RCVBUFFORCE
 tap.bind(("port0-2", 0))
 print("listening", flush=True)
-with open("capture", "wb", buffering=0) as capture:
-    while True:
-        capture.write(tap.recv(1 << 17)[66:])  # without the headers
+streams, protocol = {}, None
+while protocol != socket.IPPROTO_UDP:
+    packet = tap.recv(1 << 17)
+    protocol = packet[23] if packet[12:14] == bytes([8, 0]) else None  # of IPv4
+    if protocol == socket.IPPROTO_TCP:
+        sequence, header, flags = struct.unpack_from("!I4xBB", packet, 38)
+        name = f"stream-{packet[26:38].hex()}"  # addresses and ports
+        if flags & 2:  # SYN
+            streams[name] = os.open(name, os.O_WRONLY | os.O_CREAT), sequence + 1
+        elif payload := packet[34 + header // 4:]:
+            file, first = streams[name]
+            os.pwrite(file, payload, (sequence - first) % 2**32)
 """
+LAST_PACKET = "import socket; socket.socket(type=socket.SOCK_DGRAM).sendto(b'', ('h2', 9))"
+
+
+def split_tls(stream):
+    """Returns the contents of the encrypted records, and all that follows the last TLS record.
+
+    Headers are left out: in a burst of short messages, they alone would make ciphertext look readable.
+    """
+    encrypted, start = [], 0
+    while stream[start:start + 2] in (b"\x14\x03", b"\x16\x03", b"\x17\x03"):
+        end = start + 5 + int.from_bytes(stream[start + 3:start + 5], "big")
+        if stream[start] == 0x17:
+            encrypted.append(stream[start + 5:end])
+        start = end
+    return b"".join(encrypted), stream[start:]
+
+
+def readable_share(data):
+    """Gradients have few different exponents, and many zeros. A block of random bytes has 7.98 bits per byte."""
+    blocks = re.findall(b".{8192}", data, re.S)
+    return sum(bits_per_byte(block) < 7.9 for block in blocks) / len(blocks)
 
 
 @needs_hosts
@@ -430,15 +461,18 @@ with open("capture", "wb", buffering=0) as capture:
 @pytest.mark.parametrize("encrypt", ["", "off"])
 def test_a_listener_finds_gradients_only_if_encryption_is_off(uses_mpi, encrypt):
     with Hosts(2) as hosts:
-        hosts.start("switch", sys.executable, "-c", LISTENER).wait_for("listening")
+        listener = hosts.start("switch", sys.executable, "-c", LISTENER)
+        listener.wait_for("listening")
         variables = {"TUTTI_SECRET_FILE": write_secret(hosts), "TUTTI_ENCRYPT": encrypt}
         require_completed([hosts.start_mpirun(*HEAVY_RUN, **variables)] if uses_mpi else hosts.start_ranks(*HEAVY_RUN, **variables))
-        capture = hosts.folder / "capture"
-        wait_until(lambda: capture.stat().st_size > 20_000_000, lambda: "the capture is incomplete")
-        # Gradients have few different exponents, and many zeros. The first 2 MB have what Open MPI itself sends at its start.
-        blocks = re.findall(b".{8192}", capture.read_bytes()[2_000_000:20_000_000], re.S)
-        readable = sum(bits_per_byte(block) < 7.8 for block in blocks)
-        assert readable > len(blocks) / 2 if encrypt == "off" else readable == 0
+        assert hosts.start(1, sys.executable, "-c", LAST_PACKET).status() == 0
+        assert listener.status() == 0, listener.output
+        encrypted, clear = map(b"".join, zip(*(split_tls(file.read_bytes()) for file in hosts.folder.glob("stream-*"))))
+        if encrypt == "off":
+            assert len(clear) > 20_000_000 and readable_share(clear) > 0.5
+        else:
+            assert len(encrypted) > 20_000_000 and readable_share(encrypted) == 0
+            assert len(clear) <= (100_000 if uses_mpi else 0)  # mpirun's own messages, and those that start the job
 
 
 # Many ranks, and long links
