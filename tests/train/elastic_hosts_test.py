@@ -129,7 +129,8 @@ def test_one_broken_link_leaves_out_one_process_until_it_is_repaired(tmp_path, c
             if victim == "a newcomer":
                 run.add(host=4)
         run.train_an_epoch()
-        assert "cannot connect to the process" in run.log and len(run.living()) == 4
+        run.wait_until(lambda: "cannot connect to the process" in run.log, "warning about the link")
+        assert len(run.living()) == 4
         with run.change_to(4):
             cluster.heal()
         run.train_an_epoch()

@@ -308,8 +308,12 @@ class Membership::Impl {
         const std::vector<Liveness> ranks = probe(decision_.ranks);
         if (std::ranges::count(ranks, Liveness::ended) == std::ssize(ranks)) return true;
         require_identity(decision_.identity);
-        const bool reaches_all = std::ranges::count(ranks, Liveness::unreachable) == 0;
-        if (reaches_all) last_seen = clock_.now();
+        const auto unreachable = std::ranges::find(ranks, Liveness::unreachable);
+        const bool reaches_all = unreachable == ranks.end();
+        if (reaches_all)
+          last_seen = clock_.now();
+        else
+          warn_unreachable(static_cast<std::size_t>(unreachable - ranks.begin()));
         // A process that cannot reach every rank would only interrupt the generation by answering. It does
         // answer eventually, since those hosts may be gone for good.
         const bool can_join = reaches_all && !is_full;
@@ -328,10 +332,13 @@ class Membership::Impl {
     RollCall probes;
     if (record_liveness(decision_.ranks, probes)) return {};
     const std::string& first = *probes.unreachable.begin();
-    const auto rank = static_cast<std::size_t>(decision_.rank_of(first).value_or(0));
+    warn_unreachable(static_cast<std::size_t>(decision_.rank_of(first).value_or(0)));
+    return {probes.unreachable.begin(), probes.unreachable.end()};
+  }
+
+  void warn_unreachable(std::size_t rank) {
     log_.once(base::Level::warning, "cannot connect to the process ({}); check the network and its firewalls",
               decision_.ranks[rank].contact.location);
-    return {probes.unreachable.begin(), probes.unreachable.end()};
   }
 
   /// Step 2: writes this process's entry to the first free slot.
