@@ -112,8 +112,8 @@ class Run:
         wait_until(lambda: not self.processes(), "processes are left", 2)
 
     def check_resume(self):
-        checkpoint = self.folder / "run/checkpoint.tutti"
-        self.start("--steps", STEPS + 20, *(["--resume", checkpoint] if checkpoint.exists() else []))
+        # After an early kill, the folder has no checkpoint, or only the partial one that the survivors have saved.
+        self.start("--steps", STEPS + 20, "--resume", "run")
         assert self.job.status() == 0 and self.has_summary(), self.log()
 
     def temporary_files(self):
