@@ -11,10 +11,15 @@ from .content import (FAILURE, NOTABLE_CAUSE, NOTABLE_OVERHEAD, Finding, bit_rat
 from .traces import covered
 
 EXIT_STOPPED = 75  # the status of a run that has saved its state after a signal
+LOST_AT_KILL = 200_000  # µs; a process sends its events every 0.1 s, and the writer needs as long again
 SLOW_LINK = 3  # how many times slower than the fast links
 SLOW_GRADIENT = 1.5  # how many times longer than on the median rank, with an asynchronous method
 LATE_BYTES = 0.75  # share of the gradient that starts at the end of the backward pass, if buckets are too large
 SMALLEST_BUCKET = 64 << 10  # bytes; below this, latency costs more than overlap gains
+IN_A_PROGRAM = {"--sync": "pass the method to `tutti_torch.synchronize()` or `Synchronizer`",
+                "--codec": "pass the codec to `synchronize()`, `compress()` or `Reducer`",
+                "--bucket-size": "set `bucket_bytes` (for DDP, `bucket_cap_mb`)",
+                "--global-batch-size": "use larger batches"}
 
 
 def capitalized(text):
@@ -67,8 +72,14 @@ def unfinished(trace):
 
 def early_end(trace):
     # A file that is cut may end between the events of one collective.
-    missed = {pid: keys for pid, keys in trace.missed_calls.items()
-              if len(keys) > 1 and min(call.start for key in keys for call in trace.calls[key].values()) >= trace.last_group_start}
+    # If the whole job is killed, it is chance whose events end first.
+    min_gap = LOST_AT_KILL if unfinished(trace) else 0
+
+    def ends_early(keys):
+        starts = [call.start for key in keys for call in trace.calls[key].values()]
+        return len(keys) > 1 and min(starts) >= trace.last_group_start and max(starts) - min(starts) >= min_gap
+
+    missed = {pid: keys for pid, keys in trace.missed_calls.items() if ends_early(keys)}
     if not missed:
         return None
     return Finding(trace.name, f"The events of {listed(map(trace.label, missed))} end before those of the other ranks", FAILURE,
@@ -92,7 +103,7 @@ def slow_pids(trace):
 
 
 def hosts_of(trace, pids):
-    return listed(dict.fromkeys(trace.hosts[pid] for pid in pids))
+    return listed(dict.fromkeys(trace.hosts[pid] for pid in sorted(pids, key=trace.ranks.get)))
 
 
 def slow_title(trace, pids):
@@ -171,6 +182,17 @@ def uneven_ranks(trace):
                    + (" With `--sync local`, the differences even out over several steps." if is_plain(trace) else ""))
 
 
+def out_of_data(trace):
+    shares = {pid: min(1, sum(idle.length for idle in stretches) / trace.total) for pid, stretches in trace.idle.items()}
+    pids = sorted((pid for pid in shares if shares[pid] >= NOTABLE_CAUSE), key=trace.ranks.get)
+    if not pids:
+        return None
+    return Finding(trace.name, f"{capitalized(listed(map(trace.label, pids)))} ran out of data while other ranks trained",
+                   sum(shares.values()) / trace.rank_count,
+                   f"That first happened in step {min(trace.idle[pid][0].step for pid in pids)}, and lasted for up to "
+                   f"{percent(max(shares.values()))} of the time.", "Give all ranks equally many batches.")
+
+
 def rate_of(link):
     return link.bytes / link.busy
 
@@ -202,9 +224,9 @@ def slow_link(trace):
         where = "link from {} to {}".format(*min(slow)) if len(slow) == 1 else "link between {} and {}".format(*min(slow))
     else:
         where = f"network between {listed(sorted({place for pair in slow for place in pair}))}"
-    return Finding(trace.name, f"The {where} is slow: {bit_rate(rate)}, against {bit_rate(usual)} elsewhere", cost,
-                   f"The slow connections are {listed(f'{a} → {b}' for a, b in slow)}. Their bytes take {usual / rate:.0f} times as "
-                   "long, counted from when both sides are ready. "
+    return Finding(trace.name, f"The {where} is slow: {bit_rate(rate_of(worst))}, against {bit_rate(usual)} elsewhere", cost,
+                   f"The slow connections are {listed(f'{a} → {b}' for a, b in slow)}. Their bytes take up to "
+                   f"{usual / rate_of(worst):.0f} times as long, counted from when both sides are ready. "
                    f"Communication takes {percent(trace.communication)} of {whole(trace)}.",
                    f"Check the {where}: negotiated speed (`ethtool`), errors, routes and other traffic, or leave that host out."
                    + ("" if has_codec(trace) else " If the link must stay, `--codec int8` sends a quarter of the bytes."))
@@ -234,7 +256,7 @@ def large_buckets(trace, communication):
                    f"The gradient of {size(gradient)} is sent in {counted(median(len(step.buckets) for step in steps), 'bucket')}, and "
                    f"{percent(late / gradient)} of it starts only at the end of the backward pass. That pass takes {duration(backward)} "
                    f"from its first gradient, and then the ranks wait {duration(exposed)} for the network.",
-                   f"Try `--bucket-size {proposal}K` with `--first-bucket-size {proposal}K`; in a program, `bucket_bytes`. "
+                   f"Try `--bucket-size {proposal}K` with `--first-bucket-size {proposal}K`. "
                    "A bucket has whole tensors, so this does not help if one tensor is most of the model.")
 
 
@@ -283,6 +305,13 @@ def network(trace, unexplained):
     return Finding(trace.name, title, unexplained, evidence, advice)
 
 
+def with_options_of_programs(finding):
+    """A trace does not tell which program has written it, so advice that names options of `tutti train` also says how others do that."""
+    if others := [text for option, text in IN_A_PROGRAM.items() if f"`{option}" in finding.advice]:
+        finding.advice += f" The options are those of `tutti train`. In your own program, {listed(others)}."
+    return finding
+
+
 def findings_of(trace):
     findings = [failure(trace) or failed_exit(trace) or early_end(trace) or unfinished(trace)]
     if len(trace.ranks) > 1:
@@ -293,5 +322,5 @@ def findings_of(trace):
 
         causes.append(large_buckets(trace, unexplained()))
         findings += [slow_asynchronous_rank(trace)] if trace.is_asynchronous else [slow_rank(trace), uneven_ranks(trace)]
-        findings += [*causes, network(trace, unexplained())]
-    return [finding for finding in findings if finding]
+        findings += [*causes, out_of_data(trace), network(trace, unexplained())]
+    return [with_options_of_programs(finding) for finding in findings if finding]

@@ -77,6 +77,9 @@ def section_of(trace):
     else:
         section.notes.append(f"{summary}, {counted(len(trace.calls), 'collective')} in {duration(trace.total)}. "
                              "The program marks no steps.")
+        if trace.has_mostly_messages:
+            section.notes.append("Most of the trace has only point-to-point messages. Waiting for them counts as computation here, so "
+                                 "slow ranks are not found; open the trace in Perfetto to see them.")
         pids, remark = shown(trace, trace.in_collectives)
         inside = [trace.in_collectives[pid] / 1e3 for pid in pids]
         section.charts.append(Bars("Time inside and outside of collectives", "ms", [trace.label(pid) for pid in pids],

@@ -3,11 +3,11 @@
 A file is read line by line, and only the numbers that the report needs are kept.
 """
 import math
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict, namedtuple
 from dataclasses import dataclass, field
 from functools import cached_property
-from itertools import accumulate
+from itertools import accumulate, groupby
 from statistics import fmean, median_low
 
 from .files import InputError, json_lines, malformed
@@ -15,6 +15,8 @@ from .files import InputError, json_lines, malformed
 Bucket = namedtuple("Bucket", "start end bytes codec")  # from its start until the program has its result
 Call = namedtuple("Call", "start end")
 Failure = namedtuple("Failure", "time pid name error group")
+StepEvent = namedtuple("StepEvent", "start name length step group has_data")
+Idle = namedtuple("Idle", "step start length")  # a rank has no data from this step on, while others train
 Link = namedtuple("Link", "bytes busy messages")  # `busy` is the time in which a message was in flight
 STEP_SPANS = ("gradient", "update", "synchronize")
 CODEC_PHASES = ("encode", "decode", "reduce")
@@ -34,12 +36,21 @@ class RankStep:
     gradient: float = 0
     update: float = 0
     synchronize: float = 0
+    own_waiting: float = 0  # the part of `synchronize` that was spent in collectives of the program
     gradient_end: float = 0
     first_gradient: float | None = None  # when the backward pass delivered it
 
     @property
     def work(self):
         return self.gradient + self.update
+
+    def add(self, event, waits=()):
+        """`waits` are the intervals within the event in which the program has waited for other ranks."""
+        waiting = covered(waits)
+        self.spans += [(event.name, event.start, event.length), *(("synchronize", start, end - start) for start, end in waits)]
+        setattr(self, event.name, getattr(self, event.name) + event.length - waiting)
+        self.synchronize += waiting
+        self.own_waiting += waiting
 
 
 @dataclass
@@ -65,6 +76,35 @@ def covered(intervals):
     return total
 
 
+def extent(calls):
+    return max(call.end for call in calls) - min(call.start for call in calls)
+
+
+def overlaps(intervals, start, end):
+    """Tells whether one of the intervals, which are sorted and disjoint, overlaps with this one."""
+    before_end = bisect_left(intervals, (end,))
+    return before_end > 0 and intervals[before_end - 1][1] > start
+
+
+def trainings_of(events):
+    """Splits the StepEvents of a process by Synchronizer. Returns {(group, how many had this group before): events}.
+
+    Of models that are trained in turns, only the first is kept. The work on the others is a part of its steps.
+    """
+    trainings, counts, reached = defaultdict(list), Counter(), {}
+    for event in sorted(events, key=lambda event: event[:2]):
+        if event.name == "gradient":
+            counts[event.group] += event.step < reached.get(event.group, 0)
+            reached[event.group] = event.step
+        trainings[event.group, counts[event.group]].append(event)
+    kept, busy_until = {}, -math.inf
+    for key, own in trainings.items():
+        if own[0].start >= busy_until:
+            kept[key] = own
+            busy_until = max((event.start for event in own if event.name == "gradient"), default=busy_until)
+    return kept
+
+
 class Trace:
     """Processes are identified by their pid in the trace."""
 
@@ -80,7 +120,10 @@ class Trace:
         self.exit_statuses = {}  # pid: status
         self.methods = set()  # such as "bsp"
         self.codec_spans = defaultdict(list)  # pid: [(start, end)]
-        self._step_events = defaultdict(list)  # pid: [(start, name, duration, step number or Bucket)]
+        self._tensors = {}  # (group, sequence): the name that the caller has given to the data
+        self._step_events = defaultdict(list)  # pid: [StepEvent]
+        self._buckets = defaultdict(list)  # pid: [Bucket]
+        self._first_gradients = defaultdict(list)  # pid: when each backward pass has delivered its first gradient
         self._sends = {}  # (sender, receiver, id): when it was posted
         self._receives = []
 
@@ -113,6 +156,7 @@ class Trace:
             key = args["group"], int(args["sequence"])
             self.calls[key][pid] = Call(start, end)
             self.call_sizes[key] = str(name), int(args["bytes"]), int(args["ranks"])
+            self._tensors[key] = str(args.get("tensor"))
             if "error" in args:
                 self.failures.append(Failure(end, pid, str(name), str(args["error"]), args["group"]))
         elif category == "exchange":
@@ -120,11 +164,12 @@ class Trace:
         elif category == "phase" and name in CODEC_PHASES:
             self.codec_spans[pid].append((start, end))
         elif category == "step" and name in STEP_SPANS:
-            self._step_events[pid].append((start, name, length, int(args["step"])))
+            self._step_events[pid].append(StepEvent(start, name, length, int(args["step"]), int(args.get("group", 0)),
+                                                    args.get("has_data", True)))
         elif category == "bucket" and name == "in flight":
-            self._step_events[pid].append((start, name, length, Bucket(start, end, int(args["bytes"]), str(args["codec"]))))
+            self._buckets[pid].append(Bucket(start, end, int(args["bytes"]), str(args["codec"])))
         elif category == "bucket" and name == "waiting for gradients":
-            self._step_events[pid].append((start, name, length, None))
+            self._first_gradients[pid].append(start)
 
     @cached_property
     def lifetimes(self):
@@ -186,7 +231,7 @@ class Trace:
     def time_in_steps(self, pid):
         """Returns the time of all steps of a rank, including those that `steps` leaves out, and its part inside tutti."""
         events = self._step_events.get(pid, [])
-        return tuple(sum(length for _, name, length, _ in events if name in names) for names in (STEP_SPANS, ["synchronize"]))
+        return tuple(sum(event.length for event in events if event.name in names) for names in (STEP_SPANS, ["synchronize"]))
 
     @cached_property
     def missed_calls(self):
@@ -204,26 +249,99 @@ class Trace:
         return missed
 
     @cached_property
+    def _numbered_events(self):
+        """Maps pids to their StepEvents in order. Each training continues the step numbers of the one before it."""
+        trainings = defaultdict(dict)
+        for pid, events in self._step_events.items():
+            for key, own in trainings_of(events).items():
+                trainings[key][pid] = own
+        numbered, next_step = defaultdict(list), Counter()
+        for ranks in sorted(trainings.values(), key=lambda ranks: min(own[0].start for own in ranks.values())):
+            steps = [event.step for own in ranks.values() for event in own if event.name == "gradient" and event.has_data] or [0]
+            shift, last = max(0, max(next_step[pid] for pid in ranks) - min(steps)), max(steps)
+            for pid, own in ranks.items():
+                numbered[pid] += [event._replace(step=event.step + shift) for event in own] if shift else own
+                next_step[pid] = last + shift + 1
+        return numbered
+
+    @cached_property
+    def _active_and_idle(self):
+        """Separates the events of each rank into those of its steps, and the times in which others train while it has no data.
+
+        A rank also goes without data while it meets the others after equally many steps. That is ordinary waiting.
+        """
+        first_starts = {}  # step: when a rank first began to compute it
+        for events in self._numbered_events.values():
+            for event in events:
+                if event.name == "gradient" and event.has_data:
+                    first_starts[event.step] = min(event.start, first_starts.get(event.step, math.inf))
+        active, idle = defaultdict(list), defaultdict(list)
+        for pid, events in self._numbered_events.items():
+            for has_data, stretch in groupby(events, key=lambda event: event.has_data):
+                stretch = list(stretch)
+                first, end = stretch[0], stretch[-1].start + stretch[-1].length
+                if has_data:
+                    active[pid] += stretch
+                elif first_starts.get(first.step, math.inf) < end:
+                    idle[pid].append(Idle(first.step, first.start, end - first.start))
+                else:
+                    active[pid] += [event for event in stretch if event.name != "gradient"]
+        return active, idle
+
+    @property
+    def idle(self):
+        """Maps the pids of ranks that have run out of data to lists of Idle."""
+        return self._active_and_idle[1]
+
+    @cached_property
+    def _own_waits(self):
+        """Maps pids to the sorted intervals in which a collective of the program itself has waited for the last rank.
+
+        Examples are the average of the loss for a log, and the broadcast of buffers in DDP. A Synchronizer waits for its own collectives
+        at times, so calls with the same group and name are the program's if none of them is open during a call of the Synchronizer.
+        """
+        in_tutti = {pid: [(event.start, event.start + event.length) for event in events if event.name == "synchronize"]
+                    for pid, events in self._numbered_events.items()}
+        of_tutti = {(key[0], self._tensors[key]) for key, calls in self.calls.items()
+                    if any(overlaps(in_tutti.get(pid, ()), *call) for pid, call in calls.items())}
+        waits = defaultdict(list)
+        for key, calls in self.calls.items():
+            if (key[0], self._tensors[key]) not in of_tutti:
+                last_arrival = max(call.start for call in calls.values())
+                for pid, call in calls.items():
+                    if call.start < last_arrival:
+                        waits[pid].append((call.start, min(call.end, last_arrival)))
+        return {pid: sorted(intervals) for pid, intervals in waits.items()}
+
+    @cached_property
     def steps(self):
         """Maps step numbers to {pid: RankStep}. Leaves out steps that are incomplete on a rank, as the last one after a crash.
 
         A step of a rank lasts from one gradient to the next with another number. With asynchronous methods, a slow rank skips numbers.
         """
         steps = defaultdict(lambda: defaultdict(RankStep))
-        for pid, events in self._step_events.items():
+        for pid, events in self._active_and_idle[0].items():
+            waits = self._own_waits.get(pid, [])
             step = RankStep()  # takes what comes before the first gradient
-            for start, name, length, detail in sorted(events, key=lambda event: event[:2]):
-                if name == "gradient":
-                    step = steps[detail][pid]
-                    step.gradient_end = start + length
+            starts, own_steps = [-math.inf], [step]
+            for event in events:
+                end = event.start + event.length
+                if event.name == "gradient":
+                    step = steps[event.step][pid]
+                    step.gradient_end = end
                     step.gradients += 1
-                if name == "in flight":
-                    step.buckets.append(detail)
-                elif name == "waiting for gradients":
-                    step.first_gradient = start
-                else:
-                    step.spans.append((name, start, length))
-                    setattr(step, name, getattr(step, name) + length)
+                    starts.append(event.start)
+                    own_steps.append(step)
+                inside = waits[bisect_left(waits, (event.start,)):bisect_left(waits, (end,))]
+                step.add(event, [(start, min(stop, end)) for start, stop in inside])
+            for idle in self.idle.get(pid, ()):  # a rank without data still sends buckets, which belong to no step
+                later = bisect_right(starts, idle.start)
+                starts.insert(later, idle.start)
+                own_steps.insert(later, RankStep())
+            for bucket in sorted(self._buckets[pid]):
+                own_steps[bisect_right(starts, bucket.start) - 1].buckets.append(bucket)
+            for start in sorted(self._first_gradients[pid]):
+                own_steps[bisect_right(starts, start) - 1].first_gradient = start
         steps = {number: ranks for number, ranks in sorted(steps.items()) if all(step.synchronize for step in ranks.values())}
         if len(steps) >= LONG_TRACE:
             del steps[min(steps)]
@@ -278,7 +396,8 @@ class Trace:
         previous one ends, and seems to do nothing. Such collectives are left out, so that a delay counts once, not for each bucket.
         """
         if self.steps:
-            return [{pid: (step.work, step.gradient_end) for pid, step in ranks.items()} for ranks in self.steps.values()]
+            return [{pid: (step.work, step.gradient_end - step.own_waiting) for pid, step in ranks.items()}
+                    for ranks in self.steps.values()]
         rounds, reached = defaultdict(dict), {}
         for call, key, pid in sorted(((call, key, pid) for key, calls in self.calls.items() for pid, call in calls.items()),
                                      key=lambda entry: entry[0]):
@@ -292,8 +411,15 @@ class Trace:
         """The time of all rounds."""
         if self.steps:
             return self.mean_parts.total * self.step_count
-        calls = [call for calls in self.calls.values() for call in calls.values()]
-        return max(call.end for call in calls) - min(call.start for call in calls)
+        return extent([*self._all_calls(), *(Call(posted, arrived) for _, _, _, posted, arrived, _ in self._receives)])
+
+    def _all_calls(self):
+        return [call for calls in self.calls.values() for call in calls.values()]
+
+    @property
+    def has_mostly_messages(self):
+        """Tells whether the collectives end early, as do those of the start-up in a program that only sends and receives."""
+        return not self.steps and extent(self._all_calls()) < self.total / 2
 
     @cached_property
     def in_collectives(self):

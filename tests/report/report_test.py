@@ -60,6 +60,7 @@ def tutti(*words):
 @pytest.mark.parametrize("cause, title, cost", [
     (dict(slow={3: 2}), "Rank 3 on node3 is slow: it was last in 100 % of the steps", 100 / 205),
     (dict(slow={1: 2, 2: 2}), "Ranks 1 and 2 on node1 and node2 are slow", 100 / 205),
+    (dict(slow={1: 2, 2: 2.1}), "Ranks 1 and 2 on node1 and node2 are slow", 110 / 215),
     (dict(slow={0: 2}, ranks=2), "Rank 0 on node0 is slow", 100 / 205),
     (dict(slow={3: 2}, has_steps=False, buckets=1, transfer=2), "Rank 3 on node3 is slow", 100 / 202),
     (dict(slow_links={(1, 2): 10}), "The link from node1 to node2 is slow", 0.7),
@@ -151,6 +152,52 @@ def test_a_rank_whose_events_end_early_is_named():
     spans = [allreduce(pid, 10 * call, 10 * call + 1, call) for pid, calls in enumerate((20, 12)) for call in range(calls)]
     [finding] = analyze([write_spans("trace.json", [0, 1], spans)]).findings
     assert finding.title == "The events of rank 1 on node end before those of the other ranks" and "8 more" in finding.evidence
+
+
+@pytest.mark.parametrize("calls, expected", [(42, "The job has not finished"), (12, "The events of rank 1")])
+def test_no_rank_is_blamed_for_the_events_that_every_killed_process_loses(calls, expected):
+    spans = [allreduce(pid, 10 * call, 10 * call + 1, call) for pid, count in enumerate((50, calls)) for call in range(count)]
+    [title] = titles(write_spans("trace.json", [0, 1], spans, [(pid, "tutti_group_created", {"group": 0}) for pid in (0, 1)]))
+    assert title.startswith(expected)
+
+
+@pytest.mark.parametrize("group", [0, 1], ids=["shared group", "own group"])
+def test_a_collective_of_the_program_does_not_hide_a_slow_rank(group):
+    # Ranks compute for 10 and 40 ms, and then average their loss. An early bucket is in flight meanwhile.
+    spans = []
+    for step, (pid, work) in itertools.product(range(20), enumerate((10, 40))):
+        begin = 42 * step
+        spans += [*step_spans(pid, begin, begin + 41, begin + 42, step),
+                  allreduce(pid, begin + work / 2, begin + 41.5, 2 * step, tensor="gradients"),
+                  allreduce(pid, begin + work, begin + 40.5, 2 * step + 1, tensor="loss", group=group)]
+    [finding] = analyze([write_spans("trace.json", [0, 1], spans)]).findings
+    assert finding.title == "Rank 1 on node is slow: it was last in 100 % of the steps" and finding.cost == pytest.approx(30 / 42)
+    assert "In your own program, pass the method to `tutti_torch.synchronize()`" in finding.advice
+
+
+@pytest.mark.parametrize("batches, expected", [(40, ["Rank 1 on node ran out of data while other ranks trained"]), (95, []), (100, [])])
+def test_a_rank_without_data_does_not_wait_for_the_network(batches, expected):
+    spans = []
+    for pid, count in enumerate((100, batches)):
+        spans += [span for step in range(count) for span in step_spans(pid, 10 * step, 10 * step + 9.9, 10 * step + 10, step)]
+        spans += step_spans(pid, 10 * count, 10 * count, 1000, count, has_data=False)
+    report = analyze([write_spans("trace.json", [0, 1], spans)])
+    assert [finding.title for finding in report.findings] == expected and "99 steps of 10 ms" in report.sections[0].notes[0]
+
+
+@pytest.mark.parametrize("second_group, starts, expected", [(1, (0, 600), "59 steps of 20 ms"), (0, (0, 600), "59 steps of 20 ms"),
+                                                            (1, (0, 10), "29 steps of 20 ms")], ids=["after", "same group", "in turns"])
+def test_the_steps_of_two_synchronizers_are_not_added_up(second_group, starts, expected):
+    spans = [span for pid in (0, 1) for group, first in zip((0, second_group), starts) for step in range(30)
+             for span in step_spans(pid, first + 20 * step, first + 20 * step + 19, first + 20 * step + 20, step, group=group)]
+    assert expected in analyze([write_spans("trace.json", [0, 1], spans)]).sections[0].notes[0]
+
+
+def test_a_program_that_only_sends_is_not_judged_by_its_start():
+    spans = [allreduce(pid, 0, 1, 0) for pid in (0, 1)]
+    spans += [span for number in range(40) for span in message_spans(0, 1, 50 * number, 50 * number + 50, 4, number)]
+    report = analyze([write_spans("trace.json", [0, 1], spans)])
+    assert not report.findings and "1 collective in 2 s" in report.sections[0].notes[0] and "point-to-point" in report.sections[0].notes[1]
 
 
 UNFINISHED = "The job has not finished: it was killed or aborted, has crashed, or is still running"

@@ -32,8 +32,9 @@ def message_spans(sender, receiver, start, end, size, number):
             (receiver, "message", "receive", start, end, {"from": sender, **args})]
 
 
-def step_spans(pid, start, computed, end, step):
-    return [(pid, "step", "gradient", start, computed, {"step": step}), (pid, "step", "synchronize", computed, end, {"step": step})]
+def step_spans(pid, start, computed, end, step, **args):
+    args["step"] = step
+    return [(pid, "step", "gradient", start, computed, args), (pid, "step", "synchronize", computed, end, args)]
 
 
 def write_trace(name, ranks=4, steps=20, buckets=8, transfer=40, slow=None, slow_links=None, jitter=0, encoding=0, has_steps=True,

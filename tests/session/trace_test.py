@@ -86,6 +86,7 @@ def test_a_trace_has_each_step_and_changes_no_bit(tmp_path, options, phases, exc
     assert trace.names("bucket") == (set() if "--sync" in options else {"waiting for gradients", "in flight", "exposed"})
     calls = collections.Counter((event["args"]["group"], event["args"]["sequence"]) for event in trace.spans("collective"))
     assert set(calls.values()) == {2} and len(trace.spans("late")) == len(calls)
+    assert {event["args"]["group"] for event in trace.spans("step")} <= {group for group, _ in calls}
     assert trace.check_messages() > 0
     assert trace.metadata("tutti_group_created", "group") == trace.metadata("tutti_group_destroyed", "group") != []
     assert trace.metadata("tutti_exit", "status") == [(1, 0), (2, 0)]

@@ -9,6 +9,7 @@
 #include "base/error.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/internal.hpp"
+#include "collectives/communicator/state.hpp"
 #include "reducer/states.hpp"
 #include "synchronizer/checks.hpp"
 
@@ -73,7 +74,9 @@ std::optional<Request> Driver::next(std::uint64_t until, bool has_data) {
 
 void Driver::trace_call(const std::optional<Request>& answered) {
   const Seconds now = run_.clock.now();
-  const std::string args = fmt::format(R"("step":{})", answered ? answered->step : run_.step);
+  const std::string args = fmt::format(R"("step":{},"group":{}{})", answered ? answered->step : run_.step,
+                                       collectives::state_of(run_.world).traced_group()->id,
+                                       had_data_ ? "" : R"(,"has_data":false)");
   if (answered)
     run_.trace->add({base::TraceCategory::step, answered->wants_gradient ? "gradient" : "update",
                      returned_at_, run_.call_began, args});
