@@ -32,6 +32,8 @@ foreach(library tutti tutti_c)
 endforeach()
 install(FILES LICENSE THIRD_PARTY_LICENSES.md CHANGELOG.md README.md SECURITY.md DESTINATION ${CMAKE_INSTALL_DATADIR}/doc/tutti)
 install(DIRECTORY docs DESTINATION ${CMAKE_INSTALL_DATADIR}/doc/tutti PATTERN site EXCLUDE)  # the headers refer to these guides
+install(CODE "cmake_path(APPEND CMAKE_INSTALL_PREFIX \"${CMAKE_INSTALL_DATADIR}/doc/tutti\" OUTPUT_VARIABLE guides)
+              include(\"${PROJECT_SOURCE_DIR}/cmake/unlink_sources.cmake\")")
 if(TARGET tutti_program)
   file(RELATIVE_PATH folder /${CMAKE_INSTALL_BINDIR} /${CMAKE_INSTALL_LIBDIR}/tutti)
   set_target_properties(tutti_program PROPERTIES INSTALL_RPATH $ORIGIN/${folder})

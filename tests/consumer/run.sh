@@ -62,6 +62,13 @@ if [ -e "$modules/libtutti-mpi-mpich.so" ] && command -v mpiexec.mpich >/dev/nul
   mv "$work/libtutti-mpi-mpich.so" "$modules/"
 fi
 
+for page in "$work"/installed/share/doc/tutti/{,docs/}*.md; do
+  # shellcheck disable=SC2016  # the backticks of Markdown
+  for link in $(sed '/^```/,/^```/d' "$page" | grep -oP '\]\(\K[^)#: ]+(?=[)#])' || true); do
+    [ -e "$(dirname "$page")/$link" ] || fail "the installed $page links to $link, which is not installed"
+  done
+done
+
 version=$(pkg-config --modversion tutti)
 if [ -e "$build/tutti" ]; then
   installed=$("$work/installed/bin/tutti" --version)

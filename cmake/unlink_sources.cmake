@@ -1,0 +1,17 @@
+# Runs during the installation. The guides link to source files, which are not installed beside them; those links become plain text.
+file(GLOB_RECURSE pages "$ENV{DESTDIR}${guides}/*.md")
+foreach(page IN LISTS pages)
+  cmake_path(GET page PARENT_PATH folder)
+  file(READ "${page}" text)
+  # Only the targets are listed, since CMake's lists treat brackets specially. Code such as `[&](int i)` has neither a dot nor a slash.
+  string(REGEX MATCHALL "\\([-A-Za-z0-9_./]*[./][-A-Za-z0-9_./#]*\\)" targets "${text}")
+  foreach(target IN LISTS targets)
+    string(REGEX REPLACE "^\\(([^#)]*).*" "\\1" path "${target}")
+    if(NOT EXISTS "${folder}/${path}")
+      string(REGEX REPLACE "^(\\.\\./)+" "" source "${path}")
+      string(REGEX REPLACE "\\[(`[^]`]*`|${source})\\]\\(${path}(#[^)]*)?\\)" "\\1" text "${text}")
+      string(REGEX REPLACE "\\[([^][]*)\\]\\(${path}(#[^)]*)?\\)" "\\1 (`${source}` in the source)" text "${text}")
+    endif()
+  endforeach()
+  file(WRITE "${page}" "${text}")
+endforeach()
