@@ -190,7 +190,7 @@ def out_of_data(trace):
     return Finding(trace.name, f"{capitalized(listed(map(trace.label, pids)))} ran out of data while other ranks trained",
                    sum(shares.values()) / trace.rank_count,
                    f"That first happened in step {min(trace.idle[pid][0].step for pid in pids)}, and lasted for up to "
-                   f"{percent(max(shares.values()))} of the time.", "Give all ranks equally many batches.")
+                   f"{percent(max(shares.values()))} of the time.", "Give all ranks the same number of batches.")
 
 
 def rate_of(link):
@@ -308,7 +308,7 @@ def network(trace, unexplained):
 def with_options_of_programs(finding):
     """A trace does not tell which program has written it, so advice that names options of `tutti train` also says how others do that."""
     if others := [text for option, text in IN_A_PROGRAM.items() if f"`{option}" in finding.advice]:
-        finding.advice += f" The options are those of `tutti train`. In your own program, {listed(others)}."
+        finding.advice += f" These are options of `tutti train`. In your own program, {listed(others)}."
     return finding
 
 

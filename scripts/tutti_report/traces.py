@@ -268,7 +268,7 @@ class Trace:
     def _active_and_idle(self):
         """Separates the events of each rank into those of its steps, and the times in which others train while it has no data.
 
-        A rank also goes without data while it meets the others after equally many steps. That is ordinary waiting.
+        A rank also goes without data while it meets the others after the same number of steps. That is ordinary waiting.
         """
         first_starts = {}  # step: when a rank first began to compute it
         for events in self._numbered_events.values():
