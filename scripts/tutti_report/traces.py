@@ -17,6 +17,7 @@ Call = namedtuple("Call", "start end")
 Failure = namedtuple("Failure", "time pid name error group")
 StepEvent = namedtuple("StepEvent", "start name length step group has_data")
 Idle = namedtuple("Idle", "step start length")  # a rank has no data from this step on, while others train
+Activity = namedtuple("Activity", "events idle")  # map pids to the StepEvents of their steps, and to lists of Idle
 Link = namedtuple("Link", "bytes busy messages")  # `busy` is the time in which a message was in flight
 STEP_SPANS = ("gradient", "update", "synchronize")
 CODEC_PHASES = ("encode", "decode", "reduce")
@@ -265,7 +266,7 @@ class Trace:
         return numbered
 
     @cached_property
-    def _active_and_idle(self):
+    def _activity(self):
         """Separates the events of each rank into those of its steps, and the times in which others train while it has no data.
 
         A rank also goes without data while it meets the others after the same number of steps. That is ordinary waiting.
@@ -286,12 +287,12 @@ class Trace:
                     idle[pid].append(Idle(first.step, first.start, end - first.start))
                 else:
                     active[pid] += [event for event in stretch if event.name != "gradient"]
-        return active, idle
+        return Activity(active, idle)
 
     @property
     def idle(self):
         """Maps the pids of ranks that have run out of data to lists of Idle."""
-        return self._active_and_idle[1]
+        return self._activity.idle
 
     @cached_property
     def _own_waits(self):
@@ -313,35 +314,44 @@ class Trace:
                         waits[pid].append((call.start, min(call.end, last_arrival)))
         return {pid: sorted(intervals) for pid, intervals in waits.items()}
 
-    @cached_property
-    def steps(self):
-        """Maps step numbers to {pid: RankStep}. Leaves out steps that are incomplete on a rank, as the last one after a crash.
+    def _steps_of(self, pid):
+        """Maps step numbers to the RankSteps of one process.
 
         A step of a rank lasts from one gradient to the next with another number. With asynchronous methods, a slow rank skips numbers.
         """
-        steps = defaultdict(lambda: defaultdict(RankStep))
-        for pid, events in self._active_and_idle[0].items():
-            waits = self._own_waits.get(pid, [])
-            step = RankStep()  # takes what comes before the first gradient
-            starts, own_steps = [-math.inf], [step]
-            for event in events:
-                end = event.start + event.length
-                if event.name == "gradient":
-                    step = steps[event.step][pid]
-                    step.gradient_end = end
-                    step.gradients += 1
-                    starts.append(event.start)
-                    own_steps.append(step)
-                inside = waits[bisect_left(waits, (event.start,)):bisect_left(waits, (end,))]
-                step.add(event, [(start, min(stop, end)) for start, stop in inside])
-            for idle in self.idle.get(pid, ()):  # a rank without data still sends buckets, which belong to no step
-                later = bisect_right(starts, idle.start)
-                starts.insert(later, idle.start)
-                own_steps.insert(later, RankStep())
-            for bucket in sorted(self._buckets[pid]):
-                own_steps[bisect_right(starts, bucket.start) - 1].buckets.append(bucket)
-            for start in sorted(self._first_gradients[pid]):
-                own_steps[bisect_right(starts, start) - 1].first_gradient = start
+        steps = defaultdict(RankStep)
+        waits = self._own_waits.get(pid, [])
+        step = RankStep()  # takes what comes before the first gradient
+        timeline = [(-math.inf, step)]
+        for event in self._activity.events[pid]:
+            end = event.start + event.length
+            if event.name == "gradient":
+                step = steps[event.step]
+                step.gradient_end = end
+                step.gradients += 1
+                timeline.append((event.start, step))
+            inside = waits[bisect_left(waits, (event.start,)):bisect_left(waits, (end,))]
+            step.add(event, [(start, min(stop, end)) for start, stop in inside])
+        # A rank without data still sends buckets, which belong to no step.
+        timeline += [(idle.start, RankStep()) for idle in self.idle.get(pid, ())]
+        self._assign_buckets(pid, timeline)
+        return steps
+
+    def _assign_buckets(self, pid, timeline):
+        """Adds each bucket to the step that began last before it. `timeline` is a list of (start, RankStep)."""
+        starts, steps = zip(*sorted(timeline, key=lambda entry: entry[0]))
+        for bucket in sorted(self._buckets[pid]):
+            steps[bisect_right(starts, bucket.start) - 1].buckets.append(bucket)
+        for start in sorted(self._first_gradients[pid]):
+            steps[bisect_right(starts, start) - 1].first_gradient = start
+
+    @cached_property
+    def steps(self):
+        """Maps step numbers to {pid: RankStep}. Leaves out steps that are incomplete on a rank, as the last one after a crash."""
+        steps = defaultdict(dict)
+        for pid in self._activity.events:
+            for number, step in self._steps_of(pid).items():
+                steps[number][pid] = step
         steps = {number: ranks for number, ranks in sorted(steps.items()) if all(step.synchronize for step in ranks.values())}
         if len(steps) >= LONG_TRACE:
             del steps[min(steps)]

@@ -58,7 +58,7 @@ std::optional<Request> Driver::next(std::uint64_t until, bool has_data) {
   }
   until_ = until;
   had_data_ = has_data;
-  const std::optional<Request> answered = request_;
+  const std::optional<Request> previous_request = request_;
   guarded([&] {
     const bool has_new_gradient = request_ && request_->wants_gradient && has_data && !is_given_up_;
     if (has_new_gradient && is_staged(*request_)) gpu_.copy(gpu_.payload(), stepper_->payload().data());
@@ -68,18 +68,20 @@ std::optional<Request> Driver::next(std::uint64_t until, bool has_data) {
   });
   if (run_.stopped) run_.stop_requested = false;
   has_met_ = !request_;
-  if (run_.trace != nullptr) trace_call(answered);
+  if (run_.trace != nullptr) trace_call(previous_request);
   return request_;
 }
 
-void Driver::trace_call(const std::optional<Request>& answered) {
+void Driver::trace_call(const std::optional<Request>& previous_request) {
   const Seconds now = run_.clock.now();
-  const std::string args = fmt::format(R"("step":{},"group":{}{})", answered ? answered->step : run_.step,
-                                       collectives::state_of(run_.world).traced_group()->id,
-                                       had_data_ ? "" : R"(,"has_data":false)");
-  if (answered)
-    run_.trace->add({base::TraceCategory::step, answered->wants_gradient ? "gradient" : "update",
-                     returned_at_, run_.call_began, args});
+  const auto step = previous_request ? previous_request->step : run_.step;
+  const auto group = collectives::state_of(run_.world).traced_group()->id;
+  std::string args = fmt::format(R"("step":{},"group":{})", step, group);
+  if (!had_data_) args += R"(,"has_data":false)";
+  if (previous_request) {
+    const char* work = previous_request->wants_gradient ? "gradient" : "update";
+    run_.trace->add({base::TraceCategory::step, work, returned_at_, run_.call_began, args});
+  }
   run_.trace->add({base::TraceCategory::step, "synchronize", run_.call_began, now, args});
   returned_at_ = now;
 }

@@ -93,8 +93,8 @@ class Driver {
     has_failed_ = false;
   }
 
-  /// Traces the program's work on the `answered` request, and the call of next() that followed.
-  void trace_call(const std::optional<Request>& answered);
+  /// Traces the program's work on the previous request, and the call of next() that followed.
+  void trace_call(const std::optional<Request>& previous_request);
 
   /// Only bsp leaves everything on the GPU. The other methods work on copies in host memory.
   void stage_through_host();
