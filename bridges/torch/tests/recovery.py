@@ -2,7 +2,7 @@
 
     python recovery.py [--turns 5] [--methods bsp local] [--contenders torchft-tuned tutti-etcd]
 
-With bsp, torchft 0.2.0 can fail an assertion in its DDP hook after the kill, which ends the measurement.
+With bsp, torchft 0.2.0 can fail an assertion in its DDP hook after the kill. That turn counts as one without a recovery.
 
 In each turn, each contender trains the same small model with one process on each host. Two processes begin, a third one joins, all take
 some steps, and then one is killed, in each turn another. A fourth host runs the lighthouse or etcd.
@@ -52,6 +52,11 @@ CONTENDERS = ["torchft-tuned", "torchft", "tutti-folder", "tutti-etcd", "tutti-f
 MEASURES = ["kill", "newcomer", "step"]
 # Seconds after which a recovery is no longer waited for. A survivor can hang in Gloo until torchft's timeout, which is 60 s by default.
 MAX_RECOVERY = 8
+TORCHFT_ASSERTION = "assert fut._fut"  # in torchft/ddp.py; it fails when the wait for an allreduce has raised an error
+
+
+class EndedEarly(Exception):
+    """A process has ended that should still run. The message has its log."""
 
 
 class Exchange(NamedTuple):
@@ -152,7 +157,7 @@ class Fork:
         try:
             return self.pipe.recv()
         except EOFError:
-            sys.exit(f"a process has ended early:\n{self.log.read_text()}")
+            raise EndedEarly(self.log.read_text()) from None
 
 
 class Worker(Fork):
@@ -242,13 +247,19 @@ def time_step(workers, steps):
 
 
 def time_kill(workers, victim):
-    """Returns infinity if the recovery takes more than MAX_RECOVERY."""
+    """Returns infinity if the recovery takes more than MAX_RECOVERY, or if a survivor fails the assertion of torchft."""
     survivors = [worker for worker in workers if worker is not victim]
     time.sleep(random.uniform(0, 0.1))
     start = time.monotonic()
     victim.process.kill()
-    while not (exchange := find_exchange(survivors, after=start)) and time.monotonic() < start + MAX_RECOVERY:
-        time.sleep(0.01)
+    try:
+        while not (exchange := find_exchange(survivors, after=start)) and time.monotonic() < start + MAX_RECOVERY:
+            time.sleep(0.01)
+    except EndedEarly as error:
+        if TORCHFT_ASSERTION not in str(error):
+            raise
+        print(f"a survivor has failed `{TORCHFT_ASSERTION}` in torchft, so there was no recovery", file=sys.stderr)
+        return math.inf
     return exchange.time - start if exchange else math.inf
 
 
