@@ -60,6 +60,11 @@ class Run:
                     found.append(int(path.parent.name))
         return found
 
+    def kill_all(self):
+        for process in self.processes():
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(process, signal.SIGKILL)
+
     def errors(self, rank):
         return text_of(self.folder / f"{rank}.errors")
 
@@ -107,6 +112,10 @@ class Run:
         # After the summary, the lost rank is not needed any more.
         if self.recovery:
             wait_until(lambda: self.has_summary() or self.is_victim_named(), self.log, 5)
+        if self.recovery and self.hosts and self.has_summary():
+            # If a rank is killed inside MPI_Finalize, mpirun of Open MPI 4.1 may outlive all ranks and never end.
+            wait_until(lambda: not ranks_in(self.folder), self.log, 30)
+            return self.kill_all()
         # With recovery, the status of mpirun is always 0.
         assert self.job.status(30) != 0 or self.recovery or self.has_summary(), self.log()
         wait_until(lambda: not self.processes(), "processes are left", 2)
@@ -134,9 +143,7 @@ def check_kill(folder, place, share, **choices):
             run.check_resume()
             assert not run.temporary_files() - before
         finally:
-            for process in run.processes():
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(process, signal.SIGKILL)
+            run.kill_all()
 
 
 def test_a_rank_that_is_alone_on_its_host(tmp_path):

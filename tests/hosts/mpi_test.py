@@ -53,11 +53,21 @@ def test_an_allreduce_sends_at_most_7_percent_more_than_it_must(hosts, places, s
     *((case, TWO_BY_TWO, (), 4) for case in ("roots", "counts", "uneven", "outlive")),
     ("roots", (1, 2, 3), (), 3),
     ("killed", (1, 2, 3), RECOVERY, 2),  # with several ranks on a host, mpirun itself would not end
+    ("killed_outside_the_group", (1, 2, 3), RECOVERY, 2),
 ])
 def test_all_ranks_learn_of_a_fault(hosts, case, places, options, survivors):
     job = hosts.start_mpirun(*options, BUILD / "tests/mpi/mpi_faults", case, places=places)
     job.status()
     assert len(re.findall(r"^rank \d+: right$", job.output, re.MULTILINE)) == survivors, job.output
+
+
+def test_a_kill_inside_mpi_finalize_does_not_hang_the_others(hosts):
+    job = hosts.start_mpirun(*RECOVERY, BUILD / "tests/mpi/mpi_faults", "killed_in_finalize", places=(1, 2, 3))
+    job.status()
+    for rank in 0, 2:
+        assert f"rank {rank}: finalizes" in job.output
+        # Open MPI 4.1 never returns here; a library that does is right, too.
+        assert re.search(rf"rank {rank}: right|rank {rank} of 3.*rank 1 has ended, and MPI_Finalize has not returned", job.output)
 
 
 def test_behind_a_firewall_mpi_sends_all_messages(hosts):

@@ -67,6 +67,7 @@ foreach(link "" 10gbit,0.05ms)
     # Without single-copy support, as in most containers, the MPI library copies a long message in many steps.
     tutti_fault_test(own_messages 2 "${link}" --mca btl_vader_single_copy_mechanism none)
     tutti_fault_test(killed 3 "${link}" --enable-recovery)
+    tutti_fault_test(killed_outside_the_group 3 "${link}" --enable-recovery)
     tutti_fault_test(killed_at_the_end 2 "${link}" --enable-recovery)
   endif()
 endforeach()

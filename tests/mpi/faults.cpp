@@ -124,6 +124,41 @@ void killed_at_the_end(Communicator& world) {
   if (world.rank() == 1) std::raise(SIGKILL);
 }
 
+/// The process of rank 1 is killed inside MPI_Finalize, which begins by deleting the attributes of
+/// MPI_COMM_SELF. The others must end, and keep what they have printed.
+void killed_in_finalize(Communicator& world) {
+  if (world.rank() != 1) return fmt::print("rank {}: finalizes\n", world.rank());
+  const auto die = [](MPI_Comm, int, void*, void*) { return std::raise(SIGKILL); };
+  int key = MPI_KEYVAL_INVALID;
+  MPI_Comm_create_keyval(MPI_COMM_NULL_COPY_FN, die, &key, nullptr);
+  MPI_Comm_set_attr(MPI_COMM_SELF, key, nullptr);
+}
+
+/// The process of rank 1 is killed. Rank 0 notices that, and destroys the groups that it has with rank 2.
+/// There, rank 2 must learn the cause, although rank 1 is not a member.
+void killed_outside_the_group(Communicator& world) {
+  const int color = world.rank() == 1 ? 1 : 0;
+  std::optional<Communicator> for_blocking = world.split(color);
+  std::optional<Communicator> for_async = world.split(color);
+  world.barrier();
+  if (world.rank() == 1) std::raise(SIGKILL);
+  float x = 1;
+  const auto bytes = std::as_writable_bytes(std::span(&x, 1));
+  const std::string direct = error_of<PeerLostError>([&] { world.receive(bytes, 1); });
+  check(direct.find("before that") == std::string::npos, "names the cause twice: " + direct);
+  if (world.rank() == 0) {
+    for_blocking.reset();
+    for_async.reset();
+    return world.receive(bytes, 2);
+  }
+  const std::string cause = "before that, the process of rank 1 of the job (";
+  check_contains(error_of<PeerLostError>([&] { for_blocking->allreduce(x, Op::sum); }), cause);
+  check_contains(
+      error_of<PeerLostError>([&] { for_async->allreduce_async(std::span(&x, 1), Op::sum).wait(); }), cause);
+  check_contains(error_of<PeerLostError>([&] { for_blocking->receive(bytes, 0); }), cause);
+  world.send(bytes, 0);
+}
+
 using Case = void (*)(Communicator&);
 
 const std::map<std::string, Case>& cases() {
@@ -131,7 +166,9 @@ const std::map<std::string, Case>& cases() {
                                                {"counts", counts},
                                                {"uneven", uneven},
                                                {"killed", killed},
-                                               {"killed_at_the_end", killed_at_the_end}};
+                                               {"killed_at_the_end", killed_at_the_end},
+                                               {"killed_in_finalize", killed_in_finalize},
+                                               {"killed_outside_the_group", killed_outside_the_group}};
   return all;
 }
 

@@ -147,10 +147,19 @@ bool ProgressEngine::advance(AsyncOperation& pending) {
       return true;
     }
     return status != Status::waiting;
+  } catch (const PeerLostError& error) {
+    finish(pending, with_cause(error));
   } catch (...) {
     finish(pending, std::current_exception());
-    return true;
   }
+  return true;
+}
+
+/// Returns the exception that is being handled, or a replacement that also names the cause.
+std::exception_ptr ProgressEngine::with_cause(const PeerLostError& error) const {
+  const std::string cause = find_cause_ ? find_cause_(error.what()) : "";
+  if (cause.empty()) return std::current_exception();
+  return std::make_exception_ptr(PeerLostError(fmt::format("{}; before that, {}", error.what(), cause)));
 }
 
 void ProgressEngine::finish(AsyncOperation& pending, std::exception_ptr error) {
@@ -259,7 +268,11 @@ void ProgressEngine::run_without_lock(Operation& operation, Seconds timeout, boo
     operation.check_peers(now - idle.since);
     warn_if_late(operation, now - idle.since, idle);
   };
-  wait_loop({.spins = has_spun ? 0 : limits_.spins, .yields = limits_.yields}, pass, pause);
+  try {
+    wait_loop({.spins = has_spun ? 0 : limits_.spins, .yields = limits_.yields}, pass, pause);
+  } catch (const PeerLostError& error) {
+    std::rethrow_exception(with_cause(error));
+  }
 }
 
 /// Advances pending operations of other communicators if there is no background thread. If `polls` is true,
@@ -290,7 +303,11 @@ void ProgressEngine::run_with_lock(std::unique_ptr<Operation>& operation, Second
     if (idle.passes % passes_before_poll == 0) poll();
     return Status::waiting;
   };
-  wait_loop(limits_, pass, [this](base::Backoff& backoff) { backoff.wait_once(sleep_); });
+  try {
+    wait_loop(limits_, pass, [this](base::Backoff& backoff) { backoff.wait_once(sleep_); });
+  } catch (const PeerLostError& error) {
+    std::rethrow_exception(with_cause(error));
+  }
 }
 
 std::shared_ptr<AsyncOperation> ProgressEngine::add(std::unique_ptr<Operation> operation, Seconds timeout,

@@ -8,6 +8,7 @@
 #include <mutex>
 #include <optional>
 #include <string>
+#include <string_view>
 #include <thread>
 #include <vector>
 
@@ -18,6 +19,7 @@
 #include "base/wait.hpp"
 #include "collectives/call.hpp"
 #include "collectives/unseen_failure.hpp"
+#include "tutti/error.hpp"
 
 namespace tutti::collectives {
 
@@ -114,6 +116,11 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   /// that time, and so on. Must be called before the first operation starts.
   void set_warning(std::function<void(const std::string&)> warn) { warn_ = std::move(warn); }
 
+  /// Sets a function that gets the text of a PeerLostError, and returns a cause that it lacks, or "". Ranks
+  /// often leave a communicator because a process outside of it has died, which its transport does not know.
+  /// Must be called before the first operation starts. The function must be thread-safe.
+  void set_find_cause(std::function<std::string(std::string_view)> find) { find_cause_ = std::move(find); }
+
   /// Waits until all operations of all communicators have ended.
   void finish_all() TUTTI_EXCLUDES(mutex_);
   /// Advances all operations until `condition`, which is called under the progress lock, is true.
@@ -167,6 +174,7 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   Seconds deadline_after(Seconds timeout) const;
   bool has_expired(Seconds deadline) const;
   void announce(std::atomic<bool>& flag);
+  std::exception_ptr with_cause(const PeerLostError& error) const;
   void check_if_idle(Operation& operation, Status status, IdleTime& idle) TUTTI_REQUIRES(mutex_);
   void warn_if_late(const Operation& operation, Seconds waited, IdleTime& idle) const;
   void count_pass() TUTTI_REQUIRES(mutex_);
@@ -192,6 +200,7 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   std::function<void(Seconds)> sleep_;  ///< see set_sleep(); may be empty
   bool concurrent_mpi_calls_ = false;
   std::function<void(const std::string&)> warn_;
+  std::function<std::string(std::string_view)> find_cause_;
   base::Mutex mutex_;
   std::atomic<std::uint64_t> passes_ = 0;  ///< how often operations were advanced; changed under mutex_
   std::vector<std::shared_ptr<AsyncOperation>> pending_ TUTTI_GUARDED_BY(mutex_);

@@ -194,6 +194,16 @@ void use_connections(collectives::ProgressEngine& progress,
 }
 
 /// Creates the objects and settings that all communicators share. Collective.
+/// Describes the first loss in the whole job, unless `error` names that process already. Ranks have other
+/// numbers in other communicators, so the process is recognized by its host and pid.
+std::string unnamed_first_loss(const transport::ProcessWatch& watch, std::string_view error) {
+  if (!watch.has_losses()) return "";
+  const Rank lost = watch.losses().front().rank;
+  const std::string location = fmt::format("({})", watch.connector().contact(lost).location);
+  if (error.find(location) != std::string_view::npos) return "";
+  return watch.describe_loss(lost, fmt::format("rank {} of the job {}", lost, location));
+}
+
 std::shared_ptr<collectives::Runtime> make_runtime(const transport::Job& job, const WorldOptions& options,
                                                    const Settings& settings, const base::Log& log,
                                                    const transport::Network& network) {
@@ -214,6 +224,12 @@ std::shared_ptr<collectives::Runtime> make_runtime(const transport::Job& job, co
   if (network.connections) use_connections(*runtime->progress, network.connections, job.poll());
   if (job.thread_level() == ThreadLevel::multiple) runtime->progress->allow_concurrent_mpi_calls();
   runtime->progress->set_warning([log](const std::string& text) { log(base::Level::warning, "{}", text); });
+  runtime->progress->set_find_cause(
+      [connections = network.connections, of_mpi = std::weak_ptr(job.watch())](std::string_view error) {
+        if (connections) return unnamed_first_loss(connections->watch(), error);
+        const auto watch = of_mpi.lock();
+        return watch ? unnamed_first_loss(*watch, error) : "";
+      });
   runtime->profile = agreed_profile(job, settings, runtime->log);
   // Without a tuning profile the network is measured, because networks differ too much for a default.
   if (!runtime->options.link && !(runtime->profile && runtime->profile->remote)) {

@@ -3,6 +3,7 @@
 #include <chrono>
 #include <climits>
 #include <csignal>
+#include <cstdio>
 #include <cstdlib>
 #include <cstring>
 #include <numeric>
@@ -189,8 +190,7 @@ class Environment final : public Job {
     book.credentials.token = broadcast(book.credentials.token, 0);
     for (const std::string& contact : allgather(own.encode()))
       book.contacts.push_back(Contact::decode(contact));
-    const base::Log log(base::Level::warning,
-                        fmt::format("rank {} of {}, {}", rank_, size_, base::host_name()));
+    const base::Log log = make_log();
     problem = first_error(problem);
     if (problem.empty()) {
       watch_ = std::make_shared<ProcessWatch>(std::make_shared<Connector>(std::move(book), options, log));
@@ -212,10 +212,10 @@ class Environment final : public Job {
     const bool finalized = is_finalized();
     if (!finalized) MPI_Comm_set_name(MPI_COMM_SELF, name_before_.c_str());
     if (!finalized && world_ != MPI_COMM_WORLD && !has_open_barrier_) MPI_Comm_free(&world_);
+    if (finalizes_ && !finalized) finalize();
     // If this object initialized MPI but does not finalize it, the process ends because of an error. Then the
     // other processes must not take its end for an orderly one.
     if (watch_ && finalizes_ == initialized_here_) watch_->leave();
-    if (finalizes_ && !finalized) MPI_Finalize();
     if (ignores_broken_pipes_) std::signal(SIGPIPE, SIG_DFL);
   }
 
@@ -294,6 +294,32 @@ class Environment final : public Job {
   }
 
  private:
+  /// MPI_Finalize waits for all ranks and cannot be interrupted. If one is lost meanwhile and the launcher
+  /// lets the others live, it may never return. So the watch stays on, and then ends this process.
+  void finalize() {
+    constexpr Seconds limit{3};
+    if (watch_) {
+      std::fflush(nullptr);  // _Exit() would drop what the program has printed
+      watch_->after_loss([this, limit, deadline = std::optional<Seconds>()]() mutable {
+        const Seconds now = base::SteadyClock().now();
+        if (!deadline) deadline = now + limit;
+        if (now < *deadline) return;
+        make_log()(
+            base::Level::error,
+            "{}, and MPI_Finalize has not returned for {} s since then; this process ends, because MPI "
+            "cannot continue",
+            first_loss(), limit.count());
+        std::_Exit(1);
+      });
+    }
+    MPI_Finalize();
+    if (watch_) watch_->after_loss({});
+  }
+
+  base::Log make_log() const {
+    return base::Log(base::Level::warning, fmt::format("rank {} of {}, {}", rank_, size_, base::host_name()));
+  }
+
   /// Allgather of one string per rank. Collective.
   std::vector<std::string> allgather(std::string local) const {
     const int width = 1 - allreduce_min_value(-static_cast<int>(local.size()));  // with the null character
