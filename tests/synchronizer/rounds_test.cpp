@@ -59,6 +59,7 @@ TEST_CASE("fast ranks take the steps of a stalled one, which learns that its gra
 TEST_CASE("the queue of a stalled rank is limited by bytes") {
   for (const std::size_t queued : {4, 9}) {
     std::atomic<std::size_t> updates = 0;
+    std::atomic<bool> has_stalled = false;
     std::atomic<bool> has_timed_out = false;
     LocalOptions options = local_options();
     options.core.timeout = Seconds(1);
@@ -66,7 +67,12 @@ TEST_CASE("the queue of a stalled rank is limited by bytes") {
       Program program(
           world, {.method = "async", .max_queued_bytes = queued == 4 ? 0 : 10 * model_size * sizeof(float)});
       std::optional<Request> request = program.sync.next();
-      if (world.rank() == 1) return wait_for([&] { return has_timed_out.load(); });
+      if (world.rank() == 1) {
+        has_stalled = true;
+        return wait_for([&] { return has_timed_out.load(); });
+      }
+      // If a round had ended before its first call, rank 1 would have taken that result out of the queue.
+      wait_for([&] { return has_stalled.load(); });
       try {
         for (; true; request = program.sync.next()) program.answer(*request);
       } catch (const TimeoutError&) {
