@@ -4,11 +4,13 @@
 // Usage: mpi_faults CASE
 #include <fmt/format.h>
 #include <mpi.h>
+#include <unistd.h>
 
 #include <algorithm>
 #include <chrono>
 #include <csignal>
 #include <cstdio>
+#include <future>
 #include <map>
 #include <optional>
 #include <stdexcept>
@@ -140,23 +142,38 @@ void killed_outside_the_group(Communicator& world) {
   const int color = world.rank() == 1 ? 1 : 0;
   std::optional<Communicator> for_blocking = world.split(color);
   std::optional<Communicator> for_async = world.split(color);
-  world.barrier();
-  if (world.rank() == 1) std::raise(SIGKILL);
   float x = 1;
   const auto bytes = std::as_writable_bytes(std::span(&x, 1));
+  if (world.rank() == 1) {  // dies only when the others have left split()
+    for (const Rank other : {0, 2}) world.receive(bytes, other);
+    std::raise(SIGKILL);
+  }
+  world.send(bytes, 1);
   const std::string direct = error_of<PeerLostError>([&] { world.receive(bytes, 1); });
-  check(direct.find("before that") == std::string::npos, "names the cause twice: " + direct);
+  check(direct.find("; also, ") == std::string::npos, "names the cause twice: " + direct);
   if (world.rank() == 0) {
     for_blocking.reset();
     for_async.reset();
     return world.receive(bytes, 2);
   }
-  const std::string cause = "before that, the process of rank 1 of the job (";
+  const std::string cause = "; also, the process of rank 1 of the job (";
   check_contains(error_of<PeerLostError>([&] { for_blocking->allreduce(x, Op::sum); }), cause);
   check_contains(
       error_of<PeerLostError>([&] { for_async->allreduce_async(std::span(&x, 1), Op::sum).wait(); }), cause);
   check_contains(error_of<PeerLostError>([&] { for_blocking->receive(bytes, 0); }), cause);
   world.send(bytes, 0);
+}
+
+/// A thread holds the lock of stdin for good, as one does that waits for input. The session must still end.
+void reads_input(Communicator& /*world*/) {
+  std::promise<void> has_lock;
+  std::future<void> locked = has_lock.get_future();
+  std::thread([has_lock = std::move(has_lock)]() mutable {
+    flockfile(stdin);
+    has_lock.set_value();
+    for (;;) pause();
+  }).detach();
+  locked.wait();
 }
 
 using Case = void (*)(Communicator&);
@@ -165,6 +182,7 @@ const std::map<std::string, Case>& cases() {
   static const std::map<std::string, Case> all{{"roots", roots},
                                                {"counts", counts},
                                                {"uneven", uneven},
+                                               {"reads_input", reads_input},
                                                {"killed", killed},
                                                {"killed_at_the_end", killed_at_the_end},
                                                {"killed_in_finalize", killed_in_finalize},

@@ -159,7 +159,7 @@ bool ProgressEngine::advance(AsyncOperation& pending) {
 std::exception_ptr ProgressEngine::with_cause(const PeerLostError& error) const {
   const std::string cause = find_cause_ ? find_cause_(error.what()) : "";
   if (cause.empty()) return std::current_exception();
-  return std::make_exception_ptr(PeerLostError(fmt::format("{}; before that, {}", error.what(), cause)));
+  return std::make_exception_ptr(PeerLostError(fmt::format("{}; also, {}", error.what(), cause)));
 }
 
 void ProgressEngine::finish(AsyncOperation& pending, std::exception_ptr error) {

@@ -3,6 +3,7 @@
 #include <cstdio>
 #include <cstdlib>
 
+#include "base/exit.hpp"
 #include "base/fork.hpp"
 
 namespace tutti::collectives {
@@ -24,8 +25,7 @@ void UnseenFailure::record(const std::string& reason) {
                            "an operation failed, and the program did not wait for its result: {}",
                            verdict->reason);
     if (status % 256 != 0) return;  // the parent process sees only the low byte
-    std::fflush(nullptr);
-    std::_Exit(1);
+    base::flush_and_exit(1);
   };
   on_exit(at_exit, new Verdict{shared_from_this(), reason});
 }

@@ -8,6 +8,7 @@
 
 #include "base/clock.hpp"
 #include "base/error.hpp"
+#include "base/exit.hpp"
 #include "base/fork.hpp"
 #include "base/options.hpp"
 #include "collectives/communicator/state.hpp"
@@ -49,7 +50,7 @@ class StuckCallGuard {
         "{}, and MPI has not returned from a call for {} s since then; this process ends, because MPI cannot "
         "continue",
         lost_(), limit.count());
-    std::_Exit(1);
+    base::flush_and_exit(1);
   }
 
  private:

@@ -193,7 +193,6 @@ void use_connections(collectives::ProgressEngine& progress,
   });
 }
 
-/// Creates the objects and settings that all communicators share. Collective.
 /// Describes the first loss in the whole job, unless `error` names that process already. Ranks have other
 /// numbers in other communicators, so the process is recognized by its host and pid.
 std::string unnamed_first_loss(const transport::ProcessWatch& watch, std::string_view error) {
@@ -204,6 +203,7 @@ std::string unnamed_first_loss(const transport::ProcessWatch& watch, std::string
   return watch.describe_loss(lost, fmt::format("rank {} of the job {}", lost, location));
 }
 
+/// Creates the objects and settings that all communicators share. Collective.
 std::shared_ptr<collectives::Runtime> make_runtime(const transport::Job& job, const WorldOptions& options,
                                                    const Settings& settings, const base::Log& log,
                                                    const transport::Network& network) {

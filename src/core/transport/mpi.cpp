@@ -3,13 +3,13 @@
 #include <chrono>
 #include <climits>
 #include <csignal>
-#include <cstdio>
 #include <cstdlib>
 #include <cstring>
 #include <numeric>
 #include <utility>
 
 #include "base/error.hpp"
+#include "base/exit.hpp"
 #include "base/host.hpp"
 #include "base/log.hpp"
 #include "base/wait.hpp"
@@ -299,7 +299,6 @@ class Environment final : public Job {
   void finalize() {
     constexpr Seconds limit{3};
     if (watch_) {
-      std::fflush(nullptr);  // _Exit() would drop what the program has printed
       watch_->after_loss([this, limit, deadline = std::optional<Seconds>()]() mutable {
         const Seconds now = base::SteadyClock().now();
         if (!deadline) deadline = now + limit;
@@ -309,7 +308,7 @@ class Environment final : public Job {
             "{}, and MPI_Finalize has not returned for {} s since then; this process ends, because MPI "
             "cannot continue",
             first_loss(), limit.count());
-        std::_Exit(1);
+        base::flush_and_exit(1);
       });
     }
     MPI_Finalize();

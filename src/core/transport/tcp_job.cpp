@@ -13,6 +13,7 @@
 #include <utility>
 
 #include "base/error.hpp"
+#include "base/exit.hpp"
 #include "base/host.hpp"
 #include "base/named_options.hpp"
 #include "base/wait.hpp"
@@ -137,10 +138,7 @@ class TcpJob final : public Job {
     return make_tcp_transport(connections_);
   }
 
-  void abort(int status) const override {
-    std::fflush(nullptr);
-    std::_Exit(status);
-  }
+  void abort(int status) const override { base::flush_and_exit(status); }
 
  protected:
   std::string first_loss() const override {
