@@ -4,6 +4,7 @@
 #include <memory>
 
 #include "collectives/backend_context.hpp"
+#include "collectives/task_operation.hpp"
 #include "cuda/command_list.hpp"
 #include "cuda/gpu_resources.hpp"
 #include "cuda/nccl_group.hpp"
