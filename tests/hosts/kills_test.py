@@ -113,7 +113,7 @@ class Run:
         if self.recovery:
             wait_until(lambda: self.has_summary() or self.is_victim_named(), self.log, 5)
         if self.recovery and self.hosts and self.has_summary():
-            # If a rank is killed inside MPI_Finalize, mpirun of Open MPI 4.1 may outlive all ranks and never end.
+            # If a rank is killed inside MPI_Finalize, mpirun of Open MPI 4.1 may hang after all ranks have exited.
             wait_until(lambda: not ranks_in(self.folder), self.log, 30)
             return self.kill_all()
         # With recovery, the status of mpirun is always 0.

@@ -66,7 +66,7 @@ def test_a_kill_inside_mpi_finalize_does_not_hang_the_others(hosts):
     job.status()
     for rank in 0, 2:
         assert f"rank {rank}: finalizes" in job.output
-        # Open MPI 4.1 never returns here; a library that does is right, too.
+        # Open MPI 4.1 hangs in MPI_Finalize here. Returning normally would be correct, too.
         assert re.search(rf"rank {rank}: right|rank {rank} of 3.*rank 1 has ended, and MPI_Finalize has not returned", job.output)
 
 

@@ -126,8 +126,8 @@ void killed_at_the_end(Communicator& world) {
   if (world.rank() == 1) std::raise(SIGKILL);
 }
 
-/// The process of rank 1 is killed inside MPI_Finalize, which begins by deleting the attributes of
-/// MPI_COMM_SELF. The others must end, and keep what they have printed.
+/// Rank 1 is killed inside MPI_Finalize, by the delete callback of an attribute on MPI_COMM_SELF. The other
+/// ranks must exit without losing their buffered output.
 void killed_in_finalize(Communicator& world) {
   if (world.rank() != 1) return fmt::print("rank {}: finalizes\n", world.rank());
   const auto die = [](MPI_Comm, int, void*, void*) { return std::raise(SIGKILL); };
@@ -136,8 +136,8 @@ void killed_in_finalize(Communicator& world) {
   MPI_Comm_set_attr(MPI_COMM_SELF, key, nullptr);
 }
 
-/// The process of rank 1 is killed. Rank 0 notices that, and destroys the groups that it has with rank 2.
-/// There, rank 2 must learn the cause, although rank 1 is not a member.
+/// Rank 1 is killed. Rank 0 detects that and destroys the sub-communicators that it shares with rank 2. The
+/// errors on rank 2 must name rank 1, although it is not a member.
 void killed_outside_the_group(Communicator& world) {
   const int color = world.rank() == 1 ? 1 : 0;
   std::optional<Communicator> for_blocking = world.split(color);
@@ -150,13 +150,13 @@ void killed_outside_the_group(Communicator& world) {
   }
   world.send(bytes, 1);
   const std::string direct = error_of<PeerLostError>([&] { world.receive(bytes, 1); });
-  check(direct.find("; also, ") == std::string::npos, "names the cause twice: " + direct);
+  check(direct.find("; possible cause: ") == std::string::npos, "names the cause twice: " + direct);
   if (world.rank() == 0) {
     for_blocking.reset();
     for_async.reset();
     return world.receive(bytes, 2);
   }
-  const std::string cause = "; also, the process of rank 1 of the job (";
+  const std::string cause = "; possible cause: the process of global rank 1 (";
   check_contains(error_of<PeerLostError>([&] { for_blocking->allreduce(x, Op::sum); }), cause);
   check_contains(
       error_of<PeerLostError>([&] { for_async->allreduce_async(std::span(&x, 1), Op::sum).wait(); }), cause);
@@ -164,7 +164,7 @@ void killed_outside_the_group(Communicator& world) {
   world.send(bytes, 0);
 }
 
-/// A thread holds the lock of stdin for good, as one does that waits for input. The session must still end.
+/// A thread holds the stdin lock forever, as it would in a blocking read. Shutdown must not hang.
 void reads_input(Communicator& /*world*/) {
   std::promise<void> has_lock;
   std::future<void> locked = has_lock.get_future();

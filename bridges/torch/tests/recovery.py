@@ -2,7 +2,7 @@
 
     python recovery.py [--turns 5] [--methods bsp local] [--contenders torchft-tuned tutti-etcd]
 
-With bsp, torchft 0.2.0 can fail an assertion in its DDP hook after the kill. That turn counts as one without a recovery.
+With bsp, torchft 0.2.0 can fail an assertion in its DDP hook after the kill. That run counts as a failed recovery.
 
 In each turn, each contender trains the same small model with one process on each host. Two processes begin, a third one joins, all take
 some steps, and then one is killed, in each turn another. A fourth host runs the lighthouse or etcd.
@@ -56,7 +56,7 @@ TORCHFT_ASSERTION = "assert fut._fut"  # in torchft/ddp.py; it fails when the wa
 
 
 class EndedEarly(Exception):
-    """A process has ended that should still run. The message has its log."""
+    """A process exited unexpectedly. The message is its log."""
 
 
 class Exchange(NamedTuple):
@@ -247,7 +247,7 @@ def time_step(workers, steps):
 
 
 def time_kill(workers, victim):
-    """Returns infinity if the recovery takes more than MAX_RECOVERY, or if a survivor fails the assertion of torchft."""
+    """Returns infinity if the recovery takes more than MAX_RECOVERY, or if a survivor crashes at TORCHFT_ASSERTION."""
     survivors = [worker for worker in workers if worker is not victim]
     time.sleep(random.uniform(0, 0.1))
     start = time.monotonic()
@@ -258,7 +258,7 @@ def time_kill(workers, victim):
     except EndedEarly as error:
         if TORCHFT_ASSERTION not in str(error):
             raise
-        print(f"a survivor has failed `{TORCHFT_ASSERTION}` in torchft, so there was no recovery", file=sys.stderr)
+        print(f"recovery failed: a surviving rank crashed at `{TORCHFT_ASSERTION}` in torchft", file=sys.stderr)
         return math.inf
     return exchange.time - start if exchange else math.inf
 

@@ -8,9 +8,11 @@
 
 namespace tutti::base {
 
-/// Ends the process without destructors and exit handlers, which may wait for other ranks, but writes what
-/// the program has buffered in C streams. That takes the lock of each stream, which a thread that waits for
-/// input holds for good. So a second thread ends the process after a second.
+/// Flushes all stdio streams and exits. Skips destructors and atexit handlers, which could wait for other
+/// ranks.
+///
+/// fflush(nullptr) locks every stream, so it hangs if another thread is blocked reading one, such as stdin. A
+/// watchdog thread therefore forces the exit after one second, even if the flush is incomplete.
 [[noreturn]] inline void flush_and_exit(int status) {
   try {
     std::thread([status] {
@@ -18,7 +20,7 @@ namespace tutti::base {
       std::_Exit(status);
     }).detach();
     std::fflush(nullptr);
-  } catch (const std::system_error&) {  // there is no thread to be had
+  } catch (const std::system_error&) {  // the watchdog could not be started
     std::fflush(stdout);
   }
   std::_Exit(status);

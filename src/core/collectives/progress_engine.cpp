@@ -155,11 +155,11 @@ bool ProgressEngine::advance(AsyncOperation& pending) {
   return true;
 }
 
-/// Returns the exception that is being handled, or a replacement that also names the cause.
+/// Returns the current exception, with the possible root cause appended if one is known.
 std::exception_ptr ProgressEngine::with_cause(const PeerLostError& error) const {
   const std::string cause = find_cause_ ? find_cause_(error.what()) : "";
   if (cause.empty()) return std::current_exception();
-  return std::make_exception_ptr(PeerLostError(fmt::format("{}; also, {}", error.what(), cause)));
+  return std::make_exception_ptr(PeerLostError(fmt::format("{}; possible cause: {}", error.what(), cause)));
 }
 
 void ProgressEngine::finish(AsyncOperation& pending, std::exception_ptr error) {

@@ -116,9 +116,9 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   /// that time, and so on. Must be called before the first operation starts.
   void set_warning(std::function<void(const std::string&)> warn) { warn_ = std::move(warn); }
 
-  /// Sets a function that gets the text of a PeerLostError, and returns a cause that it lacks, or "". Ranks
-  /// often leave a communicator because a process outside of it has died, which its transport does not know.
-  /// Must be called before the first operation starts. The function must be thread-safe.
+  /// Sets a thread-safe callback that looks for the root cause of a PeerLostError. It receives the error
+  /// message and returns text to append, or "". A sub-communicator cannot see the cause itself if the failed
+  /// process is not a member. Set the callback before starting any operation.
   void set_find_cause(std::function<std::string(std::string_view)> find) { find_cause_ = std::move(find); }
 
   /// Waits until all operations of all communicators have ended.

@@ -1,6 +1,5 @@
 #include "collectives/unseen_failure.hpp"
 
-#include <cstdio>
 #include <cstdlib>
 
 #include "base/exit.hpp"

@@ -193,14 +193,14 @@ void use_connections(collectives::ProgressEngine& progress,
   });
 }
 
-/// Describes the first loss in the whole job, unless `error` names that process already. Ranks have other
-/// numbers in other communicators, so the process is recognized by its host and pid.
-std::string unnamed_first_loss(const transport::ProcessWatch& watch, std::string_view error) {
+/// Describes the first process failure in the job. Returns "" if there is none, or if `error` already
+/// mentions that process. Rank numbers differ between communicators, so it is matched by host name and PID.
+std::string find_root_cause(const transport::ProcessWatch& watch, std::string_view error) {
   if (!watch.has_losses()) return "";
   const Rank lost = watch.losses().front().rank;
   const std::string location = fmt::format("({})", watch.connector().contact(lost).location);
   if (error.find(location) != std::string_view::npos) return "";
-  return watch.describe_loss(lost, fmt::format("rank {} of the job {}", lost, location));
+  return watch.describe_loss(lost, fmt::format("global rank {} {}", lost, location));
 }
 
 /// Creates the objects and settings that all communicators share. Collective.
@@ -225,10 +225,10 @@ std::shared_ptr<collectives::Runtime> make_runtime(const transport::Job& job, co
   if (job.thread_level() == ThreadLevel::multiple) runtime->progress->allow_concurrent_mpi_calls();
   runtime->progress->set_warning([log](const std::string& text) { log(base::Level::warning, "{}", text); });
   runtime->progress->set_find_cause(
-      [connections = network.connections, of_mpi = std::weak_ptr(job.watch())](std::string_view error) {
-        if (connections) return unnamed_first_loss(connections->watch(), error);
-        const auto watch = of_mpi.lock();
-        return watch ? unnamed_first_loss(*watch, error) : "";
+      [connections = network.connections, mpi_watch = std::weak_ptr(job.watch())](std::string_view error) {
+        if (connections) return find_root_cause(connections->watch(), error);
+        const auto watch = mpi_watch.lock();
+        return watch ? find_root_cause(*watch, error) : "";
       });
   runtime->profile = agreed_profile(job, settings, runtime->log);
   // Without a tuning profile the network is measured, because networks differ too much for a default.
@@ -280,8 +280,7 @@ std::vector<std::string> common_options() {
 
 Communicator make_world(const transport::Job& job, const WorldOptions& options) {
   const Settings settings = agreed_settings(job, options);
-  const base::Log log(base::level_from(settings.options.log_level),
-                      fmt::format("rank {} of {}, {}", job.rank(), job.size(), base::host_name()));
+  const base::Log log = job.make_log(base::level_from(settings.options.log_level));
   transport::Network network = transport::connect_ranks(job, settings.may_use_tcp, log);
   auto runtime = make_runtime(job, options, settings, log, network);
   std::unique_ptr<transport::Transport> transport = std::move(network.transport);

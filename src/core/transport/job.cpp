@@ -84,12 +84,15 @@ Rank Job::rank_on_node() const {
   return static_cast<Rank>(std::count(node_leaders_.begin(), node_leaders_.begin() + rank_, node_leader()));
 }
 
+base::Log Job::make_log(base::Level level) const {
+  return base::Log(level, fmt::format("rank {} of {}, {}", rank_, size_, base::host_name()));
+}
+
 void Job::wait_for_all() {
   if (!finalizes_ || size_ == 1) return;
   if (barrier_unless([this] { return !first_loss().empty(); })) return;
   skip_finalize();
-  const base::Log log(base::Level::warning,
-                      fmt::format("rank {} of {}, {}", rank_, size_, base::host_name()));
+  const base::Log log = make_log();
   const std::string loss = first_loss();
   log(base::Level::error, "{} before the end of its session", loss.empty() ? "a rank has left" : loss);
 }

@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "base/clock.hpp"
+#include "base/log.hpp"
 #include "base/non_copyable.hpp"
 #include "base/options.hpp"
 #include "transport/process_watch.hpp"
@@ -75,6 +76,9 @@ class Job : private base::NonCopyable {
   /// After false the barrier is still pending. Call skip_finalize() then, since MPI_Finalize could wait
   /// forever.
   virtual bool barrier_unless(const std::function<bool()>& stop) const = 0;
+
+  /// Returns a logger that prefixes messages with this rank and its host name.
+  base::Log make_log(base::Level level = base::Level::warning) const;
 
   /// Makes the destructor not finalize MPI.
   void skip_finalize() { finalizes_ = false; }

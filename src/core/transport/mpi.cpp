@@ -294,8 +294,8 @@ class Environment final : public Job {
   }
 
  private:
-  /// MPI_Finalize waits for all ranks and cannot be interrupted. If one is lost meanwhile and the launcher
-  /// lets the others live, it may never return. So the watch stays on, and then ends this process.
+  /// MPI_Finalize is collective and has no timeout. If a rank dies during the call and the launcher does not
+  /// abort the job, it can hang forever. So ProcessWatch keeps running, and exits the process in that case.
   void finalize() {
     constexpr Seconds limit{3};
     if (watch_) {
@@ -303,20 +303,13 @@ class Environment final : public Job {
         const Seconds now = base::SteadyClock().now();
         if (!deadline) deadline = now + limit;
         if (now < *deadline) return;
-        make_log()(
-            base::Level::error,
-            "{}, and MPI_Finalize has not returned for {} s since then; this process ends, because MPI "
-            "cannot continue",
-            first_loss(), limit.count());
+        make_log()(base::Level::error, "{}, and MPI_Finalize has not returned within {} s; exiting",
+                   first_loss(), limit.count());
         base::flush_and_exit(1);
       });
     }
     MPI_Finalize();
     if (watch_) watch_->after_loss({});
-  }
-
-  base::Log make_log() const {
-    return base::Log(base::Level::warning, fmt::format("rank {} of {}, {}", rank_, size_, base::host_name()));
   }
 
   /// Allgather of one string per rank. Collective.
