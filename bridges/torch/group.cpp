@@ -3,6 +3,7 @@
 #include <pthread.h>
 
 #include <algorithm>
+#include <chrono>
 #include <cstdio>
 #include <cstdlib>
 #include <thread>
@@ -29,6 +30,16 @@ Process& this_process() {
     return new Process;
   }();
   return *process;
+}
+
+/// Flushes all stdio streams, for at most a second: a thread that is blocked reading one holds its lock.
+[[noreturn]] void flush_and_exit(int status) {
+  std::thread([status] {
+    std::this_thread::sleep_for(std::chrono::seconds(1));
+    std::_Exit(status);
+  }).detach();
+  std::fflush(nullptr);
+  std::_Exit(status);
 }
 
 /// Appends to a list, and removes its expired entries whenever it would have to grow.
@@ -339,8 +350,7 @@ void finish_process() {
     if (disagreement->is_read) continue;
     std::fprintf(stderr, "tutti: an operation failed that the program did not wait for: %s\n",
                  disagreement->text.c_str());
-    std::fflush(nullptr);
-    _exit(1);
+    flush_and_exit(1);
   }
 }
 

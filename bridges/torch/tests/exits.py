@@ -3,6 +3,7 @@
 The processes of run_ranks() cannot show this, because multiprocessing ends them with os._exit().
 """
 import contextlib
+import ctypes
 import gc
 import json
 import os
@@ -10,6 +11,7 @@ import signal
 import socket
 import sys
 import tempfile
+import threading
 import time
 
 import torch
@@ -24,6 +26,20 @@ def disagree(rank):
 
 
 def handle_dropped(rank):
+    disagree(rank)
+
+
+def handle_dropped_while_reading(rank):
+    """A thread holds the lock of C's stdin forever, as it would in a blocking read."""
+    libc, is_locked = ctypes.CDLL(None), threading.Event()
+
+    def hold_lock():
+        libc.flockfile(ctypes.c_void_p.in_dll(libc, "stdin"))
+        is_locked.set()
+        threading.Event().wait()
+
+    threading.Thread(target=hold_lock, daemon=True).start()
+    is_locked.wait()
     disagree(rank)
 
 

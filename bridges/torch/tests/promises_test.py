@@ -407,6 +407,7 @@ def test_shutdown_and_new_group_keep_the_time_limit():
 
 
 EXITS = {"handle_dropped": 1, "handle_polled": 1, "future_ignored": 1, "roots_differ_in_last_call": 1, "message_polled": 1,
+         "handle_dropped_while_reading": 1,
          "error_caught": 0, "error_caught_from_future": 0, "callback_pending": 0, "message_pending": 0, "child_exits": 0}
 
 
