@@ -11,6 +11,7 @@
 using namespace tutti;
 using partial_collectives::QuorumRounds;
 using partial_collectives::Round;
+using partial_collectives::RoundRule;
 using partial_collectives::RoundsOptions;
 
 namespace {
@@ -108,6 +109,65 @@ TEST_CASE("a late contribution can be part of the next round") {
     CHECK(second.sum[0] == 111);
     CHECK(second.last);
   });
+}
+
+TEST_CASE("an offer that stays valid loses the race against rank 0 at most once") {
+  LocalOptions options = local();
+  options.link = base::EmulatedLink{.bytes_per_second = 1e9, .delay = Seconds(0.005)};
+  for (const bool accepts_stale : {true, false}) {
+    std::vector<Round> taken;
+    run_local(3, options, [&](Communicator& world) {
+      const base::SteadyClock clock;
+      const auto rule_for = [](auto...) { return quorum_of(1); };
+      QuorumRounds rounds(
+          world, {.count = 1, .accepts_stale = accepts_stale, .max_contributions = 16, .rule_for = rule_for},
+          clock);
+      const float mine = 1;
+      for (Round round{.is_member = true}; !round.last;) {
+        if (round.is_member) {
+          rounds.begin({.version = round.number});
+          rounds.offer(std::span(&mine, 1), !accepts_stale);
+        }
+        round = rounds.take();
+        if (world.rank() == 0) taken.push_back(round);
+      }
+    });
+    for (std::size_t i = 0; i + 1 < taken.size(); ++i) {
+      for (std::size_t rank = 0; rank < 3; ++rank) {
+        CAPTURE(accepts_stale, i, rank);
+        if (taken[i].reports[rank].has_offer != 0)
+          CHECK(taken[i].members[rank] + taken[i + 1].members[rank] > 0);
+      }
+    }
+  }
+}
+
+TEST_CASE("rounds wait for a rank that only takes results, unless it may starve") {
+  constexpr std::uint64_t max_missed = 8;
+  for (const Rank lagging : {0, 1}) {
+    for (const bool allows_starvation : {false, true}) {
+      run_local(2, local(), [&](Communicator& world) {
+        const base::SteadyClock clock;
+        QuorumRounds rounds(world,
+                            {.count = 1,
+                             .max_queued = max_missed / 4,
+                             .allows_starvation = allows_starvation,
+                             .rule_for = [](auto...) { return quorum_of(1); }},
+                            clock);
+        const float mine = 1;
+        for (std::uint64_t number = 1; number <= 2 * (max_missed + 1); ++number) {
+          const bool is_overdue = !allows_starvation && number % (max_missed + 1) == 0;
+          if (world.rank() == lagging && is_overdue) CHECK_FALSE(rounds.await_members(number, Seconds(0.05)));
+          if (world.rank() != lagging || is_overdue) {
+            rounds.begin({.version = number - 1});
+            rounds.offer(std::span(&mine, 1));
+          }
+          CHECK(rounds.take().members[static_cast<std::size_t>(lagging)] == (is_overdue ? 1 : 0));
+        }
+        rounds.drain();
+      });
+    }
+  }
 }
 
 TEST_CASE("with initial_contribution, a rank's last contribution is used again until it sends a new one") {

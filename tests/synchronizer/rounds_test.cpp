@@ -56,6 +56,28 @@ TEST_CASE("fast ranks take the steps of a stalled one, which learns that its gra
   }
 }
 
+TEST_CASE("if the latency exceeds the compute time, rank 0 still learns from the other rank") {
+  LocalOptions options = local_options();
+  options.link = base::EmulatedLink{.bytes_per_second = 1e9, .delay = Seconds(0.002)};
+  for (const char* method : {"async", "param-exchange", "backup:late=carry", "backup:late=stale",
+                             "shadow:max-staleness=1", "gossip:max-staleness=1"}) {
+    INFO(method);
+    float learned = 0;
+    run_local(2, options, [&](Communicator& world) {
+      Program program(world, {.method = method, .max_queued_bytes = 0});
+      while (const auto request = program.sync.next(40)) {
+        program.answer(*request);
+        // Only the later batches of rank 1 move the model.
+        const bool is_informative = world.rank() == 1 && request->batch >= 2;
+        if (request->wants_gradient && !is_informative) std::ranges::fill(program.sync.gradients(), 0.0F);
+      }
+      if (world.rank() == 0) learned = program.w[0];  // before finish() averages the replicas
+      program.sync.finish();
+    });
+    CHECK(learned > 0);
+  }
+}
+
 TEST_CASE("the queue of a stalled rank is limited by bytes") {
   for (const std::size_t queued : {4, 9}) {
     std::atomic<std::size_t> updates = 0;

@@ -36,6 +36,7 @@ QuorumRounds::QuorumRounds(Communicator& world, RoundsOptions options, const bas
       slot_(std::make_shared<ContributionSlot>(options_.count, clock)),
       buffer_(communicator_.allocate<float>(options_.count)),
       reports_(static_cast<std::size_t>(world.size())),
+      missed_rounds_(reports_.size()),
       last_decided_(options_.first - 1) {
   thread_ = std::thread([this] { serve(); });
 }
@@ -121,6 +122,16 @@ std::vector<std::uint64_t> QuorumRounds::computed_per_rank() const {
   return computed;
 }
 
+std::vector<Rank> QuorumRounds::overdue_ranks() const {
+  std::vector<Rank> overdue;
+  for (std::size_t rank = 0; rank < reports_.size(); ++rank) {
+    const bool has_unused_offer = missed_rounds_[rank] > 0 && reports_[rank].keeps_offer != 0;
+    const bool is_starving = !options_.allows_starvation && missed_rounds_[rank] >= 4 * options_.max_queued;
+    if (has_unused_offer || is_starving) overdue.push_back(static_cast<Rank>(rank));
+  }
+  return overdue;
+}
+
 std::shared_ptr<RoundMembers> QuorumRounds::decide_members(std::uint64_t number) {
   RoundRule round_rule;
   if (communicator_.rank() == 0 && options_.rule_for)
@@ -135,7 +146,8 @@ std::shared_ptr<RoundMembers> QuorumRounds::decide_members(std::uint64_t number)
       .budget = options_.budget,
       .computed = computed_per_rank(),
       .result = result,
-      .flags = late_flags_};
+      .flags = late_flags_,
+      .overdue = overdue_ranks()};
   Work(start_member_decision(collectives::state_of(communicator_), request, clock_)).wait();
   return result;
 }
@@ -159,6 +171,8 @@ bool QuorumRounds::serve_round(std::uint64_t number) {
   changed_.notify_all();
   if (communicator_.rank() == 0) {
     reports_ = round.reports;
+    for (std::size_t rank = 0; rank < missed_rounds_.size(); ++rank)
+      missed_rounds_[rank] = round.members[rank] != 0 ? 0 : missed_rounds_[rank] + 1;
     // A straggler may report after the members were decided. Its stop request then counts in the next round.
     for (const RankReport& report : reports_) late_flags_ |= report.flags & flag_stop;
   }

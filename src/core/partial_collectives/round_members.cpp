@@ -177,6 +177,10 @@ class Coordinator final : public MemberDecision {
     return has_report(rank) ? buffers_->reports[rank].flags : 0;
   }
 
+  bool may_still_offer(std::size_t rank) const {
+    return !has_offer_from(rank) && (flags_of(rank) & flag_done) == 0;
+  }
+
   bool can_decide() const {
     Rank offers = 0;
     Rank possible_offers = 0;
@@ -184,12 +188,14 @@ class Coordinator final : public MemberDecision {
     for (std::size_t rank = 0; rank < reported_.size(); ++rank) {
       if ((flags_of(rank) & flag_leave) != 0) return true;  // pass the failure on at once
       const bool has_offer = has_offer_from(rank);
-      const bool is_done = (flags_of(rank) & flag_done) != 0;
       if (has_offer) ++offers;
-      if (has_offer || !is_done) ++possible_offers;
+      if (has_offer || may_still_offer(rank)) ++possible_offers;
       if (!has_offer && is_eligible(rank)) has_all_eligible = false;
     }
     if (request_.replayed_members != nullptr) return has_all_eligible;
+    for (const Rank rank : request_.overdue) {
+      if (may_still_offer(static_cast<std::size_t>(rank))) return false;
+    }
 
     // The quorum shrinks as ranks finish. Once all are done, the round closes without members.
     const sync::RoundLimit& limit = request_.limit;
@@ -316,12 +322,14 @@ RankReport ContributionSlot::report_locked(std::uint64_t round, bool accepts_sta
   if (reserved_round_ != 0 && reserved_round_ != round)
     end_reservation();  // the other ranks have ended that round
   const bool is_fresh = offer_.id.version + 1 == round;
-  const bool has_offer = offer_.is_pending && (is_fresh || accepts_stale || offer_.never_expires);
+  const bool stays_valid = accepts_stale || offer_.never_expires;
+  const bool has_offer = offer_.is_pending && (is_fresh || stays_valid);
   return {.contribution = has_offer ? offer_.id : current_,
           .computed = computed_,
           .last_duration = last_duration_.count(),
           .elapsed = is_computing_ ? (clock_.now() - start_time_).count() : 0,
-          .has_offer = has_offer ? 1U : 0U,
+          .has_offer = has_offer,
+          .keeps_offer = has_offer && stays_valid,
           .flags = flags_};
 }
 

@@ -22,12 +22,13 @@ struct ContributionId {
 
 /// The state of a rank, which it sends to rank 0 once in each round.
 struct RankReport {
-  ContributionId contribution;  ///< the contribution that the rank offers, or else computes
-  std::uint64_t computed = 0;   ///< number of its contributions so far
-  double last_duration = 0;     ///< seconds that the last one took
-  double elapsed = 0;           ///< seconds since it began to compute the next one
-  std::uint32_t has_offer = 0;  ///< 1 if it offers a new contribution
-  std::uint32_t flags = 0;      ///< bits of RoundFlag
+  ContributionId contribution;    ///< the contribution that the rank offers, or else computes
+  std::uint64_t computed = 0;     ///< number of its contributions so far
+  double last_duration = 0;       ///< seconds that the last one took
+  double elapsed = 0;             ///< seconds since it began to compute the next one
+  std::uint16_t has_offer = 0;    ///< 1 if it offers a new contribution
+  std::uint16_t keeps_offer = 0;  ///< 1 if that offer stays valid for later rounds
+  std::uint32_t flags = 0;        ///< bits of RoundFlag
 };
 
 /// Flags that end the rounds. Once raised, a flag stays in all later reports of its rank.
@@ -108,7 +109,7 @@ struct RoundMembers {
 };
 
 /// The arguments of start_member_decision(). Rank 0 alone uses `limit`, `replayed_members`, `budget`,
-/// `computed` and `flags`.
+/// `computed`, `flags` and `overdue`.
 struct RoundMembersRequest {
   std::uint64_t round = 0;
   bool accepts_stale = false;  ///< whether contributions with older parameters count, too
@@ -118,13 +119,14 @@ struct RoundMembersRequest {
   std::uint64_t budget = 0;             ///< see RoundsOptions::budget
   std::vector<std::uint64_t> computed;  ///< number of contributions of each rank in its last report
   std::shared_ptr<RoundMembers> result;
-  std::uint32_t flags = 0;  ///< bits of RoundFlag that came too late for the last round
+  std::uint32_t flags = 0;         ///< bits of RoundFlag that came too late for the last round
+  std::vector<Rank> overdue = {};  ///< ranks that the round waits for, regardless of `limit`
 };
 
 /// Starts the agreement on a round's members:
 /// 1. A rank reports to rank 0 as soon as it has an offer, is done, or is leaving.
-/// 2. Rank 0 waits for the quorum or the deadline. All offers it knows of by then become members, so there
-///    may be more than the quorum. It sends this decision to every rank.
+/// 2. Rank 0 waits for the quorum or the deadline, and for overdue ranks. All offers it knows of by then
+///    become members, so there may be more than the quorum. It sends this decision to every rank.
 /// 3. A straggler that gets the decision first reports in reply. It is not a member, but its timings feed the
 ///    next round's rule.
 ///

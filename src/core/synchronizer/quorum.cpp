@@ -193,7 +193,8 @@ class QuorumStepper final : public Stepper {
         .count = sends_gradients() ? own_payload_.size() : run_.parameters.size(),
         .accepts_stale = policy_.late == LatePolicy::stale,
         .first = run_.rounds + 1,
-        .max_queued = max_queued_rounds(run_)};
+        .max_queued = max_queued_rounds(run_),
+        .allows_starvation = policy_.late == LatePolicy::drop};
     options.max_contributions = remaining_contributions();
     if (!sends_gradients()) options.initial_contribution = run_.parameters.read_all();
     if (compressed_) options.reduce = [this](std::span<float> values) { compressed_->reduce(values); };
