@@ -78,6 +78,35 @@ TEST_CASE("if the latency exceeds the compute time, rank 0 still learns from the
   }
 }
 
+TEST_CASE("a straggler contributes even if the rounds restart before it has finished a step") {
+  for (const char* method :
+       {"async", "param-exchange", "backup:late=carry", "shadow:max-staleness=3", "gossip"}) {
+    INFO(method);
+    SyncOptions options{.method = method};
+    const auto train = [&](Communicator& world) {
+      Program program(world, options);
+      for (std::uint64_t until = 2; until <= 8; until += 2) {
+        while (const auto request = program.sync.next(until)) {
+          // Only rank 1 moves the model. It is slow for a time here, since rank 0 may have to wait for it.
+          if (request->wants_gradient && world.rank() == 1) std::this_thread::sleep_for(Seconds(0.02));
+          program.answer(*request);
+          if (request->wants_gradient && world.rank() == 0) std::ranges::fill(program.sync.gradients(), 0.0F);
+        }
+      }
+      const float learned = program.w[0];
+      program.sync.finish();
+      return learned;
+    };
+    std::string journal;
+    options.on_journal = [&](std::string_view line) { (journal += line) += '\n'; };
+    const auto learned = on_ranks(2, train);
+    CHECK(learned[0] > 0);
+    options.on_journal = {};
+    options.replay = journal;
+    CHECK(on_ranks(2, train) == learned);
+  }
+}
+
 TEST_CASE("the queue of a stalled rank is limited by bytes") {
   for (const std::size_t queued : {4, 9}) {
     std::atomic<std::size_t> updates = 0;

@@ -122,12 +122,17 @@ std::vector<std::uint64_t> QuorumRounds::computed_per_rank() const {
   return computed;
 }
 
-std::vector<Rank> QuorumRounds::overdue_ranks() const {
+std::vector<Rank> QuorumRounds::overdue_ranks(std::uint64_t number) const {
+  const bool may_be_last =
+      options_.max_contributions > 0 && contributions_ + reports_.size() >= options_.max_contributions;
   std::vector<Rank> overdue;
   for (std::size_t rank = 0; rank < reports_.size(); ++rank) {
     const bool has_unused_offer = missed_rounds_[rank] > 0 && reports_[rank].keeps_offer != 0;
-    const bool is_starving = !options_.allows_starvation && missed_rounds_[rank] >= 4 * options_.max_queued;
-    if (has_unused_offer || is_starving) overdue.push_back(static_cast<Rank>(rank));
+    const bool has_missed_all = missed_rounds_[rank] == number - options_.first;
+    const bool is_starving =
+        missed_rounds_[rank] >= 4 * options_.max_queued || (has_missed_all && may_be_last);
+    if (has_unused_offer || (is_starving && !options_.allows_starvation))
+      overdue.push_back(static_cast<Rank>(rank));
   }
   return overdue;
 }
@@ -147,7 +152,7 @@ std::shared_ptr<RoundMembers> QuorumRounds::decide_members(std::uint64_t number)
       .computed = computed_per_rank(),
       .result = result,
       .flags = late_flags_,
-      .overdue = overdue_ranks()};
+      .overdue = overdue_ranks(number)};
   Work(start_member_decision(collectives::state_of(communicator_), request, clock_)).wait();
   return result;
 }

@@ -59,8 +59,8 @@ struct RoundsOptions {
   std::uint64_t budget = 0;
   /// Max number of results that a rank may leave untaken. Beyond that, all ranks wait for it.
   std::size_t max_queued = 32;
-  /// Whether a slow rank may miss any number of rounds in a row, as when late gradients are dropped.
-  bool allows_starvation = false;
+  /// Whether a slow rank may miss every round, as when late gradients are dropped; see QuorumRounds.
+  bool allows_starvation = true;
 
   /// Reduces the contributions of all ranks in place; non-members pass zeros. If it is null, an allreduce
   /// adds them. Called by the rounds thread.
@@ -82,14 +82,14 @@ struct RoundsOptions {
 /// Invariant: all ranks see the same rounds with the same members, and agree on which is the last. That is
 /// the first one that is empty, carries flag_stop, or reaches `max_contributions`.
 ///
-/// Taking only the first offers would starve two kinds of ranks, so a round also waits for these overdue
-/// ones:
-/// - A rank whose offer arrived too late for the last round, and is still valid. If the latency exceeds the
-///   compute time, ranks near rank 0 would win every race. The wait is for one message, which is sent at
-///   once.
-/// - A rank that has missed 4 * `max_queued` rounds in a row, unless `allows_starvation` is set. It takes
+/// Taking only the first offers would starve some ranks, so a round also waits for those that are overdue:
+/// - A rank whose offer arrived too late for the previous round, and is still valid. If the latency exceeds
+///   the compute time, ranks near rank 0 would otherwise win every race. This costs one message delay.
+/// - Unless `allows_starvation` is set, a rank that has missed 4 * `max_queued` rounds in a row. It takes
 ///   results no faster than they arrive, so it never gets to compute. A straggler that is merely slow to
 ///   compute contributes sooner, since its full queue stops the rounds.
+/// - Likewise, a rank that has missed all rounds so far, if this one may reach `max_contributions`. Callers
+///   can restart the rounds more often than a straggler finishes a contribution.
 ///
 /// Sums are in canonical order, so a round with all ranks has the bits of an allreduce. The partial allreduce
 /// of eager-SGD and the SyncReplicasOptimizer of TensorFlow serve the same purpose.
@@ -141,7 +141,7 @@ class QuorumRounds : private base::NonCopyable {
   bool serve_round(std::uint64_t number);
   std::shared_ptr<RoundMembers> decide_members(std::uint64_t number);
   std::vector<std::uint64_t> computed_per_rank() const;
-  std::vector<Rank> overdue_ranks() const;
+  std::vector<Rank> overdue_ranks(std::uint64_t number) const;
   void add_up(Round& round);
   void add_peers(Round& round);
   void publish(Round round);

@@ -37,6 +37,10 @@ float& step_in(std::span<float> offer) {
 /// updates since this rank's last merged offer. Those updates are then applied again. They are computed as
 /// replica minus base, so a step without an offer or a merge touches no parameter.
 ///
+/// Offers still open at the end of an interval are dropped. If intervals are shorter than a round or a
+/// straggler's step, that can be every offer of a rank. Once such intervals add up to more than
+/// `max_staleness` steps, the next one starts with a full round: all ranks contribute, and wait for it.
+///
 /// The mean of the offers' step counts lets a straggler follow the others' learning rate schedule. Until the
 /// interval ends, Run::step is only this estimate. It stays below `until`, so that no rank leaves the
 /// interval before all have agreed in end_interval().
@@ -117,6 +121,7 @@ class BackgroundStepper final : public Stepper {
     const bool is_bounded = until < Synchronizer::forever / ranks;
     step_budget_ = is_bounded ? ranks * (until - run_.step) : Synchronizer::forever;
     first_batch_ = last_merged_batch_ = run_.batch;
+    first_step_ = run_.step;
     has_last_round_ = has_stop_ = is_offered_ = false;
     base_.resize(offer_size_);
     run_.parameters.read(0, parameters_in(base_));
@@ -125,16 +130,19 @@ class BackgroundStepper final : public Stepper {
                                                .accepts_stale = true,
                                                .graph = policy_.graph,
                                                .first = run_.rounds + 1,
-                                               .max_queued = max_queued_rounds(run_)};
+                                               .max_queued = max_queued_rounds(run_),
+                                               .allows_starvation = false};
     if (run_.replay)
       options.max_contributions = run_.replay->count_contributions(options.first);
     else
       options.budget = step_budget_;
     if (run_.world.rank() == 0) {
-      options.rule_for = [quorum = policy_.quorum, replay = run_.replay](
+      const std::uint64_t full_round = needs_full_round_ ? options.first : 0;
+      options.rule_for = [quorum = policy_.quorum, full_round, replay = run_.replay](
                              std::uint64_t round, std::uint64_t,
                              std::span<const partial_collectives::RankReport>) {
-        partial_collectives::RoundRule round_rule{.limit = {.quorum = quorum}};
+        partial_collectives::RoundRule round_rule;
+        if (round != full_round) round_rule.limit.quorum = quorum;
         if (replay) round_rule.replayed_members = replay->members(round);
         return round_rule;
       };
@@ -155,8 +163,8 @@ class BackgroundStepper final : public Stepper {
     if (has_last_round_) return false;
     if (run_.replay)
       return merged_since_step_ < run_.replay->merged_rounds(run_.world.rank(), interval_, run_.batch);
-    const bool must_wait = run_.batch - last_merged_batch_ > policy_.max_staleness;
-    return rounds_->ready() || must_wait;
+    const bool is_too_stale = run_.batch - last_merged_batch_ > policy_.max_staleness;
+    return rounds_->ready() || is_too_stale || (needs_full_round_ && is_offered_);
   }
 
   void end_step(std::uint64_t until) {
@@ -237,6 +245,7 @@ class BackgroundStepper final : public Stepper {
     run_.statistics.sent_bytes += round.sent_bytes;
     has_stop_ = round.stopped;
     has_last_round_ = round.last;
+    needs_full_round_ = false;
   }
 
   /// Ends the rounds, and agrees with all ranks on the step that the run has reached.
@@ -256,6 +265,16 @@ class BackgroundStepper final : public Stepper {
     const bool is_end_of_replay = run_.replay && run_.rounds == run_.replay->last_round();
     run_.stopped = has_stop_ || (is_end_of_replay && !is_complete);
     run_.out_of_data = !is_complete && !run_.stopped;
+    needs_full_round_ = is_any_rank_starving();
+  }
+
+  /// Collective; called once at the end of each interval.
+  bool is_any_rank_starving() {
+    const bool was_merged = last_merged_batch_ > first_batch_;
+    starved_steps_ = was_merged ? 0 : starved_steps_ + (run_.step - first_step_);
+    std::uint64_t longest = starved_steps_;
+    run_.world.allreduce(longest, Op::max, {.name = "starved steps"});
+    return longest > policy_.max_staleness;
   }
 
   Run& run_;
@@ -264,11 +283,14 @@ class BackgroundStepper final : public Stepper {
   std::vector<float> own_payload_;  ///< allocated only if the program asks for it
   std::vector<float> base_;
   std::vector<float> offered_;
-  bool is_offered_ = false;  ///< whether the last offer has not been merged yet
+  bool is_offered_ = false;          ///< whether the last offer has not been merged yet
+  std::uint64_t starved_steps_ = 0;  ///< length of the latest intervals that merged no offer of this rank
+  bool needs_full_round_ = false;
 
   // The current interval. Run::batch counts the local steps of this rank.
   std::size_t interval_ = 0;
   std::uint64_t step_budget_ = 0;
+  std::uint64_t first_step_ = 0;
   std::uint64_t first_batch_ = 0;
   std::uint64_t last_merged_batch_ = 0;
   bool has_last_round_ = false;
