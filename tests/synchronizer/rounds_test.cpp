@@ -135,6 +135,26 @@ TEST_CASE("the queue of a stalled rank is limited by bytes") {
   }
 }
 
+TEST_CASE("after a timeout, the destructor does not wait for the rank that hangs") {
+  LocalOptions options = local_options();
+  options.core.timeout = Seconds(1);
+  for (const Rank hanging : {0, 1}) {
+    std::atomic<bool> is_destroyed = false;
+    const auto errors = local_errors(2, options, [&](Communicator& world) {
+      try {
+        Program program(world, {.method = hanging == 0 ? "async" : "shadow", .max_queued_bytes = 0});
+        program.answer(*program.sync.next());
+        if (world.rank() == hanging) wait_for([&] { return is_destroyed.load(); });
+        program.train(Synchronizer::forever);
+      } catch (const TimeoutError&) {
+        is_destroyed = true;
+      }
+    });
+    CHECK_THAT(errors[static_cast<std::size_t>(hanging)],
+               ContainsSubstring("rank " + std::to_string(1 - hanging)));
+  }
+}
+
 TEST_CASE("a collective of the program between rounds ends with an error that explains it") {
   LocalOptions options = local_options();
   options.core.timeout = Seconds(1);

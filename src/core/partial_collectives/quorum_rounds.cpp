@@ -47,8 +47,18 @@ QuorumRounds::~QuorumRounds() {
     is_closing_ = true;
   }
   changed_.notify_all();
-  if (!has_taken_last_) slot_->raise_flag(flag_leave);
+  if (!has_taken_last_) leave();
   thread_.join();
+}
+
+void QuorumRounds::leave() {
+  slot_->raise_flag(flag_leave);
+  const Seconds timeout = has_timed_out_ ? Seconds(1) : collectives::state_of(communicator_).timeout();
+  if (timeout == Seconds(0)) return;
+  std::unique_lock lock(mutex_);
+  if (changed_.wait_for(lock, timeout, [this] { return !is_serving_; })) return;
+  lock.unlock();
+  communicator_.abort("it has left the rounds, and another rank did not respond in time");
 }
 
 bool QuorumRounds::ready() const {
@@ -79,7 +89,8 @@ Round QuorumRounds::take() {
     const bool is_last_wait = timeout != Seconds(0) && timeout <= warning;
     if (changed_.wait_for(lock, (is_last_wait ? timeout : warning) - (clock_.now() - begin), has_result))
       break;
-    if (is_last_wait)
+    has_timed_out_ = is_last_wait;
+    if (has_timed_out_)
       base::fail<TimeoutError>(
           "round {} did not get enough ranks within {} s; if ranks are this slow, increase "
           "TUTTI_TIMEOUT. {}",
@@ -108,12 +119,12 @@ void QuorumRounds::serve() {
     std::uint64_t number = options_.first;
     while (serve_round(number)) ++number;
   } catch (...) {
-    {
-      const std::scoped_lock lock(mutex_);
-      error_ = std::current_exception();
-    }
-    changed_.notify_all();
+    const std::scoped_lock lock(mutex_);
+    error_ = std::current_exception();
   }
+  const std::scoped_lock lock(mutex_);
+  is_serving_ = false;
+  changed_.notify_all();
 }
 
 std::vector<std::uint64_t> QuorumRounds::computed_per_rank() const {

@@ -100,7 +100,8 @@ class QuorumRounds : private base::NonCopyable {
   /// Collective. `world` and `clock` must outlive the object. Throws InvalidArgument if operations cannot
   /// advance in the background.
   QuorumRounds(Communicator& world, RoundsOptions options, const base::Clock& clock);
-  /// If the last round was not taken, tells the other ranks that this one has left.
+  /// If the last round was not taken, tells the other ranks that this one has left. That needs a reply
+  /// from each, so it gives up after `world`'s timeout, or after a second if take() has already timed out.
   ~QuorumRounds();
 
   /// These five functions forward to ContributionSlot.
@@ -137,6 +138,7 @@ class QuorumRounds : private base::NonCopyable {
   void drain();
 
  private:
+  void leave();
   void serve();
   bool serve_round(std::uint64_t number);
   std::shared_ptr<RoundMembers> decide_members(std::uint64_t number);
@@ -165,12 +167,14 @@ class QuorumRounds : private base::NonCopyable {
   std::atomic<bool> is_budget_spent_{false};
   std::atomic<bool> is_done_{false};
   bool has_taken_last_ = false;  ///< whether the last round was taken
+  bool has_timed_out_ = false;
 
-  mutable std::mutex mutex_;  ///< guards `results_`, `error_` and `is_closing_`
+  mutable std::mutex mutex_;  ///< guards `results_`, `error_`, `is_closing_` and `is_serving_`
   mutable std::condition_variable changed_;
   std::deque<Round> results_;
   std::exception_ptr error_;
   bool is_closing_ = false;
+  bool is_serving_ = true;
   std::thread thread_;
 };
 
