@@ -59,6 +59,8 @@ TEST_CASE("a round has the ranks that have contributed when the quorum is reache
   });
   CHECK(two.members == Members{1, 0, 1});
   CHECK(two.reports[1].has_offer == 0);
+  CHECK(two.reports[1].arrival == 0);
+  CHECK(two.reports[2].arrival > 0);
 }
 
 TEST_CASE("a deadline ends a round without the quorum") {

@@ -156,6 +156,7 @@ class Coordinator final : public MemberDecision {
         reports_[rank].reset();
         --missing_reports_;
         reported_[rank] = 1;
+        if (has_offer_from(rank)) buffers_->reports[rank].arrival = (clock_.now() - start_time_).count();
       }
     }
     return moved;

@@ -26,6 +26,7 @@ struct RankReport {
   std::uint64_t computed = 0;     ///< number of its contributions so far
   double last_duration = 0;       ///< seconds that the last one took
   double elapsed = 0;             ///< seconds since it began to compute the next one
+  double arrival = 0;             ///< set by rank 0; see sync::RankProgress::arrival
   std::uint16_t has_offer = 0;    ///< 1 if it offers a new contribution
   std::uint16_t keeps_offer = 0;  ///< 1 if that offer stays valid for later rounds
   std::uint32_t flags = 0;        ///< bits of RoundFlag

@@ -23,7 +23,8 @@ std::vector<sync::RankProgress> progress_of(std::span<const partial_collectives:
   for (const partial_collectives::RankReport& report : reports)
     progress.push_back({.computed = report.computed,
                         .last_duration = Seconds(report.last_duration),
-                        .elapsed = Seconds(report.elapsed)});
+                        .elapsed = Seconds(report.elapsed),
+                        .arrival = Seconds(report.arrival)});
   return progress;
 }
 

@@ -41,7 +41,10 @@ class CutoffRule {
       if (rank_progress.computed == 0) return {.quorum = all};
       const bool fresh = rank_progress.computed > gradients_seen_[rank];
       gradients_seen_[rank] = rank_progress.computed;
-      if (fresh) add_time(rank, rank_progress.last_duration.count(), false);
+      // The deadline runs on rank 0's clock. If it left out the latency, no other rank could meet it.
+      const Seconds duration = predictor_ ? rank_progress.last_duration
+                                          : std::max(rank_progress.last_duration, rank_progress.arrival);
+      if (fresh) add_time(rank, duration.count(), false);
       if (rank_progress.elapsed > rank_progress.last_duration)
         add_time(rank, rank_progress.elapsed.count(), true);
     }
