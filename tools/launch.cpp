@@ -79,6 +79,7 @@ class Ranks {
       const int signal = sigwaitinfo(&signals_, nullptr);
       if (signal == SIGCHLD) {
         reap();
+        if (status_ != 0 && !is_elastic_) kill_if_all_suspended();
       } else if (signal > 0) {
         replacements_left_ = 0;
         send(signal);
@@ -91,6 +92,18 @@ class Ranks {
 
  private:
   static bool is_running(pid_t process) { return process > 0; }
+
+  static bool is_suspended(pid_t process) {
+    siginfo_t info{};
+    return waitid(P_PID, static_cast<id_t>(process), &info, WSTOPPED | WNOHANG | WNOWAIT) == 0 &&
+           info.si_pid != 0;
+  }
+
+  /// After a failure, running ranks may be saving a checkpoint, but suspended ones would never exit.
+  void kill_if_all_suspended() const {
+    const auto is_active = [](pid_t process) { return is_running(process) && !is_suspended(process); };
+    if (std::ranges::none_of(processes_, is_active)) send(SIGKILL);
+  }
 
   /// Returns 0 or an errno value.
   int start(std::size_t rank) {

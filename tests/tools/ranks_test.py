@@ -15,11 +15,16 @@ from waiting import wait_until
 TRAIN = [TUTTI, "train"]
 
 
-def start_slow_job(ranks):
+def start_slow_job(ranks, **options):
     job = Background(*TRAIN, "--ranks", ranks, "--model", 16, "--steps", 100000, "--stragglers", "20ms", "--log-steps",
-                     "--output-dir", "run")
+                     "--output-dir", "run", **options)
     job.wait_for("run/steps.jsonl")
     return job
+
+
+def process_of(rank, folder):
+    [found] = [process for process in processes_in(folder) if f"RANK={rank}" in Path(f"/proc/{process}/environ").read_text().split("\0")]
+    return found
 
 
 def test_the_variables_of_torchrun_give_the_same_model():
@@ -69,7 +74,15 @@ def test_the_ranks_stop_if_the_first_process_is_killed(folder):
 
 def test_a_killed_rank_is_named_and_the_others_save_the_model(folder):
     job = start_slow_job(3)
-    [last] = [process for process in processes_in(folder) if "RANK=2" in Path(f"/proc/{process}/environ").read_text().split("\0")]
+    last = process_of(2, folder)
     os.kill(last, signal.SIGKILL)
     assert_line(rf"rank 2 \(pid {last}\) was ended by a signal", job.finish(137))
     assert list(Path("run").glob("*.tutti"))
+
+
+def test_a_frozen_rank_does_not_outlive_the_failed_job(folder):
+    job = start_slow_job(2, env={"TUTTI_TIMEOUT": "3"})
+    frozen = process_of(1, folder)
+    os.kill(frozen, signal.SIGSTOP)
+    assert f"pid {frozen}" in job.finish(1)
+    assert not processes_in(folder)
