@@ -155,7 +155,9 @@ def test_a_rank_without_data_does_not_hold_the_model_back():
 
 
 def test_fast_ranks_take_the_batches_of_a_stalled_one():
-    done = {method: PROCESSES.Event() for method in ("async", "backup", "shadow:max-staleness=100")}
+    # async leaves the last of the 16 batches to the stalled rank, which would otherwise not contribute at all.
+    expected = {"async": 15, "backup": 16, "shadow:max-staleness=100": 16}
+    done = {method: PROCESSES.Event() for method in expected}
 
     def body(rank):
         taken = []
@@ -166,7 +168,7 @@ def test_fast_ranks_take_the_batches_of_a_stalled_one():
             taken.append(0)
             for number in sync.batches(itertools.count(), until=8):
                 taken[-1] += 1
-                if taken[-1] == 16:
+                if taken[-1] == expected[method]:
                     has_enough.set()
                 assert rank == 0 or has_enough.wait(PATIENCE)
                 train(model, optimizer, [number])
