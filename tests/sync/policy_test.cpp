@@ -214,10 +214,11 @@ TEST_CASE("the deadline of a round is the median of recent times plus some devia
 TEST_CASE("the deadline of a round allows for the latency to rank 0") {
   for (const Rank ranks : {2, 3, 8}) {
     const auto rule = policy<QuorumPolicy>("cutoff", ranks).rule;
-    std::vector<RankProgress> progress(
-        static_cast<std::size_t>(ranks),
-        {.computed = 1, .last_duration = Seconds(0.001), .arrival = Seconds(0.006)});
-    progress[0].arrival = Seconds(0);
+    std::vector<RankProgress> progress(static_cast<std::size_t>(ranks),
+                                       {.computed = 1, .last_duration = Seconds(0.001)});
+    progress.back().arrival = Seconds(0.006);
+    CHECK(rule({}, progress).deadline > Seconds(0.006));
+    progress.back().arrival = Seconds(0);  // the distant rank has missed a round
     CHECK(rule({}, progress).deadline > Seconds(0.006));
   }
 }

@@ -41,14 +41,14 @@ class CutoffRule {
       if (rank_progress.computed == 0) return {.quorum = all};
       const bool fresh = rank_progress.computed > gradients_seen_[rank];
       gradients_seen_[rank] = rank_progress.computed;
-      // The deadline runs on rank 0's clock. If it left out the latency, no other rank could meet it.
-      const Seconds duration = predictor_ ? rank_progress.last_duration
-                                          : std::max(rank_progress.last_duration, rank_progress.arrival);
-      if (fresh) add_time(rank, duration.count(), false);
+      if (fresh) add_time(rank, rank_progress.last_duration.count(), false);
       if (rank_progress.elapsed > rank_progress.last_duration)
         add_time(rank, rank_progress.elapsed.count(), true);
     }
-    if (!predictor_) return by_deadline(all);
+    if (!predictor_) {
+      add_latency(progress);
+      return by_deadline(all);
+    }
     predictor_->predict(expected_);
     return {.quorum = static_cast<Rank>(best_quorum(expected_, min_ranks_))};
   }
@@ -63,11 +63,21 @@ class CutoffRule {
     }
   }
 
+  /// The deadline runs on rank 0's clock. If it left out the latency, distant ranks could never meet it.
+  void add_latency(std::span<const RankProgress> progress) {
+    Seconds longest{0};
+    for (const RankProgress& rank : progress) longest = std::max(longest, rank.arrival - rank.last_duration);
+    if (longest > Seconds(0)) latencies_.push_back(longest.count());
+    if (latencies_.size() > options_.window) latencies_.pop_front();
+  }
+
   RoundLimit by_deadline(Rank all) const {
     const Spread spread = spread_of({times_.begin(), times_.end()});
     // If all times are equal, the next one may still be slightly longer.
     const double margin = std::max(options_.deviations * spread.deviation, 0.1 * spread.median);
-    return {.quorum = all, .deadline = Seconds(spread.median + margin)};
+    const Spread latency = spread_of({latencies_.begin(), latencies_.end()});
+    const double transit = latency.median + options_.deviations * latency.deviation;
+    return {.quorum = all, .deadline = Seconds(spread.median + margin + transit)};
   }
 
   CutoffOptions options_;
@@ -76,6 +86,7 @@ class CutoffRule {
   std::size_t min_ranks_;
   std::shared_ptr<Predictor> predictor_;  ///< null for the deadline
   std::deque<double> times_;              ///< for the deadline: last times of all ranks, in seconds
+  std::deque<double> latencies_;          ///< the longest of each recent round, in seconds
 };
 
 }  // namespace
@@ -85,7 +96,8 @@ class CutoffRule {
 ///
 /// The paper predicts times with a generative model that was trained on the cluster. Here, simpler predictors
 /// are used; see sync/predict.hpp. The default is a deadline instead: the median of the last times plus
-/// `deviations` times their median absolute deviation. The step uses all gradients that are ready by then.
+/// `deviations` times their median absolute deviation, plus the latency to rank 0. The step uses all
+/// gradients that have arrived by then.
 ///
 /// With min-fraction=1 and a predictor other than deadline, it gives exactly the results of bsp.
 std::vector<Phase> make_cutoff(Setup& setup) {
