@@ -146,10 +146,12 @@ TEST_CASE("after a timeout, the destructor does not wait for the rank that hangs
         program.answer(*program.sync.next());
         if (world.rank() == hanging) wait_for([&] { return is_destroyed.load(); });
         program.train(Synchronizer::forever);
-      } catch (const TimeoutError&) {
+      } catch (...) {
         is_destroyed = true;
+        throw;
       }
     });
+    CHECK_THAT(errors[static_cast<std::size_t>(1 - hanging)], ContainsSubstring("1 s"));
     CHECK_THAT(errors[static_cast<std::size_t>(hanging)],
                ContainsSubstring("rank " + std::to_string(1 - hanging)));
   }

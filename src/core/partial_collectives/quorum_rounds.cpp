@@ -37,7 +37,8 @@ QuorumRounds::QuorumRounds(Communicator& world, RoundsOptions options, const bas
       buffer_(communicator_.allocate<float>(options_.count)),
       reports_(static_cast<std::size_t>(world.size())),
       missed_rounds_(reports_.size()),
-      last_decided_(options_.first - 1) {
+      last_decided_(options_.first - 1),
+      leave_timeout_(collectives::state_of(world).timeout()) {
   thread_ = std::thread([this] { serve(); });
 }
 
@@ -53,10 +54,9 @@ QuorumRounds::~QuorumRounds() {
 
 void QuorumRounds::leave() {
   slot_->raise_flag(flag_leave);
-  const Seconds timeout = has_timed_out_ ? Seconds(1) : collectives::state_of(communicator_).timeout();
-  if (timeout == Seconds(0)) return;
+  if (leave_timeout_ == Seconds(0)) return;
   std::unique_lock lock(mutex_);
-  if (changed_.wait_for(lock, timeout, [this] { return !is_serving_; })) return;
+  if (changed_.wait_for(lock, leave_timeout_, [this] { return !is_serving_; })) return;
   lock.unlock();
   communicator_.abort("it has left the rounds, and another rank did not respond in time");
 }
@@ -82,6 +82,7 @@ bool QuorumRounds::await_budget(Seconds timeout) const {
 
 Round QuorumRounds::take() {
   const Seconds timeout = collectives::state_of(world_).timeout();
+  leave_timeout_ = timeout;
   std::unique_lock lock(mutex_);
   const auto has_result = [this] { return !results_.empty() || error_; };
   const Seconds begin = clock_.now();
@@ -89,12 +90,13 @@ Round QuorumRounds::take() {
     const bool is_last_wait = timeout != Seconds(0) && timeout <= warning;
     if (changed_.wait_for(lock, (is_last_wait ? timeout : warning) - (clock_.now() - begin), has_result))
       break;
-    has_timed_out_ = is_last_wait;
-    if (has_timed_out_)
+    if (is_last_wait) {
+      leave_timeout_ = Seconds(1);
       base::fail<TimeoutError>(
           "round {} did not get enough ranks within {} s; if ranks are this slow, increase "
           "TUTTI_TIMEOUT. {}",
           last_decided() + 1, timeout.count(), usual_deadlock);
+    }
     collectives::log_of(communicator_)(base::Level::warning,
                                        "round {} has waited for enough ranks for {} s. {}",
                                        last_decided() + 1, warning.count(), usual_deadlock);

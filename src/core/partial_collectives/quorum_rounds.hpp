@@ -101,7 +101,7 @@ class QuorumRounds : private base::NonCopyable {
   /// advance in the background.
   QuorumRounds(Communicator& world, RoundsOptions options, const base::Clock& clock);
   /// If the last round was not taken, tells the other ranks that this one has left. That needs a reply
-  /// from each, so it gives up after `world`'s timeout, or after a second if take() has already timed out.
+  /// from each, so it gives up after the timeout of the last take(), or after a second if that has expired.
   ~QuorumRounds();
 
   /// These five functions forward to ContributionSlot.
@@ -167,7 +167,7 @@ class QuorumRounds : private base::NonCopyable {
   std::atomic<bool> is_budget_spent_{false};
   std::atomic<bool> is_done_{false};
   bool has_taken_last_ = false;  ///< whether the last round was taken
-  bool has_timed_out_ = false;
+  Seconds leave_timeout_;        ///< of the destructor; 0 for no limit
 
   mutable std::mutex mutex_;  ///< guards `results_`, `error_`, `is_closing_` and `is_serving_`
   mutable std::condition_variable changed_;
