@@ -107,6 +107,22 @@ TEST_CASE("a straggler contributes even if the rounds restart before it has fini
   }
 }
 
+TEST_CASE("a rank without data is not starving, so nobody waits for a stalled one on its account") {
+  const auto gradients = on_ranks(2, [](Communicator& world) {
+    Program program(world, {.method = "gossip:max-staleness=2"});
+    program.train_batches(world.rank() == 0 ? 100 : 0, 4);
+    while (const auto request = program.sync.next(5)) {
+      if (request->wants_gradient && world.rank() == 1)
+        wait_for([&] { return program.sync.is_late(0.01); });
+      else
+        program.answer(*request);
+    }
+    program.sync.finish();
+    return program.gradients;
+  });
+  CHECK(gradients == std::vector<std::size_t>{10, 0});
+}
+
 TEST_CASE("the queue of a stalled rank is limited by bytes") {
   for (const std::size_t queued : {4, 9}) {
     std::atomic<std::size_t> updates = 0;

@@ -54,6 +54,7 @@ class BackgroundStepper final : public Stepper {
 
   std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
     if (!rounds_ && !begin_interval(until)) return {};
+    has_data_ = has_data;
     if (!has_data) {
       rounds_->raise_flag(partial_collectives::flag_done);
       while (!has_last_round_) merge(rounds_->take(), until);
@@ -271,7 +272,7 @@ class BackgroundStepper final : public Stepper {
   /// Collective; called once at the end of each interval.
   bool is_any_rank_starving() {
     const bool was_merged = last_merged_batch_ > first_batch_;
-    starved_steps_ = was_merged ? 0 : starved_steps_ + (run_.step - first_step_);
+    starved_steps_ = was_merged || !has_data_ ? 0 : starved_steps_ + (run_.step - first_step_);
     std::uint64_t longest = starved_steps_;
     run_.world.allreduce(longest, Op::max, {.name = "starved steps"});
     return longest > policy_.max_staleness;
@@ -295,6 +296,7 @@ class BackgroundStepper final : public Stepper {
   std::uint64_t last_merged_batch_ = 0;
   bool has_last_round_ = false;
   bool has_stop_ = false;
+  bool has_data_ = true;
   std::vector<std::uint64_t> merges_;  ///< for the journal: the local step after which each round was merged
   std::size_t merged_since_step_ = 0;  ///< rounds since the last local step
   std::uint64_t round_of_offer_ = 0;   ///< in a replay: the round that the last offer is for
