@@ -198,6 +198,30 @@ TEST_CASE("with period=2, gossip still uses all rounds of its graph") {
   CHECK(graph(2).to != graph(4).to);
 }
 
+TEST_CASE("asynchronous gossip connects all ranks even if only every n-th round has members") {
+  constexpr Rank ranks = 8;
+  for (const std::string name : {"pairs", "pull", "push", "ring", "exponential"}) {
+    std::vector<Graph> graphs;
+    for (Rank rank = 0; rank < ranks; ++rank) {
+      const std::vector<Phase> phases = make_phases("gossip:graph=" + name, rank, ranks, 100, 1);
+      graphs.push_back(std::get<BackgroundPolicy>(phases.front().policy).graph);
+    }
+    for (std::uint64_t stride = 1; stride <= 6; ++stride) {
+      for (std::uint64_t first = 1; first <= stride; ++first) {
+        INFO(name << ", every " << stride << " rounds from round " << first);
+        std::set<Rank> reached{0};
+        for (std::uint64_t round = first; round < 32 * stride; round += stride) {
+          for (const Rank sender : std::set(reached)) {
+            const Peers peers = graphs[static_cast<std::size_t>(sender)](round);
+            reached.insert(peers.to.begin(), peers.to.end());
+          }
+        }
+        CHECK(reached.size() == graphs.size());
+      }
+    }
+  }
+}
+
 TEST_CASE("the deadline of a round is the median of recent times plus some deviations") {
   const auto rule = policy<QuorumPolicy>("cutoff:window=10").rule;
   std::vector<RankProgress> progress(4);

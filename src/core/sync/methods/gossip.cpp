@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <array>
 
+#include "base/random.hpp"
 #include "sync/graph.hpp"
 #include "sync/policy.hpp"
 
@@ -44,8 +45,13 @@ std::vector<Phase> make_gossip(Setup& setup) {
     phase.note = note_on(name, setup.seed, setup.ranks);
     // With wait=on, rounds are numbered by steps. Division by the period makes sure that the graph skips none
     // of its rounds.
+    //
+    // With wait=off, rounds without members can recur at a fixed interval, for example before each
+    // checkpoint. If the exponential graph took its hops in turn, it could miss the same hop every time and
+    // split the ranks into groups that never meet. So it takes them in a pseudorandom order.
+    const bool shuffles_hops = !wait && name == "exponential";
     graph = [=, seed = setup.seed, rank = setup.rank, ranks = setup.ranks](std::uint64_t round) {
-      return peers_of(name, seed, round / period, rank, ranks);
+      return peers_of(name, seed, shuffles_hops ? base::mix(round) : round / period, rank, ranks);
     };
   }
   if (wait) {
