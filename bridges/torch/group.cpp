@@ -6,6 +6,7 @@
 #include <chrono>
 #include <cstdio>
 #include <cstdlib>
+#include <system_error>
 #include <thread>
 
 namespace tutti::pytorch {
@@ -32,13 +33,18 @@ Process& this_process() {
   return *process;
 }
 
-/// Flushes all stdio streams, for at most a second: a thread that is blocked reading one holds its lock.
+/// A copy of base::flush_and_exit(), which is not part of the public API. The watchdog thread forces the exit
+/// if fflush() blocks on a stream that another thread is reading.
 [[noreturn]] void flush_and_exit(int status) {
-  std::thread([status] {
-    std::this_thread::sleep_for(std::chrono::seconds(1));
-    std::_Exit(status);
-  }).detach();
-  std::fflush(nullptr);
+  try {
+    std::thread([status] {
+      std::this_thread::sleep_for(std::chrono::seconds(1));
+      std::_Exit(status);
+    }).detach();
+    std::fflush(nullptr);
+  } catch (const std::system_error&) {  // the watchdog could not be started
+    std::fflush(stdout);
+  }
   std::_Exit(status);
 }
 
