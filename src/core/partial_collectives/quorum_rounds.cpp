@@ -58,7 +58,7 @@ void QuorumRounds::leave() {
   std::unique_lock lock(mutex_);
   if (changed_.wait_for(lock, leave_timeout_, [this] { return !is_serving_; })) return;
   lock.unlock();
-  communicator_.abort("it has left the rounds, and another rank did not respond in time");
+  communicator_.abort("it stopped training early, and timed out while notifying its peers");
 }
 
 bool QuorumRounds::ready() const {
@@ -136,6 +136,7 @@ std::vector<std::uint64_t> QuorumRounds::computed_per_rank() const {
 }
 
 std::vector<Rank> QuorumRounds::overdue_ranks(std::uint64_t number) const {
+  if (communicator_.rank() != 0) return {};
   const bool may_be_last =
       options_.max_contributions > 0 && contributions_ + reports_.size() >= options_.max_contributions;
   std::vector<Rank> overdue;

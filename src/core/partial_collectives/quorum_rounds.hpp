@@ -59,7 +59,7 @@ struct RoundsOptions {
   std::uint64_t budget = 0;
   /// Max number of results that a rank may leave untaken. Beyond that, all ranks wait for it.
   std::size_t max_queued = 32;
-  /// Whether a slow rank may miss every round, as when late gradients are dropped; see QuorumRounds.
+  /// If false, rounds eventually wait for a straggler that keeps missing them; see QuorumRounds.
   bool allows_starvation = true;
 
   /// Reduces the contributions of all ranks in place; non-members pass zeros. If it is null, an allreduce
@@ -82,14 +82,15 @@ struct RoundsOptions {
 /// Invariant: all ranks see the same rounds with the same members, and agree on which is the last. That is
 /// the first one that is empty, carries flag_stop, or reaches `max_contributions`.
 ///
-/// Taking only the first offers would starve some ranks, so a round also waits for those that are overdue:
-/// - A rank whose offer arrived too late for the previous round, and is still valid. If the latency exceeds
-///   the compute time, ranks near rank 0 would otherwise win every race. This costs one message delay.
-/// - Unless `allows_starvation` is set, a rank that has missed 4 * `max_queued` rounds in a row. It takes
-///   results no faster than they arrive, so it never gets to compute. A straggler that is merely slow to
-///   compute contributes sooner, since its full queue stops the rounds.
-/// - Likewise, a rank that has missed all rounds so far, if this one may reach `max_contributions`. Callers
-///   can restart the rounds more often than a straggler finishes a contribution.
+/// First come, first served would starve some ranks. So a round also waits for overdue ranks, even after it
+/// has reached its quorum. A rank is overdue in three cases:
+/// - Its contribution arrived too late for the previous round, but is still valid. Otherwise ranks close to
+///   rank 0 would fill every quorum whenever latency exceeds compute time. The wait is one network latency.
+/// - It has missed 4 * `max_queued` consecutive rounds. This happens if it spends all its time applying a
+///   backlog of results. An ordinary straggler contributes earlier, because of the backpressure in step 3.
+/// - It has not contributed yet, and this round may be the final one (see `max_contributions`). Otherwise
+///   frequent evaluations or checkpoints could discard all of a straggler's work.
+/// `allows_starvation` disables the last two cases.
 ///
 /// Sums are in canonical order, so a round with all ranks has the bits of an allreduce. The partial allreduce
 /// of eager-SGD and the SyncReplicasOptimizer of TensorFlow serve the same purpose.
@@ -100,8 +101,8 @@ class QuorumRounds : private base::NonCopyable {
   /// Collective. `world` and `clock` must outlive the object. Throws InvalidArgument if operations cannot
   /// advance in the background.
   QuorumRounds(Communicator& world, RoundsOptions options, const base::Clock& clock);
-  /// If the last round was not taken, tells the other ranks that this one has left. That needs a reply
-  /// from each, so it gives up after the timeout of the last take(), or after a second if that has expired.
+  /// If take() has not returned the final round, notifies the peers that this rank is leaving. If they do not
+  /// reply within `world`'s timeout (one second after a TimeoutError), aborts the private communicator.
   ~QuorumRounds();
 
   /// These five functions forward to ContributionSlot.
@@ -159,7 +160,7 @@ class QuorumRounds : private base::NonCopyable {
   std::uint64_t contributions_ = 0;
   std::uint64_t sent_bytes_ = 0;  ///< payload that this rank has sent so far
   std::vector<RankReport> reports_;
-  std::vector<std::size_t> missed_rounds_;  ///< on rank 0: for each rank, rounds since it was last a member
+  std::vector<std::size_t> missed_rounds_;  ///< consecutive rounds missed, per rank; rank 0 only
   std::uint32_t late_flags_ = 0;
 
   // Atomic, so that they can be polled without the mutex.
@@ -167,14 +168,14 @@ class QuorumRounds : private base::NonCopyable {
   std::atomic<bool> is_budget_spent_{false};
   std::atomic<bool> is_done_{false};
   bool has_taken_last_ = false;  ///< whether the last round was taken
-  Seconds leave_timeout_;        ///< of the destructor; 0 for no limit
+  Seconds leave_timeout_;        ///< how long the destructor waits for peers; 0 means forever
 
   mutable std::mutex mutex_;  ///< guards `results_`, `error_`, `is_closing_` and `is_serving_`
   mutable std::condition_variable changed_;
   std::deque<Round> results_;
   std::exception_ptr error_;
   bool is_closing_ = false;
-  bool is_serving_ = true;
+  bool is_serving_ = true;  ///< false once the rounds thread has finished
   std::thread thread_;
 };
 

@@ -22,14 +22,14 @@ struct ContributionId {
 
 /// The state of a rank, which it sends to rank 0 once in each round.
 struct RankReport {
-  ContributionId contribution;    ///< the contribution that the rank offers, or else computes
-  std::uint64_t computed = 0;     ///< number of its contributions so far
-  double last_duration = 0;       ///< seconds that the last one took
-  double elapsed = 0;             ///< seconds since it began to compute the next one
+  ContributionId contribution;    ///< the pending contribution, or else the one being computed
+  std::uint64_t computed = 0;     ///< number of contributions computed so far
+  double last_duration = 0;       ///< compute time of the latest contribution, in seconds
+  double elapsed = 0;             ///< time spent so far on the current contribution, in seconds
   double arrival = 0;             ///< set by rank 0; see sync::RankProgress::arrival
-  std::uint16_t has_offer = 0;    ///< 1 if it offers a new contribution
-  std::uint16_t keeps_offer = 0;  ///< 1 if that offer stays valid for later rounds
-  std::uint32_t flags = 0;        ///< bits of RoundFlag
+  std::uint16_t has_offer = 0;    ///< 1 if a contribution is ready for this round
+  std::uint16_t keeps_offer = 0;  ///< 1 if a later round can still use that contribution
+  std::uint32_t flags = 0;        ///< bitmask of RoundFlag values
 };
 
 /// Flags that end the rounds. Once raised, a flag stays in all later reports of its rank.
@@ -120,7 +120,7 @@ struct RoundMembersRequest {
   std::uint64_t budget = 0;             ///< see RoundsOptions::budget
   std::vector<std::uint64_t> computed;  ///< number of contributions of each rank in its last report
   std::shared_ptr<RoundMembers> result;
-  std::uint32_t flags = 0;         ///< bits of RoundFlag that came too late for the last round
+  std::uint32_t flags = 0;         ///< RoundFlag bits that arrived too late for the previous round
   std::vector<Rank> overdue = {};  ///< ranks that the round waits for, regardless of `limit`
 };
 

@@ -146,7 +146,9 @@ struct RankProgress {
   std::uint64_t computed = 0;  ///< number of gradients that it has computed
   Seconds last_duration{0};    ///< time that the last one took
   Seconds elapsed{0};          ///< time spent on the next one, according to the last report
-  Seconds arrival{0};  ///< when its offer reached rank 0, from the start of the last round; 0 if none did
+  /// Time from the start of the previous round until rank 0 heard that the gradient was ready; 0 if it did
+  /// not.
+  Seconds arrival{0};
 };
 
 /// Returns when the next round ends. `progress` has one element for each rank. Only rank 0 uses it, on the

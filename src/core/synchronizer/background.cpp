@@ -37,9 +37,9 @@ float& step_in(std::span<float> offer) {
 /// updates since this rank's last merged offer. Those updates are then applied again. They are computed as
 /// replica minus base, so a step without an offer or a merge touches no parameter.
 ///
-/// Offers still open at the end of an interval are dropped. If intervals are shorter than a round or a
-/// straggler's step, that can be every offer of a rank. Once such intervals add up to more than
-/// `max_staleness` steps, the next one starts with a full round: all ranks contribute, and wait for it.
+/// Pending offers are discarded at the end of an interval. So a rank can starve if intervals are shorter than
+/// a round or than its own step. If that lasts more than `max_staleness` steps, the next interval starts with
+/// a full round: a synchronous one that includes every rank.
 ///
 /// The mean of the offers' step counts lets a straggler follow the others' learning rate schedule. Until the
 /// interval ends, Run::step is only this estimate. It stays below `until`, so that no rank leaves the
@@ -266,16 +266,16 @@ class BackgroundStepper final : public Stepper {
     const bool is_end_of_replay = run_.replay && run_.rounds == run_.replay->last_round();
     run_.stopped = has_stop_ || (is_end_of_replay && !is_complete);
     run_.out_of_data = !is_complete && !run_.stopped;
-    needs_full_round_ = is_any_rank_starving();
+    check_for_starvation();
   }
 
-  /// Collective; called once at the end of each interval.
-  bool is_any_rank_starving() {
+  /// Schedules a full round if any rank is starving. Collective; call it once per interval.
+  void check_for_starvation() {
     const bool was_merged = last_merged_batch_ > first_batch_;
     starved_steps_ = was_merged || !has_data_ ? 0 : starved_steps_ + (run_.step - first_step_);
     std::uint64_t longest = starved_steps_;
     run_.world.allreduce(longest, Op::max, {.name = "starved steps"});
-    return longest > policy_.max_staleness;
+    needs_full_round_ = longest > policy_.max_staleness;
   }
 
   Run& run_;
@@ -285,7 +285,7 @@ class BackgroundStepper final : public Stepper {
   std::vector<float> base_;
   std::vector<float> offered_;
   bool is_offered_ = false;          ///< whether the last offer has not been merged yet
-  std::uint64_t starved_steps_ = 0;  ///< length of the latest intervals that merged no offer of this rank
+  std::uint64_t starved_steps_ = 0;  ///< steps since the last interval that this rank contributed to
   bool needs_full_round_ = false;
 
   // The current interval. Run::batch counts the local steps of this rank.

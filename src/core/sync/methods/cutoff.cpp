@@ -63,7 +63,7 @@ class CutoffRule {
     }
   }
 
-  /// The deadline runs on rank 0's clock. If it left out the latency, distant ranks could never meet it.
+  /// The deadline applies to arrival at rank 0, so it must include network latency as well as compute time.
   void add_latency(std::span<const RankProgress> progress) {
     Seconds longest{0};
     for (const RankProgress& rank : progress) longest = std::max(longest, rank.arrival - rank.last_duration);
@@ -86,7 +86,7 @@ class CutoffRule {
   std::size_t min_ranks_;
   std::shared_ptr<Predictor> predictor_;  ///< null for the deadline
   std::deque<double> times_;              ///< for the deadline: last times of all ranks, in seconds
-  std::deque<double> latencies_;          ///< the longest of each recent round, in seconds
+  std::deque<double> latencies_;          ///< max latency to rank 0 in each recent round, in seconds
 };
 
 }  // namespace
@@ -95,9 +95,9 @@ class CutoffRule {
 /// E[time until c gradients are ready]. It is at least the fraction `min-fraction` of all ranks.
 ///
 /// The paper predicts times with a generative model that was trained on the cluster. Here, simpler predictors
-/// are used; see sync/predict.hpp. The default is a deadline instead: the median of the last times plus
-/// `deviations` times their median absolute deviation, plus the latency to rank 0. The step uses all
-/// gradients that have arrived by then.
+/// are used; see sync/predict.hpp. The default is a deadline instead: a step uses the gradients that reach
+/// rank 0 within the estimated compute time plus the estimated network latency. Each estimate is the median
+/// of recent samples plus `deviations` times their median absolute deviation.
 ///
 /// With min-fraction=1 and a predictor other than deadline, it gives exactly the results of bsp.
 std::vector<Phase> make_cutoff(Setup& setup) {

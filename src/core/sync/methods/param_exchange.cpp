@@ -10,8 +10,9 @@ namespace tutti::sync {
 /// descent, whatever the delays.
 ///
 /// By default, a new mean needs new parameters of three quarters of the ranks. With quorum=1, which is fully
-/// asynchronous, a step may start from a mean that is many rounds old. With any quorum, a rank's old
-/// parameters hold the mean back, so training relies on QuorumRounds not to starve a rank.
+/// asynchronous, a step may start from a mean that is many rounds old. With any quorum, a starved rank
+/// would anchor the mean to its stale parameters, so this method relies on QuorumRounds to prevent
+/// starvation.
 ///
 /// This is our reconstruction of Joshi et al. (2017). The code of its successor, DAve-RPG, sends differences
 /// to a master. Here the mean is computed again from all parameters, so rounding errors cannot accumulate.
