@@ -14,6 +14,17 @@ void wait_for(const Condition& condition) {
   while (!condition()) std::this_thread::yield();
 }
 
+/// Trains up to step `until` and finishes. Rank 1 stalls in each gradient until is_late() cancels it.
+void finish_with_rank_1_stalled(Program& program, std::uint64_t until) {
+  while (const auto request = program.sync.next(until)) {
+    if (request->wants_gradient && program.world.rank() == 1)
+      wait_for([&] { return program.sync.is_late(0.01); });
+    else
+      program.answer(*request);
+  }
+  program.sync.finish();
+}
+
 }  // namespace
 
 TEST_CASE("a round without a slow rank is a step with the mean gradient of the others") {
@@ -43,13 +54,7 @@ TEST_CASE("fast ranks take the steps of a stalled one, which learns that its gra
     INFO(method);
     const auto gradients = on_ranks(2, [&](Communicator& world) {
       Program program(world, {.method = method});
-      while (const auto request = program.sync.next(3)) {
-        if (request->wants_gradient && world.rank() == 1)
-          wait_for([&] { return program.sync.is_late(0.01); });
-        else
-          program.answer(*request);
-      }
-      program.sync.finish();
+      finish_with_rank_1_stalled(program, 3);
       return program.gradients;
     });
     CHECK(gradients == std::vector<std::size_t>{6, 0});
@@ -87,7 +92,7 @@ TEST_CASE("a straggler contributes even if the rounds restart before it has fini
       Program program(world, options);
       for (std::uint64_t until = 2; until <= 8; until += 2) {
         while (const auto request = program.sync.next(until)) {
-          // Only rank 1 moves the model. It is slow for a time here, since rank 0 may have to wait for it.
+          // Only rank 1 moves the model. It sleeps, because waiting for rank 0 could deadlock.
           if (request->wants_gradient && world.rank() == 1) std::this_thread::sleep_for(Seconds(0.02));
           program.answer(*request);
           if (request->wants_gradient && world.rank() == 0) std::ranges::fill(program.sync.gradients(), 0.0F);
@@ -107,17 +112,11 @@ TEST_CASE("a straggler contributes even if the rounds restart before it has fini
   }
 }
 
-TEST_CASE("a rank without data is not starving, so nobody waits for a stalled one on its account") {
+TEST_CASE("a rank without data does not trigger a synchronous round") {
   const auto gradients = on_ranks(2, [](Communicator& world) {
     Program program(world, {.method = "gossip:max-staleness=2"});
     program.train_batches(world.rank() == 0 ? 100 : 0, 4);
-    while (const auto request = program.sync.next(5)) {
-      if (request->wants_gradient && world.rank() == 1)
-        wait_for([&] { return program.sync.is_late(0.01); });
-      else
-        program.answer(*request);
-    }
-    program.sync.finish();
+    finish_with_rank_1_stalled(program, 5);
     return program.gradients;
   });
   CHECK(gradients == std::vector<std::size_t>{10, 0});

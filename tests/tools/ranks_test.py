@@ -8,7 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "support"))
+sys.path.append(str(Path(__file__).resolve().parents[1] / "train"))
+from jobs import ranks_in
 from programs import TUTTI, Background, assert_line, own_folder, processes_in, run  # noqa: F401 (a fixture)
 from waiting import wait_until
 
@@ -20,11 +21,6 @@ def start_slow_job(ranks, **options):
                      "--output-dir", "run", **options)
     job.wait_for("run/steps.jsonl")
     return job
-
-
-def process_of(rank, folder):
-    [found] = [process for process in processes_in(folder) if f"RANK={rank}" in Path(f"/proc/{process}/environ").read_text().split("\0")]
-    return found
 
 
 def test_the_variables_of_torchrun_give_the_same_model():
@@ -74,7 +70,7 @@ def test_the_ranks_stop_if_the_first_process_is_killed(folder):
 
 def test_a_killed_rank_is_named_and_the_others_save_the_model(folder):
     job = start_slow_job(3)
-    last = process_of(2, folder)
+    last = ranks_in(folder)[2]
     os.kill(last, signal.SIGKILL)
     assert_line(rf"rank 2 \(pid {last}\) was ended by a signal", job.finish(137))
     assert list(Path("run").glob("*.tutti"))
@@ -82,7 +78,7 @@ def test_a_killed_rank_is_named_and_the_others_save_the_model(folder):
 
 def test_a_frozen_rank_does_not_outlive_the_failed_job(folder):
     job = start_slow_job(2, env={"TUTTI_TIMEOUT": "3"})
-    frozen = process_of(1, folder)
+    frozen = ranks_in(folder)[1]
     os.kill(frozen, signal.SIGSTOP)
     assert f"pid {frozen}" in job.finish(1)
     assert not processes_in(folder)
