@@ -18,6 +18,8 @@ TEST_CASE("invalid options are refused on all ranks") {
   refuses({.method = "sync-switch"}, "needs the number of steps");
   refuses({.method = "smooth-switch"}, "needs the number of steps");
   refuses({.method = "gossip", .reducer = {.codec = "int8"}}, "it sends whole replicas");
+  refuses({.method = "gossip:graph=ring"}, "can disconnect this graph");
+  refuses({.method = "gossip:graph=exponential"}, "can disconnect this graph");
   refuses({.method = "local", .reducer = {.codec = "auto"}}, "name a codec");
   refuses({.method = "local", .reducer = {.codec = "int3"}}, "int4");
   refuses({.method = "local", .reducer = {.shards = 4}}, "only bsp");

@@ -136,6 +136,16 @@ std::string_view why_no_replay(std::span<const Phase> phases) {
   return {};
 }
 
+std::string_view why_no_uneven_data(std::span<const Phase> phases) {
+  for (const Phase& phase : phases) {
+    const auto* const background = std::get_if<BackgroundPolicy>(&phase.policy);
+    if (background != nullptr && background->needs_relays)
+      return "a rank without data forwards no replicas, which can disconnect this graph; use graph=pairs or "
+             "wait=on";
+  }
+  return {};
+}
+
 std::string_view why_only_built_in(std::span<const Phase> phases) {
   if (std::ranges::any_of(phases, has<SubnetworkPolicy>))
     return "it rebuilds the model and the optimizer, so only tutti train offers it";

@@ -169,7 +169,9 @@ struct QuorumPolicy {
 struct BackgroundPolicy {
   Center center = {};
   Graph graph = {};  ///< if it is null, replicas are averaged over all ranks
-  Rank quorum = 1;   ///< number of ranks with new steps that start a round
+  /// Whether `graph` never joins some pairs of ranks directly, so that they depend on the ranks between them.
+  bool needs_relays = false;
+  Rank quorum = 1;  ///< number of ranks with new steps that start a round
   /// Number of own steps after which a rank waits for its last contribution to be merged.
   std::uint64_t max_staleness = std::numeric_limits<std::uint64_t>::max();
 };
@@ -248,6 +250,7 @@ bool is_bsp(std::span<const Phase> phases);
 std::string_view why_no_codec(std::span<const Phase> phases);
 std::string_view why_no_measured_codec(std::span<const Phase> phases);  ///< the codec "auto"
 std::string_view why_no_replay(std::span<const Phase> phases);
+std::string_view why_no_uneven_data(std::span<const Phase> phases);
 std::string_view why_only_built_in(std::span<const Phase> phases);  ///< the model of another program
 
 /// The input of a method.

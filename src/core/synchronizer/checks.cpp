@@ -78,6 +78,8 @@ void require_valid_options(const SyncOptions& options, std::span<const sync::Pha
     if (is_measured) refuse(what, sync::why_no_measured_codec(phases));
   }
   if (!options.replay.empty()) refuse("a replay", sync::why_no_replay(phases));
+  if (options.uneven_data)
+    refuse("uneven data (SyncOptions::uneven_data, always on in PyTorch)", sync::why_no_uneven_data(phases));
   if (!sync::is_bsp(phases) && reducer.shards > 0)
     refuse("shards", "only bsp has results that do not depend on the number of ranks");
   base::require(!reducer.stream || !sync::is_bsp(phases) || options.totals == 0 || reducer.op == Op::sum,

@@ -60,6 +60,7 @@ std::vector<Phase> make_gossip(Setup& setup) {
   } else {
     phase.policy =
         BackgroundPolicy{.graph = std::move(graph),
+                         .needs_relays = name == "ring" || name == "exponential",
                          .max_staleness = setup.options.number("max-staleness", 4, 0, 1'000'000'000)};
   }
   return {std::move(phase)};
