@@ -112,6 +112,95 @@ TEST_CASE("a straggler contributes even if the rounds restart before it has fini
   }
 }
 
+TEST_CASE("the last gradient before a rank runs out of data counts, even if it is late") {
+  for (SyncOptions options : {SyncOptions{.method = "async"}, SyncOptions{.method = "backup:late=stale"},
+                              SyncOptions{.method = "backup:late=carry"},
+                              SyncOptions{.method = "backup:late=carry", .reducer = {.codec = "fp16"}}}) {
+    for (const bool asks_for_more : {true, false}) {
+      INFO(options.method << " " << options.reducer.codec << ", asks for more: " << asks_for_more);
+      std::atomic<bool> has_first_round = false;
+      const auto train = [&](Communicator& world) {
+        Program program(world, options);
+        program.sync.next();
+        // Only rank 1 moves the model, and it misses the first round.
+        const bool is_straggler = world.rank() == 1;
+        if (is_straggler) wait_for([&] { return has_first_round.load(); });
+        std::ranges::fill(program.sync.gradients(), is_straggler ? -2.0F : 0.0F);
+        program.answer(*program.sync.next());
+        has_first_round = true;
+        // A loop over batches learns only at the next request for a gradient that it has none.
+        if (asks_for_more && is_straggler)
+          program.train_batches(0);
+        else
+          while (const auto request = program.sync.next_without_data()) program.answer(*request);
+        program.sync.finish();
+        return program.w[0];
+      };
+      std::string journal;
+      options.replay = {};
+      options.on_journal = [&](std::string_view line) { (journal += line) += '\n'; };
+      const auto learned = on_ranks(2, train);
+      CHECK(learned[0] == Approx(options.method == "async" ? rate : 2 * rate));
+      options.on_journal = {};
+      options.replay = journal;
+      CHECK(on_ranks(2, train) == learned);
+    }
+  }
+}
+
+TEST_CASE("the contributions of short intervals add up to steps") {
+  for (const char* method : {"async", "backup", "backup:late=carry", "cutoff", "param-exchange"}) {
+    INFO(method);
+    const auto steps = on_ranks(3, [&](Communicator& world) {
+      Program program(world, {.method = method});
+      for (int interval = 0; interval < 9; ++interval) program.train_batches(world.rank() == 0 ? 1 : 0);
+      const std::uint64_t step = program.sync.step();
+      program.sync.finish();
+      return step;
+    });
+    CHECK(steps == std::vector<std::uint64_t>(3, 3));
+  }
+}
+
+TEST_CASE("a straggler contributes even if the run is resumed before it would count as starving") {
+  for (const char* method : {"shadow", "gossip"}) {
+    INFO(method);
+    const auto learned = on_ranks(2, [&](Communicator& world) {
+      Program program(world, {.method = method});
+      program.sync.restore(program.sync.save());
+      while (const auto request = program.sync.next(2)) {
+        // Only rank 1 moves the model. It sleeps, because waiting for rank 0 could deadlock.
+        if (request->wants_gradient && world.rank() == 1) std::this_thread::sleep_for(Seconds(0.02));
+        program.answer(*request);
+        if (request->wants_gradient && world.rank() == 0) std::ranges::fill(program.sync.gradients(), 0.0F);
+      }
+      const float before_finish = program.w[0];
+      program.sync.finish();
+      return before_finish;
+    });
+    CHECK(learned[0] > 0);
+  }
+}
+
+TEST_CASE("running rounds use the current timeout, not the one they began with") {
+  constexpr Seconds first_timeout{1};
+  for (SyncOptions options : {SyncOptions{.method = "async"}, SyncOptions{.method = "shadow"},
+                              SyncOptions{.method = "async", .reducer = {.codec = "int8"}}}) {
+    INFO(options.method << " " << options.reducer.codec);
+    options.max_queued_bytes = 0;
+    run_local(3, local_options(), [&](Communicator& world) {
+      world.set_timeout(first_timeout.count());
+      Program program(world, options);
+      std::optional<Request> request = program.sync.next(60);
+      world.set_timeout(30);
+      // The others fill the queue of rank 2 and then wait for it. Only time can show that nothing expires.
+      if (world.rank() == 2) std::this_thread::sleep_for(1.5 * first_timeout);
+      for (; request; request = program.sync.next(60)) program.answer(*request);
+      program.sync.finish();
+    });
+  }
+}
+
 TEST_CASE("a rank without data does not trigger a synchronous round") {
   const auto gradients = on_ranks(2, [](Communicator& world) {
     Program program(world, {.method = "gossip:max-staleness=2"});

@@ -82,6 +82,8 @@ bool QuorumRounds::await_budget(Seconds timeout) const {
 
 Round QuorumRounds::take() {
   const Seconds timeout = collectives::state_of(world_).timeout();
+  // The program may have changed it since the constructor ran.
+  communicator_.set_timeout(timeout.count());
   leave_timeout_ = timeout;
   std::unique_lock lock(mutex_);
   const auto has_result = [this] { return !results_.empty() || error_; };

@@ -109,6 +109,8 @@ class BackgroundStepper final : public Stepper {
 
   void restore(const SavedArrays& arrays) override {
     for (const sync::StateArray& array : policy_.center.state()) arrays.load(array.name, array.values);
+    // A state does not say whether a rank was starving, so assume that one was.
+    needs_full_round_ = true;
   }
 
  private:

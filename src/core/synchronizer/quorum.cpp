@@ -61,6 +61,11 @@ class CompressedRounds {
 
   Reducer& reducer() { return *reducer_; }
 
+  /// The program may have changed the timeout since the split.
+  void copy_timeout_of(Communicator& world) {
+    communicator_.set_timeout(collectives::state_of(world).timeout().count());
+  }
+
   /// Returns the bytes that were sent since the last call.
   std::uint64_t take_sent_bytes() {
     const std::uint64_t sent = communicator_.traffic().bytes;
@@ -102,7 +107,7 @@ class QuorumStepper final : public Stepper {
   std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
     if (!rounds_ && !start_rounds(until)) return {};
     has_data_ = has_data;
-    if (!has_data) rounds_->raise_flag(partial_collectives::flag_done);
+    if (!has_data) end_contributions();
     const bool can_contribute = has_data && !is_offered_;
     if (!can_contribute || !begin_contribution()) return take_round();
     return Request{.wants_gradient = true,
@@ -121,7 +126,8 @@ class QuorumStepper final : public Stepper {
       return Request{.blocks = true, .step = run_.step, .update = ++run_.updates};
     }
     own.seal({.weight = run_.batch_fraction()});
-    for (std::size_t i = 0; i < carried_.size(); ++i) own_payload_[i] += carried_[i];
+    // The Control is left out, so that a carried gradient adds no weight.
+    for (std::size_t i = 0; i + Control::size < carried_.size(); ++i) own_payload_[i] += carried_[i];
     offer(own_payload_);
     return take_round();
   }
@@ -154,6 +160,7 @@ class QuorumStepper final : public Stepper {
   Reducer* gradient_reducer() override {
     if (!compressed_) return nullptr;
     base::require(!rounds_, "the codec state is in use by rounds; save it after next() has returned nothing");
+    compressed_->copy_timeout_of(run_.world);
     return &compressed_->reducer();
   }
 
@@ -168,7 +175,9 @@ class QuorumStepper final : public Stepper {
     }
     const bool ends_at_until = run_.options.uneven_data || compressed_.has_value();
     last_step_ = ends_at_until ? until : run_.boundary;
-    contributions_ = run_.step * ranks_;
+    // Keep the fraction of a step that earlier rounds have left. Otherwise the run would never advance if
+    // the rounds restarted after fewer than `ranks_` contributions.
+    contributions_ = std::max(contributions_, run_.step * ranks_);
     run_.batch = run_.step;
     is_offered_ = false;
     carried_.clear();
@@ -236,6 +245,16 @@ class QuorumStepper final : public Stepper {
     rounds_->offer(contribution, !carried_.empty());
   }
 
+  /// Tells the other ranks that this one has no data. No further gradient will take a carried one along, so
+  /// that is offered alone.
+  void end_contributions() {
+    if (!is_offered_ && !carried_.empty()) {
+      is_offered_ = true;
+      rounds_->offer(carried_, /*never_expires=*/true);
+    }
+    rounds_->raise_flag(partial_collectives::flag_done);
+  }
+
   /// Closes this rank's offer if the round used it. Otherwise the offer was late, and the policy decides:
   /// - drop: it is discarded.
   /// - carry: it is added to the next gradient. That combined offer stays open until a round uses it.
@@ -248,14 +267,14 @@ class QuorumStepper final : public Stepper {
     } else if (policy_.late == LatePolicy::drop) {
       is_offered_ = false;
     } else if (policy_.late == LatePolicy::carry && carried_.empty()) {
-      // Without the Control: a carried gradient adds no weight.
-      carried_.assign(own_payload_.begin(), own_payload_.end() - Control::size);
+      carried_ = own_payload_;
       is_offered_ = false;
     }
   }
 
   /// Waits for the next round. Returns the optimizer step with its gradient, if it has one.
   std::optional<Request> take_round() {
+    if (compressed_) compressed_->copy_timeout_of(run_.world);
     Round& round = round_.emplace(rounds_->take());
     run_.rounds = round.number;
     if (run_.world.rank() == 0) run_.journal(journal_line(round));
@@ -311,7 +330,7 @@ class QuorumStepper final : public Stepper {
   std::uint64_t last_step_ = 0;      ///< at which the current rounds end
   std::uint64_t contributions_ = 0;  ///< number applied so far; `ranks_` of them make one step
   std::vector<float> own_payload_;
-  std::vector<float> carried_;  ///< a gradient that was late, for the next contribution
+  std::vector<float> carried_;  ///< a payload that was late, for the next contribution
   bool has_data_ = true;
   bool is_offered_ = false;
   bool was_late_ = false;       ///< in a replay: whether the current contribution missed its round
