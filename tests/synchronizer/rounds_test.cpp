@@ -25,6 +25,17 @@ void finish_with_rank_1_stalled(Program& program, std::uint64_t until) {
   program.sync.finish();
 }
 
+/// Trains up to step `until`. Only rank 1 moves the model, and it is slow. It sleeps, because waiting for
+/// rank 0 could deadlock.
+void train_on_slow_rank_1(Program& program, std::uint64_t until) {
+  const bool is_rank_1 = program.world.rank() == 1;
+  while (const auto request = program.sync.next(until)) {
+    if (request->wants_gradient && is_rank_1) std::this_thread::sleep_for(Seconds(0.02));
+    program.answer(*request);
+    if (request->wants_gradient && !is_rank_1) std::ranges::fill(program.sync.gradients(), 0.0F);
+  }
+}
+
 }  // namespace
 
 TEST_CASE("a round without a slow rank is a step with the mean gradient of the others") {
@@ -90,14 +101,7 @@ TEST_CASE("a straggler contributes even if the rounds restart before it has fini
     SyncOptions options{.method = method};
     const auto train = [&](Communicator& world) {
       Program program(world, options);
-      for (std::uint64_t until = 2; until <= 8; until += 2) {
-        while (const auto request = program.sync.next(until)) {
-          // Only rank 1 moves the model. It sleeps, because waiting for rank 0 could deadlock.
-          if (request->wants_gradient && world.rank() == 1) std::this_thread::sleep_for(Seconds(0.02));
-          program.answer(*request);
-          if (request->wants_gradient && world.rank() == 0) std::ranges::fill(program.sync.gradients(), 0.0F);
-        }
-      }
+      for (std::uint64_t until = 2; until <= 8; until += 2) train_on_slow_rank_1(program, until);
       const float learned = program.w[0];
       program.sync.finish();
       return learned;
@@ -118,10 +122,14 @@ TEST_CASE("the last gradient before a rank runs out of data counts, even if it i
                               SyncOptions{.method = "backup:late=carry", .reducer = {.codec = "fp16"}}}) {
     for (const bool asks_for_more : {true, false}) {
       INFO(options.method << " " << options.reducer.codec << ", asks for more: " << asks_for_more);
+      std::atomic<int> computing = 0;
       std::atomic<bool> has_first_round = false;
       const auto train = [&](Communicator& world) {
         Program program(world, options);
         program.sync.next();
+        // If a round ended before its first call, a rank would be asked for an update instead of a gradient.
+        ++computing;
+        wait_for([&] { return computing >= 2; });
         // Only rank 1 moves the model, and it misses the first round.
         const bool is_straggler = world.rank() == 1;
         if (is_straggler) wait_for([&] { return has_first_round.load(); });
@@ -143,6 +151,7 @@ TEST_CASE("the last gradient before a rank runs out of data counts, even if it i
       CHECK(learned[0] == Approx(options.method == "async" ? rate : 2 * rate));
       options.on_journal = {};
       options.replay = journal;
+      computing = 0;
       CHECK(on_ranks(2, train) == learned);
     }
   }
@@ -168,12 +177,7 @@ TEST_CASE("a straggler contributes even if the run is resumed before it would co
     const auto learned = on_ranks(2, [&](Communicator& world) {
       Program program(world, {.method = method});
       program.sync.restore(program.sync.save());
-      while (const auto request = program.sync.next(2)) {
-        // Only rank 1 moves the model. It sleeps, because waiting for rank 0 could deadlock.
-        if (request->wants_gradient && world.rank() == 1) std::this_thread::sleep_for(Seconds(0.02));
-        program.answer(*request);
-        if (request->wants_gradient && world.rank() == 0) std::ranges::fill(program.sync.gradients(), 0.0F);
-      }
+      train_on_slow_rank_1(program, 2);
       const float before_finish = program.w[0];
       program.sync.finish();
       return before_finish;
