@@ -136,7 +136,7 @@ TEST_CASE("the last gradient before a rank runs out of data counts, even if it i
         std::ranges::fill(program.sync.gradients(), is_straggler ? -2.0F : 0.0F);
         program.answer(*program.sync.next());
         has_first_round = true;
-        // A loop over batches learns only at the next request for a gradient that it has none.
+        // A typical data loader is found to be empty only when the next gradient is requested.
         if (asks_for_more && is_straggler)
           program.train_batches(0);
         else
@@ -197,7 +197,7 @@ TEST_CASE("running rounds use the current timeout, not the one they began with")
       Program program(world, options);
       std::optional<Request> request = program.sync.next(60);
       world.set_timeout(30);
-      // The others fill the queue of rank 2 and then wait for it. Only time can show that nothing expires.
+      // Rank 2 stalls for longer than the old timeout, so its queue fills and the other ranks block.
       if (world.rank() == 2) std::this_thread::sleep_for(1.5 * first_timeout);
       for (; request; request = program.sync.next(60)) program.answer(*request);
       program.sync.finish();

@@ -82,7 +82,7 @@ bool QuorumRounds::await_budget(Seconds timeout) const {
 
 Round QuorumRounds::take() {
   const Seconds timeout = collectives::state_of(world_).timeout();
-  // The program may have changed it since the constructor ran.
+  // Propagate any set_timeout() on `world_` to the private communicator.
   communicator_.set_timeout(timeout.count());
   leave_timeout_ = timeout;
   std::unique_lock lock(mutex_);

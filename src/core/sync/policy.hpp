@@ -146,8 +146,8 @@ struct RankProgress {
   std::uint64_t computed = 0;  ///< number of gradients that it has computed
   Seconds last_duration{0};    ///< time that the last one took
   Seconds elapsed{0};          ///< time spent on the next one, according to the last report
-  /// Time from the start of the previous round until rank 0 heard that the gradient was ready; 0 if it did
-  /// not.
+  /// When rank 0 received this rank's "gradient ready" message, relative to the start of the previous round;
+  /// 0 if there was no such message.
   Seconds arrival{0};
 };
 
@@ -169,7 +169,7 @@ struct QuorumPolicy {
 struct BackgroundPolicy {
   Center center = {};
   Graph graph = {};  ///< if it is null, replicas are averaged over all ranks
-  /// Whether `graph` never joins some pairs of ranks directly, so that they depend on the ranks between them.
+  /// True for sparse topologies such as a ring, where updates reach some ranks only over multiple hops.
   bool needs_relays = false;
   Rank quorum = 1;  ///< number of ranks with new steps that start a round
   /// Number of own steps after which a rank waits for its last contribution to be merged.

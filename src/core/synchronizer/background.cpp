@@ -109,7 +109,7 @@ class BackgroundStepper final : public Stepper {
 
   void restore(const SavedArrays& arrays) override {
     for (const sync::StateArray& array : policy_.center.state()) arrays.load(array.name, array.values);
-    // A state does not say whether a rank was starving, so assume that one was.
+    // Checkpoints do not store `starved_steps_`, so assume that some rank was starving.
     needs_full_round_ = true;
   }
 

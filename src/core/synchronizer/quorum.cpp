@@ -61,7 +61,7 @@ class CompressedRounds {
 
   Reducer& reducer() { return *reducer_; }
 
-  /// The program may have changed the timeout since the split.
+  /// Picks up any set_timeout() on `world` since the private communicator was split from it.
   void copy_timeout_of(Communicator& world) {
     communicator_.set_timeout(collectives::state_of(world).timeout().count());
   }
@@ -126,7 +126,7 @@ class QuorumStepper final : public Stepper {
       return Request{.blocks = true, .step = run_.step, .update = ++run_.updates};
     }
     own.seal({.weight = run_.batch_fraction()});
-    // The Control is left out, so that a carried gradient adds no weight.
+    // Skip the trailing Control fields, so that the late gradient does not increase the batch weight.
     for (std::size_t i = 0; i + Control::size < carried_.size(); ++i) own_payload_[i] += carried_[i];
     offer(own_payload_);
     return take_round();
@@ -175,8 +175,8 @@ class QuorumStepper final : public Stepper {
     }
     const bool ends_at_until = run_.options.uneven_data || compressed_.has_value();
     last_step_ = ends_at_until ? until : run_.boundary;
-    // Keep the fraction of a step that earlier rounds have left. Otherwise the run would never advance if
-    // the rounds restarted after fewer than `ranks_` contributions.
+    // Do not round down to a whole step. Otherwise the step counter would never advance if the rounds
+    // always restarted after fewer than `ranks_` contributions.
     contributions_ = std::max(contributions_, run_.step * ranks_);
     run_.batch = run_.step;
     is_offered_ = false;
@@ -245,8 +245,8 @@ class QuorumStepper final : public Stepper {
     rounds_->offer(contribution, !carried_.empty());
   }
 
-  /// Tells the other ranks that this one has no data. No further gradient will take a carried one along, so
-  /// that is offered alone.
+  /// Signals that this rank is out of data. A late gradient is normally added to the next one; since there
+  /// will be none, it is submitted by itself first.
   void end_contributions() {
     if (!is_offered_ && !carried_.empty()) {
       is_offered_ = true;
@@ -330,7 +330,7 @@ class QuorumStepper final : public Stepper {
   std::uint64_t last_step_ = 0;      ///< at which the current rounds end
   std::uint64_t contributions_ = 0;  ///< number applied so far; `ranks_` of them make one step
   std::vector<float> own_payload_;
-  std::vector<float> carried_;  ///< a payload that was late, for the next contribution
+  std::vector<float> carried_;  ///< late gradient, to be added to the next one (late=carry)
   bool has_data_ = true;
   bool is_offered_ = false;
   bool was_late_ = false;       ///< in a replay: whether the current contribution missed its round

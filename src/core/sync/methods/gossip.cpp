@@ -46,9 +46,9 @@ std::vector<Phase> make_gossip(Setup& setup) {
     // With wait=on, rounds are numbered by steps. Division by the period makes sure that the graph skips none
     // of its rounds.
     //
-    // With wait=off, rounds without members can recur at a fixed interval, for example before each
-    // checkpoint. If the exponential graph took its hops in turn, it could miss the same hop every time and
-    // split the ranks into groups that never meet. So it takes them in a pseudorandom order.
+    // With wait=off, empty rounds can recur at a fixed interval, for example before each checkpoint. If the
+    // exponential graph chose its hop distance round-robin, one distance could always fall on an empty
+    // round, which would partition the ranks. So the distance is chosen pseudorandomly.
     const bool shuffles_hops = !wait && name == "exponential";
     graph = [=, seed = setup.seed, rank = setup.rank, ranks = setup.ranks](std::uint64_t round) {
       return peers_of(name, seed, shuffles_hops ? base::mix(round) : round / period, rank, ranks);
