@@ -65,8 +65,8 @@ run_block() {
     # shellcheck disable=SC2016  # expanded in the block
     script=$(sed -E 's/^(.*)# on (\w+)$/ssh \2 \1 \& started+=($!)/' <<<"$script")$'\n''for job in "${started[@]}"; do wait "$job"; done'
   fi
-  # This page asks its readers to activate their environment. Earlier pages have configured the build without it.
-  if [ "$kind" = build ] && [[ $1 == docs/pytorch.md:* ]]; then script=$'source .venv/bin/activate\n'$script; fi
+  # The pages ask readers to activate their environment with PyTorch in these places. All other blocks must work without it.
+  if [ "$kind" = build ] && [[ $2 == *'pip install .'* || $1 == docs/pytorch.md:* ]]; then script=$'source .venv/bin/activate\n'$script; fi
   commands=$((commands + 1))
   timeout --kill-after=5 "$block_limit" "${launcher[@]}" \
     bash -euo pipefail -c "trap 'echo \"exit status \$? of: \$BASH_COMMAND\"' ERR"$'\n'"$script" </dev/null >"$work/.log" 2>&1
