@@ -63,6 +63,7 @@ class Uploads {
   float* operator()(const std::vector<float>& values) {
     memories_.emplace_back(api_, cuda::Memory::Kind::device, values.size() * sizeof(float));
     api_->copy(memories_.back().data(), values.data(), values.size() * sizeof(float), stream_);
+    api_->synchronize(stream_);  // the copy is asynchronous, and `values` may be a temporary
     return reinterpret_cast<float*>(memories_.back().data());
   }
 
