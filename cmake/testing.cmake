@@ -64,7 +64,7 @@ endfunction()
 # The programs of the tests with the label `unit`. The sanitizer presets build only these.
 add_custom_target(unit_tests)
 
-# The factor for their time limits, since sanitizers slow them down.
+# Timeout multiplier for unit tests, which run several times slower under a sanitizer.
 set(TUTTI_TEST_SLOWDOWN 1)
 if(TUTTI_SANITIZE)
   set(TUTTI_TEST_SLOWDOWN 5)

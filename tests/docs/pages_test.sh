@@ -65,7 +65,7 @@ run_block() {
     # shellcheck disable=SC2016  # expanded in the block
     script=$(sed -E 's/^(.*)# on (\w+)$/ssh \2 \1 \& started+=($!)/' <<<"$script")$'\n''for job in "${started[@]}"; do wait "$job"; done'
   fi
-  # The pages ask readers to activate their environment with PyTorch in these places. All other blocks must work without it.
+  # `pip install .` and all of docs/pytorch.md assume an active virtual environment with PyTorch. Other blocks must work without one.
   if [ "$kind" = build ] && [[ $2 == *'pip install .'* || $1 == docs/pytorch.md:* ]]; then script=$'source .venv/bin/activate\n'$script; fi
   commands=$((commands + 1))
   timeout --kill-after=5 "$block_limit" "${launcher[@]}" \

@@ -25,8 +25,8 @@ void finish_with_rank_1_stalled(Program& program, std::uint64_t until) {
   program.sync.finish();
 }
 
-/// Trains up to step `until`. Only rank 1 moves the model, and it is slow. It sleeps, because waiting for
-/// rank 0 could deadlock.
+/// Trains up to step `until`. Rank 1 is a straggler, and the only rank with nonzero gradients. It sleeps,
+/// because waiting for rank 0 could deadlock.
 void train_on_slow_rank_1(Program& program, std::uint64_t until) {
   const bool is_rank_1 = program.world.rank() == 1;
   while (const auto request = program.sync.next(until)) {

@@ -109,7 +109,7 @@ class BackgroundStepper final : public Stepper {
 
   void restore(const SavedArrays& arrays) override {
     for (const sync::StateArray& array : policy_.center.state()) arrays.load(array.name, array.values);
-    // Checkpoints do not store `starved_steps_`, so assume that some rank was starving.
+    // Checkpoints do not record whether a rank was starved, so resume with one synchronous round.
     needs_full_round_ = true;
   }
 
