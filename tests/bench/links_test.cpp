@@ -38,14 +38,33 @@ TEST_CASE("links are measured between the ranks that have them, and all ranks ge
   }
 }
 
-TEST_CASE("the measured cost of a slow link is that of the link") {
+// The emulated link guarantees only lower bounds: a busy machine or a sanitizer can add any amount of time.
+TEST_CASE("the measured cost of a slow link is at least that of the link") {
   LocalOptions options{.shared_memory = true, .nodes = {0, 1}};
   options.link = base::parse_link("4gbit,0.3ms", "link");
   run_local(2, options, [&](Communicator& world) {
     const collectives::TuningProfile profile = tuned_once(world);
     const schedule::LinkCost& link = *profile.remote;
-    base::require(link.latency_s > 0.00029 && link.latency_s < 0.02, "the latency is {} s", link.latency_s);
-    base::require(link.seconds_per_byte > 1.9e-9 && link.seconds_per_byte < 2e-8, "a byte takes {} s",
-                  link.seconds_per_byte);
+    base::require(link.latency_s > 0.00029, "the latency is {} s", link.latency_s);
+    base::require(link.seconds_per_byte > 1.9e-9, "a byte takes {} s", link.seconds_per_byte);
   });
+}
+
+TEST_CASE("the cost of a link is half a round trip, and the cost per byte excludes the latency") {
+  // Each reading advances the clock by one second, so that is what each sample takes.
+  struct TickingClock final : base::Clock {
+    Seconds now() const override { return Seconds(++readings); }
+
+    mutable int readings = 0;
+  };
+
+  schedule::LinkCost link;
+  run_local(2, {.shared_memory = true, .nodes = {0, 1}}, [&](Communicator& world) {
+    collectives::TuningProfile profile;
+    measure_links(world, TickingClock(), profile);
+    if (world.rank() == 1) link = profile.remote.value();
+  });
+  // A sample is 16 round trips of a short message, or one of 4 MiB.
+  CHECK(link.latency_s == Approx(1.0 / 32));
+  CHECK(link.seconds_per_byte == Approx((1.0 / 2 - 1.0 / 32) / (4 << 20)));
 }
