@@ -64,9 +64,11 @@ endfunction()
 # The programs of the tests with the label `unit`. The sanitizer presets build only these.
 add_custom_target(unit_tests)
 
-# Timeout multiplier for unit tests, which run several times slower under a sanitizer.
+# Timeout multiplier for unit tests, which run several times slower under a sanitizer, and up to 17 times under the thread sanitizer.
 set(TUTTI_TEST_SLOWDOWN 1)
-if(TUTTI_SANITIZE)
+if(TUTTI_SANITIZE MATCHES thread)
+  set(TUTTI_TEST_SLOWDOWN 20)
+elseif(TUTTI_SANITIZE)
   set(TUTTI_TEST_SLOWDOWN 5)
 endif()
 
