@@ -4,7 +4,7 @@ target_compile_options(guarantees PRIVATE ${TUTTI_TEST_OPTIONS})
 add_dependencies(unit_tests guarantees)
 
 set(environment ${TUTTI_MPI_ENVIRONMENT} GUARANTEES=$<TARGET_FILE:guarantees> GUARANTEES_TLS=${TUTTI_HAVE_OPENSSL}
-                PYTHONPATH=${PROJECT_SOURCE_DIR}/tests/support)
+                GUARANTEES_SLOWDOWN=${TUTTI_TEST_SLOWDOWN} PYTHONPATH=${PROJECT_SOURCE_DIR}/tests/support)
 # MPI libraries leak and race by themselves, so sanitizers see only the other paths.
 if(TUTTI_MPI_FLAVOUR AND NOT TUTTI_SANITIZE)
   string(TOUPPER ${TUTTI_MPI_FLAVOUR} flavour)
@@ -23,9 +23,6 @@ else()
   tutti_pytest(guarantees guarantees_test.py -q -k "not (${variants})")
 endif()
 math(EXPR limit "${TUTTI_TEST_SLOWDOWN} * 900")
-if(TUTTI_SANITIZE)
-  list(APPEND environment GUARANTEES_CELL_SECONDS=200)
-endif()
 set_tests_properties(guarantees PROPERTIES TIMEOUT ${limit} LABELS "unit;guarantees" RUN_SERIAL TRUE ENVIRONMENT "${environment}")
 tutti_pytest(guarantees.long guarantees_test.py -q -k "test_random_calls or (${variants})")
 set_tests_properties(guarantees.long PROPERTIES TIMEOUT 3600 LABELS "guarantees;long" ENVIRONMENT "${environment};TUTTI_TEST_LONG=1")

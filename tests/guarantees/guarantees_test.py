@@ -26,7 +26,8 @@ from public_api import public_functions
 PROGRAM = os.environ["GUARANTEES"]
 SOURCE = Path(__file__).resolve().parents[2]
 IS_LONG = "TUTTI_TEST_LONG" in os.environ
-CELL_SECONDS = int(os.environ.get("GUARANTEES_CELL_SECONDS", "40"))
+SLOWDOWN = int(os.environ.get("GUARANTEES_SLOWDOWN", "1"))  # multiplies all time limits, for sanitizers
+CELL_SECONDS = 40
 
 # Cells that are known to fail, as patterns of "path/promise/call", with what is wrong. One that passes is an error too.
 KNOWN_FAULTS = {}
@@ -87,7 +88,7 @@ def run_job(path, command, *arguments, seconds=600, survives_death=False):
             options = ["--enable-recovery", "--quiet"] if survives_death else []
             starts = [([*launcher_of(path), *options, "-n", str(column.ranks), *words], environment)]
         processes = [subprocess.Popen(start, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log) for start, env in starts]
-        deadline = time.monotonic() + seconds
+        deadline = time.monotonic() + SLOWDOWN * seconds
         for process in processes:
             try:
                 process.wait(max(0, deadline - time.monotonic()))
@@ -106,7 +107,7 @@ def run_cells(path, cells):
     while cells:
         with tempfile.TemporaryDirectory() as folder:
             Path(folder, "running").touch()
-            statuses, output = run_job(path, "cells", folder, CELL_SECONDS, *cells, survives_death=kills)
+            statuses, output = run_job(path, "cells", folder, SLOWDOWN * CELL_SECONDS, *cells, survives_death=kills)
             files = [Path(folder, str(rank)) for rank in reporters]
             reports = [dict(line.split("\t", 1) for line in file.read_text().splitlines()) if file.exists() else {} for file in files]
         for cell in cells:
