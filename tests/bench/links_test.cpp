@@ -5,6 +5,7 @@
 #include "base/error.hpp"
 #include "support/catch.hpp"
 #include "support/local.hpp"
+#include "support/ticking_clock.hpp"
 
 using namespace tutti;
 using namespace tutti::bench;
@@ -51,20 +52,13 @@ TEST_CASE("the measured cost of a slow link is at least that of the link") {
 }
 
 TEST_CASE("the cost of a link is half a round trip, and the cost per byte excludes the latency") {
-  // Each reading advances the clock by one second, so that is what each sample takes.
-  struct TickingClock final : base::Clock {
-    Seconds now() const override { return Seconds(++readings); }
-
-    mutable int readings = 0;
-  };
-
   schedule::LinkCost link;
   run_local(2, {.shared_memory = true, .nodes = {0, 1}}, [&](Communicator& world) {
     collectives::TuningProfile profile;
     measure_links(world, TickingClock(), profile);
     if (world.rank() == 1) link = profile.remote.value();
   });
-  // A sample is 16 round trips of a short message, or one of 4 MiB.
+  // On this clock each sample takes one second. A sample is 16 round trips of 8 bytes, or one of 4 MiB.
   CHECK(link.latency_s == Approx(1.0 / 32));
   CHECK(link.seconds_per_byte == Approx((1.0 / 2 - 1.0 / 32) / (4 << 20)));
 }

@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "support/catch.hpp"
+#include "support/ticking_clock.hpp"
 
 using namespace tutti;
 using namespace tutti::collectives;
@@ -45,15 +46,6 @@ std::shared_ptr<ProgressEngine> make_progress(ProgressMode unattended) {
 
 }  // namespace
 
-/// A clock on which a second passes between any two readings.
-class FastClock final : public base::Clock {
- public:
-  Seconds now() const override { return Seconds(static_cast<double>(++readings_)); }
-
- private:
-  mutable std::atomic<int> readings_ = 0;
-};
-
 /// An operation that waits until the test has seen three warnings.
 class Delayed final : public Operation {
  public:
@@ -71,7 +63,7 @@ TEST_CASE("a long wait is reported after a minute, then after twice the time, wh
   for (const int way : {0, 1, 2}) {
     std::vector<std::string> warnings;
     const auto progress = std::make_shared<ProgressEngine>(
-        std::make_shared<FastClock>(), base::BackoffLimits{.yields = 3, .longest_sleep = Seconds(20e-6)},
+        std::make_shared<TickingClock>(), base::BackoffLimits{.yields = 3, .longest_sleep = Seconds(20e-6)},
         ProgressMode::inside_calls);
     progress->set_warning([&](const std::string& text) { warnings.push_back(text); });
     if (way == 0) {
