@@ -109,7 +109,8 @@ class BackgroundStepper final : public Stepper {
 
   void restore(const SavedArrays& arrays) override {
     for (const sync::StateArray& array : policy_.center.state()) arrays.load(array.name, array.values);
-    // Checkpoints do not record whether a rank was starved, so resume with one synchronous round.
+    // A straggler may already be at the staleness bound, which checkpoints do not record. So the first round
+    // after a restore waits for all ranks.
     needs_full_round_ = true;
   }
 

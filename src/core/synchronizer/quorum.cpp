@@ -126,7 +126,7 @@ class QuorumStepper final : public Stepper {
       return Request{.blocks = true, .step = run_.step, .update = ++run_.updates};
     }
     own.seal({.weight = run_.batch_fraction()});
-    // Add only the gradient, not the metadata after it, so that the batch weight stays the same.
+    // Accumulate the late gradient, but not its trailer: the sum still counts as one batch.
     for (std::size_t i = 0; i + Control::size < carried_.size(); ++i) own_payload_[i] += carried_[i];
     offer(own_payload_);
     return take_round();
