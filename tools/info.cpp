@@ -14,10 +14,10 @@
 #include "base/host.hpp"
 #include "base/json.hpp"
 #include "base/options.hpp"
-#include "base/tls.hpp"
 #include "base/wait.hpp"
 #include "collectives/communicator/state.hpp"
 #include "cuda/availability.hpp"
+#include "net/tls.hpp"
 #include "simd/simd.hpp"
 #include "tools/command_line.hpp"
 #include "tools/launch.hpp"
@@ -187,7 +187,7 @@ std::vector<Row> collect(Session& session) {
       simd(),
       cuda_row(),
       row("NCCL", cuda::describe_nccl()),
-      row("TLS", base::describe_tls()),
+      row("TLS", net::describe_tls()),
       data_sets(),
       set_variables(),
   };

@@ -20,9 +20,9 @@
 
 #include "base/error.hpp"
 #include "base/options.hpp"
-#include "base/socket.hpp"
+#include "net/handshake.hpp"
+#include "net/socket.hpp"
 #include "tools/process.hpp"
-#include "transport/handshake.hpp"
 
 namespace tutti::tools {
 namespace {
@@ -39,7 +39,7 @@ std::vector<char*> pointers_to(std::vector<std::string>& strings) {
 
 /// Returns the environment of a rank: that of this process, with the variables of torchrun. Rank 0 listens
 /// at `endpoint`, and `token` keeps other users of this machine out, who cannot read the environment.
-std::vector<std::string> environment_of(Rank rank, Rank ranks, const base::Address& endpoint,
+std::vector<std::string> environment_of(Rank rank, Rank ranks, const net::Address& endpoint,
                                         const std::string& token) {
   const std::vector<std::pair<std::string, std::string>> own{
       {"RANK", std::to_string(rank)},       {"WORLD_SIZE", std::to_string(ranks)},
@@ -160,8 +160,8 @@ class Ranks {
   int replacements_left_ = 100;  ///< a limit, since each new process may crash like the one before
   sigset_t signals_{};
   sigset_t original_mask_{};  ///< the blocked signals that the ranks start with
-  std::string token_ = transport::make_token();
-  base::Socket port_ = base::Socket::reserve({"127.0.0.1", 0}, false);  ///< for rank 0
+  std::string token_ = net::make_token();
+  net::Socket port_ = net::Socket::reserve({"127.0.0.1", 0}, false);  ///< for rank 0
   int status_ = 0;
   bool is_decided_ = false;  ///< whether the status is final, and the remaining processes are killed
 };

@@ -1,7 +1,7 @@
 // Plays the other end of a Listener or of a Dial, with and without TLS. Neither may throw, and neither may
 // accept an end that has not shown its half of the token, or that lacks the key. What follows an accepted
 // handshake must arrive unchanged.
-#include "transport/handshake.hpp"
+#include "net/handshake.hpp"
 
 #include <sys/socket.h>
 
@@ -16,9 +16,9 @@
 namespace tutti::fuzz {
 namespace {
 
-using base::Tls;
-using transport::Poller;
-using transport::Stream;
+using net::Poller;
+using net::Stream;
+using net::Tls;
 
 /// The bits of the setting. The first three describe the end that is tested.
 enum Setting : std::uint8_t {
@@ -31,19 +31,19 @@ enum Setting : std::uint8_t {
 
 enum Action : std::uint8_t { send_in_stream, send_past_tls };
 
-constexpr transport::Hello hello{.from = 1, .to = 0, .size = 2};
+constexpr net::Hello hello{.from = 1, .to = 0, .size = 2};
 
 /// A hello and its answer, as the real classes send them. Both begin with the protocol and half a token.
 std::string valid_hello;
 std::string valid_answer;
-constexpr std::size_t proof_bytes = 8 + transport::Credentials::token_size / 2;
+constexpr std::size_t proof_bytes = 8 + net::Credentials::token_size / 2;
 
 /// The end that is tested.
 class Subject {
  public:
   explicit Subject(std::uint8_t setting)
       : credentials_(credentials((setting & has_key) != 0, (setting & encrypts) != 0)) {
-    base::Socket socket = listen_on_loopback();
+    net::Socket socket = listen_on_loopback();
     if ((setting & dials) != 0) {
       dial_.emplace(std::vector{socket.local()}, credentials_, hello);
       advance();
@@ -58,7 +58,7 @@ class Subject {
     if (accepted) return;
     if (dial_ && dial_->failures() == 0) accepted = dial_->advance(poller);
     if (!listener_) return;
-    for (transport::Caller& caller : listener_->advance(poller)) {
+    for (net::Caller& caller : listener_->advance(poller)) {
       listener_->welcome(*caller.stream);
       accepted = std::move(caller.stream);
     }
@@ -91,9 +91,9 @@ class Subject {
   std::unique_ptr<Stream> accepted;
 
  private:
-  transport::Credentials credentials_;
-  std::optional<transport::Dial> dial_;
-  std::optional<transport::Listener> listener_;
+  net::Credentials credentials_;
+  std::optional<net::Dial> dial_;
+  std::optional<net::Listener> listener_;
 };
 
 /// Returns the first bytes of a TLS client and those of the server that answers it.
@@ -122,7 +122,7 @@ std::vector<Input> examples() {
     all.push_back({static_cast<std::uint8_t>(keys), {{send_in_stream, first}, more}});
     all.push_back({static_cast<std::uint8_t>(keys | dials), {{send_in_stream, valid_answer}, more}});
   }
-  if (!base::PreSharedKey::available()) return all;
+  if (!net::PreSharedKey::available()) return all;
   // A stranger may replay the handshake of a member.
   const auto [client, server] = tls_openings();
   all.push_back({has_key, {{send_in_stream, client}, {send_in_stream, valid_hello}}});
@@ -132,8 +132,8 @@ std::vector<Input> examples() {
 
 void run(const Input& input) {
   const auto is_set = [&](Setting bit) { return (input.setting & bit) != 0; };
-  const bool needs_key = is_set(has_key) && base::PreSharedKey::available();
-  bool uses_tls = is_set(peer_uses_tls) && base::PreSharedKey::available();
+  const bool needs_key = is_set(has_key) && net::PreSharedKey::available();
+  bool uses_tls = is_set(peer_uses_tls) && net::PreSharedKey::available();
   Subject subject(input.setting);
   Stream& peer = *subject.peer;
   if (uses_tls) {

@@ -16,9 +16,9 @@ namespace tutti::fuzz {
 /// host.
 class Member {
  public:
-  Member(Rank rank, Rank size, transport::Credentials secrets)
+  Member(Rank rank, Rank size, net::Credentials secrets)
       : credentials_(std::move(secrets)), listener_(listen_on_loopback()) {
-    transport::AddressBook book{
+    net::AddressBook book{
         .rank = rank, .contacts = {}, .credentials = credentials_, .listener = listen_on_loopback()};
     address_ = book.listener.local();
     // Only rank 0 listens. Calls to all others are refused.
@@ -38,13 +38,12 @@ class Member {
   }
 
   /// Calls the member. Returns null if it refuses.
-  std::unique_ptr<transport::Stream> call(Rank from, transport::Purpose purpose,
-                                          std::uint8_t lane = 0) const {
+  std::unique_ptr<net::Stream> call(Rank from, net::Purpose purpose, std::uint8_t lane = 0) const {
     return call({from, connections->rank(), connections->size(), purpose, lane});
   }
 
-  std::unique_ptr<transport::Stream> call(const transport::Hello& hello) const {
-    std::unique_ptr<transport::Stream> stream = fuzz::call(address_, credentials_, hello);
+  std::unique_ptr<net::Stream> call(const net::Hello& hello) const {
+    std::unique_ptr<net::Stream> stream = fuzz::call(address_, credentials_, hello);
     check(!stream || (hello.from >= 0 && hello.from < connections->size() &&
                       hello.from != connections->rank() && hello.to == connections->rank()),
           "only other ranks of the group are admitted");
@@ -52,10 +51,10 @@ class Member {
   }
 
   /// Accepts the call of the member to rank 0. Can be called once.
-  std::unique_ptr<transport::Stream> answer() {
-    transport::Listener listener(std::move(listener_), credentials_, quiet_log());
-    for (transport::Poller poller;; poller.wait()) {
-      std::vector<transport::Caller> callers = listener.advance(poller);
+  std::unique_ptr<net::Stream> answer() {
+    net::Listener listener(std::move(listener_), credentials_, quiet_log());
+    for (net::Poller poller;; poller.wait()) {
+      std::vector<net::Caller> callers = listener.advance(poller);
       if (callers.empty()) continue;
       listener.welcome(*callers.front().stream);
       return std::move(callers.front().stream);
@@ -76,9 +75,9 @@ class Member {
   std::shared_ptr<transport::TcpConnections> connections;
 
  private:
-  transport::Credentials credentials_;
-  base::Socket listener_;
-  base::Address address_;
+  net::Credentials credentials_;
+  net::Socket listener_;
+  net::Address address_;
 };
 
 }  // namespace tutti::fuzz

@@ -16,9 +16,9 @@
 namespace tutti::fuzz {
 namespace {
 
+using net::Purpose;
+using net::Stream;
 using transport::ControlMessage;
-using transport::Purpose;
-using transport::Stream;
 using transport::TcpConnections;
 using Header = TcpConnections::Header;
 using Kind = TcpConnections::Kind;

@@ -30,28 +30,28 @@ void isolate_network() {
   std::ofstream("/proc/sys/net/ipv4/tcp_max_tw_buckets") << 0;
 }
 
-base::PreSharedKey key_number(std::uint8_t number) {
-  base::PreSharedKey key;
+net::PreSharedKey key_number(std::uint8_t number) {
+  net::PreSharedKey key;
   key.bytes.fill(std::byte{number});
   return key;
 }
 
-transport::Credentials credentials(bool has_key, bool encrypts) {
-  constexpr std::size_t half = transport::Credentials::token_size / 2;
+net::Credentials credentials(bool has_key, bool encrypts) {
+  constexpr std::size_t half = net::Credentials::token_size / 2;
   const std::string token = std::string(half, 'c') + std::string(half, 'l');
-  if (!has_key || !base::PreSharedKey::available()) return {.token = token};
+  if (!has_key || !net::PreSharedKey::available()) return {.token = token};
   return {.token = token, .key = key_number(1), .encrypts = encrypts};
 }
 
-base::Socket listen_on_loopback() {
-  return base::Socket::listen({"127.0.0.1", 0});
+net::Socket listen_on_loopback() {
+  return net::Socket::listen({"127.0.0.1", 0});
 }
 
-base::Socket connect_to(const base::Address& address) {
-  return base::Socket::connect(address, Seconds(60));
+net::Socket connect_to(const net::Address& address) {
+  return net::Socket::connect(address, Seconds(60));
 }
 
-void send(base::Socket& socket, std::string_view bytes) {
+void send(net::Socket& socket, std::string_view bytes) {
   try {
     socket.send(std::as_bytes(std::span(bytes)));
   } catch (const PeerLostError&) {
@@ -59,16 +59,16 @@ void send(base::Socket& socket, std::string_view bytes) {
   }
 }
 
-void end_output(const base::Socket& socket) {
+void end_output(const net::Socket& socket) {
   shutdown(socket.descriptor(), SHUT_WR);
 }
 
-void reset_at_close(const base::Socket& socket) {
+void reset_at_close(const net::Socket& socket) {
   const linger at_once{.l_onoff = 1, .l_linger = 0};
   setsockopt(socket.descriptor(), SOL_SOCKET, SO_LINGER, &at_once, sizeof at_once);
 }
 
-bool is_closed(const base::Socket& socket) {
+bool is_closed(const net::Socket& socket) {
   std::array<char, 1024> discarded{};
   while (true) {
     const ssize_t count = recv(socket.descriptor(), discarded.data(), discarded.size(), MSG_DONTWAIT);
@@ -76,24 +76,23 @@ bool is_closed(const base::Socket& socket) {
   }
 }
 
-void finish(base::Socket& socket) {
+void finish(net::Socket& socket) {
   end_output(socket);
   while (!is_closed(socket)) socket.wait();
 }
 
-std::unique_ptr<transport::Stream> call(const base::Address& address,
-                                        const transport::Credentials& credentials,
-                                        const transport::Hello& hello) {
-  transport::Dial dial({address}, credentials, hello);
-  for (transport::Poller poller;; poller.wait()) {
-    std::unique_ptr<transport::Stream> stream = dial.advance(poller);
+std::unique_ptr<net::Stream> call(const net::Address& address, const net::Credentials& credentials,
+                                  const net::Hello& hello) {
+  net::Dial dial({address}, credentials, hello);
+  for (net::Poller poller;; poller.wait()) {
+    std::unique_ptr<net::Stream> stream = dial.advance(poller);
     if (stream || dial.failures() > 0) return stream;
   }
 }
 
-void await_turn(const base::Address& address) {
+void await_turn(const net::Address& address) {
   try {
-    base::Socket socket = connect_to(address);
+    net::Socket socket = connect_to(address);
     finish(socket);
   } catch (const PeerLostError&) {
     // The loop has ended.

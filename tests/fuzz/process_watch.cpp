@@ -12,7 +12,7 @@
 namespace tutti::fuzz {
 namespace {
 
-using transport::Purpose;
+using net::Purpose;
 using transport::TcpConnections;
 
 /// An action is one of these, plus `actions` times the number of a link.
@@ -50,9 +50,9 @@ void run(const Input& input) {
   Member member(rank, size, credentials());
   std::array links{member.answer(), member.call(5, Purpose::watch), member.call(6, Purpose::watch)};
   for (const Step& step : input.steps) {
-    std::unique_ptr<transport::Stream>& link = links[step.action / actions % links.size()];
+    std::unique_ptr<net::Stream>& link = links[step.action / actions % links.size()];
     const int action = step.action % actions;
-    if (action == greet) link = member.call(value_from<transport::Hello>(step.bytes));
+    if (action == greet) link = member.call(value_from<net::Hello>(step.bytes));
     if (!link) continue;
     if (action == send_frame) link->send_frame(step.bytes);
     if (action == send_bytes) link->send(step.bytes);

@@ -48,7 +48,7 @@ void test_server(const Input& input) {
     do {
       bytes += wire_bytes(*step);
     } while (++step != input.steps.end() && step->action % actions != reconnect);
-    base::Socket socket = connect_to(running.address());
+    net::Socket socket = connect_to(running.address());
     send(socket, bytes);
     finish(socket);
     const registry::RegistryState state = shared.state();
@@ -59,12 +59,12 @@ void test_server(const Input& input) {
 }
 
 void test_client(const Input& input) {
-  const base::Interrupt has_ended;
-  base::Socket listener = listen_on_loopback();
+  const net::Interrupt has_ended;
+  net::Socket listener = listen_on_loopback();
   listener.set_interrupt(has_ended);
-  const base::Address address = listener.local();
+  const net::Address address = listener.local();
   const auto answering = std::async(std::launch::async, [&] {
-    base::Socket socket = listener.accept();
+    net::Socket socket = listener.accept();
     std::string bytes;
     for (const Step& step : input.steps) bytes += wire_bytes(step);
     send(socket, bytes);
@@ -88,9 +88,9 @@ void test_client(const Input& input) {
 
 /// Behind TLS are the same readers as without it, so this only tests the handshake.
 void test_stranger(const Input& input) {
-  if (!base::PreSharedKey::available()) return;
-  base::Socket listener = listen_on_loopback();
-  base::Socket stranger = connect_to(listener.local());
+  if (!net::PreSharedKey::available()) return;
+  net::Socket listener = listen_on_loopback();
+  net::Socket stranger = connect_to(listener.local());
   send(stranger, input.joined());
   end_output(stranger);
   const auto begin =
@@ -107,8 +107,8 @@ void test_stranger(const Input& input) {
 std::array<std::string, 2> tls_openings() {
   std::array<std::string, 2> openings;
   std::string received;
-  for (const auto role : {base::Tls::Role::client, base::Tls::Role::server}) {
-    base::Tls tls(role, key_number(1), "tutti registry");
+  for (const auto role : {net::Tls::Role::client, net::Tls::Role::server}) {
+    net::Tls tls(role, key_number(1), "tutti registry");
     if (!received.empty()) tls.add_input(std::as_bytes(std::span(received)));
     tls.handshake();
     received.resize(4096);
@@ -151,7 +151,7 @@ std::vector<Input> examples() {
       {client, {{send_bytes, "TUTTITLS"}}},
       {server_with_key, {begin}},
       {client_with_key, {begin}}};
-  if (!base::PreSharedKey::available()) return all;
+  if (!net::PreSharedKey::available()) return all;
   // A stranger may replay the handshake of a client or of the registry.
   const auto [of_client, of_server] = tls_openings();
   all.push_back({server_with_key, {{send_bytes, of_client}}});

@@ -18,10 +18,10 @@
 namespace tutti::fuzz {
 namespace {
 
-using transport::AddressBook;
-using transport::Contact;
-using transport::Credentials;
-using transport::Stream;
+using net::AddressBook;
+using net::Contact;
+using net::Credentials;
+using net::Stream;
 
 enum Side : std::uint8_t { host, client, invitation, store, sides };
 
@@ -73,12 +73,12 @@ void test_host(const Input& input) {
       std::async(std::launch::async, [&] { return rendezvous_through_store(participant(0), functions, ""); });
   const std::string stored = published.get_future().get();
   const Credentials invited{.token = stored.substr(0, Credentials::token_size)};
-  const base::Address address("127.0.0.1", Contact::decode(stored.substr(Credentials::token_size + 1)).port);
+  const net::Address address("127.0.0.1", Contact::decode(stored.substr(Credentials::token_size + 1)).port);
   std::array<std::unique_ptr<Stream>, 3> streams;
   for (const Step& step : input.steps) {
     std::unique_ptr<Stream>& stream = streams[step.action / actions % streams.size()];
     if (step.action % actions == greet) {
-      stream = call(address, invited, value_from<transport::Hello>(step.bytes));
+      stream = call(address, invited, value_from<net::Hello>(step.bytes));
     } else if (step.action % actions == hang_up) {
       stream.reset();
     } else if (stream) {
@@ -100,15 +100,15 @@ void test_host(const Input& input) {
 
 void test_client(const Input& input) {
   const Credentials own = credentials();
-  base::Socket socket = listen_on_loopback();
+  net::Socket socket = listen_on_loopback();
   std::string stored = own.token + ' ' + contact(socket.local().port).encode();
-  transport::Listener listener(std::move(socket), own, quiet_log());
+  net::Listener listener(std::move(socket), own, quiet_log());
   // A client that has lost rank 0 asks the store again, and would wait for a new one.
   const Rendezvous functions{.put = {}, .get = [&](const std::string& /*key*/) {
                                if (stored.empty()) throw PeerLostError("the store has closed");
                                return std::exchange(stored, {});
                              }};
-  const base::Interrupt has_ended;
+  const net::Interrupt has_ended;
   auto rendezvous = std::async(std::launch::async, [&] {
     try {
       check_address_book(rendezvous_through_store(participant(1), functions, ""), 1);
@@ -116,8 +116,8 @@ void test_client(const Input& input) {
       has_ended.raise();
     }
   });
-  std::vector<transport::Caller> callers;
-  for (transport::Poller poller; (callers = listener.advance(poller)).empty(); poller.wait()) {
+  std::vector<net::Caller> callers;
+  for (net::Poller poller; (callers = listener.advance(poller)).empty(); poller.wait()) {
     if (rendezvous.wait_for(Seconds(0)) == std::future_status::ready) return rendezvous.get();
     poller.watch(has_ended.descriptor());
   }
@@ -141,9 +141,9 @@ void test_invitation(const Input& input) {
 }
 
 void test_store(const Input& input) {
-  base::Socket listener = listen_on_loopback();
+  net::Socket listener = listen_on_loopback();
   transport::StoreClient client(listener.local(), Seconds(60), quiet_log());
-  base::Socket server = listener.accept();
+  net::Socket server = listener.accept();
   const std::string answers = input.joined();
   send(server, answers);
   end_output(server);

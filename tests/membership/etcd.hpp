@@ -10,7 +10,7 @@
 #include <cstdlib>
 #include <thread>
 
-#include "base/socket.hpp"
+#include "net/socket.hpp"
 #include "support/folder.hpp"
 #include "tutti/membership.hpp"
 
@@ -70,8 +70,8 @@ class Etcd {
 
  private:
   Folder folder_;
-  base::Socket clients_ = base::Socket::reserve({"127.0.0.1", 0}, false);
-  base::Socket peers_ = base::Socket::reserve({"127.0.0.1", 0}, false);
+  net::Socket clients_ = net::Socket::reserve({"127.0.0.1", 0}, false);
+  net::Socket peers_ = net::Socket::reserve({"127.0.0.1", 0}, false);
   pid_t process_ = 0;
 };
 

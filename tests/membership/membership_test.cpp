@@ -7,8 +7,8 @@
 #include <list>
 #include <thread>
 
-#include "base/tls.hpp"
 #include "membership/etcd.hpp"
+#include "net/tls.hpp"
 #include "support/amount.hpp"
 #include "support/catch.hpp"
 #include "support/variable.hpp"
@@ -254,7 +254,7 @@ TEST_CASE("a process with another identity, secret or variable is refused, and t
   spin_until([&] { return has_begun.load(); });
   CHECK_THROWS_WITH(train_model(store, {.identity = "--model 16\n--lr 0.2\n"}),
                     ContainsSubstring("this process has --lr 0.2, but the run has --lr 0.1"));
-  if (base::PreSharedKey::available()) {
+  if (net::PreSharedKey::available()) {
     const Variable secret("TUTTI_SECRET_FILE", folder.write("secret", "0123456789abcdef").c_str());
     CHECK_THROWS_WITH(train_model(store, {.identity = "--model 16\n--lr 0.1\n"}),
                       ContainsSubstring("but the run has TUTTI_SECRET_FILE not set"));

@@ -65,7 +65,7 @@ TEST_CASE("etcd is a store, also after a restart and behind a server that is dow
   Etcd etcd;
   check_store(etcd.location("run/1"));
   CHECK_FALSE(open_store(etcd.location("run/2"))->find("1/entry/0"));
-  const base::Socket closed = base::Socket::reserve({"127.0.0.1", 0}, true);
+  const net::Socket closed = net::Socket::reserve({"127.0.0.1", 0}, true);
   const auto store = open_store(fmt::format("etcd://{},{}/run/1", closed.local().text(), etcd.address()));
   CHECK(store->find("1/entry/0") == "a");
   etcd.stop();

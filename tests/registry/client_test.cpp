@@ -5,13 +5,13 @@
 #include <string>
 #include <vector>
 
-#include "base/socket.hpp"
+#include "net/socket.hpp"
 #include "registry/server.hpp"
 #include "registry/world.hpp"
 #include "support/catch.hpp"
 
 using namespace tutti;
-using base::Address;
+using net::Address;
 using registry::Client;
 using registry::Registry;
 using registry::Server;
@@ -31,8 +31,8 @@ registry::ServerOptions at(const std::string& host, std::uint16_t port, const st
 /// Lets a client join, pull and push at a registry that gives these answers. The answer to the pull is
 /// followed by `count` parameters.
 void visit_false_registry(const std::vector<std::string>& answers, std::size_t count) {
-  base::Socket listener = base::Socket::listen({"127.0.0.1", 0});
-  const base::Address address = listener.local();
+  net::Socket listener = net::Socket::listen({"127.0.0.1", 0});
+  const net::Address address = listener.local();
   const auto answering = std::async(std::launch::async, [&] {
     auto connection = registry::accept_client(listener.accept(), std::nullopt);
     for (std::size_t i = 0; i < answers.size(); ++i) {
@@ -50,14 +50,14 @@ void visit_false_registry(const std::vector<std::string>& answers, std::size_t c
 }  // namespace
 
 TEST_CASE("addresses consist of a host and a port") {
-  CHECK(base::Address::parse("node7:4711").host == "node7");
-  CHECK(base::Address::parse("[::1]:80").host == "::1");
-  CHECK(base::Address::parse("[::1]:80").text() == "[::1]:80");
-  CHECK(base::Address::parse("10.0.0.1:65535").port == 65535);
+  CHECK(net::Address::parse("node7:4711").host == "node7");
+  CHECK(net::Address::parse("[::1]:80").host == "::1");
+  CHECK(net::Address::parse("[::1]:80").text() == "[::1]:80");
+  CHECK(net::Address::parse("10.0.0.1:65535").port == 65535);
   for (const char* text :
        {"", "node7", "node7:", ":80", "node7:0", "node7:65536", "node7:http", "::1:80", "[]:80"}) {
     INFO(text);
-    CHECK_THROWS_AS(base::Address::parse(text), InvalidArgument);
+    CHECK_THROWS_AS(net::Address::parse(text), InvalidArgument);
   }
 }
 
@@ -81,7 +81,7 @@ TEST_CASE("a registry listens on the given address, and needs a secret if other 
   const std::string weak = secrets.folder.write("weak", "hunter2\n");
   const char* why = registry::PreSharedKey::available() ? "has 7 bytes, expected at least 16" : "no OpenSSL";
   CHECK_THROWS_WITH(Server(registry, {.secret_file = weak}), ContainsSubstring(why));
-  const base::Address server_address{"localhost", 1};
+  const net::Address server_address{"localhost", 1};
   const std::string missing = secrets.folder.path("missing");
   CHECK_THROWS_AS(Client({.address = server_address, .secret_file = missing}), InvalidArgument);
   if (!registry::PreSharedKey::available()) return;
@@ -93,7 +93,7 @@ TEST_CASE("a registry listens on the given address, and needs a secret if other 
 TEST_CASE("a registry that stops is an error after the timeout; one that restarts is not") {
   Registry registry({.alpha = 1});
   auto server = std::make_unique<Server>(registry, registry::ServerOptions{});
-  const base::Address address = server->address();
+  const net::Address address = server->address();
   Client client({.address = address, .timeout = Seconds(0.3)});
   CHECK_THROWS_WITH(client.pull(), ContainsSubstring("join the registry at " + address.text()));
   client.join(identity, ones);
@@ -115,7 +115,7 @@ TEST_CASE("a registry that stops is an error after the timeout; one that restart
 }
 
 TEST_CASE("a registry that sends nothing is an error after the timeout") {
-  const base::Socket silent = base::Socket::listen({"127.0.0.1", 0});
+  const net::Socket silent = net::Socket::listen({"127.0.0.1", 0});
   Client client({.address = silent.local(), .timeout = Seconds(0.2)});
   CHECK_THROWS_AS(client.join(identity, ones), TimeoutError);
   CHECK_THROWS_WITH(client.join(identity, ones),

@@ -10,7 +10,7 @@
 #include <thread>
 #include <vector>
 
-#include "base/socket.hpp"
+#include "net/socket.hpp"
 #include "tutti/error.hpp"
 
 namespace tutti {
@@ -24,10 +24,10 @@ class Proxy {
   using Rule = std::function<Action(bool from_client, std::size_t record)>;
 
   /// Without a rule, all bytes pass, whether they are TLS or not.
-  explicit Proxy(base::Address registry, Rule rule = {})
+  explicit Proxy(net::Address registry, Rule rule = {})
       : registry_(std::move(registry)),
         rule_(std::move(rule)),
-        listener_(base::Socket::listen({"127.0.0.1", 0})) {
+        listener_(net::Socket::listen({"127.0.0.1", 0})) {
     listener_.set_interrupt(end_);
     thread_ = std::thread([this] { run(); });
   }
@@ -40,7 +40,7 @@ class Proxy {
     thread_.join();
   }
 
-  base::Address address() const { return listener_.local(); }
+  net::Address address() const { return listener_.local(); }
 
   /// Returns all bytes that clients sent, or those that the registry sent.
   std::string recorded(bool from_client) const {
@@ -52,21 +52,21 @@ class Proxy {
   void run() {
     try {
       while (true) {
-        base::Socket client = listener_.accept();
-        base::Socket registry = base::Socket::connect(registry_, Seconds(10));
-        base::Interrupt closed;
+        net::Socket client = listener_.accept();
+        net::Socket registry = net::Socket::connect(registry_, Seconds(10));
+        net::Interrupt closed;
         client.set_interrupt(closed);
         registry.set_interrupt(closed);
         std::thread back([&] { forward(registry, client, closed, false); });
         forward(client, registry, closed, true);
         back.join();
       }
-    } catch (const base::Interrupted&) {
+    } catch (const net::Interrupted&) {
       // The test is over.
     }
   }
 
-  void forward(base::Socket& from, base::Socket& to, base::Interrupt& closed, bool from_client) {
+  void forward(net::Socket& from, net::Socket& to, net::Interrupt& closed, bool from_client) {
     try {
       while (rule_ ? forward_record(from, to, from_client) : forward_bytes(from, to, from_client)) {
       }
@@ -81,7 +81,7 @@ class Proxy {
     recorded_[from_client ? 1 : 0].append(reinterpret_cast<const char*>(bytes.data()), bytes.size());
   }
 
-  bool forward_bytes(base::Socket& from, base::Socket& to, bool from_client) {
+  bool forward_bytes(net::Socket& from, net::Socket& to, bool from_client) {
     std::array<std::byte, 4096> buffer{};
     const auto bytes = std::span(buffer).first(from.receive_some(buffer));
     record(bytes, from_client);
@@ -90,7 +90,7 @@ class Proxy {
   }
 
   /// A record is: type (1 byte), version (2), length (2, big-endian), content. Type 23 is encrypted.
-  bool forward_record(base::Socket& from, base::Socket& to, bool from_client) {
+  bool forward_record(net::Socket& from, net::Socket& to, bool from_client) {
     constexpr std::size_t header = 5;
     constexpr std::byte encrypted{23};
     std::vector<std::byte> bytes(header);
@@ -114,13 +114,13 @@ class Proxy {
     return action != Action::cut;
   }
 
-  const base::Address registry_;
+  const net::Address registry_;
   const Rule rule_;
   std::array<std::atomic<std::size_t>, 2> counts_{};
   mutable std::mutex mutex_;
   std::array<std::string, 2> recorded_;
-  base::Interrupt end_;
-  base::Socket listener_;
+  net::Interrupt end_;
+  net::Socket listener_;
   std::thread thread_;
 };
 

@@ -25,10 +25,10 @@ using registry::Server;
 namespace {
 
 /// Joins as a client, and closes the connection in the middle of a push.
-void die_while_pushing(const base::Address& address, const std::string& secret_file, std::size_t parameters) {
+void die_while_pushing(const net::Address& address, const std::string& secret_file, std::size_t parameters) {
   const auto secret =
       secret_file.empty() ? std::nullopt : std::optional(registry::PreSharedKey::read(secret_file));
-  const auto connection = registry::connect_to_registry(base::Socket::connect(address, Seconds(10)), secret);
+  const auto connection = registry::connect_to_registry(net::Socket::connect(address, Seconds(10)), secret);
   registry::Identity full = identity;
   full.emplace_back("number of parameters", fmt::format("{}", parameters));
   registry::send(*connection,
@@ -42,8 +42,8 @@ void die_while_pushing(const base::Address& address, const std::string& secret_f
   connection->socket().send(record);
 }
 
-void train(const base::Address& address, const std::string& secret, std::uint64_t seed,
-           std::size_t parameters, int rounds) {
+void train(const net::Address& address, const std::string& secret, std::uint64_t seed, std::size_t parameters,
+           int rounds) {
   base::Random random(seed);
   Client client({.address = address, .secret_file = secret, .name = fmt::format("client {}", seed)});
   client.join(identity, std::vector<float>(parameters, 1));
@@ -94,7 +94,7 @@ TEST_CASE("a client with another model or secret is told the reason") {
     Log log;
     Registry registry({}, log.writer());
     auto server = std::make_unique<Server>(registry, registry::ServerOptions{.secret_file = secret});
-    const base::Address address = server->address();
+    const net::Address address = server->address();
     Client first({.address = address, .secret_file = secret});
     first.join(identity, parameters);
     Client other({.address = address, .secret_file = secret});
@@ -154,7 +154,7 @@ TEST_CASE("other data on the port does not disturb clients") {
       Client client({.address = server.address(), .secret_file = secret});
       client.join(identity, parameters);
       for (const std::string& text : noise) {
-        base::Socket socket = base::Socket::connect(server.address(), Seconds(10));
+        net::Socket socket = net::Socket::connect(server.address(), Seconds(10));
         try {
           socket.send(std::as_bytes(std::span(text)));
         } catch (const PeerLostError&) {
@@ -162,7 +162,7 @@ TEST_CASE("other data on the port does not disturb clients") {
         }
       }
       // This connection stays open without sending anything.
-      const base::Socket silent = base::Socket::connect(server.address(), Seconds(10));
+      const net::Socket silent = net::Socket::connect(server.address(), Seconds(10));
       CHECK(client.pull().parameters == parameters);
       log.wait_for("refused", noise.size());
       CHECK(client.pull().parameters == parameters);

@@ -161,7 +161,7 @@ TEST_CASE("a recorded connection cannot be repeated") {
   }
   log.wait_for("leave");
   {
-    base::Socket socket = base::Socket::connect(server.address(), Seconds(10));
+    net::Socket socket = net::Socket::connect(server.address(), Seconds(10));
     const std::string sent = proxy.recorded(true);
     socket.send(std::as_bytes(std::span(sent)));
     std::array<std::byte, 4096> answer{};
@@ -215,7 +215,7 @@ class Impostor {
     SSL_CTX_free(context_);
   }
 
-  const base::Address& address() const { return address_; }
+  const net::Address& address() const { return address_; }
 
   /// Returns whether a client has accepted the certificate.
   bool succeeded() {
@@ -226,7 +226,7 @@ class Impostor {
  private:
   SSL_CTX* context_;
   BIO* listener_ = nullptr;
-  base::Address address_;
+  net::Address address_;
   bool finished_ = false;
   std::thread thread_;
 };

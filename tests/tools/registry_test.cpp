@@ -55,11 +55,11 @@ class Program {
 
   int id() const { return process_; }
 
-  base::Address address() {
+  net::Address address() {
     const std::string text = line();
     INFO(text);
     REQUIRE(text.starts_with("listening on 127.0.0.1:"));
-    return base::Address::parse(text.substr(13, text.size() - 14));
+    return net::Address::parse(text.substr(13, text.size() - 14));
   }
 
  private:

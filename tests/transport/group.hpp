@@ -40,18 +40,18 @@ inline Participant participant(Rank rank, Rank size, base::NetworkOptions option
   return {rank, size, timeout, std::move(options), base::Log(base::Level::error, "test"), true};
 }
 
-inline std::future<AddressBook> start_rendezvous(MemoryStore& store, const Participant& who) {
+inline std::future<net::AddressBook> start_rendezvous(MemoryStore& store, const Participant& who) {
   return std::async(std::launch::async,
                     [&store, who] { return rendezvous_through_store(who, store.functions(), ""); });
 }
 
 /// Returns the address book of each rank of a new group.
-inline std::vector<AddressBook> form_group(Rank size, const base::NetworkOptions& options = {}) {
+inline std::vector<net::AddressBook> form_group(Rank size, const base::NetworkOptions& options = {}) {
   MemoryStore store;
-  std::vector<std::future<AddressBook>> attempts;
+  std::vector<std::future<net::AddressBook>> attempts;
   for (Rank rank = 0; rank < size; ++rank)
     attempts.push_back(start_rendezvous(store, participant(rank, size, options)));
-  std::vector<AddressBook> books;
+  std::vector<net::AddressBook> books;
   for (auto& rendezvous : attempts) books.push_back(rendezvous.get());
   return books;
 }

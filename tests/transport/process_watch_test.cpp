@@ -16,7 +16,7 @@ namespace {
 
 using Watches = std::vector<std::unique_ptr<ProcessWatch>>;
 
-std::unique_ptr<ProcessWatch> watch_of(transport::AddressBook book) {
+std::unique_ptr<ProcessWatch> watch_of(net::AddressBook book) {
   return std::make_unique<ProcessWatch>(std::make_shared<transport::Connector>(
       std::move(book), base::NetworkOptions{}, base::Log(base::Level::error, "test")));
 }
@@ -24,7 +24,7 @@ std::unique_ptr<ProcessWatch> watch_of(transport::AddressBook book) {
 /// Connects ranks that are threads of this process. Destroying one is like the end of its process.
 Watches connect_watches(Rank size) {
   Watches all;
-  for (transport::AddressBook& book : transport::form_group(size)) all.push_back(watch_of(std::move(book)));
+  for (net::AddressBook& book : transport::form_group(size)) all.push_back(watch_of(std::move(book)));
   for (const auto& watch : all) REQUIRE(watch->await_parent(Seconds(20)).empty());
   return all;
 }
@@ -62,7 +62,7 @@ TEST_CASE("all processes learn of several that end together, even of one whose o
     for (const Rank rank : lost)
       frozen.emplace_back(all[static_cast<std::size_t>(rank)]->connector().mutex());
     for (const Rank rank : lost)
-      all[static_cast<std::size_t>(rank)]->connector().set_client(transport::Purpose::watch, nullptr);
+      all[static_cast<std::size_t>(rank)]->connector().set_client(net::Purpose::watch, nullptr);
     frozen.clear();
     for (const Rank rank : lost) all[static_cast<std::size_t>(rank)].reset();
     CHECK(do_all_learn(all, lost));
@@ -81,7 +81,7 @@ TEST_CASE("a process that leaves is not reported, and the others stay connected 
 }
 
 TEST_CASE("a process that cannot reach its parent says where it has tried") {
-  std::vector<transport::AddressBook> books = transport::form_group(2);
+  std::vector<net::AddressBook> books = transport::form_group(2);
   const std::string address = books[0].listener.local().text();
   const auto watch = watch_of(std::move(books[1]));
   CHECK_THAT(watch->await_parent(Seconds(0.01)), ContainsSubstring("has not answered at " + address));

@@ -4,13 +4,13 @@
 #include <string>
 #include <vector>
 
-#include "base/tls.hpp"
+#include "net/tls.hpp"
 #include "support/catch.hpp"
 #include "support/folder.hpp"
 #include "transport/group.hpp"
 
 using namespace tutti;
-using transport::AddressBook;
+using net::AddressBook;
 using transport::MemoryStore;
 using transport::participant;
 using transport::start_rendezvous;
@@ -18,11 +18,10 @@ using transport::start_rendezvous;
 namespace {
 
 /// Waits until rank 0 has published its address, and returns it.
-base::Address endpoint(MemoryStore& store) {
+net::Address endpoint(MemoryStore& store) {
   std::string stored;
   REQUIRE(transport::eventually([&] { return !(stored = store.functions().get("rank 0")).empty(); }));
-  return {"127.0.0.1",
-          transport::Contact::decode(stored.substr(transport::Credentials::token_size + 1)).port};
+  return {"127.0.0.1", net::Contact::decode(stored.substr(net::Credentials::token_size + 1)).port};
 }
 
 bool is_ready(const std::future<AddressBook>& rendezvous) {
@@ -37,7 +36,7 @@ TEST_CASE("ranks on one host learn the same addresses, which are all on loopback
     CHECK(book.credentials.token == books[0].credentials.token);
     CHECK(book.listener.on_loopback());
     for (const AddressBook& other : books) {
-      const transport::Contact& known = book.contacts.at(static_cast<std::size_t>(other.rank));
+      const net::Contact& known = book.contacts.at(static_cast<std::size_t>(other.rank));
       CHECK(known.port == other.listener.local().port);
       CHECK(known.hosts.empty());
     }
@@ -53,17 +52,17 @@ TEST_CASE("a store may hold the key of an earlier attempt, or garbage, and rank 
   };
   meet_again();
   const std::string stale = store.functions().get("rank 0");
-  const base::Address old_address = endpoint(store);
+  const net::Address old_address = endpoint(store);
   meet_again();
   for (const std::string& garbage : {std::string("127.0.0.1:9\nmachine\nnode7"), std::string(500, '[')}) {
     store.functions().put("rank 0", garbage);
     meet_again();
   }
   // The old rank 0 is frozen: its kernel accepts the connection, and nothing follows.
-  base::Socket frozen = base::Socket::listen(old_address);
+  net::Socket frozen = net::Socket::listen(old_address);
   store.functions().put("rank 0", stale);
   auto second = start_rendezvous(store, participant(1, 2));
-  const base::Socket accepted = frozen.accept();
+  const net::Socket accepted = frozen.accept();
   const AddressBook first = start_rendezvous(store, participant(0, 2)).get();
   CHECK(first.credentials.token == second.get().credentials.token);
 }
@@ -99,11 +98,11 @@ TEST_CASE("ranks may come twice, give up and come again, or have another size, a
 TEST_CASE("strangers neither join nor delay a rendezvous, and its port is closed afterwards") {
   MemoryStore store;
   auto host = start_rendezvous(store, participant(0, 2));
-  const base::Address address = endpoint(store);
-  std::vector<base::Socket> strangers;
-  for (int i = 0; i < 200; ++i) strangers.push_back(base::Socket::connect(address, Seconds(20)));
+  const net::Address address = endpoint(store);
+  std::vector<net::Socket> strangers;
+  for (int i = 0; i < 200; ++i) strangers.push_back(net::Socket::connect(address, Seconds(20)));
   for (const std::string& guess : {"TUTTI/03" + std::string(48, 'a'), std::string(100, '\xff')}) {
-    base::Socket stranger = base::Socket::connect(address, Seconds(20));
+    net::Socket stranger = net::Socket::connect(address, Seconds(20));
     stranger.send(std::as_bytes(std::span(guess)));
     std::byte answer{};
     CHECK_THROWS_AS(stranger.receive({&answer, 1}), PeerLostError);
@@ -111,11 +110,11 @@ TEST_CASE("strangers neither join nor delay a rendezvous, and its port is closed
   const AddressBook client = start_rendezvous(store, participant(1, 2)).get();
   // The token in the store is of no use afterwards.
   CHECK(store.functions().get("rank 0").find(host.get().credentials.token) == std::string::npos);
-  CHECK_THROWS_AS(base::Socket::connect(address, Seconds(20)), PeerLostError);
+  CHECK_THROWS_AS(net::Socket::connect(address, Seconds(20)), PeerLostError);
 }
 
 TEST_CASE("a rank with another secret or none is told so at once, and does not disturb the others") {
-  if (!base::PreSharedKey::available()) return;
+  if (!net::PreSharedKey::available()) return;
   const Folder folder;
   const base::NetworkOptions right{.secret_file = folder.write("right", std::string(32, 'r'))};
   const base::NetworkOptions wrong{.secret_file = folder.write("wrong", std::string(32, 'w'))};
@@ -136,18 +135,17 @@ TEST_CASE("a rank with another secret or none is told so at once, and does not d
 }
 
 TEST_CASE("a contact publishes no loopback address, and takes its port from the range") {
-  using transport::Contact;
-  for (const char* host : {"127.0.0.1", "127.0.1.1", "::1", "localhost"}) CHECK(transport::is_loopback(host));
-  for (const char* host : {"", "128.0.0.1", "::2", "127.example.com"})
-    CHECK_FALSE(transport::is_loopback(host));
+  using net::Contact;
+  for (const char* host : {"127.0.0.1", "127.0.1.1", "::1", "localhost"}) CHECK(net::is_loopback(host));
+  for (const char* host : {"", "128.0.0.1", "::2", "127.example.com"}) CHECK_FALSE(net::is_loopback(host));
   Contact contact = Contact::of_this_process();
   for (const char* interface : {"", "lo", "no-such-one,127.0.0.0/8"}) {
     contact.listen("", {.interface = interface});
-    CHECK(std::ranges::none_of(contact.hosts, transport::is_loopback));
+    CHECK(std::ranges::none_of(contact.hosts, net::is_loopback));
   }
   CHECK_THROWS_WITH(contact.listen("", {.interface = "eth77", .interface_variable = "VARIABLE"}),
                     ContainsSubstring("VARIABLE='eth77'") && ContainsSubstring("its networks are"));
-  const base::Socket first = contact.listen("", {.address = "gateway.example"});
+  const net::Socket first = contact.listen("", {.address = "gateway.example"});
   CHECK(Contact::decode(contact.encode()).hosts == std::vector<std::string>{"gateway.example"});
   const std::uint16_t taken = contact.port;
   CHECK_THROWS_WITH(contact.listen("", {.first_port = taken, .last_port = taken}),

@@ -13,7 +13,7 @@
 #include <optional>
 #include <vector>
 
-#include "base/tls.hpp"
+#include "net/tls.hpp"
 #include "support/catch.hpp"
 #include "support/folder.hpp"
 #include "transport/group.hpp"
@@ -32,7 +32,7 @@ Transports connect_transports(Rank size, const base::NetworkOptions& options = {
                               std::optional<std::uint64_t> shared_limit = {}) {
   std::vector<std::shared_ptr<transport::ProcessWatch>> watches;
   Transports all;
-  for (transport::AddressBook& book : transport::form_group(size, options)) {
+  for (net::AddressBook& book : transport::form_group(size, options)) {
     const auto connector = std::make_shared<transport::Connector>(std::move(book), options,
                                                                   base::Log(base::Level::error, "test"));
     watches.emplace_back(new transport::ProcessWatch(connector), [](transport::ProcessWatch* watch) {
@@ -101,7 +101,7 @@ TEST_CASE("the collectives of the set-up are right for any number of ranks, and 
 TEST_CASE("ranks that call each other at the same time keep the order of each tag, with lanes and with TLS") {
   const Folder folder;
   std::vector<base::NetworkOptions> settings{{}, {.connections = 5}};
-  if (base::PreSharedKey::available()) {
+  if (net::PreSharedKey::available()) {
     const std::string secret = folder.write("secret", std::string(32, 's'));
     settings.push_back({.secret_file = secret, .connections = 2});
     settings.push_back({.secret_file = secret, .encrypts = false});
@@ -168,7 +168,7 @@ TEST_CASE("messages that need no receive are ignored if their sender is not a me
   using transport::TcpConnections;
   std::vector<std::shared_ptr<TcpConnections>> connections;
   Transports all;
-  for (transport::AddressBook& book : transport::form_group(3)) {
+  for (net::AddressBook& book : transport::form_group(3)) {
     const auto connector = std::make_shared<transport::Connector>(std::move(book), base::NetworkOptions{},
                                                                   base::Log(base::Level::error, "test"));
     connections.push_back(

@@ -5,8 +5,8 @@
 
 #include "base/error.hpp"
 #include "base/json.hpp"
-#include "base/socket.hpp"
 #include "membership/stores.hpp"
+#include "net/socket.hpp"
 
 namespace tutti::membership {
 namespace {
@@ -52,7 +52,7 @@ class EtcdStore final : public Store {
     prefix_ = fmt::format("{}/", rest.substr(slash + 1));
     for (std::size_t begin = 0, end = 0; begin < slash; begin = end + 1) {
       end = std::min(rest.find(',', begin), slash);
-      servers_.push_back(base::Address::parse(rest.substr(begin, end - begin)));
+      servers_.push_back(net::Address::parse(rest.substr(begin, end - begin)));
     }
   }
 
@@ -103,8 +103,8 @@ class EtcdStore final : public Store {
     throw SystemError(problem);
   }
 
-  static Json ask(const base::Address& server, std::string_view method, const std::string& body) {
-    base::Socket socket = base::Socket::connect(server, timeout);
+  static Json ask(const net::Address& server, std::string_view method, const std::string& body) {
+    net::Socket socket = net::Socket::connect(server, timeout);
     socket.set_total_timeout(timeout);
     const std::string request =
         fmt::format("POST /v3/kv/{} HTTP/1.0\r\nHost: {}\r\nContent-Length: {}\r\n\r\n{}", method,
@@ -127,7 +127,7 @@ class EtcdStore final : public Store {
     return result;
   }
 
-  std::vector<base::Address> servers_;
+  std::vector<net::Address> servers_;
   std::atomic<std::size_t> current_ = 0;
   std::string prefix_;
 };

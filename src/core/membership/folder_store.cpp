@@ -9,8 +9,8 @@
 
 #include "base/error.hpp"
 #include "membership/stores.hpp"
+#include "net/handshake.hpp"
 #include "transport/descriptor.hpp"
-#include "transport/handshake.hpp"
 
 namespace tutti::membership {
 namespace {
@@ -29,7 +29,7 @@ class FolderStore final : public Store {
   }
 
   std::string propose(const std::string& key, const std::string& value) override {
-    const std::filesystem::path draft = path_ / ("draft-" + transport::make_token().substr(0, 16));
+    const std::filesystem::path draft = path_ / ("draft-" + net::make_token().substr(0, 16));
     try {
       write(draft, value);
       if (link(draft.c_str(), file_of(key).c_str()) != 0 && errno != EEXIST) fail("link", file_of(key));

@@ -48,8 +48,8 @@
 #include "membership/presence.hpp"
 #include "membership/roll_call.hpp"
 #include "membership/stores.hpp"
+#include "net/handshake.hpp"
 #include "session/world.hpp"
-#include "transport/handshake.hpp"
 #include "transport/tcp_connections.hpp"
 #include "transport/tcp_job.hpp"
 
@@ -102,7 +102,7 @@ Seconds collective_timeout(const MembershipOptions& options) {
 /// A process with a different secret or different library options could never join, but its entry would spoil
 /// every generation. Two bytes of the key catch a wrong secret, and reveal too little to guess it.
 std::string complete_identity(const std::string& identity, const base::NetworkOptions& network) {
-  const auto key = transport::Credentials::create(network).key;
+  const auto key = net::Credentials::create(network).key;
   const std::string secret =
       key ? fmt::format("with the fingerprint {:02x}{:02x}", std::to_integer<unsigned>(key->bytes[0]),
                         std::to_integer<unsigned>(key->bytes[1]))
@@ -291,7 +291,7 @@ class Membership::Impl {
   }
 
   std::vector<Liveness> probe(const std::vector<Entry>& entries) const {
-    std::vector<transport::Contact> contacts;
+    std::vector<net::Contact> contacts;
     for (const Entry& entry : entries) contacts.push_back(entry.contact);
     return presence_.probe(contacts, network_.host_timeout / 20);
   }
@@ -561,7 +561,7 @@ class Membership::Impl {
   const Seconds timeout_;  ///< of collectives
   std::string identity_;
   const membership::Rules rules_;
-  const std::string name_ = transport::make_token().substr(0, 16);
+  const std::string name_ = net::make_token().substr(0, 16);
   const base::Log log_{base::Level::warning,
                        fmt::format("{}, pid {}", base::host_name(), base::process_id())};
   const base::SteadyClock clock_;

@@ -3,13 +3,13 @@
 #include <cerrno>
 #include <list>
 
-#include "transport/poller.hpp"
+#include "net/poller.hpp"
 
 namespace tutti::membership {
 
 Presence::Presence(const std::string& common_host, const base::NetworkOptions& options)
-    : listener_(contact_.listen(common_host.empty() ? "" : transport::outside_address_towards(common_host),
-                                options)) {}
+    : listener_(
+          contact_.listen(common_host.empty() ? "" : net::outside_address_towards(common_host), options)) {}
 
 bool Presence::discard_probes() {
   bool was_probed = false;
@@ -20,27 +20,27 @@ bool Presence::discard_probes() {
   return was_probed;
 }
 
-std::vector<Liveness> Presence::probe(std::span<const transport::Contact> others, Seconds timeout) const {
+std::vector<Liveness> Presence::probe(std::span<const net::Contact> others, Seconds timeout) const {
   struct Attempt {
     std::size_t process;
-    base::Socket socket;
+    net::Socket socket;
   };
 
   std::vector<Liveness> results(others.size(), Liveness::unreachable);
   std::list<Attempt> attempts;
   for (std::size_t i = 0; i < others.size(); ++i) {
-    for (const base::Address& address : others[i].addresses_for(contact_)) {
+    for (const net::Address& address : others[i].addresses_for(contact_)) {
       // Hosts can have the same address on a private network, such as Docker's. It would lead to this
       // one.
-      if (others[i].stack != contact_.stack && base::source_address_towards(address.host) == address.host)
+      if (others[i].stack != contact_.stack && net::source_address_towards(address.host) == address.host)
         continue;
       try {
-        attempts.push_back({i, base::Socket::start_connect(address)});
+        attempts.push_back({i, net::Socket::start_connect(address)});
       } catch (const Error&) {  // NOLINT(bugprone-empty-catch): it stays unreachable at this address
       }
     }
   }
-  transport::Poller poller;
+  net::Poller poller;
   for (const Seconds deadline = poller.now() + timeout; !attempts.empty() && poller.now() < deadline;) {
     std::erase_if(attempts, [&](const Attempt& attempt) {
       const std::optional<int> error = attempt.socket.connect_result();

@@ -5,8 +5,8 @@
 #include <string>
 #include <vector>
 
-#include "transport/addresses.hpp"
-#include "transport/stream.hpp"
+#include "net/addresses.hpp"
+#include "net/stream.hpp"
 
 namespace tutti::membership {
 
@@ -26,18 +26,18 @@ class Presence {
   /// `common_host` selects the network, as in JoinOptions. Throws InvalidArgument and SystemError.
   Presence(const std::string& common_host, const base::NetworkOptions& options);
 
-  const transport::Contact& contact() const { return contact_; }
+  const net::Contact& contact() const { return contact_; }
 
   /// Closes the connections of probes, which would otherwise fill the listen backlog. Returns whether
   /// there were any.
   bool discard_probes();
 
   /// Probes other processes, all at once, for at most `timeout`. Thread-safe.
-  std::vector<Liveness> probe(std::span<const transport::Contact> others, Seconds timeout) const;
+  std::vector<Liveness> probe(std::span<const net::Contact> others, Seconds timeout) const;
 
  private:
-  transport::Contact contact_ = transport::Contact::of_this_process();
-  transport::Stream listener_;  ///< a Stream, so that a forked child does not keep the port open
+  net::Contact contact_ = net::Contact::of_this_process();
+  net::Stream listener_;  ///< a Stream, so that a forked child does not keep the port open
 };
 
 }  // namespace tutti::membership

@@ -112,7 +112,7 @@ std::string Entry::encode() const {
 Entry Entry::decode(const std::string& encoded) {
   return decode_fields(encoded, [](const Json& fields) {
     return Entry{.name = fields.at("name").get<std::string>(),
-                 .contact = transport::Contact::decode(fields.at("contact").get<std::string>()),
+                 .contact = net::Contact::decode(fields.at("contact").get<std::string>()),
                  .step = fields.at("step").get<std::uint64_t>(),
                  .roll_call = Seconds(fields.at("roll call").get<double>()),
                  .grace = Seconds(fields.at("grace").get<double>()),

@@ -7,7 +7,7 @@
 #include <vector>
 
 #include "base/clock.hpp"
-#include "transport/addresses.hpp"
+#include "net/addresses.hpp"
 #include "tutti/types.hpp"
 
 /// What processes write to the store in a roll call, and how it is decided. Nothing here communicates or
@@ -17,7 +17,7 @@ namespace tutti::membership {
 /// The answer of one process.
 struct Entry {
   std::string name;  ///< random, and the same in all generations
-  transport::Contact contact = {};
+  net::Contact contact = {};
   std::uint64_t step = 0;
   Seconds roll_call{0};  ///< the roll call timeout that it requests; the longest one applies
   /// How long it asks to wait for a rank that can be reached, and so may only be in a long step or an

@@ -115,7 +115,7 @@ class Client::Link {
   void connect(Seconds timeout) {
     base::require(join_request_.contains("identity"), "join the registry at {} before you pull or push",
                   options_.address.text());
-    base::Socket socket = base::Socket::connect(options_.address, timeout);
+    net::Socket socket = net::Socket::connect(options_.address, timeout);
     std::unique_ptr<Connection> connection = connect_to_registry(std::move(socket), key_);
     connection->socket().set_timeout(options_.timeout);
     send(*connection, join_request_);

@@ -8,13 +8,13 @@
 
 #include "base/clock.hpp"
 #include "base/non_copyable.hpp"
-#include "base/socket.hpp"
+#include "net/socket.hpp"
 #include "registry/state.hpp"
 
 namespace tutti::registry {
 
 struct ClientOptions {
-  base::Address address;
+  net::Address address;
   std::string secret_file = {};  ///< the same file as the registry has; empty if it has none
   std::string name = {};         ///< for the registry's log; empty: host name and process id
   /// Longest time without any data from the registry, and longest time to reach it again.

@@ -33,7 +33,7 @@ constexpr std::size_t max_bytes = 64 << 10;
 
 }  // namespace
 
-std::unique_ptr<Connection> connect_to_registry(base::Socket socket, const std::optional<PreSharedKey>& key) {
+std::unique_ptr<Connection> connect_to_registry(net::Socket socket, const std::optional<PreSharedKey>& key) {
   if (key) return connect_tls(std::move(socket), *key);
   if (!socket.on_loopback())
     base::fail<HandshakeError>(
@@ -54,12 +54,12 @@ std::unique_ptr<Connection> connect_to_registry(base::Socket socket, const std::
   return std::make_unique<Connection>(std::move(socket));
 }
 
-std::unique_ptr<Connection> accept_client(base::Socket socket, const std::optional<PreSharedKey>& key) {
+std::unique_ptr<Connection> accept_client(net::Socket socket, const std::optional<PreSharedKey>& key) {
   Preamble preamble{};
   const auto received = std::as_writable_bytes(std::span(preamble));
   socket.receive(received);
   const std::string_view text(preamble.data(), preamble.size());
-  if (text[0] == base::tls_first_byte) {
+  if (text[0] == net::tls_first_byte) {
     if (key) return accept_tls(std::move(socket), *key, received);
     socket.send_last(bytes_of(unencrypted_preamble));
     throw HandshakeError("the client uses a secret, but this registry has none: start it with --secret-file");

@@ -12,8 +12,8 @@
 
 #include "base/json.hpp"
 #include "base/non_copyable.hpp"
-#include "base/socket.hpp"
-#include "base/tls.hpp"
+#include "net/socket.hpp"
+#include "net/tls.hpp"
 
 namespace tutti::registry {
 
@@ -24,7 +24,7 @@ class HandshakeError : public InvalidArgument {
   using InvalidArgument::InvalidArgument;
 };
 
-using base::PreSharedKey;
+using net::PreSharedKey;
 
 /// The first bytes that both ends of an unencrypted connection send, the client before the registry.
 inline constexpr std::string_view unencrypted_preamble = "TUTTIREG";
@@ -33,7 +33,7 @@ inline constexpr std::string_view unencrypted_preamble = "TUTTIREG";
 /// connections inside one machine only; `TlsConnection` encrypts them. Throws what `Socket` throws.
 class Connection : private base::NonCopyable {
  public:
-  explicit Connection(base::Socket socket) : socket_(std::move(socket)) {}
+  explicit Connection(net::Socket socket) : socket_(std::move(socket)) {}
 
   virtual ~Connection() = default;
 
@@ -45,29 +45,29 @@ class Connection : private base::NonCopyable {
   /// Waits until data or the end of the connection arrives, without a timeout.
   virtual void wait() { socket_.wait(); }
 
-  base::Socket& socket() { return socket_; }
+  net::Socket& socket() { return socket_; }
 
  private:
-  base::Socket socket_;
+  net::Socket socket_;
 };
 
 /// Begins the connection of a client whose socket has just connected. With a key it uses TLS. Without one,
 /// the registry must run on this machine. Throws HandshakeError if the registry does not accept the client.
-std::unique_ptr<Connection> connect_to_registry(base::Socket socket, const std::optional<PreSharedKey>& key);
+std::unique_ptr<Connection> connect_to_registry(net::Socket socket, const std::optional<PreSharedKey>& key);
 
 /// Begins the connection of a registry to a client that has just connected. With a key it accepts TLS only.
 /// If it refuses the client, it sends the reason and throws HandshakeError.
-std::unique_ptr<Connection> accept_client(base::Socket socket, const std::optional<PreSharedKey>& key);
+std::unique_ptr<Connection> accept_client(net::Socket socket, const std::optional<PreSharedKey>& key);
 
 // With TLS, a message that was altered, repeated, left out or inserted on its way ends the connection with
-// PeerLostError. See base/tls.hpp.
+// PeerLostError. See net/tls.hpp.
 
 /// Begins TLS as the client. Throws HandshakeError if the registry does not have the same key.
-std::unique_ptr<Connection> connect_tls(base::Socket socket, const PreSharedKey& key);
+std::unique_ptr<Connection> connect_tls(net::Socket socket, const PreSharedKey& key);
 
 /// Begins TLS as the registry. `received` are the first bytes of the client, already taken from the socket.
 /// Throws HandshakeError if the client does not have the same key.
-std::unique_ptr<Connection> accept_tls(base::Socket socket, const PreSharedKey& key,
+std::unique_ptr<Connection> accept_tls(net::Socket socket, const PreSharedKey& key,
                                        std::span<const std::byte> received);
 
 /// The messages between clients and their registry: JSON objects, some of them followed by parameters (fp32).

@@ -116,7 +116,7 @@ Server::Server(Registry& registry, const ServerOptions& options)
     : registry_(registry),
       options_(options),
       key_(read_key(options)),
-      listener_(base::Socket::listen(options.address)),
+      listener_(net::Socket::listen(options.address)),
       address_(listener_.local()) {
   base::require(
       key_ || listener_.on_loopback(), "other machines can reach {}, so a secret is needed: {}",
@@ -136,10 +136,10 @@ Server::~Server() {
 void Server::accept_clients() {
   while (true) {
     try {
-      base::Socket socket = listener_.accept();
+      net::Socket socket = listener_.accept();
       join_threads(true);
       start_thread(std::move(socket));
-    } catch (const base::Interrupted&) {
+    } catch (const net::Interrupted&) {
       break;
     } catch (const std::exception& error) {
       // The process has no descriptor or thread left. That may change when a client leaves.
@@ -150,7 +150,7 @@ void Server::accept_clients() {
   join_threads(false);
 }
 
-void Server::start_thread(base::Socket socket) {
+void Server::start_thread(net::Socket socket) {
   if (threads_.size() >= options_.max_connections)
     return registry_.log_refusal(socket.peer(),
                                  fmt::format("all {} connections are in use", threads_.size()));
@@ -174,7 +174,7 @@ void Server::join_threads(bool only_finished) {
   });
 }
 
-void Server::serve(base::Socket socket) {
+void Server::serve(net::Socket socket) {
   constexpr Seconds handshake_timeout{10};
   const std::string peer = socket.peer();
   std::optional<RequestHandler> handler;
@@ -184,10 +184,10 @@ void Server::serve(base::Socket socket) {
     socket.set_timeout(options_.timeout);
     socket.set_total_timeout(handshake_timeout);
     std::unique_ptr<Connection> connection = accept_client(std::move(socket), key_);
-    connection->socket().set_total_timeout(base::Socket::forever);
+    connection->socket().set_total_timeout(net::Socket::forever);
     handler.emplace(registry_, std::move(connection));
     return handler->run();
-  } catch (const base::Interrupted&) {
+  } catch (const net::Interrupted&) {
     return;
   } catch (const Message::Error&) {
     reason = fmt::format("{} sent a message with missing or wrong fields", peer);

@@ -8,7 +8,7 @@
 #include <thread>
 
 #include "base/non_copyable.hpp"
-#include "base/socket.hpp"
+#include "net/socket.hpp"
 #include "registry/connection.hpp"
 #include "registry/registry.hpp"
 
@@ -16,7 +16,7 @@ namespace tutti::registry {
 
 struct ServerOptions {
   /// Port 0 selects a free port. Host "*" listens on all addresses of this machine.
-  base::Address address{"127.0.0.1", 0};
+  net::Address address{"127.0.0.1", 0};
   /// A file with the secret that clients must have. It may be empty if `address` is a loopback address.
   std::string secret_file = {};
   /// Longest pause inside a message before the client counts as lost. Between messages there is no limit.
@@ -35,7 +35,7 @@ class Server : private base::NonCopyable {
   ~Server();
 
   /// Returns the address on which the server listens, in numeric form.
-  const base::Address& address() const { return address_; }
+  const net::Address& address() const { return address_; }
 
  private:
   struct ClientThread {
@@ -44,16 +44,16 @@ class Server : private base::NonCopyable {
   };
 
   void accept_clients();
-  void start_thread(base::Socket socket);
-  void serve(base::Socket socket);
+  void start_thread(net::Socket socket);
+  void serve(net::Socket socket);
   void join_threads(bool only_finished);
 
   Registry& registry_;
   const ServerOptions options_;
   const std::optional<PreSharedKey> key_;
-  base::Interrupt interrupt_;
-  base::Socket listener_;
-  base::Address address_;
+  net::Interrupt interrupt_;
+  net::Socket listener_;
+  net::Address address_;
   std::list<ClientThread> threads_;  ///< used by the accepting thread only
   std::thread accepting_;
 };

@@ -9,7 +9,7 @@
 namespace tutti::registry {
 namespace {
 
-using base::Tls;
+using net::Tls;
 
 constexpr std::size_t max_write = 128 << 10;  ///< bytes encrypted before they are sent
 
@@ -17,7 +17,7 @@ constexpr std::size_t max_write = 128 << 10;  ///< bytes encrypted before they a
 class TlsConnection final : public Connection {
  public:
   /// Makes the handshake. `received` are bytes that were already taken from the socket.
-  TlsConnection(base::Socket socket, const PreSharedKey& key, Tls::Role role,
+  TlsConnection(net::Socket socket, const PreSharedKey& key, Tls::Role role,
                 std::span<const std::byte> received)
       : Connection(std::move(socket)),
         role_(role),
@@ -56,7 +56,7 @@ class TlsConnection final : public Connection {
         if (result > 0) return result;
         tls_.add_input(std::span(buffer_).first(socket().receive_some(buffer_)));
       }
-    } catch (const base::TlsError& error) {
+    } catch (const net::TlsError& error) {
       fail(error);
     }
   }
@@ -67,8 +67,8 @@ class TlsConnection final : public Connection {
   }
 
   /// Tells the other end that the connection failed, and throws.
-  [[noreturn]] void fail(const base::TlsError& error) {
-    using Cause = base::TlsError::Cause;
+  [[noreturn]] void fail(const net::TlsError& error) {
+    using Cause = net::TlsError::Cause;
     const std::string_view answer(reinterpret_cast<const char*>(buffer_.data()), unencrypted_preamble.size());
     const bool unencrypted = answer == unencrypted_preamble;
     const std::string& peer = socket().peer();
@@ -111,12 +111,12 @@ class TlsConnection final : public Connection {
 
 }  // namespace
 
-std::unique_ptr<Connection> connect_tls(base::Socket socket, const PreSharedKey& key) {
+std::unique_ptr<Connection> connect_tls(net::Socket socket, const PreSharedKey& key) {
   return std::make_unique<TlsConnection>(std::move(socket), key, Tls::Role::client,
                                          std::span<const std::byte>());
 }
 
-std::unique_ptr<Connection> accept_tls(base::Socket socket, const PreSharedKey& key,
+std::unique_ptr<Connection> accept_tls(net::Socket socket, const PreSharedKey& key,
                                        std::span<const std::byte> received) {
   return std::make_unique<TlsConnection>(std::move(socket), key, Tls::Role::server, received);
 }

@@ -16,8 +16,8 @@ namespace {
 
 using base::Trace;
 using base::TraceBatch;
-using transport::Poller;
-using transport::Stream;
+using net::Poller;
+using net::Stream;
 
 constexpr Seconds write_interval{0.1};
 constexpr Seconds flush_limit{2};
@@ -84,14 +84,14 @@ TraceWriter::TraceWriter(TraceIdentity identity, base::TraceProcess process, Ran
                          base::Log log)
     : identity_(std::move(identity)),
       log_(std::move(log)),
-      credentials_(transport::Credentials::create(base::NetworkOptions::from_environment(false))),
+      credentials_(net::Credentials::create(base::NetworkOptions::from_environment(false))),
       trace_(process, rank, offset) {}
 
-void TraceWriter::use_collector(std::vector<base::Address> addresses, const std::string& token,
+void TraceWriter::use_collector(std::vector<net::Address> addresses, const std::string& token,
                                 Seconds their_offset, Seconds limit) {
-  transport::Credentials theirs = credentials_;
+  net::Credentials theirs = credentials_;
   theirs.token = token;
-  transport::Dial dial(std::move(addresses), theirs, {.purpose = transport::Purpose::trace});
+  net::Dial dial(std::move(addresses), theirs, {.purpose = net::Purpose::trace});
   Poller poller;
   const Seconds deadline = poller.now() + limit;
   // The first round of pings is complete before any event is recorded.
@@ -120,7 +120,7 @@ void TraceWriter::start() {
   std::thread([this] { run(); }).detach();
 }
 
-std::shared_ptr<void> TraceWriter::listen(base::Socket socket) {
+std::shared_ptr<void> TraceWriter::listen(net::Socket socket) {
   const std::scoped_lock lock(mutex_);
   const auto listener = listeners_.emplace(listeners_.end(), std::move(socket), credentials_, log_);
   wake_.raise();
@@ -195,8 +195,8 @@ void TraceWriter::run() {
 
 void TraceWriter::serve(Poller& poller) {
   std::unique_lock lock(mutex_);
-  for (transport::Listener& listener : listeners_) {
-    for (transport::Caller& caller : listener.advance(poller)) {
+  for (net::Listener& listener : listeners_) {
+    for (net::Caller& caller : listener.advance(poller)) {
       listener.welcome(*caller.stream);
       senders_.push_back(std::move(caller.stream));
     }

@@ -14,11 +14,11 @@
 #include "base/fork.hpp"
 #include "base/log.hpp"
 #include "base/non_copyable.hpp"
-#include "base/socket.hpp"
 #include "base/trace.hpp"
+#include "net/handshake.hpp"
+#include "net/socket.hpp"
 #include "session/clock_offset.hpp"
 #include "session/trace_file.hpp"
-#include "transport/handshake.hpp"
 
 namespace tutti::tracing {
 
@@ -48,7 +48,7 @@ class TraceWriter : private base::NonCopyable {
 
   /// Connects to a collector, and aligns the clock. `their_offset` is its Trace::offset(). Logs a warning if
   /// that fails.
-  void use_collector(std::vector<base::Address> addresses, const std::string& token, Seconds their_offset,
+  void use_collector(std::vector<net::Address> addresses, const std::string& token, Seconds their_offset,
                      Seconds limit);
   void start();
 
@@ -62,7 +62,7 @@ class TraceWriter : private base::NonCopyable {
   const std::string& token() const { return credentials_.token; }
 
   /// Accepts processes at this socket, as long as the result exists.
-  [[nodiscard]] std::shared_ptr<void> listen(base::Socket socket);
+  [[nodiscard]] std::shared_ptr<void> listen(net::Socket socket);
 
   /// Records the end of a group or of the process, unless this process would have to open the file only for
   /// that. Long after the collector has exited, the file may belong to another run.
@@ -75,7 +75,7 @@ class TraceWriter : private base::NonCopyable {
  private:
   /// The connection to the collector.
   struct Upstream {
-    std::unique_ptr<transport::Stream> stream;
+    std::unique_ptr<net::Stream> stream;
     ClockOffset clock;
     bool awaits_answer = false;
     base::TraceBatch unanswered = {};  ///< empty if the request is a ping
@@ -87,9 +87,9 @@ class TraceWriter : private base::NonCopyable {
   };
 
   [[noreturn]] void run();
-  void serve(transport::Poller& poller);
+  void serve(net::Poller& poller);
   /// Reads the answer to the last request, or notices that the collector is gone.
-  void receive_answer(transport::Poller& poller);
+  void receive_answer(net::Poller& poller);
   bool is_ping_due(Seconds now) const;
   void send_request(base::TraceBatch batch);
   void pass_on(base::TraceBatch batch);
@@ -99,20 +99,20 @@ class TraceWriter : private base::NonCopyable {
   const base::OwningProcess process_;
   const TraceIdentity identity_;
   const base::Log log_;
-  const transport::Credentials credentials_;
+  const net::Credentials credentials_;
   base::Trace trace_;
-  base::Interrupt wake_;
+  net::Interrupt wake_;
 
   // Only the thread uses these, after start().
   std::unique_ptr<TraceFile> file_;
   std::optional<Upstream> upstream_;
-  std::list<std::unique_ptr<transport::Stream>> senders_;
-  std::vector<transport::Stream*> unanswered_senders_;
+  std::list<std::unique_ptr<net::Stream>> senders_;
+  std::vector<net::Stream*> unanswered_senders_;
   bool is_stopped_ = false;
   std::atomic<bool> is_out_of_time_ = false;  ///< set at exit, to give up a collector that does not answer
 
   std::mutex mutex_;  ///< guards the members below
-  std::list<transport::Listener> listeners_;
+  std::list<net::Listener> listeners_;
   std::uint64_t requested_flushes_ = 0;
   std::uint64_t completed_flushes_ = 0;
   bool has_senders_ = false;

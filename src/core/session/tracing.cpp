@@ -14,14 +14,14 @@
 #include "base/host.hpp"
 #include "base/json.hpp"
 #include "base/random.hpp"
+#include "net/addresses.hpp"
 #include "session/trace_writer.hpp"
-#include "transport/addresses.hpp"
 
 namespace tutti::tracing {
 namespace {
 
 using base::Trace;
-using transport::Contact;
+using net::Contact;
 
 std::atomic<TraceWriter*> writer_of_process = nullptr;
 /// Held while a writer is created, but never during a collective.
@@ -51,7 +51,7 @@ double seconds_since_1970() {
 }
 
 std::uint64_t random_id() {
-  return transport::trace_id(std::hash<std::string>()(transport::make_token()));
+  return transport::trace_id(std::hash<std::string>()(net::make_token()));
 }
 
 /// Returns the rank by which the trace names this process. If the group is only a part of the launcher's job,

@@ -51,7 +51,7 @@ class RegistryLink {
     const std::string address = open_registry();
     collectives::agreed(run.world, [&] {
       if (!policy.ranks_are_clients && run.world.rank() != 0) return;
-      client_.emplace(registry::ClientOptions{.address = base::Address::parse(address),
+      client_.emplace(registry::ClientOptions{.address = net::Address::parse(address),
                                               .secret_file = policy.secret_file,
                                               .awaits_restart = !policy.registry.empty()});
       registry::Identity identity = run.options.registry_identity;

@@ -1,5 +1,5 @@
-tutti_layer(transport SOURCES addresses.cpp connector.cpp descriptor.cpp emulated_link.cpp handshake.cpp job.cpp rendezvous.cpp mixed_transport.cpp
-                              mpi_module.cpp network.cpp pipe.cpp process_watch.cpp setup_collectives.cpp shared_memory.cpp store.cpp stream.cpp
+tutti_layer(transport SOURCES connector.cpp descriptor.cpp emulated_link.cpp job.cpp rendezvous.cpp mixed_transport.cpp
+                              mpi_module.cpp network.cpp pipe.cpp process_watch.cpp setup_collectives.cpp shared_memory.cpp store.cpp
                               tcp_connections.cpp tcp_job.cpp tcp_transport.cpp traced_transport.cpp
             LIBRARIES ${CMAKE_DL_LIBS})
 

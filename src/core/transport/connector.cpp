@@ -20,7 +20,7 @@ constexpr Seconds silence_before_warning{6};
 
 }  // namespace
 
-Connector::Connector(AddressBook book, base::NetworkOptions options, base::Log log)
+Connector::Connector(net::AddressBook book, base::NetworkOptions options, base::Log log)
     : rank_(book.rank),
       contacts_(std::move(book.contacts)),
       credentials_(std::move(book.credentials)),
@@ -42,12 +42,12 @@ void Connector::wake() const {
   wake_.raise();
 }
 
-Connector::Client* Connector::client_for(Purpose purpose) const {
+Connector::Client* Connector::client_for(net::Purpose purpose) const {
   const auto index = static_cast<std::size_t>(purpose);
   return index < clients_.size() ? clients_[index] : nullptr;
 }
 
-void Connector::set_client(Purpose purpose, Client* client) {
+void Connector::set_client(net::Purpose purpose, Client* client) {
   clients_.at(static_cast<std::size_t>(purpose)) = client;
   for (Outgoing& outgoing : outgoing_)
     outgoing.is_done = outgoing.is_done || outgoing.hello.purpose == purpose;
@@ -56,7 +56,7 @@ void Connector::set_client(Purpose purpose, Client* client) {
   wake();
 }
 
-Connector::Outgoing* Connector::find(Purpose purpose, Rank peer, std::uint8_t lane) {
+Connector::Outgoing* Connector::find(net::Purpose purpose, Rank peer, std::uint8_t lane) {
   const auto found = std::ranges::find_if(outgoing_, [&](const Outgoing& outgoing) {
     return !outgoing.is_done && outgoing.hello.purpose == purpose && outgoing.hello.to == peer &&
            outgoing.hello.lane == lane;
@@ -64,7 +64,7 @@ Connector::Outgoing* Connector::find(Purpose purpose, Rank peer, std::uint8_t la
   return found == outgoing_.end() ? nullptr : &*found;
 }
 
-void Connector::connect(Purpose purpose, Rank peer, std::uint8_t lane, Seconds delay) {
+void Connector::connect(net::Purpose purpose, Rank peer, std::uint8_t lane, Seconds delay) {
   const Seconds start_time = base::SteadyClock().now() + delay;
   if (Outgoing* const known = find(purpose, peer, lane))
     known->start_time = std::min(known->start_time, start_time);
@@ -73,7 +73,7 @@ void Connector::connect(Purpose purpose, Rank peer, std::uint8_t lane, Seconds d
   wake();
 }
 
-void Connector::cancel(Purpose purpose, Rank peer) {
+void Connector::cancel(net::Purpose purpose, Rank peer) {
   for (Outgoing& outgoing : outgoing_)
     outgoing.is_done = outgoing.is_done || (outgoing.hello.purpose == purpose && outgoing.hello.to == peer);
 }
@@ -83,7 +83,7 @@ void Connector::run() {
   sigset_t all{};
   sigfillset(&all);
   pthread_sigmask(SIG_BLOCK, &all, nullptr);
-  for (Poller poller;; poller.wait()) {
+  for (net::Poller poller;; poller.wait()) {
     const std::scoped_lock lock(mutex_);
     if (is_stopping_) return;
     wake_.reset();
@@ -97,8 +97,8 @@ void Connector::run() {
   }
 }
 
-void Connector::run_once(Poller& poller) {
-  for (Caller& caller : listener_->advance(poller)) admit(std::move(caller));
+void Connector::run_once(net::Poller& poller) {
+  for (net::Caller& caller : listener_->advance(poller)) admit(std::move(caller));
   for (Outgoing& outgoing : outgoing_) advance(outgoing, poller);
   for (Client* const client : clients_) {
     if (client != nullptr) client->serve(poller);
@@ -106,7 +106,7 @@ void Connector::run_once(Poller& poller) {
   std::erase_if(outgoing_, [](const Outgoing& outgoing) { return outgoing.is_done; });
 }
 
-void Connector::admit(Caller caller) {
+void Connector::admit(net::Caller caller) {
   const auto [peer, to, group_size, purpose, lane] = caller.hello;
   Client* const client = client_for(purpose);
   const bool is_member = peer >= 0 && peer < size() && peer != rank_ && to == rank_ && group_size == size();
@@ -120,17 +120,17 @@ void Connector::admit(Caller caller) {
   client->connected(peer, lane, std::move(caller.stream), false);
 }
 
-void Connector::advance(Outgoing& outgoing, Poller& poller) {
+void Connector::advance(Outgoing& outgoing, net::Poller& poller) {
   if (outgoing.is_done) return;
   if (poller.now() < outgoing.start_time) return poller.wake_at(outgoing.start_time);
-  const Hello& hello = outgoing.hello;
+  const net::Hello& hello = outgoing.hello;
   Client& client = *client_for(hello.purpose);
   if (!outgoing.dial) {
     outgoing.dial.emplace(addresses_of(hello.to), credentials_, hello);
     outgoing.last_answer = poller.now();
   }
-  Dial& dial = *outgoing.dial;
-  if (std::unique_ptr<Stream> stream = dial.advance(poller)) {
+  net::Dial& dial = *outgoing.dial;
+  if (std::unique_ptr<net::Stream> stream = dial.advance(poller)) {
     outgoing.is_done = true;
     return client.connected(hello.to, hello.lane, std::move(stream), true);
   }
@@ -138,17 +138,17 @@ void Connector::advance(Outgoing& outgoing, Poller& poller) {
     client.is_failing(hello.to, hello.lane, dial.failure());
   if (outgoing.is_done || !has_failed(outgoing, poller)) return;
   outgoing.is_done = true;
-  client.unreachable(hello.to, hello.lane, dial.has_greeted() ? Dial::Failure::silent : dial.failure(),
+  client.unreachable(hello.to, hello.lane, dial.has_greeted() ? net::Dial::Failure::silent : dial.failure(),
                      dial.problem());
 }
 
 /// Returns whether to stop retrying.
-bool Connector::has_failed(Outgoing& outgoing, Poller& poller) {
-  const Dial& dial = *outgoing.dial;
+bool Connector::has_failed(Outgoing& outgoing, net::Poller& poller) {
+  const net::Dial& dial = *outgoing.dial;
   const Seconds now = poller.now();
   poller.wake_at(now + Seconds(1));
   const bool has_failed_again = std::exchange(outgoing.failures, dial.failures()) != dial.failures();
-  const bool is_silent = dial.failure() == Dial::Failure::silent;
+  const bool is_silent = dial.failure() == net::Dial::Failure::silent;
   if (dial.is_acknowledged() || (has_failed_again && !is_silent)) outgoing.last_answer = now;
   if (now - outgoing.last_answer > silence_before_warning && !std::exchange(outgoing.is_logged, true))
     log_(base::Level::warning,
@@ -164,7 +164,7 @@ bool Connector::has_failed(Outgoing& outgoing, Poller& poller) {
   if (is_silent) return dial.attempt_began() - outgoing.last_answer > options_.host_timeout;
   if (!outgoing.refused_since) outgoing.refused_since = now;
   constexpr std::size_t min_attempts = 3;
-  const Seconds timeout = dial.failure() == Dial::Failure::hung_up ? hang_up_timeout : refusal_timeout;
+  const Seconds timeout = dial.failure() == net::Dial::Failure::hung_up ? hang_up_timeout : refusal_timeout;
   return dial.has_tried_all() && dial.failures() >= min_attempts && now - *outgoing.refused_since > timeout;
 }
 

@@ -13,9 +13,9 @@
 #include "base/log.hpp"
 #include "base/non_copyable.hpp"
 #include "base/options.hpp"
-#include "base/socket.hpp"
-#include "transport/handshake.hpp"
-#include "transport/rendezvous.hpp"
+#include "net/address_book.hpp"
+#include "net/handshake.hpp"
+#include "net/socket.hpp"
 
 namespace tutti::transport {
 
@@ -38,18 +38,18 @@ class Connector : private base::NonCopyable {
     /// Whether a connection from this peer is welcome. It is not if there is one already.
     virtual bool accepts(Rank peer, std::uint8_t lane) const = 0;
     /// Takes a new connection. `is_outgoing` is true if this process opened it.
-    virtual void connected(Rank peer, std::uint8_t lane, std::unique_ptr<Stream> stream,
+    virtual void connected(Rank peer, std::uint8_t lane, std::unique_ptr<net::Stream> stream,
                            bool is_outgoing) = 0;
     /// Each address of the peer has failed once. The attempts go on.
-    virtual void is_failing(Rank peer, std::uint8_t lane, Dial::Failure failure) = 0;
+    virtual void is_failing(Rank peer, std::uint8_t lane, net::Dial::Failure failure) = 0;
     /// The attempts have ended. A silent host has had the host timeout, and others a few seconds.
-    virtual void unreachable(Rank peer, std::uint8_t lane, Dial::Failure failure,
+    virtual void unreachable(Rank peer, std::uint8_t lane, net::Dial::Failure failure,
                              const std::string& problem) = 0;
     /// Called in each iteration of the event loop.
-    virtual void serve(Poller& poller) = 0;
+    virtual void serve(net::Poller& poller) = 0;
   };
 
-  Connector(AddressBook book, base::NetworkOptions options, base::Log log);
+  Connector(net::AddressBook book, base::NetworkOptions options, base::Log log);
   /// Do not hold mutex().
   ~Connector();
 
@@ -60,7 +60,7 @@ class Connector : private base::NonCopyable {
 
   Rank size() const { return static_cast<Rank>(contacts_.size()); }
 
-  const Contact& contact(Rank peer) const { return contacts_[static_cast<std::size_t>(peer)]; }
+  const net::Contact& contact(Rank peer) const { return contacts_[static_cast<std::size_t>(peer)]; }
 
   const base::NetworkOptions& options() const { return options_; }
 
@@ -71,25 +71,25 @@ class Connector : private base::NonCopyable {
   /// Whether the connections to a peer stay inside this kernel, where no packet is lost.
   bool is_local(Rank peer) const { return contact(peer).stack == contact(rank_).stack; }
 
-  std::vector<base::Address> addresses_of(Rank peer) const {
+  std::vector<net::Address> addresses_of(Rank peer) const {
     return contact(peer).addresses_for(contact(rank_));
   }
 
   /// Sets the owner of the connections with a purpose. Null cancels outgoing ones and refuses incoming ones.
-  void set_client(Purpose purpose, Client* client);
+  void set_client(net::Purpose purpose, Client* client);
   /// Connects to a peer after `delay`, unless it connects first. A second request can only shorten the delay.
-  void connect(Purpose purpose, Rank peer, std::uint8_t lane, Seconds delay = Seconds(0));
+  void connect(net::Purpose purpose, Rank peer, std::uint8_t lane, Seconds delay = Seconds(0));
   /// Stops trying to connect to a peer.
-  void cancel(Purpose purpose, Rank peer);
+  void cancel(net::Purpose purpose, Rank peer);
   /// Wakes the event loop.
   void wake() const;
 
  private:
   struct Outgoing {
-    Hello hello;
+    net::Hello hello;
     Seconds start_time;
-    std::optional<Dial> dial = {};  ///< empty before `start_time`
-    Seconds last_answer{0};         ///< when the host was last known to be there
+    std::optional<net::Dial> dial = {};  ///< empty before `start_time`
+    Seconds last_answer{0};              ///< when the host was last known to be there
     std::optional<Seconds> refused_since = {};
     std::size_t failures = 0;  ///< Dial::failures() at the last check
     bool is_reported = false;  ///< whether Client::is_failing() was called
@@ -97,23 +97,23 @@ class Connector : private base::NonCopyable {
     bool is_done = false;  ///< erased later, since clients may cancel while the thread iterates
   };
 
-  Client* client_for(Purpose purpose) const;
-  Outgoing* find(Purpose purpose, Rank peer, std::uint8_t lane);
+  Client* client_for(net::Purpose purpose) const;
+  Outgoing* find(net::Purpose purpose, Rank peer, std::uint8_t lane);
   void run();
-  void run_once(Poller& poller);
-  void admit(Caller caller);
-  void advance(Outgoing& outgoing, Poller& poller);
-  bool has_failed(Outgoing& outgoing, Poller& poller);
+  void run_once(net::Poller& poller);
+  void admit(net::Caller caller);
+  void advance(Outgoing& outgoing, net::Poller& poller);
+  bool has_failed(Outgoing& outgoing, net::Poller& poller);
 
   const Rank rank_;
-  const std::vector<Contact> contacts_;
-  const Credentials credentials_;
+  const std::vector<net::Contact> contacts_;
+  const net::Credentials credentials_;
   const base::NetworkOptions options_;
   const base::Log log_;
   mutable std::recursive_mutex mutex_;
-  base::Interrupt wake_;
-  std::optional<Listener> listener_;  ///< empty in a group of one
-  std::array<Client*, 3> clients_{};  ///< by Purpose
+  net::Interrupt wake_;
+  std::optional<net::Listener> listener_;  ///< empty in a group of one
+  std::array<Client*, 3> clients_{};       ///< by Purpose
   std::list<Outgoing> outgoing_;
   bool is_stopping_ = false;
   std::thread thread_;

@@ -13,7 +13,7 @@
 #include "base/host.hpp"
 #include "base/log.hpp"
 #include "base/wait.hpp"
-#include "transport/addresses.hpp"
+#include "net/addresses.hpp"
 #include "transport/control_channel.hpp"
 #include "transport/job.hpp"
 #include "transport/message_channel.hpp"
@@ -167,18 +167,21 @@ class Environment final : public Job {
 
   void start_watch() override {
     if (size_ == 1) return;
-    Contact own = Contact::of_this_process();
+    net::Contact own = net::Contact::of_this_process();
     const bool is_one_host = all_true(broadcast(own.stack, 0) == own.stack);
     const std::string mpi_host =
         has_one_node() ? "" : allgather(address_that_mpi_uses())[static_cast<std::size_t>(node_leader())];
     base::NetworkOptions options;
-    AddressBook book{.rank = rank_, .contacts = {}};
+    net::AddressBook book{.rank = rank_, .contacts = {}};
     std::string mistake;  // of the user
     std::string problem;  // of the system, without which a job can still run
     try {
       options = base::NetworkOptions::from_environment(false);
-      book.credentials = Credentials::create(options);
-      book.listener = own.listen(is_one_host ? "127.0.0.1" : is_loopback(mpi_host) ? "" : mpi_host, options);
+      book.credentials = net::Credentials::create(options);
+      book.listener = own.listen(is_one_host                  ? "127.0.0.1"
+                                 : net::is_loopback(mpi_host) ? ""
+                                                              : mpi_host,
+                                 options);
     } catch (const SystemError& error) {
       (options.first_port != 0 ? mistake : problem) = error.what();
     } catch (const InvalidArgument& error) {
@@ -189,7 +192,7 @@ class Environment final : public Job {
     may_use_own_network_ = all_true(!mpi_host.empty() || !options.interface.empty());
     book.credentials.token = broadcast(book.credentials.token, 0);
     for (const std::string& contact : allgather(own.encode()))
-      book.contacts.push_back(Contact::decode(contact));
+      book.contacts.push_back(net::Contact::decode(contact));
     const base::Log log = make_log();
     problem = first_error(problem);
     if (problem.empty()) {
@@ -332,7 +335,7 @@ class Environment final : public Job {
   std::string address_that_mpi_uses() const {
     constexpr int probe_bytes = 32 << 10;
     MPI_Comm leaders = MPI_COMM_NULL;
-    const auto before = base::received_bytes_by_address();
+    const auto before = net::received_bytes_by_address();
     mpi_check(MPI_Comm_split(world_, rank_ == node_leader() ? 0 : MPI_UNDEFINED, rank_, &leaders),
               "MPI_Comm_split");
     if (leaders == MPI_COMM_NULL) return "";
@@ -347,7 +350,7 @@ class Environment final : public Job {
     MPI_Comm_free(&leaders);
     std::string busiest;
     std::uint64_t best_bytes = probe_bytes / 4;  // MPI may divide a message among its networks
-    for (const auto& [address, bytes] : base::received_bytes_by_address()) {
+    for (const auto& [address, bytes] : net::received_bytes_by_address()) {
       const std::uint64_t earlier = before.contains(address) ? before.at(address) : 0;
       if (bytes < earlier + best_bytes) continue;
       busiest = address;
@@ -381,7 +384,7 @@ class Environment final : public Job {
           "networks of this host are: {}",
           base::host_name(), timeout.count(),
           initialized_here_ ? "" : "some may not have created their tutti::Session yet, or ",
-          describe_networks());
+          net::describe_networks());
       if (initialized_here_ || limit != Seconds(0)) throw TimeoutError(text);
       const base::Log log(base::Level::warning, fmt::format("rank {} of {}", rank_, size_));
       log(base::Level::warning, "{}", text);

@@ -59,11 +59,11 @@ ProcessWatch::ProcessWatch(std::shared_ptr<Connector> connector)
       parent_(parent_in_tree(connector_->rank())),
       is_lost_(static_cast<std::size_t>(connector_->size())) {
   const std::scoped_lock lock(connector_->mutex());
-  connector_->set_client(Purpose::watch, this);
+  connector_->set_client(net::Purpose::watch, this);
   if (parent_ < 0)
     startup_result_ = "";
   else
-    connector_->connect(Purpose::watch, parent_, tree_lane);
+    connector_->connect(net::Purpose::watch, parent_, tree_lane);
 }
 
 ProcessWatch::~ProcessWatch() {
@@ -73,7 +73,7 @@ ProcessWatch::~ProcessWatch() {
 
 void ProcessWatch::stop() {
   if (!std::exchange(is_watching_, false)) return;
-  connector_->set_client(Purpose::watch, nullptr);
+  connector_->set_client(net::Purpose::watch, nullptr);
   links_.clear();
   suspects_.clear();
 }
@@ -89,7 +89,7 @@ std::string ProcessWatch::await_parent(Seconds timeout) {
   if (has_connected_.wait_for(lock, timeout, [this] { return startup_result_.has_value(); }))
     return startup_result_.value_or("");
   const Rank parent = parent_in_tree(connector_->rank());
-  const std::vector<base::Address> addresses = connector_->addresses_of(parent);
+  const std::vector<net::Address> addresses = connector_->addresses_of(parent);
   return fmt::format("rank {} ({}) has not answered at {} within {:g} s", parent,
                      connector_->contact(parent).location,
                      addresses.empty() ? "any address" : addresses.front().text(), timeout.count());
@@ -147,7 +147,8 @@ bool ProcessWatch::accepts(Rank peer, std::uint8_t lane) const {
   return lane == tree_lane && can_be_child && !is_linked;
 }
 
-void ProcessWatch::connected(Rank peer, std::uint8_t lane, std::unique_ptr<Stream> stream, bool is_outgoing) {
+void ProcessWatch::connected(Rank peer, std::uint8_t lane, std::unique_ptr<net::Stream> stream,
+                             bool is_outgoing) {
   if (lane == probe_lane) return;
   if (!connector_->is_local(peer)) stream->socket().keep_alive(interval_, interval_);
   if (is_outgoing) stream->send_frame(std::string(1, static_cast<char>(Report::hello)));
@@ -158,17 +159,17 @@ void ProcessWatch::connected(Rank peer, std::uint8_t lane, std::unique_ptr<Strea
   has_connected_.notify_all();
 }
 
-void ProcessWatch::is_failing(Rank peer, std::uint8_t lane, Dial::Failure failure) {
+void ProcessWatch::is_failing(Rank peer, std::uint8_t lane, net::Dial::Failure failure) {
   // During startup, the parent may simply not be ready yet. Later, a refusal means that the process is gone.
   const bool is_starting = !startup_result_.has_value();
-  if (failure != Dial::Failure::refused || is_starting) return;
+  if (failure != net::Dial::Failure::refused || is_starting) return;
   if (lane == probe_lane) return report_loss(peer, Loss::Kind::ended);
   // The new parent has gone as well.
-  connector_->cancel(Purpose::watch, peer);
+  connector_->cancel(net::Purpose::watch, peer);
   adopt_next_parent(Seconds(0));
 }
 
-void ProcessWatch::unreachable(Rank peer, std::uint8_t lane, Dial::Failure failure,
+void ProcessWatch::unreachable(Rank peer, std::uint8_t lane, net::Dial::Failure failure,
                                const std::string& problem) {
   if (!startup_result_ && lane == tree_lane) {
     startup_result_ =
@@ -176,7 +177,7 @@ void ProcessWatch::unreachable(Rank peer, std::uint8_t lane, Dial::Failure failu
     return has_connected_.notify_all();
   }
   if (lane == probe_lane) return;  // it may be behind NAT
-  if (failure == Dial::Failure::silent) host_is_silent(peer);
+  if (failure == net::Dial::Failure::silent) host_is_silent(peer);
   if (peer == parent_) adopt_next_parent(Seconds(0));
 }
 
@@ -186,10 +187,10 @@ void ProcessWatch::adopt_next_parent(Seconds delay) {
   const Rank first = parent_in_tree(connector_->rank());
   parent_ = parent_ == first ? connector_->rank() - 1 : parent_ - 1;
   while (parent_ >= 0 && (parent_ == first || is_lost_[static_cast<std::size_t>(parent_)])) --parent_;
-  if (parent_ >= 0) connector_->connect(Purpose::watch, parent_, tree_lane, delay);
+  if (parent_ >= 0) connector_->connect(net::Purpose::watch, parent_, tree_lane, delay);
 }
 
-void ProcessWatch::serve(Poller& poller) {
+void ProcessWatch::serve(net::Poller& poller) {
   const Seconds now = poller.now();
   for (Link& link : links_) read(link);
   if (now >= next_check_) {
@@ -211,7 +212,7 @@ void ProcessWatch::serve(Poller& poller) {
 }
 
 /// Reports the resets whose grace period is over. That has no effect if an exit was reported meanwhile.
-void ProcessWatch::report_unexplained_resets(Poller& poller) {
+void ProcessWatch::report_unexplained_resets(net::Poller& poller) {
   for (auto reset = reset_deadlines_.begin(); reset != reset_deadlines_.end();) {
     const auto [peer, deadline] = *reset;
     poller.wake_at(deadline);
@@ -229,7 +230,7 @@ void ProcessWatch::drop_dead_links() {
   std::erase_if(links_, [this](const Link& link) {
     const auto loss = loss_of(link.peer);
     const bool is_silent = loss && loss->kind == Loss::Kind::silent;
-    const bool is_closed = link.has_left || link.stream->end() != Stream::End::none;
+    const bool is_closed = link.has_left || link.stream->end() != net::Stream::End::none;
     if (!is_silent && !is_closed) return false;
     if (link.peer == parent_) adopt_next_parent(repair_delay);
     return true;
@@ -239,7 +240,7 @@ void ProcessWatch::drop_dead_links() {
 void ProcessWatch::read(Link& link) {
   link.stream->flush();
   while (const auto frame = link.stream->take_frame(max_report_bytes)) receive(link, *frame);
-  if (link.stream->end() != Stream::End::none && link.is_confirmed && !link.has_left)
+  if (link.stream->end() != net::Stream::End::none && link.is_confirmed && !link.has_left)
     connection_lost(link.peer, link.stream->end());
 }
 
@@ -276,12 +277,12 @@ void ProcessWatch::relay(std::string_view message) {
   send(Report::relayed, message.substr(0, max_report_bytes - 1));
 }
 
-void ProcessWatch::connection_lost(Rank peer, Stream::End end) {
+void ProcessWatch::connection_lost(Rank peer, net::Stream::End end) {
   // Inside one kernel, nothing but the end of a process resets a connection.
-  if (end == Stream::End::closed || (end == Stream::End::reset && connector_->is_local(peer)))
+  if (end == net::Stream::End::closed || (end == net::Stream::End::reset && connector_->is_local(peer)))
     return report_loss(peer, Loss::Kind::ended);
-  if (end == Stream::End::timed_out) return report_loss(peer, Loss::Kind::silent);
-  if (end != Stream::End::reset) return report_loss(peer, Loss::Kind::corrupt);
+  if (end == net::Stream::End::timed_out) return report_loss(peer, Loss::Kind::silent);
+  if (end != net::Stream::End::reset) return report_loss(peer, Loss::Kind::corrupt);
   reset_deadlines_.emplace(peer, base::SteadyClock().now() + reset_grace_period);
   connector_->wake();
 }
@@ -305,7 +306,7 @@ bool ProcessWatch::record(Loss loss) {
     if (is_lost_[static_cast<std::size_t>(rank)]) return;
     losses_.push_back({rank, loss.witness, loss.kind});
     is_lost_[static_cast<std::size_t>(rank)] = true;
-    if (rank != parent_) connector_->cancel(Purpose::watch, rank);
+    if (rank != parent_) connector_->cancel(net::Purpose::watch, rank);
   };
   add(loss.rank);
   // The other ranks of a silent host may have no neighbor outside it.
@@ -324,14 +325,14 @@ void ProcessWatch::probe_neighbors_of(Rank ended) {
     const bool is_watched = rank == connector_->rank() || std::ranges::count(links_, rank, &Link::peer) > 0;
     // The delay lets reports from that rank's own neighbors arrive first, which keeps losses in causal order.
     if (is_watching_ && !is_watched && !is_lost_[static_cast<std::size_t>(rank)])
-      connector_->connect(Purpose::watch, rank, probe_lane, repair_delay);
+      connector_->connect(net::Purpose::watch, rank, probe_lane, repair_delay);
   };
   if (ended > 0) probe_rank(parent_in_tree(ended));
   for (Rank bit = 1; bit < connector_->size() - ended && (ended & bit) == 0; bit *= 2)
     probe_rank(ended + bit);
 }
 
-void ProcessWatch::check(Rank peer, const Stream& stream, bool is_behind_nat) {
+void ProcessWatch::check(Rank peer, const net::Stream& stream, bool is_behind_nat) {
   if (connector_->is_local(peer) || is_lost_[static_cast<std::size_t>(peer)]) return;
   const Seconds stalled = stream.socket().stalled_for();
   if (stalled < interval_) return;
@@ -358,11 +359,11 @@ void ProcessWatch::probe(Rank peer, Suspect& suspect) {
   const int error = suspect.probe ? suspect.probe->socket().connect_result().value_or(ETIMEDOUT) : ETIMEDOUT;
   if (error == 0 || error == ECONNREFUSED) suspect.last_answer = suspect.last_check;
   suspect.probe.reset();
-  const std::vector<base::Address> addresses = connector_->addresses_of(peer);
+  const std::vector<net::Address> addresses = connector_->addresses_of(peer);
   if (addresses.empty()) return;
   try {
-    suspect.probe =
-        std::make_unique<Stream>(base::Socket::start_connect(addresses[suspect.probes++ % addresses.size()]));
+    suspect.probe = std::make_unique<net::Stream>(
+        net::Socket::start_connect(addresses[suspect.probes++ % addresses.size()]));
   } catch (const Error&) {  // NOLINT(bugprone-empty-catch): it counts as no answer
   }
 }

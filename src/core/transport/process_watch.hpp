@@ -101,9 +101,9 @@ class ProcessWatch final : private Connector::Client, private base::NonCopyable 
   /// Examines an open connection for a silent host. If the peer `is_behind_nat`, new connections to it
   /// prove nothing. Only the connection itself can then show that it is back, which takes up to twice as
   /// long. The links of the tree do not need that time, since they are idle and keep-alive does not back off.
-  void check(Rank peer, const Stream& stream, bool is_behind_nat = false);
+  void check(Rank peer, const net::Stream& stream, bool is_behind_nat = false);
   /// Reports a connection that has ended without a goodbye.
-  void connection_lost(Rank peer, Stream::End end);
+  void connection_lost(Rank peer, net::Stream::End end);
 
   /// Reports a host that has not answered a connection attempt within the host timeout.
   void host_is_silent(Rank peer) { report_loss(peer, Loss::Kind::silent); }
@@ -120,7 +120,7 @@ class ProcessWatch final : private Connector::Client, private base::NonCopyable 
   /// A connection to a neighbor in the tree.
   struct Link {
     Rank peer = 0;
-    std::unique_ptr<Stream> stream;
+    std::unique_ptr<net::Stream> stream;
     /// Whether the peer is known to have finished the handshake. Until then, it may leave without a goodbye,
     /// so EOF is not a loss.
     bool is_confirmed = false;
@@ -132,17 +132,19 @@ class ProcessWatch final : private Connector::Client, private base::NonCopyable 
     Seconds since;          ///< when a connection was first found stalled
     Seconds last_answer;    ///< when a new connection last succeeded; at first, `since`
     Seconds last_check{0};  ///< when one was last found stalled
-    std::unique_ptr<Stream> probe = {};
+    std::unique_ptr<net::Stream> probe = {};
     std::size_t probes = 0;
   };
 
   bool accepts(Rank peer, std::uint8_t lane) const override;
-  void connected(Rank peer, std::uint8_t lane, std::unique_ptr<Stream> stream, bool is_outgoing) override;
-  void is_failing(Rank peer, std::uint8_t lane, Dial::Failure failure) override;
-  void unreachable(Rank peer, std::uint8_t lane, Dial::Failure failure, const std::string& problem) override;
-  void serve(Poller& poller) override;
+  void connected(Rank peer, std::uint8_t lane, std::unique_ptr<net::Stream> stream,
+                 bool is_outgoing) override;
+  void is_failing(Rank peer, std::uint8_t lane, net::Dial::Failure failure) override;
+  void unreachable(Rank peer, std::uint8_t lane, net::Dial::Failure failure,
+                   const std::string& problem) override;
+  void serve(net::Poller& poller) override;
 
-  void report_unexplained_resets(Poller& poller);
+  void report_unexplained_resets(net::Poller& poller);
   void drop_dead_links();
   void read(Link& link);
   void receive(Link& link, std::string_view frame);

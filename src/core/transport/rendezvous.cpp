@@ -26,13 +26,13 @@ constexpr std::size_t max_contact_bytes = 2048;
 constexpr Seconds rendezvous_keep_alive{2};
 constexpr const char* invitation_key = "rank 0";
 
-void announce(Stream& stream, Announcement kind, std::string_view content) {
+void announce(net::Stream& stream, Announcement kind, std::string_view content) {
   stream.send_frame(std::string(1, static_cast<char>(kind)).append(content));
 }
 
 /// Whether a connection of a rendezvous should be given up. That does no harm, since a rank can come again,
 /// and so the limit is short: a host that has vanished may already have a successor with the same name.
-bool has_vanished(const Stream& stream, Poller& poller) {
+bool has_vanished(const net::Stream& stream, net::Poller& poller) {
   constexpr Seconds limit{6};
   poller.wake_at(poller.now() + rendezvous_keep_alive);
   return stream.socket().stalled_for() > limit;
@@ -59,10 +59,10 @@ class RendezvousDeadline {
  public:
   RendezvousDeadline(const Participant& participant, Seconds now) : participant_(participant), start_(now) {}
 
-  bool has_passed(const Poller& poller) const { return poller.now() >= start_ + participant_.timeout; }
+  bool has_passed(const net::Poller& poller) const { return poller.now() >= start_ + participant_.timeout; }
 
   /// Waits for the next event. Throws TimeoutError at the timeout.
-  void wait(Poller& poller, const std::function<std::string()>& awaited) {
+  void wait(net::Poller& poller, const std::function<std::string()>& awaited) {
     const Seconds waited = poller.now() - start_;
     if (has_passed(poller))
       base::fail<TimeoutError>("rank {} of {} on {} has waited for {:g} s in vain for {}", participant_.rank,
@@ -95,16 +95,16 @@ class RendezvousDeadline {
 /// Rank 0's side of the rendezvous.
 class RendezvousServer {
  public:
-  RendezvousServer(const Participant& participant, Credentials credentials, base::Socket endpoint)
+  RendezvousServer(const Participant& participant, net::Credentials credentials, net::Socket endpoint)
       : participant_(participant),
         credentials_(std::move(credentials)),
         listener_(std::in_place, std::move(endpoint), credentials_, participant.log),
         clients_(static_cast<std::size_t>(participant.size)) {}
 
-  AddressBook run() {
+  net::AddressBook run() {
     RendezvousDeadline deadline(participant_, poller_.now());
     while (true) {
-      for (Caller& caller : listener_->advance(poller_)) admit(std::move(caller));
+      for (net::Caller& caller : listener_->advance(poller_)) admit(std::move(caller));
       for (Client& client : clients_) read(client);
       const bool are_all_present =
           std::all_of(clients_.begin() + 1, clients_.end(), std::mem_fn(&Client::is_present));
@@ -119,8 +119,8 @@ class RendezvousServer {
 
  private:
   struct Client {
-    std::unique_ptr<Stream> stream = {};  ///< null while the rank is absent
-    std::optional<Contact> contact = {};
+    std::unique_ptr<net::Stream> stream = {};  ///< null while the rank is absent
+    std::optional<net::Contact> contact = {};
     std::optional<std::string> assigned_host = {};  ///< where rank 0 has told it to listen
     std::size_t pending_assignments = 0;            ///< `listen` messages that it has not answered
     std::string last_report = {};
@@ -134,9 +134,9 @@ class RendezvousServer {
     bool listens() const { return contact && contact->port != 0 && pending_assignments == 0; }
   };
 
-  void admit(Caller caller) {
-    const Hello& hello = caller.hello;
-    if (hello.purpose != Purpose::rendezvous) return;
+  void admit(net::Caller caller) {
+    const net::Hello& hello = caller.hello;
+    if (hello.purpose != net::Purpose::rendezvous) return;
     listener_->welcome(*caller.stream);
     caller.stream->socket().keep_alive(rendezvous_keep_alive, rendezvous_keep_alive);
     const std::string address = caller.stream->socket().peer();
@@ -169,12 +169,12 @@ class RendezvousServer {
       while (const auto frame = client.stream->take_frame(max_contact_bytes)) {
         base::require(client.owes_contact(), "unsolicited contact");
         if (client.contact) --client.pending_assignments;
-        client.contact = Contact::decode(*frame);
+        client.contact = net::Contact::decode(*frame);
       }
     } catch (const InvalidArgument&) {
       client.stream->reject();
     }
-    if (client.stream->end() != Stream::End::none) client = {};
+    if (client.stream->end() != net::Stream::End::none) client = {};
   }
 
   /// Returns the address on which the processes of this host listen; see Contact::listen().
@@ -183,7 +183,7 @@ class RendezvousServer {
     for (const Client& client : clients_) {
       if (!client.contact || client.contact->stack == self_.stack) continue;
       host = client.stream->socket().local().host;
-      if (!is_loopback(host)) return host;
+      if (!net::is_loopback(host)) return host;
       host = "";  // it has come through a tunnel
     }
     return host;
@@ -238,10 +238,10 @@ class RendezvousServer {
     }
   }
 
-  AddressBook send_address_book(RendezvousDeadline& deadline) {
+  net::AddressBook send_address_book(RendezvousDeadline& deadline) {
     listener_.reset();
-    AddressBook book{.rank = 0, .contacts = {}, .credentials = credentials_};
-    book.credentials.token = make_token();
+    net::AddressBook book{.rank = 0, .contacts = {}, .credentials = credentials_};
+    book.credentials.token = net::make_token();
     book.listener = self_.listen(own_host(), participant_.options);
     clients_.front().contact = self_;
     std::string table = book.credentials.token;
@@ -254,7 +254,7 @@ class RendezvousServer {
     while (true) {
       std::vector<Rank> slow;
       for (Rank rank = 1; rank < participant_.size; ++rank) {
-        std::unique_ptr<Stream>& stream = clients_[static_cast<std::size_t>(rank)].stream;
+        std::unique_ptr<net::Stream>& stream = clients_[static_cast<std::size_t>(rank)].stream;
         if (stream && (stream->flush() || stream->is_broken())) stream.reset();
         if (!stream) continue;
         poller_.watch(stream->socket().descriptor(), POLLOUT);
@@ -266,16 +266,16 @@ class RendezvousServer {
   }
 
   const Participant& participant_;
-  Credentials credentials_;
-  std::optional<Listener> listener_;
-  Contact self_ = Contact::of_this_process();
+  net::Credentials credentials_;
+  std::optional<net::Listener> listener_;
+  net::Contact self_ = net::Contact::of_this_process();
   std::vector<Client> clients_;  ///< by rank; the first one is not used before the end
-  Poller poller_;
+  net::Poller poller_;
 };
 
 /// Where rank 0 waits, and the token that it expects.
 struct Invitation {
-  std::vector<base::Address> addresses;
+  std::vector<net::Address> addresses;
   std::string token;
 };
 
@@ -289,9 +289,9 @@ class RendezvousClient {
       : participant_(participant),
         find_(std::move(find)),
         advice_(std::move(advice)),
-        credentials_(Credentials::create(participant.options)) {}
+        credentials_(net::Credentials::create(participant.options)) {}
 
-  AddressBook run() {
+  net::AddressBook run() {
     RendezvousDeadline deadline(participant_, poller_.now());
     while (true) {
       if (poller_.now() >= next_lookup_) look_up();
@@ -304,7 +304,7 @@ class RendezvousClient {
           if (auto book = handle(*frame)) return std::move(*book);
         }
         // Rank 0 has ended, and may be started again.
-        if (stream_->end() != Stream::End::none || has_vanished(*stream_, poller_)) forget_invitation();
+        if (stream_->end() != net::Stream::End::none || has_vanished(*stream_, poller_)) forget_invitation();
       }
       if (stream_) stream_->watch(poller_);
       poller_.wake_at(next_lookup_);
@@ -325,7 +325,7 @@ class RendezvousClient {
       forget_invitation();
       invitation_token_ = credentials_.token = found->token;
       dial_.emplace(found->addresses, credentials_,
-                    Hello{.from = participant_.rank, .size = participant_.size});
+                    net::Hello{.from = participant_.rank, .size = participant_.size});
     }
     // A store serves all ranks, so it is asked less often as the wait goes on.
     lookup_interval_ = std::min(lookup_interval_ * 1.25, Seconds(1));
@@ -344,7 +344,7 @@ class RendezvousClient {
 
   void advance_dial() {
     stream_ = dial_->advance(poller_);
-    if (dial_->failure() == Dial::Failure::credentials)
+    if (dial_->failure() == net::Dial::Failure::credentials)
       base::fail<InvalidArgument>("rank {} on {} cannot join rank 0 at {}", participant_.rank,
                                   base::host_name(), dial_->problem());
     if (dial_->failures() > 0) next_lookup_ = std::min(next_lookup_, poller_.now() + lookup_interval_);
@@ -352,15 +352,15 @@ class RendezvousClient {
     dial_.reset();
     stream_->socket().keep_alive(rendezvous_keep_alive, rendezvous_keep_alive);
     next_lookup_ = poller_.now() + slow_lookup_interval;
-    self_ = Contact::of_this_process();
+    self_ = net::Contact::of_this_process();
     const std::string host = stream_->socket().local().host;
-    const bool is_beside_rank_0 = is_loopback(host) || host == stream_->socket().remote().host;
+    const bool is_beside_rank_0 = net::is_loopback(host) || host == stream_->socket().remote().host;
     if (!is_beside_rank_0) listener_ = self_.listen(host, participant_.options);
     stream_->send_frame(self_.encode());
   }
 
   /// Handles a message from rank 0. Returns the address book once that arrives.
-  std::optional<AddressBook> handle(const std::string& frame) {
+  std::optional<net::AddressBook> handle(const std::string& frame) {
     const auto kind = static_cast<Announcement>(frame.empty() ? '\0' : frame.front());
     const std::string content = frame.substr(frame.empty() ? 0 : 1);
     switch (kind) {
@@ -380,15 +380,15 @@ class RendezvousClient {
     return std::nullopt;
   }
 
-  AddressBook read_address_book(const std::string& table) {
-    AddressBook book{.rank = participant_.rank,
-                     .contacts = {},
-                     .credentials = credentials_,
-                     .listener = std::move(listener_)};
-    book.credentials.token = table.substr(0, Credentials::token_size);
-    for (std::size_t begin = Credentials::token_size; begin < table.size();) {
+  net::AddressBook read_address_book(const std::string& table) {
+    net::AddressBook book{.rank = participant_.rank,
+                          .contacts = {},
+                          .credentials = credentials_,
+                          .listener = std::move(listener_)};
+    book.credentials.token = table.substr(0, net::Credentials::token_size);
+    for (std::size_t begin = net::Credentials::token_size; begin < table.size();) {
       const std::size_t end = std::min(table.find('\n', begin), table.size());
-      book.contacts.push_back(Contact::decode(table.substr(begin, end - begin)));
+      book.contacts.push_back(net::Contact::decode(table.substr(begin, end - begin)));
       begin = end + 1;
     }
     base::require(std::ssize(book.contacts) == participant_.size && book.listener,
@@ -411,30 +411,30 @@ class RendezvousClient {
   const Participant& participant_;
   std::function<std::optional<Invitation>()> find_;
   std::string advice_;
-  Credentials credentials_;
-  Poller poller_;
+  net::Credentials credentials_;
+  net::Poller poller_;
   std::string invitation_token_;  ///< token of the invitation that this rank follows; empty if there is none
   Seconds next_lookup_{0};
   Seconds lookup_interval_{0.002};
-  std::optional<Dial> dial_;
-  std::unique_ptr<Stream> stream_;  ///< the connection to rank 0
-  Contact self_;
-  base::Socket listener_;
+  std::optional<net::Dial> dial_;
+  std::unique_ptr<net::Stream> stream_;  ///< the connection to rank 0
+  net::Contact self_;
+  net::Socket listener_;
   std::string missing_;  ///< rank 0's latest report
 };
 
-AddressBook alone() {
-  return {.rank = 0, .contacts = {Contact::of_this_process()}};
+net::AddressBook alone() {
+  return {.rank = 0, .contacts = {net::Contact::of_this_process()}};
 }
 
 /// Reads what rank 0 has stored: the token, '+' if it runs on the common host, and its contact.
 std::optional<Invitation> read_invitation(const std::string& stored, const std::string& common_host) {
-  if (stored.size() <= Credentials::token_size + 1) return std::nullopt;
+  if (stored.size() <= net::Credentials::token_size + 1) return std::nullopt;
   try {
-    const Contact host = Contact::decode(stored.substr(Credentials::token_size + 1));
-    const Contact self = Contact::of_this_process();
-    Invitation invitation{host.addresses_for(self), stored.substr(0, Credentials::token_size)};
-    const bool is_on_common_host = stored[Credentials::token_size] == '+' && !common_host.empty();
+    const net::Contact host = net::Contact::decode(stored.substr(net::Credentials::token_size + 1));
+    const net::Contact self = net::Contact::of_this_process();
+    Invitation invitation{host.addresses_for(self), stored.substr(0, net::Credentials::token_size)};
+    const bool is_on_common_host = stored[net::Credentials::token_size] == '+' && !common_host.empty();
     if (is_on_common_host && host.stack != self.stack)
       invitation.addresses.emplace(invitation.addresses.begin(), common_host, host.port);
     return invitation;
@@ -445,8 +445,8 @@ std::optional<Invitation> read_invitation(const std::string& stored, const std::
 
 }  // namespace
 
-AddressBook rendezvous_through_store(const Participant& participant, const Rendezvous& store,
-                                     const std::string& common_host) {
+net::AddressBook rendezvous_through_store(const Participant& participant, const Rendezvous& store,
+                                          const std::string& common_host) {
   if (participant.size == 1) return alone();
   if (participant.rank != 0)
     return RendezvousClient(
@@ -455,22 +455,22 @@ AddressBook rendezvous_through_store(const Participant& participant, const Rende
                "its network")
         .run();
   const base::NetworkOptions& options = participant.options;
-  Credentials credentials = Credentials::create(options);
-  Contact self = Contact::of_this_process();
-  const std::string route = common_host.empty() ? "" : outside_address_towards(common_host);
-  base::Socket endpoint = self.listen(participant.is_single_host ? "127.0.0.1" : route, options);
+  net::Credentials credentials = net::Credentials::create(options);
+  net::Contact self = net::Contact::of_this_process();
+  const std::string route = common_host.empty() ? "" : net::outside_address_towards(common_host);
+  net::Socket endpoint = self.listen(participant.is_single_host ? "127.0.0.1" : route, options);
   // If the common host is this one, it may know itself only by loopback, but the others know its address.
-  const bool is_common_host = is_loopback(base::source_address_towards(common_host)) &&
+  const bool is_common_host = net::is_loopback(net::source_address_towards(common_host)) &&
                               options.interface.empty() && options.address.empty();
   store.put(invitation_key, credentials.token + (is_common_host ? '+' : ' ') + self.encode());
   return RendezvousServer(participant, std::move(credentials), std::move(endpoint)).run();
 }
 
-AddressBook rendezvous_at(const Participant& participant, const base::Address& address,
-                          const std::string& token) {
+net::AddressBook rendezvous_at(const Participant& participant, const net::Address& address,
+                               const std::string& token) {
   if (participant.size == 1) return alone();
   std::string padded = token;
-  padded.resize(Credentials::token_size, '-');
+  padded.resize(net::Credentials::token_size, '-');
   if (participant.rank != 0)
     return RendezvousClient(
                participant,
@@ -479,25 +479,25 @@ AddressBook rendezvous_at(const Participant& participant, const base::Address& a
                },
                "check MASTER_ADDR and MASTER_PORT, that rank 0 was started there, and the firewall")
         .run();
-  Credentials credentials = Credentials::create(participant.options);
+  net::Credentials credentials = net::Credentials::create(participant.options);
   credentials.token = padded;
   // A name may have another address on other hosts, or none yet. Only a loopback address is certain.
   const bool is_loopback_only =
-      is_loopback(address.host) ||
-      (participant.is_single_host && is_loopback(base::source_address_towards(address.host)));
-  const base::Address own{is_loopback_only ? address.host : "*", address.port};
-  base::Socket endpoint;
+      net::is_loopback(address.host) ||
+      (participant.is_single_host && net::is_loopback(net::source_address_towards(address.host)));
+  const net::Address own{is_loopback_only ? address.host : "*", address.port};
+  net::Socket endpoint;
   try {
-    endpoint = base::Socket::listen(own);
+    endpoint = net::Socket::listen(own);
   } catch (const SystemError& error) {
     base::fail<SystemError>(
         "rank 0 on {} {}; if another job uses MASTER_PORT, choose another one, and start rank 0 only once",
         base::host_name(), error.what());
   }
-  AddressBook book = RendezvousServer(participant, std::move(credentials), std::move(endpoint)).run();
+  net::AddressBook book = RendezvousServer(participant, std::move(credentials), std::move(endpoint)).run();
   try {
     // A Stream, because forked children must not keep the port from a restart.
-    book.rendezvous_port = std::make_unique<Stream>(base::Socket::reserve(own, true));
+    book.rendezvous_port = std::make_unique<net::Stream>(net::Socket::reserve(own, true));
   } catch (const SystemError&) {  // NOLINT(bugprone-empty-catch): a local rank got it from TUTTI_PORTS
   }
   return book;

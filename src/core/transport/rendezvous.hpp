@@ -6,9 +6,9 @@
 #include "base/clock.hpp"
 #include "base/log.hpp"
 #include "base/options.hpp"
-#include "base/socket.hpp"
-#include "transport/addresses.hpp"
-#include "transport/handshake.hpp"
+#include "net/address_book.hpp"
+#include "net/handshake.hpp"
+#include "net/socket.hpp"
 #include "tutti/join.hpp"
 
 /// Forms a group without MPI: all ranks connect to rank 0, which sends them everyone's address.
@@ -25,17 +25,6 @@
 ///
 /// So a start takes a few messages for each rank, and nothing is left that a stranger could join or read.
 namespace tutti::transport {
-
-/// A group of processes that know each other, as one of them sees it.
-struct AddressBook {
-  Rank rank = 0;
-  std::vector<Contact> contacts;  ///< one for each rank
-  Credentials credentials = {};
-  base::Socket listener = {};  ///< at the address of contacts[rank]; none in a group of one
-  /// On rank 0, keeps MASTER_PORT closed but taken, so that a rank that comes too late cannot end up in
-  /// another job.
-  std::unique_ptr<Stream> rendezvous_port = {};
-};
 
 /// A rank that is about to meet the others.
 struct Participant {
@@ -55,12 +44,12 @@ struct Participant {
 ///
 /// Throws TimeoutError that names the missing ranks, InvalidArgument if rank 0 refuses this process or an
 /// option is wrong, and SystemError.
-AddressBook rendezvous_through_store(const Participant& participant, const Rendezvous& store,
-                                     const std::string& common_host);
+net::AddressBook rendezvous_through_store(const Participant& participant, const Rendezvous& store,
+                                          const std::string& common_host);
 
 /// Meets the others at an address of the host of rank 0. `token` is a secret that the launcher has given to
 /// all ranks; empty if it has none. Collective. Throws as rendezvous_through_store().
-AddressBook rendezvous_at(const Participant& participant, const base::Address& address,
-                          const std::string& token);
+net::AddressBook rendezvous_at(const Participant& participant, const net::Address& address,
+                               const std::string& token);
 
 }  // namespace tutti::transport

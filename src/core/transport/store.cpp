@@ -34,20 +34,20 @@ void append(std::string& message, const Value& value) {
 }
 
 template <class... Values>
-void send(base::Socket& socket, const Values&... values) {
+void send(net::Socket& socket, const Values&... values) {
   std::string message;
   (append(message, values), ...);
   socket.send(std::as_bytes(std::span(message)));
 }
 
 template <class Number>
-Number receive(base::Socket& socket) {
+Number receive(net::Socket& socket) {
   Number number{};
   socket.receive(std::as_writable_bytes(std::span(&number, 1)));
   return number;
 }
 
-std::string receive_text(base::Socket& socket) {
+std::string receive_text(net::Socket& socket) {
   const auto size = receive<std::uint64_t>(socket);
   base::require(size <= max_value_bytes, "{} sent a text of {} bytes", socket.peer(), size);
   std::string text(size, '\0');
@@ -56,14 +56,14 @@ std::string receive_text(base::Socket& socket) {
 }
 
 /// Connects to a store. Its process may start after this one.
-base::Socket connect_to_store(const base::Address& address, Seconds timeout, const base::Log& log) {
+net::Socket connect_to_store(const net::Address& address, Seconds timeout, const base::Log& log) {
   constexpr Seconds attempt_limit{3};
   constexpr Seconds time_before_warning{5};
   const base::SteadyClock clock;
   const Seconds began = clock.now();
   while (true) {
     try {
-      return base::Socket::connect(address, std::min(timeout, attempt_limit));
+      return net::Socket::connect(address, std::min(timeout, attempt_limit));
     } catch (const Error& error) {
       const std::string awaited =
           fmt::format("the store of torchrun ({}); check MASTER_ADDR and MASTER_PORT", error.what());
@@ -77,7 +77,7 @@ base::Socket connect_to_store(const base::Address& address, Seconds timeout, con
 
 }  // namespace
 
-StoreClient::StoreClient(const base::Address& address, Seconds timeout, const base::Log& log)
+StoreClient::StoreClient(const net::Address& address, Seconds timeout, const base::Log& log)
     : socket_(connect_to_store(address, timeout, log)) {
   socket_.set_timeout(timeout);
   send(socket_, StoreRequest::validate, client_number);

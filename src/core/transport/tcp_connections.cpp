@@ -96,13 +96,13 @@ TcpConnections::TcpConnections(std::shared_ptr<ProcessWatch> watch)
       events_(epoll_create1(EPOLL_CLOEXEC)) {
   if (!events_) base::fail<SystemError>("cannot watch connections: {}", base::errno_text(errno));
   const std::scoped_lock lock(connector_.mutex());
-  connector_.set_client(Purpose::messages, this);
+  connector_.set_client(net::Purpose::messages, this);
   watch_->on_relayed([this](std::string_view bytes) { return receive_relayed(bytes); });
 }
 
 TcpConnections::~TcpConnections() {
   std::unique_lock lock(connector_.mutex());
-  connector_.set_client(Purpose::messages, nullptr);
+  connector_.set_client(net::Purpose::messages, nullptr);
   watch_->on_relayed({});
   for (Lane* const lane : connected_) {
     const auto lanes =
@@ -232,7 +232,7 @@ void TcpConnections::request_connection(Lane& lane, Seconds delay) {
   const bool is_requested = lane.connect_delay && *lane.connect_delay <= delay;
   if (lane.stream || is_requested || is_gone(lane.peer)) return;
   lane.connect_delay = delay;
-  connector_.connect(Purpose::messages, lane.peer, lane.number, delay);
+  connector_.connect(net::Purpose::messages, lane.peer, lane.number, delay);
 }
 
 bool TcpConnections::accepts(Rank peer, std::uint8_t lane) const {
@@ -240,7 +240,7 @@ bool TcpConnections::accepts(Rank peer, std::uint8_t lane) const {
          !peers_[static_cast<std::size_t>(peer)].is_connected(lane);
 }
 
-void TcpConnections::connected(Rank peer, std::uint8_t number, std::unique_ptr<Stream> stream,
+void TcpConnections::connected(Rank peer, std::uint8_t number, std::unique_ptr<net::Stream> stream,
                                bool is_outgoing) {
   Lane& lane = lane_of(peer, number);
   connected_.reserve(connected_.size() + 1);
@@ -267,20 +267,20 @@ void TcpConnections::connected(Rank peer, std::uint8_t number, std::unique_ptr<S
 }
 
 // The peer may be behind NAT, so ask it through the tree to connect to this rank instead.
-void TcpConnections::is_failing(Rank peer, std::uint8_t lane, Dial::Failure /*failure*/) {
+void TcpConnections::is_failing(Rank peer, std::uint8_t lane, net::Dial::Failure /*failure*/) {
   if (!connector_.is_local(peer))
     watch_->relay(Relayed{.from = rank(), .subject = peer, .header = {.sequence = lane}}.encode({}));
 }
 
-void TcpConnections::unreachable(Rank peer, std::uint8_t lane, Dial::Failure failure,
+void TcpConnections::unreachable(Rank peer, std::uint8_t lane, net::Dial::Failure failure,
                                  const std::string& problem) {
-  if (failure == Dial::Failure::silent) return watch_->host_is_silent(peer);
+  if (failure == net::Dial::Failure::silent) return watch_->host_is_silent(peer);
   // A peer that has said goodbye on one lane refuses further ones.
   if (at(peer).goodbyes == 0) at(peer).problem = problem;
   lane_of(peer, lane).connect_delay.reset();
 }
 
-void TcpConnections::serve(Poller& poller) {
+void TcpConnections::serve(net::Poller& poller) {
   const bool is_due = poller.now() >= next_check_;
   if (is_due) next_check_ = poller.now() + watch_->interval();
   for (const Lane* const lane : connected_) {
@@ -489,7 +489,7 @@ void TcpConnections::deliver(const Message& arrived, Message& receive) {
 /// long, and the first byte that reaches the closed socket makes the kernel drop all that it still holds.
 bool TcpConnections::has_left_socket(const Message& message) {
   if (message.end == 0) return false;
-  const Stream& stream = *lane_of(message.peer, message.lane).stream;
+  const net::Stream& stream = *lane_of(message.peer, message.lane).stream;
   const std::optional<std::size_t> unsent = stream.socket().unsent_bytes();
   return unsent && *unsent <= stream.written() - message.end;
 }
@@ -561,7 +561,7 @@ void TcpConnections::advance() {
 void TcpConnections::send_some(Lane& lane) {
   while (!lane.sending.empty() && lane.is_open()) {
     Message& message = *lane.sending.front();
-    Stream& stream = *lane.stream;
+    net::Stream& stream = *lane.stream;
     const auto header = std::as_bytes(std::span(&message.header, 1));
     const std::size_t total = header.size() + message.header.bytes;
     std::size_t count = 0;
@@ -657,7 +657,7 @@ bool TcpConnections::read(Lane& lane) {
   const std::size_t bytes = lane.reads_pipe ? read_pipe(lane, to) : lane.stream->read(to);
   // EOF on the socket counts only once the pipe is empty.
   const bool has_pipe_data = lane.reads_pipe && (bytes > 0 || lane.pipe->has_input());
-  if (lane.stream->end() != Stream::End::none && !has_pipe_data) disconnect(lane);
+  if (lane.stream->end() != net::Stream::End::none && !has_pipe_data) disconnect(lane);
   if (bytes == 0) return false;
   lane.is_confirmed = true;
   if (is_direct)

@@ -151,7 +151,7 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   struct Lane {
     Rank peer = 0;
     std::uint8_t number = 0;
-    std::unique_ptr<Stream> stream = {};        ///< null until it is connected
+    std::unique_ptr<net::Stream> stream = {};   ///< null until it is connected
     std::optional<Seconds> connect_delay = {};  ///< set while a connection is requested
     /// Whether the peer is known to have finished the handshake. Until then, it may leave without a goodbye,
     /// so EOF is not a loss.
@@ -204,10 +204,12 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   };
 
   bool accepts(Rank peer, std::uint8_t lane) const override;
-  void connected(Rank peer, std::uint8_t lane, std::unique_ptr<Stream> stream, bool is_outgoing) override;
-  void is_failing(Rank peer, std::uint8_t lane, Dial::Failure failure) override;
-  void unreachable(Rank peer, std::uint8_t lane, Dial::Failure failure, const std::string& problem) override;
-  void serve(Poller& poller) override;
+  void connected(Rank peer, std::uint8_t lane, std::unique_ptr<net::Stream> stream,
+                 bool is_outgoing) override;
+  void is_failing(Rank peer, std::uint8_t lane, net::Dial::Failure failure) override;
+  void unreachable(Rank peer, std::uint8_t lane, net::Dial::Failure failure,
+                   const std::string& problem) override;
+  void serve(net::Poller& poller) override;
   bool receive_relayed(std::string_view bytes);
 
   Peer& at(Rank peer) { return peers_[static_cast<std::size_t>(peer)]; }

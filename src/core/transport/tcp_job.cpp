@@ -58,7 +58,7 @@ class MeasuredNetworks {
   std::map<Hosts, NetworkCost> all_;
 };
 
-std::shared_ptr<TcpConnections> connect_group(AddressBook book, const Participant& participant) {
+std::shared_ptr<TcpConnections> connect_group(net::AddressBook book, const Participant& participant) {
   const auto connector = std::make_shared<Connector>(std::move(book), participant.options, participant.log);
   // Nobody is let in before both clients of the connector exist.
   const std::scoped_lock lock(connector->mutex());
@@ -73,7 +73,7 @@ std::shared_ptr<TcpConnections> connect_group(AddressBook book, const Participan
 /// Implements Job with TCP connections.
 class TcpJob final : public Job {
  public:
-  TcpJob(AddressBook book, const Participant& participant)
+  TcpJob(net::AddressBook book, const Participant& participant)
       : rendezvous_port_(std::move(book.rendezvous_port)),
         connections_(connect_group(std::move(book), participant)),
         transport_(make_tcp_transport(connections_)) {
@@ -146,9 +146,9 @@ class TcpJob final : public Job {
   }
 
  private:
-  const Contact& contact(Rank rank) const { return connections_->watch().connector().contact(rank); }
+  const net::Contact& contact(Rank rank) const { return connections_->watch().connector().contact(rank); }
 
-  std::unique_ptr<Stream> rendezvous_port_;  ///< see AddressBook
+  std::unique_ptr<net::Stream> rendezvous_port_;  ///< see AddressBook
   std::shared_ptr<TcpConnections> connections_;
   std::unique_ptr<Transport> transport_;  ///< only for the set-up and the end of the job
 };
@@ -183,7 +183,7 @@ std::unique_ptr<Job> start_tcp_job(const base::LaunchHint& hint, Seconds start_l
   const base::Log log(base::Level::warning, fmt::format("rank {} of {}, {}", rank, size, base::host_name()));
   Participant participant = make_participant(rank, size, start_limit, log);
   participant.is_single_host = hint.is_single_host;
-  base::Address address{base::without_brackets(base::environment("MASTER_ADDR").value_or("")), 0};
+  net::Address address{base::without_brackets(base::environment("MASTER_ADDR").value_or("")), 0};
   base::read_number(base::environment("MASTER_PORT").value_or(""), address.port);
   if (size == 1 || !hint.serves_store)
     return std::make_unique<TcpJob>(rendezvous_at(participant, address, hint.token), participant);

@@ -8,7 +8,7 @@
 
 #include "base/clock.hpp"
 
-namespace tutti::transport {
+namespace tutti::net {
 
 /// The wait of an event loop. In each iteration, every part of the loop does what it can without blocking,
 /// and tells the poller what it needs next. Then wait() sleeps until any of that has happened.
@@ -49,4 +49,4 @@ class Poller {
   std::vector<int> quiet_;  ///< sorted
 };
 
-}  // namespace tutti::transport
+}  // namespace tutti::net

@@ -1,4 +1,4 @@
-#include "transport/addresses.hpp"
+#include "net/addresses.hpp"
 
 #include <arpa/inet.h>
 #include <ifaddrs.h>
@@ -21,7 +21,7 @@
 #include "base/json.hpp"
 #include "base/named_options.hpp"
 
-namespace tutti::transport {
+namespace tutti::net {
 namespace {
 
 /// The bytes of an IP address in network order: 4 or 16, or none if there is no address.
@@ -119,13 +119,13 @@ std::vector<std::string> outside_addresses() {
 }
 
 /// Listens on a free port of TUTTI_PORTS, or on any free port without that variable.
-base::Socket listen_on_free_port(const std::string& host, const base::NetworkOptions& options) {
+Socket listen_on_free_port(const std::string& host, const base::NetworkOptions& options) {
   // No firewall is between the processes of one host, so they leave the ports to groups that need them.
-  if (options.first_port == 0 || is_loopback(host)) return base::Socket::listen({host, 0});
+  if (options.first_port == 0 || is_loopback(host)) return Socket::listen({host, 0});
   std::string reason;
   for (unsigned port = options.first_port; port <= options.last_port; ++port) {
     try {
-      return base::Socket::listen({host, static_cast<std::uint16_t>(port)});
+      return Socket::listen({host, static_cast<std::uint16_t>(port)});
     } catch (const SystemError& error) {
       reason = error.what();
     }
@@ -146,7 +146,7 @@ bool is_loopback(const std::string& host) {
 }
 
 std::string outside_address_towards(const std::string& host) {
-  const std::string address = base::source_address_towards(host);
+  const std::string address = source_address_towards(host);
   return is_loopback(address) ? "" : address;
 }
 
@@ -173,14 +173,14 @@ Contact Contact::of_this_process() {
           .processors = base::usable_processor_mask()};
 }
 
-base::Socket Contact::listen(std::string host, const base::NetworkOptions& options) {
+Socket Contact::listen(std::string host, const base::NetworkOptions& options) {
   const bool is_private = is_loopback(host);
   const bool has_interface = !is_private && !options.interface.empty();
   if (has_interface) host = address_of_interface(options);
   // A forwarded port may lead to any address of this host.
   const bool is_forwarded = !is_private && !options.address.empty();
   const bool listens_on_all = host.empty() || (is_forwarded && !has_interface);
-  base::Socket listener = listen_on_free_port(listens_on_all ? "*" : host, options);
+  Socket listener = listen_on_free_port(listens_on_all ? "*" : host, options);
   port = listener.local().port;
   local_host = listens_on_all ? "127.0.0.1" : host;
   hosts = is_forwarded   ? std::vector{options.address}
@@ -190,9 +190,9 @@ base::Socket Contact::listen(std::string host, const base::NetworkOptions& optio
   return listener;
 }
 
-std::vector<base::Address> Contact::addresses_for(const Contact& from) const {
+std::vector<Address> Contact::addresses_for(const Contact& from) const {
   if (from.stack == stack) return {{local_host, port}};
-  std::vector<base::Address> addresses;
+  std::vector<Address> addresses;
   for (const std::string& host : hosts) addresses.emplace_back(host, port);
   return addresses;
 }
@@ -224,4 +224,4 @@ Contact Contact::decode(const std::string& encoded) {
       "the description of a process is malformed; use the same version of tutti on all hosts");
 }
 
-}  // namespace tutti::transport
+}  // namespace tutti::net

@@ -11,10 +11,10 @@
 
 #include "base/log.hpp"
 #include "base/options.hpp"
-#include "base/socket.hpp"
-#include "base/tls.hpp"
-#include "transport/poller.hpp"
-#include "transport/stream.hpp"
+#include "net/poller.hpp"
+#include "net/socket.hpp"
+#include "net/stream.hpp"
+#include "net/tls.hpp"
 #include "tutti/types.hpp"
 
 /// Opens connections between the processes of a group, and keeps all others out.
@@ -26,15 +26,15 @@
 /// 4. With TUTTI_ENCRYPT=off, both continue without TLS.
 ///
 /// Nothing here blocks, so a stranger who stalls in the middle delays nobody.
-namespace tutti::transport {
+namespace tutti::net {
 
 /// The shared secrets with which the ranks of a group authenticate.
 struct Credentials {
   static constexpr std::size_t token_size = 64;
 
-  std::string token;                           ///< `token_size` letters
-  std::optional<base::PreSharedKey> key = {};  ///< from TUTTI_SECRET_FILE
-  bool encrypts = false;                       ///< whether TLS continues after the handshake
+  std::string token;                     ///< `token_size` letters
+  std::optional<PreSharedKey> key = {};  ///< from TUTTI_SECRET_FILE
+  bool encrypts = false;                 ///< whether TLS continues after the handshake
 
   /// Returns credentials with a token of 256 random bits. Reads the secret file. Throws InvalidArgument.
   static Credentials create(const base::NetworkOptions& options);
@@ -67,7 +67,7 @@ class Dial {
   };
 
   /// The addresses are tried in turn. `credentials` must outlive this object.
-  Dial(std::vector<base::Address> addresses, const Credentials& credentials, const Hello& hello);
+  Dial(std::vector<Address> addresses, const Credentials& credentials, const Hello& hello);
 
   /// Returns the connection once the listener has accepted it.
   std::unique_ptr<Stream> advance(Poller& poller);
@@ -100,7 +100,7 @@ class Dial {
   bool converse(Seconds now);
   void fail(Failure failure, std::string_view reason, Seconds now);
 
-  std::vector<base::Address> addresses_;
+  std::vector<Address> addresses_;
   const Credentials& credentials_;
   Hello hello_;
   Step step_ = Step::pause;
@@ -124,7 +124,7 @@ struct Caller {
 class Listener {
  public:
   /// `socket` listens already. `credentials` must outlive this object.
-  Listener(base::Socket socket, const Credentials& credentials, base::Log log);
+  Listener(Socket socket, const Credentials& credentials, base::Log log);
 
   /// Returns the callers whose hellos have arrived.
   std::vector<Caller> advance(Poller& poller);
@@ -144,7 +144,7 @@ class Listener {
   bool examine(Unverified& unverified, std::vector<Caller>& callers);
   void refuse(Unverified& unverified, std::string_view reason);
 
-  base::Socket socket_;
+  Socket socket_;
   std::shared_ptr<void> closed_in_children_;
   const Credentials& credentials_;
   base::Log log_;
@@ -154,4 +154,4 @@ class Listener {
   std::uint64_t refusals_ = 0;
 };
 
-}  // namespace tutti::transport
+}  // namespace tutti::net

@@ -13,7 +13,7 @@
 #include "base/non_copyable.hpp"
 #include "tutti/error.hpp"
 
-namespace tutti::base {
+namespace tutti::net {
 
 /// A host name or IP address and a port. If the host has several addresses, each is tried.
 struct Address {
@@ -36,7 +36,7 @@ class Interrupted : public Error {
 };
 
 /// Ends the current and all later waits of the sockets that use it. Any thread may raise it.
-class Interrupt : private NonCopyable {
+class Interrupt : private base::NonCopyable {
  public:
   /// Throws SystemError.
   Interrupt();
@@ -173,4 +173,4 @@ std::string source_address_towards(const std::string& host);
 /// These include the connections of other libraries.
 std::map<std::string, std::uint64_t> received_bytes_by_address();
 
-}  // namespace tutti::base
+}  // namespace tutti::net

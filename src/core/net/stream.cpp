@@ -1,4 +1,4 @@
-#include "transport/stream.hpp"
+#include "net/stream.hpp"
 
 #include <algorithm>
 #include <array>
@@ -8,7 +8,7 @@
 
 #include "base/fork.hpp"
 
-namespace tutti::transport {
+namespace tutti::net {
 namespace {
 
 /// Bytes that are encrypted or decrypted at a time: few enough to stay in the cache until they are copied.
@@ -28,7 +28,7 @@ bool is_temporary(int error) {
 
 }  // namespace
 
-Stream::Stream(base::Socket socket)
+Stream::Stream(Socket socket)
     : socket_(std::move(socket)), closed_in_children_(base::close_in_forked_children(socket_.descriptor())) {}
 
 std::size_t Stream::receive(std::span<std::byte> bytes, bool peek) {
@@ -56,9 +56,9 @@ auto Stream::with_tls(const Call& call) -> decltype(call()) {
   if (end_ == End::corrupt || end_ == End::other_key) return {};
   try {
     return call();
-  } catch (const base::TlsError& error) {
+  } catch (const TlsError& error) {
     collect_encrypted();
-    end_ = error.cause == base::TlsError::Cause::other_key ? End::other_key : End::corrupt;
+    end_ = error.cause == TlsError::Cause::other_key ? End::other_key : End::corrupt;
     may_decrypt_ = false;
     return {};
   }
@@ -82,8 +82,8 @@ void Stream::collect_encrypted() {
   }
 }
 
-void Stream::start_tls(base::Tls::Role role, const base::PreSharedKey& key) {
-  tls_ = std::make_unique<base::Tls>(role, key, "tutti group");
+void Stream::start_tls(Tls::Role role, const PreSharedKey& key) {
+  tls_ = std::make_unique<Tls>(role, key, "tutti group");
   // A client speaks first. Nothing is read yet, so that the owner can still peek at the answer.
   tls_->handshake();
   collect_encrypted();
@@ -202,4 +202,4 @@ void Stream::watch(Poller& poller) const {
   if (has_input()) poller.wake_at(poller.now());
 }
 
-}  // namespace tutti::transport
+}  // namespace tutti::net

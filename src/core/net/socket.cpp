@@ -1,4 +1,4 @@
-#include "base/socket.hpp"
+#include "net/socket.hpp"
 
 #include <arpa/inet.h>
 #include <fcntl.h>
@@ -27,7 +27,7 @@
 #include "base/error.hpp"
 #include "base/named_options.hpp"
 
-namespace tutti::base {
+namespace tutti::net {
 namespace {
 
 /// A socket address in the form of the operating system.
@@ -47,7 +47,7 @@ struct SystemAddress {
                     NI_NUMERICHOST | NI_NUMERICSERV) != 0)
       return {"unknown", 0};
     Address address{host.data(), 0};
-    read_number(port.data(), address.port);
+    base::read_number(port.data(), address.port);
     // This is how a socket for both versions shows an IPv4 address.
     constexpr std::string_view mapped = "::ffff:";
     if (address.host.starts_with(mapped) && address.host.find('.') != std::string::npos)
@@ -65,7 +65,7 @@ std::vector<SystemAddress> resolve(const Address& address, bool passive) {
   const int error = getaddrinfo(any ? nullptr : address.host.c_str(), fmt::format("{}", address.port).c_str(),
                                 &hints, &found);
   if (error != 0) {
-    const std::string why = error == EAI_SYSTEM ? errno_text(errno) : gai_strerror(error);
+    const std::string why = error == EAI_SYSTEM ? base::errno_text(errno) : gai_strerror(error);
     const std::string text = fmt::format("'{}': {}", address.host, why);
     if (passive) throw SystemError("cannot listen on " + text);
     // A name that does not exist is probably misspelt. After other errors the caller may try again.
@@ -149,10 +149,10 @@ Address Address::parse(std::string_view text) {
     if (brackets) host = host.substr(1, host.size() - 2);
     const std::string_view port = text.substr(colon + 1);
     ok = !host.empty() && (brackets || host.find(':') == std::string_view::npos) &&
-         read_number(port, address.port) && address.port > 0;
+         base::read_number(port, address.port) && address.port > 0;
     address.host = host;
   }
-  require(ok, "address '{}': expected HOST:PORT, such as node7:4711 or [fe80::1]:4711", text);
+  base::require(ok, "address '{}': expected HOST:PORT, such as node7:4711 or [fe80::1]:4711", text);
   return address;
 }
 
@@ -162,7 +162,7 @@ std::string Address::text() const {
 }
 
 Interrupt::Interrupt() : descriptor_(eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK)) {
-  if (descriptor_ < 0) fail<SystemError>("cannot create an eventfd: {}", errno_text(errno));
+  if (descriptor_ < 0) base::fail<SystemError>("cannot create an eventfd: {}", base::errno_text(errno));
 }
 
 Interrupt::~Interrupt() {
@@ -199,7 +199,7 @@ Socket::~Socket() {
 }
 
 Socket Socket::connect(const Address& address, Seconds timeout) {
-  const SteadyClock clock;
+  const base::SteadyClock clock;
   const Seconds end = clock.now() + timeout;
   const std::vector<SystemAddress> candidates = resolve(address, false);
   std::string reason = "no address";
@@ -228,20 +228,20 @@ Socket Socket::connect(const Address& address, Seconds timeout) {
       }
     }
     timed_out = false;
-    reason = errno_text(error);
+    reason = base::errno_text(error);
   }
   if (timed_out)
-    fail<TimeoutError>("{} does not answer: no connection within {:g} s; check address and firewall",
-                       address.text(), timeout.count());
-  fail<PeerLostError>("cannot connect to {}: {}", address.text(), reason);
+    base::fail<TimeoutError>("{} does not answer: no connection within {:g} s; check address and firewall",
+                             address.text(), timeout.count());
+  base::fail<PeerLostError>("cannot connect to {}: {}", address.text(), reason);
 }
 
 Socket Socket::start_connect(const Address& address, std::size_t attempt) {
   const std::vector<SystemAddress> candidates = resolve(address, false);
   const SystemAddress& candidate = candidates.at(attempt % candidates.size());
   Socket socket(open_socket(candidate), address.text());
-  if (!socket && errno == EAFNOSUPPORT) fail<PeerLostError>("{}", errno_text(errno));
-  if (!socket) fail<SystemError>("cannot create a socket: {}", errno_text(errno));
+  if (!socket && errno == EAFNOSUPPORT) base::fail<PeerLostError>("{}", base::errno_text(errno));
+  if (!socket) base::fail<SystemError>("cannot create a socket: {}", base::errno_text(errno));
   tune(socket.descriptor_);
   if (::connect(socket.descriptor_, candidate.get(), candidate.size) != 0 && errno != EINPROGRESS &&
       errno != EINTR)
@@ -283,7 +283,7 @@ Socket Socket::bind_to(const Address& address, bool listens) {
       return socket;
     error = errno;
   }
-  fail<SystemError>("cannot listen on {}: {}", address.text(), errno_text(error));
+  base::fail<SystemError>("cannot listen on {}: {}", address.text(), base::errno_text(error));
 }
 
 Socket Socket::try_accept() {
@@ -295,7 +295,7 @@ Socket Socket::try_accept() {
   }
   // Other errors concern only one connection, such as one that was closed already.
   const bool no_resources = errno == EMFILE || errno == ENFILE || errno == ENOBUFS || errno == ENOMEM;
-  if (no_resources) fail<SystemError>("cannot accept a connection: {}", errno_text(errno));
+  if (no_resources) base::fail<SystemError>("cannot accept a connection: {}", base::errno_text(errno));
   return {};
 }
 
@@ -308,7 +308,7 @@ Socket Socket::accept() {
 
 Address Socket::local() const {
   std::optional<Address> address = local_address_of(descriptor_);
-  if (!address) fail<SystemError>("cannot find the address of a socket: {}", errno_text(errno));
+  if (!address) base::fail<SystemError>("cannot find the address of a socket: {}", base::errno_text(errno));
   return std::move(*address);
 }
 
@@ -346,16 +346,16 @@ void Socket::wait_for(short event, Seconds timeout) {
   if (limited) timeout = timeout < Seconds(0) ? total_left_ : std::min(timeout, total_left_);
   const int milliseconds =
       timeout < Seconds(0) ? -1 : static_cast<int>(std::ceil(std::min(1e6, timeout.count()) * 1e3));
-  const SteadyClock clock;
+  const base::SteadyClock clock;
   const Seconds start = clock.now();
   int ready = 0;
   // A signal restarts the timeout. Signals are rare, and limits are seconds.
   while ((ready = poll(watched.data(), watched.size(), milliseconds)) < 0 && errno == EINTR) {
   }
   if (limited) total_left_ = std::max(Seconds(0), total_left_ - (clock.now() - start));
-  if (ready < 0) fail<SystemError>("cannot wait for {}: {}", peer_, errno_text(errno));
+  if (ready < 0) base::fail<SystemError>("cannot wait for {}: {}", peer_, base::errno_text(errno));
   if (watched[1].revents != 0) throw Interrupted();
-  if (ready == 0) fail<TimeoutError>("{} sent no data within {:g} s", peer_, timeout.count());
+  if (ready == 0) base::fail<TimeoutError>("{} sent no data within {:g} s", peer_, timeout.count());
 }
 
 void Socket::wait() {
@@ -370,7 +370,7 @@ void Socket::send(std::span<const std::byte> bytes) {
     } else if (errno == EAGAIN) {
       wait_for(POLLOUT, timeout_);
     } else if (errno != EINTR) {
-      fail<PeerLostError>("lost the connection to {}: {}", peer_, errno_text(errno));
+      base::fail<PeerLostError>("lost the connection to {}: {}", peer_, base::errno_text(errno));
     }
   }
 }
@@ -396,11 +396,11 @@ std::size_t Socket::receive_some(std::span<std::byte> bytes) {
   while (true) {
     const ssize_t n = recv(descriptor_, bytes.data(), bytes.size(), 0);
     if (n > 0) return static_cast<std::size_t>(n);
-    if (n == 0) fail<PeerLostError>("{} closed the connection", peer_);
+    if (n == 0) base::fail<PeerLostError>("{} closed the connection", peer_);
     if (errno == EAGAIN) {
       wait_for(POLLIN, timeout_);
     } else if (errno != EINTR) {
-      fail<PeerLostError>("lost the connection to {}: {}", peer_, errno_text(errno));
+      base::fail<PeerLostError>("lost the connection to {}: {}", peer_, base::errno_text(errno));
     }
   }
 }
@@ -457,7 +457,7 @@ std::map<std::string, std::uint64_t> received_bytes_by_address() {
   std::error_code error;
   for (const auto& entry : std::filesystem::directory_iterator("/proc/self/fd", error)) {
     int descriptor = -1;
-    if (!read_number(entry.path().filename().string(), descriptor)) continue;
+    if (!base::read_number(entry.path().filename().string(), descriptor)) continue;
     const auto info = tcp_info_of(descriptor);
     if (const auto address = info ? local_address_of(descriptor) : std::nullopt)
       bytes[address->host] += info->tcpi_bytes_received;
@@ -465,4 +465,4 @@ std::map<std::string, std::uint64_t> received_bytes_by_address() {
   return bytes;
 }
 
-}  // namespace tutti::base
+}  // namespace tutti::net

@@ -1,4 +1,4 @@
-#include "transport/handshake.hpp"
+#include "net/handshake.hpp"
 
 #include <sys/random.h>
 
@@ -11,7 +11,7 @@
 #include "base/error.hpp"
 #include "base/fork.hpp"
 
-namespace tutti::transport {
+namespace tutti::net {
 namespace {
 
 /// Begins the hello and the answer. The digits change with any protocol between the ranks.
@@ -90,15 +90,14 @@ std::string make_token() {
 Credentials Credentials::create(const base::NetworkOptions& options) {
   if (options.secret_file.empty()) return {.token = make_token()};
   try {
-    return {.token = make_token(),
-            .key = base::PreSharedKey::read(options.secret_file),
-            .encrypts = options.encrypts};
+    return {
+        .token = make_token(), .key = PreSharedKey::read(options.secret_file), .encrypts = options.encrypts};
   } catch (const InvalidArgument& error) {
     base::fail<InvalidArgument>("TUTTI_SECRET_FILE: {}", error.what());
   }
 }
 
-Dial::Dial(std::vector<base::Address> addresses, const Credentials& credentials, const Hello& hello)
+Dial::Dial(std::vector<Address> addresses, const Credentials& credentials, const Hello& hello)
     : addresses_(std::move(addresses)), credentials_(credentials), hello_(hello) {}
 
 bool Dial::is_acknowledged() const {
@@ -124,8 +123,8 @@ void Dial::start(Seconds now) {
                 "it has no address that other hosts can reach; set TUTTI_INTERFACE or TUTTI_ADDRESS there",
                 now);
   try {
-    stream_ = std::make_unique<Stream>(base::Socket::start_connect(addresses_[failures_ % addresses_.size()],
-                                                                   failures_ / addresses_.size()));
+    stream_ = std::make_unique<Stream>(
+        Socket::start_connect(addresses_[failures_ % addresses_.size()], failures_ / addresses_.size()));
     step_ = Step::connect;
     step_ends_ = now + connect_limit;
   } catch (const SystemError& error) {  // no descriptor is left
@@ -147,7 +146,7 @@ void Dial::await_connection(Seconds now) {
     return fail(*error == ECONNREFUSED ? Failure::refused : Failure::silent, base::errno_text(*error), now);
   step_ = Step::tls;
   if (!credentials_.key) return;
-  stream_->start_tls(base::Tls::Role::client, *credentials_.key);
+  stream_->start_tls(Tls::Role::client, *credentials_.key);
   is_plain_answer_ = true;  // until the TLS handshake is complete
   step_ = Step::first_byte;
 }
@@ -209,7 +208,7 @@ void Dial::fail(Failure failure, std::string_view reason, Seconds now) {
   step_ends_ = now + std::min(Seconds(0.002) * static_cast<double>(failures_), Seconds(0.25));
 }
 
-Listener::Listener(base::Socket socket, const Credentials& credentials, base::Log log)
+Listener::Listener(Socket socket, const Credentials& credentials, base::Log log)
     : socket_(std::move(socket)),
       closed_in_children_(base::close_in_forked_children(socket_.descriptor())),
       credentials_(credentials),
@@ -243,7 +242,7 @@ void Listener::accept(Poller& poller) {
   if (poller.is_quiet(socket_.descriptor())) return;
   try {
     while (unverified_.size() < max_unknown || now >= unverified_.front().since + hello_limit_in_crowd) {
-      base::Socket accepted = socket_.try_accept();
+      Socket accepted = socket_.try_accept();
       if (!accepted) return;
       if (unverified_.size() >= max_unknown) {
         refuse(unverified_.front(), "it has not introduced itself in time");
@@ -270,10 +269,10 @@ bool Listener::examine(Unverified& unverified, std::vector<Caller>& callers) {
     // A connection without any data has only tested whether this host answers.
     if (!first) return stream.end() != Stream::End::none;
     unverified.has_spoken = true;
-    unverified.uses_tls = *first == base::tls_first_byte;
+    unverified.uses_tls = *first == tls_first_byte;
     if (unverified.uses_tls && !credentials_.key)
       return refuse_with(Verdict::has_no_secret, "it uses TLS, but this group has no TUTTI_SECRET_FILE");
-    if (unverified.uses_tls) stream.start_tls(base::Tls::Role::server, *credentials_.key);
+    if (unverified.uses_tls) stream.start_tls(Tls::Role::server, *credentials_.key);
   }
   stream.flush();
   const auto record = stream.handshake() ? HandshakeRecord::take(stream) : std::nullopt;
@@ -307,4 +306,4 @@ void Listener::refuse(Unverified& unverified, std::string_view reason) {
        refusals_ == 1 ? "" : fmt::format(" ({} connections were refused so far)", refusals_));
 }
 
-}  // namespace tutti::transport
+}  // namespace tutti::net

@@ -15,7 +15,7 @@
 ///
 /// Both ends prove that they have the key. Each connection also exchanges new Diffie-Hellman keys, so a
 /// secret that is stolen later does not decrypt recorded connections.
-namespace tutti::base {
+namespace tutti::net {
 
 /// A TLS key, derived from a secret file.
 struct PreSharedKey {
@@ -52,7 +52,7 @@ class TlsError : public Error {
 /// writes the socket. It therefore works with blocking and nonblocking sockets, and never raises SIGPIPE.
 ///
 /// Calls throw TlsError. After that, take_output() has an alert for the other end.
-class Tls : private NonCopyable {
+class Tls : private base::NonCopyable {
  public:
   enum class Role : std::uint8_t { client, server };
 
@@ -83,4 +83,4 @@ class Tls : private NonCopyable {
   std::unique_ptr<State> state_;
 };
 
-}  // namespace tutti::base
+}  // namespace tutti::net

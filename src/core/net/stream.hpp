@@ -10,11 +10,11 @@
 #include <vector>
 
 #include "base/non_copyable.hpp"
-#include "base/socket.hpp"
-#include "base/tls.hpp"
-#include "transport/poller.hpp"
+#include "net/poller.hpp"
+#include "net/socket.hpp"
+#include "net/tls.hpp"
 
-namespace tutti::transport {
+namespace tutti::net {
 
 /// A TCP connection, with or without TLS, whose calls never block. They do not throw for anything that the
 /// other end does: the connection ends instead; see end(). Forked children do not inherit it. Not
@@ -31,10 +31,10 @@ class Stream : private base::NonCopyable {
     other_key,  ///< the two ends of a TLS handshake have different secrets
   };
 
-  explicit Stream(base::Socket socket);
+  explicit Stream(Socket socket);
 
   /// Encrypts everything from now on. Call handshake() until it returns true, before all other calls.
-  void start_tls(base::Tls::Role role, const base::PreSharedKey& key);
+  void start_tls(Tls::Role role, const PreSharedKey& key);
   /// Continues the TLS handshake. Returns true if it is complete, or if there is no TLS.
   bool handshake();
   /// Continues without TLS. Both ends must do so at the same place of their conversation.
@@ -80,9 +80,9 @@ class Stream : private base::NonCopyable {
   /// Lets the poller wait for input, and for room if there is output.
   void watch(Poller& poller) const;
 
-  const base::Socket& socket() const { return socket_; }
+  const Socket& socket() const { return socket_; }
 
-  base::Socket& socket() { return socket_; }
+  Socket& socket() { return socket_; }
 
  private:
   std::size_t receive(std::span<std::byte> bytes, bool peek = false);
@@ -92,9 +92,9 @@ class Stream : private base::NonCopyable {
   template <class Call>
   auto with_tls(const Call& call) -> decltype(call());
 
-  base::Socket socket_;
+  Socket socket_;
   std::shared_ptr<void> closed_in_children_;
-  std::unique_ptr<base::Tls> tls_;           ///< null without TLS
+  std::unique_ptr<Tls> tls_;                 ///< null without TLS
   bool may_decrypt_ = false;                 ///< false if `tls_` has asked for more input
   std::vector<std::byte> unread_;            ///< what had arrived behind the last TLS record at stop_tls()
   std::string taken_;                        ///< what has arrived for take()
@@ -106,4 +106,4 @@ class Stream : private base::NonCopyable {
   End end_ = End::none;
 };
 
-}  // namespace tutti::transport
+}  // namespace tutti::net

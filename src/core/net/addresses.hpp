@@ -5,11 +5,11 @@
 #include <vector>
 
 #include "base/options.hpp"
-#include "base/socket.hpp"
 #include "base/wait.hpp"
+#include "net/socket.hpp"
 
 /// Decides on which address a process accepts connections, and which one it tells the others.
-namespace tutti::transport {
+namespace tutti::net {
 
 /// Who a process is, and how the others of its group reach it.
 struct Contact {
@@ -33,10 +33,10 @@ struct Contact {
   /// `host` is the address to use unless TUTTI_INTERFACE names another one. A loopback address means that no
   /// other host has to connect, and then that variable is not needed. If `host` is empty, all addresses of
   /// this host are used. Throws InvalidArgument and SystemError, which name the variable to change.
-  base::Socket listen(std::string host, const base::NetworkOptions& options);
+  Socket listen(std::string host, const base::NetworkOptions& options);
 
   /// Returns the addresses at which the process `from` can try to reach this one.
-  std::vector<base::Address> addresses_for(const Contact& from) const;
+  std::vector<Address> addresses_for(const Contact& from) const;
 
   std::string encode() const;
   /// Throws InvalidArgument if encode() has not written the string.
@@ -53,4 +53,4 @@ std::string outside_address_towards(const std::string& host);
 /// Lists the non-loopback network interfaces of this host, such as "eth0 10.0.0.5/24, docker0 172.17.0.1/16".
 std::string describe_networks();
 
-}  // namespace tutti::transport
+}  // namespace tutti::net

@@ -1,4 +1,4 @@
-#include "base/tls.hpp"
+#include "net/tls.hpp"
 
 #include "base/error.hpp"
 
@@ -13,7 +13,7 @@
 #include <fstream>
 #include <iterator>
 
-namespace tutti::base {
+namespace tutti::net {
 namespace {
 
 struct Deleter {
@@ -93,7 +93,7 @@ std::unique_ptr<SSL_CTX, Deleter> make_context() {
   if (!context || SSL_CTX_set_min_proto_version(context.get(), TLS1_3_VERSION) != 1 ||
       SSL_CTX_set_max_proto_version(context.get(), TLS1_3_VERSION) != 1 ||
       SSL_CTX_set_ciphersuites(context.get(), "TLS_CHACHA20_POLY1305_SHA256") != 1)
-    fail<SystemError>("cannot set up TLS 1.3: {}", openssl_error());
+    base::fail<SystemError>("cannot set up TLS 1.3: {}", openssl_error());
   // A system-wide configuration could allow connections without Diffie-Hellman keys.
   SSL_CTX_clear_options(context.get(), SSL_OP_ALLOW_NO_DHE_KEX);
   SSL_CTX_set_psk_use_session_callback(context.get(), offer_key);
@@ -147,7 +147,7 @@ Tls::Tls(Role role, const PreSharedKey& key, std::string_view identity) : state_
     SSL_set_bio(ssl, state_->input, state_->output);
   }
   if (state_->input == nullptr || state_->output == nullptr)
-    fail<SystemError>("cannot set up TLS: {}", openssl_error());
+    base::fail<SystemError>("cannot set up TLS: {}", openssl_error());
   SSL_set_app_data(ssl, &state_->key);
   if (role == Role::server) {
     SSL_set_accept_state(ssl);
@@ -204,14 +204,15 @@ bool PreSharedKey::available() {
 
 PreSharedKey PreSharedKey::read(const std::string& path) {
   std::ifstream file(path, std::ios::binary);
-  require(file.is_open(), "cannot read the secret file '{}': {}", path, errno_text(errno));
+  base::require(file.is_open(), "cannot read the secret file '{}': {}", path, base::errno_text(errno));
   std::string secret((std::istreambuf_iterator<char>(file)), std::istreambuf_iterator<char>());
   while (secret.ends_with('\n') || secret.ends_with('\r')) secret.pop_back();
   constexpr std::size_t min_bytes = 16;
-  require(secret.size() >= min_bytes,
-          "the secret file '{}' has {} bytes, expected at least {}: create one by 'head -c 32 /dev/urandom | "
-          "base64 > FILE'",
-          path, secret.size(), min_bytes);
+  base::require(
+      secret.size() >= min_bytes,
+      "the secret file '{}' has {} bytes, expected at least {}: create one by 'head -c 32 /dev/urandom | "
+      "base64 > FILE'",
+      path, secret.size(), min_bytes);
   // Both ends must derive the same key, so the salt is a constant.
   constexpr std::string_view salt = "tutti registry";
   constexpr std::uint64_t cost = 1 << 15;
@@ -222,7 +223,7 @@ PreSharedKey PreSharedKey::read(const std::string& path) {
       secret.data(), secret.size(), reinterpret_cast<const unsigned char*>(salt.data()), salt.size(), cost,
       block, 1, max_memory, reinterpret_cast<unsigned char*>(key.bytes.data()), key.bytes.size());
   OPENSSL_cleanse(secret.data(), secret.size());
-  if (done != 1) fail<SystemError>("OpenSSL cannot derive a key by scrypt from '{}'", path);
+  if (done != 1) base::fail<SystemError>("OpenSSL cannot derive a key by scrypt from '{}'", path);
   return key;
 }
 
@@ -230,18 +231,18 @@ std::string describe_tls() {
   return fmt::format("OpenSSL {}", OpenSSL_version(OPENSSL_VERSION_STRING));
 }
 
-}  // namespace tutti::base
+}  // namespace tutti::net
 
 #else
 
-namespace tutti::base {
+namespace tutti::net {
 
 bool PreSharedKey::available() {
   return false;
 }
 
 PreSharedKey PreSharedKey::read(const std::string& path) {
-  fail<InvalidArgument>(
+  base::fail<InvalidArgument>(
       "cannot use the secret file '{}': this build has no OpenSSL; install OpenSSL 3 (Debian: libssl-dev) "
       "and "
       "build tutti again",
@@ -283,8 +284,8 @@ std::size_t Tls::read(std::span<std::byte> /*bytes*/) {
 
 void Tls::write(std::span<const std::byte> /*bytes*/) {}
 
-}  // namespace tutti::base
+}  // namespace tutti::net
 
 #endif
 
-tutti::base::Tls::~Tls() = default;
+tutti::net::Tls::~Tls() = default;
