@@ -16,7 +16,7 @@
 #include "prediction/table.hpp"
 #include "schedule/explain.hpp"
 #include "tools/command_line.hpp"
-#include "transport/tcp_transport.hpp"
+#include "transport/tcp/tcp_transport.hpp"
 #include "tutti/reducer.hpp"
 #include "tutti/session.hpp"
 

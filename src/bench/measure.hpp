@@ -12,7 +12,7 @@
 #include "base/clock.hpp"
 #include "base/non_copyable.hpp"
 #include "schedule/schedule.hpp"
-#include "transport/mpi_collectives.hpp"
+#include "transport/mpi/mpi_collectives.hpp"
 #include "tutti/communicator.hpp"
 
 namespace tutti::bench {

@@ -8,7 +8,7 @@
 #include <vector>
 
 #include "network.hpp"
-#include "transport/tcp_connections.hpp"
+#include "transport/tcp/tcp_connections.hpp"
 
 namespace tutti::fuzz {
 

@@ -11,7 +11,7 @@
 
 #include "collectives/failure_detector.hpp"
 #include "member.hpp"
-#include "transport/tcp_transport.hpp"
+#include "transport/tcp/tcp_transport.hpp"
 
 namespace tutti::fuzz {
 namespace {

@@ -1,7 +1,7 @@
 // Gives the start of a group any messages: those of clients to rank 0, those of rank 0 to a client, the
 // invitation, and the answers of the store. The result must be a complete address book or an exception of
 // tutti, and real clients must still be able to form a group afterwards.
-#include "transport/rendezvous.hpp"
+#include "bootstrap/rendezvous.hpp"
 
 #include <algorithm>
 #include <array>
@@ -12,8 +12,8 @@
 #include <utility>
 #include <vector>
 
+#include "bootstrap/store.hpp"
 #include "network.hpp"
-#include "transport/store.hpp"
 
 namespace tutti::fuzz {
 namespace {
@@ -30,7 +30,7 @@ enum Action : std::uint8_t { send_frame, send_bytes, greet, hang_up, actions };
 
 constexpr Rank size = 3;
 
-transport::Participant participant(Rank rank, Seconds timeout = Seconds(300)) {
+bootstrap::Participant participant(Rank rank, Seconds timeout = Seconds(300)) {
   return {.rank = rank, .size = size, .timeout = timeout, .log = quiet_log(), .is_single_host = true};
 }
 
@@ -142,7 +142,7 @@ void test_invitation(const Input& input) {
 
 void test_store(const Input& input) {
   net::Socket listener = listen_on_loopback();
-  transport::StoreClient client(listener.local(), Seconds(60), quiet_log());
+  bootstrap::StoreClient client(listener.local(), Seconds(60), quiet_log());
   net::Socket server = listener.accept();
   const std::string answers = input.joined();
   send(server, answers);

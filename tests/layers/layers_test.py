@@ -41,8 +41,8 @@ def forbidden_includes(sources):
                 # Headers of the standard library have neither a folder nor a suffix.
                 if not re.fullmatch(r"[a-z_]+" if quote == "<" else r"tutti/.*", header):
                     yield f"{path}: a public header may include only the standard library, not {header}"
-            elif header == "mpi.h" and layer != "transport":
-                yield f"{path}: only transport may call MPI"
+            elif header == "mpi.h" and not re.match(r"src/core/(transport/mpi/|bootstrap/mpi_job)", path):
+                yield f"{path}: only transport/mpi and bootstrap/mpi_job.cpp may call MPI"
             elif layer and quote == '"' and layer_of(header) not in LAYERS[layer] | {None}:
                 yield f"{path}: {layer} may not use {layer_of(header)}; see cmake/layers.cmake"
 
@@ -114,7 +114,8 @@ def test_private_names_are_unique_within_a_layer():
         ("src/core/collectives/x.cpp", '"base/error.hpp"', True),
         ("src/core/simd/x.cpp", '"schedule/schedule.hpp"', False),
         ("src/trainer/model/x.cpp", '"model/cuda/sequential.hpp"', False),
-        ("src/core/transport/x.cpp", "<mpi.h>", True),
+        ("src/core/transport/mpi/x.cpp", "<mpi.h>", True),
+        ("src/core/transport/tcp/x.cpp", "<mpi.h>", False),
         ("src/core/collectives/x.cpp", "<mpi.h>", False),
         ("include/tutti/x.hpp", "<span>", True),
         ("include/tutti/x.hpp", '"tutti/types.hpp"', True),

@@ -1,4 +1,4 @@
-#include "transport/control_channel.hpp"
+#include "transport/mpi/control_channel.hpp"
 
 #include <string>
 #include <vector>

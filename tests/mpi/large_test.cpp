@@ -4,8 +4,8 @@
 #include <cstring>
 #include <vector>
 
+#include "bootstrap/job.hpp"
 #include "support/catch.hpp"
-#include "transport/job.hpp"
 #include "tutti/session.hpp"
 
 using namespace tutti;
@@ -46,7 +46,7 @@ bool equals(const std::vector<std::uint8_t>& data, const std::vector<std::uint8_
 }  // namespace
 
 TEST_CASE("a message of more than 2^31 bytes is split and arrives complete") {
-  const auto environment = transport::start_mpi(nullptr, nullptr, Seconds(0));
+  const auto environment = bootstrap::start_mpi(nullptr, nullptr, Seconds(0));
   const auto world = environment->make_world_transport();
   std::vector<std::uint8_t> data(large);
   if (world->rank() > 1) return;

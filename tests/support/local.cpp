@@ -10,10 +10,10 @@
 
 #include "base/error.hpp"
 #include "base/wait.hpp"
+#include "bootstrap/tcp_job.hpp"
 #include "collectives/communicator/state.hpp"
 #include "transport/emulated_link.hpp"
 #include "transport/mixed_transport.hpp"
-#include "transport/tcp_job.hpp"
 
 namespace tutti {
 namespace {
@@ -56,7 +56,7 @@ std::unique_ptr<transport::Transport> connect_by_tcp(Rank rank, Rank ranks, Thre
       .put = [&](const std::string& key, const std::string& value) { store.put(key, value); },
       .get = [&](const std::string& key) { return store.get(key); }};
   const base::Log log(base::Level::warning, "test");
-  return transport::join_job(rendezvous, {.common_host = "localhost", .timeout = 30}, log)
+  return bootstrap::join_job(rendezvous, {.common_host = "localhost", .timeout = 30}, log)
       ->make_world_transport();
 }
 

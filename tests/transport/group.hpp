@@ -9,7 +9,7 @@
 #include <utility>
 #include <vector>
 
-#include "transport/rendezvous.hpp"
+#include "bootstrap/rendezvous.hpp"
 
 /// Groups whose ranks are threads of the test, and meet on loopback.
 namespace tutti::transport {
@@ -35,14 +35,15 @@ class MemoryStore {
   std::map<std::string, std::string> values_;
 };
 
-inline Participant participant(Rank rank, Rank size, base::NetworkOptions options = {},
-                               Seconds timeout = Seconds(30)) {
+inline bootstrap::Participant participant(Rank rank, Rank size, base::NetworkOptions options = {},
+                                          Seconds timeout = Seconds(30)) {
   return {rank, size, timeout, std::move(options), base::Log(base::Level::error, "test"), true};
 }
 
-inline std::future<net::AddressBook> start_rendezvous(MemoryStore& store, const Participant& who) {
-  return std::async(std::launch::async,
-                    [&store, who] { return rendezvous_through_store(who, store.functions(), ""); });
+inline std::future<net::AddressBook> start_rendezvous(MemoryStore& store, const bootstrap::Participant& who) {
+  return std::async(std::launch::async, [&store, who] {
+    return bootstrap::rendezvous_through_store(who, store.functions(), "");
+  });
 }
 
 /// Returns the address book of each rank of a new group.

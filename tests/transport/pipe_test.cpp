@@ -1,4 +1,4 @@
-#include "transport/pipe.hpp"
+#include "transport/tcp/pipe.hpp"
 
 #include <fcntl.h>
 

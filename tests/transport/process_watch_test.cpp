@@ -1,4 +1,4 @@
-#include "transport/process_watch.hpp"
+#include "transport/tcp/process_watch.hpp"
 
 #include <algorithm>
 #include <memory>

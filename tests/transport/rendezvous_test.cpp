@@ -1,4 +1,4 @@
-#include "transport/rendezvous.hpp"
+#include "bootstrap/rendezvous.hpp"
 
 #include <algorithm>
 #include <string>

@@ -1,6 +1,6 @@
 // Tests what is particular to TCP: connections on first use, lanes and TLS. The conformance tests and the
 // table of guarantees cover the messages themselves.
-#include "transport/tcp_connections.hpp"
+#include "transport/tcp/tcp_connections.hpp"
 
 #include <linux/tcp.h>
 #include <netinet/in.h>
@@ -18,7 +18,7 @@
 #include "support/folder.hpp"
 #include "transport/group.hpp"
 #include "transport/setup_collectives.hpp"
-#include "transport/tcp_transport.hpp"
+#include "transport/tcp/tcp_transport.hpp"
 
 using namespace tutti;
 using transport::ControlMessage;

@@ -44,14 +44,14 @@
 #include "base/fork.hpp"
 #include "base/host.hpp"
 #include "base/wait.hpp"
+#include "bootstrap/tcp_job.hpp"
 #include "collectives/communicator/state.hpp"
 #include "membership/presence.hpp"
 #include "membership/roll_call.hpp"
 #include "membership/stores.hpp"
 #include "net/handshake.hpp"
 #include "session/world.hpp"
-#include "transport/tcp_connections.hpp"
-#include "transport/tcp_job.hpp"
+#include "transport/tcp/tcp_connections.hpp"
 
 namespace tutti {
 namespace {
@@ -475,7 +475,7 @@ class Membership::Impl {
         .put = [&](const std::string& key,
                    const std::string& value) { propose(key_of(generation_, key), value); },
         .get = [&](const std::string& key) { return find(key_of(generation_, key)).value_or(""); }};
-    const transport::Participant participant{.rank = rank,
+    const bootstrap::Participant participant{.rank = rank,
                                              .size = rendezvous.size,
                                              .timeout = network_.host_timeout,
                                              .options = network_,
@@ -483,7 +483,7 @@ class Membership::Impl {
                                              .check = [&] { require_ranks(rank); }};
     last_error_.clear();
     try {
-      const auto job = transport::join_job(participant, rendezvous, store_->host());
+      const auto job = bootstrap::join_job(participant, rendezvous, store_->host());
       Communicator group = make_world(*job, {.timeout = timeout_, .uses_gpus = false, .is_generation = true});
       connections_ = job->connections();
       last_step_at_ = clock_.now();

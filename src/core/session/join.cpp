@@ -4,8 +4,8 @@
 #include <memory>
 
 #include "base/error.hpp"
+#include "bootstrap/tcp_job.hpp"
 #include "session/world.hpp"
-#include "transport/tcp_job.hpp"
 
 namespace tutti {
 namespace {
@@ -24,7 +24,7 @@ void require_valid(const Rendezvous& rendezvous, const JoinOptions& options) {
 Communicator join(const Rendezvous& rendezvous, const JoinOptions& options) {
   require_valid(rendezvous, options);
   const base::Log log(base::Level::warning, fmt::format("rank {} of {}", rendezvous.rank, rendezvous.size));
-  const std::unique_ptr<transport::Job> job = transport::join_job(rendezvous, options, log);
+  const std::unique_ptr<bootstrap::Job> job = bootstrap::join_job(rendezvous, options, log);
   return make_world(*job, {.timeout = Seconds(options.timeout), .uses_gpus = false});
 }
 

@@ -11,11 +11,11 @@
 #include "base/exit.hpp"
 #include "base/fork.hpp"
 #include "base/options.hpp"
+#include "bootstrap/job.hpp"
 #include "collectives/communicator/state.hpp"
 #include "session/tracing.hpp"
 #include "session/world.hpp"
-#include "transport/job.hpp"
-#include "transport/process_watch.hpp"
+#include "transport/tcp/process_watch.hpp"
 
 namespace tutti {
 namespace {
@@ -70,14 +70,14 @@ class StuckCallGuard {
 class Session::Impl {
  public:
   Impl(int* argc, char*** argv, const SessionOptions& options)
-      : job_(transport::start_job(argc, argv, start_limit(), options.mpi_communicator)),
+      : job_(bootstrap::start_job(argc, argv, start_limit(), options.mpi_communicator)),
         exceptions_(std::uncaught_exceptions()),
         world_(std::make_unique<Communicator>(make_world(*job_, {.session = options}))) {
     guard_calls(true);
     const auto [mode, reason] = select_progress(*job_);
     info_ = {.mpi_library = job_->library(),
              .thread_level = std::string(name_of(job_->thread_level())),
-             .initialized_mpi = transport::program_uses_mpi() && job_->initialized_here(),
+             .initialized_mpi = bootstrap::program_uses_mpi() && job_->initialized_here(),
              .background_progress = mode == collectives::ProgressMode::background_thread,
              .progress_reason = reason};
   }
@@ -109,7 +109,7 @@ class Session::Impl {
 
   const SessionInfo& info() const { return info_; }
 
-  const transport::Job& job() const { return *job_; }
+  const bootstrap::Job& job() const { return *job_; }
 
   const base::OwningProcess& process() const { return process_; }
 
@@ -134,7 +134,7 @@ class Session::Impl {
     return job_->barrier_unless([&] { return clock.now() > deadline; });
   }
 
-  std::unique_ptr<transport::Job> job_;
+  std::unique_ptr<bootstrap::Job> job_;
   int exceptions_;  ///< std::uncaught_exceptions() when the session started
   base::OwningProcess process_;
   SessionInfo info_;

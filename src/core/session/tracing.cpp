@@ -56,7 +56,7 @@ std::uint64_t random_id() {
 
 /// Returns the rank by which the trace names this process. If the group is only a part of the launcher's job,
 /// that is the rank in the job, since other parts may write to the same file.
-Rank name_of_rank(const transport::Job& job, bool is_generation) {
+Rank name_of_rank(const bootstrap::Job& job, bool is_generation) {
   const base::LaunchHint hint = base::launch_hint();
   return !is_generation && hint.rank && hint.size > job.size() ? *hint.rank : job.rank();
 }
@@ -86,7 +86,7 @@ bool begin_trace(const std::string& path, Rank rank, const base::Log& log) {
 }
 
 /// Returns the address at which the other ranks reach this one. Empty if it has several, or is behind a NAT.
-std::string own_address(const transport::Job& job, const base::NetworkOptions& options) {
+std::string own_address(const bootstrap::Job& job, const base::NetworkOptions& options) {
   const transport::ProcessWatch* const watch =
       job.connections() ? &job.connections()->watch() : job.watch().get();
   if (watch == nullptr || !options.address.empty()) return "";
@@ -96,7 +96,7 @@ std::string own_address(const transport::Job& job, const base::NetworkOptions& o
 
 /// Opens a port for the processes that have no trace yet, as long as `port` exists. Returns what they need to
 /// know.
-std::string invite(const transport::Job& job, bool is_one_host, std::shared_ptr<void>& port,
+std::string invite(const bootstrap::Job& job, bool is_one_host, std::shared_ptr<void>& port,
                    const base::Log& log) {
   TraceWriter& writer = *active_writer();
   Contact contact = Contact::of_this_process();
@@ -115,7 +115,7 @@ std::string invite(const transport::Job& job, bool is_one_host, std::shared_ptr<
 }
 
 /// Connects the processes that have no trace to the trace that `root` records. Collective.
-void extend_trace(const transport::Job& job, Rank root, Rank rank, bool is_first_group,
+void extend_trace(const bootstrap::Job& job, Rank root, Rank rank, bool is_first_group,
                   const base::Log& log) {
   const Contact own = Contact::of_this_process();
   const bool is_one_host = job.all_true(job.broadcast(own.stack) == own.stack);
@@ -128,8 +128,8 @@ void extend_trace(const transport::Job& job, Rank root, Rank rank, bool is_first
     auto writer = make_writer({path, invitation.at("start").get<double>()}, rank, is_first_group, log);
     // The other ranks wait for this one meanwhile, under the timeout of the job.
     const Seconds limit = job.setup_timeout() > Seconds(0)
-                              ? std::min(job.setup_timeout() / 2, transport::own_connection_limit)
-                              : transport::own_connection_limit;
+                              ? std::min(job.setup_timeout() / 2, bootstrap::own_connection_limit)
+                              : bootstrap::own_connection_limit;
     if (const Contact collector = Contact::decode(invitation.at("contact").get<std::string>());
         collector.port != 0)
       writer->use_collector(collector.addresses_for(own), invitation.at("token").get<std::string>(),
@@ -145,7 +145,7 @@ bool is_active() {
   return active_writer() != nullptr;
 }
 
-std::shared_ptr<const transport::TracedGroup> start(const transport::Job& job, Rank root,
+std::shared_ptr<const transport::TracedGroup> start(const bootstrap::Job& job, Rank root,
                                                     const std::string& path, bool is_generation,
                                                     const base::Log& log) {
   const Rank rank = name_of_rank(job, is_generation);

@@ -4,7 +4,7 @@
 #include <string>
 
 #include "base/log.hpp"
-#include "transport/job.hpp"
+#include "bootstrap/job.hpp"
 #include "transport/traced_transport.hpp"
 
 /// A process has at most one trace, from the first group that wants one until it exits. So all process groups
@@ -20,7 +20,7 @@ bool is_active();
 /// `path`. Those that have no trace yet send their events there. If the file cannot be written, it throws
 /// AgreedError on every rank, or for a generation of an elastic run logs a warning and returns null. Several
 /// threads may call it for different jobs.
-std::shared_ptr<const transport::TracedGroup> start(const transport::Job& job, Rank root,
+std::shared_ptr<const transport::TracedGroup> start(const bootstrap::Job& job, Rank root,
                                                     const std::string& path, bool is_generation,
                                                     const base::Log& log);
 

@@ -12,6 +12,7 @@
 #include "base/host.hpp"
 #include "base/random.hpp"
 #include "base/wait.hpp"
+#include "bootstrap/network.hpp"
 #include "collectives/communicator/state.hpp"
 #include "collectives/tuning_profile.hpp"
 #include "cuda/backend.hpp"
@@ -19,20 +20,19 @@
 #include "schedule/schedule.hpp"
 #include "session/tracing.hpp"
 #include "transport/emulated_link.hpp"
-#include "transport/network.hpp"
 #include "transport/shared_memory.hpp"
 
 namespace tutti {
 namespace {
 
-using transport::ThreadLevel;
+using bootstrap::ThreadLevel;
 
 /// Number of spins of a rank that waits for messages between nodes. Polling the network takes much longer
 /// than a spin, and the network software needs the processor.
 constexpr std::uint32_t remote_spins = 0;
 
 /// Converts the measured latency and throughput between nodes to parameters of the cost model.
-schedule::LinkCost link_cost(const transport::NetworkCost& measured) {
+schedule::LinkCost link_cost(const bootstrap::NetworkCost& measured) {
   schedule::LinkCost link = collectives::default_remote_link;
   link.latency_s = measured.latency.count();
   link.seconds_per_byte = measured.seconds_per_byte;
@@ -105,7 +105,7 @@ struct Settings {
 /// Reads the options of this process, and on rank 0 the tuning profile. Throws AgreedError on every rank if
 /// an option is invalid on any rank, or differs between ranks. If all is well, this takes a single exchange,
 /// since each one costs a round trip on a long link. Collective.
-Settings agreed_settings(const transport::Job& job, const WorldOptions& given) {
+Settings agreed_settings(const bootstrap::Job& job, const WorldOptions& given) {
   Settings settings;
   base::CoreOptions& options = settings.options;
   std::string common;
@@ -144,7 +144,7 @@ Settings agreed_settings(const transport::Job& job, const WorldOptions& given) {
 
 /// Returns the tuning profile that rank 0 has read, on all ranks. Returns null if there is none, or if it was
 /// measured on another machine and TUTTI_TUNING_FILE does not name it. Collective.
-std::shared_ptr<const collectives::TuningProfile> agreed_profile(const transport::Job& job,
+std::shared_ptr<const collectives::TuningProfile> agreed_profile(const bootstrap::Job& job,
                                                                  const Settings& settings,
                                                                  const base::Log& log) {
   if (!settings.has_profile) return nullptr;
@@ -204,9 +204,9 @@ std::string find_root_cause(const transport::ProcessWatch& watch, std::string_vi
 }
 
 /// Creates the objects and settings that all communicators share. Collective.
-std::shared_ptr<collectives::Runtime> make_runtime(const transport::Job& job, const WorldOptions& options,
+std::shared_ptr<collectives::Runtime> make_runtime(const bootstrap::Job& job, const WorldOptions& options,
                                                    const Settings& settings, const base::Log& log,
-                                                   const transport::Network& network) {
+                                                   const bootstrap::Network& network) {
   auto runtime = std::make_shared<collectives::Runtime>();
   runtime->options = settings.options;
   if (runtime->options.message_bytes == 0)
@@ -258,7 +258,7 @@ std::shared_ptr<collectives::Runtime> make_runtime(const transport::Job& job, co
 
 }  // namespace
 
-std::pair<collectives::ProgressMode, std::string> select_progress(const transport::Job& job) {
+std::pair<collectives::ProgressMode, std::string> select_progress(const bootstrap::Job& job) {
   const auto level = job.thread_level();
   if (level == ThreadLevel::multiple)
     return {collectives::ProgressMode::background_thread, "MPI allows calls from any thread"};
@@ -278,10 +278,10 @@ std::vector<std::string> common_options() {
   return common_part_of(options);
 }
 
-Communicator make_world(const transport::Job& job, const WorldOptions& options) {
+Communicator make_world(const bootstrap::Job& job, const WorldOptions& options) {
   const Settings settings = agreed_settings(job, options);
   const base::Log log = job.make_log(base::level_from(settings.options.log_level));
-  transport::Network network = transport::connect_ranks(job, settings.may_use_tcp, log);
+  bootstrap::Network network = bootstrap::connect_ranks(job, settings.may_use_tcp, log);
   auto runtime = make_runtime(job, options, settings, log, network);
   std::unique_ptr<transport::Transport> transport = std::move(network.transport);
   Rank node = job.node_leader();

@@ -4,8 +4,8 @@
 #include <utility>
 #include <vector>
 
+#include "bootstrap/job.hpp"
 #include "collectives/progress_engine.hpp"
-#include "transport/job.hpp"
 #include "tutti/communicator.hpp"
 #include "tutti/session.hpp"
 
@@ -24,7 +24,7 @@ struct WorldOptions {
 /// Creates the communicator of all processes of a job, for Session and join(). Reads the options and the
 /// tuning profile, measures the network, and finds GPUs. Collective. Throws AgreedError on every rank if an
 /// option is invalid on any rank.
-Communicator make_world(const transport::Job& job, const WorldOptions& options);
+Communicator make_world(const bootstrap::Job& job, const WorldOptions& options);
 
 /// Returns the options of this process that make_world() needs to be equal on all ranks, as VARIABLE=value.
 /// Throws InvalidArgument if any option is invalid.
@@ -32,6 +32,6 @@ std::vector<std::string> common_options();
 
 /// Decides whether a progress thread may use the connections of the job at any time, beside the threads of
 /// the program. Returns the decision and its reason.
-std::pair<collectives::ProgressMode, std::string> select_progress(const transport::Job& job);
+std::pair<collectives::ProgressMode, std::string> select_progress(const bootstrap::Job& job);
 
 }  // namespace tutti

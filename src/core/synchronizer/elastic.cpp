@@ -8,11 +8,11 @@
 
 #include "base/error.hpp"
 #include "base/host.hpp"
+#include "bootstrap/tcp_job.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "session/world.hpp"
 #include "synchronizer/checks.hpp"
 #include "synchronizer/state_transfer.hpp"
-#include "transport/tcp_job.hpp"
 #include "tutti/join.hpp"
 
 namespace tutti::synchronizer {
@@ -25,7 +25,7 @@ Communicator group_of_one() {
   const Rendezvous rendezvous{
       .put = [&](const std::string& key, const std::string& value) { keys[key] = value; },
       .get = [&](const std::string& key) { return keys[key]; }};
-  const auto job = transport::join_job(rendezvous, {}, base::Log(base::Level::warning, base::host_name()));
+  const auto job = bootstrap::join_job(rendezvous, {}, base::Log(base::Level::warning, base::host_name()));
   // A newcomer would otherwise begin a trace of its own, and overwrite the run's trace.
   return make_world(*job, {.uses_gpus = false, .may_trace = false});
 }

@@ -15,7 +15,7 @@
 
 #include "base/clock.hpp"
 #include "base/non_copyable.hpp"
-#include "transport/mpi_collectives.hpp"
+#include "transport/mpi/mpi_collectives.hpp"
 #include "tutti/error.hpp"
 #include "tutti/types.hpp"
 

@@ -8,7 +8,7 @@
 
 #include "collectives/backend.hpp"
 #include "collectives/task_operation.hpp"
-#include "transport/mpi_collectives.hpp"
+#include "transport/mpi/mpi_collectives.hpp"
 
 namespace tutti::collectives {
 

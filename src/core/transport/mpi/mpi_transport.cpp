@@ -11,9 +11,9 @@
 #include "base/error.hpp"
 #include "base/random.hpp"
 #include "base/slots.hpp"
-#include "transport/control_channel.hpp"
-#include "transport/message_channel.hpp"
-#include "transport/mpi_call.hpp"
+#include "transport/mpi/control_channel.hpp"
+#include "transport/mpi/message_channel.hpp"
+#include "transport/mpi/mpi_call.hpp"
 
 namespace tutti::transport {
 namespace {

@@ -1,4 +1,4 @@
-#include "transport/rendezvous.hpp"
+#include "bootstrap/rendezvous.hpp"
 
 #include <algorithm>
 #include <functional>
@@ -10,7 +10,7 @@
 #include "base/error.hpp"
 #include "base/host.hpp"
 
-namespace tutti::transport {
+namespace tutti::bootstrap {
 namespace {
 
 /// The first byte of each message from rank 0. The other ranks send only their contacts.
@@ -503,4 +503,4 @@ net::AddressBook rendezvous_at(const Participant& participant, const net::Addres
   return book;
 }
 
-}  // namespace tutti::transport
+}  // namespace tutti::bootstrap

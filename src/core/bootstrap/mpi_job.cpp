@@ -13,19 +13,19 @@
 #include "base/host.hpp"
 #include "base/log.hpp"
 #include "base/wait.hpp"
+#include "bootstrap/job.hpp"
 #include "net/addresses.hpp"
-#include "transport/control_channel.hpp"
-#include "transport/job.hpp"
-#include "transport/message_channel.hpp"
-#include "transport/mpi_call.hpp"
+#include "transport/mpi/control_channel.hpp"
+#include "transport/mpi/message_channel.hpp"
+#include "transport/mpi/mpi_call.hpp"
 
-namespace tutti::transport {
+namespace tutti::bootstrap {
 namespace {
 
 /// The name of MPI_COMM_SELF while there is a session; see claim().
 constexpr const char* claimed_name = "tutti session";
 
-/// How long Environment::meet() waits for the other ranks before it reports an error or a warning.
+/// How long MpiJob::meet() waits for the other ranks before it reports an error or a warning.
 constexpr Seconds default_start_limit{60};
 
 ThreadLevel level_from(int provided) {
@@ -39,7 +39,7 @@ ThreadLevel level_from(int provided) {
 std::string library_version() {
   std::array<char, MPI_MAX_LIBRARY_VERSION_STRING> text{};
   int length = 0;
-  mpi_check(MPI_Get_library_version(text.data(), &length), "MPI_Get_library_version");
+  transport::mpi_check(MPI_Get_library_version(text.data(), &length), "MPI_Get_library_version");
   std::string version(text.data(), static_cast<std::size_t>(length));
   version.resize(std::min(version.find('\n'), version.size()));
   std::replace(version.begin(), version.end(), '\t', ' ');
@@ -47,117 +47,53 @@ std::string library_version() {
   return version;
 }
 
-/// Frees the memory. MPI calls this function when it deletes the attribute that keep_until_finalize() has
-/// set.
-int release_parked(MPI_Comm /*comm*/, int /*key*/, void* parked, void* /*extra*/) {
-  const std::unique_ptr<Parked> owned(static_cast<Parked*>(parked));
-  return MPI_SUCCESS;
-}
-
-}  // namespace
-
-std::string mpi_error_text(int code) {
-  std::array<char, MPI_MAX_ERROR_STRING> text{};
-  int length = 0;
-  if (MPI_Error_string(code, text.data(), &length) != MPI_SUCCESS) return fmt::format("MPI error {}", code);
-  return {text.data(), static_cast<std::size_t>(length)};
-}
-
-void mpi_check(int code, std::string_view call) {
-  if (code != MPI_SUCCESS) base::fail<Error>("{}: {}", call, mpi_error_text(code));
-}
-
-bool is_finalized() {
-  int finalized = 0;
-  MPI_Finalized(&finalized);
-  return finalized != 0;
-}
-
-void keep_until_finalize(Parked parked) noexcept {
-  int key = MPI_KEYVAL_INVALID;
-  if (MPI_Comm_create_keyval(MPI_COMM_NULL_COPY_FN, release_parked, &key, nullptr) != MPI_SUCCESS) return;
-  auto owned = std::make_unique<Parked>(std::move(parked));
-  if (MPI_Comm_set_attr(MPI_COMM_SELF, key, owned.get()) == MPI_SUCCESS)
-    static_cast<void>(owned.release());  // NOLINT(bugprone-unused-return-value): MPI now owns the memory
-  MPI_Comm_free_keyval(&key);
-}
-
-std::vector<std::string> gather_locations(MPI_Comm comm, Rank size) {
-  constexpr std::size_t width = 96;
-  std::array<char, width> local{};
-  const std::string text = fmt::format("{}, pid {}", base::host_name().substr(0, 64), base::process_id());
-  std::memcpy(local.data(), text.data(), std::min(text.size(), width - 1));
-  std::vector<char> all(width * static_cast<std::size_t>(size));
-  mpi_check(MPI_Allgather(local.data(), width, MPI_CHAR, all.data(), width, MPI_CHAR, comm), "MPI_Allgather");
-  std::vector<std::string> places;
-  for (Rank rank = 0; rank < size; ++rank)
-    places.emplace_back(all.data() + width * static_cast<std::size_t>(rank));
-  return places;
-}
-
-std::vector<Rank> ranks_in_world(MPI_Comm comm, Rank size, MPI_Comm all) {
-  MPI_Group group = MPI_GROUP_NULL;
-  MPI_Group world = MPI_GROUP_NULL;
-  mpi_check(MPI_Comm_group(comm, &group), "MPI_Comm_group");
-  mpi_check(MPI_Comm_group(all, &world), "MPI_Comm_group");
-  std::vector<Rank> ranks(static_cast<std::size_t>(size));
-  std::iota(ranks.begin(), ranks.end(), 0);
-  std::vector<Rank> world_ranks(ranks.size());
-  mpi_check(MPI_Group_translate_ranks(group, size, ranks.data(), world, world_ranks.data()),
-            "MPI_Group_translate_ranks");
-  MPI_Group_free(&group);
-  MPI_Group_free(&world);
-  return world_ranks;
-}
-
-namespace {
-
 MPI_Comm intracommunicator(int fortran_handle) {
   MPI_Comm comm = MPI_Comm_f2c(fortran_handle);
   base::require(comm != MPI_COMM_NULL && comm != MPI_Comm{},
                 "the MPI communicator is null or was freed; only its members may start tutti on it");
   int is_inter = 0;
-  mpi_check(MPI_Comm_test_inter(comm, &is_inter), "MPI_Comm_test_inter");
+  transport::mpi_check(MPI_Comm_test_inter(comm, &is_inter), "MPI_Comm_test_inter");
   base::require(is_inter == 0,
                 "the MPI communicator is an intercommunicator; pass the result of MPI_Intercomm_merge");
   return comm;
 }
 
 /// Implements Job with calls to MPI.
-class Environment final : public Job {
+class MpiJob final : public Job {
  public:
-  Environment(int* argc, char*** argv, Seconds start_limit, std::optional<int> communicator) {
-    base::require(!is_finalized(),
+  MpiJob(int* argc, char*** argv, Seconds start_limit, std::optional<int> communicator) {
+    base::require(!transport::is_finalized(),
                   "cannot create a tutti::Session: "
                   "MPI was already finalized, and a process can initialize it only once");
     int flag = 0;
     MPI_Initialized(&flag);
     int provided = MPI_THREAD_SINGLE;
     if (flag == 0) {
-      mpi_check(MPI_Init_thread(argc, argv, MPI_THREAD_SERIALIZED, &provided), "MPI_Init_thread");
+      transport::mpi_check(MPI_Init_thread(argc, argv, MPI_THREAD_SERIALIZED, &provided), "MPI_Init_thread");
       initialized_here_ = finalizes_ = true;
     } else {
-      mpi_check(MPI_Query_thread(&provided), "MPI_Query_thread");
+      transport::mpi_check(MPI_Query_thread(&provided), "MPI_Query_thread");
     }
     level_ = level_from(provided);
     if (communicator) world_ = intracommunicator(*communicator);
-    mpi_check(MPI_Comm_rank(world_, &rank_), "MPI_Comm_rank");
-    mpi_check(MPI_Comm_size(world_, &size_), "MPI_Comm_size");
+    transport::mpi_check(MPI_Comm_rank(world_, &rank_), "MPI_Comm_rank");
+    transport::mpi_check(MPI_Comm_size(world_, &size_), "MPI_Comm_size");
     library_ = library_version();
     claim();
     ignore_broken_pipes();
     if (size_ > 1) meet(start_limit);
     // The program may free its communicator. MPI_Comm_dup has no timeout, so the ranks have met first.
-    if (world_ != MPI_COMM_WORLD) mpi_check(MPI_Comm_dup(world_, &world_), "MPI_Comm_dup");
+    if (world_ != MPI_COMM_WORLD) transport::mpi_check(MPI_Comm_dup(world_, &world_), "MPI_Comm_dup");
     MPI_Comm node = MPI_COMM_NULL;
-    mpi_check(MPI_Comm_split_type(world_, MPI_COMM_TYPE_SHARED, 0, MPI_INFO_NULL, &node),
-              "MPI_Comm_split_type");
+    transport::mpi_check(MPI_Comm_split_type(world_, MPI_COMM_TYPE_SHARED, 0, MPI_INFO_NULL, &node),
+                         "MPI_Comm_split_type");
     Rank first = rank_;
-    mpi_check(MPI_Bcast(&first, 1, MPI_INT, 0, node), "MPI_Bcast");
+    transport::mpi_check(MPI_Bcast(&first, 1, MPI_INT, 0, node), "MPI_Bcast");
     node_leaders_.resize(static_cast<std::size_t>(size_));
-    mpi_check(MPI_Allgather(&first, 1, MPI_INT, node_leaders_.data(), 1, MPI_INT, world_), "MPI_Allgather");
+    transport::mpi_check(MPI_Allgather(&first, 1, MPI_INT, node_leaders_.data(), 1, MPI_INT, world_),
+                         "MPI_Allgather");
     base::ProcessorMask mask = base::usable_processor_mask();
-    mpi_check(
+    transport::mpi_check(
         MPI_Allreduce(MPI_IN_PLACE, mask.data(), static_cast<int>(mask.size()), MPI_UINT64_T, MPI_BOR, node),
         "MPI_Allreduce");
     processors_here_ = base::count_of(mask);
@@ -196,7 +132,8 @@ class Environment final : public Job {
     const base::Log log = make_log();
     problem = first_error(problem);
     if (problem.empty()) {
-      watch_ = std::make_shared<ProcessWatch>(std::make_shared<Connector>(std::move(book), options, log));
+      watch_ = std::make_shared<transport::ProcessWatch>(
+          std::make_shared<transport::Connector>(std::move(book), options, log));
       problem = first_error(watch_->await_parent(own_connection_limit));
     }
     if (problem.empty()) return;
@@ -211,8 +148,8 @@ class Environment final : public Job {
           problem);
   }
 
-  ~Environment() override {
-    const bool finalized = is_finalized();
+  ~MpiJob() override {
+    const bool finalized = transport::is_finalized();
     if (!finalized) MPI_Comm_set_name(MPI_COMM_SELF, name_before_.c_str());
     if (!finalized && world_ != MPI_COMM_WORLD && !has_open_barrier_) MPI_Comm_free(&world_);
     if (finalizes_ && !finalized) finalize();
@@ -239,29 +176,29 @@ class Environment final : public Job {
   }
 
   void allreduce_min(std::span<std::int64_t> values) const override {
-    mpi_check(MPI_Allreduce(MPI_IN_PLACE, values.data(), static_cast<int>(values.size()), MPI_INT64_T,
-                            MPI_MIN, world_),
-              "MPI_Allreduce");
+    transport::mpi_check(MPI_Allreduce(MPI_IN_PLACE, values.data(), static_cast<int>(values.size()),
+                                       MPI_INT64_T, MPI_MIN, world_),
+                         "MPI_Allreduce");
   }
 
   std::string broadcast(const std::string& local, Rank root) const override {
     std::string text = local;
     int length = static_cast<int>(text.size());
-    mpi_check(MPI_Bcast(&length, 1, MPI_INT, root, world_), "MPI_Bcast");
+    transport::mpi_check(MPI_Bcast(&length, 1, MPI_INT, root, world_), "MPI_Bcast");
     text.resize(static_cast<std::size_t>(length));
-    mpi_check(MPI_Bcast(text.data(), length, MPI_CHAR, root, world_), "MPI_Bcast");
+    transport::mpi_check(MPI_Bcast(text.data(), length, MPI_CHAR, root, world_), "MPI_Bcast");
     return text;
   }
 
-  std::unique_ptr<Transport> make_world_transport() const override {
+  std::unique_ptr<transport::Transport> make_world_transport() const override {
     MPI_Comm duplicate = MPI_COMM_NULL;
-    mpi_check(MPI_Comm_dup(world_, &duplicate), "MPI_Comm_dup");
+    transport::mpi_check(MPI_Comm_dup(world_, &duplicate), "MPI_Comm_dup");
     std::uint64_t identity =
         static_cast<std::uint64_t>(std::chrono::steady_clock::now().time_since_epoch().count());
-    mpi_check(MPI_Bcast(&identity, 1, MPI_UINT64_T, 0, duplicate), "MPI_Bcast");
-    return make_mpi_transport(
-        duplicate, identity,
-        {std::make_shared<ControlChannel>(world_), std::make_shared<MessageChannel>(world_), watch_});
+    transport::mpi_check(MPI_Bcast(&identity, 1, MPI_UINT64_T, 0, duplicate), "MPI_Bcast");
+    return transport::make_mpi_transport(duplicate, identity,
+                                         {std::make_shared<transport::ControlChannel>(world_),
+                                          std::make_shared<transport::MessageChannel>(world_), watch_});
   }
 
   bool supports_gpu_memory() const override {
@@ -320,8 +257,8 @@ class Environment final : public Job {
     const int width = 1 - allreduce_min_value(-static_cast<int>(local.size()));  // with the null character
     local.resize(static_cast<std::size_t>(width));
     std::vector<char> all(local.size() * static_cast<std::size_t>(size_));
-    mpi_check(MPI_Allgather(local.data(), width, MPI_CHAR, all.data(), width, MPI_CHAR, world_),
-              "MPI_Allgather");
+    transport::mpi_check(MPI_Allgather(local.data(), width, MPI_CHAR, all.data(), width, MPI_CHAR, world_),
+                         "MPI_Allgather");
     std::vector<std::string> strings;
     for (std::size_t at = 0; at < all.size(); at += local.size()) strings.emplace_back(&all[at]);
     return strings;
@@ -336,17 +273,17 @@ class Environment final : public Job {
     constexpr int probe_bytes = 32 << 10;
     MPI_Comm leaders = MPI_COMM_NULL;
     const auto before = net::received_bytes_by_address();
-    mpi_check(MPI_Comm_split(world_, rank_ == node_leader() ? 0 : MPI_UNDEFINED, rank_, &leaders),
-              "MPI_Comm_split");
+    transport::mpi_check(MPI_Comm_split(world_, rank_ == node_leader() ? 0 : MPI_UNDEFINED, rank_, &leaders),
+                         "MPI_Comm_split");
     if (leaders == MPI_COMM_NULL) return "";
     int index = 0;
     int nodes = 0;
     MPI_Comm_rank(leaders, &index);
     MPI_Comm_size(leaders, &nodes);
     std::vector<char> probe(probe_bytes);
-    mpi_check(MPI_Sendrecv_replace(probe.data(), probe_bytes, MPI_CHAR, (index + 1) % nodes, 0,
-                                   (index + nodes - 1) % nodes, 0, leaders, MPI_STATUS_IGNORE),
-              "MPI_Sendrecv_replace");
+    transport::mpi_check(MPI_Sendrecv_replace(probe.data(), probe_bytes, MPI_CHAR, (index + 1) % nodes, 0,
+                                              (index + nodes - 1) % nodes, 0, leaders, MPI_STATUS_IGNORE),
+                         "MPI_Sendrecv_replace");
     MPI_Comm_free(&leaders);
     std::string busiest;
     std::uint64_t best_bytes = probe_bytes / 4;  // MPI may divide a message among its networks
@@ -404,12 +341,12 @@ class Environment final : public Job {
                   name_of(level_));
     std::array<char, MPI_MAX_OBJECT_NAME> name{};
     int length = 0;
-    mpi_check(MPI_Comm_get_name(MPI_COMM_SELF, name.data(), &length), "MPI_Comm_get_name");
+    transport::mpi_check(MPI_Comm_get_name(MPI_COMM_SELF, name.data(), &length), "MPI_Comm_get_name");
     base::require(
         std::string_view(name.data()) != claimed_name,
         "this process already has a tutti::Session; use that one, or destroy it before creating another");
     name_before_ = name.data();
-    mpi_check(MPI_Comm_set_name(MPI_COMM_SELF, claimed_name), "MPI_Comm_set_name");
+    transport::mpi_check(MPI_Comm_set_name(MPI_COMM_SELF, claimed_name), "MPI_Comm_set_name");
   }
 
   MPI_Comm world_ = MPI_COMM_WORLD;        ///< the processes of the session
@@ -423,7 +360,7 @@ class Environment final : public Job {
 /// The only function that a module exports. The caller owns the result.
 extern "C" TUTTI_API Job* tutti_start_mpi(int* argc, char*** argv, const Seconds& start_limit,
                                           const std::optional<int>& communicator) {
-  return std::make_unique<Environment>(argc, argv, start_limit, communicator).release();
+  return std::make_unique<MpiJob>(argc, argv, start_limit, communicator).release();
 }
 
-}  // namespace tutti::transport
+}  // namespace tutti::bootstrap

@@ -11,14 +11,14 @@
 #include "base/log.hpp"
 #include "base/non_copyable.hpp"
 #include "base/options.hpp"
-#include "transport/process_watch.hpp"
-#include "transport/tcp_connections.hpp"
+#include "transport/tcp/process_watch.hpp"
+#include "transport/tcp/tcp_connections.hpp"
 #include "transport/transport.hpp"
 
 /// A job: all processes that one launcher, such as mpirun or torchrun, has started for a program. It has the
 /// few collectives that a session needs before it can create a communicator. The processes are connected by
 /// MPI, or else by TCP. This header does not include mpi.h, since it is the same for all MPI libraries.
-namespace tutti::transport {
+namespace tutti::bootstrap {
 
 /// The thread levels of MPI, from MPI_THREAD_SINGLE to MPI_THREAD_MULTIPLE.
 enum class ThreadLevel : std::uint8_t { single, funneled, serialized, multiple };
@@ -89,7 +89,7 @@ class Job : private base::NonCopyable {
 
   /// Detects lost ranks for MPI, which does not report them. Null without MPI, with one rank, and if the
   /// hosts cannot connect by TCP.
-  const std::shared_ptr<ProcessWatch>& watch() const { return watch_; }
+  const std::shared_ptr<transport::ProcessWatch>& watch() const { return watch_; }
 
   /// Creates watch(). Throws AgreedError if the variables for it are wrong. Collective.
   virtual void start_watch() {}
@@ -99,7 +99,7 @@ class Job : private base::NonCopyable {
   bool may_use_own_network() const { return may_use_own_network_; }
 
   /// The connections of a job without MPI; else null.
-  virtual std::shared_ptr<TcpConnections> connections() const { return nullptr; }
+  virtual std::shared_ptr<transport::TcpConnections> connections() const { return nullptr; }
 
   /// Element-wise minimum over all ranks, in place. Collective.
   virtual void allreduce_min(std::span<std::int64_t> values) const = 0;
@@ -125,11 +125,11 @@ class Job : private base::NonCopyable {
   ///
   /// Returns the same result on every rank, or nothing if there is only one node. Takes about 10 ms on a fast
   /// network, 0.1 s at 100 Mbit/s, and about ten round trips on a long link. Collective.
-  virtual std::optional<NetworkCost> measure_network(Transport& world) const;
+  virtual std::optional<NetworkCost> measure_network(transport::Transport& world) const;
 
   /// Creates a transport for all ranks. With MPI it uses a communicator of its own. Destroy it before
   /// this object. Collective.
-  virtual std::unique_ptr<Transport> make_world_transport() const = 0;
+  virtual std::unique_ptr<transport::Transport> make_world_transport() const = 0;
 
   /// Whether GPU memory can be sent and received directly.
   virtual bool supports_gpu_memory() const { return false; }
@@ -156,7 +156,7 @@ class Job : private base::NonCopyable {
   Seconds setup_timeout_{0};
   bool may_use_own_network_ = false;
   unsigned processors_here_ = 1;
-  std::shared_ptr<ProcessWatch> watch_;  ///< see watch()
+  std::shared_ptr<transport::ProcessWatch> watch_;  ///< see watch()
 };
 
 /// Connects this process with the others of its job. Collective.
@@ -188,4 +188,4 @@ std::unique_ptr<Job> start_mpi(int* argc, char*** argv, Seconds start_limit,
 /// Whether this program has initialized MPI. It does not load an MPI library.
 bool program_uses_mpi();
 
-}  // namespace tutti::transport
+}  // namespace tutti::bootstrap

@@ -1,4 +1,4 @@
-#include "transport/message_channel.hpp"
+#include "transport/mpi/message_channel.hpp"
 
 #include <algorithm>
 #include <utility>

@@ -15,8 +15,8 @@
 #include <string_view>
 #include <vector>
 
-#include "transport/mpi_collectives.hpp"
-#include "transport/process_watch.hpp"
+#include "transport/mpi/mpi_collectives.hpp"
+#include "transport/tcp/process_watch.hpp"
 #include "transport/transport.hpp"
 
 namespace tutti::transport {

@@ -4,12 +4,12 @@
 
 #include "base/log.hpp"
 #include "base/options.hpp"
-#include "transport/job.hpp"
-#include "transport/rendezvous.hpp"
+#include "bootstrap/job.hpp"
+#include "bootstrap/rendezvous.hpp"
 #include "tutti/join.hpp"
 
 /// Jobs without MPI: TCP connects the processes, and they find each other as rendezvous.hpp describes.
-namespace tutti::transport {
+namespace tutti::bootstrap {
 
 /// Connects the processes that the store of `rendezvous` brings together. Collective. Throws what
 /// rendezvous_through_store() throws, and PeerLostError if a process cannot be reached.
@@ -25,4 +25,4 @@ std::unique_ptr<Job> join_job(const Participant& participant, const Rendezvous& 
 /// Throws TimeoutError if a process has not joined after `start_limit`, or after five minutes if that is 0.
 std::unique_ptr<Job> start_tcp_job(const base::LaunchHint& hint, Seconds start_limit);
 
-}  // namespace tutti::transport
+}  // namespace tutti::bootstrap

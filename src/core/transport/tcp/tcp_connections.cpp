@@ -1,4 +1,4 @@
-#include "transport/tcp_connections.hpp"
+#include "transport/tcp/tcp_connections.hpp"
 
 #include <poll.h>
 #include <sys/epoll.h>

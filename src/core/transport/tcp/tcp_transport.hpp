@@ -3,7 +3,7 @@
 #include <cstdint>
 #include <memory>
 
-#include "transport/tcp_connections.hpp"
+#include "transport/tcp/tcp_connections.hpp"
 #include "transport/transport.hpp"
 
 namespace tutti::transport {

@@ -1,4 +1,4 @@
-#include "transport/network.hpp"
+#include "bootstrap/network.hpp"
 
 #include <string>
 #include <utility>
@@ -6,10 +6,10 @@
 #include "base/error.hpp"
 #include "transport/mixed_transport.hpp"
 #include "transport/setup_collectives.hpp"
-#include "transport/tcp_connections.hpp"
-#include "transport/tcp_transport.hpp"
+#include "transport/tcp/tcp_connections.hpp"
+#include "transport/tcp/tcp_transport.hpp"
 
-namespace tutti::transport {
+namespace tutti::bootstrap {
 namespace {
 
 /// If a short message takes MPI less than this, its network is faster than TCP.
@@ -20,8 +20,8 @@ constexpr Seconds min_tcp_latency{5e-6};
 Network connect_by_tcp(const Job& job, std::string& problem) {
   Network network;
   try {
-    network.connections = std::make_shared<TcpConnections>(job.watch());
-    network.transport = make_tcp_transport(network.connections);
+    network.connections = std::make_shared<transport::TcpConnections>(job.watch());
+    network.transport = transport::make_tcp_transport(network.connections);
   } catch (const Error& error) {
     problem = error.what();
   }
@@ -31,7 +31,7 @@ Network connect_by_tcp(const Job& job, std::string& problem) {
   // fallback.
   try {
     std::int64_t nothing = 0;
-    SetupCollectives(*network.transport, {}, own_connection_limit).allreduce_min({&nothing, 1});
+    transport::SetupCollectives(*network.transport, {}, own_connection_limit).allreduce_min({&nothing, 1});
   } catch (const Error& error) {
     problem = error.what();
   }
@@ -78,8 +78,9 @@ Network connect_ranks(const Job& job, bool allows_tcp, const base::Log& log) {
   if (cost.latency > 1.5 * network.cost->latency ||
       cost.seconds_per_byte > 2 * network.cost->seconds_per_byte)
     return network;
-  return {make_mixed_transport(std::move(network.transport), std::move(tcp.transport), job.node_leader()),
+  return {transport::make_mixed_transport(std::move(network.transport), std::move(tcp.transport),
+                                          job.node_leader()),
           cost, tcp.connections};
 }
 
-}  // namespace tutti::transport
+}  // namespace tutti::bootstrap

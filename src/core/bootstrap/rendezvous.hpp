@@ -24,7 +24,7 @@
 /// 4. Rank 0 sends all contacts and a new token to every rank, and closes the rendezvous port.
 ///
 /// So a start takes a few messages for each rank, and nothing is left that a stranger could join or read.
-namespace tutti::transport {
+namespace tutti::bootstrap {
 
 /// A rank that is about to meet the others.
 struct Participant {
@@ -52,4 +52,4 @@ net::AddressBook rendezvous_through_store(const Participant& participant, const 
 net::AddressBook rendezvous_at(const Participant& participant, const net::Address& address,
                                const std::string& token);
 
-}  // namespace tutti::transport
+}  // namespace tutti::bootstrap

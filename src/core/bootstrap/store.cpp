@@ -1,4 +1,4 @@
-#include "transport/store.hpp"
+#include "bootstrap/store.hpp"
 
 #include <algorithm>
 #include <cstdint>
@@ -8,7 +8,7 @@
 
 #include "base/error.hpp"
 
-namespace tutti::transport {
+namespace tutti::bootstrap {
 namespace {
 
 /// Requests of the protocol of TCPStore, as PyTorch 2.2 and later number them. Numbers are sent in the byte
@@ -95,4 +95,4 @@ std::string StoreClient::find(const std::string& key) {
   return receive_text(socket_);
 }
 
-}  // namespace tutti::transport
+}  // namespace tutti::bootstrap

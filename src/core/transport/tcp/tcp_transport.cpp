@@ -1,4 +1,4 @@
-#include "transport/tcp_transport.hpp"
+#include "transport/tcp/tcp_transport.hpp"
 
 #include <algorithm>
 #include <numeric>

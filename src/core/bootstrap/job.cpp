@@ -1,4 +1,4 @@
-#include "transport/job.hpp"
+#include "bootstrap/job.hpp"
 
 #include <algorithm>
 #include <array>
@@ -8,10 +8,10 @@
 #include "base/error.hpp"
 #include "base/host.hpp"
 #include "base/log.hpp"
+#include "bootstrap/tcp_job.hpp"
 #include "transport/setup_collectives.hpp"
-#include "transport/tcp_job.hpp"
 
-namespace tutti::transport {
+namespace tutti::bootstrap {
 namespace {
 
 /// Measures an exchange in which every rank sends `messages` messages of `bytes` bytes to the next rank, all
@@ -19,9 +19,9 @@ namespace {
 ///
 /// Each sample is the mean of `row` exchanges. A single one would be too short for a rank that starts late,
 /// since its messages have already arrived.
-std::vector<Seconds> time_exchange(SetupCollectives& ranks, std::size_t bytes, std::uint32_t messages,
-                                   std::size_t samples, std::size_t row = 1) {
-  const Transport& wire = ranks.transport();
+std::vector<Seconds> time_exchange(transport::SetupCollectives& ranks, std::size_t bytes,
+                                   std::uint32_t messages, std::size_t samples, std::size_t row = 1) {
+  const transport::Transport& wire = ranks.transport();
   const Rank next = (wire.rank() + 1) % wire.size();
   const Rank before = (wire.rank() + wire.size() - 1) % wire.size();
   const std::vector<std::byte> out(bytes);
@@ -47,7 +47,7 @@ std::vector<Seconds> time_exchange(SetupCollectives& ranks, std::size_t bytes, s
 /// Measures the messages between all ranks of a transport. The long ones together exceed what a rate-limited
 /// network lets pass in a burst. On a slow network they are measured only once. On a long link, the noise is
 /// small beside the latency, and each sample is expensive, so a few must do.
-NetworkCost measure_messages(SetupCollectives& ranks) {
+NetworkCost measure_messages(transport::SetupCollectives& ranks) {
   constexpr std::size_t message_bytes = 60 << 10;  // MPI sends such messages eagerly, without a rendezvous
   constexpr std::uint32_t messages = 9;
   // All ranks must make the same exchanges, so they go by the shortest time of any.
@@ -120,7 +120,7 @@ void Job::require_same(const std::string& what, const std::string& value) const 
                                         what, value, reference));
 }
 
-std::optional<NetworkCost> Job::measure_network(Transport& world) const {
+std::optional<NetworkCost> Job::measure_network(transport::Transport& world) const {
   if (has_one_node()) return {};
   constexpr std::size_t max_measuring_nodes = 4;
   std::vector<Rank> leaders;
@@ -130,11 +130,11 @@ std::optional<NetworkCost> Job::measure_network(Transport& world) const {
   const std::size_t nodes = leaders.size();
   leaders.resize(std::min(nodes, max_measuring_nodes));
   const bool measures = std::ranges::count(leaders, rank_) > 0;
-  const std::unique_ptr<Transport> wire = world.split(measures ? 0 : 1, rank_, setup_timeout_);
+  const std::unique_ptr<transport::Transport> wire = world.split(measures ? 0 : 1, rank_, setup_timeout_);
   NetworkCost cost;
   if (measures) {
     wire->show_ranks_as(leaders);
-    SetupCollectives ranks(*wire, {}, setup_timeout_);
+    transport::SetupCollectives ranks(*wire, {}, setup_timeout_);
     cost = measure_messages(ranks);
   }
   // Between many nodes, a rank that sends to all others also pays for their connections, and for the queues
@@ -158,4 +158,4 @@ std::unique_ptr<Job> start_job(int* argc, char*** argv, Seconds start_limit,
   return start_tcp_job(hint, start_limit);
 }
 
-}  // namespace tutti::transport
+}  // namespace tutti::bootstrap

@@ -6,7 +6,7 @@
 #include "base/log.hpp"
 #include "net/socket.hpp"
 
-namespace tutti::transport {
+namespace tutti::bootstrap {
 
 /// A connection to the key-value store that torchrun serves (TCPStore in PyTorch). For one thread at a time.
 /// Calls throw what net::Socket throws, and InvalidArgument if the answer is malformed.
@@ -24,4 +24,4 @@ class StoreClient {
   net::Socket socket_;
 };
 
-}  // namespace tutti::transport
+}  // namespace tutti::bootstrap

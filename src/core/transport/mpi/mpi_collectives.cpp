@@ -1,9 +1,9 @@
-#include "transport/mpi_collectives.hpp"
+#include "transport/mpi/mpi_collectives.hpp"
 
 #include <climits>
 
 #include "base/error.hpp"
-#include "transport/mpi_call.hpp"
+#include "transport/mpi/mpi_call.hpp"
 
 namespace tutti::transport {
 

@@ -5,16 +5,16 @@
 
 #include "base/clock.hpp"
 #include "base/log.hpp"
-#include "transport/job.hpp"
+#include "bootstrap/job.hpp"
 #include "transport/transport.hpp"
 
-namespace tutti::transport {
+namespace tutti::bootstrap {
 
 /// The connections between all ranks of a job.
 struct Network {
-  std::unique_ptr<Transport> transport;
+  std::unique_ptr<transport::Transport> transport;
   std::optional<NetworkCost> cost = {};  ///< cost of messages between nodes; empty if not measured
-  std::shared_ptr<TcpConnections> connections =
+  std::shared_ptr<transport::TcpConnections> connections =
       {};  ///< those that `transport` uses; null if it uses only MPI
 
   /// Whether messages between nodes are encrypted, so that nothing else may carry gradients between them.
@@ -30,4 +30,4 @@ struct Network {
 /// MPI does not encrypt. So if the job does, all messages use TCP, or this throws AgreedError.
 Network connect_ranks(const Job& job, bool allows_tcp, const base::Log& log);
 
-}  // namespace tutti::transport
+}  // namespace tutti::bootstrap

@@ -6,9 +6,9 @@
 
 #include "base/error.hpp"
 #include "base/options.hpp"
-#include "transport/job.hpp"
+#include "bootstrap/job.hpp"
 
-namespace tutti::transport {
+namespace tutti::bootstrap {
 namespace {
 
 /// An MPI library for which tutti can have a module.
@@ -88,4 +88,4 @@ std::unique_ptr<Job> start_mpi(int* argc, char*** argv, Seconds start_limit,
   return mpi;
 }
 
-}  // namespace tutti::transport
+}  // namespace tutti::bootstrap

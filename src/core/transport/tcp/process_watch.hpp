@@ -13,7 +13,7 @@
 #include <vector>
 
 #include "base/non_copyable.hpp"
-#include "transport/connector.hpp"
+#include "transport/tcp/connector.hpp"
 #include "tutti/types.hpp"
 
 namespace tutti::transport {

@@ -16,10 +16,10 @@
 
 #include "base/clock.hpp"
 #include "base/non_copyable.hpp"
-#include "transport/connector.hpp"
 #include "transport/descriptor.hpp"
-#include "transport/pipe.hpp"
-#include "transport/process_watch.hpp"
+#include "transport/tcp/connector.hpp"
+#include "transport/tcp/pipe.hpp"
+#include "transport/tcp/process_watch.hpp"
 #include "transport/transport.hpp"
 
 namespace tutti::transport {

@@ -1,4 +1,4 @@
-#include "transport/tcp_job.hpp"
+#include "bootstrap/tcp_job.hpp"
 
 #include <algorithm>
 #include <array>
@@ -16,13 +16,13 @@
 #include "base/host.hpp"
 #include "base/named_options.hpp"
 #include "base/wait.hpp"
-#include "transport/rendezvous.hpp"
+#include "bootstrap/rendezvous.hpp"
+#include "bootstrap/store.hpp"
 #include "transport/setup_collectives.hpp"
-#include "transport/store.hpp"
-#include "transport/tcp_connections.hpp"
-#include "transport/tcp_transport.hpp"
+#include "transport/tcp/tcp_connections.hpp"
+#include "transport/tcp/tcp_transport.hpp"
 
-namespace tutti::transport {
+namespace tutti::bootstrap {
 namespace {
 
 constexpr Seconds default_setup_timeout{300};
@@ -58,16 +58,19 @@ class MeasuredNetworks {
   std::map<Hosts, NetworkCost> all_;
 };
 
-std::shared_ptr<TcpConnections> connect_group(net::AddressBook book, const Participant& participant) {
-  const auto connector = std::make_shared<Connector>(std::move(book), participant.options, participant.log);
+std::shared_ptr<transport::TcpConnections> connect_group(net::AddressBook book,
+                                                         const Participant& participant) {
+  const auto connector =
+      std::make_shared<transport::Connector>(std::move(book), participant.options, participant.log);
   // Nobody is let in before both clients of the connector exist.
   const std::scoped_lock lock(connector->mutex());
   // The group lasts as long as its connections, which may outlive the job.
-  const std::shared_ptr<ProcessWatch> watch(new ProcessWatch(connector), [](ProcessWatch* ending) {
-    ending->leave();
-    delete ending;
-  });
-  return std::make_shared<TcpConnections>(watch);
+  const std::shared_ptr<transport::ProcessWatch> watch(new transport::ProcessWatch(connector),
+                                                       [](transport::ProcessWatch* ending) {
+                                                         ending->leave();
+                                                         delete ending;
+                                                       });
+  return std::make_shared<transport::TcpConnections>(watch);
 }
 
 /// Implements Job with TCP connections.
@@ -76,7 +79,7 @@ class TcpJob final : public Job {
   TcpJob(net::AddressBook book, const Participant& participant)
       : rendezvous_port_(std::move(book.rendezvous_port)),
         connections_(connect_group(std::move(book), participant)),
-        transport_(make_tcp_transport(connections_)) {
+        transport_(transport::make_tcp_transport(connections_)) {
     initialized_here_ = finalizes_ = true;
     level_ = ThreadLevel::serialized;
     library_ = "none";
@@ -97,21 +100,21 @@ class TcpJob final : public Job {
   bool barrier_unless(const std::function<bool()>& stop) const override {
     std::int64_t nothing = 0;
     try {
-      return SetupCollectives(*transport_, {}, Seconds(0), stop).allreduce_min({&nothing, 1});
+      return transport::SetupCollectives(*transport_, {}, Seconds(0), stop).allreduce_min({&nothing, 1});
     } catch (const PeerLostError&) {
       return false;
     }
   }
 
   void allreduce_min(std::span<std::int64_t> values) const override {
-    SetupCollectives(*transport_, {}, setup_timeout_).allreduce_min(values);
+    transport::SetupCollectives(*transport_, {}, setup_timeout_).allreduce_min(values);
   }
 
   std::string broadcast(const std::string& local, Rank root) const override {
-    return SetupCollectives(*transport_, {}, setup_timeout_).broadcast(local, root);
+    return transport::SetupCollectives(*transport_, {}, setup_timeout_).broadcast(local, root);
   }
 
-  std::optional<NetworkCost> measure_network(Transport& world) const override {
+  std::optional<NetworkCost> measure_network(transport::Transport& world) const override {
     if (has_one_node()) return {};
     MeasuredNetworks::Hosts hosts;
     for (Rank rank = 0; rank < size_; ++rank)
@@ -128,13 +131,13 @@ class TcpJob final : public Job {
     return cost;
   }
 
-  std::shared_ptr<TcpConnections> connections() const override { return connections_; }
+  std::shared_ptr<transport::TcpConnections> connections() const override { return connections_; }
 
   // The connection to the parent is awaited only now, because it was made while the ranks exchanged options.
-  std::unique_ptr<Transport> make_world_transport() const override {
+  std::unique_ptr<transport::Transport> make_world_transport() const override {
     const std::string problem = connections_->watch().await_parent(setup_timeout_);
     if (!problem.empty()) base::fail<PeerLostError>("{} {}", transport_->describe(rank_), problem);
-    return make_tcp_transport(connections_);
+    return transport::make_tcp_transport(connections_);
   }
 
   void abort(int status) const override { base::flush_and_exit(status); }
@@ -149,8 +152,8 @@ class TcpJob final : public Job {
   const net::Contact& contact(Rank rank) const { return connections_->watch().connector().contact(rank); }
 
   std::unique_ptr<net::Stream> rendezvous_port_;  ///< see AddressBook
-  std::shared_ptr<TcpConnections> connections_;
-  std::unique_ptr<Transport> transport_;  ///< only for the set-up and the end of the job
+  std::shared_ptr<transport::TcpConnections> connections_;
+  std::unique_ptr<transport::Transport> transport_;  ///< only for the set-up and the end of the job
 };
 
 Participant make_participant(Rank rank, Rank size, Seconds timeout, const base::Log& log) {
@@ -196,4 +199,4 @@ std::unique_ptr<Job> start_tcp_job(const base::LaunchHint& hint, Seconds start_l
                                   participant);
 }
 
-}  // namespace tutti::transport
+}  // namespace tutti::bootstrap

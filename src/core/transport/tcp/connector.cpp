@@ -1,4 +1,4 @@
-#include "transport/connector.hpp"
+#include "transport/tcp/connector.hpp"
 
 #include <pthread.h>
 

@@ -9,7 +9,7 @@
 #include <vector>
 
 #include "base/non_copyable.hpp"
-#include "transport/mpi_call.hpp"
+#include "transport/mpi/mpi_call.hpp"
 #include "transport/transport.hpp"
 
 namespace tutti::transport {
