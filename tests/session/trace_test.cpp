@@ -13,10 +13,10 @@
 
 #include "base/file.hpp"
 #include "base/json.hpp"
-#include "session/clock_offset.hpp"
-#include "session/trace_file.hpp"
 #include "support/catch.hpp"
 #include "support/folder.hpp"
+#include "tracing/clock_offset.hpp"
+#include "tracing/trace_file.hpp"
 #include "tutti/error.hpp"
 
 using namespace tutti;

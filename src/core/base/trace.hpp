@@ -13,7 +13,7 @@
 #include "base/non_copyable.hpp"
 
 /// Records what a process does, as events in Chrome's trace format; docs/tracing.md lists them.
-/// session/tracing.hpp aligns the clocks, and brings the events of all processes into one file.
+/// tracing/tracing.hpp aligns the clocks, and brings the events of all processes into one file.
 namespace tutti::base {
 
 /// Identifies a process in a trace: the `pid` of its events.

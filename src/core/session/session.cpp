@@ -13,8 +13,8 @@
 #include "base/options.hpp"
 #include "bootstrap/job.hpp"
 #include "collectives/communicator/state.hpp"
-#include "session/tracing.hpp"
 #include "session/world.hpp"
+#include "tracing/tracing.hpp"
 #include "transport/tcp/process_watch.hpp"
 
 namespace tutti {

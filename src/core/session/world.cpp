@@ -18,7 +18,7 @@
 #include "cuda/backend.hpp"
 #include "cuda/open_system.hpp"
 #include "schedule/schedule.hpp"
-#include "session/tracing.hpp"
+#include "tracing/tracing.hpp"
 #include "transport/emulated_link.hpp"
 #include "transport/shared_memory.hpp"
 

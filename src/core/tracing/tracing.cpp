@@ -1,4 +1,4 @@
-#include "session/tracing.hpp"
+#include "tracing/tracing.hpp"
 
 #include <algorithm>
 #include <atomic>
@@ -15,7 +15,7 @@
 #include "base/json.hpp"
 #include "base/random.hpp"
 #include "net/addresses.hpp"
-#include "session/trace_writer.hpp"
+#include "tracing/trace_writer.hpp"
 
 namespace tutti::tracing {
 namespace {

@@ -1,4 +1,4 @@
-#include "session/trace_file.hpp"
+#include "tracing/trace_file.hpp"
 
 #include <fcntl.h>
 #include <fmt/format.h>

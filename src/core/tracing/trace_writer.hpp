@@ -17,8 +17,8 @@
 #include "base/trace.hpp"
 #include "net/handshake.hpp"
 #include "net/socket.hpp"
-#include "session/clock_offset.hpp"
-#include "session/trace_file.hpp"
+#include "tracing/clock_offset.hpp"
+#include "tracing/trace_file.hpp"
 
 namespace tutti::tracing {
 

@@ -1,4 +1,4 @@
-#include "session/trace_writer.hpp"
+#include "tracing/trace_writer.hpp"
 
 #include <pthread.h>
 
