@@ -12,7 +12,7 @@
 #include "base/error.hpp"
 #include "base/named_options.hpp"
 #include "codecs/codec.hpp"
-#include "sync/policy.hpp"
+#include "methods/policies/policy.hpp"
 #include "tutti/version.hpp"
 
 namespace tutti::tools {
@@ -200,7 +200,7 @@ std::string joined_names(std::span<const Row> table) {
 
 /// Returns "sgd adam" for the form "sgd|adam", and nothing for a placeholder such as FILE or a range.
 std::string choices_of(const Entry& entry) {
-  if (entry.form == "METHOD") return joined_names(sync::methods());
+  if (entry.form == "METHOD") return joined_names(methods::all_methods());
   if (entry.form == "CODEC") return joined_names(codecs::codec_table());
   const bool lists_words = !entry.form.empty() && entry.form[0] >= 'a' && entry.form[0] <= 'z';
   return lists_words ? replaced(entry.form, {{'|', " "}}) : "";

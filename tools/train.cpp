@@ -17,8 +17,8 @@
 #include "base/options.hpp"
 #include "base/spelling.hpp"
 #include "codecs/codec.hpp"
+#include "methods/policies/policy.hpp"
 #include "model/shape.hpp"
-#include "sync/policy.hpp"
 #include "tools/command_line.hpp"
 #include "tools/device.hpp"
 #include "tools/help.hpp"
@@ -53,7 +53,7 @@ int list_codecs() {
 }
 
 int list_sync() {
-  for (const sync::Method& method : sync::methods())
+  for (const methods::Method& method : methods::all_methods())
     fmt::print("{}{}", list_entry(method.name, method.summary, method.options),
                wrapped_row("", fmt::format("Source: {}", method.source), list_column));
   fmt::print("\nExample: tutti train --sync local:period=8\n");

@@ -7,8 +7,8 @@
 #include <set>
 
 #include "bits/bits.hpp"
+#include "methods/policies/policy.hpp"
 #include "support/local.hpp"
-#include "sync/policy.hpp"
 #include "train/trainer.hpp"
 
 using namespace tutti;
@@ -47,5 +47,5 @@ TEST_CASE("every method gives its recorded bits, also from a recorded journal or
     });
     CHECK(fmt::format("{:016x}", summary.replica_hash) == expected);
   }
-  CHECK(tested.size() == sync::methods().size());
+  CHECK(tested.size() == methods::all_methods().size());
 }

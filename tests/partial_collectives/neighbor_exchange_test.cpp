@@ -11,7 +11,7 @@ using namespace tutti::partial_collectives;
 
 TEST_CASE("each rank gets the models of exactly its peers, in their order") {
   // Rank 0 sends to all others, rank 1 to rank 3, and rank 2 to no one.
-  const std::vector<sync::Peers> graph{{{}, {1, 2, 3}}, {{0}, {3}}, {{0}, {}}, {{0, 1}, {}}};
+  const std::vector<methods::Peers> graph{{{}, {1, 2, 3}}, {{0}, {3}}, {{0}, {}}, {{0, 1}, {}}};
   for (const std::size_t count : {0U, 1U, 70'001U}) {
     std::vector<std::vector<float>> theirs(4);
     LocalOptions options;

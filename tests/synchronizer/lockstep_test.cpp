@@ -133,8 +133,8 @@ TEST_CASE("local follows its formulas, with fragments, delay and an outer optimi
 }
 
 TEST_CASE("fragments take turns evenly, also if they do not divide the period") {
-  const auto phases = sync::make_phases("local:warmup=2:period=7:fragments=3", 0, 2, 0, 0);
-  const auto& policy = std::get<sync::LockstepPolicy>(phases.back().policy);
+  const auto phases = methods::make_phases("local:warmup=2:period=7:fragments=3", 0, 2, 0, 0);
+  const auto& policy = std::get<methods::LockstepPolicy>(phases.back().policy);
   std::string turns;
   for (std::uint64_t step = 2; step < 16; ++step)
     turns += policy.exchanges({.step = step}) ? std::to_string(policy.fragment(step)) : "-";
@@ -195,8 +195,8 @@ TEST_CASE("with a graph, a replica becomes the mean of itself and its peers") {
   const std::string method = "gossip:wait=on:graph=pairs";
   const auto models = replicas_after(3, {.method = method}, 1);
   for (Rank rank = 0; rank < 3; ++rank) {
-    const auto phases = sync::make_phases(method, rank, 3, 0, 0);
-    std::vector<Rank> members = std::get<sync::LockstepPolicy>(phases[0].policy).graph(1).from;
+    const auto phases = methods::make_phases(method, rank, 3, 0, 0);
+    std::vector<Rank> members = std::get<methods::LockstepPolicy>(phases[0].policy).graph(1).from;
     members.push_back(rank);
     Values mean(model_size);
     for (const Rank member : members) {

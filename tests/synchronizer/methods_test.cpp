@@ -21,12 +21,12 @@ TEST_CASE("in its neutral setting, every method has the bits of bsp") {
       const Values by_gradients = model_of("bsp");
       const Values by_parameters = model_of("bsp:payload=parameters");
       CHECK(largest_difference(by_gradients, by_parameters) < 1e-5F);
-      for (const sync::Method& method : offered_methods()) {
+      for (const methods::Method& method : offered_methods()) {
         std::string text = fmt::format("{}:{}", method.name, method.neutral);
         if (const auto at = text.find('#'); at != std::string::npos)
           text.replace(at, 1, std::to_string(ranks));
         INFO(text << " on " << ranks << " ranks, " << name_of(op));
-        const bool adds_gradients = sync::make_phases(text, 0, ranks, 12, 0).front().adds_gradients();
+        const bool adds_gradients = methods::make_phases(text, 0, ranks, 12, 0).front().adds_gradients();
         CHECK(model_of(text) == (adds_gradients ? by_gradients : by_parameters));
       }
     }
@@ -171,7 +171,7 @@ TEST_CASE("a client names rank 0 if the registry has ended with it") {
 
 TEST_CASE("parameters that are not finite end the run, with every method that sends them") {
   for (const SyncOptions& options : all_settings(1000)) {
-    if (sync::make_phases(options.method, 0, 3, 1000, 0).back().adds_gradients()) continue;
+    if (methods::make_phases(options.method, 0, 3, 1000, 0).back().adds_gradients()) continue;
     INFO(options.method << " " << options.reducer.codec);
     const auto errors = local_errors(3, local_options(), [&](Communicator& world) {
       Program program(world, options);

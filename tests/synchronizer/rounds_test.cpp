@@ -334,8 +334,8 @@ TEST_CASE("clients of a registry get the merged model after each push, and an ol
 
 TEST_CASE("a journal repeats a run to the bit, and ends where that did") {
   for (SyncOptions options : all_settings(30)) {
-    const auto phases = sync::make_phases(options.method, 0, 3, 30, 0);
-    if (!sync::why_no_replay(phases).empty()) continue;
+    const auto phases = methods::make_phases(options.method, 0, 3, 30, 0);
+    if (!methods::why_no_replay(phases).empty()) continue;
     INFO(options.method << " " << options.reducer.codec);
     const auto run = [&] {
       return on_ranks(3, [&](Communicator& world) {

@@ -7,9 +7,9 @@
 #include <vector>
 
 #include "base/random.hpp"
+#include "methods/policies/policy.hpp"
 #include "support/catch.hpp"
 #include "support/local.hpp"
-#include "sync/policy.hpp"
 #include "tutti/synchronizer.hpp"
 
 /// A model of a program, for tests that use only the public API of the Synchronizer.
@@ -129,9 +129,9 @@ inline bool has_learned(const std::vector<Values>& models) {
 }
 
 /// The 13 methods that a program can use.
-inline std::vector<sync::Method> offered_methods() {
-  std::vector<sync::Method> offered;
-  for (const sync::Method& method : sync::methods()) {
+inline std::vector<methods::Method> offered_methods() {
+  std::vector<methods::Method> offered;
+  for (const methods::Method& method : methods::all_methods()) {
     if (method.name != "subnet" && method.name != "codistill") offered.push_back(method);
   }
   return offered;
@@ -143,7 +143,7 @@ inline std::vector<SyncOptions> all_settings(std::uint64_t steps) {
   const auto add = [&](std::string_view method, const char* codec = "") {
     all.push_back({.method = std::string(method), .steps = steps, .reducer = {.codec = codec}});
   };
-  for (const sync::Method& method : offered_methods()) add(method.name);
+  for (const methods::Method& method : offered_methods()) add(method.name);
   for (const char* method : {"gossip:wait=on:graph=ring", "selsync:payload=gradient:window=3",
                              "local:warmup=5", "local:period=6:fragments=3:delay=2", "backup:late=carry",
                              "registry:client=job:period=4", "registry:period=3:proximal=0.5"})

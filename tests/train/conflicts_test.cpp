@@ -3,10 +3,10 @@
 #include <functional>
 #include <vector>
 
+#include "methods/policies/policy.hpp"
 #include "short_runs.hpp"
 #include "support/catch.hpp"
 #include "support/folder.hpp"
-#include "sync/policy.hpp"
 
 using namespace tutti;
 using namespace tutti::train;
@@ -19,7 +19,7 @@ TEST_CASE("each method either trains with an option, or is refused for a reason 
       [](TrainOptions& options) { options.shards = 4; },
       [&](TrainOptions& options) { options.interleave = folder.path("lock"); }};
   std::size_t trained = 0;
-  for (const sync::Method& method : sync::methods()) {
+  for (const methods::Method& method : methods::all_methods()) {
     for (const auto& change : changes) {
       TrainOptions options = options_of(std::string(method.name), 10);
       change(options);

@@ -6,10 +6,10 @@
 #include <string>
 #include <vector>
 
+#include "methods/policies/policy.hpp"
 #include "short_runs.hpp"
 #include "support/catch.hpp"
 #include "support/folder.hpp"
-#include "sync/policy.hpp"
 #include "train/checkpoints/checkpoint.hpp"
 
 using namespace tutti;
@@ -83,7 +83,8 @@ TEST_CASE("with every method, checkpoints change no result, and a resumed run eq
     options.resume = folder.path("run");
     CHECK(run(rank_count, options).replica_hash == whole);
   }
-  for (const sync::Method& method : sync::methods()) CHECK(tested.contains(std::string(method.name)));
+  for (const methods::Method& method : methods::all_methods())
+    CHECK(tested.contains(std::string(method.name)));
 }
 
 TEST_CASE("checkpoints by time cause no additional visits to the registry") {

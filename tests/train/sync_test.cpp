@@ -13,11 +13,11 @@
 #include "base/json.hpp"
 #include "data/dataset.hpp"
 #include "data/text.hpp"
+#include "methods/policies/policy.hpp"
 #include "short_runs.hpp"
 #include "support/catch.hpp"
 #include "support/folder.hpp"
 #include "support/local.hpp"
-#include "sync/policy.hpp"
 #include "train/setup.hpp"
 #include "train/trainer.hpp"
 
@@ -48,7 +48,7 @@ std::vector<Anchor> anchors() {
                           {"async", "quorum=#:merge=mean"},
                           {"shadow", "merge=easgd:max-staleness=0:alpha=1:rate=1"},
                           {"subnet", "coverage=1:masking=backward"}};
-  for (const sync::Method& method : sync::methods()) all.push_back({method.name, method.neutral});
+  for (const methods::Method& method : methods::all_methods()) all.push_back({method.name, method.neutral});
   return all;
 }
 
@@ -62,14 +62,14 @@ TEST_CASE("in its neutral setting, every method has the bits of bsp after 100 st
       std::string text = fmt::format("{}:{}", anchor.method, anchor.neutral);
       if (const auto at = text.find('#'); at != std::string::npos) text.replace(at, 1, std::to_string(ranks));
       INFO(text << " on " << ranks << " ranks");
-      const bool adds_gradients = sync::make_phases(text, 0, ranks, 100, 1).front().adds_gradients();
+      const bool adds_gradients = methods::make_phases(text, 0, ranks, 100, 1).front().adds_gradients();
       CHECK(run(ranks, options_of(text, 100)).replica_hash == (adds_gradients ? gradients : parameters));
     }
   }
 }
 
 TEST_CASE("every method learns, and ends with equal replicas") {
-  for (const sync::Method& method : sync::methods()) {
+  for (const methods::Method& method : methods::all_methods()) {
     INFO(method.name);
     TrainOptions options = options_of(std::string(method.name), 400);
     options.lr = 0.1F;
@@ -220,7 +220,7 @@ TEST_CASE("registry clients continue from the same version after each synchroniz
 }
 
 TEST_CASE("every method works with ranks without samples, and with one rank") {
-  for (const sync::Method& method : sync::methods()) {
+  for (const methods::Method& method : methods::all_methods()) {
     for (const auto& [ranks, batch] : {std::pair<Rank, std::size_t>{4, 3}, {1, 8}}) {
       INFO(method.name << " on " << ranks << " ranks, batch " << batch);
       TrainOptions options = options_of(std::string(method.name), 30);
@@ -241,7 +241,7 @@ TEST_CASE("an epoch in which the method changes its phase is reported as one epo
 }
 
 TEST_CASE("every method stops on all ranks if one asks for it, and resumes from its checkpoint") {
-  for (const sync::Method& method : sync::methods()) {
+  for (const methods::Method& method : methods::all_methods()) {
     INFO(method.name);
     const Folder folder;
     TrainOptions options = options_of(std::string(method.name), 200);

@@ -12,7 +12,7 @@ using collectives::Status;
 
 class NeighborExchangeTask final : public collectives::Task {
  public:
-  NeighborExchangeTask(sync::Peers peers, std::shared_ptr<NeighborModels> models,
+  NeighborExchangeTask(methods::Peers peers, std::shared_ptr<NeighborModels> models,
                        collectives::FailureDetector& detector, std::uint32_t sequence, std::size_t longest)
       : peers_(std::move(peers)),
         models_(std::move(models)),
@@ -40,7 +40,7 @@ class NeighborExchangeTask final : public collectives::Task {
     for (const Rank peer : peers_.to) messages_.send(peer, std::as_bytes(std::span(models_->own)));
   }
 
-  sync::Peers peers_;
+  methods::Peers peers_;
   std::shared_ptr<NeighborModels> models_;
   collectives::PeerMessages messages_;
   bool started_ = false;
@@ -49,7 +49,7 @@ class NeighborExchangeTask final : public collectives::Task {
 }  // namespace
 
 std::shared_ptr<collectives::AsyncOperation> start_neighbor_exchange(
-    collectives::CommunicatorState& communicator, std::uint64_t round, sync::Peers peers,
+    collectives::CommunicatorState& communicator, std::uint64_t round, methods::Peers peers,
     std::shared_ptr<NeighborModels> models) {
   const collectives::Call call{.collective = schedule::Collective::allreduce,
                                .input = models->own.data(),

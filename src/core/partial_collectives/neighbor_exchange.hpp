@@ -5,7 +5,7 @@
 #include <vector>
 
 #include "collectives/communicator/state.hpp"
-#include "sync/policy.hpp"
+#include "methods/policies/policy.hpp"
 
 namespace tutti::partial_collectives {
 
@@ -21,7 +21,7 @@ struct NeighborModels {
 /// Every rank of the communicator must call it, also without peers, but only peers wait for each other. If
 /// rank a sends to rank b, then a must be in peers.from of b.
 std::shared_ptr<collectives::AsyncOperation> start_neighbor_exchange(
-    collectives::CommunicatorState& communicator, std::uint64_t round, sync::Peers peers,
+    collectives::CommunicatorState& communicator, std::uint64_t round, methods::Peers peers,
     std::shared_ptr<NeighborModels> models);
 
 }  // namespace tutti::partial_collectives

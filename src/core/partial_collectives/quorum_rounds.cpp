@@ -234,7 +234,7 @@ void QuorumRounds::add_up(Round& round) {
 }
 
 void QuorumRounds::add_peers(Round& round) {
-  sync::Peers peers = options_.graph(round.number);
+  methods::Peers peers = options_.graph(round.number);
   for (const Rank peer : peers.from) round.parts += round.members[static_cast<std::size_t>(peer)];
   const auto models = std::make_shared<NeighborModels>();
   models->own.assign(buffer_.span().begin(), buffer_.span().end());

@@ -36,7 +36,7 @@ struct Round {
 
 /// How rank 0 chooses the members of one round.
 struct RoundRule {
-  sync::RoundLimit limit = {};
+  methods::RoundLimit limit = {};
   std::vector<std::uint8_t> replayed_members = {};  ///< replaces `limit` in a replay; otherwise empty
 };
 
@@ -49,7 +49,7 @@ struct RoundsOptions {
   std::vector<float> initial_contribution = {};
   /// Each rank gets the sum over the members among its peers in this graph, without its own contribution. If
   /// it is null, all ranks get the sum over all. It cannot be used with `initial_contribution`.
-  sync::Graph graph = {};
+  methods::Graph graph = {};
   std::uint64_t first = 1;  ///< number of the first round
   /// Number of contributions after which the rounds end. If it is 0, they end when all ranks have set
   /// flag_done.

@@ -199,7 +199,7 @@ class Coordinator final : public MemberDecision {
     }
 
     // The quorum shrinks as ranks finish. Once all are done, the round closes without members.
-    const sync::RoundLimit& limit = request_.limit;
+    const methods::RoundLimit& limit = request_.limit;
     if (offers >= std::min(limit.quorum, possible_offers)) return true;
 
     // An empty round is the last one, so the deadline must not produce one.

@@ -8,7 +8,7 @@
 
 #include "base/clock.hpp"
 #include "collectives/communicator/state.hpp"
-#include "sync/policy.hpp"
+#include "methods/policies/policy.hpp"
 
 namespace tutti::partial_collectives {
 
@@ -26,7 +26,7 @@ struct RankReport {
   std::uint64_t computed = 0;     ///< number of contributions computed so far
   double last_duration = 0;       ///< compute time of the latest contribution, in seconds
   double elapsed = 0;             ///< time spent so far on the current contribution, in seconds
-  double arrival = 0;             ///< set by rank 0; see sync::RankProgress::arrival
+  double arrival = 0;             ///< set by rank 0; see methods::RankProgress::arrival
   std::uint16_t has_offer = 0;    ///< 1 if a contribution is ready for this round
   std::uint16_t keeps_offer = 0;  ///< 1 if a later round can still use that contribution
   std::uint32_t flags = 0;        ///< bitmask of RoundFlag values
@@ -114,7 +114,7 @@ struct RoundMembers {
 struct RoundMembersRequest {
   std::uint64_t round = 0;
   bool accepts_stale = false;  ///< whether contributions with older parameters count, too
-  sync::RoundLimit limit;      ///< when the round ends
+  methods::RoundLimit limit;   ///< when the round ends
   const std::vector<std::uint8_t>* replayed_members;  ///< prescribed members in a replay; otherwise null
   std::shared_ptr<ContributionSlot> slot;
   std::uint64_t budget = 0;             ///< see RoundsOptions::budget

@@ -46,7 +46,7 @@ float& step_in(std::span<float> offer) {
 /// interval before all have agreed in end_interval().
 class BackgroundStepper final : public Stepper {
  public:
-  BackgroundStepper(Run& run, sync::BackgroundPolicy& policy)
+  BackgroundStepper(Run& run, methods::BackgroundPolicy& policy)
       : run_(run), policy_(policy), offer_size_(run.parameters.size() + 1) {
     if (policy.center.arrays() > 0) policy.center.start(run.parameters.read_all());
     if (run.world.size() > 1) run.replicas = Replicas::parameters_differ;
@@ -108,7 +108,7 @@ class BackgroundStepper final : public Stepper {
   void save(SyncState& state) override { save_arrays(state, policy_.center.state(), false); }
 
   void restore(const SavedArrays& arrays) override {
-    for (const sync::StateArray& array : policy_.center.state()) arrays.load(array.name, array.values);
+    for (const methods::StateArray& array : policy_.center.state()) arrays.load(array.name, array.values);
     // A straggler may already be at the staleness bound, which checkpoints do not record. So the first round
     // after a restore waits for all ranks.
     needs_full_round_ = true;
@@ -282,7 +282,7 @@ class BackgroundStepper final : public Stepper {
   }
 
   Run& run_;
-  sync::BackgroundPolicy& policy_;
+  methods::BackgroundPolicy& policy_;
   const std::size_t offer_size_;
   std::vector<float> own_payload_;  ///< allocated only if the program asks for it
   std::vector<float> base_;
@@ -308,7 +308,7 @@ class BackgroundStepper final : public Stepper {
 
 }  // namespace
 
-std::unique_ptr<Stepper> make_stepper(Run& run, sync::BackgroundPolicy& policy) {
+std::unique_ptr<Stepper> make_stepper(Run& run, methods::BackgroundPolicy& policy) {
   return std::make_unique<BackgroundStepper>(run, policy);
 }
 

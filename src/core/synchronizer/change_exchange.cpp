@@ -47,7 +47,7 @@ std::string name_in(std::size_t fragment, std::string_view array) {
 
 }  // namespace
 
-ChangeExchange::ChangeExchange(Run& run, sync::Center& center, std::size_t fragments)
+ChangeExchange::ChangeExchange(Run& run, methods::Center& center, std::size_t fragments)
     : run_(run), center_(center) {
   ReducerOptions options = run.options.reducer;
   options.op = Op::sum;

@@ -8,7 +8,7 @@
 #include <vector>
 
 #include "base/range.hpp"
-#include "sync/policy.hpp"
+#include "methods/policies/policy.hpp"
 #include "synchronizer/stepper.hpp"
 
 namespace tutti::synchronizer {
@@ -31,7 +31,7 @@ namespace tutti::synchronizer {
 class ChangeExchange : private base::NonCopyable {
  public:
   /// `center` must have been started with its own copy of the parameters. Collective.
-  ChangeExchange(Run& run, sync::Center& center, std::size_t fragments);
+  ChangeExchange(Run& run, methods::Center& center, std::size_t fragments);
 
   std::size_t fragments() const { return fragments_.size(); }
 
@@ -87,7 +87,7 @@ class ChangeExchange : private base::NonCopyable {
   void save_codec(std::size_t fragment, std::vector<SyncState::Array>& arrays) const;
 
   Run& run_;
-  sync::Center& center_;
+  methods::Center& center_;
   std::vector<Fragment> fragments_;
   std::optional<Flight> flight_;
   std::vector<float> sent_;            ///< the fragment in flight as it was at start(); empty without a delay

@@ -58,7 +58,7 @@ void require_valid_tensors(const Run& run) {
   }
 }
 
-void require_valid_options(const SyncOptions& options, std::span<const sync::Phase> phases) {
+void require_valid_options(const SyncOptions& options, std::span<const methods::Phase> phases) {
   const ReducerOptions& reducer = options.reducer;
   base::require(options.totals <= collectives::max_elements, "{} totals do not fit in memory",
                 options.totals);
@@ -70,19 +70,20 @@ void require_valid_options(const SyncOptions& options, std::span<const sync::Pha
   const auto refuse = [&](std::string_view what, std::string_view reason) {
     base::require(reason.empty(), "the method '{}' cannot be used with {}: {}", options.method, what, reason);
   };
-  refuse("a model of the program", sync::why_only_built_in(phases));
+  refuse("a model of the program", methods::why_only_built_in(phases));
   if (!reducer.codec.empty()) {
     const bool is_measured = reducer::autotuning_error_class(reducer.codec).has_value();  // checks the spec
     const std::string what = fmt::format("the codec '{}'", reducer.codec);
-    refuse(what, sync::why_no_codec(phases));
-    if (is_measured) refuse(what, sync::why_no_measured_codec(phases));
+    refuse(what, methods::why_no_codec(phases));
+    if (is_measured) refuse(what, methods::why_no_measured_codec(phases));
   }
-  if (!options.replay.empty()) refuse("a replay", sync::why_no_replay(phases));
+  if (!options.replay.empty()) refuse("a replay", methods::why_no_replay(phases));
   if (options.uneven_data)
-    refuse("uneven data (SyncOptions::uneven_data, always on in PyTorch)", sync::why_no_uneven_data(phases));
-  if (!sync::is_bsp(phases) && reducer.shards > 0)
+    refuse("uneven data (SyncOptions::uneven_data, always on in PyTorch)",
+           methods::why_no_uneven_data(phases));
+  if (!methods::is_bsp(phases) && reducer.shards > 0)
     refuse("shards", "only bsp has results that do not depend on the number of ranks");
-  base::require(!reducer.stream || !sync::is_bsp(phases) || options.totals == 0 || reducer.op == Op::sum,
+  base::require(!reducer.stream || !methods::is_bsp(phases) || options.totals == 0 || reducer.op == Op::sum,
                 "totals on a GPU need Op::sum, but the op is {}", name_of(reducer.op));
 }
 
@@ -113,13 +114,13 @@ std::string settings_of(const Run& run) {
       run.parameters.entries().size(), run.parameters.size(), layout);
 }
 
-std::vector<sync::Phase> checked_phases(const Run& run) {
+std::vector<methods::Phase> checked_phases(const Run& run) {
   require_same_settings(run);
-  std::vector<sync::Phase> phases;
+  std::vector<methods::Phase> phases;
   collectives::agreed(run.world, [&] {
     require_valid_tensors(run);
-    phases = sync::make_phases(run.options.method, run.world.rank(), run.world.size(), run.options.steps,
-                               run.options.reducer.seed);
+    phases = methods::make_phases(run.options.method, run.world.rank(), run.world.size(), run.options.steps,
+                                  run.options.reducer.seed);
     require_valid_options(run.options, phases);
     if (run.is_elastic) require_valid_for_membership(run.options);
     if (run.options.reducer.stream) collectives::state_of(run.world).require_devices("a Synchronizer");

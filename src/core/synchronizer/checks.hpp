@@ -5,7 +5,7 @@
 #include <string>
 #include <vector>
 
-#include "sync/policy.hpp"
+#include "methods/policies/policy.hpp"
 #include "synchronizer/stepper.hpp"
 
 /// Checks of what a program passes to a Synchronizer.
@@ -17,7 +17,7 @@ std::string settings_of(const Run& run);
 
 /// Returns the phases of the method. Throws MismatchError if ranks have different tensors or options, and
 /// InvalidArgument if they are invalid. Collective.
-std::vector<sync::Phase> checked_phases(const Run& run);
+std::vector<methods::Phase> checked_phases(const Run& run);
 
 /// Returns a hash of the names, sizes and roles of tensors.
 std::uint64_t hash_of_layout(const Tensors& tensors);

@@ -24,7 +24,7 @@ Driver::Driver(Communicator& communicator, const std::vector<Synchronizer::Tenso
       sent_before_(communicator.traffic().bytes) {
   for (std::size_t i = 0; i < run_.parameters.entries().size(); ++i)
     parameter_of_[run_.parameters.entries()[i].index] = i;
-  if (!sync::is_bsp(phases_) && (options.reducer.stream || gpu_.has_gpu_tensors())) stage_through_host();
+  if (!methods::is_bsp(phases_) && (options.reducer.stream || gpu_.has_gpu_tensors())) stage_through_host();
   if (is_elastic) return;
   for (const Tensors* const part : {&run_.parameters, &run_.buffers})
     broadcast(communicator, *part, differing_ranges(communicator, *part), "model of rank 0");
@@ -298,7 +298,7 @@ void Driver::set_boundary() {
 }
 
 void Driver::cross_boundary(bool has_data) {
-  if (stepper_ && phase_ == &sync::phase_at(phases_, run_.step)) return set_boundary();
+  if (stepper_ && phase_ == &methods::phase_at(phases_, run_.step)) return set_boundary();
   // Residuals carry over to the next phase's Reducer.
   Reducer* reducer = stepper_ && run_.has_codec_state ? stepper_->gradient_reducer() : nullptr;
   const ReducerState residuals = reducer != nullptr ? reducer->save_local() : ReducerState{};
@@ -316,12 +316,12 @@ void Driver::cross_boundary(bool has_data) {
 
 void Driver::create_stepper(bool may_begin_phase) {
   if (!std::exchange(has_begun_, true)) begin_journal();
-  phase_ = &sync::phase_at(phases_, run_.step);
+  phase_ = &methods::phase_at(phases_, run_.step);
   set_boundary();
   if (may_begin_phase && run_.step > 0 && run_.step == phase_->first_step) {
     // A step with the gradient of one rank is not comparable to one with the average of all.
-    if (phase_->momentum == sync::MomentumPolicy::reset) scale_momentum(run_, 0);
-    if (phase_->momentum == sync::MomentumPolicy::rescale)
+    if (phase_->momentum == methods::MomentumPolicy::reset) scale_momentum(run_, 0);
+    if (phase_->momentum == methods::MomentumPolicy::rescale)
       scale_momentum(run_, 1.0F / static_cast<float>(run_.world.size()));
   }
   std::visit(

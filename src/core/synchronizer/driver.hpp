@@ -58,7 +58,7 @@ class Driver {
 
   const Run& run() const { return run_; }
 
-  bool depends_on_time() const { return std::ranges::any_of(phases_, &sync::Phase::depends_on_time); }
+  bool depends_on_time() const { return std::ranges::any_of(phases_, &methods::Phase::depends_on_time); }
 
   SyncStatistics statistics() const;
   void use_common_model();
@@ -130,10 +130,10 @@ class Driver {
   base::OwningProcess process_;
   GpuStaging gpu_;
   Run run_;
-  std::vector<sync::Phase> phases_;
+  std::vector<methods::Phase> phases_;
   std::vector<std::size_t> parameter_of_;  ///< for each tensor, its index among the parameters, or `none`
   std::uint64_t sent_before_;
-  sync::Phase* phase_ = nullptr;  ///< the phase that `stepper_` runs
+  methods::Phase* phase_ = nullptr;  ///< the phase that `stepper_` runs
   std::unique_ptr<Stepper> stepper_;
   Seconds returned_at_{0};                       ///< with a trace, when next() last returned
   std::optional<Request> request_;               ///< the open one

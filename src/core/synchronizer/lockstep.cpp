@@ -75,7 +75,7 @@ class ReverseOrder {
 /// If ranks cannot run out of data, gradients need no announcement, since their Payload has the Control.
 class LockstepStepper final : public Stepper {
  public:
-  LockstepStepper(Run& run, sync::LockstepPolicy& policy)
+  LockstepStepper(Run& run, methods::LockstepPolicy& policy)
       : run_(run),
         policy_(policy),
         ranks_(static_cast<float>(run.world.size())),
@@ -85,7 +85,7 @@ class LockstepStepper final : public Stepper {
         last_own_step_(run.step),
         last_exchange_(run.step) {
     run.updates = std::max(run.updates, run.step);
-    if (policy.payload == sync::Payload::gradient) {
+    if (policy.payload == methods::Payload::gradient) {
       reducer_ = make_gradient_reducer(run, run.world);
       return;
     }
@@ -173,14 +173,14 @@ class LockstepStepper final : public Stepper {
 
   void restore(const SavedArrays& arrays) override {
     bool has_center = true;
-    for (const sync::StateArray& array : policy_.center.state()) {
-      if (!arrays.load(array.name, array.values) && array.name == sync::center_name) has_center = false;
+    for (const methods::StateArray& array : policy_.center.state()) {
+      if (!arrays.load(array.name, array.values) && array.name == methods::center_name) has_center = false;
     }
     if (!has_center && run_.replicas == Replicas::parameters_differ) {
       // The earlier run had no center, and this one has started it from each rank's own replica.
       run_.world.allreduce(policy_.center.state().front().values, Op::average, {.name = "center"});
     }
-    for (const sync::StateArray& array : policy_.vote_state) arrays.load(array.name, array.values);
+    for (const methods::StateArray& array : policy_.vote_state) arrays.load(array.name, array.values);
     last_own_step_ = arrays.number(last_own_step_name).value_or(run_.step);
     last_exchange_ = arrays.number("last exchange").value_or(0);
     if (changes_) changes_->restore(arrays);
@@ -191,7 +191,7 @@ class LockstepStepper final : public Stepper {
   void save_method(SyncState& state) {
     save_arrays(state, policy_.center.state(), true);
     save_arrays(state, policy_.vote_state, false);
-    if (policy_.payload == sync::Payload::gradient) return;
+    if (policy_.payload == methods::Payload::gradient) return;
     save_number(state, last_own_step_name, last_own_step_);
     save_number(state, "last exchange", last_exchange_);
   }
@@ -201,7 +201,7 @@ class LockstepStepper final : public Stepper {
   }
 
   /// Whether the current step adds up gradients.
-  bool reduces() const { return has_exchange_ && policy_.payload == sync::Payload::gradient; }
+  bool reduces() const { return has_exchange_ && policy_.payload == methods::Payload::gradient; }
 
   /// Whether a delayed exchange is merged at the end of the current step.
   bool is_merge_due() const { return changes_ && changes_->due() == run_.step + 1; }
@@ -224,7 +224,7 @@ class LockstepStepper final : public Stepper {
 
   Control own_control() const {
     Control control{.has_data = has_data_ ? 1.0F : 0.0F, .stop = run_.stop_requested ? 1.0F : 0.0F};
-    if (policy_.payload == sync::Payload::gradient)
+    if (policy_.payload == methods::Payload::gradient)
       control.weight = has_data_ ? run_.batch_fraction() : 0;
     else if (has_data_ || has_changed(fragment_of(run_.step)))
       control.weight = 1;
@@ -340,7 +340,7 @@ class LockstepStepper final : public Stepper {
 
   void end_step(std::uint64_t until) {
     if (!reduces()) mark_replicas_different();
-    const bool averages = has_exchange_ && policy_.payload == sync::Payload::parameters;
+    const bool averages = has_exchange_ && policy_.payload == methods::Payload::parameters;
     const bool ends = run_.step + 1 == until;
     if (is_merge_due()) merge_change();
 
@@ -374,8 +374,8 @@ class LockstepStepper final : public Stepper {
       });
     }
     last_exchange_ = run_.step;
-    if (policy_.momentum == sync::MomentumPolicy::reset) scale_momentum(run_, 0);
-    if (policy_.momentum == sync::MomentumPolicy::average)
+    if (policy_.momentum == methods::MomentumPolicy::reset) scale_momentum(run_, 0);
+    if (policy_.momentum == methods::MomentumPolicy::average)
       average(run_.world, run_.optimizer, std::array{run_.optimizer.all()}, "optimizer state");
   }
 
@@ -394,7 +394,7 @@ class LockstepStepper final : public Stepper {
 
   /// The final model is the mean of the replicas. Ranks without data since the last exchange are left out.
   void leave_out_unchanged_replicas() {
-    if (!may_run_out_ || policy_.payload == sync::Payload::gradient || policy_.graph) return;
+    if (!may_run_out_ || policy_.payload == methods::Payload::gradient || policy_.graph) return;
     const float changed = announce_change(0).wait().weight;
     if (changed > 0 && changed < ranks_) run_.parameters.write(0, mean_of_all());
     announcements_.pop_back();
@@ -403,7 +403,7 @@ class LockstepStepper final : public Stepper {
   /// Returns the mean of this replica and those of its peers. They are added in rank order, so both ranks of
   /// a pair get the same bits.
   std::span<const float> mean_with_peers() {
-    const sync::Peers peers = policy_.graph(run_.step);
+    const methods::Peers peers = policy_.graph(run_.step);
     const auto models = std::make_shared<partial_collectives::NeighborModels>();
     models->own = run_.parameters.read_all();
     Work(partial_collectives::start_neighbor_exchange(collectives::state_of(run_.world), run_.step, peers,
@@ -441,7 +441,7 @@ class LockstepStepper final : public Stepper {
   }
 
   Run& run_;
-  sync::LockstepPolicy& policy_;
+  methods::LockstepPolicy& policy_;
   const float ranks_;
   const bool may_run_out_;            ///< whether ranks may run out of data in different steps
   std::unique_ptr<Reducer> reducer_;  ///< null unless the policy adds up gradients
@@ -463,7 +463,7 @@ class LockstepStepper final : public Stepper {
 
 }  // namespace
 
-std::unique_ptr<Stepper> make_stepper(Run& run, sync::LockstepPolicy& policy) {
+std::unique_ptr<Stepper> make_stepper(Run& run, methods::LockstepPolicy& policy) {
   return std::make_unique<LockstepStepper>(run, policy);
 }
 

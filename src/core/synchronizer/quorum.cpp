@@ -14,12 +14,12 @@
 namespace tutti::synchronizer {
 namespace {
 
+using methods::LatePolicy;
 using partial_collectives::QuorumRounds;
 using partial_collectives::Round;
-using sync::LatePolicy;
 
-std::vector<sync::RankProgress> progress_of(std::span<const partial_collectives::RankReport> reports) {
-  std::vector<sync::RankProgress> progress;
+std::vector<methods::RankProgress> progress_of(std::span<const partial_collectives::RankReport> reports) {
+  std::vector<methods::RankProgress> progress;
   for (const partial_collectives::RankReport& report : reports)
     progress.push_back({.computed = report.computed,
                         .last_duration = Seconds(report.last_duration),
@@ -95,7 +95,7 @@ class CompressedRounds {
 /// and with codec state, which cannot be saved while the rounds thread may change it.
 class QuorumStepper final : public Stepper {
  public:
-  QuorumStepper(Run& run, const sync::QuorumPolicy& policy)
+  QuorumStepper(Run& run, const methods::QuorumPolicy& policy)
       : run_(run),
         policy_(policy),
         ranks_(static_cast<std::uint64_t>(run.world.size())),
@@ -165,7 +165,7 @@ class QuorumStepper final : public Stepper {
   }
 
  private:
-  bool sends_gradients() const { return policy_.payload == sync::Payload::gradient; }
+  bool sends_gradients() const { return policy_.payload == methods::Payload::gradient; }
 
   /// Returns false if a replay has come to the end of its journal. Collective.
   bool start_rounds(std::uint64_t until) {
@@ -216,7 +216,7 @@ class QuorumStepper final : public Stepper {
                            std::span<const partial_collectives::RankReport> reports) {
       partial_collectives::RoundRule round_rule;
       if (replay) round_rule.replayed_members = replay->members(round);
-      const sync::StepInfo info{.step = (before + so_far) / ranks, .steps = steps};
+      const methods::StepInfo info{.step = (before + so_far) / ranks, .steps = steps};
       if (round_rule.replayed_members.empty()) round_rule.limit = rule(info, progress_of(reports));
       return round_rule;
     };
@@ -325,7 +325,7 @@ class QuorumStepper final : public Stepper {
   }
 
   Run& run_;
-  const sync::QuorumPolicy& policy_;
+  const methods::QuorumPolicy& policy_;
   const std::uint64_t ranks_;
   std::uint64_t last_step_ = 0;      ///< at which the current rounds end
   std::uint64_t contributions_ = 0;  ///< number applied so far; `ranks_` of them make one step
@@ -341,7 +341,7 @@ class QuorumStepper final : public Stepper {
 
 }  // namespace
 
-std::unique_ptr<Stepper> make_stepper(Run& run, sync::QuorumPolicy& policy) {
+std::unique_ptr<Stepper> make_stepper(Run& run, methods::QuorumPolicy& policy) {
   return std::make_unique<QuorumStepper>(run, policy);
 }
 

@@ -21,7 +21,7 @@ namespace {
 /// The registry of a job that names none. Its threads write the log.
 class OwnRegistry {
  public:
-  explicit OwnRegistry(const sync::RegistryPolicy& policy)
+  explicit OwnRegistry(const methods::RegistryPolicy& policy)
       : registry_({.alpha = policy.alpha, .staleness = policy.staleness, .buffer = policy.buffer},
                   [this](const std::string& line) {
                     const std::scoped_lock lock(mutex_);
@@ -47,7 +47,7 @@ class OwnRegistry {
 class RegistryLink {
  public:
   /// Connects each rank if the policy makes them clients, and otherwise only rank 0. Collective.
-  RegistryLink(Run& run, const sync::RegistryPolicy& policy) : run_(run), policy_(policy) {
+  RegistryLink(Run& run, const methods::RegistryPolicy& policy) : run_(run), policy_(policy) {
     const std::string address = open_registry();
     collectives::agreed(run.world, [&] {
       if (!policy.ranks_are_clients && run.world.rank() != 0) return;
@@ -78,7 +78,7 @@ class RegistryLink {
     const float fraction =
         std::min(1.0F, run_.learning_rate.value_or(0) * static_cast<float>(policy_.proximal));
     run_.parameters.update(run_.parameters.all(), [&](std::size_t first, std::span<float> replica) {
-      sync::move_towards(replica, std::span(pulled_).subspan(first, replica.size()), fraction);
+      methods::move_towards(replica, std::span(pulled_).subspan(first, replica.size()), fraction);
     });
   }
 
@@ -122,7 +122,7 @@ class RegistryLink {
   }
 
   Run& run_;
-  const sync::RegistryPolicy& policy_;
+  const methods::RegistryPolicy& policy_;
   std::optional<OwnRegistry> own_registry_;
   std::optional<registry::Client> client_;
   std::uint64_t version_ = 0;
@@ -134,7 +134,7 @@ class RegistryLink {
 /// them: after each period, and whenever next() is about to return nothing.
 class JobClientStepper final : public Stepper {
  public:
-  JobClientStepper(Run& run, const sync::RegistryPolicy& policy)
+  JobClientStepper(Run& run, const methods::RegistryPolicy& policy)
       : run_(run), period_(policy.period), link_(run, policy), steps_(make_stepper(run, bsp_)) {}
 
   std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
@@ -172,7 +172,7 @@ class JobClientStepper final : public Stepper {
   Run& run_;
   const std::uint64_t period_;
   RegistryLink link_;
-  sync::LockstepPolicy bsp_;
+  methods::LockstepPolicy bsp_;
   std::unique_ptr<Stepper> steps_;
 };
 
@@ -184,7 +184,7 @@ class JobClientStepper final : public Stepper {
 /// knows only its own steps, and takes them all.
 class RankClientStepper final : public Stepper {
  public:
-  RankClientStepper(Run& run, const sync::RegistryPolicy& policy)
+  RankClientStepper(Run& run, const methods::RegistryPolicy& policy)
       : run_(run),
         policy_(policy),
         link_(run, policy),
@@ -291,7 +291,7 @@ class RankClientStepper final : public Stepper {
   }
 
   Run& run_;
-  const sync::RegistryPolicy& policy_;
+  const methods::RegistryPolicy& policy_;
   RegistryLink link_;
   Communicator signals_;
   Work stop_signal_;
@@ -307,7 +307,7 @@ class RankClientStepper final : public Stepper {
 
 }  // namespace
 
-std::unique_ptr<Stepper> make_stepper(Run& run, sync::RegistryPolicy& policy) {
+std::unique_ptr<Stepper> make_stepper(Run& run, methods::RegistryPolicy& policy) {
   if (policy.ranks_are_clients) return std::make_unique<RankClientStepper>(run, policy);
   return std::make_unique<JobClientStepper>(run, policy);
 }

@@ -26,7 +26,7 @@ Summary summary_of(const Run& run, const SyncState& state) {
   const std::uint64_t merges = SavedArrays(state.arrays).number(merges_name).value_or(0);
   std::uint64_t hash = base::mix(merges);
   for (const SyncState::Array& array : state.arrays) {
-    if (array.name == sync::center_name) hash = hash_values(array.values, hash);
+    if (array.name == methods::center_name) hash = hash_values(array.values, hash);
   }
   if (!state.ranks_differ) {
     hash = base::mix(hash + state.step);

@@ -135,8 +135,8 @@ bool has_size_of_number(const SyncState::Array& array) {
   return array.values.size() == Digits().size();
 }
 
-void save_arrays(SyncState& state, std::span<const sync::StateArray> arrays, bool are_common) {
-  for (const sync::StateArray& array : arrays)
+void save_arrays(SyncState& state, std::span<const methods::StateArray> arrays, bool are_common) {
+  for (const methods::StateArray& array : arrays)
     state.arrays.push_back({array.name, {array.values.begin(), array.values.end()}, are_common});
 }
 

@@ -11,7 +11,7 @@
 #include "base/clock.hpp"
 #include "base/non_copyable.hpp"
 #include "base/trace.hpp"
-#include "sync/policy.hpp"
+#include "methods/policies/policy.hpp"
 #include "synchronizer/gpu_staging.hpp"
 #include "synchronizer/replay.hpp"
 #include "synchronizer/tensors.hpp"
@@ -160,7 +160,7 @@ struct PortableState {
 void save_number(SyncState& state, std::string name, std::uint64_t number);
 /// Whether an array has the size of one that save_number() has stored.
 bool has_size_of_number(const SyncState::Array& array);
-void save_arrays(SyncState& state, std::span<const sync::StateArray> arrays, bool are_common);
+void save_arrays(SyncState& state, std::span<const methods::StateArray> arrays, bool are_common);
 
 /// Runs the policy of one phase. A step has at most one gradient and then at most one update, so
 /// Synchronizer::next() cuts it into three calls:
@@ -225,10 +225,10 @@ class Stepper : private base::NonCopyable {
 
 /// These functions create the stepper of a policy, which must outlive it. It begins at the current
 /// parameters. Collective.
-std::unique_ptr<Stepper> make_stepper(Run& run, sync::LockstepPolicy& policy);
-std::unique_ptr<Stepper> make_stepper(Run& run, sync::QuorumPolicy& policy);
-std::unique_ptr<Stepper> make_stepper(Run& run, sync::BackgroundPolicy& policy);
-std::unique_ptr<Stepper> make_stepper(Run& run, sync::RegistryPolicy& policy);
+std::unique_ptr<Stepper> make_stepper(Run& run, methods::LockstepPolicy& policy);
+std::unique_ptr<Stepper> make_stepper(Run& run, methods::QuorumPolicy& policy);
+std::unique_ptr<Stepper> make_stepper(Run& run, methods::BackgroundPolicy& policy);
+std::unique_ptr<Stepper> make_stepper(Run& run, methods::RegistryPolicy& policy);
 
 /// Returns how many results of rounds a slow rank may leave in its queue; see SyncOptions::max_queued_bytes.
 std::size_t max_queued_rounds(const Run& run);

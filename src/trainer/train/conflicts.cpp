@@ -12,8 +12,8 @@
 #include <vector>
 
 #include "base/error.hpp"
+#include "methods/policies/policy.hpp"
 #include "reducer/codec_autotuner.hpp"
-#include "sync/policy.hpp"
 
 namespace tutti::train {
 namespace {
@@ -82,27 +82,30 @@ constexpr std::array conflicts{
 /// A conflict of a setting with some methods. `reason` returns nothing for the others.
 struct MethodConflict {
   Setting setting;
-  std::string_view (*reason)(std::span<const sync::Phase> phases);
+  std::string_view (*reason)(std::span<const methods::Phase> phases);
 };
 
 constexpr std::array method_conflicts{
-    MethodConflict{any_codec, sync::why_no_codec},
-    MethodConflict{measured_codec, sync::why_no_measured_codec},
-    MethodConflict{any_replay, sync::why_no_replay},
+    MethodConflict{any_codec, methods::why_no_codec},
+    MethodConflict{measured_codec, methods::why_no_measured_codec},
+    MethodConflict{any_replay, methods::why_no_replay},
     MethodConflict{any_layout,
-                   [](std::span<const sync::Phase> phases) -> std::string_view {
-                     return sync::is_bsp(phases) ? ""
-                                                 : "ranks with parts of a model compute every step together";
+                   [](std::span<const methods::Phase> phases) -> std::string_view {
+                     return methods::is_bsp(phases)
+                                ? ""
+                                : "ranks with parts of a model compute every step together";
                    }},
-    MethodConflict{
-        any_shards,
-        [](std::span<const sync::Phase> phases) { return sync::is_bsp(phases) ? "" : depends_on_ranks; }},
-    MethodConflict{
-        is_elastic,
-        [](std::span<const sync::Phase> phases) { return sync::is_bsp(phases) ? "" : state_of_one_rank; }},
+    MethodConflict{any_shards,
+                   [](std::span<const methods::Phase> phases) {
+                     return methods::is_bsp(phases) ? "" : depends_on_ranks;
+                   }},
+    MethodConflict{is_elastic,
+                   [](std::span<const methods::Phase> phases) {
+                     return methods::is_bsp(phases) ? "" : state_of_one_rank;
+                   }},
     MethodConflict{any_interleave,
-                   [](std::span<const sync::Phase> phases) -> std::string_view {
-                     if (std::ranges::all_of(phases, sync::has<sync::LockstepPolicy>)) return {};
+                   [](std::span<const methods::Phase> phases) -> std::string_view {
+                     if (std::ranges::all_of(phases, methods::has<methods::LockstepPolicy>)) return {};
                      return "its ranks do not all wait for gradients at the same time";
                    }},
 };
@@ -134,7 +137,7 @@ void require_combinable(const TrainOptions& options, Rank ranks) {
     base::require(reason.empty(), "{} {} cannot be used with {} {}: {}. See --list-conflicts", first,
                   value(first), second, value(second), reason);
   };
-  const auto phases = sync::make_phases(options.sync, 0, ranks, nominal_steps, options.seed, "--sync");
+  const auto phases = methods::make_phases(options.sync, 0, ranks, nominal_steps, options.seed, "--sync");
   for (const auto& [setting, reason] : method_conflicts) {
     if (setting.is_used(options)) refuse(setting.flag, "--sync", reason(phases));
   }
@@ -147,14 +150,14 @@ std::string describe_conflicts() {
   // These settings conflict with other options than their method's defaults do, so they are listed too.
   std::vector<std::string_view> methods{"bsp:payload=parameters", "gossip:wait=on", "registry:client=job",
                                         "selsync:payload=gradient"};
-  for (const sync::Method& method : sync::methods()) methods.push_back(method.name);
+  for (const methods::Method& method : methods::all_methods()) methods.push_back(method.name);
   std::ranges::sort(methods);
 
   std::string text = "| option | cannot be used with | reason |\n|---|---|---|\n";
   for (const auto& [setting, reason_for] : method_conflicts) {
     std::vector<std::pair<std::string_view, std::vector<std::string_view>>> by_reason;
     for (const std::string_view method : methods) {
-      const std::string_view reason = reason_for(sync::make_phases(method, 0, 4, nominal_steps, 0));
+      const std::string_view reason = reason_for(methods::make_phases(method, 0, 4, nominal_steps, 0));
       if (reason.empty()) continue;
       const auto known =
           std::ranges::find_if(by_reason, [&](const auto& row) { return row.first == reason; });

@@ -52,8 +52,8 @@ void Setup::load_data(const MemoryCheck& memory) {
     replica_->set_rank(world_.rank(), world_.size());
   else
     replica_ = std::make_shared<Replica>(world_.rank(), world_.size(), options_, memory);
-  phases_ =
-      sync::make_phases(options_.sync, world_.rank(), world_.size(), replica_->total_steps(), options_.seed);
+  phases_ = methods::make_phases(options_.sync, world_.rank(), world_.size(), replica_->total_steps(),
+                                 options_.seed);
 }
 
 /// Selects the part of the model that this rank has. Collective.
@@ -75,10 +75,10 @@ void Setup::create_model(const MemoryCheck& memory) {
     collectives::log_of(world_)(base::Level::warning, "{}", warning);
 }
 
-sync::Footprint Setup::footprint() const {
-  sync::Footprint largest;
-  for (const sync::Phase& phase : phases_) {
-    const sync::Footprint one = phase.footprint(world_.size(), !options_.codec.empty());
+methods::Footprint Setup::footprint() const {
+  methods::Footprint largest;
+  for (const methods::Phase& phase : phases_) {
+    const methods::Footprint one = phase.footprint(world_.size(), !options_.codec.empty());
     largest = {.models = std::max(largest.models, one.models),
                .centers = std::max(largest.centers, one.centers),
                .replicas = std::max(largest.replicas, one.replicas)};
@@ -99,7 +99,8 @@ double Setup::expected_bytes() {
 /// before a test, so a checkpoint at the same time changes nothing.
 bool Setup::checkpoints_end_rounds() const {
   if (options_.checkpoint_interval == 0) return false;
-  if (std::ranges::any_of(phases_, sync::has<sync::QuorumPolicy>) && options_.codec.empty()) return false;
+  if (std::ranges::any_of(phases_, methods::has<methods::QuorumPolicy>) && options_.codec.empty())
+    return false;
   return test_period() == 0 || options_.checkpoint_interval % test_period() != 0;
 }
 

@@ -8,8 +8,8 @@
 #include <vector>
 
 #include "base/non_copyable.hpp"
+#include "methods/policies/policy.hpp"
 #include "parallel/placement.hpp"
-#include "sync/policy.hpp"
 #include "synchronizer/replay.hpp"
 #include "train/layouts/layout_selector.hpp"
 #include "train/options.hpp"
@@ -48,7 +48,7 @@ class Setup : private base::NonCopyable {
 
   const TrainerEnvironment& environment() const { return environment_; }
 
-  const std::vector<sync::Phase>& phases() const { return phases_; }
+  const std::vector<methods::Phase>& phases() const { return phases_; }
 
   Replica& replica() { return *replica_; }
 
@@ -65,7 +65,7 @@ class Setup : private base::NonCopyable {
   std::size_t test_period() const { return options_.eval_interval * replica_->steps_per_epoch(); }
 
   /// The largest footprint of all phases.
-  sync::Footprint footprint() const;
+  methods::Footprint footprint() const;
 
   /// Reads the journal of --replay for a run that begins after `step` steps. It may be in the output folder,
   /// so call this before that is opened. Collective.
@@ -94,7 +94,7 @@ class Setup : private base::NonCopyable {
   std::unique_ptr<parallel::Placement> placement_;
   std::shared_ptr<Replica> replica_;
   std::optional<LayoutSelector> layout_selector_;  ///< only for --layout auto
-  std::vector<sync::Phase> phases_;
+  std::vector<methods::Phase> phases_;
   std::optional<StepContext> context_;
 };
 

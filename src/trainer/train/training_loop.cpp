@@ -14,7 +14,7 @@ TrainingLoop::TrainingLoop(Setup& setup, const std::optional<Resumed>& resumed, 
   Journal journal = setup.read_journal(step_);
   start.replay = std::move(journal.text);
   checkpoints_.open_output(resumed, step_);
-  if (std::ranges::any_of(setup.phases(), &sync::Phase::depends_on_time))
+  if (std::ranges::any_of(setup.phases(), &methods::Phase::depends_on_time))
     setup.output().logs().journal(journal_line(journal.header));
   join_feed(setup.world(), setup.replica(), step_);
   timer_.emplace(setup.context(), setup.phases(), step_, std::move(journal.replay));

@@ -17,16 +17,17 @@ constexpr double max_extrapolation = 8;
 
 }  // namespace
 
-CheckpointTimer::CheckpointTimer(const StepContext& context, std::span<const sync::Phase> phases,
+CheckpointTimer::CheckpointTimer(const StepContext& context, std::span<const methods::Phase> phases,
                                  std::size_t step, std::shared_ptr<const synchronizer::Replay> replay)
     : context_(context),
       replay_(std::move(replay)),
       interval_(context.options.output_dir.empty() ? 0 : context.options.checkpoint_seconds),
       first_step_(step) {
-  for (const sync::Phase& phase : phases) {
+  for (const methods::Phase& phase : phases) {
     is_journaled_ = is_journaled_ || phase.depends_on_time();
     // Clients visit the registry before each common action, and an additional visit would change the model.
-    if (const auto* registry = std::get_if<sync::RegistryPolicy>(&phase.policy)) multiple_ = registry->period;
+    if (const auto* registry = std::get_if<methods::RegistryPolicy>(&phase.policy))
+      multiple_ = registry->period;
   }
   restart(step);
   schedule_next_check(step, 1);

@@ -6,7 +6,7 @@
 #include <span>
 
 #include "base/clock.hpp"
-#include "sync/policy.hpp"
+#include "methods/policies/policy.hpp"
 #include "synchronizer/replay.hpp"
 #include "train/steppers/stepper.hpp"
 
@@ -25,7 +25,7 @@ class CheckpointTimer {
   static constexpr std::size_t never = std::numeric_limits<std::size_t>::max();
 
   /// Starts at `step`. `context` must outlive the timer. `replay` is null without --replay.
-  CheckpointTimer(const StepContext& context, std::span<const sync::Phase> phases, std::size_t step,
+  CheckpointTimer(const StepContext& context, std::span<const methods::Phase> phases, std::size_t step,
                   std::shared_ptr<const synchronizer::Replay> replay = {});
 
   /// The next step after which ranks compare their clocks.

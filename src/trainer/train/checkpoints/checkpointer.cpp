@@ -108,7 +108,7 @@ void Checkpointer::open_output(const std::optional<Resumed>& resumed, std::size_
 /// replicas of all ranks.
 std::uint64_t Checkpointer::extra_checkpoint_bytes() {
   const auto with_optimizer = static_cast<double>(1 + setup_.model().optimizer->state().size());
-  const sync::Footprint footprint = setup_.footprint();
+  const methods::Footprint footprint = setup_.footprint();
   double models = footprint.centers + footprint.replicas * with_optimizer;
   const std::string& codec = setup_.options().codec;
   const bool has_fixed_codec = !codec.empty() && !reducer::autotuning_error_class(codec);

@@ -19,7 +19,7 @@ namespace {
 /// way.
 class DistillationStepper final : public Stepper {
  public:
-  DistillationStepper(const StepContext& context, const sync::DistillationPolicy& policy, std::size_t step)
+  DistillationStepper(const StepContext& context, const methods::DistillationPolicy& policy, std::size_t step)
       : context_(context),
         policy_(policy),
         step_(step),
@@ -183,7 +183,7 @@ class DistillationStepper final : public Stepper {
   }
 
   StepContext context_;
-  const sync::DistillationPolicy& policy_;
+  const methods::DistillationPolicy& policy_;
   std::size_t step_;
   std::size_t count_;
   std::size_t group_;
@@ -206,7 +206,7 @@ class DistillationStepper final : public Stepper {
 
 }  // namespace
 
-std::unique_ptr<Stepper> make_stepper(const StepContext& context, const sync::DistillationPolicy& policy,
+std::unique_ptr<Stepper> make_stepper(const StepContext& context, const methods::DistillationPolicy& policy,
                                       const StepperStart& start) {
   return std::make_unique<DistillationStepper>(context, policy, start.step);
 }

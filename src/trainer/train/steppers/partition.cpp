@@ -17,7 +17,7 @@ using partial_collectives::OwnedRange;
 /// Divides the layers of a model, from first to last.
 class Partitioner {
  public:
-  Partitioner(const sync::SubnetworkPolicy& policy, Rank ranks) : policy_(policy), ranks_(ranks) {}
+  Partitioner(const methods::SubnetworkPolicy& policy, Rank ranks) : policy_(policy), ranks_(ranks) {}
 
   Partition of(const model::ModelShape& shape) {
     if (policy_.blocks) {
@@ -121,7 +121,7 @@ class Partitioner {
     parts_.ranges = std::move(filled);
   }
 
-  const sync::SubnetworkPolicy& policy_;
+  const methods::SubnetworkPolicy& policy_;
   Rank ranks_;
   std::vector<std::vector<Rank>> units_;   ///< the ranks that have each part of a layer's units
   std::vector<std::vector<Rank>> blocks_;  ///< the ranks that have each residual block
@@ -138,13 +138,13 @@ std::size_t Partition::count(Rank rank) const {
   return count;
 }
 
-Partition divide_model(const model::ModelShape& shape, const sync::SubnetworkPolicy& policy, Rank ranks) {
+Partition divide_model(const model::ModelShape& shape, const methods::SubnetworkPolicy& policy, Rank ranks) {
   return Partitioner(policy, ranks).of(shape);
 }
 
-void require_divisible(const model::ModelShape& shape, std::span<const sync::Phase> phases, Rank ranks) {
-  for (const sync::Phase& phase : phases) {
-    if (const auto* const policy = std::get_if<sync::SubnetworkPolicy>(&phase.policy))
+void require_divisible(const model::ModelShape& shape, std::span<const methods::Phase> phases, Rank ranks) {
+  for (const methods::Phase& phase : phases) {
+    if (const auto* const policy = std::get_if<methods::SubnetworkPolicy>(&phase.policy))
       divide_model(shape, *policy, ranks);
   }
 }

@@ -4,9 +4,9 @@
 #include <span>
 #include <vector>
 
+#include "methods/policies/policy.hpp"
 #include "model/shape.hpp"
 #include "partial_collectives/owner_groups.hpp"
-#include "sync/policy.hpp"
 
 namespace tutti::train {
 
@@ -22,11 +22,11 @@ struct Partition {
 
 /// Divides a model among the ranks. The result depends only on the arguments, so all ranks compute the same.
 /// Throws InvalidArgument if the model cannot be divided in this way.
-Partition divide_model(const model::ModelShape& shape, const sync::SubnetworkPolicy& policy, Rank ranks);
+Partition divide_model(const model::ModelShape& shape, const methods::SubnetworkPolicy& policy, Rank ranks);
 
 /// Throws the errors of divide_model() for all phases of a run. The stepper of a phase would throw them too
 /// late for ranks to agree on them.
-void require_divisible(const model::ModelShape& shape, std::span<const sync::Phase> phases, Rank ranks);
+void require_divisible(const model::ModelShape& shape, std::span<const methods::Phase> phases, Rank ranks);
 
 /// Returns the layers of the model that a rank trains. Their parameters are those that the rank has, in the
 /// same order. A residual block without any of them is left out.

@@ -25,13 +25,13 @@ void Stepper::average_array(const StepContext& context, std::span<const float> o
   }
 }
 
-std::unique_ptr<Stepper> make_stepper(const StepContext& context, std::span<const sync::Phase> phases,
+std::unique_ptr<Stepper> make_stepper(const StepContext& context, std::span<const methods::Phase> phases,
                                       StepperStart start) {
   if (context.placement != nullptr) return make_placed_stepper(context, start);
-  const sync::Policy& policy = phases.front().policy;
-  if (const auto* const parts = std::get_if<sync::SubnetworkPolicy>(&policy))
+  const methods::Policy& policy = phases.front().policy;
+  if (const auto* const parts = std::get_if<methods::SubnetworkPolicy>(&policy))
     return make_stepper(context, *parts, std::move(start));
-  if (const auto* const groups = std::get_if<sync::DistillationPolicy>(&policy))
+  if (const auto* const groups = std::get_if<methods::DistillationPolicy>(&policy))
     return make_stepper(context, *groups, start);
   return make_synchronized_stepper(context, context.options.sync, std::move(start));
 }

@@ -9,8 +9,8 @@
 
 #include "base/clock.hpp"
 #include "base/non_copyable.hpp"
+#include "methods/policies/policy.hpp"
 #include "parallel/placement.hpp"
-#include "sync/policy.hpp"
 #include "train/checkpoints/checkpoint.hpp"
 #include "train/output/reporter.hpp"
 #include "train/replica/replica.hpp"
@@ -92,15 +92,15 @@ struct StepperStart {
 /// These functions create the steppers. A policy must outlive its stepper. Collective.
 std::unique_ptr<Stepper> make_synchronized_stepper(const StepContext& context, const std::string& method,
                                                    StepperStart start);
-std::unique_ptr<Stepper> make_stepper(const StepContext& context, const sync::SubnetworkPolicy& policy,
+std::unique_ptr<Stepper> make_stepper(const StepContext& context, const methods::SubnetworkPolicy& policy,
                                       StepperStart start);
-std::unique_ptr<Stepper> make_stepper(const StepContext& context, const sync::DistillationPolicy& policy,
+std::unique_ptr<Stepper> make_stepper(const StepContext& context, const methods::DistillationPolicy& policy,
                                       const StepperStart& start);
 /// For a model that is placed on several ranks, with --sync bsp.
 std::unique_ptr<Stepper> make_placed_stepper(const StepContext& context, const StepperStart& start);
 
 /// Creates the stepper that the options of the run select. `phases` are those of --sync.
-std::unique_ptr<Stepper> make_stepper(const StepContext& context, std::span<const sync::Phase> phases,
+std::unique_ptr<Stepper> make_stepper(const StepContext& context, std::span<const methods::Phase> phases,
                                       StepperStart start);
 
 ReducerOptions reducer_options(const TrainOptions& options);

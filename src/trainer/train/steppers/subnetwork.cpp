@@ -26,7 +26,7 @@ std::vector<OwnedRange> with_one_owner(std::vector<OwnedRange> ranges) {
 /// size of this part. If ranks compute with the whole model, only the optimizer state does.
 class SubnetworkStepper final : public Stepper {
  public:
-  SubnetworkStepper(const StepContext& context, const sync::SubnetworkPolicy& policy, StepperStart start)
+  SubnetworkStepper(const StepContext& context, const methods::SubnetworkPolicy& policy, StepperStart start)
       : context_(context),
         policy_(policy),
         step_(start.step),
@@ -217,7 +217,7 @@ class SubnetworkStepper final : public Stepper {
   }
 
   StepContext context_;
-  const sync::SubnetworkPolicy& policy_;
+  const methods::SubnetworkPolicy& policy_;
   std::size_t step_;
   Partition parts_;
   bool has_whole_model_;  ///< whether each rank has all parameters, to compute with the whole model
@@ -232,7 +232,7 @@ class SubnetworkStepper final : public Stepper {
 
 }  // namespace
 
-std::unique_ptr<Stepper> make_stepper(const StepContext& context, const sync::SubnetworkPolicy& policy,
+std::unique_ptr<Stepper> make_stepper(const StepContext& context, const methods::SubnetworkPolicy& policy,
                                       StepperStart start) {
   return std::make_unique<SubnetworkStepper>(context, policy, std::move(start));
 }

@@ -2,9 +2,9 @@
 #include <utility>
 
 #include "base/error.hpp"
-#include "sync/policy.hpp"
+#include "methods/policies/policy.hpp"
 
-namespace tutti::sync {
+namespace tutti::methods {
 
 /// Local SGD: each rank takes `period` local steps, and then the replicas are averaged. The first
 /// `warmup` steps are those of bsp (post-local SGD).
@@ -48,4 +48,4 @@ std::vector<Phase> make_local(Setup& setup) {
   return {Phase{.policy = LockstepPolicy{}}, averaging};
 }
 
-}  // namespace tutti::sync
+}  // namespace tutti::methods

@@ -1,8 +1,8 @@
 #include <algorithm>
 
-#include "sync/policy.hpp"
+#include "methods/policies/policy.hpp"
 
-namespace tutti::sync {
+namespace tutti::methods {
 
 /// Backup workers: each step uses the mean of the first gradients and does not wait for the `backup` slowest
 /// ranks. With late=drop, their gradients are discarded. With late=carry, a late gradient is added to the
@@ -20,4 +20,4 @@ std::vector<Phase> make_backup(Setup& setup) {
                                   .rule = always({.quorum = setup.ranks - backup, .deadline = deadline})}}};
 }
 
-}  // namespace tutti::sync
+}  // namespace tutti::methods

@@ -1,4 +1,4 @@
-#include "sync/policy.hpp"
+#include "methods/policies/policy.hpp"
 
 #include <algorithm>
 #include <array>
@@ -6,7 +6,7 @@
 #include "base/error.hpp"
 #include "base/spelling.hpp"
 
-namespace tutti::sync {
+namespace tutti::methods {
 namespace {
 
 Footprint space_of(const LockstepPolicy& policy, Rank ranks, bool has_codec) {
@@ -163,7 +163,7 @@ std::vector<Phase> make_phases(std::string_view text, Rank rank, Rank ranks, std
                                std::uint64_t seed, std::string_view label) {
   const std::string_view name = text.substr(0, text.find(':'));
   std::vector<std::string_view> names;
-  for (const Method& method : methods()) {
+  for (const Method& method : all_methods()) {
     names.push_back(method.name);
     if (method.name != name) continue;
     base::OptionParser options(fmt::format("{} {}", label, name),
@@ -212,4 +212,4 @@ bool merges_by_sum(base::OptionParser& options) {
   return options.choice("merge", {"sum", "mean"}) == "sum";
 }
 
-}  // namespace tutti::sync
+}  // namespace tutti::methods

@@ -1,8 +1,8 @@
 #include <array>
 
-#include "sync/policy.hpp"
+#include "methods/policies/policy.hpp"
 
-namespace tutti::sync {
+namespace tutti::methods {
 
 // Each of these functions is defined in the file with the name of its method, which also explains the method.
 std::vector<Phase> make_async(Setup& setup);
@@ -85,8 +85,8 @@ constexpr std::array table{
 
 }  // namespace
 
-std::span<const Method> methods() {
+std::span<const Method> all_methods() {
   return table;
 }
 
-}  // namespace tutti::sync
+}  // namespace tutti::methods

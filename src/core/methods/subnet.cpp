@@ -2,9 +2,9 @@
 #include <array>
 #include <cmath>
 
-#include "sync/policy.hpp"
+#include "methods/policies/policy.hpp"
 
-namespace tutti::sync {
+namespace tutti::methods {
 
 /// Subnetwork data parallelism: each rank trains a part of the model that connects inputs and loss, so no
 /// activations are sent. Each parameter is on r = coverage · ranks ranks (rounded, at least 1), which are
@@ -37,4 +37,4 @@ std::vector<Phase> make_subnet(Setup& setup) {
   return {{.policy = policy}};
 }
 
-}  // namespace tutti::sync
+}  // namespace tutti::methods

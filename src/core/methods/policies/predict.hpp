@@ -9,9 +9,9 @@
 #include <vector>
 
 #include "base/non_copyable.hpp"
-#include "sync/policy.hpp"
+#include "methods/policies/policy.hpp"
 
-namespace tutti::sync {
+namespace tutti::methods {
 
 /// Predicts how long the ranks will need for their next gradients. Used on rank 0 by one thread.
 class Predictor : private base::NonCopyable {
@@ -55,4 +55,4 @@ Spread spread_of(std::vector<double> values);
 /// 1e-9.
 double normal_quantile(double probability);
 
-}  // namespace tutti::sync
+}  // namespace tutti::methods

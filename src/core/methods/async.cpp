@@ -1,6 +1,6 @@
-#include "sync/policy.hpp"
+#include "methods/policies/policy.hpp"
 
-namespace tutti::sync {
+namespace tutti::methods {
 
 /// Asynchronous SGD without a parameter server. As soon as `quorum` ranks have a gradient, these gradients
 /// are added up. Every replica applies the sum when it is ready. This is K-async SGD with K = quorum. No rank
@@ -15,4 +15,4 @@ std::vector<Phase> make_async(Setup& setup) {
                .late = LatePolicy::stale, .sum = merges_by_sum(setup.options), .rule = always({quorum})}}};
 }
 
-}  // namespace tutti::sync
+}  // namespace tutti::methods

@@ -1,8 +1,8 @@
 #include <algorithm>
 
-#include "sync/policy.hpp"
+#include "methods/policies/policy.hpp"
 
-namespace tutti::sync {
+namespace tutti::methods {
 
 /// The common model is the mean of the latest parameters of every rank. A rank takes a step from there on its
 /// own data, and the result replaces its previous parameters in the mean. So slow ranks have the same weight
@@ -25,4 +25,4 @@ std::vector<Phase> make_param_exchange(Setup& setup) {
                .payload = Payload::parameters, .late = LatePolicy::stale, .rule = always({quorum})}}};
 }
 
-}  // namespace tutti::sync
+}  // namespace tutti::methods

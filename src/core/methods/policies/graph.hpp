@@ -4,10 +4,10 @@
 #include <cstdint>
 #include <string_view>
 
-#include "sync/policy.hpp"
+#include "methods/policies/policy.hpp"
 
 /// Graphs of gossip methods, in which each rank exchanges its replica with a few others only.
-namespace tutti::sync {
+namespace tutti::methods {
 
 /// Names of the graphs.
 /// - pairs: ranks are matched at random, so the mean of all replicas does not change. One rank of an odd
@@ -30,4 +30,4 @@ Peers peers_of(std::string_view graph, std::uint64_t seed, std::uint64_t round, 
 /// time grows with the square of the number of ranks.
 double contraction_factor(std::string_view graph, std::uint64_t seed, Rank ranks);
 
-}  // namespace tutti::sync
+}  // namespace tutti::methods

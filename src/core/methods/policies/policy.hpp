@@ -17,7 +17,7 @@
 /// Synchronization methods keep the replicas of a model together. A method is a function from options to
 /// phases. The policy of a phase decides what ranks combine, and merges it. It never communicates and reads
 /// no clock, so a run can be replayed from a journal.
-namespace tutti::sync {
+namespace tutti::methods {
 
 /// The results that ranks combine.
 enum class Payload : std::uint8_t {
@@ -275,7 +275,7 @@ struct Method {
 };
 
 /// Returns all methods.
-std::span<const Method> methods();
+std::span<const Method> all_methods();
 /// Creates the phases of a method from a spec such as "local:period=8". Throws InvalidArgument that lists the
 /// known names or options, and refers to the spec as `label`. `steps` may be 0 if it is unknown.
 std::vector<Phase> make_phases(std::string_view text, Rank rank, Rank ranks, std::uint64_t steps,
@@ -301,4 +301,4 @@ LatePolicy late_policy_from(base::OptionParser& options);
 /// Reads the option "merge=sum|mean". Returns true for sum.
 bool merges_by_sum(base::OptionParser& options);
 
-}  // namespace tutti::sync
+}  // namespace tutti::methods

@@ -1,4 +1,4 @@
-#include "sync/predict.hpp"
+#include "methods/policies/predict.hpp"
 
 #include <algorithm>
 #include <array>
@@ -9,7 +9,7 @@
 #include "base/error.hpp"
 #include "base/random.hpp"
 
-namespace tutti::sync {
+namespace tutti::methods {
 namespace {
 
 /// The last times of each rank. If a rank has been busy for longer than its last time, only that time counts.
@@ -228,4 +228,4 @@ double normal_quantile(double probability) {
          (((((b[0] * r + b[1]) * r + b[2]) * r + b[3]) * r + b[4]) * r + 1);
 }
 
-}  // namespace tutti::sync
+}  // namespace tutti::methods

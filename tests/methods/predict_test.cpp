@@ -1,4 +1,4 @@
-#include "sync/predict.hpp"
+#include "methods/policies/predict.hpp"
 
 #include <algorithm>
 #include <cmath>
@@ -7,7 +7,7 @@
 #include "support/catch.hpp"
 #include "tutti/error.hpp"
 
-using namespace tutti::sync;
+using namespace tutti::methods;
 
 namespace {
 

@@ -1,8 +1,8 @@
 #include <array>
 
-#include "sync/policy.hpp"
+#include "methods/policies/policy.hpp"
 
-namespace tutti::sync {
+namespace tutti::methods {
 
 /// Bulk-synchronous SGD: all ranks combine their results in every step. With payload=gradient they average
 /// gradients and take the same step, like DistributedDataParallel in PyTorch. With payload=parameters each
@@ -17,4 +17,4 @@ std::vector<Phase> make_bsp(Setup& setup) {
       {.policy = LockstepPolicy{.payload = Payload::parameters, .momentum = momentum_from(setup.options)}}};
 }
 
-}  // namespace tutti::sync
+}  // namespace tutti::methods

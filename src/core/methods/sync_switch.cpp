@@ -7,9 +7,9 @@
 #include <vector>
 
 #include "base/error.hpp"
-#include "sync/policy.hpp"
+#include "methods/policies/policy.hpp"
 
-namespace tutti::sync {
+namespace tutti::methods {
 namespace {
 
 /// Reaction to ranks that are slow for a while, during the synchronous part of the run.
@@ -89,4 +89,4 @@ std::vector<Phase> make_sync_switch(Setup& setup) {
   return phases;
 }
 
-}  // namespace tutti::sync
+}  // namespace tutti::methods

@@ -1,8 +1,8 @@
 #include <array>
 
-#include "sync/policy.hpp"
+#include "methods/policies/policy.hpp"
 
-namespace tutti::sync {
+namespace tutti::methods {
 
 /// Our reconstruction of ShadowSync (Zheng et al., 2020): ranks keep training while their parameters are
 /// averaged in the background, as often as the network allows. After each average, a replica moves towards a
@@ -38,4 +38,4 @@ std::vector<Phase> make_shadow(Setup& setup) {
   return {{.policy = std::move(policy)}};
 }
 
-}  // namespace tutti::sync
+}  // namespace tutti::methods

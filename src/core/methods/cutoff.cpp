@@ -5,10 +5,10 @@
 #include <memory>
 #include <string>
 
-#include "sync/policy.hpp"
-#include "sync/predict.hpp"
+#include "methods/policies/policy.hpp"
+#include "methods/policies/predict.hpp"
 
-namespace tutti::sync {
+namespace tutti::methods {
 namespace {
 
 /// The options; see make_cutoff().
@@ -95,9 +95,9 @@ class CutoffRule {
 /// E[time until c gradients are ready]. It is at least the fraction `min-fraction` of all ranks.
 ///
 /// The paper predicts times with a generative model that was trained on the cluster. Here, simpler predictors
-/// are used; see sync/predict.hpp. The default is a deadline instead: a step uses the gradients that reach
-/// rank 0 within the estimated compute time plus the estimated network latency. Each estimate is the median
-/// of recent samples plus `deviations` times their median absolute deviation.
+/// are used; see methods/policies/predict.hpp. The default is a deadline instead: a step uses the gradients
+/// that reach rank 0 within the estimated compute time plus the estimated network latency. Each estimate is
+/// the median of recent samples plus `deviations` times their median absolute deviation.
 ///
 /// With min-fraction=1 and a predictor other than deadline, it gives exactly the results of bsp.
 std::vector<Phase> make_cutoff(Setup& setup) {
@@ -114,4 +114,4 @@ std::vector<Phase> make_cutoff(Setup& setup) {
   return {{.policy = QuorumPolicy{.late = late, .rule = CutoffRule(options, ranks)}}};
 }
 
-}  // namespace tutti::sync
+}  // namespace tutti::methods

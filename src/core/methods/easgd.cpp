@@ -1,6 +1,6 @@
-#include "sync/policy.hpp"
+#include "methods/policies/policy.hpp"
 
-namespace tutti::sync {
+namespace tutti::methods {
 
 /// Elastic averaging: replicas and a common center move towards each other. Every `period` steps, the center
 /// moves to the mean of the replicas by the fraction `beta`, and then each replica to the center by `alpha`.
@@ -18,4 +18,4 @@ std::vector<Phase> make_easgd(Setup& setup) {
                                     .center = Center({.rate = beta, .pull = alpha})}}};
 }
 
-}  // namespace tutti::sync
+}  // namespace tutti::methods

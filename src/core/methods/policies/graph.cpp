@@ -1,4 +1,4 @@
-#include "sync/graph.hpp"
+#include "methods/policies/graph.hpp"
 
 #include <algorithm>
 #include <bit>
@@ -9,7 +9,7 @@
 #include "base/error.hpp"
 #include "base/random.hpp"
 
-namespace tutti::sync {
+namespace tutti::methods {
 namespace {
 
 /// Returns the partner of a rank in a random matching: neighbors in a random order are partners.
@@ -105,4 +105,4 @@ double contraction_factor(std::string_view graph, std::uint64_t seed, Rank ranks
   return after < 1e-20 * before ? 0 : std::pow(after / before, 0.5 / rounds);
 }
 
-}  // namespace tutti::sync
+}  // namespace tutti::methods

@@ -1,9 +1,9 @@
 #include <algorithm>
 #include <array>
 
-#include "sync/policy.hpp"
+#include "methods/policies/policy.hpp"
 
-namespace tutti::sync {
+namespace tutti::methods {
 
 /// Codistillation: each group of ranks trains a model of its own, as bsp does, on its part of every batch.
 /// Groups also learn from each other's outputs. Every `period` steps they exchange their parameters.
@@ -33,4 +33,4 @@ std::vector<Phase> make_codistill(Setup& setup) {
   return {{.policy = policy}};
 }
 
-}  // namespace tutti::sync
+}  // namespace tutti::methods

@@ -1,8 +1,8 @@
 #include <algorithm>
 
-#include "sync/policy.hpp"
+#include "methods/policies/policy.hpp"
 
-namespace tutti::sync {
+namespace tutti::methods {
 
 /// Changes gradually from asynchronous to synchronous SGD. Each step uses the first K gradients, including
 /// late ones of older parameters. K rises from `initial-quorum` to the number of ranks, by 1 every `every`
@@ -27,4 +27,4 @@ std::vector<Phase> make_smooth_switch(Setup& setup) {
   return {{.policy = QuorumPolicy{.late = LatePolicy::stale, .sum = sum, .rule = rule}}};
 }
 
-}  // namespace tutti::sync
+}  // namespace tutti::methods

@@ -1,4 +1,4 @@
-#include "sync/policy.hpp"
+#include "methods/policies/policy.hpp"
 
 #include <algorithm>
 #include <cmath>
@@ -10,7 +10,7 @@
 #include "tutti/error.hpp"
 
 using namespace tutti;
-using namespace tutti::sync;
+using namespace tutti::methods;
 
 namespace {
 
@@ -46,7 +46,7 @@ Rank quorum(std::string_view text, std::uint64_t step, Rank ranks = 4) {
 
 TEST_CASE("every method can be created by its name, and names are unique") {
   std::set<std::string_view> names;
-  for (const Method& method : methods()) {
+  for (const Method& method : all_methods()) {
     CHECK(names.insert(method.name).second);
     CHECK_FALSE(method.source.empty());
     for (const Rank ranks : {1, 2, 8}) CHECK_NOTHROW(make(method.name, ranks));

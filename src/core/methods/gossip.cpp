@@ -4,10 +4,10 @@
 #include <array>
 
 #include "base/random.hpp"
-#include "sync/graph.hpp"
-#include "sync/policy.hpp"
+#include "methods/policies/graph.hpp"
+#include "methods/policies/policy.hpp"
 
-namespace tutti::sync {
+namespace tutti::methods {
 namespace {
 
 /// Describes how fast replicas approach their mean.
@@ -66,4 +66,4 @@ std::vector<Phase> make_gossip(Setup& setup) {
   return {std::move(phase)};
 }
 
-}  // namespace tutti::sync
+}  // namespace tutti::methods

@@ -1,4 +1,4 @@
-#include "sync/graph.hpp"
+#include "methods/policies/graph.hpp"
 
 #include <algorithm>
 #include <cmath>
@@ -7,7 +7,7 @@
 #include "tutti/error.hpp"
 
 using namespace tutti;
-using namespace tutti::sync;
+using namespace tutti::methods;
 
 TEST_CASE("in every graph, each rank receives from exactly the ranks that send to it") {
   for (const std::string_view graph : graph_names) {

@@ -2,9 +2,9 @@
 #include <cmath>
 #include <memory>
 
-#include "sync/policy.hpp"
+#include "methods/policies/policy.hpp"
 
-namespace tutti::sync {
+namespace tutti::methods {
 namespace {
 
 /// Decides by the change of gradients whether ranks synchronize; see make_selsync().
@@ -70,4 +70,4 @@ std::vector<Phase> make_selsync(Setup& setup) {
   return {{.policy = std::move(policy)}};
 }
 
-}  // namespace tutti::sync
+}  // namespace tutti::methods

@@ -1,8 +1,8 @@
 #include <array>
 
-#include "sync/policy.hpp"
+#include "methods/policies/policy.hpp"
 
-namespace tutti::sync {
+namespace tutti::methods {
 
 /// Asynchronous training with a registry that stores a shared model x. Each client trains on its own. Every
 /// `period` steps it sends its model x' to the registry, which merges it and returns the result. The merge is
@@ -32,4 +32,4 @@ std::vector<Phase> make_registry(Setup& setup) {
   return {{.policy = std::move(policy)}};
 }
 
-}  // namespace tutti::sync
+}  // namespace tutti::methods
