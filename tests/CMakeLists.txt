@@ -1,5 +1,5 @@
 set(parts support layers lint base simd schedule transport collectives codecs compressed_allreduce reducer conformance session membership
-          methods partial_collectives registry synchronizer c_api)
+          methods registry synchronizer c_api)
 if(TUTTI_PARTS STREQUAL "all")
   list(APPEND parts bench prediction model parallel data feed bits fakes simt)
 endif()

@@ -18,7 +18,7 @@ synchronizer::JournalHeader header(std::size_t step) {
 }
 
 Step round(std::uint64_t number, const std::vector<std::uint8_t>& members) {
-  partial_collectives::Round made;
+  synchronizer::Round made;
   made.number = number;
   made.members = members;
   made.reports.resize(members.size());

@@ -7,8 +7,8 @@ using namespace tutti;
 using namespace tutti::synchronizer;
 
 TEST_CASE("a journal contains the members and contributions of each round, and which were late") {
-  partial_collectives::Round round{
-      .number = 3, .members = {1, 0, 0}, .reports = std::vector<partial_collectives::RankReport>(3)};
+  synchronizer::Round round{
+      .number = 3, .members = {1, 0, 0}, .reports = std::vector<synchronizer::RankReport>(3)};
   round.reports[0].contribution = {.version = 1, .batch = 7};  // computed with older parameters
   round.reports[1].contribution = {.version = 2, .batch = 8};  // still computing for this round
   round.reports[2].contribution = {.version = 0, .batch = 5};  // still computing for an older round
@@ -27,8 +27,8 @@ TEST_CASE("a journal contains the members and contributions of each round, and w
 }
 
 TEST_CASE("a replay that begins at another step than the recorded run is told where that one began") {
-  const partial_collectives::Round round{
-      .number = 1, .members = {1}, .reports = std::vector<partial_collectives::RankReport>(1)};
+  const synchronizer::Round round{
+      .number = 1, .members = {1}, .reports = std::vector<synchronizer::RankReport>(1)};
   const auto header = [](std::size_t step) { return journal_header(step, "async", ""); };
   const std::string rounds = "\n" + journal_line(round) + "\n";
   const std::string lines = journal_line(header(0)) + rounds + journal_line(header(40)) + rounds;
@@ -40,8 +40,8 @@ TEST_CASE("a replay that begins at another step than the recorded run is told wh
 }
 
 TEST_CASE("a contribution that was used stays so in the replay, whatever its rank did later") {
-  partial_collectives::Round round{
-      .number = 5, .members = {1, 0}, .reports = std::vector<partial_collectives::RankReport>(2)};
+  synchronizer::Round round{
+      .number = 5, .members = {1, 0}, .reports = std::vector<synchronizer::RankReport>(2)};
   round.reports[0].contribution = {.version = 7,
                                    .batch = 7};  // in the background, this counts steps instead of rounds
   std::string lines = journal_line(round) + "\n";
@@ -58,8 +58,7 @@ TEST_CASE("a contribution that was used stays so in the replay, whatever its ran
 }
 
 TEST_CASE("a journal that lacks a round is refused, since its replay would wait for it") {
-  partial_collectives::Round round{
-      .number = 1, .members = {1}, .reports = std::vector<partial_collectives::RankReport>(1)};
+  synchronizer::Round round{.number = 1, .members = {1}, .reports = std::vector<synchronizer::RankReport>(1)};
   std::string lines = journal_line(round) + "\n";
   round.number = 3;
   lines += journal_line(round) + "\n";
@@ -70,8 +69,8 @@ TEST_CASE("in a journal of several runs, the one with the same first step and op
   const auto rounds = [](std::uint64_t last) {
     std::string lines;
     for (std::uint64_t number = 1; number <= last; ++number) {
-      const partial_collectives::Round round{
-          .number = number, .members = {1}, .reports = std::vector<partial_collectives::RankReport>(1)};
+      const synchronizer::Round round{
+          .number = number, .members = {1}, .reports = std::vector<synchronizer::RankReport>(1)};
       lines += journal_line(round) + "\n";
     }
     return lines;

@@ -19,7 +19,7 @@ using model::ModelShape;
 /// requested number of owners.
 void check_runs(const Partition& parts, const ModelShape& shape, Rank ranks, Rank owners) {
   std::size_t at = 0;
-  for (const partial_collectives::OwnedRange& run : parts.ranges) {
+  for (const train::OwnedRange& run : parts.ranges) {
     CHECK(run.first == at);
     at += run.count;
     const auto size = static_cast<Rank>(run.owners.size());
@@ -82,7 +82,7 @@ TEST_CASE("the mean over all assignments of parts is the gradient of all ranks")
   const auto gradient = [](Rank rank, std::size_t i) {
     return 1 / static_cast<double>(i + 1 + 3 * static_cast<std::size_t>(rank));
   };
-  for (const partial_collectives::OwnedRange& run : parts.ranges) {
+  for (const train::OwnedRange& run : parts.ranges) {
     for (std::size_t i = run.first; i < run.first + run.count; ++i) {
       double whole = 0;
       double masked = 0;

@@ -1,2 +1,3 @@
-tutti_layer(synchronizer SOURCES background.cpp change_exchange.cpp checks.cpp driver.cpp elastic.cpp gpu_staging.cpp lockstep.cpp quorum.cpp registry.cpp replay.cpp stepper.cpp
-                                 state_transfer.cpp synchronizer.cpp tensors.cpp)
+tutti_layer(synchronizer SOURCES background.cpp change_exchange.cpp checks.cpp driver.cpp elastic.cpp gpu_staging.cpp lockstep.cpp quorum.cpp
+                                 registry.cpp replay.cpp state_transfer.cpp stepper.cpp synchronizer.cpp tensors.cpp
+                                 rounds/neighbor_exchange.cpp rounds/quorum_rounds.cpp rounds/round_members.cpp)

@@ -6,9 +6,9 @@
 
 #include "base/error.hpp"
 #include "base/finite.hpp"
-#include "partial_collectives/quorum_rounds.hpp"
 #include "simd/simd.hpp"
 #include "synchronizer/diverged_alone.hpp"
+#include "synchronizer/rounds/quorum_rounds.hpp"
 #include "synchronizer/stepper.hpp"
 
 namespace tutti::synchronizer {
@@ -56,7 +56,7 @@ class BackgroundStepper final : public Stepper {
     if (!rounds_ && !begin_interval(until)) return {};
     has_data_ = has_data;
     if (!has_data) {
-      rounds_->raise_flag(partial_collectives::flag_done);
+      rounds_->raise_flag(flag_done);
       while (!has_last_round_) merge(rounds_->take(), until);
       end_interval(until);
       return {};
@@ -96,7 +96,7 @@ class BackgroundStepper final : public Stepper {
   }
 
   void request_stop() override {
-    if (rounds_) rounds_->raise_flag(partial_collectives::flag_stop);
+    if (rounds_) rounds_->raise_flag(flag_stop);
   }
 
   void close() override {
@@ -130,12 +130,12 @@ class BackgroundStepper final : public Stepper {
     base_.resize(offer_size_);
     run_.parameters.read(0, parameters_in(base_));
 
-    partial_collectives::RoundsOptions options{.count = offer_size_,
-                                               .accepts_stale = true,
-                                               .graph = policy_.graph,
-                                               .first = run_.rounds + 1,
-                                               .max_queued = max_queued_rounds(run_),
-                                               .allows_starvation = false};
+    RoundsOptions options{.count = offer_size_,
+                          .accepts_stale = true,
+                          .graph = policy_.graph,
+                          .first = run_.rounds + 1,
+                          .max_queued = max_queued_rounds(run_),
+                          .allows_starvation = false};
     if (run_.replay)
       options.max_contributions = run_.replay->count_contributions(options.first);
     else
@@ -143,9 +143,8 @@ class BackgroundStepper final : public Stepper {
     if (run_.world.rank() == 0) {
       const std::uint64_t full_round = needs_full_round_ ? options.first : 0;
       options.rule_for = [quorum = policy_.quorum, full_round, replay = run_.replay](
-                             std::uint64_t round, std::uint64_t,
-                             std::span<const partial_collectives::RankReport>) {
-        partial_collectives::RoundRule round_rule;
+                             std::uint64_t round, std::uint64_t, std::span<const RankReport>) {
+        RoundRule round_rule;
         if (round != full_round) round_rule.limit.quorum = quorum;
         if (replay) round_rule.replayed_members = replay->members(round);
         return round_rule;
@@ -196,7 +195,7 @@ class BackgroundStepper final : public Stepper {
     rounds_->offer(offered_);
   }
 
-  void merge(partial_collectives::Round round, std::uint64_t until) {
+  void merge(Round round, std::uint64_t until) {
     record_round(round);
     ++merged_since_step_;
     merges_.push_back(run_.batch);
@@ -238,7 +237,7 @@ class BackgroundStepper final : public Stepper {
   }
 
   /// Records the end of a round. Every rank does this for every round, so all stop after the same one.
-  void record_round(const partial_collectives::Round& round) {
+  void record_round(const Round& round) {
     if (!base::all_finite(round.sum)) {
       // With a graph, each rank has a different sum, so the others may not see the divergence.
       if (policy_.graph) throw DivergedAlone(std::string(divergence));
@@ -254,7 +253,7 @@ class BackgroundStepper final : public Stepper {
 
   /// Ends the rounds, and agrees with all ranks on the step that the run has reached.
   void end_interval(std::uint64_t until) {
-    rounds_->raise_flag(partial_collectives::flag_done);
+    rounds_->raise_flag(flag_done);
     while (!has_last_round_) record_round(rounds_->take());
     rounds_.reset();
     ++interval_;
@@ -303,7 +302,7 @@ class BackgroundStepper final : public Stepper {
   std::vector<std::uint64_t> merges_;  ///< for the journal: the local step after which each round was merged
   std::size_t merged_since_step_ = 0;  ///< rounds since the last local step
   std::uint64_t round_of_offer_ = 0;   ///< in a replay: the round that the last offer is for
-  std::optional<partial_collectives::QuorumRounds> rounds_;
+  std::optional<QuorumRounds> rounds_;
 };
 
 }  // namespace

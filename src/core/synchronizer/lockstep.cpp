@@ -8,10 +8,10 @@
 #include "base/error.hpp"
 #include "base/finite.hpp"
 #include "collectives/communicator/state.hpp"
-#include "partial_collectives/neighbor_exchange.hpp"
 #include "simd/simd.hpp"
 #include "synchronizer/change_exchange.hpp"
 #include "synchronizer/diverged_alone.hpp"
+#include "synchronizer/rounds/neighbor_exchange.hpp"
 #include "synchronizer/stepper.hpp"
 
 namespace tutti::synchronizer {
@@ -404,11 +404,9 @@ class LockstepStepper final : public Stepper {
   /// a pair get the same bits.
   std::span<const float> mean_with_peers() {
     const methods::Peers peers = policy_.graph(run_.step);
-    const auto models = std::make_shared<partial_collectives::NeighborModels>();
+    const auto models = std::make_shared<NeighborModels>();
     models->own = run_.parameters.read_all();
-    Work(partial_collectives::start_neighbor_exchange(collectives::state_of(run_.world), run_.step, peers,
-                                                      models))
-        .wait();
+    Work(start_neighbor_exchange(collectives::state_of(run_.world), run_.step, peers, models)).wait();
     const std::size_t count = models->own.size();
     std::vector<const float*> replicas;
     for (std::size_t i = 0; i < peers.from.size(); ++i)

@@ -7,20 +7,18 @@
 #include "base/error.hpp"
 #include "base/finite.hpp"
 #include "collectives/communicator/internal.hpp"
-#include "partial_collectives/quorum_rounds.hpp"
 #include "simd/simd.hpp"
+#include "synchronizer/rounds/quorum_rounds.hpp"
 #include "synchronizer/stepper.hpp"
 
 namespace tutti::synchronizer {
 namespace {
 
 using methods::LatePolicy;
-using partial_collectives::QuorumRounds;
-using partial_collectives::Round;
 
-std::vector<methods::RankProgress> progress_of(std::span<const partial_collectives::RankReport> reports) {
+std::vector<methods::RankProgress> progress_of(std::span<const RankReport> reports) {
   std::vector<methods::RankProgress> progress;
-  for (const partial_collectives::RankReport& report : reports)
+  for (const RankReport& report : reports)
     progress.push_back({.computed = report.computed,
                         .last_duration = Seconds(report.last_duration),
                         .elapsed = Seconds(report.elapsed),
@@ -149,7 +147,7 @@ class QuorumStepper final : public Stepper {
   }
 
   void request_stop() override {
-    if (rounds_) rounds_->raise_flag(partial_collectives::flag_stop);
+    if (rounds_) rounds_->raise_flag(flag_stop);
   }
 
   void close() override {
@@ -198,23 +196,21 @@ class QuorumStepper final : public Stepper {
     return std::min(planned, recorded);
   }
 
-  partial_collectives::RoundsOptions rounds_options() {
-    partial_collectives::RoundsOptions options{
-        .count = sends_gradients() ? own_payload_.size() : run_.parameters.size(),
-        .accepts_stale = policy_.late == LatePolicy::stale,
-        .first = run_.rounds + 1,
-        .max_queued = max_queued_rounds(run_),
-        .allows_starvation = policy_.late == LatePolicy::drop};
+  RoundsOptions rounds_options() {
+    RoundsOptions options{.count = sends_gradients() ? own_payload_.size() : run_.parameters.size(),
+                          .accepts_stale = policy_.late == LatePolicy::stale,
+                          .first = run_.rounds + 1,
+                          .max_queued = max_queued_rounds(run_),
+                          .allows_starvation = policy_.late == LatePolicy::drop};
     options.max_contributions = remaining_contributions();
     if (!sends_gradients()) options.initial_contribution = run_.parameters.read_all();
     if (compressed_) options.reduce = [this](std::span<float> values) { compressed_->reduce(values); };
     if (run_.world.rank() != 0) return options;
     // The rounds thread calls this, so it captures by value.
     options.rule_for = [rule = policy_.rule, replay = run_.replay, ranks = ranks_, before = contributions_,
-                        steps = run_.options.steps](
-                           std::uint64_t round, std::uint64_t so_far,
-                           std::span<const partial_collectives::RankReport> reports) {
-      partial_collectives::RoundRule round_rule;
+                        steps = run_.options.steps](std::uint64_t round, std::uint64_t so_far,
+                                                    std::span<const RankReport> reports) {
+      RoundRule round_rule;
       if (replay) round_rule.replayed_members = replay->members(round);
       const methods::StepInfo info{.step = (before + so_far) / ranks, .steps = steps};
       if (round_rule.replayed_members.empty()) round_rule.limit = rule(info, progress_of(reports));
@@ -252,7 +248,7 @@ class QuorumStepper final : public Stepper {
       is_offered_ = true;
       rounds_->offer(carried_, /*never_expires=*/true);
     }
-    rounds_->raise_flag(partial_collectives::flag_done);
+    rounds_->raise_flag(flag_done);
   }
 
   /// Closes this rank's offer if the round used it. Otherwise the offer was late, and the policy decides:

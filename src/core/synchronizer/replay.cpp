@@ -42,7 +42,7 @@ std::string journal_line(const JournalHeader& header) {
       .dump();
 }
 
-std::string journal_line(const partial_collectives::Round& round) {
+std::string journal_line(const Round& round) {
   std::vector<int> members;
   std::vector<std::uint64_t> versions;
   std::vector<std::uint64_t> batches;

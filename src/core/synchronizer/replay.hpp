@@ -10,7 +10,7 @@
 #include <vector>
 
 #include "base/json.hpp"
-#include "partial_collectives/quorum_rounds.hpp"
+#include "synchronizer/rounds/quorum_rounds.hpp"
 
 namespace tutti::synchronizer {
 
@@ -82,7 +82,7 @@ class Replay {
 
 /// The functions below format lines of a journal.
 std::string journal_line(const JournalHeader& header);
-std::string journal_line(const partial_collectives::Round& round);
+std::string journal_line(const Round& round);
 std::string timer_journal_line(std::size_t step);
 /// Formats the line of a background method. `steps` contains, for each round that this rank merged, the step
 /// after which it did so. `last` is its last step.

@@ -12,8 +12,6 @@
 namespace tutti::train {
 namespace {
 
-using partial_collectives::OwnedRange;
-
 /// Divides the layers of a model, from first to last.
 class Partitioner {
  public:

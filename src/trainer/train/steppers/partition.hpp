@@ -6,15 +6,15 @@
 
 #include "methods/policies/policy.hpp"
 #include "model/shape.hpp"
-#include "partial_collectives/owner_groups.hpp"
+#include "train/steppers/owner_groups.hpp"
 
 namespace tutti::train {
 
 /// Which ranks own which parameters in subnetwork training.
 struct Partition {
-  std::vector<partial_collectives::OwnedRange> ranges;  ///< all parameters, in the order of the buffer
+  std::vector<OwnedRange> ranges;  ///< all parameters, in the order of the buffer
   /// The weights that lead from a part to parameters that all ranks have.
-  std::vector<partial_collectives::OwnedRange> outgoing;
+  std::vector<OwnedRange> outgoing;
 
   /// Number of parameters that a rank has.
   std::size_t count(Rank rank) const;

@@ -5,15 +5,13 @@
 
 #include "base/error.hpp"
 #include "base/finite.hpp"
-#include "partial_collectives/owner_groups.hpp"
 #include "train/steppers/compressed_sum.hpp"
+#include "train/steppers/owner_groups.hpp"
 #include "train/steppers/partition.hpp"
 #include "train/steppers/stepper.hpp"
 
 namespace tutti::train {
 namespace {
-
-using partial_collectives::OwnedRange;
 
 /// Keeps one owner per range, round-robin, to balance what the ranks send.
 std::vector<OwnedRange> with_one_owner(std::vector<OwnedRange> ranges) {
@@ -35,7 +33,7 @@ class SubnetworkStepper final : public Stepper {
         owner_groups_(context.world, packed_ranges()),
         senders_(context.world, with_one_owner(parts_.ranges)),
         compressed_sum_(context) {
-    const auto plain = partial_collectives::plain_sum(
+    const auto plain = plain_sum(
         {.name = "gradients", .order = order_of(context.options), .algorithm = context.options.algorithm});
     start_sum_ = [this, plain](Communicator& ranks, std::span<float> part) {
       return compressed_sum_.is_exact() ? plain(ranks, part) : compressed_sum_.start(ranks, part);
@@ -220,11 +218,11 @@ class SubnetworkStepper final : public Stepper {
   const methods::SubnetworkPolicy& policy_;
   std::size_t step_;
   Partition parts_;
-  bool has_whole_model_;  ///< whether each rank has all parameters, to compute with the whole model
-  partial_collectives::OwnerGroups owner_groups_;  ///< adds up packed gradients
-  partial_collectives::OwnerGroups senders_;       ///< assembles arrays of the whole model
+  bool has_whole_model_;      ///< whether each rank has all parameters, to compute with the whole model
+  OwnerGroups owner_groups_;  ///< adds up packed gradients
+  OwnerGroups senders_;       ///< assembles arrays of the whole model
   CompressedSum compressed_sum_;
-  partial_collectives::StartSum start_sum_;
+  StartSum start_sum_;
   std::vector<float> gradient_;
   SampleTotals totals_;  ///< totals of all ranks
   std::uint64_t sent_bytes_ = 0;

@@ -1,4 +1,4 @@
-#include "partial_collectives/round_members.hpp"
+#include "synchronizer/rounds/round_members.hpp"
 
 #include <algorithm>
 #include <cstring>
@@ -9,7 +9,7 @@
 #include "collectives/messages.hpp"
 #include "collectives/task_operation.hpp"
 
-namespace tutti::partial_collectives {
+namespace tutti::synchronizer {
 namespace {
 
 using collectives::PeerMessages;
@@ -348,4 +348,4 @@ void ContributionSlot::end_reservation() {
   next_offer_.is_pending = false;
 }
 
-}  // namespace tutti::partial_collectives
+}  // namespace tutti::synchronizer

@@ -1,4 +1,4 @@
-#include "partial_collectives/neighbor_exchange.hpp"
+#include "synchronizer/rounds/neighbor_exchange.hpp"
 
 #include <memory>
 #include <vector>
@@ -7,7 +7,7 @@
 #include "support/local.hpp"
 
 using namespace tutti;
-using namespace tutti::partial_collectives;
+using namespace tutti::synchronizer;
 
 TEST_CASE("each rank gets the models of exactly its peers, in their order") {
   // Rank 0 sends to all others, rank 1 to rank 3, and rank 2 to no one.

@@ -14,10 +14,10 @@
 
 #include "base/clock.hpp"
 #include "base/non_copyable.hpp"
-#include "partial_collectives/round_members.hpp"
+#include "synchronizer/rounds/round_members.hpp"
 #include "tutti/communicator.hpp"
 
-namespace tutti::partial_collectives {
+namespace tutti::synchronizer {
 
 /// A round that has ended.
 struct Round {
@@ -179,4 +179,4 @@ class QuorumRounds : private base::NonCopyable {
   std::thread thread_;
 };
 
-}  // namespace tutti::partial_collectives
+}  // namespace tutti::synchronizer

@@ -1,11 +1,11 @@
-#include "partial_collectives/round_members.hpp"
+#include "synchronizer/rounds/round_members.hpp"
 
 #include <vector>
 
 #include "support/catch.hpp"
 
 using namespace tutti;
-using namespace tutti::partial_collectives;
+using namespace tutti::synchronizer;
 
 namespace {
 

@@ -1,11 +1,11 @@
-#include "partial_collectives/owner_groups.hpp"
+#include "train/steppers/owner_groups.hpp"
 
 #include <algorithm>
 
 #include "base/error.hpp"
 #include "collectives/communicator/internal.hpp"
 
-namespace tutti::partial_collectives {
+namespace tutti::train {
 
 OwnerGroups::OwnerGroups(Communicator& world, const std::vector<OwnedRange>& runs)
     : world_(world), sent_ranges_(static_cast<std::size_t>(world.size())) {
@@ -91,4 +91,4 @@ std::uint64_t OwnerGroups::sent_bytes() {
   return bytes;
 }
 
-}  // namespace tutti::partial_collectives
+}  // namespace tutti::train

@@ -1,14 +1,14 @@
-#include "partial_collectives/quorum_rounds.hpp"
+#include "synchronizer/rounds/quorum_rounds.hpp"
 
 #include <algorithm>
 #include <utility>
 
 #include "base/error.hpp"
 #include "base/host.hpp"
-#include "partial_collectives/neighbor_exchange.hpp"
 #include "simd/simd.hpp"
+#include "synchronizer/rounds/neighbor_exchange.hpp"
 
-namespace tutti::partial_collectives {
+namespace tutti::synchronizer {
 namespace {
 
 constexpr Seconds first_warning{60};
@@ -255,4 +255,4 @@ void QuorumRounds::publish(Round round) {
   changed_.notify_all();
 }
 
-}  // namespace tutti::partial_collectives
+}  // namespace tutti::synchronizer

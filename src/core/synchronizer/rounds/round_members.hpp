@@ -10,7 +10,7 @@
 #include "collectives/communicator/state.hpp"
 #include "methods/policies/policy.hpp"
 
-namespace tutti::partial_collectives {
+namespace tutti::synchronizer {
 
 /// Identifies the parameters and the batch of a contribution, so that a replay can compute it again.
 struct ContributionId {
@@ -140,4 +140,4 @@ std::shared_ptr<collectives::AsyncOperation> start_member_decision(
     collectives::CommunicatorState& communicator, const RoundMembersRequest& request,
     const base::Clock& clock);
 
-}  // namespace tutti::partial_collectives
+}  // namespace tutti::synchronizer

@@ -1,4 +1,4 @@
-#include "partial_collectives/owner_groups.hpp"
+#include "train/steppers/owner_groups.hpp"
 
 #include <algorithm>
 
@@ -7,8 +7,8 @@
 #include "support/local.hpp"
 
 using namespace tutti;
-using partial_collectives::OwnedRange;
-using partial_collectives::OwnerGroups;
+using train::OwnedRange;
+using train::OwnerGroups;
 
 namespace {
 
@@ -39,7 +39,7 @@ TEST_CASE("an element is summed over the ranks that own it") {
         std::vector<float> values(7);
         const auto mine = static_cast<float>(1 << world.rank());
         for (std::size_t i = 0; i < values.size(); ++i) values[i] = mine;
-        owners.sum(values, partial_collectives::plain_sum({}));
+        owners.sum(values, train::plain_sum({}));
         const std::vector<float> sums{15, 5, 14, 8, 5, 5, 5};
         for (std::size_t i = 0; i < values.size(); ++i)
           CHECK(values[i] == (has(world.rank(), i) ? sums[i] : mine));
@@ -61,7 +61,7 @@ TEST_CASE("elements that all ranks own have the bits of an allreduce") {
         values[i] = 1 / static_cast<float>(i + 1 + 7 * static_cast<std::size_t>(world.rank()));
       std::vector<float> expected = values;
       world.allreduce(expected, Op::sum);
-      OwnerGroups(world, {{0, 30, all}, {30, 70, all}}).sum(values, partial_collectives::plain_sum({}));
+      OwnerGroups(world, {{0, 30, all}, {30, 70, all}}).sum(values, train::plain_sum({}));
       CHECK(values == expected);
     });
   }

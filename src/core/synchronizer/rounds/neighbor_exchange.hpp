@@ -7,7 +7,7 @@
 #include "collectives/communicator/state.hpp"
 #include "methods/policies/policy.hpp"
 
-namespace tutti::partial_collectives {
+namespace tutti::synchronizer {
 
 /// This rank's model, and those of its peers in the order of Peers::from.
 struct NeighborModels {
@@ -24,4 +24,4 @@ std::shared_ptr<collectives::AsyncOperation> start_neighbor_exchange(
     collectives::CommunicatorState& communicator, std::uint64_t round, methods::Peers peers,
     std::shared_ptr<NeighborModels> models);
 
-}  // namespace tutti::partial_collectives
+}  // namespace tutti::synchronizer

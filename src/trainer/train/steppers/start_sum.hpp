@@ -6,7 +6,7 @@
 
 #include "tutti/communicator.hpp"
 
-namespace tutti::partial_collectives {
+namespace tutti::train {
 
 /// Starts summing the arrays of all ranks of a communicator, in place. The returned function waits for the
 /// sum.
@@ -20,4 +20,4 @@ inline StartSum plain_sum(const CallOptions& options) {
   };
 }
 
-}  // namespace tutti::partial_collectives
+}  // namespace tutti::train

@@ -7,10 +7,10 @@
 #include <vector>
 
 #include "base/range.hpp"
-#include "partial_collectives/start_sum.hpp"
+#include "train/steppers/start_sum.hpp"
 #include "tutti/communicator.hpp"
 
-namespace tutti::partial_collectives {
+namespace tutti::train {
 
 /// Elements of an array, and the ranks that have them.
 struct OwnedRange {
@@ -56,4 +56,4 @@ class OwnerGroups {
   std::vector<std::vector<base::Range>> sent_ranges_;  ///< what each rank sends in allgather()
 };
 
-}  // namespace tutti::partial_collectives
+}  // namespace tutti::train

@@ -1,4 +1,4 @@
-#include "partial_collectives/round_members.hpp"
+#include "synchronizer/rounds/round_members.hpp"
 
 #include <functional>
 #include <memory>
@@ -9,7 +9,7 @@
 #include "support/local.hpp"
 
 using namespace tutti;
-using namespace tutti::partial_collectives;
+using namespace tutti::synchronizer;
 
 namespace {
 

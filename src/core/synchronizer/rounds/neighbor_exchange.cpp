@@ -1,11 +1,11 @@
-#include "partial_collectives/neighbor_exchange.hpp"
+#include "synchronizer/rounds/neighbor_exchange.hpp"
 
 #include <utility>
 
 #include "collectives/messages.hpp"
 #include "collectives/task_operation.hpp"
 
-namespace tutti::partial_collectives {
+namespace tutti::synchronizer {
 namespace {
 
 using collectives::Status;
@@ -65,4 +65,4 @@ std::shared_ptr<collectives::AsyncOperation> start_neighbor_exchange(
   });
 }
 
-}  // namespace tutti::partial_collectives
+}  // namespace tutti::synchronizer

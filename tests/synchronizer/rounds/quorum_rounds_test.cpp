@@ -1,4 +1,4 @@
-#include "partial_collectives/quorum_rounds.hpp"
+#include "synchronizer/rounds/quorum_rounds.hpp"
 
 #include <atomic>
 #include <chrono>
@@ -9,10 +9,10 @@
 #include "support/local.hpp"
 
 using namespace tutti;
-using partial_collectives::QuorumRounds;
-using partial_collectives::Round;
-using partial_collectives::RoundRule;
-using partial_collectives::RoundsOptions;
+using synchronizer::QuorumRounds;
+using synchronizer::Round;
+using synchronizer::RoundRule;
+using synchronizer::RoundsOptions;
 
 namespace {
 
@@ -61,7 +61,7 @@ TEST_CASE("a round of all ranks has the bits of an allreduce") {
         CHECK(round.is_member);
         CHECK(round.last == (number == 3));
         if (world.rank() == 0)
-          CHECK(round.reports.back().contribution == partial_collectives::ContributionId{number - 1, number});
+          CHECK(round.reports.back().contribution == synchronizer::ContributionId{number - 1, number});
       }
     });
   }
@@ -70,7 +70,7 @@ TEST_CASE("a round of all ranks has the bits of an allreduce") {
 TEST_CASE("a round does not wait for a slow rank, which receives the result without contributing") {
   run_local(4, local(), [](Communicator& world) {
     const base::SteadyClock clock;
-    const auto rule_for = [](std::uint64_t, std::uint64_t, std::span<const partial_collectives::RankReport>) {
+    const auto rule_for = [](std::uint64_t, std::uint64_t, std::span<const synchronizer::RankReport>) {
       return quorum_of(3);
     };
     QuorumRounds rounds(world, {.count = 1, .max_contributions = 6, .rule_for = rule_for}, clock);
@@ -91,8 +91,7 @@ TEST_CASE("a round does not wait for a slow rank, which receives the result with
 TEST_CASE("a late contribution can be part of the next round") {
   run_local(3, local(), [](Communicator& world) {
     const base::SteadyClock clock;
-    const auto rule_for = [](std::uint64_t number, std::uint64_t,
-                             std::span<const partial_collectives::RankReport>) {
+    const auto rule_for = [](std::uint64_t number, std::uint64_t, std::span<const synchronizer::RankReport>) {
       return quorum_of(number == 1 ? 2 : 3);
     };
     QuorumRounds rounds(
@@ -173,7 +172,7 @@ TEST_CASE("rounds wait for a rank that only takes results, unless it may starve"
 TEST_CASE("with initial_contribution, a rank's last contribution is used again until it sends a new one") {
   run_local(3, local(), [](Communicator& world) {
     const base::SteadyClock clock;
-    const auto rule_for = [](std::uint64_t, std::uint64_t, std::span<const partial_collectives::RankReport>) {
+    const auto rule_for = [](std::uint64_t, std::uint64_t, std::span<const synchronizer::RankReport>) {
       return quorum_of(1);
     };
     const float mine = power_of_ten(world.rank());
@@ -195,7 +194,7 @@ TEST_CASE("with initial_contribution, a rank's last contribution is used again u
 TEST_CASE("a deadline ends a round with the contributions that have arrived, but never without any") {
   run_local(3, local(), [](Communicator& world) {
     const base::SteadyClock clock;
-    const auto rule_for = [](std::uint64_t, std::uint64_t, std::span<const partial_collectives::RankReport>) {
+    const auto rule_for = [](std::uint64_t, std::uint64_t, std::span<const synchronizer::RankReport>) {
       return RoundRule{.limit = {.deadline = Seconds(0.005)}};
     };
     QuorumRounds rounds(world, {.count = 1, .max_contributions = 1, .rule_for = rule_for}, clock);
@@ -215,8 +214,8 @@ TEST_CASE("rounds end on all ranks if one asks to stop, or if no rank has data l
       const base::SteadyClock clock;
       QuorumRounds rounds(world, {.count = 1, .accepts_stale = true}, clock);
       const float mine = 1;
-      if (stop && world.rank() == 3) rounds.raise_flag(partial_collectives::flag_stop);
-      if (!stop) rounds.raise_flag(partial_collectives::flag_done);
+      if (stop && world.rank() == 3) rounds.raise_flag(synchronizer::flag_stop);
+      if (!stop) rounds.raise_flag(synchronizer::flag_done);
       if (stop) rounds.offer(std::span(&mine, 1));
       const Round round = rounds.take();
       CHECK(round.last);
@@ -229,13 +228,13 @@ TEST_CASE("rounds end on all ranks if one asks to stop, or if no rank has data l
 TEST_CASE("a rank that is always late can end the rounds") {
   run_local(3, local(), [](Communicator& world) {
     const base::SteadyClock clock;
-    const auto rule_for = [](std::uint64_t, std::uint64_t, std::span<const partial_collectives::RankReport>) {
+    const auto rule_for = [](std::uint64_t, std::uint64_t, std::span<const synchronizer::RankReport>) {
       return quorum_of(2);
     };
     QuorumRounds rounds(
         world, {.count = 1, .accepts_stale = true, .max_contributions = 2000, .rule_for = rule_for}, clock);
     const float mine = 1;
-    if (world.rank() == 2) rounds.raise_flag(partial_collectives::flag_stop);
+    if (world.rank() == 2) rounds.raise_flag(synchronizer::flag_stop);
     Round round;
     while (!round.last) {
       if (world.rank() != 2) rounds.offer(std::span(&mine, 1));
@@ -273,8 +272,7 @@ TEST_CASE("the timeout applies only to ranks that wait for a round") {
 TEST_CASE("the members of a round can be prescribed, to replay a run") {
   run_local(3, local(), [](Communicator& world) {
     const base::SteadyClock clock;
-    const auto rule_for = [](std::uint64_t number, std::uint64_t,
-                             std::span<const partial_collectives::RankReport>) {
+    const auto rule_for = [](std::uint64_t number, std::uint64_t, std::span<const synchronizer::RankReport>) {
       RoundRule rule;
       rule.replayed_members =
           number == 1 ? std::vector<std::uint8_t>{0, 1, 0} : std::vector<std::uint8_t>{1, 0, 1};
