@@ -29,7 +29,8 @@ SOURCES = {
 def layer_of(path):
     """Returns the layer of a file, or None. The path starts at the root, or is written as in an #include."""
     path = re.sub(r"^src/(core/|trainer/)?", "", path)
-    layer = "model_cuda" if path.startswith("model/cuda/") else path.split("/")[0]
+    nested = {"model/cuda": "model_cuda", "bench/prediction": "prediction"}
+    layer = nested.get("/".join(path.split("/")[:2]), path.split("/")[0])
     return layer if layer in LAYERS else None
 
 

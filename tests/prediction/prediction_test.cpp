@@ -6,9 +6,9 @@
 #include <string>
 #include <vector>
 
+#include "bench/prediction/allreduce.hpp"
+#include "bench/prediction/step.hpp"
 #include "collectives/communicator/state.hpp"
-#include "prediction/allreduce.hpp"
-#include "prediction/step.hpp"
 #include "support/amount.hpp"
 #include "support/catch.hpp"
 #include "support/local.hpp"

@@ -1,4 +1,4 @@
-#include "prediction/table.hpp"
+#include "bench/prediction/table.hpp"
 
 #include <fmt/format.h>
 

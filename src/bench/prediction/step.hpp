@@ -4,7 +4,7 @@
 #include <cstdint>
 #include <vector>
 
-#include "prediction/allreduce.hpp"
+#include "bench/prediction/allreduce.hpp"
 #include "reducer/cost.hpp"
 #include "train/replica/straggler_model.hpp"
 

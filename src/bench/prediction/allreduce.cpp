@@ -1,4 +1,4 @@
-#include "prediction/allreduce.hpp"
+#include "bench/prediction/allreduce.hpp"
 
 #include <algorithm>
 #include <cmath>

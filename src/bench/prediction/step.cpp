@@ -1,4 +1,4 @@
-#include "prediction/step.hpp"
+#include "bench/prediction/step.hpp"
 
 #include <algorithm>
 #include <cmath>

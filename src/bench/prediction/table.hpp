@@ -5,8 +5,8 @@
 #include <string>
 
 #include "base/json.hpp"
-#include "prediction/allreduce.hpp"
-#include "prediction/step.hpp"
+#include "bench/prediction/allreduce.hpp"
+#include "bench/prediction/step.hpp"
 
 /// Predictions for several rank counts. A table is a JSON array with an object for each row;
 /// docs/prediction.md names the keys.
