@@ -77,7 +77,7 @@ endif()
 # tutti_cuda_sources(target files…) compiles files with nvcc and adds them to the target.
 # Products and sums are not contracted, so GPUs and CPUs compute the same bits.
 # The registers and memory that ptxas reports are written beside each object. A test in
-# tests/cuda compares them with a budget. The PTX is kept as ptx/ARCHITECTURE/NAME.ptx, and tests/ptx runs it.
+# tests/unit/cuda compares them with a budget. The PTX is kept as ptx/ARCHITECTURE/NAME.ptx, and tests/gpu/ptx runs it.
 # The global property TUTTI_CUDA_OBJECTS lists the objects of all targets.
 function(tutti_cuda_sources target)
   set(flags -std=c++20 -O3 --fmad=false --expt-relaxed-constexpr --threads 2 -Xcompiler=-fPIC -Xptxas=-v,-warn-spills,-warn-lmem-usage

@@ -10,7 +10,7 @@
 /// Functions that select a kernel template by values that are known only at run time, such as a type.
 ///
 /// The parameter `launch` is a function object with a template parameter for the kernel. It runs the kernel
-/// on a GPU, or in the emulator of tests/simt, and returns a CUDA error code.
+/// on a GPU, or in the emulator of tests/gpu/simt, and returns a CUDA error code.
 namespace tutti::cuda {
 
 inline constexpr int no_such_kernel = 1;  ///< cudaErrorInvalidValue

@@ -3,7 +3,7 @@
 #include <cstddef>
 #include <cstdint>
 
-/// The interface that kernels use. It lets their source run on a GPU and, in tests/simt, on the CPU.
+/// The interface that kernels use. It lets their source run on a GPU and, in tests/gpu/simt, on the CPU.
 ///
 /// A kernel is a type. Its member `threads` is the number of threads in a block, `Args` has its arguments,
 /// and `Shared` is the shared memory of a block. The function run(cta, shared, args) does the work of one

@@ -8,23 +8,23 @@ target_link_libraries(tutti_gpu_selftest PUBLIC tutti_model_cuda PRIVATE tutti_w
 tutti_test(test_selftest SOURCES selftest_test.cpp LAYERS model_cuda LIBRARIES tutti_gpu_selftest tutti_fakes TIMEOUT 300)
 tutti_long_tests(test_selftest)
 
-add_library(tutti_gpu_selftest_main OBJECT selftest_main.cpp)  # tests/ptx links it too
+add_library(tutti_gpu_selftest_main OBJECT selftest_main.cpp)  # tests/gpu/ptx links it too
 target_link_libraries(tutti_gpu_selftest_main PUBLIC tutti_gpu_selftest PRIVATE tutti_warnings)
 add_executable(gpu_selftest $<TARGET_OBJECTS:tutti_gpu_selftest_main>)
 target_link_libraries(gpu_selftest PRIVATE tutti_gpu_selftest_main)
-add_executable(gpu_selftest_with_fake_devices ../fakes/system.cpp)
+add_executable(gpu_selftest_with_fake_devices fakes/system.cpp)
 target_link_libraries(gpu_selftest_with_fake_devices PRIVATE tutti_gpu_selftest_main tutti_fakes tutti_warnings)
 add_executable(gpu_kernels kernels.cpp)
 target_link_libraries(gpu_kernels PRIVATE tutti_model_cuda tutti_warnings)
-add_executable(gpu_kernels_with_fake_devices kernels.cpp ../fakes/system.cpp)
+add_executable(gpu_kernels_with_fake_devices kernels.cpp fakes/system.cpp)
 target_link_libraries(gpu_kernels_with_fake_devices PRIVATE tutti_model_cuda tutti_fakes tutti_warnings)
-add_library(tutti_gpu_collectives OBJECT collectives.cpp ${PROJECT_SOURCE_DIR}/tools/device.cpp)  # tests/ptx links it too
+add_library(tutti_gpu_collectives OBJECT collectives.cpp ${PROJECT_SOURCE_DIR}/tools/device.cpp)  # tests/gpu/ptx links it too
 target_include_directories(tutti_gpu_collectives PRIVATE ${PROJECT_SOURCE_DIR}/tests)
 target_compile_options(tutti_gpu_collectives PRIVATE ${TUTTI_TEST_OPTIONS})
 target_link_libraries(tutti_gpu_collectives PUBLIC tutti_session tutti_reducer tutti_bench tutti_conformance PRIVATE tutti_warnings)
 add_executable(gpu_collectives $<TARGET_OBJECTS:tutti_gpu_collectives>)
 target_link_libraries(gpu_collectives PRIVATE tutti_gpu_collectives)
-add_executable(gpu_collectives_with_fake_devices ../fakes/system.cpp)
+add_executable(gpu_collectives_with_fake_devices fakes/system.cpp)
 target_link_libraries(gpu_collectives_with_fake_devices PRIVATE tutti_gpu_collectives tutti_fakes tutti_warnings)
 
 function(tutti_selftest_test name program status)
@@ -39,7 +39,7 @@ if(TUTTI_SIMD_ONLY)
 else()
   tutti_selftest_test(gpu_selftest.cpu gpu_selftest zero RUN cpu 5000 EXPECT "1^[0-9]+ cases in .* s: all good$")
 endif()
-if(NOT TUTTI_HAVE_CUDA)  # with nvcc, tests/ptx runs the same cases
+if(NOT TUTTI_HAVE_CUDA)  # with nvcc, tests/gpu/ptx runs the same cases
   tutti_selftest_test(gpu_selftest.cuda gpu_selftest_with_fake_devices zero RUN cuda 20000
                       EXPECT "1^fake device 0 against [A-Z0-9_]+ loops$" "1^  codec int8 +[0-9]+ cases  good$" "1^[0-9]+ cases in .* s: all good$")
 endif()

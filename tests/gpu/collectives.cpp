@@ -18,14 +18,14 @@
 #include "base/random.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/state.hpp"
-#include "conformance/cases.hpp"
 #include "cuda/handles.hpp"
 #include "cuda/nccl_api.hpp"
 #include "cuda/open_system.hpp"
-#include "cuda/reducer_runs.hpp"
-#include "fakes/device_buffer_memory.hpp"
+#include "gpu/fakes/device_buffer_memory.hpp"
 #include "tools/device.hpp"
 #include "tutti/session.hpp"
+#include "unit/conformance/cases.hpp"
+#include "unit/cuda/reducer_runs.hpp"
 
 using namespace tutti;
 using cuda::Memory;

@@ -56,7 +56,7 @@ def test_the_collectives_fail_without_nccl():
 
 def test_the_script_completes_and_reports_a_failed_step(folder):
     Path("programs").mkdir()
-    for program in (BUILD / "tests/fakes/tutti", *PROGRAMS):
+    for program in (BUILD / "tests/gpu/fakes/tutti", *PROGRAMS):
         Path("programs", program.name).symlink_to(f"{program}_with_fake_devices")
     write_program("bin/nvidia-smi", 'echo "Fake, 1.2, 9.0"; echo "Fake, 1.2, 9.0"')
     # This replacement reports a race although there is none.

@@ -4,7 +4,7 @@
 #include <map>
 
 #include "base/random.hpp"
-#include "fakes/fake_device.hpp"
+#include "gpu/fakes/fake_device.hpp"
 #include "simd/simd.hpp"
 #include "support/catch.hpp"
 

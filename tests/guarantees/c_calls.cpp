@@ -5,8 +5,8 @@
 #include <string>
 #include <utility>
 
-#include "conformance/reference.hpp"
-#include "conformance/trial.hpp"
+#include "unit/conformance/reference.hpp"
+#include "unit/conformance/trial.hpp"
 
 namespace tutti::guarantees {
 namespace {

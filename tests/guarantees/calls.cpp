@@ -6,13 +6,13 @@
 #include <optional>
 #include <utility>
 
-#include "conformance/guarded_buffer.hpp"
-#include "conformance/reference.hpp"
-#include "conformance/trial.hpp"
 #include "cuda/handles.hpp"
 #include "guarantees/c_calls.hpp"
 #include "tutti/reducer.hpp"
 #include "tutti/synchronizer.hpp"
+#include "unit/conformance/guarded_buffer.hpp"
+#include "unit/conformance/reference.hpp"
+#include "unit/conformance/trial.hpp"
 
 namespace tutti::guarantees {
 namespace {

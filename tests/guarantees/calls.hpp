@@ -9,8 +9,8 @@
 #include <vector>
 
 #include "base/non_copyable.hpp"
-#include "conformance/cases.hpp"
 #include "guarantees/paths.hpp"
+#include "unit/conformance/cases.hpp"
 
 namespace tutti::guarantees {
 

@@ -5,9 +5,9 @@
 #include <limits>
 #include <thread>
 
-#include "conformance/guarded_buffer.hpp"
 #include "guarantees/c_calls.hpp"
 #include "guarantees/promises.hpp"
+#include "unit/conformance/guarded_buffer.hpp"
 
 namespace tutti::guarantees::messages {
 namespace {

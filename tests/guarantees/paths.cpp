@@ -6,8 +6,8 @@
 #include "collectives/communicator/state.hpp"
 #include "collectives/shm/short_call.hpp"
 #include "cuda/backend.hpp"
-#include "fakes/device_buffer_memory.hpp"
-#include "fakes/fake_nccl.hpp"
+#include "gpu/fakes/device_buffer_memory.hpp"
+#include "gpu/fakes/fake_nccl.hpp"
 #include "transport/shared_memory.hpp"
 
 namespace tutti::guarantees {

@@ -8,9 +8,9 @@
 #include <string_view>
 #include <vector>
 
-#include "conformance/cases.hpp"
-#include "fakes/fake_device.hpp"
+#include "gpu/fakes/fake_device.hpp"
 #include "tutti/session.hpp"
+#include "unit/conformance/cases.hpp"
 
 namespace tutti::guarantees {
 

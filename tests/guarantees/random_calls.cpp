@@ -7,10 +7,10 @@
 #include <thread>
 
 #include "base/random.hpp"
-#include "conformance/reference.hpp"
-#include "conformance/trial.hpp"
 #include "guarantees/promises.hpp"
 #include "tutti/communicator.hpp"
+#include "unit/conformance/reference.hpp"
+#include "unit/conformance/trial.hpp"
 
 namespace tutti::guarantees {
 namespace {

@@ -24,7 +24,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "train"))
 from jobs import RUN_MPI, TUTTI, listed_names, ranks_in
 from programs import text_of
 
-# The method `registry` needs a server, and tests/registry loses clients and servers.
+# The method `registry` needs a server, and tests/unit/registry loses clients and servers.
 METHODS = [name for name in listed_names("--list-sync") if name != "registry"]
 PLACES = ["one host", "emulated links", *(["several hosts"] if is_available() else [])]
 STEPS = 400

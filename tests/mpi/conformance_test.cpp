@@ -6,9 +6,9 @@
 #include <string>
 #include <vector>
 
-#include "conformance/cases.hpp"
 #include "support/catch.hpp"
 #include "tutti/session.hpp"
+#include "unit/conformance/cases.hpp"
 
 using namespace tutti;
 using namespace tutti::conformance;

@@ -2,9 +2,9 @@
 
 #include <limits>
 
-#include "session/exchanges.hpp"
 #include "support/catch.hpp"
 #include "tutti/session.hpp"
+#include "unit/session/exchanges.hpp"
 
 using namespace tutti;
 

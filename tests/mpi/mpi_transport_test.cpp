@@ -1,4 +1,4 @@
-#include "conformance/mismatch.hpp"
+#include "unit/conformance/mismatch.hpp"
 
 #include <string>
 

@@ -113,8 +113,6 @@ tutti_long_tests(tutti.bench_device.p1 tutti.bench_device.p2 tutti.bench_device.
                  tutti.train_device.p2 tutti.train_device.p4 tutti.train_device.p8 tutti.train_device_residual.p1
                  tutti.train_device_residual.p2 tutti.train_device_residual.p4)
 
-tutti_test(tools_progress SOURCES progress_test.cpp ${PROJECT_SOURCE_DIR}/tools/progress.cpp LAYERS base)
-target_include_directories(tools_progress PRIVATE ${PROJECT_SOURCE_DIR})
 tutti_pytest(tools.bench bench_test.py -q)
 tutti_pytest(tools.terminal terminal_test.py -q)
 tutti_pytest(tools.bench.long bench_test.py -q)
@@ -123,9 +121,6 @@ set_tests_properties(tools.bench tools.terminal PROPERTIES TIMEOUT 120 LABELS mp
 set_tests_properties(tools.bench.long tools.terminal.long PROPERTIES TIMEOUT 300 LABELS "mpi;long"
                      ENVIRONMENT "${TUTTI_MPI_ENVIRONMENT};TUTTI_BUILD=${PROJECT_BINARY_DIR};TUTTI_TEST_LONG=1")
 
-tutti_test(tools_registry SOURCES registry_test.cpp LAYERS registry)
-target_compile_definitions(tools_registry PRIVATE TUTTI_PROGRAM="$<TARGET_FILE:tutti_program>")
-add_dependencies(tools_registry tutti_program)
 tutti_pytest(feed feed_test.py -q)
 set_tests_properties(feed PROPERTIES TIMEOUT 120 LABELS mpi ENVIRONMENT "${TUTTI_MPI_ENVIRONMENT};TUTTI_BUILD=${PROJECT_BINARY_DIR}")
 add_test(NAME predict COMMAND ${TUTTI_PYTHON} ${CMAKE_CURRENT_SOURCE_DIR}/predict_test.py $<TARGET_FILE:tutti_program>)

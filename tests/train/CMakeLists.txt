@@ -1,5 +1,3 @@
-tutti_test(test_train SOURCES agreement_test.cpp rank_states_test.cpp run_state_test.cpp checkpoint_test.cpp checkpoint_store_test.cpp checkpoint_timer_test.cpp survivors_test.cpp memory_check_test.cpp run_log_test.cpp run_output_test.cpp defaults_test.cpp trained_model_test.cpp distillation_test.cpp subnetwork_test.cpp options_test.cpp owner_groups_test.cpp straggler_model_test.cpp partition_test.cpp reporter_test.cpp trainer_test.cpp conflicts_test.cpp host_executor_test.cpp replica_test.cpp LAYERS train LIBRARIES tutti_test_support)
-tutti_test(test_train_methods SOURCES compressed_sum_test.cpp compute_lock_test.cpp layout_selector_test.cpp placed_test.cpp placement_test.cpp resumed_runs_test.cpp sync_test.cpp LAYERS train LIBRARIES tutti_test_support TIMEOUT 300)
 tutti_mpi_pytest(bad_input.p1 bad_input_test.py 240 -k one_process)
 tutti_mpi_pytest(bad_input.p3 bad_input_test.py 240 -k three_ranks)
 tutti_long_tests(bad_input.p3)  # the launcher of Open MPI waits two seconds after each failure

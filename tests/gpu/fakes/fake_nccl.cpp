@@ -1,0 +1,473 @@
+#include "gpu/fakes/fake_nccl.hpp"
+
+#include <fcntl.h>
+#include <sys/mman.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <array>
+#include <atomic>
+#include <cmath>
+#include <cstring>
+#include <deque>
+#include <functional>
+#include <random>
+#include <set>
+#include <utility>
+
+#include "base/error.hpp"
+#include "cuda/nccl_api.hpp"
+#include "simd/simd.hpp"
+
+namespace tutti::fakes {
+namespace {
+
+[[noreturn]] void misuse(std::string_view what) {
+  fmt::print(stderr, "undefined use of NCCL: {}\n", what);
+  std::abort();
+}
+
+/// A ring buffer from one rank to another, in shared memory that begins as zeros.
+struct Connection {
+  std::atomic<bool> has_sender;
+  std::atomic<bool> has_receiver;
+  std::atomic<std::uint64_t> written;
+  std::atomic<std::uint64_t> read;
+  std::array<std::byte, 16 << 10> data;
+
+  /// Writes or reads as many of the bytes as it can, and returns their number.
+  std::size_t move(bool sends, std::byte* here, std::size_t wanted) {
+    const std::uint64_t end = written.load(std::memory_order_acquire);
+    const std::uint64_t begin = read.load(std::memory_order_acquire);
+    const std::uint64_t at = sends ? end : begin;
+    const std::size_t possible = sends ? data.size() - (end - begin) : end - begin;
+    const std::size_t bytes = std::min({possible, wanted, data.size() - at % data.size()});
+    std::byte* const there = data.data() + at % data.size();
+    std::memcpy(sends ? there : here, sends ? here : there, bytes);
+    (sends ? written : read).store(at + bytes, std::memory_order_release);
+    return bytes;
+  }
+};
+
+/// One message: its size, and then its bytes.
+struct Transfer {
+  Connection* connection = nullptr;
+  bool sends = false;
+  std::byte* data = nullptr;
+  std::size_t bytes = 0;
+  std::uint64_t header = bytes;
+  std::size_t moved = 0;
+
+  /// Returns whether it is complete.
+  bool advance() {
+    for (std::size_t step = 1; step > 0 && moved < sizeof header + bytes; moved += step) {
+      if (moved < sizeof header) {
+        step = connection->move(sends, reinterpret_cast<std::byte*>(&header) + moved, sizeof header - moved);
+        if (moved + step == sizeof header && header != bytes)
+          misuse(fmt::format("{} bytes were sent, but {} are received", header, bytes));
+      } else {
+        step = connection->move(sends, data + (moved - sizeof header), sizeof header + bytes - moved);
+      }
+    }
+    return moved == sizeof header + bytes;
+  }
+};
+
+bool is_nan(DType type, const std::byte* element) {
+  double value = 0;
+  if (type == DType::f64) std::memcpy(&value, element, sizeof value);
+  float single = 0;
+  if (type != DType::f64) simd::convert(type, Op::sum, {&single, DType::f32}, {element, type}, 1);
+  return std::isnan(value) || std::isnan(single);
+}
+
+void multiply(DType type, std::byte* values, std::size_t count, double factor) {
+  const DType wide = simd::accumulator(type, Op::sum);
+  std::vector<double> products(count);  // large enough for any type
+  simd::scale(type, Op::sum, {products.data(), wide}, {values, type}, count, factor);
+  simd::convert(type, Op::sum, {values, type}, {products.data(), wide}, count);
+}
+
+/// Replaces `values` by values op others, rounded to the element type.
+void combine(DType type, Op op, std::byte* values, std::byte* others, std::size_t count) {
+  const std::size_t size = size_of(type);
+  for (std::size_t at = 0; is_floating(type) && (op == Op::min || op == Op::max) && at < count * size;
+       at += size) {
+    if (is_nan(type, values + at)) std::memcpy(values + at, others + at, size);
+    if (is_nan(type, others + at)) std::memcpy(others + at, values + at, size);
+  }
+  const void* const both[] = {others, values};
+  simd::reduce_many(op == Op::average ? Op::sum : op, type, {values, type}, both, type, count, 0);
+}
+
+}  // namespace
+
+struct FakeNccl::Comm {
+  std::string name;
+  Rank rank = 0;
+  Rank ranks = 0;
+  /// One for each ordered pair. The connection of rank 0 to itself counts the ranks that have joined.
+  std::span<Connection> connections;
+  std::atomic<std::thread::id> user;
+  bool is_blocking = false;
+  std::atomic<bool> aborted{false};
+  std::shared_ptr<Kernel> unlaunched;
+  std::string failure;
+  unsigned polls = 0;
+
+  ~Comm() { munmap(connections.data(), connections.size_bytes()); }
+
+  std::atomic<std::uint64_t>& joined() const { return connections.front().written; }
+
+  Connection& connection(Rank from, Rank to) const {
+    const Rank pair = from * ranks + to;
+    return connections[static_cast<std::size_t>(pair)];
+  }
+};
+
+/// Marks a communicator as used by this thread.
+class FakeNccl::Use {
+ public:
+  explicit Use(std::shared_ptr<Comm> used) : comm(std::move(used)) {
+    if (comm->user.exchange(std::this_thread::get_id()) != std::thread::id())
+      misuse("two threads use one communicator, or one does while its group is open");
+  }
+
+  Use(const Use&) = delete;
+  Use& operator=(const Use&) = delete;
+
+  ~Use() { comm->user = std::thread::id(); }
+
+  const std::shared_ptr<Comm> comm;
+};
+
+/// The work of one group: phases that follow each other, each with transfers and then a computation.
+class FakeNccl::Kernel {
+ public:
+  Kernel(std::shared_ptr<Comm> comm, cuda::Stream on) : stream(on), comm_(std::move(comm)) {}
+
+  const cuda::Stream stream;
+  bool hangs = false;
+
+  /// Adds a transfer to the last phase, unless that has a computation.
+  void transfer(bool sends, Rank peer, const void* data, std::size_t bytes) {
+    if (peer < 0 || peer >= comm_->ranks || peer == comm_->rank) misuse("a peer that is no other rank");
+    Connection& connection =
+        sends ? comm_->connection(comm_->rank, peer) : comm_->connection(peer, comm_->rank);
+    if (phases_.empty() || phases_.back().then) phases_.emplace_back();
+    phases_.back().transfers.push_back(
+        {&connection, sends, static_cast<std::byte*>(const_cast<void*>(data)), bytes});
+  }
+
+  /// Ends a phase.
+  void then(std::function<void()> compute = [] {}) {
+    if (phases_.empty() || phases_.back().then) phases_.emplace_back();
+    phases_.back().then = std::move(compute);
+  }
+
+  /// Reduces `count` elements so that this rank has the result of its chunk, or all of it with `gathers`.
+  /// Returns the buffer that will hold them.
+  std::byte* reduce_in_ring(const void* in, std::size_t count, DType type, Op op, bool gathers) {
+    const std::size_t size = size_of(type);
+    const auto ranks = static_cast<std::uint64_t>(comm_->ranks);
+    std::byte* const values = scratch_.emplace_back(count * size).data();
+    std::byte* const received = scratch_.emplace_back(count * size).data();
+    then([=] {
+      std::memcpy(values, in, count * size);
+      if (op == Op::average && is_floating(type))
+        multiply(type, values, count, 1.0 / static_cast<double>(ranks));
+    });
+    for (Rank step = 1; step < comm_->ranks; ++step) {
+      const std::span<std::byte> sent = chunk(values, count, size, -step);
+      const std::span<std::byte> added = chunk(values, count, size, -step - 1);
+      transfer(true, neighbor(1), sent.data(), sent.size());
+      transfer(false, neighbor(-1), received, added.size());
+      then([=] { combine(type, op, added.data(), received, added.size() / size); });
+    }
+    if (op == Op::average && !is_floating(type)) {
+      then([=, own = chunk(values, count, size, 0)] {
+        const void* const sums[] = {own.data()};
+        simd::reduce_many(op, type, {own.data(), type}, sums, type, own.size() / size, ranks);
+      });
+    }
+    if (gathers) gather_in_ring(values, count, size);
+    return values;
+  }
+
+  void gather_in_ring(std::byte* values, std::size_t count, std::size_t size) {
+    for (Rank step = 1; step < comm_->ranks; ++step) {
+      const std::span<std::byte> sent = chunk(values, count, size, 1 - step);
+      const std::span<std::byte> received = chunk(values, count, size, -step);
+      transfer(true, neighbor(1), sent.data(), sent.size());
+      transfer(false, neighbor(-1), received.data(), received.size());
+      then();
+    }
+  }
+
+  Rank neighbor(Rank distance) const { return (comm_->rank + distance + 2 * comm_->ranks) % comm_->ranks; }
+
+  /// Announces this rank on its connections. Returns whether all peers have done the same.
+  bool connect() {
+    bool is_connected = true;
+    for (const Phase& phase : phases_) {
+      for (const Transfer& transfer : phase.transfers) {
+        (transfer.sends ? transfer.connection->has_sender : transfer.connection->has_receiver) = true;
+        is_connected = is_connected && transfer.connection->has_sender && transfer.connection->has_receiver;
+      }
+    }
+    return is_connected;
+  }
+
+  /// Runs on the device. `running` is the kernel that occupies it. Returns whether this one has ended.
+  bool run(const Kernel*& running) {
+    if (running != nullptr && running != this) return false;
+    const bool is_aborted = comm_->aborted;
+    if (is_aborted && running == this && !hangs) send_without_waiting();
+    const bool has_ended = is_aborted || (!hangs && advance());
+    running = has_ended ? nullptr : this;
+    return has_ended;
+  }
+
+ private:
+  struct Phase {
+    std::vector<Transfer> transfers;
+    std::function<void()> then;
+  };
+
+  /// Returns the chunk of the rank at a distance.
+  std::span<std::byte> chunk(std::byte* values, std::size_t count, std::size_t size, Rank distance) const {
+    const auto border = [&](Rank rank) {
+      return count * static_cast<std::size_t>(rank) / static_cast<std::size_t>(comm_->ranks) * size;
+    };
+    return {values + border(neighbor(distance)), values + border(neighbor(distance) + 1)};
+  }
+
+  bool advance() {
+    for (; !phases_.empty(); phases_.pop_front()) {
+      std::set<const Connection*> busy;  // the transfers of a connection go in order
+      for (Transfer& transfer : phases_.front().transfers) {
+        if (!busy.contains(transfer.connection) && !transfer.advance()) busy.insert(transfer.connection);
+      }
+      if (!busy.empty()) return false;
+      if (phases_.front().then) phases_.front().then();
+    }
+    return true;
+  }
+
+  void send_without_waiting() {
+    for (Phase& phase : phases_)
+      std::erase_if(phase.transfers, [](const Transfer& each) { return !each.sends; });
+    advance();
+  }
+
+  std::shared_ptr<Comm> comm_;
+  std::deque<Phase> phases_;
+  std::deque<std::vector<std::byte>> scratch_;
+};
+
+FakeNccl::FakeNccl(std::shared_ptr<FakeDevice> device, const FakeNcclOptions& options)
+    : device_(std::move(device)), options_(options) {}
+
+FakeNccl::~FakeNccl() = default;
+
+cuda::NcclId FakeNccl::make_id() {
+  std::random_device random;
+  cuda::NcclId id{};
+  const std::string name = fmt::format("/tutti-test-{:08x}{:08x}", random(), random());
+  std::memcpy(id.data(), name.data(), name.size());
+  return id;
+}
+
+cuda::NcclComm FakeNccl::join(const cuda::NcclId& id, Rank rank, Rank ranks, bool is_blocking) {
+  if (options_.fail_join) throw SystemError("ncclCommInitRank: injected failure");
+  const std::string name = reinterpret_cast<const char*>(id.data());
+  const auto pairs = static_cast<std::size_t>(ranks) * static_cast<std::size_t>(ranks);
+  const int file = shm_open(name.c_str(), O_RDWR | O_CREAT, 0600);
+  if (file < 0 || ftruncate(file, static_cast<off_t>(pairs * sizeof(Connection))) != 0)
+    throw SystemError("ncclCommInitRank: no memory");
+  void* const memory = mmap(nullptr, pairs * sizeof(Connection), PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+  close(file);
+  if (memory == MAP_FAILED) throw SystemError("ncclCommInitRank: mmap failed");
+  auto comm = std::make_shared<Comm>();
+  comm->name = name;
+  comm->rank = rank;
+  comm->ranks = ranks;
+  comm->connections = {static_cast<Connection*>(memory), pairs};
+  if (++comm->joined() == static_cast<std::uint64_t>(ranks)) shm_unlink(name.c_str());
+  comm->is_blocking = is_blocking;
+  {
+    const std::scoped_lock lock(mutex_);
+    comms_.push_back(comm);
+  }
+  block(*comm);
+  return comm.get();
+}
+
+void FakeNccl::block(Comm& comm) {
+  while (comm.is_blocking && state(&comm) == in_progress) std::this_thread::yield();
+}
+
+std::shared_ptr<FakeNccl::Comm> FakeNccl::find(cuda::NcclComm handle) const {
+  const std::scoped_lock lock(mutex_);
+  const auto found = std::ranges::find_if(comms_, [&](const auto& comm) { return comm.get() == handle; });
+  if (found == comms_.end()) misuse("a communicator that was aborted or destroyed");
+  return *found;
+}
+
+std::string FakeNccl::state(cuda::NcclComm handle) {
+  const Use use(find(handle));
+  Comm& comm = *use.comm;
+  if (!comm.failure.empty()) return comm.failure;
+  if (comm.joined() < static_cast<std::uint64_t>(comm.ranks)) return in_progress;
+  if (!comm.unlaunched) return {};
+  if (!comm.unlaunched->connect() || ++comm.polls % 3 != 0) return in_progress;
+  std::this_thread::yield();  // a launch takes time, in which another thread could come
+  const std::shared_ptr<Kernel> kernel = std::exchange(comm.unlaunched, nullptr);
+  device_->enqueue(kernel->stream, [kernel, running = running_] { return kernel->run(*running); });
+  return {};
+}
+
+void FakeNccl::abort(cuda::NcclComm handle) noexcept {
+  const Use use(find(handle));
+  use.comm->aborted = true;
+  use.comm->unlaunched.reset();  // it owns the communicator
+  shm_unlink(use.comm->name.c_str());
+  device_->finish();
+  const std::scoped_lock lock(mutex_);
+  std::erase(comms_, use.comm);
+}
+
+std::size_t FakeNccl::joined() const {
+  const std::scoped_lock lock(mutex_);
+  return comms_.size();
+}
+
+std::size_t FakeNccl::open_groups() const {
+  const std::scoped_lock lock(mutex_);
+  return open_.size();
+}
+
+FakeNccl::Traffic FakeNccl::take_traffic() {
+  const std::scoped_lock lock(mutex_);
+  return std::exchange(traffic_, {});
+}
+
+void FakeNccl::group_start() {
+  const std::scoped_lock lock(mutex_);
+  if (open_[std::this_thread::get_id()].depth++ == 0) ++groups_;
+}
+
+void FakeNccl::group_end() {
+  std::unique_lock lock(mutex_);
+  const auto open = open_.find(std::this_thread::get_id());
+  if (open == open_.end()) misuse("ncclGroupEnd without ncclGroupStart");
+  if (--open->second.depth > 0) return;
+  OpenGroup group = std::move(open_.extract(open).mapped());
+  if (!group.kernel) return;
+  const bool fails = options_.fail_at != 0 && groups_ >= options_.fail_at;
+  if (fails) group.use->comm->failure = "remote process exited or there was a network error (injected)";
+  group.kernel->hangs = fails || groups_ == options_.hang_at;
+  const std::shared_ptr<Comm> comm = group.use->comm;
+  comm->unlaunched = group.kernel;
+  group.use.reset();
+  lock.unlock();
+  block(*comm);
+}
+
+template <class Add>
+void FakeNccl::in_group(cuda::NcclComm handle, cuda::Stream stream, const Add& add) {
+  const std::shared_ptr<Comm> comm = find(handle);
+  {
+    const std::scoped_lock lock(mutex_);
+    if (open_.contains(std::this_thread::get_id()) && groups_ == options_.throw_at)
+      throw SystemError("a call of NCCL: internal error (injected)");
+  }
+  group_start();
+  {
+    const std::scoped_lock lock(mutex_);
+    OpenGroup& group = open_[std::this_thread::get_id()];
+    if (!group.kernel) {
+      group.use = std::make_shared<Use>(comm);
+      group.kernel = std::make_shared<Kernel>(comm, stream);
+    }
+    if (comm->unlaunched || comm->joined() < static_cast<std::uint64_t>(comm->ranks))
+      misuse("a call while the communicator is in progress");
+    if (group.use->comm != comm || group.kernel->stream != stream)
+      misuse("this simulation has one communicator and one stream for each group");
+    add(*group.kernel, *comm);
+  }
+  group_end();
+}
+
+void FakeNccl::send(const void* data, std::size_t count, DType type, Rank peer, cuda::NcclComm comm,
+                    cuda::Stream stream) {
+  in_group(comm, stream, [&](Kernel& kernel, const Comm&) {
+    traffic_.sent[peer] += count * size_of(type);
+    kernel.transfer(true, peer, data, count * size_of(type));
+  });
+}
+
+void FakeNccl::receive(void* data, std::size_t count, DType type, Rank peer, cuda::NcclComm comm,
+                       cuda::Stream stream) {
+  in_group(comm, stream,
+           [&](Kernel& kernel, const Comm&) { kernel.transfer(false, peer, data, count * size_of(type)); });
+}
+
+void FakeNccl::all_reduce(const void* in, void* out, std::size_t count, DType type, Op op,
+                          cuda::NcclComm comm, cuda::Stream stream) {
+  reduce(in, out, count, type, op, find(comm)->rank, comm, stream);
+}
+
+void FakeNccl::reduce(const void* in, void* out, std::size_t count, DType type, Op op, Rank root,
+                      cuda::NcclComm comm, cuda::Stream stream) {
+  const bool is_root = find(comm)->rank == root;
+  require_aligned(in, type);
+  if (is_root) require_aligned(out, type);
+  in_group(comm, stream, [&](Kernel& kernel, const Comm&) {
+    ++traffic_.collectives;
+    const std::byte* const result = kernel.reduce_in_ring(in, count, type, op, true);
+    if (is_root) kernel.then([=] { std::memcpy(out, result, count * size_of(type)); });
+  });
+}
+
+void FakeNccl::reduce_scatter(const void* in, void* out, std::size_t count, DType type, Op op,
+                              cuda::NcclComm comm, cuda::Stream stream) {
+  require_aligned(in, type);
+  require_aligned(out, type);
+  in_group(comm, stream, [&](Kernel& kernel, const Comm& ring) {
+    ++traffic_.collectives;
+    const std::size_t bytes = count * size_of(type);
+    const std::byte* const all =
+        kernel.reduce_in_ring(in, count * static_cast<std::size_t>(ring.ranks), type, op, false);
+    kernel.then(
+        [=, own = all + static_cast<std::size_t>(ring.rank) * bytes] { std::memcpy(out, own, bytes); });
+  });
+}
+
+void FakeNccl::all_gather(const void* in, void* out, std::size_t count, DType type, cuda::NcclComm comm,
+                          cuda::Stream stream) {
+  require_aligned(in, type);
+  require_aligned(out, type);
+  in_group(comm, stream, [&](Kernel& kernel, const Comm& ring) {
+    ++traffic_.collectives;
+    const std::size_t bytes = count * size_of(type);
+    auto* const all = static_cast<std::byte*>(out);
+    kernel.then(
+        [=, own = all + static_cast<std::size_t>(ring.rank) * bytes] { std::memmove(own, in, bytes); });
+    kernel.gather_in_ring(all, count * static_cast<std::size_t>(ring.ranks), size_of(type));
+  });
+}
+
+void FakeNccl::broadcast(void* data, std::size_t count, DType type, Rank root, cuda::NcclComm comm,
+                         cuda::Stream stream) {
+  require_aligned(data, type);
+  in_group(comm, stream, [&](Kernel& kernel, const Comm& ring) {
+    ++traffic_.collectives;
+    if (ring.rank != root) kernel.transfer(false, kernel.neighbor(-1), data, count * size_of(type));
+    kernel.then();
+    if (kernel.neighbor(1) != root) kernel.transfer(true, kernel.neighbor(1), data, count * size_of(type));
+    kernel.then();
+  });
+}
+
+}  // namespace tutti::fakes

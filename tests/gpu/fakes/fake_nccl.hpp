@@ -1,0 +1,109 @@
+#pragma once
+
+#include <cstdint>
+#include <map>
+#include <memory>
+#include <mutex>
+#include <string>
+#include <thread>
+#include <vector>
+
+#include "cuda/nccl_api.hpp"
+#include "gpu/fakes/fake_device.hpp"
+
+namespace tutti::fakes {
+
+/// Faults count the groups of calls from 1. tutti's set-up makes the first.
+struct FakeNcclOptions {
+  std::string version = "2.99.0";
+  bool fail_join = false;
+  /// The first group after which state() reports a failure and nothing is transferred. 0: none.
+  std::uint64_t fail_at = 0;
+  /// The group that never completes, as after the loss of a rank. 0: none.
+  std::uint64_t hang_at = 0;
+  /// The group whose first call throws. 0: none.
+  std::uint64_t throw_at = 0;
+};
+
+/// Simulates NCCL between threads or processes of one host, through shared memory. It
+/// does what NCCL's user guide and source allow that is worst for a caller:
+///
+/// - A group reaches its stream only during later calls of state(). The first use of a connection stays in
+///   progress until the peer uses it too.
+/// - The GPU runs one NCCL kernel at a time, so communicators that are launched in different orders deadlock.
+/// - Collectives run in a ring and compute in the element type. An average of floating-point numbers
+///   multiplies each contribution first, and minimum and maximum drop NaN.
+/// - abort() waits for the whole device. An aborted kernel stops waiting, and sends what it has.
+/// - What NCCL leaves undefined ends the process: two threads in one communicator, a call on a communicator
+///   that is gone or still in progress, and different sizes at the two ends of a connection.
+class FakeNccl final : public cuda::NcclApi {
+ public:
+  /// What this rank has asked for.
+  struct Traffic {
+    std::map<Rank, std::uint64_t> sent;  ///< bytes of send(), by peer
+    std::uint64_t collectives = 0;
+  };
+
+  explicit FakeNccl(std::shared_ptr<FakeDevice> device, const FakeNcclOptions& options = {});
+  ~FakeNccl() override;
+
+  std::string version() override { return options_.version; }
+
+  cuda::NcclId make_id() override;
+  cuda::NcclComm join(const cuda::NcclId& id, Rank rank, Rank ranks, bool is_blocking) override;
+  std::string state(cuda::NcclComm comm) override;
+  void abort(cuda::NcclComm comm) noexcept override;
+  void group_start() override;
+  void group_end() override;
+  void all_reduce(const void* in, void* out, std::size_t count, DType type, Op op, cuda::NcclComm comm,
+                  cuda::Stream stream) override;
+  void reduce(const void* in, void* out, std::size_t count, DType type, Op op, Rank root, cuda::NcclComm comm,
+              cuda::Stream stream) override;
+  void reduce_scatter(const void* in, void* out, std::size_t count, DType type, Op op, cuda::NcclComm comm,
+                      cuda::Stream stream) override;
+  void all_gather(const void* in, void* out, std::size_t count, DType type, cuda::NcclComm comm,
+                  cuda::Stream stream) override;
+  void broadcast(void* data, std::size_t count, DType type, Rank root, cuda::NcclComm comm,
+                 cuda::Stream stream) override;
+  void send(const void* data, std::size_t count, DType type, Rank peer, cuda::NcclComm comm,
+            cuda::Stream stream) override;
+  void receive(void* data, std::size_t count, DType type, Rank peer, cuda::NcclComm comm,
+               cuda::Stream stream) override;
+
+  /// Returns the number of communicators that have not been destroyed.
+  std::size_t joined() const;
+  /// Returns the number of threads that are between group_start() and group_end().
+  std::size_t open_groups() const;
+  /// Returns the traffic since the last call.
+  Traffic take_traffic();
+
+ private:
+  struct Comm;
+  class Kernel;
+  class Use;
+
+  /// The calls of one thread between group_start() and group_end().
+  struct OpenGroup {
+    int depth = 0;
+    std::shared_ptr<Use> use;
+    std::shared_ptr<Kernel> kernel;
+  };
+
+  std::shared_ptr<Comm> find(cuda::NcclComm handle) const;
+  /// Waits while a blocking communicator is in progress.
+  void block(Comm& comm);
+  /// Calls add(kernel) with the kernel of the open group, or of one for this call alone.
+  template <class Add>
+  void in_group(cuda::NcclComm handle, cuda::Stream stream, const Add& add);
+
+  std::shared_ptr<FakeDevice> device_;
+  FakeNcclOptions options_;
+  std::shared_ptr<const Kernel*> running_ = std::make_shared<const Kernel*>();  ///< guarded by the device
+  mutable std::mutex mutex_;
+  std::vector<std::shared_ptr<Comm>> comms_;
+  std::map<std::thread::id, OpenGroup> open_;
+  std::uint64_t groups_ = 0;
+  Traffic traffic_;
+};
+
+}  // namespace tutti::fakes

@@ -1,0 +1,39 @@
+#pragma once
+
+#include <fmt/format.h>
+#include <unistd.h>
+
+#include <charconv>
+#include <memory>
+#include <string>
+
+#include "base/options.hpp"
+#include "gpu/fakes/fake_device.hpp"
+#include "gpu/fakes/fake_nccl.hpp"
+
+namespace tutti::fakes {
+
+struct ProcessDevices {
+  std::shared_ptr<FakeDevice> device;
+  std::shared_ptr<FakeNccl> nccl;
+};
+
+/// Returns the simulated device of a test program, for system.cpp and for the CUDA runtime of tests/gpu/ptx.
+/// TUTTI_TEST_DEVICES selects it: `nccl` (default) is one device for each rank, with NCCL; `shared` is one
+/// device for all; `late:SEED` is like `nccl`, with slower streams.
+/// If CUDA_VISIBLE_DEVICES names one device, all ranks have that one.
+inline const ProcessDevices& process_devices() {
+  static const ProcessDevices devices = [] {
+    const std::string kind = base::environment("TUTTI_TEST_DEVICES").value_or("nccl");
+    FakeOptions options{.seed = static_cast<std::uint64_t>(getpid())};
+    const std::string visible = base::environment("CUDA_VISIBLE_DEVICES").value_or("");
+    const bool one = kind == "shared" || (!visible.empty() && visible.find(',') == std::string::npos);
+    if (!one) options.bus = fmt::format("fake {}", getpid());
+    if (kind.starts_with("late:")) std::from_chars(kind.data() + 5, kind.data() + kind.size(), options.seed);
+    const auto device = std::make_shared<FakeDevice>(options);
+    return ProcessDevices{.device = device, .nccl = std::make_shared<FakeNccl>(device)};
+  }();
+  return devices;
+}
+
+}  // namespace tutti::fakes

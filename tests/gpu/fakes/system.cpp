@@ -1,0 +1,12 @@
+// Replaces cuda/open_system.cpp in test programs, so that they find simulated devices on every machine.
+#include "cuda/open_system.hpp"
+#include "gpu/fakes/process_devices.hpp"
+
+namespace tutti::cuda {
+
+CudaSystem open_system() {
+  const auto& [device, nccl] = fakes::process_devices();
+  return {.api = device, .nccl = nccl};
+}
+
+}  // namespace tutti::cuda

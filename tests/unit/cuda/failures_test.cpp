@@ -1,0 +1,389 @@
+// Tests what CUDA and NCCL demand of their callers, and what a program sees when a call on GPU buffers fails.
+// The simulated NCCL ends the process on any undefined use, so all other tests check those rules too.
+#include <cmath>
+#include <limits>
+#include <thread>
+
+#include "collectives/communicator/state.hpp"
+#include "support/catch.hpp"
+#include "tutti/reducer.hpp"
+#include "unit/cuda/device_array.hpp"
+
+using namespace tutti;
+using fakes::DeviceArray;
+using fakes::expect;
+using fakes::Setup;
+
+namespace {
+
+/// Gives up after a minute: a rank that has thrown an unexpected error will never make the condition true.
+void wait_for_peer(const std::function<bool()>& condition) {
+  const base::SteadyClock clock;
+  for (const Seconds deadline = clock.now() + Seconds(60); !condition(); std::this_thread::yield())
+    expect(clock.now() < deadline, "another rank has not reached its step of the test");
+}
+
+void wait_for_flag(const std::atomic<bool>& flag) {
+  wait_for_peer([&] { return flag.load(); });
+}
+
+template <class Expected>
+bool throws(const std::function<void()>& act) {
+  try {
+    act();
+  } catch (const Expected&) {
+    return true;
+  }
+  return false;
+}
+
+}  // namespace
+
+TEST_CASE("with a stream the host does not wait for the GPU, and a step allocates and frees nothing") {
+  for (const std::string codec : {"", "int8", "topk", "powersgd"}) {
+    INFO(codec);
+    Setup setup(2, true, 1);
+    setup.options.background_thread = codec != "int8";
+    run_local(2, setup.options, [&](Communicator& world) {
+      fakes::FakeDevice& device = setup.device(world.rank());
+      DeviceArray<float> any(setup, world, {0});
+      Reducer reducer(world,
+                      {{.name = "a", .count = 400, .rows = 20}, {.name = "b", .count = 900, .rows = 30}},
+                      {.bucket_bytes = 1, .first_bucket_bytes = 1, .stream = any.stream(), .codec = codec});
+      const auto step = [&] {
+        reducer.ready(1);
+        reducer.ready(0);
+        reducer.finish();
+      };
+      step();
+      world.wait_all();
+      const auto before = std::tuple(device.allocated(), device.releases(), device.synchronizations());
+      const auto backward_ends = any.occupy_stream();
+      for (int i = 0; i < 3; ++i) step();
+      *backward_ends = true;
+      world.wait_all();
+      expect(before == std::tuple(device.allocated(), device.releases(), device.synchronizations()),
+             "a step has allocated, freed or synchronized");
+    });
+  }
+}
+
+TEST_CASE("wait_all() reports a call that fails after it has returned") {
+  for (const Order order : {Order::any, Order::canonical}) {
+    Setup setup(2, true, 1, {.hang_at = 3});
+    setup.options.background_thread = order == Order::any;
+    std::atomic<int> returned = 0;
+    const auto errors = local_errors(2, setup.options, [&](Communicator& world) {
+      DeviceArray<float> values(setup, world, std::vector(100, 10.0F));
+      values.allreduce(world, Op::sum, {.order = order}).wait();
+      world.wait_all();
+      expect(values.get() == std::vector(100, 20.0F), "wrong sums");
+      values.allreduce(world, Op::sum, {.name = "second", .order = order}).wait();
+      ++returned;
+      wait_for_peer([&] { return returned == 2; });
+      if (world.rank() == 1) world.abort();
+      expect(throws<PeerLostError>([&] { world.wait_all(); }), "no error");
+      world.wait_all();
+    });
+    CHECK_THAT(errors[0], ContainsSubstring("'second'") && ContainsSubstring("rank 1"));
+  }
+}
+
+TEST_CASE("a call fails if a peer has aborted, even if its kernels have ended normally") {
+  Setup setup(2, true, 1);
+  std::atomic<bool> is_launched = false;
+  std::atomic<bool> has_aborted = false;
+  run_local(2, setup.options, [&](Communicator& world) {
+    DeviceArray<float> values(setup, world, std::vector(100, 10.0F));
+    values.allreduce(world).wait();
+    world.wait_all();
+    if (world.rank() == 0) {
+      const auto backward_ends = values.occupy_stream();
+      values.allreduce(world).wait();
+      is_launched = true;
+      wait_for_flag(has_aborted);
+      *backward_ends = true;
+      expect(values.get() != std::vector(100, 40.0F), "the test has not provoked wrong sums");
+    } else {
+      Work work = values.allreduce(world);
+      work.wait();
+      wait_for_flag(is_launched);
+      for (int i = 0; i < 200; ++i) work.test();  // the simulated GPU advances only while it is polled
+      world.abort();
+    }
+    expect(throws<PeerLostError>([&] { world.wait_all(); }), "no error");
+    has_aborted = true;
+  });
+}
+
+TEST_CASE("a call with a stream that differs between ranks fails at once, before NCCL sees it") {
+  Setup setup(2, true, 1);
+  run_local(2, setup.options, [&](Communicator& world) {
+    DeviceArray<float> values(setup, world, std::vector(1000, 10.0F));
+    const auto part = values.span().first(world.rank() == 0 ? 1000 : 990);
+    expect(throws<MismatchError>([&] { world.allreduce(part, Op::sum, {.stream = values.stream()}); }),
+           "no error");
+    expect(values.get() == std::vector(1000, 10.0F), "the buffer has changed");
+  });
+}
+
+TEST_CASE("a Reducer does not save the residuals of a step that has failed on the GPU") {
+  Setup setup(2, true, 1, {.hang_at = 3});
+  setup.options.background_thread = true;
+  std::atomic<int> finished = 0;
+  const auto errors = local_errors(2, setup.options, [&](Communicator& world) {
+    DeviceArray<float> any(setup, world, {0});
+    Reducer reducer(world, {{.name = "a", .count = 400}}, {.stream = any.stream(), .codec = "topk"});
+    for (int step = 0; step < 2; ++step) reducer.finish();
+    ++finished;
+    wait_for_peer([&] { return finished == 2; });
+    if (world.rank() == 1) world.abort("it has had enough");
+    static_cast<void>(reducer.save_local());
+  });
+  CHECK_THAT(errors[0], ContainsSubstring("it has had enough"));
+}
+
+TEST_CASE("a Reducer can be destroyed while its step hangs on the GPU, and wait_all() still reports that") {
+  for (const std::string codec : {"", "topk"}) {
+    Setup setup(2, true, 1, {.hang_at = 3});
+    run_local(2, setup.options, [&](Communicator& world) {
+      DeviceArray<float> any(setup, world, {0});
+      {
+        Reducer reducer(world, {{.name = "a", .count = 400}}, {.stream = any.stream(), .codec = codec});
+        reducer.finish();
+        world.wait_all();
+        world.set_timeout(0.3);
+        reducer.finish();
+      }
+      expect(throws<TimeoutError>([&] { world.wait_all(); }), "no error");
+    });
+  }
+}
+
+TEST_CASE("no call is launched behind one that has failed before its launch") {
+  // The second call notices the failure by itself after a few turns, so a single run could miss its launch.
+  for (int run = 0; run < 8; ++run) {
+    Setup setup(2, true, 1);
+    setup.options.background_thread = true;
+    setup.options.shared_memory = true;
+    std::atomic<bool> has_failed = false;
+    run_local(2, setup.options, [&](Communicator& world) {
+      Communicator other = world.split(0);
+      DeviceArray<float> first(setup, world, std::vector(100, 1.0F));
+      DeviceArray<float> second(setup, world, std::vector(300, 1.0F));
+      DeviceArray<float> blocker(setup, world, {1});
+      world.allreduce(blocker.span(), Op::max);
+      other.allreduce(blocker.span(), Op::max);
+      // A call of another communicator keeps the GPU busy until the first call has timed out on rank 0.
+      const auto ends = blocker.occupy_stream();
+      *ends = world.rank() != 0;
+      blocker.allreduce(other).wait();
+      world.set_timeout(world.rank() == 0 ? 0.1 : 20);
+      Work fails = first.allreduce(world);
+      world.set_timeout(20);
+      Work next;
+      // On a busy machine, the first call may have timed out already, and this one is refused.
+      throws<TimeoutError>([&] { next = second.allreduce(world); });
+      fakes::FakeNccl& nccl = *setup.nccls[static_cast<std::size_t>(world.rank())];
+      nccl.take_traffic();
+      if (world.rank() == 0) {
+        expect(throws<TimeoutError>([&] { fails.wait(); }), "no timeout");
+        *ends = true;
+        static_cast<void>(blocker.get());
+        has_failed = true;
+      }
+      wait_for_flag(has_failed);
+      other.wait_all();
+      expect(throws<Error>([&] { world.wait_all(); }), "no error");
+      expect(world.rank() != 0 || nccl.take_traffic().collectives == 0, "the second call was launched");
+    });
+  }
+}
+
+TEST_CASE("the caller and the progress thread never use NCCL together, and each stays on its own GPU") {
+  Setup setup(3, true, 1);
+  setup.options.background_thread = true;
+  run_local(3, setup.options, [&](Communicator& world) {
+    DeviceArray<std::int32_t> values(setup, world, std::vector(64, 1));
+    for (int step = 0; step < 10; ++step) {
+      std::vector<Work> works;
+      for (std::size_t i = 0; i < 8; ++i)
+        works.push_back(
+            world.allreduce_async(values.span().subspan(8 * i, 8), Op::sum, {.stream = values.stream()}));
+      // Without help from this thread, the progress thread must launch them all.
+      const auto& nccl = setup.nccls[static_cast<std::size_t>(world.rank())];
+      for (std::uint64_t seen = 0; step == 9 && seen < 81; std::this_thread::yield())
+        seen += nccl->take_traffic().collectives;
+    }
+    world.wait_all();
+    expect(values.get() == std::vector(64, 59049), "wrong sums");
+  });
+  for (Rank rank = 0; rank < 3; ++rank) CHECK(setup.device(rank).contexts() == std::set{rank});
+}
+
+TEST_CASE("calls through host memory and through NCCL do not wait for each other in a cycle") {
+  Setup setup(2, true, 1);
+  setup.options.protocol = Protocol::rendezvous;
+  setup.options.background_thread = true;
+  run_local(2, setup.options, [&](Communicator& world) {
+    constexpr std::size_t count = 20000;
+    DeviceArray<float> values(setup, world, std::vector(3 * count, 1.0F));
+    std::vector<Work> works;
+    for (std::size_t i = 0; i < 3; ++i) {
+      works.push_back(world.allreduce_async(values.span().subspan(i * count, count), Op::sum,
+                                            {.prescale = i < 2 ? 0.5 : 1.0}));
+      if (world.rank() == 1) works.back().wait();
+    }
+    world.wait_all();
+    expect(setup.device(world.rank()).releases() == 0, "memory was freed");
+    const std::vector<float> sums = values.get();
+    expect(sums.front() == 1 && sums.back() == 2, "wrong sums");
+  });
+}
+
+TEST_CASE(
+    "a call that needs more scratch memory starts although a rank is missing, and keeps the time limit") {
+  for (const bool has_thread : {false, true}) {
+    Setup setup(2, true, 1);
+    setup.options.background_thread = has_thread;
+    std::atomic<bool> has_given_up = false;
+    run_local(2, setup.options, [&](Communicator& world) {
+      DeviceArray<float> values(setup, world, std::vector(100'000, 1.0F));
+      const CallOptions canonical{.order = Order::canonical};
+      world.allreduce(values.span().first(10), Op::sum, canonical);
+      if (world.rank() == 1) return wait_for_flag(has_given_up);
+      world.set_timeout(0.05);
+      Work first = world.allreduce_async(values.span().first(10), Op::sum, canonical);
+      Work second;
+      // On a busy machine, the timeout may already be reported when the second call starts.
+      const bool has_timed_out = throws<TimeoutError>([&] {
+        second = world.allreduce_async(values.span().last(90'000), Op::sum, canonical);
+        first.wait();
+      });
+      has_given_up = true;
+      expect(has_timed_out, "no timeout");
+    });
+  }
+}
+
+TEST_CASE("an asynchronous call that needs new connections returns before a late rank has made it") {
+  Setup setup(3, true, 1);
+  setup.options.core.timeout = Seconds(0);
+  std::atomic<bool> has_returned = false;
+  run_local(3, setup.options, [&](Communicator& world) {
+    DeviceArray<float> values(setup, world, std::vector(100, 1.0F));
+    values.allreduce(world).wait();  // connects only the ring
+    world.wait_all();
+    if (world.rank() == 2) wait_for_flag(has_returned);
+    Work work = values.allreduce(world, Op::sum, {.order = Order::canonical});
+    if (world.rank() == 0) has_returned = true;
+    work.wait();
+    world.wait_all();
+    expect(values.get() == std::vector(100, 9.0F), "wrong sums");
+  });
+}
+
+TEST_CASE("ranks change to messages if NCCL fails at its first use") {
+  for (const fakes::FakeNcclOptions& fault :
+       {fakes::FakeNcclOptions{.fail_join = true}, {.fail_at = 1}, {.throw_at = 1}}) {
+    Setup setup(3, true, 1);
+    setup.options.core.timeout = Seconds(0);
+    setup.nccls[1] = std::make_shared<fakes::FakeNccl>(setup.devices[1], fault);
+    run_local(3, setup.options, [&](Communicator& world) {
+      DeviceArray<float> values(setup, world, std::vector(100, 1.0F));
+      values.allreduce(world).wait();
+      expect(values.get() == std::vector(100, 3.0F), "wrong sums");
+      const std::string way = collectives::state_of(world).devices()->connection();
+      expect(
+          way.find("has failed on rank 1") != std::string::npos && way.find("injected") != std::string::npos,
+          "{}", way);
+    });
+    for (const auto& nccl : setup.nccls) CHECK(nccl->joined() == 0);
+  }
+}
+
+TEST_CASE("a call with a stream tells why the process has no GPU") {
+  fakes::FakeDevice device;
+  const std::span values(reinterpret_cast<float*>(device.allocate(40)), 10);
+  run_local(1, {}, [&](Communicator& world) {
+    CHECK_THROWS_WITH(world.allreduce(values, Op::sum, {.stream = nullptr}),
+                      ContainsSubstring("this process has no device: none was looked for"));
+    CHECK_THROWS_AS(world.broadcast_async(values, 0, {.stream = nullptr}), InvalidArgument);
+    world.barrier();
+  });
+}
+
+TEST_CASE("in any order, results on GPUs are still those that types.hpp promises") {
+  Setup setup(3, true, 1);
+  run_local(3, setup.options, [&](Communicator& world) {
+    const auto reduced = [&]<class T>(Op op, std::array<T, 3> by_rank) {
+      // In a ring, each of the three elements is added in another order.
+      DeviceArray<T> values(setup, world, std::vector(3, by_rank[static_cast<std::size_t>(world.rank())]));
+      world.allreduce(values.span(), op);
+      return values.get();
+    };
+    expect(
+        reduced(Op::average, std::array<std::int8_t, 3>{100, 100, 100}) == std::vector<std::int8_t>(3, 100),
+        "an average of integers has wrapped");
+    // 256 + 1 is 256 in bfloat16, but 256 + 1 + 1 is 258.
+    expect(reduced(Op::sum, std::array<bfloat16, 3>{{{0x4380}, {0x3F80}, {0x3F80}}}) ==
+               std::vector(3, bfloat16{0x4381}),
+           "half types were rounded more than once");
+    for (const float largest : reduced(Op::max, std::array{1.0F, std::nanf(""), 2.0F}))
+      expect(std::isnan(largest), "a maximum has dropped NaN");
+    constexpr float tiny = std::numeric_limits<float>::denorm_min();
+    expect(reduced(Op::average, std::array{tiny, tiny, tiny}) == std::vector(3, tiny),
+           "an average was divided before it was added");
+  });
+}
+
+TEST_CASE("an error inside a group of NCCL calls does not leave the group open") {
+  Setup setup(2, true, 1);
+  setup.nccls[0] = std::make_shared<fakes::FakeNccl>(setup.devices[0], fakes::FakeNcclOptions{.throw_at = 2});
+  const auto errors = local_errors(2, setup.options, [&](Communicator& world) {
+    DeviceArray<float> values(setup, world, std::vector(100, 1.0F));
+    world.allreduce(values.span(), Op::sum, {.order = Order::canonical});
+  });
+  for (const std::string& error : errors) CHECK_THAT(error, ContainsSubstring("internal error (injected)"));
+  CHECK(setup.nccls[0]->open_groups() == 0);
+}
+
+TEST_CASE("calls of several communicators on one GPU are launched in the order of the program") {
+  for (std::uint64_t seed = 1; seed <= 4; ++seed) {
+    Setup setup(3, true, seed);
+    setup.options.background_thread = seed % 2 == 0;
+    setup.options.faults.delay_turns = 40;  // so the barriers of the calls end in another order on each rank
+    run_local(3, setup.options, [&](Communicator& world) {
+      Communicator other = world.split(0);
+      DeviceArray<std::int32_t> a(setup, world, std::vector(50, 1));
+      DeviceArray<std::int32_t> b(setup, world, std::vector(50, 2));
+      for (int i = 0; i < 10; ++i) {
+        const std::array works{a.allreduce(world), b.allreduce(other)};
+      }
+      world.wait_all();
+      other.wait_all();
+      expect(a.get() == std::vector(50, 59049) && b.get() == std::vector(50, 2 * 59049), "wrong sums");
+    });
+  }
+}
+
+TEST_CASE("a communicator can be aborted and destroyed while another one hangs on the same GPU") {
+  Setup setup(2, true, 1, {.hang_at = 5});
+  const auto errors = local_errors(2, setup.options, [&](Communicator& world) {
+    DeviceArray<float> a(setup, world, std::vector(50, 1.0F));
+    DeviceArray<float> b(setup, world, std::vector(50, 1.0F));
+    {
+      Communicator other = world.split(0);
+      world.allreduce(a.span(), Op::sum);
+      other.allreduce(b.span(), Op::sum);
+      world.set_timeout(0.3);
+      a.allreduce(world, Op::sum, {.name = "hangs"}).wait();
+      Work later = b.allreduce(other);
+      for (int i = 0; i < 1000; ++i) later.test();
+      other.abort();
+      expect(throws<PeerLostError>([&] { other.wait_all(); }), "the abort has not ended the later call");
+    }
+    world.wait_all();
+  });
+  for (const std::string& error : errors) CHECK_THAT(error, ContainsSubstring("'hangs'"));
+}

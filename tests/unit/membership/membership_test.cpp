@@ -1,0 +1,340 @@
+// Tests elastic runs whose processes are threads. One that throws has died: its connections and its port
+// close.
+#include "tutti/membership.hpp"
+
+#include <atomic>
+#include <future>
+#include <list>
+#include <thread>
+
+#include "net/tls.hpp"
+#include "support/amount.hpp"
+#include "support/catch.hpp"
+#include "support/variable.hpp"
+#include "tutti/reducer.hpp"
+#include "tutti/shards.hpp"
+#include "unit/membership/etcd.hpp"
+
+using namespace tutti;
+
+namespace {
+
+struct Dies {};
+
+/// Called before each step.
+using Hook = std::function<void(Membership& members, Communicator& group, std::uint64_t step)>;
+
+constexpr std::uint64_t all_steps = 30;
+
+/// Trains a small model, whose sums round in every addition. Returns it, or nothing if this process has died
+/// or was a spare.
+std::vector<float> train_model(const std::string& store, MembershipOptions options, const Hook& hook = {},
+                               std::uint64_t steps = all_steps) {
+  constexpr std::size_t shards = 8;
+  std::vector<float> model(100, 0.5F);
+  std::uint64_t step = 0;
+  const auto train = [&](Membership& members, Communicator& group) {
+    std::vector<float> received = model;
+    std::uint64_t received_step = step;
+    group.broadcast(received, 0);
+    group.broadcast(received_step, 0);
+    model = received;
+    step = received_step;
+    Reducer reducer(group, {{"model", model.size()}, {"regroup", 1}}, {.op = Op::sum, .shards = shards});
+    const Shards own = shards_of_rank(shards, group.rank(), group.size());
+    for (bool regroups = false; step < steps && !regroups; ++step) {
+      if (hook) hook(members, group, step);
+      for (std::size_t shard = own.first; shard < own.last; ++shard) {
+        reducer.gradient(1)[0] = members.someone_waits() ? 1 : 0;
+        for (std::size_t i = 0; i < model.size(); ++i)
+          reducer.gradient(0)[i] = model[i] / 7 - 1.0F / static_cast<float>(3 + i + shard * 5 + step);
+        reducer.ready(1);
+        reducer.ready(0);
+      }
+      reducer.finish();
+      for (std::size_t i = 0; i < model.size(); ++i) model[i] -= 0.1F * reducer.gradient(0)[i];
+      regroups = reducer.gradient(1)[0] > 0;
+    }
+    return step == steps;
+  };
+  try {
+    Membership members(open_store(store), options);
+    return members.run(step, [&](Communicator& group) { return train(members, group); })
+               ? model
+               : std::vector<float>();
+  } catch (const Dies&) {
+    return {};
+  }
+}
+
+std::vector<float> undisturbed_model(std::uint64_t steps = all_steps) {
+  const Folder folder;
+  return train_model(folder.path("store"), {}, {}, steps);
+}
+
+/// Processes of one run.
+class Processes {
+ public:
+  explicit Processes(std::string store) : store_(std::move(store)) {}
+
+  void start(int count, const MembershipOptions& options, const Hook& hook = {},
+             std::uint64_t steps = all_steps) {
+    for (int i = 0; i < count; ++i)
+      all_.push_back(std::async(std::launch::async, train_model, store_, options, hook, steps));
+  }
+
+  /// Waits for all, and returns how many have completed the run. They must have the undisturbed model.
+  int finishers(std::uint64_t steps = all_steps) {
+    int count = 0;
+    for (auto& process : all_) {
+      const std::vector<float> model = process.get();
+      if (!model.empty()) CHECK(model == undisturbed_model(steps));
+      count += model.empty() ? 0 : 1;
+    }
+    all_.clear();
+    return count;
+  }
+
+ private:
+  std::string store_;
+  std::list<std::future<std::vector<float>>> all_;
+};
+
+void spin_until(const std::function<bool()>& condition) {
+  while (!condition()) std::this_thread::sleep_for(std::chrono::milliseconds(1));
+}
+
+/// Rank 0 dies in step 10. In step 20 the others wait until a newcomer has asked to join.
+void check_death_and_arrival(const std::string& store, const std::function<void()>& before_death = {}) {
+  std::atomic<bool> has_died = false;
+  std::atomic<bool> is_at_20 = false;
+  std::string changes[2];
+  const Hook hook = [&](Membership& members, Communicator& group, std::uint64_t step) {
+    if (step == 10 && group.rank() == 0 && !has_died.exchange(true)) {
+      if (before_death) before_death();
+      throw Dies{};
+    }
+    if ((step == 20 || step == 21) && group.rank() == 0) changes[step - 20] = members.change();
+    if (step != 20) return;
+    is_at_20 = true;
+    if (group.rank() == 0) spin_until([&] { return members.someone_waits(); });
+  };
+  Processes processes(store);
+  processes.start(3, {.expected_ranks = 3}, hook);
+  spin_until([&] { return is_at_20.load(); });
+  processes.start(1, {}, hook);
+  CHECK(processes.finishers() == 3);
+  CHECK_THAT(changes[0], ContainsSubstring("rank 0 (") &&
+                             ContainsSubstring(") has ended; 2 ranks continue after step 10"));
+  CHECK_THAT(changes[1], ContainsSubstring("has joined; 3 ranks continue after step 21"));
+  CHECK(train_model(store, {}).empty());  // it comes too late
+}
+
+std::ptrdiff_t count_files(const char* folder) {
+  return std::distance(std::filesystem::directory_iterator(folder), {});
+}
+
+}  // namespace
+
+TEST_CASE("a run goes on without rank 0, takes in a newcomer, and ends with the undisturbed model") {
+  const Folder folder;
+  check_death_and_arrival(folder.path("store"));
+}
+
+TEST_CASE("so it does with etcd, even if that is down when the rank dies") {
+  if (!Etcd::is_installed()) {
+    WARN("etcd is not installed");
+    return;
+  }
+  Etcd etcd;
+  std::promise<void> is_down;
+  auto run = std::async(std::launch::async, [&] {
+    check_death_and_arrival(etcd.location("run"), [&] {
+      etcd.stop();
+      is_down.set_value();
+    });
+  });
+  is_down.get_future().wait();
+  if (is_long_test()) std::this_thread::sleep_for(std::chrono::minutes(1));  // the length of the outage
+  etcd.start();
+  run.get();
+}
+
+TEST_CASE("a rank that hangs is left behind, and joins again when it wakes") {
+  const Folder folder;
+  std::atomic<bool> has_hung = false;
+  std::atomic<bool> is_left_behind = false;
+  Processes processes(folder.path("store"));
+  processes.start(3, {.expected_ranks = 3, .timeout = 1.25, .host_timeout = 2},
+                  [&](Membership& members, Communicator& group, std::uint64_t step) {
+                    if (step == 5 && group.rank() == 1 && !has_hung.exchange(true))
+                      spin_until([&] { return is_left_behind.load(); });
+                    if (step != 15 || group.rank() != 0 || group.size() == 3) return;
+                    is_left_behind = true;
+                    spin_until([&] { return members.someone_waits(); });
+                  });
+  CHECK(processes.finishers() == 3);
+  CHECK(is_left_behind);
+}
+
+TEST_CASE("a roll call waits for a rank that is only busy, until the timeout of collectives") {
+  const Folder folder;
+  const auto store = open_store(folder.path("store"));
+  const Seconds roll_call(0.25);
+  std::atomic<int> waits = 0;
+  const auto size_after_regrouping = [&](bool is_busy) {
+    Membership members(store, {.min_ranks = 1,
+                               .expected_ranks = 2,
+                               .host_timeout = 2 * roll_call.count(),
+                               .on_wait = [&](bool) { ++waits; }});
+    std::uint64_t step = 0;
+    while (members.next(step)->size() < 2) ++step;
+    if (is_busy) {
+      // Polls slow down to ten a second, so the other rank has then waited for much longer than the roll
+      // call.
+      waits = 0;
+      spin_until(
+          [&] { return waits > 18 || store->find(fmt::format("{}/decision", members.generation() + 1)); });
+    }
+    const std::uint64_t generation = members.generation();
+    const Rank size = members.next(step + 1)->size();
+    return members.generation() == generation + 1 ? size : 0;
+  };
+  auto busy = std::async(std::launch::async, size_after_regrouping, true);
+  CHECK(size_after_regrouping(false) == 2);
+  CHECK(busy.get() == 2);
+}
+
+TEST_CASE("a newcomer that fails each generation before a step gives up, and the others make progress") {
+  const Folder folder;
+  const std::string store = folder.path("store");
+  std::atomic<bool> has_begun = false;
+  std::atomic<bool> has_given_up = false;
+  Processes processes(store);
+  processes.start(2, {.expected_ranks = 2}, [&](Membership& members, Communicator& group, std::uint64_t) {
+    has_begun = true;
+    if (group.rank() == 0) spin_until([&] { return has_given_up || members.someone_waits(); });
+  });
+  spin_until([&] { return has_begun.load(); });
+  const auto fail = [](Membership&, Communicator&, std::uint64_t) { throw TimeoutError("too impatient"); };
+  CHECK_THROWS_WITH(train_model(store, {}, fail), ContainsSubstring("has joined 3 generations in a row"));
+  has_given_up = true;
+  CHECK(processes.finishers() == 2);
+}
+
+TEST_CASE("a spare does not disturb the run, and takes the place of a rank that dies") {
+  const Folder folder;
+  std::atomic<int> polls = 0;
+  std::atomic<bool> has_begun = false;
+  std::atomic<std::uint64_t> last_generation = 0;
+  const Hook hook = [&](Membership& members, Communicator& group, std::uint64_t step) {
+    has_begun = true;
+    last_generation = members.generation();
+    if (step == 5) spin_until([&] { return polls > 10; });
+    if (step == 9 && group.rank() == 1 && members.generation() == 1) throw Dies{};
+  };
+  Processes processes(folder.path("store"));
+  processes.start(2, {.min_ranks = 2, .max_ranks = 2}, hook);
+  spin_until([&] { return has_begun.load(); });
+  processes.start(2, {.min_ranks = 2, .max_ranks = 2, .on_wait = [&](bool) { ++polls; }}, hook);
+  CHECK(processes.finishers() == 2);
+  CHECK(last_generation == 2);
+}
+
+TEST_CASE("a process with another identity, secret or variable is refused, and the run does not notice") {
+  const Folder folder;
+  const std::string store = folder.path("store");
+  std::atomic<bool> has_begun = false;
+  std::atomic<bool> is_refused = false;
+  Processes processes(store);
+  processes.start(1, {.identity = "--model 16\n--lr 0.1\n"}, [&](Membership&, Communicator&, std::uint64_t) {
+    has_begun = true;
+    spin_until([&] { return is_refused.load(); });
+  });
+  spin_until([&] { return has_begun.load(); });
+  CHECK_THROWS_WITH(train_model(store, {.identity = "--model 16\n--lr 0.2\n"}),
+                    ContainsSubstring("this process has --lr 0.2, but the run has --lr 0.1"));
+  if (net::PreSharedKey::available()) {
+    const Variable secret("TUTTI_SECRET_FILE", folder.write("secret", "0123456789abcdef").c_str());
+    CHECK_THROWS_WITH(train_model(store, {.identity = "--model 16\n--lr 0.1\n"}),
+                      ContainsSubstring("but the run has TUTTI_SECRET_FILE not set"));
+  }
+  for (const auto& [name, value] : {std::pair("TUTTI_ORDER", "any"),
+                                    {"TUTTI_ALGORITHM", "ring"},
+                                    {"TUTTI_ALGORITHM", "rng"},
+                                    {"TUTTI_SEGMENT_BYTES", "4096"},
+                                    {"TUTTI_SEGMENTS_IN_FLIGHT", "13"},
+                                    {"TUTTI_MAX_MESSAGE_BYTES", "65536"},
+                                    {"TUTTI_SHM", "off"},
+                                    {"TUTTI_SHM_CHUNK_BYTES", "8192"},
+                                    {"TUTTI_TCP", "off"},
+                                    {"TUTTI_CONNECTIONS", "2"},
+                                    {"TUTTI_EMULATE_LINK", "100mbit,1ms"},
+                                    {"TUTTI_TUNING_FILE", "/nonexistent"}}) {
+    const Variable variable(name, value);
+    CHECK_THROWS_WITH(train_model(store, {.identity = "--model 16\n--lr 0.1\n"}), ContainsSubstring(value));
+  }
+  CHECK_FALSE(open_store(store)->find("2/entry/0"));
+  is_refused = true;
+  CHECK(processes.finishers() == 1);
+  CHECK(train_model(store, {.identity = "another run"}) == undisturbed_model());
+}
+
+TEST_CASE("a run that was stopped, or whose processes have all died, can be continued") {
+  const Folder folder;
+  const auto store = open_store(folder.path("store"));
+  {
+    Membership members(store);
+    REQUIRE(members.next(0) != nullptr);
+    CHECK(members.end(false));
+    CHECK((members.next(0) == nullptr && !members.is_complete()));
+  }
+  REQUIRE(Membership(store).next(5) != nullptr);
+  Membership members(store);
+  REQUIRE(members.next(5) != nullptr);
+  CHECK(members.generation() == 4);
+  CHECK((members.end() && members.is_complete()));
+}
+
+TEST_CASE("a process gives up without enough others, without the store, and without progress") {
+  const Folder folder;
+  bool was_told = false;
+  Membership alone(
+      open_store(folder.path("1")),
+      {.min_ranks = 2, .host_timeout = 0.02, .on_wait = [&](bool too_few) { was_told = too_few; }});
+  CHECK_THROWS_WITH(alone.next(0), ContainsSubstring("fewer than 2 processes have come within 0.3 s"));
+  CHECK(was_told);
+
+  Membership cut_off(open_store(folder.path("2")), {.host_timeout = 0.02});
+  std::filesystem::remove(folder.path("2"));
+  CHECK_THROWS_WITH(cut_off.next(0), ContainsSubstring("the store has been out of reach for 0.3 s"));
+
+  Membership failing(open_store(folder.path("3")));
+  int calls = 0;
+  const auto fail = [&](Communicator&) -> bool { throw PeerLostError(fmt::format("call {}", ++calls)); };
+  CHECK_THROWS_WITH(failing.run(0, fail),
+                    ContainsSubstring("without a step after step 0; the last error was: call 3"));
+}
+
+TEST_CASE("descriptors and threads do not grow over many generations") {
+  const Folder folder;
+  const auto generations = amount<std::uint64_t>(20, 100);
+  std::vector<std::pair<std::ptrdiff_t, std::ptrdiff_t>> counts;
+  const auto process = [&] {
+    Membership members(open_store(folder.path("store")), {.min_ranks = 2});
+    std::uint64_t step = 0;
+    members.run(step, [&](Communicator& group) {
+      group.barrier();
+      if (group.rank() == 0)
+        counts.emplace_back(count_files("/proc/self/fd"), count_files("/proc/self/task"));
+      group.barrier();
+      return ++step == generations;
+    });
+  };
+  std::array both{std::async(std::launch::async, process), std::async(std::launch::async, process)};
+  for (auto& each : both) each.get();
+  REQUIRE(counts.size() == generations);
+  // A probe or a look at the store may be under way.
+  CHECK(counts.back().first <= counts[2].first + 6);
+  CHECK(counts.back().second <= counts[2].second + 2);
+}

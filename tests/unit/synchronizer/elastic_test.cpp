@@ -1,0 +1,414 @@
+// Tests a Synchronizer with a Membership. Processes are threads; one that throws Dies has died.
+#include <atomic>
+#include <future>
+#include <latch>
+#include <list>
+#include <mutex>
+#include <optional>
+#include <random>
+#include <thread>
+
+#include "support/amount.hpp"
+#include "support/folder.hpp"
+#include "tutti/shards.hpp"
+#include "unit/synchronizer/toy.hpp"
+
+using namespace tutti;
+using namespace tutti::toy;
+
+namespace {
+
+struct Dies {};
+
+constexpr std::size_t shards = 4;
+constexpr const char* streaming = "local:period=4:fragments=2:delay=2:outer-momentum=0.2";
+
+/// The toy model in an elastic run. With shards, a step has the same data on any number of ranks.
+struct Process {
+  Process(const std::string& store, const SyncOptions& sync_options, const MembershipOptions& membership)
+      : options(sync_options),
+        members(open_store(store), membership),
+        sync(members,
+             {{.name = "matrix", .values = std::span(w).first(matrix_size), .rows = 12},
+              {.name = "bias", .values = std::span(w).subspan(matrix_size)},
+              {.name = "velocity", .values = velocity, .role = Role::momentum}},
+             options) {}
+
+  void compute(Rank source, std::uint64_t batch) {
+    const std::span<float> g = sync.gradients();
+    for (std::size_t i = 0; i < model_size; ++i) g[i] = gradient(w[i], sample(source, batch, i), batch);
+    sync.ready(1);
+    sync.ready(0);
+  }
+
+  void answer(const Request& request) {
+    if (!request.wants_gradient) {
+      const std::span<const float> g = sync.gradients();
+      for (std::size_t i = 0; i < model_size; ++i) {
+        velocity[i] = momentum * velocity[i] + g[i];
+        w[i] -= rate * velocity[i];
+      }
+    } else if (options.reducer.shards == 0) {
+      compute(members.rank(), request.batch);
+    } else {
+      const Shards own = shards_of_rank(shards, members.rank(), members.size());
+      for (std::size_t shard = own.first; shard < own.last; ++shard)
+        compute(static_cast<Rank>(shard), request.batch);
+    }
+  }
+
+  /// Calls `hook` before each gradient.
+  void train(std::uint64_t until, const std::function<void(std::uint64_t step)>& hook = {}) {
+    while (const auto request = sync.next(until)) {
+      if (hook && request->wants_gradient) hook(request->step);
+      answer(*request);
+    }
+  }
+
+  std::function<float(float w, float sample, std::uint64_t batch)> gradient =
+      [](float weight, float target, std::uint64_t) { return weight - target; };
+  float momentum = 0.5F;
+  Values w = Values(model_size);
+  Values velocity = Values(model_size);
+  SyncOptions options;
+  Membership members;
+  Synchronizer sync;
+};
+
+class ElasticRun {
+ public:
+  explicit ElasticRun(SyncOptions options) : options_(std::move(options)) {}
+
+  /// Starts processes that call `body`, and then finish() unless it has done so.
+  void start(Rank count, const std::function<void(Process&)>& body, MembershipOptions membership = {}) {
+    membership.expected_ranks = count;
+    for (Rank i = 0; i < count; ++i) {
+      all_.push_back(std::async(std::launch::async, [=, this]() -> std::optional<Values> {
+        try {
+          Process process(folder_.path("store"), options_, membership);
+          body(process);
+          if (!process.members.is_complete()) process.sync.finish();
+          return process.w;
+        } catch (const Dies&) {
+          return {};
+        }
+      }));
+    }
+  }
+
+  /// Waits for all processes, and returns the models of those that have not died.
+  std::vector<Values> models() {
+    std::vector<Values> found;
+    for (auto& process : std::exchange(all_, {})) {
+      if (auto model = process.get()) found.push_back(std::move(*model));
+    }
+    return found;
+  }
+
+ private:
+  Folder folder_;
+  SyncOptions options_;
+  std::list<std::future<std::optional<Values>>> all_;
+};
+
+const SyncOptions with_shards{.reducer = {.shards = shards}};
+
+Values undisturbed(const SyncOptions& options, std::uint64_t steps, Rank ranks = 1) {
+  ElasticRun run(options);
+  run.start(ranks, [&](Process& process) { process.train(steps); });
+  return run.models().front();
+}
+
+void await(const std::function<bool()>& condition) {
+  while (!condition()) std::this_thread::sleep_for(std::chrono::milliseconds(1));
+}
+
+/// Keeps the ranks in a step until a newcomer has asked to join.
+struct Arrival {
+  void before_step(Process& process, std::uint64_t current) {
+    if (current != step || has_asked) return;
+    is_due = true;
+    if (process.members.rank() != 0) return;
+    await([&] { return process.members.someone_waits(); });
+    has_asked = true;
+  }
+
+  void wait_until_due() const {
+    await([this] { return is_due.load(); });
+  }
+
+  std::uint64_t step;
+  std::atomic<bool> is_due = false;
+  std::atomic<bool> has_asked = false;
+};
+
+}  // namespace
+
+TEST_CASE("with shards, an elastic Synchronizer has the undisturbed bits after a death and an arrival") {
+  ElasticRun run(with_shards);
+  Arrival arrival{.step = 20};
+  run.start(3, [&](Process& process) {
+    process.train(30, [&](std::uint64_t step) {
+      if (step == 10 && process.members.generation() == 1 && process.members.rank() == 0) throw Dies{};
+      arrival.before_step(process, step);
+    });
+  });
+  arrival.wait_until_due();
+  run.start(1, [](Process& process) {
+    std::ranges::fill(process.w, 7.0F);
+    // A newcomer passes through the top of its loop, and the others know nothing of its `until`.
+    for (std::uint64_t until = 3; until <= 30; until += 3) {
+      process.train(until);
+      process.sync.use_common_model();
+      process.sync.use_own_model();
+    }
+  });
+  CHECK(run.models() == std::vector(3, undisturbed(with_shards, 30)));
+}
+
+TEST_CASE("an elastic run ends with equal replicas whichever step a rank dies in, also before finish()") {
+  const SyncOptions options =
+      GENERATE(SyncOptions(with_shards), SyncOptions{.method = "local:period=3:warmup=2:momentum=average"},
+               SyncOptions{.method = streaming, .steps = 9, .reducer = {.codec = "int8"}});
+  const std::uint64_t death =
+      GENERATE(range(std::uint64_t{0}, std::uint64_t{10}, std::uint64_t{is_long_test() ? 1U : 3U}));
+  CAPTURE(options.method, death);
+  ElasticRun run(options);
+  run.start(3, [&](Process& process) {
+    process.train(death);
+    if (process.members.generation() == 1 && process.members.rank() == static_cast<Rank>(death % 2))
+      throw Dies{};
+    process.train(9);
+  });
+  const std::vector<Values> models = run.models();
+  REQUIRE(models.size() == 2);
+  CHECK(all_equal(models));
+  CHECK(largest_difference(models.front(), undisturbed(options, 9, 2)) <=
+        (options.reducer.shards > 0 ? 0 : 0.15F));
+}
+
+TEST_CASE("failures at random moments change no bit with shards, and local SGD still converges") {
+  const SyncOptions options =
+      GENERATE(SyncOptions(with_shards), SyncOptions{.method = "local:period=3"},
+               SyncOptions{.method = streaming, .reducer = {.codec = "topk:density=0.5"}},
+               SyncOptions{.reducer = {.codec = "powersgd:rank=2:warmup=3"}});
+  CAPTURE(options.method, options.reducer.codec);
+  const std::uint64_t steps = is_long_test() ? 3000 : 60;
+  std::atomic<std::uint64_t> generations = 0;
+  ElasticRun run(options);
+  run.start(3, [&](Process& process) {
+    std::minstd_rand random(std::random_device{}());
+    std::future<void> failure;
+    std::uint64_t next_failure = 0;
+    process.train(steps, [&](std::uint64_t step) {
+      // Three failures without a step would end the run.
+      if (step < next_failure || random() % 16 != 0) return;
+      next_failure = step + 8;
+      failure =
+          std::async(std::launch::async, [&process, delay = std::chrono::microseconds(random() % 1000)] {
+            std::this_thread::sleep_for(delay);
+            process.members.abort("a test");
+          });
+    });
+    if (failure.valid()) failure.wait();
+    process.sync.finish();
+    generations = process.members.generation();
+  });
+  const std::vector<Values> models = run.models();
+  CHECK(generations > 1);
+  CHECK(has_learned(models));
+  if (options.reducer.shards > 0) CHECK(models.front() == undisturbed(with_shards, steps));
+}
+
+TEST_CASE("when a process joins, no residual is lost or gains weight") {
+  // All gradients are 0 from step 8 on, so what the codec has held back until then must arrive afterwards.
+  const auto [method, codec] = GENERATE(table<std::string, std::string>(
+      {{"bsp", "onebit"}, {"local:period=2", "onebit"}, {"local:period=2:fragments=2", "topk:density=0.1"}}));
+  CAPTURE(method, codec);
+  const auto target = [](std::size_t i) { return sample(0, 0, i); };
+  const auto prepare = [&](Process& process) {
+    process.momentum = 0;
+    process.gradient = [&, i = std::size_t{0}](float, float, std::uint64_t batch) mutable {
+      return batch < 8 ? -target(i++ % model_size) : 0.0F;
+    };
+  };
+  ElasticRun run({.method = method, .reducer = {.codec = codec}});
+  Arrival arrival{.step = 8};
+  run.start(2, [&](Process& process) {
+    prepare(process);
+    process.train(400, [&](std::uint64_t step) {
+      arrival.before_step(process, step);
+      // Both ranks of local SGD must leave before their next exchange, which would otherwise fail.
+      if (step == 8) await([&] { return process.members.someone_waits(); });
+    });
+  });
+  arrival.wait_until_due();
+  run.start(1, [&](Process& process) {
+    prepare(process);
+    process.train(400);
+  });
+  Values expected(model_size);
+  for (std::size_t i = 0; i < model_size; ++i) expected[i] = 8 * rate * target(i);
+  const std::vector<Values> models = run.models();
+  CHECK(all_equal(models));
+  CHECK(largest_difference(models.front(), expected) < 0.01F);
+}
+
+TEST_CASE(
+    "the source may die in the middle of a transfer, and the state of the program reaches the newcomer") {
+  std::atomic<bool> has_died = false;
+  std::mutex mutex;
+  std::vector<std::string> unpacked;
+  Arrival arrival{.step = 5};
+  SyncOptions options = with_shards;
+  options.pack_state = [&](bool for_training) -> std::string {
+    if (arrival.has_asked && !has_died.exchange(true)) throw Dies{};  // the parameters have been sent by now
+    return for_training ? "optimizer" : "counters";
+  };
+  options.unpack_state = [&](std::string_view bytes) {
+    const std::scoped_lock lock(mutex);
+    unpacked.emplace_back(bytes);
+  };
+  ElasticRun run(options);
+  run.start(2,
+            [&](Process& process) {
+              process.momentum = 0;
+              process.train(12, [&](std::uint64_t step) { arrival.before_step(process, step); });
+            },
+            {.host_timeout = 600});
+  arrival.wait_until_due();
+  run.start(1,
+            [](Process& process) {
+              process.momentum = 0;
+              process.train(12);
+            },
+            {.host_timeout = 600});
+  ElasticRun reference(with_shards);
+  reference.start(1, [](Process& process) {
+    process.momentum = 0;
+    process.train(12);
+  });
+  CHECK(run.models() == std::vector(2, reference.models().front()));
+  CHECK(unpacked == std::vector<std::string>{"optimizer", "optimizer", "counters"});
+}
+
+TEST_CASE("a stopped elastic run continues from the state of any process, on another number of ranks") {
+  ElasticRun run(with_shards);
+  SyncState state;
+  Values w;
+  Values velocity;
+  std::atomic<int> stopped = 0;
+  run.start(2, [&](Process& process) {
+    process.train(30, [&](std::uint64_t step) {
+      if (step == 10 && process.members.rank() == 1) process.sync.request_stop();
+    });
+    stopped += process.sync.is_stopped() && process.sync.step() == 11 ? 1 : 0;
+    if (process.members.rank() == 1)
+      std::tie(state, w, velocity) = std::tuple(process.sync.save(), process.w, process.velocity);
+  });
+  run.models();
+  CHECK(stopped == 2);
+
+  std::atomic<bool> has_loaded = false;
+  run.start(3, [&](Process& process) {
+    if (!has_loaded.exchange(true)) {
+      std::ranges::copy(w, process.w.begin());
+      std::ranges::copy(velocity, process.velocity.begin());
+      process.sync.restore(state);
+    }
+    process.train(30);
+  });
+  CHECK(run.models() == std::vector(3, undisturbed(with_shards, 30)));
+}
+
+TEST_CASE("a rank of an elastic run that has no data follows the others through a failure") {
+  const std::string method = GENERATE(as<std::string>{}, "bsp", streaming);
+  ElasticRun run({.method = method});
+  run.start(3, [](Process& process) {
+    process.train(2);
+    const Rank first_rank = process.members.rank();
+    process.train(first_rank == 0 ? 5 : first_rank == 1 ? 15 : 40);
+    if (first_rank == 1) throw Dies{};
+    while (const auto request = process.sync.next_without_data()) process.answer(*request);
+    if (process.sync.step() != 40) throw Dies{};
+  });
+  const std::vector<Values> models = run.models();
+  CHECK(models.size() == 2);
+  CHECK(has_learned(models));
+}
+
+TEST_CASE("if a rank without data becomes the source, the last changes of the others are still averaged") {
+  const std::string method = GENERATE(as<std::string>{}, "local:period=16:fragments=2", "local:period=16");
+  const auto final_model = [&](bool fails) {
+    ElasticRun run({.method = method});
+    std::latch have_met(3);
+    std::atomic<bool> has_answered = false;
+    run.start(3, [&](Process& process) {
+      process.gradient = [](float, float, std::uint64_t) { return 1.0F; };
+      process.train(1);
+      const bool is_idle = process.members.rank() == 2;
+      process.train(is_idle ? 4 : 30);
+      while (const auto request = process.sync.next_without_data()) process.answer(*request);
+      if (!fails) return;
+      have_met.arrive_and_wait();
+      // All have the same step, so the first one to answer the roll call becomes the source.
+      if (is_idle) return process.members.abort("a test");
+      await([&] { return has_answered || process.members.someone_waits(); });
+      has_answered = true;
+    });
+    return run.models().front();
+  };
+  CHECK(final_model(true) == final_model(false));
+}
+
+TEST_CASE("a process can save while it waits for a generation, but cannot train") {
+  ElasticRun run({.method = streaming});
+  std::atomic<Process*> survivor = nullptr;
+  std::optional<SyncState> saved;
+  std::string refusal;
+  const auto save = [&](bool has_too_few) {
+    if (!has_too_few || survivor == nullptr) return;
+    saved = survivor.load()->sync.save();
+    try {
+      survivor.load()->sync.next();
+    } catch (const InvalidArgument& error) {
+      refusal = error.what();
+    }
+    throw Dies{};
+  };
+  run.start(2,
+            [&](Process& process) {
+              process.train(9);
+              if (process.members.rank() == 1) throw Dies{};
+              survivor = &process;
+              process.train(30);
+            },
+            {.min_ranks = 2, .on_wait = save});
+  CHECK(run.models().empty());
+  REQUIRE(saved);
+  CHECK((saved->step >= 9 && saved->step <= 12));
+  CHECK_THAT(refusal, ContainsSubstring("while this process waits for a generation"));
+}
+
+TEST_CASE("an elastic Synchronizer refuses what it cannot do before it joins") {
+  const Folder folder;
+  const auto create = [&](const SyncOptions& options) { Process(folder.path("store"), options, {}); };
+  CHECK_THROWS_WITH(create({.method = "async"}),
+                    ContainsSubstring("'async' cannot be used with a membership"));
+  CHECK_THROWS_WITH(create({.reducer = {.stream = nullptr}}),
+                    ContainsSubstring("stream cannot be used with a membership"));
+  CHECK_THROWS_WITH(create({.unpack_state = [](std::string_view) {}}),
+                    ContainsSubstring("set both or neither"));
+
+  Process process(folder.path("store"), {.method = streaming}, {});
+  process.train(5);
+  SyncState state = process.sync.save();
+  CHECK_THROWS_WITH(process.sync.restore(state), ContainsSubstring("after this process has joined"));
+  CHECK_THROWS_WITH(Synchronizer(process.members, {{.name = "w", .values = process.w}}),
+                    ContainsSubstring("has been used already"));
+  Process other(folder.path("store"), {.method = streaming}, {});
+  CHECK_THROWS_WITH(other.sync.restore(state), ContainsSubstring("the parameters are not those"));
+  std::ranges::copy(process.w, other.w.begin());
+  state.arrays.pop_back();
+  CHECK_THROWS_WITH(other.sync.restore(state), ContainsSubstring("incomplete"));
+}

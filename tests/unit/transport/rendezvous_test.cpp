@@ -1,0 +1,153 @@
+#include "bootstrap/rendezvous.hpp"
+
+#include <algorithm>
+#include <string>
+#include <vector>
+
+#include "net/tls.hpp"
+#include "support/catch.hpp"
+#include "support/folder.hpp"
+#include "unit/transport/group.hpp"
+
+using namespace tutti;
+using net::AddressBook;
+using transport::MemoryStore;
+using transport::participant;
+using transport::start_rendezvous;
+
+namespace {
+
+/// Waits until rank 0 has published its address, and returns it.
+net::Address endpoint(MemoryStore& store) {
+  std::string stored;
+  REQUIRE(transport::eventually([&] { return !(stored = store.functions().get("rank 0")).empty(); }));
+  return {"127.0.0.1", net::Contact::decode(stored.substr(net::Credentials::token_size + 1)).port};
+}
+
+bool is_ready(const std::future<AddressBook>& rendezvous) {
+  return rendezvous.wait_for(Seconds(0)) == std::future_status::ready;
+}
+
+}  // namespace
+
+TEST_CASE("ranks on one host learn the same addresses, which are all on loopback") {
+  const std::vector<AddressBook> books = transport::form_group(5, {.interface = "no-such-interface"});
+  for (const AddressBook& book : books) {
+    CHECK(book.credentials.token == books[0].credentials.token);
+    CHECK(book.listener.on_loopback());
+    for (const AddressBook& other : books) {
+      const net::Contact& known = book.contacts.at(static_cast<std::size_t>(other.rank));
+      CHECK(known.port == other.listener.local().port);
+      CHECK(known.hosts.empty());
+    }
+  }
+}
+
+TEST_CASE("a store may hold the key of an earlier attempt, or garbage, and rank 0 may come last") {
+  MemoryStore store;
+  const auto meet_again = [&store] {
+    auto second = start_rendezvous(store, participant(1, 2));
+    auto first = start_rendezvous(store, participant(0, 2));
+    CHECK(first.get().credentials.token == second.get().credentials.token);
+  };
+  meet_again();
+  const std::string stale = store.functions().get("rank 0");
+  const net::Address old_address = endpoint(store);
+  meet_again();
+  for (const std::string& garbage : {std::string("127.0.0.1:9\nmachine\nnode7"), std::string(500, '[')}) {
+    store.functions().put("rank 0", garbage);
+    meet_again();
+  }
+  // The old rank 0 is frozen: its kernel accepts the connection, and nothing follows.
+  net::Socket frozen = net::Socket::listen(old_address);
+  store.functions().put("rank 0", stale);
+  auto second = start_rendezvous(store, participant(1, 2));
+  const net::Socket accepted = frozen.accept();
+  const AddressBook first = start_rendezvous(store, participant(0, 2)).get();
+  CHECK(first.credentials.token == second.get().credentials.token);
+}
+
+TEST_CASE("every rank that waits in vain names the missing ones") {
+  MemoryStore store;
+  auto client = start_rendezvous(store, participant(2, 9));
+  auto host = start_rendezvous(store, participant(0, 9, {}, Seconds(1.5)));
+  CHECK_THROWS_WITH(host.get(), ContainsSubstring("in vain for ranks 1, 3-8 to join"));
+  CHECK_THROWS_WITH(client.get(), ContainsSubstring("in vain for ranks 1, 3-8 to join"));
+  MemoryStore empty;
+  CHECK_THROWS_WITH(start_rendezvous(empty, participant(1, 2, {}, Seconds(0.1))).get(),
+                    ContainsSubstring("rank 0 to publish its address"));
+  CHECK_THROWS_AS(start_rendezvous(store, participant(1, 2, {}, Seconds(0.1))).get(), TimeoutError);
+}
+
+TEST_CASE("ranks may come twice, give up and come again, or have another size, and the group still forms") {
+  MemoryStore store;
+  auto host = start_rendezvous(store, participant(0, 3));
+  endpoint(store);
+  CHECK_THROWS_WITH(start_rendezvous(store, participant(1, 2)).get(),
+                    ContainsSubstring("as rank 1 of 2, but rank 0"));
+  CHECK_THROWS_AS(start_rendezvous(store, participant(2, 3, {}, Seconds(0.3))).get(), TimeoutError);
+  auto one = start_rendezvous(store, participant(1, 3));
+  auto twin = start_rendezvous(store, participant(1, 3));
+  REQUIRE(transport::eventually([&] { return is_ready(one) || is_ready(twin); }));
+  if (is_ready(one)) std::swap(one, twin);
+  CHECK_THROWS_WITH(twin.get(), ContainsSubstring("has come as rank 1 too"));
+  const AddressBook last = start_rendezvous(store, participant(2, 3)).get();
+  CHECK(host.get().contacts[1].port == one.get().listener.local().port);
+}
+
+TEST_CASE("strangers neither join nor delay a rendezvous, and its port is closed afterwards") {
+  MemoryStore store;
+  auto host = start_rendezvous(store, participant(0, 2));
+  const net::Address address = endpoint(store);
+  std::vector<net::Socket> strangers;
+  for (int i = 0; i < 200; ++i) strangers.push_back(net::Socket::connect(address, Seconds(20)));
+  for (const std::string& guess : {"TUTTI/03" + std::string(48, 'a'), std::string(100, '\xff')}) {
+    net::Socket stranger = net::Socket::connect(address, Seconds(20));
+    stranger.send(std::as_bytes(std::span(guess)));
+    std::byte answer{};
+    CHECK_THROWS_AS(stranger.receive({&answer, 1}), PeerLostError);
+  }
+  const AddressBook client = start_rendezvous(store, participant(1, 2)).get();
+  // The token in the store is of no use afterwards.
+  CHECK(store.functions().get("rank 0").find(host.get().credentials.token) == std::string::npos);
+  CHECK_THROWS_AS(net::Socket::connect(address, Seconds(20)), PeerLostError);
+}
+
+TEST_CASE("a rank with another secret or none is told so at once, and does not disturb the others") {
+  if (!net::PreSharedKey::available()) return;
+  const Folder folder;
+  const base::NetworkOptions right{.secret_file = folder.write("right", std::string(32, 'r'))};
+  const base::NetworkOptions wrong{.secret_file = folder.write("wrong", std::string(32, 'w'))};
+  const base::NetworkOptions plain{.secret_file = right.secret_file, .encrypts = false};
+  const auto expect_refusal = [](const base::NetworkOptions& own,
+                                 const std::vector<std::pair<base::NetworkOptions, std::string>>& others) {
+    MemoryStore store;
+    auto host = start_rendezvous(store, participant(0, 2, own));
+    for (const auto& [options, reason] : others)
+      CHECK_THROWS_WITH(start_rendezvous(store, participant(1, 2, options)).get(), ContainsSubstring(reason));
+    const AddressBook client = start_rendezvous(store, participant(1, 2, own)).get();
+    CHECK(client.credentials.token == host.get().credentials.token);
+  };
+  expect_refusal(right,
+                 {{{}, "it requires a secret"}, {wrong, "it has another secret"}, {plain, "TUTTI_ENCRYPT"}});
+  expect_refusal(plain, {{{}, "it requires a secret"}, {wrong, "it has another secret"}});
+  expect_refusal({}, {{right, "it has no secret"}});
+}
+
+TEST_CASE("a contact publishes no loopback address, and takes its port from the range") {
+  using net::Contact;
+  for (const char* host : {"127.0.0.1", "127.0.1.1", "::1", "localhost"}) CHECK(net::is_loopback(host));
+  for (const char* host : {"", "128.0.0.1", "::2", "127.example.com"}) CHECK_FALSE(net::is_loopback(host));
+  Contact contact = Contact::of_this_process();
+  for (const char* interface : {"", "lo", "no-such-one,127.0.0.0/8"}) {
+    contact.listen("", {.interface = interface});
+    CHECK(std::ranges::none_of(contact.hosts, net::is_loopback));
+  }
+  CHECK_THROWS_WITH(contact.listen("", {.interface = "eth77", .interface_variable = "VARIABLE"}),
+                    ContainsSubstring("VARIABLE='eth77'") && ContainsSubstring("its networks are"));
+  const net::Socket first = contact.listen("", {.address = "gateway.example"});
+  CHECK(Contact::decode(contact.encode()).hosts == std::vector<std::string>{"gateway.example"});
+  const std::uint16_t taken = contact.port;
+  CHECK_THROWS_WITH(contact.listen("", {.first_port = taken, .last_port = taken}),
+                    ContainsSubstring("has no free port"));
+}
