@@ -48,9 +48,10 @@ if(TARGET tutti_program)
   # `tutti train --help` recommends run-mpi, and `tutti report` starts tutti-report. Both need other files beside them, so the
   # folder of programs gets links.
   set(scripts ${CMAKE_INSTALL_DATADIR}/tutti/scripts)
-  install(PROGRAMS scripts/run-mpi scripts/report scripts/train.sbatch DESTINATION ${scripts})
+  install(PROGRAMS scripts/run-mpi scripts/train.sbatch DESTINATION ${scripts})
+  install(PROGRAMS tools/report/tutti-report DESTINATION ${scripts} RENAME report)
   install(FILES scripts/lib.sh DESTINATION ${scripts})
-  install(DIRECTORY scripts/tutti_report DESTINATION ${scripts} PATTERN __pycache__ EXCLUDE)
+  install(DIRECTORY tools/report/tutti_report DESTINATION ${scripts} PATTERN __pycache__ EXCLUDE)
   file(RELATIVE_PATH to_scripts ${CMAKE_INSTALL_FULL_BINDIR} ${CMAKE_INSTALL_FULL_DATADIR}/tutti/scripts)
   file(MAKE_DIRECTORY ${PROJECT_BINARY_DIR}/links)
   file(CREATE_LINK ${to_scripts}/run-mpi ${PROJECT_BINARY_DIR}/links/run-mpi SYMBOLIC)

@@ -1,5 +1,5 @@
 # Lists the layers, lowest first, as "layer: layers that it may use". A layer may also use all layers below those.
-# CMake links the layers by this table, and tests/layers compares the #include lines with it.
+# CMake links the layers by this table, and tests/source/layers_test.py compares the #include lines with it.
 set(TUTTI_LAYERS
   "base:"
   "simd:base"

@@ -11,4 +11,4 @@ add_executable(tutti_program $<TARGET_OBJECTS:tutti_tools>)
 set_target_properties(tutti_program PROPERTIES OUTPUT_NAME tutti RUNTIME_OUTPUT_DIRECTORY ${PROJECT_BINARY_DIR})
 target_link_libraries(tutti_program PRIVATE tutti_tools tutti_warnings)
 # `tutti report` starts the script of this name beside the program.
-file(CREATE_LINK ${PROJECT_SOURCE_DIR}/scripts/report ${PROJECT_BINARY_DIR}/tutti-report SYMBOLIC)
+file(CREATE_LINK ${CMAKE_CURRENT_SOURCE_DIR}/report/tutti-report ${PROJECT_BINARY_DIR}/tutti-report SYMBOLIC)

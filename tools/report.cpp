@@ -20,7 +20,7 @@ struct Options {
   std::string format = "svg";
 };
 
-/// Replaces this process by scripts/report. The build and the installation link it beside the program.
+/// Replaces this process by report/tutti-report. The build and the installation link it beside the program.
 int run(const Options& options) {
   if (options.inputs.empty())
     throw UsageError("name a run, a trace or a file of measurements: tutti report tutti-runs/latest");

@@ -63,28 +63,28 @@ if(SKBUILD)
   install(FILES ${files} ${package}/version.py DESTINATION tutti_torch COMPONENT python)
   install(TARGETS tutti_program DESTINATION tutti_program COMPONENT python)
   install(FILES python/tutti_program/__init__.py DESTINATION tutti_program COMPONENT python)
-  install(DIRECTORY ${PROJECT_SOURCE_DIR}/scripts/tutti_report DESTINATION . COMPONENT python PATTERN __pycache__ EXCLUDE)
+  install(DIRECTORY ${PROJECT_SOURCE_DIR}/tools/report/tutti_report DESTINATION . COMPONENT python PATTERN __pycache__ EXCLUDE)
   if(TUTTI_MPI_MODULES)
     add_dependencies(tutti_program ${TUTTI_MPI_MODULES})
   endif()
 endif()
 
 if(TUTTI_DEVELOPER)
-  # tests/fake_device.py looks for it beside the package.
-  add_library(tutti_fake_device MODULE tests/fake_device.cpp)
+  # tests/torch/fake_device.py looks for it beside the package.
+  add_library(tutti_fake_device MODULE ${PROJECT_SOURCE_DIR}/tests/torch/fake_device.cpp)
   set_target_properties(tutti_fake_device PROPERTIES LIBRARY_OUTPUT_DIRECTORY ${PROJECT_BINARY_DIR}/python)
   target_link_libraries(tutti_fake_device PRIVATE tutti_warnings Libtorch::Libtorch)
   target_compile_options(tutti_fake_device PRIVATE -O0)  # compiles faster
 
   # One run of pytest has several files, because importing PyTorch takes seconds.
   set(pytest ${Python_EXECUTABLE} -m pytest -q -p no:cacheprovider)
-  set(tests ${CMAKE_CURRENT_SOURCE_DIR}/tests)
-  add_test(NAME torch.backend COMMAND ${pytest} ${tests}/backend_test.py ${tests}/promises_test.py ${tests}/features_test.py ${tests}/networks_test.py)
-  add_test(NAME torch.guarantees COMMAND ${pytest} ${tests}/guarantees_test.py ${tests}/random_test.py ${tests}/training_guarantees_test.py
+  set(tests ${PROJECT_SOURCE_DIR}/tests/torch)
+  add_test(NAME torch.backend COMMAND ${pytest} ${tests}/backend_test.py ${tests}/promises_test.py ${tests}/features_test.py ${tests}/startup_test.py)
+  add_test(NAME torch.guarantees COMMAND ${pytest} ${tests}/backend_guarantees_test.py ${tests}/random_test.py ${tests}/training_guarantees_test.py
            ${tests}/device_test.py ${tests}/reconfigure_test.py)
   add_test(NAME torch.synchronize COMMAND ${pytest} ${tests}/synchronize_test.py ${tests}/frameworks_test.py)
-  add_test(NAME torch.elastic COMMAND ${pytest} ${tests}/elastic_test.py)  # it mostly waits, so it shares the processors
-  add_test(NAME torch.locks COMMAND ${pytest} ${tests}/locks_test.py)
+  add_test(NAME torch.elastic COMMAND ${pytest} ${tests}/membership_test.py)  # it mostly waits, so it shares the processors
+  add_test(NAME torch.locks COMMAND ${pytest} ${tests}/backend_locks_test.py)
   add_test(NAME torch.random.long COMMAND ${pytest} -s ${tests}/random_test.py ${tests}/features_test.py -k "random or inductor")
   set_tests_properties(torch.backend torch.guarantees torch.synchronize torch.elastic torch.locks torch.random.long
                        PROPERTIES TIMEOUT 400 LABELS torch ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;PYTHONDONTWRITEBYTECODE=1;OMP_NUM_THREADS=1")
@@ -99,7 +99,7 @@ if(TUTTI_DEVELOPER)
   add_test(NAME torch.device.long COMMAND ${pytest} ${tests}/device_test.py -k test_program)
   set_tests_properties(torch.device.long PROPERTIES TIMEOUT 1200 LABELS "torch;long" PROCESSORS 2
                        ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;PYTHONDONTWRITEBYTECODE=1;OMP_NUM_THREADS=1;TUTTI_TEST_LONG=1")
-  add_test(NAME torch.elastic.long COMMAND ${pytest} ${tests}/elastic_test.py ${tests}/training_guarantees_test.py -k elastic)
+  add_test(NAME torch.elastic.long COMMAND ${pytest} ${tests}/membership_test.py ${tests}/training_guarantees_test.py -k elastic)
   set_tests_properties(torch.elastic.long PROPERTIES TIMEOUT 900 LABELS "torch;long" PROCESSORS 2
                        ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;PYTHONDONTWRITEBYTECODE=1;OMP_NUM_THREADS=1;TUTTI_TEST_LONG=1")
   add_test(NAME torch.upstream COMMAND ${Python_EXECUTABLE} ${tests}/upstream.py)

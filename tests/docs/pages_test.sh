@@ -36,7 +36,7 @@ finish() {
 }
 trap finish EXIT
 cp -a .ci .clang-* .codespellrc .gitignore .pre-commit-config.yaml .shellcheckrc ./*.md CITATION.cff CMakeLists.txt CMakePresets.json LICENSE pyproject.toml ruff.toml \
-  bridges cmake cuda docs examples include scripts src tests tools "$work/" || exit 2
+  benchmarks bridges cmake cuda docs examples include scripts src tests tools "$work/" || exit 2
 cd "$work" || exit 2
 mkdir .bin .home
 printf '/%s\n' .bin .home .venv .log .updated >>.gitignore
@@ -139,7 +139,7 @@ test_inline() {
   # shellcheck disable=SC2016  # the quotes of Markdown, not of the shell
   while IFS= read -r command; do
     run_block "$1, '$command'" "$command"
-  done < <(sed '/^```/,/^```/d' "$source/$1" | grep -oP '`\K((scripts/run-mpi|mpirun -n) [0-9]+ )?(build/tutti|scripts/[a-z/-]+ --)[^`]+(?=`)')
+  done < <(sed '/^```/,/^```/d' "$source/$1" | grep -oP '`\K((scripts/run-mpi|mpirun -n) [0-9]+ )?(build/tutti|(scripts|benchmarks)/[a-z/-]+ --)[^`]+(?=`)')
 }
 
 # anchors PAGE: prints the names by which links can refer to its headings, as GitHub forms them.

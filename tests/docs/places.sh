@@ -55,8 +55,8 @@ prepare_cluster() {
   export PATH=$PATH:$torch/bin SBATCH_WAIT=1  # sbatch then ends with the job, and with its exit status
   launcher=("$hosts" _enter node1)
 
-  # shellcheck source=tests/slurm/slurm.sh
-  source "$source/tests/slurm/slurm.sh"
+  # shellcheck source=tests/support/slurm.sh
+  source "$source/tests/support/slurm.sh"
   chmod 755 .  # for the user munge
   clean_up=(stop_slurm "${clean_up[@]}")
   start_slurm "$work/.slurm" node{1..4} || { echo "Slurm does not start:"; tail -n 20 .slurm/log/*; exit 1; }

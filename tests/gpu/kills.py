@@ -12,7 +12,7 @@ import tempfile
 import time
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "train"))
+sys.path.append(str(Path(__file__).resolve().parents[1] / "support"))
 from jobs import SAME_COMMAND, Job, first_steps, hash_in
 
 

@@ -3,12 +3,10 @@
 import os
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "support"))
 from programs import ANY_FAILURE, BUILD, ROOT, SCRIPTS, assert_line, own_folder, run, wait_for_no_process, write_program  # noqa: F401 (a fixture)
 
 PROGRAMS = [BUILD / "tests/gpu" / name for name in ("gpu_selftest", "gpu_kernels", "gpu_collectives")]

@@ -2,7 +2,7 @@
 
 The program `guarantees` has the rows (calls.cpp), the columns (paths.cpp) and the promises (promises.cpp). This file starts its
 ranks as processes, and makes a test of each cell. To see one: pytest guarantees_test.py -k "tcp-long and alltoallv".
-bridges/torch/tests has the table for PyTorch.
+tests/torch has the table for PyTorch.
 
 Environment: GUARANTEES is the program, and GUARANTEES_OPENMPI and GUARANTEES_MPICH are the launchers. Without one, its paths
 are skipped. GUARANTEES_TLS=0 says that the build has no OpenSSL.
@@ -44,10 +44,10 @@ WITHOUT_ROW = {
     "the rows of send and receive call them": "send_async receive_async",
     "each asynchronous call uses them": "wait test",
     "Reducer::finish uses them": "Reducer::ready Reducer::pack Reducer::unpack Reducer::add_rows Reducer::rows",
-    "they start and end a job, as tests/session and tests/mpi check": "Session join",
+    "they start and end a job, as tests/unit/session and tests/unit/mpi check": "Session join",
     "they replace communicators, whose calls have rows, as tests/unit/membership checks": "open_store Store::Store Store::propose Store::find Store::host"
     + "".join(f" Membership::{name}" for name in "Membership run next someone_waits end is_complete generation change add_identity rank size abort".split()),
-    "it is a column, and tests/session checks that of Session": "abort",
+    "it is a column, and tests/unit/session checks that of Session": "abort",
 }
 
 Column = namedtuple("Column", "backend ranks launcher variables")

@@ -13,14 +13,12 @@ import random
 import re
 import shutil
 import signal
-import sys
 import time
 from pathlib import Path
 
 import pytest
 from network import RECOVERY, Hosts, Process, is_available, wait_until
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "train"))
 from jobs import RUN_MPI, TUTTI, listed_names, ranks_in
 from programs import text_of
 

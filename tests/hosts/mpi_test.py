@@ -3,13 +3,10 @@
 import os
 import re
 import signal
-import sys
-from pathlib import Path
 
 import pytest
 from network import RECOVERY, Hosts, is_available, wait_until
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "train"))
 from jobs import hash_in, ranks_in, saved_step
 from programs import BUILD, TUTTI, assert_line, text_of
 
@@ -56,13 +53,13 @@ def test_an_allreduce_sends_at_most_7_percent_more_than_it_must(hosts, places, s
     ("killed_outside_the_group", (1, 2, 3), RECOVERY, 2),
 ])
 def test_all_ranks_learn_of_a_fault(hosts, case, places, options, survivors):
-    job = hosts.start_mpirun(*options, BUILD / "tests/mpi/mpi_faults", case, places=places)
+    job = hosts.start_mpirun(*options, BUILD / "tests/unit/mpi/mpi_faults", case, places=places)
     job.status()
     assert len(re.findall(r"^rank \d+: right$", job.output, re.MULTILINE)) == survivors, job.output
 
 
 def test_a_kill_inside_mpi_finalize_does_not_hang_the_others(hosts):
-    job = hosts.start_mpirun(*RECOVERY, BUILD / "tests/mpi/mpi_faults", "killed_in_finalize", places=(1, 2, 3))
+    job = hosts.start_mpirun(*RECOVERY, BUILD / "tests/unit/mpi/mpi_faults", "killed_in_finalize", places=(1, 2, 3))
     job.status()
     for rank in 0, 2:
         assert f"rank {rank}: finalizes" in job.output

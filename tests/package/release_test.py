@@ -3,12 +3,9 @@
 import ctypes
 import re
 import shutil
-import sys
-from pathlib import Path
 
 import pytest
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "support"))
 from programs import BUILD, ROOT, TUTTI, run
 
 VERSION = ".".join(re.findall(r"#define TUTTI_VERSION_\w+ (\d+)", (ROOT / "include/tutti/version.hpp").read_text()))

@@ -12,6 +12,7 @@ from waiting import wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPTS = ROOT / "scripts"
+BENCHMARKS = ROOT / "benchmarks"
 BUILD = Path(os.environ.get("TUTTI_BUILD", ROOT / "build")).resolve()
 TUTTI = BUILD / "tutti"
 ANY_FAILURE = tuple(range(1, 256))  # exit statuses

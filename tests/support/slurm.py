@@ -18,7 +18,7 @@ def slurm_cluster(monkeypatch):
                 trap stop_slurm EXIT; start_slurm "$2" "$(hostname -s)" >&2 </dev/null && echo started && read -r"""
     with tempfile.TemporaryDirectory() as folder:
         os.chmod(folder, 0o755)  # for the user munge
-        with subprocess.Popen(["bash", "-c", script, "bash", Path(__file__).parents[1] / "slurm/slurm.sh", folder], stdin=subprocess.PIPE,
+        with subprocess.Popen(["bash", "-c", script, "bash", Path(__file__).with_name("slurm.sh"), folder], stdin=subprocess.PIPE,
                               stdout=subprocess.PIPE, text=True) as services:
             assert services.stdout.readline() == "started\n"
             monkeypatch.setenv("SLURM_CONF", f"{folder}/slurm.conf")

@@ -2,8 +2,3 @@ tutti_test(test_reducer SOURCES buckets_test.cpp codec_autotuner_test.cpp partic
           reducer_test.cpp shards_test.cpp sparse_test.cpp states_test.cpp gradient_buffer_test.cpp validation_test.cpp LAYERS reducer LIBRARIES tutti_test_support)
 tutti_mpi_test(mpi_reducer SOURCES reducer_mpi_test.cpp LAYERS reducer session RANKS 2 4)
 set_target_properties(test_reducer PROPERTIES UNITY_BUILD OFF)  # its files define helper functions with the same names
-
-# This benchmark measures how much communication is hidden. It is started by hand under mpirun: bench_overlap [layers]
-# [bytes] [ms of compute]
-add_executable(bench_overlap EXCLUDE_FROM_ALL bench_overlap.cpp)
-target_link_libraries(bench_overlap PRIVATE tutti_reducer tutti_session tutti_warnings)

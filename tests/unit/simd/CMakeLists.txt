@@ -2,10 +2,6 @@ tutti_test(test_simd
   SOURCES arrays.cpp reference.cpp instruction_sets_test.cpp reduce_test.cpp many_test.cpp long_average_test.cpp stream_test.cpp convert_test.cpp
   LAYERS simd)
 
-# This benchmark is started by hand: bench_simd [instruction set or best] [offset in bytes]
-add_executable(bench_simd EXCLUDE_FROM_ALL bench_simd.cpp)
-target_link_libraries(bench_simd PRIVATE tutti_simd tutti_warnings)
-
 # The program and the library need the instruction set of another kind of processor. The library must end the program before
 # any other code runs.
 add_library(needs_other_processor SHARED ${PROJECT_SOURCE_DIR}/src/core/simd/processor.cpp)

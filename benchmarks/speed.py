@@ -1,0 +1,110 @@
+"""Measures tutti and Gloo in turns in the same processes, and prints tables for docs/pytorch.md.
+
+Usage: torchrun --standalone --nproc-per-node RANKS benchmarks/speed.py [--turns 2|5|10|20] [--codec CODEC]
+
+Use 2 and 4 ranks. Simulated hosts with 1 Gbit/s between them need root and Open MPI:
+
+    export PYTHONPATH=$PWD/build/python GLOO_SOCKET_IFNAME=v0 MASTER_ADDR=10.78.0.1 MASTER_PORT=29500 OMP_NUM_THREADS=1
+    tests/hosts/hosts.sh up 4 1gbit
+    tests/hosts/hosts.sh run 2 1 python benchmarks/speed.py --codec auto
+    tests/hosts/hosts.sh run 4 1 python benchmarks/speed.py --codec auto
+    tests/hosts/hosts.sh down
+
+Each time is the median of the turns. A turn consists of several calls or steps, and has their median on the slowest rank.
+With a codec, there is another column for tutti with compressed gradients. The loss of LeNet depends on the last bits of sums:
+after so few steps, it may differ by a fifth between results that are equally right.
+"""
+import argparse
+import functools
+import statistics
+import time
+
+import torch
+from torch import distributed, nn
+from torch_training import Training, read_samples
+
+SIZES = {"1 KiB": 1 << 10, "64 KiB": 1 << 16, "1 MiB": 1 << 20, "16 MiB": 1 << 24}
+MODELS = {  # shapes of the weights
+    "LeNet": ((6, 1, 5, 5), (16, 6, 5, 5), (120, 400), (84, 120), (10, 84)),
+    "hidden layers of 512 and 512": ((512, 64), (512, 512), (10, 512)),
+    "one hidden layer of 64": ((64, 64), (10, 64)),
+}
+STEPS = 200
+
+
+def median_time(function, count):
+    """Returns the median time of a call in seconds, on the slowest rank."""
+    times = []
+    distributed.barrier()
+    for _ in range(count):
+        begin = time.perf_counter()
+        function()
+        times.append(time.perf_counter() - begin)
+    slowest = torch.tensor(statistics.median(times), dtype=torch.float64)
+    distributed.all_reduce(slowest, distributed.ReduceOp.MAX)
+    return slowest.item()
+
+
+def measure(functions, turns, count):
+    """Calls several functions in turns, and returns the median time of each in seconds."""
+    times = [[median_time(function, count) for function in functions] for _ in range(turns)]
+    return [statistics.median(column) for column in zip(*times)]
+
+
+def print_table(head, rows):
+    """Prints a table in Markdown on rank 0. All ranks compute the rows, and each is printed at once."""
+    for row in (head, ["---"] * len(head), *rows):
+        if distributed.get_rank() == 0:
+            print("|", " | ".join(row), "|", flush=True)
+
+
+def cells(times, unit, digits):
+    """Returns the times of Gloo and of its rivals, and how many times as fast these are."""
+    return [f"{time * unit:.{digits}f}" for time in times] + [f"{times[0] / time:.1f}" for time in times[1:]]
+
+
+def calls(groups, turns):
+    """Measures allreduce, and returns a row for each size."""
+    for name, size in SIZES.items():
+        tensor = torch.zeros(size // 4)
+        functions = [functools.partial(distributed.all_reduce, tensor, group=group) for group in groups]
+        yield [name, *cells(measure(functions, turns, max(5, min(200, (1 << 22) // size))), 1e6, 0)]
+
+
+def steps(ways, turns, losses):
+    """Measures steps of DistributedDataParallel with 64 samples on each rank, and returns a row for each model.
+
+    Adds a row with the losses after 200 steps to `losses`.
+    """
+    images, labels = read_samples()[0]
+    # Codecs pay where communication takes most of the time, as with this model on a network of 1 Gbit/s.
+    wide = {"hidden layers of 2048 and 2048": ((2048, 64), (2048, 2048), (10, 2048))} if len(ways) > 2 else {}
+    for name, shapes in (MODELS | wide).items():
+        samples = (nn.functional.interpolate(images, 28) if name == "LeNet" else images, labels)
+        trainings = [Training(way, shapes, samples, 64 * distributed.get_world_size(), process_group=group) for way, group in ways.values()]
+        times = measure([training.step for training in trainings], turns, STEPS // turns)
+        losses.append([name, *(f"{training.loss():.4f}" for training in trainings)])
+        yield [name, *cells(times, 1e3, 1)]
+
+
+def main():
+    parser = argparse.ArgumentParser(allow_abbrev=False)
+    parser.add_argument("--turns", type=int, choices=(2, 5, 10, 20), default=10)
+    parser.add_argument("--codec", default="")
+    options = parser.parse_args()
+    torch.set_num_threads(1)
+    distributed.init_process_group("gloo")
+    gloo, tutti = distributed.group.WORLD, distributed.new_group(backend="tutti")
+    print_table(["all_reduce", "Gloo (µs)", "tutti (µs)", "times as fast"], calls((gloo, tutti), options.turns))
+    ways = {"Gloo": ("ddp", gloo), "tutti": ("ddp", tutti)}
+    if options.codec:
+        ways[f"tutti, {options.codec}"] = (f"ddp:{options.codec}", tutti)
+    losses = []
+    head = ["model", *(f"{way} (ms a step)" for way in ways), *(f"{way}: times as fast" for way in list(ways)[1:])]
+    print_table(head, steps(ways, options.turns, losses))
+    print_table([f"loss after {STEPS} steps", *ways], losses)
+    distributed.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()

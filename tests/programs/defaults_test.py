@@ -1,0 +1,44 @@
+"""Trains with default options, and checks that every model, codec and synchronization method learns enough.
+
+With -s, pytest shows the accuracy of each run. Example: pytest -s tests/programs/defaults_test.py -k "lenet or topk"
+"""
+
+import functools
+from statistics import fmean
+
+import pytest
+from jobs import TUTTI, accuracy_in, listed_names
+from programs import mpirun, own_folder, run  # noqa: F401 (a fixture)
+
+pytestmark = pytest.mark.parametrize("ranks, batch, seeds",
+                                     [(4, 64, 2), (4, 32, 2), (4, 256, 2), (2, 64, 10), (1, 32, 2), (1, 64, 2), (1, 256, 2)])
+
+
+@functools.cache
+def accuracies(ranks, batch, seeds, options):
+    command = [*mpirun(ranks), TUTTI, "train", "--output-dir", "", "--eval-interval", 0, "--global-batch-size", batch, *options.split()]
+    found = [accuracy_in(run(*command, "--seed", seed, timeout=1800)) for seed in range(1, seeds + 1)]
+    print(f"{ranks} ranks, batch {batch}, {options}:", *found)
+    return found
+
+
+def assert_within_3_points_of_bsp(ranks, batch, seeds, options):
+    assert min(accuracies(ranks, batch, seeds, f"--epochs 10 {options}")) >= fmean(accuracies(ranks, batch, 2, "--epochs 10")) - 3
+
+
+def test_digits(ranks, batch, seeds):
+    assert min(accuracies(ranks, batch, seeds, "--data digits")) >= 96
+
+
+def test_lenet(ranks, batch, seeds):
+    assert min(accuracies(ranks, batch, seeds, "--data fashion-mnist --model lenet --epochs 2")) >= 85
+
+
+@pytest.mark.parametrize("codec", listed_names("--list-codecs"))
+def test_codecs(ranks, batch, seeds, codec):
+    assert_within_3_points_of_bsp(ranks, batch, seeds, f"--codec {codec}")
+
+
+@pytest.mark.parametrize("method", listed_names("--list-sync"))
+def test_methods(ranks, batch, seeds, method):
+    assert_within_3_points_of_bsp(ranks, batch, seeds, f"--sync {method}")

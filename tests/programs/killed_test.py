@@ -1,0 +1,38 @@
+"""Kills a random rank of a benchmark. The job must end soon, and leave no process and no file of tutti."""
+
+import contextlib
+import os
+import random
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from jobs import TUTTI, ranks_in
+from programs import NO_GRACE_PERIOD, Background, mpirun, own_folder, wait_for_no_process  # noqa: F401 (a fixture)
+from waiting import wait_until
+
+
+@pytest.mark.parametrize("seed", [*range(6), pytest.param(None, id="no kill")])
+def test_a_job_leaves_nothing_behind(folder, seed):
+    def files():
+        return {path for place in (Path("/dev/shm"), folder) for path in place.rglob("*tutti*")}
+
+    before = files()
+    # Open MPI itself may leave files, so they go into the folder of the test.
+    variables = {"TMPDIR": str(folder), "OMPI_MCA_btl_vader_backing_directory": str(folder), **NO_GRACE_PERIOD}
+    job = Background(*mpirun(4), TUTTI, "bench", "-b", 4, "-e", "256K", "-f", 4, "-n", 40, "--buffer", "symmetric", env=variables)
+    if seed is None:
+        job.finish(0)
+    else:
+        chance = random.Random(seed)
+        wait_until(lambda: ranks_in(folder), "no rank starts")
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            job.wait(chance.uniform(0, 0.5))  # any moment will do
+        if ranks := list(ranks_in(folder).values()):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(chance.choice(ranks), signal.SIGKILL)
+        job.wait(20)
+    wait_for_no_process()
+    assert not files() - before

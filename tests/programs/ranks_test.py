@@ -1,0 +1,82 @@
+"""Tests jobs without mpirun: `tutti train --ranks`, and the variables of torchrun."""
+
+import os
+import re
+import signal
+import socket
+import subprocess
+from pathlib import Path
+
+from jobs import ranks_in
+from programs import TUTTI, Background, assert_line, own_folder, processes_in, run  # noqa: F401 (a fixture)
+from waiting import wait_until
+
+TRAIN = [TUTTI, "train"]
+
+
+def start_slow_job(ranks, **options):
+    job = Background(*TRAIN, "--ranks", ranks, "--model", 16, "--steps", 100000, "--stragglers", "20ms", "--log-steps",
+                     "--output-dir", "run", **options)
+    job.wait_for("run/steps.jsonl")
+    return job
+
+
+def test_the_variables_of_torchrun_give_the_same_model():
+    output = run(*TRAIN, "--ranks", 3, "--steps", 40, "--output-dir", "run")
+    assert "bit-identical on 3 ranks" in output
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        variables = {"WORLD_SIZE": "3", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(server.getsockname()[1])}
+    command = [*TRAIN, "--steps", 40, "--output-dir", "other"]
+    # Rank 0 starts last, and serves the store, since no launcher does.
+    others = [Background(*command, env=variables | {"RANK": rank}, log=f"log{rank}") for rank in "21"]
+    assert re.search("hash [0-9a-f]+", output)[0] in run(*command, env=variables | {"RANK": "0"})
+    for rank in others:
+        rank.finish(0)
+
+
+def test_a_wrong_argument_is_reported_once():
+    output = run(*TRAIN, "--ranks", 3, "--data", "missing.csv", "--output-dir", "none", status=2)
+    assert sum("missing.csv" in line for line in output.splitlines()) == 1
+
+
+def test_two_launchers():
+    output = run(*TRAIN, "--ranks", 3, env={"OMPI_COMM_WORLD_SIZE": "2", "OMPI_COMM_WORLD_RANK": "0"}, status=2)
+    assert "--ranks 3: Open MPI has already started 2 processes" in output
+
+
+def test_the_ranks_leave_the_standard_input_alone():
+    Path("input").write_text("1\n2\n4\n")
+    with open("input") as file:
+        subprocess.run([*TRAIN, "--ranks", "2", "--steps", "1", "--output-dir", ""], stdin=file, check=True, timeout=60)
+        assert file.read() == "1\n2\n4\n"
+
+
+def test_a_signal_to_the_first_process_stops_all():
+    job = start_slow_job(2)
+    job.terminate()
+    job.finish(75)
+    assert Path("run/checkpoint.tutti").stat().st_size > 0
+
+
+def test_the_ranks_stop_if_the_first_process_is_killed(folder):
+    job = start_slow_job(2)
+    job.kill()
+    job.wait()
+    wait_until(lambda: not processes_in(folder), "the ranks end", 10)
+    assert Path("run/checkpoint.tutti").stat().st_size > 0
+
+
+def test_a_killed_rank_is_named_and_the_others_save_the_model(folder):
+    job = start_slow_job(3)
+    last = ranks_in(folder)[2]
+    os.kill(last, signal.SIGKILL)
+    assert_line(rf"rank 2 \(pid {last}\) was ended by a signal", job.finish(137))
+    assert list(Path("run").glob("*.tutti"))
+
+
+def test_a_frozen_rank_does_not_outlive_the_failed_job(folder):
+    job = start_slow_job(2, env={"TUTTI_TIMEOUT": "3"})
+    frozen = ranks_in(folder)[1]
+    os.kill(frozen, signal.SIGSTOP)
+    assert f"pid {frozen}" in job.finish(1)
+    assert not processes_in(folder)

@@ -1,0 +1,101 @@
+"""The report on real jobs with a hidden cause, on a large trace, and in Chromium (`scripts/setup --browser`)."""
+import base64
+import html
+import json
+import os
+import re
+import shutil
+import subprocess
+from pathlib import Path
+from statistics import median
+
+import pytest
+from simulated import write_trace
+
+import network
+
+PROGRAM = os.environ["TESTED_PROGRAM"]
+TEXT = Path(__file__).resolve().parents[2] / "README.md"
+TRAIN = [PROGRAM, "train", "--model", "transformer:64x6", "--data", f"text:{TEXT}", "--global-batch-size", "64", "--lr", "0.01"]
+
+
+def report(folder, *words):
+    """Returns the lines that the command prints."""
+    return subprocess.check_output([PROGRAM, "report", *words], cwd=folder, text=True, timeout=300).splitlines()
+
+
+@pytest.fixture
+def step(tmp_path):
+    """The seconds that four ranks compute for a step on this machine, and the bytes of their gradient."""
+    subprocess.run([*TRAIN, "--ranks", "4", "--steps", "5", "--log-steps", "--output-dir", tmp_path / "trial"], check=True, timeout=120)
+    steps = [json.loads(line) for line in (tmp_path / "trial/steps.jsonl").read_text().splitlines()]
+    return median(step["step_ms"] for step in steps) / 1e3, steps[0]["gradient_bytes"]
+
+
+@pytest.mark.skipif(not network.is_available(), reason="hosts need root, and a kernel that permits namespaces")
+@pytest.mark.parametrize("cause, expected", [("rank", "Rank 2 on h3 is slow"), ("link", "The link of h2 is slow"),
+                                             ("buckets", "Buckets are too large"), ("none", "Nothing stands out")])
+def test_the_first_finding_names_the_hidden_cause(cause, expected, step, tmp_path):
+    seconds, gradient_bytes = step
+    # An allreduce on four hosts sends 1.5 times its bytes. At this rate, the backward pass is long enough to hide that.
+    rate = 8 * 1.5 * gradient_bytes / (0.4 * seconds)
+    bucket = "64M" if cause == "buckets" else "128K"
+    options = ["--steps", "20", "--bucket-size", bucket, "--first-bucket-size", bucket,
+               "--stragglers", f"{250 * seconds:.0f}ms" + (":persistent=2x8" if cause == "rank" else "")]
+    with network.Hosts(4) as hosts:
+        for host in hosts.numbers:
+            limit = f"root tbf rate {rate / 10 if (cause, host) == ('link', 2) else rate:.0f}bit burst 32kb latency 2s"
+            hosts.run(host, f"tc qdisc add dev net0 {limit}")
+            hosts.run("switch", f"tc qdisc add dev port0-{host} {limit}")
+        files = ["--output-dir", tmp_path / "run", "--trace", tmp_path / "trace.json"]
+        for rank in hosts.start_ranks(*TRAIN, *options, *files):
+            assert rank.status(240) == 0, rank.output
+    lines = report(tmp_path, "trace.json")
+    assert expected in lines[0], lines
+
+
+def test_a_trace_of_200_megabytes_needs_less_memory_than_twice_its_size(tmp_path):
+    trace = write_trace(tmp_path / "trace.json", steps=4200, slow={3: 2})
+    assert trace.stat().st_size > 200e6
+    with subprocess.Popen([PROGRAM, "report", trace], cwd=tmp_path, stdout=subprocess.PIPE, text=True) as process:
+        assert "Rank 3 on node3 is slow" in process.stdout.read()
+        assert 1024 * os.wait4(process.pid, 0)[2].ru_maxrss < 2 * trace.stat().st_size
+
+
+def test_figures_as_png(tmp_path):
+    report(tmp_path, write_trace(tmp_path / "trace.json"), "--figures", "figures", "--format", "png")
+    files = sorted((tmp_path / "figures").iterdir())
+    assert [file.name for file in files] == ["01-parts-of-a-step.png", "02-a-typical-step.png", "03-throughput-of-the-links.png"]
+    assert all(file.read_bytes().startswith(b"\x89PNG") for file in files)
+
+
+# The report allows no scripts, so another page measures it in a frame, which also can be narrower than Chromium's window.
+MEASURING_PAGE = """<iframe src="report.html" style="width: %dpx; height: 800px; border: 0" onload="
+  const page = this.contentDocument, images = [...page.images];
+  document.body.textContent = JSON.stringify({
+    overflow: page.documentElement.scrollWidth - page.documentElement.clientWidth,
+    heading: page.querySelector('h3').textContent,
+    loaded: images.map(image => image.naturalWidth > 0),
+    columns: new Set(images.map(image => image.x)).size,
+    narrowest: Math.min(...images.map(image => image.width))})"></iframe>"""
+
+
+@pytest.mark.skipif(not shutil.which("chromium"), reason="scripts/setup --browser installs Chromium")
+@pytest.mark.parametrize("width, columns", [(1300, 2), (360, 1)])
+def test_chromium_shows_the_page(width, columns, tmp_path):
+    host = "<b>" + "long-name" * 8
+    subprocess.run([PROGRAM, "train", "--ranks", "2", "--epochs", "2", "--output-dir", tmp_path / "run"], check=True, timeout=120)
+    report(tmp_path, "run", write_trace(tmp_path / "trace.json", slow={3: 1000}, host=host))
+    page = (tmp_path / "report.html").read_text()
+    pictures = re.findall('src="data:image/svg\\+xml;base64,([^"]+)"', page)
+    for text in (page, *(base64.b64decode(picture).decode() for picture in pictures)):
+        assert not re.search(r'(src|href)="(?!data:|#)|url\((?!#)|@import', text)
+
+    (tmp_path / "measure.html").write_text(MEASURING_PAGE % width)
+    dom = subprocess.run(["chromium", "--headless", "--no-sandbox", "--disable-gpu", "--allow-file-access-from-files",
+                          f"--user-data-dir={tmp_path}/profile", "--dump-dom", (tmp_path / "measure.html").as_uri()],
+                         stdout=subprocess.PIPE, text=True, check=True, timeout=120).stdout
+    seen = json.loads(html.unescape(re.search("<body>(.*)</body>", dom, re.DOTALL)[1]))
+    assert f"Rank 3 on {host}3 is slow" in seen["heading"]
+    assert seen["loaded"] == [True] * 6
+    assert seen["overflow"] == 0 and seen["columns"] == columns and seen["narrowest"] >= 300

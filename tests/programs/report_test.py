@@ -1,0 +1,383 @@
+"""`tutti report`: its findings on traces with known times, its plots, its errors, and real output of the program."""
+import base64
+import itertools
+import json
+import os
+import random
+import re
+import subprocess
+import sys
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+from programs import ROOT
+from simulated import allreduce, message_spans, step_spans, write_spans, write_trace
+
+from tutti_report.command import main
+from tutti_report.inputs import analyze
+from tutti_report.page import findings_html
+
+PROGRAM = os.environ["TESTED_PROGRAM"]
+SCALING = ("kind,ranks,size,repeat,hosts,bytes,time_us,p1_us,p99_us,mpi_us,ratio,busbw_GBps,batch,step_ms,samples_per_s,"
+           "communication_percent\n")
+BENCH = "bytes,count,type,op,median_us,p1_us,p99_us,algbw_GBps,busbw_GBps,wrong,in_place_us,mpi_us,mpi_ratio,limit_us\n"
+SUMMARY = '{"event":"summary","ranks":4}\n'
+COMPARE = "options;ranks;link;pace;method;seed;step;samples;seconds;sent_bytes;step_ms;exposed_ms;accuracy;peak_MB;chosen\n"
+
+
+@pytest.fixture(autouse=True)
+def in_a_new_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def written(name, text):
+    Path(name).parent.mkdir(exist_ok=True)
+    Path(name).write_text(text)
+    return Path(name)
+
+
+def titles(*paths):
+    return [finding.title for finding in analyze(paths).findings]
+
+
+def curves(report, title):
+    chart = next(chart for section in report.sections for chart in section.charts if chart.title == title)
+    return {curve.label: curve for curve in chart.curves}
+
+
+def epoch(number, **fields):
+    return json.dumps({"event": "epoch", "epoch": number, "step": 10 * number, "train_loss": 1 / number, "test_loss": 1, "seconds": 2,
+                       "sent_bytes": 3e6, "communication_fraction": 0.1, **fields}) + "\n"
+
+
+def tutti(*words):
+    return subprocess.run([PROGRAM, *words], stdout=subprocess.PIPE, text=True, check=True, timeout=120).stdout
+
+
+# Without a cause, a step computes for 100 ms, 60 of them in the backward pass, and its 8 buckets need 5 ms each.
+@pytest.mark.parametrize("cause, title, cost", [
+    (dict(slow={3: 2}), "Rank 3 on node3 is slow: it was last in 100 % of the steps", 100 / 205),
+    (dict(slow={1: 2, 2: 2}), "Ranks 1 and 2 on node1 and node2 are slow", 100 / 205),
+    (dict(slow={1: 2, 2: 2.1}), "Ranks 1 and 2 on node1 and node2 are slow", 110 / 215),
+    (dict(slow={0: 2}, ranks=2), "Rank 0 on node0 is slow", 100 / 205),
+    (dict(slow={3: 2}, has_steps=False, buckets=1, transfer=2), "Rank 3 on node3 is slow", 100 / 202),
+    (dict(slow_links={(1, 2): 10}), "The link from node1 to node2 is slow", 0.7),
+    (dict(slow_links={(1, 2): 10, (2, 1): 10}), "The link between node1 and node2 is slow", 0.7),
+    (dict(slow_links={pair: 10 for other in (0, 1, 3) for pair in ((2, other), (other, 2))}), "The link of node2 is slow", 0.7),
+    (dict(buckets=1), "Buckets are too large", 40 / 140),
+    (dict(transfer=400), "78 % of a step waits for the network", 0.78),
+    (dict(buckets=1, transfer=400), "80 % of a step waits for the network", 340 / 500),
+    (dict(transfer=400, encoding=0.9), "Encoding and decoding take", 0.78),
+    (dict(jitter=6), "The slowest rank varies", 0.35),
+])
+def test_the_first_finding_names_the_cause(cause, title, cost):
+    first = analyze([write_trace("trace.json", **cause)]).findings[0]
+    assert first.title.startswith(title) and first.cost == pytest.approx(cost, abs=0.06)
+
+
+@pytest.mark.parametrize("harmless", [{}, dict(jitter=0.3), dict(ranks=1), dict(slow={3: 1.08}), dict(buckets=1, transfer=5),
+                                      dict(slow_links={(1, 2): 5}, transfer=4), dict(has_steps=False, buckets=1, transfer=5)])
+def test_what_costs_little_is_no_finding(harmless):
+    assert titles(write_trace("trace.json", **harmless)) == []
+
+
+def test_two_causes_are_ranked_by_their_cost():
+    assert [title[:7] for title in titles(write_trace("a.json", buckets=1, slow={3: 2}))] == ["Rank 3 ", "Buckets"]
+    assert [title[:7] for title in titles(write_trace("b.json", buckets=1, slow={3: 1.25}))] == ["Buckets", "Rank 3 "]
+
+
+def test_a_trace_may_be_cut_anywhere_and_a_failure_comes_first():
+    text = write_trace("trace.json", slow={3: 2}).read_text()
+    for length in random.Random(1).sample(range(len(text) // 2, len(text)), 5):
+        assert titles(written("cut.json", text[:length]))[0].startswith("Rank 3 on node3 is slow")
+    failed = text.replace('"sequence": 40,', '"sequence": 40, "error": "rank 2 has left",', 1)
+    assert [title[:26] for title in titles(written("failed.json", failed))] == ["The collective allreduce h", "Rank 3 on node3 is slow: i"]
+
+
+def test_a_run_adds_up_its_epochs_and_forgets_those_that_were_repeated():
+    written("run/metrics.jsonl", epoch(1) + epoch(2, seconds=50) + epoch(3) + epoch(2) + epoch(3) + SUMMARY + '{"event":"ep')
+    report = analyze([Path("run")])
+    for name, xs in (("steps", [10, 20, 30]), ("seconds", [2, 4, 6]), ("bytes", [3, 6, 9])):
+        assert curves(report, f"Loss against {name}")["training"].points == list(zip(xs, [1, 1 / 2, 1 / 3]))
+    assert report.findings == []
+
+
+def test_findings_of_a_run_and_its_trace():
+    times = {"seconds": 2.05, "communication_fraction": 105 / 205}
+    run = written("run/metrics.jsonl", epoch(1, **times) + epoch(2, **times) + SUMMARY)
+    assert titles(run) == ["Rank 0 waits for communication or for other ranks in 51 % of a step"]
+    assert titles(run)[0] in titles(run, write_trace("other.json", slow={3: 2.02}))
+    assert titles(run, write_trace("trace.json", slow={3: 2})) == ["Rank 3 on node3 is slow: it was last in 100 % of the steps"]
+    assert "Nothing stands out" not in findings_html(analyze([run, Path("trace.json")]))
+    assert "Nothing stands out in good.json" in findings_html(analyze([Path("trace.json"), write_trace("good.json")]))
+    assert titles(written("nan/metrics.jsonl", epoch(1, train_loss=None))) == ["The model does not learn"]
+
+
+def test_a_delay_counts_once_for_all_buckets_of_ddp():
+    # Rank 1 begins each step of 150 ms with a delay of 25 ms. Both ranks need 20 ms for each bucket, and rank 0 queues its own.
+    spans = []
+    for sequence in range(120):
+        step, bucket = divmod(sequence, 6)
+        late = 150 * step + 50 + 20 * bucket
+        spans += [allreduce(0, late - (19.7 if bucket else 25), late + 0.1, sequence), allreduce(1, late, late + 0.1, sequence)]
+    [finding] = analyze([write_spans("ddp.json", [0, 1], spans)]).findings
+    assert finding.title.startswith("Rank 1 on node is slow") and finding.cost == pytest.approx(25 / 150, abs=0.01)
+
+
+@pytest.mark.parametrize("log", [
+    epoch(1, seconds=0.4, step_seconds=0.2),
+    epoch(1, step_seconds=0.2) + epoch(2, seconds=0.4, step_seconds=0.2),
+    # With local SGD, the median step has no exchange.
+    "".join(epoch(number, seconds=seconds, step_seconds=0.001, samples_per_second=320) for number, seconds in ((1, 2), (2, 0.4), (3, 2))),
+])
+def test_an_epoch_that_was_resumed_covers_only_its_last_steps(log):
+    [table] = analyze([written("run/metrics.jsonl", log)]).sections[0].tables
+    assert table.rows[0][table.header.index("ms per step")] == "200"
+
+
+def test_a_run_without_a_summary_has_not_finished():
+    unfinished = ["The run has not finished: it has failed, or is still running"]
+    assert titles(written("crashed/metrics.jsonl", epoch(1))) == unfinished
+    assert titles(written("resumed/metrics.jsonl", epoch(1) + SUMMARY + epoch(2))) == unfinished
+    written("diverged/steps.jsonl", '{"step":1,"loss":inf}\n{"step":2,"loss":-nan}\n')
+    for path in (written("diverged/metrics.jsonl", ""), Path("diverged")):
+        report = analyze([path, written("good/metrics.jsonl", epoch(1) + SUMMARY)])
+        assert [(finding.source, finding.title) for finding in report.findings] == [("diverged", *unfinished)]
+        assert [row[0] for row in report.sections[0].tables[0].rows] == ["good"]
+
+
+def test_a_rank_whose_events_end_early_is_named():
+    spans = [allreduce(pid, 10 * call, 10 * call + 1, call) for pid, calls in enumerate((20, 12)) for call in range(calls)]
+    [finding] = analyze([write_spans("trace.json", [0, 1], spans)]).findings
+    assert finding.title == "The events of rank 1 on node end before those of the other ranks" and "8 more" in finding.evidence
+
+
+@pytest.mark.parametrize("calls, expected", [(42, "The job has not finished"), (12, "The events of rank 1")])
+def test_no_rank_is_blamed_for_the_events_that_every_killed_process_loses(calls, expected):
+    spans = [allreduce(pid, 10 * call, 10 * call + 1, call) for pid, count in enumerate((50, calls)) for call in range(count)]
+    [title] = titles(write_spans("trace.json", [0, 1], spans, [(pid, "tutti_group_created", {"group": 0}) for pid in (0, 1)]))
+    assert title.startswith(expected)
+
+
+@pytest.mark.parametrize("group", [0, 1], ids=["shared group", "own group"])
+def test_a_collective_of_the_program_does_not_hide_a_slow_rank(group):
+    # Ranks compute for 10 and 40 ms, and then average their loss. An early bucket is in flight meanwhile.
+    spans = []
+    for step, (pid, work) in itertools.product(range(20), enumerate((10, 40))):
+        begin = 42 * step
+        spans += [*step_spans(pid, begin, begin + 41, begin + 42, step),
+                  allreduce(pid, begin + work / 2, begin + 41.5, 2 * step, tensor="gradients"),
+                  allreduce(pid, begin + work, begin + 40.5, 2 * step + 1, tensor="loss", group=group)]
+    [finding] = analyze([write_spans("trace.json", [0, 1], spans)]).findings
+    assert finding.title == "Rank 1 on node is slow: it was last in 100 % of the steps" and finding.cost == pytest.approx(30 / 42)
+    assert "In your own program, pass the method to `tutti_torch.synchronize()`" in finding.advice
+
+
+@pytest.mark.parametrize("batches, expected", [(40, ["Rank 1 on node ran out of data while other ranks trained"]), (95, []), (100, [])])
+def test_a_rank_without_data_does_not_wait_for_the_network(batches, expected):
+    spans = []
+    for pid, count in enumerate((100, batches)):
+        spans += [span for step in range(count) for span in step_spans(pid, 10 * step, 10 * step + 9.9, 10 * step + 10, step)]
+        spans += step_spans(pid, 10 * count, 10 * count, 1000, count, has_data=False)
+    report = analyze([write_spans("trace.json", [0, 1], spans)])
+    assert [finding.title for finding in report.findings] == expected and "99 steps of 10 ms" in report.sections[0].notes[0]
+
+
+@pytest.mark.parametrize("second_group, starts, expected", [(1, (0, 600), "59 steps of 20 ms"), (0, (0, 600), "59 steps of 20 ms"),
+                                                            (1, (0, 10), "29 steps of 20 ms")], ids=["after", "same group", "in turns"])
+def test_the_steps_of_two_synchronizers_are_not_added_up(second_group, starts, expected):
+    spans = [span for pid in (0, 1) for group, first in zip((0, second_group), starts) for step in range(30)
+             for span in step_spans(pid, first + 20 * step, first + 20 * step + 19, first + 20 * step + 20, step, group=group)]
+    assert expected in analyze([write_spans("trace.json", [0, 1], spans)]).sections[0].notes[0]
+
+
+def test_a_program_that_only_sends_is_not_judged_by_its_start():
+    spans = [allreduce(pid, 0, 1, 0) for pid in (0, 1)]
+    spans += [span for number in range(40) for span in message_spans(0, 1, 50 * number, 50 * number + 50, 4, number)]
+    report = analyze([write_spans("trace.json", [0, 1], spans)])
+    assert not report.findings and "1 collective in 2 s" in report.sections[0].notes[0] and "point-to-point" in report.sections[0].notes[1]
+
+
+UNFINISHED = "The job has not finished: it was killed or aborted, has crashed, or is still running"
+
+
+@pytest.mark.parametrize("destroyed, statuses, expected", [
+    ([], {}, [UNFINISHED]),
+    ([1], {}, [UNFINISHED]),
+    ([0, 1], {}, []),  # workers of multiprocessing end by os._exit()
+    ([], {0: 0, 1: 75}, []),
+    ([], {0: 0}, []),  # rank 1 has outlived the collector
+    ([], {1: 1}, ["Rank 1 on node exited with status 1"]),
+    ([0, 1], {0: 3, 1: 3}, ["Rank 0 on node and rank 1 on node exited with status 3"]),
+])
+def test_how_a_job_ends_whose_collectives_have_all_completed(destroyed, statuses, expected):
+    spans = [allreduce(pid, 10 * call, 10 * call + 1, call) for pid in (0, 1) for call in range(20)]
+    metadata = [(pid, f"tutti_group_{what}", {"group": group})
+                for what, groups in (("created", [0, 1]), ("destroyed", destroyed)) for group in groups for pid in (0, 1)]
+    metadata += [(pid, "tutti_exit", {"status": status}) for pid, status in statuses.items()]
+    assert titles(write_spans("trace.json", [0, 1], spans, metadata)) == expected
+
+
+@pytest.mark.parametrize("statuses, expected", [({0: 0}, []), ({0: 0, 1: 1}, []), ({1: 75}, [UNFINISHED])])
+def test_only_the_last_generation_tells_how_an_elastic_run_has_ended(statuses, expected):
+    spans = [allreduce(0, 0, 1, 0), allreduce(1, 0, 1, 0), allreduce(0, 100, 101, 0, group=1, ranks=1)]
+    metadata = [(pid, "tutti_group_created", {"group": group}) for pid, group in ((0, 0), (1, 0), (0, 1))]
+    metadata += [(pid, "tutti_exit", {"status": status}) for pid, status in statuses.items()]
+    assert titles(write_spans("trace.json", [0, 1], spans, metadata)) == expected
+
+
+def test_the_exit_of_a_rank_outside_of_a_split_group_counts():
+    spans = [allreduce(0, 0, 1, 0), allreduce(1, 0, 1, 0), allreduce(1, 100, 101, 0, group=1, ranks=1)]
+    metadata = [(pid, "tutti_group_created", {"group": 0}) for pid in (0, 1)] + [(0, "tutti_exit", {"status": 3})]
+    assert titles(write_spans("trace.json", [0, 1], spans, metadata)) == ["Rank 0 on node exited with status 3"]
+
+
+@pytest.mark.parametrize("job, advised, not_advised", [
+    (dict(control_calls=20), "--codec int8", "latency"),
+    (dict(buckets=256, steps=2, ranks=2), "at most 32 KiB, so latency", "quarter"),
+    (dict(encoding=0.01), "--sync local", "--codec topk"),
+    (dict(method="local"), "--codec int8", "--sync local"),
+])
+def test_the_advice_on_the_network_fits_the_job(job, advised, not_advised):
+    [finding] = analyze([write_trace("trace.json", **{"transfer": 400, "steps": 4, **job})]).findings
+    assert advised in finding.advice and not_advised not in finding.advice
+
+
+@pytest.mark.parametrize("size, count, ms, plotted, is_slow", [(5 << 10, 200, 1.4, 2, False), (10 << 10, 200, 4, 3, False),
+                                                               (64 << 10, 5, 60, 2, False), (64 << 10, 20, 60, 3, True)])
+def test_a_link_is_judged_by_enough_long_messages(size, count, ms, plotted, is_slow):
+    spans = [allreduce(pid, 0, 1200, 0, ranks=3) for pid in range(3)]
+    for sender, (length, messages, time) in enumerate([(size, count, ms), (64 << 10, 20, 6), (64 << 10, 20, 6)]):
+        for number in range(messages):
+            spans += message_spans(sender, (sender + 1) % 3, number * time, (number + 1) * time, length, number)
+    report = analyze([write_spans("trace.json", range(3), spans)])
+    assert len(report.sections[0].charts[-1].values) == plotted
+    assert any("link from rank 0 to rank 1 is slow" in finding.title for finding in report.findings) == is_slow
+
+
+def test_messages_that_queue_at_their_sender_make_no_link_slow():
+    spans = [allreduce(pid, 0, 800, 0, ranks=8) for pid in range(8)]
+    for sender, place, number in itertools.product(range(8), range(1, 8), range(10)):
+        spans += message_spans(sender, (sender + place) % 8, 80 * number, 80 * number + 10 * place, 64 << 10, number)
+    assert titles(write_spans("trace.json", range(8), spans)) == ["Collectives take 100 % of the time"]
+
+
+def test_an_asynchronous_job_has_steps_of_the_job_and_a_slow_rank():
+    # The job makes a step every 20 ms. Ranks 0 and 1 compute two gradients in each, and rank 2 one in every second.
+    spans = [span for pid, ms in enumerate((10, 10, 40)) for start in range(0, 4000, ms)
+             for span in step_spans(pid, start, start + 0.99 * ms, start + ms, start // 20)]
+    report = analyze([write_spans("trace.json", range(3), spans)])
+    assert "199 steps of 20 ms" in report.sections[0].notes[0]
+    [finding] = report.findings
+    assert finding.title == "Rank 2 on node is slow: a gradient takes 39.6 ms, against 9.9 ms elsewhere"
+    assert finding.cost == pytest.approx(0.75 / 3, abs=0.01)
+
+
+def test_an_elastic_job_that_has_recovered_has_not_failed():
+    def generation(group, pids, start):
+        return [allreduce(pid, start + 10 * call, start + 10 * call + 1, call, group=group) for pid in pids for call in range(10)]
+
+    # Process 1 is killed and loses its last events. Process 2 takes its rank.
+    before = [*generation(0, [0, 1], 0)[:-3], allreduce(0, 100, 101, 10, error="rank 1 has exited")]
+    assert titles(write_spans("failed.json", [0, 1], before)) == ["The collective allreduce has failed on rank 0 on node"]
+    report = analyze([write_spans("trace.json", [0, 1, 1], before + generation(1, [0, 2], 110))])
+    [section] = report.sections
+    assert report.findings == [] and section.notes[0].startswith("Up to 2 ranks") and "rank 1 has exited" in section.notes[1]
+    assert section.charts[0].rows == ["rank 0 on node", "rank 1 on node", "rank 1 (process 2) on node"]
+
+
+def test_findings_of_a_benchmark():
+    healthy = BENCH + "1024,,,,10,9,11,,0.1,0,,12,,\n2048,,,,10,9,11,,0.2,N/A,,,,\n"
+    assert titles(written("good.csv", healthy + "4096,,,,100,10,900,,0.04,0,,,,\n")) == []  # its fastest calls show that this is noise
+    assert titles(written("bad.csv", healthy + "4096,,,,100,90,110,,0.04,7,,50,,\n")) == [
+        "Results are wrong at 4 KiB", "The bus bandwidth drops at 4 KiB", "MPI is faster than tutti at 4 KiB"]
+
+
+def test_each_data_type_of_a_benchmark_has_its_curve():
+    report = analyze([written("b.csv", BENCH + "1024,,f32,sum,10,9,11,,0.1,0,,,,\n2048,,bf16,sum,99,98,99,,0.02,0,,,,\n")])
+    assert list(curves(report, "Time against size")) == ["b.csv f32, tutti", "b.csv bf16, tutti"] and report.findings == []
+
+
+def test_scaling_is_continued_by_its_model():
+    def rows(*cases):
+        return SCALING + "".join(f"command-strong,{ranks},64,1,,,,,,,,,64,{ms},{64e3 / ms},\n" for ranks, ms in cases)
+
+    measured = written("s.csv", "# a comment\n" + rows((1, 80), (2, 40), (2, 50), (2, 500), (8, 20)))
+    model = written("s.model.csv", rows((8, 16), (1000, 8)))
+    report = analyze([measured, model])
+    assert [finding.title for finding in report.findings] == ["Strong scaling of the command falls to an efficiency of 50 % on 8 ranks"]
+    efficiency = curves(report, "Strong scaling of the command: efficiency")
+    assert efficiency["work 64"].points == [(1, 100), (2, 80), (8, 50)]
+    assert efficiency["work 64, model"].points == [(8, 62.5), (1000, 1)] and efficiency["work 64, model"].style == "model"
+    assert titles(written("good.csv", rows((1, 80), (8, 11)))) == []
+
+
+@pytest.mark.parametrize("options", ["-n 3 --collective allgather", "all_gather_perf -n 5", "-n 5 ./build/all_gather_perf_mpi"])
+def test_scaling_names_the_collective_that_was_measured(options):
+    rows = SCALING + "bench-strong,2,64,1,,64,1,1,1,,,4,,,,\nbench-strong,4,64,1,,64,4,4,4,,,1,,,,\n"
+    assert titles(written("s.csv", f"# bench: {options}\n" + rows)) == [
+        "Strong scaling of allgather falls to an efficiency of 25 % on 4 ranks"]
+
+
+def test_a_comparison_recommends_the_fastest_method_that_keeps_the_accuracy():
+    rows = [f";2;none;none;{method};1;{steps};640;{steps * ms / 1e3};1000;{ms};1;{accuracy};;\n" for method, steps, ms, accuracy in
+            (("none", 10, 10, 0.95), ("--codec int8", 10, 5, 0.948), ("--codec topk", 10, 2, 0.9), ("--global-batch-size 16", 40, 4, 0.96))]
+    assert titles(written("c.csv", COMPARE + "".join(rows) + ";2;none;none;--lr 9;1;;;;;;;diverged;;\n")) == [
+        "The method `--lr 9` has diverged with 1 of 1 seed", "Training with `--codec int8` takes 50 % less time than with `none`"]
+
+
+@pytest.mark.parametrize("text, message", [
+    (None, "cannot read 'input': No such file"),
+    ("\n", "'input' is empty"),
+    ("\0\1binary", "expected the folder of a run, a trace"),
+    ("[]", "has no steps and no collectives"),
+    ('[\n{"ph":"X","ts":1}\n]', "input:2: the field 'dur' is missing"),
+    ('[\n{"ph":\n{"ph":"M"}\n]', "input:2: expected one JSON object in each line"),
+    ('[\n7,\n]', "input:2: unexpected value"),
+    (epoch(1, seconds="long"), "input:1: unexpected value: seconds is 'long'"),
+    ('{"collective": "allreduce", "rows": [', "input: unexpected value"),
+    (BENCH, "has no rows"),
+    (BENCH + "4,,,,nan,1,1,,1,0,,,,\n", "input:2: unexpected value: median_us is 'nan'"),
+    (SCALING + "train-weak,2\n", "input:2: 2 columns where 16 are expected"),
+])
+def test_bad_input_is_named(text, message, capsys):
+    if text is not None:
+        written("input", text)
+    assert main(["input"]) == 2 and message in capsys.readouterr().err
+    assert not Path("report.html").exists()
+
+
+def test_names_are_escaped():
+    name = '<script>"&$\\bad{$\x01'
+    assert main([str(write_trace("_<img src=x>.json", slow={1: 2}, ranks=2, steps=2, host=name))]) == 0
+    page = Path("report.html").read_text()
+    assert "<script" not in page and "<img src=x" not in page and "&lt;script&gt;" in page
+    pictures = [ElementTree.fromstring(base64.b64decode(data)) for data in re.findall('base64,([^"]+)', page)]
+    assert len(pictures) == 3 and "$\\bad{$" in "".join(pictures[0].itertext())
+
+
+def test_the_error_without_matplotlib_says_what_to_install():
+    result = subprocess.run([sys.executable, "-BS", "-m", "tutti_report", "run"], env={"PYTHONPATH": ROOT / "tools/report"},
+                            capture_output=True, text=True)
+    assert result.returncode == 1 and "pip install matplotlib" in result.stderr
+
+
+def test_the_program_reports_on_its_own_output():
+    train = ["train", "--ranks", "2", "--epochs", "2", "--global-batch-size", "256", "--emulate-link", "10gbit"]
+    tutti(*train, "--output-dir", "plain")
+    tutti(*train, "--output-dir", "logged", "--log-steps", "--stragglers", "1ms:persistent=1x50", "--trace", "trace.json")
+    steps = [json.loads(line) for line in Path("logged/steps.jsonl").read_text().splitlines()]
+    report = analyze([Path("plain"), Path("logged")])
+    sent, seconds = curves(report, "Loss against bytes"), curves(report, "Loss against seconds")
+    assert sent["plain, training"].points[-1][0] == pytest.approx(sum(step["sent_bytes"] for step in steps) / 1e6, rel=0.01)
+    assert sent["logged, training"].points[-1][0] == pytest.approx(sum(step["sent_bytes"] for step in steps) / 1e6)
+    assert seconds["logged, training"].points[-1][0] == pytest.approx(sum(step["step_ms"] for step in steps) / 1e3, rel=0.001)
+
+    for name in ("json", "csv"):
+        written(name, tutti("bench", "--ranks", "2", "-b", "4K", "-e", "8K", "-n", "2", "--format", name))
+        assert [x for x, _ in curves(analyze([Path(name)]), "Bus bandwidth against size")["tutti"].points] == [4096, 8192]
+
+    output = tutti("report", "logged", "trace.json", "--output", "page.html", "--figures", "figures")
+    assert re.search(r"trace.json: Rank 1 on \S+ is slow", output), output
+    assert len(list(Path("figures").glob("*.svg"))) == Path("page.html").read_text().count("<img ") == 8

@@ -1,5 +1,0 @@
-tutti_pytest(report report_test.py)
-tutti_pytest(report.long long_test.py)
-set_tests_properties(report report.long PROPERTIES ENVIRONMENT "TESTED_PROGRAM=$<TARGET_FILE:tutti_program>;TUTTI_TUNING_FILE=off")
-set_tests_properties(report PROPERTIES TIMEOUT 180)
-set_tests_properties(report.long PROPERTIES TIMEOUT 1200 LABELS long RUN_SERIAL TRUE)

@@ -1,0 +1,248 @@
+"""synchronize() under the Trainer of Hugging Face, Accelerate and Lightning."""
+import os
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from membership_test import Processes
+from ranks import PATIENCE, PROCESSES, run_ranks, wait_until
+from synchronize_test import require_equal_replicas, values
+from torch import distributed
+
+import tutti_torch
+
+transformers = pytest.importorskip("transformers")
+tokenizers = pytest.importorskip("tokenizers")
+accelerate = pytest.importorskip("accelerate")
+lightning = pytest.importorskip("lightning.pytorch")
+Trainer, GPT2 = transformers.Trainer, transformers.GPT2LMHeadModel  # imported before the ranks are forked
+
+ROWS = torch.randint(20, (256, 8), generator=torch.Generator().manual_seed(0))
+METHOD = "local:period=6:fragments=2:delay=2"
+
+
+def set_variables(rank):
+    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2", MASTER_ADDR="127.0.0.1",
+                      MASTER_PORT="1", OMP_NUM_THREADS="1")
+
+
+def collectives():
+    return distributed.group.WORLD._get_backend(torch.device("cpu"))._get_sequence_number_for_group()
+
+
+def gpt():
+    torch.manual_seed(0)
+    return GPT2(transformers.GPT2Config(vocab_size=20, n_positions=8, n_embd=8, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0,
+                                        resid_pdrop=0, embd_pdrop=0, attn_pdrop=0))
+
+
+def fit_trainer(folder, method=METHOD, resume=None, evaluates_at=None, **arguments):
+    """Returns the model, and the number of collectives of the program before each step's end."""
+    counts, samples = [], [{"input_ids": row, "labels": row} for row in ROWS]
+
+    class Watch(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **__):
+            counts.append(collectives())
+            control.should_evaluate |= state.global_step == evaluates_at
+
+        def on_evaluate(self, *_, model=None, **__):
+            require_equal_replicas(model)
+
+    settings = {"max_steps": 14, "per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "learning_rate": 0.01,
+                "save_strategy": "no", "logging_strategy": "no", **arguments}
+    trainer = Trainer(gpt(), transformers.TrainingArguments(folder, use_cpu=True, disable_tqdm=True, report_to=[], **settings),
+                      train_dataset=samples, eval_dataset=samples[:4], callbacks=[tutti_torch.trainer_callback(method, "int4"), Watch()])
+    trainer.train(resume)
+    require_equal_replicas(trainer.model)
+    return trainer.model, counts
+
+
+def test_trainer(tmp_path):
+    def body(rank):
+        set_variables(rank)
+        plain, counts = fit_trainer(tmp_path)
+        assert counts[-1] == counts[0] and not torch.equal(values(plain), values(gpt()))
+        saved, _ = fit_trainer(tmp_path, save_strategy="steps", save_steps=4, eval_strategy="steps", eval_steps=5, evaluates_at=2)
+        assert torch.equal(values(saved), values(plain))
+        assert torch.equal(values(GPT2.from_pretrained(tmp_path / "checkpoint-14")), values(plain))
+        resumed, _ = fit_trainer(tmp_path, resume=str(tmp_path / "checkpoint-4"))
+        assert torch.equal(values(resumed), values(plain))
+        with pytest.warns(UserWarning, match="common model"):
+            fit_trainer(tmp_path, "bsp", resume=str(tmp_path / "checkpoint-12"))
+
+        best, _ = fit_trainer(tmp_path / "best", save_strategy="steps", save_steps=7, eval_strategy="steps", eval_steps=7,
+                              load_best_model_at_end=True, learning_rate=1.0)
+        checkpoints = [values(GPT2.from_pretrained(tmp_path / f"best/checkpoint-{step}")) for step in (7, 14)]
+        assert any(torch.equal(values(best), checkpoint) for checkpoint in checkpoints)
+        fit_trainer(tmp_path, "local:warmup=3", max_steps=6)
+        with pytest.raises(ValueError, match="same steps"):
+            fit_trainer(tmp_path, "async")
+    run_ranks(2, body)
+
+
+def test_accelerate():
+    def body(rank):
+        set_variables(rank)
+        accelerator, counts = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=2), []
+        model = gpt()
+        model, optimizer, loader = accelerator.prepare(model, torch.optim.AdamW(model.parameters()), torch.utils.data.DataLoader(ROWS, 4))
+        sync = tutti_torch.synchronize(model, optimizer, METHOD, "int4")
+        for batch in loader:
+            with accelerator.accumulate(model):
+                accelerator.backward(model(batch, labels=batch).loss)
+                if accelerator.sync_gradients:
+                    accelerator.clip_grad_norm_(model.parameters(), 1.0)
+                optimizer.step()
+                optimizer.zero_grad()
+            counts.append(collectives())
+        assert sync.step == 16 and counts[-1] == counts[0]
+        sync.finish()
+        require_equal_replicas(model)
+    run_ranks(2, body)
+
+
+class Module(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layers = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 1))
+
+    def training_step(self, batch, _):
+        return self.layers(batch.float()).square().mean()
+
+    def validation_step(self, *_):
+        require_equal_replicas(self)
+
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.parameters(), 0.01)
+
+
+class ManualModule(Module):
+    def __init__(self):
+        super().__init__()
+        self.automatic_optimization = False
+
+    def training_step(self, batch, number):
+        optimizer = self.optimizers()
+        optimizer.zero_grad()
+        self.manual_backward(super().training_step(batch, number))
+        self.clip_gradients(optimizer, 0.1, "norm")
+        optimizer.step()
+
+
+def test_lightning_with_manual_optimization():
+    def fit(module, method, **arguments):
+        lightning.Trainer(accelerator="cpu", devices=2, strategy=lightning.strategies.DDPStrategy(process_group_backend="tutti"), max_epochs=1,
+                          logger=False, enable_progress_bar=False, enable_model_summary=False, enable_checkpointing=False,
+                          callbacks=[tutti_torch.lightning_callback(method)], **arguments).fit(module, torch.utils.data.DataLoader(ROWS[:80], 4))
+        return values(module)
+
+    def body(rank):
+        set_variables(rank)
+        for method in (METHOD, "bsp"):
+            assert torch.equal(fit(ManualModule(), method), fit(Module(), method, gradient_clip_val=0.1))
+    run_ranks(2, body)
+
+
+def test_lightning(tmp_path):
+    def fit(method, *callbacks, validates=False, resume=None):
+        module, loader = Module(), torch.utils.data.DataLoader(ROWS[:80], 4)
+        trainer = lightning.Trainer(accelerator="cpu", devices=2, strategy=lightning.strategies.DDPStrategy(process_group_backend="tutti"),
+                                    max_epochs=3, accumulate_grad_batches=2, gradient_clip_val=1.0, logger=False, enable_progress_bar=False,
+                                    callbacks=[tutti_torch.lightning_callback(method, "int4"), *callbacks], enable_model_summary=False,
+                                    enable_checkpointing=bool(callbacks), num_sanity_val_steps=0, limit_val_batches=int(validates))
+        trainer.fit(module, loader, loader, ckpt_path=resume)
+        require_equal_replicas(module)
+        return values(module)
+
+    def body(rank):
+        set_variables(rank)
+        for method in (METHOD, "bsp"):
+            plain = fit(method)
+            checkpoints = lightning.callbacks.ModelCheckpoint(tmp_path / method, "{epoch}", save_top_k=-1)
+            assert torch.equal(fit(method, checkpoints, validates=True), plain)
+            assert torch.equal(fit(method, resume=tmp_path / method / "epoch=0.ckpt"), plain)
+            assert torch.equal(fit(method, lightning.callbacks.ModelCheckpoint(tmp_path / method / "weights", "{epoch}", save_top_k=-1,
+                                                                               save_weights_only=True)), plain)
+            whole, weights = (torch.load(tmp_path / method / name, weights_only=False)["state_dict"]
+                              for name in ("epoch=0.ckpt", "weights/epoch=0.ckpt"))
+            torch.testing.assert_close(weights, whole, rtol=0, atol=0)
+    run_ranks(2, body)
+
+
+def test_the_example_continues_on_hosts_with_separate_folders(tmp_path):
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel({str(number): number for number in range(20)}, "0"))
+    words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+    transformers.PreTrainedTokenizerFast(tokenizer_object=words).save_pretrained(tmp_path / "model")  # like GPT-2's, it cannot pad
+    gpt().save_pretrained(tmp_path / "model")
+    (tmp_path / "text").write_text(" ".join(map(str, ROWS.flatten().tolist())))
+
+    def finetune(steps):
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            port = server.getsockname()[1]
+        command = [sys.executable, Path(__file__).resolve().parents[2] / "examples/pytorch/finetune.py", "../text", "--model=../model", "--length=8",
+                   f"--steps={steps}"]
+        variables = {"WORLD_SIZE": "2", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
+        ranks = [subprocess.Popen(command, cwd=host, env={**os.environ, **variables, "RANK": str(rank)}) for rank, host in enumerate(hosts)]
+        try:
+            assert [rank.wait(200) for rank in ranks] == [0, 0]
+        finally:
+            for rank in ranks:
+                rank.kill()
+        first, second = (values(GPT2.from_pretrained(host / "finetuned")) for host in hosts)
+        assert torch.equal(first, second)
+        return first
+
+    hosts = [tmp_path / "host0", tmp_path / "host1"]
+    for host in hosts:
+        host.mkdir()
+    assert not torch.equal(finetune(20), finetune(24))
+
+
+def test_trainer_refuses_to_load_the_best_model_of_an_elastic_run(tmp_path):
+    def body(_):
+        rows = [{"input_ids": row, "labels": row} for row in ROWS]
+        settings = transformers.TrainingArguments(tmp_path, load_best_model_at_end=True, eval_strategy="steps", use_cpu=True, report_to=[])
+        callback = tutti_torch.trainer_callback("bsp", membership=tutti_torch.Membership(tmp_path / "store"))
+        with pytest.raises(ValueError, match="load_best_model_at_end cannot be used with a membership"):
+            Trainer(gpt(), settings, train_dataset=rows, eval_dataset=rows, callbacks=[callback]).train()
+    run_ranks(1, body)
+
+
+def test_trainer_follows_an_elastic_run_through_a_death_and_an_arrival(tmp_path):
+    is_alone = PROCESSES.Event()
+
+    def train(seed):
+        members, rates = tutti_torch.Membership(tmp_path / "store", expected_ranks=2), {}
+
+        class Disturb(transformers.TrainerCallback):
+            def on_step_begin(self, args, state, control, optimizer=None, **_):
+                rates[state.global_step] = optimizer.param_groups[0]["lr"]
+                if state.global_step == 3 and members.generation == 1 and members.rank == 0:
+                    os.kill(os.getpid(), signal.SIGKILL)
+                if state.global_step == 6 and not is_alone.is_set():
+                    is_alone.set()
+                    wait_until(members._engine.someone_waits)
+
+        callback = tutti_torch.trainer_callback("bsp", membership=members)
+        settings = transformers.TrainingArguments(tmp_path / str(seed), max_steps=14, learning_rate=0.014, seed=seed, save_steps=10,
+                                                  use_cpu=True, disable_tqdm=True, report_to=[], logging_strategy="no")
+        trainer = Trainer(gpt(), settings, train_dataset=[{"input_ids": row, "labels": row} for row in ROWS], callbacks=[callback, Disturb()])
+        trainer.train()
+        assert trainer.state.global_step == callback.sync.step == 14 and min(rates) == (0 if seed < 2 else 8)
+        assert rates == pytest.approx({step: 0.001 * (14 - step) for step in rates})
+        return values(trainer.model).tolist()
+
+    processes = Processes()
+    try:
+        for seed in range(3):
+            assert seed < 2 or is_alone.wait(3 * PATIENCE)
+            processes.start(lambda seed=seed: train(seed))
+        survivor, newcomer = processes.results()
+    finally:
+        processes.kill()
+    assert survivor == newcomer

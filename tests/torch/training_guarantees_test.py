@@ -1,0 +1,208 @@
+"""The rows of the table of guarantees for the calls that tutti_torch adds to PyTorch. Unlike those of backend_guarantees_test.py, they have state.
+
+A row is a generator. It prepares its call and yields, makes the call and yields, and then checks the result.
+"""
+import functools
+import os
+import signal
+import threading
+
+import pytest
+import torch
+import torch.distributed.fsdp
+from backend_guarantees_test import LAST, PATHS, SIZE
+from ranks import PATIENCE, PROCESSES, in_forked_child, run_ranks, set_timeout, tensor_device
+from torch import distributed, nn
+from torch.distributed import DistBackendError
+from torch.nn.parallel import DistributedDataParallel
+
+import tutti_torch
+
+torch.optim.SGD([torch.zeros(1)])  # the first optimizer imports much, which each rank would repeat
+LOSSLESS = "topk:density=1"
+
+
+def create(width):
+    model = nn.Linear(width, 6, bias=False)
+    nn.init.zeros_(model.weight)
+    return model.to(tensor_device())
+
+
+def inputs_of(rank, width):
+    """They are also each row of that rank's gradient. Their sums round, so the result depends on the order of additions."""
+    return torch.randn(width, generator=torch.Generator().manual_seed(rank))
+
+
+def loss_of(model, width):
+    return model(inputs_of(distributed.get_rank(), width).to(tensor_device())).sum()
+
+
+def backward(model, width):
+    loss_of(model, width).backward()
+
+
+def require_mean(tensor, width):
+    expected = functools.reduce(torch.add, [inputs_of(rank, width) for rank in range(SIZE)]) / SIZE
+    assert torch.equal(tensor.cpu(), expected.expand_as(tensor))
+
+
+def synchronize(group, width, method, codec=None, call=None):
+    model = create(width)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1)
+    sync = tutti_torch.synchronize(model, optimizer, method, codec, group=group)
+    backward(model, width)
+    if call:
+        optimizer.step()  # a local one
+    yield
+    call(sync) if call else optimizer.step()
+    yield
+    sync.finish()
+    require_mean(-model.weight.detach(), width)
+
+
+def use_common_model(sync):
+    with sync.common_model():
+        pass
+
+
+def compress(group, width, shards):
+    model = create(width)
+    if shards:
+        torch.distributed.fsdp.fully_shard(model, mesh=distributed.DeviceMesh.from_group(group, tensor_device().type), reshard_after_forward=False)
+    else:
+        model = DistributedDataParallel(model, process_group=group, init_sync=False)
+    tutti_torch.compress(model, LOSSLESS)
+    loss = loss_of(model, width)
+    yield
+    loss.backward()
+    yield
+    gradient = next(model.parameters()).grad
+    require_mean(gradient.to_local() if shards else gradient, width)
+
+
+def symmetric_zeros(group, width):
+    yield
+    tensor = tutti_torch.symmetric_zeros((5000, width), group=group)
+    yield
+    distributed.all_reduce(tensor.add_(inputs_of(distributed.get_rank(), width)), distributed.ReduceOp.AVG, group)
+    require_mean(tensor, width)
+
+
+ROWS = {
+    "step that averages gradients": functools.partial(synchronize, method="bsp"),
+    "step that averages replicas": functools.partial(synchronize, method="local:period=1"),
+    "step that sends compressed changes": functools.partial(synchronize, method="local:period=1", codec=LOSSLESS),
+    "common_model": functools.partial(synchronize, method="local:period=9", call=use_common_model),
+    "state_dict": functools.partial(synchronize, method="local:period=9", call=tutti_torch.Synchronizer.state_dict),
+    "finish": functools.partial(synchronize, method="local:period=9", call=tutti_torch.Synchronizer.finish),
+    "backward with compress() and DDP": functools.partial(compress, shards=False),
+    "backward with compress() and FSDP2": functools.partial(compress, shards=True),
+    "symmetric_zeros": symmetric_zeros,
+}
+if torch.__version__ < "2.9":
+    del ROWS["backward with compress() and FSDP2"]
+
+
+def prepare_all():
+    """Returns the group and the prepared generator of each row. Each has a group of its own, since a failure ends that."""
+    prepared = []
+    for row in ROWS.values():
+        group = distributed.new_group()
+        next(call := row(group, 8))
+        prepared.append((group, call))
+    return prepared
+
+
+def right_bits_also_after_a_fork(rank, _):
+    def child(call):
+        with pytest.raises(RuntimeError, match="fork"):
+            next(call)
+
+    for _, call in prepare_all():
+        if rank == 0:
+            in_forked_child(functools.partial(child, call))
+        list(call)
+
+
+def other_sizes_reported(rank, barrier):
+    for row in ROWS.values():
+        with pytest.raises(DistBackendError, match=f"rank {LAST}"):
+            list(row(distributed.new_group(), 9 if rank == LAST else 8))
+        barrier.wait(PATIENCE)
+
+
+def dead_rank_named(rank, barrier):
+    prepared = prepare_all()
+    barrier.wait(PATIENCE)
+    if rank == LAST:
+        os.kill(os.getpid(), signal.SIGKILL)
+    for _, call in prepared:
+        with pytest.raises(RuntimeError, match=f"rank {LAST}"):
+            next(call)
+
+
+def fail_without_last_rank(rank, barrier, begin, text):
+    for group, call in prepare_all():
+        barrier.wait(PATIENCE)
+        if rank != LAST:
+            begin(group)
+            with pytest.raises(RuntimeError, match=text):
+                next(call)
+        barrier.wait(PATIENCE)
+
+
+def time_limit_kept(rank, barrier):
+    fail_without_last_rank(rank, barrier, lambda group: set_timeout(group, 0.1), "timeout")
+
+
+def abort_ends_the_call(rank, barrier):
+    fail_without_last_rank(rank, barrier, lambda group: rank or threading.Timer(0.005, group.abort).start(), "abort")
+
+
+@pytest.mark.parametrize("path", PATHS)
+@pytest.mark.parametrize("promise", [right_bits_also_after_a_fork, other_sizes_reported, dead_rank_named, time_limit_kept, abort_ends_the_call])
+def test_column(promise, path):
+    barrier = PROCESSES.Barrier(SIZE)
+    run_ranks(SIZE, lambda rank: promise(rank, barrier), PATHS[path], killed=[LAST] * (promise is dead_rank_named), limit=3 * PATIENCE)
+
+
+# With a membership, a failure is no error: the other ranks complete the call.
+ELASTIC_ROWS = {"step that averages gradients": ("bsp", None), "step that averages replicas": ("local:period=1", None),
+                "step that sends compressed changes": ("local:period=1", LOSSLESS), "finish": ("local:period=9", None)}
+
+
+@pytest.mark.parametrize("path", PATHS)
+@pytest.mark.parametrize("fault", ["none", "death", "hang"] if os.environ.get("TUTTI_TEST_LONG") else ["none", "death"])
+def test_elastic_column(fault, path, tmp_path):
+    barrier = PROCESSES.Barrier(SIZE)
+    has_gone_on = PROCESSES.Event()
+
+    def body(rank):
+        prepared = []
+        for number, (method, codec) in enumerate(ELASTIC_ROWS.values()):
+            model = create(8)
+            optimizer = torch.optim.SGD(model.parameters(), lr=1)
+            limits = {"timeout": 1, "host_timeout": 4} if fault == "hang" else {}
+            members = tutti_torch.Membership(tmp_path / str(number), expected_ranks=SIZE, **limits)
+            sync = tutti_torch.synchronize(model, optimizer, method, codec, membership=members)
+            barrier.wait(PATIENCE)
+            assert sync.step == 0
+            prepared.append((model, optimizer, members, sync))
+        barrier.wait(PATIENCE)
+        if rank == LAST and fault != "none":
+            assert fault == "death" or has_gone_on.wait(2 * PATIENCE)
+            os.kill(os.getpid(), signal.SIGKILL)
+        for model, optimizer, members, sync in prepared:
+            while sync.step < 1:
+                optimizer.zero_grad()
+                model(inputs_of(members.rank if fault == "none" else 0, 8).to(tensor_device())).sum().backward()
+                optimizer.step()
+            sync.finish()
+            if fault == "none":
+                require_mean(-model.weight.detach(), 8)
+            else:
+                assert members.size == SIZE - 1 and torch.equal(-model.weight.cpu(), inputs_of(0, 8).expand(6, 8))
+            members.close()
+        has_gone_on.set()
+
+    run_ranks(SIZE, body, PATHS[path], killed=[LAST] * (fault != "none"), limit=3 * PATIENCE)
