@@ -1,0 +1,140 @@
+#include <memory>
+#include <optional>
+#include <utility>
+#include <vector>
+
+#include "base/error.hpp"
+#include "synchronizer/lockstep.hpp"
+
+namespace tutti::synchronizer {
+namespace {
+
+/// Passes gradients to a Reducer last tensor first, in whatever order backward completes them. Its buffer
+/// then keeps the order of the tensors, and every slice keeps its owner, so each rank can save its residuals
+/// alone.
+class ReverseOrder {
+ public:
+  explicit ReverseOrder(std::size_t parameters) : is_ready_(parameters), unsent_(parameters) {}
+
+  /// Whether no gradient of a backward pass is ready yet. With shards, a step has several passes.
+  bool is_between_passes() const { return ready_count_ == 0; }
+
+  bool is_ready(std::size_t parameter) const { return is_ready_[parameter]; }
+
+  void ready(std::size_t parameter, Reducer& reducer) {
+    is_ready_[parameter] = true;
+    ++ready_count_;
+    while (unsent_ > 0 && is_ready_[unsent_ - 1]) reducer.ready(--unsent_);
+    if (unsent_ == 0) *this = ReverseOrder(is_ready_.size());
+  }
+
+ private:
+  std::vector<bool> is_ready_;
+  std::size_t unsent_;  ///< parameters that the Reducer has not been given
+  std::size_t ready_count_ = 0;
+};
+
+/// Adds up the gradients of all ranks in the steps that have an exchange.
+///
+/// If ranks cannot run out of data, these steps need no announcement, since the Payload has the Control.
+class GradientStepper final : public LockstepStepper {
+ public:
+  GradientStepper(Run& run, methods::LockstepPolicy& policy)
+      : LockstepStepper(run, policy),
+        reducer_(make_gradient_reducer(run, run.world)),
+        order_(run.parameters.entries().size()) {}
+
+  std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
+    if (!open_step(until, has_data)) return {};
+    if (has_data) return gradient_request(policy_.vote || has_exchange_);
+    if (!has_exchange_) {
+      after_update(until);
+      return {};
+    }
+    Payload(run_, payload()).clear();
+    return reduce();
+  }
+
+  void ready(std::size_t parameter) override {
+    if (!policy_.vote && has_exchange_) send(parameter);
+  }
+
+  bool is_sending() const override { return passes_ > 0; }
+
+  std::optional<Request> after_gradient(std::uint64_t until, bool /*is_computed*/) override {
+    vote();
+    return has_exchange_ ? reduce() : local_update(run_.step + 1 == until);
+  }
+
+  void after_update(std::uint64_t until) override {
+    const bool is_last = run_.step + 1 == until;
+    if (!has_exchange_) {
+      mark_replicas_different();
+      // At `until`, ranks must agree on stop requests, and no gradient has carried them.
+      if (is_last && !is_announced_) announce();
+    }
+    run_.batch = ++run_.step;
+    if (std::exchange(payload_asks_to_stop_, false)) run_.stopped = true;
+    close_step(is_last);
+  }
+
+  std::span<float> payload() override { return reducer_->buffer(); }
+
+  Reducer* gradient_reducer() override { return reducer_.get(); }
+
+ private:
+  float weight() const override { return has_data_ ? run_.batch_fraction() : 0; }
+
+  void send(std::size_t parameter) {
+    base::require(!order_.is_ready(parameter),
+                  "the gradient of '{}' is ready for the second time in this step",
+                  run_.parameters.entries()[parameter].tensor.name);
+    if (order_.is_between_passes()) {
+      const bool is_on_device = run_.options.reducer.stream.has_value();
+      // The host cannot write the Control into a payload on a GPU, so it is announced instead.
+      if (!is_announced_ && (may_run_out_ || is_on_device)) announce();
+      if (!is_on_device) Payload(run_, payload()).seal(own_control());
+      reducer_->ready(run_.parameters.entries().size());  // the extra parameter with totals and Control
+      ++passes_;
+    }
+    order_.ready(parameter, *reducer_);
+  }
+
+  Request reduce() {
+    // Calling ready() is optional, so send whatever is still missing.
+    for (std::size_t i = run_.parameters.entries().size(); i-- > 0;) {
+      const bool is_complete = passes_ > 0 && order_.is_between_passes();
+      if (!is_complete && !order_.is_ready(i)) send(i);
+    }
+    passes_ = 0;
+    if (run_.options.reducer.stream) {
+      // finish() does not wait for the GPU. If a rank died now, the program would apply wrong sums to its
+      // model.
+      reducer_->start_all();
+      run_.world.wait_all();
+    }
+    reducer_->finish();
+    const Payload sum(run_, payload());
+    const Control all = is_announced_ ? latest_announcement() : sum.control();
+    const bool some_lack_data = is_announced_ && all.has_data < static_cast<float>(run_.world.size());
+    if (some_lack_data) sum.scale_for_fraction(all.weight);
+    payload_asks_to_stop_ = !is_announced_ && all.stop > 0;
+    run_.count_exchange({}, {});
+    return {.shares_gradient = true, .step = run_.step, .update = ++run_.updates};
+  }
+
+  std::unique_ptr<Reducer> reducer_;
+  ReverseOrder order_;
+
+  // The current step.
+  std::size_t passes_ = 0;  ///< backward passes that have begun to send gradients
+  bool payload_asks_to_stop_ = false;
+};
+
+}  // namespace
+
+std::unique_ptr<Stepper> make_gradient_stepper(Run& run, methods::LockstepPolicy& policy) {
+  return std::make_unique<GradientStepper>(run, policy);
+}
+
+}  // namespace tutti::synchronizer
