@@ -5,6 +5,7 @@ import fcntl
 import itertools
 import json
 import os
+import shlex
 import shutil
 import signal
 import subprocess
@@ -14,7 +15,7 @@ import pytest
 
 import network
 from elastic_test import Run
-from jobs import Job, hash_in, saved_step, train, wait_for
+from jobs import TUTTI, Job, hash_in, saved_step, train, wait_for
 
 needs_hosts = pytest.mark.skipif(not network.is_available(), reason="needs root, ip and nft")
 long = pytest.mark.skipif(not os.environ.get("TUTTI_TEST_LONG"), reason="a long test")
@@ -129,11 +130,57 @@ def test_the_file_is_valid_after_a_crash_and_has_the_failure(tmp_path, victims):
     assert len(trace.metadata("tutti_group_created", "group")) == 2 and not [pid for pid, _ in ends if pid - 1 in victims]
 
 
-def test_one_trace_has_all_generations_of_an_elastic_run(tmp_path):
+@pytest.mark.parametrize("asker", [0, 1])
+@pytest.mark.parametrize("start", ["tcp", "mpi", "elastic"])
+def test_no_peer_chooses_the_file(tmp_path, start, asker):
+    """The process that has asked for a trace dies. By then its path names a file of the user, as it may on another host."""
+    if start == "mpi" and not (shutil.which("mpirun.openmpi") and (TUTTI.parent / "libtutti-mpi-openmpi.so").exists()):
+        pytest.skip("needs Open MPI")
+    path = tmp_path / "notes.txt"
+    command = train("--steps", 10**6, "--stragglers", "5ms", *(["--elastic", "--output-dir", "run"] if start == "elastic" else ["--output-dir", ""]))
+    commands = [["sh", "-c", f'echo $$ >pid{rank}; exec "$@"', "sh", *command, *(["--trace", str(path)] if rank == asker else [])] for rank in (0, 1)]
+    with Job(tmp_path / "log") as job:
+        if start == "mpi":
+            job.start(["mpirun.openmpi", "--allow-run-as-root", "--oversubscribe", *network.RECOVERY, "-n", "1", *commands[0], ":", "-n", "1", *commands[1]], tmp_path)
+        elif start == "tcp":
+            job.start_ranks(["sh", "-c", f'[ $RANK = 0 ] && exec {shlex.join(commands[0])} || exec {shlex.join(commands[1])}'], [tmp_path] * 2)
+        else:
+            job.start(commands[0], tmp_path).wait_for("1 rank begins")
+            job.start(commands[1], tmp_path)
+        try:
+            wait_for(lambda: len(pids_in(path)) == 2, "step in the trace")
+            path.rename(tmp_path / "trace.json")
+            path.write_text("my thesis")
+        finally:
+            os.kill(int((tmp_path / f"pid{asker}").read_text()), signal.SIGKILL)
+        if start == "elastic":
+            job.wait_for("1 rank continues")
+            job.send(signal.SIGTERM, 1 - asker)
+        job.wait()
+        assert path.read_text() == "my thesis" and "this one stops tracing" in job.log
+
+
+def test_a_process_that_loses_the_writer_uses_its_own_file_and_a_newcomer_can_trace_again(tmp_path):
     with Run(tmp_path, "--shards", 16) as elastic:
-        elastic.add("--trace", "trace.json")
+        for ranks, options in enumerate([["--trace", "first.json"], [], ["--trace", "third.json"]], 1):
+            with elastic.change_to(ranks):
+                elastic.add(*options)
+            wait_for(lambda ranks=ranks: len(pids_in(tmp_path / "first.json")) == ranks, "step in the trace")
+        assert not (tmp_path / "third.json").exists()
+        elastic.end(0, signal.SIGKILL)
+        wait_for(lambda: pids_in(tmp_path / "third.json"), "step in the file of the third process")
+        elastic.end(2, signal.SIGKILL)
+        with elastic.change_to(2):
+            elastic.add("--trace", "fourth.json")
+        wait_for(lambda: pids_in(tmp_path / "fourth.json"), "step in the file of the newcomer")
+        elastic.stop()
+
+
+def test_one_trace_has_all_generations_of_an_elastic_run(tmp_path):
+    with Run(tmp_path, "--shards", 16, "--trace", "trace.json") as elastic:
+        elastic.add()
         wait_for(lambda: pids_in(tmp_path / "trace.json"), "step in the trace")
-        elastic.grow_to(2)  # without the option
+        elastic.grow_to(2)
         elastic.end(0, signal.SIGTERM)
         elastic.grow_to(2)
         elastic.train_an_epoch()
@@ -207,13 +254,14 @@ def test_no_message_between_hosts_arrives_before_it_was_sent(places):
 
 @long
 @needs_hosts
-def test_a_rank_that_cannot_reach_the_collector_says_so_and_writes_by_itself():
+@pytest.mark.parametrize("own", ["own.json", "off"])
+def test_a_rank_that_cannot_reach_the_collector_says_so_and_writes_only_a_file_of_its_own(own):
     with network.Hosts(2) as hosts:
         hosts.filter_input(1, "tcp dport 29602-29610 drop")  # the ports that are left for the trace
-        path, ranks = trace_on_hosts(hosts, (1, 2), TUTTI_PORTS="29601-29610", TUTTI_TIMEOUT=4)
+        path, ranks = trace_on_hosts(hosts, (1, 2), TUTTI_PORTS="29601-29610", TUTTI_TIMEOUT=4, TUTTI_TRACE=own)
         assert "cannot connect to the process that writes the trace" in ranks[1].output
-        trace = Trace(path)
-    assert all(trace.steps(pid) == list(range(30)) for pid in (1, 2))
+        assert Trace(path).steps(1) == list(range(30))
+        assert [Trace(file).steps(2) for file in (hosts.folder / "disk2").iterdir()] == ([list(range(30))] if own == "own.json" else [])
 
 
 @long

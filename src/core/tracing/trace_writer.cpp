@@ -80,9 +80,10 @@ void send_answer(Stream& stream, const Answer& answer) {
 
 }  // namespace
 
-TraceWriter::TraceWriter(TraceIdentity identity, base::TraceProcess process, Rank rank, Seconds offset,
-                         base::Log log)
-    : identity_(std::move(identity)),
+TraceWriter::TraceWriter(std::string own_path, double start_date, base::TraceProcess process, Rank rank,
+                         Seconds offset, base::Log log)
+    : own_path_(std::move(own_path)),
+      start_date_(start_date),
       log_(std::move(log)),
       credentials_(net::Credentials::create(base::NetworkOptions::from_environment(false))),
       trace_(process, rank, offset) {}
@@ -98,6 +99,7 @@ void TraceWriter::use_collector(std::vector<net::Address> addresses, const std::
   for (; poller.now() < deadline; poller.wait()) {
     if (upstream_) {
       receive_answer(poller);
+      if (!upstream_) return;  // it has hung up
     } else if (std::unique_ptr<Stream> stream = dial.advance(poller)) {
       upstream_.emplace(Upstream{std::move(stream), ClockOffset(their_offset)});
     }
@@ -110,10 +112,10 @@ void TraceWriter::use_collector(std::vector<net::Address> addresses, const std::
   }
   if (upstream_) return;
   log_(base::Level::warning,
-       "cannot connect to the process that writes the trace: {}; this one appends to '{}' by itself, and its "
-       "times are "
-       "only as exact as the date of its host. TUTTI_PORTS and TUTTI_INTERFACE choose ports and network",
-       dial.problem().empty() ? "no answer" : dial.problem(), identity_.path);
+       "cannot connect to the process that writes the trace: {}; {}. TUTTI_PORTS and TUTTI_INTERFACE choose "
+       "ports and network",
+       dial.problem().empty() ? "no answer" : dial.problem(), describe_fallback());
+  if (own_path_.empty()) stop();
 }
 
 void TraceWriter::start() {
@@ -170,6 +172,11 @@ void TraceWriter::run() {
     try {
       serve(poller);
       if (upstream_) receive_answer(poller);
+      if (!upstream_ && own_path_.empty()) {
+        is_orphaned_ = true;
+        unanswered_senders_.clear();
+        senders_.clear();
+      }
       const bool is_due =
           requested > begun_flushes || poller.now() >= next_write || !unanswered_senders_.empty();
       if (is_free() && is_due) {
@@ -234,10 +241,11 @@ void TraceWriter::receive_answer(Poller& poller) {
     if (has_sent_more || !upstream.awaits_answer) upstream.moved_at = now;
     const bool is_silent = now - upstream.moved_at >= longest_silence || is_out_of_time_;
     if (upstream.stream->end() == Stream::End::none && !is_silent) return;
-    if (is_silent)
-      log_(base::Level::warning,
-           "the process that writes the trace does not answer; this one appends to '{}' by itself",
-           identity_.path);
+    if (is_silent) {
+      log_(base::Level::warning, "the process that writes the trace does not answer; {}",
+           describe_fallback());
+      if (own_path_.empty()) stop();
+    }
     TraceBatch unanswered = std::move(upstream.unanswered);
     upstream_.reset();
     poller.wake_at(now);
@@ -282,9 +290,10 @@ void TraceWriter::pass_on(TraceBatch batch) {
 void TraceWriter::write(TraceBatch batch) {
   if (batch.empty() || is_stopped_) return;
   if (!file_) {
-    file_ = std::make_unique<TraceFile>(identity_.path, identity_.start);
-    log_(base::Level::info, "no other process collects the trace, so this one appends to '{}'",
-         identity_.path);
+    log_(own_path_.empty() ? base::Level::warning : base::Level::info,
+         "no other process collects the trace; {}", describe_fallback());
+    if (own_path_.empty()) return stop();
+    file_ = std::make_unique<TraceFile>(own_path_, start_date_);
   }
   file_->append(std::move(batch));
 }
@@ -292,6 +301,11 @@ void TraceWriter::write(TraceBatch batch) {
 void TraceWriter::stop() {
   is_stopped_ = true;
   trace_.stop();
+}
+
+std::string TraceWriter::describe_fallback() const {
+  if (own_path_.empty()) return "this one stops tracing, because it has neither --trace nor TUTTI_TRACE";
+  return fmt::format("this one appends to '{}' by itself, and its clock is no longer aligned", own_path_);
 }
 
 }  // namespace tutti::tracing

@@ -22,26 +22,24 @@
 
 namespace tutti::tracing {
 
-/// What all processes of a trace know of it.
-struct TraceIdentity {
-  std::string path;
-  double start;  ///< see TraceFile::start()
-};
-
 /// Takes the events of this process ten times a second, on its own thread, and brings them into the
 /// file.
 ///
 /// One process, the *collector*, writes the file. The others send it their events over TCP connections that
 /// carry nothing else, so hosts need no shared folder, and gradients never queue up behind events. A process
 /// sends one request at a time: a ping, which is answered with the time, or a batch, which is answered when
-/// it has been passed on. If the collector is gone or silent, a process appends to the file by itself,
-/// beginning with the unanswered batch. With a shared folder, that still is the same file.
+/// it has been passed on. If the collector is gone or silent, a process appends to the file that its own
+/// user has named, beginning with the unanswered batch. With a shared folder, that may be the same file. A
+/// process whose user has named none is then *orphaned*: it stops tracing, and hangs up on those that send to
+/// it. No path is ever sent, because a peer must not choose which file this process overwrites.
 ///
 /// The object is never destroyed, since operations may still record events while the process exits.
 class TraceWriter : private base::NonCopyable {
  public:
-  /// `offset` is a first guess for Trace::offset(). Throws InvalidArgument if the secret file is invalid.
-  TraceWriter(TraceIdentity identity, base::TraceProcess process, Rank rank, Seconds offset, base::Log log);
+  /// `own_path` may be empty. `start_date` is TraceFile::start(), and `offset` a first guess for
+  /// Trace::offset(). Throws InvalidArgument if the secret file is invalid.
+  TraceWriter(std::string own_path, double start_date, base::TraceProcess process, Rank rank, Seconds offset,
+              base::Log log);
 
   // Call one of these two, and then start().
   void use_file(std::unique_ptr<TraceFile> file) { file_ = std::move(file); }
@@ -52,7 +50,9 @@ class TraceWriter : private base::NonCopyable {
                      Seconds limit);
   void start();
 
-  const TraceIdentity& identity() const { return identity_; }
+  double start_date() const { return start_date_; }
+
+  bool is_orphaned() const { return is_orphaned_; }
 
   const base::OwningProcess& process() const { return process_; }
 
@@ -95,13 +95,17 @@ class TraceWriter : private base::NonCopyable {
   void pass_on(base::TraceBatch batch);
   void write(base::TraceBatch batch);
   void stop();
+  /// Says what this process does without a collector, for warnings.
+  std::string describe_fallback() const;
 
   const base::OwningProcess process_;
-  const TraceIdentity identity_;
+  const std::string own_path_;
+  const double start_date_;
   const base::Log log_;
   const net::Credentials credentials_;
   base::Trace trace_;
   net::Interrupt wake_;
+  std::atomic<bool> is_orphaned_ = false;
 
   // Only the thread uses these, after start().
   std::unique_ptr<TraceFile> file_;

@@ -62,24 +62,22 @@ Rank name_of_rank(const bootstrap::Job& job, bool is_generation) {
 }
 
 /// The trace pid is rank + 1 in the first group of a file. Later groups reuse ranks, so they get random pids.
-std::unique_ptr<TraceWriter> make_writer(const TraceIdentity& identity, Rank rank, bool is_first_group,
-                                         const base::Log& log) {
+std::unique_ptr<TraceWriter> make_writer(const std::string& own_path, double start_date, Rank rank,
+                                         bool is_first_group, const base::Log& log) {
   const auto process =
       is_first_group ? rank + 1 : static_cast<base::TraceProcess>(1'000'000 + random_id() % 999'000'000);
-  const Seconds offset_by_date = Seconds(seconds_since_1970() - identity.start) - Trace::now();
-  return std::make_unique<TraceWriter>(identity, process, rank, offset_by_date, log);
+  const Seconds offset_by_date = Seconds(seconds_since_1970() - start_date) - Trace::now();
+  return std::make_unique<TraceWriter>(own_path, start_date, process, rank, offset_by_date, log);
 }
 
 /// Makes this process write the file, unless it has a trace. Returns whether the file has no other events.
 bool begin_trace(const std::string& path, Rank rank, const base::Log& log) {
   const std::scoped_lock lock(creation_mutex);
-  if (is_active()) return false;
-  std::error_code ignored;  // TraceFile reports it
-  const std::string absolute = std::filesystem::absolute(path, ignored);
+  if (active_writer() != nullptr) return false;
   const double now = seconds_since_1970();
-  auto file = std::make_unique<TraceFile>(absolute, now);
+  auto file = std::make_unique<TraceFile>(path, now);
   const bool is_new = file->start() == now;
-  auto writer = make_writer({absolute, file->start()}, rank, is_new, log);
+  auto writer = make_writer(path, file->start(), rank, is_new, log);
   writer->use_file(std::move(file));
   activate(std::move(writer));
   return is_new;
@@ -104,10 +102,11 @@ std::string invite(const bootstrap::Job& job, bool is_one_host, std::shared_ptr<
     const auto options = base::NetworkOptions::from_environment();
     port = writer.listen(contact.listen(is_one_host ? "127.0.0.1" : own_address(job, options), options));
   } catch (const Error& error) {
-    log(base::Level::warning, "cannot collect the trace: {}; each process appends to the file by itself",
+    log(base::Level::warning,
+        "cannot collect the trace: {}; each process that was given a file appends to it by itself",
         error.what());
   }
-  return base::Json{{"start", writer.identity().start},
+  return base::Json{{"start", writer.start_date()},
                     {"contact", contact.encode()},
                     {"token", writer.token()},
                     {"offset", writer.trace().offset().count()}}
@@ -115,17 +114,16 @@ std::string invite(const bootstrap::Job& job, bool is_one_host, std::shared_ptr<
 }
 
 /// Connects the processes that have no trace to the trace that `root` records. Collective.
-void extend_trace(const bootstrap::Job& job, Rank root, Rank rank, bool is_first_group,
-                  const base::Log& log) {
+void extend_trace(const bootstrap::Job& job, Rank root, const std::string& own_path, Rank rank,
+                  bool is_first_group, const base::Log& log) {
   const Contact own = Contact::of_this_process();
   const bool is_one_host = job.all_true(job.broadcast(own.stack) == own.stack);
   const bool is_root = job.rank() == root;
   std::shared_ptr<void> port;
   const auto invitation =
       base::Json::parse(job.broadcast(is_root ? invite(job, is_one_host, port, log) : "", root));
-  const std::string path = job.broadcast(is_root ? active_writer()->identity().path : "", root);
-  if (const std::scoped_lock lock(creation_mutex); !is_active()) {
-    auto writer = make_writer({path, invitation.at("start").get<double>()}, rank, is_first_group, log);
+  if (const std::scoped_lock lock(creation_mutex); active_writer() == nullptr) {
+    auto writer = make_writer(own_path, invitation.at("start").get<double>(), rank, is_first_group, log);
     // The other ranks wait for this one meanwhile, under the timeout of the job.
     const Seconds limit = job.setup_timeout() > Seconds(0)
                               ? std::min(job.setup_timeout() / 2, bootstrap::own_connection_limit)
@@ -142,24 +140,30 @@ void extend_trace(const bootstrap::Job& job, Rank root, Rank rank, bool is_first
 }  // namespace
 
 bool is_active() {
-  return active_writer() != nullptr;
+  const TraceWriter* const writer = active_writer();
+  return writer != nullptr && !writer->is_orphaned();
 }
 
 std::shared_ptr<const transport::TracedGroup> start(const bootstrap::Job& job, Rank root,
                                                     const std::string& path, bool is_generation,
                                                     const base::Log& log) {
   const Rank rank = name_of_rank(job, is_generation);
+  // The file may be opened much later, when the program has changed its working directory.
+  std::error_code no_directory;
+  const std::string absolute = path.empty() ? "" : std::filesystem::absolute(path, no_directory).string();
+  const std::string& own_path = no_directory ? path : absolute;
   bool is_first_group = true;
   std::string error_message;
   try {
-    if (job.rank() == root) is_first_group = begin_trace(path, rank, log);
+    if (job.rank() == root) is_first_group = begin_trace(own_path, rank, log);
   } catch (const Error& error) {
     error_message = fmt::format("{}; give --trace or TUTTI_TRACE another file", error.what());
     if (is_generation) log(base::Level::warning, "{}. The run continues without tracing", error_message);
   }
   if (!is_generation) job.throw_if_any_failed(error_message);
   if (is_generation && !job.all_true(error_message.empty())) return nullptr;
-  if (!job.all_true(is_active())) extend_trace(job, root, rank, job.all_true(is_first_group), log);
+  if (!job.all_true(active_writer() != nullptr))
+    extend_trace(job, root, own_path, rank, job.all_true(is_first_group), log);
 
   Trace& trace = active_writer()->trace();
   // An allgather: the last value is the ID of the group, and the smallest proposal wins.

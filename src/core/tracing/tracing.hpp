@@ -11,15 +11,16 @@
 /// of a PyTorch program, and all generations of an elastic run, are in one file.
 namespace tutti::tracing {
 
-/// Whether this process records a trace.
+/// Whether this process records a trace, and has a collector or a file of its own for it.
 bool is_active();
 
 /// Starts tracing on all ranks of a job, and returns the group's ID and each rank's trace pid. Collective.
 ///
 /// `root` is the lowest rank for which is_active() is true, if there is one, and else a rank that has a
-/// `path`. Those that have no trace yet send their events there. If the file cannot be written, it throws
-/// AgreedError on every rank, or for a generation of an elastic run logs a warning and returns null. Several
-/// threads may call it for different jobs.
+/// `path`. Those that have no trace yet send their events there. `path` is what the user of this process has
+/// named, or empty; the process opens no other file. If the file cannot be written, it throws AgreedError on
+/// every rank, or for a generation of an elastic run logs a warning and returns null. Several threads may
+/// call it for different jobs.
 std::shared_ptr<const transport::TracedGroup> start(const bootstrap::Job& job, Rank root,
                                                     const std::string& path, bool is_generation,
                                                     const base::Log& log);

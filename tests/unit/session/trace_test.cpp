@@ -1,4 +1,4 @@
-// Tests the parts of a trace that need no second process; trace_test.py has the others.
+// Tests the parts of a trace, and its use with join(); trace_test.py has the others.
 #include "base/trace.hpp"
 
 #include <fmt/format.h>
@@ -7,6 +7,7 @@
 #include <algorithm>
 #include <cmath>
 #include <csignal>
+#include <cstdlib>
 #include <filesystem>
 #include <map>
 #include <string>
@@ -17,7 +18,9 @@
 #include "support/folder.hpp"
 #include "tracing/clock_offset.hpp"
 #include "tracing/trace_file.hpp"
+#include "tracing/tracing.hpp"
 #include "tutti/error.hpp"
+#include "unit/session/processes.hpp"
 
 using namespace tutti;
 using base::Json;
@@ -146,6 +149,32 @@ TEST_CASE("a trace stays valid when the disk is full") {
   std::signal(SIGXFSZ, handler);
   CHECK_THAT(error, ContainsSubstring("cannot write the trace"));
   CHECK(spans_in(path) == "a@0 1+1; ");
+}
+
+TEST_CASE("a process that has joined a group never opens the file of a peer's trace") {
+  const Folder folder;
+  const Rank asker = GENERATE(0, 1);
+  const std::string path = folder.path("notes.txt");
+  const auto failed = failed_processes(2, [&](Rank rank) {
+    if (rank == asker) setenv("TUTTI_TRACE", path.c_str(), 1);  // NOLINT(concurrency-mt-unsafe): one thread
+    Communicator group = join(in_folder(folder, rank, 2));
+    if (rank == asker) {
+      // On another host, the path may name a file of the user.
+      std::filesystem::rename(path, folder.path("trace.json"));
+      folder.write("notes.txt", "my thesis");
+      group.barrier();
+      _exit(0);
+    }
+    try {
+      group.barrier();
+      group.barrier();
+    } catch (const PeerLostError&) {  // NOLINT(bugprone-empty-catch): the trace has an event for it
+    }
+    tracing::flush();
+    return true;
+  });
+  CHECK(failed.empty());
+  CHECK(*base::map_file(path) == "my thesis");
 }
 
 TEST_CASE("the offset of a clock follows its drift, but not a queue in one direction") {
