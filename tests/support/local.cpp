@@ -71,7 +71,7 @@ void run_rank(std::unique_ptr<transport::Transport> endpoint, Rank ranks, const 
   if (options.devices) runtime->devices = options.devices(endpoint->rank());
   const auto limits = base::BackoffLimits::for_load(static_cast<unsigned>(ranks), options.processors);
   runtime->progress = std::make_shared<collectives::ProgressEngine>(
-      std::make_shared<base::SteadyClock>(), limits,
+      std::make_shared<base::Scheduler>(), limits,
       options.background_thread ? collectives::ProgressMode::background_thread
                                 : collectives::ProgressMode::inside_calls);
   if (options.faults.fail_at != 0 || options.faults.delay_turns != 0)

@@ -2,12 +2,12 @@
 
 #include <atomic>
 
-#include "base/clock.hpp"
+#include "base/scheduler.hpp"
 
 namespace tutti {
 
 /// A fake clock that advances by one second on every call of now(). Thread-safe.
-class TickingClock final : public base::Clock {
+class TickingClock final : public base::Scheduler {
  public:
   Seconds now() const override { return Seconds(static_cast<double>(++calls_)); }
 

@@ -77,26 +77,29 @@ Status progressed_if(bool progressed) {
 
 }  // namespace
 
-ProgressEngine::ProgressEngine(std::shared_ptr<const base::Clock> clock, base::BackoffLimits limits,
+ProgressEngine::ProgressEngine(std::shared_ptr<base::Scheduler> scheduler, base::BackoffLimits limits,
                                ProgressMode mode)
-    : clock_(std::move(clock)), limits_(limits), mode_(mode) {}
+    : scheduler_(std::move(scheduler)),
+      limits_(limits),
+      mode_(mode),
+      sleep_([this](Seconds time) { scheduler_->sleep(time); }) {}
 
 ProgressEngine::~ProgressEngine() {
   {
     const base::Lock lock(mutex_);
     stop_ = true;
   }
-  work_.notify_all();
-  if (thread_.joinable()) thread_.join();
+  scheduler_->notify(work_);
+  if (join_thread_) join_thread_();
 }
 
 /// Without a timeout, neither this nor has_expired() reads the clock, and the deadline is 0.
 Seconds ProgressEngine::deadline_after(Seconds timeout) const {
-  return timeout == Seconds(0) ? timeout : clock_->now() + timeout;
+  return timeout == Seconds(0) ? timeout : scheduler_->now() + timeout;
 }
 
 bool ProgressEngine::has_expired(Seconds deadline) const {
-  return deadline != Seconds(0) && clock_->now() > deadline;
+  return deadline != Seconds(0) && scheduler_->now() > deadline;
 }
 
 /// Checks for failures of other ranks if the operation has made no progress for many passes.
@@ -104,7 +107,7 @@ void ProgressEngine::check_if_idle(Operation& operation, Status status, IdleTime
   if (status != Status::waiting) {
     idle.passes = 0;
   } else if (++idle.passes % passes_between_checks == 0) {
-    const Seconds now = clock_->now();
+    const Seconds now = scheduler_->now();
     if (idle.passes == passes_between_checks) idle.since = now;
     operation.check_peers(now - idle.since);
     warn_if_late(operation, now - idle.since, idle);
@@ -179,7 +182,7 @@ void ProgressEngine::announce(std::atomic<bool>& flag) {
     const std::scoped_lock lock(sleep_mutex_);
     flag.store(true, std::memory_order_release);
   }
-  finished_signal_.notify_all();
+  scheduler_->notify(finished_signal_);
 }
 
 /// Advances all pending operations once. Returns whether any made progress.
@@ -219,7 +222,8 @@ void ProgressEngine::advance_until(const std::function<bool()>& condition) {
     const base::Lock lock(mutex_);
     return condition() ? Status::complete : progressed_if(advance_all());
   };
-  wait_loop(limits_, pass, [](base::Backoff& backoff) { backoff.wait_once(); });
+  const auto sleep = [this](Seconds time) { scheduler_->sleep(time); };
+  wait_loop(limits_, pass, [&](base::Backoff& backoff) { backoff.wait_once(sleep); });
 }
 
 // The operation is destroyed under the progress lock: it cancels messages, and returns memory to its backend.
@@ -261,7 +265,7 @@ void ProgressEngine::run_without_lock(Operation& operation, Seconds timeout, boo
     }
     operation.sleep(longest_sleep);
     const std::uint32_t sleeps = idle.passes - limits_.yields;
-    const Seconds now = clock_->now();
+    const Seconds now = scheduler_->now();
     if (sleeps == 1) idle.since = now;
     if (has_expired(*deadline)) time_out(operation, timeout);
     if (sleeps <= sleeps_before_check) return;
@@ -320,10 +324,10 @@ std::shared_ptr<AsyncOperation> ProgressEngine::add(std::unique_ptr<Operation> o
     advance(*pending);
     if (pending->finished()) return pending;
     pending_.push_back(pending);
-    if (mode_ == ProgressMode::background_thread && !thread_.joinable())
-      thread_ = std::thread([this] { run_thread(); });
+    if (mode_ == ProgressMode::background_thread && !join_thread_)
+      join_thread_ = scheduler_->start([this] { run_thread(); });
   }
-  work_.notify_one();
+  scheduler_->notify(work_);
   return pending;
 }
 
@@ -339,7 +343,7 @@ void ProgressEngine::run_thread() {
       const base::Lock lock(mutex_);
       caller_is_polling = !pending_.empty() && passes_ != own_last_pass;
       while (pending_.empty() && !stop_) {
-        mutex_.wait(work_);
+        mutex_.wait(*scheduler_, work_);
         backoff.reset();
       }
       if (stop_) return;
@@ -347,7 +351,7 @@ void ProgressEngine::run_thread() {
       own_last_pass = passes_;
     }
     if (caller_is_polling) {
-      std::this_thread::sleep_for(pause_beside_caller);
+      scheduler_->sleep(pause_beside_caller);
     } else {
       backoff.wait_once(sleep_);
     }
@@ -411,7 +415,7 @@ bool ProgressEngine::wait_for(AsyncOperation& pending, Seconds timeout, Until un
     if (has_thread() && backoff.will_sleep()) {
       // The background thread takes over, and wakes this one when the operation is ready.
       std::unique_lock lock(sleep_mutex_);
-      finished_signal_.wait_for(lock, std::chrono::milliseconds(10), is_ready);
+      scheduler_->wait_until(finished_signal_, lock, Seconds(0.01), is_ready);
     } else {
       backoff.wait_once(sleep_);
     }

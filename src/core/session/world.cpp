@@ -218,7 +218,7 @@ std::shared_ptr<collectives::Runtime> make_runtime(const bootstrap::Job& job, co
       base::BackoffLimits::for_load(static_cast<unsigned>(job.ranks_on_node()), runtime->processors);
   // Messages between nodes take longer than any spinning.
   if (!job.has_one_node()) limits.spins = std::min(limits.spins, remote_spins);
-  runtime->progress = std::make_shared<collectives::ProgressEngine>(std::make_shared<base::SteadyClock>(),
+  runtime->progress = std::make_shared<collectives::ProgressEngine>(std::make_shared<base::Scheduler>(),
                                                                     limits, select_progress(job).first);
   runtime->progress->set_poll_library(job.poll());
   if (network.connections) use_connections(*runtime->progress, network.connections, job.poll());

@@ -91,8 +91,9 @@ class BackgroundStepper final : public Stepper {
     return own_payload_;
   }
 
-  bool is_late(Seconds wait) override {
-    return run_.replay ? Stepper::is_late(wait) : rounds_->await_budget(wait);
+  std::optional<bool> is_late(Seconds wait) override {
+    if (run_.replay) return {};
+    return rounds_->await_budget(wait);
   }
 
   void request_stop() override {
@@ -150,7 +151,7 @@ class BackgroundStepper final : public Stepper {
         return round_rule;
       };
     }
-    rounds_.emplace(run_.world, std::move(options), run_.clock);
+    rounds_.emplace(run_.world, std::move(options));
     if (run_.stop_requested) request_stop();
     return true;
   }

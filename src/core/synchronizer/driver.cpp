@@ -112,7 +112,10 @@ void Driver::set_batch_size(std::uint64_t own, std::uint64_t global) {
 bool Driver::is_late(double wait_seconds) {
   base::require(request_ && request_->wants_gradient, "is_late() without a request for a gradient");
   base::require(wait_seconds >= 0 && wait_seconds < 1e9, "is_late() cannot wait for {} s", wait_seconds);
-  is_given_up_ = is_given_up_ || stepper_->is_late(Seconds(wait_seconds));
+  if (is_given_up_) return true;
+  const std::optional<bool> answer = stepper_->is_late(Seconds(wait_seconds));
+  if (!answer.has_value() && wait_seconds > 0) run_.clock.sleep(Seconds(wait_seconds));
+  is_given_up_ = answer.value_or(false);
   return is_given_up_;
 }
 

@@ -140,9 +140,9 @@ class QuorumStepper final : public Stepper {
 
   std::span<float> payload() override { return round_ ? round_->sum : own_payload_; }
 
-  bool is_late(Seconds wait) override {
+  std::optional<bool> is_late(Seconds wait) override {
     // Abandoning a gradient pays only if it would be dropped, and a replay must not depend on time.
-    if (policy_.late != LatePolicy::drop || run_.replay) return Stepper::is_late(wait);
+    if (policy_.late != LatePolicy::drop || run_.replay) return {};
     return rounds_->await_members(run_.rounds + 1, wait);
   }
 
@@ -181,7 +181,7 @@ class QuorumStepper final : public Stepper {
     carried_.clear();
     // With parameters as payload, each rank has an optimizer state of its own.
     if (!sends_gradients() && ranks_ > 1) run_.replicas = Replicas::optimizers_differ;
-    rounds_.emplace(run_.world, rounds_options(), run_.clock);
+    rounds_.emplace(run_.world, rounds_options());
     if (run_.stop_requested) request_stop();
     return true;
   }

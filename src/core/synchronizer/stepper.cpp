@@ -5,7 +5,6 @@
 #include <algorithm>
 #include <array>
 #include <mutex>
-#include <thread>
 #include <utility>
 
 #include "base/error.hpp"
@@ -29,6 +28,7 @@ Run::Run(Communicator& communicator, const GpuStaging& program, bool elastic)
       optimizer(program.tensors(), {Tensors::Role::momentum, Tensors::Role::second_moment}, options),
       may_round(program.may_round_parameters()),
       is_elastic(elastic),
+      clock(collectives::state_of(communicator).runtime().progress->scheduler()),
       trace(collectives::state_of(communicator).trace()),
       has_codec_state(!options.reducer.codec.empty()),
       global_samples(static_cast<std::uint64_t>(communicator.size())) {}
@@ -138,11 +138,6 @@ bool has_size_of_number(const SyncState::Array& array) {
 void save_arrays(SyncState& state, std::span<const methods::StateArray> arrays, bool are_common) {
   for (const methods::StateArray& array : arrays)
     state.arrays.push_back({array.name, {array.values.begin(), array.values.end()}, are_common});
-}
-
-bool Stepper::is_late(Seconds wait) {
-  if (wait > Seconds(0)) std::this_thread::sleep_for(wait);
-  return false;
 }
 
 std::size_t max_queued_rounds(const Run& run) {

@@ -10,6 +10,7 @@
 
 #include "base/clock.hpp"
 #include "base/non_copyable.hpp"
+#include "base/scheduler.hpp"
 #include "base/trace.hpp"
 #include "methods/policies/policy.hpp"
 #include "synchronizer/gpu_staging.hpp"
@@ -47,7 +48,7 @@ struct Run : private base::NonCopyable {
   const bool may_round;
   /// Whether `world` is a generation of an elastic run. Ranks then communicate only in steps and to finish.
   const bool is_elastic;
-  const base::SteadyClock clock;
+  base::Scheduler& clock;                ///< that of `world`
   base::Trace* const trace;              ///< null without one
   Seconds call_began{0};                 ///< with a trace, when the program last called the Synchronizer
   std::shared_ptr<const Replay> replay;  ///< null unless this run is a replay
@@ -189,8 +190,8 @@ class Stepper : private base::NonCopyable {
   /// Whether gradients of the open step are being reduced already, so that it cannot be withdrawn.
   virtual bool is_sending() const { return false; }
 
-  /// See Synchronizer::is_late().
-  virtual bool is_late(Seconds wait);
+  /// See Synchronizer::is_late(). Empty if no gradient is ever given up; it has not waited then.
+  virtual std::optional<bool> is_late(Seconds /*wait*/) { return {}; }
 
   /// Passes Run::stop_requested on, if the other ranks can learn it before the next exchange.
   virtual void request_stop() {}

@@ -40,7 +40,7 @@ class Stuck final : public Operation {
 };
 
 std::shared_ptr<ProgressEngine> make_progress(ProgressMode unattended) {
-  return std::make_shared<ProgressEngine>(std::make_shared<base::SteadyClock>(),
+  return std::make_shared<ProgressEngine>(std::make_shared<base::Scheduler>(),
                                           base::BackoffLimits::for_load(4, 1), unattended);
 }
 

@@ -28,18 +28,18 @@ Communicator own_communicator(Communicator& world) {
 
 }  // namespace
 
-QuorumRounds::QuorumRounds(Communicator& world, RoundsOptions options, const base::Clock& clock)
+QuorumRounds::QuorumRounds(Communicator& world, RoundsOptions options)
     : options_(std::move(options)),
-      clock_(clock),
+      scheduler_(collectives::state_of(world).runtime().progress->scheduler()),
       world_(world),
       communicator_(own_communicator(world)),
-      slot_(std::make_shared<ContributionSlot>(options_.count, clock)),
+      slot_(std::make_shared<ContributionSlot>(options_.count, scheduler_)),
       buffer_(communicator_.allocate<float>(options_.count)),
       reports_(static_cast<std::size_t>(world.size())),
       missed_rounds_(reports_.size()),
       last_decided_(options_.first - 1),
       leave_timeout_(collectives::state_of(world).timeout()) {
-  thread_ = std::thread([this] { serve(); });
+  join_thread_ = scheduler_.start([this] { serve(); });
 }
 
 QuorumRounds::~QuorumRounds() {
@@ -47,16 +47,16 @@ QuorumRounds::~QuorumRounds() {
     const std::scoped_lock lock(mutex_);
     is_closing_ = true;
   }
-  changed_.notify_all();
+  scheduler_.notify(changed_);
   if (!has_taken_last_) leave();
-  thread_.join();
+  join_thread_();
 }
 
 void QuorumRounds::leave() {
   slot_->raise_flag(flag_leave);
   if (leave_timeout_ == Seconds(0)) return;
   std::unique_lock lock(mutex_);
-  if (changed_.wait_for(lock, leave_timeout_, [this] { return !is_serving_; })) return;
+  if (scheduler_.wait_until(changed_, lock, leave_timeout_, [this] { return !is_serving_; })) return;
   lock.unlock();
   communicator_.abort("it stopped training early, and timed out while notifying its peers");
 }
@@ -70,14 +70,14 @@ bool QuorumRounds::await_members(std::uint64_t round, Seconds timeout) const {
   if (last_decided() >= round) return true;
   if (timeout == Seconds(0)) return false;
   std::unique_lock lock(mutex_);
-  return changed_.wait_for(lock, timeout, [&] { return last_decided() >= round || error_; });
+  return scheduler_.wait_until(changed_, lock, timeout, [&] { return last_decided() >= round || error_; });
 }
 
 bool QuorumRounds::await_budget(Seconds timeout) const {
   if (is_budget_spent_.load(std::memory_order_acquire)) return true;
   if (timeout == Seconds(0)) return false;
   std::unique_lock lock(mutex_);
-  return changed_.wait_for(lock, timeout, [&] { return is_budget_spent_.load() || error_; });
+  return scheduler_.wait_until(changed_, lock, timeout, [&] { return is_budget_spent_.load() || error_; });
 }
 
 Round QuorumRounds::take() {
@@ -87,11 +87,11 @@ Round QuorumRounds::take() {
   leave_timeout_ = timeout;
   std::unique_lock lock(mutex_);
   const auto has_result = [this] { return !results_.empty() || error_; };
-  const Seconds begin = clock_.now();
+  const Seconds begin = scheduler_.now();
   for (Seconds warning = first_warning; !has_result(); warning *= 2) {
     const bool is_last_wait = timeout != Seconds(0) && timeout <= warning;
-    if (changed_.wait_for(lock, (is_last_wait ? timeout : warning) - (clock_.now() - begin), has_result))
-      break;
+    const Seconds remaining = (is_last_wait ? timeout : warning) - (scheduler_.now() - begin);
+    if (scheduler_.wait_until(changed_, lock, remaining, has_result)) break;
     if (is_last_wait) {
       leave_timeout_ = Seconds(1);
       base::fail<TimeoutError>(
@@ -108,7 +108,7 @@ Round QuorumRounds::take() {
   results_.pop_front();
   has_taken_last_ = round.last;
   lock.unlock();
-  changed_.notify_all();
+  scheduler_.notify(changed_);
   return round;
 }
 
@@ -128,7 +128,7 @@ void QuorumRounds::serve() {
   }
   const std::scoped_lock lock(mutex_);
   is_serving_ = false;
-  changed_.notify_all();
+  scheduler_.notify(changed_);
 }
 
 std::vector<std::uint64_t> QuorumRounds::computed_per_rank() const {
@@ -169,7 +169,7 @@ std::shared_ptr<RoundMembers> QuorumRounds::decide_members(std::uint64_t number)
       .result = result,
       .flags = late_flags_,
       .overdue = overdue_ranks(number)};
-  Work(start_member_decision(collectives::state_of(communicator_), request, clock_)).wait();
+  Work(start_member_decision(collectives::state_of(communicator_), request, scheduler_)).wait();
   return result;
 }
 
@@ -189,7 +189,7 @@ bool QuorumRounds::serve_round(std::uint64_t number) {
     if ((decision->flags & (flag_budget_spent | flag_stop)) != 0)
       is_budget_spent_.store(true, std::memory_order_release);
   }
-  changed_.notify_all();
+  scheduler_.notify(changed_);
   if (communicator_.rank() == 0) {
     reports_ = round.reports;
     for (std::size_t rank = 0; rank < missed_rounds_.size(); ++rank)
@@ -249,10 +249,11 @@ void QuorumRounds::publish(Round round) {
   const std::uint64_t sent = communicator_.traffic().bytes;
   round.sent_bytes = sent - std::exchange(sent_bytes_, sent);
   std::unique_lock lock(mutex_);
-  changed_.wait(lock, [this] { return results_.size() < options_.max_queued || is_closing_; });
+  scheduler_.wait_until(changed_, lock, base::Scheduler::forever,
+                        [this] { return results_.size() < options_.max_queued || is_closing_; });
   results_.push_back(std::move(round));
   lock.unlock();
-  changed_.notify_all();
+  scheduler_.notify(changed_);
 }
 
 }  // namespace tutti::synchronizer

@@ -9,11 +9,11 @@
 #include <memory>
 #include <mutex>
 #include <span>
-#include <thread>
 #include <vector>
 
 #include "base/clock.hpp"
 #include "base/non_copyable.hpp"
+#include "base/scheduler.hpp"
 #include "synchronizer/rounds/round_members.hpp"
 #include "tutti/communicator.hpp"
 
@@ -98,9 +98,9 @@ struct RoundsOptions {
 /// Only one thread may use an object. take() throws the error of any rank on every rank.
 class QuorumRounds : private base::NonCopyable {
  public:
-  /// Collective. `world` and `clock` must outlive the object. Throws InvalidArgument if operations cannot
-  /// advance in the background.
-  QuorumRounds(Communicator& world, RoundsOptions options, const base::Clock& clock);
+  /// Collective. `world` must outlive the object, and its progress engine provides the clock, the thread and
+  /// all waits. Throws InvalidArgument if operations cannot advance in the background.
+  QuorumRounds(Communicator& world, RoundsOptions options);
   /// If take() has not returned the final round, notifies the peers that this rank is leaving. If they do not
   /// reply within `world`'s timeout (one second after a TimeoutError), aborts the private communicator.
   ~QuorumRounds();
@@ -150,7 +150,7 @@ class QuorumRounds : private base::NonCopyable {
   void publish(Round round);
 
   RoundsOptions options_;
-  const base::Clock& clock_;
+  base::Scheduler& scheduler_;
   Communicator& world_;
   Communicator communicator_;
   std::shared_ptr<ContributionSlot> slot_;
@@ -176,7 +176,7 @@ class QuorumRounds : private base::NonCopyable {
   std::exception_ptr error_;
   bool is_closing_ = false;
   bool is_serving_ = true;  ///< false once the rounds thread has finished
-  std::thread thread_;
+  base::Scheduler::Join join_thread_;
 };
 
 }  // namespace tutti::synchronizer

@@ -43,14 +43,13 @@ float power_of_ten(Rank rank) {
 TEST_CASE("a round of all ranks has the bits of an allreduce") {
   for (const Rank ranks : {1, 2, 3, 5, 8}) {
     run_local(ranks, local(), [&](Communicator& world) {
-      const base::SteadyClock clock;
       std::vector<float> values(1000);
       for (std::size_t i = 0; i < values.size(); ++i)
         values[i] = 1.0F / static_cast<float>(i + 1 + 7 * static_cast<std::size_t>(world.rank()));
       std::vector<float> expected = values;
       world.allreduce(expected, Op::sum);
       QuorumRounds rounds(
-          world, {.count = values.size(), .max_contributions = 3 * static_cast<std::uint64_t>(ranks)}, clock);
+          world, {.count = values.size(), .max_contributions = 3 * static_cast<std::uint64_t>(ranks)});
       for (std::uint64_t number = 1; number <= 3; ++number) {
         rounds.begin({.version = number - 1, .batch = number});
         rounds.offer(values);
@@ -69,11 +68,10 @@ TEST_CASE("a round of all ranks has the bits of an allreduce") {
 
 TEST_CASE("a round does not wait for a slow rank, which receives the result without contributing") {
   run_local(4, local(), [](Communicator& world) {
-    const base::SteadyClock clock;
     const auto rule_for = [](std::uint64_t, std::uint64_t, std::span<const synchronizer::RankReport>) {
       return quorum_of(3);
     };
-    QuorumRounds rounds(world, {.count = 1, .max_contributions = 6, .rule_for = rule_for}, clock);
+    QuorumRounds rounds(world, {.count = 1, .max_contributions = 6, .rule_for = rule_for});
     const float mine = power_of_ten(world.rank());
     for (std::uint64_t number = 1; number <= 2; ++number) {
       rounds.begin({.version = number - 1});
@@ -90,12 +88,11 @@ TEST_CASE("a round does not wait for a slow rank, which receives the result with
 
 TEST_CASE("a late contribution can be part of the next round") {
   run_local(3, local(), [](Communicator& world) {
-    const base::SteadyClock clock;
     const auto rule_for = [](std::uint64_t number, std::uint64_t, std::span<const synchronizer::RankReport>) {
       return quorum_of(number == 1 ? 2 : 3);
     };
-    QuorumRounds rounds(
-        world, {.count = 1, .accepts_stale = true, .max_contributions = 5, .rule_for = rule_for}, clock);
+    QuorumRounds rounds(world,
+                        {.count = 1, .accepts_stale = true, .max_contributions = 5, .rule_for = rule_for});
     const float mine = power_of_ten(world.rank());
     if (world.rank() == 1) {
       while (rounds.last_decided() < 1) sleep_ms(1);
@@ -116,11 +113,9 @@ TEST_CASE("an offer that stays valid loses the race against rank 0 at most once"
   for (const bool accepts_stale : {true, false}) {
     std::vector<Round> taken;
     run_local(3, options, [&](Communicator& world) {
-      const base::SteadyClock clock;
       const auto rule_for = [](auto...) { return quorum_of(1); };
       QuorumRounds rounds(
-          world, {.count = 1, .accepts_stale = accepts_stale, .max_contributions = 16, .rule_for = rule_for},
-          clock);
+          world, {.count = 1, .accepts_stale = accepts_stale, .max_contributions = 16, .rule_for = rule_for});
       const float mine = 1;
       for (Round round{.is_member = true}; !round.last;) {
         if (round.is_member) {
@@ -146,13 +141,10 @@ TEST_CASE("rounds wait for a rank that only takes results, unless it may starve"
   for (const Rank lagging : {0, 1}) {
     for (const bool allows_starvation : {false, true}) {
       run_local(2, local(), [&](Communicator& world) {
-        const base::SteadyClock clock;
-        QuorumRounds rounds(world,
-                            {.count = 1,
-                             .max_queued = max_missed / 4,
-                             .allows_starvation = allows_starvation,
-                             .rule_for = [](auto...) { return quorum_of(1); }},
-                            clock);
+        QuorumRounds rounds(world, {.count = 1,
+                                    .max_queued = max_missed / 4,
+                                    .allows_starvation = allows_starvation,
+                                    .rule_for = [](auto...) { return quorum_of(1); }});
         const float mine = 1;
         for (std::uint64_t number = 1; number <= 2 * (max_missed + 1); ++number) {
           const bool is_overdue = !allows_starvation && number % (max_missed + 1) == 0;
@@ -171,18 +163,15 @@ TEST_CASE("rounds wait for a rank that only takes results, unless it may starve"
 
 TEST_CASE("with initial_contribution, a rank's last contribution is used again until it sends a new one") {
   run_local(3, local(), [](Communicator& world) {
-    const base::SteadyClock clock;
     const auto rule_for = [](std::uint64_t, std::uint64_t, std::span<const synchronizer::RankReport>) {
       return quorum_of(1);
     };
     const float mine = power_of_ten(world.rank());
-    QuorumRounds rounds(world,
-                        {.count = 1,
-                         .accepts_stale = true,
-                         .initial_contribution = {mine},
-                         .max_contributions = 2,
-                         .rule_for = rule_for},
-                        clock);
+    QuorumRounds rounds(world, {.count = 1,
+                                .accepts_stale = true,
+                                .initial_contribution = {mine},
+                                .max_contributions = 2,
+                                .rule_for = rule_for});
     const float other = 5;
     if (world.rank() == 1) rounds.offer(std::span(&other, 1));
     CHECK(rounds.take().sum[0] == 106);
@@ -193,11 +182,10 @@ TEST_CASE("with initial_contribution, a rank's last contribution is used again u
 
 TEST_CASE("a deadline ends a round with the contributions that have arrived, but never without any") {
   run_local(3, local(), [](Communicator& world) {
-    const base::SteadyClock clock;
     const auto rule_for = [](std::uint64_t, std::uint64_t, std::span<const synchronizer::RankReport>) {
       return RoundRule{.limit = {.deadline = Seconds(0.005)}};
     };
-    QuorumRounds rounds(world, {.count = 1, .max_contributions = 1, .rule_for = rule_for}, clock);
+    QuorumRounds rounds(world, {.count = 1, .max_contributions = 1, .rule_for = rule_for});
     rounds.begin({.version = 0});
     sleep_ms(20);
     const float mine = 1;
@@ -211,8 +199,7 @@ TEST_CASE("a deadline ends a round with the contributions that have arrived, but
 TEST_CASE("rounds end on all ranks if one asks to stop, or if no rank has data left") {
   for (const bool stop : {true, false}) {
     run_local(4, local(), [&](Communicator& world) {
-      const base::SteadyClock clock;
-      QuorumRounds rounds(world, {.count = 1, .accepts_stale = true}, clock);
+      QuorumRounds rounds(world, {.count = 1, .accepts_stale = true});
       const float mine = 1;
       if (stop && world.rank() == 3) rounds.raise_flag(synchronizer::flag_stop);
       if (!stop) rounds.raise_flag(synchronizer::flag_done);
@@ -227,12 +214,11 @@ TEST_CASE("rounds end on all ranks if one asks to stop, or if no rank has data l
 
 TEST_CASE("a rank that is always late can end the rounds") {
   run_local(3, local(), [](Communicator& world) {
-    const base::SteadyClock clock;
     const auto rule_for = [](std::uint64_t, std::uint64_t, std::span<const synchronizer::RankReport>) {
       return quorum_of(2);
     };
-    QuorumRounds rounds(
-        world, {.count = 1, .accepts_stale = true, .max_contributions = 2000, .rule_for = rule_for}, clock);
+    QuorumRounds rounds(world,
+                        {.count = 1, .accepts_stale = true, .max_contributions = 2000, .rule_for = rule_for});
     const float mine = 1;
     if (world.rank() == 2) rounds.raise_flag(synchronizer::flag_stop);
     Round round;
@@ -249,8 +235,7 @@ TEST_CASE("the timeout applies only to ranks that wait for a round") {
   LocalOptions options = local();
   options.core.timeout = Seconds(0.4);
   const auto errors = run_local_catching(2, options, [](Communicator& world) {
-    const base::SteadyClock clock;
-    QuorumRounds rounds(world, {.count = 1, .accepts_stale = true}, clock);
+    QuorumRounds rounds(world, {.count = 1, .accepts_stale = true});
     const float mine = 1;
     sleep_ms(900);
     rounds.offer(std::span(&mine, 1));
@@ -271,15 +256,14 @@ TEST_CASE("the timeout applies only to ranks that wait for a round") {
 
 TEST_CASE("the members of a round can be prescribed, to replay a run") {
   run_local(3, local(), [](Communicator& world) {
-    const base::SteadyClock clock;
     const auto rule_for = [](std::uint64_t number, std::uint64_t, std::span<const synchronizer::RankReport>) {
       RoundRule rule;
       rule.replayed_members =
           number == 1 ? std::vector<std::uint8_t>{0, 1, 0} : std::vector<std::uint8_t>{1, 0, 1};
       return rule;
     };
-    QuorumRounds rounds(
-        world, {.count = 1, .accepts_stale = true, .max_contributions = 3, .rule_for = rule_for}, clock);
+    QuorumRounds rounds(world,
+                        {.count = 1, .accepts_stale = true, .max_contributions = 3, .rule_for = rule_for});
     const float mine = power_of_ten(world.rank());
     if (world.rank() == 1) sleep_ms(10);
     rounds.offer(std::span(&mine, 1));
@@ -291,8 +275,7 @@ TEST_CASE("the members of a round can be prescribed, to replay a run") {
 TEST_CASE("a rank that ends too early is named on every other rank") {
   for (const Rank leaver : {0, 2}) {
     const auto errors = run_local_catching(3, local(), [&](Communicator& world) {
-      const base::SteadyClock clock;
-      QuorumRounds rounds(world, {.count = 1}, clock);
+      QuorumRounds rounds(world, {.count = 1});
       const float mine = 1;
       if (world.rank() == leaver) return;
       rounds.offer(std::span(&mine, 1));
@@ -312,8 +295,6 @@ TEST_CASE("a rank that ends too early is named on every other rank") {
 }
 
 TEST_CASE("rounds are refused without a background thread") {
-  run_local(2, {}, [](Communicator& world) {
-    const base::SteadyClock clock;
-    CHECK_THROWS_AS(QuorumRounds(world, {.count = 1}, clock), InvalidArgument);
-  });
+  run_local(2, {},
+            [](Communicator& world) { CHECK_THROWS_AS(QuorumRounds(world, {.count = 1}), InvalidArgument); });
 }
