@@ -38,7 +38,7 @@ class BackendContext : private base::NonCopyable {
   const Topology& topology() const { return topology_; }
 
   /// The timeout of operations that start now; 0 means none.
-  Seconds timeout() const { return timeout_; }
+  Seconds timeout() const { return *timeout_; }
 
   virtual const Selector& selector() const = 0;
 
@@ -64,7 +64,9 @@ class BackendContext : private base::NonCopyable {
       : runtime_(std::move(runtime)), transport_(std::move(transport)), detector_(*transport_, calls_) {}
 
   std::shared_ptr<const Runtime> runtime_;
-  std::atomic<Seconds> timeout_ = runtime_->options.timeout;  ///< sends and receives read it on any thread
+  /// Shared with the internal parts of this communicator. Any thread may read it.
+  std::shared_ptr<std::atomic<Seconds>> timeout_ =
+      std::make_shared<std::atomic<Seconds>>(runtime_->options.timeout);
   std::unique_ptr<transport::Transport> transport_;
   CallLog calls_;
   FailureDetector detector_;

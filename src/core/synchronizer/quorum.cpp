@@ -59,11 +59,6 @@ class CompressedRounds {
 
   Reducer& reducer() { return *reducer_; }
 
-  /// Picks up any set_timeout() on `world` since the private communicator was split from it.
-  void copy_timeout_of(Communicator& world) {
-    communicator_.set_timeout(collectives::state_of(world).timeout().count());
-  }
-
   /// Returns the bytes that were sent since the last call.
   std::uint64_t take_sent_bytes() {
     const std::uint64_t sent = communicator_.traffic().bytes;
@@ -158,7 +153,6 @@ class QuorumStepper final : public Stepper {
   Reducer* gradient_reducer() override {
     if (!compressed_) return nullptr;
     base::require(!rounds_, "the codec state is in use by rounds; save it after next() has returned nothing");
-    compressed_->copy_timeout_of(run_.world);
     return &compressed_->reducer();
   }
 
@@ -270,7 +264,6 @@ class QuorumStepper final : public Stepper {
 
   /// Waits for the next round. Returns the optimizer step with its gradient, if it has one.
   std::optional<Request> take_round() {
-    if (compressed_) compressed_->copy_timeout_of(run_.world);
     Round& round = round_.emplace(rounds_->take());
     run_.rounds = round.number;
     if (run_.world.rank() == 0) run_.journal(journal_line(round));

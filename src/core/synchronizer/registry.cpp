@@ -260,10 +260,9 @@ class RankClientStepper final : public Stepper {
 
   void signal_stop() {
     collectives::CommunicatorState& signals = collectives::state_of(signals_);
-    const Seconds timeout = collectives::state_of(run_.world).timeout();
     for (Rank rank = 0; rank < signals.size(); ++rank) {
       if (rank != signals.rank())
-        Work(signals.mailbox().send("request to stop", {}, rank, interval_, timeout));
+        Work(signals.mailbox().send("request to stop", {}, rank, interval_, signals.timeout()));
     }
   }
 

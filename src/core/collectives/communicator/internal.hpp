@@ -13,7 +13,8 @@ CommunicatorState& state_of(Communicator& communicator);
 const base::Log& log_of(Communicator& communicator);
 
 /// Creates a communicator for the ranks with the same color, in the same order. Its error messages show the
-/// numbers that ranks have in `parent`, so use it for communicators that the user does not know. Collective.
+/// numbers that ranks have in `parent`, and the two share one timeout, so use it for communicators that the
+/// user does not know. Collective.
 Communicator split_internally(Communicator& parent, int color);
 
 }  // namespace tutti::collectives

@@ -284,7 +284,7 @@ void CommunicatorState::run_traced(const Call& call) {
 void CommunicatorState::execute(const Call& call) {
   check_alive(schedule::name_of(call.collective));
   check(call);
-  if (is_on_device(call)) return ProgressEngine::wait(*start_checked(call, true, {}, timeout_));
+  if (is_on_device(call)) return ProgressEngine::wait(*start_checked(call, true, {}, timeout()));
   shm::Group* const group = shm_group();
   // A named algorithm is checked here, so that select() throws before the call is numbered.
   const bool selects = !call.algorithm.automatic() || (group != nullptr && selector_.has_rules_beyond_shm());
@@ -298,11 +298,11 @@ void CommunicatorState::execute(const Call& call) {
       if (is_short && shm::try_short_call(*group, call, signature, runtime_->progress->spins())) return;
       shm::SharedMemoryOperation operation(*group, runtime_->thresholds, call, sequence, signature);
       if (is_short) operation.skip_announcement();
-      runtime_->progress->run_without_lock(operation, timeout_, /*has_spun=*/is_short);
+      runtime_->progress->run_without_lock(operation, timeout(), /*has_spun=*/is_short);
     } else {
       runtime_->progress->run(
           operation_for({.call = call, .sequence = sequence, .signature = signature, .blocking = true}),
-          timeout_);
+          timeout());
     }
   });
 }
@@ -334,14 +334,14 @@ std::unique_ptr<Operation> CommunicatorState::make(const Call& call) {
 std::shared_ptr<AsyncOperation> CommunicatorState::start(const Call& call) {
   check_alive(schedule::name_of(call.collective));
   check(call);
-  return start_checked(call, is_on_device(call), {}, timeout_);
+  return start_checked(call, is_on_device(call), {}, timeout());
 }
 
 std::shared_ptr<AsyncOperation> CommunicatorState::start(const Call& call, const TaskMaker& make,
                                                          std::optional<Seconds> timeout) {
   check_alive(call.operation());
   check(call);
-  return start_checked(call, is_on_device(call), make, timeout.value_or(timeout_));
+  return start_checked(call, is_on_device(call), make, timeout.value_or(this->timeout()));
 }
 
 /// Numbers a call and starts the task that `make` creates. If `make` is empty, a backend carries out the
@@ -409,12 +409,15 @@ std::shared_ptr<CommunicatorState> CommunicatorState::create_part(const std::vec
   const std::vector<Rank> members = ranks_with(colors, color);
   auto traced = traced_ ? traced_part(members, key) : nullptr;
   const std::scoped_lock lock(runtime_->progress->lock());
-  auto transport = transport_->split(color, key, timeout_);
+  auto transport = transport_->split(color, key, timeout());
   std::vector<Rank> shown_ranks = is_internal ? members : std::vector<Rank>();
   for (Rank& rank : shown_ranks) rank = transport_->shown_rank(rank);
   auto part = std::make_shared<CommunicatorState>(runtime_, std::move(transport), std::move(traced));
   part->transport().show_ranks_as(std::move(shown_ranks));
-  part->set_timeout(timeout_);
+  if (is_internal)
+    part->timeout_ = timeout_;
+  else
+    part->set_timeout(timeout());
   std::erase_if(parts_, [](const auto& each) { return each.expired(); });
   parts_.push_back(part);
   return part;

@@ -64,7 +64,7 @@ class CommunicatorState final : public BackendContext {
   /// The trace label of this communicator's transfers: intra-node or inter-node.
   std::string_view transfer_phase() const { return topology_.nodes() == 1 ? "node" : "network"; }
 
-  void set_timeout(Seconds timeout) { timeout_ = timeout; }
+  void set_timeout(Seconds timeout) { *timeout_ = timeout; }
 
   /// Copies `options` into `call`, and uses the session's defaults for those that are not set. Returns a
   /// reference to `call`, which is valid only as long as that argument.

@@ -31,14 +31,12 @@ Communicator own_communicator(Communicator& world) {
 QuorumRounds::QuorumRounds(Communicator& world, RoundsOptions options)
     : options_(std::move(options)),
       scheduler_(collectives::state_of(world).runtime().progress->scheduler()),
-      world_(world),
       communicator_(own_communicator(world)),
       slot_(std::make_shared<ContributionSlot>(options_.count, scheduler_)),
       buffer_(communicator_.allocate<float>(options_.count)),
       reports_(static_cast<std::size_t>(world.size())),
       missed_rounds_(reports_.size()),
-      last_decided_(options_.first - 1),
-      leave_timeout_(collectives::state_of(world).timeout()) {
+      last_decided_(options_.first - 1) {
   join_thread_ = scheduler_.start([this] { serve(); });
 }
 
@@ -54,9 +52,10 @@ QuorumRounds::~QuorumRounds() {
 
 void QuorumRounds::leave() {
   slot_->raise_flag(flag_leave);
-  if (leave_timeout_ == Seconds(0)) return;
+  const Seconds timeout = has_timed_out_ ? Seconds(1) : collectives::state_of(communicator_).timeout();
+  if (timeout == Seconds(0)) return;
   std::unique_lock lock(mutex_);
-  if (scheduler_.wait_until(changed_, lock, leave_timeout_, [this] { return !is_serving_; })) return;
+  if (scheduler_.wait_until(changed_, lock, timeout, [this] { return !is_serving_; })) return;
   lock.unlock();
   communicator_.abort("it stopped training early, and timed out while notifying its peers");
 }
@@ -81,10 +80,7 @@ bool QuorumRounds::await_budget(Seconds timeout) const {
 }
 
 Round QuorumRounds::take() {
-  const Seconds timeout = collectives::state_of(world_).timeout();
-  // Propagate any set_timeout() on `world_` to the private communicator.
-  communicator_.set_timeout(timeout.count());
-  leave_timeout_ = timeout;
+  const Seconds timeout = collectives::state_of(communicator_).timeout();
   std::unique_lock lock(mutex_);
   const auto has_result = [this] { return !results_.empty() || error_; };
   const Seconds begin = scheduler_.now();
@@ -93,7 +89,7 @@ Round QuorumRounds::take() {
     const Seconds remaining = (is_last_wait ? timeout : warning) - (scheduler_.now() - begin);
     if (scheduler_.wait_until(changed_, lock, remaining, has_result)) break;
     if (is_last_wait) {
-      leave_timeout_ = Seconds(1);
+      has_timed_out_ = true;
       base::fail<TimeoutError>(
           "round {} did not get enough ranks within {} s; if ranks are this slow, increase "
           "TUTTI_TIMEOUT. {}",

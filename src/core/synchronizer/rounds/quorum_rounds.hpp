@@ -151,7 +151,6 @@ class QuorumRounds : private base::NonCopyable {
 
   RoundsOptions options_;
   base::Scheduler& scheduler_;
-  Communicator& world_;
   Communicator communicator_;
   std::shared_ptr<ContributionSlot> slot_;
 
@@ -168,7 +167,7 @@ class QuorumRounds : private base::NonCopyable {
   std::atomic<bool> is_budget_spent_{false};
   std::atomic<bool> is_done_{false};
   bool has_taken_last_ = false;  ///< whether the last round was taken
-  Seconds leave_timeout_;        ///< how long the destructor waits for peers; 0 means forever
+  bool has_timed_out_ = false;
 
   mutable std::mutex mutex_;  ///< guards `results_`, `error_`, `is_closing_` and `is_serving_`
   mutable std::condition_variable changed_;
