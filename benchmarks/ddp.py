@@ -54,7 +54,7 @@ def read_tutti(tutti, arguments, folder):
 def sent_bytes():
     """Returns how many bytes this simulated host has sent, or 0 if the rank has no network of its own."""
     try:
-        with open("/sys/class/net/v0/statistics/tx_bytes", encoding="ascii") as file:
+        with open("/sys/class/net/net0/statistics/tx_bytes", encoding="ascii") as file:
             return int(file.read())
     except OSError:
         return 0

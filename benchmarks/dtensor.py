@@ -3,11 +3,10 @@
 
 Usage: dtensor.py TUTTI GRID LAUNCHER…, for example on simulated hosts, which need root:
 
-    tests/hosts/hosts.sh up 4 100mbit
-    PYTHON benchmarks/dtensor.py "$PWD/build/tutti" 2x2 tests/hosts/hosts.sh run 4 1
-    tests/hosts/hosts.sh down
+    PYTHON benchmarks/dtensor.py "$PWD/build/tutti" 2x2 benchmarks/on-hosts 4 100mbit
 
-PYTHON is a Python with torch 2.7 or later and numpy. The launcher starts as many ranks with Open MPI as the grid has.
+PYTHON is a Python with torch 2.7 or later and numpy. The launcher starts as many ranks with Open MPI as the grid has, and
+sets MASTER_ADDR and MASTER_PORT.
 PyTorch uses the grid in two ways: `blocks` cuts each weight in both directions, as tutti does. `parallel` is the way of
 PyTorch's manual: parallelize_module over the rows, and fully_shard over the columns for data parallelism.
 All start from the same weights and train on the same 32 samples in each step, so their losses must be equal.
@@ -116,7 +115,7 @@ def run_tutti(launcher, tutti, folder, grid):
 
 def run_torch(launcher, folder, grid):
     """Returns the same two numbers for each of the two ways."""
-    output = run([*launcher, "env", "GLOO_SOCKET_IFNAME=v0", "MASTER_ADDR=10.78.0.1", "MASTER_PORT=29500", "OMP_NUM_THREADS=1",
+    output = run([*launcher, "env", "OMP_NUM_THREADS=1",
                   sys.executable, os.path.abspath(__file__), "--rank", folder, *grid.split("x")])
     values = [float(word) for word in output[output.index("result "):].split()[1:5]]
     return values[:2], values[2:]

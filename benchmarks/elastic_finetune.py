@@ -12,8 +12,7 @@ import statistics
 import sys
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "tests/hosts"))
-from network import Hosts, wait_until
+from measuring.hosts import Hosts, wait_until
 
 EXAMPLE = Path(__file__).resolve().parents[1] / "examples/pytorch/finetune.py"
 PATIENCE = 1800  # seconds

@@ -31,7 +31,6 @@ import statistics
 import sys
 import time
 from datetime import timedelta
-from pathlib import Path
 from typing import NamedTuple
 
 os.environ["RUST_LOG"] = "error"  # read when torchft is imported; otherwise it logs six lines in each step
@@ -44,8 +43,7 @@ from torchft.local_sgd import LocalSGD
 
 import tutti_torch
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "tests/hosts"))
-from network import Hosts, wait_until
+from measuring.hosts import Hosts, wait_until
 
 PROCESSES = multiprocessing.get_context("fork")  # PyTorch is imported once, not in each process
 RANKS, SERVER_HOST, SERVER = 3, 4, "10.94.0.4"

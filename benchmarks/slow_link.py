@@ -27,7 +27,8 @@ import tempfile
 import time
 from pathlib import Path
 
-HOSTS = Path(__file__).resolve().parents[1] / "tests/hosts/hosts.sh"
+from measuring.hosts import Hosts
+
 LENGTH, HELD_OUT_SEQUENCES = 128, 16
 SNAPSHOT_STEPS = 8
 PEERS = {"ddp": "PyTorch DDP on Gloo", "post-local": "PyTorch post-local SGD", "torchft": "torchft Streaming DiLoCo"}
@@ -44,9 +45,9 @@ def start_torchft(model, optimizer, options, rank):
     store = torch.distributed.TCPStore("127.0.0.1", 29511, is_master=True, wait_for_workers=False)
     torch.distributed.barrier()
     manager = torchft.Manager(torchft.ProcessGroupGloo(PATIENCE), lambda _: None, dict, min_replica_size=2, use_async_quorum=False,
-                              timeout=PATIENCE, quorum_timeout=PATIENCE, rank=0, world_size=1, store_addr=f"10.78.0.{rank + 1}",
-                              store_port=29511, lighthouse_addr="http://10.78.0.1:29510", replica_id=str(rank), init_sync=False,
-                              hostname=f"10.78.0.{rank + 1}")
+                              timeout=PATIENCE, quorum_timeout=PATIENCE, rank=0, world_size=1, store_addr=f"10.94.0.{rank + 1}",
+                              store_port=29511, lighthouse_addr="http://10.94.0.1:29510", replica_id=str(rank), init_sync=False,
+                              hostname=f"10.94.0.{rank + 1}")
     # Two fragments of similar size, each exchanged behind all steps but one until the next. The outer step is the plain mean.
     embeddings = torch.nn.ModuleList([model.transformer.wte, model.transformer.wpe])
     fragments = [embeddings, torch.nn.ModuleList([model.transformer.h, model.transformer.ln_f])]
@@ -81,7 +82,7 @@ def run_rank(options):
 
     def mark():
         torch.distributed.barrier()
-        return time.perf_counter(), int(Path("/sys/class/net/v0/statistics/tx_bytes").read_text())
+        return time.perf_counter(), int(Path("/sys/class/net/net0/statistics/tx_bytes").read_text())
 
     optimizer.register_step_post_hook(lambda *_: count(1))  # before the hooks that exchange
     loaded, averager, sync = mark(), None, None
@@ -135,14 +136,14 @@ def run_rank(options):
     os._exit(0)  # torchft would keep the process alive
 
 
-def measure(options, contender, prefix, folder):
+def measure(options, contender, hosts, folder):
     arguments = [f"--{name}={getattr(options, name)}" for name in ("model", "steps", "period", "lr")]
     if options.plot:
         arguments.append(f"--snapshots={folder}")
     # The hosts cannot reach a model hub, so they use what this process has downloaded.
-    variables = {"WORLD_SIZE": "2", "MASTER_ADDR": "10.78.0.1", "MASTER_PORT": "29500", "GLOO_SOCKET_IFNAME": "v0", "HF_HUB_OFFLINE": "1",
+    variables = {"WORLD_SIZE": "2", "MASTER_ADDR": "10.94.0.1", "MASTER_PORT": "29500", "GLOO_SOCKET_IFNAME": "net0", "HF_HUB_OFFLINE": "1",
                  "HF_HUB_DISABLE_PROGRESS_BARS": "1", "OMP_NUM_THREADS": "1", "RUST_LOG": "error"}
-    ranks = [subprocess.Popen([HOSTS, "_enter", f"{prefix}{rank + 1}", sys.executable, __file__, options.text, contender, *arguments],
+    ranks = [subprocess.Popen([*hosts.enter(rank + 1), sys.executable, __file__, options.text, contender, *arguments],
                               env={**os.environ, **variables, "RANK": str(rank)}, stdout=subprocess.PIPE, text=True) for rank in range(2)]
     output = [rank.communicate()[0] for rank in ranks][0]
     if any(rank.returncode for rank in ranks):
@@ -191,19 +192,16 @@ def main():
     import transformers
     transformers.AutoTokenizer.from_pretrained(options.model)
     transformers.AutoModelForCausalLM.from_pretrained(options.model)
-    prefix = os.environ["TUTTI_TEST_HOSTS"] = f"tutti-link{os.getpid()}-"
-    subprocess.run([HOSTS, "up", "2", options.rate], check=True)
-    try:
+    with Hosts(2) as hosts:
+        hosts.limit_links(options.rate)
         print("| contender | steps | seconds | MB sent | computing | peak memory (GB) | held-out loss | start |\n" + "|---" * 8 + "|")
         for contender in options.contenders:
             with tempfile.TemporaryDirectory() as folder:
-                row = measure(options, contender, prefix, folder)
+                row = measure(options, contender, hosts, folder)
             print(f"| {contender} | {options.steps} | {row['seconds']:.1f} | {row['bytes'] / 1e6:.1f} | {row['computing'] / row['seconds']:.0%} "
                   f"| {row['peak'] / 1e9:.1f} | {row['loss']:.4f} | {row['start_seconds']:.1f} s, {row['start_bytes'] / 1e6:.1f} MB |", flush=True)
             if options.plot:
                 plot(options, contender, row["curve"])
-    finally:
-        subprocess.run([HOSTS, "down"], check=True)
 
 
 if __name__ == "__main__":

@@ -4,11 +4,9 @@ Usage: torchrun --standalone --nproc-per-node RANKS benchmarks/speed.py [--turns
 
 Use 2 and 4 ranks. Simulated hosts with 1 Gbit/s between them need root and Open MPI:
 
-    export PYTHONPATH=$PWD/build/python GLOO_SOCKET_IFNAME=v0 MASTER_ADDR=10.78.0.1 MASTER_PORT=29500 OMP_NUM_THREADS=1
-    tests/hosts/hosts.sh up 4 1gbit
-    tests/hosts/hosts.sh run 2 1 python benchmarks/speed.py --codec auto
-    tests/hosts/hosts.sh run 4 1 python benchmarks/speed.py --codec auto
-    tests/hosts/hosts.sh down
+    export PYTHONPATH=$PWD/build/python OMP_NUM_THREADS=1
+    benchmarks/on-hosts 2 1gbit python benchmarks/speed.py --codec auto
+    benchmarks/on-hosts 4 1gbit python benchmarks/speed.py --codec auto
 
 Each time is the median of the turns. A turn consists of several calls or steps, and has their median on the slowest rank.
 With a codec, there is another column for tutti with compressed gradients. The loss of LeNet depends on the last bits of sums:

@@ -29,6 +29,9 @@ set(TUTTI_LAYERS
   "prediction:train,bench"
   "tools:prediction,session,registry")
 
+# The layers through which every byte of a gradient passes. With TUTTI_QUICK_BUILD, only these are compiled as in a release.
+set(TUTTI_HOT_LAYERS simd transport collectives codecs compressed_allreduce model)
+
 function(tutti_layer_edges layer out)
   foreach(row IN LISTS TUTTI_LAYERS)
     if(row MATCHES "^${layer}:(.*)$")
@@ -50,6 +53,9 @@ function(tutti_layer layer)
     ${PROJECT_BINARY_DIR}/generated)
   target_link_libraries(tutti_${layer} PUBLIC fmt::fmt Threads::Threads PRIVATE tutti_warnings ${arg_LIBRARIES})
   tutti_precompiled(tutti_${layer})
+  if(TUTTI_QUICK_BUILD AND NOT layer IN_LIST TUTTI_HOT_LAYERS)
+    tutti_compile_quickly(tutti_${layer})
+  endif()
   tutti_layer_edges(${layer} edges)
   foreach(edge IN LISTS edges)
     target_link_libraries(tutti_${layer} PUBLIC tutti_${edge})
@@ -59,7 +65,7 @@ endfunction()
 # tutti_compile_quickly(target) uses less optimization for a target that takes no noticeable time when it runs.
 # It saves up to a third of the compile time.
 function(tutti_compile_quickly target)
-  target_compile_options(${target} PRIVATE $<$<CONFIG:Release>:-O1>)
+  target_compile_options(${target} PRIVATE "$<$<CONFIG:Release>:-O1;${TUTTI_FALSE_WARNINGS}>")
 endfunction()
 
 # tutti_closure(variable layers…) sets the variable to these layers and all layers below them.

@@ -13,3 +13,6 @@ if(TUTTI_WERROR)
 endif()
 # Contraction would round a*b+c once in some loops and twice in others, so that equal sums would differ in bits.
 target_compile_options(tutti_warnings INTERFACE -ffp-contract=off)
+
+# With little optimization, GCC 12 prints these by mistake about the standard library.
+set(TUTTI_FALSE_WARNINGS -Wno-array-bounds $<$<CXX_COMPILER_ID:GNU>:-Wno-maybe-uninitialized>)

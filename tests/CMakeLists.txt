@@ -1,37 +1,68 @@
 set(units base simd schedule transport collectives codecs compressed_allreduce reducer conformance session membership methods registry synchronizer)
-set(parts source c_api)
+set(folders "")  # those with programs in C++
+set(python_folders source long c_api unit/simd)
 if(TUTTI_PARTS STREQUAL "all")
-  list(APPEND units bench prediction model parallel data feed bits)
-  list(APPEND parts gpu/fakes gpu/simt)
-endif()
-# These parts also start programs with mpirun.
-if(TUTTI_MPI_FLAVOUR)
-  list(APPEND parts unit/mpi mpich)
-  if(TUTTI_PARTS STREQUAL "all")
-    list(APPEND units train cuda tools)
-    list(APPEND parts gpu programs hosts approval docs consumer package)
-    if(TUTTI_HAVE_CUDA)
-      list(APPEND parts gpu/ptx)
-    endif()
+  list(APPEND units bench prediction model parallel data feed bits train cuda tools)
+  list(APPEND folders gpu/fakes gpu/simt gpu guarantees programs approval)
+  list(APPEND python_folders programs hosts gpu docs consumer package)
+  if(TUTTI_HAVE_CUDA)
+    list(APPEND folders gpu/ptx)
+    list(APPEND python_folders gpu/ptx)
+  endif()
+  if(TUTTI_SANITIZE MATCHES fuzzer)  # the preset fuzz
+    list(APPEND folders fuzz)
   endif()
 endif()
-if(TUTTI_PARTS STREQUAL "all")
-  list(APPEND parts guarantees)  # after mpich, whose launcher it uses
+if(TUTTI_MPI_FLAVOUR)
+  list(APPEND units mpi)
+  list(APPEND python_folders unit/mpi)
 endif()
 list(TRANSFORM units PREPEND unit/)
-foreach(part support ${units} ${parts})
-  add_subdirectory(${part})
+foreach(folder support ${units} ${folders})
+  add_subdirectory(${folder})
 endforeach()
-if(TUTTI_PARTS STREQUAL "all" AND TUTTI_SANITIZE MATCHES fuzzer)  # the preset fuzz
-  add_subdirectory(fuzz)
+
+# Each file of pytest is an entry of ctest: programs/elastic_test.py is programs.elastic.
+foreach(folder IN LISTS python_folders)
+  tutti_pytest_folder(${folder} ${TUTTI_PYTHON})
+endforeach()
+set(torch_python "")
+if(TARGET tutti_torch)
+  get_directory_property(torch_python DIRECTORY ${PROJECT_SOURCE_DIR}/bridges/torch DEFINITION Python_EXECUTABLE)
+  add_subdirectory(torch)
+  tutti_pytest_folder(torch ${torch_python})
 endif()
 
-# Each of these builds a preset beside the sources, in build-PRESET, and runs its tests.
-if(NOT TUTTI_SANITIZE)
-  foreach(preset asan ubsan tsan)
-    add_test(NAME sanitizer.${preset} COMMAND ${PROJECT_SOURCE_DIR}/scripts/test ${preset})
-    set_tests_properties(sanitizer.${preset} PROPERTIES TIMEOUT 14400 LABELS "sanitizer;long" RUN_SERIAL TRUE)
-  endforeach()
-  add_test(NAME fuzz COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/fuzz/run.sh 20)
-  set_tests_properties(fuzz PROPERTIES TIMEOUT 5400 LABELS long RUN_SERIAL TRUE SKIP_RETURN_CODE 77)
-endif()
+# `scripts/test quick` runs the programs of Catch2, and these.
+tutti_set_tests(LABELS quick source.layers c_api.abi c_api.calls c_api.misuse programs.commands programs.ranks programs.bad_input programs.predict
+                torch.backend)
+# The sanitizers run the programs of Catch2, and these.
+tutti_set_tests(LABELS unit gpu.selftests unit.simd.processor)
+
+# A fresh build has no timings. The slowest tests must start first, or they would run alone at the end.
+tutti_set_tests(COST 100 hosts.networks docs.docs programs.elastic programs.faults torch.membership torch.synchronize torch.backend_guarantees)
+# The ranks of this one compete for the cores, which takes far longer if other tests have one of them.
+tutti_set_tests(RUN_SERIAL TRUE unit.mpi.suites)
+# This one looks for files that a job has left in /dev/shm.
+tutti_set_tests(RUN_SERIAL TRUE programs.killed)
+
+# What tests/support/programs.py knows about the build.
+file(GENERATE OUTPUT config.json CONTENT "{
+  \"version\": \"${PROJECT_VERSION}\",
+  \"python\": \"${TUTTI_PYTHON}\",
+  \"torch_python\": \"${torch_python}\",
+  \"cc\": \"${CMAKE_C_COMPILER}\",
+  \"cxx\": \"${CMAKE_CXX_COMPILER}\",
+  \"eigen\": \"$<TARGET_PROPERTY:Eigen3::Eigen,INTERFACE_INCLUDE_DIRECTORIES>\",
+  \"mpi\": \"${TUTTI_MPI_FLAVOUR}\",
+  \"mpiexec\": \"${MPIEXEC_EXECUTABLE}\",
+  \"mpich_mpiexec\": \"$<$<TARGET_EXISTS:mpich_conformance>:${TUTTI_MPICH_MPIEXEC}>\",
+  \"simd_only\": \"${TUTTI_SIMD_ONLY}\",
+  \"ptx\": \"$<JOIN:${TUTTI_PTX_TARGETS}, >\",
+  \"has_program\": $<TARGET_EXISTS:tutti_program>,
+  \"has_libtorch\": $<TARGET_EXISTS:digits>,
+  \"has_nccl\": ${TUTTI_HAVE_NCCL},
+  \"has_tls\": ${TUTTI_HAVE_OPENSSL},
+  \"slowdown\": ${TUTTI_TEST_SLOWDOWN}
+}
+")

@@ -49,6 +49,9 @@ target_link_libraries(tutti_torch PRIVATE tutti tutti_warnings ${torch}/lib/libt
 # All sources are one translation unit, because the templates of PyTorch take most of the time. With a precompiled header,
 # each unit would still instantiate them.
 set_target_properties(tutti_torch PROPERTIES UNITY_BUILD ON UNITY_BUILD_BATCH_SIZE 0)
+if(TUTTI_QUICK_BUILD)
+  tutti_compile_quickly(tutti_torch)
+endif()
 
 # The contents of the wheel; see pyproject.toml. The libraries of PyTorch are loaded before the module, by `import torch`.
 if(SKBUILD)
@@ -67,47 +70,4 @@ if(SKBUILD)
   if(TUTTI_MPI_MODULES)
     add_dependencies(tutti_program ${TUTTI_MPI_MODULES})
   endif()
-endif()
-
-if(TUTTI_DEVELOPER)
-  # tests/torch/fake_device.py looks for it beside the package.
-  add_library(tutti_fake_device MODULE ${PROJECT_SOURCE_DIR}/tests/torch/fake_device.cpp)
-  set_target_properties(tutti_fake_device PROPERTIES LIBRARY_OUTPUT_DIRECTORY ${PROJECT_BINARY_DIR}/python)
-  target_link_libraries(tutti_fake_device PRIVATE tutti_warnings Libtorch::Libtorch)
-  target_compile_options(tutti_fake_device PRIVATE -O0)  # compiles faster
-
-  # One run of pytest has several files, because importing PyTorch takes seconds.
-  set(pytest ${Python_EXECUTABLE} -m pytest -q -p no:cacheprovider)
-  set(tests ${PROJECT_SOURCE_DIR}/tests/torch)
-  add_test(NAME torch.backend COMMAND ${pytest} ${tests}/backend_test.py ${tests}/promises_test.py ${tests}/features_test.py ${tests}/startup_test.py)
-  add_test(NAME torch.guarantees COMMAND ${pytest} ${tests}/backend_guarantees_test.py ${tests}/random_test.py ${tests}/training_guarantees_test.py
-           ${tests}/device_test.py ${tests}/reconfigure_test.py)
-  add_test(NAME torch.synchronize COMMAND ${pytest} ${tests}/synchronize_test.py ${tests}/frameworks_test.py)
-  add_test(NAME torch.elastic COMMAND ${pytest} ${tests}/membership_test.py)  # it mostly waits, so it shares the processors
-  add_test(NAME torch.locks COMMAND ${pytest} ${tests}/backend_locks_test.py)
-  add_test(NAME torch.random.long COMMAND ${pytest} -s ${tests}/random_test.py ${tests}/features_test.py -k "random or inductor")
-  set_tests_properties(torch.backend torch.guarantees torch.synchronize torch.elastic torch.locks torch.random.long
-                       PROPERTIES TIMEOUT 400 LABELS torch ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;PYTHONDONTWRITEBYTECODE=1;OMP_NUM_THREADS=1")
-  set_tests_properties(torch.backend torch.guarantees torch.synchronize torch.random.long PROPERTIES PROCESSORS 2)
-  # A fresh build has no timings, so ctest would run these last, one by one, with a core half idle. COST starts them first.
-  set_tests_properties(torch.backend torch.guarantees torch.synchronize PROPERTIES TIMEOUT 600 COST 120)
-  set_tests_properties(torch.random.long PROPERTIES TIMEOUT 1200 LABELS "torch;long")
-  set_property(TEST torch.random.long APPEND PROPERTY ENVIRONMENT TUTTI_TEST_LONG=1)
-  add_test(NAME torch.frameworks.long COMMAND ${pytest} ${tests}/against_gloo_test.py)
-  set_tests_properties(torch.frameworks.long PROPERTIES TIMEOUT 1800 LABELS "torch;long" PROCESSORS 2
-                       ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;PYTHONDONTWRITEBYTECODE=1;OMP_NUM_THREADS=1")
-  add_test(NAME torch.device.long COMMAND ${pytest} ${tests}/device_test.py -k test_program)
-  set_tests_properties(torch.device.long PROPERTIES TIMEOUT 1200 LABELS "torch;long" PROCESSORS 2
-                       ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;PYTHONDONTWRITEBYTECODE=1;OMP_NUM_THREADS=1;TUTTI_TEST_LONG=1")
-  add_test(NAME torch.elastic.long COMMAND ${pytest} ${tests}/membership_test.py ${tests}/training_guarantees_test.py -k elastic)
-  set_tests_properties(torch.elastic.long PROPERTIES TIMEOUT 900 LABELS "torch;long" PROCESSORS 2
-                       ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;PYTHONDONTWRITEBYTECODE=1;OMP_NUM_THREADS=1;TUTTI_TEST_LONG=1")
-  add_test(NAME torch.upstream COMMAND ${Python_EXECUTABLE} ${tests}/upstream.py)
-  set_tests_properties(torch.upstream PROPERTIES TIMEOUT 240 LABELS "torch;long" PROCESSORS 2
-                       ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;OMP_NUM_THREADS=1;BACKEND=gloo;AS_GLOO=1;WORLD_SIZE=2")
-  add_test(NAME torch.install COMMAND ${pytest} ${tests}/install_test.py)
-  add_test(NAME torch.install.long COMMAND ${pytest} -s ${tests}/install_test.py)
-  set_tests_properties(torch.install PROPERTIES TIMEOUT 240 LABELS torch ENVIRONMENT PYTHONPATH=${PROJECT_BINARY_DIR}/python)
-  set_tests_properties(torch.install.long PROPERTIES TIMEOUT 3600 LABELS "torch;long" RUN_SERIAL TRUE
-                       ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;TUTTI_TEST_LONG=1")
 endif()

@@ -1,13 +1,12 @@
 """The form of the C API: its symbols, its layout, the languages that compile it, and that it covers the C++ API."""
 
 import ctypes as C
-import os
 import re
 from pathlib import Path
 
 import pytest
 from binding import CONSTANTS, FIELDS, FUNCTIONS, LIBRARY, STRUCTS
-from programs import ROOT, run
+from programs import CONFIG, ROOT, run
 from public_api import public_functions
 
 RECORD = Path(__file__).with_name("abi.txt").read_text().splitlines()
@@ -47,10 +46,10 @@ def test_a_struct_has_no_padding(name):
     assert C.sizeof(STRUCTS[name]) == sum(C.sizeof(kind) for _, kind in STRUCTS[name]._fields_)
 
 
-@pytest.mark.parametrize(("compiler", "language", "standard"), [("CC", "c", "c99"), ("CXX", "c++", "c++11"), ("CXX", "c++", "c++20")])
+@pytest.mark.parametrize(("compiler", "language", "standard"), [("cc", "c", "c99"), ("cxx", "c++", "c++11"), ("cxx", "c++", "c++20")])
 def test_the_header_compiles_without_warnings(compiler, language, standard):
     Path("source").write_text("#include <tutti.h>\n" * 2 + "".join(f"tutti_{name}_t {name} = TUTTI_{name.upper()}_INIT;\n" for name in STRUCTS))
-    run(os.environ[compiler], f"-std={standard}", "-Wall", "-Wextra", "-pedantic", "-Werror", "-fsyntax-only", f"-I{ROOT}/include", "-x", language, "source")
+    run(getattr(CONFIG, compiler), f"-std={standard}", "-Wall", "-Wextra", "-pedantic", "-Werror", "-fsyntax-only", f"-I{ROOT}/include", "-x", language, "source")
 
 
 @pytest.mark.parametrize(("enum", "prefix"), [("DType", ""), ("Op", ""), ("MissingGradient", "MISSING_"), ("Role", ""), ("Replicas", "REPLICAS_")])

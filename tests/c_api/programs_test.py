@@ -22,6 +22,7 @@ def test_a_program_passes_its_own_communicator(library, ranks, shared_memory):
 
 
 @pytest.mark.skipif(not (FASHION.exists() and Path("/usr/include/dlib").exists()), reason="run scripts/setup --dlib")
+@pytest.mark.long("data")
 def test_dlib(folder):
     run("cmake", "--install", BUILD, "--prefix", "installed")
     run("cmake", "-S", "installed/share/tutti/examples/dlib", "-B", "build", f"-DCMAKE_PREFIX_PATH={folder}/installed")

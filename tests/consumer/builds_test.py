@@ -6,24 +6,20 @@ import os
 import platform
 import re
 import shutil
-import subprocess
 from pathlib import Path
 
 import pytest
-
-ROOT = Path(__file__).resolve().parents[2]
-# CMake takes its defaults from these variables, and the tests are about defaults.
-ENVIRONMENT = {name: value for name, value in os.environ.items() if name not in ("CMAKE_BUILD_TYPE", "CMAKE_EXPORT_COMPILE_COMMANDS")}
+from programs import ANY_FAILURE, BUILD, ROOT, run
 
 
-def run(*command, folder=None, succeeds=True):
-    result = subprocess.run(command, cwd=folder, env=ENVIRONMENT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-    assert (result.returncode == 0) == succeeds, result.stdout[-20000:]
-    return result.stdout
+@pytest.fixture(autouse=True)
+def without_defaults_for_cmake(monkeypatch):
+    for name in ("CMAKE_BUILD_TYPE", "CMAKE_EXPORT_COMPILE_COMMANDS"):
+        monkeypatch.delenv(name, raising=False)
 
 
 def configure(source, build, *options, succeeds=True):
-    return run("cmake", "-S", source, "-B", build, "-G", "Ninja", "-DTUTTI_CUDA=OFF", *options, succeeds=succeeds)
+    return run("cmake", "-S", source, "-B", build, "-G", "Ninja", "-DTUTTI_CUDA=OFF", *options, status=0 if succeeds else ANY_FAILURE)
 
 
 def cache_of(build):
@@ -131,7 +127,7 @@ def gpu_code_of(build):
 
 
 def installed_nvcc():
-    nvcc = cache_of(usual_build()).get("CUDAToolkit_NVCC_EXECUTABLE", "NOTFOUND")
+    nvcc = cache_of(BUILD).get("CUDAToolkit_NVCC_EXECUTABLE", "NOTFOUND")
     if nvcc.endswith("NOTFOUND"):
         pytest.skip("needs nvcc")
     return Path(nvcc).resolve()
@@ -158,6 +154,7 @@ def test_configure_keeps_the_default_architectures_that_nvcc_has(tmp_path):
     assert "TUTTI_CUDA_ARCHITECTURES" in configure_with([170, 200], succeeds=False)
 
 
+@pytest.mark.long("builds")
 def test_build_as_a_subfolder(tmp_path):
     (tmp_path / "asserts.cpp").write_text("#ifdef NDEBUG\n#error the parent has lost its assertions\n#endif\n")
     write_parent(
@@ -173,7 +170,7 @@ def test_build_as_a_subfolder(tmp_path):
     )
     build = tmp_path / "build"
     configure(tmp_path, build, "-DCMAKE_BUILD_TYPE=Debug", "-DCMAKE_CXX_FLAGS_DEBUG=-O0", "-DCMAKE_UNITY_BUILD=ON", "-DTUTTI_SIMD=native")
-    run("cmake", "--build", build, "--target", "average")
+    run("cmake", "--build", build, "--target", "average", timeout=3000)
     assert "average over 2 ranks: 0.5" in run(ROOT / "scripts/run-mpi", "2", build / "average")
 
 
@@ -184,7 +181,7 @@ def from_conda_forge(name, *packages):
         conda = shutil.which("micromamba") or shutil.which("conda")
         if not conda:
             pytest.skip(f"install {', '.join(packages)} into {prefix}, or install micromamba, which gets them from conda-forge")
-        run(conda, "create", "--yes", "--prefix", prefix, "--override-channels", "--channel", "conda-forge", "--no-deps", *packages)
+        run(conda, "create", "--yes", "--prefix", prefix, "--override-channels", "--channel", "conda-forge", "--no-deps", *packages, timeout=3000)
     return prefix
 
 
@@ -207,33 +204,31 @@ def build_alone(build, *options):
     """Builds without optimization, and without the precompiled header, so that ccache shares most objects between the tests below."""
     common = ["-DCMAKE_BUILD_TYPE=None", "-DCMAKE_DISABLE_PRECOMPILE_HEADERS=ON", "-DTUTTI_SIMD=native", "-DTUTTI_TORCH=OFF"]
     configure(ROOT, build, "-DTUTTI_DEVELOPER=OFF", *common, *options)
-    run("cmake", "--build", build)
+    run("cmake", "--build", build, timeout=3000)
 
 
 def train(build, model):
     """Trains for a few steps on two ranks. Returns the loss and the hash of the model."""
-    output = run(build / "tutti", "train", "--ranks", "2", "--output-dir", "", "--model", model, "--steps", "5", folder=build)
+    output = run(build / "tutti", "train", "--ranks", "2", "--output-dir", "", "--model", model, "--steps", "5", cwd=build)
     return float(re.search(r"training loss +(\S+)", output)[1]), re.search(r"bit-identical on 2 ranks, hash (\w+)", output)[1]
 
 
-def usual_build():
-    return Path(os.environ.get("USUAL_BUILD") or ROOT / "build").resolve()
-
-
+@pytest.mark.long("builds")
 def test_build_without_mpi_and_openssl(tmp_path):
     build_alone(tmp_path, "-DTUTTI_MPI=OFF", "-DTUTTI_OPENSSL=OFF")
     assert not list(tmp_path.glob("libtutti-mpi*"))
     assert not re.search(r"libmpi|libssl", run("ldd", tmp_path / "tutti", tmp_path / "libtutti.so"))
     for model in ("32", "lstm:8"):
-        assert train(tmp_path, model) == train(usual_build(), model)
+        assert train(tmp_path, model) == train(BUILD, model)
 
 
+@pytest.mark.long("builds")
 def test_build_with_eigen_5(tmp_path):
     build_alone(tmp_path, f"-DEigen3_DIR={eigen_5()}")
     assert cache_of(tmp_path)["Eigen3_DIR"] == str(eigen_5())
-    assert train(tmp_path, "32") == train(usual_build(), "32")
+    assert train(tmp_path, "32") == train(BUILD, "32")
     # Recurrent layers use Eigen's functions, whose last bits depend on its version.
-    assert train(tmp_path, "lstm:8")[0] == pytest.approx(train(usual_build(), "lstm:8")[0], abs=2e-4)
+    assert train(tmp_path, "lstm:8")[0] == pytest.approx(train(BUILD, "lstm:8")[0], abs=2e-4)
 
 
 def build_with_cuda(build, *options):
@@ -243,10 +238,12 @@ def build_with_cuda(build, *options):
     return run(build / "tutti", "info")
 
 
+@pytest.mark.long("builds")
 def test_build_with_cuda_12(tmp_path):
     assert "CUDA runtime 12.6" in build_with_cuda(tmp_path, f"-DCUDAToolkit_ROOT={cuda_12()}")
     assert gpu_code_of(tmp_path) == ([70, 75, 80, 90], [70, 90])
 
 
+@pytest.mark.long("builds")
 def test_build_with_the_default_architectures(tmp_path):
     assert "CUDA runtime" in build_with_cuda(tmp_path, f"-DCUDAToolkit_ROOT={installed_nvcc().parents[1]}")

@@ -1,11 +1,10 @@
 """A buffer of a wrong type gets exactly one error from the compiler, and that says what is wrong."""
 
-import os
 import re
-import subprocess
-from pathlib import Path
 
-INCLUDE = Path(__file__).resolve().parents[2] / "include"
+from programs import CONFIG, ROOT, execute, run
+
+INCLUDE = ROOT / "include"
 PROGRAM = """
 #include <Eigen/Core>
 #include <list>
@@ -48,9 +47,9 @@ MISTAKES = {
 
 def test_each_mistake_gets_one_error():
     source = PROGRAM + "".join(f'#line {number} "mistake"\n{call};\n' for number, call in enumerate(MISTAKES, 1)) + "}\n"
-    command = [os.environ["CXX"], "-std=c++20", "-fsyntax-only", f"-I{INCLUDE}", "-isystem", os.environ["EIGEN"], "-xc++", "-"]
-    is_clang = "clang" in subprocess.check_output([os.environ["CXX"], "--version"], text=True)
-    output = subprocess.run(command + ["-ferror-limit=0"] * is_clang, input=source, capture_output=True, text=True, env=os.environ | {"LC_ALL": "C"}).stderr
+    command = [CONFIG.cxx, "-std=c++20", "-fsyntax-only", f"-I{INCLUDE}", "-isystem", CONFIG.eigen, "-xc++", "-"]
+    is_clang = "clang" in run(CONFIG.cxx, "--version")
+    output = execute(*command, *["-ferror-limit=0"] * is_clang, input=source, env={"LC_ALL": "C"}).stderr
     errors = re.findall(r"error: (.*)", output)
     lines = re.findall(r"^mistake:(\d+):", output, re.MULTILINE)
     assert len(errors) == len(lines) == len(MISTAKES), output

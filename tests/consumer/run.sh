@@ -11,9 +11,8 @@ mkdir -p "$work"
 if [ -e "$build/tutti" ]; then
   # The targets that scripts/demo builds include the library, which the example in README.md needs.
   read -r -a targets <<<"$(sed -n 's/^targets=(\([^)]*\)).*/\1/p' "$source/scripts/demo")"
-  rm -f "$build"/libtutti.so*
-  ninja -C "$build" "${targets[@]}" >"$work/demo.log"
-  [ -e "$build/libtutti.so" ] || fail "scripts/demo does not build libtutti.so: ${targets[*]}"
+  ninja -C "$build" -t commands "${targets[@]}" >"$work/demo.log"
+  grep -q -e '-o libtutti\.so' "$work/demo.log" || fail "scripts/demo does not build libtutti.so: ${targets[*]}"
 fi
 cmake --install "$build" --prefix "$work/first" >"$work/install.log"
 mv "$work/first" "$work/installed"  # the installed folder can be moved

@@ -27,7 +27,14 @@ cd "$source" || exit 2
 pages=("$@")
 if [ ${#pages[@]} = 0 ]; then pages=(README.md ARCHITECTURE.md CONTRIBUTING.md CHANGELOG.md docs/*.md); fi
 
-work=$(mktemp -d)
+if [ "$kind" = build ]; then
+  # ccache finds an object only under the same path. With it, a run that was interrupted catches up quickly.
+  work=${TMPDIR:-/tmp}/tutti-docs-$(id -u)-$(cksum <<<"$source" | cut -d' ' -f1)
+  rm -rf "$work"
+  mkdir -m 700 "$work" || exit 2
+else
+  work=$(mktemp -d)
+fi
 clean_up=()
 finish() {
   local step
@@ -48,7 +55,7 @@ is_kind "$kind" || { echo "unknown kind '$kind'; the head of $0 lists the kinds"
 "prepare_$kind"
 export HOME=$work/.home XDG_CACHE_HOME=$cache PATH=$work/.bin:$PATH
 export OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1
-unset TUTTI_TUNING_FILE TUTTI_BUILD SLURM_JOB_ID
+unset TUTTI_TEST_LONG TUTTI_TEST_PROGRESS TUTTI_TUNING_FILE TUTTI_BUILD SLURM_JOB_ID
 
 failed=0 commands=0 outputs=0
 complain() { failed=$((failed + 1)); printf 'FAILED: %s\n' "$*"; }

@@ -1,6 +1,5 @@
 # Prepares the place that each kind of block needs, for pages_test.sh. It is sourced in the copy of the source.
 # shellcheck shell=bash disable=SC2154,SC2034  # it shares variables with pages_test.sh
-hosts=$source/tests/hosts/hosts.sh
 torch=${XDG_CACHE_HOME:-$HOME/.cache}/tutti/torch
 launcher=()  # comes before the shell that runs a block
 
@@ -9,10 +8,6 @@ skip() { echo "skipped: $*"; exit 77; }
 link_build() {
   mkdir build
   ln -s "$build"/* build/
-}
-
-need_namespaces() {
-  unshare --net --uts --mount true 2>/dev/null || skip "simulated hosts need root, and a kernel that permits namespaces"
 }
 
 # install_packages OPTIONS…: runs scripts/setup. Other systems than Debian and Ubuntu need these packages beforehand.
@@ -27,11 +22,9 @@ prepare_quick() {
 
 prepare_long() {
   block_limit=1800
-  need_namespaces
   install_packages --data --frameworks
   link_build
-  export PYTHON=$torch/bin/python TUTTI_TEST_HOSTS=tutti-d
-  clean_up+=("$hosts down")
+  export PYTHON=$torch/bin/python
 }
 
 prepare_gpu() {
@@ -42,18 +35,14 @@ prepare_gpu() {
 # Four hosts node1 to node4 with Slurm and ssh, and the file `hosts` for mpirun. Blocks run on node1.
 prepare_cluster() {
   block_limit=1800
-  need_namespaces
-  if ip netns list | grep -qE '^node([0-9]+|sw)\b'; then echo "network namespaces named node… exist already"; exit 1; fi
+  hosts=${TUTTI_TEST_HOSTS:?docs_test.py makes the hosts, and names their folder in this variable}
   install_packages --data --slurm --torch
   link_build
-  export TUTTI_TEST_HOSTS=node
-  clean_up+=("$hosts down")
-  "$hosts" up 4 10gbit || exit 1
   printf 'node%s slots=2\n' 1 2 3 4 >hosts
-  printf '#!/bin/sh\nexec "%s" _agent "$@"\n' "$hosts" >.bin/ssh
+  printf '#!/bin/sh\nexec "%s" "$@"\n' "$hosts/agent" >.bin/ssh
   chmod +x .bin/ssh
   export PATH=$PATH:$torch/bin SBATCH_WAIT=1  # sbatch then ends with the job, and with its exit status
-  launcher=("$hosts" _enter node1)
+  launcher=("$hosts/on" node1)
 
   # shellcheck source=tests/support/slurm.sh
   source "$source/tests/support/slurm.sh"
@@ -62,14 +51,14 @@ prepare_cluster() {
   start_slurm "$work/.slurm" node{1..4} || { echo "Slurm does not start:"; tail -n 20 .slurm/log/*; exit 1; }
 }
 
-# Unlike hosts.sh, this keeps /sys, in which slurmd looks for control groups.
+# Unlike the script `on` of network.py, this keeps /sys, in which slurmd looks for control groups.
 on_host() {
   # shellcheck disable=SC2016  # expanded inside
-  nsenter --net="/run/netns/$1" unshare --uts --mount \
-    sh -c 'hostname "$0"; mount --bind "/etc/netns/$0/hosts" /etc/hosts; mount -t tmpfs tmpfs /dev/shm; exec "$@"' "$@"
+  nsenter --net="$hosts/net-$1" unshare --uts --mount \
+    sh -c 'hostname "$0"; mount --bind "$TUTTI_TEST_HOSTS/hosts-$0" /etc/hosts; mount -t tmpfs tmpfs /dev/shm; exec "$@"' "$@"
 }
 
-address_of() { echo "10.78.0.${1#node}"; }
+address_of() { echo "10.94.0.${1#node}"; }
 
 # A fresh clone, in which nothing is built.
 prepare_build() {
@@ -85,6 +74,7 @@ first=\$("$(command -v ctest)" "\$@" --show-only | sed -n 's/^ *Test *#[0-9]*: /
 exec "$(command -v ctest)" "\$@" -R "^\$first\\\$"
 TEXT
   chmod +x .bin/ctest
+  export PYTEST_ADDOPTS=--collect-only  # for `scripts/test long`
 
   # The reader's environment with PyTorch. It refers to the packages of scripts/setup, so that pip does not change those.
   "$torch/bin/python" -m venv .venv || exit 1

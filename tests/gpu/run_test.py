@@ -3,12 +3,13 @@
 import os
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
+from programs import ANY_FAILURE, BUILD, FAKE_TUTTI, ROOT, SCRIPTS, assert_line, run, wait_for_no_process, write_program
 
-from programs import ANY_FAILURE, BUILD, ROOT, SCRIPTS, assert_line, own_folder, run, wait_for_no_process, write_program  # noqa: F401 (a fixture)
-
+pytestmark = [pytest.mark.long("devices"), pytest.mark.mpi]
 PROGRAMS = [BUILD / "tests/gpu" / name for name in ("gpu_selftest", "gpu_kernels", "gpu_collectives")]
 PASSING_STEPS = ["selftest", "memcheck", "collectives", "collectives-by-messages", "bench-bf16", "kills", "train-accuracy",
                  "train-canonical-accuracy", "train-int8-accuracy"]
@@ -67,3 +68,7 @@ def test_the_script_completes_and_reports_a_failed_step(folder):
         assert_line(pattern, results)
     assert sum("FAILED" in line for line in results.splitlines()) == 2 and "None so far" not in results, results
     wait_for_no_process()
+
+
+def test_training_continues_after_kills():
+    run(sys.executable, "-B", ROOT / "tests/gpu/kills.py", FAKE_TUTTI, 3, 20, 1200, timeout=600)

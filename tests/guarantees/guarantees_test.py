@@ -1,15 +1,11 @@
 """The table of guarantees: each promise of docs/guarantees.md, for each public call, on each path.
 
 The program `guarantees` has the rows (calls.cpp), the columns (paths.cpp) and the promises (promises.cpp). This file starts its
-ranks as processes, and makes a test of each cell. To see one: pytest guarantees_test.py -k "tcp-long and alltoallv".
+ranks as processes, and makes a test of each cell. To see one: pytest tests/guarantees -k "tcp-long and alltoallv".
 tests/torch has the table for PyTorch.
-
-Environment: GUARANTEES is the program, and GUARANTEES_OPENMPI and GUARANTEES_MPICH are the launchers. Without one, its paths
-are skipped. GUARANTEES_TLS=0 says that the build has no OpenSSL.
 """
 import os
 import re
-import shlex
 import signal
 import socket
 import subprocess
@@ -21,13 +17,15 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 import pytest
+from programs import BUILD, CONFIG, ROOT, is_long, launcher_of
 from public_api import public_functions
 
-PROGRAM = os.environ["GUARANTEES"]
-SOURCE = Path(__file__).resolve().parents[2]
-IS_LONG = "TUTTI_TEST_LONG" in os.environ
-SLOWDOWN = int(os.environ.get("GUARANTEES_SLOWDOWN", "1"))  # multiplies all time limits, for sanitizers
+PROGRAM = BUILD / "tests/guarantees/guarantees"
+SLOWDOWN = CONFIG.slowdown  # multiplies all time limits, for sanitizers
 CELL_SECONDS = 40
+# The cells of these variants of other paths run in the long tier, and under the sanitizers. Their random calls always run.
+VARIANTS = ("emulated-link", "tcp-tls-lanes", "shm-symmetric-pair", "hierarchical-long", "gpu-messages")
+pytestmark = pytest.mark.timeout(SLOWDOWN * (1500 if is_long() else 600))  # a cell waits for the jobs before its own
 
 # Cells that are known to fail, as patterns of "path/promise/call", with what is wrong. One that passes is an error too.
 KNOWN_FAULTS = {}
@@ -56,23 +54,27 @@ PATHS = {row[1]: Column(row[2], int(row[3]), row[4], dict(v.split("=") for v in 
 CELLS = [tuple(row[1:]) for row in LISTING if row[0] == "cell"]
 
 
-def launcher_of(path):
-    """Returns the command that starts ranks, or None if it is not installed. Ranks over TCP need none."""
-    name = PATHS[path].launcher
-    if "TUTTI_SECRET_FILE" in PATHS[path].variables and os.environ.get("GUARANTEES_TLS") == "0":
-        return None
-    return [] if name == "tcp" else shlex.split(os.environ.get(f"GUARANTEES_{name.upper()}", "")) or None
+@pytest.fixture(autouse=True)
+def folder():
+    """Thousands of cells need no folders of their own: each job has one."""
+
+
+def can_run(path):
+    """MPI libraries leak and race by themselves, so sanitizers see only the other paths."""
+    if "TUTTI_SECRET_FILE" in PATHS[path].variables and not CONFIG.has_tls:
+        return False
+    return PATHS[path].launcher == "tcp" or bool(launcher_of(PATHS[path].launcher) and SLOWDOWN == 1)
 
 
 def require_launcher(path):
-    if launcher_of(path) is None:
+    if not can_run(path):
         pytest.skip(f"the launcher or the library that {path} needs is not installed")
 
 
 def run_job(path, command, *arguments, seconds=600, survives_death=False):
     """Runs the program on all ranks of a path. Returns the exit statuses of the processes that it started, and their output."""
     column = PATHS[path]
-    environment = {**os.environ, **column.variables, "TUTTI_TUNING_FILE": "off"}
+    environment = {**os.environ, **column.variables}
     words = [PROGRAM, command, path, *map(str, arguments)]
     with tempfile.TemporaryFile("w+", errors="replace") as log, socket.socket() as reservation, tempfile.NamedTemporaryFile() as trace:
         if "TUTTI_TRACE" in column.variables:
@@ -86,7 +88,7 @@ def run_job(path, command, *arguments, seconds=600, survives_death=False):
         else:
             # Open MPI's own warnings about the dead rank can crash its mpirun 4.1.
             options = ["--enable-recovery", "--quiet"] if survives_death else []
-            starts = [([*launcher_of(path), *options, "-n", str(column.ranks), *words], environment)]
+            starts = [([launcher_of(column.launcher), *options, "-n", str(column.ranks), *words], environment)]
         processes = [subprocess.Popen(start, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log) for start, env in starts]
         deadline = time.monotonic() + SLOWDOWN * seconds
         for process in processes:
@@ -129,7 +131,7 @@ def jobs(request):
     for item in request.session.items:
         if item.originalname == "test_cell":
             path, promise, call = (item.callspec.params[name] for name in ("path", "promise", "call"))
-            if launcher_of(path) is not None:
+            if can_run(path):
                 batches.setdefault((path, promise), []).append(f"{promise}/{call}")
     with ThreadPoolExecutor(int(os.environ.get("GUARANTEES_JOBS", "8"))) as pool:
         slowest_first = sorted(batches, key=lambda batch: PATHS[batch[0]].launcher == "tcp")
@@ -141,6 +143,8 @@ def jobs(request):
 def parameters_of(cell):
     name = "/".join(cell)
     marks = [pytest.mark.xfail(reason=fault, strict=True) for pattern, fault in KNOWN_FAULTS.items() if fnmatch(name, pattern)]
+    if cell[0] in VARIANTS and SLOWDOWN == 1:
+        marks.append(pytest.mark.long("guarantees"))
     return pytest.param(*cell, id=name, marks=marks)
 
 
@@ -163,7 +167,7 @@ def test_every_backend_has_a_path():
 
 
 def test_every_promise_is_documented():
-    documented = set(re.findall(r"^\| `([a-z-]+)` \|", (SOURCE / "docs/guarantees.md").read_text(), re.M))
+    documented = set(re.findall(r"^\| `([a-z-]+)` \|", (ROOT / "docs/guarantees.md").read_text(), re.M))
     assert documented == {promise for _, promise, _ in CELLS}
 
 
@@ -189,10 +193,11 @@ def test_a_child_that_writes_or_exits_leaves_its_parent_alone(path, monkeypatch)
 
 
 @pytest.mark.parametrize("path", PATHS)
+@pytest.mark.scales("guarantees")
 def test_random_calls_give_the_result_of_the_reference(path):
     """The long test makes more than a million calls. Simulated GPUs are slow, and get few of them."""
     require_launcher(path)
-    count = (70_000 if IS_LONG else 500) // (10 if path.startswith("gpu") else 1)
+    count = (70_000 if is_long() else 500) // (10 if path.startswith("gpu") else 1)
     seed = int(os.environ.get("GUARANTEES_SEED", "1")) * 1000 + list(PATHS).index(path)
-    statuses, output = run_job(path, "random", seed, count, seconds=1200 if IS_LONG else 120)
+    statuses, output = run_job(path, "random", seed, count, seconds=1200 if is_long() else 120)
     assert not any(statuses), output

@@ -11,17 +11,16 @@ import signal
 import time
 from pathlib import Path
 
+import network
 import pytest
 from elastic_test import SHARDS, Run, etcd_command, last_line, plain
 from jobs import first_steps, saved_step
-
-import network
 
 HOSTS = (1, 2, 3, 4)
 STORE_HOST = 5
 SHORT_LIMITS = {"TUTTI_TIMEOUT": "8", "TUTTI_HOST_TIMEOUT": "3"}  # a partition is found by the host timeout
 ETCD = f"10.94.0.{STORE_HOST}:2379"
-pytestmark = pytest.mark.skipif(not network.is_available(), reason="needs root, ip and nft")
+pytestmark = [pytest.mark.long("elastic"), pytest.mark.root]
 
 
 class Cluster:
@@ -306,6 +305,7 @@ def disturb(run, choices, permanent):
     return event
 
 
+@pytest.mark.timeout(9000)  # leaves room for TUTTI_TEST_SOAK_SECONDS=3600
 def test_soak(tmp_path, cluster):
     """Random events, one after each recovery. Two processes are frozen and cut off but never killed, so a leak adds up in them."""
     seconds = float(os.environ.get("TUTTI_TEST_SOAK_SECONDS", 180))

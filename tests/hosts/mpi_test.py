@@ -5,21 +5,13 @@ import re
 import signal
 
 import pytest
-from network import RECOVERY, Hosts, is_available, wait_until
-
 from jobs import hash_in, ranks_in, saved_step
+from network import RECOVERY, wait_until
 from programs import BUILD, TUTTI, assert_line, text_of
 
-pytestmark = pytest.mark.skipif(not is_available(), reason="hosts need root, iproute2 and nftables")
+pytestmark = [pytest.mark.root, pytest.mark.mpi("openmpi")]
 TWO_BY_TWO = (1, 1, 2, 2)
 THREE_BY_TWO = (1, 1, 2, 2, 3, 3)
-
-
-@pytest.fixture
-def hosts():
-    with Hosts(3) as hosts:
-        hosts.limit_links("1gbit")
-        yield hosts
 
 
 def output_of(job, status=0):
@@ -53,13 +45,13 @@ def test_an_allreduce_sends_at_most_7_percent_more_than_it_must(hosts, places, s
     ("killed_outside_the_group", (1, 2, 3), RECOVERY, 2),
 ])
 def test_all_ranks_learn_of_a_fault(hosts, case, places, options, survivors):
-    job = hosts.start_mpirun(*options, BUILD / "tests/unit/mpi/mpi_faults", case, places=places)
+    job = hosts.start_mpirun(*options, BUILD / "tests/programs/mpi_faults", case, places=places)
     job.status()
     assert len(re.findall(r"^rank \d+: right$", job.output, re.MULTILINE)) == survivors, job.output
 
 
 def test_a_kill_inside_mpi_finalize_does_not_hang_the_others(hosts):
-    job = hosts.start_mpirun(*RECOVERY, BUILD / "tests/unit/mpi/mpi_faults", "killed_in_finalize", places=(1, 2, 3))
+    job = hosts.start_mpirun(*RECOVERY, BUILD / "tests/programs/mpi_faults", "killed_in_finalize", places=(1, 2, 3))
     job.status()
     for rank in 0, 2:
         assert f"rank {rank}: finalizes" in job.output

@@ -12,7 +12,6 @@ import sys
 import tempfile
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "support"))
 from waiting import wait_until
 
 MASTER = "10.94.0.1"
@@ -60,8 +59,9 @@ class Process:
 class Hosts:
     """Some hosts on the network net0. Use it in a `with` statement, which ends their processes."""
 
-    def __init__(self, count):
+    def __init__(self, count, name="h"):
         self.count = count
+        self.name = name
         self.numbers = range(1, count + 1)
         self.folder = Path(tempfile.mkdtemp())
         self._prefix = next(_names)
@@ -76,7 +76,8 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.f
   mount -t tmpfs tmpfs /dev/shm; exec "$@"' $host "$@" """)
         self._ip(None, [f"netns add {self.namespace(name)}" for name in ("switch", *self.numbers)])
         for host in self.numbers:
-            self.set_names(host, {f"h{other}": f"10.94.0.{other}" for other in self.numbers})
+            self.set_names(host, {f"{self.name}{other}": f"10.94.0.{other}" for other in self.numbers})
+            (self.folder / f"net-{self.name}{host}").symlink_to(f"/run/netns/{self.namespace(host)}")  # for nsenter
         self.add_network(0)
         return self
 
@@ -100,11 +101,11 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.f
         subprocess.run(["ip", *where, "-batch", "-"], input="\n".join(commands), text=True, check=True)
 
     def namespace(self, host):
-        return f"{self._prefix}-{host if host == 'switch' else f'h{host}'}"
+        return f"{self._prefix}-{host if host == 'switch' else f'{self.name}{host}'}"
 
     def set_names(self, host, addresses):
         lines = ["127.0.0.1 localhost", *(f"{address} {name}" for name, address in addresses.items())]
-        (self.folder / f"hosts-h{host}").write_text("\n".join(lines) + "\n")
+        (self.folder / f"hosts-{self.name}{host}").write_text("\n".join(lines) + "\n")
 
     def add_network(self, k):
         """Connects all hosts by one more switch. With fixed neighbors, one that is cut off causes no error, as behind a router."""
@@ -131,7 +132,7 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.f
                 self.run(host, f"tc qdisc add dev far{host} root tbf rate {rate}bit burst 128kb latency 50ms")
 
     def limit_links(self, rate):
-        """Limits what each host sends on net0, as hosts.sh does. `rate` has the format of tc, such as 1gbit."""
+        """Limits what each host sends on net0. `rate` has the format of tc, such as 1gbit."""
         for host in self.numbers:
             self.run(host, f"tc qdisc replace dev net0 root tbf rate {rate} burst 128kb latency 50ms")
 
@@ -156,10 +157,13 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.f
         words = shlex.split(command) if isinstance(command, str) else command
         return subprocess.check_output(["ip", "netns", "exec", self.namespace(host), *words], text=True)
 
+    def enter(self, host):
+        """Returns the words before a command that shall run on this host."""
+        return ["ip", "netns", "exec", self.namespace(host)] if host == "switch" else [self.folder / "on", f"{self.name}{host}"]
+
     def start(self, host, *words, **variables):
-        enter = ["ip", "netns", "exec", self.namespace(host)] if host == "switch" else [self.folder / "on", f"h{host}"]
         environment = {**os.environ, "TUTTI_TUNING_FILE": "off", **{name: str(value) for name, value in variables.items()}}
-        self._processes.append(Process([str(word) for word in (*enter, *words)], self.folder, environment))
+        self._processes.append(Process([str(word) for word in (*self.enter(host), *words)], self.folder, environment))
         return self._processes[-1]
 
     def start_rank(self, rank, *words, host=None, **variables):
@@ -172,10 +176,17 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.f
         places = places or self.numbers
         return [self.start_rank(rank, *words, host=host, WORLD_SIZE=len(places), **variables) for rank, host in enumerate(places)]
 
+    def open_mpi_settings(self, network="net0"):
+        """Returns the MCA parameters with which Open MPI reaches these hosts, and sends messages over `network`."""
+        return {"plm": "rsh", "plm_rsh_agent": str(self.folder / "agent"), "btl": "tcp,vader,self", "btl_tcp_if_include": network,
+                "oob_tcp_if_include": "net0", "mpi_yield_when_idle": "1"}
+
+    def mpirun(self, places=None, network="net0"):
+        """Returns the command with which host 1 starts a rank of Open MPI on each host, or on each of `places`."""
+        names = ",".join(f"{self.name}{host}" for host in places or self.numbers)
+        settings = [word for setting in self.open_mpi_settings(network).items() for word in ("--mca", *setting)]
+        return ["mpirun.openmpi", "--allow-run-as-root", "--host", names, "--bind-to", "none", *settings]
+
     def start_mpirun(self, *words, places=None, network="net0", **variables):
-        """Starts Open MPI with a rank on each host, or on each of `places`. It sends messages over `network`."""
         exports = [word for name in ("TUTTI_TUNING_FILE", *variables) for word in ("-x", name)]
-        return self.start(1, "mpirun.openmpi", "--allow-run-as-root", "--host", ",".join(f"h{host}" for host in places or self.numbers),
-                          "--bind-to", "none", "--mca", "plm", "rsh", "--mca", "plm_rsh_agent", self.folder / "agent",
-                          "--mca", "btl", "tcp,vader,self", "--mca", "btl_tcp_if_include", network, "--mca", "oob_tcp_if_include", "net0",
-                          "--mca", "mpi_yield_when_idle", "1", *exports, *words, **variables)
+        return self.start(1, *self.mpirun(places, network), *exports, *words, **variables)

@@ -1,7 +1,4 @@
-"""Tests jobs on networks as clusters have them: how they start, what they survive, and who cannot get in.
-
-Environment: TESTED_PROGRAM is `tutti`. The tests whose names begin with test_long run as a test with the label `long`.
-"""
+"""Tests jobs on networks as clusters have them: how they start, what they survive, and who cannot get in."""
 import math
 import os
 import re
@@ -12,16 +9,15 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from network import MASTER, Hosts, is_available, wait_until
+from network import MASTER, Hosts, wait_until
+from programs import CONFIG, RUN_MPI, TUTTI, execute
 
-TUTTI = os.environ["TESTED_PROGRAM"]
-RUN_MPI = Path(__file__).resolve().parents[2] / "scripts/run-mpi"
+pytestmark = pytest.mark.mpi("openmpi")
 SHORT_RUN = (TUTTI, "train", "--model", "16", "--steps", "5", "--output-dir", "")
 HEAVY_RUN = (TUTTI, "train", "--model", "512,512", "--steps", "10", "--output-dir", "")  # a rank sends 12 MB
 ENDLESS_RUN = (TUTTI, "train", "--model", "16", "--stragglers", "20ms", "--eval-interval", "0", "--steps", "1000000", "--output-dir", "")
 
-needs_hosts = pytest.mark.skipif(not is_available(), reason="hosts need root, iproute2 and nftables")
-needs_tls = pytest.mark.skipif("no OpenSSL" in subprocess.check_output([TUTTI, "info"], text=True), reason="this build has no OpenSSL")
+needs_tls = pytest.mark.skipif(not CONFIG.has_tls, reason="this build has no OpenSSL")
 
 
 def require_completed(processes):
@@ -43,13 +39,13 @@ def write_secret(hosts, name="secret"):
 
 
 def run_alone(*words, **variables):
-    return subprocess.run([TUTTI, *words], env={**os.environ, **variables}, capture_output=True, text=True, timeout=60)
+    return execute(TUTTI, *words, env=variables)
 
 
 # The start
 
 
-@needs_hosts
+@pytest.mark.root
 def test_hosts_know_their_own_names_only_as_loopback_addresses():
     with Hosts(2) as hosts:
         hosts.set_names(1, {"h1": "127.0.1.1", "h2": "10.94.0.2"})
@@ -60,7 +56,7 @@ def test_hosts_know_their_own_names_only_as_loopback_addresses():
         assert "warning" not in mpirun.output
 
 
-@needs_hosts
+@pytest.mark.root
 def test_a_rank_waits_for_a_name_that_resolves_late_and_says_so():
     with Hosts(3) as hosts:
         early = hosts.start_rank(1, *SHORT_RUN, MASTER_ADDR="first")
@@ -75,7 +71,7 @@ def test_a_rank_waits_for_a_name_that_resolves_late_and_says_so():
         require_completed([first, early, hosts.start_rank(2, *SHORT_RUN)])
 
 
-@needs_hosts
+@pytest.mark.root
 def test_ranks_of_other_jobs_are_told_what_is_wrong_and_do_no_harm():
     with Hosts(2) as hosts:
         first = hosts.start_rank(0, *ENDLESS_RUN, TORCHELASTIC_RESTART_COUNT=1)
@@ -89,7 +85,7 @@ def test_ranks_of_other_jobs_are_told_what_is_wrong_and_do_no_harm():
         assert first.is_running and second.is_running
 
 
-@needs_hosts
+@pytest.mark.root
 def test_a_waiting_rank_finds_the_successor_of_a_rank_0_whose_host_has_vanished():
     with Hosts(4) as hosts:
         job = {"WORLD_SIZE": 3, "MASTER_ADDR": "first"}
@@ -103,7 +99,7 @@ def test_a_waiting_rank_finds_the_successor_of_a_rank_0_whose_host_has_vanished(
         require_completed([hosts.start_rank(0, *SHORT_RUN, host=4, **job), waiting, hosts.start_rank(2, *SHORT_RUN, **job)])
 
 
-@needs_hosts
+@pytest.mark.root
 def test_sigterm_ends_a_waiting_rank_that_is_the_first_process_of_a_container():
     with Hosts(2) as hosts:
         container = hosts.start_rank(0, "unshare", "--pid", "--fork", *SHORT_RUN)
@@ -122,15 +118,16 @@ def start_run_mpi(hosts, *words, **variables):
                        **{f"OMPI_MCA_{name}": value for name, value in mca.items()}, **variables)
 
 
-@needs_hosts
+@pytest.mark.root
 def test_run_mpi_passes_the_secret_to_other_hosts():
     with Hosts(3) as hosts:
         job = start_run_mpi(hosts, *SHORT_RUN, TUTTI_SECRET_FILE="/no/such/file")
         assert job.status() == 2 and "TUTTI_SECRET_FILE" in job.output
 
 
-@needs_hosts
-def test_long_run_mpi_starts_again_while_a_host_is_still_away():
+@pytest.mark.root
+@pytest.mark.long("networks")
+def test_run_mpi_starts_again_while_a_host_is_still_away():
     with Hosts(4) as hosts:
         job = start_run_mpi(hosts, *ENDLESS_RUN, TUTTI_HOST_TIMEOUT=1)
         job.wait_for("training ")
@@ -138,7 +135,7 @@ def test_long_run_mpi_starts_again_while_a_host_is_still_away():
         job.wait_for("restart 1 of 1")
 
 
-@needs_hosts
+@pytest.mark.root
 def test_ipv6():
     with Hosts(2) as hosts:
         for host in hosts.numbers:
@@ -147,7 +144,7 @@ def test_ipv6():
         require_completed(hosts.start_ranks(*SHORT_RUN, places=[1, 1, 2], MASTER_ADDR="[fd94::1]"))
 
 
-@needs_hosts
+@pytest.mark.root
 @pytest.mark.parametrize("choice", [{"GLOO_SOCKET_IFNAME": "net1"}, {"TUTTI_INTERFACE": "ib0,10.94.1.0/24", "GLOO_SOCKET_IFNAME": "net0"}])
 def test_gradients_use_the_chosen_network(choice):
     with Hosts(2) as hosts:
@@ -157,7 +154,7 @@ def test_gradients_use_the_chosen_network(choice):
             assert hosts.sent_bytes(host, "net0") < 100_000 < 10_000_000 < hosts.sent_bytes(host, "net1")
 
 
-@needs_hosts
+@pytest.mark.root
 @pytest.mark.parametrize("encrypts", [False, pytest.param(True, marks=needs_tls)])
 def test_under_mpi_gradients_use_the_network_of_mpi_even_if_it_is_slower(encrypts):
     with Hosts(2) as hosts:
@@ -169,7 +166,7 @@ def test_under_mpi_gradients_use_the_network_of_mpi_even_if_it_is_slower(encrypt
         assert hosts.sent_bytes(2, "net0") < 100_000 < 10_000_000 < hosts.sent_bytes(2, "net1")
 
 
-@needs_hosts
+@pytest.mark.root
 def test_a_firewall_admits_only_some_ports():
     with Hosts(2) as hosts:
         for host in hosts.numbers:
@@ -192,7 +189,7 @@ def hide_behind_nat(hosts):
       chain in { type nat hook prerouting priority -100; iifname net0 tcp dport 29501-29509 dnat to 10.94.1.3; }; }"""])
 
 
-@needs_hosts
+@pytest.mark.root
 def test_ranks_behind_nat():
     with Hosts(3) as hosts:
         hide_behind_nat(hosts)
@@ -237,7 +234,7 @@ def test_commands_that_need_no_ranks_work_on_any_rank(tmp_path):
 # Failures
 
 
-@needs_hosts
+@pytest.mark.root
 def test_a_silent_host_is_named_with_all_its_ranks():
     with Hosts(3) as hosts:
         ranks = hosts.start_ranks(*ENDLESS_RUN, places=[1, 1, 2, 2, 3, 3], TUTTI_HOST_TIMEOUT=1)
@@ -247,7 +244,7 @@ def test_a_silent_host_is_named_with_all_its_ranks():
         require_errors(ranks[4:], "does not answer")
 
 
-@needs_hosts
+@pytest.mark.root
 def test_under_mpi_a_silent_host_is_named():
     with Hosts(3) as hosts:
         mpirun = hosts.start_mpirun(*ENDLESS_RUN, TUTTI_HOST_TIMEOUT=1, TUTTI_TCP="off")
@@ -271,19 +268,21 @@ def survive_partition(uses_mpi, host_timeout, retransmissions):
 
 
 # The partition lasts 6.4 s, and the stalled connections resume only after 13 s, which is beyond the limit.
-@needs_hosts
+@pytest.mark.root
 def test_a_partition_that_is_shorter_than_the_limit_is_survived():
     survive_partition(False, 8, 5)
 
 
-@needs_hosts
+@pytest.mark.root
 @pytest.mark.parametrize(("uses_mpi", "retransmissions"), [(True, 7), (False, 9)])
-def test_long_partitions_of_26_and_105_seconds_are_survived_by_default(uses_mpi, retransmissions):
+@pytest.mark.long("networks")
+def test_partitions_of_26_and_105_seconds_are_survived_by_default(uses_mpi, retransmissions):
     survive_partition(uses_mpi, "", retransmissions)
 
 
-@needs_hosts
-def test_long_partition_of_a_host_behind_nat():
+@pytest.mark.root
+@pytest.mark.long("networks")
+def test_partition_of_a_host_behind_nat():
     """It lasts 13 s, and the connections resume after 26 s."""
     with Hosts(3) as hosts:
         hide_behind_nat(hosts)
@@ -295,7 +294,7 @@ def test_long_partition_of_a_host_behind_nat():
         require_completed(ranks)
 
 
-@needs_hosts
+@pytest.mark.root
 @pytest.mark.parametrize(("verdict", "message"), [("reject with tcp reset", "connection reset between"), ("drop", "does not answer")])
 def test_a_broken_path_between_two_living_ranks_is_not_called_the_end_of_a_process(verdict, message):
     with Hosts(3) as hosts:
@@ -306,7 +305,7 @@ def test_a_broken_path_between_two_living_ranks_is_not_called_the_end_of_a_proce
         assert not re.search(r"rank [12] \(h\d, pid \d+\) has ended", "".join(rank.output for rank in ranks))
 
 
-@needs_hosts
+@pytest.mark.root
 @pytest.mark.parametrize("victim", [0, 5])
 def test_all_ranks_name_the_process_that_was_killed_first(victim):
     with Hosts(8) as hosts:
@@ -317,7 +316,7 @@ def test_all_ranks_name_the_process_that_was_killed_first(victim):
         assert {re.search(r"the process of rank (\d+)", rank.output)[1] for rank in ranks} == {str(victim)}
 
 
-@needs_hosts
+@pytest.mark.root
 @pytest.mark.parametrize(("places", "algorithm"), [(range(1, 9), "recursive_doubling"), ([1, 1, 2, 2, 3, 3, 4, 4], "")])
 def test_all_ranks_name_a_frozen_one_although_they_wait_for_others(places, algorithm):
     with Hosts(8) as hosts:
@@ -328,7 +327,7 @@ def test_all_ranks_name_a_frozen_one_although_they_wait_for_others(places, algor
         require_errors(ranks, r"timeout.*the cause is probably rank 7 \(")
 
 
-@needs_hosts
+@pytest.mark.root
 def test_hosts_without_a_shared_folder_continue_after_the_host_of_rank_0_is_replaced():
     words = (*ENDLESS_RUN, "--steps", "60")
     with Hosts(4) as hosts:
@@ -353,7 +352,7 @@ def listening_addresses(hosts, host):
     return {line.split()[3] for line in hosts.run(host, "ss -Htln").splitlines()}
 
 
-@needs_hosts
+@pytest.mark.root
 def test_a_job_on_one_machine_listens_only_on_loopback():
     with Hosts(1) as hosts:
         waiting = hosts.start_rank(0, *ENDLESS_RUN, WORLD_SIZE=2, MASTER_ADDR="127.0.0.1")
@@ -383,7 +382,7 @@ time.sleep(600)
 """
 
 
-@needs_hosts
+@pytest.mark.root
 def test_a_crowd_of_strangers_takes_neither_descriptors_nor_the_log():
     with Hosts(3) as hosts:
         ranks = hosts.start_ranks("prlimit", "--nofile=256", *ENDLESS_RUN, "--output-dir", "run", places=[1, 2])
@@ -396,7 +395,7 @@ def test_a_crowd_of_strangers_takes_neither_descriptors_nor_the_log():
         assert ranks[0].output.count("refused a connection") <= 11
 
 
-@needs_hosts
+@pytest.mark.root
 @needs_tls
 def test_only_ranks_with_the_secret_get_in():
     with Hosts(2) as hosts:
@@ -455,7 +454,7 @@ def readable_share(data):
     return sum(bits_per_byte(block) < 7.9 for block in blocks) / len(blocks)
 
 
-@needs_hosts
+@pytest.mark.root
 @needs_tls
 @pytest.mark.parametrize("uses_mpi", [False, True])
 @pytest.mark.parametrize("encrypt", ["", "off"])
@@ -488,7 +487,8 @@ def test_the_soft_limit_of_descriptors_is_raised():
     train_with_few_descriptors(20, 24)
 
 
-def test_long_512_ranks():
+@pytest.mark.long("networks")
+def test_512_ranks():
     train_with_few_descriptors(512, 1024)
 
 
@@ -499,14 +499,15 @@ def packets_for_a_start(count):
         return sum(hosts.tcp_counter(host, "TCPOrigDataSent") for host in hosts.numbers)
 
 
-@needs_hosts
-def test_long_the_packets_of_a_start_grow_slowly():
+@pytest.mark.root
+@pytest.mark.long("networks")
+def test_the_packets_of_a_start_grow_slowly():
     half, full = packets_for_a_start(64), packets_for_a_start(128)
     print(f"TCP data packets: {half} for 64 hosts, {full} for 128")
     assert full <= 30_000 and full <= 2.5 * half
 
 
-@needs_hosts
+@pytest.mark.root
 def test_more_segments_are_in_flight_on_a_long_link():
     with Hosts(2) as hosts:
         hosts.add_long_link(round_trip=0.05, mtu=65000)
@@ -514,7 +515,7 @@ def test_more_segments_are_in_flight_on_a_long_link():
         assert explanation.status() == 0 and "64 in flight" in explanation.output, explanation.output
 
 
-@needs_hosts
+@pytest.mark.root
 @pytest.mark.parametrize(("places", "options"), [([1, 2], []), ([1, 1, 2, 2], []), ([1, 2], ["--codec", "fp16"])])
 def test_messages_use_many_connections_on_a_long_link(places, options):
     with Hosts(2) as hosts:

@@ -4,10 +4,9 @@ import re
 import shutil
 
 import pytest
-
 from programs import BUILD, ROOT, assert_line, run
 
-pytestmark = pytest.mark.skipif(not shutil.which("dpkg-shlibdeps"), reason="needs dpkg-dev")
+pytestmark = [pytest.mark.long("package"), pytest.mark.skipif(not shutil.which("dpkg-shlibdeps"), reason="needs dpkg-dev")]
 
 
 @pytest.fixture(scope="module")

@@ -4,8 +4,7 @@ import shlex
 from pathlib import Path
 
 import pytest
-from jobs import ROOT, TUTTI
-from programs import mpirun, own_folder, run  # noqa: F401 (a fixture)
+from programs import ROOT, TUTTI, mpirun, run
 
 # The arguments of tutti, after any environment variables, and a part of the message.
 CASES = [
@@ -72,18 +71,19 @@ for part in ("idx/train", "idx/t10k", "cut/train", "cut/t10k"):  # two images of
 FILES["cut/train-images-idx3-ubyte"] = bytes.fromhex("00000803 00000005 00000001 00000001 6162")
 
 
-@pytest.fixture(scope="module", params=["one_process", "three_ranks"])
-def tutti(request):
+@pytest.fixture(scope="module", params=["one_process", pytest.param("three_ranks", marks=pytest.mark.long("mpi"))])
+def launch(request):
+    """The launcher of Open MPI waits two seconds after each failure, so it is for the long tier."""
     return [TUTTI] if request.param == "one_process" else [*mpirun(3), TUTTI]
 
 
 @pytest.fixture(scope="module")
-def inputs(tutti, tmp_path_factory):
+def inputs(launch, tmp_path_factory):
     folder = tmp_path_factory.mktemp("inputs")
     for name, content in FILES.items():
         (folder / name).parent.mkdir(exist_ok=True)
         (folder / name).write_bytes(content)
-    run(*tutti, "train", "--steps", 5, "--output-dir", folder / "good")
+    run(*launch, "train", "--steps", 5, "--output-dir", folder / "good")
     (folder / "short.tutti").write_bytes((folder / "good/checkpoint.tutti").read_bytes()[:1000])
     return list(folder.iterdir())
 
@@ -93,18 +93,19 @@ def assert_once(message, output):
 
 
 @pytest.mark.parametrize("command, message", CASES, ids=[command for command, _ in CASES])
-def test_invalid_input(tutti, inputs, command, message):
+def test_invalid_input(launch, inputs, command, message):
     for path in inputs:
         Path(path.name).symlink_to(path)
     words = shlex.split(command)
     variables = dict(word.split("=") for word in words if word.startswith("TUTTI_"))
-    assert_once(message, run(*tutti, *words[len(variables):], env=variables, status=2, timeout=60))
+    assert_once(message, run(*launch, *words[len(variables):], env=variables, status=2, timeout=60))
 
 
-def test_divergence(tutti):
-    assert_once("the loss is nan", run(*tutti, "train", "--lr", "1e30", "--output-dir", "", status=3))
+def test_divergence(launch):
+    assert_once("the loss is nan", run(*launch, "train", "--lr", "1e30", "--output-dir", "", status=3))
 
 
+@pytest.mark.long("mpi")
 def test_one_of_three_ranks_has_another_option():
     wrapper = 'if [ "${OMPI_COMM_WORLD_RANK:-$PMI_RANK}" = 1 ]; then exec "$@" --global-batch-size 32; fi; exec "$@"'
     output = run(*mpirun(3), "sh", "-c", wrapper, "sh", TUTTI, "train", "--steps", 5, "--output-dir", "", status=2)

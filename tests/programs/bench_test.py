@@ -2,25 +2,19 @@
 
 import csv
 import json
-import os
 import re
 import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
+from programs import BUILD, TUTTI, execute
 
-ROOT = Path(__file__).resolve().parents[2]
-BUILD = Path(os.environ.get("TUTTI_BUILD", ROOT / "build")).resolve()
 SMALL = "-b 64 -e 64 -n 2 -w 0"
-needs_mpich = pytest.mark.skipif(
-    not shutil.which("mpirun.mpich") or not (BUILD / "libtutti-mpi-mpich.so").exists(), reason="the build has no MPICH"
-)
 
 
 def bench(options, launcher=(), **variables):
-    command = [*launcher, BUILD / "tutti", "bench", *SMALL.split(), *options.split()]
-    return subprocess.run(command, env=os.environ | variables, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=60)
+    return execute(*launcher, TUTTI, "bench", *SMALL.split(), *options.split(), env=variables)
 
 
 def output_of(*arguments, **variables):
@@ -106,7 +100,7 @@ def test_what_cannot_be_measured_is_refused(options, reason):
     assert re.search(reason, error_of(options))
 
 
-@pytest.mark.skipif(not os.environ.get("TUTTI_TEST_LONG"), reason="only in the long tests")
+@pytest.mark.long("programs")
 def test_a_call_fails_after_the_timeout():
     result = bench("-g 2 -T 1 -b 1M -e 1M --emulate-link 100kbit")
     assert result.returncode == 1
@@ -119,7 +113,7 @@ def test_groups_of_ranks_are_refused():
     assert "one group" in error_of("", NCCL_TESTS_SPLIT="MOD 8")
 
 
-@needs_mpich
+@pytest.mark.mpi("mpich")
 def test_every_format_names_the_library_and_has_its_time():
     nccl, osu, table, report = (output_of(f"--compare mpi --format {name}", ["mpirun.mpich", "-n", "1"]) for name in ("nccl", "osu", "csv", "json"))
     assert "# MPI: MPICH" in nccl
@@ -133,7 +127,7 @@ def test_torchrun_has_no_library():
     assert "torchrun starts the ranks without MPI" in error_of("--compare mpi", **variables)
 
 
-@needs_mpich
+@pytest.mark.mpi("mpich")
 def test_the_library_beside_the_launcher_is_measured(tmp_path):
     """A copy of MPICH's launcher in a folder of its own stands for Intel MPI. Its library changes only the name of MPICH."""
     for folder in ("bin", "lib"):
@@ -149,8 +143,8 @@ def test_the_library_beside_the_launcher_is_measured(tmp_path):
     assert "# MPI: Other MPI" in output_of("--compare mpi", launcher)
 
 
-@needs_mpich
-@pytest.mark.skipif(not (BUILD / "libtutti-mpi-openmpi.so").exists(), reason="the build has no Open MPI")
+@pytest.mark.mpi("mpich")
+@pytest.mark.mpi("openmpi")
 def test_a_launcher_without_a_module_is_refused(tmp_path):
     """The program finds only the module for Open MPI, since its loader is told to ignore the run path."""
     (tmp_path / "libtutti-mpi-openmpi.so").symlink_to(BUILD / "libtutti-mpi-openmpi.so")

@@ -4,8 +4,9 @@ import re
 from pathlib import Path
 
 import pytest
-from programs import BENCHMARKS, BUILD, assert_line, run, write_program, own_folder  # noqa: F401
+from programs import BENCHMARKS, BUILD, assert_line, run, write_program
 
+pytestmark = pytest.mark.mpi
 COMPARE = BENCHMARKS / "compare-builds"
 SHORT = [COMPARE, "--ranks", 1, "--rounds", 3]
 
@@ -60,6 +61,7 @@ def test_a_program_that_fails():
     assert_line("^no memory$", run(*SHORT, "old", "new", status=2))
 
 
-def test_long_real_program_has_a_row_for_each_case():
+@pytest.mark.long("programs")
+def test_real_program_has_a_row_for_each_case():
     output = run(COMPARE, "--ranks", "1 2", "--max-bytes", 16, "--rounds", 1, "--iterations", 1, BUILD, BUILD, status=(0, 1))
     assert len(re.findall(r"^ +(4|16)( +[0-9.]+){4} +[0-9.]+%", output, re.MULTILINE)) == 8

@@ -5,8 +5,9 @@ import re
 from pathlib import Path
 
 import pytest
-from programs import BENCHMARKS, SCRIPTS, TUTTI, Background, assert_line, csv_rows, run, text_of, write_program, own_folder  # noqa: F401
+from programs import BENCHMARKS, SCRIPTS, TUTTI, Background, assert_line, csv_rows, run, text_of, write_program
 
+pytestmark = pytest.mark.mpi
 COMPARE = BENCHMARKS / "compare"
 HEADER = "options;ranks;link;pace;method;seed;step;samples;seconds;sent_bytes;step_ms;exposed_ms;accuracy;peak_MB;chosen"
 
@@ -156,7 +157,8 @@ def test_wrong_input(text, options):
     assert text in run(COMPARE, *options.split(), status=1)
 
 
-def test_long_all_methods_codecs_and_layouts():
+@pytest.mark.long("programs")
+def test_all_methods_codecs_and_layouts():
     run(COMPARE, "--all", "--ranks", 2, "--seeds", 1, "--", "--model", "32,16", "--steps", 4, env={"PYTHON": "false"}, timeout=280)
     listed = re.findall("^[a-z]", run(TUTTI, "train", "--list-sync") + run(TUTTI, "train", "--list-codecs"), re.MULTILINE)
     assert len(runs()) == len(listed) + 3

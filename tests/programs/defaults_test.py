@@ -1,22 +1,23 @@
 """Trains with default options, and checks that every model, codec and synchronization method learns enough.
 
-With -s, pytest shows the accuracy of each run. Example: pytest -s tests/programs/defaults_test.py -k "lenet or topk"
+With -s, pytest shows the accuracy of each run. Example: pytest --long=all -s tests/programs/defaults_test.py -k "lenet or topk"
 """
 
 import functools
+from pathlib import Path
 from statistics import fmean
 
 import pytest
-from jobs import TUTTI, accuracy_in, listed_names
-from programs import mpirun, own_folder, run  # noqa: F401 (a fixture)
+from jobs import accuracy_in, listed_names
+from programs import TUTTI, run
 
-pytestmark = pytest.mark.parametrize("ranks, batch, seeds",
-                                     [(4, 64, 2), (4, 32, 2), (4, 256, 2), (2, 64, 10), (1, 32, 2), (1, 64, 2), (1, 256, 2)])
+SETTINGS = [(4, 64, 2), (4, 32, 2), (4, 256, 2), (2, 64, 10), (1, 32, 2), (1, 64, 2), (1, 256, 2)]
+pytestmark = [pytest.mark.long("defaults"), pytest.mark.parametrize("ranks, batch, seeds", SETTINGS)]
 
 
 @functools.cache
 def accuracies(ranks, batch, seeds, options):
-    command = [*mpirun(ranks), TUTTI, "train", "--output-dir", "", "--eval-interval", 0, "--global-batch-size", batch, *options.split()]
+    command = [TUTTI, "train", "--ranks", ranks, "--output-dir", "", "--eval-interval", 0, "--global-batch-size", batch, *options.split()]
     found = [accuracy_in(run(*command, "--seed", seed, timeout=1800)) for seed in range(1, seeds + 1)]
     print(f"{ranks} ranks, batch {batch}, {options}:", *found)
     return found
@@ -30,6 +31,8 @@ def test_digits(ranks, batch, seeds):
     assert min(accuracies(ranks, batch, seeds, "--data digits")) >= 96
 
 
+@pytest.mark.long("data")
+@pytest.mark.skipif(not Path("/usr/share/datasets/fashion-mnist").exists(), reason="run scripts/setup --data")
 def test_lenet(ranks, batch, seeds):
     assert min(accuracies(ranks, batch, seeds, "--data fashion-mnist --model lenet --epochs 2")) >= 85
 

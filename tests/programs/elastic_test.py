@@ -1,6 +1,4 @@
-"""Tests `tutti train --elastic`: processes are killed, frozen and added, and the run ends with the hash of an undisturbed one.
-
-TUTTI_BUILD names the folder of the program. TUTTI_TEST_LONG adds the long tests."""
+"""Tests `tutti train --elastic`: processes are killed, frozen and added, and the run ends with the hash of an undisturbed one."""
 
 import contextlib
 import json
@@ -23,7 +21,7 @@ SHARDS = ("--shards", 16)
 SLOW = ("--stragglers", "5ms")  # so that a run is far from its end when it is disturbed
 ENDLESS = 1_000_000  # steps of a run that a signal ends. It needs a learning rate that does not depend on its length
 SHORT_LIMITS = {"TUTTI_TIMEOUT": "2", "TUTTI_HOST_TIMEOUT": "2"}
-long = pytest.mark.skipif(not os.environ.get("TUTTI_TEST_LONG"), reason="a long test")
+long = pytest.mark.long("elastic")
 
 
 def plain(folder, steps, *options):

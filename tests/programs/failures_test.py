@@ -6,22 +6,22 @@ import fcntl
 import functools
 import os
 import re
-import shutil
 import signal
 import subprocess
 
 import pytest
-from jobs import RUN_MPI, SAME_COMMAND, TUTTI, Job, first_steps, hash_in, ranks_in, saved_step, train, wait_for
+from jobs import SAME_COMMAND, Job, first_steps, hash_in, ranks_in, saved_step, train, wait_for
+from programs import RUN_MPI, TUTTI
 
 STEPS = 400
 SLOW = ("--stragglers", "10ms")  # so that a run is far from its end when its first epoch is printed
 FIRST_EPOCH = 23
-needs_mpi = pytest.mark.skipif(not shutil.which("mpirun"), reason="needs mpirun")
 
 
 def cases(names, values, quick=1):
-    """Parametrizes a test. Only the long test has more than the first `quick` values."""
-    return pytest.mark.parametrize(names, values if os.environ.get("TUTTI_TEST_LONG") else values[:quick])
+    """Parametrizes a test. Only the long tier has more than the first `quick` values."""
+    rows = [value if "," in names else (value,) for value in values]
+    return pytest.mark.parametrize(names, [pytest.param(*row, marks=[pytest.mark.long("programs")] * (i >= quick)) for i, row in enumerate(rows)])
 
 
 @functools.cache
@@ -196,7 +196,7 @@ def test_a_restart_that_would_repeat_training_is_refused(shared, monkeypatch, op
     assert "the launcher has restarted this command" in log and not first_steps(log)
 
 
-@needs_mpi
+@pytest.mark.mpi
 def test_run_mpi_lets_survivors_finish_a_long_step_and_restarts_the_job(tmp_path):
     # Plain mpirun kills the survivors after two seconds. The attempt after the kill has no stragglers.
     slow_at_first = ["sh", "-c", 'if [ "$RUN_MPI_RESTART_COUNT" = 0 ]; then exec "$@" --stragglers 3s; fi; exec "$@"', "sh"]
@@ -210,7 +210,7 @@ def test_run_mpi_lets_survivors_finish_a_long_step_and_restarts_the_job(tmp_path
             assert first_steps(job.log)[1] > 0, job.log
 
 
-@needs_mpi
+@pytest.mark.mpi
 @cases(
     "arguments, status, restarts",
     [(command("--lr", "1e30"), 3, 0), (["false"], 1, 2), (train("--lr", "fast"), 2, 0),

@@ -3,7 +3,7 @@
 Each run must end with the hash of an undisturbed one or with an error that names the cause, and its output folder must resume to
 the right hash. In an elastic run, the other processes must complete the run.
 
-TUTTI_BUILD names the folder of the program. TUTTI_TEST_LONG adds the tests that try every n."""
+The long tier tries every n."""
 
 import base64
 import collections
@@ -25,8 +25,9 @@ import urllib.request
 from pathlib import Path
 
 import pytest
-from elastic_test import long, plain, store  # noqa: F401 (store is a fixture)
-from jobs import SAME_COMMAND, TUTTI, Job, first_steps, hash_in, saved_step, train
+from elastic_test import plain, store  # noqa: F401 (store is a fixture)
+from jobs import SAME_COMMAND, Job, first_steps, hash_in, saved_step, train
+from programs import TUTTI
 from waiting import wait_until
 
 LIBRARY = TUTTI.parent / "tests/programs/libinject_fault.so"
@@ -281,7 +282,7 @@ def test_a_sample_of_faults(tmp_path, store, names):  # noqa: F811
     assert set(outcomes) != {"not reached"}
 
 
-@long
+@pytest.mark.long("faults")
 @pytest.mark.parametrize("store, name", [*(("folder", name) for name in SCENARIOS), *(("etcd", name) for name in ELASTIC)],
                          indirect=["store"])
 def test_a_fault_at_every_call(tmp_path, store, name):  # noqa: F811

@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from programs import TUTTI, Background, assert_line, own_folder  # noqa: F401 (a fixture)
+from programs import TUTTI, Background, assert_line
 
 
 def test_a_job_is_killed_and_then_the_feed():

@@ -1,7 +1,10 @@
 """Tests --interleave with real jobs."""
 
-from jobs import TUTTI, hash_in, wait_for_compute_lock
-from programs import Background, assert_line, mpirun, own_folder, processes_in, run, wait_for_no_process  # noqa: F401 (a fixture)
+import pytest
+from jobs import hash_in, wait_for_compute_lock
+from programs import TUTTI, Background, assert_line, mpirun, processes_in, run, wait_for_no_process
+
+pytestmark = pytest.mark.mpi
 
 
 def test_a_job_waits_while_another_computes_and_continues_when_that_is_killed(folder):

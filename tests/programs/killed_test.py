@@ -8,10 +8,11 @@ import subprocess
 from pathlib import Path
 
 import pytest
-
-from jobs import TUTTI, ranks_in
-from programs import NO_GRACE_PERIOD, Background, mpirun, own_folder, wait_for_no_process  # noqa: F401 (a fixture)
+from jobs import ranks_in
+from programs import NO_GRACE_PERIOD, TUTTI, Background, mpirun, wait_for_no_process
 from waiting import wait_until
+
+pytestmark = pytest.mark.mpi
 
 
 @pytest.mark.parametrize("seed", [*range(6), pytest.param(None, id="no kill")])

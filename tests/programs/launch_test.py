@@ -4,8 +4,7 @@ import os
 from pathlib import Path
 
 import pytest
-
-from programs import SCRIPTS, own_folder, run, write_program  # noqa: F401 (a fixture)
+from programs import SCRIPTS, run, write_program
 
 AS_ROOT = "--allow-run-as-root" if os.geteuid() == 0 else ""
 OPEN_MPI_4 = f"{AS_ROOT} --oversubscribe --mca mpi_yield_when_idle 1 -x OPAL_OUTPUT_STDERR_FD=2"

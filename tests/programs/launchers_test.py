@@ -12,9 +12,10 @@ import time
 from pathlib import Path
 
 import pytest
-from jobs import ROOT, RUN_MPI, SAME_COMMAND, TUTTI, Job, first_steps, hash_in, ranks_in, saved_step, train, wait_for
-from slurm import needs_slurm, slurm_cluster  # noqa: F401 (a fixture)
+from jobs import SAME_COMMAND, Job, first_steps, hash_in, ranks_in, saved_step, train, wait_for
+from programs import ROOT, RUN_MPI
 
+pytestmark = pytest.mark.long("launchers")
 RANKS = 3
 KILLS_IN_A_RUN = 10
 # With the first two, survivors can save all state. The others continue from a checkpoint by time.
@@ -60,15 +61,14 @@ def test_torchrun(tmp_path):
     kill_ranks(tmp_path, lambda options: [*launcher, *train(*SAME_COMMAND, *options)])
 
 
-@pytest.mark.skipif(not shutil.which("mpirun"), reason="needs mpirun")
+@pytest.mark.mpi
 def test_run_mpi(tmp_path):
     kill_ranks(tmp_path, lambda options: [RUN_MPI, "--restart", str(KILLS_IN_A_RUN), str(RANKS), *train(*SAME_COMMAND, *options)])
 
 
-@needs_slurm
-def test_slurm(tmp_path, cluster, monkeypatch):
+@pytest.mark.long("slurm")
+def test_slurm(tmp_path, slurm, monkeypatch):
     monkeypatch.setenv("RESTARTS", str(KILLS_IN_A_RUN))
-    monkeypatch.setenv("TUTTI_BUILD", str(TUTTI.parent))
     # The job appends its output to the file that sbatch itself writes to.
     sbatch = ["sh", "-c", 'exec sbatch --wait --output "$(readlink /proc/$$/fd/1)" "$@"', "sh", f"--ntasks-per-node={RANKS}"]
     kill_ranks(tmp_path, lambda options: [*sbatch, ROOT / "scripts/train.sbatch", "--output-dir", "run", *options])

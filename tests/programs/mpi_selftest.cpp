@@ -1,4 +1,4 @@
-// These test cases fail, throw or hang on some ranks. ctest runs them and checks the output and exit status
+// These test cases fail, throw or hang on some ranks. mpi_failures_test.py checks the output and exit status
 // of the main function.
 #include <chrono>
 #include <stdexcept>

@@ -2,7 +2,10 @@
 
 import re
 
-from programs import ANY_FAILURE, BUILD, assert_line, mpirun, own_folder, run  # noqa: F401 (a fixture)
+import pytest
+from programs import ANY_FAILURE, BUILD, assert_line, mpirun, run
+
+pytestmark = pytest.mark.mpi
 
 
 def test_derivatives_are_right_and_models_have_the_same_bits_on_any_number_of_ranks():

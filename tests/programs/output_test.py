@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from jobs import ranks_in
-from programs import TUTTI, Background, assert_line, mpirun, own_folder, run  # noqa: F401 (a fixture)
+from programs import TUTTI, Background, assert_line, mpirun, run
 
 TRAIN = [TUTTI, "train", "--log-interval", 1000]
 SLOW = ["--steps", 3000, "--stragglers", "0.5ms"]

@@ -1,25 +1,17 @@
-#!/usr/bin/env python3
-"""Tests `tutti predict` and `tutti export`: NumPy computes the exported models and gets the same outputs.
-
-Usage: predict_test.py TUTTI
-"""
+"""Tests `tutti predict` and `tutti export`: NumPy computes the exported models and gets the same outputs."""
 import csv
 import json
 import os
 import struct
-import subprocess
-import sys
-import tempfile
 
 import numpy as np
+import pytest
+from programs import TUTTI, execute
 
-tutti = os.path.abspath(sys.argv[1])
 
-
-def run(*arguments):
-    result = subprocess.run([tutti, *arguments], capture_output=True, text=True, timeout=60)
-    if result.returncode != 0:
-        sys.exit(f"FAILED: tutti {' '.join(arguments)}\n{result.stdout}{result.stderr}")
+def output_of(*arguments):
+    result = execute(TUTTI, *arguments)
+    assert result.returncode == 0, result.stdout + result.stderr
     return result.stdout
 
 
@@ -93,16 +85,17 @@ def softmax(x):
 def compare(name, expected, results):
     expected = np.asarray(expected)
     results = np.asarray(results, dtype=np.float64)
-    difference = np.abs(expected - results).max()
-    if expected.shape != results.shape or not difference < 1e-5:
-        sys.exit(f"FAILED: {name}: outputs of NumPy {expected.shape} and tutti {results.shape} differ by {difference}")
-    print(f"{name}: {len(results)} outputs, largest difference {difference:.1e}")
+    assert expected.shape == results.shape, name
+    assert np.abs(expected - results).max() < 1e-5, name
 
 
 def relu(x):
     return np.maximum(x, 0)
 
 
+@pytest.mark.parametrize("model, activation, function, loss", [
+    ("16,8", "relu", relu, "cross_entropy"), ("none", "relu", relu, "cross_entropy"), ("8", "tanh", np.tanh, "squared"),
+    ("residual:8x2", "relu", relu, "cross_entropy")])
 def test_table(model, activation, function, loss):
     """Trains on a table with a header, and predicts rows with other columns in another order."""
     generator = np.random.default_rng(1)
@@ -113,15 +106,15 @@ def test_table(model, activation, function, loss):
             kind = 100000 + 5000 * a + 10000 * b if loss == "squared" else ("long" if a + b > 20 else "short")
             file.write(f"{a},{b},{c},{kind}\n")
     rate = "0.03"
-    run("train", "--data", "train.csv", "--model", model, "--activation", activation, "--loss", loss, "--lr", rate,
-        "--epochs", "4")
-    run("export", "latest", "model.safetensors")
+    output_of("train", "--data", "train.csv", "--model", model, "--activation", activation, "--loss", loss, "--lr", rate,
+              "--epochs", "4")
+    output_of("export", "latest", "model.safetensors")
     tensors, inputs = load_safetensors("model.safetensors")
     new = generator.normal(10, 3, (50, 3))
     with open("new.csv", "w") as file:
         file.write("c,a,b\n" + "".join(f"{c},{a},{b}\n" for a, b, c in new))
     outputs = forward(tensors, (new - inputs["mean"]) / inputs["scale"], function)
-    rows = list(csv.reader(run("predict", "latest", "--data", "new.csv").splitlines()))
+    rows = list(csv.reader(output_of("predict", "latest", "--data", "new.csv").splitlines()))
     if loss == "squared":
         assert rows[0] == ["kind"], rows[0]
         compare(f"regression {model}", outputs / 1e6, [[float(value) / 1e6 for value in row] for row in rows[1:]])
@@ -151,20 +144,10 @@ def test_images():
         write_idx(f"images/{part}-images-idx3-ubyte", images)
         write_idx(f"images/{part}-labels-idx1-ubyte", labels)
     for model in ("lenet", "lstm:5", "rnn:6"):
-        run("train", "--data", "images", "--model", model, "--lr", "0.01", "--epochs", "2")
-        run("export", "latest", "images.safetensors")
+        output_of("train", "--data", "images", "--model", model, "--lr", "0.01", "--epochs", "2")
+        output_of("export", "latest", "images.safetensors")
         tensors, inputs = load_safetensors("images.safetensors")
         x = (images.reshape(len(images), -1) - inputs["mean"]) / inputs["scale"]
-        rows = list(csv.reader(run("predict", "latest", "--data", "images/t10k-images-idx3-ubyte").splitlines()))
+        rows = list(csv.reader(output_of("predict", "latest", "--data", "images/t10k-images-idx3-ubyte").splitlines()))
         outputs = forward(tensors, x, relu, side=14) if model == "lenet" else recurrent(tensors, x, side=14)
         compare(model, softmax(outputs), [row[1:] for row in rows[1:]])
-
-
-with tempfile.TemporaryDirectory() as folder:
-    os.chdir(folder)
-    test_table("16,8", "relu", relu, "cross_entropy")
-    test_table("none", "relu", relu, "cross_entropy")
-    test_table("8", "tanh", np.tanh, "squared")
-    test_table("residual:8x2", "relu", relu, "cross_entropy")
-    test_images()
-    os.chdir("/")

@@ -1,25 +1,17 @@
-"""Tests `tutti explain --predict`, and compares its predictions with measurements on simulated hosts.
-
-Environment: TESTED_PROGRAM is `tutti`. The tests whose names begin with test_long run as a test with the label `long`.
-"""
+"""Tests `tutti explain --predict`, and compares its predictions with measurements on simulated hosts."""
 import json
-import os
 import re
 import resource
 import subprocess
 from statistics import median
 
 import pytest
-
-from network import Hosts, is_available
-
-TUTTI = os.environ["TESTED_PROGRAM"]
-needs_hosts = pytest.mark.skipif(not is_available(), reason="hosts need root, iproute2 and nftables")
+from network import Hosts
+from programs import TUTTI
 
 
 def explain(words, **options):
-    environment = {**os.environ, "TUTTI_TUNING_FILE": "off"}
-    return subprocess.run([TUTTI, "explain", *words.split()], capture_output=True, text=True, env=environment, **options)
+    return subprocess.run([TUTTI, "explain", *words.split()], capture_output=True, text=True, **options)
 
 
 def test_the_given_link_determines_the_time():
@@ -45,7 +37,8 @@ def test_bad_input_is_named(words, message):
 
 
 @pytest.mark.parametrize("ranks_per_node", [1, 8])
-def test_long_100000_ranks_fit_into_4_gib(ranks_per_node):
+@pytest.mark.long("networks")
+def test_100000_ranks_fit_into_4_gib(ranks_per_node):
     def limit_memory():
         resource.setrlimit(resource.RLIMIT_AS, (4 << 30, 4 << 30))
 
@@ -79,8 +72,9 @@ def require_small_median(errors):
     assert median(errors) <= 0.15
 
 
-@needs_hosts
-def test_long_predicted_allreduces_match_limited_links():
+@pytest.mark.root
+@pytest.mark.long("networks")
+def test_predicted_allreduces_match_limited_links():
     errors = []
     for count, ranks_per_host, rate, option in [(2, 1, "50mbit", ""), (3, 1, "100mbit", ""), (4, 1, "100mbit", ""), (6, 1, "100mbit", ""),
                                                 (8, 1, "50mbit", ""), (3, 2, "100mbit", ""), (2, 3, "100mbit", ""),
@@ -97,8 +91,9 @@ def test_long_predicted_allreduces_match_limited_links():
     require_small_median(errors)
 
 
-@needs_hosts
-def test_long_predicted_steps_match_limited_links():
+@pytest.mark.root
+@pytest.mark.long("networks")
+def test_predicted_steps_match_limited_links():
     """The ranks sleep for the time of their computation, so that they do not compete for processors."""
     tensors = "128K,2K,1M,2K,20K,40"  # of the model 64-512-512-10
     errors = []

@@ -2,8 +2,6 @@
 
 import io
 
-from programs import SCRIPTS, own_folder  # noqa: F401
-
 from measuring.progress import Progress
 
 

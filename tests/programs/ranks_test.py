@@ -8,7 +8,7 @@ import subprocess
 from pathlib import Path
 
 from jobs import ranks_in
-from programs import TUTTI, Background, assert_line, own_folder, processes_in, run  # noqa: F401 (a fixture)
+from programs import TUTTI, Background, assert_line, processes_in, run
 from waiting import wait_until
 
 TRAIN = [TUTTI, "train"]

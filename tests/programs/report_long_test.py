@@ -6,22 +6,21 @@ import os
 import re
 import shutil
 import subprocess
-from pathlib import Path
 from statistics import median
 
+import network
 import pytest
+from programs import ROOT, TUTTI
 from simulated import write_trace
 
-import network
-
-PROGRAM = os.environ["TESTED_PROGRAM"]
-TEXT = Path(__file__).resolve().parents[2] / "README.md"
-TRAIN = [PROGRAM, "train", "--model", "transformer:64x6", "--data", f"text:{TEXT}", "--global-batch-size", "64", "--lr", "0.01"]
+pytestmark = pytest.mark.long("networks")
+TEXT = ROOT / "README.md"
+TRAIN = [TUTTI, "train", "--model", "transformer:64x6", "--data", f"text:{TEXT}", "--global-batch-size", "64", "--lr", "0.01"]
 
 
 def report(folder, *words):
     """Returns the lines that the command prints."""
-    return subprocess.check_output([PROGRAM, "report", *words], cwd=folder, text=True, timeout=300).splitlines()
+    return subprocess.check_output([TUTTI, "report", *words], cwd=folder, text=True, timeout=300).splitlines()
 
 
 @pytest.fixture
@@ -32,7 +31,7 @@ def step(tmp_path):
     return median(step["step_ms"] for step in steps) / 1e3, steps[0]["gradient_bytes"]
 
 
-@pytest.mark.skipif(not network.is_available(), reason="hosts need root, and a kernel that permits namespaces")
+@pytest.mark.root
 @pytest.mark.parametrize("cause, expected", [("rank", "Rank 2 on h3 is slow"), ("link", "The link of h2 is slow"),
                                              ("buckets", "Buckets are too large"), ("none", "Nothing stands out")])
 def test_the_first_finding_names_the_hidden_cause(cause, expected, step, tmp_path):
@@ -57,7 +56,7 @@ def test_the_first_finding_names_the_hidden_cause(cause, expected, step, tmp_pat
 def test_a_trace_of_200_megabytes_needs_less_memory_than_twice_its_size(tmp_path):
     trace = write_trace(tmp_path / "trace.json", steps=4200, slow={3: 2})
     assert trace.stat().st_size > 200e6
-    with subprocess.Popen([PROGRAM, "report", trace], cwd=tmp_path, stdout=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen([TUTTI, "report", trace], cwd=tmp_path, stdout=subprocess.PIPE, text=True) as process:
         assert "Rank 3 on node3 is slow" in process.stdout.read()
         assert 1024 * os.wait4(process.pid, 0)[2].ru_maxrss < 2 * trace.stat().st_size
 
@@ -80,11 +79,12 @@ MEASURING_PAGE = """<iframe src="report.html" style="width: %dpx; height: 800px;
     narrowest: Math.min(...images.map(image => image.width))})"></iframe>"""
 
 
+@pytest.mark.long("browser")
 @pytest.mark.skipif(not shutil.which("chromium"), reason="scripts/setup --browser installs Chromium")
 @pytest.mark.parametrize("width, columns", [(1300, 2), (360, 1)])
 def test_chromium_shows_the_page(width, columns, tmp_path):
     host = "<b>" + "long-name" * 8
-    subprocess.run([PROGRAM, "train", "--ranks", "2", "--epochs", "2", "--output-dir", tmp_path / "run"], check=True, timeout=120)
+    subprocess.run([TUTTI, "train", "--ranks", "2", "--epochs", "2", "--output-dir", tmp_path / "run"], check=True, timeout=120)
     report(tmp_path, "run", write_trace(tmp_path / "trace.json", slow={3: 1000}, host=host))
     page = (tmp_path / "report.html").read_text()
     pictures = re.findall('src="data:image/svg\\+xml;base64,([^"]+)"', page)

@@ -2,7 +2,6 @@
 import base64
 import itertools
 import json
-import os
 import random
 import re
 import subprocess
@@ -11,24 +10,17 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
-from programs import ROOT
+from programs import ROOT, TUTTI
 from simulated import allreduce, message_spans, step_spans, write_spans, write_trace
-
 from tutti_report.command import main
 from tutti_report.inputs import analyze
 from tutti_report.page import findings_html
 
-PROGRAM = os.environ["TESTED_PROGRAM"]
 SCALING = ("kind,ranks,size,repeat,hosts,bytes,time_us,p1_us,p99_us,mpi_us,ratio,busbw_GBps,batch,step_ms,samples_per_s,"
            "communication_percent\n")
 BENCH = "bytes,count,type,op,median_us,p1_us,p99_us,algbw_GBps,busbw_GBps,wrong,in_place_us,mpi_us,mpi_ratio,limit_us\n"
 SUMMARY = '{"event":"summary","ranks":4}\n'
 COMPARE = "options;ranks;link;pace;method;seed;step;samples;seconds;sent_bytes;step_ms;exposed_ms;accuracy;peak_MB;chosen\n"
-
-
-@pytest.fixture(autouse=True)
-def in_a_new_folder(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
 
 
 def written(name, text):
@@ -52,7 +44,7 @@ def epoch(number, **fields):
 
 
 def tutti(*words):
-    return subprocess.run([PROGRAM, *words], stdout=subprocess.PIPE, text=True, check=True, timeout=120).stdout
+    return subprocess.run([TUTTI, *words], stdout=subprocess.PIPE, text=True, check=True, timeout=120).stdout
 
 
 # Without a cause, a step computes for 100 ms, 60 of them in the backward pass, and its 8 buckets need 5 ms each.

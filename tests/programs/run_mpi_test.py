@@ -10,13 +10,20 @@ import time
 from pathlib import Path
 
 import pytest
-
-from jobs import RUN_MPI, TUTTI, ranks_in, saved_step, train, wait_for_compute_lock
-from programs import ANY_FAILURE, Background, assert_line, own_folder, processes_in, run, state_of, text_of, wait_for_no_process  # noqa: F401 (a fixture)
+from jobs import ranks_in, saved_step, train, wait_for_compute_lock
+from programs import ANY_FAILURE, RUN_MPI, TUTTI, Background, assert_line, processes_in, run, state_of, text_of, wait_for_no_process
 from terminal_test import Terminal
 from waiting import wait_until
 
+pytestmark = pytest.mark.mpi
 ENDLESS = [str(RUN_MPI), "2", *train("--steps", 10**6, "--stragglers", "5ms", "--output-dir", "run")]
+
+
+@pytest.fixture(autouse=True)
+def without_settings_for_mpi(monkeypatch):
+    """The script must find the options of the launcher by itself."""
+    for name in [name for name in os.environ if name.startswith(("OMPI_", "PRTE_"))]:
+        monkeypatch.delenv(name)
 
 
 def start(*wrapper):
@@ -54,7 +61,8 @@ def test_ctrl_c():
     assert_stopped("SIGINT", finish_in_terminal(terminal, 75))
 
 
-def test_long_ctrl_z_pauses_the_ranks_until_fg(folder):
+@pytest.mark.long("programs")
+def test_ctrl_z_pauses_the_ranks_until_fg(folder):
     terminal = start_in_terminal(f"set -m; {shlex.join(ENDLESS)} --steps 400; read; fg")
     os.write(terminal.master, b"\x1a")
     wait_until(lambda: list(map(state_of, ranks_in(folder).values())) == ["T", "T"], "both ranks pause")
@@ -63,7 +71,8 @@ def test_long_ctrl_z_pauses_the_ranks_until_fg(folder):
     wait_for_no_process()
 
 
-def test_long_the_terminal_closes():
+@pytest.mark.long("programs")
+def test_the_terminal_closes():
     terminal = start_in_terminal(f"{shlex.join(ENDLESS)}; true")
     os.close(terminal.master)
     assert_saved()
@@ -75,7 +84,8 @@ def test_a_time_limit():
     assert_stopped("SIGTERM", job.finish(75))
 
 
-def test_long_a_scheduler_signals_every_process(folder):
+@pytest.mark.long("programs")
+def test_a_scheduler_signals_every_process(folder):
     job = start()
     run("kill", "-TERM", *(process for process, command in processes_in(folder).items() if "--output-dir" in command))
     assert_stopped("SIGTERM", job.finish(75))
@@ -86,7 +96,8 @@ def test_the_job_notices_that_the_script_was_killed():
     assert_saved()
 
 
-def test_long_a_second_signal_does_not_wait_for_the_step(folder):
+@pytest.mark.long("programs")
+def test_a_second_signal_does_not_wait_for_the_step(folder):
     job = Background(*ENDLESS, "--stragglers", "60s", "--interleave", "lock")
     wait_for_compute_lock(job, "lock")  # the first step has begun
     job.terminate()

@@ -13,9 +13,10 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from programs import ROOT, SCRIPTS, TUTTI, Background, assert_line, csv_rows, processes_in, run, text_of, write_program, own_folder  # noqa: F401
+from programs import ROOT, SCRIPTS, TUTTI, Background, assert_line, csv_rows, processes_in, run, text_of, write_program
 from waiting import wait_until
 
+pytestmark = pytest.mark.mpi
 RUN = [SCRIPTS / "scaling/run", "--no-report"]
 SUMMARY = SCRIPTS / "scaling/summary"
 HEADER = "kind,ranks,size,repeat,hosts,bytes,time_us,p1_us,p99_us,mpi_us,ratio,busbw_GBps,batch,step_ms,samples_per_s,communication_percent"

@@ -5,12 +5,10 @@ import time
 from pathlib import Path
 
 import pytest
-
-from programs import SCRIPTS, assert_line, csv_rows, own_folder, processes_in, run, text_of  # noqa: F401 (a fixture)
-from slurm import needs_slurm, slurm_cluster  # noqa: F401 (a fixture)
+from programs import SCRIPTS, assert_line, csv_rows, processes_in, run, text_of
 from waiting import wait_until
 
-pytestmark = needs_slurm
+pytestmark = [pytest.mark.long("slurm"), pytest.mark.mpi, pytest.mark.usefixtures("slurm")]  # they depend on when Slurm looks at time limits
 
 
 @pytest.fixture(autouse=True)
@@ -20,7 +18,7 @@ def submit_folder(folder, monkeypatch):
 
 
 @pytest.fixture
-def sbatch(cluster):
+def sbatch(slurm):
     """Returns a function that submits a job with the output in job.out, and returns its number."""
     return lambda *arguments: run("sbatch", "--parsable", "--nodes", 1, "--output", "job.out", *arguments).strip()
 

@@ -7,10 +7,11 @@ import signal
 import time
 
 import pytest
-from jobs import RUN_MPI, TUTTI, accuracy_in, first_steps, ranks_in
-from programs import NO_GRACE_PERIOD, Background, mpirun, own_folder, run, state_of, text_of, wait_for_no_process  # noqa: F401 (a fixture)
+from jobs import accuracy_in, first_steps, ranks_in
+from programs import NO_GRACE_PERIOD, RUN_MPI, TUTTI, Background, mpirun, run, state_of, text_of, wait_for_no_process
 from waiting import wait_until
 
+pytestmark = pytest.mark.mpi
 TRAIN = [TUTTI, "train", "--model", 512]
 
 
@@ -55,7 +56,8 @@ def test_only_a_second_signal_ends_a_rank_that_waits_for_others(folder):
 
 
 @pytest.mark.parametrize("method", ["local", "async", "gossip", "registry"])
-def test_long_a_run_that_is_stopped_twice_reaches_its_accuracy(folder, method):
+@pytest.mark.long("programs")
+def test_a_run_that_is_stopped_twice_reaches_its_accuracy(folder, method):
     chance = random.Random(method)
     command = [*mpirun(4), TUTTI, "train", "--sync", method, "--steps", 1200, "--lr", 0.05, "--stragglers", "1ms", "--output-dir", "run"]
     resume = ["--resume", "run/checkpoint.tutti"]

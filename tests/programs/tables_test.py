@@ -7,8 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-
-from programs import TUTTI, assert_line, csv_rows, own_folder, run  # noqa: F401 (a fixture)
+from programs import TUTTI, assert_line, csv_rows, run
 
 NUMERIC = ["age", "income"]
 CATEGORICAL = ["job", "port", "member"]
@@ -72,6 +71,7 @@ def test_an_export_has_all_that_predict_needs():
 
 @pytest.mark.filterwarnings("ignore:Stochastic Optimizer")
 @pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.long("data")
 def test_accuracy_is_within_two_points_of_sklearn(seed):
     pytest.importorskip("sklearn", reason="scripts/setup --data installs scikit-learn")
     from sklearn import compose, impute, neural_network, pipeline, preprocessing

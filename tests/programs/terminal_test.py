@@ -14,16 +14,16 @@ import termios
 from pathlib import Path
 
 import pytest
-
+from programs import BUILD, ROOT
 from waiting import wait_until
 
-ROOT = Path(__file__).resolve().parents[2]
-TUTTI = shlex.quote(str(Path(os.environ.get("TUTTI_BUILD", ROOT / "build")).resolve() / "tutti"))
+pytestmark = pytest.mark.mpi
+TUTTI = shlex.quote(str(BUILD / "tutti"))
 RUN_MPI = shlex.quote(str(ROOT / "scripts/run-mpi"))
 SHORT = f"{TUTTI} train --model 16 --epochs 3"
 ENDLESS = f"{TUTTI} train --model 16 --steps 100000 --stragglers 10ms"
 BAR = r"\[[#.]{10,}\] +\d+ %"
-long = pytest.mark.skipif(not os.environ.get("TUTTI_TEST_LONG"), reason="only in the long tests")
+long = pytest.mark.long("programs")
 
 
 def needs(program):
@@ -37,10 +37,9 @@ class Terminal:
         self.master, slave = os.openpty()
         self.resize(columns)
         self.raw = ""
-        variables = {"TERM": "xterm", "OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
-        self.process = subprocess.Popen(
-            ["setsid", "--ctty", "bash", "-c", command], cwd=folder, env=os.environ | variables, stdin=slave, stdout=slave, stderr=slave
-        )
+        # Whoever has started the test may ignore Ctrl-C, as a shell does for a job in the background.
+        self.process = subprocess.Popen(["env", "--default-signal", "TERM=xterm", "setsid", "--ctty", "bash", "-c", command], cwd=folder,
+                                        stdin=slave, stdout=slave, stderr=slave)
         os.close(slave)
 
     def resize(self, columns):

@@ -1,4 +1,4 @@
-"""Tests --trace and TUTTI_TRACE with real processes. TUTTI_BUILD names the folder of the program, and TUTTI_TEST_LONG adds the long tests."""
+"""Tests --trace and TUTTI_TRACE with real processes."""
 
 import collections
 import fcntl
@@ -11,14 +11,13 @@ import signal
 import subprocess
 from pathlib import Path
 
-import pytest
-
 import network
+import pytest
 from elastic_test import Run
-from jobs import TUTTI, Job, hash_in, saved_step, train, wait_for
+from jobs import Job, hash_in, saved_step, train, wait_for
+from programs import CONFIG, TUTTI, execute
 
-needs_hosts = pytest.mark.skipif(not network.is_available(), reason="needs root, ip and nft")
-long = pytest.mark.skipif(not os.environ.get("TUTTI_TEST_LONG"), reason="a long test")
+long = pytest.mark.long("networks")
 
 
 class Trace:
@@ -63,7 +62,7 @@ class Trace:
 
 
 def run(folder, *options):
-    return subprocess.run(train("--output-dir", "", *options), cwd=folder, text=True, capture_output=True, timeout=120, check=False)
+    return execute(*train("--output-dir", "", *options), cwd=folder)
 
 
 def pids_in(path):
@@ -202,7 +201,7 @@ def test_a_newcomer_that_cannot_write_its_trace_does_not_end_an_elastic_run(tmp_
 
 
 @long
-@needs_hosts
+@pytest.mark.root
 @pytest.mark.parametrize("ends_at_once", [False, True])
 def test_the_others_write_by_themselves_if_the_host_of_the_collector_vanishes(ends_at_once):
     with network.Hosts(2) as hosts:
@@ -233,12 +232,12 @@ def trace_on_hosts(hosts, places, *options, steps=30, **variables):
     return hosts.folder / f"disk{places[0]}/trace.json", ranks
 
 
-@needs_hosts
+@pytest.mark.root
 @pytest.mark.parametrize("places", [(1, 2, 3, 4), (1, 1, 2, 2)])
 def test_no_message_between_hosts_arrives_before_it_was_sent(places):
     with network.Hosts(max(places)) as hosts:
         (hosts.folder / "secret").write_text("0123456789abcdef0123456789abcdef")
-        secret = {"TUTTI_SECRET_FILE": hosts.folder / "secret"} if places[1] == 1 and os.environ.get("TUTTI_TEST_TLS") != "0" else {}
+        secret = {"TUTTI_SECRET_FILE": hosts.folder / "secret"} if places[1] == 1 and CONFIG.has_tls else {}
         path, _ = trace_on_hosts(hosts, places, "--model", 256, "--stragglers", "1ms:persistent=2x40", **secret)
         trace = Trace(path)
     assert [(each["rank"], each["host"]) for _, each in sorted(trace.processes.items())] == [(rank, f"h{host}") for rank, host in enumerate(places)]
@@ -253,7 +252,7 @@ def test_no_message_between_hosts_arrives_before_it_was_sent(places):
 
 
 @long
-@needs_hosts
+@pytest.mark.root
 @pytest.mark.parametrize("own", ["own.json", "off"])
 def test_a_rank_that_cannot_reach_the_collector_says_so_and_writes_only_a_file_of_its_own(own):
     with network.Hosts(2) as hosts:
@@ -265,7 +264,8 @@ def test_a_rank_that_cannot_reach_the_collector_says_so_and_writes_only_a_file_o
 
 
 @long
-@needs_hosts
+@pytest.mark.root
+@pytest.mark.mpi("openmpi")
 def test_open_mpi_on_hosts():
     with network.Hosts(3) as hosts:
         job = hosts.start_mpirun(*train("--steps", 30, "--output-dir", ""), TUTTI_TRACE="trace.json")
@@ -307,8 +307,8 @@ class Browser:
         return self.call("Runtime.evaluate", expression=expression, returnByValue=True, awaitPromise=True).get("result", {}).get("value")
 
 
-@long
-@needs_hosts
+@pytest.mark.long("browser")
+@pytest.mark.root
 @pytest.mark.skipif(not shutil.which("chromium"), reason="needs chromium")
 def test_the_viewer_of_chromium_shows_all_spans(tmp_path):
     """That is the Performance panel, since Debian builds Chromium without chrome://tracing."""

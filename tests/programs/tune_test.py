@@ -4,9 +4,9 @@ import re
 from pathlib import Path
 
 import pytest
+from programs import ANY_FAILURE, NO_GRACE_PERIOD, TUTTI, assert_line, mpirun, run, wait_for_no_process
 
-from programs import ANY_FAILURE, NO_GRACE_PERIOD, TUTTI, assert_line, mpirun, own_folder, run, wait_for_no_process  # noqa: F401 (a fixture)
-
+pytestmark = pytest.mark.mpi
 SHORT_TUNE = "tune -b 4 -e 4 --seconds 0.01"
 NO_PROFILE = "^profile +none$"
 UNWRITABLE = "profile cannot be written: .*/proc/no.*; choose another file with --output"

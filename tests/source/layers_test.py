@@ -4,8 +4,7 @@ import re
 from pathlib import Path
 
 import pytest
-
-ROOT = Path(__file__).resolve().parents[2]
+from programs import ROOT
 
 
 def read_layers(table):

@@ -6,8 +6,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from programs import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
 FILES = {
     "CMakeLists.txt": """cmake_minimum_required(VERSION 3.25)
         project(small CXX)

@@ -1,29 +1,47 @@
-"""Lets Clang check that the progress engine holds its locks where the annotations demand it."""
+"""Lets Clang check that the library and the backend for PyTorch hold their locks where the annotations demand it."""
+import re
 import shutil
-import subprocess
 from pathlib import Path
 
 import pytest
+from programs import ROOT, execute
 
-SOURCE = Path(__file__).resolve().parents[2]
-pytestmark = pytest.mark.skipif(not shutil.which("clang++"), reason="clang++ is not installed")
-
-
-def analyze(code):
-    command = ["clang++", "-std=c++20", "-fsyntax-only", "-Werror=thread-safety", f"-I{SOURCE}/include", f"-I{SOURCE}/src/core", "-xc++", "-"]
-    return subprocess.run(command, input=code, text=True, capture_output=True, timeout=120, check=False)
+BRIDGE = ROOT / "bridges/torch"
+WITH_LOCKS = ("call_queue.cpp", "group.cpp", "interruptible_wait.cpp", "membership.cpp")  # these include nothing of PyTorch
 
 
-def annotated_code():
-    files = [file for file in sorted((SOURCE / "src/core").rglob("*.cpp")) if "base::Lock" in file.read_text()]
+def analyze(code, folder):
+    if not shutil.which("clang++"):
+        pytest.skip("clang++ is not installed")
+    return execute("clang++", "-std=c++20", "-fsyntax-only", "-Werror=thread-safety", f"-I{ROOT}/include", f"-I{folder}", "-xc++", "-", input=code)
+
+
+def library_code():
+    files = [file for file in sorted((ROOT / "src/core").rglob("*.cpp")) if "base::Lock" in file.read_text()]
     assert any(file.name == "progress_engine.cpp" for file in files)
-    return "".join(file.read_text() for file in files)
+    return "".join(file.read_text() for file in files), ROOT / "src/core"
 
 
-def test_locks_are_held():
-    result = analyze(annotated_code())
+def bridge_code():
+    return "".join((BRIDGE / name).read_text() for name in WITH_LOCKS), BRIDGE
+
+
+@pytest.mark.parametrize("read_code", [library_code, bridge_code])
+def test_locks_are_held(read_code):
+    result = analyze(*read_code())
     assert result.returncode == 0, result.stderr
 
 
-def test_a_missing_lock_is_found():
-    assert "requires holding mutex" in analyze(annotated_code().replace("const base::Lock lock(mutex_);", "")).stderr
+@pytest.mark.parametrize("read_code", [library_code, bridge_code])
+def test_a_missing_lock_is_found(read_code):
+    code, folder = read_code()
+    result = analyze(re.sub(r"const (base::)?Lock lock\(mutex_\);", "", code), folder)
+    assert result.returncode != 0 and "requires holding mutex" in result.stderr
+
+
+def test_no_lock_of_the_bridge_escapes_the_analysis():
+    checked = {"mutex", *(Path(name).stem for name in WITH_LOCKS)}
+    for file in BRIDGE.glob("*.?pp"):
+        text = re.sub(r".*// inherited from c10d::Work", "", file.read_text())  # PyTorch's mutex has no annotations
+        assert file.stem in checked or not re.search(r"\b(Mutex|Lock)\b", text), f"add {file.name} to WITH_LOCKS"
+        assert file.stem == "mutex" or not re.search(r"std::\w*(mutex|_lock|lock_guard)\b", text), f"use mutex.hpp in {file.name}"

@@ -11,9 +11,7 @@ from pathlib import Path
 
 from waiting import wait_until
 
-ROOT = Path(__file__).resolve().parents[2]
-TUTTI = Path(os.environ.get("TUTTI_BUILD", ROOT / "build")).resolve() / "tutti"
-RUN_MPI = ROOT / "scripts/run-mpi"
+TUTTI = Path(os.environ.get("TUTTI_BUILD", Path(__file__).resolve().parents[2] / "build")).resolve() / "tutti"  # kills.py has no pytest
 SAME_COMMAND = ["--resume", "run", "--output-dir", "run"]
 RANK_VARIABLES = ("RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID")
 

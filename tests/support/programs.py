@@ -1,13 +1,16 @@
-"""Runs the programs and scripts of the project in tests. A test works in a folder of its own, which is the current one."""
+"""Runs the programs and scripts of the project in tests. The variable TUTTI_BUILD names another build than build/."""
 
 import contextlib
+import json
 import os
 import re
 import signal
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+from parts import SKIPPED_STATUS
 from waiting import wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -15,26 +18,84 @@ SCRIPTS = ROOT / "scripts"
 BENCHMARKS = ROOT / "benchmarks"
 BUILD = Path(os.environ.get("TUTTI_BUILD", ROOT / "build")).resolve()
 TUTTI = BUILD / "tutti"
-ANY_FAILURE = tuple(range(1, 256))  # exit statuses
+FAKE_TUTTI = BUILD / "tests/gpu/fakes/tutti_with_fake_devices"
+RUN_MPI = SCRIPTS / "run-mpi"
+ANY_FAILURE = (*range(1, 256), *range(-64, 0))  # exit statuses; a negative one is a signal
 NO_GRACE_PERIOD = {"OMPI_MCA_odls_base_sigkill_timeout": "0"}  # Open MPI otherwise sleeps for up to two seconds after a failure
 
+if not (BUILD / "tests/config.json").exists():
+    raise pytest.UsageError(f"{BUILD} has no build with tests; run scripts/build, or set TUTTI_BUILD")
+CONFIG = SimpleNamespace(**json.loads((BUILD / "tests/config.json").read_text()))  # tests/CMakeLists.txt writes it
 
-def run(*command, status=0, env=None, timeout=120):
-    """Returns all output of a command, which must end with this exit status, or with one of several."""
-    result = subprocess.run(list(map(str, command)), env=os.environ | (env or {}), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-                            stderr=subprocess.STDOUT, text=True, timeout=timeout)
-    assert result.returncode in (status if isinstance(status, tuple) else (status,)), result.stdout
+
+def is_long():
+    """Whether this is the long tier, in which tests with the marker `scales` check more cases."""
+    return "TUTTI_TEST_LONG" in os.environ
+
+
+def environment_with(changes):
+    """A value of None removes a variable."""
+    return {name: str(value) for name, value in (os.environ | (changes or {})).items() if value is not None}
+
+
+def execute(*command, env=None, cwd=None, input=None, stderr=subprocess.PIPE, timeout=120):
+    """Returns the CompletedProcess of a command, whatever its exit status. `env` has changes of the environment."""
+    with subprocess.Popen(list(map(str, command)), env=environment_with(env), cwd=cwd, stdout=subprocess.PIPE, stderr=stderr, text=True,
+                          errors="replace", stdin=subprocess.DEVNULL if input is None else subprocess.PIPE) as process:
+        try:
+            output = process.communicate(input, timeout)
+        except BaseException as error:
+            process.terminate()  # unlike SIGKILL, this lets a launcher end its ranks
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(10)
+            process.kill()
+            if isinstance(error, subprocess.TimeoutExpired):
+                print(b"".join(filter(None, (error.stdout, error.stderr))).decode(errors="replace"))
+            raise
+    return subprocess.CompletedProcess(process.args, process.returncode, *output)
+
+
+def run(*command, status=0, **options):
+    """Returns all output of a command, which must end with this exit status, or with one of several. See `execute` for the options."""
+    result = execute(*command, stderr=subprocess.STDOUT, **options)
+    if result.returncode not in (status if isinstance(status, tuple) else (status,)):
+        pytest.fail(f"exit status {result.returncode} of {' '.join(result.args)}:\n{result.stdout[-30000:]}")
     return result.stdout
 
 
-def mpirun(ranks):
-    """Returns the command that starts an MPI job: the plain launcher of the build, or scripts/run-mpi outside ctest."""
-    launcher = os.environ.get("TUTTI_TEST_LAUNCHER")
-    return [*(launcher.split() if launcher else [SCRIPTS / "run-mpi"]), ranks]
+def run_or_skip(*command, **options):
+    """Like `run`, for a script that tells by its exit status that something is missing on this machine."""
+    result = execute(*command, stderr=subprocess.STDOUT, **options)
+    if result.returncode == SKIPPED_STATUS:
+        pytest.skip(result.stdout[-300:].strip())
+    assert result.returncode == 0, result.stdout[-30000:]
+    return result.stdout
+
+
+def launcher_of(library=None):
+    """Returns the launcher of "openmpi" or "mpich", by default that of the build's own library. It is empty if there is none."""
+    if CONFIG.mpi and library in (None, CONFIG.mpi):
+        return CONFIG.mpiexec
+    return CONFIG.mpich_mpiexec if library == "mpich" else ""
+
+
+def mpirun(ranks, library=None):
+    """Returns the command that starts an MPI job. Skips the test if the build has no such library."""
+    if not launcher_of(library):
+        pytest.skip(f"the build has no {library or 'MPI'}")
+    return [launcher_of(library), "-n", ranks]
 
 
 def assert_line(pattern, text):
     assert re.search(pattern, text, re.MULTILINE), f"no line matches {pattern} in:\n{text}"
+
+
+def assert_lines(text, once=(), some=(), never=()):
+    """Each pattern must match exactly one line, at least one, or none."""
+    for patterns, counts, expected in ((once, [1], "one line"), (some, range(1, len(text) + 1), "a line"), (never, [0], "no line")):
+        for pattern in patterns:
+            count = sum(bool(re.search(pattern, line)) for line in text.splitlines())
+            assert count in counts, f"expected {expected} that matches {pattern}, found {count} in:\n{text}"
 
 
 def write_program(path, text):
@@ -82,7 +143,7 @@ class Background(subprocess.Popen):
     def __init__(self, *command, env=None, log="log"):
         self.log = log
         with open(log, "w") as file:
-            super().__init__(list(map(str, command)), env=os.environ | (env or {}), stdin=subprocess.DEVNULL, stdout=file, stderr=file,
+            super().__init__(list(map(str, command)), env=environment_with(env), stdin=subprocess.DEVNULL, stdout=file, stderr=file,
                              preexec_fn=self.prepare_child)
 
     @staticmethod
@@ -105,19 +166,3 @@ class Background(subprocess.Popen):
     def finish(self, status):
         assert self.wait(120) == status, text_of(self.log)
         return text_of(self.log)
-
-
-@pytest.fixture(autouse=True, name="folder")
-def own_folder(tmp_path, monkeypatch):
-    """Also fails the test if it leaves a process behind."""
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("TUTTI_BUILD", str(BUILD))
-    monkeypatch.setenv("TUTTI_TUNING_FILE", "off")
-    for name in [name for name in os.environ if name.startswith("SLURM_") and name != "SLURM_CONF"]:
-        monkeypatch.delenv(name)
-    yield tmp_path
-    left = processes_in(tmp_path)
-    for process in left:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(process, signal.SIGKILL)
-    assert not left, left

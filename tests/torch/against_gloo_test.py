@@ -9,17 +9,15 @@ import socket
 import subprocess
 import sys
 import tempfile
-from pathlib import Path
 
 import psutil
 import pytest
 import torch
+from programs import ROOT
 from ranks import run_ranks, seconds
 from torch import distributed
 
-from network import is_available
-
-ROOT = Path(__file__).resolve().parents[2]
+pytestmark = pytest.mark.long("torch-frameworks")
 EXAMPLES = ROOT / "examples/frameworks"
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
 TWO_RANKS = [*TORCHRUN, "--standalone", "--nproc-per-node=2"]
@@ -29,7 +27,7 @@ LIMIT = 300  # seconds for a program, most of which go into imports
 
 def require(package):
     if not importlib.util.find_spec(package):
-        pytest.fail(f"{sys.executable} lacks {package}; `scripts/setup --frameworks` installs it", pytrace=False)
+        pytest.skip(f"{sys.executable} lacks {package}; `scripts/setup --frameworks` installs it")
 
 
 def without_the_change(name):
@@ -183,11 +181,10 @@ def test_torchft_continues_without_a_killed_replica(victim):
     assert weights == other_weights and weights[0] != weights[1] != weights[2]
 
 
+@pytest.mark.root
 def test_benchmark_against_torchft():
     """The program itself checks that the replicas are equal after each change. Its times are not judged."""
     require("torchft")
-    if not is_available():
-        pytest.skip("needs root, ip and nft")
     command = [sys.executable, ROOT / "benchmarks/recovery.py", "--turns=1", "--steps=8", "--heartbeat-timeout=500", "--timeout=5000"]
     table = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=LIMIT).stdout
     rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines()[2:]]

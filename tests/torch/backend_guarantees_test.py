@@ -4,7 +4,6 @@ import contextlib
 import dataclasses
 import functools
 import os
-import pathlib
 import re
 import signal
 import threading
@@ -13,6 +12,7 @@ import time
 import pytest
 import torch
 from calls import CALLS, DAMAGES, Attempt, Case, Guarded
+from programs import ROOT
 from ranks import ON_FAKE_DEVICE, PATIENCE, PROCESSES, in_forked_child, run_ranks, seconds, set_timeout
 from torch import distributed
 from torch.distributed import DistBackendError, ReduceOp
@@ -327,7 +327,7 @@ def test_column(column, path):
 
 
 def test_every_call_has_a_row():
-    header = (pathlib.Path(__file__).parents[2] / "bridges/torch/backend.hpp").read_text()
+    header = (ROOT / "bridges/torch/backend.hpp").read_text()
     overrides = set(re.findall(r"(\w+)\([^()]*\)\s*(?:const\s+)?override", header))
     without_peers = {"Backend", "getBackendName", "setSequenceNumberForGroup", "getSequenceNumberForGroup", "supportsSplitting",
                      "supportsReconfigure", "get_reconfigure_handle"}

@@ -2,10 +2,13 @@
 import copy
 import datetime
 import os
+import sys
 import time
 import unittest
 
+import pytest
 import torch
+from programs import ROOT, run
 from ranks import run_ranks
 from torch import distributed
 from torch.distributed import ReduceOp
@@ -218,3 +221,8 @@ class Backend(unittest.TestCase):
 
     def test_checkpoint_of_codec(self):
         run_ranks(2, check_checkpoint)
+
+
+@pytest.mark.long("torch")
+def test_the_tests_that_pytorch_has_for_gloo(tmp_path):
+    run(sys.executable, ROOT / "tests/torch/upstream.py", env={"BACKEND": "gloo", "AS_GLOO": 1, "WORLD_SIZE": 2}, cwd=tmp_path, timeout=600)

@@ -1,8 +1,5 @@
 """Tensors on an accelerator, with the fake device. backend_guarantees_test.py and training_guarantees_test.py have it as a path, too."""
 import contextlib
-import os
-import pathlib
-import subprocess
 import sys
 from copy import deepcopy
 
@@ -11,6 +8,7 @@ import on_gpu
 import pytest
 import torch
 from on_gpu import COMPRESSES_FSDP2, COUNT, LOCAL, Setup, flat_parameters, late, prepare, receive, require_all, send, take_steps
+from programs import ROOT, execute
 from ranks import ON_FAKE_DEVICE, PATIENCE, PROCESSES, run_ranks, seconds, set_timeout, tensor_device, wait_until
 from torch import distributed, nn
 from torch.distributed import DistBackendError
@@ -22,7 +20,6 @@ import tutti_torch
 torch.optim.SGD([torch.zeros(1)])  # the first optimizer imports much, which each rank would repeat
 CPU = torch.device("cpu")
 LOSSLESS = "topk:density=1"
-IS_LONG = os.environ.get("TUTTI_TEST_LONG") == "1"
 
 
 def run_on_device(size, body):
@@ -37,21 +34,21 @@ def test_checks_of_the_program(size, names):
 
 
 def torchrun(size, *arguments):
-    if not IS_LONG:
-        pytest.skip("each rank imports PyTorch; set TUTTI_TEST_LONG=1")
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={size}", *arguments]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
+    """Each rank imports PyTorch, which is slow."""
+    result = execute(sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={size}", *arguments, timeout=300)
     assert result.returncode == 0, result.stdout + result.stderr
     return result.stdout
 
 
 @pytest.mark.parametrize("size", [1, 3, 4])
+@pytest.mark.long("torch")
 def test_program(size):
     assert torchrun(size, on_gpu.__file__, "--fake").count(": good") == len(on_gpu.CHECKS)
 
 
+@pytest.mark.long("torch")
 def test_program_for_sites():
-    assert torchrun(4, pathlib.Path(__file__).parents[2] / "examples/pytorch/sites.py").count("the first weight is 1.00") == 4
+    assert torchrun(4, ROOT / "examples/pytorch/sites.py").count("the first weight is 1.00") == 4
 
 
 # The checks that must fail without each kind of wait. Together they cover each wait of staging.hpp.

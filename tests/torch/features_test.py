@@ -68,8 +68,7 @@ def test_operator_and_autograd():
     run_ranks(2, body)
 
 
-@pytest.mark.parametrize("compiler", ["aot_eager", pytest.param("inductor", marks=pytest.mark.skipif(
-    "TUTTI_TEST_LONG" not in os.environ, reason="it compiles C++ for a minute"))])
+@pytest.mark.parametrize("compiler", ["aot_eager", pytest.param("inductor", marks=pytest.mark.long("torch"))])  # inductor compiles C++
 def test_operator_under_torch_compile(compiler):
     def layer(x, total, name):
         y = x * 2

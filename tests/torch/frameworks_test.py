@@ -4,11 +4,11 @@ import signal
 import socket
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 import torch
 from membership_test import Processes
+from programs import ROOT
 from ranks import PATIENCE, PROCESSES, run_ranks, wait_until
 from synchronize_test import require_equal_replicas, values
 from torch import distributed
@@ -184,7 +184,7 @@ def test_the_example_continues_on_hosts_with_separate_folders(tmp_path):
     def finetune(steps):
         with socket.create_server(("127.0.0.1", 0)) as server:
             port = server.getsockname()[1]
-        command = [sys.executable, Path(__file__).resolve().parents[2] / "examples/pytorch/finetune.py", "../text", "--model=../model", "--length=8",
+        command = [sys.executable, ROOT / "examples/pytorch/finetune.py", "../text", "--model=../model", "--length=8",
                    f"--steps={steps}"]
         variables = {"WORLD_SIZE": "2", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
         ranks = [subprocess.Popen(command, cwd=host, env={**os.environ, **variables, "RANK": str(rank)}) for rank, host in enumerate(hosts)]

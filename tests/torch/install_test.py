@@ -1,4 +1,4 @@
-"""`pip install .`: its errors, and with TUTTI_TEST_LONG=1 the whole way from a fresh clone to a step of DDP."""
+"""`pip install .`: its errors, and in the long tier the whole way from a fresh clone to a step of DDP."""
 import os
 import re
 import shutil
@@ -9,11 +9,9 @@ import time
 from pathlib import Path
 
 import pytest
+from programs import ROOT
 
 import tutti_torch
-
-SOURCE = Path(__file__).resolve().parents[2]
-is_long = pytest.mark.skipif("TUTTI_TEST_LONG" not in os.environ, reason="it downloads build tools, or compiles for minutes")
 
 
 def run(*command, **options):
@@ -46,35 +44,35 @@ for torch.__version__ in ("{major}.{minor + 1}.0", "{major}.{minor}.0.dev2026010
 
 def test_all_missing_libraries_are_named_with_their_command(tmp_path):
     hidden = [f"-DCMAKE_DISABLE_FIND_PACKAGE_{name}=ON" for name in ("fmt", "CLI11")]
-    status, output = run("cmake", "-S", SOURCE, "-B", tmp_path, "-DTUTTI_MPI=OFF", *hidden)
+    status, output = run("cmake", "-S", ROOT, "-B", tmp_path, "-DTUTTI_MPI=OFF", *hidden)
     assert status != 0 and "sudo apt-get install libfmt-dev libcli11-dev Fedora" in output, output
 
 
 def test_the_metadata_fit_the_build():
-    assert tutti_torch.__version__.split(".") == re.findall(r"TUTTI_VERSION_\w+ (\d+)", (SOURCE / "include/tutti/version.hpp").read_text())
-    libraries = set(re.findall(r"find_package\((\w+)", (SOURCE / "cmake/dependencies.cmake").read_text()))
+    assert tutti_torch.__version__.split(".") == re.findall(r"TUTTI_VERSION_\w+ (\d+)", (ROOT / "include/tutti/version.hpp").read_text())
+    libraries = set(re.findall(r"find_package\((\w+)", (ROOT / "cmake/dependencies.cmake").read_text()))
     not_in_a_wheel = {"Threads", "PkgConfig", "MPI", "ZLIB", "Iconv", "Catch2"}
-    licences = (SOURCE / "THIRD_PARTY_LICENSES.md").read_text()
+    licences = (ROOT / "THIRD_PARTY_LICENSES.md").read_text()
     assert not [name for name in {*libraries, "hwy", "libcsv"} - not_in_a_wheel if name not in licences]
 
 
-@is_long
+@pytest.mark.long("torch-install")
 def test_an_environment_without_pytorch_is_refused(tmp_path):
     environment = create_environment(tmp_path, has_torch=False)
-    status, output = run(tmp_path / "bin/pip", "install", SOURCE, env=environment)
+    status, output = run(tmp_path / "bin/pip", "install", ROOT, env=environment)
     assert status != 0 and "install that first: pip install torch" in output, output
 
 
-@is_long
+@pytest.mark.long("torch-install")
 def test_from_a_git_address_to_training(tmp_path):
     environment = create_environment(tmp_path / "venv", has_torch=True)
     programs = tmp_path / "venv/bin"
     start = time.monotonic()
     # The PyTorch of scripts/setup lacks its libraries for GPUs, which pip would add without --no-deps.
-    status, output = run(programs / "pip", "install", "--no-deps", "--no-cache-dir", f"git+file://{SOURCE}", env=environment)
+    status, output = run(programs / "pip", "install", "--no-deps", "--no-cache-dir", f"git+file://{ROOT}", env=environment)
     assert status == 0, output
 
-    example = Path(shutil.copy(SOURCE / "examples/pytorch/ddp.py", tmp_path))
+    example = Path(shutil.copy(ROOT / "examples/pytorch/ddp.py", tmp_path))
     if "torch.distributed.backends" in Path(sys.modules["torch.distributed.distributed_c10d"].__file__).read_text():
         example.write_text(re.sub("import tutti_torch.*", "", example.read_text()))  # this PyTorch finds tutti by its entry point
     bare = {"HOME": str(tmp_path), "PATH": str(programs), "OMP_NUM_THREADS": "1"}

@@ -14,13 +14,13 @@ import traceback
 import numpy
 import pytest
 import torch
+from programs import is_long
 from ranks import PATIENCE, PROCESSES, in_forked_child, run_ranks, wait_until
 from torch import distributed, nn
 
 from tutti_torch import Membership, lightning_callback, synchronize
 
 STEPS = 40
-IS_LONG = bool(os.environ.get("TUTTI_TEST_LONG"))
 STREAMING = ("local:period=4:fragments=2:delay=2:outer-momentum=0.3", "int4")
 
 
@@ -548,10 +548,11 @@ def test_ctrl_c_ends_a_wait(processes, tmp_path, waits_for):
     assert processes.results() == [0]
 
 
-@pytest.mark.parametrize(("method", "codec"), [("bsp", None), ("local:period=3", None), STREAMING] if IS_LONG else [STREAMING])
+@pytest.mark.parametrize(("method", "codec"), [("bsp", None), ("local:period=3", None), STREAMING] if is_long() else [STREAMING])
+@pytest.mark.scales("torch")
 def test_kills_at_random_moments(processes, tmp_path, method, codec):
     """Kills hit collectives, roll calls and transfers. One of the two ranks always has the state, but either may be killed."""
-    kills, chance = 60 if IS_LONG else 3, random.Random(0)
+    kills, chance = 60 if is_long() else 3, random.Random(0)
     last_step = PROCESSES.RawValue("q", 2**62)  # without a lock, which a killed process could keep
 
     def body(has_state, step):

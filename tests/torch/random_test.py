@@ -1,16 +1,15 @@
 """Seeded random calls. Valid ones give the results of the reference and of Gloo, and invalid ones an error."""
 import collections
-import os
 import random
 
 import pytest
 import torch
 from calls import CALLS, DAMAGES, OPS, Attempt, Case, Guarded
+from programs import is_long
 from ranks import run_ranks
 from torch import distributed
 from torch.distributed import ReduceOp
 
-IS_LONG = os.environ.get("TUTTI_TEST_LONG") == "1"
 FLOATS = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
 INTEGERS = (torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64)
 TYPES = (*FLOATS, *INTEGERS, torch.bool, torch.complex64)
@@ -77,8 +76,9 @@ def make_calls(rank, size, seed, count):
 
 
 @pytest.mark.parametrize(("size", "shared_memory"), [(2, "on"), (3, "on"), (2, "off"), (3, "off")])
+@pytest.mark.scales("torch")
 def test_random_calls(size, shared_memory):
-    seed, count = 2 * size + (shared_memory == "on"), 2500 if IS_LONG else 100
+    seed, count = 2 * size + (shared_memory == "on"), 2500 if is_long() else 100
     counts = run_ranks(size, lambda rank: make_calls(rank, size, seed, count), {"TUTTI_SHM": shared_memory}, limit=600)[0]
     print(counts)
     assert min(counts["invalid"], counts["also with Gloo"]) > count / 5

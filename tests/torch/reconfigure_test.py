@@ -14,6 +14,7 @@ import pytest
 import torch
 from backend_guarantees_test import PATHS, right_values
 from calls import CALLS
+from programs import ROOT
 from ranks import PATIENCE, PROCESSES, in_forked_child, run_ranks, seconds, tensor_device, wait_until
 from torch import distributed, nn
 from torch.distributed import DistBackendError
@@ -321,7 +322,7 @@ def test_example(tmp_path):
         sys.argv = ["", str(tmp_path / "store"), *(["--die"] if number == 2 else [])]
         torch.manual_seed(number)
         with contextlib.redirect_stdout(io.StringIO()) as output:
-            runpy.run_path(str(pathlib.Path(__file__).parents[2] / "examples/pytorch/reconfigure.py"))
+            runpy.run_path(str(ROOT / "examples/pytorch/reconfigure.py"))
         return output.getvalue()
     for output in run_ranks(3, body, killed=[2], limit=3 * PATIENCE)[:2]:
         assert output.count("regrouping after step") == 1 and "2 ranks have finished; the first weight is 1.00" in output

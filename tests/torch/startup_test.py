@@ -3,8 +3,7 @@ import subprocess
 import sys
 
 import pytest
-
-from network import Hosts, is_available
+from network import Hosts
 
 SUMS = """
 import torch, tutti_torch
@@ -48,7 +47,7 @@ os.write(1, b"complete in attempt %d\\n" % attempt)
 """
 
 
-@pytest.mark.skipif(not is_available(), reason="hosts need root, iproute2 and nftables")
+@pytest.mark.root
 @pytest.mark.parametrize(("variables", "network"), [({}, "net0"), ({"GLOO_SOCKET_IFNAME": "net1"}, "net1")])
 def test_groups_form_on_hosts_that_know_their_own_names_as_loopback_addresses(variables, network):
     with Hosts(2) as hosts:
@@ -60,7 +59,7 @@ def test_groups_form_on_hosts_that_know_their_own_names_as_loopback_addresses(va
         assert hosts.sent_bytes(2, network) > 12_000_000
 
 
-@pytest.mark.skipif(not is_available(), reason="hosts need root, iproute2 and nftables")
+@pytest.mark.root
 def test_a_rank_does_not_end_before_its_last_data_have_crossed_a_slow_link():
     with Hosts(2) as hosts:
         # The socket takes the whole megabyte at once, and the link needs four seconds for it.

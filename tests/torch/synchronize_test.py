@@ -7,11 +7,11 @@ import re
 import signal
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 import torch
 import torch.distributed.fsdp
+from programs import ROOT
 from ranks import PATIENCE, PROCESSES, in_forked_child, run_ranks, set_timeout
 from torch import distributed, nn
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
@@ -557,7 +557,7 @@ def test_the_time_limit_of_the_group_applies(method):
 
 
 def test_the_example_of_the_readme():
-    example = Path(__file__).resolve().parents[2] / "examples/pytorch/synchronize.py"
+    example = ROOT / "examples/pytorch/synchronize.py"
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", example]
     output = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, timeout=100).stdout
     first, second = map(float, re.findall(r"weight is (\d\.\d\d)", output))

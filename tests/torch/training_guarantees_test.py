@@ -172,7 +172,7 @@ ELASTIC_ROWS = {"step that averages gradients": ("bsp", None), "step that averag
 
 
 @pytest.mark.parametrize("path", PATHS)
-@pytest.mark.parametrize("fault", ["none", "death", "hang"] if os.environ.get("TUTTI_TEST_LONG") else ["none", "death"])
+@pytest.mark.parametrize("fault", ["none", "death", pytest.param("hang", marks=pytest.mark.long("torch"))])
 def test_elastic_column(fault, path, tmp_path):
     barrier = PROCESSES.Barrier(SIZE)
     has_gone_on = PROCESSES.Event()

@@ -5,28 +5,26 @@ import os
 import re
 import shutil
 import subprocess
-from pathlib import Path
 
 import pytest
+from programs import BUILD, CONFIG, RUN_MPI, is_long, run
 
-BUILD = Path(os.environ["TUTTI_BUILD"])
-PTX = Path(os.environ["TUTTI_TEST_PTX"])
+pytestmark = [pytest.mark.scales("ptx"), pytest.mark.skipif(not CONFIG.ptx, reason="the build has no CUDA")]
 TUTTI = BUILD / "tests/gpu/ptx/tutti_with_ptx"
 SELFTEST = BUILD / "tests/gpu/ptx/gpu_selftest_with_ptx"
-LONG = "TUTTI_TEST_LONG" in os.environ
-HAS_NCCL = os.environ["TUTTI_TEST_NCCL"] == "1"
 ENTRY = r"\.entry (\w+)"
 
 
-def run(*command, **variables):
-    result = subprocess.run(command, env=os.environ | variables, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=300)
-    assert result.returncode == 0, result.stdout
-    return result.stdout
+@pytest.fixture(autouse=True, params=CONFIG.ptx.split()[:None if is_long() else 1])
+def ptx(request, monkeypatch):
+    """The folder with the PTX of an architecture. The normal tier has only the oldest one."""
+    monkeypatch.setenv("TUTTI_TEST_PTX", str(BUILD / "ptx" / request.param))
+    return BUILD / "ptx" / request.param
 
 
 def run_on_gpus(ranks, *arguments):
-    output = run(TUTTI, *arguments, "--ranks", str(ranks), "--device", "cuda")
-    assert ("without NCCL" not in output) == HAS_NCCL, output
+    output = run(TUTTI, *arguments, "--ranks", str(ranks), "--device", "cuda", timeout=290)
+    assert ("without NCCL" not in output) == bool(CONFIG.has_nccl), output
     return output
 
 
@@ -47,18 +45,18 @@ def test_model_kernels_are_in_the_program_but_not_in_the_library():
     assert names_in("libtutti.so") == ["EncodeBlocks"]
 
 
-def test_the_selftest_passes_and_launches_every_kernel(tmp_path):
+def test_the_selftest_passes_and_launches_every_kernel(tmp_path, ptx):
     log = tmp_path / "launched"
-    output = run(SELFTEST, "cuda", "1000000" if LONG else "20000", TUTTI_TEST_LAUNCHED=log)
+    output = run(SELFTEST, "cuda", "1000000" if is_long() else "20000", env={"TUTTI_TEST_LAUNCHED": log}, timeout=290)
     assert output.startswith("PTX interpreter")
     assert output.endswith("all good\n")
-    kernels = {name for path in PTX.iterdir() for name in re.findall(ENTRY, path.read_text())}
+    kernels = {name for path in ptx.iterdir() for name in re.findall(ENTRY, path.read_text())}
     launched = set(log.read_text().split())
     assert launched == kernels, "add cases to tests/gpu for these kernels:\n" + run("c++filt", "--", *sorted(kernels ^ launched))
 
 
 TRAININGS = ["--steps 20"]
-if LONG:
+if is_long():
     TRAININGS += ["--epochs 2", "--steps 10 --optimizer adam", "--steps 10 --model residual:16x2 --activation tanh"]
     TRAININGS += [f"--steps 10 --codec {codec}" for codec in ("int8", "topk", "powersgd")]
 
@@ -83,16 +81,16 @@ def test_two_ranks_train_as_on_the_cpu(tmp_path, options):
 COLLECTIVES = ["allreduce -d f32 -o average", "reduce -d i32 -o min -r 1", "reduce_scatter -d f64 -o sum", "allgather -d bf16", "broadcast -d u8 -r 2"]
 
 
-@pytest.mark.parametrize("order", ["any", "canonical"] if LONG else ["any"])
+@pytest.mark.parametrize("order", ["any", "canonical"] if is_long() else ["any"])
 @pytest.mark.parametrize("collective", COLLECTIVES)
 def test_collectives_on_three_ranks(collective, order):
     output = run_on_gpus(3, "bench", "--collective", *collective.split(), "--order", order, "-b", "48K", "-e", "48K", "-n", "1", "-w", "0")
     assert "# Out of bounds values : 0 OK" in output
 
 
-@pytest.mark.skipif(not LONG, reason="long")
+@pytest.mark.long("ptx")
 def test_the_checks_of_tests_gpu_run_pass():
-    output = run(Path(__file__).resolve().parents[2] / "scripts/run-mpi", "3", BUILD / "tests/gpu/ptx/gpu_collectives_with_ptx", "64K", "1")
+    output = run(RUN_MPI, 3, BUILD / "tests/gpu/ptx/gpu_collectives_with_ptx", "64K", 1, timeout=600)
     assert output.count(": passed") >= 9, output
 
 
@@ -102,16 +100,16 @@ FAULTS = {
     "bounds": ("launch_reduce", r"(ld\.global\.\w32\s+%\w+, \[%\w+)\]", r"\1+4]", r"illegal address at `ld\.global.* in .*Reduce<"),
     "instruction": ("launch_reduce", r"add\.rn\.f32", "add.rz.f32", r"cannot interpret `add\.rz\.f32"),
 }
-if LONG:
+if is_long():
     # The self-test reaches these kernels later.
     FAULTS["barrier"] = ("launch_topk", r"bar\.sync\s+0;", "", r"codec topk .* WRONG|illegal address")
     FAULTS["shuffle"] = ("launch_block_codecs", r"shfl\.sync", "setp.eq.s32 %p0, %tid.x, 5; @%p0 ret; shfl.sync", r"some lanes of a warp have exited")
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_a_fault_in_the_ptx_is_found(tmp_path, fault):
+def test_a_fault_in_the_ptx_is_found(tmp_path, ptx, fault):
     module, pattern, replacement, error = FAULTS[fault]
-    path = shutil.copytree(PTX, tmp_path / "ptx") / f"{module}.ptx"
+    path = shutil.copytree(ptx, tmp_path / "ptx") / f"{module}.ptx"
     text, replaced = re.subn(pattern, replacement, path.read_text())
     assert replaced > 0
     path.write_text(text)

@@ -1,7 +1,6 @@
 # These tests compile the source of the GPU kernels for the CPU, with the address and undefined-behaviour sanitizers.
 # Contraction of products and sums is disabled, as in the code for GPUs.
-tutti_test(test_simt SOURCES simt.cpp emulator_test.cpp blocks_test.cpp copies_test.cpp lowrank_test.cpp topk_test.cpp LAYERS codecs TIMEOUT 600)
-tutti_long_tests(test_simt)
+tutti_test(test_simt SOURCES simt.cpp emulator_test.cpp blocks_test.cpp copies_test.cpp lowrank_test.cpp topk_test.cpp LAYERS codecs ONLY_LONG TIMEOUT 600)
 target_compile_options(test_simt PRIVATE -ffp-contract=off)
 # The kernels of reductions have many instances, which would take minutes to compile with sanitizers.
 tutti_test(test_simt_reduce SOURCES reduce_test.cpp ../../unit/simd/arrays.cpp ../../unit/simd/reference.cpp LAYERS codecs LIBRARIES tutti_fakes TIMEOUT 300)
@@ -9,8 +8,8 @@ target_compile_options(test_simt_reduce PRIVATE -ffp-contract=off)
 
 if(NOT TUTTI_SANITIZE)
   set_target_properties(test_simt PROPERTIES DISABLE_PRECOMPILE_HEADERS ON)  # the precompiled header has no sanitizers
-  target_compile_options(test_simt PRIVATE -fsanitize=address,undefined -fno-sanitize-recover=all)
-  target_link_options(test_simt PRIVATE -fsanitize=address,undefined)
+  target_compile_options(test_simt PRIVATE ${TUTTI_SIMULATION_OPTIONS} -fsanitize=address,undefined -fno-sanitize-recover=all)
+  set_target_properties(test_simt PROPERTIES LINK_OPTIONS -fsanitize=address,undefined)
   set_tests_properties(test_simt PROPERTIES ENVIRONMENT "ASAN_OPTIONS=detect_stack_use_after_return=0:allow_user_segv_handler=1:handle_segv=0")
 
   # The thread sanitizer finds data races. The emulator itself is not instrumented; it only reports its
@@ -24,6 +23,4 @@ if(NOT TUTTI_SANITIZE)
     target_include_directories(${target} PRIVATE ${PROJECT_SOURCE_DIR}/tests)
     target_link_libraries(${target} PRIVATE tutti_codecs tutti_warnings)
   endforeach()
-  add_test(NAME simt_races COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/races.sh $<TARGET_FILE:simt_races> ${CMAKE_CURRENT_SOURCE_DIR}/toys.hpp)
-  set_tests_properties(simt_races PROPERTIES TIMEOUT 300 LABELS unit)
 endif()

@@ -1,5 +1,6 @@
 add_library(tutti_conformance STATIC cases.cpp guarded_buffer.cpp mismatch.cpp reference.cpp trial.cpp)
 target_include_directories(tutti_conformance PUBLIC ${PROJECT_SOURCE_DIR}/tests)
+target_compile_options(tutti_conformance PRIVATE ${TUTTI_SIMULATION_OPTIONS})
 target_link_libraries(tutti_conformance PUBLIC tutti_collectives PRIVATE tutti_warnings)
 tutti_precompiled(tutti_conformance)
 tutti_test(test_conformance SOURCES local_test.cpp mismatch_test.cpp LAYERS collectives LIBRARIES tutti_conformance tutti_test_support LONG TIMEOUT 300)

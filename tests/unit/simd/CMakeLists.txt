@@ -11,6 +11,3 @@ target_link_libraries(needs_other_processor PRIVATE PkgConfig::hwy tutti_warning
 add_executable(processor_test processor_test.cpp)
 target_link_libraries(processor_test PRIVATE -Wl,--no-as-needed needs_other_processor tutti_warnings)
 add_dependencies(unit_tests processor_test)
-add_test(NAME processor COMMAND ${PROJECT_SOURCE_DIR}/tests/support/expect.sh 1 "1^tutti: built for another processor: run scripts/build here"
-         "!^processor_test" -- $<TARGET_FILE:processor_test>)
-set_tests_properties(processor PROPERTIES TIMEOUT 30 LABELS unit)

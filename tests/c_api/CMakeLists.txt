@@ -1,7 +1,0 @@
-set(environment "${TUTTI_MPI_ENVIRONMENT};TUTTI_BUILD=${PROJECT_BINARY_DIR}" CC=${CMAKE_C_COMPILER} CXX=${CMAKE_CXX_COMPILER})
-tutti_pytest(c_api . -q -k "not dlib")
-set_tests_properties(c_api PROPERTIES TIMEOUT 300 ENVIRONMENT "${environment}")
-if(TUTTI_MPI_FLAVOUR AND TUTTI_PARTS STREQUAL "all")
-  tutti_pytest(c_api.dlib programs_test.py::test_dlib -s)
-  set_tests_properties(c_api.dlib PROPERTIES TIMEOUT 3600 LABELS long RUN_SERIAL TRUE SKIP_REGULAR_EXPRESSION "= 1 skipped" ENVIRONMENT "${environment}")
-endif()

@@ -1,1 +1,0 @@
-from programs import own_folder  # noqa: F401 (a fixture)

@@ -1,0 +1,47 @@
+"""The parts of the long tier. A test joins one with the marker `long("PART")` or `scales("PART")`.
+
+A part has passed only if none of its tests was skipped, so tests with special needs are in parts of their own. The parts named torch…
+are in tests/torch, and run with the Python of PyTorch.
+"""
+
+PARTS = {
+    "unit": "Catch2 programs with more cases and ranks",
+    "mpi": "Catch2 programs and bad input on more ranks of MPI",
+    "guarantees": "variants of the paths, and a million random calls",
+    "programs": "more signals, terminals, failures and comparisons",
+    "faults": "a fault at every system call",
+    "elastic": "elastic runs, also on hosts with partitions (root)",
+    "networks": "long partitions, 512 ranks, traces and predictions on hosts (root)",
+    "kills": "200 ranks killed at random (root)",
+    "launchers": "restarts by torchrun and run-mpi",
+    "slurm": "job scripts under a real Slurm (root, setup --slurm)",
+    "defaults": "every codec and method learns with default options",
+    "data": "Fashion-MNIST, scikit-learn and dlib (setup --dlib)",
+    "browser": "the site, the report and traces in Chromium (setup --site --browser)",
+    "devices": "programs on simulated GPUs",
+    "ptx": "the PTX of each architecture (nvcc)",
+    "torch": "more random calls and kills, torchrun, and PyTorch's own tests",
+    "torch-frameworks": "the examples for frameworks against Gloo (root, setup --frameworks)",
+    "torch-install": "pip install, from a fresh clone to a step of DDP",
+    "asan": "the unit tests with the address sanitizer",
+    "ubsan": "the unit tests with the undefined-behavior sanitizer",
+    "tsan": "the unit tests with the thread sanitizer",
+    "fuzz": "20 seconds of each fuzzer (setup --fuzz)",
+    "lint": "every source compiled alone, and clang-tidy (setup --lint)",
+    "builds": "as a subfolder, without MPI, with Eigen 5 and CUDA 12 (nvcc, micromamba)",
+    "package": "the Debian package (setup --package)",
+    "debian": "the installation instructions on a fresh Debian (root, setup --package)",
+    "docs": "the slow commands of the documentation (root)",
+    "docs-cluster": "its commands for clusters (root)",
+    "docs-build": "its commands that build a fresh clone",
+    "docs-gpu": "its commands for GPUs (a GPU)",
+}
+
+PROGRESS_VARIABLE = "TUTTI_TEST_PROGRESS"  # the folder in which pytest notes outcomes for the runner
+SKIPPED_STATUS = 77  # of a test program that has skipped everything, as in Automake
+
+
+def read_progress(file):
+    """Returns the latest outcome of each test: passed, failed or skipped."""
+    lines = file.read_text().splitlines() if file.exists() else []
+    return {test: outcome for outcome, _, test in (line.partition(" ") for line in lines)}

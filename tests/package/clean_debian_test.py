@@ -1,0 +1,20 @@
+"""Runs each step of clean_debian.sh on a system of its own."""
+
+import pytest
+from programs import ROOT, run, run_or_skip
+
+pytestmark = [pytest.mark.long("debian"), pytest.mark.timeout(10800)]
+
+
+@pytest.mark.parametrize("step", ["demo", "test", "pip", "deb"])
+def test_a_new_user_follows_the_instructions(step):
+    """The system of an interrupted test stays, so that the next run continues with its packages and its build."""
+    system, is_interrupted = f"/var/tmp/tutti-debian-{step}", False
+    try:
+        run_or_skip(ROOT / "tests/package/clean_debian.sh", "--keep", system, step, timeout=10700)
+    except KeyboardInterrupt:
+        is_interrupted = True
+        raise
+    finally:
+        if not is_interrupted:
+            run("rm", "-rf", "--one-file-system", system)
