@@ -12,6 +12,7 @@ import torch
 from torch import distributed
 
 from .synchronization import synchronize
+from .values import all_gather_values, gather_values
 
 
 class _Training:
@@ -21,10 +22,9 @@ class _Training:
         """`saved` is this rank's result of own_state() at `first_step`, or None."""
         is_elastic = arguments.get("membership") is not None
         self._run = (0 if is_elastic else distributed.get_world_size(), arguments["method"], arguments["codec"])
-        fits = [saved is not None and saved["run"] == self._run] * max(self._run[0], 1)
-        if not is_elastic:
-            distributed.all_gather_object(fits, fits[0])
-        saved = saved if all(fits) else None
+        fits = saved is not None and saved["run"] == self._run
+        if not (fits if is_elastic else all(all_gather_values(fits, distributed.group.WORLD))):
+            saved = None
         self._module, self._optimizer = getattr(model, "module", model), optimizer
         # Without its state, the method counts from the checkpoint on. Processes of an elastic run may have different checkpoints.
         self._offset = saved["offset"] if saved else 0 if is_elastic else first_step
@@ -222,9 +222,7 @@ def lightning_callback(method: str, codec: str | None = None, **options: Any) ->
                 return
             self._training.use_common_model()
             checkpoint["state_dict"] = copy.deepcopy(checkpoint["state_dict"])  # so far it refers to the parameters
-            states = [None] * trainer.world_size if trainer.global_rank == 0 else None
-            distributed.gather_object(self._training.own_state(), states)
-            checkpoint["tutti"] = states
+            checkpoint["tutti"] = gather_values(self._training.own_state(), distributed.group.WORLD)
 
         def on_train_end(self, trainer, module):
             if self._training:

@@ -9,6 +9,7 @@ from torch.nn.parallel import DistributedDataParallel
 from . import engine
 from .gradients import FOREVER, checked_arrays, checked_number, copy_from, describe, group_of_tutti, restore, trained_parameters, tutti_backend
 from .sites import Site, is_rail, own_shard, sites_of_shards
+from .values import all_gather_values, broadcast_value
 
 
 class _Averager:
@@ -47,9 +48,7 @@ class _Averager:
     def state_dict(self):
         self.begin_step()
         _step, _updates, _batch, _ranks_differ, _arrays, codec_state, *_ = self.engine.save(True)
-        saved = [codec_state]  # complete on rank 0 only
-        distributed.broadcast_object_list(saved, distributed.get_global_rank(self.group, 0), self.group, torch.device("cpu"))
-        step, ranks, arrays, checksum = saved[0]
+        step, ranks, arrays, checksum = broadcast_value(codec_state, 0, self.group)  # it is complete on rank 0 only
         # torch.distributed.checkpoint loads only the keys that the state of a new object has, and that has no arrays yet.
         # It looks into dicts and lists, but takes a tuple as one value.
         return {"codec": self._codec, "step": step, "ranks": ranks, "arrays": tuple(arrays), "checksum": checksum}
@@ -246,9 +245,7 @@ def _gather_from_groups(unit, name, value):
     """Returns a dict with the names and values of all groups that have this unit."""
     found = {name: value}
     for group in unit.other_dimensions:
-        parts = [None] * group.size()
-        distributed.all_gather_object(parts, found, group)
-        found = {key: each for part in parts for key, each in part.items()}
+        found = {key: each for part in all_gather_values(found, group) for key, each in part.items()}
     return found
 
 

@@ -2,7 +2,6 @@
 import contextlib
 import functools
 import hashlib
-import io
 import itertools
 import time
 import weakref
@@ -18,6 +17,7 @@ from .bypass import Bypass
 from .gradients import FOREVER, all_gather_numbers, checked_arrays, checked_number, copy_from, describe, group_of_tutti, local, restore, trained_parameters, tutti_backend
 from .membership import Membership
 from .sites import Site, is_rail, own_shard, sites_of_shards
+from .values import broadcast_value, pack, unpack
 
 _Batch = TypeVar("_Batch")
 _FLOATS = (torch.float32, torch.bfloat16, torch.float16)
@@ -100,26 +100,6 @@ def _state_keys(optimizer):
 def _scalar_of(setting):
     """Of Adam's betas, schedulers change only the first."""
     return float(setting[0] if isinstance(setting, (tuple, list)) else setting)
-
-
-def _without_numpy(state):
-    """Replaces the scalars of NumPy, which schedules often produce, by equal Python numbers. torch.load(weights_only=True) refuses them."""
-    if type(state) is dict:
-        return {key: _without_numpy(value) for key, value in state.items()}
-    if type(state) in (list, tuple):
-        return type(state)(map(_without_numpy, state))
-    return state.item() if type(state).__module__ == "numpy" and getattr(state, "ndim", None) == 0 else state
-
-
-def _packed(state):
-    packed = io.BytesIO()
-    torch.save(_without_numpy(state), packed)
-    return packed.getvalue()
-
-
-def _unpacked(packed):
-    """Runs no code of the sender."""
-    return torch.load(io.BytesIO(packed), map_location="cpu", weights_only=True)
 
 
 def _unwrapped(optimizer):
@@ -402,12 +382,12 @@ class Synchronizer:
         state = {"buffers": self._integer_buffers()}
         if for_training:
             state.update(parts=[part.state_dict() for part in self._stateful_parts()], scheduled_steps=self._scheduled_steps)
-        return _packed(state)
+        return pack(state)
 
     @torch.inference_mode(False)  # optimizers could not update tensors that were created in that mode
     @torch.no_grad()
     def _unpack_state(self, packed):
-        state = _unpacked(packed)
+        state = unpack(packed)
         for buffer, values in zip(self._integer_buffers(), state["buffers"]):
             buffer.copy_(values)
         for part, values in zip(self._stateful_parts(), state.get("parts", ())):
@@ -428,7 +408,7 @@ class Synchronizer:
         for part in self._stateful_parts():
             state = part.state_dict()
             try:
-                _unpacked(_packed(state["param_groups"] if part in self._optimizers else state))
+                unpack(pack(state["param_groups"] if part in self._optimizers else state))
             except Exception as error:
                 raise ValueError(f"synchronize: the state_dict() of {type(part).__name__} cannot be sent to a newcomer; make it return only "
                                  "tensors, numbers, strings, lists and dictionaries, without functions") from error
@@ -587,9 +567,7 @@ class Synchronizer:
         states = [values for parameter in self._parameters for values in self._optimizer_of[parameter].state.get(parameter, {}).values()]
         copy_from(source, [*self._parameters, *filter(torch.is_tensor, states)], self._group)
         if self._scaler and self._scaler.is_enabled():
-            scale = [self._scaler.state_dict()]
-            distributed.broadcast_object_list(scale, distributed.get_global_rank(self._group, source), self._group, torch.device("cpu"))
-            self._scaler.load_state_dict(scale[0])
+            self._scaler.load_state_dict(broadcast_value(self._scaler.state_dict(), source, self._group))
 
     def _resume(self):
         """Goes on after the ranks have met. Rounds begin with the next forward pass, so that nothing changes the model until then."""

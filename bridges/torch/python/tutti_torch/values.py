@@ -1,0 +1,64 @@
+"""Sends nested tensors, numbers and strings to other ranks. The object collectives of torch.distributed would unpickle what a peer has
+sent, and so let it run any code in this process."""
+import io
+
+import torch
+from torch import distributed
+
+
+def _without_numpy(value):
+    """Replaces the scalars of NumPy, which schedules often produce, by equal Python numbers. torch.load(weights_only=True) refuses them."""
+    if type(value) is dict:
+        return {key: _without_numpy(each) for key, each in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(map(_without_numpy, value))
+    return value.item() if type(value).__module__ == "numpy" and getattr(value, "ndim", None) == 0 else value
+
+
+def pack(value):
+    packed = io.BytesIO()
+    torch.save(_without_numpy(value), packed)
+    return packed.getvalue()
+
+
+def unpack(packed):
+    """Runs no code of the sender. Tensors arrive on the CPU."""
+    return torch.load(io.BytesIO(packed), map_location="cpu", weights_only=True)
+
+
+def _pack_on_all_ranks(value, group):
+    """Returns this rank's value as a tensor that has the same length on all ranks, and the length of each rank's own bytes."""
+    device = "cpu" if torch.device("cpu") in group._device_types else group._device_types[0]
+    own = torch.frombuffer(bytearray(pack(value)), dtype=torch.uint8)
+    sizes = torch.empty(group.size(), dtype=torch.int64, device=device)
+    distributed.all_gather_into_tensor(sizes, torch.tensor([own.numel()], device=device), group=group)
+    return torch.nn.functional.pad(own, (0, int(sizes.max()) - own.numel())).to(device), sizes.tolist()
+
+
+def _unpack_tensor(tensor, size):
+    packed = bytearray(size)  # Tensor.numpy() would need NumPy
+    torch.frombuffer(packed, dtype=torch.uint8).copy_(tensor[:size])
+    return unpack(packed)
+
+
+def broadcast_value(value, source, group):
+    """Returns the value of the rank `source` of the group."""
+    is_source = group.rank() == source
+    tensor, sizes = _pack_on_all_ranks(value if is_source else None, group)
+    distributed.broadcast(tensor, distributed.get_global_rank(group, source), group)
+    return value if is_source else _unpack_tensor(tensor, sizes[source])
+
+
+def all_gather_values(value, group):
+    tensor, sizes = _pack_on_all_ranks(value, group)
+    parts = [torch.empty_like(tensor) for _ in sizes]
+    distributed.all_gather(parts, tensor, group)
+    return list(map(_unpack_tensor, parts, sizes))
+
+
+def gather_values(value, group):
+    """Returns the values of all ranks on rank 0 of the group, and None on the others."""
+    tensor, sizes = _pack_on_all_ranks(value, group)
+    parts = [torch.empty_like(tensor) for _ in sizes] if group.rank() == 0 else None
+    distributed.gather(tensor, parts, distributed.get_global_rank(group, 0), group)
+    return parts and list(map(_unpack_tensor, parts, sizes))
