@@ -20,6 +20,8 @@
 namespace tutti::transport {
 namespace {
 
+constexpr std::string_view random_prefix = "tutti-";
+
 /// Returns the address of an abstract socket: a zero byte, then the name. Such a socket needs no file, and
 /// disappears with its last descriptor.
 std::pair<sockaddr_un, socklen_t> address_of(const std::string& name) {
@@ -78,12 +80,17 @@ DescriptorServer::DescriptorServer(std::string name)
   std::array<std::uint64_t, 2> random{};
   if (!listener_ || getrandom(random.data(), sizeof random, 0) != sizeof random)
     base::fail<SystemError>("cannot create a Unix socket: {}", base::errno_text(errno));
-  if (name_.empty()) name_ = fmt::format("tutti-{:016x}{:016x}", random[0], random[1]);
+  if (name_.empty()) name_ = fmt::format("{}{:016x}{:016x}", random_prefix, random[0], random[1]);
   const auto [address, length] = address_of(name_);
   if (bind(listener_.number(), reinterpret_cast<const sockaddr*>(&address), length) != 0 ||
       listen(listener_.number(), SOMAXCONN) != 0)
     base::fail<SystemError>("cannot listen on a Unix socket: {}", base::errno_text(errno));
   limit_waiting(listener_.number());
+}
+
+bool DescriptorServer::is_random_name(std::string_view name) {
+  return name.size() == random_prefix.size() + 32 && name.starts_with(random_prefix) &&
+         name.find_first_not_of("0123456789abcdef", random_prefix.size()) == std::string_view::npos;
 }
 
 std::optional<Descriptor> DescriptorServer::serve_next(int descriptor) const {

@@ -5,6 +5,7 @@
 #include <memory>
 #include <optional>
 #include <string>
+#include <string_view>
 
 namespace tutti::transport {
 
@@ -34,7 +35,10 @@ class Descriptor {
 
 /// Creates a memfd, whose memory is zero. Throws SystemError if less than `bytes` are available; see
 /// make_process_memory_factory() for `limit`.
-Descriptor create_memory(std::size_t bytes, std::uint64_t limit = 0);
+Descriptor create_memory(std::size_t bytes, std::uint64_t limit = 0, const std::string& name = "tutti");
+/// Opens a descriptor of another process through /proc, if it is a memfd with this name. The numbers come
+/// from a peer, so nothing else is ever opened. Otherwise sets errno and returns no descriptor.
+Descriptor open_memory(std::int64_t process, std::int64_t descriptor, const std::string& name = "tutti");
 /// Reserves a part of a memfd, so that later writes cannot fail. Throws SystemError if there is too little
 /// memory.
 void reserve_memory(const Descriptor& memory, std::size_t begin, std::size_t bytes);
@@ -48,6 +52,9 @@ class DescriptorServer {
   /// Creates the socket. If `name` is empty, its name is random. Throws SystemError, also if another socket
   /// has the name.
   explicit DescriptorServer(std::string name = {});
+
+  /// Whether a server without a given name could have this one.
+  static bool is_random_name(std::string_view name);
 
   /// Name of the socket, for connect_to().
   const std::string& name() const { return name_; }

@@ -5,7 +5,6 @@
 #include <poll.h>
 #include <sys/mman.h>
 #include <sys/random.h>
-#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
@@ -87,13 +86,6 @@ void throw_if_any_failed(const LocalRank& place, const std::string& error_messag
   }
 }
 
-/// Returns a string that identifies the file of a descriptor. Sets errno and returns "" if that fails.
-std::string identity_of(int descriptor) {
-  struct stat status {};
-
-  return fstat(descriptor, &status) == 0 ? fmt::format("{}:{}", status.st_dev, status.st_ino) : "";
-}
-
 /// Throws SystemError if `total` bytes are not available. Without this check, a later page fault could end
 /// the process with SIGBUS.
 void require_free_memory(std::size_t total, std::uint64_t limit) {
@@ -133,20 +125,15 @@ class ProcessSharer final : public SharedMemoryFactory {
   /// Creates the memory on rank 0 and sends its descriptor to the other ranks. Collective with receive().
   Descriptor create_and_send(const LocalRank& place, std::size_t total) const {
     Descriptor memory;
-    std::string identity;
     std::optional<DescriptorServer> server;
     std::string error_message;
     try {
-      memory = create_memory(total, limit_);
-      identity = identity_of(memory.number());
-      if (identity.empty())
-        base::fail<SystemError>("cannot examine new shared memory: {}", base::errno_text(errno));
-      server.emplace();
+      memory = create_memory(total, limit_, server.emplace().name());
     } catch (const SystemError& error) {
       error_message = error.what();
     }
     throw_if_any_failed(place, error_message);
-    place.gather(record_of(fmt::format("{} {} {} {}", server->name(), getpid(), memory.number(), identity)));
+    place.gather(record_of(fmt::format("{} {} {}", server->name(), getpid(), memory.number())));
     int callers = 0;
     for (const SetupRecord& record : place.gather(SetupRecord{})) callers += record[0] == 'c' ? 1 : 0;
     server->serve(memory.number(), callers);
@@ -156,26 +143,25 @@ class ProcessSharer final : public SharedMemoryFactory {
   }
 
   /// Receives the descriptor from rank 0. Collective with create_and_send().
+  ///
+  /// The socket and the memory have the same random name. So a peer that only claims to be on this machine
+  /// can name no other file, and no memory of another job.
   static Descriptor receive(const LocalRank& place) {
     throw_if_any_failed(place, "");
     std::istringstream offer{std::string(text_of(place.gather(SetupRecord{})[0]))};
     std::string name;
-    std::string process;
-    std::string number;
-    std::string identity;
-    offer >> name >> process >> number >> identity;
-    const Descriptor connection = connect_to(name);
+    std::int64_t process = 0;
+    std::int64_t number = 0;
+    const bool is_valid = (offer >> name >> process >> number) && DescriptorServer::is_random_name(name);
+    const Descriptor connection = is_valid ? connect_to(name) : Descriptor();
     place.gather(record_of(connection ? "connected" : ""));
     Descriptor memory = connection ? receive_from(connection) : Descriptor();
-    if (!memory) {
-      const std::string path = fmt::format("/proc/{}/fd/{}", process, number);
-      memory = Descriptor(open(path.c_str(), O_RDWR | O_CLOEXEC));
-    }
-    const std::string found = memory ? identity_of(memory.number()) : "";
+    if (!memory && is_valid) memory = open_memory(process, number, name);
     std::string error_message;
-    // In another PID namespace, the path may refer to a file of another process.
-    if (found != identity) {
-      const std::string reason = found.empty() ? base::errno_text(errno) : "it is in another PID namespace";
+    if (!memory) {
+      const std::string reason = !is_valid         ? "its offer is malformed"
+                                 : errno == ENOENT ? "it has ended, or is in another PID namespace"
+                                                   : base::errno_text(errno);
       error_message = fmt::format("cannot open the shared memory of rank 0 on {}, as rank {} of {}: {}",
                                   base::host_name(), place.rank, place.ranks, reason);
     }
@@ -250,13 +236,26 @@ class ThreadSharer final : public SharedMemoryFactory {
 
 }  // namespace
 
-Descriptor create_memory(std::size_t bytes, std::uint64_t limit) {
+Descriptor create_memory(std::size_t bytes, std::uint64_t limit, const std::string& name) {
   require_free_memory(bytes, limit);
-  Descriptor memory(memfd_create("tutti", MFD_CLOEXEC));
+  Descriptor memory(memfd_create(name.c_str(), MFD_CLOEXEC));
   if (!memory || ftruncate(memory.number(), static_cast<off_t>(bytes)) != 0)
     base::fail<SystemError>("cannot create {} bytes of shared memory on {}: {}", bytes, base::host_name(),
                             base::errno_text(errno));
   return memory;
+}
+
+Descriptor open_memory(std::int64_t process, std::int64_t descriptor, const std::string& name) {
+  // O_PATH pins the file without opening it, which for a device or a FIFO would already have effects.
+  const Descriptor pinned(
+      open(fmt::format("/proc/{}/fd/{}", process, descriptor).c_str(), O_PATH | O_CLOEXEC));
+  if (!pinned) return Descriptor();
+  const std::string own_link = fmt::format("/proc/self/fd/{}", pinned.number());
+  std::error_code error;
+  if (std::filesystem::read_symlink(own_link, error) == fmt::format("/memfd:{} (deleted)", name))
+    return Descriptor(open(own_link.c_str(), O_RDWR | O_CLOEXEC));
+  errno = error ? error.value() : ENOENT;
+  return Descriptor();
 }
 
 void reserve_memory(const Descriptor& memory, std::size_t begin, std::size_t bytes) {

@@ -1,12 +1,15 @@
 #include "transport/tcp/pipe.hpp"
 
 #include <fcntl.h>
+#include <sys/inotify.h>
+#include <unistd.h>
 
 #include <algorithm>
 #include <vector>
 
 #include "base/random.hpp"
 #include "support/catch.hpp"
+#include "support/folder.hpp"
 
 using namespace tutti;
 using transport::Pipe;
@@ -55,6 +58,10 @@ TEST_CASE("an offer opens no other file than its pipe") {
   const auto pipe = Pipe::create(Pipe::min_ring_bytes, 0);
   const auto other = Pipe::create(Pipe::min_ring_bytes, 0);
   const transport::Descriptor device(open("/dev/zero", O_RDWR | O_CLOEXEC));
+  const Folder folder;
+  const transport::Descriptor notes(open(folder.write("notes", "my thesis").c_str(), O_RDONLY | O_CLOEXEC));
+  const transport::Descriptor writers(inotify_init1(IN_NONBLOCK | IN_CLOEXEC));
+  REQUIRE(inotify_add_watch(writers.number(), folder.path("notes").c_str(), IN_CLOSE_WRITE) >= 0);
   const auto opens = [&](const auto& change) {
     Pipe::Offer offer = pipe->offer();
     change(offer);
@@ -63,6 +70,9 @@ TEST_CASE("an offer opens no other file than its pipe") {
   CHECK(opens([](Pipe::Offer&) {}));
   CHECK_FALSE(opens([&](Pipe::Offer& offer) { offer.descriptor = other->offer().descriptor; }));
   CHECK_FALSE(opens([&](Pipe::Offer& offer) { offer.descriptor = device.number(), offer.nonce = {}; }));
+  CHECK_FALSE(opens([&](Pipe::Offer& offer) { offer.descriptor = notes.number(); }));
+  inotify_event event{};
+  CHECK(read(writers.number(), &event, sizeof event) < 0);
   CHECK_FALSE(opens([](Pipe::Offer& offer) { offer.process = -1; }));
   CHECK_FALSE(opens([](Pipe::Offer& offer) { offer.ring_bytes *= 2; }));
   CHECK_FALSE(Pipe::create(Pipe::min_ring_bytes, 1000));

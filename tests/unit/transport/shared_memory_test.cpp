@@ -1,6 +1,9 @@
 // Tests shared memory between processes that this test forks.
 #include "transport/shared_memory.hpp"
 
+#include <fcntl.h>
+#include <fmt/format.h>
+#include <poll.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
@@ -11,6 +14,7 @@
 
 #include "fork_node.hpp"
 #include "support/catch.hpp"
+#include "support/folder.hpp"
 #include "transport/descriptor.hpp"
 #include "tutti/error.hpp"
 
@@ -54,6 +58,41 @@ TEST_CASE("if there is too little memory, the error on every rank contains the r
       own);
   CHECK(own);
   CHECK(failed == 0);
+}
+
+TEST_CASE("a peer that claims to be rank 0 of the node gets no other file or memory opened") {
+  constexpr std::size_t part_bytes = 4096;
+  const std::string content(2 * part_bytes, 'x');
+  const Folder folder;
+  const Descriptor notes(open(folder.write("notes", content).c_str(), O_RDWR | O_CLOEXEC));
+  const Descriptor of_other_job = create_memory(content.size());
+  REQUIRE(write(of_other_job.number(), content.data(), content.size()) == std::ssize(content));
+  const DescriptorServer feed(fmt::format("tutti-feed-{}", getpid()));
+  const std::string guessed = "tutti-" + std::string(32, '0');
+  for (const std::string& offer :
+       {fmt::format("{} {} {}", guessed, getpid(), notes.number()),
+        fmt::format("{} self ../root{}", guessed, folder.path("notes")),
+        fmt::format("{} {} {}", guessed, getpid(), of_other_job.number()),
+        fmt::format("tutti {} {}", getpid(), of_other_job.number()), fmt::format("{} 1 1", feed.name())}) {
+    INFO(offer);
+    int gathers = 0;
+    const LocalRank place{.rank = 1, .ranks = 2, .gather = [&](const SetupRecord& own) {
+                            SetupRecord of_peer{};
+                            if (++gathers == 2) offer.copy(of_peer.data(), of_peer.size() - 1);
+                            return std::vector{of_peer, own};
+                          }};
+    CHECK_THROWS_WITH(make_process_memory_factory(0)->allocate(place, part_bytes),
+                      ContainsSubstring("cannot open the shared memory of rank 0"));
+  }
+  for (const Descriptor* const file : {&notes, &of_other_job}) {
+    std::string found(content.size(), '\0');
+    CHECK(pread(file->number(), found.data(), found.size(), 0) == std::ssize(found));
+    CHECK(found == content);
+  }
+  pollfd called{feed.socket().number(), POLLIN, 0};
+  CHECK(poll(&called, 1, 0) == 0);
+  const Descriptor offered = create_memory(part_bytes, 0, guessed);
+  CHECK(open_memory(getpid(), offered.number(), guessed));
 }
 
 TEST_CASE("the end of another process is detected") {

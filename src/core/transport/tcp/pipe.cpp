@@ -1,7 +1,5 @@
 #include "transport/tcp/pipe.hpp"
 
-#include <fcntl.h>
-#include <fmt/format.h>
 #include <sys/random.h>
 #include <sys/stat.h>
 #include <unistd.h>
@@ -53,16 +51,13 @@ std::unique_ptr<Pipe> Pipe::create(std::size_t ring_bytes, std::uint64_t limit) 
 std::unique_ptr<Pipe> Pipe::open(const Offer& offer) {
   const std::uint64_t bytes = offer.ring_bytes;
   if (!std::has_single_bit(bytes) || bytes < min_ring_bytes || bytes > max_ring_bytes) return nullptr;
-  const std::string path = fmt::format("/proc/{}/fd/{}", offer.process, offer.descriptor);
-  Descriptor file(::open(path.c_str(), O_RDWR | O_CLOEXEC | O_NONBLOCK | O_NOCTTY));
+  Descriptor file = open_memory(offer.process, offer.descriptor);
 
   struct stat status {};
 
   decltype(offer.nonce) nonce{};
-  // Only files in memory have seals.
   const bool is_offered =
-      file && fcntl(file.number(), F_GET_SEALS) >= 0 && fstat(file.number(), &status) == 0 &&
-      std::cmp_equal(status.st_size, total_bytes(bytes)) &&
+      file && fstat(file.number(), &status) == 0 && std::cmp_equal(status.st_size, total_bytes(bytes)) &&
       pread(file.number(), &nonce, sizeof nonce, 0) == sizeof nonce && nonce == offer.nonce;
   if (!is_offered) return nullptr;
   try {
