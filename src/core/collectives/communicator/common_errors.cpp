@@ -23,7 +23,10 @@ std::string broadcast_string(Communicator& world, std::string text, Rank root) {
 
 void agree_on_error(Communicator& world, const std::string& message, bool is_system_error) {
   const Rank first = lowest_rank_with(world, !message.empty());
-  if (first == world.size()) return;
+  if (first == world.size()) {
+    if (message.empty()) return;
+    throw base::AgreedError(message);  // no peer can overrule a check of this rank
+  }
   const std::string where =
       world.size() == 1 ? "" : fmt::format("rank {} of {} ({}): ", first, world.size(), base::host_name());
   base::AgreedError error(broadcast_string(world, where + message, first));

@@ -8,11 +8,13 @@
 #include <cstdint>
 #include <filesystem>
 #include <span>
+#include <string_view>
 #include <thread>
 #include <utility>
 #include <vector>
 
 #include "base/error.hpp"
+#include "base/file.hpp"
 #include "base/host.hpp"
 #include "base/named_options.hpp"
 #include "base/spelling.hpp"
@@ -93,35 +95,82 @@ Rank search_on_all_ranks(Communicator& world, const std::string& run, Checkpoint
   return lowest_rank_with(world, newest && own() == newest);
 }
 
-/// Takes the options that the user has not given to rank 0 from a checkpoint. Collective.
-std::string inherit_options(Communicator& world, TrainOptions& options, const Checkpoint& checkpoint) {
-  const std::string inherited =
-      broadcast_string(world, fmt::format("{} ", fmt::join(options.inherited, " ")));
-  const auto is_listed = [&](const std::string& flag) {
-    return inherited.find(flag + " ") != std::string::npos;
+/// Returns the folder or file that --resume names on this rank. For the latest run, rank 0 says which one
+/// that is, but it cannot lead to any other run that this host has. Collective.
+std::string agree_on_run(Communicator& world, const std::string& resume) {
+  if (resume != "latest") return resume;
+  std::string run;
+  agreed(world, [&] {
+    if (world.rank() == 0) run = path_of_run(resume);
+  });
+  const std::string of_rank_0 = broadcast_string(world, run);
+  agreed(world, [&] {
+    if (world.rank() == 0) return;
+    const bool is_unknown_here =
+        is_in_run_folders(of_rank_0) && !std::filesystem::exists(base::status_of(of_rank_0));
+    run = of_rank_0 == resume || is_unknown_here ? of_rank_0 : path_of_run(resume);
+    base::require(run == of_rank_0,
+                  "the latest run is '{}' here, but '{}' on rank 0; name the run after --resume", run,
+                  of_rank_0);
+  });
+  return run;
+}
+
+/// Whether the value of an option makes a process open a file, or connect to an address.
+bool names_resource(std::string_view flag, std::string_view value) {
+  return flag == "--data" || (flag == "--sync" && value.find("address") != std::string_view::npos);
+}
+
+/// Takes the options that no rank was given from a checkpoint. One that names a file or an address must also
+/// be in a checkpoint that this rank has read itself, since no peer chooses these. Collective.
+std::string inherit_options(Communicator& world, TrainOptions& options, const std::string& run,
+                            const Resumed& resumed) {
+  const auto is_omitted_here = [&](const std::string& flag) {
+    return std::ranges::count(options.inherited, flag) > 0;
+  };
+  const std::vector<TrainOption> all = describe(options);
+  std::vector<std::int32_t> is_omitted_by_all;
+  for (const TrainOption& option : all) is_omitted_by_all.push_back(is_omitted_here(option.flag) ? 1 : 0);
+  world.allreduce(is_omitted_by_all, Op::min, {.name = "omitted options"});
+  const auto is_omitted = [&](const std::string& flag) {
+    const auto index =
+        static_cast<std::size_t>(std::ranges::find(all, flag, &TrainOption::flag) - all.begin());
+    return is_omitted_here(flag) &&
+           (flag == "--data" || is_omitted_by_all[index] != 0);  // the data may be elsewhere on each host
   };
   const auto is_inherited = [&](const std::string& flag) {
     // Both options set the end of the run. If the user gives one of them, neither is inherited.
-    if (flag == "--steps" || flag == "--epochs") return is_listed("--steps") && is_listed("--epochs");
-    return is_listed(flag);
+    if (flag == "--steps" || flag == "--epochs") return is_omitted("--steps") && is_omitted("--epochs");
+    return is_omitted(flag);
   };
   std::string changed;
-  agreed(world, [&] { changed = take_options(options, checkpoint, is_inherited); });
+  agreed(world, [&] {
+    for (const TrainOption& option : all) {
+      const std::string value = option_in(resumed.checkpoint, option.flag);
+      const bool is_from_peer = world.rank() != resumed.source && is_inherited(option.flag) &&
+                                !value.empty() && value != base::text_of(option.value);
+      if (!is_from_peer || !names_resource(option.flag, value)) continue;
+      const std::optional<FoundCheckpoint> own = search_checkpoint(run).found;
+      base::require(
+          own && option_in(own->checkpoint, option.flag) == value,
+          "the checkpoint of rank {} has {} {}, but no checkpoint in '{}' on this host confirms that; a rank "
+          "takes no file or address from another one, so add this option to the command",
+          resumed.source, option.flag, base::shell_word(value), run);
+    }
+    changed = take_options(options, resumed.checkpoint, is_inherited);
+  });
   return changed;
 }
 
 /// Gives all ranks what rank `source` has found in `run`, except for the arrays. Collective.
 Resumed share_checkpoint(Communicator& world, Rank source, const std::string& run, FoundCheckpoint found) {
-  std::string folder;
-  if (world.rank() == source) {
-    if (found.path != run)
-      folder = run;
-    else if (is_newest(run))
-      folder = run.find('/') == std::string::npos ? "." : std::filesystem::path(run).parent_path().string();
-  }
-  Resumed resumed{.source = source,
-                  .path = broadcast_string(world, found.path, source),
-                  .folder = broadcast_string(world, folder, source)};
+  const bool is_source = world.rank() == source;
+  Resumed resumed{.source = source, .path = broadcast_string(world, found.path, source)};
+  if (resumed.path != run)
+    resumed.folder = run;
+  else if (on_any_rank(world, is_source && is_newest(run)))
+    resumed.folder =
+        run.find('/') == std::string::npos ? "." : std::filesystem::path(run).parent_path().string();
   resumed.checkpoint = broadcast_without_arrays(world, source, std::move(found.checkpoint), resumed.path);
   return resumed;
 }
@@ -181,15 +230,10 @@ std::optional<Resumed> read_resumed(Communicator& world, TrainOptions& options,
     if (world.rank() == 0) collectives::log_of(world)(base::Level::warning, "{}", problem);
     return std::nullopt;
   }
-  std::string run;
+  const std::string run = agree_on_run(world, options.resume);
   bool is_output = false;
-  agreed(world, [&] {
-    if (world.rank() != 0) return;
-    run = path_of_run(options.resume);
-    is_output = is_same_folder(run, options.output_dir);
-  });
-  run = broadcast_string(world, run);
-  const bool may_begin = on_any_rank(world, is_output);
+  agreed(world, [&] { is_output = is_same_folder(run, options.output_dir); });
+  const bool may_begin = on_any_rank(world, world.rank() == 0 && is_output);
   if (may_begin || restarted) await_earlier_attempt(world, run, environment);
 
   CheckpointSearch search;
@@ -214,7 +258,7 @@ std::optional<Resumed> read_resumed(Communicator& world, TrainOptions& options,
     if (world.rank() == 0)
       environment.reporter.decided(
           fmt::format("'{}' has no checkpoint to continue from, so the run begins", run));
-    options.overwrite = true;
+    options.overwrite = options.overwrite || is_output;
     return std::nullopt;
   }
 
@@ -226,7 +270,7 @@ std::optional<Resumed> read_resumed(Communicator& world, TrainOptions& options,
         fmt::format("'{}' lacks the codec state or the replicas of other ranks, so the result will differ "
                     "from that of an undisturbed run",
                     resumed.path));
-  resumed.options = inherit_options(world, options, resumed.checkpoint);
+  resumed.options = inherit_options(world, options, run, resumed);
   resumed.restarted = restarted;
   return resumed;
 }

@@ -14,7 +14,7 @@ namespace tutti::train {
 /// The checkpoint that a run continues from.
 struct Resumed {
   Rank source = 0;        ///< the rank that has read it
-  std::string path = {};  ///< its file on that rank
+  std::string path = {};  ///< its file on that rank; only for messages
   /// The folder of its run if it is the newest checkpoint there, so that the run can go on in this folder.
   /// Otherwise empty.
   std::string folder = {};

@@ -67,6 +67,12 @@ std::string short_name(const std::string& data) {
 
 }  // namespace
 
+bool is_in_run_folders(const std::string& path) {
+  const std::string name = fs::path(path).filename().string();
+  return path == fmt::format("{}/{}", run_folders, name) && !name.empty() && !name.starts_with('.') &&
+         name.find('\0') == std::string::npos;
+}
+
 std::string time_stamp() {
   const std::time_t now = std::time(nullptr);
   std::tm parts{};
@@ -157,7 +163,19 @@ void RunOutput::open(const TrainOptions& options, const std::optional<Resumed>& 
 
 void RunOutput::share(Communicator& world, const TrainOptions& options,
                       const std::optional<Resumed>& resumed) {
-  path_ = broadcast_string(world, folder_ ? folder_->path() : "");
+  path_ = options.output_dir;
+  if (path_ == new_run_folder) {
+    const std::string chosen = broadcast_string(world, folder_ ? folder_->path() : "");
+    agreed(world, [&] {
+      if (folder_ || (resumed && !chosen.empty() && chosen == resumed->folder)) return;
+      base::require(is_in_run_folders(chosen),
+                    "rank 0 has chosen the output folder '{}', which is not in {}; start all ranks with the "
+                    "same options",
+                    chosen, run_folders);
+      require_no_run(chosen);
+    });
+    path_ = chosen;
+  }
   keep_ = options.keep;
   if (resumed) best_test_loss_ = resumed->checkpoint.best_test_loss;
   if (resumed && on_any_rank(world, folder_ && folder_->continues())) {

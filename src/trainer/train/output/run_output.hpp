@@ -23,6 +23,9 @@ inline constexpr std::string_view run_folders = "tutti-runs";
 /// data.
 inline constexpr std::string_view new_run_folder = "tutti-runs/DATE-TIME-DATA";
 
+/// Whether a path names an entry directly in `run_folders`.
+bool is_in_run_folders(const std::string& path);
+
 /// The current time for use in a file name, such as "2026-12-20-183005".
 std::string time_stamp();
 
@@ -68,7 +71,8 @@ class RunOutput {
             std::uint64_t extra_bytes, std::size_t writes);
 
   /// Prepares all ranks for rescue(), after rank 0 has called open(). Throws AgreedError if another host has
-  /// the model of another run in this folder. Collective.
+  /// the model of another run in this folder. Rank 0 chooses only the name of a new folder in `run_folders`.
+  /// Collective.
   void share(Communicator& world, const TrainOptions& options, const std::optional<Resumed>& resumed);
 
   /// Call on every rank with the test loss of each checkpoint; rescue() needs it.
