@@ -1,27 +1,26 @@
 // Sends any requests to a registry, and any answers to its client. The registry must keep serving, write JSON
 // to its log, and never change the size of its model. The client must return a model of its own size, or
-// throw an exception of tutti. With a secret, neither may accept an end that lacks it.
+// throw an exception of tutti. The handshake and TLS are the subject of handshake.cpp.
 #include "registry/registry.hpp"
 
 #include <array>
 #include <future>
-#include <optional>
 #include <string>
 #include <utility>
 #include <vector>
 
 #include "network.hpp"
 #include "registry/client.hpp"
+#include "registry/protocol.hpp"
 #include "registry/server.hpp"
+#include "support/accept.hpp"
 
 namespace tutti::fuzz {
 namespace {
 
-enum Side : std::uint8_t { server, client, server_with_key, client_with_key, sides };
+enum Side : std::uint8_t { server, client, sides };
 
 enum Action : std::uint8_t { send_message, send_bytes, reconnect, actions };
-
-const std::string preamble(registry::unencrypted_preamble);
 
 std::string wire_bytes(const Step& step) {
   return step.action % actions == send_message ? frame(step.bytes) : step.bytes;
@@ -48,9 +47,10 @@ void test_server(const Input& input) {
     do {
       bytes += wire_bytes(*step);
     } while (++step != input.steps.end() && step->action % actions != reconnect);
-    net::Socket socket = connect_to(running.address());
-    send(socket, bytes);
-    finish(socket);
+    const auto stream = call(running.address(), registry::make_credentials("", ""), {});
+    check(stream != nullptr, "the registry keeps serving");
+    send(stream->socket(), bytes);
+    finish(stream->socket());
     const registry::RegistryState state = shared.state();
     if (!state.parameters) continue;
     if (model_size == 0) model_size = state.parameters->size();
@@ -61,14 +61,14 @@ void test_server(const Input& input) {
 void test_client(const Input& input) {
   const net::Interrupt has_ended;
   net::Socket listener = listen_on_loopback();
-  listener.set_interrupt(has_ended);
   const net::Address address = listener.local();
   const auto answering = std::async(std::launch::async, [&] {
-    net::Socket socket = listener.accept();
+    const auto stream = accept_one(std::move(listener), registry::make_credentials("", ""), has_ended);
+    if (!stream) return;
     std::string bytes;
     for (const Step& step : input.steps) bytes += wire_bytes(step);
-    send(socket, bytes);
-    finish(socket);
+    send(stream->socket(), bytes);
+    finish(stream->socket());
   });
   const std::vector<float> parameters(3);
   try {
@@ -86,44 +86,12 @@ void test_client(const Input& input) {
   has_ended.raise();
 }
 
-/// Behind TLS are the same readers as without it, so this only tests the handshake.
-void test_stranger(const Input& input) {
-  if (!net::PreSharedKey::available()) return;
-  net::Socket listener = listen_on_loopback();
-  net::Socket stranger = connect_to(listener.local());
-  send(stranger, input.joined());
-  end_output(stranger);
-  const auto begin =
-      input.setting % sides == server_with_key ? registry::accept_client : registry::connect_to_registry;
-  try {
-    begin(listener.accept(), key_number(1));
-    check(false, "an end without the key is refused");
-  } catch (const Error&) {
-    // As expected.
-  }
-}
-
-/// Returns the first bytes of a TLS client and those of the server that answers it.
-std::array<std::string, 2> tls_openings() {
-  std::array<std::string, 2> openings;
-  std::string received;
-  for (const auto role : {net::Tls::Role::client, net::Tls::Role::server}) {
-    net::Tls tls(role, key_number(1), "tutti registry");
-    if (!received.empty()) tls.add_input(std::as_bytes(std::span(received)));
-    tls.handshake();
-    received.resize(4096);
-    received.resize(tls.take_output(std::as_writable_bytes(std::span(received))));
-    openings[static_cast<std::size_t>(role)] = received;
-  }
-  return openings;
-}
-
 }  // namespace
 
 std::vector<Input> examples() {
   isolate_network();
   const auto message = [](const char* json) { return Step{send_message, json}; };
-  const Step begin{reconnect, preamble};
+  const Step begin{reconnect, ""};
   const Step values{send_bytes, bytes_of(1.0F, 2.0F, 3.0F)};
   const Step join = message(R"({"request":"join","client":"a","id":"1","identity":[["model","m"]]})");
   const std::vector<Step> requests{
@@ -139,28 +107,18 @@ std::vector<Input> examples() {
       message(R"({"request":"push","version":0,"samples":4,"sequence":2,"count":3})"),
       values,
       message(R"({"request":"leave"})")};
-  std::vector<Input> all{
-      {server, requests},
-      {server + 4 * sides, requests},
-      {server, {{reconnect, "TUTTIXYZ"}}},
-      {client,
-       {begin, message(R"({"empty":true})"), message(R"({"version":0})"),
-        message(R"({"version":0,"count":3})"), values,
-        message(R"({"version":1,"staleness":0,"weight":0.5})")}},
-      {client, {begin, message(R"({"version":4})"), message(R"({"error":"no","mismatch":false})")}},
-      {client, {{send_bytes, "TUTTITLS"}}},
-      {server_with_key, {begin}},
-      {client_with_key, {begin}}};
-  if (!net::PreSharedKey::available()) return all;
-  // A stranger may replay the handshake of a client or of the registry.
-  const auto [of_client, of_server] = tls_openings();
-  all.push_back({server_with_key, {{send_bytes, of_client}}});
-  all.push_back({client_with_key, {{send_bytes, of_server}}});
-  return all;
+  return {{server, requests},
+          {server + 4 * sides, requests},
+          {server, {{reconnect, "\xff\xff\xff\xff"}}},
+          {client,
+           {begin, message(R"({"empty":true})"), message(R"({"version":0})"),
+            message(R"({"version":0,"count":3})"), values,
+            message(R"({"version":1,"staleness":0,"weight":0.5})")}},
+          {client, {begin, message(R"({"version":4})"), message(R"({"error":"no","mismatch":false})")}}};
 }
 
 void run(const Input& input) {
-  constexpr std::array tests{test_server, test_client, test_stranger, test_stranger};
+  constexpr std::array tests{test_server, test_client};
   tests[input.setting % sides](input);
 }
 

@@ -14,7 +14,7 @@
 namespace tutti::net {
 namespace {
 
-/// Begins the hello and the answer. The digits change with any protocol between the ranks.
+/// Begins the hello and the answer. The digits change with any protocol that follows them.
 constexpr std::string_view protocol_name = "TUTTI/03";
 
 enum class Verdict : std::uint8_t { welcome, needs_secret, has_no_secret, other_encryption };
@@ -74,8 +74,6 @@ constexpr std::size_t max_unknown = 128;
 /// At that maximum, the oldest connection is evicted after this time. An evicted rank retries.
 constexpr Seconds hello_limit_in_crowd{0.5};
 
-constexpr std::string_view same_secret_advice = "set TUTTI_SECRET_FILE to the same secret for all ranks";
-
 }  // namespace
 
 std::string make_token() {
@@ -85,6 +83,11 @@ std::string make_token() {
   std::string token;
   for (const unsigned char byte : bytes) token += static_cast<char>('a' + byte % 16);
   return token;
+}
+
+bool is_token(std::string_view text) {
+  return text.size() == Credentials::token_size &&
+         std::ranges::all_of(text, [](char letter) { return letter >= 'a' && letter < 'a' + 16; });
 }
 
 Credentials Credentials::create(const base::NetworkOptions& options) {
@@ -177,19 +180,23 @@ bool Dial::converse(Seconds now) {
     return false;
   };
   if (stream.end() == Stream::End::other_key)
-    return refuse(Failure::credentials, fmt::format("it has another secret; {}", same_secret_advice));
+    return refuse(Failure::credentials, fmt::format("it has another secret; {}", credentials_.advice));
+  if (stream.end() == Stream::End::no_proof)
+    return refuse(Failure::foreign, "it has not proved that it has the secret");
+  if (stream.end() == Stream::End::corrupt)
+    return refuse(Failure::hung_up, "a message was forged or altered on its way");
   if (!answer)
     return stream.end() != Stream::End::none && refuse(Failure::hung_up, "it has closed the connection");
   if (!answer->has_protocol())
-    return refuse(Failure::hung_up, "it is another program, or another version of tutti");
+    return refuse(Failure::foreign, "it is another program, or another version of tutti");
   if (answer->verdict == Verdict::needs_secret)
-    return refuse(Failure::credentials, fmt::format("it requires a secret; {}", same_secret_advice));
+    return refuse(Failure::credentials, fmt::format("it requires a secret; {}", credentials_.advice));
   if (answer->verdict == Verdict::other_encryption)
     return refuse(Failure::credentials, "it has another value of TUTTI_ENCRYPT; set the same for all ranks");
   // An answer that has bypassed TLS proves nothing, whatever it says.
   if (answer->verdict == Verdict::has_no_secret || is_plain_answer_)
     return refuse(Failure::credentials,
-                  fmt::format("it has no secret, but this rank has; {}", same_secret_advice));
+                  fmt::format("it has no secret, but this process has; {}", credentials_.advice));
   if (answer->verdict != Verdict::welcome || !answer->has_half(listeners_half(credentials_)))
     return refuse(Failure::hung_up, "it belongs to another group");
   if (!credentials_.encrypts) stream.stop_tls();
@@ -208,11 +215,12 @@ void Dial::fail(Failure failure, std::string_view reason, Seconds now) {
   step_ends_ = now + std::min(Seconds(0.002) * static_cast<double>(failures_), Seconds(0.25));
 }
 
-Listener::Listener(Socket socket, const Credentials& credentials, base::Log log)
+Listener::Listener(Socket socket, const Credentials& credentials, base::Log log, OnRefusal on_refusal)
     : socket_(std::move(socket)),
       closed_in_children_(base::close_in_forked_children(socket_.descriptor())),
       credentials_(credentials),
-      log_(std::move(log)) {}
+      log_(std::move(log)),
+      on_refusal_(std::move(on_refusal)) {}
 
 std::vector<Caller> Listener::advance(Poller& poller) {
   std::vector<Caller> callers;
@@ -271,20 +279,23 @@ bool Listener::examine(Unverified& unverified, std::vector<Caller>& callers) {
     unverified.has_spoken = true;
     unverified.uses_tls = *first == tls_first_byte;
     if (unverified.uses_tls && !credentials_.key)
-      return refuse_with(Verdict::has_no_secret, "it uses TLS, but this group has no TUTTI_SECRET_FILE");
+      return refuse_with(Verdict::has_no_secret, "it uses a secret, but this process has none");
     if (unverified.uses_tls) stream.start_tls(Tls::Role::server, *credentials_.key);
   }
   stream.flush();
   const auto record = stream.handshake() ? HandshakeRecord::take(stream) : std::nullopt;
   if (!record) {
     if (stream.end() == Stream::End::other_key) refuse(unverified, "it has another secret");
-    if (stream.end() == Stream::End::corrupt) refuse(unverified, "it has not proved that it has the secret");
+    if (stream.end() == Stream::End::no_proof) refuse(unverified, "it has not proved that it has the secret");
+    if (stream.end() == Stream::End::corrupt)
+      refuse(unverified, "its handshake was forged or altered on its way");
     return stream.end() != Stream::End::none;
   }
   if (credentials_.key && !unverified.uses_tls)
     return refuse_with(Verdict::needs_secret, "it does not have the secret");
   if (!record->has_protocol() || !record->has_half(callers_half(credentials_))) {
-    refuse(unverified, "it does not belong to this group");
+    refuse(unverified, record->has_protocol() ? "it does not belong to this group"
+                                              : "it is another program, or another version of tutti");
     return true;
   }
   if ((record->encrypts != 0) != credentials_.encrypts)
@@ -301,6 +312,7 @@ void Listener::welcome(Stream& stream) const {
 }
 
 void Listener::refuse(Unverified& unverified, std::string_view reason) {
+  if (on_refusal_) return on_refusal_(unverified.stream->socket().peer(), reason);
   if (!std::has_single_bit(++refusals_)) return;
   log_(base::Level::warning, "refused a connection from {}: {}{}", unverified.stream->socket().peer(), reason,
        refusals_ == 1 ? "" : fmt::format(" ({} connections were refused so far)", refusals_));

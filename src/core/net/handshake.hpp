@@ -3,10 +3,12 @@
 #include <array>
 #include <cstddef>
 #include <cstdint>
+#include <functional>
 #include <list>
 #include <memory>
 #include <optional>
 #include <string>
+#include <string_view>
 #include <vector>
 
 #include "base/log.hpp"
@@ -17,7 +19,8 @@
 #include "net/tls.hpp"
 #include "tutti/types.hpp"
 
-/// Opens connections between the processes of a group, and keeps all others out.
+/// Opens connections between the processes of a group, or from clients to their registry, and keeps all
+/// others out.
 ///
 /// 1. With a secret file, both ends first make a TLS handshake.
 /// 2. The caller sends a Hello, with the first half of the group's token.
@@ -35,6 +38,8 @@ struct Credentials {
   std::string token;                     ///< `token_size` letters
   std::optional<PreSharedKey> key = {};  ///< from TUTTI_SECRET_FILE
   bool encrypts = false;                 ///< whether TLS continues after the handshake
+  /// What the user should do if the secrets of the two ends differ.
+  std::string_view advice = "set TUTTI_SECRET_FILE to the same secret for all ranks";
 
   /// Returns credentials with a token of 256 random bits. Reads the secret file. Throws InvalidArgument.
   static Credentials create(const base::NetworkOptions& options);
@@ -42,6 +47,10 @@ struct Credentials {
 
 /// Returns `Credentials::token_size` random letters. Throws SystemError.
 std::string make_token();
+/// Whether make_token() could have returned this. Check a token from a peer or a store: without a secret,
+/// half of it is sent to an address from the same source, where it could otherwise be a command for another
+/// service.
+bool is_token(std::string_view text);
 
 enum class Purpose : std::uint8_t { rendezvous, watch, messages, trace };
 
@@ -63,7 +72,8 @@ class Dial {
     silent,       ///< no answer, no route, or no such name
     refused,      ///< the host answers, but nothing listens on the port
     hung_up,      ///< something listens, but has closed the connection
-    credentials,  ///< the listener has another secret, version or setting
+    foreign,      ///< the listener is another program, or another version of tutti
+    credentials,  ///< the listener has another secret or setting
   };
 
   /// The addresses are tried in turn. `credentials` must outlive this object.
@@ -123,8 +133,11 @@ struct Caller {
 /// can hold only a few descriptors, and only for some seconds.
 class Listener {
  public:
-  /// `socket` listens already. `credentials` must outlive this object.
-  Listener(Socket socket, const Credentials& credentials, base::Log log);
+  using OnRefusal = std::function<void(const std::string& peer, std::string_view reason)>;
+
+  /// `socket` listens already. `credentials` must outlive this object. With `on_refusal`, each refusal goes
+  /// there instead of to the log.
+  Listener(Socket socket, const Credentials& credentials, base::Log log, OnRefusal on_refusal = {});
 
   /// Returns the callers whose hellos have arrived.
   std::vector<Caller> advance(Poller& poller);
@@ -148,6 +161,7 @@ class Listener {
   std::shared_ptr<void> closed_in_children_;
   const Credentials& credentials_;
   base::Log log_;
+  OnRefusal on_refusal_;
   std::list<Unverified> unverified_;  ///< oldest first
   bool lacks_descriptors_ = false;
   Seconds paused_until_{0};  ///< no connection is accepted before, if there is no room for it

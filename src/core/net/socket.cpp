@@ -375,23 +375,6 @@ void Socket::send(std::span<const std::byte> bytes) {
   }
 }
 
-void Socket::send_last(std::span<const std::byte> bytes) {
-  // The other end must not keep this one busy for ever.
-  constexpr std::size_t max_discarded = 1 << 20;
-  constexpr Seconds max_wait{10};
-  if (total_left_ < Seconds(0)) total_left_ = max_wait;
-  std::array<std::byte, 4096> discarded{};
-  try {
-    send(bytes);
-    shutdown(descriptor_, SHUT_WR);
-    for (std::size_t count = 0; count < max_discarded;) count += receive_some(discarded);
-  } catch (const PeerLostError&) {
-    // The other end has closed the connection, as expected.
-  } catch (const TimeoutError&) {
-    // It does not close the connection, so this end does.
-  }
-}
-
 std::size_t Socket::receive_some(std::span<std::byte> bytes) {
   while (true) {
     const ssize_t n = recv(descriptor_, bytes.data(), bytes.size(), 0);
@@ -436,6 +419,13 @@ std::optional<std::size_t> Socket::unacknowledged_bytes() const {
 
 std::optional<std::size_t> Socket::unsent_bytes() const {
   return queued_bytes(descriptor_, SIOCOUTQNSD);
+}
+
+void require_known_host(const Address& address) {
+  try {
+    resolve(address, false);
+  } catch (const PeerLostError&) {  // NOLINT(bugprone-empty-catch): a later attempt may succeed
+  }
 }
 
 std::string source_address_towards(const std::string& host) {

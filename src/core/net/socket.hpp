@@ -114,16 +114,15 @@ class Socket {
   void set_interrupt(const Interrupt& interrupt) { interrupt_ = interrupt.descriptor(); }
 
   void send(std::span<const std::byte> bytes);
-  /// Sends an answer after which this end closes the connection. Waits until the other end has closed it,
-  /// because closing with unread data would delete the answer. Does not throw if the connection ends
-  /// meanwhile.
-  void send_last(std::span<const std::byte> bytes);
   /// Fills `bytes` completely.
   void receive(std::span<std::byte> bytes);
   /// Waits for at least one byte, and returns how many bytes were received.
   std::size_t receive_some(std::span<std::byte> bytes);
   /// Waits until data or the end of the connection arrives, without a timeout.
   void wait();
+
+  /// Waits until the socket has this event of poll(), for an owner that reads and writes by itself.
+  void wait_for(short event) { wait_for(event, timeout_); }
 
   // The calls below neither wait nor throw, for event loops.
 
@@ -164,6 +163,9 @@ class Socket {
   Seconds total_left_ = forever;
   std::string peer_;
 };
+
+/// Throws InvalidArgument if there is no such host. A name that cannot be looked up at the moment passes.
+void require_known_host(const Address& address);
 
 /// Returns the address of this machine from which it reaches a host, in numeric form. Empty if the name does
 /// not resolve or there is no route. No packet is sent to the host.

@@ -53,12 +53,14 @@ std::size_t Stream::transmit(std::span<const std::byte> first, std::span<const s
 /// Makes a call of `tls_`. If that fails, sends the alert, ends the connection and returns 0 or false.
 template <class Call>
 auto Stream::with_tls(const Call& call) -> decltype(call()) {
-  if (end_ == End::corrupt || end_ == End::other_key) return {};
+  if (end_ == End::corrupt || end_ == End::other_key || end_ == End::no_proof) return {};
   try {
     return call();
   } catch (const TlsError& error) {
     collect_encrypted();
-    end_ = error.cause == TlsError::Cause::other_key ? End::other_key : End::corrupt;
+    end_ = error.cause == TlsError::Cause::other_key  ? End::other_key
+           : error.cause == TlsError::Cause::no_proof ? End::no_proof
+                                                      : End::corrupt;
     may_decrypt_ = false;
     return {};
   }
@@ -83,7 +85,7 @@ void Stream::collect_encrypted() {
 }
 
 void Stream::start_tls(Tls::Role role, const PreSharedKey& key) {
-  tls_ = std::make_unique<Tls>(role, key, "tutti group");
+  tls_ = std::make_unique<Tls>(role, key);
   // A client speaks first. Nothing is read yet, so that the owner can still peek at the answer.
   tls_->handshake();
   collect_encrypted();

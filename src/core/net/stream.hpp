@@ -29,6 +29,7 @@ class Stream : private base::NonCopyable {
     timed_out,  ///< this kernel has given up its retransmissions
     corrupt,    ///< the bytes were altered on their way, or violate the protocol
     other_key,  ///< the two ends of a TLS handshake have different secrets
+    no_proof,   ///< the other end of a TLS handshake has used no secret
   };
 
   explicit Stream(Socket socket);

@@ -32,14 +32,11 @@ std::string openssl_error() {
   return text != nullptr ? text : "no reason given";
 }
 
-/// What the callbacks of OpenSSL know about a connection.
-struct NamedKey {
-  PreSharedKey key;
-  std::string identity;
-};
+/// The public name of the key. Tokens keep jobs and registries apart, even if they have the same secret.
+constexpr std::string_view identity = "tutti";
 
-const NamedKey& key_of(SSL* ssl) {
-  return *static_cast<const NamedKey*>(SSL_get_app_data(ssl));
+const PreSharedKey& key_of(SSL* ssl) {
+  return *static_cast<const PreSharedKey*>(SSL_get_app_data(ssl));
 }
 
 /// OpenSSL counts bytes in an int.
@@ -58,7 +55,7 @@ std::size_t take_from(BIO* memory, std::span<std::byte> bytes) {
 /// AES-GCM needs new keys after 400 GB (RFC 8446, section 5.5).
 SSL_SESSION* make_session(SSL* ssl) {
   constexpr std::array<unsigned char, 2> chacha20_poly1305_sha256{0x13, 0x03};
-  const PreSharedKey& key = key_of(ssl).key;
+  const PreSharedKey& key = key_of(ssl);
   SSL_SESSION* session = SSL_SESSION_new();
   if (session != nullptr &&
       SSL_SESSION_set1_master_key(session, reinterpret_cast<const unsigned char*>(key.bytes.data()),
@@ -73,7 +70,6 @@ SSL_SESSION* make_session(SSL* ssl) {
 /// OpenSSL calls this function when a client offers its key.
 int offer_key(SSL* ssl, const EVP_MD* /*hash*/, const unsigned char** name, std::size_t* length,
               SSL_SESSION** session) {
-  const std::string& identity = key_of(ssl).identity;
   *name = data_of(identity);
   *length = identity.size();
   *session = make_session(ssl);
@@ -82,7 +78,6 @@ int offer_key(SSL* ssl, const EVP_MD* /*hash*/, const unsigned char** name, std:
 
 /// OpenSSL calls this function when a server receives the name of a key.
 int find_key(SSL* ssl, const unsigned char* name, std::size_t length, SSL_SESSION** session) {
-  const std::string& identity = key_of(ssl).identity;
   const bool known = std::equal(name, name + length, data_of(identity), data_of(identity) + identity.size());
   *session = known ? make_session(ssl) : nullptr;
   return !known || *session != nullptr ? 1 : 0;
@@ -113,7 +108,7 @@ SSL_CTX* shared_context() {
 }  // namespace
 
 struct Tls::State {
-  NamedKey key;
+  PreSharedKey key;
   std::unique_ptr<SSL, Deleter> ssl;
   BIO* input = nullptr;  ///< `ssl` owns both
   BIO* output = nullptr;
@@ -137,8 +132,8 @@ struct Tls::State {
   }
 };
 
-Tls::Tls(Role role, const PreSharedKey& key, std::string_view identity) : state_(std::make_unique<State>()) {
-  state_->key = {key, std::string(identity)};
+Tls::Tls(Role role, const PreSharedKey& key) : state_(std::make_unique<State>()) {
+  state_->key = key;
   state_->ssl.reset(SSL_new(shared_context()));
   SSL* const ssl = state_->ssl.get();
   if (ssl != nullptr) {
@@ -256,7 +251,7 @@ std::string describe_tls() {
 // No key can exist without OpenSSL, so nothing calls these functions.
 struct Tls::State {};
 
-Tls::Tls(Role /*role*/, const PreSharedKey& /*key*/, std::string_view /*identity*/) {
+Tls::Tls(Role /*role*/, const PreSharedKey& /*key*/) {
   throw InvalidArgument("this build has no OpenSSL");
 }
 

@@ -6,7 +6,6 @@
 #include <memory>
 #include <span>
 #include <string>
-#include <string_view>
 
 #include "base/non_copyable.hpp"
 #include "tutti/error.hpp"
@@ -56,8 +55,8 @@ class Tls : private base::NonCopyable {
  public:
   enum class Role : std::uint8_t { client, server };
 
-  /// `identity` is the public name of the key, which keeps different services apart. Throws SystemError.
-  Tls(Role role, const PreSharedKey& key, std::string_view identity);
+  /// Throws SystemError.
+  Tls(Role role, const PreSharedKey& key);
   ~Tls();
 
   /// Adds encrypted bytes that have arrived.

@@ -1,3 +1,2 @@
-tutti_layer(registry SOURCES client.cpp connection.cpp merge.cpp registry.cpp server.cpp state.cpp
-                 tls_connection.cpp
+tutti_layer(registry SOURCES client.cpp merge.cpp protocol.cpp registry.cpp server.cpp state.cpp
             LIBRARIES ZLIB::ZLIB)

@@ -9,7 +9,9 @@
 
 #include "base/error.hpp"
 #include "base/host.hpp"
-#include "registry/connection.hpp"
+#include "net/handshake.hpp"
+#include "net/poller.hpp"
+#include "registry/protocol.hpp"
 
 namespace tutti::registry {
 namespace {
@@ -27,8 +29,7 @@ class Client::Link {
  public:
   explicit Link(ClientOptions options)
       : options_(std::move(options)),
-        key_(options_.secret_file.empty() ? std::nullopt
-                                          : std::optional(PreSharedKey::read(options_.secret_file))),
+        credentials_(make_credentials(options_.secret_file, options_.token)),
         join_request_(
             {{"request", "join"},
              {"client", options_.name.empty() ? fmt::format("{}:{}", base::host_name(), base::process_id())
@@ -43,19 +44,17 @@ class Client::Link {
     Seconds pause{0.05};
     while (true) {
       std::optional<Message> answer;
+      const bool is_new = !connection_;
+      if (is_new) connection_ = connect(end ? std::max(pause, *end - clock_.now()) : options_.timeout);
       try {
-        if (!connection_) connect(end ? std::max(pause, *end - clock_.now()) : options_.timeout);
+        if (is_new) introduce(*connection_);
         answer = exchange(*connection_);
       } catch (const PeerLostError& error) {
         connection_.reset();
         const Seconds now = clock_.now();
-        if (end && !options_.awaits_restart)
-          base::fail<PeerLostError>("the registry at {} has ended: {}", options_.address.text(),
-                                    error.what());
+        if (end && !options_.awaits_restart) give_up(error.what());
         if (!end) end = now + options_.timeout;
-        if (now + pause > *end)
-          base::fail<PeerLostError>("cannot reach the registry at {} for {:g} s: {}", options_.address.text(),
-                                    options_.timeout.count(), error.what());
+        if (now + pause > *end) give_up(error.what());
         std::this_thread::sleep_for(pause);
         pause = std::min(2 * pause, Seconds(1));
       } catch (...) {
@@ -76,7 +75,7 @@ class Client::Link {
     initial_ = initial;
     model_size_ = initial.size();
     try {
-      with_registry([&](Connection&) { return joined_; });
+      with_registry([&](net::Stream&) { return joined_; });
     } catch (...) {
       initial_ = {};  // the caller owns these parameters
       throw;
@@ -98,7 +97,7 @@ class Client::Link {
   std::uint64_t next_sequence() { return ++pushes_; }
 
   /// Callers replace their parameters with the registry's, so the number must be the same.
-  std::vector<float> receive_model(Connection& connection, std::size_t count) const {
+  std::vector<float> receive_model(net::Stream& connection, std::size_t count) const {
     if (count != model_size_)
       base::fail<MismatchError>("the registry at {} has a model of {} parameters, but this client has {}",
                                 options_.address.text(), count, model_size_);
@@ -112,26 +111,56 @@ class Client::Link {
   }
 
  private:
-  void connect(Seconds timeout) {
+  [[noreturn]] void give_up(std::string_view reason) const {
+    if (!options_.awaits_restart)
+      base::fail<PeerLostError>("the registry at {} has ended: {}", options_.address.text(), reason);
+    base::fail<PeerLostError>("cannot reach the registry at {} for {:g} s: {}", options_.address.text(),
+                              options_.timeout.count(), reason);
+  }
+
+  std::unique_ptr<net::Stream> connect(Seconds timeout) const {
+    using Failure = net::Dial::Failure;
+    const std::string address = options_.address.text();
     base::require(join_request_.contains("identity"), "join the registry at {} before you pull or push",
-                  options_.address.text());
-    net::Socket socket = net::Socket::connect(options_.address, timeout);
-    std::unique_ptr<Connection> connection = connect_to_registry(std::move(socket), key_);
-    connection->socket().set_timeout(options_.timeout);
-    send(*connection, join_request_);
-    joined_ = receive(*connection);
-    throw_if_error(joined_);
-    if (joined_.contains("empty")) {
-      if (initial_.empty())
-        base::fail<MismatchError>(
-            "the registry at {} has lost the shared model: it was restarted without --resume",
-            options_.address.text());
-      send(*connection, {{"request", "initialize"}, {"count", initial_.size()}});
-      send_parameters(*connection, initial_);
-      joined_ = receive(*connection);
-      throw_if_error(joined_);
+                  address);
+    net::require_known_host(options_.address);
+    net::Dial dial({options_.address}, credentials_, {});
+    net::Poller poller;
+    for (const Seconds deadline = poller.now() + timeout;; poller.wait()) {
+      if (std::unique_ptr<net::Stream> stream = dial.advance(poller)) {
+        base::require(credentials_.key || stream->socket().on_loopback(),
+                      "the registry at {} is on another machine, where connections need a secret: give this "
+                      "client the secret file of the registry",
+                      address);
+        stream->socket().set_timeout(options_.timeout);
+        return stream;
+      }
+      if (dial.failure() == Failure::credentials || dial.failure() == Failure::foreign)
+        base::fail<InvalidArgument>("cannot use the registry at {}", dial.problem());
+      const bool is_late = poller.now() >= deadline;
+      const bool is_refused = dial.failure() == Failure::refused || dial.failure() == Failure::hung_up;
+      if (is_refused && (is_late || !options_.awaits_restart)) give_up(dial.problem());
+      if (is_late)
+        base::fail<TimeoutError>("the registry at {} sent no data within {:g} s; check address and firewall",
+                                 address, options_.timeout.count());
+      poller.wake_at(deadline);
     }
-    connection_ = std::move(connection);
+  }
+
+  /// Joins on a new connection.
+  void introduce(net::Stream& connection) {
+    send(connection, join_request_);
+    joined_ = receive(connection);
+    throw_if_error(joined_);
+    if (!joined_.contains("empty")) return;
+    if (initial_.empty())
+      base::fail<MismatchError>(
+          "the registry at {} has lost the shared model: it was restarted without --resume",
+          options_.address.text());
+    send(connection, {{"request", "initialize"}, {"count", initial_.size()}});
+    send_parameters(connection, initial_);
+    joined_ = receive(connection);
+    throw_if_error(joined_);
   }
 
   void throw_if_error(const Message& answer) const {
@@ -143,14 +172,14 @@ class Client::Link {
   }
 
   const ClientOptions options_;
-  const std::optional<PreSharedKey> key_;
+  const net::Credentials credentials_;
   const base::SteadyClock clock_;
   Message join_request_;  ///< sent first on each new connection
   Message joined_;        ///< the answer to it
   std::span<const float> initial_;
   std::size_t model_size_ = 0;
   std::uint64_t pushes_ = 0;
-  std::unique_ptr<Connection> connection_;
+  std::unique_ptr<net::Stream> connection_;
 };
 
 Client::Client(ClientOptions options) : link_(std::make_unique<Link>(std::move(options))) {}
@@ -171,7 +200,7 @@ std::uint64_t Client::join(const Identity& identity, std::span<const float> init
 ModelVersion Client::pull() {
   try {
     ModelVersion model;
-    link_->with_registry([&](Connection& connection) {
+    link_->with_registry([&](net::Stream& connection) {
       send(connection, {{"request", "pull"}});
       Message answer = receive(connection);
       if (answer.contains("error")) return answer;
@@ -192,7 +221,7 @@ PushResult Client::push(std::span<const float> parameters, std::uint64_t version
                           {"samples", samples},
                           {"sequence", link_->next_sequence()},
                           {"count", parameters.size()}};
-    const Message answer = link_->with_registry([&](Connection& connection) {
+    const Message answer = link_->with_registry([&](net::Stream& connection) {
       send(connection, request);
       send_parameters(connection, parameters);
       return receive(connection);

@@ -22,6 +22,7 @@ struct ClientOptions {
   /// False for a registry that nobody will start again. A lost connection is then reopened only once, since
   /// the registry also closes idle ones.
   bool awaits_restart = true;
+  std::string token = {};  ///< see ServerOptions
 };
 
 /// One version of the shared model.

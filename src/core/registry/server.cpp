@@ -1,12 +1,14 @@
 #include "registry/server.hpp"
 
 #include <algorithm>
-#include <chrono>
+#include <optional>
 #include <system_error>
 #include <utility>
 
 #include "base/error.hpp"
-#include "registry/connection.hpp"
+#include "base/log.hpp"
+#include "net/poller.hpp"
+#include "registry/protocol.hpp"
 
 namespace tutti::registry {
 namespace {
@@ -14,13 +16,13 @@ namespace {
 /// Answers the requests of one client.
 class RequestHandler {
  public:
-  RequestHandler(Registry& registry, std::unique_ptr<Connection> connection)
+  RequestHandler(Registry& registry, std::unique_ptr<net::Stream> connection)
       : registry_(registry), connection_(std::move(connection)) {}
 
   /// Returns when the client has left, or was refused. Throws if the connection ends before that.
   void run() {
     while (true) {
-      connection_->wait();
+      if (!connection_->has_input()) connection_->socket().wait();
       const Message message = receive(*connection_);
       const std::string request = message.at("request");
       if (request == "leave" && joined_) return registry_.leave(client_);
@@ -99,64 +101,62 @@ class RequestHandler {
   }
 
   Registry& registry_;
-  std::unique_ptr<Connection> connection_;
+  std::unique_ptr<net::Stream> connection_;
   ClientInfo client_;
   Identity identity_;
   bool joined_ = false;
 };
-
-std::optional<PreSharedKey> read_key(const ServerOptions& options) {
-  if (options.secret_file.empty()) return std::nullopt;
-  return PreSharedKey::read(options.secret_file);
-}
 
 }  // namespace
 
 Server::Server(Registry& registry, const ServerOptions& options)
     : registry_(registry),
       options_(options),
-      key_(read_key(options)),
-      listener_(net::Socket::listen(options.address)),
-      address_(listener_.local()) {
+      credentials_(make_credentials(options.secret_file, options.token)) {
+  net::Socket socket = net::Socket::listen(options.address);
+  address_ = socket.local();
   base::require(
-      key_ || listener_.on_loopback(), "other machines can reach {}, so a secret is needed: {}",
+      credentials_.key || socket.on_loopback(), "other machines can reach {}, so a secret is needed: {}",
       address_.text(),
-      PreSharedKey::available()
+      net::PreSharedKey::available()
           ? "give the registry and its clients the same secret file, or listen on 127.0.0.1"
           : "this build has no OpenSSL, so listen on 127.0.0.1, or install OpenSSL 3 and build again");
-  listener_.set_interrupt(interrupt_);
-  accepting_ = std::thread([this] { accept_clients(); });
+  accepting_ = std::thread(&Server::accept_clients, this, std::move(socket));
 }
 
 Server::~Server() {
+  is_stopping_ = true;
   interrupt_.raise();
   accepting_.join();
 }
 
-void Server::accept_clients() {
-  while (true) {
+void Server::accept_clients(net::Socket socket) {
+  net::Listener listener(std::move(socket), credentials_, base::Log(base::Level::warning, "registry"),
+                         [this](const std::string& peer, std::string_view reason) {
+                           registry_.log_refusal(peer, std::string(reason));
+                         });
+  for (net::Poller poller; !is_stopping_; poller.wait()) {
     try {
-      net::Socket socket = listener_.accept();
-      join_threads(true);
-      start_thread(std::move(socket));
-    } catch (const net::Interrupted&) {
-      break;
+      for (net::Caller& caller : listener.advance(poller)) start_thread(listener, std::move(caller.stream));
     } catch (const std::exception& error) {
-      // The process has no descriptor or thread left. That may change when a client leaves.
+      // The process has no memory or thread left. That may change when a client leaves.
       registry_.log_refusal("", error.what());
-      std::this_thread::sleep_for(std::chrono::milliseconds(100));
+      poller.wake_at(poller.now() + Seconds(0.1));
     }
+    poller.watch(interrupt_.descriptor());
   }
   join_threads(false);
 }
 
-void Server::start_thread(net::Socket socket) {
+void Server::start_thread(const net::Listener& listener, std::unique_ptr<net::Stream> stream) {
+  join_threads(true);
   if (threads_.size() >= options_.max_connections)
-    return registry_.log_refusal(socket.peer(),
+    return registry_.log_refusal(stream->socket().peer(),
                                  fmt::format("all {} connections are in use", threads_.size()));
+  listener.welcome(*stream);
   ClientThread& client = threads_.emplace_back();
   try {
-    client.thread = std::thread([this, &client, accepted = std::move(socket)]() mutable {
+    client.thread = std::thread([this, &client, accepted = std::move(stream)]() mutable {
       serve(std::move(accepted));
       client.finished = true;
     });
@@ -174,19 +174,14 @@ void Server::join_threads(bool only_finished) {
   });
 }
 
-void Server::serve(net::Socket socket) {
-  constexpr Seconds handshake_timeout{10};
-  const std::string peer = socket.peer();
-  std::optional<RequestHandler> handler;
+void Server::serve(std::unique_ptr<net::Stream> stream) {
+  const std::string peer = stream->socket().peer();
+  stream->socket().set_interrupt(interrupt_);
+  stream->socket().set_timeout(options_.timeout);
+  RequestHandler handler(registry_, std::move(stream));
   std::string reason;
   try {
-    socket.set_interrupt(interrupt_);
-    socket.set_timeout(options_.timeout);
-    socket.set_total_timeout(handshake_timeout);
-    std::unique_ptr<Connection> connection = accept_client(std::move(socket), key_);
-    connection->socket().set_total_timeout(net::Socket::forever);
-    handler.emplace(registry_, std::move(connection));
-    return handler->run();
+    return handler.run();
   } catch (const net::Interrupted&) {
     return;
   } catch (const Message::Error&) {
@@ -194,7 +189,7 @@ void Server::serve(net::Socket socket) {
   } catch (const std::exception& error) {
     reason = error.what();
   }
-  if (handler && handler->joined()) return registry_.leave(handler->client(), reason);
+  if (handler.joined()) return registry_.leave(handler.client(), reason);
   registry_.log_refusal(peer, reason);
 }
 

@@ -3,13 +3,14 @@
 #include <atomic>
 #include <cstddef>
 #include <list>
-#include <optional>
+#include <memory>
 #include <string>
 #include <thread>
 
 #include "base/non_copyable.hpp"
+#include "net/handshake.hpp"
 #include "net/socket.hpp"
-#include "registry/connection.hpp"
+#include "net/stream.hpp"
 #include "registry/registry.hpp"
 
 namespace tutti::registry {
@@ -22,10 +23,12 @@ struct ServerOptions {
   /// Longest pause inside a message before the client counts as lost. Between messages there is no limit.
   Seconds timeout{60};
   std::size_t max_connections = 512;
+  /// For the registry of a single job: a result of net::make_token(), which its clients must have.
+  std::string token = {};
 };
 
 /// Serves a registry over TCP until it is destroyed. One thread accepts connections, and each client has a
-/// thread of its own. Connections that are not from clients only add a line to the registry's log.
+/// thread of its own. Strangers get no thread, and only add a line to the registry's log.
 class Server : private base::NonCopyable {
  public:
   /// Starts to listen. The registry must outlive the server. Throws SystemError if the address cannot be
@@ -43,16 +46,16 @@ class Server : private base::NonCopyable {
     std::thread thread;
   };
 
-  void accept_clients();
-  void start_thread(net::Socket socket);
-  void serve(net::Socket socket);
+  void accept_clients(net::Socket socket);
+  void start_thread(const net::Listener& listener, std::unique_ptr<net::Stream> stream);
+  void serve(std::unique_ptr<net::Stream> stream);
   void join_threads(bool only_finished);
 
   Registry& registry_;
   const ServerOptions options_;
-  const std::optional<PreSharedKey> key_;
+  const net::Credentials credentials_;
+  std::atomic<bool> is_stopping_ = false;
   net::Interrupt interrupt_;
-  net::Socket listener_;
   net::Address address_;
   std::list<ClientThread> threads_;  ///< used by the accepting thread only
   std::thread accepting_;

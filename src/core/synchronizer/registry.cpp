@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <array>
+#include <cstdint>
 #include <mutex>
 #include <optional>
 #include <utility>
@@ -10,6 +11,7 @@
 #include "base/error.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/state.hpp"
+#include "net/handshake.hpp"
 #include "registry/client.hpp"
 #include "registry/server.hpp"
 #include "synchronizer/checks.hpp"
@@ -18,7 +20,8 @@
 namespace tutti::synchronizer {
 namespace {
 
-/// The registry of a job that names none. Its threads write the log.
+/// The registry of a job that names none. Its threads write the log. A token keeps the other users of the
+/// machine out.
 class OwnRegistry {
  public:
   explicit OwnRegistry(const methods::RegistryPolicy& policy)
@@ -27,9 +30,11 @@ class OwnRegistry {
                     const std::scoped_lock lock(mutex_);
                     lines_.push_back(line);
                   }),
-        server_(registry_, {}) {}
+        server_(registry_, {.token = token_}) {}
 
-  std::string address() const { return server_.address().text(); }
+  std::uint16_t port() const { return server_.address().port; }
+
+  const std::string& token() const { return token_; }
 
   std::vector<std::string> take_lines() {
     const std::scoped_lock lock(mutex_);
@@ -39,6 +44,7 @@ class OwnRegistry {
  private:
   std::mutex mutex_;
   std::vector<std::string> lines_;
+  const std::string token_ = net::make_token();
   registry::Registry registry_;
   registry::Server server_;
 };
@@ -48,12 +54,13 @@ class RegistryLink {
  public:
   /// Connects each rank if the policy makes them clients, and otherwise only rank 0. Collective.
   RegistryLink(Run& run, const methods::RegistryPolicy& policy) : run_(run), policy_(policy) {
-    const std::string address = open_registry();
+    registry::ClientOptions options =
+        policy.registry.empty() ? start_own_registry() : registry::ClientOptions{};
     collectives::agreed(run.world, [&] {
       if (!policy.ranks_are_clients && run.world.rank() != 0) return;
-      client_.emplace(registry::ClientOptions{.address = net::Address::parse(address),
-                                              .secret_file = policy.secret_file,
-                                              .awaits_restart = !policy.registry.empty()});
+      if (!policy.registry.empty())
+        options = {.address = net::Address::parse(policy.registry), .secret_file = policy.secret_file};
+      client_.emplace(std::move(options));
       registry::Identity identity = run.options.registry_identity;
       if (identity.empty())
         identity = {{"parameters", fmt::format("{:016x}", hash_of_layout(run.parameters))}};
@@ -108,17 +115,25 @@ class RegistryLink {
   }
 
  private:
-  std::string open_registry() {
-    if (!policy_.registry.empty()) return policy_.registry;
-    std::string address;
+  /// Starts a registry on rank 0, and returns how to reach it. Rank 0 names only a port of this machine.
+  /// Collective.
+  registry::ClientOptions start_own_registry() {
     collectives::agreed(run_.world, [&] {
       base::require(
           run_.world.node_count() <= 1,
           "the method registry on several nodes needs a common registry: start tutti registry on one of "
           "them, and use registry:address=HOST:PORT");
-      if (run_.world.rank() == 0) address = own_registry_.emplace(policy_).address();
+      if (run_.world.rank() == 0) own_registry_.emplace(policy_);
     });
-    return collectives::broadcast_string(run_.world, std::move(address));
+    std::int32_t port = own_registry_ ? own_registry_->port() : 0;
+    run_.world.broadcast(port, 0, {.name = "port of the registry"});
+    std::string token =
+        collectives::broadcast_string(run_.world, own_registry_ ? own_registry_->token() : "");
+    base::require(net::is_token(token),
+                  "rank 0 has sent a malformed token; use the same version of tutti on all ranks");
+    return {.address = {"127.0.0.1", static_cast<std::uint16_t>(port)},
+            .awaits_restart = false,
+            .token = std::move(token)};
   }
 
   Run& run_;

@@ -2,11 +2,15 @@
 
 #include <future>
 #include <memory>
+#include <span>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "net/socket.hpp"
+#include "registry/protocol.hpp"
 #include "registry/server.hpp"
+#include "support/accept.hpp"
 #include "support/catch.hpp"
 #include "unit/registry/world.hpp"
 
@@ -34,7 +38,7 @@ void visit_false_registry(const std::vector<std::string>& answers, std::size_t c
   net::Socket listener = net::Socket::listen({"127.0.0.1", 0});
   const net::Address address = listener.local();
   const auto answering = std::async(std::launch::async, [&] {
-    auto connection = registry::accept_client(listener.accept(), std::nullopt);
+    auto connection = accept_one(std::move(listener), registry::make_credentials("", ""), net::Interrupt());
     for (std::size_t i = 0; i < answers.size(); ++i) {
       registry::send(*connection, registry::Message::parse(answers[i]));
       if (i == 1) registry::send_parameters(*connection, std::vector<float>(count));
@@ -79,12 +83,12 @@ TEST_CASE("a registry listens on the given address, and needs a secret if other 
   CHECK_THROWS_AS(Server(registry, at("no.such.host.invalid", 0)), SystemError);
   const Secrets secrets;
   const std::string weak = secrets.folder.write("weak", "hunter2\n");
-  const char* why = registry::PreSharedKey::available() ? "has 7 bytes, expected at least 16" : "no OpenSSL";
+  const char* why = net::PreSharedKey::available() ? "has 7 bytes, expected at least 16" : "no OpenSSL";
   CHECK_THROWS_WITH(Server(registry, {.secret_file = weak}), ContainsSubstring(why));
   const net::Address server_address{"localhost", 1};
   const std::string missing = secrets.folder.path("missing");
   CHECK_THROWS_AS(Client({.address = server_address, .secret_file = missing}), InvalidArgument);
-  if (!registry::PreSharedKey::available()) return;
+  if (!net::PreSharedKey::available()) return;
   const Server server(registry, at("*", 0, secrets.right));
   Client client({.address = {"127.0.0.1", server.address().port}, .secret_file = secrets.right});
   CHECK(client.join(identity, ones) == 0);
@@ -122,6 +126,31 @@ TEST_CASE("a registry that sends nothing is an error after the timeout") {
                     ContainsSubstring(silent.local().text() + " sent no data within"));
   Client lost({.address = {"no.such.host.invalid", 4711}, .timeout = Seconds(0.2)});
   CHECK_THROWS_WITH(lost.join(identity, ones), ContainsSubstring("no.such.host.invalid"));
+}
+
+TEST_CASE("another program on the port is an error at once") {
+  net::Socket other = net::Socket::listen({"127.0.0.1", 0});
+  const auto answering = std::async(std::launch::async, [&] {
+    net::Socket connection = other.accept();
+    const std::string answer = "HTTP/1.1 400 Bad Request\r\n" + std::string(100, ' ');
+    connection.send(std::as_bytes(std::span(answer)));
+    return connection;
+  });
+  Client client({.address = other.local()});
+  CHECK_THROWS_WITH(client.join(identity, ones),
+                    ContainsSubstring(other.local().text() + ": it is another program"));
+}
+
+TEST_CASE("the registry of a job admits only clients with its token") {
+  Registry registry({});
+  const std::string token = net::make_token();
+  const Server server(registry, {.token = token});
+  for (const std::string& guess : {std::string(), net::make_token()})
+    CHECK_THROWS_AS(
+        Client({.address = server.address(), .awaits_restart = false, .token = guess}).join(identity, ones),
+        PeerLostError);
+  CHECK_FALSE(registry.state().parameters);
+  CHECK(Client({.address = server.address(), .token = token}).join(identity, ones) == 0);
 }
 
 TEST_CASE("an answer with missing or wrong fields is an error that names the registry") {

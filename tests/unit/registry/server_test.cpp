@@ -13,7 +13,7 @@
 
 #include "base/random.hpp"
 #include "registry/client.hpp"
-#include "registry/connection.hpp"
+#include "registry/protocol.hpp"
 #include "support/catch.hpp"
 #include "unit/registry/world.hpp"
 
@@ -24,11 +24,17 @@ using registry::Server;
 
 namespace {
 
+std::unique_ptr<net::Stream> call(const net::Address& address, const std::string& secret_file) {
+  const net::Credentials credentials = registry::make_credentials(secret_file, "");
+  net::Dial dial({address}, credentials, {});
+  for (net::Poller poller;; poller.wait()) {
+    if (std::unique_ptr<net::Stream> stream = dial.advance(poller)) return stream;
+  }
+}
+
 /// Joins as a client, and closes the connection in the middle of a push.
 void die_while_pushing(const net::Address& address, const std::string& secret_file, std::size_t parameters) {
-  const auto secret =
-      secret_file.empty() ? std::nullopt : std::optional(registry::PreSharedKey::read(secret_file));
-  const auto connection = registry::connect_to_registry(net::Socket::connect(address, Seconds(10)), secret);
+  const auto connection = call(address, secret_file);
   registry::Identity full = identity;
   full.emplace_back("number of parameters", fmt::format("{}", parameters));
   registry::send(*connection,
@@ -104,7 +110,7 @@ TEST_CASE("a client with another model or secret is told the reason") {
     CHECK_THROWS_AS(other.join({{"model", "n"}, {"loss", "l"}}, parameters), MismatchError);
     CHECK(other.join(identity, parameters) == 0);
     CHECK_THROWS_WITH(other.push({}, 0, 1), ContainsSubstring("pushed 0 parameters"));
-    if (!registry::PreSharedKey::available()) continue;
+    if (!net::PreSharedKey::available()) continue;
     Client stranger({.address = address, .secret_file = secrets.wrong, .name = "stranger"});
     CHECK_THROWS_WITH(stranger.join(identity, parameters),
                       ContainsSubstring(address.text()) &&
@@ -119,32 +125,25 @@ TEST_CASE("a client with another model or secret is told the reason") {
     server.reset();
     CHECK(log.with(R"("event":"refused","address":"127.0.0.1:)") == (secret.empty() ? 1 : 2));
     CHECK(log.with(R"("event":"lost")") == 0);
-    CHECK(log.with("the client has another secret") == (secret.empty() ? 0 : 1));
+    CHECK(log.with("it has another secret") == (secret.empty() ? 0 : 1));
   }
 }
 
 TEST_CASE("other data on the port does not disturb clients") {
   const Secrets secrets;
   const std::vector<float> parameters(3, 1);
-  const std::string greeting = "TUTTIREG";
-  const std::string huge = "\xff\xff\xff\xff";
-  std::vector<std::string> noise{"",
-                                 "x",
-                                 "GET / HTTP/1.1\r\nHost: x\r\n\r\n",
-                                 "TUTTIXYZ",
-                                 "TUTTITLS",
+  const std::string padding(100, ' ');  // completes the hello that the server expects
+  std::vector<std::string> noise{"GET / HTTP/1.1\r\nHost: x\r\n\r\n" + padding, "TUTTI/03" + padding,
                                  std::string("\x16\x03\x01\0\x05\x01\0\0\x01\0", 10),
                                  std::string("\x16\x03\x01\x40\0", 5) + std::string(16'384, '\x01'),
-                                 std::string(100'000, '\xff'),
-                                 greeting,
-                                 greeting + huge,
-                                 greeting + std::string(4, '\0'),
-                                 greeting + std::string("\x08\0\0\0\x04\0\0\0{}{}", 12)};
+                                 std::string(100'000, '\xff')};
+  std::vector<std::string> requests{"", "\xff\xff\xff\xff", std::string(4, '\0'),
+                                    std::string("\x08\0\0\0\x04\0\0\0{}{}", 12)};
   base::Random random(5);
   for (int i = 0; i < 30; ++i) {
-    std::string text = i % 2 == 0 ? greeting : "";
+    std::string text = "x";
     for (std::uint64_t n = random.below(300); n > 0; --n) text += static_cast<char>(random.below(256));
-    noise.push_back(text);
+    (i % 2 == 0 ? requests : noise).push_back(text + padding);
   }
   for (const std::string& secret : secrets.all) {
     Log log;
@@ -161,13 +160,15 @@ TEST_CASE("other data on the port does not disturb clients") {
           // The server has closed the connection already.
         }
       }
+      for (const std::string& text : requests) call(server.address(), secret)->send(text);
+      net::Socket::connect(server.address(), Seconds(10)).send(std::as_bytes(std::span("x")));
       // This connection stays open without sending anything.
       const net::Socket silent = net::Socket::connect(server.address(), Seconds(10));
       CHECK(client.pull().parameters == parameters);
-      log.wait_for("refused", noise.size());
+      log.wait_for("refused", noise.size() + requests.size());
       CHECK(client.pull().parameters == parameters);
     }
-    CHECK(log.with("is not a tutti client: it sent 'GET / HT'") == 1);
+    CHECK(log.with(secret.empty() ? "it is another program" : "it does not have the secret") >= 15);
     CHECK(log.with(R"("event":"join")") == 1);
   }
 }
@@ -177,6 +178,8 @@ TEST_CASE("a registry with too many connections accepts a client after another h
   Registry registry({}, log.writer());
   const Server server(registry, {.max_connections = 1});
   const std::vector<float> parameters(3, 1);
+  const net::Socket stranger =
+      net::Socket::connect(server.address(), Seconds(10));  // takes no client's place
   auto first = std::make_unique<Client>(registry::ClientOptions{.address = server.address()});
   first->join(identity, parameters);
   Client second({.address = server.address(), .timeout = Seconds(0.2)});

@@ -8,7 +8,7 @@
 #include <thread>
 #include <vector>
 
-#include "registry/connection.hpp"
+#include "net/tls.hpp"
 #include "registry/registry.hpp"
 #include "support/folder.hpp"
 
@@ -46,8 +46,8 @@ struct Secrets {
   std::string right = folder.write("right", "correct horse battery staple\n");
   std::string wrong = folder.write("wrong", "incorrect horse battery staple\n");
   /// The secret files with which each test runs. Empty means without a secret, which works in all builds.
-  std::vector<std::string> all = registry::PreSharedKey::available() ? std::vector<std::string>{"", right}
-                                                                     : std::vector<std::string>{""};
+  std::vector<std::string> all =
+      net::PreSharedKey::available() ? std::vector<std::string>{"", right} : std::vector<std::string>{""};
 };
 
 }  // namespace tutti

@@ -164,7 +164,9 @@ bool Connector::has_failed(Outgoing& outgoing, net::Poller& poller) {
   if (is_silent) return dial.attempt_began() - outgoing.last_answer > options_.host_timeout;
   if (!outgoing.refused_since) outgoing.refused_since = now;
   constexpr std::size_t min_attempts = 3;
-  const Seconds timeout = dial.failure() == net::Dial::Failure::hung_up ? hang_up_timeout : refusal_timeout;
+  const bool is_listening =
+      dial.failure() == net::Dial::Failure::hung_up || dial.failure() == net::Dial::Failure::foreign;
+  const Seconds timeout = is_listening ? hang_up_timeout : refusal_timeout;
   return dial.has_tried_all() && dial.failures() >= min_attempts && now - *outgoing.refused_since > timeout;
 }
 

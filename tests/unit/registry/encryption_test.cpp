@@ -1,6 +1,4 @@
 // Tests that others on the network cannot read or change messages, nor pretend to be a client or server.
-#include "registry/connection.hpp"
-
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -10,6 +8,7 @@
 #include <tuple>
 #include <vector>
 
+#include "net/tls.hpp"
 #include "registry/client.hpp"
 #include "registry/server.hpp"
 #include "support/catch.hpp"
@@ -24,8 +23,8 @@
 #endif
 
 using namespace tutti;
+using net::PreSharedKey;
 using registry::Client;
-using registry::PreSharedKey;
 using registry::Registry;
 using registry::Server;
 using Action = Proxy::Action;
@@ -99,14 +98,14 @@ TEST_CASE(
   if (!PreSharedKey::available()) return;
   const Secrets secrets;
   const std::vector<float> parameters(3, 1);
-  // Records of the client: end of the handshake, join, push, its parameters. Of the registry: two of the
-  // handshake, the answer to join, the answer to push.
+  // Records of the client: end of the TLS handshake, hello, join, push, its parameters. Of the registry: two
+  // of the TLS handshake, and the answers to hello, join and push.
   const std::vector<std::tuple<Action, bool, std::size_t, std::string>> cases{
-      {Action::alter, true, 2, "forged or altered"},     {Action::alter, true, 3, "forged or altered"},
-      {Action::repeat, true, 2, "forged or altered"},    {Action::repeat, true, 3, "forged or altered"},
-      {Action::leave_out, true, 2, "forged or altered"}, {Action::insert, true, 2, "forged or altered"},
-      {Action::cut, true, 3, "closed the connection"},   {Action::alter, false, 3, "forged or altered"},
-      {Action::insert, false, 3, "forged or altered"},   {Action::cut, false, 3, "closed the connection"}};
+      {Action::alter, true, 3, "forged or altered"},     {Action::alter, true, 4, "forged or altered"},
+      {Action::repeat, true, 3, "forged or altered"},    {Action::repeat, true, 4, "forged or altered"},
+      {Action::leave_out, true, 3, "forged or altered"}, {Action::insert, true, 3, "forged or altered"},
+      {Action::cut, true, 4, "closed the connection"},   {Action::alter, false, 4, "forged or altered"},
+      {Action::insert, false, 4, "forged or altered"},   {Action::cut, false, 4, "closed the connection"}};
   for (const auto& [action, from_client, record, reason] : cases) {
     INFO(static_cast<int>(action) << " " << from_client << " " << record);
     Log log;
@@ -238,7 +237,7 @@ TEST_CASE("a certificate does not replace the secret") {
   Impostor impostor;
   Client client({.address = impostor.address(), .secret_file = secrets.right});
   CHECK_THROWS_WITH(client.join(identity, std::vector<float>(3, 1)),
-                    ContainsSubstring("did not prove that it has the secret"));
+                    ContainsSubstring("has not proved that it has the secret"));
   CHECK_FALSE(impostor.succeeded());
 }
 
@@ -256,7 +255,7 @@ TEST_CASE("other TLS clients are refused, whatever version they offer") {
     CHECK(BIO_do_handshake(connection) <= 0);
     BIO_free_all(connection);
     SSL_CTX_free(context);
-    log.wait_for("did not prove that it has the secret", ++refused);
+    log.wait_for("has not proved that it has the secret", ++refused);
   }
 }
 #endif
