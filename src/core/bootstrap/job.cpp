@@ -142,7 +142,7 @@ std::optional<NetworkCost> Job::measure_network(transport::Transport& world) con
   constexpr std::size_t few_nodes = 16;
   if (nodes > few_nodes) cost.further_message = std::max(cost.further_message, 0.2);
   const std::string found = broadcast({reinterpret_cast<const char*>(&cost), sizeof cost});
-  std::memcpy(&cost, found.data(), sizeof cost);
+  std::memcpy(&cost, found.data(), std::min(found.size(), sizeof cost));
   return cost;
 }
 

@@ -391,6 +391,8 @@ class RendezvousClient {
       book.contacts.push_back(net::Contact::decode(table.substr(begin, end - begin)));
       begin = end + 1;
     }
+    base::require(net::is_token(book.credentials.token),
+                  "rank 0 has sent a malformed token; use the same version of tutti on all hosts");
     base::require(std::ssize(book.contacts) == participant_.size && book.listener,
                   "rank 0 has sent {} addresses for {} ranks; use the same version of tutti on all hosts",
                   book.contacts.size(), participant_.size);
@@ -434,6 +436,7 @@ std::optional<Invitation> read_invitation(const std::string& stored, const std::
     const net::Contact host = net::Contact::decode(stored.substr(net::Credentials::token_size + 1));
     const net::Contact self = net::Contact::of_this_process();
     Invitation invitation{host.addresses_for(self), stored.substr(0, net::Credentials::token_size)};
+    if (!net::is_token(invitation.token)) return std::nullopt;
     const bool is_on_common_host = stored[net::Credentials::token_size] == '+' && !common_host.empty();
     if (is_on_common_host && host.stack != self.stack)
       invitation.addresses.emplace(invitation.addresses.begin(), common_host, host.port);

@@ -86,7 +86,6 @@ class EtcdStore final : public Store {
 
  private:
   static constexpr Seconds timeout{5};
-  static constexpr std::size_t max_answer_bytes = 16 << 20;
 
   /// Asks the server that has answered last. After a failure, the next request goes to the next one.
   Json post(std::string_view method, const Json& request) {
@@ -112,7 +111,7 @@ class EtcdStore final : public Store {
     socket.send(std::as_bytes(std::span(request)));
     std::string answer;
     try {
-      for (std::array<char, 4096> buffer{}; answer.size() < max_answer_bytes;)
+      for (std::array<char, 4096> buffer{}; answer.size() < max_value_bytes;)
         answer.append(buffer.data(), socket.receive_some(std::as_writable_bytes(std::span(buffer))));
     } catch (const PeerLostError&) {  // NOLINT(bugprone-empty-catch): an answer that is cut short is no JSON
     }

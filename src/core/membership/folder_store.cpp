@@ -48,7 +48,9 @@ class FolderStore final : public Store {
     // NFS caches missing names for up to a minute. Opening the folder makes the client check it again.
     const transport::Descriptor folder(open(path_.c_str(), O_RDONLY | O_DIRECTORY | O_CLOEXEC));
     if (!folder) fail("open", path_);
-    const transport::Descriptor file(open(file_of(key).c_str(), O_RDONLY | O_CLOEXEC));
+    // Whoever can write to the store must not lead this process to another file, or block it with a FIFO.
+    const transport::Descriptor file(
+        open(file_of(key).c_str(), O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC));
     if (!file && errno == ENOENT) return std::nullopt;
     if (!file) fail("open", file_of(key));
     std::string value;
@@ -56,6 +58,9 @@ class FolderStore final : public Store {
     while (const ssize_t bytes = read(file.number(), buffer.data(), buffer.size())) {
       if (bytes < 0 && errno != EINTR) fail("read", file_of(key));
       value.append(buffer.data(), static_cast<std::size_t>(std::max<ssize_t>(bytes, 0)));
+      if (value.size() > max_value_bytes)
+        base::fail<SystemError>("'{}' of the store has more than {} bytes, so tutti has not written it",
+                                file_of(key).string(), max_value_bytes);
     }
     return value;
   }

@@ -1,5 +1,6 @@
 #pragma once
 
+#include <cstddef>
 #include <memory>
 #include <string>
 #include <string_view>
@@ -8,6 +9,9 @@
 
 /// The stores of open_store().
 namespace tutti::membership {
+
+/// No more is read for one key, since others may be able to write to a store.
+inline constexpr std::size_t max_value_bytes = 16 << 20;
 
 inline constexpr std::string_view etcd_scheme = "etcd://";
 

@@ -24,6 +24,9 @@
 namespace tutti::net {
 namespace {
 
+/// Of one process. Each one that does not answer costs the other ranks some seconds.
+constexpr std::size_t max_addresses = 4;
+
 /// The bytes of an IP address in network order: 4 or 16, or none if there is no address.
 using IpBytes = std::vector<unsigned char>;
 
@@ -112,8 +115,6 @@ std::vector<std::string> outside_addresses() {
   add(outside_address_towards(base::host_name()));
   add(outside_address_towards("192.0.2.1"));
   for (const InterfaceAddress& each : interface_addresses()) add(each.host);
-  // Each one that does not answer costs the other ranks some seconds.
-  constexpr std::size_t max_addresses = 4;
   if (hosts.size() > max_addresses) hosts.resize(max_addresses);
   return hosts;
 }
@@ -213,8 +214,8 @@ Contact Contact::decode(const std::string& encoded) {
                     .local_host = field(4).get<std::string>(),
                     .hosts = field(5).get<std::vector<std::string>>()};
     // Numbers are read from their digits, because get() would convert any number without a check.
-    bool is_valid =
-        base::read_number(field(6).dump(), contact.port) && field(3).size() <= contact.processors.size();
+    bool is_valid = base::read_number(field(6).dump(), contact.port) &&
+                    field(3).size() <= contact.processors.size() && contact.hosts.size() <= max_addresses;
     for (std::size_t i = 0; is_valid && i < field(3).size(); ++i)
       is_valid = base::read_number(field(3).at(i).dump(), contact.processors[i]);
     if (is_valid) return contact;

@@ -15,6 +15,7 @@
 #include "base/json.hpp"
 #include "base/random.hpp"
 #include "net/addresses.hpp"
+#include "net/handshake.hpp"
 #include "tracing/trace_writer.hpp"
 
 namespace tutti::tracing {
@@ -128,9 +129,10 @@ void extend_trace(const bootstrap::Job& job, Rank root, const std::string& own_p
     const Seconds limit = job.setup_timeout() > Seconds(0)
                               ? std::min(job.setup_timeout() / 2, bootstrap::own_connection_limit)
                               : bootstrap::own_connection_limit;
-    if (const Contact collector = Contact::decode(invitation.at("contact").get<std::string>());
-        collector.port != 0)
-      writer->use_collector(collector.addresses_for(own), invitation.at("token").get<std::string>(),
+    const Contact collector = Contact::decode(invitation.at("contact").get<std::string>());
+    const auto token = invitation.at("token").get<std::string>();
+    if (collector.port != 0 && net::is_token(token))
+      writer->use_collector(collector.addresses_for(own), token,
                             Seconds(invitation.at("offset").get<double>()), limit);
     activate(std::move(writer));
   }

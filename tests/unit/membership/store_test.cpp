@@ -57,6 +57,17 @@ TEST_CASE("a folder is a store that only its user can read") {
   CHECK_THROWS_AS(open_store(folder.write("file", "")), SystemError);
 }
 
+TEST_CASE("a writer of a folder store cannot make a process read another file, wait, or run out of memory") {
+  const Folder folder;
+  const auto store = open_store(folder.path(""));
+  std::filesystem::create_symlink(folder.write("secret", "hunter2"), folder.path("key-link"));
+  CHECK_THROWS_AS(store->find("link"), SystemError);
+  REQUIRE(mkfifo(folder.path("key-fifo").c_str(), 0600) == 0);
+  CHECK(store->find("fifo") == "");
+  std::filesystem::resize_file(folder.write("key-huge", ""), std::uintmax_t{1} << 30U);
+  CHECK_THROWS_WITH(store->find("huge"), ContainsSubstring("has more than 16777216 bytes"));
+}
+
 TEST_CASE("etcd is a store, also after a restart and behind a server that is down") {
   if (!Etcd::is_installed()) {
     WARN("etcd is not installed");

@@ -113,6 +113,22 @@ TEST_CASE("strangers neither join nor delay a rendezvous, and its port is closed
   CHECK_THROWS_AS(net::Socket::connect(address, Seconds(20)), PeerLostError);
 }
 
+TEST_CASE("a writer of the store cannot make a rank send its own text to another service") {
+  net::Contact service = net::Contact::of_this_process();
+  net::Socket socket = service.listen("127.0.0.1", {});
+  const auto is_called_with = [&](std::string token) {
+    token.resize(net::Credentials::token_size, 'a');
+    MemoryStore store;
+    store.functions().put("rank 0", token + ' ' + service.encode());
+    CHECK_THROWS_AS(start_rendezvous(store, participant(1, 2, {}, Seconds(0.2))).get(), TimeoutError);
+    return static_cast<bool>(socket.try_accept());
+  };
+  CHECK_FALSE(is_called_with("\r\nFLUSHALL\r\n"));
+  CHECK(is_called_with(""));
+  service.hosts.assign(5, "10.0.0.1");
+  CHECK_THROWS_AS(net::Contact::decode(service.encode()), InvalidArgument);
+}
+
 TEST_CASE("a rank with another secret or none is told so at once, and does not disturb the others") {
   if (!net::PreSharedKey::available()) return;
   const Folder folder;
