@@ -33,6 +33,7 @@ include(cmake/dependencies.cmake)
 include(cmake/warnings.cmake)
 include(cmake/precompiled.cmake)
 include(cmake/layers.cmake)
+include(cmake/descriptors.cmake)
 include(cmake/simd.cmake)
 include(cmake/cuda.cmake)
 

@@ -79,7 +79,7 @@ int main(int argc, char** argv) {
   const std::size_t mebibytes = argc > 1 ? std::stoul(argv[1]) : 64;
   std::vector<std::string> names(argv + std::min(argc, 2), argv + argc);
   if (names.empty()) {
-    for (const CodecEntry& entry : codec_table()) names.emplace_back(entry.name);
+    for (const CodecDescriptor& entry : codec_table()) names.emplace_back(entry.name);
   }
   for (const std::string& name : names) measure(name, (mebibytes << 20U) / sizeof(float));
   return 0;

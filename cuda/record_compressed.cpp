@@ -4,6 +4,7 @@
 #include <utility>
 #include <vector>
 
+#include "codecs/device_format.hpp"
 #include "codecs/loops/block.hpp"
 #include "cuda/record_dense.hpp"
 
@@ -25,7 +26,7 @@ class ByOwnerRecorder {
       : commands_(commands),
         exchange_(exchange),
         request_(exchange.request),
-        shape_(request_.codec->block_shape()) {
+        shape_(codecs::device_settings<codecs::BlockShape>(*request_.codec)) {
     std::size_t at = 0;
     for (const Rank owner : exchange.group.ranks) {
       const std::size_t begin = at;
@@ -69,15 +70,16 @@ class ByOwnerRecorder {
 
   /// `rank` selects the random numbers; see tensor_slice_of().
   Encoding encoding_as(Rank rank, std::byte* out) const {
-    return {.format = shape_->format,
-            .block = static_cast<std::uint32_t>(shape_->block),
-            .stochastic = shape_->stochastic,
-            .draws = compressed_allreduce::tensor_slice_of(request_, {}, rank, exchange_.ranks).draws(),
-            .out = out};
+    return {
+        .format = shape_->format,
+        .block = static_cast<std::uint32_t>(shape_->block),
+        .stochastic = shape_->stochastic,
+        .draws = codecs::draws_of(compressed_allreduce::tensor_slice_of(request_, {}, rank, exchange_.ranks)),
+        .out = out};
   }
 
   void sum_halves(HalfSum sum, const Messages& messages, const std::vector<Segment>& segments) {
-    sum.type = *request_.codec->cast_type();
+    sum.type = *codecs::device_settings<DType>(*request_.codec);
     commands_.add(
         [=](DeviceApi& api, Stream stream) { api.kernels().sum_halves(sum, messages, segments, stream); });
   }
@@ -124,8 +126,10 @@ class ByOwnerRecorder {
 
 void record_exchange(CommandList& commands, const CompressedExchange& exchange) {
   if (exchange.runs.empty()) return;
-  if (exchange.request.codec->selection()) return record_topk(commands, exchange);
-  if (exchange.request.codec->rank() > 0) return record_powersgd(commands, exchange);
+  const Codec& codec = *exchange.request.codec;
+  if (codecs::device_settings<codecs::Selection>(codec) != nullptr) return record_topk(commands, exchange);
+  if (codecs::device_settings<codecs::Factorization>(codec) != nullptr)
+    return record_powersgd(commands, exchange);
   ByOwnerRecorder(commands, exchange).record();
 }
 
@@ -179,7 +183,7 @@ class RailAllreduce {
     // The sum of a node could exceed the range of fp16 although the average does not. So a factor of the rank
     // count, no smaller than any node, is divided out before the encoding, and the rest after it.
     const bool averages = request_.op == Op::average;
-    Rank early_divisor = averages && request_.codec->cast_type() == DType::f16 ? topology_.largest() : 1;
+    Rank early_divisor = averages && codecs::has_small_range(*request_.codec) ? topology_.largest() : 1;
     while (ranks_ % early_divisor != 0) ++early_divisor;
     record_reduce(
         commands_,
@@ -233,7 +237,7 @@ class RailAllreduce {
   void gather_common_state() {
     for (std::size_t rail = 0; rail < shares_.size(); ++rail) {
       for (const ParameterSlice& run : shares_[rail]) {
-        for (const codecs::DeviceArray& array : request_.codec->device_arrays(run.size, run.rows)) {
+        for (const codecs::DeviceArray& array : codecs::device_arrays(*request_.codec, run.size, run.rows)) {
           if (!request_.codec->same_on_all_ranks(array.name)) continue;
           std::vector<ByteRange> only_this_rail(shares_.size());
           only_this_rail[rail].bytes = array.size * sizeof(float);

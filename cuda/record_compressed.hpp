@@ -4,6 +4,7 @@
 #include <cstdint>
 #include <span>
 
+#include "codecs/selection.hpp"
 #include "compressed_allreduce/compressed_allreduce.hpp"
 #include "cuda/levels.hpp"
 

@@ -3,6 +3,7 @@
 #include <utility>
 #include <vector>
 
+#include "codecs/device_format.hpp"
 #include "codecs/loops/lowrank.hpp"
 #include "cuda/launch_lowrank.hpp"
 #include "cuda/record_compressed.hpp"
@@ -16,7 +17,10 @@ using compressed_allreduce::ParameterSlice;
 class PowerSgdRecorder {
  public:
   PowerSgdRecorder(CommandList& commands, const CompressedExchange& exchange)
-      : commands_(commands), exchange_(exchange), request_(exchange.request), rank_(request_.codec->rank()) {
+      : commands_(commands),
+        exchange_(exchange),
+        request_(exchange.request),
+        rank_(codecs::device_settings<codecs::Factorization>(*request_.codec)->rank) {
     for (const ParameterSlice& run : exchange.runs) {
       const auto shape = codecs::loops::low_rank_of(rank_, run.rows, run.count);
       if (shape.rank == 0) {

@@ -1,6 +1,7 @@
 #include <vector>
 
 #include "codecs/codec.hpp"
+#include "codecs/device_format.hpp"
 #include "cuda/record_compressed.hpp"
 
 namespace tutti::cuda {
@@ -19,7 +20,7 @@ class TopKRecorder {
       : commands_(commands),
         exchange_(exchange),
         request_(exchange.request),
-        selection_(*request_.codec->selection()) {}
+        selection_(*codecs::device_settings<codecs::Selection>(*request_.codec)) {}
 
   void record() {
     std::size_t bytes = 0;

@@ -562,6 +562,24 @@ typedef struct {
 #define TUTTI_SYNC_STATISTICS_INIT \
   { sizeof(tutti_sync_statistics_t), 0, 0, 0, 0 }
 
+/// How to change an optimizer that is tuned for uncompressed, synchronous steps; see tutti::Advice.
+typedef struct {
+  size_t struct_size;
+  double rate_factor;        ///< multiplies the learning rate
+  const char* reason;        ///< empty if nothing needs to change; valid until the process ends
+  int32_t without_momentum;  ///< SGD should run without momentum; the factor is then meant only for SGD
+  int32_t reserved;          ///< always 0
+} tutti_advice_t;
+
+#define TUTTI_ADVICE_INIT \
+  { sizeof(tutti_advice_t), 0, 0, 0, 0 }
+
+/// Fills in `advice`, which must be initialized with TUTTI_ADVICE_INIT, for a codec such as "topk". Any
+/// thread may call it, also before tutti_init().
+tutti_result_t tutti_codec_advice(const char* codec, tutti_advice_t* advice);
+/// The same for a method such as "async". Its factor applies in addition to the codec's.
+tutti_result_t tutti_method_advice(const char* method, tutti_advice_t* advice);
+
 /// Broadcasts rank 0's parameters and buffers. List the tensors in forward-pass order. Collective.
 tutti_result_t tutti_sync_create(tutti_comm_t comm, const tutti_tensor_t* tensors, size_t count,
                                  const tutti_sync_config_t* config, tutti_sync_t* sync);

@@ -14,11 +14,13 @@
 #include "base/clock.hpp"
 #include "base/error.hpp"
 #include "base/host.hpp"
+#include "base/named_options.hpp"
 #include "base/options.hpp"
 #include "base/spelling.hpp"
 #include "codecs/codec.hpp"
 #include "methods/policies/policy.hpp"
 #include "model/shape.hpp"
+#include "reducer/codec_autotuner.hpp"
 #include "tools/command_line.hpp"
 #include "tools/device.hpp"
 #include "tools/help.hpp"
@@ -37,26 +39,51 @@ namespace {
 
 constexpr std::size_t list_column = 16;
 
-/// "local     Average ... (period=8, ...)", one entry for each method or codec.
-std::string list_entry(std::string_view name, std::string_view text, std::string_view options) {
-  return wrapped_row(name, text, list_column) +
-         wrapped_row("", options.empty() ? "no options" : options, list_column);
+void print_note(std::string_view text) {
+  fmt::print("{}", wrapped_row("", text, list_column));
+}
+
+/// Prints the first lines of a method or codec: what it does, its options, and how it changes the defaults.
+void print_entry(std::string_view name, std::string_view summary, const base::ReadOptions& read,
+                 const Advice& advice) {
+  const std::string options = base::describe_options(read);
+  fmt::print("{}", wrapped_row(name, summary, list_column));
+  print_note(options.empty() ? "no options" : options);
+  std::vector<std::string> changes;
+  if (advice.rate_factor != 1)
+    changes.push_back(fmt::format("{} times the default --lr", advice.rate_factor));
+  if (advice.without_momentum) changes.emplace_back("sgd without momentum");
+  if (!changes.empty()) print_note(fmt::format("Uses {}: {}", fmt::join(changes, " and "), advice.reason));
 }
 
 int list_codecs() {
-  for (const codecs::CodecEntry& entry : codecs::codec_table())
-    fmt::print("{}", list_entry(entry.name, entry.source, entry.options));
-  fmt::print("{}", list_entry("auto", "The fastest of the codecs above on this network, by measurement",
-                              "error=cast|exact|bounded|feedback"));
+  for (const CodecDescriptor& codec : codecs::codec_table()) {
+    print_entry(codec.name, codec.summary, codec.make, codec.advice);
+    if (codecs::make_codec(codec.name)->device_format() == nullptr) print_note("Not on GPUs");
+  }
+  print_entry("auto", "The fastest of several codecs above on this network, by measurement. Not on GPUs",
+              reducer::read_error_class, {});
   fmt::print("\nExample: tutti train --codec int8:block=128\n");
   return 0;
 }
 
 int list_sync() {
-  for (const methods::Method& method : methods::all_methods())
-    fmt::print("{}{}", list_entry(method.name, method.summary, method.options),
-               wrapped_row("", fmt::format("Source: {}", method.source), list_column));
-  fmt::print("\nExample: tutti train --sync local:period=8\n");
+  for (const methods::Method& method : methods::all_methods()) {
+    print_entry(method.name, method.summary, methods::options_reader(method), method.advice);
+    const auto phases = [](std::string_view spec) {
+      return methods::make_phases(spec, 0, methods::listed_ranks, 1, 0);
+    };
+    const bool adds_gradients =
+        phases(methods::neutral_spec(method, methods::listed_ranks)).front().adds_gradients();
+    print_note(
+        fmt::format("Equals {} with {}", adds_gradients ? "bsp" : "bsp:payload=parameters", method.neutral));
+    if (!methods::why_only_built_in(phases(method.name)).empty()) print_note("Only in tutti train");
+    print_note(fmt::format("Source: {}", method.source));
+  }
+  fmt::print(
+      "\nThe defaults are those for {} ranks, and # is the number of ranks.\nExample: tutti train --sync "
+      "local:period=8\n",
+      methods::listed_ranks);
   return 0;
 }
 

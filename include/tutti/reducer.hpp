@@ -63,12 +63,13 @@ struct ReducerOptions {
   /// calling ready(). Work enqueued after finish() sees the averages without host synchronization. The step
   /// can still fail at that point; to be sure before the optimizer runs, call Communicator::wait_all().
   ///
-  /// GPUs do not support uneven inputs or sparse parameters. They support these codecs: fp16, bf16, int8,
-  /// int4, fp8, ternary, onebit, qsgd, topk, dgc and powersgd.
+  /// GPUs do not support uneven inputs or sparse parameters. `tutti train --list-codecs` says which codecs
+  /// they support.
   std::optional<void*> stream = {};
   /// Codec that compresses the gradients, such as "bf16", "int8:block=128" or "topk:density=0.01". If empty,
   /// they are sent as fp32. All ranks receive the same result. Codecs with error feedback add what they lost
-  /// to the next gradient of the same parameter.
+  /// to the next gradient of the same parameter. Some must not be combined with momentum; see codec_advice().
+  /// register_codec() adds your own.
   ///
   /// "auto:error=LEVEL" times the codecs and selects the fastest for each bucket, and does so again when the
   /// step time changes. LEVEL limits the loss of accuracy: exact, cast (default), bounded or feedback.

@@ -123,6 +123,17 @@ struct SyncStatistics {
   std::optional<double> distance = {};
 };
 
+/// Properties of a method with its options, for programs that support any method.
+struct SyncTraits {
+  /// Whether every step averages the gradients of all ranks. Nothing is then in flight between steps.
+  bool is_bulk_synchronous = false;
+  /// Whether the method may keep state that began as the model, such as a center. Weights that are loaded
+  /// after the constructor then need Synchronizer::restore().
+  bool remembers_model = false;
+  bool depends_on_gradients = false;  ///< whether their values decide in which steps ranks exchange
+  bool changes_momentum = false;      ///< whether it writes to tensors with Role::momentum
+};
+
 /// Decides when a rank computes, when it updates its model, and when and how ranks combine their results.
 ///
 /// **Steps.** A step of the run is one batch for each rank. In methods that do not wait for slow ranks, fast
@@ -263,6 +274,8 @@ class TUTTI_API Synchronizer {
   std::uint64_t step() const;
   /// Whether results depend on the speed of ranks and network.
   bool depends_on_time() const;
+  /// Further properties of the method.
+  SyncTraits traits() const;
   /// Whether parameters or optimizer states can differ between ranks after next() has returned nullopt.
   Replicas replicas() const;
   /// This rank's measurements so far. Not collective.

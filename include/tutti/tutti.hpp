@@ -13,11 +13,14 @@
 ///
 /// Start with session.hpp, then communicator.hpp for collectives, reducer.hpp for gradients, and
 /// synchronizer.hpp for local SGD and the other synchronization methods.
+#include "tutti/advice.hpp"
 #include "tutti/buffer.hpp"
+#include "tutti/codec.hpp"
 #include "tutti/communicator.hpp"
 #include "tutti/error.hpp"
 #include "tutti/join.hpp"
 #include "tutti/membership.hpp"
+#include "tutti/option_parser.hpp"
 #include "tutti/reducer.hpp"
 #include "tutti/session.hpp"
 #include "tutti/shards.hpp"

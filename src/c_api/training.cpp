@@ -4,12 +4,19 @@
 
 #include "c_api/handles.hpp"
 #include "c_api/saved_state.hpp"
+#include "tutti/advice.hpp"
 
 namespace tutti::c_api {
 namespace {
 
 std::string name_or_index(const char* name, std::size_t index) {
   return name != nullptr ? name : std::to_string(index);
+}
+
+tutti_advice_t advice_for_c(const Advice& advice) {
+  return {.rate_factor = advice.rate_factor,
+          .reason = advice.reason.c_str(),
+          .without_momentum = advice.without_momentum ? 1 : 0};
 }
 
 std::function<void(std::string_view)> line_callback(tutti_result_t (*callback)(void*, const char*),
@@ -325,6 +332,18 @@ tutti_result_t tutti_shards_of_rank(size_t shards, int32_t rank, int32_t ranks, 
     const Shards own = shards_of_rank(shards, rank, ranks);
     required(first, "first") = own.first;
     required(last, "last") = own.last;
+  });
+}
+
+tutti_result_t tutti_codec_advice(const char* codec, tutti_advice_t* advice) {
+  return guard(__func__, [&] {
+    write_struct(advice, "advice", [&] { return advice_for_c(codec_advice(&required(codec, "codec"))); });
+  });
+}
+
+tutti_result_t tutti_method_advice(const char* method, tutti_advice_t* advice) {
+  return guard(__func__, [&] {
+    write_struct(advice, "advice", [&] { return advice_for_c(method_advice(&required(method, "method"))); });
   });
 }
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from binding import CONSTANTS, FIELDS, FUNCTIONS, LIBRARY, STRUCTS
 from programs import CONFIG, ROOT, run
-from public_api import public_functions
+from public_api import codec_interface, public_functions
 
 RECORD = Path(__file__).with_name("abi.txt").read_text().splitlines()
 RENAMED = {"Session": "init", "world": "init", "allocate": "alloc", "receive": "recv", "receive_async": "irecv", "open_store": "membership_create",
@@ -19,6 +19,8 @@ WITHOUT_C_FUNCTION = {
     "`tutti info` prints it": "info",
     "it is a loop around tutti_membership_next": "Membership::run",
     "the whole identity is in the config": "Membership::add_identity",
+    "a codec is a C++ class": " ".join(codec_interface()),
+    "it is for bridges that support any method; a C program knows its own": "Synchronizer::traits",
     "C has the two built-in stores": "Store::Store Store::propose Store::find Store::host",
 }
 

@@ -175,3 +175,14 @@ def test_a_newcomer_gets_the_state_of_an_elastic_synchronizer():
     assert set(unpacked) == {b"a\0b"}
     for each in (members, other_members):
         call("membership_free", C.c_void_p(each))
+
+
+@pytest.mark.parametrize(("function", "spec", "expected"), [
+    ("codec_advice", b"topk:density=0.1", (4, 1, True)), ("codec_advice", b"dgc", (1, 1, True)), ("codec_advice", b"int8", (1, 0, False)),
+    ("method_advice", b"async:quorum=2", (0.5, 0, True))])
+def test_advice_needs_no_session(function, spec, expected):
+    advice = struct("advice")
+    call(function, spec, advice)
+    assert (advice.rate_factor, advice.without_momentum, bool(advice.reason)) == expected
+    with pytest.raises(Failure, match="unknown"):
+        call(function, b"nothing", advice)

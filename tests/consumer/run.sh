@@ -43,10 +43,19 @@ fits_like() {
     [ "$("${launch[@]}" "$work/fit" "$method")" = "$expected" ] || fail "$method has not given the result of $1"
   done
 }
-fits_like bsp sync-switch:switch-at=1 smooth-switch:initial-quorum=2 backup:backup=0 cutoff:predictor=elfving:min-fraction=1 async:quorum=2 \
-  registry:client=job:alpha=1:staleness=none:period=1
-fits_like bsp:payload=parameters local:period=1 selsync:delta=0 easgd:alpha=1:beta=1:period=1 gossip:graph=all:wait=on param-exchange:quorum=2 \
-  shadow:max-staleness=0:alpha=1
+for reference in bsp bsp:payload=parameters; do
+  [ -e "$work/installed/bin/tutti" ] || { fits_like "$reference"; continue; }  # only the library was built
+  read -r -a settings < <(PYTHONPATH=$source/tests/support TUTTI_BUILD=$work/installed/bin \
+    python3 -B -c "import jobs; print(*jobs.neutral_settings('$reference', 2))")
+  [ ${#settings[@]} -gt 1 ] || fail "tutti train --list-sync names no method that equals $reference"
+  fits_like "$reference" "${settings[@]}"
+done
+
+# A codec outside the library works with each kind of exchange.
+"${CXX:-g++}" -std=c++20 "$source/examples/cpp/own_codec.cpp" "${flags[@]}" -Wl,-rpath,"$(pkg-config --variable=libdir tutti)" -o "$work/own_codec"
+for method in bsp local:period=8:fragments=2 async; do
+  [[ "$("$@" "$work/own_codec" "$method")" == "largest error: 0.0"* ]] || fail "the example of a codec has not converged with $method"
+done
 
 # The same program runs with another MPI library. If the module for it is missing, the error names it and the launcher.
 modules=$(dirname "$(find "$work/installed" -name 'libtutti-mpi-*.so' -print -quit)")

@@ -51,7 +51,8 @@ class DeviceSubject final : public Implementation {
   /// Simulates all ranks on this device. The first rank owns all slices.
   std::vector<Bytes> exchange(const CodecCase& c, std::span<const std::vector<float>> gradients) override {
     const auto codec = codecs::make_codec(c.codec);
-    if (codec->rank() > 0) return exchange_factors(c, *codec, gradients);
+    if (codecs::device_settings<codecs::Factorization>(*codec) != nullptr)
+      return exchange_factors(c, *codec, gradients);
     const auto ranks = static_cast<std::size_t>(c.ranks);
     const std::size_t values = c.count * sizeof(float);
     const Memory owned = upload(Bytes(values));
@@ -60,7 +61,7 @@ class DeviceSubject final : public Implementation {
     for (std::size_t r = 0; r < ranks; ++r) {
       states.emplace_back(c.count);
       states[r].device_owner = reinterpret_cast<float*>(owned.data());
-      for (const codecs::DeviceArray& one : codec->device_arrays(c.count, 0)) {
+      for (const codecs::DeviceArray& one : codecs::device_arrays(*codec, c.count, 0)) {
         kept.push_back(upload(Bytes(one.size > 0 ? one.size * sizeof(float) : sizeof(codecs::Key))));
         states[r].device_local[one.name] = kept.back().data();
       }
@@ -154,7 +155,7 @@ class DeviceSubject final : public Implementation {
                                       std::span<const std::vector<float>> gradients) {
     const std::size_t values = c.count * sizeof(float);
     const auto ranks = static_cast<std::size_t>(c.ranks);
-    const std::vector<codecs::DeviceArray> kept = codec.device_arrays(c.count, rows_of(c.count));
+    const std::vector<codecs::DeviceArray> kept = codecs::device_arrays(codec, c.count, rows_of(c.count));
     std::vector<std::vector<Memory>> memories(ranks);
     std::vector<compressed_allreduce::ParameterCodecState> states;
     for (std::vector<Memory>& of_rank : memories) {
@@ -203,7 +204,8 @@ class DeviceSubject final : public Implementation {
                                       {}, 0, 1);
     execute({&commands, 1});
     // The first scratch memory has P or the values as they are, and the second one Q.
-    const auto shape = codecs::loops::low_rank_of(codec.rank(), whole.rows, c.count);
+    const auto shape = codecs::loops::low_rank_of(codecs::device_settings<codecs::Factorization>(codec)->rank,
+                                                  whole.rows, c.count);
     if (shape.rank == 0) return download(commands.scratch(0), c.count * sizeof(float));
     const Bytes message = download(commands.scratch(1), shape.rank * shape.columns * sizeof(float));
     const std::size_t size = shape.rank * shape.rows;
@@ -216,7 +218,7 @@ class DeviceSubject final : public Implementation {
   /// Returns the message that the codec would send for the values that the device selected.
   Bytes entries(const codecs::Codec& codec, const std::byte* all, std::size_t rank, std::size_t count,
                 std::size_t step) const {
-    const codecs::Selection selection = *codec.selection();
+    const codecs::Selection selection = *codecs::device_settings<codecs::Selection>(codec);
     const cuda::EntriesLayout message(selection, count, step);
     const Bytes bytes = download(all + rank * message.bytes, message.bytes);
     std::uint32_t taken = 0;

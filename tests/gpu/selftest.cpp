@@ -11,6 +11,7 @@
 #include "codecs/codec.hpp"
 #include "simd/simd.hpp"
 #include "support/awkward.hpp"
+#include "support/codecs.hpp"
 
 namespace tutti::selftest {
 namespace {
@@ -91,12 +92,10 @@ class Check {
     return group;
   }
 
-  Group codec(std::string_view name, std::size_t most) {
+  Group codec(const CodecDescriptor& descriptor, std::size_t most) {
+    const std::string& name = descriptor.name;
     Group group{fmt::format("codec {}", name)};
-    for (const char* options : {"", ":rounding=stochastic", ":rounding=nearest:feedback=on", ":reuse=1",
-                                ":clip=1:warmup=1", ":bits=4"}) {
-      const std::string text = fmt::format("{}{}", name, options);
-      if (!exists(text)) continue;
+    for (const std::string& text : specs_of(descriptor)) {
       for (const Rank ranks : {1, 2, 5}) {
         for (const std::size_t count : {std::size_t{1}, std::size_t{63}, std::size_t{3000}})
           exchange(group,
@@ -104,19 +103,11 @@ class Check {
       }
       exchange(group, {.codec = text, .count = long_count});
     }
-    exchange(group, {.codec = std::string(name), .ranks = 2, .count = most});
+    exchange(group, {.codec = name, .ranks = 2, .count = most});
     return group;
   }
 
  private:
-  static bool exists(const std::string& codec) {
-    try {
-      return codecs::make_codec(codec) != nullptr;
-    } catch (const InvalidArgument&) {
-      return false;
-    }
-  }
-
   void reduce(Group& group, const ReduceCase& c) {
     std::vector<Bytes> contributions;
     for (unsigned r = 0; r < c.ranks; ++r)
@@ -143,8 +134,8 @@ class Check {
 void check(Implementation& subject, Implementation& reference, std::size_t most, const Report& report) {
   Check check(subject, reference);
   for (const DType type : types) report(check.reductions(type, most));
-  for (const codecs::CodecEntry& entry : codecs::codec_table()) {
-    if (subject.knows(std::string(entry.name))) report(check.codec(entry.name, most));
+  for (const CodecDescriptor& entry : codecs::codec_table()) {
+    if (subject.knows(entry.name)) report(check.codec(entry, most));
   }
 }
 

@@ -9,6 +9,7 @@
 #include <vector>
 
 #include "codecs/codec.hpp"
+#include "codecs/device_format.hpp"
 #include "cuda/device_api.hpp"
 #include "tutti/types.hpp"
 
@@ -56,8 +57,9 @@ inline constexpr std::size_t codec_steps = 2;
 /// Returns the names of the arrays that the codec keeps between steps and that are compared. They are as long
 /// as the gradient.
 inline std::vector<std::string_view> kept_of(const codecs::Codec& codec) {
-  const auto selection = codec.selection();
-  if (selection && selection->corrects_gradients()) return {codecs::residual_name, codecs::momentum_name};
+  const auto* const selection = codecs::device_settings<codecs::Selection>(codec);
+  if (selection != nullptr && selection->corrects_gradients())
+    return {codecs::residual_name, codecs::momentum_name};
   return codec.has_feedback() ? std::vector{codecs::residual_name} : std::vector<std::string_view>();
 }
 

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 from programs import BUILD, CONFIG, ROOT, is_long, launcher_of
-from public_api import public_functions
+from public_api import codec_interface, public_functions
 
 PROGRAM = BUILD / "tests/guarantees/guarantees"
 SLOWDOWN = CONFIG.slowdown  # multiplies all time limits, for sanitizers
@@ -37,7 +37,9 @@ WITHOUT_ROW = {
     " Reducer::gradient Reducer::buffer Reducer::layout_version Reducer::clear Reducer::active_ranks Reducer::has_gradient"
     " Reducer::bucket_times Reducer::bucket_count Reducer::save_local Reducer::restore_local"
     + "".join(f" Synchronizer::{name}" for name in "gradient gradients totals set_batch_size set_learning_rate is_stopped step "
-              "depends_on_time replicas statistics use_own_model".split()),
+              "depends_on_time traits replicas statistics use_own_model".split()),
+    "they describe or implement codecs in one process; tests/unit/synchronizer/own_codec_test.cpp checks those on several ranks":
+    " ".join(["codec_advice method_advice", *codec_interface()]),
     "they only prepare what Synchronizer::next does": "Synchronizer::ready Synchronizer::is_late Synchronizer::request_stop",
     "the rows of send and receive call them": "send_async receive_async",
     "each asynchronous call uses them": "wait test",

@@ -38,11 +38,21 @@ def accuracy_in(log):
     return float(found[1])
 
 
+def listed(option):
+    """Maps the names that --list-codecs or --list-sync prints, without auto, to their descriptions on one line."""
+    entries = re.findall(r"^(?!auto )([a-z0-9-]+)\s(.*\n(?: .*\n)*)", subprocess.check_output([TUTTI, "train", option], text=True), re.MULTILINE)
+    assert entries
+    return {name: " ".join(text.split()) for name, text in entries}
+
+
 def listed_names(option):
-    """Returns the names that --list-codecs or --list-sync prints, without auto."""
-    names = re.findall(r"^(?!auto )([a-z0-9-]+) ", subprocess.check_output([TUTTI, "train", option], text=True), re.MULTILINE)
-    assert names
-    return names
+    return list(listed(option))
+
+
+def neutral_settings(reference, ranks):
+    """Returns the settings that give the results of `reference`, for the methods that any program can use."""
+    return [f"{name}:{found[1].replace('#', str(ranks))}" for name, text in listed("--list-sync").items()
+            if "Only in tutti train" not in text and (found := re.search(rf"Equals {reference} with (\S+)", text))]
 
 
 def wait_for_compute_lock(job, path, is_blocked=False):

@@ -5,20 +5,16 @@
 #include <charconv>
 #include <cmath>
 #include <limits>
+#include <map>
 #include <type_traits>
 #include <utility>
 
 #include "base/error.hpp"
 #include "base/options.hpp"
-#include "base/spelling.hpp"
 
 namespace tutti::base {
 
 namespace {
-
-bool begins_option(std::string_view text) {
-  return text.substr(0, text.find(':')).find('=') != std::string_view::npos;
-}
 
 constexpr std::string_view chosen_value = "auto";
 
@@ -86,76 +82,55 @@ void set(std::optional<float>& value, std::string_view /*form*/, const std::stri
   value = chosen ? std::nullopt : std::optional(number);
 }
 
+/// Returns "period=8", "wait=off" or "late=drop|carry|stale". The first value is the default.
+std::string help_of(const OptionParser::Option& option) {
+  const bool is_flag = option.fallback == "on" || option.fallback == "off";
+  if (is_flag || option.alternatives.empty()) return fmt::format("{}={}", option.name, option.fallback);
+  return fmt::format("{}={}|{}", option.name, option.fallback, fmt::join(option.alternatives, "|"));
+}
+
+/// Maps the help of each option that `read` asks for when `option` has another value to those values.
+std::map<std::string, std::vector<std::string>> dependent_options(const ReadOptions& read,
+                                                                  const OptionParser::Option& option) {
+  std::map<std::string, std::vector<std::string>> found;
+  for (const std::string& value :
+       option.fallback.empty() ? std::vector<std::string>{"..."} : option.alternatives) {
+    OptionParser options("", fmt::format("{}={}", option.name, value));
+    try {
+      read(options);
+    } catch (const InvalidArgument&) {
+      continue;  // this value cannot be used with the other defaults
+    }
+    for (const OptionParser::Option& asked : options.asked()) found[help_of(asked)].push_back(value);
+  }
+  return found;
+}
+
 }  // namespace
 
-OptionParser::OptionParser(std::string owner, std::string_view text) : owner_(std::move(owner)) {
-  while (!text.empty()) {
-    auto end = std::min(text.find(':'), text.size());
-    while (end + 1 < text.size() && !begins_option(text.substr(end + 1)))
-      end = std::min(text.find(':', end + 1), text.size());
-    const std::string_view option = text.substr(0, end);
-    const auto equals = option.find('=');
-    require(equals != std::string_view::npos && equals > 0 && equals + 1 < option.size(),
-            "{}: '{}' is not an option; expected name=value", owner_, option);
-    const bool fresh =
-        given_.emplace(std::string(option.substr(0, equals)), std::string(option.substr(equals + 1))).second;
-    require(fresh, "{}: option '{}' is given twice", owner_, option.substr(0, equals));
-    text.remove_prefix(std::min(end + 1, text.size()));
+std::pair<std::string_view, std::string_view> split_spec(std::string_view spec) {
+  const std::string_view name = spec.substr(0, spec.find(':'));
+  return {name, spec.substr(std::min(name.size() + 1, spec.size()))};
+}
+
+std::vector<OptionParser::Option> default_options(const ReadOptions& read) {
+  OptionParser options("", "");
+  read(options);
+  return options.asked();
+}
+
+std::string describe_options(const ReadOptions& read) {
+  const std::vector<OptionParser::Option> defaults = default_options(read);
+  std::vector<std::string> help;
+  for (const OptionParser::Option& option : defaults) help.push_back(help_of(option));
+  const std::vector<std::string> unconditional = help;
+  for (const OptionParser::Option& option : defaults) {
+    for (const auto& [dependent, values] : dependent_options(read, option)) {
+      if (std::ranges::count(unconditional, dependent) == 0)
+        help.push_back(fmt::format("{} (with {}={})", dependent, option.name, fmt::join(values, "|")));
+    }
   }
-}
-
-const std::string* OptionParser::find(std::string_view name) {
-  asked_.emplace_back(name);
-  const auto given = given_.find(name);
-  return given == given_.end() ? nullptr : &given->second;
-}
-
-std::uint64_t OptionParser::number(std::string_view name, std::uint64_t fallback, std::uint64_t min,
-                                   std::uint64_t max) {
-  const std::string* text = find(name);
-  if (text == nullptr) return fallback;
-  std::uint64_t value = 0;
-  require(read_number(*text, value) && value >= min && value <= max,
-          "{}: {}='{}': expected a whole number from {} to {}", owner_, name, *text, min, max);
-  return value;
-}
-
-double OptionParser::real(std::string_view name, double fallback, double min, double max) {
-  const std::string* text = find(name);
-  if (text == nullptr) return fallback;
-  double value = 0;
-  require(read_number(*text, value) && value >= min && value <= max,
-          "{}: {}='{}': expected a number from {} to {}", owner_, name, *text, min, max);
-  return value;
-}
-
-std::size_t OptionParser::index(std::string_view name, const std::vector<std::string_view>& allowed) {
-  const std::string* text = find(name);
-  if (text == nullptr) return 0;
-  const auto found = std::ranges::find(allowed, *text);
-  require(found != allowed.end(), "{}: {}='{}': expected {}", owner_, name, *text,
-          fmt::join(allowed, " or "));
-  return static_cast<std::size_t>(found - allowed.begin());
-}
-
-bool OptionParser::flag(std::string_view name, bool fallback) {
-  const std::string* text = find(name);
-  if (text == nullptr) return fallback;
-  require(*text == "on" || *text == "off", "{}: {}='{}': expected on or off", owner_, name, *text);
-  return *text == "on";
-}
-
-std::string OptionParser::text(std::string_view name, std::string_view fallback) {
-  const std::string* text = find(name);
-  return text == nullptr ? std::string(fallback) : *text;
-}
-
-void OptionParser::finish() const {
-  const std::vector<std::string_view> known(asked_.begin(), asked_.end());
-  for (const auto& [name, value] : given_) {
-    require(std::ranges::find(known, name) != known.end(), "{} has no option '{}'{}{}{}", owner_, name,
-            known.empty() ? "" : "; it has ", fmt::join(known, ", "), suggestion(name, known));
-  }
+  return fmt::format("{}", fmt::join(help, ", "));
 }
 
 void set_option(const OptionValue& option, std::string_view form, std::span<const std::string> arguments) {

@@ -2,7 +2,7 @@
 
 #include <charconv>
 #include <cstdint>
-#include <map>
+#include <functional>
 #include <optional>
 #include <span>
 #include <string>
@@ -11,6 +11,8 @@
 #include <utility>
 #include <variant>
 #include <vector>
+
+#include "tutti/option_parser.hpp"
 
 namespace tutti::base {
 
@@ -21,39 +23,18 @@ bool read_number(std::string_view text, T& value) {
   return error == std::errc() && end == text.data() + text.size();
 }
 
-/// "block=256:rounding=stochastic": named options, each given at most once. One that is never
-/// asked for is an error. A part without '=' belongs to the preceding value.
-class OptionParser {
- public:
-  /// `text` may be empty. `owner`: "codec 'int8'", for error reports.
-  OptionParser(std::string owner, std::string_view text);
+/// Splits a spec such as "int8:block=128" into its name and its options.
+std::pair<std::string_view, std::string_view> split_spec(std::string_view spec);
 
-  /// The same for options that were read already: the value of each name.
-  OptionParser(std::string owner, std::map<std::string, std::string, std::less<>> given)
-      : owner_(std::move(owner)), given_(std::move(given)) {}
+/// Reads all options of a codec or a method, for example by creating it.
+using ReadOptions = std::function<void(OptionParser& options)>;
 
-  std::uint64_t number(std::string_view name, std::uint64_t fallback, std::uint64_t min, std::uint64_t max);
-  double real(std::string_view name, double fallback, double min, double max);
+/// Returns the options that `read` asks for if none is given.
+std::vector<OptionParser::Option> default_options(const ReadOptions& read);
 
-  /// One of `allowed`; the first if it is not given.
-  std::string choice(std::string_view name, const std::vector<std::string_view>& allowed) {
-    return std::string(allowed[index(name, allowed)]);
-  }
-
-  /// The position of that text in `allowed`, for an enumeration with values in this order.
-  std::size_t index(std::string_view name, const std::vector<std::string_view>& allowed);
-  bool flag(std::string_view name, bool fallback);
-  std::string text(std::string_view name, std::string_view fallback);
-  /// Throws InvalidArgument for an option that was never asked for, and lists the known ones.
-  void finish() const;
-
- private:
-  const std::string* find(std::string_view name);
-
-  std::string owner_;
-  std::map<std::string, std::string, std::less<>> given_;
-  std::vector<std::string> asked_;
-};
+/// Returns a help text such as "merge=average|bmuf, alpha=0.5, block=0.5 (with merge=bmuf)". It finds options
+/// that depend on another one by calling `read` with each alternative of the default ones.
+std::string describe_options(const ReadOptions& read);
 
 /// Points to the variable that an option of the command line sets. Its type decides what text is accepted. An
 /// optional also accepts "auto", which makes it empty: the program then chooses the value.

@@ -21,7 +21,7 @@ std::string shell_word(std::string_view text);
 struct NamedText {
   std::string_view name;
   std::string_view value;    ///< empty if there is none
-  std::string_view options;  ///< "inject=0.25", as base::OptionParser reads it
+  std::string_view options;  ///< "inject=0.25", as OptionParser reads it
 };
 
 /// Splits such a string. The second part is the value, unless it contains '='. The parts refer to `text`.

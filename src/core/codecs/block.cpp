@@ -5,7 +5,8 @@
 #include "base/error.hpp"
 
 namespace tutti::codecs {
-BlockCodec::BlockCodec(const BlockShape& shape, const BlockTraits& traits) : shape_(shape), traits_(traits) {
+BlockCodec::BlockCodec(const BlockShape& shape, const BlockTraits& traits)
+    : shape_(shape), traits_(traits), device_format_{shape} {
   base::require(shape.block % 64 == 0 && shape.block > 0 && shape.block <= max_block_size,
                 "invalid block={}: expected a multiple of 64, at most {}", shape.block, max_block_size);
 }
@@ -15,8 +16,8 @@ std::size_t BlockCodec::encode(const TensorSlice& slice, std::span<const float> 
   const std::size_t bytes = shape_.bytes(in.size());
   base::require(out.size() >= bytes, "the encoding of {} elements needs {} bytes, but the buffer has {}",
                 in.size(), bytes, out.size());
-  float* residual = traits_.feedback ? residual_of(slice, in.size(), state) : nullptr;
-  encode_blocks(shape_, slice.draws(), slice.offset, in, residual, out.data());
+  float* residual = traits_.feedback ? state.residual(slice, in.size()).data() : nullptr;
+  encode_blocks(shape_, draws_of(slice), slice.offset, in, residual, out.data());
   return bytes;
 }
 

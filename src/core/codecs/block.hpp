@@ -3,6 +3,7 @@
 #include <memory>
 
 #include "codecs/codec.hpp"
+#include "codecs/device_format.hpp"
 #include "codecs/loops/block.hpp"
 
 namespace tutti::codecs {
@@ -38,7 +39,7 @@ class BlockCodec final : public Codec {
 
   std::size_t block() const override { return shape_.block; }
 
-  const BlockShape* block_shape() const override { return &shape_; }
+  const DeviceFormat* device_format() const override { return &device_format_; }
 
   std::size_t max_bytes(std::size_t count) const override { return shape_.bytes(count); }
 
@@ -52,6 +53,7 @@ class BlockCodec final : public Codec {
  private:
   BlockShape shape_;
   BlockTraits traits_;
+  DeviceFormat device_format_;
 };
 
 /// Creates a block codec from the options block, rounding and feedback. `block` and `traits` are the

@@ -80,7 +80,7 @@ class BlockTopK final : public Codec {
 
   std::size_t encode(const TensorSlice& slice, std::span<const float> in, CodecState& state,
                      std::span<std::byte> out) override {
-    const auto residual = state.array(residual_name).subspan(slice.offset, in.size());
+    const auto residual = state.residual(slice, in.size());
     const auto thresholds = state.array(thresholds_name, (slice.size + block_ - 1) / block_);
     std::size_t used = 0;
     for (std::size_t at = 0; at < in.size(); at += block_) {
@@ -188,8 +188,6 @@ class BlockTopK final : public Codec {
   std::size_t wanted_ = 0;  ///< entries of the current block
 };
 
-}  // namespace
-
 std::unique_ptr<Codec> make_blocktopk(OptionParser& options) {
   return std::make_unique<BlockTopK>(BlockTopK::Options{
       .density = options.real("density", 0.01, 1e-7, 1),
@@ -197,6 +195,20 @@ std::unique_ptr<Codec> make_blocktopk(OptionParser& options) {
       .values = static_cast<BlockTopK::Values>(options.index("values", {"fp32", "bf16", "2bit"})),
       .decay = static_cast<float>(options.real("decay", 1, 0, 1)),
       .has_owners = options.choice("sum", {"owners", "everywhere"}) == "owners"});
+}
+
+}  // namespace
+
+CodecDescriptor describe_blocktopk() {
+  return {.name = "blocktopk",
+          .summary =
+              "The largest values of each block. After Ok-Topk, Li, Hoefler, PPoPP 2022; with values=2bit, "
+              "our reconstruction of SparseLoCo (Sarfi et al., 2025)",
+          .make = make_blocktopk,
+          .advice = delayed_gradient_advice(),
+          .variants = {"density=0.05:values=bf16", "block=128:values=2bit", "values=2bit:sum=everywhere",
+                       "density=0.05:block=64"},
+          .max_error = 0.999};
 }
 
 }  // namespace tutti::codecs

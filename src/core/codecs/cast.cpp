@@ -1,24 +1,20 @@
+#include "codecs/cast.hpp"
+
 #include <algorithm>
 #include <cstring>
 
 #include "base/bits.hpp"
 #include "base/error.hpp"
-#include "codecs/codec.hpp"
+#include "codecs/device_format.hpp"
 #include "simd/arithmetic/half.hpp"
 #include "simd/simd.hpp"
 
 namespace tutti::codecs {
 namespace {
 
-/// fp16 and bf16: rounds every value to nearest even.
-///
-/// Encoding: 2 bytes for each value, little endian. Reduction: the owner of a slice adds the values of all
-/// ranks in fp32 and rounds the sum once. The error therefore does not grow with the rank count, as it would
-/// with 16-bit partial sums. Inside a node, uncompressed gradients are faster, since converting takes longer
-/// than copying.
 class Cast final : public Codec {
  public:
-  explicit Cast(DType type) : type_(type) {}
+  explicit Cast(DType type) : type_(type), device_format_{type} {}
 
   Aggregation aggregation() const override { return Aggregation::by_owner; }
 
@@ -26,7 +22,7 @@ class Cast final : public Codec {
 
   bool has_feedback() const override { return false; }
 
-  std::optional<DType> cast_type() const override { return type_; }
+  const DeviceFormat* device_format() const override { return &device_format_; }
 
   float max_value() const override {
     return type_ == DType::f16 ? simd::from_float16(0x7bff) : simd::from_bfloat16(0x7f7f);
@@ -66,16 +62,13 @@ class Cast final : public Codec {
 
  private:
   DType type_;
+  DeviceFormat device_format_;
 };
 
 }  // namespace
 
-std::unique_ptr<Codec> make_fp16(OptionParser& /*options*/) {
-  return std::make_unique<Cast>(DType::f16);
-}
-
-std::unique_ptr<Codec> make_bf16(OptionParser& /*options*/) {
-  return std::make_unique<Cast>(DType::bf16);
+std::unique_ptr<Codec> make_cast(DType type) {
+  return std::make_unique<Cast>(type);
 }
 
 }  // namespace tutti::codecs

@@ -1,12 +1,20 @@
 #include "codecs/codec.hpp"
 
+#include <fmt/ranges.h>
+
 #include <algorithm>
 #include <array>
+#include <cmath>
+#include <map>
+#include <utility>
+#include <vector>
 
 #include "base/error.hpp"
+#include "base/mutex.hpp"
+#include "base/named_options.hpp"
 #include "base/spelling.hpp"
 
-namespace tutti::codecs {
+namespace tutti {
 namespace {
 
 /// A codec from the literature that tutti does not offer.
@@ -16,6 +24,34 @@ struct OmittedCodec {
 };
 
 constexpr std::array omitted_codecs{OmittedCodec{"natural", "int8"}, OmittedCodec{"terngrad", "ternary"}};
+
+/// The codecs of register_codec(). They are never changed or removed, so references need no lock.
+struct RegisteredCodecs {
+  base::Mutex mutex;
+  std::map<std::string, CodecDescriptor, std::less<>> by_name TUTTI_GUARDED_BY(mutex);
+};
+
+RegisteredCodecs& registered_codecs() {
+  static auto* const all = new RegisteredCodecs;  // leaked, since threads may still use it during exit
+  return *all;
+}
+
+bool is_codec_name(std::string_view name) {
+  return !name.empty() && name[0] >= 'a' && name[0] <= 'z' &&
+         name.find_first_not_of("abcdefghijklmnopqrstuvwxyz0123456789-") == std::string_view::npos;
+}
+
+std::unique_ptr<Codec> create_codec(const CodecDescriptor& descriptor, std::string_view given) {
+  OptionParser options(fmt::format("codec '{}'", descriptor.name), given);
+  std::unique_ptr<Codec> codec = descriptor.make(options);
+  options.finish();
+  base::require(codec != nullptr, "codec '{}': make() returned null", descriptor.name);
+  base::require(codec->block() > 0, "codec '{}': block() is 0; expected at least 1", descriptor.name);
+  base::require(
+      codec->aggregation() != Aggregation::allreduce || dynamic_cast<LinearCodec*>(codec.get()) != nullptr,
+      "codec '{}': Aggregation::allreduce needs a class that derives from LinearCodec", descriptor.name);
+  return codec;
+}
 
 }  // namespace
 
@@ -38,15 +74,11 @@ double& CodecState::number(std::string_view name) {
   return numbers_.emplace(std::string(name), 0.0).first->second;
 }
 
-std::string state_name(std::string_view name, std::uint64_t offset) {
-  return fmt::format("{}@{}", name, offset);
-}
-
-float* residual_of(const TensorSlice& slice, std::size_t count, CodecState& state) {
-  base::require(slice.offset <= state.size() && count <= state.size() - slice.offset,
+std::span<float> CodecState::residual(const TensorSlice& slice, std::size_t count) {
+  base::require(slice.offset <= size_ && count <= size_ - slice.offset,
                 "elements {} to {} are outside the parameter, which has {} elements", slice.offset,
-                slice.offset + count, state.size());
-  return state.array(residual_name).data() + slice.offset;
+                slice.offset + count, size_);
+  return array(residual_name).subspan(slice.offset, count);
 }
 
 // These defaults are for codecs with one round, whose encoding is the contribution itself.
@@ -65,17 +97,57 @@ void LinearCodec::decode_sums(const TensorSlice& slice, std::span<const float> s
   decode(slice, std::as_bytes(sums), values);
 }
 
-std::unique_ptr<Codec> make_codec(std::string_view text) {
-  const std::string_view name = text.substr(0, text.find(':'));
+void register_codec(CodecDescriptor descriptor) {
+  const std::string name = descriptor.name;
+  base::require(
+      is_codec_name(name),
+      "invalid codec name '{}': expected a lowercase letter, then lowercase letters, digits and hyphens",
+      name);
+  // Reducer reads the first, and reports uncompressed buckets as the second.
+  base::require(name != "auto" && name != "dense" && !codecs::is_built_in(name),
+                "the codec name '{}' belongs to tutti; choose another one", name);
+  base::require(descriptor.make != nullptr, "codec '{}' has no factory; set CodecDescriptor::make", name);
+  base::require(!descriptor.is_automatic,
+                "codec '{}' cannot be automatic: auto selects only built-in codecs, which every rank has",
+                name);
+  const double factor = descriptor.advice.rate_factor;
+  base::require(std::isfinite(factor) && factor > 0,
+                "codec '{}' advises a rate_factor of {}; expected a positive number", name, factor);
+  create_codec(descriptor, "");
+  RegisteredCodecs& registered = registered_codecs();
+  const base::Lock lock(registered.mutex);
+  base::require(registered.by_name.try_emplace(name, std::move(descriptor)).second,
+                "a codec '{}' is already registered; register it once in each process", name);
+}
+
+namespace codecs {
+
+std::string state_name(std::string_view name, std::uint64_t offset) {
+  return fmt::format("{}@{}", name, offset);
+}
+
+Advice delayed_gradient_advice() {
+  return {.rate_factor = 4,
+          .without_momentum = true,
+          .reason = "error feedback accumulates gradients as momentum does"};
+}
+
+bool is_built_in(std::string_view spec) {
+  return std::ranges::count(codec_table(), base::split_spec(spec).first, &CodecDescriptor::name) > 0;
+}
+
+const CodecDescriptor& find_codec(std::string_view spec) {
+  const std::string_view name = base::split_spec(spec).first;
   std::vector<std::string_view> names;
-  for (const CodecEntry& entry : codec_table()) {
-    names.push_back(entry.name);
-    if (entry.name != name) continue;
-    OptionParser options(fmt::format("codec '{}'", name),
-                         text.substr(std::min(name.size() + 1, text.size())));
-    auto codec = entry.make(options);
-    options.finish();
-    return codec;
+  for (const CodecDescriptor& descriptor : codec_table()) {
+    if (descriptor.name == name) return descriptor;
+    names.push_back(descriptor.name);
+  }
+  RegisteredCodecs& registered = registered_codecs();
+  const base::Lock lock(registered.mutex);
+  for (const auto& [known, descriptor] : registered.by_name) {
+    if (known == name) return descriptor;
+    names.push_back(known);
   }
   for (const OmittedCodec& omitted : omitted_codecs) {
     if (omitted.name == name)
@@ -86,4 +158,9 @@ std::unique_ptr<Codec> make_codec(std::string_view text) {
                               base::suggestion(name, names));
 }
 
-}  // namespace tutti::codecs
+std::unique_ptr<Codec> make_codec(std::string_view spec) {
+  return create_codec(find_codec(spec), base::split_spec(spec).second);
+}
+
+}  // namespace codecs
+}  // namespace tutti

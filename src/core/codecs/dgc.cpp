@@ -1,13 +1,13 @@
 #include <cmath>
 #include <cstdint>
 #include <memory>
-#include <optional>
 #include <span>
 #include <string>
 #include <vector>
 
 #include "codecs/arithmetic/select.hpp"
 #include "codecs/codec.hpp"
+#include "codecs/device_format.hpp"
 #include "codecs/loops/select.hpp"
 #include "codecs/sparse/select.hpp"
 #include "codecs/sparse/wire.hpp"
@@ -35,7 +35,8 @@ namespace {
 /// where 20 bytes of memory traffic for each element take longer than the bytes saved on the network.
 class Dgc final : public Codec {
  public:
-  explicit Dgc(const Selection& selection) : selection_(selection), format_(SparseFormat::Values::fp32) {}
+  explicit Dgc(const Selection& selection)
+      : selection_(selection), format_(SparseFormat::Values::fp32), device_format_{selection} {}
 
   Aggregation aggregation() const override { return Aggregation::allgather; }
 
@@ -43,13 +44,7 @@ class Dgc final : public Codec {
 
   bool has_feedback() const override { return !selection_.corrects_gradients(); }
 
-  std::optional<Selection> selection() const override { return selection_; }
-
-  std::vector<DeviceArray> device_arrays(std::uint64_t size, std::uint64_t /*rows*/) const override {
-    std::vector<DeviceArray> all{{.name = std::string(residual_name), .size = size}};
-    if (selection_.corrects_gradients()) all.push_back({.name = std::string(momentum_name), .size = size});
-    return all;
-  }
+  const DeviceFormat* device_format() const override { return &device_format_; }
 
   std::size_t max_bytes(std::size_t count) const override {
     return format_.bound(count, selection_.max_count(count, 0));
@@ -57,14 +52,14 @@ class Dgc final : public Codec {
 
   std::size_t encode(const TensorSlice& slice, std::span<const float> in, CodecState& state,
                      std::span<std::byte> out) override {
-    const auto sums = state.array(residual_name).subspan(slice.offset, in.size());
+    const auto sums = state.residual(slice, in.size());
     if (selection_.corrects_gradients()) {
       correct(slice, in, sums, state.array(momentum_name).subspan(slice.offset, in.size()));
       entries_.drop_overflow_from(state.array(momentum_name).subspan(slice.offset, in.size()));
     } else {
       select_largest_by_sample(
           add_pass(in, sums), sums, selection_.target_count(in.size(), slice.step),
-          slice.draws().of(slice.offset), [&](std::size_t i) { return in[i] + sums[i]; }, entries_);
+          draws_of(slice).of(slice.offset), [&](std::size_t i) { return in[i] + sums[i]; }, entries_);
     }
     entries_.drop_overflow_from(sums);
     return format_.write(in.size(), entries_.index, entries_.value, out);
@@ -88,17 +83,16 @@ class Dgc final : public Codec {
       return loops::momentum_and_find(in.data() + first, momentum, sums.data() + first, count, cut, found);
     };
     select_largest_by_sample(
-        pass, sums, selection_.target_count(in.size(), slice.step), slice.draws().of(slice.offset),
+        pass, sums, selection_.target_count(in.size(), slice.step), draws_of(slice).of(slice.offset),
         [&](std::size_t i) { return sums[i] + dgc_momentum(velocity[i], in[i], beta, scale); }, entries_);
     for (const std::uint32_t i : entries_.index) velocity[i] = 0;
   }
 
   Selection selection_;
   SparseFormat format_;
+  DeviceFormat device_format_;
   SparseValues entries_;
 };
-
-}  // namespace
 
 std::unique_ptr<Codec> make_dgc(OptionParser& options) {
   return std::make_unique<Dgc>(Selection{
@@ -107,6 +101,21 @@ std::unique_ptr<Codec> make_dgc(OptionParser& options) {
       .momentum = static_cast<float>(options.real("momentum", 0.9, 0, 1)),
       .clip = options.real("clip", 0, 0, 1e30),
   });
+}
+
+}  // namespace
+
+CodecDescriptor describe_dgc() {
+  return {
+      .name = "dgc",
+      .summary =
+          "The largest values, with momentum correction. Lin et al., Deep Gradient Compression, ICLR 2018, "
+          "sections 3.1 to 3.3 and the authors' code",
+      .make = make_dgc,
+      .advice = {.without_momentum = true, .reason = "the codec applies the momentum"},
+      .variants = {"density=0.001", "density=0.001:warmup=8", "density=0.05", "momentum=0:warmup=40",
+                   "density=0.05:momentum=0", "density=0.05:clip=1"},
+      .max_error = 0.999};
 }
 
 }  // namespace tutti::codecs

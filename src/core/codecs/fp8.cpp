@@ -1,6 +1,7 @@
 #include "codecs/block.hpp"
 
 namespace tutti::codecs {
+namespace {
 
 /// fp8: scales each block so that its largest magnitude is 448, and rounds to e4m3. Sources: the 8-bit
 /// floating point specification of the Open Compute Project (OFP8 1.0); a scale for 256 values, as in
@@ -17,6 +18,16 @@ namespace tutti::codecs {
 /// 6 GB/s for each core that encodes.
 std::unique_ptr<Codec> make_fp8(OptionParser& options) {
   return make_block_codec(BlockFormat::fp8, 256, {.feedback = false}, options);
+}
+
+}  // namespace
+
+CodecDescriptor describe_fp8() {
+  return {.name = "fp8",
+          .summary = "8-bit floating point (e4m3 of OCP OFP8 1.0) with one scale per block",
+          .make = make_fp8,
+          .variants = {"rounding=stochastic", "block=64", "feedback=on", "feedback=on:rounding=stochastic"},
+          .max_error = 0.06};
 }
 
 }  // namespace tutti::codecs

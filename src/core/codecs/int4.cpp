@@ -1,6 +1,7 @@
 #include "codecs/block.hpp"
 
 namespace tutti::codecs {
+namespace {
 
 /// int4: scales each block by its largest magnitude and rounds to integers from -7 to 7, with error feedback.
 /// Source: the symmetric block quantization of ZeRO++ (qgZ). Blocks have 64 values, fewer than in int8: with
@@ -16,6 +17,17 @@ namespace tutti::codecs {
 /// encodes. int8 is as fast, and more accurate, where latency dominates.
 std::unique_ptr<Codec> make_int4(OptionParser& options) {
   return make_block_codec(BlockFormat::int4, 64, {.feedback = true}, options);
+}
+
+}  // namespace
+
+CodecDescriptor describe_int4() {
+  return {.name = "int4",
+          .summary = "4-bit integers with one scale per block, as in ZeRO++ (qgZ)",
+          .make = make_int4,
+          .is_automatic = true,
+          .variants = {"rounding=stochastic", "block=128", "feedback=off"},
+          .max_error = 0.25};
 }
 
 }  // namespace tutti::codecs

@@ -1,6 +1,7 @@
 #include "codecs/block.hpp"
 
 namespace tutti::codecs {
+namespace {
 
 /// int8: scales each block by its largest magnitude and rounds to integers from -127 to 127. Source: the
 /// symmetric block quantization of ZeRO++ (qgZ), optionally with stochastic rounding as in QSGD. Unlike a
@@ -15,6 +16,17 @@ namespace tutti::codecs {
 /// encodes. bf16 is more accurate if one value of a block is much larger than the others.
 std::unique_ptr<Codec> make_int8(OptionParser& options) {
   return make_block_codec(BlockFormat::int8, 256, {.feedback = false}, options);
+}
+
+}  // namespace
+
+CodecDescriptor describe_int8() {
+  return {.name = "int8",
+          .summary = "8-bit integers with one scale per block, as in ZeRO++ (qgZ)",
+          .make = make_int8,
+          .is_automatic = true,
+          .variants = {"rounding=stochastic", "block=64", "feedback=on", "feedback=on:rounding=stochastic"},
+          .max_error = 0.02};
 }
 
 }  // namespace tutti::codecs

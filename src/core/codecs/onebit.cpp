@@ -1,6 +1,7 @@
 #include "codecs/block.hpp"
 
 namespace tutti::codecs {
+namespace {
 
 /// onebit: encodes each value as its sign times the mean magnitude of its block, with error feedback. Source:
 /// 1-bit SGD (Seide et al., Interspeech 2014). The scale is that of error-feedback signSGD (Karimireddy et
@@ -25,6 +26,20 @@ std::unique_ptr<Codec> make_onebit(OptionParser& options) {
                                       BlockTraits{.feedback = options.flag("feedback", true),
                                                   .error_class = ErrorClass::feedback,
                                                   .exact_steps = options.number("warmup", 0, 0, max_steps)});
+}
+
+}  // namespace
+
+CodecDescriptor describe_onebit() {
+  return {
+      .name = "onebit",
+      .summary =
+          "Signs with one scale per block. Seide et al., 1-bit SGD, Interspeech 2014; warm-up: Tang et al., "
+          "1-bit Adam, ICML 2021",
+      .make = make_onebit,
+      .advice = delayed_gradient_advice(),
+      .variants = {"block=128", "feedback=off", "warmup=1"},
+      .max_error = 0.9};
 }
 
 }  // namespace tutti::codecs

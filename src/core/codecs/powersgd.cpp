@@ -12,6 +12,7 @@
 #include "base/error.hpp"
 #include "codecs/arithmetic/lowrank.hpp"
 #include "codecs/codec.hpp"
+#include "codecs/device_format.hpp"
 #include "codecs/loops/lowrank.hpp"
 
 namespace tutti::codecs {
@@ -86,7 +87,8 @@ void orthonormalize(std::span<float> p, std::size_t rank) {
 /// more accurate for gradients that are far from low rank.
 class PowerSgd final : public LinearCodec {
  public:
-  PowerSgd(std::size_t rank, std::uint64_t warmup) : rank_(rank), warmup_(warmup) {}
+  PowerSgd(std::size_t rank, std::uint64_t warmup)
+      : rank_(rank), warmup_(warmup), device_format_{Factorization{rank}} {}
 
   ErrorClass error_class() const override { return ErrorClass::feedback; }
 
@@ -98,16 +100,7 @@ class PowerSgd final : public LinearCodec {
 
   std::size_t rounds() const override { return 2; }
 
-  std::size_t rank() const override { return rank_; }
-
-  std::vector<DeviceArray> device_arrays(std::uint64_t size, std::uint64_t rows) const override {
-    const loops::LowRank shape = loops::low_rank_of(rank_, rows, size);
-    if (shape.rank == 0) return {};
-    return {{.name = std::string(residual_name), .size = size},
-            {.name = std::string(previous_q_name), .size = shape.rank * shape.columns},
-            // P needs three fp32 elements for each of its own: it is stored in fp64 and in fp32.
-            {.name = std::string(factor_p_name), .size = 3 * shape.rank * shape.rows, .saved = false}};
-  }
+  const DeviceFormat* device_format() const override { return &device_format_; }
 
   bool needs_whole_parameters() const override { return true; }
 
@@ -193,7 +186,7 @@ class PowerSgd final : public LinearCodec {
 
   /// Draws new columns for those that are 0, since they would remain 0.
   static void draw_what_is_zero(const TensorSlice& slice, const loops::LowRank& shape, std::span<float> q) {
-    RandomKey draws = slice.draws();
+    RandomKey draws = draws_of(slice);
     draws.rank = 0;
     for (std::size_t c = 0; c < shape.rank; ++c) {
       const auto column = q.subspan(c * shape.columns, shape.columns);
@@ -214,13 +207,23 @@ class PowerSgd final : public LinearCodec {
 
   std::size_t rank_;
   std::uint64_t warmup_;
+  DeviceFormat device_format_;
 };
+
+std::unique_ptr<Codec> make_powersgd(OptionParser& options) {
+  const std::uint64_t rank = options.number("rank", 4, 1, 64);
+  return std::make_unique<PowerSgd>(rank, options.number("warmup", 0, 0, max_steps));
+}
 
 }  // namespace
 
-std::unique_ptr<Codec> make_powersgd(OptionParser& options) {
-  return std::make_unique<PowerSgd>(options.number("rank", 4, 1, 64),
-                                    options.number("warmup", 0, 0, max_steps));
+CodecDescriptor describe_powersgd() {
+  return {.name = "powersgd",
+          .summary = "Low-rank matrices. Vogels, Karimireddy, Jaggi, PowerSGD, NeurIPS 2019",
+          .make = make_powersgd,
+          .is_automatic = true,
+          .variants = {"warmup=1", "rank=1", "rank=5:warmup=1", "rank=2"},
+          .max_error = 0.999};
 }
 
 }  // namespace tutti::codecs

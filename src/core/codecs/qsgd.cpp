@@ -2,6 +2,7 @@
 #include "codecs/block.hpp"
 
 namespace tutti::codecs {
+namespace {
 
 /// qsgd: scales each block by its Euclidean norm and rounds stochastically, without error feedback. The
 /// expected value is exact. Source: QSGD (Alistarh et al., NeurIPS 2017, section 3.1), with blocks of 512
@@ -22,6 +23,16 @@ std::unique_ptr<Codec> make_qsgd(OptionParser& options) {
                          .block = options.number("block", 512, 64, max_block_size),
                          .stochastic = true};
   return std::make_unique<BlockCodec>(shape, BlockTraits{});
+}
+
+}  // namespace
+
+CodecDescriptor describe_qsgd() {
+  return {.name = "qsgd",
+          .summary = "Random rounding to few levels. Alistarh et al., QSGD, NeurIPS 2017, section 3.1",
+          .make = make_qsgd,
+          .variants = {"block=64", "bits=4"},
+          .max_error = 0.15};
 }
 
 }  // namespace tutti::codecs

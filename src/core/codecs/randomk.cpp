@@ -21,7 +21,7 @@ namespace {
 class SampledElements {
  public:
   SampledElements(const TensorSlice& slice, std::size_t count, std::size_t entries)
-      : draws_(slice.draws()), offset_(slice.offset), count_(count), entries_(entries) {
+      : draws_(draws_of(slice)), offset_(slice.offset), count_(count), entries_(entries) {
     draws_.rank = 0;
   }
 
@@ -100,7 +100,7 @@ class RandomK final : public LinearCodec {
   /// Encodes with error feedback. Like send(), it returns how many values are NaN or infinite.
   std::size_t send_with_feedback(const TensorSlice& slice, std::span<const float> in, CodecState& state,
                                  std::span<std::byte> out) {
-    const auto residual = state.array(residual_name).subspan(slice.offset, in.size());
+    const auto residual = state.residual(slice, in.size());
     const std::size_t entries = selected_count(density_, in.size());
     SampledElements support(slice, in.size(), entries);
     const SearchPass add = add_pass(in, residual);
@@ -146,11 +146,21 @@ class RandomK final : public LinearCodec {
   bool feedback_;
 };
 
-}  // namespace
-
 std::unique_ptr<Codec> make_randomk(OptionParser& options) {
   const double density = options.real("density", 0.1, 1e-7, 1);
   return std::make_unique<RandomK>(density, options.flag("feedback", true));
+}
+
+}  // namespace
+
+CodecDescriptor describe_randomk() {
+  return {
+      .name = "randomk",
+      .summary = "Random values, the same on all ranks. After Stich et al., Sparsified SGD with memory, 2018",
+      .make = make_randomk,
+      .advice = delayed_gradient_advice(),
+      .variants = {"density=0.01", "density=0.05:feedback=off", "density=0.05"},
+      .max_error = 0.999};
 }
 
 }  // namespace tutti::codecs

@@ -71,7 +71,7 @@ class RedSync final : public Codec {
 
   std::size_t encode(const TensorSlice& slice, std::span<const float> in, CodecState& state,
                      std::span<std::byte> out) override {
-    const auto residual = state.array(residual_name).subspan(slice.offset, in.size());
+    const auto residual = state.residual(slice, in.size());
     if (is_small(slice)) return encode_dense(in, residual, out);
     SignFilter side = SignFilter::both;
     if (settings_.quantized) side = slice.step % 2 == 0 ? SignFilter::positive : SignFilter::negative;
@@ -226,8 +226,6 @@ class RedSync final : public Codec {
   SparseValues entries_;
 };
 
-}  // namespace
-
 std::unique_ptr<Codec> make_redsync(OptionParser& options) {
   constexpr std::uint64_t max_kib = 1U << 30U;
   const RedSync::Settings settings{
@@ -238,6 +236,19 @@ std::unique_ptr<Codec> make_redsync(OptionParser& options) {
       .quantized = options.flag("quantized", true),
   };
   return std::make_unique<RedSync>(settings);
+}
+
+}  // namespace
+
+CodecDescriptor describe_redsync() {
+  return {.name = "redsync",
+          .summary =
+              "The largest values, found by a threshold. Our reconstruction of RedSync (Fang et al., 2018), "
+              "without momentum correction or warm-up",
+          .make = make_redsync,
+          .variants = {"small=0:density=0.05", "small=0:density=0.05:quantized=off",
+                       "small=0:density=0.05:large=0:quantized=off", "small=0:density=0.05:large=0"},
+          .max_error = 0.999};
 }
 
 }  // namespace tutti::codecs

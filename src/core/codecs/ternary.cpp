@@ -1,6 +1,7 @@
 #include "codecs/block.hpp"
 
 namespace tutti::codecs {
+namespace {
 
 /// ternary: encodes each value as -1, 0 or 1 times the scale of its block, with error feedback.
 ///
@@ -18,6 +19,17 @@ namespace tutti::codecs {
 std::unique_ptr<Codec> make_ternary(OptionParser& options) {
   return make_block_codec(BlockFormat::ternary, 256, {.feedback = true, .error_class = ErrorClass::feedback},
                           options);
+}
+
+}  // namespace
+
+CodecDescriptor describe_ternary() {
+  return {.name = "ternary",
+          .summary =
+              "-1, 0 or 1 with one scale per block. Threshold: Li, Zhang, Liu, Ternary weight networks, 2016",
+          .make = make_ternary,
+          .variants = {"block=64", "feedback=off", "rounding=stochastic"},
+          .max_error = 0.9};
 }
 
 }  // namespace tutti::codecs

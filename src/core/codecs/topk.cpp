@@ -1,13 +1,13 @@
 #include <array>
 #include <cstdint>
 #include <memory>
-#include <optional>
 #include <span>
 #include <string_view>
 #include <vector>
 
 #include "codecs/arithmetic/select.hpp"
 #include "codecs/codec.hpp"
+#include "codecs/device_format.hpp"
 #include "codecs/sparse/select.hpp"
 #include "codecs/sparse/wire.hpp"
 
@@ -32,7 +32,8 @@ class TopK final : public Codec {
  public:
   explicit TopK(const Selection& selection)
       : selection_(selection),
-        format_(selection.sends_bf16 ? SparseFormat::Values::bf16 : SparseFormat::Values::fp32) {}
+        format_(selection.sends_bf16 ? SparseFormat::Values::bf16 : SparseFormat::Values::fp32),
+        device_format_{selection} {}
 
   Aggregation aggregation() const override { return Aggregation::allgather; }
 
@@ -40,13 +41,7 @@ class TopK final : public Codec {
 
   bool has_feedback() const override { return true; }
 
-  std::optional<Selection> selection() const override { return selection_; }
-
-  std::vector<DeviceArray> device_arrays(std::uint64_t size, std::uint64_t rows) const override {
-    std::vector<DeviceArray> all = Codec::device_arrays(size, rows);
-    if (selection_.threshold_reuses > 0) all.push_back({.name = state_name(threshold_name, 0)});
-    return all;
-  }
+  const DeviceFormat* device_format() const override { return &device_format_; }
 
   std::size_t max_bytes(std::size_t count) const override {
     return format_.bound(count, selection_.max_count(count, 0));
@@ -54,7 +49,7 @@ class TopK final : public Codec {
 
   std::size_t encode(const TensorSlice& slice, std::span<const float> in, CodecState& state,
                      std::span<std::byte> out) override {
-    const auto residual = state.array(residual_name).subspan(slice.offset, in.size());
+    const auto residual = state.residual(slice, in.size());
     if (selection_.threshold_reuses == 0) {
       search(slice, in, residual);
     } else {
@@ -80,7 +75,7 @@ class TopK final : public Codec {
   Key search(const TensorSlice& slice, std::span<const float> in, std::span<float> residual) {
     return select_largest_by_sample(
         add_pass(in, residual), residual, selection_.target_count(in.size(), slice.step),
-        slice.draws().of(slice.offset), [&](std::size_t i) { return in[i] + residual[i]; }, entries_);
+        draws_of(slice).of(slice.offset), [&](std::size_t i) { return in[i] + residual[i]; }, entries_);
   }
 
   void search_or_reuse(const TensorSlice& slice, std::span<const float> in, std::span<float> residual,
@@ -99,10 +94,9 @@ class TopK final : public Codec {
 
   Selection selection_;
   SparseFormat format_;
+  DeviceFormat device_format_;
   SparseValues entries_;
 };
-
-}  // namespace
 
 std::unique_ptr<Codec> make_topk(OptionParser& options) {
   const double density = options.real("density", 0.01, 1e-7, 1);
@@ -110,6 +104,22 @@ std::unique_ptr<Codec> make_topk(OptionParser& options) {
   const std::uint64_t reuse = options.number("reuse", 0, 0, 1000000);
   return std::make_unique<TopK>(
       Selection{.density = density, .sends_bf16 = rounds, .threshold_reuses = reuse});
+}
+
+}  // namespace
+
+CodecDescriptor describe_topk() {
+  return {
+      .name = "topk",
+      .summary =
+          "The largest values. Stich et al., Sparsified SGD with memory, 2018; reuse: Ok-Topk, Li, Hoefler "
+          "2022",
+      .make = make_topk,
+      .advice = delayed_gradient_advice(),
+      .is_automatic = true,
+      .variants = {"density=0.05", "density=0.05:values=bf16", "density=0.05:reuse=2",
+                   "density=0.05:values=bf16:reuse=4"},
+      .max_error = 0.999};
 }
 
 }  // namespace tutti::codecs

@@ -3,27 +3,22 @@
 #include <vector>
 
 #include "base/error.hpp"
+#include "base/named_options.hpp"
 
 namespace tutti::compressed_allreduce {
-namespace {
-
-bool has_kernels(const codecs::Codec& codec) {
-  if (codec.selection() || codec.rank() > 0) return true;
-  return codec.aggregation() == codecs::Aggregation::by_owner &&
-         (codec.block_shape() != nullptr || codec.cast_type().has_value());
-}
-
-}  // namespace
 
 void require_kernels(std::string_view codec) {
-  const bool automatic = codec.substr(0, codec.find(':')) == "auto";
-  if (codec.empty() || (!automatic && has_kernels(*codecs::make_codec(codec)))) return;
+  if (codec.empty()) return;
+  if (base::split_spec(codec).first != "auto" && codecs::make_codec(codec)->device_format() != nullptr)
+    return;
   std::vector<std::string_view> names;
-  for (const codecs::CodecEntry& entry : codecs::codec_table()) {
-    if (has_kernels(*codecs::make_codec(entry.name))) names.push_back(entry.name);
+  for (const CodecDescriptor& descriptor : codecs::codec_table()) {
+    if (codecs::make_codec(descriptor.name)->device_format() != nullptr) names.push_back(descriptor.name);
   }
-  base::fail<InvalidArgument>("codec '{}' is not for gradients on devices; those that have kernels: {}",
-                              codec, fmt::join(names, ", "));
+  base::fail<InvalidArgument>(
+      "codec '{}' cannot run on a GPU; keep the gradients in host memory, or use one of those that have "
+      "kernels: {}",
+      codec, fmt::join(names, ", "));
 }
 
 std::shared_ptr<collectives::AsyncOperation> start_on_device(collectives::CommunicatorState& communicator,

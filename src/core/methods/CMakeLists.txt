@@ -1,2 +1,2 @@
-file(GLOB methods CONFIGURE_DEPENDS RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} *.cpp)
+tutti_descriptors(methods HEADER methods/policies/policy.hpp TYPE Method FUNCTION all_methods)
 tutti_layer(methods SOURCES ${methods} policies/graph.cpp policies/policy.cpp policies/predict.cpp)

@@ -1,6 +1,7 @@
 #include "methods/policies/policy.hpp"
 
 namespace tutti::methods {
+namespace {
 
 /// Asynchronous SGD without a parameter server. As soon as `quorum` ranks have a gradient, these gradients
 /// are added up. Every replica applies the sum when it is ready. This is K-async SGD with K = quorum. No rank
@@ -13,6 +14,17 @@ std::vector<Phase> make_async(Setup& setup) {
   const auto quorum = static_cast<Rank>(setup.options.number("quorum", 1, 1, all));
   return {{.policy = QuorumPolicy{
                .late = LatePolicy::stale, .sum = merges_by_sum(setup.options), .rule = always({quorum})}}};
+}
+
+}  // namespace
+
+Method describe_async() {
+  return {.name = "async",
+          .summary = "Apply each gradient as soon as it arrives",
+          .source = "Dutta et al., Slow and stale gradients can win the race, AISTATS 2018",
+          .make = make_async,
+          .neutral = "quorum=#",
+          .advice = stale_step_advice()};
 }
 
 }  // namespace tutti::methods

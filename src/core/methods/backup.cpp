@@ -3,6 +3,7 @@
 #include "methods/policies/policy.hpp"
 
 namespace tutti::methods {
+namespace {
 
 /// Backup workers: each step uses the mean of the first gradients and does not wait for the `backup` slowest
 /// ranks. With late=drop, their gradients are discarded. With late=carry, a late gradient is added to the
@@ -18,6 +19,17 @@ std::vector<Phase> make_backup(Setup& setup) {
   const Seconds deadline(setup.options.real("deadline", 0, 0, 1e6));
   return {{.policy = QuorumPolicy{.late = late,
                                   .rule = always({.quorum = setup.ranks - backup, .deadline = deadline})}}};
+}
+
+}  // namespace
+
+Method describe_backup() {
+  return {.name = "backup",
+          .summary = "Finish each step without the slowest ranks",
+          .source = "Chen et al., Revisiting distributed synchronous SGD, 2016",
+          .make = make_backup,
+          .neutral = "backup=0",
+          .variants = {"late=carry", "late=stale"}};
 }
 
 }  // namespace tutti::methods

@@ -3,6 +3,7 @@
 #include "methods/policies/policy.hpp"
 
 namespace tutti::methods {
+namespace {
 
 /// Bulk-synchronous SGD: all ranks combine their results in every step. With payload=gradient they average
 /// gradients and take the same step, like DistributedDataParallel in PyTorch. With payload=parameters each
@@ -15,6 +16,18 @@ std::vector<Phase> make_bsp(Setup& setup) {
     return {{.policy = LockstepPolicy{}}};
   return {
       {.policy = LockstepPolicy{.payload = Payload::parameters, .momentum = momentum_from(setup.options)}}};
+}
+
+}  // namespace
+
+Method describe_bsp() {
+  return {.name = "bsp",
+          .summary = "Average the gradients of all ranks in every step",
+          .source = "Valiant, Bulk-synchronous parallel, 1990",
+          .make = make_bsp,
+          .neutral = "payload=gradient",
+          .variants = {"payload=parameters"},
+          .supports_membership = true};
 }
 
 }  // namespace tutti::methods

@@ -4,6 +4,7 @@
 #include "methods/policies/policy.hpp"
 
 namespace tutti::methods {
+namespace {
 
 /// Codistillation: each group of ranks trains a model of its own, as bsp does, on its part of every batch.
 /// Groups also learn from each other's outputs. Every `period` steps they exchange their parameters.
@@ -31,6 +32,16 @@ std::vector<Phase> make_codistill(Setup& setup) {
   policy.decay_falls = setup.options.choice("decay", {"keep", "falls"}) == "falls";
   if (policy.groups == 1) return {{.policy = LockstepPolicy{}}};
   return {{.policy = policy}};
+}
+
+}  // namespace
+
+Method describe_codistill() {
+  return {.name = "codistill",
+          .summary = "Train one model in each group of ranks, and learn from the outputs of the others",
+          .source = "Sodhani et al., A closer look at codistillation for distributed training, 2020",
+          .make = make_codistill,
+          .neutral = "groups=1"};
 }
 
 }  // namespace tutti::methods

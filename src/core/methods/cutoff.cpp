@@ -89,8 +89,6 @@ class CutoffRule {
   std::deque<double> latencies_;          ///< max latency to rank 0 in each recent round, in seconds
 };
 
-}  // namespace
-
 /// Finishes each step with the number of gradients c that is predicted to give the highest throughput, c /
 /// E[time until c gradients are ready]. It is at least the fraction `min-fraction` of all ranks.
 ///
@@ -112,6 +110,16 @@ std::vector<Phase> make_cutoff(Setup& setup) {
   const LatePolicy late = late_policy_from(setup.options);
   const auto ranks = static_cast<std::size_t>(setup.ranks);
   return {{.policy = QuorumPolicy{.late = late, .rule = CutoffRule(options, ranks)}}};
+}
+
+}  // namespace
+
+Method describe_cutoff() {
+  return {.name = "cutoff",
+          .summary = "Finish each step with as many ranks as are predicted to give the highest throughput",
+          .source = "our reconstruction of Teng, Wood, High throughput synchronous distributed SGD, 2018",
+          .make = make_cutoff,
+          .neutral = "predictor=elfving:min-fraction=1"};
 }
 
 }  // namespace tutti::methods

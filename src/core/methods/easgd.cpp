@@ -1,6 +1,7 @@
 #include "methods/policies/policy.hpp"
 
 namespace tutti::methods {
+namespace {
 
 /// Elastic averaging: replicas and a common center move towards each other. Every `period` steps, the center
 /// moves to the mean of the replicas by the fraction `beta`, and then each replica to the center by `alpha`.
@@ -16,6 +17,16 @@ std::vector<Phase> make_easgd(Setup& setup) {
                                     .exchanges = every(period),
                                     .momentum = momentum_from(setup.options),
                                     .center = Center({.rate = beta, .pull = alpha})}}};
+}
+
+}  // namespace
+
+Method describe_easgd() {
+  return {.name = "easgd",
+          .summary = "Move the replicas and a common center towards each other",
+          .source = "Zhang, Choromanska, LeCun, Elastic averaging SGD, NeurIPS 2015",
+          .make = make_easgd,
+          .neutral = "alpha=1:beta=1:period=1"};
 }
 
 }  // namespace tutti::methods

@@ -19,8 +19,6 @@ std::string note_on(const std::string& graph, std::uint64_t seed, Rank ranks) {
                      contraction_factor(graph, seed, ranks));
 }
 
-}  // namespace
-
 /// Gossip: each replica becomes the mean of itself and the replicas of a few peers, x = (x + x') / 2 with one
 /// peer. There is no center and no allreduce. The result of training is the mean of all replicas.
 ///
@@ -64,6 +62,17 @@ std::vector<Phase> make_gossip(Setup& setup) {
                          .max_staleness = setup.options.number("max-staleness", 4, 0, 1'000'000'000)};
   }
   return {std::move(phase)};
+}
+
+}  // namespace
+
+Method describe_gossip() {
+  return {.name = "gossip",
+          .summary = "Average each replica with those of a few other ranks",
+          .source = "our reconstruction of Jin et al., How to scale distributed deep learning?, 2016",
+          .make = make_gossip,
+          .neutral = "graph=all:wait=on",
+          .variants = {"wait=on:graph=ring", "graph=push"}};
 }
 
 }  // namespace tutti::methods

@@ -5,6 +5,7 @@
 #include "methods/policies/policy.hpp"
 
 namespace tutti::methods {
+namespace {
 
 /// Local SGD: each rank takes `period` local steps, and then the replicas are averaged. The first
 /// `warmup` steps are those of bsp (post-local SGD).
@@ -46,6 +47,20 @@ std::vector<Phase> make_local(Setup& setup) {
   const Phase averaging{.first_step = warmup, .policy = std::move(policy)};
   if (warmup == 0) return {averaging};
   return {Phase{.policy = LockstepPolicy{}}, averaging};
+}
+
+}  // namespace
+
+Method describe_local() {
+  return {.name = "local",
+          .summary = "Average the replicas after several steps (local SGD, SlowMo, DiLoCo)",
+          .source =
+              "Stich, Local SGD, ICLR 2019; Lin et al., post-local SGD, ICLR 2020; Wang et al., SlowMo, ICLR "
+              "2020; Douillard et al., Streaming DiLoCo, 2025",
+          .make = make_local,
+          .neutral = "period=1",
+          .variants = {"warmup=5", "period=6:fragments=3:delay=2"},
+          .supports_membership = true};
 }
 
 }  // namespace tutti::methods

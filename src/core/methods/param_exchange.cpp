@@ -3,6 +3,7 @@
 #include "methods/policies/policy.hpp"
 
 namespace tutti::methods {
+namespace {
 
 /// The common model is the mean of the latest parameters of every rank. A rank takes a step from there on its
 /// own data, and the result replaces its previous parameters in the mean. So slow ranks have the same weight
@@ -23,6 +24,20 @@ std::vector<Phase> make_param_exchange(Setup& setup) {
       static_cast<Rank>(setup.options.number("quorum", std::max<std::uint64_t>(1, 3 * all / 4), 1, all));
   return {{.policy = QuorumPolicy{
                .payload = Payload::parameters, .late = LatePolicy::stale, .rule = always({quorum})}}};
+}
+
+}  // namespace
+
+Method describe_param_exchange() {
+  return {
+      .name = "param-exchange",
+      .summary =
+          "Average the latest parameters of all ranks whenever a quorum, by default three quarters, has new "
+          "ones",
+      .source = "our reconstruction of Joshi, Iutzeler, Amini, An asynchronous distributed framework, 2017",
+      .make = make_param_exchange,
+      .neutral = "quorum=#",
+      .advice = stale_step_advice()};
 }
 
 }  // namespace tutti::methods

@@ -3,6 +3,7 @@
 #include "methods/policies/policy.hpp"
 
 namespace tutti::methods {
+namespace {
 
 /// Asynchronous training with a registry that stores a shared model x. Each client trains on its own. Every
 /// `period` steps it sends its model x' to the registry, which merges it and returns the result. The merge is
@@ -30,6 +31,17 @@ std::vector<Phase> make_registry(Setup& setup) {
   }
   policy.proximal = setup.options.real("proximal", 0, 0, 1e6);
   return {{.policy = std::move(policy)}};
+}
+
+}  // namespace
+
+Method describe_registry() {
+  return {.name = "registry",
+          .summary = "Train independently, and exchange models with a registry (see tutti registry)",
+          .source = "our reconstruction of Tuor et al., 2022, based on Xie et al., FedAsync, 2019",
+          .make = make_registry,
+          .neutral = "client=job:alpha=1:staleness=none:period=1",
+          .variants = {"client=job:period=4", "period=3:proximal=0.5"}};
 }
 
 }  // namespace tutti::methods

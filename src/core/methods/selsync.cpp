@@ -41,8 +41,6 @@ struct GradientChange {
   }
 };
 
-}  // namespace
-
 /// Selective synchronization: ranks combine their results only in steps in which the gradient of any rank
 /// changes much. With n = smoothed norm of the gradient, the condition is that the smoothed value of |n - n'|
 /// / n' is at least `delta`.
@@ -68,6 +66,17 @@ std::vector<Phase> make_selsync(Setup& setup) {
   change->max_interval = setup.options.number("max-interval", 16, 0, max_steps);
   if (policy.payload == Payload::parameters) policy.momentum = momentum_from(setup.options);
   return {{.policy = std::move(policy)}};
+}
+
+}  // namespace
+
+Method describe_selsync() {
+  return {.name = "selsync",
+          .summary = "Average the replicas when gradients change",
+          .source = "Tyagi, Swany, SelSync, CLUSTER 2023",
+          .make = make_selsync,
+          .neutral = "delta=0",
+          .variants = {"payload=gradient:window=3"}};
 }
 
 }  // namespace tutti::methods

@@ -3,6 +3,7 @@
 #include "methods/policies/policy.hpp"
 
 namespace tutti::methods {
+namespace {
 
 /// Our reconstruction of ShadowSync (Zheng et al., 2020): ranks keep training while their parameters are
 /// averaged in the background, as often as the network allows. After each average, a replica moves towards a
@@ -36,6 +37,18 @@ std::vector<Phase> make_shadow(Setup& setup) {
   // A round for each single step would keep the processor busy, and replicas would follow one rank.
   policy.quorum = policy.max_staleness == 0 ? setup.ranks : (setup.ranks + 1) / 2;
   return {{.policy = std::move(policy)}};
+}
+
+}  // namespace
+
+Method describe_shadow() {
+  return {
+      .name = "shadow",
+      .summary = "Average the replicas in the background, without waiting",
+      .source = "our reconstruction of ShadowSync (Zheng et al., 2020), without Hogwild or parameter servers",
+      .make = make_shadow,
+      .neutral = "max-staleness=0:alpha=1",
+      .variants = {"merge=bmuf"}};
 }
 
 }  // namespace tutti::methods

@@ -3,6 +3,7 @@
 #include "methods/policies/policy.hpp"
 
 namespace tutti::methods {
+namespace {
 
 /// Changes gradually from asynchronous to synchronous SGD. Each step uses the first K gradients, including
 /// late ones of older parameters. K rises from `initial-quorum` to the number of ranks, by 1 every `every`
@@ -25,6 +26,17 @@ std::vector<Phase> make_smooth_switch(Setup& setup) {
     return RoundLimit{static_cast<Rank>(reverse ? all - risen : from + risen)};
   };
   return {{.policy = QuorumPolicy{.late = LatePolicy::stale, .sum = sum, .rule = rule}}};
+}
+
+}  // namespace
+
+Method describe_smooth_switch() {
+  return {.name = "smooth-switch",
+          .summary = "Begin as async, and wait for more and more ranks",
+          .source = "our reconstruction of Vora et al., A hybrid approach to parallel SGD, 2024",
+          .make = make_smooth_switch,
+          .neutral = "initial-quorum=#",
+          .advice = stale_step_advice()};
 }
 
 }  // namespace tutti::methods

@@ -5,6 +5,7 @@
 #include "methods/policies/policy.hpp"
 
 namespace tutti::methods {
+namespace {
 
 /// Subnetwork data parallelism: each rank trains a part of the model that connects inputs and loss, so no
 /// activations are sent. Each parameter is on r = coverage · ranks ranks (rounded, at least 1), which are
@@ -35,6 +36,18 @@ std::vector<Phase> make_subnet(Setup& setup) {
   policy.blocks = setup.options.choice("by", {"neuron", "block"}) == "block";
   policy.forward = setup.options.choice("masking", {"forward", "backward"}) == "forward";
   return {{.policy = policy}};
+}
+
+}  // namespace
+
+Method describe_subnet() {
+  return {.name = "subnet",
+          .summary = "Train a part of the model on each rank",
+          .source =
+              "our reconstruction of Singh et al., Model parallelism with subnetwork data parallelism, 2025",
+          .make = make_subnet,
+          .neutral = "coverage=1",
+          .variants = {"masking=backward"}};
 }
 
 }  // namespace tutti::methods

@@ -55,8 +55,6 @@ class StragglerPolicyRule {
   std::uint64_t synchronous_done_ = 0;  ///< number of them that are done
 };
 
-}  // namespace
-
 /// Sync-Switch: the first part of the run, of length `switch-at`, is bsp, and the rest is asynchronous (see
 /// async.cpp). After the switch, each gradient counts as that of a single worker, which corresponds to the
 /// paper's learning rate. With reverse=on, the asynchronous part is first.
@@ -87,6 +85,16 @@ std::vector<Phase> make_sync_switch(Setup& setup) {
   if (reverse && step == 0) return phases;
   (reverse ? phases.front() : phases.back()).policy = std::move(async);
   return phases;
+}
+
+}  // namespace
+
+Method describe_sync_switch() {
+  return {.name = "sync-switch",
+          .summary = "Begin as bsp, and continue as async",
+          .source = "Li et al., Sync-Switch, ICDCS 2021; policy=elastic|greedy is our reconstruction",
+          .make = make_sync_switch,
+          .neutral = "switch-at=1"};
 }
 
 }  // namespace tutti::methods

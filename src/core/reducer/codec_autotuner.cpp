@@ -6,6 +6,7 @@
 
 #include "base/error.hpp"
 #include "base/json.hpp"
+#include "base/named_options.hpp"
 
 namespace tutti::reducer {
 namespace {
@@ -23,19 +24,23 @@ double rounded(double value) {
 
 }  // namespace
 
-std::optional<codecs::ErrorClass> autotuning_error_class(std::string_view codec) {
+ErrorClass read_error_class(OptionParser& options) {
+  constexpr std::array classes{ErrorClass::cast, ErrorClass::exact, ErrorClass::bounded,
+                               ErrorClass::feedback};
+  return classes[options.index("error", {"cast", "exact", "bounded", "feedback"})];
+}
+
+std::optional<ErrorClass> autotuning_error_class(std::string_view codec) {
   if (codec.empty()) return {};
-  const std::size_t colon = std::min(codec.find(':'), codec.size());
-  if (codec.substr(0, colon) != "auto") {
+  const auto [name, given] = base::split_spec(codec);
+  if (name != "auto") {
     codecs::make_codec(codec);
     return {};
   }
-  codecs::OptionParser options("auto", codec.substr(std::min(colon + 1, codec.size())));
-  const std::string error = options.choice("error", {"cast", "exact", "bounded", "feedback"});
+  OptionParser options("auto", given);
+  const ErrorClass error = read_error_class(options);
   options.finish();
-  if (error == "exact") return codecs::ErrorClass::exact;
-  if (error == "bounded") return codecs::ErrorClass::bounded;
-  return error == "feedback" ? codecs::ErrorClass::feedback : codecs::ErrorClass::cast;
+  return error;
 }
 
 CodecAutotuner::CodecAutotuner(Communicator& communicator, codecs::ErrorClass error, Journal journal)

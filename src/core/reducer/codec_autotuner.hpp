@@ -19,6 +19,8 @@ namespace tutti::reducer {
 /// Parses the codec option of a Reducer. For "auto" and "auto:error=CLASS" it returns the error class up
 /// to which codecs may be chosen; otherwise nothing. Throws InvalidArgument if `codec` is invalid.
 std::optional<codecs::ErrorClass> autotuning_error_class(std::string_view codec);
+/// Reads the options of the codec "auto".
+ErrorClass read_error_class(OptionParser& options);
 
 /// Chooses a codec for each bucket by measured speed, for codec=auto.
 ///

@@ -11,10 +11,6 @@
 namespace tutti::reducer {
 namespace {
 
-/// Codecs that auto may choose. Each is known to need as many steps as uncompressed gradients. Of codecs with
-/// similar cost there is only one.
-constexpr std::array<std::string_view, 5> automatic_codecs{"bf16", "int8", "int4", "topk", "powersgd"};
-
 /// The sample for measurements has 1 MiB, as a chunk of a bucket. It is square, for codecs that need a
 /// matrix.
 constexpr std::size_t sample_side = 512;
@@ -134,10 +130,11 @@ double predict(const CollectiveCost& network, const CodecCandidate& candidate, R
 std::vector<CodecCandidate> candidates_of(codecs::ErrorClass max_error) {
   std::vector<CodecCandidate> candidates;
   candidates.push_back({.spec = "dense"});
-  for (const std::string_view name : automatic_codecs) {
-    auto codec = codecs::make_codec(name);
+  for (const CodecDescriptor& descriptor : codecs::codec_table()) {
+    if (!descriptor.is_automatic) continue;
+    auto codec = codecs::make_codec(descriptor.name);
     if (codec->error_class() <= max_error)
-      candidates.push_back({.spec = std::string(name), .codec = std::move(codec)});
+      candidates.push_back({.spec = descriptor.name, .codec = std::move(codec)});
   }
   return candidates;
 }

@@ -7,6 +7,7 @@
 #include <string>
 #include <vector>
 
+#include "codecs/device_format.hpp"
 #include "collectives/devices.hpp"
 #include "compressed_allreduce/compressed_allreduce.hpp"
 

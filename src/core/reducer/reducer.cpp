@@ -8,8 +8,10 @@
 
 #include "base/error.hpp"
 #include "base/fork.hpp"
+#include "base/named_options.hpp"
 #include "base/random.hpp"
 #include "codecs/codec.hpp"
+#include "collectives/communicator/common_errors.hpp"
 #include "compressed_allreduce/device.hpp"
 #include "reducer/buckets.hpp"
 #include "reducer/codec_autotuner.hpp"
@@ -70,6 +72,13 @@ void require_valid(std::span<const Reducer::Parameter> parameters, const Reducer
   compressed_allreduce::require_kernels(options.codec);
 }
 
+/// Returns `codec`. If it is not one that every process has, ranks first make sure that they all know it.
+const std::string& known_everywhere(Communicator& communicator, const std::string& codec) {
+  if (codec.empty() || base::split_spec(codec).first == "auto" || codecs::is_built_in(codec)) return codec;
+  collectives::agreed(communicator, [&] { codecs::make_codec(codec); });
+  return codec;
+}
+
 /// Collective. Throws MismatchError on every rank if ranks have different parameters or options.
 /// `uncompressed` says for each parameter whether it is never compressed.
 void require_same_everywhere(Communicator& communicator, std::span<const Reducer::Parameter> parameters,
@@ -116,7 +125,7 @@ class Reducer::Impl {
         gradients_(parameters_.size()),
         participation_(communicator, names_of(parameters_), options.missing_gradients, options.uneven_inputs),
         order_(parameters_.size()),
-        codecs_(communicator, options.codec, options.on_codec_decision),
+        codecs_(communicator, known_everywhere(communicator, options.codec), options.on_codec_decision),
         states_(communicator, parameters_, options.op),
         buckets_(collectives::state_of(communicator).trace()) {
     require_valid(parameters_, options);

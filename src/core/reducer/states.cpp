@@ -158,7 +158,7 @@ std::string CodecStates::find_overflow(std::uint64_t step) {
       "step {}: the gradient of '{}' is too large for codec '{}': its largest finite value is {:g}, the "
       "limit is {:g}; use {}, or a smaller learning rate if gradients keep growing",
       step, slot.name, slot.spec, *worst, slot.codec->max_value(),
-      slot.codec->cast_type() == DType::f16 ? "codec 'bf16', which has the range of fp32" : "no codec");
+      codecs::has_small_range(*slot.codec) ? "codec 'bf16', which has the range of fp32" : "no codec");
 }
 
 void CodecStates::use_device(collectives::DeviceBackend& device, void* stream) {
@@ -178,7 +178,7 @@ void CodecStates::copy_to_device() {
   for (std::size_t i = 0; i < slots_.size(); ++i) {
     const codecs::Codec* const codec = slots_[i].codec;
     if (codec == nullptr) continue;
-    contents[i] = {.kept = codec->device_arrays(slots_[i].count, slots_[i].rows),
+    contents[i] = {.kept = codecs::device_arrays(*codec, slots_[i].count, slots_[i].rows),
                    .has_owner_residual = has_owner_residual(slots_[i])};
   }
   on_device_->copy_to_device(pointers_, contents);

@@ -88,9 +88,13 @@ void require_valid_options(const SyncOptions& options, std::span<const methods::
 }
 
 void require_valid_for_membership(const SyncOptions& options) {
-  const std::string_view name = std::string_view(options.method).substr(0, options.method.find(':'));
-  base::require(name == "bsp" || name == "local",
-                "the method '{}' cannot be used with a membership; use bsp or local", options.method);
+  std::vector<std::string_view> supported;
+  for (const methods::Method& method : methods::all_methods()) {
+    if (method.supports_membership) supported.push_back(method.name);
+  }
+  base::require(methods::find_method(options.method).supports_membership,
+                "the method '{}' cannot be used with a membership; use {}", options.method,
+                fmt::join(supported, " or "));
   base::require(!options.reducer.stream,
                 "ReducerOptions::stream cannot be used with a membership; keep the gradients in host memory, "
                 "and access tensors on a GPU through SyncOptions::read and write");

@@ -60,6 +60,8 @@ class Driver {
 
   bool depends_on_time() const { return std::ranges::any_of(phases_, &methods::Phase::depends_on_time); }
 
+  std::span<const methods::Phase> phases() const { return phases_; }
+
   SyncStatistics statistics() const;
   void use_common_model();
   void use_own_model();

@@ -111,6 +111,21 @@ bool Synchronizer::depends_on_time() const {
   return impl_->driver().depends_on_time();
 }
 
+SyncTraits Synchronizer::traits() const {
+  const Driver& driver = impl_->driver();
+  SyncTraits traits{.is_bulk_synchronous = methods::is_bsp(driver.phases())};
+  const bool has_codec = !driver.run().options.reducer.codec.empty();
+  for (const methods::Phase& phase : driver.phases()) {
+    const auto* const lockstep = std::get_if<methods::LockstepPolicy>(&phase.policy);
+    traits.remembers_model |= lockstep == nullptr || lockstep->exchanges || lockstep->center.arrays() > 0 ||
+                              lockstep->sends_changes(has_codec);
+    traits.depends_on_gradients |= lockstep != nullptr && lockstep->vote;
+    traits.changes_momentum |= phase.momentum != methods::MomentumPolicy::keep ||
+                               (lockstep != nullptr && lockstep->momentum != methods::MomentumPolicy::keep);
+  }
+  return traits;
+}
+
 Synchronizer::Replicas Synchronizer::replicas() const {
   return impl_->driver().run().replicas;
 }

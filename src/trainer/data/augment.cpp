@@ -85,7 +85,7 @@ Augmentation::Augmentation(std::string_view text, std::uint64_t seed)
   constexpr std::string_view example = "affine:shift=2:rotate=10:elastic=1";
   base::require(parts.name == "affine" && parts.value.empty(),
                 "{}: expected affine with its options, such as {}", what, example);
-  base::OptionParser options(what, parts.options);
+  OptionParser options(what, parts.options);
   shift_ = options.real("shift", 0, 0, max_shift_pixels);
   rotate_ = options.real("rotate", 0, 0, 180);
   elastic_ = options.real("elastic", 0, 0, max_shift_pixels);

@@ -98,7 +98,7 @@ std::optional<TextSource> text_source(std::string_view source) {
     options = file.substr(colon + 1);
     file = file.substr(0, colon);
   }
-  base::OptionParser given(fmt::format("--data {}", source), options);
+  OptionParser given(fmt::format("--data {}", source), options);
   const std::size_t length = words ? given.number("length", 4, 1, 64) : given.number("length", 64, 2, 4096);
   given.finish();
   base::require(!file.empty(), "--data {}: expected a file, such as {}book.txt", source,

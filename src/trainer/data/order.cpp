@@ -27,7 +27,7 @@ std::vector<std::uint32_t> permutation(std::size_t count, std::uint64_t seed, st
 DataPartitionOptions parse_data_partition(std::string_view text) {
   const base::NamedText parts = base::split(text);
   const std::string what = fmt::format("--data-partition '{}'", text);
-  base::OptionParser given(what, parts.options);
+  OptionParser given(what, parts.options);
   DataPartitionOptions options;
   constexpr std::array<std::string_view, 4> names{"global", "shuffled", "fixed", "by-label"};
   const auto* const name = std::ranges::find(names, parts.name);

@@ -256,7 +256,7 @@ ModelShape wide(std::string_view options, const SampleSizes& samples, Activation
   const std::string_view width_text = options.substr(0, options.find(':'));
   const std::vector<std::size_t> width = numbers_in(width_text, ',');
   if (width.size() != 1) return {};
-  base::OptionParser given("--model wide", options.substr(std::min(width_text.size() + 1, options.size())));
+  OptionParser given("--model wide", options.substr(std::min(width_text.size() + 1, options.size())));
   const double active = given.real("active", 0.05, 1e-6, 1);
   const auto selection = static_cast<OutputSelection>(given.index("select", {"hashing", "random"}));
   given.finish();

@@ -149,7 +149,7 @@ std::optional<Layout> parse_layout(std::string_view text, Rank ranks) {
   if (text == "data") return std::nullopt;
   base::require(name == "tensor",
                 "--layout '{}': expected auto, data, tensor or pipeline, for example tensor:grid=2x1", text);
-  base::OptionParser options("--layout tensor", text.substr(std::min(name.size() + 1, text.size())));
+  OptionParser options("--layout tensor", text.substr(std::min(name.size() + 1, text.size())));
   const std::string grid = options.text("grid", "");
   Layout layout{.plan = options.text("plan", "")};
   options.finish();

@@ -73,7 +73,7 @@ std::optional<Stages> parse_stages(std::string_view text, Rank ranks, const mode
   const std::size_t mark = std::min(text.find(":code="), text.size());
   Stages result{.codec = std::string(text.substr(std::min(mark + 6, text.size())))};
   const std::string_view others = text.substr(0, mark);
-  base::OptionParser options("--layout pipeline", others.substr(std::min(name.size() + 1, others.size())));
+  OptionParser options("--layout pipeline", others.substr(std::min(name.size() + 1, others.size())));
   result.subspace = options.number("subspace", 0, 0, 1 << 20);
   if (result.subspace > 0) model::Subspace(whole, result.subspace, 0);  // throws if it does not fit the model
   base::require(!result.codec.starts_with("auto"),

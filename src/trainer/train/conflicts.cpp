@@ -119,6 +119,32 @@ std::string name_of(const Setting& setting) {
                                 : fmt::format("`{} {}`", setting.flag, setting.values);
 }
 
+/// Returns all methods, and each choice of an option that changes what its method conflicts with.
+std::vector<std::string> listed_methods() {
+  const auto reasons_of = [](const std::string& spec) {
+    const auto phases = methods::make_phases(spec, 0, methods::listed_ranks, nominal_steps, 0);
+    std::vector<std::string_view> reasons;
+    for (const auto& [setting, reason_for] : method_conflicts) reasons.push_back(reason_for(phases));
+    return reasons;
+  };
+  std::vector<std::string> specs;
+  for (const methods::Method& method : methods::all_methods()) {
+    const auto by_default = reasons_of(specs.emplace_back(method.name));
+    for (const OptionParser::Option& option : base::default_options(methods::options_reader(method))) {
+      for (const std::string& value : option.alternatives) {
+        const std::string spec = fmt::format("{}:{}={}", method.name, option.name, value);
+        try {
+          if (reasons_of(spec) != by_default) specs.push_back(spec);
+        } catch (const InvalidArgument&) {
+          continue;  // this value cannot be used with the other defaults
+        }
+      }
+    }
+  }
+  std::ranges::sort(specs);
+  return specs;
+}
+
 }  // namespace
 
 void require_combinable(const TrainOptions& options, Rank ranks) {
@@ -147,17 +173,14 @@ void require_combinable(const TrainOptions& options, Rank ranks) {
 }
 
 std::string describe_conflicts() {
-  // These settings conflict with other options than their method's defaults do, so they are listed too.
-  std::vector<std::string_view> methods{"bsp:payload=parameters", "gossip:wait=on", "registry:client=job",
-                                        "selsync:payload=gradient"};
-  for (const methods::Method& method : methods::all_methods()) methods.push_back(method.name);
-  std::ranges::sort(methods);
+  const std::vector<std::string> methods = listed_methods();
 
   std::string text = "| option | cannot be used with | reason |\n|---|---|---|\n";
   for (const auto& [setting, reason_for] : method_conflicts) {
     std::vector<std::pair<std::string_view, std::vector<std::string_view>>> by_reason;
     for (const std::string_view method : methods) {
-      const std::string_view reason = reason_for(methods::make_phases(method, 0, 4, nominal_steps, 0));
+      const std::string_view reason =
+          reason_for(methods::make_phases(method, 0, methods::listed_ranks, nominal_steps, 0));
       if (reason.empty()) continue;
       const auto known =
           std::ranges::find_if(by_reason, [&](const auto& row) { return row.first == reason; });

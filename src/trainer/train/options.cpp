@@ -24,15 +24,13 @@ constexpr float default_momentum = 0.9F;
 /// How an option value changes the default learning rate and momentum.
 struct Adjustment {
   std::string_view flag;
-  std::string_view value;  ///< without the options that may follow it, such as "dgc" for "dgc:clip=1"
+  std::string_view value;  ///< without the options that may follow it, such as "rnn" for "rnn:64"
   double rate = 1;         ///< factor of the learning rate
   /// Momentum of sgd. A row that sets it has no effect if the user has set --momentum, or an --lr that it
   /// would change.
   std::optional<float> momentum = {};
   std::string_view reason = "";
 };
-
-constexpr std::string_view accumulates = "error feedback accumulates gradients as momentum does";
 
 constexpr std::array adjustments{
     Adjustment{"--optimizer", "sgd", 0.2},
@@ -42,27 +40,30 @@ constexpr std::array adjustments{
     Adjustment{"--model", "rnn", 0.2, {}, "its gradient can grow with each time step"},
     Adjustment{"--model", "wide", 2.5, {}, "most words are changed in few steps"},
     Adjustment{"--model", "wide", 1, 0.0F, "a step changes only weights with a gradient"},
-    Adjustment{"--sync", "async", 0.5, {}, "steps start from older parameters"},
-    Adjustment{"--sync", "smooth-switch", 0.5, {}, "steps start from older parameters"},
-    Adjustment{"--sync", "param-exchange", 0.5, {}, "steps start from older parameters"},
-    Adjustment{"--codec", "dgc", 1, 0.0F, "the codec applies the momentum"},
-    Adjustment{"--codec", "topk", 4, 0.0F, accumulates},
-    Adjustment{"--codec", "blocktopk", 4, 0.0F, accumulates},
-    Adjustment{"--codec", "randomk", 4, 0.0F, accumulates},
-    Adjustment{"--codec", "onebit", 4, 0.0F, accumulates},
 };
 
 bool is_text(const data::Dataset& set) {
   return set.labels_per_sample != 1 || set.words;
 }
 
+/// Returns the rows of the table that the options select, and the advice of their method and codec.
+std::vector<Adjustment> adjustments_of(const TrainOptions& options) {
+  std::vector<Adjustment> rows;
+  for (const Adjustment& row : adjustments) {
+    const std::string_view value = row.flag == "--optimizer" ? options.optimizer
+                                   : row.flag == "--loss"    ? options.loss
+                                                             : options.model;
+    if (base::split_spec(value).first == row.value) rows.push_back(row);
+  }
+  for (const Advice& advice : {method_advice(options.sync), codec_advice(options.codec)}) {
+    Adjustment& row = rows.emplace_back();
+    row.rate = advice.rate_factor;
+    if (advice.without_momentum) row.momentum = 0.0F;
+  }
+  return rows;
+}
+
 bool applies(const Adjustment& row, const TrainOptions& options) {
-  const std::string_view value = row.flag == "--optimizer" ? options.optimizer
-                                 : row.flag == "--loss"    ? options.loss
-                                 : row.flag == "--model"   ? options.model
-                                 : row.flag == "--sync"    ? options.sync
-                                                           : options.codec;
-  if (value.substr(0, value.find(':')) != row.value) return false;
   if (!row.momentum) return true;
   const bool overrides_user = options.momentum || (row.rate != 1 && options.lr);
   return options.optimizer == "sgd" && !overrides_user;
@@ -95,6 +96,7 @@ std::vector<TrainOption> describe(TrainOptions& options) {
 #define TUTTI_OPTION(type, field, default_value, form, group, agreement, help) \
   {flag_of(#field), &options.field, form, group, Agreement::agreement, help},
 #include "train/options.inl"
+#include "tutti/advice.hpp"
   };
 }
 
@@ -114,7 +116,7 @@ TrainOptions with_defaults(TrainOptions options, const data::Dataset& train) {
     rate *= std::sqrt(reference_norm / std::max(reference_norm, mean_squared_norm(train))) /
             (train.classes == 0 ? real_target_divisor : 1);
   float momentum = default_momentum;
-  for (const Adjustment& row : adjustments) {
+  for (const Adjustment& row : adjustments_of(options)) {
     if (!applies(row, options)) continue;
     rate *= row.rate;
     momentum = row.momentum.value_or(momentum);
@@ -148,7 +150,7 @@ std::string describe_defaults() {
     text.erase(text.find_last_not_of(' ') + 1);
     text += '\n';
   }
-  return text;
+  return text + "  Some methods and codecs change both further; see --list-sync and --list-codecs.\n";
 }
 
 double baseline_loss(const data::Dataset& train, bool squared) {

@@ -36,7 +36,7 @@ Setup::Setup(Communicator& world, TrainOptions options, const TrainerEnvironment
   require_same_data(world_, options_.data, replica_->data());
   place_model(memory, first_step);
   agreed(world_, [&] { create_model(memory); });
-  agreed(world_, [&] { replica_->select_device(environment_.device, options_.sync != "bsp"); });
+  agreed(world_, [&] { replica_->select_device(environment_.device, !methods::is_bsp(phases_)); });
   context_.emplace(StepContext{
       world_, options_, environment_.clock, *replica_, output_.logs(), &environment_.reporter,
       placement_.get(), std::make_shared<ComputeLock>(world_, options_.interleave, environment_.clock)});
@@ -44,9 +44,6 @@ Setup::Setup(Communicator& world, TrainOptions options, const TrainerEnvironment
 
 void Setup::load_data(const MemoryCheck& memory) {
   order_of(options_);  // checks it
-  if (!options_.algorithm.empty())
-    collectives::parse_choice(schedule::Collective::allreduce, options_.algorithm,
-                              options_.device != "cpu" && options_.sync == "bsp");
   require_combinable(options_, world_.size());
   if (replica_)
     replica_->set_rank(world_.rank(), world_.size());
@@ -54,6 +51,9 @@ void Setup::load_data(const MemoryCheck& memory) {
     replica_ = std::make_shared<Replica>(world_.rank(), world_.size(), options_, memory);
   phases_ = methods::make_phases(options_.sync, world_.rank(), world_.size(), replica_->total_steps(),
                                  options_.seed);
+  if (!options_.algorithm.empty())
+    collectives::parse_choice(schedule::Collective::allreduce, options_.algorithm,
+                              options_.device != "cpu" && methods::is_bsp(phases_));
 }
 
 /// Selects the part of the model that this rank has. Collective.
@@ -139,7 +139,8 @@ std::string Setup::description(const std::string& continuing) {
       world_.size() == 1 ? "" : "s", replica_->parameter_count(),
       batch > samples ? fmt::format("{} (all samples, fewer than --global-batch-size {})", samples, batch)
                       : std::to_string(batch),
-      replica_->total_steps(), options_.sync == "bsp" ? "" : fmt::format(", --sync {}", options_.sync),
+      replica_->total_steps(),
+      options_.sync == TrainOptions().sync ? "" : fmt::format(", --sync {}", options_.sync),
       chosen.empty() ? "" : ", " + chosen, continuing, replica_->data().summary,
       model::note_on_outputs(replica_->model_shape()), note.empty() ? "" : "\n" + note,
       placement_ ? placement_->description(replica_->samples_in_batch(0)) + note_on_failures : "");

@@ -13,6 +13,7 @@
 
 #include "base/random.hpp"
 #include "codecs/codec.hpp"
+#include "codecs/device_format.hpp"
 #include "gpu/simt/simt.hpp"
 #include "support/catch.hpp"
 

@@ -12,6 +12,7 @@
 
 #include "base/random.hpp"
 #include "codecs/codec.hpp"
+#include "codecs/device_format.hpp"
 #include "codecs/sparse/wire.hpp"
 #include "gpu/simt/simt.hpp"
 #include "support/amount.hpp"
@@ -116,7 +117,7 @@ void check(const std::string& kind, std::size_t count, const std::string& text, 
   INFO(kind << ", " << count << " values, " << text);
   const auto codec = make_codec(text);
   CodecState state(count);
-  DeviceTopK device(count, *codec->selection());
+  DeviceTopK device(count, *device_settings<Selection>(*codec));
   for (std::uint64_t step = 0; step < steps; ++step) {
     INFO("step " << step);
     const std::vector<float> in = gradient(kind, count, step);

@@ -4,7 +4,7 @@
 #include "tutti/error.hpp"
 
 using tutti::InvalidArgument;
-using tutti::base::OptionParser;
+using tutti::OptionParser;
 
 TEST_CASE("named options are parsed by type and range, and unknown ones are refused") {
   OptionParser options("thing 'x'", "count=3:part=0.5:kind=b:on=off");
@@ -28,4 +28,19 @@ TEST_CASE("named options are parsed by type and range, and unknown ones are refu
                     ContainsSubstring("no option 'cuont'; it has count; did you mean 'count'?"));
   for (const char* text : {"count", "=3", "count=", "count=1:count=2"})
     CHECK_THROWS_AS(OptionParser("thing", text), InvalidArgument);
+}
+
+TEST_CASE("the help of options follows from the calls that read them, also if they depend on each other") {
+  const auto read = [](OptionParser& options) {
+    options.number("count", 3, 0, 10);
+    const std::string kind = options.choice("kind", {"a", "b", "c", "bad"});
+    if (kind == "bad") throw InvalidArgument("not with these defaults");
+    if (kind != "a") options.real("part", 0.25, 0, 1);
+    if (options.flag("wait", false)) options.number("period", 1, 1, 9);
+    if (!options.text("address", "").empty()) options.text("secret", "none");
+  };
+  CHECK(tutti::base::describe_options(read) ==
+        "count=3, kind=a|b|c|bad, wait=off, address=, part=0.25 (with kind=b|c), period=1 (with wait=on), "
+        "secret=none (with address=...)");
+  CHECK(tutti::base::describe_options([](OptionParser&) {}).empty());
 }

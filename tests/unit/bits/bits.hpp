@@ -4,11 +4,14 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <fstream>
+#include <functional>
 #include <span>
 #include <string>
 #include <string_view>
 #include <vector>
 
+#include "base/options.hpp"
 #include "simd/simd.hpp"
 #include "support/approval.hpp"
 #include "support/catch.hpp"
@@ -34,6 +37,18 @@ class Hash {
  private:
   std::uint64_t value_ = 0xcbf29ce484222325;
 };
+
+inline const std::string recorded_folder = TUTTI_SOURCE_DIR "/tests/unit/bits/recorded/";
+
+/// Appends a line to a file of recorded_folder if scripts/record runs this test, and fails otherwise. Lines
+/// that exist are never rewritten.
+inline void record(const std::string& file, std::string_view subject,
+                   const std::function<std::string()>& line) {
+  INFO(subject << " has no recorded hash in " << file << "; run scripts/record");
+  REQUIRE(base::environment("TUTTI_TEST_RECORD").has_value());
+  const std::string text = line();
+  REQUIRE((std::ofstream(recorded_folder + file, std::ios::app) << text << std::endl).good());
+}
 
 /// Compares `received` with the baseline `name`. Each line begins with the case that it belongs to.
 inline void check(const std::string& name, const std::string& received) {

@@ -1,11 +1,18 @@
+// Compares every codec with recorded results, so that a change of their bits is a decision.
+//
+// Each line of recorded/codecs.txt has specs, separated by commas, and four hashes of all their results:
+// encodings, decoded values, state, and averages over three ranks.
 #include <algorithm>
 #include <array>
+#include <fstream>
+#include <set>
+#include <sstream>
 #include <string>
-#include <utility>
 #include <vector>
 
 #include "base/random.hpp"
 #include "codecs/codec.hpp"
+#include "support/codecs.hpp"
 #include "support/local.hpp"
 #include "tutti/reducer.hpp"
 #include "unit/bits/bits.hpp"
@@ -26,31 +33,6 @@ std::vector<float> gradient_of(std::size_t parameter, Rank rank, std::uint64_t s
   for (float& value : values)
     value = static_cast<float>(random.unit() - 0.5) / static_cast<float>(1U << random.below(16));
   return values;
-}
-
-/// Lists all codecs, each with its defaults and with options that use other code.
-const std::vector<std::pair<std::string, std::vector<std::string>>>& variants() {
-  static const std::vector<std::pair<std::string, std::vector<std::string>>> table{
-      {"fp16", {""}},
-      {"bf16", {""}},
-      {"int8", {"", ":rounding=stochastic", ":block=64", ":feedback=on"}},
-      {"int4", {"", ":rounding=stochastic", ":block=128", ":feedback=off"}},
-      {"fp8", {"", ":rounding=stochastic", ":block=64", ":feedback=on"}},
-      {"ternary", {"", ":rounding=stochastic", ":block=64", ":feedback=off"}},
-      {"onebit", {"", ":block=128", ":feedback=off", ":warmup=1"}},
-      {"qsgd", {"", ":bits=4", ":block=64"}},
-      {"topk", {"", ":density=0.05", ":density=0.05:values=bf16", ":density=0.05:reuse=2"}},
-      {"blocktopk", {"", ":density=0.05:block=64", ":density=0.05:values=bf16"}},
-      {"dgc",
-       {":density=0.001", ":density=0.05", ":density=0.05:momentum=0", ":density=0.05:clip=1",
-        ":density=0.001:warmup=8"}},
-      {"redsync",
-       {"", ":small=0:density=0.05", ":small=0:density=0.05:quantized=off", ":small=0:density=0.05:large=0",
-        ":small=0:density=0.05:large=0:quantized=off"}},
-      {"randomk", {":density=0.01", ":density=0.05", ":density=0.05:feedback=off"}},
-      {"powersgd", {"", ":rank=2", ":warmup=1"}},
-  };
-  return table;
 }
 
 struct Hashes {
@@ -116,27 +98,39 @@ void add_three_ranks(const std::string& variant, Hashes& hashes) {
   hashes.averages.add(averages[0]);
 }
 
-}  // namespace
-
-TEST_CASE("every codec has recorded bits") {
-  for (const CodecEntry& entry : codec_table()) {
-    INFO(entry.name);
-    CHECK(std::ranges::count(variants(), entry.name, [](const auto& row) { return row.first; }) == 1);
-  }
+std::vector<std::string> split_at_commas(const std::string& list) {
+  std::vector<std::string> parts;
+  std::istringstream stream(list);
+  for (std::string part; std::getline(stream, part, ',');) parts.push_back(part);
+  return parts;
 }
 
-TEST_CASE("codecs have the recorded bits on every instruction set") {
-  bits::check_all_targets("bits-codecs.txt", [] {
-    std::string text = "Hashes of each codec: encoded, decoded, state, and averages over 3 ranks.\n";
-    for (const auto& [name, options] : variants()) {
-      Hashes hashes;
-      for (const std::string& option : options) {
-        add_one_rank(name + option, hashes);
-        add_three_ranks(name + option, hashes);
-      }
-      text += fmt::format("{} {} {} {} {}\n", name, hashes.encoded.text(), hashes.decoded.text(),
-                          hashes.state.text(), hashes.averages.text());
+std::string line_of(const std::vector<std::string>& specs) {
+  Hashes hashes;
+  for (const std::string& spec : specs) {
+    add_one_rank(spec, hashes);
+    add_three_ranks(spec, hashes);
+  }
+  return fmt::format("{} {} {} {} {}", fmt::join(specs, ","), hashes.encoded.text(), hashes.decoded.text(),
+                     hashes.state.text(), hashes.averages.text());
+}
+
+}  // namespace
+
+TEST_CASE("every codec has its recorded bits on every instruction set", "[recorded]") {
+  std::set<std::string> tested;
+  std::ifstream lines(bits::recorded_folder + "codecs.txt");
+  for (std::string line; std::getline(lines, line);) {
+    const std::vector<std::string> specs = split_at_commas(line.substr(0, line.find(' ')));
+    tested.insert(specs.begin(), specs.end());
+    for (const std::string_view target : simd::simd_targets()) {
+      INFO("instruction set " << target);
+      simd::force_simd_target(target);
+      CHECK(line_of(specs) == line);
     }
-    return text;
-  });
+    simd::force_simd_target("");
+  }
+  for (const std::string& spec : all_codec_specs()) {
+    if (!tested.contains(spec)) bits::record("codecs.txt", spec, [&] { return line_of({spec}); });
+  }
 }

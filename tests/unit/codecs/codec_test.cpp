@@ -6,12 +6,14 @@
 #include <cstring>
 #include <limits>
 #include <memory>
+#include <set>
 #include <string>
 #include <vector>
 
 #include "base/random.hpp"
 #include "simd/simd.hpp"
 #include "support/catch.hpp"
+#include "support/codecs.hpp"
 #include "tutti/error.hpp"
 
 using namespace tutti;
@@ -19,38 +21,28 @@ using namespace tutti::codecs;
 
 namespace {
 
-/// Returns the names of all codecs, and variants whose options use other code.
-std::vector<std::string> variants() {
-  std::vector<std::string> names;
-  for (const CodecEntry& entry : codec_table()) {
-    names.emplace_back(entry.name);
-    const std::string options(entry.options);
-    if (options.find("rounding=") != std::string::npos)
-      names.push_back(names.back() + ":rounding=stochastic");
-    if (options.find("block=") != std::string::npos) names.push_back(std::string(entry.name) + ":block=64");
-    if (options.find("feedback=") != std::string::npos) {
-      names.push_back(std::string(entry.name) + ":feedback=on");
-      names.push_back(std::string(entry.name) + ":feedback=off");
-    }
-    if (options.find("density=") != std::string::npos)
-      names.push_back(std::string(entry.name) + ":density=0.1");
-    if (options.find("values=") != std::string::npos)
-      names.push_back(std::string(entry.name) + ":values=bf16");
-    if (options.find("momentum=") != std::string::npos) {
-      names.push_back(std::string(entry.name) + ":momentum=0:warmup=40");
-      names.push_back(std::string(entry.name) + ":clip=1");
-    }
-    if (options.find("reuse=") != std::string::npos)
-      names.push_back(std::string(entry.name) + ":density=0.02:reuse=3");
-    if (options.find("small=") != std::string::npos) {
-      for (const char* large : {"0", "4096"}) {
-        for (const char* quantized : {"on", "off"})
-          names.push_back(std::string(entry.name) + ":density=0.05:small=0:large=" + large +
-                          ":quantized=" + quantized);
-      }
-    }
-  }
-  return names;
+/// A format with any number of bits, whose codes are the integers from -largest to largest.
+template <unsigned width>
+struct Integers {
+  static constexpr unsigned bits = width;
+  static constexpr float largest = (1U << (width - 1)) - 1;
+
+  static std::uint8_t nearest(float x) { return static_cast<std::uint8_t>(std::lround(x + largest)); }
+
+  static float value(std::uint8_t code) { return static_cast<float>(code) - largest; }
+};
+
+/// Returns the specs of all built-in codecs, and of some that a program could register.
+const std::vector<std::string>& variants() {
+  static const std::vector<std::string> specs = [] {
+    register_codec({.name = "own2", .make = ScalarBlockCodec<Integers<2>>::make});
+    register_codec({.name = "own5", .make = ScalarBlockCodec<Integers<5>>::make});
+    register_codec({.name = "own8", .make = ScalarBlockCodec<Integers<8>>::make});
+    std::vector<std::string> all = all_codec_specs();
+    all.insert(all.end(), {"own2", "own5:block=8", "own8:feedback=off"});
+    return all;
+  }();
+  return specs;
 }
 
 std::vector<float> values(std::size_t count, std::uint64_t seed) {
@@ -110,12 +102,13 @@ Encoded run(const std::string& name, std::size_t count, std::size_t shift, int s
 }  // namespace
 
 TEST_CASE("codecs are created by name and options, and unknown ones are refused") {
-  CHECK(codec_table().size() >= 2);
-  for (const CodecEntry& entry : codec_table()) {
-    CHECK(!entry.source.empty());
+  std::set<std::string> names;
+  for (const CodecDescriptor& entry : codec_table()) {
+    CHECK(names.insert(entry.name).second);
+    CHECK(!entry.summary.empty());
     CHECK(make_codec(entry.name) != nullptr);
-    CHECK_THROWS_AS(make_codec(std::string(entry.name) + ":nosuch=1"), InvalidArgument);
-    CHECK_THROWS_AS(make_codec(std::string(entry.name) + ":nosuch"), InvalidArgument);
+    CHECK_THROWS_AS(make_codec(entry.name + ":nosuch=1"), InvalidArgument);
+    CHECK_THROWS_AS(make_codec(entry.name + ":nosuch"), InvalidArgument);
   }
   CHECK_THROWS_WITH(make_codec("zip"), ContainsSubstring("expected one of"));
   CHECK_THROWS_WITH(make_codec("natural:feedback=on"), ContainsSubstring("use 'int8' instead"));
@@ -276,4 +269,34 @@ TEST_CASE("zeros are decoded as zeros, and an encoding of a wrong length is refu
     CHECK_THROWS_AS(codec->decode_add(tensor_slice_of(512), std::span(out).first(bytes - 1), decoded),
                     MismatchError);
   }
+}
+
+TEST_CASE("a scalar block codec has the documented size, and rounds each value to the nearest code") {
+  OptionParser options("", "block=8");
+  ScalarBlockCodec<Integers<3>> codec(options);
+  // The scales are 2 and 0.5.
+  const std::vector<float> in{6, -6, 0.5F, 1.5F, -2.5F, 3.5F, 0, 4, -1.5F, 0.625F, 1};
+  CodecState state(in.size());
+  std::vector<std::byte> out(codec.max_bytes(in.size()));
+  CHECK(codec.encode(tensor_slice_of(in.size()), in, state, out) == (4 + 3) + (4 + 2));
+  std::vector<float> decoded(in.size());
+  codec.decode(tensor_slice_of(in.size()), out, decoded);
+  CHECK(decoded == std::vector<float>{6, -6, 0, 2, -2, 4, 0, 4, -1.5F, 0.5F, 1});
+  CHECK(state.arrays().at("residual") ==
+        std::vector<float>{0, 0, 0.5F, -0.5F, -0.5F, -0.5F, 0, 0, 0, 0.125F, 0});
+}
+
+TEST_CASE("a scalar block codec refuses blocks that do not fill bytes, and codes that do not fit") {
+  struct TooWide : Integers<3> {
+    static std::uint8_t nearest(float /*x*/) { return 8; }
+  };
+
+  OptionParser odd("", "block=12");
+  CHECK_THROWS_WITH(ScalarBlockCodec<Integers<3>>::make(odd), ContainsSubstring("expected a multiple of 8"));
+  OptionParser defaults("", "");
+  ScalarBlockCodec<TooWide> codec(defaults);
+  CodecState state(10);
+  std::vector<std::byte> out(codec.max_bytes(10));
+  CHECK_THROWS_WITH(codec.encode(tensor_slice_of(10), values(10, 1), state, out),
+                    ContainsSubstring("the code 8, which does not fit in 3 bits"));
 }

@@ -13,6 +13,7 @@
 #include "base/error.hpp"
 #include "base/random.hpp"
 #include "support/catch.hpp"
+#include "support/codecs.hpp"
 #include "support/local.hpp"
 #include "unit/compressed_allreduce/coded_bucket.hpp"
 
@@ -26,28 +27,11 @@ float gradient(std::size_t element, Rank rank, std::uint64_t step) {
   return static_cast<float>(random.normal());
 }
 
-std::vector<std::string> reencodable() {
-  std::vector<std::string> names;
-  for (const codecs::CodecEntry& entry : codecs::codec_table()) {
-    if (codecs::make_codec(entry.name)->aggregation() == codecs::Aggregation::by_owner)
-      names.emplace_back(entry.name);
-  }
-  return names;
-}
-
 }  // namespace
 
-/// Returns the largest accepted relative error of one sum. Codecs with few levels lose much, and blocktopk
-/// sends only a few elements; error feedback corrects this in later steps.
-double most_error(std::string_view name) {
-  if (name == "blocktopk") return 0.999;
-  if (name == "onebit" || name == "ternary") return 0.9;
-  if (name == "int4") return 0.25;
-  return name == "qsgd" ? 0.15 : 0.06;
-}
-
 TEST_CASE("compressed sums and averages are accurate, and equal on every rank") {
-  for (const std::string& name : reencodable()) {
+  for (const CodecDescriptor& descriptor : codecs::codec_table()) {
+    const std::string& name = descriptor.name;
     for (const Rank ranks : {1, 2, 3, 5}) {
       for (const Op op : {Op::sum, Op::average}) {
         std::mutex mutex;
@@ -70,7 +54,7 @@ TEST_CASE("compressed sums and averages are accurate, and equal on every rank") 
           norm += exact * exact;
         }
         INFO(name << ", " << ranks << " ranks: relative error " << std::sqrt(error / norm));
-        CHECK(std::sqrt(error / norm) < most_error(name));
+        CHECK(std::sqrt(error / norm) < descriptor.max_error);
         for (const auto& result : results) CHECK(result == results[0]);
       }
     }
@@ -78,7 +62,7 @@ TEST_CASE("compressed sums and averages are accurate, and equal on every rank") 
 }
 
 TEST_CASE("without owners, the result is the sum of all encodings, added in the order of ranks") {
-  for (const codecs::CodecEntry& entry : codecs::codec_table()) {
+  for (const CodecDescriptor& entry : codecs::codec_table()) {
     const std::string name(entry.name);
     if (codecs::make_codec(name)->aggregation() == codecs::Aggregation::by_owner) continue;
     for (const Rank ranks : {1, 2, 3, 5}) {
@@ -139,10 +123,7 @@ TEST_CASE("without owners, the result is the sum of all encodings, added in the 
 TEST_CASE("with error feedback, applied sums and residuals add up to the gradients") {
   constexpr Rank ranks = 4;
   constexpr std::uint64_t steps = 200;
-  for (const std::string name :
-       {"int4", "int8:feedback=on", "fp8:feedback=on:rounding=stochastic", "topk:density=0.05",
-        "topk:density=0.05:values=bf16:reuse=4", "dgc:density=0.05:momentum=0", "randomk:density=0.05",
-        "blocktopk:density=0.05:block=64", "redsync:density=0.05:small=0:large=512", "ternary", "onebit"}) {
+  for (const std::string& name : some_codec_specs(&Codec::has_feedback)) {
     std::mutex mutex;
     std::vector<double> balance(900);
     run_local(ranks, {}, [&](Communicator& world) {

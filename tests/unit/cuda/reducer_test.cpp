@@ -10,6 +10,7 @@
 #include "gpu/fakes/setup.hpp"
 #include "support/amount.hpp"
 #include "support/catch.hpp"
+#include "support/codecs.hpp"
 #include "support/local.hpp"
 #include "unit/cuda/reducer_runs.hpp"
 
@@ -33,24 +34,8 @@ TEST_CASE("a Reducer for gradients on devices gives the bits of one on the host"
 }
 
 TEST_CASE("on devices, codecs give the bits of the host and keep the same residuals") {
-  const std::vector<std::string> codecs = {"int8",
-                                           "int8:feedback=on:rounding=stochastic",
-                                           "int4",
-                                           "fp8:block=64",
-                                           "ternary",
-                                           "ternary:rounding=stochastic",
-                                           "onebit",
-                                           "onebit:warmup=2",
-                                           "qsgd:bits=4",
-                                           "fp16",
-                                           "bf16",
-                                           "topk:density=0.1",
-                                           "topk:density=0.3:values=bf16",
-                                           "topk:density=0.1:reuse=4",
-                                           "dgc:density=0.1",
-                                           "dgc:density=0.1:momentum=0.9:clip=1:warmup=2",
-                                           "powersgd:rank=1",
-                                           "powersgd:rank=5:warmup=1"};
+  const std::vector<std::string> codecs =
+      all_codec_specs([](const Codec& codec) { return codec.device_format() != nullptr; });
   std::size_t cases = 0;
   for (const std::string& codec : codecs) {
     for (Rank ranks = 1; ranks <= 4; ++ranks) {
@@ -239,8 +224,11 @@ TEST_CASE("a Reducer for gradients on devices refuses unsupported options") {
                       ContainsSubstring("neither ReducerOptions::uneven_inputs"));
     CHECK_THROWS_WITH(make({.stream = nullptr, .codec = "auto"}),
                       ContainsSubstring("codec 'auto' is not for"));
-    CHECK_THROWS_WITH(make({.stream = nullptr, .codec = "redsync"}),
-                      ContainsSubstring("codec 'redsync' is not for gradients on devices") &&
-                          ContainsSubstring("fp16, bf16, int8, int4, fp8, ternary, onebit, qsgd, topk, dgc"));
+    for (const std::string& codec :
+         all_codec_specs([](const Codec& each) { return each.device_format() == nullptr; })) {
+      CHECK_THROWS_WITH(make({.stream = nullptr, .codec = codec}),
+                        ContainsSubstring(fmt::format("codec '{}' cannot run on a GPU", codec)) &&
+                            ContainsSubstring("int8"));
+    }
   });
 }

@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "support/catch.hpp"
+#include "support/methods.hpp"
 #include "tutti/error.hpp"
 
 using namespace tutti;
@@ -49,7 +50,9 @@ TEST_CASE("every method can be created by its name, and names are unique") {
   for (const Method& method : all_methods()) {
     CHECK(names.insert(method.name).second);
     CHECK_FALSE(method.source.empty());
-    for (const Rank ranks : {1, 2, 8}) CHECK_NOTHROW(make(method.name, ranks));
+    for (const Rank ranks : {1, 2, 8}) {
+      for (const std::string& spec : specs_of(method)) CHECK_NOTHROW(make(spec, ranks));
+    }
   }
 }
 

@@ -15,6 +15,7 @@
 #include "base/random.hpp"
 #include "support/amount.hpp"
 #include "support/catch.hpp"
+#include "support/codecs.hpp"
 #include "support/local.hpp"
 
 using namespace tutti;
@@ -98,12 +99,7 @@ TEST_CASE("the bits do not depend on bucket size, order of readiness or backend"
 }
 
 TEST_CASE("with a codec, the bits do not depend on bucket size, order of readiness or backend") {
-  for (const std::string codec :
-       {"bf16", "int8", "int4", "fp8:rounding=stochastic", "int8:block=64:feedback=on", "topk:density=0.03",
-        "topk:density=0.03:reuse=3", "dgc:density=0.03", "randomk:density=0.1", "redsync:density=0.03",
-        "blocktopk:density=0.03:block=128", "blocktopk:block=128:values=2bit",
-        "blocktopk:values=2bit:sum=everywhere", "powersgd:rank=2", "ternary", "ternary:rounding=stochastic",
-        "onebit", "qsgd:bits=4"}) {
+  for (const std::string& codec : all_codec_specs()) {
     std::mutex mutex;
     std::set<std::vector<float>> results;
     for (const int way : {0, 1, 2}) {

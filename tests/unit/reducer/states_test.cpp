@@ -11,6 +11,7 @@
 #include "codecs/codec.hpp"
 #include "support/amount.hpp"
 #include "support/catch.hpp"
+#include "support/codecs.hpp"
 #include "support/local.hpp"
 #include "tutti/reducer.hpp"
 
@@ -141,10 +142,7 @@ std::vector<float> results(const std::string& codec, Rank ranks, std::uint64_t b
 }  // namespace
 
 TEST_CASE("gradients are conserved over 1000 steps, through restarts and changes of buckets and rank count") {
-  for (const std::string codec :
-       {"int4", "int8:feedback=on", "blocktopk:density=0.02:block=64", "topk:density=0.02",
-        "topk:density=0.02:reuse=4", "dgc:density=0.02:momentum=0", "randomk:density=0.1",
-        "redsync:density=0.02:small=0:large=0", "powersgd", "ternary", "onebit:warmup=300"}) {
+  for (const std::string& codec : some_codec_specs(&Codec::has_feedback)) {
     for (const Op op : {Op::sum, Op::average}) {
       // Short tests use each operation with every other codec.
       if (!is_long_test() && op != (codec.size() % 2 == 0 ? Op::sum : Op::average)) continue;
@@ -168,9 +166,9 @@ TEST_CASE("gradients are conserved when the codec changes, with the residuals of
 }
 
 TEST_CASE("a restart does not change the bits, with any codec") {
-  std::vector<std::string> texts{"int8:rounding=stochastic:feedback=on", "topk:density=0.03:reuse=3",
-                                 "dgc:density=0.03:warmup=6", "onebit:warmup=6", "powersgd:warmup=3"};
-  for (const auto& entry : codecs::codec_table()) texts.emplace_back(entry.name);
+  // These warm-ups end near the restart.
+  std::vector<std::string> texts{"dgc:density=0.03:warmup=6", "onebit:warmup=6", "powersgd:warmup=3"};
+  for (const std::string& spec : all_codec_specs()) texts.push_back(spec);
   for (const std::string& codec : texts) {
     for (const Rank ranks : {1, 3}) {
       INFO(codec << " on " << ranks << " ranks");

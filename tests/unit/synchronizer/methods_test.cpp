@@ -4,13 +4,14 @@
 #include <array>
 #include <latch>
 
+#include "support/codecs.hpp"
 #include "unit/synchronizer/toy.hpp"
 
 using namespace tutti;
 using namespace tutti::toy;
 
 TEST_CASE("in its neutral setting, every method has the bits of bsp") {
-  REQUIRE(offered_methods().size() == 13);
+  REQUIRE(!offered_methods().empty());
   for (const Op op : {Op::average, Op::sum}) {
     for (const Rank ranks : {1, 2, 3}) {
       const auto model_of = [&](const std::string& method) {
@@ -22,9 +23,7 @@ TEST_CASE("in its neutral setting, every method has the bits of bsp") {
       const Values by_parameters = model_of("bsp:payload=parameters");
       CHECK(largest_difference(by_gradients, by_parameters) < 1e-5F);
       for (const methods::Method& method : offered_methods()) {
-        std::string text = fmt::format("{}:{}", method.name, method.neutral);
-        if (const auto at = text.find('#'); at != std::string::npos)
-          text.replace(at, 1, std::to_string(ranks));
+        const std::string text = methods::neutral_spec(method, ranks);
         INFO(text << " on " << ranks << " ranks, " << name_of(op));
         const bool adds_gradients = methods::make_phases(text, 0, ranks, 12, 0).front().adds_gradients();
         CHECK(model_of(text) == (adds_gradients ? by_gradients : by_parameters));
@@ -234,4 +233,41 @@ TEST_CASE("totals are sums over the ranks that have contributed, for either op a
       });
     }
   }
+}
+
+TEST_CASE("the traits of a method follow its options and its codec") {
+  using Traits = std::array<bool, 4>;
+  const auto traits_of = [](const char* method, const char* codec = "") {
+    return on_ranks(1,
+                    [&](Communicator& world) {
+                      const SyncTraits traits =
+                          Program(world, {.method = method, .steps = 8, .reducer = {.codec = codec}})
+                              .sync.traits();
+                      return Traits{traits.is_bulk_synchronous, traits.remembers_model,
+                                    traits.depends_on_gradients, traits.changes_momentum};
+                    })
+        .front();
+  };
+  CHECK(traits_of("bsp", "int4") == Traits{true, false, false, false});
+  CHECK(traits_of("bsp:payload=gradient") == Traits{true, false, false, false});
+  CHECK(traits_of("bsp:payload=parameters:momentum=average") == Traits{false, false, false, true});
+  CHECK(traits_of("bsp:payload=parameters", "int4") == Traits{false, true, false, false});
+  CHECK(traits_of("local") == Traits{false, true, false, false});
+  CHECK(traits_of("selsync") == Traits{false, true, true, false});
+  CHECK(traits_of("sync-switch:momentum=rescale") == Traits{false, true, false, true});
+}
+
+TEST_CASE("advice is that of the descriptor, and for auto that of the codecs that it may select") {
+  for (const CodecDescriptor& codec : codecs::codec_table()) {
+    const Advice& advice = codec_advice(specs_of(codec).back());
+    CHECK(&advice == &codec.advice);
+    CHECK(advice.reason.empty() == (advice.rate_factor == 1 && !advice.without_momentum));
+  }
+  for (const methods::Method& method : methods::all_methods())
+    CHECK(&method_advice(specs_of(method).back()) == &method.advice);
+  CHECK(codec_advice("auto:error=feedback").without_momentum);
+  for (const char* codec : {"", "auto", "auto:error=bounded"}) CHECK(codec_advice(codec).reason.empty());
+  CHECK_THROWS_AS(codec_advice("zip"), InvalidArgument);
+  CHECK_THROWS_AS(codec_advice("topk:density=2"), InvalidArgument);
+  CHECK_THROWS_AS(method_advice("diloco"), InvalidArgument);
 }

@@ -10,6 +10,7 @@
 #include "methods/policies/policy.hpp"
 #include "support/catch.hpp"
 #include "support/local.hpp"
+#include "support/methods.hpp"
 #include "tutti/synchronizer.hpp"
 
 /// A model of a program, for tests that use only the public API of the Synchronizer.
@@ -128,11 +129,11 @@ inline bool has_learned(const std::vector<Values>& models) {
   return all_equal(models) && largest_difference(models.front(), Values(model_size, 1)) < 0.3F;
 }
 
-/// The 13 methods that a program can use.
+/// The methods that a program can use.
 inline std::vector<methods::Method> offered_methods() {
   std::vector<methods::Method> offered;
   for (const methods::Method& method : methods::all_methods()) {
-    if (method.name != "subnet" && method.name != "codistill") offered.push_back(method);
+    if (methods::why_only_built_in(phases_of(method.name)).empty()) offered.push_back(method);
   }
   return offered;
 }
@@ -143,13 +144,11 @@ inline std::vector<SyncOptions> all_settings(std::uint64_t steps) {
   const auto add = [&](std::string_view method, const char* codec = "") {
     all.push_back({.method = std::string(method), .steps = steps, .reducer = {.codec = codec}});
   };
-  for (const methods::Method& method : offered_methods()) add(method.name);
-  for (const char* method : {"gossip:wait=on:graph=ring", "selsync:payload=gradient:window=3",
-                             "local:warmup=5", "local:period=6:fragments=3:delay=2", "backup:late=carry",
-                             "registry:client=job:period=4", "registry:period=3:proximal=0.5"})
-    add(method);
-  for (const char* method : {"bsp", "async", "sync-switch", "easgd", "selsync", "local:period=4:delay=4",
-                             "local:period=7:fragments=2:delay=1"})
+  for (const methods::Method& method : offered_methods()) {
+    for (const std::string& spec : specs_of(method)) add(spec);
+    if (methods::why_no_codec(phases_of(method.name)).empty()) add(method.name, "int4");
+  }
+  for (const char* method : {"local:period=4:delay=4", "local:period=7:fragments=2:delay=1"})
     add(method, "int4");
   return all;
 }

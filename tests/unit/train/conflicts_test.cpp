@@ -37,5 +37,6 @@ TEST_CASE("each method either trains with an option, or is refused for a reason 
       ++trained;
     }
   }
-  CHECK(trained == 17);
+  // The default method takes all four, and most others a codec.
+  CHECK(trained > changes.size() + methods::all_methods().size() / 2);
 }

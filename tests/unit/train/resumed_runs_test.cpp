@@ -2,7 +2,6 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <set>
 #include <string>
 #include <vector>
 
@@ -10,6 +9,7 @@
 #include "short_runs.hpp"
 #include "support/catch.hpp"
 #include "support/folder.hpp"
+#include "support/methods.hpp"
 #include "train/checkpoints/checkpoint.hpp"
 
 using namespace tutti;
@@ -25,28 +25,28 @@ struct Setting {
   std::string codec = "";
 };
 
-const std::vector<Setting> settings{{"bsp:payload=parameters"},
-                                    {"bsp", "topk:density=0.05"},
-                                    {"local:period=5"},
-                                    {"local:period=6:fragments=2:delay=2:outer-momentum=0.3", "int4"},
-                                    {"selsync:window=30:payload=gradient"},
-                                    {"local:warmup=15:period=4:outer-lr=0.7:outer-momentum=0.5"},
-                                    {"selsync:delta=0.05:window=5:payload=gradient"},
-                                    {"sync-switch:switch-at=1"},
-                                    {"smooth-switch:initial-quorum=4"},
-                                    {"backup:backup=0", "topk:density=0.05"},
-                                    {"cutoff:predictor=elfving:min-fraction=1"},
-                                    {"async:quorum=4"},
-                                    {"param-exchange:quorum=4"},
-                                    {"shadow:max-staleness=0:merge=bmuf"},
-                                    {"easgd:momentum=average"},
-                                    {"gossip:wait=on:graph=ring"},
-                                    {"registry:client=job:alpha=1:staleness=none:period=1"},
-                                    {"subnet"},
-                                    {"subnet:masking=backward"},
-                                    {"subnet", "topk:density=0.05"},
-                                    {"codistill:period=10:lag=5"},
-                                    {"codistill:period=10", "topk:density=0.05"}};
+/// Returns each method with its defaults, or its neutral setting if those depend on time, and settings that
+/// keep further state.
+std::vector<Setting> settings() {
+  std::vector<Setting> all{{"bsp:payload=parameters"},
+                           {"bsp", "topk:density=0.05"},
+                           {"local:period=6:fragments=2:delay=2:outer-momentum=0.3", "int4"},
+                           {"selsync:window=30:payload=gradient"},
+                           {"local:warmup=15:period=4:outer-lr=0.7:outer-momentum=0.5"},
+                           {"selsync:delta=0.05:window=5:payload=gradient"},
+                           {"backup:backup=0", "topk:density=0.05"},
+                           {"shadow:max-staleness=0:merge=bmuf"},
+                           {"easgd:momentum=average"},
+                           {"gossip:wait=on:graph=ring"},
+                           {"subnet:masking=backward"},
+                           {"subnet", "topk:density=0.05"},
+                           {"codistill:period=10:lag=5"},
+                           {"codistill:period=10", "topk:density=0.05"}};
+  for (const methods::Method& method : methods::all_methods())
+    all.push_back({depends_on_time(method.name) ? methods::neutral_spec(method, rank_count)
+                                                : std::string(method.name)});
+  return all;
+}
 
 TrainOptions options_for(const Setting& setting) {
   TrainOptions options = options_of(setting.method, 40);
@@ -57,10 +57,8 @@ TrainOptions options_for(const Setting& setting) {
 }  // namespace
 
 TEST_CASE("with every method, checkpoints change no result, and a resumed run equals an uninterrupted one") {
-  std::set<std::string> tested;
-  for (const Setting& setting : settings) {
+  for (const Setting& setting : settings()) {
     INFO(setting.method << " " << setting.codec);
-    tested.insert(setting.method.substr(0, setting.method.find(':')));
     const std::uint64_t whole = run(rank_count, options_for(setting)).replica_hash;
     const Folder folder;
     TrainOptions options = options_for(setting);
@@ -83,8 +81,6 @@ TEST_CASE("with every method, checkpoints change no result, and a resumed run eq
     options.resume = folder.path("run");
     CHECK(run(rank_count, options).replica_hash == whole);
   }
-  for (const methods::Method& method : methods::all_methods())
-    CHECK(tested.contains(std::string(method.name)));
 }
 
 TEST_CASE("checkpoints by time cause no additional visits to the registry") {

@@ -2,9 +2,11 @@
 // must equal the original.
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <cmath>
 #include <filesystem>
 #include <fstream>
+#include <iterator>
 #include <mutex>
 #include <string>
 #include <tuple>
@@ -18,6 +20,7 @@
 #include "support/catch.hpp"
 #include "support/folder.hpp"
 #include "support/local.hpp"
+#include "support/methods.hpp"
 #include "train/setup.hpp"
 #include "train/trainer.hpp"
 
@@ -25,12 +28,6 @@ using namespace tutti;
 using namespace tutti::train;
 
 namespace {
-
-/// The settings in which a method equals another one. # stands for the number of ranks.
-struct Anchor {
-  std::string_view method;
-  std::string_view neutral;
-};
 
 /// The smallest accepted accuracy. Guessing has 0.1. Methods usually reach 0.95, but those that depend on
 /// time learn less on a busy machine.
@@ -41,14 +38,23 @@ const std::string by_gradients = "bsp";
 const std::string by_parameters = "bsp:payload=parameters";
 
 /// Returns the neutral setting of each method, and further ones.
-std::vector<Anchor> anchors() {
-  std::vector<Anchor> all{{"local", "warmup=100"},
-                          {"selsync", "delta=0:payload=gradient"},
-                          {"backup", "backup=0:late=carry"},
-                          {"async", "quorum=#:merge=mean"},
-                          {"shadow", "merge=easgd:max-staleness=0:alpha=1:rate=1"},
-                          {"subnet", "coverage=1:masking=backward"}};
-  for (const methods::Method& method : methods::all_methods()) all.push_back({method.name, method.neutral});
+std::vector<std::string> anchors(Rank ranks) {
+  std::vector<std::string> all{"local:warmup=100",
+                               "selsync:delta=0:payload=gradient",
+                               "backup:backup=0:late=carry",
+                               fmt::format("async:quorum={}:merge=mean", ranks),
+                               "shadow:merge=easgd:max-staleness=0:alpha=1:rate=1",
+                               "subnet:coverage=1:masking=backward"};
+  for (const methods::Method& method : methods::all_methods())
+    all.push_back(methods::neutral_spec(method, ranks));
+  return all;
+}
+
+std::vector<std::string> replayable_specs() {
+  std::vector<std::string> all;
+  for (const methods::Method& method : methods::all_methods()) {
+    std::ranges::copy_if(specs_of(method), std::back_inserter(all), can_be_replayed);
+  }
   return all;
 }
 
@@ -58,9 +64,7 @@ TEST_CASE("in its neutral setting, every method has the bits of bsp after 100 st
   for (const Rank ranks : {1, 2, 3, 4}) {
     const std::uint64_t gradients = run(ranks, options_of(by_gradients, 100)).replica_hash;
     const std::uint64_t parameters = run(ranks, options_of(by_parameters, 100)).replica_hash;
-    for (const Anchor& anchor : anchors()) {
-      std::string text = fmt::format("{}:{}", anchor.method, anchor.neutral);
-      if (const auto at = text.find('#'); at != std::string::npos) text.replace(at, 1, std::to_string(ranks));
+    for (const std::string& text : anchors(ranks)) {
       INFO(text << " on " << ranks << " ranks");
       const bool adds_gradients = methods::make_phases(text, 0, ranks, 100, 1).front().adds_gradients();
       CHECK(run(ranks, options_of(text, 100)).replica_hash == (adds_gradients ? gradients : parameters));
@@ -80,9 +84,7 @@ TEST_CASE("every method learns, and ends with equal replicas") {
 }
 
 TEST_CASE("a run that depended on time can be replayed with the same bits") {
-  for (const std::string method :
-       {"async", "backup", "backup:late=carry", "backup:late=stale", "smooth-switch", "param-exchange",
-        "sync-switch", "shadow", "shadow:merge=bmuf", "gossip", "gossip:graph=push"}) {
+  for (const std::string& method : replayable_specs()) {
     INFO(method);
     const Folder folder;
     TrainOptions options = options_of(method, 60);

@@ -159,22 +159,43 @@ Phase& phase_at(std::span<Phase> phases, std::uint64_t step) {
                                [step](const Phase& phase) { return phase.first_step <= step; });
 }
 
-std::vector<Phase> make_phases(std::string_view text, Rank rank, Rank ranks, std::uint64_t steps,
-                               std::uint64_t seed, std::string_view label) {
-  const std::string_view name = text.substr(0, text.find(':'));
+const Method& find_method(std::string_view spec, std::string_view label) {
+  const std::string_view name = base::split_spec(spec).first;
   std::vector<std::string_view> names;
   for (const Method& method : all_methods()) {
+    if (method.name == name) return method;
     names.push_back(method.name);
-    if (method.name != name) continue;
-    base::OptionParser options(fmt::format("{} {}", label, name),
-                               text.substr(std::min(name.size() + 1, text.size())));
-    Setup setup{options, rank, ranks, steps, seed};
-    auto phases = method.make(setup);
-    options.finish();
-    return phases;
   }
   base::fail<InvalidArgument>("{} '{}': unknown method; known are {}{}", label, name, fmt::join(names, ", "),
                               base::suggestion(name, names));
+}
+
+std::string neutral_spec(const Method& method, Rank ranks) {
+  std::string spec = fmt::format("{}:{}", method.name, method.neutral);
+  for (auto at = spec.find('#'); at != std::string::npos; at = spec.find('#'))
+    spec.replace(at, 1, std::to_string(ranks));
+  return spec;
+}
+
+base::ReadOptions options_reader(const Method& method) {
+  return [make = method.make](OptionParser& options) {
+    Setup setup{.options = options, .rank = 0, .ranks = listed_ranks, .steps = 1000, .seed = 0};
+    make(setup);
+  };
+}
+
+std::vector<Phase> make_phases(std::string_view text, Rank rank, Rank ranks, std::uint64_t steps,
+                               std::uint64_t seed, std::string_view label) {
+  const Method& method = find_method(text, label);
+  OptionParser options(fmt::format("{} {}", label, method.name), base::split_spec(text).second);
+  Setup setup{options, rank, ranks, steps, seed};
+  auto phases = method.make(setup);
+  options.finish();
+  return phases;
+}
+
+Advice stale_step_advice() {
+  return {.rate_factor = 0.5, .reason = "steps start from older parameters"};
 }
 
 void move_towards(std::span<float> to, std::span<const float> from, float part) {
@@ -200,15 +221,15 @@ std::uint64_t required_steps(const Setup& setup, std::string_view method) {
   return setup.steps;
 }
 
-MomentumPolicy momentum_from(base::OptionParser& options) {
+MomentumPolicy momentum_from(OptionParser& options) {
   return static_cast<MomentumPolicy>(options.index("momentum", {"keep", "average", "reset"}));
 }
 
-LatePolicy late_policy_from(base::OptionParser& options) {
+LatePolicy late_policy_from(OptionParser& options) {
   return static_cast<LatePolicy>(options.index("late", {"drop", "carry", "stale"}));
 }
 
-bool merges_by_sum(base::OptionParser& options) {
+bool merges_by_sum(OptionParser& options) {
   return options.choice("merge", {"sum", "mean"}) == "sum";
 }
 

@@ -12,6 +12,7 @@
 
 #include "base/clock.hpp"
 #include "base/named_options.hpp"
+#include "tutti/advice.hpp"
 #include "tutti/types.hpp"
 
 /// Synchronization methods keep the replicas of a model together. A method is a function from options to
@@ -255,27 +256,42 @@ std::string_view why_only_built_in(std::span<const Phase> phases);  ///< the mod
 
 /// The input of a method.
 struct Setup {
-  base::OptionParser& options;
+  OptionParser& options;
   Rank rank;
   Rank ranks;
   std::uint64_t steps;
   std::uint64_t seed;
 };
 
-/// One row of the table in methods/table.cpp.
+/// Everything that tutti knows about a method, apart from what follows from its phases.
 struct Method {
   std::string_view name;
   std::string_view summary;
-  std::string_view source;   ///< the paper, or "our reconstruction of ..." if its algorithm was not available
-  std::string_view options;  ///< for the help text, such as "period=8, momentum=0"
+  std::string_view source;  ///< the paper, or "our reconstruction of ..." if its algorithm was not available
+  std::vector<Phase> (*make)(Setup& setup);  ///< returns the phases, of which the first begins at step 0
   /// Options with which the method gives the bits of bsp, with the same payload. # stands for the number of
   /// ranks.
   std::string_view neutral;
-  std::vector<Phase> (*make)(Setup& setup);  ///< returns the phases, of which the first begins at step 0
+  /// For tests: options that run other code than the defaults. They must be valid for any number of ranks.
+  std::vector<std::string_view> variants = {};
+  Advice advice = {};
+  /// Whether an elastic run can transfer its state, and continue from any step with other ranks.
+  bool supports_membership = false;
 };
 
-/// Returns all methods.
+/// Returns all methods, in the order of their file names. CMake generates this function.
 std::span<const Method> all_methods();
+/// Returns the method that a spec names. Throws InvalidArgument as make_phases() does.
+const Method& find_method(std::string_view spec, std::string_view label = "method");
+
+/// Returns the name and the neutral options of a method, for this number of ranks.
+std::string neutral_spec(const Method& method, Rank ranks);
+
+/// Some defaults depend on the number of ranks. Listings show those for this number.
+inline constexpr Rank listed_ranks = 4;
+/// Returns a function that reads the options of a method, for listings.
+base::ReadOptions options_reader(const Method& method);
+
 /// Creates the phases of a method from a spec such as "local:period=8". Throws InvalidArgument that lists the
 /// known names or options, and refers to the spec as `label`. `steps` may be 0 if it is unknown.
 std::vector<Phase> make_phases(std::string_view text, Rank rank, Rank ranks, std::uint64_t steps,
@@ -291,14 +307,17 @@ std::function<bool(const StepInfo&)> every(std::uint64_t period, std::uint64_t f
 /// Returns a rule for rounds that always end in the same way.
 QuorumRule always(const RoundLimit& limit);
 
+/// The advice for methods whose ranks compute with parameters that are several steps old.
+Advice stale_step_advice();
+
 /// Returns the number of steps of the run. Throws InvalidArgument if it is unknown.
 std::uint64_t required_steps(const Setup& setup, std::string_view method);
 
 /// Reads the option "momentum=keep|average|reset".
-MomentumPolicy momentum_from(base::OptionParser& options);
+MomentumPolicy momentum_from(OptionParser& options);
 /// Reads the option "late=drop|carry|stale".
-LatePolicy late_policy_from(base::OptionParser& options);
+LatePolicy late_policy_from(OptionParser& options);
 /// Reads the option "merge=sum|mean". Returns true for sum.
-bool merges_by_sum(base::OptionParser& options);
+bool merges_by_sum(OptionParser& options);
 
 }  // namespace tutti::methods

@@ -25,7 +25,7 @@ LayoutSelector::LayoutSelector(Communicator& world, const TrainOptions& options,
     : world_(world), options_(options), replica_(replica), environment_(environment) {
   agreed(world, [&] {
     const std::string_view text = options.layout;
-    base::OptionParser values("--layout auto", text.substr(std::min(text.size(), requested.size() + 1)));
+    OptionParser values("--layout auto", text.substr(std::min(text.size(), requested.size() + 1)));
     window_ = values.number("again", 200, 2, 1'000'000'000) / 2;
     values.finish();
   });

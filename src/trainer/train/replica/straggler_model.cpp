@@ -61,7 +61,7 @@ StragglerModel StragglerModel::parse(std::string_view text, std::string_view opt
   try {
     const std::string_view time = text.substr(0, text.find(':'));
     model.base_ = base::parse_time(time, "time of a step");
-    base::OptionParser options("stragglers", text.substr(std::min(time.size() + 1, text.size())));
+    OptionParser options("stragglers", text.substr(std::min(time.size() + 1, text.size())));
     model.add(options);
     options.finish();
   } catch (const InvalidArgument& error) {
@@ -70,7 +70,7 @@ StragglerModel StragglerModel::parse(std::string_view text, std::string_view opt
   return model;
 }
 
-void StragglerModel::add(base::OptionParser& options) {
+void StragglerModel::add(OptionParser& options) {
   exponential_ = base::parse_time(options.text("exp", "0s"), "exp");
   // With a shape of 1 or less, a Pareto distribution has no mean.
   pareto_ = options.real("pareto", 0, 0, 1000);

@@ -57,7 +57,7 @@ class StragglerModel {
     std::uint64_t memory = 1;  ///< steps after which values are independent; a power of two
   };
 
-  void add(base::OptionParser& options);
+  void add(OptionParser& options);
   void add_slow(std::string_view text);
   void add_regimes(std::string_view value);
   double drift(Rank rank, std::uint64_t step, std::uint64_t seed) const;

@@ -1,0 +1,305 @@
+#pragma once
+
+#include <algorithm>
+#include <cstddef>
+#include <cstdint>
+#include <functional>
+#include <limits>
+#include <map>
+#include <memory>
+#include <span>
+#include <string>
+#include <string_view>
+#include <vector>
+
+#include "tutti/advice.hpp"
+#include "tutti/export.hpp"
+#include "tutti/option_parser.hpp"
+#include "tutti/types.hpp"
+
+/// Adds your own gradient compression to tutti. Register it on every rank, and then name it wherever a codec
+/// is expected. Buckets, communication, checkpoints and the synchronization methods come from tutti.
+///
+///     tutti::register_codec({.name = "int3", .make = tutti::ScalarBlockCodec<Int3>::make});
+///     tutti::Reducer reducer(world, parameters, {.codec = "int3:block=128"});
+///
+/// To round each value to a short code, describe the code to ScalarBlockCodec. For anything else, derive from
+/// Codec, or from LinearCodec if encodings can be added.
+namespace tutti {
+
+namespace codecs {
+struct DeviceFormat;
+}  // namespace codecs
+
+/// Which collective can combine the encodings of all ranks.
+enum class Aggregation : std::uint8_t {
+  allreduce,  ///< allreduce: the sum of encodings is an encoding of the sum
+  by_owner,   ///< the owner of a slice decodes all encodings, adds them, and encodes the sum for all ranks
+  allgather,  ///< allgather: every rank receives all encodings and adds them
+};
+
+/// Error classes, from the smallest to the largest. `auto:error=CLASS` chooses among codecs up to that
+/// class.
+enum class ErrorClass : std::uint8_t {
+  exact,     ///< no error
+  cast,      ///< every value is rounded to a shorter floating-point type
+  bounded,   ///< the error of a value is bounded by the largest value of its block
+  feedback,  ///< values may be dropped or round to zero; only error feedback corrects that
+};
+
+/// Identifies the values that are encoded: consecutive elements of one parameter, in one step, on one rank.
+struct TensorSlice {
+  std::uint32_t parameter = 0;  ///< number of the parameter, equal on every rank and in every run
+  std::uint64_t offset = 0;     ///< index of the first element within the parameter
+  std::uint64_t size = 0;       ///< elements of the whole parameter
+  std::uint64_t rows = 0;       ///< rows if the parameter is a matrix, otherwise 0
+  std::uint64_t step = 0;       ///< training step, from 0
+  std::uint64_t seed = 0;       ///< seed of all random draws, equal on every rank
+  Rank rank = 0;                ///< rank that encodes the values; `ranks` if an owner encodes their sum
+  Rank ranks = 1;               ///< ranks whose encodings are combined
+};
+
+/// Stores what a codec keeps of one parameter between steps, such as its residual.
+///
+/// It contains named arrays and named numbers. Both start as zeros and are saved in checkpoints.
+class TUTTI_API CodecState {
+ public:
+  /// `size` is the number of elements of the parameter.
+  explicit CodecState(std::uint64_t size) : size_(size) {}
+
+  /// The number of elements of the parameter.
+  std::uint64_t size() const { return size_; }
+
+  /// Returns the array of this name, and creates it at the first call. Without `size` it is as long as the
+  /// parameter. Throws InvalidArgument if the array exists with another size.
+  std::span<float> array(std::string_view name);
+  /// The same with a size in elements.
+  std::span<float> array(std::string_view name, std::size_t size);
+  /// Returns the number of this name, and creates it as 0 at the first call.
+  double& number(std::string_view name);
+  /// Returns the residual of the `count` elements of `slice`, a part of the array named residual_name. Throws
+  /// InvalidArgument if they exceed the parameter.
+  std::span<float> residual(const TensorSlice& slice, std::size_t count);
+
+  /// All arrays, by name.
+  const std::map<std::string, std::vector<float>, std::less<>>& arrays() const { return arrays_; }
+
+  /// All numbers, by name.
+  const std::map<std::string, double, std::less<>>& numbers() const { return numbers_; }
+
+ private:
+  std::uint64_t size_;
+  std::map<std::string, std::vector<float>, std::less<>> arrays_;
+  std::map<std::string, double, std::less<>> numbers_;
+};
+
+/// Name of the array with the residual, in every codec with error feedback.
+inline constexpr std::string_view residual_name = "residual";
+
+/// Encodes fp32 gradients in fewer bytes, and decodes them.
+///
+/// One object serves all parameters, so what it remembers of each belongs in the CodecState. tutti may call
+/// it on a background thread, but never concurrently. Results must depend on the arguments only: replicas
+/// stay equal only if all ranks decode the same bits. If the input has NaN or infinity, so must the decoded
+/// values, but the state must stay finite.
+///
+/// Functions may throw exceptions that derive from std::exception. The step then fails on all ranks.
+class TUTTI_API Codec {
+ public:
+  Codec() = default;
+  Codec(const Codec&) = delete;
+  Codec& operator=(const Codec&) = delete;
+  virtual ~Codec() = default;
+
+  /// Returns how the ranks combine their encodings. Only a LinearCodec may return Aggregation::allreduce.
+  virtual Aggregation aggregation() const = 0;
+  /// Returns how much accuracy an encoding loses.
+  virtual ErrorClass error_class() const = 0;
+  /// Returns whether the codec has error feedback: it keeps what it did not send as a residual, and adds that
+  /// to the next values.
+  virtual bool has_feedback() const = 0;
+
+  /// Returns whether the local state array of this name is equal on all ranks. When the rank count changes,
+  /// such arrays are copied; all others, such as residuals, are added up.
+  virtual bool same_on_all_ranks(std::string_view /*array*/) const { return false; }
+
+  /// Number of steps at the start of a run in which gradients are sent uncompressed.
+  virtual std::uint64_t uncompressed_steps() const { return 0; }
+
+  /// Returns the largest finite value of an encoding. Larger values become infinite. Infinity if the codec
+  /// has the range of fp32.
+  virtual float max_value() const { return std::numeric_limits<float>::infinity(); }
+
+  /// Returns whether an encoding has no infinite value and no NaN. Always true for codecs without
+  /// max_value().
+  virtual bool all_finite(std::span<const std::byte> /*in*/) const { return true; }
+
+  /// Says which of tutti's GPU kernels compute this codec, and with which settings. Only built-in codecs
+  /// override it. Without kernels, a codec is refused for gradients on a GPU.
+  virtual const codecs::DeviceFormat* device_format() const { return nullptr; }
+
+  /// Number of elements that are encoded together. A slice starts at a multiple of this, and ends at one or
+  /// with its parameter.
+  virtual std::size_t block() const { return 1; }
+
+  /// Returns the largest size in bytes of an encoding of `count` elements. For codecs with
+  /// Aggregation::by_owner it is the exact size.
+  virtual std::size_t max_bytes(std::size_t count) const = 0;
+  /// Encodes `in` into `out`, which must have max_bytes(in.size()) bytes, and returns the bytes used.
+  ///
+  /// With error feedback, the residual is added to `in` first, and then replaced by what was not sent.
+  virtual std::size_t encode(const TensorSlice& slice, std::span<const float> in, CodecState& state,
+                             std::span<std::byte> out) = 0;
+
+  /// Decodes `in`, which must be exactly one encoding of out.size() elements, into `out`. Throws
+  /// MismatchError if its size or its indices are impossible.
+  void decode(const TensorSlice& slice, std::span<const std::byte> in, std::span<float> out) const {
+    read(slice, in, out, false);
+  }
+
+  /// Decodes `in` as decode() does, and adds the values to `sum`.
+  void decode_add(const TensorSlice& slice, std::span<const std::byte> in, std::span<float> sum) const {
+    read(slice, in, sum, true);
+  }
+
+ protected:
+  /// Does the work of decode(), or of decode_add() if `add` is true.
+  virtual void read(const TensorSlice& slice, std::span<const std::byte> in, std::span<float> values,
+                    bool add) const = 0;
+};
+
+/// Base class of codecs whose encodings consist of fp32 numbers that an allreduce can add.
+///
+/// Some need several rounds, each of which depends on the sums of the previous one. For one rank, encode()
+/// and decode() do the work of all rounds.
+class TUTTI_API LinearCodec : public Codec {
+ public:
+  Aggregation aggregation() const final { return Aggregation::allreduce; }
+
+  /// Number of consecutive allreduces.
+  virtual std::size_t rounds() const { return 1; }
+
+  /// Returns whether the codec needs whole parameters, so that they must not be cut into slices.
+  virtual bool needs_whole_parameters() const { return false; }
+
+  /// Returns how many fp32 numbers are added in `round` (from 0) for `count` elements of `slice`. It is the
+  /// same on every rank.
+  virtual std::size_t sum_count(const TensorSlice& slice, std::size_t count, std::size_t round) const;
+  /// Writes the numbers that this rank contributes in `round` to `out`.
+  ///
+  /// `in` has this rank's gradient, the same in every round. With error feedback, the codec adds the
+  /// residual. `before` has the sums of all previous rounds over slice.ranks ranks, one after the other. The
+  /// codec may change `before`, but must do so equally on all ranks.
+  virtual void encode_round(const TensorSlice& slice, std::size_t round, std::span<const float> in,
+                            CodecState& state, std::span<float> before, std::span<float> out);
+  /// Replaces `values`, which still has this rank's gradient, by the decoded sum over all ranks. `sums` has
+  /// the sums of all rounds. Updates the state if that depends on these sums.
+  virtual void decode_sums(const TensorSlice& slice, std::span<const float> sums, CodecState& state,
+                           std::span<float> values);
+};
+
+namespace detail {
+
+/// The part of ScalarBlockCodec that does not depend on the format. It is compiled with the library, so that
+/// the program's compiler options cannot change its arithmetic.
+class TUTTI_API ScalarBlocks : public Codec {
+ public:
+  Aggregation aggregation() const final { return Aggregation::by_owner; }
+
+  ErrorClass error_class() const final { return bits_ > 2 ? ErrorClass::bounded : ErrorClass::feedback; }
+
+  bool has_feedback() const final { return has_feedback_; }
+
+  std::size_t block() const final { return block_; }
+
+  std::size_t max_bytes(std::size_t count) const final;
+  std::size_t encode(const TensorSlice& slice, std::span<const float> in, CodecState& state,
+                     std::span<std::byte> out) final;
+
+ protected:
+  ScalarBlocks(OptionParser& options, unsigned bits, float largest, float (*value)(std::uint8_t));
+
+  void read(const TensorSlice& slice, std::span<const std::byte> in, std::span<float> values,
+            bool add) const final;
+
+ private:
+  virtual void round(std::span<const float> scaled, std::span<std::uint8_t> codes) const = 0;
+  void encode_block(std::span<const float> in, std::span<float> residual, std::byte* out);
+
+  unsigned bits_;
+  float largest_;
+  std::size_t block_;
+  bool has_feedback_;
+  std::vector<float> values_;        // of each code
+  std::vector<float> scaled_;        // of the current block
+  std::vector<std::uint8_t> codes_;  // of the current block
+};
+
+}  // namespace detail
+
+/// A codec that scales each block of values by its largest magnitude, and rounds each value to a short code.
+/// `Format` defines the codes:
+///
+///     struct Int3 {
+///       static constexpr unsigned bits = 3;   // of a code, from 1 to 8
+///       static constexpr float largest = 3;   // a block is scaled to [-largest, largest]; at least 1
+///       static std::uint8_t nearest(float x) { return static_cast<std::uint8_t>(std::lround(x) + 3); }
+///       static float value(std::uint8_t code) { return static_cast<float>(code - 3); }
+///     };
+///
+/// nearest() must return a code below 2^bits, and value() must accept every such code.
+///
+/// The options are `block`, a multiple of 8 that is 64 by default, and `feedback`, which is on. A block is
+/// encoded as an fp32 scale and the packed codes. One with NaN or infinity is decoded as NaN, and keeps its
+/// residual. The owner of a slice adds up the decoded values and encodes the sum, so values are rounded
+/// twice.
+template <class Format>
+class ScalarBlockCodec final : public detail::ScalarBlocks {
+  static_assert(Format::bits >= 1 && Format::bits <= 8, "a code must have 1 to 8 bits");
+  static_assert(Format::largest >= 1, "with a largest code below 1, the scale of a block could overflow");
+
+ public:
+  /// Throws InvalidArgument if an option is invalid.
+  explicit ScalarBlockCodec(OptionParser& options)
+      : ScalarBlocks(options, Format::bits, Format::largest,
+                     [](std::uint8_t code) -> float { return Format::value(code); }) {}
+
+  /// The factory for CodecDescriptor::make.
+  static std::unique_ptr<Codec> make(OptionParser& options) {
+    return std::make_unique<ScalarBlockCodec>(options);
+  }
+
+ private:
+  void round(std::span<const float> scaled, std::span<std::uint8_t> codes) const override {
+    std::ranges::transform(scaled, codes.begin(), [](float x) { return Format::nearest(x); });
+  }
+};
+
+/// Everything that tutti knows about a codec. Only `name` and `make` are required.
+struct CodecDescriptor {
+  std::string name;          ///< a lowercase letter, then lowercase letters, digits and hyphens
+  std::string summary = {};  ///< what is sent, and the paper or standard that it follows
+  /// Reads the options and creates a codec, or throws InvalidArgument. It is called repeatedly, also to check
+  /// options, and from any thread.
+  std::function<std::unique_ptr<Codec>(OptionParser& options)> make;
+  Advice advice = {};  ///< what codec_advice() returns
+  /// For built-in codecs: whether "auto" may select it. It must need as few steps as uncompressed gradients,
+  /// and differ in cost from the other candidates.
+  bool is_automatic = false;
+  /// For the tests of built-in codecs: options that run other code than the defaults, such as "block=128".
+  /// Slow tests may try only the last one that suits them.
+  std::vector<std::string> variants = {};
+  /// For the same tests: a bound on |error| / |sum| for one sum of normally distributed gradients over up to
+  /// five ranks, with the default options.
+  double max_error = 1;
+};
+
+/// Makes a codec available by its name in this process, until the process ends. Thread-safe, and not
+/// collective. Every rank must register it before it is used; otherwise the constructor of the Reducer or
+/// Synchronizer throws InvalidArgument on all ranks.
+///
+/// Throws InvalidArgument if the name is malformed or taken, if `make` is null or fails with the default
+/// options, or if `is_automatic` is set.
+TUTTI_API void register_codec(CodecDescriptor descriptor);
+
+}  // namespace tutti

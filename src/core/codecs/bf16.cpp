@@ -1,0 +1,14 @@
+#include "codecs/cast.hpp"
+
+namespace tutti::codecs {
+
+/// bf16: rounds each value to 8 significant bits, and keeps the range of fp32. See make_cast().
+CodecDescriptor describe_bf16() {
+  return {.name = "bf16",
+          .summary = "Half precision with the range of fp32 (bfloat16)",
+          .make = [](OptionParser& /*options*/) { return make_cast(DType::bf16); },
+          .is_automatic = true,
+          .max_error = 0.005};
+}
+
+}  // namespace tutti::codecs
