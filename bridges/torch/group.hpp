@@ -73,7 +73,7 @@ class Connection : public Communicator {
     Synchronized(Communicator own, std::vector<Synchronizer::Tensor> tensors, const SyncOptions& options)
         : communicator(std::move(own)),
           synchronizer(communicator, std::move(tensors), options),
-          exchanges_in_background(options.method != "bsp") {}
+          exchanges_in_background(!synchronizer.traits().is_bulk_synchronous) {}
 
     Communicator communicator;
     Synchronizer synchronizer;

@@ -10,6 +10,7 @@
 #include "interrupts.hpp"
 #include "store.hpp"
 #include "synchronizer.hpp"
+#include "tutti/advice.hpp"
 
 namespace {
 
@@ -109,6 +110,17 @@ void define_synchronizer(pybind11::module& module) {
       .value("buffer", Synchronizer::Role::buffer)
       .value("momentum", Synchronizer::Role::momentum)
       .value("second_moment", Synchronizer::Role::second_moment);
+  pybind11::class_<tutti::SyncTraits>(module, "Traits")
+      .def_readonly("remembers_model", &tutti::SyncTraits::remembers_model)
+      .def_readonly("depends_on_gradients", &tutti::SyncTraits::depends_on_gradients)
+      .def_readonly("changes_momentum", &tutti::SyncTraits::changes_momentum);
+  pybind11::class_<tutti::Advice>(module, "Advice")
+      .def_readonly("rate_factor", &tutti::Advice::rate_factor)
+      .def_readonly("without_momentum", &tutti::Advice::without_momentum)
+      .def_readonly("reason", &tutti::Advice::reason);
+  module.def("codec_advice", [](const std::string& codec) {
+    return tutti::pytorch::with_errors_for_pytorch([&] { return tutti::codec_advice(codec); });
+  });
   pybind11::class_<Request>(module, "Request")
       .def_readonly("wants_gradient", &Request::wants_gradient)
       .def_readonly("shares_gradient", &Request::shares_gradient)
@@ -131,6 +143,7 @@ void define_synchronizer(pybind11::module& module) {
       .def("set_learning_rate", forward<float>(&Synchronizer::set_learning_rate))
       .def("step", forward(&Synchronizer::step))
       .def("depends_on_time", forward(&Synchronizer::depends_on_time))
+      .def("traits", forward(&Synchronizer::traits))
       .def("are_replicas_identical",
            forward([](Synchronizer& self) { return self.replicas() == Synchronizer::Replicas::identical; }))
       .def("statistics", forward([](Synchronizer& self) {

@@ -11,6 +11,7 @@ import sys
 import pytest
 import torch
 import torch.distributed.fsdp
+from jobs import listed, neutral_settings
 from programs import ROOT
 from ranks import PATIENCE, PROCESSES, in_forked_child, run_ranks, set_timeout
 from torch import distributed, nn
@@ -21,11 +22,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from tutti_torch import synchronize
 
-NEUTRAL_GRADIENTS = ["sync-switch:switch-at=1", "smooth-switch:initial-quorum=2", "backup:backup=0",
-                     "cutoff:predictor=elfving:min-fraction=1", "async:quorum=2", "registry:client=job:alpha=1:staleness=none:period=1"]
-NEUTRAL_PARAMETERS = ["local:period=1", "selsync:delta=0", "easgd:alpha=1:beta=1:period=1", "gossip:graph=all:wait=on",
-                      "param-exchange:quorum=2", "shadow:max-staleness=0:alpha=1"]
-METHODS = ["bsp", *(setting.partition(":")[0] for setting in NEUTRAL_GRADIENTS + NEUTRAL_PARAMETERS)]
+NEUTRAL_GRADIENTS, NEUTRAL_PARAMETERS = neutral_settings("bsp", 2), neutral_settings("bsp:payload=parameters", 2)
+METHODS = [setting.partition(":")[0] for setting in NEUTRAL_GRADIENTS + NEUTRAL_PARAMETERS]
 STREAMING = "local:period=6:fragments=2:delay=2"
 WRAPPERS = [lambda module: module, DistributedDataParallel]
 
@@ -110,7 +108,7 @@ def test_neutral_settings_have_the_bits_of_bsp():
         return values(model)
 
     def body(_):
-        assert len(METHODS) == 13
+        assert len(METHODS) == sum("Only in tutti train" not in text for text in listed("--list-sync").values())
         for reference, settings in (("bsp", NEUTRAL_GRADIENTS), ("bsp:payload=parameters", NEUTRAL_PARAMETERS)):
             expected = trained(reference)
             assert [method for method in settings if not torch.equal(trained(method), expected)] == []

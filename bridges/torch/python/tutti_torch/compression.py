@@ -6,7 +6,7 @@ import torch
 from torch import distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from . import engine
+from . import advice, engine
 from .gradients import FOREVER, checked_arrays, checked_number, copy_from, describe, group_of_tutti, restore, trained_parameters, tutti_backend
 from .sites import Site, is_rail, own_shard, sites_of_shards
 from .values import all_gather_values, broadcast_value
@@ -259,6 +259,7 @@ class Compression:
         self._units = _compress_units(model, codec, rail) if ddp is None else {}
         if self._buckets and rail:  # each rail has a state of its own, as for a unit of FSDP2
             self._buckets, self._units = None, {"model" + _place_of(self._buckets): self._buckets}
+        advice.watch("compress", codec, model if ddp is None else ddp)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the state of all ranks, on every rank. Collective; call it between steps.
@@ -303,7 +304,8 @@ def compress(model: nn.Module, codec: str, *, group: distributed.ProcessGroup | 
         model: Wrapped in DistributedDataParallel or sharded by FSDP2, with float32, bfloat16 or float16 parameters. Sparse gradients
             are sent uncompressed. With FSDP2, only the reduce-scatter is compressed, and each rank keeps full gradients and residuals
             in float32.
-        codec: A codec and its options, such as "int8" or "topk:density=0.01".
+        codec: A codec and its options, such as "int8" or "topk:density=0.01". If it must not be combined with the momentum of your
+            optimizer, the first step warns.
         group: For sites connected by a slow link: the rail, which has one rank from each site. The model's own group then spans only
             its site, and may use any backend. Gradients are reduced uncompressed within the site, and each rank compresses only its own
             part of them. All sites start from the first site's model.

@@ -12,7 +12,7 @@ import torch
 from torch import distributed
 from torch.nn.parallel import DistributedDataParallel
 
-from . import engine
+from . import advice, engine
 from .bypass import Bypass
 from .gradients import FOREVER, all_gather_numbers, checked_arrays, checked_number, copy_from, describe, group_of_tutti, local, restore, trained_parameters, tutti_backend
 from .membership import Membership
@@ -148,12 +148,17 @@ class Synchronizer:
             membership._engine.add_identity(self._describe_parts())
         self.depends_on_time = self._engine.depends_on_time()
         """Whether results depend on the speed of ranks. Then call collectives only after batches() and inside common_model()."""
+        self._traits = self._engine.traits()
         if self.depends_on_time and any(local(parameter) is not parameter for parameter in self._parameters):
             raise ValueError(f"synchronize: the method {method!r} depends on time, so each shard of FSDP2 would decide differently; use "
                              "bsp, local, easgd or gossip:wait=on")
-        if self._site and (self.depends_on_time or method.partition(":")[0] == "selsync"):
+        if self._site and (self.depends_on_time or self._traits.depends_on_gradients):
             raise ValueError(f"synchronize: with the method {method!r}, the ranks of a site would exchange in different steps; use bsp, "
                              "local, easgd or gossip:wait=on")
+        for each in self._optimizers:
+            if self._traits.changes_momentum and not any(_state_keys(each)) and not isinstance(each, torch.optim.SGD):
+                raise ValueError(f"synchronize: the momentum of {type(each).__name__} is unknown; leave out momentum= in the method")
+        advice.watch("synchronize", codec, self._module, self._optimizers)
         self._tensors.all_gather()
         self._share_integer_buffers()
 
@@ -254,6 +259,7 @@ class Synchronizer:
         self._timed(self._tensors.all_gather)
         self._share_integer_buffers()
         self._is_finished = True
+        advice.forget(self._module)
         for hook in [*self._hooks, *filter(None, [self._forward_hook])]:
             hook.remove()
         if self._scaler:
@@ -333,10 +339,6 @@ class Synchronizer:
                                  "after fully_shard(), or freeze it with requires_grad_(False)")
         if not set(self._optimizer_of) <= set(self._module.parameters()):
             raise ValueError("synchronize: the optimizer has a parameter that the model does not have; pass a module that contains all")
-        changes_momentum = any(f"momentum={how}" in self._method.split(":") for how in ("average", "reset", "rescale"))
-        for optimizer in self._optimizers:
-            if changes_momentum and not any(_state_keys(optimizer)) and not isinstance(optimizer, torch.optim.SGD):
-                raise ValueError(f"synchronize: the momentum of {type(optimizer).__name__} is unknown; leave out momentum= in the method")
 
     def _check_group(self, name, parameter, group):
         """Replicas must have the same shard, or one shard would overwrite the others."""
@@ -356,7 +358,7 @@ class Synchronizer:
 
     def _require_known_weights(self):
         """Methods keep state that began as the model, such as a center, and would pull loaded weights back to it."""
-        if self._loading_hook and self._stop_recording_loads() and self._method.partition(":")[0] != "bsp":
+        if self._loading_hook and self._stop_recording_loads() and self._traits.remembers_model:
             raise RuntimeError(f"synchronize: weights were loaded after synchronize(), so {self._method!r} has begun with other ones; load "
                                "them before synchronize(), or call sync.load_state_dict() after loading them")
 
@@ -815,7 +817,8 @@ def synchronize(model: torch.nn.Module, optimizer: torch.optim.Optimizer | Seque
         optimizer: Your optimizer, or a list of optimizers that all take every step. Its state stays local unless the method has the
             `momentum=` option.
         method: A method and its options, such as "local:period=16:fragments=4:delay=3"; see docs/methods.md.
-        codec: Compresses the gradients or changes that the method sends, such as "int4".
+        codec: Compresses the gradients or changes that the method sends, such as "int4". If it must not be combined with the
+            momentum of your optimizer, you get a warning.
         group: The ranks that hold a replica. Defaults to DDP's group, or to all ranks. With FSDP2, the ranks that hold the same shard.
             If DDP spans only one site, pass the rail, which has one rank from each site; DDP then keeps averaging gradients within the
             site.

@@ -1,0 +1,54 @@
+"""Warns if an optimizer uses momentum with a codec that must not be combined with it.
+
+compress() never sees an optimizer, and a scheduler may turn momentum on after synchronize(). So a hook that PyTorch calls for all
+optimizers checks each at its first step. It is installed only once such a codec is in use.
+"""
+import functools
+import warnings
+import weakref
+
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from . import engine
+
+_warning_of = weakref.WeakKeyDictionary()  # for each module that has such a codec
+_checked = weakref.WeakSet()  # optimizers
+
+
+def watch(caller, codec, module, optimizers=()):
+    """Notes that a module has a codec, or none, from now on, and checks the optimizers that are already known."""
+    forget(module)
+    advice = engine.codec_advice(codec or "")
+    if not advice.without_momentum:
+        return
+    rate = "" if advice.rate_factor == 1 else f" and about {advice.rate_factor:g} times the learning rate"
+    warning = (f"{caller}: the codec {codec!r} can slow training down or make it diverge if the optimizer has momentum, because "
+               f"{advice.reason}; use momentum=0{rate}")
+    _warning_of[module] = warning
+    _checked.clear()
+    _install_hook()
+    for optimizer in optimizers:
+        _check(optimizer)
+
+
+def forget(module):
+    _warning_of.pop(module, None)
+
+
+def _check(optimizer):
+    with_momentum = {parameter for group in optimizer.param_groups if group.get("momentum") for parameter in group["params"]}
+    for module, warning in list(_warning_of.items()):
+        if any(parameter.requires_grad and parameter in with_momentum for parameter in module.parameters()):
+            _checked.add(optimizer)
+            warnings.warn(warning, stacklevel=1)
+
+
+def _before_step(optimizer, *_):
+    if optimizer not in _checked:
+        _checked.add(optimizer)
+        _check(optimizer)
+
+
+@functools.cache
+def _install_hook():
+    register_optimizer_step_pre_hook(_before_step)
