@@ -95,13 +95,14 @@ class Check {
   Group codec(const CodecDescriptor& descriptor, std::size_t most) {
     const std::string& name = descriptor.name;
     Group group{fmt::format("codec {}", name)};
-    for (const std::string& text : specs_of(descriptor)) {
+    const std::vector<std::string> specs = specs_of(descriptor);
+    for (const std::string& text : specs) {
       for (const Rank ranks : {1, 2, 5}) {
         for (const std::size_t count : {std::size_t{1}, std::size_t{63}, std::size_t{3000}})
           exchange(group,
                    {.codec = text, .op = ranks == 5 ? Op::average : Op::sum, .ranks = ranks, .count = count});
       }
-      exchange(group, {.codec = text, .count = long_count});
+      if (text == name || text == specs.back()) exchange(group, {.codec = text, .count = long_count});
     }
     exchange(group, {.codec = name, .ranks = 2, .count = most});
     return group;

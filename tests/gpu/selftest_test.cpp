@@ -4,6 +4,7 @@
 #include <map>
 
 #include "base/random.hpp"
+#include "codecs/codec.hpp"
 #include "gpu/fakes/fake_device.hpp"
 #include "simd/simd.hpp"
 #include "support/catch.hpp"
@@ -53,7 +54,7 @@ TEST_CASE("every instruction set has the bits of the scalar loops for every code
   for (const std::string_view target : simd::simd_targets()) {
     INFO(target);
     const auto groups = groups_of(*make_host_subject(std::string(target)));
-    CHECK(groups.size() == 24);
+    CHECK(groups.size() == dtype_count + codecs::codec_table().size());
     for (const auto& [name, group] : groups) {
       INFO(name << ": " << group.first);
       CHECK(group.cases > 9);
@@ -88,9 +89,13 @@ TEST_CASE("the kernels of codecs, reductions and models pass on a simulated devi
     CHECK(group.wrong == 0);
   };
   check(*make_device_subject(api), *make_host_subject(reference_target()), 20000, report);
-  CHECK(groups == 21);
+  std::size_t with_kernels = 0;
+  for (const CodecDescriptor& codec : codecs::codec_table())
+    with_kernels += codecs::make_codec(codec.name)->device_format() != nullptr ? 1 : 0;
+  CHECK(groups == dtype_count + with_kernels);
+  groups = 0;
   check_models(api, report);
-  CHECK(groups == 24);
+  CHECK(groups == 3);
   CHECK(api->allocated() == 0);
 }
 

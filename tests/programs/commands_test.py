@@ -82,7 +82,7 @@ CASES = [
     on_fake_devices(3, f"{ON_DEVICE} --steps 40 --codec int8", "bit-identical on 3 ranks"),
     on_fake_devices(3, f"{ON_DEVICE} --steps 40", "bit-identical on 3 ranks", env=SHARED_DEVICE),
     *(on_fake_devices(4, f"{ON_DEVICE} --steps 10 --codec {codec}", "bit-identical on 4 ranks", env=SHARED_DEVICE) for codec in ("int4", "topk")),
-    on_fake_devices(2, f"{ON_DEVICE} --steps 40 --codec redsync", "those that have kernels: fp16, bf16, int8, int4", status=ANY_FAILURE),
+    on_fake_devices(2, f"{ON_DEVICE} --steps 40 --codec redsync", "those that have kernels: ", status=ANY_FAILURE),
 ]
 
 

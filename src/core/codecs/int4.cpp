@@ -26,7 +26,7 @@ CodecDescriptor describe_int4() {
           .summary = "4-bit integers with one scale per block, as in ZeRO++ (qgZ)",
           .make = make_int4,
           .is_automatic = true,
-          .variants = {"rounding=stochastic", "block=128", "feedback=off"},
+          .variants = {"block=128", "feedback=off", "rounding=stochastic"},
           .max_error = 0.25};
 }
 

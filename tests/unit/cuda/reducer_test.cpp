@@ -63,7 +63,7 @@ TEST_CASE("on devices, codecs give the bits of the host and keep the same residu
       }
     }
   }
-  CHECK(cases == 90);
+  CHECK(cases == 5 * codecs.size());
 }
 
 TEST_CASE("a bucket of many parameters needs few kernel launches") {
@@ -223,7 +223,7 @@ TEST_CASE("a Reducer for gradients on devices refuses unsupported options") {
     CHECK_THROWS_WITH(make({.uneven_inputs = true, .stream = nullptr}),
                       ContainsSubstring("neither ReducerOptions::uneven_inputs"));
     CHECK_THROWS_WITH(make({.stream = nullptr, .codec = "auto"}),
-                      ContainsSubstring("codec 'auto' is not for"));
+                      ContainsSubstring("codec 'auto' cannot run on a GPU"));
     for (const std::string& codec :
          all_codec_specs([](const Codec& each) { return each.device_format() == nullptr; })) {
       CHECK_THROWS_WITH(make({.stream = nullptr, .codec = codec}),

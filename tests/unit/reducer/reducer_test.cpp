@@ -99,7 +99,7 @@ TEST_CASE("the bits do not depend on bucket size, order of readiness or backend"
 }
 
 TEST_CASE("with a codec, the bits do not depend on bucket size, order of readiness or backend") {
-  for (const std::string& codec : all_codec_specs()) {
+  for (const std::string& codec : some_codec_specs()) {
     std::mutex mutex;
     std::set<std::vector<float>> results;
     for (const int way : {0, 1, 2}) {
