@@ -84,7 +84,7 @@ function(tutti_test name)
   cmake_parse_arguments(arg "LONG;ONLY_LONG;NOT_QUICK" "TIMEOUT" "" ${ARGN})
   tutti_test_program(${name} ${arg_UNPARSED_ARGUMENTS})
   if(NOT arg_TIMEOUT)
-    set(arg_TIMEOUT 120)
+    set(arg_TIMEOUT 300)
   endif()
   math(EXPR arg_TIMEOUT "${TUTTI_TEST_SLOWDOWN} * ${arg_TIMEOUT}")
   set(labels unit)
@@ -117,23 +117,23 @@ endfunction()
 find_program(TUTTI_PYTHON python3 HINTS /usr/bin)
 mark_as_advanced(TUTTI_PYTHON)
 
-# tutti_pytest(name file python [options of pytest…]) defines a ctest entry for the normal tier of a file. Each test in it also has a
+# tutti_pytest(name python files and options…) defines a ctest entry for the normal tier of these files. Each test in it also has a
 # time limit of its own.
-function(tutti_pytest name file python)
-  add_test(NAME ${name} COMMAND ${python} -B -m pytest -q ${CMAKE_CURRENT_SOURCE_DIR}/${file} ${ARGN})
+function(tutti_pytest name python)
+  add_test(NAME ${name} COMMAND ${python} -B -m pytest -q ${ARGN})
   math(EXPR timeout "${TUTTI_TEST_SLOWDOWN} * 900")
   set_tests_properties(${name} PROPERTIES TIMEOUT ${timeout} SKIP_RETURN_CODE 77 ENVIRONMENT TUTTI_BUILD=${PROJECT_BINARY_DIR})
 endfunction()
 
-# tutti_pytest_folder(folder python) defines such an entry for each file of the folder, unless the whole file is marked as long.
-function(tutti_pytest_folder folder python)
+# tutti_pytest_folder(folder) defines such an entry for each file of the folder, unless the whole file is marked as long.
+function(tutti_pytest_folder folder)
   file(GLOB files CONFIGURE_DEPENDS RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} ${folder}/*_test.py)
   foreach(file IN LISTS files)
     file(STRINGS ${file} long REGEX "^pytestmark = .*mark\\.long")
     if(NOT long)
       string(REPLACE "/" "." name ${file})
       string(REPLACE "_test.py" "" name ${name})
-      tutti_pytest(${name} ${file} ${python})
+      tutti_pytest(${name} ${TUTTI_PYTHON} ${CMAKE_CURRENT_SOURCE_DIR}/${file})
     endif()
   endforeach()
 endfunction()

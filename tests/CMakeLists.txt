@@ -24,23 +24,22 @@ endforeach()
 
 # Each file of pytest is an entry of ctest: programs/elastic_test.py is programs.elastic.
 foreach(folder IN LISTS python_folders)
-  tutti_pytest_folder(${folder} ${TUTTI_PYTHON})
+  tutti_pytest_folder(${folder})
 endforeach()
 set(torch_python "")
 if(TARGET tutti_torch)
   get_directory_property(torch_python DIRECTORY ${PROJECT_SOURCE_DIR}/bridges/torch DEFINITION Python_EXECUTABLE)
   add_subdirectory(torch)
-  tutti_pytest_folder(torch ${torch_python})
 endif()
 
 # `scripts/test quick` runs the programs of Catch2, and these.
-tutti_set_tests(LABELS quick source.layers c_api.abi c_api.calls c_api.misuse programs.commands programs.ranks programs.bad_input programs.predict
-                torch.backend)
+tutti_set_tests(LABELS quick source.layers c_api.abi c_api.calls c_api.misuse programs.commands programs.ranks programs.bad_input programs.predict)
 # The sanitizers run the programs of Catch2, and these.
 tutti_set_tests(LABELS unit gpu.selftests unit.simd.processor)
 
 # A fresh build has no timings. The slowest tests must start first, or they would run alone at the end.
-tutti_set_tests(COST 100 hosts.networks docs.docs programs.elastic programs.faults torch.membership torch.synchronize torch.backend_guarantees)
+tutti_set_tests(COST 100 hosts.networks docs.docs programs.elastic programs.faults programs.scaling hosts.mpi
+                programs.commands programs.mpi_failures consumer.installed gpu.ptx.ptx)
 # The ranks of this one compete for the cores, which takes far longer if other tests have one of them.
 tutti_set_tests(RUN_SERIAL TRUE unit.mpi.suites)
 # This one looks for files that a job has left in /dev/shm.

@@ -34,6 +34,7 @@ def pytest_configure():
     os.environ.update(ENVIRONMENT)
     for name in [name for name in os.environ if name.startswith("SLURM_")]:
         del os.environ[name]
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # tests send it, but a job in the background of a shell ignores it
     # pytest-timeout handles this signal, but forked ranks rely on it to end them.
     os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGALRM, signal.SIG_DFL))
 

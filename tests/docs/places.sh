@@ -74,7 +74,6 @@ first=\$("$(command -v ctest)" "\$@" --show-only | sed -n 's/^ *Test *#[0-9]*: /
 exec "$(command -v ctest)" "\$@" -R "^\$first\\\$"
 TEXT
   chmod +x .bin/ctest
-  export PYTEST_ADDOPTS=--collect-only  # for `scripts/test long`
 
   # The reader's environment with PyTorch. It refers to the packages of scripts/setup, so that pip does not change those.
   "$torch/bin/python" -m venv .venv || exit 1

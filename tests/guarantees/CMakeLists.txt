@@ -6,7 +6,7 @@ target_link_options(guarantees PRIVATE ${TUTTI_TEST_LINKER})
 
 # This path uses shared memory and TCP, so it reaches the most code.
 set(quick "hierarchical-short or test_every")
-tutti_pytest(guarantees.quick guarantees_test.py ${TUTTI_PYTHON} -k "${quick}")
-tutti_pytest(guarantees guarantees_test.py ${TUTTI_PYTHON} -k "not (${quick})")
+tutti_pytest(guarantees.quick ${TUTTI_PYTHON} ${CMAKE_CURRENT_SOURCE_DIR} -k "${quick}")
+tutti_pytest(guarantees ${TUTTI_PYTHON} ${CMAKE_CURRENT_SOURCE_DIR} -k "not (${quick})")
 set_tests_properties(guarantees.quick PROPERTIES LABELS "unit;quick")
 set_tests_properties(guarantees PROPERTIES LABELS unit RUN_SERIAL TRUE)  # it runs eight jobs at a time

@@ -20,7 +20,7 @@ PARTS = {
     "browser": "the site, the report and traces in Chromium (setup --site --browser)",
     "devices": "programs on simulated GPUs",
     "ptx": "the PTX of each architecture (nvcc)",
-    "torch": "more random calls and kills, torchrun, and PyTorch's own tests",
+    "torch": "more random calls and kills, torchrun, and PyTorch's own tests (root)",
     "torch-frameworks": "the examples for frameworks against Gloo (root, setup --frameworks)",
     "torch-install": "pip install, from a fresh clone to a step of DDP",
     "asan": "the unit tests with the address sanitizer",

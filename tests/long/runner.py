@@ -94,8 +94,7 @@ def signal_session(session, number):
 
 def run_limited(command, environment, seconds):
     """Returns the exit status, or None if the time was over or the user has interrupted it. No process is left."""
-    process = subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, start_new_session=True,
-                               preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL))
+    process = subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, start_new_session=True)
     try:
         return process.wait(seconds)
     except (subprocess.TimeoutExpired, KeyboardInterrupt):
@@ -121,6 +120,7 @@ def run_part(part, build, folder, seconds, options):
     folder.mkdir(parents=True, exist_ok=True)
     before, begin = passed_count(), time.monotonic()
     environment = os.environ | {"TUTTI_BUILD": str(build), PROGRESS_VARIABLE: str(folder)}
+    environment.pop("PYTEST_ADDOPTS", None)  # it could select only some tests of the part
     status = run_limited([python, "-B", "-m", "pytest", f"--long={part}", *tests, *options], environment, seconds)
     outcomes = list(read_progress(folder / part).values())
     counts = ", ".join(f"{outcomes.count(outcome)} {outcome}" for outcome in ("passed", "failed", "skipped"))
@@ -153,7 +153,7 @@ def main():
         print(table([(*Row._fields, "contents (needs)"), *((*row, PARTS[part]) for part, row in record.items())]), end="")
         return 0
 
-    for number in (signal.SIGTERM, signal.SIGHUP):
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
     build, commit, fingerprint = options.build.resolve(), current_commit(), source_fingerprint()
     progress = build / "tests/progress" / fingerprint

@@ -86,7 +86,7 @@ def test_one_test_spoils_its_part_but_not_the_earlier_pass(body, status, result)
     first = create_project(PASSES)
     run(*RUNNER, "one")
     Path("tests/more_test.py").write_text(f'import pytest\n@pytest.mark.long("one")\ndef test_more(): {body}\n')
-    run(*RUNNER, "one", status=status)
+    run(*RUNNER, "one", status=status, env={"PYTEST_ADDOPTS": "-k test_one"})
     assert record_of("one") == (result, f"{first}+dirty", first)
 
 

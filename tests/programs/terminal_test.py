@@ -37,8 +37,7 @@ class Terminal:
         self.master, slave = os.openpty()
         self.resize(columns)
         self.raw = ""
-        # Whoever has started the test may ignore Ctrl-C, as a shell does for a job in the background.
-        self.process = subprocess.Popen(["env", "--default-signal", "TERM=xterm", "setsid", "--ctty", "bash", "-c", command], cwd=folder,
+        self.process = subprocess.Popen(["env", "TERM=xterm", "setsid", "--ctty", "bash", "-c", command], cwd=folder,
                                         stdin=slave, stdout=slave, stderr=slave)
         os.close(slave)
 

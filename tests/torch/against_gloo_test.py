@@ -10,13 +10,13 @@ import subprocess
 import sys
 import tempfile
 
-import psutil
 import pytest
 import torch
 from programs import ROOT
 from ranks import run_ranks, seconds
 from torch import distributed
 
+psutil = pytest.importorskip("psutil")
 pytestmark = pytest.mark.long("torch-frameworks")
 EXAMPLES = ROOT / "examples/frameworks"
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]

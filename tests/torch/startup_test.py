@@ -48,7 +48,8 @@ os.write(1, b"complete in attempt %d\\n" % attempt)
 
 
 @pytest.mark.root
-@pytest.mark.parametrize(("variables", "network"), [({}, "net0"), ({"GLOO_SOCKET_IFNAME": "net1"}, "net1")])
+@pytest.mark.parametrize(("variables", "network"), [
+    pytest.param({}, "net0"), pytest.param({"GLOO_SOCKET_IFNAME": "net1"}, "net1", marks=pytest.mark.long("torch"))])
 def test_groups_form_on_hosts_that_know_their_own_names_as_loopback_addresses(variables, network):
     with Hosts(2) as hosts:
         hosts.add_network(1)
