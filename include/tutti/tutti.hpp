@@ -24,6 +24,7 @@
 #include "tutti/reducer.hpp"
 #include "tutti/session.hpp"
 #include "tutti/shards.hpp"
+#include "tutti/state.hpp"
 #include "tutti/synchronizer.hpp"
 #include "tutti/types.hpp"
 #include "tutti/version.hpp"

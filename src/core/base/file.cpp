@@ -61,7 +61,8 @@ void write_atomically(const std::string& path, const std::vector<std::span<const
   });
 }
 
-void stream_atomically(const std::string& path, const std::function<void(const ByteWriter&)>& contents) {
+void stream_atomically(const std::string& path, const std::function<void(const ByteWriter&)>& contents,
+ std::span<const std::byte> start) {
   const std::string temporary = fmt::format("{}.{}.{}.new", path, host_name(), process_id());
   remove_abandoned(path);
   const int file = open(temporary.c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0644);
@@ -79,6 +80,7 @@ void stream_atomically(const std::string& path, const std::function<void(const B
     std::remove(temporary.c_str());
     throw;
   }
+  if (error == 0 && !start.empty()) note(lseek(file, 0, SEEK_SET) == 0 && write_all(file, start));
   if (error == 0) note(fsync(file) == 0);
   note(close(file) == 0);
   const bool written = error == 0;

@@ -18,8 +18,9 @@ using ByteWriter = std::function<void(std::span<const std::byte>)>;
 /// the same folder and then renamed, so readers see the complete old or new file. Throws SystemError.
 void write_atomically(const std::string& path, const std::vector<std::span<const std::byte>>& parts);
 /// Does the same with everything that `contents` passes to its argument. `contents` runs to its end even if
-/// the disk is full.
-void stream_atomically(const std::string& path, const std::function<void(const ByteWriter&)>& contents);
+/// the disk is full. Then `start`, which it may have filled in meanwhile, overwrites the first bytes.
+void stream_atomically(const std::string& path, const std::function<void(const ByteWriter&)>& contents,
+                       std::span<const std::byte> start = {});
 
 /// Returns the contents of a file. The system reads them when they are used, and may drop them again, so a
 /// large file needs little memory. Throws InvalidArgument if it cannot be opened, and SystemError if reading

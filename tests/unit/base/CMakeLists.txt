@@ -1,1 +1,1 @@
-tutti_test(test_base SOURCES exit_test.cpp file_test.cpp json_test.cpp random_test.cpp log_test.cpp host_test.cpp options_test.cpp link_test.cpp named_options_test.cpp option_value_test.cpp spelling_test.cpp types_test.cpp wait_test.cpp LAYERS base)
+tutti_test(test_base SOURCES exit_test.cpp file_test.cpp json_test.cpp random_test.cpp log_test.cpp host_test.cpp options_test.cpp link_test.cpp named_options_test.cpp option_value_test.cpp spelling_test.cpp state_test.cpp types_test.cpp wait_test.cpp LAYERS base LIBRARIES ZLIB::ZLIB)
