@@ -10,13 +10,13 @@ from torch import distributed, nn
 
 
 def read_weights(path):
-    """Returns the tensors that `tutti export` has written, by name."""
+    """Returns the tensors that `tutti export` has written, by name, in the order of a torch.nn.Sequential."""
     with open(path, "rb") as file:
         header = json.loads(file.read(struct.unpack("<Q", file.read(8))[0]))
         values = torch.frombuffer(bytearray(file.read()), dtype=torch.float32)
     header.pop("__metadata__")
     return {name: values[tensor["data_offsets"][0] // 4:tensor["data_offsets"][1] // 4].view(tensor["shape"]).clone()
-            for name, tensor in header.items()}
+            for name, tensor in sorted(header.items(), key=lambda item: (int(item[0].split(".")[0]), item[0].endswith("bias")))}
 
 
 def read_samples(data="digits"):

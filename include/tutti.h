@@ -405,7 +405,8 @@ tutti_result_t tutti_reducer_bucket_count(tutti_reducer_t reducer, size_t* count
 tutti_result_t tutti_reducer_bucket_time(tutti_reducer_t reducer, size_t bucket, size_t* bytes,
                                          double* exposed_seconds);
 /// Returns the codec state for a checkpoint; rank 0 gets the state of all ranks. Collective, between steps.
-/// The reducer owns the bytes, which are valid until its next save.
+/// The bytes are a safetensors file; see tutti::State. The reducer owns them, and they are valid until its
+/// next save.
 tutti_result_t tutti_reducer_save(tutti_reducer_t reducer, const void** state, size_t* bytes);
 /// Resumes from a checkpoint. Every rank passes its own state or rank 0's, which works for any rank count.
 /// Collective. If any state is corrupt or belongs to other parameters, all ranks get TUTTI_INVALID_ARGUMENT.
@@ -634,7 +635,8 @@ tutti_result_t tutti_sync_use_own_model(tutti_sync_t sync);
 /// Ends the run, and leaves the common model in the tensors of all ranks. Collective.
 tutti_result_t tutti_sync_finish(tutti_sync_t sync);
 /// Returns the state that this rank stores beside its model and optimizer. Collective, after TUTTI_DONE. The
-/// bytes belong to the synchronizer, and are valid until it saves again.
+/// bytes are a safetensors file; see tutti::State. They belong to the synchronizer, and are valid until it
+/// saves again.
 ///
 /// With `portable`, rank 0's state can be restored on any number of ranks and with any method. It omits
 /// per-rank state, so save it with the model from tutti_sync_use_common_model().

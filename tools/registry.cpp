@@ -90,24 +90,24 @@ void serve(registry::Registry& registry, const Options& options, const AuditLog&
 int run(const Options& options) {
   const StopSignal stop;
   const std::string path = options.output + "/registry.tutti";
-  registry::RegistryState state;
+  std::optional<State> state;
   std::error_code error;
   base::require(!options.resume.empty() || !std::filesystem::exists(path, error),
                 "'{}' contains the model of an earlier registry: continue it with --resume {}, or choose "
                 "another --output-dir",
                 path, base::shell_word(path));
   try {
-    if (!options.resume.empty()) state = registry::load(options.resume);
+    if (!options.resume.empty()) state = State::load(options.resume);
     base::require_writable(path);
   } catch (const SystemError& wrong_option) {
     throw UsageError(wrong_option.what());
   }
   AuditLog audit(options.output + "/audit.jsonl");
   registry::Registry registry(
-      options.merge, [&](const std::string& line) { audit.line(line); }, unix_time, std::move(state));
+      options.merge, [&](const std::string& line) { audit.line(line); }, unix_time, std::exchange(state, {}));
   const auto save = [&](const std::string& target) {
-    const registry::RegistryState now = registry.state();
-    if (now.parameters) registry::save(now, target);
+    const State now = registry.state();
+    if (now.contains("parameters")) now.save(target);
   };
   serve(registry, options, audit, stop, [&] { save(path); });
   try {

@@ -121,6 +121,7 @@ void define_synchronizer(pybind11::module& module) {
   module.def("codec_advice", [](const std::string& codec) {
     return tutti::pytorch::with_errors_for_pytorch([&] { return tutti::codec_advice(codec); });
   });
+  pybind11::class_<tutti::State>(module, "State").def(pybind11::init(&tutti::pytorch::to_state));
   pybind11::class_<Request>(module, "Request")
       .def_readonly("wants_gradient", &Request::wants_gradient)
       .def_readonly("shares_gradient", &Request::shares_gradient)

@@ -3,6 +3,7 @@
 #include <ATen/ATen.h>
 
 #include <algorithm>
+#include <array>
 
 #include "checks.hpp"
 #include "collectives.hpp"
@@ -24,25 +25,57 @@ at::Tensor gradient_like(Synchronizer& synchronizer, std::size_t tensor, const a
   return view_of(values).view(like.sizes());
 }
 
-template <class Array>
-ModelSynchronizer::Arrays to_tensors(std::vector<Array> arrays) {
-  ModelSynchronizer::Arrays tensors;
-  for (Array& array : arrays)
-    tensors.emplace_back(array.name, view_of(std::exchange(array.values, {})).clone());
-  return tensors;
+/// In the order of DType.
+constexpr std::array<at::ScalarType, dtype_count> state_types{
+    at::kFloat, at::kDouble, at::kHalf,   at::kBFloat16, at::kChar,
+    at::kByte,  at::kInt,    at::kUInt32, at::kLong,     at::kUInt64};
+
+/// The tensors take over the arrays, which no other State may share.
+StateDict to_dict(const State& state) {
+  StateDict entries;
+  for (const auto& [name, value] : state.entries()) {
+    const auto* const array = std::get_if<State::Array>(&value);
+    if (array == nullptr) {
+      entries[name] = state.text(name);
+    } else if (array->shape.empty() && array->type == DType::u64) {
+      entries[name] = state.integer(name);
+    } else if (array->shape.empty() && array->type == DType::f64) {
+      entries[name] = state.real(name);
+    } else {
+      const std::vector<std::int64_t> shape(array->shape.begin(), array->shape.end());
+      entries[name] = at::from_blob(
+          const_cast<void*>(array->data.get()), shape, [memory = array->data](void*) {},
+          at::TensorOptions(state_types[static_cast<std::size_t>(array->type)]));
+    }
+  }
+  return entries;
 }
 
-template <class Array>
-std::vector<Array> to_arrays(const ModelSynchronizer::Arrays& tensors) {
-  std::vector<Array> arrays;
-  for (const auto& [name, tensor] : tensors) {
-    arrays.push_back({.name = name, .values = std::vector<float>(static_cast<std::size_t>(tensor.numel()))});
-    view_of(arrays.back().values).copy_(tensor.reshape({-1}));
-  }
-  return arrays;
+State::Array to_array(const std::string& name, const at::Tensor& tensor) {
+  const auto* const type = std::ranges::find(state_types, tensor.scalar_type());
+  TORCH_CHECK_VALUE(type != state_types.end(), "the entry '", name, "' has the unsupported type ",
+                    tensor.scalar_type());
+  const auto owner = std::make_shared<at::Tensor>(tensor.cpu().contiguous());
+  return {static_cast<DType>(type - state_types.begin()),
+          {tensor.sizes().begin(), tensor.sizes().end()},
+          {owner, owner->const_data_ptr()}};
 }
 
 }  // namespace
+
+State to_state(const StateDict& entries) {
+  return with_errors_for_pytorch([&] {
+    State state;
+    for (const auto& [name, value] : entries) {
+      if (const auto* const tensor = std::get_if<at::Tensor>(&value))
+        state.set(name, to_array(name, *tensor));
+      if (const auto* const integer = std::get_if<std::uint64_t>(&value)) state.set_integer(name, *integer);
+      if (const auto* const real = std::get_if<double>(&value)) state.set_real(name, *real);
+      if (const auto* const text = std::get_if<std::string>(&value)) state.set(name, *text);
+    }
+    return state;
+  });
+}
 
 ModelSynchronizer::ModelSynchronizer(c10::intrusive_ptr<Backend> backend, const std::vector<Tensor>& tensors,
                                      SyncOptions options, Access access)
@@ -169,33 +202,12 @@ void ModelSynchronizer::finish() {
   });
 }
 
-ModelSynchronizer::State ModelSynchronizer::save(bool gathers_codec) {
-  SyncState state = call([&](Synchronizer& synchronizer) { return synchronizer.save(gathers_codec); });
-  CodecState codec{state.codec.step, state.codec.ranks, to_tensors(std::move(state.codec.arrays)),
-                   state.codec.checksum};
-  return {state.step,
-          state.updates,
-          state.batch,
-          state.ranks_differ,
-          to_tensors(std::move(state.arrays)),
-          std::move(codec),
-          state.is_codec_gathered,
-          state.checksum};
+StateDict ModelSynchronizer::save(bool gathers_codec) {
+  return to_dict(call([&](Synchronizer& synchronizer) { return synchronizer.save(gathers_codec); }));
 }
 
 void ModelSynchronizer::restore(const State& state) {
-  const auto& [step, updates, batch, ranks_differ, arrays, codec, is_codec_gathered, checksum] = state;
-  const auto& [codec_step, ranks, codec_arrays, codec_checksum] = codec;
-  const SyncState restored{
-      .step = step,
-      .updates = updates,
-      .batch = batch,
-      .ranks_differ = ranks_differ,
-      .arrays = to_arrays<SyncState::Array>(arrays),
-      .codec = {codec_step, ranks, to_arrays<ReducerState::Array>(codec_arrays), codec_checksum},
-      .is_codec_gathered = is_codec_gathered,
-      .checksum = checksum};
-  call([&](Synchronizer& synchronizer) { synchronizer.restore(restored); });
+  call([&](Synchronizer& synchronizer) { synchronizer.restore(state); });
 }
 
 }  // namespace tutti::pytorch

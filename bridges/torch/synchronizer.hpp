@@ -2,11 +2,13 @@
 
 #include <cstdint>
 #include <functional>
+#include <map>
 #include <memory>
 #include <optional>
 #include <string>
 #include <tuple>
 #include <utility>
+#include <variant>
 #include <vector>
 
 #include "backend.hpp"
@@ -16,6 +18,13 @@
 #include "tutti/synchronizer.hpp"
 
 namespace tutti::pytorch {
+
+/// A State as Python sees it. Its integers and doubles are Python's, and all other arrays are tensors.
+using StateDict = std::map<std::string, std::variant<at::Tensor, std::uint64_t, double, std::string>>;
+
+/// Shares the memory of contiguous tensors on the CPU, and copies others. Throws ValueError for a name or a
+/// type that a State cannot have.
+State to_state(const StateDict& entries);
 
 /// A tutti::Synchronizer for tensors of PyTorch, behind synchronize() and compress(). It decides nothing.
 ///
@@ -32,12 +41,6 @@ class ModelSynchronizer final : public torch::CustomClassHolder {
   /// such as one on a GPU. It copies `view` into the tensor at `offset` if `writes` is set, and otherwise the
   /// other way. `view` is valid only during the call.
   using Access = std::function<void(std::size_t, std::size_t, const at::Tensor&, bool)>;
-  /// The fields of a ReducerState: step, ranks, arrays and checksum.
-  using Arrays = std::vector<std::pair<std::string, at::Tensor>>;
-  using CodecState = std::tuple<std::uint64_t, Rank, Arrays, std::uint64_t>;
-  /// Those of a SyncState: step, updates, batch, ranks_differ, arrays, codec, is_codec_gathered and checksum.
-  using State =
-      std::tuple<std::uint64_t, std::uint64_t, std::uint64_t, bool, Arrays, CodecState, bool, std::uint64_t>;
 
   /// Collective and blocking. `options` has no functions.
   ModelSynchronizer(c10::intrusive_ptr<Backend> backend, const std::vector<Tensor>& tensors,
@@ -78,7 +81,7 @@ class ModelSynchronizer final : public torch::CustomClassHolder {
   std::vector<float> read_totals();
 
   void finish();
-  State save(bool gathers_codec);
+  StateDict save(bool gathers_codec);
   void restore(const State& state);
 
  private:

@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "tutti/communicator.hpp"
+#include "tutti/state.hpp"
 
 /// Data-parallel training: a Reducer averages a model's gradients across ranks, overlapped with the backward
 /// pass. It corresponds to DistributedDataParallel in PyTorch.
@@ -92,23 +93,6 @@ struct BucketTime {
 struct SparseRows {
   std::span<const std::uint32_t> rows;  ///< row indices
   std::span<const float> values;        ///< row-major, one full row per index
-};
-
-/// Codec state of all ranks, for a checkpoint. It consists mainly of residuals: the parts of gradients that
-/// codecs have not sent yet. Without a codec there are no arrays.
-struct ReducerState {
-  /// One array of state. Its name identifies the codec, the rank and the parameter.
-  struct Array {
-    std::string name;
-    std::vector<float> values;
-  };
-
-  std::uint64_t step = 0;  ///< number of steps so far; stochastic rounding depends on it
-  Rank ranks = 0;          ///< number of ranks that saved the state
-  std::vector<Array> arrays;
-  /// Hash of the fields above and of the Reducer's parameters. Store it with them, so that restore() can
-  /// detect missing data. Set it to 0 to skip the check for a state that you assembled yourself.
-  std::uint64_t checksum = 0;
 };
 
 /// Averages gradients across ranks, bucket by bucket, while backward runs.
@@ -234,9 +218,13 @@ class TUTTI_API Reducer {
   /// count as gradients. Always true unless MissingGradient::skip is set.
   bool has_gradient(std::size_t parameter) const;
 
-  /// Gathers the codec state of all ranks on rank 0, for a checkpoint. Other ranks receive no arrays.
+  /// Gathers the codec state of all ranks on rank 0, for a checkpoint. It consists mainly of residuals: the
+  /// parts of gradients that codecs have not sent yet, with names such as "rank/1/local/residual/PARAMETER".
   /// Collective; call it between steps. It can be expensive: each rank's residuals are as large as the model.
-  ReducerState save();
+  ///
+  /// Other ranks receive only the integers "step", "ranks" and "checksum". With the last, restore() detects
+  /// missing data; erase it from a state that you have changed.
+  State save();
   /// Resumes from a saved state. Every rank passes either rank 0's state or its own result of save().
   /// Collective; call it between steps. With the same rank count and codec, training is bit-identical to an
   /// uninterrupted run.
@@ -245,17 +233,17 @@ class TUTTI_API Reducer {
   /// redistributed. With a different codec, they are added to the gradients of the next 32 steps. Throws
   /// InvalidArgument on every rank, and changes nothing, if the state is incomplete, differs between ranks,
   /// or belongs to other parameters.
-  void restore(const ReducerState& state);
+  void restore(const State& state);
 
   /// Returns the codec state of this rank only, without any communication. Call it between steps. It has no
   /// checksum.
-  ReducerState save_local();
+  State save_local();
   /// Resumes from this rank's result of save_local(), without communication. The rank count must be the same.
   /// Training is bit-identical to an uninterrupted run if the node layout is also the same and gradients
   /// become ready last parameter first, because these determine which slices a rank owns. Otherwise some
   /// residuals are added to the gradients of the next 32 steps. Throws InvalidArgument if the state belongs
   /// to other parameters or a different rank count.
-  void restore_local(const ReducerState& state);
+  void restore_local(const State& state);
 
   /// Measurements of all buckets in the last step, in the order in which they start. Valid until the next
   /// finish().

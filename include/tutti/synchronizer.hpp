@@ -15,6 +15,7 @@
 #include "tutti/communicator.hpp"
 #include "tutti/membership.hpp"
 #include "tutti/reducer.hpp"
+#include "tutti/state.hpp"
 
 /// Trains your own model with a synchronization method: local SGD, DiLoCo, gossip, backup workers or any
 /// other in docs/methods.md. The program keeps its loop, model, optimizer and data, and asks what to do next.
@@ -84,30 +85,6 @@ struct SyncOptions {
   std::string replay = {};
   /// Whether this rank computes SyncStatistics::distance, which takes a pass over the model in each exchange.
   bool measures_distance = false;
-};
-
-/// What a Synchronizer needs to resume a run. Each rank stores it alongside its own model and optimizer.
-struct SyncState {
-  /// A named part of the method's state.
-  struct Array {
-    std::string name;
-    std::vector<float> values;
-    bool is_common = false;  ///< whether all ranks have the same values
-  };
-
-  std::uint64_t step = 0;     ///< completed steps of the run
-  std::uint64_t updates = 0;  ///< optimizer steps so far; see Request::update
-  std::uint64_t batch = 0;    ///< batches that this rank has used; see Request::batch
-  bool ranks_differ = false;  ///< whether ranks had different parameters or optimizer states
-  /// State of the method, such as the center of an outer optimizer, or residuals of compressed changes.
-  std::vector<Array> arrays = {};
-  /// State of the gradient codec; `ranks` is 0 if there is none.
-  ReducerState codec = {};
-  bool is_codec_gathered = false;  ///< true if `codec` came from Reducer::save(), false for save_local()
-  /// Hash of the fields above, plus the method, codec, rank, rank count and parameters. restore() uses it to
-  /// reject a state that is incomplete or belongs elsewhere. Set it to 0 to skip the check when resuming with
-  /// a different method or rank count, and keep only the common arrays.
-  std::uint64_t checksum = 0;
 };
 
 /// Measurements of one rank.
@@ -292,13 +269,27 @@ class TUTTI_API Synchronizer {
   /// Throws InvalidArgument if this rank still has optimizer steps to take; see next_without_data().
   void finish();
 
-  /// Returns the state of this rank. All ranks call it: after next() has returned nullopt, or, unless
-  /// depends_on_time(), before they compute the same gradient. It waits for an exchange that is in flight,
-  /// but sends no array and changes no result.
+  /// Returns what this rank needs to resume the run, besides its own model and optimizer. All ranks call it:
+  /// after next() has returned nullopt, or, unless depends_on_time(), before they compute the same gradient.
+  /// It waits for an exchange that is in flight, but sends no array and changes no result.
   ///
-  /// With `gathers_codec`, SyncState::codec comes from Reducer::save(), and can be restored on any number of
-  /// ranks.
-  SyncState save(bool gathers_codec = false);
+  /// | common entries | |
+  /// |---|---|
+  /// | `step` | completed steps of the run |
+  /// | `ranks_differ` | 1 if ranks have different parameters or optimizer states, otherwise 0 |
+  /// | `model_hash` | hash of the parameters' names and shapes |
+  /// | `method/…` | such as the center of an outer optimizer |
+  /// | `gathered_codec/…` | with `gathers_codec`, the result of Reducer::save(), for any number of ranks |
+  ///
+  /// | this rank's entries | |
+  /// |---|---|
+  /// | `updates`, `batch` | optimizer steps and batches so far; restore() takes `step` for a missing one |
+  /// | `method/…` | such as residuals of compressed changes |
+  /// | `codec/…` | without `gathers_codec`, the result of Reducer::save_local() |
+  /// | `checksum`, `parameter_hash` | bind the state to the method, codec, rank, rank count and parameters |
+  ///
+  /// To resume with another method or rank count, restore only State::common().
+  State save(bool gathers_codec = false);
   /// Resumes from a saved state. With the same options the run continues bit for bit, unless
   /// depends_on_time(). Load this rank's own model and optimizer before this call but after the constructor,
   /// which overwrites them. Collective. Call it before the first next(), or after next() has returned
@@ -306,7 +297,7 @@ class TUTTI_API Synchronizer {
   ///
   /// Throws InvalidArgument on every rank if a state is incomplete or belongs to a different rank, method or
   /// model, or if the states were saved at different steps.
-  void restore(const SyncState& state);
+  void restore(const State& state);
 
  private:
   class Impl;

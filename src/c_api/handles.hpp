@@ -39,7 +39,6 @@ struct SyncObject {
   static constexpr const char* kind = "synchronizer";
   std::shared_ptr<void> group;  ///< its communicator or membership
   Synchronizer sync;
-  std::string model;  ///< names and sizes of its parameters
   std::string saved = {};
 };
 

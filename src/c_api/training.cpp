@@ -3,7 +3,6 @@
 #include <limits>
 
 #include "c_api/handles.hpp"
-#include "c_api/saved_state.hpp"
 #include "tutti/advice.hpp"
 
 namespace tutti::c_api {
@@ -126,56 +125,38 @@ template <class Save>
 void save_to(std::string& memory, const void** state, std::size_t* bytes, const Save& save) {
   required(state, "state") = nullptr;
   required(bytes, "bytes") = 0;
-  memory = encode(save());
+  memory = save().encode();
   *state = memory.data();
   *bytes = memory.size();
 }
 
-std::string describe_model(const std::vector<Synchronizer::Tensor>& tensors) {
-  std::string lines;
-  for (const Synchronizer::Tensor& tensor : tensors) {
-    if (tensor.role == Synchronizer::Role::parameter)
-      lines += fmt::format("{} {}\n", tensor.name, tensor.count);
-  }
-  return lines;
+/// Returns the common entries, with the counters of this rank, which go with its optimizer.
+State portable_part(const State& state) {
+  const State own = state.for_rank(state.owners().front());
+  State common = state.common();
+  for (const char* const name : {"updates", "batch"}) common.set_integer(name, own.integer(name));
+  return common;
 }
 
-/// SyncState::checksum covers the rank and the number of ranks, so a portable state has none. To still refuse
-/// that of another model, every state ends with an empty array whose name describes the model.
-SyncState save_with_model(SyncObject& object, bool is_portable) {
-  SyncState state = object.sync.save(is_portable);
-  if (is_portable) {
-    std::erase_if(state.arrays, [](const SyncState::Array& each) { return !each.is_common; });
-    state.checksum = 0;
-  }
-  state.arrays.push_back({.name = object.model});
-  return state;
-}
-
-std::optional<SyncState> decode_for(const SyncObject& object, std::string_view bytes) {
-  std::optional<SyncState> state = decode<SyncState>(bytes);
-  if (!state || state->arrays.empty() || state->arrays.back().name != object.model) return {};
-  state->arrays.pop_back();
-  return state;
-}
-
-[[noreturn]] void refuse_state(std::size_t bytes) {
-  base::fail<InvalidArgument>(
-      "the {} bytes of `state` are damaged, incomplete, or of another model; pass exactly what the matching "
-      "save function has returned",
-      bytes);
+State decode_argument(std::string_view bytes) {
+  return State::decode(std::string(bytes), "the argument `state`");
 }
 
 /// Calls the collective restore() of a Reducer or Synchronizer. A file may be damaged on one rank only. That
-/// rank takes part with a state whose checksum is wrong, so that all refuse instead of waiting for it.
-template <class State, class Target>
-void restore_together(Target& target, const std::optional<State>& decoded, std::size_t bytes) {
-  if (decoded) return target.restore(*decoded);
+/// rank takes part with an empty state, so that all refuse instead of waiting for it.
+template <class Target>
+void restore_together(Target& target, std::string_view bytes) {
+  State state;
   try {
-    target.restore(State{.checksum = 2});
-  } catch (const InvalidArgument&) {  // NOLINT(bugprone-empty-catch): the next message is more exact
+    state = decode_argument(bytes);
+  } catch (const InvalidArgument&) {
+    try {
+      target.restore(State());
+    } catch (const InvalidArgument&) {  // NOLINT(bugprone-empty-catch): the first message is more exact
+    }
+    throw;
   }
-  refuse_state(bytes);
+  target.restore(state);
 }
 
 }  // namespace
@@ -314,16 +295,14 @@ tutti_result_t tutti_reducer_save_local(tutti_reducer_t reducer, const void** st
 
 tutti_result_t tutti_reducer_restore(tutti_reducer_t reducer, const void* state, size_t bytes) {
   return guard(__func__, [&] {
-    restore_together(find<ReducerObject>(reducer)->reducer,
-                     decode<ReducerState>(bytes_at(state, bytes, "state")), bytes);
+    restore_together(find<ReducerObject>(reducer)->reducer, bytes_at(state, bytes, "state"));
   });
 }
 
 tutti_result_t tutti_reducer_restore_local(tutti_reducer_t reducer, const void* state, size_t bytes) {
   return guard(__func__, [&] {
-    const auto decoded = decode<ReducerState>(bytes_at(state, bytes, "state"));
-    if (!decoded) refuse_state(bytes);
-    find<ReducerObject>(reducer)->reducer.restore_local(*decoded);
+    const State decoded = decode_argument(bytes_at(state, bytes, "state"));
+    find<ReducerObject>(reducer)->reducer.restore_local(decoded);
   });
 }
 
@@ -353,7 +332,7 @@ tutti_result_t tutti_sync_create(tutti_comm_t comm, const tutti_tensor_t* tensor
     const auto group = communicator_of(comm);
     const auto all = tensors_from(tensors, count);
     Synchronizer created(*group, all, sync_options(config));
-    return add_handle<tutti_sync_t>(SyncObject{group, std::move(created), describe_model(all)}, comm);
+    return add_handle<tutti_sync_t>(SyncObject{group, std::move(created)}, comm);
   });
 }
 
@@ -366,7 +345,7 @@ tutti_result_t tutti_sync_create_elastic(tutti_membership_t membership, const tu
     const auto all = tensors_from(tensors, count);
     Synchronizer created(*members->membership, all, sync_options(config));
     members->has_synchronizer = true;
-    return add_handle<tutti_sync_t>(SyncObject{members, std::move(created), describe_model(all)}, membership);
+    return add_handle<tutti_sync_t>(SyncObject{members, std::move(created)}, membership);
   });
 }
 
@@ -469,13 +448,14 @@ tutti_result_t tutti_sync_finish(tutti_sync_t sync) {
 tutti_result_t tutti_sync_save(tutti_sync_t sync, int32_t portable, const void** state, size_t* bytes) {
   return guard(__func__, [&] {
     const auto object = find<SyncObject>(sync);
-    save_to(object->saved, state, bytes, [&] { return save_with_model(*object, portable != 0); });
+    save_to(object->saved, state, bytes,
+            [&] { return portable != 0 ? portable_part(object->sync.save(true)) : object->sync.save(); });
   });
 }
 
 tutti_result_t tutti_sync_restore(tutti_sync_t sync, const void* state, size_t bytes) {
   return guard(__func__, [&] {
     const auto object = find<SyncObject>(sync);
-    restore_together(object->sync, decode_for(*object, bytes_at(state, bytes, "state")), bytes);
+    restore_together(object->sync, bytes_at(state, bytes, "state"));
   });
 }

@@ -1,50 +1,81 @@
-// Gives the trainer checkpoints with any content. A checkpoint must either be read, or be refused by an
-// exception of tutti. The same holds for the model in it.
-#include <zlib.h>
-
-#include <cstdlib>
-#include <cstring>
+// Gives any bytes to the reader of saved states, and the result to the trainer or the registry. Each must
+// either accept it, or refuse it by an exception of tutti. With an odd setting, the first step is the header
+// and the second the arrays, and they get the right length and checksum.
+#include <cstdint>
+#include <memory>
+#include <new>
 #include <string>
 #include <vector>
 
+#include "base/state.hpp"
+#include "data/format.hpp"
+#include "driver.hpp"
+#include "registry/state.hpp"
+#include "support/state_file.hpp"
 #include "train/checkpoints/checkpoint.hpp"
 #include "train/trained_model.hpp"
 #include "tutti/error.hpp"
 
-using namespace tutti;
-
+namespace tutti::fuzz {
 namespace {
 
-/// Creates a file from its header and arrays, with the right start, lengths and checksum.
-std::string complete(const std::string& header, const std::string& arrays) {
-  const std::string example = train::EncodedCheckpoint(train::Checkpoint{.identity = {}}).text();
-  std::string text = example.substr(0, 12);  // magic and version
-  const std::string padded = header + std::string((4 - header.size() % 4) % 4, ' ');
-  const std::uint64_t length = padded.size();
-  text.append(reinterpret_cast<const char*>(&length), sizeof length);
-  text += padded + arrays;
-  const auto sum = static_cast<std::uint32_t>(
-      crc32_z(0, reinterpret_cast<const unsigned char*>(text.data()), text.size()));
-  return text.append(reinterpret_cast<const char*>(&sum), sizeof sum);
+Input input_for(const State& state) {
+  const std::string file = state.encode();
+  const std::size_t begin = file.find(',', base::StateEncoder::start_bytes) + 1;
+  const std::size_t end = sizeof(std::uint64_t) + value_from<std::uint64_t>(file);
+  return {1, {{0, file.substr(begin, end - begin)}, {0, file.substr(end)}}};
+}
+
+void use_model(const State& state) try {
+  train::require_checkpoint(state);
+  train::TrainedModel model(state, "file");
+  const std::vector<float> x(2 * model.format().features.size());
+  check(model.predict(x).size() == 2 * model.outputs(), "a model has outputs for each sample");
+  model.safetensors();
+
+} catch (const std::bad_alloc&) {
+  // A small model may have large activations. The reader itself has no such excuse.
 }
 
 }  // namespace
 
-extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* bytes, std::size_t size) {
-  const std::string input(reinterpret_cast<const char*>(bytes), size);
-  // Without a zero byte the input is the whole file. Otherwise it is a header, and arrays after the zero.
-  const std::size_t end = input.find('\0');
-  const std::string file =
-      end == std::string::npos ? input : complete(input.substr(0, end), input.substr(end + 1));
+std::vector<Input> examples() {
+  const data::Format format{.columns = {"a", "b", "kind"},
+                            .features = {0, 1},
+                            .label = 2,
+                            .classes = {"no", "yes"},
+                            .mean = {0, 0},
+                            .scale = {1, 1}};
+  State checkpoint;
+  checkpoint.set_integer("step", 3);
+  checkpoint.set_real("test_loss", 0.5);
+  checkpoint.set("options/--model", "none");
+  checkpoint.set("data_format", to_json(format).dump());
+  checkpoint.set_array("parameters", std::vector<float>(6, 1));
+  checkpoint.set_array("rank/1/bytes", std::vector<std::uint8_t>(3));
+  const registry::Ledger ledger{.identity = {{"model", "none"}},
+                                .parameters = std::make_shared<const std::vector<float>>(2),
+                                .buffered = {{"ann", 0, 1, {}}},
+                                .weighted_sum = {1, 2},
+                                .last_pushes = {{"id", {}}}};
+  return {input_for(checkpoint), input_for(registry::to_state(ledger)), {0, {{0, checkpoint.encode()}}}};
+}
+
+void run(const Input& input) {
+  const bool is_completed = input.setting % 2 == 1 && input.steps.size() >= 2;
   try {
-    const train::Checkpoint checkpoint = train::decode(file, "file");
-    if (train::decode(train::EncodedCheckpoint(checkpoint).text(), "copy").step != checkpoint.step)
-      std::abort();
-    train::TrainedModel model(checkpoint, "file");
-    const std::vector<float> x(2 * model.format().features.size());
-    if (model.predict(x).size() != 2 * model.outputs()) std::abort();
+    const State state =
+        State::decode(is_completed ? state_file(input.steps[0].bytes, input.steps[1].bytes) : input.joined());
+    check(base::hash_of(State::decode(state.encode())) == base::hash_of(state),
+          "a state is encoded without loss");
+    state.for_rank(1);
+    if (state.contains("version"))
+      registry::to_state(registry::ledger_from(state));
+    else
+      use_model(state);
   } catch (const Error&) {
     // The file was refused.
   }
-  return 0;
 }
+
+}  // namespace tutti::fuzz

@@ -51,7 +51,7 @@ void test_server(const Input& input) {
     check(stream != nullptr, "the registry keeps serving");
     send(stream->socket(), bytes);
     finish(stream->socket());
-    const registry::RegistryState state = shared.state();
+    const registry::Ledger state = registry::ledger_from(State::decode(shared.state().encode()));
     if (!state.parameters) continue;
     if (model_size == 0) model_size = state.parameters->size();
     check(model_size > 0 && state.parameters->size() == model_size, "the model keeps its size");

@@ -6,6 +6,7 @@
 #include <optional>
 #include <utility>
 
+#include "collectives/communicator/broadcast_state.hpp"
 #include "cuda/handles.hpp"
 #include "guarantees/c_calls.hpp"
 #include "tutti/reducer.hpp"
@@ -264,25 +265,11 @@ class ReducerSubject final : public Subject {
   }
 
   /// Returns the state of rank 0.
-  ReducerState share(ReducerState state) {
-    const auto share_size = [this](auto& container) {
-      std::uint64_t size = container.size();
-      group_.broadcast(size, 0);
-      container.resize(size);
-    };
-    share_size(state.arrays);
-    for (auto& [name, values] : state.arrays) {
-      share_size(name);
-      group_.broadcast(name, 0);
-      share_size(values);
-      group_.broadcast(values, 0);
-    }
-    return state;
-  }
+  State share(const State& state) { return collectives::broadcast_state(group_, state, 0); }
 
   /// A new Reducer with the saved state must compute what this one computes in its next step.
   std::string wrong_continuation() {
-    const ReducerState state = share(state_);
+    const State state = share(state_);
     step();
     const std::vector<float> continued(result_.as<float>().begin(), result_.as<float>().end());
     construct();
@@ -308,7 +295,7 @@ class ReducerSubject final : public Subject {
   conformance::BufferMemory* gpu_ = nullptr;  ///< null if the gradients are in host memory
   std::byte* gpu_gradient_ = nullptr;
   std::byte* gpu_result_ = nullptr;
-  ReducerState state_;
+  State state_;
   std::optional<Reducer> reducer_;
 };
 
@@ -432,7 +419,7 @@ class SynchronizerSubject final : public Subject {
   std::span<float> values_;                  ///< those of `model_`, or their copy on the GPU
   std::shared_ptr<cuda::DeviceApi> device_;  ///< null if the path has no GPU
   cuda::Memory on_gpu_;
-  SyncState state_;
+  State state_;
   std::optional<Synchronizer> sync_;
 };
 

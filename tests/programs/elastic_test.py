@@ -8,7 +8,6 @@ import re
 import shutil
 import signal
 import socket
-import struct
 import subprocess
 import urllib.request
 import zlib
@@ -48,14 +47,11 @@ def last_line(path, event):
 
 
 def drop_codec_state(path):
-    """Rewrites a checkpoint without the state of the codec, whose arrays are its last."""
+    """Rewrites a checkpoint so that the state of its codec has another name, which the trainer does not read."""
     contents = path.read_bytes()
-    length = struct.unpack_from("<Q", contents, 12)[0]
-    header = json.loads(contents[20:20 + length])
-    header.pop("codec_state", None)
-    arrays = contents[20 + length:][:4 * sum(size for _, size in header["arrays"])]
-    contents = contents[:20] + json.dumps(header, separators=(",", ":")).encode().ljust(length) + arrays
-    path.write_bytes(contents + struct.pack("<I", zlib.crc32(contents)))
+    end = 8 + int.from_bytes(contents[:8], "little")
+    contents = contents[:40] + b"00000000" + contents[48:end].replace(b'"codec/', b'"cedoc/') + contents[end:]
+    path.write_bytes(contents[:40] + b"%08x" % zlib.crc32(contents) + contents[48:])
 
 
 class Run(Job):

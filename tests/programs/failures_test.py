@@ -102,7 +102,7 @@ def test_the_next_rank_takes_over_from_a_saver_that_dies(shared):
         for reader, pipe in zip(readers, pipes):
             reader.close()
             pipe.unlink(missing_ok=True)
-        pipes[0].write_text("TUTTICKP")  # what such a rank leaves
+        pipes[0].write_text("the start of a checkpoint")  # what such a rank leaves
         assert re.search(r"\[rank 2 .* continue with --resume run", job.log), job.log
     log = attempt(shared, command())
     assert first_steps(log)[0] >= FIRST_EPOCH and hash_in(log) == undisturbed(3)

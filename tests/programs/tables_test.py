@@ -57,7 +57,7 @@ def test_an_export_has_all_that_predict_needs():
     content = Path("model.safetensors").read_bytes()
     end = 8 + int.from_bytes(content[:8], "little")
     inputs = json.loads(json.loads(content[8:end])["__metadata__"]["tutti.inputs"])
-    parameters = np.frombuffer(content[end:], np.float32)
+    bias, weight = np.split(np.frombuffer(content[end:], np.float32), [2])  # in the order of their names
 
     def encode(row):
         cells = [row[inputs["columns"][column]] for column in inputs["features"]]
@@ -65,7 +65,7 @@ def test_an_export_has_all_that_predict_needs():
                 for cell, category, fill in zip(cells, inputs["categories"], inputs["fill"])]
 
     x = (np.array([encode(row) for row in rows]) - inputs["mean"]) / inputs["scale"]
-    odds = np.exp(x @ parameters[:-2].reshape(2, -1).T + parameters[-2:])
+    odds = np.exp(x @ weight.reshape(2, -1).T + bias)
     assert [float(row["stays"]) for row in predict("run")] == pytest.approx(odds[:, 1] / odds.sum(axis=1), abs=1e-5)
 
 

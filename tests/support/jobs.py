@@ -73,11 +73,13 @@ def saved_step(folder):
     for path in Path(folder).glob("checkpoint*.tutti"):
         try:
             with open(path, "rb") as file:
-                header = json.loads(file.read(struct.unpack("<12xQ", file.read(20))[0]))
+                header = json.loads(file.read(struct.unpack("<Q", file.read(8))[0]))
+                file.seek(header["step"]["data_offsets"][0], os.SEEK_CUR)
+                step, = struct.unpack("<Q", file.read(8))
         except FileNotFoundError:  # the run has just removed it
             continue
-        if not header.get("partial"):
-            steps.append(header["step"])
+        if "partial" not in header:
+            steps.append(step)
     return max(steps)
 
 

@@ -148,7 +148,7 @@ def check_checkpoint(_):
         if step == 10:
             state = [whole.compression.state_dict()]
             distributed.broadcast_object_list(state)
-            assert state[0]["step"] == 10 and state[0]["arrays"]
+            assert state[0]["step"] == 10 and state[0]["entries"]
             resumed.steps = 10
             resumed.model.load_state_dict(whole.model.state_dict())
             resumed.optimizer.load_state_dict(copy.deepcopy(whole.optimizer.state_dict()))

@@ -508,15 +508,15 @@ def test_other_states_are_refused_on_all_ranks():
         train(model, [1])
         good = compression.state_dict()
         changed = copy.deepcopy(good)
-        changed["arrays"][0][1][0] += 1
+        changed["entries"][0][1][0] += 1
 
         def state_of(model, compression):
             train(model, [0])
             return compression.state_dict()
 
         other_codec, other_ranks = state_of(*compressed("int4")), state_of(*compressed(process_group=alone))
-        states = [{}, None, {**good, "arrays": ()}, {**good, "arrays": good["arrays"][:-1]}, {**good, "step": 1}, {**good, "step": -1},
-                  {**good, "arrays": tuple((name, values.half()) for name, values in good["arrays"])}, changed, other_codec, other_ranks,
+        states = [{}, None, {**good, "entries": ()}, {**good, "entries": good["entries"][:-1]}, {**good, "step": 1}, {**good, "step": -1},
+                  {**good, "entries": tuple((name, values.half() if torch.is_tensor(values) else values) for name, values in good["entries"])}, changed, other_codec, other_ranks,
                   state_of(*compressed(width=32)), state_of(*compressed(layers=1)), state_of(*compressed(layers=3))]
         for state in [*states, *([state, good][rank] for state in [*states, earlier])]:
             with pytest.raises(ValueError):

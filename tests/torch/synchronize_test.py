@@ -241,7 +241,7 @@ def test_states_that_do_not_fit_are_refused_on_all_ranks():
         good = sync.state_dict()
         of_rank_0 = [good]
         distributed.broadcast_object_list(of_rank_0, 0)
-        for bad in ({}, None, {**good, "arrays": good["arrays"][1:]}, {**good, "step": -1}, of_rank_0[0]):
+        for bad in ({}, None, {**good, "entries": good["entries"][1:]}, {**good, "step": -1}, of_rank_0[0]):
             with pytest.raises(ValueError):
                 sync.load_state_dict([good, bad][rank])
         train(model, optimizer, [4])

@@ -62,7 +62,7 @@ void write_atomically(const std::string& path, const std::vector<std::span<const
 }
 
 void stream_atomically(const std::string& path, const std::function<void(const ByteWriter&)>& contents,
- std::span<const std::byte> start) {
+                       std::span<const std::byte> start) {
   const std::string temporary = fmt::format("{}.{}.{}.new", path, host_name(), process_id());
   remove_abandoned(path);
   const int file = open(temporary.c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0644);

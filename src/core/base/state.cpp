@@ -32,6 +32,7 @@ constexpr std::string_view blank_checksum = "00000000";
 constexpr std::size_t length_bytes = sizeof(std::uint64_t);
 constexpr std::size_t checksum_at = length_bytes + header_start.size();
 constexpr std::size_t checksum_end = checksum_at + blank_checksum.size();
+static_assert(checksum_end == base::StateEncoder::start_bytes);
 constexpr std::uint64_t max_header_bytes = 100'000'000;  ///< the limit of safetensors
 constexpr std::string_view owner_prefix = "rank/";
 
@@ -65,14 +66,14 @@ std::string describe_value(const State::Value& value) {
 /// Checks the first bytes of a file, and returns the length of its header.
 std::uint64_t header_length(std::string_view start, std::uint64_t file_bytes, const std::string& origin) {
   const std::string_view found = start.substr(std::min(start.size(), length_bytes), header_start.size());
-  base::require(header_start.starts_with(found), "{} was not written by tutti: its header has no '{}'", origin,
-                checksum_key);
+  base::require(header_start.starts_with(found),
+                "{} is damaged, or was not written by tutti: its header has no '{}'", origin, checksum_key);
   base::require(start.size() >= checksum_end, "{} is cut short: it has only {} bytes", origin, file_bytes);
   std::uint64_t length = 0;
   std::memcpy(&length, start.data(), length_bytes);
   base::require(length <= file_bytes - length_bytes,
-                "{} is cut short or damaged: it has {} bytes, but its header alone has {}", origin, file_bytes,
-                length);
+                "{} is cut short or damaged: it has {} bytes, but its header alone has {}", origin,
+                file_bytes, length);
   base::require(length <= max_header_bytes && length % length_bytes == 0,
                 "{} is damaged: its header has {} bytes, expected a multiple of {} up to {}", origin, length,
                 length_bytes, max_header_bytes);
@@ -93,8 +94,9 @@ StoredArray read_description(const std::string& name, const Header& entry, const
   };
   const auto sizes = [&](const char* key) {
     const auto list = entry.find(key);
-    require(list != entry.end() && list->is_array() && std::ranges::all_of(*list, &Header::is_number_unsigned),
-            "needs lists of sizes as its shape and its offsets");
+    require(
+        list != entry.end() && list->is_array() && std::ranges::all_of(*list, &Header::is_number_unsigned),
+        "needs lists of sizes as its shape and its offsets");
     return list->get<std::vector<std::size_t>>();
   };
   const auto dtype = entry.find("dtype");
@@ -327,8 +329,8 @@ StateEncoder::StateEncoder(State state, StreamedArrays streamed) : streamed_(std
   const auto describe = [&](const std::string& name, const State::Array& array) {
     const std::uint64_t begin = std::exchange(size_, size_ + array.count() * size_of(array.type));
     text += fmt::format(R"(,{}:{{"dtype":"{}","shape":[{}],"data_offsets":[{},{}]}})", in_quotes(name),
-                        tensor_types[static_cast<std::size_t>(array.type)], fmt::join(array.shape, ","), begin,
-                        size_);
+                        tensor_types[static_cast<std::size_t>(array.type)], fmt::join(array.shape, ","),
+                        begin, size_);
   };
   for (const std::size_t element_bytes : {8U, 4U, 2U, 1U}) {
     for (const auto& [name, value] : state.entries()) {
@@ -412,7 +414,8 @@ std::uint64_t hash_of(const State& state) {
   for (const auto& [name, value] : state.entries()) {
     hash = hash_after(hash, bytes_of_text(name));
     if (const auto* const array = std::get_if<State::Array>(&value)) {
-      hash = hash_after(hash + 1 + static_cast<std::uint64_t>(array->type), std::as_bytes(std::span(array->shape)));
+      hash = hash_after(hash + 1 + static_cast<std::uint64_t>(array->type),
+                        std::as_bytes(std::span(array->shape)));
       hash = hash_after(hash, array->bytes());
     } else {
       hash = hash_after(hash, bytes_of_text(std::get<std::string>(value)));

@@ -29,13 +29,15 @@ struct StreamedArrays {
 /// file with zeros in their place. So a reader verifies all bytes before it interprets any.
 class StateEncoder {
  public:
+  static constexpr std::size_t start_bytes = 48;  ///< up to the end of the checksum
+
   /// `streamed` arrays replace the entries of the same name.
   explicit StateEncoder(State state, StreamedArrays streamed = {});
 
   std::uint64_t size() const { return size_; }
 
-  /// Streams all bytes, with zeros for the checksum, which is known only at the end. Returns the first bytes
-  /// again, with the checksum; they must overwrite those.
+  /// Streams all bytes, with zeros for the checksum, which is known only at the end. Returns the first
+  /// `start_bytes` again, with the checksum; they must overwrite those.
   std::string stream(const ByteWriter& write) const;
   std::string text() const;
   /// See stream_atomically().
@@ -43,8 +45,8 @@ class StateEncoder {
 
  private:
   StreamedArrays streamed_;
-  std::string header_;                 ///< with its length
-  std::vector<State::Array> arrays_;   ///< in the order of the file
+  std::string header_;                ///< with its length
+  std::vector<State::Array> arrays_;  ///< in the order of the file
   std::size_t arrays_before_streamed_ = 0;
   std::uint64_t size_ = 0;
 };

@@ -10,6 +10,7 @@
 #include "base/fork.hpp"
 #include "base/named_options.hpp"
 #include "base/random.hpp"
+#include "base/state.hpp"
 #include "codecs/codec.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "compressed_allreduce/device.hpp"
@@ -274,18 +275,17 @@ class Reducer::Impl {
     complete(true);
   }
 
-  ReducerState save() {
+  State save() {
     require_between_steps("save");
     require_distinct_names("save");
     return states_.save(step_);
   }
 
-  void restore(const ReducerState& given) {
+  void restore(const State& given) {
     require_between_steps("restore");
     require_distinct_names("restore");
-    const std::optional<ReducerState> received = states_.agree_on(given);
-    const ReducerState& state = received ? *received : given;
-    step_ = state.step;
+    const State state = states_.agree_on(given);
+    step_ = state.integer("step");
     create_buckets();  // some codecs compress only after a number of steps
     states_.restore(state, buckets_.slices_owned_by(communicator_.rank()));
   }
@@ -296,23 +296,23 @@ class Reducer::Impl {
     buckets_.start_all();
   }
 
-  ReducerState save_local() {
+  State save_local() {
     // Without codec state, it is safe after a step that has failed.
     if (states_.has_arrays()) require_between_steps("save_local");
     require_distinct_names("save_local");
     return states_.save_local(step_);
   }
 
-  void restore_local(const ReducerState& state) {
+  void restore_local(const State& state) {
     require_between_steps("restore_local");
     require_distinct_names("restore_local");
     states_.require_same_parameters(state);
     base::require(
-        state.ranks == communicator_.size(),
+        std::cmp_equal(state.integer("ranks"), communicator_.size()),
         "restore_local: the state is that of one of {} ranks, but there are {}; use save() and restore() "
         "to change their number",
-        state.ranks, communicator_.size());
-    step_ = state.step;
+        state.integer("ranks"), communicator_.size());
+    step_ = state.integer("step");
     create_buckets();
     states_.restore(state, buckets_.slices_owned_by(communicator_.rank()), true);
   }
@@ -475,8 +475,8 @@ class Reducer::Impl {
     std::set<std::string_view> seen;
     for (const Parameter& parameter : parameters_)
       base::require(
-          seen.insert(parameter.name).second && parameter.name.find('\n') == std::string::npos,
-          "{} of a Reducer with a codec: the name '{}' is repeated or has a line break; give each parameter "
+          seen.insert(parameter.name).second && base::is_utf8(parameter.name),
+          "{} of a Reducer with a codec: the name '{}' is repeated or is not UTF-8; give each parameter "
           "a name of its own",
           call, parameter.name);
   }
@@ -581,11 +581,11 @@ Rank Reducer::active_ranks() const {
   return impl_->active_ranks();
 }
 
-ReducerState Reducer::save() {
+State Reducer::save() {
   return impl_->in_owner("Reducer::save").save();
 }
 
-void Reducer::restore(const ReducerState& state) {
+void Reducer::restore(const State& state) {
   impl_->in_owner("Reducer::restore").restore(state);
 }
 
@@ -593,11 +593,11 @@ void Reducer::start_all() {
   impl_->in_owner("Reducer::start_all").start_all();
 }
 
-ReducerState Reducer::save_local() {
+State Reducer::save_local() {
   return impl_->in_owner("Reducer::save_local").save_local();
 }
 
-void Reducer::restore_local(const ReducerState& state) {
+void Reducer::restore_local(const State& state) {
   impl_->in_owner("Reducer::restore_local").restore_local(state);
 }
 

@@ -2,97 +2,125 @@
 
 #include <algorithm>
 #include <array>
-#include <bit>
-#include <charconv>
-#include <cstring>
 #include <exception>
+#include <limits>
+#include <tuple>
 #include <utility>
 
 #include "base/error.hpp"
-#include "base/named_options.hpp"
 #include "base/random.hpp"
+#include "base/state.hpp"
+#include "collectives/communicator/broadcast_state.hpp"
 
 namespace tutti::reducer {
 namespace {
 
-using Array = ReducerState::Array;
+constexpr std::array<std::string_view, 3> header_names{"step", "ranks", "checksum"};
+constexpr std::string_view spec_prefix = "spec/";
+constexpr std::string_view pending_steps_key = "steps";
 
-/// The parts of the name of a saved array.
+/// A saved array or number, and the parts of its name.
 struct Label {
-  std::string_view codec;
-  std::string_view place;
+  std::string_view name;
   Rank rank = 0;
-  std::string_view array;
-  std::string_view parameter;
+  std::string_view place = {};
+  std::string_view key = {};
+  std::string_view parameter = {};
+  bool is_number = false;
 };
 
-Label parse(std::string_view name) {
-  std::array<std::string_view, 4> parts;
-  std::string_view rest = name;
-  for (std::string_view& part : parts) {
-    const std::size_t end = rest.find('|');
-    base::require(end != std::string_view::npos,
-                  "invalid array name '{}' in a Reducer's state: expected codec|place|rank|array|parameter",
-                  name);
-    part = rest.substr(0, end);
-    rest.remove_prefix(end + 1);
+/// Lists the arrays and numbers of a state, in the order in which residuals are added up. Those without an
+/// owner belong to `rank`.
+std::vector<Label> labels_of(const State& state, Rank rank) {
+  std::vector<Label> labels;
+  for (const auto& [name, value] : state.entries()) {
+    if (name.starts_with(spec_prefix) || std::ranges::count(header_names, name) > 0) continue;
+    const auto [owner, rest] = base::split_owner(name);
+    Label label{.name = name,
+                .rank = owner.value_or(rank),
+                .parameter = rest,
+                .is_number = base::is_number(value, DType::f64)};
+    for (std::string_view* const part : {&label.place, &label.key}) {
+      const std::size_t end = label.parameter.find('/');
+      if (end == std::string_view::npos) break;
+      *part = label.parameter.substr(0, end);
+      label.parameter.remove_prefix(end + 1);
+    }
+    base::require(
+        !label.key.empty() && (label.place == "local" || label.place == "owner" || label.place == "pending"),
+        "{} has an entry '{}', which is not one of a Reducer; expected rank/RANK/PLACE/KEY/PARAMETER",
+        state.origin(), name);
+    labels.push_back(label);
   }
-  Label label{.codec = parts[0], .place = parts[1], .array = parts[3], .parameter = rest};
-  base::require(base::read_number(parts[2], label.rank) && label.rank >= 0 &&
-                    (label.place == "local" || label.place == "owner" || label.place == "pending"),
-                "invalid array name '{}' in a Reducer's state: expected codec|place|rank|array|parameter",
-                name);
-  return label;
+  std::ranges::stable_sort(labels, {}, [](const Label& label) {
+    return std::tuple(label.place == "owner", label.rank, label.place == "local");
+  });
+  return labels;
 }
 
-std::string join(std::string_view codec, std::string_view place, Rank rank, std::string_view array,
-                 std::string_view parameter) {
-  return fmt::format("{}|{}|{}|{}|{}", codec, place, rank, array, parameter);
+std::string entry_name(Rank rank, std::string_view place, std::string_view key, std::string_view parameter) {
+  return fmt::format("{}{}/{}/{}", State::prefix_of(rank), place, key, parameter);
+}
+
+std::string spec_name(std::string_view parameter) {
+  return fmt::format("{}{}", spec_prefix, parameter);
 }
 
 void add(std::span<float> sum, std::span<const float> values, float factor) {
   for (std::size_t i = 0; i < sum.size(); ++i) sum[i] += factor * values[i];
 }
 
-double number_of(std::span<const float> halves) {
-  return std::bit_cast<double>(std::array{halves[0], halves[1]});
+std::vector<float> copy_of(std::span<const float> values) {
+  return {values.begin(), values.end()};
 }
 
-std::uint64_t hash_bytes(std::span<const std::byte> bytes, std::uint64_t hash) {
-  hash = base::mix(hash + bytes.size());
-  for (std::size_t at = 0; at < bytes.size(); at += sizeof hash) {
-    std::uint64_t word = 0;
-    std::memcpy(&word, bytes.data() + at, std::min(sizeof word, bytes.size() - at));
-    hash = base::mix(hash ^ word);
-  }
-  return hash;
+State header_for(std::uint64_t step, const Communicator& communicator) {
+  State state;
+  state.set_integer("step", step);
+  state.set_integer("ranks", static_cast<std::uint64_t>(communicator.size()));
+  return state;
 }
 
 /// What a rank tells the others about the state that it was given.
 struct Summary {
   std::uint64_t is_valid = 0;
   std::uint64_t has_arrays = 0;
-  std::uint64_t header = 0;    ///< hash of everything but the arrays
+  std::uint64_t header = 0;    ///< hash of header_of()
   std::uint64_t checksum = 0;  ///< as computed from the state
 };
 
 }  // namespace
 
-ReducerState adopt_residuals(ReducerState local, const Communicator& communicator, Op op) {
-  ReducerState state{.step = local.step, .ranks = communicator.size(), .arrays = {}};
+State header_of(const State& saved) {
+  State header;
+  for (const std::string_view name : header_names) {
+    const auto found = saved.entries().find(name);
+    if (found != saved.entries().end()) header.set(found->first, found->second);
+  }
+  return header;
+}
+
+bool has_codec_entries(const State& saved) {
+  return saved.entries().size() > header_of(saved).entries().size();
+}
+
+State adopt_residuals(const State& local, std::uint64_t step, const Communicator& communicator, Op op,
+                      float weight) {
+  State state = header_for(step, communicator);
+  state.add(spec_prefix, local.part(spec_prefix));
   const auto ranks = static_cast<float>(communicator.size());
-  for (Array& array : local.arrays) {
-    const Label label = parse(array.name);
-    if (label.array != codecs::residual_name) continue;
+  for (const Label& label : labels_of(local, 0)) {
+    if (label.key != codecs::residual_name) continue;
     // Slices have other owners now, so the residual of an owner goes back to this rank's gradients.
     const bool is_of_owner = label.place == "owner";
-    if (op == Op::average) {
-      const float factor = is_of_owner ? ranks : ranks / static_cast<float>(local.ranks);
-      for (float& value : array.values) value *= factor;
-    }
-    state.arrays.push_back({join(label.codec, is_of_owner ? "pending" : label.place, communicator.rank(),
-                                 label.array, label.parameter),
-                            std::move(array.values)});
+    float factor = weight;
+    if (op == Op::average) factor *= is_of_owner ? ranks : ranks / static_cast<float>(local.integer("ranks"));
+    std::vector<float> values = copy_of(local.array<float>(label.name));
+    for (float& value : values) value *= factor;
+    std::string name =
+        entry_name(communicator.rank(), is_of_owner ? "pending" : label.place, label.key, label.parameter);
+    if (state.contains(name)) add(values, state.array<float>(name), 1);
+    state.set_array(std::move(name), std::move(values));
   }
   return state;
 }
@@ -218,50 +246,44 @@ void CodecStates::hand_over(std::span<const compressed_allreduce::ParameterSlice
   copy_to_device();
 }
 
-std::vector<Array> CodecStates::own_arrays() const {
-  std::vector<Array> arrays;
+State CodecStates::own_state(std::uint64_t step) const {
+  State state = header_for(step, communicator_);
   for (const Slot& slot : slots_) {
-    const auto name = [&](std::string_view place, std::string_view array) {
-      return join(slot.spec, place, communicator_.rank(), array, slot.name);
-    };
-    // A state consists of fp32 arrays, so a number is stored as the two halves of its bits.
-    const auto add_number = [&](std::string_view place, std::string_view number, double value) {
-      const auto halves = std::bit_cast<std::array<float, 2>>(value);
-      arrays.push_back({name(place, fmt::format("#{}", number)), {halves.begin(), halves.end()}});
+    const auto name = [&](std::string_view place, std::string_view key) {
+      return entry_name(communicator_.rank(), place, key, slot.name);
     };
     if (!slot.pending.empty()) {
-      arrays.push_back({name("pending", codecs::residual_name), slot.pending});
-      add_number("pending", "settling", slot.pending_steps);
+      state.set_array(name("pending", codecs::residual_name), slot.pending);
+      state.set_real(name("pending", pending_steps_key), slot.pending_steps);
     }
     if (!slot.state) continue;
-    for (const auto& [array, values] : slot.state->local.arrays())
-      arrays.push_back({name("local", array), values});
-    for (const auto& [number, value] : slot.state->local.numbers()) add_number("local", number, value);
+    const codecs::CodecState& local = slot.state->local;
+    for (const auto& [key, values] : local.arrays()) state.set_array(name("local", key), values);
+    for (const auto& [key, value] : local.numbers()) state.set_real(name("local", key), value);
+    if (!local.arrays().empty() || !local.numbers().empty() || has_owner_residual(slot))
+      state.set(spec_name(slot.name), slot.spec);
   }
-  return arrays;
+  return state;
 }
 
-ReducerState CodecStates::save(std::uint64_t step) {
+State CodecStates::save(std::uint64_t step) {
   copy_to_host();
-  std::vector<Array> all;
-  for (Rank rank = 0; rank < communicator_.size(); ++rank) {
-    std::vector<Array> arrays = communicator_.rank() == rank ? own_arrays() : std::vector<Array>();
-    broadcast_arrays(communicator_, arrays, rank);
-    if (communicator_.rank() == 0)
-      all.insert(all.end(), std::make_move_iterator(arrays.begin()), std::make_move_iterator(arrays.end()));
+  const bool gathers = communicator_.rank() == 0;
+  State state = gathers ? own_state(step) : header_for(step, communicator_);
+  for (Rank rank = 1; rank < communicator_.size(); ++rank) {
+    const State own = communicator_.rank() == rank ? own_state(step) : State();
+    state.add("", collectives::broadcast_state(communicator_, own, rank, gathers));
   }
   for (const Slot& slot : slots_) {
     if (!has_owner_residual(slot)) continue;
     // Owners have different slices and zeros elsewhere, so their sum is the whole residual.
-    const auto residual = slot.state->owner.array(codecs::residual_name);
-    std::vector<float> whole(residual.begin(), residual.end());
+    std::vector<float> whole = copy_of(slot.state->owner.array(codecs::residual_name));
     communicator_.reduce(whole, Op::sum, 0, {.name = "owner residuals"});
-    if (communicator_.rank() == 0)
-      all.push_back({join(slot.spec, "owner", 0, codecs::residual_name, slot.name), std::move(whole)});
+    if (gathers) state.set_array(entry_name(0, "owner", codecs::residual_name, slot.name), std::move(whole));
   }
-  ReducerState state{.step = step, .ranks = communicator_.size(), .arrays = std::move(all)};
-  state.checksum = checksum_of(state);
-  communicator_.broadcast(state.checksum, 0, {.name = "state: checksum"});
+  std::uint64_t checksum = checksum_of(state);
+  communicator_.broadcast(checksum, 0, {.name = "state: checksum"});
+  state.set_integer("checksum", checksum);
   return state;
 }
 
@@ -277,41 +299,38 @@ bool CodecStates::has_arrays() const {
   return false;
 }
 
-ReducerState CodecStates::save_local(std::uint64_t step) {
+State CodecStates::save_local(std::uint64_t step) {
   if (has_arrays()) copy_to_host();
-  ReducerState state{.step = step, .ranks = communicator_.size(), .arrays = own_arrays()};
+  State state = own_state(step);
   for (const Slot& slot : slots_) {
     if (!has_owner_residual(slot)) continue;
-    const auto residual = slot.state->owner.array(codecs::residual_name);
-    state.arrays.push_back({join(slot.spec, "owner", communicator_.rank(), codecs::residual_name, slot.name),
-                            {residual.begin(), residual.end()}});
+    state.set_array(entry_name(communicator_.rank(), "owner", codecs::residual_name, slot.name),
+                    copy_of(slot.state->owner.array(codecs::residual_name)));
   }
   return state;
 }
 
-std::uint64_t CodecStates::checksum_of(const ReducerState& state) const {
-  std::uint64_t hash = base::mix(base::mix(state.step) + static_cast<std::uint64_t>(state.ranks));
-  for (const Slot& slot : slots_)
-    hash = hash_bytes(std::as_bytes(std::span(slot.name)), base::mix(hash + slot.count) + slot.rows);
-  for (const Array& array : state.arrays) {
-    hash = hash_bytes(std::as_bytes(std::span(array.name)), hash);
-    hash = hash_bytes(std::as_bytes(std::span(array.values)), hash);
-  }
-  return hash | 1U;
+std::uint64_t CodecStates::checksum_of(const State& state) const {
+  std::string parameters;
+  for (const Slot& slot : slots_) parameters += fmt::format("{} {} {}\n", slot.name, slot.count, slot.rows);
+  State covered = state;
+  covered.set("checksum", std::move(parameters));
+  return base::hash_of(covered);
 }
 
-std::optional<ReducerState> CodecStates::agree_on(const ReducerState& state) {
+State CodecStates::agree_on(const State& state) {
   // A rank that refuses its state still takes part in the comparison, so that the others do not wait for it.
   std::exception_ptr error;
+  std::optional<std::uint64_t> expected;
   try {
     require_same_parameters(state);
+    expected = state.find_integer("checksum");
   } catch (const InvalidArgument&) {
     error = std::current_exception();
   }
   const Summary own{.is_valid = error ? 0U : 1U,
-                    .has_arrays = state.arrays.empty() ? 0U : 1U,
-                    .header = base::mix(base::mix(base::mix(state.step) ^ state.checksum) +
-                                        static_cast<std::uint64_t>(state.ranks)),
+                    .has_arrays = has_codec_entries(state) ? 1U : 0U,
+                    .header = base::hash_of(header_of(state)),
                     .checksum = checksum_of(state)};
   std::vector<Summary> all = communicator_.allgather_value(own, {.name = "state: summary"});
   if (error) std::rethrow_exception(error);
@@ -327,14 +346,12 @@ std::optional<ReducerState> CodecStates::agree_on(const ReducerState& state) {
     some_lack_arrays = some_lack_arrays || other.has_arrays != first.has_arrays;
   }
   base::require(
-      state.checksum == 0 || state.checksum == first.checksum,
+      !expected || expected == first.checksum,
       "the saved state does not match its checksum: it is incomplete, was changed, or belongs to other "
       "parameters; rank 0 must pass all that save() has returned on rank 0");
-  if (!some_lack_arrays) return std::nullopt;
-  std::vector<Array> arrays = communicator_.rank() == 0 ? state.arrays : std::vector<Array>();
-  broadcast_arrays(communicator_, arrays, 0);
-  if (own.has_arrays != 0) return std::nullopt;
-  return ReducerState{.step = state.step, .ranks = state.ranks, .arrays = std::move(arrays)};
+  if (!some_lack_arrays) return state;
+  const State received = collectives::broadcast_state(communicator_, state, 0, own.has_arrays == 0);
+  return own.has_arrays == 0 ? received : state;
 }
 
 std::size_t CodecStates::find(std::string_view parameter) const {
@@ -344,22 +361,26 @@ std::size_t CodecStates::find(std::string_view parameter) const {
   return static_cast<std::size_t>(found - slots_.begin());
 }
 
-void CodecStates::require_same_parameters(const ReducerState& state) const {
-  base::require(state.ranks > 0, "invalid saved state of {} ranks: expected at least 1", state.ranks);
-  for (const Array& array : state.arrays) {
-    const Label label = parse(array.name);
+void CodecStates::require_same_parameters(const State& state) const {
+  static_cast<void>(state.integer("step"));
+  const std::uint64_t ranks = state.integer("ranks");
+  base::require(ranks > 0 && ranks <= std::numeric_limits<Rank>::max(),
+                "{} is of {} ranks; expected at least 1, and fewer than 2^31", state.origin(), ranks);
+  for (const Label& label : labels_of(state, 0)) {
     const Slot& slot = slots_[find(label.parameter)];
-    base::require(label.array != codecs::residual_name || array.values.size() == slot.count,
-                  "the saved state has {} elements for parameter '{}', but this Reducer has {}",
-                  array.values.size(), slot.name, slot.count);
-    base::require(!label.array.starts_with('#') || array.values.size() == 2,
-                  "invalid saved number '{}' with {} elements: expected 2", array.name, array.values.size());
-    base::require(label.place != "owner" || label.array == codecs::residual_name,
-                  "invalid saved array '{}': owners keep only residuals", array.name);
+    if (label.place != "pending") static_cast<void>(state.text(spec_name(slot.name)));
+    const bool is_residual = label.key == codecs::residual_name;
+    base::require(label.place != "owner" || is_residual,
+                  "{} has an invalid entry '{}': owners keep only residuals", state.origin(), label.name);
+    if (label.is_number && !is_residual) continue;
+    const std::size_t count = state.array<float>(label.name).size();
+    base::require(!is_residual || count == slot.count,
+                  "{} has {} elements for parameter '{}', but this Reducer has {}", state.origin(), count,
+                  slot.name, slot.count);
   }
 }
 
-void CodecStates::restore(const ReducerState& state,
+void CodecStates::restore(const State& state,
                           std::span<const compressed_allreduce::ParameterSlice> owned_slices, bool is_local) {
   for (std::size_t i = 0; i < slots_.size(); ++i) {
     slots_[i].pending.clear();
@@ -368,27 +389,28 @@ void CodecStates::restore(const ReducerState& state,
     pointers_[i] = slots_[i].state.get();
   }
   const Rank ranks = communicator_.size();
+  const Rank rank = communicator_.rank();
+  const auto saved = static_cast<Rank>(state.integer("ranks"));
   // The average now divides by another number of ranks than when the residual was saved.
-  const float rescale = op_ == Op::average ? static_cast<float>(ranks) / static_cast<float>(state.ranks) : 1;
-  for (const Array& array : state.arrays) {
-    const Label label = parse(array.name);
+  const float rescale = op_ == Op::average ? static_cast<float>(ranks) / static_cast<float>(saved) : 1;
+  for (const Label& label : labels_of(state, is_local ? rank : 0)) {
     const std::size_t parameter = find(label.parameter);
     Slot& slot = slots_[parameter];
-    const bool residual = label.array == codecs::residual_name;
-    // Residuals of another codec cannot be restored as state; they are added to the next gradients.
-    const bool has_same_codec = slot.codec != nullptr && slot.spec == label.codec;
-    if (!has_same_codec || label.place == "pending") {
-      const bool was_saved_here = state.ranks == ranks && label.rank == communicator_.rank();
-      const bool is_inherited = label.rank % ranks == communicator_.rank();
-      if (label.array == "#settling" && was_saved_here) slot.pending_steps = number_of(array.values);
-      if (residual && is_inherited)
-        add_pending(slot, array.values, label.place == "owner" ? owner_factor() : rescale);
+    if (label.place == "pending" && label.is_number) {
+      if (saved == ranks && label.rank == rank) slot.pending_steps = state.real(label.name);
+    } else if (label.place == "pending" || slot.codec == nullptr ||
+               slot.spec != state.text(spec_name(slot.name))) {
+      // Residuals of another codec cannot be restored as state; they are added to the next gradients.
+      if (label.key == codecs::residual_name && label.rank % ranks == rank)
+        add_pending(slot, state.array<float>(label.name), label.place == "owner" ? owner_factor() : rescale);
+    } else if (label.is_number) {
+      if (label.rank == rank % saved) slot.state->local.number(label.key) = state.real(label.name);
     } else if (label.place == "local") {
       // Arrays that all ranks have in common are taken from rank 0, whose copy a local state lacks.
-      const bool is_common = is_local && slot.codec->same_on_all_ranks(label.array);
-      restore_array(slot, label.array, is_common ? 0 : label.rank, array.values, state.ranks);
+      const bool is_common = is_local && slot.codec->same_on_all_ranks(label.key);
+      restore_array(slot, label.key, is_common ? 0 : label.rank, state.array<float>(label.name), saved);
     } else {
-      restore_owner_residual(parameter, array.values, owned_slices, is_local);
+      restore_owner_residual(parameter, copy_of(state.array<float>(label.name)), owned_slices, is_local);
     }
   }
   copy_to_device();
@@ -415,10 +437,6 @@ void CodecStates::restore_array(Slot& slot, std::string_view array, Rank from, s
   const Rank ranks = communicator_.size();
   const Rank rank = communicator_.rank();
   codecs::CodecState& local = slot.state->local;
-  if (array.starts_with('#')) {
-    if (from == rank % saved) local.number(array.substr(1)) = number_of(values);
-    return;
-  }
   // Every rank copies a replicated array from rank 0. Any other array goes to exactly one rank, so that no
   // residual is lost or counted twice.
   const bool is_replicated = slot.codec->same_on_all_ranks(array);

@@ -1,59 +1,40 @@
 #pragma once
 
-#include <algorithm>
 #include <cstdint>
 #include <memory>
 #include <optional>
 #include <span>
 #include <string>
 #include <string_view>
-#include <utility>
 #include <vector>
 
 #include "codecs/codec.hpp"
-#include "collectives/communicator/common_errors.hpp"
 #include "compressed_allreduce/compressed_allreduce.hpp"
 #include "reducer/device_states.hpp"
 #include "tutti/reducer.hpp"
+#include "tutti/state.hpp"
 
 namespace tutti::reducer {
 
-/// Gives all ranks the named arrays of `root`, which replace their own. Collective.
-template <class Array>
-void broadcast_arrays(Communicator& communicator, std::vector<Array>& arrays, Rank root) {
-  std::string names;
-  std::vector<std::uint64_t> sizes;
-  for (const Array& array : arrays) {
-    names += array.name + '\n';
-    sizes.push_back(array.values.size());
-  }
-  names = collectives::broadcast_string(communicator, std::move(names), root);
-  sizes.resize(static_cast<std::size_t>(std::ranges::count(names, '\n')));
-  communicator.broadcast(sizes, root, {.name = "state: sizes"});
-  arrays.resize(sizes.size());
-  std::size_t at = 0;
-  for (std::size_t i = 0; i < arrays.size(); ++i) {
-    const std::size_t end = names.find('\n', at);
-    arrays[i].name = names.substr(at, end - at);
-    arrays[i].values.resize(sizes[i]);
-    communicator.broadcast(std::span(arrays[i].values), root, {.name = "state: values"});
-    at = end + 1;
-  }
-}
+/// Returns the integers of a saved state that all ranks know: its step, its rank count and its checksum.
+State header_of(const State& saved);
+/// Whether a saved state has more than that.
+bool has_codec_entries(const State& saved);
 
 /// Converts what Reducer::save_local() has returned in another communicator, with any rank and size, into a
-/// state for restore_local() in this one. It keeps the residuals. Other state is reset, since it may have
-/// to be equal on all ranks.
-ReducerState adopt_residuals(ReducerState local, const Communicator& communicator, Op op);
+/// state for restore_local() at `step` in this one. It keeps the residuals, multiplied by `weight`. Other
+/// state is reset, since it may have to be equal on all ranks.
+State adopt_residuals(const State& local, std::uint64_t step, const Communicator& communicator, Op op,
+                      float weight = 1);
 
 /// Codec state of each parameter, such as residuals. It survives changes of buckets, codec and rank count.
 ///
 /// If the codec of a parameter changes, the residual of the old one is added to the next 32 gradients. Adding
 /// it all at once would make one update many times larger than the others.
 ///
-/// Saved arrays are named "codec|place|rank|array|parameter". The place `local` has the state of a rank,
-/// `owner` the residuals of slice owners, and `pending` old residuals that are still to be added. A number is
-/// saved as an array "#name" whose two elements contain the bits of a double.
+/// Saved entries are named "rank/RANK/PLACE/KEY/PARAMETER". The place `local` has the arrays and numbers of a
+/// rank's codec, `owner` the residuals of slice owners, and `pending` old residuals that are still to be
+/// added. "spec/PARAMETER" names the codec. A local state may lack "rank/RANK/", as after State::for_rank().
 class CodecStates {
  public:
   static constexpr int residual_release_steps = 32;  ///< steps over which an old residual is added
@@ -85,24 +66,24 @@ class CodecStates {
   void hand_over(std::span<const compressed_allreduce::ParameterSlice> owned_slices);
 
   /// Collective. Gathers the codec state of all ranks on rank 0, for a checkpoint at `step`. On other ranks,
-  /// the result has the same metadata but no arrays.
-  ReducerState save(std::uint64_t step);
+  /// the result is only the header.
+  State save(std::uint64_t step);
   /// Returns this rank's state only.
-  ReducerState save_local(std::uint64_t step);
+  State save_local(std::uint64_t step);
   /// Whether any parameter may have arrays, such as a residual.
   bool has_arrays() const;
   /// Throws InvalidArgument if the arrays of `state` do not fit these parameters.
-  void require_same_parameters(const ReducerState& state) const;
+  void require_same_parameters(const State& state) const;
   /// Collective. Throws InvalidArgument on every rank unless all pass the same state, which is complete and
-  /// belongs to these parameters. Ranks other than 0 may pass it without arrays, as save() returns it. They
-  /// then get the whole state as the result; on all other ranks the result is empty.
-  std::optional<ReducerState> agree_on(const ReducerState& state);
+  /// belongs to these parameters. Ranks other than 0 may pass only its header, as save() returns it. Returns
+  /// the whole state.
+  State agree_on(const State& state);
   /// Replaces the state by a saved one that agree_on() has accepted.
   ///
   /// If the rank count has changed, residuals are distributed so that none is lost: rank r receives those of
   /// the saved ranks r, r + size() and so on. With `is_local`, the state is a result of save_local() on this
   /// rank.
-  void restore(const ReducerState& state, std::span<const compressed_allreduce::ParameterSlice> owned_slices,
+  void restore(const State& state, std::span<const compressed_allreduce::ParameterSlice> owned_slices,
                bool is_local = false);
 
  private:
@@ -129,15 +110,16 @@ class CodecStates {
   /// Adds values, times a factor, to `pending`.
   void add_pending(Slot& slot, std::span<const float> values, float factor);
   static bool has_owner_residual(const Slot& slot);
-  std::vector<ReducerState::Array> own_arrays() const;
+  /// Returns the header, and what this rank has in the places `local` and `pending`.
+  State own_state(std::uint64_t step) const;
   std::size_t find(std::string_view parameter) const;
-  /// Returns the value of ReducerState::checksum, which is never 0.
-  std::uint64_t checksum_of(const ReducerState& state) const;
+  /// Returns the value of the entry "checksum".
+  std::uint64_t checksum_of(const State& state) const;
   /// Restores the parts of a saved residual that lie in the slices `owned_slices`.
   void restore_owner_residual(std::size_t parameter, std::vector<float> values,
                               std::span<const compressed_allreduce::ParameterSlice> owned_slices,
                               bool is_local);
-  /// Restores one array or number that rank `from` of `saved` ranks had.
+  /// Restores one array that rank `from` of `saved` ranks had.
   void restore_array(Slot& slot, std::string_view array, Rank from, std::span<const float> values,
                      Rank saved);
 

@@ -1,2 +1,1 @@
-tutti_layer(registry SOURCES client.cpp merge.cpp protocol.cpp registry.cpp server.cpp state.cpp
-            LIBRARIES ZLIB::ZLIB)
+tutti_layer(registry SOURCES client.cpp merge.cpp protocol.cpp registry.cpp server.cpp state.cpp)

@@ -44,12 +44,12 @@ struct Registry::LogEntry {
   LogEntry(const char* event, const std::string& client) : json{{"event", event}, {"client", client}} {}
 };
 
-Registry::Registry(const MergeOptions& options, Log log, Now now, RegistryState state)
+Registry::Registry(const MergeOptions& options, Log log, Now now, const std::optional<State>& state)
     : options_((check(options), options)),
       staleness_weight_(options.staleness),
       log_(std::move(log)),
       now_(std::move(now)),
-      state_(std::move(state)) {}
+      state_(state ? ledger_from(*state) : Ledger()) {}
 
 void Registry::write(const LogEntry& entry) {
   if (!log_) return;
@@ -221,9 +221,9 @@ void Registry::log_refusal(const std::string& address, const std::string& reason
   write(entry);
 }
 
-RegistryState Registry::state() const {
+State Registry::state() const {
   const std::scoped_lock lock(state_mutex_);
-  return state_;
+  return to_state(state_);
 }
 
 std::uint64_t Registry::version() const {

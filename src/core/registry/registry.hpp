@@ -46,8 +46,10 @@ class Registry {
   /// Returns the time for the log, in seconds since 1970.
   using Now = std::function<double()>;
 
-  /// Continues from `state`. Throws InvalidArgument if an option is out of range.
-  explicit Registry(const MergeOptions& options, Log log = {}, Now now = {}, RegistryState state = {});
+  /// Continues from `state`. Throws InvalidArgument if it is not a result of state(), or if an option is out
+  /// of range.
+  explicit Registry(const MergeOptions& options, Log log = {}, Now now = {},
+                    const std::optional<State>& state = {});
 
   /// Returns the current version, or nothing if there is no model yet and the client must initialize it.
   /// Throws MismatchError with all differences if the client trains another model.
@@ -67,8 +69,8 @@ class Registry {
   /// Logs that a connection from `address` was refused.
   void log_refusal(const std::string& address, const std::string& reason);
 
-  /// Returns a copy of the state between two merges.
-  RegistryState state() const;
+  /// Returns the state between two merges; see to_state().
+  State state() const;
   std::uint64_t version() const;
 
  private:
@@ -88,7 +90,7 @@ class Registry {
   mutable std::mutex state_mutex_;  ///< protects state_
   mutable std::mutex model_mutex_;  ///< also protects the version and the parameters in it; held very briefly
   std::mutex log_mutex_;
-  RegistryState state_;
+  Ledger state_;
 };
 
 }  // namespace tutti::registry

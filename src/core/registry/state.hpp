@@ -7,6 +7,8 @@
 #include <utility>
 #include <vector>
 
+#include "tutti/state.hpp"
+
 namespace tutti::registry {
 
 /// Names and values that all clients of a registry must have in common, such as {"model", "64-128-10"}.
@@ -37,8 +39,8 @@ struct LastPush {
   PushResult result;
 };
 
-/// Everything that a registry needs to continue after a restart.
-struct RegistryState {
+/// The model of a registry, and its record of pushes: everything that it needs after a restart.
+struct Ledger {
   Identity identity;
   std::uint64_t version = 0;
   Parameters parameters;                        ///< null before the first client has joined
@@ -47,15 +49,12 @@ struct RegistryState {
   std::map<std::string, LastPush> last_pushes;  ///< by client id
 };
 
-/// Writes or replaces a file atomically. Throws SystemError. The file consists of:
-/// - "TUTTIREG" (8 bytes), the format (u32), and the length of the header (u64)
-/// - the header (JSON), the parameters and the weighted sum (f32)
-/// - a checksum of all preceding bytes (CRC-32, u32)
-///
-/// Numbers are little-endian.
-void save(const RegistryState& state, const std::string& path);
+/// Returns a ledger as a State, which shares its parameters. The entries are "version", "parameters",
+/// "weighted_sum", and those of the lists "identity/N/", "buffered/N/" and "last_push/N/". What clients have
+/// chosen, such as their ids, is only in values.
+State to_state(const Ledger& ledger);
 
-/// Reads a file written by `save`. Throws InvalidArgument if it is missing, damaged, or another kind of file.
-RegistryState load(const std::string& path);
+/// The inverse. Throws InvalidArgument if it is not the state of a registry.
+Ledger ledger_from(const State& state);
 
 }  // namespace tutti::registry

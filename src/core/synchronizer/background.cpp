@@ -106,10 +106,11 @@ class BackgroundStepper final : public Stepper {
   }
 
   /// Each rank merges at its own pace, so each has its own center.
-  void save(SyncState& state) override { save_arrays(state, policy_.center.state(), false); }
+  void save(State& /*common*/, State& own) override { save_arrays(own, policy_.center.state()); }
 
-  void restore(const SavedArrays& arrays) override {
-    for (const methods::StateArray& array : policy_.center.state()) arrays.load(array.name, array.values);
+  void restore(const State& state) override {
+    for (const methods::StateArray& array : policy_.center.state())
+      load_array(state, array.name, array.values);
     // A straggler may already be at the staleness bound, which checkpoints do not record. So the first round
     // after a restore waits for all ranks.
     needs_full_round_ = true;

@@ -42,7 +42,11 @@ std::vector<Reducer::Parameter> slices_in(const Tensors& parameters, base::Range
 }
 
 std::string name_in(std::size_t fragment, std::string_view array) {
-  return fmt::format("fragment {}: {}", fragment, array);
+  return fmt::format("fragment/{}/{}", fragment, array);
+}
+
+std::string prefix_of_codec(std::size_t fragment) {
+  return fmt::format("{}{}/", method_codecs_prefix, fragment);
 }
 
 }  // namespace
@@ -120,61 +124,63 @@ void ChangeExchange::merge() {
   for (std::size_t i = 0; i < sent_.size(); ++i) rounded[i] -= sent_[i];
 }
 
-void ChangeExchange::save_progress(SyncState& state, std::optional<std::size_t> unsent) const {
-  if (rounds_center()) state.arrays.push_back({"rounded center", rounded_center_});
+void ChangeExchange::save_progress(State& own, std::optional<std::size_t> unsent) const {
+  if (rounds_center()) own.set_array("rounded_center", rounded_center_);
   for (std::size_t i = 0; i < fragments_.size(); ++i) {
-    save_number(state, name_in(i, "sent at"),
-                flight_ && i == unsent ? flight_->sent_before : fragments_[i].sent_at);
-    save_number(state, name_in(i, "exchanges"), fragments_[i].exchanges);
+    own.set_integer(name_in(i, "sent_at"),
+                    flight_ && i == unsent ? flight_->sent_before : fragments_[i].sent_at);
+    own.set_integer(name_in(i, "exchanges"), fragments_[i].exchanges);
+    if (i != unsent)
+      own.add(prefix_of_codec(i), fragments_[i].reducer->save_local().for_rank(run_.world.rank()));
   }
 }
 
-void ChangeExchange::save_codec(std::size_t fragment, std::vector<SyncState::Array>& arrays) const {
-  for (ReducerState::Array& array : fragments_[fragment].reducer->save_local().arrays)
-    arrays.push_back({name_in(fragment, "codec " + array.name), std::move(array.values)});
+void ChangeExchange::save_portable(State& own) {
+  save_progress(own, flight_ ? std::optional(flight_->fragment) : std::nullopt);
 }
 
-void ChangeExchange::save_portable(PortableState& portable) {
-  const auto in_flight = flight_ ? std::optional(flight_->fragment) : std::nullopt;
-  save_progress(portable.state, in_flight);
-  portable.ranks = run_.world.size();
-  for (std::size_t i = 0; i < fragments_.size(); ++i) {
-    if (i != in_flight) save_codec(i, portable.change_codec);
-  }
-}
-
-void ChangeExchange::save(SyncState& state) {
+void ChangeExchange::save(State& own) {
   await();
-  save_progress(state, {});
-  for (std::size_t i = 0; i < fragments_.size(); ++i) save_codec(i, state.arrays);
+  save_progress(own, {});
   if (!flight_) return;
   const std::span<const float> change = fragments_[flight_->fragment].reducer->buffer();
-  save_number(state, name_in(flight_->fragment, "due"), flight_->due);
-  save_number(state, name_in(flight_->fragment, "contributors"), flight_->contributors.value_or(0));
-  state.arrays.push_back({name_in(flight_->fragment, "sum of changes"), {change.begin(), change.end()}});
-  state.arrays.push_back({name_in(flight_->fragment, "as sent"), sent_});
+  own.set_integer(name_in(flight_->fragment, "due"), flight_->due);
+  own.set_integer(name_in(flight_->fragment, "contributors"), flight_->contributors.value_or(0));
+  own.set_array(name_in(flight_->fragment, "sum_of_changes"), std::vector(change.begin(), change.end()));
+  own.set_array(name_in(flight_->fragment, "as_sent"), sent_);
 }
 
-void ChangeExchange::restore(const SavedArrays& arrays) {
-  if (rounds_center() && !arrays.load("rounded center", rounded_center_))
+void ChangeExchange::restore_codec(std::size_t fragment, const State& state) {
+  const Fragment& part = fragments_[fragment];
+  const auto ranks = static_cast<std::uint64_t>(run_.world.size());
+  State codec = state.part(prefix_of_codec(fragment));
+  if (run_.is_elastic) {
+    // The sum of all changes is divided by the number of ranks, so this keeps the weight of a residual.
+    const float weight =
+        static_cast<float>(ranks) / static_cast<float>(codec.find_integer("ranks").value_or(ranks));
+    codec = reducer::adopt_residuals(codec, part.exchanges, run_.world, Op::sum, weight);
+  }
+  codec.set_integer("step", part.exchanges);
+  codec.set_integer("ranks", ranks);
+  part.reducer->restore_local(codec);
+}
+
+void ChangeExchange::restore(const State& state) {
+  if (rounds_center() && !load_array(state, "rounded_center", rounded_center_))
     std::ranges::copy(center_.values(), rounded_center_.begin());
   for (std::size_t i = 0; i < fragments_.size(); ++i) {
     Fragment& part = fragments_[i];
-    part.sent_at = arrays.number(name_in(i, "sent at")).value_or(run_.step);
-    part.exchanges = arrays.number(name_in(i, "exchanges")).value_or(0);
-    ReducerState codec{.step = part.exchanges,
-                       .ranks = run_.world.size(),
-                       .arrays = arrays.with_prefix(name_in(i, "codec "))};
-    if (run_.is_elastic) codec = reducer::adopt_residuals(std::move(codec), run_.world, Op::sum);
-    part.reducer->restore_local(codec);
-    const std::optional<std::uint64_t> due = arrays.number(name_in(i, "due"));
+    part.sent_at = state.find_integer(name_in(i, "sent_at")).value_or(run_.step);
+    part.exchanges = state.find_integer(name_in(i, "exchanges")).value_or(0);
+    restore_codec(i, state);
+    const std::optional<std::uint64_t> due = state.find_integer(name_in(i, "due"));
     if (!due) continue;
     sent_.resize(part.range.size());
-    if (arrays.load(name_in(i, "sum of changes"), part.reducer->buffer()) &&
-        arrays.load(name_in(i, "as sent"), sent_))
+    if (load_array(state, name_in(i, "sum_of_changes"), part.reducer->buffer()) &&
+        load_array(state, name_in(i, "as_sent"), sent_))
       flight_ = Flight{.fragment = i,
                        .due = *due,
-                       .contributors = arrays.number(name_in(i, "contributors")).value_or(0),
+                       .contributors = state.find_integer(name_in(i, "contributors")).value_or(0),
                        .has_arrived = true};
   }
 }

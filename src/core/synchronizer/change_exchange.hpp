@@ -54,12 +54,12 @@ class ChangeExchange : private base::NonCopyable {
   void await();
   void merge();
 
-  void save(SyncState& state);
+  void save(State& own);
   /// See Stepper::save_portable(). The replica still contains the change of a fragment in flight, so only the
   /// residual of that fragment is lost.
-  void save_portable(PortableState& portable);
+  void save_portable(State& own);
   /// Collective.
-  void restore(const SavedArrays& arrays);
+  void restore(const State& state);
 
  private:
   struct Fragment {
@@ -82,9 +82,10 @@ class ChangeExchange : private base::NonCopyable {
   /// Whether the base of the changes is `rounded_center_`.
   bool rounds_center() const { return !rounded_center_.empty(); }
 
-  /// Saves the base of the changes, and when each fragment was sent. `unsent` counts as never sent.
-  void save_progress(SyncState& state, std::optional<std::size_t> unsent) const;
-  void save_codec(std::size_t fragment, std::vector<SyncState::Array>& arrays) const;
+  /// Saves the base of the changes, when each fragment was sent, and its codec. `unsent` counts as never
+  /// sent.
+  void save_progress(State& own, std::optional<std::size_t> unsent) const;
+  void restore_codec(std::size_t fragment, const State& state);
 
   Run& run_;
   methods::Center& center_;

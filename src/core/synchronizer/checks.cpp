@@ -9,9 +9,11 @@
 
 #include "base/error.hpp"
 #include "base/random.hpp"
+#include "base/state.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/state.hpp"
 #include "reducer/codec_autotuner.hpp"
+#include "reducer/states.hpp"
 
 namespace tutti::synchronizer {
 namespace {
@@ -30,6 +32,24 @@ void require_same_settings(const Run& run) {
       "the Synchronizer on rank {} has {}, but that on rank 0 has {}; pass the same tensors and options on "
       "every rank",
       other, collectives::broadcast_string(run.world, own, other), reference);
+}
+
+/// `state` is a result of State::for_rank().
+std::uint64_t checksum_of(State state, const Run& run) {
+  // A gathered state has a checksum of its own, and ranks may pass it with or without its arrays.
+  const State gathered = reducer::header_of(state.part(gathered_codec_prefix));
+  state.erase(gathered_codec_prefix);
+  state.add(gathered_codec_prefix, gathered);
+  state.set("checksum",
+            fmt::format("{} {} {} {} {}", run.options.method, run.options.reducer.codec, run.state_owner(),
+                        run.is_elastic ? 0 : run.world.size(), hash_of_layout(run.parameters)));
+  return base::hash_of(state);
+}
+
+std::uint64_t hash_of_values(const Tensors& tensors) {
+  std::uint64_t hash = 0;
+  for (const std::uint64_t tensor : tensors.hashes()) hash = base::mix(hash ^ tensor);
+  return hash;
 }
 
 void require_valid_tensors(const Run& run) {
@@ -143,49 +163,42 @@ std::uint64_t hash_of_layout(const Tensors& tensors) {
   return hash;
 }
 
-std::uint64_t checksum_of(const SyncState& state, const Run& run, bool with_parameters) {
-  // The state of an elastic run fits any rank.
-  const Rank rank = run.is_elastic ? 0 : run.world.rank();
-  const Rank ranks = run.is_elastic ? 0 : run.world.size();
-  std::uint64_t hash = hash_string(
-      fmt::format("{} {} {} {} {} {} {} {} {} {} {}", run.options.method, run.options.reducer.codec, rank,
-                  ranks, state.step, state.updates, state.batch, state.ranks_differ, state.codec.step,
-                  state.codec.ranks, state.is_codec_gathered),
-      hash_of_layout(run.parameters));
-  for (const SyncState::Array& array : state.arrays)
-    hash = hash_values(array.values, hash_string(array.name, hash));
-  // A gathered state has a checksum of its own, and ranks may pass it with or without its arrays.
-  for (std::size_t i = 0; !state.is_codec_gathered && i < state.codec.arrays.size(); ++i)
-    hash = hash_values(state.codec.arrays[i].values, hash_string(state.codec.arrays[i].name, hash));
-  // The upper half tells whether the parameters are the cause of a difference.
-  std::uint64_t parameters = 0;
-  if (with_parameters) {
-    for (const std::uint64_t tensor : run.parameters.hashes()) parameters = base::mix(parameters ^ tensor);
-  }
-  return parameters << 32U | (hash & 0xFFFFFFFFU) | 1U;
+void seal(State& state, const Run& run, bool with_parameters) {
+  const std::string own = State::prefix_of(run.state_owner());
+  state.set_integer("model_hash", hash_of_layout(run.parameters));
+  if (with_parameters) state.set_integer(own + "parameter_hash", hash_of_values(run.parameters));
+  state.set_integer(own + "checksum", checksum_of(state.for_rank(run.state_owner()), run));
 }
 
-void require_restorable(const SyncState& state, const Run& run, bool with_parameters) {
-  const std::string position = fmt::format("step {}", state.step);
-  const std::string reference = collectives::broadcast_string(run.world, position);
+void require_restorable(const State& state, const Run& run, bool with_parameters) {
+  const bool has_step = state.contains("step") && base::is_number(state.entries().at("step"), DType::u64);
+  std::uint64_t reference = has_step ? state.integer("step") : 0;
+  run.world.broadcast(reference, 0, {.name = "state: step"});
   collectives::agreed(run.world, [&] {
-    base::require(
-        position == reference,
-        "the saved state is of {}, but that of rank 0 is of {}; load the same checkpoint on every rank",
-        position, reference);
-    if (state.checksum == 0) return;
-    const std::uint64_t difference = state.checksum ^ checksum_of(state, run, with_parameters);
+    const State own = state.for_rank(run.state_owner());
+    base::require(own.integer("step") == reference,
+                  "the saved state is of step {}, but that of rank 0 is of step {}; load the same checkpoint "
+                  "on every rank",
+                  own.integer("step"), reference);
+    static_cast<void>(own.integer("ranks_differ"));
+    const std::vector<Rank> owners = state.owners();
+    const bool is_of_others = !owners.empty() && !std::ranges::binary_search(owners, run.state_owner());
+    const auto has = [&](std::string_view name, const auto& value) {
+      return !own.contains(name) || own.integer(name) == value();
+    };
     const std::string saver = run.is_elastic
                                   ? "a process of an elastic run"
                                   : fmt::format("rank {} of {}", run.world.rank(), run.world.size());
     base::require(
-        (difference & 0xFFFFFFFFU) == 0,
+        !is_of_others && has("checksum", [&] { return checksum_of(own, run); }),
         "the saved state is incomplete, or was not saved by {} with the method '{}', the codec '{}' "
         "and these parameters{}",
         saver, run.options.method, run.options.reducer.codec,
         run.is_elastic ? "" : "; each rank must load its own state");
+    base::require(has("model_hash", [&] { return hash_of_layout(run.parameters); }),
+                  "the saved state is of another model: its parameters have other names or shapes");
     base::require(
-        difference == 0,
+        !with_parameters || has("parameter_hash", [&] { return hash_of_values(run.parameters); }),
         "the parameters are not those that this rank had when its state was saved; load each rank's own "
         "model after the Synchronizer is created, which copies that of rank 0, and before its state");
   });

@@ -22,12 +22,12 @@ std::vector<methods::Phase> checked_phases(const Run& run);
 /// Returns a hash of the names, sizes and roles of tensors.
 std::uint64_t hash_of_layout(const Tensors& tensors);
 
-/// Returns SyncState::checksum, which is never 0. It includes the current parameters if `with_parameters` is
-/// true.
-std::uint64_t checksum_of(const SyncState& state, const Run& run, bool with_parameters);
+/// Adds the entries by which require_restorable() recognizes a state. They cover the current parameters if
+/// `with_parameters` is true.
+void seal(State& state, const Run& run, bool with_parameters);
 
 /// Throws InvalidArgument on every rank unless each has a state that fits it, and all are of the same step.
 /// Collective.
-void require_restorable(const SyncState& state, const Run& run, bool with_parameters);
+void require_restorable(const State& state, const Run& run, bool with_parameters);
 
 }  // namespace tutti::synchronizer

@@ -176,87 +176,100 @@ void Driver::drain() {
   if (stepper_) guarded([&] { stepper_->drain(); });
 }
 
-SyncState Driver::position() const {
-  SyncState state{.step = run_.step,
-                  .updates = run_.updates,
-                  .batch = run_.batch,
-                  .ranks_differ = run_.replicas != Replicas::identical};
+std::pair<State, State> Driver::save_run() {
+  State common_method;
+  State own_method;
   const bool is_at_phase_switch = stepper_ && run_.step > 0 && run_.step == phase_->first_step;
-  if (is_at_phase_switch) save_number(state, phase_has_begun, 1);
-  if (run_.is_elastic) save_number(state, merges_name, run_.merges);
+  if (is_at_phase_switch) own_method.set_integer(phase_has_begun, 1);
+  if (run_.is_elastic) own_method.set_integer(merges_name, run_.merges);
+  if (stepper_ && run_.is_elastic) stepper_->save_portable(common_method, own_method);
+  if (stepper_ && !run_.is_elastic) stepper_->save(common_method, own_method);
+  State common;
+  common.set_integer("step", run_.step);
+  common.set_integer("ranks_differ", run_.replicas == Replicas::identical ? 0 : 1);
+  common.add(method_prefix, common_method);
+  State own;
+  own.set_integer("updates", run_.updates);
+  own.set_integer("batch", run_.batch);
+  own.add(method_prefix, own_method);
+  return {std::move(common), std::move(own)};
+}
+
+Reducer* Driver::reducer_with_state() {
+  return stepper_ && run_.has_codec_state ? stepper_->gradient_reducer() : nullptr;
+}
+
+State Driver::save_portable() {
+  auto [state, own] = save_run();
+  state.add("", own);
+  // A step that has failed leaves residuals that are half updated.
+  if (Reducer* const reducer = has_failed_ ? nullptr : reducer_with_state())
+    state.add(codec_prefix, reducer->save_local());
   return state;
 }
 
-PortableState Driver::save_portable() {
-  PortableState portable{.state = position()};
-  if (!stepper_) return portable;
-  stepper_->save_portable(portable);
-  // A step that has failed leaves residuals that are half updated.
-  Reducer* const reducer = run_.has_codec_state && !has_failed_ ? stepper_->gradient_reducer() : nullptr;
-  if (reducer != nullptr) portable.gradient_codec = reducer->save_local();
-  return portable;
-}
-
-SyncState Driver::save(bool gathers_codec) {
+State Driver::save(bool gathers_codec) {
   process_.require_owner("Synchronizer::save");
   base::require(!is_finished_, "Synchronizer::save after finish()");
   require_own_model("save()");
   base::require(is_between_steps() || has_failed_, "save() in the middle of a step; call next() first");
-  SyncState state = run_.is_elastic ? save_portable().state : position();
-  if (stepper_ && !run_.is_elastic) {
-    stepper_->save(state);
-    if (Reducer* const reducer = run_.has_codec_state ? stepper_->gradient_reducer() : nullptr) {
-      state.codec = gathers_codec ? reducer->save() : reducer->save_local();
-      state.is_codec_gathered = gathers_codec;
-    }
+  auto [state, own] = save_run();
+  if (run_.is_elastic) {
+    erase_codecs(own);
+  } else if (Reducer* const reducer = reducer_with_state()) {
+    if (gathers_codec)
+      state.add(gathered_codec_prefix, reducer->save());
+    else
+      own.add(codec_prefix, reducer->save_local().for_rank(run_.world.rank()));
   }
-  state.checksum = checksum_of(state, run_, !depends_on_time());
+  state.add(State::prefix_of(run_.state_owner()), own);
+  seal(state, run_, !depends_on_time());
   return state;
 }
 
-void Driver::restore(const SyncState& state) {
+void Driver::restore(const State& saved) {
   require_own_model("restore()");
   base::require(is_between_steps(), "restore() in the middle of a step; call next() first");
-  require_restorable(state, run_, !depends_on_time());
+  require_restorable(saved, run_, !depends_on_time());
+  const State state = saved.for_rank(run_.state_owner());
+  const State gathered = state.part(gathered_codec_prefix);
+  const State local = state.part(codec_prefix);
   // Let the current Reducer validate a gathered codec state first, so that a bad one is rejected before
   // anything has changed.
-  const bool is_gathered = state.is_codec_gathered && state.codec.ranks > 0;
-  if (is_gathered && stepper_ && !depends_on_time()) {
-    if (Reducer* const reducer = stepper_->gradient_reducer()) reducer->restore(state.codec);
+  if (!gathered.empty() && stepper_ && !depends_on_time()) {
+    if (Reducer* const reducer = stepper_->gradient_reducer()) reducer->restore(gathered);
   }
   guarded([&] {
     if (stepper_) stepper_->close();
     stepper_.reset();
     request_.reset();
     is_given_up_ = false;
-    run_.step = state.step;
-    run_.updates = state.updates;
-    run_.batch = state.batch;
+    run_.step = state.integer("step");
+    run_.updates = state.find_integer("updates").value_or(run_.step);
+    run_.batch = state.find_integer("batch").value_or(run_.step);
     run_.rounds = 0;
     run_.replay.reset();
     has_begun_ = false;
-    run_.replicas = state.ranks_differ ? Replicas::parameters_differ : Replicas::identical;
-    run_.has_codec_state = !run_.options.reducer.codec.empty() || state.codec.ranks > 0;
-    const SavedArrays arrays(state.arrays);
-    run_.merges = arrays.number(merges_name).value_or(0);
-    create_stepper(!arrays.number(phase_has_begun));
-    stepper_->restore(arrays);
-    restore_codec(state);
+    run_.replicas = state.integer("ranks_differ") != 0 ? Replicas::parameters_differ : Replicas::identical;
+    run_.has_codec_state = !run_.options.reducer.codec.empty() || !gathered.empty() || !local.empty();
+    const State method = state.part(method_prefix);
+    run_.merges = method.find_integer(merges_name).value_or(0);
+    create_stepper(!method.contains(phase_has_begun));
+    stepper_->restore(method);
+    restore_codec(gathered, local);
   });
 }
 
-void Driver::restore_codec(const SyncState& state) {
+void Driver::restore_codec(const State& gathered, const State& local) {
   Reducer* const reducer = stepper_->gradient_reducer();
   if (reducer == nullptr) return;
-  if (state.is_codec_gathered && state.codec.ranks > 0) {
-    reducer->restore(state.codec);
+  if (!gathered.empty()) {
+    reducer->restore(gathered);
   } else if (run_.is_elastic && run_.has_codec_state) {
     // Codecs depend on their step, so it must be the same on ranks with and without residuals.
-    ReducerState codec = reducer::adopt_residuals(state.codec, run_.world, run_.options.reducer.op);
-    codec.step = state.step;
-    reducer->restore_local(codec);
-  } else if (state.codec.ranks > 0) {
-    reducer->restore_local(state.codec);
+    reducer->restore_local(reducer::adopt_residuals(local, run_.step, run_.world, run_.options.reducer.op));
+  } else if (!local.empty()) {
+    reducer->restore_local(local);
   }
 }
 
@@ -303,8 +316,8 @@ void Driver::set_boundary() {
 void Driver::cross_boundary(bool has_data) {
   if (stepper_ && phase_ == &methods::phase_at(phases_, run_.step)) return set_boundary();
   // Residuals carry over to the next phase's Reducer.
-  Reducer* reducer = stepper_ && run_.has_codec_state ? stepper_->gradient_reducer() : nullptr;
-  const ReducerState residuals = reducer != nullptr ? reducer->save_local() : ReducerState{};
+  Reducer* reducer = reducer_with_state();
+  const State residuals = reducer != nullptr ? reducer->save_local() : State();
   stepper_.reset();
   // A phase begins with identical replicas, which may become its center. The program can break that, for
   // example by clipping the common gradient only on ranks with data. So copy from the first rank with data,
@@ -314,7 +327,7 @@ void Driver::cross_boundary(bool has_data) {
             source);
   create_stepper(true);
   reducer = stepper_->gradient_reducer();
-  if (reducer != nullptr && residuals.ranks > 0) reducer->restore_local(residuals);
+  if (reducer != nullptr && !residuals.empty()) reducer->restore_local(residuals);
 }
 
 void Driver::create_stepper(bool may_begin_phase) {

@@ -7,6 +7,7 @@
 #include <optional>
 #include <span>
 #include <string_view>
+#include <utility>
 #include <vector>
 
 #include "base/fork.hpp"
@@ -66,22 +67,24 @@ class Driver {
   void use_common_model();
   void use_own_model();
   void finish();
-  SyncState save(bool gathers_codec);
-  void restore(const SyncState& state);
+  State save(bool gathers_codec);
+  void restore(const State& saved);
 
   /// The two parts of finish() that follow the meeting of all ranks. The first is collective, and can be
   /// repeated in another generation.
   void make_final_model();
   void close();
 
-  /// See the functions of Stepper with these names. Call them between steps; the second also after an error.
+  /// See Stepper::drain(). Call it between steps.
   void drain();
-  PortableState save_portable();
+  /// Returns what this rank takes from one generation of an elastic run to the next. The entries have no
+  /// owner and no checksum, so they can be restored on any rank of any group. It also works after an error.
+  State save_portable();
 
  private:
   static constexpr std::size_t none = ~std::size_t{0};
   /// Marks a state of the first step of a phase whose change of momentum has been applied.
-  static constexpr const char* phase_has_begun = "phase has begun";
+  static constexpr const char* phase_has_begun = "phase_has_begun";
 
   /// Values of this rank that the common model has replaced.
   using OwnModel = std::vector<TensorValues>;
@@ -111,9 +114,11 @@ class Driver {
 
   bool is_between_steps() const { return !request_ || (request_->wants_gradient && !stepper_->is_sending()); }
 
-  /// Returns a state with the counters of the run.
-  SyncState position() const;
-  void restore_codec(const SyncState& state);
+  /// Returns the counters of the run, and the state of the method. Its own entries are in the second.
+  std::pair<State, State> save_run();
+  /// The Reducer of the gradients if it may have codec state, otherwise null.
+  Reducer* reducer_with_state();
+  void restore_codec(const State& gathered, const State& local);
 
   std::optional<Request> advance(bool has_data);
   void set_boundary();

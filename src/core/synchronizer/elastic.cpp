@@ -70,7 +70,9 @@ bool Elastic::survives(const Body& body) {
 Driver& Elastic::driver() {
   if (!driver_ && waiting_state_ != nullptr) {
     create_solo_driver();
-    driver_->restore(waiting_state_->state);
+    State state = *waiting_state_;
+    erase_codecs(state);
+    driver_->restore(state);
   }
   if (!driver_)
     base::fail<Error>("this Synchronizer has lost its state in an earlier error; create a new one");
@@ -153,7 +155,7 @@ SyncStatistics Elastic::statistics() {
   return statistics;
 }
 
-void Elastic::restore(const SyncState& state) {
+void Elastic::restore(const State& state) {
   base::require(
       !has_joined_,
       "restore() after this process has joined the run; with a membership, restore a state before the "
@@ -198,13 +200,13 @@ bool Elastic::try_to_finish(bool is_complete) {
 void Elastic::regroup() {
   driver_->require_own_model("next()");
   if (!has_failed_) survives([&] { driver_->drain(); });
-  PortableState own = driver_->save_portable();
+  State own = driver_->save_portable();
   meeting_.reset();
   try {
     for (bool has_entered = false; !has_entered;) {
       drop_driver();
       waiting_state_ = &own;
-      Communicator* const group = members_.next(own.state.step);
+      Communicator* const group = members_.next(own.integer("step"));
       waiting_state_ = nullptr;
       // MembershipOptions::on_wait may have created a Driver through driver(), and left the common model in
       // place.
@@ -214,7 +216,7 @@ void Elastic::regroup() {
         base::fail<PeerLostError>(
             "the run has ended without this process, which has the model of step {}; take the result from "
             "another process, or use a new store for a new run",
-            own.state.step);
+            own.integer("step"));
       has_entered = survives([&] { enter(*group, own); });
     }
   } catch (...) {
@@ -227,12 +229,12 @@ void Elastic::regroup() {
   }
 }
 
-void Elastic::enter(Communicator& group, PortableState& own) {
+void Elastic::enter(Communicator& group, State& own) {
   create_driver(group);
   past_statistics_.sent_bytes += transfer_state(driver_->run(), own);
   has_joined_ = true;
   is_ending_ = collectives::on_any_rank(group, is_ending_);
-  last_requested_ = own.state.step;
+  last_requested_ = own.integer("step");
   continue_from(own);
 }
 
@@ -253,25 +255,8 @@ void Elastic::create_solo_driver() {
   create_driver(solo_comm_.emplace(group_of_one()));
 }
 
-void Elastic::continue_from(PortableState& own) {
-  // The arrays are as large as the model, so they are not copied. If this fails, only the residuals are lost.
-  SyncState& state = own.state;
-  const std::size_t portable_arrays = state.arrays.size();
-  state.codec = std::exchange(own.gradient_codec, {});
-  // The sum of all changes is divided by the number of ranks, so this keeps the weight of a residual.
-  const float weight = static_cast<float>(driver_->run().world.size()) / static_cast<float>(own.ranks);
-  for (SyncState::Array& array : own.change_codec) {
-    for (float& value : array.values) value *= weight;
-    state.arrays.push_back(std::move(array));
-  }
-  own.change_codec.clear();
-  try {
-    driver_->restore(state);
-  } catch (...) {
-    state.codec = {};
-    state.arrays.resize(portable_arrays);
-    throw;
-  }
+void Elastic::continue_from(const State& own) {
+  driver_->restore(own);
   if (wants_stop_) driver_->request_stop();
 }
 

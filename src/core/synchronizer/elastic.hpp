@@ -14,7 +14,7 @@
 
 namespace tutti::synchronizer {
 
-/// A Synchronizer with a Membership. It has a Driver for each generation, and carries a PortableState from
+/// A Synchronizer with a Membership. It has a Driver for each generation, and carries a portable State from
 /// one to the next. Outside of a generation, the Driver has a communicator of one rank, so it can check
 /// options, save and restore.
 ///
@@ -27,7 +27,7 @@ namespace tutti::synchronizer {
 /// of their own, the newcomer could time out before the next exchange. Each rank then leaves by itself after
 /// its current step, and keeps its replica.
 ///
-/// **Regrouping** is the same in both cases: save a PortableState, drop the Driver, wait for the next
+/// **Regrouping** is the same in both cases: save that state, drop the Driver, wait for the next
 /// generation, agree on a state with transfer_state(), and restore it into a new Driver. Invariant: the saved
 /// state stays valid until that has succeeded, so another failure only restarts the wait.
 class Elastic : private base::NonCopyable {
@@ -47,7 +47,7 @@ class Elastic : private base::NonCopyable {
 
   SyncStatistics statistics();
   void finish();
-  void restore(const SyncState& state);
+  void restore(const State& state);
 
   /// Throws unless a call may communicate. After a failure of the generation it may, since next() replaces
   /// it.
@@ -68,11 +68,11 @@ class Elastic : private base::NonCopyable {
 
   /// Leaves the generation, if there is one, and continues in the next.
   void regroup();
-  void enter(Communicator& group, PortableState& own);
+  void enter(Communicator& group, State& own);
   /// Replaces the Driver by one without a state.
   void create_driver(Communicator& group);
   void drop_driver();
-  void continue_from(PortableState& own);
+  void continue_from(const State& own);
   /// Creates the Driver for the time outside of a generation.
   void create_solo_driver();
   /// Whether this rank should leave the generation now, before it computes the gradient of this request.
@@ -91,7 +91,7 @@ class Elastic : private base::NonCopyable {
   std::unique_ptr<Driver> driver_;
   /// This rank's state while it waits for a generation, during which MembershipOptions::on_wait may
   /// save.
-  const PortableState* waiting_state_ = nullptr;
+  const State* waiting_state_ = nullptr;
   /// The last step whose gradient was requested, or the generation's first step.
   std::uint64_t last_requested_ = 0;
   bool has_failed_ = false;  ///< whether a rank of the generation has failed

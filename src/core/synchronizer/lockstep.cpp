@@ -125,21 +125,22 @@ void LockstepStepper::read_announcements(std::size_t kept) {
 
 // ---- Saved state
 
-void LockstepStepper::save_policy(SyncState& state) {
-  save_arrays(state, policy_.center.state(), true);
-  save_arrays(state, policy_.vote_state, false);
+void LockstepStepper::save_policy(State& common, State& own) {
+  save_arrays(common, policy_.center.state());
+  save_arrays(own, policy_.vote_state);
 }
 
-void LockstepStepper::restore(const SavedArrays& arrays) {
+void LockstepStepper::restore(const State& state) {
   bool has_center = true;
   for (const methods::StateArray& array : policy_.center.state()) {
-    if (!arrays.load(array.name, array.values) && array.name == methods::center_name) has_center = false;
+    if (!load_array(state, array.name, array.values) && array.name == methods::center_name)
+      has_center = false;
   }
   if (!has_center && run_.replicas == Replicas::parameters_differ) {
     // The earlier run had no center, and this one has started it from each rank's own replica.
     run_.world.allreduce(policy_.center.state().front().values, Op::average, {.name = "center"});
   }
-  for (const methods::StateArray& array : policy_.vote_state) arrays.load(array.name, array.values);
+  for (const methods::StateArray& array : policy_.vote_state) load_array(state, array.name, array.values);
 }
 
 std::unique_ptr<Stepper> make_stepper(Run& run, methods::LockstepPolicy& policy) {

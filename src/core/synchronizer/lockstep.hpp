@@ -44,11 +44,11 @@ class LockstepStepper : public Stepper {
  public:
   void drain() override { read_announcements(0); }
 
-  void save(SyncState& state) override { save_policy(state); }
+  void save(State& common, State& own) override { save_policy(common, own); }
 
-  void save_portable(PortableState& portable) override { save_policy(portable.state); }
+  void save_portable(State& common, State& own) override { save_policy(common, own); }
 
-  void restore(const SavedArrays& arrays) override;
+  void restore(const State& state) override;
 
  protected:
   LockstepStepper(Run& run, methods::LockstepPolicy& policy);
@@ -80,7 +80,7 @@ class LockstepStepper : public Stepper {
   const Control& latest_announcement();
 
   void mark_replicas_different();
-  void save_policy(SyncState& state);
+  void save_policy(State& common, State& own);
 
   Run& run_;
   methods::LockstepPolicy& policy_;

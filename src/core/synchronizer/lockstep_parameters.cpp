@@ -79,11 +79,11 @@ class ParameterStepper final : public LockstepStepper {
     }
   }
 
-  void save(SyncState& state) override {
-    save_progress(state);
+  void save(State& common, State& own) override {
+    save_progress(common, own);
     if (!changes_) return;
     await_exchange();
-    changes_->save(state);
+    changes_->save(own);
   }
 
   void drain() override {
@@ -91,24 +91,24 @@ class ParameterStepper final : public LockstepStepper {
     LockstepStepper::drain();
   }
 
-  void save_portable(PortableState& portable) override {
-    save_progress(portable.state);
-    if (changes_) changes_->save_portable(portable);
+  void save_portable(State& common, State& own) override {
+    save_progress(common, own);
+    if (changes_) changes_->save_portable(own);
   }
 
-  void restore(const SavedArrays& arrays) override {
-    LockstepStepper::restore(arrays);
-    last_own_step_ = arrays.number(last_own_step_name).value_or(run_.step);
-    last_exchange_ = arrays.number("last exchange").value_or(0);
-    if (changes_) changes_->restore(arrays);
+  void restore(const State& state) override {
+    LockstepStepper::restore(state);
+    last_own_step_ = state.find_integer(last_own_step_name).value_or(run_.step);
+    last_exchange_ = state.find_integer("last_exchange").value_or(0);
+    if (changes_) changes_->restore(state);
   }
 
  private:
   /// Saves all but the state of `changes_`.
-  void save_progress(SyncState& state) {
-    save_policy(state);
-    save_number(state, last_own_step_name, last_own_step_);
-    save_number(state, "last exchange", last_exchange_);
+  void save_progress(State& common, State& own) {
+    save_policy(common, own);
+    own.set_integer(last_own_step_name, last_own_step_);
+    own.set_integer("last_exchange", last_exchange_);
   }
 
   float weight() const override { return has_data_ || has_changed(fragment_of(run_.step)) ? 1 : 0; }

@@ -1,14 +1,14 @@
 #include "synchronizer/state_transfer.hpp"
 
 #include <algorithm>
-#include <iterator>
 #include <string>
 #include <utility>
 #include <vector>
 
 #include "base/random.hpp"
+#include "base/state.hpp"
+#include "collectives/communicator/broadcast_state.hpp"
 #include "collectives/communicator/common_errors.hpp"
-#include "reducer/states.hpp"
 
 namespace tutti::synchronizer {
 namespace {
@@ -22,32 +22,47 @@ struct Summary {
   std::uint64_t fingerprint = 0;  ///< equal on ranks that can go on together with their own replicas
 };
 
-Summary summary_of(const Run& run, const SyncState& state) {
-  const std::uint64_t merges = SavedArrays(state.arrays).number(merges_name).value_or(0);
-  std::uint64_t hash = base::mix(merges);
-  for (const SyncState::Array& array : state.arrays) {
-    if (array.name == methods::center_name) hash = hash_values(array.values, hash);
-  }
-  if (!state.ranks_differ) {
-    hash = base::mix(hash + state.step);
+Summary summary_of(const Run& run, const State& state) {
+  const State method = state.part(method_prefix);
+  Summary summary{.merges = method.find_integer(merges_name).value_or(0),
+                  .step = state.integer("step"),
+                  .updates = state.integer("updates"),
+                  .ranks_differ = state.integer("ranks_differ")};
+  std::uint64_t hash = base::mix(summary.merges);
+  if (method.contains(methods::center_name))
+    hash = hash_values(method.array<float>(methods::center_name), hash);
+  if (summary.ranks_differ == 0) {
+    hash = base::mix(hash + summary.step);
     for (const std::uint64_t tensor : run.parameters.hashes()) hash = base::mix(hash ^ tensor);
   }
-  return {merges, state.step, state.updates, state.ranks_differ ? 1U : 0U, hash};
+  summary.fingerprint = hash;
+  return summary;
 }
 
-bool is_common_counter(const SyncState::Array& array) {
-  return has_size_of_number(array) && array.name != last_own_step_name;
+/// Returns the state of the method that another rank can take over.
+State method_without_codecs(State state) {
+  erase_codecs(state);
+  return state.part(method_prefix);
+}
+
+/// Returns the integers in the state of a method that all ranks must agree on.
+State counters_of(const State& method) {
+  State counters;
+  for (const auto& [name, value] : method.entries()) {
+    if (base::is_number(value, DType::u64) && name != last_own_step_name) counters.set(name, value);
+  }
+  return counters;
 }
 
 /// The state of the source, on a rank that has received it.
 struct Received {
   std::vector<TensorValues> tensors;
-  std::vector<SyncState::Array> arrays;
+  State method;
   std::string packed;
 };
 
-/// Sends the state of rank 0 of `group`, whose arrays are `arrays`. Only tensors that differ are sent.
-Received send_state(Communicator& group, const Run& run, std::vector<SyncState::Array>& arrays) {
+/// Sends the state of rank 0 of `group`. Only tensors that differ are sent.
+Received send_state(Communicator& group, const Run& run, const State& method) {
   const bool is_source = group.rank() == 0;
   const auto& pack_state = run.options.pack_state;
   Received received;
@@ -55,16 +70,16 @@ Received send_state(Communicator& group, const Run& run, std::vector<SyncState::
     if (part == &run.optimizer && pack_state) continue;
     broadcast_to_copies(group, *part, differing_ranges(group, *part), received.tensors);
   }
-  reducer::broadcast_arrays(group, is_source ? arrays : received.arrays, 0);
+  received.method = collectives::broadcast_state(group, method, 0);
   if (pack_state) received.packed = collectives::broadcast_string(group, is_source ? pack_state(true) : "");
   return received;
 }
 
 }  // namespace
 
-std::uint64_t transfer_state(const Run& run, PortableState& own) {
+std::uint64_t transfer_state(const Run& run, State& own) {
   Communicator& world = run.world;
-  const Summary own_summary = summary_of(run, own.state);
+  const Summary own_summary = summary_of(run, own);
   std::vector<Summary> all = world.allgather_value(own_summary, {.name = "state: summary"});
   const Summary& newest = *std::ranges::max_element(
       all, {}, [](const Summary& each) { return std::pair(each.merges, each.step); });
@@ -75,9 +90,9 @@ std::uint64_t transfer_state(const Run& run, PortableState& own) {
   const bool receives = needs_state(all[static_cast<std::size_t>(world.rank())]);
 
   // The counters of the method decide which collectives a rank makes, so all ranks need those of the source.
-  std::vector<SyncState::Array> counters;
-  std::ranges::copy_if(own.state.arrays, std::back_inserter(counters), is_common_counter);
-  reducer::broadcast_arrays(world, counters, source);
+  const State method = method_without_codecs(own);
+  const State own_counters = counters_of(method);
+  const State counters = collectives::broadcast_state(world, own_counters, source);
 
   Received received;
   std::uint64_t sent_bytes = 0;
@@ -85,20 +100,23 @@ std::uint64_t transfer_state(const Run& run, PortableState& own) {
     // The link to a rank may be slow, so those that need nothing get nothing.
     const bool takes_part = receives || world.rank() == source;
     Communicator group = world.split(takes_part ? 0 : 1, world.rank() == source ? 0 : 1);
-    if (takes_part) received = send_state(group, run, own.state.arrays);
+    if (takes_part) received = send_state(group, run, method);
     sent_bytes = group.traffic().bytes;
   }
 
   if (receives) {
     for (const TensorValues& chunk : received.tensors) chunk.write();
     if (run.options.unpack_state) run.options.unpack_state(received.packed);
-    own = {.state = {.updates = newest.updates, .arrays = std::move(received.arrays)}};
+    own = {};
+    own.set_integer("updates", newest.updates);
+    own.add(method_prefix, received.method);
   } else {
-    std::erase_if(own.state.arrays, is_common_counter);
-    std::ranges::move(counters, std::back_inserter(own.state.arrays));
+    for (const auto& [name, value] : own_counters.entries()) own.erase(std::string(method_prefix) + name);
+    own.add(method_prefix, counters);
   }
-  own.state.batch = own.state.step = std::ranges::max(all, {}, &Summary::step).step;
-  own.state.ranks_differ = newest.ranks_differ != 0;
+  for (const char* const name : {"step", "batch"})
+    own.set_integer(name, std::ranges::max(all, {}, &Summary::step).step);
+  own.set_integer("ranks_differ", newest.ranks_differ);
   return sent_bytes;
 }
 

@@ -3,7 +3,6 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <array>
 #include <mutex>
 #include <utility>
 
@@ -12,13 +11,6 @@
 #include "collectives/communicator/state.hpp"
 
 namespace tutti::synchronizer {
-namespace {
-
-/// States consist of fp32 arrays, so a number is stored as four digits of 16 bits, which fp32 holds exactly.
-using Digits = std::array<float, 4>;
-constexpr unsigned digit_bits = 16;
-
-}  // namespace
 
 Run::Run(Communicator& communicator, const GpuStaging& program, bool elastic)
     : world(communicator),
@@ -96,48 +88,20 @@ std::unique_ptr<Reducer> make_gradient_reducer(const Run& run, Communicator& com
   return std::make_unique<Reducer>(communicator, std::move(parameters), run.options.reducer);
 }
 
-bool SavedArrays::load(std::string_view name, std::span<float> to) const {
-  const auto found = std::find_if(arrays_.rbegin(), arrays_.rend(), [&](const SyncState::Array& array) {
-    return array.name == name && array.values.size() == to.size();
-  });
-  if (found == arrays_.rend()) return false;
-  std::ranges::copy(found->values, to.begin());
-  return true;
+void erase_codecs(State& state) {
+  state.erase(codec_prefix);
+  state.erase(fmt::format("{}{}", method_prefix, method_codecs_prefix));
 }
 
-std::optional<std::uint64_t> SavedArrays::number(std::string_view name) const {
-  Digits digits{};
-  if (!load(name, digits)) return {};
-  std::uint64_t number = 0;
-  for (const float digit : digits) {
-    if (!(digit >= 0 && digit < 1U << digit_bits)) return {};
-    number = number << digit_bits | static_cast<std::uint64_t>(digit);
-  }
-  return number;
-}
-
-std::vector<ReducerState::Array> SavedArrays::with_prefix(std::string_view prefix) const {
-  std::vector<ReducerState::Array> found;
-  for (const SyncState::Array& array : arrays_) {
-    if (array.name.starts_with(prefix)) found.push_back({array.name.substr(prefix.size()), array.values});
-  }
-  return found;
-}
-
-void save_number(SyncState& state, std::string name, std::uint64_t number) {
-  Digits digits{};
-  for (std::size_t i = digits.size(); i-- > 0; number >>= digit_bits)
-    digits[i] = static_cast<float>(number % (1U << digit_bits));
-  state.arrays.push_back({std::move(name), {digits.begin(), digits.end()}});
-}
-
-bool has_size_of_number(const SyncState::Array& array) {
-  return array.values.size() == Digits().size();
-}
-
-void save_arrays(SyncState& state, std::span<const methods::StateArray> arrays, bool are_common) {
+void save_arrays(State& state, std::span<const methods::StateArray> arrays) {
   for (const methods::StateArray& array : arrays)
-    state.arrays.push_back({array.name, {array.values.begin(), array.values.end()}, are_common});
+    state.set_array(array.name, std::vector(array.values.begin(), array.values.end()));
+}
+
+bool load_array(const State& state, std::string_view name, std::span<float> to) {
+  if (!state.contains(name) || state.array<float>(name).size() != to.size()) return false;
+  std::ranges::copy(state.array<float>(name), to.begin());
+  return true;
 }
 
 std::size_t max_queued_rounds(const Run& run) {

@@ -31,6 +31,10 @@ struct Run : private base::NonCopyable {
   void journal(std::string_view line) const;
   /// Returns the fraction of a global batch that this rank's gradient stands for.
   float batch_fraction() const;
+
+  /// The rank under which a saved state has this process's entries. That of an elastic run fits any process.
+  Rank state_owner() const { return is_elastic ? 0 : world.rank(); }
+
   /// Counts an exchange in the statistics, and records it in the trace. It has lasted since `began`, or else
   /// since `call_began`.
   void count_exchange(std::optional<double> staleness, std::optional<double> distance,
@@ -124,44 +128,26 @@ class Payload {
 /// Collective.
 std::unique_ptr<Reducer> make_gradient_reducer(const Run& run, Communicator& communicator);
 
-/// The arrays of a SyncState, for a stepper that continues from it.
-class SavedArrays {
- public:
-  explicit SavedArrays(std::span<const SyncState::Array> arrays) : arrays_(arrays) {}
+/// The parts of a saved state; see Synchronizer::save().
+inline constexpr std::string_view method_prefix = "method/";
+inline constexpr std::string_view codec_prefix = "codec/";
+inline constexpr std::string_view gathered_codec_prefix = "gathered_codec/";
 
-  /// Copies the last array with this name and size. Returns false if there is none, as in the state of
-  /// another method.
-  bool load(std::string_view name, std::span<float> to) const;
-  /// Returns a number that save_number() has stored.
-  std::optional<std::uint64_t> number(std::string_view name) const;
-  /// Returns the arrays whose names begin with `prefix`, without it.
-  std::vector<ReducerState::Array> with_prefix(std::string_view prefix) const;
-
- private:
-  std::span<const SyncState::Array> arrays_;
-};
-
-/// The name under which the state of an elastic run has Run::merges.
+/// The name under which the state of a method has Run::merges, in an elastic run.
 inline constexpr const char* merges_name = "merges";
-/// The name of the last step in which a rank has used only its own gradient. Of the numbers in the state of a
-/// lockstep method, only this one differs between ranks.
-inline constexpr const char* last_own_step_name = "last own step";
+/// The name of the last step in which a rank has used only its own gradient. Of the integers in the state of
+/// a lockstep method, only this one differs between ranks.
+inline constexpr const char* last_own_step_name = "last_own_step";
+/// Begins the names of the codec states that a method keeps itself.
+inline constexpr std::string_view method_codecs_prefix = "codecs/";
 
-/// What a rank takes from one generation of an elastic run to the next.
-struct PortableState {
-  /// Valid on any rank of a group of any size. It has no codec state, and no exchange in flight.
-  SyncState state = {};
-  /// Codec state of this rank's own gradients and changes, as in SyncState::codec and SyncState::arrays.
-  ReducerState gradient_codec = {};
-  std::vector<SyncState::Array> change_codec = {};
-  Rank ranks = 1;  ///< of the generation that has left `change_codec`
-};
-
-/// Adds a number to a state, exactly.
-void save_number(SyncState& state, std::string name, std::uint64_t number);
-/// Whether an array has the size of one that save_number() has stored.
-bool has_size_of_number(const SyncState::Array& array);
-void save_arrays(SyncState& state, std::span<const methods::StateArray> arrays, bool are_common);
+/// Removes the codec states from a result of Driver::save_portable(), or from a rank's own entries.
+void erase_codecs(State& state);
+/// Adds copies of arrays to a state.
+void save_arrays(State& state, std::span<const methods::StateArray> arrays);
+/// Copies the array with this name and size. Returns false if there is none, as in the state of another
+/// method.
+bool load_array(const State& state, std::string_view name, std::span<float> to);
 
 /// Runs the policy of one phase. A step has at most one gradient and then at most one update, so
 /// Synchronizer::next() cuts it into three calls:
@@ -210,18 +196,18 @@ class Stepper : private base::NonCopyable {
   /// another thread uses it.
   virtual Reducer* gradient_reducer() { return nullptr; }
 
-  /// Adds the arrays of the method to a state.
-  virtual void save(SyncState& /*state*/) {}
+  /// Adds the state of the method: what all ranks have in `common`, and what this one has on its `own`.
+  virtual void save(State& /*common*/, State& /*own*/) {}
 
-  /// Loads the arrays that save() added. Collective.
-  virtual void restore(const SavedArrays& /*arrays*/) {}
+  /// Loads what save() has added to both states. Any entry may be missing. Collective.
+  virtual void restore(const State& /*state*/) {}
 
   /// Waits for the exchange in flight, and merges it before it is due. Only for elastic runs.
   virtual void drain() {}
 
   /// Like save(), but it waits for nobody, so it also works after a failure. An exchange in flight counts as
   /// not sent. Only for elastic runs.
-  virtual void save_portable(PortableState& /*portable*/) {}
+  virtual void save_portable(State& /*common*/, State& /*own*/) {}
 };
 
 /// These functions create the stepper of a policy, which must outlive it. It begins at the current

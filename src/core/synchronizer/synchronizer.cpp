@@ -146,11 +146,11 @@ void Synchronizer::finish() {
   impl_->visit([&](auto& self) { self.usable("Synchronizer::finish").finish(); });
 }
 
-SyncState Synchronizer::save(bool gathers_codec) {
+State Synchronizer::save(bool gathers_codec) {
   return impl_->driver().save(gathers_codec);
 }
 
-void Synchronizer::restore(const SyncState& state) {
+void Synchronizer::restore(const State& state) {
   impl_->visit([&](auto& self) { self.usable("Synchronizer::restore").restore(state); });
 }
 

@@ -25,6 +25,7 @@ using namespace std::string_view_literals;
 struct Signature {
   std::string_view begin;
   std::string_view format;
+  std::size_t offset = 0;
 };
 
 /// The first bytes of files that are often given in place of a table.
@@ -45,7 +46,7 @@ constexpr std::array<Signature, 20> signatures{{
     {"\x28\xb5\x2f\xfd"sv, "compressed by Zstandard"},
     {"\0\0\x08\x03"sv, "an IDX file, for which --data needs the folder"},
     {"\0\0\x08\x01"sv, "an IDX file, for which --data needs the folder"},
-    {"TUTTICKP"sv, "a checkpoint of tutti"},
+    {R"({"__metadata__")"sv, "a safetensors file, such as a checkpoint of tutti", 8},
     {"<!DOCTYPE"sv, "a web page"},
     {"<html"sv, "a web page"},
     {"{"sv, "a JSON file"},
@@ -108,8 +109,8 @@ struct EndInflate {
 }  // namespace
 
 Text to_text(std::string content, const std::string& what) {
-  for (const auto& [begin, format] : signatures) {
-    base::require(!content.starts_with(begin),
+  for (const auto& [begin, format, offset] : signatures) {
+    base::require(content.size() < offset || !std::string_view(content).substr(offset).starts_with(begin),
                   "{} is not a table in text form, but {}; export tables as CSV in UTF-8", what, format);
   }
   return to_utf8(std::move(content), what);

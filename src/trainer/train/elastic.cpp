@@ -143,7 +143,8 @@ class Member {
   void save_state() const {
     if (!state_) return;
     try {
-      CheckpointStore(options_.output_dir, options_.keep, state_->best_test_loss).rescue(*state_);
+      CheckpointStore(options_.output_dir, options_.keep, state_->find_real("best_test_loss"))
+          .rescue(*state_);
     } catch (const Error& error) {
       environment_.reporter.decided(
           fmt::format("warning: step {} has no checkpoint: {}", step_, error.what()));
@@ -155,8 +156,8 @@ class Member {
     return state_ && position_of(*state_) >= newest_position(options_.output_dir);
   }
 
-  void keep_state(Checkpoint state, const TrainingLoop& loop) {
-    step_ = state.step;
+  void keep_state(State state, const TrainingLoop& loop) {
+    step_ = state.integer("step");
     progress_ = loop.progress();
     if (step_ > 0) state_ = std::move(state);
   }
@@ -188,13 +189,13 @@ class Member {
     std::optional<Resumed> resumed;
     Progress progress;
     if (on_any_rank(group, group.rank() == 0 && has_newest_state())) {
-      resumed = resume_from_memory(group, state_.value_or(Checkpoint{}), options.output_dir);
+      resumed = resume_from_memory(group, state_.value_or(State()), options.output_dir);
       progress = progress_;
       group.broadcast(progress, 0, {.name = "progress of the run"});
     } else {
       resumed = read_resumed(group, options, environment_);
     }
-    const std::size_t first_step = resumed ? resumed->checkpoint.step : 0;
+    const std::size_t first_step = resumed ? resumed->checkpoint.integer("step") : 0;
     Setup setup(group, std::move(options), environment_, first_step, replica_);
     if (resumed && !resumed->is_from_memory && Checkpointer(setup).check_resumed(*resumed)) {
       end_is_reported_ = true;
@@ -202,7 +203,7 @@ class Member {
     }
     TrainingLoop loop(setup, resumed, progress);
     const bool drops_codec_state =
-        resumed && !options_.codec.empty() && resumed->checkpoint.codec_state.ranks == 0;
+        resumed && !options_.codec.empty() && resumed->checkpoint.part("codec/").empty();
     report_start(setup, first_step, drops_codec_state);
     resumed.reset();
     state_.reset();
@@ -269,7 +270,7 @@ class Member {
   Membership members_;
 
   // The state between generations. During training it lives in `replica_`.
-  std::optional<Checkpoint> state_;
+  std::optional<State> state_;
   std::uint64_t step_ = 0;
   Progress progress_;
 

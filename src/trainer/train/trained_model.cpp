@@ -2,17 +2,26 @@
 
 #include <algorithm>
 #include <cmath>
+#include <iterator>
 
 #include "base/error.hpp"
 #include "base/json.hpp"
 #include "model/shape.hpp"
 #include "train/checkpoints/resume.hpp"
-#include "train/checkpoints/run_state.hpp"
 
 namespace tutti::train {
 namespace {
 
 constexpr std::size_t predictions_per_batch = 1024;
+
+data::Format format_in(const State& checkpoint) {
+  try {
+    return data::format_from(base::Json::parse(checkpoint.text("data_format")));
+  } catch (const base::Json::Error& error) {
+    base::fail<InvalidArgument>("the entry 'data_format' of {} is invalid: {}", checkpoint.origin(),
+                                error.what());
+  }
+}
 
 void softmax_in_place(std::span<float> outputs) {
   const float highest = *std::ranges::max_element(outputs);
@@ -26,10 +35,10 @@ void softmax_in_place(std::span<float> outputs) {
 
 }  // namespace
 
-TrainedModel::TrainedModel(const Checkpoint& checkpoint, const std::string& path)
-    : format_(data::format_from(checkpoint.format)) {
+TrainedModel::TrainedModel(const State& checkpoint, const std::string& path)
+    : format_(format_in(checkpoint)) {
   take_options(options_, checkpoint, [](const std::string&) { return true; });
-  const std::size_t parameters = checkpoint.arrays.empty() ? 0 : checkpoint.arrays[0].second.size();
+  const auto parameters = checkpoint.array<float>("parameters");
   const model::ModelShape shape =
       model::with_outputs(model::model_shape(options_.model, options_.activation,
                                              {.features = format_.features.size(),
@@ -40,11 +49,11 @@ TrainedModel::TrainedModel(const Checkpoint& checkpoint, const std::string& path
                                               .words = format_.words}));
   // This comes first, since a damaged file could ask for more layers than memory can hold.
   const std::size_t expected = model::parameter_count(shape);
-  base::require(parameters == expected,
-                "checkpoint '{}': its {} parameters do not fit its model, which has {}", path, parameters,
-                expected);
+  base::require(parameters.size() == expected,
+                "checkpoint '{}': its {} parameters do not fit its model, which has {}", path,
+                parameters.size(), expected);
   sequential_ = std::make_unique<model::Sequential<float>>(shape);
-  parameters_.assign(checkpoint.arrays[0].second.begin(), checkpoint.arrays[0].second.end());
+  parameters_.assign(parameters.begin(), parameters.end());
 }
 
 std::vector<float> TrainedModel::predict(std::span<const float> x) {
@@ -80,27 +89,23 @@ std::string TrainedModel::safetensors() const {
   data::Format inputs = format_;
   inputs.target_mean = 0;
   inputs.target_scale = 1;
-  base::Json header{{"__metadata__", {{"format", "pt"}, {"tutti.inputs", to_json(inputs).dump()}}}};
+  State state;
+  state.set("format", "pt");
+  state.set("tutti.inputs", to_json(inputs).dump());
+  std::vector<float> values = parameters_in_target_unit();
   for (const model::ParameterSpan& span : sequential_->spans()) {
-    header[span.name] = {{"dtype", "F32"},
-                         {"shape", span.dimensions},
-                         {"data_offsets", std::vector{span.offset * sizeof(float),
-                                                      (span.offset + span.count) * sizeof(float)}}};
-  }
-  std::string text = header.dump();
-  text.resize((text.size() + 7) / 8 * 8, ' ');  // so that the data are aligned
-  const std::uint64_t length = text.size();
-  std::string file(reinterpret_cast<const char*>(&length), sizeof length);
-  file += text;
-  const std::vector<float> values = parameters_in_target_unit();
-  for (const model::ParameterSpan& span : sequential_->spans()) {
+    // PyTorch has all rows of a gate together.
+    const auto tensor = std::span(values).subspan(span.offset, span.count);
     const std::size_t width = span.count / span.dimensions[0];
+    std::vector<float> by_gate;
     for (std::size_t gate = 0; gate < span.gates; ++gate) {
       for (std::size_t row = gate; row < span.dimensions[0]; row += span.gates)
-        file.append(reinterpret_cast<const char*>(&values[span.offset + row * width]), width * sizeof(float));
+        std::ranges::copy(tensor.subspan(row * width, width), std::back_inserter(by_gate));
     }
+    std::ranges::copy(by_gate, tensor.begin());
+    state.set(span.name, State::Array{DType::f32, span.dimensions, {std::shared_ptr<void>(), tensor.data()}});
   }
-  return file;
+  return state.encode();
 }
 
 }  // namespace tutti::train

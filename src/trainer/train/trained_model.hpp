@@ -17,7 +17,7 @@ namespace tutti::train {
 class TrainedModel {
  public:
   /// `path` names the checkpoint in errors. Throws InvalidArgument if its arrays do not fit its options.
-  TrainedModel(const Checkpoint& checkpoint, const std::string& path);
+  TrainedModel(const State& checkpoint, const std::string& path);
 
   /// The input encoding and the class names.
   const data::Format& format() const { return format_; }

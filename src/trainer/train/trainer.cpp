@@ -12,7 +12,7 @@ Summary train(Communicator& world, const TrainOptions& options, const TrainerEnv
   require_same_options(world, options);
   TrainOptions inherited = options;
   std::optional<Resumed> resumed = read_resumed(world, inherited, environment);
-  Setup setup(world, std::move(inherited), environment, resumed ? resumed->checkpoint.step : 0);
+  Setup setup(world, std::move(inherited), environment, resumed ? resumed->checkpoint.integer("step") : 0);
   if (resumed) {
     if (const auto summary = Checkpointer(setup).check_resumed(*resumed)) return *summary;
   }

@@ -44,7 +44,7 @@ Summary TrainingLoop::finish() {
   return metrics_.finish(step_, stopped_, seconds);
 }
 
-Checkpoint TrainingLoop::pause(bool saves) {
+State TrainingLoop::pause(bool saves) {
   run_periodic_actions(saves);
   setup_.output().flush();
   return checkpoints_.copy_state(*stepper_, step_);
@@ -98,14 +98,15 @@ void TrainingLoop::run_periodic_actions(bool saves) {
 }
 
 void TrainingLoop::adapt_layout(double step_seconds) {
-  Checkpoint carried;
+  State carried;
   const auto drop_stepper = [&] {
     metrics_.take_totals(*stepper_);
     stepper_->save_alone(carried);
     stepper_.reset();
   };
   if (setup_.adapt_layout(step_, step_seconds, drop_stepper))
-    stepper_ = make_placed_stepper(setup_.context(), {.step = step_, .updates = carried.optimizer_steps});
+    stepper_ = make_placed_stepper(setup_.context(),
+                                   {.step = step_, .updates = carried.find_integer("updates").value_or(0)});
 }
 
 }  // namespace tutti::train

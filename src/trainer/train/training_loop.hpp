@@ -36,12 +36,12 @@ class TrainingLoop {
   Summary finish();
   /// Does what is due after this step, and writes a checkpoint if `saves` is true. Returns the state from
   /// which other ranks can continue; see Checkpointer::copy_state(). Collective.
-  Checkpoint pause(bool saves);
+  State pause(bool saves);
 
   /// These two may be called after an error of the functions above; see Checkpointer.
   void save_after_failure(const std::exception& error);
 
-  Checkpoint copy_state_alone() { return checkpoints_.copy_state_alone(*stepper_, step_); }
+  State copy_state_alone() { return checkpoints_.copy_state_alone(*stepper_, step_); }
 
   bool is_complete() const { return step_ >= setup_.replica().total_steps(); }
 

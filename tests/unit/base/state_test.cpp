@@ -37,7 +37,8 @@ TEST_CASE("a state is read with the same types, shapes and bits, and its arrays 
   std::iota(memory.begin(), memory.end(), 0x0102030405060708U);
   for (std::size_t i = 0; i < dtype_count; ++i) {
     const auto type = static_cast<DType>(i);
-    state.set(std::string(name_of(type)), State::Array{type, {3, 1, 5}, {std::shared_ptr<void>(), memory.data()}});
+    state.set(std::string(name_of(type)),
+              State::Array{type, {3, 1, 5}, {std::shared_ptr<void>(), memory.data()}});
   }
   const Folder folder;
   state.save(folder.path("state"));
@@ -87,9 +88,9 @@ TEST_CASE("streamed arrays replace those of a state") {
   State state = example_state();
   state.set_array("a byte", std::vector<std::uint8_t>{9});
   const std::vector<float> values{4, 5, 6};
-  const base::StateEncoder encoder(state, {{{"rank/1/values", 2}, {"more", 1}}, [&](const base::ByteWriter& write) {
-                                             write(std::as_bytes(std::span(values)));
-                                           }});
+  const base::StateEncoder encoder(
+      state, {{{"rank/1/values", 2}, {"more", 1}},
+              [&](const base::ByteWriter& write) { write(std::as_bytes(std::span(values))); }});
   CHECK(encoder.text().size() == encoder.size());
   const State back = State::decode(encoder.text());
   CHECK(std::ranges::equal(back.array<float>("rank/1/values"), std::vector<float>{4, 5}));
@@ -124,8 +125,9 @@ TEST_CASE("every truncation and every flipped bit of a state is detected") {
   CHECK_THROWS_AS(State::decode(bytes + '\0'), InvalidArgument);
   CHECK_THROWS_WITH(State::decode("hello, world, hello"), ContainsSubstring("was not written by tutti"));
   const Folder folder;
-  for (const std::string& path : {folder.path("missing"), folder.path(), folder.write("short", bytes.substr(0, 60)),
-                                  folder.write("huge", std::string(8, '\x70') + bytes.substr(8))}) {
+  for (const std::string& path :
+       {folder.path("missing"), folder.path(), folder.write("short", bytes.substr(0, 60)),
+        folder.write("huge", std::string(8, '\x70') + bytes.substr(8))}) {
     CHECK_THROWS_AS(State::load(path), InvalidArgument);
     CHECK_FALSE(base::peek_integers(path));
   }
@@ -133,7 +135,8 @@ TEST_CASE("every truncation and every flipped bit of a state is detected") {
 
 TEST_CASE("a header with the right checksum cannot point outside of its file") {
   const auto decode = [](const std::string& entry) {
-    return State::decode(state_file(R"("tutti.format":"1"},"a":)" + entry + "}", std::string(8, '\0')), "'x'");
+    return State::decode(state_file(R"("tutti.format":"1"},"a":)" + entry + "}", std::string(8, '\0')),
+                         "'x'");
   };
   const auto entry = [](const char* type, const char* shape, const char* offsets) {
     return fmt::format(R"({{"dtype":"{}","shape":[{}],"data_offsets":[{}]}})", type, shape, offsets);
@@ -155,7 +158,8 @@ TEST_CASE("a header with the right checksum cannot point outside of its file") {
            {std::string(100'000, '[') + std::string(100'000, ']'), "'a' has no type"},
            {"{", "not JSON"}})
     CHECK_THROWS_WITH(decode(wrong), ContainsSubstring("'x' is") && ContainsSubstring(message));
-  CHECK_THROWS_WITH(State::decode(state_file(R"("tutti.format":"1","a":1}})", "")), ContainsSubstring("'a' is not"));
+  CHECK_THROWS_WITH(State::decode(state_file(R"("tutti.format":"1","a":1}})", "")),
+                    ContainsSubstring("'a' is not"));
   CHECK_THROWS_WITH(State::decode(state_file(R"("tutti.format":"9"}})", "")),
                     ContainsSubstring("format 9; this version of tutti reads format 1"));
 }

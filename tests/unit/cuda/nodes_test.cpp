@@ -195,7 +195,7 @@ TEST_CASE("codecs in two levels lose no gradient, and continue to the bit from a
         // It begins with residuals of the host, of which each rank has some for every element.
         const Outcome first = on_host(world, flat);
         const Outcome second = on_device(world, by_rails, device, shared(world, first.state));
-        const ReducerState state = shared(world, second.state);
+        const State state = shared(world, second.state);
         std::vector<float> of_rank_0 = second.values;
         world.broadcast(of_rank_0, 0);
         expect(second.values == of_rank_0, "the ranks have different results");
@@ -213,11 +213,12 @@ TEST_CASE("codecs in two levels lose no gradient, and continue to the bit from a
             add(std::span((step < steps ? first : second).values).subspan(step % steps * elements + at), -1);
           }
           std::vector<int> holders(lost.size());
-          for (const ReducerState::Array& array : state.arrays) {
-            if (!array.name.ends_with(fmt::format("|residual|p{}", parameter))) continue;
-            add(array.values, -1);
-            for (std::size_t i = 0; i < lost.size() && array.name.find("|local|") != std::string::npos; ++i)
-              holders[i] += array.values[i] != 0 ? 1 : 0;
+          for (const auto& [name, value] : state.entries()) {
+            if (!name.ends_with(fmt::format("/residual/p{}", parameter))) continue;
+            const auto values = state.array<float>(name);
+            add(values, -1);
+            for (std::size_t i = 0; i < lost.size() && name.find("/local/") != std::string::npos; ++i)
+              holders[i] += values[i] != 0 ? 1 : 0;
           }
           expect(std::ranges::max(holders) <= 2,
                  "more than one rank of a node has a residual, which stays unsent");
@@ -280,10 +281,12 @@ TEST_CASE("restore_local() keeps the residuals of slices that a rank no longer o
     // Returns what this rank has yet to add to the average.
     const auto unsent = [&](Reducer& reducer) {
       std::vector<float> sum(count);
-      for (const ReducerState::Array& array : reducer.save_local().arrays) {
-        const float weight = array.name.find("|owner|") != std::string::npos ? 1 : 0.25F;
-        for (std::size_t i = 0; i < count && array.name.ends_with("|residual|w"); ++i)
-          sum[i] += weight * array.values[i];
+      const State state = reducer.save_local();
+      for (const auto& [name, value] : state.entries()) {
+        if (!name.ends_with("/residual/w")) continue;
+        const auto values = state.array<float>(name);
+        const float weight = name.find("/owner/") != std::string::npos ? 1 : 0.25F;
+        for (std::size_t i = 0; i < count; ++i) sum[i] += weight * values[i];
       }
       return sum;
     };

@@ -10,6 +10,7 @@
 #include <vector>
 
 #include "base/random.hpp"
+#include "collectives/communicator/broadcast_state.hpp"
 #include "cuda/handles.hpp"
 #include "tutti/reducer.hpp"
 
@@ -76,20 +77,29 @@ inline constexpr std::size_t steps = 3;
 /// The results of a Reducer and its state after the last step.
 struct Outcome {
   std::vector<float> values;
-  ReducerState state;
+  State state;
 
   /// Arrays of zeros and missing arrays are equal.
   bool operator==(const Outcome& other) const {
-    const auto kept = [](const ReducerState& saved) {
-      std::vector<std::pair<std::string, std::vector<float>>> arrays;
-      for (const auto& array : saved.arrays) {
-        if (std::ranges::any_of(array.values, [](float x) { return x != 0; }))
-          arrays.emplace_back(array.name, array.values);
+    const auto kept = [](const State& saved) {
+      State rest = saved;
+      rest.erase("checksum");
+      rest.erase("spec/");
+      for (const auto& [name, value] : saved.entries()) {
+        const auto* const array = std::get_if<State::Array>(&value);
+        if (array == nullptr || array->type == DType::u64) continue;
+        if (array->type == DType::f64) {
+          if (saved.real(name) == 0) rest.erase(name);
+          continue;
+        }
+        std::vector<float> elements(saved.array<float>(name).begin(), saved.array<float>(name).end());
+        for (float& x : elements) x += 0.0F;  // turns -0 into 0
+        rest.set_array(name, elements);
+        if (std::ranges::all_of(elements, [](float x) { return x == 0; })) rest.erase(name);
       }
-      std::ranges::sort(arrays);
-      return arrays;
+      return rest.encode();
     };
-    return values == other.values && state.step == other.state.step && kept(state) == kept(other.state);
+    return values == other.values && kept(state) == kept(other.state);
   }
 };
 
@@ -97,10 +107,11 @@ struct Outcome {
 /// gradient, and `take` copies the result after the step.
 template <class Put, class Take>
 Outcome run(Communicator& world, Reducer& reducer, const ReducerScenario& scenario, const Put& put,
-            const Take& take, const ReducerState& state, std::size_t count = steps) {
-  if (state.ranks > 0) reducer.restore(state);
+            const Take& take, const State& state, std::size_t count = steps) {
+  if (!state.empty()) reducer.restore(state);
   Outcome all;
-  for (std::size_t step = state.step; step < state.step + count; ++step) {
+  const std::size_t first = state.find_integer("step").value_or(0);
+  for (std::size_t step = first; step < first + count; ++step) {
     for (const std::size_t i : scenario.order) {
       if (step + 1 == steps && i == scenario.missing) continue;
       put(reducer.gradient(i), values_of(scenario.seed, world.rank(), step, i, scenario.counts[i]));
@@ -116,7 +127,7 @@ Outcome run(Communicator& world, Reducer& reducer, const ReducerScenario& scenar
   return all;
 }
 
-inline Outcome on_host(Communicator& world, const ReducerScenario& scenario, const ReducerState& state = {}) {
+inline Outcome on_host(Communicator& world, const ReducerScenario& scenario, const State& state = {}) {
   Reducer reducer(world, parameters_of(scenario), options_of(scenario));
   return run(
       world, reducer, scenario,
@@ -125,7 +136,7 @@ inline Outcome on_host(Communicator& world, const ReducerScenario& scenario, con
 }
 
 inline Outcome on_device(Communicator& world, const ReducerScenario& scenario,
-                         const std::shared_ptr<cuda::DeviceApi>& api, const ReducerState& state = {},
+                         const std::shared_ptr<cuda::DeviceApi>& api, const State& state = {},
                          std::size_t count = steps) {
   const cuda::StreamHandle stream(api);
   ReducerOptions options = options_of(scenario);
@@ -150,21 +161,8 @@ inline Outcome on_device(Communicator& world, const ReducerScenario& scenario,
 }
 
 /// Returns the state of rank 0 on every rank.
-inline ReducerState shared(Communicator& world, const ReducerState& state) {
-  ReducerState all{.step = state.step, .ranks = state.ranks};
-  std::uint64_t arrays = state.arrays.size();
-  world.broadcast(arrays, 0);
-  for (std::size_t i = 0; i < arrays; ++i) {
-    ReducerState::Array array = i < state.arrays.size() ? state.arrays[i] : ReducerState::Array();
-    std::uint64_t sizes[2] = {array.name.size(), array.values.size()};
-    world.broadcast(sizes, 0);
-    array.name.resize(sizes[0]);
-    array.values.resize(sizes[1]);
-    world.broadcast({array.name.data(), sizes[0], DType::u8}, 0);
-    world.broadcast(array.values, 0);
-    all.arrays.push_back(std::move(array));
-  }
-  return all;
+inline State shared(Communicator& world, const State& state) {
+  return collectives::broadcast_state(world, state, 0);
 }
 
 }  // namespace tutti::reducer_runs

@@ -206,7 +206,7 @@ TEST_CASE("the residual of another codec is added to gradients on devices") {
   run_local(2, setup.options, [&](Communicator& world) {
     ReducerScenario scenario = scenario_of(5);
     scenario.codec = "randomk:density=0.1:feedback=on";
-    const ReducerState before = shared(world, on_host(world, scenario).state);
+    const State before = shared(world, on_host(world, scenario).state);
     scenario.codec = "int4";
     const Outcome expected = on_host(world, scenario, before);
     const auto device = setup.devices[static_cast<std::size_t>(world.rank())];

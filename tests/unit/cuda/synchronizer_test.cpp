@@ -103,7 +103,9 @@ TEST_CASE("a Synchronizer never asks for a step with the sums of a failed call")
       }
       expect(false, "no timeout");
     } catch (const TimeoutError&) {
-      expect(updates == 3 && sync.save().step == 3 && sync.save().updates == 3, "{} updates", updates);
+      expect(updates == 3 && sync.save().integer("step") == 3 &&
+                 sync.save().for_rank(world.rank()).integer("updates") == 3,
+             "{} updates", updates);
     }
   });
 }

@@ -186,8 +186,8 @@ Ending run(Rank ranks, Setup* setup, train::TrainOptions options, std::size_t st
   });
   ending.losses = losses_in(options.output_dir);
   const std::string path = options.output_dir + "/checkpoint.tutti";
-  const train::Checkpoint checkpoint = train::decode(data::read_file(path), path);
-  const auto parameters = checkpoint.arrays[0].second;
+  const State checkpoint = State::load(path);
+  const auto parameters = checkpoint.array<float>("parameters");
   ending.parameters.assign(parameters.begin(), parameters.end());
   if (setup == nullptr) return ending;
   for (const auto& device : setup->devices) {

@@ -21,7 +21,7 @@ namespace {
 
 const std::vector<Reducer::Parameter> parameters{{.name = "matrix", .count = 1200, .rows = 30},
                                                  {.name = "bias", .count = 37},
-                                                 {.name = "tail|x", .count = 301}};
+                                                 {.name = "tail/x", .count = 301}};
 
 float value(std::size_t parameter, std::size_t element, Rank rank, std::uint64_t step) {
   const std::uint64_t bits =
@@ -53,16 +53,17 @@ Table zeros() {
 }
 
 /// Returns the gradients that are not yet applied, in units of the result.
-Table unsent(const ReducerState& state, Op op) {
+Table unsent(const State& state, Op op) {
   Table table = zeros();
-  for (const auto& array : state.arrays) {
-    if (array.name.find("|residual|") == std::string::npos) continue;
-    const bool owner = array.name.find("|owner|") != std::string::npos;
-    const double factor = op == Op::average && !owner ? 1.0 / state.ranks : 1.0;
+  for (const auto& [name, value] : state.entries()) {
+    const bool owner = name.find("/owner/") != std::string::npos;
+    const double factor =
+        op == Op::average && !owner ? 1.0 / static_cast<double>(state.integer("ranks")) : 1.0;
     for (std::size_t i = 0; i < parameters.size(); ++i) {
-      if (!array.name.ends_with("|" + parameters[i].name)) continue;
+      if (!name.ends_with("/residual/" + parameters[i].name)) continue;
+      const auto values = state.array<float>(name);
       for (std::size_t k = 0; k < parameters[i].count; ++k)
-        table[i][k] += factor * static_cast<double>(array.values[k]);
+        table[i][k] += factor * static_cast<double>(values[k]);
     }
   }
   return table;
@@ -80,17 +81,17 @@ struct Phase {
 double lost(const std::string& codec, Op op, const std::vector<Phase>& phases) {
   Table put_in = zeros();
   Table came_out = zeros();
-  ReducerState state;
+  State state;
   std::uint64_t first = 0;
   for (const Phase& phase : phases) {
-    ReducerState next;
+    State next;
     run_local(phase.ranks, {}, [&](Communicator& world) {
       Reducer reducer(world, parameters,
                       {.bucket_bytes = phase.bucket_bytes,
                        .first_bucket_bytes = 100,
                        .op = op,
                        .codec = phase.codec.empty() ? codec : phase.codec});
-      if (state.ranks > 0) reducer.restore(state);
+      if (!state.empty()) reducer.restore(state);
       for (std::uint64_t step = first; step < first + phase.steps; ++step) {
         take_step(reducer, world.rank(), step, [&](std::size_t i, std::size_t k, float result) {
           if (world.rank() != 0) return;
@@ -100,13 +101,13 @@ double lost(const std::string& codec, Op op, const std::vector<Phase>& phases) {
           put_in[i][k] += op == Op::average ? sum / phase.ranks : sum;
         });
       }
-      ReducerState saved = reducer.save();
+      State saved = reducer.save();
       if (world.rank() == 0) next = std::move(saved);
     });
     state = std::move(next);
     first += phase.steps;
   }
-  CHECK(state.step == first);
+  CHECK(state.integer("step") == first);
   const Table kept = unsent(state, op);
   double worst = 0;
   for (std::size_t i = 0; i < kept.size(); ++i) {
@@ -119,17 +120,17 @@ double lost(const std::string& codec, Op op, const std::vector<Phase>& phases) {
 /// Returns the results of several steps, with a restart after `before` of them.
 std::vector<float> results(const std::string& codec, Rank ranks, std::uint64_t before) {
   std::vector<float> values;
-  ReducerState state;
+  State state;
   const auto run = [&](std::uint64_t first, std::uint64_t last, std::size_t bucket_bytes) {
-    ReducerState next;
+    State next;
     run_local(ranks, {}, [&](Communicator& world) {
       Reducer reducer(world, parameters, {.bucket_bytes = bucket_bytes, .codec = codec, .seed = 5});
-      if (state.ranks > 0) reducer.restore(state);
+      if (!state.empty()) reducer.restore(state);
       for (std::uint64_t step = first; step < last; ++step)
         take_step(reducer, world.rank(), step, [&](std::size_t, std::size_t, float result) {
           if (world.rank() == ranks - 1) values.push_back(result);
         });
-      ReducerState saved = reducer.save();
+      State saved = reducer.save();
       if (world.rank() == 0) next = std::move(saved);
     });
     state = std::move(next);
@@ -194,17 +195,17 @@ TEST_CASE("a codec sends gradients uncompressed until its warm-up ends") {
 
 TEST_CASE("the residual of one codec is sent with the next gradients, after a change of the codec") {
   for (const std::string next : {"", "bf16", "int4", "topk:density=0.5"}) {
-    ReducerState saved;
+    State saved;
     Table expected = zeros();
     run_local(2, {}, [&](Communicator& world) {
       Reducer reducer(world, parameters, {.op = Op::sum, .codec = "int4:block=64"});
       for (std::uint64_t step = 0; step < 3; ++step)
         take_step(reducer, world.rank(), step, [](std::size_t, std::size_t, float) {});
-      ReducerState state = reducer.save();
+      State state = reducer.save();
       if (world.rank() == 0) saved = std::move(state);
     });
     expected = unsent(saved, Op::sum);
-    ReducerState half_way;
+    State half_way;
     run_local(2, {}, [&](Communicator& world) {
       Reducer reducer(world, parameters, {.op = Op::sum, .codec = next});
       reducer.restore(saved);
@@ -223,14 +224,14 @@ TEST_CASE("the residual of one codec is sent with the next gradients, after a ch
                         "step {}: the result contains {} of the residual", step, burst);
         });
         if (step + 1 < last && next.empty()) {
-          ReducerState state = reducer.save();
+          State state = reducer.save();
           if (world.rank() == 0) half_way = std::move(state);
           world.barrier();
           reducer.restore(half_way);
           world.barrier();
         }
       }
-      const ReducerState state = reducer.save();
+      const State state = reducer.save();
       if (world.rank() != 0) return;
       const Table kept = unsent(state, Op::sum);
       const bool rounds = next == "bf16";
@@ -285,12 +286,12 @@ TEST_CASE("the state of another Reducer is refused and changes nothing") {
   run_local(2, {}, [](Communicator& world) {
     Reducer reducer(world, parameters, {.codec = "int4"});
     take_step(reducer, world.rank(), 0, [](std::size_t, std::size_t, float) {});
-    const ReducerState before = reducer.save();
+    const State before = reducer.save();
     const auto refused = [&](std::string name, std::size_t count, Rank ranks, std::string_view why) {
-      ReducerState state = before;
-      state.ranks = ranks;
-      if (world.rank() != 0) state.arrays.clear();
-      state.arrays.push_back({std::move(name), std::vector<float>(count)});
+      State state = before;
+      state.set_integer("ranks", static_cast<std::uint64_t>(ranks));
+      state.set("spec/bias", "int4");
+      state.set_array(std::move(name), std::vector<float>(count));
       std::string said;
       try {
         reducer.restore(state);
@@ -299,18 +300,14 @@ TEST_CASE("the state of another Reducer is refused and changes nothing") {
       }
       base::require(said.find(why) != std::string::npos, "the error is '{}' instead of '{}'", said, why);
     };
-    refused("int4|local|0|residual|other", 37, 2, "a parameter 'other'");
-    refused("int4|local|0|residual|bias", 36, 2, "36 elements for parameter 'bias', but this Reducer has 37");
-    refused("int4|local|0|residual|bias", 37, 0, "0 ranks");
-    refused("int4|elsewhere|0|residual|bias", 37, 2, "invalid array name");
-    refused("int4|local|x|residual|bias", 37, 2, "invalid array name");
-    refused("bias", 37, 2, "invalid array name");
-    refused("int4|local|0|#threshold|bias", 1, 2, "1 elements: expected 2");
-    const ReducerState after = reducer.save();
-    for (std::size_t i = 0; i < after.arrays.size(); ++i)
-      base::require(
-          after.arrays[i].name == before.arrays[i].name && after.arrays[i].values == before.arrays[i].values,
-          "{} changed", after.arrays[i].name);
+    refused("rank/0/local/residual/other", 37, 2, "a parameter 'other'");
+    refused("rank/0/local/residual/bias", 36, 2, "36 elements for parameter 'bias', but this Reducer has 37");
+    refused("rank/0/local/residual/bias", 37, 0, "0 ranks");
+    refused("rank/0/elsewhere/residual/bias", 37, 2, "not one of a Reducer");
+    refused("rank/x/local/residual/bias", 37, 2, "not one of a Reducer");
+    refused("bias", 37, 2, "not one of a Reducer");
+    refused("step", 1, 2, "expected a number of type u64");
+    base::require(reducer.save().encode() == before.encode(), "the state has changed");
     reducer.ready(0);
     std::string said;
     try {
@@ -343,11 +340,11 @@ TEST_CASE(
   run_local(2, {}, [](Communicator& world) {
     Reducer reducer(world, parameters, {.codec = "topk:density=0.1"});
     take_step(reducer, world.rank(), 0, [](std::size_t, std::size_t, float) {});
-    const ReducerState saved = reducer.save();
+    const State saved = reducer.save();
     take_step(reducer, world.rank(), 1, [](std::size_t, std::size_t, float) {});
     const auto refused = [&](Reducer& target, Rank rank, std::string_view why, const auto& damage) {
-      const std::uint64_t before = target.save().checksum;
-      ReducerState state = saved;
+      const std::uint64_t before = target.save().integer("checksum");
+      State state = saved;
       if (world.rank() == rank) damage(state);
       std::string said;
       try {
@@ -356,27 +353,31 @@ TEST_CASE(
         said = error.what();
       }
       base::require(said.find(why) != std::string::npos, "the error is '{}' instead of '{}'", said, why);
-      base::require(target.save().checksum == before, "the state has changed after '{}'", said);
+      base::require(target.save().integer("checksum") == before, "the state has changed after '{}'", said);
     };
-    refused(reducer, 0, "checksum", [](ReducerState& state) { state.arrays.clear(); });
-    refused(reducer, 0, "checksum", [](ReducerState& state) { state.arrays.pop_back(); });
-    refused(reducer, 0, "checksum", [](ReducerState& state) { state.arrays[0].values[0] += 1; });
-    refused(reducer, 1, "rank 1 has another", [](ReducerState& state) { ++state.step; });
-    refused(reducer, 1, "rank 1 has another", [](ReducerState& state) {
-      state.arrays.push_back({"int4|local|0|residual|bias", std::vector<float>(37)});
+    const std::string residual = "rank/1/local/residual/bias";
+    const auto zero = [&](State& state) { state.set_array(residual, std::vector<float>(37)); };
+    refused(reducer, 0, "checksum", [](State& state) { state = state.common(); });
+    refused(reducer, 0, "checksum", [&](State& state) { state.erase(residual); });
+    refused(reducer, 0, "checksum", zero);
+    refused(reducer, 1, "rank 1 has another", [](State& state) { state.set_integer("step", 2); });
+    refused(reducer, 1, "rank 1 has another", [&](State& state) {
+      state.set("spec/bias", "int4");
+      zero(state);
     });
-    refused(reducer, 1, "invalid", [](ReducerState& state) {
-      state.arrays.push_back({"topk:density=0.1|owner|0|short|bias", {}});
+    refused(reducer, 1, "invalid", [](State& state) {
+      state.set("spec/bias", "int4");
+      state.set_array("rank/0/owner/short/bias", std::vector<float>());
     });
     std::vector<Reducer::Parameter> more = parameters;
     more.push_back({.name = "added", .count = 5});
     Reducer larger(world, more, {.codec = "topk:density=0.1"});
-    refused(larger, 0, "other parameters", [](ReducerState&) {});
+    refused(larger, 0, "other parameters", [](State&) {});
   });
 }
 
 TEST_CASE("a state whose parameters cannot be told apart is refused") {
-  for (const auto& [first, second] : {std::pair("w", "w"), std::pair("", ""), std::pair("a", "b\nc")}) {
+  for (const auto& [first, second] : {std::pair("w", "w"), std::pair("", ""), std::pair("a", "b\xff")}) {
     const auto errors = local_errors(2, {}, [first = first, second = second](Communicator& world) {
       Reducer(world, {{first, 8}, {second, 8}}, {.codec = "topk"}).save();
     });

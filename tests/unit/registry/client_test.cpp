@@ -149,7 +149,7 @@ TEST_CASE("the registry of a job admits only clients with its token") {
     CHECK_THROWS_AS(
         Client({.address = server.address(), .awaits_restart = false, .token = guess}).join(identity, ones),
         PeerLostError);
-  CHECK_FALSE(registry.state().parameters);
+  CHECK_FALSE(registry.state().contains("parameters"));
   CHECK(Client({.address = server.address(), .token = token}).join(identity, ones) == 0);
 }
 

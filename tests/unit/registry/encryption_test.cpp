@@ -143,7 +143,7 @@ TEST_CASE("a client whose messages are always altered says so") {
     CHECK_THROWS_WITH(client.join(identity, std::vector<float>(3, 1)),
                       ContainsSubstring(proxy.address().text()) && ContainsSubstring("forged or altered"));
   }
-  CHECK_FALSE(registry.state().parameters);
+  CHECK_FALSE(registry.state().contains("parameters"));
 }
 
 TEST_CASE("a recorded connection cannot be repeated") {

@@ -2,7 +2,6 @@
 
 #include <algorithm>
 #include <cmath>
-#include <fstream>
 #include <iterator>
 #include <string>
 #include <vector>
@@ -180,9 +179,9 @@ TEST_CASE("a registry that was saved and resumed continues with the same bits") 
       whole.push(ann, values(push.seed), push.version, push.samples, i + 1);
       first->push(ann, values(push.seed), push.version, push.samples, i + 1);
       if (i != 2) continue;
-      registry::save(first->state(), folder.path("state"));
+      first->state().save(folder.path("state"));
       first = std::make_unique<Registry>(options, Registry::Log{}, Registry::Now{},
-                                         registry::load(folder.path("state")));
+                                         State::load(folder.path("state")));
       // The client repeats its push, because the registry stopped before it could answer.
       first->push(ann, values(push.seed), push.version, push.samples, i + 1);
       CHECK_THROWS_AS(first->join(bob, {{"model", "other"}}), MismatchError);
@@ -192,27 +191,18 @@ TEST_CASE("a registry that was saved and resumed continues with the same bits") 
   }
 }
 
-TEST_CASE("a damaged state is refused") {
-  const Folder folder;
+TEST_CASE("a state that lacks an entry, or has one of another size, is refused") {
   Registry registry({.buffer = 2});
   registry.initialize(ann, identity, values(0));
   registry.push(ann, values(1), 0, 1, 1);
-  registry::save(registry.state(), folder.path("state"));
-  std::ifstream file(folder.path("state"), std::ios::binary);
-  const std::string bytes((std::istreambuf_iterator<char>(file)), std::istreambuf_iterator<char>());
-  for (const std::size_t length : {std::size_t{0}, std::size_t{7}, std::size_t{15}, std::size_t{40},
-                                   bytes.size() / 2, bytes.size() - 1}) {
-    INFO(length);
-    CHECK_THROWS_WITH(registry::load(folder.write("short", bytes.substr(0, length))),
-                      ContainsSubstring("short"));
+  const State whole = State::decode(registry.state().encode(), "'file'");
+  for (const auto& [name, value] : whole.entries()) {
+    State state = whole;
+    state.erase(name);
+    CHECK_THROWS_WITH(Registry({}, {}, {}, state),
+                      ContainsSubstring("'file'") && ContainsSubstring("has no entry"));
   }
-  for (const std::size_t place : {std::size_t{0}, std::size_t{8}, std::size_t{17}, std::size_t{30},
-                                  bytes.size() / 2, bytes.size() - 1}) {
-    std::string damaged = bytes;
-    damaged[place] = static_cast<char>(damaged[place] ^ 0x10);
-    INFO(place);
-    CHECK_THROWS_AS(registry::load(folder.write("damaged", damaged)), InvalidArgument);
-  }
-  CHECK_THROWS_AS(registry::load(folder.path("missing")), InvalidArgument);
-  CHECK_THROWS_AS(registry::load(folder.path()), InvalidArgument);
+  State state = whole;
+  state.set_array("weighted_sum", std::vector<float>(1));
+  CHECK_THROWS_WITH(Registry({}, {}, {}, state), ContainsSubstring("'weighted_sum' of 'file' has 1 values"));
 }

@@ -82,7 +82,7 @@ TEST_CASE("clients join, leave and crash, and no client waits for another") {
     }
     CHECK(registry.version() == 5 * rounds);
     // All clients push ones, so every merge keeps ones.
-    const auto model = registry.state().parameters;
+    const auto model = registry::ledger_from(registry.state()).parameters;
     CHECK(std::ranges::all_of(*model, [](float value) { return std::abs(value - 1) < 1e-4F; }));
     CHECK(log.with(R"("event":"join")") == 6);
     CHECK(log.with(R"("initial":true)") == 1);

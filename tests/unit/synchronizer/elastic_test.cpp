@@ -294,7 +294,7 @@ TEST_CASE(
 
 TEST_CASE("a stopped elastic run continues from the state of any process, on another number of ranks") {
   ElasticRun run(with_shards);
-  SyncState state;
+  State state;
   Values w;
   Values velocity;
   std::atomic<int> stopped = 0;
@@ -364,7 +364,7 @@ TEST_CASE("if a rank without data becomes the source, the last changes of the ot
 TEST_CASE("a process can save while it waits for a generation, but cannot train") {
   ElasticRun run({.method = streaming});
   std::atomic<Process*> survivor = nullptr;
-  std::optional<SyncState> saved;
+  std::optional<State> saved;
   std::string refusal;
   const auto save = [&](bool has_too_few) {
     if (!has_too_few || survivor == nullptr) return;
@@ -386,7 +386,7 @@ TEST_CASE("a process can save while it waits for a generation, but cannot train"
             {.min_ranks = 2, .on_wait = save});
   CHECK(run.models().empty());
   REQUIRE(saved);
-  CHECK((saved->step >= 9 && saved->step <= 12));
+  CHECK((saved->integer("step") >= 9 && saved->integer("step") <= 12));
   CHECK_THAT(refusal, ContainsSubstring("while this process waits for a generation"));
 }
 
@@ -402,13 +402,13 @@ TEST_CASE("an elastic Synchronizer refuses what it cannot do before it joins") {
 
   Process process(folder.path("store"), {.method = streaming}, {});
   process.train(5);
-  SyncState state = process.sync.save();
+  State state = process.sync.save();
   CHECK_THROWS_WITH(process.sync.restore(state), ContainsSubstring("after this process has joined"));
   CHECK_THROWS_WITH(Synchronizer(process.members, {{.name = "w", .values = process.w}}),
                     ContainsSubstring("has been used already"));
   Process other(folder.path("store"), {.method = streaming}, {});
   CHECK_THROWS_WITH(other.sync.restore(state), ContainsSubstring("the parameters are not those"));
   std::ranges::copy(process.w, other.w.begin());
-  state.arrays.pop_back();
+  state.erase("method/center");
   CHECK_THROWS_WITH(other.sync.restore(state), ContainsSubstring("incomplete"));
 }

@@ -29,7 +29,7 @@ std::vector<SyncOptions> repeatable_settings() {
 struct Saved {
   Values w;
   Values velocity;
-  SyncState state;
+  State state;
 };
 
 Values resume(Communicator& world, const SyncOptions& options, const Saved& saved, std::uint64_t until) {
@@ -64,7 +64,8 @@ TEST_CASE("a run that is saved and evaluated after every step keeps its bits, an
       program.sync.finish();
       if (program.w != expected) wrong += " original";
       for (const Saved& saved : checkpoints) {
-        if (resume(world, options, saved, 14) != expected) wrong += " " + std::to_string(saved.state.step);
+        if (resume(world, options, saved, 14) != expected)
+          wrong += " " + std::to_string(saved.state.integer("step"));
       }
       return wrong;
     });
@@ -144,9 +145,12 @@ TEST_CASE("a state that does not fit is refused on all ranks, and changes nothin
       CHECK_THAT(error, ContainsSubstring("rank 1") && ContainsSubstring(message));
   };
   refuses("each rank must load its own state", [&](Saved& own) { own.state = saved[0].state; });
-  refuses("incomplete", [](Saved& own) { own.state.arrays.pop_back(); });
-  refuses("incomplete", [](Saved& own) { own.state.arrays.front().values[3] += 1; });
-  refuses("is of step 6", [](Saved& own) { own.state.step = 6; });
+  refuses("incomplete", [](Saved& own) { own.state.erase("rank/1/method/fragment/1/exchanges"); });
+  refuses("incomplete", [](Saved& own) { own.state.set_array("method/center", Values(model_size)); });
+  refuses("is of step 6", [](Saved& own) { own.state.set_integer("step", 6); });
+  refuses("has no entry 'step'", [](Saved& own) { own.state = {}; });
+  refuses("of another model",
+          [](Saved& own) { (own.state = own.state.common()).set_integer("model_hash", 1); });
   refuses("load each rank's own model", [&](Saved& own) { own.w = saved[0].w; });
 }
 
@@ -154,9 +158,7 @@ TEST_CASE("a run that gains a codec when it is resumed agrees on a center first"
   const std::vector<Saved> saved = on_ranks(2, [&](Communicator& world) {
     Program program(world, {.method = "local"}, 0.5F);
     program.train(5);
-    Saved own{program.w, program.velocity, program.sync.save()};
-    own.state.checksum = 0;
-    return own;
+    return Saved{program.w, program.velocity, program.sync.save().common()};
   });
   CHECK(has_learned(on_ranks(2, [&](Communicator& world) {
     return resume(world, {.method = "local", .reducer = {.codec = "int8"}},

@@ -119,7 +119,7 @@ TEST_CASE("the model of a registry is kept if its folder cannot be written at th
   REQUIRE_THAT(text, ContainsSubstring(begin));
   const std::size_t at = text.find(begin) + begin.size();
   const std::string saved = text.substr(at, text.find('\'', at) - at);
-  CHECK(*registry::load(saved).parameters == std::vector<float>{1, 2});
+  CHECK(*registry::ledger_from(State::load(saved)).parameters == std::vector<float>{1, 2});
   std::filesystem::remove(saved);
 }
 
@@ -129,7 +129,7 @@ TEST_CASE("tutti registry reports wrong options") {
                                             {"--alpha 2", "alpha is 2"},
                                             {"--listen '*'", "a secret is needed"},
                                             {"--output-dir /proc/no", "cannot create the folder '/proc/no'"},
-                                            {"--resume nothing", "the registry state 'nothing'"}}) {
+                                            {"--resume nothing", "cannot open 'nothing'"}}) {
     Program program(fmt::format("--output-dir {} {}", folder.path("run"), arguments));
     CHECK_THAT(program.line(), ContainsSubstring("tutti: error: ") && ContainsSubstring(expected));
     CHECK(program.stop(0) == 2);

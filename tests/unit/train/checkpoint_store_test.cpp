@@ -27,8 +27,12 @@ constexpr float not_a_number = std::numeric_limits<float>::quiet_NaN();
 const std::vector<float> good{1, 2};
 const std::vector<float> bad{1, not_a_number};
 
-Checkpoint at(std::uint64_t step, double test_loss, const std::vector<float>& values = good) {
-  return {.step = step, .identity = {}, .test_loss = test_loss, .arrays = {{"parameters", values}}};
+State at(std::uint64_t step, double test_loss, const std::vector<float>& values = good) {
+  State checkpoint;
+  checkpoint.set_integer("step", step);
+  checkpoint.set_real("test_loss", test_loss);
+  checkpoint.set_array("parameters", values);
+  return checkpoint;
 }
 
 Names names_in(const std::string& folder) {
@@ -75,7 +79,7 @@ TEST_CASE("a former rank 0 that wakes up with an old step does not hide newer ch
   // It may also have been frozen just before it gave its file the name of the newest.
   std::filesystem::rename(folder.path("checkpoint-10.tutti"), folder.path("checkpoint.tutti"));
   std::filesystem::remove(folder.path("checkpoint-best.tutti"));
-  CHECK(find_checkpoint(folder.path()).checkpoint.step == 30);
+  CHECK(find_checkpoint(folder.path()).checkpoint.integer("step") == 30);
 }
 
 TEST_CASE("a model that has diverged replaces no other checkpoint and is not resumed") {
@@ -100,9 +104,9 @@ TEST_CASE("a run that continues knows the lowest loss of the run before") {
   CheckpointStore store(folder.path(), 2, {});
   store.save(at(1, 0.1));
   store.save(at(2, 0.2));
-  const Checkpoint found = find_checkpoint(folder.path()).checkpoint;
-  CHECK(found.best_test_loss == 0.1);
-  CheckpointStore next(folder.path(), 2, found.best_test_loss);
+  const State found = find_checkpoint(folder.path()).checkpoint;
+  CHECK(found.real("best_test_loss") == 0.1);
+  CheckpointStore next(folder.path(), 2, found.real("best_test_loss"));
   next.save(at(3, 1.5));
   CHECK_FALSE(next.problem().empty());
 }
@@ -169,7 +173,7 @@ TEST_CASE("in whatever order ranks save after a failure, the highest step stays 
     CHECK(read_step(folder.path("checkpoint-5.tutti")) == 5);
     // Two ranks that rename their files at the same moment may leave the older one under this name.
     std::filesystem::rename(folder.path("checkpoint-5.tutti"), folder.path("checkpoint.tutti"));
-    CHECK(find_checkpoint(folder.path()).checkpoint.step == 7);
+    CHECK(find_checkpoint(folder.path()).checkpoint.integer("step") == 7);
   } while (std::ranges::next_permutation(steps).found);
 }
 
@@ -177,12 +181,12 @@ TEST_CASE("after a failure, a run replaces the one before it, but never the one 
   const Folder folder;
   CheckpointStore store(folder.path(), 3, {});
   store.save(at(50, 1));
-  Checkpoint later = at(2, 1);
-  later.generation = next_generation(folder.path());
+  State later = at(2, 1);
+  later.set_integer("run_number", next_run_number(folder.path()));
   store.rescue(later);
   store.rescue(at(60, 1));
   CHECK(names_in(folder.path()) == Names{"checkpoint.tutti", "checkpoint-2.tutti"});
-  CHECK(find_checkpoint(folder.path()).checkpoint.step == 2);
+  CHECK(find_checkpoint(folder.path()).checkpoint.integer("step") == 2);
 }
 
 TEST_CASE("a model that has diverged is not saved after a failure") {

@@ -32,15 +32,14 @@ struct WorkingFolder : private base::NonCopyable {
 };
 
 /// Writes a run whose checkpoint claims that an option had this value. Returns the checkpoint.
-Checkpoint write_run(const std::string& folder, const std::string& flag = "--lr",
-                     const std::string& value = "0.25") {
+State write_run(const std::string& folder, const std::string& flag = "--lr",
+                const std::string& value = "0.25") {
   TrainOptions options = options_of("bsp", 2);
   options.output_dir = folder;
   run(1, options);
-  Checkpoint checkpoint = search_checkpoint(folder).found.value().checkpoint;
-  std::erase_if(checkpoint.options, [&](const auto& option) { return option.first == flag; });
-  checkpoint.options.emplace_back(flag, value);
-  ++checkpoint.step;
+  State checkpoint = search_checkpoint(folder).found.value().checkpoint;
+  checkpoint.set("options/" + flag, value);
+  checkpoint.set_integer("step", checkpoint.integer("step") + 1);
   CheckpointStore(folder, 1, {}).save(checkpoint);
   return checkpoint;
 }
@@ -136,7 +135,7 @@ TEST_CASE("a peer cannot make a rank inherit an option that its user has not lef
 
 TEST_CASE("after a failure, a rank saves only in its own output folder or in a new one of tutti-runs") {
   const WorkingFolder here;
-  const Checkpoint checkpoint = write_run("tutti-runs/other");
+  const State checkpoint = write_run("tutti-runs/other");
   const auto rescue_with = [&](const std::string& own_folder, const std::string& claimed) {
     TrainOptions options;
     options.output_dir = own_folder;

@@ -30,7 +30,7 @@ std::vector<float> trained(Rank ranks, TrainOptions options, std::string_view ar
   options.output_dir = folder.path();
   run(ranks, options);
   const FoundCheckpoint found = find_checkpoint(folder.path());
-  const auto values = find_array(found.checkpoint, array).value();
+  const auto values = found.checkpoint.array<float>(array);
   return {values.begin(), values.end()};
 }
 

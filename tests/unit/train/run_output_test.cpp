@@ -14,14 +14,15 @@ using namespace tutti::train;
 
 namespace {
 
-const std::vector<float> two_values{1, 2};
-
-Checkpoint at_step(std::uint64_t step) {
-  return {.step = step,
-          .identity = {},
-          .options = {{"--lr", "0.125"}, {"--model", "8"}, {"--steps", "5"}, {"--epochs", "60"}},
-          .test_loss = 1,
-          .arrays = {{"parameters", two_values}}};
+State at_step(std::uint64_t step) {
+  State checkpoint;
+  checkpoint.set_integer("step", step);
+  for (const auto& [flag, value] :
+       {std::pair("--lr", "0.125"), {"--model", "8"}, {"--steps", "5"}, {"--epochs", "60"}})
+    checkpoint.set(std::string("options/") + flag, value);
+  checkpoint.set_real("test_loss", 1);
+  checkpoint.set_array("parameters", std::vector<float>{1, 2});
+  return checkpoint;
 }
 
 RunOutput open(const std::string& folder) {
@@ -82,7 +83,7 @@ TEST_CASE("a run that continues takes the options that are not given from the ch
     options.steps = 9;
     const auto resumed = read_resumed(world, options, {clock, silent, {}});
     REQUIRE(resumed);
-    CHECK(resumed->checkpoint.step == 7);
+    CHECK(resumed->checkpoint.integer("step") == 7);
     CHECK(resumed->path == folder.path("run/checkpoint.tutti"));
     CHECK(resumed->options == "--lr 0.125");
     CHECK(options.lr == 0.125F);

@@ -24,19 +24,12 @@ TEST_CASE("the arrays of a run are read back, and missing ones are named") {
     return model;
   };
   Model model = make_model(1);
-  Checkpoint state = state_of_run(model, 7);
-  CHECK(state.step == 7);
-  const SyncState::Array center{"center", {3, 3}};
-  add_method_array(state, center);
-  CHECK(state.arrays.size() == 3);
+  State state = state_of_model(model);
 
   Model other = make_model(2);
   take_arrays(state, "c", other);
   CHECK(other.parameters == model.parameters);
-  REQUIRE(method_arrays(state).size() == 1);
-  CHECK(method_arrays(state)[0].name == center.name);
-  CHECK(method_arrays(state)[0].values == center.values);
-  state.arrays.erase(state.arrays.begin() + 1);
+  state.erase("optimizer/");
   CHECK_THROWS_WITH(take_arrays(state, "c", other), ContainsSubstring("'c' has no array"));
 }
 
@@ -57,17 +50,18 @@ TEST_CASE("ranks receive their part of a checkpoint that only rank 0 has") {
       std::iota(whole.begin(), whole.end(), 1.0F);
       std::vector<float> expected(model.parameters.size());
       placement->take(0, whole, expected);
-      Checkpoint found;
+      State found;
       if (world.rank() == 0) {
-        found.arrays.emplace_back("parameters", whole);
-        for (const auto& array : model.optimizer->state()) found.arrays.emplace_back(array.name, whole);
+        found.borrow_array("parameters", std::span(whole));
+        for (const auto& array : model.optimizer->state())
+          found.borrow_array(name_in_checkpoint(array), std::span(whole));
       }
       receive_arrays(world, {.path = "c", .checkpoint = found}, model, placement.get());
       CHECK(model.parameters == expected);
       CHECK(std::ranges::equal(model.optimizer->state()[0].values, expected));
-      if (world.rank() == 0) found.arrays[1].second = std::span(whole).first(7);
+      if (world.rank() == 0) found.borrow_array("optimizer/velocity", std::span(whole).first(7));
       CHECK_THROWS_WITH(receive_arrays(world, {.path = "c", .checkpoint = found}, model, placement.get()),
-                        ContainsSubstring("'c' has no array 'velocity' of 1201000 values"));
+                        ContainsSubstring("'c' has no array 'optimizer/velocity' of 1201000 values"));
     }
   });
 }

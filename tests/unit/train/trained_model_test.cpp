@@ -1,6 +1,6 @@
 #include "train/trained_model.hpp"
 
-#include <cstring>
+#include <algorithm>
 #include <numeric>
 #include <vector>
 
@@ -13,17 +13,19 @@ using namespace tutti::train;
 namespace {
 
 /// A checkpoint of softmax regression with two features and two classes.
-Checkpoint example(const std::vector<float>& parameters) {
+State example(const std::vector<float>& parameters) {
   const data::Format format{.columns = {"a", "b", "kind"},
                             .features = {0, 1},
                             .label = 2,
                             .classes = {"no", "yes"},
                             .mean = {0, 0},
                             .scale = {1, 1}};
-  return {.identity = {},
-          .options = {{"--model", "none"}, {"--unknown", "of another version"}},
-          .format = to_json(format),
-          .arrays = {{"parameters", parameters}}};
+  State checkpoint;
+  checkpoint.set("options/--model", "none");
+  checkpoint.set("options/--unknown", "of another version");
+  checkpoint.set("data_format", to_json(format).dump());
+  checkpoint.set_array("parameters", parameters);
+  return checkpoint;
 }
 
 }  // namespace
@@ -42,20 +44,19 @@ TEST_CASE("a model from a checkpoint computes the probabilities of its classes")
 
 TEST_CASE("an exported regression has outputs in the unit of the target") {
   const std::vector<float> parameters{2, -1, 0.5F};  // two weights and the bias
-  Checkpoint checkpoint = example(parameters);
-  data::Format format = data::format_from(checkpoint.format);
+  State checkpoint = example(parameters);
+  data::Format format = data::format_from(base::Json::parse(checkpoint.text("data_format")));
   format.classes.clear();
   format.target_mean = 400'000;
   format.target_scale = 100'000;
-  checkpoint.format = to_json(format);
-  checkpoint.options.emplace_back("--loss", "squared");
+  checkpoint.set("data_format", to_json(format).dump());
+  checkpoint.set("options/--loss", "squared");
   TrainedModel model(checkpoint, "c");
   CHECK(model.format().target(static_cast<double>(model.predict(std::vector<float>{1, 1})[0])) == 550'000);
-  const std::string file = model.safetensors();
-  std::vector<float> exported(3);
-  std::memcpy(exported.data(), file.data() + file.size() - 12, 12);
-  CHECK(exported == std::vector<float>{200'000, -100'000, 450'000});
-  CHECK_THAT(file, ContainsSubstring(R"(\"target_scale\":1)"));
+  const State exported = State::decode(model.safetensors());
+  CHECK(std::ranges::equal(exported.array<float>("0.weight"), std::vector<float>{200'000, -100'000}));
+  CHECK(exported.array<float>("0.bias")[0] == 450'000);
+  CHECK_THAT(exported.text("tutti.inputs"), ContainsSubstring(R"("target_scale":1)"));
 }
 
 TEST_CASE("a checkpoint whose parameters do not fit its model is refused") {

@@ -49,8 +49,8 @@ Summary run(Rank ranks, const TrainOptions& options, std::uint64_t segment_bytes
 }
 
 std::vector<float> parameters_in(const std::string& path) {
-  const Checkpoint checkpoint = decode(data::read_file(path), path);
-  const auto values = checkpoint.arrays[0].second;
+  const State checkpoint = State::load(path);
+  const auto values = checkpoint.array<float>("parameters");
   return {values.begin(), values.end()};
 }
 
@@ -224,7 +224,7 @@ TEST_CASE("metrics and checkpoints are written, and replicas are verified at the
   options.verify_interval = 7;
   const Summary summary = run(2, options);
   CHECK(summary.steps == 50);
-  CHECK(decode(data::read_file(summary.checkpoint), "c").step == 50);
+  CHECK(State::load(summary.checkpoint).integer("step") == 50);
   CHECK_THAT(data::read_file(summary.metrics),
              ContainsSubstring(R"("event":"epoch")") && ContainsSubstring(R"("event":"summary")"));
 }

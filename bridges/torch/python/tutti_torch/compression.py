@@ -7,9 +7,12 @@ from torch import distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from . import advice, engine
-from .gradients import FOREVER, checked_arrays, checked_number, copy_from, describe, group_of_tutti, restore, trained_parameters, tutti_backend
+from .gradients import FOREVER, copy_from, describe, from_state_dict, group_of_tutti, restore, to_state_dict, trained_parameters, tutti_backend
 from .sites import Site, is_rail, own_shard, sites_of_shards
 from .values import all_gather_values, broadcast_value
+
+_CODEC = "gathered_codec/"  # see tutti::Synchronizer::save()
+_HEADER = ("step", "ranks", "checksum")
 
 
 class _Averager:
@@ -47,26 +50,22 @@ class _Averager:
 
     def state_dict(self):
         self.begin_step()
-        _step, _updates, _batch, _ranks_differ, _arrays, codec_state, *_ = self.engine.save(True)
-        step, ranks, arrays, checksum = broadcast_value(codec_state, 0, self.group)  # it is complete on rank 0 only
-        # torch.distributed.checkpoint loads only the keys that the state of a new object has, and that has no arrays yet.
-        # It looks into dicts and lists, but takes a tuple as one value.
-        return {"codec": self._codec, "step": step, "ranks": ranks, "arrays": tuple(arrays), "checksum": checksum}
+        entries = self.engine.save(True)  # bsp has no state but that of its codec, which is complete on rank 0 only
+        codec = {name.removeprefix(_CODEC): value for name, value in entries.items() if name.startswith(_CODEC)}
+        return {"codec": self._codec, **to_state_dict(broadcast_value(codec, 0, self.group), *_HEADER)}
 
     def load_state_dict(self, state, strict):
-        def fields_of(state):
+        def entries_of(state):
             if "step" not in state:  # see Compression.state_dict()
                 raise ValueError("it is incomplete, or was saved with other sites or other units of FSDP2; not even strict=False can carry "
                                  "its unsent gradients over, so continue without loading it")
-            step, ranks = checked_number(state["step"]), checked_number(state["ranks"], 1, 2**31)
-            if strict and (state["codec"], ranks) != (self._codec, self.group.size()):
-                raise ValueError(f"it is that of the codec {state['codec']!r} on {ranks} ranks, but this is {self._codec!r} on "
+            if strict and (state["codec"], state["ranks"]) != (self._codec, self.group.size()):
+                raise ValueError(f"it is that of the codec {state['codec']!r} on {state['ranks']} ranks, but this is {self._codec!r} on "
                                  f"{self.group.size()}; pass strict=False to continue with its unsent gradients, though not to the bit")
-            codec_state = step, ranks, checked_arrays(state["arrays"]), checked_number(state["checksum"], 1)
-            return step, step, step, False, [], codec_state, True, 0  # the fields of save(); bsp has no state but that of its codec
+            return {"step": state["step"], "ranks_differ": 0, **{_CODEC + name: value for name, value in from_state_dict(state, *_HEADER).items()}}
 
         self.begin_step()
-        restore(self.engine, fields_of, state)
+        restore(self.engine, entries_of, state)
         self._wants_gradient = False
 
 

@@ -1,14 +1,10 @@
 """What synchronize() and compress() have in common: describing a model to the engine, and restoring its state."""
-import operator
-
 import torch
 from torch import distributed
 
-from .engine import Backend
+from .engine import Backend, State
 
 FOREVER = 2**64 - 1
-# A state that no rank accepts, since a real checksum is odd.
-INVALID_STATE = (0, 0, 0, False, [], (0, 0, [], 0), False, 2)
 
 
 def local(tensor):
@@ -58,30 +54,32 @@ def describe(name, tensor, role, is_fixed=False):
     return name, values.numel(), values.shape[0] if values.dim() > 1 else 0, role, values if is_direct else None
 
 
-def checked_arrays(arrays):
-    """Returns the named arrays of a saved state in the form that the engine takes. Raises TypeError or ValueError."""
-    arrays = [(name, values) for name, values in arrays]
-    if not all(isinstance(name, str) and torch.is_tensor(values) and values.dtype == torch.float32 for name, values in arrays):
-        raise ValueError("its arrays must be float32 tensors with names")
-    return arrays
+def to_state_dict(entries, *names):
+    """Returns a state_dict for the entries of the engine, with keys that never change: `names`, and "entries" for all others.
+
+    torch.distributed.checkpoint loads only the keys that the state of a new object has, and that has no arrays yet. It looks into dicts
+    and lists, but takes a tuple as one value.
+    """
+    return {**{name: entries[name] for name in names}, "entries": tuple(item for item in entries.items() if item[0] not in names)}
 
 
-def checked_number(number, start=0, end=2**64):
-    if operator.index(number) not in range(start, end):
-        raise ValueError(f"{number} is out of range")
-    return number
+def from_state_dict(state, *names):
+    return {**dict(state["entries"]), **{name: state[name] for name in names}}
 
 
-def restore(engine, fields_of, state):
-    """Restores the engine from fields_of(state). If that raises an error on any rank, all ranks raise ValueError."""
+def restore(synchronizer, entries_of, state):
+    """Restores an engine from the dict entries_of(state). If that raises an error on any rank, all ranks raise ValueError."""
     try:
-        fields = fields_of(state)
-    except (AttributeError, KeyError, TypeError, ValueError) as error:
+        entries = entries_of(state)
+        if not any(name.endswith("/checksum") for name in entries):
+            raise ValueError("it has no checksum")
+        converted = State(entries)
+    except (AttributeError, KeyError, RuntimeError, TypeError, ValueError) as error:
         try:
-            engine.restore(INVALID_STATE)  # the other ranks are waiting to compare their states with this one
+            synchronizer.restore(State({}))  # the other ranks are waiting to compare their states with this one
         except ValueError:
             raise ValueError(f"load_state_dict: this is not a complete and fitting result of state_dict(): {error!r}") from error
-    engine.restore(fields)
+    synchronizer.restore(converted)
 
 
 def trained_parameters(module, ddp=None):

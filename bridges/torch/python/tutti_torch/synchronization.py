@@ -3,6 +3,7 @@ import contextlib
 import functools
 import hashlib
 import itertools
+import operator
 import time
 import weakref
 from collections.abc import Iterable, Iterator, Sequence
@@ -14,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from . import advice, engine
 from .bypass import Bypass
-from .gradients import FOREVER, all_gather_numbers, checked_arrays, checked_number, copy_from, describe, group_of_tutti, local, restore, trained_parameters, tutti_backend
+from .gradients import FOREVER, all_gather_numbers, copy_from, describe, from_state_dict, group_of_tutti, local, restore, to_state_dict, trained_parameters, tutti_backend
 from .membership import Membership
 from .sites import Site, is_rail, own_shard, sites_of_shards
 from .values import broadcast_value, pack, unpack
@@ -203,7 +204,9 @@ class Synchronizer:
         Fast ranks take more batches than slow ones if the method allows it. Pass an iterator to pick up where the last call stopped.
         """
         self._require_training("batches")
-        until = FOREVER if until is None else checked_number(until)
+        until = FOREVER if until is None else operator.index(until)
+        if not 0 <= until <= FOREVER:
+            raise ValueError(f"batches: until={until} is out of range; expected a number of steps")
         if self._request and (self.depends_on_time or self.step >= until):
             self._meet("the end of batches()")
         iterator, end = iter(loader), object()
@@ -273,10 +276,8 @@ class Synchronizer:
         """
         self._require_training("state_dict")
         self._meet("state_dict()")
-        step, updates, batch, ranks_differ, arrays, (codec_step, ranks, codec_arrays, _), _, checksum = self._engine.save(False)
-        state = {"method": self._method, "step": step, "updates": updates, "batch": batch, "ranks_differ": ranks_differ,
-                 "arrays": tuple(arrays), "codec_step": codec_step, "codec_ranks": ranks, "codec_arrays": tuple(codec_arrays),
-                 "checksum": checksum, "scheduler": self._scheduler and self._scheduler.state_dict()}
+        state = {"method": self._method, **to_state_dict(self._engine.save(False), "step"),
+                 "scheduler": self._scheduler and self._scheduler.state_dict()}
         self._resume()
         return state
 
@@ -291,17 +292,12 @@ class Synchronizer:
         Raises:
             ValueError: On all ranks, if a state is incomplete or belongs to a different rank, method, model or step.
         """
-        def fields_of(state):
-            codec = checked_number(state["codec_step"]), checked_number(state["codec_ranks"], 0, 2**31), checked_arrays(state["codec_arrays"]), 0
-            return (*(checked_number(state[key]) for key in ("step", "updates", "batch")), bool(state["ranks_differ"]),
-                    checked_arrays(state["arrays"]), codec, False, checked_number(state["checksum"], 1))
-
         self._require_training("load_state_dict")
         if self._loading_hook:
             self._stop_recording_loads()
         self._complete_update()
         self._reshard()
-        restore(self._engine, fields_of, state)
+        restore(self._engine, lambda saved: from_state_dict(saved, "step"), state)
         self._tensors.all_gather()
         self._request, self._scheduled_steps = None, self._engine.step()
         if self._scheduler and state.get("scheduler"):

@@ -110,9 +110,9 @@ std::vector<std::pair<CheckpointPosition, fs::path>> complete_checkpoints(const 
 }
 
 FoundCheckpoint read_verified(const fs::path& path) {
-  return {.path = path.string(),
-          .checkpoint = decode(base::map_file(path.string()), path.string()),
-          .warning = {}};
+  FoundCheckpoint found{.path = path.string(), .checkpoint = State::load(path.string()), .warning = {}};
+  require_checkpoint(found.checkpoint);
+  return found;
 }
 
 fs::path latest_folder() {
@@ -170,34 +170,34 @@ std::vector<fs::path> fallback_folders() {
 constexpr double diverged_ratio = 10;
 
 /// Says why the model of a checkpoint has diverged. Empty if it has not.
-std::string divergence(const Checkpoint& checkpoint, const std::optional<double>& best_test_loss) {
-  if (!checkpoint.arrays.empty() &&
-      !std::ranges::all_of(checkpoint.arrays[0].second, [](float value) { return std::isfinite(value); }))
+std::string divergence(const State& checkpoint, std::optional<double> test_loss,
+                       std::optional<double> best_test_loss) {
+  if (checkpoint.contains("parameters") &&
+      !std::ranges::all_of(checkpoint.array<float>("parameters"),
+                           [](float value) { return std::isfinite(value); }))
     return "some parameters are not finite";
-  if (!checkpoint.test_loss || !best_test_loss) return "";
-  if (std::isfinite(*checkpoint.test_loss) && *checkpoint.test_loss <= diverged_ratio * *best_test_loss)
-    return "";
-  return fmt::format("its test loss is {:.4g}, above {} times the lowest one, {:.4g}", *checkpoint.test_loss,
+  if (!test_loss || !best_test_loss) return "";
+  if (std::isfinite(*test_loss) && *test_loss <= diverged_ratio * *best_test_loss) return "";
+  return fmt::format("its test loss is {:.4g}, above {} times the lowest one, {:.4g}", *test_loss,
                      diverged_ratio, *best_test_loss);
 }
 
 }  // namespace
 
-void CheckpointStore::save(Checkpoint checkpoint) {
+void CheckpointStore::save(State checkpoint, const base::StreamedArrays& streamed) {
   const fs::path folder(folder_);
   std::error_code error;
   fs::create_directories(folder, error);  // someone may have removed it during the run
-  const std::string reason = divergence(checkpoint, best_test_loss_);
-  const bool has_lowest_loss =
-      checkpoint.test_loss && (!best_test_loss_ || *checkpoint.test_loss < *best_test_loss_);
-  const bool best = reason.empty() && has_lowest_loss;
-  checkpoint.best_test_loss = best ? checkpoint.test_loss : best_test_loss_;
-  const EncodedCheckpoint encoded(checkpoint);
-  const auto contents = [&](const base::ByteWriter& write) { encoded.write(write); };
+  for (const auto& [name, size] : streamed.sizes) checkpoint.erase(name);  // it may be only this rank's part
+  const std::uint64_t step = checkpoint.integer("step");
+  const std::optional<double> test_loss = checkpoint.find_real("test_loss");
+  const std::string reason = divergence(checkpoint, test_loss, best_test_loss_);
+  const bool best = reason.empty() && test_loss && (!best_test_loss_ || *test_loss < *best_test_loss_);
+  if (best || best_test_loss_) checkpoint.set_real("best_test_loss", best ? *test_loss : *best_test_loss_);
   const fs::path newest = folder / newest_name;
   if (!reason.empty()) {
     newest_ = (folder / diverged_name).string();
-    base::stream_atomically(newest_, contents);
+    base::StateEncoder(checkpoint, streamed).save(newest_);
     problem_ =
         fmt::format("the model has diverged: {}. It is in '{}'; {}. Try a smaller --lr", reason, newest_,
                     fs::exists(newest, error) ? fmt::format("the last good one is '{}'", newest.string())
@@ -205,8 +205,8 @@ void CheckpointStore::save(Checkpoint checkpoint) {
     return;
   }
   if (has_other_writers_) {
-    if (!write_by_step(checkpoint)) {
-      newest_ = path_of_step(folder, checkpoint.step).string();
+    if (!write_by_step(checkpoint, streamed)) {
+      newest_ = path_of_step(folder, step).string();
       problem_.clear();
       return;
     }
@@ -214,51 +214,50 @@ void CheckpointStore::save(Checkpoint checkpoint) {
     // Link the current file under its step first, so that it survives being replaced.
     const auto previous_step = read_step(newest.string());
     const bool keeps_history = keep_ > 1 && !replaces_all_;
-    if (keeps_history && previous_step && *previous_step != checkpoint.step)
+    if (keeps_history && previous_step && *previous_step != step)
       link_as(newest, path_of_step(folder, *previous_step));
-    base::stream_atomically(newest.string(), contents);
+    base::StateEncoder(checkpoint, streamed).save(newest.string());
     if (std::exchange(replaces_all_, false)) remove_all_but_newest();
   }
   newest_ = newest.string();
   problem_.clear();
-  best_test_loss_ = checkpoint.best_test_loss;
+  if (best) best_test_loss_ = test_loss;
   if (best) link_as(newest, folder / best_name);
   if (!has_other_writers_) remove_older(keep_ - 1);
   fs::remove(folder / partial_name, error);
 }
 
-void CheckpointStore::rescue(const Checkpoint& checkpoint, std::optional<double> last_test_loss) const {
+void CheckpointStore::rescue(const State& checkpoint, std::optional<double> last_test_loss) const {
   const fs::path folder(folder_);
   const CheckpointPosition position = position_of(checkpoint);
   for (const auto& [other, file] : complete_checkpoints(folder)) {
     if (other >= position && search_checkpoint(file.string()).found) return;
   }
-  const Checkpoint tested{.identity = {}, .test_loss = last_test_loss, .arrays = checkpoint.arrays};
-  if (const std::string reason = divergence(tested, best_test_loss_); !reason.empty())
+  if (const std::string reason = divergence(checkpoint, last_test_loss, best_test_loss_); !reason.empty())
     base::fail("the model has diverged: {}", reason);
-  write_by_step(checkpoint);
+  write_by_step(checkpoint, {});
 }
 
 /// Naming the file after its step keeps it from replacing a newer one that another rank is writing. Whoever
 /// wins the race for checkpoint.tutti, search_checkpoint() finds the highest step. Returns whether this file
 /// was linked as checkpoint.tutti.
-bool CheckpointStore::write_by_step(const Checkpoint& checkpoint) const {
+bool CheckpointStore::write_by_step(const State& checkpoint, const base::StreamedArrays& streamed) const {
   const fs::path folder(folder_);
   const CheckpointPosition position = position_of(checkpoint);
   std::error_code error;
   fs::create_directories(folder, error);
-  const fs::path file = checkpoint.partial ? folder / partial_name : path_of_step(folder, checkpoint.step);
-  const EncodedCheckpoint encoded(checkpoint);
-  base::stream_atomically(file.string(), [&](const base::ByteWriter& write) { encoded.write(write); });
+  const bool is_partial = checkpoint.contains("partial");
+  const fs::path file = is_partial ? folder / partial_name : path_of_step(folder, position.step);
+  base::StateEncoder(checkpoint, streamed).save(file.string());
   const fs::path newest = folder / newest_name;
   const auto before = read_position(newest.string());
-  if (checkpoint.partial || before > position) return false;
-  const bool supersedes_same_run = before && before->generation == position.generation;
+  if (is_partial || before > position) return false;
+  const bool supersedes_same_run = before && before->run_number == position.run_number;
   if (supersedes_same_run && !fs::exists(path_of_step(folder, before->step), error))
     link_as(newest, path_of_step(folder, before->step));
   link_as(file, newest);
   for (const auto& [other, replaced] : complete_checkpoints(folder)) {
-    if (other.generation < position.generation) fs::remove(replaced, error);
+    if (other.run_number < position.run_number) fs::remove(replaced, error);
   }
   remove_older(keep_);
   return true;
@@ -292,12 +291,12 @@ bool CheckpointStore::remove_older(std::size_t kept) const {
   return freed;
 }
 
-void CheckpointStore::save_last(const Checkpoint& checkpoint, const base::Log& log,
-                                const std::function<bool()>& give_up) {
+void CheckpointStore::save_last(const State& checkpoint, const base::Log& log,
+                                const std::function<bool()>& give_up, const base::StreamedArrays& streamed) {
   for (int attempt = 1;; ++attempt) {
     std::string problem;
     try {
-      return save(checkpoint);
+      return save(checkpoint, streamed);
     } catch (const SystemError& error) {
       problem = error.what();
     }
@@ -306,7 +305,7 @@ void CheckpointStore::save_last(const Checkpoint& checkpoint, const base::Log& l
       const std::string folder = (fallback / fmt::format("tutti-rescued-{}", time_stamp())).string();
       try {
         CheckpointStore other(folder, 1, best_test_loss_);
-        other.save(checkpoint);
+        other.save(checkpoint, streamed);
         newest_ = other.newest();
         problem_ = fmt::format("{}. The model is in '{}' instead", problem, newest_);
         return;
@@ -327,9 +326,9 @@ void CheckpointStore::save_last(const Checkpoint& checkpoint, const base::Log& l
   }
 }
 
-void CheckpointStore::require_room(const Checkpoint& checkpoint, std::uint64_t extra_bytes,
+void CheckpointStore::require_room(const State& checkpoint, std::uint64_t extra_bytes,
                                    std::size_t writes) const {
-  const std::uint64_t bytes = EncodedCheckpoint(checkpoint).size() + extra_bytes;
+  const std::uint64_t bytes = base::StateEncoder(checkpoint).size() + extra_bytes;
   // The best checkpoint may be older than those that are kept, and the newest is written before one is
   // removed.
   const std::size_t copies = std::min(keep_ + 1, writes) + 1;
@@ -368,11 +367,11 @@ std::optional<CheckpointPosition> newest_position(const std::string& folder) {
   return read_position((fs::path(folder) / newest_name).string());
 }
 
-std::uint64_t next_generation(const std::string& folder) {
+std::uint64_t next_run_number(const std::string& folder) {
   std::uint64_t next = 0;
   for (const fs::directory_entry& file : checkpoints_in(folder)) {
     if (const auto position = read_position(file.path().string()))
-      next = std::max(next, position->generation + 1);
+      next = std::max(next, position->run_number + 1);
   }
   return next;
 }

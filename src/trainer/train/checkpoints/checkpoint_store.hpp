@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "base/log.hpp"
+#include "base/state.hpp"
 #include "train/checkpoints/checkpoint.hpp"
 
 namespace tutti::train {
@@ -17,7 +18,8 @@ namespace tutti::train {
 /// - checkpoint-STEP.tutti are older ones
 /// - checkpoint-best.tutti has the lowest test loss; usually it is another name of one of these files
 /// - checkpoint-diverged.tutti is a model that has diverged. It never replaces one of the others
-/// - checkpoint-partial.tutti is newer than all of them, but lacks state; see Checkpoint::partial. A run
+/// - checkpoint-partial.tutti is newer than all of them, but lacks state; one rank wrote it after a failure.
+/// A run
 ///   continues from it only if the user names it, and the next checkpoint removes it
 ///
 /// A model has diverged if some parameters are not finite, or its test loss is above ten times the lowest
@@ -29,20 +31,21 @@ class CheckpointStore {
   CheckpointStore(std::string folder, std::size_t keep, std::optional<double> best_test_loss)
       : folder_(std::move(folder)), keep_(keep), best_test_loss_(best_test_loss) {}
 
-  /// Writes a checkpoint, whose first array must be the parameters, fills in its best_test_loss, and prunes
+  /// Writes a checkpoint with its `streamed` arrays, fills in its best_test_loss, and prunes
   /// old files. On SystemError, all earlier checkpoints are intact.
-  void save(Checkpoint checkpoint);
+  void save(State checkpoint, const base::StreamedArrays& streamed = {});
 
   /// save() for the end of a run, when a failure would lose the model. Deletes older checkpoints to make
   /// room, then tries other folders, and retries for a few minutes or until `give_up` returns true. Throws
   /// SystemError if all that fails.
-  void save_last(const Checkpoint& checkpoint, const base::Log& log, const std::function<bool()>& give_up);
+  void save_last(const State& checkpoint, const base::Log& log, const std::function<bool()>& give_up,
+                 const base::StreamedArrays& streamed = {});
 
   /// Writes a checkpoint after a failure, unless the folder has one that is at least as new. Unlike save(),
   /// it needs no lock: several ranks may call it concurrently, even after the job has restarted. Evaluation
   /// needs all ranks, so `last_test_loss` comes from the previous checkpoint. Throws SystemError, or Error if
   /// the model has diverged.
-  void rescue(const Checkpoint& checkpoint, std::optional<double> last_test_loss = {}) const;
+  void rescue(const State& checkpoint, std::optional<double> last_test_loss = {}) const;
 
   /// Removes temporary files left by killed writers. The caller must hold the folder's lock.
   void remove_unfinished() const;
@@ -57,7 +60,7 @@ class CheckpointStore {
 
   /// Throws SystemError unless the folder has room for `writes` checkpoints of this size, allowing for
   /// pruning. `extra_bytes` covers codec state and replicas.
-  void require_room(const Checkpoint& checkpoint, std::uint64_t extra_bytes, std::size_t writes) const;
+  void require_room(const State& checkpoint, std::uint64_t extra_bytes, std::size_t writes) const;
 
   /// Makes the next save() delete the checkpoints that are in the folder now, which belong to another run. It
   /// deletes them only after it has written the new one.
@@ -69,7 +72,7 @@ class CheckpointStore {
   void allow_other_writers() { has_other_writers_ = true; }
 
  private:
-  bool write_by_step(const Checkpoint& checkpoint) const;
+  bool write_by_step(const State& checkpoint, const base::StreamedArrays& streamed) const;
   bool remove_older(std::size_t kept) const;
   void remove_all_but_newest() const;
 
@@ -85,7 +88,7 @@ class CheckpointStore {
 /// A checkpoint that was found by the name of its run.
 struct FoundCheckpoint {
   std::string path;
-  Checkpoint checkpoint;
+  State checkpoint;
   std::string warning;  ///< says which newer checkpoints are damaged; empty if none is
 };
 
@@ -105,8 +108,8 @@ bool has_checkpoint(const std::string& folder);
 /// none.
 std::optional<CheckpointPosition> newest_position(const std::string& folder);
 
-/// Returns a generation that is higher than those of all checkpoints in the folder.
-std::uint64_t next_generation(const std::string& folder);
+/// Returns a run number that is higher than those of all checkpoints in the folder.
+std::uint64_t next_run_number(const std::string& folder);
 
 /// Returns the folder that "latest" stands for: the run that was started last without --output-dir. Other
 /// names stay as they are. Throws InvalidArgument.

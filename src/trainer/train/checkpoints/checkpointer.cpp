@@ -2,9 +2,11 @@
 
 #include <span>
 #include <utility>
+#include <vector>
 
 #include "base/host.hpp"
 #include "codecs/codec.hpp"
+#include "collectives/communicator/broadcast_state.hpp"
 #include "reducer/codec_autotuner.hpp"
 #include "train/agreement.hpp"
 #include "train/checkpoints/run_state.hpp"
@@ -14,30 +16,33 @@
 namespace tutti::train {
 
 /// A checkpoint of the current state in host memory. It borrows the model's arrays.
-Checkpoint Checkpointer::snapshot(std::size_t step) {
-  Checkpoint checkpoint = state_of_run(setup_.model(), step);
-  checkpoint.identity = values_of(setup_.options(), Agreement::checkpoint);
-  checkpoint.options = values_of(setup_.options(), Agreement::replay);
-  checkpoint.format = to_json(setup_.replica().data().format);
-  checkpoint.options.emplace_back("--data", setup_.options().data);
+State Checkpointer::snapshot(std::size_t step) {
+  State checkpoint = state_of_model(setup_.model());
+  checkpoint.set_integer("step", step);
+  for (const auto& [flag, value] : values_of(setup_.options(), Agreement::checkpoint))
+    checkpoint.set("identity/" + flag, value);
+  for (const auto& [flag, value] : values_of(setup_.options(), Agreement::replay))
+    checkpoint.set("options/" + flag, value);
+  checkpoint.set("options/--data", setup_.options().data);
+  checkpoint.set("data_format", to_json(setup_.replica().data().format).dump_sorted());
   // The options alone do not identify these: files may have been renamed or changed.
-  checkpoint.identity.emplace_back("model", setup_.model().name);
-  checkpoint.identity.emplace_back("data", setup_.replica().data().identity());
+  checkpoint.set("identity/model", setup_.model().name);
+  checkpoint.set("identity/data", setup_.replica().data().identity());
   return checkpoint;
 }
 
 std::optional<Summary> Checkpointer::check_resumed(const Resumed& resumed) {
   agreed(setup_.world(), [&] { require_same_identity(resumed.checkpoint, snapshot(0), resumed.path); });
-  if (resumed.checkpoint.step < setup_.replica().total_steps()) return std::nullopt;
+  if (resumed.checkpoint.integer("step") < setup_.replica().total_steps()) return std::nullopt;
   return report_complete(resumed);
 }
 
 /// The attempt that wrote the checkpoint may have failed before it could print the hash.
 Summary Checkpointer::report_complete(const Resumed& resumed) {
-  const std::size_t step = resumed.checkpoint.step;
+  const std::size_t step = resumed.checkpoint.integer("step");
   Summary summary;
-  if (const auto parameters = find_array(resumed.checkpoint, "parameters"))
-    summary.replica_hash = hash_of_parameters(*parameters);
+  if (setup_.world().rank() == resumed.source)
+    summary.replica_hash = hash_of_parameters(resumed.checkpoint.array<float>("parameters"));
   setup_.world().broadcast(summary.replica_hash, resumed.source, {.name = "hash"});
   const std::string place = place_of(resumed);
   if (setup_.world().rank() == 0)
@@ -53,20 +58,22 @@ Summary Checkpointer::report_complete(const Resumed& resumed) {
 StepperStart Checkpointer::load(const Resumed& resumed) {
   receive_arrays(setup_.world(), resumed, setup_.model(), setup_.placement());
   agreed(setup_.world(), [&] { setup_.replica().executor().load(); });
-  return {.step = resumed.checkpoint.step,
-          .updates = resumed.checkpoint.optimizer_steps,
-          .codec_state = resumed.checkpoint.codec_state,
-          .arrays = receive_method_arrays(setup_.world(), resumed)};
+  const State& found = resumed.checkpoint;
+  return {
+      .step = found.integer("step"),
+      .updates = found.find_integer("updates").value_or(0),
+      .codec_state = found.part("codec/"),
+      .method_state = collectives::broadcast_state(setup_.world(), found.part("method/"), resumed.source)};
 }
 
 std::string Checkpointer::describe(const Resumed& resumed) {
-  const Checkpoint& found = resumed.checkpoint;
-  std::string text = fmt::format(", continuing after step {} of {}{}{}", found.step, place_of(resumed),
-                                 resumed.options.empty() ? "" : " with ", resumed.options);
-  if (found.replicas > 0 && !restores_rank_states(found))
+  const State& found = resumed.checkpoint;
+  std::string text = fmt::format(", continuing after step {} of {}{}{}", found.integer("step"),
+                                 place_of(resumed), resumed.options.empty() ? "" : " with ", resumed.options);
+  if (found.contains("replicas") && !restores_rank_states(found))
     text += fmt::format(
         "; it was written by {} ranks with --sync {}, so all ranks start from the model that was tested",
-        found.replicas, option_in(found, "--sync"));
+        found.integer("replicas"), option_in(found, "--sync"));
   return text;
 }
 
@@ -78,16 +85,17 @@ std::string Checkpointer::place_of(const Resumed& resumed) {
 }
 
 /// Per-rank state is usable only with the same rank count and method.
-bool Checkpointer::restores_rank_states(const Checkpoint& found) const {
-  return found.replicas == setup_.world().size() && option_in(found, "--sync") == setup_.options().sync;
+bool Checkpointer::restores_rank_states(const State& found) const {
+  return std::cmp_equal(found.find_integer("replicas").value_or(0), setup_.world().size()) &&
+         option_in(found, "--sync") == setup_.options().sync;
 }
 
 void Checkpointer::start(Stepper& stepper, const std::optional<Resumed>& resumed) {
   if (!resumed || !restores_rank_states(resumed->checkpoint)) return stepper.start(nullptr);
-  const Checkpoint own = receive_state(setup_.world(), resumed->checkpoint, resumed->path, resumed->source);
-  // A state without arrays is completed by the stepper.
+  const State own = receive_state(setup_.world(), resumed->checkpoint, resumed->source);
+  // A state without a model is completed by the stepper.
   agreed(setup_.world(), [&] {
-    if (!own.arrays.empty()) take_arrays(own, resumed->path, setup_.model());
+    if (own.contains("parameters")) take_arrays(own, resumed->path, setup_.model());
   });
   stepper.start(&own);
 }
@@ -124,39 +132,44 @@ void Checkpointer::write(Stepper& stepper, Metrics& metrics, std::size_t step, b
   const double test_loss = metrics.test(stepper).loss;
   setup_.output().note_test_loss(test_loss);
   setup_.replica().executor().save();
-  Checkpoint common = snapshot(step);
-  Checkpoint own = state_of_run(setup_.model(), step);
+  State common = snapshot(step);
+  State own = state_of_model(setup_.model());
   std::optional<RankStates> states;
   if (stepper.save(common, own))
     states.emplace(setup_.world(), own, common_optimizer(setup_.context(), stepper));
   if (setup_.placement() != nullptr)
     states.emplace(setup_.world(), whole_arrays(*setup_.placement(), setup_.model()));
   if (setup_.world().rank() == 0) {
-    common.test_loss = test_loss;
-    if (!metrics.common_model().empty()) common.arrays.front().second = metrics.common_model();
-    if (states) states->add_to(common);
-    setup_.output().save(std::move(common), last, setup_.environment().stop_requested);
+    common.set_real("test_loss", test_loss);
+    if (!metrics.common_model().empty()) common.borrow_array("parameters", std::span(metrics.common_model()));
+    const base::StreamedArrays streamed = states ? states->add_to(common) : base::StreamedArrays();
+    setup_.output().save(std::move(common), last, setup_.environment().stop_requested, streamed);
   }
   if (states) states->finish();
 }
 
-Checkpoint Checkpointer::copy_of(Checkpoint checkpoint) {
+State Checkpointer::copy_of(State checkpoint) {
   setup_.replica().executor().save();
   setup_.output().add_history(checkpoint);
-  return decode(EncodedCheckpoint(checkpoint).text(), "the state of this rank");
+  const State borrowed = state_of_model(setup_.model());
+  for (const auto& [name, value] : borrowed.entries()) {
+    const auto values = borrowed.array<float>(name);
+    checkpoint.set_array(name, std::vector(values.begin(), values.end()));
+  }
+  return checkpoint;
 }
 
-Checkpoint Checkpointer::copy_state(Stepper& stepper, std::size_t step) {
-  Checkpoint common = snapshot(step);
-  Checkpoint own = state_of_run(setup_.model(), step);
+State Checkpointer::copy_state(Stepper& stepper, std::size_t step) {
+  State common = snapshot(step);
+  State own = state_of_model(setup_.model());
   stepper.save(common, own);
   // Only rank 0 has the codec state of all ranks, and it may be the one that leaves.
-  common.codec_state = broadcast_without_arrays(setup_.world(), 0, common, "the state of rank 0").codec_state;
+  common.add("codec/", collectives::broadcast_state(setup_.world(), common.part("codec/"), 0));
   return copy_of(std::move(common));
 }
 
-Checkpoint Checkpointer::copy_state_alone(Stepper& stepper, std::size_t step) {
-  Checkpoint checkpoint = snapshot(step);
+State Checkpointer::copy_state_alone(Stepper& stepper, std::size_t step) {
+  State checkpoint = snapshot(step);
   stepper.save_alone(checkpoint);
   return copy_of(std::move(checkpoint));
 }
@@ -169,9 +182,9 @@ void Checkpointer::save_after_failure(const std::exception& error, Stepper* step
   if (setup_.options().output_dir.empty() || !has_whole_model) return;
   const auto save = [&] {
     if (dynamic_cast<const DivergedAlone*>(&error) != nullptr) return true;
-    Checkpoint checkpoint = snapshot(step);
-    checkpoint.partial = stepper == nullptr || !stepper->save_alone(checkpoint);
-    if (checkpoint.step == 0) return true;
+    State checkpoint = snapshot(step);
+    if (stepper == nullptr || !stepper->save_alone(checkpoint)) checkpoint.set_integer("partial", 1);
+    if (checkpoint.integer("step") == 0) return true;
     setup_.replica().executor().save();
     return setup_.output().rescue(std::move(checkpoint));
   };

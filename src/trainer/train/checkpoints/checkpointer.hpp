@@ -38,9 +38,9 @@ class Checkpointer {
 
   /// Returns a checkpoint that owns its arrays, on every rank. It is for methods whose ranks all have the
   /// same model and optimizer.
-  Checkpoint copy_state(Stepper& stepper, std::size_t step);
+  State copy_state(Stepper& stepper, std::size_t step);
   /// copy_state() after a failure. Omits the codec state if other ranks held part of it.
-  Checkpoint copy_state_alone(Stepper& stepper, std::size_t step);
+  State copy_state_alone(Stepper& stepper, std::size_t step);
 
   /// Saves one rank's model, without anything that needs a collective: other ranks' state and the test loss.
   /// `stepper` may be null. `longest_step` bounds how long ranks take to notice the failure.
@@ -48,12 +48,12 @@ class Checkpointer {
                           Seconds longest_step);
 
  private:
-  Checkpoint snapshot(std::size_t step);
-  Checkpoint copy_of(Checkpoint checkpoint);
+  State snapshot(std::size_t step);
+  State copy_of(State checkpoint);
   Summary report_complete(const Resumed& resumed);
   std::uint64_t extra_checkpoint_bytes();
   std::string place_of(const Resumed& resumed);
-  bool restores_rank_states(const Checkpoint& found) const;
+  bool restores_rank_states(const State& found) const;
 
   Setup& setup_;
 };

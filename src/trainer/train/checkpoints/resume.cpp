@@ -18,6 +18,7 @@
 #include "base/host.hpp"
 #include "base/named_options.hpp"
 #include "base/spelling.hpp"
+#include "collectives/communicator/broadcast_state.hpp"
 #include "collectives/communicator/internal.hpp"
 #include "train/agreement.hpp"
 #include "train/checkpoints/checkpoint_store.hpp"
@@ -76,13 +77,13 @@ Rank search_on_all_ranks(Communicator& world, const std::string& run, Checkpoint
     return search.found ? std::optional(position_of(search.found->checkpoint)) : std::nullopt;
   };
   const auto newest_of_all = [&] {
-    // Lexicographic max of (generation, step) in two allreduces. Generation -1 means no checkpoint.
-    std::int64_t generation = own() ? static_cast<std::int64_t>(own()->generation) : -1;
-    world.allreduce(generation, Op::max, {.name = "newest generation"});
-    std::uint64_t step = own() && std::cmp_equal(own()->generation, generation) ? own()->step : 0;
+    // Lexicographic max of (run_number, step) in two allreduces. Run number -1 means no checkpoint.
+    std::int64_t run_number = own() ? static_cast<std::int64_t>(own()->run_number) : -1;
+    world.allreduce(run_number, Op::max, {.name = "newest run"});
+    std::uint64_t step = own() && std::cmp_equal(own()->run_number, run_number) ? own()->step : 0;
     world.allreduce(step, Op::max, {.name = "newest step"});
-    return generation < 0 ? std::nullopt
-                          : std::optional(CheckpointPosition{static_cast<std::uint64_t>(generation), step});
+    return run_number < 0 ? std::nullopt
+                          : std::optional(CheckpointPosition{static_cast<std::uint64_t>(run_number), step});
   };
   agreed(world, [&] {
     if (world.rank() == 0) search = search_checkpoint(run);
@@ -162,8 +163,17 @@ std::string inherit_options(Communicator& world, TrainOptions& options, const st
   return changed;
 }
 
+/// Gives all ranks the checkpoint of rank `source`, but for the large parts, which stay there. Collective.
+State broadcast_outline(Communicator& world, Rank source, const State& checkpoint) {
+  State outline = checkpoint.common();
+  for (const char* const name : {"parameters", "optimizer/", "method/"}) outline.erase(name);
+  outline = collectives::broadcast_state(world, outline, source);
+  return world.rank() == source ? checkpoint : outline;
+}
+
 /// Gives all ranks what rank `source` has found in `run`, except for the arrays. Collective.
-Resumed share_checkpoint(Communicator& world, Rank source, const std::string& run, FoundCheckpoint found) {
+Resumed share_checkpoint(Communicator& world, Rank source, const std::string& run,
+                         const FoundCheckpoint& found) {
   const bool is_source = world.rank() == source;
   Resumed resumed{.source = source, .path = broadcast_string(world, found.path, source)};
   if (resumed.path != run)
@@ -171,46 +181,29 @@ Resumed share_checkpoint(Communicator& world, Rank source, const std::string& ru
   else if (on_any_rank(world, is_source && is_newest(run)))
     resumed.folder =
         run.find('/') == std::string::npos ? "." : std::filesystem::path(run).parent_path().string();
-  resumed.checkpoint = broadcast_without_arrays(world, source, std::move(found.checkpoint), resumed.path);
+  resumed.checkpoint = broadcast_outline(world, source, found.checkpoint);
   return resumed;
 }
 
 }  // namespace
 
-Checkpoint broadcast_without_arrays(Communicator& world, Rank source, Checkpoint checkpoint,
-                                    const std::string& name) {
-  std::string bytes;
-  if (world.rank() == source) {
-    Checkpoint common = checkpoint;
-    common.arrays.clear();
-    bytes = EncodedCheckpoint(common).text();
-  }
-  bytes = broadcast_string(world, std::move(bytes), source);
-  agreed(world, [&] {
-    if (world.rank() != source) checkpoint = decode(std::move(bytes), name);
-  });
-  return checkpoint;
-}
-
-Resumed resume_from_memory(Communicator& world, Checkpoint state, const std::string& folder) {
+Resumed resume_from_memory(Communicator& world, const State& state, const std::string& folder) {
   const std::string name = "the state of rank 0";
   return {.path = name,
           .folder = folder,
-          .checkpoint = broadcast_without_arrays(world, 0, std::move(state), name),
+          .checkpoint = broadcast_outline(world, 0, state),
           .is_from_memory = true};
 }
 
-std::string take_options(TrainOptions& options, const Checkpoint& checkpoint,
+std::string take_options(TrainOptions& options, const State& checkpoint,
                          const std::function<bool(const std::string& flag)>& is_wanted) {
   std::string changed;
   for (const TrainOption& option : describe(options)) {
     if (!is_wanted(option.flag)) continue;
-    const auto found =
-        std::ranges::find(checkpoint.options, option.flag, &std::pair<std::string, std::string>::first);
-    if (found == checkpoint.options.end() || found->second == base::text_of(option.value)) continue;
-    base::set_option(option.value, option.form, std::array{found->second});
-    changed +=
-        fmt::format("{}{} {}", changed.empty() ? "" : " ", option.flag, base::shell_word(found->second));
+    const std::string value = option_in(checkpoint, option.flag);
+    if (!checkpoint.contains("options/" + option.flag) || value == base::text_of(option.value)) continue;
+    base::set_option(option.value, option.form, std::array{value});
+    changed += fmt::format("{}{} {}", changed.empty() ? "" : " ", option.flag, base::shell_word(value));
   }
   return changed;
 }
@@ -265,7 +258,7 @@ std::optional<Resumed> read_resumed(Communicator& world, TrainOptions& options,
   Resumed resumed = share_checkpoint(world, source, run, std::move(search.found).value_or(FoundCheckpoint{}));
   if (!damage.empty()) warn(fmt::format("{}; '{}' is used instead", damage, resumed.path));
   warn(first_nonempty_string(world, note_on_partial(run, position_of(resumed.checkpoint))));
-  if (resumed.checkpoint.partial)
+  if (resumed.checkpoint.contains("partial"))
     warn(
         fmt::format("'{}' lacks the codec state or the replicas of other ranks, so the result will differ "
                     "from that of an undisturbed run",

@@ -18,23 +18,19 @@ struct Resumed {
   /// The folder of its run if it is the newest checkpoint there, so that the run can go on in this folder.
   /// Otherwise empty.
   std::string folder = {};
-  std::string options = {};     ///< non-default options inherited from it, such as "--lr 0.1"
-  Checkpoint checkpoint = {};   ///< its arrays are on rank `source` only
+  std::string options = {};  ///< non-default options inherited from it, such as "--lr 0.1"
+  State checkpoint =
+      {};  ///< only rank `source` has the model, the optimizer, the method and the states of ranks
   bool restarted = false;       ///< whether the launcher has started this command before
   bool is_from_memory = false;  ///< elastic runs: handed over by the previous generation
 };
 
-/// Gives all ranks the checkpoint of rank `source`. Its arrays stay on that rank. `name` is used only in
-/// error messages. Collective.
-Checkpoint broadcast_without_arrays(Communicator& world, Rank source, Checkpoint checkpoint,
-                                    const std::string& name);
-
 /// Continues the run of `folder` from the `state` of rank 0, without reading a file. Collective.
-Resumed resume_from_memory(Communicator& world, Checkpoint state, const std::string& folder);
+Resumed resume_from_memory(Communicator& world, const State& state, const std::string& folder);
 
 /// Sets the options whose flags `is_wanted` accepts to their values in a checkpoint. Returns those that
 /// changed, such as "--lr 0.1".
-std::string take_options(TrainOptions& options, const Checkpoint& checkpoint,
+std::string take_options(TrainOptions& options, const State& checkpoint,
                          const std::function<bool(const std::string& flag)>& is_wanted);
 
 /// Reads the checkpoint that `options.resume` names. Takes the options in `options.inherited` from it.

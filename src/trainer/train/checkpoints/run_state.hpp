@@ -2,36 +2,30 @@
 
 #include <cstddef>
 #include <cstdint>
-#include <functional>
-#include <optional>
 #include <string>
 #include <utility>
 #include <vector>
 
+#include "base/state.hpp"
 #include "train/checkpoints/checkpoint.hpp"
 #include "train/checkpoints/resume.hpp"
 #include "train/steppers/stepper.hpp"
 #include "tutti/communicator.hpp"
-#include "tutti/synchronizer.hpp"
 
 namespace tutti::train {
 
-/// Returns the arrays of this rank: parameters and optimizer state.
-Checkpoint state_of_run(Model& model, std::size_t step);
+/// Returns the name of an array of the optimizer in a checkpoint.
+std::string name_in_checkpoint(const model::StateArray& array);
 
-/// Adds an array of the synchronization method, which must outlive the checkpoint.
-void add_method_array(Checkpoint& checkpoint, const SyncState::Array& array);
-/// Returns copies of those arrays.
-std::vector<SyncState::Array> method_arrays(const Checkpoint& checkpoint);
-/// Broadcasts those arrays from the rank that has read the checkpoint. Collective.
-std::vector<SyncState::Array> receive_method_arrays(Communicator& world, const Resumed& resumed);
+/// Returns the arrays of this rank, borrowed: parameters and optimizer state.
+State state_of_model(Model& model);
 
 /// Describes the optimizer state for ranks that do not continue from their own; see RankStates. The arguments
 /// must outlive the result.
-Checkpoint::RemoteArrays common_optimizer(const StepContext& context, Stepper& stepper);
+base::StreamedArrays common_optimizer(const StepContext& context, Stepper& stepper);
 
 /// Copies parameters and optimizer state from a checkpoint. Throws InvalidArgument if an array is missing.
-void take_arrays(const Checkpoint& found, const std::string& path, Model& model);
+void take_arrays(const State& found, const std::string& path, Model& model);
 
 /// take_arrays() for a checkpoint that only one rank has read. Arrays are broadcast in chunks; with a
 /// `placement`, each rank keeps only its part. Collective. Throws AgreedError.
@@ -47,15 +41,14 @@ class RankStates {
  public:
   /// `own` is the state of this rank. `common` describes the same model for all ranks; its function is called
   /// on all ranks together. Both must stay unchanged until finish() returns. Collective.
-  RankStates(Communicator& world, const Checkpoint& own, Checkpoint::RemoteArrays common);
+  RankStates(Communicator& world, const State& own, base::StreamedArrays common);
 
   /// Adds only `common`, and no states of single ranks.
-  RankStates(Communicator& world, Checkpoint::RemoteArrays common)
-      : world_(world), common_(std::move(common)) {}
+  RankStates(Communicator& world, base::StreamedArrays common) : world_(world), common_(std::move(common)) {}
 
-  /// Adds `common` and all states to a checkpoint, which can then be written several times. They replace
-  /// arrays of the same name. Call it on rank 0 only.
-  void add_to(Checkpoint& checkpoint);
+  /// Adds the small entries of all ranks to a checkpoint. Returns `common` and their arrays, which can be
+  /// streamed several times. Call it on rank 0 only.
+  base::StreamedArrays add_to(State& checkpoint);
   /// Rank 0 calls it after writing. The other ranks call it right away, and serve rank 0 until then.
   void finish();
 
@@ -64,14 +57,16 @@ class RankStates {
   void send(const base::ByteWriter& write);
 
   Communicator& world_;
-  std::optional<EncodedCheckpoint> own_;
-  Checkpoint::RemoteArrays common_;
-  std::vector<std::uint64_t> bytes_;  ///< size of each rank's state; empty without them
+  base::StreamedArrays common_;
+  std::vector<State::Array> own_arrays_;  ///< those that this rank streams
+  std::vector<std::uint64_t> bytes_;      ///< what each rank streams; empty without states of ranks
+  /// On rank 0, for each rank: its other entries under "kept/", and the lengths of those arrays under
+  /// "streamed/".
+  std::vector<State> outlines_;
 };
 
-/// Returns the state of this rank from a checkpoint, which only rank `source` needs to have completely.
-/// Collective. Throws AgreedError. `path` is used only in the error message.
-Checkpoint receive_state(Communicator& world, const Checkpoint& found, const std::string& path,
-                         Rank source = 0);
+/// Returns the entries that this rank owns in a checkpoint, which only rank `source` needs to have.
+/// Collective.
+State receive_state(Communicator& world, const State& found, Rank source = 0);
 
 }  // namespace tutti::train

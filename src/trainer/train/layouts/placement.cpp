@@ -7,6 +7,7 @@
 #include "parallel/mesh.hpp"
 #include "parallel/pipeline.hpp"
 #include "train/agreement.hpp"
+#include "train/checkpoints/run_state.hpp"
 
 namespace tutti::train {
 
@@ -36,11 +37,11 @@ std::unique_ptr<parallel::Placement> make_placement(Communicator& world, const T
       world, *layout, model, clock, CallOptions{.order = order_of(options), .algorithm = options.algorithm});
 }
 
-Checkpoint::RemoteArrays whole_arrays(parallel::Placement& placement, Model& model) {
-  Checkpoint::RemoteArrays whole;
+base::StreamedArrays whole_arrays(parallel::Placement& placement, Model& model) {
+  base::StreamedArrays whole;
   whole.sizes.emplace_back("parameters", placement.whole_size());
   for (const model::StateArray& array : model.optimizer->state())
-    whole.sizes.emplace_back(array.name, placement.whole_size());
+    whole.sizes.emplace_back(name_in_checkpoint(array), placement.whole_size());
   whole.read = [&placement, &model](const base::ByteWriter& write) {
     placement.assemble(model.parameters, write);
     for (const model::StateArray& array : model.optimizer->state()) placement.assemble(array.values, write);

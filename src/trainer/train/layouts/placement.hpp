@@ -3,8 +3,8 @@
 #include <cstdint>
 #include <memory>
 
+#include "base/state.hpp"
 #include "parallel/placement.hpp"
-#include "train/checkpoints/checkpoint.hpp"
 #include "train/options.hpp"
 #include "train/replica/model_executor.hpp"
 #include "tutti/communicator.hpp"
@@ -19,7 +19,7 @@ std::unique_ptr<parallel::Placement> make_placement(Communicator& world, const T
 
 /// Describes parameters and optimizer state of the whole model, which are read from all ranks together. The
 /// arguments must outlive the result.
-Checkpoint::RemoteArrays whole_arrays(parallel::Placement& placement, Model& model);
+base::StreamedArrays whole_arrays(parallel::Placement& placement, Model& model);
 
 /// Compares the copies of each part of the model, and returns the hash of the whole. Collective.
 std::uint64_t verify_parts(Communicator& world, parallel::Placement& placement, const Model& model);

@@ -140,8 +140,8 @@ void RunFolder::require_writable_names() const {
   }
 }
 
-void RunOutput::open(const TrainOptions& options, const std::optional<Resumed>& resumed,
-                     const Checkpoint& example, std::uint64_t extra_bytes, std::size_t writes) {
+void RunOutput::open(const TrainOptions& options, const std::optional<Resumed>& resumed, const State& example,
+                     std::uint64_t extra_bytes, std::size_t writes) {
   folder_.emplace(options, resumed ? resumed->folder : "");
   if (resumed && resumed->restarted)
     base::require(folder_->continues(),
@@ -149,13 +149,13 @@ void RunOutput::open(const TrainOptions& options, const std::optional<Resumed>& 
                   "and --output-dir the same folder, so that each attempt continues the one before",
                   resumed->path);
   CheckpointStore checkpoints(folder_->path(), options.keep,
-                              resumed ? resumed->checkpoint.best_test_loss : std::nullopt);
+                              resumed ? resumed->checkpoint.find_real("best_test_loss") : std::nullopt);
   if (options.elastic) checkpoints.allow_other_writers();
   checkpoints.remove_unfinished();
   checkpoints.require_room(example, extra_bytes, writes);
   // If the checkpoint comes from another host, this one may still have the run that was replaced.
-  const bool holds_this_run =
-      resumed && folder_->continues() && next_generation(folder_->path()) > resumed->checkpoint.generation;
+  const bool holds_this_run = resumed && folder_->continues() &&
+                              next_run_number(folder_->path()) > position_of(resumed->checkpoint).run_number;
   if (!holds_this_run) checkpoints.replace_all();
   logs_.open(folder_->path(), folder_->continues(), options.log_steps);
   checkpoints_ = std::move(checkpoints);
@@ -177,22 +177,22 @@ void RunOutput::share(Communicator& world, const TrainOptions& options,
     path_ = chosen;
   }
   keep_ = options.keep;
-  if (resumed) best_test_loss_ = resumed->checkpoint.best_test_loss;
+  if (resumed) best_test_loss_ = resumed->checkpoint.find_real("best_test_loss");
   if (resumed && on_any_rank(world, folder_ && folder_->continues())) {
-    generation_ = resumed->checkpoint.generation;
+    run_number_ = position_of(resumed->checkpoint).run_number;
     return;
   }
   agreed(world, [&] {
     if (!options.overwrite) require_no_run(path_);
-    generation_ = next_generation(path_);
+    run_number_ = next_run_number(path_);
   });
   // A command that continues its own run may later meet a host that has an older run in a folder of that
   // name. Nothing relates the two, except the dates on which they began.
   if (!resumed && !options.resume.empty()) {
     const auto date = std::chrono::system_clock::now().time_since_epoch();
-    generation_ = std::max(generation_, static_cast<std::uint64_t>(date / std::chrono::milliseconds(1)));
+    run_number_ = std::max(run_number_, static_cast<std::uint64_t>(date / std::chrono::milliseconds(1)));
   }
-  world.allreduce(generation_, Op::max, {.name = "generation"});
+  world.allreduce(run_number_, Op::max, {.name = "run number"});
 }
 
 void RunOutput::note_test_loss(double loss) {
@@ -200,24 +200,24 @@ void RunOutput::note_test_loss(double loss) {
   if (std::isfinite(loss) && (!best_test_loss_ || loss < *best_test_loss_)) best_test_loss_ = loss;
 }
 
-void RunOutput::add_history(Checkpoint& checkpoint) const {
-  checkpoint.generation = generation_;
-  checkpoint.best_test_loss = best_test_loss_;
+void RunOutput::add_history(State& checkpoint) const {
+  checkpoint.set_integer("run_number", run_number_);
+  if (best_test_loss_) checkpoint.set_real("best_test_loss", *best_test_loss_);
 }
 
-bool RunOutput::rescue(Checkpoint checkpoint) {
+bool RunOutput::rescue(State checkpoint) {
   add_history(checkpoint);
   try {
     CheckpointStore(path_, keep_, best_test_loss_).rescue(checkpoint, last_test_loss_);
     mark_as_latest(path_);
-    const std::string partial = checkpoint.partial ? note_on_partial(path_) : "";
-    log_(base::Level::error, "training has failed after step {}; continue with --resume {}", checkpoint.step,
-         base::shell_word(path_));
+    const std::string partial = checkpoint.contains("partial") ? note_on_partial(path_) : "";
+    log_(base::Level::error, "training has failed after step {}; continue with --resume {}",
+         checkpoint.integer("step"), base::shell_word(path_));
     if (!partial.empty()) log_(base::Level::warning, "{}", partial);
     return true;
   } catch (const std::exception& error) {
-    log_(base::Level::error, "training has failed after step {}, which cannot be saved: {}", checkpoint.step,
-         error.what());
+    log_(base::Level::error, "training has failed after step {}, which cannot be saved: {}",
+         checkpoint.integer("step"), error.what());
     return false;
   }
 }
@@ -227,16 +227,17 @@ void RunOutput::flush() {
   if (before.empty() && !log_error_.empty()) log_(base::Level::warning, "{}", log_error_);
 }
 
-void RunOutput::save(Checkpoint checkpoint, bool last, const std::function<bool()>& give_up) {
+void RunOutput::save(State checkpoint, bool last, const std::function<bool()>& give_up,
+                     const base::StreamedArrays& streamed) {
   if (!is_open()) return;
   const std::string before = std::move(checkpoint_error_);
-  const std::uint64_t step = checkpoint.step;
-  checkpoint.generation = generation_;
+  const std::uint64_t step = checkpoint.integer("step");
+  checkpoint.set_integer("run_number", run_number_);
   try {
     if (last)
-      checkpoints_->save_last(checkpoint, log_, give_up);
+      checkpoints_->save_last(checkpoint, log_, give_up, streamed);
     else
-      checkpoints_->save(std::move(checkpoint));
+      checkpoints_->save(std::move(checkpoint), streamed);
     checkpoint_error_ = checkpoints_->problem();
     if (checkpoint_error_.empty()) mark_as_latest(folder_->path());
   } catch (const std::exception& error) {

@@ -67,7 +67,7 @@ class RunOutput {
 
   /// Opens the folder that --output-dir names, or the one of the run that `resumed` continues. Throws if it
   /// cannot be used, or has no room for `writes` checkpoints like `example` with `extra_bytes` more.
-  void open(const TrainOptions& options, const std::optional<Resumed>& resumed, const Checkpoint& example,
+  void open(const TrainOptions& options, const std::optional<Resumed>& resumed, const State& example,
             std::uint64_t extra_bytes, std::size_t writes);
 
   /// Prepares all ranks for rescue(), after rank 0 has called open(). Throws AgreedError if another host has
@@ -78,11 +78,11 @@ class RunOutput {
   /// Call on every rank with the test loss of each checkpoint; rescue() needs it.
   void note_test_loss(double loss);
 
-  /// Fills in the checkpoint's generation and best test loss.
-  void add_history(Checkpoint& checkpoint) const;
+  /// Fills in the checkpoint's run number and best test loss.
+  void add_history(State& checkpoint) const;
 
   /// Writes a checkpoint after a failure, and tells the user how to continue. Returns whether that succeeded.
-  bool rescue(Checkpoint checkpoint);
+  bool rescue(State checkpoint);
 
   bool is_open() const { return checkpoints_.has_value(); }
 
@@ -93,7 +93,8 @@ class RunOutput {
 
   /// Writes a checkpoint. At the end of a run, `last` is true: if necessary, it is written to another folder.
   /// `give_up` ends repeated attempts then.
-  void save(Checkpoint checkpoint, bool last = false, const std::function<bool()>& give_up = {});
+  void save(State checkpoint, bool last = false, const std::function<bool()>& give_up = {},
+            const base::StreamedArrays& streamed = {});
 
   /// Path of the newest checkpoint; empty if there is none.
   std::string checkpoint() const { return checkpoints_ ? checkpoints_->newest() : ""; }
@@ -115,7 +116,7 @@ class RunOutput {
   // All ranks know the values below.
   std::string path_;
   std::size_t keep_ = 1;
-  std::uint64_t generation_ = 0;
+  std::uint64_t run_number_ = 0;
   std::optional<double> best_test_loss_;
   std::optional<double> last_test_loss_;
   std::string checkpoint_error_;  ///< from the last save()

@@ -8,20 +8,9 @@ namespace tutti::train {
 
 namespace {
 
-/// Begins the names of arrays that belong to one of several reducers.
+/// Begins the names of entries that belong to one of several reducers.
 std::string name_of_part(std::size_t number) {
-  return fmt::format("part {}: ", number);
-}
-
-/// Returns the state of one of several reducers, for a communicator with `ranks` ranks.
-ReducerState state_of_part(const ReducerState& all, std::size_t number, Rank ranks) {
-  if (all.ranks == 0) return {};
-  ReducerState part{.step = all.step, .ranks = ranks, .arrays = {}};
-  const std::string start = name_of_part(number);
-  for (const ReducerState::Array& array : all.arrays) {
-    if (array.name.starts_with(start)) part.arrays.push_back({array.name.substr(start.size()), array.values});
-  }
-  return part;
+  return fmt::format("part/{}/", number);
 }
 
 }  // namespace
@@ -38,10 +27,9 @@ Reducer& CompressedSum::reducer_of(Communicator& ranks, std::size_t count) {
   whole_ = count == count_;
   // A part of the gradient has no parameter borders, so it is one parameter for the codec.
   const std::vector<Reducer::Parameter> part{{.name = "part of the gradient", .count = count}};
-  const ReducerState saved =
-      whole_ ? codec_state_ : state_of_part(codec_state_, reducers_.size(), ranks.size());
+  const State saved = whole_ ? codec_state_ : codec_state_.part(name_of_part(reducers_.size()));
   auto reducer = std::make_unique<Reducer>(ranks, whole_ ? parameters_ : part, options_);
-  if (saved.ranks > 0) reducer->restore(saved);
+  if (!saved.empty()) reducer->restore(saved);
   return *reducers_.emplace_back(&ranks, std::move(reducer)).second;
 }
 
@@ -61,17 +49,11 @@ std::function<void()> CompressedSum::start(Communicator& ranks, std::span<float>
   };
 }
 
-ReducerState CompressedSum::save() {
+State CompressedSum::save() {
   if (is_exact() || reducers_.empty()) return {};
   if (whole_) return reducers_.front().second->save();
-  ReducerState all;
-  for (std::size_t i = 0; i < reducers_.size(); ++i) {
-    ReducerState state = reducers_[i].second->save();
-    all.step = state.step;
-    all.ranks = std::max(all.ranks, state.ranks);
-    for (ReducerState::Array& array : state.arrays)
-      all.arrays.push_back({name_of_part(i) + array.name, std::move(array.values)});
-  }
+  State all;
+  for (std::size_t i = 0; i < reducers_.size(); ++i) all.add(name_of_part(i), reducers_[i].second->save());
   return all;
 }
 

@@ -18,10 +18,10 @@ class CompressedSum {
   explicit CompressedSum(const StepContext& context);
 
   /// Continues with the result of save(). Call it before the first sum.
-  void restore(ReducerState saved) { codec_state_ = std::move(saved); }
+  void restore(State saved) { codec_state_ = std::move(saved); }
 
   /// Returns whether sums are exact: there is no codec, and no residual of an earlier one.
-  bool is_exact() const { return options_.codec.empty() && codec_state_.ranks == 0; }
+  bool is_exact() const { return options_.codec.empty() && codec_state_.empty(); }
 
   /// Starts to add up `values` over the ranks of a communicator, which must outlive this object. `values` is
   /// a whole gradient, or a part of one. Call the returned function to wait; then `values`
@@ -30,7 +30,7 @@ class CompressedSum {
 
   /// Returns the codec state for a checkpoint. Collective. If parts of the gradient are added up over several
   /// communicators, each rank gets the state of those in which it is rank 0.
-  ReducerState save();
+  State save();
 
  private:
   /// Returns the reducer for a communicator, which is created on first use.
@@ -39,8 +39,8 @@ class CompressedSum {
   std::vector<Reducer::Parameter> parameters_;
   std::size_t count_ = 0;  ///< number of values of a whole gradient
   ReducerOptions options_;
-  ReducerState codec_state_;  ///< saved state for the first reducer
-  bool whole_ = true;         ///< whether whole gradients are added up
+  State codec_state_;  ///< saved state for the first reducer
+  bool whole_ = true;  ///< whether whole gradients are added up
   std::vector<std::pair<const Communicator*, std::unique_ptr<Reducer>>> reducers_;  ///< in order of first use
 };
 

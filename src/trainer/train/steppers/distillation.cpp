@@ -73,30 +73,30 @@ class DistillationStepper final : public Stepper {
   }
 
   /// Saves the state of a group on its first rank only, and the models of all groups on rank 0.
-  bool save(Checkpoint& /*common*/, Checkpoint& own) override {
-    Checkpoint group;
+  bool save(State& /*common*/, State& own) override {
+    if (!is_leader()) own = {};
+    State group;
     group_stepper_->save(group, own);
-    own.step = exchange_due_.value_or(0);
-    own.codec_state = std::move(group.codec_state);
-    if (!is_leader()) own.arrays.clear();
+    add_codec_state(own, group.part("codec/"));
+    if (exchange_due_) own.set_integer("exchange_due", *exchange_due_);
     if (exchange_due_) models_sent_.wait();
     if (context_.world.rank() != 0) return true;
-    own.arrays.emplace_back("known models", teacher_models_);
-    if (exchange_due_) own.arrays.emplace_back("next models", incoming_models_);
+    own.borrow_array("known_models", std::span(teacher_models_));
+    if (exchange_due_) own.borrow_array("next_models", std::span(incoming_models_));
     return true;
   }
 
-  void start(const Checkpoint* saved) override {
+  void start(const State* saved) override {
     if (saved == nullptr) return start_group({});
-    const Checkpoint& own = *saved;
+    const State& own = *saved;
     Model& model = context_.replica.model();
     group_comm_.broadcast(model.parameters, 0, {.name = "model of the group"});
     for (const model::StateArray& array : model.optimizer->state())
       group_comm_.broadcast(array.values, 0, {.name = "optimizer of the group"});
-    start_group(own.codec_state);
-    teacher_models_ = broadcast_models(own, "known models");
-    incoming_models_ = broadcast_models(own, "next models");
-    if (own.step > 0) exchange_due_ = own.step;
+    start_group(own.part("codec/"));
+    teacher_models_ = broadcast_models(own, "known_models");
+    incoming_models_ = broadcast_models(own, "next_models");
+    exchange_due_ = own.find_integer("exchange_due");
     if (!teacher_models_.empty()) update_teachers();
   }
 
@@ -113,7 +113,7 @@ class DistillationStepper final : public Stepper {
 
   bool is_leader() const { return members(group_).first == static_cast<std::size_t>(context_.world.rank()); }
 
-  void start_group(ReducerState codec_state) {
+  void start_group(State codec_state) {
     group_stepper_ = make_synchronized_stepper(
         {group_comm_, context_.options, context_.clock, context_.replica, context_.run_log}, "bsp",
         {.step = step_, .codec_state = std::move(codec_state)});
@@ -121,8 +121,8 @@ class DistillationStepper final : public Stepper {
   }
 
   /// Returns an array of rank 0 on all ranks. Empty if it does not exist.
-  std::vector<float> broadcast_models(const Checkpoint& own, std::string_view name) {
-    const auto found = find_array(own, name).value_or(std::span<const float>());
+  std::vector<float> broadcast_models(const State& own, std::string_view name) {
+    const auto found = own.contains(name) ? own.array<float>(name) : std::span<const float>();
     std::vector<float> models(found.begin(), found.end());
     std::uint64_t size = models.size();
     context_.world.broadcast(size, 0, {.name = "size of models"});

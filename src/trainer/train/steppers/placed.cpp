@@ -5,6 +5,7 @@
 
 #include "base/finite.hpp"
 #include "parallel/gradient_sums.hpp"
+#include "reducer/states.hpp"
 #include "train/agreement.hpp"
 #include "train/steppers/stepper.hpp"
 
@@ -64,13 +65,13 @@ class PlacedStepper final : public Stepper {
 
   bool replicas_equal() const override { return true; }
 
-  bool save(Checkpoint& common, Checkpoint& /*own*/) override {
+  bool save(State& common, State& /*own*/) override {
     save_alone(common);
     return false;
   }
 
-  bool save_alone(Checkpoint& checkpoint) override {
-    checkpoint.optimizer_steps = extra_updates_ > 0 ? step_ + extra_updates_ : 0;
+  bool save_alone(State& checkpoint) override {
+    checkpoint.set_integer("updates", step_ + extra_updates_);
     return false;
   }
 
@@ -90,7 +91,7 @@ class PlacedStepper final : public Stepper {
 std::unique_ptr<Stepper> make_placed_stepper(const StepContext& context, const StepperStart& start) {
   agreed(context.world, [&] {
     base::require(
-        start.codec_state.arrays.empty(),
+        !reducer::has_codec_entries(start.codec_state),
         "the checkpoint contains gradients that --codec has not sent yet, which --layout {} cannot add "
         "to the model; continue with --layout data for 40 steps and without --codec, which adds them",
         context.options.layout);

@@ -43,7 +43,7 @@ class Stepper : private base::NonCopyable {
 
   /// Prepares the first step. `own` is this rank's state from save(), with its arrays already loaded into
   /// model and optimizer; null if all ranks start from the same state. Collective.
-  virtual void start(const Checkpoint* /*own*/) {}
+  virtual void start(const State* /*own*/) {}
 
   /// Takes one step. `stop` says that this rank was asked to stop. After step `until` all ranks do something
   /// together, such as a test.
@@ -71,22 +71,22 @@ class Stepper : private base::NonCopyable {
                              const base::ByteWriter& write);
 
   /// Completes a checkpoint with what all ranks have in `common`, and what this rank has on its `own`. Both
-  /// contain model and optimizer, and may refer to this object until its next step. Returns whether ranks
+  /// contain model and optimizer, and may borrow from this object until its next step. Returns whether ranks
   /// differ, so that the checkpoint needs `own` of each. Collective.
-  virtual bool save(Checkpoint& common, Checkpoint& own) = 0;
+  virtual bool save(State& common, State& own) = 0;
 
   /// Completes a checkpoint after a failure, without communication. Returns false if the run has state that
   /// only other ranks know, such as their residuals or replicas.
-  virtual bool save_alone(Checkpoint& /*checkpoint*/) { return false; }
+  virtual bool save_alone(State& /*checkpoint*/) { return false; }
 };
 
 /// A stepper's initial state, identical on all ranks.
 struct StepperStart {
-  std::size_t step = 0;                       ///< number of completed steps
-  std::size_t updates = 0;                    ///< see Checkpoint::optimizer_steps
-  ReducerState codec_state = {};              ///< of the checkpoint
-  std::vector<SyncState::Array> arrays = {};  ///< the common state of the method
-  std::string replay = {};                    ///< the journal of --replay
+  std::size_t step = 0;     ///< number of completed steps
+  std::size_t updates = 0;  ///< optimizer steps, if there were more than `step`
+  State codec_state = {};   ///< of the checkpoint
+  State method_state = {};  ///< the common state of the method
+  std::string replay = {};  ///< the journal of --replay
 };
 
 /// These functions create the steppers. A policy must outlive its stepper. Collective.

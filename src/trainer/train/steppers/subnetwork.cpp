@@ -92,13 +92,13 @@ class SubnetworkStepper final : public Stepper {
     write(std::as_bytes(std::span(whole)));
   }
 
-  bool save(Checkpoint& common, Checkpoint& own) override {
-    (divided() ? own : common).codec_state = compressed_sum_.save();
+  bool save(State& common, State& own) override {
+    add_codec_state(divided() ? own : common, compressed_sum_.save());
     return divided();
   }
 
-  void start(const Checkpoint* own) override {
-    if (own != nullptr) compressed_sum_.restore(own->codec_state);
+  void start(const State* own) override {
+    if (own != nullptr) compressed_sum_.restore(own->part("codec/"));
   }
 
  private:

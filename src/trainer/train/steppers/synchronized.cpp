@@ -5,11 +5,15 @@
 #include <utility>
 #include <vector>
 
-#include "train/checkpoints/run_state.hpp"
+#include "reducer/states.hpp"
+#include "synchronizer/stepper.hpp"
+#include "train/checkpoints/checkpoint.hpp"
 #include "train/steppers/stepper.hpp"
 
 namespace tutti::train {
 namespace {
+
+using synchronizer::method_prefix;
 
 /// Thrown to end a backward pass whose result is not needed any more.
 struct BackwardCancelled {};
@@ -58,27 +62,26 @@ class SynchronizedStepper final : public Stepper {
   SynchronizedStepper(const StepContext& context, const std::string& method, StepperStart start)
       : context_(context),
         sync_(context.world, tensors_of(context.replica.model()),
-              sync_options(context, method, std::move(start.replay))),
-        state_{.step = start.step,
-               .updates = start.updates,
-               .batch = start.step,
-               .arrays = std::move(start.arrays),
-               .codec = std::move(start.codec_state),
-               .is_codec_gathered = true} {}
+              sync_options(context, method, std::move(start.replay))) {
+    start_.set_integer("step", start.step);
+    start_.set_integer("updates", start.updates);
+    start_.add(method_prefix, start.method_state);
+    start_.add(synchronizer::gathered_codec_prefix, start.codec_state);
+  }
 
-  void start(const Checkpoint* own) override {
+  void start(const State* own) override {
+    start_.set_integer("ranks_differ", own != nullptr ? 1 : 0);
     if (own != nullptr) {
-      state_.ranks_differ = true;
-      state_.batch = own->step;
-      if (own->optimizer_steps > 0) state_.updates = own->optimizer_steps;
-      for (SyncState::Array& array : method_arrays(*own)) state_.arrays.push_back(std::move(array));
+      for (const char* const name : {"updates", "batch"}) {
+        if (own->contains(name)) start_.set_integer(name, own->integer(name));
+      }
+      start_.add(method_prefix, own->part(method_prefix));
     }
-    sync_.restore(std::exchange(state_, {}));
+    sync_.restore(std::exchange(start_, {}));
   }
 
   /// Answers requests up to the next optimizer step. The request after that stays open for the next call.
   StepResult advance(bool stop, std::size_t until) override {
-    state_ = {};
     if (stop) sync_.request_stop();
     StepResult result;
     const auto fetch_request = [&] {
@@ -129,40 +132,44 @@ class SynchronizedStepper final : public Stepper {
     return common;
   }
 
-  bool save(Checkpoint& common, Checkpoint& own) override {
-    state_ = sync_.save(true);
-    const bool ranks_differ = context_.world.size() > 1 && !is_common();
-    for (const SyncState::Array& array : state_.arrays)
-      add_method_array(array.is_common || !ranks_differ ? common : own, array);
-    common.optimizer_steps = own.optimizer_steps = optimizer_steps();
-    common.codec_state = std::move(state_.codec);
-    own.step = state_.batch;
+  bool save(State& common, State& own) override {
+    const State saved = sync_.save(true);
+    const State of_rank = own_part(saved);
+    const bool ranks_differ = context_.world.size() > 1 && !is_common(saved);
+    add_common(common, saved);
+    add_codec_state(common, saved.part(synchronizer::gathered_codec_prefix));
+    (ranks_differ ? own : common).add(method_prefix, of_rank.part(method_prefix));
+    for (const char* const name : {"updates", "batch"}) own.set_integer(name, of_rank.integer(name));
     return ranks_differ;
   }
 
-  bool save_alone(Checkpoint& checkpoint) override {
-    checkpoint.step = sync_.step();
+  bool save_alone(State& checkpoint) override {
+    checkpoint.set_integer("step", sync_.step());
+    State saved;
     try {
-      state_ = sync_.save();
+      saved = sync_.save();
     } catch (const Error&) {
       return false;  // an exchange of codec state was under way
     }
-    for (const SyncState::Array& array : state_.arrays) {
-      if (array.is_common) add_method_array(checkpoint, array);
-    }
-    checkpoint.optimizer_steps = optimizer_steps();
-    if (!state_.codec.arrays.empty()) return false;
-    checkpoint.codec_state = state_.codec;
-    return is_common();
+    add_common(checkpoint, saved);
+    const State codec = own_part(saved).part(synchronizer::codec_prefix);
+    if (reducer::has_codec_entries(codec)) return false;
+    add_codec_state(checkpoint, codec);
+    return is_common(saved);
   }
 
  private:
-  /// Whether all ranks have the state that was last saved.
-  bool is_common() const {
-    return !state_.ranks_differ && std::ranges::all_of(state_.arrays, &SyncState::Array::is_common);
+  State own_part(const State& saved) const { return saved.part(State::prefix_of(context_.world.rank())); }
+
+  /// Whether all ranks have this model, optimizer and state of the method.
+  bool is_common(const State& saved) const {
+    return saved.integer("ranks_differ") == 0 && own_part(saved).part(method_prefix).empty();
   }
 
-  std::uint64_t optimizer_steps() const { return state_.updates > state_.step ? state_.updates : 0; }
+  void add_common(State& checkpoint, const State& saved) const {
+    checkpoint.add(method_prefix, saved.part(method_prefix));
+    checkpoint.set_integer("updates", own_part(saved).integer("updates"));
+  }
 
   void compute_gradient(const Synchronizer::Request& request) {
     Replica& replica = context_.replica;
@@ -216,7 +223,7 @@ class SynchronizedStepper final : public Stepper {
   StepContext context_;
   Synchronizer sync_;
   std::optional<Synchronizer::Request> request_;
-  SyncState state_;             ///< to start from, or the one that a checkpoint refers to
+  State start_;                 ///< for start()
   SampleTotals global_totals_;  ///< totals of all ranks
   SampleTotals local_totals_;   ///< totals of the steps that this rank has taken alone
   std::uint64_t exchanges_ = 0;

@@ -1,0 +1,64 @@
+"""The package safetensors opens every kind of saved state, and finds the right types and values in it."""
+
+import ctypes
+import json
+import re
+import runpy
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from programs import ROOT, TUTTI, Background, run, text_of
+from safetensors import safe_open
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    return tmp_path
+
+
+def entries_in(path):
+    with safe_open(path, "numpy") as file:
+        return {name: file.get_tensor(name) for name in file.keys()} | file.metadata()  # noqa: SIM118 (it is not a dict)
+
+
+def test_a_checkpoint_and_its_export():
+    run(TUTTI, "train", "--ranks", 3, "--steps", 7, "--model", "none", "--sync", "local:period=4", "--codec", "int4", "--output-dir", "run")
+    run(TUTTI, "export", "run", "model.safetensors")
+    state, model = entries_in("run/checkpoint.tutti"), entries_in("model.safetensors")
+    assert (state["step"].dtype, state["step"].shape, state["step"], state["replicas"]) == (np.uint64, (), 7, 3)
+    assert state["test_loss"].dtype == np.float64 and state["options/--codec"] == "int4" and json.loads(state["data_format"])
+    assert len({state[f"rank/{rank}/optimizer/velocity"].tobytes() for rank in range(3)}) == 3
+    assert state["rank/2/method/codecs/0/local/residual/0.weight"].any()
+    assert np.allclose(state["optimizer/velocity"], sum(state[f"rank/{rank}/optimizer/velocity"] for rank in range(3)) / 3, atol=1e-6)
+    assert model["0.weight"].shape == (10, 64) and np.array_equal(np.append(model["0.weight"], model["0.bias"]), state["parameters"])
+
+
+def test_a_state_of_the_c_api(folder):
+    c = SimpleNamespace(**runpy.run_path(ROOT / "tests/c_api/binding.py"))
+    weights = np.arange(6, dtype=np.float32)
+
+    def save(comm, _):
+        tensor = c.struct("tensor", count=6, values=weights.ctypes.data)
+        sync = c.call("sync_create", comm, tensor, 1, c.struct("sync_config", method=b"local:outer-momentum=0.5"))
+        c.call("sync_next", sync, 1, c.struct("request"))
+        (folder / "state").write_bytes(ctypes.string_at(*c.call("sync_save", sync, 0)))
+        c.call("sync_free", ctypes.c_void_p(sync))
+
+    c.on_ranks(1, save)
+    state = entries_in("state")
+    assert state["step"] == 0 and state["rank/0/checksum"].dtype == np.uint64 and np.array_equal(state["method/center"], weights)
+
+
+def test_the_file_of_a_registry():
+    with Background(TUTTI, "registry", "--port", 0, "--output-dir", "registry") as registry:
+        try:
+            registry.wait_for("log", r"listening on .*\n")
+            port = re.search(r"listening on .*:(\d+)", text_of("log"))[1]
+            run(TUTTI, "train", "--steps", 40, "--model", "none", "--sync", f"registry:address=localhost:{port}", "--output-dir", "run")
+        finally:
+            registry.terminate()
+        registry.finish(0)
+    state = entries_in("registry/registry.tutti")
+    assert state["version"] > 0 and state["identity/0/name"] == "model" and state["parameters"].shape == (650,) and state["parameters"].any()
