@@ -18,7 +18,7 @@ namespace tutti::pytorch {
 /// Each function starts an operation and returns its handle, as documented in PyTorch's Backend.hpp.
 /// Thread-safe.
 ///
-/// tests/guarantees_test.py reads the overrides below: a new one needs a row in its table.
+/// backend_guarantees_test.py reads the overrides below: a new one needs a row in its table.
 class Backend final : public c10d::Backend {
  public:
   using Handle = c10::intrusive_ptr<c10d::Work>;

@@ -4,7 +4,7 @@
 #include <condition_variable>
 #include <mutex>
 
-// Annotations for Clang's -Wthread-safety, which tests/locks_test.py runs. The mutex of libstdc++ has none.
+// Annotations for Clang's -Wthread-safety, which locks_test.py runs. The mutex of libstdc++ has none.
 #ifdef __clang__
 #define TUTTI_TORCH_LOCKING(annotation) __attribute__((annotation))
 #else

@@ -174,6 +174,7 @@ def test_lightning(tmp_path):
     run_ranks(2, body)
 
 
+@pytest.mark.long("torch-frameworks")  # each of its processes imports Transformers
 def test_the_example_continues_on_hosts_with_separate_folders(tmp_path):
     words = tokenizers.Tokenizer(tokenizers.models.WordLevel({str(number): number for number in range(20)}, "0"))
     words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
