@@ -1,0 +1,50 @@
+#pragma once
+
+#include <cstdint>
+#include <functional>
+#include <string>
+#include <vector>
+
+#include "base/clock.hpp"
+#include "tutti/communicator.hpp"
+
+/// Runs ranks in virtual time. The threads of all ranks, including those that tutti starts, take turns on the
+/// calling thread. Each runs until it blocks in base::Scheduler, and takes no time. When all are blocked, the
+/// clock jumps to the next timeout or message. A seed decides how long a thread needs to wake up, and so the
+/// order of all events; the same seed gives the same run.
+///
+/// Threads are not interrupted between two waits, so this finds faults of protocols, but no data races.
+namespace tutti {
+
+struct SimulationOptions {
+  std::uint64_t seed = 1;
+  /// For each rank, the one-way latency of its link; a message takes the longer one of its two ends. Empty
+  /// means 0.
+  std::vector<Seconds> latencies = {};
+  double jitter = 0;         ///< largest random addition to a latency, as a fraction of it
+  Seconds longest_stall{0};  ///< one wakeup in 50 is delayed by up to this time, as on a busy machine
+  Seconds timeout{30};       ///< of the communicators
+};
+
+/// The longest time for which a simulated progress engine does not poll.
+inline constexpr Seconds simulated_poll_interval{0.008};
+
+/// Runs `body` on each rank, with a background progress thread and the loopback transport. Returns the error
+/// message of each rank, or "". Throws Error if the ranks deadlock, or do not end within 300 virtual seconds.
+/// A communicator can be split only into a copy of itself.
+std::vector<std::string> simulated_errors(Rank ranks, const SimulationOptions& options,
+                                          const std::function<void(Communicator&)>& body);
+
+/// Does the same, but throws an Error with the messages of all ranks that have failed.
+void run_simulated(Rank ranks, const SimulationOptions& options,
+                   const std::function<void(Communicator&)>& body);
+
+// The functions below are for the body of a simulated rank, which must not block in any other way.
+
+Seconds virtual_time(Communicator& world);
+/// Keeps the caller busy for a while, as if it computed.
+void spend(Communicator& world, Seconds duration);
+/// Keeps the caller busy until `condition` is true.
+void spend_until(Communicator& world, const std::function<bool()>& condition);
+
+}  // namespace tutti
