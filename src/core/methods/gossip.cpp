@@ -40,7 +40,7 @@ std::vector<Phase> make_gossip(Setup& setup) {
   Phase phase;
   Graph graph;
   if (name != "all") {
-    phase.note = note_on(name, setup.seed, setup.ranks);
+    if (setup.rank == 0) phase.note = note_on(name, setup.seed, setup.ranks);
     // With wait=on, rounds are numbered by steps. Division by the period makes sure that the graph skips none
     // of its rounds.
     //
