@@ -24,6 +24,13 @@ float& step_in(std::span<float> offer) {
   return offer.back();
 }
 
+/// Rounds are numbered from 1 again after a restore. If the graph began again too, a run that is resumed
+/// often would always use the same few edges, which need not connect all ranks.
+methods::Graph graph_from_step(const methods::Graph& graph, std::uint64_t first_step) {
+  if (!graph) return {};
+  return [graph, first_step](std::uint64_t round) { return graph(first_step + round); };
+}
+
 /// Ranks take local steps while their replicas are averaged in rounds in the background.
 ///
 /// The run is divided into intervals, each of which ends at an `until`. An interval has a budget of as many
@@ -47,7 +54,10 @@ float& step_in(std::span<float> offer) {
 class BackgroundStepper final : public Stepper {
  public:
   BackgroundStepper(Run& run, methods::BackgroundPolicy& policy)
-      : run_(run), policy_(policy), offer_size_(run.parameters.size() + 1) {
+      : run_(run),
+        policy_(policy),
+        graph_(graph_from_step(policy.graph, run.step)),
+        offer_size_(run.parameters.size() + 1) {
     if (policy.center.arrays() > 0) policy.center.start(run.parameters.read_all());
     if (run.world.size() > 1) run.replicas = Replicas::parameters_differ;
   }
@@ -134,7 +144,7 @@ class BackgroundStepper final : public Stepper {
 
     RoundsOptions options{.count = offer_size_,
                           .accepts_stale = true,
-                          .graph = policy_.graph,
+                          .graph = graph_,
                           .first = run_.rounds + 1,
                           .max_queued = max_queued_rounds(run_),
                           .allows_starvation = false};
@@ -209,7 +219,7 @@ class BackgroundStepper final : public Stepper {
       if (!round.reports.empty())
         staleness = static_cast<double>(run_.batch - 1 - round.reports.front().contribution.version);
     }
-    if (policy_.graph) {  // the sum over peers lacks this rank
+    if (graph_) {  // the sum over peers lacks this rank
       step_in(base_) = static_cast<float>(run_.step);
       for (std::size_t i = 0; i < offer_size_; ++i) round.sum[i] += base_[i];
       ++round.parts;
@@ -242,7 +252,7 @@ class BackgroundStepper final : public Stepper {
   void record_round(const Round& round) {
     if (!base::all_finite(round.sum)) {
       // With a graph, each rank has a different sum, so the others may not see the divergence.
-      if (policy_.graph) throw DivergedAlone(std::string(divergence));
+      if (graph_) throw DivergedAlone(std::string(divergence));
       throw_divergence(run_);
     }
     if (run_.world.rank() == 0) run_.journal(journal_line(round));
@@ -284,6 +294,7 @@ class BackgroundStepper final : public Stepper {
 
   Run& run_;
   methods::BackgroundPolicy& policy_;
+  const methods::Graph graph_;
   const std::size_t offer_size_;
   std::vector<float> own_payload_;  ///< allocated only if the program asks for it
   std::vector<float> base_;
