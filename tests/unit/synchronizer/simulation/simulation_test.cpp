@@ -1,0 +1,52 @@
+// The methods that run in rounds, in virtual time and in scenarios that seeds choose.
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <exception>
+#include <string>
+
+#include "base/error.hpp"
+#include "base/named_options.hpp"
+#include "support/amount.hpp"
+#include "support/catch.hpp"
+#include "unit/synchronizer/simulation/rules.hpp"
+
+using namespace tutti;
+
+namespace {
+
+/// Returns the first and the last seed. TUTTI_TEST_SEEDS=17 or 17-99 selects others.
+std::pair<std::uint64_t, std::uint64_t> selected_seeds() {
+  const std::string text = base::environment("TUTTI_TEST_SEEDS").value_or(amount("1-200", "1-10000"));
+  const std::size_t dash = text.find('-');
+  std::uint64_t first = 0;
+  std::uint64_t last = 0;
+  base::require(base::read_number(text.substr(0, dash), first) &&
+                    base::read_number(dash == std::string::npos ? text : text.substr(dash + 1), last) &&
+                    first <= last,
+                "TUTTI_TEST_SEEDS={}: expected a seed, or a range such as 17-99", text);
+  return {first, last};
+}
+
+}  // namespace
+
+TEST_CASE("in any scenario, no rank starves, all end alike, and a replay is equal") {
+  const auto [first, last] = selected_seeds();
+  for (std::uint64_t seed = first; seed <= last; ++seed) {
+    const simulation::Scenario scenario(seed);
+    simulation::Record record;
+    try {
+      record = simulation::run(scenario);
+      simulation::check_rules(scenario, record);
+      simulation::check_replay(scenario, record);
+      base::require(simulation::run(scenario) == record, "a second run with the same seed was different");
+      SUCCEED();
+    } catch (const std::exception& error) {
+      std::string journals;
+      for (const auto& interval : record) journals += first == last ? interval.journal : "";
+      FAIL_CHECK(
+          fmt::format("seed {0}: {1}\n{2}{3}To repeat it, and see its journal:\nTUTTI_TEST_SEEDS={0} {4}",
+                      seed, error.what(), scenario.text(), journals, TUTTI_TEST_PROGRAM));
+    }
+  }
+}
