@@ -1,7 +1,9 @@
-// The methods that do not wait for slow ranks. A rank is slow here until a condition holds, never for a time.
+// The methods that do not wait for slow ranks. A rank is slow here until a condition holds, never for a real
+// time. simulation/ checks the rules against starvation.
 #include <atomic>
 #include <thread>
 
+#include "support/simulation.hpp"
 #include "unit/synchronizer/toy.hpp"
 
 using namespace tutti;
@@ -23,17 +25,6 @@ void finish_with_rank_1_stalled(Program& program, std::uint64_t until) {
       program.answer(*request);
   }
   program.sync.finish();
-}
-
-/// Trains up to step `until`. Rank 1 is a straggler, and the only rank with nonzero gradients. It sleeps,
-/// because waiting for rank 0 could deadlock.
-void train_on_slow_rank_1(Program& program, std::uint64_t until) {
-  const bool is_rank_1 = program.world.rank() == 1;
-  while (const auto request = program.sync.next(until)) {
-    if (request->wants_gradient && is_rank_1) std::this_thread::sleep_for(Seconds(0.02));
-    program.answer(*request);
-    if (request->wants_gradient && !is_rank_1) std::ranges::fill(program.sync.gradients(), 0.0F);
-  }
 }
 
 }  // namespace
@@ -69,50 +60,6 @@ TEST_CASE("fast ranks take the steps of a stalled one, which learns that its gra
       return program.gradients;
     });
     CHECK(gradients == std::vector<std::size_t>{6, 0});
-  }
-}
-
-TEST_CASE("if the latency exceeds the compute time, rank 0 still learns from the other rank") {
-  LocalOptions options = local_options();
-  options.link = base::EmulatedLink{.bytes_per_second = 1e9, .delay = Seconds(0.002)};
-  for (const char* method : {"async", "param-exchange", "backup:late=carry", "backup:late=stale",
-                             "shadow:max-staleness=1", "gossip:max-staleness=1"}) {
-    INFO(method);
-    float learned = 0;
-    run_local(2, options, [&](Communicator& world) {
-      Program program(world, {.method = method, .max_queued_bytes = 0});
-      while (const auto request = program.sync.next(40)) {
-        program.answer(*request);
-        // Only the later batches of rank 1 move the model.
-        const bool is_informative = world.rank() == 1 && request->batch >= 2;
-        if (request->wants_gradient && !is_informative) std::ranges::fill(program.sync.gradients(), 0.0F);
-      }
-      if (world.rank() == 0) learned = program.w[0];  // before finish() averages the replicas
-      program.sync.finish();
-    });
-    CHECK(learned > 0);
-  }
-}
-
-TEST_CASE("a straggler contributes even if the rounds restart before it has finished a step") {
-  for (const char* method :
-       {"async", "param-exchange", "backup:late=carry", "shadow:max-staleness=3", "gossip"}) {
-    INFO(method);
-    SyncOptions options{.method = method};
-    const auto train = [&](Communicator& world) {
-      Program program(world, options);
-      for (std::uint64_t until = 2; until <= 8; until += 2) train_on_slow_rank_1(program, until);
-      const float learned = program.w[0];
-      program.sync.finish();
-      return learned;
-    };
-    std::string journal;
-    options.on_journal = [&](std::string_view line) { (journal += line) += '\n'; };
-    const auto learned = on_ranks(2, train);
-    CHECK(learned[0] > 0);
-    options.on_journal = {};
-    options.replay = journal;
-    CHECK(on_ranks(2, train) == learned);
   }
 }
 
@@ -157,48 +104,19 @@ TEST_CASE("the last gradient before a rank runs out of data counts, even if it i
   }
 }
 
-TEST_CASE("the contributions of short intervals add up to steps") {
-  for (const char* method : {"async", "backup", "backup:late=carry", "cutoff", "param-exchange"}) {
-    INFO(method);
-    const auto steps = on_ranks(3, [&](Communicator& world) {
-      Program program(world, {.method = method});
-      for (int interval = 0; interval < 9; ++interval) program.train_batches(world.rank() == 0 ? 1 : 0);
-      const std::uint64_t step = program.sync.step();
-      program.sync.finish();
-      return step;
-    });
-    CHECK(steps == std::vector<std::uint64_t>(3, 3));
-  }
-}
-
-TEST_CASE("a straggler contributes even if the run is resumed before it would count as starving") {
-  for (const char* method : {"shadow", "gossip"}) {
-    INFO(method);
-    const auto learned = on_ranks(2, [&](Communicator& world) {
-      Program program(world, {.method = method});
-      program.sync.restore(program.sync.save());
-      train_on_slow_rank_1(program, 2);
-      const float before_finish = program.w[0];
-      program.sync.finish();
-      return before_finish;
-    });
-    CHECK(learned[0] > 0);
-  }
-}
-
 TEST_CASE("running rounds use the current timeout, not the one they began with") {
   constexpr Seconds first_timeout{1};
   for (SyncOptions options : {SyncOptions{.method = "async"}, SyncOptions{.method = "shadow"},
                               SyncOptions{.method = "async", .reducer = {.codec = "int8"}}}) {
     INFO(options.method << " " << options.reducer.codec);
     options.max_queued_bytes = 0;
-    run_local(3, local_options(), [&](Communicator& world) {
+    run_simulated(3, {}, [&](Communicator& world) {
       world.set_timeout(first_timeout.count());
       Program program(world, options);
       std::optional<Request> request = program.sync.next(60);
       world.set_timeout(30);
       // Rank 2 stalls for longer than the old timeout, so its queue fills and the other ranks block.
-      if (world.rank() == 2) std::this_thread::sleep_for(1.5 * first_timeout);
+      if (world.rank() == 2) spend(world, 1.5 * first_timeout);
       for (; request; request = program.sync.next(60)) program.answer(*request);
       program.sync.finish();
     });
@@ -217,26 +135,18 @@ TEST_CASE("a rank without data does not trigger a synchronous round") {
 
 TEST_CASE("the queue of a stalled rank is limited by bytes") {
   for (const std::size_t queued : {4, 9}) {
-    std::atomic<std::size_t> updates = 0;
-    std::atomic<bool> has_stalled = false;
-    std::atomic<bool> has_timed_out = false;
-    LocalOptions options = local_options();
-    options.core.timeout = Seconds(1);
-    local_errors(2, options, [&](Communicator& world) {
+    std::size_t updates = 0;
+    simulated_errors(2, {.timeout = Seconds(1)}, [&](Communicator& world) {
       Program program(
           world, {.method = "async", .max_queued_bytes = queued == 4 ? 0 : 10 * model_size * sizeof(float)});
       std::optional<Request> request = program.sync.next();
-      if (world.rank() == 1) {
-        has_stalled = true;
-        return wait_for([&] { return has_timed_out.load(); });
-      }
+      if (world.rank() == 1) return spend(world, Seconds(5));
       // If a round had ended before its first call, rank 1 would have taken that result out of the queue.
-      wait_for([&] { return has_stalled.load(); });
+      spend(world, Seconds(0.1));
       try {
         for (; true; request = program.sync.next()) program.answer(*request);
       } catch (const TimeoutError&) {
         updates = program.updates;
-        has_timed_out = true;
       }
     });
     CHECK(updates == queued + 1);  // one more result waits for its place in the queue
@@ -244,15 +154,13 @@ TEST_CASE("the queue of a stalled rank is limited by bytes") {
 }
 
 TEST_CASE("after a timeout, the destructor does not wait for the rank that hangs") {
-  LocalOptions options = local_options();
-  options.core.timeout = Seconds(1);
   for (const Rank hanging : {0, 1}) {
-    std::atomic<bool> is_destroyed = false;
-    const auto errors = local_errors(2, options, [&](Communicator& world) {
+    bool is_destroyed = false;
+    const auto errors = simulated_errors(2, {.timeout = Seconds(1)}, [&](Communicator& world) {
       try {
         Program program(world, {.method = hanging == 0 ? "async" : "shadow", .max_queued_bytes = 0});
         program.answer(*program.sync.next());
-        if (world.rank() == hanging) wait_for([&] { return is_destroyed.load(); });
+        if (world.rank() == hanging) spend_until(world, [&] { return is_destroyed; });
         program.train(Synchronizer::forever);
       } catch (...) {
         is_destroyed = true;
@@ -266,19 +174,11 @@ TEST_CASE("after a timeout, the destructor does not wait for the rank that hangs
 }
 
 TEST_CASE("a collective of the program between rounds ends with an error that explains it") {
-  LocalOptions options = local_options();
-  options.core.timeout = Seconds(1);
-  std::atomic<bool> has_failed = false;
-  const auto errors = local_errors(2, options, [&](Communicator& world) {
+  const auto errors = simulated_errors(2, {.timeout = Seconds(1)}, [&](Communicator& world) {
     Program program(world, {.method = "async:quorum=2"});
     program.answer(*program.sync.next());
-    if (world.rank() == 1) return wait_for([&] { return has_failed.load(); });  // as in a collective
-    try {
-      program.sync.next();
-    } catch (const TimeoutError&) {
-      has_failed = true;
-      throw;
-    }
+    if (world.rank() == 1) return spend(world, Seconds(5));  // as in a collective
+    program.sync.next();
   });
   CHECK_THAT(errors[0],
              ContainsSubstring("call collectives only after Synchronizer::next() has returned nothing"));

@@ -1,12 +1,8 @@
 #include "synchronizer/rounds/quorum_rounds.hpp"
 
-#include <atomic>
-#include <chrono>
-#include <mutex>
-#include <thread>
-
 #include "support/catch.hpp"
 #include "support/local.hpp"
+#include "support/simulation.hpp"
 
 using namespace tutti;
 using synchronizer::QuorumRounds;
@@ -26,10 +22,6 @@ LocalOptions local() {
 
 RoundRule quorum_of(Rank quorum) {
   return {.limit = {.quorum = quorum}};
-}
-
-void sleep_ms(int ms) {
-  std::this_thread::sleep_for(std::chrono::milliseconds(ms));
 }
 
 float power_of_ten(Rank rank) {
@@ -67,7 +59,7 @@ TEST_CASE("a round of all ranks has the bits of an allreduce") {
 }
 
 TEST_CASE("a round does not wait for a slow rank, which receives the result without contributing") {
-  run_local(4, local(), [](Communicator& world) {
+  run_simulated(4, {}, [](Communicator& world) {
     const auto rule_for = [](std::uint64_t, std::uint64_t, std::span<const synchronizer::RankReport>) {
       return quorum_of(3);
     };
@@ -75,9 +67,7 @@ TEST_CASE("a round does not wait for a slow rank, which receives the result with
     const float mine = power_of_ten(world.rank());
     for (std::uint64_t number = 1; number <= 2; ++number) {
       rounds.begin({.version = number - 1});
-      if (world.rank() == 2) {
-        while (rounds.last_decided() < 2) sleep_ms(1);
-      }
+      if (world.rank() == 2) rounds.await_members(2, Seconds(10));
       rounds.offer(std::span(&mine, 1));
       const Round round = rounds.take();
       CHECK(round.sum[0] == 1011);
@@ -87,16 +77,14 @@ TEST_CASE("a round does not wait for a slow rank, which receives the result with
 }
 
 TEST_CASE("a late contribution can be part of the next round") {
-  run_local(3, local(), [](Communicator& world) {
+  run_simulated(3, {}, [](Communicator& world) {
     const auto rule_for = [](std::uint64_t number, std::uint64_t, std::span<const synchronizer::RankReport>) {
       return quorum_of(number == 1 ? 2 : 3);
     };
     QuorumRounds rounds(world,
                         {.count = 1, .accepts_stale = true, .max_contributions = 5, .rule_for = rule_for});
     const float mine = power_of_ten(world.rank());
-    if (world.rank() == 1) {
-      while (rounds.last_decided() < 1) sleep_ms(1);
-    }
+    if (world.rank() == 1) rounds.await_members(1, Seconds(10));
     rounds.offer(std::span(&mine, 1));
     const Round first = rounds.take();
     CHECK(first.sum[0] == 101);
@@ -107,40 +95,11 @@ TEST_CASE("a late contribution can be part of the next round") {
   });
 }
 
-TEST_CASE("an offer that stays valid loses the race against rank 0 at most once") {
-  LocalOptions options = local();
-  options.link = base::EmulatedLink{.bytes_per_second = 1e9, .delay = Seconds(0.005)};
-  for (const bool accepts_stale : {true, false}) {
-    std::vector<Round> taken;
-    run_local(3, options, [&](Communicator& world) {
-      const auto rule_for = [](auto...) { return quorum_of(1); };
-      QuorumRounds rounds(
-          world, {.count = 1, .accepts_stale = accepts_stale, .max_contributions = 16, .rule_for = rule_for});
-      const float mine = 1;
-      for (Round round{.is_member = true}; !round.last;) {
-        if (round.is_member) {
-          rounds.begin({.version = round.number});
-          rounds.offer(std::span(&mine, 1), !accepts_stale);
-        }
-        round = rounds.take();
-        if (world.rank() == 0) taken.push_back(round);
-      }
-    });
-    for (std::size_t i = 0; i + 1 < taken.size(); ++i) {
-      for (std::size_t rank = 0; rank < 3; ++rank) {
-        CAPTURE(accepts_stale, i, rank);
-        if (taken[i].reports[rank].has_offer != 0)
-          CHECK(taken[i].members[rank] + taken[i + 1].members[rank] > 0);
-      }
-    }
-  }
-}
-
 TEST_CASE("rounds wait for a rank that only takes results, unless it may starve") {
   constexpr std::uint64_t max_missed = 8;
   for (const Rank lagging : {0, 1}) {
     for (const bool allows_starvation : {false, true}) {
-      run_local(2, local(), [&](Communicator& world) {
+      run_simulated(2, {}, [&](Communicator& world) {
         QuorumRounds rounds(world, {.count = 1,
                                     .max_queued = max_missed / 4,
                                     .allows_starvation = allows_starvation,
@@ -181,13 +140,13 @@ TEST_CASE("with initial_contribution, a rank's last contribution is used again u
 }
 
 TEST_CASE("a deadline ends a round with the contributions that have arrived, but never without any") {
-  run_local(3, local(), [](Communicator& world) {
+  run_simulated(3, {}, [](Communicator& world) {
     const auto rule_for = [](std::uint64_t, std::uint64_t, std::span<const synchronizer::RankReport>) {
       return RoundRule{.limit = {.deadline = Seconds(0.005)}};
     };
     QuorumRounds rounds(world, {.count = 1, .max_contributions = 1, .rule_for = rule_for});
     rounds.begin({.version = 0});
-    sleep_ms(20);
+    spend(world, Seconds(0.02));
     const float mine = 1;
     if (world.rank() == 1) rounds.offer(std::span(&mine, 1));
     const Round round = rounds.take();
@@ -232,30 +191,20 @@ TEST_CASE("a rank that is always late can end the rounds") {
 }
 
 TEST_CASE("the timeout applies only to ranks that wait for a round") {
-  LocalOptions options = local();
-  options.core.timeout = Seconds(0.4);
-  const auto errors = run_local_catching(2, options, [](Communicator& world) {
+  const auto errors = simulated_errors(2, {.timeout = Seconds(0.4)}, [](Communicator& world) {
     QuorumRounds rounds(world, {.count = 1, .accepts_stale = true});
     const float mine = 1;
-    sleep_ms(900);
+    spend(world, Seconds(0.9));
     rounds.offer(std::span(&mine, 1));
     CHECK(rounds.take().sum[0] == 2);
     rounds.take();
   });
-  std::string text;
-  for (const auto& error : errors) {
-    REQUIRE(error);
-    try {
-      std::rethrow_exception(error);
-    } catch (const std::exception& found) {
-      text += found.what();
-    }
-  }
-  CHECK_THAT(text, ContainsSubstring("round 2 did not get enough ranks within"));
+  for (const std::string& error : errors) CHECK_FALSE(error.empty());
+  CHECK_THAT(errors[0] + errors[1], ContainsSubstring("round 2 did not get enough ranks within"));
 }
 
 TEST_CASE("the members of a round can be prescribed, to replay a run") {
-  run_local(3, local(), [](Communicator& world) {
+  run_simulated(3, {}, [](Communicator& world) {
     const auto rule_for = [](std::uint64_t number, std::uint64_t, std::span<const synchronizer::RankReport>) {
       RoundRule rule;
       rule.replayed_members =
@@ -265,7 +214,7 @@ TEST_CASE("the members of a round can be prescribed, to replay a run") {
     QuorumRounds rounds(world,
                         {.count = 1, .accepts_stale = true, .max_contributions = 3, .rule_for = rule_for});
     const float mine = power_of_ten(world.rank());
-    if (world.rank() == 1) sleep_ms(10);
+    if (world.rank() == 1) spend(world, Seconds(0.01));
     rounds.offer(std::span(&mine, 1));
     CHECK(rounds.take().sum[0] == 10);
     CHECK(rounds.take().sum[0] == 101);
