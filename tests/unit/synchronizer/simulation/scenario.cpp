@@ -44,15 +44,21 @@ std::vector<methods::Phase> phases_in_rounds(std::string_view method, Rank ranks
   return {};
 }
 
-std::string_view choose_method(Dice& dice) {
-  static const std::vector<std::string_view> names = [] {
-    std::vector<std::string_view> found;
+/// Returns a method in rounds: mostly its bare name, otherwise one of the variants that it lists for tests.
+std::string choose_method(Dice& dice) {
+  static const auto specs_by_method = [] {
+    std::vector<std::vector<std::string>> found;
     for (const methods::Method& method : methods::all_methods()) {
-      if (!phases_in_rounds(method.name, 2, 100).empty()) found.push_back(method.name);
+      std::vector<std::string> specs{std::string(method.name)};
+      for (const std::string_view variant : method.variants)
+        specs.push_back(fmt::format("{}:{}", method.name, variant));
+      std::erase_if(specs, [](const std::string& spec) { return phases_in_rounds(spec, 2, 100).empty(); });
+      if (!specs.empty()) found.push_back(std::move(specs));
     }
     return found;
   }();
-  return names[dice.below(names.size())];
+  const std::vector<std::string>& specs = specs_by_method[dice.below(specs_by_method.size())];
+  return specs[dice.one_in(3) ? dice.below(specs.size()) : 0];
 }
 
 /// Draws a value for half of all options that methods in rounds have, and keeps those that the method
