@@ -56,7 +56,7 @@ class ByOwnerRecorder {
   float* residual(const ParameterSlice& run, bool as_owner) const {
     if (!request_.codec->has_feedback()) return nullptr;
     const compressed_allreduce::ParameterCodecState& state = *request_.states[run.parameter];
-    return (as_owner ? state.device_owner : state.on_device(codecs::residual_name)) + run.offset;
+    return (as_owner ? state.device_owner : state.on_device(residual_name)) + run.offset;
   }
 
   Segment segment_of(const ParameterSlice& run, bool as_owner, std::size_t at) const {
@@ -156,8 +156,7 @@ class RailAllreduce {
     std::vector<ByteRange> ranges;
     for (const auto& share : shares_) ranges.push_back(range_of(share));
     if (request_.shares_are_new) {
-      for (const std::string_view name : {codecs::residual_name, codecs::momentum_name})
-        move_to_shares(name, ranges);
+      for (const std::string_view name : {residual_name, codecs::momentum_name}) move_to_shares(name, ranges);
     }
     const auto contributions = send_to_owners(commands_, node_level_, request_.bucket.data(), ranges);
     if (!contributions.empty()) reduce_share(contributions, ranges[node_level_.own]);
@@ -168,7 +167,7 @@ class RailAllreduce {
  private:
   /// Returns the runs of each rail. Without owners, a codec needs whole parameters, so shares can be uneven.
   std::vector<std::vector<ParameterSlice>> divide_bucket() const {
-    if (request_.codec->aggregation() != codecs::Aggregation::by_owner)
+    if (request_.codec->aggregation() != Aggregation::by_owner)
       return compressed_allreduce::slices_of(request_.runs, topology_.smallest(), request_.bucket.size());
     std::vector<std::vector<ParameterSlice>> shares(node_level_.owners);
     for (std::size_t rail = 0; rail < shares.size(); ++rail) {

@@ -29,7 +29,7 @@ class PowerSgdRecorder {
       }
       const compressed_allreduce::ParameterCodecState& state = *request_.states[run.parameter];
       matrices_.push_back({.values = request_.bucket.data() + run.at,
-                           .residual = state.on_device(codecs::residual_name),
+                           .residual = state.on_device(residual_name),
                            .previous_q = state.on_device(codecs::previous_q_name),
                            .factor_p = state.on_device<double>(codecs::factor_p_name),
                            .rows = static_cast<std::uint32_t>(shape.rows),

@@ -44,7 +44,7 @@ class TopKRecorder {
     compressed_allreduce::ParameterCodecState& state = *request_.states[run.parameter];
     const EntriesLayout layout = layout_of(run);
     TopK search{.in = request_.bucket.data() + run.at,
-                .residual = state.on_device(codecs::residual_name) + run.offset,
+                .residual = state.on_device(residual_name) + run.offset,
                 .count = run.count,
                 .target_count = static_cast<std::uint32_t>(selection_.target_count(run.count, request_.step)),
                 .max_count = layout.max_count,

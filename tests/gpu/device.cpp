@@ -78,7 +78,7 @@ class DeviceSubject final : public Implementation {
   }
 
  private:
-  void take_step(const CodecCase& c, codecs::Codec& codec,
+  void take_step(const CodecCase& c, Codec& codec,
                  std::span<compressed_allreduce::ParameterCodecState> states,
                  std::span<const std::vector<float>> gradients, std::size_t step,
                  std::vector<Bytes>& outcome) {
@@ -103,7 +103,7 @@ class DeviceSubject final : public Implementation {
     }
     execute(lists);
     // The first scratch memory has the encodings. With owners, the second one has that of the sum.
-    const bool has_owners = codec.aggregation() == codecs::Aggregation::by_owner;
+    const bool has_owners = codec.aggregation() == Aggregation::by_owner;
     for (std::size_t r = 0; r < lists.size(); ++r) {
       const std::byte* const encodings = lists[r].scratch(0);
       outcome.push_back(has_owners ? download(encodings, codec.max_bytes(c.count))
@@ -151,7 +151,7 @@ class DeviceSubject final : public Implementation {
   }
 
   /// Runs the codec on every rank separately, and adds the results.
-  std::vector<Bytes> exchange_factors(const CodecCase& c, codecs::Codec& codec,
+  std::vector<Bytes> exchange_factors(const CodecCase& c, Codec& codec,
                                       std::span<const std::vector<float>> gradients) {
     const std::size_t values = c.count * sizeof(float);
     const auto ranks = static_cast<std::size_t>(c.ranks);
@@ -187,7 +187,7 @@ class DeviceSubject final : public Implementation {
   }
 
   /// Writes the decoded matrix into the bucket. Returns the message that the codec would send.
-  Bytes factors(const CodecCase& c, codecs::Codec& codec, compressed_allreduce::ParameterCodecState& state,
+  Bytes factors(const CodecCase& c, Codec& codec, compressed_allreduce::ParameterCodecState& state,
                 const Memory& bucket, std::size_t step) {
     const compressed_allreduce::ParameterSlice whole{
         .count = c.count, .size = c.count, .rows = rows_of(c.count)};
@@ -216,7 +216,7 @@ class DeviceSubject final : public Implementation {
   }
 
   /// Returns the message that the codec would send for the values that the device selected.
-  Bytes entries(const codecs::Codec& codec, const std::byte* all, std::size_t rank, std::size_t count,
+  Bytes entries(const Codec& codec, const std::byte* all, std::size_t rank, std::size_t count,
                 std::size_t step) const {
     const codecs::Selection selection = *codecs::device_settings<codecs::Selection>(codec);
     const cuda::EntriesLayout message(selection, count, step);

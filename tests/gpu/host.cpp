@@ -34,16 +34,16 @@ class HostSubject final : public Implementation {
     const Forced forced(instruction_set_);
     const auto codec = codecs::make_codec(c.codec);
     const auto ranks = static_cast<std::size_t>(c.ranks);
-    std::vector<codecs::CodecState> states;
+    std::vector<CodecState> states;
     for (std::size_t r = 0; r <= ranks; ++r) states.emplace_back(c.count);
     std::vector<Bytes> outcome;
     for (std::size_t step = 0; step < codec_steps; ++step) {
       const auto slice = [&](std::size_t rank) {
-        return codecs::TensorSlice{.size = c.count,
-                                   .rows = rows_of(c.count),
-                                   .step = step,
-                                   .rank = static_cast<Rank>(rank),
-                                   .ranks = c.ranks};
+        return TensorSlice{.size = c.count,
+                           .rows = rows_of(c.count),
+                           .step = step,
+                           .rank = static_cast<Rank>(rank),
+                           .ranks = c.ranks};
       };
       const auto encode = [&](std::size_t rank, std::span<const float> values) {
         outcome.emplace_back(codec->max_bytes(c.count));
@@ -58,7 +58,7 @@ class HostSubject final : public Implementation {
       if (c.op == Op::average)
         simd::convert(DType::f32, c.op, {sum.data()}, {sum.data()}, c.count,
                       static_cast<std::uint64_t>(c.ranks));
-      if (codec->aggregation() == codecs::Aggregation::by_owner) {
+      if (codec->aggregation() == Aggregation::by_owner) {
         encode(ranks, sum);
         codec->decode(slice(ranks), outcome.back(), sum);
       }
@@ -67,7 +67,7 @@ class HostSubject final : public Implementation {
     for (std::size_t r = 0; r < ranks; ++r) {
       for (const std::string_view name : kept_of(*codec)) outcome.push_back(bytes_of(states[r].array(name)));
     }
-    if (codec->has_feedback()) outcome.push_back(bytes_of(states[ranks].array(codecs::residual_name)));
+    if (codec->has_feedback()) outcome.push_back(bytes_of(states[ranks].array(residual_name)));
     return outcome;
   }
 

@@ -56,11 +56,10 @@ inline constexpr std::size_t codec_steps = 2;
 
 /// Returns the names of the arrays that the codec keeps between steps and that are compared. They are as long
 /// as the gradient.
-inline std::vector<std::string_view> kept_of(const codecs::Codec& codec) {
+inline std::vector<std::string_view> kept_of(const Codec& codec) {
   const auto* const selection = codecs::device_settings<codecs::Selection>(codec);
-  if (selection != nullptr && selection->corrects_gradients())
-    return {codecs::residual_name, codecs::momentum_name};
-  return codec.has_feedback() ? std::vector{codecs::residual_name} : std::vector<std::string_view>();
+  if (selection != nullptr && selection->corrects_gradients()) return {residual_name, codecs::momentum_name};
+  return codec.has_feedback() ? std::vector{residual_name} : std::vector<std::string_view>();
 }
 
 /// An implementation of reductions and codecs: either the tested one or the reference.

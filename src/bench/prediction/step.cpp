@@ -47,7 +47,7 @@ std::vector<BucketCost> buckets_of(AllreducePredictor& allreduce, const Training
     while (counts.back() % rows != 0) --rows;
     parameters.push_back({.name = {}, .count = counts.back(), .rows = rows});
   }
-  const codecs::Codec* const codec = training.codec.codec.get();
+  const Codec* const codec = training.codec.codec.get();
   const std::vector kinds(counts.size(), codec ? reducer::BucketKind::encoded : reducer::BucketKind::exact);
   const bool overlaps = training.local_steps == 0;
   const reducer::Layout layout =

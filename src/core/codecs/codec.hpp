@@ -11,9 +11,6 @@
 
 namespace tutti::codecs {
 
-using tutti::Aggregation, tutti::Codec, tutti::CodecState, tutti::ErrorClass, tutti::LinearCodec,
-    tutti::residual_name, tutti::TensorSlice;
-
 /// Largest value of options that count steps.
 inline constexpr std::uint64_t max_steps = 1000000000;
 

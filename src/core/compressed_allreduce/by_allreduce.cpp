@@ -13,7 +13,7 @@ class SumsTask final : public collectives::Task {
  public:
   SumsTask(const CodecCall& call, collectives::CommunicatorState& communicator, std::uint32_t sequence)
       : call_(call),
-        codec_(dynamic_cast<codecs::LinearCodec&>(call.codec())),
+        codec_(dynamic_cast<LinearCodec&>(call.codec())),
         phases_(communicator.traced_group(), sequence) {
     rounds_.resize(codec_.rounds());
     for (std::size_t round = 0; round < rounds_.size(); ++round) {
@@ -101,7 +101,7 @@ class SumsTask final : public collectives::Task {
   }
 
   CodecCall call_;
-  codecs::LinearCodec& codec_;
+  LinearCodec& codec_;
   collectives::TracedPhases phases_;
   std::vector<Round> rounds_;
   std::vector<std::vector<float>> gathered_;  ///< for each slice, the sums of all rounds so far

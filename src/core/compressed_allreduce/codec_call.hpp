@@ -14,7 +14,7 @@ class CodecCall {
   CodecCall(const CompressedAllreduce& request, Rank rank, Rank ranks)
       : request_(request), rank_(rank), ranks_(ranks) {}
 
-  codecs::Codec& codec() const { return *request_.codec; }
+  Codec& codec() const { return *request_.codec; }
 
   std::span<const ParameterSlice> runs() const { return request_.runs; }
 
@@ -27,7 +27,7 @@ class CodecCall {
   Rank ranks() const { return ranks_; }
 
   /// Describes a slice for the codec. `from` selects the random numbers; owners pass ranks().
-  codecs::TensorSlice tensor_slice_of(const ParameterSlice& run, Rank from) const {
+  TensorSlice tensor_slice_of(const ParameterSlice& run, Rank from) const {
     return compressed_allreduce::tensor_slice_of(request_, run, from, ranks_);
   }
 

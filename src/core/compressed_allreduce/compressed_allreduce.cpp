@@ -10,8 +10,8 @@
 
 namespace tutti::compressed_allreduce {
 
-codecs::TensorSlice tensor_slice_of(const CompressedAllreduce& request, const ParameterSlice& run, Rank rank,
-                                    Rank ranks) {
+TensorSlice tensor_slice_of(const CompressedAllreduce& request, const ParameterSlice& run, Rank rank,
+                            Rank ranks) {
   return {.parameter = run.parameter,
           .offset = run.offset,
           .size = run.size,
@@ -34,12 +34,12 @@ void CodecCall::divide(const ParameterSlice& run) const {
   if (request_.op == Op::average) simd::divide(values(run), static_cast<std::uint64_t>(ranks_));
 }
 
-void hand_over(Communicator& communicator, const codecs::Codec& codec,
-               std::span<ParameterCodecState* const> states, std::span<const ParameterSlice> owned_slices) {
-  if (!codec.has_feedback() || codec.aggregation() != codecs::Aggregation::by_owner) return;
+void hand_over(Communicator& communicator, const Codec& codec, std::span<ParameterCodecState* const> states,
+               std::span<const ParameterSlice> owned_slices) {
+  if (!codec.has_feedback() || codec.aggregation() != Aggregation::by_owner) return;
   for (std::size_t i = 0; i < states.size(); ++i) {
     if (states[i] == nullptr) continue;
-    const std::span<float> residual = states[i]->owner.array(codecs::residual_name);
+    const std::span<float> residual = states[i]->owner.array(residual_name);
     // For each element, only one rank has a value other than 0.
     communicator.allreduce(residual, Op::sum, {.name = "owner residuals"});
     std::vector<float> kept(residual.size());
@@ -68,13 +68,12 @@ std::shared_ptr<collectives::AsyncOperation> start_coded_allreduce(
   if (request.stream) return start_on_device(communicator, call, request);
   const CodecCall codec_call(request, communicator.rank(), communicator.size());
   switch (request.codec->aggregation()) {
-    case codecs::Aggregation::allreduce:
+    case Aggregation::allreduce:
       return communicator.start(call, [&](collectives::FailureDetector&, std::uint32_t sequence) {
         return make_by_allreduce(codec_call, communicator, sequence);
       });
-    case codecs::Aggregation::allgather:
-      return start_exchange(communicator, call, make_by_allgather(codec_call));
-    case codecs::Aggregation::by_owner: break;
+    case Aggregation::allgather: return start_exchange(communicator, call, make_by_allgather(codec_call));
+    case Aggregation::by_owner: break;
   }
   return start_exchange(communicator, call, make_by_owner(codec_call));
 }

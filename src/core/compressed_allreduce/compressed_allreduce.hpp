@@ -26,8 +26,8 @@ struct RangeReport {
 struct ParameterCodecState {
   explicit ParameterCodecState(std::uint64_t size) : local(size), owner(size) {}
 
-  codecs::CodecState local;  ///< state for this rank's gradients
-  codecs::CodecState owner;  ///< state for the sums of the slices that this rank owns
+  CodecState local;  ///< state for this rank's gradients
+  CodecState owner;  ///< state for the sums of the slices that this rank owns
   RangeReport range;
   /// For gradients on a GPU, the addresses of the arrays in `local`, by name, and that of the residual in
   /// `owner`. The states above are then only copies.
@@ -68,8 +68,8 @@ std::vector<std::vector<ParameterSlice>> slices_by_rail(std::span<const Paramete
 
 /// Sends the residuals of owners to the new owners after slices have changed. `owned_slices` lists the slices
 /// that this rank now owns, in all buckets. Collective, between steps.
-void hand_over(Communicator& communicator, const codecs::Codec& codec,
-               std::span<ParameterCodecState* const> states, std::span<const ParameterSlice> owned_slices);
+void hand_over(Communicator& communicator, const Codec& codec, std::span<ParameterCodecState* const> states,
+               std::span<const ParameterSlice> owned_slices);
 
 /// CompressedAllreduce::by_rails needs nodes with at most this many ranks, which one kernel adds up.
 inline constexpr Rank max_ranks_of_rail_node = 64;
@@ -82,7 +82,7 @@ struct CompressedAllreduce {
   /// The slices that each rank owns. Only codecs with Aggregation::by_owner use them.
   const std::vector<std::vector<ParameterSlice>>* slices = nullptr;
   std::span<ParameterCodecState* const> states;  ///< one for each parameter
-  codecs::Codec* codec = nullptr;
+  Codec* codec = nullptr;
   Op op = Op::average;  ///< average or sum
   std::uint64_t step = 0;
   std::uint64_t seed = 0;
@@ -98,8 +98,8 @@ struct CompressedAllreduce {
 ///
 /// Owners pass `ranks` instead of their own rank. So the result does not depend on which rank owns a slice,
 /// and the bits do not depend on bucket sizes.
-codecs::TensorSlice tensor_slice_of(const CompressedAllreduce& request, const ParameterSlice& run, Rank rank,
-                                    Rank ranks);
+TensorSlice tensor_slice_of(const CompressedAllreduce& request, const ParameterSlice& run, Rank rank,
+                            Rank ranks);
 
 /// Starts an allreduce of compressed gradients. All ranks get equal bits. The Aggregation of the codec
 /// selects the method:

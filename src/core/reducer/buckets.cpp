@@ -41,7 +41,7 @@ void DenseBucket::average_over(Rank active) {
 
 CompressedBucket::CompressedBucket(const BucketSettings& settings, std::span<float> values,
                                    std::span<const compressed_allreduce::ParameterSlice> contents,
-                                   codecs::Codec& codec, const CodecStates& states, const std::uint64_t& step)
+                                   Codec& codec, const CodecStates& states, const std::uint64_t& step)
     : settings_(settings),
       values_(values),
       codec_(codec),
@@ -52,7 +52,7 @@ CompressedBucket::CompressedBucket(const BucketSettings& settings, std::span<flo
       chunks_(split_into_chunks(
           contents, codec, settings.communicator.size(),
           settings.options.stream ? values.size() + 1 : std::max(chunk_elements, values.size() / 24))) {
-  if (!settings.compresses_by_rails() || codec.aggregation() != codecs::Aggregation::by_owner) return;
+  if (!settings.compresses_by_rails() || codec.aggregation() != Aggregation::by_owner) return;
   for (EncodedChunk& chunk : chunks_)
     chunk.slices = compressed_allreduce::slices_by_rail(
         chunk.runs, collectives::state_of(settings.communicator).topology(), codec.block());

@@ -74,7 +74,7 @@ class CompressedBucket final : public GradientBucket {
   /// `contents` describes the parameters in `values`. `states` and `step`, the number of completed steps,
   /// must outlive the bucket.
   CompressedBucket(const BucketSettings& settings, std::span<float> values,
-                   std::span<const compressed_allreduce::ParameterSlice> contents, codecs::Codec& codec,
+                   std::span<const compressed_allreduce::ParameterSlice> contents, Codec& codec,
                    const CodecStates& states, const std::uint64_t& step);
 
   void start() override;
@@ -86,7 +86,7 @@ class CompressedBucket final : public GradientBucket {
  private:
   BucketSettings settings_;
   std::span<float> values_;
-  codecs::Codec& codec_;
+  Codec& codec_;
   const CodecStates& states_;
   const std::uint64_t& step_;
   std::vector<EncodedChunk> chunks_;

@@ -43,7 +43,7 @@ std::optional<ErrorClass> autotuning_error_class(std::string_view codec) {
   return error;
 }
 
-CodecAutotuner::CodecAutotuner(Communicator& communicator, codecs::ErrorClass error, Journal journal)
+CodecAutotuner::CodecAutotuner(Communicator& communicator, ErrorClass error, Journal journal)
     : communicator_(communicator), journal_(std::move(journal)), candidates_(candidates_of(error)) {}
 
 const std::vector<std::size_t>& CodecAutotuner::choice() const {
@@ -200,7 +200,7 @@ BucketCodecs::BucketCodecs(Communicator& communicator, const std::string& codec,
     common_ = codecs::make_codec(codec);
 }
 
-codecs::Codec* BucketCodecs::of(std::size_t bucket, std::uint64_t step) const {
+Codec* BucketCodecs::of(std::size_t bucket, std::uint64_t step) const {
   if (common_) return step < common_->uncompressed_steps() ? nullptr : common_.get();
   if (!autotuner_ || autotuner_->choice().empty()) return nullptr;
   return autotuner_->candidate(autotuner_->choice()[bucket]).codec.get();

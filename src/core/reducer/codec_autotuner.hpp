@@ -18,7 +18,7 @@ namespace tutti::reducer {
 
 /// Parses the codec option of a Reducer. For "auto" and "auto:error=CLASS" it returns the error class up
 /// to which codecs may be chosen; otherwise nothing. Throws InvalidArgument if `codec` is invalid.
-std::optional<codecs::ErrorClass> autotuning_error_class(std::string_view codec);
+std::optional<ErrorClass> autotuning_error_class(std::string_view codec);
 /// Reads the options of the codec "auto".
 ErrorClass read_error_class(OptionParser& options);
 
@@ -39,7 +39,7 @@ class CodecAutotuner {
   using Buckets = std::vector<std::vector<compressed_allreduce::ParameterSlice>>;
 
   /// `error` is the largest error class that codecs may have. `journal` may be empty.
-  CodecAutotuner(Communicator& communicator, codecs::ErrorClass error, Journal journal);
+  CodecAutotuner(Communicator& communicator, ErrorClass error, Journal journal);
 
   /// Returns a candidate by its index in choice().
   const CodecCandidate& candidate(std::size_t index) const { return candidates_[index]; }
@@ -92,10 +92,10 @@ class BucketCodecs {
   BucketCodecs(Communicator& communicator, const std::string& codec, const CodecAutotuner::Journal& journal);
 
   /// Returns the codec of all buckets. Null if there is none, or the autotuner selects them.
-  codecs::Codec* common() const { return common_.get(); }
+  Codec* common() const { return common_.get(); }
 
   /// Returns the codec that compresses a bucket after `step` steps. Null if the bucket is not compressed.
-  codecs::Codec* of(std::size_t bucket, std::uint64_t step) const;
+  Codec* of(std::size_t bucket, std::uint64_t step) const;
   /// Returns that codec's spec, such as "int8:block=128".
   std::string_view spec_of(std::size_t bucket) const;
 
@@ -105,7 +105,7 @@ class BucketCodecs {
 
  private:
   std::string spec_;
-  std::unique_ptr<codecs::Codec> common_;
+  std::unique_ptr<Codec> common_;
   std::optional<CodecAutotuner> autotuner_;
   base::SteadyClock clock_;
   Seconds last_step_{0};

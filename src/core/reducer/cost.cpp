@@ -89,14 +89,13 @@ void measure_messages(Communicator& communicator, CollectiveCost& network, const
 }
 
 /// Predicts the allreduces of a codec whose encodings can be added, one for each round.
-double predict_sums(const CollectiveCost& network, const codecs::LinearCodec& codec, Rank ranks,
+double predict_sums(const CollectiveCost& network, const LinearCodec& codec, Rank ranks,
                     std::span<const compressed_allreduce::ParameterSlice> bucket) {
   double seconds = 0;
   for (std::size_t round = 0; round < codec.rounds(); ++round) {
     std::size_t sums = 0;
     for (const compressed_allreduce::ParameterSlice& run : bucket) {
-      const codecs::TensorSlice slice{
-          .parameter = run.parameter, .size = run.size, .rows = run.rows, .ranks = ranks};
+      const TensorSlice slice{.parameter = run.parameter, .size = run.size, .rows = run.rows, .ranks = ranks};
       sums += codec.sum_count(slice, run.count, round);
     }
     if (sums > 0)
@@ -114,20 +113,20 @@ double predict(const CollectiveCost& network, const CodecCandidate& candidate, R
   if (!candidate.codec) return network.dense_latency + network.dense_per_byte * sizeof(float) * n;
   const double p = ranks;
   switch (candidate.codec->aggregation()) {
-    case codecs::Aggregation::allreduce: {
-      const auto& codec = dynamic_cast<const codecs::LinearCodec&>(*candidate.codec);
+    case Aggregation::allreduce: {
+      const auto& codec = dynamic_cast<const LinearCodec&>(*candidate.codec);
       return n * (candidate.encode + candidate.decode) + predict_sums(network, codec, ranks, bucket);
     }
-    case codecs::Aggregation::allgather:
+    case Aggregation::allgather:
       return n * (candidate.encode + p * candidate.decode) + network.message_latency +
              network.message_per_byte * (p - 1) * candidate.bytes * n;
-    case codecs::Aggregation::by_owner: break;
+    case Aggregation::by_owner: break;
   }
   return n * (candidate.encode * (1 + 1 / p) + 2 * candidate.decode) + 2 * network.message_latency +
          network.message_per_byte * 2 * exchanged_fraction(ranks) * candidate.bytes * n;
 }
 
-std::vector<CodecCandidate> candidates_of(codecs::ErrorClass max_error) {
+std::vector<CodecCandidate> candidates_of(ErrorClass max_error) {
   std::vector<CodecCandidate> candidates;
   candidates.push_back({.spec = "dense"});
   for (const CodecDescriptor& descriptor : codecs::codec_table()) {
@@ -143,11 +142,11 @@ void measure_codec(CodecCandidate& candidate) {
   base::Random random(1);
   std::vector<float> values(sample_size);
   for (float& x : values) x = static_cast<float>(random.normal());
-  codecs::Codec& codec = *candidate.codec;
-  codecs::CodecState state(values.size());
+  Codec& codec = *candidate.codec;
+  CodecState state(values.size());
   std::vector<std::byte> out(codec.max_bytes(values.size()));
   std::vector<float> sum(values.size());
-  codecs::TensorSlice slice{.size = values.size(), .rows = sample_side};
+  TensorSlice slice{.size = values.size(), .rows = sample_side};
   std::size_t bytes = 0;
   const double encode = median_time(5, [&] {
     bytes = codec.encode(slice, values, state, out);

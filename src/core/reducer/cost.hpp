@@ -15,7 +15,7 @@ namespace tutti::reducer {
 /// uncompressed.
 struct CodecCandidate {
   std::string spec;  ///< argument of make_codec(); "dense" without a codec
-  std::unique_ptr<codecs::Codec> codec = {};
+  std::unique_ptr<Codec> codec = {};
   double encode = 0;  ///< seconds to encode an element
   double decode = 0;  ///< seconds to decode an element and add it
   double bytes = 4;   ///< bytes of the encoding of an element
@@ -38,7 +38,7 @@ double predict(const CollectiveCost& network, const CodecCandidate& candidate, R
                std::span<const compressed_allreduce::ParameterSlice> bucket);
 
 /// Returns all candidates up to an error class. The first one is uncompressed.
-std::vector<CodecCandidate> candidates_of(codecs::ErrorClass max_error);
+std::vector<CodecCandidate> candidates_of(ErrorClass max_error);
 
 /// Measures the speed and the bytes of a candidate that has a codec, on this rank.
 void measure_codec(CodecCandidate& candidate);

@@ -14,7 +14,7 @@ void DeviceStates::copy_to_host(std::span<compressed_allreduce::ParameterCodecSt
   std::vector<std::pair<double*, std::unique_ptr<Key>>> numbers;
   for (std::size_t i = 0; i < states_.size(); ++i) {
     if (states[i] == nullptr) continue;
-    codecs::CodecState& state = states[i]->local;
+    CodecState& state = states[i]->local;
     for (const DeviceArray& kept : states_[i].content.kept) {
       if (!kept.saved) continue;
       const std::byte* const from = states_[i].local.at(kept.name).get();
@@ -27,14 +27,14 @@ void DeviceStates::copy_to_host(std::span<compressed_allreduce::ParameterCodecSt
       }
     }
     if (!states_[i].content.has_owner_residual) continue;
-    const std::span<float> to = states[i]->owner.array(codecs::residual_name);
+    const std::span<float> to = states[i]->owner.array(residual_name);
     device_.copy(to.data(), states_[i].owner.get(), to.size_bytes(), stream_);
   }
   device_.synchronize(stream_);
   for (const auto& [number, key] : numbers) *number = *key;
 }
 
-std::byte* DeviceStates::put_local(codecs::CodecState& state, const DeviceArray& kept,
+std::byte* DeviceStates::put_local(CodecState& state, const DeviceArray& kept,
                                    std::shared_ptr<std::byte>& to) {
   const std::size_t bytes = kept.size > 0 ? kept.size * sizeof(float) : sizeof(Key);
   if (!to) to = device_.allocate(bytes);
@@ -59,7 +59,7 @@ void DeviceStates::copy_to_device(std::span<compressed_allreduce::ParameterCodec
     for (const DeviceArray& kept : place.content.kept)
       states[i]->device_local[kept.name] = put_local(states[i]->local, kept, place.local[kept.name]);
     if (!place.content.has_owner_residual) continue;
-    const std::span<const float> from = states[i]->owner.array(codecs::residual_name);
+    const std::span<const float> from = states[i]->owner.array(residual_name);
     if (!place.owner) place.owner = device_.allocate(from.size_bytes());
     device_.copy(place.owner.get(), from.data(), from.size_bytes(), stream_);
     states[i]->device_owner = reinterpret_cast<float*>(place.owner.get());

@@ -48,8 +48,7 @@ class DeviceStates {
   };
 
   /// Copies one array or number to the device, and returns its address. Allocates `to` if it is null.
-  std::byte* put_local(codecs::CodecState& state, const codecs::DeviceArray& kept,
-                       std::shared_ptr<std::byte>& to);
+  std::byte* put_local(CodecState& state, const codecs::DeviceArray& kept, std::shared_ptr<std::byte>& to);
 
   collectives::DeviceBackend& device_;
   void* stream_;

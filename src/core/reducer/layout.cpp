@@ -83,11 +83,10 @@ std::vector<std::vector<compressed_allreduce::ParameterSlice>> contents_to_encod
 }
 
 std::vector<EncodedChunk> split_into_chunks(std::span<const compressed_allreduce::ParameterSlice> bucket,
-                                            const codecs::Codec& codec, Rank ranks,
-                                            std::size_t target_elements) {
+                                            const Codec& codec, Rank ranks, std::size_t target_elements) {
   std::vector<EncodedChunk> chunks;
   // Only codecs with slice owners can encode parts of a parameter.
-  if (codec.aggregation() != codecs::Aggregation::by_owner) {
+  if (codec.aggregation() != Aggregation::by_owner) {
     for (const compressed_allreduce::ParameterSlice& run : bucket) {
       if (chunks.empty() || elements_of(chunks.back().runs) + run.count > target_elements)
         chunks.emplace_back();

@@ -99,7 +99,7 @@ inline constexpr std::size_t chunk_elements = std::size_t{1} << 18U;
 /// elements in a chunk. Codecs that select among all values of a parameter receive whole parameters, so that
 /// results do not depend on buckets.
 std::vector<EncodedChunk> split_into_chunks(std::span<const compressed_allreduce::ParameterSlice> bucket,
-                                            const codecs::Codec& codec, Rank ranks,
+                                            const Codec& codec, Rank ranks,
                                             std::size_t target_elements = chunk_elements);
 
 }  // namespace tutti::reducer

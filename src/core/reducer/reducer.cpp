@@ -427,8 +427,7 @@ class Reducer::Impl {
     for (std::size_t i = 0; i < layout_.buckets.size(); ++i) {
       const reducer::Bucket& place = layout_.buckets[i];
       const std::span<float> values = buffer().subspan(place.first, place.count);
-      codecs::Codec* const codec =
-          place.kind == reducer::BucketKind::encoded ? codecs_.of(i, step_) : nullptr;
+      Codec* const codec = place.kind == reducer::BucketKind::encoded ? codecs_.of(i, step_) : nullptr;
       codec_names.emplace_back(codec != nullptr ? codecs_.spec_of(i) : "");
       if (place.kind == reducer::BucketKind::sparse) {
         const auto parameter = std::ranges::find(layout_.bucket_of, i) - layout_.bucket_of.begin();

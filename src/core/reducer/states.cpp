@@ -110,7 +110,7 @@ State adopt_residuals(const State& local, std::uint64_t step, const Communicator
   state.add(spec_prefix, local.part(spec_prefix));
   const auto ranks = static_cast<float>(communicator.size());
   for (const Label& label : labels_of(local, 0)) {
-    if (label.key != codecs::residual_name) continue;
+    if (label.key != residual_name) continue;
     // Slices have other owners now, so the residual of an owner goes back to this rank's gradients.
     const bool is_of_owner = label.place == "owner";
     float factor = weight;
@@ -135,7 +135,7 @@ CodecStates::CodecStates(Communicator& communicator, std::span<const Reducer::Pa
   }
 }
 
-void CodecStates::assign(std::size_t parameter, const codecs::Codec* codec, std::string_view spec) {
+void CodecStates::assign(std::size_t parameter, const Codec* codec, std::string_view spec) {
   Slot& slot = slots_[parameter];
   if (slot.codec == codec && slot.spec == spec) return;
   move_to_pending(slot);
@@ -204,7 +204,7 @@ void CodecStates::copy_to_device() {
   if (!on_device_) return;
   std::vector<DeviceStates::Content> contents(slots_.size());
   for (std::size_t i = 0; i < slots_.size(); ++i) {
-    const codecs::Codec* const codec = slots_[i].codec;
+    const Codec* const codec = slots_[i].codec;
     if (codec == nullptr) continue;
     contents[i] = {.kept = codecs::device_arrays(*codec, slots_[i].count, slots_[i].rows),
                    .has_owner_residual = has_owner_residual(slots_[i])};
@@ -224,8 +224,8 @@ float CodecStates::owner_factor() const {
 
 void CodecStates::move_to_pending(Slot& slot) {
   if (!slot.state) return;
-  const auto residual = [](const codecs::CodecState& state) {
-    const auto found = state.arrays().find(codecs::residual_name);
+  const auto residual = [](const CodecState& state) {
+    const auto found = state.arrays().find(residual_name);
     return found == state.arrays().end() ? std::span<const float>() : std::span(found->second);
   };
   if (const auto local = residual(slot.state->local); !local.empty()) add_pending(slot, local, 1);
@@ -253,11 +253,11 @@ State CodecStates::own_state(std::uint64_t step) const {
       return entry_name(communicator_.rank(), place, key, slot.name);
     };
     if (!slot.pending.empty()) {
-      state.set_array(name("pending", codecs::residual_name), slot.pending);
+      state.set_array(name("pending", residual_name), slot.pending);
       state.set_real(name("pending", pending_steps_key), slot.pending_steps);
     }
     if (!slot.state) continue;
-    const codecs::CodecState& local = slot.state->local;
+    const CodecState& local = slot.state->local;
     for (const auto& [key, values] : local.arrays()) state.set_array(name("local", key), values);
     for (const auto& [key, value] : local.numbers()) state.set_real(name("local", key), value);
     if (!local.arrays().empty() || !local.numbers().empty() || has_owner_residual(slot))
@@ -277,9 +277,9 @@ State CodecStates::save(std::uint64_t step) {
   for (const Slot& slot : slots_) {
     if (!has_owner_residual(slot)) continue;
     // Owners have different slices and zeros elsewhere, so their sum is the whole residual.
-    std::vector<float> whole = copy_of(slot.state->owner.array(codecs::residual_name));
+    std::vector<float> whole = copy_of(slot.state->owner.array(residual_name));
     communicator_.reduce(whole, Op::sum, 0, {.name = "owner residuals"});
-    if (gathers) state.set_array(entry_name(0, "owner", codecs::residual_name, slot.name), std::move(whole));
+    if (gathers) state.set_array(entry_name(0, "owner", residual_name, slot.name), std::move(whole));
   }
   std::uint64_t checksum = checksum_of(state);
   communicator_.broadcast(checksum, 0, {.name = "state: checksum"});
@@ -289,7 +289,7 @@ State CodecStates::save(std::uint64_t step) {
 
 bool CodecStates::has_owner_residual(const Slot& slot) {
   return slot.codec != nullptr && slot.codec->has_feedback() &&
-         slot.codec->aggregation() == codecs::Aggregation::by_owner;
+         slot.codec->aggregation() == Aggregation::by_owner;
 }
 
 bool CodecStates::has_arrays() const {
@@ -304,8 +304,8 @@ State CodecStates::save_local(std::uint64_t step) {
   State state = own_state(step);
   for (const Slot& slot : slots_) {
     if (!has_owner_residual(slot)) continue;
-    state.set_array(entry_name(communicator_.rank(), "owner", codecs::residual_name, slot.name),
-                    copy_of(slot.state->owner.array(codecs::residual_name)));
+    state.set_array(entry_name(communicator_.rank(), "owner", residual_name, slot.name),
+                    copy_of(slot.state->owner.array(residual_name)));
   }
   return state;
 }
@@ -369,7 +369,7 @@ void CodecStates::require_same_parameters(const State& state) const {
   for (const Label& label : labels_of(state, 0)) {
     const Slot& slot = slots_[find(label.parameter)];
     if (label.place != "pending") static_cast<void>(state.text(spec_name(slot.name)));
-    const bool is_residual = label.key == codecs::residual_name;
+    const bool is_residual = label.key == residual_name;
     base::require(label.place != "owner" || is_residual,
                   "{} has an invalid entry '{}': owners keep only residuals", state.origin(), label.name);
     if (label.is_number && !is_residual) continue;
@@ -401,7 +401,7 @@ void CodecStates::restore(const State& state,
     } else if (label.place == "pending" || slot.codec == nullptr ||
                slot.spec != state.text(spec_name(slot.name))) {
       // Residuals of another codec cannot be restored as state; they are added to the next gradients.
-      if (label.key == codecs::residual_name && label.rank % ranks == rank)
+      if (label.key == residual_name && label.rank % ranks == rank)
         add_pending(slot, state.array<float>(label.name), label.place == "owner" ? owner_factor() : rescale);
     } else if (label.is_number) {
       if (label.rank == rank % saved) slot.state->local.number(label.key) = state.real(label.name);
@@ -420,7 +420,7 @@ void CodecStates::restore_owner_residual(std::size_t parameter, std::vector<floa
                                          std::span<const compressed_allreduce::ParameterSlice> owned_slices,
                                          bool is_local) {
   Slot& slot = slots_[parameter];
-  const auto kept = slot.state->owner.array(codecs::residual_name);
+  const auto kept = slot.state->owner.array(residual_name);
   for (const compressed_allreduce::ParameterSlice& run : owned_slices) {
     if (run.parameter != parameter) continue;
     const auto of_run = std::span(values).subspan(run.offset, run.count);
@@ -436,7 +436,7 @@ void CodecStates::restore_array(Slot& slot, std::string_view array, Rank from, s
                                 Rank saved) {
   const Rank ranks = communicator_.size();
   const Rank rank = communicator_.rank();
-  codecs::CodecState& local = slot.state->local;
+  CodecState& local = slot.state->local;
   // Every rank copies a replicated array from rank 0. Any other array goes to exactly one rank, so that no
   // residual is lost or counted twice.
   const bool is_replicated = slot.codec->same_on_all_ranks(array);

@@ -47,7 +47,7 @@ class CodecStates {
 
   /// Sets the codec of a parameter; null for none. `spec` is the string that was passed to make_codec(). The
   /// codec must outlive its use here.
-  void assign(std::size_t parameter, const codecs::Codec* codec, std::string_view spec);
+  void assign(std::size_t parameter, const Codec* codec, std::string_view spec);
   /// Returns whether a residual remains to be added to the next gradient.
   bool has_residual(std::size_t parameter) const;
   /// Returns the part of an old residual that must be added to this step's gradient. Empty if there is none.
@@ -92,7 +92,7 @@ class CodecStates {
     std::string name;
     std::size_t count = 0;  ///< elements
     std::size_t rows = 0;   ///< rows if it is a matrix, otherwise 0
-    const codecs::Codec* codec = nullptr;
+    const Codec* codec = nullptr;
     std::string spec;  ///< argument of make_codec()
     std::unique_ptr<compressed_allreduce::ParameterCodecState> state;
     std::vector<float> pending;  ///< residual of earlier codecs

@@ -282,7 +282,7 @@ void Pipeline::encode(std::span<const float> values, std::span<std::byte> messag
     return;
   }
   const std::span<std::byte> encoded = message.first(message.size() - sizeof(std::size_t));
-  codecs::CodecState fresh_state(values.size());  // error feedback would need the same samples again
+  CodecState fresh_state(values.size());  // error feedback would need the same samples again
   const std::size_t size = codec_->encode({.size = values.size()}, values, fresh_state, encoded);
   std::memcpy(message.data() + encoded.size(), &size, sizeof(size));
 }

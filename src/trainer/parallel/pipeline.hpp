@@ -79,12 +79,12 @@ class Pipeline final : public Placement {
   model::ModelShape whole_;
   std::size_t stage_;  ///< index of this rank's stage
   std::optional<model::Subspace> subspace_;
-  std::unique_ptr<codecs::Codec> codec_;  ///< null if messages contain fp32
-  Communicator copies_;                   ///< ranks with the same stage
-  std::array<Communicator, 2> pairs_;     ///< ranks of two neighboring stages; the first is even, or odd
-  std::vector<float> coordinates_;        ///< coordinates of a message in the subspace
-  std::vector<float> decoded_;            ///< activations as the next stage receives them
-  double largest_error_ = 0;              ///< see largest_error()
+  std::unique_ptr<Codec> codec_;       ///< null if messages contain fp32
+  Communicator copies_;                ///< ranks with the same stage
+  std::array<Communicator, 2> pairs_;  ///< ranks of two neighboring stages; the first is even, or odd
+  std::vector<float> coordinates_;     ///< coordinates of a message in the subspace
+  std::vector<float> decoded_;         ///< activations as the next stage receives them
+  double largest_error_ = 0;           ///< see largest_error()
 };
 
 }  // namespace tutti::parallel

@@ -72,8 +72,7 @@ TEST_CASE("what an encoding loses is kept by the rank that made it") {
   for (std::size_t i = 0; i < 300; ++i) {
     float rest = gradients[0][i] + gradients[1][i] - buckets[0][i];
     for (const Setup& setup : setups)
-      rest -= setup.states[0]->local.array(codecs::residual_name)[i] +
-              setup.states[0]->owner.array(codecs::residual_name)[i];
+      rest -= setup.states[0]->local.array(residual_name)[i] + setup.states[0]->owner.array(residual_name)[i];
     CHECK(std::abs(rest) < 1e-4F);
   }
 }

@@ -49,7 +49,7 @@ struct Setup {
     Work(start_coded_allreduce(collectives::state_of(world), request(bucket, op, step))).wait();
   }
 
-  std::unique_ptr<codecs::Codec> codec;
+  std::unique_ptr<Codec> codec;
   std::vector<ParameterSlice> runs;
   std::vector<std::vector<ParameterSlice>> slices;
   std::vector<std::unique_ptr<ParameterCodecState>> owned;

@@ -64,7 +64,7 @@ TEST_CASE("compressed sums and averages are accurate, and equal on every rank") 
 TEST_CASE("without owners, the result is the sum of all encodings, added in the order of ranks") {
   for (const CodecDescriptor& entry : codecs::codec_table()) {
     const std::string name(entry.name);
-    if (codecs::make_codec(name)->aggregation() == codecs::Aggregation::by_owner) continue;
+    if (codecs::make_codec(name)->aggregation() == Aggregation::by_owner) continue;
     for (const Rank ranks : {1, 2, 3, 5}) {
       for (const Op op : {Op::sum, Op::average}) {
         const std::vector<std::size_t> counts{5000, 40, 0, 9000};
@@ -91,12 +91,12 @@ TEST_CASE("without owners, the result is the sum of all encodings, added in the 
             for (const ParameterSlice& run : setup.runs) {
               std::vector<float> in(run.count);
               for (std::size_t i = 0; i < in.size(); ++i) in[i] = gradient(run.at + i, r, step);
-              const codecs::TensorSlice slice{.parameter = run.parameter,
-                                              .size = run.size,
-                                              .step = step,
-                                              .seed = 5,
-                                              .rank = r,
-                                              .ranks = ranks};
+              const TensorSlice slice{.parameter = run.parameter,
+                                      .size = run.size,
+                                      .step = step,
+                                      .seed = 5,
+                                      .rank = r,
+                                      .ranks = ranks};
               std::vector<std::byte> bytes(setup.codec->max_bytes(run.count));
               bytes.resize(setup.codec->encode(slice, in, setup.states[run.parameter]->local, bytes));
               setup.codec->decode_add(slice, bytes, std::span(expected[step]).subspan(run.at, run.count));
@@ -108,8 +108,7 @@ TEST_CASE("without owners, the result is the sum of all encodings, added in the 
         INFO(name << ", " << ranks << " ranks");
         REQUIRE(results.size() == 2 * static_cast<std::size_t>(ranks));
         // With up to three ranks, canonical order is the order of ranks.
-        const bool exact =
-            ranks <= 3 || codecs::make_codec(name)->aggregation() != codecs::Aggregation::allreduce;
+        const bool exact = ranks <= 3 || codecs::make_codec(name)->aggregation() != Aggregation::allreduce;
         const auto same = [exact](const std::vector<float>& a, const std::vector<float>& b) {
           return std::ranges::equal(
               a, b, [exact](float x, float y) { return x == y || (!exact && std::abs(x - y) < 1e-5F); });
@@ -141,8 +140,8 @@ TEST_CASE("with error feedback, applied sums and residuals add up to the gradien
       }
       std::size_t at = 0;
       for (const auto& state : setup.owned) {
-        const auto local = state->local.array(codecs::residual_name);
-        const auto owner = state->owner.array(codecs::residual_name);
+        const auto local = state->local.array(residual_name);
+        const auto owner = state->owner.array(residual_name);
         for (std::size_t i = 0; i < local.size(); ++i)
           mine[at + i] -= static_cast<double>(local[i]) + ranks * static_cast<double>(owner[i]);
         at += local.size();

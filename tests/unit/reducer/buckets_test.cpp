@@ -33,7 +33,7 @@ TEST_CASE("a bucket has the same result with and without start(), step after ste
     std::vector<float> expected(count);
     for (std::size_t i = 0; i < count; ++i) expected[i] = static_cast<float>(2 * i + 1);
     std::vector<float> values(count);
-    const std::unique_ptr<codecs::Codec> codec = codecs::make_codec("fp16");
+    const std::unique_ptr<Codec> codec = codecs::make_codec("fp16");
     CodecStates states(world, parameters, Op::sum);
     states.assign(0, codec.get(), "fp16");
     const std::uint64_t step = 0;

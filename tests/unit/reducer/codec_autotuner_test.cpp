@@ -32,7 +32,6 @@ const CodecCandidate& named(const std::vector<CodecCandidate>& candidates, std::
 }  // namespace
 
 TEST_CASE("error classes of codec=auto are parsed, and unknown ones are refused") {
-  using codecs::ErrorClass;
   CHECK(reducer::autotuning_error_class("auto") == ErrorClass::cast);
   CHECK(reducer::autotuning_error_class("auto:error=exact") == ErrorClass::exact);
   CHECK(reducer::autotuning_error_class("auto:error=bounded") == ErrorClass::bounded);
@@ -46,8 +45,7 @@ TEST_CASE("error classes of codec=auto are parsed, and unknown ones are refused"
 
 TEST_CASE("each error class contains the candidates of the stricter classes, and dense") {
   std::size_t before = 0;
-  for (const auto error : {codecs::ErrorClass::exact, codecs::ErrorClass::cast, codecs::ErrorClass::bounded,
-                           codecs::ErrorClass::feedback}) {
+  for (const auto error : {ErrorClass::exact, ErrorClass::cast, ErrorClass::bounded, ErrorClass::feedback}) {
     const auto candidates = reducer::candidates_of(error);
     CHECK(candidates.size() > before);
     CHECK(candidates[0].codec == nullptr);
@@ -59,7 +57,7 @@ TEST_CASE("each error class contains the candidates of the stricter classes, and
 }
 
 TEST_CASE("predictions depend on bytes if the network is slow, and on encoding time if it is fast") {
-  auto candidates = reducer::candidates_of(codecs::ErrorClass::feedback);
+  auto candidates = reducer::candidates_of(ErrorClass::feedback);
   for (CodecCandidate& candidate : candidates) {
     if (!candidate.codec) continue;
     candidate.encode = 1e-9;
@@ -96,7 +94,7 @@ TEST_CASE("measured rates are positive and equal on all ranks") {
   std::mutex mutex;
   std::vector<std::vector<double>> all;
   run_local(2, {}, [&](Communicator& world) {
-    auto candidates = reducer::candidates_of(codecs::ErrorClass::feedback);
+    auto candidates = reducer::candidates_of(ErrorClass::feedback);
     const CollectiveCost wire = reducer::measure(world, candidates);
     std::vector<double> figures{wire.dense_latency, wire.dense_per_byte, wire.message_latency};
     for (const CodecCandidate& candidate : candidates) {

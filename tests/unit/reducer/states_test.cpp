@@ -254,8 +254,8 @@ TEST_CASE("after a change of the codec, the residuals of ranks and owners have t
     run_local(3, {}, [&](Communicator& world) {
       reducer::CodecStates states(world, std::array{Reducer::Parameter{.name = "a", .count = 1}}, op);
       states.assign(0, first.get(), "blocktopk");
-      states.all()[0]->local.array(codecs::residual_name, 1)[0] = 2;  // a part of this rank's gradient
-      states.all()[0]->owner.array(codecs::residual_name, 1)[0] = 5;  // a part of the result
+      states.all()[0]->local.array(residual_name, 1)[0] = 2;  // a part of this rank's gradient
+      states.all()[0]->owner.array(residual_name, 1)[0] = 5;  // a part of the result
       states.assign(0, second.get(), "int8");
       double sent = 0;
       while (states.has_residual(0)) sent += static_cast<double>(states.next_residual_part(0)[0]);
