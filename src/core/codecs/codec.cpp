@@ -53,6 +53,14 @@ std::unique_ptr<Codec> create_codec(const CodecDescriptor& descriptor, std::stri
   return codec;
 }
 
+/// The name becomes one part of the path of an entry in a State.
+void require_savable(std::string_view name, bool is_taken) {
+  base::require(!name.empty() && name.find('/') == std::string_view::npos && !is_taken,
+                "codec state '{}' could not be saved: a name must not be empty, contain '/', or stand for "
+                "both an array and a number",
+                name);
+}
+
 }  // namespace
 
 std::span<float> CodecState::array(std::string_view name) {
@@ -61,8 +69,10 @@ std::span<float> CodecState::array(std::string_view name) {
 
 std::span<float> CodecState::array(std::string_view name, std::size_t size) {
   const auto known = arrays_.find(name);
-  if (known == arrays_.end())
+  if (known == arrays_.end()) {
+    require_savable(name, numbers_.contains(name));
     return arrays_.emplace(std::string(name), std::vector<float>(size)).first->second;
+  }
   base::require(known->second.size() == size, "codec state '{}' has {} elements, but {} were requested", name,
                 known->second.size(), size);
   return known->second;
@@ -71,6 +81,7 @@ std::span<float> CodecState::array(std::string_view name, std::size_t size) {
 double& CodecState::number(std::string_view name) {
   const auto known = numbers_.find(name);
   if (known != numbers_.end()) return known->second;
+  require_savable(name, name == residual_name || arrays_.contains(name));
   return numbers_.emplace(std::string(name), 0.0).first->second;
 }
 

@@ -384,3 +384,13 @@ TEST_CASE("a state whose parameters cannot be told apart is refused") {
     for (const std::string& error : errors) CHECK_THAT(error, ContainsSubstring("a name of its own"));
   }
 }
+
+TEST_CASE("a codec cannot keep state under a name that a checkpoint would lose") {
+  codecs::CodecState state(4);
+  state.array("scales");
+  state.number("count");
+  for (const char* name : {"", "a/b", "count"})
+    CHECK_THROWS_WITH(state.array(name), ContainsSubstring("could not be saved"));
+  for (const char* name : {"", "a/b", "scales", "residual"})
+    CHECK_THROWS_WITH(state.number(name), ContainsSubstring("could not be saved"));
+}
