@@ -128,6 +128,7 @@ class DenseCall {
         [[fallthrough]];
       case Collective::reduce:
       case Collective::allreduce: return reduce(levels);
+      default: schedule::fail_without_backend(call_.collective);
     }
   }
 

@@ -268,7 +268,7 @@ int run(const Options& options) {
   const schedule::GeneratedSchedule schedule(algorithm, options.ranks, options.root, radix);
   base::require(options.rank < options.ranks, "--rank {}: there are {} ranks", options.rank, options.ranks);
   const std::string title =
-      fmt::format("{} {}, {} ranks", name_of(algorithm.collective), algorithm.name, options.ranks);
+      fmt::format("{} {}, {} ranks", schedule::name_of(algorithm.collective), algorithm.name, options.ranks);
   fmt::print("{}, {} blocks\nsource: {}\n\n", title, schedule.blocks(), algorithm.source);
   fmt::print("{}\n", explain(schedule, options.rank < 0 ? std::nullopt : std::optional(options.rank)));
   fmt::print(

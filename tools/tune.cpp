@@ -117,8 +117,8 @@ void agree(Communicator& world, const std::string& problem) {
 
 int run(Options options) {
   if (options.collectives.empty()) {
-    for (const auto& collective : schedule::collective_table)
-      options.collectives.emplace_back(collective.name);
+    for (const schedule::Collective collective : schedule::backend_collectives)
+      options.collectives.emplace_back(schedule::name_of(collective));
   }
   options.tune.collectives.clear();
   for (const std::string& name : options.collectives)

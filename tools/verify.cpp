@@ -62,8 +62,8 @@ int run(const Options& options) {
     steps += result.steps;
     if (result.correct == result.shapes) continue;
     ++failed;
-    fmt::print("\nNOT CORRECT: {} {}: {}\n", name_of(result.algorithm->collective), result.algorithm->name,
-               result.first_error);
+    fmt::print("\nNOT CORRECT: {} {}: {}\n", schedule::name_of(result.algorithm->collective),
+               result.algorithm->name, result.first_error);
   }
   fmt::print("\n{} algorithms, {} steps in {:.1f} s on {} threads, peak memory {:.0f} MiB: {}\n",
              results.size(), steps, seconds, options.threads, peak_megabytes(),

@@ -70,20 +70,7 @@ struct ReceiveOptions {
 namespace detail {
 /// A collective without its buffers, as the templates of Communicator pass it to the library.
 struct CallArguments {
-  enum class Kind : std::uint8_t {
-    allreduce,
-    reduce_scatter,
-    allgather,
-    allgatherv,
-    alltoall,
-    alltoallv,
-    gather,
-    scatter,
-    broadcast,
-    reduce
-  };
-
-  Kind kind = Kind::allreduce;
+  Collective collective = Collective::allreduce;
   Op op = Op::sum;
   Rank root = 0;
   std::span<const std::size_t> in_counts = {};
@@ -224,25 +211,28 @@ class TUTTI_API Communicator {
   /// Replaces each element of `data` by its reduction over all ranks. `data` has the same size on every rank.
   template <class Data = View>
   void allreduce(Data&& data, Op op, const CallOptions& options = {}) {
-    run({.kind = Kind::allreduce, .op = op}, detail::in_place<detail::reduces, Data>(data), options);
+    run({.collective = Collective::allreduce, .op = op}, detail::in_place<detail::reduces, Data>(data),
+        options);
   }
 
   /// Writes the reduction of `in` over all ranks to `out`, which has the same size. `in` is not changed.
   template <class In = ConstView, detail::NotOp Out = View>
   void allreduce(In&& in, Out&& out, Op op, const CallOptions& options = {}) {
-    run({.kind = Kind::allreduce, .op = op}, detail::operands<detail::reduces, In, Out>(in, out), options);
+    run({.collective = Collective::allreduce, .op = op}, detail::operands<detail::reduces, In, Out>(in, out),
+        options);
   }
 
   /// The nonblocking allreduce, in place.
   template <class Data = View>
   [[nodiscard]] Work allreduce_async(Data&& data, Op op, const CallOptions& options = {}) {
-    return start({.kind = Kind::allreduce, .op = op}, detail::in_place<detail::reduces, Data>(data), options);
+    return start({.collective = Collective::allreduce, .op = op},
+                 detail::in_place<detail::reduces, Data>(data), options);
   }
 
   /// The nonblocking allreduce, out of place.
   template <class In = ConstView, detail::NotOp Out = View>
   [[nodiscard]] Work allreduce_async(In&& in, Out&& out, Op op, const CallOptions& options = {}) {
-    return start({.kind = Kind::allreduce, .op = op},
+    return start({.collective = Collective::allreduce, .op = op},
                  detail::operands<detail::reduces | detail::nonblocking, In, Out>(in, out), options);
   }
 
@@ -251,14 +241,14 @@ class TUTTI_API Communicator {
   /// block rank() of `in` as `out`. The other blocks are not changed.
   template <class In = ConstView, class Out = View>
   void reduce_scatter(In&& in, Out&& out, Op op, const CallOptions& options = {}) {
-    run({.kind = Kind::reduce_scatter, .op = op}, detail::operands<detail::reduces, In, Out>(in, out),
-        options);
+    run({.collective = Collective::reduce_scatter, .op = op},
+        detail::operands<detail::reduces, In, Out>(in, out), options);
   }
 
   /// The nonblocking reduce_scatter.
   template <class In = ConstView, class Out = View>
   [[nodiscard]] Work reduce_scatter_async(In&& in, Out&& out, Op op, const CallOptions& options = {}) {
-    return start({.kind = Kind::reduce_scatter, .op = op},
+    return start({.collective = Collective::reduce_scatter, .op = op},
                  detail::operands<detail::reduces | detail::nonblocking, In, Out>(in, out), options);
   }
 
@@ -266,13 +256,14 @@ class TUTTI_API Communicator {
   /// from rank r. To call in place, pass block rank() of `out` as `in`.
   template <class In = ConstView, class Out = View>
   void allgather(In&& in, Out&& out, const CallOptions& options = {}) {
-    run({.kind = Kind::allgather}, detail::operands<detail::copies, In, Out>(in, out), options);
+    run({.collective = Collective::allgather}, detail::operands<detail::copies, In, Out>(in, out), options);
   }
 
   /// The nonblocking allgather.
   template <class In = ConstView, class Out = View>
   [[nodiscard]] Work allgather_async(In&& in, Out&& out, const CallOptions& options = {}) {
-    return start({.kind = Kind::allgather}, detail::operands<detail::nonblocking, In, Out>(in, out), options);
+    return start({.collective = Collective::allgather},
+                 detail::operands<detail::nonblocking, In, Out>(in, out), options);
   }
 
   /// Allgather of one value per rank, returned in rank order. T is a number, a plain struct, or a std::array
@@ -300,15 +291,15 @@ class TUTTI_API Communicator {
   /// in rank order, without gaps. `counts` has size() elements, the same on every rank. It is copied.
   template <class In = ConstView, class Out = View>
   void allgatherv(In&& in, Out&& out, std::span<const std::size_t> counts, const CallOptions& options = {}) {
-    run({.kind = Kind::allgatherv, .out_counts = counts}, detail::operands<detail::copies, In, Out>(in, out),
-        options);
+    run({.collective = Collective::allgatherv, .out_counts = counts},
+        detail::operands<detail::copies, In, Out>(in, out), options);
   }
 
   /// The nonblocking allgatherv.
   template <class In = ConstView, class Out = View>
   [[nodiscard]] Work allgatherv_async(In&& in, Out&& out, std::span<const std::size_t> counts,
                                       const CallOptions& options = {}) {
-    return start({.kind = Kind::allgatherv, .out_counts = counts},
+    return start({.collective = Collective::allgatherv, .out_counts = counts},
                  detail::operands<detail::nonblocking, In, Out>(in, out), options);
   }
 
@@ -316,13 +307,14 @@ class TUTTI_API Communicator {
   /// r of `in` is sent to rank r; block r of `out` is received from rank r. It cannot be called in place.
   template <class In = ConstView, class Out = View>
   void alltoall(In&& in, Out&& out, const CallOptions& options = {}) {
-    run({.kind = Kind::alltoall}, detail::operands<detail::copies, In, Out>(in, out), options);
+    run({.collective = Collective::alltoall}, detail::operands<detail::copies, In, Out>(in, out), options);
   }
 
   /// The nonblocking alltoall.
   template <class In = ConstView, class Out = View>
   [[nodiscard]] Work alltoall_async(In&& in, Out&& out, const CallOptions& options = {}) {
-    return start({.kind = Kind::alltoall}, detail::operands<detail::nonblocking, In, Out>(in, out), options);
+    return start({.collective = Collective::alltoall},
+                 detail::operands<detail::nonblocking, In, Out>(in, out), options);
   }
 
   /// An alltoall of blocks of different sizes, like MPI_Alltoallv. This rank sends in_counts[r] elements to
@@ -331,7 +323,7 @@ class TUTTI_API Communicator {
   template <class In = ConstView, class Out = View>
   void alltoallv(In&& in, std::span<const std::size_t> in_counts, Out&& out,
                  std::span<const std::size_t> out_counts, const CallOptions& options = {}) {
-    run({.kind = Kind::alltoallv, .in_counts = in_counts, .out_counts = out_counts},
+    run({.collective = Collective::alltoallv, .in_counts = in_counts, .out_counts = out_counts},
         detail::operands<detail::copies, In, Out>(in, out), options);
   }
 
@@ -340,7 +332,7 @@ class TUTTI_API Communicator {
   [[nodiscard]] Work alltoallv_async(In&& in, std::span<const std::size_t> in_counts, Out&& out,
                                      std::span<const std::size_t> out_counts,
                                      const CallOptions& options = {}) {
-    return start({.kind = Kind::alltoallv, .in_counts = in_counts, .out_counts = out_counts},
+    return start({.collective = Collective::alltoallv, .in_counts = in_counts, .out_counts = out_counts},
                  detail::operands<detail::nonblocking, In, Out>(in, out), options);
   }
 
@@ -349,13 +341,14 @@ class TUTTI_API Communicator {
   /// passes its own block of `out` as `in`.
   template <class In = ConstView, class Out = View>
   void gather(In&& in, Out&& out, Rank root, const CallOptions& options = {}) {
-    run({.kind = Kind::gather, .root = root}, detail::operands<detail::copies, In, Out>(in, out), options);
+    run({.collective = Collective::gather, .root = root}, detail::operands<detail::copies, In, Out>(in, out),
+        options);
   }
 
   /// The nonblocking gather.
   template <class In = ConstView, class Out = View>
   [[nodiscard]] Work gather_async(In&& in, Out&& out, Rank root, const CallOptions& options = {}) {
-    return start({.kind = Kind::gather, .root = root},
+    return start({.collective = Collective::gather, .root = root},
                  detail::operands<detail::nonblocking, In, Out>(in, out), options);
   }
 
@@ -364,54 +357,56 @@ class TUTTI_API Communicator {
   /// root's `out` is its own block of `in`, that block is not copied, as with MPI_IN_PLACE.
   template <class In = ConstView, class Out = View>
   void scatter(In&& in, Out&& out, Rank root, const CallOptions& options = {}) {
-    run({.kind = Kind::scatter, .root = root}, detail::operands<detail::copies, In, Out>(in, out), options);
+    run({.collective = Collective::scatter, .root = root}, detail::operands<detail::copies, In, Out>(in, out),
+        options);
   }
 
   /// The nonblocking scatter.
   template <class In = ConstView, class Out = View>
   [[nodiscard]] Work scatter_async(In&& in, Out&& out, Rank root, const CallOptions& options = {}) {
-    return start({.kind = Kind::scatter, .root = root},
+    return start({.collective = Collective::scatter, .root = root},
                  detail::operands<detail::nonblocking, In, Out>(in, out), options);
   }
 
   /// Copies `data` from rank `root` to all other ranks.
   template <class Data = View>
   void broadcast(Data&& data, Rank root, const CallOptions& options = {}) {
-    run({.kind = Kind::broadcast, .root = root}, detail::in_place<detail::copies, Data>(data), options);
+    run({.collective = Collective::broadcast, .root = root}, detail::in_place<detail::copies, Data>(data),
+        options);
   }
 
   /// The nonblocking broadcast.
   template <class Data = View>
   [[nodiscard]] Work broadcast_async(Data&& data, Rank root, const CallOptions& options = {}) {
-    return start({.kind = Kind::broadcast, .root = root}, detail::in_place<detail::copies, Data>(data),
-                 options);
+    return start({.collective = Collective::broadcast, .root = root},
+                 detail::in_place<detail::copies, Data>(data), options);
   }
 
   /// Replaces `data` on rank `root` by its reduction over all ranks. On other ranks `data` is not changed.
   template <class Data = View>
   void reduce(Data&& data, Op op, Rank root, const CallOptions& options = {}) {
-    run({.kind = Kind::reduce, .op = op, .root = root}, detail::in_place<detail::reduces, Data>(data),
-        options);
+    run({.collective = Collective::reduce, .op = op, .root = root},
+        detail::in_place<detail::reduces, Data>(data), options);
   }
 
   /// Writes the reduction of `in` to `out` on rank `root`. Other ranks may pass an empty `out`.
   template <class In = ConstView, detail::NotOp Out = View>
   void reduce(In&& in, Out&& out, Op op, Rank root, const CallOptions& options = {}) {
-    run({.kind = Kind::reduce, .op = op, .root = root}, detail::operands<detail::reduces, In, Out>(in, out),
-        options);
+    run({.collective = Collective::reduce, .op = op, .root = root},
+        detail::operands<detail::reduces, In, Out>(in, out), options);
   }
 
   /// The nonblocking reduce, in place.
   template <class Data = View>
   [[nodiscard]] Work reduce_async(Data&& data, Op op, Rank root, const CallOptions& options = {}) {
-    return start({.kind = Kind::reduce, .op = op, .root = root},
+    return start({.collective = Collective::reduce, .op = op, .root = root},
                  detail::in_place<detail::reduces, Data>(data), options);
   }
 
   /// The nonblocking reduce, out of place.
   template <class In = ConstView, detail::NotOp Out = View>
   [[nodiscard]] Work reduce_async(In&& in, Out&& out, Op op, Rank root, const CallOptions& options = {}) {
-    return start({.kind = Kind::reduce, .op = op, .root = root},
+    return start({.collective = Collective::reduce, .op = op, .root = root},
                  detail::operands<detail::reduces | detail::nonblocking, In, Out>(in, out), options);
   }
 
@@ -467,7 +462,7 @@ class TUTTI_API Communicator {
 
  private:
   friend class collectives::CommunicatorState;
-  using Kind = detail::CallArguments::Kind;
+  using Collective = detail::Collective;
 
   void run(const detail::CallArguments& arguments, const detail::Operands& buffers,
            const CallOptions& options);

@@ -133,6 +133,20 @@ consteval DType dtype_of() {
     return std::is_signed_v<U> ? DType::i64 : DType::u64;
   }
 }
+
+/// The collective operations, by which the templates of Communicator name them to the library.
+enum class Collective : std::uint8_t {
+  allreduce,
+  reduce_scatter,
+  allgather,
+  broadcast,
+  reduce,
+  alltoall,
+  allgatherv,
+  alltoallv,
+  gather,
+  scatter
+};
 }  // namespace detail
 
 /// The element type of a C++ type: `dtype_of<float>` is DType::f32. Types without one do not compile.

@@ -15,7 +15,7 @@ class CCollective final : public Subject {
  public:
   CCollective(Job& job, Communicator& group, const conformance::Case& test)
       : test_(test),
-        trial_(group, test, {}, test.title == "barrier" ? nullptr : job.gpu_memory(test.streamed)),
+        trial_(group, test, {}, test.is_barrier ? nullptr : job.gpu_memory(test.streamed)),
         comm_(group) {}
 
   Work start() override {
@@ -49,11 +49,11 @@ class CCollective final : public Subject {
     const std::size_t n = test_.count;
     const auto type = static_cast<tutti_dtype_t>(test_.type);
     const auto op = static_cast<tutti_op_t>(test_.op);
-    if (test_.title == "barrier")
+    if (test_.is_barrier)
       return test_.async ? tutti_ibarrier(comm_.get(), &work_) : tutti_barrier(comm_.get());
-    if (test_.title == "gather") return call(tutti_gather, tutti_igather, in, out, n, type, test_.root);
-    if (test_.title == "scatter") return call(tutti_scatter, tutti_iscatter, in, out, n, type, test_.root);
     switch (test_.collective) {
+      case Collective::gather: return call(tutti_gather, tutti_igather, in, out, n, type, test_.root);
+      case Collective::scatter: return call(tutti_scatter, tutti_iscatter, in, out, n, type, test_.root);
       case Collective::allreduce: return call(tutti_allreduce, tutti_iallreduce, in, out, n, type, op);
       case Collective::reduce_scatter:
         return call(tutti_reduce_scatter, tutti_ireduce_scatter, in, out, n, type, op);
@@ -63,7 +63,7 @@ class CCollective final : public Subject {
         if (!test_.uneven) return call(tutti_alltoall, tutti_ialltoall, in, out, n, type);
         return call(tutti_alltoallv, tutti_ialltoallv, in, given.in_counts.data(), out,
                     given.out_counts.data(), type);
-      case Collective::allgather: break;
+      default: break;
     }
     if (!test_.uneven) return call(tutti_allgather, tutti_iallgather, in, out, n, type);
     return call(tutti_allgatherv, tutti_iallgatherv, in, out, given.out_counts.data(), type);

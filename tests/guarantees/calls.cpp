@@ -27,7 +27,7 @@ class CollectiveSubject : public Subject {
   CollectiveSubject(Job& job, Communicator& group, const Case& test)
       : symmetric_(allocate(job.path(), group)),
         trial_(group, test, std::as_writable_bytes(symmetric_.span()),
-               test.title == "barrier" ? nullptr : job.gpu_memory(test.streamed)) {}
+               test.is_barrier ? nullptr : job.gpu_memory(test.streamed)) {}
 
   Work start() override { return trial_.start(); }
 
@@ -434,8 +434,8 @@ auto prepare(More... more) {
 /// the collective.
 void add_collective(std::vector<Call>& all, const std::string& name, const Case& form) {
   const bool adds = schedule::is_reduction(form.collective);
-  const bool is_barrier = name == "barrier";
-  const bool has_schedule = form.title.empty() && name != "alltoallv";
+  const bool is_barrier = form.is_barrier;
+  const bool has_schedule = schedule::properties_of(form.collective).has_schedule && name != "alltoallv";
   std::vector<Argument> arguments;
   if (!is_barrier) arguments = {Argument::count, Argument::type, Argument::name};
   if (!is_barrier && schedule::properties_of(form.collective).rooted) arguments.push_back(Argument::root);
@@ -448,7 +448,7 @@ void add_collective(std::vector<Call>& all, const std::string& name, const Case&
   for (const bool async : {false, true}) {
     const auto prepare_call = [=](bool in_c, Job& job, Communicator& group, Case test) {
       test.collective = form.collective;
-      test.title = form.title;
+      test.is_barrier = form.is_barrier;
       test.uneven = form.uneven;
       test.async = async;
       return in_c ? prepare_c_collective(job, group, test) : prepare<CollectiveSubject>()(job, group, test);
@@ -470,8 +470,9 @@ std::vector<Call> list_calls() {
   add_collective(all, "allgatherv", {.collective = Collective::allgather, .uneven = true});
   add_collective(all, "alltoall", {.collective = Collective::alltoall});
   add_collective(all, "alltoallv", {.collective = Collective::alltoall, .uneven = true});
-  for (const char* title : {"gather", "scatter", "barrier"})
-    add_collective(all, title, {.collective = Collective::broadcast, .title = title});
+  add_collective(all, "gather", {.collective = Collective::gather});
+  add_collective(all, "scatter", {.collective = Collective::scatter});
+  add_collective(all, "barrier", {.collective = Collective::broadcast, .is_barrier = true});
   all.push_back({.name = "wait_all", .prepare = prepare<WaitAllSubject>(), .arguments = {Argument::count}});
   all.push_back({"allgather_value", prepare<ValuesSubject>(false), {Argument::name}});
   all.push_back({"allgather_strings", prepare<ValuesSubject>(true), {Argument::name}});

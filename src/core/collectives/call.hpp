@@ -49,9 +49,6 @@ struct Call {
   bool has_default_order = false;
   AlgorithmChoice algorithm = {};  ///< if automatic, Selector selects the backend
   std::string_view name = {};      ///< name of the tensor, for error messages
-  /// Name of an operation that is no schedule::Collective, such as gather. If it is not empty, error messages
-  /// show it instead of `collective`.
-  std::string_view title = {};
   /// A further value that must be equal on all ranks, such as the round of a larger operation.
   std::uint64_t parent_signature = 0;
   /// The call of the program that this one is a part of, for error messages. Null if this is that call.
@@ -69,7 +66,7 @@ struct Call {
   bool in_place(Rank rank) const;
 
   /// Name of the operation for error messages.
-  std::string_view operation() const { return title.empty() ? schedule::name_of(collective) : title; }
+  std::string_view operation() const { return schedule::name_of(collective); }
 
   std::size_t element_bytes() const { return size_of(type); }
 

@@ -18,8 +18,8 @@ enum Word : std::size_t { word_kind, word_count, word_rest, word_history, word_n
 /// Characters of the name that fit into the two remaining words. They are only used in error messages.
 constexpr std::size_t shown_name = 16;
 
-/// Stands for the reduction in the signature of a call with a Call::title, whose name is that title.
-constexpr std::uint64_t titled = 0xfe;
+/// Stands for the op in the signature of a collective that only copies.
+constexpr std::uint64_t no_op = 0xff;
 
 /// Hashes eight characters at a time, because every call hashes its name.
 std::uint64_t hash_of(std::string_view text, std::uint64_t hash) {
@@ -41,8 +41,7 @@ transport::Signature signature_of(const Call& call) {
   const bool reduces = schedule::is_reduction(call.collective);
   signature.words[word_kind] =
       static_cast<std::uint64_t>(call.collective) << 56U | static_cast<std::uint64_t>(call.type) << 48U |
-      (reduces ? static_cast<std::uint64_t>(call.op) : 0xff) << 40U | static_cast<std::uint32_t>(call.root);
-  if (!call.title.empty()) signature.words[word_kind] ^= (0xff ^ titled) << 40U;
+      (reduces ? static_cast<std::uint64_t>(call.op) : no_op) << 40U | static_cast<std::uint32_t>(call.root);
   signature.words[word_count] = call.count;
   std::uint64_t rest = base::mix(std::bit_cast<std::uint64_t>(call.prescale) + (call.any_order ? 1 : 0));
   for (const std::size_t count : call.counts) rest = base::mix(rest ^ count);
@@ -53,7 +52,7 @@ transport::Signature signature_of(const Call& call) {
     rest = base::mix(rest ^ choice.segment_bytes ^ std::uint64_t{choice.radix} << 48U) + choice.in_flight;
   }
   signature.words[word_rest] = hash_of(call.name, rest);
-  const std::string_view name = (call.title.empty() ? call.name : call.title).substr(0, shown_name);
+  const std::string_view name = call.name.substr(0, shown_name);
   if (!name.empty()) std::memcpy(&signature.words[word_name], name.data(), name.size());
   if (call.program_call == nullptr) return signature;
   const std::uint64_t part = hash_of(signature);
@@ -112,7 +111,7 @@ std::string describe(const transport::Signature& signature) {
   const std::uint64_t op = kind >> 40U & 0xff;
   // The signature may be that of another rank, and these numbers are indices of tables.
   if (kind >> 56U >= schedule::collective_table.size() || type > detail::i128 ||
-      (op >= op_count && op < titled))
+      (op >= op_count && op != no_op))
     return fmt::format("an unknown operation [{:016x}]", kind);
   std::string name(shown_name, '\0');
   std::memcpy(name.data(), &signature.words[word_name], name.size());
@@ -120,15 +119,13 @@ std::string describe(const transport::Signature& signature) {
   const std::string root =
       schedule::properties_of(collective).rooted ? fmt::format(" root {}", kind & 0xffffffff) : "";
   if (name == "barrier" && signature.words[word_count] == 0) return name;
-  if (op == titled) {
-    const std::uint64_t count = signature.words[word_count];
-    return fmt::format("{} of {}{}{} [{:08x}]", name, count == 0 ? "" : fmt::format("{} ", count),
-                       name_of(type), root, signature.words[word_rest] >> 32U);
-  }
-  return fmt::format("{}{} of {} {}{}{} [{:08x}]", schedule::name_of(collective),
-                     op == 0xff ? "" : fmt::format(" {}", name_of(static_cast<Op>(op))),
-                     signature.words[word_count], name_of(type),
-                     name.empty() ? "" : fmt::format(" '{}'", name), root, signature.words[word_rest] >> 32U);
+  // The counts of an alltoallv differ between ranks, so the signature has none.
+  const std::string count =
+      collective == schedule::Collective::alltoallv ? "" : fmt::format("{} ", signature.words[word_count]);
+  return fmt::format("{}{} of {}{}{}{} [{:08x}]", schedule::name_of(collective),
+                     op == no_op ? "" : fmt::format(" {}", name_of(static_cast<Op>(op))), count,
+                     name_of(type), name.empty() ? "" : fmt::format(" '{}'", name), root,
+                     signature.words[word_rest] >> 32U);
 }
 
 std::string label_of(std::uint32_t number, const transport::Signature& signature, std::string_view rank) {

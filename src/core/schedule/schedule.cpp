@@ -8,17 +8,21 @@
 namespace tutti::schedule {
 
 Collective parse_collective(std::string_view name) {
-  for (std::size_t i = 0; i < collective_table.size(); ++i) {
-    if (collective_table[i].name == name) return static_cast<Collective>(i);
+  for (const Collective collective : backend_collectives) {
+    if (name_of(collective) == name) return collective;
   }
   base::fail<InvalidArgument>("unknown collective '{}'; known are {}", name, collective_names());
 }
 
 std::string collective_names() {
   std::string names;
-  for (const CollectiveProperties& collective : collective_table)
-    names += fmt::format("{}{}", names.empty() ? "" : ", ", collective.name);
+  for (const Collective collective : backend_collectives)
+    names += fmt::format("{}{}", names.empty() ? "" : ", ", name_of(collective));
   return names;
+}
+
+void fail_without_backend(Collective collective) {
+  base::fail<Error>("internal error: {} has reached a backend", name_of(collective));
 }
 
 bool has_input(Collective collective, Rank rank, Rank root, std::uint32_t block) {

@@ -13,7 +13,7 @@
 namespace tutti::schedule {
 
 /// A collective operation. It defines which blocks each rank holds before and after the call.
-enum class Collective : std::uint8_t { allreduce, reduce_scatter, allgather, broadcast, reduce, alltoall };
+using Collective = detail::Collective;
 
 /// The properties that distinguish a collective.
 struct CollectiveProperties {
@@ -22,6 +22,9 @@ struct CollectiveProperties {
   bool rooted = false;          ///< has a root
   bool input_by_rank = false;   ///< the input has a block for each rank
   bool output_by_rank = false;  ///< the output has a block for each rank
+  /// Whether it has algorithms and backends. The others have a fixed pattern of messages, which
+  /// collectives/communicator/blocks.cpp carries out.
+  bool has_schedule = true;
 };
 
 /// The properties of all collectives, in the order of Collective.
@@ -32,7 +35,18 @@ inline constexpr std::array collective_table{
     CollectiveProperties{.name = "broadcast", .rooted = true},
     CollectiveProperties{.name = "reduce", .reduces = true, .rooted = true},
     CollectiveProperties{.name = "alltoall", .input_by_rank = true, .output_by_rank = true},
+    CollectiveProperties{.name = "allgatherv", .output_by_rank = true},
+    CollectiveProperties{
+        .name = "alltoallv", .input_by_rank = true, .output_by_rank = true, .has_schedule = false},
+    CollectiveProperties{.name = "gather", .rooted = true, .output_by_rank = true, .has_schedule = false},
+    CollectiveProperties{.name = "scatter", .rooted = true, .input_by_rank = true, .has_schedule = false},
 };
+
+/// The collectives that a backend can receive, and that can therefore be tuned, measured and explained. An
+/// allgatherv reaches it as an allgather with unequal blocks.
+inline constexpr std::array backend_collectives{Collective::allreduce, Collective::reduce_scatter,
+                                                Collective::allgather, Collective::broadcast,
+                                                Collective::reduce,    Collective::alltoall};
 
 constexpr const CollectiveProperties& properties_of(Collective collective) {
   return collective_table[static_cast<std::size_t>(collective)];
@@ -52,10 +66,12 @@ constexpr bool is_by_rank(Collective collective) {
   return properties_of(collective).input_by_rank || properties_of(collective).output_by_rank;
 }
 
-/// Returns the collective with this name. Throws InvalidArgument that lists all names.
+/// Returns the one of backend_collectives with this name. Throws InvalidArgument that lists their names.
 Collective parse_collective(std::string_view name);
-/// The names of all collectives, separated by commas.
+/// The names of backend_collectives, separated by commas.
 std::string collective_names();
+/// Throws Error. For the default case of a backend's switch over backend_collectives.
+[[noreturn]] void fail_without_backend(Collective collective);
 
 /// A half-open range [first, last) of blocks. A schedule divides the buffer of a call into numbered blocks.
 struct Block {

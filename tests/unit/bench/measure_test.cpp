@@ -14,8 +14,7 @@ using namespace tutti::bench;
 using schedule::Collective;
 
 TEST_CASE("every collective is measured with correct results, for both kinds of memory and both modes") {
-  for (std::size_t c = 0; c < schedule::collective_table.size(); ++c) {
-    const auto collective = static_cast<Collective>(c);
+  for (const Collective collective : schedule::backend_collectives) {
     for (const auto memory : {HostMemory::private_memory, HostMemory::symmetric_memory}) {
       for (const auto mode : {Mode::fresh, Mode::batch}) {
         run_local(3, {.shared_memory = true}, [&](Communicator& world) {

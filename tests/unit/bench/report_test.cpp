@@ -66,9 +66,9 @@ TEST_CASE("the table has the columns of nccl-tests") {
 }
 
 TEST_CASE("every column of the table has a heading, and every heading a value") {
-  for (std::size_t c = 0; c < schedule::collective_table.size(); ++c) {
+  for (const schedule::Collective collective : schedule::backend_collectives) {
     for (const bool limit : {false, true}) {
-      const Options options{.collective = static_cast<schedule::Collective>(c),
+      const Options options{.collective = collective,
                             .begin = 64,
                             .end = 64,
                             .iterations = 1,

@@ -167,8 +167,8 @@ void add_hashes(std::map<std::string, Hashes>& hashes, Rank ranks, const LocalOp
   std::vector<std::map<std::string, Hashes>> found(static_cast<std::size_t>(ranks));
   run_local(ranks, options, [&](Communicator& world) {
     for (const Way& way : ways) {
-      const std::string name =
-          fmt::format("{} {}", name_of(way.collective), way.algorithm.empty() ? where : way.algorithm);
+      const std::string name = fmt::format("{} {}", schedule::name_of(way.collective),
+                                           way.algorithm.empty() ? where : way.algorithm);
       Hashes& mine = found[static_cast<std::size_t>(world.rank())][name];
       for_types_and_ops([&](DType type, Op op) {
         bits::Hash hash;

@@ -14,7 +14,7 @@ using schedule::Collective;
 
 std::string describe(const Case& test) {
   return fmt::format("{} {} {} {} count={} misalignment={} root={} prescale={}{}{}{}{}{}{} seed={}",
-                     test.title.empty() ? schedule::name_of(test.collective) : test.title,
+                     test.is_barrier ? "barrier" : schedule::name_of(test.collective),
                      test.algorithm.empty() ? "(chosen)" : test.algorithm, name_of(test.type),
                      name_of(test.op), test.count, test.misalignment, test.root, test.prescale,
                      test.in_place ? " in-place" : "", test.async ? " async" : "",

@@ -18,9 +18,8 @@ namespace tutti::conformance {
 
 struct Case {
   schedule::Collective collective = schedule::Collective::allreduce;
-  /// "gather", "scatter" or "barrier", which have no schedule; `collective` is then broadcast.
-  std::string_view title = {};
-  std::string algorithm;  ///< empty: chosen by the selector
+  bool is_barrier = false;  ///< overrides `collective`
+  std::string algorithm;    ///< empty: chosen by the selector
   DType type = DType::f32;
   Op op = Op::sum;
   std::size_t count = 0;

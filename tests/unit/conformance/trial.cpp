@@ -78,7 +78,7 @@ Trial::Trial(Communicator& world, const Case& test, std::span<std::byte> symmetr
     test_.misalignment = bits >> 8U & 63U;
   }
   if (test.collective == Collective::alltoall) test_.in_place = false;
-  if (test.collective == Collective::broadcast && test.title.empty()) test_.in_place = true;
+  if (test.collective == Collective::broadcast) test_.in_place = true;
   if (!test_.symmetric) symmetric = {};
   describe_blocks();
   if (!test_.in_place) in_.first = out_.first = 0;
@@ -120,16 +120,16 @@ void Trial::describe_blocks() {
   const std::size_t n = test_.count;
   const std::size_t block_bytes = n * size_of(test_.type);
   const bool is_root = world_.rank() == test_.root;
-  if (test_.title == "barrier") return;
+  if (test_.is_barrier) return;
   in_ = out_ = {0, n};
-  if (test_.title == "scatter") {
+  if (test_.collective == Collective::scatter) {
     append(expected_, std::span<const std::byte>(contribution(test_, test_.root, n * p))
                           .subspan(r * block_bytes, block_bytes));
     in_.count = is_root ? n * p : 0;
     out_.first = is_root ? r * n : 0;
-  } else if (test_.title == "gather" && !is_root) {
+  } else if (test_.collective == Collective::gather && !is_root) {
     out_.count = 0;
-  } else if (test_.title == "gather" || test_.collective == Collective::allgather) {
+  } else if (test_.collective == Collective::gather || test_.collective == Collective::allgather) {
     out_counts_ = test_.uneven ? uneven_counts(test_, ranks) : std::vector(p, n);
     in_ = {sum_of(std::span(out_counts_).first(r)), out_counts_[r]};
     out_.count = sum_of(out_counts_);
@@ -194,10 +194,10 @@ Work Trial::start() {
 
 void Trial::call_blocking() {
   const auto [in, out, in_counts, out_counts, options] = arguments();
-  if (test_.title == "barrier") return world_.barrier();
-  if (test_.title == "gather") return world_.gather(in, out, test_.root, options);
-  if (test_.title == "scatter") return world_.scatter(in, out, test_.root, options);
+  if (test_.is_barrier) return world_.barrier();
   switch (test_.collective) {
+    case Collective::gather: return world_.gather(in, out, test_.root, options);
+    case Collective::scatter: return world_.scatter(in, out, test_.root, options);
     case Collective::allreduce: return world_.allreduce(in, out, test_.op, options);
     case Collective::reduce_scatter: return world_.reduce_scatter(in, out, test_.op, options);
     case Collective::reduce: return world_.reduce(in, out, test_.op, test_.root, options);
@@ -205,7 +205,7 @@ void Trial::call_blocking() {
     case Collective::alltoall:
       if (!test_.uneven) return world_.alltoall(in, out, options);
       return world_.alltoallv(in, in_counts, out, out_counts, options);
-    case Collective::allgather: break;
+    default: break;
   }
   if (!test_.uneven) return world_.allgather(in, out, options);
   return world_.allgatherv(in, out, out_counts, options);
@@ -213,10 +213,10 @@ void Trial::call_blocking() {
 
 Work Trial::call_async() {
   const auto [in, out, in_counts, out_counts, options] = arguments();
-  if (test_.title == "barrier") return world_.barrier_async();
-  if (test_.title == "gather") return world_.gather_async(in, out, test_.root, options);
-  if (test_.title == "scatter") return world_.scatter_async(in, out, test_.root, options);
+  if (test_.is_barrier) return world_.barrier_async();
   switch (test_.collective) {
+    case Collective::gather: return world_.gather_async(in, out, test_.root, options);
+    case Collective::scatter: return world_.scatter_async(in, out, test_.root, options);
     case Collective::allreduce: return world_.allreduce_async(in, out, test_.op, options);
     case Collective::reduce_scatter: return world_.reduce_scatter_async(in, out, test_.op, options);
     case Collective::reduce: return world_.reduce_async(in, out, test_.op, test_.root, options);
@@ -224,7 +224,7 @@ Work Trial::call_async() {
     case Collective::alltoall:
       if (!test_.uneven) return world_.alltoall_async(in, out, options);
       return world_.alltoallv_async(in, in_counts, out, out_counts, options);
-    case Collective::allgather: break;
+    default: break;
   }
   if (!test_.uneven) return world_.allgather_async(in, out, options);
   return world_.allgatherv_async(in, out, out_counts, options);

@@ -167,11 +167,11 @@ std::span<std::byte> bytes_of(const void* data, std::size_t bytes) {
 }
 
 Work start_transfer(CommunicatorState& state, const Call& call, BlockTransfer transfer) {
-  state.check_open(call.title);
+  state.check_open(call.operation());
   std::string problem = transfer.problem();
   if (state.is_device_memory(transfer.in) || state.is_device_memory(transfer.out))
     problem = "the buffers are in GPU memory; copy them to host memory";
-  base::require(problem.empty(), "{} on {}: {}", call.title, state.transport().describe(state.rank()),
+  base::require(problem.empty(), "{} on {}: {}", call.operation(), state.transport().describe(state.rank()),
                 problem);
   return Work(state.start(call, [&](FailureDetector& detector, std::uint32_t sequence) {
     const std::size_t longest = state.runtime().options.message_bytes;
@@ -228,8 +228,8 @@ Work start_alltoallv(CommunicatorState& state, const Call& call, std::span<const
                 "alltoallv: rank {} sends {} elements to itself, but expects {}", own, in_counts[own],
                 out_counts[own]);
   BlockTransfer transfer{
-      .in = bytes_of(call.input, sum_of_counts(call.title, in_counts) * call.element_bytes()),
-      .out = bytes_of(call.output, sum_of_counts(call.title, out_counts) * call.element_bytes()),
+      .in = bytes_of(call.input, sum_of_counts(call.operation(), in_counts) * call.element_bytes()),
+      .out = bytes_of(call.output, sum_of_counts(call.operation(), out_counts) * call.element_bytes()),
       .sent_counts = {in_counts.begin(), in_counts.end()},
       .expected_counts = {out_counts.begin(), out_counts.end()}};
   const auto sent = blocks_of(transfer.in, in_counts, call.element_bytes());

@@ -1,6 +1,5 @@
 #include "tutti/communicator.hpp"
 
-#include <array>
 #include <cmath>
 #include <exception>
 #include <limits>
@@ -129,31 +128,23 @@ std::shared_ptr<std::byte> Communicator::allocate_bytes(std::size_t count, std::
 
 namespace {
 
-using CallKind = detail::CallArguments::Kind;
-
-std::string_view title_of(CallKind kind) {
-  constexpr std::array<std::string_view, 10> titles{"allreduce", "reduce_scatter", "allgather", "allgatherv",
-                                                    "alltoall",  "alltoallv",      "gather",    "scatter",
-                                                    "broadcast", "reduce"};
-  return titles[static_cast<std::size_t>(kind)];
-}
-
-[[noreturn, gnu::cold]] void refuse_buffers(CommunicatorState& state, CallKind kind,
+[[noreturn, gnu::cold]] void refuse_buffers(CommunicatorState& state, Collective collective,
                                             const detail::Operands& buffers, std::string_view rule) {
   const auto describe = [](const auto& view) {
     return fmt::format(
         "{} {}", view.count,
         static_cast<std::size_t>(view.type) < dtype_count ? name_of(view.type) : "of an unknown type");
   };
-  base::fail<InvalidArgument>("{} on {}: the input ({}) and the output ({}) do not match; {}", title_of(kind),
-                              state.transport().describe(state.rank()), describe(buffers.in),
-                              describe(buffers.out), fmt::format(fmt::runtime(rule), state.size()));
+  base::fail<InvalidArgument>("{} on {}: the input ({}) and the output ({}) do not match; {}",
+                              schedule::name_of(collective), state.transport().describe(state.rank()),
+                              describe(buffers.in), describe(buffers.out),
+                              fmt::format(fmt::runtime(rule), state.size()));
 }
 
-/// Fills in the fields of an allreduce. Kept as a separate function because GCC would zero a local Call with
-/// `rep stos`, which is slow for small messages.
-Call as_allreduce(const detail::CallArguments& arguments, const detail::Operands& buffers) {
-  return {.collective = Collective::allreduce,
+/// Fills in the fields that all collectives have. Kept as a separate function because GCC would zero a local
+/// Call with `rep stos`, which is slow for small messages.
+Call plain_call(const detail::CallArguments& arguments, const detail::Operands& buffers) {
+  return {.collective = arguments.collective,
           .input = buffers.in.data,
           .output = buffers.out.data,
           .count = buffers.in.count,
@@ -163,14 +154,14 @@ Call as_allreduce(const detail::CallArguments& arguments, const detail::Operands
 }
 
 /// Checks that the per-rank counts add up to the buffer size, and scales them by `width` (see Operands).
-std::vector<std::size_t> checked_counts(std::string_view title, std::string_view buffer,
+std::vector<std::size_t> checked_counts(std::string_view call, std::string_view buffer,
                                         std::span<const std::size_t> counts, std::size_t values,
                                         std::size_t width, Rank ranks) {
   base::require(std::cmp_equal(counts.size(), ranks),
-                "{}: there are {} counts for the {}, but the communicator has {} ranks", title, counts.size(),
+                "{}: there are {} counts for the {}, but the communicator has {} ranks", call, counts.size(),
                 buffer, ranks);
-  const std::size_t sum = collectives::sum_of_counts(title, counts);
-  base::require(sum == values / width, "{}: the counts add up to {} elements, but the {} has {}", title, sum,
+  const std::size_t sum = collectives::sum_of_counts(call, counts);
+  base::require(sum == values / width, "{}: the counts add up to {} elements, but the {} has {}", call, sum,
                 buffer, values / width);
   std::vector<std::size_t> scaled(counts.begin(), counts.end());
   for (std::size_t& count : scaled) count *= width;
@@ -198,7 +189,7 @@ std::vector<std::size_t> allgatherv_counts(const CommunicatorState& state,
   const ConstView& in = buffers.in;
   const View& out = buffers.out;
   const auto expect = [&](bool holds, const char* rule) {
-    if (!holds) refuse_buffers(state, arguments.kind, buffers, rule);
+    if (!holds) refuse_buffers(state, arguments.collective, buffers, rule);
   };
   const auto ranks = [&] { return static_cast<std::size_t>(state.size()); };
   const auto is_root = [&] { return state.rank() == arguments.root; };
@@ -206,57 +197,43 @@ std::vector<std::size_t> allgatherv_counts(const CommunicatorState& state,
   constexpr const char* larger_input = "the input must be {} times as large, with a block for each rank";
   constexpr const char* larger_output = "the output must be {} times as large, with a block for each rank";
 
-  Call call = as_allreduce(arguments, buffers);
+  Call call = plain_call(arguments, buffers);
   if (in.type != out.type) {
     // A rank passes {} for a buffer that it does not need, which then has the default type.
     if (in.count == 0 && in.type == ConstView().type) call.type = out.type;
     expect(call.type == out.type || out.count == 0, "both must have the same element type");
   }
-  switch (arguments.kind) {
-    case CallKind::allreduce: expect(in.count == out.count, same_size); break;
-    case CallKind::broadcast: call.collective = Collective::broadcast; break;
-    case CallKind::reduce:
-      expect(!is_root() || in.count == out.count, same_size);
-      call.collective = Collective::reduce;
-      break;
-    case CallKind::reduce_scatter:
+  switch (arguments.collective) {
+    case Collective::allreduce: expect(in.count == out.count, same_size); break;
+    case Collective::broadcast: break;
+    case Collective::reduce: expect(!is_root() || in.count == out.count, same_size); break;
+    case Collective::reduce_scatter:
       expect(in.count == out.count * ranks(), larger_input);
-      call.collective = Collective::reduce_scatter;
       call.count = out.count;
       break;
-    case CallKind::allgather:
-      expect(out.count == in.count * ranks(), larger_output);
-      call.collective = Collective::allgather;
-      break;
-    case CallKind::allgatherv:
+    case Collective::allgather: expect(out.count == in.count * ranks(), larger_output); break;
+    case Collective::allgatherv:
       counts = allgatherv_counts(state, arguments.out_counts, buffers);
       call.counts = counts;
       call.collective = Collective::allgather;
       call.count = out.count;
       break;
-    case CallKind::alltoall:
+    case Collective::alltoall:
       expect(in.count == out.count, same_size);
       expect(in.count / buffers.in_width % ranks() == 0, "they cannot be divided into {} blocks");
-      call.collective = Collective::alltoall;
       call.count = in.count / ranks();
       break;
-    case CallKind::alltoallv:
-      call.collective = Collective::alltoall;
-      call.title = "alltoallv";
+    case Collective::alltoallv:
       call.count = 0;  // the counts differ between ranks, so they are not part of what the ranks compare
       break;
-    case CallKind::gather:
+    case Collective::gather:
       expect(!is_root() || out.count == in.count * ranks(), larger_output);
-      call.collective = Collective::broadcast;
-      call.title = "gather";
-      if (!is_root()) call.output = const_cast<void*>(in.data);
+      if (!is_root()) call.output = nullptr;
       break;
-    case CallKind::scatter:
+    case Collective::scatter:
       expect(!is_root() || in.count == out.count * ranks(), larger_input);
-      call.collective = Collective::broadcast;
-      call.title = "scatter";
       call.count = out.count;
-      if (!is_root()) call.input = out.data;
+      if (!is_root()) call.input = nullptr;
       break;
   }
   return call;
@@ -266,9 +243,8 @@ std::vector<std::size_t> allgatherv_counts(const CommunicatorState& state,
 
 void Communicator::run(const detail::CallArguments& arguments, const detail::Operands& buffers,
                        const CallOptions& options) {
-  const bool has_blocking_path =
-      arguments.kind != Kind::gather && arguments.kind != Kind::scatter && arguments.kind != Kind::alltoallv;
-  if (!has_blocking_path) return start(arguments, buffers, options).wait();
+  if (!schedule::properties_of(arguments.collective).has_schedule)
+    return start(arguments, buffers, options).wait();
   std::vector<std::size_t> counts;
   state_->run(state_->prepare(checked_call(*state_, arguments, buffers, counts), options));
 }
@@ -278,14 +254,14 @@ Work Communicator::start(const detail::CallArguments& arguments, const detail::O
   std::vector<std::size_t> counts;
   Call plain = checked_call(*state_, arguments, buffers, counts);
   const Call& call = state_->prepare(std::move(plain), options);
-  switch (arguments.kind) {
-    case Kind::gather: return collectives::start_gather(*state_, call);
-    case Kind::scatter: return collectives::start_scatter(*state_, call);
-    case Kind::alltoallv:
-      counts = checked_counts(call.title, "input", arguments.in_counts, buffers.in.count, buffers.in_width,
-                              size());
+  switch (arguments.collective) {
+    case Collective::gather: return collectives::start_gather(*state_, call);
+    case Collective::scatter: return collectives::start_scatter(*state_, call);
+    case Collective::alltoallv:
+      counts = checked_counts(call.operation(), "input", arguments.in_counts, buffers.in.count,
+                              buffers.in_width, size());
       return collectives::start_alltoallv(*state_, call, counts,
-                                          checked_counts(call.title, "output", arguments.out_counts,
+                                          checked_counts(call.operation(), "output", arguments.out_counts,
                                                          buffers.out.count, buffers.out_width, size()));
     default: return Work(state_->start(call));
   }

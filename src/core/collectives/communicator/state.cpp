@@ -127,19 +127,21 @@ std::string CommunicatorState::problem(const Call& call) const {
                        static_cast<int>(call.type), static_cast<int>(call.op));
   if (call.root < 0 || call.root >= size())
     return fmt::format("root {} is not a rank of this communicator (0 to {})", call.root, size() - 1);
-  if (!call.title.empty() && !call.algorithm.automatic())
-    return fmt::format("it has no algorithm '{}', but only one way", text_of(call.algorithm));
+  const bool has_schedule = schedule::properties_of(call.collective).has_schedule;
+  if (!has_schedule && !call.algorithm.automatic())
+    return fmt::format("it has no choice of algorithms, but '{}' was requested", text_of(call.algorithm));
   if (!std::isfinite(call.prescale)) return fmt::format("prescale is {}; it must be finite", call.prescale);
   if (call.prescale != 1.0 && !schedule::is_reduction(call.collective))
-    return fmt::format("prescale {} where nothing is added; it is for allreduce, reduce_scatter and reduce",
+    return fmt::format("prescale is {}, but it applies only to allreduce, reduce_scatter and reduce",
                        call.prescale);
   if (call.prescale != 1.0 && !is_floating(call.type))
     return fmt::format("prescale {} needs a floating element type, not {}", call.prescale,
                        name_of(call.type));
-  const bool blocks = (schedule::is_by_rank(call.collective) && call.counts.empty()) || !call.title.empty();
+  const bool blocks = schedule::is_by_rank(call.collective) && call.counts.empty();
   const std::size_t copies = blocks ? static_cast<std::size_t>(size()) : 1;
   if (call.count > max_elements / copies) return fmt::format("{} elements do not fit in memory", call.count);
-  return buffer_problem(call, rank(), size());
+  // The buffers of the other collectives differ between ranks; blocks.cpp checks them.
+  return has_schedule ? buffer_problem(call, rank(), size()) : "";
 }
 
 /// Whether a call is certainly valid. It is a quick check for the most frequent calls.

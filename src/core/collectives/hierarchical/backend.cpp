@@ -288,9 +288,8 @@ bool HierarchicalBackend::accepts(const Call& call, const Topology& topology) {
     case Collective::reduce_scatter: return in_order && topology.even();
     case Collective::allgather: return call.counts.empty() && topology.even();
     case Collective::broadcast: return root_has_rail;
-    case Collective::alltoall: break;
+    default: return false;
   }
-  return false;
 }
 
 std::unique_ptr<Operation> HierarchicalBackend::start(const NumberedCall& numbered) {

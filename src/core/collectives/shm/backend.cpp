@@ -35,9 +35,9 @@ Passes passes_of(Collective collective, double ranks) {
     case Collective::reduce: return {1, 1 / ranks};
     case Collective::alltoall: return {2, 0};
     case Collective::allgather:
-    case Collective::broadcast: break;
+    case Collective::broadcast: return {1 + 1 / ranks, 0};
+    default: schedule::fail_without_backend(collective);
   }
-  return {1 + 1 / ranks, 0};
 }
 
 }  // namespace

@@ -370,6 +370,7 @@ void SharedMemoryOperation::run_directly() {
       }
       return;
     }
+    default: schedule::fail_without_backend(call_.collective);
   }
 }
 

@@ -150,6 +150,7 @@ void StagedCollective::stage(std::uint64_t chunk, std::byte* own_buffer) const {
                         call_.block_start(r) + p.first, p.count);
       }
       return;
+    default: schedule::fail_without_backend(call_.collective);
   }
 }
 
@@ -258,6 +259,7 @@ void StagedCollective::gather(std::uint64_t chunk, std::span<std::byte* const> s
       }
       return;
     case Collective::reduce_scatter: return;
+    default: schedule::fail_without_backend(call_.collective);
   }
 }
 

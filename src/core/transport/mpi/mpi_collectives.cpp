@@ -115,6 +115,7 @@ class Native final : public MpiCollectives {
       case Collective::alltoall:
         mpi_check(MPI_Alltoall(call.in, a.count, a.type, a.out, a.count, a.type, comm_), "MPI_Alltoall");
         return;
+      default: schedule::fail_without_backend(call.collective);
     }
   }
 
@@ -146,6 +147,7 @@ class Native final : public MpiCollectives {
         mpi_check(MPI_Ialltoall(call.in, a.count, a.type, a.out, a.count, a.type, comm_, request),
                   "MPI_Ialltoall");
         break;
+      default: schedule::fail_without_backend(call.collective);
     }
     return started;
   }
