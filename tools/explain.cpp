@@ -29,7 +29,6 @@ struct Options {
   std::string op = "sum";
   std::string order;
   std::string link_rate;
-  bool measure = false;
   Rank ranks = 4;
   std::string collective = "allreduce";
   std::string algorithm;
@@ -65,7 +64,7 @@ constexpr Rank max_predicted_ranks = 1 << 17;
 void refuse_unused_by_prediction(const Option& option, const Options& options) {
   const bool is_of_other_calls = option.names == "--collective" || option.names == "--root" ||
                                  option.names == "--type" || option.names == "--op";
-  base::require(option.group != schedule_group && option.names != "--measure" && !is_of_other_calls,
+  base::require(option.group != schedule_group && !is_of_other_calls,
                 "{} has no effect with --predict, which predicts an allreduce of f32 sums; omit one of them",
                 option.names);
   base::require(option.group != step_group || !options.compute.empty(),
@@ -106,8 +105,7 @@ int run_call(const Options& options) {
                       .op = op_from(options.op),
                       .root = options.root,
                       .algorithm = options.algorithm,
-                      .order = options.order,
-                      .phases = options.measure};
+                      .order = options.order};
   if (!options.link_rate.empty())
     call.wire_bytes_per_second = base::parse_rate(options.link_rate, "--link-rate");
   Session session;
@@ -304,8 +302,6 @@ Subcommand describe_explain() {
            {"--link-rate", &o->link_rate, "RATE",
             "Calculate the limit for this rate of a node's link, such as 1gbit, instead of the measured one",
             call_group},
-           {"--measure", &o->measure, "",
-            "Also measure the phases of an allreduce in shared memory, and the limit of each", call_group},
            {"--ranks", &o->ranks, "1..4096", "Show the schedule for this many ranks", schedule_group},
            {"--radix", &o->radix, "N", "Set the radix of a tree; 0 means the default", schedule_group},
            {"--rank", &o->rank, "RANK", "Show only the steps of this rank", schedule_group},

@@ -11,7 +11,6 @@
 
 #include "base/error.hpp"
 #include "bench/limit.hpp"
-#include "bench/phases.hpp"
 #include "collectives/communicator/state.hpp"
 
 namespace tutti::bench {
@@ -85,18 +84,10 @@ PhysicalLimit limit_of(Communicator& world, const base::Clock& clock, const Opti
                       state.topology().nodes(), rate.source)};
 }
 
-void check_phases(Communicator& world, const Options& options) {
-  base::require(world.size() > 1, "--measure needs at least two ranks: start it with mpirun");
-  base::require(collectives::state_of(world).shm_group() != nullptr &&
-                    options.collective == Collective::allreduce && options.type == DType::f32,
-                "--measure supports only an allreduce of f32 on ranks that all share memory");
-}
-
 }  // namespace
 
 std::string explain_call(Communicator& world, const base::Clock& clock, Options options) {
   CommunicatorState& state = collectives::state_of(world);
-  if (options.phases) check_phases(world, options);
   const std::size_t blocks =
       schedule::is_by_rank(options.collective) ? static_cast<std::size_t>(world.size()) : 1;
   const std::size_t smallest = blocks * size_of(options.type);
@@ -137,7 +128,6 @@ std::string explain_call(Communicator& world, const base::Clock& clock, Options 
   text += limit.seconds > 0 ? fmt::format("limit      {}, {:.2f} times that: {}\n", time_of(limit.seconds),
                                           median / limit.seconds, limit.what)
                             : fmt::format("limit      {}\n", limit.what);
-  if (options.phases) text += describe_phases(world, clock, call.count);
   return text;
 }
 

@@ -75,7 +75,6 @@ struct Options {
   std::string algorithm;        ///< as in CallOptions; empty for automatic selection
   std::string order;            ///< "any" or "canonical"; empty for the session's default
   std::string link;             ///< description of the emulated link, for the report; empty if there is none
-  bool phases = false;          ///< for explain_call(): also measure the phases of the call
   std::uint64_t increment = 0;  ///< difference of consecutive sizes in bytes; if not 0, it replaces `factor`
   std::size_t checked_samples = 2;  ///< how many of the last samples of each size `check` verifies
   OverRanks over_ranks = OverRanks::max;

@@ -95,7 +95,7 @@ TEST_CASE("error messages equal their baseline") {
         "verify --ranks 5..2", "verify --ranks few", "verify --algorithm nothing",
         "verify --collective nothing", "bench --compare mpi", "bench --ranks 2 --compare mpi",
         "bench --limit", "bench --link-rate 1gbit", "bench --limit --format osu", "bench --algorithm nothing",
-        "explain --bytes 1K --ranks 8", "explain --algorithm ring --measure"}) {
+        "explain --bytes 1K --ranks 8", "explain --algorithm ring --type f16"}) {
     text += "$ tutti " + arguments + "\n" + output_of(arguments) + "\n";
   }
   check("errors.txt", text);

@@ -62,14 +62,13 @@ TEST_CASE("an explanation has the size that is measured, in whole elements") {
                     ContainsSubstring("less than one f32 for each rank: expected at least 12"));
 }
 
-TEST_CASE("an explanation for one rank has neither a limit nor phases") {
+TEST_CASE("an explanation for one rank has no limit") {
   const auto explained_alone = [](const Options& call) {
     std::string text;
     run_local(1, {}, [&](Communicator& world) { text = explain_call(world, base::SteadyClock(), call); });
     return text;
   };
   CHECK_THAT(explained_alone({}), ContainsSubstring("limit      none, since one rank exchanges no data"));
-  CHECK_THROWS_WITH(explained_alone({.phases = true}), ContainsSubstring("needs at least two ranks"));
 }
 
 TEST_CASE("an explanation counts all messages, and predicts the alternatives in ascending order") {
@@ -105,23 +104,4 @@ TEST_CASE("in a node, an explanation has the limit of the memory for an allreduc
   CHECK_THAT(explained({.collective = Collective::broadcast, .begin = 40'000}, options),
              ContainsSubstring("limit      unknown for this collective in shared memory"));
   CHECK_THROWS_AS(explained({.algorithm = "rung"}, options), Error);
-}
-
-TEST_CASE("phases are shown only for an allreduce of f32 in shared memory") {
-  // A tuning profile may select another algorithm.
-  for (const std::string algorithm : {"", "ring"}) {
-    const Options call{.begin = 4096, .algorithm = algorithm, .phases = true};
-    CHECK_THAT(explained(call, {.shared_memory = true}),
-               ContainsSubstring("\nphases ") && ContainsSubstring("\n  arrive "));
-  }
-  run_local(2, {}, [](Communicator& world) {
-    const base::SteadyClock clock;
-    std::string error;
-    try {
-      explain_call(world, clock, {.begin = 4096, .phases = true});
-    } catch (const InvalidArgument& refused) {
-      error = refused.what();
-    }
-    base::require(error.find("--measure supports only an allreduce of f32") == 0, "{}", error);
-  });
 }
