@@ -18,7 +18,7 @@ struct Option {
   std::string names;        ///< "--ranks" or "-b,--minbytes", or "RUN" for an argument without a flag
   base::OptionValue value;  ///< the variable that it sets; must stay valid until the subcommand has run
   std::string form;         ///< stands for the value in the help text and restricts it: see set_option()
-  std::string help;
+  std::string help;         ///< if empty, the option is only named, in one list with its neighbors
   std::string group = "Options";  ///< heading in the help text
   std::string alone = {};         ///< the value if the option is given without one; empty if it needs one
   bool is_optional = false;  ///< whether a positional argument is optional; the usage line then brackets it

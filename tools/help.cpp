@@ -102,18 +102,34 @@ std::string usage_of(const Command& command, const Subcommand& subcommand) {
   return text + " [OPTIONS]";
 }
 
+/// Replaces each run of options without a help text by one entry that lists their short names.
+std::vector<Entry> condensed(const std::vector<Entry>& entries) {
+  std::vector<Entry> result;
+  for (const Entry& entry : entries) {
+    const std::string name = entry.names.substr(0, entry.names.find(','));
+    if (!entry.help.empty())
+      result.push_back(entry);
+    else if (result.empty() || !result.back().help.empty())
+      result.push_back({name, "", "", entry.group});
+    else
+      result.back().names += "," + name;
+  }
+  return result;
+}
+
 // Help text
 
 constexpr std::size_t help_column = 32;
 
 std::string help_line(std::string_view left, std::string_view text) {
-  return wrapped_row(fmt::format("  {}", left), text, help_column);
+  return text.empty() ? fmt::format("  {}\n", left)
+                      : wrapped_row(fmt::format("  {}", left), text, help_column);
 }
 
 std::string help_options(const std::vector<Entry>& entries) {
   std::string text;
   std::string group;
-  for (const Entry& entry : entries) {
+  for (const Entry& entry : condensed(entries)) {
     if (entry.group != group) text += fmt::format("\n{}:\n", entry.group);
     group = entry.group;
     text += help_line(synopsis_of(entry), entry.help);
@@ -150,7 +166,7 @@ std::string man_notes(std::string_view notes) {
 std::string man_options(const std::vector<Entry>& entries, std::string_view notes) {
   std::string text;
   std::string group;
-  for (const Entry& entry : entries) {
+  for (const Entry& entry : condensed(entries)) {
     if (entry.group != group) text += fmt::format(".SS {}\n", roff(entry.group));
     group = entry.group;
     text += fmt::format(".TP\n\\fB{}\\fR\n{}\n", roff(synopsis_of(entry)), roff(entry.help));

@@ -73,14 +73,11 @@ NcclOnlyOptions::NcclOnlyOptions() {
 }
 
 void NcclOnlyOptions::describe(std::vector<Option>& options) {
-  constexpr std::string_view verbs[] = {"Ignore other values", "Refuse other values on GPUs",
-                                        "Refuse other values"};
   for (std::size_t i = 0; i < values_.size(); ++i) {
     const NcclOnlyOption& option = nccl_only_options[i];
     options.push_back(
-        {std::string(option.names), &values_[i], std::string(option.form),
-         fmt::format("{}: {}", verbs[static_cast<std::size_t>(option.treatment)], option.reason),
-         "Other nccl-tests options"});
+        {std::string(option.names), &values_[i], std::string(option.form), "",
+         "Other nccl-tests options (a value other than the default is refused, or ignored with a note)"});
   }
 }
 
