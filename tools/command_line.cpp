@@ -172,8 +172,7 @@ std::function<int()> parse_command_line(std::span<const Command> commands, int a
   app.allow_extras();  // refuse_rest() has better messages
   app.allow_config_extras(CLI::config_extras_mode::error);
   app.set_version_flag("--version", fmt::format("tutti {}\n", tutti::version));
-  const std::string file = base::environment("TUTTI_CONFIG").value_or("");
-  app.set_config("--config", file, "", !file.empty());
+  app.set_config("--config");
   app.config_formatter(std::make_shared<OptionFile>());
   std::string format;
   const CLI::Option* const generate = app.add_option("--generate", format)->configurable(false);

@@ -70,7 +70,7 @@ class FailedRun : public Error {
 /// that it is saving a model, and delays the end of the job.
 void accept_sigterm();
 
-/// Reads the command line and the file that --config or TUTTI_CONFIG names, and sets the options. Returns
+/// Reads the command line and the file that --config names, and sets the options. Returns
 /// what to run: the subcommand, or a function that prints the help text or the version on rank 0.
 /// Throws UsageError.
 std::function<int()> parse_command_line(std::span<const Command> commands, int argc, char** argv);

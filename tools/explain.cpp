@@ -173,7 +173,7 @@ prediction::Cluster cluster_like(Communicator& communicator, const Options& opti
     cluster.link.reduce_seconds_per_byte = local->reduce_seconds_per_byte;
   cluster.link = cluster.profile.remote.value_or(cluster.link);
   // A session on one node has not seen the transport between nodes.
-  if (world.topology().nodes() == 1 && !base::environment("TUTTI_MAX_MESSAGE_BYTES"))
+  if (world.topology().nodes() == 1 && base::CoreOptions::from_environment().message_bytes == 0)
     cluster.options.message_bytes = transport::tcp_message_bytes;
   if (!options.order.empty()) cluster.options.any_order = options.order == "any";
   if (!options.algorithm.empty()) cluster.options.algorithm = options.algorithm;

@@ -39,7 +39,7 @@ struct Entry {
 std::vector<Entry> common_entries() {
   return {{"--config", "FILE",
            "Read options from this file, for example the line train.epochs=10. Options on the "
-           "command line have precedence. TUTTI_CONFIG can name the file, too"},
+           "command line have precedence"},
           {"-h,--help", "", "Print this text, or the options of a command: tutti train --help"}};
 }
 

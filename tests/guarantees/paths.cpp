@@ -28,7 +28,7 @@ std::span<const Path> paths() {
       {.name = "tcp-tls-lanes",
        .backend = "p2p",
        .variable = "TUTTI_SHM=off TUTTI_SECRET_FILE=/proc/sys/kernel/random/boot_id TUTTI_CONNECTIONS=3 "
-                   "TUTTI_MAX_MESSAGE_BYTES=8K"},
+                   "TUTTI_TUNE=message=8K"},
       // guarantees_test.py gives each job its own file.
       {.name = "shm-traced",
        .backend = "shm",

@@ -52,7 +52,7 @@ CASES = [
     ("bench -b 4 -e 1T", "--maxbytes 1099511627776 would need 2.0 TiB"),
     ("train --model 1000000,1000000,1000000", "of memory on each rank, but"),
     ("TUTTI_ALGORITHM=fancy train --steps 1 --output-dir ''", "unknown allreduce algorithm 'fancy'"),
-    ("TUTTI_SEGMENT_BYTES=many train --steps 1 --output-dir ''", "TUTTI_SEGMENT_BYTES='many'"),
+    ("TUTTI_TUNE=segment=many train --steps 1 --output-dir ''", "TUTTI_TUNE='segment=many': segment='many': expected a number of bytes"),
 ]
 
 FILES = {

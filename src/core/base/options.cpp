@@ -6,6 +6,7 @@
 #include <cctype>
 #include <charconv>
 #include <cstdlib>
+#include <limits>
 
 #include "base/error.hpp"
 #include "base/named_options.hpp"
@@ -37,6 +38,26 @@ OptionParser own_variables() {
     if (!value.empty()) given.emplace(name, std::move(value));
   }
   return {"environment", std::move(given)};
+}
+
+/// Reads the value of TUTTI_TUNE, such as "segment=256K:in-flight=4".
+void read_tuning(const std::string& text, CoreOptions& options) {
+  const std::string variable = fmt::format("TUTTI_TUNE='{}'", text);
+  OptionParser parts(variable, text);
+  // A size that is not given is 0, which lets the library select it.
+  const auto bytes = [&](const char* name, std::uint64_t min, std::uint64_t max) -> std::uint64_t {
+    const std::string given = parts.text(name, "");
+    if (given.empty()) return 0;
+    const std::string what = fmt::format("{}: {}", variable, name);
+    const std::uint64_t value = parse_bytes(given, what);
+    require(value >= min && value <= max, "{}='{}': expected {} to {} bytes", what, given, min, max);
+    return value;
+  };
+  options.segment_bytes = bytes("segment", 0, std::numeric_limits<std::uint64_t>::max());
+  options.segments_in_flight = static_cast<std::uint32_t>(parts.number("in-flight", 0, 0, 64));
+  options.message_bytes = bytes("message", 1, 1 << 30);
+  options.shm_chunk_bytes = bytes("chunk", 4096, 64 << 20);
+  parts.finish();
 }
 
 }  // namespace
@@ -192,24 +213,13 @@ NetworkOptions NetworkOptions::from_environment(bool reads_gloo) {
 
 CoreOptions CoreOptions::from_environment() {
   OptionParser variables = own_variables();
-  const auto bytes = [&](const char* name, std::uint64_t fallback, std::uint64_t min, std::uint64_t max) {
-    const std::string text = variables.text(name, "");
-    if (text.empty()) return fallback;
-    const std::uint64_t value = parse_bytes(text, name);
-    require(value >= min && value <= max, "{}='{}': expected {} to {} bytes", name, text, min, max);
-    return value;
-  };
-  constexpr std::uint64_t unlimited = std::numeric_limits<std::uint64_t>::max();
   CoreOptions options;
   if (!variables.text("TUTTI_ORDER", "").empty())
     options.any_order = variables.choice("TUTTI_ORDER", {"canonical", "any"}) == "any";
   options.algorithm = variables.text("TUTTI_ALGORITHM", "");
   if (const std::string link = variables.text("TUTTI_EMULATE_LINK", ""); !link.empty())
     options.link = parse_link(link, "TUTTI_EMULATE_LINK");
-  options.segment_bytes = bytes("TUTTI_SEGMENT_BYTES", 0, 0, unlimited);
-  options.message_bytes = bytes("TUTTI_MAX_MESSAGE_BYTES", 0, 1, 1 << 30);
-  options.segments_in_flight =
-      static_cast<std::uint32_t>(variables.number("TUTTI_SEGMENTS_IN_FLIGHT", 0, 0, 64));
+  read_tuning(variables.text("TUTTI_TUNE", ""), options);
   const std::string timeout = variables.text("TUTTI_TIMEOUT", "0");
   double seconds = 0;
   require(read_number(timeout, seconds) && seconds >= 0 && seconds < 1e9,
@@ -219,8 +229,7 @@ CoreOptions CoreOptions::from_environment() {
   options.tcp = variables.flag("TUTTI_TCP", true);
   const std::string cuda_aware = variables.choice("TUTTI_CUDA_AWARE", {"auto", "on", "off"});
   if (cuda_aware != "auto") options.cuda_aware = cuda_aware == "on";
-  options.shm_chunk_bytes = bytes("TUTTI_SHM_CHUNK_BYTES", 0, 4096, 64 << 20);
-  options.shared_limit = bytes("TUTTI_SHM_LIMIT", 0, 0, unlimited);
+  options.shared_limit = parse_bytes(variables.text("TUTTI_SHM_LIMIT", "0"), "TUTTI_SHM_LIMIT");
   options.profile = variables.text("TUTTI_TUNING_FILE", "");
   options.trace = variables.text("TUTTI_TRACE", "");
   if (options.trace == "off") options.trace.clear();

@@ -90,11 +90,11 @@ struct CoreOptions {
   /// TUTTI_EMULATE_LINK: each rank communicates as if it were on its own host, behind a link with this rate
   /// and latency. Empty if no link is emulated.
   std::optional<EmulatedLink> link = {};
-  std::uint64_t segment_bytes = 0;  ///< TUTTI_SEGMENT_BYTES: size of a segment; if 0, it is selected
-  /// TUTTI_MAX_MESSAGE_BYTES: largest message between nodes. Segments are made small enough for it. If the
-  /// variable is not set, this is 0 until the session has selected a size.
+  std::uint64_t segment_bytes = 0;  ///< TUTTI_TUNE=segment=…: size of a segment; if 0, it is selected
+  /// TUTTI_TUNE=message=…: largest message between nodes. Segments are made small enough for it. If it
+  /// is not given, this is 0 until the session has selected a size.
   std::uint64_t message_bytes = 60 << 10;
-  std::uint32_t segments_in_flight = 0;  ///< TUTTI_SEGMENTS_IN_FLIGHT; if 0, the number is selected
+  std::uint32_t segments_in_flight = 0;  ///< TUTTI_TUNE=in-flight=…; if 0, the number is selected
   Seconds timeout{0};                    ///< TUTTI_TIMEOUT: longest duration of an operation; 0 for no limit
   bool shared_memory = true;             ///< TUTTI_SHM=on|off: whether ranks of a node use shared memory
   std::uint64_t shared_limit = 0;  ///< TUTTI_SHM_LIMIT: max shared memory per node; if 0, all that is free
@@ -102,7 +102,7 @@ struct CoreOptions {
   /// TUTTI_CUDA_AWARE=on|off|auto: whether MPI can send messages from GPU memory. Empty for auto, which asks
   /// the MPI library.
   std::optional<bool> cuda_aware = {};
-  std::uint64_t shm_chunk_bytes = 0;  ///< TUTTI_SHM_CHUNK_BYTES: size of a staging buffer; 0 is automatic
+  std::uint64_t shm_chunk_bytes = 0;  ///< TUTTI_TUNE=chunk=…: size of a staging buffer; 0 is automatic
   /// TUTTI_TUNING_FILE: tuning profile that `tutti tune` has written, or "off". If empty, the one in the
   /// cache folder is used if it exists.
   std::string profile;

@@ -83,11 +83,9 @@ std::vector<std::string> common_part_of(const base::CoreOptions& options) {
   const char* const order = options.any_order.value_or(false) ? "any" : "canonical";
   return {fmt::format("TUTTI_ORDER={}", options.any_order ? order : ""),
           fmt::format("TUTTI_ALGORITHM={}", options.algorithm),
-          fmt::format("TUTTI_SEGMENT_BYTES={}", options.segment_bytes),
-          fmt::format("TUTTI_SEGMENTS_IN_FLIGHT={}", options.segments_in_flight),
-          fmt::format("TUTTI_MAX_MESSAGE_BYTES={}", options.message_bytes),
+          fmt::format("TUTTI_TUNE=segment={}:in-flight={}:message={}:chunk={}", options.segment_bytes,
+                      options.segments_in_flight, options.message_bytes, options.shm_chunk_bytes),
           fmt::format("TUTTI_SHM={}", on_or_off(options.shared_memory)),
-          fmt::format("TUTTI_SHM_CHUNK_BYTES={}", options.shm_chunk_bytes),
           fmt::format("TUTTI_TCP={}", on_or_off(options.tcp)),
           fmt::format("TUTTI_CONNECTIONS={}", base::NetworkOptions::from_environment().connections),
           fmt::format("TUTTI_EMULATE_LINK={}", options.link ? options.link->text : "")};

@@ -21,19 +21,20 @@ TEST_CASE("byte sizes accept the usual units") {
   for (const char* bad : {"", "k", "-1", "4X", "4Mx", "1.5M", "99999999999T"}) {
     CHECK_THROWS_AS(parse_bytes(bad, "size"), InvalidArgument);
   }
-  CHECK_THROWS_WITH(parse_bytes("4X", "TUTTI_SEGMENT_BYTES"), ContainsSubstring("TUTTI_SEGMENT_BYTES='4X'"));
+  CHECK_THROWS_WITH(parse_bytes("4X", "TUTTI_SHM_LIMIT"), ContainsSubstring("TUTTI_SHM_LIMIT='4X'"));
 }
 
 TEST_CASE("core options are read from the environment, and errors name the variable") {
   {
     const Variable order("TUTTI_ORDER", "any");
-    const Variable segment("TUTTI_SEGMENT_BYTES", "64K");
-    const Variable flight("TUTTI_SEGMENTS_IN_FLIGHT", "3");
+    const Variable tune("TUTTI_TUNE", "segment=64K:in-flight=3:message=1M:chunk=8K");
     const Variable timeout("TUTTI_TIMEOUT", "2.5");
     const auto options = CoreOptions::from_environment();
     CHECK(options.any_order == true);
     CHECK(options.segment_bytes == 65536);
     CHECK(options.segments_in_flight == 3);
+    CHECK(options.message_bytes == 1 << 20);
+    CHECK(options.shm_chunk_bytes == 8192);
     CHECK(options.timeout.count() == 2.5);
   }
   const auto rejects = [](const char* name, const char* value) {
@@ -43,15 +44,13 @@ TEST_CASE("core options are read from the environment, and errors name the varia
     CHECK(unknown_variables().empty());
   };
   rejects("TUTTI_ORDER", "random");
-  rejects("TUTTI_SEGMENT_BYTES", "some");
-  rejects("TUTTI_MAX_MESSAGE_BYTES", "0");
-  rejects("TUTTI_SEGMENTS_IN_FLIGHT", "65");
+  for (const char* value :
+       {"segment=some", "message=0", "in-flight=65", "in-flight=many", "chunk=100", "segments=4K", "64K"})
+    rejects("TUTTI_TUNE", value);
   rejects("TUTTI_SHM", "yes");
   rejects("TUTTI_TCP", "yes");
   rejects("TUTTI_CUDA_AWARE", "yes");
-  rejects("TUTTI_SHM_CHUNK_BYTES", "100");
   rejects("TUTTI_SHM_LIMIT", "much");
-  rejects("TUTTI_SEGMENTS_IN_FLIGHT", "many");
   rejects("TUTTI_TIMEOUT", "-1");
   rejects("TUTTI_TIMEOUT", "soon");
   rejects("TUTTI_EMULATE_LINK", "fast");
