@@ -109,4 +109,4 @@ def test_divergence(launch):
 def test_one_of_three_ranks_has_another_option():
     wrapper = 'if [ "${OMPI_COMM_WORLD_RANK:-$PMI_RANK}" = 1 ]; then exec "$@" --global-batch-size 32; fi; exec "$@"'
     output = run(*mpirun(3), "sh", "-c", wrapper, "sh", TUTTI, "train", "--steps", 5, "--output-dir", "", status=2)
-    assert_once("the options differ between ranks: --global-batch-size '32' here, --global-batch-size '64' on rank 0", output)
+    assert_once("the options differ: rank 1 has --global-batch-size '32', but rank 0 has --global-batch-size '64'", output)

@@ -112,14 +112,6 @@ void Job::throw_if_any_failed(const std::string& error_message) const {
   if (const std::string first = first_error(error_message); !first.empty()) throw base::AgreedError(first);
 }
 
-void Job::require_same(const std::string& what, const std::string& value) const {
-  const std::string reference = broadcast(value);
-  throw_if_any_failed(reference == value
-                          ? ""
-                          : fmt::format("{} must be the same on every rank, but here: '{}'; on rank 0: '{}'",
-                                        what, value, reference));
-}
-
 std::optional<NetworkCost> Job::measure_network(transport::Transport& world) const {
   if (has_one_node()) return {};
   constexpr std::size_t max_measuring_nodes = 4;

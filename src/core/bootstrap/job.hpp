@@ -117,9 +117,6 @@ class Job : private base::NonCopyable {
   /// Throws AgreedError on every rank if any rank passes an error message. The message comes from the lowest
   /// such rank. If `error_message` is empty, this rank has no error. Collective.
   void throw_if_any_failed(const std::string& error_message) const;
-  /// Throws AgreedError on every rank if `value` differs between ranks. `what` names it in the message.
-  /// Collective.
-  void require_same(const std::string& what, const std::string& value) const;
 
   /// Measures messages from the lowest rank of each node to that of the next node, on the first four nodes.
   ///

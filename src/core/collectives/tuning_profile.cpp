@@ -9,7 +9,7 @@
 #include "base/error.hpp"
 #include "base/host.hpp"
 #include "base/json.hpp"
-#include "base/random.hpp"
+#include "base/settings.hpp"
 
 namespace tutti::collectives {
 
@@ -86,12 +86,6 @@ Json json_of(const schedule::LinkCost& link) {
           {"reduce_seconds_per_byte", link.reduce_seconds_per_byte}};
 }
 
-std::uint64_t hash_of_text(std::string_view text) {
-  std::uint64_t hash = text.size();
-  for (const char c : text) hash = base::mix(hash ^ static_cast<std::uint8_t>(c));
-  return hash;
-}
-
 /// The model name of the processor, as Linux prints it on x86.
 std::string processor() {
   std::ifstream file("/proc/cpuinfo");
@@ -119,7 +113,8 @@ std::uint64_t message_bytes(const Call& call, Rank ranks) {
 }
 
 TuningProfile TuningProfile::parse(std::string_view text, const std::string& path) {
-  TuningProfile profile{.machine = {}, .path = path, .hash = hash_of_text(text), .rules = {}, .warnings = {}};
+  TuningProfile profile{
+      .machine = {}, .path = path, .hash = base::hash_string(text), .rules = {}, .warnings = {}};
   try {
     const auto json = Json::parse(text);
     const int schema = json.at("tutti_profile").get<int>();
@@ -164,7 +159,7 @@ std::string fingerprint(const std::string& mpi_library) {
 }
 
 std::string profile_path(const std::string& folder, const std::string& machine) {
-  return fmt::format("{}/profile-{:016x}.json", folder, hash_of_text(machine));
+  return fmt::format("{}/profile-{:016x}.json", folder, base::hash_string(machine));
 }
 
 }  // namespace tutti::collectives

@@ -43,6 +43,7 @@
 #include "base/error.hpp"
 #include "base/fork.hpp"
 #include "base/host.hpp"
+#include "base/settings.hpp"
 #include "base/wait.hpp"
 #include "bootstrap/tcp_job.hpp"
 #include "collectives/communicator/state.hpp"
@@ -107,14 +108,7 @@ std::string complete_identity(const std::string& identity, const base::NetworkOp
       key ? fmt::format("with the fingerprint {:02x}{:02x}", std::to_integer<unsigned>(key->bytes[0]),
                         std::to_integer<unsigned>(key->bytes[1]))
           : "not set";
-  return fmt::format("TUTTI_SECRET_FILE {}\n{}\n{}", secret, fmt::join(common_options(), "\n"), identity);
-}
-
-/// Returns the line of `text` in which it first differs from `other`.
-std::string first_differing_line(const std::string& text, const std::string& other) {
-  const auto at = static_cast<std::size_t>(std::ranges::mismatch(text, other).in1 - text.begin());
-  const std::size_t begin = at == 0 ? 0 : text.rfind('\n', at - 1) + 1;
-  return text.substr(begin, text.find('\n', begin) - begin);
+  return base::lines_of({{"TUTTI_SECRET_FILE", secret}}) + base::lines_of(common_options()) + identity;
 }
 
 const MembershipOptions& checked(const std::shared_ptr<Store>& store, const MembershipOptions& options) {
@@ -284,10 +278,10 @@ class Membership::Impl {
   }
 
   void require_identity(const std::string& theirs) const {
-    base::require(
-        theirs == identity_,
-        "this process has {}, but the run has {}; start all processes alike, or give each run its own store",
-        first_differing_line(identity_, theirs), first_differing_line(theirs, identity_));
+    const std::string difference =
+        base::describe_difference({"this process", identity_}, {"the run", theirs});
+    base::require(difference.empty(), "{}; start all processes alike, or give each run its own store",
+                  difference);
   }
 
   std::vector<Liveness> probe(const std::vector<Entry>& entries) const {

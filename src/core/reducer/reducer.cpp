@@ -1,6 +1,7 @@
 #include "tutti/reducer.hpp"
 
 #include <algorithm>
+#include <array>
 #include <set>
 #include <string_view>
 #include <utility>
@@ -9,7 +10,6 @@
 #include "base/error.hpp"
 #include "base/fork.hpp"
 #include "base/named_options.hpp"
-#include "base/random.hpp"
 #include "base/state.hpp"
 #include "codecs/codec.hpp"
 #include "collectives/communicator/common_errors.hpp"
@@ -25,11 +25,6 @@ namespace tutti {
 using reducer::SparseGradient;
 
 namespace {
-
-std::uint64_t hash_of(std::string_view text, std::uint64_t hash) {
-  for (const char c : text) hash = base::mix(hash ^ static_cast<std::uint8_t>(c));
-  return hash;
-}
 
 std::vector<std::string> names_of(std::span<const Reducer::Parameter> parameters) {
   std::vector<std::string> names;
@@ -84,27 +79,30 @@ const std::string& known_everywhere(Communicator& communicator, const std::strin
 /// `uncompressed` says for each parameter whether it is never compressed.
 void require_same_everywhere(Communicator& communicator, std::span<const Reducer::Parameter> parameters,
                              const ReducerOptions& options, std::span<const std::uint8_t> uncompressed) {
-  // Ranks exchange only a hash, so the error can name the rank but not the difference.
-  std::uint64_t hash = base::mix(parameters.size());
-  for (const Reducer::Parameter& parameter : parameters)
-    hash = base::mix(base::mix(hash_of(parameter.name, hash) ^ parameter.count) + parameter.rows);
-  hash = base::mix(hash ^ options.bucket_bytes ^ base::mix(options.first_bucket_bytes));
-  for (const Reducer::Parameter& parameter : parameters) hash = base::mix(hash + (parameter.sparse ? 1 : 0));
-  hash = base::mix(hash + static_cast<std::uint64_t>(options.missing_gradients) +
-                   (options.uneven_inputs ? 16 : 0) + (options.shards << 8U));
-  hash = base::mix(hash + (options.stream ? 1 : 0));
-  // With shards or uneven inputs the ranks divide after the allreduce, whose signature then does not show the
-  // op.
-  hash = base::mix(hash + static_cast<std::uint64_t>(options.op));
-  hash = hash_of(options.codec, base::mix(hash ^ options.seed));
-  for (const std::uint8_t each : uncompressed) hash = base::mix(hash + each);
-  const std::vector<std::uint64_t> all = communicator.allgather_value(hash, {.name = "parameters"});
-  const auto other = std::ranges::find_if(all, [&](std::uint64_t h) { return h != all[0]; });
-  if (other == all.end()) return;
-  base::fail<MismatchError>(
-      "the Reducer on rank {} has other parameters or options than on rank 0; pass the same names, sizes, "
-      "order and options on every rank",
-      other - all.begin());
+  const auto on_or_off = [](bool value) { return value ? "on" : "off"; };
+  base::Settings settings{
+      {"codec", fmt::format("'{}'", options.codec)},
+      // With shards or uneven inputs the ranks divide after the allreduce, whose signature then lacks the op.
+      {"op", std::string(name_of(options.op))},
+      {"seed", std::to_string(options.seed)},
+      {"bucket_bytes", std::to_string(options.bucket_bytes)},
+      {"first_bucket_bytes", std::to_string(options.first_bucket_bytes)},
+      {"missing_gradients",
+       std::string(std::array{"zero", "skip", "error"}[static_cast<std::size_t>(options.missing_gradients)])},
+      {"uneven_inputs", on_or_off(options.uneven_inputs)},
+      {"shards", std::to_string(options.shards)},
+      {"gradients", options.stream ? "on a GPU" : "in host memory"}};
+  for (std::size_t i = 0; i < parameters.size(); ++i) {
+    const Reducer::Parameter& parameter = parameters[i];
+    settings.emplace_back(
+        fmt::format("parameter {}", i),
+        fmt::format("'{}' ({} elements, {} rows{}{})", parameter.name, parameter.count, parameter.rows,
+                    parameter.sparse ? ", sparse" : "", uncompressed[i] != 0 ? "" : ", compressible"));
+  }
+  const std::string difference = collectives::difference_between_ranks(communicator, settings);
+  if (difference.empty()) return;
+  base::fail<MismatchError>("the Reducers differ: {}; pass the same parameters and options on every rank",
+                            difference);
 }
 
 }  // namespace

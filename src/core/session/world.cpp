@@ -10,7 +10,6 @@
 
 #include "base/error.hpp"
 #include "base/host.hpp"
-#include "base/random.hpp"
 #include "base/wait.hpp"
 #include "bootstrap/network.hpp"
 #include "collectives/communicator/state.hpp"
@@ -78,17 +77,29 @@ base::CoreOptions checked_options(const WorldOptions& given) {
 }
 
 /// Throws InvalidArgument if an option of the network is invalid.
-std::vector<std::string> common_part_of(const base::CoreOptions& options) {
+base::Settings common_part_of(const base::CoreOptions& options) {
   const auto on_or_off = [](bool value) { return value ? "on" : "off"; };
-  const char* const order = options.any_order.value_or(false) ? "any" : "canonical";
-  return {fmt::format("TUTTI_ORDER={}", options.any_order ? order : ""),
-          fmt::format("TUTTI_ALGORITHM={}", options.algorithm),
-          fmt::format("TUTTI_TUNE=segment={}:in-flight={}:message={}:chunk={}", options.segment_bytes,
-                      options.segments_in_flight, options.message_bytes, options.shm_chunk_bytes),
-          fmt::format("TUTTI_SHM={}", on_or_off(options.shared_memory)),
-          fmt::format("TUTTI_TCP={}", on_or_off(options.tcp)),
-          fmt::format("TUTTI_CONNECTIONS={}", base::NetworkOptions::from_environment().connections),
-          fmt::format("TUTTI_EMULATE_LINK={}", options.link ? options.link->text : "")};
+  const auto or_unset = [](const std::string& value) { return value.empty() ? "not set" : value; };
+  return {
+      {"TUTTI_ORDER", options.any_order ? (*options.any_order ? "any" : "canonical") : "not set"},
+      {"TUTTI_ALGORITHM", or_unset(options.algorithm)},
+      {"TUTTI_TUNE", fmt::format("segment={}:in-flight={}:message={}:chunk={}", options.segment_bytes,
+                                 options.segments_in_flight, options.message_bytes, options.shm_chunk_bytes)},
+      {"TUTTI_SHM", on_or_off(options.shared_memory)},
+      {"TUTTI_TCP", on_or_off(options.tcp)},
+      {"TUTTI_CONNECTIONS", std::to_string(base::NetworkOptions::from_environment().connections)},
+      {"TUTTI_EMULATE_LINK", or_unset(options.link ? options.link->text : "")}};
+}
+
+/// Throws AgreedError on every rank, which says how the options of the first rank that differs from rank 0 do
+/// so. `own` is a result of base::lines_of(). Collective.
+[[noreturn]] void throw_difference(const bootstrap::Job& job, const std::string& own) {
+  const std::string reference = job.broadcast(own);
+  const Rank other = job.allreduce_min_value(own == reference ? job.size() : job.rank());
+  const std::string theirs = job.broadcast(own, other);
+  base::fail<base::AgreedError>(
+      "the options of tutti differ: {}; set the same variables on every rank",
+      base::describe_difference({fmt::format("rank {}", other), theirs}, {"rank 0", reference}));
 }
 
 /// What the ranks settle before they connect.
@@ -110,7 +121,7 @@ Settings agreed_settings(const bootstrap::Job& job, const WorldOptions& given) {
   std::string error_message;
   try {
     options = checked_options(given);
-    common = fmt::format("{}", fmt::join(common_part_of(options), " "));
+    common = base::lines_of(common_part_of(options));
     if (job.rank() == 0 && given.session.use_tuning_profile)
       settings.profile = read_profile(options, collectives::fingerprint(job.library()));
     error_message = settings.profile.error_message;
@@ -118,8 +129,7 @@ Settings agreed_settings(const bootstrap::Job& job, const WorldOptions& given) {
     error_message = error.what();
   }
   if (!options.cuda_aware) options.cuda_aware = job.supports_gpu_memory();
-  std::uint64_t hash = 0;
-  for (const char letter : common) hash = base::mix(hash + static_cast<unsigned char>(letter));
+  const std::uint64_t hash = base::hash_string(common);
   // TCP cannot send GPU memory.
   const bool may_use_tcp = options.tcp && !options.link && !*options.cuda_aware;
   // The root of a trace is the first rank that records one already, or else the first that has the variable.
@@ -134,7 +144,7 @@ Settings agreed_settings(const bootstrap::Job& job, const WorldOptions& given) {
   const auto [all_are_valid, min_hash, inverted_max_hash, all_may_use_tcp, lacks_profile, best_claim] = facts;
   if (given.may_trace && best_claim < 2 * ranks) settings.trace_root = static_cast<Rank>(best_claim % ranks);
   if (all_are_valid == 0) job.throw_if_any_failed(error_message);
-  if (min_hash != ~inverted_max_hash) job.require_same("the options of tutti", common);
+  if (min_hash != ~inverted_max_hash) throw_difference(job, common);
   settings.may_use_tcp = all_may_use_tcp != 0;
   settings.has_profile = lacks_profile == 0;
   return settings;
@@ -269,7 +279,7 @@ std::pair<collectives::ProgressMode, std::string> select_progress(const bootstra
                       name_of(level))};
 }
 
-std::vector<std::string> common_options() {
+base::Settings common_options() {
   const base::CoreOptions options = checked_options({});
   const std::string error_message = read_profile(options, "").error_message;  // any process may become rank 0
   base::require(error_message.empty(), "{}", error_message);

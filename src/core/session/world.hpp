@@ -4,6 +4,7 @@
 #include <utility>
 #include <vector>
 
+#include "base/settings.hpp"
 #include "bootstrap/job.hpp"
 #include "collectives/progress_engine.hpp"
 #include "tutti/communicator.hpp"
@@ -26,9 +27,9 @@ struct WorldOptions {
 /// option is invalid on any rank.
 Communicator make_world(const bootstrap::Job& job, const WorldOptions& options);
 
-/// Returns the options of this process that make_world() needs to be equal on all ranks, as VARIABLE=value.
+/// Returns the options of this process that make_world() needs to be equal on all ranks.
 /// Throws InvalidArgument if any option is invalid.
-std::vector<std::string> common_options();
+base::Settings common_options();
 
 /// Decides whether a progress thread may use the connections of the job at any time, beside the threads of
 /// the program. Returns the decision and its reason.

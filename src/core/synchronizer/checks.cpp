@@ -18,20 +18,24 @@
 namespace tutti::synchronizer {
 namespace {
 
-std::uint64_t hash_string(std::string_view text, std::uint64_t hash) {
-  for (const char letter : text) hash = base::mix(hash ^ static_cast<std::uint8_t>(letter));
-  return base::mix(hash + text.size());
-}
-
 void require_same_settings(const Run& run) {
-  const std::string own = settings_of(run);
-  const std::string reference = collectives::broadcast_string(run.world, own);
-  const Rank other = collectives::lowest_rank_with(run.world, own != reference);
-  if (other == run.world.size()) return;
-  base::fail<MismatchError>(
-      "the Synchronizer on rank {} has {}, but that on rank 0 has {}; pass the same tensors and options on "
-      "every rank",
-      other, collectives::broadcast_string(run.world, own, other), reference);
+  base::Settings settings = settings_of(run);
+  const auto add = [&](std::string_view role, const Tensors& tensors) {
+    for (std::size_t i = 0; i < tensors.entries().size(); ++i) {
+      const Synchronizer::Tensor& tensor = tensors.entries()[i].tensor;
+      settings.emplace_back(
+          fmt::format("{} {}", role, i),
+          fmt::format("'{}' ({} elements, {} rows{})", tensor.name, tensor.count, tensor.rows,
+                      tensor.role == Synchronizer::Role::momentum ? ", momentum" : ""));
+    }
+  };
+  add("parameter", run.parameters);
+  add("buffer", run.buffers);
+  add("optimizer tensor", run.optimizer);
+  const std::string difference = collectives::difference_between_ranks(run.world, settings);
+  if (difference.empty()) return;
+  base::fail<MismatchError>("the Synchronizers differ: {}; pass the same tensors and options on every rank",
+                            difference);
 }
 
 /// `state` is a result of State::for_rank().
@@ -124,18 +128,16 @@ void require_valid_for_membership(const SyncOptions& options) {
 
 }  // namespace
 
-std::string settings_of(const Run& run) {
+base::Settings settings_of(const Run& run) {
   const SyncOptions& options = run.options;
-  const std::uint64_t layout =
-      hash_of_layout(run.parameters) ^
-      base::mix(hash_of_layout(run.buffers) + base::mix(hash_of_layout(run.optimizer)));
-  return fmt::format(
-      "method '{}', codec '{}', {} steps, op {}, seed {}, {} totals, uneven data {}, a journal of {} bytes, "
-      "and {} "
-      "parameters with {} elements (hash of all names and shapes: {:016x})",
-      options.method, options.reducer.codec, options.steps, name_of(options.reducer.op), options.reducer.seed,
-      options.totals, options.uneven_data ? "on" : "off", options.replay.size(),
-      run.parameters.entries().size(), run.parameters.size(), layout);
+  return {{"method", fmt::format("'{}'", options.method)},
+          {"codec", fmt::format("'{}'", options.reducer.codec)},
+          {"steps", std::to_string(options.steps)},
+          {"op", std::string(name_of(options.reducer.op))},
+          {"seed", std::to_string(options.reducer.seed)},
+          {"totals", std::to_string(options.totals)},
+          {"uneven_data", options.uneven_data ? "on" : "off"},
+          {"a journal of", fmt::format("{} bytes", options.replay.size())}};
 }
 
 std::vector<methods::Phase> checked_phases(const Run& run) {
@@ -156,7 +158,7 @@ std::uint64_t hash_of_layout(const Tensors& tensors) {
   std::uint64_t hash = 0;
   for (const Tensors::Entry& entry : tensors.entries()) {
     const Synchronizer::Tensor& tensor = entry.tensor;
-    hash = hash_string(
+    hash = base::hash_string(
         fmt::format("{} {} {} {}", tensor.name, tensor.count, tensor.rows, static_cast<int>(tensor.role)),
         hash);
   }

@@ -5,15 +5,15 @@
 #include <string>
 #include <vector>
 
+#include "base/settings.hpp"
 #include "methods/policies/policy.hpp"
 #include "synchronizer/stepper.hpp"
 
 /// Checks of what a program passes to a Synchronizer.
 namespace tutti::synchronizer {
 
-/// Describes, in one line, everything that must be equal on all ranks, and that no Reducer is sure to
-/// compare.
-std::string settings_of(const Run& run);
+/// Returns the options that must be equal on all ranks, and that no Reducer is sure to compare.
+base::Settings settings_of(const Run& run);
 
 /// Returns the phases of the method. Throws MismatchError if ranks have different tensors or options, and
 /// InvalidArgument if they are invalid. Collective.

@@ -8,6 +8,8 @@
 
 #include "base/error.hpp"
 #include "base/host.hpp"
+#include "base/random.hpp"
+#include "base/settings.hpp"
 #include "bootstrap/tcp_job.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "session/world.hpp"
@@ -33,10 +35,21 @@ Communicator group_of_one() {
 /// The settings that a newcomer must share to be admitted. A later mismatch would fail all ranks.
 std::string identity_of(const Run& run) {
   const ReducerOptions& reducer = run.options.reducer;
-  return fmt::format("{}\n{} shards, buckets of {} and {} bytes, order {}, algorithm '{}', and {} pack_state",
-                     settings_of(run), reducer.shards, reducer.first_bucket_bytes, reducer.bucket_bytes,
-                     reducer.order ? (*reducer.order == Order::any ? "any" : "canonical") : "not set",
-                     reducer.algorithm, run.options.pack_state ? "a" : "no");
+  // The store keeps this text for every process, so a hash stands in for the list of tensors.
+  const std::uint64_t layout =
+      hash_of_layout(run.parameters) ^
+      base::mix(hash_of_layout(run.buffers) + base::mix(hash_of_layout(run.optimizer)));
+  return base::lines_of(settings_of(run)) +
+         base::lines_of(
+             {{std::to_string(run.parameters.entries().size()),
+               fmt::format("parameters with {} elements (hash of all names and shapes {:016x})",
+                           run.parameters.size(), layout)},
+              {"shards", std::to_string(reducer.shards)},
+              {"bucket_bytes", std::to_string(reducer.bucket_bytes)},
+              {"first_bucket_bytes", std::to_string(reducer.first_bucket_bytes)},
+              {"order", reducer.order ? (*reducer.order == Order::any ? "any" : "canonical") : "not set"},
+              {"algorithm", fmt::format("'{}'", reducer.algorithm)},
+              {"pack_state", run.options.pack_state ? "set" : "not set"}});
 }
 
 }  // namespace

@@ -1,6 +1,5 @@
 #include "train/agreement.hpp"
 
-#include <algorithm>
 #include <cstring>
 #include <vector>
 
@@ -26,24 +25,16 @@ std::uint64_t hash_of_stream(std::size_t count, const std::function<void(const b
 
 }  // namespace
 
+base::Settings shared_settings(const TrainOptions& options) {
+  base::Settings settings = values_of(options, Agreement::ranks);
+  for (auto& [flag, value] : settings) value = fmt::format("'{}'", value);
+  return settings;
+}
+
 void require_same_options(Communicator& world, const TrainOptions& options) {
-  std::string lines;
-  for (const auto& [flag, value] : values_of(options, Agreement::ranks))
-    lines += fmt::format("{} '{}'\n", flag, value);
-  const std::string reference = broadcast_string(world, lines);
-  std::string error;
-  if (reference != lines) {
-    const auto [local, remote] = std::ranges::mismatch(lines, reference);
-    const auto line_at = [](const std::string& text, std::size_t at) {
-      const std::size_t begin = at == 0 ? 0 : text.rfind('\n', at - 1) + 1;
-      return text.substr(begin, text.find('\n', begin) - begin);
-    };
-    error = fmt::format(
-        "the options differ between ranks: {} here, {} on rank 0; start all ranks with the same options",
-        line_at(lines, static_cast<std::size_t>(local - lines.begin())),
-        line_at(reference, static_cast<std::size_t>(remote - reference.begin())));
-  }
-  agree_on_error(world, error);
+  const std::string difference = collectives::difference_between_ranks(world, shared_settings(options));
+  if (difference.empty()) return;
+  base::fail<base::AgreedError>("the options differ: {}; start all ranks with the same options", difference);
 }
 
 void require_same_data(Communicator& world, const std::string& path, const data::Split& data) {

@@ -20,6 +20,9 @@ using collectives::broadcast_string;
 using collectives::lowest_rank_with;
 using collectives::on_any_rank;
 
+/// Returns the options that all ranks must share.
+base::Settings shared_settings(const TrainOptions& options);
+
 /// Throws if the ranks have different options, which could deadlock them or give wrong results.
 void require_same_options(Communicator& world, const TrainOptions& options);
 

@@ -107,10 +107,8 @@ class Member {
 
  private:
   MembershipOptions membership_options(Rank expected_ranks) {
-    std::string identity;
-    for (const auto& [flag, value] : values_of(options_, Agreement::ranks))
-      identity += fmt::format("{} '{}'\n", flag, value);
-    identity += fmt::format("data of {}\n", replica_->data().identity());
+    base::Settings identity = shared_settings(options_);
+    identity.emplace_back("data of", replica_->data().identity());
     const std::size_t max_ranks =
         std::min({options_.shards > 0 ? options_.shards : options_.global_batch_size,
                   replica_->data().train.samples(), std::size_t{1} << 30});
@@ -121,7 +119,7 @@ class Member {
     return {.min_ranks = static_cast<Rank>(options_.min_ranks),
             .max_ranks = static_cast<Rank>(max_ranks),
             .expected_ranks = expected_ranks,
-            .identity = identity,
+            .identity = base::lines_of(identity),
             .on_wait = [this](bool has_too_few) { wait(has_too_few); }};
   }
 

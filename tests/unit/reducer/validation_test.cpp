@@ -53,35 +53,40 @@ TEST_CASE("gradients on a GPU support only some options") {
   CHECK_THAT(error_of(dense, {.stream = nullptr, .codec = "randomk"}), ContainsSubstring("randomk"));
 }
 
-TEST_CASE("any difference between the parameters or options of two ranks is an error on all ranks") {
+TEST_CASE("any difference between the parameters or options of two ranks is named on all ranks") {
   struct Arguments {
     Parameters parameters{{.name = "a", .count = 12}, {.name = "b", .count = 12, .rows = 4}};
     ReducerOptions options = {};
   };
 
-  const std::vector<std::function<void(Arguments&)>> changes{
-      [](Arguments& a) { std::swap(a.parameters[0], a.parameters[1]); },
-      [](Arguments& a) { a.parameters.pop_back(); },
-      [](Arguments& a) { a.parameters[1].name = "c"; },
-      [](Arguments& a) { a.parameters[1].count = 16; },
-      [](Arguments& a) { a.parameters[1].rows = 3; },
-      [](Arguments& a) { a.parameters[1].sparse = true; },
-      [](Arguments& a) { a.options.bucket_bytes = 77; },
-      [](Arguments& a) { a.options.first_bucket_bytes = 77; },
-      [](Arguments& a) { a.options.missing_gradients = MissingGradient::skip; },
-      [](Arguments& a) { a.options.uneven_inputs = true; },
-      [](Arguments& a) { a.options.codec = "int8"; },
-      [](Arguments& a) { a.options.seed = 1; }};
+  const std::vector<std::pair<std::function<void(Arguments&)>, std::string>> changes{
+      {[](Arguments& a) { std::swap(a.parameters[0], a.parameters[1]); },
+       "parameter 0 'b' (12 elements, 4 rows"},
+      {[](Arguments& a) { a.parameters.pop_back(); }, "no such setting, but rank 0 has parameter 1 'b'"},
+      {[](Arguments& a) { a.parameters[1].name = "c"; }, "parameter 1 'c'"},
+      {[](Arguments& a) { a.parameters[1].count = 16; }, "parameter 1 'b' (16 elements"},
+      {[](Arguments& a) { a.parameters[1].rows = 3; }, "parameter 1 'b' (12 elements, 3 rows"},
+      {[](Arguments& a) { a.parameters[1].sparse = true; }, "parameter 1 'b' (12 elements, 4 rows, sparse"},
+      {[](Arguments& a) { a.options.bucket_bytes = 77; }, "bucket_bytes 77"},
+      {[](Arguments& a) { a.options.first_bucket_bytes = 77; }, "first_bucket_bytes 77"},
+      {[](Arguments& a) { a.options.missing_gradients = MissingGradient::skip; },
+       "missing_gradients skip, but rank 0 has missing_gradients zero"},
+      {[](Arguments& a) { a.options.uneven_inputs = true; }, "uneven_inputs on"},
+      {[](Arguments& a) { a.options.codec = "int8"; }, "codec 'int8'"},
+      {[](Arguments& a) { a.options.seed = 1; }, "seed 1, but rank 0 has seed 0"},
+      {[](Arguments& a) { a.options.op = Op::sum; }, "op sum, but rank 0 has op average"}};
   for (std::size_t i = 0; i <= changes.size(); ++i) {
     INFO("change " << i);
     std::atomic<int> errors = 0;
     run_local(3, {}, [&](Communicator& world) {
       Arguments mine;
-      if (i < changes.size() && world.rank() == 1) changes[i](mine);
+      if (i < changes.size() && world.rank() == 1) changes[i].first(mine);
       try {
         const Reducer reducer(world, mine.parameters, mine.options);
       } catch (const MismatchError& error) {
-        if (std::string_view(error.what()).find("the Reducer on rank 1") != std::string_view::npos) ++errors;
+        if (std::string_view(error.what())
+                .starts_with("the Reducers differ: rank 1 has " + changes.at(i).second))
+          ++errors;
       }
     });
     CHECK(errors == (i < changes.size() ? 3 : 0));

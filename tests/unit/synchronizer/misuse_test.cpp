@@ -47,8 +47,22 @@ TEST_CASE("ranks with different settings are told both") {
     Program(world, {.method = world.rank() == 2 ? "local:period=4" : "local"}).train(1);
   });
   for (const std::string& error : errors)
-    CHECK_THAT(error, ContainsSubstring("rank 2 has method 'local:period=4'") &&
-                          ContainsSubstring("method 'local',"));
+    CHECK_THAT(error,
+               ContainsSubstring("rank 2 has method 'local:period=4', but rank 0 has method 'local';"));
+}
+
+TEST_CASE("ranks with different tensors are told which") {
+  using Role = Synchronizer::Role;
+  const auto errors = local_errors(3, local_options(), [](Communicator& world) {
+    std::vector<float> weights(6);
+    std::vector<float> state(6);
+    const Role role = world.rank() == 1 ? Role::second_moment : Role::momentum;
+    Synchronizer(world, {{.name = "w", .values = weights}, {.name = "m", .values = state, .role = role}})
+        .finish();
+  });
+  for (const std::string& error : errors)
+    CHECK_THAT(error, ContainsSubstring("rank 1 has optimizer tensor 0 'm' (6 elements, 0 rows), but rank 0 "
+                                        "has optimizer tensor 0 'm' (6 elements, 0 rows, momentum);"));
 }
 
 TEST_CASE("calls in the wrong order are refused") {

@@ -1,6 +1,8 @@
 #include "collectives/communicator/common_errors.hpp"
 
+#include <algorithm>
 #include <cstdint>
+#include <vector>
 
 #include "base/error.hpp"
 #include "base/host.hpp"
@@ -19,6 +21,20 @@ std::string broadcast_string(Communicator& world, std::string text, Rank root) {
   text.resize(length);
   world.broadcast(text, root, {.name = "text"});
   return text;
+}
+
+std::string difference_between_ranks(Communicator& world, const base::Settings& settings) {
+  const std::string own = base::lines_of(settings);
+  const std::vector<std::uint64_t> hashes =
+      world.allgather_value(base::hash_string(own), {.name = "settings"});
+  const auto found = std::ranges::find_if(hashes, [&](std::uint64_t hash) { return hash != hashes[0]; });
+  if (found == hashes.end()) return "";
+  const auto other = static_cast<Rank>(found - hashes.begin());
+  const std::string reference = broadcast_string(world, own);
+  const std::string theirs = broadcast_string(world, own, other);
+  // The caller is about to fail. A rank that exited now could end the others before they know why.
+  world.barrier();
+  return base::describe_difference({fmt::format("rank {}", other), theirs}, {"rank 0", reference});
 }
 
 void agree_on_error(Communicator& world, const std::string& message, bool is_system_error) {
