@@ -18,7 +18,7 @@ std::string reason_of(int error) {
     case 100: return "no device";
     case 101: return "invalid device";
     case 802: return "the system is not ready (NVLink fabric)";
-    case 803: return "driver and device do not fit together";
+    case 803: return "the driver does not support the device";
     case 999: return "unknown error of the driver";
     default: return "the runtime failed";
   }

@@ -37,7 +37,7 @@ tutti_result_t report_exception(const char* function) noexcept {
   } catch (const std::bad_alloc&) {
     return report(TUTTI_OUT_OF_MEMORY, "out of memory");
   } catch (const std::length_error&) {
-    return report(TUTTI_OUT_OF_MEMORY, "a size is larger than any memory");
+    return report(TUTTI_OUT_OF_MEMORY, "a size is too large to allocate");
   } catch (const std::exception& error) {
     return report(TUTTI_INTERNAL_ERROR, error.what());
   } catch (...) {

@@ -52,7 +52,7 @@ std::shared_ptr<void> find_entry(const void* key, std::string_view kind) {
   const auto found = entries.find(key);
   base::require(found != entries.end(),
                 "{} is not a {}: it was never created, or was freed, perhaps with the session, communicator "
-                "or generation that it stems from",
+                "or generation that it belongs to",
                 key, kind);
   base::require(found->second.kind == kind, "expected a {}, but got a {}", kind, found->second.kind);
   return found->second.object;

@@ -76,7 +76,7 @@ def test_ranks_of_other_jobs_are_told_what_is_wrong_and_do_no_harm():
     with Hosts(2) as hosts:
         first = hosts.start_rank(0, *ENDLESS_RUN, TORCHELASTIC_RESTART_COUNT=1)
         other_size = hosts.start_rank(1, *SHORT_RUN, WORLD_SIZE=3)
-        first.wait_for("comes as rank 1 of 3")
+        first.wait_for("claims to be rank 1 of 3")
         second = hosts.start_rank(1, *ENDLESS_RUN, TORCHELASTIC_RESTART_COUNT=0)
         first.wait_for("training ")
         assert "would train again from step 0" in first.output

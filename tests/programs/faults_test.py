@@ -158,7 +158,7 @@ class Trial(Job):
         """Whether all ranks have exited, or wait on purpose: after status 2 for a launcher to end them, and in the rendezvous for a
         restart of the rank that has failed."""
         statuses = self.statuses()
-        return None not in statuses or statuses[0] == 2 or (any(statuses) and "of at most 300 s for rank" in self.log)
+        return None not in statuses or statuses[0] == 2 or (any(statuses) and "(the timeout is 300 s) for rank" in self.log)
 
     def run_elastic(self):
         location = ["--store", f"etcd://{self.etcd[1]}/{self.folder.name}"] if self.etcd else []

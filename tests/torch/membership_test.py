@@ -493,7 +493,7 @@ def test_a_store_that_never_answers_does_not_block_the_process(processes, tmp_pa
             threading.Event().wait()
 
     def body():
-        with pytest.raises(distributed.DistBackendError, match="^the store has been out of reach.*has not answered within 5 s$"):
+        with pytest.raises(distributed.DistBackendError, match="^the store has been unreachable.*has not answered within 5 s$"):
             Program().join(FrozenStore(), host_timeout=0.1).train()
 
     processes.start(body)

@@ -146,7 +146,7 @@ def test_member_that_never_comes(run_members, members):
             return
         member.regroup_and_check(1, [0, 1])
         start = time.monotonic()
-        with pytest.raises(DistBackendError, match="timeout.* in vain for|rank 0"):
+        with pytest.raises(DistBackendError, match="timeout.* s waiting for|rank 0"):
             member.regroup(2, members, limit=0.3)
         assert time.monotonic() - start < PATIENCE
         with pytest.raises(DistBackendError, match="no members; call reconfigure"):

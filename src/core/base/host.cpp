@@ -191,7 +191,7 @@ Memory find_memory(const std::string& root) {
 void require_some_memory(const std::string& what) {
   const Memory memory = find_memory();
   if (memory.available > memory.limit / 20) return;
-  fail<SystemError>("{}: too large for the memory: {}; use fewer ranks on a node, or a smaller file", what,
+  fail<SystemError>("{}: too large to fit in memory: {}; use fewer ranks on a node, or a smaller file", what,
                     memory.text());
 }
 

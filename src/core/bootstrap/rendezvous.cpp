@@ -65,11 +65,11 @@ class RendezvousDeadline {
   void wait(net::Poller& poller, const std::function<std::string()>& awaited) {
     const Seconds waited = poller.now() - start_;
     if (has_passed(poller))
-      base::fail<TimeoutError>("rank {} of {} on {} has waited for {:g} s in vain for {}", participant_.rank,
+      base::fail<TimeoutError>("rank {} of {} on {} timed out after {:g} s waiting for {}", participant_.rank,
                                participant_.size, base::host_name(), participant_.timeout.count(), awaited());
     if (waited >= next_warning_) {
-      participant_.log(base::Level::warning, "has waited for {:.0f} of at most {:g} s for {}", waited.count(),
-                       participant_.timeout.count(), awaited());
+      participant_.log(base::Level::warning, "has waited {:.0f} s (the timeout is {:g} s) for {}",
+                       waited.count(), participant_.timeout.count(), awaited());
       next_warning_ = 4 * waited;
     }
     if (participant_.check) {
@@ -143,7 +143,7 @@ class RendezvousServer {
     const bool is_valid_rank = hello.from > 0 && hello.from < participant_.size;
     if (hello.size != participant_.size || !is_valid_rank) {
       const std::string reason = fmt::format(
-          "the process at {} comes as rank {} of {}, but rank 0 ({}) expects {} ranks; give all the same "
+          "the process at {} claims to be rank {} of {}, but rank 0 ({}) expects {} ranks; give all the same "
           "WORLD_SIZE, and each job its own MASTER_PORT",
           address, hello.from, hello.size, self_.location, participant_.size);
       participant_.log.once(base::Level::warning, "{}", reason);
@@ -152,9 +152,10 @@ class RendezvousServer {
     Client& client = clients_[static_cast<std::size_t>(hello.from)];
     // The newer process wins, since the older one may be on a host that has vanished silently.
     if (client.stream)
-      announce(*client.stream, Announcement::refusal,
-               fmt::format("another process, at {}, has come as rank {} too; give each process its own RANK",
-                           address, hello.from));
+      announce(
+          *client.stream, Announcement::refusal,
+          fmt::format("another process, at {}, also claims to be rank {}; give each process its own RANK",
+                      address, hello.from));
     // A rendezvous usually ends before the first report, which spares the messages.
     client = {.stream = std::move(caller.stream), .next_report = poller_.now() + Seconds(0.25)};
   }
@@ -373,7 +374,7 @@ class RendezvousClient {
       case Announcement::refusal:
         base::fail<InvalidArgument>("rank 0 has refused rank {} ({}): {}", participant_.rank, self_.location,
                                     content);
-      case Announcement::timeout: base::fail<TimeoutError>("rank 0 has waited in vain for {}", content);
+      case Announcement::timeout: base::fail<TimeoutError>("rank 0 timed out waiting for {}", content);
       case Announcement::address_book: return read_address_book(content);
     }
     stream_->reject();
@@ -402,7 +403,8 @@ class RendezvousClient {
   std::string awaited() const {
     if (!missing_.empty()) return missing_;
     if (stream_)
-      return fmt::format("rank 0 at {}, which has let it in, to name the others", stream_->socket().peer());
+      return fmt::format("rank 0 at {}, which has accepted this rank, to send the addresses of the others",
+                         stream_->socket().peer());
     if (!dial_) return "rank 0 to publish its address in the store; check that it was started";
     if (dial_->is_acknowledged())
       return "rank 0, whose host has accepted the connection, but whose process does not answer";

@@ -49,7 +49,7 @@ Number receive(net::Socket& socket) {
 
 std::string receive_text(net::Socket& socket) {
   const auto size = receive<std::uint64_t>(socket);
-  base::require(size <= max_value_bytes, "{} sent a text of {} bytes", socket.peer(), size);
+  base::require(size <= max_value_bytes, "{} sent a string of {} bytes", socket.peer(), size);
   std::string text(size, '\0');
   socket.receive(std::as_writable_bytes(std::span(text)));
   return text;
@@ -68,7 +68,7 @@ net::Socket connect_to_store(const net::Address& address, Seconds timeout, const
       const std::string awaited =
           fmt::format("the store of torchrun ({}); check MASTER_ADDR and MASTER_PORT", error.what());
       if (clock.now() - began > timeout)
-        base::fail<TimeoutError>("has waited for {:g} s in vain for {}", timeout.count(), awaited);
+        base::fail<TimeoutError>("timed out after {:g} s waiting for {}", timeout.count(), awaited);
       if (clock.now() - began > time_before_warning) log.once(base::Level::warning, "waits for {}", awaited);
     }
     std::this_thread::sleep_for(std::chrono::milliseconds(50));

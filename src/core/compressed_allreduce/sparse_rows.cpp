@@ -79,7 +79,7 @@ class GatheredRows final : public Exchange {
         std::ranges::adjacent_find(set.numbers, std::greater_equal<>()) == set.numbers.end();
     if (!ascending || (count > 0 && set.numbers.back() >= request_.rows))
       base::fail<MismatchError>(
-          "rank {} has sent numbers of rows that are not ascending numbers below {}; do all ranks run the "
+          "rank {} has sent row indices that are unsorted or not below {}; do all ranks run the "
           "same program?",
           rank, request_.rows);
     return set;

@@ -66,7 +66,7 @@ class EtcdStore final : public Store {
     const Json answer = post("txn", transaction);
     if (answer.contains("succeeded") && answer.at("succeeded").dump() == "true") return value;
     std::optional<std::string> winner = find(key);
-    if (!winner) base::fail<SystemError>("the key '{}{}' has vanished from etcd", prefix_, key);
+    if (!winner) base::fail<SystemError>("the key '{}{}' no longer exists in etcd", prefix_, key);
     return std::move(*winner);
   }
 
@@ -116,13 +116,13 @@ class EtcdStore final : public Store {
     } catch (const PeerLostError&) {  // NOLINT(bugprone-empty-catch): an answer that is cut short is no JSON
     }
     const std::size_t end_of_header = answer.find("\r\n\r\n");
-    if (end_of_header == std::string::npos) throw SystemError("its answer is not HTTP");
+    if (end_of_header == std::string::npos) throw SystemError("its response is not HTTP");
     const std::string content = answer.substr(end_of_header + 4);
     if (answer.substr(0, answer.find('\r')).find(" 200") == std::string::npos)
       base::fail<SystemError>("{}: {}", answer.substr(0, answer.find('\r')), content.substr(0, 300));
     // Without this field, the answer of some other server would look like a missing key.
     Json result = Json::parse(content);
-    if (!result.contains("header")) throw SystemError("its answer is not one of etcd");
+    if (!result.contains("header")) throw SystemError("its response does not come from etcd");
     return result;
   }
 

@@ -225,7 +225,7 @@ class Membership::Impl {
         return call();
       } catch (const SystemError& error) {
         if (clock_.now() - begin > rules_.max_wait)
-          base::fail<TimeoutError>("the store has been out of reach for {:g} s: {}", rules_.max_wait.count(),
+          base::fail<TimeoutError>("the store has been unreachable for {:g} s: {}", rules_.max_wait.count(),
                                    error.what());
         if (!std::exchange(has_warned, true))
           log_(base::Level::warning, "{}; trying again for {:g} s", error.what(), rules_.max_wait.count());
@@ -401,7 +401,7 @@ class Membership::Impl {
         break;
       }
       if (is_over && call.waited > rules_.max_wait)
-        base::fail<TimeoutError>("fewer than {} processes have come within {:g} s", rules_.min_ranks,
+        base::fail<TimeoutError>("fewer than {} processes have joined within {:g} s", rules_.min_ranks,
                                  rules_.max_wait.count());
       if (!is_over && call.waited > network_.host_timeout && !std::exchange(has_warned, true))
         warn_about_missing(call);
@@ -457,7 +457,7 @@ class Membership::Impl {
       base::fail<PeerLostError>("rank {} has ended before it could join", ended - results.begin());
     for (std::size_t slot = 0; const auto entry = find(entry_key(generation_ + 1, slot)); ++slot) {
       if (const auto other = decision_.rank_of(Entry::decode(*entry).name))
-        base::fail<PeerLostError>("rank {} has given up this generation before it was complete", *other);
+        base::fail<PeerLostError>("rank {} has abandoned this generation before it was complete", *other);
     }
   }
 

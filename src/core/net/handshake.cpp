@@ -180,7 +180,7 @@ bool Dial::converse(Seconds now) {
     return false;
   };
   if (stream.end() == Stream::End::other_key)
-    return refuse(Failure::credentials, fmt::format("it has another secret; {}", credentials_.advice));
+    return refuse(Failure::credentials, fmt::format("it has a different secret; {}", credentials_.advice));
   if (stream.end() == Stream::End::no_proof)
     return refuse(Failure::foreign, "it has not proved that it has the secret");
   if (stream.end() == Stream::End::corrupt)
@@ -192,11 +192,12 @@ bool Dial::converse(Seconds now) {
   if (answer->verdict == Verdict::needs_secret)
     return refuse(Failure::credentials, fmt::format("it requires a secret; {}", credentials_.advice));
   if (answer->verdict == Verdict::other_encryption)
-    return refuse(Failure::credentials, "it has another value of TUTTI_ENCRYPT; set the same for all ranks");
+    return refuse(Failure::credentials,
+                  "it has a different value of TUTTI_ENCRYPT; set the same for all ranks");
   // An answer that has bypassed TLS proves nothing, whatever it says.
   if (answer->verdict == Verdict::has_no_secret || is_plain_answer_)
     return refuse(Failure::credentials,
-                  fmt::format("it has no secret, but this process has; {}", credentials_.advice));
+                  fmt::format("it has no secret, but this process has one; {}", credentials_.advice));
   if (answer->verdict != Verdict::welcome || !answer->has_half(listeners_half(credentials_)))
     return refuse(Failure::hung_up, "it belongs to another group");
   if (!credentials_.encrypts) stream.stop_tls();
@@ -231,7 +232,7 @@ std::vector<Caller> Listener::advance(Poller& poller) {
     if ((is_late || !poller.is_quiet(unverified.stream->socket().descriptor())) &&
         examine(unverified, callers))
       return true;
-    if (is_late) refuse(unverified, "it has not introduced itself in time");
+    if (is_late) refuse(unverified, "it did not complete the handshake in time");
     return is_late;
   });
   for (const Unverified& unverified : unverified_) unverified.stream->watch(poller);
@@ -253,7 +254,7 @@ void Listener::accept(Poller& poller) {
       Socket accepted = socket_.try_accept();
       if (!accepted) return;
       if (unverified_.size() >= max_unknown) {
-        refuse(unverified_.front(), "it has not introduced itself in time");
+        refuse(unverified_.front(), "it did not complete the handshake in time");
         unverified_.pop_front();
       }
       unverified_.push_back({.stream = std::make_unique<Stream>(std::move(accepted)), .since = now});
@@ -285,7 +286,7 @@ bool Listener::examine(Unverified& unverified, std::vector<Caller>& callers) {
   stream.flush();
   const auto record = stream.handshake() ? HandshakeRecord::take(stream) : std::nullopt;
   if (!record) {
-    if (stream.end() == Stream::End::other_key) refuse(unverified, "it has another secret");
+    if (stream.end() == Stream::End::other_key) refuse(unverified, "it has a different secret");
     if (stream.end() == Stream::End::no_proof) refuse(unverified, "it has not proved that it has the secret");
     if (stream.end() == Stream::End::corrupt)
       refuse(unverified, "its handshake was forged or altered on its way");
@@ -299,7 +300,7 @@ bool Listener::examine(Unverified& unverified, std::vector<Caller>& callers) {
     return true;
   }
   if ((record->encrypts != 0) != credentials_.encrypts)
-    return refuse_with(Verdict::other_encryption, "it has another value of TUTTI_ENCRYPT");
+    return refuse_with(Verdict::other_encryption, "it has a different value of TUTTI_ENCRYPT");
   callers.push_back(
       {{record->from, record->to, record->size, static_cast<Purpose>(record->purpose), record->lane},
        std::move(unverified.stream)});

@@ -73,7 +73,7 @@ class Dial {
     refused,      ///< the host answers, but nothing listens on the port
     hung_up,      ///< something listens, but has closed the connection
     foreign,      ///< the listener is another program, or another version of tutti
-    credentials,  ///< the listener has another secret or setting
+    credentials,  ///< the listener has a different secret or setting
   };
 
   /// The addresses are tried in turn. `credentials` must outlive this object.

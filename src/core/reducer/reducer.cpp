@@ -463,7 +463,8 @@ class Reducer::Impl {
   }
 
   void require_known(std::size_t parameter) const {
-    base::require(parameter < parameters_.size(), "parameter {} of {}", parameter, parameters_.size());
+    base::require(parameter < parameters_.size(), "parameter index {} is out of range; there are {}",
+                  parameter, parameters_.size());
   }
 
   /// A saved state finds its parameters by name.

@@ -103,8 +103,10 @@ void Driver::ready(std::size_t tensor) {
 }
 
 void Driver::set_batch_size(std::uint64_t own, std::uint64_t global) {
-  base::require(global > 0 && own <= global, "a batch of {} samples cannot be a part of one of {}", own,
-                global);
+  base::require(global > 0 && own <= global,
+                "invalid batch size: {} samples on this rank, {} in all; expected a positive global size, "
+                "and no more on one rank",
+                own, global);
   run_.own_samples = own;
   run_.global_samples = global;
 }
@@ -287,8 +289,9 @@ bool Driver::is_staged(const Request& request) const {
 }
 
 std::size_t Driver::parameter_of(std::size_t tensor) const {
-  base::require(tensor < parameter_of_.size() && parameter_of_[tensor] != none,
-                "tensor {} of {} is not a parameter, so it has no gradient", tensor, parameter_of_.size());
+  base::require(tensor < parameter_of_.size(), "tensor index {} is out of range; there are {}", tensor,
+                parameter_of_.size());
+  base::require(parameter_of_[tensor] != none, "tensor {} is not a parameter, so it has no gradient", tensor);
   return parameter_of_[tensor];
 }
 

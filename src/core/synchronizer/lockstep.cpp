@@ -31,7 +31,7 @@ bool LockstepStepper::open_step(std::uint64_t until, bool has_data) {
   }
   base::require(
       may_run_out_,
-      "this rank has ended after step {}, but others go on; take the same steps on all ranks, or set "
+      "this rank has ended after step {}, but others continue; take the same steps on all ranks, or set "
       "SyncOptions::uneven_data, without shards and streams",
       run_.step);
   if (!policy_.vote) skip_to(next_announced_step(until));

@@ -56,7 +56,8 @@ TEST_CASE("a communicator refuses operations after a failure, and says why") {
       world.barrier();
     }
   });
-  CHECK_THAT(text_of(errors[0]) + text_of(errors[1]), ContainsSubstring("takes no further operations"));
+  CHECK_THAT(text_of(errors[0]) + text_of(errors[1]),
+             ContainsSubstring("cannot be used after an earlier failure"));
 }
 
 TEST_CASE("the error of an asynchronous operation is thrown by wait(), and ends the communicator") {
@@ -74,8 +75,8 @@ TEST_CASE("the error of an asynchronous operation is thrown by wait(), and ends 
       base::require(thrown, "no mismatch");
       world.barrier();
     });
-    CHECK_THAT(text_of(errors[0]), ContainsSubstring("no further operations"));
-    CHECK_THAT(text_of(errors[1]), ContainsSubstring("no further operations"));
+    CHECK_THAT(text_of(errors[0]), ContainsSubstring("after an earlier failure"));
+    CHECK_THAT(text_of(errors[1]), ContainsSubstring("after an earlier failure"));
   }
 }
 

@@ -302,12 +302,12 @@ TEST_CASE("a process gives up without enough others, without the store, and with
   Membership alone(
       open_store(folder.path("1")),
       {.min_ranks = 2, .host_timeout = 0.02, .on_wait = [&](bool too_few) { was_told = too_few; }});
-  CHECK_THROWS_WITH(alone.next(0), ContainsSubstring("fewer than 2 processes have come within 0.3 s"));
+  CHECK_THROWS_WITH(alone.next(0), ContainsSubstring("fewer than 2 processes have joined within 0.3 s"));
   CHECK(was_told);
 
   Membership cut_off(open_store(folder.path("2")), {.host_timeout = 0.02});
   std::filesystem::remove(folder.path("2"));
-  CHECK_THROWS_WITH(cut_off.next(0), ContainsSubstring("the store has been out of reach for 0.3 s"));
+  CHECK_THROWS_WITH(cut_off.next(0), ContainsSubstring("the store has been unreachable for 0.3 s"));
 
   Membership failing(open_store(folder.path("3")));
   int calls = 0;

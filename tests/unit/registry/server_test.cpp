@@ -114,7 +114,7 @@ TEST_CASE("a client with another model or secret is told the reason") {
     Client stranger({.address = address, .secret_file = secrets.wrong, .name = "stranger"});
     CHECK_THROWS_WITH(stranger.join(identity, parameters),
                       ContainsSubstring(address.text()) &&
-                          ContainsSubstring(secret.empty() ? "has no secret" : "has another secret"));
+                          ContainsSubstring(secret.empty() ? "has no secret" : "has a different secret"));
     if (!secret.empty()) {
       Client naive({.address = address});
       CHECK_THROWS_WITH(naive.join(identity, parameters), ContainsSubstring("requires a secret"));
@@ -125,7 +125,7 @@ TEST_CASE("a client with another model or secret is told the reason") {
     server.reset();
     CHECK(log.with(R"("event":"refused","address":"127.0.0.1:)") == (secret.empty() ? 1 : 2));
     CHECK(log.with(R"("event":"lost")") == 0);
-    CHECK(log.with("it has another secret") == (secret.empty() ? 0 : 1));
+    CHECK(log.with("it has a different secret") == (secret.empty() ? 0 : 1));
   }
 }
 

@@ -174,7 +174,7 @@ TEST_CASE("a split names a lost process, whether a lower rank is late, has left 
 TEST_CASE("a process that does not come is named, and wrong arguments are refused") {
   const Folder folder;
   Rendezvous place = in_folder(folder, 0, 2);
-  CHECK_THROWS_WITH(join(place, {.timeout = 0.2}), ContainsSubstring("in vain for rank 1 to join"));
+  CHECK_THROWS_WITH(join(place, {.timeout = 0.2}), ContainsSubstring("waiting for rank 1 to join"));
   place.rank = 2;
   CHECK_THROWS_WITH(join(place), ContainsSubstring("rank 2 of 2"));
   place.rank = 0;

@@ -75,7 +75,7 @@ TEST_CASE("calls in the wrong order are refused") {
   };
   refuses({}, "call next() first", [](Synchronizer& sync) { sync.gradient(0); });
   refuses({}, "is not a parameter", [](Synchronizer& sync) { sync.next(), sync.gradient(3); });
-  refuses({}, "is not a parameter", [](Synchronizer& sync) { sync.next(), sync.ready(4); });
+  refuses({}, "tensor index 40 is out of range", [](Synchronizer& sync) { sync.next(), sync.ready(40); });
   refuses({}, "second time", [](Synchronizer& sync) { sync.next(), sync.ready(0), sync.ready(0); });
   refuses({}, "after ready()",
           [](Synchronizer& sync) { sync.next(), sync.ready(2), sync.next_without_data(); });

@@ -67,12 +67,12 @@ TEST_CASE("a store may hold the key of an earlier attempt, or garbage, and rank 
   CHECK(first.credentials.token == second.get().credentials.token);
 }
 
-TEST_CASE("every rank that waits in vain names the missing ones") {
+TEST_CASE("every rank that times out names the missing ones") {
   MemoryStore store;
   auto client = start_rendezvous(store, participant(2, 9));
   auto host = start_rendezvous(store, participant(0, 9, {}, Seconds(1.5)));
-  CHECK_THROWS_WITH(host.get(), ContainsSubstring("in vain for ranks 1, 3-8 to join"));
-  CHECK_THROWS_WITH(client.get(), ContainsSubstring("in vain for ranks 1, 3-8 to join"));
+  CHECK_THROWS_WITH(host.get(), ContainsSubstring("waiting for ranks 1, 3-8 to join"));
+  CHECK_THROWS_WITH(client.get(), ContainsSubstring("waiting for ranks 1, 3-8 to join"));
   MemoryStore empty;
   CHECK_THROWS_WITH(start_rendezvous(empty, participant(1, 2, {}, Seconds(0.1))).get(),
                     ContainsSubstring("rank 0 to publish its address"));
@@ -90,7 +90,7 @@ TEST_CASE("ranks may come twice, give up and come again, or have another size, a
   auto twin = start_rendezvous(store, participant(1, 3));
   REQUIRE(transport::eventually([&] { return is_ready(one) || is_ready(twin); }));
   if (is_ready(one)) std::swap(one, twin);
-  CHECK_THROWS_WITH(twin.get(), ContainsSubstring("has come as rank 1 too"));
+  CHECK_THROWS_WITH(twin.get(), ContainsSubstring("also claims to be rank 1"));
   const AddressBook last = start_rendezvous(store, participant(2, 3)).get();
   CHECK(host.get().contacts[1].port == one.get().listener.local().port);
 }
@@ -144,9 +144,9 @@ TEST_CASE("a rank with another secret or none is told so at once, and does not d
     const AddressBook client = start_rendezvous(store, participant(1, 2, own)).get();
     CHECK(client.credentials.token == host.get().credentials.token);
   };
-  expect_refusal(right,
-                 {{{}, "it requires a secret"}, {wrong, "it has another secret"}, {plain, "TUTTI_ENCRYPT"}});
-  expect_refusal(plain, {{{}, "it requires a secret"}, {wrong, "it has another secret"}});
+  expect_refusal(
+      right, {{{}, "it requires a secret"}, {wrong, "it has a different secret"}, {plain, "TUTTI_ENCRYPT"}});
+  expect_refusal(plain, {{{}, "it requires a secret"}, {wrong, "it has a different secret"}});
   expect_refusal({}, {{right, "it has no secret"}});
 }
 

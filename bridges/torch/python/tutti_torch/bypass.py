@@ -29,7 +29,7 @@ class _BypassedForward:
 
     def join_hook(self, **keywords):
         if _bypass_of(self):
-            raise RuntimeError("synchronize: ranks may have uneven data anyway, and Join would wait for them in vain; remove model.join()")
+            raise RuntimeError("synchronize: ranks may have uneven data anyway, and Join would wait for them forever; remove model.join()")
         return super().join_hook(**keywords)
 
 

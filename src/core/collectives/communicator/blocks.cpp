@@ -57,7 +57,7 @@ struct BlockTransfer {
     const bool is_in_place =
         own.data() == place.data() && (in.size() == own.size() || out.size() == own.size());
     if (is_in_place || !overlap(in, out)) return {};
-    return "input and output overlap, where only the block of this rank may be in its place already";
+    return "input and output overlap; in an in-place call, they may share only this rank's own block";
   }
 };
 

@@ -46,8 +46,7 @@ void CommunicatorState::end() {
   // Flush pending sends first: a receiver stops waiting once it learns that this rank has closed.
   for (const std::string& title : mailbox_->finish_deliveries(is_unwinding() ? unwind_timeout : timeout()))
     runtime_->log(base::Level::warning,
-                  "{} was given up: its communicator has ended, and the receiver did not take it in time",
-                  title);
+                  "{} was cancelled: its communicator was destroyed before the message was received", title);
   const std::scoped_lock lock(runtime_->progress->lock());
   if (shm_group() != nullptr) return shm_group()->close();
   if (size() > 1) detector_.announce_end();
@@ -198,7 +197,7 @@ void CommunicatorState::wait_all() {
 /// Reducer, this may be the first error that the caller sees.
 void CommunicatorState::throw_failed_before() {
   unseen_->mark_seen();
-  const std::string text = "this communicator failed before and takes no further operations: " + failure_;
+  const std::string text = "this communicator cannot be used after an earlier failure: " + failure_;
   try {
     std::rethrow_exception(first_error_);
   } catch (const MismatchError&) {

@@ -27,7 +27,7 @@ ScheduleBackend::ScheduleBackend(BackendContext& communicator)
       selector_(communicator.runtime(), transport_.size()) {}
 
 std::string ScheduleBackend::unsupported(const Call& call) const {
-  return call.partial_output ? "messages cannot leave sums as they are" : "";
+  return call.partial_output ? "it cannot return unrounded partial sums" : "";
 }
 
 std::string ScheduleBackend::connection() const {

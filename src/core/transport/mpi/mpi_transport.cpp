@@ -315,7 +315,7 @@ class MpiTransport final : public Transport {
       MPI_Status status;
       mpi_check(MPI_Iprobe(MPI_ANY_SOURCE, cancellation_tag_, comm_, &found, &status), "MPI_Iprobe");
       if (found != 0)
-        base::fail<PeerLostError>("{} has given up this operation", describe(status.MPI_SOURCE));
+        base::fail<PeerLostError>("{} has cancelled this operation", describe(status.MPI_SOURCE));
     }
     next_cancellation_check_ = now + time_between_checks;
   }

@@ -58,7 +58,7 @@ void join_feed(Communicator& world, Replica& replica, std::size_t step);
 class Replica {
  public:
   /// Loads the data. Not collective. Throws InvalidArgument or SystemError if options or data are wrong, or
-  /// too large for the memory.
+  /// too large to fit in memory.
   Replica(Rank rank, Rank ranks, const TrainOptions& options, const MemoryCheck& memory);
 
   /// Changes the rank and keeps the loaded data. Call create_model() and select_device() again afterwards.
@@ -67,7 +67,7 @@ class Replica {
   /// All layers of the model that --model names, for these data.
   const model::ModelShape& model_shape() const { return shape_; }
 
-  /// Throws SystemError if the whole model is too large for the memory of a rank.
+  /// Throws SystemError if the whole model is too large to fit in memory of a rank.
   void require_memory(const MemoryCheck& memory) const;
 
   /// Creates and initializes the model that this rank trains: the whole one, or the part that `placement`

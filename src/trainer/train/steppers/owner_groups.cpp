@@ -10,7 +10,7 @@ namespace tutti::train {
 OwnerGroups::OwnerGroups(Communicator& world, const std::vector<OwnedRange>& runs)
     : world_(world), sent_ranges_(static_cast<std::size_t>(world.size())) {
   for (const OwnedRange& run : runs) {
-    base::require(!run.owners.empty(), "nobody has the elements from {} on", run.first);
+    base::require(!run.owners.empty(), "no rank owns the elements starting at {}", run.first);
     Set& set = set_of(run.owners);
     set.runs.push_back({run.first, run.first + run.count});
     set.count += run.count;
