@@ -286,7 +286,8 @@ void Group::close() {
     const Lock lock(mutex_);
     if (!connection_) return;
   }
-  for (CallQueue* queue : {queue_.get(), send_queue_.get()}) {  // in this order, since callbacks may send
+  for (OperationQueue* queue :
+       {queue_.get(), send_queue_.get()}) {  // in this order, since callbacks may send
     queue->close();
     queue->drain(deadline_after(timeout()));
   }
@@ -343,7 +344,7 @@ std::shared_ptr<Group> CurrentGroup::replace(Rank rank, std::string generation) 
 
 void drain_groups() {
   for (const auto& group : live_groups()) {
-    for (CallQueue* queue : {&group->queue(), &group->send_queue()})
+    for (OperationQueue* queue : {&group->queue(), &group->send_queue()})
       queue->drain(deadline_after(group->timeout()));
   }
 }

@@ -15,8 +15,8 @@
 #include <utility>
 #include <vector>
 
-#include "call_queue.hpp"
 #include "mutex.hpp"
+#include "operation_queue.hpp"
 #include "tutti/communicator.hpp"
 #include "tutti/synchronizer.hpp"
 
@@ -156,11 +156,11 @@ class Group {
   /// Returns the connection. Throws Error if the group is inherited, closed or not connected.
   std::shared_ptr<Connection> connection(std::string_view call);
 
-  CallQueue& queue() { return *queue_; }
+  OperationQueue& queue() { return *queue_; }
 
   /// Keeps sends in order while one waits for its data from an accelerator. They cannot use queue(), since a
   /// message must not wait for an earlier collective.
-  CallQueue& send_queue() { return *send_queue_; }
+  OperationQueue& send_queue() { return *send_queue_; }
 
   std::chrono::milliseconds timeout() const { return *timeout_; }
 
@@ -208,8 +208,8 @@ class Group {
   std::atomic<bool> has_successor_ = false;
   std::atomic<std::uint64_t> waits_begun_ = 0;
   std::atomic<std::uint64_t> waits_ended_ = 0;
-  const std::shared_ptr<CallQueue> queue_ = std::make_shared<CallQueue>();
-  const std::shared_ptr<CallQueue> send_queue_ = std::make_shared<CallQueue>();
+  const std::shared_ptr<OperationQueue> queue_ = std::make_shared<OperationQueue>();
+  const std::shared_ptr<OperationQueue> send_queue_ = std::make_shared<OperationQueue>();
   /// Shared with the deleter of the connection, which may outlive this object.
   const std::shared_ptr<std::atomic<std::chrono::milliseconds>> timeout_;
   Mutex mutex_;

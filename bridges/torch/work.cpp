@@ -410,7 +410,7 @@ bool MessageWork::stage_send(Connection& connection, Clock::time_point deadline)
 
 void MessageWork::queue_send(Rank to, std::uint32_t tag) {
   if (!staging_) data_ = data_.clone();  // libtutti would have copied it in the call, too
-  queued_send_ = std::make_shared<CallQueue::Call>();
+  queued_send_ = std::make_shared<OperationQueue::Call>();
   queued_send_->deadline = deadline_after({});  // each send keeps its own limit, and the queue stays usable
   queued_send_->execute = [this, to, tag,
                            deadline = deadline_after(group_->timeout())](const std::exception_ptr&) {

@@ -133,7 +133,7 @@ class QueuedWork final : public RecordedWork {
  private:
   std::shared_ptr<Group> group_;
   std::unique_ptr<Staging> staging_;  ///< null on the CPU
-  std::shared_ptr<CallQueue::Call> call_ = std::make_shared<CallQueue::Call>();
+  std::shared_ptr<OperationQueue::Call> call_ = std::make_shared<OperationQueue::Call>();
   Tensors outputs_;
   c10::intrusive_ptr<c10::ivalue::Future> future_;
   std::exception_ptr error_;  ///< may be read when the call has been executed
@@ -174,8 +174,9 @@ class MessageWork final : public RecordedWork {
   at::Tensor data_;                   ///< the tensor, or a plain copy in host memory
   Rank source_ = -1;                  ///< set when a message has been received
   std::size_t received_bytes_ = 0;
-  std::shared_ptr<CallQueue::Call> queued_send_;  ///< if it is not null, read `message_` only after its end
-  std::shared_ptr<Message> message_;              ///< stays null if a queued send fails before it has started
+  std::shared_ptr<OperationQueue::Call>
+      queued_send_;                   ///< if it is not null, read `message_` only after its end
+  std::shared_ptr<Message> message_;  ///< stays null if a queued send fails before it has started
 };
 
 }  // namespace tutti::pytorch

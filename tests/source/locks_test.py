@@ -7,7 +7,7 @@ import pytest
 from programs import ROOT, execute
 
 BRIDGE = ROOT / "bridges/torch"
-WITH_LOCKS = ("call_queue.cpp", "group.cpp", "interruptible_wait.cpp", "membership.cpp")  # these include nothing of PyTorch
+WITH_LOCKS = ("operation_queue.cpp", "group.cpp", "interruptible_wait.cpp", "membership.cpp")  # these include nothing of PyTorch
 
 
 def analyze(code, folder):

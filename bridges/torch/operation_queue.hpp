@@ -28,7 +28,7 @@ namespace tutti::pytorch {
 ///
 /// Worker threads are started on demand, so a blocked callback never occupies the last one. Another thread
 /// can always run the next operation or time it out.
-class CallQueue : public std::enable_shared_from_this<CallQueue> {
+class OperationQueue : public std::enable_shared_from_this<OperationQueue> {
  public:
   class Call;
 
@@ -51,7 +51,7 @@ class CallQueue : public std::enable_shared_from_this<CallQueue> {
     Clock::time_point deadline;
 
    private:
-    friend CallQueue;
+    friend OperationQueue;
     enum class State { pending, notifying, complete };
 
     // The mutex of the queue guards these.
@@ -69,8 +69,8 @@ class CallQueue : public std::enable_shared_from_this<CallQueue> {
   template <class Execute>
   [[nodiscard]] bool run_if_idle(const Execute& execute) {
     if (!try_begin_inline()) return false;
-    const std::unique_ptr<CallQueue, void (*)(CallQueue*)> guard(
-        this, [](CallQueue* queue) { queue->end_inline(); });
+    const std::unique_ptr<OperationQueue, void (*)(OperationQueue*)> guard(
+        this, [](OperationQueue* queue) { queue->end_inline(); });
     execute();
     return true;
   }

@@ -1,4 +1,4 @@
-#include "call_queue.hpp"
+#include "operation_queue.hpp"
 
 #include <pthread.h>
 
@@ -18,12 +18,12 @@ constexpr std::chrono::seconds blocked_after{1};
 constexpr std::chrono::milliseconds check_interval{100};
 
 /// On a thread of a queue: that queue, and the call that the thread is running.
-thread_local const CallQueue* own_queue = nullptr;
-thread_local CallQueue::Call* own_call = nullptr;
+thread_local const OperationQueue* own_queue = nullptr;
+thread_local OperationQueue::Call* own_call = nullptr;
 
 }  // namespace
 
-bool CallQueue::add(const std::shared_ptr<Call>& call) {
+bool OperationQueue::add(const std::shared_ptr<Call>& call) {
   {
     const Lock lock(mutex_);
     if (is_closed_ && own_queue != this) return false;
@@ -35,7 +35,7 @@ bool CallQueue::add(const std::shared_ptr<Call>& call) {
   return true;
 }
 
-bool CallQueue::try_begin_inline() {
+bool OperationQueue::try_begin_inline() {
   const Lock lock(mutex_);
   if (is_closed_ || is_executing_ || failure_) return false;
   const bool is_next_in_line = insertion_point() == entries_.begin();
@@ -44,14 +44,14 @@ bool CallQueue::try_begin_inline() {
   return true;
 }
 
-void CallQueue::end_inline() {
+void OperationQueue::end_inline() {
   const Lock lock(mutex_);
   is_executing_ = false;
   progress_.reset();
   wake_thread();
 }
 
-void CallQueue::reserve(const std::shared_ptr<Call>& call) {
+void OperationQueue::reserve(const std::shared_ptr<Call>& call) {
   const Lock lock(mutex_);
   if (call->placeholder_ || call->state_ == Call::State::complete) return;
   move_placeholder_behind(*call);
@@ -62,7 +62,7 @@ void CallQueue::reserve(const std::shared_ptr<Call>& call) {
   }
 }
 
-bool CallQueue::wait(const Call& call, Clock::time_point until) {
+bool OperationQueue::wait(const Call& call, Clock::time_point until) {
   const Lock lock(mutex_);
   move_placeholder_behind(call);
   while (call.state_ != Call::State::complete) {
@@ -75,25 +75,25 @@ bool CallQueue::wait(const Call& call, Clock::time_point until) {
   return true;
 }
 
-void CallQueue::drain(Clock::time_point until) {
+void OperationQueue::drain(Clock::time_point until) {
   if (own_queue == this) return;
   until += 2 * check_interval;  // calls with this deadline need a moment to fail
   const Lock lock(mutex_);
   while ((busy_threads_ > 0 || !deadlines_.empty()) && Clock::now() < until) mutex_.wait(has_ended_, until);
 }
 
-bool CallQueue::has_pending_calls() {
+bool OperationQueue::has_pending_calls() {
   const Lock lock(mutex_);
   return is_executing_ || !deadlines_.empty();
 }
 
-void CallQueue::close() {
+void OperationQueue::close() {
   const Lock lock(mutex_);
   is_closed_ = true;
   has_work_.notify_all();
 }
 
-void CallQueue::run_thread() {
+void OperationQueue::run_thread() {
   own_queue = this;
   const Lock lock(mutex_);
   for (;;) {
@@ -113,7 +113,7 @@ void CallQueue::run_thread() {
   }
 }
 
-void CallQueue::run(Position position) {
+void OperationQueue::run(Position position) {
   const std::shared_ptr<Call> call = std::move(position->call);
   const std::exception_ptr failure = failure_;
   entries_.erase(position);
@@ -154,7 +154,7 @@ void CallQueue::run(Position position) {
   if (--busy_threads_ == 0 && deadlines_.empty()) has_ended_.notify_all();
 }
 
-CallQueue::Position CallQueue::next_call() {
+OperationQueue::Position OperationQueue::next_call() {
   if (deadlines_.empty()) return entries_.end();
   if (!failure_ && Clock::now() >= *deadlines_.begin() + check_interval) {
     failure_ = std::make_exception_ptr(TimeoutError(
@@ -167,20 +167,20 @@ CallQueue::Position CallQueue::next_call() {
   return is_executing_ || entries_.front().is_placeholder ? entries_.end() : entries_.begin();
 }
 
-Clock::time_point CallQueue::next_check() const {
+Clock::time_point OperationQueue::next_check() const {
   const Clock::time_point expiry = *deadlines_.begin() + check_interval;
   // A placeholder can come to hold up the queue without an event that wakes a thread.
   const bool has_placeholders = entries_.size() > deadlines_.size();
   return has_placeholders ? std::min(expiry, Clock::now() + check_interval) : expiry;
 }
 
-CallQueue::Call* CallQueue::blocking_call() const {
+OperationQueue::Call* OperationQueue::blocking_call() const {
   const Entry& first = entries_.front();
   const bool is_in_callbacks = first.is_placeholder && first.call->state_ == Call::State::notifying;
   return is_in_callbacks && !is_executing_ ? first.call.get() : nullptr;
 }
 
-bool CallQueue::is_blocked(const Call& call) {
+bool OperationQueue::is_blocked(const Call& call) {
   timespec time{};
   clock_gettime(call.cpu_clock_, &time);
   const auto cpu_time = std::chrono::seconds(time.tv_sec) + std::chrono::nanoseconds(time.tv_nsec);
@@ -192,11 +192,11 @@ bool CallQueue::is_blocked(const Call& call) {
   return Clock::now() - progress_->seen >= blocked_after;
 }
 
-CallQueue::Position CallQueue::insertion_point() {
+OperationQueue::Position OperationQueue::insertion_point() {
   return own_queue == this ? own_call->placeholder_.value_or(entries_.end()) : entries_.end();
 }
 
-void CallQueue::move_placeholder_behind(const Call& call) {
+void OperationQueue::move_placeholder_behind(const Call& call) {
   const auto is_call = [&call](const Entry& entry) {
     return entry.call.get() == &call && !entry.is_placeholder;
   };
@@ -208,13 +208,13 @@ void CallQueue::move_placeholder_behind(const Call& call) {
   wake_thread();
 }
 
-void CallQueue::remove_placeholder(Call& call) {
+void OperationQueue::remove_placeholder(Call& call) {
   if (!call.placeholder_) return;
   entries_.erase(*std::exchange(call.placeholder_, std::nullopt));
   progress_.reset();
 }
 
-void CallQueue::wake_thread() {
+void OperationQueue::wake_thread() {
   if (deadlines_.empty()) return;
   if (free_threads_ > 0) {
     has_work_.notify_one();
