@@ -4,36 +4,17 @@
 
 #include "base/error.hpp"
 #include "base/json.hpp"
+#include "base/settings.hpp"
 
 namespace tutti::registry {
 namespace {
 
 using base::Json;
 
-const std::string* find(const Identity& identity, const std::string& name) {
-  for (const auto& [key, value] : identity) {
-    if (key == name) return &value;
-  }
-  return nullptr;
-}
-
-/// Returns a string such as "its model is 64-32-10, but that of the registry is 64-128-10; …". Empty if both
-/// are equal.
-std::string differences(const Identity& registry, const Identity& client) {
-  std::string text;
-  const auto add = [&](const std::string& name, const std::string* theirs, const std::string* ours) {
-    const std::string missing = "not given";
-    text += fmt::format("{}its {} is {}, but that of the registry is {}", text.empty() ? "" : "; ", name,
-                        theirs != nullptr ? *theirs : missing, ours != nullptr ? *ours : missing);
-  };
-  for (const auto& [name, ours] : registry) {
-    const std::string* theirs = find(client, name);
-    if (theirs == nullptr || *theirs != ours) add(name, theirs, &ours);
-  }
-  for (const auto& [name, theirs] : client) {
-    if (find(registry, name) == nullptr) add(name, &theirs, nullptr);
-  }
-  return text;
+/// Returns the lines of an identity by name, since the order in which a client lists them does not matter.
+std::string sorted_lines(Identity identity) {
+  std::ranges::sort(identity);
+  return base::lines_of(identity);
 }
 
 }  // namespace
@@ -73,7 +54,8 @@ void Registry::install(std::vector<float> parameters, std::uint64_t version) {
 }
 
 void Registry::require_same(const ClientInfo& client, const Identity& identity) {
-  const std::string text = differences(state_.identity, identity);
+  const std::string text = base::describe_difference({"it", sorted_lines(identity)},
+                                                     {"the registry", sorted_lines(state_.identity)});
   if (text.empty()) return;
   LogEntry entry("refused", client.name);
   entry.json["reason"] = text;

@@ -7,12 +7,13 @@
 #include <utility>
 #include <vector>
 
+#include "base/settings.hpp"
 #include "tutti/state.hpp"
 
 namespace tutti::registry {
 
 /// Names and values that all clients of a registry must have in common, such as {"model", "64-128-10"}.
-using Identity = std::vector<std::pair<std::string, std::string>>;
+using Identity = base::Settings;
 
 /// The parameters of one model version. They never change, so a client can read them while the next version
 /// is computed.

@@ -125,12 +125,12 @@ TEST_CASE("a push that cannot be merged is refused and changes nothing") {
   CHECK(registry.pull(ann).parameters == before);
 
   const registry::Identity other{{"model", "64-32-10"}, {"loss", "cross_entropy"}, {"data", "x"}};
-  CHECK_THROWS_WITH(registry.join(bob, other),
-                    ContainsSubstring("its model is 64-32-10, but that of the registry is 64-128-10") &&
-                        ContainsSubstring("its data is x, but that of the registry is not given") &&
-                        !ContainsSubstring("loss"));
+  CHECK_THROWS_WITH(
+      registry.join(bob, other),
+      ContainsSubstring("it has data x and model 64-32-10, but the registry has model 64-128-10") &&
+          !ContainsSubstring("loss"));
   CHECK_THROWS_AS(registry.initialize(bob, other, values(1)), MismatchError);
-  CHECK_THAT(log, ContainsSubstring(R"({"event":"refused","client":"bob","reason":"its model is)"));
+  CHECK_THAT(log, ContainsSubstring(R"({"event":"refused","client":"bob","reason":"it has data x)"));
   // The parameters of a slower client are ignored.
   CHECK(registry.initialize(bob, identity, values(1)) == 0);
   CHECK(registry.pull(bob).parameters == before);

@@ -104,9 +104,10 @@ TEST_CASE("a client with another model or secret is told the reason") {
     Client first({.address = address, .secret_file = secret});
     first.join(identity, parameters);
     Client other({.address = address, .secret_file = secret});
-    CHECK_THROWS_WITH(other.join(identity, std::vector<float>(4, 1)),
-                      ContainsSubstring(address.text()) &&
-                          ContainsSubstring("its number of parameters is 4, but that of the registry is 3"));
+    CHECK_THROWS_WITH(
+        other.join(identity, std::vector<float>(4, 1)),
+        ContainsSubstring(address.text()) &&
+            ContainsSubstring("it has number of parameters 4, but the registry has number of parameters 3"));
     CHECK_THROWS_AS(other.join({{"model", "n"}, {"loss", "l"}}, parameters), MismatchError);
     CHECK(other.join(identity, parameters) == 0);
     CHECK_THROWS_WITH(other.push({}, 0, 1), ContainsSubstring("pushed 0 parameters"));
