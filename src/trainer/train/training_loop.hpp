@@ -63,7 +63,7 @@ class TrainingLoop {
   Checkpointer checkpoints_;
   Metrics metrics_;
   std::optional<CheckpointTimer> timer_;
-  std::unique_ptr<Stepper> stepper_;
+  std::unique_ptr<TrainingStepper> stepper_;
   std::size_t step_ = 0;
   bool stopped_ = false;
   double begin_ = 0;  ///< time of the first step

@@ -90,7 +90,7 @@ bool Checkpointer::restores_rank_states(const State& found) const {
          option_in(found, "--sync") == setup_.options().sync;
 }
 
-void Checkpointer::start(Stepper& stepper, const std::optional<Resumed>& resumed) {
+void Checkpointer::start(TrainingStepper& stepper, const std::optional<Resumed>& resumed) {
   if (!resumed || !restores_rank_states(resumed->checkpoint)) return stepper.start(nullptr);
   const State own = receive_state(setup_.world(), resumed->checkpoint, resumed->source);
   // A state without a model is completed by the stepper.
@@ -127,7 +127,7 @@ std::uint64_t Checkpointer::extra_checkpoint_bytes() {
   return static_cast<std::uint64_t>(sizeof(float) * (models * own + missing));
 }
 
-void Checkpointer::write(Stepper& stepper, Metrics& metrics, std::size_t step, bool last) {
+void Checkpointer::write(TrainingStepper& stepper, Metrics& metrics, std::size_t step, bool last) {
   if (setup_.options().output_dir.empty()) return;
   const double test_loss = metrics.test(stepper).loss;
   setup_.output().note_test_loss(test_loss);
@@ -159,7 +159,7 @@ State Checkpointer::copy_of(State checkpoint) {
   return checkpoint;
 }
 
-State Checkpointer::copy_state(Stepper& stepper, std::size_t step) {
+State Checkpointer::copy_state(TrainingStepper& stepper, std::size_t step) {
   State common = snapshot(step);
   State own = state_of_model(setup_.model());
   stepper.save(common, own);
@@ -168,13 +168,13 @@ State Checkpointer::copy_state(Stepper& stepper, std::size_t step) {
   return copy_of(std::move(common));
 }
 
-State Checkpointer::copy_state_alone(Stepper& stepper, std::size_t step) {
+State Checkpointer::copy_state_alone(TrainingStepper& stepper, std::size_t step) {
   State checkpoint = snapshot(step);
   stepper.save_alone(checkpoint);
   return copy_of(std::move(checkpoint));
 }
 
-void Checkpointer::save_after_failure(const std::exception& error, Stepper* stepper, std::size_t step,
+void Checkpointer::save_after_failure(const std::exception& error, TrainingStepper* stepper, std::size_t step,
                                       Seconds longest_step) {
   setup_.output().flush();
   // With a part of the model on each rank, the last checkpoint is the newest complete model.

@@ -27,24 +27,24 @@ class Checkpointer {
   /// The part of the start message that says where the run resumes.
   std::string describe(const Resumed& resumed);
   /// Starts the stepper: from the state that this rank had, if the checkpoint has one that it can use.
-  void start(Stepper& stepper, const std::optional<Resumed>& resumed);
+  void start(TrainingStepper& stepper, const std::optional<Resumed>& resumed);
 
   /// Opens the output files on rank 0. If that fails, all ranks stop before the first step.
   void open_output(const std::optional<Resumed>& resumed, std::size_t step);
 
   /// Writes a checkpoint on rank 0. If ranks differ, the others send their states. At the end of the run,
   /// `last` is true.
-  void write(Stepper& stepper, Metrics& metrics, std::size_t step, bool last);
+  void write(TrainingStepper& stepper, Metrics& metrics, std::size_t step, bool last);
 
   /// Returns a checkpoint that owns its arrays, on every rank. It is for methods whose ranks all have the
   /// same model and optimizer.
-  State copy_state(Stepper& stepper, std::size_t step);
+  State copy_state(TrainingStepper& stepper, std::size_t step);
   /// copy_state() after a failure. Omits the codec state if other ranks held part of it.
-  State copy_state_alone(Stepper& stepper, std::size_t step);
+  State copy_state_alone(TrainingStepper& stepper, std::size_t step);
 
   /// Saves one rank's model, without anything that needs a collective: other ranks' state and the test loss.
   /// `stepper` may be null. `longest_step` bounds how long ranks take to notice the failure.
-  void save_after_failure(const std::exception& error, Stepper* stepper, std::size_t step,
+  void save_after_failure(const std::exception& error, TrainingStepper* stepper, std::size_t step,
                           Seconds longest_step);
 
  private:

@@ -42,7 +42,7 @@ State state_of_model(Model& model) {
   return state;
 }
 
-base::StreamedArrays common_optimizer(const StepContext& context, Stepper& stepper) {
+base::StreamedArrays common_optimizer(const StepContext& context, TrainingStepper& stepper) {
   base::StreamedArrays common;
   for (const auto& array : context.replica.model().optimizer->state())
     common.sizes.emplace_back(name_in_checkpoint(array), context.replica.parameter_count());

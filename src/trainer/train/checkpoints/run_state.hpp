@@ -22,7 +22,7 @@ State state_of_model(Model& model);
 
 /// Describes the optimizer state for ranks that do not continue from their own; see RankStates. The arguments
 /// must outlive the result.
-base::StreamedArrays common_optimizer(const StepContext& context, Stepper& stepper);
+base::StreamedArrays common_optimizer(const StepContext& context, TrainingStepper& stepper);
 
 /// Copies parameters and optimizer state from a checkpoint. Throws InvalidArgument if an array is missing.
 void take_arrays(const State& found, const std::string& path, Model& model);

@@ -8,18 +8,18 @@
 
 namespace tutti::train {
 
-Metrics::OpenEpoch Metrics::open_epoch(const Stepper& stepper) const {
+Metrics::OpenEpoch Metrics::open_epoch(const TrainingStepper& stepper) const {
   OpenEpoch epoch = epoch_;
   epoch.totals += stepper.shared_sums();
   return epoch;
 }
 
-std::uint64_t Metrics::take_sent_bytes(const Stepper& stepper) {
+std::uint64_t Metrics::take_sent_bytes(const TrainingStepper& stepper) {
   const std::uint64_t sent = stepper.sent_bytes(setup_.context());
   return sent - std::exchange(sent_bytes_, sent);
 }
 
-void Metrics::add_step(StepResult result, double seconds, const Stepper& stepper) {
+void Metrics::add_step(StepResult result, double seconds, const TrainingStepper& stepper) {
   test_.reset();
   common_model_ = std::vector<float>();
   step_seconds_.push_back(seconds);
@@ -35,7 +35,7 @@ void Metrics::add_step(StepResult result, double seconds, const Stepper& stepper
 }
 
 /// Each rank uses its part of the test set. Sums of float64 in canonical order are the same on all ranks.
-const Metrics::Test& Metrics::test(Stepper& stepper) {
+const Metrics::Test& Metrics::test(TrainingStepper& stepper) {
   if (test_) return *test_;
   const StepContext& context = setup_.context();
   if (!stepper.replicas_equal()) common_model_ = stepper.common_model(context);
@@ -53,7 +53,7 @@ std::uint64_t Metrics::replica_hash() {
   return verify_replicas(setup_.world(), common_model_.empty() ? setup_.model().parameters : common_model_);
 }
 
-void Metrics::end_epoch(Stepper& stepper, std::size_t step, bool last) {
+void Metrics::end_epoch(TrainingStepper& stepper, std::size_t step, bool last) {
   const Replica& replica = setup_.replica();
   const std::size_t steps = replica.steps_per_epoch();
   if (setup_.world().rank() == 0) epoch_.sent_bytes += take_sent_bytes(stepper);

@@ -32,15 +32,15 @@ class Metrics {
   Metrics(Setup& setup, const OpenEpoch& epoch) : setup_(setup), epoch_(epoch) {}
 
   /// Does not communicate, so it includes only the stepper totals that all ranks already know.
-  OpenEpoch open_epoch(const Stepper& stepper) const;
+  OpenEpoch open_epoch(const TrainingStepper& stepper) const;
 
-  void add_step(StepResult result, double seconds, const Stepper& stepper);
+  void add_step(StepResult result, double seconds, const TrainingStepper& stepper);
 
   /// Keeps the totals of a stepper that is replaced in the middle of an epoch. Collective.
-  void take_totals(Stepper& stepper) { epoch_.totals += stepper.sums(); }
+  void take_totals(TrainingStepper& stepper) { epoch_.totals += stepper.sums(); }
 
   /// Evaluates the model on the test set, or returns the cached result of this step. Collective.
-  const Test& test(Stepper& stepper);
+  const Test& test(TrainingStepper& stepper);
 
   /// The model that test() has used, if replicas differ. Otherwise empty.
   std::span<const float> common_model() const { return common_model_; }
@@ -49,14 +49,14 @@ class Metrics {
   std::uint64_t replica_hash();
 
   /// `last` says that the run ends with this epoch. Collective.
-  void end_epoch(Stepper& stepper, std::size_t step, bool last);
+  void end_epoch(TrainingStepper& stepper, std::size_t step, bool last);
   /// Reports and returns the results of the run. Collective. Throws AgreedError if its files are incomplete.
   Summary finish(std::size_t step, bool stopped, double seconds);
 
  private:
   /// Returns the bytes that were sent since the last call. This may wait for the progress thread, so it is
   /// called after each step only if steps are logged.
-  std::uint64_t take_sent_bytes(const Stepper& stepper);
+  std::uint64_t take_sent_bytes(const TrainingStepper& stepper);
 
   Setup& setup_;
   Summary summary_;

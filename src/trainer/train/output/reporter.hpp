@@ -99,7 +99,7 @@ struct ReplicaDrift {
   std::optional<double> distance = {};
 };
 
-/// The result of Stepper::advance().
+/// The result of TrainingStepper::advance().
 struct StepResult {
   std::size_t step = 0;            ///< completed steps of the model; unchanged if ranks contribute one by one
   bool stop = false;               ///< whether any rank was asked to stop; equal on all ranks

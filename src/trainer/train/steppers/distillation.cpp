@@ -17,7 +17,7 @@ namespace {
 /// (their first ranks) start an asynchronous allgather of the models. Exactly `lag` steps later they
 /// broadcast the result to their groups, so training does not depend on timing. Stop requests travel the same
 /// way.
-class DistillationStepper final : public Stepper {
+class DistillationStepper final : public TrainingStepper {
  public:
   DistillationStepper(const StepContext& context, const methods::DistillationPolicy& policy, std::size_t step)
       : context_(context),
@@ -189,7 +189,7 @@ class DistillationStepper final : public Stepper {
   std::size_t group_;
   Communicator group_comm_;   ///< ranks of this group
   Communicator leader_comm_;  ///< first ranks of all groups; unused on other ranks
-  std::unique_ptr<Stepper> group_stepper_;
+  std::unique_ptr<TrainingStepper> group_stepper_;
   bool wants_stop_ = false;
   std::string failure_;  ///< error of this group
   std::uint64_t sent_bytes_ = 0;
@@ -206,8 +206,9 @@ class DistillationStepper final : public Stepper {
 
 }  // namespace
 
-std::unique_ptr<Stepper> make_stepper(const StepContext& context, const methods::DistillationPolicy& policy,
-                                      const StepperStart& start) {
+std::unique_ptr<TrainingStepper> make_stepper(const StepContext& context,
+                                              const methods::DistillationPolicy& policy,
+                                              const StepperStart& start) {
   return std::make_unique<DistillationStepper>(context, policy, start.step);
 }
 

@@ -14,7 +14,7 @@ namespace {
 
 /// Takes the steps of a model that is placed on several ranks. While the backward pass continues, each
 /// gradient is added up by the ranks that have a copy of its tensor.
-class PlacedStepper final : public Stepper {
+class PlacedStepper final : public TrainingStepper {
  public:
   PlacedStepper(const StepContext& context, const StepperStart& start)
       : context_(context),
@@ -88,7 +88,7 @@ class PlacedStepper final : public Stepper {
 
 }  // namespace
 
-std::unique_ptr<Stepper> make_placed_stepper(const StepContext& context, const StepperStart& start) {
+std::unique_ptr<TrainingStepper> make_placed_stepper(const StepContext& context, const StepperStart& start) {
   agreed(context.world, [&] {
     base::require(
         !reducer::has_codec_entries(start.codec_state),

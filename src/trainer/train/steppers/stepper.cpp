@@ -9,12 +9,12 @@
 
 namespace tutti::train {
 
-std::uint64_t Stepper::sent_bytes(const StepContext& context) const {
+std::uint64_t TrainingStepper::sent_bytes(const StepContext& context) const {
   return context.world.traffic().bytes;
 }
 
-void Stepper::average_array(const StepContext& context, std::span<const float> own,
-                            const base::ByteWriter& write) {
+void TrainingStepper::average_array(const StepContext& context, std::span<const float> own,
+                                    const base::ByteWriter& write) {
   constexpr std::size_t chunk = 1 << 20;
   std::vector<float> mean;
   for (std::size_t at = 0; at < own.size(); at += chunk) {
@@ -25,8 +25,8 @@ void Stepper::average_array(const StepContext& context, std::span<const float> o
   }
 }
 
-std::unique_ptr<Stepper> make_stepper(const StepContext& context, std::span<const methods::Phase> phases,
-                                      StepperStart start) {
+std::unique_ptr<TrainingStepper> make_stepper(const StepContext& context,
+                                              std::span<const methods::Phase> phases, StepperStart start) {
   if (context.placement != nullptr) return make_placed_stepper(context, start);
   const methods::Policy& policy = phases.front().policy;
   if (const auto* const parts = std::get_if<methods::SubnetworkPolicy>(&policy))

@@ -37,9 +37,9 @@ struct StepContext {
 
 /// Takes the steps of a run. The usual stepper is a client of tutti::Synchronizer. The other three partition
 /// the model or change its loss, which a Synchronizer cannot do.
-class Stepper : private base::NonCopyable {
+class TrainingStepper : private base::NonCopyable {
  public:
-  virtual ~Stepper() = default;
+  virtual ~TrainingStepper() = default;
 
   /// Prepares the first step. `own` is this rank's state from save(), with its arrays already loaded into
   /// model and optimizer; null if all ranks start from the same state. Collective.
@@ -90,18 +90,19 @@ struct StepperStart {
 };
 
 /// These functions create the steppers. A policy must outlive its stepper. Collective.
-std::unique_ptr<Stepper> make_synchronized_stepper(const StepContext& context, const std::string& method,
-                                                   StepperStart start);
-std::unique_ptr<Stepper> make_stepper(const StepContext& context, const methods::SubnetworkPolicy& policy,
-                                      StepperStart start);
-std::unique_ptr<Stepper> make_stepper(const StepContext& context, const methods::DistillationPolicy& policy,
-                                      const StepperStart& start);
+std::unique_ptr<TrainingStepper> make_synchronized_stepper(const StepContext& context,
+                                                           const std::string& method, StepperStart start);
+std::unique_ptr<TrainingStepper> make_stepper(const StepContext& context,
+                                              const methods::SubnetworkPolicy& policy, StepperStart start);
+std::unique_ptr<TrainingStepper> make_stepper(const StepContext& context,
+                                              const methods::DistillationPolicy& policy,
+                                              const StepperStart& start);
 /// For a model that is placed on several ranks, with --sync bsp.
-std::unique_ptr<Stepper> make_placed_stepper(const StepContext& context, const StepperStart& start);
+std::unique_ptr<TrainingStepper> make_placed_stepper(const StepContext& context, const StepperStart& start);
 
 /// Creates the stepper that the options of the run select. `phases` are those of --sync.
-std::unique_ptr<Stepper> make_stepper(const StepContext& context, std::span<const methods::Phase> phases,
-                                      StepperStart start);
+std::unique_ptr<TrainingStepper> make_stepper(const StepContext& context,
+                                              std::span<const methods::Phase> phases, StepperStart start);
 
 ReducerOptions reducer_options(const TrainOptions& options);
 

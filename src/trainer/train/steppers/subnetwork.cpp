@@ -22,7 +22,7 @@ std::vector<OwnedRange> with_one_owner(std::vector<OwnedRange> ranges) {
 
 /// Every rank takes every step with its part of the model. Parameters, gradient and optimizer state have the
 /// size of this part. If ranks compute with the whole model, only the optimizer state does.
-class SubnetworkStepper final : public Stepper {
+class SubnetworkStepper final : public TrainingStepper {
  public:
   SubnetworkStepper(const StepContext& context, const methods::SubnetworkPolicy& policy, StepperStart start)
       : context_(context),
@@ -230,8 +230,8 @@ class SubnetworkStepper final : public Stepper {
 
 }  // namespace
 
-std::unique_ptr<Stepper> make_stepper(const StepContext& context, const methods::SubnetworkPolicy& policy,
-                                      StepperStart start) {
+std::unique_ptr<TrainingStepper> make_stepper(const StepContext& context,
+                                              const methods::SubnetworkPolicy& policy, StepperStart start) {
   return std::make_unique<SubnetworkStepper>(context, policy, std::move(start));
 }
 

@@ -57,7 +57,7 @@ SyncOptions sync_options(const StepContext& context, const std::string& method, 
 }
 
 /// Answers the requests of a Synchronizer with the built-in model, its optimizer and its data.
-class SynchronizedStepper final : public Stepper {
+class SynchronizedStepper final : public TrainingStepper {
  public:
   SynchronizedStepper(const StepContext& context, const std::string& method, StepperStart start)
       : context_(context),
@@ -231,8 +231,8 @@ class SynchronizedStepper final : public Stepper {
 
 }  // namespace
 
-std::unique_ptr<Stepper> make_synchronized_stepper(const StepContext& context, const std::string& method,
-                                                   StepperStart start) {
+std::unique_ptr<TrainingStepper> make_synchronized_stepper(const StepContext& context,
+                                                           const std::string& method, StepperStart start) {
   return std::make_unique<SynchronizedStepper>(context, method, std::move(start));
 }
 
