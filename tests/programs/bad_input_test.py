@@ -105,8 +105,12 @@ def test_divergence(launch):
     assert_once("the loss is nan", run(*launch, "train", "--lr", "1e30", "--output-dir", "", status=3))
 
 
-@pytest.mark.long("mpi")
-def test_one_of_three_ranks_has_another_option():
-    wrapper = 'if [ "${OMPI_COMM_WORLD_RANK:-$PMI_RANK}" = 1 ]; then exec "$@" --global-batch-size 32; fi; exec "$@"'
-    output = run(*mpirun(3), "sh", "-c", wrapper, "sh", TUTTI, "train", "--steps", 5, "--output-dir", "", status=2)
-    assert_once("the options differ: rank 1 has --global-batch-size '32', but rank 0 has --global-batch-size '64'", output)
+@pytest.mark.mpi
+@pytest.mark.parametrize(("command", "difference"), [
+    ('TUTTI_ORDER=any exec "$@"', "the options of tutti differ: rank 1 has TUTTI_ORDER any, but rank 0 has TUTTI_ORDER not set;"),
+    pytest.param('exec "$@" --global-batch-size 32',
+                 "the options differ: rank 1 has --global-batch-size '32', but rank 0 has --global-batch-size '64';",
+                 marks=pytest.mark.long("mpi"))], ids=["variable", "option"])
+def test_one_of_three_ranks_has_another_setting(command, difference):
+    wrapper = f'if [ "${{OMPI_COMM_WORLD_RANK:-$PMI_RANK}}" = 1 ]; then {command}; fi; exec "$@"'
+    assert_once(difference, run(*mpirun(3), "sh", "-c", wrapper, "sh", TUTTI, "train", "--steps", 5, "--output-dir", "", status=2))
