@@ -30,7 +30,8 @@ set(TUTTI_LAYERS
   "tools:prediction,session,registry")
 
 # The layers through which every byte of a gradient passes. With TUTTI_QUICK_BUILD, only these are compiled as in a release.
-set(TUTTI_HOT_LAYERS simd transport collectives codecs compressed_allreduce model)
+# base also compiles the precompiled header, and GCC 12 can crash if that was optimized less than its users.
+set(TUTTI_HOT_LAYERS base simd transport collectives codecs compressed_allreduce model)
 
 function(tutti_layer_edges layer out)
   foreach(row IN LISTS TUTTI_LAYERS)
