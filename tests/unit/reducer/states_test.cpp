@@ -386,7 +386,7 @@ TEST_CASE("a state whose parameters cannot be told apart is refused") {
 }
 
 TEST_CASE("a codec cannot keep state under a name that a checkpoint would lose") {
-  codecs::CodecState state(4);
+  CodecState state(4);
   state.array("scales");
   state.number("count");
   for (const char* name : {"", "a/b", "count"})
