@@ -5,6 +5,7 @@
 #include <cmath>
 
 #include "base/error.hpp"
+#include "tutti/advice.hpp"
 
 namespace tutti::train {
 namespace {
@@ -96,7 +97,6 @@ std::vector<TrainOption> describe(TrainOptions& options) {
 #define TUTTI_OPTION(type, field, default_value, form, group, agreement, help) \
   {flag_of(#field), &options.field, form, group, Agreement::agreement, help},
 #include "train/options.inl"
-#include "tutti/advice.hpp"
   };
 }
 
