@@ -1,6 +1,7 @@
 #include <algorithm>
 #include <cmath>
 
+#include "base/error.hpp"
 #include "compressed_allreduce/codec_call.hpp"
 
 namespace tutti::compressed_allreduce {
@@ -66,8 +67,27 @@ class SlicesByOwner final : public Exchange {
       ParameterCodecState& both = call_.state(run);
       call_.codec().encode(call_.tensor_slice_of(run, from), call_.values(run),
                            from == call_.ranks() ? both.owner : both.local, {out, size});
+      if (from == call_.ranks()) require_only_residual(both.owner);
       out += size;
     }
+  }
+
+  /// Slices change owners when buckets or ranks change, and only a residual can be divided along with them.
+  /// Anything else would silently be lost then, and in every checkpoint.
+  void require_only_residual(const CodecState& owner) const {
+    const auto refuse = [](std::string_view name) {
+      base::fail<InvalidArgument>(
+          "the codec keeps '{}' when an owner encodes a sum (TensorSlice::rank == ranks), but an owner can "
+          "keep "
+          "only the residual of a codec with has_feedback(); keep other state only when a rank encodes its "
+          "own values",
+          name);
+    };
+    for (const auto& [name, values] : owner.arrays()) {
+      const bool is_saved = name == residual_name && call_.codec().has_feedback();
+      if (!is_saved && !name.starts_with("cached_")) refuse(name);
+    }
+    if (!owner.numbers().empty()) refuse(owner.numbers().begin()->first);
   }
 
   /// Finds out why an encoding is not finite: whether the values that it was made from are too large for the

@@ -1,4 +1,5 @@
 // Tests of register_codec(), and of what happens if a program's own codec is missing or fails.
+#include <algorithm>
 #include <atomic>
 #include <cstring>
 #include <stdexcept>
@@ -96,6 +97,38 @@ TEST_CASE("a registered codec trains, with each kind of aggregation and of metho
       INFO(method << " " << codec);
       CHECK(has_learned(trained(3, {.method = method, .reducer = {.codec = codec}}, 120)));
     }
+  }
+}
+
+TEST_CASE("a codec is refused if an owner would keep state that no checkpoint has") {
+  /// Keeps an additional array or number, on ranks and owners alike.
+  struct Remembering final : Halving<Codec> {
+    explicit Remembering(OptionParser& options)
+        : kept(options.choice("keeps", {"array", "number", "residual"})) {}
+
+    Aggregation aggregation() const override { return Aggregation::by_owner; }
+
+    bool has_feedback() const override { return kept != "residual"; }
+
+    std::size_t encode(const TensorSlice& slice, std::span<const float> in, CodecState& state,
+                       std::span<std::byte> out) override {
+      if (kept == "array") state.array("array");
+      if (kept == "number") state.number("number") += 1;
+      return Halving::encode(slice, in, state, out);
+    }
+
+    std::string kept;
+  };
+
+  register_codec({.name = "remembering",
+                  .make = [](OptionParser& options) { return std::make_unique<Remembering>(options); }});
+  for (const std::string kept : {"array", "number", "residual"}) {
+    const auto errors = local_errors(3, local_options(), [&](Communicator& world) {
+      Program(world, {.reducer = {.codec = "remembering:keeps=" + kept}}).train(2);
+    });
+    CHECK(std::ranges::none_of(errors, &std::string::empty));
+    CHECK_THAT(errors[0] + errors[1] + errors[2],
+               ContainsSubstring("the codec keeps '" + kept + "' when an owner encodes"));
   }
 }
 
