@@ -10,7 +10,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from jobs import ranks_in
+from jobs import ranks_in, read_checkpoint
 from programs import TUTTI, Background, assert_line, mpirun, run
 
 TRAIN = [TUTTI, "train", "--log-interval", 1000]
@@ -30,7 +30,17 @@ def start(folder, *options, launcher=()):
 
 def step(folder):
     """Returns the step of the newest checkpoint."""
-    return int(re.findall(rb'"step":(\d+)', Path(folder, "checkpoint.tutti").read_bytes()[:100000])[-1])
+    return read_checkpoint(Path(folder, "checkpoint.tutti"))[0]
+
+
+@pytest.mark.parametrize("log", ["metrics.jsonl", "journal.jsonl", "steps.jsonl"])
+def test_a_log_is_never_written_through_a_link(log):
+    Path("thesis").write_text("mine")
+    Path("run").mkdir()
+    Path("run", log).symlink_to("../thesis")
+    output = train("--steps", 5, "--log-steps", "--output-dir", "run", "--overwrite", status=REFUSED)
+    assert f"cannot write 'run/{log}': it is a symbolic link" in output
+    assert Path("thesis").read_text() == "mine"
 
 
 def test_runs_have_folders_of_their_own_and_continue():

@@ -67,18 +67,23 @@ def first_steps(log):
     return [int(found[1]) if (found := re.search(r"continuing after step (\d+)", line)) else 0 for line in lines]
 
 
+def read_checkpoint(path):
+    """Returns the step of a checkpoint, and whether it is partial."""
+    with open(path, "rb") as file:
+        header = json.loads(file.read(struct.unpack("<Q", file.read(8))[0]))
+        file.seek(header["step"]["data_offsets"][0], os.SEEK_CUR)
+        return struct.unpack("<Q", file.read(8))[0], "partial" in header
+
+
 def saved_step(folder):
     """Returns the highest step of the checkpoints that a run can continue from; 0 if there is none."""
     steps = [0]
     for path in Path(folder).glob("checkpoint*.tutti"):
         try:
-            with open(path, "rb") as file:
-                header = json.loads(file.read(struct.unpack("<Q", file.read(8))[0]))
-                file.seek(header["step"]["data_offsets"][0], os.SEEK_CUR)
-                step, = struct.unpack("<Q", file.read(8))
+            step, is_partial = read_checkpoint(path)
         except FileNotFoundError:  # the run has just removed it
             continue
-        if "partial" not in header:
+        if not is_partial:
             steps.append(step)
     return max(steps)
 

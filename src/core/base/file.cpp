@@ -65,7 +65,9 @@ void stream_atomically(const std::string& path, const std::function<void(const B
                        std::span<const std::byte> start) {
   const std::string temporary = fmt::format("{}.{}.{}.new", path, host_name(), process_id());
   remove_abandoned(path);
-  const int file = open(temporary.c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0644);
+  // Others who can write to the folder may have put a link under this name. O_EXCL never follows one.
+  unlink(temporary.c_str());
+  const int file = open(temporary.c_str(), O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0644);
   if (file < 0) fail<SystemError>("cannot create '{}': {}", temporary, errno_text(errno));
   int error = 0;
   const auto note = [&error](bool ok) {

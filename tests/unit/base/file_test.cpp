@@ -38,6 +38,18 @@ TEST_CASE("writing a file replaces it completely and leaves no temporary file") 
   CHECK(std::distance(std::filesystem::directory_iterator(folder.path()), {}) == 1);
 }
 
+TEST_CASE("writing a file follows no link that somebody has put into its folder") {
+  const Folder folder;
+  const std::string victim = folder.write("victim", "my thesis");
+  const std::string path = folder.path("state");
+  std::filesystem::create_symlink(victim, path);
+  std::filesystem::create_symlink(victim, fmt::format("{}.{}.{}.new", path, base::host_name(), getpid()));
+  const std::string contents = "new";
+  base::write_atomically(path, {bytes_of(contents)});
+  CHECK(read(path) == "new");
+  CHECK(read(victim) == "my thesis");
+}
+
 TEST_CASE("temporary files of killed processes are removed, those of running ones are kept") {
   const Folder folder;
   const std::string path = folder.path("state");

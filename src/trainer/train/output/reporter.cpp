@@ -21,7 +21,8 @@ constexpr std::size_t max_pending_bytes = 1 << 20;
 /// Appends `text` to a file, which is created if it does not exist. Removes from `text` what was written.
 /// Returns 0 or the error number.
 int append_to(const std::string& path, std::string& text) {
-  const transport::Descriptor file(::open(path.c_str(), O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0644));
+  const transport::Descriptor file(
+      ::open(path.c_str(), O_WRONLY | O_CREAT | O_APPEND | O_NOFOLLOW | O_CLOEXEC, 0644));
   if (!file) return errno;
   while (!text.empty()) {
     const ssize_t n = write(file.number(), text.data(), text.size());

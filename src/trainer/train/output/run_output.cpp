@@ -101,8 +101,8 @@ RunFolder::RunFolder(const TrainOptions& options, const std::string& resumed) : 
       !resumed.empty() && fs::exists(base::status_of(resumed)) && fs::equivalent(path_, resumed, error);
   if (error) base::fail<SystemError>("cannot open '{}': {}", path_, base::errno_text(error.value()));
   if (!continues_ && !options.overwrite) require_no_run(path_);
-  lock(options.elastic);
   require_writable_names();
+  lock(options.elastic);
 }
 
 /// Makes a folder such as tutti-runs/2026-12-20-183005-digits. If there is one already, adds a number.
@@ -116,7 +116,8 @@ void RunFolder::make_new(const std::string& data) {
 void RunFolder::lock(bool is_shared) {
   const std::string path = fmt::format("{}/{}", path_, RunLog::metrics_name);
   const int access = is_shared ? O_RDWR : O_WRONLY;  // on NFS, a shared lock needs reading
-  lock_ = transport::Descriptor(open(path.c_str(), access | O_CREAT | O_APPEND | O_CLOEXEC, 0644));
+  lock_ =
+      transport::Descriptor(open(path.c_str(), access | O_CREAT | O_APPEND | O_NOFOLLOW | O_CLOEXEC, 0644));
   if (!lock_) base::fail<SystemError>("cannot write '{}': {}", path, base::errno_text(errno));
   // On network file systems without locks, this fails with other errors, and nothing protects the folder.
   if (flock(lock_.number(), (is_shared ? LOCK_SH : LOCK_EX) | LOCK_NB) != 0 && errno == EWOULDBLOCK)
@@ -130,7 +131,9 @@ void RunFolder::require_writable_names() const {
     if (!name.starts_with("checkpoint") && !name.ends_with(".jsonl")) continue;
     std::error_code ignored;
     std::string reason = "it is not a file";
-    if (entry.is_regular_file(ignored)) {
+    if (name.ends_with(".jsonl") && entry.is_symlink(ignored)) {
+      reason = "it is a symbolic link";  // through which others could make this process append to any file
+    } else if (entry.is_regular_file(ignored)) {
       // In an elastic run, another writer may have renamed or removed the file meanwhile.
       if (access(entry.path().c_str(), W_OK) == 0 || errno == ENOENT) continue;
       reason = errno == EACCES ? "it is write-protected" : base::errno_text(errno);
