@@ -225,7 +225,7 @@ std::string choices_of(const Entry& entry) {
 /// The flags that may follow a command.
 std::vector<Entry> flags_of(const Command& command) {
   std::vector<Entry> flags = common_entries();
-  for (const Entry& entry : entries_of(command.describe())) {
+  for (const Entry& entry : condensed(entries_of(command.describe()))) {
     if (entry.is_flag()) flags.push_back(entry);
   }
   return flags;

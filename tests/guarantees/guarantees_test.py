@@ -52,7 +52,7 @@ WITHOUT_ROW = {
 
 Column = namedtuple("Column", "backend ranks launcher variables")
 LISTING = [line.split() for line in subprocess.check_output([PROGRAM, "list"], text=True).splitlines()]
-PATHS = {row[1]: Column(row[2], int(row[3]), row[4], dict(v.split("=") for v in row[5:])) for row in LISTING if row[0] == "path"}
+PATHS = {row[1]: Column(row[2], int(row[3]), row[4], dict(v.split("=", 1) for v in row[5:])) for row in LISTING if row[0] == "path"}
 CELLS = [tuple(row[1:]) for row in LISTING if row[0] == "cell"]
 
 

@@ -535,7 +535,7 @@ def test_compression_checks_its_gradients():
                 compression._buckets.engine.write_gradients(numbers, [gradient])
         with contextlib.suppress(TypeError), pytest.raises(ValueError, match="every bucket"):  # older versions lack the option
             compressed(find_unused_parameters=True, skip_all_reduce_unused_params=True)
-        with pytest.raises(DistBackendError, match="rank 1 has .* codec .int4"):
+        with pytest.raises(DistBackendError, match="rank 1 has codec 'int4', but rank 0 has codec 'int8'"):
             compressed(["int8", "int4"][rank])
     run_ranks(2, body)
 
