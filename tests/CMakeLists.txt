@@ -38,10 +38,12 @@ tutti_set_tests(LABELS quick source.layers c_api.abi c_api.calls c_api.misuse pr
 tutti_set_tests(LABELS unit gpu.selftests unit.simd.processor)
 
 # A fresh build has no timings. The slowest tests must start first, or they would run alone at the end.
-tutti_set_tests(COST 100 hosts.networks docs.docs programs.elastic programs.faults programs.scaling hosts.mpi
+tutti_set_tests(COST 100 hosts.networks docs.docs programs.elastic programs.faults programs.scaling
                 programs.commands programs.mpi_failures consumer.installed gpu.ptx.ptx)
 # The ranks of this one compete for the cores, which takes far longer if other tests have one of them.
 tutti_set_tests(RUN_SERIAL TRUE unit.mpi.suites)
+# This one counts bytes, which depend on the speed of the link that a job measures when it starts.
+tutti_set_tests(RUN_SERIAL TRUE hosts.mpi)
 # This one looks for files that a job has left in /dev/shm.
 tutti_set_tests(RUN_SERIAL TRUE programs.killed)
 
