@@ -106,7 +106,8 @@ inline constexpr std::string_view residual_name = "residual";
 /// stay equal only if all ranks decode the same bits. If the input has NaN or infinity, so must the decoded
 /// values, but the state must stay finite.
 ///
-/// Functions may throw exceptions that derive from std::exception. The step then fails on all ranks.
+/// Functions may throw exceptions that derive from std::exception. The step then fails on this rank, and on
+/// the others too, or their next one if they have already received all that they need.
 class TUTTI_API Codec {
  public:
   Codec() = default;
