@@ -1,5 +1,6 @@
 """No codec may ruin a run with momentum without a warning, whichever way it was set up."""
 import contextlib
+import functools
 import warnings
 
 import torch
@@ -8,6 +9,7 @@ from ranks import run_ranks
 from torch import distributed, nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
 from tutti_torch import compress, synchronize
@@ -85,6 +87,21 @@ def test_synchronize_warns_once_and_only_about_momentum_on_compressed_parameters
         assert count(sgd(0, 0)) == count(sgd(0.9, 0, freezes_first=True)) == count(lambda model: torch.optim.Adam(model.parameters())) == 0
         assert count(sgd(0, 0.9)) == count(sgd(0.9, 0.9), "local:period=2") == 1
         assert count(sgd(0, 0), afterwards=lambda optimizer: torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=9)) == 1
+
+    run_ranks(2, body)
+
+
+def test_momentum_that_is_turned_on_later_warns_once():
+    def body(_):
+        for make in (torch.optim.SGD, functools.partial(ZeroRedundancyOptimizer, optimizer_class=torch.optim.SGD)):
+            model = DistributedDataParallel(create())
+            optimizer = make(model.parameters(), lr=0.01, momentum=0)
+            compress(model, "dgc")
+            for momentum, expected in ((0, 0), (0.9, 1), (0.8, 0)):
+                optimizer.param_groups[0]["momentum"] = momentum
+                with momentum_warnings() as found:
+                    train(model, optimizer, 2)
+                assert len(found) == expected, (make, momentum)
 
     run_ranks(2, body)
 

@@ -1,7 +1,7 @@
 """Warns if an optimizer uses momentum with a codec that must not be combined with it.
 
 compress() never sees an optimizer, and a scheduler may turn momentum on after synchronize(). So a hook that PyTorch calls for all
-optimizers checks each at its first step. It is installed only once such a codec is in use.
+optimizers checks each at its first step with momentum. It is installed only once such a codec is in use.
 """
 import functools
 import warnings
@@ -35,20 +35,18 @@ def forget(module):
     _warning_of.pop(module, None)
 
 
-def _check(optimizer):
-    with_momentum = {parameter for group in optimizer.param_groups if group.get("momentum") for parameter in group["params"]}
+def _check(optimizer, *_):
+    groups = [group for group in optimizer.param_groups if group.get("momentum")]
+    if not groups or optimizer in _checked:
+        return
+    _checked.add(optimizer)
+    with_momentum = {parameter for group in groups for parameter in group["params"]}
     for module, warning in list(_warning_of.items()):
         if any(parameter.requires_grad and parameter in with_momentum for parameter in module.parameters()):
-            _checked.add(optimizer)
+            forget(module)  # an optimizer that wraps another one would warn twice
             warnings.warn(warning, stacklevel=1)
-
-
-def _before_step(optimizer, *_):
-    if optimizer not in _checked:
-        _checked.add(optimizer)
-        _check(optimizer)
 
 
 @functools.cache
 def _install_hook():
-    register_optimizer_step_pre_hook(_before_step)
+    register_optimizer_step_pre_hook(_check)
