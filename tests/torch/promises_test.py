@@ -480,7 +480,7 @@ def compressed(codec="topk:density=0.1", **options):
 @pytest.mark.parametrize("way", ["dcp", "own", "broadcast", "file"])
 def test_saved_state_is_restored_exactly(way, tmp_path):
     def body(_):
-        for number, codec in enumerate(("topk:density=0.1", "int4", "powersgd")):
+        for number, codec in enumerate(("topk:density=0.1", "int4", "powersgd", "")):
             (whole, saved), (resumed, loaded) = compressed(codec), compressed(codec)
             train(whole, range(4))
             resumed.load_state_dict(whole.state_dict())

@@ -52,7 +52,8 @@ class _Averager:
         self.begin_step()
         entries = self.engine.save(True)  # bsp has no state but that of its codec, which is complete on rank 0 only
         codec = {name.removeprefix(_CODEC): value for name, value in entries.items() if name.startswith(_CODEC)}
-        return {"codec": self._codec, **to_state_dict(broadcast_value(codec, 0, self.group), *_HEADER)}
+        no_codec = {"step": entries["step"], "ranks": self.group.size(), "checksum": 0}
+        return {"codec": self._codec, **to_state_dict(broadcast_value(codec or no_codec, 0, self.group), *_HEADER)}
 
     def load_state_dict(self, state, strict):
         def entries_of(state):
@@ -62,7 +63,8 @@ class _Averager:
             if strict and (state["codec"], state["ranks"]) != (self._codec, self.group.size()):
                 raise ValueError(f"it is that of the codec {state['codec']!r} on {state['ranks']} ranks, but this is {self._codec!r} on "
                                  f"{self.group.size()}; pass strict=False to continue with its unsent gradients, though not to the bit")
-            return {"step": state["step"], "ranks_differ": 0, **{_CODEC + name: value for name, value in from_state_dict(state, *_HEADER).items()}}
+            codec = from_state_dict(state, *_HEADER) if state["codec"] or state["checksum"] else {}
+            return {"step": state["step"], "ranks_differ": 0, **{_CODEC + name: value for name, value in codec.items()}}
 
         self.begin_step()
         restore(self.engine, entries_of, state)

@@ -64,16 +64,17 @@ def to_state_dict(entries, *names):
 
 
 def from_state_dict(state, *names):
-    return {**dict(state["entries"]), **{name: state[name] for name in names}}
+    """The inverse of to_state_dict(). The engine would accept entries without a checksum unchecked, so they raise ValueError here."""
+    entries = {**dict(state["entries"]), **{name: state[name] for name in names}}
+    if not any(name.rpartition("/")[2] == "checksum" for name in entries):
+        raise ValueError("it has no checksum")
+    return entries
 
 
 def restore(synchronizer, entries_of, state):
     """Restores an engine from the dict entries_of(state). If that raises an error on any rank, all ranks raise ValueError."""
     try:
-        entries = entries_of(state)
-        if not any(name.endswith("/checksum") for name in entries):
-            raise ValueError("it has no checksum")
-        converted = State(entries)
+        converted = State(entries_of(state))
     except (AttributeError, KeyError, RuntimeError, TypeError, ValueError) as error:
         try:
             synchronizer.restore(State({}))  # the other ranks are waiting to compare their states with this one
