@@ -84,7 +84,7 @@ TEST_CASE("ranks may come twice, give up and come again, or have another size, a
   auto host = start_rendezvous(store, participant(0, 3));
   endpoint(store);
   CHECK_THROWS_WITH(start_rendezvous(store, participant(1, 2)).get(),
-                    ContainsSubstring("as rank 1 of 2, but rank 0"));
+                    ContainsSubstring("to be rank 1 of 2, but rank 0"));
   CHECK_THROWS_AS(start_rendezvous(store, participant(2, 3, {}, Seconds(0.3))).get(), TimeoutError);
   auto one = start_rendezvous(store, participant(1, 3));
   auto twin = start_rendezvous(store, participant(1, 3));
