@@ -1,10 +1,12 @@
 """synchronize() under the Trainer of Hugging Face, Accelerate and Lightning."""
+import fractions
 import os
 import signal
 import socket
 import subprocess
 import sys
 
+import numpy
 import pytest
 import torch
 from membership_test import Processes
@@ -171,6 +173,38 @@ def test_lightning(tmp_path):
             whole, weights = (torch.load(tmp_path / method / name, weights_only=False)["state_dict"]
                               for name in ("epoch=0.ckpt", "weights/epoch=0.ckpt"))
             torch.testing.assert_close(weights, whole, rtol=0, atol=0)
+    run_ranks(2, body)
+
+
+class ModuleWithObjects(Module):
+    """Its state has values that torch.load(weights_only=True) refuses."""
+
+    def get_extra_state(self):
+        return {"mean": numpy.float32(1), "share": fractions.Fraction(1, 3)}
+
+    def set_extra_state(self, state):
+        assert state == self.get_extra_state()
+
+    def configure_optimizers(self):
+        return torch.optim.AdamW([{"params": self.parameters(), "kind": fractions.Fraction(2, 3)}], 0.01)
+
+    def on_train_end(self):
+        assert self.trainer.optimizers[0].param_groups[0]["kind"] == fractions.Fraction(2, 3)
+
+
+def test_lightning_resumes_a_state_with_other_objects_than_tensors(tmp_path):
+    def fit(*callbacks, **arguments):
+        module = ModuleWithObjects()
+        lightning.Trainer(accelerator="cpu", devices=2, strategy=lightning.strategies.DDPStrategy(process_group_backend="tutti"), max_epochs=2,
+                          logger=False, enable_progress_bar=False, enable_model_summary=False, enable_checkpointing=bool(callbacks),
+                          callbacks=[tutti_torch.lightning_callback(METHOD), *callbacks]
+                          ).fit(module, torch.utils.data.DataLoader(ROWS[:80], 4), **arguments)
+        return values(module.layers)
+
+    def body(rank):
+        set_variables(rank)
+        whole = fit(lightning.callbacks.ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1))
+        assert torch.equal(fit(ckpt_path=tmp_path / "epoch=0.ckpt", weights_only=False), whole)
     run_ranks(2, body)
 
 

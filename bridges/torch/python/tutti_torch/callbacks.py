@@ -12,7 +12,7 @@ import torch
 from torch import distributed
 
 from .synchronization import synchronize
-from .values import all_gather_values, gather_values
+from .values import all_gather_values, fill_in_objects, gather_values, omit_objects
 
 
 class _Training:
@@ -34,8 +34,9 @@ class _Training:
             raise ValueError(f"{framework} has collectives of its own between steps, so it needs a method whose ranks take the same steps: "
                              f"bsp, local, selsync, easgd or gossip:wait=on, but not {arguments['method']!r}")
         if saved:
-            self._module.load_state_dict(saved["model"])
-            optimizer.load_state_dict(saved["optimizer"])
+            # The framework has loaded the state of rank 0, which supplies the objects that could not be sent to it.
+            self._module.load_state_dict(fill_in_objects(saved["model"], self._module.state_dict()))
+            optimizer.load_state_dict(fill_in_objects(saved["optimizer"], optimizer.state_dict()))
             self.sync.load_state_dict(saved["sync"])
         elif first_step > 0:
             warnings.warn("tutti: the checkpoint has no state for these ranks, this method and this codec, so training continues from its "
@@ -222,7 +223,7 @@ def lightning_callback(method: str, codec: str | None = None, **options: Any) ->
                 return
             self._training.use_common_model()
             checkpoint["state_dict"] = copy.deepcopy(checkpoint["state_dict"])  # so far it refers to the parameters
-            checkpoint["tutti"] = gather_values(self._training.own_state(), distributed.group.WORLD)
+            checkpoint["tutti"] = gather_values(omit_objects(self._training.own_state()), distributed.group.WORLD)
 
         def on_train_end(self, trainer, module):
             if self._training:

@@ -1,18 +1,44 @@
 """Sends nested tensors, numbers and strings to other ranks. The object collectives of torch.distributed would unpickle what a peer has
 sent, and so let it run any code in this process."""
+import collections
+import copy
+import functools
 import io
+import operator
 
 import torch
 from torch import distributed
 
+_PLAIN_TYPES = (bool, int, float, complex, str, bytes, type(None), torch.dtype, torch.device, torch.Size)
+_OMITTED = "tutti: an object that was not sent"
+
+
+def _map_leaves(function, value, path=()):
+    """Returns a copy of nested containers in which each other value is replaced by function(value, path of keys and indices)."""
+    if type(value) in (dict, collections.OrderedDict):
+        mapped = copy.copy(value)  # the state_dict of a module has an attribute, too
+        mapped.update((key, _map_leaves(function, each, (*path, key))) for key, each in value.items())
+        return mapped
+    if type(value) in (list, tuple):
+        return type(value)(_map_leaves(function, each, (*path, index)) for index, each in enumerate(value))
+    return function(value, path)
+
 
 def _without_numpy(value):
     """Replaces the scalars of NumPy, which schedules often produce, by equal Python numbers. torch.load(weights_only=True) refuses them."""
-    if type(value) is dict:
-        return {key: _without_numpy(each) for key, each in value.items()}
-    if type(value) in (list, tuple):
-        return type(value)(map(_without_numpy, value))
-    return value.item() if type(value).__module__ == "numpy" and getattr(value, "ndim", None) == 0 else value
+    return _map_leaves(lambda leaf, _: leaf.item() if type(leaf).__module__ == "numpy" and getattr(leaf, "ndim", None) == 0 else leaf, value)
+
+
+def omit_objects(value):
+    """Replaces what unpack() would refuse, such as an enum or the lists of a configuration library, by a mark."""
+    return _map_leaves(lambda leaf, _: leaf if type(leaf) in _PLAIN_TYPES or torch.is_tensor(leaf) else _OMITTED, _without_numpy(value))
+
+
+def fill_in_objects(value, source):
+    """Replaces each mark of omit_objects() by what `source` has in the same place."""
+    def fill_in(leaf, path):
+        return functools.reduce(operator.getitem, path, source) if isinstance(leaf, str) and leaf == _OMITTED else leaf
+    return _map_leaves(fill_in, value)
 
 
 def pack(value):
