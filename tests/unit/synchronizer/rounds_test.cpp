@@ -133,6 +133,29 @@ TEST_CASE("a rank without data does not trigger a synchronous round") {
   CHECK(gradients == std::vector<std::size_t>{10, 0});
 }
 
+TEST_CASE("a stalled rank is released as soon as rank 0 has taken all steps alone") {
+  // Depending on these times, the last steps of rank 0 are offered, or end while its offer is still open.
+  for (const char* method : {"gossip", "shadow"}) {
+    for (const double latency : {0.0, 0.004, 0.05}) {
+      for (const double step : {0.0, 0.001, 0.02, 0.2}) {
+        INFO(method << ", latency " << latency << ", step " << step);
+        run_simulated(2, {.latencies = {Seconds(0), Seconds(latency)}}, [&](Communicator& world) {
+          Program program(world, {.method = method});
+          while (const auto request = program.sync.next(2)) {
+            if (request->wants_gradient && world.rank() == 1) {
+              spend_until(world, [&] { return program.sync.is_late(); });
+              continue;
+            }
+            if (request->wants_gradient) spend(world, Seconds(step));
+            program.answer(*request);
+          }
+          program.sync.finish();
+        });
+      }
+    }
+  }
+}
+
 TEST_CASE("the queue of a stalled rank is limited by bytes") {
   for (const std::size_t queued : {4, 9}) {
     std::size_t updates = 0;

@@ -198,6 +198,9 @@ class Coordinator final : public MemberDecision {
       if (may_still_offer(static_cast<std::size_t>(rank))) return false;
     }
 
+    // Only a decision tells a straggler that the budget is spent, and rank 0 may have nothing more to offer.
+    if (skips_sum()) return true;
+
     // The quorum shrinks as ranks finish. Once all are done, the round closes without members.
     const methods::RoundLimit& limit = request_.limit;
     if (offers >= std::min(limit.quorum, possible_offers)) return true;
@@ -216,18 +219,19 @@ class Coordinator final : public MemberDecision {
     return computed >= request_.budget;
   }
 
+  /// Ranks stop once the budget is spent, so nobody would use the sum, unless every round needs all ranks.
+  bool skips_sum() const { return request_.limit.quorum < ranks_ && is_budget_spent(); }
+
   void decide() {
     DecisionHeader header{request_.flags, -1};
-    const bool is_spent = is_budget_spent();
-    // Ranks stop once the budget is spent, so nobody would use this sum, unless every round needs all ranks.
-    const bool skips_sum = is_spent && request_.limit.quorum < ranks_;
+    const bool has_members = !skips_sum();
     std::uint8_t* const members = buffers_->decision.data() + sizeof header;
     for (std::size_t rank = reported_.size(); rank-- > 0;) {
-      members[rank] = has_offer_from(rank) && is_eligible(rank) && !skips_sum ? 1 : 0;
+      members[rank] = has_offer_from(rank) && is_eligible(rank) && has_members ? 1 : 0;
       header.flags |= flags_of(rank);
       if ((flags_of(rank) & flag_leave) != 0) header.first_to_leave = static_cast<std::int32_t>(rank);
     }
-    if (is_spent) header.flags |= flag_budget_spent;
+    if (is_budget_spent()) header.flags |= flag_budget_spent;
     std::memcpy(buffers_->decision.data(), &header, sizeof header);
     read_decision();
     decision_ = messages(from_rank_0);
