@@ -58,6 +58,19 @@ TEST_CASE("the result of codistillation depends on its options, but not on the s
   CHECK(hashes.size() == 7);
 }
 
+TEST_CASE("if a group diverges before the others, the run ends with its error") {
+  for (const char* method : {"codistill:period=3", "codistill:period=10:groups=3"}) {
+    for (const std::uint64_t seed : {1, 2, 3}) {
+      TrainOptions options = options_of(method);
+      options.model = "64,64";
+      options.lr = 30;
+      options.seed = seed;
+      INFO(method << ", seed " << seed);
+      CHECK_THROWS_WITH(run(options, 3), ContainsSubstring("group ") && ContainsSubstring(": step "));
+    }
+  }
+}
+
 TEST_CASE("a checkpoint contains the models of all groups") {
   const Folder folder;
   TrainOptions options = options_of("codistill:period=10");

@@ -38,14 +38,7 @@ class DistillationStepper final : public TrainingStepper {
     if (step_ > 0 && step_ % policy_.period == 0) start_exchange();
     if (exchange_due_ == step_) finish_exchange();
     if (policy_.decay_falls) context_.replica.model().optimizer->set_weight_decay(weight_decay());
-    StepResult result{.step = step_ + 1};
-    try {
-      if (failure_.empty()) result = group_stepper_->advance(stop, until);
-    } catch (const base::AgreedError& error) {
-      // Other groups may be waiting for this one's parameters. Keep exchanging, and raise the error at the
-      // next collective of all ranks.
-      failure_ = fmt::format("group {}: {}", group_, error.what());
-    }
+    StepResult result = advance_group(stop, until);
     step_ = result.step;
     wants_stop_ = wants_stop_ || result.stop;
     result.stop = (step_ == until || all_stop_) && any_stops();
@@ -112,6 +105,20 @@ class DistillationStepper final : public TrainingStepper {
   }
 
   bool is_leader() const { return members(group_).first == static_cast<std::size_t>(context_.world.rank()); }
+
+  /// Takes a step of this group, or only counts it if the group has failed. The result is returned, not
+  /// assigned: GCC 12 lets a call write into the variable that it is assigned to even if the call then
+  /// throws.
+  StepResult advance_group(bool stop, std::size_t until) {
+    try {
+      if (failure_.empty()) return group_stepper_->advance(stop, until);
+    } catch (const base::AgreedError& error) {
+      // Other groups may be waiting for this one's parameters. Keep exchanging, and raise the error at the
+      // next collective of all ranks.
+      failure_ = fmt::format("group {}: {}", group_, error.what());
+    }
+    return {.step = step_ + 1};
+  }
 
   void start_group(State codec_state) {
     group_stepper_ = make_synchronized_stepper(
