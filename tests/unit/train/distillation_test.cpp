@@ -8,6 +8,7 @@
 #include "support/folder.hpp"
 #include "support/local.hpp"
 #include "train/trainer.hpp"
+#include "tutti/state.hpp"
 
 using namespace tutti;
 using namespace tutti::train;
@@ -86,6 +87,11 @@ TEST_CASE("a checkpoint contains the models of all groups") {
   options.overwrite = true;
   options.resume = folder.path("of step 23");
   CHECK(run(options, 4).replica_hash == whole);
+  State crafted = State::load(options.resume);
+  crafted.set_array("rank/0/known_models", std::vector<float>(5));
+  options.resume = folder.path("crafted");
+  crafted.save(options.resume);
+  CHECK_THROWS_WITH(run(options, 4), ContainsSubstring("has 5 values for the models of all groups"));
   options.resume = "";
   const Summary stopped = run(options, 4, true);
   CHECK(stopped.stopped);

@@ -164,6 +164,10 @@ class DistillationStepper final : public TrainingStepper {
 
   /// Makes the known models of the other groups the teachers of this one.
   void update_teachers() {
+    const std::size_t expected = count_ * static_cast<std::size_t>(policy_.groups);
+    base::require(teacher_models_.size() == expected,
+                  "the checkpoint has {} values for the models of all groups; expected {}",
+                  teacher_models_.size(), expected);
     const bool squared = policy_.squared || context_.replica.model().classes == 0;
     ModelExecutor::Teachers teachers{
         .weight = policy_.alpha / static_cast<float>(policy_.groups - 1),
