@@ -80,6 +80,14 @@ def test_parts_take_turns_and_a_skipped_one_blocks_none():
     assert_line(f"^two +passed +{first} .* the second$", run(*RUNNER, "--list"))
 
 
+def test_a_module_that_is_skipped_as_a_whole_spoils_only_its_own_part():
+    create_project(PASSES)
+    Path("tests/needy_test.py").write_text('import pytest\npytest.importorskip("absent")\n@pytest.mark.long("one")\ndef test_it(): pass\n')
+    run(*RUNNER, "one", status=77)
+    run(*RUNNER, "two")
+    assert (record_of("one")[0], record_of("two")[0]) == ("skipped", "passed")
+
+
 @pytest.mark.parametrize("body, status, result", [("assert False", 1, "failed"), ("pytest.skip()", 77, "skipped"), ("(", 1, "failed"),
                                                   ("import os; os._exit(3)", 1, "failed")])
 def test_one_test_spoils_its_part_but_not_the_earlier_pass(body, status, result):

@@ -64,6 +64,7 @@ class Outcomes:
     """
 
     def __init__(self, config):
+        self.config = config
         self.outcomes = {}
         self.has_passed_before = self.has_skipped_a_module = False
         self.file = None
@@ -86,6 +87,10 @@ class Outcomes:
 
     def pytest_collectreport(self, report):
         self.has_skipped_a_module |= report.skipped
+        # The markers of a module that was not imported are unknown, so its text must tell whether it has tests of this part.
+        part = self.config.option.long
+        if report.skipped and part and f'("{part}")' in (self.config.rootpath / report.fspath).read_text():
+            self.note(report.nodeid, "skipped")
 
     def pytest_runtest_logreport(self, report):
         if report.failed or (report.skipped and not hasattr(report, "wasxfail")):
