@@ -26,15 +26,16 @@ Input input_for(const State& state) {
   return {1, {{0, file.substr(begin, end - begin)}, {0, file.substr(end)}}};
 }
 
-void use_model(const State& state) try {
-  train::require_checkpoint(state);
-  train::TrainedModel model(state, "file");
-  const std::vector<float> x(2 * model.format().features.size());
-  check(model.predict(x).size() == 2 * model.outputs(), "a model has outputs for each sample");
-  model.safetensors();
-
-} catch (const std::bad_alloc&) {
-  // A small model may have large activations. The reader itself has no such excuse.
+void use_model(const State& state) {
+  try {
+    train::require_checkpoint(state);
+    train::TrainedModel model(state, "file");
+    const std::vector<float> x(2 * model.format().features.size());
+    check(model.predict(x).size() == 2 * model.outputs(), "a model has outputs for each sample");
+    model.safetensors();
+  } catch (const std::bad_alloc&) {
+    // A small model may have large activations. The reader itself has no such excuse.
+  }
 }
 
 }  // namespace

@@ -1,4 +1,6 @@
 // Tests of register_codec(), and of what happens if a program's own codec is missing or fails.
+#include <fmt/format.h>
+
 #include <algorithm>
 #include <atomic>
 #include <cstring>
