@@ -64,7 +64,7 @@ struct TensorSlice {
 /// It contains named arrays and named numbers. Both start as zeros and are saved in checkpoints.
 ///
 /// With Aggregation::by_owner, the owner of a slice encodes the sum with a second state. The step fails if
-/// that has more than the residual of error feedback, and arrays named "cached_…", which tutti may discard.
+/// that has more than the residual of error feedback, and arrays named "…_cache", which tutti may discard.
 class TUTTI_API CodecState {
  public:
   /// `size` is the number of elements of the parameter.

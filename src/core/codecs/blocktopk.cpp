@@ -21,7 +21,7 @@ namespace {
 /// Marks an unused entry, in place of an index.
 constexpr std::uint16_t unused_index = std::numeric_limits<std::uint16_t>::max();
 
-constexpr std::string_view thresholds_name = "cached_thresholds";
+constexpr std::string_view thresholds_name = "threshold_cache";
 
 /// blocktopk: sends the k = ceil(density · block) largest values of each block, after adding the residual,
 /// which keeps the others. Among equal values those with the lowest index are sent.

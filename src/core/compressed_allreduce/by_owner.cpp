@@ -85,7 +85,7 @@ class SlicesByOwner final : public Exchange {
     };
     for (const auto& [name, values] : owner.arrays()) {
       const bool is_saved = name == residual_name && call_.codec().has_feedback();
-      if (!is_saved && !name.starts_with("cached_")) refuse(name);
+      if (!is_saved && !name.ends_with("_cache")) refuse(name);
     }
     if (!owner.numbers().empty()) refuse(owner.numbers().begin()->first);
   }
