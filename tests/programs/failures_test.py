@@ -2,7 +2,6 @@
 
 A host without a shared folder is a rank with a working directory of its own. TUTTI_BUILD names the folder of the program."""
 
-import fcntl
 import functools
 import os
 import re
@@ -85,24 +84,16 @@ def test_the_lowest_survivor_saves_and_the_same_command_continues(shared, victim
 
 
 def test_the_next_rank_takes_over_from_a_saver_that_dies(shared):
-    with Job(shared[0].parent / "log").start_ranks(command(*SLOW), shared) as job:
+    # Rank 1 freezes in the middle of saving, before its temporary file is renamed.
+    freezes = {"LD_PRELOAD": str(TUTTI.parent / "tests/programs/libinject_fault.so"), "INJECT_FAULT": "checkpoint fsync 1 -1"}
+    with Job(shared[0].parent / "log").start_ranks(command(*SLOW), shared, {1: freezes}) as job:
         job.wait_for("^epoch")
-        # Rank 1 blocks in the middle of writing, since its temporary file is a pipe with a small buffer.
-        pipes = [shared[0] / f"run/checkpoint-{step}.tutti.{os.uname().nodename}.{job.processes[1].pid}.new" for step in range(STEPS)]
-        readers = []
-        for pipe in pipes:
-            os.mkfifo(pipe)
-            readers.append(open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb", buffering=0))
-            fcntl.fcntl(readers[-1], fcntl.F_SETPIPE_SZ, 4096)
         job.kill(0)
-        wait_for(lambda: any(reader.read(1) for reader in readers), "byte of the checkpoint")
+        wait_for(lambda: os.waitid(os.P_PID, job.processes[1].pid, os.WSTOPPED | os.WNOHANG), "freeze of rank 1")
         assert job.processes[2].poll() is None and saved_step(shared[0] / "run") == 0
         job.kill(1)
         job.wait()
-        for reader, pipe in zip(readers, pipes):
-            reader.close()
-            pipe.unlink(missing_ok=True)
-        pipes[0].write_text("the start of a checkpoint")  # what such a rank leaves
+        (shared[0] / f"run/checkpoint-0.tutti.{os.uname().nodename}.{job.processes[1].pid}.new").write_text("what such a rank leaves")
         assert re.search(r"\[rank 2 .* continue with --resume run", job.log), job.log
     log = attempt(shared, command())
     assert first_steps(log)[0] >= FIRST_EPOCH and hash_in(log) == undisturbed(3)

@@ -2,6 +2,7 @@
 //
 //     INJECT_FAULT="store fsync 3 5"  the third fsync() on a file of the store fails with errno 5
 //     INJECT_FAULT="store fsync 3 0"  the process gets SIGKILL instead
+//     INJECT_FAULT="store fsync 3 -1" the process gets SIGSTOP instead
 //     INJECT_FAULT=trace              each call prints "call: store fsync" to stderr
 //
 // A call is of one of four kinds: `store` (the folder run/members, or a connection to the port
@@ -69,6 +70,7 @@ bool fails(Kind kind, std::string_view call) {
   if (kind != fault().kind || call != fault().call || ++count != fault().number) return false;
   print("injected in " + std::to_string(getpid()) + ": " + fault().text + "\n");
   if (fault().error == 0) kill(getpid(), SIGKILL);
+  if (fault().error < 0) kill(getpid(), SIGSTOP);
   errno = fault().error;
   return true;
 }

@@ -118,13 +118,14 @@ class Job:
                                                    stdout=log, stderr=log))
         return self
 
-    def start_ranks(self, command, folders):
-        """Starts a rank in each folder, without a launcher that would end the others after a failure."""
+    def start_ranks(self, command, folders, variables=None):
+        """Starts a rank in each folder, without a launcher that would end the others after a failure. `variables` maps ranks to
+        additional variables."""
         with socket.create_server(("127.0.0.1", 0)) as server:
             port = server.getsockname()[1]
         for rank, folder in enumerate(folders):
             own = {"RANK": str(rank), "WORLD_SIZE": str(len(folders)), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
-            self.start(command, folder, own)
+            self.start(command, folder, own | (variables or {}).get(rank, {}))
         return self
 
     @property
