@@ -232,6 +232,29 @@ def test_methods_that_depend_on_time_are_saved_and_resumed():
     run_ranks(2, body)
 
 
+def test_a_resumed_run_continues_the_schedule_of_its_learning_rate():
+    def start(method):
+        model = create()
+        optimizer, scheduler = adam(model)
+        return model, optimizer, scheduler, synchronize(model, optimizer, method, scheduler=scheduler)
+
+    def body(_):
+        for method in ("bsp", "local:period=4"):
+            model, optimizer, _, sync = start(method)
+            train(model, optimizer, range(6))
+            saved = copy.deepcopy([part.state_dict() for part in (sync, model, optimizer)])
+            train(model, optimizer, range(6, 12))
+            sync.finish()
+
+            resumed, optimizer, scheduler, sync = start(method)
+            for part, state in zip((resumed, optimizer, sync), (*saved[1:], saved[0])):
+                part.load_state_dict(state)
+            train(resumed, optimizer, range(6, 12))
+            sync.finish()
+            assert scheduler.last_epoch == 12 and torch.equal(values(resumed), values(model)), method
+    run_ranks(2, body)
+
+
 def test_states_that_do_not_fit_are_refused_on_all_ranks():
     def body(rank):
         model = create()
