@@ -51,11 +51,11 @@ struct Ledger {
 };
 
 /// Returns a ledger as a State, which shares its parameters. The entries are "version", "parameters",
-/// "weighted_sum", and those of the lists "identity/N/", "buffered/N/" and "last_push/N/". What clients have
-/// chosen, such as their ids, is only in values.
+/// "weighted_sum", and those of the lists "identity/N/", "buffered/N/" and "last_push/N/". Strings that
+/// clients choose, such as their IDs, are stored as values and never become entry names.
 State to_state(const Ledger& ledger);
 
-/// The inverse. Throws InvalidArgument if it is not the state of a registry.
+/// The inverse of to_state(). Throws InvalidArgument if `state` was not saved by a registry.
 Ledger ledger_from(const State& state);
 
 }  // namespace tutti::registry

@@ -91,8 +91,8 @@ base::Settings common_part_of(const base::CoreOptions& options) {
       {"TUTTI_EMULATE_LINK", or_unset(options.link ? options.link->text : "")}};
 }
 
-/// Throws AgreedError on every rank, which says how the options of the first rank that differs from rank 0 do
-/// so. `own` is a result of base::lines_of(). Collective.
+/// Throws AgreedError on every rank. It names the lowest rank whose options differ from those of rank 0, and
+/// the differences. `own` is a result of base::lines_of(). Collective.
 [[noreturn]] void throw_difference(const bootstrap::Job& job, const std::string& own) {
   const std::string reference = job.broadcast(own);
   const Rank other = job.allreduce_min_value(own == reference ? job.size() : job.rank());

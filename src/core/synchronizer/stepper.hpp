@@ -138,7 +138,7 @@ inline constexpr const char* merges_name = "merges";
 /// The name of the last step in which a rank has used only its own gradient. Of the integers in the state of
 /// a lockstep method, only this one differs between ranks.
 inline constexpr const char* last_own_step_name = "last_own_step";
-/// Begins the names of the codec states that a method keeps itself.
+/// Name prefix of the entries that hold the state of a method's own codecs, such as those of local SGD.
 inline constexpr std::string_view method_codecs_prefix = "codecs/";
 
 /// Removes the codec states from a result of Driver::save_portable(), or from a rank's own entries.

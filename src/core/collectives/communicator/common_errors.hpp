@@ -45,8 +45,9 @@ inline bool on_any_rank(Communicator& world, bool condition) {
 /// Returns the text of rank `root` on every rank. Collective.
 std::string broadcast_string(Communicator& world, std::string text, Rank root = 0);
 
-/// Compares the settings of all ranks. Returns "" if they are equal, and otherwise, on every rank, how the
-/// first rank that differs from rank 0 does so. Equal settings cost one exchange of hashes. Collective.
+/// Compares the settings of all ranks. Returns "" if they are equal, and otherwise, on every rank, a message
+/// that names the lowest rank that differs from rank 0, and the differences. Equal settings cost one exchange
+/// of hashes. Collective.
 std::string difference_between_ranks(Communicator& world, const base::Settings& settings);
 
 }  // namespace tutti::collectives

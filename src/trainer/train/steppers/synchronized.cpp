@@ -161,7 +161,7 @@ class SynchronizedStepper final : public TrainingStepper {
  private:
   State own_part(const State& saved) const { return saved.part(State::prefix_of(context_.world.rank())); }
 
-  /// Whether all ranks have this model, optimizer and state of the method.
+  /// Whether the saved model, optimizer state and method state are identical on all ranks.
   bool is_common(const State& saved) const {
     return saved.integer("ranks_differ") == 0 && own_part(saved).part(method_prefix).empty();
   }
