@@ -43,6 +43,19 @@ def test_a_log_is_never_written_through_a_link(log):
     assert Path("thesis").read_text() == "mine"
 
 
+def test_a_checkpoint_is_never_copied_through_a_link():
+    Path("thesis").write_text("mine")
+    # The process freezes at its first hard link, which then fails.
+    freezes = {"LD_PRELOAD": str(TUTTI.parent / "tests/programs/libinject_fault.so"), "INJECT_FAULT": "checkpoint link 1 -1"}
+    job = Background(*TRAIN, "--steps", 5, "--output-dir", "run", env=freezes)
+    job.wait_for(f"/proc/{job.pid}/status", r"^State:\sT")
+    Path(f"run/checkpoint-best.tutti.{os.uname().nodename}.{job.pid}.new").symlink_to("../thesis")
+    job.send_signal(signal.SIGCONT)
+    job.wait()
+    assert Path("thesis").read_bytes() == b"mine"
+    assert step("run") == 5
+
+
 def test_runs_have_folders_of_their_own_and_continue():
     train("--steps", 40, "--model", 16, "--seed", 5)
     train("--steps", 20)

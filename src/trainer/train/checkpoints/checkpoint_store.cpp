@@ -87,7 +87,8 @@ void link_as(const fs::path& from, const fs::path& to) {
   std::error_code error;
   fs::remove(temporary, error);
   fs::create_hard_link(from, temporary, error);
-  if (error) fs::copy_file(from, temporary, fs::copy_options::overwrite_existing, error);
+  // Never overwrite: others who can write to the folder may have put a link under this name meanwhile.
+  if (error) fs::copy_file(from, temporary, error);
   if (!error) fs::rename(temporary, to, error);
   std::error_code ignored;
   fs::remove(temporary, ignored);  // rename() leaves it if both names are already one file
