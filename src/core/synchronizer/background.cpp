@@ -119,8 +119,7 @@ class BackgroundStepper final : public Stepper {
   void save(State& /*common*/, State& own) override { save_arrays(own, policy_.center.state()); }
 
   void restore(const State& state) override {
-    for (const methods::StateArray& array : policy_.center.state())
-      load_array(state, array.name, array.values);
+    load_arrays(run_, state, policy_.center.state());
     // A straggler may already be at the staleness bound, which checkpoints do not record. So the first round
     // after a restore waits for all ranks.
     needs_full_round_ = true;

@@ -8,6 +8,7 @@
 
 #include "base/finite.hpp"
 #include "base/random.hpp"
+#include "collectives/communicator/common_errors.hpp"
 #include "reducer/states.hpp"
 #include "simd/simd.hpp"
 
@@ -42,7 +43,7 @@ std::vector<Reducer::Parameter> slices_in(const Tensors& parameters, base::Range
 }
 
 std::string name_in(std::size_t fragment, std::string_view array) {
-  return fmt::format("fragment/{}/{}", fragment, array);
+  return fmt::format("{}{}/{}", fragments_prefix, fragment, array);
 }
 
 std::string prefix_of_codec(std::size_t fragment) {
@@ -165,24 +166,33 @@ void ChangeExchange::restore_codec(std::size_t fragment, const State& state) {
   part.reducer->restore_local(codec);
 }
 
-void ChangeExchange::restore(const State& state) {
-  if (rounds_center() && !load_array(state, "rounded_center", rounded_center_))
+void ChangeExchange::restore_arrays(const State& state) {
+  if (rounds_center()) {
     std::ranges::copy(center_.values(), rounded_center_.begin());
+    if (state.contains("rounded_center")) load_array(state, "rounded_center", rounded_center_);
+  }
+  for (std::size_t i = 0; i < fragments_.size(); ++i) {
+    const Fragment& part = fragments_[i];
+    const std::optional<std::uint64_t> due = state.find_integer(name_in(i, "due"));
+    if (!due) continue;
+    sent_.resize(part.range.size());
+    load_array(state, name_in(i, "sum_of_changes"), part.reducer->buffer());
+    load_array(state, name_in(i, "as_sent"), sent_);
+    flight_ = Flight{.fragment = i,
+                     .due = *due,
+                     .contributors = state.find_integer(name_in(i, "contributors")).value_or(0),
+                     .has_arrived = true};
+  }
+}
+
+void ChangeExchange::restore(const State& state) {
   for (std::size_t i = 0; i < fragments_.size(); ++i) {
     Fragment& part = fragments_[i];
     part.sent_at = state.find_integer(name_in(i, "sent_at")).value_or(run_.step);
     part.exchanges = state.find_integer(name_in(i, "exchanges")).value_or(0);
     restore_codec(i, state);
-    const std::optional<std::uint64_t> due = state.find_integer(name_in(i, "due"));
-    if (!due) continue;
-    sent_.resize(part.range.size());
-    if (load_array(state, name_in(i, "sum_of_changes"), part.reducer->buffer()) &&
-        load_array(state, name_in(i, "as_sent"), sent_))
-      flight_ = Flight{.fragment = i,
-                       .due = *due,
-                       .contributors = state.find_integer(name_in(i, "contributors")).value_or(0),
-                       .has_arrived = true};
   }
+  collectives::agreed(run_.world, [&] { restore_arrays(state); });
 }
 
 }  // namespace tutti::synchronizer

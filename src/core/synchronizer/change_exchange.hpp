@@ -85,6 +85,7 @@ class ChangeExchange : private base::NonCopyable {
   /// Saves the base of the changes, when each fragment was sent, and its codec. `unsent` counts as never
   /// sent.
   void save_progress(State& own, std::optional<std::size_t> unsent) const;
+  void restore_arrays(const State& state);
   void restore_codec(std::size_t fragment, const State& state);
 
   Run& run_;

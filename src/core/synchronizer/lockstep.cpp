@@ -131,16 +131,13 @@ void LockstepStepper::save_policy(State& common, State& own) {
 }
 
 void LockstepStepper::restore(const State& state) {
-  bool has_center = true;
-  for (const methods::StateArray& array : policy_.center.state()) {
-    if (!load_array(state, array.name, array.values) && array.name == methods::center_name)
-      has_center = false;
-  }
-  if (!has_center && run_.replicas == Replicas::parameters_differ) {
+  load_arrays(run_, state, policy_.center.state());
+  const bool lacks_center = !policy_.center.values().empty() && !state.contains(methods::center_name);
+  if (lacks_center && run_.replicas == Replicas::parameters_differ) {
     // The earlier run had no center, and this one has started it from each rank's own replica.
     run_.world.allreduce(policy_.center.state().front().values, Op::average, {.name = "center"});
   }
-  for (const methods::StateArray& array : policy_.vote_state) load_array(state, array.name, array.values);
+  load_arrays(run_, state, policy_.vote_state);
 }
 
 std::unique_ptr<Stepper> make_stepper(Run& run, methods::LockstepPolicy& policy) {

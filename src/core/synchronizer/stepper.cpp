@@ -98,10 +98,21 @@ void save_arrays(State& state, std::span<const methods::StateArray> arrays) {
     state.set_array(array.name, std::vector(array.values.begin(), array.values.end()));
 }
 
-bool load_array(const State& state, std::string_view name, std::span<float> to) {
-  if (!state.contains(name) || state.array<float>(name).size() != to.size()) return false;
-  std::ranges::copy(state.array<float>(name), to.begin());
-  return true;
+void load_array(const State& state, std::string_view name, std::span<float> to) {
+  const std::span<const float> values = state.array<float>(name);
+  base::require(values.size() == to.size(),
+                "the saved state of the method has {} values for '{}'; expected {}", values.size(), name,
+                to.size());
+  std::ranges::copy(values, to.begin());
+}
+
+void load_arrays(const Run& run, const State& state, std::span<const methods::StateArray> arrays) {
+  if (arrays.empty()) return;
+  collectives::agreed(run.world, [&] {
+    for (const methods::StateArray& array : arrays) {
+      if (state.contains(array.name)) load_array(state, array.name, array.values);
+    }
+  });
 }
 
 std::size_t max_queued_rounds(const Run& run) {

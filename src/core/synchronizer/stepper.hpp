@@ -140,14 +140,18 @@ inline constexpr const char* merges_name = "merges";
 inline constexpr const char* last_own_step_name = "last_own_step";
 /// Name prefix of the entries that hold the state of a method's own codecs, such as those of local SGD.
 inline constexpr std::string_view method_codecs_prefix = "codecs/";
+/// Name prefix of the entries that hold the progress of each fragment of the model.
+inline constexpr std::string_view fragments_prefix = "fragment/";
 
 /// Removes the codec states from a result of Driver::save_portable(), or from a rank's own entries.
 void erase_codecs(State& state);
 /// Adds copies of arrays to a state.
 void save_arrays(State& state, std::span<const methods::StateArray> arrays);
-/// Copies the array with this name and size. Returns false if there is none, as in the state of another
-/// method.
-bool load_array(const State& state, std::string_view name, std::span<float> to);
+/// Throws InvalidArgument if the array is missing or has another size.
+void load_array(const State& state, std::string_view name, std::span<float> to);
+/// Loads those of `arrays` that the state has; that of another method may lack them. Collective: all ranks
+/// throw if an array has another size on any.
+void load_arrays(const Run& run, const State& state, std::span<const methods::StateArray> arrays);
 
 /// Runs the policy of one phase. A step has at most one gradient and then at most one update, so
 /// Synchronizer::next() cuts it into three calls:

@@ -154,6 +154,35 @@ TEST_CASE("a state that does not fit is refused on all ranks, and changes nothin
   refuses("load each rank's own model", [&](Saved& own) { own.w = saved[0].w; });
 }
 
+TEST_CASE("an array of a method with a wrong size is refused on all ranks, also without a checksum") {
+  for (const char* method :
+       {"local:period=6:fragments=2:delay=2:outer-momentum=0.5", "easgd", "selsync", "shadow:merge=bmuf"}) {
+    const SyncOptions options{.method = method};
+    const std::vector<Saved> saved = on_ranks(3, [&](Communicator& world) {
+      Program program(world, options);
+      program.train(7);
+      return Saved{program.w, program.velocity, program.sync.save()};
+    });
+    std::size_t arrays = 0;
+    for (const auto& entry : saved[1].state.entries()) {
+      const std::string& name = entry.first;
+      const auto* const array = std::get_if<State::Array>(&entry.second);
+      if (array == nullptr || array->shape.empty()) continue;
+      INFO(method << ", " << name);
+      ++arrays;
+      const auto errors = local_errors(3, local_options(), [&](Communicator& world) {
+        Saved own = saved[static_cast<std::size_t>(world.rank())];
+        own.state.erase("rank/1/checksum");
+        if (world.rank() == 1) own.state.set_array(name, Values(array->count() + 1));
+        resume(world, options, own, 8);
+      });
+      for (const std::string& error : errors)
+        CHECK_THAT(error, ContainsSubstring("the saved state of the method has"));
+    }
+    CHECK(arrays > 0);
+  }
+}
+
 TEST_CASE("a run that gains a codec when it is resumed agrees on a center first") {
   const std::vector<Saved> saved = on_ranks(2, [&](Communicator& world) {
     Program program(world, {.method = "local"}, 0.5F);

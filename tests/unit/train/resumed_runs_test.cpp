@@ -123,6 +123,21 @@ TEST_CASE("a run that depends on time can be repeated with other checkpoints") {
   }
 }
 
+TEST_CASE("a single rank continues with other fragments, even if one was in flight") {
+  for (const char* codec : {"", "int4"}) {
+    const Folder folder;
+    TrainOptions options = options_of("local:period=6:fragments=2:delay=2", 12);
+    options.codec = codec;
+    options.output_dir = folder.path("run");
+    options.checkpoint_interval = 7;
+    run(1, options);
+    options.sync = "local:period=6:fragments=3:delay=2";
+    options.resume = folder.path("run/checkpoint-7.tutti");
+    options.output_dir = "";
+    CHECK(run(1, options).steps == 12);
+  }
+}
+
 TEST_CASE("with another rank count or method, a run continues from the model that was tested") {
   /// Keeps the text that describes the run.
   struct Description final : Reporter {

@@ -8,6 +8,7 @@
 #include "codecs/codec.hpp"
 #include "collectives/communicator/broadcast_state.hpp"
 #include "reducer/codec_autotuner.hpp"
+#include "synchronizer/stepper.hpp"
 #include "train/agreement.hpp"
 #include "train/checkpoints/run_state.hpp"
 #include "train/checkpoints/survivors.hpp"
@@ -59,11 +60,16 @@ StepperStart Checkpointer::load(const Resumed& resumed) {
   receive_arrays(setup_.world(), resumed, setup_.model(), setup_.placement());
   agreed(setup_.world(), [&] { setup_.replica().executor().load(); });
   const State& found = resumed.checkpoint;
-  return {
-      .step = found.integer("step"),
-      .updates = found.find_integer("updates").value_or(0),
-      .codec_state = found.part("codec/"),
-      .method_state = collectives::broadcast_state(setup_.world(), found.part("method/"), resumed.source)};
+  State method = found.part("method/");
+  if (option_in(found, "--sync") != setup_.options().sync) {
+    // A single rank saves these as common state, but other options divide the model in another way.
+    method.erase(synchronizer::fragments_prefix);
+    method.erase(synchronizer::method_codecs_prefix);
+  }
+  return {.step = found.integer("step"),
+          .updates = found.find_integer("updates").value_or(0),
+          .codec_state = found.part("codec/"),
+          .method_state = collectives::broadcast_state(setup_.world(), method, resumed.source)};
 }
 
 std::string Checkpointer::describe(const Resumed& resumed) {
