@@ -64,7 +64,7 @@ struct TensorSlice {
 /// It contains named arrays and named numbers. Both start as zeros and are saved in checkpoints.
 ///
 /// With Aggregation::by_owner, the owner of a slice encodes the sum with a second state. The step fails if
-/// that has more than the residual of error feedback, and arrays named "…_cache", which tutti may discard.
+/// that has more than the residual of error feedback, and caches; see Codec::is_cache().
 class TUTTI_API CodecState {
  public:
   /// `size` is the number of elements of the parameter.
@@ -126,6 +126,10 @@ class TUTTI_API Codec {
   /// Returns whether the local state array of this name is equal on all ranks. When the rank count changes,
   /// such arrays are copied; all others, such as residuals, are added up.
   virtual bool same_on_all_ranks(std::string_view /*array*/) const { return false; }
+
+  /// Returns whether the state array of this name only saves time: encodings are the same whatever it
+  /// contains, so tutti may discard it.
+  virtual bool is_cache(std::string_view /*array*/) const { return false; }
 
   /// Number of steps at the start of a run in which gradients are sent uncompressed.
   virtual std::uint64_t uncompressed_steps() const { return 0; }

@@ -21,7 +21,7 @@ namespace {
 /// Marks an unused entry, in place of an index.
 constexpr std::uint16_t unused_index = std::numeric_limits<std::uint16_t>::max();
 
-constexpr std::string_view thresholds_name = "threshold_cache";
+constexpr std::string_view thresholds_name = "thresholds";
 
 /// blocktopk: sends the k = ceil(density · block) largest values of each block, after adding the residual,
 /// which keeps the others. Among equal values those with the lowest index are sent.
@@ -71,6 +71,8 @@ class BlockTopK final : public Codec {
   ErrorClass error_class() const override { return ErrorClass::feedback; }
 
   bool has_feedback() const override { return true; }
+
+  bool is_cache(std::string_view array) const override { return array == thresholds_name; }
 
   std::size_t block() const override { return block_; }
 

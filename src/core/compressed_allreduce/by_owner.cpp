@@ -78,14 +78,13 @@ class SlicesByOwner final : public Exchange {
     const auto refuse = [](std::string_view name) {
       base::fail<InvalidArgument>(
           "the codec keeps '{}' when an owner encodes a sum (TensorSlice::rank == ranks), but an owner can "
-          "keep "
-          "only the residual of a codec with has_feedback(); keep other state only when a rank encodes its "
-          "own values",
+          "keep only the residual of a codec with has_feedback(), and arrays for which is_cache() is true; "
+          "keep other state only when a rank encodes its own values",
           name);
     };
     for (const auto& [name, values] : owner.arrays()) {
       const bool is_saved = name == residual_name && call_.codec().has_feedback();
-      if (!is_saved && !name.ends_with("_cache")) refuse(name);
+      if (!is_saved && !call_.codec().is_cache(name)) refuse(name);
     }
     if (!owner.numbers().empty()) refuse(owner.numbers().begin()->first);
   }

@@ -106,15 +106,17 @@ TEST_CASE("a codec is refused if an owner would keep state that no checkpoint ha
   /// Keeps an additional array or number, on ranks and owners alike.
   struct Remembering final : Halving<Codec> {
     explicit Remembering(OptionParser& options)
-        : kept(options.choice("keeps", {"array", "number", "residual"})) {}
+        : kept(options.choice("keeps", {"array", "number", "residual", "cache"})) {}
 
     Aggregation aggregation() const override { return Aggregation::by_owner; }
 
     bool has_feedback() const override { return kept != "residual"; }
 
+    bool is_cache(std::string_view array) const override { return array == "cache"; }
+
     std::size_t encode(const TensorSlice& slice, std::span<const float> in, CodecState& state,
                        std::span<std::byte> out) override {
-      if (kept == "array") state.array("array");
+      if (kept == "array" || kept == "cache") state.array(kept);
       if (kept == "number") state.number("number") += 1;
       return Halving::encode(slice, in, state, out);
     }
@@ -132,6 +134,7 @@ TEST_CASE("a codec is refused if an owner would keep state that no checkpoint ha
     CHECK_THAT(errors[0] + errors[1] + errors[2],
                ContainsSubstring("the codec keeps '" + kept + "' when an owner encodes"));
   }
+  CHECK(all_equal(trained(3, {.reducer = {.codec = "remembering:keeps=cache"}}, 2)));
 }
 
 TEST_CASE("register_codec() refuses a descriptor that cannot work, and keeps nothing of it") {
