@@ -106,6 +106,25 @@ def test_momentum_that_is_turned_on_later_warns_once():
     run_ranks(2, body)
 
 
+def test_momentum_of_other_parameters_does_not_hide_a_later_one():
+    def body(_):
+        for is_added in (False, True):
+            model = DistributedDataParallel(create())
+            optimizer = torch.optim.SGD(create().parameters(), lr=0.01, momentum=0.9)
+            compress(model, "dgc")
+            if not is_added:
+                optimizer.add_param_group({"params": model.parameters(), "momentum": 0})
+            train(model, optimizer, 1)
+            if is_added:
+                optimizer.add_param_group({"params": model.parameters()})
+            optimizer.param_groups[1]["momentum"] = 0.9
+            with momentum_warnings() as found:
+                train(model, optimizer, 2)
+            assert len(found) == 1, is_added
+
+    run_ranks(2, body)
+
+
 def test_compress_warns_at_the_first_step_of_the_optimizer_of_its_model():
     def body(_):
         mesh = init_device_mesh("cpu", (2,))

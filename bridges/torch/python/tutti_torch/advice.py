@@ -1,7 +1,7 @@
 """Warns if an optimizer uses momentum with a codec that must not be combined with it.
 
 compress() never sees an optimizer, and a scheduler may turn momentum on after synchronize(). So a hook that PyTorch calls for all
-optimizers checks each at its first step with momentum. It is installed only once such a codec is in use.
+optimizers checks each whenever another of its groups has momentum. It is installed only once such a codec is in use.
 """
 import functools
 import warnings
@@ -12,7 +12,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from . import engine
 
 _warning_of = weakref.WeakKeyDictionary()  # for each module that has such a codec
-_checked = weakref.WeakSet()  # optimizers
+_checked = weakref.WeakKeyDictionary()  # for each optimizer, the numbers of the groups that had momentum at its last check
 
 
 def watch(caller, codec, module, optimizers=()):
@@ -36,11 +36,11 @@ def forget(module):
 
 
 def _check(optimizer, *_):
-    groups = [group for group in optimizer.param_groups if group.get("momentum")]
-    if not groups or optimizer in _checked:
+    numbers = [number for number, group in enumerate(optimizer.param_groups) if group.get("momentum")]
+    if numbers == _checked.get(optimizer, []):
         return
-    _checked.add(optimizer)
-    with_momentum = {parameter for group in groups for parameter in group["params"]}
+    _checked[optimizer] = numbers
+    with_momentum = {parameter for number in numbers for parameter in optimizer.param_groups[number]["params"]}
     for module, warning in list(_warning_of.items()):
         if any(parameter.requires_grad and parameter in with_momentum for parameter in module.parameters()):
             forget(module)  # an optimizer that wraps another one would warn twice
