@@ -1,10 +1,12 @@
 """synchronize() under the Trainer of Hugging Face, Accelerate and Lightning."""
+import collections
 import fractions
 import os
 import signal
 import socket
 import subprocess
 import sys
+import warnings
 
 import numpy
 import pytest
@@ -180,7 +182,7 @@ class ModuleWithObjects(Module):
     """Its state has values that torch.load(weights_only=True) refuses."""
 
     def get_extra_state(self):
-        return {"mean": numpy.float32(1), "share": fractions.Fraction(1, 3)}
+        return {"mean": numpy.float32(1), "share": fractions.Fraction(1, 3), "by_share": {fractions.Fraction(1, 2): 5}}
 
     def set_extra_state(self, state):
         assert state == self.get_extra_state()
@@ -205,6 +207,49 @@ def test_lightning_resumes_a_state_with_other_objects_than_tensors(tmp_path):
         set_variables(rank)
         whole = fit(lightning.callbacks.ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1))
         assert torch.equal(fit(ckpt_path=tmp_path / "epoch=0.ckpt", weights_only=False), whole)
+    run_ranks(2, body)
+
+
+class ModuleWithOwnState(Module):
+    """Each rank counts its samples, in a container that can be sent and in one that cannot. tutti steps its scheduler."""
+
+    def __init__(self):
+        super().__init__()
+        self.seen = {"counter": collections.Counter(), "array": numpy.zeros(1)}
+        self.optimizer = torch.optim.AdamW(self.parameters(), 0.01)
+        self.scheduler = torch.optim.lr_scheduler.MultiStepLR(self.optimizer, [3, 15])  # its state has a Counter
+        self.scheduler.unit = fractions.Fraction(1, 2)
+
+    def on_train_batch_end(self, *_):
+        self.seen["counter"]["samples"] += 1 + self.global_rank
+        self.seen["array"] += 1 + self.global_rank
+
+    def get_extra_state(self):
+        return self.seen
+
+    def set_extra_state(self, state):
+        self.seen = state
+
+    def configure_optimizers(self):
+        return self.optimizer
+
+
+def test_lightning_resumes_the_own_state_of_each_rank_or_warns(tmp_path):
+    def fit(*callbacks, **arguments):
+        module = ModuleWithOwnState()
+        lightning.Trainer(accelerator="cpu", devices=2, strategy=lightning.strategies.DDPStrategy(process_group_backend="tutti"), max_epochs=2,
+                          logger=False, enable_progress_bar=False, enable_model_summary=False, enable_checkpointing=bool(callbacks),
+                          callbacks=[tutti_torch.lightning_callback(METHOD, scheduler=module.scheduler), *callbacks]
+                          ).fit(module, torch.utils.data.DataLoader(ROWS[:80], 4), **arguments)
+        return values(module.layers).tolist(), module.seen["counter"], module.scheduler.unit
+
+    def body(rank):
+        set_variables(rank)
+        with warnings.catch_warnings(record=True) as seen:
+            warnings.simplefilter("always")
+            whole = fit(lightning.callbacks.ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1))
+        assert fit(ckpt_path=tmp_path / "epoch=0.ckpt", weights_only=False) == whole
+        assert rank > 0 or any("different objects in their state, at model/_extra_state/array, but" in str(each.message) for each in seen)
     run_ranks(2, body)
 
 

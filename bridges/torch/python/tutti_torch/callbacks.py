@@ -12,7 +12,7 @@ import torch
 from torch import distributed
 
 from .synchronization import synchronize
-from .values import all_gather_values, fill_in_objects, gather_values, omit_objects
+from .values import all_gather_values, differing_objects, fill_in_objects, gather_values, omit_objects
 
 
 class _Training:
@@ -37,7 +37,8 @@ class _Training:
             # The framework has loaded the state of rank 0, which supplies the objects that could not be sent to it.
             self._module.load_state_dict(fill_in_objects(saved["model"], self._module.state_dict()))
             optimizer.load_state_dict(fill_in_objects(saved["optimizer"], optimizer.state_dict()))
-            self.sync.load_state_dict(saved["sync"])
+            scheduler = arguments.get("scheduler")
+            self.sync.load_state_dict(fill_in_objects(saved["sync"], {"scheduler": scheduler and scheduler.state_dict()}))
         elif first_step > 0:
             warnings.warn("tutti: the checkpoint has no state for these ranks, this method and this codec, so training continues from its "
                           "common model", stacklevel=2)
@@ -224,6 +225,9 @@ def lightning_callback(method: str, codec: str | None = None, **options: Any) ->
             self._training.use_common_model()
             checkpoint["state_dict"] = copy.deepcopy(checkpoint["state_dict"])  # so far it refers to the parameters
             checkpoint["tutti"] = gather_values(omit_objects(self._training.own_state()), distributed.group.WORLD)
+            if checkpoint["tutti"] and (paths := differing_objects(checkpoint["tutti"])):
+                warnings.warn(f"tutti: ranks have different objects in their state, at {', '.join(paths)}, but a resumed run gives all of them "
+                              "those of rank 0; keep such state in tensors, numbers, strings, lists and dictionaries", stacklevel=2)
 
         def on_train_end(self, trainer, module):
             if self._training:

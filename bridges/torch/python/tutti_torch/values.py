@@ -3,19 +3,44 @@ sent, and so let it run any code in this process."""
 import collections
 import copy
 import functools
+import hashlib
 import io
 import operator
+import pickle
 
 import torch
 from torch import distributed
 
-_PLAIN_TYPES = (bool, int, float, complex, str, bytes, type(None), torch.dtype, torch.device, torch.Size)
-_OMITTED = "tutti: an object that was not sent"
+_PLAIN_TYPES = (bool, int, float, str, type(None))
+_OMITTED = "tutti: an object that was not sent, with the hash "
+
+
+def _save(value):
+    packed = io.BytesIO()
+    torch.save(value, packed)
+    return packed.getvalue()
+
+
+def _can_be_sent(value):
+    if type(value) in _PLAIN_TYPES or torch.is_tensor(value):
+        return True
+    try:
+        unpack(_save(value))
+    except pickle.UnpicklingError:
+        return False
+    return True
+
+
+def _is_mark(value):
+    return isinstance(value, str) and value.startswith(_OMITTED)
 
 
 def _map_leaves(function, value, path=()):
-    """Returns a copy of nested containers in which each other value is replaced by function(value, path of keys and indices)."""
-    if type(value) in (dict, collections.OrderedDict):
+    """Returns a copy of nested containers in which each other value is replaced by function(value, path of keys and indices).
+
+    A dict whose keys cannot be sent counts as one value.
+    """
+    if type(value) in (dict, collections.OrderedDict) and all(map(_can_be_sent, value)):
         mapped = copy.copy(value)  # the state_dict of a module has an attribute, too
         mapped.update((key, _map_leaves(function, each, (*path, key))) for key, each in value.items())
         return mapped
@@ -31,20 +56,27 @@ def _without_numpy(value):
 
 def omit_objects(value):
     """Replaces what unpack() would refuse, such as an enum or the lists of a configuration library, by a mark."""
-    return _map_leaves(lambda leaf, _: leaf if type(leaf) in _PLAIN_TYPES or torch.is_tensor(leaf) else _OMITTED, _without_numpy(value))
+    return _map_leaves(lambda leaf, _: leaf if _can_be_sent(leaf) else _OMITTED + hashlib.sha256(_save(leaf)).hexdigest(), _without_numpy(value))
+
+
+def differing_objects(values):
+    """Returns the paths at which results of omit_objects() have omitted something else than the first of them."""
+    def marks_of(value):
+        marks = set()
+        _map_leaves(lambda leaf, path: _is_mark(leaf) and marks.add((path, leaf)), value)
+        return marks
+
+    first, *others = map(marks_of, values)
+    return sorted({"/".join(map(str, path)) for marks in others for path, _ in marks - first})
 
 
 def fill_in_objects(value, source):
     """Replaces each mark of omit_objects() by what `source` has in the same place."""
-    def fill_in(leaf, path):
-        return functools.reduce(operator.getitem, path, source) if isinstance(leaf, str) and leaf == _OMITTED else leaf
-    return _map_leaves(fill_in, value)
+    return _map_leaves(lambda leaf, path: functools.reduce(operator.getitem, path, source) if _is_mark(leaf) else leaf, value)
 
 
 def pack(value):
-    packed = io.BytesIO()
-    torch.save(_without_numpy(value), packed)
-    return packed.getvalue()
+    return _save(_without_numpy(value))
 
 
 def unpack(packed):
