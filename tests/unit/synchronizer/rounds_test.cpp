@@ -156,6 +156,28 @@ TEST_CASE("a stalled rank is released as soon as rank 0 has taken all steps alon
   }
 }
 
+TEST_CASE("stalled ranks are also released if another rank than 0 has taken all steps alone") {
+  for (const Rank ranks : {2, 3}) {
+    const char* const method = ranks == 2 ? "shadow" : "gossip";  // shadow waits for half of the ranks
+    for (const double step : {0.0, 0.001, 0.2}) {
+      INFO(method << ", step " << step);
+      run_simulated(ranks, {.latencies = std::vector(static_cast<std::size_t>(ranks), Seconds(0.004))},
+                    [&](Communicator& world) {
+                      Program program(world, {.method = method});
+                      while (const auto request = program.sync.next(2)) {
+                        if (request->wants_gradient && world.rank() != ranks - 1) {
+                          spend_until(world, [&] { return program.sync.is_late(); });
+                          continue;
+                        }
+                        if (request->wants_gradient) spend(world, Seconds(step));
+                        program.answer(*request);
+                      }
+                      program.sync.finish();
+                    });
+    }
+  }
+}
+
 TEST_CASE("the queue of a stalled rank is limited by bytes") {
   for (const std::size_t queued : {4, 9}) {
     std::size_t updates = 0;
