@@ -15,8 +15,8 @@
 #include "base/random.hpp"
 #include "base/scheduler.hpp"
 #include "collectives/communicator/state.hpp"
-#include "gpu/simt/context.hpp"
-#include "gpu/simt/sanitizers.hpp"
+#include "support/fiber_context.hpp"
+#include "support/fiber_sanitizers.hpp"
 #include "support/loopback.hpp"
 
 #if defined(__SANITIZE_THREAD__)
