@@ -12,6 +12,11 @@ namespace tutti::base {
 /// after "has", as in "rank 2 has codec 'int8'".
 using Settings = std::vector<std::pair<std::string, std::string>>;
 
+/// The value of a setting that is a flag.
+inline const char* on_or_off(bool value) {
+  return value ? "on" : "off";
+}
+
 /// Returns a line "NAME VALUE" for each setting. Processes send, store and compare settings in this form.
 std::string lines_of(const Settings& settings);
 

@@ -79,7 +79,6 @@ const std::string& known_everywhere(Communicator& communicator, const std::strin
 /// `uncompressed` says for each parameter whether it is never compressed.
 void require_same_everywhere(Communicator& communicator, std::span<const Reducer::Parameter> parameters,
                              const ReducerOptions& options, std::span<const std::uint8_t> uncompressed) {
-  const auto on_or_off = [](bool value) { return value ? "on" : "off"; };
   base::Settings settings{
       {"codec", fmt::format("'{}'", options.codec)},
       // With shards or uneven inputs the ranks divide after the allreduce, whose signature then lacks the op.
@@ -89,7 +88,7 @@ void require_same_everywhere(Communicator& communicator, std::span<const Reducer
       {"first_bucket_bytes", std::to_string(options.first_bucket_bytes)},
       {"missing_gradients",
        std::string(std::array{"zero", "skip", "error"}[static_cast<std::size_t>(options.missing_gradients)])},
-      {"uneven_inputs", on_or_off(options.uneven_inputs)},
+      {"uneven_inputs", base::on_or_off(options.uneven_inputs)},
       {"shards", std::to_string(options.shards)},
       {"gradients", options.stream ? "on a GPU" : "in host memory"}};
   for (std::size_t i = 0; i < parameters.size(); ++i) {

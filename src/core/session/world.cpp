@@ -78,15 +78,14 @@ base::CoreOptions checked_options(const WorldOptions& given) {
 
 /// Throws InvalidArgument if an option of the network is invalid.
 base::Settings common_part_of(const base::CoreOptions& options) {
-  const auto on_or_off = [](bool value) { return value ? "on" : "off"; };
   const auto or_unset = [](const std::string& value) { return value.empty() ? "not set" : value; };
   return {
       {"TUTTI_ORDER", options.any_order ? (*options.any_order ? "any" : "canonical") : "not set"},
       {"TUTTI_ALGORITHM", or_unset(options.algorithm)},
       {"TUTTI_TUNE", fmt::format("segment={}:in-flight={}:message={}:chunk={}", options.segment_bytes,
                                  options.segments_in_flight, options.message_bytes, options.shm_chunk_bytes)},
-      {"TUTTI_SHM", on_or_off(options.shared_memory)},
-      {"TUTTI_TCP", on_or_off(options.tcp)},
+      {"TUTTI_SHM", base::on_or_off(options.shared_memory)},
+      {"TUTTI_TCP", base::on_or_off(options.tcp)},
       {"TUTTI_CONNECTIONS", std::to_string(base::NetworkOptions::from_environment().connections)},
       {"TUTTI_EMULATE_LINK", or_unset(options.link ? options.link->text : "")}};
 }

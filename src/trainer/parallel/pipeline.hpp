@@ -81,7 +81,7 @@ class Pipeline final : public Placement {
   std::optional<model::Subspace> subspace_;
   std::unique_ptr<Codec> codec_;       ///< null if messages contain fp32
   Communicator copies_;                ///< ranks with the same stage
-  std::array<Communicator, 2> pairs_;  ///< ranks of two neighboring stages; the first is even, or odd
+  std::array<Communicator, 2> pairs_;  ///< pairs_[0] joins stages 2k and 2k + 1, pairs_[1] 2k - 1 and 2k
   std::vector<float> coordinates_;     ///< coordinates of a message in the subspace
   std::vector<float> decoded_;         ///< activations as the next stage receives them
   double largest_error_ = 0;           ///< see largest_error()
