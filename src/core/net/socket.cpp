@@ -133,8 +133,29 @@ Socket::IoResult io_result(ssize_t count) {
   return {.bytes = static_cast<std::size_t>(count)};
 }
 
+/// Listeners need SO_REUSEADDR to bind while earlier connections linger. Outgoing connections have it too:
+/// the system gives them any free port, which may be the one that a late rank 0 is about to listen on.
 int open_socket(const SystemAddress& address) {
-  return socket(address.storage.ss_family, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
+  const int descriptor = socket(address.storage.ss_family, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
+  if (descriptor >= 0) set_socket_option(descriptor, SOL_SOCKET, SO_REUSEADDR, 1);
+  return descriptor;
+}
+
+/// Returns the errno value with which connect() has ended, or 0.
+///
+/// If nobody listens on a port of this host, the system may give that very port to the caller, and TCP then
+/// connects the socket to itself (a simultaneous open). That counts as a refusal.
+int connect_error_of(int descriptor) {
+  int error = 0;
+  socklen_t size = sizeof error;
+  getsockopt(descriptor, SOL_SOCKET, SO_ERROR, &error, &size);
+  SystemAddress remote;
+  if (error != 0 || getpeername(descriptor, remote.get(), &remote.size) != 0) return error;
+  if (local_address_of(descriptor).value_or(Address{}).text() != remote.address().text()) return 0;
+  // Without this, the port would linger for a minute, and other programs could not listen on it.
+  const linger reset{.l_onoff = 1, .l_linger = 0};
+  static_cast<void>(setsockopt(descriptor, SOL_SOCKET, SO_LINGER, &reset, sizeof reset));
+  return ECONNREFUSED;
 }
 
 }  // namespace
@@ -218,9 +239,8 @@ Socket Socket::connect(const Address& address, Seconds timeout) {
           timed_out = true;
           continue;
         }
-        socklen_t size = sizeof error;
-        getsockopt(socket.descriptor_, SOL_SOCKET, SO_ERROR, &error, &size);
       }
+      if (error == 0 || error == EINPROGRESS) error = connect_error_of(socket.descriptor_);
       if (error == 0) {
         tune(socket.descriptor_);
         socket.timeout_ = timeout;
@@ -252,10 +272,7 @@ Socket Socket::start_connect(const Address& address, std::size_t attempt) {
 std::optional<int> Socket::connect_result() const {
   if (connect_error_ != 0) return connect_error_;
   if (!has_event(descriptor_, POLLOUT)) return std::nullopt;
-  int error = 0;
-  socklen_t size = sizeof error;
-  getsockopt(descriptor_, SOL_SOCKET, SO_ERROR, &error, &size);
-  return error;
+  return connect_error_of(descriptor_);
 }
 
 Socket Socket::listen(const Address& address) {
@@ -275,7 +292,6 @@ Socket Socket::bind_to(const Address& address, bool listens) {
     Socket socket(open_socket(candidate), address.text());
     error = errno;
     if (!socket) continue;
-    set_socket_option(socket.descriptor_, SOL_SOCKET, SO_REUSEADDR, 1);
     if (candidate.storage.ss_family == AF_INET6)
       set_socket_option(socket.descriptor_, IPPROTO_IPV6, IPV6_V6ONLY, address.host != "*");
     if (bind(socket.descriptor_, candidate.get(), candidate.size) == 0 &&
