@@ -25,6 +25,7 @@
 #include "tools/launcher_mpi.hpp"
 #include "tools/nccl_tests.hpp"
 #include "train/replica/memory_check.hpp"
+#include "tutti/launcher.hpp"
 #include "tutti/session.hpp"
 
 namespace tutti::tools {
@@ -61,13 +62,11 @@ struct Arguments {
 /// Returns the ranks that a process of nccl-tests would have. In tutti, each of them is a process.
 Rank ranks_per_process(const Arguments& arguments) {
   const Rank ranks = arguments.threads * arguments.gpus;
-  const base::LaunchHint hint = base::launch_hint();
-  const Rank started = hint.size.value_or(1);
-  base::require(
-      ranks == 1 || started == 1 || hint.launcher == "tutti --ranks",
-      "-t {} -g {} asks for {} ranks in each of the {} processes of {}, but in tutti each rank is a "
-      "process; start {} processes, and leave out -t and -g",
-      arguments.threads, arguments.gpus, ranks, started, hint.launcher, std::int64_t{ranks} * started);
+  const Launcher launcher = find_launcher();
+  base::require(ranks == 1 || !launcher.may_have_peers() || launcher.kind == Launcher::Kind::tutti,
+                "-t {} -g {} asks for {} ranks in each process of {}, but in tutti each rank is a process; "
+                "start {} times as many processes, and leave out -t and -g",
+                arguments.threads, arguments.gpus, ranks, launcher.name, ranks);
   return ranks;
 }
 

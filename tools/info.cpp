@@ -21,6 +21,7 @@
 #include "simd/simd.hpp"
 #include "tools/command_line.hpp"
 #include "tools/launch.hpp"
+#include "tutti/launcher.hpp"
 #include "tutti/session.hpp"
 #include "tutti/version.hpp"
 #include "tutti_config.hpp"
@@ -99,6 +100,16 @@ Row processors(const std::vector<RankInfo>& rank_infos) {
       "processors", range + " usable by each rank", {{"least", min->processors}, {"most", max->processors}}};
 }
 
+Row interface_row(const NetworkInfo& network, Rank nodes) {
+  if (!network.interface.empty()) return row("interface", network.interface);
+  const bool is_not_ip = network.transport == "MPI";
+  return {"interface",
+          nodes == 1  ? "none (one host)"
+          : is_not_ip ? "MPI's own network, which is not IP"
+                      : "unknown",
+          nullptr};
+}
+
 /// Returns the data sets that tutti train can read without a download: built in, or from a Debian package.
 Row data_sets() {
   constexpr const char* fashion = "/usr/share/datasets/fashion-mnist";
@@ -166,7 +177,8 @@ Row profile_row(const collectives::TuningProfile* profile) {
 std::vector<Row> collect(Session& session) {
   Communicator& world = session.world();
   const SessionInfo& info = session.info();
-  const base::LaunchHint hint = base::launch_hint();
+  const Launcher launcher = find_launcher();
+  const NetworkInfo network = world.network();
   const std::vector<RankInfo> rank_infos = gather_rank_infos(world);
   return {
       {"version", fmt::format("tutti {}", tutti::version), tutti::version},
@@ -176,10 +188,12 @@ std::vector<Row> collect(Session& session) {
       {"background progress",
        fmt::format("{}: {}", info.background_progress ? "yes" : "no", info.progress_reason),
        {{"on", info.background_progress}, {"reason", info.progress_reason}}},
-      row("launcher", hint.size ? hint.launcher : "none (one rank)"),
+      row("launcher", launcher.kind == Launcher::Kind::none ? "none (one rank)" : launcher.name),
       {"ranks", fmt::format("{}", world.size()), world.size()},
       layout(rank_infos),
       processors(rank_infos),
+      row("transport", network.transport),
+      interface_row(network, world.node_count()),
       row("paths", collectives::state_of(world).selector().connection()),
       profile_row(collectives::state_of(world).runtime().profile.get()),
       row("shared memory", shared_memory()),

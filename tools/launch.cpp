@@ -19,6 +19,7 @@
 #include <vector>
 
 #include "base/error.hpp"
+#include "base/launcher.hpp"
 #include "base/options.hpp"
 #include "net/handshake.hpp"
 #include "net/socket.hpp"
@@ -169,7 +170,7 @@ class Ranks {
 }  // namespace
 
 bool is_extra_copy() {
-  if (base::launch_hint().rank.value_or(0) == 0) return false;
+  if (find_launcher().rank == 0) return false;
   const Process parent = Process::with_id(Process::self().parent);
   return parent.is_mpi_launcher() || parent.name == "slurmstepd";
 }
@@ -197,20 +198,19 @@ Subcommand with_ranks(Subcommand subcommand, std::function<bool()> is_elastic, s
                                 "Start this many processes on this machine, without mpirun", "Start"});
   subcommand.run = [ranks, run = subcommand.run, is_elastic = std::move(is_elastic),
                     factor = std::move(factor)] {
-    const base::LaunchHint hint = base::launch_hint();
-    const Rank started = hint.size.value_or(1);
+    const Launcher launcher = find_launcher();
     // If the first process is killed, the ranks stop with a checkpoint.
-    if (hint.launcher == "tutti --ranks") prctl(PR_SET_PDEATHSIG, SIGTERM);
+    if (launcher.kind == Launcher::Kind::tutti) prctl(PR_SET_PDEATHSIG, SIGTERM);
     if (factor) {
       const std::int64_t product = std::int64_t{std::max(*ranks, 1)} * factor();
       base::require(product <= 4096, "these options ask for {} ranks on this machine; expected at most 4096",
                     product);
       *ranks = static_cast<Rank>(product);
     }
-    if (*ranks <= 1 || *ranks == started) return run();
-    base::require(started == 1,
+    if (*ranks <= 1 || *ranks == launcher.size) return run();
+    base::require(!launcher.may_have_peers(),
                   "--ranks {}: {} has already started {} processes; omit the option, or the launcher", *ranks,
-                  hint.launcher, started);
+                  launcher.name, launcher.size ? std::to_string(*launcher.size) : "the");
     return Ranks(*ranks, is_elastic && is_elastic()).wait();
   };
   return subcommand;

@@ -8,8 +8,8 @@
 #include <filesystem>
 
 #include "base/error.hpp"
-#include "base/options.hpp"
 #include "tools/process.hpp"
+#include "tutti/launcher.hpp"
 
 namespace tutti::tools {
 namespace {
@@ -20,21 +20,21 @@ Process mpi_launcher() {
   Process process = Process::with_id(Process::self().parent);
   while (process.id != 0 && !process.is_mpi_launcher() && process.name != "slurmstepd")
     process = Process::with_id(process.parent);
-  const base::LaunchHint hint = base::launch_hint();
-  const bool is_known =
-      process.is_hydra_proxy() || (process.is_mpi_launcher() && hint.launcher == "Open MPI");
-  return is_known && hint.size ? process : Process{};
+  const Launcher::Kind kind = find_launcher().kind;
+  const bool is_known = (process.is_hydra_proxy() && kind == Launcher::Kind::mpich) ||
+                        (process.is_mpi_launcher() && kind == Launcher::Kind::open_mpi);
+  return is_known ? process : Process{};
 }
 
 }  // namespace
 
 void load_mpi_of_launcher() {
-  const base::LaunchHint hint = base::launch_hint();
+  const Launcher found = find_launcher();
   base::require(
-      !hint.uses_store,
+      found.offers_mpi || !found.may_have_peers(),
       "--compare mpi: {} starts the ranks without MPI, so there is no library to measure; use mpirun "
       "instead, as in: mpirun -n 2 tutti bench --compare mpi",
-      hint.launcher);
+      found.name);
   const Process launcher = mpi_launcher();
   if (launcher.id == 0) return;
   // Debian has all launchers in /usr/bin and their libraries in none of these folders. There, the modules are

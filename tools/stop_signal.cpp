@@ -10,6 +10,7 @@
 
 #include "base/error.hpp"
 #include "base/options.hpp"
+#include "tutti/launcher.hpp"
 
 namespace tutti::tools {
 namespace {
@@ -28,7 +29,7 @@ bool is_ignored(int signal) {
 
 // Launchers send several signals within two seconds before they kill. `timeout` sends the same one twice in a
 // row.
-StopSignal::StopSignal() : debounce_(base::launch_hint().size ? 2.5 : 0.3) {
+StopSignal::StopSignal() : debounce_(find_launcher().kind == Launcher::Kind::none ? 0.3 : 2.5) {
   sigemptyset(&signals_);
   for (const auto& [signal, name] : stop_signals) {
     if (!is_ignored(signal)) sigaddset(&signals_, signal);

@@ -16,6 +16,7 @@
 
 #include "base/options.hpp"
 #include "tools/process.hpp"
+#include "tutti/launcher.hpp"
 
 namespace tutti::tools {
 namespace {
@@ -86,7 +87,7 @@ StandardOutput::StandardOutput() {
   job_ = writer.id;
   // The pseudo-terminals of launchers control no process, unlike that of a user.
   const bool may_be_of_launcher =
-      base::environment("SLURM_STEP_ID") || (base::environment("OMPI_COMM_WORLD_SIZE") && mpirun.id == 0);
+      base::environment("SLURM_STEP_ID") || (find_launcher().offers_mpi && mpirun.id == 0);
   if (job_ == 0 && may_be_of_launcher) terminal_ = {};
 }
 

@@ -32,6 +32,7 @@
 #include "train/elastic.hpp"
 #include "train/options.hpp"
 #include "train/trainer.hpp"
+#include "tutti/launcher.hpp"
 #include "tutti/session.hpp"
 
 namespace tutti::tools {
@@ -170,22 +171,23 @@ bool is_restarted() {
 }
 
 int run_elastic(const train::TrainOptions& options) {
-  const base::LaunchHint hint = base::launch_hint();
-  // srun may set the variables of PMI too, and has --no-kill.
-  const bool is_srun = hint.launcher != "Open MPI" && !hint.uses_store && base::environment("SLURM_PROCID");
+  const Launcher launcher = find_launcher();
+  // srun has --no-kill.
+  const bool lets_others_live =
+      launcher.kind == Launcher::Kind::tutti || launcher.kind == Launcher::Kind::slurm;
   base::require(
-      hint.size.value_or(1) == 1 || hint.launcher == "tutti --ranks" || is_srun,
+      !launcher.may_have_peers() || lets_others_live,
       "--elastic cannot be used under {}, which ends all ranks when one dies; start the processes by "
       "--ranks, by srun or one by one, or leave out --elastic and use run-mpi --restart N or torchrun "
       "--max-restarts N",
-      hint.launcher);
+      launcher.name);
   const StopSignal stop;
   Printer printer(stop, base::host_name());
   const base::SteadyClock clock;
   try {
     const train::ElasticResult result =
         train::train_elastic(options, {clock, printer, [&] { return stop.requested(); }},
-                             hint.size.value_or(1), [&] { return stop.received() == SIGUSR1; });
+                             launcher.size.value_or(1), [&] { return stop.received() == SIGUSR1; });
     if (!result.message.empty()) printer.last_line("tutti: " + result.message);
     return result.is_complete ? 0 : stopped_early;
   } catch (const train::TrainingFailed& error) {

@@ -15,6 +15,7 @@
 #include "base/spelling.hpp"
 #include "tools/command_line.hpp"
 #include "tools/device.hpp"
+#include "tutti/launcher.hpp"
 
 namespace {
 
@@ -50,14 +51,14 @@ void check_environment() {
 /// the other ranks while they wait here, which takes up to two seconds. If `everywhere`, all ranks print
 /// theirs at once.
 int fail(int status, const std::exception& error, bool everywhere = false) {
-  const base::LaunchHint hint = base::launch_hint();
-  const int rank = hint.rank.value_or(0);
+  const tutti::Launcher launcher = tutti::find_launcher();
+  const int rank = launcher.rank;
   if (everywhere || rank == 0) {
     fmt::print(stderr, "tutti: error: {}\n", error.what());
     return status;
   }
   // Without mpirun, the others may live on. They threw this error together with rank 0.
-  if (hint.uses_store && dynamic_cast<const tools::FailedRun*>(&error) != nullptr) return status;
+  if (!launcher.offers_mpi && dynamic_cast<const tools::FailedRun*>(&error) != nullptr) return status;
   tools::accept_sigterm();
   std::this_thread::sleep_for(std::chrono::seconds(5));
   fmt::print(stderr, "tutti: error on rank {} ({}): {}\n", rank, base::host_name(), error.what());

@@ -13,6 +13,7 @@
 #include "tutti/buffer.hpp"
 #include "tutti/error.hpp"
 #include "tutti/export.hpp"
+#include "tutti/network.hpp"
 #include "tutti/types.hpp"
 #include "tutti/view.hpp"
 
@@ -167,6 +168,8 @@ class TUTTI_API Communicator {
   Rank local_rank() const noexcept;
   /// What this rank has sent on this communicator so far, excluding communicators split from it.
   Traffic traffic() const;
+  /// How the ranks are connected, and on which hosts they are. Not collective.
+  NetworkInfo network() const;
 
   /// Sets the timeout for operations that this rank starts from now on; 0 means none. The initial value comes
   /// from JoinOptions or TUTTI_TIMEOUT. Communicators created by split() inherit it.

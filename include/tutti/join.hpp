@@ -6,12 +6,14 @@
 #include "tutti/communicator.hpp"
 #include "tutti/export.hpp"
 
-/// Groups of processes without MPI. The processes find each other through a key-value store that they already
-/// have, such as the store of torchrun, a database or a shared folder:
+/// Groups of processes that need no MPI. The processes find each other through a key-value store that they
+/// already have, such as the store of torchrun, a database or a shared folder:
 ///
 ///     tutti::Communicator group = tutti::join({.rank = 0, .size = 2, .put = put, .get = get});
 ///     group.allreduce(gradient, tutti::Op::average);
 namespace tutti {
+
+class Session;
 
 /// The rank of this process in a new group, and the store through which the processes find each other.
 struct Rendezvous {
@@ -36,11 +38,15 @@ struct JoinOptions {
   /// Called several times a second, on the caller's thread, until all processes have arrived. It may throw to
   /// end the wait; the exception propagates out of join().
   std::function<void()> on_wait = {};
+  /// If all processes pass sessions of the same job, and its MPI has MPI_THREAD_MULTIPLE, the group sends its
+  /// messages as that job does, on an MPI communicator of its own. Otherwise this has no effect. The group
+  /// refuses all calls once the session has ended.
+  Session* session = nullptr;
 };
 
 /// Creates a group. Its processes call this together; others need not call it. A process can be in any number
-/// of groups. Processes on the same machine exchange data by shared memory, others by TCP. Buffers must
-/// be in host memory; only the communicators of a Session use GPUs.
+/// of groups. Processes on the same machine exchange data by shared memory, others by TCP or
+/// JoinOptions::session. Buffers must be in host memory; only the communicators of a Session use GPUs.
 ///
 /// Rank 0 publishes a random token in the store, and ranks authenticate with it. If untrusted users can read
 /// the store or the network traffic, set TUTTI_SECRET_FILE to use TLS; see SECURITY.md. docs/clusters.md

@@ -6,6 +6,7 @@
 
 #include "tutti/communicator.hpp"
 #include "tutti/export.hpp"
+#include "tutti/join.hpp"
 
 /// Initialization and shutdown. A Session is the first object that a program creates:
 ///
@@ -40,20 +41,30 @@ struct SessionOptions {
   /// MPI_COMM_WORLD. Only its processes create the session, and they keep their ranks. The program may go on
   /// using it, or free it.
   std::optional<int> mpi_communicator = {};
+  /// If the session initializes MPI, it asks for MPI_THREAD_MULTIPLE instead of MPI_THREAD_SERIALIZED. The
+  /// program may then call MPI too, and pass the session to join().
+  bool shares_mpi = false;
+  /// The number of threads with which this process computes, or 0 if the program does not say. tutti starts
+  /// none for it, but warns if the launcher has given the process too few cores.
+  int compute_threads = 0;
+  /// How long a start without MPI waits for the other processes, in seconds. 0 means TUTTI_TIMEOUT, or else
+  /// five minutes.
+  double rendezvous_timeout = 0;
 };
 
 /// Owns tutti's state in one process. All processes of the job create it together. A process can have one
 /// session at a time.
 ///
-/// Processes started by `mpirun` communicate over MPI. If the program has not initialized MPI, the session
-/// initializes it with MPI_THREAD_SERIALIZED and finalizes it in the destructor. The program must then not
-/// call MPI itself.
+/// Processes started by `mpirun`, or by `srun --mpi`, communicate over MPI. If the program has not
+/// initialized MPI, the session initializes it with MPI_THREAD_SERIALIZED and finalizes it in the destructor.
+/// The program must then not call MPI itself, unless it has set SessionOptions::shares_mpi.
 ///
 /// A program that calls MPI must initialize it before it creates the session. MPI_THREAD_MULTIPLE is best:
 /// with a lower thread level, asynchronous operations make progress only while the program calls tutti.
 ///
-/// Other launchers, such as torchrun, set the variables RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT. The
-/// processes then use shared memory and TCP. A process that was started alone is the only rank.
+/// Under a plain `srun`, and under launchers that set the variables RANK, WORLD_SIZE, MASTER_ADDR and
+/// MASTER_PORT, such as torchrun, the processes use shared memory and TCP. A process that was started alone
+/// is the only rank.
 class TUTTI_API Session {
  public:
   /// Collective over all processes, and blocking. `argc` and `argv` are passed to MPI_Init_thread. The
@@ -84,6 +95,8 @@ class TUTTI_API Session {
   [[noreturn]] void abort(int status);
 
  private:
+  friend Communicator join(const Rendezvous& rendezvous, const JoinOptions& options);
+
   class Impl;
   std::unique_ptr<Impl> impl_;
 };

@@ -2,14 +2,13 @@
 
 The plain CMake commands of docs/install.md are run with the rest of the documentation."""
 
-import os
 import platform
 import re
 import shutil
 from pathlib import Path
 
 import pytest
-from programs import ANY_FAILURE, BUILD, ROOT, run
+from programs import ANY_FAILURE, BUILD, ROOT, from_conda_forge, run
 
 
 @pytest.fixture(autouse=True)
@@ -172,17 +171,6 @@ def test_build_as_a_subfolder(tmp_path):
     configure(tmp_path, build, "-DCMAKE_BUILD_TYPE=Debug", "-DCMAKE_CXX_FLAGS_DEBUG=-O0", "-DCMAKE_UNITY_BUILD=ON", "-DTUTTI_SIMD=native")
     run("cmake", "--build", build, "--target", "average", timeout=3000)
     assert "average over 2 ranks: 0.5" in run(ROOT / "scripts/run-mpi", "2", build / "average")
-
-
-def from_conda_forge(name, *packages):
-    """Returns a folder with these packages, without their dependencies. They are installed on first use."""
-    prefix = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tutti" / name
-    if not prefix.exists():
-        conda = shutil.which("micromamba") or shutil.which("conda")
-        if not conda:
-            pytest.skip(f"install {', '.join(packages)} into {prefix}, or install micromamba, which gets them from conda-forge")
-        run(conda, "create", "--yes", "--prefix", prefix, "--override-channels", "--channel", "conda-forge", "--no-deps", *packages, timeout=3000)
-    return prefix
 
 
 def eigen_5():

@@ -57,16 +57,13 @@ for method in bsp local:period=8:fragments=2 async; do
   [[ "$("$@" "$work/own_codec" "$method")" == "largest error: 0.0"* ]] || fail "the example of a codec has not converged with $method"
 done
 
-# The same program runs with another MPI library. If the module for it is missing, the error names it and the launcher.
+# The same program runs with another MPI library. On one host, it does without a missing module.
 modules=$(dirname "$(find "$work/installed" -name 'libtutti-mpi-*.so' -print -quit)")
 if [ -e "$modules/libtutti-mpi-mpich.so" ] && command -v mpiexec.mpich >/dev/null; then
   timeout 60 mpiexec.mpich -n 2 "$work/by-pkg-config" | tee "$work/mpich.txt"
   grep -q 'average over 2 ranks: 0.5' "$work/mpich.txt" || fail "the program started by MPICH printed something else"
   mv "$modules/libtutti-mpi-mpich.so" "$work/"
-  if timeout 60 mpiexec.mpich -n 2 "$work/by-pkg-config" >"$work/missing.txt" 2>&1; then fail "no module for MPICH, but the program succeeded"; fi
-  for part in 'the launcher (MPICH' 'started 2 processes' 'module for MPICH: libtutti-mpi-mpich.so' 'module for Open MPI: .*/installed/.*/libtutti-mpi-openmpi.so'; do
-    grep -q "$part" "$work/missing.txt" || fail "'$part' is missing in: $(cat "$work/missing.txt")"
-  done
+  [[ "$(timeout 60 mpiexec.mpich -n 2 "$work/by-pkg-config")" == *'average over 2 ranks: 0.5'* ]] || fail "the program needs the module for MPICH"
   mv "$work/libtutti-mpi-mpich.so" "$modules/"
 fi
 

@@ -51,13 +51,7 @@ prepare_cluster() {
   start_slurm "$work/.slurm" node{1..4} || { echo "Slurm does not start:"; tail -n 20 .slurm/log/*; exit 1; }
 }
 
-# Unlike the script `on` of network.py, this keeps /sys, in which slurmd looks for control groups.
-on_host() {
-  # shellcheck disable=SC2016  # expanded inside
-  nsenter --net="$hosts/net-$1" unshare --uts --mount \
-    sh -c 'hostname "$0"; mount --bind "$TUTTI_TEST_HOSTS/hosts-$0" /etc/hosts; mount -t tmpfs tmpfs /dev/shm; exec "$@"' "$@"
-}
-
+on_host() { on_simulated_host "$@"; }
 address_of() { echo "10.94.0.${1#node}"; }
 
 # A fresh clone, in which nothing is built.

@@ -32,7 +32,7 @@ KNOWN_FAULTS = {}
 
 # Public functions that have no row, and why.
 WITHOUT_ROW = {
-    "they do not communicate": "rank size node_count node_of local_rank traffic set_timeout world info"
+    "they do not communicate": "rank size node_count node_of local_rank traffic network set_timeout world info find_launcher"
     " shards_of_rank name_of dtype_from op_from Communicator Work"
     " Reducer::gradient Reducer::buffer Reducer::layout_version Reducer::clear Reducer::active_ranks Reducer::has_gradient"
     " Reducer::bucket_times Reducer::bucket_count Reducer::save_local Reducer::restore_local"

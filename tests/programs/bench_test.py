@@ -124,7 +124,7 @@ def test_every_format_names_the_library_and_has_its_time():
 
 def test_torchrun_has_no_library():
     variables = {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1"}
-    assert "torchrun starts the ranks without MPI" in error_of("--compare mpi", **variables)
+    assert "a launcher that sets RANK starts the ranks without MPI" in error_of("--compare mpi", **variables)
 
 
 @pytest.mark.mpi("mpich")

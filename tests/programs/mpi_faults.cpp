@@ -10,6 +10,7 @@
 #include <chrono>
 #include <csignal>
 #include <cstdio>
+#include <fstream>
 #include <future>
 #include <map>
 #include <optional>
@@ -249,7 +250,52 @@ Rank own_messages() {
   return rank;
 }
 
+/// Forms a group of the ranks from `first` on, in reverse order, through files in the working directory.
+Communicator join_from(Rank first, Session& session, Session* passed) {
+  const std::string prefix = fmt::format("group {} {} ", first, session.world().size());
+  const Rendezvous rendezvous{
+      .rank = session.world().size() - 1 - session.world().rank(),
+      .size = session.world().size() - first,
+      .put = [&](const std::string& key, const std::string& value) { std::ofstream(prefix + key) << value; },
+      .get =
+          [&](const std::string& key) {
+            std::string value;
+            std::getline(std::ifstream(prefix + key), value, '\0');
+            return value;
+          }};
+  return join(rendezvous, {.session = passed});
+}
+
+/// Groups of join() use the MPI of a session only if all members pass it, and end with it. A long message is
+/// never received. With `finalizes`, the program ends MPI while all of them still exist.
+Rank groups(bool finalizes) {
+  std::optional<Session> session(std::in_place, SessionOptions{.shares_mpi = true});
+  const Rank rank = session->world().rank();
+  const Rank size = session->world().size();
+  Communicator all = join_from(0, *session, rank == 0 ? nullptr : &*session);
+  check(all.network().transport == "TCP", "a group has used MPI without one of its members");
+  std::optional<Communicator> others;
+  std::int64_t sum = rank;
+  if (rank > 0) {
+    others = join_from(1, *session, &*session);
+    check(others->network().transport == "MPI", "the group does not use MPI");
+    check(others->allgather_value(rank).front() == size - 1, "the ranks are not in the order of the group");
+    others->allreduce(sum, Op::sum);
+    check(sum == size * (size - 1) / 2, "wrong sum");
+    const std::vector<float> unwanted(others->rank() == 0 ? 1 << 20 : 1);
+    static_cast<void>(others->send_async(unwanted, (others->rank() + 1) % others->size()));
+  }
+  if (finalizes)
+    MPI_Finalize();
+  else
+    session.reset();
+  if (others) check_contains(error_of<Error>([&] { others->allreduce(sum, Op::sum); }), "has ended");
+  all.barrier();  // it does not depend on MPI
+  return rank;
+}
+
 Rank run(const std::string& name) {
+  if (name == "groups" || name == "groups_and_finalize") return groups(name != "groups");
   if (name == "outlive") return outlive();
   if (name == "own_messages") return own_messages();
   Session session;

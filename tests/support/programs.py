@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 from pathlib import Path
@@ -84,6 +85,18 @@ def mpirun(ranks, library=None):
     if not launcher_of(library):
         pytest.skip(f"the build has no {library or 'MPI'}")
     return [launcher_of(library), "-n", ranks]
+
+
+def from_conda_forge(name, *packages, with_dependencies=False):
+    """Returns a folder with these packages. They are installed on first use."""
+    prefix = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tutti" / name
+    if not prefix.exists():
+        conda = shutil.which("micromamba") or shutil.which("conda")
+        if not conda:
+            pytest.skip(f"install {', '.join(packages)} into {prefix}, or install micromamba, which gets them from conda-forge")
+        options = ["--override-channels", "--channel", "conda-forge", *([] if with_dependencies else ["--no-deps"])]
+        run(conda, "create", "--yes", "--prefix", prefix, *options, *packages, timeout=3000)
+    return prefix
 
 
 def assert_line(pattern, text):

@@ -46,6 +46,14 @@ TEXT
   return 1
 }
 
+# on_simulated_host HOST COMMAND…: runs a command on one of the hosts in the folder TUTTI_TEST_HOSTS.
+# Unlike the script `on` of network.py, this keeps /sys, in which slurmd looks for control groups.
+on_simulated_host() {
+  # shellcheck disable=SC2016  # expanded inside
+  nsenter --net="$TUTTI_TEST_HOSTS/net-$1" unshare --uts --mount \
+    sh -c 'hostname "$0"; mount --bind "$TUTTI_TEST_HOSTS/hosts-$0" /etc/hosts; mount -t tmpfs tmpfs /dev/shm; exec "$@"' "$@"
+}
+
 stop_slurm() {
   local file
   on_host "$controller" timeout 10 scancel --user=root 2>/dev/null

@@ -15,14 +15,6 @@
 namespace tutti::base {
 namespace {
 
-template <class T>
-std::optional<T> number_in(const char* name) {
-  const auto text = environment(name);
-  if (!text || text->empty()) return std::nullopt;
-  T value{};
-  return read_number(*text, value) ? std::optional(value) : std::nullopt;
-}
-
 bool is_set(const char* name) {
   return !environment(name).value_or("").empty();
 }
@@ -64,7 +56,7 @@ void read_tuning(const std::string& text, CoreOptions& options) {
 
 std::optional<std::string> environment(const char* name) {
   const char* value =
-      std::getenv(name);  // NOLINT(concurrency-mt-unsafe): nothing in tutti writes the environment
+      std::getenv(name);  // NOLINT(concurrency-mt-unsafe): tutti writes it only just before MPI_Init
   if (value == nullptr) return std::nullopt;
   return std::string(value);
 }
@@ -79,64 +71,8 @@ std::vector<std::string> environment_with_prefix(std::string_view prefix) {
   return names;
 }
 
-LaunchHint launch_hint() {
-  const std::string token = environment(launch_token_variable).value_or("");
-  const std::optional<Rank> world_size = number_in<Rank>("WORLD_SIZE");
-  const LaunchHint stored{
-      .launcher = token.empty() ? "torchrun" : "tutti --ranks",
-      .rank = number_in<Rank>("RANK"),
-      .size = world_size,
-      .uses_store = true,
-      .serves_store = token.empty() && environment("TORCHELASTIC_USE_AGENT_STORE") == "True",
-      .is_single_host = number_in<Rank>("LOCAL_WORLD_SIZE") == world_size,
-      .token = token};
-  const bool complete = stored.rank && stored.size && is_set("MASTER_ADDR") && is_set("MASTER_PORT");
-  if (complete && (stored.serves_store || !token.empty())) return stored;
-  if (const auto size = number_in<Rank>("OMPI_COMM_WORLD_SIZE"))
-    return {"Open MPI", number_in<Rank>("OMPI_COMM_WORLD_RANK"), size};
-  if (const auto size = number_in<Rank>("PMI_SIZE"))
-    return {"MPICH or Intel MPI (PMI)", number_in<Rank>("PMI_RANK"), size};
-  if (complete) return stored;
-  if (const auto size = number_in<Rank>("SLURM_STEP_NUM_TASKS")) {
-    if (environment("SLURM_PROCID")) return {"Slurm", number_in<Rank>("SLURM_PROCID"), size};
-  }
-  return {};
-}
-
-void require_usable_variables(const LaunchHint& hint) {
-  const bool has_other_launcher = !hint.uses_store && hint.size.value_or(1) > 1;
-  if (has_other_launcher || (!is_set("RANK") && !is_set("WORLD_SIZE"))) return;
-  std::vector<std::string> found;
-  for (const char* name : {"RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"})
-    found.push_back(is_set(name) ? fmt::format("{}='{}'", name, environment(name).value_or(""))
-                                 : fmt::format("no {}", name));
-  const auto expect = [&found](bool ok, std::string_view expected) {
-    require(ok, "the variables of the launcher are {}: expected {}. To run alone, unset RANK and WORLD_SIZE",
-            fmt::join(found, ", "), expected);
-  };
-  const std::optional<Rank> rank = is_set("RANK") ? number_in<Rank>("RANK") : 0;
-  const std::optional<Rank> size = is_set("WORLD_SIZE") ? number_in<Rank>("WORLD_SIZE") : 1;
-  expect(rank && size && *rank >= 0 && *rank < *size, "a RANK from 0 to WORLD_SIZE - 1");
-  if (size == 1) return;
-  expect(is_set("RANK") && is_set("MASTER_ADDR") && is_set("MASTER_PORT"), "all four");
-  expect(hint.uses_store, fmt::format("a single rank, since {} has started one process", hint.launcher));
-  expect(number_in<std::uint16_t>("MASTER_PORT").value_or(0) > 0, "a MASTER_PORT from 1 to 65535");
-}
-
 std::string without_brackets(const std::string& host) {
   return host.starts_with('[') && host.ends_with(']') ? host.substr(1, host.size() - 2) : host;
-}
-
-void require_same_size(const LaunchHint& hint, Rank mpi_size, std::string_view mpi_library) {
-  // sbatch itself sets Slurm's variables for the batch script, where one process is right.
-  if (!hint.size || *hint.size == mpi_size || (hint.launcher == "Slurm" && *hint.size == 1)) return;
-  fail<AgreedError>(
-      "the launcher ({}) started {} processes, but MPI says that there {} {}: the launcher belongs to "
-      "another MPI library.\n"
-      "  this program uses: {}\n"
-      "  start it with the mpirun of that library (Debian: mpirun.openmpi or mpirun.mpich; Slurm: srun "
-      "--mpi=pmix or --mpi=pmi2), or install the library of the launcher and build tutti again",
-      hint.launcher, *hint.size, mpi_size == 1 ? "is" : "are", mpi_size, mpi_library);
 }
 
 std::uint64_t parse_bytes(std::string_view text, std::string_view what) {

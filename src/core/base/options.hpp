@@ -17,37 +17,6 @@ std::optional<std::string> environment(const char* name);
 /// Names of the variables that are set and start with a prefix, sorted.
 std::vector<std::string> environment_with_prefix(std::string_view prefix);
 
-/// Properties of this process that the launcher sets in the environment, known before MPI is initialized.
-struct LaunchHint {
-  std::string launcher;  ///< "Open MPI", "MPICH or Intel MPI (PMI)", "Slurm", "torchrun" or "tutti --ranks";
-                         ///< empty if started without one
-  std::optional<Rank> rank;  ///< in the whole job
-  std::optional<Rank> size;
-  /// Whether the processes find each other by the variables MASTER_ADDR and MASTER_PORT, without MPI.
-  bool uses_store = false;
-  bool serves_store =
-      false;  ///< whether the launcher serves a store at that address; else rank 0 listens there
-  bool is_single_host = false;  ///< whether LOCAL_WORLD_SIZE says that all ranks are on this host
-  std::string token = {};       ///< a secret that `tutti --ranks` gives to its ranks; else empty
-};
-
-/// Reads the variables of the launcher: first those of torchrun and `tutti --ranks`, then those of Open MPI 4
-/// and 5, and of PMI (MPICH, Intel MPI). After these come variables of torch.distributed that a script has
-/// set, and those of Slurm.
-LaunchHint launch_hint();
-
-/// The variable by which `tutti --ranks` passes LaunchHint::token. Users do not set it.
-inline constexpr const char* launch_token_variable = "_TUTTI_LAUNCH_TOKEN";
-
-/// Throws InvalidArgument if RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT are meant for a job, but are
-/// incomplete or contradict each other. The process would otherwise work alone, and end with status 0.
-void require_usable_variables(const LaunchHint& hint);
-
-/// Throws InvalidArgument if the launcher started another number of processes than MPI says there are: the
-/// usual sign of an mpirun that belongs to another MPI library (each process would train alone as "rank 0 of
-/// 1").
-void require_same_size(const LaunchHint& hint, Rank mpi_size, std::string_view mpi_library);
-
 /// Properties of an emulated network link. transport/emulated_link.hpp delays messages accordingly.
 struct EmulatedLink {
   double bytes_per_second = 0;  ///< rate, including the headers of Ethernet, IP and TCP

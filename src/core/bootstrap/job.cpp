@@ -7,6 +7,7 @@
 
 #include "base/error.hpp"
 #include "base/host.hpp"
+#include "base/launcher.hpp"
 #include "base/log.hpp"
 #include "bootstrap/tcp_job.hpp"
 #include "transport/setup_collectives.hpp"
@@ -138,16 +139,37 @@ std::optional<NetworkCost> Job::measure_network(transport::Transport& world) con
   return cost;
 }
 
-std::unique_ptr<Job> start_job(int* argc, char*** argv, Seconds start_limit,
-                               std::optional<int> mpi_communicator) {
-  base::require(!mpi_communicator || program_uses_mpi(),
+std::unique_ptr<transport::Transport> Job::make_group_transport(const std::vector<Rank>& /*members*/,
+                                                                std::uint64_t /*identity*/) const {
+  throw Error("a job without MPI cannot carry the messages of a group");
+}
+
+std::unique_ptr<Job> start_job(const StartOptions& options) {
+  base::require(!options.mpi_communicator || program_uses_mpi(),
                 "an MPI communicator was given, but MPI is not initialized; call MPI_Init first");
-  const base::LaunchHint hint = base::launch_hint();
   base::raise_descriptor_limit();
-  if (!program_uses_mpi()) base::require_usable_variables(hint);
-  if (program_uses_mpi() || (hint.size && !hint.uses_store))
-    return start_mpi(argc, argv, start_limit, mpi_communicator);
-  return start_tcp_job(hint, start_limit);
+  if (program_uses_mpi()) return start_mpi(options);
+  const Launcher launcher = find_launcher();
+  base::require_usable_variables(launcher);
+  const std::string problem = launcher.offers_mpi ? load_mpi_module() : "\n  the launcher offers no PMI";
+  if (problem.empty()) return start_mpi(options);
+  if (!can_meet_without_mpi(launcher))
+    base::fail<base::AgreedError>(
+        "{} has started this process as rank {} of a job, but tutti cannot use MPI to reach the others:{}\n"
+        "  install the launcher's MPI library with its headers and build tutti again{}",
+        launcher.name, launcher.rank, problem,
+        launcher.size ? ", or set MASTER_ADDR to the host of rank 0 and MASTER_PORT to a free port" : "");
+  const Seconds timeout =
+      options.timeout_without_mpi > Seconds(0) ? options.timeout_without_mpi : options.timeout;
+  std::unique_ptr<Job> job = start_tcp_job(launcher, timeout);
+  // Within a host, ranks use shared memory anyway.
+  if (launcher.offers_mpi && job->rank() == 0 && !job->has_one_node())
+    job->make_log()(
+        base::Level::warning,
+        "{} has started this job, but tutti cannot load its MPI library, so messages between hosts use "
+        "TCP; install that library with its headers and build tutti again:{}",
+        launcher.name, problem);
+  return job;
 }
 
 }  // namespace tutti::bootstrap

@@ -1,19 +1,21 @@
 #pragma once
 
+#include <cstdint>
 #include <functional>
 #include <memory>
 #include <optional>
 #include <span>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "base/clock.hpp"
 #include "base/log.hpp"
 #include "base/non_copyable.hpp"
-#include "base/options.hpp"
 #include "transport/tcp/process_watch.hpp"
 #include "transport/tcp/tcp_connections.hpp"
 #include "transport/transport.hpp"
+#include "tutti/launcher.hpp"
 
 /// A job: all processes that one launcher, such as mpirun or torchrun, has started for a program. It has the
 /// few collectives that a session needs before it can create a communicator. The processes are connected by
@@ -42,8 +44,13 @@ class Job : private base::NonCopyable {
  public:
   virtual ~Job() = default;
 
-  /// Whether only tutti uses the connections of this job. False if the program itself initialized MPI.
+  /// False if the program itself initialized MPI.
   bool initialized_here() const { return initialized_here_; }
+
+  bool uses_mpi() const { return !connections(); }
+
+  /// Whether MPI has found no launcher that it can talk to, and has made this process a job by itself.
+  bool is_singleton() const { return is_singleton_; }
 
   ThreadLevel thread_level() const { return level_; }
 
@@ -56,6 +63,9 @@ class Job : private base::NonCopyable {
 
   /// The lowest rank on this rank's node, which also identifies the node.
   Rank node_leader() const { return node_leaders_[static_cast<std::size_t>(rank_)]; }
+
+  /// The host of each rank.
+  const std::vector<std::string>& host_names() const { return host_names_; }
 
   /// Number of ranks on the node of this rank, as MPI_COMM_TYPE_SHARED reports it.
   Rank ranks_on_node() const;
@@ -98,6 +108,14 @@ class Job : private base::NonCopyable {
   /// named. The same on every rank.
   bool may_use_own_network() const { return may_use_own_network_; }
 
+  /// The IP address at which MPI receives messages from other nodes. Empty if they do not come by TCP.
+  const std::string& address_of_mpi() const { return address_of_mpi_; }
+
+  /// What watches this job's processes, with or without MPI. Null if nothing does.
+  const transport::ProcessWatch* any_watch() const {
+    return connections() ? &connections()->watch() : watch_.get();
+  }
+
   /// The connections of a job without MPI; else null.
   virtual std::shared_ptr<transport::TcpConnections> connections() const { return nullptr; }
 
@@ -128,6 +146,21 @@ class Job : private base::NonCopyable {
   /// this object. Collective.
   virtual std::unique_ptr<transport::Transport> make_world_transport() const = 0;
 
+  /// Identifies a job whose processes can call make_group_transport(). It is positive, and 0 for jobs
+  /// without MPI or below ThreadLevel::multiple.
+  std::int64_t group_key() const { return group_key_; }
+
+  /// Creates a transport over MPI for some ranks of this job, in the order of `members`. It has a progress
+  /// lock of its own. `identity` must be unique to the group. Collective over the members, and thread-safe.
+  ///
+  /// MPI has no timeout here, so all members must have arrived. Throws PeerLostError if one dies meanwhile.
+  virtual std::unique_ptr<transport::Transport> make_group_transport(const std::vector<Rank>& members,
+                                                                     std::uint64_t identity) const;
+
+  /// Sets a function that is called if the program finalizes MPI while this object exists. MPI still works
+  /// during the call.
+  void on_finalize(std::function<void()> end) { on_finalize_ = std::move(end); }
+
   /// Whether GPU memory can be sent and received directly.
   virtual bool supports_gpu_memory() const { return false; }
 
@@ -144,43 +177,58 @@ class Job : private base::NonCopyable {
   virtual std::string first_loss() const = 0;
 
   bool initialized_here_ = false;
+  bool is_singleton_ = false;
   bool finalizes_ = false;  ///< whether the destructor leaves the job in an orderly way
   ThreadLevel level_ = ThreadLevel::single;
   std::string library_;
   Rank rank_ = 0;
   Rank size_ = 1;
   std::vector<Rank> node_leaders_{0};  ///< node_leader() of each rank
+  std::vector<std::string> host_names_;
+  std::string address_of_mpi_;
+  std::int64_t group_key_ = 0;
+  std::function<void()> on_finalize_;
   Seconds setup_timeout_{0};
   bool may_use_own_network_ = false;
   unsigned processors_here_ = 1;
   std::shared_ptr<transport::ProcessWatch> watch_;  ///< see watch()
 };
 
+/// How a job starts; see SessionOptions.
+struct StartOptions {
+  int* argc = nullptr;  ///< for MPI_Init_thread; both may be null
+  char*** argv = nullptr;
+  /// How long the processes wait for each other. 0 means one minute with MPI, and five without.
+  Seconds timeout{0};
+  Seconds timeout_without_mpi{0};  ///< replaces `timeout` for a rendezvous, unless it is 0
+  std::optional<int> mpi_communicator = {};
+  bool asks_for_threads = false;  ///< whether to initialize MPI with MPI_THREAD_MULTIPLE
+};
+
 /// Connects this process with the others of its job. Collective.
 ///
-/// They are connected by MPI if `mpirun` has started them, or if the program has initialized MPI. If torchrun
-/// or `tutti --ranks` has started them, they use TCP. A process that was started alone needs neither.
+/// They are connected by MPI if the program has initialized it, or if the launcher offers it and tutti has a
+/// module for its library. Otherwise they use TCP. A process that was started alone needs neither.
 ///
-/// Throws TimeoutError with advice about the network if the processes have not met after `start_limit`. If
-/// that is 0, the limit is one minute for MPI, and five for TCP. See start_mpi() and start_tcp_job().
-std::unique_ptr<Job> start_job(int* argc, char*** argv, Seconds start_limit,
-                               std::optional<int> mpi_communicator = {});
+/// Throws AgreedError if the launcher has started several processes that can be connected in neither way.
+/// See also start_mpi() and start_tcp_job().
+std::unique_ptr<Job> start_job(const StartOptions& options);
 
-/// Starts the use of MPI. If the program has not initialized MPI, this does so with MPI_THREAD_SERIALIZED.
-/// Both pointers may be null, as in MPI_Init_thread. `mpi_communicator` is as in SessionOptions. Collective.
-///
-/// The MPI library is the one that the program has loaded, else the launcher's, else any. Everything
-/// that calls MPI is in modules, one for each MPI library, and the first call loads the module.
+/// Loads the module for the MPI library that the program has loaded, else for the launcher's. Everything that
+/// calls MPI is in these modules. Returns "", or else a line for each module that was tried, with the reason
+/// why it cannot be loaded.
+std::string load_mpi_module();
+
+/// Starts the use of MPI, and initializes it unless the program has. Collective.
 ///
 /// Throws AgreedError if no module can be loaded, or if the launcher started another number of processes than
 /// MPI reports. Throws InvalidArgument if MPI was already finalized, if the process already has a Job over
 /// MPI, or if this thread may not call MPI.
 ///
-/// All ranks first meet in a barrier. If they have not met after `start_limit`, it throws TimeoutError.
-/// Without a limit, a program that has initialized MPI only gets a warning after a minute: it may create its
-/// session late on some ranks.
-std::unique_ptr<Job> start_mpi(int* argc, char*** argv, Seconds start_limit,
-                               std::optional<int> mpi_communicator = {});
+/// All ranks first meet in a barrier. If they have not met after the timeout, it throws TimeoutError with
+/// advice about the network. Without a timeout, a program that has initialized MPI only gets a warning after
+/// a minute: it may create its session late on some ranks.
+std::unique_ptr<Job> start_mpi(const StartOptions& options);
 
 /// Whether this program has initialized MPI. It does not load an MPI library.
 bool program_uses_mpi();

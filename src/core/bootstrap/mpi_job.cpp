@@ -12,9 +12,12 @@
 #include "base/exit.hpp"
 #include "base/host.hpp"
 #include "base/log.hpp"
+#include "base/options.hpp"
+#include "base/settings.hpp"
 #include "base/wait.hpp"
 #include "bootstrap/job.hpp"
 #include "net/addresses.hpp"
+#include "net/handshake.hpp"
 #include "transport/mpi/control_channel.hpp"
 #include "transport/mpi/message_channel.hpp"
 #include "transport/mpi/mpi_call.hpp"
@@ -58,10 +61,76 @@ MPI_Comm intracommunicator(int fortran_handle) {
   return comm;
 }
 
+/// Open MPI 4 looks for its own launcher and for Slurm. Under any other, such as prterun or the mpirun of
+/// Open MPI 5, it would make each process a job by itself, although it speaks their PMIx. This turns that
+/// off.
+void accept_any_pmix_launcher() {
+#if defined(OPEN_MPI) && OMPI_MAJOR_VERSION < 5
+  const Launcher::Kind kind = find_launcher().kind;
+  const bool is_own_launcher = base::environment("OMPI_MCA_orte_local_daemon_uri").has_value();
+  if (!is_own_launcher && base::environment("PMIX_NAMESPACE") &&
+      (kind == Launcher::Kind::pmix || kind == Launcher::Kind::open_mpi))
+    setenv("OMPI_MCA_schizo", "^orte,slurm", 0);  // NOLINT(concurrency-mt-unsafe): MPI_Init does this too
+#endif
+}
+
+/// Receives all messages of a session's channels. Nobody has asked for some of them, such as the news that a
+/// communicator was destroyed, but MPI requires it, and UCX warns of each one that is left. Collective.
+void drain(const transport::SessionLinks& links) {
+  const std::vector<std::int64_t> controls = links.control->sent_counts();
+  const std::vector<std::int64_t> messages = links.messages->sent_counts();
+  std::vector<std::int64_t> sent;
+  for (std::size_t rank = 0; rank < controls.size(); ++rank)
+    sent.insert(sent.end(), {controls[rank], messages[rank]});
+  std::array<std::int64_t, 2> expected{};
+  MPI_Request request = MPI_REQUEST_NULL;
+  transport::mpi_check(MPI_Ireduce_scatter_block(sent.data(), expected.data(), 2, MPI_INT64_T, MPI_SUM,
+                                                 links.control->world(), &request),
+                       "MPI_Ireduce_scatter_block");
+  base::Backoff backoff({.yields = 100});
+  for (int has_counts = 0;; backoff.wait_once()) {
+    transport::mpi_check(MPI_Test(&request, &has_counts, MPI_STATUS_IGNORE), "MPI_Test");
+    // A slower rank may need this one to receive before it can end its own session.
+    const bool has_controls = links.control->drain(has_counts != 0 ? expected[0] : 0);
+    const bool has_messages = links.messages->drain(has_counts != 0 ? expected[1] : 0);
+    if (has_counts != 0 && has_controls && has_messages) return;
+  }
+}
+
+/// What is left to do for a session when MPI is finalized, by tutti or by the program. That is the only
+/// moment at which all ranks meet again, since a session may end without a collective call.
+struct Finalization {
+  transport::SessionLinks links;
+  std::function<void()> end_session;  ///< empty once the session has ended
+  bool has_lost_rank = false;
+
+  /// MPI_Finalize first deletes the attributes of MPI_COMM_SELF, the newest one first (MPI 3.1, 8.7.1).
+  void schedule() {
+    int key = MPI_KEYVAL_INVALID;
+    transport::mpi_check(MPI_Comm_create_keyval(MPI_COMM_NULL_COPY_FN, run, &key, nullptr),
+                         "MPI_Comm_create_keyval");
+    transport::mpi_check(MPI_Comm_set_attr(MPI_COMM_SELF, key, this), "MPI_Comm_set_attr");
+    MPI_Comm_free_keyval(&key);
+  }
+
+  static int run(MPI_Comm /*comm*/, int /*key*/, void* value, void* /*extra*/) {
+    auto* const self = static_cast<Finalization*>(value);
+    try {
+      if (const auto end_session = std::exchange(self->end_session, {})) end_session();
+      // MPI may still access the buffers of messages for a lost rank, so the channels are not freed then.
+      if (self->has_lost_rank) return MPI_SUCCESS;
+      drain(self->links);
+      delete self;
+    } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch): MPI_Finalize has the last word
+    }
+    return MPI_SUCCESS;
+  }
+};
+
 /// Implements Job with calls to MPI.
 class MpiJob final : public Job {
  public:
-  MpiJob(int* argc, char*** argv, Seconds start_limit, std::optional<int> communicator) {
+  explicit MpiJob(const StartOptions& options) : shares_mpi_(options.asks_for_threads) {
     base::require(!transport::is_finalized(),
                   "cannot create a tutti::Session: "
                   "MPI was already finalized, and a process can initialize it only once");
@@ -69,19 +138,27 @@ class MpiJob final : public Job {
     MPI_Initialized(&flag);
     int provided = MPI_THREAD_SINGLE;
     if (flag == 0) {
-      transport::mpi_check(MPI_Init_thread(argc, argv, MPI_THREAD_SERIALIZED, &provided), "MPI_Init_thread");
+      accept_any_pmix_launcher();
+      const int wanted = options.asks_for_threads ? MPI_THREAD_MULTIPLE : MPI_THREAD_SERIALIZED;
+      transport::mpi_check(MPI_Init_thread(options.argc, options.argv, wanted, &provided), "MPI_Init_thread");
       initialized_here_ = finalizes_ = true;
     } else {
       transport::mpi_check(MPI_Query_thread(&provided), "MPI_Query_thread");
     }
     level_ = level_from(provided);
-    if (communicator) world_ = intracommunicator(*communicator);
+    if (options.mpi_communicator) world_ = intracommunicator(*options.mpi_communicator);
     transport::mpi_check(MPI_Comm_rank(world_, &rank_), "MPI_Comm_rank");
     transport::mpi_check(MPI_Comm_size(world_, &size_), "MPI_Comm_size");
     library_ = library_version();
+    // Only a launcher gives a process the number of its application (MPI 3.1, 10.5.3). Open MPI 4
+    // gives one to a singleton too, but sets a variable.
+    int* application = nullptr;
+    MPI_Comm_get_attr(MPI_COMM_WORLD, MPI_APPNUM, static_cast<void*>(&application), &flag);
+    is_singleton_ =
+        size_ == 1 && (flag == 0 || *application < 0 || base::environment("OMPI_MCA_ess") == "singleton");
     claim();
     ignore_broken_pipes();
-    if (size_ > 1) meet(start_limit);
+    if (size_ > 1) meet(options.timeout);
     // The program may free its communicator. MPI_Comm_dup has no timeout, so the ranks have met first.
     if (world_ != MPI_COMM_WORLD) transport::mpi_check(MPI_Comm_dup(world_, &world_), "MPI_Comm_dup");
     MPI_Comm node = MPI_COMM_NULL;
@@ -98,7 +175,18 @@ class MpiJob final : public Job {
         "MPI_Allreduce");
     processors_here_ = base::count_of(mask);
     MPI_Comm_free(&node);
-    setup_timeout_ = start_limit;
+    setup_timeout_ = options.timeout;
+    host_names_ = allgather(base::host_name());
+    links_ = {std::make_shared<transport::ControlChannel>(world_),
+              std::make_shared<transport::MessageChannel>(world_), nullptr};
+    if (allreduce_min_value(static_cast<int>(level_)) == static_cast<int>(ThreadLevel::multiple))
+      prepare_groups();
+    // Last, since a constructor that throws leaves nobody to reset `end_session`.
+    finalization_ = new Finalization{links_, [this] {
+                                       if (on_finalize_) on_finalize_();
+                                       release_finalization();
+                                     }};
+    finalization_->schedule();
   }
 
   void start_watch() override {
@@ -107,6 +195,7 @@ class MpiJob final : public Job {
     const bool is_one_host = all_true(broadcast(own.stack, 0) == own.stack);
     const std::string mpi_host =
         has_one_node() ? "" : allgather(address_that_mpi_uses())[static_cast<std::size_t>(node_leader())];
+    address_of_mpi_ = mpi_host;
     base::NetworkOptions options;
     net::AddressBook book{.rank = rank_, .contacts = {}};
     std::string mistake;  // of the user
@@ -136,7 +225,10 @@ class MpiJob final : public Job {
           std::make_shared<transport::Connector>(std::move(book), options, log));
       problem = first_error(watch_->await_parent(own_connection_limit));
     }
-    if (problem.empty()) return;
+    if (problem.empty()) {
+      links_.watch = watch_;
+      return;
+    }
     if (watch_) std::exchange(watch_, nullptr)->leave();
     if (requires_watch)
       throw base::AgreedError("TUTTI_SECRET_FILE needs TCP connections between the ranks, but " + problem);
@@ -150,6 +242,8 @@ class MpiJob final : public Job {
 
   ~MpiJob() override {
     const bool finalized = transport::is_finalized();
+    if (finalization_ != nullptr) release_finalization();
+    if (!finalized && group_parent_ != MPI_COMM_NULL) MPI_Comm_free(&group_parent_);
     if (!finalized) MPI_Comm_set_name(MPI_COMM_SELF, name_before_.c_str());
     if (!finalized && world_ != MPI_COMM_WORLD && !has_open_barrier_) MPI_Comm_free(&world_);
     if (finalizes_ && !finalized) finalize();
@@ -196,9 +290,12 @@ class MpiJob final : public Job {
     std::uint64_t identity =
         static_cast<std::uint64_t>(std::chrono::steady_clock::now().time_since_epoch().count());
     transport::mpi_check(MPI_Bcast(&identity, 1, MPI_UINT64_T, 0, duplicate), "MPI_Bcast");
-    return transport::make_mpi_transport(duplicate, identity,
-                                         {std::make_shared<transport::ControlChannel>(world_),
-                                          std::make_shared<transport::MessageChannel>(world_), watch_});
+    return transport::make_mpi_transport(duplicate, identity, links_);
+  }
+
+  std::unique_ptr<transport::Transport> make_group_transport(const std::vector<Rank>& members,
+                                                             std::uint64_t identity) const override {
+    return transport::make_mpi_transport(group_parent_, members, identity, links_);
   }
 
   bool supports_gpu_memory() const override {
@@ -215,7 +312,7 @@ class MpiJob final : public Job {
   std::function<void()> poll() const override {
     // MPI may transfer messages only inside its calls: those between nodes, and those of a program that uses
     // MPI.
-    if (has_one_node() && initialized_here_) return {};
+    if (has_one_node() && initialized_here_ && !shares_mpi_) return {};
     return [] {
       int flag = 0;
       MPI_Iprobe(MPI_ANY_SOURCE, MPI_ANY_TAG, MPI_COMM_SELF, &flag, MPI_STATUS_IGNORE);
@@ -234,6 +331,22 @@ class MpiJob final : public Job {
   }
 
  private:
+  /// Groups get a parent of their own, because Open MPI creates them with ordinary messages in the parent,
+  /// which a receive of the program could match.
+  void prepare_groups() {
+    transport::mpi_check(MPI_Comm_dup(world_, &group_parent_), "MPI_Comm_dup");
+    transport::mpi_check(MPI_Comm_set_errhandler(group_parent_, MPI_ERRORS_RETURN),
+                         "MPI_Comm_set_errhandler");
+    group_key_ = static_cast<std::int64_t>(base::hash_string(broadcast(net::make_token(), 0)) >> 1U | 1U);
+  }
+
+  /// Tells the Finalization that it must not call this object any more.
+  void release_finalization() {
+    finalization_->end_session = {};
+    finalization_->has_lost_rank = !first_loss().empty();
+    finalization_ = nullptr;
+  }
+
   /// MPI_Finalize is collective and has no timeout. If a rank dies during the call and the launcher does not
   /// abort the job, it can hang forever. So ProcessWatch keeps running, and exits the process in that case.
   void finalize() {
@@ -350,6 +463,10 @@ class MpiJob final : public Job {
   }
 
   MPI_Comm world_ = MPI_COMM_WORLD;        ///< the processes of the session
+  MPI_Comm group_parent_ = MPI_COMM_NULL;  ///< the same processes; see prepare_groups()
+  bool shares_mpi_;  ///< whether the program may call MPI, although this object has initialized it
+  transport::SessionLinks links_;
+  Finalization* finalization_ = nullptr;   ///< owned by MPI; null once MPI is finalized
   mutable bool has_open_barrier_ = false;  ///< whether barrier_unless() has given up
   std::string name_before_;                ///< name of MPI_COMM_SELF before claim() changed it
   bool ignores_broken_pipes_ = false;      ///< whether the constructor has changed the action of SIGPIPE
@@ -358,9 +475,8 @@ class MpiJob final : public Job {
 }  // namespace
 
 /// The only function that a module exports. The caller owns the result.
-extern "C" TUTTI_API Job* tutti_start_mpi(int* argc, char*** argv, const Seconds& start_limit,
-                                          const std::optional<int>& communicator) {
-  return std::make_unique<MpiJob>(argc, argv, start_limit, communicator).release();
+extern "C" TUTTI_API Job* tutti_start_mpi(const StartOptions& options) {
+  return std::make_unique<MpiJob>(options).release();
 }
 
 }  // namespace tutti::bootstrap

@@ -1,10 +1,15 @@
 #include <dlfcn.h>
+#include <link.h>
 
 #include <algorithm>
 #include <array>
 #include <functional>
+#include <string>
+#include <string_view>
+#include <vector>
 
 #include "base/error.hpp"
+#include "base/launcher.hpp"
 #include "base/options.hpp"
 #include "bootstrap/job.hpp"
 
@@ -16,15 +21,15 @@ struct MpiFamily {
   const char* name;
   const char* module;  ///< file name; the run path of the program or of libtutti.so contains its folder
   const char* symbol;  ///< a symbol that only this library has
+  Launcher::Kind launcher;
 };
 
 constexpr std::array families{
-    MpiFamily{"Open MPI", "libtutti-mpi-openmpi.so", "ompi_mpi_comm_world"},
-    MpiFamily{"MPICH", "libtutti-mpi-mpich.so", "MPIR_Dup_fn"},
+    MpiFamily{"Open MPI", "libtutti-mpi-openmpi.so", "ompi_mpi_comm_world", Launcher::Kind::open_mpi},
+    MpiFamily{"MPICH", "libtutti-mpi-mpich.so", "MPIR_Dup_fn", Launcher::Kind::mpich},
 };
 
-using Start = Job*(int* argc, char*** argv, const Seconds& start_limit,
-                   const std::optional<int>& communicator);
+using Start = Job*(const StartOptions& options);
 
 /// The module that this process uses.
 struct LoadedModule {
@@ -44,9 +49,24 @@ void load(const MpiFamily& family, LoadedModule& module) {
   module.start = reinterpret_cast<Start*>(start);
 }
 
-/// Loads the module for the MPI library that the program has loaded, else for the launcher's, else any.
-LoadedModule load_module() {
-  const std::string launcher = base::launch_hint().launcher;
+/// Makes the symbols of an MPI library that the program has loaded global. Python loads mpi4py with
+/// RTLD_LOCAL, so a module could otherwise bring a second library into the process.
+void expose_loaded_library() {
+  std::vector<std::string> paths;
+  dl_iterate_phdr(
+      [](dl_phdr_info* object, std::size_t, void* found) {
+        const std::string_view path = object->dlpi_name;
+        if (path.substr(path.rfind('/') + 1).starts_with("libmpi"))
+          static_cast<std::vector<std::string>*>(found)->emplace_back(path);
+        return 0;
+      },
+      &paths);
+  for (const std::string& path : paths) dlopen(path.c_str(), RTLD_LAZY | RTLD_NOLOAD | RTLD_GLOBAL);
+}
+
+LoadedModule find_module() {
+  expose_loaded_library();
+  const Launcher::Kind launcher = find_launcher().kind;
   LoadedModule module;
   const auto load_first = [&](const auto& fits) {
     for (const MpiFamily& family : families) {
@@ -54,36 +74,52 @@ LoadedModule load_module() {
     }
   };
   const auto in_use = [](const MpiFamily& family) { return dlsym(RTLD_DEFAULT, family.symbol) != nullptr; };
-  const auto launched = [&](const MpiFamily& family) { return launcher.find(family.name) == 0; };
+  const auto has_launched = [&](const MpiFamily& family) { return family.launcher == launcher; };
   if (std::ranges::any_of(families, in_use)) {
     load_first(in_use);
+  } else if (std::ranges::any_of(families, has_launched)) {
+    load_first(has_launched);
   } else {
-    load_first(launched);
-    load_first(std::not_fn(launched));
+    // Slurm can start either library. Open MPI usually speaks PMIx, and MPICH the older PMI.
+    const auto usual = base::environment("PMI_SIZE") ? Launcher::Kind::mpich : Launcher::Kind::open_mpi;
+    const auto is_usual = [&](const MpiFamily& family) { return family.launcher == usual; };
+    load_first(is_usual);
+    load_first(std::not_fn(is_usual));
   }
-  if (module.start == nullptr)
-    base::fail<base::AgreedError>(
-        "cannot load an MPI library. Install one of these and build tutti again, or start the processes "
-        "without MPI, by `tutti train --ranks N` or torchrun:{}",
-        module.report);
+  return module;
+}
+
+const LoadedModule& module_of_this_process() {
+  static const LoadedModule module = find_module();
   return module;
 }
 
 }  // namespace
 
 bool program_uses_mpi() {
+  expose_loaded_library();
   // The standard defines the type of this function.
   auto* const query = reinterpret_cast<int (*)(int*)>(dlsym(RTLD_DEFAULT, "MPI_Initialized"));
   int initialized = 0;
   return query != nullptr && query(&initialized) == 0 && initialized != 0;
 }
 
-std::unique_ptr<Job> start_mpi(int* argc, char*** argv, Seconds start_limit,
-                               std::optional<int> mpi_communicator) {
-  static const LoadedModule module = load_module();
-  std::unique_ptr<Job> mpi(module.start(argc, argv, start_limit, mpi_communicator));
-  if (!mpi_communicator)
-    base::require_same_size(base::launch_hint(), mpi->size(), mpi->library() + module.report);
+std::string load_mpi_module() {
+  const LoadedModule& module = module_of_this_process();
+  return module.start == nullptr ? module.report : "";
+}
+
+std::unique_ptr<Job> start_mpi(const StartOptions& options) {
+  const LoadedModule& module = module_of_this_process();
+  if (module.start == nullptr)
+    base::fail<base::AgreedError>(
+        "cannot load the module for this program's MPI library; build tutti again with that library:{}",
+        module.report);
+  const Launcher launcher = find_launcher();  // before MPI_Init changes the variables
+  std::unique_ptr<Job> mpi(module.start(options));
+  if (!options.mpi_communicator)
+    base::require_same_job(launcher, mpi->is_singleton() ? std::nullopt : std::optional(mpi->size()),
+                           mpi->library() + module.report);
   mpi->start_watch();
   return mpi;
 }

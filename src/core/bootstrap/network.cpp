@@ -1,9 +1,14 @@
 #include "bootstrap/network.hpp"
 
+#include <limits>
 #include <string>
 #include <utility>
+#include <vector>
 
 #include "base/error.hpp"
+#include "base/settings.hpp"
+#include "net/addresses.hpp"
+#include "net/handshake.hpp"
 #include "transport/mixed_transport.hpp"
 #include "transport/setup_collectives.hpp"
 #include "transport/tcp/tcp_connections.hpp"
@@ -56,7 +61,8 @@ Network connect_encrypted(const Job& job) {
 Network connect_ranks(const Job& job, bool allows_tcp, const base::Log& log) {
   if (job.watch() && job.watch()->connector().encrypts() && !job.has_one_node())
     return connect_encrypted(job);
-  Network network{.transport = job.make_world_transport(), .connections = job.connections()};
+  Network network{
+      .transport = job.make_world_transport(), .connections = job.connections(), .uses_mpi = job.uses_mpi()};
   if (!allows_tcp || !job.watch() || !job.may_use_own_network()) return network;
   network.cost = job.measure_network(*network.transport);
   if (!network.cost || network.cost->latency < min_tcp_latency) return network;
@@ -80,7 +86,46 @@ Network connect_ranks(const Job& job, bool allows_tcp, const base::Log& log) {
     return network;
   return {transport::make_mixed_transport(std::move(network.transport), std::move(tcp.transport),
                                           job.node_leader()),
-          cost, tcp.connections};
+          cost, tcp.connections, true};
+}
+
+Network connect_group(const Job& group, const EnclosingJob& enclosing) {
+  const Job& job = enclosing.job;
+  Network tcp{.transport = group.make_world_transport(), .connections = group.connections()};
+  if (tcp.is_encrypted() && !group.has_one_node()) return tcp;
+  // The group has connections on the network that leads to its store, which need not be the job's.
+  const bool may_use_tcp =
+      enclosing.prefers_tcp && group.any_watch()->outside_address() == job.any_watch()->outside_address();
+  const bool all_may_use_tcp = group.all_true(may_use_tcp);
+  // An allgather of the ranks in the job. The last value is the identity, and the smallest proposal wins.
+  std::vector<std::int64_t> values(static_cast<std::size_t>(group.size()) + 1,
+                                   std::numeric_limits<std::int64_t>::max());
+  values[static_cast<std::size_t>(group.rank())] = job.rank();
+  values.back() = static_cast<std::int64_t>(base::hash_string(net::make_token()));
+  group.allreduce_min(values);
+  const auto identity = static_cast<std::uint64_t>(values.back());
+  std::vector<Rank> members;
+  for (const std::int64_t rank : std::span(values).first(values.size() - 1)) {
+    base::require(rank >= 0 && rank < job.size(),
+                  "a member of the group claims to be rank {} of a job with {}", rank, job.size());
+    members.push_back(static_cast<Rank>(rank));
+  }
+  std::unique_ptr<transport::Transport> mpi = job.make_group_transport(members, identity);
+  if (group.has_one_node()) return {.transport = std::move(mpi), .uses_mpi = true};
+  if (!all_may_use_tcp) return {.transport = std::move(mpi), .cost = enclosing.cost, .uses_mpi = true};
+  return {transport::make_mixed_transport(std::move(mpi), std::move(tcp.transport), group.node_leader()),
+          enclosing.cost, tcp.connections, true};
+}
+
+NetworkInfo describe_network(const Job& job, const Network& network, const EnclosingJob* enclosing) {
+  NetworkInfo info;
+  info.transport = job.size() == 1 ? "none" : network.connections ? "TCP" : "MPI";
+  if (network.is_encrypted()) info.transport += " with TLS";
+  if (job.has_one_node()) return info;
+  if (job.any_watch() != nullptr) info.address = job.any_watch()->outside_address();
+  const Job& with_mpi = enclosing != nullptr ? enclosing->job : job;
+  info.interface = net::interface_with(network.connections ? info.address : with_mpi.address_of_mpi());
+  return info;
 }
 
 }  // namespace tutti::bootstrap

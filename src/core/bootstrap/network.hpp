@@ -7,6 +7,7 @@
 #include "base/log.hpp"
 #include "bootstrap/job.hpp"
 #include "transport/transport.hpp"
+#include "tutti/network.hpp"
 
 namespace tutti::bootstrap {
 
@@ -16,6 +17,8 @@ struct Network {
   std::optional<NetworkCost> cost = {};  ///< cost of messages between nodes; empty if not measured
   std::shared_ptr<transport::TcpConnections> connections =
       {};  ///< those that `transport` uses; null if it uses only MPI
+
+  bool uses_mpi = false;  ///< whether `transport` sends any messages by MPI
 
   /// Whether messages between nodes are encrypted, so that nothing else may carry gradients between them.
   bool is_encrypted() const { return connections && connections->watch().connector().encrypts(); }
@@ -29,5 +32,21 @@ struct Network {
 ///
 /// MPI does not encrypt. So if the job does, all messages use TCP, or this throws AgreedError.
 Network connect_ranks(const Job& job, bool allows_tcp, const base::Log& log);
+
+/// The job of a Session, as a group of join() sees it.
+struct EnclosingJob {
+  const Job& job;
+  bool prefers_tcp = false;              ///< what connect_ranks() has chosen between its nodes
+  std::optional<NetworkCost> cost = {};  ///< of that choice
+};
+
+/// Connects the ranks of a group as connect_ranks() has connected the job that all of them belong to, without
+/// measuring again. `group` has formed without MPI, which gives every wait for a member a timeout.
+/// Collective.
+Network connect_group(const Job& group, const EnclosingJob& enclosing);
+
+/// Describes how this rank is connected, except for the hosts. `enclosing` is null unless connect_group() was
+/// used.
+NetworkInfo describe_network(const Job& job, const Network& network, const EnclosingJob* enclosing);
 
 }  // namespace tutti::bootstrap

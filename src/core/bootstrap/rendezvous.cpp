@@ -9,6 +9,8 @@
 
 #include "base/error.hpp"
 #include "base/host.hpp"
+#include "base/random.hpp"
+#include "base/settings.hpp"
 
 namespace tutti::bootstrap {
 namespace {
@@ -278,6 +280,7 @@ class RendezvousServer {
 struct Invitation {
   std::vector<net::Address> addresses;
   std::string token;
+  bool has_guessed_ports = false;  ///< if so, other programs and jobs may listen at some of the addresses
 };
 
 /// The other ranks' side of the rendezvous.
@@ -316,6 +319,7 @@ class RendezvousClient {
  private:
   /// Time between two lookups while nothing shows that the invitation is stale.
   static constexpr Seconds slow_lookup_interval{2};
+  static constexpr Seconds answer_limit_at_guessed_port{3};
 
   /// Reads the invitation. This goes on while a rank is connected, because the process at the other end may
   /// be a rank 0 of an earlier attempt that is frozen or cut off.
@@ -327,6 +331,8 @@ class RendezvousClient {
       invitation_token_ = credentials_.token = found->token;
       dial_.emplace(found->addresses, credentials_,
                     net::Hello{.from = participant_.rank, .size = participant_.size});
+      has_guessed_ports_ = found->has_guessed_ports;
+      if (has_guessed_ports_) dial_->limit_answers(answer_limit_at_guessed_port);
     }
     // A store serves all ranks, so it is asked less often as the wait goes on.
     lookup_interval_ = std::min(lookup_interval_ * 1.25, Seconds(1));
@@ -345,9 +351,12 @@ class RendezvousClient {
 
   void advance_dial() {
     stream_ = dial_->advance(poller_);
-    if (dial_->failure() == net::Dial::Failure::credentials)
-      base::fail<InvalidArgument>("rank {} on {} cannot join rank 0 at {}", participant_.rank,
-                                  base::host_name(), dial_->problem());
+    if (dial_->failure() == net::Dial::Failure::credentials) {
+      // Secrets are compared before tokens, so at a guessed port this may be another job.
+      base::require(has_guessed_ports_, "rank {} on {} cannot join rank 0 at {}", participant_.rank,
+                    base::host_name(), dial_->problem());
+      other_secret_ = dial_->problem();
+    }
     if (dial_->failures() > 0) next_lookup_ = std::min(next_lookup_, poller_.now() + lookup_interval_);
     if (!stream_) return;
     dial_.reset();
@@ -406,7 +415,8 @@ class RendezvousClient {
       return fmt::format("rank 0 at {}, which has accepted this rank, to send the addresses of the others",
                          stream_->socket().peer());
     if (!dial_) return "rank 0 to publish its address in the store; check that it was started";
-    if (dial_->is_acknowledged())
+    if (!other_secret_.empty()) return fmt::format("rank 0, which may be the process at {}", other_secret_);
+    if (dial_->is_acknowledged() && !has_guessed_ports_)
       return "rank 0, whose host has accepted the connection, but whose process does not answer";
     return fmt::format("rank 0 ({}); {}", dial_->problem().empty() ? "no answer yet" : dial_->problem(),
                        advice_);
@@ -425,6 +435,8 @@ class RendezvousClient {
   net::Contact self_;
   net::Socket listener_;
   std::string missing_;  ///< rank 0's latest report
+  bool has_guessed_ports_ = false;
+  std::string other_secret_;  ///< describes a listener at a guessed port whose secret differs
 };
 
 net::AddressBook alone() {
@@ -446,6 +458,32 @@ std::optional<Invitation> read_invitation(const std::string& stored, const std::
   } catch (const InvalidArgument&) {  // a foreign value, which rank 0 will overwrite
     return std::nullopt;
   }
+}
+
+/// Returns the token with which the processes of a job greet each other.
+std::string token_of(const std::string& job) {
+  if (net::is_token(job)) return job;  // it is a secret already, which a hash would only weaken
+  std::string token;
+  for (std::uint64_t i = 0; i < net::Credentials::token_size; ++i)
+    token += static_cast<char>('a' + base::hash_string(job, base::mix(i)) % 16);
+  return token;
+}
+
+/// Listens on the first free port of a meeting point.
+net::Socket listen_at(const std::string& host, const std::vector<std::uint16_t>& ports) {
+  std::string problem;
+  for (const std::uint16_t port : ports) {
+    try {
+      return net::Socket::listen({host, port});
+    } catch (const SystemError& error) {
+      problem = error.what();
+    }
+  }
+  base::fail<SystemError>(
+      "rank 0 on {} {}; {}", base::host_name(), problem,
+      ports.size() == 1
+          ? "if another job uses MASTER_PORT, choose another one, and start rank 0 only once"
+          : fmt::format("it has tried the ports {}; TUTTI_PORTS chooses others", fmt::join(ports, ", ")));
 }
 
 }  // namespace
@@ -471,34 +509,28 @@ net::AddressBook rendezvous_through_store(const Participant& participant, const 
   return RendezvousServer(participant, std::move(credentials), std::move(endpoint)).run();
 }
 
-net::AddressBook rendezvous_at(const Participant& participant, const net::Address& address,
-                               const std::string& token) {
+net::AddressBook rendezvous_at(const Participant& participant, const MeetingPoint& point) {
   if (participant.size == 1) return alone();
-  std::string padded = token;
-  padded.resize(net::Credentials::token_size, '-');
+  Invitation invitation{{}, token_of(point.job), point.ports.size() > 1};
+  for (const std::uint16_t port : point.ports) invitation.addresses.push_back({point.host, port});
+  const char* const advice =
+      invitation.has_guessed_ports
+          ? "check that it was started there, and the firewall; MASTER_ADDR names its host, and TUTTI_PORTS "
+            "chooses the ports"
+          : "check MASTER_ADDR and MASTER_PORT, that rank 0 was started there, and the firewall";
   if (participant.rank != 0)
     return RendezvousClient(
-               participant,
-               [&] {
-                 return Invitation{{address}, padded};
-               },
-               "check MASTER_ADDR and MASTER_PORT, that rank 0 was started there, and the firewall")
+               participant, [&] { return invitation; }, advice)
         .run();
   net::Credentials credentials = net::Credentials::create(participant.options);
-  credentials.token = padded;
+  credentials.token = invitation.token;
   // A name may have another address on other hosts, or none yet. Only a loopback address is certain.
   const bool is_loopback_only =
-      net::is_loopback(address.host) ||
-      (participant.is_single_host && net::is_loopback(net::source_address_towards(address.host)));
-  const net::Address own{is_loopback_only ? address.host : "*", address.port};
-  net::Socket endpoint;
-  try {
-    endpoint = net::Socket::listen(own);
-  } catch (const SystemError& error) {
-    base::fail<SystemError>(
-        "rank 0 on {} {}; if another job uses MASTER_PORT, choose another one, and start rank 0 only once",
-        base::host_name(), error.what());
-  }
+      net::is_loopback(point.host) ||
+      (participant.is_single_host && net::is_loopback(net::source_address_towards(point.host)));
+  const std::string own_host = is_loopback_only ? point.host : "*";
+  net::Socket endpoint = listen_at(own_host, point.ports);
+  const net::Address own{own_host, endpoint.local().port};
   net::AddressBook book = RendezvousServer(participant, std::move(credentials), std::move(endpoint)).run();
   try {
     // A Stream, because forked children must not keep the port from a restart.

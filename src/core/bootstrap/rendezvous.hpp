@@ -1,6 +1,8 @@
 #pragma once
 
+#include <cstdint>
 #include <functional>
+#include <string>
 #include <vector>
 
 #include "base/clock.hpp"
@@ -13,8 +15,8 @@
 
 /// Forms a group without MPI: all ranks connect to rank 0, which sends them everyone's address.
 ///
-/// 1. Rank 0 listens on MASTER_ADDR:MASTER_PORT, or on a free port that it publishes in the store. The key
-///    may be stale from an earlier attempt, so the other ranks poll it until they have connected and
+/// 1. Rank 0 listens on one of the ports of a MeetingPoint, or on a free port that it publishes in the store.
+///    The key may be stale from an earlier attempt, so the other ranks poll it until they have connected and
 ///    authenticated.
 /// 2. Each rank sends its Contact, with the local address of its connection to rank 0. Ranks on the same host
 ///    as rank 0 connect over loopback, so rank 0 assigns their listen address: the one that remote ranks
@@ -47,9 +49,16 @@ struct Participant {
 net::AddressBook rendezvous_through_store(const Participant& participant, const Rendezvous& store,
                                           const std::string& common_host);
 
-/// Meets the others at an address of the host of rank 0. `token` is a secret that the launcher has given to
-/// all ranks; empty if it has none. Collective. Throws as rendezvous_through_store().
-net::AddressBook rendezvous_at(const Participant& participant, const net::Address& address,
-                               const std::string& token);
+/// Where the processes of a job meet if they have no store.
+struct MeetingPoint {
+  std::string host;  ///< that of rank 0
+  /// Rank 0 listens on the first of these that is free, and the others try them in turn.
+  std::vector<std::uint16_t> ports;
+  /// Identifies the job. Processes with different ones ignore each other. May be empty if there is one port.
+  std::string job = {};
+};
+
+/// Meets the others at the host of rank 0. Collective. Throws as rendezvous_through_store().
+net::AddressBook rendezvous_at(const Participant& participant, const MeetingPoint& point);
 
 }  // namespace tutti::bootstrap

@@ -14,7 +14,7 @@
 #include "base/error.hpp"
 #include "base/exit.hpp"
 #include "base/host.hpp"
-#include "base/named_options.hpp"
+#include "base/settings.hpp"
 #include "base/wait.hpp"
 #include "bootstrap/rendezvous.hpp"
 #include "bootstrap/store.hpp"
@@ -90,6 +90,8 @@ class TcpJob final : public Job {
     std::map<std::string_view, Rank> first_on;
     base::ProcessorMask here{};
     for (Rank rank = 0; rank < size_; ++rank) {
+      const std::string& location = contact(rank).location;
+      host_names_.push_back(location.substr(0, location.rfind(", pid ")));
       node_leaders_.push_back(first_on.emplace(contact(rank).machine, rank).first->second);
       if (contact(rank).machine == contact(rank_).machine)
         std::ranges::transform(here, contact(rank).processors, here.begin(), std::bit_or());
@@ -164,6 +166,31 @@ Participant make_participant(Rank rank, Rank size, Seconds timeout, const base::
           .log = log};
 }
 
+/// Returns the ports at which rank 0 may wait.
+///
+/// MASTER_PORT is used if the launcher has chosen it. Otherwise it comes from a script, which usually gives
+/// every job the same one. The identity of the job then yields several, so that a taken one does no harm.
+std::vector<std::uint16_t> meeting_ports(const Launcher& launcher, const base::NetworkOptions& options) {
+  const bool has_chosen_port =
+      launcher.kind == Launcher::Kind::torchrun || launcher.kind == Launcher::Kind::tutti;
+  if (has_chosen_port || launcher.job.empty()) return {launcher.master_port};
+  constexpr int candidates = 8;
+  // Linux gives outgoing connections the ports from 32768 on, and PyTorch's usual ones begin at 29400.
+  constexpr unsigned first_port = 15000;
+  constexpr unsigned port_count = 14000;
+  const bool has_firewall = options.first_port != 0 && !net::is_loopback(launcher.master_host);
+  std::vector<std::uint16_t> ports;
+  for (int i = 0; i < candidates; ++i) {
+    if (!has_firewall) {
+      const std::uint64_t hash = base::hash_string(launcher.job, static_cast<std::uint64_t>(i) << 32U);
+      ports.push_back(static_cast<std::uint16_t>(first_port + hash % port_count));
+    } else if (options.last_port - i >= options.first_port) {
+      ports.push_back(static_cast<std::uint16_t>(options.last_port - i));  // groups begin at the other end
+    }
+  }
+  return ports;
+}
+
 }  // namespace
 
 std::unique_ptr<Job> join_job(const Rendezvous& rendezvous, const JoinOptions& options,
@@ -180,22 +207,29 @@ std::unique_ptr<Job> join_job(const Participant& participant, const Rendezvous& 
       rendezvous_through_store(participant, rendezvous, base::without_brackets(common_host)), participant);
 }
 
-std::unique_ptr<Job> start_tcp_job(const base::LaunchHint& hint, Seconds start_limit) {
-  const Rank rank = hint.rank.value_or(0);
-  const Rank size = hint.size.value_or(1);
+bool can_meet_without_mpi(const Launcher& launcher) {
+  if (!launcher.may_have_peers()) return true;
+  return launcher.size && !launcher.master_host.empty() &&
+         (!launcher.job.empty() || launcher.master_port != 0);
+}
+
+std::unique_ptr<Job> start_tcp_job(const Launcher& launcher, Seconds start_limit) {
+  const Rank rank = launcher.rank;
+  const Rank size = launcher.size.value_or(1);
   const base::Log log(base::Level::warning, fmt::format("rank {} of {}, {}", rank, size, base::host_name()));
   Participant participant = make_participant(rank, size, start_limit, log);
-  participant.is_single_host = hint.is_single_host;
-  net::Address address{base::without_brackets(base::environment("MASTER_ADDR").value_or("")), 0};
-  base::read_number(base::environment("MASTER_PORT").value_or(""), address.port);
-  if (size == 1 || !hint.serves_store)
-    return std::make_unique<TcpJob>(rendezvous_at(participant, address, hint.token), participant);
-  // The keys do not contain the restart count of torchrun, which can differ between its nodes.
-  StoreClient store(address, participant.timeout, log);
+  participant.is_single_host = launcher.is_single_host();
+  if (size == 1 || !launcher.serves_store) {
+    const MeetingPoint point{launcher.master_host, meeting_ports(launcher, participant.options),
+                             launcher.job};
+    return std::make_unique<TcpJob>(rendezvous_at(participant, point), participant);
+  }
+  StoreClient store({launcher.master_host, launcher.master_port}, participant.timeout, log);
+  const std::string prefix = fmt::format("tutti/{}/", launcher.job);
   const Rendezvous rendezvous{
-      .put = [&](const std::string& key, const std::string& value) { store.put("tutti/" + key, value); },
-      .get = [&](const std::string& key) { return store.find("tutti/" + key); }};
-  return std::make_unique<TcpJob>(rendezvous_through_store(participant, rendezvous, address.host),
+      .put = [&](const std::string& key, const std::string& value) { store.put(prefix + key, value); },
+      .get = [&](const std::string& key) { return store.find(prefix + key); }};
+  return std::make_unique<TcpJob>(rendezvous_through_store(participant, rendezvous, launcher.master_host),
                                   participant);
 }
 

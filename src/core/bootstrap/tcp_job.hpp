@@ -3,10 +3,10 @@
 #include <memory>
 
 #include "base/log.hpp"
-#include "base/options.hpp"
 #include "bootstrap/job.hpp"
 #include "bootstrap/rendezvous.hpp"
 #include "tutti/join.hpp"
+#include "tutti/launcher.hpp"
 
 /// Jobs without MPI: TCP connects the processes, and they find each other as rendezvous.hpp describes.
 namespace tutti::bootstrap {
@@ -18,11 +18,13 @@ std::unique_ptr<Job> join_job(const Rendezvous& rendezvous, const JoinOptions& o
 std::unique_ptr<Job> join_job(const Participant& participant, const Rendezvous& rendezvous,
                               const std::string& common_host);
 
-/// Connects the processes that torchrun or `tutti --ranks` has started. They meet through the store that the
-/// variables MASTER_ADDR and MASTER_PORT name. If the launcher has none there, rank 0 listens there. A
-/// process that was started alone is a job by itself.
+/// Whether the launcher tells its processes enough for start_tcp_job().
+bool can_meet_without_mpi(const Launcher& launcher);
+
+/// Connects the processes that a launcher has started. They meet through the store of torchrun if it serves
+/// one, and otherwise at rank 0. A process that was started alone is a job by itself.
 ///
 /// Throws TimeoutError if a process has not joined after `start_limit`, or after five minutes if that is 0.
-std::unique_ptr<Job> start_tcp_job(const base::LaunchHint& hint, Seconds start_limit);
+std::unique_ptr<Job> start_tcp_job(const Launcher& launcher, Seconds start_limit);
 
 }  // namespace tutti::bootstrap

@@ -15,6 +15,7 @@
 #include "collectives/thresholds.hpp"
 #include "collectives/tuning_profile.hpp"
 #include "schedule/cost.hpp"
+#include "tutti/network.hpp"
 
 namespace tutti::collectives {
 
@@ -46,6 +47,8 @@ struct Runtime {
   /// Cost of messages between nodes, measured when the session started. Empty if the tuning profile contains
   /// it.
   std::optional<schedule::LinkCost> remote_link = {};
+  NetworkInfo network = {};                         ///< of the communicator of all ranks
+  bool uses_mpi = false;                            ///< whether any of its messages go by MPI
   unsigned processors = base::usable_processors();  ///< number that the ranks of this node may use together
   SizeThresholds thresholds = SizeThresholds::for_this_processor();
   std::shared_ptr<Devices> devices = {};           ///< null if there is no GPU

@@ -151,6 +151,12 @@ std::string outside_address_towards(const std::string& host) {
   return is_loopback(address) ? "" : address;
 }
 
+std::string interface_with(const std::string& address) {
+  const std::vector<InterfaceAddress> all = interface_addresses();
+  const auto found = std::ranges::find(all, address, &InterfaceAddress::host);
+  return found == all.end() ? "" : found->name;
+}
+
 std::string describe_networks() {
   std::vector<std::string> networks;
   for (const InterfaceAddress& each : interface_addresses()) {

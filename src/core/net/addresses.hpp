@@ -50,6 +50,9 @@ bool is_loopback(const std::string& host);
 /// there is no route, or if the route stays on loopback, as it does for a host's own name on Debian.
 std::string outside_address_towards(const std::string& host);
 
+/// Returns the name of the interface of this host that has an address, or "" if none has.
+std::string interface_with(const std::string& address);
+
 /// Lists the non-loopback network interfaces of this host, such as "eth0 10.0.0.5/24, docker0 172.17.0.1/16".
 std::string describe_networks();
 

@@ -112,7 +112,10 @@ std::unique_ptr<Stream> Dial::advance(Poller& poller) {
   if (step_ == Step::pause && now >= step_ends_) start(now);
   if (step_ == Step::connect) await_connection(now);
   if (step_ > Step::connect && converse(now)) return std::move(stream_);
-  // Once connected, there is no timeout: the process may be stopped or slow, which is not a failure.
+  if (step_ > Step::connect && answer_limit_) {
+    if (now >= attempt_began_ + *answer_limit_) fail(Failure::foreign, "its listener does not answer", now);
+    poller.wake_at(attempt_began_ + *answer_limit_);
+  }
   if (step_ <= Step::connect) poller.wake_at(step_ends_);
   if (step_ == Step::connect) poller.watch(stream_->socket().descriptor(), POLLOUT);
   if (step_ > Step::connect) stream_->watch(poller);

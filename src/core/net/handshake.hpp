@@ -79,6 +79,11 @@ class Dial {
   /// The addresses are tried in turn. `credentials` must outlive this object.
   Dial(std::vector<Address> addresses, const Credentials& credentials, const Hello& hello);
 
+  /// Makes an attempt fail if a listener has not answered within this time. By default it may take forever,
+  /// since a rank that is stopped or slow has not failed. Use this for ports that may belong to other
+  /// programs.
+  void limit_answers(Seconds limit) { answer_limit_ = limit; }
+
   /// Returns the connection once the listener has accepted it.
   std::unique_ptr<Stream> advance(Poller& poller);
 
@@ -116,6 +121,7 @@ class Dial {
   Step step_ = Step::pause;
   Seconds attempt_began_{0};
   Seconds step_ends_{0};  ///< for `pause` and `connect`
+  std::optional<Seconds> answer_limit_;
   std::unique_ptr<Stream> stream_;
   bool is_plain_answer_ = false;  ///< whether TLS is required, but does not protect the answer
   std::size_t failures_ = 0;

@@ -1,10 +1,15 @@
 #include "tutti/session.hpp"
 
+#include <algorithm>
+#include <cmath>
 #include <cstdlib>
 #include <exception>
 #include <functional>
+#include <map>
+#include <mutex>
 #include <optional>
 #include <utility>
+#include <vector>
 
 #include "base/clock.hpp"
 #include "base/error.hpp"
@@ -12,7 +17,9 @@
 #include "base/fork.hpp"
 #include "base/options.hpp"
 #include "bootstrap/job.hpp"
+#include "bootstrap/tcp_job.hpp"
 #include "collectives/communicator/state.hpp"
+#include "session/warnings.hpp"
 #include "session/world.hpp"
 #include "tracing/tracing.hpp"
 #include "transport/tcp/process_watch.hpp"
@@ -20,48 +27,93 @@
 namespace tutti {
 namespace {
 
-/// How long ranks wait for each other when a session starts; 0 if TUTTI_TIMEOUT is not set. If a variable is
-/// invalid, make_world() reports it later.
-Seconds start_limit() {
+bootstrap::StartOptions start_options(int* argc, char*** argv, const SessionOptions& options) {
+  base::require(options.rendezvous_timeout >= 0 && std::isfinite(options.rendezvous_timeout),
+                "Session: the rendezvous timeout is {} s; expected a positive number, or 0",
+                options.rendezvous_timeout);
+  bootstrap::StartOptions start{.argc = argc,
+                                .argv = argv,
+                                .timeout_without_mpi = Seconds(options.rendezvous_timeout),
+                                .mpi_communicator = options.mpi_communicator,
+                                .asks_for_threads = options.shares_mpi};
   try {
-    return base::CoreOptions::from_environment().timeout;
-  } catch (const InvalidArgument&) {
-    return Seconds(0);
+    start.timeout = base::CoreOptions::from_environment().timeout;
+  } catch (const InvalidArgument&) {  // NOLINT(bugprone-empty-catch): make_world() reports it on all ranks
   }
+  return start;
 }
+
+void require_valid(const Rendezvous& rendezvous, const JoinOptions& options) {
+  base::require(rendezvous.size > 0 && rendezvous.rank >= 0 && rendezvous.rank < rendezvous.size,
+                "join: rank {} of {} processes; expected ranks from 0 to size - 1", rendezvous.rank,
+                rendezvous.size);
+  base::require(rendezvous.put && rendezvous.get, "join: the functions `put` and `get` must be set");
+  base::require(options.timeout >= 0 && std::isfinite(options.timeout),
+                "join: the time limit is {} s; expected a positive number, or 0", options.timeout);
+}
+
+/// The runtimes that may call the MPI library of a session: its own, and one for each group that join() has
+/// formed in it. Thread-safe.
+class Runtimes {
+ public:
+  void add(const std::shared_ptr<const collectives::Runtime>& runtime) {
+    const std::scoped_lock lock(mutex_);
+    std::erase_if(all_, [](const auto& each) { return each.expired(); });
+    all_.push_back(runtime);
+  }
+
+  std::vector<std::shared_ptr<const collectives::Runtime>> alive() const {
+    const std::scoped_lock lock(mutex_);
+    std::vector<std::shared_ptr<const collectives::Runtime>> found;
+    for (const auto& each : all_) {
+      if (auto runtime = each.lock()) found.push_back(std::move(runtime));
+    }
+    return found;
+  }
+
+ private:
+  mutable std::mutex mutex_;
+  std::vector<std::weak_ptr<const collectives::Runtime>> all_;
+};
 
 /// Ends this process if MPI does not return from a call after another process has ended. MPI libraries do not
 /// promise to work then: Open MPI 4.1 can loop forever after it has sent to a closed connection.
 class StuckCallGuard {
  public:
-  StuckCallGuard(std::shared_ptr<collectives::ProgressEngine> progress, base::Log log,
-                 std::function<std::string()> lost)
-      : progress_(std::move(progress)), log_(std::move(log)), lost_(std::move(lost)) {}
+  StuckCallGuard(const Runtimes& runtimes, base::Log log, std::function<std::string()> lost)
+      : runtimes_(runtimes), log_(std::move(log)), lost_(std::move(lost)) {}
 
-  /// Checks the state of the call. Must be called several times per second after a process has ended.
+  /// Checks the state of the calls. Must be called several times per second after a process has ended.
   void operator()() {
-    const auto turn = progress_->pass_of_other_thread();
+    // This thread must not become the last owner of a runtime, whose destructor would wait for others.
+    for (auto& runtime : runtimes_.alive()) passes_.try_emplace(std::move(runtime));
     const Seconds now = base::SteadyClock().now();
-    if (!turn || turn != turn_) since_ = now;
-    turn_ = turn;
-    if (now - since_ < limit) return;
-    log_(
-        base::Level::error,
-        "{}, and MPI has not returned from a call for {} s since then; this process ends, because MPI cannot "
-        "continue",
-        lost_(), limit.count());
-    base::flush_and_exit(1);
+    for (auto& [runtime, pass] : passes_) {
+      const auto number = runtime->progress->pass_of_other_thread();
+      if (!number || number != pass.number) pass = {number, now};
+      if (now - pass.since < limit) continue;
+      log_(base::Level::error,
+           "{}, and MPI has not returned from a call for {} s since then; this process ends, because MPI "
+           "cannot continue",
+           lost_(), limit.count());
+      base::flush_and_exit(1);
+    }
   }
 
  private:
   /// Longer than any call that makes progress.
   static constexpr Seconds limit{3};
 
-  std::shared_ptr<collectives::ProgressEngine> progress_;
+  /// The pass of a progress engine that was running at the last call.
+  struct Pass {
+    std::optional<std::uint64_t> number = {};
+    Seconds since{0};
+  };
+
+  const Runtimes& runtimes_;
   base::Log log_;
   std::function<std::string()> lost_;
-  std::optional<std::uint64_t> turn_;  ///< at the last call
-  Seconds since_{0};                   ///< when the turn changed
+  std::map<std::shared_ptr<const collectives::Runtime>, Pass> passes_;
 };
 
 }  // namespace
@@ -70,10 +122,21 @@ class StuckCallGuard {
 class Session::Impl {
  public:
   Impl(int* argc, char*** argv, const SessionOptions& options)
-      : job_(bootstrap::start_job(argc, argv, start_limit(), options.mpi_communicator)),
+      : job_(bootstrap::start_job(start_options(argc, argv, options))),
         exceptions_(std::uncaught_exceptions()),
         world_(std::make_unique<Communicator>(make_world(*job_, {.session = options}))) {
+    const collectives::CommunicatorState& state = collectives::state_of(*world_);
+    runtimes_.add(state.shared_runtime());
     guard_calls(true);
+    job_->on_finalize([this] {
+      end_communicators();
+      job_->wait_for_all();
+      has_ended_ = true;
+    });
+    if (job_->rank() == 0) {
+      warn_of_thread_level(*job_, options, state.runtime().log);
+      warn_of_binding(*job_, options, state.runtime().log);
+    }
     const auto [mode, reason] = select_progress(*job_);
     info_ = {.mpi_library = job_->library(),
              .thread_level = std::string(name_of(job_->thread_level())),
@@ -86,6 +149,7 @@ class Session::Impl {
   Impl& operator=(const Impl&) = delete;
 
   ~Impl() {
+    if (has_ended_) return;
     // An exception is ending this session. If that is not so on every rank, MPI_Finalize would wait forever.
     // Then MPI is not finalized, and the launcher ends the job because this process exits with an error.
     if (std::uncaught_exceptions() > exceptions_) {
@@ -96,11 +160,7 @@ class Session::Impl {
       static_cast<void>(world_.release());  // NOLINT(bugprone-unused-return-value): see above
       return;
     }
-    // Communicators and operations may outlive the session, so all of them end here.
-    const collectives::Runtime& runtime = collectives::state_of(*world_).runtime();
-    runtime.communicators->end_all();
-    runtime.progress->finish_all();
-    guard_calls(false);
+    end_communicators();
     world_.reset();
     job_->wait_for_all();
   }
@@ -113,7 +173,25 @@ class Session::Impl {
 
   const base::OwningProcess& process() const { return process_; }
 
+  /// Forms a group that may use the MPI library of this session; see JoinOptions::session.
+  Communicator form_group(const bootstrap::Job& group, WorldOptions options) {
+    const bootstrap::EnclosingJob enclosing = as_enclosing_job(*job_, *world_);
+    if (!process_.is_inherited() && !has_ended_) options.enclosing = &enclosing;
+    Communicator communicator = make_world(group, options);
+    collectives::CommunicatorState& state = collectives::state_of(communicator);
+    if (state.runtime().uses_mpi) runtimes_.add(state.shared_runtime());
+    return communicator;
+  }
+
  private:
+  /// Communicators and operations may outlive the session, but not MPI, so all of them end here.
+  void end_communicators() {
+    const auto runtimes = runtimes_.alive();
+    for (const auto& runtime : runtimes) runtime->communicators->end_all();
+    for (const auto& runtime : runtimes) runtime->progress->finish_all();
+    guard_calls(false);
+  }
+
   /// Starts or stops a StuckCallGuard.
   void guard_calls(bool on) {
     if (!job_->watch()) return;
@@ -122,7 +200,7 @@ class Session::Impl {
     const auto lost = [&transport = state.transport()] {
       return transport.describe_loss(transport.lost_rank().value_or(0));
     };
-    job_->watch()->after_loss(StuckCallGuard(state.runtime().progress, state.runtime().log, lost));
+    job_->watch()->after_loss(StuckCallGuard(runtimes_, state.runtime().log, lost));
   }
 
   /// Returns whether all ranks are ending their session. Takes the progress lock, because the progress thread
@@ -138,6 +216,8 @@ class Session::Impl {
   int exceptions_;  ///< std::uncaught_exceptions() when the session started
   base::OwningProcess process_;
   SessionInfo info_;
+  Runtimes runtimes_;
+  bool has_ended_ = false;               ///< whether the program has finalized MPI
   std::unique_ptr<Communicator> world_;  ///< declared last, so that it is destroyed before MPI is finalized
 };
 
@@ -161,6 +241,15 @@ void Session::abort(int status) {
   tracing::flush();
   impl_->job().abort(status);
   std::abort();
+}
+
+Communicator join(const Rendezvous& rendezvous, const JoinOptions& options) {
+  require_valid(rendezvous, options);
+  const base::Log log(base::Level::warning, fmt::format("rank {} of {}", rendezvous.rank, rendezvous.size));
+  const std::unique_ptr<bootstrap::Job> job = bootstrap::join_job(rendezvous, options, log);
+  const WorldOptions world{.timeout = Seconds(options.timeout), .uses_gpus = false};
+  return options.session != nullptr ? options.session->impl_->form_group(*job, world)
+                                    : make_world(*job, world);
 }
 
 }  // namespace tutti

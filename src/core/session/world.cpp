@@ -17,6 +17,7 @@
 #include "cuda/backend.hpp"
 #include "cuda/open_system.hpp"
 #include "schedule/schedule.hpp"
+#include "session/warnings.hpp"
 #include "tracing/tracing.hpp"
 #include "transport/emulated_link.hpp"
 #include "transport/shared_memory.hpp"
@@ -105,6 +106,8 @@ base::Settings common_part_of(const base::CoreOptions& options) {
 struct Settings {
   base::CoreOptions options;
   bool may_use_tcp = false;
+  bool is_in_one_job =
+      false;  ///< whether all ranks have the same WorldOptions::enclosing, which can carry groups
   bool has_profile = false;             ///< whether rank 0 has found a tuning profile
   ProfileFile profile = {};             ///< only on rank 0
   std::optional<Rank> trace_root = {};  ///< see tracing::start(); empty if no rank wants a trace
@@ -136,11 +139,20 @@ Settings agreed_settings(const bootstrap::Job& job, const WorldOptions& given) {
   const std::int64_t claim = job.rank() + (tracing::is_active()    ? 0
                                            : options.trace.empty() ? 2 * ranks
                                                                    : ranks);
-  std::array<std::int64_t, 6> facts{
-      error_message.empty(), static_cast<std::int64_t>(hash), ~static_cast<std::int64_t>(hash),
-      may_use_tcp,           settings.profile.text.empty(),   claim};
+  const std::int64_t key = given.enclosing != nullptr ? given.enclosing->job.group_key() : 0;
+  // Each is reduced to its minimum. That of a complement gives the maximum.
+  std::array<std::int64_t, 8> facts{error_message.empty(),
+                                    static_cast<std::int64_t>(hash),
+                                    ~static_cast<std::int64_t>(hash),
+                                    may_use_tcp,
+                                    settings.profile.text.empty(),
+                                    claim,
+                                    key,
+                                    ~key};
   job.allreduce_min(facts);
-  const auto [all_are_valid, min_hash, inverted_max_hash, all_may_use_tcp, lacks_profile, best_claim] = facts;
+  const auto [all_are_valid, min_hash, inverted_max_hash, all_may_use_tcp, lacks_profile, best_claim, min_key,
+              inverted_max_key] = facts;
+  settings.is_in_one_job = job.size() > 1 && min_key != 0 && min_key == ~inverted_max_key;
   if (given.may_trace && best_claim < 2 * ranks) settings.trace_root = static_cast<Rank>(best_claim % ranks);
   if (all_are_valid == 0) job.throw_if_any_failed(error_message);
   if (min_hash != ~inverted_max_hash) throw_difference(job, common);
@@ -227,16 +239,22 @@ std::shared_ptr<collectives::Runtime> make_runtime(const bootstrap::Job& job, co
   if (!job.has_one_node()) limits.spins = std::min(limits.spins, remote_spins);
   runtime->progress = std::make_shared<collectives::ProgressEngine>(std::make_shared<base::Scheduler>(),
                                                                     limits, select_progress(job).first);
-  runtime->progress->set_poll_library(job.poll());
-  if (network.connections) use_connections(*runtime->progress, network.connections, job.poll());
-  if (job.thread_level() == ThreadLevel::multiple) runtime->progress->allow_concurrent_mpi_calls();
+  const bootstrap::EnclosingJob* const enclosing =
+      settings.is_in_one_job && network.uses_mpi ? options.enclosing : nullptr;
+  const bootstrap::Job& with_mpi = enclosing != nullptr ? enclosing->job : job;
+  runtime->network = bootstrap::describe_network(job, network, enclosing);
+  runtime->network.hosts = job.host_names();
+  runtime->uses_mpi = network.uses_mpi;
+  runtime->progress->set_poll_library(with_mpi.poll());
+  if (network.connections) use_connections(*runtime->progress, network.connections, with_mpi.poll());
+  if (with_mpi.thread_level() == ThreadLevel::multiple) runtime->progress->allow_concurrent_mpi_calls();
   runtime->progress->set_warning([log](const std::string& text) { log(base::Level::warning, "{}", text); });
-  runtime->progress->set_find_cause(
-      [connections = network.connections, mpi_watch = std::weak_ptr(job.watch())](std::string_view error) {
-        if (connections) return find_root_cause(connections->watch(), error);
-        const auto watch = mpi_watch.lock();
-        return watch ? find_root_cause(*watch, error) : "";
-      });
+  runtime->progress->set_find_cause([connections = network.connections,
+                                     mpi_watch = std::weak_ptr(with_mpi.watch())](std::string_view error) {
+    if (connections) return find_root_cause(connections->watch(), error);
+    const auto watch = mpi_watch.lock();
+    return watch ? find_root_cause(*watch, error) : "";
+  });
   runtime->profile = agreed_profile(job, settings, runtime->log);
   // Without a tuning profile the network is measured, because networks differ too much for a default.
   if (!runtime->options.link && !(runtime->profile && runtime->profile->remote)) {
@@ -278,6 +296,15 @@ std::pair<collectives::ProgressMode, std::string> select_progress(const bootstra
                       name_of(level))};
 }
 
+bootstrap::EnclosingJob as_enclosing_job(const bootstrap::Job& job, Communicator& world) {
+  const collectives::Runtime& runtime = collectives::state_of(world).runtime();
+  bootstrap::EnclosingJob enclosing{job, runtime.network.transport.starts_with("TCP")};
+  if (const auto link =
+          runtime.profile && runtime.profile->remote ? runtime.profile->remote : runtime.remote_link)
+    enclosing.cost = {Seconds(link->latency_s), link->further_message, link->seconds_per_byte};
+  return enclosing;
+}
+
 base::Settings common_options() {
   const base::CoreOptions options = checked_options({});
   const std::string error_message = read_profile(options, "").error_message;  // any process may become rank 0
@@ -288,8 +315,14 @@ base::Settings common_options() {
 Communicator make_world(const bootstrap::Job& job, const WorldOptions& options) {
   const Settings settings = agreed_settings(job, options);
   const base::Log log = job.make_log(base::level_from(settings.options.log_level));
-  bootstrap::Network network = bootstrap::connect_ranks(job, settings.may_use_tcp, log);
+  bootstrap::Network network = settings.is_in_one_job
+                                   ? bootstrap::connect_group(job, *options.enclosing)
+                                   : bootstrap::connect_ranks(job, settings.may_use_tcp, log);
   auto runtime = make_runtime(job, options, settings, log, network);
+  // Elastic runs cannot use MPI, and groups inside a job leave the warning to its session.
+  const bool could_use_mpi =
+      !options.is_generation && options.may_trace && !job.uses_mpi() && !settings.is_in_one_job;
+  if (could_use_mpi && job.rank() == 0 && !job.has_one_node()) warn_of_idle_fabric(runtime->network, log);
   std::unique_ptr<transport::Transport> transport = std::move(network.transport);
   Rank node = job.node_leader();
   const std::optional<base::EmulatedLink> link = runtime->options.link;
@@ -302,7 +335,7 @@ Communicator make_world(const bootstrap::Job& job, const WorldOptions& options) 
     transport = make_emulated_link(std::move(transport), *link, std::make_shared<base::SteadyClock>());
   }
   auto traced = settings.trace_root ? tracing::start(job, *settings.trace_root, settings.options.trace,
-                                                     options.is_generation, log)
+                                                     options.is_generation, runtime->network, log)
                                     : nullptr;
   auto state = std::make_shared<collectives::CommunicatorState>(std::move(runtime), std::move(transport),
                                                                 std::move(traced));

@@ -6,6 +6,7 @@
 
 #include "base/settings.hpp"
 #include "bootstrap/job.hpp"
+#include "bootstrap/network.hpp"
 #include "collectives/progress_engine.hpp"
 #include "tutti/communicator.hpp"
 #include "tutti/session.hpp"
@@ -20,12 +21,17 @@ struct WorldOptions {
   bool may_trace = true;  ///< false for a group that does not belong to the program's run
   /// Whether the group is a generation of an elastic run, which no single process may make fail.
   bool is_generation = false;
+  /// The job that connects the group if all its processes name the same one; see JoinOptions::session.
+  const bootstrap::EnclosingJob* enclosing = nullptr;
 };
 
 /// Creates the communicator of all processes of a job, for Session and join(). Reads the options and the
 /// tuning profile, measures the network, and finds GPUs. Collective. Throws AgreedError on every rank if an
 /// option is invalid on any rank.
 Communicator make_world(const bootstrap::Job& job, const WorldOptions& options);
+
+/// Describes the job of a session for the groups inside it. `world` is its result of make_world().
+bootstrap::EnclosingJob as_enclosing_job(const bootstrap::Job& job, Communicator& world);
 
 /// Returns the options of this process that make_world() needs to be equal on all ranks.
 /// Throws InvalidArgument if any option is invalid.

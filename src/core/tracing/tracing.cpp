@@ -17,6 +17,7 @@
 #include "net/addresses.hpp"
 #include "net/handshake.hpp"
 #include "tracing/trace_writer.hpp"
+#include "tutti/launcher.hpp"
 
 namespace tutti::tracing {
 namespace {
@@ -58,8 +59,8 @@ std::uint64_t random_id() {
 /// Returns the rank by which the trace names this process. If the group is only a part of the launcher's job,
 /// that is the rank in the job, since other parts may write to the same file.
 Rank name_of_rank(const bootstrap::Job& job, bool is_generation) {
-  const base::LaunchHint hint = base::launch_hint();
-  return !is_generation && hint.rank && hint.size > job.size() ? *hint.rank : job.rank();
+  const Launcher launcher = find_launcher();
+  return !is_generation && launcher.size > job.size() ? launcher.rank : job.rank();
 }
 
 /// The trace pid is rank + 1 in the first group of a file. Later groups reuse ranks, so they get random pids.
@@ -86,8 +87,7 @@ bool begin_trace(const std::string& path, Rank rank, const base::Log& log) {
 
 /// Returns the address at which the other ranks reach this one. Empty if it has several, or is behind a NAT.
 std::string own_address(const bootstrap::Job& job, const base::NetworkOptions& options) {
-  const transport::ProcessWatch* const watch =
-      job.connections() ? &job.connections()->watch() : job.watch().get();
+  const transport::ProcessWatch* const watch = job.any_watch();
   if (watch == nullptr || !options.address.empty()) return "";
   const std::vector<std::string>& hosts = watch->connector().contact(job.rank()).hosts;
   return hosts.size() == 1 ? hosts.front() : "";
@@ -148,7 +148,7 @@ bool is_active() {
 
 std::shared_ptr<const transport::TracedGroup> start(const bootstrap::Job& job, Rank root,
                                                     const std::string& path, bool is_generation,
-                                                    const base::Log& log) {
+                                                    const NetworkInfo& network, const base::Log& log) {
   const Rank rank = name_of_rank(job, is_generation);
   // The file may be opened much later, when the program has changed its working directory.
   std::error_code no_directory;
@@ -176,7 +176,9 @@ std::shared_ptr<const transport::TracedGroup> start(const bootstrap::Job& job, R
   const auto id = static_cast<std::uint64_t>(values.back());
   values.pop_back();
   const std::string args = fmt::format(R"("group":{})", id);
-  trace.add_metadata("tutti_group_created", args);
+  trace.add_metadata("tutti_group_created",
+                     fmt::format(R"({},"transport":{},"interface":{})", args,
+                                 base::Json(network.transport).dump(), base::Json(network.interface).dump()));
   // A program may end by _exit() after it has destroyed its group, as the children of Python's
   // multiprocessing do.
   return {new transport::TracedGroup{trace, id, 0, {values.begin(), values.end()}},

@@ -56,11 +56,3 @@ TEST_CASE("core options are read from the environment, and errors name the varia
   rejects("TUTTI_EMULATE_LINK", "fast");
   rejects("TUTTI_LOG_LEVEL", "loud");
 }
-
-TEST_CASE("a launcher of another MPI library is detected") {
-  const LaunchHint hint{"Open MPI", 2, 4};
-  CHECK_NOTHROW(require_same_size(hint, 4, "Open MPI v4"));
-  CHECK_NOTHROW(require_same_size({}, 1, "Open MPI v4"));
-  CHECK_THROWS_WITH(require_same_size(hint, 1, "MPICH 4.0.2"),
-                    ContainsSubstring("started 4 processes") && ContainsSubstring("MPICH 4.0.2"));
-}

@@ -31,5 +31,9 @@ TEST_CASE("control messages arrive in order, each at the communicator that it is
     }
     CHECK_FALSE(channel.receive(identity));
   }
+  CHECK(channel.sent_counts()[static_cast<std::size_t>(next)] == 100);
+  CHECK_FALSE(channel.drain(101));
+  while (!channel.drain(100)) {
+  }
   MPI_Barrier(MPI_COMM_WORLD);
 }

@@ -46,7 +46,7 @@ bool equals(const std::vector<std::uint8_t>& data, const std::vector<std::uint8_
 }  // namespace
 
 TEST_CASE("a message of more than 2^31 bytes is split and arrives complete") {
-  const auto environment = bootstrap::start_mpi(nullptr, nullptr, Seconds(0));
+  const auto environment = bootstrap::start_mpi({});
   const auto world = environment->make_world_transport();
   std::vector<std::uint8_t> data(large);
   if (world->rank() > 1) return;

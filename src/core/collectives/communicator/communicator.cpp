@@ -100,6 +100,10 @@ Rank Communicator::local_rank() const noexcept {
   return state_->topology().local_rank_of[static_cast<std::size_t>(rank())];
 }
 
+NetworkInfo Communicator::network() const {
+  return state_->network();
+}
+
 Traffic Communicator::traffic() const {
   state_->process().require_owner("traffic");
   const std::scoped_lock lock(state_->runtime().progress->lock());

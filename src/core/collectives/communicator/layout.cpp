@@ -32,12 +32,24 @@ void CommunicatorState::lay_out(std::shared_ptr<transport::SharedMemoryFactory> 
   memory_factory_ = std::move(memory_factory);
   node_index_ = node_index;
   laid_out_ = true;
-  topology_ = topology_of(size() == 1 ? std::vector{node_index} : allgather_int(node_index, "layout"));
+  node_indices_ = size() == 1 ? std::vector{node_index} : allgather_int(node_index, "layout");
+  topology_ = topology_of(node_indices_);
   if (size() == 1) return;
   p2p_.selector().set_remote(topology_.nodes() > 1, topology_.consecutive_ranks());
   if (memory_factory_ && topology_.nodes() == 1) shm_.open(*memory_factory_, place());
   if (memory_factory_ && topology_.has_rails()) connect_nodes();
   if (runtime_->profile) selector_.use_profile(*runtime_->profile, topology_.nodes());
+}
+
+NetworkInfo CommunicatorState::network() const {
+  NetworkInfo info = runtime_->network;
+  const std::vector<std::string> of_job = std::exchange(info.hosts, {});
+  for (const std::int32_t node : node_indices_) {
+    const auto index = static_cast<std::size_t>(node);
+    info.hosts.push_back(index < of_job.size() ? of_job[index] : "unknown");
+  }
+  if (topology_.nodes() == 1) info.interface = info.address = "";
+  return info;
 }
 
 /// Creates the communicators of this rank's node and rail, for the hierarchical backend.

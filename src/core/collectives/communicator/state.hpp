@@ -52,6 +52,8 @@ class CommunicatorState final : public BackendContext {
   /// lock.
   std::string failure() const;
 
+  const std::shared_ptr<const Runtime>& shared_runtime() const { return runtime_; }
+
   Mailbox& mailbox() { return *mailbox_; }
 
   const base::OwningProcess& process() const { return process_; }
@@ -97,7 +99,8 @@ class CommunicatorState final : public BackendContext {
   /// See collectives::split_internally().
   std::shared_ptr<CommunicatorState> split_internally(int color);
 
-  /// Sets the index of the node that this rank is on. Collective, and must be the first call.
+  /// Sets the index of the node that this rank is on, which is one of its ranks in the job. Collective, and
+  /// must be the first call.
   ///
   /// The ranks of a node then share memory, unless `memory_factory` is null. If that fails, a warning is
   /// logged and the ranks use messages.
@@ -107,6 +110,8 @@ class CommunicatorState final : public BackendContext {
 
   /// Payload of the messages that this rank has sent, including those of hierarchical operations.
   Traffic traffic() const;
+  /// See Communicator::network().
+  NetworkInfo network() const;
 
   std::unique_ptr<Operation> make(const Call& call) override;
   std::unique_ptr<Operation> arrival_barrier(const NumberedCall& numbered) override;
@@ -183,6 +188,7 @@ class CommunicatorState final : public BackendContext {
   AlgorithmChoice default_algorithm_;  ///< algorithm of the session for allreduce; automatic if none is set
   std::shared_ptr<transport::SharedMemoryFactory> memory_factory_;
   std::int32_t node_index_ = 0;
+  std::vector<std::int32_t> node_indices_;  ///< that of each rank
   bool laid_out_ = false;
   std::vector<std::pair<std::uint32_t, std::shared_ptr<AsyncOperation>>> unfinished_;
   std::string failure_;  ///< describes the first operation that failed; empty if none has

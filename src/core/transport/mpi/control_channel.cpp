@@ -26,17 +26,9 @@ struct ControlChannel::Data {
 ControlChannel::ControlChannel(MPI_Comm world) {
   mpi_check(MPI_Comm_dup(world, &comm_), "MPI_Comm_dup");
   mpi_check(MPI_Comm_set_errhandler(comm_, MPI_ERRORS_RETURN), "MPI_Comm_set_errhandler");
-}
-
-ControlChannel::~ControlChannel() {
-  if (is_finalized()) return;
-  release_sent();
-  Parked parked;
-  for (Outgoing& message : outgoing_) {
-    for (MPI_Request& request : message.requests) MPI_Request_free(&request);
-    parked.push_back(std::move(message.data));
-  }
-  if (!parked.empty()) keep_until_finalize(std::move(parked));
+  int size = 0;
+  mpi_check(MPI_Comm_size(comm_, &size), "MPI_Comm_size");
+  sent_counts_.resize(static_cast<std::size_t>(size));
 }
 
 /// Frees the messages that MPI has sent.
@@ -53,6 +45,7 @@ void ControlChannel::release_sent() noexcept {
 void ControlChannel::send(const std::vector<Rank>& to, std::uint64_t identity,
                           const ControlMessage& message) noexcept {
   if (is_finalized()) return;
+  const std::scoped_lock lock(mutex_);
   release_sent();
   const auto is_same = [&](const Outgoing& other) { return other.to == to && other.identity == identity; };
   if (message.to && std::ranges::any_of(outgoing_, is_same)) return;
@@ -67,8 +60,10 @@ void ControlChannel::send(const std::vector<Rank>& to, std::uint64_t identity,
   Outgoing outgoing{identity, to, data, {}};
   for (const Rank rank : to) {
     MPI_Request request = MPI_REQUEST_NULL;
-    if (MPI_Isend(data.get(), static_cast<int>(bytes), MPI_BYTE, rank, 0, comm_, &request) == MPI_SUCCESS)
-      outgoing.requests.push_back(request);
+    if (MPI_Isend(data.get(), static_cast<int>(bytes), MPI_BYTE, rank, 0, comm_, &request) != MPI_SUCCESS)
+      continue;
+    outgoing.requests.push_back(request);
+    ++sent_counts_[static_cast<std::size_t>(rank)];
   }
   outgoing_.push_back(std::move(outgoing));
 }
@@ -82,6 +77,7 @@ void ControlChannel::receive_all() {
     Data data;
     mpi_check(MPI_Recv(&data, sizeof data, MPI_BYTE, status.MPI_SOURCE, 0, comm_, MPI_STATUS_IGNORE),
               "MPI_Recv");
+    ++received_count_;
     arrived_.emplace_back(
         data.identity, ControlMessage{data.kind, data.from, data.sequence, data.signature, data.text.data()});
     if (arrived_.size() > max_arrived) arrived_.pop_front();
@@ -89,12 +85,25 @@ void ControlChannel::receive_all() {
 }
 
 std::optional<ControlMessage> ControlChannel::receive(std::uint64_t identity) {
+  const std::scoped_lock lock(mutex_);
   receive_all();
   const auto found = std::ranges::find(arrived_, identity, &std::pair<std::uint64_t, ControlMessage>::first);
   if (found == arrived_.end()) return std::nullopt;
   std::optional<ControlMessage> message(std::move(found->second));
   arrived_.erase(found);
   return message;
+}
+
+std::vector<std::int64_t> ControlChannel::sent_counts() const {
+  const std::scoped_lock lock(mutex_);
+  return sent_counts_;
+}
+
+bool ControlChannel::drain(std::int64_t expected) {
+  const std::scoped_lock lock(mutex_);
+  receive_all();
+  release_sent();
+  return received_count_ >= expected && outgoing_.empty();
 }
 
 }  // namespace tutti::transport

@@ -3,6 +3,7 @@
 #include <cstdint>
 #include <list>
 #include <memory>
+#include <mutex>
 #include <optional>
 #include <utility>
 #include <vector>
@@ -17,12 +18,12 @@ namespace tutti::transport {
 ///
 /// They use one MPI communicator, which is never freed. Control messages may arrive after the communicator
 /// that they are about was destroyed. If they were sent on that one, MPI could deliver them to a new
-/// communicator with the same context ID. Not thread-safe: callers hold the progress lock.
+/// communicator with the same context ID. Thread-safe, since the groups of join() have progress locks
+/// of their own. It must exist until MPI is finalized.
 class ControlChannel : private base::NonCopyable {
  public:
   /// Collective over `world`, the processes of the session.
   explicit ControlChannel(MPI_Comm world);
-  ~ControlChannel();
 
   /// A communicator with the ranks of the session.
   MPI_Comm world() const { return comm_; }
@@ -33,6 +34,11 @@ class ControlChannel : private base::NonCopyable {
   void send(const std::vector<Rank>& to, std::uint64_t identity, const ControlMessage& message) noexcept;
   /// Returns the next message about this communicator, if one has arrived.
   std::optional<ControlMessage> receive(std::uint64_t identity);
+
+  /// The number of messages that this rank has sent to each rank.
+  std::vector<std::int64_t> sent_counts() const;
+  /// Receives what has arrived. Returns whether `expected` messages have in all, and all sends are complete.
+  bool drain(std::int64_t expected);
 
  private:
   struct Data;
@@ -49,6 +55,9 @@ class ControlChannel : private base::NonCopyable {
   void receive_all();
 
   MPI_Comm comm_ = MPI_COMM_NULL;
+  mutable std::mutex mutex_;  ///< guards the members below
+  std::vector<std::int64_t> sent_counts_;
+  std::int64_t received_count_ = 0;
   std::list<Outgoing> outgoing_;
   /// Received messages, each with the identity of its communicator.
   std::list<std::pair<std::uint64_t, ControlMessage>> arrived_;

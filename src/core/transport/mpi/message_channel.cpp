@@ -31,21 +31,23 @@ struct MessageChannel::Transfer {
 MessageChannel::MessageChannel(MPI_Comm world) {
   mpi_check(MPI_Comm_dup(world, &comm_), "MPI_Comm_dup");
   mpi_check(MPI_Comm_set_errhandler(comm_, MPI_ERRORS_RETURN), "MPI_Comm_set_errhandler");
+  int size = 0;
+  mpi_check(MPI_Comm_size(comm_, &size), "MPI_Comm_size");
+  sent_counts_.resize(static_cast<std::size_t>(size));
 }
 
-MessageChannel::~MessageChannel() {
-  if (is_finalized()) return;
-  Parked parked;
-  for (const auto* transfers : {&outgoing_, &incoming_}) {
-    for (const auto& transfer : *transfers) {
-      for (MPI_Request& request : transfer->requests) MPI_Request_free(&request);
-      if (!transfer->requests.empty()) parked.push_back(transfer);
-    }
-  }
-  if (!parked.empty()) keep_until_finalize(std::move(parked));
+void MessageChannel::open(std::uint64_t identity) {
+  const std::scoped_lock lock(mutex_);
+  inboxes_[identity];
+}
+
+void MessageChannel::close(std::uint64_t identity) {
+  const std::scoped_lock lock(mutex_);
+  inboxes_.erase(identity);
 }
 
 std::shared_ptr<MessageChannel::Transfer> MessageChannel::send(std::uint64_t identity, UserMessage message) {
+  const std::scoped_lock lock(mutex_);
   outgoing_.remove_if([](const auto& earlier) { return earlier->requests.empty(); });
   const Transfer::Header header{identity, message.tag, message.bytes};
   Transfer& transfer =
@@ -55,6 +57,7 @@ std::shared_ptr<MessageChannel::Transfer> MessageChannel::send(std::uint64_t ide
                       &request),
             "MPI_Isend");
   transfer.requests.push_back(request);
+  ++sent_counts_[static_cast<std::size_t>(transfer.message.peer)];
   start_payload(transfer, false);
   return outgoing_.back();
 }
@@ -73,6 +76,11 @@ void MessageChannel::start_payload(Transfer& transfer, bool is_receive) {
 }
 
 bool MessageChannel::test(Transfer& transfer) {
+  const std::scoped_lock lock(mutex_);
+  return is_complete(transfer);
+}
+
+bool MessageChannel::is_complete(Transfer& transfer) {
   for (; !transfer.requests.empty(); transfer.requests.pop_back()) {
     int done = 0;
     const int code = MPI_Test(&transfer.requests.back(), &done, MPI_STATUS_IGNORE);
@@ -104,13 +112,14 @@ bool MessageChannel::accept_header() {
   return true;
 }
 
-std::optional<UserMessage> MessageChannel::take(std::uint64_t identity) {
+/// Moves the complete messages of all communicators to their inboxes.
+void MessageChannel::receive_all() {
   while (accept_header()) {
   }
   std::vector<Rank> incomplete;  // their later messages have to wait
   for (auto at = incoming_.begin(); at != incoming_.end();) {
     Transfer& transfer = **at;
-    if (std::ranges::count(incomplete, transfer.message.peer) > 0 || !test(transfer)) {
+    if (std::ranges::count(incomplete, transfer.message.peer) > 0 || !is_complete(transfer)) {
       incomplete.push_back(transfer.message.peer);
       ++at;
       continue;
@@ -118,7 +127,13 @@ std::optional<UserMessage> MessageChannel::take(std::uint64_t identity) {
     if (const auto inbox = inboxes_.find(transfer.header.identity); inbox != inboxes_.end())
       inbox->second.push_back(std::move(transfer.message));
     at = incoming_.erase(at);
+    ++received_count_;
   }
+}
+
+std::optional<UserMessage> MessageChannel::take(std::uint64_t identity) {
+  const std::scoped_lock lock(mutex_);
+  receive_all();
   std::deque<UserMessage>& inbox = inboxes_.at(identity);
   if (inbox.empty()) return std::nullopt;
   UserMessage first = std::move(inbox.front());
@@ -126,8 +141,22 @@ std::optional<UserMessage> MessageChannel::take(std::uint64_t identity) {
   return first;
 }
 
-bool MessageChannel::is_arriving(Rank from) const {
-  return std::ranges::any_of(incoming_, [&](const auto& transfer) { return transfer->message.peer == from; });
+bool MessageChannel::is_arriving(std::uint64_t identity, Rank from) const {
+  const std::scoped_lock lock(mutex_);
+  return std::ranges::count(inboxes_.at(identity), from, &UserMessage::peer) > 0 ||
+         std::ranges::any_of(incoming_, [&](const auto& transfer) { return transfer->message.peer == from; });
+}
+
+std::vector<std::int64_t> MessageChannel::sent_counts() const {
+  const std::scoped_lock lock(mutex_);
+  return sent_counts_;
+}
+
+bool MessageChannel::drain(std::int64_t expected) {
+  const std::scoped_lock lock(mutex_);
+  receive_all();
+  outgoing_.remove_if([](const auto& transfer) { return is_complete(*transfer); });
+  return received_count_ >= expected && outgoing_.empty();
 }
 
 }  // namespace tutti::transport

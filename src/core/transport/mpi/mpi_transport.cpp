@@ -56,6 +56,20 @@ struct Posted {
   std::shared_ptr<MessageChannel::Transfer> of_program;
 };
 
+/// Creates a communicator in a separate thread. If another process ends meanwhile, MPI may wait for it
+/// forever. So this gives up as soon as `is_any_lost()`, returns null, and leaves the thread behind.
+template <class Create, class Condition>
+std::unique_ptr<Transport> create_unless_lost(const Create& create, const Condition& is_any_lost) {
+  std::packaged_task<std::unique_ptr<Transport>()> task(create);
+  auto result = task.get_future();
+  std::thread(std::move(task)).detach();
+  while (result.wait_for(std::chrono::milliseconds(10)) != std::future_status::ready) {
+    if (is_any_lost() && result.wait_for(std::chrono::seconds(1)) != std::future_status::ready)
+      return nullptr;
+  }
+  return result.get();
+}
+
 /// Sends messages through MPI, on a communicator of its own.
 class MpiTransport final : public Transport {
  public:
@@ -129,7 +143,7 @@ class MpiTransport final : public Transport {
   }
 
   bool is_message_arriving(Rank from) const override {
-    return links_.messages->is_arriving(world_ranks_[static_cast<std::size_t>(from)]);
+    return links_.messages->is_arriving(identity_, world_ranks_[static_cast<std::size_t>(from)]);
   }
 
   RequestId receive(Rank peer, Tag tag, const Signature* opening, void* data, std::size_t bytes) override {
@@ -152,7 +166,7 @@ class MpiTransport final : public Transport {
 
   bool test(RequestId id) override {
     if (slots_[id].queued) return false;
-    if (slots_[id].of_program && !MessageChannel::test(*slots_[id].of_program)) return false;
+    if (slots_[id].of_program && !links_.messages->test(*slots_[id].of_program)) return false;
     if (slots_[id].opening && !finish_opening(id)) return false;
     Posted& posted = slots_[id];
     const std::size_t last = posted.more.empty() ? posted.bytes : (posted.bytes - 1) % max_message_bytes + 1;
@@ -218,7 +232,11 @@ class MpiTransport final : public Transport {
     };
     int level = MPI_THREAD_SINGLE;
     MPI_Query_thread(&level);
-    return level >= MPI_THREAD_SERIALIZED && links_.watch ? call_unless_lost(create) : create();
+    if (level < MPI_THREAD_SERIALIZED || !links_.watch) return create();
+    if (auto part = create_unless_lost(create, [this] { return lost_rank().has_value(); })) return part;
+    broken_ = true;
+    base::fail<PeerLostError>("{} waits in MPI_Comm_split, but {}", describe(rank_),
+                              describe_loss(lost_rank().value_or(0)));
   }
 
   std::vector<Rank> lost_ranks() override {
@@ -248,22 +266,6 @@ class MpiTransport final : public Transport {
   bool is_lost(Rank peer) const {
     return links_.watch && std::ranges::count(links_.watch->losses(),
                                               world_ranks_[static_cast<std::size_t>(peer)], &Loss::rank) > 0;
-  }
-
-  /// Executes a blocking MPI call in a separate thread. If another process ends during the call, MPI may wait
-  /// for it forever. This function then throws PeerLostError and leaves the thread behind.
-  template <class Call>
-  std::unique_ptr<Transport> call_unless_lost(const Call& call) {
-    std::packaged_task<std::unique_ptr<Transport>()> task(call);
-    auto result = task.get_future();
-    std::thread(std::move(task)).detach();
-    while (result.wait_for(std::chrono::milliseconds(10)) != std::future_status::ready) {
-      const auto ended = lost_rank();
-      if (!ended || result.wait_for(std::chrono::seconds(1)) == std::future_status::ready) continue;
-      broken_ = true;
-      base::fail<PeerLostError>("{} waits in MPI_Comm_split, but {}", describe(rank_), describe_loss(*ended));
-    }
-    return result.get();
   }
 
   /// Returns memory for an opening, if possible of one that is no longer needed.
@@ -485,6 +487,37 @@ class MpiTransport final : public Transport {
 
 std::unique_ptr<Transport> make_mpi_transport(MPI_Comm comm, std::uint64_t identity, SessionLinks links) {
   return std::make_unique<MpiTransport>(comm, identity, std::move(links));
+}
+
+std::unique_ptr<Transport> make_mpi_transport(MPI_Comm world, const std::vector<Rank>& members,
+                                              std::uint64_t identity, const SessionLinks& links) {
+  const auto create = [world, members, identity, links] {
+    MPI_Group all = MPI_GROUP_NULL;
+    MPI_Group group = MPI_GROUP_NULL;
+    mpi_check(MPI_Comm_group(world, &all), "MPI_Comm_group");
+    mpi_check(MPI_Group_incl(all, static_cast<int>(members.size()), members.data(), &group),
+              "MPI_Group_incl");
+    MPI_Group_free(&all);
+    // The tag tells apart groups that threads create at the same time. MPICH reserves the upper tags here.
+    const auto tag = static_cast<int>(identity % 16384);
+    MPI_Comm comm = MPI_COMM_NULL;
+    const int code = MPI_Comm_create_group(world, group, tag, &comm);
+    MPI_Group_free(&group);
+    mpi_check(code, "MPI_Comm_create_group");
+    return make_mpi_transport(comm, identity, links);
+  };
+  if (!links.watch) return create();
+  Rank lost = 0;
+  const auto is_any_lost = [&] {
+    for (const Loss& loss : links.watch->losses()) {
+      lost = loss.rank;
+      if (std::ranges::count(members, lost) > 0) return true;
+    }
+    return false;
+  };
+  if (auto transport = create_unless_lost(create, is_any_lost)) return transport;
+  base::fail<PeerLostError>("this process waits in MPI_Comm_create_group, but {}",
+                            links.watch->describe_loss(lost, fmt::format("rank {} of the job", lost)));
 }
 
 }  // namespace tutti::transport

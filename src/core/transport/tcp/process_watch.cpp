@@ -95,6 +95,23 @@ std::string ProcessWatch::await_parent(Seconds timeout) {
                      addresses.empty() ? "any address" : addresses.front().text(), timeout.count());
 }
 
+std::string ProcessWatch::outside_address() const {
+  const std::vector<std::string>& own = connector_->contact(connector_->rank()).hosts;
+  if (own.size() <= 1) return own.empty() ? "" : own.front();
+  {
+    const std::scoped_lock lock(connector_->mutex());
+    for (const Link& link : links_) {
+      if (!connector_->is_local(link.peer)) return link.stream->socket().local().host;
+    }
+  }
+  // All neighbors in the tree are on this host.
+  for (Rank peer = 0; peer < connector_->size(); ++peer) {
+    const std::vector<std::string>& theirs = connector_->contact(peer).hosts;
+    if (!connector_->is_local(peer) && !theirs.empty()) return net::outside_address_towards(theirs.front());
+  }
+  return "";
+}
+
 std::vector<Loss> ProcessWatch::losses() const {
   if (!has_losses()) return {};
   const std::scoped_lock lock(connector_->mutex());

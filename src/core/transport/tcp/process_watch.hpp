@@ -74,6 +74,10 @@ class ProcessWatch final : private Connector::Client, private base::NonCopyable 
   /// nobody would notice the end of one that has no connection.
   std::string await_parent(Seconds timeout);
 
+  /// Returns the address at which the ranks of other hosts reach this one, or "" if there are none. If it
+  /// listens on several, that is the one which a connection has been seen to use.
+  std::string outside_address() const;
+
   /// Whether any rank is lost. It takes no lock.
   bool has_losses() const { return has_losses_.load(std::memory_order_acquire); }
 

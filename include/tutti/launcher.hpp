@@ -1,0 +1,54 @@
+#pragma once
+
+#include <cstdint>
+#include <optional>
+#include <string>
+
+#include "tutti/export.hpp"
+#include "tutti/types.hpp"
+
+/// What the program that has started this process says about its job. A Session reads this by itself. It is
+/// for code that needs the answer earlier, or without communicating:
+///
+///     if (tutti::find_launcher().rank == 0) download_data();
+namespace tutti {
+
+/// The launcher of this process, and the place of the process in its job.
+struct Launcher {
+  enum class Kind : std::uint8_t {
+    none,      ///< the process was started alone
+    open_mpi,  ///< Open MPI's mpirun
+    mpich,     ///< the mpiexec of MPICH or Intel MPI, or another launcher with their interface PMI
+    pmix,      ///< a launcher that offers only PMIx, such as prterun
+    slurm,     ///< srun, with or without --mpi
+    torchrun,  ///< torchrun, or whatever else has set RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT
+    tutti,     ///< the option --ranks of the program tutti
+  };
+
+  Kind kind = Kind::none;
+  std::string name = "none";  ///< for messages, such as "Open MPI" or "Slurm with PMIx"
+  Rank rank = 0;
+  std::optional<Rank> size = 1;         ///< number of processes; empty if only MPI can tell
+  std::optional<Rank> local_rank = {};  ///< among the processes of this host; empty if unknown
+  std::optional<Rank> local_size = {};
+  bool offers_mpi = false;  ///< whether an MPI library can connect the processes
+  /// Equal in all processes of the job, and different in every other job. Empty if the launcher has no such
+  /// identity. Do not print it: that of `tutti --ranks` is a secret.
+  std::string job = {};
+  /// Where the processes can meet without MPI: MASTER_ADDR, or else the host of rank 0. Empty if unknown.
+  std::string master_host = {};
+  std::uint16_t master_port = 0;  ///< MASTER_PORT; 0 if it is not set
+  bool serves_store = false;      ///< whether torchrun serves its store at that address
+
+  /// Whether the launcher may have started further processes.
+  bool may_have_peers() const { return size != 1; }
+
+  /// Whether all processes are known to be on this host.
+  bool is_single_host() const { return size && local_size == size; }
+};
+
+/// Reads the environment variables of the launcher. It does not communicate, and never throws for their
+/// values. If launchers are nested, as in `srun torchrun`, the result describes the inner one.
+TUTTI_API Launcher find_launcher();
+
+}  // namespace tutti

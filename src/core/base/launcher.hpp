@@ -1,0 +1,22 @@
+#pragma once
+
+#include <optional>
+#include <string_view>
+
+#include "tutti/launcher.hpp"
+
+/// Checks that keep a process of a job from working alone, as "rank 0 of 1", and ending with status 0.
+namespace tutti::base {
+
+/// The variable by which `tutti --ranks` passes Launcher::job. Users do not set it.
+inline constexpr const char* launch_token_variable = "_TUTTI_LAUNCH_TOKEN";
+
+/// Throws InvalidArgument if RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT are meant for a job, but are
+/// incomplete or contradict each other.
+void require_usable_variables(const Launcher& launcher);
+
+/// Throws AgreedError if MPI may see fewer processes than the launcher has started, which is the usual sign
+/// of a launcher that belongs to another MPI library. `mpi_size` is empty if MPI has found no launcher.
+void require_same_job(const Launcher& launcher, std::optional<Rank> mpi_size, std::string_view mpi_library);
+
+}  // namespace tutti::base

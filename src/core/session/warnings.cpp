@@ -1,0 +1,121 @@
+#include "session/warnings.hpp"
+
+#include <algorithm>
+#include <atomic>
+#include <filesystem>
+#include <fstream>
+#include <set>
+#include <string>
+
+#include "base/host.hpp"
+#include "base/options.hpp"
+#include "base/wait.hpp"
+#include "collectives/progress_engine.hpp"
+#include "session/world.hpp"
+#include "tutti/launcher.hpp"
+
+namespace tutti {
+namespace {
+
+/// Returns the first line of a file, or "" if it cannot be read.
+std::string first_line_of(const std::filesystem::path& file) {
+  std::string line;
+  std::getline(std::ifstream(file), line);
+  return line;
+}
+
+/// Whether all processors that this process may use are hardware threads of the same core.
+bool is_bound_to_one_core() {
+  const base::ProcessorMask mask = base::usable_processor_mask();
+  std::set<std::string> cores;
+  for (std::size_t i = 0; i < mask.size() * 64 && cores.size() < 2; ++i) {
+    if ((mask[i / 64] >> (i % 64) & 1U) == 0) continue;
+    const std::string siblings =
+        first_line_of(fmt::format("/sys/devices/system/cpu/cpu{}/topology/thread_siblings_list", i));
+    cores.insert(siblings.empty() ? std::to_string(i) : siblings);
+  }
+  return cores.size() == 1;
+}
+
+/// Returns the option with which the launcher gives each rank this many cores.
+std::string option_for_cores(unsigned cores) {
+  switch (find_launcher().kind) {
+    case Launcher::Kind::slurm: return fmt::format("srun --cpus-per-task {}", cores);
+    case Launcher::Kind::mpich: return fmt::format("mpiexec -bind-to core:{}", cores);
+    case Launcher::Kind::open_mpi:
+    case Launcher::Kind::pmix: return fmt::format("mpirun --map-by slot:PE={} or --bind-to none", cores);
+    default: return "a wider CPU affinity";
+  }
+}
+
+/// Returns the name of an active device for RDMA, such as "mlx5_0", or "". InfiniBand, RoCE and EFA are all
+/// listed as InfiniBand, and Slingshot as CXI.
+std::string active_fabric() {
+  namespace fs = std::filesystem;
+  std::error_code absent;
+  for (const fs::directory_entry& device : fs::directory_iterator("/sys/class/infiniband", absent)) {
+    for (const fs::directory_entry& port : fs::directory_iterator(device.path() / "ports", absent)) {
+      if (first_line_of(port.path() / "state").ends_with("ACTIVE")) return device.path().filename();
+    }
+  }
+  const fs::directory_iterator slingshot("/sys/class/cxi", absent);
+  return slingshot == fs::directory_iterator() ? "" : slingshot->path().filename().string();
+}
+
+}  // namespace
+
+void warn_of_thread_level(const bootstrap::Job& job, const SessionOptions& options, const base::Log& log) {
+  if (!job.uses_mpi() || job.size() == 1) return;
+  const bool loses_groups = options.shares_mpi && job.group_key() == 0;
+  if (!loses_groups && select_progress(job).first == collectives::ProgressMode::background_thread) return;
+  log(base::Level::warning, "MPI runs at thread level {}, so {}; {}", name_of(job.thread_level()),
+      loses_groups ? "process groups cannot use it, and send by TCP instead"
+                   : "communication cannot overlap with computation",
+      job.initialized_here() ? "use an MPI library that supports MPI_THREAD_MULTIPLE"
+                             : "initialize it with MPI_Init_thread and MPI_THREAD_MULTIPLE (mpi4py does "
+                               "by default), or let tutti initialize it");
+}
+
+void warn_of_binding(const bootstrap::Job& job, const SessionOptions& options, const base::Log& log) {
+  if (job.size() == 1) return;
+  const auto threads = static_cast<unsigned>(std::max(options.compute_threads, 0));
+  const auto ranks = static_cast<unsigned>(job.ranks_on_node());
+  const unsigned own = base::usable_processors();
+  const unsigned together = job.processors_on_node();
+  const auto installed = static_cast<unsigned>(base::installed_processors());
+  // Without threads of the program, only the progress of messages between nodes needs a second core.
+  const bool has_threads = threads > 0 || !job.has_one_node();
+  if (threads > own) {
+    log(base::Level::warning,
+        "this rank computes with {} threads, but is bound to {} processor{}; start it with {}, or set "
+        "OMP_NUM_THREADS={}",
+        threads, own, own == 1 ? "" : "s", option_for_cores(threads), own);
+  } else if (threads > 1 && threads * ranks > together) {
+    log(base::Level::warning,
+        "the {} ranks of this host compute with {} threads each, but share {} processors; set "
+        "OMP_NUM_THREADS={}",
+        ranks, threads, together, std::max(1U, together / ranks));
+  } else if (has_threads && is_bound_to_one_core() && installed >= 2 * together) {
+    log(base::Level::warning,
+        "this rank is bound to one core, which its computation and its communication must share, while the "
+        "job uses only {} of the host's {} processors; start it with {}",
+        together, installed, option_for_cores(installed / together));
+  }
+}
+
+void warn_of_idle_fabric(const NetworkInfo& network, const base::Log& log) {
+  static std::atomic<bool> has_warned = false;
+  const base::NetworkOptions options = base::NetworkOptions::from_environment();
+  const Launcher launcher = find_launcher();
+  // If the launcher offers MPI, another warning has said why it is not used.
+  if (!options.interface.empty() || !options.secret_file.empty() || launcher.offers_mpi) return;
+  const std::string device = active_fabric();
+  if (device.empty() || has_warned.exchange(true)) return;
+  log(base::Level::warning,
+      "messages between hosts use TCP on {}, and the RDMA device {} stays idle; start the job with {} to use "
+      "it through MPI, or choose a network with TUTTI_INTERFACE",
+      network.interface, device,
+      launcher.kind == Launcher::Kind::slurm ? "srun --mpi=pmix (or --mpi=pmi2 for MPICH)" : "mpirun");
+}
+
+}  // namespace tutti

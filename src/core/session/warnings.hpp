@@ -1,0 +1,22 @@
+#pragma once
+
+#include "base/log.hpp"
+#include "bootstrap/job.hpp"
+#include "tutti/session.hpp"
+
+/// Warnings about jobs that work, but silently lose a feature or much speed. Each names the cure. Only rank 0
+/// calls them, and it judges the job by itself: a launcher treats all ranks alike.
+namespace tutti {
+
+/// Warns if the thread level of MPI keeps operations from overlapping with computation, or groups from using
+/// MPI.
+void warn_of_thread_level(const bootstrap::Job& job, const SessionOptions& options, const base::Log& log);
+
+/// Warns if the ranks have more threads than cores, or are bound to one core while others are idle.
+void warn_of_binding(const bootstrap::Job& job, const SessionOptions& options, const base::Log& log);
+
+/// Warns, once in a process, if a group uses TCP although the host has a network that MPI would use with
+/// RDMA. A user who has named a network gets no warning.
+void warn_of_idle_fabric(const NetworkInfo& network, const base::Log& log);
+
+}  // namespace tutti
