@@ -9,7 +9,8 @@ Use 2 and 4 ranks. Simulated hosts with 1 Gbit/s between them need root and Open
     benchmarks/on-hosts 4 1gbit python benchmarks/speed.py --codec auto
 
 Each time is the median of the turns. A turn consists of several calls or steps, and has their median on the slowest rank.
-With a codec, there is another column for tutti with compressed gradients. The loss of LeNet depends on the last bits of sums:
+Under mpirun, tutti uses MPI, and a further column has its groups without MPI. With a codec, there is another column for tutti with
+compressed gradients. The loss of LeNet depends on the last bits of sums:
 after so few steps, it may differ by a fifth between results that are equally right.
 """
 import argparse
@@ -20,6 +21,8 @@ import time
 import torch
 from torch import distributed, nn
 from torch_training import Training, read_samples
+
+import tutti_torch
 
 SIZES = {"1 KiB": 1 << 10, "64 KiB": 1 << 16, "1 MiB": 1 << 20, "16 MiB": 1 << 24}
 MODELS = {  # shapes of the weights
@@ -76,7 +79,7 @@ def steps(ways, turns, losses):
     """
     images, labels = read_samples()[0]
     # Codecs pay where communication takes most of the time, as with this model on a network of 1 Gbit/s.
-    wide = {"hidden layers of 2048 and 2048": ((2048, 64), (2048, 2048), (10, 2048))} if len(ways) > 2 else {}
+    wide = {"hidden layers of 2048 and 2048": ((2048, 64), (2048, 2048), (10, 2048))} if any(way != "ddp" for way, _ in ways.values()) else {}
     for name, shapes in (MODELS | wide).items():
         samples = (nn.functional.interpolate(images, 28) if name == "LeNet" else images, labels)
         trainings = [Training(way, shapes, samples, 64 * distributed.get_world_size(), process_group=group) for way, group in ways.values()]
@@ -93,8 +96,15 @@ def main():
     torch.set_num_threads(1)
     distributed.init_process_group("gloo")
     gloo, tutti = distributed.group.WORLD, distributed.new_group(backend="tutti")
-    print_table(["all_reduce", "Gloo (µs)", "tutti (µs)", "times as fast"], calls((gloo, tutti), options.turns))
-    ways = {"Gloo": ("ddp", gloo), "tutti": ("ddp", tutti)}
+    groups = {"Gloo": gloo, "tutti": tutti}
+    if tutti_torch.engine.Launcher().offers_mpi:
+        distributed.Backend.register_backend("tcp_only", functools.partial(tutti_torch._create_backend, name="tcp_only", is_elastic=True), devices="cpu")
+        groups["tutti without MPI"] = distributed.new_group(backend="tcp_only")
+    if distributed.get_rank() == 0:
+        print(tutti_torch.network(tutti))
+    head = ["all_reduce", *(f"{name} (µs)" for name in groups), *(f"{name}: times as fast" for name in list(groups)[1:])]
+    print_table(head, calls(groups.values(), options.turns))
+    ways = {name: ("ddp", group) for name, group in groups.items()}
     if options.codec:
         ways[f"tutti, {options.codec}"] = (f"ddp:{options.codec}", tutti)
     losses = []

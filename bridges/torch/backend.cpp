@@ -13,6 +13,7 @@
 
 #include "checks.hpp"
 #include "collectives.hpp"
+#include "job.hpp"
 #include "tutti/join.hpp"
 #include "types.hpp"
 
@@ -33,8 +34,10 @@ Communicator join_through(const Backend::Place& place, Group& group) {
   const std::chrono::duration<double> timeout = place.timeout;
   const auto on_wait = [&group] { group.require_connectable(); };
   const Group::Busy busy(group);
-  return join({.rank = place.rank, .size = place.size, .put = put, .get = get},
-              {.common_host = place.common_host, .timeout = timeout.count(), .on_wait = on_wait});
+  Session* const session = place.identity.is_elastic ? nullptr : current_session();
+  return join(
+      {.rank = place.rank, .size = place.size, .put = put, .get = get},
+      {.common_host = place.common_host, .timeout = timeout.count(), .on_wait = on_wait, .session = session});
 }
 
 constexpr std::string_view member_prefix = "tutti:";
@@ -136,7 +139,9 @@ c10::intrusive_ptr<c10d::Backend> Backend::split(const c10::intrusive_ptr<c10d::
                                             .size = static_cast<int>(ranks.size()),
                                             .timeout = options->timeout,
                                             .common_host = common_host_,
-                                            .identity = {group_->identity().backend, name_in(*options)}});
+                                            .identity = {.backend = group_->identity().backend,
+                                                         .name = name_in(*options),
+                                                         .is_elastic = group_->identity().is_elastic}});
 }
 
 #ifdef C10D_BACKEND_HAS_RECONFIGURE

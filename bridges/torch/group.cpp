@@ -9,6 +9,8 @@
 #include <system_error>
 #include <thread>
 
+#include "job.hpp"
+
 namespace tutti::pytorch {
 namespace {
 
@@ -63,6 +65,17 @@ std::shared_ptr<Disagreement> add_disagreement(const Error& error) {
   std::erase_if(process.disagreements, [](const auto& each) { return each->is_read.load(); });
   process.disagreements.push_back(disagreement);
   return disagreement;
+}
+
+void exit_if_disagreement_is_unread() {
+  Process& process = this_process();
+  const Lock lock(process.mutex);
+  for (const auto& disagreement : process.disagreements) {
+    if (disagreement->is_read) continue;
+    std::fprintf(stderr, "tutti: an operation failed that the program did not wait for: %s\n",
+                 disagreement->text.c_str());
+    flush_and_exit(1);
+  }
 }
 
 }  // namespace
@@ -333,6 +346,7 @@ std::shared_ptr<Group> CurrentGroup::replace(Rank rank, std::string generation) 
   if (!old->is_open()) old->throw_closed("reconfigure");
   Group::Identity identity = old->identity();
   identity.generation = std::move(generation);
+  identity.is_elastic = true;
   std::shared_ptr<Group> successor = Group::create(rank, old->timeout(), std::move(identity), old.get());
   {
     const Lock lock(mutex_);
@@ -351,14 +365,15 @@ void drain_groups() {
 
 void finish_process() {
   for (const auto& group : live_groups()) group->close();
-  Process& process = this_process();
-  const Lock lock(process.mutex);
-  for (const auto& disagreement : process.disagreements) {
-    if (disagreement->is_read) continue;
-    std::fprintf(stderr, "tutti: an operation failed that the program did not wait for: %s\n",
-                 disagreement->text.c_str());
-    flush_and_exit(1);
+  exit_if_disagreement_is_unread();
+  if (current_session() == nullptr) return;
+  // A daemon thread may still be inside a collective, but must not call MPI after its end.
+  for (const auto& group : live_groups()) {
+    if (!group->current_wait()) continue;
+    group->abort("the process is exiting");
+    poll([&] { return !group->current_wait(); }, Clock::now() + std::chrono::seconds(5));
   }
+  end_session();
 }
 
 }  // namespace tutti::pytorch

@@ -109,6 +109,7 @@ class Group {
     std::string backend;       ///< name under which PyTorch knows the backend, for its profiler
     std::string name = {};     ///< ProcessGroup.group_name; empty if PyTorch does not manage the group
     bool spans_world = false;  ///< whether it has all ranks of the default group
+    bool is_elastic = false;   ///< whether members may die and be replaced, which MPI does not survive
     /// The prefix of its keys in the store. Empty unless reconfigure() has formed it.
     std::string generation = {};
   };
@@ -250,7 +251,7 @@ std::vector<std::shared_ptr<Group>> live_groups();
 /// Waits for the queued operations of all groups. Their callbacks need Python, so this precedes its shutdown.
 void drain_groups();
 /// Closes the groups that are left, which delivers their messages. If a disagreement was never read, prints
-/// it and ends the process with status 1. exit(0) calls this.
+/// it and ends the process with status 1. Then ends the session of the job. exit(0) calls this.
 void finish_process();
 
 }  // namespace tutti::pytorch

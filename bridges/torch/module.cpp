@@ -8,9 +8,11 @@
 #include <variant>
 
 #include "interrupts.hpp"
+#include "job.hpp"
 #include "store.hpp"
 #include "synchronizer.hpp"
 #include "tutti/advice.hpp"
+#include "tutti/launcher.hpp"
 
 namespace {
 
@@ -23,13 +25,13 @@ using Unlocked = pybind11::call_guard<pybind11::gil_scoped_release>;
 c10::intrusive_ptr<Backend> create(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
                                    std::chrono::milliseconds timeout, const std::string& common_host,
                                    const std::string& name, const std::string& group_name, bool spans_world,
-                                   bool waits_for_reconfigure) {
+                                   bool waits_for_reconfigure, bool is_elastic) {
   return c10::make_intrusive<Backend>(Backend::Place{.store = store,
                                                      .rank = rank,
                                                      .size = size,
                                                      .timeout = timeout,
                                                      .common_host = common_host,
-                                                     .identity = {name, group_name, spans_world},
+                                                     .identity = {name, group_name, spans_world, is_elastic},
                                                      .waits_for_reconfigure = waits_for_reconfigure});
 }
 
@@ -91,6 +93,53 @@ void define_membership(pybind11::module& module) {
           "abort", [](ElasticRun& self) { self.member()->membership.abort("it is leaving the run"); },
           Unlocked())
       .def("close", &ElasticRun::close, Unlocked());
+}
+
+void define_job(pybind11::module& module) {
+  using tutti::Launcher;
+  using tutti::NetworkInfo;
+  using tutti::pytorch::with_errors_for_pytorch;
+  pybind11::class_<Launcher> launcher(module, "Launcher");
+  pybind11::enum_<Launcher::Kind>(launcher, "Kind")
+      .value("none", Launcher::Kind::none)
+      .value("open_mpi", Launcher::Kind::open_mpi)
+      .value("mpich", Launcher::Kind::mpich)
+      .value("pmix", Launcher::Kind::pmix)
+      .value("slurm", Launcher::Kind::slurm)
+      .value("torchrun", Launcher::Kind::torchrun)
+      .value("tutti", Launcher::Kind::tutti);
+  launcher.def(pybind11::init(&tutti::find_launcher))
+      .def_readonly("kind", &Launcher::kind)
+      .def_readonly("name", &Launcher::name)
+      .def_readonly("rank", &Launcher::rank)
+      .def_readonly("size", &Launcher::size)
+      .def_readonly("local_rank", &Launcher::local_rank)
+      .def_readonly("local_size", &Launcher::local_size)
+      .def_readonly("offers_mpi", &Launcher::offers_mpi)
+      .def_readonly("job", &Launcher::job)
+      .def_readonly("master_host", &Launcher::master_host);
+  pybind11::class_<NetworkInfo>(module, "Network")
+      .def_readonly("transport", &NetworkInfo::transport)
+      .def_readonly("interface", &NetworkInfo::interface)
+      .def_readonly("address", &NetworkInfo::address)
+      .def_readonly("hosts", &NetworkInfo::hosts);
+  // Returns the network of the job, the node of each rank, and the MPI library.
+  const auto start = [](int threads, double timeout) {
+    return with_errors_for_pytorch([&] {
+      tutti::Session& session = tutti::pytorch::start_session(
+          {.shares_mpi = true, .compute_threads = threads, .rendezvous_timeout = timeout});
+      const tutti::Communicator& world = session.world();
+      std::vector<tutti::Rank> nodes;
+      for (tutti::Rank rank = 0; rank < world.size(); ++rank) nodes.push_back(world.node_of(rank));
+      return std::tuple(world.network(), nodes, session.info().mpi_library);
+    });
+  };
+  const auto broadcast = [](const std::string& text) {
+    return with_errors_for_pytorch([&] { return tutti::pytorch::broadcast_in_job(text); });
+  };
+  module.def("start_session", start, pybind11::arg("threads"), pybind11::arg("timeout"), Unlocked());
+  module.def("broadcast_in_job", broadcast, Unlocked());
+  module.def("end_session", &tutti::pytorch::end_session, Unlocked());
 }
 
 /// Returns a function that calls a member of the Synchronizer behind a ModelSynchronizer.
@@ -168,8 +217,13 @@ PYBIND11_MODULE(engine, module) {
       .def(pybind11::init(&create), pybind11::arg("store"), pybind11::arg("rank"), pybind11::arg("size"),
            pybind11::arg("timeout"), pybind11::arg("common_host"), pybind11::arg("name"),
            pybind11::arg("group_name") = "", pybind11::arg("spans_world") = false,
-           pybind11::arg("waits_for_reconfigure") = false, Unlocked())
+           pybind11::arg("waits_for_reconfigure") = false, pybind11::arg("is_elastic") = false, Unlocked())
       .def("allocate", &Backend::allocate, pybind11::arg("bytes"), Unlocked())
+      .def("network",
+           [](Backend& self) {
+             return tutti::pytorch::with_errors_for_pytorch(
+                 [&] { return self.group()->connection("network")->network(); });
+           })
       // If the default group has a device_id, new_group() calls this on the other ranks, which tutti does not
       // need.
       .def("perform_nocolor_split", [](Backend&, const pybind11::object& /*device*/) {})
@@ -179,6 +233,7 @@ PYBIND11_MODULE(engine, module) {
         tutti::pytorch::throw_if_interrupted();
         std::rethrow_exception(error);
       });
+  define_job(module);
   define_membership(module);
   define_synchronizer(module);
   module.def("watch_interrupts", &tutti::pytorch::watch_interrupts);

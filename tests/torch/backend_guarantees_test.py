@@ -13,11 +13,14 @@ import pytest
 import torch
 from calls import CALLS, DAMAGES, Attempt, Case, Guarded
 from programs import ROOT
-from ranks import ON_FAKE_DEVICE, PATIENCE, PROCESSES, in_forked_child, run_ranks, seconds, set_timeout
+from ranks import ON_FAKE_DEVICE, PATIENCE, PROCESSES, in_forked_child, over_mpi, run_ranks, seconds, set_timeout
 from torch import distributed
 from torch.distributed import DistBackendError, ReduceOp
 
-PATHS = {"shared memory": {}, "TCP": {"TUTTI_SHM": "off"}, "device": ON_FAKE_DEVICE}
+PATHS = {"shared memory": {}, "TCP": {"TUTTI_SHM": "off"}, "device": ON_FAKE_DEVICE, "Open MPI": over_mpi("openmpi"),
+         "Open MPI on TCP": over_mpi("openmpi-tcp"), "Open MPI on UCX": over_mpi("openmpi-ucx"), "MPICH": over_mpi("mpich"),
+         "Open MPI and shared memory": {"TUTTI_TEST_MPI": "openmpi"}, "Open MPI on hosts": {"TUTTI_TEST_MPI": "hosts"},
+         "Open MPI alone on hosts": {"TUTTI_TEST_MPI": "hosts", "TUTTI_TCP": "off"}}
 SIZE = 3
 LAST = SIZE - 1
 LONG = (8_001, 3)  # too long for the paths of short calls
@@ -304,12 +307,19 @@ def error_of_column(column, path):
     return None
 
 
+def marks_of(column, path):
+    """The normal tier has three columns on one path of MPI."""
+    is_normal = "MPI" not in path or (path == "Open MPI" and column in ("same_bits", "dead_rank_named", "forked_child_refused"))
+    return [pytest.mark.long("torch-mpi")] * (not is_normal) + [pytest.mark.root] * ("hosts" in path)
+
+
 def cells():
     for column in PROMISES:
         for path in PATHS:
             for name in rows_of(column, path):
                 reason = EXPECTED_FAILURES.get((column, name))
-                yield pytest.param(column, name, path, marks=[pytest.mark.xfail(reason=reason, strict=True)] if reason else [])
+                expected = [pytest.mark.xfail(reason=reason, strict=True)] if reason else []
+                yield pytest.param(column, name, path, marks=marks_of(column, path) + expected)
 
 
 @pytest.mark.parametrize(("column", "name", "path"), list(cells()))
@@ -318,8 +328,7 @@ def test_cell(column, name, path):
         run_cells(column, [name], path)
 
 
-@pytest.mark.parametrize("path", PATHS)
-@pytest.mark.parametrize("column", PROMISES)
+@pytest.mark.parametrize(("column", "path"), [pytest.param(column, path, marks=marks_of(column, path)) for column in PROMISES for path in PATHS])
 def test_column(column, path):
     """Finds what fails only after other calls, or only sometimes."""
     if error := error_of_column(column, path):

@@ -8,8 +8,9 @@ import unittest
 
 import pytest
 import torch
-from programs import ROOT, run
-from ranks import run_ranks
+from launchers import MPI_NETWORKS
+from programs import ROOT, mpirun, run
+from ranks import over_mpi, run_ranks
 from torch import distributed
 from torch.distributed import ReduceOp
 from torch_training import Training, judge
@@ -226,3 +227,11 @@ class Backend(unittest.TestCase):
 @pytest.mark.long("torch")
 def test_the_tests_that_pytorch_has_for_gloo(tmp_path):
     run(sys.executable, ROOT / "tests/torch/upstream.py", env={"BACKEND": "gloo", "AS_GLOO": 1, "WORLD_SIZE": 2}, cwd=tmp_path, timeout=600)
+
+
+@pytest.mark.long("torch-mpi")
+@pytest.mark.parametrize("network", ["openmpi-tcp", "openmpi-ucx", "mpich"])
+def test_the_tests_that_pytorch_has_for_gloo_over_mpi(tmp_path, network):
+    mpirun(2, MPI_NETWORKS[network][0])  # skips the test if there is no launcher
+    variables = {"BACKEND": "gloo", "AS_GLOO": 1, "WORLD_SIZE": 2, "PYTHONPATH": os.pathsep.join(sys.path), **over_mpi(network)}
+    print(run(sys.executable, ROOT / "tests/torch/upstream.py", env=variables, cwd=tmp_path, timeout=1000)[-200:])

@@ -1,4 +1,5 @@
 """Runs a function in several processes that form a group of torch.distributed."""
+import contextlib
 import datetime
 import gc
 import multiprocessing
@@ -11,6 +12,7 @@ import traceback
 
 import fake_device
 import torch
+from launchers import mpi_job
 from torch import distributed
 
 import tutti_torch
@@ -18,6 +20,11 @@ import tutti_torch
 PROCESSES = multiprocessing.get_context("fork")  # PyTorch is imported once, not in each process
 PATIENCE = 20  # seconds after which something that should happen at once has failed, even on a busy machine
 ON_FAKE_DEVICE = {"TUTTI_TEST_DEVICE": "fake:0"}  # an environment for run_ranks()
+
+
+def over_mpi(network):
+    """Returns an environment for run_ranks() in which all data go through MPI; see MPI_NETWORKS in launchers.py."""
+    return {"TUTTI_TEST_MPI": network, "TUTTI_SHM": "off"}
 
 
 def tensor_device():
@@ -61,12 +68,12 @@ def in_forked_child(body):
     assert status == 0, f"the forked child has ended with {status}"
 
 
-def _run_rank(body, environment, folder, rank, size, results):
+def _run_rank(body, environment, enter, folder, rank, size, results):
     os.environ.update(environment)
     try:
         if environment == ON_FAKE_DEVICE:
             fake_device.load()
-        join(folder, rank, size)
+        enter(folder, rank, size)
         result = body(rank)
         if distributed.is_initialized():
             distributed.destroy_process_group()
@@ -75,19 +82,29 @@ def _run_rank(body, environment, folder, rank, size, results):
         results.send((None, traceback.format_exc()))
 
 
-def run_ranks(size, body, environment=(), killed=(), limit=100):
+def run_ranks(size, body, environment=(), killed=(), limit=100, join=join):
     """Returns the results of body(rank), in the order of ranks.
 
-    Fails as soon as a rank fails or ends without a result, unless it is in `killed`, and after `limit` seconds.
+    Fails as soon as a rank fails or ends without a result, unless it is in `killed`, and after `limit` seconds. If `environment` or the
+    variables of the test have TUTTI_TEST_MPI, the ranks belong to a job of mpirun.
     """
     deadline = time.monotonic() + limit
     found, processes, pending = [None] * size, [], {}
     gc.freeze()  # otherwise the garbage collector of each rank copies the memory of all objects of PyTorch
-    with tempfile.TemporaryDirectory() as folder:
+    network = (os.environ | dict(environment)).get("TUTTI_TEST_MPI")
+    with tempfile.TemporaryDirectory() as folder, mpi_job(size, network) if network else contextlib.nullcontext() as become:
+        def enter(folder, rank, size):
+            if become:
+                become(rank)
+            join(folder, rank, size)
+            if become and size > 1 and distributed.is_initialized():
+                found = tutti_torch.network()
+                assert len(found.hosts) == 2 if network == "hosts" else found.transport == "MPI"
+
         try:
             for rank in range(size):
                 reader, writer = PROCESSES.Pipe(duplex=False)
-                processes.append(PROCESSES.Process(target=_run_rank, args=(body, environment, folder, rank, size, writer)))
+                processes.append(PROCESSES.Process(target=_run_rank, args=(body, environment, enter, folder, rank, size, writer)))
                 processes[rank].start()
                 writer.close()
                 if rank not in killed:

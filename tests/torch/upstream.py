@@ -1,8 +1,9 @@
 """Runs PyTorch's own tests of Gloo that need no GPU, from the installed package, which needs expecttest and numpy.
 
-Usage: BACKEND=gloo|tutti WORLD_SIZE=2 [AS_GLOO=1] python upstream.py [-v] [TestUpstream.NAME]…
-With AS_GLOO, tutti runs the tests that are written for Gloo only.
+Usage: BACKEND=gloo|tutti WORLD_SIZE=2 [AS_GLOO=1] [TUTTI_TEST_MPI=NETWORK] python upstream.py [-v] [TestUpstream.NAME]…
+With AS_GLOO, tutti runs the tests that are written for Gloo only. TUTTI_TEST_MPI needs tests/support and tests/long in PYTHONPATH.
 """
+import contextlib
 import inspect
 import os
 import re
@@ -30,8 +31,20 @@ from torch.testing._internal.distributed.distributed_test import DistributedTest
 class TestUpstream(TestDistBackend, DistributedTest._DistTestBase):
     def setUp(self):
         super().setUp()
-        # Forked ranks need not import PyTorch again.
-        self._start_processes(torch.multiprocessing.get_context("fork").Process)
+        become = None
+        if network := os.environ.get("TUTTI_TEST_MPI"):
+            from launchers import mpi_job
+            stack = contextlib.ExitStack()
+            self.addCleanup(stack.close)
+            become = stack.enter_context(mpi_job(self.world_size, network))
+
+        class Rank(torch.multiprocessing.get_context("fork").Process):  # a forked rank need not import PyTorch again
+            def run(self):
+                if become:
+                    become(self._args[0])
+                super().run()
+
+        self._start_processes(Rank)
 
 
 for name, test in inspect.getmembers(TestUpstream, inspect.isfunction):

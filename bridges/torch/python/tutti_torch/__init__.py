@@ -5,7 +5,7 @@
 
 `synchronize()` trains any model with local SGD, DiLoCo, gossip and other methods; with a `Membership`, training continues while
 processes die and join. `compress()` compresses DDP and FSDP2 gradients. The `operators` module describes `torch.ops.tutti.all_reduce_`,
-the call with the lowest latency.
+the call with the lowest latency. `network()` says how the ranks are connected.
 """
 import atexit
 import functools
@@ -23,14 +23,14 @@ from .version import __version__  # first, because it checks that the engine fit
 from . import engine
 from .callbacks import lightning_callback, trainer_callback
 from .compression import Compression, compress
-from .launch import read_launcher
+from .launch import Network, network, offer_mpi, read_launcher
 from .membership import Membership, host_of
 from .operators import symmetric_zeros
 from .synchronization import Synchronizer, synchronize
 from .views import pass_views_to_backend
 
-__all__ = ["Compression", "Membership", "Synchronizer", "__version__", "compress", "lightning_callback", "register", "symmetric_zeros",
-           "synchronize", "trainer_callback"]
+__all__ = ["Compression", "Membership", "Network", "Synchronizer", "__version__", "compress", "lightning_callback", "network", "register",
+           "symmetric_zeros", "synchronize", "trainer_callback"]
 
 _inherited_world = None  # in a forked child, the default group of its parent
 
@@ -69,11 +69,11 @@ def _prepare_exit(_process_id):
         multiprocessing.util.Finalize(None, _finish_worker, exitpriority=-1000)
 
 
-def _create_backend(store, rank, size, timeout, name, group_name="", spans_world=False, waits_for_reconfigure=False):
+def _create_backend(store, rank, size, timeout, name, group_name="", spans_world=False, waits_for_reconfigure=False, is_elastic=False):
     _prepare_exit(os.getpid())
     pass_views_to_backend()
     engine.watch_interrupts()
-    return engine.Backend(store, rank, size, timeout, host_of(store), name, group_name, spans_world, waits_for_reconfigure)
+    return engine.Backend(store, rank, size, timeout, host_of(store), name, group_name, spans_world, waits_for_reconfigure, is_elastic)
 
 
 def _create(name, options, _):
@@ -81,8 +81,11 @@ def _create(name, options, _):
         raise RuntimeError(f"tutti: new_group in process {os.getpid()}, a fork of the process that owns the default group, whose "
                            "store it would change; call destroy_process_group and init_process_group here first")
     spans_world = not distributed.is_initialized() or options.group_size == distributed.get_world_size()
+    waits_for_reconfigure = getattr(options, "enable_reconfigure", False)  # older versions of PyTorch lack it
+    if spans_world and not waits_for_reconfigure:
+        offer_mpi(options.group_size, options.timeout)
     return _create_backend(options.store, options.group_rank, options.group_size, options.timeout, name, options.group_id, spans_world,
-                           waits_for_reconfigure=getattr(options, "enable_reconfigure", False))  # older versions of PyTorch lack it
+                           waits_for_reconfigure)
 
 
 def register(name: str = "tutti") -> None:

@@ -1,24 +1,199 @@
-"""Reads which process of a job this is, where torchrun has not started it."""
+"""Lets `init_process_group` work under mpirun and srun, which start processes but give them no store.
+
+The launcher's job is connected first, by a session of the engine, as a C++ program would be: by MPI, or else at a port that follows from
+the identity of the job. Rank 0 then serves a store on a free port, and tells the others through the session. So two jobs on a node cannot
+meet, and MASTER_ADDR and MASTER_PORT are results instead of settings. Process groups form through that store as under torchrun, and
+use the session's MPI if all their members have it.
+
+The session starts only when it is needed, since a process that merely imports the package may not be a rank: DataLoader workers
+inherit all variables, and MPI can be initialized only once for each rank.
+"""
+import collections
+import dataclasses
+import errno
+import itertools
+import logging
 import os
+import secrets
+import socket
+import sys
+from urllib.parse import parse_qs, urlparse
 
-# Variables of torch.distributed, and those of Open MPI, and of launchers with the interface PMI, such as MPICH and Slurm.
-_VARIABLES = {
-    "RANK": ("OMPI_COMM_WORLD_RANK", "PMI_RANK"),
-    "WORLD_SIZE": ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE"),
-    "LOCAL_RANK": ("OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID"),
-    "LOCAL_WORLD_SIZE": ("OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS"),
-}
+import torch
+from torch import distributed
+
+from . import engine
+from .gradients import tutti_backend
+
+_log = logging.getLogger("tutti")
+_Kind = engine.Launcher.Kind
+_WITHOUT_STORE = (_Kind.open_mpi, _Kind.mpich, _Kind.pmix, _Kind.slurm)
+# Both variables are for child processes. They share the store of their parent, and must not start MPI a second time.
+_STORE_VARIABLE = "_TUTTI_STORE"  # the key prefix, the port and the host
+_SESSION_VARIABLE = "_TUTTI_SESSION"  # the process that has started the session
+_rendezvous_numbers = itertools.count()
+_server = None  # on rank 0, keeps the store alive until the process ends
 
 
-def read_launcher(environment=os.environ):
-    """Sets the variables of torch.distributed that are missing from those of mpirun.
+def _export(rank, size, local_rank, local_size):
+    """Sets the variables of torchrun that are missing. Scripts and frameworks read them."""
+    for name, value in {"RANK": rank, "WORLD_SIZE": size, "LOCAL_RANK": local_rank, "LOCAL_WORLD_SIZE": local_size}.items():
+        if value is not None:
+            os.environ.setdefault(name, str(value))
 
-    If all processes are on this machine, they meet at its port 29500, unless MASTER_ADDR and MASTER_PORT are set.
+
+def _may_start_session():
+    return os.environ.get(_SESSION_VARIABLE, str(os.getpid())) == str(os.getpid())
+
+
+def _start_session(launcher, timeout=None):
+    """Starts the session unless it is running. Returns its network, and whether it uses MPI. Collective over the job."""
+    # Without these, the libraries for EFA and Slingshot abort or corrupt memory when a DataLoader forks.
+    os.environ.setdefault("FI_EFA_FORK_SAFE", "1")
+    os.environ.setdefault("CXI_FORK_SAFE", "1")
+    network, nodes, library = engine.start_session(torch.get_num_threads(), timeout.total_seconds() if timeout else 0)
+    os.environ[_SESSION_VARIABLE] = str(os.getpid())
+    own_node = nodes[launcher.rank]
+    _export(launcher.rank, len(nodes), nodes[:launcher.rank].count(own_node), nodes.count(own_node))
+    return network, library != "none"
+
+
+def _listen(is_single_host):
+    """Returns a socket for the store, on a port that the firewall admits."""
+    if is_single_host:
+        return socket.create_server(("127.0.0.1", 0), backlog=socket.SOMAXCONN)
+    family = {"family": socket.AF_INET6, "dualstack_ipv6": True} if socket.has_dualstack_ipv6() else {}
+    ports = os.environ.get("TUTTI_PORTS") or "0"  # the session has checked it
+    first, _, last = ports.partition("-")
+    for port in range(int(first), int(last or first) + 1):
+        try:
+            return socket.create_server(("", port), backlog=socket.SOMAXCONN, **family)
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+    raise distributed.DistBackendError(f"tutti: TUTTI_PORTS={ports} has no free port for the store on {socket.gethostname()}; widen it: "
+                                       "each rank needs one port for the job and one for each of its groups, and rank 0 two more")
+
+
+def _serve_store(launcher, network, timeout):
+    """Starts the server of the store, and returns the value of _STORE_VARIABLE."""
+    global _server
+    is_single_host = not network.address and len(set(network.hosts)) == 1
+    listener = _listen(is_single_host)
+    port = listener.getsockname()[1]
+    # As a tenant, the server also serves a program that opens MASTER_ADDR:MASTER_PORT by itself.
+    _server = distributed.TCPStore("127.0.0.1", port, is_master=True, timeout=timeout, wait_for_workers=False, multi_tenant=True,
+                                   master_listen_fd=listener.detach())
+    host = "127.0.0.1" if is_single_host else network.address or launcher.master_host or network.hosts[0]
+    return f"{secrets.token_hex(16)} {port} {host}"
+
+
+def _store_of_job(launcher, timeout):
+    """Returns a store that only this rendezvous of this job uses. The first call is collective over the job."""
+    if _STORE_VARIABLE not in os.environ:
+        if not _may_start_session():
+            raise distributed.DistBackendError(
+                f"tutti: process {os.getpid()} is a child of the rank that {launcher.name} has started, and only that rank can use MPI; "
+                "call init_process_group there first, or pass it an init_method here")
+        network, uses_mpi = _start_session(launcher, timeout)
+        os.environ[_STORE_VARIABLE] = engine.broadcast_in_job(_serve_store(launcher, network, timeout) if launcher.rank == 0 else "")
+        if not uses_mpi:
+            engine.end_session()
+    prefix, port, host = os.environ[_STORE_VARIABLE].split()
+    os.environ.update(MASTER_ADDR=host, MASTER_PORT=port)
+    client = distributed.TCPStore(host, int(port), is_master=False, timeout=timeout)
+    user = "rank" if _may_start_session() else "child"
+    return distributed.PrefixStore(f"{prefix}/{user} {next(_rendezvous_numbers)}", client)
+
+
+def _size_of_job(launcher, timeout=None):
+    """Under PMIx alone, only MPI knows it. A child process inherits WORLD_SIZE."""
+    if launcher.size is not None:
+        return launcher.size
+    return len(_start_session(launcher, timeout)[0].hosts) if _may_start_session() else int(os.environ["WORLD_SIZE"])
+
+
+def _rendezvous(default, url, timeout=distributed.constants.default_pg_timeout, **options):
+    """Handles the init_method env://, which is the default. `default` is the handler of PyTorch."""
+    launcher, query = engine.Launcher(), parse_qs(urlparse(url).query)
+
+    def argument(name, of_launcher):
+        return int(query.get(name, [os.environ.get(name.upper()) or of_launcher])[0])
+
+    if launcher.kind in _WITHOUT_STORE:
+        # The program may form a group of another size: of some ranks, of several jobs, or of processes that it has spawned.
+        size = _size_of_job(launcher, timeout)
+        if argument("world_size", size) == size:
+            return iter([(_store_of_job(launcher, timeout), argument("rank", launcher.rank), size)])
+    meetings = default(url, timeout=timeout, **options)
+    if launcher.kind == _Kind.torchrun and launcher.job:  # several runs of torchrun can share a store
+        return ((distributed.PrefixStore(launcher.job, store), rank, size) for store, rank, size in meetings)
+    return meetings
+
+
+def offer_mpi(size, timeout):
+    """Starts MPI for a group that has its own store, if the group is as large as the launcher's job. Collective over such a group."""
+    launcher = engine.Launcher()
+    if not launcher.offers_mpi or size == 1 or _SESSION_VARIABLE in os.environ or size != launcher.size:
+        return
+    try:
+        if not _start_session(launcher, timeout)[1]:
+            engine.end_session()
+    except ValueError as error:
+        if launcher.rank == 0:
+            _log.warning("tutti: messages between hosts use TCP instead of MPI: %s", error)
+
+
+def read_launcher():
+    """Sets RANK, WORLD_SIZE, LOCAL_RANK and LOCAL_WORLD_SIZE under mpirun and srun, and takes over the rendezvous for these."""
+    launcher = engine.Launcher()
+    if launcher.size is None:
+        # A framework that found no WORLD_SIZE would train alone, so here MPI cannot wait for init_process_group.
+        _size_of_job(launcher)
+    elif launcher.kind in _WITHOUT_STORE and (launcher.kind != _Kind.slurm or launcher.size > 1):  # one task of Slurm is often a shell
+        _export(launcher.rank, launcher.size, launcher.local_rank, launcher.local_size)
+    # register_rendezvous_handler() refuses to replace a handler.
+    handlers = sys.modules["torch.distributed.rendezvous"]._rendezvous_handlers
+    default = handlers["env"]
+    handlers["env"] = lambda url, **options: _rendezvous(default, url, **options)
+
+
+@dataclasses.dataclass(frozen=True)
+class Network:
+    """How the ranks of a process group are connected. `print()` shows it in one line.
+
+    Attributes:
+        launcher: What has started this process, such as "Open MPI", "Slurm with PMIx" or "torchrun".
+        transport: What carries messages between hosts: "MPI", "TCP" or "TCP with TLS"; "none" in a group of one. Under MPI, it is "TCP"
+            if MPI itself uses an IP network, and tutti has measured its own connections on that network to be as fast. Within a host,
+            collectives use shared memory.
+        interface: The network interface of this host that these messages use, such as "eth1". Empty on a single host, and if MPI does not
+            use IP, as on InfiniBand.
+        hosts: The ranks of the group on each host.
     """
-    for name, others in _VARIABLES.items():
-        for other in others:
-            if other in environment:
-                environment.setdefault(name, environment[other])
-    if "WORLD_SIZE" in environment and environment.get("LOCAL_WORLD_SIZE") == environment["WORLD_SIZE"]:
-        environment.setdefault("MASTER_ADDR", "127.0.0.1")
-        environment.setdefault("MASTER_PORT", "29500")
+
+    launcher: str
+    transport: str
+    interface: str
+    hosts: dict[str, list[int]]
+
+    def __str__(self):
+        hosts = "; ".join(f"{host}: rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}" for host, ranks in self.hosts.items())
+        return f"launcher {self.launcher}, transport {self.transport}{f' on {self.interface}' if self.interface else ''}, {hosts}"
+
+
+def network(group: distributed.ProcessGroup | None = None) -> Network:
+    """Says how the ranks of a group are connected, by default those of all ranks. It does not communicate.
+
+    Raises:
+        ValueError: If the backend of the group for CPU tensors is not tutti.
+    """
+    group = group or distributed.group.WORLD
+    backend = group and tutti_backend(group)
+    if backend is None:
+        raise ValueError("tutti: network() needs a process group whose backend for the CPU is tutti; call init_process_group('tutti') first")
+    found = backend.network()
+    hosts = collections.defaultdict(list)
+    for rank, host in enumerate(found.hosts):
+        hosts[host].append(rank)
+    return Network(engine.Launcher().name, found.transport, found.interface, dict(hosts))

@@ -21,7 +21,7 @@ class ProcessGroupTutti(ProcessGroupWrapper):
 
     def _create_pg(self, store: distributed.Store, rank: int, world_size: int) -> distributed.ProcessGroup:
         """Forms the group of one quorum. The base class passes all operations on to it, and also abort()."""
-        backend = _create_backend(store, rank, world_size, self._timeout, "tutti")
+        backend = _create_backend(store, rank, world_size, self._timeout, "tutti", is_elastic=True)
         group = distributed.ProcessGroup(store, rank, world_size)
         group._set_default_backend(distributed.ProcessGroup.BackendType.CUSTOM)
         group._register_backend(torch.device("cpu"), distributed.ProcessGroup.BackendType.CUSTOM, backend)

@@ -1,0 +1,52 @@
+#include "job.hpp"
+
+#include <unistd.h>
+
+#include <atomic>
+#include <cstdint>
+#include <cstdlib>
+#include <span>
+
+#include "group.hpp"
+
+namespace tutti::pytorch {
+namespace {
+
+// Plain pointers, since no static destructor may end the session.
+std::atomic<Session*> session_of_job = nullptr;
+std::atomic<pid_t> owner_of_session = 0;
+
+}  // namespace
+
+Session& start_session(const SessionOptions& options) {
+  if (Session* const running = current_session()) return *running;
+  session_of_job = new Session(options);
+  owner_of_session = getpid();
+  // Handlers run in reverse order. This one must precede those that the MPI library has just registered.
+  on_exit(
+      [](int status, void*) {
+        if (status == 0) finish_process();
+      },
+      nullptr);
+  return *session_of_job;
+}
+
+Session* current_session() {
+  return owner_of_session == getpid() ? session_of_job.load() : nullptr;
+}
+
+std::string broadcast_in_job(const std::string& text) {
+  Communicator& world = current_session()->world();
+  std::uint64_t size = text.size();
+  world.broadcast(size, 0);
+  std::string result = text;
+  result.resize(size);
+  world.broadcast(std::span(reinterpret_cast<std::uint8_t*>(result.data()), result.size()), 0);
+  return result;
+}
+
+void end_session() {
+  if (current_session() != nullptr) delete session_of_job.exchange(nullptr);
+}
+
+}  // namespace tutti::pytorch
