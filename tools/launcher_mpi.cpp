@@ -57,12 +57,11 @@ void require_mpi_of_launcher(const std::string& library) {
   const Process launcher = mpi_launcher();
   if (launcher.id == 0) return;
   const bool uses_open_mpi = dlsym(RTLD_DEFAULT, "ompi_mpi_comm_world") != nullptr;
-  base::require(
-      uses_open_mpi != launcher.is_hydra_proxy(),
-      "--compare mpi: the launcher belongs to {}, for which this build of tutti has no module; it "
-      "would measure {}. Install the library of the launcher with its headers and build tutti again, "
-      "or use the other mpirun",
-      launcher.is_hydra_proxy() ? "MPICH or Intel MPI" : "Open MPI", library);
+  base::require(library != "none" && uses_open_mpi != launcher.is_hydra_proxy(),
+                "--compare mpi: the launcher belongs to {}, for which this build of tutti has no module. "
+                "Install the library of the launcher with its headers and build tutti again, "
+                "or use the other mpirun",
+                launcher.is_hydra_proxy() ? "MPICH or Intel MPI" : "Open MPI");
 }
 
 }  // namespace tutti::tools

@@ -9,7 +9,7 @@ namespace tutti::tools {
 /// starts. Throws InvalidArgument if the job has no MPI, or if the library cannot be loaded.
 void load_mpi_of_launcher();
 
-/// Throws InvalidArgument if the session uses Open MPI under the launcher of MPICH, or the other way round.
+/// Throws InvalidArgument if the session does not use the library of the launcher, but another one or none.
 /// `library` names the one that it uses.
 void require_mpi_of_launcher(const std::string& library);
 

@@ -1,6 +1,7 @@
 #include "backend.hpp"
 
 #include <ATen/ATen.h>
+#include <ATen/Parallel.h>
 #include <c10/util/ScopeExit.h>
 #include <c10/util/hash.h>
 #include <pybind11/pybind11.h>
@@ -35,9 +36,12 @@ Communicator join_through(const Backend::Place& place, Group& group) {
   const auto on_wait = [&group] { group.require_connectable(); };
   const Group::Busy busy(group);
   Session* const session = place.identity.is_elastic ? nullptr : current_session();
-  return join(
-      {.rank = place.rank, .size = place.size, .put = put, .get = get},
-      {.common_host = place.common_host, .timeout = timeout.count(), .on_wait = on_wait, .session = session});
+  return join({.rank = place.rank, .size = place.size, .put = put, .get = get},
+              {.common_host = place.common_host,
+               .timeout = timeout.count(),
+               .on_wait = on_wait,
+               .session = session,
+               .compute_threads = place.identity.spans_world ? at::get_num_threads() : 0});
 }
 
 constexpr std::string_view member_prefix = "tutti:";

@@ -95,6 +95,12 @@ void define_membership(pybind11::module& module) {
       .def("close", &ElasticRun::close, Unlocked());
 }
 
+/// Runs the handlers of Python for the signals that have arrived, and throws what they raise.
+void raise_pending_signal() {
+  const pybind11::gil_scoped_acquire lock;
+  if (PyErr_CheckSignals() != 0) throw pybind11::error_already_set();
+}
+
 void define_job(pybind11::module& module) {
   using tutti::Launcher;
   using tutti::NetworkInfo;
@@ -126,8 +132,10 @@ void define_job(pybind11::module& module) {
   // Returns the network of the job, the node of each rank, and the MPI library.
   const auto start = [](int threads, double timeout) {
     return with_errors_for_pytorch([&] {
-      tutti::Session& session = tutti::pytorch::start_session(
-          {.shares_mpi = true, .compute_threads = threads, .rendezvous_timeout = timeout});
+      tutti::Session& session = tutti::pytorch::start_session({.shares_mpi = true,
+                                                               .compute_threads = threads,
+                                                               .start_timeout = timeout,
+                                                               .on_wait = raise_pending_signal});
       const tutti::Communicator& world = session.world();
       std::vector<tutti::Rank> nodes;
       for (tutti::Rank rank = 0; rank < world.size(); ++rank) nodes.push_back(world.node_of(rank));

@@ -42,6 +42,7 @@ struct JoinOptions {
   /// messages as that job does, on an MPI communicator of its own. Otherwise this has no effect. The group
   /// refuses all calls once the session has ended.
   Session* session = nullptr;
+  int compute_threads = 0;  ///< as in SessionOptions
 };
 
 /// Creates a group. Its processes call this together; others need not call it. A process can be in any number

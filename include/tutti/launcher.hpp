@@ -31,11 +31,12 @@ struct Launcher {
   std::optional<Rank> size = 1;         ///< number of processes; empty if only MPI can tell
   std::optional<Rank> local_rank = {};  ///< among the processes of this host; empty if unknown
   std::optional<Rank> local_size = {};
-  bool offers_mpi = false;  ///< whether an MPI library can connect the processes
+  bool offers_mpi =
+      false;  ///< whether MPI can connect the processes; not if an earlier program has used it up
   /// Equal in all processes of the job, and different in every other job. Empty if the launcher has no such
   /// identity. Do not print it: that of `tutti --ranks` is a secret.
   std::string job = {};
-  /// Where the processes can meet without MPI: MASTER_ADDR, or else the host of rank 0. Empty if unknown.
+  /// The host of rank 0, from MASTER_ADDR or from the launcher. Empty if unknown.
   std::string master_host = {};
   std::uint16_t master_port = 0;  ///< MASTER_PORT; 0 if it is not set
   bool serves_store = false;      ///< whether torchrun serves its store at that address

@@ -1,5 +1,6 @@
 #pragma once
 
+#include <functional>
 #include <memory>
 #include <optional>
 #include <string>
@@ -47,9 +48,12 @@ struct SessionOptions {
   /// The number of threads with which this process computes, or 0 if the program does not say. tutti starts
   /// none for it, but warns if the launcher has given the process too few cores.
   int compute_threads = 0;
-  /// How long a start without MPI waits for the other processes, in seconds. 0 means TUTTI_TIMEOUT, or else
-  /// five minutes.
-  double rendezvous_timeout = 0;
+  /// How long to wait for the other processes to create their sessions, in seconds. Nothing can interrupt
+  /// MPI_Init, so a timeout there ends the process with status 1. With 0, MPI_Init has no limit, and a start
+  /// without MPI has that of TUTTI_TIMEOUT, or else five minutes.
+  double start_timeout = 0;
+  /// As JoinOptions::on_wait. It is called only in a start without MPI.
+  std::function<void()> on_wait = {};
 };
 
 /// Owns tutti's state in one process. All processes of the job create it together. A process can have one

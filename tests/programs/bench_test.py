@@ -71,7 +71,7 @@ def test_threads_and_gpus_multiply_the_ranks():
 
 
 def test_a_launcher_must_start_all_ranks():
-    assert "start 8 processes" in error_of("-g 4", OMPI_COMM_WORLD_SIZE="2", OMPI_COMM_WORLD_RANK="0")
+    assert "start 4 times as many processes" in error_of("-g 4", OMPI_COMM_WORLD_SIZE="2", OMPI_COMM_WORLD_RANK="0")
 
 
 def test_results_go_to_a_file_as_well(tmp_path):

@@ -46,7 +46,7 @@ def test_a_launcher_with_only_pmix_starts_one_job():
 
 @pytest.mark.mpi("openmpi")
 @pytest.mark.mpi("mpich")
-@pytest.mark.parametrize("libraries, error", [((), "cannot use MPI to reach the others"), (("mpich",), "belongs to another MPI library")])
+@pytest.mark.parametrize("libraries, error", [((), "cannot load its MPI library"), (("mpich",), "belongs to another MPI library")])
 def test_a_launcher_with_only_pmix_and_no_fitting_library_fails(libraries, error):
     output = run(*mpirun(2, "openmpi"), *ONLY_PMIX, with_modules(*libraries), *TRAIN[1:], status=ANY_FAILURE)
     assert_lines(output, some=[error], never=["on 1 rank"])
@@ -62,6 +62,18 @@ def test_on_one_host_a_missing_module_costs_nothing(library):
 @pytest.mark.parametrize("options, error", [("--ranks 2", "has already started the processes"), ("--elastic", "cannot be used under")])
 def test_options_that_would_make_several_jobs_are_refused_under_pmix(options, error):
     assert error in run(*mpirun(2, "openmpi"), *ONLY_PMIX, *TRAIN[:-1], "run", *options.split(), status=ANY_FAILURE)
+
+
+@pytest.mark.parametrize("library", [pytest.param(name, marks=pytest.mark.mpi(name)) for name in ("openmpi", "mpich")])
+def test_a_rank_can_run_several_programs(library):
+    output = run(*mpirun(2, library), "sh", "-c", '"$0" info && "$0" info', TUTTI)
+    assert re.findall(r"^(?:ranks|transport) +(\w+)", output, re.MULTILINE) == ["2", "MPI", "2", "TCP"]
+
+
+def test_a_command_in_the_terminal_of_a_step_is_a_single_process():
+    variables = slurm_variables(0, [2]) | {"SLURM_PTY_PORT": 4711, "TUTTI_TIMEOUT": 0.3}
+    assert_lines(run("setsid", "-w", "bash", "-mc", '"$0" info; true', TUTTI, env=variables), once=["^ranks +1$"])
+    assert "waiting for rank 1" in run("setsid", "-w", "bash", "-c", '"$0" info; exit', TUTTI, env=variables, status=ANY_FAILURE)
 
 
 def test_a_rank_of_slurm_does_not_run_alone():

@@ -4,6 +4,8 @@ import ctypes
 import json
 import os
 import re
+import signal
+import socket
 import sys
 
 import pytest
@@ -15,6 +17,7 @@ from ranks import PATIENCE, PROCESSES, in_forked_child, over_mpi, run_ranks, sec
 from torch import distributed
 
 import tutti_torch
+from tutti_torch import launch
 
 JOB = [sys.executable, ROOT / "tests/torch/job_program.py"]
 OPEN_MPI = {"TUTTI_TEST_MPI": "openmpi"}
@@ -29,12 +32,12 @@ def not_at_all(*_):
     """Leaves init_process_group to the body of a test."""
 
 
-def under_srun(job=1, **variables):
+def under_srun(job=1):
     """Returns the argument `join` of run_ranks()."""
     places = {rank: slurm_variables(rank, [2], job) for rank in range(2)}
 
     def join(_, rank, _size):
-        os.environ.update(places[rank] | variables)
+        os.environ.update(places[rank])
         by_default()
     return join
 
@@ -67,18 +70,15 @@ def test_a_job_can_start_again_and_so_can_its_children(launcher):
 
 
 @pytest.mark.parametrize("launcher", ["openmpi", "mpich", "srun"])
-def test_jobs_that_name_the_same_port_do_not_mix(launcher):
-    address = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29500"}
+def test_jobs_on_one_node_do_not_mix(launcher):
     all_have_started = PROCESSES.Barrier(4)
 
     def job(value):
         def body(_):
             all_have_started.wait(3 * PATIENCE)
             return sum_of(value)
-        if launcher == "srun":
-            assert run_ranks(2, body, join=under_srun(value, **address)) == [2 * value] * 2
-        else:
-            assert run_ranks(2, body, {"TUTTI_TEST_MPI": launcher, **address}, join=by_default) == [2 * value] * 2
+        options = {"join": under_srun(value)} if launcher == "srun" else {"environment": {"TUTTI_TEST_MPI": launcher}, "join": by_default}
+        assert run_ranks(2, body, **options) == [2 * value] * 2
 
     if launcher != "srun":
         mpirun(1, launcher)  # skips the test if there is no launcher
@@ -87,6 +87,79 @@ def test_jobs_that_name_the_same_port_do_not_mix(launcher):
     job(1)
     other.join()
     assert other.exitcode == 0
+
+
+def free_port():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return server.getsockname()[1]
+
+
+@pytest.mark.parametrize("scheme", ["env", "tcp", "file"])
+def test_ranks_of_two_jobs_at_the_same_address_do_not_meet(scheme, tmp_path):
+    port, both_have_failed = free_port(), PROCESSES.Barrier(2)
+    places = [slurm_variables(rank, [2], job=rank) | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)} for rank in range(2)]
+
+    def body(rank):
+        os.environ.update(places[rank])
+        url = {"env": "env://", "tcp": f"tcp://127.0.0.1:{port}", "file": f"file://{tmp_path}/store"}[scheme]
+        with pytest.raises(distributed.DistError):
+            distributed.init_process_group("tutti", url, seconds(1), 2, rank)
+        both_have_failed.wait(PATIENCE)
+    run_ranks(2, body, join=not_at_all)
+
+
+@pytest.mark.parametrize("launcher", ["openmpi", "srun"])
+def test_each_rank_may_start_a_group_as_large_as_the_job(launcher):
+    ports, places = [free_port(), free_port()], [slurm_variables(rank, [2]) for rank in range(2)]
+
+    def body(task):
+        os.environ.update(places[task] if launcher == "srun" else {}, MASTER_ADDR="127.0.0.1", MASTER_PORT=str(ports[task]))
+
+        def child(rank):
+            distributed.init_process_group("tutti", timeout=seconds(PATIENCE), rank=rank, world_size=2)
+            assert sum_of(100**task) == 2 * 100**task
+        with concurrent.futures.ThreadPoolExecutor(2) as threads:
+            list(threads.map(lambda rank: in_forked_child(lambda: child(rank)), range(2)))
+    run_ranks(2, body, OPEN_MPI if launcher == "openmpi" else {}, join=not_at_all)
+
+
+@pytest.mark.parametrize("inherited", [
+    {"RANK": "0"}, {"RANK": "0", "WORLD_SIZE": "1", "LOCAL_RANK": "0"},
+    {"RANK": "0", "WORLD_SIZE": "2", "LOCAL_RANK": "0", "MASTER_ADDR": "gone", "MASTER_PORT": "4711", "_TUTTI_JOB": "0 2 Slurm test 1.0 ",
+     "_TUTTI_STORE": "prefix 4711 gone", "_TUTTI_SESSION": "1"},
+], ids=["a rank", "a job of one", "those of the job that has submitted this one"])
+def test_inherited_variables_give_way_to_the_launcher(inherited):
+    places = [slurm_variables(rank, [2]) for rank in range(2)]
+
+    def body(rank):
+        os.environ.update(places[rank] | inherited)
+        launch.read_launcher()  # as at the import
+        assert [os.environ[name] for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "GROUP_RANK")] == [str(rank), "2", str(rank), "0"]
+        with pytest.raises(ValueError, match=f"as rank {rank} of 2, but init_process_group is called for rank 0 of 1"):
+            distributed.init_process_group("tutti", rank=0, world_size=1)
+        by_default()
+        return sum_of(rank + 1)
+    assert run_ranks(2, body, join=not_at_all) == [3, 3]
+
+
+@pytest.mark.parametrize("has_address", [False, True])
+def test_the_timeout_covers_a_rank_that_never_comes(has_address, tmp_path, capfd):
+    def body(rank):
+        if rank == 0:
+            distributed.init_process_group("tutti", f"file://{tmp_path}/store" if has_address else None, seconds(0.5), 2, 0)
+    with pytest.raises(AssertionError, match="waiting for rank 1" if has_address else "it has ended with 1"):
+        run_ranks(2, body, OPEN_MPI, join=not_at_all)
+    assert has_address or "timed out after 0.5 s in MPI_Init" in capfd.readouterr().err
+
+
+def test_a_signal_ends_the_wait_for_the_other_tasks_of_slurm():
+    def body(_):
+        os.environ.update(slurm_variables(0, [2]))
+        signal.signal(signal.SIGALRM, signal.default_int_handler)
+        signal.setitimer(signal.ITIMER_REAL, 0.3)
+        with pytest.raises(KeyboardInterrupt):
+            by_default()
+    run_ranks(1, body, join=not_at_all, limit=PATIENCE)
 
 
 def test_runs_of_torchrun_that_share_a_store_do_not_mix():
@@ -176,18 +249,19 @@ def test_a_program_may_own_mpi_and_finalize_it_with_open_groups(level, transport
 
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two processors")
 @pytest.mark.parametrize("processors, threads, warning", [
-    ([{0}, {1}], 4, "computes with 4 threads, but is bound to 1 processor; start it with mpirun --map-by slot:PE=4"),
+    ([{0}, {1}], 4, "computes with 4 threads, but is bound to 1 processor; start it with (mpirun --map-by slot:PE=4|more cores)"),
     ([{0, 1}, {0, 1}], 2, "the 2 ranks of this host compute with 2 threads each, but share 2 processors; set OMP_NUM_THREADS=1"),
     ([{0}, {0}], 1, "bound to one core.*--bind-to none"),
 ])
-def test_too_few_cores_get_one_warning(processors, threads, warning, capfd):
+@pytest.mark.parametrize("has_launcher", [True, False])
+def test_too_few_cores_get_one_warning(processors, threads, warning, has_launcher, capfd):
     usable = sorted(os.sched_getaffinity(0))
 
-    def join(_, rank, _size):
+    def join(folder, rank, size):
         os.sched_setaffinity(0, {usable[index] for index in processors[rank]})
         torch.set_num_threads(threads)
-        distributed.init_process_group("tutti")
-    run_ranks(2, lambda _: None, OPEN_MPI, join=join)
+        distributed.init_process_group("tutti", f"file://{folder}/store", rank=rank, world_size=size)
+    run_ranks(2, lambda _: None, OPEN_MPI if has_launcher else {}, join=join)
     assert_lines(capfd.readouterr().err, once=["warning", warning])
 
 

@@ -12,7 +12,6 @@ import traceback
 
 import fake_device
 import torch
-from launchers import mpi_job
 from torch import distributed
 
 import tutti_torch
@@ -91,6 +90,8 @@ def run_ranks(size, body, environment=(), killed=(), limit=100, join=join):
     deadline = time.monotonic() + limit
     found, processes, pending = [None] * size, [], {}
     gc.freeze()  # otherwise the garbage collector of each rank copies the memory of all objects of PyTorch
+    from launchers import mpi_job  # pytest knows its folder, but programs that import this module do not
+
     network = (os.environ | dict(environment)).get("TUTTI_TEST_MPI")
     with tempfile.TemporaryDirectory() as folder, mpi_job(size, network) if network else contextlib.nullcontext() as become:
         def enter(folder, rank, size):

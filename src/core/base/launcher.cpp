@@ -5,7 +5,11 @@
 
 #include <fmt/ranges.h>
 #include <sys/socket.h>
+#include <unistd.h>
 
+#include <algorithm>
+#include <atomic>
+#include <fstream>
 #include <sstream>
 #include <vector>
 
@@ -32,6 +36,19 @@ template <class T = Rank>
 std::optional<T> number_in(const char* name) {
   T value{};
   return read_number(text_in(name), value) ? std::optional(value) : std::nullopt;
+}
+
+// tutti_torch exports the variables of torch.distributed under mpirun and srun, and notes that in two of its
+// own; see launch.py. They only repeat what a launcher has said, and one that a rank starts inherits them.
+
+bool are_ranks_exported() {
+  return text_in("_TUTTI_JOB").starts_with(fmt::format("{} {} ", text_in("RANK"), text_in("WORLD_SIZE")));
+}
+
+bool is_address_exported() {
+  const std::string address = fmt::format(" {} {}", text_in("MASTER_PORT"), text_in("MASTER_ADDR"));
+  return has_value("_TUTTI_JOB") &&
+         (text_in("MASTER_PORT") == "0" || text_in("_TUTTI_STORE").ends_with(address));
 }
 
 /// Anything that has set the four variables of torch.distributed.
@@ -68,6 +85,26 @@ std::optional<Launcher> torchrun() {
   return launcher;
 }
 
+// Open MPI 4 and PMI let each rank initialize MPI only once, and abort the job at the second attempt. So the
+// first program leaves a mark for later ones, as in `mpirun sh -c 'train && evaluate'`.
+
+std::atomic<pid_t> process_with_mpi = 0;
+
+/// The file that is this mark under Open MPI 4, whose launcher removes it. Empty under other launchers.
+std::string mark_of_open_mpi() {
+  if (!has_value("OMPI_MCA_orte_local_daemon_uri") || !has_value("PMIX_SERVER_TMPDIR")) return "";
+  return fmt::format("{}/tutti-{}-{}", text_in("PMIX_SERVER_TMPDIR"), text_in("PMIX_NAMESPACE"),
+                     text_in("PMIX_RANK"));
+}
+
+/// With PMI, the mark is the priority of the socket, which all programs of a rank share. It has no other
+/// effect on a Unix socket.
+constexpr int mark_of_pmi = 1;
+
+int pmi_socket() {
+  return number_in<int>("PMI_FD").value_or(-1);
+}
+
 std::optional<Launcher> open_mpi() {
   const auto size = number_in("OMPI_COMM_WORLD_SIZE");
   if (!size) return std::nullopt;
@@ -79,7 +116,7 @@ std::optional<Launcher> open_mpi() {
                   .size = size,
                   .local_rank = number_in("OMPI_COMM_WORLD_LOCAL_RANK"),
                   .local_size = number_in("OMPI_COMM_WORLD_LOCAL_SIZE"),
-                  .offers_mpi = true,
+                  .offers_mpi = process_with_mpi == getpid() || access(mark_of_open_mpi().c_str(), F_OK) != 0,
                   .job = job};
 }
 
@@ -87,14 +124,27 @@ std::optional<Launcher> open_mpi() {
 int pmi_server() {
   ucred peer{};
   socklen_t size = sizeof peer;
-  const int descriptor = number_in<int>("PMI_FD").value_or(-1);
-  return getsockopt(descriptor, SOL_SOCKET, SO_PEERCRED, &peer, &size) == 0 ? peer.pid : 0;
+  return getsockopt(pmi_socket(), SOL_SOCKET, SO_PEERCRED, &peer, &size) == 0 ? peer.pid : 0;
 }
 
 /// Whether MPI can reach a launcher by PMI. It cannot if a program in between has closed the socket, as
 /// Python's subprocess does.
 bool can_reach_pmi() {
-  return !has_value("PMI_FD") || pmi_server() != 0;
+  if (!has_value("PMI_FD") || process_with_mpi == getpid()) return true;
+  int priority = 0;
+  socklen_t size = sizeof priority;
+  return getsockopt(pmi_socket(), SOL_SOCKET, SO_PRIORITY, &priority, &size) == 0 && priority != mark_of_pmi;
+}
+
+/// No variable of Hydra names the job, but its proxies on all hosts are given the address of mpiexec.
+std::string job_of_hydra(bool is_single_host) {
+  const int proxy = pmi_server();
+  if (proxy == 0) return "";
+  std::ifstream arguments(fmt::format("/proc/{}/cmdline", proxy));
+  for (std::string word; std::getline(arguments, word, '\0');) {
+    if (word == "--control-port" && std::getline(arguments, word, '\0')) return "Hydra " + word;
+  }
+  return is_single_host ? fmt::format("PMI {}", proxy) : "";
 }
 
 /// Any launcher with PMI. With PMI_PORT instead of PMI_FD, only MPI learns the size of the job.
@@ -108,8 +158,7 @@ std::optional<Launcher> pmi() {
                     .local_rank = number_in("MPI_LOCALRANKID"),
                     .local_size = number_in("MPI_LOCALNRANKS"),
                     .offers_mpi = can_reach_pmi()};
-  // No variable names the job. On a single host, all its ranks have the same proxy.
-  if (launcher.is_single_host() && pmi_server() != 0) launcher.job = fmt::format("PMI {}", pmi_server());
+  launcher.job = job_of_hydra(launcher.is_single_host());
   return launcher;
 }
 
@@ -162,16 +211,24 @@ std::optional<Rank> count_of_node(const std::string& list, Rank node) {
   return std::nullopt;
 }
 
+/// Whether a name of PMI or PMIx, such as "7.2" or "slurm.pmix.7.2", is that of this step. A step inherits
+/// those of the one that has started it.
+bool names_this_step(const std::string& name) {
+  return name.ends_with("." + text_in("SLURM_STEP_ID"));
+}
+
 /// A job step. A batch script has SLURM_PROCID and SLURM_NTASKS too, but is a single process.
 std::optional<Launcher> slurm() {
   const auto rank = number_in("SLURM_PROCID");
   const auto size = number_in("SLURM_STEP_NUM_TASKS");
   if (!rank || !size) return std::nullopt;
-  // Other numbers come from a launcher or a script inside the step.
-  const auto inner = torch_variables();
-  if (number_in("PMI_SIZE").value_or(*size) != *size || (inner && inner->size != size)) return std::nullopt;
-  const bool has_pmix = has_value("PMIX_RANK");
-  const bool has_pmi = has_value("PMI_SIZE") && can_reach_pmi();
+  // In `srun -n 4 --pty bash`, only one task has the terminal. Its shell gives each command a process group.
+  if (has_value("SLURM_PTY_PORT") && getpgrp() != getsid(0)) return std::nullopt;
+  const bool is_pmi_inherited = has_value("PMI_JOBID") && !names_this_step(text_in("PMI_JOBID"));
+  const bool is_inner_pmi = !is_pmi_inherited && number_in("PMI_SIZE").value_or(*size) != *size;
+  if (is_inner_pmi) return std::nullopt;
+  const bool has_pmix = has_value("PMIX_RANK") && names_this_step(text_in("PMIX_NAMESPACE"));
+  const bool has_pmi = has_value("PMI_SIZE") && !is_pmi_inherited && can_reach_pmi();
   return Launcher{
       .kind = Kind::slurm,
       .name = has_pmix  ? "Slurm with PMIx"
@@ -196,17 +253,42 @@ std::optional<Launcher> other_pmi() {
   return is_of_slurm ? std::nullopt : pmi();
 }
 
-Launcher innermost_launcher() {
-  for (const auto find : {own_launcher, torchrun, open_mpi, hydra, pmix, slurm, other_pmi, torch_variables}) {
-    if (std::optional<Launcher> launcher = find()) return *launcher;
+/// The launcher that does not use the variables of torch.distributed.
+std::optional<Launcher> cluster_launcher() {
+  for (const auto find : {open_mpi, hydra, pmix, slurm, other_pmi}) {
+    if (std::optional<Launcher> launcher = find()) return launcher;
   }
-  return {};
+  return std::nullopt;
+}
+
+/// Decides between a launcher and the variables of torch.distributed, which a script may have set inside its
+/// job, or which may be left over from the outside.
+Launcher launcher_or_script(const Launcher& launcher, Launcher script) {
+  // Believing a single rank would make every process work alone.
+  if (script.size <= 1) return launcher.may_have_peers() || launcher.offers_mpi ? launcher : script;
+  if (script.size == launcher.size) {
+    script.job = launcher.job;
+    return launcher.offers_mpi ? launcher : script;
+  }
+  // A script starts several ranks for each process of mpirun. Smaller numbers are usually those of a pod.
+  const bool multiplies_job = !launcher.size || (launcher.size > 1 && script.size > launcher.size);
+  return launcher.kind == Kind::slurm || multiplies_job ? script : launcher;
+}
+
+Launcher innermost_launcher() {
+  if (const auto launcher = own_launcher()) return *launcher;
+  if (const auto launcher = torchrun()) return *launcher;
+  const std::optional<Launcher> launcher = cluster_launcher();
+  const std::optional<Launcher> script = are_ranks_exported() ? std::nullopt : torch_variables();
+  if (launcher && script) return launcher_or_script(*launcher, *script);
+  return launcher.value_or(script.value_or(Launcher{}));
 }
 
 }  // namespace
 
 void require_usable_variables(const Launcher& launcher) {
   const bool has_set_them = launcher.kind == Kind::torchrun || launcher.kind == Kind::tutti;
+  if (!has_set_them && are_ranks_exported()) return;
   if ((!has_set_them && launcher.may_have_peers()) || (!has_value("RANK") && !has_value("WORLD_SIZE")))
     return;
   std::vector<std::string> found;
@@ -224,6 +306,13 @@ void require_usable_variables(const Launcher& launcher) {
   expect(has_value("RANK") && has_value("MASTER_ADDR") && has_value("MASTER_PORT"), "all four");
   expect(has_set_them, fmt::format("a single rank, since {} has started one process", launcher.name));
   expect(launcher.master_port > 0, "a MASTER_PORT from 1 to 65535");
+}
+
+void note_start_of_mpi() {
+  process_with_mpi = getpid();
+  // If these fail, a second program gets the error of its MPI library.
+  if (const std::string mark = mark_of_open_mpi(); !mark.empty()) std::ofstream{mark};
+  static_cast<void>(setsockopt(pmi_socket(), SOL_SOCKET, SO_PRIORITY, &mark_of_pmi, sizeof mark_of_pmi));
 }
 
 void require_same_job(const Launcher& launcher, std::optional<Rank> mpi_size, std::string_view mpi_library) {
@@ -245,10 +334,15 @@ void require_same_job(const Launcher& launcher, std::optional<Rank> mpi_size, st
 
 Launcher find_launcher() {
   Launcher launcher = base::innermost_launcher();
-  if (launcher.is_single_host()) launcher.master_host = "127.0.0.1";
-  if (base::has_value("MASTER_ADDR"))
-    launcher.master_host = base::without_brackets(base::text_in("MASTER_ADDR"));
-  launcher.master_port = base::number_in<std::uint16_t>("MASTER_PORT").value_or(0);
+  const bool has_set_address =
+      launcher.kind == Launcher::Kind::torchrun || launcher.kind == Launcher::Kind::tutti;
+  if (has_set_address || !base::is_address_exported()) {
+    if (base::has_value("MASTER_ADDR"))
+      launcher.master_host = base::without_brackets(base::text_in("MASTER_ADDR"));
+    launcher.master_port = base::number_in<std::uint16_t>("MASTER_PORT").value_or(0);
+  }
+  // A batch script often names the first node of its allocation, which a step need not have.
+  if (!has_set_address && launcher.is_single_host()) launcher.master_host = "127.0.0.1";
   return launcher;
 }
 

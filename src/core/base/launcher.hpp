@@ -15,6 +15,10 @@ inline constexpr const char* launch_token_variable = "_TUTTI_LAUNCH_TOKEN";
 /// incomplete or contradict each other.
 void require_usable_variables(const Launcher& launcher);
 
+/// Notes that this process uses MPI. Where a rank can initialize it only once, Launcher::offers_mpi is then
+/// false in its children and in later programs.
+void note_start_of_mpi();
+
 /// Throws AgreedError if MPI may see fewer processes than the launcher has started, which is the usual sign
 /// of a launcher that belongs to another MPI library. `mpi_size` is empty if MPI has found no launcher.
 void require_same_job(const Launcher& launcher, std::optional<Rank> mpi_size, std::string_view mpi_library);

@@ -151,24 +151,29 @@ std::unique_ptr<Job> start_job(const StartOptions& options) {
   if (program_uses_mpi()) return start_mpi(options);
   const Launcher launcher = find_launcher();
   base::require_usable_variables(launcher);
-  const std::string problem = launcher.offers_mpi ? load_mpi_module() : "\n  the launcher offers no PMI";
-  if (problem.empty()) return start_mpi(options);
+  const bool is_of_mpi = launcher.offers_mpi || launcher.kind == Launcher::Kind::open_mpi ||
+                         launcher.kind == Launcher::Kind::mpich;
+  std::string problem =
+      "an earlier program or the parent of this one has used MPI, which each rank can initialize only once; "
+      "start each program with an mpirun of its own";
+  if (launcher.offers_mpi) {
+    const std::string modules = load_mpi_module();
+    if (modules.empty()) return start_mpi(options);
+    problem =
+        "tutti cannot load its MPI library; install that with its headers and build tutti again:" + modules;
+  }
   if (!can_meet_without_mpi(launcher))
     base::fail<base::AgreedError>(
-        "{} has started this process as rank {} of a job, but tutti cannot use MPI to reach the others:{}\n"
-        "  install the launcher's MPI library with its headers and build tutti again{}",
-        launcher.name, launcher.rank, problem,
-        launcher.size ? ", or set MASTER_ADDR to the host of rank 0 and MASTER_PORT to a free port" : "");
-  const Seconds timeout =
-      options.timeout_without_mpi > Seconds(0) ? options.timeout_without_mpi : options.timeout;
-  std::unique_ptr<Job> job = start_tcp_job(launcher, timeout);
+        "{} has started this process as rank {} of a job, but {}{}", launcher.name, launcher.rank, problem,
+        launcher.size
+            ? "\nTo use TCP instead, set MASTER_ADDR to the host of rank 0 and MASTER_PORT to a free port"
+            : "");
+  const Seconds timeout = options.arrival_timeout > Seconds(0) ? options.arrival_timeout : options.timeout;
+  std::unique_ptr<Job> job = start_tcp_job(launcher, timeout, options.on_wait);
   // Within a host, ranks use shared memory anyway.
-  if (launcher.offers_mpi && job->rank() == 0 && !job->has_one_node())
-    job->make_log()(
-        base::Level::warning,
-        "{} has started this job, but tutti cannot load its MPI library, so messages between hosts use "
-        "TCP; install that library with its headers and build tutti again:{}",
-        launcher.name, problem);
+  if (is_of_mpi && job->rank() == 0 && !job->has_one_node())
+    job->make_log()(base::Level::warning, "messages between hosts use TCP: {} has started this job, but {}",
+                    launcher.name, problem);
   return job;
 }
 

@@ -200,7 +200,9 @@ struct StartOptions {
   char*** argv = nullptr;
   /// How long the processes wait for each other. 0 means one minute with MPI, and five without.
   Seconds timeout{0};
-  Seconds timeout_without_mpi{0};  ///< replaces `timeout` for a rendezvous, unless it is 0
+  /// Limits the wait in MPI_Init, and replaces `timeout` in a rendezvous, unless it is 0.
+  Seconds arrival_timeout{0};
+  std::function<void()> on_wait = {};  ///< as in JoinOptions; only a rendezvous calls it
   std::optional<int> mpi_communicator = {};
   bool asks_for_threads = false;  ///< whether to initialize MPI with MPI_THREAD_MULTIPLE
 };

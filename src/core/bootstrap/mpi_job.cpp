@@ -5,6 +5,7 @@
 #include <csignal>
 #include <cstdlib>
 #include <cstring>
+#include <future>
 #include <numeric>
 #include <utility>
 
@@ -74,6 +75,36 @@ void accept_any_pmix_launcher() {
 #endif
 }
 
+/// Initializes MPI, and returns the thread level. MPI_Init waits for all ranks, and cannot be interrupted. So
+/// another thread reports a long wait, and ends the process at the timeout.
+int initialize(const StartOptions& options) {
+  accept_any_pmix_launcher();
+  const base::Log log(base::Level::warning,
+                      fmt::format("rank {}, {}", find_launcher().rank, base::host_name()));
+  const auto watch = [&log, timeout = options.arrival_timeout](const std::future<void>& has_returned) {
+    const auto is_late = [&](Seconds time) {
+      return has_returned.wait_for(time) == std::future_status::timeout;
+    };
+    constexpr std::string_view awaited =
+        "in MPI_Init, which waits for every process of the job; check that none has failed or is busy before "
+        "it starts tutti";
+    const bool warns = timeout == Seconds(0) || timeout > default_start_limit;
+    if (warns && is_late(default_start_limit))
+      log(base::Level::warning, "has waited {:g} s {}", default_start_limit.count(), awaited);
+    if (timeout == Seconds(0) || !is_late(warns ? timeout - default_start_limit : timeout)) return;
+    log(base::Level::error, "timed out after {:g} s {}", timeout.count(), awaited);
+    base::flush_and_exit(1);
+  };
+  std::promise<void> returned;
+  const auto watchdog = std::async(std::launch::async, watch, returned.get_future());
+  int provided = MPI_THREAD_SINGLE;
+  const int wanted = options.asks_for_threads ? MPI_THREAD_MULTIPLE : MPI_THREAD_SERIALIZED;
+  const int code = MPI_Init_thread(options.argc, options.argv, wanted, &provided);
+  returned.set_value();
+  transport::mpi_check(code, "MPI_Init_thread");
+  return provided;
+}
+
 /// Receives all messages of a session's channels. Nobody has asked for some of them, such as the news that a
 /// communicator was destroyed, but MPI requires it, and UCX warns of each one that is left. Collective.
 void drain(const transport::SessionLinks& links) {
@@ -138,9 +169,7 @@ class MpiJob final : public Job {
     MPI_Initialized(&flag);
     int provided = MPI_THREAD_SINGLE;
     if (flag == 0) {
-      accept_any_pmix_launcher();
-      const int wanted = options.asks_for_threads ? MPI_THREAD_MULTIPLE : MPI_THREAD_SERIALIZED;
-      transport::mpi_check(MPI_Init_thread(options.argc, options.argv, wanted, &provided), "MPI_Init_thread");
+      provided = initialize(options);
       initialized_here_ = finalizes_ = true;
     } else {
       transport::mpi_check(MPI_Query_thread(&provided), "MPI_Query_thread");

@@ -116,6 +116,7 @@ std::unique_ptr<Job> start_mpi(const StartOptions& options) {
         "cannot load the module for this program's MPI library; build tutti again with that library:{}",
         module.report);
   const Launcher launcher = find_launcher();  // before MPI_Init changes the variables
+  base::note_start_of_mpi();
   std::unique_ptr<Job> mpi(module.start(options));
   if (!options.mpi_communicator)
     base::require_same_job(launcher, mpi->is_singleton() ? std::nullopt : std::optional(mpi->size()),

@@ -168,18 +168,17 @@ Participant make_participant(Rank rank, Rank size, Seconds timeout, const base::
 
 /// Returns the ports at which rank 0 may wait.
 ///
-/// MASTER_PORT is used if the launcher has chosen it. Otherwise it comes from a script, which usually gives
-/// every job the same one. The identity of the job then yields several, so that a taken one does no harm.
+/// Scripts usually give every job the same MASTER_PORT. So if the job has an identity, further ports follow
+/// from that, and a taken one does no harm.
 std::vector<std::uint16_t> meeting_ports(const Launcher& launcher, const base::NetworkOptions& options) {
-  const bool has_chosen_port =
-      launcher.kind == Launcher::Kind::torchrun || launcher.kind == Launcher::Kind::tutti;
-  if (has_chosen_port || launcher.job.empty()) return {launcher.master_port};
+  if (launcher.kind == Launcher::Kind::tutti || launcher.job.empty()) return {launcher.master_port};
   constexpr int candidates = 8;
   // Linux gives outgoing connections the ports from 32768 on, and PyTorch's usual ones begin at 29400.
   constexpr unsigned first_port = 15000;
   constexpr unsigned port_count = 14000;
   const bool has_firewall = options.first_port != 0 && !net::is_loopback(launcher.master_host);
   std::vector<std::uint16_t> ports;
+  if (launcher.kind == Launcher::Kind::torchrun) ports.push_back(launcher.master_port);
   for (int i = 0; i < candidates; ++i) {
     if (!has_firewall) {
       const std::uint64_t hash = base::hash_string(launcher.job, static_cast<std::uint64_t>(i) << 32U);
@@ -213,15 +212,20 @@ bool can_meet_without_mpi(const Launcher& launcher) {
          (!launcher.job.empty() || launcher.master_port != 0);
 }
 
-std::unique_ptr<Job> start_tcp_job(const Launcher& launcher, Seconds start_limit) {
+std::unique_ptr<Job> start_tcp_job(const Launcher& launcher, Seconds start_limit,
+                                   const std::function<void()>& on_wait) {
   const Rank rank = launcher.rank;
   const Rank size = launcher.size.value_or(1);
   const base::Log log(base::Level::warning, fmt::format("rank {} of {}, {}", rank, size, base::host_name()));
   Participant participant = make_participant(rank, size, start_limit, log);
   participant.is_single_host = launcher.is_single_host();
+  participant.check = on_wait;
   if (size == 1 || !launcher.serves_store) {
-    const MeetingPoint point{launcher.master_host, meeting_ports(launcher, participant.options),
-                             launcher.job};
+    // A script may form several groups in one job, and then tells them apart by their ports.
+    const std::string group = launcher.kind == Launcher::Kind::torchrun && !launcher.job.empty()
+                                  ? fmt::format("{} at {}", launcher.job, launcher.master_port)
+                                  : launcher.job;
+    const MeetingPoint point{launcher.master_host, meeting_ports(launcher, participant.options), group};
     return std::make_unique<TcpJob>(rendezvous_at(participant, point), participant);
   }
   StoreClient store({launcher.master_host, launcher.master_port}, participant.timeout, log);

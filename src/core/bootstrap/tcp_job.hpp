@@ -1,5 +1,6 @@
 #pragma once
 
+#include <functional>
 #include <memory>
 
 #include "base/log.hpp"
@@ -25,6 +26,8 @@ bool can_meet_without_mpi(const Launcher& launcher);
 /// one, and otherwise at rank 0. A process that was started alone is a job by itself.
 ///
 /// Throws TimeoutError if a process has not joined after `start_limit`, or after five minutes if that is 0.
-std::unique_ptr<Job> start_tcp_job(const Launcher& launcher, Seconds start_limit);
+/// `on_wait` is as in JoinOptions.
+std::unique_ptr<Job> start_tcp_job(const Launcher& launcher, Seconds start_limit,
+                                   const std::function<void()>& on_wait);
 
 }  // namespace tutti::bootstrap

@@ -28,12 +28,13 @@ namespace tutti {
 namespace {
 
 bootstrap::StartOptions start_options(int* argc, char*** argv, const SessionOptions& options) {
-  base::require(options.rendezvous_timeout >= 0 && std::isfinite(options.rendezvous_timeout),
-                "Session: the rendezvous timeout is {} s; expected a positive number, or 0",
-                options.rendezvous_timeout);
+  base::require(options.start_timeout >= 0 && std::isfinite(options.start_timeout),
+                "Session: the start timeout is {} s; expected a positive number, or 0",
+                options.start_timeout);
   bootstrap::StartOptions start{.argc = argc,
                                 .argv = argv,
-                                .timeout_without_mpi = Seconds(options.rendezvous_timeout),
+                                .arrival_timeout = Seconds(options.start_timeout),
+                                .on_wait = options.on_wait,
                                 .mpi_communicator = options.mpi_communicator,
                                 .asks_for_threads = options.shares_mpi};
   try {
@@ -135,7 +136,7 @@ class Session::Impl {
     });
     if (job_->rank() == 0) {
       warn_of_thread_level(*job_, options, state.runtime().log);
-      warn_of_binding(*job_, options, state.runtime().log);
+      warn_of_binding(*job_, options.compute_threads, state.runtime().log);
     }
     const auto [mode, reason] = select_progress(*job_);
     info_ = {.mpi_library = job_->library(),
@@ -248,8 +249,11 @@ Communicator join(const Rendezvous& rendezvous, const JoinOptions& options) {
   const base::Log log(base::Level::warning, fmt::format("rank {} of {}", rendezvous.rank, rendezvous.size));
   const std::unique_ptr<bootstrap::Job> job = bootstrap::join_job(rendezvous, options, log);
   const WorldOptions world{.timeout = Seconds(options.timeout), .uses_gpus = false};
-  return options.session != nullptr ? options.session->impl_->form_group(*job, world)
-                                    : make_world(*job, world);
+  Communicator group =
+      options.session != nullptr ? options.session->impl_->form_group(*job, world) : make_world(*job, world);
+  if (job->rank() == 0 && options.compute_threads > 0)
+    warn_of_binding(*job, options.compute_threads, collectives::state_of(group).runtime().log);
+  return group;
 }
 
 }  // namespace tutti

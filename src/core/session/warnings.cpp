@@ -44,7 +44,7 @@ std::string option_for_cores(unsigned cores) {
     case Launcher::Kind::mpich: return fmt::format("mpiexec -bind-to core:{}", cores);
     case Launcher::Kind::open_mpi:
     case Launcher::Kind::pmix: return fmt::format("mpirun --map-by slot:PE={} or --bind-to none", cores);
-    default: return "a wider CPU affinity";
+    default: return "more cores, which an outer launcher may have withheld (mpirun: --bind-to none)";
   }
 }
 
@@ -76,9 +76,10 @@ void warn_of_thread_level(const bootstrap::Job& job, const SessionOptions& optio
                                "by default), or let tutti initialize it");
 }
 
-void warn_of_binding(const bootstrap::Job& job, const SessionOptions& options, const base::Log& log) {
-  if (job.size() == 1) return;
-  const auto threads = static_cast<unsigned>(std::max(options.compute_threads, 0));
+void warn_of_binding(const bootstrap::Job& job, int compute_threads, const base::Log& log) {
+  static std::atomic<bool> has_checked = false;
+  if (job.size() == 1 || has_checked.exchange(true)) return;
+  const auto threads = static_cast<unsigned>(std::max(compute_threads, 0));
   const auto ranks = static_cast<unsigned>(job.ranks_on_node());
   const unsigned own = base::usable_processors();
   const unsigned together = job.processors_on_node();
@@ -107,15 +108,17 @@ void warn_of_idle_fabric(const NetworkInfo& network, const base::Log& log) {
   static std::atomic<bool> has_warned = false;
   const base::NetworkOptions options = base::NetworkOptions::from_environment();
   const Launcher launcher = find_launcher();
-  // If the launcher offers MPI, another warning has said why it is not used.
-  if (!options.interface.empty() || !options.secret_file.empty() || launcher.offers_mpi) return;
+  if (!options.interface.empty() || !options.secret_file.empty()) return;
   const std::string device = active_fabric();
   if (device.empty() || has_warned.exchange(true)) return;
+  const char* const cure = launcher.offers_mpi ? "form a group of all ranks of the job first"
+                           : launcher.kind == Launcher::Kind::slurm
+                               ? "start the job with srun --mpi=pmix (or --mpi=pmi2 for MPICH)"
+                               : "start the job with mpirun";
   log(base::Level::warning,
-      "messages between hosts use TCP on {}, and the RDMA device {} stays idle; start the job with {} to use "
-      "it through MPI, or choose a network with TUTTI_INTERFACE",
-      network.interface, device,
-      launcher.kind == Launcher::Kind::slurm ? "srun --mpi=pmix (or --mpi=pmi2 for MPICH)" : "mpirun");
+      "messages between hosts use TCP on {}, and the RDMA device {} stays idle; {} to use it through MPI, or "
+      "choose a network with TUTTI_INTERFACE",
+      network.interface, device, cure);
 }
 
 }  // namespace tutti

@@ -12,8 +12,9 @@ namespace tutti {
 /// MPI.
 void warn_of_thread_level(const bootstrap::Job& job, const SessionOptions& options, const base::Log& log);
 
-/// Warns if the ranks have more threads than cores, or are bound to one core while others are idle.
-void warn_of_binding(const bootstrap::Job& job, const SessionOptions& options, const base::Log& log);
+/// Warns, once in a process, if the ranks have more threads than cores, or are bound to one core while others
+/// are idle.
+void warn_of_binding(const bootstrap::Job& job, int compute_threads, const base::Log& log);
 
 /// Warns, once in a process, if a group uses TCP although the host has a network that MPI would use with
 /// RDMA. A user who has named a network gets no warning.

@@ -21,6 +21,7 @@
 #include "tracing/tracing.hpp"
 #include "transport/emulated_link.hpp"
 #include "transport/shared_memory.hpp"
+#include "tutti/launcher.hpp"
 
 namespace tutti {
 namespace {
@@ -319,10 +320,11 @@ Communicator make_world(const bootstrap::Job& job, const WorldOptions& options) 
                                    ? bootstrap::connect_group(job, *options.enclosing)
                                    : bootstrap::connect_ranks(job, settings.may_use_tcp, log);
   auto runtime = make_runtime(job, options, settings, log, network);
-  // Elastic runs cannot use MPI, and groups inside a job leave the warning to its session.
-  const bool could_use_mpi =
-      !options.is_generation && options.may_trace && !job.uses_mpi() && !settings.is_in_one_job;
-  if (could_use_mpi && job.rank() == 0 && !job.has_one_node()) warn_of_idle_fabric(runtime->network, log);
+  // Elastic runs cannot use MPI. A session under an MPI launcher has said why it does not, if so.
+  const bool is_elastic = options.is_generation || !options.may_trace;
+  const bool is_explained = options.enclosing != nullptr || (options.uses_gpus && find_launcher().offers_mpi);
+  if (!network.uses_mpi && !is_elastic && !is_explained && job.rank() == 0 && !job.has_one_node())
+    warn_of_idle_fabric(runtime->network, log);
   std::unique_ptr<transport::Transport> transport = std::move(network.transport);
   Rank node = job.node_leader();
   const std::optional<base::EmulatedLink> link = runtime->options.link;

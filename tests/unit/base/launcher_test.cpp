@@ -86,6 +86,26 @@ TEST_CASE("Slurm offers MPI only with a plug-in, and a batch script is a single 
         "MPICH or Intel MPI (PMI): 2 of -1, locally -1 of -1, MPI");
 }
 
+TEST_CASE("variables that a job has inherited are not taken for its own") {
+  const std::string alone = of_script + "RANK=0 WORLD_SIZE=1";
+  CHECK(summary_of(of_srun + alone) == "Slurm without PMI: 9 of 11, locally 1 of 3");
+  CHECK(summary_of(of_mpirun + alone) == "Open MPI: 3 of 4, locally 1 of 2, MPI");
+  CHECK(summary_of(of_prterun + alone) == "a launcher with PMIx: 3 of -1, locally -1 of -1, MPI");
+  CHECK(summary_of(of_mpirun + of_script + "RANK=0 WORLD_SIZE=2") == "Open MPI: 3 of 4, locally 1 of 2, MPI");
+  CHECK(summary_of(of_srun + of_slurm_pmix + "SLURM_STEP_ID=3") ==
+        "Slurm without PMI: 9 of 11, locally 1 of 3");
+  CHECK(summary_of(of_srun + "PMI_RANK=0 PMI_SIZE=1 PMI_JOBID=7.0") ==
+        "Slurm without PMI: 9 of 11, locally 1 of 3");
+}
+
+TEST_CASE("a script can form other groups inside a job") {
+  CHECK(summary_of(of_mpirun + of_script) == "a launcher that sets RANK: 6 of 8, locally -1 of -1");
+  CHECK(launcher_with(of_srun + of_script).job.empty());
+  const Launcher of_same_size = launcher_with(of_srun + of_script + "WORLD_SIZE=11");
+  CHECK(of_same_size.rank == 6);
+  CHECK(of_same_size.job == launcher_with(of_srun).job);
+}
+
 TEST_CASE("the host of rank 0 is the first of Slurm's list") {
   const auto first = [](const std::string& list) {
     return launcher_with(of_srun + "SLURM_STEP_NODELIST=" + list).master_host;
@@ -97,7 +117,9 @@ TEST_CASE("the host of rank 0 is the first of Slurm's list") {
   CHECK(first("rack[1-2]-n[05].ib") == "rack1-n05.ib");
   CHECK(first("broken[1") == "broken1");
   CHECK(launcher_with(of_srun + "MASTER_ADDR=[fd00::1]").master_host == "fd00::1");
-  CHECK(launcher_with(of_srun + "SLURM_STEP_TASKS_PER_NODE=11 SLURM_NODEID=0").master_host == "127.0.0.1");
+  CHECK(
+      launcher_with(of_srun + "SLURM_STEP_TASKS_PER_NODE=11 SLURM_NODEID=0 MASTER_ADDR=other").master_host ==
+      "127.0.0.1");
 }
 
 TEST_CASE("jobs have different identities, and all ranks of a job the same") {

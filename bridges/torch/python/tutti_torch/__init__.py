@@ -23,7 +23,7 @@ from .version import __version__  # first, because it checks that the engine fit
 from . import engine
 from .callbacks import lightning_callback, trainer_callback
 from .compression import Compression, compress
-from .launch import Network, network, offer_mpi, read_launcher
+from .launch import Network, network, read_launcher, start_mpi_if_whole_job
 from .membership import Membership, host_of
 from .operators import symmetric_zeros
 from .synchronization import Synchronizer, synchronize
@@ -83,7 +83,7 @@ def _create(name, options, _):
     spans_world = not distributed.is_initialized() or options.group_size == distributed.get_world_size()
     waits_for_reconfigure = getattr(options, "enable_reconfigure", False)  # older versions of PyTorch lack it
     if spans_world and not waits_for_reconfigure:
-        offer_mpi(options.group_size, options.timeout)
+        start_mpi_if_whole_job(options.timeout)
     return _create_backend(options.store, options.group_rank, options.group_size, options.timeout, name, options.group_id, spans_world,
                            waits_for_reconfigure)
 

@@ -1,22 +1,27 @@
 """Lets `init_process_group` work under mpirun and srun, which start processes but give them no store.
 
-The launcher's job is connected first, by a session of the engine, as a C++ program would be: by MPI, or else at a port that follows from
-the identity of the job. Rank 0 then serves a store on a free port, and tells the others through the session. So two jobs on a node cannot
-meet, and MASTER_ADDR and MASTER_PORT are results instead of settings. Process groups form through that store as under torchrun, and
-use the session's MPI if all their members have it.
+**Without an address**, the launcher's job is connected first, by a session of the engine, as a C++ program would be: by MPI, or else at a
+port that follows from the identity of the job. Rank 0 then serves a store on a free port, and tells the others through the session.
+Until then MASTER_PORT is 0, so that scripts and frameworks do not fill in defaults that all jobs share.
 
+**With an address** of the program, the processes meet there as usual, since it may mean to form other groups than the launcher's. The keys
+begin with the identity of the job. The session starts only if a roll call in the store finds exactly the launcher's ranks.
+
+Either way, process groups form through the store as under torchrun, and use the session's MPI if all their members have it.
 The session starts only when it is needed, since a process that merely imports the package may not be a rank: DataLoader workers
 inherit all variables, and MPI can be initialized only once for each rank.
 """
 import collections
 import dataclasses
 import errno
+import functools
 import itertools
 import logging
 import os
 import secrets
 import socket
 import sys
+import time
 from urllib.parse import parse_qs, urlparse
 
 import torch
@@ -28,18 +33,49 @@ from .gradients import tutti_backend
 _log = logging.getLogger("tutti")
 _Kind = engine.Launcher.Kind
 _WITHOUT_STORE = (_Kind.open_mpi, _Kind.mpich, _Kind.pmix, _Kind.slurm)
-# Both variables are for child processes. They share the store of their parent, and must not start MPI a second time.
-_STORE_VARIABLE = "_TUTTI_STORE"  # the key prefix, the port and the host
+# These variables are for child processes, and for jobs that a rank submits. launcher.cpp reads the first two as well.
+_JOB_VARIABLE = "_TUTTI_JOB"  # the rank, size and job for which the variables of torch.distributed were set
+_STORE_VARIABLE = "_TUTTI_STORE"  # the key prefix, port and host of the job's store
 _SESSION_VARIABLE = "_TUTTI_SESSION"  # the process that has started the session
+_RANK_VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK")
 _rendezvous_numbers = itertools.count()
 _server = None  # on rank 0, keeps the store alive until the process ends
+_roll_call = None  # the store, rank and size of a group that may be the launcher's job
 
 
-def _export(rank, size, local_rank, local_size):
-    """Sets the variables of torchrun that are missing. Scripts and frameworks read them."""
-    for name, value in {"RANK": rank, "WORLD_SIZE": size, "LOCAL_RANK": local_rank, "LOCAL_WORLD_SIZE": local_size}.items():
+def _export(launcher, size, local_rank, local_size):
+    """Sets the variables of torchrun, which scripts and frameworks read, unless a script has started a group of its own."""
+    if os.environ.get("WORLD_SIZE", "1") == "1":
+        for name in _RANK_VARIABLES:
+            os.environ.pop(name, None)
+    is_in_blocks = local_size and local_rank is not None and launcher.rank % local_size == local_rank
+    values = launcher.rank, size, local_rank, local_size, launcher.rank // local_size if is_in_blocks else None
+    for name, value in zip(_RANK_VARIABLES, values, strict=True):
         if value is not None:
             os.environ.setdefault(name, str(value))
+    os.environ.setdefault(_JOB_VARIABLE, f"{launcher.rank} {size} {launcher.job}")
+    if "MASTER_ADDR" not in os.environ and "MASTER_PORT" not in os.environ:
+        os.environ.update({"MASTER_PORT": "0"} | ({"MASTER_ADDR": launcher.master_host} if launcher.master_host else {}))
+
+
+def _is_left_to_tutti(port):
+    return str(port or 0) in ("0", *os.environ.get(_STORE_VARIABLE, "").split()[1:2])
+
+
+def _forget_other_job(launcher):
+    """Removes what _export() has set in a rank of another job, which has started or submitted this one."""
+    if _JOB_VARIABLE not in os.environ or launcher.kind not in (*_WITHOUT_STORE, _Kind.none):
+        return
+    rank, size, job = os.environ[_JOB_VARIABLE].split(" ", 2)
+    if launcher.kind != _Kind.none and launcher.job in (job, ""):
+        return
+    names = [_JOB_VARIABLE, _STORE_VARIABLE, _SESSION_VARIABLE]
+    if (os.environ.get("RANK"), os.environ.get("WORLD_SIZE")) == (rank, size):
+        names += _RANK_VARIABLES
+    if "MASTER_PORT" in os.environ and _is_left_to_tutti(os.environ["MASTER_PORT"]):
+        names += ["MASTER_ADDR", "MASTER_PORT"]
+    for name in names:
+        os.environ.pop(name, None)
 
 
 def _may_start_session():
@@ -54,7 +90,7 @@ def _start_session(launcher, timeout=None):
     network, nodes, library = engine.start_session(torch.get_num_threads(), timeout.total_seconds() if timeout else 0)
     os.environ[_SESSION_VARIABLE] = str(os.getpid())
     own_node = nodes[launcher.rank]
-    _export(launcher.rank, len(nodes), nodes[:launcher.rank].count(own_node), nodes.count(own_node))
+    _export(launcher, len(nodes), nodes[:launcher.rank].count(own_node), nodes.count(own_node))
     return network, library != "none"
 
 
@@ -114,48 +150,76 @@ def _size_of_job(launcher, timeout=None):
 
 
 def _rendezvous(default, url, timeout=distributed.constants.default_pg_timeout, **options):
-    """Handles the init_method env://, which is the default. `default` is the handler of PyTorch."""
-    launcher, query = engine.Launcher(), parse_qs(urlparse(url).query)
+    """Handles the init_methods env://, tcp:// and file://. `default` is the handler of PyTorch."""
+    global _roll_call
+    launcher, parts, _roll_call = engine.Launcher(), urlparse(url), None
+    if launcher.kind == _Kind.none:
+        return default(url, timeout=timeout, **options)
+    job_size = _size_of_job(launcher, timeout)
 
     def argument(name, of_launcher):
-        return int(query.get(name, [os.environ.get(name.upper()) or of_launcher])[0])
+        return int(parse_qs(parts.query).get(name, [os.environ.get(name.upper()) or of_launcher])[0])
 
-    if launcher.kind in _WITHOUT_STORE:
-        # The program may form a group of another size: of some ranks, of several jobs, or of processes that it has spawned.
-        size = _size_of_job(launcher, timeout)
-        if argument("world_size", size) == size:
-            return iter([(_store_of_job(launcher, timeout), argument("rank", launcher.rank), size)])
-    meetings = default(url, timeout=timeout, **options)
-    if launcher.kind == _Kind.torchrun and launcher.job:  # several runs of torchrun can share a store
-        return ((distributed.PrefixStore(launcher.job, store), rank, size) for store, rank, size in meetings)
-    return meetings
+    rank, size = argument("rank", launcher.rank), argument("world_size", job_size)
+    port = os.environ.get("MASTER_PORT") if parts.scheme == "env" else parts.port
+    if launcher.kind in _WITHOUT_STORE and parts.scheme != "file" and _is_left_to_tutti(port):
+        if (rank, size) == (launcher.rank, job_size):
+            return iter([(_store_of_job(launcher, timeout), rank, size)])
+        if size in (1, job_size) or parts.scheme != "env":
+            raise ValueError(f"tutti: {launcher.name} has started this process as rank {launcher.rank} of {job_size}, but init_process_group "
+                             f"is called for rank {rank} of {size}. Give a framework the launcher's numbers of nodes and devices, or set "
+                             "MASTER_ADDR and MASTER_PORT to form another group on purpose")
+        if port == "0":  # the program starts processes of its own, and has not seen that the port was missing
+            os.environ["MASTER_PORT"] = "29500"
+    store, rank, size = next(default(url, timeout=timeout, **options))
+    if size == job_size and launcher.job:
+        store = distributed.PrefixStore(launcher.job, store)
+    if size == job_size > 1 and launcher.offers_mpi and _SESSION_VARIABLE not in os.environ:
+        _roll_call = store, rank, size
+    return iter([(store, rank, size)])
 
 
-def offer_mpi(size, timeout):
-    """Starts MPI for a group that has its own store, if the group is as large as the launcher's job. Collective over such a group."""
+def start_mpi_if_whole_job(timeout):
+    """Starts MPI if the group that has just met at an address of its own has each rank of the launcher once. Collective over the group."""
+    global _roll_call
+    if _roll_call is None:
+        return
+    (store, rank, size), _roll_call = _roll_call, None
     launcher = engine.Launcher()
-    if not launcher.offers_mpi or size == 1 or _SESSION_VARIABLE in os.environ or size != launcher.size:
+    keys = [f"tutti/launcher's rank/{each}" for each in range(size)]
+    store.set(keys[rank], str(launcher.rank))
+    # Unlike store.wait(), polling lets Ctrl-C through.
+    begin = time.monotonic()
+    while not store.check(keys):
+        waited = time.monotonic() - begin
+        if waited > timeout.total_seconds():
+            missing = ", ".join(str(each) for each, key in enumerate(keys) if not store.check([key]))
+            raise distributed.DistBackendError(f"tutti: rank {rank} of {size} timed out after {timeout.total_seconds():g} s waiting for rank "
+                                               f"{missing}; check that it was started, by the same {launcher.name} job")
+        time.sleep(min(0.001 + waited / 8, 1))
+    if sorted(map(int, store.multi_get(keys))) != list(range(size)):
         return
     try:
         if not _start_session(launcher, timeout)[1]:
             engine.end_session()
-    except ValueError as error:
-        if launcher.rank == 0:
+    except ValueError as error:  # the group does not need MPI to form
+        if rank == 0:
             _log.warning("tutti: messages between hosts use TCP instead of MPI: %s", error)
 
 
 def read_launcher():
-    """Sets RANK, WORLD_SIZE, LOCAL_RANK and LOCAL_WORLD_SIZE under mpirun and srun, and takes over the rendezvous for these."""
+    """Sets the variables of torchrun under mpirun and srun, and takes over the rendezvous."""
+    _forget_other_job(engine.Launcher())
     launcher = engine.Launcher()
     if launcher.size is None:
         # A framework that found no WORLD_SIZE would train alone, so here MPI cannot wait for init_process_group.
         _size_of_job(launcher)
     elif launcher.kind in _WITHOUT_STORE and (launcher.kind != _Kind.slurm or launcher.size > 1):  # one task of Slurm is often a shell
-        _export(launcher.rank, launcher.size, launcher.local_rank, launcher.local_size)
+        _export(launcher, launcher.size, launcher.local_rank, launcher.local_size)
     # register_rendezvous_handler() refuses to replace a handler.
     handlers = sys.modules["torch.distributed.rendezvous"]._rendezvous_handlers
-    default = handlers["env"]
-    handlers["env"] = lambda url, **options: _rendezvous(default, url, **options)
+    for scheme in "env", "tcp", "file":
+        handlers[scheme] = functools.partial(_rendezvous, handlers[scheme])
 
 
 @dataclasses.dataclass(frozen=True)
