@@ -102,9 +102,11 @@ void abort_waits_while_pending() {
 
 [[noreturn]] void watch() {
   for (;;) {
-    const std::chrono::nanoseconds until = (Clock::now() + watch_interval).time_since_epoch();
+    // glibc 2.28 can wait only by the wall clock. If that is set back, an interrupt still ends the wait.
+    const std::chrono::nanoseconds until =
+        (std::chrono::system_clock::now() + watch_interval).time_since_epoch();
     const timespec deadline{until.count() / 1'000'000'000, until.count() % 1'000'000'000};
-    if (sem_clockwait(&interrupts, CLOCK_MONOTONIC, &deadline) == 0) abort_waits_while_pending();
+    if (sem_timedwait(&interrupts, &deadline) == 0) abort_waits_while_pending();
     wrap_handler();
   }
 }

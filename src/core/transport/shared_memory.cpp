@@ -21,6 +21,11 @@
 #include "base/host.hpp"
 #include "transport/descriptor.hpp"
 
+// The headers of RHEL 8 are older than this call, but the kernel may have it. If not, the call fails.
+#ifndef SYS_pidfd_open
+#define SYS_pidfd_open 434  // on x86-64, Arm, POWER and RISC-V alike
+#endif
+
 namespace tutti::transport {
 namespace {
 
