@@ -2,7 +2,7 @@
 
 #include <algorithm>
 #include <map>
-#include <new>
+#include <utility>
 
 #include "base/error.hpp"
 #include "data/table.hpp"
@@ -10,10 +10,6 @@
 
 namespace tutti::data {
 namespace {
-
-bool is_blank(std::string_view line) {
-  return line.find_first_not_of(" \t\r\n") == std::string_view::npos;
-}
 
 constexpr std::string_view separators = ";\t|, ";
 
@@ -56,60 +52,77 @@ SeparatorFit fit_of(char separator, std::string_view text) {
 }  // namespace
 
 RowReader::RowReader(std::string_view text, char separator, const std::string& what, Quotes quotes)
-    : rest_(text), separator_(separator), what_(what) {
-  const int strict = quotes == Quotes::strict ? CSV_STRICT | CSV_STRICT_FINI : 0;
-  if (csv_init(&parser_, static_cast<unsigned char>(strict | CSV_EMPTY_IS_NULL)) != 0) throw std::bad_alloc();
-  csv_set_delim(&parser_, static_cast<unsigned char>(separator));
-  csv_set_blk_size(&parser_, 4096);
+    : rest_(text), separator_(separator), what_(what), quotes_(quotes) {}
+
+bool RowReader::next() {
+  count_ = 0;
+  while (count_ == 0 && !rest_.empty()) {
+    line_ = next_line_;
+    std::string_view lines = rest_;
+    rest_ = without_padding(rest_);
+    if (!rest_.empty() && rest_[0] != '\r' && rest_[0] != '\n') read_row();
+    take_line(rest_);  // only the line end is left
+    for (; lines.size() > rest_.size(); take_line(lines)) ++next_line_;
+  }
+  return count_ > 0;
 }
 
-RowReader::~RowReader() {
-  csv_free(&parser_);
+void RowReader::read_row() {
+  for (;; rest_.remove_prefix(1)) {
+    if (count_ == cells_.size()) cells_.emplace_back();
+    std::string& cell = cells_[count_];
+    rest_ = without_padding(rest_);
+    const bool is_quoted = rest_.starts_with('"');
+    if (is_quoted) {
+      read_quoted(cell);
+    } else {
+      read_plain(cell);
+    }
+    // Several spaces are one separator. Between others, an empty cell is a missing value.
+    if (is_quoted || !cell.empty() || separator_ != ' ') ++count_;
+    if (!rest_.starts_with(separator_)) return;
+  }
 }
 
-void RowReader::add_cell(const char* data, std::size_t size) {
-  // Several spaces are one separator. Between others, an empty cell is a missing value.
-  if (data == nullptr && separator_ == ' ') return;
-  if (count_ == cells_.size()) cells_.emplace_back();
-  cells_[count_].assign(data == nullptr ? "" : data, size);
-  ++count_;
+void RowReader::read_plain(std::string& cell) {
+  cell.assign(rest_.begin(), std::ranges::find_if(rest_, [this](char c) { return ends_cell(c); }));
+  rest_.remove_prefix(cell.size());
+  if (cell.find('"') != std::string::npos) refuse_if_strict();
+  while (!cell.empty() && is_padding(cell.back())) cell.pop_back();
 }
 
-void RowReader::refuse() const {
-  if (failed_ || parser_.status == CSV_ENOMEM) throw std::bad_alloc();
+void RowReader::read_quoted(std::string& cell) {
+  cell.clear();
+  rest_.remove_prefix(1);
+  for (std::size_t quote = 0; (quote = rest_.find('"')) != std::string_view::npos;) {
+    cell += rest_.substr(0, quote);
+    rest_.remove_prefix(quote + 1);
+    if (const std::string_view after = without_padding(rest_); after.empty() || ends_cell(after[0])) {
+      rest_ = after;
+      return;
+    }
+    cell += '"';
+    if (rest_.starts_with('"')) {
+      rest_.remove_prefix(1);
+    } else {
+      refuse_if_strict();
+    }
+  }
+  refuse_if_strict();
+  cell += std::exchange(rest_, {});
+}
+
+std::string_view RowReader::without_padding(std::string_view text) const {
+  while (!text.empty() && is_padding(text[0])) text.remove_prefix(1);
+  return text;
+}
+
+void RowReader::refuse_if_strict() const {
+  if (quotes_ == Quotes::lenient) return;
   base::fail<InvalidArgument>(
       "{} line {}: unbalanced quote; a cell in quotes ends with a quote before the "
       "separator, and a quote inside it is written twice",
       what_, line_);
-}
-
-bool RowReader::next() {
-  // libcsv is written in C, so no exception may leave these functions.
-  const auto cell = [](void* data, std::size_t size, void* self) noexcept {
-    auto& reader = *static_cast<RowReader*>(self);
-    try {
-      reader.add_cell(static_cast<const char*>(data), size);
-    } catch (...) {
-      reader.failed_ = true;
-    }
-  };
-  const auto end = [](int, void* self) noexcept { static_cast<RowReader*>(self)->complete_ = true; };
-  count_ = 0;
-  complete_ = false;
-  bool begun = false;
-  while (!complete_ || count_ == 0) {
-    if (!begun || complete_) line_ = next_line_;
-    complete_ = false;
-    if (rest_.empty()) {
-      if (csv_fini(&parser_, cell, end, this) != 0 || failed_) refuse();
-      return count_ > 0;
-    }
-    const std::string_view line = take_line(rest_);
-    ++next_line_;
-    begun = begun || !is_blank(line);
-    if (csv_parse(&parser_, line.data(), line.size(), cell, end, this) != line.size() || failed_) refuse();
-  }
-  return true;
 }
 
 char find_separator(std::string_view text) {

@@ -1,7 +1,5 @@
 #pragma once
 
-#include <csv.h>
-
 #include <cstddef>
 #include <span>
 #include <string>
@@ -12,8 +10,8 @@
 
 namespace tutti::data {
 
-/// Splits a text into rows of cells by libcsv. Cells may be quoted, and then contain separators and line
-/// ends.
+/// Splits a text into rows of cells, as in RFC 4180. Cells may be quoted, and then contain separators and
+/// line ends. Spaces and tabs around a cell are not part of it.
 class RowReader : private base::NonCopyable {
  public:
   /// The treatment of quotes that are not closed, or are inside a cell without quotes: an error or a guess.
@@ -21,7 +19,6 @@ class RowReader : private base::NonCopyable {
 
   /// `text` must exist as long as the reader. `what` is a name for it in errors.
   RowReader(std::string_view text, char separator, const std::string& what, Quotes quotes = Quotes::strict);
-  ~RowReader();
 
   /// Continues with another text, after the last row of the current one.
   void restart(std::string_view text) { rest_ = text; }
@@ -37,17 +34,23 @@ class RowReader : private base::NonCopyable {
   std::size_t line() const { return line_; }
 
  private:
-  void add_cell(const char* data, std::size_t size);
-  [[noreturn]] void refuse() const;
+  void read_row();
+  void read_plain(std::string& cell);
+  void read_quoted(std::string& cell);
+
+  bool is_padding(char c) const { return (c == ' ' || c == '\t') && c != separator_; }
+
+  bool ends_cell(char c) const { return c == separator_ || c == '\r' || c == '\n'; }
+
+  std::string_view without_padding(std::string_view text) const;
+  void refuse_if_strict() const;
 
   std::string_view rest_;
   char separator_;
   const std::string& what_;
-  csv_parser parser_{};
+  Quotes quotes_;
   std::vector<std::string> cells_;  ///< the first count_ belong to the row
   std::size_t count_ = 0;
-  bool complete_ = false;  ///< whether the row has ended
-  bool failed_ = false;    ///< whether there was no memory for a cell
   std::size_t line_ = 0;
   std::size_t next_line_ = 1;
 };

@@ -1,5 +1,7 @@
 #include "data/csv.hpp"
 
+#include <fmt/ranges.h>
+
 #include <numeric>
 #include <string>
 #include <vector>
@@ -144,6 +146,24 @@ TEST_CASE("a header is found by comparison with the rows below") {
   CHECK(names("rare,e\nx,p\nx,e\n").empty());
   CHECK(names("red,small,3\n").empty());
   CHECK(modal_length(std::vector<TextRow>{{1, {"a"}}, {2, {"1", "2"}}, {3, {"3", "4"}}}) == 2);
+}
+
+TEST_CASE("rows are split into cells, and know the line where they begin") {
+  const auto rows = [](std::string_view text, char separator, RowReader::Quotes quotes = {}) {
+    const std::string file = "f";
+    std::string found;
+    for (RowReader reader(text, separator, file, quotes); reader.next();)
+      found += fmt::format("{}<{}>", reader.line(), fmt::join(reader.cells(), "|"));
+    return found;
+  };
+  CHECK(rows("a,b\r\n\r\n \t\nc,\r,d", ',') == "1<a|b>4<c|>5<|d>");
+  CHECK(rows(" a b\t, \" c,\"\"d\"\" \" ,\"\"\n", ',') == "1<a b| c,\"d\" |>");
+  CHECK(rows("\"a\r\n\nb\",c\nd\n", ',') == "1<a\r\n\nb|c>4<d>");
+  CHECK(rows("\t a \t\n", '\t') == "1<|a|>");
+  CHECK(rows("  \n a  \"\" b \n", ' ') == "2<a||b>");
+  for (const char* text : {"\na\"b", "\n\"a\"b", "\n\"a\" \"b\"", "\n\"a\n\"\""})
+    CHECK_THROWS_WITH(rows(text, ','), ContainsSubstring("f line 2: unbalanced quote"));
+  CHECK(rows("a\"b,\"c\"d\",\"e,f", ',', RowReader::Quotes::lenient) == "1<a\"b|c\"d|e,f>");
 }
 
 TEST_CASE("quotes, lengths of rows and texts are checked") {
