@@ -1,6 +1,7 @@
 #include "tools/command_line.hpp"
 
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 #include <pthread.h>
 
 #include <CLI/CLI.hpp>

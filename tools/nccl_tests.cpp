@@ -1,6 +1,7 @@
 #include "tools/nccl_tests.hpp"
 
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 
 #include <cstddef>
 #include <cstdlib>

@@ -1,5 +1,7 @@
 #include "base/log.hpp"
 
+#include <fmt/ranges.h>
+
 #include <array>
 #include <cstdio>
 

@@ -1,5 +1,7 @@
 #include "base/spelling.hpp"
 
+#include <fmt/ranges.h>
+
 #include <algorithm>
 #include <array>
 #include <cctype>

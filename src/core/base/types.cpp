@@ -1,5 +1,7 @@
 #include "tutti/types.hpp"
 
+#include <fmt/ranges.h>
+
 #include <array>
 #include <utility>
 

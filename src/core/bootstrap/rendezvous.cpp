@@ -1,5 +1,7 @@
 #include "bootstrap/rendezvous.hpp"
 
+#include <fmt/ranges.h>
+
 #include <algorithm>
 #include <functional>
 #include <memory>

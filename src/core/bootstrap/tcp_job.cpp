@@ -1,5 +1,7 @@
 #include "bootstrap/tcp_job.hpp"
 
+#include <fmt/ranges.h>
+
 #include <algorithm>
 #include <array>
 #include <bit>

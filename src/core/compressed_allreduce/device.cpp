@@ -1,5 +1,7 @@
 #include "compressed_allreduce/device.hpp"
 
+#include <fmt/ranges.h>
+
 #include <vector>
 
 #include "base/error.hpp"

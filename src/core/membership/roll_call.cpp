@@ -1,5 +1,7 @@
 #include "membership/roll_call.hpp"
 
+#include <fmt/ranges.h>
+
 #include <algorithm>
 #include <map>
 #include <tuple>

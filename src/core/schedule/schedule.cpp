@@ -1,5 +1,7 @@
 #include "schedule/schedule.hpp"
 
+#include <fmt/ranges.h>
+
 #include <array>
 #include <utility>
 

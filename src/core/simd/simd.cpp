@@ -1,5 +1,7 @@
 #include "simd/simd.hpp"
 
+#include <fmt/ranges.h>
+
 #include <algorithm>
 #include <array>
 #include <cstring>

@@ -1,5 +1,7 @@
 #include "data/columns.hpp"
 
+#include <fmt/ranges.h>
+
 #include <algorithm>
 #include <array>
 #include <cctype>

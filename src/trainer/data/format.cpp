@@ -1,5 +1,7 @@
 #include "data/format.hpp"
 
+#include <fmt/ranges.h>
+
 #include <algorithm>
 #include <cmath>
 #include <map>

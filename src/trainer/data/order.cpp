@@ -1,5 +1,7 @@
 #include "data/order.hpp"
 
+#include <fmt/ranges.h>
+
 #include <algorithm>
 #include <array>
 #include <charconv>

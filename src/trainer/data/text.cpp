@@ -1,5 +1,6 @@
 #include "data/text.hpp"
 
+#include <fmt/ranges.h>
 #include <iconv.h>
 #include <zlib.h>
 

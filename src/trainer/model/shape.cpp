@@ -1,5 +1,7 @@
 #include "model/shape.hpp"
 
+#include <fmt/ranges.h>
+
 #include <algorithm>
 #include <array>
 #include <charconv>

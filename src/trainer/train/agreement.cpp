@@ -1,5 +1,7 @@
 #include "train/agreement.hpp"
 
+#include <fmt/ranges.h>
+
 #include <cstring>
 #include <vector>
 

@@ -2,6 +2,8 @@
 //
 // Each line of recorded/codecs.txt has specs, separated by commas, and four hashes of all their results:
 // encodings, decoded values, state, and averages over three ranks.
+#include <fmt/ranges.h>
+
 #include <algorithm>
 #include <array>
 #include <fstream>

@@ -1,6 +1,8 @@
 // Tests collectives on device memory, with simulated devices and NCCL. Ranks are threads.
 #include "cuda/backend.hpp"
 
+#include <fmt/ranges.h>
+
 #include <algorithm>
 #include <mutex>
 #include <thread>

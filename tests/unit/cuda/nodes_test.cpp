@@ -1,5 +1,7 @@
 // Tests GPU buffers on several simulated nodes: the levels of reductions, their bits, and the bytes between
 // nodes.
+#include <fmt/ranges.h>
+
 #include <cmath>
 #include <map>
 #include <numeric>

@@ -1,6 +1,7 @@
 // Tests the checker with randomly changed schedules. It must reject every schedule whose execution gives
 // another result.
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 
 #include <cstring>
 #include <string>

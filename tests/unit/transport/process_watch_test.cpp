@@ -1,5 +1,7 @@
 #include "transport/tcp/process_watch.hpp"
 
+#include <fmt/ranges.h>
+
 #include <algorithm>
 #include <memory>
 #include <set>

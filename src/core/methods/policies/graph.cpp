@@ -1,5 +1,7 @@
 #include "methods/policies/graph.hpp"
 
+#include <fmt/ranges.h>
+
 #include <algorithm>
 #include <bit>
 #include <cmath>

@@ -1,5 +1,7 @@
 #include "methods/policies/policy.hpp"
 
+#include <fmt/ranges.h>
+
 #include <algorithm>
 #include <array>
 

@@ -1,5 +1,7 @@
 #include "synchronizer/rounds/neighbor_exchange.hpp"
 
+#include <fmt/ranges.h>
+
 #include <utility>
 
 #include "collectives/messages.hpp"

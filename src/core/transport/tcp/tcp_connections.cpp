@@ -1,5 +1,6 @@
 #include "transport/tcp/tcp_connections.hpp"
 
+#include <fmt/ranges.h>
 #include <poll.h>
 #include <sys/epoll.h>
 
