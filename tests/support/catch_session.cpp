@@ -6,5 +6,12 @@
 #include "support/catch.hpp"
 
 int run_catch_session(int argc, char** argv) {
-  return Catch::Session().run(argc, argv);
+  Catch::Session session;
+#ifdef TUTTI_CATCH3
+  // By default, each process shuffles its test cases by a seed of its own. All ranks of a job must do the
+  // same.
+  session.configData().runOrder = Catch::TestRunOrder::Declared;
+  session.configData().rngSeed = 1;
+#endif
+  return session.run(argc, argv);
 }

@@ -4,9 +4,10 @@
 #include <unistd.h>
 
 #include <array>
-#include <catch2/catch.hpp>
 #include <future>
 #include <string>
+
+#include "support/catch.hpp"
 
 TEST_CASE("flush_and_exit writes buffered output and ends, even if a thread waits for input") {
   std::array<int, 2> ends{};

@@ -83,5 +83,5 @@ TEST_CASE("wrong augmentations are refused") {
   const Dataset table{.name = "table", .features = 2};
   CHECK_NOTHROW(Augmentation("", 1).require_images(table, "points.csv"));
   CHECK_THROWS_WITH(Augmentation("affine:shift=1", 1).require_images(table, "points.csv"),
-                    Contains("the samples of points.csv are not images"));
+                    ContainsSubstring("the samples of points.csv are not images"));
 }

@@ -149,12 +149,12 @@ TEST_CASE(
                             {.name = "dense", .count = 3}});
     const std::vector<float> values(width);
     CHECK_THROWS_WITH(reducer.add_rows(0, std::vector<std::uint32_t>{300}, values),
-                      Catch::Contains("row 300 does not exist, the matrix has 300 rows"));
+                      ContainsSubstring("row 300 does not exist, the matrix has 300 rows"));
     CHECK_THROWS_WITH(reducer.add_rows(0, std::vector<std::uint32_t>{3, 4}, values),
-                      Catch::Contains("7 values for 2 rows, expected 7 values for each row"));
+                      ContainsSubstring("7 values for 2 rows, expected 7 values for each row"));
     CHECK_THROWS_WITH(reducer.add_rows(1, std::vector<std::uint32_t>{0}, values),
-                      Catch::Contains("'dense' is not registered as sparse"));
-    CHECK_THROWS_WITH(reducer.gradient(0), Catch::Contains("is sparse: there is no view of it"));
+                      ContainsSubstring("'dense' is not registered as sparse"));
+    CHECK_THROWS_WITH(reducer.gradient(0), ContainsSubstring("is sparse: there is no view of it"));
     CHECK_THROWS_AS(Reducer(world, {{.name = "no rows", .count = 3, .sparse = true}}), InvalidArgument);
     reducer.ready(0);
     CHECK_THROWS_AS(reducer.add_rows(0, std::vector<std::uint32_t>{0}, values), InvalidArgument);

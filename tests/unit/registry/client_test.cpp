@@ -164,7 +164,7 @@ TEST_CASE("an answer with missing or wrong fields is an error that names the reg
       std::vector<std::string> answers = right;
       answers[i] = wrong;
       CHECK_THROWS_MATCHES(visit_false_registry(answers, 3), PeerLostError,
-                           Catch::Predicate<PeerLostError>([](const PeerLostError& error) {
+                           Catch::Matchers::Predicate<PeerLostError>([](const PeerLostError& error) {
                              return std::string(error.what()).starts_with("the registry at 127.0.0.1:");
                            }));
     }

@@ -133,7 +133,7 @@ TEST_CASE("the estimate includes the pauses between epochs") {
     run.take_steps(59, 1);
   }
   // The right answer is 20 minutes, and the steps alone take 10.
-  CHECK_THAT(run.last(), Catch::Matches(R"(\s.* (1[7-9]|2[0-3]) min .*)"));
+  CHECK_THAT(run.last(), Catch::Matchers::Matches(R"(\s.* (1[7-9]|2[0-3]) min .*)"));
 }
 
 TEST_CASE("the estimate follows a change of speed") {
