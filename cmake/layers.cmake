@@ -66,7 +66,7 @@ endfunction()
 # tutti_compile_quickly(target) uses less optimization for a target that takes no noticeable time when it runs.
 # It saves up to a third of the compile time.
 function(tutti_compile_quickly target)
-  target_compile_options(${target} PRIVATE "$<$<CONFIG:Release>:-O1;${TUTTI_FALSE_WARNINGS}>")
+  target_compile_options(${target} PRIVATE ${TUTTI_QUICK_OPTIONS})
 endfunction()
 
 # tutti_closure(variable layers…) sets the variable to these layers and all layers below them.

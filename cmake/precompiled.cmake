@@ -4,6 +4,13 @@ set(TUTTI_PRECOMPILED <algorithm> <array> <atomic> <bit> <chrono> <cmath> <condi
     <filesystem> <fstream> <functional> <limits> <map> <memory> <mutex> <numeric> <optional> <span> <string> <string_view> <thread>
     <utility> <vector> <fmt/format.h> <fmt/ranges.h>)
 
+# Less optimization, for targets that use this header. -O2 implies the last two options, and later GCCs refuse the header without them.
+set(quick_options -O1 ${TUTTI_FALSE_WARNINGS})
+if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_COMPILER_VERSION VERSION_GREATER_EQUAL 13 AND CMAKE_SYSTEM_PROCESSOR STREQUAL "x86_64")
+  list(APPEND quick_options -munroll-only-small-loops -mvzeroupper)
+endif()
+set(TUTTI_QUICK_OPTIONS "$<$<CONFIG:Release>:${quick_options}>")
+
 # tutti_precompiled(target) makes the target use the precompiled header. The first target
 # compiles it and the others reuse it.
 # All of them need the same compiler options; only definitions may differ.

@@ -3,7 +3,13 @@ add_library(tutti_warnings INTERFACE)
 target_compile_options(tutti_warnings INTERFACE
   -Wall -Wextra -Wpedantic -Wshadow -Wconversion -Wnon-virtual-dtor -Woverloaded-virtual -Wold-style-cast
   -Wcast-align -Wformat=2 -Wimplicit-fallthrough -Wno-missing-field-initializers
-  -Wno-restrict -Wno-stringop-overflow)  # GCC 12 prints false warnings about its own string concatenation
+  "$<$<CXX_COMPILER_ID:GNU>:-Wno-restrict;-Wno-stringop-overflow>")  # GCC 12 prints false warnings about its own string concatenation
+if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND NOT CMAKE_CXX_COMPILER_VERSION MATCHES "^12\\.")
+  # GCC 11 and 14 print pages of false warnings about moves of std::optional and std::variant.
+  target_compile_options(tutti_warnings INTERFACE -Wno-maybe-uninitialized)
+endif()
+# Clang's versions of -Wshadow and -Wconversion also reject harmless code that GCC accepts.
+target_compile_options(tutti_warnings INTERFACE "$<$<CXX_COMPILER_ID:Clang>:-Wno-shadow;-Wno-sign-conversion>")
 if(CMAKE_UNITY_BUILD)
   # GCC takes a source that a generated one includes for a header, and then rejects its anonymous namespace.
   target_compile_options(tutti_warnings INTERFACE $<$<CXX_COMPILER_ID:GNU>:-Wno-subobject-linkage>)

@@ -35,7 +35,11 @@ class Log {
   /// Does the same, but only for the first message with this format. Copies of a log count together.
   template <class... Args>
   void once(Level level, fmt::format_string<Args...> format, Args&&... args) const {
+#if FMT_VERSION >= 100000
+    const fmt::string_view text = format.get();
+#else
     const fmt::string_view text = format;
+#endif
     if (is_enabled(level) && is_first({text.data(), text.size()}))
       write(level, fmt::format(format, std::forward<Args>(args)...));
   }

@@ -7,8 +7,7 @@ namespace tutti::collectives {
 
 PeerMessages::PeerMessages(FailureDetector& detector, std::uint32_t sequence, std::uint8_t channel,
                            std::size_t longest, bool on_device)
-    : detector_(detector),
-      transport_(detector.transport()),
+    : transport_(detector.transport()),
       tag_{.sequence = sequence, .segment = 0, .channel = channel},
       signature_(detector.calls().at(sequence)),
       longest_(std::max<std::size_t>(longest, 1)),

@@ -53,7 +53,6 @@ class PeerMessages : private base::NonCopyable {
   template <class Byte, class Post>
   void post_parts(Rank peer, std::span<Byte> bytes, const Post& post);
 
-  FailureDetector& detector_;
   transport::Transport& transport_;
   transport::Tag tag_;
   transport::Signature signature_;
