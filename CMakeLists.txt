@@ -11,6 +11,7 @@ endif()
 
 option(TUTTI_DEVELOPER "Build the tests" ${PROJECT_IS_TOP_LEVEL})
 option(TUTTI_INSTALL "Let cmake --install install tutti" ${PROJECT_IS_TOP_LEVEL})
+option(TUTTI_DOWNLOAD "Download a pinned release of each small library that is missing or too old" ON)
 option(TUTTI_WERROR "Treat compiler warnings as errors" OFF)
 option(TUTTI_QUICK_BUILD "Optimize fully only the layers that compute or move data, as CI does to save time" OFF)
 set(TUTTI_MPI AUTO CACHE STRING "Support of MPI libraries: AUTO, ON or OFF")

@@ -1,4 +1,5 @@
-# Finds all libraries that tutti needs. Nothing is downloaded: scripts/setup installs what is missing.
+# Finds all libraries that tutti needs. Debian, conda-forge and Spack must have each of them.
+include(${CMAKE_CURRENT_LIST_DIR}/download.cmake)
 find_package(Threads REQUIRED)
 
 # tutti_require(found name apt dnf) notes a library as missing unless the variable `found` is true. The other arguments are
@@ -49,12 +50,21 @@ endif()
 list(TRANSFORM TUTTI_MPI_FLAVOURS PREPEND tutti_mpi_ OUTPUT_VARIABLE TUTTI_MPI_MODULES)
 
 find_package(fmt 9 QUIET)
+tutti_download(fmt VERSION 12.2.0 TARGET fmt::fmt INCLUDE include SOURCES src/format.cc
+               URL https://github.com/fmtlib/fmt/archive/12.2.0.tar.gz
+               SHA256 8b852bb5aa6e7d8564f9e81394055395dd1d1936d38dfd3a17792a02bebd7af0)
 tutti_require(fmt_FOUND "fmt 9 or later" libfmt-dev fmt-devel)
 find_package(nlohmann_json 3.11 QUIET)
+tutti_download(nlohmann_json VERSION 3.11.3 TARGET nlohmann_json::nlohmann_json INCLUDE include
+               URL https://github.com/nlohmann/json/archive/v3.11.3.tar.gz
+               SHA256 0d8ef5af7f9794e3263480193c491549b2ba6cc74bb018906202ada498a79406)
 tutti_require(nlohmann_json_FOUND "nlohmann json 3.11 or later" nlohmann-json3-dev json-devel)
 find_package(ZLIB QUIET)
 tutti_require(ZLIB_FOUND zlib zlib1g-dev zlib-devel)
 pkg_check_modules(hwy QUIET IMPORTED_TARGET libhwy>=1.0)
+tutti_download(hwy VERSION 1.4.0 TARGET PkgConfig::hwy INCLUDE . SOURCES hwy/abort.cc hwy/per_target.cc hwy/targets.cc
+               URL https://github.com/google/highway/archive/refs/tags/1.4.0.tar.gz
+               SHA256 e72241ac9524bb653ae52ced768b508045d4438726a303f10181a38f764a453c)
 tutti_require(hwy_FOUND "Highway 1.0 or later" libhwy-dev highway-devel)
 set(TUTTI_HAVE_OPENSSL 0)
 if(TUTTI_OPENSSL)
@@ -66,26 +76,40 @@ endif()
 if(TUTTI_PARTS STREQUAL "all" OR TUTTI_DEVELOPER)  # the library's tests pass Eigen objects to collectives
   # No request suits both Eigen 3.4 and 5: each refuses the other's number, and 3.4 also refuses a range that includes 5.
   find_package(Eigen3 QUIET NO_MODULE)
-  tutti_require(Eigen3_FOUND "Eigen 3.4 or later" libeigen3-dev eigen3-devel)
   if(Eigen3_FOUND AND Eigen3_VERSION VERSION_LESS 3.4)
-    message(FATAL_ERROR "tutti needs Eigen 3.4 or later, but ${Eigen3_DIR} has ${Eigen3_VERSION}: name another with -DEigen3_DIR=FOLDER")
+    set(Eigen3_FOUND FALSE)
   endif()
+  tutti_download(Eigen3 VERSION 3.4.0 TARGET Eigen3::Eigen INCLUDE .
+                 URL https://gitlab.com/libeigen/eigen/-/archive/3.4.0/eigen-3.4.0.tar.gz
+                 SHA256 8586084f71f9bde545ee7fa6d00288b264a2b7ac3607b974e54d13e7162c1c72)
+  tutti_require(Eigen3_FOUND "Eigen 3.4 or later" libeigen3-dev eigen3-devel)
 endif()
 if(TUTTI_PARTS STREQUAL "all")
   find_package(CLI11 2.1 QUIET)
+  tutti_download(CLI11 VERSION 2.7.2 TARGET CLI11::CLI11 INCLUDE include
+                 URL https://github.com/CLIUtils/CLI11/archive/v2.7.2.tar.gz
+                 SHA256 46eef3101da70852ec7af026e09d485ccee81813331c8c6052d39344443b83da)
   tutti_require(CLI11_FOUND "CLI11 2.1 or later" libcli11-dev cli11-devel)
   find_package(Iconv REQUIRED)
-endif()
-if(tutti_missing)
-  list(JOIN tutti_missing ", " names)
-  message(FATAL_ERROR "tutti needs these libraries, with their headers: ${names}. Install them, and try again:\n"
-                      "  Debian, Ubuntu:  sudo apt-get install${tutti_missing_apt}\n"
-                      "  Fedora:          sudo dnf install${tutti_missing_dnf}\n"
-                      "If they are in a folder of your own, name it in the variable CMAKE_PREFIX_PATH.")
 endif()
 if(TUTTI_DEVELOPER)
   find_package(Catch2 3 QUIET)
   if(NOT Catch2_FOUND)
-    find_package(Catch2 2 REQUIRED)
+    find_package(Catch2 2.13 QUIET)
   endif()
+  tutti_download(Catch2 VERSION 2.13.9 TARGET Catch2::Catch2 INCLUDE single_include
+                 URL https://github.com/catchorg/Catch2/archive/v2.13.9.tar.gz
+                 SHA256 06dbc7620e3b96c2b69d57bf337028bf245a211b3cddb843835bfe258f427a52)
+  tutti_require(Catch2_FOUND "Catch2 2.13 or later" catch2 catch-devel)
+endif()
+if(tutti_missing)
+  list(JOIN tutti_missing ", " names)
+  if(tutti_download_failures)
+    string(PREPEND tutti_download_failures "\nThese releases could not be downloaded. You can unpack a copy of each, and name its folder:\n")
+  endif()
+  message(FATAL_ERROR "tutti needs these libraries, with their headers: ${names}. Install them, and try again:\n"
+                      "  Debian, Ubuntu:  sudo apt-get install${tutti_missing_apt}\n"
+                      "  Fedora:          sudo dnf install${tutti_missing_dnf}\n"
+                      "  without root:    conda env create -f environment.yml && conda activate tutti\n"
+                      "If they are in a folder of your own, name it in the variable CMAKE_PREFIX_PATH.${tutti_download_failures}")
 endif()

@@ -8,8 +8,12 @@ if(TUTTI_SIMD STREQUAL "native")
   # The result is not cached, because the build folder may have been copied from another machine.
   set(program ${PROJECT_BINARY_DIR}/best_instruction_set)
   if(NOT EXISTS ${program})
-    try_compile(compiled ${PROJECT_BINARY_DIR}/simd SOURCES ${CMAKE_CURRENT_LIST_DIR}/best_instruction_set.cpp
-                CMAKE_FLAGS "-DINCLUDE_DIRECTORIES=${PROJECT_SOURCE_DIR}/src/core;${hwy_INCLUDE_DIRS}" LINK_LIBRARIES PkgConfig::hwy
+    set(libraries PkgConfig::hwy)
+    if(hwy_SOURCES)  # a download, which has not been compiled yet
+      set(libraries "")
+    endif()
+    try_compile(compiled ${PROJECT_BINARY_DIR}/simd SOURCES ${CMAKE_CURRENT_LIST_DIR}/best_instruction_set.cpp ${hwy_SOURCES}
+                CMAKE_FLAGS "-DINCLUDE_DIRECTORIES=${PROJECT_SOURCE_DIR}/src/core;${hwy_INCLUDE_DIRS}" LINK_LIBRARIES ${libraries}
                 OUTPUT_VARIABLE log COPY_FILE ${program} CXX_STANDARD 20 CXX_STANDARD_REQUIRED ON)
     if(NOT compiled)
       message(FATAL_ERROR "TUTTI_SIMD=native: the program that asks for this processor's instruction sets does not compile:\n${log}")

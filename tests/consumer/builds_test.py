@@ -8,7 +8,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from programs import ANY_FAILURE, BUILD, ROOT, from_conda_forge, run
+from programs import ANY_FAILURE, BUILD, CACHE, ROOT, from_conda_forge, run
 
 
 @pytest.fixture(autouse=True)
@@ -94,19 +94,17 @@ def test_configure_as_a_subfolder_takes_nothing_of_the_parent_for_its_own(tmp_pa
     assert set(re.findall(r"^.*(-f(?:no-)?fast-math)", commands, re.MULTILINE)) == {"-fno-fast-math"}
 
 
-@pytest.mark.parametrize(("version", "accepted"), [("3.3.9", False), ("5.0.1", True)])
-def test_configure_with_another_eigen(tmp_path, version, accepted):
+def test_configure_with_eigen_5(tmp_path):
     # Like Eigen's own package, this one refuses requests for another major version.
     (tmp_path / "Eigen3Config.cmake").write_text("add_library(Eigen3::Eigen INTERFACE IMPORTED)\n")
-    (tmp_path / "Eigen3ConfigVersion.cmake").write_text(f"""
-        set(PACKAGE_VERSION {version})
-        if(NOT PACKAGE_FIND_VERSION OR PACKAGE_FIND_VERSION_MAJOR EQUAL {version[0]})
+    (tmp_path / "Eigen3ConfigVersion.cmake").write_text("""
+        set(PACKAGE_VERSION 5.0.1)
+        if(NOT PACKAGE_FIND_VERSION OR PACKAGE_FIND_VERSION_MAJOR EQUAL 5)
           set(PACKAGE_VERSION_COMPATIBLE TRUE)
         endif()""")
     options = ["-DTUTTI_DEVELOPER=OFF", "-DTUTTI_MPI=OFF", "-DTUTTI_TORCH=OFF", f"-DEigen3_DIR={tmp_path}"]
-    output = configure(ROOT, tmp_path / "build", *options, succeeds=accepted)
+    assert "uses Eigen3" not in configure(ROOT, tmp_path / "build", *options)
     assert cache_of(tmp_path / "build")["Eigen3_DIR"] == str(tmp_path)
-    assert ("needs Eigen 3.4 or later" in output) != accepted
 
 
 def test_configure_only_the_core_with_its_tests_and_several_sanitizers(tmp_path):
@@ -151,6 +149,11 @@ def test_configure_keeps_the_default_architectures_that_nvcc_has(tmp_path):
     configure_with([75, 80, 86, 87, 88, 89, 90, 100, 110, 103, 120, 121])  # CUDA 13.0
     assert gpu_code_of(build) == ([75, 80, 90, 100, 120], [75, 120])
     assert "TUTTI_CUDA_ARCHITECTURES" in configure_with([170, 200], succeeds=False)
+
+    # An nvcc that refuses the host compiler is as good as none.
+    (toolkit / "bin/nvcc").write_text(f'#!/bin/sh\n[ "$1" = -M ] && echo unsupported GNU version >&2 && exit 1\nexec "{nvcc}" "$@"\n')
+    assert "unsupported GNU version" in configure_cuda(build, succeeds=False)
+    assert "CUDA  no (nvcc fails" in configure_cuda(build, "-DTUTTI_CUDA=AUTO")
 
 
 @pytest.mark.long("builds")
@@ -217,6 +220,28 @@ def test_build_with_eigen_5(tmp_path):
     assert train(tmp_path, "32") == train(BUILD, "32")
     # Recurrent layers use Eigen's functions, whose last bits depend on its version.
     assert train(tmp_path, "lstm:8")[0] == pytest.approx(train(BUILD, "lstm:8")[0], abs=2e-4)
+
+
+@pytest.mark.long("portable")
+def test_build_with_the_newest_clang(tmp_path):
+    prefix = from_conda_forge("clang", "clang", "clangxx", "cli11", "eigen=3.4", "fmt", "libhwy", "nlohmann_json", "openssl", "zlib", options=())
+    build_alone(tmp_path, f"-DCMAKE_C_COMPILER={prefix}/bin/clang", f"-DCMAKE_CXX_COMPILER={prefix}/bin/clang++", f"-DCMAKE_PREFIX_PATH={prefix}",
+                "-DTUTTI_MPI=OFF")
+    assert train(tmp_path, "32") == train(BUILD, "32")
+
+
+@pytest.mark.long("portable")
+def test_build_with_the_pinned_releases(tmp_path, monkeypatch):
+    """Without the internet, put their archives into ~/.cache/tutti/downloads, with names such as fmt-12.2.0.tar.gz."""
+    monkeypatch.setenv("PKG_CONFIG_LIBDIR", str(tmp_path))  # hides Highway
+    hidden = [f"-DCMAKE_DISABLE_FIND_PACKAGE_{name}=ON" for name in ("Catch2", "CLI11", "Eigen3", "fmt", "nlohmann_json")]
+    options = [*hidden, f"-DFETCHCONTENT_BASE_DIR={CACHE}/downloads", "-DTUTTI_MPI=OFF"]
+    build_alone(tmp_path, *options)
+    assert not re.search(r"libfmt|libhwy", run("ldd", tmp_path / "tutti", tmp_path / "libtutti.so"))
+    assert train(tmp_path, "32") == train(BUILD, "32")
+    assert configure(ROOT, tmp_path, "-DTUTTI_DEVELOPER=ON").count("tutti   uses") == 6
+    run("cmake", "--build", tmp_path, "--target", "test_base", timeout=3000)
+    run("ctest", "--test-dir", tmp_path, "--no-tests=error", "-R", "^test_base$")
 
 
 def build_with_cuda(build, *options):

@@ -21,6 +21,7 @@ BUILD = Path(os.environ.get("TUTTI_BUILD", ROOT / "build")).resolve()
 TUTTI = BUILD / "tutti"
 FAKE_TUTTI = BUILD / "tests/gpu/fakes/tutti_with_fake_devices"
 RUN_MPI = SCRIPTS / "run-mpi"
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tutti"
 ANY_FAILURE = (*range(1, 256), *range(-64, 0))  # exit statuses; a negative one is a signal
 NO_GRACE_PERIOD = {"OMPI_MCA_odls_base_sigkill_timeout": "0"}  # Open MPI otherwise sleeps for up to two seconds after a failure
 
@@ -87,15 +88,14 @@ def mpirun(ranks, library=None):
     return [launcher_of(library), "-n", ranks]
 
 
-def from_conda_forge(name, *packages, with_dependencies=False):
-    """Returns a folder with these packages. They are installed on first use."""
-    prefix = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tutti" / name
+def from_conda_forge(name, *packages, options=("--no-deps",)):
+    """Returns a folder with these packages, by default without their dependencies. They are installed on first use."""
+    prefix = CACHE / name
     if not prefix.exists():
         conda = shutil.which("micromamba") or shutil.which("conda")
         if not conda:
             pytest.skip(f"install {', '.join(packages)} into {prefix}, or install micromamba, which gets them from conda-forge")
-        options = ["--override-channels", "--channel", "conda-forge", *([] if with_dependencies else ["--no-deps"])]
-        run(conda, "create", "--yes", "--prefix", prefix, *options, *packages, timeout=3000)
+        run(conda, "create", "--yes", "--prefix", prefix, "--override-channels", "--channel", "conda-forge", *options, *packages, timeout=3000)
     return prefix
 
 

@@ -43,7 +43,7 @@ def launcher(name, hosts):
         options = ["--nnodes", 2, "--nproc-per-node", 2, "--master-addr", "h1", "--no-python"]
         yield lambda command: [hosts.start(host, *TORCHRUN, *options, "--node-rank", host - 1, *command) for host in (1, 2)]
     elif name == "prterun":
-        prefix = from_conda_forge("openmpi5", "openmpi=5", with_dependencies=True)  # LD_LIBRARY_PATH is what `module load` would set
+        prefix = from_conda_forge("openmpi5", "openmpi=5", options=())  # LD_LIBRARY_PATH is what `module load` would set
         options = ["--allow-run-as-root", "--host", "h1:2,h2:2", "--bind-to", "none", "--prtemca", "plm_ssh_agent", agent]
         yield lambda command: [hosts.start(1, prefix / "bin/prterun", *options, "-n", 4, *command, LD_LIBRARY_PATH=prefix / "lib")]
     elif name == "mpiexec of MPICH":
@@ -104,7 +104,7 @@ assert total == 2 * int(sys.argv[1]), total
 
 @pytest.mark.parametrize("program", ["prterun", "mpirun"])
 def test_open_mpi_4_never_falls_apart_under_the_launchers_of_5(program):
-    start = [from_conda_forge("openmpi5", "openmpi=5", with_dependencies=True) / "bin" / program, "--allow-run-as-root", "-n", 2]
+    start = [from_conda_forge("openmpi5", "openmpi=5", options=()) / "bin" / program, "--allow-run-as-root", "-n", 2]
     assert_lines(run(*start, *TRAIN), once=["^training .* on 2 ranks"])
     if "Open MPI v4" in run(*start, TUTTI, "info"):  # by default, it would make each process a singleton
         output = run(*start, "env", "OMPI_MCA_schizo=^flux", *TRAIN, status=ANY_FAILURE)

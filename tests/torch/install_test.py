@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 import pytest
-from programs import ROOT
+from programs import CONFIG, ROOT
 
 import tutti_torch
 
@@ -40,12 +40,6 @@ for torch.__version__ in ("{major}.{minor + 1}.0", "{major}.{minor}.0.dev2026010
         print(error)
 """)
     assert status == 0 and output.count("pip install --force-reinstall") == 2 and output.endswith(f"accepted {major}.{minor}.9+cpu"), output
-
-
-def test_all_missing_libraries_are_named_with_their_command(tmp_path):
-    hidden = [f"-DCMAKE_DISABLE_FIND_PACKAGE_{name}=ON" for name in ("fmt", "CLI11")]
-    status, output = run("cmake", "-S", ROOT, "-B", tmp_path, "-DTUTTI_MPI=OFF", *hidden)
-    assert status != 0 and "sudo apt-get install libfmt-dev libcli11-dev Fedora" in output, output
 
 
 def test_the_metadata_fit_the_build():
@@ -82,6 +76,9 @@ def test_from_a_git_address_to_training(tmp_path):
 
     status, output = run("tutti", "train", "--ranks", "2", "--epochs", "1", env=bare, cwd=tmp_path)
     assert status == 0, output
+    if CONFIG.mpi:
+        status, output = run(CONFIG.mpiexec, "-n", "2", programs / "tutti", "train", "--epochs", "1", env=environment, cwd=tmp_path)
+        assert status == 0 and "bit-identical on 2 ranks" in output, output
     status, output = run(programs / "pip", "install", "matplotlib", env=environment)  # which --no-deps has left out
     assert status == 0, output
     for command in (["tutti", "report"], ["python", "-m", "tutti_report"]):
