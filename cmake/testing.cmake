@@ -1,7 +1,7 @@
 # Tests run about once each time they are compiled, so low optimization saves time in total. Simulated devices and references do
 # most of their computing, and get more.
 set(TUTTI_TEST_OPTIONS "$<$<CONFIG:Release>:-Og;${TUTTI_FALSE_WARNINGS}>")
-set(TUTTI_SIMULATION_OPTIONS "$<$<CONFIG:Release>:-O1;${TUTTI_FALSE_WARNINGS}>")
+set(TUTTI_SIMULATION_OPTIONS ${TUTTI_QUICK_OPTIONS})
 
 # mold links a program of the tests in a tenth of the time. What users get is linked as they would link it.
 include(CheckLinkerFlag)
@@ -113,8 +113,17 @@ function(tutti_mpi_test_program name)
   endif()
 endfunction()
 
-# Debian's packages of NumPy and pytest belong to the Python of the system, which need not be the first one in PATH.
-find_program(TUTTI_PYTHON python3 HINTS /usr/bin)
+# Debian's packages of NumPy and pytest belong to the Python of the system, which need not be the first one in PATH. A user
+# without root has them in another one.
+function(tutti_check_python is_usable python)
+  execute_process(COMMAND ${python} -c "from importlib.util import find_spec; assert all(map(find_spec, ['matplotlib', 'numpy', 'pytest_timeout']))"
+                  RESULT_VARIABLE status ERROR_QUIET)
+  if(NOT status EQUAL 0)
+    set(${is_usable} FALSE PARENT_SCOPE)
+  endif()
+endfunction()
+find_program(TUTTI_PYTHON python3 HINTS /usr/bin VALIDATOR tutti_check_python)
+find_program(TUTTI_PYTHON python3 HINTS /usr/bin)  # if none has them, the tests name the module that is missing
 mark_as_advanced(TUTTI_PYTHON)
 
 # tutti_pytest(name python files and options…) defines a ctest entry for the normal tier of these files. Each test in it also has a

@@ -8,6 +8,7 @@
 #                        long      time, root, PyTorch or Fashion-MNIST
 #                        cluster   several hosts and Slurm. Lines that end with "# on HOST" run there, at the same time
 #                        build     a fresh clone, since they build or test it
+#                        conda     a user with nothing but micromamba; tests/package/clean_debian.sh runs these
 #                        gpu       a GPU; the test is skipped without one
 #                      The sed script shortens a measurement that would take many minutes, by fewer seeds or steps.
 #   ```text COMMAND    the output of the command: must be equal. With --update it is written into the page instead
@@ -18,6 +19,7 @@
 set -uo pipefail
 source=$(realpath "$1") build=$(realpath "$2")
 shift 2
+python=$(sed -n 's/^TUTTI_PYTHON:[A-Z]*=//p' "$build/CMakeCache.txt")
 update=0 kind=quick
 case "${1:-}" in
   --update) update=1; shift ;;
@@ -42,7 +44,7 @@ finish() {
   rm -rf "$work"
 }
 trap finish EXIT
-cp -a .ci .clang-* .codespellrc .gitignore .pre-commit-config.yaml .shellcheckrc ./*.md CITATION.cff CMakeLists.txt CMakePresets.json LICENSE pyproject.toml ruff.toml \
+cp -a .ci .clang-* .codespellrc .gitignore .pre-commit-config.yaml .shellcheckrc ./*.md CITATION.cff CMakeLists.txt CMakePresets.json LICENSE environment.yml pyproject.toml ruff.toml \
   benchmarks bridges cmake cuda docs examples include scripts src tests tools "$work/" || exit 2
 cd "$work" || exit 2
 mkdir .bin .home
@@ -63,11 +65,14 @@ complain() { failed=$((failed + 1)); printf 'FAILED: %s\n' "$*"; }
 # run_block PLACE TEXT [KIND [SED]]: runs the commands of a block, if they are of the kind that is being tested.
 run_block() {
   local script=$2 status begin=$SECONDS
-  is_kind "${3:-quick}" || complain "$1: unknown kind '$3'"
+  is_kind "${3:-quick}" || [ "$3" = conda ] || complain "$1: unknown kind '$3'"
   if [ -n "${4:-}" ]; then
     if ! script=$(sed "$4" <<<"$2") || [ "$script" = "$2" ]; then complain "$1: '$4' does not shorten the commands"; return; fi
   fi
   [ "${3:-quick}" = "$kind" ] || return 0
+  # Without root, NumPy belongs to another Python, and Debian's text is missing.
+  script=${script//\/usr\/bin\/python3/$python}
+  if [[ $script == *text:fortunes* && ! -d /usr/share/games/fortunes ]]; then echo "$1: skipped, as it needs Debian's fortunes"; return; fi
   if [ "$kind" = cluster ]; then
     # shellcheck disable=SC2016  # expanded in the block
     script=$(sed -E 's/^(.*)# on (\w+)$/ssh \2 \1 \& started+=($!)/' <<<"$script")$'\n''for job in "${started[@]}"; do wait "$job"; done'

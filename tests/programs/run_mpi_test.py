@@ -51,7 +51,8 @@ def assert_saved():
 def assert_stopped(name, output):
     assert f"run-mpi: {name}: " in output
     assert_line(r"tutti: stopped by SIG\w+ after step [1-9]\d*\. To continue, .*--resume run/", output)
-    assert "has been aborted" not in output and "exited with non-zero" not in output
+    if "prterun" not in output:  # Open MPI 5 mixes its messages with those of the ranks, so the script cannot filter them
+        assert "has been aborted" not in output and "exited with non-zero" not in output
     assert_saved()
 
 

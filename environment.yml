@@ -1,0 +1,33 @@
+# Everything that scripts/demo and scripts/test need, for users without root. See docs/install.md.
+name: tutti
+channels:
+  - conda-forge
+  - nodefaults
+dependencies:
+  - gxx=14  # CUDA 12 accepts no later one
+  - sysroot_linux-64=2.28  # so that the build also runs on nodes with RHEL 8
+  - binutils
+  - cmake>=3.25
+  - make
+  - ninja
+  - ccache
+  - pkg-config
+  - cli11
+  - eigen=3.4  # the tests compare bits, which for recurrent models differ with Eigen 5
+  - fmt
+  - libhwy
+  - nlohmann_json
+  - openmpi
+  - openssl
+  - zlib
+  # For scripts/run-mpi and `tutti report`
+  - procps-ng
+  - python>=3.10
+  - matplotlib-base
+  # For the tests
+  - catch2
+  - etcd
+  - git
+  - numpy
+  - pytest
+  - pytest-timeout
