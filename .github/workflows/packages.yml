@@ -15,17 +15,16 @@ jobs:
   wheel:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
-    container: debian:12
     steps:
-      - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git python3-venv
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: scripts/setup --torch
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: PATH=$PATH:$CONDA/bin scripts/wheel 3.11 2.16
       - run: |
-          . "$HOME/.cache/tutti/torch/bin/activate"
-          pip wheel --no-deps --wheel-dir build-wheel .
-          pip install --no-deps build-wheel/*.whl
+          pip install 'torch==2.16.*' build-wheel/*.whl
           torchrun --standalone --nproc-per-node 2 examples/pytorch/synchronize.py
       - uses: actions/upload-artifact@v4
         with:

@@ -1,14 +1,18 @@
 #!/usr/bin/env bash
-# Follows the installation instructions on a minimal Debian 12 made by debootstrap, as a new user who has sudo and a clone of HEAD.
-# Usage: clean_debian.sh [--keep FOLDER] [--deb FILE] [--as-root] STEP…
-# Steps, which run in the given order on one system:
+# Follows the installation instructions on a minimal Debian 12 made by debootstrap, as a new user who has a clone of HEAD.
+# Usage: clean_debian.sh [--keep FOLDER] [--deb FILE] [--wheel FILE] [--as-root] STEP…
+# Steps, which run in the given order on one system. Only the first five have sudo:
 #   demo   scripts/demo
 #   test   scripts/test
 #   pip    pip install . in a virtual environment, and a training run; PyTorch is a download of several gigabytes
 #   deb    apt install of the package, the C and C++ examples against it, and its removal
+#   wheel  pip install of the wheel, without a compiler, and training runs; then the same under Debian's mpirun
+#   conda  the commands of docs/install.md for users without root; the host needs micromamba
+#   conda-test  scripts/test in that environment
 # Options:
 #   --keep FOLDER  keep the system in this folder, or continue with the one that is there
 #   --deb FILE     test this package, instead of building one on the host, which must then be Debian 12
+#   --wheel FILE   test this wheel, instead of building one on the host
 #   --as-root      run the steps as root, as in a container
 # Needs root and `scripts/setup --package`. The mirror (or DEBIAN_MIRROR), proxies, pip's index and certificates come from the host.
 set -euo pipefail
@@ -16,7 +20,12 @@ set -euo pipefail
 source "$(dirname "${BASH_SOURCE[0]}")/../../scripts/lib.sh"
 exec </dev/null
 
-step_demo() { scripts/demo; }
+step_demo() {
+  services() { find /etc/init.d /etc/systemd/system ! -type d 2>/dev/null || true; }
+  before=$(services)
+  scripts/demo
+  [ "$(services)" = "$before" ]
+}
 
 step_test() { scripts/test; }
 
@@ -43,6 +52,36 @@ step_deb() {
   sudo tutti-report --help >/dev/null  # writes Python's cache
   sudo apt-get purge -qy tutti
   [ ! -e /usr/share/tutti ]
+}
+
+step_wheel() {
+  sudo apt-get purge -qy --autoremove openmpi-bin  # of an earlier run
+  sudo apt-get install -qy --no-install-recommends python3-venv
+  python3 -m venv ~/venv
+  # shellcheck source=/dev/null
+  source ~/venv/bin/activate
+  pip uninstall --yes tutti-torch
+  pip install --no-cache-dir --no-compile 'torch==2.16.*' /tmp/tutti_torch-*-manylinux_2_28_*.whl
+  [ -z "$(command -v c++ mpirun)" ]
+  [ "$(printf '%s\n' ~/venv/lib/*/site-packages/tutti_torch.libs/* | sed 's|.*/||; s/-.*//' | xargs)" = "libcrypto libfmt libhwy libssl" ]
+  torchrun --standalone --nproc-per-node 2 examples/pytorch/synchronize.py
+  tutti train --ranks 2 --epochs 1
+  sudo apt-get install -qy --no-install-recommends openmpi-bin
+  scripts/run-mpi 2 tutti train --epochs 1 | grep 'bit-identical on 2 ranks'
+  scripts/run-mpi 2 python examples/pytorch/ddp.py
+}
+
+step_conda() {
+  eval "$(micromamba shell hook --shell bash)"
+  # shellcheck disable=SC2016  # the quotes of Markdown
+  eval "$(sed -n '/^```sh conda$/,/^```$/{/^```/!p}' docs/install.md)" | tee ~/log
+  grep 'bit-identical on 4 ranks' ~/log
+  grep 'bit-identical on 2 ranks' ~/log
+}
+
+step_conda-test() {
+  micromamba run --name tutti true || micromamba create --yes --file environment.yml
+  micromamba run --name tutti scripts/test
 }
 
 # Private namespaces ensure that no mount and no process outlives the command.
@@ -74,7 +113,7 @@ read_host_settings() {
   # shellcheck disable=SC2016  # a placeholder of apt
   mirror=${DEBIAN_MIRROR:-$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | grep -m 1 '^http' || true)}
   eval "$(apt-config shell http_proxy Acquire::http::Proxy https_proxy Acquire::https::Proxy)"
-  variables=(LANG=C.UTF-8 DEBIAN_FRONTEND=noninteractive "PIP_CERT=$certificates")
+  variables=(LANG=C.UTF-8 DEBIAN_FRONTEND=noninteractive "PIP_CERT=$certificates" "CONDA_SSL_VERIFY=$certificates")
   for name in {http,https,no}_proxy {HTTP,HTTPS,NO}_PROXY PIP_DEFAULT_TIMEOUT; do
     if [ -n "${!name:-}" ]; then variables+=("$name=${!name}"); fi
   done
@@ -89,25 +128,29 @@ create_system() {
   cp "${SSL_CERT_FILE:-$certificates}" "$system/usr/local/share/ca-certificates/host.crt"
   printf '#!/bin/sh\nexit 101\n' >"$system/usr/sbin/policy-rc.d"  # packages must not start servers on the host's network
   chmod +x "$system/usr/sbin/policy-rc.d"
-  printf '%s\n' 'user ALL=(ALL) NOPASSWD: ALL' 'Defaults env_keep += "*_proxy DEBIAN_FRONTEND"' 'Defaults !fqdn' >"$system/etc/sudoers.d/user"
   inside root 'update-ca-certificates; apt-get update -q; useradd --create-home --shell /bin/bash user; git init -q /home/user/tutti'
 }
 
 certificates=/etc/ssl/certs/ca-certificates.crt
-system='' deb='' user=user steps=()
+system='' deb='' wheel='' user=user steps=()
 while [ $# -gt 0 ]; do
   case $1 in
     --keep) system=$(realpath -m "$2"); shift ;;
     --deb) deb=$(realpath -e "$2"); shift ;;
+    --wheel) wheel=$(realpath -e "$2"); shift ;;
     --as-root) user=root ;;
-    demo|test|pip|deb) steps+=("$1") ;;
+    demo|test|pip|deb|wheel|conda|conda-test) steps+=("$1") ;;
     *) die "unknown argument '$1'; see the top of this file" ;;
   esac
   shift
 done
-[ ${#steps[@]} -gt 0 ] || die "name at least one step: demo, test, pip or deb"
+[ ${#steps[@]} -gt 0 ] || die "name at least one step; see the top of this file"
 if ! command -v debootstrap >/dev/null || ! isolated true; then
   echo "skipped: this test needs root and debootstrap (scripts/setup --package)"
+  exit 77
+fi
+if [[ "${steps[*]}" =~ conda|wheel ]] && ! command -v micromamba >/dev/null; then
+  echo "skipped: this test needs micromamba"
   exit 77
 fi
 if [ -z "$system" ]; then
@@ -131,7 +174,16 @@ if [[ " ${steps[*]} " == *" deb "* ]]; then
   fi
   cp "$deb" "$system/tmp/tutti.deb"
 fi
+if [[ " ${steps[*]} " == *" wheel "* ]]; then
+  if [ -z "$wheel" ]; then wheel=$("$root/scripts/wheel" 3.11 2.16); fi  # Debian 12 has Python 3.11
+  cp "$wheel" "$system/tmp/"
+fi
+if [[ "${steps[*]}" == *conda* ]]; then cp "$(command -v micromamba)" "$system/usr/local/bin/"; fi
 for step in "${steps[@]}"; do
+  rm -f "$system/etc/sudoers.d/user"
+  if [[ $step != conda* ]]; then
+    printf '%s\n' 'user ALL=(ALL) NOPASSWD: ALL' 'Defaults env_keep += "*_proxy DEBIAN_FRONTEND"' 'Defaults !fqdn' >"$system/etc/sudoers.d/user"
+  fi
   begin=$SECONDS
   inside $user "$(declare -f "step_$step"); cd /home/user/tutti; set -x; step_$step" || die "$step failed after $((SECONDS - begin)) s"
   echo "== clean Debian: $step passed in $((SECONDS - begin)) s"
