@@ -72,7 +72,7 @@ def test_a_rank_can_run_several_programs(library):
 
 def test_a_command_in_the_terminal_of_a_step_is_a_single_process():
     variables = slurm_variables(0, [2]) | {"SLURM_PTY_PORT": 4711, "TUTTI_TIMEOUT": 0.3}
-    assert_lines(run("setsid", "-w", "bash", "-mc", '"$0" info; true', TUTTI, env=variables), once=["^ranks +1$"])
+    assert_lines(Background(TUTTI, "info", env=variables).finish(0), once=["^ranks +1$"])
     assert "waiting for rank 1" in run("setsid", "-w", "bash", "-c", '"$0" info; exit', TUTTI, env=variables, status=ANY_FAILURE)
 
 

@@ -214,7 +214,7 @@ std::optional<Rank> count_of_node(const std::string& list, Rank node) {
 /// Whether a name of PMI or PMIx, such as "7.2" or "slurm.pmix.7.2", is that of this step. A step inherits
 /// those of the one that has started it.
 bool names_this_step(const std::string& name) {
-  return name.ends_with("." + text_in("SLURM_STEP_ID"));
+  return name.ends_with(fmt::format(".{}", text_in("SLURM_STEP_ID")));
 }
 
 /// A job step. A batch script has SLURM_PROCID and SLURM_NTASKS too, but is a single process.
