@@ -17,10 +17,12 @@ from ranks import ON_FAKE_DEVICE, PATIENCE, PROCESSES, in_forked_child, over_mpi
 from torch import distributed
 from torch.distributed import DistBackendError, ReduceOp
 
-PATHS = {"shared memory": {}, "TCP": {"TUTTI_SHM": "off"}, "device": ON_FAKE_DEVICE, "Open MPI": over_mpi("openmpi"),
-         "Open MPI on TCP": over_mpi("openmpi-tcp"), "Open MPI on UCX": over_mpi("openmpi-ucx"), "MPICH": over_mpi("mpich"),
-         "Open MPI and shared memory": {"TUTTI_TEST_MPI": "openmpi"}, "Open MPI on hosts": {"TUTTI_TEST_MPI": "hosts"},
-         "Open MPI alone on hosts": {"TUTTI_TEST_MPI": "hosts", "TUTTI_TCP": "off"}}
+PATHS = {"shared memory": {}, "TCP": {"TUTTI_SHM": "off"}, "device": ON_FAKE_DEVICE}
+# Groups whose members change never use these.
+MPI_PATHS = {"Open MPI": over_mpi("openmpi"), "Open MPI on TCP": over_mpi("openmpi-tcp"), "Open MPI on UCX": over_mpi("openmpi-ucx"),
+             "MPICH": over_mpi("mpich"), "Open MPI and shared memory": {"TUTTI_TEST_MPI": "openmpi"},
+             "Open MPI on hosts": {"TUTTI_TEST_MPI": "hosts"}, "Open MPI alone on hosts": {"TUTTI_TEST_MPI": "hosts", "TUTTI_TCP": "off"}}
+ALL_PATHS = PATHS | MPI_PATHS
 SIZE = 3
 LAST = SIZE - 1
 LONG = (8_001, 3)  # too long for the paths of short calls
@@ -294,7 +296,7 @@ def rows_of(column, path):
 def run_cells(column, names, path):
     function, _, killed = PROMISES[column]
     barrier = PROCESSES.Barrier(SIZE)
-    run_ranks(SIZE, lambda rank: function(rank, [CALLS[name] for name in names], barrier), PATHS[path], killed, limit=3 * PATIENCE)
+    run_ranks(SIZE, lambda rank: function(rank, [CALLS[name] for name in names], barrier), ALL_PATHS[path], killed, limit=3 * PATIENCE)
 
 
 @functools.cache
@@ -309,13 +311,13 @@ def error_of_column(column, path):
 
 def marks_of(column, path):
     """The normal tier has three columns on one path of MPI."""
-    is_normal = "MPI" not in path or (path == "Open MPI" and column in ("same_bits", "dead_rank_named", "forked_child_refused"))
+    is_normal = path in PATHS or (path == "Open MPI" and column in ("same_bits", "dead_rank_named", "forked_child_refused"))
     return [pytest.mark.long("torch-mpi")] * (not is_normal) + [pytest.mark.root] * ("hosts" in path)
 
 
 def cells():
     for column in PROMISES:
-        for path in PATHS:
+        for path in ALL_PATHS:
             for name in rows_of(column, path):
                 reason = EXPECTED_FAILURES.get((column, name))
                 expected = [pytest.mark.xfail(reason=reason, strict=True)] if reason else []
@@ -328,7 +330,7 @@ def test_cell(column, name, path):
         run_cells(column, [name], path)
 
 
-@pytest.mark.parametrize(("column", "path"), [pytest.param(column, path, marks=marks_of(column, path)) for column in PROMISES for path in PATHS])
+@pytest.mark.parametrize(("column", "path"), [pytest.param(column, path, marks=marks_of(column, path)) for column in PROMISES for path in ALL_PATHS])
 def test_column(column, path):
     """Finds what fails only after other calls, or only sometimes."""
     if error := error_of_column(column, path):

@@ -10,7 +10,7 @@ import threading
 import pytest
 import torch
 import torch.distributed.fsdp
-from backend_guarantees_test import LAST, PATHS, SIZE
+from backend_guarantees_test import ALL_PATHS, LAST, PATHS, SIZE, marks_of
 from ranks import PATIENCE, PROCESSES, in_forked_child, run_ranks, set_timeout, tensor_device
 from torch import distributed, nn
 from torch.distributed import DistBackendError
@@ -159,11 +159,11 @@ def abort_ends_the_call(rank, barrier):
     fail_without_last_rank(rank, barrier, lambda group: rank or threading.Timer(0.005, group.abort).start(), "abort")
 
 
-@pytest.mark.parametrize("path", PATHS)
+@pytest.mark.parametrize("path", [pytest.param(path, marks=marks_of(None, path)) for path in ALL_PATHS])
 @pytest.mark.parametrize("promise", [right_bits_also_after_a_fork, other_sizes_reported, dead_rank_named, time_limit_kept, abort_ends_the_call])
 def test_column(promise, path):
     barrier = PROCESSES.Barrier(SIZE)
-    run_ranks(SIZE, lambda rank: promise(rank, barrier), PATHS[path], killed=[LAST] * (promise is dead_rank_named), limit=3 * PATIENCE)
+    run_ranks(SIZE, lambda rank: promise(rank, barrier), ALL_PATHS[path], killed=[LAST] * (promise is dead_rank_named), limit=3 * PATIENCE)
 
 
 # With a membership, a failure is no error: the other ranks complete the call.
