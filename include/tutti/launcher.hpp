@@ -31,8 +31,9 @@ struct Launcher {
   std::optional<Rank> size = 1;         ///< number of processes; empty if only MPI can tell
   std::optional<Rank> local_rank = {};  ///< among the processes of this host; empty if unknown
   std::optional<Rank> local_size = {};
-  bool offers_mpi =
-      false;  ///< whether MPI can connect the processes; not if an earlier program has used it up
+  /// Whether MPI can connect the processes. False with TUTTI_MPI=off, and if an earlier program has used it
+  /// up.
+  bool offers_mpi = false;
   /// Equal in all processes of the job, and different in every other job. Empty if the launcher has no such
   /// identity. Do not print it: that of `tutti --ranks` is a secret.
   std::string job = {};

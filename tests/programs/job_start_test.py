@@ -72,8 +72,16 @@ def test_a_rank_can_run_several_programs(library):
 
 def test_a_command_in_the_terminal_of_a_step_is_a_single_process():
     variables = slurm_variables(0, [2]) | {"SLURM_PTY_PORT": 4711, "TUTTI_TIMEOUT": 0.3}
-    assert_lines(Background(TUTTI, "info", env=variables).finish(0), once=["^ranks +1$"])
-    assert "waiting for rank 1" in run("setsid", "-w", "bash", "-c", '"$0" info; exit', TUTTI, env=variables, status=ANY_FAILURE)
+    in_terminal = ["script", "--quiet", "--return", "/dev/null", "--command"]
+    assert_lines(run(*in_terminal, f"""bash -mc '"$0" info; true' {TUTTI}""", env=variables), once=[r"^ranks +1\s*$"])
+    # A task of that step, and one of a step that its shell has started.
+    for command in [*in_terminal, f"exec {TUTTI} info"], ["setsid", "--wait", "sh", "-c", 'timeout 60 "$0" info; exit', TUTTI]:
+        assert "waiting for rank 1" in run(*command, env=variables | {"SHELL": "/bin/sh"}, status=ANY_FAILURE)
+
+
+@pytest.mark.mpi
+def test_mpi_can_be_turned_off():
+    assert_lines(run(*mpirun(2), TUTTI, "info", env={"TUTTI_MPI": "off"}), once=["^MPI +none$", "^ranks +2$"], never=["warning"])
 
 
 def test_a_rank_of_slurm_does_not_run_alone():

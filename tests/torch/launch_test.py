@@ -135,11 +135,23 @@ def test_inherited_variables_give_way_to_the_launcher(inherited):
         os.environ.update(places[rank] | inherited)
         launch.read_launcher()  # as at the import
         assert [os.environ[name] for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "GROUP_RANK")] == [str(rank), "2", str(rank), "0"]
-        with pytest.raises(ValueError, match=f"as rank {rank} of 2, but init_process_group is called for rank 0 of 1"):
-            distributed.init_process_group("tutti", rank=0, world_size=1)
+        for size in 1, 4:  # neither has an address of its own
+            with pytest.raises(ValueError, match=f"as rank {rank} of 2, but init_process_group is called for rank 0 of {size}"):
+                distributed.init_process_group("tutti", rank=0, world_size=size)
         by_default()
         return sum_of(rank + 1)
     assert run_ranks(2, body, join=not_at_all) == [3, 3]
+
+
+def test_a_rank_that_cannot_use_mpi_keeps_the_others_from_it(tmp_path):
+    def body(rank):
+        if rank == 0:
+            os.environ["TUTTI_MPI"] = "off"
+        distributed.init_process_group("tutti", f"file://{tmp_path}/store", seconds(PATIENCE), 2, rank)
+        found = tutti_torch.network().transport, sum_of(1)
+        distributed.destroy_process_group()
+        return found
+    assert run_ranks(2, body, OPEN_MPI, join=not_at_all) == [("TCP", 2)] * 2
 
 
 @pytest.mark.parametrize("has_address", [False, True])

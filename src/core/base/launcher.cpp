@@ -136,15 +136,30 @@ bool can_reach_pmi() {
   return getsockopt(pmi_socket(), SOL_SOCKET, SO_PRIORITY, &priority, &size) == 0 && priority != mark_of_pmi;
 }
 
-/// No variable of Hydra names the job, but its proxies on all hosts are given the address of mpiexec.
-std::string job_of_hydra(bool is_single_host) {
-  const int proxy = pmi_server();
-  if (proxy == 0) return "";
-  std::ifstream arguments(fmt::format("/proc/{}/cmdline", proxy));
-  for (std::string word; std::getline(arguments, word, '\0');) {
-    if (word == "--control-port" && std::getline(arguments, word, '\0')) return "Hydra " + word;
+/// Returns the parent of a process, or 0.
+int parent_of(int process) {
+  std::ifstream status(fmt::format("/proc/{}/status", process));
+  int parent = 0;
+  for (std::string line; std::getline(status, line);) {
+    if (line.starts_with("PPid:")) std::istringstream(line.substr(line.find(':') + 1)) >> parent;
   }
-  return is_single_host ? fmt::format("PMI {}", proxy) : "";
+  return parent;
+}
+
+/// No variable of Hydra names the job, but its proxies on all hosts are given the address of mpiexec. The
+/// proxy is at the other end of PMI_FD, or an ancestor if a wrapper has closed that.
+std::string job_of_hydra(bool is_single_host) {
+  const int server = pmi_server();
+  for (int process = server != 0 ? server : getppid(); process > 0; process = parent_of(process)) {
+    std::ifstream arguments(fmt::format("/proc/{}/cmdline", process));
+    std::string word;
+    if (!std::getline(arguments, word, '\0') || !word.ends_with("pmi_proxy")) continue;
+    while (std::getline(arguments, word, '\0')) {
+      if (word == "--control-port" && std::getline(arguments, word, '\0'))
+        return fmt::format("Hydra {}", word);
+    }
+  }
+  return is_single_host && server != 0 ? fmt::format("PMI {}", server) : "";
 }
 
 /// Any launcher with PMI. With PMI_PORT instead of PMI_FD, only MPI learns the size of the job.
@@ -217,13 +232,18 @@ bool names_this_step(const std::string& name) {
   return name.ends_with(fmt::format(".{}", text_in("SLURM_STEP_ID")));
 }
 
+/// In `srun -n 4 --pty bash`, only one task has the terminal, and its shell gives each command a process
+/// group. Steps that it starts inherit the variable, but their tasks have no controlling terminal.
+bool is_command_of_interactive_step() {
+  return has_value("SLURM_PTY_PORT") && getpgrp() != getsid(0) && std::ifstream("/dev/tty").is_open();
+}
+
 /// A job step. A batch script has SLURM_PROCID and SLURM_NTASKS too, but is a single process.
 std::optional<Launcher> slurm() {
   const auto rank = number_in("SLURM_PROCID");
   const auto size = number_in("SLURM_STEP_NUM_TASKS");
   if (!rank || !size) return std::nullopt;
-  // In `srun -n 4 --pty bash`, only one task has the terminal. Its shell gives each command a process group.
-  if (has_value("SLURM_PTY_PORT") && getpgrp() != getsid(0)) return std::nullopt;
+  if (is_command_of_interactive_step()) return std::nullopt;
   const bool is_pmi_inherited = has_value("PMI_JOBID") && !names_this_step(text_in("PMI_JOBID"));
   const bool is_inner_pmi = !is_pmi_inherited && number_in("PMI_SIZE").value_or(*size) != *size;
   if (is_inner_pmi) return std::nullopt;
@@ -334,6 +354,7 @@ void require_same_job(const Launcher& launcher, std::optional<Rank> mpi_size, st
 
 Launcher find_launcher() {
   Launcher launcher = base::innermost_launcher();
+  if (base::text_in("TUTTI_MPI") == "off") launcher.offers_mpi = false;
   const bool has_set_address =
       launcher.kind == Launcher::Kind::torchrun || launcher.kind == Launcher::Kind::tutti;
   if (has_set_address || !base::is_address_exported()) {

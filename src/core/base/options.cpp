@@ -163,6 +163,7 @@ CoreOptions CoreOptions::from_environment() {
           "TUTTI_TIMEOUT='{}': expected seconds, 0 (no limit) or more", timeout);
   options.timeout = Seconds(seconds);
   options.shared_memory = variables.flag("TUTTI_SHM", true);
+  variables.choice("TUTTI_MPI", {"on", "off"});  // find_launcher() reads it, but reports no errors
   options.tcp = variables.flag("TUTTI_TCP", true);
   const std::string cuda_aware = variables.choice("TUTTI_CUDA_AWARE", {"auto", "on", "off"});
   if (cuda_aware != "auto") options.cuda_aware = cuda_aware == "on";

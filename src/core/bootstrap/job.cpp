@@ -9,6 +9,7 @@
 #include "base/host.hpp"
 #include "base/launcher.hpp"
 #include "base/log.hpp"
+#include "base/options.hpp"
 #include "bootstrap/tcp_job.hpp"
 #include "transport/setup_collectives.hpp"
 
@@ -156,6 +157,8 @@ std::unique_ptr<Job> start_job(const StartOptions& options) {
   std::string problem =
       "an earlier program or the parent of this one has used MPI, which each rank can initialize only once; "
       "start each program with an mpirun of its own";
+  const bool is_turned_off = base::environment("TUTTI_MPI") == "off";
+  if (is_turned_off) problem = "TUTTI_MPI is off";
   if (launcher.offers_mpi) {
     const std::string modules = load_mpi_module();
     if (modules.empty()) return start_mpi(options);
@@ -171,7 +174,7 @@ std::unique_ptr<Job> start_job(const StartOptions& options) {
   const Seconds timeout = options.arrival_timeout > Seconds(0) ? options.arrival_timeout : options.timeout;
   std::unique_ptr<Job> job = start_tcp_job(launcher, timeout, options.on_wait);
   // Within a host, ranks use shared memory anyway.
-  if (is_of_mpi && job->rank() == 0 && !job->has_one_node())
+  if (is_of_mpi && !is_turned_off && job->rank() == 0 && !job->has_one_node())
     job->make_log()(base::Level::warning, "messages between hosts use TCP: {} has started this job, but {}",
                     launcher.name, problem);
   return job;

@@ -49,6 +49,7 @@ TEST_CASE("core options are read from the environment, and errors name the varia
     rejects("TUTTI_TUNE", value);
   rejects("TUTTI_SHM", "yes");
   rejects("TUTTI_TCP", "yes");
+  rejects("TUTTI_MPI", "no");
   rejects("TUTTI_CUDA_AWARE", "yes");
   rejects("TUTTI_SHM_LIMIT", "much");
   rejects("TUTTI_TIMEOUT", "-1");

@@ -54,7 +54,7 @@ def _export(launcher, size, local_rank, local_size):
         if value is not None:
             os.environ.setdefault(name, str(value))
     os.environ.setdefault(_JOB_VARIABLE, f"{launcher.rank} {size} {launcher.job}")
-    if "MASTER_ADDR" not in os.environ and "MASTER_PORT" not in os.environ:
+    if size > 1 and "MASTER_ADDR" not in os.environ and "MASTER_PORT" not in os.environ:
         os.environ.update({"MASTER_PORT": "0"} | ({"MASTER_ADDR": launcher.master_host} if launcher.master_host else {}))
 
 
@@ -165,16 +165,14 @@ def _rendezvous(default, url, timeout=distributed.constants.default_pg_timeout, 
     if launcher.kind in _WITHOUT_STORE and parts.scheme != "file" and _is_left_to_tutti(port):
         if (rank, size) == (launcher.rank, job_size):
             return iter([(_store_of_job(launcher, timeout), rank, size)])
-        if size in (1, job_size) or parts.scheme != "env":
-            raise ValueError(f"tutti: {launcher.name} has started this process as rank {launcher.rank} of {job_size}, but init_process_group "
-                             f"is called for rank {rank} of {size}. Give a framework the launcher's numbers of nodes and devices, or set "
-                             "MASTER_ADDR and MASTER_PORT to form another group on purpose")
-        if port == "0":  # the program starts processes of its own, and has not seen that the port was missing
-            os.environ["MASTER_PORT"] = "29500"
+        raise ValueError(f"tutti: {launcher.name} has started this process as rank {launcher.rank} of {job_size}, but init_process_group is "
+                         f"called for rank {rank} of {size}. Give a framework the launcher's numbers of nodes and devices. To form another "
+                         "group on purpose, assign MASTER_ADDR and a MASTER_PORT other than 0")
     store, rank, size = next(default(url, timeout=timeout, **options))
     if size == job_size and launcher.job:
         store = distributed.PrefixStore(launcher.job, store)
-    if size == job_size > 1 and launcher.offers_mpi and _SESSION_VARIABLE not in os.environ:
+    # All ranks must take part, also one whose wrapper has cut it off from MPI.
+    if size == job_size > 1 and (launcher.offers_mpi or launcher.job) and launcher.name != "torchrun" and _SESSION_VARIABLE not in os.environ:
         _roll_call = store, rank, size
     return iter([(store, rank, size)])
 
@@ -187,7 +185,7 @@ def start_mpi_if_whole_job(timeout):
     (store, rank, size), _roll_call = _roll_call, None
     launcher = engine.Launcher()
     keys = [f"tutti/launcher's rank/{each}" for each in range(size)]
-    store.set(keys[rank], str(launcher.rank))
+    store.set(keys[rank], str(launcher.rank if launcher.offers_mpi else -1))
     # Unlike store.wait(), polling lets Ctrl-C through.
     begin = time.monotonic()
     while not store.check(keys):
