@@ -22,7 +22,7 @@ PARTS = {
     "ptx": "the PTX of each architecture (nvcc)",
     "torch": "more random calls and kills, torchrun, and PyTorch's own tests (root)",
     "torch-mpi": "the table of guarantees and PyTorch's own tests over Open MPI and MPICH (root)",
-    "torch-clusters": "C++ and PyTorch under six real launchers on two hosts, and mpi4py (root, setup --slurm, micromamba)",
+    "torch-clusters": "C++ and PyTorch under seven real launchers on two hosts, and mpi4py (root, setup --slurm, micromamba)",
     "torch-frameworks": "the examples for frameworks against Gloo (root, setup --frameworks)",
     "torch-install": "pip install, from a fresh clone to a step of DDP",
     "asan": "the unit tests with the address sanitizer",

@@ -79,6 +79,8 @@ def test_from_a_git_address_to_training(tmp_path):
     if CONFIG.mpi:
         status, output = run(CONFIG.mpiexec, "-n", "2", programs / "tutti", "train", "--epochs", "1", env=environment, cwd=tmp_path)
         assert status == 0 and "bit-identical on 2 ranks" in output, output
+        status, output = run(CONFIG.mpiexec, "-n", "2", programs / "python", ROOT / "tests/torch/job_program.py", env=environment, cwd=tmp_path)
+        assert status == 0 and '"transport": "MPI"' in output, output
     status, output = run(programs / "pip", "install", "matplotlib", env=environment)  # which --no-deps has left out
     assert status == 0, output
     for command in (["tutti", "report"], ["python", "-m", "tutti_report"]):

@@ -8,6 +8,7 @@ Until then MASTER_PORT is 0, so that scripts and frameworks do not fill in defau
 begin with the identity of the job. The session starts only if a roll call in the store finds exactly the launcher's ranks.
 
 Either way, process groups form through the store as under torchrun, and use the session's MPI if all their members have it.
+
 The session starts only when it is needed, since a process that merely imports the package may not be a rank: DataLoader workers
 inherit all variables, and MPI can be initialized only once for each rank.
 """
