@@ -123,7 +123,7 @@ def test_two_jobs_start_together_on_one_node(pair, tmp_path):
 
 
 BESIDE_MPI4PY = """
-import sys, torch
+import os, sys, torch
 if sys.argv[1] == "first":
     from mpi4py import MPI
 import tutti_torch
@@ -135,7 +135,7 @@ for _ in range(20):
     assert MPI.COMM_WORLD.allreduce(1) == 2
     work.wait()
     assert total.min() == 2
-print("transport", tutti_torch.network().transport, MPI.Get_library_version()[:5], flush=True)
+os.write(1, f"transport {tutti_torch.network().transport} {MPI.Get_library_version()[:5]};".encode())
 """
 
 

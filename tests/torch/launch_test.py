@@ -284,7 +284,7 @@ def test_an_exception_ends_the_job_at_once(tmp_path):
     (tmp_path / "program.py").write_text("""if True:
         import os, threading, torch, tutti_torch
         if __name__ == "__main__":
-            print("size", os.environ["WORLD_SIZE"], flush=True)
+            os.write(1, f"size {os.environ['WORLD_SIZE']};".encode())
             torch.distributed.init_process_group("tutti")
             torch.distributed.barrier()
             if torch.distributed.get_rank() == 1:

@@ -36,7 +36,7 @@ class TestUpstream(TestDistBackend, DistributedTest._DistTestBase):
             from launchers import mpi_job
             stack = contextlib.ExitStack()
             self.addCleanup(stack.close)
-            become = stack.enter_context(mpi_job(self.world_size, network))
+            become = stack.enter_context(mpi_job(int(self.world_size), network))
 
         class Rank(torch.multiprocessing.get_context("fork").Process):  # a forked rank need not import PyTorch again
             def run(self):
