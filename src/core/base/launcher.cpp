@@ -259,8 +259,7 @@ std::optional<Launcher> slurm() {
       .local_rank = number_in("SLURM_LOCALID"),
       .local_size =
           count_of_node(text_in("SLURM_STEP_TASKS_PER_NODE"), number_in("SLURM_NODEID").value_or(0)),
-      // A step of one task is usually a shell, and MPI can be initialized only once in a step.
-      .offers_mpi = (has_pmix || has_pmi) && *size > 1,
+      .offers_mpi = has_pmix || has_pmi,
       .job = fmt::format("Slurm {} {}.{} {}", text_in("SLURM_CLUSTER_NAME"), text_in("SLURM_JOB_ID"),
                          text_in("SLURM_STEP_ID"), text_in("SLURM_RESTART_COUNT")),
       .master_host = first_host_in(text_in("SLURM_STEP_NODELIST"))};

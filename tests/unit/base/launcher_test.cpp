@@ -77,6 +77,7 @@ TEST_CASE("Slurm offers MPI only with a plug-in, and a batch script is a single 
   CHECK(summary_of(of_srun) == "Slurm without PMI: 9 of 11, locally 1 of 3");
   CHECK(summary_of(of_srun + of_slurm_pmix) == "Slurm with PMIx: 9 of 11, locally 1 of 3, MPI");
   CHECK(summary_of(of_srun + of_slurm_pmi) == "Slurm with PMI: 9 of 11, locally 1 of 3, MPI");
+  CHECK(launcher_with(of_srun + of_slurm_pmix + "SLURM_STEP_NUM_TASKS=1 SLURM_PROCID=0").offers_mpi);
   CHECK(summary_of(of_srun + "SLURM_NODEID=1") == "Slurm without PMI: 9 of 11, locally 1 of 4");
   // A script that only copies the numbers of the step has not become the launcher.
   CHECK(summary_of(of_srun + of_slurm_pmix + of_script + "RANK=9 WORLD_SIZE=11") ==
