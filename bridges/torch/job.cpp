@@ -12,7 +12,7 @@
 namespace tutti::pytorch {
 namespace {
 
-// Plain pointers, since no static destructor may end the session.
+// A raw pointer, so that no static destructor finalizes MPI.
 std::atomic<Session*> session_of_job = nullptr;
 std::atomic<pid_t> owner_of_session = 0;
 
@@ -22,7 +22,7 @@ Session& start_session(const SessionOptions& options) {
   if (Session* const running = current_session()) return *running;
   session_of_job = new Session(options);
   owner_of_session = getpid();
-  // Handlers run in reverse order. This one must precede those that the MPI library has just registered.
+  // Exit handlers run in reverse order of registration, so this one runs before those of the MPI library.
   on_exit(
       [](int status, void*) {
         if (status == 0) finish_process();

@@ -95,7 +95,7 @@ void define_membership(pybind11::module& module) {
       .def("close", &ElasticRun::close, Unlocked());
 }
 
-/// Runs the handlers of Python for the signals that have arrived, and throws what they raise.
+/// Runs Python's pending signal handlers, and rethrows their exception, such as KeyboardInterrupt.
 void raise_pending_signal() {
   const pybind11::gil_scoped_acquire lock;
   if (PyErr_CheckSignals() != 0) throw pybind11::error_already_set();

@@ -31,11 +31,11 @@ struct Launcher {
   std::optional<Rank> size = 1;         ///< number of processes; empty if only MPI can tell
   std::optional<Rank> local_rank = {};  ///< among the processes of this host; empty if unknown
   std::optional<Rank> local_size = {};
-  /// Whether MPI can connect the processes. False with TUTTI_MPI=off, and if an earlier program has used it
-  /// up.
+  /// Whether MPI_Init can connect the processes. False with TUTTI_MPI=off, or if an earlier tutti program in
+  /// this rank has initialized MPI and the launcher allows that only once.
   bool offers_mpi = false;
-  /// Equal in all processes of the job, and different in every other job. Empty if the launcher has no such
-  /// identity. Do not print it: that of `tutti --ranks` is a secret.
+  /// The job ID: the same on all ranks, and unique to the job. Empty if the launcher provides none. Do not
+  /// print it: under `tutti --ranks` it is a secret.
   std::string job = {};
   /// The host of rank 0, from MASTER_ADDR or from the launcher. Empty if unknown.
   std::string master_host = {};

@@ -38,8 +38,9 @@ std::optional<T> number_in(const char* name) {
   return read_number(text_in(name), value) ? std::optional(value) : std::nullopt;
 }
 
-// tutti_torch exports the variables of torch.distributed under mpirun and srun, and notes that in two of its
-// own; see launch.py. They only repeat what a launcher has said, and one that a rank starts inherits them.
+// Under mpirun and srun, tutti_torch exports RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT, and records that
+// in _TUTTI_JOB and _TUTTI_STORE (see launch.py). Such values are ignored here: they duplicate the
+// launcher's, or are stale if this job was submitted from a rank of another one.
 
 bool are_ranks_exported() {
   return text_in("_TUTTI_JOB").starts_with(fmt::format("{} {} ", text_in("RANK"), text_in("WORLD_SIZE")));
@@ -51,7 +52,7 @@ bool is_address_exported() {
          (text_in("MASTER_PORT") == "0" || text_in("_TUTTI_STORE").ends_with(address));
 }
 
-/// Anything that has set the four variables of torch.distributed.
+/// Detects a launcher or script that has set RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT.
 std::optional<Launcher> torch_variables() {
   const auto rank = number_in("RANK");
   const auto size = number_in("WORLD_SIZE");
@@ -90,15 +91,16 @@ std::optional<Launcher> torchrun() {
 
 std::atomic<pid_t> process_with_mpi = 0;
 
-/// The file that is this mark under Open MPI 4, whose launcher removes it. Empty under other launchers.
+/// Returns the path of the marker file under Open MPI 4, or "" under other launchers. mpirun deletes it with
+/// its session directory.
 std::string mark_of_open_mpi() {
   if (!has_value("OMPI_MCA_orte_local_daemon_uri") || !has_value("PMIX_SERVER_TMPDIR")) return "";
   return fmt::format("{}/tutti-{}-{}", text_in("PMIX_SERVER_TMPDIR"), text_in("PMIX_NAMESPACE"),
                      text_in("PMIX_RANK"));
 }
 
-/// With PMI, the mark is the priority of the socket, which all programs of a rank share. It has no other
-/// effect on a Unix socket.
+/// With PMI, the marker is the SO_PRIORITY of the PMI socket, which all programs of a rank inherit. The
+/// option has no effect on a Unix socket.
 constexpr int mark_of_pmi = 1;
 
 int pmi_socket() {
@@ -108,7 +110,7 @@ int pmi_socket() {
 std::optional<Launcher> open_mpi() {
   const auto size = number_in("OMPI_COMM_WORLD_SIZE");
   if (!size) return std::nullopt;
-  // The namespace of Open MPI 4 is a hash of only 16 bits, but its key for transports is random.
+  // The PMIx namespace of Open MPI 4 is only a 16-bit hash, so the random transport key is appended.
   const std::string job = text_in("PMIX_NAMESPACE") + text_in("OMPI_MCA_orte_precondition_transports");
   return Launcher{.kind = Kind::open_mpi,
                   .name = "Open MPI",
@@ -120,15 +122,15 @@ std::optional<Launcher> open_mpi() {
                   .job = job};
 }
 
-/// Returns the process at the other end of the socket PMI_FD, or 0 if there is none.
+/// Returns the PID of the peer of the PMI_FD socket, or 0 if there is none.
 int pmi_server() {
   ucred peer{};
   socklen_t size = sizeof peer;
   return getsockopt(pmi_socket(), SOL_SOCKET, SO_PEERCRED, &peer, &size) == 0 ? peer.pid : 0;
 }
 
-/// Whether MPI can reach a launcher by PMI. It cannot if a program in between has closed the socket, as
-/// Python's subprocess does.
+/// Whether MPI_Init can use PMI. It cannot if an earlier program has, or if a wrapper such as Python's
+/// subprocess has closed the socket.
 bool can_reach_pmi() {
   if (!has_value("PMI_FD") || process_with_mpi == getpid()) return true;
   int priority = 0;
@@ -146,8 +148,9 @@ int parent_of(int process) {
   return parent;
 }
 
-/// No variable of Hydra names the job, but its proxies on all hosts are given the address of mpiexec. The
-/// proxy is at the other end of PMI_FD, or an ancestor if a wrapper has closed that.
+/// Hydra exports no job ID, so this uses the --control-port argument of its proxy, which is the same on all
+/// hosts. The proxy is the peer of PMI_FD, or an ancestor process if a wrapper has closed that socket. If no
+/// proxy is found, the PID of the PMI server identifies a single-host job.
 std::string job_of_hydra(bool is_single_host) {
   const int server = pmi_server();
   for (int process = server != 0 ? server : getppid(); process > 0; process = parent_of(process)) {
@@ -196,7 +199,7 @@ std::optional<Launcher> pmix() {
                   .job = job};
 }
 
-/// Returns the first name in a host list of Slurm: "gpu07" for "gpu[07-09,12],cpu1".
+/// Returns the first host of a Slurm hostlist: "gpu07" for "gpu[07-09,12],cpu1".
 std::string first_host_in(const std::string& list) {
   std::string host;
   for (std::size_t at = 0; at < list.size() && list[at] != ','; ++at) {
@@ -210,7 +213,7 @@ std::string first_host_in(const std::string& list) {
   return host;
 }
 
-/// Returns the entry of a node in a list of Slurm such as "4(x2),3", which stands for 4, 4, 3.
+/// Returns a node's task count from SLURM_STEP_TASKS_PER_NODE, in which "4(x2),3" means 4, 4, 3.
 std::optional<Rank> count_of_node(const std::string& list, Rank node) {
   std::istringstream entries(list);
   for (std::string entry; std::getline(entries, entry, ',');) {
@@ -226,8 +229,8 @@ std::optional<Rank> count_of_node(const std::string& list, Rank node) {
   return std::nullopt;
 }
 
-/// Whether a name of PMI or PMIx, such as "7.2" or "slurm.pmix.7.2", is that of this step. A step inherits
-/// those of the one that has started it.
+/// Whether a PMI job ID ("7.2") or PMIx namespace ("slurm.pmix.7.2") belongs to this job step. A nested srun
+/// inherits those of the outer step.
 bool names_this_step(const std::string& name) {
   return name.ends_with(fmt::format(".{}", text_in("SLURM_STEP_ID")));
 }
@@ -238,7 +241,8 @@ bool is_command_of_interactive_step() {
   return has_value("SLURM_PTY_PORT") && getpgrp() != getsid(0) && std::ifstream("/dev/tty").is_open();
 }
 
-/// A job step. A batch script has SLURM_PROCID and SLURM_NTASKS too, but is a single process.
+/// Detects a task of srun. SLURM_PROCID and SLURM_NTASKS are not enough: Slurm also sets them for the batch
+/// script, which is a single process.
 std::optional<Launcher> slurm() {
   const auto rank = number_in("SLURM_PROCID");
   const auto size = number_in("SLURM_STEP_NUM_TASKS");
@@ -272,7 +276,7 @@ std::optional<Launcher> other_pmi() {
   return is_of_slurm ? std::nullopt : pmi();
 }
 
-/// The launcher that does not use the variables of torch.distributed.
+/// Detects mpirun, srun and other launchers that do not set RANK and WORLD_SIZE.
 std::optional<Launcher> cluster_launcher() {
   for (const auto find : {open_mpi, hydra, pmix, slurm, other_pmi}) {
     if (std::optional<Launcher> launcher = find()) return launcher;
@@ -283,13 +287,14 @@ std::optional<Launcher> cluster_launcher() {
 /// Decides between a launcher and the variables of torch.distributed, which a script may have set inside its
 /// job, or which may be left over from the outside.
 Launcher launcher_or_script(const Launcher& launcher, Launcher script) {
-  // Believing a single rank would make every process work alone.
+  // An inherited WORLD_SIZE=1 must not turn each rank into a job of its own.
   if (script.size <= 1) return launcher.may_have_peers() || launcher.offers_mpi ? launcher : script;
   if (script.size == launcher.size) {
     script.job = launcher.job;
     return launcher.offers_mpi ? launcher : script;
   }
-  // A script starts several ranks for each process of mpirun. Smaller numbers are usually those of a pod.
+  // Under mpirun, a larger WORLD_SIZE means that a per-node script spawns the ranks. A smaller one is usually
+  // inherited, for example from a Kubernetes pod.
   const bool multiplies_job = !launcher.size || (launcher.size > 1 && script.size > launcher.size);
   return launcher.kind == Kind::slurm || multiplies_job ? script : launcher;
 }
@@ -335,7 +340,7 @@ void note_start_of_mpi() {
 }
 
 void require_same_job(const Launcher& launcher, std::optional<Rank> mpi_size, std::string_view mpi_library) {
-  // A program may use MPI by itself under a launcher that has nothing to do with it, as in a shell of Slurm.
+  // An MPI singleton is fine under a single-task launcher without PMI, such as an interactive Slurm shell.
   if (!launcher.offers_mpi && !launcher.may_have_peers()) return;
   if (launcher.size ? launcher.size == mpi_size.value_or(1) : launcher.rank < mpi_size.value_or(0)) return;
   fail<AgreedError>(

@@ -49,7 +49,7 @@ class Job : private base::NonCopyable {
 
   bool uses_mpi() const { return !connections(); }
 
-  /// Whether MPI has found no launcher that it can talk to, and has made this process a job by itself.
+  /// Whether MPI has started as a singleton, because it found no compatible launcher.
   bool is_singleton() const { return is_singleton_; }
 
   ThreadLevel thread_level() const { return level_; }
@@ -111,7 +111,7 @@ class Job : private base::NonCopyable {
   /// The IP address at which MPI receives messages from other nodes. Empty if they do not come by TCP.
   const std::string& address_of_mpi() const { return address_of_mpi_; }
 
-  /// What watches this job's processes, with or without MPI. Null if nothing does.
+  /// The job's ProcessWatch, with or without MPI. Null if there is none.
   const transport::ProcessWatch* any_watch() const {
     return connections() ? &connections()->watch() : watch_.get();
   }
@@ -150,8 +150,9 @@ class Job : private base::NonCopyable {
   /// without MPI or below ThreadLevel::multiple.
   std::int64_t group_key() const { return group_key_; }
 
-  /// Creates a transport over MPI for some ranks of this job, in the order of `members`. It has a progress
-  /// lock of its own. `identity` must be unique to the group. Collective over the members, and thread-safe.
+  /// Creates an MPI transport for a subgroup, with MPI_Comm_create_group. Rank i of the group is rank
+  /// members[i] of this job. It may be used concurrently with the job's other transports. `identity` must be
+  /// unique to the group. Collective over the members, and thread-safe.
   ///
   /// MPI has no timeout here, so all members must have arrived. Throws PeerLostError if one dies meanwhile.
   virtual std::unique_ptr<transport::Transport> make_group_transport(const std::vector<Rank>& members,

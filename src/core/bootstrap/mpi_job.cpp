@@ -62,9 +62,8 @@ MPI_Comm intracommunicator(int fortran_handle) {
   return comm;
 }
 
-/// Open MPI 4 looks for its own launcher and for Slurm. Under any other, such as prterun or the mpirun of
-/// Open MPI 5, it would make each process a job by itself, although it speaks their PMIx. This turns that
-/// off.
+/// Open MPI 4 recognizes only its own mpirun and Slurm. Under prterun or the mpirun of Open MPI 5 it starts
+/// as a singleton, although it could use their PMIx server. This disables that launcher detection.
 void accept_any_pmix_launcher() {
 #if defined(OPEN_MPI) && OMPI_MAJOR_VERSION < 5
   const Launcher::Kind kind = find_launcher().kind;
@@ -105,8 +104,9 @@ int initialize(const StartOptions& options) {
   return provided;
 }
 
-/// Receives all messages of a session's channels. Nobody has asked for some of them, such as the news that a
-/// communicator was destroyed, but MPI requires it, and UCX warns of each one that is left. Collective.
+/// Receives all outstanding messages of a session, including unexpected ones such as the notice that a
+/// communicator was destroyed. MPI requires that before MPI_Finalize, and UCX warns about each unmatched
+/// message. Collective.
 void drain(const transport::SessionLinks& links) {
   const std::vector<std::int64_t> controls = links.control->sent_counts();
   const std::vector<std::int64_t> messages = links.messages->sent_counts();
@@ -179,8 +179,8 @@ class MpiJob final : public Job {
     transport::mpi_check(MPI_Comm_rank(world_, &rank_), "MPI_Comm_rank");
     transport::mpi_check(MPI_Comm_size(world_, &size_), "MPI_Comm_size");
     library_ = library_version();
-    // Only a launcher gives a process the number of its application (MPI 3.1, 10.5.3). Open MPI 4
-    // gives one to a singleton too, but sets a variable.
+    // MPI_APPNUM is unset in a singleton (MPI 3.1, 10.5.3). Open MPI 4 sets it anyway, but also sets
+    // OMPI_MCA_ess=singleton.
     int* application = nullptr;
     MPI_Comm_get_attr(MPI_COMM_WORLD, MPI_APPNUM, static_cast<void*>(&application), &flag);
     is_singleton_ =
@@ -360,8 +360,8 @@ class MpiJob final : public Job {
   }
 
  private:
-  /// Groups get a parent of their own, because Open MPI creates them with ordinary messages in the parent,
-  /// which a receive of the program could match.
+  /// Duplicates the communicator for MPI_Comm_create_group. Open MPI implements that call with point-to-point
+  /// messages on the parent communicator, which the program's wildcard receives could match.
   void prepare_groups() {
     transport::mpi_check(MPI_Comm_dup(world_, &group_parent_), "MPI_Comm_dup");
     transport::mpi_check(MPI_Comm_set_errhandler(group_parent_, MPI_ERRORS_RETURN),

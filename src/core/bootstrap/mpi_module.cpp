@@ -49,8 +49,8 @@ void load(const MpiFamily& family, LoadedModule& module) {
   module.start = reinterpret_cast<Start*>(start);
 }
 
-/// Makes the symbols of an MPI library that the program has loaded global. Python loads mpi4py with
-/// RTLD_LOCAL, so a module could otherwise bring a second library into the process.
+/// Reopens an already loaded MPI library with RTLD_GLOBAL. Python loads mpi4py with RTLD_LOCAL, so tutti's
+/// module could otherwise load a second MPI library into the process.
 void expose_loaded_library() {
   std::vector<std::string> paths;
   dl_iterate_phdr(

@@ -462,9 +462,9 @@ std::optional<Invitation> read_invitation(const std::string& stored, const std::
   }
 }
 
-/// Returns the token with which the processes of a job greet each other.
+/// Derives the handshake token from the job ID.
 std::string token_of(const std::string& job) {
-  if (net::is_token(job)) return job;  // it is a secret already, which a hash would only weaken
+  if (net::is_token(job)) return job;  // a random secret; hashing it would lose entropy
   std::string token;
   for (std::uint64_t i = 0; i < net::Credentials::token_size; ++i)
     token += static_cast<char>('a' + base::hash_string(job, base::mix(i)) % 16);

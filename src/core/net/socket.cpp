@@ -133,8 +133,8 @@ Socket::IoResult io_result(ssize_t count) {
   return {.bytes = static_cast<std::size_t>(count)};
 }
 
-/// Listeners need SO_REUSEADDR to bind while earlier connections linger. Outgoing connections have it too:
-/// the system gives them any free port, which may be the one that a late rank 0 is about to listen on.
+/// Listeners need SO_REUSEADDR to bind while old connections are in TIME_WAIT. Outgoing sockets set it too,
+/// since their ephemeral port may be the one that rank 0 has yet to bind.
 int open_socket(const SystemAddress& address) {
   const int descriptor = socket(address.storage.ss_family, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
   if (descriptor >= 0) set_socket_option(descriptor, SOL_SOCKET, SO_REUSEADDR, 1);
@@ -152,7 +152,7 @@ int connect_error_of(int descriptor) {
   SystemAddress remote;
   if (error != 0 || getpeername(descriptor, remote.get(), &remote.size) != 0) return error;
   if (local_address_of(descriptor).value_or(Address{}).text() != remote.address().text()) return 0;
-  // Without this, the port would linger for a minute, and other programs could not listen on it.
+  // Reset the connection. Otherwise the port would stay in TIME_WAIT, and other programs could not bind it.
   const linger reset{.l_onoff = 1, .l_linger = 0};
   static_cast<void>(setsockopt(descriptor, SOL_SOCKET, SO_LINGER, &reset, sizeof reset));
   return ECONNREFUSED;

@@ -37,7 +37,7 @@ bool is_bound_to_one_core() {
   return cores.size() == 1;
 }
 
-/// Returns the option with which the launcher gives each rank this many cores.
+/// Returns the launcher option that binds each rank to `cores` cores, for use in warnings.
 std::string option_for_cores(unsigned cores) {
   switch (find_launcher().kind) {
     case Launcher::Kind::slurm: return fmt::format("srun --cpus-per-task {}", cores);
@@ -84,7 +84,8 @@ void warn_of_binding(const bootstrap::Job& job, int compute_threads, const base:
   const unsigned own = base::usable_processors();
   const unsigned together = job.processors_on_node();
   const auto installed = static_cast<unsigned>(base::installed_processors());
-  // Without threads of the program, only the progress of messages between nodes needs a second core.
+  // If the program reports no compute threads, only a multi-node job needs a second core, for its progress
+  // thread.
   const bool has_threads = threads > 0 || !job.has_one_node();
   if (threads > own) {
     log(base::Level::warning,

@@ -141,7 +141,7 @@ Settings agreed_settings(const bootstrap::Job& job, const WorldOptions& given) {
                                            : options.trace.empty() ? 2 * ranks
                                                                    : ranks);
   const std::int64_t key = given.enclosing != nullptr ? given.enclosing->job.group_key() : 0;
-  // Each is reduced to its minimum. That of a complement gives the maximum.
+  // One allreduce(min) for all values; min(~x) is ~max(x).
   std::array<std::int64_t, 8> facts{error_message.empty(),
                                     static_cast<std::int64_t>(hash),
                                     ~static_cast<std::int64_t>(hash),

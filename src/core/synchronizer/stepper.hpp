@@ -138,9 +138,9 @@ inline constexpr const char* merges_name = "merges";
 /// The name of the last step in which a rank has used only its own gradient. Of the integers in the state of
 /// a lockstep method, only this one differs between ranks.
 inline constexpr const char* last_own_step_name = "last_own_step";
-/// Name prefix of the entries that hold the state of a method's own codecs, such as those of local SGD.
+/// Key prefix for the codec state of a method, such as the residuals of local SGD.
 inline constexpr std::string_view method_codecs_prefix = "codecs/";
-/// Name prefix of the entries that hold the progress of each fragment of the model.
+/// Key prefix for the progress of each model fragment.
 inline constexpr std::string_view fragments_prefix = "fragment/";
 
 /// Removes the codec states from a result of Driver::save_portable(), or from a rank's own entries.

@@ -37,7 +37,8 @@ class ControlChannel : private base::NonCopyable {
 
   /// The number of messages that this rank has sent to each rank.
   std::vector<std::int64_t> sent_counts() const;
-  /// Receives what has arrived. Returns whether `expected` messages have in all, and all sends are complete.
+  /// Receives pending messages. Returns true once `expected` have been received in total and all sends are
+  /// complete.
   bool drain(std::int64_t expected);
 
  private:
