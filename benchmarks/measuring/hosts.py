@@ -1,10 +1,21 @@
 """Gives the benchmarks the simulated hosts of the tests."""
 
+import argparse
 import sys
 
 from .command_line import ROOT
 
 sys.path += [str(ROOT / "tests/hosts"), str(ROOT / "tests/support")]
-from network import MASTER, Hosts, is_available, wait_until  # noqa: E402
+from network import MASTER, Hosts, is_available, parse_shape, wait_until  # noqa: E402
 
-__all__ = ["MASTER", "Hosts", "is_available", "wait_until"]
+__all__ = ["MASTER", "SHAPE_HELP", "Hosts", "is_available", "shape", "wait_until"]
+SHAPE_HELP = "4 is four hosts with a rank each, 6+6 two hosts with six ranks each, and 1+1/2+3 two sites of two hosts"
+
+
+def shape(text):
+    """The type of an option whose value is the argument of Hosts."""
+    try:
+        parse_shape(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(error) from None
+    return text

@@ -4,6 +4,7 @@ Host I has the address 10.94.K.I on its interface netK. These addresses exist on
 """
 import itertools
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -25,6 +26,15 @@ def is_available():
     """Whether this process can create hosts."""
     has_programs = all(shutil.which(program) for program in ("ip", "nft", "unshare"))
     return has_programs and subprocess.run(["unshare", "--net", "--uts", "--mount", "true"], capture_output=True).returncode == 0
+
+
+def parse_shape(text):
+    """Returns the number of ranks on each host of each site. `4` stands for four hosts with a rank each, `6+6` for two with six, and
+    `1+1/2+3` for two sites of two hosts."""
+    text = str(text)
+    if not re.fullmatch(r"[1-9][0-9]*([+/][1-9][0-9]*)*", text):
+        raise ValueError(f"'{text}' is not a shape such as 4, 6+6 or 1+1+1/1+1+1")
+    return [[1] * int(text)] if text.isdigit() else [[int(ranks) for ranks in site.split("+")] for site in text.split("/")]
 
 
 class Process:
@@ -57,12 +67,19 @@ class Process:
 
 
 class Hosts:
-    """Some hosts on the network net0. Use it in a `with` statement, which ends their processes."""
+    """Some hosts on the network net0. Use it in a `with` statement, which ends their processes.
 
-    def __init__(self, count, name="h"):
-        self.count = count
+    See `parse_shape` for `shape`. If it has several sites, each has a switch with an uplink, and its hosts have TUTTI_SITE.
+    """
+
+    def __init__(self, shape, name="h"):
+        sites = parse_shape(shape)
+        self.count = sum(map(len, sites))
         self.name = name
-        self.numbers = range(1, count + 1)
+        self.numbers = range(1, self.count + 1)
+        self.places = [host for host, ranks in enumerate(itertools.chain(*sites), 1) for _ in range(ranks)]  # the host of each rank
+        self._site_of = dict(enumerate((site for site, hosts in enumerate(sites, 1) for _ in hosts), 1)) if len(sites) > 1 else {}
+        self._uplinks = [f"uplink{site}" for site in sorted(set(self._site_of.values()))]
         self.folder = Path(tempfile.mkdtemp())
         self._prefix = next(_names)
         self._processes = []
@@ -71,6 +88,7 @@ class Hosts:
         (self.folder / "nsswitch").write_text("passwd: files\ngroup: files\nhosts: files\n")
         self._script("agent", 'while [ "${1#-}" != "$1" ]; do shift; done\nhost=$1; shift\nexec "$(dirname "$0")/on" "$host" sh -c "$*"')
         self._script("on", f"""host=$1; shift; mkdir -p {self.folder}/$host
+case $host in {"".join(f"{self.name}{host}) export TUTTI_SITE=site{site};; " for host, site in self._site_of.items())} esac
 exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.folder}/$host sh -c 'hostname $0
   mount --bind {self.folder}/hosts-$0 /etc/hosts; mount --bind {self.folder}/nsswitch /etc/nsswitch.conf
   mount -t tmpfs tmpfs /dev/shm; exec "$@"' $host "$@" """)
@@ -79,6 +97,11 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.f
             self.set_names(host, {f"{self.name}{other}": f"10.94.0.{other}" for other in self.numbers})
             (self.folder / f"net-{self.name}{host}").symlink_to(f"/run/netns/{self.namespace(host)}")  # for nsenter
         self.add_network(0)
+        switches = [command for uplink in self._uplinks for command in (
+            f"link add lan-{uplink} up type bridge", f"link add {uplink} type veth peer name to-{uplink}",
+            f"link set {uplink} master lan-{uplink} up", f"link set to-{uplink} master bridge0 up")]
+        if switches:
+            self._ip("switch", switches + [f"link set port0-{host} master lan-uplink{site}" for host, site in self._site_of.items()])
         return self
 
     def __exit__(self, *_):
@@ -132,9 +155,20 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.f
                 self.run(host, f"tc qdisc add dev far{host} root tbf rate {rate}bit burst 128kb latency 50ms")
 
     def limit_links(self, rate):
-        """Limits what each host sends on net0. `rate` has the format of tc, such as 1gbit."""
-        for host in self.numbers:
-            self.run(host, f"tc qdisc replace dev net0 root tbf rate {rate} burst 128kb latency 50ms")
+        """Limits what each host sends on net0, or what each site sends. Within sites, hosts then have 1 Gbit/s.
+
+        `rate` has the format of tc, such as 100mbit.
+        """
+        limits = [(host, "net0", "1gbit" if self._uplinks else rate) for host in self.numbers]
+        for place, interface, limit in limits + [("switch", uplink, rate) for uplink in self._uplinks]:
+            self.run(place, f"tc qdisc replace dev {interface} root tbf rate {limit} burst 128kb latency 50ms")
+
+    def link_counters(self):
+        """Returns a file for each site, or else for each host, with the bytes that it has sent. Ranks can read them, too."""
+        holder = self.start("switch", "sh", "-c", "echo ready; exec sleep infinity")  # its /sys shows the interfaces of the switch
+        holder.wait_for("ready")
+        counters = [(uplink, "tx") for uplink in self._uplinks] or [(f"port0-{host}", "rx") for host in self.numbers]
+        return [Path(f"/proc/{holder.pid}/root/sys/class/net/{interface}/statistics/{way}_bytes") for interface, way in counters]
 
     def cut_off(self, host):
         self._ip("switch", [f"link set port0-{host} nomaster"])
@@ -172,8 +206,8 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.f
         return self.start(host or rank + 1, *words, **{**job, **variables})
 
     def start_ranks(self, *words, places=None, **variables):
-        """Starts a rank on each host, or on each of `places`."""
-        places = places or self.numbers
+        """Starts the ranks of the shape, or a rank on each of `places`."""
+        places = places or self.places
         return [self.start_rank(rank, *words, host=host, WORLD_SIZE=len(places), **variables) for rank, host in enumerate(places)]
 
     def open_mpi_settings(self, network="net0"):
@@ -182,8 +216,8 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.f
                 "oob_tcp_if_include": "net0", "mpi_yield_when_idle": "1"}
 
     def mpirun(self, places=None, network="net0"):
-        """Returns the command with which host 1 starts a rank of Open MPI on each host, or on each of `places`."""
-        names = ",".join(f"{self.name}{host}" for host in places or self.numbers)
+        """Returns the command with which host 1 starts the ranks of the shape with Open MPI, or a rank on each of `places`."""
+        names = ",".join(f"{self.name}{host}" for host in places or self.places)
         settings = [word for setting in self.open_mpi_settings(network).items() for word in ("--mca", *setting)]
         return ["mpirun.openmpi", "--allow-run-as-root", "--host", names, "--bind-to", "none", *settings]
 
