@@ -119,8 +119,7 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
     const NumberedCall numbered{
         .call = call, .sequence = sequence, .signature = communicator_.detector().calls().at(sequence)};
     return make_device_task(*gpu_, communicator_, numbered, route_of(call), [&](CommandList& commands) {
-      record_compressed_allreduce(commands, request, communicator_.topology(), communicator_.rank(),
-                                  communicator_.size());
+      record_compressed_allreduce(commands, request, communicator_.topology(), communicator_.rank());
     });
   }
 
@@ -237,8 +236,8 @@ void CommunicatorDevices::set_up() {
   if (!problem.empty()) base::fail<SystemError>("cannot use the GPU of {}", problem);
   const Rank ranks = communicator_.size();
   if (ranks > 1) choose_route(*gpu);
-  canonical_levels_ = levels_of_all(communicator_.topology(), ranks, communicator_.rank(), false);
-  fastest_levels_ = levels_of_all(communicator_.topology(), ranks, communicator_.rank(), true);
+  canonical_levels_ = levels_in(Order::canonical, communicator_.topology(), communicator_.rank());
+  fastest_levels_ = levels_in(Order::levels, communicator_.topology(), communicator_.rank());
   gpu_ = gpu;
 }
 
@@ -251,8 +250,7 @@ std::string CommunicatorDevices::why_nccl_cannot_work(const Gpu& gpu) {
   // NCCL refuses ranks that use the same device of one host. It identifies a host by this variable if it is
   // set.
   const std::string host = base::environment("NCCL_HOSTID").value_or("");
-  const std::vector<Rank>& nodes = communicator_.topology().node_of;
-  const Rank node_index = nodes.empty() ? 0 : nodes[static_cast<std::size_t>(communicator_.rank())];
+  const Rank node_index = communicator_.topology().node_of[static_cast<std::size_t>(communicator_.rank())];
   const auto devices = communicator_.allgather_strings(
       fmt::format("{} {} {}", node_index, api_->bus_id(gpu.number), host), "device");
   const auto versions = communicator_.allgather_strings(system.nccl->version(), "NCCL");
@@ -299,9 +297,13 @@ std::unique_ptr<collectives::Task> CommunicatorDevices::make_dense_task(const Nu
   const Rank rank = communicator_.rank();
   const Rank ranks = communicator_.size();
   return make_device_task(*gpu_, communicator_, numbered, route, [&](CommandList& commands) {
-    if (ranks > 1 && route.kind == Route::Kind::nccl && nccl_meets_guarantees(call))
+    // NCCL knows nothing of sites, so its rings and trees may cross their links any number of times.
+    const bool crosses_sites =
+        communicator_.topology().sites > 1 && call.collective == schedule::Collective::allreduce;
+    if (ranks > 1 && !crosses_sites && route.kind == Route::Kind::nccl && nccl_meets_guarantees(call))
       return record_nccl_collective(commands, call, rank, ranks);
-    const bool may_reorder = call.any_order || collectives::any_order_gives_equal_bits(call, ranks);
+    const bool may_reorder =
+        call.order != Order::canonical || collectives::any_order_gives_equal_bits(call, ranks);
     record_collective(commands, call, may_reorder ? fastest_levels_ : canonical_levels_, rank, ranks);
   });
 }

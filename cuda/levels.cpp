@@ -2,7 +2,7 @@
 
 #include <algorithm>
 #include <cstdint>
-#include <numeric>
+#include <iterator>
 #include <utility>
 
 #include "base/canonical.hpp"
@@ -14,40 +14,7 @@ namespace {
 constexpr std::uint32_t leaves_per_group = 8;
 constexpr std::size_t max_level_ranks = std::size_t{2} * leaves_per_group;
 
-/// Returns the ranks that have the same entry in `numbers` as this one.
-std::vector<Rank> ranks_like(const std::vector<Rank>& numbers, Rank own) {
-  std::vector<Rank> ranks;
-  for (std::size_t rank = 0; rank < numbers.size(); ++rank) {
-    if (numbers[rank] == numbers[static_cast<std::size_t>(own)]) ranks.push_back(static_cast<Rank>(rank));
-  }
-  return ranks;
-}
-
 }  // namespace
-
-Level level_of(std::vector<Rank> ranks, Rank own) {
-  const auto index = static_cast<std::size_t>(std::ranges::find(ranks, own) - ranks.begin());
-  const std::size_t owners = ranks.size();
-  return {.ranks = std::move(ranks), .own = index, .owners = owners};
-}
-
-Level level_of_all(Rank ranks, Rank own) {
-  std::vector<Rank> all(static_cast<std::size_t>(ranks));
-  std::iota(all.begin(), all.end(), 0);
-  return level_of(std::move(all), own);
-}
-
-Level node_level(const collectives::Topology& topology, Rank own) {
-  Level level = level_of(ranks_like(topology.node_of, own), own);
-  level.owners = static_cast<std::size_t>(topology.smallest());
-  return level;
-}
-
-Level rail_level(const collectives::Topology& topology, Rank own) {
-  std::vector<Rank> ranks = ranks_like(topology.local_rank_of, own);
-  std::ranges::sort(ranks, {}, [&](Rank rank) { return topology.node_of[static_cast<std::size_t>(rank)]; });
-  return level_of(std::move(ranks), own);
-}
 
 // Aligned runs of 2^k leaves are subtrees of the canonical tree, and what is above them is a perfect tree. So
 // both are again canonical trees, for their own numbers of ranks.
@@ -75,14 +42,14 @@ Levels split_level(Level level) {
   return levels;
 }
 
-Levels levels_of_all(const collectives::Topology& topology, Rank ranks, Rank own, bool any_order) {
-  if (!topology.has_rails()) return split_level(level_of_all(ranks, own));
-  const bool node_fits_one_launch = topology.largest() <= static_cast<Rank>(max_peers);
-  const bool order_allows_node_sums = any_order || topology.canonical;
-  if (!node_fits_one_launch || !order_allows_node_sums) return split_level(level_of_all(ranks, own));
-  const Level within_node = node_level(topology, own);
-  Levels levels = within_node.is_owner() ? split_level(rail_level(topology, own)) : Levels();
-  levels.insert(levels.begin(), within_node);
+Levels levels_in(Order order, const collectives::Topology& topology, Rank own) {
+  if (order == Order::canonical && !topology.canonical)
+    return split_level(level_of_all(topology.ranks(), own));
+  Levels levels = collectives::levels_of(topology, own);
+  if (!topology.has_share(own)) return levels;
+  Levels along_rail = split_level(std::move(levels.back()));
+  levels.pop_back();
+  std::ranges::move(along_rail, std::back_inserter(levels));
   return levels;
 }
 

@@ -11,22 +11,25 @@
 /// Allreduce of compressed gradients in GPU memory. The functions record commands, and do not use the device.
 namespace tutti::cuda {
 
-/// Records the allreduce of a bucket; see CompressedAllreduce::by_rails for its two forms. The request need
+/// Records the allreduce of a bucket, as start_coded_allreduce() describes it. The request need
 /// not outlive the call, but the device memory that it refers to must outlive the commands.
 void record_compressed_allreduce(CommandList& commands,
                                  const compressed_allreduce::CompressedAllreduce& request,
-                                 const collectives::Topology& topology, Rank rank, Rank ranks);
+                                 const collectives::Topology& topology, Rank rank);
 
 /// Gradients that some ranks compress and add: the whole bucket among all ranks, or a share of it along a
 /// rail.
 struct CompressedExchange {
   const compressed_allreduce::CompressedAllreduce& request;
   std::span<const compressed_allreduce::ParameterSlice> runs;  ///< consecutive parts of the bucket
+  /// For Aggregation::by_owner, the parts of `runs` that each rank of the group owns.
+  std::span<const std::vector<compressed_allreduce::ParameterSlice>> slices;
   Level group;
   Levels levels;          ///< the same ranks, for sums in canonical order
-  Rank ranks = 1;         ///< of the whole communicator
-  Rank encoder = 0;       ///< selects the random numbers of this rank; with rails they belong to its node
   std::uint32_t divisor;  ///< of the result; 0 for none
+  double weight = 1;      ///< see TensorSlice::weight
+
+  Rank ranks() const { return static_cast<Rank>(group.ranks.size()); }
 };
 
 /// Returns the bytes of the bucket that consecutive runs cover.

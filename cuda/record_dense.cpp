@@ -5,6 +5,7 @@
 #include <utility>
 #include <vector>
 
+#include "base/canonical.hpp"
 #include "cuda/nccl_api.hpp"
 
 namespace tutti::cuda {
@@ -56,6 +57,29 @@ std::vector<ByteRange> equal_slices(std::size_t count, std::size_t owners, std::
     slices.push_back({first * element_bytes, std::min(each, count - first) * element_bytes});
   }
   return slices;
+}
+
+/// Adds more contributions than one launch takes. Aligned runs of leaves are subtrees of the canonical tree;
+/// see split_level().
+void reduce_in_subtrees(CommandList& commands, const Reduction& reduction,
+                        std::span<const std::byte* const> contributions, void* target, std::size_t count) {
+  constexpr std::uint32_t leaves = max_peers / 2;
+  const auto size = static_cast<std::uint32_t>(contributions.size());
+  const DType accumulator = simd::accumulator(reduction.type, reduction.op);
+  Reduction below = reduction;
+  Reduction above = reduction;
+  below.divisor = 0;
+  below.wide_target = above.wide_contributions = accumulator != reduction.type;
+  std::vector<const std::byte*> sums;
+  for (std::uint32_t leaf = 0; leaf < base::canonical_leaves(size); leaf += leaves) {
+    const std::uint32_t first = base::canonical_leaf_begin(size, leaf);
+    std::byte* const sum = commands.allocate(count * size_of(accumulator));
+    record_reduce(commands, below,
+                  contributions.subspan(first, base::canonical_leaf_begin(size, leaf + leaves) - first), sum,
+                  count);
+    sums.push_back(sum);
+  }
+  record_reduce(commands, above, sums, target, count);
 }
 
 /// Does a reduce-scatter in the lowest level, an allreduce of this rank's slice in the others, and an
@@ -285,7 +309,7 @@ class DenseCall {
 bool nccl_meets_guarantees(const Call& call) {
   if (!schedule::is_reduction(call.collective)) return call.collective != Collective::alltoall;
   if (!is_floating(call.type)) return call.op != Op::average;
-  return call.any_order && !is_half(call.type) && call.op != Op::min && call.op != Op::max;
+  return call.order == Order::any && !is_half(call.type) && call.op != Op::min && call.op != Op::max;
 }
 
 void record_nccl_collective(CommandList& commands, const Call& call, Rank rank, Rank ranks) {
@@ -312,6 +336,8 @@ void record_allreduce(CommandList& commands, std::span<const Level> levels, cons
 void record_reduce(CommandList& commands, const Reduction& reduction,
                    std::span<const std::byte* const> contributions, void* target, std::size_t count) {
   if (contributions.empty()) return;
+  if (contributions.size() > max_peers)
+    return reduce_in_subtrees(commands, reduction, contributions, target, count);
   commands.add([=, messages = messages_of(contributions)](DeviceApi& api, Stream stream) {
     api.kernels().reduce_many(reduction, messages, target, count, stream);
   });

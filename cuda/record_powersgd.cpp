@@ -87,7 +87,7 @@ class PowerSgdRecorder {
     for (std::size_t first = 0; first < matrices_.size(); first += max_matrices) {
       LowRankCall call{
           .rank = static_cast<std::uint32_t>(rank_),
-          .ranks = static_cast<std::uint32_t>(exchange_.ranks),
+          .ranks = static_cast<std::uint32_t>(exchange_.ranks()),
           .count = static_cast<std::uint32_t>(std::min<std::size_t>(max_matrices, matrices_.size() - first)),
           .draws = {.seed = request_.seed, .step = request_.step}};
       std::copy_n(&matrices_[first], call.count, call.of);

@@ -57,7 +57,7 @@ class TopKRecorder {
     if (selection_.corrects_gradients())
       search.correction = {.momentum = state.on_device(codecs::momentum_name) + run.offset,
                            .beta = selection_.momentum,
-                           .clip = selection_.clip,
+                           .clip = selection_.clip * exchange_.weight,
                            .ranks = exchange_.group.ranks.size()};
     if (selection_.threshold_reuses == 0) return search;
     search.threshold = state.on_device<codecs::Key>(codecs::state_name(codecs::threshold_name, run.offset));

@@ -74,12 +74,13 @@ typedef int32_t tutti_op_t;
 /// Values of tutti_op_t.
 enum { TUTTI_SUM = 0, TUTTI_AVERAGE = 1, TUTTI_MIN = 2, TUTTI_MAX = 3, TUTTI_PRODUCT = 4 };
 
-/// Order of additions. Defaults to the TUTTI_ORDER variable, or else to canonical in host memory and any on
-/// GPUs. The canonical order gives the same bits for every algorithm, message size and node layout.
+/// Order of additions; see tutti::Order. Defaults to the TUTTI_ORDER variable, or else to levels in host
+/// memory and any on GPUs. In levels, the bits of a sum depend only on which ranks share a node and a site.
+/// In canonical order they do not depend on that either.
 typedef int32_t tutti_order_t;
 
 /// Values of tutti_order_t.
-enum { TUTTI_ORDER_DEFAULT = 0, TUTTI_ORDER_CANONICAL = 1, TUTTI_ORDER_ANY = 2 };
+enum { TUTTI_ORDER_DEFAULT = 0, TUTTI_ORDER_CANONICAL = 1, TUTTI_ORDER_ANY = 2, TUTTI_ORDER_LEVELS = 3 };
 
 typedef struct tutti_comm* tutti_comm_t;              ///< handle to a tutti::Communicator
 typedef struct tutti_work* tutti_work_t;              ///< handle to a tutti::Work

@@ -265,7 +265,7 @@ Subcommand describe_bench() {
       {{"--collective", &a->collective, "NAME", "Measure this collective: " + schedule::collective_names()},
        {"--algorithm", &o->algorithm, "NAME",
         "Use this algorithm, such as ring or shm; for GPU buffers nccl, mpi or host"},
-       {"--order", &o->order, "canonical|any", "Set the reduction order"},
+       {"--order", &o->order, "levels|canonical|any", "Set the reduction order"},
        {"--compare", &a->compare, "mpi", "Also measure the launcher's MPI library, in alternating calls"},
        {"--limit", &o->limit, "", "Also show the lower limit that memory or network sets on the time"},
        {"--link-rate", &a->link_rate, "RATE",

@@ -38,6 +38,8 @@ struct Options {
   std::string svg;
   std::string predict;
   Rank ranks_per_node = 0;
+  Rank sites = 0;
+  std::string site_link;
   std::string latency;
   std::string add_rate;
   bool compare = false;
@@ -161,6 +163,27 @@ collectives::TuningProfile costs_of(Communicator& world) {
   return measured;
 }
 
+void set_sites(prediction::Cluster& cluster, const collectives::CommunicatorState& world,
+               const Options& options) {
+  cluster.sites = options.sites > 0 ? options.sites : world.topology().sites;
+  base::require(cluster.sites > 1 || options.site_link.empty(),
+                "--site-link has no effect with one site; add --sites, such as --sites 2");
+  if (cluster.sites == 1) return;
+  base::require(
+      world.runtime().site_link || !options.site_link.empty(),
+      "the link between the sites is unknown, since the started ranks have only one; add --site-link, "
+      "such as --site-link 100mbit,20ms");
+  cluster.site_link = world.runtime().site_link.value_or(cluster.link);
+  cluster.site_link.reduce_seconds_per_byte = cluster.link.reduce_seconds_per_byte;
+  if (options.site_link.empty()) return;
+  const base::EmulatedLink given = base::parse_link(options.site_link, "--site-link");
+  cluster.site_link.latency_s = cluster.link.latency_s + given.delay.count();
+  cluster.site_link.seconds_per_byte = 1 / given.bytes_per_second;
+  // A further message costs processor time, which does not grow with the distance.
+  cluster.site_link.further_message =
+      cluster.link.further_message * cluster.link.latency_s / cluster.site_link.latency_s;
+}
+
 /// The cluster whose nodes and links are like those of this session, unless the options say otherwise.
 /// Collective.
 prediction::Cluster cluster_like(Communicator& communicator, const Options& options) {
@@ -175,7 +198,7 @@ prediction::Cluster cluster_like(Communicator& communicator, const Options& opti
   // A session on one node has not seen the transport between nodes.
   if (world.topology().nodes() == 1 && base::CoreOptions::from_environment().message_bytes == 0)
     cluster.options.message_bytes = transport::tcp_message_bytes;
-  if (!options.order.empty()) cluster.options.any_order = options.order == "any";
+  if (!options.order.empty()) cluster.options.order = order_from(options.order);
   if (!options.algorithm.empty()) cluster.options.algorithm = options.algorithm;
   if (!options.latency.empty())
     cluster.link.latency_s = base::parse_time(options.latency, "--latency").count();
@@ -186,6 +209,7 @@ prediction::Cluster cluster_like(Communicator& communicator, const Options& opti
     base::require(rate > 0, "--add-rate {}: expected bytes per second, such as 20G", options.add_rate);
     cluster.link.reduce_seconds_per_byte = 1 / static_cast<double>(rate);
   }
+  set_sites(cluster, world, options);
   return cluster;
 }
 
@@ -197,16 +221,22 @@ base::Json describe_cluster(const prediction::Cluster& cluster, const Options& o
     if (!is_known) return "assumed";
     return costs.path.empty() ? "measured" : "tuning profile";
   };
-  return {
+  base::Json constants{
       {"ranks_per_node", cluster.ranks_per_node},
-      {"order",
-       cluster.options.any_order.value_or(false) || !cluster.options.algorithm.empty() ? "any" : "canonical"},
+      {"order", name_of(cluster.options.algorithm.empty() ? cluster.options.order.value_or(Order::levels)
+                                                          : Order::any)},
       {"latency_us", cluster.link.latency_s * 1e6},
       {"latency_source", source(options.latency, costs.remote.has_value())},
       {"link_Gbps", 8e-9 / cluster.link.seconds_per_byte},
       {"link_source", source(options.link_rate, costs.remote.has_value())},
       {"add_GBps", 1e-9 / cluster.link.reduce_seconds_per_byte},
       {"add_source", source(options.add_rate, costs.remote || costs.local)}};
+  if (cluster.sites == 1) return constants;
+  constants["sites"] = cluster.sites;
+  constants["site_latency_us"] = cluster.site_link.latency_s * 1e6;
+  constants["site_link_Gbps"] = 8e-9 / cluster.site_link.seconds_per_byte;
+  constants["site_source"] = options.site_link.empty() ? "measured" : "given";
+  return constants;
 }
 
 prediction::Training training_of(const Options& options) {
@@ -245,12 +275,17 @@ int run_prediction(const Options& options) {
   }
   const auto text = [&](const char* key) { return result.at(key).get<std::string>(); };
   const auto number = [&](const char* key) { return result.at(key).get<double>(); };
-  fmt::print("prediction of {} in {} order, with {} rank{} in each node\n",
-             options.compute.empty() ? "an allreduce" : "a training step", text("order"),
-             cluster.ranks_per_node, cluster.ranks_per_node == 1 ? "" : "s");
-  fmt::print("latency {:.4g} us ({}), link {:.4g} Gbit/s ({}), adding {:.4g} GB/s ({})\n\n{}",
+  fmt::print("prediction of {} in {}, with {} rank{} in each node\n",
+             options.compute.empty() ? "an allreduce" : "a training step",
+             bench::describe_order(order_from(text("order")), false), cluster.ranks_per_node,
+             cluster.ranks_per_node == 1 ? "" : "s");
+  fmt::print("latency {:.4g} us ({}), link {:.4g} Gbit/s ({}), adding {:.4g} GB/s ({})\n",
              number("latency_us"), text("latency_source"), number("link_Gbps"), text("link_source"),
-             number("add_GBps"), text("add_source"), prediction::text_of(result.at("rows")));
+             number("add_GBps"), text("add_source"));
+  if (cluster.sites > 1)
+    fmt::print("{} sites, with a latency of {:.4g} ms and a link of {:.4g} Gbit/s between them ({})\n",
+               cluster.sites, number("site_latency_us") / 1e3, number("site_link_Gbps"), text("site_source"));
+  fmt::print("\n{}", prediction::text_of(result.at("rows")));
   return 0;
 }
 
@@ -298,7 +333,7 @@ Subcommand describe_explain() {
             call_group},
            {"--type", &o->type, "TYPE", "Set the element type, such as f32 or bf16", call_group},
            {"--op", &o->op, "sum|average|min|max|product", "Set the reduction", call_group},
-           {"--order", &o->order, "canonical|any", "Set the reduction order", call_group},
+           {"--order", &o->order, "levels|canonical|any", "Set the reduction order", call_group},
            {"--link-rate", &o->link_rate, "RATE",
             "Calculate the limit for this rate of a node's link, such as 1gbit, instead of the measured one",
             call_group},
@@ -313,6 +348,11 @@ Subcommand describe_explain() {
             prediction_group},
            {"--ranks-per-node", &o->ranks_per_node, "0..1024",
             "Set the size of nodes; 0 means as for the ranks that were started", prediction_group},
+           {"--sites", &o->sites, "0..1024",
+            "Divide the nodes among this many sites; 0 means as for the ranks that were started",
+            prediction_group},
+           {"--site-link", &o->site_link, "RATE[,DELAY]", "Set the link between sites, such as 100mbit,20ms",
+            prediction_group},
            {"--latency", &o->latency, "TIME", "Set the latency between nodes, such as 25us",
             prediction_group},
            {"--add-rate", &o->add_rate, "BYTES",

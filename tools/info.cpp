@@ -89,6 +89,50 @@ Row layout(const std::vector<RankInfo>& rank_infos) {
   return result;
 }
 
+/// Lists the groups of each level, the fastest first, with a line for each. The owners of a group are the
+/// ranks that go on to the next level. Collective.
+Row levels(Communicator& world) {
+  const collectives::CommunicatorState& state = collectives::state_of(world);
+  const collectives::Topology& topology = state.topology();
+  const std::vector<std::string> sites = world.allgather_strings(state.runtime().options.site, "sites");
+  const std::vector<std::string> hosts = world.network().hosts;
+  Row result{"levels", topology.describe(), base::Json::array()};
+  std::vector<Rank> ranks = collectives::level_of_all(world.size(), 0).ranks;
+  for (const collectives::Grouping& level : topology.inner) {
+    std::vector<std::vector<Rank>> owners(level.units.size());
+    std::erase_if(ranks, [&](Rank rank) { return level.index(rank) >= level.owners; });
+    for (const Rank rank : ranks) owners[level.group(rank)].push_back(rank);
+    for (const std::vector<Rank>& of_group : owners) {
+      const std::string kind = level.is_of_nodes ? "node" : "site";
+      const std::string& name =
+          (level.is_of_nodes ? hosts : sites)[static_cast<std::size_t>(of_group.front())];
+      const std::size_t size = level.size_around(of_group.front());
+      result.text += fmt::format(
+          "\n{:<21}{} {}: {} {}{}; owner{} {}", "", kind, name, size, level.is_of_nodes ? "rank" : "node",
+          size == 1 ? "" : "s", of_group.size() == 1 ? " is rank" : "s are ranks", fmt::join(of_group, ", "));
+      result.value.push_back({{"level", kind}, {"name", name}, {"size", size}, {"owners", of_group}});
+    }
+  }
+  return result;
+}
+
+/// Returns the latency and rate that algorithms are selected for, on each kind of link that the job has.
+Row links(const collectives::CommunicatorState& state) {
+  const collectives::Topology& topology = state.topology();
+  Row result{"links", "", base::Json::object()};
+  const auto add = [&](const std::string& ends, const schedule::LinkCost& link) {
+    const double microseconds = link.latency_s * 1e6;
+    const double megabits = 8e-6 / link.seconds_per_byte;
+    result.text += fmt::format("{}{:.0f} us and {:.0f} Mbit/s between {}", result.text.empty() ? "" : "; ",
+                               microseconds, megabits, ends);
+    result.value[ends] = {{"latency_us", microseconds}, {"Mbps", megabits}};
+  };
+  if (topology.nodes() > topology.sites) add("nodes", state.runtime().link_between_nodes());
+  if (topology.sites > 1) add("sites", state.runtime().slowest_link(topology.sites));
+  if (result.text.empty()) result.text = "none (one host)";
+  return result;
+}
+
 /// Returns how many processors each rank may use. Ranks of a host share them unless the launcher binds them.
 Row processors(const std::vector<RankInfo>& rank_infos) {
   const auto [min, max] =
@@ -192,9 +236,11 @@ std::vector<Row> collect(Session& session) {
       row("launcher", launcher.kind == Launcher::Kind::none ? "none (one rank)" : launcher.name),
       {"ranks", fmt::format("{}", world.size()), world.size()},
       layout(rank_infos),
+      levels(world),
       processors(rank_infos),
       row("transport", network.transport),
       interface_row(network, world.node_count()),
+      links(collectives::state_of(world)),
       row("paths", collectives::state_of(world).selector().connection()),
       profile_row(collectives::state_of(world).runtime().profile.get()),
       row("shared memory", shared_memory()),

@@ -16,6 +16,7 @@
 #include "base/error.hpp"
 #include "base/file.hpp"
 #include "base/options.hpp"
+#include "bench/sites.hpp"
 #include "bench/tune.hpp"
 #include "collectives/communicator/state.hpp"
 #include "tools/command_line.hpp"
@@ -61,7 +62,7 @@ void keep_others(collectives::TuningProfile& profile, const std::string& path) {
   for (const collectives::TuningRule& rule : old->rules) {
     const bool replaced = std::ranges::any_of(fresh, [&](const collectives::TuningRule& measured) {
       return measured.collective == rule.collective && measured.ranks == rule.ranks &&
-             measured.nodes == rule.nodes;
+             measured.nodes == rule.nodes && measured.sites == rule.sites;
     });
     if (!replaced) profile.rules.push_back(rule);
   }
@@ -133,13 +134,18 @@ int run(Options options) {
   const std::string path = target_of(options, collectives::state_of(world).runtime().options, machine);
   train::MemoryCheck::require_buffers(world, options.tune.end);
   agree(world, is_root ? write_error(path) : std::string());
+  const base::SteadyClock clock;
+  // Two nodes have only one link, which says nothing about sites.
+  const std::vector<std::string> advice = world.node_count() > 2
+                                              ? bench::advise_on_sites(world, bench::find_sites(world, clock))
+                                              : std::vector<std::string>();
   if (is_root) {
     fmt::print("# {}\n# {} ranks, {}\n", machine, world.size(),
                collectives::state_of(world).selector().connection());
-    fmt::print("#{:>13} {:>10}  {:<26} {:>11}  {:<26} {:>11}  {}\n", "collective", "bytes", "canonical order",
+    for (const std::string& line : advice) fmt::print("# {}\n", line);
+    fmt::print("#{:>13} {:>10}  {:<26} {:>11}  {:<26} {:>11}  {}\n", "collective", "bytes", "fixed order",
                "(us)", "any order", "(us)", "MPI's own (us)");
   }
-  const base::SteadyClock clock;
   StandardOutput output;
   ProgressMeter progress(clock, output, "# ", "");
   constexpr std::uint64_t whole = 1'000'000'000;

@@ -48,6 +48,7 @@ enum class ErrorClass : std::uint8_t {
 };
 
 /// Identifies the values that are encoded: consecutive elements of one parameter, in one step, on one rank.
+/// If nodes or sites add up their gradients first (see ReducerOptions::order), `rank` and `ranks` count them.
 struct TensorSlice {
   std::uint32_t parameter = 0;  ///< number of the parameter, equal on every rank and in every run
   std::uint64_t offset = 0;     ///< index of the first element within the parameter
@@ -57,6 +58,9 @@ struct TensorSlice {
   std::uint64_t seed = 0;       ///< seed of all random draws, equal on every rank
   Rank rank = 0;                ///< rank that encodes the values; `ranks` if an owner encodes their sum
   Rank ranks = 1;               ///< ranks whose encodings are combined
+  /// The values of this node or site are `weight` times the mean gradient of its ranks. Scale an absolute
+  /// threshold by it. It is 1 if each rank encodes its own gradients.
+  double weight = 1;
 };
 
 /// Stores what a codec keeps of one parameter between steps, such as its residual.

@@ -28,12 +28,6 @@
 ///     work.wait();  // now `gradients` contains the averages
 namespace tutti {
 
-/// Order in which a reduction adds the contributions of the ranks. Floating-point sums depend on it.
-enum class Order : std::uint8_t {
-  canonical,  ///< a fixed binary tree over rank numbers: equal bits for every algorithm and message size
-  any         ///< the fastest order; results may differ in the last bits
-};
-
 /// Optional settings of a collective call. All fields but `stream` must be the same on every rank.
 struct CallOptions {
   /// Name of the tensor, for error messages. The string is copied.
@@ -41,11 +35,11 @@ struct CallOptions {
   /// Scales each rank's contribution, in the accumulator type, before the reduction. Requires a
   /// floating-point element type. Only allreduce, reduce_scatter and reduce accept a factor other than 1.
   double prescale = 1.0;
-  /// Order of additions. Defaults to TUTTI_ORDER or, if that is unset, to Order::canonical for host memory
+  /// Order of additions. Defaults to TUTTI_ORDER or, if that is unset, to Order::levels for host memory
   /// and Order::any for GPU buffers, which can then use NCCL's own collectives.
   std::optional<Order> order = {};
   /// Algorithm to use, such as "ring" or "mpi". If empty, tutti selects one. A named algorithm is used even
-  /// if it does not add in canonical order. `tutti verify` lists the names. The string need not outlive the
+  /// if it adds in another order. `tutti verify` lists the names. The string need not outlive the
   /// call.
   std::string_view algorithm = {};
   /// CUDA stream (a cudaStream_t) for a call on GPU buffers. The operation is ordered after the work already

@@ -43,8 +43,10 @@ struct ReducerOptions {
   std::size_t bucket_bytes = 0;
   std::size_t first_bucket_bytes = 1 << 20;  ///< size of the first bucket; small, to start early
   Op op = Op::average;                       ///< average or sum
-  /// See CallOptions::order. It affects codecs only on GPUs across several nodes: unless the order is
-  /// canonical, each node sums its gradients first and compresses only the sum.
+  /// See CallOptions::order. Unless it is canonical, a codec compresses only what crosses the slowest links:
+  /// each site, or else each node, adds up its gradients exactly and encodes their sum. These *members* then
+  /// take the place of the ranks, so residuals and a density count for each of them. On one node, and in
+  /// canonical order, each rank is a member.
   std::optional<Order> order = {};
   std::string algorithm = {};  ///< as in CallOptions; not used for compressed gradients
   /// What to do about a parameter that gets no gradient in a step.
@@ -106,7 +108,7 @@ struct SparseRows {
 /// which gradients become ready. If that order differs, all ranks rearrange the buffer once, at the end of
 /// the step. layout_version() then changes, and the program must fetch all views again.
 ///
-/// With Order::canonical the averages have the same bits for every bucket size.
+/// Without a codec, the averages have the same bits for every bucket size, except with Order::any.
 ///
 /// Gradients can be accumulated over several backward passes. Call clear() before the first, add to the views
 /// in each pass, and call ready() only in the last. If the last pass does not use a parameter, its gradient
@@ -220,16 +222,17 @@ class TUTTI_API Reducer {
 
   /// Gathers the codec state of all ranks on rank 0, for a checkpoint. It consists mainly of residuals: the
   /// parts of gradients that codecs have not sent yet, with names such as "rank/1/local/residual/PARAMETER".
-  /// Collective; call it between steps. It can be expensive: each rank's residuals are as large as the model.
+  /// Those of a member (see ReducerOptions::order) have the number of its lowest rank. Collective; call it
+  /// between steps. It can be expensive: each member's residuals are as large as the model.
   ///
   /// Other ranks receive only the integers "step", "ranks" and "checksum". With the last, restore() detects
   /// missing data; erase it from a state that you have changed.
   State save();
   /// Resumes from a saved state. Every rank passes either rank 0's state or its own result of save().
-  /// Collective; call it between steps. With the same rank count and codec, training is bit-identical to an
-  /// uninterrupted run.
+  /// Collective; call it between steps. With the same codec, nodes and sites, training is bit-identical to an
+  /// uninterrupted run. In canonical order, the same codec and rank count suffice.
   ///
-  /// Residuals are preserved in other cases too. With a different rank count, they are summed and
+  /// Residuals are preserved in other cases too. With different members, they are summed and
   /// redistributed. With a different codec, they are added to the gradients of the next 32 steps. Throws
   /// InvalidArgument on every rank, and changes nothing, if the state is incomplete, differs between ranks,
   /// or belongs to other parameters.
@@ -239,7 +242,7 @@ class TUTTI_API Reducer {
   /// checksum.
   State save_local();
   /// Resumes from this rank's result of save_local(), without communication. The rank count must be the same.
-  /// Training is bit-identical to an uninterrupted run if the node layout is also the same and gradients
+  /// Training is bit-identical to an uninterrupted run if nodes and sites are also the same and gradients
   /// become ready last parameter first, because these determine which slices a rank owns. Otherwise some
   /// residuals are added to the gradients of the next 32 steps. Throws InvalidArgument if the state belongs
   /// to other parameters or a different rank count.

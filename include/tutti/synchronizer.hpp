@@ -81,7 +81,8 @@ struct SyncOptions {
   /// Called on rank 0 with each journal line: a JSON object that records timing-dependent decisions.
   std::function<void(std::string_view line)> on_journal = {};
   /// A journal to replay, as newline-terminated lines. The run repeats its decisions, and is bit-identical if
-  /// the program selects its data by Request::batch and passes the same steps to next().
+  /// the program selects its data by Request::batch and passes the same steps to next(). A journal whose sums
+  /// had another Order, or followed other nodes and sites, is refused.
   std::string replay = {};
   /// Whether this rank computes SyncStatistics::distance, which takes a pass over the model in each exchange.
   bool measures_distance = false;

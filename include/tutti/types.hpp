@@ -38,6 +38,22 @@ inline constexpr std::size_t dtype_count = 10;  ///< number of DType enumerators
 enum class Op : std::uint8_t { sum, average, min, max, product };
 inline constexpr std::size_t op_count = 5;  ///< number of Op enumerators
 
+/// Order in which a reduction adds the contributions of the ranks. Floating-point sums depend on it.
+///
+/// `levels` and `canonical` are fixed: a sum does not depend on the algorithm, the message size or timing.
+/// They give the same bits on one node, with one rank on each node, and, without a codec, on equal nodes of
+/// 2^k consecutive ranks. That holds for jobs without sites; see TUTTI_SITE.
+enum class Order : std::uint8_t {
+  /// A fixed binary tree within each node, then over the nodes of each site, then over the sites. Each value
+  /// crosses the slowest links once, and codecs compress only there. The bits depend on which ranks share a
+  /// node and a site.
+  levels,
+  /// One fixed binary tree over all rank numbers, so the bits do not depend on nodes and sites. Codecs
+  /// compress the gradient of each rank. Several ranks on a node can multiply the bytes on its link.
+  canonical,
+  any  ///< the fastest order; results may differ in the last bits
+};
+
 /// The bit pattern of an IEEE binary16 number. It has no arithmetic: convert it with your own code.
 struct float16 {
   std::uint16_t bits = 0;
@@ -91,6 +107,10 @@ constexpr bool is_half(DType type) noexcept {
 TUTTI_API std::string_view name_of(DType type) noexcept;
 /// The name of a reduction, as the enumerator is spelled: "sum", "average".
 TUTTI_API std::string_view name_of(Op op) noexcept;
+/// The name of an order, as the enumerator is spelled: "levels", "canonical", "any".
+TUTTI_API std::string_view name_of(Order order) noexcept;
+/// Parses an order. Accepts the names from name_of(). Otherwise throws an InvalidArgument that lists them.
+TUTTI_API Order order_from(std::string_view name);
 /// Parses an element type. Accepts the names from name_of() and common aliases such as "float", "fp16",
 /// "bfloat16" and "int8". Otherwise throws an InvalidArgument that lists the valid names.
 TUTTI_API DType dtype_from(std::string_view name);

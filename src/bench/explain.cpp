@@ -78,13 +78,19 @@ PhysicalLimit limit_of(Communicator& world, const base::Clock& clock, const Opti
   if (state.topology().nodes() == 1) return {0, "unknown for one node without shared memory"};
   const LinkRate rate = link_rate(world, options.wire_bytes_per_second);
   if (rate.seconds_per_byte == 0) return {0, "unknown rate of the network; set --link-rate"};
-  const double factor = bus_factor(options.collective, static_cast<Rank>(state.topology().nodes()));
-  return {factor * bytes * rate.seconds_per_byte,
-          fmt::format("network: {:.3g} times the message through the link of each of {} nodes, at {}", factor,
-                      state.topology().nodes(), rate.source)};
+  const double on_link = min_link_bytes(options.collective, state.topology(), bytes);
+  return {on_link * rate.seconds_per_byte,
+          fmt::format("network: {:.3g} times the message through the link of each of {} {}, at {}",
+                      on_link / bytes, state.topology().members(),
+                      state.topology().sites > 1 ? "sites" : "nodes", rate.source)};
 }
 
 }  // namespace
+
+std::string describe_order(Order order, bool levels_are_canonical) {
+  if (order == Order::any) return "any order";
+  return order == Order::canonical || levels_are_canonical ? "canonical order" : "the order of the levels";
+}
 
 std::string explain_call(Communicator& world, const base::Clock& clock, Options options) {
   CommunicatorState& state = collectives::state_of(world);
@@ -111,10 +117,11 @@ std::string explain_call(Communicator& world, const base::Clock& clock, Options 
   const PhysicalLimit limit = limit_of(world, clock, options);
   const double predicted = selected.backend->predict(call).count();
   const double median = row.out_of_place.spread.median;
-  std::string text = fmt::format(
-      "{} {}of {} {} ({} bytes) on {} ranks, {} order\n", schedule::name_of(options.collective),
-      schedule::is_reduction(options.collective) ? fmt::format("{} ", name_of(options.op)) : "", elements,
-      name_of(options.type), options.begin, world.size(), call.any_order ? "any" : "canonical");
+  std::string text =
+      fmt::format("{} {}of {} {} ({} bytes) on {} ranks, in {}\n", schedule::name_of(options.collective),
+                  schedule::is_reduction(options.collective) ? fmt::format("{} ", name_of(options.op)) : "",
+                  elements, name_of(options.type), options.begin, world.size(),
+                  describe_order(call.order, state.topology().canonical));
   text += fmt::format("layout     {}\n", state.selector().connection());
   text += fmt::format("selected   {}: {}\n", text_of(call.algorithm), reason);
   if (const std::string schedule = selected.backend->describe_schedule(call, ""); !schedule.empty())
@@ -125,6 +132,9 @@ std::string explain_call(Communicator& world, const base::Clock& clock, Options 
                   time_of(median), time_of(row.out_of_place.spread.p1), time_of(row.out_of_place.spread.p99));
   text +=
       fmt::format("messages   {} of {} bytes in all, over all ranks\n", row.sent_messages, row.sent_bytes);
+  if (row.min_link_bytes > 0)
+    text += fmt::format("link       {} bytes on the slowest level; the minimum is {}\n", row.link_bytes,
+                        row.min_link_bytes);
   text += limit.seconds > 0 ? fmt::format("limit      {}, {:.2f} times that: {}\n", time_of(limit.seconds),
                                           median / limit.seconds, limit.what)
                             : fmt::format("limit      {}\n", limit.what);

@@ -77,13 +77,48 @@ double MemoryLimit::seconds(std::uint64_t bytes, std::size_t iterations) {
 LinkRate link_rate(Communicator& world, double bytes_per_second) {
   if (bytes_per_second > 0) return {1 / bytes_per_second, "the given rate"};
   const collectives::Runtime& runtime = collectives::state_of(world).runtime();
+  constexpr const char* at_start = "the rate measured when the session started";
+  if (collectives::state_of(world).topology().sites > 1 && runtime.site_link)
+    return {runtime.site_link->seconds_per_byte, at_start};
   if (runtime.profile && runtime.profile->remote)
     return {runtime.profile->remote->seconds_per_byte, "the rate in the tuning profile"};
   if (runtime.options.link)
     return {1 / runtime.options.link->bytes_per_second, "the rate of the emulated link"};
-  if (runtime.remote_link)
-    return {runtime.remote_link->seconds_per_byte, "the rate measured when the session started"};
+  if (runtime.node_link) return {runtime.node_link->seconds_per_byte, at_start};
   return {};
+}
+
+double min_link_bytes(schedule::Collective collective, const collectives::Topology& topology, double bytes) {
+  if (topology.nodes() == 1) return 0;
+  if (!schedule::is_by_rank(collective)) return bus_factor(collective, topology.members()) * bytes;
+  // A member needs the blocks of all other ranks. In an alltoall, each of its ranks needs different ones.
+  const double block = bytes / topology.ranks();
+  double blocks = 0;
+  for (const double size : topology.member_sizes())
+    blocks = std::max(blocks,
+                      (topology.ranks() - size) * (collective == schedule::Collective::alltoall ? size : 1));
+  return blocks * block;
+}
+
+std::uint64_t count_link_bytes(Communicator& world, const std::function<void()>& action) {
+  const collectives::CommunicatorState& state = collectives::state_of(world);
+  const collectives::Topology& topology = state.topology();
+  const std::vector<std::uint64_t> before = state.bytes_sent_by_peer();
+  action();
+  const std::vector<std::uint64_t> after = state.bytes_sent_by_peer();
+  if (topology.nodes() == 1) return 0;
+  // What each member has sent, and then what each has received.
+  const auto members = static_cast<std::size_t>(topology.members());
+  const auto own = static_cast<std::size_t>(topology.member_of(world.rank()));
+  std::vector<std::uint64_t> links(2 * members);
+  for (std::size_t peer = 0; peer < after.size(); ++peer) {
+    const auto other = static_cast<std::size_t>(topology.member_of(static_cast<Rank>(peer)));
+    if (other == own) continue;
+    links[own] += after[peer] - before[peer];
+    links[members + other] += after[peer] - before[peer];
+  }
+  world.allreduce(links, Op::sum, {.name = "bytes on links"});
+  return std::ranges::max(links);
 }
 
 }  // namespace tutti::bench

@@ -2,10 +2,13 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <functional>
 #include <string>
 #include <vector>
 
 #include "base/clock.hpp"
+#include "collectives/topology.hpp"
+#include "schedule/schedule.hpp"
 #include "tutti/communicator.hpp"
 
 namespace tutti::bench {
@@ -39,17 +42,22 @@ class MemoryLimit {
   Buffer<std::uint8_t> shared_;
 };
 
-/// The speed of the network link of a node.
+/// The speed of the slowest links: those of sites, or else those of nodes.
 struct LinkRate {
   double seconds_per_byte = 0;  ///< seconds for each byte in each direction; 0 if unknown
   std::string source;           ///< where the value is from, for reports
 };
 
-/// Returns the speed of the link of a node, the same on every rank.
-///
-/// If `bytes_per_second` is 0 it is taken from the tuning profile, from the emulated link, or from the
-/// measurement at the start of the session. The lower limit for a collective over several nodes is
-/// bus_factor(collective, nodes) times the message at this rate.
+/// Returns that speed, the same on every rank. If `bytes_per_second` is 0 it is taken from the tuning
+/// profile, from the emulated link, or from the measurement at the start of the session.
 LinkRate link_rate(Communicator& world, double bytes_per_second);
+
+/// Returns the fewest bytes that the busiest of the slowest links can carry in one direction, for a message
+/// of `bytes` bytes as in Options::begin. It is 0 on one node.
+double min_link_bytes(schedule::Collective collective, const collectives::Topology& topology, double bytes);
+
+/// Collective. Returns the payload that the busiest of the slowest links has carried in one direction during
+/// `action`, as the transports of `world` count it. It is 0 on one node.
+std::uint64_t count_link_bytes(Communicator& world, const std::function<void()>& action);
 
 }  // namespace tutti::bench

@@ -132,10 +132,17 @@ class Bench {
  private:
   /// Collective. Counts the messages of one more call.
   void count_messages(Row& row) {
-    const Traffic before = world_.traffic();
-    call_tutti(false, input(false, false).data(), output(false, false).data());
-    const Traffic after = world_.traffic();
-    std::array<std::uint64_t, 2> sent{after.messages - before.messages, after.bytes - before.bytes};
+    std::array<std::uint64_t, 2> sent{};
+    const std::uint64_t on_link = count_link_bytes(world_, [&] {
+      const Traffic before = world_.traffic();
+      call_tutti(false, input(false, false).data(), output(false, false).data());
+      const Traffic after = world_.traffic();
+      sent = {after.messages - before.messages, after.bytes - before.bytes};
+    });
+    if (!options_.device_memory) {
+      row.link_bytes = on_link;
+      row.min_link_bytes = static_cast<std::uint64_t>(std::llround(fewest_link_bytes(row.bytes)));
+    }
     world_.allreduce(sent, Op::sum);
     row.sent_messages = sent[0];
     row.sent_bytes = sent[1];
@@ -303,12 +310,14 @@ class Bench {
     return timing;
   }
 
+  double fewest_link_bytes(std::uint64_t bytes) const {
+    return min_link_bytes(options_.collective, collectives::state_of(world_).topology(),
+                          static_cast<double>(bytes));
+  }
+
   double limit(std::uint64_t bytes, std::size_t iterations) {
-    if (collectives::state_of(world_).shm_group() == nullptr) {
-      const double factor = bus_factor(options_.collective, world_.node_count());
-      return factor * static_cast<double>(bytes) *
-             link_rate(world_, options_.wire_bytes_per_second).seconds_per_byte;
-    }
+    if (collectives::state_of(world_).shm_group() == nullptr)
+      return fewest_link_bytes(bytes) * link_rate(world_, options_.wire_bytes_per_second).seconds_per_byte;
     if (limit_ == nullptr) limit_ = std::make_unique<MemoryLimit>(world_, clock_, options_.end);
     return limit_->seconds(bytes, iterations);
   }
@@ -379,7 +388,7 @@ bool Options::measures_in_place() const {
 CallOptions Options::call_options() const {
   CallOptions call{.algorithm = algorithm};
   if (device_memory) call.stream = device_memory->stream();
-  if (!order.empty()) call.order = order == "any" ? Order::any : Order::canonical;
+  if (!order.empty()) call.order = order_from(order);
   return call;
 }
 

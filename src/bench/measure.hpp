@@ -66,14 +66,14 @@ struct Options {
   bool compare_mpi = false;  ///< also measure the MPI library
   /// Whether to compute Row::limit_seconds. See bench/limit.hpp.
   bool limit = false;
-  double wire_bytes_per_second = 0;  ///< node bandwidth for `limit`; 0 uses the session's
+  double wire_bytes_per_second = 0;  ///< of the slowest links, for `limit`; 0 uses the session's
   bool in_place = true;              ///< also measure in place; see measures_in_place()
   Mode mode = Mode::fresh;
   HostMemory host_memory = HostMemory::private_memory;
   /// Memory of a GPU for the buffers; null for host memory. It cannot be combined with symmetric memory.
   std::shared_ptr<BufferMemory> device_memory = {};
   std::string algorithm;        ///< as in CallOptions; empty for automatic selection
-  std::string order;            ///< "any" or "canonical"; empty for the session's default
+  std::string order;            ///< see order_from(); empty for the session's default
   std::string link;             ///< description of the emulated link, for the report; empty if there is none
   std::uint64_t increment = 0;  ///< difference of consecutive sizes in bytes; if not 0, it replaces `factor`
   std::size_t checked_samples = 2;  ///< how many of the last samples of each size `check` verifies
@@ -156,6 +156,10 @@ struct Row {
   DType type = DType::f32;
   Op op = Op::sum;
   Rank root = 0;
+  /// Bytes of one call on the busiest of the slowest links, and the fewest possible; see bench/limit.hpp.
+  /// Both are 0 on one node, and for buffers on GPUs.
+  std::uint64_t link_bytes = 0;
+  std::uint64_t min_link_bytes = 0;
 };
 
 /// Returns how many bytes each link must carry for each byte of the message. As in nccl-tests
@@ -167,6 +171,10 @@ double bus_factor(schedule::Collective collective, Rank ranks);
 /// InvalidArgument if options are invalid or cannot be combined.
 std::vector<Row> measure(Communicator& world, transport::MpiCollectives* mpi, const base::Clock& clock,
                          const Options& options, const std::function<void(const Row&)>& on_row);
+
+/// Names the order in which a call adds, such as "canonical order". See Topology::canonical for the second
+/// argument.
+std::string describe_order(Order order, bool levels_are_canonical);
 
 /// Collective. Explains how a call with a message of options.begin bytes is carried out, and returns the same
 /// text on every rank. The size is rounded down to whole elements. Throws InvalidArgument if none is left.

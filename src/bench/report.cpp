@@ -80,6 +80,10 @@ base::Json json_of(const Row& row) {
   }
   json["sent_messages"] = row.sent_messages;
   json["sent_bytes"] = row.sent_bytes;
+  if (row.min_link_bytes > 0) {
+    json["link_bytes"] = row.link_bytes;
+    json["min_link_bytes"] = row.min_link_bytes;
+  }
   if (row.limit_seconds > 0) {
     json["limit_us"] = us(row.limit_seconds);
     json["fraction_of_limit"] = row.limit_seconds / row.out_of_place.spread.median;
@@ -161,7 +165,7 @@ std::string header(Format format, const Options& options, Rank ranks, const std:
                          options.compare_mpi ? fmt::format("{:>20}", "MPI Latency(us)") : "");
     case Format::csv:
       return "bytes,count,type,op,median_us,p1_us,p99_us,algbw_GBps,busbw_GBps,wrong,in_place_us,mpi_us,"
-             "mpi_ratio,limit_us,root,mpi_library\n";
+             "mpi_ratio,limit_us,root,mpi_library,link_bytes,min_link_bytes\n";
     case Format::json: break;
   }
   return {};
@@ -182,13 +186,13 @@ std::string line(Format format, const Row& row, const std::string& mpi) {
       // The name and version of a library end at its first comma, so the field needs no quotes.
       const std::string library = row.mpi ? mpi.substr(0, mpi.find_first_of(",\"")) : "";
       return fmt::format(
-          "{},{},{},{},{:.3f},{:.3f},{:.3f},{:.4f},{:.4f},{},{},{},{},{},{},{}\n", row.bytes, row.count,
+          "{},{},{},{},{:.3f},{:.3f},{:.3f},{:.4f},{:.4f},{},{},{},{},{},{},{},{},{}\n", row.bytes, row.count,
           name_of(row.type), name_of(row.op), us(ours.spread.median), us(ours.spread.p1), us(ours.spread.p99),
           ours.algbw / 1e9, ours.busbw / 1e9, wrong_text(ours),
           optional(row.in_place.has_value(), row.in_place ? us(row.in_place->spread.median) : 0),
           optional(row.mpi.has_value(), row.mpi ? us(row.mpi->spread.median) : 0),
           optional(row.mpi.has_value(), row.ratio), optional(row.limit_seconds > 0, us(row.limit_seconds)),
-          row.root, library);
+          row.root, library, row.link_bytes, row.min_link_bytes);
     }
     case Format::json: break;
   }
@@ -225,6 +229,13 @@ std::string footer(Format format, const Options& options, const std::vector<Row>
                                                  count_wrong(rows) == 0 ? "OK" : "FAILED")
                                    : "";
   text += fmt::format("# Avg bus bandwidth    : {:.4f}\n", busbw);
+  if (!rows.empty() && rows.back().min_link_bytes > 0) {
+    const Row& last = rows.back();
+    text += fmt::format("# Slowest link         : {} bytes for size {}, {:.2f} times the minimum of {}\n",
+                        last.link_bytes, last.bytes,
+                        static_cast<double>(last.link_bytes) / static_cast<double>(last.min_link_bytes),
+                        last.min_link_bytes);
+  }
   if (options.compare_mpi)
     text += fmt::format("# MPI's time / ours    : geometric mean {:.2f}, worst size {:.2f}\n",
                         mean_ratio(rows), worst_ratio(rows));

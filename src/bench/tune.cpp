@@ -6,6 +6,7 @@
 #include <iterator>
 #include <limits>
 #include <memory>
+#include <optional>
 #include <span>
 #include <vector>
 
@@ -75,7 +76,7 @@ schedule::LinkCost link_to(Communicator& world, Rank peer, const base::Clock& cl
   const double latency = value_of_rank_0(world, half_round_trip(pair, takes_part, clock, 8));
   const double rate = value_of_rank_0(world, half_round_trip(pair, takes_part, clock, long_bytes));
   return {.latency_s = latency,
-          .seconds_per_byte = std::max(rate - latency, 1e-12) / static_cast<double>(long_bytes),
+          .seconds_per_byte = base::time_for_bytes(rate, latency) / static_cast<double>(long_bytes),
           .reduce_seconds_per_byte = gamma};
 }
 
@@ -83,16 +84,13 @@ schedule::LinkCost link_to(Communicator& world, Rank peer, const base::Clock& cl
 
 void measure_links(Communicator& world, const base::Clock& clock, collectives::TuningProfile& profile) {
   const double gamma = value_of_rank_0(world, add_seconds_per_byte(clock));
-  const std::vector<Rank>& nodes = collectives::state_of(world).topology().node_of;
-  const auto first = [&](bool same) {
-    const auto at = std::find_if(nodes.begin() + 1, nodes.end(),
-                                 [&](Rank node_index) { return (node_index == nodes.front()) == same; });
-    return static_cast<std::size_t>(at - nodes.begin());
-  };
-  if (const std::size_t peer = first(true); peer < nodes.size())
-    profile.local = link_to(world, static_cast<Rank>(peer), clock, gamma);
-  if (const std::size_t peer = first(false); peer < nodes.size())
-    profile.remote = link_to(world, static_cast<Rank>(peer), clock, gamma);
+  const collectives::Topology& topology = collectives::state_of(world).topology();
+  for (Rank peer = 1; peer < world.size(); ++peer) {
+    const bool is_local = world.node_of(peer) == 0;
+    const bool is_in_site = topology.sites == 1 || topology.member_of(peer) == 0;
+    std::optional<schedule::LinkCost>& link = is_local ? profile.local : profile.remote;
+    if (is_in_site && !link) link = link_to(world, peer, clock, gamma);
+  }
   if (collectives::state_of(world).shm_group() == nullptr) return;
   const double flags = value_of_rank_0(world, median_of(clock, 25, 64, [&] { world.barrier(); }));
   profile.memory = {.latency_s = flags,
@@ -162,7 +160,7 @@ class Racer {
 
   collectives::Call in_order(bool any_order) const {
     collectives::Call call = call_;
-    call.any_order = any_order;
+    call.order = any_order ? Order::any : Order::levels;
     return call;
   }
 
@@ -171,11 +169,10 @@ class Racer {
       collectives::Call any_order = in_order(true);
       if (!backend->unsupported(any_order).empty()) continue;
       for (const AlgorithmChoice& choice : backend->choices(any_order)) {
-        collectives::Call canonical = in_order(false);
-        canonical.algorithm = choice;
-        const bool keeps =
-            backend->unsupported(canonical).empty() && backend->keeps_canonical_order(canonical);
-        race.candidates.push_back({.choice = choice, .canonical = keeps});
+        collectives::Call fixed = in_order(false);
+        fixed.algorithm = choice;
+        const bool keeps = backend->unsupported(fixed).empty() && backend->keeps_order(fixed);
+        race.candidates.push_back({.choice = choice, .keeps_order = keeps});
       }
     }
     for (const std::size_t any_order : {0U, 1U}) {
@@ -223,7 +220,7 @@ class Racer {
       stays[race.default_choice[any_order]] = true;
       std::vector<std::size_t> order;
       for (std::size_t c = 0; c < race.candidates.size(); ++c) {
-        if (race.candidates[c].in_race && (any_order != 0 || race.candidates[c].canonical))
+        if (race.candidates[c].in_race && (any_order != 0 || race.candidates[c].keeps_order))
           order.push_back(c);
       }
       std::ranges::stable_sort(order, {}, [&](std::size_t c) { return race.candidates[c].median; });
@@ -239,7 +236,7 @@ class Racer {
     std::size_t best = untuned;
     for (std::size_t c = 0; c < race.candidates.size(); ++c) {
       const Candidate& candidate = race.candidates[c];
-      if (!candidate.in_race || (!any_order && !candidate.canonical)) continue;
+      if (!candidate.in_race || (!any_order && !candidate.keeps_order)) continue;
       if (!clearly_faster(candidate, race.candidates[untuned])) continue;
       if (best == untuned || candidate.median < race.candidates[best].median) best = c;
     }
@@ -323,7 +320,8 @@ std::vector<std::uint64_t> sizes_between_winners(const std::vector<SizeResult>& 
   return middles;
 }
 
-std::vector<collectives::TuningRule> rules_of(const std::vector<SizeResult>& races, Rank ranks, Rank nodes) {
+std::vector<collectives::TuningRule> rules_of(const std::vector<SizeResult>& races,
+                                              const collectives::Topology& topology) {
   std::vector<collectives::TuningRule> rules;
   for (const bool any_order : {false, true}) {
     for (std::size_t i = 0; i < races.size(); ++i) {
@@ -336,8 +334,9 @@ std::vector<collectives::TuningRule> rules_of(const std::vector<SizeResult>& rac
         continue;
       }
       rules.push_back({.collective = race.collective,
-                       .ranks = ranks,
-                       .nodes = nodes,
+                       .ranks = topology.ranks(),
+                       .nodes = topology.nodes(),
+                       .sites = topology.sites,
                        .any_order = any_order,
                        .min_bytes = follows ? rules.back().max_bytes + 1 : 0,
                        .algorithm = winner.choice,
@@ -384,7 +383,7 @@ collectives::TuningProfile tune(Communicator& world, const base::Clock& clock, c
     std::ranges::sort(row, {}, &SizeResult::bytes);
     std::ranges::move(row, std::back_inserter(races));
   }
-  profile.rules = rules_of(races, world.size(), world.node_count());
+  profile.rules = rules_of(races, collectives::state_of(world).topology());
   return profile;
 }
 

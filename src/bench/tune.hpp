@@ -13,8 +13,9 @@ namespace tutti::bench {
 
 /// Measures the parameters of the cost model and stores them in `profile`, the same on all ranks. Collective.
 ///
-/// It measures messages between rank 0 and one rank of its node, and one of another node: the latency with 8
-/// bytes, and the rate with 4 MiB. It also measures additions, and a barrier and a copy in shared memory.
+/// It measures messages between rank 0 and one rank of its node, and one of another node of its site: the
+/// latency with 8 bytes, and the rate with 4 MiB. It also measures additions, and a barrier and a copy in
+/// shared memory.
 void measure_links(Communicator& world, const base::Clock& clock, collectives::TuningProfile& profile);
 
 /// The options of `tutti tune`: what to measure.
@@ -33,12 +34,12 @@ struct Candidate {
   collectives::AlgorithmChoice choice;
   std::vector<double> samples = {};  ///< seconds of each call in its last trial
   double median = 0;                 ///< their median
-  bool canonical = false;            ///< whether it may be used for calls in canonical order
+  bool keeps_order = false;          ///< whether it may be used for calls in the default order
   bool in_race = true;               ///< false once it was too slow in a trial
 };
 
 /// The result for one collective and message size. The two arrays contain indices into `candidates`: entry 0
-/// for canonical order, and entry 1 for any order.
+/// for the default order, and entry 1 for any order.
 struct SizeResult {
   schedule::Collective collective = schedule::Collective::allreduce;
   std::uint64_t bytes = 0;
@@ -49,7 +50,7 @@ struct SizeResult {
   /// It is 0 if the job runs without MPI, or if MPI does not support the type or count.
   double mpi_seconds = 0;
 
-  /// Whether MPI's collective was more than 3 % faster than the algorithm chosen for canonical order.
+  /// Whether MPI's collective was more than 3 % faster than the algorithm chosen for the default order.
   bool is_behind_mpi = false;
   /// The estimated part of the work of tune() that is complete with this result, from 0 to 1.
   double progress = 0;
@@ -80,6 +81,7 @@ std::vector<std::uint64_t> sizes_between_winners(const std::vector<SizeResult>& 
 
 /// Returns tuning rules from results. Neighbouring sizes with the same winner share a rule. Rules meet at the
 /// geometric mean of two sizes; the first and last one have no outer limit.
-std::vector<collectives::TuningRule> rules_of(const std::vector<SizeResult>& races, Rank ranks, Rank nodes);
+std::vector<collectives::TuningRule> rules_of(const std::vector<SizeResult>& races,
+                                              const collectives::Topology& topology);
 
 }  // namespace tutti::bench

@@ -72,8 +72,12 @@ void check_array(const void* first, std::size_t count, const char* name) {
 }
 
 std::optional<Order> order_from(tutti_order_t order) {
-  if (enumerator(order, TUTTI_ORDER_ANY, "order") == TUTTI_ORDER_DEFAULT) return {};
-  return order == TUTTI_ORDER_ANY ? Order::any : Order::canonical;
+  switch (enumerator(order, TUTTI_ORDER_LEVELS, "order")) {
+    case TUTTI_ORDER_LEVELS: return Order::levels;
+    case TUTTI_ORDER_CANONICAL: return Order::canonical;
+    case TUTTI_ORDER_ANY: return Order::any;
+    default: return {};
+  }
 }
 
 std::size_t stated_size(const void* given, const char* name) {

@@ -15,7 +15,7 @@ RENAMED = {"Session": "init", "world": "init", "allocate": "alloc", "receive": "
 WITHOUT_C_FUNCTION = {
     "they only construct handles": "Communicator Work",
     "they return containers; tutti_allgather and tutti_allgatherv do the work": "allgather_value allgather_strings",
-    "they convert names for command lines": "name_of dtype_from op_from",
+    "they convert names for command lines": "name_of dtype_from op_from order_from",
     "`tutti info` prints them": "info network find_launcher",
     "it is a loop around tutti_membership_next": "Membership::run",
     "the whole identity is in the config": "Membership::add_identity",

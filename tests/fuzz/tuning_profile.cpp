@@ -44,7 +44,8 @@ void run(const Input& input) {
   }
   for (const collectives::TuningRule& rule : profile->rules) {
     check(rule.min_bytes <= rule.max_bytes && !rule.algorithm.automatic(), "a rule selects an algorithm");
-    collectives::Call call{.collective = rule.collective, .any_order = rule.any_order.value_or(false)};
+    collectives::Call call{.collective = rule.collective,
+                           .order = rule.any_order.value_or(false) ? Order::any : Order::levels};
     if (!rule.types.empty()) call.type = rule.types.back();
     if (!rule.ops.empty()) call.op = rule.ops.back();
     check(rule.matches(call, rule.max_bytes), "a rule matches some call");

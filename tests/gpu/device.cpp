@@ -16,6 +16,10 @@
 namespace tutti::selftest {
 namespace {
 
+collectives::Topology one_node(Rank ranks) {
+  return collectives::topology_of(std::vector<std::int32_t>(static_cast<std::size_t>(ranks)));
+}
+
 using cuda::Memory;
 
 class DeviceSubject final : public Implementation {
@@ -83,8 +87,9 @@ class DeviceSubject final : public Implementation {
                  std::span<const std::vector<float>> gradients, std::size_t step,
                  std::vector<Bytes>& outcome) {
     const compressed_allreduce::ParameterSlice whole{.count = c.count, .size = c.count};
-    std::vector<std::vector<compressed_allreduce::ParameterSlice>> slices(states.size());
-    slices[0].push_back(whole);
+    compressed_allreduce::Chunk chunk{.runs = {whole}};
+    chunk.slices.resize(states.size());
+    chunk.slices[0].push_back(whole);
     cuda::MemoryPool pool(api_, Memory::Kind::device);
     std::vector<Memory> buckets;
     std::vector<cuda::CommandList> lists;
@@ -93,13 +98,12 @@ class DeviceSubject final : public Implementation {
       compressed_allreduce::ParameterCodecState* const state = &states[r];
       cuda::record_compressed_allreduce(lists.emplace_back(pool),
                                         {.bucket = {reinterpret_cast<float*>(buckets.back().data()), c.count},
-                                         .runs = {&whole, 1},
-                                         .slices = &slices,
+                                         .chunk = &chunk,
                                          .states = {&state, 1},
                                          .codec = &codec,
                                          .op = c.op,
                                          .step = step},
-                                        {}, static_cast<Rank>(r), c.ranks);
+                                        one_node(c.ranks), static_cast<Rank>(r));
     }
     execute(lists);
     // The first scratch memory has the encodings. With owners, the second one has that of the sum.
@@ -189,23 +193,23 @@ class DeviceSubject final : public Implementation {
   /// Writes the decoded matrix into the bucket. Returns the message that the codec would send.
   Bytes factors(const CodecCase& c, Codec& codec, compressed_allreduce::ParameterCodecState& state,
                 const Memory& bucket, std::size_t step) {
-    const compressed_allreduce::ParameterSlice whole{
-        .count = c.count, .size = c.count, .rows = rows_of(c.count)};
+    const compressed_allreduce::Chunk chunk{
+        .runs = {{.count = c.count, .size = c.count, .rows = rows_of(c.count)}}};
     compressed_allreduce::ParameterCodecState* const one = &state;
     cuda::MemoryPool pool(api_, Memory::Kind::device);
     cuda::CommandList commands(pool);
     cuda::record_compressed_allreduce(commands,
                                       {.bucket = {reinterpret_cast<float*>(bucket.data()), c.count},
-                                       .runs = {&whole, 1},
+                                       .chunk = &chunk,
                                        .states = {&one, 1},
                                        .codec = &codec,
                                        .op = Op::sum,
                                        .step = step},
-                                      {}, 0, 1);
+                                      one_node(1), 0);
     execute({&commands, 1});
     // The first scratch memory has P or the values as they are, and the second one Q.
     const auto shape = codecs::loops::low_rank_of(codecs::device_settings<codecs::Factorization>(codec)->rank,
-                                                  whole.rows, c.count);
+                                                  rows_of(c.count), c.count);
     if (shape.rank == 0) return download(commands.scratch(0), c.count * sizeof(float));
     const Bytes message = download(commands.scratch(1), shape.rank * shape.columns * sizeof(float));
     const std::size_t size = shape.rank * shape.rows;

@@ -1,5 +1,5 @@
 add_executable(guarantees c_calls.cpp calls.cpp main.cpp messages.cpp paths.cpp promises.cpp random_calls.cpp)
-target_link_libraries(guarantees PRIVATE tutti_c_api tutti_fakes tutti_warnings)
+target_link_libraries(guarantees PRIVATE tutti_c_api tutti_fakes tutti_bench tutti_warnings)
 target_compile_options(guarantees PRIVATE ${TUTTI_TEST_OPTIONS})
 add_dependencies(unit_tests guarantees)
 target_link_options(guarantees PRIVATE ${TUTTI_TEST_LINKER})
@@ -10,3 +10,5 @@ tutti_pytest(guarantees.quick ${TUTTI_PYTHON} ${CMAKE_CURRENT_SOURCE_DIR} -k "${
 tutti_pytest(guarantees ${TUTTI_PYTHON} ${CMAKE_CURRENT_SOURCE_DIR} -k "not (${quick})")
 set_tests_properties(guarantees.quick PROPERTIES LABELS "unit;quick")
 set_tests_properties(guarantees PROPERTIES LABELS unit RUN_SERIAL TRUE)  # it runs eight jobs at a time
+
+tutti_test(test_shapes SOURCES shapes_test.cpp LAYERS synchronizer LIBRARIES tutti_test_support LONG NOT_QUICK)

@@ -39,7 +39,9 @@ class CCollective final : public Subject {
                          .stream = given.options.stream.value_or(nullptr),
                          .has_stream = given.options.stream ? 1 : 0};
     if (given.options.order)
-      options.order = given.options.order == Order::any ? TUTTI_ORDER_ANY : TUTTI_ORDER_CANONICAL;
+      options.order = given.options.order == Order::any      ? TUTTI_ORDER_ANY
+                      : given.options.order == Order::levels ? TUTTI_ORDER_LEVELS
+                                                             : TUTTI_ORDER_CANONICAL;
     const auto call = [&](auto blocking, auto nonblocking, auto... arguments) {
       return test_.async ? nonblocking(arguments..., comm_.get(), &options, &work_)
                          : blocking(arguments..., comm_.get(), &options);
@@ -87,6 +89,8 @@ class CProgram final : public Subject {
     test_.type = DType::f32;
     test_.op = Op::average;
     own_ = conformance::contribution(test_, group.rank(), test_.count);
+    test_.canonical_order = false;  // these programs use the default
+    expected_ = reduced_over(group, test_, ranks_);
     contribute(values());
     steps_ = function.starts_with("reducer") ? with_reducer()
              : function.starts_with("sync")  ? with_synchronizer()
@@ -103,9 +107,7 @@ class CProgram final : public Subject {
 
   std::string wrong_values() override {
     while (++next_ < steps_.size()) check_c(steps_[next_].second());
-    return std::ranges::equal(vector_.bytes(), conformance::reduced(test_, ranks_, test_.count))
-               ? ""
-               : "the average is not that of the reference";
+    return std::ranges::equal(vector_.bytes(), expected_) ? "" : "the average is not that of the reference";
   }
 
   std::string wrong_writes() override {
@@ -170,6 +172,7 @@ class CProgram final : public Subject {
   Rank ranks_;
   conformance::GuardedBuffer vector_;
   std::vector<std::byte> own_;
+  std::vector<std::byte> expected_;
   CHandle comm_;  ///< owns the next three
   tutti_comm_t part_ = nullptr;
   tutti_reducer_t reducer_ = nullptr;

@@ -218,7 +218,7 @@ class ReducerSubject final : public Subject {
 
   std::vector<float> expected(Rank contributors) const {
     std::vector<float> values(test_.count);
-    std::memcpy(values.data(), conformance::reduced(test_, contributors, test_.count).data(), bytes());
+    std::memcpy(values.data(), reduced_over(group_, test_, contributors).data(), bytes());
     return values;
   }
 
@@ -227,7 +227,8 @@ class ReducerSubject final : public Subject {
     if (kind_ == Kind::codec) options.codec = "bf16";  // exact for the small integers of an exact case
     if (kind_ == Kind::save || kind_ == Kind::restore) options.codec = "topk:density=0.25";  // has a residual
     if (gpu_ != nullptr) options.stream = gpu_->stream();
-    if (gpu_ != nullptr && !test_.exact) options.order = Order::canonical;
+    if (gpu_ != nullptr && !test_.exact) options.order = Order::levels;
+    if (test_.canonical_order) options.order = Order::canonical;
     const bool sparse = kind_ == Kind::sparse;
     const Reducer::Parameter weight{.name = std::string(test_.name),
                                     .count = test_.count,
@@ -363,8 +364,7 @@ class SynchronizerSubject final : public Subject {
     Case mean = test_;
     mean.op = Op::average;
     const Rank contributors = group_.size() - (kind_ == Kind::without_data ? 1 : 0);
-    const bool is_right =
-        std::ranges::equal(model_.bytes(), conformance::reduced(mean, contributors, test_.count));
+    const bool is_right = std::ranges::equal(model_.bytes(), reduced_over(group_, mean, contributors));
     return is_right && sync_->step() == 1 ? "" : "the model is not that of the reference";
   }
 
@@ -382,7 +382,7 @@ class SynchronizerSubject final : public Subject {
   void construct() {
     SyncOptions options;
     if (device_) options.reducer.stream = nullptr;
-    if (!test_.exact) options.reducer.order = Order::canonical;
+    if (!test_.exact) options.reducer.order = test_.canonical_order ? Order::canonical : Order::levels;
     if (!shares_gradients()) options.method = "local:period=1";
     if (kind_ == Kind::common || kind_ == Kind::finish || kind_ == Kind::restore)
       options.method = "local:period=9";
@@ -519,6 +519,12 @@ std::vector<Call> list_calls() {
 }
 
 }  // namespace
+
+std::vector<std::byte> reduced_over(Communicator& group, const Case& test, Rank contributors) {
+  return conformance::reduced(
+      test, contributors, test.count,
+      contributors == group.size() ? conformance::placement_of(group, test) : conformance::Placement());
+}
 
 const std::vector<Call>& calls() {
   static const std::vector<Call> all = list_calls();

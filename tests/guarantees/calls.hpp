@@ -49,4 +49,8 @@ struct Call {
 
 const std::vector<Call>& calls();
 
+/// Returns the reference for a case to which the first ranks of a group contribute. Unless these are all
+/// ranks, the case must be exact.
+std::vector<std::byte> reduced_over(Communicator& group, const conformance::Case& test, Rank contributors);
+
 }  // namespace tutti::guarantees

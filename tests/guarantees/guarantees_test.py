@@ -24,7 +24,7 @@ PROGRAM = BUILD / "tests/guarantees/guarantees"
 SLOWDOWN = CONFIG.slowdown  # multiplies all time limits, for sanitizers
 CELL_SECONDS = 40
 # The cells of these variants of other paths run in the long tier, and under the sanitizers. Their random calls always run.
-VARIANTS = ("emulated-link", "tcp-tls-lanes", "shm-symmetric-pair", "hierarchical-long", "gpu-messages")
+VARIANTS = ("emulated-link", "tcp-tls-lanes", "shm-symmetric-pair", "hierarchical-long", "hierarchical-messages", "gpu-messages", "gpu-sites")
 pytestmark = pytest.mark.timeout(SLOWDOWN * (1500 if is_long() else 600))  # a cell waits for the jobs before its own
 
 # Cells that are known to fail, as patterns of "path/promise/call", with what is wrong. One that passes is an error too.
@@ -33,7 +33,7 @@ KNOWN_FAULTS = {}
 # Public functions that have no row, and why.
 WITHOUT_ROW = {
     "they do not communicate": "rank size node_count node_of local_rank traffic network set_timeout world info find_launcher"
-    " shards_of_rank name_of dtype_from op_from Communicator Work"
+    " shards_of_rank name_of dtype_from op_from order_from Communicator Work"
     " Reducer::gradient Reducer::buffer Reducer::layout_version Reducer::clear Reducer::active_ranks Reducer::has_gradient"
     " Reducer::bucket_times Reducer::bucket_count Reducer::save_local Reducer::restore_local"
     + "".join(f" Synchronizer::{name}" for name in "gradient gradients totals set_batch_size set_learning_rate is_stopped step "

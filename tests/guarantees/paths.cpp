@@ -8,6 +8,7 @@
 #include "cuda/backend.hpp"
 #include "gpu/fakes/device_buffer_memory.hpp"
 #include "gpu/fakes/fake_nccl.hpp"
+#include "support/shapes.hpp"
 #include "transport/shared_memory.hpp"
 
 namespace tutti::guarantees {
@@ -45,8 +46,15 @@ std::span<const Path> paths() {
        .backend = "hierarchical",
        .ranks = 4,
        .count = short_count,
-       .ranks_per_node = 2},
-      {.name = "hierarchical-long", .backend = "hierarchical", .ranks = 4, .ranks_per_node = 2},
+       .shape = "a1:2 a2:2"},
+      {.name = "hierarchical-long", .backend = "hierarchical", .ranks = 4, .shape = "a1:2 a2:2"},
+      // Both inner levels have a rank that owns nothing, and the numbering follows neither.
+      {.name = "hierarchical-sites", .backend = "hierarchical", .ranks = 5, .shape = "a1 b1 a2 a1 b1"},
+      {.name = "hierarchical-messages",
+       .backend = "hierarchical",
+       .ranks = 5,
+       .variable = no_shm,
+       .shape = "a1:2 a2:3"},
       {.name = "openmpi-short",
        .backend = "p2p",
        .ranks = 4,
@@ -63,7 +71,13 @@ std::span<const Path> paths() {
        .backend = "nccl",
        .ranks = 4,
        .count = 1001,
-       .ranks_per_node = 2,
+       .shape = "a1:2 a2:2",
+       .gpu = Path::Gpu::nccl},
+      {.name = "gpu-sites",
+       .backend = "nccl",
+       .ranks = 5,
+       .count = 1001,
+       .shape = "a1 b1 a2 a1 b1",
        .gpu = Path::Gpu::nccl},
       {.name = "gpu-messages",
        .backend = "nccl",
@@ -75,7 +89,7 @@ std::span<const Path> paths() {
 }
 
 Job::Job(const Path& path) : path_(path) {
-  if (path.ranks_per_node > 0 || path.gpu != Path::Gpu::none) rebuild_world();
+  if (!path.shape.empty() || path.gpu != Path::Gpu::none) rebuild_world();
   collectives::CommunicatorState& state = collectives::state_of(world());
   collectives::Call call{.count = path.count, .type = DType::i32, .on_device = device_ != nullptr};
   if (!path.algorithm.empty()) call.algorithm = collectives::parse_choice(call.collective, path.algorithm);
@@ -103,8 +117,10 @@ void Job::rebuild_world() {
   }
   auto state =
       std::make_shared<collectives::CommunicatorState>(runtime, real.transport().split(0, real.rank()));
+  const Shape shape(path_.shape.empty() ? fmt::format("a1:{}", real.size()) : std::string(path_.shape));
+  const auto rank = static_cast<std::size_t>(real.rank());
   state->lay_out(runtime->options.shared_memory ? transport::make_process_memory_factory(0) : nullptr,
-                 path_.ranks_per_node > 0 ? real.rank() / path_.ranks_per_node : 0);
+                 shape.nodes[rank], shape.sites[rank]);
   world_.emplace(std::move(state));
 }
 

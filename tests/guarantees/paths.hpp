@@ -30,7 +30,7 @@ struct Path {
   std::string_view launcher = "tcp";  ///< "tcp" for the variables of torchrun, "openmpi" or "mpich"
   std::string_view variable = {};     ///< a setting of the environment, as NAME=VALUE
   bool symmetric = false;
-  Rank ranks_per_node = 0;  ///< 0: the real distribution, so one node
+  std::string_view shape = {};  ///< see Shape; empty: the real distribution, so one node
   Gpu gpu = Gpu::none;
   std::string_view algorithm = {};
   /// The C API only calls the C++ API, so it has its cells on one path of each kind.

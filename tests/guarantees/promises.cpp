@@ -11,6 +11,8 @@
 #include <list>
 #include <thread>
 
+#include "bench/limit.hpp"
+#include "collectives/communicator/state.hpp"
 #include "tutti/communicator.hpp"
 
 namespace tutti::guarantees {
@@ -60,7 +62,7 @@ void right_values(Job& job, Communicator& group, const Call& call) {
   }
 }
 
-/// The reference adds in canonical order, and its data round in every addition.
+/// The data round in every addition. Both fixed orders are tried where they can differ.
 void same_bits(Job& job, Communicator& group, const Call& call) {
   for (const DType type : {DType::f32, DType::bf16}) {
     Case test = arguments_for(job.path(), 2);
@@ -68,7 +70,55 @@ void same_bits(Job& job, Communicator& group, const Call& call) {
     test.op = type == DType::f32 ? Op::average : Op::sum;
     test.exact = false;
     call_and_compare(job, group, call, test);
+    test.canonical_order = true;
+    if (!job.path().shape.empty()) call_and_compare(job, group, call, test);
   }
+}
+
+/// The collective whose minimum a call may exceed by a quarter. Empty for the exceptions in
+/// docs/guarantees.md, and for calls whose bytes do not depend on the size of a tensor. A new call is held to
+/// that of an allreduce.
+std::optional<schedule::Collective> bound_of(const Call& call) {
+  std::string name = call.name;
+  if (name.ends_with("_async")) name.resize(name.size() - std::string_view("_async").size());
+  constexpr std::string_view exempt[] = {"alltoall",
+                                         "alltoallv",
+                                         "gather",
+                                         "scatter",
+                                         "send",
+                                         "receive",
+                                         "Reducer::finish+sparse",
+                                         "Synchronizer::next+changes",
+                                         "Reducer::save",
+                                         "Reducer::restore",
+                                         "Synchronizer::save",
+                                         "Synchronizer::restore",
+                                         "barrier",
+                                         "allgather_value",
+                                         "allgather_strings",
+                                         "split",
+                                         "allocate",
+                                         "allgatherv"};  // shapes_test.cpp has it, and the codecs and methods
+  if (std::ranges::count(exempt, name) > 0 || call.is_of_c_api()) return {};
+  for (const schedule::Collective collective : schedule::backend_collectives) {
+    if (name == schedule::name_of(collective)) return collective;
+  }
+  return schedule::Collective::allreduce;
+}
+
+void few_bytes(Job& job, Communicator& group, const Call& call) {
+  constexpr std::size_t elements = 1 << 20;
+  const schedule::Collective collective = bound_of(call).value_or(schedule::Collective::allreduce);
+  Case test = arguments_for(job.path(), 1);
+  test.type = DType::f32;
+  test.count =
+      schedule::is_by_rank(collective) ? elements / static_cast<std::size_t>(group.size()) : elements;
+  const auto subject = call.prepare(job, group, test);
+  const auto bytes = static_cast<double>(bench::count_link_bytes(group, [&] { subject->start().wait(); }));
+  const double minimum =
+      bench::min_link_bytes(collective, collectives::state_of(group).topology(), elements * sizeof(float));
+  expect(bytes <= 1.25 * minimum, "the busiest link carries {:.3f} times the minimum", bytes / minimum);
+  expect_right(*subject, test);
 }
 
 /// Sizes of which the caller must be told before anything is touched. No buffer here is accessible.
@@ -318,6 +368,11 @@ std::span<const Promise> promises() {
       // MPI's own collectives have no canonical order, and run only if the caller allows any.
       {"bits", same_bits, nullptr,
        [](const Path& path, const Call& call) { return call.adds && path.algorithm != "mpi"; }},
+      {"bytes", few_bytes, nullptr,
+       [](const Path& path, const Call& call) {
+         return !path.shape.empty() && path.gpu == Path::Gpu::none && path.count == long_count &&
+                bound_of(call).has_value();
+       }},
       {"bounds", nothing_outside, messages::bounds, if_supported},
       {"disagreement", disagreement_reported, messages::disagreement, if_supported},
       {"time-limit", time_limit_kept, messages::time_limit, if_supported},

@@ -29,7 +29,7 @@ def test_an_allreduce_sends_at_most_7_percent_more_than_it_must(hosts, places, s
 
     def traffic(iterations):
         before = sent()
-        assert_line(f"^{size},.*,0,[0-9.]*,,,,0,$", bench("-n", iterations, "-w", 1, "-c", 1, "--format", "csv"))
+        assert_line(f"^{size},.*,0,[0-9.]*,,,,0,,[0-9]+,[0-9]+$", bench("-n", iterations, "-w", 1, "-c", 1, "--format", "csv"))
         return sent() - before
 
     needed = 2 * size * (max(places) - 1)

@@ -55,7 +55,7 @@ CASES = [
 
     *(case(ranks, "bench -b 4 -e 64K -f 16 -n 2 --emulate-link 1gbit,200us --format json", RIGHT_IN_JSON, '^  "emulated_link": "1gbit,200us"')
       for ranks in (2, 5)),
-    case(2, "bench --collective broadcast -b 125K -e 125K -n 2 --emulate-link 1gbit --limit --format csv", ",,1024.000,0,$"),
+    case(2, "bench --collective broadcast -b 125K -e 125K -n 2 --emulate-link 1gbit --limit --format csv", ",,1024.000,0,,128000,128000$"),
     refused(2, "bench --limit --link-rate slow", "--link-rate='slow': expected a rate"),
     refused(2, "bench --emulate-link fast", "--emulate-link='fast': expected a rate"),
     refused(2, "bench --emulate-link 1gbit --compare mpi", "cannot be used with --emulate-link", mpi=True),

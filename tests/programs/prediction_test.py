@@ -21,7 +21,17 @@ def test_the_given_link_determines_the_time():
     assert [row["time_us"] for row in result["rows"]] == pytest.approx([2000, 2**20, 6000, 1.5 * 2**20], rel=0.01)
 
 
+def test_between_sites_their_link_determines_the_time():
+    job = "--predict 72 --ranks-per-node 6 --bytes 16M --link-rate 100gbit --sites 3 --site-link 8mbit --format json"
+    minimum_us = 2 * 2 / 3 * 16 * 2**20
+    assert json.loads(explain(job).stdout)["rows"][0]["time_us"] == pytest.approx(minimum_us, rel=0.02)
+    step = json.loads(explain(f"{job} --compute 1ms --codec int8").stdout)["rows"][0]
+    assert step["step_ms"] * 1e3 == pytest.approx(minimum_us / 4, rel=0.1)
+
+
 @pytest.mark.parametrize(("words", "message"), [
+    ("--predict 8 --bytes 4 --sites 2", "the link between the sites is unknown.*--site-link"),
+    ("--predict 8 --bytes 4 --site-link 1mbit", "--site-link has no effect with one site"),
     ("--predict 8", "--predict needs sizes"),
     ("--predict 0 --bytes 4", "--predict: .*131072"),
     ("--predict 8 --bytes 6", "--bytes 6: expected a multiple of 4"),

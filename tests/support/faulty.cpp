@@ -41,6 +41,8 @@ class Faulty final : public Decorator {
 
   Traffic traffic() const override { return below_->traffic(); }
 
+  std::uint64_t bytes_sent_to(Rank peer) const override { return below_->bytes_sent_to(peer); }
+
   bool test(RequestId id) override {
     count(rank());
     auto& turns = turns_[id];

@@ -79,9 +79,12 @@ void run_rank(std::unique_ptr<transport::Transport> endpoint, Rank ranks, const 
   if (options.link)
     endpoint = make_emulated_link(std::move(endpoint), *options.link, std::make_shared<base::SteadyClock>());
   auto state = std::make_shared<collectives::CommunicatorState>(std::move(runtime), std::move(endpoint));
-  if (options.shared_memory) {
-    const auto rank = static_cast<std::size_t>(state->rank());
-    state->lay_out(transport::make_thread_memory_factory(), options.nodes.empty() ? 0 : options.nodes[rank]);
+  if (options.shared_memory || !options.nodes.empty()) {
+    const auto own = [&](const std::vector<std::int32_t>& places) {
+      return places.empty() ? 0 : places[static_cast<std::size_t>(state->rank())];
+    };
+    state->lay_out(options.shared_memory ? transport::make_thread_memory_factory() : nullptr,
+                   own(options.nodes), own(options.sites));
   }
   Communicator communicator(std::move(state));
   body(communicator);
@@ -104,7 +107,7 @@ std::vector<collectives::SizeThresholds> all_thresholds() {
 
 std::vector<std::exception_ptr> run_local_catching(Rank ranks, const LocalOptions& options,
                                                    const std::function<void(Communicator&)>& body) {
-  auto group = make_loopback(ranks, options.protocol);
+  auto group = make_loopback(ranks, options.protocol, options.on_send);
   ThreadStore store;
   std::vector<std::exception_ptr> errors(static_cast<std::size_t>(ranks));
   {

@@ -32,7 +32,9 @@ struct LocalOptions {
   FaultPlan faults = {};                        ///< faults on every rank
   std::shared_ptr<const collectives::TuningProfile> profile = {};
   std::function<std::shared_ptr<collectives::Devices>(Rank rank)> devices =
-      {};  ///< devices of each rank; null: none
+      {};                                ///< devices of each rank; null: none
+  std::vector<std::int32_t> sites = {};  ///< the site of each rank; empty: one site
+  SendObserver on_send = {};             ///< for the loopback transport
 };
 
 /// The thresholds of all kinds of processors, and small ones with which short calls use every method.

@@ -56,6 +56,8 @@ class LoopbackHub {
 
   Rank ranks() const { return ranks_; }
 
+  Rank name_of(Rank rank) const { return names_[static_cast<std::size_t>(rank)]; }
+
   void post(const Shared& message) {
     const std::scoped_lock lock(mutex_);
     const bool is_send = message->is_send;
@@ -237,7 +239,8 @@ namespace {
 
 class Endpoint final : public Transport {
  public:
-  Endpoint(std::shared_ptr<LoopbackHub> hub, Rank rank) : hub_(std::move(hub)), rank_(rank) {}
+  Endpoint(std::shared_ptr<LoopbackHub> hub, Rank rank, SendObserver on_send)
+      : hub_(std::move(hub)), rank_(rank), on_send_(std::move(on_send)) {}
 
   std::string_view name() const override { return "loopback"; }
 
@@ -246,7 +249,7 @@ class Endpoint final : public Transport {
   Rank size() const override { return hub_->ranks(); }
 
   RequestId send(Rank peer, Tag tag, const Signature* opening, const void* data, std::size_t bytes) override {
-    count_sent(bytes);
+    note_sent(peer, bytes);
     Message message{.from = rank_, .to = peer, .is_send = true, .tag = tag, .source = data, .bytes = bytes};
     if (opening != nullptr) message.opening = *opening;
     return post(std::move(message));
@@ -259,7 +262,7 @@ class Endpoint final : public Transport {
   }
 
   RequestId send_message(UserMessage message) override {
-    count_sent(message.bytes);
+    note_sent(message.peer, message.bytes);
     hub_->put_message(rank_, std::move(message));
     return slots_.add(std::make_shared<Message>(Message{.is_send = true, .done = true}));
   }
@@ -288,7 +291,7 @@ class Endpoint final : public Transport {
 
   std::unique_ptr<Transport> split(int color, int key, Seconds /*timeout*/) override {
     auto [hub, position] = hub_->split(rank_, splits_++, color, key);
-    return std::make_unique<Endpoint>(std::move(hub), position);
+    return std::make_unique<Endpoint>(std::move(hub), position, on_send_);
   }
 
   std::string describe(Rank peer) const override {
@@ -296,6 +299,11 @@ class Endpoint final : public Transport {
   }
 
  private:
+  void note_sent(Rank peer, std::size_t bytes) {
+    count_sent(peer, bytes);
+    if (on_send_) on_send_(hub_->name_of(rank_), hub_->name_of(peer), bytes);
+  }
+
   RequestId post(Message&& message) {
     auto shared = std::make_shared<Message>(std::move(message));
     hub_->post(shared);
@@ -304,19 +312,20 @@ class Endpoint final : public Transport {
 
   std::shared_ptr<LoopbackHub> hub_;
   Rank rank_;
+  SendObserver on_send_;
   base::SlotMap<Shared> slots_;
   std::uint32_t splits_ = 0;
 };
 
 }  // namespace
 
-Loopback make_loopback(Rank ranks, Protocol protocol) {
+Loopback make_loopback(Rank ranks, Protocol protocol, const SendObserver& on_send) {
   base::require(ranks >= 1, "a group needs at least one rank, not {}", ranks);
   std::vector<Rank> names(static_cast<std::size_t>(ranks));
   std::iota(names.begin(), names.end(), 0);
   Loopback group{std::make_shared<LoopbackHub>(std::move(names), protocol), {}};
   for (Rank rank = 0; rank < ranks; ++rank)
-    group.endpoints.push_back(std::make_unique<Endpoint>(group.hub, rank));
+    group.endpoints.push_back(std::make_unique<Endpoint>(group.hub, rank, on_send));
   return group;
 }
 

@@ -1,5 +1,6 @@
 #pragma once
 
+#include <functional>
 #include <memory>
 #include <vector>
 
@@ -22,7 +23,11 @@ struct Loopback {
   std::vector<std::unique_ptr<transport::Transport>> endpoints;
 };
 
-Loopback make_loopback(Rank ranks, Protocol protocol);
+/// Is told of every message, also of those in splits, with the ranks of the first group. Any thread may call
+/// it.
+using SendObserver = std::function<void(Rank from, Rank to, std::size_t bytes)>;
+
+Loopback make_loopback(Rank ranks, Protocol protocol, const SendObserver& on_send = {});
 
 /// Reports rank `rank` of the hub as lost. Messages that it has sent can still be received.
 /// Waiting for it or sending to it throws PeerLostError with this reason, also in all splits of the hub.

@@ -269,7 +269,7 @@ class SimulatedTransport final : public transport::Transport {
 
   RequestId send(Rank peer, transport::Tag tag, const transport::Signature* opening, const void* data,
                  std::size_t bytes) override {
-    count_sent(bytes);
+    count_sent(peer, bytes);
     const auto* const first = static_cast<const std::byte*>(data);
     network_.carry(
         rank(), peer,

@@ -35,14 +35,20 @@ collectives::Runtime runtime_of(const Cluster& cluster) {
   collectives::Runtime runtime;
   runtime.options = cluster.options;
   runtime.profile = std::move(profile);
+  runtime.site_link = cluster.site_link;
   runtime.processors = static_cast<unsigned>(cluster.ranks_per_node);
   return runtime;
 }
 
-collectives::Topology consecutive_nodes(Rank ranks, Rank ranks_per_node) {
+collectives::Topology consecutive_ranks(const Cluster& cluster, Rank ranks) {
+  const std::int64_t node_count = (ranks + cluster.ranks_per_node - 1) / cluster.ranks_per_node;
   std::vector<std::int32_t> nodes;
-  for (Rank rank = 0; rank < ranks; ++rank) nodes.push_back(rank / ranks_per_node);
-  return collectives::topology_of(nodes);
+  std::vector<std::int32_t> sites;
+  for (Rank rank = 0; rank < ranks; ++rank) {
+    nodes.push_back(rank / cluster.ranks_per_node);
+    sites.push_back(static_cast<std::int32_t>(std::int64_t{nodes.back()} * cluster.sites / node_count));
+  }
+  return collectives::topology_of(nodes, sites);
 }
 
 /// A schedule that runs on several rails at once. With k rails, its rank i stands for the ranks from i k on.
@@ -90,14 +96,14 @@ bool is_quadratic(const schedule::Schedule& schedule) {
   return sends >= schedule.ranks() - 1;
 }
 
-/// The time of the fastest broadcast of an empty message to all nodes (Karp et al., Optimal broadcast and
-/// summation in the LogP model, 1993): each rank of a node that has it passes it on as often as it can.
+/// The time of the fastest broadcast of an empty message to all members (Karp et al., Optimal broadcast and
+/// summation in the LogP model, 1993): each rank of a member that has it passes it on as often as it can.
 double fastest_broadcast(const collectives::Topology& topology, const schedule::LinkCost& link) {
   std::priority_queue<double, std::vector<double>, std::greater<>> next_sends;
   double arrival = 0;
-  const Rank ranks_per_node = topology.largest();
-  for (Rank node_index = 1; node_index < topology.nodes(); ++node_index) {
-    for (Rank rank = 0; rank < ranks_per_node; ++rank) next_sends.push(arrival);
+  const Rank ranks_per_member = std::ranges::max(topology.member_sizes());
+  for (Rank member = 1; member < topology.members(); ++member) {
+    for (Rank rank = 0; rank < ranks_per_member; ++rank) next_sends.push(arrival);
     const double send = next_sends.top();
     next_sends.pop();
     next_sends.push(send + link.further_message * link.latency_s);
@@ -110,25 +116,25 @@ double fastest_broadcast(const collectives::Topology& topology, const schedule::
 
 AllreducePredictor::AllreducePredictor(const Cluster& cluster, Rank ranks)
     : runtime_(runtime_of(cluster)),
-      topology_(consecutive_nodes(ranks, cluster.ranks_per_node)),
+      topology_(consecutive_ranks(cluster, ranks)),
       all_(runtime_, ranks, std::min(ranks, max_proved_ranks)),
-      rail_(runtime_, topology_.nodes(), std::min(topology_.nodes(), max_proved_ranks)) {
-  all_.set_remote(topology_.nodes() > 1, topology_.consecutive_ranks());
-  rail_.set_remote(true);
+      rail_(runtime_, topology_.members(), std::min(topology_.members(), max_proved_ranks)) {
+  const schedule::LinkCost slowest = runtime_.slowest_link(topology_.sites);
+  if (topology_.nodes() > 1) all_.set_remote(slowest, topology_.consecutive_ranks());
+  rail_.set_remote(slowest);
 }
 
 Call AllreducePredictor::call_of(std::uint64_t bytes, bool any_order) const {
   return {.count = bytes / sizeof(float),
-          .any_order = any_order || runtime_.options.any_order.value_or(false)};
+          .order = any_order ? Order::any : runtime_.options.order.value_or(Order::levels)};
 }
 
 bool AllreducePredictor::may_use_rails(const Call& call) const {
-  return runtime_.options.shared_memory && topology_.has_rails() &&
-         HierarchicalBackend::accepts(call, topology_);
+  return topology_.has_levels() && HierarchicalBackend::accepts(call, topology_);
 }
 
 collectives::RailCalls AllreducePredictor::rail_calls(const Call& call) const {
-  return {call, topology_, HierarchicalBackend::segment_bytes_for(all_)};
+  return {call, topology_, HierarchicalBackend::segment_bytes_for(all_, topology_)};
 }
 
 Estimate AllreducePredictor::estimate(const Call& call, bool on_rails, const AlgorithmChoice& choice,
@@ -139,7 +145,7 @@ Estimate AllreducePredictor::estimate(const Call& call, bool on_rails, const Alg
   const AlgorithmSelector& selector = on_rails ? rail_ : all_;
   Call named = on_rails ? calls.call : call;
   named.algorithm = choice;
-  const schedule::GeneratedSchedule schedule(*choice.algorithm, on_rails ? topology_.nodes() : ranks(), 0,
+  const schedule::GeneratedSchedule schedule(*choice.algorithm, on_rails ? topology_.members() : ranks(), 0,
                                              choice.radix);
   const schedule::NetworkModel network = selector.network_for(named);
   schedule::Segments segments = selector.segments_of(schedule, named);
@@ -204,13 +210,19 @@ Estimate AllreducePredictor::best(std::uint64_t bytes, bool any_order) {
     }
   };
   if (may_use_rails(call)) consider(true, rail_.choices(rail_calls(call).call));
-  consider(false, all_.choices(call));
+  if (call.order != Order::levels || topology_.canonical) consider(false, all_.choices(call));
   return best;
 }
 
+double AllreducePredictor::inner_seconds(std::uint64_t bytes) const {
+  const Call call = call_of(bytes, false);
+  return predict_hierarchical(call, topology_, runtime_, rail_calls(call), Seconds(0)).count();
+}
+
 double AllreducePredictor::lower_bound(std::uint64_t bytes) const {
-  const double nodes = topology_.nodes();
-  const double transfer = 2 * (nodes - 1) / nodes * static_cast<double>(bytes) * link().seconds_per_byte;
+  if (topology_.nodes() == 1) return 0;
+  const double members = topology_.members();
+  const double transfer = 2 * (members - 1) / members * static_cast<double>(bytes) * link().seconds_per_byte;
   return std::max(transfer, fastest_broadcast(topology_, link()));
 }
 

@@ -21,6 +21,8 @@ struct Cluster {
   /// Costs inside a node. Those that it lacks have their defaults, and its rules are ignored.
   collectives::TuningProfile profile = {};
   Rank ranks_per_node = 1;  ///< consecutive ranks; the last node may have fewer
+  Rank sites = 1;           ///< of consecutive nodes, as equal as possible; at most one for each node
+  schedule::LinkCost site_link = {};  ///< between sites
 };
 
 /// The predicted time of one way to carry out a call.
@@ -39,6 +41,12 @@ class AllreducePredictor : private base::NonCopyable {
 
   const collectives::Topology& topology() const { return topology_; }
 
+  /// Whether codecs compress the sums of the members of the top level.
+  bool compresses_in_levels() const {
+    return topology_.has_levels() && runtime_.options.order != Order::canonical;
+  }
+
+  /// The slowest link: that between sites, or else between nodes.
   const schedule::LinkCost& link() const { return all_.remote_link(); }
 
   /// What the library selects with the options of the cluster. Throws InvalidArgument if these name a backend
@@ -49,9 +57,12 @@ class AllreducePredictor : private base::NonCopyable {
   /// require. With `any_order`, the others count too.
   Estimate best(std::uint64_t bytes, bool any_order);
 
+  /// The part of selected() that the inner levels take, if they have no rail to overlap with.
+  double inner_seconds(std::uint64_t bytes) const;
+
   /// A lower bound in seconds for any algorithm in this model; 0 on a single node. It is the larger of the
-  /// latency bound (a broadcast to all nodes) and the bandwidth bound (2 (nodes - 1) / nodes of the buffer
-  /// per link).
+  /// latency bound (a broadcast to all n members of the top level) and the bandwidth bound (2 (n - 1) / n of
+  /// the buffer per link).
   double lower_bound(std::uint64_t bytes) const;
 
  private:

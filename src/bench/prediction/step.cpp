@@ -28,9 +28,18 @@ reducer::CollectiveCost network_cost(AllreducePredictor& allreduce) {
   const double per_byte = (allreduce.selected(long_bytes).seconds - latency) / long_bytes;
   reducer::CollectiveCost cost{latency, per_byte, latency / 2, per_byte / 2};
   if (allreduce.topology().nodes() == 1) return cost;
-  // Encoded parts do not use the rails. Each rank sends to every other, over the link of its node.
   const schedule::LinkCost& link = allreduce.link();
-  const double neighbors = allreduce.topology().largest();
+  const collectives::Topology& topology = allreduce.topology();
+  if (allreduce.compresses_in_levels()) {
+    cost.message_latency = link.latency_s * (1 + link.further_message * (topology.members() - 2));
+    cost.message_per_byte = link.seconds_per_byte;
+    cost.shares = static_cast<double>(topology.shares());
+    // The sums of linear codecs use only the rails.
+    cost.dense_per_byte = 2 * link.seconds_per_byte * (topology.members() - 1) / topology.members();
+    return cost;
+  }
+  // Each rank sends to every other, over the link of its member.
+  const double neighbors = std::ranges::max(topology.member_sizes());
   const double remote_peers = allreduce.ranks() - neighbors;
   cost.message_latency = link.latency_s * (1 + link.further_message * (remote_peers - 1));
   cost.message_per_byte = link.seconds_per_byte * neighbors * remote_peers / (allreduce.ranks() - 1);
@@ -58,12 +67,20 @@ std::vector<BucketCost> buckets_of(AllreducePredictor& allreduce, const Training
   const auto seconds_of = [&](std::size_t bucket) {
     const std::size_t count = layout.buckets[bucket].count;
     if (codec == nullptr) return allreduce.selected(count * sizeof(float)).seconds;
+    const bool in_levels = allreduce.compresses_in_levels();
+    const Rank encoders = in_levels ? allreduce.topology().members() : allreduce.ranks();
     double seconds = 0;
+    double chunks = 0;
     // Chunks do not depend on the number of ranks; only their slices do, which are not needed here.
     for (const auto& chunk :
-         reducer::split_into_chunks(reducer::contents_of(layout, bucket, parameters), *codec, 1))
-      seconds += reducer::predict(network, training.codec, allreduce.ranks(), chunk.runs);
-    return seconds;
+         reducer::split_into_chunks(reducer::contents_of(layout, bucket, parameters), *codec, 1)) {
+      seconds += reducer::predict(network, training.codec, encoders, chunk.runs);
+      ++chunks;
+    }
+    if (!in_levels) return seconds;
+    // The inner levels carry fp32, and overlap with the rails from the second chunk on.
+    const double inner = allreduce.inner_seconds(count * sizeof(float));
+    return std::max(seconds, inner) + std::min(seconds, inner) / chunks;
   };
   std::vector<BucketCost> buckets;
   for (std::size_t i = 0; i < layout.buckets.size(); ++i) {

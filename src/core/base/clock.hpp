@@ -1,5 +1,6 @@
 #pragma once
 
+#include <algorithm>
 #include <chrono>
 
 #include "base/non_copyable.hpp"
@@ -24,6 +25,14 @@ class SteadyClock final : public Clock {
  public:
   Seconds now() const override { return std::chrono::steady_clock::now().time_since_epoch(); }
 };
+
+/// Returns how much longer a long transfer takes than a short one, for the calculation of a rate.
+///
+/// The two are timed at different moments, so under load their difference can vanish or be negative, which
+/// would make bytes free. A difference below the time of the short transfer is therefore taken for noise.
+constexpr double time_for_bytes(double long_seconds, double short_seconds) {
+  return std::max(long_seconds - short_seconds, std::min(long_seconds, short_seconds));
+}
 
 }  // namespace base
 }  // namespace tutti

@@ -152,7 +152,8 @@ CoreOptions CoreOptions::from_environment() {
   OptionParser variables = own_variables();
   CoreOptions options;
   if (!variables.text("TUTTI_ORDER", "").empty())
-    options.any_order = variables.choice("TUTTI_ORDER", {"canonical", "any"}) == "any";
+    options.order = order_from(variables.choice("TUTTI_ORDER", {"levels", "canonical", "any"}));
+  options.site = variables.text("TUTTI_SITE", "");
   options.algorithm = variables.text("TUTTI_ALGORITHM", "");
   if (const std::string link = variables.text("TUTTI_EMULATE_LINK", ""); !link.empty())
     options.link = parse_link(link, "TUTTI_EMULATE_LINK");

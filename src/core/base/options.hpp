@@ -51,9 +51,10 @@ struct NetworkOptions {
 /// Settings of the library. Each one has an environment variable, which is read when a session starts.
 struct CoreOptions {
   // These settings can change results.
-  /// TUTTI_ORDER=any|canonical: whether sums may be added in any order, which ring and double tree need.
-  /// Empty if it is not set; the default then depends on where the buffers are.
-  std::optional<bool> any_order = {};
+  /// TUTTI_ORDER=levels|canonical|any. Empty if it is not set; the default then depends on where the buffers
+  /// are.
+  std::optional<Order> order = {};
+  std::string site = {};  ///< TUTTI_SITE: the name of this node's site; empty if the job declares none
   std::string algorithm;  ///< TUTTI_ALGORITHM: algorithm for allreduce; if empty, the fastest is selected
   // These settings only change the speed.
   /// TUTTI_EMULATE_LINK: each rank communicates as if it were on its own host, behind a link with this rate

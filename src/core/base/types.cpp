@@ -13,6 +13,7 @@ namespace {
 constexpr std::array<std::string_view, dtype_count> dtype_names{"f32", "f64", "f16", "bf16", "i8",
                                                                 "u8",  "i32", "u32", "i64",  "u64"};
 constexpr std::array<std::string_view, op_count> op_names{"sum", "average", "min", "max", "product"};
+constexpr std::array<std::string_view, 3> order_names{"levels", "canonical", "any"};
 
 constexpr std::array<std::pair<std::string_view, DType>, 15> dtype_aliases{{{"float", DType::f32},
                                                                             {"float32", DType::f32},
@@ -38,6 +39,17 @@ std::string_view name_of(DType type) noexcept {
 
 std::string_view name_of(Op op) noexcept {
   return op_names[static_cast<std::size_t>(op)];
+}
+
+std::string_view name_of(Order order) noexcept {
+  return order_names[static_cast<std::size_t>(order)];
+}
+
+Order order_from(std::string_view name) {
+  for (std::size_t i = 0; i < order_names.size(); ++i) {
+    if (order_names[i] == name) return static_cast<Order>(i);
+  }
+  base::fail<InvalidArgument>("unknown order '{}'; expected one of {}", name, fmt::join(order_names, ", "));
 }
 
 DType dtype_from(std::string_view name) {

@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <array>
 #include <cstring>
+#include <limits>
+#include <map>
 #include <utility>
 
 #include "base/error.hpp"
@@ -68,7 +70,7 @@ NetworkCost measure_messages(transport::SetupCollectives& ranks) {
                                 ? once
                                 : time_exchange(ranks, message_bytes, messages, 4).front();
   return {latency, std::clamp((three - latency) / latency / 2, 0.0, 1.0),
-          std::max((long_time - latency).count(), 1e-12) / (message_bytes * messages)};
+          base::time_for_bytes(long_time.count(), latency.count()) / (message_bytes * messages)};
 }
 
 }  // namespace
@@ -105,6 +107,13 @@ int Job::allreduce_min_value(int local) const {
   return static_cast<int>(value);
 }
 
+std::vector<std::int64_t> Job::allgather(std::int64_t local) const {
+  std::vector<std::int64_t> all(static_cast<std::size_t>(size_), std::numeric_limits<std::int64_t>::max());
+  all[static_cast<std::size_t>(rank_)] = local;
+  allreduce_min(all);
+  return all;
+}
+
 std::string Job::first_error(const std::string& local) const {
   const Rank first = allreduce_min_value(local.empty() ? size_ : rank_);
   return first == size_ ? "" : fmt::format("on rank {}: {}", first, broadcast(local, first));
@@ -114,28 +123,40 @@ void Job::throw_if_any_failed(const std::string& error_message) const {
   if (const std::string first = first_error(error_message); !first.empty()) throw base::AgreedError(first);
 }
 
-std::optional<NetworkCost> Job::measure_network(transport::Transport& world) const {
-  if (has_one_node()) return {};
-  constexpr std::size_t max_measuring_nodes = 4;
-  std::vector<Rank> leaders;
+NetworkCosts Job::measure_network(transport::Transport& world, std::span<const Rank> sites) const {
+  std::map<Rank, std::vector<Rank>> nodes_of_sites;
   for (Rank rank = 0; rank < size_; ++rank) {
-    if (node_leaders_[static_cast<std::size_t>(rank)] == rank) leaders.push_back(rank);
+    const auto index = static_cast<std::size_t>(rank);
+    if (node_leaders_[index] == rank) nodes_of_sites[sites[index]].push_back(rank);
   }
-  const std::size_t nodes = leaders.size();
-  leaders.resize(std::min(nodes, max_measuring_nodes));
-  const bool measures = std::ranges::count(leaders, rank_) > 0;
+  NetworkCosts costs;
+  std::vector<Rank> first_nodes;
+  for (const auto& [site, nodes] : nodes_of_sites) {
+    first_nodes.push_back(nodes.front());
+    if (nodes.size() > 1 && !costs.between_nodes) costs.between_nodes = measure_between(world, nodes);
+  }
+  std::ranges::sort(first_nodes);
+  if (first_nodes.size() > 1) costs.between_sites = measure_between(world, first_nodes);
+  return costs;
+}
+
+NetworkCost Job::measure_between(transport::Transport& world, std::vector<Rank> ranks) const {
+  constexpr std::size_t max_measuring_nodes = 4;
+  const std::size_t nodes = ranks.size();
+  ranks.resize(std::min(nodes, max_measuring_nodes));
+  const bool measures = std::ranges::count(ranks, rank_) > 0;
   const std::unique_ptr<transport::Transport> wire = world.split(measures ? 0 : 1, rank_, setup_timeout_);
   NetworkCost cost;
   if (measures) {
-    wire->show_ranks_as(leaders);
-    transport::SetupCollectives ranks(*wire, {}, setup_timeout_);
-    cost = measure_messages(ranks);
+    wire->show_ranks_as(ranks);
+    transport::SetupCollectives measuring(*wire, {}, setup_timeout_);
+    cost = measure_messages(measuring);
   }
   // Between many nodes, a rank that sends to all others also pays for their connections, and for the queues
   // where these messages meet. Three messages to one neighbor do not show that.
   constexpr std::size_t few_nodes = 16;
   if (nodes > few_nodes) cost.further_message = std::max(cost.further_message, 0.2);
-  const std::string found = broadcast({reinterpret_cast<const char*>(&cost), sizeof cost});
+  const std::string found = broadcast({reinterpret_cast<const char*>(&cost), sizeof cost}, ranks.front());
   std::memcpy(&cost, found.data(), std::min(found.size(), sizeof cost));
   return cost;
 }

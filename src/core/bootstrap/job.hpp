@@ -31,11 +31,19 @@ std::string_view name_of(ThreadLevel level) noexcept;
 /// the packets without an answer.
 inline constexpr Seconds own_connection_limit{5};
 
-/// Cost of a message between two nodes, measured by rank 0 while several nodes send at the same time.
+/// Cost of a message between two nodes, measured while several nodes send at the same time.
 struct NetworkCost {
   Seconds latency{0};           ///< one-way time of a message of 8 bytes
   double further_message = 0;   ///< time of each further message sent at once, as a part of `latency`
   double seconds_per_byte = 0;  ///< additional time for each byte of a long message
+};
+
+/// The costs of the links of a job. Each is empty if the job has no such link, or if it was not measured.
+struct NetworkCosts {
+  std::optional<NetworkCost> between_nodes = {};  ///< of one site
+  std::optional<NetworkCost> between_sites = {};
+
+  const std::optional<NetworkCost>& slowest() const { return between_sites ? between_sites : between_nodes; }
 };
 
 /// The processes of a job, of which this is one. The destructor leaves the job. It finalizes MPI if
@@ -63,6 +71,9 @@ class Job : private base::NonCopyable {
 
   /// The lowest rank on this rank's node, which also identifies the node.
   Rank node_leader() const { return node_leaders_[static_cast<std::size_t>(rank_)]; }
+
+  /// The node_leader() of each rank.
+  const std::vector<Rank>& node_leaders() const { return node_leaders_; }
 
   /// The host of each rank.
   const std::vector<std::string>& host_names() const { return host_names_; }
@@ -123,6 +134,8 @@ class Job : private base::NonCopyable {
   virtual void allreduce_min(std::span<std::int64_t> values) const = 0;
   /// The same for a single value. Collective.
   int allreduce_min_value(int local) const;
+  /// Returns the values of all ranks. Collective.
+  std::vector<std::int64_t> allgather(std::int64_t local) const;
   /// Returns the root's string. Collective.
   virtual std::string broadcast(const std::string& local, Rank root = 0) const = 0;
 
@@ -136,11 +149,12 @@ class Job : private base::NonCopyable {
   /// such rank. If `error_message` is empty, this rank has no error. Collective.
   void throw_if_any_failed(const std::string& error_message) const;
 
-  /// Measures messages from the lowest rank of each node to that of the next node, on the first four nodes.
+  /// Measures messages between the nodes of the first site that has several, and between the first nodes of
+  /// all sites. `sites` has a number for the site of each rank.
   ///
-  /// Returns the same result on every rank, or nothing if there is only one node. Takes about 10 ms on a fast
-  /// network, 0.1 s at 100 Mbit/s, and about ten round trips on a long link. Collective.
-  virtual std::optional<NetworkCost> measure_network(transport::Transport& world) const;
+  /// Returns the same result on every rank. Each measurement takes about 10 ms on a fast network, 0.1 s at
+  /// 100 Mbit/s, and about ten round trips on a long link. Collective.
+  NetworkCosts measure_network(transport::Transport& world, std::span<const Rank> sites) const;
 
   /// Creates a transport for all ranks. With MPI it uses a communicator of its own. Destroy it before
   /// this object. Collective.
@@ -174,6 +188,10 @@ class Job : private base::NonCopyable {
   virtual void abort(int status) const = 0;
 
  protected:
+  /// Measures messages from each of the first four `ranks` to the next one. They are on different nodes, and
+  /// the first is the lowest. Collective over all ranks of the job.
+  virtual NetworkCost measure_between(transport::Transport& world, std::vector<Rank> ranks) const;
+
   /// Says in a sentence which rank was lost first, and how. Empty if none is.
   virtual std::string first_loss() const = 0;
 

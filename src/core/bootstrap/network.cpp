@@ -58,14 +58,17 @@ Network connect_encrypted(const Job& job) {
 
 }  // namespace
 
-Network connect_ranks(const Job& job, bool allows_tcp, const base::Log& log) {
+Network connect_ranks(const Job& job, std::span<const Rank> sites, bool allows_tcp, const base::Log& log) {
   if (job.watch() && job.watch()->connector().encrypts() && !job.has_one_node())
     return connect_encrypted(job);
   Network network{
       .transport = job.make_world_transport(), .connections = job.connections(), .uses_mpi = job.uses_mpi()};
   if (!allows_tcp || !job.watch() || !job.may_use_own_network()) return network;
-  network.cost = job.measure_network(*network.transport);
-  if (!network.cost || network.cost->latency < min_tcp_latency) return network;
+  network.costs = job.measure_network(*network.transport, sites);
+  if (!network.costs.slowest()) return network;
+  const NetworkCost by_mpi = *network.costs.slowest();
+  // TCP would also replace a fast network within the sites.
+  if (network.costs.between_nodes.value_or(by_mpi).latency < min_tcp_latency) return network;
   std::string problem;
   Network tcp = connect_by_tcp(job, problem);
   if (!tcp.transport) {
@@ -76,17 +79,17 @@ Network connect_ranks(const Job& job, bool allows_tcp, const base::Log& log) {
           problem);
     return network;
   }
-  const NetworkCost cost = job.measure_network(*tcp.transport).value_or(NetworkCost{});
+  const NetworkCosts costs = job.measure_network(*tcp.transport, sites);
+  const NetworkCost cost = costs.slowest().value_or(NetworkCost{});
   log(base::Level::info, "messages between nodes take {:.1f} us by MPI, and {:.1f} us by TCP",
-      network.cost->latency.count() * 1e6, cost.latency.count() * 1e6);
+      by_mpi.latency.count() * 1e6, cost.latency.count() * 1e6);
   // Both are measured for a short time only, so small differences mean nothing. MPI is much faster if it uses
   // several networks at once.
-  if (cost.latency > 1.5 * network.cost->latency ||
-      cost.seconds_per_byte > 2 * network.cost->seconds_per_byte)
+  if (cost.latency > 1.5 * by_mpi.latency || cost.seconds_per_byte > 2 * by_mpi.seconds_per_byte)
     return network;
   return {transport::make_mixed_transport(std::move(network.transport), std::move(tcp.transport),
                                           job.node_leader()),
-          cost, tcp.connections, true};
+          costs, tcp.connections, true};
 }
 
 Network connect_group(const Job& group, const EnclosingJob& enclosing) {
@@ -112,9 +115,9 @@ Network connect_group(const Job& group, const EnclosingJob& enclosing) {
   }
   std::unique_ptr<transport::Transport> mpi = job.make_group_transport(members, identity);
   if (group.has_one_node()) return {.transport = std::move(mpi), .uses_mpi = true};
-  if (!all_may_use_tcp) return {.transport = std::move(mpi), .cost = enclosing.cost, .uses_mpi = true};
+  if (!all_may_use_tcp) return {.transport = std::move(mpi), .costs = enclosing.costs, .uses_mpi = true};
   return {transport::make_mixed_transport(std::move(mpi), std::move(tcp.transport), group.node_leader()),
-          enclosing.cost, tcp.connections, true};
+          enclosing.costs, tcp.connections, true};
 }
 
 NetworkInfo describe_network(const Job& job, const Network& network, const EnclosingJob* enclosing) {

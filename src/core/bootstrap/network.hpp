@@ -1,7 +1,7 @@
 #pragma once
 
 #include <memory>
-#include <optional>
+#include <span>
 
 #include "base/clock.hpp"
 #include "base/log.hpp"
@@ -14,7 +14,7 @@ namespace tutti::bootstrap {
 /// The connections between all ranks of a job.
 struct Network {
   std::unique_ptr<transport::Transport> transport;
-  std::optional<NetworkCost> cost = {};  ///< cost of messages between nodes; empty if not measured
+  NetworkCosts costs = {};  ///< empty if not measured
   std::shared_ptr<transport::TcpConnections> connections =
       {};  ///< those that `transport` uses; null if it uses only MPI
 
@@ -28,16 +28,17 @@ struct Network {
 ///
 /// On Ethernet, a short message by MPI often takes twice as long as one that is sent directly by TCP. So this
 /// measures both, and collectives use TCP between nodes unless MPI is clearly faster. Messages within a node
-/// always use MPI. `allows_tcp` must be the same on every rank; if it is false, nothing is measured.
+/// always use MPI. `allows_tcp` must be the same on every rank; if it is false, nothing is measured. See
+/// Job::measure_network() for `sites`.
 ///
 /// MPI does not encrypt. So if the job does, all messages use TCP, or this throws AgreedError.
-Network connect_ranks(const Job& job, bool allows_tcp, const base::Log& log);
+Network connect_ranks(const Job& job, std::span<const Rank> sites, bool allows_tcp, const base::Log& log);
 
 /// The job of a Session, as a group of join() sees it.
 struct EnclosingJob {
   const Job& job;
-  bool prefers_tcp = false;              ///< what connect_ranks() has chosen between its nodes
-  std::optional<NetworkCost> cost = {};  ///< of that choice
+  bool prefers_tcp = false;  ///< what connect_ranks() has chosen between its nodes
+  NetworkCosts costs = {};   ///< of that choice
 };
 
 /// Connects the ranks of a group as connect_ranks() has connected the job that all of them belong to, without

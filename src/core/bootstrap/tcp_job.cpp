@@ -118,23 +118,6 @@ class TcpJob final : public Job {
     return transport::SetupCollectives(*transport_, {}, setup_timeout_).broadcast(local, root);
   }
 
-  std::optional<NetworkCost> measure_network(transport::Transport& world) const override {
-    if (has_one_node()) return {};
-    MeasuredNetworks::Hosts hosts;
-    for (Rank rank = 0; rank < size_; ++rank)
-      hosts.insert(fmt::format("{} {}", contact(rank).stack, fmt::join(contact(rank).hosts, " ")));
-    // One rank that knows the network is enough. Numbers that are not negative have the order of their bits.
-    using Bits = std::array<std::int64_t, 3>;
-    constexpr std::int64_t unknown = std::numeric_limits<std::int64_t>::max();
-    const std::optional<NetworkCost> known = MeasuredNetworks::of_this_process().find(hosts);
-    Bits bits = known ? std::bit_cast<Bits>(*known) : Bits{unknown, unknown, unknown};
-    allreduce_min(bits);
-    const std::optional<NetworkCost> cost =
-        bits[0] == unknown ? Job::measure_network(world) : std::bit_cast<NetworkCost>(bits);
-    if (cost) MeasuredNetworks::of_this_process().add(hosts, *cost);
-    return cost;
-  }
-
   std::shared_ptr<transport::TcpConnections> connections() const override { return connections_; }
 
   // The connection to the parent is awaited only now, because it was made while the ranks exchanged options.
@@ -147,6 +130,22 @@ class TcpJob final : public Job {
   void abort(int status) const override { base::flush_and_exit(status); }
 
  protected:
+  NetworkCost measure_between(transport::Transport& world, std::vector<Rank> ranks) const override {
+    MeasuredNetworks::Hosts hosts;
+    for (const Rank rank : ranks)
+      hosts.insert(fmt::format("{} {}", contact(rank).stack, fmt::join(contact(rank).hosts, " ")));
+    // One rank that knows the network is enough. Numbers that are not negative have the order of their bits.
+    using Bits = std::array<std::int64_t, 3>;
+    constexpr std::int64_t unknown = std::numeric_limits<std::int64_t>::max();
+    const std::optional<NetworkCost> known = MeasuredNetworks::of_this_process().find(hosts);
+    Bits bits = known ? std::bit_cast<Bits>(*known) : Bits{unknown, unknown, unknown};
+    allreduce_min(bits);
+    const NetworkCost cost =
+        bits[0] == unknown ? Job::measure_between(world, std::move(ranks)) : std::bit_cast<NetworkCost>(bits);
+    MeasuredNetworks::of_this_process().add(hosts, cost);
+    return cost;
+  }
+
   std::string first_loss() const override {
     const std::optional<Rank> lost = transport_->lost_rank();
     return lost ? transport_->describe_loss(*lost) : "";

@@ -74,7 +74,7 @@ class Dgc final : public Codec {
  private:
   void correct(const TensorSlice& slice, std::span<const float> in, std::span<float> sums,
                std::span<float> velocity) {
-    const double clip = selection_.clip;
+    const double clip = selection_.clip * slice.weight;
     const double norm = clip > 0 ? std::sqrt(loops::sum_of_squares(in.data(), in.size())) : 0;
     const float beta = selection_.momentum;
     const float scale = dgc_scale(norm, clip, static_cast<std::uint64_t>(slice.ranks));

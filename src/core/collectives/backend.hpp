@@ -42,9 +42,9 @@ class Backend : private base::NonCopyable {
   /// can.
   virtual std::string unsupported(const Call& call) const = 0;
 
-  /// Whether the result has the bits of canonical order, or the call allows others. Backends that return
+  /// Whether the result has the bits of the order that the call asks for. Backends that return
   /// false are used only if the call names them.
-  virtual bool keeps_canonical_order(const Call& /*call*/) { return true; }
+  virtual bool keeps_order(const Call& /*call*/) { return true; }
 
   /// Predicts the duration of the call. It is infinite if there is no model.
   virtual Seconds predict(const Call& call) = 0;

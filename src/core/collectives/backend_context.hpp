@@ -70,7 +70,7 @@ class BackendContext : private base::NonCopyable {
   std::unique_ptr<transport::Transport> transport_;
   CallLog calls_;
   FailureDetector detector_;
-  Topology topology_;
+  Topology topology_ = topology_of(std::vector<std::int32_t>(static_cast<std::size_t>(size())));
 };
 
 }  // namespace tutti::collectives

@@ -24,8 +24,8 @@ bool Call::in_place(Rank rank) const {
 }
 
 std::size_t Call::input_count(Rank rank, Rank ranks) const {
-  if (schedule::properties_of(collective).input_by_rank) return count * static_cast<std::size_t>(ranks);
-  return counts.empty() ? count : counts[static_cast<std::size_t>(rank)];
+  if (!schedule::properties_of(collective).input_by_rank) return block_count(rank);
+  return counts.empty() ? count * static_cast<std::size_t>(ranks) : count;
 }
 
 std::size_t Call::output_count(Rank ranks) const {

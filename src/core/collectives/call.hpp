@@ -21,12 +21,18 @@ namespace tutti::collectives {
 
 struct ProgramCall;
 
-/// How many equal calls share the link of a node. That makes bytes more costly than rounds.
+/// From this size on, the bytes on the busiest link decide which algorithms may be used; see
+/// AlgorithmSelector.
+inline constexpr std::uint64_t large_call_bytes = 1 << 20;
+
+/// How a call uses the slowest link beside the other parts of the same collective. That makes bytes more
+/// costly than rounds.
 struct LinkUse {
   static constexpr std::uint32_t calls_in_flight = 3;  ///< at most, of one rank
 
-  std::uint32_t rails = 1;  ///< ranks of the node that make such calls
-  std::uint32_t calls = 1;  ///< calls that each of them makes in a row
+  std::uint32_t rails = 1;        ///< ranks that make such calls over the same link
+  std::uint32_t calls = 1;        ///< calls that each of them makes in a row
+  bool is_of_large_call = false;  ///< whether the whole collective has large_call_bytes or more
 
   friend bool operator==(LinkUse, LinkUse) = default;
 };
@@ -36,15 +42,17 @@ struct Call {
   schedule::Collective collective = schedule::Collective::allreduce;
   const void* input = nullptr;
   void* output = nullptr;
-  /// Number of elements. If schedule::is_by_rank(collective), those of one rank's block; for allgatherv,
+  /// Number of elements. If schedule::is_by_rank(collective), those of one rank's block; with `counts`,
   /// those of all blocks; otherwise those of the buffer.
   std::size_t count = 0;
   DType type = DType::f32;
   Op op = Op::sum;
-  Rank root = 0;                             ///< used by broadcast and reduce
-  double prescale = 1.0;                     ///< factor that each input is multiplied by
-  std::span<const std::size_t> counts = {};  ///< for allgatherv, the elements of each rank; otherwise empty
-  bool any_order = false;                    ///< allows other orders of additions than the canonical one
+  Rank root = 0;          ///< used by broadcast and reduce
+  double prescale = 1.0;  ///< factor that each input is multiplied by
+  /// The elements of each rank's block if they differ: for allgatherv, and for a reduce_scatter of the
+  /// hierarchical backend. Otherwise empty.
+  std::span<const std::size_t> counts = {};
+  Order order = Order::levels;
   /// True if neither the call nor the session specifies a reduction order. GPU buffers then use Order::any.
   bool has_default_order = false;
   AlgorithmChoice algorithm = {};  ///< if automatic, Selector selects the backend
@@ -54,7 +62,7 @@ struct Call {
   /// The call of the program that this one is a part of, for error messages. Null if this is that call.
   const ProgramCall* program_call = nullptr;
   /// Whether the input or output is a partial sum in the accumulator type. The hierarchical backend reduces
-  /// inside nodes and then between them. Only the last reduction may round the result.
+  /// level by level. Only the last reduction may round the result.
   bool partial_input = false;
   bool partial_output = false;
   std::uint64_t contributors = 0;    ///< the divisor of an average; if 0, the number of ranks
@@ -70,7 +78,7 @@ struct Call {
 
   std::size_t element_bytes() const { return size_of(type); }
 
-  /// For allgather and allgatherv, the elements that a rank contributes.
+  /// The elements of a rank's block.
   std::size_t block_count(Rank rank) const {
     return counts.empty() ? count : counts[static_cast<std::size_t>(rank)];
   }

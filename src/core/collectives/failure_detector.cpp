@@ -193,9 +193,8 @@ void FailureDetector::report_failure(ControlMessage::Kind kind, std::uint32_t se
   // The first failure is the cause; later ones are mostly its consequences.
   if (!failure_) failure_ = ControlMessage{.kind = kind, .from = transport_.rank(), .text = text};
   transport_.send_control({.kind = kind, .sequence = sequence, .text = text});
-  for (FailureBoard* board : {board_, node_board_}) {
-    if (board != nullptr) board->report_failure(kind, text);
-  }
+  if (board_ != nullptr) board_->report_failure(kind, text);
+  for (FailureBoard* board : node_boards_) board->report_failure(kind, text);
 }
 
 }  // namespace tutti::collectives

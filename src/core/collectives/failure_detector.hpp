@@ -63,9 +63,9 @@ class FailureDetector {
   /// Also posts and reads failures on `board`, which all ranks of the communicator share.
   void use_board(FailureBoard* board) { board_ = board; }
 
-  /// Also posts failures on the board of this rank's node, for ranks that wait in the intra-node part of a
+  /// Also posts failures on a board of this rank's node, for ranks that wait in an intra-node part of a
   /// hierarchical collective.
-  void post_to_node(FailureBoard* board) { node_board_ = board; }
+  void post_to_node(FailureBoard& board) { node_boards_.push_back(&board); }
 
   transport::Transport& transport() const { return transport_; }
 
@@ -136,7 +136,7 @@ class FailureDetector {
   transport::Transport& transport_;
   const CallLog& calls_;
   FailureBoard* board_ = nullptr;
-  FailureBoard* node_board_ = nullptr;
+  std::vector<FailureBoard*> node_boards_;
   std::atomic<bool> is_aborted_ = false;
   std::optional<transport::ControlMessage>
       failure_;  ///< the first failure; its text names the rank that found it

@@ -21,6 +21,10 @@ namespace tutti::collectives {
 
 class CommunicatorState;
 
+/// The cost of messages between nodes if nothing was measured. It assumes a network of 10 Gbit/s with TCP.
+inline constexpr schedule::LinkCost default_remote_link{
+    .latency_s = 25e-6, .seconds_per_byte = 8e-10, .reduce_seconds_per_byte = 5e-11};
+
 /// Lists the communicators that the program has created and not yet destroyed. Internal ones, such as those
 /// of the hierarchical backend, are not listed: they end together with the communicator that they belong to.
 /// Thread-safe.
@@ -44,9 +48,11 @@ struct Runtime {
   std::thread::id only_thread = {};
   base::Log log{base::Level::warning, "tutti"};
   std::shared_ptr<const TuningProfile> profile = {};  ///< null if there is no tuning profile
-  /// Cost of messages between nodes, measured when the session started. Empty if the tuning profile contains
-  /// it.
-  std::optional<schedule::LinkCost> remote_link = {};
+  /// The cost of messages between the nodes of a site, and between sites, as measured when the session
+  /// started. Empty if there are no such messages, or if the cost is known from the tuning profile or an
+  /// emulated link.
+  std::optional<schedule::LinkCost> node_link = {};
+  std::optional<schedule::LinkCost> site_link = {};
   NetworkInfo network = {};                         ///< of the communicator of all ranks
   bool uses_mpi = false;                            ///< whether any of its messages go by MPI
   unsigned processors = base::usable_processors();  ///< number that the ranks of this node may use together
@@ -54,6 +60,25 @@ struct Runtime {
   std::shared_ptr<Devices> devices = {};           ///< null if there is no GPU
   std::string no_devices = "none was looked for";  ///< why there is none, for error messages
   std::shared_ptr<OpenCommunicators> communicators = std::make_shared<OpenCommunicators>();
+
+  /// The cost of messages between nodes, from the best source: tuning profile, measurement, emulated link, or
+  /// default_remote_link.
+  schedule::LinkCost link_between_nodes() const;
+
+  /// The cost of messages between the members of a top level, which are in so many sites.
+  schedule::LinkCost slowest_link(Rank sites) const {
+    return sites > 1 && site_link ? *site_link : link_between_nodes();
+  }
 };
+
+inline schedule::LinkCost Runtime::link_between_nodes() const {
+  if (profile && profile->remote) return *profile->remote;
+  schedule::LinkCost link = default_remote_link;
+  if (options.link) {
+    link.latency_s += options.link->delay.count();
+    link.seconds_per_byte = 1 / options.link->bytes_per_second;
+  }
+  return node_link.value_or(link);
+}
 
 }  // namespace tutti::collectives

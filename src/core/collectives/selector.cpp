@@ -6,9 +6,9 @@
 
 namespace tutti::collectives {
 
-void Selector::use_profile(const TuningProfile& profile, Rank nodes) {
+void Selector::use_profile(const TuningProfile& profile, const Topology& topology) {
   for (const TuningRule& rule : profile.rules) {
-    if (rule.applies_to_communicator(transport_.size(), nodes)) rules_.push_back(rule);
+    if (rule.applies_to(topology)) rules_.push_back(rule);
   }
   has_rules_beyond_shm_ =
       std::ranges::any_of(rules_, [](const TuningRule& rule) { return rule.algorithm.backend != "shm"; });
@@ -35,7 +35,7 @@ Selector::Selection Selector::select(const Call& call) const {
       if (!rule.matches(call, bytes)) continue;
       tuned.algorithm = rule.algorithm;
       Backend& backend = backend_of(tuned);
-      if (backend.unsupported(tuned).empty() && backend.keeps_canonical_order(tuned))
+      if (backend.unsupported(tuned).empty() && backend.keeps_order(tuned))
         return {.backend = &backend, .choice = rule.algorithm, .rule = &rule};
     }
   }

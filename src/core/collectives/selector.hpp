@@ -17,8 +17,8 @@ class Selector {
   Selector(const transport::Transport& transport, std::vector<Backend*> backends)
       : transport_(transport), backends_(std::move(backends)) {}
 
-  /// Uses those rules that apply to this communicator, whose ranks are on so many nodes.
-  void use_profile(const TuningProfile& profile, Rank nodes);
+  /// Uses those rules that apply to this communicator.
+  void use_profile(const TuningProfile& profile, const Topology& topology);
 
   /// Whether the tuning profile selects a backend other than shared memory for any call.
   bool has_rules_beyond_shm() const { return has_rules_beyond_shm_; }

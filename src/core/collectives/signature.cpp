@@ -43,7 +43,8 @@ transport::Signature signature_of(const Call& call) {
       static_cast<std::uint64_t>(call.collective) << 56U | static_cast<std::uint64_t>(call.type) << 48U |
       (reduces ? static_cast<std::uint64_t>(call.op) : no_op) << 40U | static_cast<std::uint32_t>(call.root);
   signature.words[word_count] = call.count;
-  std::uint64_t rest = base::mix(std::bit_cast<std::uint64_t>(call.prescale) + (call.any_order ? 1 : 0));
+  std::uint64_t rest =
+      base::mix(std::bit_cast<std::uint64_t>(call.prescale) + static_cast<std::uint64_t>(call.order));
   for (const std::size_t count : call.counts) rest = base::mix(rest ^ count);
   if (call.on_device) rest = base::mix(rest ^ 0x6465766963650001ULL);
   if (call.parent_signature != 0) rest = base::mix(rest ^ call.parent_signature);

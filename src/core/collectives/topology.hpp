@@ -1,43 +1,119 @@
 #pragma once
 
+#include <cstddef>
 #include <cstdint>
+#include <string>
 #include <vector>
 
 #include "tutti/types.hpp"
 
+/// Ranks form nodes, and nodes form sites. Each of these groupings is a *level*, with slower links than the
+/// one below it. A level that has only one group, or only groups of one, is left out.
+///
+/// A reduction goes *down* the inner levels: each group adds up its contributions, and leaves one slice of
+/// the sum with each of its *owners*. What an owner of the last inner level has is a *share* of the buffer.
+/// The groups of that level are the *members* of the top level, and the ranks that have the same share in all
+/// members form a *rail*. Only rails use the slowest links, so each value crosses them once. The results then
+/// go *up* through the inner levels to all ranks. Without inner levels, the ranks themselves are the members.
 namespace tutti::collectives {
 
-/// How the ranks of a communicator are distributed over nodes. Nodes are numbered by their lowest ranks, and
-/// the ranks of a node by their order. All lists are empty while this is unknown.
+/// An inner level. Its *units* are the groups of the level below, or else the ranks. Groups are numbered by
+/// their lowest ranks, and so are the units of a group. Sums are added in that order.
+struct Grouping {
+  std::vector<std::vector<Rank>> units;  ///< the numbers of each group's units
+  std::vector<Rank> group_of;            ///< for each rank, its group
+  std::vector<Rank> index_of;            ///< for each rank, the position of its unit in that group
+  /// The first `owners` units of each group own a slice. It is the size of the smallest group, so that the
+  /// slices of all groups match. The other units only contribute and receive.
+  std::size_t owners = 0;
+  bool is_of_nodes = false;  ///< whether the groups are nodes; otherwise they are sites
+
+  std::size_t group(Rank rank) const {
+    return static_cast<std::size_t>(group_of[static_cast<std::size_t>(rank)]);
+  }
+
+  std::size_t index(Rank rank) const {
+    return static_cast<std::size_t>(index_of[static_cast<std::size_t>(rank)]);
+  }
+
+  /// The number of units in the group of a rank.
+  std::size_t size_around(Rank rank) const { return units[group(rank)].size(); }
+
+  /// The number of units in the largest group.
+  std::size_t largest() const;
+};
+
+/// How the ranks of a communicator are distributed over nodes and sites. Both are numbered by their lowest
+/// ranks, and the ranks of a node by their order. A communicator that does not know its placement has one
+/// node.
 struct Topology {
   std::vector<Rank> sizes;          ///< number of ranks of each node
   std::vector<Rank> node_of;        ///< node of each rank
   std::vector<Rank> local_rank_of;  ///< number of each rank within its node
-  /// Whether canonical order adds the ranks of each node first. A node may then add up its ranks alone.
-  bool canonical = false;
+  Rank sites = 1;
+  std::vector<Grouping> inner;  ///< the inner levels, the fastest first
+  /// Whether Order::levels and Order::canonical are the same tree.
+  bool canonical = true;
+
+  Rank ranks() const { return static_cast<Rank>(node_of.size()); }
 
   Rank nodes() const { return static_cast<Rank>(sizes.size()); }
 
   /// The largest number of ranks of a node.
   Rank largest() const;
-  /// The smallest one, and so the number of rails that reach all nodes.
-  Rank smallest() const;
 
-  /// Whether there are several nodes, and some have several ranks.
-  bool has_rails() const { return nodes() > 1 && largest() > 1; }
+  bool has_levels() const { return !inner.empty(); }
 
-  /// Whether all nodes have the same number of ranks.
-  bool even() const;
+  /// The number of members of the top level.
+  Rank members() const { return has_levels() ? static_cast<Rank>(inner.back().units.size()) : ranks(); }
 
-  /// Number of slices into which the ranks of a node divide a buffer for the rails.
-  Rank slices() const { return even() ? sizes.front() : 1; }
+  Rank member_of(Rank rank) const {
+    return has_levels() ? static_cast<Rank>(inner.back().group(rank)) : rank;
+  }
 
-  /// The number k if node i has the ranks from i k on, so that only the last node may have fewer than k. For
+  /// The number of ranks of each member.
+  std::vector<Rank> member_sizes() const;
+
+  /// The number of shares, and so of rails. With `level`, the number of them that a group of that inner level
+  /// divides among its owners.
+  std::size_t shares(std::size_t level = 0) const;
+
+  /// The first share that passes through a rank on an inner level. With inner.size() as the level, it is the
+  /// share of the rank. The rank must be an owner on all levels below.
+  std::size_t first_share(Rank rank, std::size_t level) const;
+
+  /// Whether a rank is an owner on all inner levels, and so belongs to a rail.
+  bool has_share(Rank rank) const;
+
+  /// The number k if member i has the ranks from i k on, so that only the last one may have fewer than k. For
   /// all other distributions it is 1.
   Rank consecutive_ranks() const;
+
+  /// Describes the levels, for example "2 sites of 3 nodes of 4 to 8 ranks".
+  std::string describe() const;
 };
 
-/// Creates the topology from any numbers that tell the nodes of the ranks apart.
-Topology topology_of(const std::vector<std::int32_t>& nodes);
+/// Creates the topology from any numbers that tell the nodes of the ranks apart, and their sites. Without
+/// `sites`, there is one. The ranks of a node must have the same site.
+Topology topology_of(const std::vector<std::int32_t>& nodes, const std::vector<std::int32_t>& sites = {});
+
+/// A level as one rank sees it: the ranks with which it exchanges the same part of a buffer.
+struct Level {
+  std::vector<Rank> ranks;  ///< in the order in which their contributions are added
+  std::size_t own = 0;      ///< index of this rank
+  std::size_t owners = 0;   ///< see Grouping::owners; on the top level, all ranks are owners
+
+  bool is_owner() const { return own < owners; }
+};
+
+/// The levels in which a rank takes part, the lowest first. Never empty.
+using Levels = std::vector<Level>;
+
+/// Returns a single level of these ranks, among which `own` must be.
+Level level_of(std::vector<Rank> ranks, Rank own);
+/// Returns a single level of all ranks of a communicator.
+Level level_of_all(Rank ranks, Rank own);
+/// Returns the inner levels of a rank, and then its rail. They end early at a level on which it is no owner.
+Levels levels_of(const Topology& topology, Rank own);
 
 }  // namespace tutti::collectives

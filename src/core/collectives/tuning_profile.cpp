@@ -20,15 +20,25 @@ namespace {
 
 /// An unknown key could restrict the rule in a newer version, so a rule that has one must not be used.
 TuningRule rule_from(const Json& json) {
-  static constexpr std::string_view known[] = {
-      "collective",       "ranks",  "nodes", "order", "types", "ops", "min_bytes", "max_bytes", "algorithm",
-      "measured_seconds", "comment"};
+  static constexpr std::string_view known[] = {"collective",
+                                               "ranks",
+                                               "nodes",
+                                               "sites",
+                                               "order",
+                                               "types",
+                                               "ops",
+                                               "min_bytes",
+                                               "max_bytes",
+                                               "algorithm",
+                                               "measured_seconds",
+                                               "comment"};
   for (const std::string& key : json.keys())
     base::require(std::ranges::find(known, key) != std::end(known), "unknown key '{}'", key);
   TuningRule rule;
   rule.collective = schedule::parse_collective(json.at("collective").get<std::string>());
   rule.ranks = json.value("ranks", 0);
   rule.nodes = json.value("nodes", 0);
+  rule.sites = json.value("sites", 1);
   if (json.contains("order")) {
     const auto order = json.at("order").get<std::string>();
     base::require(order == "any" || order == "canonical", "invalid order '{}'; expected any or canonical",
@@ -54,6 +64,7 @@ Json json_of(const TuningRule& rule) {
   json["collective"] = schedule::name_of(rule.collective);
   if (rule.ranks != 0) json["ranks"] = rule.ranks;
   if (rule.nodes != 0) json["nodes"] = rule.nodes;
+  if (rule.sites != 1) json["sites"] = rule.sites;
   if (rule.any_order) json["order"] = *rule.any_order ? "any" : "canonical";
   for (const DType type : rule.types) json["types"].push_back(name_of(type));
   for (const Op op : rule.ops) json["ops"].push_back(name_of(op));
@@ -99,7 +110,7 @@ std::string processor() {
 
 bool TuningRule::matches(const Call& call, std::uint64_t bytes) const {
   if (call.on_device || call.collective != collective || bytes < min_bytes || bytes > max_bytes) return false;
-  if (any_order && *any_order != call.any_order) return false;
+  if (any_order && *any_order != (call.order == Order::any)) return false;
   const auto among = [](const auto& list, auto value) {
     return list.empty() || std::ranges::find(list, value) != list.end();
   };

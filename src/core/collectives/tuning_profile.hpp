@@ -10,6 +10,7 @@
 
 #include "collectives/call.hpp"
 #include "collectives/choice.hpp"
+#include "collectives/topology.hpp"
 #include "schedule/cost.hpp"
 
 namespace tutti::collectives {
@@ -17,9 +18,12 @@ namespace tutti::collectives {
 /// A rule of a tuning profile: the backend and algorithm for calls that fulfil all its conditions.
 struct TuningRule {
   schedule::Collective collective = schedule::Collective::allreduce;
-  Rank ranks = 0;                               ///< ranks of the communicator; if 0, any number
-  Rank nodes = 0;                               ///< nodes of these ranks; if 0, any number
-  std::optional<bool> any_order = {};           ///< required value of Call::any_order; if empty, any
+  Rank ranks = 0;  ///< ranks of the communicator; if 0, any number
+  Rank nodes = 0;  ///< nodes of these ranks; if 0, any number
+  Rank sites = 1;  ///< sites of these nodes
+  /// Whether the rule is for calls in Order::any, or for those in a fixed order; if empty, for both. It is
+  /// skipped if its algorithm does not keep the order of a call.
+  std::optional<bool> any_order = {};
   std::vector<DType> types = {};                ///< if empty, all types
   std::vector<Op> ops = {};                     ///< if empty, all ops; ignored for allgather and broadcast
   std::uint64_t min_bytes = 0;                  ///< smallest size in bytes; see message_bytes()
@@ -27,9 +31,9 @@ struct TuningRule {
   AlgorithmChoice algorithm = {};
   double measured_seconds = 0;  ///< time measured at the geometric mean of both sizes; 0 if unknown
 
-  /// Whether the rule applies to a communicator with so many ranks on so many nodes.
-  bool applies_to_communicator(Rank in_ranks, Rank on_nodes) const {
-    return (ranks == 0 || ranks == in_ranks) && (nodes == 0 || nodes == on_nodes);
+  bool applies_to(const Topology& topology) const {
+    return (ranks == 0 || ranks == topology.ranks()) && (nodes == 0 || nodes == topology.nodes()) &&
+           sites == topology.sites;
   }
 
   /// Whether the rule applies to a call with messages of `bytes` bytes. Rules are for buffers in host memory.

@@ -40,10 +40,10 @@ class GatheredEncodings final : public Exchange {
       const ParameterSlice& run = call_.runs()[r];
       for (Rank from = 0; from < call_.ranks(); ++from) {
         std::size_t& begin = at[static_cast<std::size_t>(from)];
-        call_.decode(run, from, {parts + begin, size_of_run(from, r)}, from > 0);
+        call_.decode(run, from, {parts + begin, size_of_run(from, r)}, call_.result(run), from > 0);
         begin += size_of_run(from, r);
       }
-      call_.divide(run);
+      call_.divide(call_.result(run));
     }
   }
 

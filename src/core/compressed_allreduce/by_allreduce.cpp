@@ -11,10 +11,9 @@ using collectives::Status;
 /// round.
 class SumsTask final : public collectives::Task {
  public:
-  SumsTask(const CodecCall& call, collectives::CommunicatorState& communicator, std::uint32_t sequence)
-      : call_(call),
-        codec_(dynamic_cast<LinearCodec&>(call.codec())),
-        phases_(communicator.traced_group(), sequence) {
+  SumsTask(const CodecCall& call, collectives::CommunicatorState& communicator,
+           const collectives::TracedPhases& phases, const collectives::ProgramCall* program_call)
+      : call_(call), codec_(dynamic_cast<LinearCodec&>(call.codec())), phases_(phases) {
     rounds_.resize(codec_.rounds());
     for (std::size_t round = 0; round < rounds_.size(); ++round) {
       std::size_t count = 0;
@@ -27,7 +26,9 @@ class SumsTask final : public collectives::Task {
                                                     .count = count,
                                                     .type = DType::f32,
                                                     .op = Op::sum,
-                                                    .name = "compressed gradients"});
+                                                    .order = Order::canonical,
+                                                    .name = "compressed gradients",
+                                                    .program_call = program_call});
     }
     gathered_.resize(call_.runs().size());
   }
@@ -96,7 +97,8 @@ class SumsTask final : public collectives::Task {
       const ParameterSlice& run = call_.runs()[r];
       codec_.decode_sums(call_.tensor_slice_of(run, call_.rank()), gathered_[r], call_.state(run).local,
                          call_.values(run));
-      call_.divide(run);
+      call_.divide(call_.values(run));
+      if (call_.is_of_share()) std::ranges::copy(call_.values(run), call_.result(run).begin());
     }
   }
 
@@ -113,8 +115,9 @@ class SumsTask final : public collectives::Task {
 
 std::unique_ptr<collectives::Task> make_by_allreduce(const CodecCall& call,
                                                      collectives::CommunicatorState& communicator,
-                                                     std::uint32_t sequence) {
-  return std::make_unique<SumsTask>(call, communicator, sequence);
+                                                     const collectives::TracedPhases& phases,
+                                                     const collectives::ProgramCall* program_call) {
+  return std::make_unique<SumsTask>(call, communicator, phases, program_call);
 }
 
 }  // namespace tutti::compressed_allreduce

@@ -32,9 +32,9 @@ class SlicesByOwner final : public Exchange {
     for (Rank from = 0; from < call_.ranks(); ++from)
       each_run(me, contributions[static_cast<std::size_t>(from)],
                [&](const ParameterSlice& run, std::span<const std::byte> part) {
-                 call_.decode(run, from, part, from > 0);
+                 call_.decode(run, from, part, call_.values(run), from > 0);
                });
-    for (const ParameterSlice& run : call_.slice(me)) call_.divide(run);
+    for (const ParameterSlice& run : call_.slice(me)) call_.divide(call_.values(run));
     encode(me, call_.ranks(), out);
   }
 
@@ -42,10 +42,10 @@ class SlicesByOwner final : public Exchange {
     for (Rank owner = 0; owner < call_.ranks(); ++owner)
       each_run(owner, parts + offset(owner), [&](const ParameterSlice& run, std::span<const std::byte> part) {
         if (!call_.codec().all_finite(part)) {
-          call_.state(run).range.infinite_result = true;
+          if (!call_.is_of_share()) call_.state(run).range.infinite_result = true;
           examine(run, owner != call_.rank());
         }
-        call_.decode(run, call_.ranks(), part, false);
+        call_.decode(run, call_.ranks(), part, call_.result(run), false);
       });
   }
 

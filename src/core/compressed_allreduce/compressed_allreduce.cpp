@@ -22,16 +22,50 @@ TensorSlice tensor_slice_of(const CompressedAllreduce& request, const ParameterS
           .ranks = ranks};
 }
 
+CodecCall::CodecCall(const CompressedAllreduce& request, Rank rank, Rank ranks)
+    : request_(request),
+      runs_(request.chunk->runs),
+      slices_(request.chunk->slices),
+      values_(request.bucket),
+      rank_(rank),
+      ranks_(ranks),
+      divisor_(request.op == Op::average ? static_cast<std::uint64_t>(ranks) : 0) {}
+
+CodecCall::CodecCall(const CompressedAllreduce& request, std::size_t share, std::span<float> sums,
+                     Rank member, Rank members, const Scaling& scaling)
+    : request_(request),
+      runs_(request.chunk->shares[share]),
+      slices_(request.chunk->slices_of_share(share)),
+      values_(sums),
+      first_(runs_.empty() ? 0 : runs_.front().at),
+      rank_(member),
+      ranks_(members),
+      divisor_(scaling.after),
+      weight_(scaling.weight) {}
+
 void CodecCall::decode(const ParameterSlice& run, Rank from, std::span<const std::byte> part,
-                       bool add) const {
+                       std::span<float> to, bool add) const {
   if (add)
-    codec().decode_add(tensor_slice_of(run, from), part, values(run));
+    codec().decode_add(tensor_slice_of(run, from), part, to);
   else
-    codec().decode(tensor_slice_of(run, from), part, values(run));
+    codec().decode(tensor_slice_of(run, from), part, to);
 }
 
-void CodecCall::divide(const ParameterSlice& run) const {
-  if (request_.op == Op::average) simd::divide(values(run), static_cast<std::uint64_t>(ranks_));
+void CodecCall::divide(std::span<float> sum) const {
+  if (divisor_ != 0) simd::divide(sum, divisor_);
+}
+
+std::unique_ptr<collectives::Task> make_codec_task(const CodecCall& call,
+                                                   collectives::CommunicatorState& communicator,
+                                                   std::uint32_t sequence,
+                                                   const collectives::TracedPhases& phases,
+                                                   const collectives::ProgramCall* program_call) {
+  const Aggregation aggregation = call.codec().aggregation();
+  if (aggregation == Aggregation::allreduce)
+    return make_by_allreduce(call, communicator, phases, program_call);
+  return make_exchange_task(
+      aggregation == Aggregation::by_owner ? make_by_owner(call) : make_by_allgather(call), communicator,
+      sequence, phases);
 }
 
 void hand_over(Communicator& communicator, const Codec& codec, std::span<ParameterCodecState* const> states,
@@ -41,7 +75,7 @@ void hand_over(Communicator& communicator, const Codec& codec, std::span<Paramet
     if (states[i] == nullptr) continue;
     const std::span<float> residual = states[i]->owner.array(residual_name);
     // For each element, only one rank has a value other than 0.
-    communicator.allreduce(residual, Op::sum, {.name = "owner residuals"});
+    communicator.allreduce(residual, Op::sum, {.name = "owner residuals", .order = Order::levels});
     std::vector<float> kept(residual.size());
     for (const ParameterSlice& run : owned_slices) {
       if (run.parameter != i) continue;
@@ -63,19 +97,14 @@ std::shared_ptr<collectives::AsyncOperation> start_coded_allreduce(
                                .op = request.op,
                                .name = "compressed gradients",
                                .parent_signature = 1 + request.codec->max_bytes(request.bucket.size()) +
-                                                   (request.by_rails ? std::uint64_t{1} << 63U : 0),
+                                                   (request.is_in_levels() ? std::uint64_t{1} << 63U : 0),
                                .stream = request.stream};
   if (request.stream) return start_on_device(communicator, call, request);
-  const CodecCall codec_call(request, communicator.rank(), communicator.size());
-  switch (request.codec->aggregation()) {
-    case Aggregation::allreduce:
-      return communicator.start(call, [&](collectives::FailureDetector&, std::uint32_t sequence) {
-        return make_by_allreduce(codec_call, communicator, sequence);
-      });
-    case Aggregation::allgather: return start_exchange(communicator, call, make_by_allgather(codec_call));
-    case Aggregation::by_owner: break;
-  }
-  return start_exchange(communicator, call, make_by_owner(codec_call));
+  return communicator.start(call, [&](collectives::FailureDetector&, std::uint32_t sequence) {
+    if (request.is_in_levels()) return make_task_in_levels(request, communicator, call, sequence);
+    return make_codec_task({request, communicator.rank(), communicator.size()}, communicator, sequence,
+                           {communicator.traced_group(), sequence}, nullptr);
+  });
 }
 
 }  // namespace tutti::compressed_allreduce

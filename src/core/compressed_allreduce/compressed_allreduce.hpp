@@ -60,39 +60,60 @@ struct ParameterSlice {
 std::vector<std::vector<ParameterSlice>> slices_of(std::span<const ParameterSlice> whole, Rank ranks,
                                                    std::size_t block);
 
-/// Like slices_of(), but gives the ranks of each rail consecutive slices. If nodes differ in size, the ranks
-/// beyond the size of the smallest get none.
-std::vector<std::vector<ParameterSlice>> slices_by_rail(std::span<const ParameterSlice> whole,
-                                                        const collectives::Topology& topology,
-                                                        std::size_t block);
+/// A part of a bucket that is encoded and sent at once.
+struct Chunk {
+  std::vector<ParameterSlice> runs;  ///< parameters, or parts of them
+  /// In levels, the consecutive parts of `runs` that each rail carries; see collectives/topology.hpp. Empty
+  /// if each rank encodes its own gradients.
+  std::vector<std::vector<ParameterSlice>> shares = {};
+  /// For Aggregation::by_owner, the parts of `runs` that each rank owns. In levels, they are in the order of
+  /// the shares, and of the members within each.
+  std::vector<std::vector<ParameterSlice>> slices = {};
+
+  /// The element of the bucket at which each share begins, followed by the end of the last one.
+  std::vector<std::size_t> bounds() const;
+  /// The part of `slices` that belongs to the members of one rail.
+  std::span<const std::vector<ParameterSlice>> slices_of_share(std::size_t share) const;
+};
+
+/// Returns a chunk in which each of `ranks` ranks encodes its own gradients.
+Chunk chunk_of(std::vector<ParameterSlice> runs, const Codec& codec, Rank ranks);
+/// Returns a chunk whose rails encode the sums of their members. Codecs without owners need whole parameters,
+/// so their shares can be uneven.
+Chunk chunk_in_levels(std::vector<ParameterSlice> runs, const Codec& codec,
+                      const collectives::Topology& topology);
 
 /// Sends the residuals of owners to the new owners after slices have changed. `owned_slices` lists the slices
 /// that this rank now owns, in all buckets. Collective, between steps.
 void hand_over(Communicator& communicator, const Codec& codec, std::span<ParameterCodecState* const> states,
                std::span<const ParameterSlice> owned_slices);
 
-/// CompressedAllreduce::by_rails needs nodes with at most this many ranks, which one kernel adds up.
-inline constexpr Rank max_ranks_of_rail_node = 64;
-
-/// The arguments of start_coded_allreduce(), which reduces one bucket.
+/// The arguments of start_coded_allreduce(), which reduces one chunk of a bucket.
 struct CompressedAllreduce {
-  std::span<float> bucket;  ///< gradients of this rank; the result replaces them
-  /// Contents of the bucket. For codecs without Aggregation::by_owner, these are whole parameters.
-  std::span<const ParameterSlice> runs;
-  /// The slices that each rank owns. Only codecs with Aggregation::by_owner use them.
-  const std::vector<std::vector<ParameterSlice>>* slices = nullptr;
+  std::span<float> bucket;       ///< gradients of this rank; the result replaces them
+  const Chunk* chunk = nullptr;  ///< for codecs without Aggregation::by_owner, its runs are whole parameters
   std::span<ParameterCodecState* const> states;  ///< one for each parameter
   Codec* codec = nullptr;
   Op op = Op::average;  ///< average or sum
   std::uint64_t step = 0;
   std::uint64_t seed = 0;
   std::optional<void*> stream = {};  ///< the CUDA stream of the bucket, if it is in GPU memory
-  /// On GPUs: whether each node adds up its gradients first, and only these sums are compressed, along the
-  /// rails. `slices` must then be those of slices_by_rail(). Otherwise the result has the bits of the host.
-  bool by_rails = false;
-  /// Whether the codec state may come from other buckets or ranks than those of this request.
-  bool shares_are_new = false;
+
+  bool is_in_levels() const { return !chunk->shares.empty(); }
 };
+
+/// The scale of a member's values on the rails.
+struct Scaling {
+  std::uint64_t before = 0;  ///< divides the sum of a member before it is encoded; 0 for no division
+  std::uint64_t after = 0;   ///< divides the sum of all members; 0 for no division
+  double weight = 1;         ///< see TensorSlice::weight
+};
+
+Scaling scaling_of(const CompressedAllreduce& request, const collectives::Topology& topology, Rank rank);
+
+/// Replaces `values` by their sum over the ranks of this rank's member. Nothing crosses the slowest links.
+/// Collective over all ranks of a communicator that has levels.
+void add_within_member(Communicator& communicator, std::span<float> values);
 
 /// Describes a slice for the codec. `rank` selects the random numbers.
 ///
@@ -112,6 +133,10 @@ TensorSlice tensor_slice_of(const CompressedAllreduce& request, const ParameterS
 /// - allgather: Every rank receives the encodings of all ranks, which may differ in length, decodes them, and
 /// adds them in rank order. p · applied + local residuals = sum of gradients.
 /// - allreduce: The encodings are added by an allreduce in canonical order, once for each round of the codec.
+///
+/// In levels, each member first adds up its gradients exactly, and the rails then do the above with these
+/// sums, as if the members were ranks. So a residual belongs to a member, and each of its ranks has the part
+/// for its share. It is a part of a sum of gradients in both cases, so saved states fit both.
 ///
 /// Everything that the request refers to must outlive the operation. Throws the errors of the communicator.
 std::shared_ptr<collectives::AsyncOperation> start_coded_allreduce(

@@ -17,13 +17,13 @@ using collectives::Status;
 class ExchangeTask final : public collectives::Task {
  public:
   ExchangeTask(std::unique_ptr<Exchange> exchange, collectives::CommunicatorState& communicator,
-               std::uint32_t sequence)
+               std::uint32_t sequence, const collectives::TracedPhases& phases)
       : exchange_(std::move(exchange)),
         communicator_(communicator),
         sequence_(sequence),
         rank_(communicator.rank()),
         ranks_(communicator.size()),
-        phases_(communicator.traced_group(), sequence) {}
+        phases_(phases) {}
 
   Status advance() override {
     if (messages_) {
@@ -130,12 +130,11 @@ class ExchangeTask final : public collectives::Task {
 
 }  // namespace
 
-std::shared_ptr<collectives::AsyncOperation> start_exchange(collectives::CommunicatorState& communicator,
-                                                            const collectives::Call& call,
-                                                            std::unique_ptr<Exchange> exchange) {
-  return communicator.start(call, [&](collectives::FailureDetector&, std::uint32_t sequence) {
-    return std::make_unique<ExchangeTask>(std::move(exchange), communicator, sequence);
-  });
+std::unique_ptr<collectives::Task> make_exchange_task(std::unique_ptr<Exchange> exchange,
+                                                      collectives::CommunicatorState& communicator,
+                                                      std::uint32_t sequence,
+                                                      const collectives::TracedPhases& phases) {
+  return std::make_unique<ExchangeTask>(std::move(exchange), communicator, sequence, phases);
 }
 
 }  // namespace tutti::compressed_allreduce

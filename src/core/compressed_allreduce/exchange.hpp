@@ -48,10 +48,11 @@ class Exchange : private base::NonCopyable {
   std::vector<std::size_t> offsets_{0};  ///< offset of each part, followed by the size of all
 };
 
-/// Starts an exchange, and those that follow it. Ranks compare `call` to detect that one called something
-/// else.
-std::shared_ptr<collectives::AsyncOperation> start_exchange(collectives::CommunicatorState& communicator,
-                                                            const collectives::Call& call,
-                                                            std::unique_ptr<Exchange> exchange);
+/// Creates the task of an exchange, and of those that follow it. `sequence` is the number of its call in
+/// `communicator`.
+std::unique_ptr<collectives::Task> make_exchange_task(std::unique_ptr<Exchange> exchange,
+                                                      collectives::CommunicatorState& communicator,
+                                                      std::uint32_t sequence,
+                                                      const collectives::TracedPhases& phases);
 
 }  // namespace tutti::compressed_allreduce

@@ -1,4 +1,5 @@
 #include <algorithm>
+#include <utility>
 
 #include "compressed_allreduce/compressed_allreduce.hpp"
 
@@ -46,17 +47,37 @@ std::vector<std::vector<ParameterSlice>> slices_of(std::span<const ParameterSlic
   return slices;
 }
 
-std::vector<std::vector<ParameterSlice>> slices_by_rail(std::span<const ParameterSlice> whole,
-                                                        const collectives::Topology& topology,
-                                                        std::size_t block) {
-  auto in_order = slices_of(whole, topology.smallest() * topology.nodes(), block);
-  std::vector<std::vector<ParameterSlice>> by_rank(topology.node_of.size());
-  for (std::size_t rank = 0; rank < by_rank.size(); ++rank) {
-    const Rank by_rail = topology.local_rank_of[rank] * topology.nodes() + topology.node_of[rank];
-    const auto index = static_cast<std::size_t>(by_rail);
-    if (index < in_order.size()) by_rank[rank] = std::move(in_order[index]);
+std::vector<std::size_t> Chunk::bounds() const {
+  std::vector<std::size_t> bounds{runs.empty() ? 0 : runs.front().at};
+  for (const std::vector<ParameterSlice>& share : shares)
+    bounds.push_back(share.empty() ? bounds.back() : share.back().at + share.back().count);
+  return bounds;
+}
+
+std::span<const std::vector<ParameterSlice>> Chunk::slices_of_share(std::size_t share) const {
+  const std::size_t members = slices.size() / shares.size();
+  return std::span(slices).subspan(share * members, members);
+}
+
+Chunk chunk_of(std::vector<ParameterSlice> runs, const Codec& codec, Rank ranks) {
+  Chunk chunk{std::move(runs)};
+  if (codec.aggregation() == Aggregation::by_owner)
+    chunk.slices = slices_of(chunk.runs, ranks, codec.block());
+  return chunk;
+}
+
+Chunk chunk_in_levels(std::vector<ParameterSlice> runs, const Codec& codec,
+                      const collectives::Topology& topology) {
+  Chunk chunk{std::move(runs)};
+  const bool has_owners = codec.aggregation() == Aggregation::by_owner;
+  chunk.shares = slices_of(chunk.runs, static_cast<Rank>(topology.shares()),
+                           has_owners ? codec.block() : collectives::max_elements);
+  if (!has_owners) return chunk;
+  for (const std::vector<ParameterSlice>& share : chunk.shares) {
+    for (std::vector<ParameterSlice>& slice : slices_of(share, topology.members(), codec.block()))
+      chunk.slices.push_back(std::move(slice));
   }
-  return by_rank;
+  return chunk;
 }
 
 }  // namespace tutti::compressed_allreduce

@@ -13,11 +13,46 @@
 namespace tutti::compressed_allreduce {
 namespace {
 
+/// Adds rows as an allreduce in these levels adds them.
+class RowAdder {
+ public:
+  RowAdder(std::span<const collectives::Grouping> levels, std::size_t width)
+      : levels_(levels), width_(width) {
+    for (const collectives::Grouping& level : levels) sums_.emplace_back(level.units.size() * width);
+  }
+
+  /// `rows` has the row of each rank.
+  void add(Op op, std::span<const void* const> rows, float* result, std::uint64_t divisor) {
+    units_.assign(rows.begin(), rows.end());
+    for (std::size_t level = 0; level < levels_.size(); ++level) {
+      const std::vector<std::vector<Rank>>& groups = levels_[level].units;
+      for (std::size_t group = 0; group < groups.size(); ++group) {
+        of_group_.clear();
+        for (const Rank unit : groups[group]) of_group_.push_back(units_[static_cast<std::size_t>(unit)]);
+        simd::reduce_many(Op::sum, DType::f32, {&sums_[level][group * width_]}, of_group_, DType::f32,
+                          width_);
+      }
+      units_.resize(groups.size());
+      for (std::size_t group = 0; group < groups.size(); ++group)
+        units_[group] = &sums_[level][group * width_];
+    }
+    simd::reduce_many(op, DType::f32, {result}, units_, DType::f32, width_, divisor);
+  }
+
+ private:
+  std::span<const collectives::Grouping> levels_;
+  std::size_t width_;
+  std::vector<std::vector<float>> sums_;  ///< for each level, a row for each group
+  std::vector<const void*> units_;
+  std::vector<const void*> of_group_;
+};
+
 /// The rows of all ranks, whose counts are known. A part has the row numbers, followed by the elements.
 class GatheredRows final : public Exchange {
  public:
   /// `counts` has the number of rows of each rank.
-  GatheredRows(const RowsRequest& request, const std::vector<std::uint64_t>& counts) : request_(request) {
+  GatheredRows(const RowsRequest& request, const std::vector<std::uint64_t>& counts, RowAdder adder)
+      : request_(request), adder_(std::move(adder)) {
     for (std::size_t r = 0; r < counts.size(); ++r) {
       if (counts[r] > request.rows)
         base::fail<MismatchError>(
@@ -58,8 +93,7 @@ class GatheredRows final : public Exchange {
         const bool has = at[r] < all[r].numbers.size() && all[r].numbers[at[r]] == result.rows[i];
         contributions[r] = has ? all[r].values + request_.width * at[r]++ : zeros.data();
       }
-      simd::reduce_many(request_.op, DType::f32, {result.values.data() + i * request_.width, DType::f32},
-                        contributions, DType::f32, request_.width, divisor);
+      adder_.add(request_.op, contributions, result.values.data() + i * request_.width, divisor);
     }
   }
 
@@ -86,14 +120,16 @@ class GatheredRows final : public Exchange {
   }
 
   RowsRequest request_;
+  RowAdder adder_;
 };
 
 /// The number of rows that each rank has. The rows follow.
 class RowCounts final : public Exchange {
  public:
-  RowCounts(const RowsRequest& request, Rank ranks)
-      : request_(request), counts_(static_cast<std::size_t>(ranks)) {
-    for (Rank r = 0; r < ranks; ++r) offsets_.push_back(offsets_.back() + sizeof(std::uint64_t));
+  RowCounts(const RowsRequest& request, const collectives::Topology& topology)
+      : request_(request), counts_(static_cast<std::size_t>(topology.ranks())) {
+    if (request.order != Order::canonical) levels_ = topology.inner;
+    for (Rank r = 0; r < topology.ranks(); ++r) offsets_.push_back(offsets_.back() + sizeof(std::uint64_t));
   }
 
   bool has_owners() const override { return false; }
@@ -105,11 +141,14 @@ class RowCounts final : public Exchange {
 
   void unpack(const std::byte* parts) override { std::memcpy(counts_.data(), parts, bytes()); }
 
-  std::unique_ptr<Exchange> next() override { return std::make_unique<GatheredRows>(request_, counts_); }
+  std::unique_ptr<Exchange> next() override {
+    return std::make_unique<GatheredRows>(request_, counts_, RowAdder(levels_, request_.width));
+  }
 
  private:
   RowsRequest request_;
   std::vector<std::uint64_t> counts_;
+  std::span<const collectives::Grouping> levels_;
 };
 
 }  // namespace
@@ -123,9 +162,13 @@ std::shared_ptr<collectives::AsyncOperation> start_rows_allreduce(
                                .count = request.rows * request.width,
                                .type = DType::f32,
                                .op = request.op,
+                               .order = request.order,
                                .name = "sparse gradients",
                                .parent_signature = 1 + request.width};
-  return start_exchange(communicator, call, std::make_unique<RowCounts>(request, communicator.size()));
+  return communicator.start(call, [&](collectives::FailureDetector&, std::uint32_t sequence) {
+    return make_exchange_task(std::make_unique<RowCounts>(request, communicator.topology()), communicator,
+                              sequence, {communicator.traced_group(), sequence});
+  });
 }
 
 }  // namespace tutti::compressed_allreduce

@@ -14,12 +14,9 @@ CallOptions BucketSettings::call_options() const {
       .name = "gradients", .order = options.order, .algorithm = options.algorithm, .stream = options.stream};
 }
 
-bool BucketSettings::compresses_by_rails() const {
+bool compresses_in_levels(Communicator& communicator, std::optional<Order> order) {
   const collectives::CommunicatorState& state = collectives::state_of(communicator);
-  const bool any_order =
-      options.order ? *options.order == Order::any : state.runtime().options.any_order.value_or(true);
-  return options.stream && any_order && state.topology().has_rails() &&
-         state.topology().largest() <= compressed_allreduce::max_ranks_of_rail_node;
+  return state.topology().has_levels() && state.order_for(order) != Order::canonical;
 }
 
 void DenseBucket::start() {
@@ -42,37 +39,31 @@ void DenseBucket::average_over(Rank active) {
 CompressedBucket::CompressedBucket(const BucketSettings& settings, std::span<float> values,
                                    std::span<const compressed_allreduce::ParameterSlice> contents,
                                    Codec& codec, const CodecStates& states, const std::uint64_t& step)
-    : settings_(settings),
-      values_(values),
-      codec_(codec),
-      states_(states),
-      step_(step),
-      // On a GPU, a bucket is encoded at once. On the host, a large one gets larger chunks, at most 48 of
-      // them: starting more than 64 operations would block.
-      chunks_(split_into_chunks(
-          contents, codec, settings.communicator.size(),
-          settings.options.stream ? values.size() + 1 : std::max(chunk_elements, values.size() / 24))) {
-  if (!settings.compresses_by_rails() || codec.aggregation() != Aggregation::by_owner) return;
-  for (EncodedChunk& chunk : chunks_)
-    chunk.slices = compressed_allreduce::slices_by_rail(
-        chunk.runs, collectives::state_of(settings.communicator).topology(), codec.block());
+    : settings_(settings), values_(values), codec_(codec), states_(states), step_(step) {
+  const collectives::Topology& topology = collectives::state_of(settings.communicator).topology();
+  // On a GPU, a bucket is encoded at once, and by all rails at the same time.
+  const bool on_gpu = settings.options.stream.has_value();
+  const std::size_t target =
+      on_gpu ? values.size() + 1 : std::max(chunk_elements, values.size() / max_chunks);
+  if (!compresses_in_levels(settings.communicator, settings.options.order))
+    chunks_ = split_into_chunks(contents, codec, topology.ranks(), target);
+  else if (!on_gpu)
+    chunks_ = split_into_chunks(contents, codec, topology, settings.parameters, target);
+  else if (!contents.empty())
+    chunks_ = {compressed_allreduce::chunk_in_levels({contents.begin(), contents.end()}, codec, topology)};
 }
 
 void CompressedBucket::start() {
-  for (const EncodedChunk& chunk : chunks_)
+  for (const compressed_allreduce::Chunk& chunk : chunks_)
     works_.emplace_back(compressed_allreduce::start_coded_allreduce(
         collectives::state_of(settings_.communicator), {.bucket = values_,
-                                                        .runs = chunk.runs,
-                                                        .slices = &chunk.slices,
+                                                        .chunk = &chunk,
                                                         .states = states_.all(),
                                                         .codec = &codec_,
                                                         .op = settings_.options.op,
                                                         .step = step_,
                                                         .seed = settings_.options.seed,
-                                                        .stream = settings_.options.stream,
-                                                        .by_rails = settings_.compresses_by_rails(),
-                                                        .shares_are_new = is_new_}));
-  is_new_ = false;
+                                                        .stream = settings_.options.stream}));
 }
 
 void CompressedBucket::finish() {
@@ -91,7 +82,9 @@ void CompressedBucket::average_over(Rank active) {
 }
 
 void SparseBucket::start() {
-  work_ = gradient_.start(settings_.communicator, settings_.exact_op());
+  const Order order = collectives::state_of(settings_.communicator).order_for(settings_.options.order);
+  work_ = gradient_.start(settings_.communicator, settings_.exact_op(),
+                          order == Order::any ? Order::levels : order);
 }
 
 void SparseBucket::finish() {
@@ -159,16 +152,23 @@ void BucketQueue::average_over(Rank active) {
   for (const auto& bucket : buckets_) bucket->average_over(active);
 }
 
-std::vector<compressed_allreduce::ParameterSlice> BucketQueue::slices_owned_by(Rank rank) const {
-  std::vector<compressed_allreduce::ParameterSlice> owned;
+Ownership BucketQueue::ownership_of(Rank rank, const collectives::Topology& topology) const {
+  Ownership own;
+  const auto append = [](auto& to, const auto& runs) { to.insert(to.end(), runs.begin(), runs.end()); };
   for (const auto& bucket : buckets_) {
-    for (const EncodedChunk& chunk : bucket->chunks()) {
-      if (chunk.slices.empty()) continue;
-      const auto& slice = chunk.slices[static_cast<std::size_t>(rank)];
-      owned.insert(owned.end(), slice.begin(), slice.end());
+    for (const compressed_allreduce::Chunk& chunk : bucket->chunks()) {
+      if (chunk.shares.empty()) {
+        if (!chunk.slices.empty()) append(own.slices, chunk.slices[static_cast<std::size_t>(rank)]);
+      } else if (topology.has_share(rank)) {
+        const std::size_t share = topology.first_share(rank, topology.inner.size());
+        append(own.share, chunk.shares[share]);
+        if (!chunk.slices.empty())
+          append(own.slices,
+                 chunk.slices_of_share(share)[static_cast<std::size_t>(topology.member_of(rank))]);
+      }
     }
   }
-  return owned;
+  return own;
 }
 
 }  // namespace tutti::reducer

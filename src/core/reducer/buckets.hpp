@@ -20,15 +20,18 @@
 
 namespace tutti::reducer {
 
+/// Whether codecs encode the sums of the members of the top level, instead of the gradients of each rank.
+/// Results then depend on the placement, so canonical order rules it out.
+bool compresses_in_levels(Communicator& communicator, std::optional<Order> order);
+
 /// The parts of a Reducer that all of its buckets use.
 struct BucketSettings {
   Communicator& communicator;
   const ReducerOptions& options;
   GradientBuffer& buffer;
+  std::span<const Reducer::Parameter> parameters = {};
 
   CallOptions call_options() const;
-  /// See CompressedAllreduce::by_rails. Its results depend on the nodes, so canonical order rules it out.
-  bool compresses_by_rails() const;
 
   /// The operation for uncompressed gradients. If ranks may run out of data, or have shards, it is a sum,
   /// which is divided at the end of the step.
@@ -48,7 +51,7 @@ class GradientBucket : private base::NonCopyable {
   virtual void average_over(Rank active) = 0;
 
   /// The parts that a codec encodes. Empty if the bucket is not compressed.
-  virtual std::span<const EncodedChunk> chunks() const { return {}; }
+  virtual std::span<const compressed_allreduce::Chunk> chunks() const { return {}; }
 };
 
 /// Uncompressed gradients, reduced by an allreduce.
@@ -81,7 +84,7 @@ class CompressedBucket final : public GradientBucket {
   void finish() override;
   void average_over(Rank active) override;
 
-  std::span<const EncodedChunk> chunks() const override { return chunks_; }
+  std::span<const compressed_allreduce::Chunk> chunks() const override { return chunks_; }
 
  private:
   BucketSettings settings_;
@@ -89,9 +92,8 @@ class CompressedBucket final : public GradientBucket {
   Codec& codec_;
   const CodecStates& states_;
   const std::uint64_t& step_;
-  std::vector<EncodedChunk> chunks_;
+  std::vector<compressed_allreduce::Chunk> chunks_;
   std::vector<Work> works_;  ///< one for each chunk
-  bool is_new_ = true;       ///< whether start() has never been called
 };
 
 /// The changed rows of one sparse parameter.
@@ -131,8 +133,8 @@ class BucketQueue {
   void finish(std::uint64_t step);
   void average_over(Rank active);
 
-  /// Returns the slices whose sums a rank encodes.
-  std::vector<compressed_allreduce::ParameterSlice> slices_owned_by(Rank rank) const;
+  /// Returns what a rank encodes in all buckets.
+  Ownership ownership_of(Rank rank, const collectives::Topology& topology) const;
 
   std::size_t size() const { return buckets_.size(); }
 

@@ -7,6 +7,7 @@
 #include "base/error.hpp"
 #include "base/json.hpp"
 #include "base/named_options.hpp"
+#include "reducer/buckets.hpp"
 
 namespace tutti::reducer {
 namespace {
@@ -43,8 +44,15 @@ std::optional<ErrorClass> autotuning_error_class(std::string_view codec) {
   return error;
 }
 
-CodecAutotuner::CodecAutotuner(Communicator& communicator, ErrorClass error, Journal journal)
-    : communicator_(communicator), journal_(std::move(journal)), candidates_(candidates_of(error)) {}
+CodecAutotuner::CodecAutotuner(Communicator& communicator, ErrorClass error, Journal journal,
+                               std::optional<Order> order)
+    : communicator_(communicator),
+      order_(collectives::state_of(communicator).order_for(order)),
+      members_(compresses_in_levels(communicator, order)
+                   ? collectives::state_of(communicator).topology().members()
+                   : communicator.size()),
+      journal_(std::move(journal)),
+      candidates_(candidates_of(error)) {}
 
 const std::vector<std::size_t>& CodecAutotuner::choice() const {
   return race_ ? assignments_[race_->current()].choice : no_choice_;
@@ -54,8 +62,7 @@ CodecAutotuner::Assignment CodecAutotuner::uniform(std::size_t candidate) const 
   Assignment assignment{.name = candidates_[candidate].spec};
   for (const auto& bucket : buckets_) {
     assignment.choice.push_back(bucket.empty() ? 0 : candidate);
-    if (!bucket.empty())
-      assignment.predicted += predict(network_, candidates_[candidate], communicator_.size(), bucket);
+    if (!bucket.empty()) assignment.predicted += predict(network_, candidates_[candidate], members_, bucket);
   }
   return assignment;
 }
@@ -67,7 +74,7 @@ CodecAutotuner::Assignment CodecAutotuner::cheapest() const {
     if (bucket.empty()) continue;
     double best_seconds = 0;
     for (std::size_t c = 0; c < candidates_.size(); ++c) {
-      const double seconds = predict(network_, candidates_[c], communicator_.size(), bucket);
+      const double seconds = predict(network_, candidates_[c], members_, bucket);
       if (c > 0 && seconds >= best_seconds) continue;
       best_seconds = seconds;
       assignment.choice.back() = c;
@@ -114,7 +121,7 @@ void CodecAutotuner::start_race(std::string_view reason, std::uint64_t step) {
   const std::size_t patience = race_ ? race_->patience() : 2;
   const bool has_alternatives = communicator_.size() > 1 && candidates_.size() > 1;
   if (has_alternatives) {
-    network_ = measure(communicator_, candidates_);
+    network_ = measure(communicator_, candidates_, order_);
     shortlist_assignments();
   } else {
     assignments_ = {uniform(0)};
@@ -192,10 +199,10 @@ void CodecAutotuner::log_choice(std::uint64_t step) const {
 }
 
 BucketCodecs::BucketCodecs(Communicator& communicator, const std::string& codec,
-                           const CodecAutotuner::Journal& journal)
+                           const CodecAutotuner::Journal& journal, std::optional<Order> order)
     : spec_(codec) {
   if (const auto error = autotuning_error_class(codec))
-    autotuner_.emplace(communicator, *error, journal);
+    autotuner_.emplace(communicator, *error, journal, order);
   else if (!codec.empty())
     common_ = codecs::make_codec(codec);
 }

@@ -39,7 +39,8 @@ class CodecAutotuner {
   using Buckets = std::vector<std::vector<compressed_allreduce::ParameterSlice>>;
 
   /// `error` is the largest error class that codecs may have. `journal` may be empty.
-  CodecAutotuner(Communicator& communicator, ErrorClass error, Journal journal);
+  CodecAutotuner(Communicator& communicator, ErrorClass error, Journal journal,
+                 std::optional<Order> order = {});
 
   /// Returns a candidate by its index in choice().
   const CodecCandidate& candidate(std::size_t index) const { return candidates_[index]; }
@@ -75,6 +76,8 @@ class CodecAutotuner {
   int error_of(const Assignment& assignment) const;
 
   Communicator& communicator_;
+  Order order_;
+  Rank members_;  ///< number of ranks that encode each value
   Journal journal_;
   std::vector<CodecCandidate> candidates_;
   Buckets buckets_;
@@ -89,7 +92,8 @@ class BucketCodecs {
  public:
   /// `codec` has the syntax of ReducerOptions::codec. `journal` receives the decisions of the autotuner.
   /// Throws InvalidArgument if the codec is unknown.
-  BucketCodecs(Communicator& communicator, const std::string& codec, const CodecAutotuner::Journal& journal);
+  BucketCodecs(Communicator& communicator, const std::string& codec, const CodecAutotuner::Journal& journal,
+               std::optional<Order> order);
 
   /// Returns the codec of all buckets. Null if there is none, or the autotuner selects them.
   Codec* common() const { return common_.get(); }

@@ -7,6 +7,7 @@
 #include "base/clock.hpp"
 #include "base/error.hpp"
 #include "base/random.hpp"
+#include "reducer/buckets.hpp"
 
 namespace tutti::reducer {
 namespace {
@@ -54,7 +55,7 @@ LinearCost measure_cost(Communicator& communicator, const Call& call) {
     call(count);
     double seconds = agreed_time(communicator, median_time(1, [&] { call(count); }));
     if (seconds < long_transfer) seconds = agreed_time(communicator, median_time(5, [&] { call(count); }));
-    line.slope = std::max(0.0, seconds - line.latency) / static_cast<double>(count);
+    line.slope = base::time_for_bytes(seconds, line.latency) / static_cast<double>(count);
     if (seconds > long_transfer) break;
   }
   return line;
@@ -66,26 +67,31 @@ double exchanged_fraction(Rank ranks) {
 }
 
 /// Measures the cost of messages by an allreduce of bf16 encodings, minus the time for encoding and decoding.
-void measure_messages(Communicator& communicator, CollectiveCost& network, const CodecCandidate& bf16) {
+void measure_messages(Communicator& communicator, CollectiveCost& network, const CodecCandidate& bf16,
+                      bool in_levels) {
+  const collectives::Topology& topology = collectives::state_of(communicator).topology();
+  const Rank members = in_levels ? topology.members() : topology.ranks();
   compressed_allreduce::ParameterCodecState state(sample_size * 4);
   std::array<compressed_allreduce::ParameterCodecState*, 1> states{&state};
   Buffer<float> bucket = communicator.allocate<float>(sample_size * 4);
   const LinearCost line = measure_cost(communicator, [&](std::size_t count) {
     const std::vector<compressed_allreduce::ParameterSlice> runs{{.count = count, .size = count}};
-    const auto slices = compressed_allreduce::slices_of(runs, communicator.size(), bf16.codec->block());
+    const compressed_allreduce::Chunk chunk =
+        in_levels ? compressed_allreduce::chunk_in_levels(runs, *bf16.codec, topology)
+                  : compressed_allreduce::chunk_of(runs, *bf16.codec, members);
     Work(compressed_allreduce::start_coded_allreduce(collectives::state_of(communicator),
                                                      {.bucket = bucket.span().first(count),
-                                                      .runs = runs,
-                                                      .slices = &slices,
+                                                      .chunk = &chunk,
                                                       .states = states,
                                                       .codec = bf16.codec.get()}))
         .wait();
   });
-  const double p = communicator.size();
-  const double work = bf16.encode * (1 + 1 / p) + 2 * bf16.decode;
+  network.shares = in_levels ? static_cast<double>(topology.shares()) : 1;
+  const double work = (bf16.encode * (1 + 1.0 / members) + 2 * bf16.decode) / network.shares;
   network.message_latency = line.latency / 2;
+  // Noise can make the difference vanish, but a byte is no cheaper here than in an uncompressed allreduce.
   network.message_per_byte =
-      std::max(0.0, line.slope - work) / (2 * bf16.bytes * exchanged_fraction(communicator.size()));
+      std::max((line.slope - work) / bf16.bytes, network.dense_per_byte) / (2 * exchanged_fraction(members));
 }
 
 /// Predicts the allreduces of a codec whose encodings can be added, one for each round.
@@ -112,17 +118,18 @@ double predict(const CollectiveCost& network, const CodecCandidate& candidate, R
   for (const compressed_allreduce::ParameterSlice& run : bucket) n += static_cast<double>(run.count);
   if (!candidate.codec) return network.dense_latency + network.dense_per_byte * sizeof(float) * n;
   const double p = ranks;
+  const double own = n / network.shares;
   switch (candidate.codec->aggregation()) {
     case Aggregation::allreduce: {
       const auto& codec = dynamic_cast<const LinearCodec&>(*candidate.codec);
-      return n * (candidate.encode + candidate.decode) + predict_sums(network, codec, ranks, bucket);
+      return own * (candidate.encode + candidate.decode) + predict_sums(network, codec, ranks, bucket);
     }
     case Aggregation::allgather:
-      return n * (candidate.encode + p * candidate.decode) + network.message_latency +
+      return own * (candidate.encode + p * candidate.decode) + network.message_latency +
              network.message_per_byte * (p - 1) * candidate.bytes * n;
     case Aggregation::by_owner: break;
   }
-  return n * (candidate.encode * (1 + 1 / p) + 2 * candidate.decode) + 2 * network.message_latency +
+  return own * (candidate.encode * (1 + 1 / p) + 2 * candidate.decode) + 2 * network.message_latency +
          network.message_per_byte * 2 * exchanged_fraction(ranks) * candidate.bytes * n;
 }
 
@@ -159,7 +166,7 @@ void measure_codec(CodecCandidate& candidate) {
   candidate.bytes = static_cast<double>(bytes) / n;
 }
 
-CollectiveCost measure(Communicator& communicator, std::span<CodecCandidate> candidates) {
+CollectiveCost measure(Communicator& communicator, std::span<CodecCandidate> candidates, Order order) {
   CodecCandidate bf16{.spec = "bf16", .codec = codecs::make_codec("bf16")};
   measure_codec(bf16);
   std::vector<double> slowest{bf16.encode, bf16.decode};
@@ -176,10 +183,11 @@ CollectiveCost measure(Communicator& communicator, std::span<CodecCandidate> can
   }
   Buffer<float> buffer = communicator.allocate<float>(sample_size * 4);
   const LinearCost dense = measure_cost(communicator, [&](std::size_t count) {
-    communicator.allreduce(buffer.span().first(count), Op::sum, {.name = "measured allreduce"});
+    communicator.allreduce(buffer.span().first(count), Op::sum,
+                           {.name = "measured allreduce", .order = order});
   });
   CollectiveCost network{.dense_latency = dense.latency, .dense_per_byte = dense.slope / sizeof(float)};
-  measure_messages(communicator, network, bf16);
+  measure_messages(communicator, network, bf16, compresses_in_levels(communicator, order));
   return network;
 }
 

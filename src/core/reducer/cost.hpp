@@ -28,12 +28,16 @@ struct CollectiveCost {
   double dense_per_byte = 0;    ///< seconds for each byte of the buffer, in an fp32 allreduce
   double message_latency = 0;   ///< seconds of a round in which every rank sends to every other
   double message_per_byte = 0;  ///< seconds for each byte that a rank sends in such a round
+  /// In levels, the number of ranks of a member that divide the work of a codec. The messages above are then
+  /// those between members, and their bytes those of all rails.
+  double shares = 1;
 };
 
 /// Predicts the seconds that the allreduce of a bucket takes if nothing else runs.
 ///
 /// It adds the times of encoding and communication, although they overlap in long buckets. Predictions only
-/// decide which codecs are worth trying; real steps decide which is fastest.
+/// decide which codecs are worth trying; real steps decide which is fastest. `ranks` is the number of
+/// those that encode each value: in levels, that of the members.
 double predict(const CollectiveCost& network, const CodecCandidate& candidate, Rank ranks,
                std::span<const compressed_allreduce::ParameterSlice> bucket);
 
@@ -45,6 +49,6 @@ void measure_codec(CodecCandidate& candidate);
 
 /// Collective. Measures the network, and the speed of the candidates, which it updates. All ranks receive the
 /// values of the slowest one. It takes some tenths of a second, and longer if a transfer of 1 MiB does.
-CollectiveCost measure(Communicator& communicator, std::span<CodecCandidate> candidates);
+CollectiveCost measure(Communicator& communicator, std::span<CodecCandidate> candidates, Order order);
 
 }  // namespace tutti::reducer

@@ -75,13 +75,6 @@ Layout lay_out(std::span<const std::size_t> counts, std::span<const BucketKind> 
                std::span<const std::uint32_t> order, std::size_t first_bucket_bytes,
                std::size_t bucket_bytes);
 
-/// A part of a bucket that is encoded and sent at once.
-struct EncodedChunk {
-  std::vector<compressed_allreduce::ParameterSlice> runs;  ///< parameters, or parts of them
-  /// Parts of `runs` for each owner; Aggregation::by_owner only.
-  std::vector<std::vector<compressed_allreduce::ParameterSlice>> slices;
-};
-
 /// Returns the parameters of a bucket in the order of the buffer. Sparse parameters are not in the buffer.
 std::vector<compressed_allreduce::ParameterSlice> contents_of(const Layout& layout, std::size_t bucket,
                                                               std::span<const Reducer::Parameter> parameters);
@@ -93,13 +86,27 @@ std::vector<std::vector<compressed_allreduce::ParameterSlice>> contents_to_encod
 /// Number of elements in a chunk: 1 MiB of fp32 gradients.
 inline constexpr std::size_t chunk_elements = std::size_t{1} << 18U;
 
+/// Chunks grow if a bucket would have more than about this many. Rounding can double their number, and
+/// starting more than 64 operations would block.
+inline constexpr std::size_t max_chunks = 24;
+
 /// Divides a long bucket into chunks, so that one chunk is encoded while the previous one is sent.
 ///
 /// `bucket` has its parameters in the order of the buffer, and `target_elements` is the approximate number of
 /// elements in a chunk. Codecs that select among all values of a parameter receive whole parameters, so that
 /// results do not depend on buckets.
-std::vector<EncodedChunk> split_into_chunks(std::span<const compressed_allreduce::ParameterSlice> bucket,
-                                            const Codec& codec, Rank ranks,
-                                            std::size_t target_elements = chunk_elements);
+std::vector<compressed_allreduce::Chunk> split_into_chunks(
+    std::span<const compressed_allreduce::ParameterSlice> bucket, const Codec& codec, Rank ranks,
+    std::size_t target_elements = chunk_elements);
+
+/// Does the same for an allreduce in levels. `parameters` are all those of the Reducer.
+///
+/// For a codec that needs whole parameters, a chunk takes a single rail, and successive chunks take
+/// successive rails. A parameter's rail follows from its number, not from its bucket. So
+/// Reducer::restore_local() finds its state on the right rank, in whatever order gradients become ready.
+std::vector<compressed_allreduce::Chunk> split_into_chunks(
+    std::span<const compressed_allreduce::ParameterSlice> bucket, const Codec& codec,
+    const collectives::Topology& topology, std::span<const Reducer::Parameter> parameters,
+    std::size_t target_elements);
 
 }  // namespace tutti::reducer

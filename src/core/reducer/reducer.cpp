@@ -57,7 +57,8 @@ void require_valid(std::span<const Reducer::Parameter> parameters, const Reducer
     base::require(!sparse && !options.uneven_inputs && options.codec.empty(),
                   "ReducerOptions::shards cannot be used with sparse parameters, uneven inputs or codecs");
     base::require(options.order.value_or(Order::canonical) == Order::canonical,
-                  "ReducerOptions::shards needs Order::canonical, but the order is Order::any");
+                  "ReducerOptions::shards needs Order::canonical, but the order is Order::{}",
+                  name_of(options.order.value_or(Order::canonical)));
   }
   if (!options.stream) return;
   // Gradients on a GPU support only some of the options.
@@ -83,6 +84,7 @@ void require_same_everywhere(Communicator& communicator, std::span<const Reducer
       {"codec", fmt::format("'{}'", options.codec)},
       // With shards or uneven inputs the ranks divide after the allreduce, whose signature then lacks the op.
       {"op", std::string(name_of(options.op))},
+      {"order", std::string(options.order ? name_of(*options.order) : "not set")},
       {"seed", std::to_string(options.seed)},
       {"bucket_bytes", std::to_string(options.bucket_bytes)},
       {"first_bucket_bytes", std::to_string(options.first_bucket_bytes)},
@@ -123,8 +125,10 @@ class Reducer::Impl {
         gradients_(parameters_.size()),
         participation_(communicator, names_of(parameters_), options.missing_gradients, options.uneven_inputs),
         order_(parameters_.size()),
-        codecs_(communicator, known_everywhere(communicator, options.codec), options.on_codec_decision),
-        states_(communicator, parameters_, options.op),
+        codecs_(communicator, known_everywhere(communicator, options.codec), options.on_codec_decision,
+                options.order),
+        states_(communicator, parameters_, options.op,
+                !options.codec.empty() && reducer::compresses_in_levels(communicator, options.order)),
         buckets_(collectives::state_of(communicator).trace()) {
     require_valid(parameters_, options);
     if (options.shards > 0) {
@@ -284,7 +288,7 @@ class Reducer::Impl {
     const State state = states_.agree_on(given);
     step_ = state.integer("step");
     create_buckets();  // some codecs compress only after a number of steps
-    states_.restore(state, buckets_.slices_owned_by(communicator_.rank()));
+    states_.restore(state, ownership());
   }
 
   void start_all() {
@@ -311,7 +315,7 @@ class Reducer::Impl {
         state.integer("ranks"), communicator_.size());
     step_ = state.integer("step");
     create_buckets();
-    states_.restore(state, buckets_.slices_owned_by(communicator_.rank()), true);
+    states_.restore(state, ownership(), true);
   }
 
   bool has_gradient(std::size_t parameter) const {
@@ -403,7 +407,7 @@ class Reducer::Impl {
       moves.push_back({before.offsets[i], layout_.offsets[i], elements_of(i)});
     buffer_->rearrange(moves);
     create_buckets();
-    states_.hand_over(buckets_.slices_owned_by(communicator_.rank()));
+    states_.hand_over(ownership());
   }
 
   void lay_out() {
@@ -418,7 +422,7 @@ class Reducer::Impl {
   }
 
   void create_buckets() {
-    const reducer::BucketSettings settings{communicator_, options_, *buffer_};
+    const reducer::BucketSettings settings{communicator_, options_, *buffer_, parameters_};
     std::vector<std::unique_ptr<reducer::GradientBucket>> buckets;
     std::vector<std::string> codec_names;
     for (std::size_t i = 0; i < layout_.buckets.size(); ++i) {
@@ -438,6 +442,10 @@ class Reducer::Impl {
       }
     }
     buckets_.assign(std::move(buckets), layout_.buckets, std::move(codec_names));
+  }
+
+  reducer::Ownership ownership() const {
+    return buckets_.ownership_of(communicator_.rank(), collectives::state_of(communicator_).topology());
   }
 
   reducer::BucketKind kind_of(std::size_t parameter) const {

@@ -55,7 +55,7 @@ void SparseGradient::clear() {
   values_.clear();
 }
 
-Work SparseGradient::start(Communicator& communicator, Op op) {
+Work SparseGradient::start(Communicator& communicator, Op op, Order order) {
   const auto own_rows = merged();
   divisor_ = op == Op::average ? communicator.size() : 1;
   if (!dense_)
@@ -63,6 +63,7 @@ Work SparseGradient::start(Communicator& communicator, Op op) {
                                                            {.rows = rows_,
                                                             .width = width_,
                                                             .op = op,
+                                                            .order = order,
                                                             .own_rows = own_rows,
                                                             .result = result_,
                                                             .sent = row_count_}));
@@ -72,8 +73,7 @@ Work SparseGradient::start(Communicator& communicator, Op op) {
     std::copy_n(own_rows->values.data() + i * width_, width_, row);
     row[width_] = 1;
   }
-  return communicator.allreduce_async(dense_operand_, op,
-                                      {.name = "sparse gradients", .order = Order::canonical});
+  return communicator.allreduce_async(dense_operand_, op, {.name = "sparse gradients", .order = order});
 }
 
 void SparseGradient::finish() {

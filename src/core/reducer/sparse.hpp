@@ -31,8 +31,9 @@ class SparseGradient {
   /// Removes everything that was added since start().
   void clear();
 
-  /// Starts the allreduce of everything that was added since the previous one.
-  Work start(Communicator& communicator, Op op);
+  /// Starts the allreduce of everything that was added since the previous one. `order` must be a
+  /// fixed one, so that the bits do not depend on whether rows or the whole matrix are sent.
+  Work start(Communicator& communicator, Op op, Order order = Order::levels);
   /// Must be called when the allreduce is complete, before result().
   void finish();
   /// Returns the rows that any rank had, in ascending order. Valid until the next start().

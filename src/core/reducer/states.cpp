@@ -4,6 +4,7 @@
 #include <array>
 #include <exception>
 #include <limits>
+#include <set>
 #include <tuple>
 #include <utility>
 
@@ -81,6 +82,70 @@ State header_for(std::uint64_t step, const Communicator& communicator) {
   return state;
 }
 
+bool is_zero(std::span<const float> values) {
+  return std::ranges::all_of(values, [](float value) { return value == 0; });
+}
+
+/// Whether an array of a state has a value for each element of the parameter, as a residual has.
+bool is_by_element(const Codec& codec, const CodecState& state, std::string_view key) {
+  return state.arrays().find(key)->second.size() == state.size() && !codec.same_on_all_ranks(key) &&
+         !codec.is_cache(key);
+}
+
+/// Moves the elements of `runs` between two arrays of a parameter. Afterwards `from` has zeros there, and
+/// `to` has zeros everywhere else.
+void move_runs(std::span<const compressed_allreduce::ParameterSlice> runs, std::span<float> from,
+               std::span<float> to) {
+  std::ranges::fill(to, 0.0F);
+  for (const compressed_allreduce::ParameterSlice& run : runs) {
+    const auto of_run = from.subspan(run.offset, run.count);
+    std::ranges::copy(of_run, to.subspan(run.offset).begin());
+    std::ranges::fill(of_run, 0.0F);
+  }
+}
+
+Rank lowest_rank_of_member(const collectives::Topology& topology, Rank rank) {
+  Rank lowest = 0;
+  while (topology.member_of(lowest) != topology.member_of(rank)) ++lowest;
+  return lowest;
+}
+
+/// Decides which of the saved states of the place `local` this rank continues.
+class Inheritance {
+ public:
+  /// `levels` is null if each rank has a state of its own. `saved` is the rank count of the labels.
+  Inheritance(std::span<const Label> labels, Rank saved, const Communicator& communicator,
+              const collectives::Topology* levels)
+      : levels_(levels),
+        members_(levels != nullptr ? levels->members() : communicator.size()),
+        member_(levels != nullptr ? levels->member_of(communicator.rank()) : communicator.rank()),
+        predecessor_(levels != nullptr ? lowest_rank_of_member(*levels, communicator.rank())
+                                       : communicator.rank()) {
+    if (saved == communicator.size()) return;
+    for (const Label& label : labels) {
+      if (label.place == "local") savers_.insert(label.rank);
+    }
+    if (!savers_.empty()) predecessor_ = *std::next(savers_.begin(), member_ % std::ssize(savers_));
+  }
+
+  /// Whether the arrays that a rank has saved are added to this member's. Each goes to exactly one member, so
+  /// that no residual is lost or counted twice.
+  bool takes_arrays_of(Rank saver) const {
+    if (!savers_.empty()) return std::distance(savers_.begin(), savers_.find(saver)) % members_ == member_;
+    return (levels_ != nullptr ? levels_->member_of(saver % levels_->ranks()) : saver % members_) == member_;
+  }
+
+  /// Numbers cannot be added, so each member copies those of one rank.
+  bool takes_numbers_of(Rank saver) const { return saver == predecessor_; }
+
+ private:
+  const collectives::Topology* levels_;
+  Rank members_;
+  Rank member_;
+  Rank predecessor_;
+  std::set<Rank> savers_;  ///< empty if the rank count is the same
+};
+
 /// What a rank tells the others about the state that it was given.
 struct Summary {
   std::uint64_t is_valid = 0;
@@ -125,8 +190,9 @@ State adopt_residuals(const State& local, std::uint64_t step, const Communicator
   return state;
 }
 
-CodecStates::CodecStates(Communicator& communicator, std::span<const Reducer::Parameter> parameters, Op op)
-    : communicator_(communicator), op_(op), pointers_(parameters.size()) {
+CodecStates::CodecStates(Communicator& communicator, std::span<const Reducer::Parameter> parameters, Op op,
+                         bool in_levels)
+    : communicator_(communicator), op_(op), in_levels_(in_levels), pointers_(parameters.size()) {
   for (const Reducer::Parameter& parameter : parameters) {
     slots_.emplace_back();
     slots_.back().name = parameter.name;
@@ -233,22 +299,96 @@ void CodecStates::move_to_pending(Slot& slot) {
     add_pending(slot, owner, owner_factor());
 }
 
-void CodecStates::hand_over(std::span<const compressed_allreduce::ParameterSlice> owned_slices) {
+// A rank has zeros, or nothing, outside its share. So the ranks of a member add up the arrays that have an
+// element for each one of the parameter, which is exact. Other entries come from the lowest rank that has
+// them.
+std::vector<CodecState> CodecStates::gather_in_member() {
+  State own;
+  for (std::size_t i = 0; i < slots_.size(); ++i) {
+    if (!slots_[i].state) continue;
+    const CodecState& local = slots_[i].state->local;
+    for (const auto& [key, values] : local.arrays()) {
+      if (slots_[i].codec->is_cache(key) || is_zero(values)) continue;
+      if (is_by_element(*slots_[i].codec, local, key))
+        own.set(fmt::format("sums/{}/{}", i, key), "");
+      else
+        own.set_array(fmt::format("arrays/{}/{}", i, key), values);
+    }
+    for (const auto& [key, value] : local.numbers()) {
+      if (value != 0) own.set_real(fmt::format("numbers/{}/{}", i, key), value);
+    }
+  }
+  const collectives::Topology& topology = collectives::state_of(communicator_).topology();
+  std::vector<std::string> encoded = communicator_.allgather_strings(own.encode(), "codec state");
+  State of_member;
+  State sums;  // of all members, since all ranks must make the same calls
+  for (Rank rank = communicator_.size(); rank-- > 0;) {
+    const State theirs = State::decode(std::move(encoded[static_cast<std::size_t>(rank)]),
+                                       fmt::format("the codec state of rank {}", rank));
+    sums.add("", theirs.part("sums/"));
+    if (topology.member_of(rank) == topology.member_of(communicator_.rank())) of_member.add("", theirs);
+  }
+  std::vector<CodecState> wholes;
+  for (std::size_t i = 0; i < slots_.size(); ++i) {
+    CodecState& whole = wholes.emplace_back(slots_[i].count);
+    const State keys = sums.part(fmt::format("{}/", i));
+    for (const auto& [key, nothing] : keys.entries()) {
+      if (own.contains(fmt::format("sums/{}/{}", i, key)))
+        std::ranges::copy(slots_[i].state->local.array(key), whole.array(key).begin());
+      compressed_allreduce::add_within_member(communicator_, whole.array(key));
+    }
+    const State arrays = of_member.part(fmt::format("arrays/{}/", i));
+    for (const auto& [key, value] : arrays.entries()) {
+      const auto values = arrays.array<float>(key);
+      std::ranges::copy(values, whole.array(key, values.size()).begin());
+    }
+    const State numbers = of_member.part(fmt::format("numbers/{}/", i));
+    for (const auto& [key, value] : numbers.entries()) whole.number(key) = numbers.real(key);
+  }
+  return wholes;
+}
+
+void CodecStates::keep_only(std::span<const compressed_allreduce::ParameterSlice> share, bool releases) {
+  std::vector<std::vector<compressed_allreduce::ParameterSlice>> runs(slots_.size());
+  for (const compressed_allreduce::ParameterSlice& run : share) runs[run.parameter].push_back(run);
+  for (std::size_t i = 0; i < slots_.size(); ++i) {
+    Slot& slot = slots_[i];
+    if (!slot.state) continue;
+    CodecState& local = slot.state->local;
+    for (const auto& [key, unused] : local.arrays()) {
+      if (!is_by_element(*slot.codec, local, key)) continue;
+      std::vector<float> rest = copy_of(local.array(key));
+      move_runs(runs[i], rest, local.array(key));
+      if (releases && key == residual_name && !is_zero(rest)) add_pending(slot, rest, 1);
+    }
+    if (runs[i].empty()) local = CodecState(slot.count);
+  }
+}
+
+void CodecStates::hand_over(const Ownership& own) {
   copy_to_host();
+  if (in_levels_) {
+    std::vector<CodecState> wholes = gather_in_member();
+    for (std::size_t i = 0; i < slots_.size(); ++i) {
+      if (slots_[i].state) slots_[i].state->local = std::move(wholes[i]);
+    }
+    keep_only(own.share, false);
+  }
   // Parameters may have different codecs, so each is handed over separately.
   std::vector<compressed_allreduce::ParameterCodecState*> one(pointers_.size());
   for (std::size_t i = 0; i < slots_.size(); ++i) {
     if (slots_[i].codec == nullptr) continue;
     std::ranges::fill(one, nullptr);
     one[i] = pointers_[i];
-    compressed_allreduce::hand_over(communicator_, *slots_[i].codec, one, owned_slices);
+    compressed_allreduce::hand_over(communicator_, *slots_[i].codec, one, own.slices);
   }
   copy_to_device();
 }
 
-State CodecStates::own_state(std::uint64_t step) const {
+State CodecStates::own_state(std::uint64_t step, const std::vector<CodecState>* locals) const {
   State state = header_for(step, communicator_);
-  for (const Slot& slot : slots_) {
+  for (std::size_t i = 0; i < slots_.size(); ++i) {
+    const Slot& slot = slots_[i];
     const auto name = [&](std::string_view place, std::string_view key) {
       return entry_name(communicator_.rank(), place, key, slot.name);
     };
@@ -257,7 +397,7 @@ State CodecStates::own_state(std::uint64_t step) const {
       state.set_real(name("pending", pending_steps_key), slot.pending_steps);
     }
     if (!slot.state) continue;
-    const CodecState& local = slot.state->local;
+    const CodecState& local = locals != nullptr ? (*locals)[i] : slot.state->local;
     for (const auto& [key, values] : local.arrays()) state.set_array(name("local", key), values);
     for (const auto& [key, value] : local.numbers()) state.set_real(name("local", key), value);
     if (!local.arrays().empty() || !local.numbers().empty() || has_owner_residual(slot))
@@ -269,16 +409,20 @@ State CodecStates::own_state(std::uint64_t step) const {
 State CodecStates::save(std::uint64_t step) {
   copy_to_host();
   const bool gathers = communicator_.rank() == 0;
-  State state = gathers ? own_state(step) : header_for(step, communicator_);
-  for (Rank rank = 1; rank < communicator_.size(); ++rank) {
-    const State own = communicator_.rank() == rank ? own_state(step) : State();
+  std::vector<CodecState> wholes;
+  if (in_levels_) wholes = gather_in_member();
+  if (lowest_rank_of_member(collectives::state_of(communicator_).topology(), communicator_.rank()) !=
+      communicator_.rank())
+    std::ranges::fill(wholes, CodecState(0));
+  const State own = own_state(step, in_levels_ ? &wholes : nullptr);
+  State state = gathers ? own : header_for(step, communicator_);
+  for (Rank rank = 1; rank < communicator_.size(); ++rank)
     state.add("", collectives::broadcast_state(communicator_, own, rank, gathers));
-  }
   for (const Slot& slot : slots_) {
     if (!has_owner_residual(slot)) continue;
     // Owners have different slices and zeros elsewhere, so their sum is the whole residual.
     std::vector<float> whole = copy_of(slot.state->owner.array(residual_name));
-    communicator_.reduce(whole, Op::sum, 0, {.name = "owner residuals"});
+    communicator_.reduce(whole, Op::sum, 0, {.name = "owner residuals", .order = Order::levels});
     if (gathers) state.set_array(entry_name(0, "owner", residual_name, slot.name), std::move(whole));
   }
   std::uint64_t checksum = checksum_of(state);
@@ -380,8 +524,7 @@ void CodecStates::require_same_parameters(const State& state) const {
   }
 }
 
-void CodecStates::restore(const State& state,
-                          std::span<const compressed_allreduce::ParameterSlice> owned_slices, bool is_local) {
+void CodecStates::restore(const State& state, const Ownership& own, bool is_local) {
   for (std::size_t i = 0; i < slots_.size(); ++i) {
     slots_[i].pending.clear();
     if (!slots_[i].state) continue;
@@ -393,7 +536,11 @@ void CodecStates::restore(const State& state,
   const auto saved = static_cast<Rank>(state.integer("ranks"));
   // The average now divides by another number of ranks than when the residual was saved.
   const float rescale = op_ == Op::average ? static_cast<float>(ranks) / static_cast<float>(saved) : 1;
-  for (const Label& label : labels_of(state, is_local ? rank : 0)) {
+  const std::vector<Label> labels = labels_of(state, is_local ? rank : 0);
+  const Inheritance inheritance(
+      labels, saved, communicator_,
+      in_levels_ && !is_local ? &collectives::state_of(communicator_).topology() : nullptr);
+  for (const Label& label : labels) {
     const std::size_t parameter = find(label.parameter);
     Slot& slot = slots_[parameter];
     if (label.place == "pending" && label.is_number) {
@@ -404,15 +551,18 @@ void CodecStates::restore(const State& state,
       if (label.key == residual_name && label.rank % ranks == rank)
         add_pending(slot, state.array<float>(label.name), label.place == "owner" ? owner_factor() : rescale);
     } else if (label.is_number) {
-      if (label.rank == rank % saved) slot.state->local.number(label.key) = state.real(label.name);
+      if (inheritance.takes_numbers_of(label.rank))
+        slot.state->local.number(label.key) = state.real(label.name);
     } else if (label.place == "local") {
       // Arrays that all ranks have in common are taken from rank 0, whose copy a local state lacks.
-      const bool is_common = is_local && slot.codec->same_on_all_ranks(label.key);
-      restore_array(slot, label.key, is_common ? 0 : label.rank, state.array<float>(label.name), saved);
+      const bool is_common = slot.codec->same_on_all_ranks(label.key);
+      if (is_common ? is_local || label.rank == 0 : inheritance.takes_arrays_of(label.rank))
+        restore_array(slot, label.key, state.array<float>(label.name), is_common ? 1 : rescale);
     } else {
-      restore_owner_residual(parameter, copy_of(state.array<float>(label.name)), owned_slices, is_local);
+      restore_owner_residual(parameter, copy_of(state.array<float>(label.name)), own.slices, is_local);
     }
   }
+  if (in_levels_) keep_only(own.share, is_local);
   copy_to_device();
 }
 
@@ -420,34 +570,25 @@ void CodecStates::restore_owner_residual(std::size_t parameter, std::vector<floa
                                          std::span<const compressed_allreduce::ParameterSlice> owned_slices,
                                          bool is_local) {
   Slot& slot = slots_[parameter];
-  const auto kept = slot.state->owner.array(residual_name);
+  std::vector<compressed_allreduce::ParameterSlice> runs;
   for (const compressed_allreduce::ParameterSlice& run : owned_slices) {
-    if (run.parameter != parameter) continue;
-    const auto of_run = std::span(values).subspan(run.offset, run.count);
-    std::ranges::copy(of_run, kept.begin() + static_cast<std::ptrdiff_t>(run.offset));
-    std::ranges::fill(of_run, 0.0F);
+    if (run.parameter == parameter) runs.push_back(run);
   }
+  move_runs(runs, values, slot.state->owner.array(residual_name));
   // No other rank has the rest of a local state. It remains if this rank owned other slices before.
-  if (is_local && std::ranges::any_of(values, [](float value) { return value != 0; }))
-    add_pending(slot, values, owner_factor());
+  if (is_local && !is_zero(values)) add_pending(slot, values, owner_factor());
 }
 
-void CodecStates::restore_array(Slot& slot, std::string_view array, Rank from, std::span<const float> values,
-                                Rank saved) {
-  const Rank ranks = communicator_.size();
-  const Rank rank = communicator_.rank();
+void CodecStates::restore_array(Slot& slot, std::string_view array, std::span<const float> values,
+                                float factor) {
   CodecState& local = slot.state->local;
-  // Every rank copies a replicated array from rank 0. Any other array goes to exactly one rank, so that no
-  // residual is lost or counted twice.
-  const bool is_replicated = slot.codec->same_on_all_ranks(array);
-  const bool is_inherited = is_replicated ? from == 0 : from % ranks == rank;
-  if (!is_inherited) return;
+  // A copy keeps every bit, also the sign of a zero.
+  const bool copies = factor == 1 && !local.arrays().contains(array);
   const auto kept = local.array(array, values.size());
-  if (is_replicated || saved == ranks) {
+  if (copies)
     std::ranges::copy(values, kept.begin());
-  } else {
-    add(kept, values, op_ == Op::average ? static_cast<float>(ranks) / static_cast<float>(saved) : 1);
-  }
+  else
+    add(kept, values, factor);
 }
 
 }  // namespace tutti::reducer

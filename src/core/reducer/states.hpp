@@ -27,10 +27,20 @@ bool has_codec_entries(const State& saved);
 State adopt_residuals(const State& local, std::uint64_t step, const Communicator& communicator, Op op,
                       float weight = 1);
 
+/// The parts of parameters for which a rank keeps codec state, in all buckets.
+struct Ownership {
+  std::vector<compressed_allreduce::ParameterSlice> slices = {};  ///< whose sums it encodes as their owner
+  /// In levels, those whose sums over its member it encodes. Otherwise it encodes all its own gradients.
+  std::vector<compressed_allreduce::ParameterSlice> share = {};
+};
+
 /// Codec state of each parameter, such as residuals. It survives changes of buckets, codec and rank count.
 ///
 /// If the codec of a parameter changes, the residual of the old one is added to the next 32 gradients. Adding
 /// it all at once would make one update many times larger than the others.
+///
+/// In levels, the state of a codec belongs to a member of the top level, and each rank has the part for its
+/// share. A gathered state has that of each member whole, under its lowest rank, so it fits any shares.
 ///
 /// Saved entries are named "rank/RANK/PLACE/KEY/PARAMETER". The place `local` has the arrays and numbers of a
 /// rank's codec, `owner` the residuals of slice owners, and `pending` old residuals that are still to be
@@ -39,8 +49,9 @@ class CodecStates {
  public:
   static constexpr int residual_release_steps = 32;  ///< steps over which an old residual is added
 
-  /// `op` is the operation of the Reducer: average or sum.
-  CodecStates(Communicator& communicator, std::span<const Reducer::Parameter> parameters, Op op);
+  /// `op` is the operation of the Reducer: average or sum. See compresses_in_levels() for `in_levels`.
+  CodecStates(Communicator& communicator, std::span<const Reducer::Parameter> parameters, Op op,
+              bool in_levels = false);
 
   /// Returns the state of each parameter, null if it has no codec.
   std::span<compressed_allreduce::ParameterCodecState* const> all() const { return pointers_; }
@@ -61,9 +72,8 @@ class CodecStates {
   /// the CUDA stream of the gradients. Must be called after assign().
   void use_device(collectives::DeviceBackend& device, void* stream);
 
-  /// Collective. Moves residuals to the new owners of slices. `owned_slices` lists the slices that this rank
-  /// owns from now on.
-  void hand_over(std::span<const compressed_allreduce::ParameterSlice> owned_slices);
+  /// Collective. Moves the state to the ranks that need it from now on.
+  void hand_over(const Ownership& own);
 
   /// Collective. Gathers the codec state of all ranks on rank 0, for a checkpoint at `step`. On other ranks,
   /// the result is only the header.
@@ -80,11 +90,12 @@ class CodecStates {
   State agree_on(const State& state);
   /// Replaces the state by a saved one that agree_on() has accepted.
   ///
-  /// If the rank count has changed, residuals are distributed so that none is lost: rank r receives those of
-  /// the saved ranks r, r + size() and so on. With `is_local`, the state is a result of save_local() on this
-  /// rank.
-  void restore(const State& state, std::span<const compressed_allreduce::ParameterSlice> owned_slices,
-               bool is_local = false);
+  /// If the members have changed, residuals are distributed so that none is lost: of n members, member m
+  /// receives those of the saved members m, m + n and so on. Without levels, the members are the ranks.
+  ///
+  /// With `is_local`, the state is a result of save_local() on this rank. Residuals that it no longer encodes
+  /// are then added to its next gradients.
+  void restore(const State& state, const Ownership& own, bool is_local = false);
 
  private:
   /// The state of one parameter.
@@ -110,8 +121,13 @@ class CodecStates {
   /// Adds values, times a factor, to `pending`.
   void add_pending(Slot& slot, std::span<const float> values, float factor);
   static bool has_owner_residual(const Slot& slot);
-  /// Returns the header, and what this rank has in the places `local` and `pending`.
-  State own_state(std::uint64_t step) const;
+  /// Returns the header, and what this rank has in the places `local` and `pending`. If `locals` is given, it
+  /// replaces the former, with an element for each parameter.
+  State own_state(std::uint64_t step, const std::vector<CodecState>* locals = nullptr) const;
+  /// Collective. Returns the whole state of this rank's member, for each parameter.
+  std::vector<CodecState> gather_in_member();
+  /// Removes all local state but that for `share`. With `releases`, removed residuals become pending.
+  void keep_only(std::span<const compressed_allreduce::ParameterSlice> share, bool releases);
   std::size_t find(std::string_view parameter) const;
   /// Returns the value of the entry "checksum".
   std::uint64_t checksum_of(const State& state) const;
@@ -119,12 +135,12 @@ class CodecStates {
   void restore_owner_residual(std::size_t parameter, std::vector<float> values,
                               std::span<const compressed_allreduce::ParameterSlice> owned_slices,
                               bool is_local);
-  /// Restores one array that rank `from` of `saved` ranks had.
-  void restore_array(Slot& slot, std::string_view array, Rank from, std::span<const float> values,
-                     Rank saved);
+  /// Adds a saved array, times a factor, to the local state.
+  static void restore_array(Slot& slot, std::string_view array, std::span<const float> values, float factor);
 
   Communicator& communicator_;
   Op op_;
+  bool in_levels_;
   std::vector<Slot> slots_;
   std::vector<compressed_allreduce::ParameterCodecState*> pointers_;
   std::optional<DeviceStates> on_device_;  ///< empty if gradients are in host memory

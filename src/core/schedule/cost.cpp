@@ -1,6 +1,7 @@
 #include "schedule/cost.hpp"
 
 #include <algorithm>
+#include <numeric>
 #include <set>
 #include <vector>
 
@@ -79,12 +80,14 @@ std::uint32_t last_addition(const Schedule& schedule, Rank rank, std::uint32_t c
 /// Adds up the cost of one segment from the steps of some nodes.
 class SegmentFormula {
  public:
+  /// With `counts`, block i has counts[i] times `block_bytes`.
   SegmentFormula(const Schedule& schedule, const NetworkModel& network, double block_bytes,
-                 const SizeFactors& widths)
+                 const SizeFactors& widths, std::span<const std::size_t> counts = {})
       : schedule_(schedule),
         network_(network),
         block_bytes_(block_bytes),
         widths_(widths),
+        counts_(counts),
         rounds_(schedule.channels()) {}
 
   void add_node(Rank node_index) {
@@ -155,10 +158,16 @@ class SegmentFormula {
     }
   }
 
+  double units_in(Block blocks) const {
+    if (counts_.empty()) return blocks.size();
+    return static_cast<double>(
+        std::accumulate(counts_.begin() + blocks.first, counts_.begin() + blocks.last, std::size_t{0}));
+  }
+
   RoundWork work_of(Rank rank, std::span<const Step> steps, double block_bytes) const {
     RoundWork work;
     for (const Step& step : steps) {
-      const double bytes = block_bytes * step.blocks.size();
+      const double bytes = block_bytes * units_in(step.blocks);
       if (step.kind == StepKind::reduce_apart) {
         work.reduced += bytes * (schedule_.ranks() - 1);
         work.reduced_at_once += bytes * (schedule_.ranks() - 1);
@@ -174,10 +183,21 @@ class SegmentFormula {
   const NetworkModel& network_;
   double block_bytes_;
   SizeFactors widths_;
+  std::span<const std::size_t> counts_;
   StepList step_list_;
   std::vector<std::vector<SegmentCost>> rounds_;  ///< for each channel and round, the largest of all nodes
   double busy_ = 0;
 };
+
+/// The nodes of ranks with the roles that the algorithms know: the root, one of a folded pair, an inner
+/// vertex of a tree, and one that is not folded.
+std::set<Rank> typical_nodes(const Schedule& schedule, const NetworkModel& network) {
+  const Rank last = schedule.ranks() - 1;
+  std::set<Rank> nodes;
+  for (const Rank rank : {schedule.root(), Rank{0}, std::min(Rank{2}, last), last})
+    nodes.insert(network.node_of(rank));
+  return nodes;
+}
 
 }  // namespace
 
@@ -190,13 +210,7 @@ double predict(const GeneratedSchedule& schedule, const NetworkModel& network, c
                const SizeFactors& widths) {
   const double block_bytes = segments.bytes / schedule.blocks();
   SegmentFormula formula(schedule, network, block_bytes, widths);
-  // These ranks have the roles that the algorithms know: the root, one of a folded pair, an inner vertex of a
-  // tree, and one that is not folded.
-  const Rank last = schedule.ranks() - 1;
-  std::set<Rank> nodes;
-  for (const Rank rank : {schedule.root(), Rank{0}, std::min(Rank{2}, last), last})
-    nodes.insert(network.node_of(rank));
-  for (const Rank node_index : nodes) formula.add_node(node_index);
+  for (const Rank node_index : typical_nodes(schedule, network)) formula.add_node(node_index);
   // At each level of a binary tree, the blocks of two children pass one link, and they are added on the way
   // up.
   const LinkCost& link = network.link;
@@ -209,6 +223,22 @@ double predict(const GeneratedSchedule& schedule, const NetworkModel& network, c
   const auto first = static_cast<std::uint32_t>(std::min<std::uint64_t>(segments.count, segments.in_flight));
   const double later = static_cast<double>(segments.count - first) * cost.busy;
   return std::max(cost.pipelined(segments), formula.seconds(first) + later);
+}
+
+double busiest_link(const GeneratedSchedule& schedule, Rank ranks_per_node, const SizeFactors& widths,
+                    std::span<const std::size_t> counts) {
+  // In this model, only bytes between nodes take time, and a whole buffer takes one second.
+  const NetworkModel network{.link = {.seconds_per_byte = 1}, .ranks_per_node = ranks_per_node};
+  std::set<Rank> nodes = typical_nodes(schedule, network);
+  std::size_t units = schedule.blocks();
+  if (!counts.empty()) {
+    units = std::max<std::size_t>(1, std::accumulate(counts.begin(), counts.end(), std::size_t{0}));
+    for (const auto block : {std::ranges::min_element(counts), std::ranges::max_element(counts)})
+      nodes.insert(network.node_of(static_cast<Rank>(block - counts.begin())));
+  }
+  SegmentFormula formula(schedule, network, 1 / static_cast<double>(units), widths, counts);
+  for (const Rank node_index : nodes) formula.add_node(node_index);
+  return formula.busy();
 }
 
 }  // namespace tutti::schedule

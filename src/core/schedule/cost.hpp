@@ -1,6 +1,8 @@
 #pragma once
 
+#include <cstddef>
 #include <cstdint>
+#include <span>
 
 #include "schedule/schedule.hpp"
 
@@ -57,5 +59,11 @@ struct SegmentCost {
 /// and all ranks get the same result. Simulator executes the same model message by message.
 double predict(const GeneratedSchedule& schedule, const NetworkModel& network, const Segments& segments,
                const SizeFactors& widths = {});
+
+/// Returns the bytes that the busiest link between nodes carries in its busier direction, as a multiple of
+/// the buffer. `counts` has the size of each rank's block if they differ. Like predict(), it reads only the
+/// steps of a few nodes.
+double busiest_link(const GeneratedSchedule& schedule, Rank ranks_per_node, const SizeFactors& widths = {},
+                    std::span<const std::size_t> counts = {});
 
 }  // namespace tutti::schedule

@@ -4,6 +4,7 @@
 #include <array>
 #include <fstream>
 #include <functional>
+#include <map>
 #include <sstream>
 #include <thread>
 #include <utility>
@@ -33,12 +34,19 @@ using bootstrap::ThreadLevel;
 constexpr std::uint32_t remote_spins = 0;
 
 /// Converts the measured latency and throughput between nodes to parameters of the cost model.
-schedule::LinkCost link_cost(const bootstrap::NetworkCost& measured) {
+std::optional<schedule::LinkCost> link_cost(const std::optional<bootstrap::NetworkCost>& measured) {
+  if (!measured) return {};
   schedule::LinkCost link = collectives::default_remote_link;
-  link.latency_s = measured.latency.count();
-  link.seconds_per_byte = measured.seconds_per_byte;
-  link.further_message = measured.further_message;
+  link.latency_s = measured->latency.count();
+  link.seconds_per_byte = measured->seconds_per_byte;
+  link.further_message = measured->further_message;
   return link;
+}
+
+/// The inverse of link_cost().
+std::optional<bootstrap::NetworkCost> network_cost(const std::optional<schedule::LinkCost>& link) {
+  if (!link) return {};
+  return bootstrap::NetworkCost{Seconds(link->latency_s), link->further_message, link->seconds_per_byte};
 }
 
 /// A tuning profile as read from its file.
@@ -82,7 +90,9 @@ base::CoreOptions checked_options(const WorldOptions& given) {
 base::Settings common_part_of(const base::CoreOptions& options) {
   const auto or_unset = [](const std::string& value) { return value.empty() ? "not set" : value; };
   return {
-      {"TUTTI_ORDER", options.any_order ? (*options.any_order ? "any" : "canonical") : "not set"},
+      {"TUTTI_ORDER", or_unset(options.order ? std::string(name_of(*options.order)) : "")},
+      // Its value differs between sites, but all ranks must have one, or none.
+      {"TUTTI_SITE", options.site.empty() ? "not set" : "set"},
       {"TUTTI_ALGORITHM", or_unset(options.algorithm)},
       {"TUTTI_TUNE", fmt::format("segment={}:in-flight={}:message={}:chunk={}", options.segment_bytes,
                                  options.segments_in_flight, options.message_bytes, options.shm_chunk_bytes)},
@@ -162,6 +172,37 @@ Settings agreed_settings(const bootstrap::Job& job, const WorldOptions& given) {
   return settings;
 }
 
+/// Returns the site of each rank, as the lowest rank in it. Throws AgreedError on every rank if two ranks of
+/// a node name different sites. Collective.
+std::vector<Rank> agreed_sites(const bootstrap::Job& job, const base::CoreOptions& options,
+                               bool is_generation, const base::Log& log) {
+  std::vector<Rank> sites(static_cast<std::size_t>(job.size()));
+  if (options.site.empty()) return sites;
+  const std::vector<std::int64_t> names =
+      job.allgather(static_cast<std::int64_t>(base::hash_string(options.site)));
+  std::map<std::int64_t, Rank> lowest_ranks;
+  std::optional<Rank> stray;
+  for (Rank rank = 0; rank < job.size(); ++rank) {
+    const auto index = static_cast<std::size_t>(rank);
+    // With an emulated link, each rank is a node of its own.
+    const std::int64_t name =
+        names[options.link ? index : static_cast<std::size_t>(job.node_leaders()[index])];
+    if (name != names[index] && !stray) stray = rank;
+    sites[index] = lowest_ranks.try_emplace(name, rank).first->second;
+  }
+  if (!stray) return sites;
+  const Rank leader = job.node_leaders()[static_cast<std::size_t>(*stray)];
+  const std::string own_name = job.broadcast(options.site, *stray);
+  const std::string problem = fmt::format(
+      "TUTTI_SITE is '{}' on rank {}, but '{}' on rank {}, and both are on the host {}; give all ranks of a "
+      "host the same site",
+      own_name, *stray, job.broadcast(options.site, leader), leader,
+      job.host_names()[static_cast<std::size_t>(leader)]);
+  if (!is_generation) throw base::AgreedError(problem);
+  if (job.rank() == *stray) log(base::Level::warning, "{}. That of rank {} is used", problem, leader);
+  return sites;
+}
+
 /// Returns the tuning profile that rank 0 has read, on all ranks. Returns null if there is none, or if it was
 /// measured on another machine and TUTTI_TUNING_FILE does not name it. Collective.
 std::shared_ptr<const collectives::TuningProfile> agreed_profile(const bootstrap::Job& job,
@@ -226,7 +267,8 @@ std::string find_root_cause(const transport::ProcessWatch& watch, std::string_vi
 /// Creates the objects and settings that all communicators share. Collective.
 std::shared_ptr<collectives::Runtime> make_runtime(const bootstrap::Job& job, const WorldOptions& options,
                                                    const Settings& settings, const base::Log& log,
-                                                   const bootstrap::Network& network) {
+                                                   const bootstrap::Network& network,
+                                                   std::span<const Rank> sites) {
   auto runtime = std::make_shared<collectives::Runtime>();
   runtime->options = settings.options;
   if (runtime->options.message_bytes == 0)
@@ -257,14 +299,17 @@ std::shared_ptr<collectives::Runtime> make_runtime(const bootstrap::Job& job, co
     return watch ? find_root_cause(*watch, error) : "";
   });
   runtime->profile = agreed_profile(job, settings, runtime->log);
-  // Without a tuning profile the network is measured, because networks differ too much for a default.
-  if (!runtime->options.link && !(runtime->profile && runtime->profile->remote)) {
-    const auto cost = network.cost ? network.cost : job.measure_network(*network.transport);
-    if (cost) runtime->remote_link = link_cost(*cost);
+  // Without a tuning profile the network is measured, because networks differ too much for a default. A
+  // profile describes the machine, and so not the links to other sites.
+  const bool has_sites = std::ranges::max(sites) > 0;
+  if (!runtime->options.link && (has_sites || !runtime->profile || !runtime->profile->remote)) {
+    const auto costs =
+        network.costs.slowest() ? network.costs : job.measure_network(*network.transport, sites);
+    runtime->node_link = link_cost(costs.between_nodes);
+    runtime->site_link = link_cost(costs.between_sites);
   }
-  const auto remote =
-      runtime->profile && runtime->profile->remote ? runtime->profile->remote : runtime->remote_link;
-  if (network.connections && remote) network.connections->set_latency(Seconds(remote->latency_s));
+  if (network.connections && !job.has_one_node() && !runtime->options.link)
+    network.connections->set_latency(Seconds(runtime->slowest_link(has_sites ? 2 : 1).latency_s));
   if (!options.uses_gpus) {
     runtime->no_devices = "only the communicators of a Session use GPUs";
     return runtime;
@@ -299,11 +344,11 @@ std::pair<collectives::ProgressMode, std::string> select_progress(const bootstra
 
 bootstrap::EnclosingJob as_enclosing_job(const bootstrap::Job& job, Communicator& world) {
   const collectives::Runtime& runtime = collectives::state_of(world).runtime();
-  bootstrap::EnclosingJob enclosing{job, runtime.network.transport.starts_with("TCP")};
-  if (const auto link =
-          runtime.profile && runtime.profile->remote ? runtime.profile->remote : runtime.remote_link)
-    enclosing.cost = {Seconds(link->latency_s), link->further_message, link->seconds_per_byte};
-  return enclosing;
+  const bool is_tuned = runtime.profile && runtime.profile->remote;
+  return {job,
+          runtime.network.transport.starts_with("TCP"),
+          {network_cost(is_tuned ? runtime.profile->remote : runtime.node_link),
+           network_cost(runtime.site_link)}};
 }
 
 base::Settings common_options() {
@@ -316,10 +361,11 @@ base::Settings common_options() {
 Communicator make_world(const bootstrap::Job& job, const WorldOptions& options) {
   const Settings settings = agreed_settings(job, options);
   const base::Log log = job.make_log(base::level_from(settings.options.log_level));
+  const std::vector<Rank> sites = agreed_sites(job, settings.options, options.is_generation, log);
   bootstrap::Network network = settings.is_in_one_job
                                    ? bootstrap::connect_group(job, *options.enclosing)
-                                   : bootstrap::connect_ranks(job, settings.may_use_tcp, log);
-  auto runtime = make_runtime(job, options, settings, log, network);
+                                   : bootstrap::connect_ranks(job, sites, settings.may_use_tcp, log);
+  auto runtime = make_runtime(job, options, settings, log, network, sites);
   // Elastic runs cannot use MPI. A session under an MPI launcher has said why it does not, if so.
   const bool is_elastic = options.is_generation || !options.may_trace;
   const bool is_explained = options.enclosing != nullptr || (options.uses_gpus && find_launcher().offers_mpi);
@@ -344,7 +390,7 @@ Communicator make_world(const bootstrap::Job& job, const WorldOptions& options) 
   state->runtime().communicators->add(*state);
   const Seconds timeout = state->timeout();
   if (timeout == Seconds(0)) state->set_timeout(job.setup_timeout());
-  state->lay_out(std::move(memory_factory), node);
+  state->lay_out(std::move(memory_factory), node, sites[static_cast<std::size_t>(job.rank())]);
   state->set_timeout(timeout);
   // Only now, so that the messages of the start do not cost memory for pipes that nothing else may use.
   if (shares && network.connections)

@@ -146,7 +146,8 @@ class BackgroundStepper final : public Stepper {
                           .graph = graph_,
                           .first = run_.rounds + 1,
                           .max_queued = max_queued_rounds(run_),
-                          .allows_starvation = false};
+                          .allows_starvation = false,
+                          .order = run_.options.reducer.order};
     if (run_.replay)
       options.max_contributions = run_.replay->count_contributions(options.first);
     else

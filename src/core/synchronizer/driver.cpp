@@ -353,7 +353,8 @@ void Driver::create_stepper(bool may_begin_phase) {
 
 void Driver::begin_journal() {
   if (!depends_on_time()) return;
-  const auto header = journal_header(run_.step, run_.options.method, run_.options.reducer.codec);
+  auto header = journal_header(run_.step, run_.options.method, run_.options.reducer.codec);
+  header.order = describe_order(run_.world, run_.options.reducer.order, run_.options.reducer.codec);
   if (!run_.options.replay.empty())
     collectives::agreed(run_.world, [&] {
       run_.replay = std::make_shared<Replay>(run_.options.replay, run_.world.size(), header);
@@ -371,7 +372,7 @@ void Driver::make_model_common(OwnModel* own, bool averages) {
   const auto average_differing = [&](const Tensors& tensors) {
     const std::vector<base::Range> ranges = differing_ranges(run_.world, tensors);
     keep(tensors, ranges);
-    average(run_.world, tensors, ranges, "common model");
+    average(run_.world, tensors, ranges, run_.sum_of("common model"));
   };
   const std::span<const float> center = stepper_ ? stepper_->common_center() : std::span<const float>();
   if (!center.empty() && run_.replicas == Replicas::parameters_differ) {

@@ -40,16 +40,15 @@ std::string identity_of(const Run& run) {
       hash_of_layout(run.parameters) ^
       base::mix(hash_of_layout(run.buffers) + base::mix(hash_of_layout(run.optimizer)));
   return base::lines_of(settings_of(run)) +
-         base::lines_of(
-             {{std::to_string(run.parameters.entries().size()),
-               fmt::format("parameters with {} elements (hash of all names and shapes {:016x})",
-                           run.parameters.size(), layout)},
-              {"shards", std::to_string(reducer.shards)},
-              {"bucket_bytes", std::to_string(reducer.bucket_bytes)},
-              {"first_bucket_bytes", std::to_string(reducer.first_bucket_bytes)},
-              {"order", reducer.order ? (*reducer.order == Order::any ? "any" : "canonical") : "not set"},
-              {"algorithm", fmt::format("'{}'", reducer.algorithm)},
-              {"pack_state", run.options.pack_state ? "set" : "not set"}});
+         base::lines_of({{std::to_string(run.parameters.entries().size()),
+                          fmt::format("parameters with {} elements (hash of all names and shapes {:016x})",
+                                      run.parameters.size(), layout)},
+                         {"shards", std::to_string(reducer.shards)},
+                         {"bucket_bytes", std::to_string(reducer.bucket_bytes)},
+                         {"first_bucket_bytes", std::to_string(reducer.first_bucket_bytes)},
+                         {"order", std::string(reducer.order ? name_of(*reducer.order) : "not set")},
+                         {"algorithm", fmt::format("'{}'", reducer.algorithm)},
+                         {"pack_state", run.options.pack_state ? "set" : "not set"}});
 }
 
 }  // namespace

@@ -135,7 +135,7 @@ void LockstepStepper::restore(const State& state) {
   const bool lacks_center = !policy_.center.values().empty() && !state.contains(methods::center_name);
   if (lacks_center && run_.replicas == Replicas::parameters_differ) {
     // The earlier run had no center, and this one has started it from each rank's own replica.
-    run_.world.allreduce(policy_.center.state().front().values, Op::average, {.name = "center"});
+    run_.world.allreduce(policy_.center.state().front().values, Op::average, run_.sum_of("center"));
   }
   load_arrays(run_, state, policy_.vote_state);
 }

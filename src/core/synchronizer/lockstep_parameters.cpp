@@ -155,7 +155,7 @@ class ParameterStepper final : public LockstepStepper {
     last_exchange_ = run_.step;
     if (policy_.momentum == methods::MomentumPolicy::reset) scale_momentum(run_, 0);
     if (policy_.momentum == methods::MomentumPolicy::average)
-      average(run_.world, run_.optimizer, std::array{run_.optimizer.all()}, "optimizer state");
+      average(run_.world, run_.optimizer, std::array{run_.optimizer.all()}, run_.sum_of("optimizer state"));
   }
 
   /// Returns the mean of the replicas that have changed. The others would only hold it back. `count` is their
@@ -166,7 +166,7 @@ class ParameterStepper final : public LockstepStepper {
       run_.parameters.read(0, mean_);
     else
       std::ranges::fill(mean_, 0.0F);
-    run_.world.allreduce(mean_, Op::sum, {.name = "parameters"});
+    run_.world.allreduce(mean_, Op::sum, run_.sum_of("parameters"));
     if (!base::all_finite(mean_)) throw_divergence(run_);
     simd::divide(mean_, count ? *count : contributors_in(latest_announcement()));
     return mean_;

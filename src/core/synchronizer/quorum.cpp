@@ -195,7 +195,8 @@ class QuorumStepper final : public Stepper {
                           .accepts_stale = policy_.late == LatePolicy::stale,
                           .first = run_.rounds + 1,
                           .max_queued = max_queued_rounds(run_),
-                          .allows_starvation = policy_.late == LatePolicy::drop};
+                          .allows_starvation = policy_.late == LatePolicy::drop,
+                          .order = run_.options.reducer.order};
     options.max_contributions = remaining_contributions();
     if (!sends_gradients()) options.initial_contribution = run_.parameters.read_all();
     if (compressed_) options.reduce = [this](std::span<float> values) { compressed_->reduce(values); };

@@ -6,6 +6,8 @@
 #include <set>
 
 #include "base/error.hpp"
+#include "base/settings.hpp"
+#include "collectives/communicator/state.hpp"
 
 namespace tutti::synchronizer {
 
@@ -25,10 +27,31 @@ std::string difference(const base::Json& begin, const JournalHeader& expected) {
     if (recorded != value)
       return fmt::format("that run had {} '{}', and this one has '{}'", flag, recorded, value);
   }
-  return "";
+  const std::string order = begin.value("order", "");
+  if (order == expected.order) return "";
+  const auto text = [](const std::string& each) { return each.empty() ? "in canonical order" : each; };
+  return fmt::format(
+      "that run added {}, and this one adds {}; use the same order and placement, or record in canonical "
+      "order, which can be replayed on any nodes",
+      text(order), text(expected.order));
 }
 
 }  // namespace
+
+std::string describe_order(Communicator& world, std::optional<Order> requested, std::string_view codec) {
+  const collectives::CommunicatorState& state = collectives::state_of(world);
+  const collectives::Topology& topology = state.topology();
+  const Order order = state.order_for(requested);
+  const bool follows_levels =
+      order != Order::canonical && topology.has_levels() && (!topology.canonical || !codec.empty());
+  const std::string_view any = order == Order::any ? "in any order" : "";
+  if (!follows_levels) return std::string(any);
+  std::string groups;
+  for (const collectives::Grouping& level : topology.inner)
+    groups += fmt::format("{};", fmt::join(level.group_of, " "));
+  return fmt::format("{} on {} (placement {:08x})", any.empty() ? "in levels" : any, topology.describe(),
+                     base::hash_string(groups) >> 32U);
+}
 
 JournalHeader journal_header(std::size_t step, const std::string& method, const std::string& codec) {
   return {.step = step, .options = {{"method", method}, {"codec", codec}}};
@@ -37,9 +60,10 @@ JournalHeader journal_header(std::size_t step, const std::string& method, const 
 std::string journal_line(const JournalHeader& header) {
   base::Json options = base::Json::object();
   for (const auto& [flag, value] : header.options) options[flag] = value;
-  return base::Json{
-      {"event", "begin"}, {"format", journal_format}, {"step", header.step}, {"options", options}}
-      .dump();
+  base::Json line{
+      {"event", "begin"}, {"format", journal_format}, {"step", header.step}, {"options", options}};
+  if (!header.order.empty()) line["order"] = header.order;
+  return line.dump();
 }
 
 std::string journal_line(const Round& round) {

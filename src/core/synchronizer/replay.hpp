@@ -19,7 +19,12 @@ struct JournalHeader {
   std::size_t step = 0;  ///< number of steps before the run, if it continues a checkpoint
   /// The options that influence results, as pairs of name and value.
   std::vector<std::pair<std::string, std::string>> options = {};
+  std::string order = {};  ///< see describe_order()
 };
+
+/// Describes what the sums of a run depend on besides its rank count: in levels, that is the placement of the
+/// ranks. Empty if they have the bits of canonical order.
+std::string describe_order(Communicator& world, std::optional<Order> requested, std::string_view codec);
 
 /// Describes a run that starts after `step` steps. A program may add options of its own.
 JournalHeader journal_header(std::size_t step, const std::string& method, const std::string& codec);

@@ -32,6 +32,9 @@ struct Run : private base::NonCopyable {
   /// Returns the fraction of a global batch that this rank's gradient stands for.
   float batch_fraction() const;
 
+  /// The options of an allreduce whose result becomes a part of the model, so that its order matters.
+  CallOptions sum_of(std::string_view name) const { return {.name = name, .order = options.reducer.order}; }
+
   /// The rank under which a saved state has this process's entries. That of an elastic run fits any process.
   Rank state_owner() const { return is_elastic ? 0 : world.rank(); }
 

@@ -142,9 +142,9 @@ std::vector<base::Range> differing_ranges(Communicator& world, const Tensors& te
 }
 
 void average(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
-             std::string_view name) {
+             const CallOptions& options) {
   exchange_ranges(tensors, ranges,
-                  [&](std::span<float> chunk) { world.allreduce(chunk, Op::average, {.name = name}); });
+                  [&](std::span<float> chunk) { world.allreduce(chunk, Op::average, options); });
 }
 
 void broadcast(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,

@@ -74,7 +74,7 @@ std::vector<base::Range> differing_ranges(Communicator& world, const Tensors& te
 
 /// Replaces ranges by their mean over all ranks, with the bits of one allreduce of the whole. Collective.
 void average(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
-             std::string_view name);
+             const CallOptions& options);
 /// Replaces ranges by the values of `root`. Collective.
 void broadcast(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
                std::string_view name, Rank root = 0);

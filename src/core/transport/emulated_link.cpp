@@ -100,7 +100,7 @@ class Shaped final : public Decorator {
 
   /// Sends a message, which is queued unless this rank sends it to itself.
   RequestId admit(Message message) {
-    count_sent(message.bytes);
+    count_sent(message.peer, message.bytes);
     const bool is_queued = message.peer != rank();
     if (is_queued)
       message.due = link_->admit(message.bytes, clock_->now());

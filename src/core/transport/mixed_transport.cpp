@@ -61,6 +61,10 @@ class MixedTransport final : public Transport {
     return {within.messages + between.messages, within.bytes + between.bytes};
   }
 
+  std::uint64_t bytes_sent_to(Rank peer) const override {
+    return within_->bytes_sent_to(peer) + between_->bytes_sent_to(peer);
+  }
+
   // The connections between nodes send these messages, so that the reason of a failure arrives before the end
   // of the connection.
   void send_control(const ControlMessage& message) noexcept override {

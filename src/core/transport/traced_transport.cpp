@@ -66,6 +66,8 @@ class TracedTransport final : public Decorator {
 
   Traffic traffic() const override { return below_->traffic(); }
 
+  std::uint64_t bytes_sent_to(Rank peer) const override { return below_->bytes_sent_to(peer); }
+
   std::unique_ptr<Transport> split(int color, int key, Seconds timeout) override {
     return below_->split(color, key, timeout);
   }

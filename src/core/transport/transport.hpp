@@ -161,6 +161,12 @@ class Transport : private base::NonCopyable {
   /// Payload that this rank has sent through this object.
   virtual Traffic traffic() const { return traffic_; }
 
+  /// The part of its bytes that went to one rank.
+  virtual std::uint64_t bytes_sent_to(Rank peer) const {
+    const auto index = static_cast<std::size_t>(peer);
+    return index < bytes_by_peer_.size() ? bytes_by_peer_[index] : 0;
+  }
+
   /// Keeps memory allocated as long as MPI may access it: until this object is destroyed, or until
   /// MPI_Finalize.
   void keep_alive(std::shared_ptr<const void> memory) { kept_alive_.push_back(std::move(memory)); }
@@ -213,7 +219,9 @@ class Transport : private base::NonCopyable {
 
  protected:
   /// Counts a message for traffic().
-  void count_sent(std::size_t bytes) {
+  void count_sent(Rank peer, std::size_t bytes) {
+    if (bytes_by_peer_.empty()) bytes_by_peer_.resize(static_cast<std::size_t>(size()));
+    bytes_by_peer_[static_cast<std::size_t>(peer)] += bytes;
     ++traffic_.messages;
     traffic_.bytes += bytes;
   }
@@ -223,7 +231,8 @@ class Transport : private base::NonCopyable {
 
  private:
   Traffic traffic_;
-  std::vector<Rank> shown_ranks_;  ///< see show_ranks_as(); empty if ranks have their own numbers
+  std::vector<std::uint64_t> bytes_by_peer_;  ///< empty before the first message
+  std::vector<Rank> shown_ranks_;             ///< see show_ranks_as(); empty if ranks have their own numbers
   std::vector<std::shared_ptr<const void>> kept_alive_;
 };
 

@@ -39,6 +39,7 @@ constexpr Setting any_partition{"--data-partition", "",
                                 [](const TrainOptions& o) { return o.data_partition != "global"; }};
 constexpr Setting on_gpu{"--device", "cuda", [](const TrainOptions& o) { return o.device != "cpu"; }};
 constexpr Setting any_order{"--order", "any", [](const TrainOptions& o) { return o.order == "any"; }};
+constexpr Setting level_order{"--order", "levels", [](const TrainOptions& o) { return o.order == "levels"; }};
 constexpr Setting from_feed{"--data", "feed:NAME",
                             [](const TrainOptions& o) { return o.data.starts_with("feed:"); }};
 constexpr Setting is_elastic{"--elastic", "", [](const TrainOptions& o) { return o.elastic; }};
@@ -65,6 +66,7 @@ constexpr std::array conflicts{
     Conflict{any_layout, any_shards, depends_on_ranks},
     Conflict{any_codec, any_shards, depends_on_ranks},
     Conflict{any_order, any_shards, depends_on_ranks},
+    Conflict{level_order, any_shards, depends_on_ranks},
     Conflict{any_partition, any_shards, depends_on_ranks},
     Conflict{any_partition, from_feed, feed_decides},
     Conflict{any_replay, from_feed, feed_decides},

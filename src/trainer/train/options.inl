@@ -85,8 +85,9 @@ TUTTI_OPTION(std::size_t, first_bucket_size, 1 << 20, "BYTES", "Communication", 
              "Make the first bucket of a step smaller, so that communication starts earlier")
 TUTTI_OPTION(std::string, algorithm, "", "NAME", "Communication", replay,
              "Use this allreduce algorithm, for example ring; tutti verify lists all")
-TUTTI_OPTION(std::string, order, "", "canonical|any", "Communication", replay,
-             "Add gradients in canonical order, with the same bits for every algorithm, or in any order, which is the default on GPUs")
+TUTTI_OPTION(std::string, order, "", "levels|canonical|any", "Communication", replay,
+             "Add gradients by nodes and sites, which is the default on CPUs; in canonical order, with the same bits on "
+             "any nodes; or in any order, which is the default on GPUs")
 
 TUTTI_OPTION(bool, elastic, false, "", "Elastic training", ranks,
              "Keep training when processes die or hang, and let new ones join at any time. All processes with the same "

@@ -106,6 +106,7 @@ bool Setup::checkpoints_end_rounds() const {
 
 Journal Setup::read_journal(std::size_t step) {
   Journal journal{.header = journal_header(replica_->options(), replica_->data().identity(), step)};
+  journal.header.order = synchronizer::describe_order(world_, order_of(options_), options_.codec);
   if (!checkpoints_end_rounds())
     std::erase_if(journal.header.options,
                   [](const auto& option) { return option.first == "--checkpoint-interval"; });

@@ -1,5 +1,6 @@
 #include "base/options.hpp"
 
+#include "base/clock.hpp"
 #include "support/catch.hpp"
 #include "tutti/error.hpp"
 
@@ -34,4 +35,10 @@ TEST_CASE("a link has a rate, and optionally a delay, jitter, a burst and a seed
     CHECK_THROWS_WITH(parse_link(bad, "--emulate-link"), ContainsSubstring("--emulate-link="));
   CHECK_THROWS_WITH(parse_link("1gbit,1ms,2ms", "--emulate-link"),
                     ContainsSubstring("'2ms'") && ContainsSubstring("expected RATE[,DELAY]"));
+}
+
+TEST_CASE("a rate from two times stays finite if load has lengthened the shorter transfer") {
+  CHECK(base::time_for_bytes(10, 1) == 9);
+  CHECK(base::time_for_bytes(10, 9.99) == 9.99);
+  CHECK(base::time_for_bytes(10, 50) == 10);
 }

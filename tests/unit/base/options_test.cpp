@@ -30,7 +30,7 @@ TEST_CASE("core options are read from the environment, and errors name the varia
     const Variable tune("TUTTI_TUNE", "segment=64K:in-flight=3:message=1M:chunk=8K");
     const Variable timeout("TUTTI_TIMEOUT", "2.5");
     const auto options = CoreOptions::from_environment();
-    CHECK(options.any_order == true);
+    CHECK(options.order == Order::any);
     CHECK(options.segment_bytes == 65536);
     CHECK(options.segments_in_flight == 3);
     CHECK(options.message_bytes == 1 << 20);

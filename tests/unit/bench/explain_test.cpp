@@ -35,10 +35,11 @@ std::string explained(Options call, const LocalOptions& options) {
 TEST_CASE("an explanation names the call, what was selected, and why") {
   LocalOptions options{.shared_memory = true, .nodes = {0, 1, 2}};
   const std::string named = explained({.begin = 6000, .type = DType::f16, .algorithm = "ring"}, options);
-  CHECK_THAT(named, ContainsSubstring("allreduce sum of 3000 f16 (6000 bytes) on 3 ranks, canonical order") &&
-                        ContainsSubstring("selected   ring: named in the call") &&
-                        ContainsSubstring("schedule   ring: 4 rounds in 1 channel, 3 blocks") &&
-                        ContainsSubstring("limit      unknown rate of the network; set --link-rate"));
+  CHECK_THAT(named,
+             ContainsSubstring("allreduce sum of 3000 f16 (6000 bytes) on 3 ranks, in canonical order") &&
+                 ContainsSubstring("selected   ring: named in the call") &&
+                 ContainsSubstring("schedule   ring: 4 rounds in 1 channel, 3 blocks") &&
+                 ContainsSubstring("limit      unknown rate of the network; set --link-rate"));
   options.profile = std::make_shared<collectives::TuningProfile>(collectives::TuningProfile::parse(
       R"({"tutti_profile": 2, "machine": "here", "rules": [
           {"collective": "allreduce", "max_bytes": 9000, "algorithm": "one_shot"},

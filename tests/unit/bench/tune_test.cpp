@@ -28,8 +28,8 @@ SizeResult race_of(std::uint64_t bytes, const char* canonical, const char* any) 
 
 TEST_CASE("rules cover all sizes, and adjacent ranges with the same winner are merged") {
   const auto rules = rules_of(
-      {race_of(16, "one_shot", "mpi"), race_of(64, "one_shot", "ring"), race_of(256, "direct", "ring")}, 4,
-      2);
+      {race_of(16, "one_shot", "mpi"), race_of(64, "one_shot", "ring"), race_of(256, "direct", "ring")},
+      collectives::topology_of({0, 0, 1, 1}));
   REQUIRE(rules.size() == 4);
   const auto text = [](const collectives::TuningRule& rule) { return text_of(rule.algorithm); };
   CHECK(text(rules[0]) == "one_shot");
@@ -88,14 +88,14 @@ TEST_CASE("every supported algorithm is measured, and the winner is a supported 
       CHECK(profile.remote.has_value() != shared);
       for (const SizeResult& race : races) {
         CHECK(race.candidates.size() >= (race.collective == Collective::allreduce ? 6U : 4U));
-        CHECK(race.candidates[race.winner[0]].canonical);
+        CHECK(race.candidates[race.winner[0]].keeps_order);
         CHECK(race.candidates[race.winner[0]].median > 0);
         CHECK(race.candidates[race.winner[1]].median > 0);
         if (shared) CHECK(race.candidates[race.default_choice[0]].choice.backend == "shm");
         for (const Candidate& candidate : race.candidates) {
           if (race.collective == Collective::allreduce && candidate.choice.algorithm != nullptr)
-            CHECK(candidate.canonical == (candidate.choice.algorithm->name != "ring" &&
-                                          candidate.choice.algorithm->name != "double_tree"));
+            CHECK(candidate.keeps_order == (candidate.choice.algorithm->name != "ring" &&
+                                            candidate.choice.algorithm->name != "double_tree"));
         }
       }
       CHECK(collectives::TuningProfile::parse(profile.to_json(), "x").warnings.empty());

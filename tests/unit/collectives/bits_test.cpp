@@ -100,6 +100,6 @@ TEST_CASE("order=any allows other algorithms than the canonical ones") {
   const auto canonical = bits_of<float>(5, {}, {.algorithm = "recursive_doubling"}, 3000, Op::sum);
   CHECK(bits_of<float>(5, {}, {.order = Order::canonical}, 3000, Op::sum) == canonical);
   LocalOptions any;
-  any.core.any_order = true;
+  any.core.order = Order::any;
   CHECK(bits_of<float>(5, any, {.order = Order::canonical}, 3000, Op::sum) == canonical);
 }

@@ -47,14 +47,14 @@ TEST_CASE("the backend follows from the nodes of the ranks") {
   check({0, 1, 2, 3}, "p2p", false);
 }
 
-TEST_CASE("ranks use messages if one node cannot share memory") {
+TEST_CASE("the levels stay if one node cannot share memory") {
   LocalOptions options;
   options.core.log_level = "error";
   run_local(4, options, [](Communicator& world) {
     const Rank node = world.rank() / 2;
     collectives::state_of(world).lay_out(std::make_shared<LimitedFactory>(node == 1 ? 0 : 1 << 30), node);
     const auto selected = collectives::state_of(world).selector().select({.count = 100}).choice.backend;
-    base::require(selected == "p2p", "the backend is {}", selected);
+    base::require(selected == "hierarchical", "the backend is {}", selected);
     std::int32_t sum = world.rank();
     world.allreduce(sum, Op::sum);
     base::require(sum == 6, "the sum is {}", sum);

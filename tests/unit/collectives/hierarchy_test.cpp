@@ -17,7 +17,7 @@
 #include "collectives/communicator/state.hpp"
 #include "collectives/topology.hpp"
 #include "support/catch.hpp"
-#include "support/local.hpp"
+#include "support/shapes.hpp"
 #include "tutti/communicator.hpp"
 
 using namespace tutti;
@@ -30,9 +30,40 @@ TEST_CASE("a layout contains the node and the local rank of each rank") {
   CHECK(layout.node_of == std::vector<Rank>{0, 0, 1, 0, 2, 1});
   CHECK(layout.local_rank_of == std::vector<Rank>{0, 1, 0, 2, 0, 1});
   CHECK(layout.largest() == 3);
-  CHECK_FALSE(layout.even());
-  CHECK(topology_of({0, 0, 2, 2, 4, 4}).even());
   CHECK(topology_of({5}).largest() == 1);
+}
+
+TEST_CASE("levels with one group, or with groups of one, are left out") {
+  const auto levels = [](std::string_view text) {
+    const Shape shape(text);
+    const Topology topology = topology_of(shape.nodes, shape.sites);
+    return fmt::format("{}: {} inner, {} members, {} shares", topology.describe(), topology.inner.size(),
+                       topology.members(), topology.shares());
+  };
+  CHECK(levels("a1:4") == "1 node of 4 ranks: 0 inner, 4 members, 1 shares");
+  CHECK(levels("a1 a2 a3") == "3 nodes of 1 rank: 0 inner, 3 members, 1 shares");
+  CHECK(levels("a1 b1") == "2 sites of 1 node of 1 rank: 0 inner, 2 members, 1 shares");
+  CHECK(levels("a1:6 a2:4") == "2 nodes of 4 to 6 ranks: 1 inner, 2 members, 4 shares");
+  CHECK(levels("a1:3 b1:3") == "2 sites of 1 node of 3 ranks: 1 inner, 2 members, 3 shares");
+  CHECK(levels("a1 b1 a2 b2 a3") == "2 sites of 2 to 3 nodes of 1 rank: 1 inner, 2 members, 2 shares");
+  CHECK(levels("a1:4 a2:4 a3:4 b1:4 b2:4 b3:4") ==
+        "2 sites of 3 nodes of 4 ranks: 2 inner, 2 members, 12 shares");
+}
+
+TEST_CASE("the ranks of a level are in the order of their units, and only owners go on") {
+  const Shape shape("a1 b1 b2 b2 a2 a2 b1 a1 a3 a3 a3");
+  const auto levels = [&](Rank rank) {
+    std::vector<std::vector<Rank>> ranks;
+    for (const Level& level : levels_of(topology_of(shape.nodes, shape.sites), rank)) {
+      CHECK(level.ranks[level.own] == rank);
+      ranks.push_back(level.ranks);
+    }
+    return fmt::format("{}", ranks);
+  };
+  CHECK(levels(0) == "[[0, 7], [0, 4, 8], [0, 1]]");
+  CHECK(levels(6) == "[[1, 6], [6, 3], [7, 6]]");
+  CHECK(levels(9) == "[[8, 9, 10], [7, 5, 9]]");
+  CHECK(levels(10) == "[[8, 9, 10]]");
 }
 
 TEST_CASE("a layout is canonical if each node forms a subtree of the canonical order") {
@@ -58,17 +89,15 @@ TEST_CASE("allreduce is correct on nodes of different sizes, and if ranks altern
       {0, 0, 0, 1, 1}, {0, 1, 2, 0, 1, 2, 0},    {0, 0, 0, 1, 1, 1}};
   for (const auto& nodes : layouts) {
     const auto ranks = static_cast<Rank>(nodes.size());
-    for (const bool any_order : {false, true}) {
+    for (const Order order : {Order::levels, Order::canonical, Order::any}) {
       for (const std::size_t count : {1UL, 3000UL, 600'001UL}) {
         LocalOptions options{.shared_memory = true, .nodes = nodes};
-        options.core.any_order = any_order;
+        options.core.order = order;
         options.core.timeout = Seconds(60);
         run_local(ranks, options, [&](Communicator& world) {
-          const auto way = collectives::state_of(world)
-                               .selector()
-                               .select({.count = count, .any_order = any_order})
-                               .choice.backend;
-          const bool expected = any_order || topology_of(nodes).canonical;
+          const auto way =
+              collectives::state_of(world).selector().select({.count = count, .order = order}).choice.backend;
+          const bool expected = order != Order::canonical || topology_of(nodes).canonical;
           base::require((way == "hierarchical") == expected, "the backend is {}", way);
           std::vector<float> data(count);
           std::vector<std::int32_t> numbers(count);
@@ -91,7 +120,9 @@ TEST_CASE("allreduce is correct on nodes of different sizes, and if ranks altern
   }
 }
 
-TEST_CASE("the bits of a sum depend neither on the node layout nor on the memory of the buffers") {
+TEST_CASE(
+    "in canonical order, the bits of a sum depend neither on the node layout nor on the memory of the "
+    "buffers") {
   for (const std::size_t count : {5UL, 5000UL, 700'003UL}) {
     std::set<std::uint64_t> hashes;
     std::mutex mutex;
@@ -113,7 +144,7 @@ TEST_CASE("the bits of a sum depend neither on the node layout nor on the memory
           const std::span<float> data = symmetric ? shared.span() : std::span(own);
           base::Random random(7, static_cast<std::uint64_t>(world.rank()));
           for (float& x : data) x = static_cast<float>(random.normal());
-          world.allreduce(data, Op::average);
+          world.allreduce(data, Op::average, {.order = Order::canonical});
           std::uint64_t hash = 0;
           for (const float x : data) hash = base::mix(hash ^ std::bit_cast<std::uint32_t>(x));
           const std::scoped_lock lock(mutex);
@@ -125,7 +156,7 @@ TEST_CASE("the bits of a sum depend neither on the node layout nor on the memory
   }
 }
 
-TEST_CASE("half types and integer averages are rounded once, with the same bits on any node layout") {
+TEST_CASE("half types and integer averages are rounded once, and in canonical order alike on any nodes") {
   const auto hash_of = [](const std::vector<std::int32_t>& nodes, DType type, Op op, std::size_t count,
                           double prescale) {
     LocalOptions options{.shared_memory = true, .nodes = nodes};
@@ -136,7 +167,7 @@ TEST_CASE("half types and integer averages are rounded once, with the same bits 
       if (!nodes.empty() && nodes.front() != nodes.back()) {
         const auto way = collectives::state_of(world)
                              .selector()
-                             .select({.count = count, .type = type, .op = op})
+                             .select({.count = count, .type = type, .op = op, .order = Order::canonical})
                              .choice.backend;
         base::require((way == "hierarchical") == (topology_of(nodes).canonical || !is_floating(type)),
                       "the backend is {}", way);
@@ -145,7 +176,7 @@ TEST_CASE("half types and integer averages are rounded once, with the same bits 
       base::Random random(7, static_cast<std::uint64_t>(world.rank()));
       // Bytes below 64 keep half types small, while their sums need every bit.
       for (std::uint8_t& x : data) x = static_cast<std::uint8_t>(random() >> 58U);
-      world.allreduce({data.data(), count, type}, op, {.prescale = prescale});
+      world.allreduce({data.data(), count, type}, op, {.prescale = prescale, .order = Order::canonical});
       std::uint64_t mine = 1;
       for (const std::uint8_t x : data) mine = base::mix(mine ^ x);
       std::uint64_t none = 0;
@@ -187,8 +218,10 @@ TEST_CASE("a mismatch between nodes is an error on every rank") {
 }
 
 TEST_CASE("many asynchronous calls over nodes complete, with any sizes and order of waiting") {
-  for (const bool thread : {false, true}) {
-    LocalOptions options{.shared_memory = true, .nodes = {0, 0, 2, 2}, .background_thread = thread};
+  for (const auto& [text, thread] : {std::pair("a1:2 a2:2", false), std::pair("a1:2 a2:2", true),
+                                     std::pair("a1:2 a2 b1", false), std::pair("a1 b1 a2 b1", true)}) {
+    LocalOptions options = Shape(text).options();
+    options.background_thread = thread;
     options.faults = {.delay_turns = 3, .seed = 5};
     options.core.timeout = Seconds(60);
     run_local(4, options, [](Communicator& world) {
@@ -206,6 +239,46 @@ TEST_CASE("many asynchronous calls over nodes complete, with any sizes and order
       for (const auto& part : data)
         base::require(part.front() == 10 && part.back() == 10, "{} and {} are not 10", part.front(),
                       part.back());
+    });
+  }
+}
+
+TEST_CASE("a later call reaches the rails while an earlier one waits there") {
+  // The ranks of the second node make no call before the first node has sent its part of both.
+  const Shape shape("a1:2 a2:2");
+  constexpr std::size_t count = 100;
+  std::atomic<std::size_t> sent = 0;
+  LocalOptions options = shape.options();
+  options.background_thread = true;
+  options.on_send = [&](Rank from, Rank /*to*/, std::size_t bytes) {
+    sent += from == 0 && bytes >= count ? 1 : 0;
+  };
+  run_local(4, options, [&](Communicator& world) {
+    std::vector<float> first(count, 1.0F);
+    std::vector<float> second(count, 2.0F);
+    const auto deadline = std::chrono::steady_clock::now() + std::chrono::seconds(60);
+    while (world.rank() >= 2 && sent < 2) {
+      base::require(std::chrono::steady_clock::now() < deadline, "the second call waits for the first");
+      std::this_thread::yield();
+    }
+    Work works[] = {world.allreduce_async(first, Op::sum), world.allreduce_async(second, Op::sum)};
+    for (Work& work : works) work.wait();
+    base::require(first.back() == 4 && second.back() == 8, "the sums are {} and {}", first.back(),
+                  second.back());
+  });
+}
+
+TEST_CASE("a tuning rule for all ranks is skipped where it would change the order of the levels") {
+  for (const auto& [text, backend] : {std::pair("a1:2 a2:2", "p2p"), std::pair("a1 a2:3", "hierarchical")}) {
+    LocalOptions options = Shape(text).options();
+    auto profile = std::make_shared<TuningProfile>();
+    profile->rules.push_back(
+        {.nodes = 2, .algorithm = parse_choice(schedule::Collective::allreduce, "direct")});
+    options.profile = profile;
+    run_local(4, options, [expected = std::string_view(backend)](Communicator& world) {
+      const Selector& selector = state_of(world).selector();
+      base::require(selector.select({.count = 100}).choice.backend == expected, "not {}", expected);
+      base::require(selector.select({.count = 100, .order = Order::canonical}).rule != nullptr, "no rule");
     });
   }
 }

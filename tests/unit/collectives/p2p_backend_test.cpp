@@ -36,7 +36,7 @@ std::string algorithm_of(Rank count_of_ranks, const Call& call, const schedule::
   std::vector<std::string> names(static_cast<std::size_t>(count_of_ranks));
   run_local(count_of_ranks, {.profile = profile}, [&](Communicator& world) {
     ScheduleBackend backend(collectives::state_of(world));
-    backend.selector().set_remote(is_remote);
+    if (is_remote) backend.selector().set_remote(backend.selector().remote_link());
     names[static_cast<std::size_t>(world.rank())] = text_of(backend.choose(call));
   });
   CHECK(std::ranges::count(names, names[0]) == count_of_ranks);
@@ -60,7 +60,7 @@ TEST_CASE("the algorithm with the shortest predicted time is selected, the same 
 TEST_CASE("all choices keep the order of additions that the call requires, the fastest first") {
   on_rank_0(6, {}, [](ScheduleBackend& backend) {
     for (const bool any_order : {false, true}) {
-      Call call{.count = 5000, .any_order = any_order};
+      Call call{.count = 5000, .order = any_order ? Order::any : Order::levels};
       const std::vector<AlgorithmChoice> choices = backend.choices(call);
       CHECK(choices.front() == backend.choose(call));
       Seconds before{0};
@@ -79,17 +79,17 @@ TEST_CASE("all choices keep the order of additions that the call requires, the f
       CHECK(has("double_tree") == any_order);
     }
     const Call ring{.count = 9, .algorithm = parse_choice(Collective::allreduce, "ring")};
-    CHECK_FALSE(backend.keeps_canonical_order(ring));
+    CHECK_FALSE(backend.keeps_order(ring));
     Call integers = ring;
     integers.type = DType::i32;
-    CHECK(backend.keeps_canonical_order(integers));
+    CHECK(backend.keeps_order(integers));
   });
 }
 
 TEST_CASE("calls that no schedule supports are refused with the reason") {
   on_rank_0(6, {}, [](const ScheduleBackend& backend) {
     CHECK(backend.unsupported({.count = 9}).empty());
-    CHECK_FALSE(backend.unsupported({.count = 9, .partial_output = true}).empty());
+    CHECK(backend.unsupported({.count = 9, .partial_output = true}).empty());
     for (const schedule::Algorithm& algorithm : schedule::algorithms()) {
       const Call call{
           .collective = algorithm.collective,
@@ -105,7 +105,7 @@ TEST_CASE("segments have the size of the call, of the session, or one that suits
   const auto described = [](const char* algorithm, const base::CoreOptions& options, bool remote) {
     std::string text;
     on_rank_0(4, options, [&](ScheduleBackend& backend) {
-      backend.selector().set_remote(remote);
+      if (remote) backend.selector().set_remote(backend.selector().remote_link());
       text = backend.describe_schedule(
           {.count = 1 << 20, .algorithm = parse_choice(Collective::allreduce, algorithm)}, " here");
     });

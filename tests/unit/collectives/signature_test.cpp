@@ -25,7 +25,7 @@ TEST_CASE("the signature depends on exactly the fields that must be equal on all
   others[3].op = Op::max;
   others[4].root = 1;
   others[5].prescale = 0.5;
-  others[6].any_order = true;
+  others[6].order = Order::any;
   others[7].algorithm = parse_choice(schedule::Collective::allreduce, "ring");
   others[8].name = "conv1.weighT";
   for (const Call& other : others) CHECK_FALSE(signature_of(other) == reference);

@@ -37,7 +37,7 @@ std::string chosen(const std::string& rules, const Call& call, Rank ranks = 3) {
 }
 
 Call call_of(std::size_t count, DType type = DType::f32, bool any_order = false) {
-  return {.count = count, .type = type, .any_order = any_order};
+  return {.count = count, .type = type, .order = any_order ? Order::any : Order::levels};
 }
 
 }  // namespace

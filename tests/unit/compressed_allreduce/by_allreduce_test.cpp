@@ -22,14 +22,14 @@ std::vector<std::vector<float>> reduced_by_sums(Rank ranks, const std::string& c
   std::vector<std::vector<float>> buckets(static_cast<std::size_t>(ranks));
   run_local(ranks, {}, [&](Communicator& world) {
     Setup setup(codec, counts, ranks);
-    for (ParameterSlice& run : setup.runs) run.rows = run.count > 0 ? rows : 0;
+    for (ParameterSlice& run : setup.chunk.runs) run.rows = run.count > 0 ? rows : 0;
     std::vector<float>& bucket = buckets[static_cast<std::size_t>(world.rank())];
     for (std::size_t i = 0; i < setup.size; ++i)
       bucket.push_back(static_cast<float>(world.rank() + 1) * value(i));
     const CodecCall call(setup.request(bucket, op), world.rank(), ranks);
     const collectives::Call whole{.input = bucket.data(), .output = bucket.data(), .count = setup.size};
     const auto make = [&](collectives::FailureDetector&, std::uint32_t sequence) {
-      return make_by_allreduce(call, collectives::state_of(world), sequence);
+      return make_by_allreduce(call, collectives::state_of(world), {nullptr, sequence}, nullptr);
     };
     Work(collectives::state_of(world).start(whole, make)).wait();
   });

@@ -24,9 +24,7 @@ inline std::vector<ParameterSlice> bucket_of(const std::vector<std::size_t>& cou
 /// The codec, its state and the slices that one rank needs for compressed allreduces of one bucket.
 struct Setup {
   Setup(const std::string& name, const std::vector<std::size_t>& counts, Rank ranks)
-      : codec(codecs::make_codec(name)),
-        runs(bucket_of(counts)),
-        slices(slices_of(runs, ranks, codec->block())) {
+      : codec(codecs::make_codec(name)), chunk(chunk_of(bucket_of(counts), *codec, ranks)) {
     for (const std::size_t count : counts) {
       owned.push_back(std::make_unique<ParameterCodecState>(count));
       states.push_back(owned.back().get());
@@ -36,8 +34,7 @@ struct Setup {
 
   CompressedAllreduce request(std::span<float> bucket, Op op, std::uint64_t step = 0) const {
     return {.bucket = bucket,
-            .runs = runs,
-            .slices = &slices,
+            .chunk = &chunk,
             .states = states,
             .codec = codec.get(),
             .op = op,
@@ -50,8 +47,7 @@ struct Setup {
   }
 
   std::unique_ptr<Codec> codec;
-  std::vector<ParameterSlice> runs;
-  std::vector<std::vector<ParameterSlice>> slices;
+  Chunk chunk;
   std::vector<std::unique_ptr<ParameterCodecState>> owned;
   std::vector<ParameterCodecState*> states;
   std::size_t size = 0;

@@ -88,7 +88,7 @@ TEST_CASE("without owners, the result is the sum of all encodings, added in the 
         for (std::uint64_t step = 0; step < 2; ++step) {
           for (Rank r = 0; r < ranks; ++r) {
             Setup& setup = setups[static_cast<std::size_t>(r)];
-            for (const ParameterSlice& run : setup.runs) {
+            for (const ParameterSlice& run : setup.chunk.runs) {
               std::vector<float> in(run.count);
               for (std::size_t i = 0; i < in.size(); ++i) in[i] = gradient(run.at + i, r, step);
               const TensorSlice slice{.parameter = run.parameter,

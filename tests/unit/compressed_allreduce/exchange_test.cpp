@@ -95,9 +95,12 @@ TEST_CASE("exchanges pass every part to the ranks that need it") {
       run_local(ranks, {}, [&](Communicator& world) {
         std::vector<int> results;
         const collectives::Call call{.input = &results, .output = &results, .count = 1, .name = "numbers"};
-        Work(start_exchange(collectives::state_of(world), call,
-                            std::make_unique<Numbers>(options, world.rank(), ranks, results)))
-            .wait();
+        collectives::CommunicatorState& state = collectives::state_of(world);
+        const auto make = [&](collectives::FailureDetector&, std::uint32_t sequence) {
+          return make_exchange_task(std::make_unique<Numbers>(options, world.rank(), ranks, results), state,
+                                    sequence, {nullptr, sequence});
+        };
+        Work(state.start(call, make)).wait();
         if (results != expected(options, ranks)) throw Error("wrong values");
       });
     }

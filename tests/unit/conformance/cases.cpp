@@ -19,9 +19,10 @@ std::string describe(const Case& test) {
                      name_of(test.op), test.count, test.misalignment, test.root, test.prescale,
                      test.in_place ? " in-place" : "", test.async ? " async" : "",
                      test.exact ? "" : " inexact",
-                     test.uneven      ? " uneven"
-                     : test.any_order ? " any-order"
-                                      : "",
+                     test.uneven            ? " uneven"
+                     : test.any_order       ? " any-order"
+                     : test.canonical_order ? " canonical"
+                                            : "",
                      test.symmetric ? " symmetric" : "", test.mixed ? " mixed" : "", test.seed);
 }
 
@@ -102,6 +103,7 @@ Case random_node_case(std::uint64_t seed, Rank ranks) {
   test.algorithm.clear();
   test.symmetric = random.below(2) == 0;
   test.mixed = random.below(3) == 0;
+  test.canonical_order = random.below(5) == 0;
   return test;
 }
 
@@ -111,6 +113,7 @@ Case random_device_case(std::uint64_t seed, Rank ranks) {
   test.algorithm.clear();
   test.mixed = random.below(3) == 0;
   test.any_order = random.below(4) == 0;
+  test.canonical_order = !test.any_order && random.below(2) == 0;
   test.count += 1;  // calls without elements do not use the device
   return test;
 }

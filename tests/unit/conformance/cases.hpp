@@ -34,7 +34,8 @@ struct Case {
                            ///< differ between ranks
   bool streamed = false;   ///< a call on a GPU has a stream
   bool any_order = false;
-  bool uneven = false;  ///< allgatherv or alltoallv
+  bool canonical_order = false;  ///< without either, the order is that of the levels
+  bool uneven = false;           ///< allgatherv or alltoallv
   std::uint64_t seed = 1;
   std::string_view name = "conformance";
 };

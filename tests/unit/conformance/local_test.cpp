@@ -5,10 +5,13 @@
 #include <string>
 #include <vector>
 
+#include "base/error.hpp"
 #include "base/random.hpp"
+#include "collectives/communicator/state.hpp"
 #include "support/amount.hpp"
 #include "support/catch.hpp"
 #include "support/local.hpp"
+#include "support/shapes.hpp"
 #include "unit/conformance/cases.hpp"
 
 using namespace tutti;
@@ -116,40 +119,60 @@ TEST_CASE("random calls give the bits of the reference") {
   fmt::print("differential test: {} random cases run\n", run);
 }
 
-TEST_CASE("collectives over several nodes give the bits of the reference") {
-  const std::vector<std::vector<std::int32_t>> layouts{{0, 0, 2, 2},
-                                                       {0, 0, 2, 2, 4, 4},
-                                                       {0, 0, 0, 0, 4, 4, 4, 4},
-                                                       {0, 0, 0, 0, 4, 4, 4, 4, 8, 8, 8, 8},
-                                                       {0, 0, 2, 2, 4, 4, 6, 6, 8, 8},
-                                                       {0, 1, 2},
-                                                       {0, 0, 0, 3},
-                                                       {0, 0, 0, 0, 0, 5, 5, 5},
-                                                       {0, 0, 0, 3, 3, 3},
-                                                       {0, 1, 0, 1}};
+TEST_CASE("collectives in every shape give the bits of the reference, with and without shared memory") {
+  std::vector<std::string_view> shapes(std::begin(small_shapes), std::end(small_shapes));
+  shapes.insert(shapes.end(), {"a1 a2 a3", "a1:4 a2:4 a3:4", "a1:2 a2:2 a3:2 a4:2 a5:2", "a1:5 a2:3"});
+  if (is_long_test())
+    shapes.insert(shapes.end(), {"a1:48 a2:40", "a1:3 a2:4 a3:5 b1:4 b2:3 c1:6 c2:3 c3:3 c4:3"});
   std::size_t run = 0;
   std::size_t jobs = 0;
-  for (const auto& nodes : layouts) {
-    for (std::uint64_t group = 1; group <= amount(1U, 3U); ++group) {
-      base::Random random(group, 13);
+  for (const std::string_view text : shapes) {
+    const Shape shape(text);
+    for (std::uint64_t group = 1; group <= amount(2U, 6U); ++group) {
+      base::Random random(++jobs, 13);
       auto options = options_of(random);
-      options.shared_memory = true;
-      options.thresholds = all_thresholds()[jobs++ % all_thresholds().size()];
-      options.nodes = nodes;
+      options.shared_memory = group % 2 == 1;
+      options.thresholds = all_thresholds()[jobs % all_thresholds().size()];
+      options.nodes = shape.nodes;
+      options.sites = shape.sites;
       options.core.shm_chunk_bytes = 4096;
-      const auto ranks = static_cast<Rank>(nodes.size());
+      options.core.segment_bytes = std::max<std::uint64_t>(options.core.segment_bytes, 4096);
       std::vector<Case> cases;
-      for (std::uint64_t i = 0; i < amount(24U, 40U); ++i) {
-        cases.push_back(random_node_case(group * 5000 + i, ranks));
-        // Most of these calls use the hierarchical backend, some with several segments.
-        if (i % 2 == 0) cases.back().collective = schedule::Collective::allreduce;
-        if (i == 0 && group == 1) cases.back().count = ranks <= 4 || is_long_test() ? 600'001 : 60'001;
+      for (std::uint64_t i = 0; i < amount(20U, 40U); ++i)
+        cases.push_back(random_node_case(jobs * 5000 + i, shape.ranks()));
+      // The first calls have several parts, of which the last is shorter.
+      for (std::size_t i = 0; i < amount(1U, 5U); ++i) {
+        Case& test = cases[i];
+        test.collective = schedule::backend_collectives[(jobs + i) % 5];
+        test.uneven = test.collective == schedule::Collective::allgather && test.seed % 2 == 0;
+        test.prescale = 1;
+        test.canonical_order = false;
+        const bool has_blocks = schedule::is_by_rank(test.collective);
+        test.count = (has_blocks ? 2'300'000 / shape.nodes.size() : 1'200'000) / size_of(test.type) + 1;
       }
-      const auto problems = problems_of(ranks, options, cases);
-      INFO(fmt::format("nodes {}: {}", fmt::join(nodes, ","), fmt::join(problems, "\n")));
+      const auto problems = problems_of(shape.ranks(), options, cases);
+      INFO(fmt::format("{}: {}", text, fmt::join(problems, "\n")));
       CHECK(problems.empty());
       run += cases.size();
     }
   }
   fmt::print("differential test over nodes: {} random cases run\n", run);
+}
+
+TEST_CASE("a subgroup has levels of its own, by its own rank numbers") {
+  run_on(Shape("a1:3 a2:3 b1:2 b2:3"), [](Communicator& world) {
+    // The first subgroup has the ranks in reverse order, and the second has every other one.
+    for (const int stride : {1, 2}) {
+      Communicator group = world.split(world.rank() % stride, stride == 1 ? -world.rank() : 0);
+      const collectives::Topology& topology = collectives::state_of(group).topology();
+      base::require(topology.sites == 2 && topology.inner.size() == 2, "the levels are {}",
+                    topology.describe());
+      for (std::uint64_t seed = 0; seed < 20; ++seed) {
+        Case test = random_node_case(seed, group.size());
+        test.exact = false;
+        const std::string problem = run_case(group, test);
+        base::require(problem.empty(), "{}", problem);
+      }
+    }
+  });
 }

@@ -5,10 +5,12 @@
 #include <cmath>
 #include <cstring>
 #include <limits>
+#include <map>
 #include <type_traits>
 
 #include "base/canonical.hpp"
 #include "base/random.hpp"
+#include "collectives/communicator/state.hpp"
 
 namespace tutti::conformance {
 namespace {
@@ -105,11 +107,22 @@ T element(const Case& test, Rank rank, std::size_t index) {
   }
 }
 
+template <class Value, class Add>
+auto sum_in(const Placement& placement, const Value& value, const Add& add) {
+  const auto over = [&](const auto& list, const auto& sum_of) {
+    return base::canonical_sum(
+        static_cast<std::uint32_t>(list.size()), [&](std::uint32_t i) { return sum_of(list[i]); }, add);
+  };
+  return over(placement, [&](const auto& site) {
+    return over(site, [&](const auto& node) { return over(node, value); });
+  });
+}
+
 template <class T>
-T reduced_element(const Case& test, Rank ranks, std::size_t index) {
+T reduced_element(const Case& test, Rank ranks, const Placement& placement, std::size_t index) {
   using A = Arithmetic<T>;
-  const auto value = [&](std::uint32_t rank) {
-    auto x = A::load(element<T>(test, static_cast<Rank>(rank), index));
+  const auto value = [&](Rank rank) {
+    auto x = A::load(element<T>(test, rank, index));
     if constexpr (!std::is_integral_v<T>) {
       if (test.prescale != 1.0) x *= static_cast<typename A::Wide>(test.prescale);
     }
@@ -118,13 +131,13 @@ T reduced_element(const Case& test, Rank ranks, std::size_t index) {
   const auto p = static_cast<std::uint32_t>(ranks);
   if (test.op == Op::average) {
     using Total = typename A::Total;
-    const Total sum = base::canonical_sum(
-        p, [&](std::uint32_t r) { return static_cast<Total>(value(r)); },
+    const Total sum = sum_in(
+        placement, [&](Rank r) { return static_cast<Total>(value(r)); },
         [](Total a, Total b) { return a + b; });
     return A::store(static_cast<typename A::Wide>(sum / static_cast<Total>(p)));
   }
   using Wide = typename A::Wide;
-  return A::store(base::canonical_sum(p, value, [&](Wide a, Wide b) { return combine(test.op, a, b); }));
+  return A::store(sum_in(placement, value, [&](Wide a, Wide b) { return combine(test.op, a, b); }));
 }
 
 /// Calls f with a value of the C++ type of `type`.
@@ -176,11 +189,28 @@ std::vector<std::byte> contribution(const Case& test, Rank rank, std::size_t cou
   });
 }
 
-std::vector<std::byte> reduced(const Case& test, Rank ranks, std::size_t count) {
+Placement placement_of(Communicator& world, const Case& test) {
+  if (test.canonical_order || schedule::find(test.collective, test.algorithm) != nullptr) return {};
+  const collectives::Topology& topology = collectives::state_of(world).topology();
+  std::map<Rank, std::map<Rank, std::vector<Rank>>> sites;
+  for (Rank rank = 0; rank < world.size(); ++rank)
+    sites[topology.sites > 1 ? topology.member_of(rank) : 0][world.node_of(rank)].push_back(rank);
+  Placement placement;
+  for (const auto& [site, nodes] : sites) {
+    placement.emplace_back();
+    for (const auto& [node, ranks] : nodes) placement.back().push_back(ranks);
+  }
+  return placement;
+}
+
+std::vector<std::byte> reduced(const Case& test, Rank ranks, std::size_t count, const Placement& placement) {
+  if (placement.empty())
+    return reduced(test, ranks, count,
+                   Placement(1, std::vector(1, collectives::level_of_all(ranks, 0).ranks)));
   return dispatch(test.type, [&](auto kind) {
     using T = decltype(kind);
     std::vector<T> values(count);
-    for (std::size_t i = 0; i < count; ++i) values[i] = reduced_element<T>(test, ranks, i);
+    for (std::size_t i = 0; i < count; ++i) values[i] = reduced_element<T>(test, ranks, placement, i);
     return bytes_of(values);
   });
 }

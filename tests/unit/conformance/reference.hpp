@@ -12,8 +12,17 @@ namespace tutti::conformance {
 /// for each rank, these are the elements of all blocks.
 std::vector<std::byte> contribution(const Case& test, Rank rank, std::size_t count);
 
-/// Returns the reduction of all contributions in canonical order, element by element.
-std::vector<std::byte> reduced(const Case& test, Rank ranks, std::size_t count);
+/// The ranks of each node of each site, all in the order of their lowest ranks.
+using Placement = std::vector<std::vector<std::vector<Rank>>>;
+
+/// Returns the placement that the sums of a case follow. It is empty if they are in canonical order, as with
+/// a named algorithm.
+Placement placement_of(Communicator& world, const Case& test);
+
+/// Returns the reduction of all contributions, element by element. It adds in canonical order over each node,
+/// then over each site, then over all sites. Without a placement, all ranks are on one node.
+std::vector<std::byte> reduced(const Case& test, Rank ranks, std::size_t count,
+                               const Placement& placement = {});
 
 /// Returns the largest distance between two arrays of test.type, in units of the error that another order of
 /// additions may cause. Results are right up to 1. The arrays contain the elements [first, first + count) of

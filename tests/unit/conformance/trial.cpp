@@ -140,12 +140,12 @@ void Trial::describe_blocks() {
   } else if (test_.collective == Collective::reduce_scatter) {
     in_.count = n * p;
     out_.first = r * n;
-    append(expected_,
-           std::span<const std::byte>(reduced(test_, ranks, n * p)).subspan(r * block_bytes, block_bytes));
+    append(expected_, std::span<const std::byte>(reduced(test_, ranks, n * p, placement_of(world_, test_)))
+                          .subspan(r * block_bytes, block_bytes));
   } else if (test_.collective == Collective::broadcast) {
     expected_ = contribution(test_, test_.root, n);
   } else if (test_.collective == Collective::allreduce || is_root) {
-    expected_ = reduced(test_, ranks, n);
+    expected_ = reduced(test_, ranks, n, placement_of(world_, test_));
   } else {
     out_.count = 0;
   }
@@ -179,10 +179,11 @@ Trial::Arguments Trial::arguments() const {
   CallOptions options{.name = test_.name, .prescale = test_.prescale, .algorithm = test_.algorithm};
   if (other_memory_ != nullptr) {
     options.stream = other_memory_->stream();
-    if (!test_.any_order) options.order = Order::canonical;  // the default of GPU buffers is any
+    if (!test_.any_order) options.order = Order::levels;  // the default of GPU buffers is any
   } else if (test_.any_order) {
     options.order = Order::any;
   }
+  if (test_.canonical_order) options.order = Order::canonical;
   return {{in, in_.count, test_.type}, {out, out_.count, test_.type}, in_counts_, out_counts_, options};
 }
 

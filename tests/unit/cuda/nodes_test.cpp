@@ -12,6 +12,7 @@
 #include "gpu/fakes/device_buffer_memory.hpp"
 #include "support/amount.hpp"
 #include "support/catch.hpp"
+#include "support/shapes.hpp"
 #include "unit/conformance/cases.hpp"
 #include "unit/cuda/device_array.hpp"
 #include "unit/cuda/reducer_runs.hpp"
@@ -37,6 +38,10 @@ struct Cluster : fakes::Setup {
     options.shared_memory = true;
     options.nodes = nodes;
     options.core.timeout = Seconds(120);
+  }
+
+  explicit Cluster(const Shape& shape, bool nccl = true) : Cluster(shape.nodes, nccl) {
+    options.sites = shape.sites;
   }
 
   void run(const std::function<void(Communicator&)>& body) {
@@ -108,7 +113,7 @@ TEST_CASE("levels add in canonical order for any ranks and nodes, with few peers
     std::vector<cuda::Levels> levels;
     std::size_t peers = 0;
     for (Rank rank = 0; rank < ranks; ++rank) {
-      levels.push_back(cuda::levels_of_all(topology, ranks, rank, false));
+      levels.push_back(cuda::levels_in(Order::canonical, topology, rank));
       std::size_t own = 0;
       for (const cuda::Level& level : levels.back()) own += level.ranks.size() - 1;
       peers = std::max(peers, own);
@@ -192,11 +197,11 @@ TEST_CASE("codecs in two levels lose no gradient, and continue to the bit from a
                                    .bucket_bytes = 6000,
                                    .codec = codec,
                                    .op = Op::sum};
-        ReducerScenario by_rails = flat;
-        by_rails.order_of_additions = {};
+        ReducerScenario in_levels = flat;
+        in_levels.order_of_additions = {};
         // It begins with residuals of the host, of which each rank has some for every element.
         const Outcome first = on_host(world, flat);
-        const Outcome second = on_device(world, by_rails, device, shared(world, first.state));
+        const Outcome second = on_device(world, in_levels, device, shared(world, first.state));
         const State state = shared(world, second.state);
         std::vector<float> of_rank_0 = second.values;
         world.broadcast(of_rank_0, 0);
@@ -228,8 +233,8 @@ TEST_CASE("codecs in two levels lose no gradient, and continue to the bit from a
             expect(std::abs(each) < 1e-3, "{} of parameter {} is lost", each, parameter);
         }
 
-        const Outcome whole = on_device(world, by_rails, device, shared(world, first.state), 2 * steps);
-        const Outcome third = on_device(world, by_rails, device, state);
+        const Outcome whole = on_device(world, in_levels, device, shared(world, first.state), 2 * steps);
+        const Outcome third = on_device(world, in_levels, device, state);
         expect(std::ranges::equal(third.values, std::span(whole.values).last(third.values.size())),
                "other bits after a restore");
       });
@@ -238,7 +243,7 @@ TEST_CASE("codecs in two levels lose no gradient, and continue to the bit from a
 }
 
 TEST_CASE("in canonical order, codecs on several nodes have the bits of the host") {
-  for (const std::string codec : {"int8:feedback=on", "dgc:density=0.1:momentum=0.9", "powersgd:rank=1"}) {
+  for (const std::string codec : {"int8:feedback=on", "dgc:density=0.1:clip=1", "powersgd:rank=1"}) {
     Cluster cluster(even_nodes(2, 2));
     cluster.run([&](Communicator& world) {
       reducer_runs::ReducerScenario scenario = reducer_runs::scenario_of(3);
@@ -251,7 +256,7 @@ TEST_CASE("in canonical order, codecs on several nodes have the bits of the host
 
 TEST_CASE("codecs in two levels continue to the bit, in whatever order gradients become ready") {
   using namespace reducer_runs;
-  for (const std::string codec : {"int8:feedback=on", "dgc:density=0.1:momentum=0.9", "powersgd:rank=1"}) {
+  for (const std::string codec : {"int8:feedback=on", "dgc:density=0.1:clip=1", "powersgd:rank=1"}) {
     Cluster cluster(even_nodes(2, 2));
     cluster.run([&](Communicator& world) {
       const auto device = cluster.devices[static_cast<std::size_t>(world.rank())];
@@ -295,9 +300,9 @@ TEST_CASE("restore_local() keeps the residuals of slices that a rank no longer o
     Reducer flat = make(Order::canonical);
     flat.pack(std::array{Reducer::Source{0, gradient.span().data()}});
     flat.finish();
-    Reducer by_rails = make(Order::any);
-    by_rails.restore_local(flat.save_local());
-    expect(unsent(by_rails) == unsent(flat), "residuals were lost");
+    Reducer in_levels = make(Order::any);
+    in_levels.restore_local(flat.save_local());
+    expect(unsent(in_levels) == unsent(flat), "residuals were lost");
   });
 }
 
@@ -312,4 +317,63 @@ TEST_CASE("the sum of a node does not overflow fp16 if the average fits") {
       expect(gradient.read(reducer.gradient(0)) == std::vector(100, 60000.0F), "wrong averages");
     });
   }
+}
+
+TEST_CASE("in levels, GPUs in sites have the bits of the host, with and without codecs") {
+  std::uint64_t seed = 0;
+  for (const std::string codec :
+       {"", "fp16", "int4", "topk:density=0.1", "dgc:density=0.1:clip=1", "powersgd:rank=1"}) {
+    for (const std::string_view text :
+         {"a1:2 a2:2 b1:2 b2:2", "a1:2 b1:3 a2:3", "a1 b1 a2 b2 a3", "a1:2 a2:3"}) {
+      if (++seed % 3 != 0 && !is_long_test()) continue;
+      INFO(codec << " on " << text);
+      Cluster cluster(Shape(text), seed % 2 == 0);
+      cluster.run([&](Communicator& world) {
+        reducer_runs::ReducerScenario scenario = reducer_runs::scenario_of(seed);
+        scenario.codec = codec;
+        scenario.order_of_additions = Order::levels;
+        const auto device = cluster.devices[static_cast<std::size_t>(world.rank())];
+        expect(on_device(world, scenario, device) == on_host(world, scenario), "other bits");
+      });
+    }
+  }
+}
+
+TEST_CASE("each byte of GPUs leaves a site once, also in the default order") {
+  const Shape shape("a1:2 b1:2 a2:2 b2:2 a3:2");
+  for (const auto& [codec, minimum] : {std::pair("", 1.0), std::pair("int8", 0.25)}) {
+    constexpr std::size_t count = 1 << 15;
+    Cluster cluster(shape);
+    cluster.run([&, spec = std::string(codec)](Communicator& world) {
+      DeviceArray<float> gradient(cluster, world, std::vector(count, 1.0F));
+      Reducer reducer(world, {{.name = "w", .count = count}}, {.stream = gradient.stream(), .codec = spec});
+      reducer.pack(std::array{Reducer::Source{0, gradient.span().data()}});
+      reducer.finish();
+      world.wait_all();
+    });
+    double leaving = 0;
+    for (std::size_t rank = 0; rank < shape.sites.size(); ++rank) {
+      const fakes::FakeNccl::Traffic traffic = cluster.nccls[rank]->take_traffic();
+      CHECK(traffic.collectives == 1);  // the trial of the new NCCL communicator
+      for (const auto& [peer, bytes] : traffic.sent)
+        leaving += shape.sites[rank] == 0 && shape.sites[static_cast<std::size_t>(peer)] != 0
+                       ? static_cast<double>(bytes)
+                       : 0;
+    }
+    CHECK(leaving >= minimum * count * sizeof(float));
+    CHECK(leaving <= 1.05 * minimum * count * sizeof(float));
+  }
+}
+
+TEST_CASE("a level adds more contributions than one kernel launch takes") {
+  Cluster cluster(Shape("a1:67 a2"));
+  cluster.run([&](Communicator& world) {
+    fakes::DeviceBufferMemory memory(cluster.device(world.rank()), true);
+    const std::string problem =
+        run_case(world,
+                 conformance::Case{.type = DType::bf16, .op = Op::average, .count = 33, .exact = false},
+                 &memory) +
+        run_case(world, conformance::Case{.count = 33, .exact = false}, &memory);
+    expect(problem.empty(), "{}", problem);
+  });
 }

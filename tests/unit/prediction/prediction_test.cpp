@@ -22,7 +22,7 @@ constexpr std::uint64_t mebibyte = 1 << 20;
 
 Cluster cluster_of(Rank ranks_per_node, bool any_order = false) {
   Cluster cluster{.ranks_per_node = ranks_per_node};
-  cluster.options.any_order = any_order;
+  if (any_order) cluster.options.order = Order::any;
   cluster.options.message_bytes = 240 << 10;
   return cluster;
 }
@@ -110,7 +110,7 @@ TEST_CASE("a job of 10,000 nodes proves its algorithms in little memory") {
   const auto before = peak_mebibytes();
   const collectives::Runtime runtime;
   collectives::AlgorithmSelector selector(runtime, 10'000);
-  selector.set_remote(true);
+  selector.set_remote(selector.remote_link());
   CHECK(selector.choose({.count = 1024 * mebibyte}).algorithm->name == "halving_doubling");
   const collectives::Call scattered{.collective = schedule::Collective::reduce_scatter, .count = mebibyte};
   CHECK(selector.choose(scattered).algorithm->name == "direct");
@@ -150,9 +150,10 @@ TEST_CASE("a step waits for the slowest rank, and local steps even out random de
   CHECK_THROWS_WITH(predict_step(predictor, training), ContainsSubstring("rank 100, but there are only 100"));
 }
 
-TEST_CASE("a codec saves bytes, but all ranks of a node send theirs over its link") {
-  const auto seconds = [](Rank ranks_per_node, const char* codec) {
+TEST_CASE("a codec compresses the sum of a node, but in canonical order each rank sends its own gradients") {
+  const auto seconds = [](Rank ranks_per_node, const char* codec, Order order = Order::levels) {
     Cluster cluster = with_rate(mebibyte);
+    cluster.options.order = order;
     cluster.ranks_per_node = ranks_per_node;
     AllreducePredictor predictor(cluster, 4 * ranks_per_node);
     Training training{.tensors = {4 * mebibyte}};
@@ -162,5 +163,6 @@ TEST_CASE("a codec saves bytes, but all ranks of a node send theirs over its lin
   CHECK(seconds(1, nullptr) == Approx(6).epsilon(0.01));
   CHECK(seconds(1, "bf16") == Approx(3).epsilon(0.01));
   CHECK(seconds(4, nullptr) == Approx(6).epsilon(0.01));
-  CHECK(seconds(4, "bf16") == Approx(12).epsilon(0.01));
+  CHECK(seconds(6, "bf16") == Approx(3).epsilon(0.01));
+  CHECK(seconds(4, "bf16", Order::canonical) == Approx(12).epsilon(0.01));
 }

@@ -95,7 +95,7 @@ TEST_CASE("measured rates are positive and equal on all ranks") {
   std::vector<std::vector<double>> all;
   run_local(2, {}, [&](Communicator& world) {
     auto candidates = reducer::candidates_of(ErrorClass::feedback);
-    const CollectiveCost wire = reducer::measure(world, candidates);
+    const CollectiveCost wire = reducer::measure(world, candidates, Order::levels);
     std::vector<double> figures{wire.dense_latency, wire.dense_per_byte, wire.message_latency};
     for (const CodecCandidate& candidate : candidates) {
       if (!candidate.codec) continue;

@@ -42,8 +42,8 @@ void fill(Reducer& reducer, std::size_t parameter, Rank rank, int step) {
 
 LocalOptions options_of(int way, bool thread) {
   LocalOptions options;
-  options.shared_memory = way != 0;
-  if (way == 2) options.nodes = {0, 0, 1, 1};
+  options.shared_memory = way == 1 || way == 2;
+  if (way >= 2) options.nodes = {0, 0, 1, 1};
   options.background_thread = thread;
   options.core.timeout = Seconds(60);
   return options;
@@ -101,8 +101,9 @@ TEST_CASE("the bits do not depend on bucket size, order of readiness or backend"
 TEST_CASE("with a codec, the bits do not depend on bucket size, order of readiness or backend") {
   for (const std::string& codec : some_codec_specs()) {
     std::mutex mutex;
-    std::set<std::vector<float>> results;
-    for (const int way : {0, 1, 2}) {
+    // Two nodes compress their sums, and so have other bits than four ranks.
+    std::array<std::set<std::vector<float>>, 2> results;
+    for (const int way : {0, 1, 2, 3}) {
       for (const std::size_t bucket : {std::size_t{0}, std::size_t{3000}, std::size_t{1} << 30U}) {
         for (const int seed : {0, 1}) {
           // Short tests try each pair of backend and bucket size with one of the two orders.
@@ -115,13 +116,13 @@ TEST_CASE("with a codec, the bits do not depend on bucket size, order of readine
             options.seed = 9;
             auto result = averages(world, options, seed);
             const std::scoped_lock lock(mutex);
-            results.insert(std::move(result));
+            results[way >= 2 ? 1 : 0].insert(std::move(result));
           });
         }
       }
     }
     INFO(codec);
-    CHECK(results.size() == 1);
+    for (const auto& of_placement : results) CHECK(of_placement.size() == 1);
   }
 }
 

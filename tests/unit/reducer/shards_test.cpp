@@ -101,8 +101,9 @@ TEST_CASE("a Reducer refuses incomplete shards, and options that depend on the n
     reducer.finish();
     CHECK_THROWS_WITH(Reducer(world, parameters, {.shards = 2, .codec = "int8"}),
                       ContainsSubstring("codecs"));
-    CHECK_THROWS_WITH(Reducer(world, parameters, {.order = Order::any, .shards = 2}),
-                      ContainsSubstring("Order::canonical"));
+    for (const Order order : {Order::any, Order::levels})
+      CHECK_THROWS_WITH(Reducer(world, parameters, {.order = order, .shards = 2}),
+                        ContainsSubstring("Order::canonical"));
     CHECK_THROWS_WITH(Reducer(world, parameters, {.shards = 3}), ContainsSubstring("power of two"));
   });
 }

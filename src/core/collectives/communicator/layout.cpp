@@ -1,6 +1,7 @@
-// The part of CommunicatorState that finds out which ranks share a node, and sets up shared memory between
-// them.
+// The part of CommunicatorState that finds out which ranks share a node and a site, and sets up shared
+// memory and the communicators of the levels.
 #include <algorithm>
+#include <array>
 #include <mutex>
 #include <thread>
 #include <utility>
@@ -28,17 +29,34 @@ transport::LocalRank CommunicatorState::place() {
 }
 
 void CommunicatorState::lay_out(std::shared_ptr<transport::SharedMemoryFactory> memory_factory,
-                                std::int32_t node_index) {
+                                std::int32_t node_index, std::int32_t site_index) {
   memory_factory_ = std::move(memory_factory);
   node_index_ = node_index;
+  site_index_ = site_index;
   laid_out_ = true;
-  node_indices_ = size() == 1 ? std::vector{node_index} : allgather_int(node_index, "layout");
-  topology_ = topology_of(node_indices_);
+  using Place = std::array<std::int32_t, 2>;
+  const Place own{node_index, site_index};
+  std::vector<Place> places(static_cast<std::size_t>(size()), own);
+  if (size() > 1) {
+    run({.collective = Collective::allgather,
+         .input = own.data(),
+         .output = places.data(),
+         .count = own.size(),
+         .type = DType::i32,
+         .name = "layout"});
+  }
+  std::vector<std::int32_t> site_indices;
+  for (const auto& [node, site] : places) {
+    node_indices_.push_back(node);
+    site_indices.push_back(site);
+  }
+  topology_ = topology_of(node_indices_, site_indices);
   if (size() == 1) return;
-  p2p_.selector().set_remote(topology_.nodes() > 1, topology_.consecutive_ranks());
+  if (topology_.nodes() > 1)
+    p2p_.selector().set_remote(runtime_->slowest_link(topology_.sites), topology_.consecutive_ranks());
   if (memory_factory_ && topology_.nodes() == 1) shm_.open(*memory_factory_, place());
-  if (memory_factory_ && topology_.has_rails()) connect_nodes();
-  if (runtime_->profile) selector_.use_profile(*runtime_->profile, topology_.nodes());
+  if (topology_.has_levels()) connect_levels();
+  if (runtime_->profile) selector_.use_profile(*runtime_->profile, topology_);
 }
 
 NetworkInfo CommunicatorState::network() const {
@@ -52,26 +70,50 @@ NetworkInfo CommunicatorState::network() const {
   return info;
 }
 
-/// Creates the communicators of this rank's node and rail, for the hierarchical backend.
-void CommunicatorState::connect_nodes() {
-  const auto node_part = create_part(topology_.node_of, rank(), true);
-  const auto rail = create_part(topology_.local_rank_of, rank(), true);
-  rail->p2p_.selector().set_remote(true);
-  node_part->lay_out(memory_factory_, node_index_);
-  // The hierarchical backend is used only if the ranks of every node share memory.
-  const bool shares = node_part->size() == 1 || node_part->shm_group() != nullptr;
-  const auto sharing = allgather_int(shares ? 1 : 0, "sharing");
-  if (std::ranges::find(sharing, 0) != sharing.end()) return;
-  node_comm_ = node_part;
-  rail_comm_ = rail;
-  detector_.post_to_node(node_comm_->shm_group());
-  hierarchical_.connect(*node_comm_, *rail_comm_, HierarchicalBackend::segment_bytes_for(p2p_.selector()));
+/// Creates a communicator for each stage of the hierarchical backend. Every rank takes part in each split.
+/// Where it is no owner, it gets a part of its own, which it drops.
+void CommunicatorState::connect_levels() {
+  const Levels levels = levels_of(topology_, rank());
+  const std::size_t top = topology_.inner.size();
+  stages_.resize(2 * top + 1);
+  for (std::size_t level = 0; level <= top; ++level) {
+    if (level >= levels.size()) {
+      create_internal_part({rank()}, *this);
+      continue;
+    }
+    const std::vector<Rank>& ranks = levels[level].ranks;
+    stages_[level] = {create_internal_part(ranks, *this), ranks};
+    if (level == top)
+      stages_[top].communicator->p2p_.selector().set_remote(runtime_->slowest_link(topology_.sites));
+  }
+  for (std::size_t level = 0; level < std::min(top, levels.size()); ++level) connect_inner_level(level);
+  std::vector<BackendContext*> communicators;
+  for (const Stage& stage : stages_) communicators.push_back(stage.communicator.get());
+  hierarchical_.connect(communicators, HierarchicalBackend::segment_bytes_for(p2p_.selector(), topology_));
+}
+
+/// Duplicates the communicator of the way down for the way up, and tells both where their ranks are.
+void CommunicatorState::connect_inner_level(std::size_t level) {
+  CommunicatorState& down = *stages_[level].communicator;
+  Stage& way_up = stages_[stages_.size() - 1 - level];
+  way_up = {down.create_internal_part(level_of_all(down.size(), 0).ranks, *this), stages_[level].ranks};
+  CommunicatorState& up = *way_up.communicator;
+  for (CommunicatorState* const part : {&down, &up}) {
+    if (!topology_.inner[level].is_of_nodes) {
+      part->p2p_.selector().set_remote(runtime_->link_between_nodes());
+      continue;
+    }
+    part->lay_out(memory_factory_, node_index_, site_index_);
+    if (part->shm_group() != nullptr) detector_.post_to_node(*part->shm_group());
+  }
+  if (down.shm_group() != nullptr && up.shm_group() != nullptr)
+    up.shm_group()->share_heap_of(*down.shm_group());
 }
 
 std::shared_ptr<std::byte> CommunicatorState::allocate(std::size_t bytes) {
   check_alive("allocate");
   base::require(bytes <= std::size_t{1} << 43U, "allocate: {} bytes exceed the limit of 8 TiB", bytes);
-  if (hierarchical_.connected()) return allocate_over_nodes(bytes);
+  if (topology_.has_levels() && topology_.largest() > 1) return allocate_over_nodes(bytes);
   require_same_bytes(bytes);
   const std::shared_ptr<shm::Group>& group = shm_.group();
   if (!group) {
@@ -118,7 +160,7 @@ std::shared_ptr<std::byte> CommunicatorState::allocate_over_nodes(std::size_t by
   std::shared_ptr<std::byte> memory;
   std::exception_ptr problem;
   try {
-    memory = node_comm_->allocate(bytes);
+    memory = stages_.front().communicator->allocate(bytes);
   } catch (const SystemError&) {
     problem = std::current_exception();
   }

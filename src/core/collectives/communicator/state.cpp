@@ -96,8 +96,8 @@ void OpenCommunicators::end_all() {
 /// it.
 const Call& CommunicatorState::prepare(Call&& call, const CallOptions& options) {
   call.prescale = options.prescale;
-  call.any_order = options.order ? *options.order == Order::any : runtime_->options.any_order.value_or(false);
-  call.has_default_order = !options.order && !runtime_->options.any_order;
+  call.order = order_for(options.order);
+  call.has_default_order = !options.order && !runtime_->options.order;
   call.name = options.name;
   call.stream = options.stream;
   if (options.stream) require_devices(call.operation());
@@ -250,12 +250,24 @@ void CommunicatorState::poison(std::uint32_t sequence, std::exception_ptr error,
 
 Traffic CommunicatorState::traffic() const {
   Traffic sum = transport_->traffic();
-  if (!hierarchical_.connected()) return sum;
-  for (const CommunicatorState* part : {node_comm_.get(), rail_comm_.get()}) {
-    sum.messages += part->traffic().messages;
-    sum.bytes += part->traffic().bytes;
+  for (const Stage& stage : stages_) {
+    if (!stage.communicator) continue;
+    sum.messages += stage.communicator->traffic().messages;
+    sum.bytes += stage.communicator->traffic().bytes;
   }
   return sum;
+}
+
+std::vector<std::uint64_t> CommunicatorState::bytes_sent_by_peer() const {
+  const std::scoped_lock lock(runtime_->progress->lock());
+  std::vector<std::uint64_t> bytes;
+  for (Rank peer = 0; peer < size(); ++peer) bytes.push_back(transport_->bytes_sent_to(peer));
+  for (const auto& [communicator, ranks] : stages_) {
+    for (std::size_t i = 0; i < ranks.size(); ++i)
+      bytes[static_cast<std::size_t>(ranks[i])] +=
+          communicator->transport_->bytes_sent_to(static_cast<Rank>(i));
+  }
+  return bytes;
 }
 
 bool CommunicatorState::is_on_device(const Call& call) const {
@@ -332,6 +344,12 @@ std::unique_ptr<Operation> CommunicatorState::make(const Call& call) {
                 transfer_phase());
 }
 
+std::unique_ptr<Operation> CommunicatorState::make(const Call& call, const TaskMaker& make_task) {
+  transport::Signature signature;
+  const std::uint32_t sequence = assign_sequence(call, signature);
+  return std::make_unique<TaskOperation>(call, sequence, detector_, make_task(detector_, sequence));
+}
+
 std::shared_ptr<AsyncOperation> CommunicatorState::start(const Call& call) {
   check_alive(schedule::name_of(call.collective));
   check(call);
@@ -350,7 +368,7 @@ std::shared_ptr<AsyncOperation> CommunicatorState::start(const Call& call, const
 std::shared_ptr<AsyncOperation> CommunicatorState::start_checked(Call call, bool on_device,
                                                                  const TaskMaker& make, Seconds timeout) {
   call.on_device = on_device;
-  if (on_device && call.has_default_order) call.any_order = true;
+  if (on_device && call.has_default_order) call.order = Order::any;
   if (on_device) devices_->set_up();
   if (!call.algorithm.automatic()) selector_.select(call);  // throws before the call is numbered
   transport::Signature signature;
@@ -389,12 +407,13 @@ std::vector<Rank> CommunicatorState::ranks_with(const std::vector<std::int32_t>&
 }
 
 /// Describes a part with these ranks for the trace. Collective.
-std::shared_ptr<const TracedGroup> CommunicatorState::traced_part(std::vector<Rank> members, int key) {
+std::shared_ptr<const TracedGroup> CommunicatorState::traced_part(std::vector<Rank> members, int key,
+                                                                  const CommunicatorState& parent) {
   const std::vector<std::int32_t> keys = allgather_int(key, "split");
   std::ranges::stable_sort(members, {}, [&](Rank member) { return keys[static_cast<std::size_t>(member)]; });
   const std::uint64_t hash =
       base::mix(base::mix(traced_->id + calls_.next()) + static_cast<std::uint64_t>(members.front()));
-  TracedGroup part{traced_->trace, transport::trace_id(hash), traced_->id, {}};
+  TracedGroup part{traced_->trace, transport::trace_id(hash), parent.traced_->id, {}};
   for (const Rank member : members)
     part.processes.push_back(traced_->processes[static_cast<std::size_t>(member)]);
   // As in gather_colors(), the blocking split must follow a barrier.
@@ -402,38 +421,45 @@ std::shared_ptr<const TracedGroup> CommunicatorState::traced_part(std::vector<Ra
   return std::make_shared<const TracedGroup>(std::move(part));
 }
 
-/// Splits the transport. Error messages of an internal part show the numbers that its ranks have here, as
-/// this communicator would show them. Those of other parts show their own numbers. Collective.
-std::shared_ptr<CommunicatorState> CommunicatorState::create_part(const std::vector<std::int32_t>& colors,
-                                                                  int key, bool is_internal) {
-  const std::int32_t color = colors[static_cast<std::size_t>(rank())];
-  const std::vector<Rank> members = ranks_with(colors, color);
-  auto traced = traced_ ? traced_part(members, key) : nullptr;
+/// Splits the transport. Collective. `members` are the ranks of this rank's part, which their keys put in
+/// order. `parent` is the communicator that the part belongs to, for abort() and in a trace.
+std::shared_ptr<CommunicatorState> CommunicatorState::create_part(std::vector<Rank> members, int key,
+                                                                  CommunicatorState& parent) {
+  const Rank color = std::ranges::min(members);
+  auto traced = traced_ ? traced_part(std::move(members), key, parent) : nullptr;
   const std::scoped_lock lock(runtime_->progress->lock());
-  auto transport = transport_->split(color, key, timeout());
-  std::vector<Rank> shown_ranks = is_internal ? members : std::vector<Rank>();
-  for (Rank& rank : shown_ranks) rank = transport_->shown_rank(rank);
-  auto part = std::make_shared<CommunicatorState>(runtime_, std::move(transport), std::move(traced));
+  auto part = std::make_shared<CommunicatorState>(runtime_, transport_->split(color, key, timeout()),
+                                                  std::move(traced));
+  part->set_timeout(timeout());
+  std::erase_if(parent.parts_, [](const auto& each) { return each.expired(); });
+  parent.parts_.push_back(part);
+  return part;
+}
+
+/// Creates a part that the program does not know, of `members` in this order. It shares the timeout of this
+/// communicator, and its errors show the numbers that ranks have here. Collective.
+std::shared_ptr<CommunicatorState> CommunicatorState::create_internal_part(const std::vector<Rank>& members,
+                                                                           CommunicatorState& parent) {
+  auto part =
+      create_part(members, static_cast<int>(std::ranges::find(members, rank()) - members.begin()), parent);
+  std::vector<Rank> shown_ranks;
+  for (const Rank member : members) shown_ranks.push_back(transport_->shown_rank(member));
+  const std::scoped_lock lock(runtime_->progress->lock());
   part->transport().show_ranks_as(std::move(shown_ranks));
-  if (is_internal)
-    part->timeout_ = timeout_;
-  else
-    part->set_timeout(timeout());
-  std::erase_if(parts_, [](const auto& each) { return each.expired(); });
-  parts_.push_back(part);
+  part->timeout_ = timeout_;
   return part;
 }
 
 std::shared_ptr<CommunicatorState> CommunicatorState::split(int color, int key) {
-  auto part = create_part(gather_colors(color), key, false);
+  auto part = create_part(ranks_with(gather_colors(color), color), key, *this);
   runtime_->communicators->add(*part);
-  if (laid_out_) part->lay_out(memory_factory_, node_index_);
+  if (laid_out_) part->lay_out(memory_factory_, node_index_, site_index_);
   return part;
 }
 
 std::shared_ptr<CommunicatorState> CommunicatorState::split_internally(int color) {
-  auto part = create_part(gather_colors(color), rank(), true);
-  if (laid_out_) part->lay_out(memory_factory_, node_index_);
+  auto part = create_internal_part(ranks_with(gather_colors(color), color), *this);
+  if (laid_out_) part->lay_out(memory_factory_, node_index_, site_index_);
   return part;
 }
 

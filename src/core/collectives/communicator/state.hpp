@@ -64,7 +64,7 @@ class CommunicatorState final : public BackendContext {
   base::Trace* trace() const { return traced_ ? &traced_->trace : nullptr; }
 
   /// The trace label of this communicator's transfers: intra-node or inter-node.
-  std::string_view transfer_phase() const { return topology_.nodes() == 1 ? "node" : "network"; }
+  std::string_view transfer_phase() const { return laid_out_ && topology_.nodes() == 1 ? "node" : "network"; }
 
   void set_timeout(Seconds timeout) { *timeout_ = timeout; }
 
@@ -88,6 +88,8 @@ class CommunicatorState final : public BackendContext {
 
   /// Creates the task of an operation of a higher layer, such as an allreduce of compressed gradients.
   using TaskMaker = std::function<std::unique_ptr<Task>(FailureDetector& detector, std::uint32_t sequence)>;
+  /// Like make(), with the task that `make_task` creates.
+  std::unique_ptr<Operation> make(const Call& call, const TaskMaker& make_task);
   /// Throws if this process or thread may not call tutti, or if the session has ended.
   void check_open(std::string_view call) const;
   /// Starts the task that `make` creates. Ranks compare `call` to detect that one of them called something
@@ -99,17 +101,30 @@ class CommunicatorState final : public BackendContext {
   /// See collectives::split_internally().
   std::shared_ptr<CommunicatorState> split_internally(int color);
 
-  /// Sets the index of the node that this rank is on, which is one of its ranks in the job. Collective, and
-  /// must be the first call.
+  /// Sets the node and the site that this rank is on. Each is identified by one of its ranks in the job.
+  /// Collective, and must be the first call.
   ///
   /// The ranks of a node then share memory, unless `memory_factory` is null. If that fails, a warning is
   /// logged and the ranks use messages.
-  void lay_out(std::shared_ptr<transport::SharedMemoryFactory> memory_factory, std::int32_t node_index);
+  void lay_out(std::shared_ptr<transport::SharedMemoryFactory> memory_factory, std::int32_t node_index,
+               std::int32_t site_index = 0);
+
+  HierarchicalBackend& hierarchy() { return hierarchical_; }
+
+  /// The communicator of this rank's rail. The topology must have levels, and the rank a share.
+  CommunicatorState& rail() { return *stages_[topology_.inner.size()].communicator; }
+
+  /// The order of a call in host memory that asks for this one, or for none.
+  Order order_for(std::optional<Order> requested) const {
+    return requested.value_or(runtime_->options.order.value_or(Order::levels));
+  }
 
   const Selector& selector() const override { return selector_; }
 
   /// Payload of the messages that this rank has sent, including those of hierarchical operations.
   Traffic traffic() const;
+  /// The part of its bytes that went to each rank. Takes the progress lock.
+  std::vector<std::uint64_t> bytes_sent_by_peer() const;
   /// See Communicator::network().
   NetworkInfo network() const;
 
@@ -134,9 +149,12 @@ class CommunicatorState final : public BackendContext {
  private:
   void execute(const Call& call);
   void run_traced(const Call& call);
-  std::shared_ptr<const TracedGroup> traced_part(std::vector<Rank> members, int key);
-  std::shared_ptr<CommunicatorState> create_part(const std::vector<std::int32_t>& colors, int key,
-                                                 bool is_internal);
+  std::shared_ptr<const TracedGroup> traced_part(std::vector<Rank> members, int key,
+                                                 const CommunicatorState& parent);
+  std::shared_ptr<CommunicatorState> create_part(std::vector<Rank> members, int key,
+                                                 CommunicatorState& parent);
+  std::shared_ptr<CommunicatorState> create_internal_part(const std::vector<Rank>& members,
+                                                          CommunicatorState& parent);
   std::vector<std::int32_t> gather_colors(int color);
   std::vector<Rank> ranks_with(const std::vector<std::int32_t>& colors, std::int32_t color) const;
   std::string problem(const Call& call) const;
@@ -150,7 +168,8 @@ class CommunicatorState final : public BackendContext {
   std::vector<Backend*> all_backends();
   void require_same_bytes(std::uint64_t bytes);
   std::shared_ptr<std::byte> allocate_over_nodes(std::size_t bytes);
-  void connect_nodes();
+  void connect_levels();
+  void connect_inner_level(std::size_t level);
 
   template <class Run>
   void guarded(std::uint32_t sequence, const Run& run) {
@@ -176,9 +195,14 @@ class CommunicatorState final : public BackendContext {
   std::shared_ptr<const TracedGroup> traced_;
   std::shared_ptr<Mailbox> mailbox_ =
       std::make_shared<Mailbox>(detector_, *runtime_->progress, runtime_->log);
-  /// This rank's node and rail. Null unless the hierarchical backend is in use.
-  std::shared_ptr<CommunicatorState> node_comm_;
-  std::shared_ptr<CommunicatorState> rail_comm_;
+
+  /// The communicator of a stage of the hierarchical backend, and the ranks that it has here.
+  struct Stage {
+    std::shared_ptr<CommunicatorState> communicator;  ///< null if this rank takes no part
+    std::vector<Rank> ranks;
+  };
+
+  std::vector<Stage> stages_;  ///< empty without levels
   HostBackends backends_{*this};
   shm::SharedMemoryBackend& shm_ = backends_.get<shm::SharedMemoryBackend>();
   HierarchicalBackend& hierarchical_ = backends_.get<HierarchicalBackend>();
@@ -188,6 +212,7 @@ class CommunicatorState final : public BackendContext {
   AlgorithmChoice default_algorithm_;  ///< algorithm of the session for allreduce; automatic if none is set
   std::shared_ptr<transport::SharedMemoryFactory> memory_factory_;
   std::int32_t node_index_ = 0;
+  std::int32_t site_index_ = 0;
   std::vector<std::int32_t> node_indices_;  ///< that of each rank
   bool laid_out_ = false;
   std::vector<std::pair<std::uint32_t, std::shared_ptr<AsyncOperation>>> unfinished_;

@@ -1,12 +1,14 @@
 #pragma once
 
 #include <memory>
+#include <optional>
 #include <string>
 #include <string_view>
+#include <vector>
 
 #include "collectives/backend.hpp"
 #include "collectives/failure_detector.hpp"
-#include "collectives/task_operation.hpp"
+#include "collectives/hierarchical/pipeline.hpp"
 #include "collectives/topology.hpp"
 
 namespace tutti::collectives {
@@ -14,51 +16,56 @@ namespace tutti::collectives {
 class AlgorithmSelector;
 struct Runtime;
 
-/// The calls that a collective over several nodes makes on a rail.
+/// Whether an allreduce, reduce or broadcast is divided among all rails. A short one takes only the first,
+/// since it gains more from fewer messages than from the bandwidth of other ranks.
+bool uses_all_rails(const Call& call);
+/// The number of elements in a whole segment of such a call. `segment_bytes` is that of HierarchicalBackend.
+std::size_t segment_count(const Call& call, const Topology& topology, std::size_t segment_bytes);
+
+/// The calls that a collective in levels makes on a rail.
 struct RailCalls {
   Call call;         ///< the first one; the others are like it
   double count = 1;  ///< a shorter last one counts in part
 
-  /// `segment_bytes` is that of HierarchicalBackend.
   RailCalls(const Call& whole, const Topology& topology, std::size_t segment_bytes);
 };
 
-/// Predicts the duration of a collective over several nodes. `on_rails` is that of all its `calls`.
+/// Predicts the duration of a collective in levels. `on_rails` is that of all its `calls`.
 Seconds predict_hierarchical(const Call& whole, const Topology& topology, const Runtime& runtime,
                              const RailCalls& calls, Seconds on_rails);
 
-/// Collectives over several nodes, whose ranks share memory. An allreduce has three steps: a reduce-scatter
-/// in each node, an allreduce on each rail, and an allgather in each node. Long messages are split into
-/// segments, so that the rails are busy while the nodes work. If a message is short, or the nodes have
-/// different numbers of ranks, only one rank of each node communicates with other nodes. See two_step.cpp for
-/// other collectives.
+/// Collectives in the levels of topology.hpp, so that each value crosses the slowest links once. Pipeline
+/// explains how the levels overlap; segments.cpp and blocks.cpp say what each collective does on them.
 class HierarchicalBackend final : public Backend {
  public:
   static constexpr std::string_view own_name = "hierarchical";
 
   /// `communicator` is the one of all ranks. It must outlive the object.
-  explicit HierarchicalBackend(BackendContext& communicator);
+  explicit HierarchicalBackend(BackendContext& communicator) : communicator_(communicator) {}
 
-  /// The size of segments that keeps the link between the nodes busy.
-  static std::size_t segment_bytes_for(const AlgorithmSelector& selector);
-  /// Whether the backend supports a call on these nodes.
+  /// The size of segments that keeps the slowest link busy. `selector` must know that link.
+  static std::size_t segment_bytes_for(const AlgorithmSelector& selector, const Topology& topology);
+  /// Whether the backend supports a call, on a topology that has levels.
   static bool accepts(const Call& call, const Topology& topology);
 
-  /// Enables the backend with the communicators of this rank's node and rail, which must outlive it.
-  void connect(BackendContext& node_comm, BackendContext& rail_comm, std::size_t segment_bytes);
+  /// Enables the backend. `stages` is the argument of Pipeline.
+  void connect(const std::vector<BackendContext*>& stages, std::size_t segment_bytes);
 
-  /// Size of the segments of an allreduce.
+  bool connected() const { return pipeline_.has_value(); }
+
+  Pipeline& pipeline() { return *pipeline_; }
+
   std::size_t segment_bytes() const { return segment_bytes_; }
 
-  bool connected() const { return rail_comm_ != nullptr; }
+  /// The number of parts into which a call is cut; at least 1.
+  std::size_t parts_of(const Call& call) const;
 
-  BackendContext& node_comm() const { return *node_comm_; }
+  /// See order_of_blocks().
+  const std::vector<Rank>& block_order() const { return block_order_; }
 
-  BackendContext& rail_comm() const { return *rail_comm_; }
-
-  FailureDetector& detector() const { return detector_; }
-
-  const Topology& topology() const { return topology_; }
+  Rank rank() const;
+  FailureDetector& detector() const;
+  const Topology& topology() const;
 
   std::string_view name() const override { return own_name; }
 
@@ -66,21 +73,19 @@ class HierarchicalBackend final : public Backend {
   Seconds predict(const Call& call) override;
   std::unique_ptr<Operation> start(const NumberedCall& call) override;
 
-  std::string_view reason() const override { return "ranks of a node share memory"; }
+  std::string_view reason() const override { return "each value crosses the slowest links once"; }
 
   std::string connection() const override;
-  /// Describes the schedule of the messages between nodes.
+  /// Describes the schedule on the rails.
   std::string describe_schedule(const Call& call, std::string_view where) override;
 
  private:
-  FailureDetector& detector_;
-  const Topology& topology_;
-  BackendContext* node_comm_ = nullptr;
-  BackendContext* rail_comm_ = nullptr;
+  AlgorithmSelector rail_selector() const;
+
+  BackendContext& communicator_;
+  std::optional<Pipeline> pipeline_;
   std::size_t segment_bytes_ = 0;
-  /// Makes operations start one after another. Their parts are numbered when they start, and every rank must
-  /// give them the same numbers.
-  CallQueue queue_;
+  std::vector<Rank> block_order_;
 };
 
 }  // namespace tutti::collectives

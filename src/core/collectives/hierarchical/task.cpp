@@ -1,5 +1,11 @@
 #include "collectives/hierarchical/task.hpp"
 
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <numeric>
+#include <utility>
+
 #include "collectives/backend_context.hpp"
 #include "simd/simd.hpp"
 
@@ -7,63 +13,190 @@ namespace tutti::collectives {
 
 using schedule::Collective;
 
-HierarchicalTask::HierarchicalTask(HierarchicalBackend& hierarchy, const Call& call, std::uint32_t sequence)
-    : call_(call), hierarchy_(hierarchy), name_(call.name), program_call_{.sequence = sequence} {
+HierarchicalTask::HierarchicalTask(HierarchicalBackend& hierarchy, const Call& call, std::uint32_t sequence,
+                                   std::size_t parts, std::size_t calls_per_part)
+    : call_(call),
+      hierarchy_(hierarchy),
+      pipeline_(hierarchy.pipeline()),
+      name_(call.name),
+      counts_(call.counts.begin(), call.counts.end()),
+      program_call_{.sequence = sequence, .signature = hierarchy.detector().calls().at(sequence)},
+      link_use_(RailCalls(call, hierarchy.topology(), hierarchy.segment_bytes()).call.link_use),
+      parts_(parts),
+      calls_per_part_(calls_per_part),
+      first_ticket_(pipeline_.draw(parts * calls_per_part)) {
   call_.algorithm = {};  // the parts select their own algorithms
-  call_.name = name_;    // the caller's text may no longer exist when later parts start
-  program_call_.signature = hierarchy.detector().calls().at(sequence);
+  // The caller's text and counts may no longer exist when later parts start.
+  call_.name = name_;
+  call_.counts = counts_;
   call_.program_call = &program_call_;
+}
+
+HierarchicalTask::~HierarchicalTask() {
+  FailureDetector& detector = hierarchy_.detector();
+  const bool is_complete = begun_ == parts_ && in_flight_.empty();
+  // No part retires after a failure, so the pipeline keeps this memory, which MPI may still access.
+  for (Part& part : in_flight_) release(part);
+  if (is_complete || detector.has_failed()) return;
+  const std::string label =
+      label_of(program_call_.sequence, program_call_.signature, detector.transport().describe(rank()));
+  detector.report_failure(transport::ControlMessage::Kind::peer_lost, program_call_.sequence,
+                          fmt::format("{}: was cancelled", label));
 }
 
 Status HierarchicalTask::advance() {
   bool progressed = false;
-  while (proceed()) progressed = true;
-  if (complete()) return Status::complete;
+  for (auto part = in_flight_.begin(); part != in_flight_.end();) {
+    if (advance(*part)) progressed = true;
+    if (part->stage < pipeline_.stages()) {
+      ++part;
+      continue;
+    }
+    finish(*part);
+    release(*part);
+    pipeline_.retire(ticket_of(part->index), calls_per_part_);
+    part = in_flight_.erase(part);
+  }
+  // One part more for each further level keeps the rail as busy as with a single one.
+  const std::size_t window = LinkUse::calls_in_flight + top() - 1;
+  if (begun_ < parts_ && in_flight_.size() < window &&
+      pipeline_.is_turn_of(ticket_of(begun_), calls_per_part_)) {
+    Part& part = in_flight_.emplace_back(Part{.index = begun_++});
+    begin(part);
+    advance(part);
+    return Status::progressed;
+  }
+  if (begun_ == parts_ && in_flight_.empty()) return Status::complete;
   return progressed ? Status::progressed : Status::waiting;
 }
 
-bool HierarchicalTask::widens() const {
-  return schedule::is_reduction(call_.collective) && simd::accumulator(call_.type, call_.op) != call_.type;
-}
-
-std::size_t HierarchicalTask::sum_bytes() const {
-  return size_of(widens() ? simd::accumulator(call_.type, call_.op) : call_.type);
-}
-
-Call HierarchicalTask::node_call(Collective collective) const {
-  Call call = call_;
-  call.collective = collective;
-  call.partial_output = widens();
-  if (call_.op == Op::average && !widens()) call.op = Op::sum;
-  return call;
-}
-
-Call HierarchicalTask::rail_call(Collective collective, const std::byte* sums) const {
-  Call call = call_;
-  call.collective = collective;
-  call.input = sums;
-  call.partial_input = widens();
-  call.prescale = 1.0;
-  call.contributors = topology().node_of.size();
-  return call;
-}
-
-std::unique_ptr<Operation> HierarchicalTask::add_in_node(const Call& call) const {
-  if (node_comm().size() > 1 || !call.partial_output) return node_comm().make(call);
-  widen(call);
-  return nullptr;
-}
-
-/// Converts the contribution of a node with one rank to the accumulator type, in which the other nodes send
-/// their sums.
-void HierarchicalTask::widen(const Call& call) const {
-  const simd::Target target{call.output, call.output_type()};
-  const simd::Source source{call.input, call.type};
-  if (call.prescale != 1.0) {
-    simd::scale(call.type, call.op, target, source, call.count, call.prescale);
-  } else {
-    simd::convert(call.type, call.op, target, source, call.count);
+/// Takes a part through as many stages as possible. Returns whether there was progress.
+bool HierarchicalTask::advance(Part& part) {
+  bool progressed = false;
+  for (; part.stage < pipeline_.stages(); ++part.stage) {
+    if (!part.operation) {
+      if (!pipeline_.admit(part.stage, ticket_of(part.index), calls_per_part_)) break;
+      part.operation = start_stage(part);
+      progressed = true;
+    }
+    const Status status = part.operation ? part.operation->advance() : Status::complete;
+    if (status != Status::waiting) progressed = true;
+    if (status != Status::complete) break;
+    part.operation.reset();
   }
+  return progressed;
+}
+
+std::unique_ptr<Operation> HierarchicalTask::start_stage(Part& part) {
+  BackendContext* const ranks = pipeline_.communicator(part.stage);
+  if (ranks == nullptr) return nullptr;
+  if (part.stage < top()) return down(part, part.stage, *ranks);
+  return part.stage == top() ? along_rail(part, *ranks) : up(part, 2 * top() - part.stage, *ranks);
+}
+
+void HierarchicalTask::release(Part& part) {
+  part.operation.reset();
+  for (Pipeline::Scratch& scratch : part.scratch) pipeline_.give_back(std::move(scratch));
+}
+
+std::vector<Operation*> HierarchicalTask::children() const {
+  std::vector<Operation*> operations;
+  for (const Part& part : in_flight_) {
+    if (part.operation) operations.push_back(part.operation.get());
+  }
+  return operations;
+}
+
+base::Range HierarchicalTask::range_on(const Part& part, std::size_t level) const {
+  const std::size_t first = topology().first_share(rank(), level);
+  return {part.bounds[first] - part.bounds.front(),
+          part.bounds[first + topology().shares(level)] - part.bounds.front()};
+}
+
+bool HierarchicalTask::skips(const Part& part, std::size_t level) const {
+  return part.count() == 0 ? topology().first_share(rank(), level) != 0 : range_on(part, level).size() == 0;
+}
+
+std::byte* HierarchicalTask::place_on(const Part& part, std::size_t level) const {
+  return part.whole + range_on(part, level).first * call_.element_bytes();
+}
+
+std::byte* HierarchicalTask::allocate(Part& part, std::size_t bytes) {
+  return part.scratch.emplace_back(pipeline_.take_scratch(bytes)).memory.data();
+}
+
+Call HierarchicalTask::call_on(std::size_t level, Collective collective) const {
+  Call call = call_;
+  call.collective = collective;
+  call.root = 0;
+  call.counts = {};
+  call.link_use = link_use_;
+  if (level < top())
+    call.link_use.rails = static_cast<std::uint32_t>(topology().shares() / topology().shares(level));
+  if (level > 0 || !schedule::is_reduction(collective)) call.prescale = 1.0;
+  if (!schedule::is_reduction(collective)) return call;
+  const bool widens = simd::accumulator(call.type, call.op) != call.type;
+  call.partial_input = widens && level > 0;
+  call.partial_output = widens && level < top();
+  if (level == top()) call.contributors = static_cast<std::uint64_t>(topology().ranks());
+  if (level < top() && call.op == Op::average && !widens) call.op = Op::sum;
+  return call;
+}
+
+/// Returns the elements of the slice of each rank in this rank's group. Those that are no owners have none.
+std::vector<std::size_t> HierarchicalTask::slice_counts(const Part& part, std::size_t level) const {
+  const Grouping& grouping = topology().inner[level];
+  const std::size_t first = topology().first_share(rank(), level);
+  const std::size_t shares = topology().shares(level + 1);
+  std::vector<std::size_t> counts(grouping.size_around(rank()));
+  for (std::size_t owner = 0; owner < grouping.owners; ++owner)
+    counts[owner] = part.bounds[first + (owner + 1) * shares] - part.bounds[first + owner * shares];
+  return counts;
+}
+
+// The sums are kept apart from the output, which must not change if a rank of another group has called a
+// different operation.
+std::unique_ptr<Operation> HierarchicalTask::add_to_owners(Part& part, std::size_t level,
+                                                           BackendContext& ranks) {
+  if (skips(part, level)) return nullptr;
+  const std::vector<std::size_t> counts = slice_counts(part, level);
+  Call call = call_on(level, Collective::reduce_scatter);
+  std::byte* const sums =
+      allocate(part, counts[static_cast<std::size_t>(ranks.rank())] * size_of(call.output_type()));
+  call.input = std::exchange(part.data, sums);
+  call.output = sums;
+  return start_by_blocks(call, counts, ranks);
+}
+
+std::unique_ptr<Operation> HierarchicalTask::gather_from_owners(const Part& part, std::size_t level,
+                                                                BackendContext& ranks) const {
+  if (skips(part, level)) return nullptr;
+  Call call = call_on(level, Collective::allgather);
+  call.output = place_on(part, level);
+  return start_by_blocks(call, slice_counts(part, level), ranks);
+}
+
+std::unique_ptr<Operation> HierarchicalTask::start_by_blocks(Call call, std::span<const std::size_t> counts,
+                                                             BackendContext& ranks) {
+  const bool gathers = call.collective == Collective::allgather;
+  if (gathers && ranks.size() == 1) return nullptr;
+  const std::size_t total = std::accumulate(counts.begin(), counts.end(), std::size_t{0});
+  const auto [smallest, largest] = std::ranges::minmax(counts);
+  call.count = total;
+  if (largest == total) {
+    call.collective = gathers ? Collective::broadcast : Collective::reduce;
+    call.root = static_cast<Rank>(std::ranges::find(counts, total) - counts.begin());
+    if (gathers) call.input = call.output;
+    return ranks.make(call);
+  }
+  if (smallest == largest)
+    call.count = largest;
+  else
+    call.counts = counts;
+  if (gathers)
+    call.input =
+        static_cast<const std::byte*>(call.output) + call.block_start(ranks.rank()) * call.element_bytes();
+  return ranks.make(call);
 }
 
 }  // namespace tutti::collectives

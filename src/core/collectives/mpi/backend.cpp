@@ -49,7 +49,7 @@ class MpiArguments {
     if (!schedule::is_reduction(call_.collective)) return;
     if (call_.collective == Collective::reduce && rank_ != call_.root) return;
     const bool average = call_.op == Op::average;
-    if (average || (is_floating(call_.type) && !call_.any_order)) {
+    if (average || (is_floating(call_.type) && call_.order != Order::any)) {
       const std::uint64_t divisor = average ? contributors_ : 0;
       const simd::Target target{call_.output, call_.type};
       const simd::Source source{arguments_.out, call_.type};
@@ -94,8 +94,8 @@ std::string MpiBackend::unsupported(const Call& call) const {
   if (!is_floating(call.type) && !is_signed_integer(call.type) && compares)
     return "some MPI libraries compare unsigned integers as if they had a sign (MPICH 4.0)";
   if (is_floating(call.type) && compares) return "MPI does not say what min and max make of NaN";
-  if (!call.any_order && !any_order_gives_equal_bits(call, communicator_.size()))
-    return "MPI adds in an order of its own, and canonical order was asked for";
+  if (call.order != Order::any && !any_order_gives_equal_bits(call, communicator_.size()))
+    return "MPI adds in an order of its own, and a fixed order was asked for";
   return {};
 }
 

@@ -1,6 +1,7 @@
 #include "collectives/p2p/algorithm_selector.hpp"
 
 #include <algorithm>
+#include <cmath>
 #include <limits>
 
 #include "base/bits.hpp"
@@ -18,6 +19,11 @@ namespace {
 /// With more ranks, algorithms in which each rank sends to all others are used only if the call names them.
 /// Verifying such a schedule takes quadratic time, and it is rarely the fastest at that scale.
 constexpr Rank direct_limit = 128;
+constexpr std::string_view all_to_all_algorithms[] = {"direct", "one_shot", "reduce_scatter_gather"};
+
+/// How many times the bytes of the most frugal algorithm a large call may send over its busiest link. The
+/// guarantee is 1.25; the margin is for blocks that cannot be exactly equal.
+constexpr double max_link_excess = 1.2;
 
 /// The cost of messages between processes of one node if nothing was measured.
 constexpr schedule::LinkCost default_link{
@@ -43,23 +49,21 @@ void each_algorithm(const Call& call, const Visit& visit) {
   }
 }
 
+schedule::SizeFactors widths_of(const Call& call) {
+  const DType sums =
+      schedule::is_reduction(call.collective) ? simd::accumulator(call.type, call.op) : call.type;
+  const double wide = static_cast<double>(size_of(sums)) / static_cast<double>(call.element_bytes());
+  return {.contribution = call.partial_input || call.prescale != 1.0 ? wide : 1, .sum = wide};
+}
+
 }  // namespace
 
 AlgorithmSelector::AlgorithmSelector(const Runtime& runtime, Rank ranks, std::optional<Rank> proved_ranks)
     : options_(runtime.options),
       ranks_(ranks),
       proved_ranks_(proved_ranks.value_or(ranks)),
-      local_link_(default_link),
-      remote_link_(default_remote_link) {
-  if (options_.link) {
-    remote_link_.latency_s += options_.link->delay.count();
-    remote_link_.seconds_per_byte = 1 / options_.link->bytes_per_second;
-  }
-  remote_link_ = runtime.remote_link.value_or(remote_link_);
-  if (!runtime.profile) return;
-  local_link_ = runtime.profile->local.value_or(local_link_);
-  remote_link_ = runtime.profile->remote.value_or(remote_link_);
-}
+      local_link_(runtime.profile ? runtime.profile->local.value_or(default_link) : default_link),
+      remote_link_(runtime.link_between_nodes()) {}
 
 bool AlgorithmSelector::is_canonical(const Algorithm& algorithm, Rank root, std::uint32_t radix) {
   const auto key = std::pair(&algorithm, std::pair(root, radix));
@@ -80,10 +84,10 @@ bool AlgorithmSelector::is_canonical(const Algorithm& algorithm, Rank root, std:
   return canonical_[key] = is_promising && prove(proved_ranks_);
 }
 
-bool AlgorithmSelector::keeps_canonical_order(const Call& call) {
+bool AlgorithmSelector::keeps_order(const Call& call) {
   const AlgorithmChoice& choice = call.algorithm;
-  return choice.algorithm == nullptr || call.any_order || any_order_gives_equal_bits(call, ranks_) ||
-         is_canonical(*choice.algorithm, call.root, choice.radix);
+  return choice.algorithm == nullptr || call.order == Order::any ||
+         any_order_gives_equal_bits(call, ranks_) || is_canonical(*choice.algorithm, call.root, choice.radix);
 }
 
 schedule::NetworkModel AlgorithmSelector::network_for(const Call& call) const {
@@ -108,12 +112,33 @@ Seconds AlgorithmSelector::predict(const Call& call) {
   Call chosen = call;
   const AlgorithmChoice choice = chosen.algorithm = choose(call);
   const schedule::GeneratedSchedule schedule(*choice.algorithm, ranks_, call.root, choice.radix);
-  const DType sums =
-      schedule::is_reduction(call.collective) ? simd::accumulator(call.type, call.op) : call.type;
-  const double wide = static_cast<double>(size_of(sums)) / static_cast<double>(call.element_bytes());
-  const schedule::SizeFactors widths{.contribution = call.partial_input || call.prescale != 1.0 ? wide : 1,
-                                     .sum = wide};
-  return Seconds(schedule::predict(schedule, network_for(call), segments_of(schedule, chosen), widths));
+  return Seconds(
+      schedule::predict(schedule, network_for(call), segments_of(schedule, chosen), widths_of(call)));
+}
+
+bool AlgorithmSelector::is_eligible(const Algorithm& algorithm) const {
+  return ranks_ <= direct_limit || std::ranges::count(all_to_all_algorithms, algorithm.name) == 0;
+}
+
+double AlgorithmSelector::busiest_link(const Call& named) const {
+  const schedule::GeneratedSchedule schedule(*named.algorithm.algorithm, ranks_, named.root,
+                                             named.algorithm.radix);
+  return schedule::busiest_link(schedule, ranks_per_node_, widths_of(named), named.counts);
+}
+
+/// The largest value of busiest_link() that an algorithm may have for this call.
+double AlgorithmSelector::link_limit(const Call& call) {
+  double least = std::numeric_limits<double>::infinity();
+  const bool is_large = call.link_use.is_of_large_call || message_bytes(call, ranks_) >= large_call_bytes;
+  // The frugal algorithms with a root take a round or a message for each rank, so among very many ranks
+  // they would lose more than they save.
+  const bool is_too_wide = ranks_ > direct_limit && schedule::properties_of(call.collective).rooted;
+  if (!remote_ || !is_large || is_too_wide) return least;
+  each_algorithm(call, [&](const Call& named) {
+    if (!is_eligible(*named.algorithm.algorithm)) return;
+    if (const double bytes = busiest_link(named); bytes < least && keeps_order(named)) least = bytes;
+  });
+  return max_link_excess * least;
 }
 
 AlgorithmChoice AlgorithmSelector::choose(const Call& call) {
@@ -122,12 +147,13 @@ AlgorithmChoice AlgorithmSelector::choose(const Call& call) {
   constexpr double faster = 1 - 1e-9;
   AlgorithmChoice best;
   Seconds best_time{std::numeric_limits<double>::infinity()};
+  const double limit = link_limit(call);
   each_algorithm(call, [&](const Call& named) {
-    const std::string_view algorithm = named.algorithm.algorithm->name;
-    if (ranks_ > direct_limit && (algorithm == "direct" || algorithm == "one_shot")) return;
+    if (!is_eligible(*named.algorithm.algorithm)) return;
+    if (std::isfinite(limit) && busiest_link(named) > limit) return;
     const Seconds predicted = predict(named);
     // The order is checked last, because that takes longest.
-    if (predicted >= best_time * faster || !keeps_canonical_order(named)) return;
+    if (predicted >= best_time * faster || !keeps_order(named)) return;
     best = named.algorithm;
     best_time = predicted;
   });
@@ -138,12 +164,28 @@ AlgorithmChoice AlgorithmSelector::choose(const Call& call) {
 std::vector<AlgorithmChoice> AlgorithmSelector::choices(const Call& call) {
   std::vector<std::pair<Seconds, AlgorithmChoice>> all;
   each_algorithm(call, [&](const Call& named) {
-    if (keeps_canonical_order(named)) all.emplace_back(predict(named), named.algorithm);
+    if (keeps_order(named)) all.emplace_back(predict(named), named.algorithm);
   });
   std::ranges::stable_sort(all, {}, &std::pair<Seconds, AlgorithmChoice>::first);
   std::vector<AlgorithmChoice> choices;
   for (const auto& [predicted, choice] : all) choices.push_back(choice);
   return choices;
+}
+
+std::string AlgorithmSelector::describe(const Call& call, Rank rank, std::string_view where) {
+  Call chosen = call;
+  const AlgorithmChoice choice = chosen.algorithm = choose(call);
+  const schedule::GeneratedSchedule schedule(*choice.algorithm, ranks_, call.root, choice.radix);
+  const std::uint64_t segment = segment_for(schedule, chosen);
+  const std::uint64_t bytes = message_bytes(call, ranks_);
+  std::uint64_t rounds = 0;
+  for (std::uint32_t channel = 0; channel < schedule.channels(); ++channel)
+    rounds = std::max<std::uint64_t>(rounds, schedule.rounds(rank, channel));
+  return fmt::format(
+      "{}{}: {} rounds in {} channel{}, {} blocks; {} segment{} of up to {} bytes, {} in flight",
+      text_of(choice), where, rounds, schedule.channels(), schedule.channels() == 1 ? "" : "s",
+      schedule.blocks(), std::max<std::uint64_t>(1, (bytes + segment - 1) / segment),
+      bytes <= segment ? "" : "s", segment, in_flight(choice));
 }
 
 // Between nodes, segments are so small that no message exceeds options_.message_bytes. MPI libraries send

@@ -3,6 +3,8 @@
 #include <cstdint>
 #include <map>
 #include <optional>
+#include <string>
+#include <string_view>
 #include <utility>
 #include <vector>
 
@@ -12,13 +14,13 @@
 
 namespace tutti::collectives {
 
-/// The cost of messages between nodes if nothing was measured. It assumes a network of 10 Gbit/s with TCP.
-inline constexpr schedule::LinkCost default_remote_link{
-    .latency_s = 25e-6, .seconds_per_byte = 8e-10, .reduce_seconds_per_byte = 5e-11};
-
 /// Selects the algorithm and the segments of the backend `p2p`. Of the valid algorithms, it selects the one
-/// with the shortest predicted time. If a call requires the canonical order, an algorithm is valid only after
-/// schedule::check() has proved that property for this rank count.
+/// with the shortest predicted time. If a call requires a fixed order, an algorithm is valid only after
+/// schedule::check() has proved it canonical for this rank count.
+///
+/// Predicted times rest on a short measurement, which load can spoil for the life of the job. So for large
+/// calls between nodes, it considers only algorithms that send nearly as few bytes over the busiest link as
+/// the most frugal one. That needs no timing.
 ///
 /// It sends no messages and gives the same answers on every rank, so it also serves to predict a job that
 /// does not run.
@@ -32,26 +34,33 @@ class AlgorithmSelector {
   /// `proved_ranks` to verify the reduction order on fewer ranks than `ranks`, which is cheaper.
   AlgorithmSelector(const Runtime& runtime, Rank ranks, std::optional<Rank> proved_ranks = {});
 
-  /// Sets whether the ranks are on several nodes, and how many consecutive ones share a node. This
-  /// determines the costs of messages and the size of segments.
-  void set_remote(bool remote, Rank ranks_per_node = 1) {
-    remote_ = remote;
+  /// Declares that the ranks are on several nodes, with this cost of messages between them, and how many
+  /// consecutive ranks share such a link. This also determines the size of segments.
+  void set_remote(const schedule::LinkCost& link, Rank ranks_per_node = 1) {
+    remote_ = true;
+    remote_link_ = link;
     ranks_per_node_ = ranks_per_node;
   }
+
+  const schedule::LinkCost& local_link() const { return local_link_; }
 
   const schedule::LinkCost& remote_link() const { return remote_link_; }
 
   /// The number of segments in flight that the measured latency and rate between nodes need.
   std::uint32_t segments_to_fill_link() const;
 
-  /// As in Backend. The first call for an algorithm runs the checker.
-  bool keeps_canonical_order(const Call& call);
+  /// Whether the call allows any order, or its algorithm adds in canonical order. The first call for an
+  /// algorithm runs the checker.
+  bool keeps_order(const Call& call);
   /// The duration with the algorithm that the call names, or else with the fastest one. It is that of all
   /// calls of Call::link_use.
   Seconds predict(const Call& call);
   /// As in Backend.
   AlgorithmChoice choose(const Call& call);
   std::vector<AlgorithmChoice> choices(const Call& call);
+  /// Describes the selected algorithm, and its rounds, blocks and segments on a rank. `where` follows its
+  /// name.
+  std::string describe(const Call& call, Rank rank, std::string_view where);
 
   /// The size of segments in bytes, as Geometry expects it, for a call that names its algorithm.
   std::uint64_t segment_for(const schedule::Schedule& schedule, const Call& call) const;
@@ -64,6 +73,9 @@ class AlgorithmSelector {
 
  private:
   bool is_canonical(const schedule::Algorithm& algorithm, Rank root, std::uint32_t radix);
+  bool is_eligible(const schedule::Algorithm& algorithm) const;
+  double busiest_link(const Call& named) const;
+  double link_limit(const Call& call);
 
   const base::CoreOptions& options_;
   Rank ranks_;

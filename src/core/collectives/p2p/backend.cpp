@@ -13,6 +13,8 @@ namespace {
 /// that concerns empty blocks, which a ring does not pass on. Without elements, a ring is used only if it is
 /// named.
 bool needs_agreement(const Call& call) {
+  // A hierarchical collective reaches agreement as a whole. For that, its parts with data need none.
+  if (call.program_call != nullptr && call.count > 0) return false;
   const bool has_empty_block = std::ranges::find(call.counts, 0U) != call.counts.end();
   return schedule::properties_of(call.collective).rooted || has_empty_block ||
          (call.count == 0 && call.algorithm.algorithm != nullptr);
@@ -24,10 +26,13 @@ ScheduleBackend::ScheduleBackend(BackendContext& communicator)
     : transport_(communicator.transport()),
       options_(communicator.runtime().options),
       detector_(communicator.detector()),
+      topology_(communicator.topology()),
       selector_(communicator.runtime(), transport_.size()) {}
 
-std::string ScheduleBackend::unsupported(const Call& call) const {
-  return call.partial_output ? "it cannot return unrounded partial sums" : "";
+/// Whether one schedule over all ranks can give the bits that the call asks for.
+bool ScheduleBackend::may_ignore_levels(const Call& call) const {
+  return call.order != Order::levels || topology_.canonical ||
+         any_order_gives_equal_bits(call, transport_.size());
 }
 
 std::string ScheduleBackend::connection() const {
@@ -35,23 +40,6 @@ std::string ScheduleBackend::connection() const {
   return options_.link ? fmt::format("point-to-point messages, each rank behind an emulated link of {}",
                                      options_.link->text)
                        : fmt::format("point-to-point messages over {}", transport_.name());
-}
-
-/// Describes the algorithm, and its rounds, blocks and segments on this rank.
-std::string ScheduleBackend::describe_schedule(const Call& call, std::string_view where) {
-  Call chosen = call;
-  const AlgorithmChoice choice = chosen.algorithm = choose(call);
-  const schedule::GeneratedSchedule schedule(*choice.algorithm, transport_.size(), call.root, choice.radix);
-  const std::uint64_t segment = selector_.segment_for(schedule, chosen);
-  const std::uint64_t bytes = message_bytes(call, transport_.size());
-  std::uint64_t rounds = 0;
-  for (std::uint32_t channel = 0; channel < schedule.channels(); ++channel)
-    rounds = std::max<std::uint64_t>(rounds, schedule.rounds(transport_.rank(), channel));
-  return fmt::format(
-      "{}{}: {} rounds in {} channel{}, {} blocks; {} segment{} of up to {} bytes, {} in flight",
-      text_of(choice), where, rounds, schedule.channels(), schedule.channels() == 1 ? "" : "s",
-      schedule.blocks(), std::max<std::uint64_t>(1, (bytes + segment - 1) / segment),
-      bytes <= segment ? "" : "s", segment, selector_.in_flight(choice));
 }
 
 std::shared_ptr<Plan> ScheduleBackend::plan_for(const Call& call) {

@@ -21,8 +21,8 @@ namespace tutti::collectives {
 std::unique_ptr<Task> make_schedule_task(std::shared_ptr<Plan> plan, const Call& call,
                                          FailureDetector& detector, std::uint32_t sequence);
 
-/// The backend that executes schedules with messages. It supports every call, except those that return
-/// partial sums. Its AlgorithmSelector selects the algorithm and the segments.
+/// The backend that executes schedules with messages. It supports every call. Its AlgorithmSelector selects
+/// the algorithm and the segments.
 class ScheduleBackend final : public Backend {
  public:
   static constexpr std::string_view own_name = "p2p";
@@ -34,30 +34,40 @@ class ScheduleBackend final : public Backend {
 
   std::string_view name() const override { return own_name; }
 
-  std::string unsupported(const Call& call) const override;
+  std::string unsupported(const Call& /*call*/) const override { return {}; }
+
   std::unique_ptr<Operation> start(const NumberedCall& call) override;
 
-  bool keeps_canonical_order(const Call& call) override { return selector_.keeps_canonical_order(call); }
+  bool keeps_order(const Call& call) override {
+    return may_ignore_levels(call) && selector_.keeps_order(call);
+  }
 
   Seconds predict(const Call& call) override { return selector_.predict(call); }
 
   AlgorithmChoice choose(const Call& call) override { return selector_.choose(call); }
 
-  std::vector<AlgorithmChoice> choices(const Call& call) override { return selector_.choices(call); }
+  std::vector<AlgorithmChoice> choices(const Call& call) override {
+    return may_ignore_levels(call) ? selector_.choices(call) : std::vector<AlgorithmChoice>();
+  }
 
   std::string_view reason() const override {
     return "the fastest by the cost model that keeps the required order";
   }
 
   std::string connection() const override;
-  std::string describe_schedule(const Call& call, std::string_view where) override;
+
+  std::string describe_schedule(const Call& call, std::string_view where) override {
+    return selector_.describe(call, transport_.rank(), where);
+  }
 
  private:
+  bool may_ignore_levels(const Call& call) const;
   std::shared_ptr<Plan> plan_for(const Call& call);
 
   transport::Transport& transport_;
   const base::CoreOptions& options_;
   FailureDetector& detector_;
+  const Topology& topology_;
   AlgorithmSelector selector_;
   PlanCache plans_;
 };

@@ -208,7 +208,10 @@ class PlanCompiler {
         compiled.scratch_offset = take_scratch(blocks, compiled.message_type);
         add_sum_runs(step, compiled, blocks, number, before);
       } else {
-        compiled.message_type = plan_.type_;
+        // In a reduce, the sender has no output, so its sum is not rounded yet; see add_sum_runs().
+        compiled.staged = plan_.collective_ == Collective::reduce;
+        compiled.message_type = compiled.staged ? plan_.accumulator_type_ : plan_.output_type_;
+        if (compiled.staged) compiled.scratch_offset = take_scratch(blocks, compiled.message_type);
         cut(blocks, describe);
         finish_runs(compiled);
       }
@@ -355,7 +358,7 @@ class PlanCompiler {
 
   DType type_of(BlockState state) const {
     if (state == BlockState::input) return plan_.contribution_type();
-    return state == BlockState::final ? plan_.type_ : plan_.accumulator_type_;
+    return state == BlockState::final ? plan_.output_type_ : plan_.accumulator_type_;
   }
 
   BufferKind use(BufferKind buffer) {
@@ -432,11 +435,12 @@ Plan::Plan(const schedule::Schedule& schedule, const Call& call, Rank rank, std:
       type_(call.type),
       accumulator_type_(schedule::is_reduction(call.collective) ? simd::accumulator(call.type, call.op)
                                                                 : call.type),
+      output_type_(call.output_type()),
       wide_input_(call.partial_input),
       contributes_accumulator_type_(call.prescale != 1.0 || call.partial_input),
       prescale_(call.prescale),
-      contributors_(call.contributors != 0 ? call.contributors
-                                           : static_cast<std::uint64_t>(schedule.ranks())),
+      divisor_(call.divisor(call.contributors != 0 ? call.contributors
+                                                   : static_cast<std::uint64_t>(schedule.ranks()))),
       ranks_(schedule.ranks()),
       rank_(rank),
       geometry_(call, schedule.ranks(), rank, schedule.blocks(), segment_bytes),

@@ -108,6 +108,9 @@ class Plan : private base::NonCopyable {
   /// Element type of the call.
   DType type() const { return type_; }
 
+  /// Type of the output: that of partial sums with Call::partial_output, and otherwise type().
+  DType output_type() const { return output_type_; }
+
   /// Type of partial sums.
   DType accumulator_type() const { return accumulator_type_; }
 
@@ -131,7 +134,7 @@ class Plan : private base::NonCopyable {
   schedule::Collective collective() const { return collective_; }
 
   /// The number that the last addition divides by: the contributors of an average. If 0, it does not divide.
-  std::uint64_t divisor() const { return op_ == Op::average ? contributors_ : 0; }
+  std::uint64_t divisor() const { return divisor_; }
 
   /// Takes a workspace from the pool, or allocates one. Thread-safe, like give_back().
   std::unique_ptr<Workspace> take_workspace();
@@ -144,10 +147,11 @@ class Plan : private base::NonCopyable {
   Op op_;
   DType type_;
   DType accumulator_type_;
+  DType output_type_;
   bool wide_input_;
   bool contributes_accumulator_type_;
   double prescale_;
-  std::uint64_t contributors_;
+  std::uint64_t divisor_;
   Rank ranks_;
   Rank rank_;
   Geometry geometry_;

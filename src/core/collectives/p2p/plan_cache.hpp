@@ -43,9 +43,10 @@ class PlanCache {
     bool serves(const Call& other, bool other_in_place) const {
       return call.collective == other.collective && call.count == other.count && call.type == other.type &&
              call.op == other.op && call.root == other.root && call.prescale == other.prescale &&
-             call.any_order == other.any_order && call.partial_input == other.partial_input &&
-             call.contributors == other.contributors && in_place == other_in_place &&
-             call.algorithm == other.algorithm && call.link_use == other.link_use &&
+             call.order == other.order && call.partial_input == other.partial_input &&
+             call.partial_output == other.partial_output && call.contributors == other.contributors &&
+             in_place == other_in_place && call.algorithm == other.algorithm &&
+             call.link_use == other.link_use &&
              std::equal(counts.begin(), counts.end(), other.counts.begin(), other.counts.end());
     }
   };

@@ -132,8 +132,8 @@ class ScheduleTask final : public Task {
       std::byte* to = at(segment, BufferKind::output, run.blocks);
       const std::byte* from = at(segment, run.from, run.blocks);
       if (from == to) continue;
-      simd::convert(plan_->type(), plan_->op(), {to, plan_->type()}, {from, plan_->contribution_type()},
-                    elements(segment, run.blocks));
+      simd::convert(plan_->type(), plan_->op(), {to, plan_->output_type()},
+                    {from, plan_->contribution_type()}, elements(segment, run.blocks));
     }
     segment.index = none;
   }
@@ -270,16 +270,22 @@ class ScheduleTask final : public Task {
     if (step.kind == StepKind::recv) {
       if (!step.staged) return;
       for (const BlockRun& run : plan_->runs(step)) {
-        const std::size_t bytes = elements(segment, run.blocks) * size_of(step.message_type);
-        simd::copy(at(segment, BufferKind::output, run.blocks), received, bytes);
-        received += bytes;
+        const std::size_t n = elements(segment, run.blocks);
+        std::byte* const to = at(segment, BufferKind::output, run.blocks);
+        if (plan_->collective() == Collective::reduce) {
+          simd::convert(plan_->type(), plan_->op(), {to, plan_->output_type()}, {received, step.message_type},
+                        n, plan_->divisor());
+        } else {
+          simd::copy(to, received, n * size_of(step.message_type));
+        }
+        received += n * size_of(step.message_type);
       }
       return;
     }
     if (step.kind == StepKind::recv_apart) return;
     for (const BlockRun& run : plan_->runs(step)) {
       const std::size_t n = elements(segment, run.blocks);
-      const DType to = run.becomes_final ? plan_->type() : plan_->accumulator_type();
+      const DType to = run.becomes_final ? plan_->output_type() : plan_->accumulator_type();
       simd::reduce(plan_->op(), plan_->type(), {at(segment, run.to, run.blocks), to},
                    {at(segment, run.from, run.blocks), type_at(run.from, run.state)},
                    {received, step.message_type}, n, run.becomes_final ? plan_->divisor() : 0);
@@ -298,7 +304,7 @@ class ScheduleTask final : public Task {
     for (std::size_t r = 0; r < contributions.size(); ++r)
       contributions[r] = channel.scratch.data() + step.scratch_offset + r * stride;
     contributions[static_cast<std::size_t>(plan_->rank())] = at(segment, run.from, step.blocks);
-    const DType to = run.becomes_final ? plan_->type() : plan_->accumulator_type();
+    const DType to = run.becomes_final ? plan_->output_type() : plan_->accumulator_type();
     simd::reduce_many(plan_->op(), plan_->type(), {at(segment, run.to, step.blocks), to}, contributions,
                       step.message_type, n, run.becomes_final ? plan_->divisor() : 0);
   }
@@ -364,7 +370,7 @@ class ScheduleTask final : public Task {
                geometry.in_input(segment.index, blocks).offset *
                    size_of(plan_->wide_input() ? plan_->accumulator_type() : plan_->type());
       case BufferKind::output:
-        return output_ + geometry.in_output(segment.index, blocks).offset * size_of(plan_->type());
+        return output_ + geometry.in_output(segment.index, blocks).offset * size_of(plan_->output_type());
       case BufferKind::partial: break;
     }
     return segment.workspace->partial.data() +
@@ -372,8 +378,8 @@ class ScheduleTask final : public Task {
   }
 
   DType type_at(BufferKind buffer, BlockState state) const {
-    return buffer == BufferKind::partial || state == BlockState::partial ? plan_->accumulator_type()
-                                                                         : plan_->type();
+    if (buffer == BufferKind::partial || state == BlockState::partial) return plan_->accumulator_type();
+    return buffer == BufferKind::output ? plan_->output_type() : plan_->type();
   }
 
   std::shared_ptr<Plan> plan_;

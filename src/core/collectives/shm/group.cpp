@@ -32,7 +32,7 @@ Group::Group(transport::SharedMemoryFactory& memory_factory, const transport::Lo
       buffer_bytes_(to_pages(buffer_bytes)),
       memory_(memory_factory.allocate(place, to_pages(sizeof(Control)) + buffers_per_rank * buffer_bytes_)),
       scratch_(static_cast<std::size_t>(place.ranks)),
-      heap_(place.rank, place.ranks),
+      heap_(std::make_shared<SymmetricHeap>(place.rank, place.ranks)),
       names_(std::move(names)),
       process_monitor_(place) {
   // The part of each rank contains its Control object, followed by its staging buffers.

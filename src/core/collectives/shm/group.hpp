@@ -62,7 +62,10 @@ class Group final : public FailureBoard {
   /// Reused memory for one pointer for each rank.
   std::span<const void*> pointers() { return scratch_; }
 
-  SymmetricHeap& heap() { return heap_; }
+  SymmetricHeap& heap() { return *heap_; }
+
+  /// Uses the symmetric memory of another group of the same ranks from now on.
+  void share_heap_of(const Group& other) { heap_ = other.heap_; }
 
   /// Describes a rank, for example "rank 3 (host, pid 4711)".
   const std::string& name(Rank rank) const { return names_[static_cast<std::size_t>(rank)]; }
@@ -150,7 +153,7 @@ class Group final : public FailureBoard {
   std::vector<std::byte*> short_payloads_;
   std::vector<std::byte*> payloads_;
   std::vector<const void*> scratch_;
-  SymmetricHeap heap_;
+  std::shared_ptr<SymmetricHeap> heap_;
   std::vector<std::string> names_;
   transport::ProcessMonitor process_monitor_;
   std::atomic<bool> has_reported_ = false;  ///< abort() can race with an operation that fails

@@ -344,11 +344,12 @@ void SharedMemoryOperation::run_directly() {
       if (group_.rank() != call_.root) simd::copy(output, input_of(call_.root), call_.count * size);
       return;
     case Collective::reduce_scatter: {
-      const std::size_t offset = call_.count * size * static_cast<std::size_t>(group_.rank());
+      const std::size_t offset = call_.block_start(group_.rank()) * size;
       for (Rank r = 0; r < group_.ranks(); ++r)
         group_.pointers()[static_cast<std::size_t>(r)] = input_of(r) + offset;
       simd::reduce_many(call_.op, call_.type, {output, call_.output_type()}, group_.pointers(), call_.type,
-                        call_.count, call_.divisor(static_cast<std::size_t>(group_.ranks())));
+                        call_.block_count(group_.rank()),
+                        call_.divisor(static_cast<std::size_t>(group_.ranks())));
       return;
     }
     case Collective::allgather: {

@@ -73,6 +73,8 @@ StagedCollective::StagedCollective(const Call& call, Rank rank, Rank ranks, std:
       c == Collective::allgather || c == Collective::alltoall || (c == Collective::allreduce && !sliced_);
   uses_memcpy_ = ranks == 2 && thresholds.memcpy_of_two && overwrites_read_lines;
   std::size_t blocks = schedule::properties_of(c).input_by_rank ? static_cast<std::size_t>(ranks) : 1;
+  if (c == Collective::reduce_scatter)
+    blocks -= static_cast<std::size_t>(std::ranges::count(call.counts, 0U));
   if (c == Collective::alltoall) blocks = std::max<std::size_t>(1, blocks - 1);  // all but its own
   std::size_t longest = call.count;
   if (!call.counts.empty()) longest = *std::max_element(call.counts.begin(), call.counts.end());
@@ -142,14 +144,16 @@ void StagedCollective::stage(std::uint64_t chunk, std::byte* own_buffer) const {
       }
       return;
     }
-    case Collective::reduce_scatter:
+    case Collective::reduce_scatter: {
+      std::size_t block_start = 0;
       for (Rank r = 0; r < ranks_; ++r) {
-        const Part p = part(chunk, call_.count);
-        if (r == rank_ && !scaled_) continue;
-        copy_to_staging(own_buffer + p.count * size_of(staged_type_) * static_cast<std::size_t>(r),
-                        call_.block_start(r) + p.first, p.count);
+        const Part p = part(chunk, call_.block_count(r));
+        if (r != rank_ || scaled_) copy_to_staging(own_buffer, block_start + p.first, p.count);
+        own_buffer += p.count * size_of(staged_type_);
+        block_start += call_.block_count(r);
       }
       return;
+    }
     default: schedule::fail_without_backend(call_.collective);
   }
 }
@@ -181,14 +185,15 @@ void StagedCollective::reduce(std::uint64_t chunk, std::span<std::byte* const> s
   if (!reduces_) return;
   auto* const output = static_cast<std::byte*>(call_.output);
   const std::size_t size = size_of(call_.output_type());
-  const Part p = part(chunk, call_.count);
+  const Part p = part(chunk, call_.block_count(rank_));
   const bool wanted = call_.collective != Collective::reduce || rank_ == call_.root;
   if (!sliced_) {
-    if (!wanted) return;
-    const std::size_t block =
-        call_.collective == Collective::reduce_scatter ? static_cast<std::size_t>(rank_) : 0;
+    if (!wanted || p.count == 0) return;
+    const Rank block = call_.collective == Collective::reduce_scatter ? rank_ : 0;
+    std::size_t staged_before = 0;
+    for (Rank r = 0; r < block; ++r) staged_before += part(chunk, call_.block_count(r)).count;
     reduce_to(std::array<void*, 1>{output + p.first * size}, call_,
-              contributions(staging_buffers, block * p.count, block * call_.count + p.first, scratch),
+              contributions(staging_buffers, staged_before, call_.block_start(block) + p.first, scratch),
               staged_type_, p.count, streams_);
     return;
   }

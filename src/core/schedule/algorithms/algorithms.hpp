@@ -1,5 +1,6 @@
 #pragma once
 
+#include <algorithm>
 #include <array>
 #include <bit>
 #include <cstdint>
@@ -27,6 +28,7 @@ extern const Algorithm pairwise_alltoall;
 extern const Algorithm binomial_broadcast;
 extern const Algorithm scatter_allgather_broadcast;
 extern const Algorithm binomial_reduce;
+extern const Algorithm reduce_scatter_gather_reduce;
 
 /// Block r belongs to rank r.
 inline std::uint32_t block_per_rank(Shape shape) {
@@ -37,6 +39,20 @@ inline std::uint32_t block_per_rank(Shape shape) {
 inline Rank shifted_rank(Shape shape, Rank rank, std::int64_t offset) {
   const std::int64_t p = shape.ranks;
   return static_cast<Rank>(((rank + offset) % p + p) % p);
+}
+
+/// Block i belongs to non_root(i). A single rank has one block.
+inline std::uint32_t block_per_non_root(Shape shape) {
+  return static_cast<std::uint32_t>(std::max(shape.ranks - 1, 1));
+}
+
+/// The ranks other than the root, numbered from the one after it.
+inline Rank non_root(Shape shape, Rank index) {
+  return shifted_rank(shape, shape.root, index + 1);
+}
+
+inline Rank index_among_non_roots(Shape shape) {
+  return shifted_rank(shape, shape.rank, -std::int64_t{shape.root} - 1);
 }
 
 inline Block block_of(Rank rank) {

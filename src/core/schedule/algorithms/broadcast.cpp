@@ -1,8 +1,8 @@
 // Two broadcast algorithms. `binomial` sends the whole buffer along a k-nomial tree, where k is the radix. It
-// takes ceil(log_k p) rounds, so it suits short messages. `scatter_allgather` sends each rank its block along
-// a binomial tree, and then all blocks around a ring. Each rank sends at most about twice the buffer for any
-// p, so it suits long messages. Both number the ranks from the root; as nothing is added, this changes no
-// order of additions.
+// takes ceil(log_k p) rounds, so it suits short messages. `scatter_allgather` sends one block to each of the
+// other p - 1 ranks, which then pass all blocks around a ring without the root. No rank sends or receives
+// more than the buffer, so it suits long messages. Both number the ranks from the root; as nothing is added,
+// this changes no order of additions.
 //
 // clang-format off
 // Worked out (broadcast binomial, 6 ranks; tutti explain reads it back):
@@ -64,30 +64,22 @@ void emit_tree(Shape shape, std::uint32_t channel, std::uint32_t round, StepList
 }
 
 std::uint32_t scatter_rounds(Shape shape, std::uint32_t) {
-  const auto p = static_cast<std::uint32_t>(shape.ranks);
-  return p == 1 ? 0 : log_ceil(p, 2) + p - 1;
+  const auto others = static_cast<std::uint32_t>(shape.ranks - 1);
+  return shape.rank == shape.root ? std::min(others, 1U) : others;
 }
 
 void emit_scatter_allgather(Shape shape, std::uint32_t, std::uint32_t round, StepList& steps) {
-  const Virtual me(shape);
-  const std::uint32_t levels = log_ceil(static_cast<std::uint32_t>(shape.ranks), 2);
-  const auto block = [&](std::uint64_t first, std::uint64_t last) {
-    return Block{static_cast<std::uint32_t>(first), static_cast<std::uint32_t>(last < me.p ? last : me.p)};
-  };
-  if (round < levels) {
-    const std::uint64_t span = std::uint64_t{1} << (levels - 1 - round);
-    if (me.place % (2 * span) == 0 && me.place + span < me.p) {
-      steps.send(me.rank(me.place + span), block(me.place + span, me.place + 2 * span));
-    } else if (me.place % (2 * span) == span) {
-      steps.recv(me.rank(me.place - span), block(me.place, me.place + span));
-    }
+  const Rank others = shape.ranks - 1;
+  if (shape.rank == shape.root) {
+    for (Rank i = 0; i < others; ++i) steps.send(non_root(shape, i), block_of(i));
     return;
   }
-  const std::uint64_t t = round - levels;
-  const std::uint64_t out = (me.place + me.p - t) % me.p;
-  const std::uint64_t in = (me.place + 2 * me.p - t - 1) % me.p;
-  steps.send(me.rank((me.place + 1) % me.p), block(out, out + 1));
-  steps.recv(me.rank((me.place + me.p - 1) % me.p), block(in, in + 1));
+  const Rank own = index_among_non_roots(shape);
+  if (round == 0) return steps.recv(shape.root, block_of(own));
+  const auto around_ring = [&](Rank offset) { return (own + others + offset) % others; };
+  const auto t = static_cast<Rank>(round);
+  steps.send(non_root(shape, around_ring(1)), block_of(around_ring(1 - t)));
+  steps.recv(non_root(shape, around_ring(-1)), block_of(around_ring(-t)));
 }
 
 }  // namespace
@@ -98,7 +90,8 @@ const Algorithm binomial_broadcast{.collective = Collective::broadcast,
                                    .rounds = tree_rounds,
                                    .emit = emit_tree,
                                    .radices = radices};
-const Algorithm scatter_allgather_broadcast{Collective::broadcast, "scatter_allgather",    source,
-                                            scatter_rounds,        emit_scatter_allgather, block_per_rank};
+const Algorithm scatter_allgather_broadcast{
+    Collective::broadcast, "scatter_allgather",    source,
+    scatter_rounds,        emit_scatter_allgather, block_per_non_root};
 
 }  // namespace tutti::schedule::algorithm

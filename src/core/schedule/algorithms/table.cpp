@@ -23,6 +23,7 @@ std::span<const Algorithm> algorithms() {
       scatter_allgather_broadcast,
       binomial_reduce,
       direct_reduce,
+      reduce_scatter_gather_reduce,
       bruck_alltoall,
       pairwise_alltoall,
   };

@@ -220,7 +220,7 @@ void QuorumRounds::add_up(Round& round) {
   if (options_.reduce)
     options_.reduce(values);
   else
-    communicator_.allreduce(values, Op::sum, {.name = "round"});
+    communicator_.allreduce(values, Op::sum, {.name = "round", .order = options_.order});
   round.sum.assign(values.begin(), values.end());
   round.parts = static_cast<std::size_t>(latest.empty() ? round.count : communicator_.size());
   if (latest.empty() || !is_done_.load()) return;

@@ -61,6 +61,7 @@ struct RoundsOptions {
   std::size_t max_queued = 32;
   /// If false, rounds eventually wait for a straggler that keeps missing them; see QuorumRounds.
   bool allows_starvation = true;
+  std::optional<Order> order = {};  ///< see CallOptions::order
 
   /// Reduces the contributions of all ranks in place; non-members pass zeros. If it is null, an allreduce
   /// adds them. Called by the rounds thread.

@@ -327,7 +327,7 @@ class MpiTransport final : public Transport {
     // MPI itself can end the process or never return if it sends to a process that has ended.
     // Other processes may have ended because of the first one, so the error names that.
     if (is_lost(peer)) throw PeerLostError(describe_loss(lost_rank().value_or(peer)));
-    count_sent(data.size());
+    count_sent(peer, data.size());
     contacted_[static_cast<std::size_t>(peer)] = true;
     // The cast allows sends and receives to share one type. MPI does not write to the buffers of sends.
     return {.peer = peer, .tag = tag, .data = const_cast<std::byte*>(data.data()), .bytes = data.size()};

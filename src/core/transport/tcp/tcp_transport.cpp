@@ -34,7 +34,7 @@ class TcpTransport final : public Transport {
 
   RequestId send(Rank peer, Tag tag, const Signature* opening, const void* data, std::size_t bytes) override {
     const auto message = connections_->send(process(peer), header_of(tag, opening, bytes), data, tag.segment);
-    count_sent(bytes);
+    count_sent(peer, bytes);
     return messages_.add(message);
   }
 
@@ -47,7 +47,7 @@ class TcpTransport final : public Transport {
   }
 
   RequestId send_copy(Rank peer, std::uint32_t tag, std::span<const std::byte> data) override {
-    count_sent(data.size());
+    count_sent(peer, data.size());
     const TcpConnections::Header header{.key = number_ << tag_bits,
                                         .bytes = data.size(),
                                         .kind = TcpConnections::Kind::user,

@@ -20,7 +20,8 @@ void TrainingStepper::average_array(const StepContext& context, std::span<const 
   for (std::size_t at = 0; at < own.size(); at += chunk) {
     const auto part = own.subspan(at, std::min(chunk, own.size() - at));
     mean.assign(part.begin(), part.end());
-    context.world.allreduce(mean, Op::average, {.name = "optimizer state"});
+    context.world.allreduce(mean, Op::average,
+                            {.name = "optimizer state", .order = order_of(context.options)});
     write(std::as_bytes(std::span(mean)));
   }
 }

@@ -1,0 +1,306 @@
+// The promise `bytes` of docs/guarantees.md for each collective, codec and method, in the shapes of real
+// jobs. Ranks are threads, and the transport counts what they send. The minima are computed here, from the
+// shape alone.
+#include <fmt/format.h>
+
+#include <atomic>
+#include <barrier>
+#include <mutex>
+
+#include "base/error.hpp"
+#include "base/random.hpp"
+#include "collectives/p2p/algorithm_selector.hpp"
+#include "schedule/schedule.hpp"
+#include "support/catch.hpp"
+#include "support/codecs.hpp"
+#include "support/methods.hpp"
+#include "support/shapes.hpp"
+#include "tutti/reducer.hpp"
+#include "tutti/synchronizer.hpp"
+
+using namespace tutti;
+using schedule::Collective;
+
+namespace {
+
+constexpr std::size_t count = 1 << 20;
+constexpr double buffer_bytes = count * sizeof(float);
+constexpr double allowed = 1.25;
+
+/// Each shape has slow links. The short test gives each codec and method some of them, in turns.
+std::vector<std::string_view> real_shapes() {
+  std::vector<std::string_view> shapes{"a1 a2 a3",
+                                       "a1:3 a2:3 a3:3",
+                                       "a1:6 a2:6",
+                                       "a1:8 a2:8",
+                                       "a1 a2:8",
+                                       "a1:2 a2:3",
+                                       "a1 a2 a1 a2 a1 a2 a1 a2",
+                                       "a1 b1 a2 b2 a3 b3",
+                                       "a1:2 a2:3 a3:2 b1:3",
+                                       "a1 a2 b1 b2 c1 c2"};
+  if (is_long_test()) shapes.insert(shapes.end(), {"a1 a2 a3 a4 a5 a6 a7", "a1:6 a2:6 b1:6 b2:6 c1:6 c2:6"});
+  return shapes;
+}
+
+constexpr std::string_view large_nodes = "a1:48 a2:48";
+
+/// Counts the bytes on the slowest links of a shape.
+class Links {
+ public:
+  explicit Links(std::string_view text) : shape_(text), all_ranks_(shape_.ranks()) {}
+
+  const Shape& shape() const { return shape_; }
+
+  double members() const { return static_cast<double>(shape_.member_sizes().size()); }
+
+  /// The fewest bytes of an allreduce, in each direction of a link.
+  double allreduce_minimum(double bytes) const { return 2 * (members() - 1) / members() * bytes; }
+
+  void run(bool shared_memory, const std::function<void(Communicator&)>& body) {
+    LocalOptions options = shape_.options();
+    options.shared_memory = shared_memory;
+    options.background_thread = true;
+    options.on_send = [this](Rank from, Rank to, std::size_t bytes) {
+      const auto member = [this](Rank rank) { return shape_.members()[static_cast<std::size_t>(rank)]; };
+      if (member(from) == member(to)) return;
+      const std::scoped_lock lock(mutex_);
+      bytes_[{member(from), true}] += static_cast<double>(bytes);
+      bytes_[{member(to), false}] += static_cast<double>(bytes);
+    };
+    run_local(shape_.ranks(), options, [&](Communicator& world) {
+      try {
+        body(world);
+      } catch (...) {
+        all_ranks_.arrive_and_drop();
+        throw;
+      }
+    });
+  }
+
+  /// Returns what the busiest link has carried in one direction while all ranks did `action`.
+  double during(Communicator& world, const std::function<void()>& action) {
+    all_ranks_.arrive_and_wait();
+    if (world.rank() == 0) {
+      const std::scoped_lock lock(mutex_);
+      bytes_.clear();
+    }
+    all_ranks_.arrive_and_wait();
+    action();
+    all_ranks_.arrive_and_wait();
+    const std::scoped_lock lock(mutex_);
+    double busiest = 0;
+    for (const auto& [direction, bytes] : bytes_) busiest = std::max(busiest, bytes);
+    return busiest;
+  }
+
+ private:
+  Shape shape_;
+  std::barrier<> all_ranks_;
+  std::mutex mutex_;
+  std::map<std::pair<std::int32_t, bool>, double> bytes_;  ///< by member, and whether they leave it
+};
+
+/// Less than the minimum would mean that the count is wrong.
+void require_near(double bytes, double minimum, std::string_view what) {
+  base::require(bytes >= 0.99 * minimum && bytes <= allowed * minimum, "{} sends {:.3f} times the minimum",
+                what, bytes / minimum);
+}
+
+void check_collectives(std::string_view text, bool shared_memory) {
+  INFO(text << (shared_memory ? "" : " without shared memory"));
+  Links links(text);
+  links.run(shared_memory, [&](Communicator& world) {
+    const auto ranks = static_cast<std::size_t>(world.size());
+    const std::size_t block = count / ranks + 1;
+    std::vector<float> all(block * ranks, 1.0F);
+    std::vector<float> own(block);
+    const auto bytes = static_cast<double>(all.size() * sizeof(float));
+    Rank smallest = world.size();
+    for (const auto& [member, size] : links.shape().member_sizes()) smallest = std::min(smallest, size);
+    const double of_others = bytes * (world.size() - smallest) / world.size();
+    const auto check = [&](std::string_view what, double minimum, const std::function<void()>& call) {
+      require_near(links.during(world, call), minimum, what);
+    };
+    check("allreduce", links.allreduce_minimum(bytes), [&] { world.allreduce(all, Op::average); });
+    check("reduce_scatter", of_others, [&] { world.reduce_scatter(all, own, Op::sum); });
+    check("allgather", of_others, [&] { world.allgather(own, all); });
+    for (const Rank root : {0, world.size() - 1}) {
+      check("broadcast", bytes, [&] { world.broadcast(all, root); });
+      check("reduce", bytes, [&] { world.reduce(all, Op::max, root); });
+    }
+    // One rank has all the data, as in a broadcast.
+    std::vector<std::size_t> counts(ranks);
+    counts[ranks / 2] = all.size();
+    const std::vector<float> given(counts[static_cast<std::size_t>(world.rank())]);
+    check("allgatherv", bytes, [&] { world.allgatherv(given, all, counts); });
+  });
+}
+
+/// Returns the bytes of the busiest link in the second step of a Reducer, which may have rearranged its
+/// buffer.
+double bytes_of_codec(Links& links, const std::string& codec) {
+  double bytes = 0;
+  links.run(true, [&](Communicator& world) {
+    constexpr std::size_t parts = 4;
+    std::vector<Reducer::Parameter> parameters;
+    for (std::size_t i = 0; i < parts; ++i)
+      parameters.push_back({.name = std::to_string(i), .count = count / parts, .rows = 512});
+    Reducer reducer(world, parameters, {.codec = codec});
+    base::Random random(1, static_cast<std::uint64_t>(world.rank()));
+    const auto step = [&] {
+      for (float& value : reducer.buffer()) value = static_cast<float>(random() >> 40U) * 0x1p-24F - 0.5F;
+      for (std::size_t i = parts; i-- > 0;) reducer.ready(i);
+      reducer.finish();
+    };
+    step();
+    if (const double sent = links.during(world, step); world.rank() == 0) bytes = sent;
+  });
+  return bytes;
+}
+
+/// The same members, each with a single rank.
+std::string single_ranks_like(const Links& links) {
+  std::string text;
+  for (int member = 0; member < static_cast<int>(links.members()); ++member)
+    text += fmt::format("a{} ", member);
+  return text;
+}
+
+/// Each rank exchanges its whole model with its own peers or with a server; see docs/guarantees.md.
+bool is_exempt(std::string_view method) {
+  return method == "gossip" || method == "registry";
+}
+
+void check_method(std::string_view text, const std::string& method, const std::string& codec) {
+  INFO(method << " with '" << codec << "' on " << text);
+  Links links(text);
+  const double encoded =
+      codec.empty() ? buffer_bytes : static_cast<double>(codecs::make_codec(codec)->max_bytes(count));
+  std::atomic<std::uint64_t> exchanges = 0;
+  links.run(true, [&](Communicator& world) {
+    std::vector<float> model(count);
+    Synchronizer sync(world, {{.name = "w", .values = model}},
+                      {.method = method, .steps = 1000, .reducer = {.codec = codec}});
+    const auto train = [&](std::uint64_t until) {
+      while (const auto request = sync.next(until)) {
+        const std::span<float> gradient = sync.gradients();
+        if (request->wants_gradient)
+          std::ranges::fill(
+              gradient, static_cast<float>(world.rank() + 1) * static_cast<float>(1 + request->batch % 2));
+        else
+          std::ranges::transform(model, gradient, model.begin(),
+                                 [](float w, float g) { return w - 1e-3F * g; });
+      }
+    };
+    train(1);
+    const std::uint64_t before = sync.statistics().exchanges;
+    const double bytes = links.during(world, [&] {
+      train(3);
+      for (std::uint64_t own = sync.statistics().exchanges - before, seen = exchanges; seen < own;)
+        exchanges.compare_exchange_weak(seen, own);
+    });
+    base::require(exchanges > 0 && bytes > 0, "nothing was exchanged");
+    const double each = bytes / static_cast<double>(exchanges) / links.allreduce_minimum(encoded);
+    base::require(each <= allowed, "each of {} exchanges sends {:.3f} times the minimum", exchanges.load(),
+                  each);
+  });
+}
+
+}  // namespace
+
+TEST_CASE("each collective sends nearly the minimum over the slowest links") {
+  bool shared_memory = true;
+  for (const std::string_view text : real_shapes()) {
+    check_collectives(text, shared_memory);
+    shared_memory = !shared_memory;
+    if (is_long_test()) check_collectives(text, shared_memory);
+  }
+  check_collectives(large_nodes, true);
+}
+
+TEST_CASE("each codec sends as little over the slowest links as it does with one rank behind each") {
+  std::vector<std::string_view> shapes = real_shapes();
+  std::size_t turn = 0;
+  const auto check = [](std::string_view text, const std::string& spec) {
+    INFO(spec << " on " << text);
+    Links links(text);
+    const auto codec = codecs::make_codec(spec);
+    double minimum = links.allreduce_minimum(static_cast<double>(codec->max_bytes(count)));
+    if (codec->aggregation() != Aggregation::by_owner) {
+      Links single(single_ranks_like(links));
+      minimum = bytes_of_codec(single, spec);
+    }
+    const double bytes = bytes_of_codec(links, spec);
+    CHECK(bytes <= 1.1 * minimum);
+    CHECK(bytes >= 0.5 * minimum);
+  };
+  for (const CodecDescriptor& codec : codecs::codec_table()) {
+    for (std::size_t i = 0; i < amount<std::size_t>(1, shapes.size()); ++i)
+      check(shapes[++turn % shapes.size()], codec.name);
+  }
+  check(large_nodes, "int8");
+}
+
+TEST_CASE("each exchange of a method sends nearly the minimum over the slowest links") {
+  const std::vector<std::string_view> shapes = real_shapes();
+  // With their defaults, these methods would not exchange within so few steps.
+  const std::map<std::string, std::string> in_every_step{{"local", ":period=1"},
+                                                         {"easgd", ":period=1"},
+                                                         {"selsync", ":delta=0"},
+                                                         {"shadow", ":max-staleness=0"}};
+  std::size_t turn = 0;
+  for (const methods::Method& method : methods::all_methods()) {
+    const std::string name(method.name);
+    const std::vector<methods::Phase> phases = phases_of(name);
+    if (is_exempt(name) || !methods::why_only_built_in(phases).empty()) continue;
+    const std::string spec = name + (in_every_step.contains(name) ? in_every_step.at(name) : "");
+    for (std::size_t i = 0; i < amount<std::size_t>(1, shapes.size()); ++i) {
+      check_method(shapes[++turn % shapes.size()], spec, "");
+      if (methods::why_no_codec(phases).empty()) check_method(shapes[turn % shapes.size()], spec, "int8");
+    }
+  }
+}
+
+TEST_CASE("no measurement of the network can make a large call select a wasteful algorithm") {
+  // The first rate is what a start under load used to measure.
+  for (const double seconds_per_byte : {2e-18, 1e-11, 8e-10, 8e-8}) {
+    for (const double latency : {1e-6, 1e-4, 6e-3, 0.1}) {
+      for (const Rank nodes : {2, 3, 5, 6, 12, 48, 64}) {
+        const collectives::Runtime runtime;
+        collectives::AlgorithmSelector selector(runtime, nodes);
+        selector.set_remote(
+            {.latency_s = latency, .seconds_per_byte = seconds_per_byte, .further_message = 0});
+        for (const Collective collective : schedule::backend_collectives) {
+          const bool has_blocks = schedule::is_by_rank(collective);
+          const double others = (nodes - 1.0) / nodes;
+          const double minimum = has_blocks ? others : collective == Collective::allreduce ? 2 * others : 1;
+          const collectives::Call call{
+              .collective = collective,
+              .count = (std::size_t{1} << 18U) / (has_blocks ? static_cast<std::size_t>(nodes) : 1) + 1};
+          const collectives::AlgorithmChoice choice = selector.choose(call);
+          const schedule::GeneratedSchedule schedule(*choice.algorithm, nodes, 0, choice.radix);
+          // Unlike the selector, this reads the steps of every rank.
+          std::map<std::pair<Rank, bool>, double> blocks;
+          schedule::StepList steps;
+          for (Rank rank = 0; rank < nodes; ++rank) {
+            for (std::uint32_t channel = 0; channel < schedule.channels(); ++channel) {
+              for (std::uint32_t round = 0; round < schedule.rounds(rank, channel); ++round) {
+                schedule.emit(rank, channel, round, steps);
+                for (const schedule::Step& step : steps.steps()) {
+                  if (step.peer >= 0)
+                    blocks[{rank, step.kind == schedule::StepKind::send}] += step.blocks.size();
+                }
+              }
+            }
+          }
+          double busiest = 0;
+          for (const auto& [direction, number] : blocks)
+            busiest = std::max(busiest, number / schedule.blocks());
+          INFO(fmt::format("{} {} on {} nodes", schedule::name_of(collective), text_of(choice), nodes));
+          CHECK(busiest <= allowed * minimum);
+        }
+      }
+    }
+  }
+}
