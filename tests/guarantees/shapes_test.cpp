@@ -6,6 +6,7 @@
 #include <atomic>
 #include <barrier>
 #include <mutex>
+#include <numeric>
 
 #include "base/error.hpp"
 #include "base/random.hpp"
@@ -35,6 +36,8 @@ std::vector<std::string_view> real_shapes() {
                                        "a1:8 a2:8",
                                        "a1 a2:8",
                                        "a1:2 a2:3",
+                                       "a1:2 a2:2 a3:2 a4:3",
+                                       "a1 a2:5 a3 a4:3",
                                        "a1 a2 a1 a2 a1 a2 a1 a2",
                                        "a1 b1 a2 b2 a3 b3",
                                        "a1:2 a2:3 a3:2 b1:3",
@@ -134,6 +137,18 @@ void check_collectives(std::string_view text, bool shared_memory) {
     counts[ranks / 2] = all.size();
     const std::vector<float> given(counts[static_cast<std::size_t>(world.rank())]);
     check("allgatherv", bytes, [&] { world.allgatherv(given, all, counts); });
+    // Blocks of different sizes. A member needs those of all others, and must send its own.
+    std::map<std::int32_t, double> of_members;
+    for (std::size_t rank = 0; rank < ranks; ++rank) {
+      counts[rank] = block + block * (base::mix(rank) % 16) / 4;
+      of_members[links.shape().members()[rank]] += static_cast<double>(counts[rank] * sizeof(float));
+    }
+    own.resize(counts[static_cast<std::size_t>(world.rank())]);
+    all.resize(std::accumulate(counts.begin(), counts.end(), std::size_t{0}));
+    double needed = 0;
+    for (const auto& [member, of_member] : of_members)
+      needed = std::max(needed, static_cast<double>(all.size() * sizeof(float)) - of_member);
+    check("uneven allgatherv", needed, [&] { world.allgatherv(own, all, counts); });
   });
 }
 
@@ -217,6 +232,24 @@ TEST_CASE("each collective sends nearly the minimum over the slowest links") {
     if (is_long_test()) check_collectives(text, shared_memory);
   }
   check_collectives(large_nodes, true);
+}
+
+TEST_CASE("a reduce_scatter among unequal members has the bits of an allreduce") {
+  for (const std::string_view text : {"a1 a2:5 a3 a4:3", "a1:2 b1 c1:2 a2:3 b1 d1:2"}) {
+    INFO(text);
+    run_on(Shape(text), [](Communicator& world) {
+      constexpr std::size_t block = 50'021;
+      base::Random random(1, static_cast<std::uint64_t>(world.rank()));
+      std::vector<float> all(block * static_cast<std::size_t>(world.size()));
+      for (float& value : all) value = static_cast<float>(random() >> 40U) * 0x1.1p-24F;
+      std::vector<float> own(block);
+      world.reduce_scatter(all, own, Op::average);
+      world.allreduce(all, Op::average);
+      base::require(std::ranges::equal(
+                        own, std::span(all).subspan(block * static_cast<std::size_t>(world.rank()), block)),
+                    "other bits");
+    });
+  }
 }
 
 TEST_CASE("each codec sends as little over the slowest links as it does with one rank behind each") {

@@ -19,6 +19,7 @@ constexpr double backward_share = 2.0 / 3;
 struct BucketCost {
   double ready = 0;  ///< the part of the computation after which its gradients are complete
   double seconds = 0;
+  double delay = 0;  ///< until its last bytes have arrived; the next bucket need not wait for that
 };
 
 /// The constants that reducer::measure() would find on these ranks.
@@ -64,28 +65,37 @@ std::vector<BucketCost> buckets_of(AllreducePredictor& allreduce, const Training
                        overlaps ? training.first_bucket_bytes : ~std::size_t{0},
                        reducer::bucket_bytes_or_default(training.bucket_bytes, false));
   const reducer::CollectiveCost network = codec ? network_cost(allreduce) : reducer::CollectiveCost{};
-  const auto seconds_of = [&](std::size_t bucket) {
+  // Compressed chunks follow each other without a pause, so only the last one adds the latency of the link.
+  reducer::CollectiveCost streaming = network;
+  if (codec != nullptr && allreduce.topology().nodes() > 1) {
+    streaming.message_latency -= allreduce.link().latency_s;
+    streaming.dense_latency = std::min(network.dense_latency, streaming.message_latency);
+  }
+  const auto cost_of = [&](std::size_t bucket) -> BucketCost {
     const std::size_t count = layout.buckets[bucket].count;
-    if (codec == nullptr) return allreduce.selected(count * sizeof(float)).seconds;
+    if (codec == nullptr) return {.seconds = allreduce.selected(count * sizeof(float)).seconds};
     const bool in_levels = allreduce.compresses_in_levels();
     const Rank encoders = in_levels ? allreduce.topology().members() : allreduce.ranks();
-    double seconds = 0;
+    BucketCost cost;
     double chunks = 0;
     // Chunks do not depend on the number of ranks; only their slices do, which are not needed here.
     for (const auto& chunk :
          reducer::split_into_chunks(reducer::contents_of(layout, bucket, parameters), *codec, 1)) {
-      seconds += reducer::predict(network, training.codec, encoders, chunk.runs);
+      const double seconds = reducer::predict(streaming, training.codec, encoders, chunk.runs);
+      cost.seconds += seconds;
+      cost.delay = reducer::predict(network, training.codec, encoders, chunk.runs) - seconds;
       ++chunks;
     }
-    if (!in_levels) return seconds;
+    if (!in_levels) return cost;
     // The inner levels carry fp32, and overlap with the rails from the second chunk on.
     const double inner = allreduce.inner_seconds(count * sizeof(float));
-    return std::max(seconds, inner) + std::min(seconds, inner) / chunks;
+    cost.seconds = std::max(cost.seconds, inner) + std::min(cost.seconds, inner) / chunks;
+    return cost;
   };
   std::vector<BucketCost> buckets;
   for (std::size_t i = 0; i < layout.buckets.size(); ++i) {
     const double left = static_cast<double>(layout.buckets[i].first) / static_cast<double>(layout.size);
-    buckets.push_back({.ready = 1 - backward_share * left, .seconds = seconds_of(i)});
+    buckets.emplace_back(cost_of(i)).ready = 1 - backward_share * left;
   }
   return buckets;
 }
@@ -113,6 +123,7 @@ StepEstimate predict_step(AllreducePredictor& allreduce, const Training& trainin
     }
     double end = 0;
     for (const BucketCost& bucket : buckets) end = std::max(end, bucket.ready * slowest) + bucket.seconds;
+    if (!buckets.empty()) end += buckets.back().delay;
     step.compute += weight * sum / ranks;
     step.waiting += weight * std::max(0.0, slowest - sum / ranks);
     step.communication += weight * (end - slowest);

@@ -8,6 +8,7 @@
 #include <tuple>
 #include <utility>
 
+#include "base/bits.hpp"
 #include "base/error.hpp"
 #include "base/random.hpp"
 #include "base/state.hpp"
@@ -86,20 +87,45 @@ bool is_zero(std::span<const float> values) {
   return std::ranges::all_of(values, [](float value) { return value == 0; });
 }
 
-/// Whether an array of a state has a value for each element of the parameter, as a residual has.
-bool is_by_element(const Codec& codec, const CodecState& state, std::string_view key) {
-  return state.arrays().find(key)->second.size() == state.size() && !codec.same_on_all_ranks(key) &&
-         !codec.is_cache(key);
+/// Returns how many elements of the parameter each value of an array stands for: one, as in a residual, or a
+/// block. In levels, such an array is divided like the shares. Returns 0 for all others.
+std::size_t elements_per_value(const Codec& codec, std::size_t count, std::string_view key,
+                               std::size_t values) {
+  if (codec.same_on_all_ranks(key) || codec.is_cache(key)) return 0;
+  if (values == count) return 1;
+  return codec.aggregation() == Aggregation::by_owner && values == base::ceil_div(count, codec.block())
+             ? codec.block()
+             : 0;
 }
 
-/// Moves the elements of `runs` between two arrays of a parameter. Afterwards `from` has zeros there, and
-/// `to` has zeros everywhere else.
+/// Whether an entry of a local state belongs to its rank, also in levels. With owners, several ranks of a
+/// member encode parts of one parameter, so state that cannot be divided like their shares cannot be merged
+/// either. `values` is the size of an array, and empty for a number.
+bool stays_with_rank(const Codec& codec, std::size_t count, std::string_view key,
+                     std::optional<std::size_t> values) {
+  if (codec.aggregation() != Aggregation::by_owner) return false;
+  return !values || (!codec.same_on_all_ranks(key) && elements_per_value(codec, count, key, *values) == 0);
+}
+
+/// Copies the entries for which that holds.
+void copy_state_of_rank(const Codec& codec, const CodecState& from, CodecState& to) {
+  for (const auto& [key, values] : from.arrays()) {
+    if (stays_with_rank(codec, from.size(), key, values.size()))
+      std::ranges::copy(values, to.array(key, values.size()).begin());
+  }
+  for (const auto& [key, value] : from.numbers()) {
+    if (stays_with_rank(codec, from.size(), key, {})) to.number(key) = value;
+  }
+}
+
+/// Moves the values for `runs` between two arrays of a parameter, which have one for every `block` elements.
+/// Afterwards `from` has zeros there, and `to` has zeros everywhere else.
 void move_runs(std::span<const compressed_allreduce::ParameterSlice> runs, std::span<float> from,
-               std::span<float> to) {
+               std::span<float> to, std::size_t block = 1) {
   std::ranges::fill(to, 0.0F);
   for (const compressed_allreduce::ParameterSlice& run : runs) {
-    const auto of_run = from.subspan(run.offset, run.count);
-    std::ranges::copy(of_run, to.subspan(run.offset).begin());
+    const auto of_run = from.subspan(run.offset / block, base::ceil_div(run.count, block));
+    std::ranges::copy(of_run, to.subspan(run.offset / block).begin());
     std::ranges::fill(of_run, 0.0F);
   }
 }
@@ -299,23 +325,24 @@ void CodecStates::move_to_pending(Slot& slot) {
     add_pending(slot, owner, owner_factor());
 }
 
-// A rank has zeros, or nothing, outside its share. So the ranks of a member add up the arrays that have an
-// element for each one of the parameter, which is exact. Other entries come from the lowest rank that has
-// them.
+// A rank has zeros, or nothing, outside its share. So the ranks of a member add up the arrays that are
+// divided like the shares, which is exact. Other entries come from the lowest rank that has them.
 std::vector<CodecState> CodecStates::gather_in_member() {
   State own;
   for (std::size_t i = 0; i < slots_.size(); ++i) {
     if (!slots_[i].state) continue;
     const CodecState& local = slots_[i].state->local;
+    const Codec& codec = *slots_[i].codec;
     for (const auto& [key, values] : local.arrays()) {
-      if (slots_[i].codec->is_cache(key) || is_zero(values)) continue;
-      if (is_by_element(*slots_[i].codec, local, key))
-        own.set(fmt::format("sums/{}/{}", i, key), "");
-      else
+      if (codec.is_cache(key) || is_zero(values)) continue;
+      if (elements_per_value(codec, local.size(), key, values.size()) > 0)
+        own.set_integer(fmt::format("sums/{}/{}", i, key), values.size());
+      else if (!stays_with_rank(codec, local.size(), key, values.size()))
         own.set_array(fmt::format("arrays/{}/{}", i, key), values);
     }
     for (const auto& [key, value] : local.numbers()) {
-      if (value != 0) own.set_real(fmt::format("numbers/{}/{}", i, key), value);
+      if (value != 0 && !stays_with_rank(codec, local.size(), key, {}))
+        own.set_real(fmt::format("numbers/{}/{}", i, key), value);
     }
   }
   const collectives::Topology& topology = collectives::state_of(communicator_).topology();
@@ -332,10 +359,16 @@ std::vector<CodecState> CodecStates::gather_in_member() {
   for (std::size_t i = 0; i < slots_.size(); ++i) {
     CodecState& whole = wholes.emplace_back(slots_[i].count);
     const State keys = sums.part(fmt::format("{}/", i));
-    for (const auto& [key, nothing] : keys.entries()) {
+    for (const auto& [key, value] : keys.entries()) {
+      const std::size_t size = keys.integer(key);
+      base::require(
+          size <= whole.size(),
+          "the codec state '{}' of '{}' has {} values on another rank, but the parameter has only {}", key,
+          slots_[i].name, size, whole.size());
+      const std::span<float> sum = whole.array(key, size);
       if (own.contains(fmt::format("sums/{}/{}", i, key)))
-        std::ranges::copy(slots_[i].state->local.array(key), whole.array(key).begin());
-      compressed_allreduce::add_within_member(communicator_, whole.array(key));
+        std::ranges::copy(slots_[i].state->local.array(key, size), sum.begin());
+      compressed_allreduce::add_within_member(communicator_, sum);
     }
     const State arrays = of_member.part(fmt::format("arrays/{}/", i));
     for (const auto& [key, value] : arrays.entries()) {
@@ -355,10 +388,11 @@ void CodecStates::keep_only(std::span<const compressed_allreduce::ParameterSlice
     Slot& slot = slots_[i];
     if (!slot.state) continue;
     CodecState& local = slot.state->local;
-    for (const auto& [key, unused] : local.arrays()) {
-      if (!is_by_element(*slot.codec, local, key)) continue;
-      std::vector<float> rest = copy_of(local.array(key));
-      move_runs(runs[i], rest, local.array(key));
+    for (const auto& [key, values] : local.arrays()) {
+      const std::size_t block = elements_per_value(*slot.codec, slot.count, key, values.size());
+      if (block == 0) continue;
+      std::vector<float> rest = values;
+      move_runs(runs[i], rest, local.array(key, rest.size()), block);
       if (releases && key == residual_name && !is_zero(rest)) add_pending(slot, rest, 1);
     }
     if (runs[i].empty()) local = CodecState(slot.count);
@@ -370,7 +404,9 @@ void CodecStates::hand_over(const Ownership& own) {
   if (in_levels_) {
     std::vector<CodecState> wholes = gather_in_member();
     for (std::size_t i = 0; i < slots_.size(); ++i) {
-      if (slots_[i].state) slots_[i].state->local = std::move(wholes[i]);
+      if (!slots_[i].state) continue;
+      copy_state_of_rank(*slots_[i].codec, slots_[i].state->local, wholes[i]);
+      slots_[i].state->local = std::move(wholes[i]);
     }
     keep_only(own.share, false);
   }
@@ -414,6 +450,9 @@ State CodecStates::save(std::uint64_t step) {
   if (lowest_rank_of_member(collectives::state_of(communicator_).topology(), communicator_.rank()) !=
       communicator_.rank())
     std::ranges::fill(wholes, CodecState(0));
+  for (std::size_t i = 0; i < wholes.size(); ++i) {
+    if (slots_[i].state) copy_state_of_rank(*slots_[i].codec, slots_[i].state->local, wholes[i]);
+  }
   const State own = own_state(step, in_levels_ ? &wholes : nullptr);
   State state = gathers ? own : header_for(step, communicator_);
   for (Rank rank = 1; rank < communicator_.size(); ++rank)
@@ -551,13 +590,18 @@ void CodecStates::restore(const State& state, const Ownership& own, bool is_loca
       if (label.key == residual_name && label.rank % ranks == rank)
         add_pending(slot, state.array<float>(label.name), label.place == "owner" ? owner_factor() : rescale);
     } else if (label.is_number) {
-      if (inheritance.takes_numbers_of(label.rank))
+      if (stays_with_rank(*slot.codec, slot.count, label.key, {}) ? label.rank == rank % saved
+                                                                  : inheritance.takes_numbers_of(label.rank))
         slot.state->local.number(label.key) = state.real(label.name);
     } else if (label.place == "local") {
       // Arrays that all ranks have in common are taken from rank 0, whose copy a local state lacks.
       const bool is_common = slot.codec->same_on_all_ranks(label.key);
-      if (is_common ? is_local || label.rank == 0 : inheritance.takes_arrays_of(label.rank))
-        restore_array(slot, label.key, state.array<float>(label.name), is_common ? 1 : rescale);
+      const auto values = state.array<float>(label.name);
+      const bool is_heir = stays_with_rank(*slot.codec, slot.count, label.key, values.size())
+                               ? label.rank % ranks == rank
+                               : inheritance.takes_arrays_of(label.rank);
+      if (is_common ? is_local || label.rank == 0 : is_heir)
+        restore_array(slot, label.key, values, is_common ? 1 : rescale);
     } else {
       restore_owner_residual(parameter, copy_of(state.array<float>(label.name)), own.slices, is_local);
     }

@@ -124,7 +124,8 @@ class CodecStates {
   /// Returns the header, and what this rank has in the places `local` and `pending`. If `locals` is given, it
   /// replaces the former, with an element for each parameter.
   State own_state(std::uint64_t step, const std::vector<CodecState>* locals = nullptr) const;
-  /// Collective. Returns the whole state of this rank's member, for each parameter.
+  /// Collective. Returns the whole state of this rank's member, for each parameter, without the entries that
+  /// belong to single ranks.
   std::vector<CodecState> gather_in_member();
   /// Removes all local state but that for `share`. With `releases`, removed residuals become pending.
   void keep_only(std::span<const compressed_allreduce::ParameterSlice> share, bool releases);

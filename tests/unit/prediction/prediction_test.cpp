@@ -166,3 +166,13 @@ TEST_CASE("a codec compresses the sum of a node, but in canonical order each ran
   CHECK(seconds(6, "bf16") == Approx(3).epsilon(0.01));
   CHECK(seconds(4, "bf16", Order::canonical) == Approx(12).epsilon(0.01));
 }
+
+TEST_CASE("compressed chunks pay for the latency of a long link only once") {
+  Cluster cluster = with_rate(4.0 * mebibyte);
+  cluster.link.latency_s = 0.1;
+  AllreducePredictor predictor(cluster, 2);
+  Training training{.tensors = std::vector<std::uint64_t>(4, 4 * mebibyte)};
+  training.codec = {.spec = "int8", .codec = codecs::make_codec("int8"), .bytes = 1};
+  // One second for the bytes, and the way to the owners and back.
+  CHECK(predict_step(predictor, training).communication == Approx(1.2).epsilon(0.01));
+}

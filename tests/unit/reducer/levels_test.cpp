@@ -2,6 +2,7 @@
 #include <fmt/format.h>
 
 #include <cmath>
+#include <memory>
 #include <optional>
 #include <stdexcept>
 
@@ -143,6 +144,48 @@ Shape one_rank_for_each_member(const Shape& shape) {
   return Shape(fmt::format("a1:{}", shape.member_sizes().size()));
 }
 
+/// A codec of a user whose encodings depend on every kind of state: with a value for each element, for each
+/// block, and for the parameter.
+class Remembering final : public Codec {
+ public:
+  explicit Remembering(bool counts_calls) : counts_calls_(counts_calls) {}
+
+  Aggregation aggregation() const override { return Aggregation::by_owner; }
+
+  ErrorClass error_class() const override { return ErrorClass::bounded; }
+
+  bool has_feedback() const override { return false; }
+
+  std::size_t block() const override { return 16; }
+
+  std::size_t max_bytes(std::size_t count) const override { return count * sizeof(float); }
+
+  std::size_t encode(const TensorSlice& slice, std::span<const float> in, CodecState& state,
+                     std::span<std::byte> out) override {
+    Values values(in.begin(), in.end());
+    for (std::size_t i = 0; i < values.size() && slice.rank != slice.ranks; ++i) {
+      values[i] += state.array("elements")[slice.offset + i] += in[i];
+      values[i] +=
+          state.array("blocks", (slice.size + block() - 1) / block())[(slice.offset + i) / block()] += in[i];
+      if (counts_calls_)
+        values[i] += static_cast<float>(++state.number("calls")) + (state.array("sums", 2)[i % 2] += in[i]);
+    }
+    std::ranges::copy(std::as_bytes(std::span(values)), out.begin());
+    return max_bytes(values.size());
+  }
+
+ protected:
+  void read(const TensorSlice& /*slice*/, std::span<const std::byte> in, std::span<float> values,
+            bool add) const override {
+    Values decoded(values.size());
+    std::ranges::copy(in, std::as_writable_bytes(std::span(decoded)).begin());
+    for (std::size_t i = 0; i < values.size(); ++i) values[i] = add ? values[i] + decoded[i] : decoded[i];
+  }
+
+ private:
+  bool counts_calls_;
+};
+
 }  // namespace
 
 TEST_CASE("the members of a job in levels compute what as many ranks compute from their sums, to the bit") {
@@ -209,6 +252,24 @@ TEST_CASE("with the same members, a run in levels continues to the bit") {
     training.state = {};
     training.locals = first.locals;
     CHECK((train(shape, training).results == rest));
+  }
+}
+
+TEST_CASE("the state of a user's codec is saved whole, although several ranks of a member have parts of it") {
+  register_codec({.name = "remembering", .make = [](OptionParser& options) -> std::unique_ptr<Codec> {
+                    return std::make_unique<Remembering>(options.flag("counts", false));
+                  }});
+  for (const std::string_view text : {"a1:3 a2:4", "a1:2 a2:2 b1:2 b2:2"}) {
+    for (const bool counts : {false, true}) {
+      INFO(text << (counts ? ", with state for the parameter" : ""));
+      // Only state for elements and blocks can follow them to other buckets.
+      Training training{
+          .codec = counts ? "remembering:counts=on" : "remembering", .steps = 4, .shuffles = !counts};
+      const std::vector<Values> whole = train(Shape(text), training).results;
+      training.steps = 2;
+      training.state = train(Shape(text), training).state;
+      CHECK((train(Shape(text), training).results == std::vector(whole.begin() + 2, whole.end())));
+    }
   }
 }
 

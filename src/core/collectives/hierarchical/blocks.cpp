@@ -1,4 +1,4 @@
-// Allgather and reduce_scatter in levels. A part has a piece of the block of every rank.
+// Allgather and reduce_scatter in levels. A part has a piece of the block of every rank; see Pieces.
 //
 // Each block travels on one rail: on each inner level, one owner of its group *carries* it. If a group has
 // only owners, each carries its own blocks. Otherwise an allgather within the group moves blocks between the
@@ -12,10 +12,12 @@
 // Part::whole has the blocks in the order of HierarchicalBackend::block_order(), so that every share and
 // every bundle is contiguous.
 #include <algorithm>
+#include <functional>
 #include <numeric>
 #include <tuple>
 #include <utility>
 
+#include "base/bits.hpp"
 #include "collectives/backend_context.hpp"
 #include "collectives/hierarchical/task.hpp"
 #include "simd/simd.hpp"
@@ -45,12 +47,76 @@ std::size_t sum_before(std::span<const std::size_t> counts, std::size_t index) {
   return std::accumulate(before.begin(), before.end(), std::size_t{0});
 }
 
+/// Cuts the block of each rank into a piece for each part. Usually these are equal.
+///
+/// In a reduce_scatter with a fixed order of additions, every member sends its contributions directly to the
+/// member that needs their sum. So one that is larger than the others would receive too much. The *common*
+/// parts therefore have only as much of its blocks as a smaller member has. The rest gets parts of its own.
+/// On the rails these are reductions to one root, whose additions all members share.
+class Pieces {
+ public:
+  Pieces(const HierarchicalBackend& hierarchy, const Call& call)
+      : topology_(hierarchy.topology()), parts_(hierarchy.parts_of(call)), common_parts_(parts_) {
+    const auto ranks = static_cast<std::size_t>(topology_.ranks());
+    if (call.collective == Collective::allgather || message_bytes(call, topology_.ranks()) < large_call_bytes)
+      return;
+    const std::vector<Rank> sizes = topology_.member_sizes();
+    const auto limit = static_cast<std::size_t>(common_size(sizes));
+    for (const Rank each : sizes) {
+      const auto size = static_cast<std::size_t>(each);
+      const std::size_t common = std::min(size, limit);
+      const std::size_t own_parts = base::ceil_div((size - common) * common_parts_, ranks);
+      members_.push_back(
+          {.common_count = call.count * common / size, .own_parts = {parts_, parts_ + own_parts}});
+      parts_ += own_parts;
+    }
+  }
+
+  std::size_t parts() const { return parts_; }
+
+  /// The elements of a rank's block, which has `count` of them, that belong to a part.
+  base::Range of(std::size_t part, Rank rank, std::size_t count) const {
+    if (members_.empty()) return base::part_of(count, part, parts_);
+    const auto& [common_count, own_parts] = members_[static_cast<std::size_t>(topology_.member_of(rank))];
+    if (part < common_parts_) return base::part_of(common_count, part, common_parts_);
+    if (part < own_parts.first || part >= own_parts.last) return {};
+    const base::Range rest = base::part_of(count - common_count, part - own_parts.first, own_parts.size());
+    return {common_count + rest.first, common_count + rest.last};
+  }
+
+ private:
+  /// Returns the largest number of blocks that a member may have in the common parts. More parts cost more
+  /// messages, so some bytes above the minimum are accepted.
+  static Rank common_size(std::vector<Rank> sizes) {
+    constexpr double max_excess = 1.15;
+    std::ranges::sort(sizes, std::greater());
+    const double minimum = std::accumulate(sizes.begin(), sizes.end(), 0.0) - sizes.back();
+    double of_larger = 0;  // the blocks of the members before the i-th
+    std::size_t i = 0;
+    // With the i-th size as the limit, a member receives that from all others, and once what each larger one
+    // has beyond it.
+    while (static_cast<double>(sizes.size() - 1 - i) * sizes[i] + of_larger > max_excess * minimum)
+      of_larger += sizes[i++];
+    return sizes[i];
+  }
+
+  struct Member {
+    std::size_t common_count = 0;  ///< elements of each of its blocks
+    base::Range own_parts;
+  };
+
+  const Topology& topology_;
+  std::size_t parts_;
+  std::size_t common_parts_;
+  std::vector<Member> members_;  ///< empty if all pieces are equal
+};
+
 class BlocksTask final : public HierarchicalTask {
  public:
-  BlocksTask(HierarchicalBackend& hierarchy, const Call& call, std::uint32_t sequence)
-      : HierarchicalTask(hierarchy, call, sequence, hierarchy.parts_of(call)),
+  BlocksTask(HierarchicalBackend& hierarchy, const Call& call, std::uint32_t sequence, Pieces pieces)
+      : HierarchicalTask(hierarchy, call, sequence, pieces.parts()),
         order_(hierarchy.block_order()),
-        pieces_(hierarchy.parts_of(call)),
+        pieces_(std::move(pieces)),
         gathers_(call.collective == Collective::allgather),
         element_(call.element_bytes()) {
     for (Rank each = 0; each < topology().ranks(); ++each)
@@ -60,7 +126,7 @@ class BlocksTask final : public HierarchicalTask {
  private:
   /// The elements of a rank's block that belong to a part.
   base::Range piece(const Part& part, Rank of) const {
-    return base::part_of(call_.block_count(of), part.index, pieces_);
+    return pieces_.of(part.index, of, call_.block_count(of));
   }
 
   /// Calls visit(offset, place, bytes) for each piece: its offset in bytes in the caller's buffer of all
@@ -154,7 +220,7 @@ class BlocksTask final : public HierarchicalTask {
   }
 
   const std::vector<Rank>& order_;
-  std::size_t pieces_;  ///< of each block
+  Pieces pieces_;
   bool gathers_;
   std::size_t element_;                 ///< bytes of an element
   std::vector<std::size_t> starts_{0};  ///< the first element of each rank's block
@@ -173,7 +239,7 @@ std::vector<Rank> order_of_blocks(const Topology& topology) {
 
 std::unique_ptr<Task> make_blocks_task(HierarchicalBackend& hierarchy, const Call& call,
                                        std::uint32_t sequence) {
-  return std::make_unique<BlocksTask>(hierarchy, call, sequence);
+  return std::make_unique<BlocksTask>(hierarchy, call, sequence, Pieces(hierarchy, call));
 }
 
 }  // namespace tutti::collectives

@@ -24,6 +24,9 @@ constexpr std::string_view all_to_all_algorithms[] = {"direct", "one_shot", "red
 /// How many times the bytes of the most frugal algorithm a large call may send over its busiest link. The
 /// guarantee is 1.25; the margin is for blocks that cannot be exactly equal.
 constexpr double max_link_excess = 1.2;
+/// The same for blocks of different sizes. Rails then have different optima, which already add up to more
+/// than that of their link.
+constexpr double max_link_excess_with_counts = 1.05;
 
 /// The cost of messages between processes of one node if nothing was measured.
 constexpr schedule::LinkCost default_link{
@@ -138,7 +141,7 @@ double AlgorithmSelector::link_limit(const Call& call) {
     if (!is_eligible(*named.algorithm.algorithm)) return;
     if (const double bytes = busiest_link(named); bytes < least && keeps_order(named)) least = bytes;
   });
-  return max_link_excess * least;
+  return (call.counts.empty() ? max_link_excess : max_link_excess_with_counts) * least;
 }
 
 AlgorithmChoice AlgorithmSelector::choose(const Call& call) {
