@@ -51,7 +51,9 @@ constexpr std::string_view large_nodes = "a1:48 a2:48";
 /// Counts the bytes on the slowest links of a shape.
 class Links {
  public:
-  explicit Links(std::string_view text) : shape_(text), all_ranks_(shape_.ranks()) {}
+  /// With `of_nodes`, it counts those of the nodes instead, also in sites.
+  explicit Links(std::string_view text, bool of_nodes = false)
+      : shape_(text), ends_(of_nodes ? shape_.nodes : shape_.members()), all_ranks_(shape_.ranks()) {}
 
   const Shape& shape() const { return shape_; }
 
@@ -65,7 +67,7 @@ class Links {
     options.shared_memory = shared_memory;
     options.background_thread = true;
     options.on_send = [this](Rank from, Rank to, std::size_t bytes) {
-      const auto member = [this](Rank rank) { return shape_.members()[static_cast<std::size_t>(rank)]; };
+      const auto member = [this](Rank rank) { return ends_[static_cast<std::size_t>(rank)]; };
       if (member(from) == member(to)) return;
       const std::scoped_lock lock(mutex_);
       bytes_[{member(from), true}] += static_cast<double>(bytes);
@@ -99,6 +101,7 @@ class Links {
 
  private:
   Shape shape_;
+  std::vector<std::int32_t> ends_;
   std::barrier<> all_ranks_;
   std::mutex mutex_;
   std::map<std::pair<std::int32_t, bool>, double> bytes_;  ///< by member, and whether they leave it
@@ -234,20 +237,37 @@ TEST_CASE("each collective sends nearly the minimum over the slowest links") {
   check_collectives(large_nodes, true);
 }
 
-TEST_CASE("a reduce_scatter among unequal members has the bits of an allreduce") {
-  for (const std::string_view text : {"a1 a2:5 a3 a4:3", "a1:2 b1 c1:2 a2:3 b1 d1:2"}) {
+TEST_CASE("the link of a node carries a few buffers, however much larger its site is than the smallest") {
+  for (const int smallest : {1, 2, 3}) {
+    std::string text;
+    for (int node = 0; node < smallest + 14; ++node)
+      text += fmt::format("{}{} ", node < smallest ? 'a' : 'b', node);
+    INFO(text);
+    Links links(text, true);
+    CHECK(bytes_of_codec(links, "") <= 3.6 * buffer_bytes);
+    CHECK(bytes_of_codec(links, "int8") <= 3.6 * buffer_bytes);
+  }
+}
+
+TEST_CASE("large reductions among unequal members have the bits of small ones") {
+  for (const std::string_view text :
+       {"a1 a2:5 a3 a4:3", "a1:2 b1 c1:2 a2:3 b1 d1:2", "a1 a2 b1 b2 b3 b4 b5 b6 b7"}) {
     INFO(text);
     run_on(Shape(text), [](Communicator& world) {
       constexpr std::size_t block = 50'021;
       base::Random random(1, static_cast<std::uint64_t>(world.rank()));
       std::vector<float> all(block * static_cast<std::size_t>(world.size()));
       for (float& value : all) value = static_cast<float>(random() >> 40U) * 0x1.1p-24F;
+      std::vector<float> in_pieces = all;
+      for (std::size_t first = 0; first < all.size(); first += block)
+        world.allreduce(std::span(in_pieces).subspan(first, block), Op::average);
       std::vector<float> own(block);
       world.reduce_scatter(all, own, Op::average);
+      const auto expected =
+          std::span(in_pieces).subspan(block * static_cast<std::size_t>(world.rank()), block);
+      base::require(std::ranges::equal(own, expected), "reduce_scatter has other bits");
       world.allreduce(all, Op::average);
-      base::require(std::ranges::equal(
-                        own, std::span(all).subspan(block * static_cast<std::size_t>(world.rank()), block)),
-                    "other bits");
+      base::require(all == in_pieces, "allreduce has other bits");
     });
   }
 }
@@ -334,6 +354,22 @@ TEST_CASE("no measurement of the network can make a large call select a wasteful
           CHECK(busiest <= allowed * minimum);
         }
       }
+    }
+  }
+}
+
+TEST_CASE("on a long link, a large call of a few dozen nodes takes only two rounds") {
+  const collectives::Runtime runtime;
+  constexpr double latency = 0.1;
+  for (const Rank nodes : {8, 24, 64}) {
+    collectives::AlgorithmSelector selector(runtime, nodes);
+    selector.set_remote({.latency_s = latency, .seconds_per_byte = 1e-10, .further_message = 1e-4});
+    for (const Collective collective : schedule::backend_collectives) {
+      if (collective == Collective::alltoall) continue;  // it has a round for each peer, whatever its size
+      INFO(schedule::name_of(collective) << " on " << nodes);
+      const std::size_t blocks = schedule::is_by_rank(collective) ? static_cast<std::size_t>(nodes) : 1;
+      CHECK(selector.predict({.collective = collective, .count = (std::size_t{1} << 18U) / blocks + 1})
+                .count() < 3 * latency);
     }
   }
 }

@@ -108,9 +108,12 @@ def test_tune_finds_the_sites_and_explain_predicts_with_their_link():
         return output_of(hosts.start_mpirun(*prefix, TUTTI, "tune", "-b", "4K", "-e", "4K", "--collective", "allreduce", "--seconds", 0.01,
                                             "--output", "profile.json"))
 
-    with Hosts("1+1/2+1") as hosts:
+    with Hosts("1/1+2+1") as hosts:
         hosts.limit_links("10mbit")
-        assert_line("TUTTI_SITE=site1 on h1, h2\n#   TUTTI_SITE=site2 on h3, h4", tune("env", "-u", "TUTTI_SITE"))
+        assert_line("TUTTI_SITE=site1 on h1\n#   TUTTI_SITE=site2 on h2, h3, h4", tune("env", "-u", "TUTTI_SITE"))
+        # That profile has the rate of the uplink, which must not be taken for that of the nodes once the sites are declared.
+        links = json.loads(output_of(hosts.start_mpirun(TUTTI, "info", "--format", "json", TUTTI_TUNING_FILE="profile.json")))["links"]
+        assert links["nodes"]["Mbps"] > 4 * links["sites"]["Mbps"]
         assert "TUTTI_SITE says the same" in tune()
         result = json.loads(output_of(hosts.start_mpirun(TUTTI, "explain", "--predict", 64, "--bytes", "1M", "--format", "json")))
     assert (result["sites"], result["site_source"]) == (2, "measured") and result["site_link_Gbps"] < result["link_Gbps"] / 4

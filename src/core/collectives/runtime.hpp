@@ -61,8 +61,8 @@ struct Runtime {
   std::string no_devices = "none was looked for";  ///< why there is none, for error messages
   std::shared_ptr<OpenCommunicators> communicators = std::make_shared<OpenCommunicators>();
 
-  /// The cost of messages between nodes, from the best source: tuning profile, measurement, emulated link, or
-  /// default_remote_link.
+  /// The cost of messages between nodes, from the best source: measurement at the start, tuning profile,
+  /// emulated link, or default_remote_link.
   schedule::LinkCost link_between_nodes() const;
 
   /// The cost of messages between the members of a top level, which are in so many sites.
@@ -72,13 +72,16 @@ struct Runtime {
 };
 
 inline schedule::LinkCost Runtime::link_between_nodes() const {
+  // With a profile, only a job with sites measures. The profile may be older than they are, and describe
+  // their uplink.
+  if (node_link) return *node_link;
   if (profile && profile->remote) return *profile->remote;
   schedule::LinkCost link = default_remote_link;
   if (options.link) {
     link.latency_s += options.link->delay.count();
     link.seconds_per_byte = 1 / options.link->bytes_per_second;
   }
-  return node_link.value_or(link);
+  return link;
 }
 
 }  // namespace tutti::collectives

@@ -58,7 +58,8 @@ transport::Signature signature_of(const Call& call) {
   if (call.program_call == nullptr) return signature;
   const std::uint64_t part = hash_of(signature);
   signature = call.program_call->signature;
-  signature.words[word_rest] = base::mix(part ^ hash_of(signature));
+  // Messages show the upper half, which therefore stays that of the program's call.
+  signature.words[word_rest] ^= base::mix(part ^ hash_of(signature)) >> 32U;
   return signature;
 }
 
@@ -99,9 +100,8 @@ std::uint64_t hash_of(const transport::Signature& s) {
 }
 
 std::string difference(const transport::Signature& here, const transport::Signature& there) {
-  transport::Signature same = there;
-  same.words[word_history] = here.words[word_history];
-  if (same == here) return fmt::format("{}, too, but an earlier call differs", describe(there));
+  if (describe(here) == describe(there))
+    return fmt::format("{}, too, but an earlier call differs", describe(there));
   return fmt::format("{} instead", describe(there));
 }
 

@@ -15,6 +15,15 @@
 /// The groups of that level are the *members* of the top level, and the ranks that have the same share in all
 /// members form a *rail*. Only rails use the slowest links, so each value crosses them once. The results then
 /// go *up* through the inner levels to all ranks. Without inner levels, the ranks themselves are the members.
+///
+/// For example, take a site with the nodes {0, 1} and {2, 3, 4}, and one with {5, 6} and {7, 8}. Each node
+/// has two owners, as the smallest has ranks, and so has each site. That makes four shares:
+///
+///     share (quarter)   0      1      2      3
+///     after the nodes   0 2    0 2    1 3    1 3    and 5 7, 5 7, 6 8, 6 8 in the second site
+///     rail              0, 5   2, 7   1, 6   3, 8
+///
+/// Rank 4 only contributes and receives.
 namespace tutti::collectives {
 
 /// An inner level. Its *units* are the groups of the level below, or else the ranks. Groups are numbered by
@@ -74,12 +83,12 @@ struct Topology {
   /// The number of ranks of each member.
   std::vector<Rank> member_sizes() const;
 
-  /// The number of shares, and so of rails. With `level`, the number of them that a group of that inner level
-  /// divides among its owners.
+  /// The number of shares that pass through a rank on a level. On the first, these are all: one for each
+  /// rail. Each inner level divides them among its owners, so that one is left on the top level.
   std::size_t shares(std::size_t level = 0) const;
 
-  /// The first share that passes through a rank on an inner level. With inner.size() as the level, it is the
-  /// share of the rank. The rank must be an owner on all levels below.
+  /// The first of these shares. On the top level, whose number is inner.size(), it is the share of the rank.
+  /// The rank must be an owner on all levels below.
   std::size_t first_share(Rank rank, std::size_t level) const;
 
   /// Whether a rank is an owner on all inner levels, and so belongs to a rail.

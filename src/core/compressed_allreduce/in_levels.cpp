@@ -24,6 +24,7 @@ std::size_t calls_on_rail(const Codec& codec) {
 /// The call of a chunk names the whole bucket, but only the chunk passes through the levels.
 Call call_of_chunk(Call call, const Chunk& chunk) {
   const std::vector<std::size_t> bounds = chunk.bounds();
+  call.link_use.is_of_large_call = call.count * call.element_bytes() >= collectives::large_call_bytes;
   call.count = bounds.back() - bounds.front();
   return call;
 }
@@ -67,7 +68,8 @@ class CodecOnRails final : public collectives::SegmentedTask {
   collectives::TracedPhases phases_;
 };
 
-/// An allreduce in levels whose rails send nothing.
+/// A sum within each member: it goes down and up the inner levels as an allreduce does, but the rails send
+/// nothing.
 class SumOfMember final : public collectives::SegmentedTask {
  public:
   using SegmentedTask::SegmentedTask;
@@ -82,7 +84,8 @@ class SumOfMember final : public collectives::SegmentedTask {
 }  // namespace
 
 // The sum of a member could exceed the range of fp16 although the average does not. So a factor of the rank
-// count, no smaller than any member, is divided out first. That would change the scale of a residual.
+// count, no smaller than any member, is divided out first. Codecs with error feedback are left alone: their
+// residuals must keep the scale of a sum, so that a saved state fits any placement.
 Scaling scaling_of(const CompressedAllreduce& request, const collectives::Topology& topology, Rank rank) {
   const std::vector<Rank> sizes = topology.member_sizes();
   const double own_size = sizes[static_cast<std::size_t>(topology.member_of(rank))];

@@ -344,7 +344,7 @@ std::pair<collectives::ProgressMode, std::string> select_progress(const bootstra
 
 bootstrap::EnclosingJob as_enclosing_job(const bootstrap::Job& job, Communicator& world) {
   const collectives::Runtime& runtime = collectives::state_of(world).runtime();
-  const bool is_tuned = runtime.profile && runtime.profile->remote;
+  const bool is_tuned = !runtime.node_link && runtime.profile;
   return {job,
           runtime.network.transport.starts_with("TCP"),
           {network_cost(is_tuned ? runtime.profile->remote : runtime.node_link),

@@ -53,11 +53,14 @@ Seconds predict_inner(const Call& whole, const Grouping& level, const Runtime& r
   const auto bytes = static_cast<double>(whole.count * whole.element_bytes());
   const double tree = std::ceil(std::log2(units));
   if (!uses_all_rails(whole)) return Seconds(2 * tree * (link.latency_s + bytes * link.seconds_per_byte));
-  // An owner receives its slice from all other units, and then the slices of the other owners.
+  // What the busiest unit receives: see add_to_owners() for the way down. On the way up, it is all slices but
+  // its own.
   const auto owners = static_cast<double>(level.owners);
+  const double down = std::min((units - 1) / owners, owners > 1 ? 2.0 * (units - 1) / units : 1);
+  const double up = units > owners ? 1 : (owners - 1) / owners;
   const double round = link.latency_s * (1 + link.further_message * (units - 2));
   return Seconds(2 * round * std::ceil(parts / LinkUse::calls_in_flight) +
-                 bytes * (units + owners - 2) / owners * link.seconds_per_byte);
+                 bytes * (down + up) * link.seconds_per_byte);
 }
 
 }  // namespace
@@ -77,7 +80,7 @@ RailCalls::RailCalls(const Call& whole, const Topology& topology, std::size_t se
   call.algorithm = {};
   call.root = topology.member_of(whole.root);
   call.counts = {};
-  call.link_use.is_of_large_call = bytes >= large_call_bytes;
+  if (bytes >= large_call_bytes) call.link_use.is_of_large_call = true;
   const bool has_blocks = schedule::is_by_rank(whole.collective);
   if (!has_blocks && !uses_all_rails(whole)) return;
   const std::size_t elements = bytes / whole.element_bytes();

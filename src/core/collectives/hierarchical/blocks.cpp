@@ -33,8 +33,8 @@ std::size_t carrier_of(const Grouping& level, Rank rank) {
   return level.index(rank) * level.owners / level.size_around(rank);
 }
 
-/// The first share that a rank's block may take after so many inner levels. After all, it is the one that it
-/// takes.
+/// Each inner level narrows down the share in which a rank's block travels. Returns the first one that is
+/// still possible above `levels` of them.
 std::size_t share_of_block(const Topology& topology, Rank rank, std::size_t levels) {
   std::size_t share = 0;
   for (std::size_t level = 0; level < levels; ++level)

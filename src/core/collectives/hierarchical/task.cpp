@@ -160,12 +160,24 @@ std::unique_ptr<Operation> HierarchicalTask::add_to_owners(Part& part, std::size
                                                            BackendContext& ranks) {
   if (skips(part, level)) return nullptr;
   const std::vector<std::size_t> counts = slice_counts(part, level);
-  Call call = call_on(level, Collective::reduce_scatter);
-  std::byte* const sums =
-      allocate(part, counts[static_cast<std::size_t>(ranks.rank())] * size_of(call.output_type()));
+  const auto own = counts.begin() + ranks.rank();
+  const std::size_t total = range_on(part, level).size();
+  const std::size_t largest = std::ranges::max(counts);
+  // An owner receives its slice from all other units. In a site with few owners, that would load the link of
+  // its node more than an allreduce does, which has the same bits. A single owner gets a reduce.
+  const bool is_long = uses_all_rails(call_) || link_use_.is_of_large_call;
+  const bool spreads = !topology().inner[level].is_of_nodes && is_long && largest < total &&
+                       largest * counts.size() > 2 * total;
+  Call call = call_on(level, spreads ? Collective::allreduce : Collective::reduce_scatter);
+  const std::size_t element = size_of(call.output_type());
+  std::byte* const sums = allocate(part, (spreads ? total : *own) * element);
   call.input = std::exchange(part.data, sums);
   call.output = sums;
-  return start_by_blocks(call, counts, ranks);
+  if (!spreads) return start_by_blocks(call, counts, ranks);
+  part.data += std::accumulate(counts.begin(), own, std::size_t{0}) * element;
+  call.count = total;
+  call.link_use.is_of_large_call = true;  // so that a frugal algorithm is selected
+  return ranks.make(call);
 }
 
 std::unique_ptr<Operation> HierarchicalTask::gather_from_owners(const Part& part, std::size_t level,

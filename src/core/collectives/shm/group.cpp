@@ -73,7 +73,7 @@ void Group::wait_on(std::atomic<std::uint32_t>& word, std::uint32_t seen, Second
   syscall(SYS_futex, reinterpret_cast<std::uint32_t*>(&word), FUTEX_WAIT, seen, &limit, nullptr, 0);
 }
 
-std::string Group::describe_calls() {
+std::string Group::describe_calls(bool are_parts) {
   std::string lines;
   for (Rank r = 0; r < ranks_; ++r) {
     const RankStatus& status = of(r).status;
@@ -85,7 +85,8 @@ std::string Group::describe_calls() {
     const bool ended =
         status.left.load(std::memory_order_acquire) >= status.entered.load(std::memory_order_acquire);
     const auto call = call_of(r, static_cast<std::uint32_t>(called - 1));
-    lines += fmt::format("\n  {}: {} operation #{}{}", name(r), ended ? "completed" : "is in", called - 1,
+    lines += fmt::format("\n  {}: {} {} #{}{}", name(r), ended ? "completed" : "is in",
+                         are_parts ? "this node's part" : "operation", called - 1,
                          call ? fmt::format(", {}", describe(*call)) : "");
   }
   return lines;

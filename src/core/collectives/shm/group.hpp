@@ -98,8 +98,9 @@ class Group final : public FailureBoard {
     status.sleepers.fetch_sub(1, std::memory_order_relaxed);
   }
 
-  /// Lists the last call of each rank, one in a line, for error messages.
-  std::string describe_calls();
+  /// Lists the last call of each rank, one in a line, for error messages. With `are_parts`, the calls are
+  /// parts of collectives in levels, and do not have their numbers.
+  std::string describe_calls(bool are_parts);
 
   /// Publishes a call of this rank, so that other ranks can compare it with theirs.
   void publish_call(std::uint32_t sequence, const transport::Signature& signature);

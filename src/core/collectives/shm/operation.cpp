@@ -397,7 +397,7 @@ std::string SharedMemoryOperation::label() const {
 std::string SharedMemoryOperation::describe() const {
   if (waits_for_previous()) return fmt::format("{}: waits for the previous operation", label());
   return fmt::format("{}: waits for {} in shared memory; the last call of each rank:{}", label(),
-                     group_.name(waits_for_), group_.describe_calls());
+                     group_.name(waits_for_), group_.describe_calls(call_.program_call != nullptr));
 }
 
 bool SharedMemoryOperation::speaks_for_waiting_ranks() const {

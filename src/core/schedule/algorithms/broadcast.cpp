@@ -1,8 +1,8 @@
 // Two broadcast algorithms. `binomial` sends the whole buffer along a k-nomial tree, where k is the radix. It
 // takes ceil(log_k p) rounds, so it suits short messages. `scatter_allgather` sends one block to each of the
-// other p - 1 ranks, which then pass all blocks around a ring without the root. No rank sends or receives
-// more than the buffer, so it suits long messages. Both number the ranks from the root; as nothing is added,
-// this changes no order of additions.
+// other p - 1 ranks, which then gather all blocks without the root, by Bruck's algorithm with k - 1 peers in
+// each of ceil(log_k (p - 1)) rounds. No rank sends or receives more than the buffer, so it suits long
+// messages. Both number the ranks from the root; as nothing is added, this changes no order of additions.
 //
 // clang-format off
 // Worked out (broadcast binomial, 6 ranks; tutti explain reads it back):
@@ -11,12 +11,16 @@
 //       1  >2[0]           <0[0]
 //       2  >1[0]   <0[0]   >3[0]   <2[0]   >5[0]   <4[0]
 // clang-format on
+#include <utility>
+
 #include "schedule/algorithms/algorithms.hpp"
 
 namespace tutti::schedule::algorithm {
 namespace {
 
 constexpr std::array<std::uint32_t, 3> radices{2, 4, 8};
+/// With the last, up to 65 ranks need only two rounds, as long links want.
+constexpr std::array<std::uint32_t, 3> allgather_radices{2, 8, 64};
 constexpr std::string_view source =
     "Thakur, Rabenseifner, Gropp 2005, Optimization of collective communication, section 4.2";
 
@@ -65,7 +69,7 @@ void emit_tree(Shape shape, std::uint32_t channel, std::uint32_t round, StepList
 
 std::uint32_t scatter_rounds(Shape shape, std::uint32_t) {
   const auto others = static_cast<std::uint32_t>(shape.ranks - 1);
-  return shape.rank == shape.root ? std::min(others, 1U) : others;
+  return shape.rank == shape.root ? std::min(others, 1U) : 1 + log_ceil(others, shape.radix);
 }
 
 void emit_scatter_allgather(Shape shape, std::uint32_t, std::uint32_t round, StepList& steps) {
@@ -76,10 +80,20 @@ void emit_scatter_allgather(Shape shape, std::uint32_t, std::uint32_t round, Ste
   }
   const Rank own = index_among_non_roots(shape);
   if (round == 0) return steps.recv(shape.root, block_of(own));
-  const auto around_ring = [&](Rank offset) { return (own + others + offset) % others; };
-  const auto t = static_cast<Rank>(round);
-  steps.send(non_root(shape, around_ring(1)), block_of(around_ring(1 - t)));
-  steps.recv(non_root(shape, around_ring(-1)), block_of(around_ring(-t)));
+  // A rank has the blocks of the next `span` ranks, and gets those of the peers that follow them.
+  const auto span = static_cast<Rank>(power(shape.radix, round - 1));
+  for (Rank digit = 1; std::cmp_less(digit, shape.radix) && digit * span < others; ++digit) {
+    const Rank count = std::min(span, others - digit * span);
+    const auto add = [&](StepKind kind, Rank peer, Rank first) {
+      const auto end = static_cast<std::uint32_t>(first + count);
+      const auto blocks = static_cast<std::uint32_t>(others);
+      steps.add(kind, non_root(shape, peer), {static_cast<std::uint32_t>(first), std::min(end, blocks)});
+      if (end > blocks) steps.add(kind, non_root(shape, peer), {0, end - blocks});
+    };
+    const Rank from = (own + digit * span) % others;
+    add(StepKind::send, (own + others - digit * span) % others, own);
+    add(StepKind::recv, from, from);
+  }
 }
 
 }  // namespace
@@ -90,8 +104,12 @@ const Algorithm binomial_broadcast{.collective = Collective::broadcast,
                                    .rounds = tree_rounds,
                                    .emit = emit_tree,
                                    .radices = radices};
-const Algorithm scatter_allgather_broadcast{
-    Collective::broadcast, "scatter_allgather",    source,
-    scatter_rounds,        emit_scatter_allgather, block_per_non_root};
+const Algorithm scatter_allgather_broadcast{.collective = Collective::broadcast,
+                                            .name = "scatter_allgather",
+                                            .source = source,
+                                            .rounds = scatter_rounds,
+                                            .emit = emit_scatter_allgather,
+                                            .blocks = block_per_non_root,
+                                            .radices = allgather_radices};
 
 }  // namespace tutti::schedule::algorithm
