@@ -26,11 +26,11 @@ import tutti_torch
 
 
 def open_mpi_all_reduce(tensor):
-    """Returns a function that calls MPI_Allreduce in place. tutti has initialized MPI."""
+    """Returns a function that calls MPI_Allreduce. tutti has initialized MPI."""
     mpi = ctypes.CDLL("libmpi.so.40")
     handles = [ctypes.byref(ctypes.c_char.in_dll(mpi, f"ompi_mpi_{name}")) for name in ("float", "op_sum", "comm_world")]
-    in_place = ctypes.c_void_p(1)
-    return functools.partial(mpi.MPI_Allreduce, in_place, ctypes.c_void_p(tensor.data_ptr()), tensor.numel(), *handles)
+    result = torch.empty_like(tensor)  # in place, han of Open MPI 4.1 crashes
+    return lambda: mpi.MPI_Allreduce(ctypes.c_void_p(tensor.data_ptr()), ctypes.c_void_p(result.data_ptr()), tensor.numel(), *handles)
 
 
 def compressed_step(count, codec):

@@ -22,6 +22,11 @@ namespace {
 /// Size of a segment in bytes. With small segments, the rails start early. With large ones, the ranks of a
 /// node synchronize less often.
 constexpr std::size_t short_link_segment_bytes = 1 << 20;
+/// On a slow link, a segment lasts only this long beyond two round trips, but has at least the given size for
+/// each peer on a rail. Longer ones would fill its queue, behind which the acknowledgments of TCP have to
+/// wait.
+constexpr double slow_link_segment_seconds = 0.008;
+constexpr std::size_t min_segment_bytes = 96 << 10;
 
 /// With many rails, segments grow, so that a share still fills a few packets.
 constexpr std::size_t min_share_bytes = 16 << 10;
@@ -116,7 +121,14 @@ std::size_t HierarchicalBackend::segment_bytes_for(const AlgorithmSelector& sele
   // So many times more bytes than on a short link must be in flight. A rail divides a long segment further,
   // and so also uses all lanes of a long link.
   const std::size_t factor = selector.segments_to_fill_link() / AlgorithmSelector::min_remote_segments;
-  return std::max(short_link_segment_bytes * (2 * factor - 1), min_share_bytes * topology.shares());
+  std::size_t bytes = short_link_segment_bytes * (2 * factor - 1);
+  if (factor == 1) {
+    const schedule::LinkCost& link = selector.remote_link();
+    const double needed = (4 * link.latency_s + slow_link_segment_seconds) / link.seconds_per_byte;
+    const double for_peers = static_cast<double>(min_segment_bytes) * (topology.members() - 1);
+    bytes = static_cast<std::size_t>(std::min<double>(std::max(needed, for_peers), short_link_segment_bytes));
+  }
+  return std::max(bytes, min_share_bytes * topology.shares());
 }
 
 void HierarchicalBackend::connect(const std::vector<BackendContext*>& stages, std::size_t segment_bytes) {
