@@ -11,6 +11,8 @@
 #include "base/error.hpp"
 #include "base/random.hpp"
 #include "collectives/p2p/algorithm_selector.hpp"
+#include "compressed_allreduce/compressed_allreduce.hpp"
+#include "reducer/layout.hpp"
 #include "schedule/schedule.hpp"
 #include "support/catch.hpp"
 #include "support/codecs.hpp"
@@ -38,6 +40,7 @@ std::vector<std::string_view> real_shapes() {
                                        "a1:2 a2:3",
                                        "a1:2 a2:2 a3:2 a4:3",
                                        "a1 a2:5 a3 a4:3",
+                                       "a1:2 a2:3 a3:3",
                                        "a1 a2 a1 a2 a1 a2 a1 a2",
                                        "a1 b1 a2 b2 a3 b3",
                                        "a1:2 a2:3 a3:2 b1:3",
@@ -141,17 +144,19 @@ void check_collectives(std::string_view text, bool shared_memory) {
     const std::vector<float> given(counts[static_cast<std::size_t>(world.rank())]);
     check("allgatherv", bytes, [&] { world.allgatherv(given, all, counts); });
     // Blocks of different sizes. A member needs those of all others, and must send its own.
-    std::map<std::int32_t, double> of_members;
-    for (std::size_t rank = 0; rank < ranks; ++rank) {
-      counts[rank] = block + block * (base::mix(rank) % 16) / 4;
-      of_members[links.shape().members()[rank]] += static_cast<double>(counts[rank] * sizeof(float));
+    for (const bool is_random : {true, false}) {
+      std::map<std::int32_t, double> of_members;
+      for (std::size_t rank = 0; rank < ranks; ++rank) {
+        counts[rank] = is_random ? block + block * (base::mix(rank) % 16) / 4 : 1 + rank % 2 * 3 * block;
+        of_members[links.shape().members()[rank]] += static_cast<double>(counts[rank] * sizeof(float));
+      }
+      own.resize(counts[static_cast<std::size_t>(world.rank())]);
+      all.resize(std::accumulate(counts.begin(), counts.end(), std::size_t{0}));
+      double needed = 0;
+      for (const auto& [member, of_member] : of_members)
+        needed = std::max({needed, of_member, static_cast<double>(all.size() * sizeof(float)) - of_member});
+      check("uneven allgatherv", needed, [&] { world.allgatherv(own, all, counts); });
     }
-    own.resize(counts[static_cast<std::size_t>(world.rank())]);
-    all.resize(std::accumulate(counts.begin(), counts.end(), std::size_t{0}));
-    double needed = 0;
-    for (const auto& [member, of_member] : of_members)
-      needed = std::max(needed, static_cast<double>(all.size() * sizeof(float)) - of_member);
-    check("uneven allgatherv", needed, [&] { world.allgatherv(own, all, counts); });
   });
 }
 
@@ -293,6 +298,36 @@ TEST_CASE("each codec sends as little over the slowest links as it does with one
       check(shapes[++turn % shapes.size()], codec.name);
   }
   check(large_nodes, "int8");
+}
+
+// Too many ranks to run, but the slices of the owners determine the bytes.
+TEST_CASE("on many large nodes, no link carries much more than its part of a codec's sums") {
+  for (const auto& [nodes, ranks_per_node] :
+       {std::pair(3, 48), std::pair(8, 96), std::pair(16, 6), std::pair(64, 48)}) {
+    std::vector<std::int32_t> node_of;
+    for (int rank = 0; rank < nodes * ranks_per_node; ++rank) node_of.push_back(rank / ranks_per_node);
+    const collectives::Topology topology = collectives::topology_of(node_of);
+    for (const CodecDescriptor& descriptor : codecs::codec_table()) {
+      const auto codec = codecs::make_codec(descriptor.name);
+      if (codec->aggregation() != Aggregation::by_owner) continue;
+      // Blocks cannot be split, so a model needs many for each owner.
+      const std::size_t size = std::max(count, 64 * codec->block() * static_cast<std::size_t>(nodes));
+      const compressed_allreduce::ParameterSlice whole{.count = size, .size = size};
+      std::vector<double> owned(static_cast<std::size_t>(nodes));
+      for (const auto& runs : compressed_allreduce::slices_of(
+               {&whole, 1}, static_cast<Rank>(size / reducer::chunk_elements + 1), codec->block())) {
+        const auto slices = compressed_allreduce::chunk_in_levels(runs, *codec, topology).slices;
+        for (std::size_t i = 0; i < slices.size(); ++i) {
+          for (const auto& run : slices[i])
+            owned[i % owned.size()] += static_cast<double>(run.count) / static_cast<double>(size);
+        }
+      }
+      // An owner sends its contributions to the slices of the others, and its own sums to each of them.
+      const double most = std::ranges::max(owned);
+      INFO(descriptor.name << " on " << nodes << " nodes of " << ranks_per_node);
+      CHECK(1 - most + (nodes - 1) * most <= allowed * 2 * (nodes - 1) / nodes);
+    }
+  }
 }
 
 TEST_CASE("each exchange of a method sends nearly the minimum over the slowest links") {

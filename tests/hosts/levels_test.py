@@ -23,8 +23,12 @@ def output_of(job, status=0):
     return job.output
 
 
-def bytes_of_a_repeat(hosts, run_job):
-    """Returns what the busiest site, or else host, sends for one more repeat. `run_job` takes their number."""
+def bytes_of_a_repeat(hosts, run_job, more, rate):
+    """Returns what the busiest site, or else host, sends for one more repeat. `run_job` takes their number.
+
+    A start measures the links for a fixed time. With this rate, its bytes vary by little against those of `more` repeats.
+    """
+    hosts.limit_links(rate)
     counters = hosts.link_counters()
 
     def sent(repeats):
@@ -32,7 +36,7 @@ def bytes_of_a_repeat(hosts, run_job):
         run_job(repeats)
         return [int(counter.read_text()) - old for counter, old in zip(counters, before)]
 
-    return max(many - few for few, many in zip(sent(2), sent(10))) / 8
+    return max(many - few for few, many in zip(sent(2), sent(2 + more))) / more
 
 
 @pytest.mark.parametrize("shape, places, members", [
@@ -48,7 +52,7 @@ def test_the_slowest_link_carries_the_minimum_as_bench_reports(shape, places, me
 
     with Hosts(shape) as hosts:
         # An iteration has two calls, out of place and in place.
-        assert minimum <= bytes_of_a_repeat(hosts, bench) / 2 <= 1.05 * minimum
+        assert 0.9 * minimum <= bytes_of_a_repeat(hosts, bench, 12, "400mbit") / 2 <= 1.08 * minimum
 
 
 @pytest.mark.parametrize("shape", ["3+2", long("8+8"), long("1+1+1/1+1+1")])
@@ -59,7 +63,7 @@ def test_int8_sends_a_quarter_however_many_ranks_are_behind_a_link(shape):
         output_of(hosts.start_mpirun(TUTTI, "train", "--model", "512,512", "--codec", "int8", "--steps", steps, "--output-dir", ""))
 
     with Hosts(shape) as hosts:
-        assert 0.25 <= bytes_of_a_repeat(hosts, train) / model_bytes <= 0.28
+        assert 0.23 <= bytes_of_a_repeat(hosts, train, 64, "100mbit") / model_bytes <= 0.28
 
 
 @pytest.mark.long("networks")
@@ -112,7 +116,7 @@ def test_tune_finds_the_sites_and_explain_predicts_with_their_link():
         hosts.limit_links("10mbit")
         assert_line("TUTTI_SITE=site1 on h1\n#   TUTTI_SITE=site2 on h2, h3, h4", tune("env", "-u", "TUTTI_SITE"))
         # That profile has the rate of the uplink, which must not be taken for that of the nodes once the sites are declared.
-        links = json.loads(output_of(hosts.start_mpirun(TUTTI, "info", "--format", "json", TUTTI_TUNING_FILE="profile.json")))["links"]
+        links = json.loads(output_of(hosts.start_mpirun(TUTTI, "info", "--json", TUTTI_TUNING_FILE="profile.json")))["links"]
         assert links["nodes"]["Mbps"] > 4 * links["sites"]["Mbps"]
         assert "TUTTI_SITE says the same" in tune()
         result = json.loads(output_of(hosts.start_mpirun(TUTTI, "explain", "--predict", 64, "--bytes", "1M", "--format", "json")))

@@ -1,18 +1,19 @@
 #include <algorithm>
 #include <utility>
 
+#include "base/random.hpp"
 #include "compressed_allreduce/compressed_allreduce.hpp"
 
 namespace tutti::compressed_allreduce {
 
 namespace {
 
-/// Where slice `r` of `ranks` begins in the bucket: an even split, rounded up to the next block or parameter
-/// boundary.
+/// Where slice `r` of `ranks` begins in the bucket: an even split, less `shift` elements, rounded up to the
+/// next block or parameter boundary.
 std::size_t border(std::span<const ParameterSlice> whole, std::size_t size, Rank r, Rank ranks,
-                   std::size_t block) {
-  const std::size_t wanted =
-      whole.front().at + size * static_cast<std::size_t>(r) / static_cast<std::size_t>(ranks);
+                   std::size_t block, std::size_t shift) {
+  const std::size_t even = size * static_cast<std::size_t>(r) / static_cast<std::size_t>(ranks);
+  const std::size_t wanted = whole.front().at + even - std::min(even, shift);
   for (const ParameterSlice& run : whole) {
     if (wanted > run.at + run.count) continue;
     const std::size_t inside = wanted <= run.at ? 0 : wanted - run.at;
@@ -21,17 +22,15 @@ std::size_t border(std::span<const ParameterSlice> whole, std::size_t size, Rank
   return whole.front().at + size;
 }
 
-}  // namespace
-
-std::vector<std::vector<ParameterSlice>> slices_of(std::span<const ParameterSlice> whole, Rank ranks,
-                                                   std::size_t block) {
+std::vector<std::vector<ParameterSlice>> shifted_slices(std::span<const ParameterSlice> whole, Rank ranks,
+                                                        std::size_t block, std::size_t shift) {
   std::vector<std::vector<ParameterSlice>> slices(static_cast<std::size_t>(ranks));
   if (whole.empty()) return slices;
   const std::size_t begin = whole.front().at;
   const std::size_t size = whole.back().at + whole.back().count - begin;
   for (Rank r = 0; r < ranks; ++r) {
-    const std::size_t first = r == 0 ? begin : border(whole, size, r, ranks, block);
-    const std::size_t last = r + 1 == ranks ? begin + size : border(whole, size, r + 1, ranks, block);
+    const std::size_t first = r == 0 ? begin : border(whole, size, r, ranks, block, shift);
+    const std::size_t last = r + 1 == ranks ? begin + size : border(whole, size, r + 1, ranks, block, shift);
     for (const ParameterSlice& run : whole) {
       const std::size_t from = std::max(first, run.at);
       const std::size_t to = std::min<std::size_t>(last, run.at + run.count);
@@ -45,6 +44,13 @@ std::vector<std::vector<ParameterSlice>> slices_of(std::span<const ParameterSlic
     }
   }
   return slices;
+}
+
+}  // namespace
+
+std::vector<std::vector<ParameterSlice>> slices_of(std::span<const ParameterSlice> whole, Rank ranks,
+                                                   std::size_t block) {
+  return shifted_slices(whole, ranks, block, 0);
 }
 
 std::vector<std::size_t> Chunk::bounds() const {
@@ -73,8 +79,17 @@ Chunk chunk_in_levels(std::vector<ParameterSlice> runs, const Codec& codec,
   chunk.shares = slices_of(chunk.runs, static_cast<Rank>(topology.shares()),
                            has_owners ? codec.block() : collectives::max_elements);
   if (!has_owners) return chunk;
-  for (const std::vector<ParameterSlice>& share : chunk.shares) {
-    for (std::vector<ParameterSlice>& slice : slices_of(share, topology.members(), codec.block()))
+  // With many rails and members, a slice has a block or none. If all shares were rounded alike, the same
+  // members would own all blocks, and their links would carry several times the minimum. So the shares round
+  // at different points, which also differ from chunk to chunk.
+  const std::size_t phase =
+      chunk.runs.empty()
+          ? 0
+          : base::mix(base::mix(chunk.runs.front().parameter) + chunk.runs.front().offset) % codec.block();
+  for (std::size_t share = 0; share < chunk.shares.size(); ++share) {
+    const std::size_t shift = (share * codec.block() + phase) / chunk.shares.size();
+    for (std::vector<ParameterSlice>& slice :
+         shifted_slices(chunk.shares[share], topology.members(), codec.block(), shift))
       chunk.slices.push_back(std::move(slice));
   }
   return chunk;

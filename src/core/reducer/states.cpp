@@ -139,18 +139,20 @@ Rank lowest_rank_of_member(const collectives::Topology& topology, Rank rank) {
 /// Decides which of the saved states of the place `local` this rank continues.
 class Inheritance {
  public:
-  /// `levels` is null if each rank has a state of its own. `saved` is the rank count of the labels.
-  Inheritance(std::span<const Label> labels, Rank saved, const Communicator& communicator,
+  /// `savers` are those of the `saved` ranks that have saved the state of a member. `levels` is null if each
+  /// rank is a member now.
+  Inheritance(std::set<Rank> savers, Rank saved, const Communicator& communicator,
               const collectives::Topology* levels)
       : levels_(levels),
         members_(levels != nullptr ? levels->members() : communicator.size()),
         member_(levels != nullptr ? levels->member_of(communicator.rank()) : communicator.rank()),
         predecessor_(levels != nullptr ? lowest_rank_of_member(*levels, communicator.rank())
                                        : communicator.rank()) {
-    if (saved == communicator.size()) return;
-    for (const Label& label : labels) {
-      if (label.place == "local") savers_.insert(label.rank);
-    }
+    const auto leads_member = [&](Rank saver) {
+      return levels == nullptr || (saver < levels->ranks() && lowest_rank_of_member(*levels, saver) == saver);
+    };
+    if (saved == communicator.size() && std::ranges::all_of(savers, leads_member)) return;
+    savers_ = std::move(savers);
     if (!savers_.empty()) predecessor_ = *std::next(savers_.begin(), member_ % std::ssize(savers_));
   }
 
@@ -169,7 +171,7 @@ class Inheritance {
   Rank members_;
   Rank member_;
   Rank predecessor_;
-  std::set<Rank> savers_;  ///< empty if the rank count is the same
+  std::set<Rank> savers_;  ///< empty if each saver is still the lowest rank of a member
 };
 
 /// What a rank tells the others about the state that it was given.
@@ -576,8 +578,19 @@ void CodecStates::restore(const State& state, const Ownership& own, bool is_loca
   // The average now divides by another number of ranks than when the residual was saved.
   const float rescale = op_ == Op::average ? static_cast<float>(ranks) / static_cast<float>(saved) : 1;
   const std::vector<Label> labels = labels_of(state, is_local ? rank : 0);
+  const auto is_of_rank = [&](const Label& label) {
+    const Slot& slot = slots_[find(label.parameter)];
+    return slot.codec != nullptr &&
+           stays_with_rank(
+               *slot.codec, slot.count, label.key,
+               label.is_number ? std::nullopt : std::optional(state.array<float>(label.name).size()));
+  };
+  std::set<Rank> savers;
+  for (const Label& label : labels) {
+    if (label.place == "local" && !is_of_rank(label)) savers.insert(label.rank);
+  }
   const Inheritance inheritance(
-      labels, saved, communicator_,
+      std::move(savers), saved, communicator_,
       in_levels_ && !is_local ? &collectives::state_of(communicator_).topology() : nullptr);
   for (const Label& label : labels) {
     const std::size_t parameter = find(label.parameter);
@@ -590,16 +603,17 @@ void CodecStates::restore(const State& state, const Ownership& own, bool is_loca
       if (label.key == residual_name && label.rank % ranks == rank)
         add_pending(slot, state.array<float>(label.name), label.place == "owner" ? owner_factor() : rescale);
     } else if (label.is_number) {
-      if (stays_with_rank(*slot.codec, slot.count, label.key, {}) ? label.rank == rank % saved
-                                                                  : inheritance.takes_numbers_of(label.rank))
+      // Among other ranks, the predecessor may not have encoded this parameter. Then another one stands in.
+      const bool stands_in = saved != ranks && !slot.state->local.numbers().contains(label.key);
+      if (is_of_rank(label) ? label.rank == rank % saved || stands_in
+                            : inheritance.takes_numbers_of(label.rank))
         slot.state->local.number(label.key) = state.real(label.name);
     } else if (label.place == "local") {
       // Arrays that all ranks have in common are taken from rank 0, whose copy a local state lacks.
       const bool is_common = slot.codec->same_on_all_ranks(label.key);
       const auto values = state.array<float>(label.name);
-      const bool is_heir = stays_with_rank(*slot.codec, slot.count, label.key, values.size())
-                               ? label.rank % ranks == rank
-                               : inheritance.takes_arrays_of(label.rank);
+      const bool is_heir =
+          is_of_rank(label) ? label.rank % ranks == rank : inheritance.takes_arrays_of(label.rank);
       if (is_common ? is_local || label.rank == 0 : is_heir)
         restore_array(slot, label.key, values, is_common ? 1 : rescale);
     } else {

@@ -271,6 +271,20 @@ TEST_CASE("the state of a user's codec is saved whole, although several ranks of
       CHECK((train(Shape(text), training).results == std::vector(whole.begin() + 2, whole.end())));
     }
   }
+  // On other ranks, each member continues the state of one saved member.
+  for (const auto& [from, to] : {std::pair("a1:4 a2:4", "a1:2 a2:2"), std::pair("a1:2 a2:3", "a1:3 a2:2")}) {
+    INFO(from << " to " << to);
+    Training training{.codec = "remembering:counts=on"};
+    training.state = train(Shape(from), training).state;
+    training.steps = 0;
+    const State moved = train(Shape(to), training).state;
+    const auto of_second_member = [](const State& state, const Shape& shape) {
+      return state.array<float>(
+          fmt::format("rank/{}/local/elements/small", shape.member_sizes().begin()->second));
+    };
+    CHECK(std::ranges::equal(of_second_member(moved, Shape(to)),
+                             of_second_member(training.state, Shape(from))));
+  }
 }
 
 TEST_CASE("a saved state fits other owners of the same members") {

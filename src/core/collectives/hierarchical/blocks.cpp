@@ -171,6 +171,7 @@ class BlocksTask final : public HierarchicalTask {
     const auto own = static_cast<std::size_t>(ranks.rank());
     Call call = call_on(top(), call_.collective);
     if (gathers_) {
+      if (needs_ring(call, counts)) call.algorithm = parse_choice(Collective::allgather, "ring");
       call.output = place_on(part, top());
       simd::copy(place_on(part, top()) + sum_before(counts, own) * element_, part.data,
                  counts[own] * element_);
@@ -180,6 +181,15 @@ class BlocksTask final : public HierarchicalTask {
       call.output = bundle;
     }
     return start_by_blocks(call, counts, ranks);
+  }
+
+  /// Each rail selects an algorithm for its own counts, so in an allgatherv the peaks of all rails can fall
+  /// on one link. Among few members that would exceed the promised bytes. In a ring, each link carries all
+  /// blocks but those of one member, and so does their sum over the rails. A single block is a broadcast.
+  bool needs_ring(const Call& on_rail, std::span<const std::size_t> counts) const {
+    constexpr std::size_t few_members = 6;
+    return !call_.counts.empty() && on_rail.link_use.is_of_large_call && counts.size() <= few_members &&
+           std::ranges::max(counts) < sum_before(counts, counts.size());
   }
 
   std::unique_ptr<Operation> up(Part& part, std::size_t level, BackendContext& ranks) override {
