@@ -97,7 +97,7 @@ Row levels(Communicator& world) {
   const std::vector<std::string> sites = world.allgather_strings(state.runtime().options.site, "sites");
   const std::vector<std::string> hosts = world.network().hosts;
   Row result{"levels", topology.describe(), base::Json::array()};
-  std::vector<Rank> ranks = collectives::level_of_all(world.size(), 0).ranks;
+  std::vector<Rank> ranks = collectives::all_ranks(world.size());
   for (const collectives::Grouping& level : topology.inner) {
     std::vector<std::vector<Rank>> owners(level.units.size());
     std::erase_if(ranks, [&](Rank rank) { return level.index(rank) >= level.owners; });

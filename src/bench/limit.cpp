@@ -94,7 +94,7 @@ double min_link_bytes(schedule::Collective collective, const collectives::Topolo
   // A member needs the blocks of all other ranks. In an alltoall, each of its ranks needs different ones.
   const double block = bytes / topology.ranks();
   double blocks = 0;
-  for (const double size : topology.member_sizes())
+  for (const double size : topology.member_sizes)
     blocks = std::max(blocks,
                       (topology.ranks() - size) * (collective == schedule::Collective::alltoall ? size : 1));
   return blocks * block;

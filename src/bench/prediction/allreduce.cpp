@@ -101,7 +101,7 @@ bool is_quadratic(const schedule::Schedule& schedule) {
 double fastest_broadcast(const collectives::Topology& topology, const schedule::LinkCost& link) {
   std::priority_queue<double, std::vector<double>, std::greater<>> next_sends;
   double arrival = 0;
-  const Rank ranks_per_member = std::ranges::max(topology.member_sizes());
+  const Rank ranks_per_member = std::ranges::max(topology.member_sizes);
   for (Rank member = 1; member < topology.members(); ++member) {
     for (Rank rank = 0; rank < ranks_per_member; ++rank) next_sends.push(arrival);
     const double send = next_sends.top();

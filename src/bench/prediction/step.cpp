@@ -40,7 +40,7 @@ reducer::CollectiveCost network_cost(AllreducePredictor& allreduce) {
     return cost;
   }
   // Each rank sends to every other, over the link of its member.
-  const double neighbors = std::ranges::max(topology.member_sizes());
+  const double neighbors = std::ranges::max(topology.member_sizes);
   const double remote_peers = allreduce.ranks() - neighbors;
   cost.message_latency = link.latency_s * (1 + link.further_message * (remote_peers - 1));
   cost.message_per_byte = link.seconds_per_byte * neighbors * remote_peers / (allreduce.ranks() - 1);

@@ -14,12 +14,6 @@
 namespace tutti::collectives {
 namespace {
 
-std::vector<Rank> all_ranks(Rank ranks) {
-  std::vector<Rank> all(static_cast<std::size_t>(ranks));
-  std::iota(all.begin(), all.end(), 0);
-  return all;
-}
-
 /// Groups the units that have the same key. Both arguments have an entry for each rank, and units are
 /// numbered by their lowest ranks.
 Grouping group_by(std::span<const std::int32_t> keys, std::span<const Rank> unit_of) {
@@ -80,12 +74,6 @@ Rank Topology::largest() const {
   return *std::ranges::max_element(sizes);
 }
 
-std::vector<Rank> Topology::member_sizes() const {
-  std::vector<Rank> counts(static_cast<std::size_t>(members()));
-  for (Rank rank = 0; rank < ranks(); ++rank) ++counts[static_cast<std::size_t>(member_of(rank))];
-  return counts;
-}
-
 std::size_t Topology::shares(std::size_t level) const {
   std::size_t product = 1;
   for (; level < inner.size(); ++level) product *= inner[level].owners;
@@ -104,7 +92,7 @@ bool Topology::has_share(Rank rank) const {
 }
 
 Rank Topology::consecutive_ranks() const {
-  const Rank k = member_sizes().front();
+  const Rank k = member_sizes.front();
   for (Rank rank = 0; rank < ranks(); ++rank) {
     if (member_of(rank) != rank / k) return 1;
   }
@@ -135,8 +123,17 @@ Topology topology_of(const std::vector<std::int32_t>& nodes, const std::vector<s
   }
   std::erase_if(topology.inner,
                 [](const Grouping& level) { return level.units.size() == 1 || level.largest() == 1; });
+  topology.member_sizes.resize(static_cast<std::size_t>(topology.members()));
+  for (Rank rank = 0; rank < topology.ranks(); ++rank)
+    ++topology.member_sizes[static_cast<std::size_t>(topology.member_of(rank))];
   topology.canonical = levels_add_in_canonical_order(topology);
   return topology;
+}
+
+std::vector<Rank> all_ranks(Rank ranks) {
+  std::vector<Rank> all(static_cast<std::size_t>(ranks));
+  std::iota(all.begin(), all.end(), 0);
+  return all;
 }
 
 Level level_of(std::vector<Rank> ranks, Rank own) {

@@ -60,7 +60,8 @@ struct Topology {
   std::vector<Rank> node_of;        ///< node of each rank
   std::vector<Rank> local_rank_of;  ///< number of each rank within its node
   Rank sites = 1;
-  std::vector<Grouping> inner;  ///< the inner levels, the fastest first
+  std::vector<Grouping> inner;     ///< the inner levels, the fastest first
+  std::vector<Rank> member_sizes;  ///< ranks per member of the top level
   /// Whether Order::levels and Order::canonical are the same tree.
   bool canonical = true;
 
@@ -79,9 +80,6 @@ struct Topology {
   Rank member_of(Rank rank) const {
     return has_levels() ? static_cast<Rank>(inner.back().group(rank)) : rank;
   }
-
-  /// The number of ranks of each member.
-  std::vector<Rank> member_sizes() const;
 
   /// The number of shares that pass through a rank on a level. On the first, these are all: one for each
   /// rail. Each inner level divides them among its owners, so that one is left on the top level.
@@ -118,6 +116,8 @@ struct Level {
 /// The levels in which a rank takes part, the lowest first. Never empty.
 using Levels = std::vector<Level>;
 
+/// Returns 0, 1, …, ranks - 1.
+std::vector<Rank> all_ranks(Rank ranks);
 /// Returns a single level of these ranks, among which `own` must be.
 Level level_of(std::vector<Rank> ranks, Rank own);
 /// Returns a single level of all ranks of a communicator.

@@ -87,7 +87,7 @@ class SumOfMember final : public collectives::SegmentedTask {
 // count, no smaller than any member, is divided out first. Codecs with error feedback are left alone: their
 // residuals must keep the scale of a sum, so that a saved state fits any placement.
 Scaling scaling_of(const CompressedAllreduce& request, const collectives::Topology& topology, Rank rank) {
-  const std::vector<Rank> sizes = topology.member_sizes();
+  const std::vector<Rank>& sizes = topology.member_sizes;
   const double own_size = sizes[static_cast<std::size_t>(topology.member_of(rank))];
   if (request.op != Op::average) return {.weight = own_size};
   const auto ranks = static_cast<std::uint64_t>(topology.ranks());

@@ -205,8 +205,7 @@ Placement placement_of(Communicator& world, const Case& test) {
 
 std::vector<std::byte> reduced(const Case& test, Rank ranks, std::size_t count, const Placement& placement) {
   if (placement.empty())
-    return reduced(test, ranks, count,
-                   Placement(1, std::vector(1, collectives::level_of_all(ranks, 0).ranks)));
+    return reduced(test, ranks, count, Placement(1, std::vector(1, collectives::all_ranks(ranks))));
   return dispatch(test.type, [&](auto kind) {
     using T = decltype(kind);
     std::vector<T> values(count);

@@ -14,16 +14,27 @@ namespace tutti::collectives {
 
 using schedule::Collective;
 
+namespace {
+
+/// Allgathers one fixed-size array per rank.
+template <class Array>
+std::vector<Array> allgather_arrays(CommunicatorState& communicator, const Array& own, DType type,
+                                    std::string_view name) {
+  std::vector<Array> all(static_cast<std::size_t>(communicator.size()));
+  communicator.run({.collective = Collective::allgather,
+                    .input = own.data(),
+                    .output = all.data(),
+                    .count = own.size(),
+                    .type = type,
+                    .name = name});
+  return all;
+}
+
+}  // namespace
+
 transport::LocalRank CommunicatorState::place() {
   const auto gather = [this](const transport::SetupRecord& own) {
-    std::vector<transport::SetupRecord> all(static_cast<std::size_t>(size()));
-    run({.collective = Collective::allgather,
-         .input = own.data(),
-         .output = all.data(),
-         .count = own.size(),
-         .type = DType::u8,
-         .name = "shared memory"});
-    return all;
+    return allgather_arrays(*this, own, DType::u8, "shared memory");
   };
   return {.rank = rank(), .ranks = size(), .gather = gather};
 }
@@ -34,17 +45,8 @@ void CommunicatorState::lay_out(std::shared_ptr<transport::SharedMemoryFactory> 
   node_index_ = node_index;
   site_index_ = site_index;
   laid_out_ = true;
-  using Place = std::array<std::int32_t, 2>;
-  const Place own{node_index, site_index};
-  std::vector<Place> places(static_cast<std::size_t>(size()), own);
-  if (size() > 1) {
-    run({.collective = Collective::allgather,
-         .input = own.data(),
-         .output = places.data(),
-         .count = own.size(),
-         .type = DType::i32,
-         .name = "layout"});
-  }
+  const std::array own{node_index, site_index};
+  const auto places = size() > 1 ? allgather_arrays(*this, own, DType::i32, "layout") : std::vector(1, own);
   std::vector<std::int32_t> site_indices;
   for (const auto& [node, site] : places) {
     node_indices_.push_back(node);
@@ -96,7 +98,7 @@ void CommunicatorState::connect_levels() {
 void CommunicatorState::connect_inner_level(std::size_t level) {
   CommunicatorState& down = *stages_[level].communicator;
   Stage& way_up = stages_[stages_.size() - 1 - level];
-  way_up = {down.create_internal_part(level_of_all(down.size(), 0).ranks, *this), stages_[level].ranks};
+  way_up = {down.create_internal_part(all_ranks(down.size()), *this), stages_[level].ranks};
   CommunicatorState& up = *way_up.communicator;
   for (CommunicatorState* const part : {&down, &up}) {
     if (!topology_.inner[level].is_of_nodes) {

@@ -60,7 +60,7 @@ class Pieces {
     const auto ranks = static_cast<std::size_t>(topology_.ranks());
     if (call.collective == Collective::allgather || message_bytes(call, topology_.ranks()) < large_call_bytes)
       return;
-    const std::vector<Rank> sizes = topology_.member_sizes();
+    const std::vector<Rank>& sizes = topology_.member_sizes;
     const auto limit = static_cast<std::size_t>(common_size(sizes));
     for (const Rank each : sizes) {
       const auto size = static_cast<std::size_t>(each);
@@ -239,7 +239,7 @@ class BlocksTask final : public HierarchicalTask {
 }  // namespace
 
 std::vector<Rank> order_of_blocks(const Topology& topology) {
-  std::vector<Rank> ranks = level_of_all(topology.ranks(), 0).ranks;
+  std::vector<Rank> ranks = all_ranks(topology.ranks());
   std::ranges::stable_sort(ranks, {}, [&](Rank rank) {
     return std::tuple(share_of_block(topology, rank, topology.inner.size()), topology.member_of(rank),
                       topology.node_of[static_cast<std::size_t>(rank)]);

@@ -21,10 +21,10 @@ HierarchicalTask::HierarchicalTask(HierarchicalBackend& hierarchy, const Call& c
       name_(call.name),
       counts_(call.counts.begin(), call.counts.end()),
       program_call_{.sequence = sequence, .signature = hierarchy.detector().calls().at(sequence)},
-      link_use_(RailCalls(call, hierarchy.topology(), hierarchy.segment_bytes()).call.link_use),
       parts_(parts),
       calls_per_part_(calls_per_part),
       first_ticket_(pipeline_.draw(parts * calls_per_part)) {
+  call_.link_use = RailCalls(call, topology(), hierarchy.segment_bytes()).call.link_use;
   call_.algorithm = {};  // the parts select their own algorithms
   // The caller's text and counts may no longer exist when later parts start.
   call_.name = name_;
@@ -130,7 +130,6 @@ Call HierarchicalTask::call_on(std::size_t level, Collective collective) const {
   call.collective = collective;
   call.root = 0;
   call.counts = {};
-  call.link_use = link_use_;
   if (level < top())
     call.link_use.rails = static_cast<std::uint32_t>(topology().shares() / topology().shares(level));
   if (level > 0 || !schedule::is_reduction(collective)) call.prescale = 1.0;
@@ -165,7 +164,7 @@ std::unique_ptr<Operation> HierarchicalTask::add_to_owners(Part& part, std::size
   const std::size_t largest = std::ranges::max(counts);
   // An owner receives its slice from all other units. In a site with few owners, that would load the link of
   // its node more than an allreduce does, which has the same bits. A single owner gets a reduce.
-  const bool is_long = uses_all_rails(call_) || link_use_.is_of_large_call;
+  const bool is_long = uses_all_rails(call_) || call_.link_use.is_of_large_call;
   const bool spreads = !topology().inner[level].is_of_nodes && is_long && largest < total &&
                        largest * counts.size() > 2 * total;
   Call call = call_on(level, spreads ? Collective::allreduce : Collective::reduce_scatter);

@@ -106,7 +106,6 @@ class HierarchicalTask : public Task {
   std::string name_;
   std::vector<std::size_t> counts_;
   ProgramCall program_call_;
-  LinkUse link_use_;
   std::size_t parts_;
   std::size_t calls_per_part_;
   Pipeline::Ticket first_ticket_;
