@@ -68,10 +68,10 @@ struct TensorSlice {
 /// It contains named arrays and named numbers. Both start as zeros and are saved in checkpoints.
 ///
 /// With Aggregation::by_owner, the owner of a slice encodes the sum with a second state. The step fails if
-/// that has more than the residual of error feedback, and caches; see Codec::is_cache(). The ranks of a node
-/// or site then also divide a parameter among them. An array with as many values as the parameter has
-/// elements, or blocks, is divided in the same way. Other arrays, and numbers, belong to each rank, and may
-/// restart from zero on other nodes.
+/// that has more than the residual of error feedback, and caches; see Codec::is_cache(). Also, on several
+/// nodes each parameter is sharded across the ranks of a node or site. Arrays with one value per element or
+/// per block are sharded with it. All other state is rank-local, and may be reset to zero if a checkpoint is
+/// restored on a different placement.
 class TUTTI_API CodecState {
  public:
   /// `size` is the number of elements of the parameter.

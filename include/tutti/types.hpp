@@ -107,7 +107,7 @@ constexpr bool is_half(DType type) noexcept {
 TUTTI_API std::string_view name_of(DType type) noexcept;
 /// The name of a reduction, as the enumerator is spelled: "sum", "average".
 TUTTI_API std::string_view name_of(Op op) noexcept;
-/// The name of an order, as the enumerator is spelled: "levels", "canonical", "any".
+/// Returns "levels", "canonical" or "any".
 TUTTI_API std::string_view name_of(Order order) noexcept;
 /// Parses an order. Accepts the names from name_of(). Otherwise throws an InvalidArgument that lists them.
 TUTTI_API Order order_from(std::string_view name);

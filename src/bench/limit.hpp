@@ -52,8 +52,8 @@ struct LinkRate {
 /// profile, from the emulated link, or from the measurement at the start of the session.
 LinkRate link_rate(Communicator& world, double bytes_per_second);
 
-/// Returns the fewest bytes that the busiest of the slowest links can carry in one direction, for a message
-/// of `bytes` bytes as in Options::begin. It is 0 on one node.
+/// Returns the lower bound on the bytes that the busiest inter-site link, or else inter-node link, carries in
+/// one direction, for a message of `bytes` bytes as in Options::begin. It is 0 on one node.
 double min_link_bytes(schedule::Collective collective, const collectives::Topology& topology, double bytes);
 
 /// Collective. Returns the payload that the busiest of the slowest links has carried in one direction during

@@ -35,7 +35,8 @@ class Rates {
   double best_ = 0;
 };
 
-/// Puts each node into the first site to whose first node it has at least this rate.
+/// Adds each node to the first site whose first node it reaches at `min_rate` or more, or else starts a new
+/// site.
 FoundSites group_nodes(Rank nodes, Rates& rates, double min_rate) {
   FoundSites found;
   for (Rank node = 0; node < nodes; ++node) {
@@ -59,8 +60,8 @@ Rank first_rank_of(const collectives::Topology& topology, Rank node) {
   return static_cast<Rank>(std::ranges::find(topology.node_of, node) - topology.node_of.begin());
 }
 
-/// Collective. The first transfer connects the two ranks, and load can only slow the others down, so the
-/// fastest one counts.
+/// Collective. Takes the best of several transfers: the first includes connection setup, and noise only slows
+/// them down.
 double measure_rate(Communicator& world, const base::Clock& clock, Rank sender, Rank receiver) {
   constexpr int transfers = 3;
   std::vector<std::byte> data(world.rank() == sender || world.rank() == receiver ? 1 << 20 : 0);
@@ -84,8 +85,8 @@ double measure_rate(Communicator& world, const base::Clock& clock, Rank sender, 
 }  // namespace
 
 FoundSites find_sites(Rank nodes, const std::function<double(Rank, Rank)>& rate) {
-  // The first node may be alone in its site, so its links need not include a fast one. Neighbors usually
-  // share a site, and so do some of the first few nodes if the sites take turns.
+  // Find the fastest link first. Node 0 may be alone in its site, so also probe adjacent nodes, and all pairs
+  // of the first few for round-robin placement.
   constexpr Rank first_few = 6;
   Rates rates(rate);
   for (Rank node = 1; node < nodes; ++node) {

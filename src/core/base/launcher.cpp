@@ -99,8 +99,9 @@ std::string mark_of_open_mpi() {
                      text_in("PMIX_RANK"));
 }
 
-/// With PMI, the marker is the SO_PRIORITY of the PMI socket, which all programs of a rank inherit. The
-/// option has no effect on a Unix socket.
+/// Under PMI, tutti records that MPI was initialized by setting SO_PRIORITY on the PMI_FD socket. Later
+/// programs of the same rank inherit the socket, and see the value. The option has no other effect on a Unix
+/// socket.
 constexpr int mark_of_pmi = 1;
 
 int pmi_socket() {

@@ -49,8 +49,8 @@ void load(const MpiFamily& family, LoadedModule& module) {
   module.start = reinterpret_cast<Start*>(start);
 }
 
-/// Reopens an already loaded MPI library with RTLD_GLOBAL. Python loads mpi4py with RTLD_LOCAL, so tutti's
-/// module could otherwise load a second MPI library into the process.
+/// If the process has already loaded libmpi, makes its symbols global (RTLD_GLOBAL). Python loads mpi4py with
+/// RTLD_LOCAL, which hides them, and tutti could then end up with a second MPI library.
 void expose_loaded_library() {
   std::vector<std::string> paths;
   dl_iterate_phdr(

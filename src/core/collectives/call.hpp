@@ -25,8 +25,8 @@ struct ProgramCall;
 /// AlgorithmSelector.
 inline constexpr std::uint64_t large_call_bytes = 1 << 20;
 
-/// How a call uses the slowest link beside the other parts of the same collective. That makes bytes more
-/// costly than rounds.
+/// How the sub-calls of a hierarchical collective share the slowest link. Sharing makes bandwidth matter more
+/// than latency.
 struct LinkUse {
   static constexpr std::uint32_t calls_in_flight = 3;  ///< at most, of one rank
 

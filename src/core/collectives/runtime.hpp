@@ -65,15 +65,15 @@ struct Runtime {
   /// emulated link, or default_remote_link.
   schedule::LinkCost link_between_nodes() const;
 
-  /// The cost of messages between the members of a top level, which are in so many sites.
+  /// The cost of the slowest link of a communicator that spans `sites` sites.
   schedule::LinkCost slowest_link(Rank sites) const {
     return sites > 1 && site_link ? *site_link : link_between_nodes();
   }
 };
 
 inline schedule::LinkCost Runtime::link_between_nodes() const {
-  // With a profile, only a job with sites measures. The profile may be older than they are, and describe
-  // their uplink.
+  // Prefer the measurement: a profile recorded before TUTTI_SITE was set may have the rate of the inter-site
+  // link.
   if (node_link) return *node_link;
   if (profile && profile->remote) return *profile->remote;
   schedule::LinkCost link = default_remote_link;

@@ -58,7 +58,7 @@ transport::Signature signature_of(const Call& call) {
   if (call.program_call == nullptr) return signature;
   const std::uint64_t part = hash_of(signature);
   signature = call.program_call->signature;
-  // Messages show the upper half, which therefore stays that of the program's call.
+  // Error messages print the upper 32 bits, so keep those of the user's call.
   signature.words[word_rest] ^= base::mix(part ^ hash_of(signature)) >> 32U;
   return signature;
 }

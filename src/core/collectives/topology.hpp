@@ -16,8 +16,9 @@
 /// members form a *rail*. Only rails use the slowest links, so each value crosses them once. The results then
 /// go *up* through the inner levels to all ranks. Without inner levels, the ranks themselves are the members.
 ///
-/// For example, take a site with the nodes {0, 1} and {2, 3, 4}, and one with {5, 6} and {7, 8}. Each node
-/// has two owners, as the smallest has ranks, and so has each site. That makes four shares:
+/// For example, take a site with the nodes {0, 1} and {2, 3, 4}, and one with {5, 6} and {7, 8}. The smallest
+/// node has two ranks, so every node has two owners; likewise every site has two owner nodes. That makes four
+/// shares:
 ///
 ///     share (quarter)   0      1      2      3
 ///     after the nodes   0 2    0 2    1 3    1 3    and 5 7, 5 7, 6 8, 6 8 in the second site
@@ -81,8 +82,8 @@ struct Topology {
     return has_levels() ? static_cast<Rank>(inner.back().group(rank)) : rank;
   }
 
-  /// The number of shares that pass through a rank on a level. On the first, these are all: one for each
-  /// rail. Each inner level divides them among its owners, so that one is left on the top level.
+  /// The number of shares that a rank handles on a level: all of them on level 0, and one on the top level.
+  /// Each inner level divides them among its owners.
   std::size_t shares(std::size_t level = 0) const;
 
   /// The first of these shares. On the top level, whose number is inner.size(), it is the share of the rank.
@@ -100,8 +101,8 @@ struct Topology {
   std::string describe() const;
 };
 
-/// Creates the topology from any numbers that tell the nodes of the ranks apart, and their sites. Without
-/// `sites`, there is one. The ranks of a node must have the same site.
+/// Builds the topology from a node ID and a site ID per rank. IDs are arbitrary. Without `sites`, all nodes
+/// are in one site. The ranks of a node must have the same site.
 Topology topology_of(const std::vector<std::int32_t>& nodes, const std::vector<std::int32_t>& sites = {});
 
 /// A level as one rank sees it: the ranks with which it exchanges the same part of a buffer.
@@ -118,11 +119,12 @@ using Levels = std::vector<Level>;
 
 /// Returns 0, 1, …, ranks - 1.
 std::vector<Rank> all_ranks(Rank ranks);
-/// Returns a single level of these ranks, among which `own` must be.
+/// Returns a flat level of `ranks`, which must include `own`.
 Level level_of(std::vector<Rank> ranks, Rank own);
 /// Returns a single level of all ranks of a communicator.
 Level level_of_all(Rank ranks, Rank own);
-/// Returns the inner levels of a rank, and then its rail. They end early at a level on which it is no owner.
+/// Returns the inner levels of a rank, and then its rail. The list stops at the first level where the rank is
+/// not an owner.
 Levels levels_of(const Topology& topology, Rank own);
 
 }  // namespace tutti::collectives

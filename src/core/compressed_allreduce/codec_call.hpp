@@ -63,7 +63,7 @@ class CodecCall {
   std::span<const ParameterSlice> runs_;
   std::span<const std::vector<ParameterSlice>> slices_;
   std::span<float> values_;
-  std::size_t first_ = 0;  ///< the element of the bucket at which `values_` begins
+  std::size_t first_ = 0;  ///< offset of `values_` in the bucket, in elements
   Rank rank_;
   Rank ranks_;
   std::uint64_t divisor_;

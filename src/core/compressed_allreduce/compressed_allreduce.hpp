@@ -70,7 +70,7 @@ struct Chunk {
   /// the shares, and of the members within each.
   std::vector<std::vector<ParameterSlice>> slices = {};
 
-  /// The element of the bucket at which each share begins, followed by the end of the last one.
+  /// Element offsets of the shares in the bucket, followed by the end offset.
   std::vector<std::size_t> bounds() const;
   /// The part of `slices` that belongs to the members of one rail.
   std::span<const std::vector<ParameterSlice>> slices_of_share(std::size_t share) const;

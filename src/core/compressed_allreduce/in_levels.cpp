@@ -15,13 +15,13 @@ using collectives::Call;
 using collectives::CommunicatorState;
 using collectives::Operation;
 
-/// The task of a codec has a number on the rail, and so has each allreduce that it makes there.
+/// Sequence numbers that a codec uses on the rail: one for its task, and one per allreduce round.
 std::size_t calls_on_rail(const Codec& codec) {
   return codec.aggregation() == Aggregation::allreduce ? 1 + dynamic_cast<const LinearCodec&>(codec).rounds()
                                                        : 1;
 }
 
-/// The call of a chunk names the whole bucket, but only the chunk passes through the levels.
+/// Narrows a call that describes the whole bucket to one chunk.
 Call call_of_chunk(Call call, const Chunk& chunk) {
   const std::vector<std::size_t> bounds = chunk.bounds();
   call.link_use.is_of_large_call = call.count * call.element_bytes() >= collectives::large_call_bytes;
@@ -68,8 +68,8 @@ class CodecOnRails final : public collectives::SegmentedTask {
   collectives::TracedPhases phases_;
 };
 
-/// A sum within each member: it goes down and up the inner levels as an allreduce does, but the rails send
-/// nothing.
+/// An allreduce within each site or node. It runs the hierarchical allreduce, but skips the exchange on the
+/// rails.
 class SumOfMember final : public collectives::SegmentedTask {
  public:
   using SegmentedTask::SegmentedTask;

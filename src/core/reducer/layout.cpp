@@ -36,8 +36,8 @@ std::vector<Runs> runs_of_chunks(std::span<const ParameterSlice> bucket, const C
   return chunks;
 }
 
-/// Returns a rail for each parameter. It changes to the next one after a chunk's worth of elements, and so
-/// seldom that a whole model has few enough chunks to be in flight at once.
+/// Assigns parameters to rails round-robin, about one chunk at a time. Chunks grow with the model, so that
+/// all can be in flight at once.
 std::vector<std::size_t> rails_of(std::span<const Reducer::Parameter> parameters, std::size_t rails) {
   std::size_t total = 0;
   for (const Reducer::Parameter& parameter : parameters) total += parameter.count;

@@ -87,8 +87,9 @@ bool is_zero(std::span<const float> values) {
   return std::ranges::all_of(values, [](float value) { return value == 0; });
 }
 
-/// Returns how many elements of the parameter each value of an array stands for: one, as in a residual, or a
-/// block. In levels, such an array is divided like the shares. Returns 0 for all others.
+/// Returns the granularity of a state array: 1 if it has a value per element, like a residual, or the block
+/// size if it has one per block. Such arrays are sharded across the ranks of a member. Returns 0 for other
+/// arrays.
 std::size_t elements_per_value(const Codec& codec, std::size_t count, std::string_view key,
                                std::size_t values) {
   if (codec.same_on_all_ranks(key) || codec.is_cache(key)) return 0;
@@ -98,16 +99,16 @@ std::size_t elements_per_value(const Codec& codec, std::size_t count, std::strin
              : 0;
 }
 
-/// Whether an entry of a local state belongs to its rank, also in levels. With owners, several ranks of a
-/// member encode parts of one parameter, so state that cannot be divided like their shares cannot be merged
-/// either. `values` is the size of an array, and empty for a number.
+/// Whether a state entry stays rank-local. With Aggregation::by_owner, several ranks of a member encode
+/// slices of one parameter, and entries that are not sharded cannot be merged. `values` is the array size, or
+/// empty for a scalar.
 bool stays_with_rank(const Codec& codec, std::size_t count, std::string_view key,
                      std::optional<std::size_t> values) {
   if (codec.aggregation() != Aggregation::by_owner) return false;
   return !values || (!codec.same_on_all_ranks(key) && elements_per_value(codec, count, key, *values) == 0);
 }
 
-/// Copies the entries for which that holds.
+/// Copies the rank-local entries.
 void copy_state_of_rank(const Codec& codec, const CodecState& from, CodecState& to) {
   for (const auto& [key, values] : from.arrays()) {
     if (stays_with_rank(codec, from.size(), key, values.size()))
@@ -136,11 +137,11 @@ Rank lowest_rank_of_member(const collectives::Topology& topology, Rank rank) {
   return lowest;
 }
 
-/// Decides which of the saved states of the place `local` this rank continues.
+/// Maps the saved `local` codec states to the members of the current job.
 class Inheritance {
  public:
-  /// `savers` are those of the `saved` ranks that have saved the state of a member. `levels` is null if each
-  /// rank is a member now.
+  /// `saved` is the rank count of the checkpoint, and `savers` are its ranks that hold a member's state.
+  /// `levels` is null if every rank now encodes its own gradients.
   Inheritance(std::set<Rank> savers, Rank saved, const Communicator& communicator,
               const collectives::Topology* levels)
       : levels_(levels),
@@ -156,8 +157,8 @@ class Inheritance {
     if (!savers_.empty()) predecessor_ = *std::next(savers_.begin(), member_ % std::ssize(savers_));
   }
 
-  /// Whether the arrays that a rank has saved are added to this member's. Each goes to exactly one member, so
-  /// that no residual is lost or counted twice.
+  /// Whether this member restores the arrays of rank `saver`. Each saved rank maps to exactly one member, so
+  /// no residual is lost or counted twice.
   bool takes_arrays_of(Rank saver) const {
     if (!savers_.empty()) return std::distance(savers_.begin(), savers_.find(saver)) % members_ == member_;
     return (levels_ != nullptr ? levels_->member_of(saver % levels_->ranks()) : saver % members_) == member_;
@@ -327,8 +328,8 @@ void CodecStates::move_to_pending(Slot& slot) {
     add_pending(slot, owner, owner_factor());
 }
 
-// A rank has zeros, or nothing, outside its share. So the ranks of a member add up the arrays that are
-// divided like the shares, which is exact. Other entries come from the lowest rank that has them.
+// Sharded arrays are zero outside each rank's share, so summing them within a member reassembles them
+// exactly. Unsharded entries are taken from the lowest rank that has them.
 std::vector<CodecState> CodecStates::gather_in_member() {
   State own;
   for (std::size_t i = 0; i < slots_.size(); ++i) {
@@ -603,7 +604,8 @@ void CodecStates::restore(const State& state, const Ownership& own, bool is_loca
       if (label.key == residual_name && label.rank % ranks == rank)
         add_pending(slot, state.array<float>(label.name), label.place == "owner" ? owner_factor() : rescale);
     } else if (label.is_number) {
-      // Among other ranks, the predecessor may not have encoded this parameter. Then another one stands in.
+      // If the rank count has changed, the matching saved rank may lack this scalar. Fall back to the lowest
+      // one that has it.
       const bool stands_in = saved != ranks && !slot.state->local.numbers().contains(label.key);
       if (is_of_rank(label) ? label.rank == rank % saved || stands_in
                             : inheritance.takes_numbers_of(label.rank))

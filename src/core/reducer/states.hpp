@@ -30,7 +30,7 @@ State adopt_residuals(const State& local, std::uint64_t step, const Communicator
 /// The parts of parameters for which a rank keeps codec state, in all buckets.
 struct Ownership {
   std::vector<compressed_allreduce::ParameterSlice> slices = {};  ///< whose sums it encodes as their owner
-  /// In levels, those whose sums over its member it encodes. Otherwise it encodes all its own gradients.
+  /// In levels, the parts of its member's sum that this rank encodes. Otherwise empty.
   std::vector<compressed_allreduce::ParameterSlice> share = {};
 };
 

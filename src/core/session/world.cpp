@@ -172,8 +172,8 @@ Settings agreed_settings(const bootstrap::Job& job, const WorldOptions& given) {
   return settings;
 }
 
-/// Returns the site of each rank, as the lowest rank in it. Throws AgreedError on every rank if two ranks of
-/// a node name different sites. Collective.
+/// Returns each rank's site ID, which is the lowest rank in that site. Throws AgreedError on every rank if
+/// TUTTI_SITE differs within a node. Collective.
 std::vector<Rank> agreed_sites(const bootstrap::Job& job, const base::CoreOptions& options,
                                bool is_generation, const base::Log& log) {
   std::vector<Rank> sites(static_cast<std::size_t>(job.size()));
@@ -184,7 +184,7 @@ std::vector<Rank> agreed_sites(const bootstrap::Job& job, const base::CoreOption
   std::optional<Rank> stray;
   for (Rank rank = 0; rank < job.size(); ++rank) {
     const auto index = static_cast<std::size_t>(rank);
-    // With an emulated link, each rank is a node of its own.
+    // TUTTI_EMULATE_LINK treats every rank as a separate node, so ranks of one host may then differ.
     const std::int64_t name =
         names[options.link ? index : static_cast<std::size_t>(job.node_leaders()[index])];
     if (name != names[index] && !stray) stray = rank;
@@ -299,8 +299,8 @@ std::shared_ptr<collectives::Runtime> make_runtime(const bootstrap::Job& job, co
     return watch ? find_root_cause(*watch, error) : "";
   });
   runtime->profile = agreed_profile(job, settings, runtime->log);
-  // Without a tuning profile the network is measured, because networks differ too much for a default. A
-  // profile describes the machine, and so not the links to other sites.
+  // Without a tuning profile the network is measured, because networks differ too much for a default.
+  // Profiles do not cover inter-site links, so a job with sites always measures.
   const bool has_sites = std::ranges::max(sites) > 0;
   if (!runtime->options.link && (has_sites || !runtime->profile || !runtime->profile->remote)) {
     const auto costs =

@@ -161,7 +161,7 @@ class Transport : private base::NonCopyable {
   /// Payload that this rank has sent through this object.
   virtual Traffic traffic() const { return traffic_; }
 
-  /// The part of its bytes that went to one rank.
+  /// Bytes sent to one peer.
   virtual std::uint64_t bytes_sent_to(Rank peer) const {
     const auto index = static_cast<std::size_t>(peer);
     return index < bytes_by_peer_.size() ? bytes_by_peer_[index] : 0;

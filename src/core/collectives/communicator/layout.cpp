@@ -72,8 +72,8 @@ NetworkInfo CommunicatorState::network() const {
   return info;
 }
 
-/// Creates a communicator for each stage of the hierarchical backend. Every rank takes part in each split.
-/// Where it is no owner, it gets a part of its own, which it drops.
+/// Creates a communicator for each stage of the hierarchical backend. Splitting is collective, so a rank that
+/// is not in a stage creates a singleton communicator and discards it.
 void CommunicatorState::connect_levels() {
   const Levels levels = levels_of(topology_, rank());
   const std::size_t top = topology_.inner.size();
@@ -94,7 +94,8 @@ void CommunicatorState::connect_levels() {
   hierarchical_.connect(communicators, HierarchicalBackend::segment_bytes_for(p2p_.selector(), topology_));
 }
 
-/// Duplicates the communicator of the way down for the way up, and tells both where their ranks are.
+/// Duplicates a level's reduce-scatter communicator for the allgather phase, and sets up shared memory or
+/// link costs for both.
 void CommunicatorState::connect_inner_level(std::size_t level) {
   CommunicatorState& down = *stages_[level].communicator;
   Stage& way_up = stages_[stages_.size() - 1 - level];

@@ -436,8 +436,8 @@ std::shared_ptr<CommunicatorState> CommunicatorState::create_part(std::vector<Ra
   return part;
 }
 
-/// Creates a part that the program does not know, of `members` in this order. It shares the timeout of this
-/// communicator, and its errors show the numbers that ranks have here. Collective.
+/// Creates an internal subcommunicator of `members`, in that order. It shares this communicator's timeout,
+/// and its errors use this communicator's rank numbers. Collective.
 std::shared_ptr<CommunicatorState> CommunicatorState::create_internal_part(const std::vector<Rank>& members,
                                                                            CommunicatorState& parent) {
   auto part =

@@ -114,7 +114,7 @@ class CommunicatorState final : public BackendContext {
   /// The communicator of this rank's rail. The topology must have levels, and the rank a share.
   CommunicatorState& rail() { return *stages_[topology_.inner.size()].communicator; }
 
-  /// The order of a call in host memory that asks for this one, or for none.
+  /// Resolves the reduction order for host buffers: `requested`, else TUTTI_ORDER, else Order::levels.
   Order order_for(std::optional<Order> requested) const {
     return requested.value_or(runtime_->options.order.value_or(Order::levels));
   }
@@ -123,7 +123,7 @@ class CommunicatorState final : public BackendContext {
 
   /// Payload of the messages that this rank has sent, including those of hierarchical operations.
   Traffic traffic() const;
-  /// The part of its bytes that went to each rank. Takes the progress lock.
+  /// Bytes sent, indexed by destination rank. Takes the progress lock.
   std::vector<std::uint64_t> bytes_sent_by_peer() const;
   /// See Communicator::network().
   NetworkInfo network() const;

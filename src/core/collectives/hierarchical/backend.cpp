@@ -22,9 +22,8 @@ namespace {
 /// Size of a segment in bytes. With small segments, the rails start early. With large ones, the ranks of a
 /// node synchronize less often.
 constexpr std::size_t short_link_segment_bytes = 1 << 20;
-/// On a slow link, a segment lasts only this long beyond two round trips, but has at least the given size for
-/// each peer on a rail. Longer ones would fill its queue, behind which the acknowledgments of TCP have to
-/// wait.
+/// On a slow link, a segment is sized to two round trips plus this time, with a minimum size per rail peer.
+/// Larger segments would fill the queue of the link and delay TCP ACKs.
 constexpr double slow_link_segment_seconds = 0.008;
 constexpr std::size_t min_segment_bytes = 96 << 10;
 
@@ -39,7 +38,8 @@ std::size_t part_bytes_of_blocks(std::size_t segment_bytes) {
   return 2 * segment_bytes;
 }
 
-/// Predicts the way down and up an inner level for the buffer of an allreduce, in so many parts.
+/// Predicts the reduce-scatter and allgather of one inner level, for an allreduce pipelined in `parts`
+/// segments.
 Seconds predict_inner(const Call& whole, const Grouping& level, const Runtime& runtime, double parts) {
   const auto units = static_cast<Rank>(level.largest());
   if (level.is_of_nodes && runtime.options.shared_memory) {
@@ -58,8 +58,8 @@ Seconds predict_inner(const Call& whole, const Grouping& level, const Runtime& r
   const auto bytes = static_cast<double>(whole.count * whole.element_bytes());
   const double tree = std::ceil(std::log2(units));
   if (!uses_all_rails(whole)) return Seconds(2 * tree * (link.latency_s + bytes * link.seconds_per_byte));
-  // What the busiest unit receives: see add_to_owners() for the way down. On the way up, it is all slices but
-  // its own.
+  // Inbound traffic of the busiest rank, as a fraction of the buffer: in the reduce-scatter (see
+  // add_to_owners()), and in the allgather.
   const auto owners = static_cast<double>(level.owners);
   const double down = std::min((units - 1) / owners, owners > 1 ? 2.0 * (units - 1) / units : 1);
   const double up = units > owners ? 1 : (owners - 1) / owners;
@@ -164,7 +164,7 @@ std::string HierarchicalBackend::connection() const {
                      shares_memory ? ", shared memory inside" : "");
 }
 
-/// Returns a selector like that of each rail. A rank without a share has no rail that it could ask.
+/// Builds an AlgorithmSelector equivalent to the rails' own, since this rank may not belong to a rail.
 AlgorithmSelector HierarchicalBackend::rail_selector() const {
   AlgorithmSelector selector(communicator_.runtime(), topology().members());
   selector.set_remote(communicator_.runtime().slowest_link(topology().sites));

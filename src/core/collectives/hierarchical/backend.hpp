@@ -16,8 +16,8 @@ namespace tutti::collectives {
 class AlgorithmSelector;
 struct Runtime;
 
-/// Whether an allreduce, reduce or broadcast is divided among all rails. A short one takes only the first,
-/// since it gains more from fewer messages than from the bandwidth of other ranks.
+/// Whether an allreduce, reduce or broadcast is divided among all rails. Short messages are latency-bound,
+/// and use only rail 0.
 bool uses_all_rails(const Call& call);
 /// The number of elements in a whole segment of such a call. `segment_bytes` is that of HierarchicalBackend.
 std::size_t segment_count(const Call& call, const Topology& topology, std::size_t segment_bytes);

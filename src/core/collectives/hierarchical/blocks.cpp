@@ -33,8 +33,8 @@ std::size_t carrier_of(const Grouping& level, Rank rank) {
   return level.index(rank) * level.owners / level.size_around(rank);
 }
 
-/// Each inner level narrows down the share in which a rank's block travels. Returns the first one that is
-/// still possible above `levels` of them.
+/// Returns the share that carries a rank's block. If `levels` is below the top level, returns the first share
+/// of the range that contains it.
 std::size_t share_of_block(const Topology& topology, Rank rank, std::size_t levels) {
   std::size_t share = 0;
   for (std::size_t level = 0; level < levels; ++level)
@@ -49,10 +49,10 @@ std::size_t sum_before(std::span<const std::size_t> counts, std::size_t index) {
 
 /// Cuts the block of each rank into a piece for each part. Usually these are equal.
 ///
-/// In a reduce_scatter with a fixed order of additions, every member sends its contributions directly to the
-/// member that needs their sum. So one that is larger than the others would receive too much. The *common*
-/// parts therefore have only as much of its blocks as a smaller member has. The rest gets parts of its own.
-/// On the rails these are reductions to one root, whose additions all members share.
+/// A fixed-order reduce_scatter uses the direct algorithm, in which each member receives its blocks from all
+/// others. That overloads the link of a member with many ranks. So the *common* parts cap each member's data,
+/// and the excess goes into extra parts. On the rails, an extra part is a reduce to that member, which
+/// spreads the traffic over all links.
 class Pieces {
  public:
   Pieces(const HierarchicalBackend& hierarchy, const Call& call)
@@ -93,8 +93,8 @@ class Pieces {
     const double minimum = std::accumulate(sizes.begin(), sizes.end(), 0.0) - sizes.back();
     double of_larger = 0;  // the blocks of the members before the i-th
     std::size_t i = 0;
-    // With the i-th size as the limit, a member receives that from all others, and once what each larger one
-    // has beyond it.
+    // With the cap at sizes[i], a member receives that many blocks from each peer, plus the excess of all
+    // larger members.
     while (static_cast<double>(sizes.size() - 1 - i) * sizes[i] + of_larger > max_excess * minimum)
       of_larger += sizes[i++];
     return sizes[i];
@@ -183,9 +183,9 @@ class BlocksTask final : public HierarchicalTask {
     return start_by_blocks(call, counts, ranks);
   }
 
-  /// Each rail selects an algorithm for its own counts, so in an allgatherv the peaks of all rails can fall
-  /// on one link. Among few members that would exceed the promised bytes. In a ring, each link carries all
-  /// blocks but those of one member, and so does their sum over the rails. A single block is a broadcast.
+  /// Rails select algorithms independently, so in an allgatherv their hot spots can coincide on one link.
+  /// With few members, that breaks the `bytes` guarantee. A ring loads all links evenly, whatever the counts.
+  /// If only one member has data, the call becomes a broadcast instead.
   bool needs_ring(const Call& on_rail, std::span<const std::size_t> counts) const {
     constexpr std::size_t few_members = 6;
     return !call_.counts.empty() && on_rail.link_use.is_of_large_call && counts.size() <= few_members &&

@@ -57,7 +57,7 @@ Status HierarchicalTask::advance() {
     pipeline_.retire(ticket_of(part->index), calls_per_part_);
     part = in_flight_.erase(part);
   }
-  // One part more for each further level keeps the rail as busy as with a single one.
+  // Each additional level deepens the pipeline, and needs one more part in flight to keep the rail busy.
   const std::size_t window = LinkUse::calls_in_flight + top() - 1;
   if (begun_ < parts_ && in_flight_.size() < window &&
       pipeline_.is_turn_of(ticket_of(begun_), calls_per_part_)) {
@@ -142,7 +142,7 @@ Call HierarchicalTask::call_on(std::size_t level, Collective collective) const {
   return call;
 }
 
-/// Returns the elements of the slice of each rank in this rank's group. Those that are no owners have none.
+/// Returns the element count for each rank of this rank's group; 0 for non-owners.
 std::vector<std::size_t> HierarchicalTask::slice_counts(const Part& part, std::size_t level) const {
   const Grouping& grouping = topology().inner[level];
   const std::size_t first = topology().first_share(rank(), level);
@@ -162,8 +162,9 @@ std::unique_ptr<Operation> HierarchicalTask::add_to_owners(Part& part, std::size
   const auto own = counts.begin() + ranks.rank();
   const std::size_t total = range_on(part, level).size();
   const std::size_t largest = std::ranges::max(counts);
-  // An owner receives its slice from all other units. In a site with few owners, that would load the link of
-  // its node more than an allreduce does, which has the same bits. A single owner gets a reduce.
+  // In a direct reduce-scatter, each owner receives from every node of the site. With few owners, that incast
+  // exceeds the traffic of an allreduce, so use an allreduce instead; the result is bit-identical. With one
+  // owner, start_by_blocks() uses a reduce.
   const bool is_long = uses_all_rails(call_) || call_.link_use.is_of_large_call;
   const bool spreads = !topology().inner[level].is_of_nodes && is_long && largest < total &&
                        largest * counts.size() > 2 * total;
@@ -175,7 +176,7 @@ std::unique_ptr<Operation> HierarchicalTask::add_to_owners(Part& part, std::size
   if (!spreads) return start_by_blocks(call, counts, ranks);
   part.data += std::accumulate(counts.begin(), own, std::size_t{0}) * element;
   call.count = total;
-  call.link_use.is_of_large_call = true;  // so that a frugal algorithm is selected
+  call.link_use.is_of_large_call = true;  // selects a bandwidth-optimal algorithm
   return ranks.make(call);
 }
 

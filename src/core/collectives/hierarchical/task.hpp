@@ -34,7 +34,7 @@ class HierarchicalTask : public Task {
 
   struct Part {
     std::size_t index = 0;
-    /// The element at which each share begins, followed by the end of the last one.
+    /// Element offsets of the shares, followed by the end offset.
     std::vector<std::size_t> bounds = {};
     std::byte* whole = nullptr;       ///< where the first share is stored, with the others behind it
     const std::byte* data = nullptr;  ///< what this rank passes to the next stage
@@ -61,13 +61,13 @@ class HierarchicalTask : public Task {
 
   Rank rank() const { return hierarchy_.rank(); }
 
-  /// The number by which the functions below name the top level.
+  /// Index of the top level.
   std::size_t top() const { return topology().inner.size(); }
 
   /// The elements of a part that pass through this rank on a level, counted from the start of the part.
   base::Range range_on(const Part& part, std::size_t level) const;
-  /// Whether a level has nothing to do for this rank's range. An empty part takes the way of the first share,
-  /// so that an empty allreduce is a barrier.
+  /// Whether a level has nothing to do for this rank's range. An empty part still runs on share 0, so that a
+  /// zero-length allreduce acts as a barrier.
   bool skips(const Part& part, std::size_t level) const;
   /// Where that range is in Part::whole.
   std::byte* place_on(const Part& part, std::size_t level) const;
@@ -79,9 +79,10 @@ class HierarchicalTask : public Task {
   /// the top level divides and rounds.
   Call call_on(std::size_t level, schedule::Collective collective) const;
 
-  /// Starts adding up Part::data over a group. Afterwards that points to the sums of this rank's slice.
+  /// Starts a reduce-scatter of Part::data within a group. Part::data then points to this rank's slice of the
+  /// result.
   std::unique_ptr<Operation> add_to_owners(Part& part, std::size_t level, BackendContext& ranks);
-  /// Starts giving all ranks of a group the slices that its owners have in Part::whole.
+  /// Starts an in-place allgather of the owners' slices of Part::whole.
   std::unique_ptr<Operation> gather_from_owners(const Part& part, std::size_t level,
                                                 BackendContext& ranks) const;
 

@@ -21,11 +21,11 @@ namespace {
 constexpr Rank direct_limit = 128;
 constexpr std::string_view all_to_all_algorithms[] = {"direct", "one_shot", "reduce_scatter_gather"};
 
-/// How many times the bytes of the most frugal algorithm a large call may send over its busiest link. The
-/// guarantee is 1.25; the margin is for blocks that cannot be exactly equal.
+/// Limit on the bytes on the busiest link in a large call, relative to the bandwidth-optimal algorithm. The
+/// guarantee is 1.25; the margin covers uneven blocks.
 constexpr double max_link_excess = 1.2;
-/// The same for blocks of different sizes. Rails then have different optima, which already add up to more
-/// than that of their link.
+/// The limit for variable block sizes. It is tighter, because the per-rail minima already add up to more than
+/// the minimum for the shared link.
 constexpr double max_link_excess_with_counts = 1.05;
 
 /// The cost of messages between processes of one node if nothing was measured.
@@ -133,8 +133,8 @@ double AlgorithmSelector::busiest_link(const Call& named) const {
 double AlgorithmSelector::link_limit(const Call& call) {
   double least = std::numeric_limits<double>::infinity();
   const bool is_large = call.link_use.is_of_large_call || message_bytes(call, ranks_) >= large_call_bytes;
-  // The frugal algorithms with a root take a round or a message for each rank, so among very many ranks
-  // they would lose more than they save.
+  // Bandwidth-optimal broadcast and reduce need O(p) messages at the root, so at large scale latency
+  // dominates.
   const bool is_too_wide = ranks_ > direct_limit && schedule::properties_of(call.collective).rooted;
   if (!remote_ || !is_large || is_too_wide) return least;
   each_algorithm(call, [&](const Call& named) {

@@ -18,9 +18,9 @@ namespace tutti::collectives {
 /// with the shortest predicted time. If a call requires a fixed order, an algorithm is valid only after
 /// schedule::check() has proved it canonical for this rank count.
 ///
-/// Predicted times rest on a short measurement, which load can spoil for the life of the job. So for large
-/// calls between nodes, it considers only algorithms that send nearly as few bytes over the busiest link as
-/// the most frugal one. That needs no timing.
+/// Predictions rely on one short measurement at startup, which can be far off on a loaded machine. So large
+/// inter-node calls consider only near-bandwidth-optimal algorithms, judged by the bytes on their busiest
+/// link rather than by timing.
 ///
 /// It sends no messages and gives the same answers on every rank, so it also serves to predict a job that
 /// does not run.

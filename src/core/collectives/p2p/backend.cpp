@@ -13,7 +13,8 @@ namespace {
 /// that concerns empty blocks, which a ring does not pass on. Without elements, a ring is used only if it is
 /// named.
 bool needs_agreement(const Call& call) {
-  // A hierarchical collective reaches agreement as a whole. For that, its parts with data need none.
+  // A hierarchical collective checks for mismatched calls once, so its non-empty sub-calls can skip that
+  // barrier.
   if (call.program_call != nullptr && call.count > 0) return false;
   const bool has_empty_block = std::ranges::find(call.counts, 0U) != call.counts.end();
   return schedule::properties_of(call.collective).rooted || has_empty_block ||

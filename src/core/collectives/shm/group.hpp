@@ -98,8 +98,8 @@ class Group final : public FailureBoard {
     status.sleepers.fetch_sub(1, std::memory_order_relaxed);
   }
 
-  /// Lists the last call of each rank, one in a line, for error messages. With `are_parts`, the calls are
-  /// parts of collectives in levels, and do not have their numbers.
+  /// Lists the last call of each rank, one in a line, for error messages. `are_parts` marks sub-calls of
+  /// hierarchical collectives, whose sequence numbers differ from those of the user's calls.
   std::string describe_calls(bool are_parts);
 
   /// Publishes a call of this rank, so that other ranks can compare it with theirs.

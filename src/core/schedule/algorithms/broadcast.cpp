@@ -19,7 +19,7 @@ namespace tutti::schedule::algorithm {
 namespace {
 
 constexpr std::array<std::uint32_t, 3> radices{2, 4, 8};
-/// With the last, up to 65 ranks need only two rounds, as long links want.
+/// Radix 64 takes two rounds for up to 65 ranks, which suits high-latency links.
 constexpr std::array<std::uint32_t, 3> allgather_radices{2, 8, 64};
 constexpr std::string_view source =
     "Thakur, Rabenseifner, Gropp 2005, Optimization of collective communication, section 4.2";
