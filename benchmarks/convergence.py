@@ -18,14 +18,14 @@ from torch.nn import functional
 
 import tutti_torch
 
-WIDTH, CONTEXT, BATCH = 64, 32, 16
+CONTEXT = 32
 
 
 class Block(nn.Module):
-    def __init__(self):
+    def __init__(self, width):
         super().__init__()
-        self.norm, self.qkv, self.out = nn.LayerNorm(WIDTH), nn.Linear(WIDTH, 3 * WIDTH), nn.Linear(WIDTH, WIDTH)
-        self.mlp = nn.Sequential(nn.LayerNorm(WIDTH), nn.Linear(WIDTH, 4 * WIDTH), nn.ReLU(), nn.Linear(4 * WIDTH, WIDTH))
+        self.norm, self.qkv, self.out = nn.LayerNorm(width), nn.Linear(width, 3 * width), nn.Linear(width, width)
+        self.mlp = nn.Sequential(nn.LayerNorm(width), nn.Linear(width, 4 * width), nn.ReLU(), nn.Linear(4 * width, width))
 
     def forward(self, x):
         q, k, v = self.qkv(self.norm(x)).view(len(x), CONTEXT, 3, 4, -1).permute(2, 0, 3, 1, 4)
@@ -34,11 +34,11 @@ class Block(nn.Module):
 
 
 class Transformer(nn.Module):
-    def __init__(self, letters):
+    def __init__(self, letters, width, layers):
         super().__init__()
-        self.letters, self.places = nn.Embedding(letters, WIDTH), nn.Parameter(0.02 * torch.randn(CONTEXT, WIDTH))
+        self.letters, self.places = nn.Embedding(letters, width), nn.Parameter(0.02 * torch.randn(CONTEXT, width))
         nn.init.normal_(self.letters.weight, std=0.02)
-        self.layers = nn.Sequential(Block(), Block(), nn.LayerNorm(WIDTH), nn.Linear(WIDTH, letters))
+        self.layers = nn.Sequential(*(Block(width) for _ in range(layers)), nn.LayerNorm(width), nn.Linear(width, letters))
 
     def forward(self, rows):
         return functional.cross_entropy(self.layers(self.letters(rows[:, :-1]) + self.places).flatten(0, 1), rows[:, 1:].flatten())
@@ -46,7 +46,7 @@ class Transformer(nn.Module):
 
 def train(options, setting, seed, text, held_out):
     torch.manual_seed(seed)
-    model = plain = Transformer(int(text.max()) + 1)
+    model = plain = Transformer(int(text.max()) + 1, options.width, options.layers)
     if setting == "bsp" and not options.sleep:  # so that clipping sees the average
         model = nn.parallel.DistributedDataParallel(model)
     optimizer = torch.optim.AdamW(model.parameters(), options.lr, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
@@ -64,7 +64,7 @@ def train(options, setting, seed, text, held_out):
             for parameter in model.parameters():
                 parameter.grad = torch.ones_like(parameter)
         else:
-            model(text[torch.randint(len(text) - CONTEXT, (BATCH, 1), generator=random) + torch.arange(CONTEXT + 1)]).backward()
+            model(text[torch.randint(len(text) - CONTEXT, (options.batch, 1), generator=random) + torch.arange(CONTEXT + 1)]).backward()
             nn.utils.clip_grad_norm_(model.parameters(), 1.0, foreach=True)
         optimizer.step()
     sync.finish()
@@ -86,6 +86,9 @@ def main():
     parser.add_argument("--steps", type=int, default=512)
     parser.add_argument("--seeds", type=numbers(int), default=[1])
     parser.add_argument("--lr", type=float, default=6e-3)
+    parser.add_argument("--width", type=int, default=64)
+    parser.add_argument("--layers", type=int, default=2)
+    parser.add_argument("--batch", type=int, default=16, help="sequences for each rank and step")
     parser.add_argument("--sleep", type=numbers(float), help="seconds of a step on each rank, such as 0.02,0.02,0.02,0.1")
     options = parser.parse_intermixed_args()
     os.environ["TUTTI_SHM"] = "off"  # only messages are counted
