@@ -545,7 +545,7 @@ typedef struct {
   float* gradients;
   double rate_factor;  ///< multiply the learning rate of this update by it
   uint64_t batch;      ///< index of the batch on this rank, from 0
-  uint64_t step;       ///< completed steps of the run; can repeat or jump in asynchronous methods
+  uint64_t step;       ///< completed steps of the run; can repeat or jump if ranks go at their own pace
   uint64_t update;     ///< number of this optimizer step, from 1
 } tutti_request_t;
 
@@ -559,10 +559,13 @@ typedef struct {
   uint64_t sent_bytes;  ///< payload of this rank's messages
   double staleness;     ///< age in steps of what was merged last; NaN if it is not known
   double distance;      ///< |replica - mean| / |mean| before the last merge; NaN unless it is measured
+  double pace;          ///< the fraction of the run's steps that this rank now takes
+  uint64_t drops;       ///< how often this rank's replica was found bad, and reset to the center
+  const char* plan;     ///< what the method "auto" now runs, or ""; valid until the next call for statistics
 } tutti_sync_statistics_t;
 
 #define TUTTI_SYNC_STATISTICS_INIT \
-  { sizeof(tutti_sync_statistics_t), 0, 0, 0, 0 }
+  { sizeof(tutti_sync_statistics_t), 0, 0, 0, 0, 0, 0, 0 }
 
 /// How to change an optimizer that is tuned for uncompressed, synchronous steps; see tutti::Advice.
 typedef struct {
@@ -585,9 +588,9 @@ tutti_result_t tutti_method_advice(const char* method, tutti_advice_t* advice);
 /// Broadcasts rank 0's parameters and buffers. List the tensors in forward-pass order. Collective.
 tutti_result_t tutti_sync_create(tutti_comm_t comm, const tutti_tensor_t* tensors, size_t count,
                                  const tutti_sync_config_t* config, tutti_sync_t* sync);
-/// Like tutti_sync_create(), but for an elastic run with bsp or local. `membership` must be unused. The first
-/// tutti_sync_next() joins the run and receives its state; later calls regroup automatically. Select each
-/// batch from the request and the membership's current rank and size.
+/// Like tutti_sync_create(), but for an elastic run with bsp, local or auto. `membership` must be unused. The
+/// first tutti_sync_next() joins the run and receives its state; later calls regroup automatically. Select
+/// each batch from the request and the membership's current rank and size.
 tutti_result_t tutti_sync_create_elastic(tutti_membership_t membership, const tutti_tensor_t* tensors,
                                          size_t count, const tutti_sync_config_t* config, tutti_sync_t* sync);
 /// Frees the synchronizer. Without a prior tutti_sync_finish(), ranks that are still training get an error,

@@ -4,6 +4,7 @@
 #include <cerrno>
 #include <fstream>
 #include <memory>
+#include <optional>
 #include <sstream>
 #include <vector>
 
@@ -49,6 +50,7 @@ struct Options {
   std::uint64_t bucket_size = 0;
   std::uint64_t first_bucket_size = ReducerOptions().first_bucket_bytes;
   std::uint32_t local_steps = 0;
+  std::string sync;
 };
 
 /// The heading in --help of the options that require --bytes.
@@ -71,6 +73,9 @@ void refuse_unused_by_prediction(const Option& option, const Options& options) {
                 option.names);
   base::require(option.group != step_group || !options.compute.empty(),
                 "{} has no effect without --compute; add that option, such as --compute 50ms", option.names);
+  base::require(option.group != step_group || options.sync.empty() || option.names == "--sync" ||
+                    option.names == "--compute",
+                "{} has no effect with --sync, which chooses it; omit one of them", option.names);
   base::require(option.names != "--compare" || (options.compute.empty() && options.algorithm.empty()),
                 "--compare compares the selected algorithm of an allreduce; omit --compute and --algorithm");
 }
@@ -253,12 +258,22 @@ prediction::Training training_of(const Options& options) {
   return training;
 }
 
+/// Empty without --sync.
+std::optional<methods::PlanningPolicy> planning_policy_of(const std::string& sync) {
+  if (sync.empty()) return {};
+  base::require(methods::find_method(sync, "--sync").name == "auto",
+                "--sync {}: only auto has a choice to explain; predict others with --codec and --local-steps",
+                sync);
+  return std::get<methods::PlanningPolicy>(methods::make_phases(sync, 0, 1, 0, 0, "--sync").front().policy);
+}
+
 /// Predicts calls or training steps. The ranks that were started only serve to measure the network.
 int run_prediction(const Options& options) {
   std::vector<Rank> ranks;
   for (const std::string& item : items_of(options.predict))
     ranks.push_back(parse_count(item, max_predicted_ranks, "--predict"));
   const prediction::Training training = training_of(options);
+  const std::optional<methods::PlanningPolicy> policy = planning_policy_of(options.sync);
   prediction::Cluster cluster;
   {
     Session session;
@@ -266,9 +281,12 @@ int run_prediction(const Options& options) {
     if (session.world().rank() != 0) return 0;
   }
   base::Json result = describe_cluster(cluster, options);
-  result["rows"] = options.compute.empty()
-                       ? prediction::allreduce_table(cluster, ranks, training.tensors, options.compare)
-                       : prediction::step_table(cluster, ranks, training);
+  if (options.compute.empty())
+    result["rows"] = prediction::allreduce_table(cluster, ranks, training.tensors, options.compare);
+  else if (policy)
+    result["rows"] = prediction::plan_table(cluster, ranks, training, *policy);
+  else
+    result["rows"] = prediction::step_table(cluster, ranks, training);
   if (options.format == "json") {
     fmt::print("{}\n", result.dump(2));
     return 0;
@@ -373,6 +391,9 @@ Subcommand describe_explain() {
             step_group},
            {"--local-steps", &o->local_steps, "0..1000",
             "Average the model after this many steps, as --sync local does; 0 averages each gradient",
+            step_group},
+           {"--sync", &o->sync, "METHOD",
+            "With auto, show the method and the codec that it would choose, instead of the times",
             step_group}},
       .notes =
           "Examples: tutti explain --algorithm ring --ranks 5; mpirun -n 4 tutti explain --bytes 1M;\n"

@@ -22,6 +22,7 @@
 #include "methods/policies/policy.hpp"
 #include "model/shape.hpp"
 #include "reducer/codec_autotuner.hpp"
+#include "synchronizer/stepper.hpp"
 #include "tools/command_line.hpp"
 #include "tools/device.hpp"
 #include "tools/help.hpp"
@@ -275,6 +276,15 @@ Subcommand describe_train() {
       return 0;
     }
     if (arguments->list_codecs) return list_codecs();
+    // --sync METHOD+CODEC, as the method auto prints it, stands for two options.
+    if (auto [method, codec] = synchronizer::split_setting(arguments->options.sync); !codec.empty()) {
+      base::require(arguments->options.codec.empty(),
+                    "--sync {} names a codec, and so does --codec {}; omit one of them",
+                    arguments->options.sync, arguments->options.codec);
+      arguments->options.sync = std::move(method);
+      arguments->options.codec = std::move(codec);
+      given->emplace_back("--codec");
+    }
     for (const train::TrainOption& option : describe(arguments->options)) {
       const bool describes_run = option.agreement >= train::Agreement::replay || option.flag == "--data";
       if (describes_run && std::ranges::find(*given, option.flag) == given->end())

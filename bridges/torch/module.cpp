@@ -4,6 +4,7 @@
 #include <pybind11/stl.h>
 #include <torch/csrc/utils/pybind.h>
 
+#include <fstream>
 #include <torch/csrc/distributed/c10d/Store.hpp>
 #include <variant>
 
@@ -41,14 +42,24 @@ c10::intrusive_ptr<ModelSynchronizer> create_synchronizer(
     Ranks ranks, const std::vector<ModelSynchronizer::Tensor>& tensors, const std::string& method,
     const std::string& codec, std::uint64_t steps, std::uint64_t seed, std::size_t totals, bool uneven_data,
     ModelSynchronizer::Access access, std::function<std::string(bool)> pack_state,
-    std::function<void(const pybind11::bytes&)> unpack_state) {
+    std::function<void(const pybind11::bytes&)> unpack_state, const std::string& journal,
+    const std::string& replay) {
   const pybind11::gil_scoped_release unlocked;
   tutti::SyncOptions options{.method = method,
                              .steps = steps,
                              .reducer = {.codec = codec, .seed = seed},
                              .uneven_data = uneven_data,
                              .totals = totals,
-                             .pack_state = std::move(pack_state)};
+                             .pack_state = std::move(pack_state),
+                             .replay = replay};
+  // This holds no Python object, since the group may destroy it after the interpreter has ended.
+  if (!journal.empty()) {
+    options.on_journal = [journal](std::string_view line) {
+      std::ofstream file(journal, std::ios::app);
+      file << line << '\n' << std::flush;
+      if (!file) throw tutti::SystemError("synchronize: cannot write the journal '" + journal + "'");
+    };
+  }
   if (unpack_state) {
     options.unpack_state = [unpack = std::move(unpack_state)](std::string_view bytes) {
       const pybind11::gil_scoped_acquire lock;
@@ -168,9 +179,17 @@ void define_synchronizer(pybind11::module& module) {
       .value("momentum", Synchronizer::Role::momentum)
       .value("second_moment", Synchronizer::Role::second_moment);
   pybind11::class_<tutti::SyncTraits>(module, "Traits")
+      .def_readonly("is_lockstep", &tutti::SyncTraits::is_lockstep)
+      .def_readonly("skips_steps", &tutti::SyncTraits::skips_steps)
       .def_readonly("remembers_model", &tutti::SyncTraits::remembers_model)
       .def_readonly("depends_on_gradients", &tutti::SyncTraits::depends_on_gradients)
       .def_readonly("changes_momentum", &tutti::SyncTraits::changes_momentum);
+  pybind11::class_<tutti::SyncStatistics>(module, "Statistics")
+      .def_readonly("exchanges", &tutti::SyncStatistics::exchanges)
+      .def_readonly("sent_bytes", &tutti::SyncStatistics::sent_bytes)
+      .def_readonly("pace", &tutti::SyncStatistics::pace)
+      .def_readonly("drops", &tutti::SyncStatistics::drops)
+      .def_readonly("plan", &tutti::SyncStatistics::plan);
   pybind11::class_<tutti::Advice>(module, "Advice")
       .def_readonly("rate_factor", &tutti::Advice::rate_factor)
       .def_readonly("without_momentum", &tutti::Advice::without_momentum)
@@ -189,7 +208,8 @@ void define_synchronizer(pybind11::module& module) {
   const auto define_constructor = [&](auto create_with_ranks) {
     synchronizer.def(pybind11::init(create_with_ranks), arg("ranks"), arg("tensors"), arg("method"),
                      arg("codec"), arg("steps"), arg("seed"), arg("totals"), arg("uneven_data"),
-                     arg("access"), arg("pack_state") = nullptr, arg("unpack_state") = nullptr);
+                     arg("access"), arg("pack_state") = nullptr, arg("unpack_state") = nullptr,
+                     arg("journal") = "", arg("replay") = "");
   };
   define_constructor(&create_synchronizer<c10::intrusive_ptr<Backend>>);
   define_constructor(&create_synchronizer<std::shared_ptr<ElasticRun>>);
@@ -204,11 +224,7 @@ void define_synchronizer(pybind11::module& module) {
       .def("traits", forward(&Synchronizer::traits))
       .def("are_replicas_identical",
            forward([](Synchronizer& self) { return self.replicas() == Synchronizer::Replicas::identical; }))
-      .def("statistics", forward([](Synchronizer& self) {
-             const tutti::SyncStatistics statistics = self.statistics();
-             return std::pair(statistics.exchanges, statistics.sent_bytes);
-           }),
-           Unlocked())
+      .def("statistics", forward(&Synchronizer::statistics), Unlocked())
       .def("write_gradients", &ModelSynchronizer::write_gradients, Unlocked())
       .def("read_gradients", &ModelSynchronizer::read_gradients, Unlocked())
       .def("write_totals", &ModelSynchronizer::write_totals)

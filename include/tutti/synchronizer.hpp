@@ -35,6 +35,9 @@ namespace tutti {
 struct SyncOptions {
   /// Name and options of the method, such as "local:period=16:fragments=2:delay=3". `tutti train --list-sync`
   /// lists them. `subnet` and `codistill` change the model itself, so only `tutti train` offers them.
+  ///
+  /// "auto" measures the job, chooses a method and a codec, and prints them as METHOD+CODEC. That form is
+  /// accepted here too, for built-in codecs.
   std::string method = "bsp";
   /// Planned number of steps. `sync-switch` and `smooth-switch` need it for their schedules; others accept 0.
   std::uint64_t steps = 0;
@@ -60,7 +63,7 @@ struct SyncOptions {
   /// Reads a tensor that has no `values`, for example because it is not fp32. The span starts at element
   /// `offset` of the tensor. Called only from within Synchronizer functions, on the caller's thread.
   std::function<void(std::size_t tensor, std::size_t offset, std::span<float> to)> read = {};
-  /// The counterpart of `read`. It may round the values.
+  /// The counterpart of `read`. It may round the values to bf16 or fp16.
   std::function<void(std::size_t tensor, std::size_t offset, std::span<const float> from)> write = {};
 
   /// With a Membership: serializes program state that is not in the tensors. If `for_training` is set, the
@@ -99,12 +102,19 @@ struct SyncStatistics {
   std::optional<double> staleness = {};
   /// |replica - mean| / |mean| before the last merge of parameters; see SyncOptions::measures_distance.
   std::optional<double> distance = {};
+  double pace = 1;          ///< the fraction of the run's steps that this rank now takes
+  std::uint64_t drops = 0;  ///< how often this rank's replica was found bad, and reset to the center
+  std::string plan = {};    ///< what the method "auto" now runs, as METHOD+CODEC; empty before the first step
 };
 
 /// Properties of a method with its options, for programs that support any method.
 struct SyncTraits {
   /// Whether every step averages the gradients of all ranks. Nothing is then in flight between steps.
   bool is_bulk_synchronous = false;
+  /// Whether ranks exchange at agreed steps of the run, and wait for each other there, as in bsp and local.
+  bool is_lockstep = false;
+  /// Whether slow ranks of such a method may skip steps, as with local:pace=… and auto.
+  bool skips_steps = false;
   /// Whether the method may keep state that began as the model, such as a center. Weights that are loaded
   /// after the constructor then need Synchronizer::restore().
   bool remembers_model = false;
@@ -115,17 +125,24 @@ struct SyncTraits {
 /// Decides when a rank computes, when it updates its model, and when and how ranks combine their results.
 ///
 /// **Steps.** A step of the run is one batch for each rank. In methods that do not wait for slow ranks, fast
-/// ranks take more of these batches, so Request::step can repeat or jump. Evaluate and save at the steps that
-/// you pass to next(), not at those with `step % n == 0`.
+/// ranks take more of these batches, so Request::step can repeat or jump. A rank with a pace below 1 gets no
+/// request for the steps that it skips, so Request::step and Request::batch jump, and it leaves those batches
+/// out. Evaluate and save at the steps that you pass to next(), not at those with `step % n == 0`.
 ///
-/// **Your own collectives** are safe after next() or next_without_data() has returned nullopt. If
-/// depends_on_time() is false and all ranks take the same steps, they are also safe between any two requests.
-/// At other times they can deadlock, because a rank blocked in one stops contributing to the others.
+/// **Your own collectives** are safe after next() or next_without_data() has returned nullopt. If the method
+/// is lockstep and all ranks take all steps (see traits()), they are also safe between any two requests. At
+/// other times they can deadlock, because a rank blocked in one stops contributing to the others.
 ///
 /// **Errors.** Functions that communicate throw the errors of allreduce; afterwards only step(), save() and
-/// the destructor may be used. If parameters become infinite or NaN, the exchange throws InvalidArgument on
-/// every rank, or in gossip an Error on the ranks that see it. Gradients are passed on as they are, so that
-/// the program can skip a step.
+/// the destructor may be used. Gradients are passed on as they are, so that the program can skip a step. If
+/// one in host memory is not finite, the rank that it came from warns.
+///
+/// **Bad replicas.** The method local drops a replica from an exchange if it is not finite, or has moved far
+/// more than the others. It warns, resets the replica to the center, clears the tensors with an optimizer
+/// role, and restarts Request::update. The third drop within a few periods throws InvalidArgument on every
+/// rank; with a Membership, it throws Error on that rank only. If all replicas are bad, or in other methods
+/// if any is not finite, the exchange throws InvalidArgument on every rank, or in gossip an Error on the
+/// ranks that see it.
 ///
 /// Only one thread at a time may use a Synchronizer. Its communicator and its tensors' memory must outlive
 /// it. If it is destroyed without finish() while other ranks are still training, they get an error, at the
@@ -177,7 +194,7 @@ class TUTTI_API Synchronizer {
   /// Broadcasts rank 0's parameters and buffers; only tensors that differ are sent. Collective and blocking.
   /// Throws InvalidArgument for invalid tensors or options, and MismatchError if ranks disagree on them.
   Synchronizer(Communicator& communicator, std::vector<Tensor> tensors, const SyncOptions& options = {});
-  /// Trains in an elastic run, with the bsp or local method; see docs/elastic.md. `members` must be unused
+  /// Trains in an elastic run, with bsp, local or auto; see docs/elastic.md. `members` must be unused
   /// and must outlive this object. The constructor does not block. The first next() joins the run and
   /// receives the parameters, buffers, optimizer state, method state and step from a rank that has them.
   /// Tensors must be in host memory, or accessed through SyncOptions::read and SyncOptions::write. Throws
@@ -260,19 +277,20 @@ class TUTTI_API Synchronizer {
   SyncStatistics statistics() const;
 
   /// Writes one model for all ranks to the tensors, to evaluate or save it: the mean of the replicas. If the
-  /// method sends compressed changes or fragments, it is the center instead, which costs no message but lacks
-  /// the steps since the last exchanges. Collective. Call it after next() has returned nullopt.
+  /// method has a codec, their changes since the center are sent once as int4. That changes no later result.
+  /// Collective. Call it after next() has returned nullopt.
   void use_common_model();
   /// Restores this rank's own replica, so that the run continues bit for bit. Call it before next().
   void use_own_model();
 
-  /// Ends the run: flushes unsent updates and leaves the common model in every rank's tensors. Collective.
+  /// Ends the run, and leaves the mean of the replicas in every rank's tensors. If the method sends changes
+  /// with a codec, all that is unsent travels once as int8. Collective.
   /// Throws InvalidArgument if this rank still has optimizer steps to take; see next_without_data().
   void finish();
 
   /// Returns what this rank needs to resume the run, besides its own model and optimizer. All ranks call it:
-  /// after next() has returned nullopt, or, unless depends_on_time(), before they compute the same gradient.
-  /// It waits for an exchange that is in flight, but sends no array and changes no result.
+  /// after next() has returned nullopt, or, if all ranks take all steps, before they compute the same
+  /// gradient. It waits for an exchange that is in flight, but sends no array and changes no result.
   ///
   /// | common entries | |
   /// |---|---|
@@ -285,7 +303,7 @@ class TUTTI_API Synchronizer {
   /// | this rank's entries | |
   /// |---|---|
   /// | `updates`, `batch` | optimizer steps and batches so far; restore() takes `step` for a missing one |
-  /// | `method/…` | such as residuals of compressed changes |
+  /// | `method/…` | such as an exchange in flight |
   /// | `codec/…` | without `gathers_codec`, the result of Reducer::save_local() |
   /// | `checksum`, `parameter_hash` | bind the state to the method, codec, rank, rank count and parameters |
   ///

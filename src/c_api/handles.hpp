@@ -33,6 +33,7 @@ struct ReducerObject {
   std::shared_ptr<Communicator> communicator;
   Reducer reducer;
   std::string saved = {};
+  std::string plan = {};  ///< of the last statistics
 };
 
 struct SyncObject {
@@ -40,6 +41,7 @@ struct SyncObject {
   std::shared_ptr<void> group;  ///< its communicator or membership
   Synchronizer sync;
   std::string saved = {};
+  std::string plan = {};  ///< of the last statistics
 };
 
 struct MembershipObject {

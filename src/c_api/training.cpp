@@ -420,11 +420,16 @@ tutti_result_t tutti_sync_statistics(tutti_sync_t sync, tutti_sync_statistics_t*
   return guard(__func__, [&] {
     write_struct(statistics, "statistics", [&] {
       constexpr double unknown = std::numeric_limits<double>::quiet_NaN();
-      const SyncStatistics now = find<SyncObject>(sync)->sync.statistics();
+      const auto object = find<SyncObject>(sync);
+      const SyncStatistics now = object->sync.statistics();
+      object->plan = now.plan;
       return tutti_sync_statistics_t{.exchanges = now.exchanges,
                                      .sent_bytes = now.sent_bytes,
                                      .staleness = now.staleness.value_or(unknown),
-                                     .distance = now.distance.value_or(unknown)};
+                                     .distance = now.distance.value_or(unknown),
+                                     .pace = now.pace,
+                                     .drops = now.drops,
+                                     .plan = object->plan.c_str()};
     });
   });
 }

@@ -212,17 +212,22 @@ class SimulatedNetwork {
         random_(options.seed, 1),
         jitter_(options.jitter),
         latencies_(options.latencies),
+        seconds_per_byte_(options.seconds_per_byte),
+        links_free_at_(engines.size()),
         last_arrivals_(engines.size() * engines.size()) {
     latencies_.resize(engines.size());
   }
 
   /// Calls `deliver` when a message that is sent now arrives, and wakes the receiver as a socket would.
-  void carry(Rank sender, Rank receiver, std::function<void()> deliver) {
+  void carry(Rank sender, Rank receiver, std::size_t bytes, std::function<void()> deliver) {
     const auto from = static_cast<std::size_t>(sender);
     const auto to = static_cast<std::size_t>(receiver);
     const Seconds latency = std::max(latencies_[from], latencies_[to]) * (1 + jitter_ * random_.unit());
     Seconds& arrival = last_arrivals_[from * engines.size() + to];
-    arrival = std::max(arrival, scheduler_.now() + latency);  // messages stay in order
+    Seconds& departure = links_free_at_[from];
+    departure = std::max(departure, scheduler_.now()) +
+                Seconds(seconds_per_byte_ ? seconds_per_byte_() * static_cast<double>(bytes) : 0);
+    arrival = std::max(arrival, departure + latency);  // messages stay in order
     scheduler_.at(arrival, [this, to, deliver = std::move(deliver)] {
       deliver();
       if (engines[to] != nullptr) scheduler_.wake(engines[to]);
@@ -236,6 +241,8 @@ class SimulatedNetwork {
   base::Random random_;
   double jitter_;
   std::vector<Seconds> latencies_;
+  std::function<double()> seconds_per_byte_;
+  std::vector<Seconds> links_free_at_;  ///< for each sender
   std::vector<Seconds> last_arrivals_;  ///< for each pair of ranks
 };
 
@@ -272,7 +279,7 @@ class SimulatedTransport final : public transport::Transport {
     count_sent(peer, bytes);
     const auto* const first = static_cast<const std::byte*>(data);
     network_.carry(
-        rank(), peer,
+        rank(), peer, bytes,
         [&below = below_, peer, tag, copy = std::vector(first, first + bytes),
          signature = opening != nullptr ? std::optional(*opening) : std::nullopt] {
           try {

@@ -21,6 +21,8 @@ struct SimulationOptions {
   /// For each rank, the one-way latency of its link; a message takes the longer one of its two ends. Empty
   /// means 0.
   std::vector<Seconds> latencies = {};
+  /// Returns the current time for which a byte occupies the link of its sender. Null means 0.
+  std::function<double()> seconds_per_byte = {};
   double jitter = 0;         ///< largest random addition to a latency, as a fraction of it
   Seconds longest_stall{0};  ///< one wakeup in 50 is delayed by up to this time, as on a busy machine
   Seconds timeout{30};       ///< of the communicators

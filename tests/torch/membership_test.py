@@ -352,7 +352,7 @@ def test_invalid_arguments(tmp_path):
     def body(_):
         program = Program()
         members = Membership(tmp_path)
-        with pytest.raises(ValueError, match="'gossip' cannot be used with a membership; use bsp or local"):
+        with pytest.raises(ValueError, match="'gossip' cannot be used with a membership; use one of auto, bsp, local"):
             synchronize(program.model, program.optimizer, "gossip", membership=members)
         with pytest.raises(ValueError, match="DDP or FSDP2"):
             synchronize(nn.parallel.DistributedDataParallel(program.model), program.optimizer, membership=members)

@@ -30,7 +30,7 @@ def test_a_checkpoint_and_its_export():
     assert (state["step"].dtype, state["step"].shape, state["step"], state["replicas"]) == (np.uint64, (), 7, 3)
     assert state["test_loss"].dtype == np.float64 and state["options/--codec"] == "int4" and json.loads(state["data_format"])
     assert len({state[f"rank/{rank}/optimizer/velocity"].tobytes() for rank in range(3)}) == 3
-    assert state["rank/2/method/codecs/0/local/residual/0.weight"].any()
+    assert state["method/center"].shape == (650,) and state["rank/2/method/fragment/0/exchanges"] == 1
     assert np.allclose(state["optimizer/velocity"], sum(state[f"rank/{rank}/optimizer/velocity"] for rank in range(3)) / 3, atol=1e-6)
     assert model["0.weight"].shape == (10, 64) and np.array_equal(np.append(model["0.weight"], model["0.bias"]), state["parameters"])
 

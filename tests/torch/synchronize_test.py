@@ -536,7 +536,7 @@ def test_mistakes_are_explained():
         with pytest.raises(ValueError, match=r"0\.weight has been reallocated"):
             train(model, optimizer, [0])
 
-        model, optimizer, sync = start("local:period=1")
+        model, optimizer, sync = start("easgd:period=1")
         model[0].bias.data[0] = torch.nan if rank == 1 else 0
         with pytest.raises(ValueError, match="rank 1 .* not finite"):
             train(model, optimizer, [0])

@@ -92,6 +92,8 @@ ROWS = {
     "step that averages gradients": functools.partial(synchronize, method="bsp"),
     "step that averages replicas": functools.partial(synchronize, method="local:period=1"),
     "step that sends compressed changes": functools.partial(synchronize, method="local:period=1", codec=LOSSLESS),
+    "step that chooses a plan": functools.partial(synchronize, method="auto:overhead=1e12"),
+    "common_model from changes": functools.partial(synchronize, method="local:period=9", codec=LOSSLESS, call=use_common_model),
     "common_model": functools.partial(synchronize, method="local:period=9", call=use_common_model),
     "state_dict": functools.partial(synchronize, method="local:period=9", call=tutti_torch.Synchronizer.state_dict),
     "finish": functools.partial(synchronize, method="local:period=9", call=tutti_torch.Synchronizer.finish),
@@ -168,7 +170,8 @@ def test_column(promise, path):
 
 # With a membership, a failure is no error: the other ranks complete the call.
 ELASTIC_ROWS = {"step that averages gradients": ("bsp", None), "step that averages replicas": ("local:period=1", None),
-                "step that sends compressed changes": ("local:period=1", LOSSLESS), "finish": ("local:period=9", None)}
+                "step that sends compressed changes": ("local:period=1", LOSSLESS), "finish": ("local:period=9", None),
+                "step that chooses a plan": ("auto:overhead=1e12", None)}
 
 
 @pytest.mark.parametrize("path", PATHS)

@@ -6,6 +6,7 @@
 #include "base/bits.hpp"
 #include "base/error.hpp"
 #include "reducer/layout.hpp"
+#include "synchronizer/planning.hpp"
 
 namespace tutti::prediction {
 namespace {
@@ -100,13 +101,17 @@ std::vector<BucketCost> buckets_of(AllreducePredictor& allreduce, const Training
   return buckets;
 }
 
+void require_stragglers_exist(const Training& training, Rank ranks) {
+  base::require(training.compute.min_ranks() <= ranks,
+                "the stragglers include rank {}, but there are only {} ranks",
+                training.compute.min_ranks() - 1, ranks);
+}
+
 }  // namespace
 
 StepEstimate predict_step(AllreducePredictor& allreduce, const Training& training) {
   const Rank ranks = allreduce.ranks();
-  base::require(training.compute.min_ranks() <= ranks,
-                "the stragglers include rank {}, but there are only {} ranks",
-                training.compute.min_ranks() - 1, ranks);
+  require_stragglers_exist(training, ranks);
   const std::vector<BucketCost> buckets = buckets_of(allreduce, training);
   StepEstimate step{.buckets = buckets.size()};
   const std::size_t period = std::max(training.local_steps, 1U);
@@ -129,6 +134,28 @@ StepEstimate predict_step(AllreducePredictor& allreduce, const Training& trainin
     step.communication += weight * (end - slowest);
   }
   return step;
+}
+
+std::string predict_plan(AllreducePredictor& allreduce, const Training& training,
+                         const methods::PlanningPolicy& policy) {
+  require_stragglers_exist(training, allreduce.ranks());
+  methods::Job job;
+  std::uint64_t bytes = 0;
+  for (const std::uint64_t tensor : training.tensors) bytes += tensor;
+  job.parameters = static_cast<double>(bytes) / sizeof(float);
+  job.latency = allreduce.selected(sizeof(float)).seconds;
+  job.seconds_per_byte = (allreduce.selected(bytes).seconds - job.latency) / static_cast<double>(bytes);
+  for (Rank rank = 0; rank < allreduce.ranks(); ++rank) {
+    std::vector<double> seconds;
+    for (std::size_t step = 0; step < sampled_steps; ++step)
+      seconds.push_back(training.compute.at(rank, step, 0).count());
+    std::ranges::sort(seconds);
+    base::require(seconds[sampled_steps / 2] > 0,
+                  "a plan needs steps that take some time, such as --compute 50ms");
+    job.step_seconds.push_back(seconds[sampled_steps / 2]);
+  }
+  synchronizer::add_codec_costs(job, allreduce.topology(), allreduce.compresses_in_levels());
+  return methods::plan_for(job, policy);
 }
 
 }  // namespace tutti::prediction

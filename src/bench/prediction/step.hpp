@@ -2,9 +2,11 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <string>
 #include <vector>
 
 #include "bench/prediction/allreduce.hpp"
+#include "methods/policies/policy.hpp"
 #include "reducer/cost.hpp"
 #include "train/replica/straggler_model.hpp"
 
@@ -36,5 +38,10 @@ struct StepEstimate {
 /// each tensor a part of that by its size. A bucket starts when the slowest rank has computed it and the
 /// bucket before is complete. Throws InvalidArgument if `compute` names a rank that does not exist.
 StepEstimate predict_step(AllreducePredictor& allreduce, const Training& training);
+
+/// Returns the plan that the method `auto` would settle on, as METHOD or METHOD+CODEC. The speed of the
+/// codecs is measured here. Throws as predict_step() does.
+std::string predict_plan(AllreducePredictor& allreduce, const Training& training,
+                         const methods::PlanningPolicy& policy);
 
 }  // namespace tutti::prediction

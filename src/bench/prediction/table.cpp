@@ -41,6 +41,10 @@ std::string algorithm_text(const Json& estimate) {
 std::vector<std::pair<std::string, std::string>> cells_of(const Json& row) {
   std::vector<std::pair<std::string, std::string>> cells;
   for (const char* key : {"ranks", "nodes"}) cells.emplace_back(key, row.at(key).dump());
+  if (row.contains("plan")) {
+    cells.emplace_back("plan", row.at("plan").get<std::string>());
+    return cells;
+  }
   if (row.contains("step_ms")) {
     cells.emplace_back("buckets", row.at("buckets").dump());
     for (const std::string key : {"step", "compute", "waiting", "communication"})
@@ -100,6 +104,18 @@ Json step_table(const Cluster& cluster, std::span<const Rank> ranks, const Train
                      {"compute_ms", step.compute * 1e3},
                      {"waiting_ms", step.waiting * 1e3},
                      {"communication_ms", step.communication * 1e3}});
+  }
+  return table;
+}
+
+Json plan_table(const Cluster& cluster, std::span<const Rank> ranks, const Training& training,
+                const methods::PlanningPolicy& policy) {
+  Json table = Json::array();
+  for (const Rank count : ranks) {
+    AllreducePredictor allreduce(cluster, count);
+    table.push_back({{"ranks", count},
+                     {"nodes", allreduce.topology().nodes()},
+                     {"plan", predict_plan(allreduce, training, policy)}});
   }
   return table;
 }

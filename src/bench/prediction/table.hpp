@@ -20,7 +20,11 @@ base::Json allreduce_table(const Cluster& cluster, std::span<const Rank> ranks,
 /// A row for each rank count.
 base::Json step_table(const Cluster& cluster, std::span<const Rank> ranks, const Training& training);
 
-/// Formats a non-empty table of either kind in aligned columns.
+/// A row for each rank count, with the plan of the method `auto`.
+base::Json plan_table(const Cluster& cluster, std::span<const Rank> ranks, const Training& training,
+                      const methods::PlanningPolicy& policy);
+
+/// Formats a non-empty table of any kind in aligned columns.
 std::string text_of(const base::Json& table);
 
 }  // namespace tutti::prediction

@@ -37,7 +37,7 @@ constexpr std::string_view thresholds_name = "thresholds";
 /// the remaining indices are 65535.
 ///
 /// With values=2bit, an entry has about 4 + log2(1 / density) bits; see TwoBitBlock. With `decay` below 1,
-/// the residual is multiplied by it before each use, so that old changes fade. With sum=everywhere, there are
+/// the residual is multiplied by it after each use, so that old changes fade. With sum=everywhere, there are
 /// no owners: each rank receives the entries of all others, and nothing is selected twice. These three make
 /// up our reconstruction of SparseLoCo (Sarfi et al., 2025), which has block=4096, density=0.03125 and
 /// decay=0.95. Its quantizer and index coding were not available, so those are our own.
@@ -87,10 +87,10 @@ class BlockTopK final : public Codec {
     std::size_t used = 0;
     for (std::size_t at = 0; at < in.size(); at += block_) {
       const std::size_t count = std::min(block_, in.size() - at);
-      for (std::size_t i = at; decay_ != 1 && i < at + count; ++i) residual[i] *= decay_;
       select(in.subspan(at, count), residual.subspan(at, count), thresholds[(slice.offset + at) / block_]);
       entries_.drop_overflow_from(residual.subspan(at, count));
       used += write(residual.subspan(at, count), out.subspan(used));
+      for (std::size_t i = at; decay_ != 1 && i < at + count; ++i) residual[i] *= decay_;
     }
     return used;
   }

@@ -73,9 +73,7 @@ class EncodingSizes final : public Exchange {
     own_encoding_.resize(max_bytes);
     std::size_t used = 0;
     for (const ParameterSlice& run : call_.runs()) {
-      const std::uint64_t size =
-          call_.codec().encode(call_.tensor_slice_of(run, call_.rank()), call_.values(run),
-                               call_.state(run).local, std::span(own_encoding_).subspan(used));
+      const std::uint64_t size = call_.encode(run, std::span(own_encoding_).subspan(used));
       std::memcpy(out, &size, sizeof size);
       out += sizeof size;
       used += size;

@@ -64,10 +64,13 @@ class SlicesByOwner final : public Exchange {
   void encode(Rank owner, Rank from, std::byte* out) const {
     for (const ParameterSlice& run : call_.slice(owner)) {
       const std::size_t size = call_.codec().max_bytes(run.count);
-      ParameterCodecState& both = call_.state(run);
-      call_.codec().encode(call_.tensor_slice_of(run, from), call_.values(run),
-                           from == call_.ranks() ? both.owner : both.local, {out, size});
-      if (from == call_.ranks()) require_only_residual(both.owner);
+      if (from == call_.ranks()) {
+        CodecState& state = call_.state(run).owner;
+        call_.codec().encode(call_.tensor_slice_of(run, from), call_.values(run), state, {out, size});
+        require_only_residual(state);
+      } else {
+        call_.encode(run, {out, size});
+      }
       out += size;
     }
   }

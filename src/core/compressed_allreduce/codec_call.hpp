@@ -51,6 +51,9 @@ class CodecCall {
 
   ParameterCodecState& state(const ParameterSlice& run) const { return *request_.states[run.parameter]; }
 
+  /// Encodes this rank's values of a run, and returns the bytes used.
+  std::size_t encode(const ParameterSlice& run, std::span<std::byte> out) const;
+
   /// Replaces `to` by an encoding of rank `from`, or adds that to it.
   void decode(const ParameterSlice& run, Rank from, std::span<const std::byte> part, std::span<float> to,
               bool add) const;

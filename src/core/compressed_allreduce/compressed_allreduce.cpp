@@ -43,6 +43,12 @@ CodecCall::CodecCall(const CompressedAllreduce& request, std::size_t share, std:
       divisor_(scaling.after),
       weight_(scaling.weight) {}
 
+std::size_t CodecCall::encode(const ParameterSlice& run, std::span<std::byte> out) const {
+  const std::size_t bytes = codec().encode(tensor_slice_of(run, rank_), values(run), state(run).local, out);
+  if (request_.after_encoding != nullptr) (*request_.after_encoding)(run);
+  return bytes;
+}
+
 void CodecCall::decode(const ParameterSlice& run, Rank from, std::span<const std::byte> part,
                        std::span<float> to, bool add) const {
   if (add)

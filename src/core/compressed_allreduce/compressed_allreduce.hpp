@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <map>
 #include <memory>
 #include <optional>
@@ -74,6 +75,8 @@ struct Chunk {
   std::vector<std::size_t> bounds() const;
   /// The part of `slices` that belongs to the members of one rail.
   std::span<const std::vector<ParameterSlice>> slices_of_share(std::size_t share) const;
+  /// What a rank owns. Empty if the codec has no owners, or if the rank is on no rail.
+  std::span<const ParameterSlice> slice_of(Rank rank, const collectives::Topology& topology) const;
 };
 
 /// Returns a chunk in which each of `ranks` ranks encodes its own gradients.
@@ -98,6 +101,9 @@ struct CompressedAllreduce {
   std::uint64_t step = 0;
   std::uint64_t seed = 0;
   std::optional<void*> stream = {};  ///< the CUDA stream of the bucket, if it is in GPU memory
+  /// If set, it is called when this rank has encoded its own values of a run, possibly on the progress
+  /// thread. Not for Aggregation::allreduce, or on a GPU.
+  const std::function<void(const ParameterSlice& run)>* after_encoding = nullptr;
 
   bool is_in_levels() const { return !chunk->shares.empty(); }
 };

@@ -65,6 +65,14 @@ std::span<const std::vector<ParameterSlice>> Chunk::slices_of_share(std::size_t 
   return std::span(slices).subspan(share * members, members);
 }
 
+std::span<const ParameterSlice> Chunk::slice_of(Rank rank, const collectives::Topology& topology) const {
+  if (slices.empty()) return {};
+  if (shares.empty()) return slices[static_cast<std::size_t>(rank)];
+  if (!topology.has_share(rank)) return {};
+  return slices_of_share(
+      topology.first_share(rank, topology.inner.size()))[static_cast<std::size_t>(topology.member_of(rank))];
+}
+
 Chunk chunk_of(std::vector<ParameterSlice> runs, const Codec& codec, Rank ranks) {
   Chunk chunk{std::move(runs)};
   if (codec.aggregation() == Aggregation::by_owner)

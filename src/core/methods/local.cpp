@@ -7,6 +7,21 @@
 namespace tutti::methods {
 namespace {
 
+Center::Options outer_optimizer_from(OptionParser& options, std::uint64_t period) {
+  const auto rate = static_cast<float>(options.real("outer-lr", 1, 0, 100));
+  const std::string momentum = options.text("outer-momentum", "0");
+  const bool nesterov = options.flag("nesterov", false);
+  if (momentum == "auto") {
+    base::require(rate == 1 && !nesterov,
+                  "local: outer-momentum=auto is a whole outer optimizer; omit outer-lr and nesterov");
+    return {.automatic_period = period};
+  }
+  double factor = 0;
+  base::require(base::read_number(momentum, factor) && factor >= 0 && factor <= 0.9999,
+                "local: outer-momentum='{}': expected auto, or a number from 0 to 0.9999", momentum);
+  return {.rate = rate, .momentum = static_cast<float>(factor), .nesterov = nesterov};
+}
+
 /// Local SGD: each rank takes `period` local steps, and then the replicas are averaged. The first
 /// `warmup` steps are those of bsp (post-local SGD).
 ///
@@ -18,24 +33,24 @@ namespace {
 /// With `fragments`, the model is cut into that many parts. Each is exchanged once in a period, and they take
 /// turns at even intervals, which lowers the peak bandwidth. With `delay`, an exchange runs behind that many
 /// further steps. Both are from Streaming DiLoCo, and results still do not depend on time.
+///
+/// outer-momentum=auto is the rule that Center describes. With `pace`, slow ranks skip steps; see pace.hpp.
 std::vector<Phase> make_local(Setup& setup) {
   constexpr std::uint64_t max_steps = 1'000'000'000;
   constexpr std::uint64_t max_fragments = 1024;
   const std::uint64_t period = setup.options.number("period", 8, 1, max_steps);
   const std::uint64_t warmup = setup.options.number("warmup", 0, 0, max_steps);
-  Center::Options outer;
-  outer.rate = static_cast<float>(setup.options.real("outer-lr", 1, 0, 100));
-  outer.momentum = static_cast<float>(setup.options.real("outer-momentum", 0, 0, 0.9999));
-  outer.nesterov = setup.options.flag("nesterov", false);
   LockstepPolicy policy{.payload = Payload::parameters,
                         .exchanges = every(period, warmup),
-                        .momentum = momentum_from(setup.options),
-                        .center = Center(outer)};
+                        .center = Center(outer_optimizer_from(setup.options, period)),
+                        .drops_bad_replicas = true};
+  policy.momentum = momentum_from(setup.options);
   const std::uint64_t fragments = setup.options.number("fragments", 1, 1, std::min(period, max_fragments));
-  policy.fragments = fragments;
-  policy.delay = setup.options.number("delay", 0, 0, period / fragments);
+  const std::uint64_t delay = setup.options.number("delay", 0, 0, period / fragments);
+  policy.schedule = {period, fragments, delay};
+  policy.pace = pace_from(setup.options, setup.rank, setup.ranks);
   base::require(
-      policy.momentum == MomentumPolicy::keep || (fragments == 1 && policy.delay == 0),
+      policy.momentum == MomentumPolicy::keep || (fragments == 1 && delay == 0),
       "local: fragments and delay need momentum=keep, since there is no step after which all of the "
       "model is merged");
   if (fragments > 1) {
@@ -59,7 +74,7 @@ Method describe_local() {
               "2020; Douillard et al., Streaming DiLoCo, 2025",
           .make = make_local,
           .neutral = "period=1",
-          .variants = {"warmup=5", "period=6:fragments=3:delay=2"},
+          .variants = {"warmup=5", "period=6:fragments=3:delay=2:outer-momentum=auto"},
           .supports_membership = true};
 }
 

@@ -19,6 +19,18 @@ bool compresses_in_levels(Communicator& communicator, std::optional<Order> order
   return state.topology().has_levels() && state.order_for(order) != Order::canonical;
 }
 
+std::vector<compressed_allreduce::Chunk> chunks_in_host_memory(
+    Communicator& communicator, std::optional<Order> order,
+    std::span<const compressed_allreduce::ParameterSlice> contents, const Codec& codec,
+    std::span<const Reducer::Parameter> parameters) {
+  const collectives::Topology& topology = collectives::state_of(communicator).topology();
+  const std::size_t elements = contents.empty() ? 0 : contents.back().at + contents.back().count;
+  const std::size_t target = std::max(chunk_elements, elements / max_chunks);
+  return compresses_in_levels(communicator, order)
+             ? split_into_chunks(contents, codec, topology, parameters, target)
+             : split_into_chunks(contents, codec, topology.ranks(), target);
+}
+
 void DenseBucket::start() {
   work_ = settings_.communicator.allreduce_async(values_, settings_.exact_op(), settings_.call_options());
 }
@@ -42,13 +54,11 @@ CompressedBucket::CompressedBucket(const BucketSettings& settings, std::span<flo
     : settings_(settings), values_(values), codec_(codec), states_(states), step_(step) {
   const collectives::Topology& topology = collectives::state_of(settings.communicator).topology();
   // On a GPU, a bucket is encoded at once, and by all rails at the same time.
-  const bool on_gpu = settings.options.stream.has_value();
-  const std::size_t target =
-      on_gpu ? values.size() + 1 : std::max(chunk_elements, values.size() / max_chunks);
-  if (!compresses_in_levels(settings.communicator, settings.options.order))
-    chunks_ = split_into_chunks(contents, codec, topology.ranks(), target);
-  else if (!on_gpu)
-    chunks_ = split_into_chunks(contents, codec, topology, settings.parameters, target);
+  if (!settings.options.stream)
+    chunks_ = chunks_in_host_memory(settings.communicator, settings.options.order, contents, codec,
+                                    settings.parameters);
+  else if (!compresses_in_levels(settings.communicator, settings.options.order))
+    chunks_ = split_into_chunks(contents, codec, topology.ranks(), values.size() + 1);
   else if (!contents.empty())
     chunks_ = {compressed_allreduce::chunk_in_levels({contents.begin(), contents.end()}, codec, topology)};
 }
@@ -157,15 +167,9 @@ Ownership BucketQueue::ownership_of(Rank rank, const collectives::Topology& topo
   const auto append = [](auto& to, const auto& runs) { to.insert(to.end(), runs.begin(), runs.end()); };
   for (const auto& bucket : buckets_) {
     for (const compressed_allreduce::Chunk& chunk : bucket->chunks()) {
-      if (chunk.shares.empty()) {
-        if (!chunk.slices.empty()) append(own.slices, chunk.slices[static_cast<std::size_t>(rank)]);
-      } else if (topology.has_share(rank)) {
-        const std::size_t share = topology.first_share(rank, topology.inner.size());
-        append(own.share, chunk.shares[share]);
-        if (!chunk.slices.empty())
-          append(own.slices,
-                 chunk.slices_of_share(share)[static_cast<std::size_t>(topology.member_of(rank))]);
-      }
+      append(own.slices, chunk.slice_of(rank, topology));
+      if (!chunk.shares.empty() && topology.has_share(rank))
+        append(own.share, chunk.shares[topology.first_share(rank, topology.inner.size())]);
     }
   }
   return own;

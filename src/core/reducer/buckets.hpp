@@ -24,6 +24,13 @@ namespace tutti::reducer {
 /// Results then depend on the placement, so canonical order rules it out.
 bool compresses_in_levels(Communicator& communicator, std::optional<Order> order);
 
+/// Divides a bucket in host memory into chunks for a codec, in levels if the order allows it. `contents` are
+/// whole parameters of the list `parameters`.
+std::vector<compressed_allreduce::Chunk> chunks_in_host_memory(
+    Communicator& communicator, std::optional<Order> order,
+    std::span<const compressed_allreduce::ParameterSlice> contents, const Codec& codec,
+    std::span<const Reducer::Parameter> parameters);
+
 /// The parts of a Reducer that all of its buckets use.
 struct BucketSettings {
   Communicator& communicator;

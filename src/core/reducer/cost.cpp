@@ -87,7 +87,7 @@ void measure_messages(Communicator& communicator, CollectiveCost& network, const
         .wait();
   });
   network.shares = in_levels ? static_cast<double>(topology.shares()) : 1;
-  const double work = (bf16.encode * (1 + 1.0 / members) + 2 * bf16.decode) / network.shares;
+  const double work = work_with_owners(bf16, members) / network.shares;
   network.message_latency = line.latency / 2;
   // Noise can make the difference vanish, but a byte is no cheaper here than in an uncompressed allreduce.
   network.message_per_byte =
@@ -112,6 +112,10 @@ double predict_sums(const CollectiveCost& network, const LinearCodec& codec, Ran
 
 }  // namespace
 
+double work_with_owners(const CodecCandidate& candidate, Rank ranks) {
+  return candidate.encode * (1 + 1.0 / ranks) + 2 * candidate.decode;
+}
+
 double predict(const CollectiveCost& network, const CodecCandidate& candidate, Rank ranks,
                std::span<const compressed_allreduce::ParameterSlice> bucket) {
   double n = 0;
@@ -129,7 +133,7 @@ double predict(const CollectiveCost& network, const CodecCandidate& candidate, R
              network.message_per_byte * (p - 1) * candidate.bytes * n;
     case Aggregation::by_owner: break;
   }
-  return own * (candidate.encode * (1 + 1 / p) + 2 * candidate.decode) + 2 * network.message_latency +
+  return own * work_with_owners(candidate, ranks) + 2 * network.message_latency +
          network.message_per_byte * 2 * exchanged_fraction(ranks) * candidate.bytes * n;
 }
 

@@ -33,6 +33,10 @@ struct CollectiveCost {
   double shares = 1;
 };
 
+/// Returns the seconds for each element that a rank spends in a codec with owners: it encodes its values and
+/// its slice of the sum, and decodes the contributions to that slice and the result.
+double work_with_owners(const CodecCandidate& candidate, Rank ranks);
+
 /// Predicts the seconds that the allreduce of a bucket takes if nothing else runs.
 ///
 /// It adds the times of encoding and communication, although they overlap in long buckets. Predictions only

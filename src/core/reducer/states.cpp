@@ -198,8 +198,7 @@ bool has_codec_entries(const State& saved) {
   return saved.entries().size() > header_of(saved).entries().size();
 }
 
-State adopt_residuals(const State& local, std::uint64_t step, const Communicator& communicator, Op op,
-                      float weight) {
+State adopt_residuals(const State& local, std::uint64_t step, const Communicator& communicator, Op op) {
   State state = header_for(step, communicator);
   state.add(spec_prefix, local.part(spec_prefix));
   const auto ranks = static_cast<float>(communicator.size());
@@ -207,8 +206,8 @@ State adopt_residuals(const State& local, std::uint64_t step, const Communicator
     if (label.key != residual_name) continue;
     // Slices have other owners now, so the residual of an owner goes back to this rank's gradients.
     const bool is_of_owner = label.place == "owner";
-    float factor = weight;
-    if (op == Op::average) factor *= is_of_owner ? ranks : ranks / static_cast<float>(local.integer("ranks"));
+    float factor = 1;
+    if (op == Op::average) factor = is_of_owner ? ranks : ranks / static_cast<float>(local.integer("ranks"));
     std::vector<float> values = copy_of(local.array<float>(label.name));
     for (float& value : values) value *= factor;
     std::string name =

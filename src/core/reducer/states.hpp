@@ -22,10 +22,9 @@ State header_of(const State& saved);
 bool has_codec_entries(const State& saved);
 
 /// Converts what Reducer::save_local() has returned in another communicator, with any rank and size, into a
-/// state for restore_local() at `step` in this one. It keeps the residuals, multiplied by `weight`. Other
+/// state for restore_local() at `step` in this one. It keeps the residuals. Other
 /// state is reset, since it may have to be equal on all ranks.
-State adopt_residuals(const State& local, std::uint64_t step, const Communicator& communicator, Op op,
-                      float weight = 1);
+State adopt_residuals(const State& local, std::uint64_t step, const Communicator& communicator, Op op);
 
 /// The parts of parameters for which a rank keeps codec state, in all buckets.
 struct Ownership {

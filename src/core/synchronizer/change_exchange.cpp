@@ -3,14 +3,15 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <cstring>
 #include <limits>
 #include <utility>
 
+#include "base/error.hpp"
 #include "base/finite.hpp"
 #include "base/random.hpp"
 #include "collectives/communicator/common_errors.hpp"
-#include "reducer/states.hpp"
-#include "simd/simd.hpp"
+#include "simd/arithmetic/half.hpp"
 
 namespace tutti::synchronizer {
 namespace {
@@ -27,116 +28,345 @@ std::size_t start_of_fragment(const Tensors& parameters, std::size_t fragment, s
   return parameters.size();
 }
 
-/// Describes the parts of tensors in a range for a Reducer, which needs at least one.
-std::vector<Reducer::Parameter> slices_in(const Tensors& parameters, base::Range range) {
-  std::vector<Reducer::Parameter> slices;
-  for (const Tensors::Entry& entry : parameters.entries()) {
-    const std::size_t first = std::max(range.first, entry.first);
-    const std::size_t last = std::min(range.last, entry.range().last);
-    if (first >= last) continue;
-    const std::size_t rows =
-        entry.tensor.rows > 0 ? (last - first) / (entry.tensor.count / entry.tensor.rows) : 0;
-    slices.push_back({.name = entry.tensor.name, .count = last - first, .rows = rows});
-  }
-  if (slices.empty()) slices.push_back({.name = "(empty fragment)", .compress = false});
-  return slices;
+/// Finds out how SyncOptions::write rounds a tensor, by storing a value in its first element for a moment.
+DType stored_type(const Tensors& parameters, const Tensors::Entry& entry) {
+  if (entry.tensor.count == 0 || !entry.tensor.values.empty()) return DType::f32;
+  constexpr float as_fp16 = 1 + 0x1p-10F;
+  constexpr float probe = as_fp16 + 0x1p-20F;
+  float own = 0;
+  float stored = 0;
+  parameters.read(entry.first, {&own, 1});
+  parameters.write(entry.first, {&probe, 1});
+  parameters.read(entry.first, {&stored, 1});
+  parameters.write(entry.first, {&own, 1});
+  if (stored == 1 || stored == 1 + 0x1p-7F) return DType::bf16;  // the program may round stochastically
+  return stored == as_fp16 || stored == 1 + 0x1p-9F ? DType::f16 : DType::f32;
+}
+
+/// Returns for each rank whether its change is in the sum.
+std::vector<bool> senders_in(std::span<const Report> reports) {
+  std::vector<bool> has_sent;
+  for (const Report& report : reports) has_sent.push_back(report.size != Report::Size::outlier);
+  return has_sent;
+}
+
+/// Whether a bad change is in the sum.
+bool is_spoiled(const std::vector<bool>& has_sent, const std::vector<bool>& is_sound) {
+  return !std::ranges::equal(has_sent, is_sound, [](bool sent, bool sound) { return !sent || sound; });
+}
+
+/// All changes were finite, but their sum is not. Collective.
+[[noreturn]] void throw_overflow(const Run& run, const Codec* codec) {
+  if (codec == nullptr || !codecs::has_small_range(*codec)) throw_divergence(run);
+  throw base::AgreedError(
+      fmt::format("the sum of the changes is too large for codec '{}', whose limit is {:g}; use codec "
+                  "'bf16', which has the "
+                  "range of fp32, or a smaller learning rate",
+                  run.codec, codec->max_value()));
+}
+
+/// Whether a codec spends clearly more on a value than int8, so that rounding to that would betray the
+/// choice. The size of a linear codec's encoding is only a bound.
+bool is_precise(const Codec& codec) {
+  constexpr std::size_t count = 1 << 16;
+  return codec.aggregation() != Aggregation::allreduce && codec.max_bytes(count) >= 2 * count;
+}
+
+void divide(std::span<float> values, double divisor) {
+  for (float& value : values) value /= static_cast<float>(divisor);
 }
 
 std::string name_in(std::size_t fragment, std::string_view array) {
   return fmt::format("{}{}/{}", fragments_prefix, fragment, array);
 }
 
-std::string prefix_of_codec(std::size_t fragment) {
-  return fmt::format("{}{}/", method_codecs_prefix, fragment);
-}
-
 }  // namespace
 
-ChangeExchange::ChangeExchange(Run& run, methods::Center& center, std::size_t fragments)
-    : run_(run), center_(center) {
-  ReducerOptions options = run.options.reducer;
-  options.op = Op::sum;
-  // All of a fragment is known at once, and one bucket needs the fewest operations in flight.
-  options.bucket_bytes = options.first_bucket_bytes = std::numeric_limits<std::size_t>::max() / 2;
+ChangeExchange::ChangeExchange(Run& run, methods::LockstepPolicy& policy, ReplicaCheck& check,
+                               const std::uint64_t& last_step_with_data)
+    : run_(run), policy_(policy), check_(check), last_step_with_data_(last_step_with_data) {
+  if (!run.codec.empty()) codec_ = codecs::make_codec(run.codec);
+  const std::size_t fragments = policy.schedule.fragments;
+  std::size_t largest = 0;
   for (std::size_t i = 0; i < fragments; ++i) {
     const base::Range range{start_of_fragment(run.parameters, i, fragments),
                             start_of_fragment(run.parameters, i + 1, fragments)};
-    std::vector<Reducer::Parameter> slices = slices_in(run.parameters, range);
-    options.seed = base::mix(run.options.reducer.seed + i);
-    Fragment fragment{.range = range, .reducer = nullptr, .slices = slices.size(), .sent_at = run.step};
-    fragment.reducer = std::make_unique<Reducer>(run.world, std::move(slices), options);
-    fragments_.push_back(std::move(fragment));
+    fragments_.push_back({.range = range,
+                          .sum = std::make_unique<FragmentSum>(run, range, codec_.get(),
+                                                               base::mix(run.options.reducer.seed + i)),
+                          .sent_at = run.step,
+                          .divisor = static_cast<double>(run.world.size())});
+    largest = std::max(largest, range.size());
   }
-  // A replica that is only pulled towards the center differs from it anyway.
-  if (run.may_round && center.replaces_replica()) rounded_center_ = run.parameters.read_all();
+  sum_.reserve(largest);
+  sent_.reserve(largest);
+  if (!run.may_round) return;
+  for (const Tensors::Entry& entry : run.parameters.entries())
+    types_.push_back(stored_type(run.parameters, entry));
 }
 
+// The rounding error of the center would otherwise count as a change of every replica.
+template <class Visit>
+void ChangeExchange::visit_center(base::Range range, const Visit& visit) const {
+  const std::span<const float> center = policy_.center.values();
+  const auto visit_part = [&](std::size_t first, std::size_t last, const auto& round) {
+    for (std::size_t i = first; i < last; ++i) visit(i - range.first, round(center[i]));
+  };
+  const auto as_fp32 = [](float value) { return value; };
+  if (types_.empty()) return visit_part(range.first, range.last, as_fp32);
+  const std::span<const Tensors::Entry> entries = run_.parameters.entries();
+  for (auto entry = run_.parameters.entry_at(range.first);
+       entry < entries.size() && entries[entry].first < range.last; ++entry) {
+    const std::size_t first = std::max(range.first, entries[entry].first);
+    const std::size_t last = std::min(range.last, entries[entry].range().last);
+    if (types_[entry] == DType::bf16)
+      visit_part(first, last, [](float value) { return simd::from_bfloat16(simd::to_bfloat16(value)); });
+    else if (types_[entry] == DType::f16)
+      visit_part(first, last, [](float value) { return simd::from_float16(simd::to_float16(value)); });
+    else
+      visit_part(first, last, as_fp32);
+  }
+}
+
+std::span<float> ChangeExchange::read_change(const Fragment& fragment, std::vector<float>& buffer) const {
+  buffer.resize(fragment.range.size());
+  const std::span<float> change = buffer;
+  run_.parameters.read(fragment.range.first, change);
+  visit_center(fragment.range, [change](std::size_t i, float center) { change[i] -= center; });
+  return change;
+}
+
+Report ChangeExchange::report(std::size_t fragment, std::span<const float> change) const {
+  const Fragment& part = fragments_[fragment];
+  return check_.report(fragment, norm_of(change),
+                       policy_.center.values().subspan(part.range.first, change.size()),
+                       last_step_with_data_ > part.sent_at ? run_.statistics.pace : 0);
+}
+
+// ---- An exchange
+
 void ChangeExchange::start(std::size_t fragment, std::uint64_t due) {
-  Fragment& part = fragments_[fragment];
-  const std::span<float> change = part.reducer->buffer();
-  run_.parameters.read(part.range.first, change);
-  if (due > run_.step)
+  check_.repair_buffers();
+  const Fragment& part = fragments_[fragment];
+  const std::span<float> change = read_change(part, sum_);
+  own_report_ = report(fragment, change);
+  if (policy_.pace.follows_speed && own_report_.pace > 0)
+    own_report_.step_seconds = static_cast<float>(run_.timer.step_time().count());
+  const bool withholds = own_report_.size == Report::Size::outlier;
+  if (withholds) std::ranges::fill(change, 0.0F);
+  if (withholds || due > run_.step || (codec_ && codec_->has_feedback()))
     sent_.assign(change.begin(), change.end());
   else
     sent_.clear();
-  const auto base = (rounds_center() ? std::span<const float>(rounded_center_) : center_.values())
-                        .subspan(part.range.first);
-  for (std::size_t i = 0; i < change.size(); ++i) change[i] -= base[i];
 
   flight_ = Flight{.fragment = fragment,
+                   .sent_at = run_.step,
                    .due = due,
-                   .sent_before = std::exchange(part.sent_at, run_.step),
+                   .reports = std::vector<Report>(static_cast<std::size_t>(run_.world.size())),
                    .began = run_.call_began};
-  ++part.exchanges;
-  // In this order, the Reducer never rearranges its buffer.
-  for (std::size_t slice = part.slices; slice-- > 0;) part.reducer->ready(slice);
-  if (due > run_.step) part.reducer->start_all();
+  flight_->gathering =
+      run_.world.allgather_async(own_report_, flight_->reports, {.name = "sizes of changes"});
+  part.sum->start(change, sent_, part.exchanges);
+  is_flushed_ = false;
 }
 
 void ChangeExchange::await() {
   if (!flight_ || flight_->has_arrived) return;
-  fragments_[flight_->fragment].reducer->finish();
+  if (!flight_->gathering) base::fail<Error>("the exchange after step {} has failed", flight_->sent_at);
+  FragmentSum& sum = *fragments_[flight_->fragment].sum;
+  std::exchange(flight_->gathering, std::nullopt)->wait();
+  sum.wait();
+  const std::vector<bool> has_sent = senders_in(flight_->reports);
+  sum.share_unsent(has_sent);
+  const std::vector<bool> is_sound = check_.judge(flight_->reports);
+  check_.require_recoverable(flight_->reports, is_sound);
+  if (is_spoiled(has_sent, is_sound))
+    sum.reset();
+  else if (!base::all_finite(sum_))
+    throw_overflow(run_, codec_.get());
   flight_->has_arrived = true;
 }
 
 void ChangeExchange::merge() {
+  if (!flight_) return;
   await();
   const Flight flight = *std::exchange(flight_, std::nullopt);
-  const base::Range range = fragments_[flight.fragment].range;
-  const std::span<float> change = fragments_[flight.fragment].reducer->buffer();
-  if (!base::all_finite(change)) throw_divergence(run_);
-  if (const std::uint64_t ranks = flight.contributors.value_or(0); ranks > 1) simd::divide(change, ranks);
-  center_.move_by(range.first, change);
-  const std::span<const float> center = center_.values().subspan(range.first, range.size());
-  run_.count_exchange({}, run_.distance_to(center, range.first), flight.began);
-
-  // sent_ becomes the steps since start().
-  run_.parameters.update(range, [&](std::size_t first, std::span<float> replica) {
-    const std::size_t at = first - range.first;
-    if (sent_.empty()) return center_.pull(first, replica);
-    for (std::size_t i = 0; i < replica.size(); ++i) {
-      sent_[at + i] = replica[i] - sent_[at + i];
-      replica[i] = center[at + i] + sent_[at + i];
-    }
-  });
-  if (!rounds_center()) return;
-  const auto rounded = std::span(rounded_center_).subspan(range.first, range.size());
-  run_.parameters.read(range.first, rounded);
-  for (std::size_t i = 0; i < sent_.size(); ++i) rounded[i] -= sent_[i];
+  Fragment& part = fragments_[flight.fragment];
+  const std::vector<bool> has_sent = senders_in(flight.reports);
+  const std::vector<bool> is_sound = check_.judge(flight.reports);
+  std::optional<double> distance;
+  if (!is_spoiled(has_sent, is_sound)) {
+    const Weights weights = weights_of(flight.reports, has_sent);
+    if (weights.ranks > 0) part.divisor = weights.divisor;
+    divide(sum_, part.divisor);
+    keep_unsent(part.range);
+    policy_.center.move_by(part.range.first, sum_,
+                           {.replicas = std::max(1.0, weights.replicas), .step = flight.sent_at});
+    distance =
+        run_.distance_to(policy_.center.values().subspan(part.range.first, sum_.size()), part.range.first);
+    move_replica(part.range);
+    part.sent_at = flight.sent_at;
+  }
+  ++part.exchanges;
+  run_.count_exchange({}, distance, flight.began);
+  check_.record(flight.fragment, flight.reports, is_sound);
+  check_.drop_bad(is_sound, flight.sent_at);
+  if (!is_sound[static_cast<std::size_t>(run_.world.rank())]) take_center();
+  if (policy_.pace.follows_speed) adapt_pace(flight);
 }
 
-void ChangeExchange::save_progress(State& own, std::optional<std::size_t> unsent) const {
-  if (rounds_center()) own.set_array("rounded_center", rounded_center_);
-  for (std::size_t i = 0; i < fragments_.size(); ++i) {
-    own.set_integer(name_in(i, "sent_at"),
-                    flight_ && i == unsent ? flight_->sent_before : fragments_[i].sent_at);
-    own.set_integer(name_in(i, "exchanges"), fragments_[i].exchanges);
-    if (i != unsent)
-      own.add(prefix_of_codec(i), fragments_[i].reducer->save_local().for_rank(run_.world.rank()));
+void ChangeExchange::keep_unsent(base::Range range) {
+  if (sent_.empty()) return;
+  run_.parameters.inspect(range, [&](std::size_t first, std::span<float> replica) {
+    const std::span<float> rest = std::span(sent_).subspan(first - range.first);
+    visit_center({first, first + replica.size()},
+                 [&](std::size_t i, float center) { rest[i] = replica[i] - center - rest[i]; });
+  });
+}
+
+void ChangeExchange::move_replica(base::Range range) {
+  const std::span<float> target = sum_;
+  const std::span<const float> rest = sent_;
+  if (rest.empty())
+    visit_center(range, [target](std::size_t i, float center) { target[i] = center; });
+  else
+    visit_center(range, [target, rest](std::size_t i, float center) { target[i] = center + rest[i]; });
+  if (policy_.center.pull() == 1) return run_.parameters.write(range.first, target);
+  run_.parameters.update(range, [&](std::size_t first, std::span<float> replica) {
+    methods::move_towards(replica, target.subspan(first - range.first, replica.size()),
+                          policy_.center.pull());
+  });
+}
+
+void ChangeExchange::take_center() {
+  for (const Fragment& part : fragments_) {
+    sum_.resize(part.range.size());
+    visit_center(part.range, [this](std::size_t i, float center) { sum_[i] = center; });
+    run_.parameters.write(part.range.first, sum_);
   }
 }
 
-void ChangeExchange::save_portable(State& own) {
+// Every rank needs only its own pace. Rank 0 computes all, for the journal.
+void ChangeExchange::adapt_pace(const Flight& flight) {
+  const auto own = static_cast<std::size_t>(run_.world.rank());
+  if (run_.replay) {
+    run_.statistics.pace =
+        run_.replay->pace(flight.sent_at, run_.world.rank()).value_or(run_.statistics.pace);
+    return;
+  }
+  float fastest = std::numeric_limits<float>::max();
+  for (const Report& report : flight.reports) {
+    if (report.step_seconds > 0) fastest = std::min(fastest, report.step_seconds);
+  }
+  std::vector<double> new_paces(flight.reports.size());  // 0 where it stays
+  for (std::size_t rank = 0; rank < new_paces.size(); ++rank) {
+    const Report& report = flight.reports[rank];
+    if (report.step_seconds == 0 || (rank != own && own != 0)) continue;
+    const auto current = static_cast<double>(report.pace);
+    const double pace =
+        methods::pace_for(static_cast<double>(report.step_seconds / fastest), policy_.schedule, current);
+    if (pace != current) new_paces[rank] = pace;
+  }
+  if (new_paces[own] > 0) run_.statistics.pace = new_paces[own];
+  if (std::ranges::max(new_paces) > 0) run_.journal(pace_journal_line(flight.sent_at, new_paces));
+}
+
+// ---- The mean of all replicas
+
+ChangeExchange::Survey ChangeExchange::survey(std::vector<float>& buffer) {
+  check_.repair_buffers();
+  const auto ranks = static_cast<std::size_t>(run_.world.size());
+  std::vector<Report> own;
+  for (std::size_t i = 0; i < fragments_.size(); ++i)
+    own.push_back(report(i, read_change(fragments_[i], buffer)));
+  std::vector<Report> all(own.size() * ranks);
+  run_.world.allgather(own, all, {.name = "sizes of changes"});
+  Survey found{.reports = std::vector<std::vector<Report>>(own.size()), .is_sound = std::vector(ranks, true)};
+  for (std::size_t i = 0; i < all.size(); ++i) found.reports[i % own.size()].push_back(all[i]);
+  for (const std::vector<Report>& reports : found.reports) {
+    const std::vector<bool> is_sound = check_.judge(reports);
+    for (std::size_t rank = 0; rank < ranks; ++rank)
+      found.is_sound[rank] = found.is_sound[rank] && is_sound[rank];
+  }
+  check_.require_any_sound(found.reports.front(), found.is_sound);
+  return found;
+}
+
+void ChangeExchange::average(std::size_t fragment, const Survey& survey, std::span<float> change,
+                             std::string_view codec) {
+  const Fragment& part = fragments_[fragment];
+  const std::unique_ptr<Codec> rounding =
+      codec_ && !is_precise(*codec_) && run_.world.size() > 1 ? codecs::make_codec(codec) : nullptr;
+  FragmentSum sum(run_, part.range, rounding.get(), 0);
+  sum.start(change, {}, 0);
+  sum.wait();
+  // If no rank has had data since the last exchange, the changes are what that one has left.
+  const Weights weights = weights_of(survey.reports[fragment], survey.is_sound);
+  divide(change, weights.ranks > 0 ? weights.divisor : part.divisor);
+}
+
+void ChangeExchange::finish() {
+  merge();
+  const Survey found = survey(sum_);
+  const bool is_sound = found.is_sound[static_cast<std::size_t>(run_.world.rank())];
+  for (std::size_t i = 0; i < fragments_.size(); ++i) {
+    if (found.is_unchanged(i) && (!codec_ || is_flushed_)) continue;
+    Fragment& part = fragments_[i];
+    const std::span<float> change = read_change(part, sum_);
+    if (!is_sound) std::ranges::fill(change, 0.0F);
+    part.sum->flush_residuals(change);
+    average(i, found, change, "int8:feedback=off");
+    policy_.center.add(part.range.first, change);
+    visit_center(part.range, [change](std::size_t at, float center) { change[at] = center; });
+    run_.parameters.write(part.range.first, change);
+    part.sent_at = run_.step;
+    run_.count_exchange({}, {});
+  }
+  is_flushed_ = true;
+  check_.drop_bad(found.is_sound, run_.step);
+  check_.repair_buffers();
+}
+
+CommonModel ChangeExchange::write_mean(const std::function<void()>& before_writing) {
+  await();
+  std::vector<float> buffer;  // `sum_` may hold a fragment that is not due yet
+  const Survey found = survey(buffer);
+  const CommonModel common = common_model_of(run_, found.is_sound, true);
+  bool has_written = false;
+  for (std::size_t i = 0; i < fragments_.size(); ++i) {
+    if (found.is_unchanged(i)) continue;
+    const Fragment& part = fragments_[i];
+    const std::span<float> change = read_change(part, buffer);
+    if (!common.includes_this_rank) std::ranges::fill(change, 0.0F);
+    average(i, found, change, "int4:feedback=off");
+    for (std::size_t at = 0; at < change.size(); ++at)
+      change[at] += policy_.center.values()[part.range.first + at];
+    if (!std::exchange(has_written, true)) before_writing();
+    run_.parameters.write(part.range.first, change);
+  }
+  return common;
+}
+
+bool ChangeExchange::Survey::is_unchanged(std::size_t fragment) const {
+  return std::ranges::all_of(reports[fragment], [](const Report& report) { return report.norm == 0; });
+}
+
+// ---- Saved state
+
+void ChangeExchange::save_progress(State& own, std::optional<std::size_t> in_flight) const {
+  State codecs;
+  for (std::size_t i = 0; i < fragments_.size(); ++i) {
+    own.set_integer(name_in(i, "sent_at"), fragments_[i].sent_at);
+    own.set_integer(name_in(i, "exchanges"), fragments_[i].exchanges);
+    own.set_real(name_in(i, "divisor"), fragments_[i].divisor);
+    if (i != in_flight) fragments_[i].sum->save(codecs);
+  }
+  own.add(method_codecs_prefix, codecs);
+  own.set_real("ranks", run_.world.size());
+  if (policy_.pace.follows_speed) own.set_real("pace", run_.statistics.pace);
+}
+
+void ChangeExchange::save_portable(State& own) const {
   save_progress(own, flight_ ? std::optional(flight_->fragment) : std::nullopt);
 }
 
@@ -144,55 +374,46 @@ void ChangeExchange::save(State& own) {
   await();
   save_progress(own, {});
   if (!flight_) return;
-  const std::span<const float> change = fragments_[flight_->fragment].reducer->buffer();
-  own.set_integer(name_in(flight_->fragment, "due"), flight_->due);
-  own.set_integer(name_in(flight_->fragment, "contributors"), flight_->contributors.value_or(0));
-  own.set_array(name_in(flight_->fragment, "sum_of_changes"), std::vector(change.begin(), change.end()));
-  own.set_array(name_in(flight_->fragment, "as_sent"), sent_);
-}
-
-void ChangeExchange::restore_codec(std::size_t fragment, const State& state) {
-  const Fragment& part = fragments_[fragment];
-  const auto ranks = static_cast<std::uint64_t>(run_.world.size());
-  State codec = state.part(prefix_of_codec(fragment));
-  if (run_.is_elastic) {
-    // The sum of all changes is divided by the number of ranks, so this keeps the weight of a residual.
-    const float weight =
-        static_cast<float>(ranks) / static_cast<float>(codec.find_integer("ranks").value_or(ranks));
-    codec = reducer::adopt_residuals(codec, part.exchanges, run_.world, Op::sum, weight);
-  }
-  codec.set_integer("step", part.exchanges);
-  codec.set_integer("ranks", ranks);
-  part.reducer->restore_local(codec);
-}
-
-void ChangeExchange::restore_arrays(const State& state) {
-  if (rounds_center()) {
-    std::ranges::copy(center_.values(), rounded_center_.begin());
-    if (state.contains("rounded_center")) load_array(state, "rounded_center", rounded_center_);
-  }
-  for (std::size_t i = 0; i < fragments_.size(); ++i) {
-    const Fragment& part = fragments_[i];
-    const std::optional<std::uint64_t> due = state.find_integer(name_in(i, "due"));
-    if (!due) continue;
-    sent_.resize(part.range.size());
-    load_array(state, name_in(i, "sum_of_changes"), part.reducer->buffer());
-    load_array(state, name_in(i, "as_sent"), sent_);
-    flight_ = Flight{.fragment = i,
-                     .due = *due,
-                     .contributors = state.find_integer(name_in(i, "contributors")).value_or(0),
-                     .has_arrived = true};
-  }
+  const std::size_t i = flight_->fragment;
+  std::vector<std::uint8_t> reports(std::span(flight_->reports).size_bytes());
+  std::memcpy(reports.data(), flight_->reports.data(), reports.size());
+  own.set_integer(name_in(i, "in_flight_since"), flight_->sent_at);
+  own.set_integer(name_in(i, "due"), flight_->due);
+  own.set_array(name_in(i, "reports"), std::move(reports));
+  own.set_array(name_in(i, "sum_of_changes"), sum_);
+  own.set_array(name_in(i, "sent"), sent_);
 }
 
 void ChangeExchange::restore(const State& state) {
+  // Sums are divided by about the number of ranks, so this keeps the weight of a residual if that changes.
+  const double growth = run_.world.size() / state.find_real("ranks").value_or(run_.world.size());
+  // `tutti train` passes the state of a single rank on to all of a larger job. The replica has its changes.
+  if (growth != 1 && !run_.is_elastic) return;
+  const State codecs = state.part(method_codecs_prefix);
+  if (policy_.pace.follows_speed) run_.statistics.pace = state.find_real("pace").value_or(1);
   for (std::size_t i = 0; i < fragments_.size(); ++i) {
     Fragment& part = fragments_[i];
-    part.sent_at = state.find_integer(name_in(i, "sent_at")).value_or(run_.step);
+    const std::optional<std::uint64_t> sent_at = state.find_integer(name_in(i, "sent_at"));
+    part.sent_at = sent_at.value_or(run_.step);
     part.exchanges = state.find_integer(name_in(i, "exchanges")).value_or(0);
-    restore_codec(i, state);
+    // All ranks must divide alike, and those of a new generation come from groups of different sizes.
+    if (!run_.is_elastic) part.divisor = state.find_real(name_in(i, "divisor")).value_or(part.divisor);
+    part.sum->restore(codecs, static_cast<float>(growth), sent_at && !run_.is_elastic);
+    const std::optional<std::uint64_t> due = state.find_integer(name_in(i, "due"));
+    if (!due) continue;
+    flight_ = Flight{.fragment = i,
+                     .sent_at = state.integer(name_in(i, "in_flight_since")),
+                     .due = *due,
+                     .reports = std::vector<Report>(static_cast<std::size_t>(run_.world.size())),
+                     .has_arrived = true};
+    std::vector<std::uint8_t> reports(std::span(flight_->reports).size_bytes());
+    load_array<std::uint8_t>(state, name_in(i, "reports"), reports);
+    std::memcpy(flight_->reports.data(), reports.data(), reports.size());
+    sum_.resize(part.range.size());
+    sent_.resize(part.range.size());
+    load_array<float>(state, name_in(i, "sum_of_changes"), sum_);
+    load_array<float>(state, name_in(i, "sent"), sent_);
   }
-  collectives::agreed(run_.world, [&] { restore_arrays(state); });
 }
 
 }  // namespace tutti::synchronizer

@@ -2,6 +2,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <optional>
 #include <span>
@@ -9,20 +10,30 @@
 
 #include "base/range.hpp"
 #include "methods/policies/policy.hpp"
+#include "synchronizer/fragment_sum.hpp"
+#include "synchronizer/replica_check.hpp"
 #include "synchronizer/stepper.hpp"
 
 namespace tutti::synchronizer {
 
 /// Averages replicas by exchanging their changes since the last common model, the center. Changes are small
-/// and add up, so a codec with error feedback can compress them, which it cannot do with parameters.
+/// and add up, so a codec can compress them, which it cannot do with parameters.
 ///
-/// The model is cut into fragments of equal size, of which at most one is in flight:
-/// 1. start() sends `replica - base` through the Reducer of the fragment. The base is the center, as the
-///    program's tensors hold it. If they round, as bf16 does, the rounding error would otherwise count as
-///    a change.
+/// The model is cut into fragments of equal size, of which at most one is in flight. With x for the replica,
+/// c for the center, and R for the rounding of the program's tensors:
+/// 1. start() sends q, which is x - R(c) as the codec encodes it, and a Report. It leaves x alone.
 /// 2. The program goes on training for `delay` steps.
-/// 3. merge() moves the center by the mean change, through the outer optimizer. The replica is reset to the
-///    new center plus its local updates since start(), which the next exchange will send.
+/// 3. merge() divides the sum of all q by Weights::divisor, and passes that to the outer optimizer, which
+///    gives c'. Then x becomes x - q + R(c') - R(c).
+///
+/// So the steps since start() stay in the replica, and so does all that the codec has not sent. That takes
+/// the place of error feedback, as in CSER (Xie et al., 2020). It saves an array, and later steps correct an
+/// outdated change instead of repeating it. In levels, the replicas of a node or site are one sender, and
+/// share what it has not sent.
+///
+/// start() cannot wait for the verdict on its change. So a rank whose change is an outlier sends zeros, and
+/// keeps the change for the next exchange in case it is found sound. Only in the first exchange of a fragment
+/// can a bad change reach the sum, which is then discarded.
 ///
 /// Invariant: all ranks have the same center, since it is computed from reduced values only.
 ///
@@ -30,70 +41,97 @@ namespace tutti::synchronizer {
 /// the replica instead of keeping the steps.
 class ChangeExchange : private base::NonCopyable {
  public:
-  /// `center` must have been started with its own copy of the parameters. Collective.
-  ChangeExchange(Run& run, methods::Center& center, std::size_t fragments);
-
-  std::size_t fragments() const { return fragments_.size(); }
-
-  /// The step after which a fragment was last sent.
-  std::uint64_t sent_at(std::size_t fragment) const { return fragments_[fragment].sent_at; }
+  /// The center of `policy` must have been started with its own copy of the parameters. `last_step_with_data`
+  /// is a counter of the caller, which tells whether this rank has changed a fragment. Collective.
+  ChangeExchange(Run& run, methods::LockstepPolicy& policy, ReplicaCheck& check,
+                 const std::uint64_t& last_step_with_data);
 
   /// Starts exchanging a fragment, which is to be merged after the step `due`. Collective.
   void start(std::size_t fragment, std::uint64_t due);
 
-  bool needs_contributors() const { return flight_ && !flight_->contributors; }
-
-  /// Sets the number of ranks that had changed the fragment in flight. The others do not dilute the mean.
-  void set_contributors(std::uint64_t contributors) { flight_->contributors = contributors; }
-
   /// The step after which the fragment in flight is to be merged. Empty if there is none.
   std::optional<std::uint64_t> due() const { return flight_ ? std::optional(flight_->due) : std::nullopt; }
 
-  /// Waits for the fragment in flight, if there is one, without merging it. A Reducer may make blocking calls
-  /// when it finishes, so all ranks must call this before they start any other collective.
+  /// Waits for the fragment in flight, if there is one, without merging it. It may make blocking calls, so
+  /// all ranks must call it before they start any other collective. Throws the errors of ReplicaCheck.
   void await();
+  /// Merges the fragment in flight, if there is one. After await(), it does not communicate.
   void merge();
+
+  /// Merges what is in flight, and then moves the center to the mean of the replicas, without the outer
+  /// optimizer. With a codec, that is one exchange of all values and residuals as int8. Collective.
+  void finish();
+  /// See Stepper::write_common_parameters(). It computes the mean as finish() does, but as int4 and without
+  /// the residuals, and changes no state.
+  CommonModel write_mean(const std::function<void()>& before_writing);
 
   void save(State& own);
   /// See Stepper::save_portable(). The replica still contains the change of a fragment in flight, so only the
-  /// residual of that fragment is lost.
-  void save_portable(State& own);
-  /// Collective.
+  /// owners' residual of that fragment is lost.
+  void save_portable(State& own) const;
   void restore(const State& state);
 
  private:
   struct Fragment {
     base::Range range;
-    std::unique_ptr<Reducer> reducer;  ///< its buffer has the elements of `range`, in order
-    std::size_t slices = 0;            ///< parameters of the reducer
-    std::uint64_t sent_at = 0;
+    std::unique_ptr<FragmentSum> sum;
+    std::uint64_t sent_at = 0;  ///< the step after which its last merged exchange started
     std::uint64_t exchanges = 0;
+    double divisor = 1;  ///< of that exchange
   };
 
   struct Flight {
     std::size_t fragment = 0;
+    std::uint64_t sent_at = 0;
     std::uint64_t due = 0;
-    std::uint64_t sent_before = 0;      ///< Fragment::sent_at without this exchange
-    std::optional<Seconds> began = {};  ///< empty if it was restored
-    std::optional<std::uint64_t> contributors = {};
+    std::vector<Report> reports = {};
+    std::optional<Work> gathering = {};  ///< of the reports, until await() has begun
+    std::optional<Seconds> began = {};   ///< empty if it was restored
     bool has_arrived = false;
   };
 
-  /// Whether the base of the changes is `rounded_center_`.
-  bool rounds_center() const { return !rounded_center_.empty(); }
+  /// What all ranks have found out about their whole replicas.
+  struct Survey {
+    std::vector<std::vector<Report>> reports;  ///< for each fragment
+    std::vector<bool> is_sound;                ///< in all fragments
 
-  /// Saves the base of the changes, when each fragment was sent, and its codec. `unsent` counts as never
-  /// sent.
-  void save_progress(State& own, std::optional<std::size_t> unsent) const;
-  void restore_arrays(const State& state);
-  void restore_codec(std::size_t fragment, const State& state);
+    /// Whether all replicas equal the center in a fragment.
+    bool is_unchanged(std::size_t fragment) const;
+  };
+
+  /// Calls visit(i, R(c)) for the elements of a range, which `i` counts from 0.
+  template <class Visit>
+  void visit_center(base::Range range, const Visit& visit) const;
+  /// Returns x - R(c) in `buffer`.
+  std::span<float> read_change(const Fragment& fragment, std::vector<float>& buffer) const;
+  Report report(std::size_t fragment, std::span<const float> change) const;
+  /// Replaces q in `sent_` by x - R(c) - q, before the center moves.
+  void keep_unsent(base::Range range);
+  /// Sets the replica to the new center plus that.
+  void move_replica(base::Range range);
+  void take_center();
+  void adapt_pace(const Flight& flight);
+
+  Survey survey(std::vector<float>& buffer);
+  /// Replaces this rank's change by the mean of all, which travels through `codec` if the run has a coarse
+  /// one.
+  void average(std::size_t fragment, const Survey& survey, std::span<float> change, std::string_view codec);
+
+  void save_progress(State& own, std::optional<std::size_t> in_flight) const;
 
   Run& run_;
-  methods::Center& center_;
-  std::vector<Fragment> fragments_;
+  methods::LockstepPolicy& policy_;
+  ReplicaCheck& check_;
+  const std::uint64_t& last_step_with_data_;
+  std::vector<DType> types_;  ///< in which the program holds each parameter; empty if all are fp32
+  std::unique_ptr<Codec> codec_;
+  std::vector<float> sum_;  ///< of the fragment in flight
+  /// Its q, as far as the merge needs it. Empty if that is all of x - R(c).
+  std::vector<float> sent_;
+  Report own_report_;
+  bool is_flushed_ = false;          ///< whether no exchange has left residuals since finish()
+  std::vector<Fragment> fragments_;  ///< destroyed before the buffers that its calls use
   std::optional<Flight> flight_;
-  std::vector<float> sent_;            ///< the fragment in flight as it was at start(); empty without a delay
-  std::vector<float> rounded_center_;  ///< empty unless Run::may_round
 };
 
 }  // namespace tutti::synchronizer

@@ -118,11 +118,14 @@ void require_valid_for_membership(const SyncOptions& options) {
     if (method.supports_membership) supported.push_back(method.name);
   }
   base::require(methods::find_method(options.method).supports_membership,
-                "the method '{}' cannot be used with a membership; use {}", options.method,
-                fmt::join(supported, " or "));
+                "the method '{}' cannot be used with a membership; use one of {}", options.method,
+                fmt::join(supported, ", "));
   base::require(!options.reducer.stream,
                 "ReducerOptions::stream cannot be used with a membership; keep the gradients in host memory, "
                 "and access tensors on a GPU through SyncOptions::read and write");
+  base::require(
+      options.replay.empty(),
+      "a run with a membership cannot be replayed, since its journal does not say who came and left");
   base::require(!options.pack_state == !options.unpack_state,
                 "only one of SyncOptions::pack_state and unpack_state is set; set both or neither");
 }
@@ -135,6 +138,7 @@ base::Settings settings_of(const Run& run) {
           {"codec", fmt::format("'{}'", options.reducer.codec)},
           {"steps", std::to_string(options.steps)},
           {"op", std::string(name_of(options.reducer.op))},
+          {"order", std::string(options.reducer.order ? name_of(*options.reducer.order) : "not set")},
           {"seed", std::to_string(options.reducer.seed)},
           {"totals", std::to_string(options.totals)},
           {"uneven_data", options.uneven_data ? "on" : "off"},
@@ -146,10 +150,16 @@ std::vector<methods::Phase> checked_phases(const Run& run) {
   std::vector<methods::Phase> phases;
   collectives::agreed(run.world, [&] {
     require_valid_tensors(run);
+    base::require(split_setting(run.options.method).second.empty(),
+                  "the method '{}' names a codec, and so does the option '{}'; omit one of them",
+                  run.options.method, run.options.reducer.codec);
     phases = methods::make_phases(run.options.method, run.world.rank(), run.world.size(), run.options.steps,
                                   run.options.reducer.seed);
     require_valid_options(run.options, phases);
-    if (run.is_elastic) require_valid_for_membership(run.options);
+    if (run.is_elastic)
+      require_valid_for_membership(run.options);
+    else
+      methods::require_pace_of_known_ranks(phases, run.world.size());
     if (run.options.reducer.stream) collectives::state_of(run.world).require_devices("a Synchronizer");
   });
   return phases;

@@ -21,7 +21,8 @@ Driver::Driver(Communicator& communicator, const std::vector<Synchronizer::Tenso
       run_(communicator, gpu_, is_elastic),
       phases_(checked_phases(run_)),
       parameter_of_(tensors.size(), none),
-      sent_before_(communicator.traffic().bytes) {
+      sent_before_(communicator.traffic().bytes),
+      times_calls_(run_.trace != nullptr || (is_lockstep() && depends_on_time())) {
   for (std::size_t i = 0; i < run_.parameters.entries().size(); ++i)
     parameter_of_[run_.parameters.entries()[i].index] = i;
   if (!methods::is_bsp(phases_) && (options.reducer.stream || gpu_.has_gpu_tensors())) stage_through_host();
@@ -45,7 +46,7 @@ std::optional<Request> Driver::next(std::uint64_t until, bool has_data) {
   require_own_model("next()");
   if (request_) {
     base::require(
-        until == until_ || !depends_on_time(),
+        until == until_ || is_lockstep(),
         "next() was called for step {} before the run had reached step {}; with the method '{}', keep "
         "`until` until next() returns nothing",
         until, until_, run_.options.method);
@@ -60,6 +61,8 @@ std::optional<Request> Driver::next(std::uint64_t until, bool has_data) {
   had_data_ = has_data;
   const std::optional<Request> previous_request = request_;
   guarded([&] {
+    if (times_calls_ && request_ && (has_data || !request_->wants_gradient))
+      run_.timer.add_computing(run_.call_began - returned_at_, !request_->wants_gradient);
     const bool has_new_gradient = request_ && request_->wants_gradient && has_data && !is_given_up_;
     if (has_new_gradient && is_staged(*request_)) gpu_.copy(gpu_.payload(), stepper_->payload().data());
     request_ = advance(has_data);
@@ -68,12 +71,18 @@ std::optional<Request> Driver::next(std::uint64_t until, bool has_data) {
   });
   if (run_.stopped) run_.stop_requested = false;
   has_met_ = !request_;
-  if (run_.trace != nullptr) trace_call(previous_request);
+  if (times_calls_) time_call(previous_request);
   return request_;
 }
 
-void Driver::trace_call(const std::optional<Request>& previous_request) {
+void Driver::time_call(const std::optional<Request>& previous_request) {
   const Seconds now = run_.clock.now();
+  if (had_data_) run_.timer.add_waiting(now - run_.call_began);
+  if (run_.trace != nullptr) trace_call(previous_request, now);
+  returned_at_ = now;
+}
+
+void Driver::trace_call(const std::optional<Request>& previous_request, Seconds now) {
   const auto step = previous_request ? previous_request->step : run_.step;
   const auto group = collectives::state_of(run_.world).traced_group()->id;
   std::string args = fmt::format(R"("step":{},"group":{})", step, group);
@@ -83,7 +92,6 @@ void Driver::trace_call(const std::optional<Request>& previous_request) {
     run_.trace->add({base::TraceCategory::step, work, returned_at_, run_.call_began, args});
   }
   run_.trace->add({base::TraceCategory::step, "synchronize", run_.call_began, now, args});
-  returned_at_ = now;
 }
 
 std::span<float> Driver::gradient(std::size_t tensor) {
@@ -225,20 +233,20 @@ State Driver::save(bool gathers_codec) {
       own.add(codec_prefix, reducer->save_local().for_rank(run_.world.rank()));
   }
   state.add(State::prefix_of(run_.state_owner()), own);
-  seal(state, run_, !depends_on_time());
+  seal(state, run_, is_lockstep());
   return state;
 }
 
 void Driver::restore(const State& saved) {
   require_own_model("restore()");
   base::require(is_between_steps(), "restore() in the middle of a step; call next() first");
-  require_restorable(saved, run_, !depends_on_time());
+  require_restorable(saved, run_, is_lockstep());
   const State state = saved.for_rank(run_.state_owner());
   const State gathered = state.part(gathered_codec_prefix);
   const State local = state.part(codec_prefix);
   // Let the current Reducer validate a gathered codec state first, so that a bad one is rejected before
   // anything has changed.
-  if (!gathered.empty() && stepper_ && !depends_on_time()) {
+  if (!gathered.empty() && stepper_ && is_lockstep()) {
     if (Reducer* const reducer = stepper_->gradient_reducer()) reducer->restore(gathered);
   }
   guarded([&] {
@@ -322,12 +330,8 @@ void Driver::cross_boundary(bool has_data) {
   Reducer* reducer = reducer_with_state();
   const State residuals = reducer != nullptr ? reducer->save_local() : State();
   stepper_.reset();
-  // A phase begins with identical replicas, which may become its center. The program can break that, for
-  // example by clipping the common gradient only on ranks with data. So copy from the first rank with data,
-  // or else from rank 0.
-  const Rank source = collectives::lowest_rank_with(run_.world, has_data) % run_.world.size();
-  broadcast(run_.world, run_.parameters, differing_ranges(run_.world, run_.parameters), "model of a phase",
-            source);
+  make_replicas_equal(run_, has_data);
+  run_.updates = std::max(run_.updates, run_.step);
   create_stepper(true);
   reducer = stepper_->gradient_reducer();
   if (reducer != nullptr && !residuals.empty()) reducer->restore_local(residuals);
@@ -354,10 +358,11 @@ void Driver::create_stepper(bool may_begin_phase) {
 void Driver::begin_journal() {
   if (!depends_on_time()) return;
   auto header = journal_header(run_.step, run_.options.method, run_.options.reducer.codec);
-  header.order = describe_order(run_.world, run_.options.reducer.order, run_.options.reducer.codec);
+  header.order = describe_order(run_.world, run_.options.reducer.order,
+                                methods::may_compress(phases_, run_.options.reducer.codec));
   if (!run_.options.replay.empty())
     collectives::agreed(run_.world, [&] {
-      run_.replay = std::make_shared<Replay>(run_.options.replay, run_.world.size(), header);
+      run_.replay = std::make_shared<Replay>(run_.options.replay, run_.world.size(), header, is_lockstep());
     });
   run_.journal(journal_line(header));
 }
@@ -369,19 +374,23 @@ void Driver::make_model_common(OwnModel* own, bool averages) {
       tensors.read(ranges[i].first, own->back().values);
     }
   };
+  const auto keep_parameters = [&] { keep(run_.parameters, std::array{run_.parameters.all()}); };
+  const bool replicas_differ = stepper_ && run_.replicas == Replicas::parameters_differ;
+  if (!averages) {
+    if (!replicas_differ || stepper_->common_center().empty()) return;
+    keep_parameters();
+    return run_.parameters.write(0, stepper_->common_center());
+  }
+  const CommonModel common =
+      replicas_differ ? stepper_->write_common_parameters(keep_parameters) : CommonModel();
   const auto average_differing = [&](const Tensors& tensors) {
     const std::vector<base::Range> ranges = differing_ranges(run_.world, tensors);
     keep(tensors, ranges);
-    average(run_.world, tensors, ranges, run_.sum_of("common model"));
+    if (common.left_out == 0) return average(run_.world, tensors, ranges, run_.sum_of("common model"));
+    average_of_some(run_.world, tensors, ranges, run_.sum_of("common model"), common.includes_this_rank,
+                    run_.world.size() - common.left_out);
   };
-  const std::span<const float> center = stepper_ ? stepper_->common_center() : std::span<const float>();
-  if (!center.empty() && run_.replicas == Replicas::parameters_differ) {
-    keep(run_.parameters, std::array{run_.parameters.all()});
-    run_.parameters.write(0, center);
-  } else if (averages) {
-    average_differing(run_.parameters);
-  }
-  if (!averages) return;
+  if (!common.has_parameters) average_differing(run_.parameters);
   if (!is_finite(run_.parameters)) throw_divergence(run_);
   if (!run_.buffers.entries().empty()) average_differing(run_.buffers);
 }

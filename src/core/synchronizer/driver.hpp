@@ -61,6 +61,8 @@ class Driver {
 
   bool depends_on_time() const { return std::ranges::any_of(phases_, &methods::Phase::depends_on_time); }
 
+  bool is_lockstep() const { return std::ranges::all_of(phases_, &methods::Phase::is_lockstep); }
+
   std::span<const methods::Phase> phases() const { return phases_; }
 
   SyncStatistics statistics() const;
@@ -92,14 +94,15 @@ class Driver {
   /// Runs `body`. If it throws, later calls fail too, since the ranks' collectives may no longer match.
   template <class Body>
   void guarded(const Body& body) {
-    if (run_.trace != nullptr) run_.call_began = run_.clock.now();
+    if (times_calls_) run_.call_began = run_.clock.now();
     has_failed_ = true;
     body();
     has_failed_ = false;
   }
 
-  /// Traces the program's work on the previous request, and the call of next() that followed.
-  void trace_call(const std::optional<Request>& previous_request);
+  /// Records the program's work on the previous request, and the call of next() that followed.
+  void time_call(const std::optional<Request>& previous_request);
+  void trace_call(const std::optional<Request>& previous_request, Seconds now);
 
   /// Only bsp leaves everything on the GPU. The other methods work on copies in host memory.
   void stage_through_host();
@@ -140,9 +143,10 @@ class Driver {
   std::vector<methods::Phase> phases_;
   std::vector<std::size_t> parameter_of_;  ///< for each tensor, its index among the parameters, or `none`
   std::uint64_t sent_before_;
+  bool times_calls_;                 ///< for the trace or for Run::timer
   methods::Phase* phase_ = nullptr;  ///< the phase that `stepper_` runs
   std::unique_ptr<Stepper> stepper_;
-  Seconds returned_at_{0};                       ///< with a trace, when next() last returned
+  Seconds returned_at_{0};                       ///< if calls are timed, when next() last returned
   std::optional<Request> request_;               ///< the open one
   std::uint64_t until_ = Synchronizer::forever;  ///< argument of the last next()
   bool had_data_ = true;                         ///< false if that call was next_without_data()

@@ -14,6 +14,7 @@
 #include "collectives/communicator/common_errors.hpp"
 #include "session/world.hpp"
 #include "synchronizer/checks.hpp"
+#include "synchronizer/diverged_alone.hpp"
 #include "synchronizer/state_transfer.hpp"
 #include "tutti/join.hpp"
 
@@ -46,7 +47,6 @@ std::string identity_of(const Run& run) {
                          {"shards", std::to_string(reducer.shards)},
                          {"bucket_bytes", std::to_string(reducer.bucket_bytes)},
                          {"first_bucket_bytes", std::to_string(reducer.first_bucket_bytes)},
-                         {"order", std::string(reducer.order ? name_of(*reducer.order) : "not set")},
                          {"algorithm", fmt::format("'{}'", reducer.algorithm)},
                          {"pack_state", run.options.pack_state ? "set" : "not set"}});
 }
@@ -74,6 +74,9 @@ bool Elastic::survives(const Body& body) {
     has_failed_ = true;
   } catch (const TimeoutError&) {
     has_failed_ = true;
+  } catch (const DivergedAlone&) {
+    members_.abort("its replica has diverged");  // the others go on at once, whatever this program does next
+    throw;
   }
   members_.abort(reason_to_abort);
   return false;
@@ -163,6 +166,7 @@ void Elastic::request_stop() {
 SyncStatistics Elastic::statistics() {
   SyncStatistics statistics = driver().statistics();
   statistics.exchanges += past_statistics_.exchanges;
+  statistics.drops += past_statistics_.drops;
   statistics.sent_bytes += past_statistics_.sent_bytes;
   return statistics;
 }

@@ -85,7 +85,7 @@ class Elastic : private base::NonCopyable {
   const std::vector<Synchronizer::Tensor> tensors_;
   const SyncOptions options_;
   std::optional<std::pair<std::uint64_t, std::uint64_t>> batch_size_;
-  SyncStatistics past_statistics_;  ///< exchanges and bytes of earlier generations
+  SyncStatistics past_statistics_;  ///< exchanges, drops and bytes of earlier generations
 
   std::optional<Communicator> solo_comm_;  ///< empty inside a generation
   std::unique_ptr<Driver> driver_;

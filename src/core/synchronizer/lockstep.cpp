@@ -3,16 +3,20 @@
 #include <algorithm>
 
 #include "base/error.hpp"
+#include "collectives/communicator/common_errors.hpp"
 
 namespace tutti::synchronizer {
+namespace {
+
+constexpr const char* velocity_name = "automatic velocity of the center";
+
+}  // namespace
 
 LockstepStepper::LockstepStepper(Run& run, methods::LockstepPolicy& policy)
     : run_(run),
       policy_(policy),
       may_run_out_(run.options.uneven_data && !run.options.reducer.stream &&
-                   run.options.reducer.shards == 0) {
-  run.updates = std::max(run.updates, run.step);
-}
+                   run.options.reducer.shards == 0) {}
 
 // ---- The course of a step
 
@@ -59,7 +63,12 @@ Request LockstepStepper::local_update(bool blocks) {
 }
 
 void LockstepStepper::close_step(bool is_last) {
-  if (is_announced_) read_announcements(is_last ? 0 : lag());
+  if (is_announced_ && read_announcements(is_last ? 0 : lag())) run_.is_review_due = true;
+}
+
+void LockstepStepper::await() {
+  await_exchange();
+  read_announcements(0);
 }
 
 bool LockstepStepper::exchanges_in(std::uint64_t step, bool vote) const {
@@ -94,13 +103,16 @@ void LockstepStepper::meet() {
 // ---- Announcements
 
 Control LockstepStepper::own_control() const {
-  return {.has_data = has_data_ ? 1.0F : 0.0F, .weight = weight(), .stop = run_.stop_requested ? 1.0F : 0.0F};
+  return {.has_data = has_data_ ? 1.0F : 0.0F,
+          .weight = weight(),
+          .stop = run_.stop_requested ? 1.0F : 0.0F,
+          .vote = run_.votes_for_review ? 1.0F : 0.0F};
 }
 
 Announcement& LockstepStepper::announce(bool vote) {
   await_exchange();
   Control control = own_control();
-  control.vote = vote ? 1 : 0;
+  if (vote) control.vote = 1;
   is_announced_ = true;
   return unread_.emplace_back(run_.world, control);
 }
@@ -112,26 +124,36 @@ const Control& LockstepStepper::latest_announcement() {
 std::size_t LockstepStepper::lag() const {
   // Through its peers, a rank is at most this many exchanges ahead of any other.
   if (policy_.graph) return static_cast<std::size_t>(run_.world.size());
-  return policy_.delay > 0 ? 1 : 0;
+  return policy_.schedule.delay > 0 ? 1 : 0;
 }
 
-void LockstepStepper::read_announcements(std::size_t kept) {
+bool LockstepStepper::read_announcements(std::size_t kept) {
+  bool has_vote = false;
   while (unread_.size() > (run_.stopped ? 0 : kept)) {
     last_read_ = unread_.front().wait();
     unread_.pop_front();
     if (last_read_.stop > 0) run_.stopped = true;
+    has_vote = has_vote || last_read_.vote > 0;
   }
+  return has_vote;
 }
 
 // ---- Saved state
 
 void LockstepStepper::save_policy(State& common, State& own) {
   save_arrays(common, policy_.center.state());
+  if (const std::span<const bfloat16> velocity = policy_.center.automatic_velocity(); !velocity.empty())
+    common.set_array(velocity_name, std::vector(velocity.begin(), velocity.end()));
   save_arrays(own, policy_.vote_state);
 }
 
 void LockstepStepper::restore(const State& state) {
   load_arrays(run_, state, policy_.center.state());
+  if (const std::span<bfloat16> velocity = policy_.center.automatic_velocity(); !velocity.empty()) {
+    collectives::agreed(run_.world, [&] {
+      if (state.contains(velocity_name)) load_array(state, velocity_name, velocity);
+    });
+  }
   const bool lacks_center = !policy_.center.values().empty() && !state.contains(methods::center_name);
   if (lacks_center && run_.replicas == Replicas::parameters_differ) {
     // The earlier run had no center, and this one has started it from each rank's own replica.

@@ -25,7 +25,8 @@ class Announcement : private base::NonCopyable {
   Work work_;
 };
 
-/// All ranks take the same steps, and the policy says after which ones they combine gradients or replicas.
+/// All ranks pass through the same steps, and the policy says after which ones they combine gradients or
+/// replicas.
 ///
 /// **Announcements.** Before an exchange, each rank starts an allreduce of its Control. Ranks with data
 /// continue at once. A rank without data waits for the sum. If any rank still has data, it skips ahead to
@@ -42,7 +43,9 @@ class Announcement : private base::NonCopyable {
 /// derived class exchanges gradients, and the other parameters.
 class LockstepStepper : public Stepper {
  public:
-  void drain() override { read_announcements(0); }
+  void await() override;
+
+  void drain() override { await(); }
 
   void save(State& common, State& own) override { save_policy(common, own); }
 
@@ -97,7 +100,8 @@ class LockstepStepper : public Stepper {
   std::uint64_t next_announced_step(std::uint64_t until) const;
   std::size_t lag() const;
   /// Reads all announcements but the last `kept`. A stop request stops the run, and then all are read.
-  void read_announcements(std::size_t kept);
+  /// Returns whether one had a vote.
+  bool read_announcements(std::size_t kept);
   /// No rank has data. They may have run out in different steps since the last exchange.
   void meet();
 

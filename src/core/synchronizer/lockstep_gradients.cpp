@@ -1,9 +1,12 @@
+#include <bit>
 #include <memory>
 #include <optional>
 #include <utility>
 #include <vector>
 
 #include "base/error.hpp"
+#include "base/finite.hpp"
+#include "collectives/communicator/internal.hpp"
 #include "synchronizer/lockstep.hpp"
 
 namespace tutti::synchronizer {
@@ -97,7 +100,22 @@ class GradientStepper final : public LockstepStepper {
       reducer_->ready(run_.parameters.entries().size());  // the extra parameter with totals and Control
       ++passes_;
     }
+    if (!run_.options.reducer.stream) report_if_not_finite(run_.parameters.entries()[parameter]);
     order_.ready(parameter, *reducer_);
+  }
+
+  /// The sum does not tell where a NaN came from, and one step later all ranks have it. So each rank checks
+  /// its own gradient. With loss scaling, overflows are routine, and warnings become rarer with each one.
+  void report_if_not_finite(const Tensors::Entry& entry) {
+    if (last_bad_step_ == run_.step || base::all_finite(payload().subspan(entry.first, entry.tensor.count)))
+      return;
+    last_bad_step_ = run_.step;
+    if (!std::has_single_bit(++bad_steps_) || !is_finite(run_.parameters)) return;
+    collectives::log_of(run_.world)(
+        base::Level::warning,
+        "step {}: the gradient of '{}' is not finite on this rank, although the parameters are; all ranks "
+        "receive it. Unless loss scaling skips this step, check the data and the hardware of this rank",
+        run_.step + 1, entry.tensor.name);
   }
 
   Request reduce() {
@@ -118,6 +136,7 @@ class GradientStepper final : public LockstepStepper {
     const Control all = is_announced_ ? latest_announcement() : sum.control();
     const bool some_lack_data = is_announced_ && all.has_data < static_cast<float>(run_.world.size());
     if (some_lack_data) sum.scale_for_fraction(all.weight);
+    if (!is_announced_ && all.vote > 0) run_.is_review_due = true;
     payload_asks_to_stop_ = !is_announced_ && all.stop > 0;
     run_.count_exchange({}, {});
     return {.shares_gradient = true, .step = run_.step, .update = ++run_.updates};
@@ -125,6 +144,8 @@ class GradientStepper final : public LockstepStepper {
 
   std::unique_ptr<Reducer> reducer_;
   ReverseOrder order_;
+  std::optional<std::uint64_t> last_bad_step_;  ///< in which this rank's gradient was not finite
+  std::uint64_t bad_steps_ = 0;
 
   // The current step.
   std::size_t passes_ = 0;  ///< backward passes that have begun to send gradients

@@ -5,6 +5,7 @@
 #include <vector>
 
 #include "base/finite.hpp"
+#include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/state.hpp"
 #include "simd/simd.hpp"
 #include "synchronizer/change_exchange.hpp"
@@ -15,21 +16,32 @@
 namespace tutti::synchronizer {
 namespace {
 
-/// Every step is a local one. After those that have an exchange, the ranks average their replicas: with all
-/// others or with their peers, and as parameters or as changes since the center.
+/// Every step is a local one, which a slow rank may skip. After those that have an exchange, the ranks
+/// average their replicas: with all others or with their peers, and as parameters or as changes since the
+/// center.
 class ParameterStepper final : public LockstepStepper {
  public:
   ParameterStepper(Run& run, methods::LockstepPolicy& policy)
-      : LockstepStepper(run, policy), last_own_step_(run.step), last_exchange_(run.step) {
-    const bool sends_changes = policy.sends_changes(!run.options.reducer.codec.empty());
+      : LockstepStepper(run, policy),
+        last_own_step_(run.step),
+        last_exchange_(run.step),
+        check_(run, policy.schedule.fragments, policy.drops_bad_replicas) {
+    run.statistics.pace = policy.pace.own;
+    const bool sends_changes = policy.sends_changes(!run.codec.empty());
     if (sends_changes || policy.center.arrays() > 0)
       policy.center.start(run.parameters.read_all(), sends_changes);
-    if (sends_changes) changes_.emplace(run, policy.center, policy.fragments);
+    if (sends_changes) changes_.emplace(run, policy, check_, last_own_step_);
+    if (!check_.drops() || !policy.center.values().empty()) return;
+    // A run that is resumed between two exchanges has lost the last mean, and compares whole replicas once.
+    mean_.resize(run.parameters.size());
+    if (run.replicas != Replicas::parameters_differ) run.parameters.read(0, mean_);
   }
 
   std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
     if (!open_step(until, has_data)) return {};
-    if (has_data) return gradient_request(policy_.vote != nullptr);
+    if (has_data && methods::takes_step(run_.statistics.pace, run_.step))
+      return gradient_request(policy_.vote != nullptr);
+    if (has_data) last_own_step_ = run_.step + 1;
     after_update(until);
     return {};
   }
@@ -37,19 +49,21 @@ class ParameterStepper final : public LockstepStepper {
   std::optional<Request> after_gradient(std::uint64_t until, bool /*is_computed*/) override {
     vote();
     last_own_step_ = run_.step + 1;
-    return local_update(has_exchange_ || is_merge_due() || run_.step + 1 == until);
+    check_.count_step();
+    const bool skips_next = !methods::takes_step(run_.statistics.pace, run_.step + 1);
+    return local_update(has_exchange_ || is_merge_due() || run_.step + 1 == until || skips_next);
   }
 
   void after_update(std::uint64_t until) override {
     const bool is_last = run_.step + 1 == until;
     mark_replicas_different();
-    if (is_merge_due()) merge_change();
+    if (is_merge_due()) changes_->merge();
 
-    // A mean over all ranks takes its divisor from the announcement; gossip needs one only for ranks without
-    // data. At `until`, ranks must agree on stop requests.
+    // A mean over all ranks may take its divisor from the announcement; gossip needs one only for ranks
+    // without data. At `until`, ranks must agree on stop requests.
     const bool announces_exchange = has_exchange_ && (may_run_out_ || !policy_.graph);
     if (!is_announced_ && (announces_exchange || is_last)) announce();
-    const std::size_t fragment = fragment_of(run_.step);
+    const std::size_t fragment = policy_.fragment ? policy_.fragment(run_.step) : 0;
     run_.batch = ++run_.step;
 
     if (has_exchange_) exchange_replicas(fragment);
@@ -66,28 +80,32 @@ class ParameterStepper final : public LockstepStepper {
     return changes_ ? policy_.center.values() : std::span<const float>();
   }
 
+  CommonModel write_common_parameters(const std::function<void()>& before_writing) override {
+    if (changes_) return changes_->write_mean(before_writing);
+    if (!check_.drops()) return {};
+    const std::vector<Report> reports = gather_reports();
+    const std::vector<bool> is_sound = check_.judge(reports);
+    check_.require_any_sound(reports, is_sound);
+    return common_model_of(run_, is_sound, false);
+  }
+
   void finish() override {
-    if (!changes_) return leave_out_unchanged_replicas();
-    if (changes_->due()) merge_change();
-    // Flush every fragment, so that the center includes the last local steps.
-    for (std::size_t fragment = 0; fragment < changes_->fragments(); ++fragment) {
-      if (changes_->sent_at(fragment) == run_.step) continue;
-      Announcement changed = announce_change(fragment);
-      changes_->start(fragment, run_.step);
-      changes_->set_contributors(contributors_in(changed.wait()));
-      changes_->merge();
-    }
+    if (changes_) return changes_->finish();
+    if (check_.drops()) return leave_out_bad_replicas();
+    if (!may_run_out_ || policy_.graph) return;
+    // The final model is the mean of the replicas. Those without data since the last exchange are left out.
+    Announcement changed(run_.world, Control{.weight = has_changed() ? 1.0F : 0.0F});
+    const auto count = static_cast<Rank>(changed.wait().weight);
+    if (count > 0 && count < run_.world.size()) run_.parameters.write(0, mean_of(has_changed(), count));
   }
 
   void save(State& common, State& own) override {
+    if (changes_) changes_->save(own);
     save_progress(common, own);
-    if (!changes_) return;
-    await_exchange();
-    changes_->save(own);
   }
 
   void drain() override {
-    if (changes_ && changes_->due()) merge_change();
+    if (changes_) changes_->merge();
     LockstepStepper::drain();
   }
 
@@ -100,7 +118,10 @@ class ParameterStepper final : public LockstepStepper {
     LockstepStepper::restore(state);
     last_own_step_ = state.find_integer(last_own_step_name).value_or(run_.step);
     last_exchange_ = state.find_integer("last_exchange").value_or(0);
-    if (changes_) changes_->restore(state);
+    collectives::agreed(run_.world, [&] {
+      check_.restore(state);
+      if (changes_) changes_->restore(state);
+    });
   }
 
  private:
@@ -109,48 +130,36 @@ class ParameterStepper final : public LockstepStepper {
     save_policy(common, own);
     own.set_integer(last_own_step_name, last_own_step_);
     own.set_integer("last_exchange", last_exchange_);
+    if (check_.drops()) check_.save(own);
   }
 
-  float weight() const override { return has_data_ || has_changed(fragment_of(run_.step)) ? 1 : 0; }
-
-  static std::uint64_t contributors_in(const Control& sum) { return static_cast<std::uint64_t>(sum.weight); }
+  float weight() const override { return has_data_ || has_changed() ? 1 : 0; }
 
   void await_exchange() override {
-    if (!changes_) return;
-    count_contributors();
-    changes_->await();
+    if (changes_) changes_->await();
   }
 
   void skip_to(std::uint64_t step) override {
-    if (changes_ && changes_->due() && *changes_->due() <= step) merge_change();
+    if (changes_ && changes_->due() && *changes_->due() <= step) changes_->merge();
     LockstepStepper::skip_to(step);
   }
 
   /// Whether a delayed exchange is merged at the end of the current step.
   bool is_merge_due() const { return changes_ && changes_->due() == run_.step + 1; }
 
-  std::size_t fragment_of(std::uint64_t step) const { return policy_.fragment ? policy_.fragment(step) : 0; }
-
-  /// Whether this rank has taken a local step since the last exchange of a fragment.
-  bool has_changed(std::size_t fragment) const {
-    return last_own_step_ > (changes_ ? changes_->sent_at(fragment) : last_exchange_);
-  }
-
-  /// Counts the ranks that have changed a fragment, for an exchange outside the steps.
-  Announcement announce_change(std::size_t fragment) {
-    return {run_.world, Control{.weight = has_changed(fragment) ? 1.0F : 0.0F}};
-  }
+  /// Whether this rank has had data since the last exchange.
+  bool has_changed() const { return last_own_step_ > last_exchange_; }
 
   void exchange_replicas(std::size_t fragment) {
     if (changes_) {
-      changes_->start(fragment, run_.step + policy_.delay);
-      if (policy_.delay == 0) merge_change();
+      changes_->start(fragment, run_.step + policy_.schedule.delay);
+      if (policy_.schedule.delay == 0) changes_->merge();
+    } else if (policy_.graph) {
+      merge(mean_with_peers());
+    } else if (check_.drops()) {
+      exchange_sound_replicas();
     } else {
-      const std::span<const float> mean = policy_.graph ? mean_with_peers() : mean_of_all();
-      run_.count_exchange({}, run_.distance_to(mean));
-      run_.parameters.update(run_.parameters.all(), [&](std::size_t first, std::span<float> replica) {
-        policy_.center.merge(replica, mean.subspan(first, replica.size()), first);
-      });
+      merge(mean_of(has_changed(), {}));
     }
     last_exchange_ = run_.step;
     if (policy_.momentum == methods::MomentumPolicy::reset) scale_momentum(run_, 0);
@@ -158,26 +167,62 @@ class ParameterStepper final : public LockstepStepper {
       average(run_.world, run_.optimizer, std::array{run_.optimizer.all()}, run_.sum_of("optimizer state"));
   }
 
-  /// Returns the mean of the replicas that have changed. The others would only hold it back. `count` is their
-  /// number; by default it is read from the latest announcement, which travels beside the replicas.
-  std::span<const float> mean_of_all(std::optional<std::uint64_t> count = {}) {
+  void merge(std::span<const float> mean) {
+    run_.count_exchange({}, run_.distance_to(mean));
+    run_.parameters.update(run_.parameters.all(), [&](std::size_t first, std::span<float> replica) {
+      policy_.center.merge(replica, mean.subspan(first, replica.size()), first);
+    });
+  }
+
+  /// Returns the mean of the `count` replicas that are included. Those that have not changed would only hold
+  /// it back. By default, `count` is read from the latest announcement, which travels beside the replicas.
+  std::span<const float> mean_of(bool is_included, std::optional<Rank> count) {
     mean_.resize(run_.parameters.size());
-    if (has_changed(0))
+    if (is_included)
       run_.parameters.read(0, mean_);
     else
       std::ranges::fill(mean_, 0.0F);
     run_.world.allreduce(mean_, Op::sum, run_.sum_of("parameters"));
     if (!base::all_finite(mean_)) throw_divergence(run_);
-    simd::divide(mean_, count ? *count : contributors_in(latest_announcement()));
+    simd::divide(
+        mean_, static_cast<std::uint64_t>(count ? *count : static_cast<Rank>(latest_announcement().weight)));
     return mean_;
   }
 
-  /// The final model is the mean of the replicas. Ranks without data since the last exchange are left out.
-  void leave_out_unchanged_replicas() {
-    if (!may_run_out_ || policy_.graph) return;
-    const std::uint64_t changed = contributors_in(announce_change(0).wait());
-    if (changed > 0 && changed < static_cast<std::uint64_t>(run_.world.size()))
-      run_.parameters.write(0, mean_of_all(changed));
+  // ---- Whole replicas, of which bad ones are dropped. Ranks wait for the exchange anyway, so they judge
+  // first.
+
+  std::vector<Report> gather_reports() {
+    check_.repair_buffers();
+    const std::span<const float> last = policy_.center.values().empty() ? mean_ : policy_.center.values();
+    const Report own = check_.report(0, distance(run_.parameters, 0, last), last, has_changed() ? 1 : 0);
+    return run_.world.allgather_value(own, {.name = "sizes of changes"});
+  }
+
+  bool is_own(const std::vector<bool>& of_ranks) const {
+    return of_ranks[static_cast<std::size_t>(run_.world.rank())];
+  }
+
+  void exchange_sound_replicas() {
+    const std::vector<Report> reports = gather_reports();
+    const std::vector<bool> is_sound = check_.judge(reports);
+    check_.require_recoverable(reports, is_sound);
+    merge(mean_of(is_own(is_sound) && has_changed(), weights_of(reports, is_sound).ranks));
+    check_.record(0, reports, is_sound);
+    check_.drop_bad(is_sound, run_.step);
+  }
+
+  /// Leaves only replicas that count for the final model, or copies of their mean.
+  void leave_out_bad_replicas() {
+    const std::vector<Report> reports = gather_reports();
+    const std::vector<bool> is_sound = check_.judge(reports);
+    check_.require_any_sound(reports, is_sound);
+    const Rank changed = weights_of(reports, is_sound).ranks;
+    const Rank count = changed > 0 ? changed : static_cast<Rank>(std::ranges::count(is_sound, true));
+    if (count == run_.world.size()) return;
+    run_.parameters.write(0, mean_of(is_own(is_sound) && (changed == 0 || has_changed()), count));
+    check_.drop_bad(is_sound, run_.step);
+    check_.repair_buffers();
   }
 
   /// Returns the mean of this replica and those of its peers. They are added in rank order, so both ranks of
@@ -202,21 +247,12 @@ class ParameterStepper final : public LockstepStepper {
     return mean_;
   }
 
-  /// The announcement of a change in flight is the latest one, since announce() first waits for the change.
-  void count_contributors() {
-    if (changes_->needs_contributors()) changes_->set_contributors(contributors_in(latest_announcement()));
-  }
-
-  void merge_change() {
-    count_contributors();
-    changes_->merge();
-  }
-
-  std::vector<float> payload_;  ///< allocated only if the program asks for it
-  std::vector<float> mean_;
-  std::optional<ChangeExchange> changes_;
-  std::uint64_t last_own_step_;  ///< the last step in which this rank had data
+  std::vector<float> payload_;   ///< allocated only if the program asks for it
+  std::vector<float> mean_;      ///< of the last exchange of whole replicas
+  std::uint64_t last_own_step_;  ///< the last step in which this rank had data, even if it skipped it
   std::uint64_t last_exchange_;  ///< the last step after which replicas were exchanged
+  ReplicaCheck check_;
+  std::optional<ChangeExchange> changes_;
 };
 
 }  // namespace

@@ -38,12 +38,12 @@ std::string difference(const base::Json& begin, const JournalHeader& expected) {
 
 }  // namespace
 
-std::string describe_order(Communicator& world, std::optional<Order> requested, std::string_view codec) {
+std::string describe_order(Communicator& world, std::optional<Order> requested, bool may_compress) {
   const collectives::CommunicatorState& state = collectives::state_of(world);
   const collectives::Topology& topology = state.topology();
   const Order order = state.order_for(requested);
   const bool follows_levels =
-      order != Order::canonical && topology.has_levels() && (!topology.canonical || !codec.empty());
+      order != Order::canonical && topology.has_levels() && (!topology.canonical || may_compress);
   const std::string_view any = order == Order::any ? "in any order" : "";
   if (!follows_levels) return std::string(any);
   std::string groups;
@@ -92,7 +92,17 @@ std::string timer_journal_line(std::size_t step) {
   return base::Json{{"event", "checkpoint_timer"}, {"step", step}}.dump();
 }
 
+std::string pace_journal_line(std::uint64_t step, const std::vector<double>& paces) {
+  return base::Json{{"event", "pace"}, {"step", step}, {"paces", paces}}.dump();
+}
+
+std::string plan_journal_line(std::uint64_t step, const std::string& plan) {
+  return base::Json{{"event", "plan"}, {"step", step}, {"plan", plan}}.dump();
+}
+
 void Replay::begin(Rank ranks) {
+  paces_.clear();
+  plans_.clear();
   timer_steps_.clear();
   rounds_.clear();
   contributions_.assign(static_cast<std::size_t>(ranks), {});
@@ -100,7 +110,7 @@ void Replay::begin(Rank ranks) {
   last_steps_.assign(static_cast<std::size_t>(ranks), {});
 }
 
-Replay::Replay(std::string_view journal, Rank ranks, const JournalHeader& header) {
+Replay::Replay(std::string_view journal, Rank ranks, const JournalHeader& header, bool is_lockstep) {
   begin(ranks);
   std::string mismatch;
   std::size_t number = 0;
@@ -130,6 +140,8 @@ Replay::Replay(std::string_view journal, Rank ranks, const JournalHeader& header
       if (!wanted) continue;
       if (event == "round") add_round(json);
       if (event == "checkpoint_timer") timer_steps_.insert(json.at("step").get<std::size_t>());
+      if (event == "plan") plans_[json.at("step").get<std::uint64_t>()] = json.at("plan").get<std::string>();
+      if (event == "pace") add_paces(json);
       if (event != "background_merges") continue;
       const auto rank = json.at("rank").get<std::size_t>();
       const std::size_t interval = last_steps_.at(rank).size();
@@ -145,12 +157,12 @@ Replay::Replay(std::string_view journal, Rank ranks, const JournalHeader& header
                 "this run begins after step {}, but the recorded run began after step {}; a replay must "
                 "begin where that run did, so resume the same checkpoint, or none for step 0",
                 header.step, fmt::join(first_steps, " and after step "));
-  base::require(!rounds_.empty(),
+  base::require(is_lockstep ? !first_steps.empty() : !rounds_.empty(),
                 "the journal has no rounds of a run that began after step {}: only runs whose results depend "
                 "on time (async, backup, …) write what a replay needs",
                 header.step);
   base::require(mismatch.empty(), "the journal is of another run: {}", mismatch);
-  std::uint64_t next = rounds_.begin()->first;
+  std::uint64_t next = rounds_.empty() ? 0 : rounds_.begin()->first;
   for (const auto& [round, line] : rounds_) {
     base::require(round == next, "the journal is damaged: the line of round {} is missing", next);
     ++next;
@@ -175,6 +187,26 @@ void Replay::add_round(const base::Json& json) {
       contributions_[rank].try_emplace(versions[rank], made);
   }
   rounds_[round] = std::move(members);
+}
+
+void Replay::add_paces(const base::Json& json) {
+  auto paces = json.at("paces").get<std::vector<double>>();
+  base::require(paces.size() == contributions_.size(), "it has {} ranks", paces.size());
+  base::require(
+      std::ranges::all_of(paces, [](double pace) { return pace == 0 || (pace >= 1e-3 && pace <= 1); }),
+      "it has the paces {}", fmt::join(paces, ", "));
+  paces_[json.at("step").get<std::uint64_t>()] = std::move(paces);
+}
+
+std::optional<double> Replay::pace(std::uint64_t step, Rank rank) const {
+  const auto found = paces_.find(step);
+  const double pace = found == paces_.end() ? 0 : found->second[static_cast<std::size_t>(rank)];
+  return pace > 0 ? std::optional(pace) : std::nullopt;
+}
+
+std::optional<std::string> Replay::plan(std::uint64_t step) const {
+  const auto found = plans_.find(step);
+  return found == plans_.end() ? std::nullopt : std::optional(found->second);
 }
 
 std::size_t Replay::merged_rounds(Rank rank, std::size_t interval, std::uint64_t step) const {

@@ -24,13 +24,13 @@ struct JournalHeader {
 
 /// Describes what the sums of a run depend on besides its rank count: in levels, that is the placement of the
 /// ranks. Empty if they have the bits of canonical order.
-std::string describe_order(Communicator& world, std::optional<Order> requested, std::string_view codec);
+std::string describe_order(Communicator& world, std::optional<Order> requested, bool may_compress);
 
 /// Describes a run that starts after `step` steps. A program may add options of its own.
 JournalHeader journal_header(std::size_t step, const std::string& method, const std::string& codec);
 
-/// The decisions of an earlier run that depended on time: which ranks contributed to each round, and with
-/// what. With them, a run with asynchronous methods can be repeated to the bit.
+/// The decisions of an earlier run that depended on time: which ranks contributed to each round and with
+/// what, their paces, and the plans of `auto`. With them, such a run can be repeated to the bit.
 class Replay {
  public:
   /// Reads a journal. It may contain several runs, each continuing the previous one. The
@@ -38,8 +38,8 @@ class Replay {
   /// that was killed may leave one.
   ///
   /// Throws InvalidArgument that names the line if the journal is damaged. Also throws it if the run had
-  /// another number of ranks or other options.
-  Replay(std::string_view journal, Rank ranks, const JournalHeader& header = {});
+  /// another number of ranks or other options. Only a lockstep method has no rounds.
+  Replay(std::string_view journal, Rank ranks, const JournalHeader& header = {}, bool is_lockstep = false);
 
   /// For each rank, 1 if it contributed to the round and 0 if not. Empty if the journal does not contain the
   /// round.
@@ -73,9 +73,16 @@ class Replay {
   /// for a checkpoint. Rounds may end there.
   std::optional<std::size_t> timer_step_after(std::size_t step) const;
 
+  /// Returns the pace that a rank took on when it merged the exchange that began after `step`. Empty if it
+  /// kept its pace.
+  std::optional<double> pace(std::uint64_t step, Rank rank) const;
+  /// Returns the plan that began after `step`, if there is one.
+  std::optional<std::string> plan(std::uint64_t step) const;
+
  private:
   void begin(Rank ranks);
   void add_round(const base::Json& json);
+  void add_paces(const base::Json& json);
 
   std::map<std::uint64_t, std::vector<std::uint8_t>> rounds_;  ///< the members of each round; see members()
   std::vector<std::map<std::uint64_t, Contribution>> contributions_;  ///< for each rank, by version
@@ -83,12 +90,17 @@ class Replay {
   std::vector<std::map<std::pair<std::size_t, std::uint64_t>, std::size_t>> merged_;
   std::vector<std::vector<std::uint64_t>> last_steps_;  ///< for each rank, by interval
   std::set<std::size_t> timer_steps_;
+  std::map<std::uint64_t, std::vector<double>> paces_;  ///< by step; see pace_journal_line()
+  std::map<std::uint64_t, std::string> plans_;          ///< by step
 };
 
 /// The functions below format lines of a journal.
 std::string journal_line(const JournalHeader& header);
 std::string journal_line(const Round& round);
 std::string timer_journal_line(std::size_t step);
+/// `paces` has the new pace of each rank, or 0 if it has not changed.
+std::string pace_journal_line(std::uint64_t step, const std::vector<double>& paces);
+std::string plan_journal_line(std::uint64_t step, const std::string& plan);
 /// Formats the line of a background method. `steps` contains, for each round that this rank merged, the step
 /// after which it did so. `last` is its last step.
 std::string journal_line(Rank rank, const std::vector<std::uint64_t>& steps, std::uint64_t last);

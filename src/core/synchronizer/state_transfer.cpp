@@ -31,6 +31,7 @@ Summary summary_of(const Run& run, const State& state) {
   std::uint64_t hash = base::mix(summary.merges);
   if (method.contains(methods::center_name))
     hash = hash_values(method.array<float>(methods::center_name), hash);
+  if (method.contains(plan_name)) hash = base::hash_string(method.text(plan_name), hash);
   if (summary.ranks_differ == 0) {
     hash = base::mix(hash + summary.step);
     for (const std::uint64_t tensor : run.parameters.hashes()) hash = base::mix(hash ^ tensor);

@@ -4,17 +4,36 @@
 
 #include <algorithm>
 #include <mutex>
+#include <tuple>
 #include <utility>
 
 #include "base/error.hpp"
+#include "codecs/codec.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/state.hpp"
 
 namespace tutti::synchronizer {
+namespace {
+
+SyncOptions with_codec_of_method(SyncOptions options) {
+  if (options.reducer.codec.empty())
+    std::tie(options.method, options.reducer.codec) = split_setting(options.method);
+  return options;
+}
+
+}  // namespace
+
+std::pair<std::string, std::string> split_setting(std::string_view setting) {
+  for (auto plus = setting.find('+'); plus != std::string_view::npos; plus = setting.find('+', plus + 1)) {
+    if (codecs::is_built_in(setting.substr(plus + 1)))
+      return {std::string(setting.substr(0, plus)), std::string(setting.substr(plus + 1))};
+  }
+  return {std::string(setting), ""};
+}
 
 Run::Run(Communicator& communicator, const GpuStaging& program, bool elastic)
     : world(communicator),
-      options(program.options()),
+      options(with_codec_of_method(program.options())),
       parameters(program.tensors(), {Tensors::Role::parameter}, options),
       buffers(program.tensors(), {Tensors::Role::buffer}, options),
       optimizer(program.tensors(), {Tensors::Role::momentum, Tensors::Role::second_moment}, options),
@@ -22,7 +41,8 @@ Run::Run(Communicator& communicator, const GpuStaging& program, bool elastic)
       is_elastic(elastic),
       clock(collectives::state_of(communicator).runtime().progress->scheduler()),
       trace(collectives::state_of(communicator).trace()),
-      has_codec_state(!options.reducer.codec.empty()),
+      codec(options.reducer.codec),
+      has_codec_state(!codec.empty()),
       global_samples(static_cast<std::uint64_t>(communicator.size())) {}
 
 void Run::journal(std::string_view line) const {
@@ -85,7 +105,15 @@ std::unique_ptr<Reducer> make_gradient_reducer(const Run& run, Communicator& com
     parameters.push_back({.name = entry.tensor.name, .count = entry.tensor.count, .rows = entry.tensor.rows});
   // The last parameter is reduced first, which suits values that are known before backward.
   parameters.push_back({.name = "(totals)", .count = run.options.totals + Control::size, .compress = false});
-  return std::make_unique<Reducer>(communicator, std::move(parameters), run.options.reducer);
+  ReducerOptions options = run.options.reducer;
+  options.codec = run.codec;
+  return std::make_unique<Reducer>(communicator, std::move(parameters), options);
+}
+
+void make_replicas_equal(const Run& run, bool has_data) {
+  const Rank source = collectives::lowest_rank_with(run.world, has_data) % run.world.size();
+  broadcast(run.world, run.parameters, differing_ranges(run.world, run.parameters), "model of a phase",
+            source);
 }
 
 void erase_codecs(State& state) {
@@ -96,14 +124,6 @@ void erase_codecs(State& state) {
 void save_arrays(State& state, std::span<const methods::StateArray> arrays) {
   for (const methods::StateArray& array : arrays)
     state.set_array(array.name, std::vector(array.values.begin(), array.values.end()));
-}
-
-void load_array(const State& state, std::string_view name, std::span<float> to) {
-  const std::span<const float> values = state.array<float>(name);
-  base::require(values.size() == to.size(),
-                "the saved state of the method has {} values for '{}'; expected {}", values.size(), name,
-                to.size());
-  std::ranges::copy(values, to.begin());
 }
 
 void load_arrays(const Run& run, const State& state, std::span<const methods::StateArray> arrays) {

@@ -1,6 +1,8 @@
 #pragma once
 
+#include <algorithm>
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <optional>
 #include <span>
@@ -9,12 +11,14 @@
 #include <vector>
 
 #include "base/clock.hpp"
+#include "base/error.hpp"
 #include "base/non_copyable.hpp"
 #include "base/scheduler.hpp"
 #include "base/trace.hpp"
 #include "methods/policies/policy.hpp"
 #include "synchronizer/gpu_staging.hpp"
 #include "synchronizer/replay.hpp"
+#include "synchronizer/step_timer.hpp"
 #include "synchronizer/tensors.hpp"
 #include "tutti/synchronizer.hpp"
 
@@ -22,6 +26,10 @@ namespace tutti::synchronizer {
 
 using Request = Synchronizer::Request;
 using Replicas = Synchronizer::Replicas;
+
+/// Splits a setting such as "local:period=16+int4" into its method and its codec, which may be empty. Only
+/// the name of a built-in codec counts after the +, since options may contain one too.
+std::pair<std::string, std::string> split_setting(std::string_view setting);
 
 /// What the steppers of one Synchronizer share, and hand on from phase to phase.
 struct Run : private base::NonCopyable {
@@ -55,9 +63,9 @@ struct Run : private base::NonCopyable {
   const bool may_round;
   /// Whether `world` is a generation of an elastic run. Ranks then communicate only in steps and to finish.
   const bool is_elastic;
-  base::Scheduler& clock;                ///< that of `world`
-  base::Trace* const trace;              ///< null without one
-  Seconds call_began{0};                 ///< with a trace, when the program last called the Synchronizer
+  base::Scheduler& clock;    ///< that of `world`
+  base::Trace* const trace;  ///< null without one
+  Seconds call_began{0};     ///< if calls are timed, when the program last called the Synchronizer
   std::shared_ptr<const Replay> replay;  ///< null unless this run is a replay
 
   std::uint64_t step = 0;     ///< completed steps of the run
@@ -67,11 +75,15 @@ struct Run : private base::NonCopyable {
   std::uint64_t merges = 0;   ///< exchanges that the model includes; an elastic run counts all generations
   /// The step at which the current phase or the planned run ends. Steppers get an `until` capped at it.
   std::uint64_t boundary = Synchronizer::forever;
+  std::string codec;     ///< that of the options, or of the current plan
   bool has_codec_state;  ///< whether gradients have a codec, or residuals of the codec of an earlier run
   Replicas replicas = Replicas::identical;
-  bool stop_requested = false;  ///< on this rank
-  bool stopped = false;         ///< whether all ranks know of a stop request
-  bool out_of_data = false;     ///< whether all ranks know that none has data
+  bool stop_requested = false;    ///< on this rank
+  bool stopped = false;           ///< whether all ranks know of a stop request
+  bool out_of_data = false;       ///< whether all ranks know that none has data
+  bool votes_for_review = false;  ///< whether this rank wants the method `auto` to measure again
+  bool is_review_due = false;     ///< whether all ranks know of such a vote
+  StepTimer timer;                ///< runs only if a lockstep method depends on time
 
   std::uint64_t own_samples = 1;
   std::uint64_t global_samples;
@@ -85,7 +97,7 @@ struct Control {
   /// For a gradient, its fraction of the global batch. For parameters, 1 if they have changed.
   float weight = 0;
   float stop = 0;  ///< 1 if the rank was asked to stop
-  float vote = 0;  ///< 1 if the rank votes for an exchange
+  float vote = 0;  ///< 1 if the rank votes for an exchange, or with `auto` for a review
 
   static constexpr std::size_t size = 4;
 
@@ -141,6 +153,8 @@ inline constexpr const char* merges_name = "merges";
 /// The name of the last step in which a rank has used only its own gradient. Of the integers in the state of
 /// a lockstep method, only this one differs between ranks.
 inline constexpr const char* last_own_step_name = "last_own_step";
+/// The name of the plan that the method `auto` follows.
+inline constexpr const char* plan_name = "plan";
 /// Key prefix for the codec state of a method, such as the residuals of local SGD.
 inline constexpr std::string_view method_codecs_prefix = "codecs/";
 /// Key prefix for the progress of each model fragment.
@@ -150,11 +164,27 @@ inline constexpr std::string_view fragments_prefix = "fragment/";
 void erase_codecs(State& state);
 /// Adds copies of arrays to a state.
 void save_arrays(State& state, std::span<const methods::StateArray> arrays);
+
 /// Throws InvalidArgument if the array is missing or has another size.
-void load_array(const State& state, std::string_view name, std::span<float> to);
+template <class T>
+void load_array(const State& state, std::string_view name, std::span<T> to) {
+  const std::span<const T> values = state.array<T>(name);
+  base::require(values.size() == to.size(),
+                "the saved state of the method has {} values for '{}'; expected {}", values.size(), name,
+                to.size());
+  std::ranges::copy(values, to.begin());
+}
+
 /// Loads those of `arrays` that the state has; that of another method may lack them. Collective: all ranks
 /// throw if an array has another size on any.
 void load_arrays(const Run& run, const State& state, std::span<const methods::StateArray> arrays);
+
+/// How the replicas make up the common model.
+struct CommonModel {
+  bool has_parameters = false;  ///< whether the stepper has written them; otherwise they are to be averaged
+  bool includes_this_rank = true;
+  Rank left_out = 0;  ///< number of bad replicas
+};
 
 /// Runs the policy of one phase. A step has at most one gradient and then at most one update, so
 /// Synchronizer::next() cuts it into three calls:
@@ -189,8 +219,12 @@ class Stepper : private base::NonCopyable {
   /// Passes Run::stop_requested on, if the other ranks can learn it before the next exchange.
   virtual void request_stop() {}
 
-  /// The center of the method, if it is the common model. Otherwise empty: the mean of the replicas is.
+  /// The center, if the method sends changes. It stands in for the common model where no rank may wait.
   virtual std::span<const float> common_center() { return {}; }
+
+  /// Finds the replicas that count for the common model. If the method has a way of its own to average their
+  /// parameters, it writes that mean, and calls `before_writing` first. Collective, after all ranks have met.
+  virtual CommonModel write_common_parameters(const std::function<void()>& /*before_writing*/) { return {}; }
 
   /// Flushes changes that have not been exchanged yet. Collective, after all ranks have met.
   virtual void finish() {}
@@ -209,11 +243,14 @@ class Stepper : private base::NonCopyable {
   /// Loads what save() has added to both states. Any entry may be missing. Collective.
   virtual void restore(const State& /*state*/) {}
 
-  /// Waits for the exchange in flight, and merges it before it is due. Only for elastic runs.
+  /// Waits for all that is in flight, without merging it. Only for lockstep methods.
+  virtual void await() {}
+
+  /// Waits for the exchange in flight, and merges it before it is due. Only for lockstep methods.
   virtual void drain() {}
 
   /// Like save(), but it waits for nobody, so it also works after a failure. An exchange in flight counts as
-  /// not sent. Only for elastic runs.
+  /// not sent. Only for lockstep methods.
   virtual void save_portable(State& /*common*/, State& /*own*/) {}
 };
 
@@ -223,6 +260,12 @@ std::unique_ptr<Stepper> make_stepper(Run& run, methods::LockstepPolicy& policy)
 std::unique_ptr<Stepper> make_stepper(Run& run, methods::QuorumPolicy& policy);
 std::unique_ptr<Stepper> make_stepper(Run& run, methods::BackgroundPolicy& policy);
 std::unique_ptr<Stepper> make_stepper(Run& run, methods::RegistryPolicy& policy);
+std::unique_ptr<Stepper> make_stepper(Run& run, methods::PlanningPolicy& policy);
+
+/// Gives all ranks the parameters of the first one with data, or else of rank 0, before they become a center.
+/// The program may have made them differ, for example by clipping the common gradient only on ranks with
+/// data. Collective.
+void make_replicas_equal(const Run& run, bool has_data);
 
 /// Returns how many results of rounds a slow rank may leave in its queue; see SyncOptions::max_queued_bytes.
 std::size_t max_queued_rounds(const Run& run);

@@ -113,7 +113,9 @@ bool Synchronizer::depends_on_time() const {
 
 SyncTraits Synchronizer::traits() const {
   const Driver& driver = impl_->driver();
-  SyncTraits traits{.is_bulk_synchronous = methods::is_bsp(driver.phases())};
+  SyncTraits traits{.is_bulk_synchronous = methods::is_bsp(driver.phases()),
+                    .is_lockstep = driver.is_lockstep(),
+                    .skips_steps = std::ranges::any_of(driver.phases(), &methods::Phase::skips_steps)};
   const bool has_codec = !driver.run().options.reducer.codec.empty();
   for (const methods::Phase& phase : driver.phases()) {
     const auto* const lockstep = std::get_if<methods::LockstepPolicy>(&phase.policy);

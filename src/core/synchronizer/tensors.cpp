@@ -1,12 +1,15 @@
 #include "synchronizer/tensors.hpp"
 
 #include <algorithm>
+#include <array>
 #include <bit>
 #include <cmath>
 #include <utility>
 
 #include "base/finite.hpp"
 #include "base/random.hpp"
+#include "codecs/loops/select.hpp"
+#include "simd/simd.hpp"
 
 namespace tutti::synchronizer {
 namespace {
@@ -53,11 +56,16 @@ Tensors::Tensors(std::span<const Synchronizer::Tensor> all, std::initializer_lis
   }
 }
 
+std::size_t Tensors::entry_at(std::size_t element) const {
+  const auto found =
+      std::ranges::partition_point(entries_, [&](const Entry& each) { return each.range().last <= element; });
+  return static_cast<std::size_t>(found - entries_.begin());
+}
+
 /// Calls visit(entry, offset in the tensor, count) for each tensor that has elements in the range.
 template <class Visit>
 void Tensors::for_each_part(base::Range range, const Visit& visit) const {
-  auto entry = std::ranges::partition_point(
-      entries_, [&](const Entry& each) { return each.range().last <= range.first; });
+  auto entry = entries_.begin() + static_cast<std::ptrdiff_t>(entry_at(range.first));
   for (; entry != entries_.end() && entry->first < range.last; ++entry) {
     const std::size_t first = std::max(range.first, entry->first);
     const std::size_t last = std::min(range.last, entry->range().last);
@@ -147,6 +155,15 @@ void average(Communicator& world, const Tensors& tensors, std::span<const base::
                   [&](std::span<float> chunk) { world.allreduce(chunk, Op::average, options); });
 }
 
+void average_of_some(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
+                     const CallOptions& options, bool is_included, Rank count) {
+  exchange_ranges(tensors, ranges, [&](std::span<float> chunk) {
+    if (!is_included) std::ranges::fill(chunk, 0.0F);
+    world.allreduce(chunk, Op::sum, options);
+    simd::divide(chunk, static_cast<std::uint64_t>(count));
+  });
+}
+
 void broadcast(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
                std::string_view name, Rank root) {
   exchange_ranges(tensors, ranges,
@@ -154,12 +171,12 @@ void broadcast(Communicator& world, const Tensors& tensors, std::span<const base
 }
 
 void broadcast_to_copies(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
-                         std::vector<TensorValues>& received) {
+                         std::vector<TensorValues>& received, Rank root) {
   for_each_chunk(ranges, [&](base::Range range) {
     TensorValues chunk{&tensors, range.first, std::vector<float>(range.size())};
-    if (world.rank() == 0) tensors.read(range.first, chunk.values);
-    world.broadcast(chunk.values, 0, {.name = "state: tensors"});
-    if (world.rank() != 0) received.push_back(std::move(chunk));
+    if (world.rank() == root) tensors.read(range.first, chunk.values);
+    world.broadcast(chunk.values, root, {.name = "state: tensors"});
+    if (world.rank() != root) received.push_back(std::move(chunk));
   });
 }
 
@@ -170,18 +187,28 @@ bool is_finite(const Tensors& tensors) {
   return finite;
 }
 
-double relative_distance(const Tensors& tensors, std::size_t first, std::span<const float> reference) {
-  double squared_distance = 0;
-  double squared_norm = 0;
+double norm_of(std::span<const float> values) {
+  return std::sqrt(codecs::loops::sum_of_squares(values.data(), values.size()));
+}
+
+double distance(const Tensors& tensors, std::size_t first, std::span<const float> reference) {
+  constexpr std::size_t block = 4096;  // stays in the cache
+  std::array<float, block> differences;
+  double sum = 0;
   tensors.inspect({first, first + reference.size()}, [&](std::size_t at, std::span<float> values) {
-    for (std::size_t i = 0; i < values.size(); ++i) {
-      const auto other = static_cast<double>(reference[at - first + i]);
-      const double difference = static_cast<double>(values[i]) - other;
-      squared_distance += difference * difference;
-      squared_norm += other * other;
+    for (std::size_t begin = 0; begin < values.size(); begin += block) {
+      const std::size_t count = std::min(block, values.size() - begin);
+      for (std::size_t i = 0; i < count; ++i)
+        differences[i] = values[begin + i] - reference[at - first + begin + i];
+      sum += codecs::loops::sum_of_squares(differences.data(), count);
     }
   });
-  return squared_norm > 0 ? std::sqrt(squared_distance / squared_norm) : 0;
+  return std::sqrt(sum);
+}
+
+double relative_distance(const Tensors& tensors, std::size_t first, std::span<const float> reference) {
+  const double norm = norm_of(reference);
+  return norm > 0 ? distance(tensors, first, reference) / norm : 0;
 }
 
 std::uint64_t hash_values(std::span<const float> values, std::uint64_t hash) {

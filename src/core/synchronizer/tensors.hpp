@@ -35,6 +35,9 @@ class Tensors {
 
   base::Range all() const { return {0, size_}; }
 
+  /// Returns the index of the entry that has an element, or the number of entries if none has.
+  std::size_t entry_at(std::size_t element) const;
+
   /// Copies to.size() elements, from element `first` on.
   void read(std::size_t first, std::span<float> to) const;
   std::vector<float> read_all() const;
@@ -75,18 +78,25 @@ std::vector<base::Range> differing_ranges(Communicator& world, const Tensors& te
 /// Replaces ranges by their mean over all ranks, with the bits of one allreduce of the whole. Collective.
 void average(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
              const CallOptions& options);
+/// Does the same over the `count` ranks that are included. Collective.
+void average_of_some(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
+                     const CallOptions& options, bool is_included, Rank count);
 /// Replaces ranges by the values of `root`. Collective.
 void broadcast(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
                std::string_view name, Rank root = 0);
 
-/// Like broadcast() from rank 0, but the other ranks leave their tensors alone, and append what they receive
+/// Like broadcast(), but the other ranks leave their tensors alone, and append what they receive
 /// to `received`. Collective.
 void broadcast_to_copies(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
-                         std::vector<TensorValues>& received);
+                         std::vector<TensorValues>& received, Rank root = 0);
 
 /// Whether no value of the tensors is infinite or NaN.
 bool is_finite(const Tensors& tensors);
 
+/// Returns the Euclidean norm. It has the same bits on all processors.
+double norm_of(std::span<const float> values);
+/// Returns |values - reference| for the values from element `first` on.
+double distance(const Tensors& tensors, std::size_t first, std::span<const float> reference);
 /// Returns |values - reference| / |reference| for the values from element `first` on.
 double relative_distance(const Tensors& tensors, std::size_t first, std::span<const float> reference);
 

@@ -107,7 +107,7 @@ constexpr std::array method_conflicts{
                    }},
     MethodConflict{any_interleave,
                    [](std::span<const methods::Phase> phases) -> std::string_view {
-                     if (std::ranges::all_of(phases, methods::has<methods::LockstepPolicy>)) return {};
+                     if (std::ranges::all_of(phases, &methods::Phase::is_lockstep)) return {};
                      return "its ranks do not all wait for gradients at the same time";
                    }},
 };

@@ -98,7 +98,8 @@ double Setup::expected_bytes() {
 /// Whether results depend on --checkpoint-interval, because rounds end before a checkpoint. They also end
 /// before a test, so a checkpoint at the same time changes nothing.
 bool Setup::checkpoints_end_rounds() const {
-  if (options_.checkpoint_interval == 0) return false;
+  if (options_.checkpoint_interval == 0 || std::ranges::all_of(phases_, &methods::Phase::is_lockstep))
+    return false;
   if (std::ranges::any_of(phases_, methods::has<methods::QuorumPolicy>) && options_.codec.empty())
     return false;
   return test_period() == 0 || options_.checkpoint_interval % test_period() != 0;
@@ -106,7 +107,8 @@ bool Setup::checkpoints_end_rounds() const {
 
 Journal Setup::read_journal(std::size_t step) {
   Journal journal{.header = journal_header(replica_->options(), replica_->data().identity(), step)};
-  journal.header.order = synchronizer::describe_order(world_, order_of(options_), options_.codec);
+  journal.header.order = synchronizer::describe_order(world_, order_of(options_),
+                                                      methods::may_compress(phases_, options_.codec));
   if (!checkpoints_end_rounds())
     std::erase_if(journal.header.options,
                   [](const auto& option) { return option.first == "--checkpoint-interval"; });
@@ -116,7 +118,9 @@ Journal Setup::read_journal(std::size_t step) {
   });
   journal.text = broadcast_string(world_, std::move(journal.text));
   agreed(world_, [&] {
-    journal.replay = std::make_shared<synchronizer::Replay>(journal.text, world_.size(), journal.header);
+    journal.replay =
+        std::make_shared<synchronizer::Replay>(journal.text, world_.size(), journal.header,
+                                               std::ranges::all_of(phases_, &methods::Phase::is_lockstep));
   });
   return journal;
 }

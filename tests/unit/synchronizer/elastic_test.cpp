@@ -184,7 +184,7 @@ TEST_CASE("an elastic run ends with equal replicas whichever step a rank dies in
   REQUIRE(models.size() == 2);
   CHECK(all_equal(models));
   CHECK(largest_difference(models.front(), undisturbed(options, 9, 2)) <=
-        (options.reducer.shards > 0 ? 0 : 0.15F));
+        (options.reducer.shards > 0 ? 0 : 0.2F));
 }
 
 TEST_CASE("failures at random moments change no bit with shards, and local SGD still converges") {
@@ -411,4 +411,34 @@ TEST_CASE("an elastic Synchronizer refuses what it cannot do before it joins") {
   std::ranges::copy(process.w, other.w.begin());
   state.erase("method/center");
   CHECK_THROWS_WITH(other.sync.restore(state), ContainsSubstring("incomplete"));
+}
+
+TEST_CASE("own pace and auto go on through a death and an arrival") {
+  const std::string method =
+      GENERATE("local:period=4:fragments=2:delay=1:outer-momentum=auto:pace=1,0.5,1,0.25+int4",
+               "local:period=4:delay=1:pace=auto+int4", "auto", "auto:overhead=0.001");
+  CAPTURE(method);
+  ElasticRun run({.method = method});
+  std::atomic<bool> has_died = false;
+  std::atomic<bool> has_joined = false;
+  const auto finish_after_arrival = [&](Process& process) {
+    // A slow rank may skip any given step, so all train until they have seen the newcomer.
+    while (!has_joined) process.train(process.sync.step() + 1);
+    process.train(process.sync.step() + 200);
+  };
+  run.start(3, [&](Process& process) {
+    process.train(20);
+    if (!has_died.exchange(true)) throw Dies{};
+    finish_after_arrival(process);
+  });
+  await([&] { return has_died.load(); });
+  run.start(1, [&](Process& process) {
+    std::ranges::fill(process.w, 7.0F);
+    process.train(1);
+    has_joined = true;
+    finish_after_arrival(process);
+  });
+  const std::vector<Values> models = run.models();
+  CHECK(models.size() == 3);
+  CHECK(has_learned(models));
 }

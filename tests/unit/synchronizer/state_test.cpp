@@ -177,7 +177,8 @@ TEST_CASE("an array of a method with a wrong size is refused on all ranks, also 
         resume(world, options, own, 8);
       });
       for (const std::string& error : errors)
-        CHECK_THAT(error, ContainsSubstring("the saved state of the method has"));
+        CHECK_THAT(error, ContainsSubstring("the saved state of the method has") ||
+                              ContainsSubstring("expected an array of type"));
     }
     CHECK(arrays > 0);
   }

@@ -30,9 +30,9 @@ class _Training:
         self._offset = saved["offset"] if saved else 0 if is_elastic else first_step
         self._common = contextlib.ExitStack()
         self.sync = synchronize(model, optimizer, steps=max(last_step - self._offset, 0), **arguments)
-        if self.sync.depends_on_time:
+        if self.sync.steps_differ and not is_elastic:
             raise ValueError(f"{framework} has collectives of its own between steps, so it needs a method whose ranks take the same steps: "
-                             f"bsp, local, selsync, easgd or gossip:wait=on, but not {arguments['method']!r}")
+                             f"bsp, local without pace, auto:pace=off, selsync, easgd or gossip:wait=on, but not {arguments['method']!r}")
         if saved:
             # The framework has loaded the state of rank 0, which supplies the objects that could not be sent to it.
             self._module.load_state_dict(fill_in_objects(saved["model"], self._module.state_dict()))

@@ -4,7 +4,10 @@ import functools
 import hashlib
 import itertools
 import operator
+import os
+import pathlib
 import time
+import warnings
 import weakref
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, TypeVar
@@ -26,6 +29,8 @@ _FLOATS = (torch.float32, torch.bfloat16, torch.float16)
 # are exact.
 _SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
 _SETTING_BYTES, _FRACTION_BITS = 14, 96
+# The state of torch.optim that accumulates gradients, beyond _state_keys(). After a huge gradient it would stop all learning.
+_ACCUMULATORS = ("max_exp_avg_sq", "sum", "square_avg", "acc_delta", "grad_avg", "row_var", "col_var", "variance")
 _PURPOSES = ("the end of batches()", "common_model()", "state_dict()", "finish()")
 _loaded_modules = weakref.WeakSet()
 
@@ -116,7 +121,7 @@ class Synchronizer:
     meets the others, and any process may call the remaining methods on its own.
     """
 
-    def __init__(self, model, optimizer, method, codec, group, steps, scheduler, scaler, seed, membership):
+    def __init__(self, model, optimizer, method, codec, group, steps, scheduler, scaler, seed, membership, journal, replay):
         if not membership and not distributed.is_initialized():
             raise ValueError('synchronize: call torch.distributed.init_process_group("tutti") first')
         self._optimizers = [_unwrapped(each) for each in (optimizer if isinstance(optimizer, (list, tuple)) else [optimizer])]
@@ -144,12 +149,15 @@ class Synchronizer:
                     "unpack_state": functools.partial(Synchronizer._unpack_state, proxy)} if membership else {}
         self._engine = engine.Synchronizer(membership._engine if membership else tutti_backend(self._group), self._tensors.descriptions,
                                            method=method, codec=codec or "", steps=steps, seed=seed, totals=self._totals, uneven_data=True,
-                                           access=self._tensors.access, **transfer)
+                                           access=self._tensors.access, journal=os.fspath(journal or ""),
+                                           replay=pathlib.Path(replay).read_text() if replay else "", **transfer)
         if membership:  # _unpack_state() needs the same objects
             membership._engine.add_identity(self._describe_parts())
         self.depends_on_time = self._engine.depends_on_time()
-        """Whether results depend on the speed of ranks. Then call collectives only after batches() and inside common_model()."""
+        """Whether results depend on the speed of ranks."""
         self._traits = self._engine.traits()
+        self.steps_differ = not self._traits.is_lockstep or self._traits.skips_steps
+        """Whether ranks may take different steps. Then call collectives only after batches() and inside common_model()."""
         if self.depends_on_time and any(local(parameter) is not parameter for parameter in self._parameters):
             raise ValueError(f"synchronize: the method {method!r} depends on time, so each shard of FSDP2 would decide differently; use "
                              "bsp, local, easgd or gossip:wait=on")
@@ -167,7 +175,7 @@ class Synchronizer:
         self._has_begun = self._has_stepped = self._is_in_batches = self._is_finished = self._has_common_model = False
         self._must_join = membership is not None  # it joins late, so that the program can first load a checkpoint
         self._is_dropped = False  # whether the members have changed since the gradient of the current step was computed
-        self._scheduled_steps = self._steps_without_data = 0
+        self._scheduled_steps = self._steps_without_data = self._drops = 0
         self._depth = 0  # of calls of step(), which a subclass of an optimizer may nest
         self._stepped = set()  # the optimizers that have taken the current step
         self._sent_settings = self._own_settings = None  # those that went with the gradient; those that common ones have replaced
@@ -185,7 +193,7 @@ class Synchronizer:
 
     @property
     def step(self) -> int:
-        """The number of steps the run has completed. It can stall or jump with timing-dependent methods, or with a membership.
+        """The number of steps the run has completed. It can stall or jump if `steps_differ`, or with a membership.
 
         With a membership, reading it joins the run if this process has not joined yet.
         """
@@ -193,10 +201,18 @@ class Synchronizer:
             self._open_request()
         return self._engine.step()
 
+    @property
+    def plan(self) -> str:
+        """What the method "auto" now runs, as a string that `synchronize()` accepts as its method. Empty for other methods."""
+        return self._engine.statistics().plan
+
     def statistics(self) -> dict[str, float]:
-        """Returns this rank's totals: `exchanges`, `sent_bytes`, and the `seconds` spent in tutti instead of computing."""
-        exchanges, sent_bytes = self._engine.statistics()
-        return {"exchanges": exchanges, "sent_bytes": sent_bytes, "seconds": self._seconds}
+        """Returns this rank's totals: `exchanges`, `sent_bytes`, and the `seconds` spent in tutti instead of computing.
+
+        `drops` counts how often its replica was found bad and reset, and `pace` is the fraction of the run's steps that it now takes.
+        """
+        now = self._engine.statistics()
+        return {"exchanges": now.exchanges, "sent_bytes": now.sent_bytes, "seconds": self._seconds, "drops": now.drops, "pace": now.pace}
 
     def batches(self, loader: Iterable[_Batch], until: int | None = None) -> Iterator[_Batch]:
         """Yields batches until the run has completed `until` steps or all ranks are out of data, then meets the other ranks.
@@ -207,7 +223,7 @@ class Synchronizer:
         until = FOREVER if until is None else operator.index(until)
         if not 0 <= until <= FOREVER:
             raise ValueError(f"batches: until={until} is out of range; expected a number of steps")
-        if self._request and (self.depends_on_time or self.step >= until):
+        if self._request and (self.steps_differ or self.step >= until):
             self._meet("the end of batches()")
         iterator, end = iter(loader), object()
         self._until, self._is_in_batches = until, True
@@ -220,7 +236,7 @@ class Synchronizer:
                 yield batch
         finally:
             self._is_in_batches = False
-            if not (self._request and self.depends_on_time):  # rounds that have begun keep their end
+            if not self._request or self._traits.is_lockstep:  # rounds that have begun keep their end
                 self._until = FOREVER
         self._resume()
 
@@ -228,9 +244,9 @@ class Synchronizer:
     def common_model(self) -> Iterator[None]:
         """A context manager in which all ranks have the same model, to evaluate or save it. Meets the other ranks.
 
-        On exit, each rank gets its own replica back. The common model is the mean of the replicas. If `local` has a codec, fragments or
-        a delay, it is the center instead, which needs no communication but lacks the steps since the last exchanges. With a membership
-        nothing is sent, so without a center it is this rank's replica, which equals the common model right after each exchange.
+        On exit, each rank gets its own replica back. The common model is the mean of the replicas; with a codec, their
+        changes are sent once as int4. With a membership nothing is sent. It is then the center, which lacks the steps since the last
+        exchanges, or without one this rank's replica, which equals the common model right after each exchange.
         """
         if self._is_finished or self._has_common_model:
             yield
@@ -253,7 +269,7 @@ class Synchronizer:
         self._resume()
 
     def finish(self) -> None:
-        """Ends training: meets the other ranks, flushes unsent updates, leaves the same model on all ranks, and removes the hooks."""
+        """Ends training: meets the other ranks, leaves the mean of the replicas on all of them, and removes the hooks."""
         if self._is_finished:
             return
         self._require_training("finish")
@@ -477,17 +493,38 @@ class Synchronizer:
             self._request, self._has_begun, self._must_join = None, True, True
         self._request = self._timed(self._engine.next if has_data else self._engine.next_without_data, self._until)
         self._timed(self._tensors.all_gather)
+        if self._traits.remembers_model and (drops := self._engine.statistics().drops) != self._drops:
+            self._drops = drops
+            self._clear_optimizers()
         if self._membership:
             self._must_join = False
             self._membership._report_change()
         return self._request
+
+    @torch.no_grad()
+    def _clear_optimizers(self):
+        """The engine has reset a bad replica, and cleared the moments that it knows. Other state may be weights, and must not become 0."""
+        for parameter, optimizer in self._optimizer_of.items():
+            state, is_adam = optimizer.state.get(parameter, {}), _state_keys(optimizer)[0] == "exp_avg"
+            for key, values in state.items():
+                if not torch.is_tensor(values) or not values.is_floating_point():
+                    continue
+                if not self._site and (key in _ACCUMULATORS or (key == "step" and is_adam and "exp_avg" in state)):
+                    values.zero_()
+                else:
+                    local(values).nan_to_num_(0, 0, 0)
 
     def _follow_schedule(self):
         if not self._scheduler:
             return
         current_step = self._request.step if self._request else self.step
         for _ in range(self._scheduled_steps, current_step):
-            self._scheduler.step()
+            if self._scheduled_steps == 0 and self.steps_differ:
+                with warnings.catch_warnings():  # this rank may have skipped the first step
+                    warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")
+                    self._scheduler.step()
+            else:
+                self._scheduler.step()
             self._scheduled_steps += 1
 
     def _submit_gradient(self):
@@ -557,7 +594,7 @@ class Synchronizer:
                 raise RuntimeError(f"synchronize: rank 0 is at {_PURPOSES[purposes[0]]}, but rank {rank} is at {_PURPOSES[other]}; all ranks "
                                    "must make these calls equally often, for example after each `for batch in sync.batches(…)`")
         self._steps_without_data = 0
-        if not self.depends_on_time and max(idle_steps) > 0 and self._engine.are_replicas_identical():
+        if self._traits.is_lockstep and max(idle_steps) > 0 and self._engine.are_replicas_identical():
             self._repair_idle_replicas(idle_steps.index(min(idle_steps)))
 
     def _repair_idle_replicas(self, source):
@@ -568,10 +605,10 @@ class Synchronizer:
             self._scaler.load_state_dict(broadcast_value(self._scaler.state_dict(), source, self._group))
 
     def _resume(self):
-        """Goes on after the ranks have met. Rounds begin with the next forward pass, so that nothing changes the model until then."""
+        """Goes on after the ranks have met. Rounds and skipped steps wait for the next forward pass, since they change the model."""
         if self._request or self._is_finished:
             return
-        if not self.depends_on_time and not self._must_join:
+        if not self.steps_differ and not self._must_join:
             self._advance()
         elif not self._forward_hook:  # a hook of the model itself would keep programs from copying it
             self._forward_hook = torch.nn.modules.module.register_module_forward_pre_hook(torch.compiler.disable(self._before_forward))
@@ -660,7 +697,7 @@ class Synchronizer:
     def _prepare_update(self, sent):
         if self._request.shares_gradient and self._own_settings is None:
             self._use_common_settings(sent)
-        if self.depends_on_time:
+        if not self._traits.is_lockstep:
             self._engine.set_learning_rate(float(self._optimizers[0].param_groups[0].get("lr") or 0))
 
     def _step_with_common_gradient(self):
@@ -693,7 +730,7 @@ class Synchronizer:
     # ---- Backward with DDP; see Bypass. In rounds it stays local, so that clipping sees one gradient, as it does in a plain module.
 
     def _wants_backward(self):
-        if self.depends_on_time or self._has_common_model:
+        if not self._traits.is_lockstep or self._has_common_model:
             return False
         return not self._request or not self._request.wants_gradient or self._request.shares_gradient
 
@@ -783,7 +820,7 @@ class Synchronizer:
         if len(self._stepped) < len(self._optimizers):
             return
         self._use_own_settings()
-        if getattr(optimizer, "found_inf", None) is not None and self.depends_on_time:
+        if getattr(optimizer, "found_inf", None) is not None and not self._traits.is_lockstep:
             optimizer.grad_scale, optimizer.found_inf = None, None  # for the steps with gradients of other ranks
         self._has_stepped = True
         if self._is_dropped:  # the next request is open already
@@ -802,7 +839,8 @@ class Synchronizer:
 def synchronize(model: torch.nn.Module, optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer], method: str = "bsp",
                 codec: str | None = None, *, group: distributed.ProcessGroup | None = None, steps: int = 0,
                 scheduler: torch.optim.lr_scheduler.LRScheduler | None = None, scaler: torch.amp.GradScaler | None = None,
-                seed: int = 0, membership: Membership | None = None) -> Synchronizer:
+                seed: int = 0, membership: Membership | None = None, journal: str | os.PathLike | None = None,
+                replay: str | os.PathLike | None = None) -> Synchronizer:
     """Trains a model across ranks with a synchronization method. From now on, `optimizer.step()` exchanges what the method needs.
 
     Collective. Call it before the first step; all ranks receive rank 0's model. After the last step, call `Synchronizer.finish()` on
@@ -812,7 +850,9 @@ def synchronize(model: torch.nn.Module, optimizer: torch.optim.Optimizer | Seque
         model: A module with float32, bfloat16 or float16 parameters. It may be wrapped in DistributedDataParallel or sharded by FSDP2.
         optimizer: Your optimizer, or a list of optimizers that all take every step. Its state stays local unless the method has the
             `momentum=` option.
-        method: A method and its options, such as "local:period=16:fragments=4:delay=3"; see docs/methods.md.
+        method: A method and its options, such as "local:period=16:fragments=4:delay=3"; see docs/methods.md. "auto" chooses a method
+            and a codec from the speed of steps and link. With it, and with `pace=`, slow ranks skip steps, so end the loop by
+            `sync.batches(loader, until=…)` or by `sync.step`, and pass the scheduler.
         codec: Compresses the gradients or changes that the method sends, such as "int4". If it must not be combined with the
             momentum of your optimizer, you get a warning.
         group: The ranks that hold a replica. Defaults to DDP's group, or to all ranks. With FSDP2, the ranks that hold the same shard.
@@ -823,13 +863,15 @@ def synchronize(model: torch.nn.Module, optimizer: torch.optim.Optimizer | Seque
         scaler: The GradScaler, if any. A step that it skips on one rank then still counts, so that all ranks exchange in the same
             iteration. Otherwise a loop with its own collectives could deadlock.
         seed: Seeds the random choices of the method and the codec.
-        membership: Makes the run elastic; requires the bsp or local method and an unwrapped module. Processes may then fail and join at
+        membership: Makes the run elastic; requires bsp, local or auto, and an unwrapped module. Processes may then fail and join at
             any time, and a newcomer receives the model, optimizer, scheduler, scaler and step. A step interrupted by a failure changes
             nothing, so end the loop based on `sync.step`. The process joins when it first reads `sync.step`, or at its first forward
             pass.
+        journal: A file to which rank 0 appends the decisions that depend on timing.
+        replay: Such a file, which all ranks can read. The run repeats its decisions, and has the same bits if it has the same data.
 
     Raises:
         ValueError: If an argument is invalid.
         DistBackendError: If ranks disagree or fail.
     """
-    return Synchronizer(model, optimizer, method, codec, group, steps, scheduler, scaler, seed, membership)
+    return Synchronizer(model, optimizer, method, codec, group, steps, scheduler, scaler, seed, membership, journal, replay)

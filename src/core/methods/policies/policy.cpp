@@ -4,9 +4,12 @@
 
 #include <algorithm>
 #include <array>
+#include <cmath>
+#include <utility>
 
 #include "base/error.hpp"
 #include "base/spelling.hpp"
+#include "simd/arithmetic/half.hpp"
 
 namespace tutti::methods {
 namespace {
@@ -14,9 +17,18 @@ namespace {
 Footprint space_of(const LockstepPolicy& policy, Rank ranks, bool has_codec) {
   if (policy.payload == Payload::gradient && !policy.exchanges) return {};
   const bool keeps_center = policy.sends_changes(has_codec);
-  const auto centers =
-      static_cast<double>(std::max<std::size_t>(policy.center.arrays(), keeps_center ? 1 : 0));
-  return {.models = 2 + centers, .centers = centers, .replicas = static_cast<double>(ranks)};
+  const double centers =
+      static_cast<double>(std::max<std::size_t>(policy.center.arrays(), keeps_center ? 1 : 0)) +
+      (policy.center.is_automatic() ? 0.5 : 0);
+  return {.models = centers + 2.0 / static_cast<double>(policy.schedule.fragments),
+          .centers = centers,
+          .replicas = static_cast<double>(ranks)};
+}
+
+/// That of the largest plan: local SGD with one fragment.
+Footprint space_of(const PlanningPolicy& /*policy*/, Rank ranks, bool /*has_codec*/) {
+  return space_of(LockstepPolicy{.payload = Payload::parameters, .center = Center({.automatic_period = 1})},
+                  ranks, true);
 }
 
 /// Besides the buffers of a round, a slow rank queues at least four results.
@@ -51,6 +63,7 @@ void Center::start(std::span<const float> parameters, bool is_kept) {
   velocity_.clear();
   if (arrays() > 0 || is_kept) center_.assign(parameters.begin(), parameters.end());
   if (arrays() > 1) velocity_.assign(parameters.size(), 0);
+  automatic_velocity_.assign(is_automatic() ? parameters.size() : 0, bfloat16());
 }
 
 void Center::merge(std::span<float> replica, std::span<const float> mean, std::size_t first) {
@@ -60,11 +73,26 @@ void Center::merge(std::span<float> replica, std::span<const float> mean, std::s
   } else {
     for (std::size_t i = 0; i < mean.size(); ++i) accelerate(first + i, mean[i] - center_[first + i]);
   }
-  pull(first, replica);
+  move_towards(replica, values().subspan(first, replica.size()), options_.pull);
 }
 
-void Center::move_by(std::size_t first, std::span<const float> change) {
-  if (velocity_.empty()) {
+void Center::move_by(std::size_t first, std::span<const float> change, const Exchange& exchange) {
+  if (is_automatic()) {
+    constexpr double lag = 32;    // steps
+    constexpr double ramp = 500;  // steps; early changes are large, and their directions do not last
+    const auto period = static_cast<double>(options_.automatic_period);
+    const double h = period / (period + lag);
+    const auto kept = static_cast<float>(1 - h / std::sqrt(exchange.replicas));
+    const auto added = static_cast<float>(h * (1 - 1 / exchange.replicas) *
+                                          std::min(1.0, static_cast<double>(exchange.step) / ramp));
+    float* const center = center_.data() + first;
+    bfloat16* const velocities = automatic_velocity_.data() + first;
+    for (std::size_t i = 0; i < change.size(); ++i) {
+      const float velocity = kept * simd::from_bfloat16(velocities[i].bits) + added * change[i];
+      velocities[i].bits = simd::to_bfloat16(velocity);
+      center[i] += change[i] + velocity;
+    }
+  } else if (velocity_.empty()) {
     for (std::size_t i = 0; i < change.size(); ++i) center_[first + i] += options_.rate * change[i];
   } else {
     for (std::size_t i = 0; i < change.size(); ++i) accelerate(first + i, change[i]);
@@ -77,8 +105,8 @@ void Center::accelerate(std::size_t element, float change) {
   center_[element] += options_.rate * (options_.nesterov ? options_.momentum * velocity + change : velocity);
 }
 
-void Center::pull(std::size_t first, std::span<float> replica) const {
-  move_towards(replica, values().subspan(first, replica.size()), options_.pull);
+void Center::add(std::size_t first, std::span<const float> values) {
+  for (std::size_t i = 0; i < values.size(); ++i) center_[first + i] += values[i];
 }
 
 std::vector<StateArray> Center::state() {
@@ -97,8 +125,20 @@ bool Phase::adds_gradients() const {
   return !has<BackgroundPolicy>(*this);
 }
 
+bool Phase::is_lockstep() const {
+  return has<LockstepPolicy>(*this) || has<PlanningPolicy>(*this);
+}
+
+bool Phase::skips_steps() const {
+  if (const auto* const planning = std::get_if<PlanningPolicy>(&policy)) return planning->may_skip_steps;
+  const auto* const lockstep = std::get_if<LockstepPolicy>(&policy);
+  return lockstep != nullptr && lockstep->pace.is_uneven;
+}
+
 bool Phase::depends_on_time() const {
-  return has<QuorumPolicy>(*this) || has<BackgroundPolicy>(*this) || has<RegistryPolicy>(*this);
+  if (const auto* const lockstep = std::get_if<LockstepPolicy>(&policy)) return lockstep->pace.follows_speed;
+  return has<PlanningPolicy>(*this) || has<QuorumPolicy>(*this) || has<BackgroundPolicy>(*this) ||
+         has<RegistryPolicy>(*this);
 }
 
 Footprint Phase::footprint(Rank ranks, bool has_codec) const {
@@ -113,7 +153,22 @@ bool is_bsp(std::span<const Phase> phases) {
   });
 }
 
+bool may_compress(std::span<const Phase> phases, std::string_view codec) {
+  return !codec.empty() || std::ranges::any_of(phases, has<PlanningPolicy>);
+}
+
+void require_pace_of_known_ranks(std::span<const Phase> phases, Rank ranks) {
+  for (const Phase& phase : phases) {
+    const auto* const lockstep = std::get_if<LockstepPolicy>(&phase.policy);
+    const std::size_t listed = lockstep != nullptr ? lockstep->pace.listed : 0;
+    base::require(std::cmp_less_equal(listed, ranks),
+                  "local: pace= has {} values, but the job has {} ranks; give at most one for each rank",
+                  listed, ranks);
+  }
+}
+
 std::string_view why_no_codec(std::span<const Phase> phases) {
+  if (std::ranges::any_of(phases, has<PlanningPolicy>)) return "it chooses the codec itself";
   const auto is_compressed = [](const Phase& phase) {
     const auto* const lockstep = std::get_if<LockstepPolicy>(&phase.policy);
     return phase.adds_gradients() || (lockstep != nullptr && lockstep->sends_changes(true));
@@ -125,6 +180,7 @@ std::string_view why_no_codec(std::span<const Phase> phases) {
 }
 
 std::string_view why_no_measured_codec(std::span<const Phase> phases) {
+  if (std::ranges::any_of(phases, has<PlanningPolicy>)) return {};  // why_no_codec() has the reason
   const auto is_measurable = [](const Phase& phase) {
     return phase.adds_gradients() && !has<QuorumPolicy>(phase);
   };

@@ -12,6 +12,7 @@
 
 #include "base/clock.hpp"
 #include "base/named_options.hpp"
+#include "methods/policies/pace.hpp"
 #include "tutti/advice.hpp"
 #include "tutti/types.hpp"
 
@@ -67,6 +68,15 @@ inline constexpr std::string_view center_name = "center";
 /// - replica += pull · (center - replica)
 ///
 /// By default, the replica becomes the mean.
+///
+/// **Automatic momentum** replaces the first two lines. With n replicas, a period H and h = H / (H + 32):
+/// - velocity = (1 - h / √n) · velocity + h · (1 - 1 / n) · min(1, step / 500) · (mean - center)
+/// - center = mean + velocity
+///
+/// The mean of n replicas has less noise than one, so it can take a longer step. This rule lengthens only
+/// directions that last, by 1 + √n · (1 - 1 / n), and remembers them for about √n · (H + 32) steps. Nesterov
+/// momentum also amplifies the noise, which ruins runs with a short period or a constant learning rate. The
+/// constants were chosen on two small tasks; docs/methods.md has the results on others.
 class Center {
  public:
   struct Options {
@@ -74,6 +84,13 @@ class Center {
     float momentum = 0;
     bool nesterov = false;
     float pull = 1;
+    std::uint64_t automatic_period = 0;  ///< H if the momentum is automatic, otherwise 0
+  };
+
+  /// What automatic momentum knows about an exchange.
+  struct Exchange {
+    double replicas = 1;  ///< n, in which a slow rank counts by its pace
+    std::uint64_t step = 0;
   };
 
   Center() = default;
@@ -86,20 +103,26 @@ class Center {
   /// Merges a part of the model, which begins at element `first`.
   void merge(std::span<float> replica, std::span<const float> mean, std::size_t first = 0);
 
-  // The two halves of merge(), for a center that is stored. `change` is mean - center.
-  void move_by(std::size_t first, std::span<const float> change);
-  void pull(std::size_t first, std::span<float> replica) const;
+  /// Moves a center that is stored, and leaves the replica to the caller. `change` is mean - center.
+  void move_by(std::size_t first, std::span<const float> change, const Exchange& exchange);
+  /// Adds values to it, without the outer optimizer.
+  void add(std::size_t first, std::span<const float> values);
 
   /// Empty unless the center is stored.
   std::span<const float> values() const { return center_; }
 
-  /// Whether a merge makes the replica equal to the center.
-  bool replaces_replica() const { return options_.pull == 1; }
+  float pull() const { return options_.pull; }
+
+  bool is_automatic() const { return options_.automatic_period > 0; }
 
   /// Number of arrays with the size of the model. With a rate of 1 and no momentum, the center is the mean.
   std::size_t arrays() const { return options_.momentum > 0 ? 2 : options_.rate == 1 ? 0 : 1; }
 
+  /// The arrays in fp32.
   std::vector<StateArray> state();
+
+  /// Empty unless the momentum is automatic.
+  std::span<bfloat16> automatic_velocity() { return automatic_velocity_; }
 
  private:
   /// Moves one element of the center, which has a velocity.
@@ -108,9 +131,10 @@ class Center {
   Options options_;
   std::vector<float> center_;
   std::vector<float> velocity_;
+  std::vector<bfloat16> automatic_velocity_;  ///< a small part of each step, so its precision hardly matters
 };
 
-/// All ranks take the same number of steps, and wait for each other when they combine results.
+/// All ranks pass through the same steps, and wait for each other when they combine results.
 struct LockstepPolicy {
   Payload payload = Payload::gradient;
   /// Returns whether ranks combine their results in a step. Otherwise each takes a local step. If it is
@@ -124,16 +148,30 @@ struct LockstepPolicy {
   Center center = {};
   Graph graph = {};                         ///< if it is null, replicas are averaged over all ranks
   std::vector<StateArray> vote_state = {};  ///< the only captured state that checkpoints restore
-  std::size_t fragments = 1;                ///< parts of the model, of which each exchange sends one
+  /// Each exchange sends one fragment of the model. The delay is at most the distance to the next exchange.
+  ExchangeSchedule schedule = {};
   /// Returns the fragment that the first exchange from this step on sends. If it is null, there is only one.
   std::function<std::size_t(std::uint64_t step)> fragment = {};
-  /// Steps from the start of an exchange to its merge; at most the distance to the next exchange.
-  std::uint64_t delay = 0;
+  Pace pace = {};
+  /// Whether a replica that is not finite, or far from the others, is left out. Otherwise the first is an
+  /// error.
+  bool drops_bad_replicas = false;
 
   /// Whether ranks send their changes since the center, instead of their parameters.
   bool sends_changes(bool has_codec) const {
-    return payload == Payload::parameters && !graph && (has_codec || fragments > 1 || delay > 0);
+    return payload == Payload::parameters && !graph &&
+           (has_codec || schedule.fragments > 1 || schedule.delay > 0 || pace.is_uneven ||
+            center.is_automatic());
   }
+};
+
+/// Lockstep policies follow each other, as measurements of the job suggest; see plan_for().
+struct PlanningPolicy {
+  /// The time that ranks may lose to communication, as a fraction of a step, before a setting is chosen that
+  /// sends less.
+  double overhead = 0.1;
+  bool may_skip_steps = true;  ///< whether slow ranks may get a pace below 1
+  std::uint64_t steps = 0;     ///< of the run; 0 if unknown
 };
 
 /// When a round ends: when `quorum` ranks have contributed, or after `deadline` if at least one has.
@@ -210,8 +248,8 @@ struct DistillationPolicy {
 };
 
 /// The way to take steps, with one alternative for each kind of stepper.
-using Policy = std::variant<LockstepPolicy, QuorumPolicy, BackgroundPolicy, RegistryPolicy, SubnetworkPolicy,
-                            DistillationPolicy>;
+using Policy = std::variant<LockstepPolicy, PlanningPolicy, QuorumPolicy, BackgroundPolicy, RegistryPolicy,
+                            SubnetworkPolicy, DistillationPolicy>;
 
 /// The memory and checkpoint space that a policy needs on top of bsp's.
 struct Footprint {
@@ -231,6 +269,10 @@ struct Phase {
   bool adds_gradients() const;
   /// Whether results depend on the speed of ranks and network.
   bool depends_on_time() const;
+  /// Whether ranks exchange at agreed steps of the run, and wait for each other there.
+  bool is_lockstep() const;
+  /// Whether slow ranks may skip some of the steps in between.
+  bool skips_steps() const;
   Footprint footprint(Rank ranks, bool has_codec) const;
 };
 
@@ -245,6 +287,13 @@ Phase& phase_at(std::span<Phase> phases, std::uint64_t step);
 
 /// Whether the phases are those of plain bsp.
 bool is_bsp(std::span<const Phase> phases);
+
+/// Whether a run with this codec, which may be empty, can compress anything.
+bool may_compress(std::span<const Phase> phases, std::string_view codec);
+
+/// Throws InvalidArgument if a pace is given for more ranks than a job has. An elastic run may get them
+/// later.
+void require_pace_of_known_ranks(std::span<const Phase> phases, Rank ranks);
 
 /// These functions say why a method cannot be combined with something. They return nothing if it can. Errors
 /// of the Synchronizer and the table of conflicts of `tutti train` use them.

@@ -64,7 +64,7 @@ class SynchronizedStepper final : public TrainingStepper {
         sync_(context.world, tensors_of(context.replica.model()),
               sync_options(context, method, std::move(start.replay))) {
     start_.set_integer("step", start.step);
-    start_.set_integer("updates", start.updates);
+    start_.set_integer("updates", std::max(start.updates, start.step));
     start_.add(method_prefix, start.method_state);
     start_.add(synchronizer::gathered_codec_prefix, start.codec_state);
   }
@@ -207,6 +207,8 @@ class SynchronizedStepper final : public TrainingStepper {
     } else {
       totals = StepTotals::read(sync_.totals());
       executor.apply(sync_.gradients(), rate, request.update);
+      // The next exchange drops this replica or ends the run. Its loss would only spoil that of the epoch.
+      if (!std::isfinite(totals.loss)) totals = {};
     }
     (request.shares_gradient ? global_totals_ : local_totals_) += sample_totals(totals);
     result.loss =

@@ -1,0 +1,45 @@
+#pragma once
+
+#include <string>
+#include <string_view>
+#include <vector>
+
+#include "methods/policies/policy.hpp"
+#include "tutti/types.hpp"
+
+/// How the method `auto` chooses a method and a codec. The choice is a pure function of a description of the
+/// job, which a Synchronizer measures and `tutti explain` predicts.
+namespace tutti::methods {
+
+/// The sparse codec of the plans at its usual density, for measuring its cost.
+inline constexpr std::string_view planned_sparse_codec = "blocktopk:values=2bit:density=0.15";
+
+/// The cost of one exchange with a codec, for each parameter.
+struct CodecCost {
+  double bytes = 4;
+  double seconds = 0;  ///< of a rank's processor, for encoding and decoding
+};
+
+struct Job {
+  double parameters = 0;
+  Rank members = 1;                       ///< the senders: sites, or else nodes, or else ranks
+  std::vector<double> step_seconds = {};  ///< without communication; one for each rank that has a measurement
+  double latency = 0;                     ///< seconds of an allreduce of one value
+  double seconds_per_byte = 0;            ///< of an allreduce, for each further byte of its buffer
+  CodecCost int8 = {};
+  CodecCost int4 = {};
+  CodecCost sparse = {};  ///< see planned_sparse_codec
+  /// Whether all ranks have the same model and optimizer state, which bsp needs. After a local step they
+  /// never have again, since tutti may not know all of that state.
+  bool has_equal_replicas = true;
+
+  double allreduce_seconds(double bytes_per_parameter) const {
+    return latency + seconds_per_byte * bytes_per_parameter * parameters;
+  }
+};
+
+/// Returns the setting that learns most in a step, of those for which ranks hardly wait. It has the form
+/// METHOD or METHOD+CODEC. `job` needs at least one step time.
+std::string plan_for(const Job& job, const PlanningPolicy& policy);
+
+}  // namespace tutti::methods

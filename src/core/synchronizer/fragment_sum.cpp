@@ -1,0 +1,246 @@
+#include "synchronizer/fragment_sum.hpp"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <utility>
+
+#include "base/error.hpp"
+#include "base/named_options.hpp"
+#include "base/state.hpp"
+#include "reducer/buckets.hpp"
+
+namespace tutti::synchronizer {
+namespace {
+
+using compressed_allreduce::ParameterSlice;
+
+/// Returns a state without its residual. A CodecState cannot release an array by itself.
+CodecState without_residual(const CodecState& state) {
+  CodecState rest(state.size());
+  for (const auto& [name, values] : state.arrays()) {
+    if (name != residual_name) std::ranges::copy(values, rest.array(name, values.size()).begin());
+  }
+  for (const auto& [name, value] : state.numbers()) rest.number(name) = value;
+  return rest;
+}
+
+std::span<const float> residual_of(const CodecState& state) {
+  const auto found = state.arrays().find(residual_name);
+  return found == state.arrays().end() ? std::span<const float>() : std::span(found->second);
+}
+
+void add(std::span<float> sum, std::span<const float> values, float factor = 1) {
+  for (std::size_t i = 0; i < values.size(); ++i) sum[i] += factor * values[i];
+}
+
+/// The name of a saved entry: PLACE/FIRST/KEY, where the place is `local`, `owner` or `leftover`.
+struct Label {
+  explicit Label(std::string_view name) {
+    const std::size_t begin = std::min(name.find('/'), name.size() - 1) + 1;
+    const std::size_t end = name.find('/', begin);
+    base::require(end != std::string_view::npos && base::read_number(name.substr(begin, end - begin), first),
+                  "the saved codec state has an invalid entry '{}'; expected PLACE/ELEMENT/KEY", name);
+    place = name.substr(0, begin - 1);
+    key = name.substr(end + 1);
+  }
+
+  std::string_view place;
+  std::size_t first = 0;
+  std::string_view key;
+};
+
+}  // namespace
+
+FragmentSum::FragmentSum(const Run& run, base::Range range, Codec* codec, std::uint64_t seed)
+    : run_(run),
+      range_(range),
+      codec_(codec),
+      seed_(seed),
+      is_in_levels_(reducer::compresses_in_levels(run.world, run.options.reducer.order)),
+      after_encoding_([this](const ParameterSlice& piece) { return_unsent(pieces_[piece.parameter]); }) {
+  if (codec != nullptr) cut_into_pieces();
+  for (Piece& piece : pieces_) states_.push_back(&piece.state);
+}
+
+FragmentSum::~FragmentSum() = default;
+
+void FragmentSum::cut_into_pieces() {
+  std::vector<Reducer::Parameter> tensors;  // their parts in this fragment
+  std::vector<ParameterSlice> runs;
+  for (const Tensors::Entry& entry : run_.parameters.entries()) {
+    const std::size_t first = std::max(range_.first, entry.first);
+    const std::size_t last = std::min(range_.last, entry.range().last);
+    if (first >= last) continue;
+    const std::size_t count = last - first;
+    const std::size_t rows = entry.tensor.rows > 0 ? count / (entry.tensor.count / entry.tensor.rows) : 0;
+    runs.push_back({.parameter = static_cast<std::uint32_t>(runs.size()),
+                    .count = count,
+                    .size = count,
+                    .at = first - range_.first,
+                    .rows = rows});
+    tensors.push_back({.name = entry.tensor.name, .count = count, .rows = rows});
+  }
+  chunks_ = reducer::chunks_in_host_memory(run_.world, run_.options.reducer.order, runs, *codec_, tensors);
+  const auto add_piece = [&](const ParameterSlice& run) {
+    pieces_.push_back({.range = {run.at, run.at + run.count},
+                       .state = compressed_allreduce::ParameterCodecState(run.count)});
+  };
+  if (codec_->aggregation() != Aggregation::by_owner) {
+    std::ranges::for_each(runs, add_piece);
+    return;
+  }
+  const collectives::Topology& topology = collectives::state_of(run_.world).topology();
+  for (compressed_allreduce::Chunk& chunk : chunks_) {
+    for (std::vector<ParameterSlice>& slice : chunk.slices) {
+      for (ParameterSlice& run : slice) {
+        run = {.parameter = static_cast<std::uint32_t>(pieces_.size()),
+               .count = run.count,
+               .size = run.count,
+               .at = run.at};
+        add_piece(run);
+      }
+    }
+    for (const ParameterSlice& run : chunk.slice_of(run_.world.rank(), topology))
+      pieces_[run.parameter].is_owned = true;
+  }
+}
+
+void FragmentSum::start(std::span<float> values, std::span<float> sent, std::uint64_t number) {
+  add_leftovers(values);
+  if (codec_ == nullptr || number < codec_->uncompressed_steps()) {
+    CallOptions options = run_.sum_of("changes");
+    options.algorithm = run_.options.reducer.algorithm;
+    works_.push_back(run_.world.allreduce_async(values, Op::sum, options));
+    return;
+  }
+  if (codec_->has_feedback()) sent_ = sent;
+  // A slow link keeps all chunks in flight. Their residuals are freed early, or they would add up to an
+  // array.
+  const bool returns_early = !sent_.empty() && !is_in_levels_;
+  for (const compressed_allreduce::Chunk& chunk : chunks_)
+    works_.emplace_back(compressed_allreduce::start_coded_allreduce(
+        collectives::state_of(run_.world), {.bucket = values,
+                                            .chunk = &chunk,
+                                            .states = states_,
+                                            .codec = codec_,
+                                            .op = Op::sum,
+                                            .step = number,
+                                            .seed = seed_,
+                                            .after_encoding = returns_early ? &after_encoding_ : nullptr}));
+}
+
+void FragmentSum::wait() {
+  for (Work& work : works_) work.wait();
+  works_.clear();
+  if (sent_.empty() || is_in_levels_) return;
+  for (Piece& piece : pieces_) return_unsent(piece);
+  sent_ = {};
+}
+
+void FragmentSum::return_unsent(Piece& piece) {
+  const std::span<const float> unsent = residual_of(piece.state.local);
+  if (unsent.empty()) return;
+  add(sent_.subspan(piece.range.first), unsent, -1);
+  piece.state.local = without_residual(piece.state.local);
+}
+
+void FragmentSum::share_unsent(const std::vector<bool>& has_contributed) {
+  const std::span<float> sent = std::exchange(sent_, {});
+  if (sent.empty()) return;
+  const collectives::Topology& topology = collectives::state_of(run_.world).topology();
+  const Rank own = run_.world.rank();
+  float sharers = 0;
+  for (Rank rank = 0; rank < topology.ranks(); ++rank) {
+    if (has_contributed[static_cast<std::size_t>(rank)] &&
+        topology.member_of(rank) == topology.member_of(own))
+      ++sharers;
+  }
+  // Each element has a residual on one rank of the member, so their sum gives it to all.
+  std::vector<float> unsent;
+  auto piece = pieces_.begin();
+  for (const compressed_allreduce::Chunk& chunk : chunks_) {
+    const std::vector<std::size_t> bounds = chunk.bounds();
+    unsent.assign(bounds.back() - bounds.front(), 0.0F);
+    for (; piece != pieces_.end() && piece->range.first < bounds.back(); ++piece) {
+      add(std::span(unsent).subspan(piece->range.first - bounds.front()), residual_of(piece->state.local));
+      piece->state.local = without_residual(piece->state.local);
+    }
+    compressed_allreduce::add_within_member(run_.world, unsent);
+    if (has_contributed[static_cast<std::size_t>(own)])
+      add(sent.subspan(bounds.front()), unsent, -1 / sharers);
+  }
+}
+
+void FragmentSum::add_leftovers(std::span<float> values) {
+  for (const Leftover& leftover : std::exchange(leftovers_, {}))
+    add(values.subspan(leftover.first), leftover.values);
+}
+
+void FragmentSum::flush_residuals(std::span<float> values) {
+  add_leftovers(values);
+  for (Piece& piece : pieces_) {
+    for (CodecState* const state : {&piece.state.local, &piece.state.owner}) {
+      add(values.subspan(piece.range.first), residual_of(*state));
+      *state = without_residual(*state);
+    }
+  }
+}
+
+void FragmentSum::reset() {
+  for (Piece& piece : pieces_) piece.state = compressed_allreduce::ParameterCodecState(piece.range.size());
+}
+
+void FragmentSum::save(State& codecs) const {
+  const auto name = [&](std::string_view place, std::size_t first, std::string_view key) {
+    return fmt::format("{}/{}/{}", place, range_.first + first, key);
+  };
+  for (const Piece& piece : pieces_) {
+    for (const auto& [place, state] :
+         {std::pair("local", &piece.state.local), {"owner", &piece.state.owner}}) {
+      for (const auto& [key, values] : state->arrays()) {
+        if (!codec_->is_cache(key)) codecs.set_array(name(place, piece.range.first, key), values);
+      }
+      for (const auto& [key, value] : state->numbers())
+        codecs.set_real(name(place, piece.range.first, key), value);
+    }
+  }
+  // Two leftovers may begin at the same element.
+  for (std::size_t i = 0; i < leftovers_.size(); ++i)
+    codecs.set_array(name(fmt::format("leftover {}", i), leftovers_[i].first, residual_name),
+                     leftovers_[i].values);
+}
+
+void FragmentSum::restore(const State& codecs, float weight, bool is_same_run) {
+  for (const auto& [name, value] : codecs.entries()) {
+    const Label label(name);
+    const auto piece = std::ranges::lower_bound(
+        pieces_, label.first, {}, [&](const Piece& each) { return range_.first + each.range.first; });
+    const bool has_piece = piece != pieces_.end() && range_.first + piece->range.first == label.first;
+    if (label.key != residual_name) {
+      if (!has_piece || !is_same_run || label.place != "local") continue;
+      if (base::is_number(value, DType::f64)) {
+        piece->state.local.number(label.key) = codecs.real(name);
+      } else {
+        const std::span<const float> values = codecs.array<float>(name);
+        std::ranges::copy(values, piece->state.local.array(label.key, values.size()).begin());
+      }
+      continue;
+    }
+    const std::span<const float> values = codecs.array<float>(name);
+    const bool fits = has_piece && values.size() == piece->range.size();
+    if (fits && label.place == "owner" && piece->is_owned && codec_->has_feedback()) {
+      add(piece->state.owner.array(residual_name), values, weight);
+    } else if (fits && label.place == "local" && is_same_run) {
+      add(piece->state.local.array(residual_name), values, weight);
+    } else {
+      const std::size_t first = std::max(label.first, range_.first);
+      const std::size_t last = std::min(label.first + values.size(), range_.last);
+      if (first >= last) continue;
+      leftovers_.push_back({first - range_.first, std::vector<float>(last - first)});
+      add(leftovers_.back().values, values.subspan(first - label.first, last - first), weight);
+    }
+  }
+}
+
+}  // namespace tutti::synchronizer

@@ -1,0 +1,83 @@
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <functional>
+#include <memory>
+#include <span>
+#include <string>
+#include <vector>
+
+#include "base/non_copyable.hpp"
+#include "base/range.hpp"
+#include "compressed_allreduce/compressed_allreduce.hpp"
+#include "synchronizer/stepper.hpp"
+
+namespace tutti::synchronizer {
+
+/// Adds up the changes of one fragment over all ranks, exactly or through a codec.
+///
+/// Unlike a Reducer, it keeps no array of the fragment's size between calls. The sender's residual is handed
+/// back to the caller, who leaves it in the replica. An owner keeps only the residual of its own slices:
+/// each slice is a *piece*, which the codec sees as a parameter of its own.
+class FragmentSum : private base::NonCopyable {
+ public:
+  /// `range` has the fragment's elements among the parameters. `codec` is null for exact sums, and must
+  /// outlive this object. Not collective.
+  FragmentSum(const Run& run, base::Range range, Codec* codec, std::uint64_t seed);
+  ~FragmentSum();
+
+  /// Starts replacing `values` by their sum. `number` counts the exchanges of this fragment. `sent` is empty,
+  /// or a copy of `values` from which wait() will have subtracted what the codec has not sent. Collective.
+  void start(std::span<float> values, std::span<float> sent, std::uint64_t number);
+  void wait();
+
+  /// In levels, the codec has encoded the sum of a node or site. This divides what it has not sent evenly
+  /// among the ranks there that have contributed. Collective, after wait().
+  void share_unsent(const std::vector<bool>& has_contributed);
+
+  /// Adds the residuals that are kept here to `values`, and clears them.
+  void flush_residuals(std::span<float> values);
+  /// Clears the state of the codec.
+  void reset();
+
+  /// Adds this rank's codec state. Entries are named by their elements among all parameters.
+  void save(State& codecs) const;
+  /// Takes the entries that lie in this fragment. Residuals are multiplied by `weight`. Those that this rank
+  /// no longer owns, since fragments, members or the codec have changed, are added to its next values. Other
+  /// state is restored only for the same pieces, and only with `is_same_run`.
+  void restore(const State& codecs, float weight, bool is_same_run);
+
+ private:
+  struct Piece {
+    base::Range range;  ///< within the fragment
+    bool is_owned = false;
+    compressed_allreduce::ParameterCodecState state;
+  };
+
+  /// A residual that belongs to no piece of this rank.
+  struct Leftover {
+    std::size_t first;  ///< within the fragment
+    std::vector<float> values;
+  };
+
+  void cut_into_pieces();
+  void add_leftovers(std::span<float> values);
+  /// Subtracts the sender's residual of a piece from `sent_`, and frees it.
+  void return_unsent(Piece& piece);
+
+  const Run& run_;
+  base::Range range_;
+  Codec* codec_;
+  std::uint64_t seed_;
+  bool is_in_levels_;
+  std::vector<compressed_allreduce::Chunk> chunks_;
+  std::vector<Piece> pieces_;
+  std::vector<compressed_allreduce::ParameterCodecState*> states_;  ///< those of the pieces
+  std::vector<Leftover> leftovers_;
+  std::span<float> sent_;
+  std::function<void(const compressed_allreduce::ParameterSlice&)> after_encoding_;
+  std::vector<Work> works_;  ///< destroyed first, since they use the other members
+};
+
+}  // namespace tutti::synchronizer

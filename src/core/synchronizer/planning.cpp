@@ -1,0 +1,364 @@
+#include "synchronizer/planning.hpp"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <array>
+#include <deque>
+#include <memory>
+#include <optional>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include "base/error.hpp"
+#include "collectives/communicator/common_errors.hpp"
+#include "collectives/communicator/internal.hpp"
+#include "reducer/buckets.hpp"
+#include "reducer/cost.hpp"
+#include "synchronizer/fragment_sum.hpp"
+#include "synchronizer/stepper.hpp"
+
+namespace tutti::synchronizer {
+namespace {
+
+/// Returns the median time of some calls of a collective, on the slowest rank.
+template <class Collective>
+double time_of(const Run& run, int times, const Collective& collective) {
+  std::vector<double> seconds;
+  for (int i = 0; i < times; ++i) {
+    const Seconds begin = run.clock.now();
+    collective();
+    seconds.push_back((run.clock.now() - begin).count());
+  }
+  std::ranges::sort(seconds);
+  double median = seconds[seconds.size() / 2];
+  run.world.allreduce(median, Op::max, {.name = "measured time"});
+  return median;
+}
+
+/// Sets the latency and the rate of the link, from allreduces that grow until their transfer takes long
+/// enough to be measured, or until they have the size of the model. Collective.
+void measure_link(const Run& run, methods::Job& job) {
+  constexpr double long_transfer = 0.04;  // seconds; also longer than the burst that traffic shaping allows
+  const std::size_t max_count = std::clamp<std::size_t>(run.parameters.size(), 1, std::size_t{4} << 20U);
+  std::vector<float> values(1);
+  const auto allreduce = [&] { run.world.allreduce(values, Op::sum, run.sum_of("measured allreduce")); };
+  const auto per_byte = [&](double seconds, std::size_t element_bytes) {
+    return base::time_for_bytes(seconds, job.latency) / static_cast<double>(values.size() * element_bytes);
+  };
+  job.latency = time_of(run, 3, allreduce);
+  double seconds = 0;
+  do {
+    values.resize(std::min(max_count, std::max<std::size_t>(2048, values.size() * 4)));
+    seconds = time_of(run, 1, allreduce);
+  } while (values.size() < max_count && seconds - job.latency < std::max(long_transfer, 2 * job.latency));
+  // The first call of a size also makes connections and buffers.
+  const int times = seconds < long_transfer ? 3 : 1;
+  if (seconds < 10 * long_transfer) seconds = time_of(run, times, allreduce);
+  job.seconds_per_byte = per_byte(seconds, sizeof(float));
+
+  // A short allreduce may send more than the minimum to save rounds, which a codec never does.
+  values.resize(std::min(max_count, 2 * values.size()));
+  const std::unique_ptr<Codec> bf16 = codecs::make_codec("bf16");
+  FragmentSum sum(run, {0, std::min(values.size(), run.parameters.size())}, bf16.get(), 0);
+  seconds = time_of(run, times, [&] {
+    sum.start(values, {}, 0);
+    sum.wait();
+  });
+  job.seconds_per_byte = std::min(job.seconds_per_byte, per_byte(seconds, sizeof(bfloat16)));
+}
+
+/// Watches how long this rank waits, in windows of one period, and says when the plan needs a review.
+class Watch {
+ public:
+  /// `accepted` is the overhead that a review has found no better plan for.
+  Watch(const Run& run, std::uint64_t period, double accepted)
+      : run_(run), period_(std::max(period, min_period)), accepted_(accepted) {
+    begin_window();
+  }
+
+  /// Call it before each step.
+  void update() {
+    const Seconds computed = run_.timer.computed() - computed_;
+    if (run_.step < first_step_ + period_ || computed <= Seconds(0)) return;
+    overheads_.push_back((run_.timer.waited() - waited_) / computed);
+    if (overheads_.size() > windows) overheads_.pop_front();
+    begin_window();
+  }
+
+  bool exceeds(double allowed) const {
+    return overheads_.size() == windows && std::ranges::min(overheads_) > allowed + 1.25 * accepted_;
+  }
+
+  /// The waiting time for each second of computing.
+  double overhead() const { return overheads_.empty() ? 0 : std::ranges::min(overheads_); }
+
+ private:
+  static constexpr std::size_t windows = 3;
+  static constexpr std::uint64_t min_period = 4;
+
+  void begin_window() {
+    first_step_ = run_.step;
+    computed_ = run_.timer.computed();
+    waited_ = run_.timer.waited();
+  }
+
+  const Run& run_;
+  std::uint64_t period_;
+  double accepted_;
+  std::deque<double> overheads_;  ///< of the last windows
+  std::uint64_t first_step_ = 0;
+  Seconds computed_{0};
+  Seconds waited_{0};
+};
+
+/// Runs the method `auto`: it chooses a *plan*, a setting of bsp or local, and passes all calls on to the
+/// stepper of that.
+///
+/// **The first plan** needs the time of a step. So the first gradient is computed before there is a stepper,
+/// and handed to it afterwards. A first step is often slow, which gives a plan that communicates too much;
+/// the first review corrects that.
+///
+/// **A review** measures steps and link again, which blocks all ranks. So there is one only if a rank votes
+/// for it, in the announcement of an exchange. A rank votes if it has waited too long in three periods, if
+/// the members are new, or, in case the link has become faster, if reviews have taken less than 1 % of the
+/// time. All ranks read a vote after the same step. Rank 0 then decides, and writes a new plan to the
+/// journal.
+///
+/// **A change of plan** merges what is in flight, and keeps center, outer momentum and residuals.
+class PlanningStepper final : public Stepper {
+ public:
+  PlanningStepper(Run& run, const methods::PlanningPolicy& policy) : run_(run), policy_(policy) {
+    run.statistics.plan.clear();
+    run.votes_for_review = run.is_review_due = false;
+  }
+
+  std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
+    if (!stepper_ && has_data) {
+      first_payload_.resize(Payload::size_for(run_));
+      return Request{.wants_gradient = true,
+                     .shares_gradient = true,
+                     .blocks = true,
+                     .batch = run_.step,
+                     .step = run_.step};
+    }
+    if (!stepper_) choose_first_plan(false);
+    if (!stepper_) {
+      run_.out_of_data = true;
+      return {};
+    }
+    if (run_.replay) {
+      if (const auto plan = run_.replay->plan(run_.step)) adopt(*plan, has_data, "as recorded");
+    } else {
+      if (run_.is_review_due) review(has_data);
+      run_.votes_for_review = wants_review();
+    }
+    if (run_.stopped) return {};  // the review has read a stop request
+    return stepper_->begin_step(until, has_data);
+  }
+
+  std::optional<Request> after_gradient(std::uint64_t until, bool is_computed) override {
+    if (!stepper_) {
+      choose_first_plan(true);
+      stepper_->begin_step(until, true);
+      std::ranges::copy(std::exchange(first_payload_, {}), stepper_->payload().begin());
+    }
+    return stepper_->after_gradient(until, is_computed);
+  }
+
+  void after_update(std::uint64_t until) override { stepper_->after_update(until); }
+
+  std::span<float> payload() override { return stepper_ ? stepper_->payload() : first_payload_; }
+
+  void ready(std::size_t parameter) override {
+    if (stepper_) stepper_->ready(parameter);
+  }
+
+  bool is_sending() const override { return stepper_ && stepper_->is_sending(); }
+
+  std::span<const float> common_center() override {
+    return stepper_ ? stepper_->common_center() : std::span<const float>();
+  }
+
+  CommonModel write_common_parameters(const std::function<void()>& before_writing) override {
+    return stepper_ ? stepper_->write_common_parameters(before_writing) : CommonModel();
+  }
+
+  void finish() override {
+    if (stepper_) stepper_->finish();
+  }
+
+  Reducer* gradient_reducer() override { return stepper_ ? stepper_->gradient_reducer() : nullptr; }
+
+  void drain() override {
+    if (stepper_) stepper_->drain();
+  }
+
+  void save(State& common, State& own) override {
+    if (!stepper_) return;
+    common.set(plan_name, run_.statistics.plan);
+    stepper_->save(common, own);
+  }
+
+  void save_portable(State& common, State& own) override {
+    if (!stepper_) return;
+    common.set(plan_name, run_.statistics.plan);
+    stepper_->save_portable(common, own);
+  }
+
+  // A state without a plan is that of another method, or of a run that had not begun.
+  void restore(const State& state) override {
+    if (!state.contains(plan_name)) return;
+    create_stepper(state.text(plan_name));
+    stepper_->restore(state);
+  }
+
+ private:
+  void choose_first_plan(bool has_data) {
+    if (!collectives::on_any_rank(run_.world, has_data)) return;
+    if (!run_.replay) return review(has_data);
+    const std::optional<std::string> plan = run_.replay->plan(run_.step);
+    base::require(plan.has_value(), "the journal has no plan for step {}; it is incomplete", run_.step);
+    adopt(*plan, has_data, "as recorded");
+  }
+
+  bool wants_review() {
+    watch_->update();
+    // These ranks have not been measured yet, since they have restored their plan.
+    if (!reviewed_at_) return run_.timer.step_time() > Seconds(0);
+    const Seconds age = run_.clock.now() - *reviewed_at_;
+    if (watch_->exceeds(policy_.overhead)) return age > 4 * review_time_;
+    return age > 100 * review_time_ && age > Seconds(10) && run_.statistics.plan != "bsp";
+  }
+
+  void review(bool has_data) {
+    if (stepper_) stepper_->await();
+    run_.votes_for_review = run_.is_review_due = false;
+    methods::Job job = measure_steps(has_data);
+    if (job.step_seconds.empty()) return;
+    const Seconds begin = run_.clock.now();
+    measure_link(run_, job);
+    const std::string plan =
+        collectives::broadcast_string(run_.world, run_.world.rank() == 0 ? decide(job) : "");
+    reviewed_at_ = run_.clock.now();
+    review_time_ = *reviewed_at_ - begin;
+    if (plan == run_.statistics.plan) {
+      const double accepted = watch_->overhead();
+      watch_.emplace(run_, period(), accepted);
+      return;
+    }
+    const auto [fastest, slowest] = std::ranges::minmax(job.step_seconds);
+    adopt(
+        plan, has_data,
+        fmt::format(
+            "a step takes {:.3g}{} ms, and an allreduce of the model {:.3g} ms, with a latency of {:.3g} ms",
+            1e3 * fastest, slowest > 1.25 * fastest ? fmt::format(" to {:.3g}", 1e3 * slowest) : "",
+            1e3 * job.allreduce_seconds(sizeof(float)), 1e3 * job.latency));
+  }
+
+  /// Returns a description of the job that lacks only the link. Collective.
+  methods::Job measure_steps(bool has_data) {
+    if (!codec_costs_) {
+      add_codec_costs(codec_costs_.emplace(), collectives::state_of(run_.world).topology(),
+                      reducer::compresses_in_levels(run_.world, run_.options.reducer.order));
+      const std::array costs{&codec_costs_->int8, &codec_costs_->int4, &codec_costs_->sparse};
+      std::array slowest{costs[0]->seconds, costs[1]->seconds, costs[2]->seconds};
+      run_.world.allreduce(slowest, Op::max, {.name = "rates of codecs"});
+      for (std::size_t i = 0; i < costs.size(); ++i) costs[i]->seconds = slowest[i];
+    }
+    methods::Job job = *codec_costs_;
+    job.parameters = static_cast<double>(run_.parameters.size());
+    job.has_equal_replicas = run_.replicas == Replicas::identical;
+    // A simulated step may take no time at all.
+    const bool has_stepped = !stepper_ || run_.timer.computed() > Seconds(0);
+    const double own = has_data && has_stepped ? std::max(run_.timer.step_time().count(), 1e-9) : 0;
+    job.step_seconds = run_.world.allgather_value(own, {.name = "step times"});
+    std::erase(job.step_seconds, 0.0);
+    // First steps differ by chance, and leaving bsp for that reason could not be undone.
+    if (!stepper_ && !job.step_seconds.empty()) job.step_seconds = {std::ranges::max(job.step_seconds)};
+    return job;
+  }
+
+  /// Keeps the current plan if the error of the measurement could explain another one.
+  std::string decide(const methods::Job& job) const {
+    for (const double error : {0.8, 1.25}) {
+      methods::Job similar = job;
+      for (double& seconds : similar.step_seconds) seconds *= error;
+      if (methods::plan_for(similar, policy_) == run_.statistics.plan) return run_.statistics.plan;
+    }
+    return methods::plan_for(job, policy_);
+  }
+
+  void adopt(const std::string& plan, bool has_data, std::string_view reason) {
+    if (plan == run_.statistics.plan) return;
+    State method;
+    State residuals;
+    if (Reducer* const reducer = gradient_reducer()) {
+      if (run_.has_codec_state) residuals = reducer->save_local();
+      make_replicas_equal(run_, has_data);
+    } else if (stepper_) {
+      stepper_->drain();
+      stepper_->save_portable(method, method);
+      method.erase(fragments_prefix);
+    }
+    create_stepper(plan);
+    stepper_->restore(method);
+    if (Reducer* const reducer = gradient_reducer(); reducer != nullptr && !residuals.empty())
+      reducer->restore_local(residuals);
+    run_.journal(plan_journal_line(run_.step, plan));
+    if (run_.world.rank() == 0 && collectives::log_of(run_.world).is_enabled(base::Level::warning))
+      base::Log(base::Level::info, "auto")(base::Level::info, "from step {} on, the method is {} ({})",
+                                           run_.step, plan, reason);
+  }
+
+  void create_stepper(const std::string& plan) {
+    stepper_.reset();
+    const auto [method, codec] = split_setting(plan);
+    phases_ = methods::make_phases(method, run_.world.rank(), run_.world.size(), run_.options.steps,
+                                   run_.options.reducer.seed, "the plan");
+    base::require(phases_.size() == 1 && methods::has<methods::LockstepPolicy>(phases_.front()),
+                  "'{}' is not a plan of the method auto; the saved state or the journal is damaged", plan);
+    run_.codec = codec;
+    run_.has_codec_state = run_.has_codec_state || !codec.empty();
+    stepper_ = make_stepper(run_, std::get<methods::LockstepPolicy>(phases_.front().policy));
+    run_.statistics.plan = plan;
+    watch_.emplace(run_, period(), 0);
+  }
+
+  std::uint64_t period() const {
+    return std::get<methods::LockstepPolicy>(phases_.front().policy).schedule.period;
+  }
+
+  Run& run_;
+  const methods::PlanningPolicy& policy_;
+  std::vector<float> first_payload_;
+  std::vector<methods::Phase> phases_;  ///< the only one of the plan
+  std::unique_ptr<Stepper> stepper_;    ///< null before the first plan
+  std::optional<methods::Job> codec_costs_;
+  std::optional<Watch> watch_;
+  std::optional<Seconds> reviewed_at_;
+  Seconds review_time_{0};
+};
+
+}  // namespace
+
+void add_codec_costs(methods::Job& job, const collectives::Topology& topology, bool in_levels) {
+  job.members = in_levels ? topology.members() : topology.ranks();
+  const auto cost_of = [&](std::string_view spec) {
+    reducer::CodecCandidate codec{.spec = std::string(spec), .codec = codecs::make_codec(spec)};
+    reducer::measure_codec(codec);
+    const double shares = in_levels ? static_cast<double>(topology.shares()) : 1;
+    return methods::CodecCost{.bytes = codec.bytes,
+                              .seconds = reducer::work_with_owners(codec, job.members) / shares};
+  };
+  job.int8 = cost_of("int8");
+  job.int4 = cost_of("int4");
+  job.sparse = cost_of(methods::planned_sparse_codec);
+}
+
+std::unique_ptr<Stepper> make_stepper(Run& run, methods::PlanningPolicy& policy) {
+  return std::make_unique<PlanningStepper>(run, policy);
+}
+
+}  // namespace tutti::synchronizer

@@ -1,0 +1,108 @@
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <span>
+#include <vector>
+
+#include "synchronizer/stepper.hpp"
+
+namespace tutti::synchronizer {
+
+/// What a rank tells all others about its change of one fragment.
+struct Report {
+  /// How the change compares with those of the fragment's last exchange.
+  enum class Size : std::uint8_t {
+    usual,
+    unknown,  ///< not negligible, and there is no earlier exchange to compare it with
+    outlier   ///< far larger, or not finite
+  };
+
+  float norm = 0;
+  float pace = 0;           ///< 0 if the rank has had no data since that exchange
+  float step_seconds = 0;   ///< 0 unless the pace follows it
+  std::uint16_t steps = 0;  ///< own steps since that exchange; it saturates
+  std::uint8_t drops = 0;   ///< how often the replica has recently been dropped
+  Size size = Size::usual;
+};
+
+/// The weight of some ranks in an exchange. Paces count relative to the highest of them.
+struct Weights {
+  Rank ranks = 0;       ///< those of them that have had data
+  double replicas = 0;  ///< the sum of their paces
+  /// Divides the sum of their changes: the sum of the square roots of their paces. With the number of ranks,
+  /// slow ones would dilute the steps of the others. With the sum of the paces, the noise of many short
+  /// changes would be amplified.
+  double divisor = 0;
+};
+
+/// `counts` says for each rank whether it is included.
+Weights weights_of(std::span<const Report> reports, const std::vector<bool>& counts);
+
+/// Describes a common model of the sound replicas.
+CommonModel common_model_of(const Run& run, const std::vector<bool>& is_sound, bool has_parameters);
+
+/// Finds bad replicas, such as one whose GPU has produced a NaN or a huge value, and keeps them out of the
+/// common model.
+///
+/// A change is bad if it is not finite, or if its norm is more than 30 times both
+/// - the median of the fragment's last exchange, or this rank's own change in it if that was larger, and
+/// - the median of the other ranks in this exchange, scaled up if they have taken fewer steps.
+///
+/// A rank checks the first by itself. Healthy runs reach about 13, with very uneven paces and data. A change
+/// that is tiny beside the model is never bad. All ranks judge the same Reports, so they agree without
+/// another message.
+///
+/// A bad replica restarts from the center, with a cleared optimizer. This stops accidents, but neither a slow
+/// divergence nor an adversary.
+class ReplicaCheck {
+ public:
+  /// Unless it `drops`, changes of any size are accepted, and one that is not finite is an error.
+  ReplicaCheck(Run& run, std::size_t fragments, bool drops);
+
+  bool drops() const { return drops_; }
+
+  /// This rank has taken an optimizer step.
+  void count_step();
+
+  /// Describes this rank's change, which has this norm. `center` is what it was measured from.
+  Report report(std::size_t fragment, double norm, std::span<const float> center, double pace) const;
+
+  /// Returns for each rank whether its change is sound.
+  std::vector<bool> judge(std::span<const Report> reports) const;
+
+  /// Throws on all ranks if no replica that trains is sound. Collective if it throws.
+  void require_any_sound(std::span<const Report> reports, const std::vector<bool>& is_sound) const;
+  /// Also throws if a replica stays bad. In an elastic run only its rank does, and the others go on.
+  void require_recoverable(std::span<const Report> reports, const std::vector<bool>& is_sound) const;
+
+  /// Records a completed exchange of a fragment.
+  void record(std::size_t fragment, std::span<const Report> reports, const std::vector<bool>& is_sound);
+
+  /// Warns about the replicas that are not sound. If this rank's is one, it clears its optimizer; the caller
+  /// must then replace the parameters.
+  void drop_bad(const std::vector<bool>& is_sound, std::uint64_t step);
+
+  /// Gives replicas that were dropped the buffers of a sound one, since a NaN stays in a running mean
+  /// forever. Collective. It is not part of drop_bad(), which ranks without data reach later than the others.
+  void repair_buffers();
+
+  void save(State& own) const;
+  void restore(const State& state);
+
+ private:
+  struct History {
+    float steps = 0;  ///< of this rank, since the last exchange
+    float norm = 0;   ///< typical of the last exchange; 0 if there was none
+  };
+
+  Run& run_;
+  bool drops_;
+  std::vector<History> fragments_;
+  float recent_drops_ = 0;
+  float sound_exchanges_ = 0;     ///< with own steps, since the last drop
+  bool has_bad_buffers_ = false;  ///< on this rank
+  bool needs_repair_ = false;     ///< on any rank
+};
+
+}  // namespace tutti::synchronizer

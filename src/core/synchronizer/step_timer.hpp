@@ -1,0 +1,49 @@
+#pragma once
+
+#include <algorithm>
+#include <cstddef>
+#include <deque>
+#include <utility>
+#include <vector>
+
+#include "base/clock.hpp"
+
+namespace tutti::synchronizer {
+
+/// Divides a rank's time into computing, while the program answers a request, and waiting, inside next().
+class StepTimer {
+ public:
+  /// The program has worked on a request for this long. An optimizer step completes its step.
+  void add_computing(Seconds time, bool completes_step) {
+    computed_ += time;
+    open_step_ += time;
+    if (!completes_step) return;
+    last_steps_.push_back(std::exchange(open_step_, Seconds(0)));
+    if (last_steps_.size() > remembered_steps) last_steps_.pop_front();
+  }
+
+  void add_waiting(Seconds time) { waited_ += time; }
+
+  Seconds computed() const { return computed_; }
+
+  Seconds waited() const { return waited_; }
+
+  /// The median of the last steps, so that a checkpoint or a warm-up does not count. During the first step it
+  /// is the time so far, and before that 0.
+  Seconds step_time() const {
+    if (last_steps_.empty()) return open_step_;
+    std::vector<Seconds> sorted(last_steps_.begin(), last_steps_.end());
+    std::ranges::sort(sorted);
+    return sorted[(sorted.size() - 1) / 2];
+  }
+
+ private:
+  static constexpr std::size_t remembered_steps = 9;
+
+  Seconds computed_{0};
+  Seconds waited_{0};
+  Seconds open_step_{0};
+  std::deque<Seconds> last_steps_;
+};
+
+}  // namespace tutti::synchronizer

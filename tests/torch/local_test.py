@@ -1,0 +1,153 @@
+"""Own pace, bad replicas and "auto" through PyTorch. tests/unit/synchronizer checks their arithmetic."""
+import copy
+import itertools
+import json
+import math
+import time
+import warnings
+
+import pytest
+import torch
+from ranks import run_ranks
+from synchronize_test import WRAPPERS, adam, create, loss_of, require_equal_replicas, train, values
+from torch import distributed, nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+
+from tutti_torch import Membership, synchronize
+
+PACED = "local:period=8:fragments=2:delay=2:outer-momentum=auto:pace=1,1,0.2+int4"
+
+
+def test_a_slow_rank_skips_steps_follows_the_schedule_and_resumes_to_the_bit():
+    def start(wrap):
+        model = wrap(create())
+        optimizer, scheduler = adam(model)
+        return model, optimizer, synchronize(model, optimizer, PACED, scheduler=scheduler)
+
+    def run(model, optimizer, sync, until):
+        steps = []
+        for _ in sync.batches(itertools.count(), until=until):
+            assert optimizer.param_groups[0]["lr"] == pytest.approx(0.02 * 0.99**sync.step)
+            steps.append(sync.step)
+            train(model, optimizer, [sync.step])
+        return steps
+
+    def body(rank):
+        warnings.simplefilter("error")
+        for wrap in WRAPPERS:
+            model, optimizer, sync = start(wrap)
+            assert sync.steps_differ and not sync.depends_on_time and sync.statistics()["drops"] == 0
+            assert run(model, optimizer, sync, 21) == ([4, 9, 14, 19] if rank == 2 else list(range(21)))
+            with sync.common_model():
+                require_equal_replicas(model)
+            assert sync.step == 21
+            saved = copy.deepcopy((sync.state_dict(), model.state_dict(), optimizer.state_dict()))
+            run(model, optimizer, sync, 60)
+            sync.finish()
+            require_equal_replicas(model)
+            assert loss_of(model, 0) < 0.3
+            resumed, optimizer, sync = start(wrap)
+            resumed.load_state_dict(saved[1])
+            optimizer.load_state_dict(saved[2])
+            sync.load_state_dict(saved[0])
+            run(resumed, optimizer, sync, 60)
+            sync.finish()
+            assert torch.equal(values(resumed), values(model))
+    run_ranks(3, body)
+
+
+def test_all_shards_of_a_slow_replica_skip_the_same_steps():
+    def body(rank):
+        mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
+        model = fully_shard(create(), mesh=mesh["shard"])
+        optimizer, _ = adam(model)
+        sync = synchronize(model, optimizer, "local:period=4:pace=1,0.5", group=mesh["replicate"].get_group())
+        taken = []
+        train(model, optimizer, (taken.append(batch) or batch for batch in sync.batches(itertools.count(), until=12)))
+        sync.finish()
+        assert len(taken) == (12 if rank < 2 else 6)
+        require_equal_replicas(model, group=mesh["replicate"].get_group())
+    run_ranks(4, body)
+
+
+@pytest.mark.parametrize("method", ["local:period=8:delay=2:pace=auto+int4", "auto"])
+def test_measured_decisions_are_journaled_and_replayed(method, tmp_path):
+    def trained(is_slow, **files):
+        model = create()
+        optimizer, scheduler = adam(model)
+        sync = synchronize(model, optimizer, method, scheduler=scheduler, **files)
+        for batch in sync.batches(itertools.count(), until=64):
+            time.sleep(0.05 * is_slow)  # the speed of this rank; the test waits for nothing
+            train(model, optimizer, [batch])
+        sync.finish()
+        return values(model).tolist(), sync.statistics()["pace"], sync.plan
+
+    def body(rank):
+        recorded = trained(rank == 1, journal=tmp_path / "journal")
+        assert trained(False, replay=tmp_path / "journal") == recorded
+        return recorded
+
+    (_, _, plan), (_, pace, _) = run_ranks(2, body)
+    assert pace < 1 and ("pace=auto" in plan) == (method == "auto")
+    assert "pace" in {json.loads(line)["event"] for line in (tmp_path / "journal").read_text().splitlines()}
+
+
+@pytest.mark.parametrize("factor", [math.nan, 1e30])
+def test_a_bad_replica_restarts_with_a_new_optimizer_and_sound_statistics(factor, capfd):
+    def body(rank):
+        for method in ("local:period=4", "local:period=4:fragments=2:delay=1+int4"):
+            model = create(nn.BatchNorm1d)
+            optimizer = torch.optim.Adam(model.parameters(), 0.02, amsgrad=True)
+            sync = synchronize(model, optimizer, method)
+            train(model, optimizer, range(9))
+            if rank == 1:
+                model[0].weight.data.mul_(factor)
+            train(model, optimizer, range(9, 80))
+            sync.finish()
+            assert sync.statistics()["drops"] == (rank == 1)
+            state = optimizer.state[model[0].weight]
+            assert (state["step"] < 80) == (rank == 1) and state["max_exp_avg_sq"].max() < 100
+            require_equal_replicas(model)
+            assert loss_of(model.eval(), 0) < 0.3
+    run_ranks(3, body)
+    assert capfd.readouterr().err.count("the replica of rank 1") == 4  # on rank 0 and on rank 1
+
+
+def test_a_member_that_stays_bad_gets_an_error_and_the_others_finish(tmp_path):
+    def body(rank):
+        model = create()
+        optimizer, _ = adam(model)
+        members = Membership(str(tmp_path), expected_ranks=3)
+        sync = synchronize(model, optimizer, "local:period=4:delay=1:outer-momentum=auto+int4", membership=members)
+        try:
+            while sync.step < 60:
+                x = torch.randn(16, 8)
+                optimizer.zero_grad()
+                ((model(x)[:, 0] - x[:, 0]).square().mean() * (math.nan if rank == 0 and sync.step > 10 else 1)).backward()
+                optimizer.step()
+        except distributed.DistBackendError as error:
+            return str(error)
+        sync.finish()
+        return values(model).tolist()
+
+    error, first, second = run_ranks(3, body, join=lambda *_: torch.set_num_threads(1))
+    assert "diverged 3 times" in error and first == second and all(map(math.isfinite, first))
+
+
+def test_bsp_names_the_rank_of_a_gradient_that_is_not_finite(capfd):
+    def body(rank):
+        model = create()
+        optimizer, _ = adam(model)
+        sync = synchronize(model, optimizer)
+        for step in range(8):
+            optimizer.zero_grad()
+            loss_of(model, step).backward()
+            if (rank, step) == (2, 3):
+                model[0].bias.grad[1] = math.nan
+            optimizer.step()
+        with pytest.raises(ValueError, match="not finite"):
+            sync.finish()
+    run_ranks(3, body)
+    [line] = [line for line in capfd.readouterr().err.splitlines() if "the gradient of" in line]
+    assert "[rank 2 of 3" in line and "step 4: the gradient of '0.bias'" in line

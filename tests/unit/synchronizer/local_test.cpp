@@ -1,0 +1,381 @@
+// Local SGD on many unequal replicas: its formulas, what a codec leaves unsent, own pace, and bad replicas.
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+#include <malloc.h>
+
+#include <atomic>
+#include <numeric>
+
+#include "simd/arithmetic/half.hpp"
+#include "support/codecs.hpp"
+#include "support/shapes.hpp"
+#include "unit/synchronizer/toy.hpp"
+
+using namespace tutti;
+using namespace tutti::toy;
+
+namespace {
+
+template <class Body>
+auto on_shape(std::string_view text, const Body& body) {
+  const Shape shape(text);
+  std::vector<std::invoke_result_t<Body, Communicator&>> results(static_cast<std::size_t>(shape.ranks()));
+  run_on(shape, [&](Communicator& world) { results[static_cast<std::size_t>(world.rank())] = body(world); });
+  return results;
+}
+
+/// Computes the replicas of local:period=10:delay=D:outer-momentum=auto, at paces of 1 / `every`.
+std::vector<Values> expected_replicas(const std::vector<std::uint64_t>& every, std::uint64_t delay,
+                                      std::uint64_t steps) {
+  constexpr std::uint64_t period = 10;
+  constexpr double h = period / (period + 32.0);
+  double replicas = 0;
+  double divisor = 0;
+  for (const std::uint64_t each : every) {
+    replicas += 1.0 / static_cast<double>(each);
+    divisor += std::sqrt(1.0 / static_cast<double>(each));
+  }
+  std::vector<Values> w(every.size(), Values(model_size));
+  std::vector<Values> sent = w;
+  Values center(model_size);
+  Values velocity(model_size);
+  for (std::uint64_t step = 1; step <= steps; ++step) {
+    for (std::size_t r = 0; r < w.size(); ++r) {
+      if (step % every[r] == 0) descend(w[r], static_cast<Rank>(r), step - 1);
+    }
+    if (step % period == 0) sent = w;
+    if (step < period + delay || (step - delay) % period != 0) continue;
+    for (std::size_t i = 0; i < model_size; ++i) {
+      double mean = 0;
+      for (const Values& replica : sent) mean += static_cast<double>(replica[i] - center[i]) / divisor;
+      const double u = (1 - h / std::sqrt(replicas)) * static_cast<double>(velocity[i]) +
+                       h * (1 - 1 / replicas) * std::min(1.0, static_cast<double>(step - delay) / 500) * mean;
+      velocity[i] = simd::from_bfloat16(simd::to_bfloat16(static_cast<float>(u)));
+      center[i] += static_cast<float>(mean + u);
+      for (std::size_t r = 0; r < w.size(); ++r) w[r][i] += center[i] - sent[r][i];
+    }
+  }
+  return w;
+}
+
+/// The mean of the first step of all ranks.
+Values mean_of_first_step(Rank ranks) {
+  Values mean(model_size);
+  for (Rank rank = 0; rank < ranks; ++rank) {
+    for (std::size_t i = 0; i < model_size; ++i)
+      mean[i] += rate * sample(rank, 0, i) / static_cast<float>(ranks);
+  }
+  return mean;
+}
+
+void take_only_first_step(Program& program, std::uint64_t until) {
+  while (const auto request = program.sync.next(until)) {
+    if (request->step == 0) program.answer(*request);
+  }
+}
+
+/// A fault in one gradient value of a rank.
+struct Fault {
+  float value;
+  std::uint64_t step;
+  Rank rank = 1;
+  std::uint64_t steps = 1;  ///< for which it lasts
+
+  void train(Program& program, std::uint64_t until) const {
+    while (const auto request = program.sync.next(until)) {
+      program.answer(*request);
+      if (request->wants_gradient && program.world.rank() == rank && request->step >= step &&
+          request->step - step < steps)
+        program.sync.gradients()[model_size - 2] = value;
+    }
+  }
+};
+
+const std::vector<std::string> kinds_of_exchange{
+    "local:period=4",
+    "local:period=4:outer-momentum=0.3",
+    "local:period=4+int4",
+    "local:period=4:fragments=2:delay=2:outer-momentum=auto",
+    "local:period=4:fragments=2:delay=1:pace=1,0.5+blocktopk:values=2bit:density=0.5:block=64",
+    "local:period=4:delay=1+powersgd:rank=2"};
+
+std::size_t heap_bytes() {
+  const struct mallinfo2 info = mallinfo2();
+  return info.uordblks + info.hblkhd;
+}
+
+}  // namespace
+
+TEST_CASE("automatic outer momentum and own pace follow their formulas") {
+  const auto every =
+      GENERATE(std::vector<std::uint64_t>{1, 1, 1}, std::vector<std::uint64_t>{1, 5, 2, 1, 16});
+  const std::uint64_t delay = GENERATE(0U, 3U);
+  std::vector<double> paces;
+  for (const std::uint64_t each : every) paces.push_back(1.0 / static_cast<double>(each));
+  const std::string method =
+      fmt::format("local:period=10:delay={}:outer-momentum=auto:pace={}", delay, fmt::join(paces, ","));
+  for (const std::uint64_t steps : {47, 565}) {
+    CAPTURE(method, steps);
+    const auto found = on_ranks(static_cast<Rank>(every.size()), [&](Communicator& world) {
+      Program program(world, {.method = method});
+      program.train(steps);
+      return std::pair(program.w, program.updates);
+    });
+    const auto expected = expected_replicas(every, delay, steps);
+    for (std::size_t rank = 0; rank < every.size(); ++rank) {
+      CHECK(found[rank].second == steps / every[rank]);
+      CHECK(largest_difference(found[rank].first, expected[rank]) <
+            2e-4F);  // a velocity may round the other way
+    }
+  }
+}
+
+TEST_CASE("slow ranks that go on alone take their own steps at full length") {
+  Values alone(model_size);
+  for (std::uint64_t step = 3; step < 40; step += 4) descend(alone, 1, step);
+  const auto models = on_ranks(2, [](Communicator& world) {
+    Program program(world, {.method = "local:period=8:pace=1,0.25"});
+    program.train_batches(world.rank() == 0 ? 0 : 1000, 40);
+    program.sync.finish();
+    return program.w;
+  });
+  CHECK(largest_difference(models[0], alone) < 2e-6F);
+}
+
+TEST_CASE("what a codec has not sent stays in the replicas, in every shape") {
+  const std::string_view shape = GENERATE("a1:3", "a1:2 a2:3", "a1:2 b1:3 a2:3 a3:2");
+  const Shape placed(shape);
+  const Values mean = mean_of_first_step(placed.ranks());
+  for (const std::string& codec : some_codec_specs([](const Codec& each) { return each.has_feedback(); })) {
+    CAPTURE(shape, codec);
+    const auto found = on_shape(shape, [&](Communicator& world) {
+      Program program(world, {.method = "local:period=2:fragments=2", .reducer = {.codec = codec}});
+      take_only_first_step(program, 6);
+      const Values replica = program.w;
+      const State saved = program.sync.save();
+      std::size_t kept = 0;
+      for (const auto& [name, value] : saved.entries()) {
+        if (name.ends_with("/residual")) kept += saved.array<float>(name).size();
+      }
+      program.sync.finish();
+      return std::tuple(replica, kept, program.w);
+    });
+    std::size_t kept = 0;
+    for (std::size_t rank = 0; rank < found.size(); ++rank) {
+      const auto& [replica, own_kept, last] = found[rank];
+      kept += own_kept;
+      CHECK(largest_difference(last, mean) < 0.02F * rate);  // two roundings to int8
+      // The replicas of a member are one sender.
+      const auto first =
+          std::ranges::find(placed.members(), placed.members()[rank]) - placed.members().begin();
+      if (placed.member_sizes().size() > 1)
+        CHECK(largest_difference(replica, std::get<0>(found[static_cast<std::size_t>(first)])) < 1e-6F);
+    }
+    // All ranks together keep one residual: that of the owners.
+    CHECK(kept == (codecs::make_codec(codec)->aggregation() == Aggregation::by_owner ? model_size : 0));
+  }
+}
+
+TEST_CASE("the common model is the mean of the replicas, and changes no later result") {
+  const std::string_view shape = GENERATE("a1:3", "a1:2 a2:3");
+  const std::string method =
+      GENERATE("local:period=8:fragments=2:delay=3", "local:period=8:fragments=2:delay=3+int4",
+               "local:period=8:delay=3:outer-momentum=auto+topk:density=0.1");
+  CAPTURE(shape, method);
+  const auto found = on_shape(shape, [&](Communicator& world) {
+    Program plain(world, {.method = method});
+    plain.train(30);
+    plain.sync.finish();
+    Program program(world, {.method = method});
+    float error = 0;
+    for (std::uint64_t step = 1; step <= 30; ++step) {
+      program.train(step);
+      Values mean = program.w;
+      world.allreduce(mean, Op::average);
+      program.sync.use_common_model();
+      error = std::max(error, largest_difference(program.w, mean));
+      program.sync.use_own_model();
+    }
+    program.sync.finish();
+    return std::pair(error, program.w == plain.w);
+  });
+  for (const auto& [error, is_same] : found) {
+    // The center would be 0.5 away. Changes reach 1, and int4 rounds twice by a fourteenth of that.
+    CHECK(error < (method.find('+') == std::string::npos ? 1e-6F : 0.14F));
+    CHECK(is_same);
+  }
+}
+
+TEST_CASE("with int4 and four fragments, two ranks need at most 11 bytes for each parameter") {
+  constexpr std::size_t count = std::size_t{8} << 20U;
+  std::vector<Values> models(2, Values(count, 1));
+  std::atomic<std::size_t> before = 0;
+  std::atomic<std::size_t> peak = 0;
+  run_local(2, local_options(), [&](Communicator& world) {
+    Values& w = models[static_cast<std::size_t>(world.rank())];
+    if (world.rank() == 0) before = heap_bytes();
+    world.barrier();
+    Synchronizer sync(world, {{.name = "w", .values = w}},
+                      {.method = "local:period=8:fragments=4:delay=2:outer-momentum=auto+int4"});
+    while (const auto request = sync.next(17)) {
+      w[request->step] += 1;
+      if (world.rank() == 0) peak = std::max(peak.load(), heap_bytes());
+    }
+  });
+  if (peak < before + count) return;  // the allocator of a sanitizer keeps no statistics
+  const double bytes = static_cast<double>(peak - before) / (2 * count);
+  CHECK(bytes > 9);
+  CHECK(bytes <= 11);
+}
+
+TEST_CASE("one bad value costs one drop, whenever it occurs") {
+  const std::string_view shape = GENERATE("a1:2", "a1:2 a2:3");
+  const float value = GENERATE(NAN, 1e30F);
+  constexpr std::uint64_t steps = 60;
+  for (const std::string& method : kinds_of_exchange) {
+    // Before the first exchange, in a settled run, and too late for any but that of finish().
+    for (const std::uint64_t step : {1, 21, 59}) {
+      CAPTURE(shape, value, method, step);
+      const auto found = on_shape(shape, [&](Communicator& world) {
+        Program program(world, {.method = method}, 0.3F);
+        Fault{value, step}.train(program, step + 1);
+        program.sync.use_common_model();
+        const float evaluated = largest_difference(program.w, Values(model_size, 1));
+        program.sync.use_own_model();
+        program.train(steps);
+        program.sync.finish();
+        return std::tuple(program.w, program.sync.statistics().drops, evaluated);
+      });
+      std::vector<Values> models;
+      for (std::size_t rank = 0; rank < found.size(); ++rank) {
+        const auto& [model, drops, evaluated] = found[rank];
+        models.push_back(model);
+        CHECK(drops == (rank == 1 ? 1 : 0));
+        CHECK(evaluated < 1.1F);
+      }
+      CHECK(has_learned(models));
+    }
+  }
+}
+
+TEST_CASE("an exchange without the bad replica is the mean of the others") {
+  const float value = GENERATE(INFINITY, -1e6F);
+  const std::string method = GENERATE("local:period=2", "local:period=2:outer-momentum=auto");
+  const auto found = on_ranks(3, [&](Communicator& world) {
+    Program program(world, {.method = method}, 0.5F);
+    program.train(2);
+    Values own = program.w;
+    Values velocity = program.velocity;
+    for (const std::uint64_t batch : {2, 3}) {
+      for (std::size_t i = 0; i < model_size; ++i) {
+        velocity[i] = 0.5F * velocity[i] + own[i] - sample(world.rank(), batch, i);
+        own[i] -= rate * velocity[i];
+      }
+    }
+    Fault{value, 3}.train(program, 4);
+    const bool restarts =
+        program.velocity == Values(model_size) && (program.sync.next(), program.sync.next()->update == 1);
+    return std::tuple(own, program.w, restarts);
+  });
+  Values mean(model_size);
+  for (std::size_t i = 0; i < model_size; ++i)
+    mean[i] = (std::get<0>(found[0])[i] + std::get<0>(found[2])[i]) / 2;
+  for (std::size_t rank = 0; rank < 3; ++rank) {
+    CHECK(largest_difference(std::get<1>(found[rank]), mean) < 2e-4F);  // the outer momentum has barely begun
+    CHECK(std::get<2>(found[rank]) == (rank == 1));
+  }
+}
+
+TEST_CASE("a run that is saved and resumed around a bad value has the same bits") {
+  for (const std::string& method : kinds_of_exchange) {
+    for (const std::uint64_t pause : {22, 24, 25, 26}) {
+      CAPTURE(method, pause);
+      const auto same = on_ranks(3, [&](Communicator& world) {
+        const Fault fault{1e30F, 21};
+        Program whole(world, {.method = method}, 0.3F);
+        fault.train(whole, pause);
+        Program resumed(world, {.method = method}, 0.3F);
+        const State state = whole.sync.save();
+        std::ranges::copy(whole.w, resumed.w.begin());
+        std::ranges::copy(whole.velocity, resumed.velocity.begin());
+        resumed.sync.restore(state);
+        for (Program* const program : {&whole, &resumed}) {
+          program->train(40);
+          program->sync.finish();
+        }
+        return int{whole.w == resumed.w && largest_difference(whole.w, Values(model_size, 1)) < 0.3F};
+      });
+      CHECK(same == std::vector(3, 1));
+    }
+  }
+}
+
+TEST_CASE("a replica that stays bad is named in an error, and one that recovers is not") {
+  for (const std::string& method : kinds_of_exchange) {
+    CAPTURE(method);
+    const auto errors = on_ranks(3, [&](Communicator& world) -> std::string {
+      Program program(world, {.method = method});
+      for (const std::uint64_t step : {9, 41, 73, 105}) Fault{NAN, step, 2}.train(program, step + 20);
+      if (world.rank() == 2 && program.sync.statistics().drops != 4) return "wrong number of drops";
+      try {
+        Fault{1e20F, 140, 2, 1000}.train(program, 170);
+      } catch (const InvalidArgument& error) {
+        return error.what();
+      }
+      return "no error";
+    });
+    for (const std::string& error : errors)
+      CHECK_THAT(error, ContainsSubstring("rank 2") && ContainsSubstring("diverged 3 times"));
+  }
+}
+
+TEST_CASE("the buffers of a bad replica do not reach the common model") {
+  const std::string method = GENERATE("local:period=4", "local:period=4:delay=2+int8");
+  const std::uint64_t steps = GENERATE(6U, 9U, 10U, 20U);
+  const auto found = on_ranks(3, [&](Communicator& world) {
+    Values w(8, 1);
+    Values running_mean{2, INFINITY};
+    Synchronizer sync(
+        world, {{.name = "w", .values = w}, {.name = "mean", .values = running_mean, .role = Role::buffer}},
+        {.method = method});
+    while (const auto request = sync.next(steps)) {
+      if (world.rank() == 0 && request->step == 5 && request->wants_gradient) w[0] = running_mean[0] = NAN;
+    }
+    sync.use_common_model();
+    const Values evaluated = running_mean;
+    sync.use_own_model();
+    sync.finish();
+    return std::pair(evaluated, running_mean);
+  });
+  CHECK(found == std::vector(3, std::pair(Values{2, INFINITY}, Values{2, INFINITY})));
+}
+
+TEST_CASE("no healthy replica is dropped, however its changes differ from others or from earlier ones") {
+  // Each case gives the size of a rank's step.
+  using Size = float (*)(Rank, std::uint64_t);
+  const Size size =
+      GENERATE(Size{[](Rank, std::uint64_t step) { return step < 12 ? 1e-4F : 1.0F; }},  // all jump
+               Size{[](Rank rank, std::uint64_t) { return rank == 0 ? 1.0F : 0.0F; }},   // only one learns
+               Size{[](Rank rank, std::uint64_t step) {
+                 return rank == 0 && step > 20 ? 1e-3F : 1e-7F;
+               }},  // all are tiny
+               Size{[](Rank rank, std::uint64_t) { return rank == 0 ? 1.0F : 0.05F; }});
+  const std::string method = GENERATE("local:period=4", "local:period=4:fragments=2:delay=1");
+  constexpr std::uint64_t steps = 41;
+  const auto found = on_ranks(3, [&](Communicator& world) {
+    Values w(8, 1);
+    Synchronizer sync(world, {{.name = "w", .values = w}}, {.method = method});
+    while (const auto request = sync.next(steps)) {
+      for (float& value : w) value += request->wants_gradient ? 0 : size(world.rank(), request->step);
+    }
+    sync.finish();
+    return std::pair(w[7], sync.statistics().drops);
+  });
+  float expected = 1;
+  for (std::uint64_t step = 0; step < steps; ++step)
+    expected += (size(0, step) + size(1, step) + size(2, step)) / 3;
+  for (const auto& [value, drops] : found) {
+    CHECK(drops == 0);
+    CHECK(std::abs(value - expected) < 1e-4F);
+  }
+}
