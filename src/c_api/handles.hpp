@@ -33,7 +33,6 @@ struct ReducerObject {
   std::shared_ptr<Communicator> communicator;
   Reducer reducer;
   std::string saved = {};
-  std::string plan = {};  ///< of the last statistics
 };
 
 struct SyncObject {

@@ -77,8 +77,8 @@ def test_measured_decisions_are_journaled_and_replayed(method, tmp_path):
         model = create()
         optimizer, scheduler = adam(model)
         sync = synchronize(model, optimizer, method, scheduler=scheduler, **files)
-        for batch in sync.batches(itertools.count(), until=64):
-            time.sleep(0.05 * is_slow)  # the speed of this rank; the test waits for nothing
+        for batch in sync.batches(itertools.count(), until=160):
+            time.sleep(0.02 * is_slow)  # the speed of this rank; the test waits for nothing
             train(model, optimizer, [batch])
         sync.finish()
         return values(model).tolist(), sync.statistics()["pace"], sync.plan
@@ -151,3 +151,11 @@ def test_bsp_names_the_rank_of_a_gradient_that_is_not_finite(capfd):
     run_ranks(3, body)
     [line] = [line for line in capfd.readouterr().err.splitlines() if "the gradient of" in line]
     assert "[rank 2 of 3" in line and "step 4: the gradient of '0.bias'" in line
+
+
+def test_a_codec_in_the_method_gets_its_advice():
+    def body(_):
+        model = create()
+        with pytest.warns(UserWarning, match="use momentum=0"):
+            synchronize(model, torch.optim.SGD(model.parameters(), 0.1, momentum=0.9), "bsp+dgc").finish()
+    run_ranks(1, body)

@@ -11,6 +11,7 @@
 #include "base/finite.hpp"
 #include "base/random.hpp"
 #include "collectives/communicator/common_errors.hpp"
+#include "collectives/communicator/internal.hpp"
 #include "simd/arithmetic/half.hpp"
 
 namespace tutti::synchronizer {
@@ -46,7 +47,7 @@ DType stored_type(const Tensors& parameters, const Tensors::Entry& entry) {
 /// Returns for each rank whether its change is in the sum.
 std::vector<bool> senders_in(std::span<const Report> reports) {
   std::vector<bool> has_sent;
-  for (const Report& report : reports) has_sent.push_back(report.size != Report::Size::outlier);
+  for (const Report& report : reports) has_sent.push_back(!report.stands_out());
   return has_sent;
 }
 
@@ -140,19 +141,25 @@ Report ChangeExchange::report(std::size_t fragment, std::span<const float> chang
   const Fragment& part = fragments_[fragment];
   return check_.report(fragment, norm_of(change),
                        policy_.center.values().subspan(part.range.first, change.size()),
-                       last_step_with_data_ > part.sent_at ? run_.statistics.pace : 0);
+                       last_step_with_data_ > part.sent_at);
 }
 
 // ---- An exchange
 
 void ChangeExchange::start(std::size_t fragment, std::uint64_t due) {
   check_.repair_buffers();
+  for (std::size_t i = 0; i < fragments_.size(); ++i) {
+    if (i != fragment && check_.lacks_norm(i)) check_.set_norm(i, norm_of(read_change(fragments_[i], sum_)));
+  }
   const Fragment& part = fragments_[fragment];
   const std::span<float> change = read_change(part, sum_);
   own_report_ = report(fragment, change);
-  if (policy_.pace.follows_speed && own_report_.pace > 0)
+  // The first steps of a program are slow, and their median would be too.
+  constexpr std::uint64_t min_timed_steps = 5;
+  const bool has_new_time = std::exchange(timed_steps_, run_.timer.steps()) != run_.timer.steps();
+  if (policy_.pace.follows_speed && has_new_time && timed_steps_ >= min_timed_steps)
     own_report_.step_seconds = static_cast<float>(run_.timer.step_time().count());
-  const bool withholds = own_report_.size == Report::Size::outlier;
+  const bool withholds = own_report_.stands_out();
   if (withholds) std::ranges::fill(change, 0.0F);
   if (withholds || due > run_.step || (codec_ && codec_->has_feedback()))
     sent_.assign(change.begin(), change.end());
@@ -178,7 +185,7 @@ void ChangeExchange::await() {
   sum.wait();
   const std::vector<bool> has_sent = senders_in(flight_->reports);
   sum.share_unsent(has_sent);
-  const std::vector<bool> is_sound = check_.judge(flight_->reports);
+  const std::vector<bool> is_sound = judge(flight_->reports);
   check_.require_recoverable(flight_->reports, is_sound);
   if (is_spoiled(has_sent, is_sound))
     sum.reset();
@@ -193,7 +200,7 @@ void ChangeExchange::merge() {
   const Flight flight = *std::exchange(flight_, std::nullopt);
   Fragment& part = fragments_[flight.fragment];
   const std::vector<bool> has_sent = senders_in(flight.reports);
-  const std::vector<bool> is_sound = check_.judge(flight.reports);
+  const std::vector<bool> is_sound = judge(flight.reports);
   std::optional<double> distance;
   if (!is_spoiled(has_sent, is_sound)) {
     const Weights weights = weights_of(flight.reports, has_sent);
@@ -210,7 +217,7 @@ void ChangeExchange::merge() {
   ++part.exchanges;
   run_.count_exchange({}, distance, flight.began);
   check_.record(flight.fragment, flight.reports, is_sound);
-  check_.drop_bad(is_sound, flight.sent_at);
+  check_.drop_bad(flight.reports, is_sound, flight.sent_at);
   if (!is_sound[static_cast<std::size_t>(run_.world.rank())]) take_center();
   if (policy_.pace.follows_speed) adapt_pace(flight);
 }
@@ -263,8 +270,15 @@ void ChangeExchange::adapt_pace(const Flight& flight) {
     const Report& report = flight.reports[rank];
     if (report.step_seconds == 0 || (rank != own && own != 0)) continue;
     const auto current = static_cast<double>(report.pace);
-    const double pace =
-        methods::pace_for(static_cast<double>(report.step_seconds / fastest), policy_.schedule, current);
+    const auto slowness = static_cast<double>(report.step_seconds / fastest);
+    const double pace = methods::pace_for(slowness, policy_.schedule, current);
+    if (rank == own && pace * slowness < 0.25)
+      collectives::log_of(run_.world)
+          .once(base::Level::warning,
+                "this rank takes only {:.1f} % of the steps, although it is {:.1f} % as fast as the fastest, "
+                "since its steps do not fit between two exchanges; use fewer fragments, or a longer period "
+                "or delay",
+                100 * pace, 100 / slowness);
     if (pace != current) new_paces[rank] = pace;
   }
   if (new_paces[own] > 0) run_.statistics.pace = new_paces[own];
@@ -279,16 +293,18 @@ ChangeExchange::Survey ChangeExchange::survey(std::vector<float>& buffer) {
   std::vector<Report> own;
   for (std::size_t i = 0; i < fragments_.size(); ++i)
     own.push_back(report(i, read_change(fragments_[i], buffer)));
+  const float largest = std::ranges::max(own, {}, &Report::largest_norm).largest_norm;
+  for (Report& each : own) each.largest_norm = largest;
   std::vector<Report> all(own.size() * ranks);
   run_.world.allgather(own, all, {.name = "sizes of changes"});
   Survey found{.reports = std::vector<std::vector<Report>>(own.size()), .is_sound = std::vector(ranks, true)};
   for (std::size_t i = 0; i < all.size(); ++i) found.reports[i % own.size()].push_back(all[i]);
   for (const std::vector<Report>& reports : found.reports) {
-    const std::vector<bool> is_sound = check_.judge(reports);
+    const std::vector<bool> is_sound = judge(reports);
     for (std::size_t rank = 0; rank < ranks; ++rank)
       found.is_sound[rank] = found.is_sound[rank] && is_sound[rank];
   }
-  check_.require_any_sound(found.reports.front(), found.is_sound);
+  check_.require_any_sound(found.is_sound);
   return found;
 }
 
@@ -323,7 +339,7 @@ void ChangeExchange::finish() {
     run_.count_exchange({}, {});
   }
   is_flushed_ = true;
-  check_.drop_bad(found.is_sound, run_.step);
+  check_.drop_bad(found.reports.front(), found.is_sound, run_.step);
   check_.repair_buffers();
 }
 
@@ -363,7 +379,7 @@ void ChangeExchange::save_progress(State& own, std::optional<std::size_t> in_fli
   }
   own.add(method_codecs_prefix, codecs);
   own.set_real("ranks", run_.world.size());
-  if (policy_.pace.follows_speed) own.set_real("pace", run_.statistics.pace);
+  if (policy_.pace.follows_speed) own.set_real(pace_name, run_.statistics.pace);
 }
 
 void ChangeExchange::save_portable(State& own) const {
@@ -390,7 +406,7 @@ void ChangeExchange::restore(const State& state) {
   // `tutti train` passes the state of a single rank on to all of a larger job. The replica has its changes.
   if (growth != 1 && !run_.is_elastic) return;
   const State codecs = state.part(method_codecs_prefix);
-  if (policy_.pace.follows_speed) run_.statistics.pace = state.find_real("pace").value_or(1);
+  if (policy_.pace.follows_speed) run_.statistics.pace = state.find_real(pace_name).value_or(1);
   for (std::size_t i = 0; i < fragments_.size(); ++i) {
     Fragment& part = fragments_[i];
     const std::optional<std::uint64_t> sent_at = state.find_integer(name_in(i, "sent_at"));

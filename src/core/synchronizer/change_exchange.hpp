@@ -16,6 +16,9 @@
 
 namespace tutti::synchronizer {
 
+/// The entry of a saved state that has a measured pace. A newcomer does not inherit it.
+inline constexpr const char* pace_name = "pace";
+
 /// Averages replicas by exchanging their changes since the last common model, the center. Changes are small
 /// and add up, so a codec can compress them, which it cannot do with parameters.
 ///
@@ -31,9 +34,12 @@ namespace tutti::synchronizer {
 /// outdated change instead of repeating it. In levels, the replicas of a node or site are one sender, and
 /// share what it has not sent.
 ///
-/// start() cannot wait for the verdict on its change. So a rank whose change is an outlier sends zeros, and
-/// keeps the change for the next exchange in case it is found sound. Only in the first exchange of a fragment
-/// can a bad change reach the sum, which is then discarded.
+/// start() cannot wait for the verdict on its change, so it goes by Report::size:
+///
+///     size      sent     if it is found sound                      if it is found bad
+///     usual     yes      it is merged                              (never)
+///     unknown   yes      it is merged                              the sum is discarded, the replica reset
+///     larger    zeros    it stays in the replica until next time   the replica is reset
 ///
 /// Invariant: all ranks have the same center, since it is computed from reduced values only.
 ///
@@ -125,10 +131,11 @@ class ChangeExchange : private base::NonCopyable {
   const std::uint64_t& last_step_with_data_;
   std::vector<DType> types_;  ///< in which the program holds each parameter; empty if all are fp32
   std::unique_ptr<Codec> codec_;
-  std::vector<float> sum_;  ///< of the fragment in flight
+  std::vector<float> sum_;  ///< of the fragment in flight; scratch space between exchanges
   /// Its q, as far as the merge needs it. Empty if that is all of x - R(c).
   std::vector<float> sent_;
   Report own_report_;
+  std::uint64_t timed_steps_ = 0;    ///< of Run::timer, at the last report
   bool is_flushed_ = false;          ///< whether no exchange has left residuals since finish()
   std::vector<Fragment> fragments_;  ///< destroyed before the buffers that its calls use
   std::optional<Flight> flight_;

@@ -28,13 +28,10 @@ class ParameterStepper final : public LockstepStepper {
         check_(run, policy.schedule.fragments, policy.drops_bad_replicas) {
     run.statistics.pace = policy.pace.own;
     const bool sends_changes = policy.sends_changes(!run.codec.empty());
-    if (sends_changes || policy.center.arrays() > 0)
-      policy.center.start(run.parameters.read_all(), sends_changes);
+    const bool keeps_center = sends_changes || check_.drops();
+    if (keeps_center || policy.center.arrays() > 0)
+      policy.center.start(run.parameters.read_all(), keeps_center);
     if (sends_changes) changes_.emplace(run, policy, check_, last_own_step_);
-    if (!check_.drops() || !policy.center.values().empty()) return;
-    // A run that is resumed between two exchanges has lost the last mean, and compares whole replicas once.
-    mean_.resize(run.parameters.size());
-    if (run.replicas != Replicas::parameters_differ) run.parameters.read(0, mean_);
   }
 
   std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
@@ -83,9 +80,8 @@ class ParameterStepper final : public LockstepStepper {
   CommonModel write_common_parameters(const std::function<void()>& before_writing) override {
     if (changes_) return changes_->write_mean(before_writing);
     if (!check_.drops()) return {};
-    const std::vector<Report> reports = gather_reports();
-    const std::vector<bool> is_sound = check_.judge(reports);
-    check_.require_any_sound(reports, is_sound);
+    const std::vector<bool> is_sound = judge(gather_reports());
+    check_.require_any_sound(is_sound);
     return common_model_of(run_, is_sound, false);
   }
 
@@ -194,34 +190,42 @@ class ParameterStepper final : public LockstepStepper {
 
   std::vector<Report> gather_reports() {
     check_.repair_buffers();
-    const std::span<const float> last = policy_.center.values().empty() ? mean_ : policy_.center.values();
-    const Report own = check_.report(0, distance(run_.parameters, 0, last), last, has_changed() ? 1 : 0);
+    const std::span<const float> center = policy_.center.values();
+    const Report own = check_.report(0, distance(run_.parameters, 0, center), center, has_changed());
     return run_.world.allgather_value(own, {.name = "sizes of changes"});
   }
 
-  bool is_own(const std::vector<bool>& of_ranks) const {
-    return of_ranks[static_cast<std::size_t>(run_.world.rank())];
+  /// Returns which replicas make up the mean: the sound ones that have changed, or else all sound ones.
+  static std::vector<bool> contributors(std::span<const Report> reports, std::vector<bool> is_sound) {
+    if (weights_of(reports, is_sound).ranks == 0) return is_sound;
+    for (std::size_t rank = 0; rank < reports.size(); ++rank)
+      is_sound[rank] = is_sound[rank] && reports[rank].has_data;
+    return is_sound;
+  }
+
+  std::span<const float> mean_of(const std::vector<bool>& is_included) {
+    return mean_of(is_included[static_cast<std::size_t>(run_.world.rank())],
+                   static_cast<Rank>(std::ranges::count(is_included, true)));
   }
 
   void exchange_sound_replicas() {
     const std::vector<Report> reports = gather_reports();
-    const std::vector<bool> is_sound = check_.judge(reports);
+    const std::vector<bool> is_sound = judge(reports);
     check_.require_recoverable(reports, is_sound);
-    merge(mean_of(is_own(is_sound) && has_changed(), weights_of(reports, is_sound).ranks));
+    merge(mean_of(contributors(reports, is_sound)));
     check_.record(0, reports, is_sound);
-    check_.drop_bad(is_sound, run_.step);
+    check_.drop_bad(reports, is_sound, run_.step);
   }
 
   /// Leaves only replicas that count for the final model, or copies of their mean.
   void leave_out_bad_replicas() {
     const std::vector<Report> reports = gather_reports();
-    const std::vector<bool> is_sound = check_.judge(reports);
-    check_.require_any_sound(reports, is_sound);
-    const Rank changed = weights_of(reports, is_sound).ranks;
-    const Rank count = changed > 0 ? changed : static_cast<Rank>(std::ranges::count(is_sound, true));
-    if (count == run_.world.size()) return;
-    run_.parameters.write(0, mean_of(is_own(is_sound) && (changed == 0 || has_changed()), count));
-    check_.drop_bad(is_sound, run_.step);
+    const std::vector<bool> is_sound = judge(reports);
+    check_.require_any_sound(is_sound);
+    const std::vector<bool> is_included = contributors(reports, is_sound);
+    if (std::ranges::count(is_included, false) == 0) return;
+    run_.parameters.write(0, mean_of(is_included));
+    check_.drop_bad(reports, is_sound, run_.step);
     check_.repair_buffers();
   }
 
@@ -247,8 +251,8 @@ class ParameterStepper final : public LockstepStepper {
     return mean_;
   }
 
-  std::vector<float> payload_;   ///< allocated only if the program asks for it
-  std::vector<float> mean_;      ///< of the last exchange of whole replicas
+  std::vector<float> payload_;  ///< allocated only if the program asks for it
+  std::vector<float> mean_;
   std::uint64_t last_own_step_;  ///< the last step in which this rank had data, even if it skipped it
   std::uint64_t last_exchange_;  ///< the last step after which replicas were exchanged
   ReplicaCheck check_;

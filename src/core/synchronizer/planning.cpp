@@ -22,6 +22,9 @@
 namespace tutti::synchronizer {
 namespace {
 
+/// Measurements that differ by less than this factor may be equal.
+constexpr double noise = 1.25;
+
 /// Returns the median time of some calls of a collective, on the slowest rank.
 template <class Collective>
 double time_of(const Run& run, int times, const Collective& collective) {
@@ -88,7 +91,7 @@ class Watch {
   }
 
   bool exceeds(double allowed) const {
-    return overheads_.size() == windows && std::ranges::min(overheads_) > allowed + 1.25 * accepted_;
+    return overheads_.size() == windows && std::ranges::min(overheads_) > allowed + noise * accepted_;
   }
 
   /// The waiting time for each second of computing.
@@ -227,9 +230,11 @@ class PlanningStepper final : public Stepper {
     watch_->update();
     // These ranks have not been measured yet, since they have restored their plan.
     if (!reviewed_at_) return run_.timer.step_time() > Seconds(0);
+    // Reviews take at most a fifth of the time while ranks wait, and otherwise a hundredth.
+    constexpr Seconds min_idle_interval{10};
     const Seconds age = run_.clock.now() - *reviewed_at_;
     if (watch_->exceeds(policy_.overhead)) return age > 4 * review_time_;
-    return age > 100 * review_time_ && age > Seconds(10) && run_.statistics.plan != "bsp";
+    return age > std::max(100 * review_time_, min_idle_interval) && run_.statistics.plan != "bsp";
   }
 
   void review(bool has_data) {
@@ -243,8 +248,9 @@ class PlanningStepper final : public Stepper {
         collectives::broadcast_string(run_.world, run_.world.rank() == 0 ? decide(job) : "");
     reviewed_at_ = run_.clock.now();
     review_time_ = *reviewed_at_ - begin;
-    if (plan == run_.statistics.plan) {
-      const double accepted = watch_->overhead();
+    reviewed_step_ = run_.step;
+    if (plan.empty() || plan == run_.statistics.plan) {
+      const double accepted = plan.empty() ? 0 : watch_->overhead();
       watch_.emplace(run_, period(), accepted);
       return;
     }
@@ -253,7 +259,7 @@ class PlanningStepper final : public Stepper {
         plan, has_data,
         fmt::format(
             "a step takes {:.3g}{} ms, and an allreduce of the model {:.3g} ms, with a latency of {:.3g} ms",
-            1e3 * fastest, slowest > 1.25 * fastest ? fmt::format(" to {:.3g}", 1e3 * slowest) : "",
+            1e3 * fastest, slowest > noise * fastest ? fmt::format(" to {:.3g}", 1e3 * slowest) : "",
             1e3 * job.allreduce_seconds(sizeof(float)), 1e3 * job.latency));
   }
 
@@ -280,14 +286,38 @@ class PlanningStepper final : public Stepper {
     return job;
   }
 
-  /// Keeps the current plan if the error of the measurement could explain another one.
-  std::string decide(const methods::Job& job) const {
-    for (const double error : {0.8, 1.25}) {
-      methods::Job similar = job;
-      for (double& seconds : similar.step_seconds) seconds *= error;
-      if (methods::plan_for(similar, policy_) == run_.statistics.plan) return run_.statistics.plan;
+  /// Returns the plan to follow, or "" if the current one stays for now, and ranks should go on watching.
+  std::string decide(const methods::Job& job) {
+    // The current plan stays if errors of measurement could explain another one. A latency is the least
+    // certain.
+    for (const double step_error : {1.0, 1 / noise, noise}) {
+      for (const double latency_error : {1.0, 0.5, 2.0}) {
+        methods::Job similar = job;
+        for (double& seconds : similar.step_seconds) seconds *= step_error;
+        similar.latency *= latency_error;
+        if (methods::plan_for(similar, policy_) != run_.statistics.plan) continue;
+        uneven_reviews_ = 0;
+        return run_.statistics.plan;
+      }
     }
-    return methods::plan_for(job, policy_);
+    std::string plan = methods::plan_for(job, policy_);
+    return stepper_ && is_only_uneven(job, plan) && !stays_uneven() ? "" : plan;
+  }
+
+  /// Whether a plan leaves bsp only because some ranks are slow.
+  bool is_only_uneven(methods::Job job, std::string_view plan) const {
+    job.step_seconds = {std::ranges::max(job.step_seconds)};
+    return !plan.starts_with("bsp") && methods::plan_for(job, policy_).starts_with("bsp");
+  }
+
+  /// There is no way back to bsp, so a slow spell of a rank must last for several reviews in a row.
+  bool stays_uneven() {
+    constexpr int min_reviews = 5;
+    constexpr std::uint64_t max_gap = 100;  // steps, unless reviews are rarer for their cost
+    const bool follows_last = run_.step - reviewed_step_ <= max_gap ||
+                              (reviewed_at_ && run_.clock.now() - *reviewed_at_ <= 20 * review_time_);
+    uneven_reviews_ = follows_last ? uneven_reviews_ + 1 : 1;
+    return uneven_reviews_ >= min_reviews;
   }
 
   void adopt(const std::string& plan, bool has_data, std::string_view reason) {
@@ -300,13 +330,14 @@ class PlanningStepper final : public Stepper {
     } else if (stepper_) {
       stepper_->drain();
       stepper_->save_portable(method, method);
-      method.erase(fragments_prefix);
+      method.erase(fragments_prefix);  // the new plan cuts the model elsewhere
     }
     create_stepper(plan);
     stepper_->restore(method);
     if (Reducer* const reducer = gradient_reducer(); reducer != nullptr && !residuals.empty())
       reducer->restore_local(residuals);
     run_.journal(plan_journal_line(run_.step, plan));
+    // The plan is no warning, but whoever sees those should see it.
     if (run_.world.rank() == 0 && collectives::log_of(run_.world).is_enabled(base::Level::warning))
       base::Log(base::Level::info, "auto")(base::Level::info, "from step {} on, the method is {} ({})",
                                            run_.step, plan, reason);
@@ -338,7 +369,9 @@ class PlanningStepper final : public Stepper {
   std::optional<methods::Job> codec_costs_;
   std::optional<Watch> watch_;
   std::optional<Seconds> reviewed_at_;
+  std::uint64_t reviewed_step_ = 0;
   Seconds review_time_{0};
+  int uneven_reviews_ = 0;  ///< on rank 0; see stays_uneven()
 };
 
 }  // namespace

@@ -6,8 +6,12 @@
 #include <array>
 #include <cmath>
 #include <limits>
+#include <optional>
+#include <string>
+#include <tuple>
 #include <utility>
 
+#include "base/random.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/internal.hpp"
 #include "collectives/communicator/state.hpp"
@@ -23,41 +27,78 @@ constexpr double negligible = 1.0 / 64;
 /// A replica that is dropped this often stays bad, unless it was sound for two periods in between.
 constexpr std::uint8_t max_drops = 3;
 
-/// Of two middle values, it returns the upper.
-double median_of(std::vector<double> values) {
-  const auto middle = values.begin() + std::ssize(values) / 2;
+/// Of two middle values, the upper or the lower.
+double median_of(std::vector<double> values, bool is_upper) {
+  const auto middle = values.begin() + (std::ssize(values) - (is_upper ? 0 : 1)) / 2;
   std::ranges::nth_element(values, middle);
   return *middle;
 }
 
-/// Whether a change tells how large the changes of a healthy rank are.
+/// Whether a report tells how large the changes of a healthy rank are.
 bool is_reference(const Report& report) {
-  return report.steps > 0 && report.norm > 0 && std::isfinite(report.norm);
+  return report.steps > 0 && report.largest_norm > 0 && std::isfinite(report.largest_norm);
 }
 
-bool is_far_above_others(const Report& own, std::span<const Report> reports) {
+/// Returns the norm that the other ranks lead one to expect of a change. Empty if none has taken a step.
+std::optional<double> expected_norm(const Report& own, std::span<const Report> reports) {
   std::vector<double> others;
   for (const Report& other : reports) {
     if (&other == &own || !is_reference(other)) continue;
-    others.push_back(static_cast<double>(other.norm) * std::max(1.0, 1.0 * own.steps / other.steps));
+    others.push_back(static_cast<double>(other.largest_norm) * std::max(1.0, 1.0 * own.steps / other.steps));
   }
-  return !others.empty() && static_cast<double>(own.norm) > max_ratio * median_of(std::move(others));
+  return others.empty() ? std::nullopt : std::optional(median_of(std::move(others), true));
+}
+
+/// Saturates at infinity.
+float to_float(double norm) {
+  return norm <= static_cast<double>(std::numeric_limits<float>::max())
+             ? static_cast<float>(norm)
+             : std::numeric_limits<float>::infinity();
+}
+
+std::string reason_to_drop(const Report& own, std::span<const Report> reports) {
+  if (!std::isfinite(own.norm)) return "or its optimizer state is not finite";
+  const std::optional<double> expected = expected_norm(own, reports);
+  if (!expected || static_cast<double>(own.norm) <= max_ratio * *expected) return "is far from the others";
+  return fmt::format("has moved by {:.3g}, and the others by {:.3g}", own.norm, *expected);
 }
 
 }  // namespace
 
 Weights weights_of(std::span<const Report> reports, const std::vector<bool>& counts) {
-  std::vector<double> paces;
+  std::vector<double> norms;
+  double highest = 0;
   for (std::size_t rank = 0; rank < reports.size(); ++rank) {
-    if (counts[rank] && reports[rank].pace > 0) paces.push_back(static_cast<double>(reports[rank].pace));
+    if (!counts[rank] || !reports[rank].has_data) continue;
+    norms.push_back(static_cast<double>(reports[rank].norm));
+    highest = std::max(highest, static_cast<double>(reports[rank].pace));
   }
-  Weights weights{.ranks = static_cast<Rank>(paces.size())};
-  const double highest = paces.empty() ? 1 : std::ranges::max(paces);
-  for (const double pace : paces) {
-    weights.replicas += pace / highest;
-    weights.divisor += std::sqrt(pace / highest);
+  if (norms.empty()) return {};
+  Weights weights{.ranks = static_cast<Rank>(norms.size())};
+  const double full_norm = median_of(std::move(norms), true) / 2;
+  for (std::size_t rank = 0; rank < reports.size(); ++rank) {
+    if (!counts[rank]) continue;
+    const double pace = std::min(1.0, static_cast<double>(reports[rank].pace) / highest);
+    const auto norm = static_cast<double>(reports[rank].norm);
+    if (reports[rank].has_data) weights.replicas += pace;
+    if (reports[rank].has_data || norm > 0)
+      weights.divisor +=
+          std::sqrt(pace) * (reports[rank].has_data || norm >= full_norm ? 1 : norm / full_norm);
   }
   return weights;
+}
+
+std::vector<bool> judge(std::span<const Report> reports) {
+  std::vector<bool> is_sound(reports.size(), true);
+  for (std::size_t rank = 0; rank < reports.size(); ++rank) {
+    const Report& own = reports[rank];
+    if (own.size == Report::Size::usual) continue;
+    const std::optional<double> expected = expected_norm(own, reports);
+    is_sound[rank] =
+        std::isfinite(own.norm) && (expected ? static_cast<double>(own.norm) <= max_ratio * *expected
+                                             : own.size != Report::Size::extreme);
+  }
+  return is_sound;
 }
 
 CommonModel common_model_of(const Run& run, const std::vector<bool>& is_sound, bool has_parameters) {
@@ -70,48 +111,67 @@ ReplicaCheck::ReplicaCheck(Run& run, std::size_t fragments, bool drops)
     : run_(run), drops_(drops), fragments_(fragments) {}
 
 void ReplicaCheck::count_step() {
-  for (History& fragment : fragments_) ++fragment.steps;
+  for (Fragment& fragment : fragments_) ++fragment.steps;
+}
+
+bool ReplicaCheck::lacks_norm(std::size_t fragment) const {
+  return drops_ && fragments_[fragment].norm < 0 && fragments_[fragment].steps > 0;
+}
+
+void ReplicaCheck::set_norm(std::size_t fragment, double norm) {
+  fragments_[fragment].norm = std::isfinite(to_float(norm)) ? to_float(norm) : 0;
+}
+
+// One huge gradient makes Adam's second moment infinite, and the replica then stands still for ever. That
+// hits nearly all values, so a sample finds it, and reading all would double the copies from a GPU.
+bool ReplicaCheck::has_frozen_optimizer() const {
+  if (!drops_ || run_.optimizer.size() == 0) return false;
+  std::vector<base::Range> moments;
+  for (const Tensors::Entry& entry : run_.optimizer.entries()) {
+    if (entry.tensor.role == Tensors::Role::second_moment) moments.push_back(entry.range());
+  }
+  if (moments.empty()) return false;
+  constexpr std::size_t max_sample = 256;
+  const base::Range tensor = moments[base::mix(run_.step) % moments.size()];
+  std::vector<float> sample(std::min(tensor.size(), max_sample));
+  run_.optimizer.read(tensor.first, sample);
+  return 2 * std::ranges::count_if(sample, [](float value) { return !std::isfinite(value); }) >
+         std::ssize(sample);
 }
 
 Report ReplicaCheck::report(std::size_t fragment, double norm, std::span<const float> center,
-                            double pace) const {
-  const History& last = fragments_[fragment];
-  constexpr float max_steps = std::numeric_limits<std::uint16_t>::max();
-  Report own{.norm = norm <= static_cast<double>(std::numeric_limits<float>::max())
-                         ? static_cast<float>(norm)
-                         : std::numeric_limits<float>::infinity(),
-             .pace = static_cast<float>(pace),
-             .steps = static_cast<std::uint16_t>(std::min(last.steps, max_steps)),
+                            bool has_data) const {
+  constexpr float max_steps = std::numeric_limits<std::uint8_t>::max();
+  Report own{.norm = has_frozen_optimizer() ? std::numeric_limits<float>::infinity() : to_float(norm),
+             .pace = static_cast<float>(run_.statistics.pace),
+             .steps = static_cast<std::uint8_t>(std::min(fragments_[fragment].steps, max_steps)),
+             .has_data = has_data,
              .drops = static_cast<std::uint8_t>(recent_drops_)};
+  own.largest_norm = own.norm;
+  for (std::size_t i = 0; i < fragments_.size(); ++i) {
+    if (i != fragment) own.largest_norm = std::max(own.largest_norm, fragments_[i].norm);
+  }
+  const auto usual = static_cast<double>(usual_norm_);
   if (!std::isfinite(own.norm)) {
-    own.size = Report::Size::outlier;
-  } else if (drops_ && run_.world.size() > 1 && norm > max_ratio * static_cast<double>(last.norm) &&
-             norm > negligible * norm_of(center)) {
-    own.size = last.norm > 0 ? Report::Size::outlier : Report::Size::unknown;
+    own.size = Report::Size::extreme;
+  } else if (drops_ && run_.world.size() > 1 && norm > max_ratio * usual) {
+    const double model = norm_of(center);
+    if (model > 0 && norm > max_ratio * std::max(model, max_ratio * usual))
+      own.size = Report::Size::extreme;
+    else if (norm > negligible * model)
+      own.size = usual > 0 ? Report::Size::outlier : Report::Size::unknown;
   }
   return own;
 }
 
-std::vector<bool> ReplicaCheck::judge(std::span<const Report> reports) const {
-  std::vector<bool> is_sound;
-  for (const Report& report : reports)
-    is_sound.push_back(report.size == Report::Size::usual ||
-                       (std::isfinite(report.norm) && !is_far_above_others(report, reports)));
-  return is_sound;
-}
-
-void ReplicaCheck::require_any_sound(std::span<const Report> reports,
-                                     const std::vector<bool>& is_sound) const {
+void ReplicaCheck::require_any_sound(const std::vector<bool>& is_sound) const {
   const auto bad = std::ranges::count(is_sound, false);
-  if (bad == 0) return;
-  const bool any_trains = std::ranges::any_of(reports, [](const Report& each) { return each.pace > 0; });
-  if (!drops_ || bad == std::ssize(reports) || (any_trains && weights_of(reports, is_sound).ranks == 0))
-    throw_divergence(run_);
+  if (bad == std::ssize(is_sound) || (bad > 0 && !drops_)) throw_divergence(run_);
 }
 
 void ReplicaCheck::require_recoverable(std::span<const Report> reports,
                                        const std::vector<bool>& is_sound) const {
-  require_any_sound(reports, is_sound);
+  require_any_sound(is_sound);
   const auto stays_bad = [&](std::size_t rank) {
     return !is_sound[rank] && reports[rank].drops + 1 >= max_drops;
   };
@@ -136,45 +196,55 @@ void ReplicaCheck::require_recoverable(std::span<const Report> reports,
 
 void ReplicaCheck::record(std::size_t fragment, std::span<const Report> reports,
                           const std::vector<bool>& is_sound) {
-  History& last = fragments_[fragment];
-  const auto own = static_cast<std::size_t>(run_.world.rank());
-  last.steps -= static_cast<float>(reports[own].steps);
-  if (is_sound[own] && reports[own].steps > 0 &&
-      ++sound_exchanges_ >= 2 * static_cast<float>(fragments_.size()))
-    recent_drops_ = 0;
+  const auto rank = static_cast<std::size_t>(run_.world.rank());
+  const Report& own = reports[rank];
+  const auto exchanges_per_period = static_cast<float>(fragments_.size());
+  Fragment& part = fragments_[fragment];
+  // Steps since the report belong to the next exchange. If it has saturated, their number is unknown.
+  part.steps =
+      own.steps == std::numeric_limits<std::uint8_t>::max() ? 0 : part.steps - static_cast<float>(own.steps);
+  if (is_sound[rank] && own.steps > 0 && ++sound_exchanges_ >= 2 * exchanges_per_period) recent_drops_ = 0;
 
+  // The standard changes by at most a factor of 2 in a period, unless other ranks confirm a larger one. So a
+  // quiet exchange does not lower it much, and an outlier that nobody could judge is held back until somebody
+  // can.
+  const float drift = std::exp2(1 / exchanges_per_period);
+  if (is_sound[rank] && own.stands_out() && !expected_norm(own, reports)) {
+    usual_norm_ *= drift;
+    return;
+  }
   std::vector<double> norms;
-  for (std::size_t rank = 0; rank < reports.size(); ++rank) {
-    if (is_sound[rank] && is_reference(reports[rank]))
-      norms.push_back(static_cast<double>(reports[rank].norm));
+  for (std::size_t i = 0; i < reports.size(); ++i) {
+    if (is_sound[i] && is_reference(reports[i]) && (i == rank || !reports[i].stands_out()))
+      norms.push_back(static_cast<double>(reports[i].largest_norm));
   }
   if (norms.empty()) return;
-  // It moves in bounded steps, so that neither one quiet exchange nor an outlier that nobody could judge
-  // becomes the standard.
-  const float typical =
-      std::max(static_cast<float>(median_of(std::move(norms))), is_sound[own] ? reports[own].norm : 0);
-  last.norm =
-      last.norm > 0 ? std::clamp(typical, last.norm / 2, last.norm * static_cast<float>(max_ratio)) : typical;
+  usual_norm_ = std::max(usual_norm_ / drift, static_cast<float>(median_of(std::move(norms), false)));
+  if (!is_sound[rank] || own.steps == 0) return;
+  part.norm = own.norm;
+  usual_norm_ = std::max(usual_norm_, own.norm);
 }
 
-void ReplicaCheck::drop_bad(const std::vector<bool>& is_sound, std::uint64_t step) {
+void ReplicaCheck::drop_bad(std::span<const Report> reports, const std::vector<bool>& is_sound,
+                            std::uint64_t step) {
   const Rank own = run_.world.rank();
   for (Rank rank = 0; rank < run_.world.size(); ++rank) {
     if (is_sound[static_cast<std::size_t>(rank)]) continue;
     needs_repair_ = run_.buffers.size() > 0;
     if (own != rank && own != 0) continue;
-    collectives::log_of(run_.world)(
-        base::Level::warning,
-        "step {}: the replica of {} is not finite, or has moved more than {} times as far as the others; it "
-        "was dropped from this exchange, and restarts from the common model",
-        step, collectives::state_of(run_.world).detector().transport().describe(rank), max_ratio);
+    collectives::log_of(run_.world)(base::Level::warning,
+                                    "step {}: the replica of {} {}; it was dropped from this exchange, and "
+                                    "restarts from the common model",
+                                    step,
+                                    collectives::state_of(run_.world).detector().transport().describe(rank),
+                                    reason_to_drop(reports[static_cast<std::size_t>(rank)], reports));
   }
   if (is_sound[static_cast<std::size_t>(own)]) return;
   ++run_.statistics.drops;
   ++recent_drops_;
   sound_exchanges_ = 0;
   has_bad_buffers_ = needs_repair_;
-  for (History& fragment : fragments_) fragment.steps = 0;
+  std::ranges::fill(fragments_, Fragment{.norm = 0});
   if (run_.optimizer.size() == 0) return;
   run_.optimizer.update(run_.optimizer.all(),
                         [](std::size_t, std::span<float> values) { std::ranges::fill(values, 0.0F); });
@@ -193,24 +263,25 @@ void ReplicaCheck::repair_buffers() {
 // Integers must be equal on all ranks of an elastic run, so the counts of a rank are floats.
 void ReplicaCheck::save(State& own) const {
   for (std::size_t i = 0; i < fragments_.size(); ++i)
-    own.set_array(fmt::format("{}{}/history", fragments_prefix, i),
+    own.set_array(fmt::format("{}{}/change", fragments_prefix, i),
                   std::vector{fragments_[i].steps, fragments_[i].norm});
-  own.set_array("drops", std::vector{recent_drops_, sound_exchanges_, has_bad_buffers_ ? 1.0F : 0.0F});
+  own.set_array(drops_name, std::vector{recent_drops_, sound_exchanges_});
+  own.set_real("usual_norm", static_cast<double>(usual_norm_));
+  own.set_real("has_bad_buffers", has_bad_buffers_ ? 1 : 0);
   own.set_integer("needs_repair", needs_repair_ ? 1 : 0);
 }
 
 void ReplicaCheck::restore(const State& state) {
-  for (std::size_t i = 0; i < fragments_.size(); ++i) {
-    const std::string name = fmt::format("{}{}/history", fragments_prefix, i);
-    std::array<float, 2> history{};
-    if (state.contains(name)) load_array<float>(state, name, history);
-    fragments_[i] = {.steps = history[0], .norm = history[1]};
-  }
-  std::array<float, 3> drops{};
-  if (state.contains("drops")) load_array<float>(state, "drops", drops);
-  recent_drops_ = drops[0];
-  sound_exchanges_ = drops[1];
-  has_bad_buffers_ = drops[2] != 0;
+  const auto load = [&](std::string_view name, float& first, float& second) {
+    std::array values{first, second};
+    if (state.contains(name)) load_array<float>(state, name, values);
+    std::tie(first, second) = std::pair(values[0], values[1]);
+  };
+  for (std::size_t i = 0; i < fragments_.size(); ++i)
+    load(fmt::format("{}{}/change", fragments_prefix, i), fragments_[i].steps, fragments_[i].norm);
+  load(drops_name, recent_drops_, sound_exchanges_);
+  usual_norm_ = static_cast<float>(state.find_real("usual_norm").value_or(0));
+  has_bad_buffers_ = state.find_real("has_bad_buffers").value_or(0) != 0;
   needs_repair_ = state.find_integer("needs_repair").value_or(0) != 0;
 }
 

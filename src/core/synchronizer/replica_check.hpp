@@ -11,47 +11,59 @@ namespace tutti::synchronizer {
 
 /// What a rank tells all others about its change of one fragment.
 struct Report {
-  /// How the change compares with those of the fragment's last exchange.
+  /// How the change compares with those of earlier exchanges.
   enum class Size : std::uint8_t {
     usual,
-    unknown,  ///< not negligible, and there is no earlier exchange to compare it with
-    outlier   ///< far larger, or not finite
+    unknown,  ///< there is no earlier exchange to compare it with
+    outlier,  ///< far larger
+    extreme   ///< not finite, or far larger even than the model; it is bad unless other ranks confirm it
   };
 
   float norm = 0;
-  float pace = 0;           ///< 0 if the rank has had no data since that exchange
-  float step_seconds = 0;   ///< 0 unless the pace follows it
-  std::uint16_t steps = 0;  ///< own steps since that exchange; it saturates
-  std::uint8_t drops = 0;   ///< how often the replica has recently been dropped
+  /// The largest norm among this rank's fragments, as last measured. Its data may not touch this one.
+  float largest_norm = 0;
+  float pace = 1;
+  float step_seconds = 0;  ///< 0 unless the pace follows it, and there is a new measurement
+  std::uint8_t steps = 0;  ///< own steps since the fragment's last exchange; it saturates
+  bool has_data = false;   ///< whether the rank has had data since then, even if it has skipped the steps
+  std::uint8_t drops = 0;  ///< how often the replica has recently been dropped
   Size size = Size::usual;
+
+  bool stands_out() const { return size >= Size::outlier; }
 };
 
 /// The weight of some ranks in an exchange. Paces count relative to the highest of them.
 struct Weights {
   Rank ranks = 0;       ///< those of them that have had data
   double replicas = 0;  ///< the sum of their paces
-  /// Divides the sum of their changes: the sum of the square roots of their paces. With the number of ranks,
-  /// slow ones would dilute the steps of the others. With the sum of the paces, the noise of many short
-  /// changes would be amplified.
+  /// Divides the sum of the changes: the sum of the square roots of the paces. With the number of ranks, slow
+  /// ones would dilute the steps of the others. With the sum of the paces, the noise of many short changes
+  /// would be amplified. A rank without data counts as long as its codec has left something to send.
   double divisor = 0;
 };
 
-/// `counts` says for each rank whether it is included.
+/// `counts` says for each rank whether it is included. All is 0 if none of these has had data.
 Weights weights_of(std::span<const Report> reports, const std::vector<bool>& counts);
+
+/// Returns for each rank whether its change is sound; see ReplicaCheck.
+std::vector<bool> judge(std::span<const Report> reports);
 
 /// Describes a common model of the sound replicas.
 CommonModel common_model_of(const Run& run, const std::vector<bool>& is_sound, bool has_parameters);
+
+/// The entry of a saved state that counts a replica's drops. A newcomer does not inherit it.
+inline constexpr const char* drops_name = "drops";
 
 /// Finds bad replicas, such as one whose GPU has produced a NaN or a huge value, and keeps them out of the
 /// common model.
 ///
 /// A change is bad if it is not finite, or if its norm is more than 30 times both
-/// - the median of the fragment's last exchange, or this rank's own change in it if that was larger, and
-/// - the median of the other ranks in this exchange, scaled up if they have taken fewer steps.
+/// - that of recent exchanges, which a rank checks by itself, and
+/// - the median of the other ranks that have taken a step, scaled up if they have taken fewer.
 ///
-/// A rank checks the first by itself. Healthy runs reach about 13, with very uneven paces and data. A change
-/// that is tiny beside the model is never bad. All ranks judge the same Reports, so they agree without
-/// another message.
+/// Both refer to the fragment that changes most, since the data of some ranks may not touch an embedding or
+/// an expert. Healthy runs reach a factor of about 13, with very uneven paces and data. A change that is tiny
+/// beside the model is never bad. All ranks judge the same Reports, so they agree without another message.
 ///
 /// A bad replica restarts from the center, with a cleared optimizer. This stops accidents, but neither a slow
 /// divergence nor an adversary.
@@ -65,14 +77,15 @@ class ReplicaCheck {
   /// This rank has taken an optimizer step.
   void count_step();
 
+  /// Whether the norm of a fragment's change has never been measured, although this rank has taken a step.
+  bool lacks_norm(std::size_t fragment) const;
+  void set_norm(std::size_t fragment, double norm);
+
   /// Describes this rank's change, which has this norm. `center` is what it was measured from.
-  Report report(std::size_t fragment, double norm, std::span<const float> center, double pace) const;
+  Report report(std::size_t fragment, double norm, std::span<const float> center, bool has_data) const;
 
-  /// Returns for each rank whether its change is sound.
-  std::vector<bool> judge(std::span<const Report> reports) const;
-
-  /// Throws on all ranks if no replica that trains is sound. Collective if it throws.
-  void require_any_sound(std::span<const Report> reports, const std::vector<bool>& is_sound) const;
+  /// Throws on all ranks if no replica is sound. Collective if it throws.
+  void require_any_sound(const std::vector<bool>& is_sound) const;
   /// Also throws if a replica stays bad. In an elastic run only its rank does, and the others go on.
   void require_recoverable(std::span<const Report> reports, const std::vector<bool>& is_sound) const;
 
@@ -81,7 +94,7 @@ class ReplicaCheck {
 
   /// Warns about the replicas that are not sound. If this rank's is one, it clears its optimizer; the caller
   /// must then replace the parameters.
-  void drop_bad(const std::vector<bool>& is_sound, std::uint64_t step);
+  void drop_bad(std::span<const Report> reports, const std::vector<bool>& is_sound, std::uint64_t step);
 
   /// Gives replicas that were dropped the buffers of a sound one, since a NaN stays in a running mean
   /// forever. Collective. It is not part of drop_bad(), which ranks without data reach later than the others.
@@ -91,14 +104,17 @@ class ReplicaCheck {
   void restore(const State& state);
 
  private:
-  struct History {
+  struct Fragment {
     float steps = 0;  ///< of this rank, since the last exchange
-    float norm = 0;   ///< typical of the last exchange; 0 if there was none
+    float norm = -1;  ///< of this rank's last change; negative if it was never measured
   };
+
+  bool has_frozen_optimizer() const;
 
   Run& run_;
   bool drops_;
-  std::vector<History> fragments_;
+  std::vector<Fragment> fragments_;
+  float usual_norm_ = 0;  ///< of recent exchanges; 0 if there was none
   float recent_drops_ = 0;
   float sound_exchanges_ = 0;     ///< with own steps, since the last drop
   bool has_bad_buffers_ = false;  ///< on this rank

@@ -1,7 +1,9 @@
 #include "synchronizer/state_transfer.hpp"
 
 #include <algorithm>
+#include <cmath>
 #include <string>
+#include <tuple>
 #include <utility>
 #include <vector>
 
@@ -9,6 +11,7 @@
 #include "base/state.hpp"
 #include "collectives/communicator/broadcast_state.hpp"
 #include "collectives/communicator/common_errors.hpp"
+#include "synchronizer/change_exchange.hpp"
 
 namespace tutti::synchronizer {
 namespace {
@@ -20,6 +23,7 @@ struct Summary {
   std::uint64_t updates = 0;
   std::uint64_t ranks_differ = 0;
   std::uint64_t fingerprint = 0;  ///< equal on ranks that can go on together with their own replicas
+  double distance = 0;            ///< of its replica from its center, if it has one
 };
 
 Summary summary_of(const Run& run, const State& state) {
@@ -29,8 +33,11 @@ Summary summary_of(const Run& run, const State& state) {
                   .updates = state.integer("updates"),
                   .ranks_differ = state.integer("ranks_differ")};
   std::uint64_t hash = base::mix(summary.merges);
-  if (method.contains(methods::center_name))
-    hash = hash_values(method.array<float>(methods::center_name), hash);
+  if (method.contains(methods::center_name)) {
+    const std::span<const float> center = method.array<float>(methods::center_name);
+    hash = hash_values(center, hash);
+    if (center.size() == run.parameters.size()) summary.distance = distance(run.parameters, 0, center);
+  }
   if (method.contains(plan_name)) hash = base::hash_string(method.text(plan_name), hash);
   if (summary.ranks_differ == 0) {
     hash = base::mix(hash + summary.step);
@@ -40,10 +47,27 @@ Summary summary_of(const Run& run, const State& state) {
   return summary;
 }
 
+/// A replica may have gone bad since the last exchange, and two copies of it could outvote the sound ones. So
+/// those that are far from the center, compared with others of the same age, are the last choice.
+const Summary& choose_source(std::span<const Summary> all) {
+  const auto is_near = [&](const Summary& own) {
+    constexpr double max_ratio = 8;
+    return std::isfinite(own.distance) && std::ranges::none_of(all, [&](const Summary& other) {
+             return other.merges == own.merges && other.distance > 0 &&
+                    own.distance > max_ratio * other.distance;
+           });
+  };
+  return *std::ranges::max_element(all, {}, [&](const Summary& each) {
+    return std::tuple(each.merges, each.step > 0, is_near(each), each.step);
+  });
+}
+
 /// Returns the state of the method that another rank can take over.
-State method_without_codecs(State state) {
+State transferable_method(State state) {
   erase_codecs(state);
-  return state.part(method_prefix);
+  State method = state.part(method_prefix);
+  for (const char* const name : {drops_name, pace_name}) method.erase(name);
+  return method;
 }
 
 /// Returns the integers in the state of a method that all ranks must agree on.
@@ -82,8 +106,7 @@ std::uint64_t transfer_state(const Run& run, State& own) {
   Communicator& world = run.world;
   const Summary own_summary = summary_of(run, own);
   std::vector<Summary> all = world.allgather_value(own_summary, {.name = "state: summary"});
-  const Summary& newest = *std::ranges::max_element(
-      all, {}, [](const Summary& each) { return std::pair(each.merges, each.step); });
+  const Summary& newest = choose_source(all);
   const auto source = static_cast<Rank>(&newest - all.data());
   const auto needs_state = [&](const Summary& each) {
     return &each != &newest && (each.step == 0 || each.fingerprint != newest.fingerprint);
@@ -91,7 +114,7 @@ std::uint64_t transfer_state(const Run& run, State& own) {
   const bool receives = needs_state(all[static_cast<std::size_t>(world.rank())]);
 
   // The counters of the method decide which collectives a rank makes, so all ranks need those of the source.
-  const State method = method_without_codecs(own);
+  const State method = transferable_method(own);
   const State own_counters = counters_of(method);
   const State counters = collectives::broadcast_state(world, own_counters, source);
 

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <cstddef>
+#include <cstdint>
 #include <deque>
 #include <utility>
 #include <vector>
@@ -18,11 +19,16 @@ class StepTimer {
     computed_ += time;
     open_step_ += time;
     if (!completes_step) return;
+    // A rank with a low pace would need many periods to outvote the steps of a slow spell that is over.
+    if (3 * open_step_ < step_time()) last_steps_.clear();
+    ++steps_;
     last_steps_.push_back(std::exchange(open_step_, Seconds(0)));
     if (last_steps_.size() > remembered_steps) last_steps_.pop_front();
   }
 
   void add_waiting(Seconds time) { waited_ += time; }
+
+  std::uint64_t steps() const { return steps_; }
 
   Seconds computed() const { return computed_; }
 
@@ -40,6 +46,7 @@ class StepTimer {
  private:
   static constexpr std::size_t remembered_steps = 9;
 
+  std::uint64_t steps_ = 0;
   Seconds computed_{0};
   Seconds waited_{0};
   Seconds open_step_{0};

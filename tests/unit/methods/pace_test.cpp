@@ -39,9 +39,10 @@ TEST_CASE("the pace of a slow rank leaves it time for the exchanges") {
   CHECK(pace_for(1.1, {16, 1, 0}, 1) == 1);
   CHECK(pace_for(2, {16, 1, 0}, 1) == 0.5);
   // Three steps fit in a period. A fourth would make the others wait, unless a delay hides it.
-  CHECK(pace_for(5, {16, 1, 0}, 1) == 49.0 / 256);
-  CHECK(pace_for(5, {16, 1, 8}, 1) == 51.0 / 256);
+  CHECK(pace_for(5, {16, 1, 0}, 0.25) == 49.0 / 256);
+  CHECK(pace_for(5, {16, 1, 8}, 0.25) == 51.0 / 256);
   // Here each step of the slow rank stalls the others for three of theirs.
-  CHECK(pace_for(5, {4, 4, 1}, 1) < 0.01);
+  CHECK(pace_for(5, {4, 4, 1}, 1) == 0.5);
+  CHECK(pace_for(5, {4, 4, 1}, 1.0 / 64) < 0.01);
   CHECK(pace_for(5.2, {16, 1, 8}, 48.0 / 256) == 48.0 / 256);
 }

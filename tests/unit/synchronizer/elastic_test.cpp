@@ -442,3 +442,28 @@ TEST_CASE("own pace and auto go on through a death and an arrival") {
   CHECK(models.size() == 3);
   CHECK(has_learned(models));
 }
+
+TEST_CASE("a newcomer does not copy a replica that has just gone bad") {
+  const std::string method = GENERATE("local:period=20", "local:period=20:delay=2+int4");
+  const Rank bad_rank = GENERATE(0, 1);
+  CAPTURE(method, bad_rank);
+  ElasticRun run({.method = method});
+  std::atomic<int> waiting = 0;
+  std::atomic<std::uint64_t> drops = 0;
+  run.start(2, [&](Process& process) {
+    process.train(80, [&](std::uint64_t step) {
+      if (step != 28 || process.members.generation() != 1) return;
+      if (process.members.rank() == bad_rank) process.w[3] = 1e6F;
+      ++waiting;
+      await([&] { return process.members.someone_waits(); });
+    });
+    drops += process.sync.statistics().drops;
+  });
+  await([&] { return waiting == 2; });
+  run.start(1, [&](Process& process) {
+    process.train(80);
+    drops += process.sync.statistics().drops;
+  });
+  CHECK(has_learned(run.models()));
+  CHECK(drops == 1);
+}

@@ -97,6 +97,7 @@ const std::vector<std::string> kinds_of_exchange{
     "local:period=4+int4",
     "local:period=4:fragments=2:delay=2:outer-momentum=auto",
     "local:period=4:fragments=2:delay=1:pace=1,0.5+blocktopk:values=2bit:density=0.5:block=64",
+    "local:period=4:fragments=4:delay=1:pace=0.125+int4",
     "local:period=4:delay=1+powersgd:rank=2"};
 
 std::size_t heap_bytes() {
@@ -235,6 +236,8 @@ TEST_CASE("one bad value costs one drop, whenever it occurs") {
   for (const std::string& method : kinds_of_exchange) {
     // Before the first exchange, in a settled run, and too late for any but that of finish().
     for (const std::uint64_t step : {1, 21, 59}) {
+      // There is then nothing to compare with: no other step, no earlier change, and a model of zeros.
+      if (step == 1 && shape == "a1:2" && method.find("pace=0.125") != std::string::npos) continue;
       CAPTURE(shape, value, method, step);
       const auto found = on_shape(shape, [&](Communicator& world) {
         Program program(world, {.method = method}, 0.3F);
@@ -288,10 +291,10 @@ TEST_CASE("an exchange without the bad replica is the mean of the others") {
 
 TEST_CASE("a run that is saved and resumed around a bad value has the same bits") {
   for (const std::string& method : kinds_of_exchange) {
-    for (const std::uint64_t pause : {22, 24, 25, 26}) {
+    for (const std::uint64_t pause : {20, 22, 24, 25, 26}) {
       CAPTURE(method, pause);
       const auto same = on_ranks(3, [&](Communicator& world) {
-        const Fault fault{1e30F, 21};
+        const Fault fault{3000, 21};
         Program whole(world, {.method = method}, 0.3F);
         fault.train(whole, pause);
         Program resumed(world, {.method = method}, 0.3F);
@@ -300,7 +303,7 @@ TEST_CASE("a run that is saved and resumed around a bad value has the same bits"
         std::ranges::copy(whole.velocity, resumed.velocity.begin());
         resumed.sync.restore(state);
         for (Program* const program : {&whole, &resumed}) {
-          program->train(40);
+          fault.train(*program, 40);
           program->sync.finish();
         }
         return int{whole.w == resumed.w && largest_difference(whole.w, Values(model_size, 1)) < 0.3F};
@@ -378,4 +381,76 @@ TEST_CASE("no healthy replica is dropped, however its changes differ from others
     CHECK(drops == 0);
     CHECK(std::abs(value - expected) < 1e-4F);
   }
+}
+
+TEST_CASE("a fragment that only the data of one rank touch makes no replica bad") {
+  const std::uint64_t first_step = GENERATE(0U, 30U);
+  const auto drops = on_ranks(2, [&](Communicator& world) {
+    Values w(16, 1);
+    Synchronizer sync(world, {{.name = "w", .values = w}},
+                      {.method = "local:period=4:fragments=4:delay=1+int4"});
+    while (const auto request = sync.next(60)) {
+      for (std::size_t i = 0; !request->wants_gradient && i < w.size(); ++i) {
+        const bool is_touched =
+            i >= 8 || (std::cmp_equal(i / 4, world.rank()) && request->step >= first_step);
+        w[i] += is_touched ? 0.1F : -1e-5F;  // the others have only weight decay
+      }
+    }
+    sync.finish();
+    return sync.statistics().drops;
+  });
+  CHECK(drops == std::vector<std::uint64_t>{0, 0});
+}
+
+TEST_CASE("what ranks without data have not sent keeps its weight") {
+  const std::string method =
+      GENERATE("local:period=4+topk:density=0.05",
+               "local:period=4:fragments=4:delay=1+blocktopk:density=0.15", "local:period=4+int4");
+  const std::uint64_t extra = GENERATE(1U, 6U);
+  CAPTURE(method, extra);
+  const auto slope = [](std::size_t i) { return 1 + static_cast<float>(i % 13) / 13; };
+  const auto models = on_ranks(6, [&](Communicator& world) {
+    Values w(1024);
+    Synchronizer sync(world, {{.name = "w", .values = w}}, {.method = method});
+    for (std::uint64_t step = 0; step < 64 + (world.rank() == 0 ? extra : 0); ++step) {
+      sync.next();
+      sync.next();
+      for (std::size_t i = 0; i < w.size(); ++i) w[i] += slope(i);
+    }
+    sync.finish();
+    return w;
+  });
+  float steps = 0;
+  for (std::size_t i = 0; i < models[0].size(); ++i) steps += models[0][i] / slope(i) / 1024;
+  CHECK(steps > 63.9F);
+  CHECK(steps < 64.5F + static_cast<float>(extra));
+}
+
+TEST_CASE("a bad value on the only rank with data does not end the run") {
+  const std::string method = GENERATE("local:period=4", "local:period=4:delay=1+int4");
+  const auto models = on_ranks(3, [&](Communicator& world) {
+    Program program(world, {.method = method});
+    if (world.rank() == 1)
+      Fault{NAN, 50}.train(program, 70);
+    else
+      program.train_batches(40, 70);
+    program.sync.finish();
+    return program.w;
+  });
+  CHECK(has_learned(models));
+}
+
+TEST_CASE("a replica whose second moment has become infinite is reset") {
+  const auto found = on_ranks(2, [&](Communicator& world) {
+    Values w(8);
+    Values moment(8, 1);
+    Synchronizer sync(
+        world, {{.name = "w", .values = w}, {.name = "v", .values = moment, .role = Role::second_moment}},
+        {.method = "local:period=4+int4"});
+    while (const auto request = sync.next(20)) {
+      if (world.rank() == 1 && request->step == 9) std::ranges::fill(moment, INFINITY);
+    }
+    return std::pair(moment[0], sync.statistics().drops);
+  });
+  CHECK(found == std::vector<std::pair<float, std::uint64_t>>{{1, 0}, {0, 1}});
 }

@@ -107,7 +107,7 @@ TEST_CASE("with pace=auto, a slow rank costs the others no time, and the run can
                             return usual_step * (rank == 2 ? 5 : 1);
                           }};
   const Outcome outcome = simulate(scenario);
-  CHECK(step_time(outcome, 40) < 1.05 * usual_step);
+  CHECK(step_time(outcome, 70) < 1.05 * usual_step);
   CHECK(outcome.updates[1] == scenario.steps);
   CHECK(outcome.paces[2] > 0.15);
   CHECK(outcome.paces[2] <= 0.2);
@@ -194,7 +194,7 @@ TEST_CASE("auto lets a slow rank go at its own pace, unless that is turned off")
                     }};
   const Outcome paced = simulate(scenario);
   CHECK_THAT(paced.plans.back(), ContainsSubstring("pace=auto"));
-  CHECK(step_time(paced, 60) < 1.1 * usual_step);
+  CHECK(step_time(paced, 140) < 1.1 * usual_step);
   CHECK(paced.paces[2] > 0.15);
   require_same_replay(scenario, paced);
   scenario.options.method = "auto:pace=off";
@@ -202,4 +202,20 @@ TEST_CASE("auto lets a slow rank go at its own pace, unless that is turned off")
   const Outcome waiting = simulate(scenario);
   CHECK(waiting.plans.back() == "bsp");
   CHECK(waiting.updates == std::vector<std::uint64_t>(3, 60));
+}
+
+TEST_CASE("a slow start or a short slow spell costs a rank neither its pace nor bsp") {
+  const std::string method = GENERATE("auto", "local:period=4:fragments=4:delay=1:pace=auto");
+  const auto [first, last] = GENERATE(std::pair<std::uint64_t, std::uint64_t>(0, 2),
+                                      std::pair<std::uint64_t, std::uint64_t>(20, 40));
+  CAPTURE(method, first);
+  const Outcome outcome =
+      simulate({.options = {.method = method},
+                .steps = 150,
+                .step_seconds = [begin = first, end = last](Rank rank, std::uint64_t step) {
+                  return usual_step * (rank > 0 && step >= begin && step < end ? 15 : 1);
+                }});
+  CHECK(outcome.updates[2] > 110);
+  CHECK(outcome.paces[2] == 1);
+  CHECK(outcome.plans.back() == (method == "auto" ? "bsp" : ""));
 }

@@ -6,6 +6,7 @@ import itertools
 import operator
 import os
 import pathlib
+import re
 import time
 import warnings
 import weakref
@@ -108,6 +109,11 @@ def _scalar_of(setting):
     return float(setting[0] if isinstance(setting, (tuple, list)) else setting)
 
 
+def _codec_in(method):
+    """Returns the codec of METHOD+CODEC, or "". Options have a + only in a number, or in the path of a registry's secret."""
+    return "" if "secret=" in method else "".join(re.split(r"\+(?=[a-z])", method, maxsplit=1)[1:])
+
+
 def _unwrapped(optimizer):
     """Accelerate and Lightning wrap optimizers in objects that have no hooks of their own."""
     return _unwrapped(optimizer.optimizer) if hasattr(optimizer, "optimizer") else optimizer
@@ -167,7 +173,7 @@ class Synchronizer:
         for each in self._optimizers:
             if self._traits.changes_momentum and not any(_state_keys(each)) and not isinstance(each, torch.optim.SGD):
                 raise ValueError(f"synchronize: the momentum of {type(each).__name__} is unknown; leave out momentum= in the method")
-        advice.watch("synchronize", codec, self._module, self._optimizers)
+        advice.watch("synchronize", codec or _codec_in(method), self._module, self._optimizers)
         self._tensors.all_gather()
         self._share_integer_buffers()
 
@@ -605,10 +611,10 @@ class Synchronizer:
             self._scaler.load_state_dict(broadcast_value(self._scaler.state_dict(), source, self._group))
 
     def _resume(self):
-        """Goes on after the ranks have met. Rounds and skipped steps wait for the next forward pass, since they change the model."""
+        """Goes on after the ranks have met. Rounds, skipped steps and measurements begin with the next forward pass."""
         if self._request or self._is_finished:
             return
-        if not self.steps_differ and not self._must_join:
+        if not (self.steps_differ or self.depends_on_time or self._must_join):
             self._advance()
         elif not self._forward_hook:  # a hook of the model itself would keep programs from copying it
             self._forward_hook = torch.nn.modules.module.register_module_forward_pre_hook(torch.compiler.disable(self._before_forward))

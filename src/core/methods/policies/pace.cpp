@@ -77,7 +77,7 @@ double pace_for(double slowness, const ExchangeSchedule& schedule, double curren
   while (pace > 1 / grid && time_per_step(pace, slowness, schedule) > max_slowdown) pace -= 1 / grid;
   const bool keeps = current * noise >= pace && current <= pace * noise &&
                      time_per_step(current, slowness, schedule) <= max_slowdown * max_slowdown;
-  return keeps ? current : pace;
+  return keeps ? current : std::max(pace, std::floor(current / 2 * grid) / grid);
 }
 
 }  // namespace tutti::methods

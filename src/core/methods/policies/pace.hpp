@@ -36,7 +36,8 @@ struct ExchangeSchedule {
 
 /// Returns the highest pace at which a rank does not hold up the fastest one, whose steps are `slowness`
 /// times as fast. It can be well below 1 / slowness, since a rank exchanges only between its steps. The
-/// `current` pace is kept if it is close, so that noise in the measurements does not change it.
+/// `current` pace is kept if it is close, so that noise in the measurements does not change it. And it is
+/// at most halved, so that a rank that is slow for a few steps soon takes another, and is measured again.
 double pace_for(double slowness, const ExchangeSchedule& schedule, double current);
 
 }  // namespace tutti::methods

@@ -16,7 +16,7 @@ namespace {
 
 Footprint space_of(const LockstepPolicy& policy, Rank ranks, bool has_codec) {
   if (policy.payload == Payload::gradient && !policy.exchanges) return {};
-  const bool keeps_center = policy.sends_changes(has_codec);
+  const bool keeps_center = policy.sends_changes(has_codec) || policy.drops_bad_replicas;
   const double centers =
       static_cast<double>(std::max<std::size_t>(policy.center.arrays(), keeps_center ? 1 : 0)) +
       (policy.center.is_automatic() ? 0.5 : 0);
