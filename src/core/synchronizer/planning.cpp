@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <array>
 #include <deque>
+#include <limits>
 #include <memory>
 #include <optional>
 #include <string>
@@ -244,8 +245,10 @@ class PlanningStepper final : public Stepper {
     if (job.step_seconds.empty()) return;
     const Seconds begin = run_.clock.now();
     measure_link(run_, job);
+    double overhead = !has_data ? std::numeric_limits<double>::infinity() : watch_ ? watch_->overhead() : 0;
+    run_.world.allreduce(overhead, Op::min, {.name = "overhead"});
     const std::string plan =
-        collectives::broadcast_string(run_.world, run_.world.rank() == 0 ? decide(job) : "");
+        collectives::broadcast_string(run_.world, run_.world.rank() == 0 ? decide(job, overhead) : "");
     reviewed_at_ = run_.clock.now();
     review_time_ = *reviewed_at_ - begin;
     reviewed_step_ = run_.step;
@@ -275,7 +278,7 @@ class PlanningStepper final : public Stepper {
     }
     methods::Job job = *codec_costs_;
     job.parameters = static_cast<double>(run_.parameters.size());
-    job.has_equal_replicas = run_.replicas == Replicas::identical;
+    job.may_use_bsp = run_.replicas == Replicas::identical;
     // A simulated step may take no time at all.
     const bool has_stepped = !stepper_ || run_.timer.computed() > Seconds(0);
     const double own = has_data && has_stepped ? std::max(run_.timer.step_time().count(), 1e-9) : 0;
@@ -287,21 +290,33 @@ class PlanningStepper final : public Stepper {
   }
 
   /// Returns the plan to follow, or "" if the current one stays for now, and ranks should go on watching.
-  std::string decide(const methods::Job& job) {
-    // The current plan stays if errors of measurement could explain another one. A latency is the least
-    // certain.
+  /// `overhead` is that of the rank that waits least.
+  std::string decide(methods::Job job, double overhead) {
+    const bool is_in_bsp = run_.statistics.plan.starts_with("bsp");
+    if (!is_plausible(job)) {
+      const std::string plan = methods::plan_for(job, policy_);
+      if (!is_in_bsp || !is_only_uneven(job, plan)) return plan;
+    } else if (is_in_bsp && overhead > noise * policy_.overhead_of_bsp()) {
+      job.may_use_bsp =
+          false;  // ranks lose time that the model does not explain, as if they are slow at random
+    } else {
+      doubts_ = 0;
+      return run_.statistics.plan;
+    }
+    return has_lasted() ? methods::plan_for(job, policy_) : "";
+  }
+
+  /// Whether errors of measurement could explain the current plan. A latency is the least certain.
+  bool is_plausible(const methods::Job& job) const {
     for (const double step_error : {1.0, 1 / noise, noise}) {
       for (const double latency_error : {1.0, 0.5, 2.0}) {
         methods::Job similar = job;
         for (double& seconds : similar.step_seconds) seconds *= step_error;
         similar.latency *= latency_error;
-        if (methods::plan_for(similar, policy_) != run_.statistics.plan) continue;
-        uneven_reviews_ = 0;
-        return run_.statistics.plan;
+        if (methods::plan_for(similar, policy_) == run_.statistics.plan) return true;
       }
     }
-    std::string plan = methods::plan_for(job, policy_);
-    return stepper_ && is_only_uneven(job, plan) && !stays_uneven() ? "" : plan;
+    return false;
   }
 
   /// Whether a plan leaves bsp only because some ranks are slow.
@@ -310,14 +325,15 @@ class PlanningStepper final : public Stepper {
     return !plan.starts_with("bsp") && methods::plan_for(job, policy_).starts_with("bsp");
   }
 
-  /// There is no way back to bsp, so a slow spell of a rank must last for several reviews in a row.
-  bool stays_uneven() {
+  /// Counts a doubt about bsp that the link does not explain. There is no way back, so it must last for
+  /// several reviews in a row.
+  bool has_lasted() {
     constexpr int min_reviews = 5;
     constexpr std::uint64_t max_gap = 100;  // steps, unless reviews are rarer for their cost
     const bool follows_last = run_.step - reviewed_step_ <= max_gap ||
                               (reviewed_at_ && run_.clock.now() - *reviewed_at_ <= 20 * review_time_);
-    uneven_reviews_ = follows_last ? uneven_reviews_ + 1 : 1;
-    return uneven_reviews_ >= min_reviews;
+    doubts_ = follows_last ? doubts_ + 1 : 1;
+    return doubts_ >= min_reviews;
   }
 
   void adopt(const std::string& plan, bool has_data, std::string_view reason) {
@@ -371,7 +387,7 @@ class PlanningStepper final : public Stepper {
   std::optional<Seconds> reviewed_at_;
   std::uint64_t reviewed_step_ = 0;
   Seconds review_time_{0};
-  int uneven_reviews_ = 0;  ///< on rank 0; see stays_uneven()
+  int doubts_ = 0;  ///< on rank 0; see has_lasted()
 };
 
 }  // namespace

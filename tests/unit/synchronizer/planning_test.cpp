@@ -219,3 +219,12 @@ TEST_CASE("a slow start or a short slow spell costs a rank neither its pace nor 
   CHECK(outcome.paces[2] == 1);
   CHECK(outcome.plans.back() == (method == "auto" ? "bsp" : ""));
 }
+
+TEST_CASE("auto leaves bsp if ranks keep waiting, although neither link nor medians explain it") {
+  const Outcome outcome = simulate(
+      {.options = {.method = "auto"}, .steps = 120, .step_seconds = [](Rank rank, std::uint64_t step) {
+         return usual_step * (std::cmp_equal(step % 4, rank) ? 5 : 1);
+       }});
+  CHECK(outcome.plans[40] == "bsp");
+  CHECK_THAT(outcome.plans.back(), StartsWith("local"));
+}

@@ -7,6 +7,7 @@
 #include <bit>
 #include <cmath>
 #include <cstdint>
+#include <limits>
 #include <optional>
 
 namespace tutti::methods {
@@ -14,8 +15,6 @@ namespace {
 
 /// An exchange that runs behind further steps may use this fraction of their time. The rest absorbs noise.
 constexpr double link_utilization = 0.8;
-/// In bsp, the loss in each step is worth this many times PlanningPolicy::overhead.
-constexpr double worth_of_bsp = 3;
 constexpr double usual_density = 0.15;
 constexpr std::uint64_t usual_block = 8192;
 
@@ -33,7 +32,7 @@ struct Speeds {
 };
 
 std::optional<std::string> plan_bsp(const Job& job, const PlanningPolicy& policy, const Speeds& speeds) {
-  if (!job.has_equal_replicas) return {};
+  if (!job.may_use_bsp) return {};
   const auto overhead = [&](const CodecCost& codec) {
     return (job.allreduce_seconds(codec.bytes) + codec.seconds * job.parameters) / speeds.slowest;
   };
@@ -44,7 +43,7 @@ std::optional<std::string> plan_bsp(const Job& job, const PlanningPolicy& policy
   const double accepted = std::max(policy.overhead, std::ranges::min(overheads) + policy.overhead / 2);
   std::size_t chosen = 0;
   while (overheads[chosen] > accepted) ++chosen;
-  if (overheads[chosen] + waiting > worth_of_bsp * policy.overhead) return {};
+  if (overheads[chosen] + waiting > policy.overhead_of_bsp()) return {};
   return names[chosen];
 }
 
@@ -60,9 +59,14 @@ double sparse_bits(double density, std::uint64_t block) {
 struct Encoding {
   std::string suffix;  ///< of the plan
   CodecCost cost;
+  double harm = 1;  ///< it costs as much loss as a period that is this many times as long
 };
 
-/// The settings of local SGD for one job.
+/// Searches the settings of local SGD for one job.
+///
+/// Their losses follow one number: (period + 2 · delay) · Encoding::harm. That was fitted with eight replicas
+/// of a small transformer. So many fragments with a short delay beat one with a long delay, and for the same
+/// bytes a short period with few values beats a long one with all, down to the usual density.
 class LocalPlans {
  public:
   LocalPlans(const Job& job, const PlanningPolicy& policy, const Speeds& speeds)
@@ -72,24 +76,30 @@ class LocalPlans {
         step_(is_paced_ ? speeds.fastest : speeds.slowest),
         slowness_(speeds.slowest / step_) {}
 
-  /// Without a codec, the whole exchange must be short, since int4 would learn as well.
-  std::optional<std::string> dense(std::uint64_t period) const {
-    if (job_.allreduce_seconds(4) > policy_.overhead * seconds_of(period)) return {};
-    return fit(period, [](std::uint64_t) { return Encoding{}; });
-  }
-
-  std::optional<std::string> int4(std::uint64_t period) const {
-    return fit(period, [&](std::uint64_t) { return Encoding{"+int4", job_.int4}; });
-  }
-
-  std::optional<std::string> sparse(std::uint64_t period, double density) const {
-    return fit(period, [&](std::uint64_t fragments) { return sparse_encoding(density, fragments); });
-  }
-
-  /// For a link that nothing fits. If the reason is its latency, fewer bytes would not help.
-  std::string last_resort(std::uint64_t period, double density) const {
-    const bool is_latency_bound = job_.allreduce_seconds(job_.int4.bytes) <= 2 * job_.latency;
-    return text_of(period, 1, period, is_latency_bound ? "+int4" : sparse_encoding(density, 1).suffix);
+  std::string best() {
+    // Replicas that hardly ever meet learn no more than one alone, so a short run waits instead.
+    constexpr std::uint64_t min_periods = 16;
+    const std::uint64_t max_period = std::clamp<std::uint64_t>(
+        policy_.steps > 0 ? std::bit_floor(policy_.steps / min_periods) : 1024, 16, 1024);
+    constexpr std::uint64_t max_fragments = 16;
+    constexpr double min_slice = 512;  // parameters for each member; in fewer, headers outweigh the values
+    constexpr std::array densities{0.3, usual_density, 0.08, 0.04, 0.02, 0.01};
+    for (std::uint64_t period = 4; period <= max_period; period *= 2) {
+      for (std::uint64_t fragments = 1; fragments <= std::min(period, max_fragments); fragments *= 2) {
+        if (fragments > 1 && job_.parameters < min_slice * job_.members * static_cast<double>(fragments))
+          break;
+        // Without a codec, the whole exchange must be short, since int4 learns as well.
+        if (job_.allreduce_seconds(4) <= policy_.overhead * seconds_of(period))
+          consider(period, fragments, {});
+        consider(period, fragments, {"+int4", job_.int4, 1.01});
+        for (const double density : densities) consider(period, fragments, sparse(density, fragments));
+      }
+    }
+    if (!best_.empty()) return best_;
+    // Nothing fits. If the reason is the latency, fewer bytes would not help.
+    const bool is_latency_bound = job_.allreduce_seconds(job_.int4.bytes) <= 2 * job_.allreduce_seconds(0);
+    return text_of(max_period, 1, max_period,
+                   is_latency_bound ? "+int4" : sparse(densities.back(), 1).suffix);
   }
 
  private:
@@ -97,42 +107,36 @@ class LocalPlans {
 
   /// Between two members, owners would select a second time, and save no bytes. Among more, each needs a few
   /// blocks of a fragment, or the links of some would carry most of it.
-  Encoding sparse_encoding(double density, std::uint64_t fragments) const {
+  Encoding sparse(double density, std::uint64_t fragments) const {
     constexpr std::uint64_t min_block = 256;
     const auto slice = static_cast<std::uint64_t>(job_.parameters / job_.members) / fragments;
     const std::uint64_t block =
         job_.members <= 2 ? usual_block : std::clamp(std::bit_floor(slice / 4), min_block, usual_block);
-    return {fmt::format("+blocktopk:values=2bit:density={}{}{}", density,
-                        block < usual_block ? fmt::format(":block={}", block) : "",
-                        job_.members == 2 ? ":sum=everywhere" : ""),
-            {job_.sparse.bytes * sparse_bits(density, block) / sparse_bits(usual_density, usual_block),
-             job_.sparse.seconds}};
+    return {
+        .suffix = fmt::format("+blocktopk:values=2bit:density={}{}{}", density,
+                              block < usual_block ? fmt::format(":block={}", block) : "",
+                              job_.members == 2 ? ":sum=everywhere" : ""),
+        .cost = {job_.sparse.bytes * sparse_bits(density, block) / sparse_bits(usual_density, usual_block),
+                 job_.sparse.seconds},
+        .harm = 1.55 * std::pow(usual_density / density, density > usual_density ? 0.3 : 0.85)};
   }
 
-  /// A step of delay costs about as much loss as two more steps of period. So this takes as many fragments as
-  /// the latency allows, and the least delay that covers one of them.
-  template <class Encode>
-  std::optional<std::string> fit(std::uint64_t period, const Encode& encoding_for) const {
-    constexpr std::uint64_t max_fragments = 16;
-    constexpr double min_slice =
-        2048;  // parameters for each member; in fewer, headers outweigh sparse values
-    for (std::uint64_t fragments = std::min(period, max_fragments); fragments > 0; fragments /= 2) {
-      if (fragments > 1 && job_.parameters < min_slice * job_.members * static_cast<double>(fragments))
-        continue;
-      const auto [codec, cost] = encoding_for(fragments);
-      const double encoding = cost.seconds * job_.parameters;
-      if (encoding > policy_.overhead * seconds_of(period)) return {};
-      const double transfer = job_.allreduce_seconds(cost.bytes) - job_.latency + encoding;
-      const std::uint64_t interval = period / fragments;
-      const double exchange = job_.latency + transfer / static_cast<double>(fragments);
-      // A slow rank must fit a whole step between a merge and the time at which the next one is due.
-      const double slack = is_paced_ ? std::max(1.0, 1.25 * slowness_ - static_cast<double>(interval)) : 0;
-      const bool is_negligible = exchange <= policy_.overhead / 4 * seconds_of(interval);
-      const double delay = std::ceil((is_negligible ? 0 : exchange / (link_utilization * step_)) + slack);
-      if (delay <= static_cast<double>(interval))
-        return text_of(period, fragments, static_cast<std::uint64_t>(delay), codec);
-    }
-    return {};
+  /// Takes the least delay that hides an exchange, and keeps the setting if it fits and is the best so far.
+  void consider(std::uint64_t period, std::uint64_t fragments, const Encoding& encoding) {
+    const double work = encoding.cost.seconds * job_.parameters;
+    if (work > policy_.overhead * seconds_of(period)) return;
+    const std::uint64_t interval = period / fragments;
+    const auto parts = static_cast<double>(fragments);
+    const double exchange = job_.allreduce_seconds(encoding.cost.bytes, parts) + work / parts;
+    const bool is_negligible = exchange <= policy_.overhead / 4 * seconds_of(interval);
+    // A slow rank must fit a whole step between a merge and the time at which the next one is due.
+    const double slack = is_paced_ ? std::max(1.0, 1.25 * slowness_ - static_cast<double>(interval)) : 0;
+    const double delay = std::ceil((is_negligible ? 0 : exchange / (link_utilization * step_)) + slack);
+    const double harm = (static_cast<double>(period) + 2 * delay) * encoding.harm;
+    // Among equals, more fragments need less memory.
+    if (delay > static_cast<double>(interval) || harm > least_harm_) return;
+    least_harm_ = harm;
+    best_ = text_of(period, fragments, static_cast<std::uint64_t>(delay), encoding.suffix);
   }
 
   std::string text_of(std::uint64_t period, std::uint64_t fragments, std::uint64_t delay,
@@ -146,31 +150,16 @@ class LocalPlans {
   bool is_paced_;
   double step_;  ///< seconds of a step of the run
   double slowness_;
+  std::string best_;
+  double least_harm_ = std::numeric_limits<double>::infinity();
 };
 
 }  // namespace
 
-// The order of the settings is that of their losses with eight replicas; see docs/methods.md. For the same
-// bytes, a short period with few values beats a long one with all, down to the usual density.
 std::string plan_for(const Job& job, const PlanningPolicy& policy) {
   const Speeds speeds(job.step_seconds);
-  if (const auto plan = plan_bsp(job, policy, speeds)) return *plan;
-  const LocalPlans local(job, policy, speeds);
-  // Replicas that hardly ever meet learn no more than one alone, so a short run waits instead.
-  constexpr std::uint64_t min_periods = 16;
-  const std::uint64_t max_period = std::clamp<std::uint64_t>(
-      std::bit_floor(policy.steps > 0 ? policy.steps / min_periods : 1024), 16, 1024);
-  const std::uint64_t long_period = std::min<std::uint64_t>(64, max_period);
-  constexpr double min_density = 0.01;
-  for (std::uint64_t period = 4; period <= max_period; period *= 2) {
-    if (const auto plan = local.dense(period)) return *plan;
-    if (const auto plan = local.int4(period)) return *plan;
-    for (const double density : {0.3, usual_density, 0.08, 0.04, 0.02, min_density}) {
-      if (density < usual_density && period < long_period) break;
-      if (const auto plan = local.sparse(period, density)) return *plan;
-    }
-  }
-  return local.last_resort(max_period, min_density);
+  const std::optional<std::string> bsp = plan_bsp(job, policy, speeds);
+  return bsp ? *bsp : LocalPlans(job, policy, speeds).best();
 }
 
 }  // namespace tutti::methods

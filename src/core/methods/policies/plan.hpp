@@ -29,12 +29,14 @@ struct Job {
   CodecCost int8 = {};
   CodecCost int4 = {};
   CodecCost sparse = {};  ///< see planned_sparse_codec
-  /// Whether all ranks have the same model and optimizer state, which bsp needs. After a local step they
-  /// never have again, since tutti may not know all of that state.
-  bool has_equal_replicas = true;
+  /// False once ranks have taken a local step: their optimizers then differ, and tutti may not know all of
+  /// their state. Also false if bsp has proved to be too slow.
+  bool may_use_bsp = true;
 
-  double allreduce_seconds(double bytes_per_parameter) const {
-    return latency + seconds_per_byte * bytes_per_parameter * parameters;
+  /// The time for one of `parts` equal parts of the model. A codec has two rounds, to the owners and back.
+  double allreduce_seconds(double bytes_per_parameter, double parts = 1) const {
+    return (bytes_per_parameter < 4 ? 2 : 1) * latency +
+           seconds_per_byte * bytes_per_parameter * parameters / parts;
   }
 };
 

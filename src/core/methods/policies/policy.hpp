@@ -172,6 +172,9 @@ struct PlanningPolicy {
   double overhead = 0.1;
   bool may_skip_steps = true;  ///< whether slow ranks may get a pace below 1
   std::uint64_t steps = 0;     ///< of the run; 0 if unknown
+
+  /// bsp learns more in a step than local SGD, so it is kept up to this overhead.
+  double overhead_of_bsp() const { return 3 * overhead; }
 };
 
 /// When a round ends: when `quorum` ranks have contributed, or after `deadline` if at least one has.
