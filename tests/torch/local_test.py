@@ -159,3 +159,21 @@ def test_a_codec_in_the_method_gets_its_advice():
         with pytest.warns(UserWarning, match="use momentum=0"):
             synchronize(model, torch.optim.SGD(model.parameters(), 0.1, momentum=0.9), "bsp+dgc").finish()
     run_ranks(1, body)
+
+
+def test_a_nan_in_one_shard_does_not_pass_back_and_forth_between_the_shards():
+    def body(rank):
+        mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
+        for bad_step in range(8, 12):
+            model = fully_shard(create(), mesh=mesh["shard"])
+            optimizer, _ = adam(model)
+            sync = synchronize(model, optimizer, "local:period=4:fragments=4:delay=1+int4", group=mesh["replicate"].get_group())
+            train(model, optimizer, range(bad_step))
+            loss_of(model, bad_step).backward()
+            if rank == 3:
+                model[0].weight.grad.to_local()[0, 0] = math.nan
+            optimizer.step()
+            train(model, optimizer, range(bad_step + 1, 24))
+            sync.finish()
+            assert sync.statistics()["drops"] <= (rank >= 2) and values(model).isfinite().all()
+    run_ranks(4, body)

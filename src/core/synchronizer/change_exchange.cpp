@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <cmath>
 #include <cstring>
 #include <limits>
 #include <utility>
@@ -47,7 +48,7 @@ DType stored_type(const Tensors& parameters, const Tensors::Entry& entry) {
 /// Returns for each rank whether its change is in the sum.
 std::vector<bool> senders_in(std::span<const Report> reports) {
   std::vector<bool> has_sent;
-  for (const Report& report : reports) has_sent.push_back(!report.stands_out());
+  for (const Report& report : reports) has_sent.push_back(report.size != Report::Size::outlier);
   return has_sent;
 }
 
@@ -152,14 +153,18 @@ void ChangeExchange::start(std::size_t fragment, std::uint64_t due) {
     if (i != fragment && check_.lacks_norm(i)) check_.set_norm(i, norm_of(read_change(fragments_[i], sum_)));
   }
   const Fragment& part = fragments_[fragment];
-  const std::span<float> change = read_change(part, sum_);
-  own_report_ = report(fragment, change);
+  own_report_ = report(fragment, read_change(part, sum_));
+  // This verdict is certain. During a delay, a shard of a larger replica would infect the other shards, and
+  // they would infect it again in turn.
+  if (check_.drops() && !std::isfinite(own_report_.norm)) restart_replica();
+  sum_.resize(part.range.size());
+  const std::span<float> change = sum_;
   // The first steps of a program are slow, and their median would be too.
   constexpr std::uint64_t min_timed_steps = 5;
   const bool has_new_time = std::exchange(timed_steps_, run_.timer.steps()) != run_.timer.steps();
   if (policy_.pace.follows_speed && has_new_time && timed_steps_ >= min_timed_steps)
     own_report_.step_seconds = static_cast<float>(run_.timer.step_time().count());
-  const bool withholds = own_report_.stands_out();
+  const bool withholds = own_report_.size == Report::Size::outlier;
   if (withholds) std::ranges::fill(change, 0.0F);
   if (withholds || due > run_.step || (codec_ && codec_->has_feedback()))
     sent_.assign(change.begin(), change.end());
@@ -217,8 +222,9 @@ void ChangeExchange::merge() {
   ++part.exchanges;
   run_.count_exchange({}, distance, flight.began);
   check_.record(flight.fragment, flight.reports, is_sound);
-  check_.drop_bad(flight.reports, is_sound, flight.sent_at);
-  if (!is_sound[static_cast<std::size_t>(run_.world.rank())]) take_center();
+  check_.warn_of_bad(flight.reports, is_sound, flight.sent_at);
+  const auto own = static_cast<std::size_t>(run_.world.rank());
+  if (!is_sound[own] && std::isfinite(flight.reports[own].norm)) restart_replica();
   if (policy_.pace.follows_speed) adapt_pace(flight);
 }
 
@@ -245,7 +251,8 @@ void ChangeExchange::move_replica(base::Range range) {
   });
 }
 
-void ChangeExchange::take_center() {
+void ChangeExchange::restart_replica() {
+  check_.restart();
   for (const Fragment& part : fragments_) {
     sum_.resize(part.range.size());
     visit_center(part.range, [this](std::size_t i, float center) { sum_[i] = center; });
@@ -288,7 +295,7 @@ void ChangeExchange::adapt_pace(const Flight& flight) {
 // ---- The mean of all replicas
 
 ChangeExchange::Survey ChangeExchange::survey(std::vector<float>& buffer) {
-  check_.repair_buffers();
+  check_.repair_all_buffers();
   const auto ranks = static_cast<std::size_t>(run_.world.size());
   std::vector<Report> own;
   for (std::size_t i = 0; i < fragments_.size(); ++i)
@@ -339,7 +346,8 @@ void ChangeExchange::finish() {
     run_.count_exchange({}, {});
   }
   is_flushed_ = true;
-  check_.drop_bad(found.reports.front(), found.is_sound, run_.step);
+  check_.warn_of_bad(found.reports.front(), found.is_sound, run_.step);
+  if (!is_sound) check_.restart();
   check_.repair_buffers();
 }
 

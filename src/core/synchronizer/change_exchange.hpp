@@ -39,7 +39,7 @@ inline constexpr const char* pace_name = "pace";
 ///     size      sent     if it is found sound                      if it is found bad
 ///     usual     yes      it is merged                              (never)
 ///     unknown   yes      it is merged                              the sum is discarded, the replica reset
-///     larger    zeros    it stays in the replica until next time   the replica is reset
+///     outlier   zeros    it stays in the replica until next time   the replica is reset
 ///
 /// Invariant: all ranks have the same center, since it is computed from reduced values only.
 ///
@@ -115,7 +115,7 @@ class ChangeExchange : private base::NonCopyable {
   void keep_unsent(base::Range range);
   /// Sets the replica to the new center plus that.
   void move_replica(base::Range range);
-  void take_center();
+  void restart_replica();
   void adapt_pace(const Flight& flight);
 
   Survey survey(std::vector<float>& buffer);

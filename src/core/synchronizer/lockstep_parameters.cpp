@@ -208,13 +208,19 @@ class ParameterStepper final : public LockstepStepper {
                    static_cast<Rank>(std::ranges::count(is_included, true)));
   }
 
+  /// The bad replicas have the mean already.
+  void drop_bad(std::span<const Report> reports, const std::vector<bool>& is_sound) {
+    check_.warn_of_bad(reports, is_sound, run_.step);
+    if (!is_sound[static_cast<std::size_t>(run_.world.rank())]) check_.restart();
+  }
+
   void exchange_sound_replicas() {
     const std::vector<Report> reports = gather_reports();
     const std::vector<bool> is_sound = judge(reports);
     check_.require_recoverable(reports, is_sound);
     merge(mean_of(contributors(reports, is_sound)));
     check_.record(0, reports, is_sound);
-    check_.drop_bad(reports, is_sound, run_.step);
+    drop_bad(reports, is_sound);
   }
 
   /// Leaves only replicas that count for the final model, or copies of their mean.
@@ -225,7 +231,7 @@ class ParameterStepper final : public LockstepStepper {
     const std::vector<bool> is_included = contributors(reports, is_sound);
     if (std::ranges::count(is_included, false) == 0) return;
     run_.parameters.write(0, mean_of(is_included));
-    check_.drop_bad(reports, is_sound, run_.step);
+    drop_bad(reports, is_sound);
     check_.repair_buffers();
   }
 

@@ -297,8 +297,8 @@ class PlanningStepper final : public Stepper {
       const std::string plan = methods::plan_for(job, policy_);
       if (!is_in_bsp || !is_only_uneven(job, plan)) return plan;
     } else if (is_in_bsp && overhead > noise * policy_.overhead_of_bsp()) {
-      job.may_use_bsp =
-          false;  // ranks lose time that the model does not explain, as if they are slow at random
+      // Ranks lose time that neither link nor medians explain, as when they are slow at random.
+      job.may_use_bsp = false;
     } else {
       doubts_ = 0;
       return run_.statistics.plan;

@@ -40,10 +40,12 @@ bool is_reference(const Report& report) {
 }
 
 /// Returns the norm that the other ranks lead one to expect of a change. Empty if none has taken a step.
-std::optional<double> expected_norm(const Report& own, std::span<const Report> reports) {
+std::optional<double> expected_norm(const Report& own, std::span<const Report> reports,
+                                    const std::vector<bool>& is_sound) {
   std::vector<double> others;
-  for (const Report& other : reports) {
-    if (&other == &own || !is_reference(other)) continue;
+  for (std::size_t rank = 0; rank < reports.size(); ++rank) {
+    const Report& other = reports[rank];
+    if (&other == &own || !is_sound[rank] || !is_reference(other)) continue;
     others.push_back(static_cast<double>(other.largest_norm) * std::max(1.0, 1.0 * own.steps / other.steps));
   }
   return others.empty() ? std::nullopt : std::optional(median_of(std::move(others), true));
@@ -56,10 +58,12 @@ float to_float(double norm) {
              : std::numeric_limits<float>::infinity();
 }
 
-std::string reason_to_drop(const Report& own, std::span<const Report> reports) {
+std::string reason_to_drop(const Report& own, std::span<const Report> reports,
+                           const std::vector<bool>& is_sound) {
   if (!std::isfinite(own.norm)) return "or its optimizer state is not finite";
-  const std::optional<double> expected = expected_norm(own, reports);
-  if (!expected || static_cast<double>(own.norm) <= max_ratio * *expected) return "is far from the others";
+  const std::optional<double> expected = expected_norm(own, reports, is_sound);
+  if (!expected || static_cast<double>(own.norm) <= max_ratio * *expected)
+    return "has moved far more than before";
   return fmt::format("has moved by {:.3g}, and the others by {:.3g}", own.norm, *expected);
 }
 
@@ -90,13 +94,16 @@ Weights weights_of(std::span<const Report> reports, const std::vector<bool>& cou
 
 std::vector<bool> judge(std::span<const Report> reports) {
   std::vector<bool> is_sound(reports.size(), true);
-  for (std::size_t rank = 0; rank < reports.size(); ++rank) {
-    const Report& own = reports[rank];
-    if (own.size == Report::Size::usual) continue;
-    const std::optional<double> expected = expected_norm(own, reports);
-    is_sound[rank] =
-        std::isfinite(own.norm) && (expected ? static_cast<double>(own.norm) <= max_ratio * *expected
-                                             : own.size != Report::Size::extreme);
+  // A rank that is found bad cannot vouch for another, so the others are judged again without it.
+  for (std::vector<bool> witnesses; witnesses != is_sound;) {
+    witnesses = is_sound;
+    for (std::size_t rank = 0; rank < reports.size(); ++rank) {
+      const Report& own = reports[rank];
+      if (own.size == Report::Size::usual || !is_sound[rank]) continue;
+      const std::optional<double> expected = expected_norm(own, reports, witnesses);
+      is_sound[rank] = expected ? static_cast<double>(own.norm) <= max_ratio * *expected
+                                : own.size == Report::Size::unknown;
+    }
   }
   return is_sound;
 }
@@ -153,13 +160,11 @@ Report ReplicaCheck::report(std::size_t fragment, double norm, std::span<const f
   }
   const auto usual = static_cast<double>(usual_norm_);
   if (!std::isfinite(own.norm)) {
-    own.size = Report::Size::extreme;
+    own.size = Report::Size::outlier;
   } else if (drops_ && run_.world.size() > 1 && norm > max_ratio * usual) {
     const double model = norm_of(center);
-    if (model > 0 && norm > max_ratio * std::max(model, max_ratio * usual))
-      own.size = Report::Size::extreme;
-    else if (norm > negligible * model)
-      own.size = usual > 0 ? Report::Size::outlier : Report::Size::unknown;
+    const bool is_comparable = usual > 0 || (model > 0 && norm > max_ratio * model);
+    if (norm > negligible * model) own.size = is_comparable ? Report::Size::outlier : Report::Size::unknown;
   }
   return own;
 }
@@ -201,49 +206,52 @@ void ReplicaCheck::record(std::size_t fragment, std::span<const Report> reports,
   const auto exchanges_per_period = static_cast<float>(fragments_.size());
   Fragment& part = fragments_[fragment];
   // Steps since the report belong to the next exchange. If it has saturated, their number is unknown.
-  part.steps =
-      own.steps == std::numeric_limits<std::uint8_t>::max() ? 0 : part.steps - static_cast<float>(own.steps);
+  part.steps = own.steps == std::numeric_limits<std::uint8_t>::max()
+                   ? 0
+                   : std::max(0.0F, part.steps - static_cast<float>(own.steps));
   if (is_sound[rank] && own.steps > 0 && ++sound_exchanges_ >= 2 * exchanges_per_period) recent_drops_ = 0;
 
-  // The standard changes by at most a factor of 2 in a period, unless other ranks confirm a larger one. So a
-  // quiet exchange does not lower it much, and an outlier that nobody could judge is held back until somebody
-  // can.
-  const float drift = std::exp2(1 / exchanges_per_period);
-  if (is_sound[rank] && own.stands_out() && !expected_norm(own, reports)) {
-    usual_norm_ *= drift;
+  // If no other rank has taken a step, the cause may have been a jump of the learning rate. It must not end
+  // the run, so the next change may be larger.
+  if (!is_sound[rank] && std::isfinite(own.norm) && !expected_norm(own, reports, is_sound)) {
+    usual_norm_ *= static_cast<float>(max_ratio);
     return;
   }
   std::vector<double> norms;
   for (std::size_t i = 0; i < reports.size(); ++i) {
-    if (is_sound[i] && is_reference(reports[i]) && (i == rank || !reports[i].stands_out()))
+    if (is_sound[i] && is_reference(reports[i]) && (i == rank || reports[i].size != Report::Size::outlier))
       norms.push_back(static_cast<double>(reports[i].largest_norm));
   }
   if (norms.empty()) return;
-  usual_norm_ = std::max(usual_norm_ / drift, static_cast<float>(median_of(std::move(norms), false)));
+  // It is at most halved in a period, so that one quiet exchange does not set the standard.
+  usual_norm_ = std::max(usual_norm_ / std::exp2(1 / exchanges_per_period),
+                         static_cast<float>(median_of(std::move(norms), false)));
   if (!is_sound[rank] || own.steps == 0) return;
   part.norm = own.norm;
   usual_norm_ = std::max(usual_norm_, own.norm);
 }
 
-void ReplicaCheck::drop_bad(std::span<const Report> reports, const std::vector<bool>& is_sound,
-                            std::uint64_t step) {
+void ReplicaCheck::warn_of_bad(std::span<const Report> reports, const std::vector<bool>& is_sound,
+                               std::uint64_t step) {
   const Rank own = run_.world.rank();
   for (Rank rank = 0; rank < run_.world.size(); ++rank) {
     if (is_sound[static_cast<std::size_t>(rank)]) continue;
     needs_repair_ = run_.buffers.size() > 0;
     if (own != rank && own != 0) continue;
-    collectives::log_of(run_.world)(base::Level::warning,
-                                    "step {}: the replica of {} {}; it was dropped from this exchange, and "
-                                    "restarts from the common model",
-                                    step,
-                                    collectives::state_of(run_.world).detector().transport().describe(rank),
-                                    reason_to_drop(reports[static_cast<std::size_t>(rank)], reports));
+    collectives::log_of(run_.world)(
+        base::Level::warning,
+        "step {}: the replica of {} {}; it was dropped from this exchange, and "
+        "restarts from the common model",
+        step, collectives::state_of(run_.world).detector().transport().describe(rank),
+        reason_to_drop(reports[static_cast<std::size_t>(rank)], reports, is_sound));
   }
-  if (is_sound[static_cast<std::size_t>(own)]) return;
+}
+
+void ReplicaCheck::restart() {
   ++run_.statistics.drops;
   ++recent_drops_;
   sound_exchanges_ = 0;
-  has_bad_buffers_ = needs_repair_;
+  has_bad_buffers_ = run_.buffers.size() > 0;
   std::ranges::fill(fragments_, Fragment{.norm = 0});
   if (run_.optimizer.size() == 0) return;
   run_.optimizer.update(run_.optimizer.all(),
@@ -258,6 +266,11 @@ void ReplicaCheck::repair_buffers() {
   broadcast_to_copies(run_.world, run_.buffers, differing_ranges(run_.world, run_.buffers), received, source);
   if (has_bad_buffers_) std::ranges::for_each(received, &TensorValues::write);
   needs_repair_ = has_bad_buffers_ = false;
+}
+
+void ReplicaCheck::repair_all_buffers() {
+  if (run_.buffers.size() > 0) needs_repair_ = collectives::on_any_rank(run_.world, has_bad_buffers_);
+  repair_buffers();
 }
 
 // Integers must be equal on all ranks of an elastic run, so the counts of a rank are floats.

@@ -15,8 +15,7 @@ struct Report {
   enum class Size : std::uint8_t {
     usual,
     unknown,  ///< there is no earlier exchange to compare it with
-    outlier,  ///< far larger
-    extreme   ///< not finite, or far larger even than the model; it is bad unless other ranks confirm it
+    outlier   ///< far larger, or not finite; it is bad unless the other ranks have changed as much
   };
 
   float norm = 0;
@@ -28,8 +27,6 @@ struct Report {
   bool has_data = false;   ///< whether the rank has had data since then, even if it has skipped the steps
   std::uint8_t drops = 0;  ///< how often the replica has recently been dropped
   Size size = Size::usual;
-
-  bool stands_out() const { return size >= Size::outlier; }
 };
 
 /// The weight of some ranks in an exchange. Paces count relative to the highest of them.
@@ -92,13 +89,17 @@ class ReplicaCheck {
   /// Records a completed exchange of a fragment.
   void record(std::size_t fragment, std::span<const Report> reports, const std::vector<bool>& is_sound);
 
-  /// Warns about the replicas that are not sound. If this rank's is one, it clears its optimizer; the caller
-  /// must then replace the parameters.
-  void drop_bad(std::span<const Report> reports, const std::vector<bool>& is_sound, std::uint64_t step);
+  /// Warns about the replicas that are not sound.
+  void warn_of_bad(std::span<const Report> reports, const std::vector<bool>& is_sound, std::uint64_t step);
+  /// Counts a drop of this rank's replica, and clears its optimizer. The caller replaces the parameters.
+  void restart();
 
   /// Gives replicas that were dropped the buffers of a sound one, since a NaN stays in a running mean
-  /// forever. Collective. It is not part of drop_bad(), which ranks without data reach later than the others.
+  /// forever. Collective. It is not part of warn_of_bad(), which ranks without data reach later than the
+  /// others.
   void repair_buffers();
+  /// The same, also for a restart that the other ranks have not learned of yet.
+  void repair_all_buffers();
 
   void save(State& own) const;
   void restore(const State& state);

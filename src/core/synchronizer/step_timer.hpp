@@ -19,9 +19,11 @@ class StepTimer {
     computed_ += time;
     open_step_ += time;
     if (!completes_step) return;
-    // A rank with a low pace would need many periods to outvote the steps of a slow spell that is over.
-    if (3 * open_step_ < step_time()) last_steps_.clear();
     ++steps_;
+    // A rank with a low pace would need many periods to outvote the steps of a slow spell, so two much faster
+    // ones in a row end it. A single one may be the short last batch of an epoch.
+    if (!last_steps_.empty() && 3 * std::max(open_step_, last_steps_.back()) < step_time())
+      last_steps_.erase(last_steps_.begin(), last_steps_.end() - 1);
     last_steps_.push_back(std::exchange(open_step_, Seconds(0)));
     if (last_steps_.size() > remembered_steps) last_steps_.pop_front();
   }

@@ -439,8 +439,10 @@ TEST_CASE("own pace and auto go on through a death and an arrival") {
     finish_after_arrival(process);
   });
   const std::vector<Values> models = run.models();
-  CHECK(models.size() == 3);
-  CHECK(has_learned(models));
+  REQUIRE(models.size() == 3);
+  CHECK(all_equal(models));
+  // These steps take microseconds, so auto may choose a period that ends with a single, long outer step.
+  CHECK(largest_difference(models.front(), Values(model_size, 1)) < (method.starts_with("auto") ? 2 : 0.3F));
 }
 
 TEST_CASE("a newcomer does not copy a replica that has just gone bad") {

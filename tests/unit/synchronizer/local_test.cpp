@@ -454,3 +454,20 @@ TEST_CASE("a replica whose second moment has become infinite is reset") {
   });
   CHECK(found == std::vector<std::pair<float, std::uint64_t>>{{1, 0}, {0, 1}});
 }
+
+TEST_CASE("a bad replica is dropped also without a witness, or with a bad one") {
+  const std::string method = GENERATE("local:period=4", "local:period=4:delay=1+int4");
+  const std::uint64_t steps = GENERATE(43U, 60U);
+  const bool others_train = GENERATE(false, true);
+  CAPTURE(method, steps, others_train);
+  const auto models = on_ranks(3, [&](Communicator& world) {
+    Program program(world, {.method = method});
+    if (world.rank() == 1 || others_train)
+      Fault{world.rank() == 1 ? 1e4F : 1e8F, 41, std::max(world.rank(), 1)}.train(program, steps);
+    else
+      program.train_batches(36, steps);
+    program.sync.finish();
+    return program.w;
+  });
+  CHECK(has_learned(models));
+}

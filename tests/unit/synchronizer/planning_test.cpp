@@ -211,11 +211,11 @@ TEST_CASE("a slow start or a short slow spell costs a rank neither its pace nor 
   CAPTURE(method, first);
   const Outcome outcome =
       simulate({.options = {.method = method},
-                .steps = 150,
+                .steps = 250,
                 .step_seconds = [begin = first, end = last](Rank rank, std::uint64_t step) {
                   return usual_step * (rank > 0 && step >= begin && step < end ? 15 : 1);
                 }});
-  CHECK(outcome.updates[2] > 110);
+  CHECK(outcome.updates[2] > 150);
   CHECK(outcome.paces[2] == 1);
   CHECK(outcome.plans.back() == (method == "auto" ? "bsp" : ""));
 }
@@ -227,4 +227,21 @@ TEST_CASE("auto leaves bsp if ranks keep waiting, although neither link nor medi
        }});
   CHECK(outcome.plans[40] == "bsp");
   CHECK_THAT(outcome.plans.back(), StartsWith("local"));
+}
+
+TEST_CASE("a short last batch in each epoch changes no pace") {
+  const Outcome outcome = simulate({.options = {.method = "local:period=10:delay=2:pace=auto"},
+                                    .steps = 100,
+                                    .step_seconds = [](Rank rank, std::uint64_t step) {
+                                      return usual_step / (rank == 0 && step % 10 == 9 ? 5 : 1);
+                                    }});
+  CHECK(outcome.updates == std::vector<std::uint64_t>(3, 100));
+}
+
+TEST_CASE("a hopelessly slow rank makes auto choose neither a long period nor a codec") {
+  const Outcome outcome =
+      simulate({.options = {.method = "auto", .steps = 200},
+                .steps = 100,
+                .step_seconds = [](Rank rank, std::uint64_t) { return usual_step * (rank == 2 ? 35 : 1); }});
+  CHECK(outcome.plans.back() == "local:period=4:fragments=4:delay=1:outer-momentum=auto:pace=auto");
 }

@@ -74,7 +74,7 @@ class LocalPlans {
         policy_(policy),
         is_paced_(policy.may_skip_steps && speeds.slowest > 1.25 * speeds.fastest),
         step_(is_paced_ ? speeds.fastest : speeds.slowest),
-        slowness_(speeds.slowest / step_) {}
+        slowness_(speeds.slowest <= max_slowness * step_ ? speeds.slowest / step_ : 1) {}
 
   std::string best() {
     // Replicas that hardly ever meet learn no more than one alone, so a short run waits instead.
@@ -103,6 +103,9 @@ class LocalPlans {
   }
 
  private:
+  /// A slower rank adds too little to justify a longer period.
+  static constexpr double max_slowness = 16;
+
   double seconds_of(std::uint64_t steps) const { return static_cast<double>(steps) * step_; }
 
   /// Between two members, owners would select a second time, and save no bytes. Among more, each needs a few
