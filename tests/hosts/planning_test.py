@@ -1,7 +1,6 @@
 """Tests the method auto on real links. tests/unit/synchronizer/planning_test.cpp has its timing, in virtual time."""
 
-import json
-from pathlib import Path
+import re
 
 import pytest
 from jobs import hash_in
@@ -18,8 +17,7 @@ def test_auto_plans_again_when_the_link_becomes_slower_and_the_run_can_be_replay
                                   "--stragglers", "30ms", *options)
 
     def plans():
-        lines = Path(hosts.folder, "run/journal.jsonl").read_text().splitlines(keepends=True)
-        return [line for line in map(json.loads, filter(lambda line: line.endswith("\n"), lines)) if line["event"] == "plan"]
+        return re.findall(r"the method is (\S+)", job.output)
 
     with Hosts("2+2") as hosts:
         hosts.limit_links("40mbit")
@@ -29,7 +27,7 @@ def test_auto_plans_again_when_the_link_becomes_slower_and_the_run_can_be_replay
         hosts.limit_links("4mbit")
         wait_until(lambda: len(plans()) > before, lambda: job.output, 100)
         assert job.status(200) == 0, job.output
-        assert "blocktopk" in plans()[-1]["plan"], job.output
+        assert "blocktopk" in plans()[-1], job.output
         hosts.limit_links("1gbit")
         replay = train("--replay", "run/journal.jsonl", "--output-dir", "")
         assert replay.status(200) == 0 and hash_in(replay.output) == hash_in(job.output), replay.output

@@ -18,6 +18,9 @@
 namespace tutti::synchronizer {
 namespace {
 
+/// The first steps of a program are slow, and their median would be too.
+constexpr std::uint64_t min_timed_steps = 5;
+
 /// Returns where a fragment begins: at its share of the elements, or else at the start of the row that
 /// contains that element, so that codecs such as powersgd see matrices.
 std::size_t start_of_fragment(const Tensors& parameters, std::size_t fragment, std::size_t fragments) {
@@ -159,8 +162,6 @@ void ChangeExchange::start(std::size_t fragment, std::uint64_t due) {
   if (check_.drops() && !std::isfinite(own_report_.norm)) restart_replica();
   sum_.resize(part.range.size());
   const std::span<float> change = sum_;
-  // The first steps of a program are slow, and their median would be too.
-  constexpr std::uint64_t min_timed_steps = 5;
   const bool has_new_time = std::exchange(timed_steps_, run_.timer.steps()) != run_.timer.steps();
   if (policy_.pace.follows_speed && has_new_time && timed_steps_ >= min_timed_steps)
     own_report_.step_seconds = static_cast<float>(run_.timer.step_time().count());
@@ -272,6 +273,7 @@ void ChangeExchange::adapt_pace(const Flight& flight) {
   for (const Report& report : flight.reports) {
     if (report.step_seconds > 0) fastest = std::min(fastest, report.step_seconds);
   }
+  if (fastest < std::numeric_limits<float>::max()) fastest_seconds_ = static_cast<double>(fastest);
   std::vector<double> new_paces(flight.reports.size());  // 0 where it stays
   for (std::size_t rank = 0; rank < new_paces.size(); ++rank) {
     const Report& report = flight.reports[rank];
@@ -290,6 +292,15 @@ void ChangeExchange::adapt_pace(const Flight& flight) {
   }
   if (new_paces[own] > 0) run_.statistics.pace = new_paces[own];
   if (std::ranges::max(new_paces) > 0) run_.journal(pace_journal_line(flight.sent_at, new_paces));
+}
+
+// A slow newcomer would hold up all others until its step time has made the round. An elastic run has no
+// replay, so the rank can decide alone meanwhile.
+void ChangeExchange::adapt_first_steps() {
+  const bool is_new = run_.is_elastic && run_.timer.steps() <= min_timed_steps;
+  if (!is_new || !policy_.pace.follows_speed || fastest_seconds_ == 0) return;
+  run_.statistics.pace = methods::pace_for(run_.timer.step_time().count() / fastest_seconds_,
+                                           policy_.schedule, run_.statistics.pace);
 }
 
 // ---- The mean of all replicas
@@ -386,6 +397,7 @@ void ChangeExchange::save_progress(State& own, std::optional<std::size_t> in_fli
     if (i != in_flight) fragments_[i].sum->save(codecs);
   }
   own.add(method_codecs_prefix, codecs);
+  own.set_real("fastest_seconds", fastest_seconds_);
   own.set_real("ranks", run_.world.size());
   if (policy_.pace.follows_speed) own.set_real(pace_name, run_.statistics.pace);
 }
@@ -413,6 +425,7 @@ void ChangeExchange::restore(const State& state) {
   const double growth = run_.world.size() / state.find_real("ranks").value_or(run_.world.size());
   // `tutti train` passes the state of a single rank on to all of a larger job. The replica has its changes.
   if (growth != 1 && !run_.is_elastic) return;
+  fastest_seconds_ = state.find_real("fastest_seconds").value_or(0);
   const State codecs = state.part(method_codecs_prefix);
   if (policy_.pace.follows_speed) run_.statistics.pace = state.find_real(pace_name).value_or(1);
   for (std::size_t i = 0; i < fragments_.size(); ++i) {

@@ -64,6 +64,9 @@ class ChangeExchange : private base::NonCopyable {
   /// Merges the fragment in flight, if there is one. After await(), it does not communicate.
   void merge();
 
+  /// Call it after each optimizer step. It sets the pace of a rank that has just entered a generation.
+  void adapt_first_steps();
+
   /// Merges what is in flight, and then moves the center to the mean of the replicas, without the outer
   /// optimizer. With a codec, that is one exchange of all values and residuals as int8. Collective.
   void finish();
@@ -135,6 +138,7 @@ class ChangeExchange : private base::NonCopyable {
   /// Its q, as far as the merge needs it. Empty if that is all of x - R(c).
   std::vector<float> sent_;
   Report own_report_;
+  double fastest_seconds_ = 0;       ///< the shortest step time in the last reports; 0 if unknown
   std::uint64_t timed_steps_ = 0;    ///< of Run::timer, at the last report
   bool is_flushed_ = false;          ///< whether no exchange has left residuals since finish()
   std::vector<Fragment> fragments_;  ///< destroyed before the buffers that its calls use

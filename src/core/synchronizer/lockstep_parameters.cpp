@@ -2,6 +2,7 @@
 #include <array>
 #include <memory>
 #include <optional>
+#include <utility>
 #include <vector>
 
 #include "base/finite.hpp"
@@ -46,6 +47,7 @@ class ParameterStepper final : public LockstepStepper {
   std::optional<Request> after_gradient(std::uint64_t until, bool /*is_computed*/) override {
     vote();
     last_own_step_ = run_.step + 1;
+    has_stepped_ = true;
     check_.count_step();
     const bool skips_next = !methods::takes_step(run_.statistics.pace, run_.step + 1);
     return local_update(has_exchange_ || is_merge_due() || run_.step + 1 == until || skips_next);
@@ -54,6 +56,7 @@ class ParameterStepper final : public LockstepStepper {
   void after_update(std::uint64_t until) override {
     const bool is_last = run_.step + 1 == until;
     mark_replicas_different();
+    if (std::exchange(has_stepped_, false) && changes_) changes_->adapt_first_steps();
     if (is_merge_due()) changes_->merge();
 
     // A mean over all ranks may take its divisor from the announcement; gossip needs one only for ranks
@@ -261,6 +264,7 @@ class ParameterStepper final : public LockstepStepper {
   std::vector<float> mean_;
   std::uint64_t last_own_step_;  ///< the last step in which this rank had data, even if it skipped it
   std::uint64_t last_exchange_;  ///< the last step after which replicas were exchanged
+  bool has_stepped_ = false;     ///< whether this rank has taken the current step
   ReplicaCheck check_;
   std::optional<ChangeExchange> changes_;
 };

@@ -469,3 +469,19 @@ TEST_CASE("a newcomer does not copy a replica that has just gone bad") {
   CHECK(has_learned(run.models()));
   CHECK(drops == 1);
 }
+
+TEST_CASE("a slow newcomer lowers its pace before its first exchange") {
+  ElasticRun run({.method = "local:period=64:pace=auto"});
+  Arrival arrival{.step = 70};
+  std::atomic<double> pace = 1;
+  run.start(1, [&](Process& process) {
+    process.train(80, [&](std::uint64_t step) { arrival.before_step(process, step); });
+  });
+  arrival.wait_until_due();
+  run.start(1, [&](Process& process) {
+    process.train(80, [](std::uint64_t) { std::this_thread::sleep_for(std::chrono::milliseconds(20)); });
+    pace = process.sync.statistics().pace;
+  });
+  CHECK(run.models().size() == 2);
+  CHECK(pace < 0.5);
+}
