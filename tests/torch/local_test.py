@@ -77,11 +77,16 @@ def test_measured_decisions_are_journaled_and_replayed(method, tmp_path):
         model = create()
         optimizer, scheduler = adam(model)
         sync = synchronize(model, optimizer, method, scheduler=scheduler, **files)
-        for batch in sync.batches(itertools.count(), until=160):
-            time.sleep(0.02 * is_slow)  # the speed of this rank; the test waits for nothing
-            train(model, optimizer, [batch])
+        # Rank 1 becomes slower and slower, until that shows in its pace however busy the machine is.
+        batches, pace = itertools.count(), torch.ones(1)
+        for turn in itertools.takewhile(lambda _: pace > 0.5, range(1, 40)):
+            for batch in sync.batches(batches, until=32 * turn):
+                time.sleep(0.01 * turn * is_slow)
+                train(model, optimizer, [batch])
+            pace.fill_(sync.statistics()["pace"])
+            distributed.broadcast(pace, 1)
         sync.finish()
-        return values(model).tolist(), sync.statistics()["pace"], sync.plan
+        return values(model).tolist(), pace.item(), sync.plan
 
     def body(rank):
         recorded = trained(rank == 1, journal=tmp_path / "journal")
@@ -89,7 +94,7 @@ def test_measured_decisions_are_journaled_and_replayed(method, tmp_path):
         return recorded
 
     (_, _, plan), (_, pace, _) = run_ranks(2, body)
-    assert pace < 1 and ("pace=auto" in plan) == (method == "auto")
+    assert pace <= 0.5 and ("pace=auto" in plan) == (method == "auto")
     assert "pace" in {json.loads(line)["event"] for line in (tmp_path / "journal").read_text().splitlines()}
 
 
