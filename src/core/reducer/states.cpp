@@ -68,10 +68,6 @@ std::string spec_name(std::string_view parameter) {
   return fmt::format("{}{}", spec_prefix, parameter);
 }
 
-void add(std::span<float> sum, std::span<const float> values, float factor) {
-  for (std::size_t i = 0; i < sum.size(); ++i) sum[i] += factor * values[i];
-}
-
 std::vector<float> copy_of(std::span<const float> values) {
   return {values.begin(), values.end()};
 }
@@ -185,6 +181,15 @@ struct Summary {
 
 }  // namespace
 
+std::span<const float> residual_of(const CodecState& state) {
+  const auto found = state.arrays().find(residual_name);
+  return found == state.arrays().end() ? std::span<const float>() : std::span(found->second);
+}
+
+void add_scaled(std::span<float> sum, std::span<const float> values, float factor) {
+  for (std::size_t i = 0; i < values.size(); ++i) sum[i] += factor * values[i];
+}
+
 State header_of(const State& saved) {
   State header;
   for (const std::string_view name : header_names) {
@@ -212,7 +217,7 @@ State adopt_residuals(const State& local, std::uint64_t step, const Communicator
     for (float& value : values) value *= factor;
     std::string name =
         entry_name(communicator.rank(), is_of_owner ? "pending" : label.place, label.key, label.parameter);
-    if (state.contains(name)) add(values, state.array<float>(name), 1);
+    if (state.contains(name)) add_scaled(values, state.array<float>(name), 1);
     state.set_array(std::move(name), std::move(values));
   }
   return state;
@@ -309,7 +314,7 @@ void CodecStates::copy_to_device() {
 void CodecStates::add_pending(Slot& slot, std::span<const float> values, float factor) {
   slot.pending.resize(slot.count);
   slot.pending_steps = residual_release_steps;
-  add(slot.pending, values, factor);
+  add_scaled(slot.pending, values, factor);
 }
 
 float CodecStates::owner_factor() const {
@@ -318,12 +323,8 @@ float CodecStates::owner_factor() const {
 
 void CodecStates::move_to_pending(Slot& slot) {
   if (!slot.state) return;
-  const auto residual = [](const CodecState& state) {
-    const auto found = state.arrays().find(residual_name);
-    return found == state.arrays().end() ? std::span<const float>() : std::span(found->second);
-  };
-  if (const auto local = residual(slot.state->local); !local.empty()) add_pending(slot, local, 1);
-  if (const auto owner = residual(slot.state->owner); !owner.empty())
+  if (const auto local = residual_of(slot.state->local); !local.empty()) add_pending(slot, local, 1);
+  if (const auto owner = residual_of(slot.state->owner); !owner.empty())
     add_pending(slot, owner, owner_factor());
 }
 
@@ -647,7 +648,7 @@ void CodecStates::restore_array(Slot& slot, std::string_view array, std::span<co
   if (copies)
     std::ranges::copy(values, kept.begin());
   else
-    add(kept, values, factor);
+    add_scaled(kept, values, factor);
 }
 
 }  // namespace tutti::reducer

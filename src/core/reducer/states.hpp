@@ -16,6 +16,11 @@
 
 namespace tutti::reducer {
 
+/// Returns the residual of a codec state without creating it. Empty if there is none.
+std::span<const float> residual_of(const CodecState& state);
+/// Adds `factor` times `values` to the first values.size() elements of `sum`.
+void add_scaled(std::span<float> sum, std::span<const float> values, float factor = 1);
+
 /// Returns the integers of a saved state that all ranks know: its step, its rank count and its checksum.
 State header_of(const State& saved);
 /// Whether a saved state has more than that.

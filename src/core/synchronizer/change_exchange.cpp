@@ -65,8 +65,7 @@ bool is_spoiled(const std::vector<bool>& has_sent, const std::vector<bool>& is_s
   if (codec == nullptr || !codecs::has_small_range(*codec)) throw_divergence(run);
   throw base::AgreedError(
       fmt::format("the sum of the changes is too large for codec '{}', whose limit is {:g}; use codec "
-                  "'bf16', which has the "
-                  "range of fp32, or a smaller learning rate",
+                  "'bf16', which has the range of fp32, or a smaller learning rate",
                   run.codec, codec->max_value()));
 }
 
@@ -254,11 +253,13 @@ void ChangeExchange::move_replica(base::Range range) {
 
 void ChangeExchange::restart_replica() {
   check_.restart();
-  for (const Fragment& part : fragments_) {
-    sum_.resize(part.range.size());
-    visit_center(part.range, [this](std::size_t i, float center) { sum_[i] = center; });
-    run_.parameters.write(part.range.first, sum_);
-  }
+  for (const Fragment& part : fragments_) write_center(part.range);
+}
+
+void ChangeExchange::write_center(base::Range range) {
+  sum_.resize(range.size());
+  visit_center(range, [this](std::size_t i, float center) { sum_[i] = center; });
+  run_.parameters.write(range.first, sum_);
 }
 
 // Every rank needs only its own pace. Rank 0 computes all, for the journal.
@@ -351,8 +352,7 @@ void ChangeExchange::finish() {
     part.sum->flush_residuals(change);
     average(i, found, change, "int8:feedback=off");
     policy_.center.add(part.range.first, change);
-    visit_center(part.range, [change](std::size_t at, float center) { change[at] = center; });
-    run_.parameters.write(part.range.first, change);
+    write_center(part.range);
     part.sent_at = run_.step;
     run_.count_exchange({}, {});
   }

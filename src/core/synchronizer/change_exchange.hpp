@@ -119,6 +119,8 @@ class ChangeExchange : private base::NonCopyable {
   /// Sets the replica to the new center plus that.
   void move_replica(base::Range range);
   void restart_replica();
+  /// Overwrites a range of the replica with R(c). It uses `sum_` as scratch space.
+  void write_center(base::Range range);
   void adapt_pace(const Flight& flight);
 
   Survey survey(std::vector<float>& buffer);

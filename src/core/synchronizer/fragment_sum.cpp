@@ -14,6 +14,8 @@ namespace tutti::synchronizer {
 namespace {
 
 using compressed_allreduce::ParameterSlice;
+using reducer::add_scaled;
+using reducer::residual_of;
 
 /// Returns a state without its residual. A CodecState cannot release an array by itself.
 CodecState without_residual(const CodecState& state) {
@@ -23,15 +25,6 @@ CodecState without_residual(const CodecState& state) {
   }
   for (const auto& [name, value] : state.numbers()) rest.number(name) = value;
   return rest;
-}
-
-std::span<const float> residual_of(const CodecState& state) {
-  const auto found = state.arrays().find(residual_name);
-  return found == state.arrays().end() ? std::span<const float>() : std::span(found->second);
-}
-
-void add(std::span<float> sum, std::span<const float> values, float factor = 1) {
-  for (std::size_t i = 0; i < values.size(); ++i) sum[i] += factor * values[i];
 }
 
 /// The name of a saved entry: PLACE/FIRST/KEY, where the place is `local`, `owner` or `leftover`.
@@ -62,8 +55,6 @@ FragmentSum::FragmentSum(const Run& run, base::Range range, Codec* codec, std::u
   if (codec != nullptr) cut_into_pieces();
   for (Piece& piece : pieces_) states_.push_back(&piece.state);
 }
-
-FragmentSum::~FragmentSum() = default;
 
 void FragmentSum::cut_into_pieces() {
   std::vector<Reducer::Parameter> tensors;  // their parts in this fragment
@@ -141,7 +132,7 @@ void FragmentSum::wait() {
 void FragmentSum::return_unsent(Piece& piece) {
   const std::span<const float> unsent = residual_of(piece.state.local);
   if (unsent.empty()) return;
-  add(sent_.subspan(piece.range.first), unsent, -1);
+  add_scaled(sent_.subspan(piece.range.first), unsent, -1);
   piece.state.local = without_residual(piece.state.local);
 }
 
@@ -163,25 +154,26 @@ void FragmentSum::share_unsent(const std::vector<bool>& has_contributed) {
     const std::vector<std::size_t> bounds = chunk.bounds();
     unsent.assign(bounds.back() - bounds.front(), 0.0F);
     for (; piece != pieces_.end() && piece->range.first < bounds.back(); ++piece) {
-      add(std::span(unsent).subspan(piece->range.first - bounds.front()), residual_of(piece->state.local));
+      add_scaled(std::span(unsent).subspan(piece->range.first - bounds.front()),
+                 residual_of(piece->state.local));
       piece->state.local = without_residual(piece->state.local);
     }
     compressed_allreduce::add_within_member(run_.world, unsent);
     if (has_contributed[static_cast<std::size_t>(own)])
-      add(sent.subspan(bounds.front()), unsent, -1 / sharers);
+      add_scaled(sent.subspan(bounds.front()), unsent, -1 / sharers);
   }
 }
 
 void FragmentSum::add_leftovers(std::span<float> values) {
   for (const Leftover& leftover : std::exchange(leftovers_, {}))
-    add(values.subspan(leftover.first), leftover.values);
+    add_scaled(values.subspan(leftover.first), leftover.values);
 }
 
 void FragmentSum::flush_residuals(std::span<float> values) {
   add_leftovers(values);
   for (Piece& piece : pieces_) {
     for (CodecState* const state : {&piece.state.local, &piece.state.owner}) {
-      add(values.subspan(piece.range.first), residual_of(*state));
+      add_scaled(values.subspan(piece.range.first), residual_of(*state));
       *state = without_residual(*state);
     }
   }
@@ -230,15 +222,15 @@ void FragmentSum::restore(const State& codecs, float weight, bool is_same_run) {
     const std::span<const float> values = codecs.array<float>(name);
     const bool fits = has_piece && values.size() == piece->range.size();
     if (fits && label.place == "owner" && piece->is_owned && codec_->has_feedback()) {
-      add(piece->state.owner.array(residual_name), values, weight);
+      add_scaled(piece->state.owner.array(residual_name), values, weight);
     } else if (fits && label.place == "local" && is_same_run) {
-      add(piece->state.local.array(residual_name), values, weight);
+      add_scaled(piece->state.local.array(residual_name), values, weight);
     } else {
       const std::size_t first = std::max(label.first, range_.first);
       const std::size_t last = std::min(label.first + values.size(), range_.last);
       if (first >= last) continue;
       leftovers_.push_back({first - range_.first, std::vector<float>(last - first)});
-      add(leftovers_.back().values, values.subspan(first - label.first, last - first), weight);
+      add_scaled(leftovers_.back().values, values.subspan(first - label.first, last - first), weight);
     }
   }
 }

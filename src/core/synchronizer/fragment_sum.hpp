@@ -25,7 +25,6 @@ class FragmentSum : private base::NonCopyable {
   /// `range` has the fragment's elements among the parameters. `codec` is null for exact sums, and must
   /// outlive this object. Not collective.
   FragmentSum(const Run& run, base::Range range, Codec* codec, std::uint64_t seed);
-  ~FragmentSum();
 
   /// Starts replacing `values` by their sum. `number` counts the exchanges of this fragment. `sent` is empty,
   /// or a copy of `values` from which wait() will have subtracted what the codec has not sent. Collective.
