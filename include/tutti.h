@@ -588,9 +588,10 @@ tutti_result_t tutti_method_advice(const char* method, tutti_advice_t* advice);
 /// Broadcasts rank 0's parameters and buffers. List the tensors in forward-pass order. Collective.
 tutti_result_t tutti_sync_create(tutti_comm_t comm, const tutti_tensor_t* tensors, size_t count,
                                  const tutti_sync_config_t* config, tutti_sync_t* sync);
-/// Like tutti_sync_create(), but for an elastic run with bsp, local or auto. `membership` must be unused. The
-/// first tutti_sync_next() joins the run and receives its state; later calls regroup automatically. Select
-/// each batch from the request and the membership's current rank and size.
+/// Like tutti_sync_create(), but for an elastic run. The method must be "bsp", "local" or "auto", and
+/// `membership` must not have been used before. The first tutti_sync_next() joins the run and receives its
+/// state; later calls regroup automatically. Select each batch from the request and the membership's current
+/// rank and size.
 tutti_result_t tutti_sync_create_elastic(tutti_membership_t membership, const tutti_tensor_t* tensors,
                                          size_t count, const tutti_sync_config_t* config, tutti_sync_t* sync);
 /// Frees the synchronizer. Without a prior tutti_sync_finish(), ranks that are still training get an error,

@@ -129,13 +129,14 @@ struct SyncTraits {
 /// request for the steps that it skips, so Request::step and Request::batch jump, and it leaves those batches
 /// out. Evaluate and save at the steps that you pass to next(), not at those with `step % n == 0`.
 ///
-/// **Your own collectives** are safe after next() or next_without_data() has returned nullopt. If the method
-/// is lockstep and all ranks take all steps (see traits()), they are also safe between any two requests. At
-/// other times they can deadlock, because a rank blocked in one stops contributing to the others.
+/// **Your own collectives** are safe after next() or next_without_data() has returned nullopt. They are also
+/// safe between any two requests if traits() has `is_lockstep` but not `skips_steps`, and all ranks have the
+/// same number of batches. At other times they can deadlock, because a rank blocked in one stops contributing
+/// to the others.
 ///
 /// **Errors.** Functions that communicate throw the errors of allreduce; afterwards only step(), save() and
-/// the destructor may be used. Gradients are passed on as they are, so that the program can skip a step. If
-/// one in host memory is not finite, the rank that it came from warns.
+/// the destructor may be used. Gradients are passed on as they are, so that the program can skip a step. A
+/// rank logs a warning if its own gradient contains NaN or Inf; gradients on a GPU are not checked.
 ///
 /// **Bad replicas.** The method local drops a replica from an exchange if it is not finite, or has moved far
 /// more than the others. It warns, resets the replica to the center, clears the tensors with an optimizer
@@ -283,9 +284,9 @@ class TUTTI_API Synchronizer {
   /// Restores this rank's own replica, so that the run continues bit for bit. Call it before next().
   void use_own_model();
 
-  /// Ends the run, and leaves the mean of the replicas in every rank's tensors. If the method sends changes
-  /// with a codec, all that is unsent travels once as int8. Collective.
-  /// Throws InvalidArgument if this rank still has optimizer steps to take; see next_without_data().
+  /// Ends the run, and leaves the mean of the replicas in every rank's tensors. If the method compresses
+  /// parameter changes, the remaining changes are flushed in one int8 allreduce. Collective. Throws
+  /// InvalidArgument if this rank still has optimizer steps to take; see next_without_data().
   void finish();
 
   /// Returns what this rank needs to resume the run, besides its own model and optimizer. All ranks call it:

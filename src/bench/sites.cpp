@@ -60,8 +60,8 @@ Rank first_rank_of(const collectives::Topology& topology, Rank node) {
   return static_cast<Rank>(std::ranges::find(topology.node_of, node) - topology.node_of.begin());
 }
 
-/// Collective. Takes the best of several transfers: the first includes connection setup, and noise only slows
-/// them down.
+/// Collective. Returns the highest rate of several transfers, since connection setup and noise can only lower
+/// it.
 double measure_rate(Communicator& world, const base::Clock& clock, Rank sender, Rank receiver) {
   constexpr int transfers = 3;
   std::vector<std::byte> data(world.rank() == sender || world.rank() == receiver ? 1 << 20 : 0);

@@ -83,7 +83,7 @@ struct Topology {
   }
 
   /// The number of shares that a rank handles on a level: all of them on level 0, and one on the top level.
-  /// Each inner level divides them among its owners.
+  /// The reduce-scatter of each inner level splits them evenly among the ranks that own a slice.
   std::size_t shares(std::size_t level = 0) const;
 
   /// The first of these shares. On the top level, whose number is inner.size(), it is the share of the rank.

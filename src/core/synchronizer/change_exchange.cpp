@@ -18,7 +18,7 @@
 namespace tutti::synchronizer {
 namespace {
 
-/// The first steps of a program are slow, and their median would be too.
+/// Warm-up steps are slow, so the median step time is used only after this many.
 constexpr std::uint64_t min_timed_steps = 5;
 
 /// Returns where a fragment begins: at its share of the elements, or else at the start of the row that
@@ -69,8 +69,8 @@ bool is_spoiled(const std::vector<bool>& has_sent, const std::vector<bool>& is_s
                   run.codec, codec->max_value()));
 }
 
-/// Whether a codec spends clearly more on a value than int8, so that rounding to that would betray the
-/// choice. The size of a linear codec's encoding is only a bound.
+/// Whether a codec sends at least 16 bits per value; int8 would then be less precise than the user asked for.
+/// Linear codecs are excluded, since their max_bytes() is only an upper bound.
 bool is_precise(const Codec& codec) {
   constexpr std::size_t count = 1 << 16;
   return codec.aggregation() != Aggregation::allreduce && codec.max_bytes(count) >= 2 * count;
@@ -156,8 +156,8 @@ void ChangeExchange::start(std::size_t fragment, std::uint64_t due) {
   }
   const Fragment& part = fragments_[fragment];
   own_report_ = report(fragment, read_change(part, sum_));
-  // This verdict is certain. During a delay, a shard of a larger replica would infect the other shards, and
-  // they would infect it again in turn.
+  // A non-finite replica is always dropped, so reset it now. With FSDP2, the NaN would otherwise spread to
+  // the other shards during the delay, and back to this one after its reset.
   if (check_.drops() && !std::isfinite(own_report_.norm)) restart_replica();
   sum_.resize(part.range.size());
   const std::span<float> change = sum_;
@@ -295,8 +295,8 @@ void ChangeExchange::adapt_pace(const Flight& flight) {
   if (std::ranges::max(new_paces) > 0) run_.journal(pace_journal_line(flight.sent_at, new_paces));
 }
 
-// A slow newcomer would hold up all others until its step time has made the round. An elastic run has no
-// replay, so the rank can decide alone meanwhile.
+// A slow rank that has just joined would stall the others until its step time is exchanged. Elastic runs are
+// never replayed, so it can lower its pace without a journal entry.
 void ChangeExchange::adapt_first_steps() {
   const bool is_new = run_.is_elastic && run_.timer.steps() <= min_timed_steps;
   if (!is_new || !policy_.pace.follows_speed || fastest_seconds_ == 0) return;
@@ -335,7 +335,8 @@ void ChangeExchange::average(std::size_t fragment, const Survey& survey, std::sp
   FragmentSum sum(run_, part.range, rounding.get(), 0);
   sum.start(change, {}, 0);
   sum.wait();
-  // If no rank has had data since the last exchange, the changes are what that one has left.
+  // If no rank has had data since the last exchange, only its compression error is left, so reuse its
+  // divisor.
   const Weights weights = weights_of(survey.reports[fragment], survey.is_sound);
   divide(change, weights.ranks > 0 ? weights.divisor : part.divisor);
 }
@@ -433,7 +434,7 @@ void ChangeExchange::restore(const State& state) {
     const std::optional<std::uint64_t> sent_at = state.find_integer(name_in(i, "sent_at"));
     part.sent_at = sent_at.value_or(run_.step);
     part.exchanges = state.find_integer(name_in(i, "exchanges")).value_or(0);
-    // All ranks must divide alike, and those of a new generation come from groups of different sizes.
+    // All ranks need the same divisor, but those of a new generation may have saved different ones.
     if (!run_.is_elastic) part.divisor = state.find_real(name_in(i, "divisor")).value_or(part.divisor);
     part.sum->restore(codecs, static_cast<float>(growth), sent_at && !run_.is_elastic);
     const std::optional<std::uint64_t> due = state.find_integer(name_in(i, "due"));

@@ -31,10 +31,10 @@ inline constexpr const char* pace_name = "pace";
 ///
 /// So the steps since start() stay in the replica, and so does all that the codec has not sent. That takes
 /// the place of error feedback, as in CSER (Xie et al., 2020). It saves an array, and later steps correct an
-/// outdated change instead of repeating it. In levels, the replicas of a node or site are one sender, and
-/// share what it has not sent.
+/// outdated change instead of repeating it. On several nodes, the changes of each node or site are summed
+/// before compression, and the compression error is split evenly among its ranks.
 ///
-/// start() cannot wait for the verdict on its change, so it goes by Report::size:
+/// start() must not block on the other ranks' reports, so it decides what to send from its own Report::size:
 ///
 ///     size      sent     if it is found sound                      if it is found bad
 ///     usual     yes      it is merged                              (never)
@@ -95,7 +95,7 @@ class ChangeExchange : private base::NonCopyable {
     std::uint64_t due = 0;
     std::vector<Report> reports = {};
     std::optional<Work> gathering = {};  ///< of the reports, until await() has begun
-    std::optional<Seconds> began = {};   ///< empty if it was restored
+    std::optional<Seconds> began = {};   ///< start time for the trace; empty after a restore
     bool has_arrived = false;
   };
 

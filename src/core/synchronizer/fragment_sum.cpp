@@ -106,8 +106,8 @@ void FragmentSum::start(std::span<float> values, std::span<float> sent, std::uin
     return;
   }
   if (codec_->has_feedback()) sent_ = sent;
-  // A slow link keeps all chunks in flight. Their residuals are freed early, or they would add up to an
-  // array.
+  // On a slow link, all chunks are in flight at once. Free each residual right after encoding, to limit peak
+  // memory.
   const bool returns_early = !sent_.empty() && !is_in_levels_;
   for (const compressed_allreduce::Chunk& chunk : chunks_)
     works_.emplace_back(compressed_allreduce::start_coded_allreduce(

@@ -188,8 +188,7 @@ class ParameterStepper final : public LockstepStepper {
     return mean_;
   }
 
-  // ---- Whole replicas, of which bad ones are dropped. Ranks wait for the exchange anyway, so they judge
-  // first.
+  // ---- Blocking average of whole replicas, with the check for bad ones before it
 
   std::vector<Report> gather_reports() {
     check_.repair_buffers();

@@ -94,7 +94,7 @@ Weights weights_of(std::span<const Report> reports, const std::vector<bool>& cou
 
 std::vector<bool> judge(std::span<const Report> reports) {
   std::vector<bool> is_sound(reports.size(), true);
-  // A rank that is found bad cannot vouch for another, so the others are judged again without it.
+  // A bad rank must not serve as a reference, so repeat the test without it until nothing changes.
   for (std::vector<bool> witnesses; witnesses != is_sound;) {
     witnesses = is_sound;
     for (std::size_t rank = 0; rank < reports.size(); ++rank) {
@@ -223,7 +223,7 @@ void ReplicaCheck::record(std::size_t fragment, std::span<const Report> reports,
       norms.push_back(static_cast<double>(reports[i].largest_norm));
   }
   if (norms.empty()) return;
-  // It is at most halved in a period, so that one quiet exchange does not set the standard.
+  // The reference norm is at most halved per period, so that one small change does not lower the threshold.
   usual_norm_ = std::max(usual_norm_ / std::exp2(1 / exchanges_per_period),
                          static_cast<float>(median_of(std::move(norms), false)));
   if (!is_sound[rank] || own.steps == 0) return;

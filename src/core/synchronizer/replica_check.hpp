@@ -95,8 +95,8 @@ class ReplicaCheck {
   void restart();
 
   /// Gives replicas that were dropped the buffers of a sound one, since a NaN stays in a running mean
-  /// forever. Collective. It is not part of warn_of_bad(), which ranks without data reach later than the
-  /// others.
+  /// forever. Collective. It cannot run in warn_of_bad(): ranks without data call that later, so collectives
+  /// would be mismatched.
   void repair_buffers();
   /// The same, also for a restart that the other ranks have not learned of yet.
   void repair_all_buffers();

@@ -47,8 +47,8 @@ Summary summary_of(const Run& run, const State& state) {
   return summary;
 }
 
-/// A replica may have gone bad since the last exchange, and two copies of it could outvote the sound ones. So
-/// those that are far from the center, compared with others of the same age, are the last choice.
+/// A replica may have diverged since the last exchange, and a copy of it would defeat the outlier test. So
+/// among replicas with the same number of merges, prefer those near the center.
 const Summary& choose_source(std::span<const Summary> all) {
   const auto is_near = [&](const Summary& own) {
     constexpr double max_ratio = 8;

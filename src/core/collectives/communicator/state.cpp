@@ -436,8 +436,8 @@ std::shared_ptr<CommunicatorState> CommunicatorState::create_part(std::vector<Ra
   return part;
 }
 
-/// Creates an internal subcommunicator of `members`, in that order. It shares this communicator's timeout,
-/// and its errors use this communicator's rank numbers. Collective.
+/// Creates an internal subcommunicator of `members`, in that order. It inherits this communicator's timeout,
+/// and its error messages report ranks as numbered in this communicator. Collective.
 std::shared_ptr<CommunicatorState> CommunicatorState::create_internal_part(const std::vector<Rank>& members,
                                                                            CommunicatorState& parent) {
   auto part =

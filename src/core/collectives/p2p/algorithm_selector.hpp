@@ -19,8 +19,8 @@ namespace tutti::collectives {
 /// schedule::check() has proved it canonical for this rank count.
 ///
 /// Predictions rely on one short measurement at startup, which can be far off on a loaded machine. So large
-/// inter-node calls consider only near-bandwidth-optimal algorithms, judged by the bytes on their busiest
-/// link rather than by timing.
+/// inter-node calls are restricted to algorithms that are nearly bandwidth-optimal, as computed from the
+/// bytes on their busiest link.
 ///
 /// It sends no messages and gives the same answers on every rank, so it also serves to predict a job that
 /// does not run.

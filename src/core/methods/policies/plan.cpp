@@ -13,7 +13,7 @@
 namespace tutti::methods {
 namespace {
 
-/// An exchange that runs behind further steps may use this fraction of their time. The rest absorbs noise.
+/// An exchange that overlaps with compute may take this fraction of the compute time; the rest is headroom.
 constexpr double link_utilization = 0.8;
 constexpr double usual_density = 0.15;
 constexpr std::uint64_t usual_block = 8192;
@@ -39,7 +39,7 @@ std::optional<std::string> plan_bsp(const Job& job, const PlanningPolicy& policy
   const double waiting = policy.may_skip_steps ? speeds.slowest / speeds.mean - 1 : 0;
   const std::array names{"bsp", "bsp+int8", "bsp+int4"};
   const std::array overheads{overhead({}), overhead(job.int8), overhead(job.int4)};
-  // A coarser codec must save a noticeable part of the step.
+  // Use a lossier codec only if it saves a noticeable fraction of the step time.
   const double accepted = std::max(policy.overhead, std::ranges::min(overheads) + policy.overhead / 2);
   std::size_t chosen = 0;
   while (overheads[chosen] > accepted) ++chosen;
@@ -77,7 +77,7 @@ class LocalPlans {
         slowness_(speeds.slowest <= max_slowness * step_ ? speeds.slowest / step_ : 1) {}
 
   std::string best() {
-    // Replicas that hardly ever meet learn no more than one alone, so a short run waits instead.
+    // With too few exchanges, replicas learn no more than a single rank, so cap the period in short runs.
     constexpr std::uint64_t min_periods = 16;
     const std::uint64_t max_period = std::clamp<std::uint64_t>(
         policy_.steps > 0 ? std::bit_floor(policy_.steps / min_periods) : 1024, 16, 1024);
