@@ -491,11 +491,12 @@ typedef struct {
   const char* name;  ///< by default, its index
   size_t rows;       ///< as in tutti_parameter_t
   int32_t role;      ///< TUTTI_PARAMETER by default
-  int32_t reserved;
+  int32_t uncompressed;  ///< exempts it from the codec
+  size_t fragment;       ///< for local:fragments=F; if all are 0, the fragments have equal sizes
 } tutti_tensor_t;
 
 #define TUTTI_TENSOR_INIT \
-  { sizeof(tutti_tensor_t), 0, 0, 0, 0, 0, 0 }
+  { sizeof(tutti_tensor_t), 0, 0, 0, 0, 0, 0, 0 }
 
 /// See tutti::SyncOptions. All ranks need the same settings, except for the callbacks, which run on the
 /// calling thread.

@@ -34,6 +34,7 @@
 #include "train/elastic.hpp"
 #include "train/options.hpp"
 #include "train/trainer.hpp"
+#include "tutti/catalog.hpp"
 #include "tutti/launcher.hpp"
 #include "tutti/session.hpp"
 
@@ -62,10 +63,11 @@ void print_entry(std::string_view name, std::string_view summary, const base::Re
 int list_codecs() {
   for (const CodecDescriptor& codec : codecs::codec_table()) {
     print_entry(codec.name, codec.summary, codec.make, codec.advice);
+    if (!codec.keeps_zeros) print_note("Also moves values that no rank changes, such as pruned weights");
     if (codecs::make_codec(codec.name)->device_format() == nullptr) print_note("Not on GPUs");
   }
-  print_entry("auto", "The fastest of several codecs above on this network, by measurement. Not on GPUs",
-              reducer::read_error_class, {});
+  print_entry("auto", reducer::autotuning_summary, reducer::read_error_class, {});
+  print_note("Not on GPUs");
   fmt::print("\nExample: tutti train --codec int8:block=128\n");
   return 0;
 }
@@ -277,7 +279,7 @@ Subcommand describe_train() {
     }
     if (arguments->list_codecs) return list_codecs();
     // --sync METHOD+CODEC, as the method auto prints it, stands for two options.
-    if (auto [method, codec] = synchronizer::split_setting(arguments->options.sync); !codec.empty()) {
+    if (auto [method, codec] = split_setting(arguments->options.sync); !codec.empty()) {
       base::require(arguments->options.codec.empty(),
                     "--sync {} names a codec, and so does --codec {}; omit one of them",
                     arguments->options.sync, arguments->options.codec);

@@ -298,6 +298,9 @@ struct CodecDescriptor {
   /// options, and from any thread.
   std::function<std::unique_ptr<Codec>(OptionParser& options)> make;
   Advice advice = {};  ///< what codec_advice() returns
+  /// Whether a value that is zero on all ranks, in all steps, is decoded as zero. Otherwise the codec also
+  /// moves weights that no rank trains, such as pruned ones.
+  bool keeps_zeros = true;
   /// For built-in codecs: whether "auto" may select it. It must need as few steps as uncompressed gradients,
   /// and differ in cost from the other candidates.
   bool is_automatic = false;

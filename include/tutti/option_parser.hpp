@@ -24,8 +24,12 @@ class TUTTI_API OptionParser {
  public:
   /// An option that has been asked for.
   struct Option {
-    std::string name;      ///< the part before '='
-    std::string fallback;  ///< the default, as a user would write it
+    /// Which function has read it.
+    enum class Kind : std::uint8_t { number, real, choice, flag, text };
+
+    Kind kind = Kind::text;  ///< the type of its values
+    std::string name;        ///< the part before '='
+    std::string fallback;    ///< the default, as a user would write it
     /// The other values of a choice or a flag. Empty for numbers and strings.
     std::vector<std::string> alternatives = {};
   };

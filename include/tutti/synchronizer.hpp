@@ -59,6 +59,9 @@ struct SyncOptions {
   /// Number of values, such as the loss, that are summed with the gradients; see totals(). With
   /// ReducerOptions::stream and bsp, they need Op::sum.
   std::size_t totals = 0;
+  /// If true, the constructor leaves the tensors alone, so that the program can load weights later. Begin the
+  /// run with restore(), which then broadcasts rank 0's model unless the state has entries of the ranks.
+  bool defers_broadcast = false;
 
   /// Reads a tensor that has no `values`, for example because it is not fp32. The span starts at element
   /// `offset` of the tensor. Called only from within Synchronizer functions, on the caller's thread.
@@ -116,8 +119,12 @@ struct SyncTraits {
   /// Whether slow ranks of such a method may skip steps, as with local:pace=… and auto.
   bool skips_steps = false;
   /// Whether the method may keep state that began as the model, such as a center. Weights that are loaded
-  /// after the constructor then need Synchronizer::restore().
+  /// after the first next() then need Synchronizer::restore().
   bool remembers_model = false;
+  /// Whether it writes to the parameters. An optimizer with its own copy of them would undo that.
+  bool averages_parameters = false;
+  bool has_outer_momentum = false;    ///< whether it may keep a velocity of the center
+  bool has_phases = false;            ///< whether it changes at a planned step, as after a warm-up
   bool depends_on_gradients = false;  ///< whether their values decide in which steps ranks exchange
   bool changes_momentum = false;      ///< whether it writes to tensors with Role::momentum
 };
@@ -172,6 +179,10 @@ class TUTTI_API Synchronizer {
     std::size_t count = 0;  ///< needed only without `values`
     std::size_t rows = 0;   ///< as in Reducer::Parameter
     Role role = Role::parameter;
+    bool compress = true;  ///< if false, this parameter is sent exactly, even if there is a codec
+    /// For local:fragments=F, the fragment of this parameter. The numbers must rise from 0 to F - 1 along the
+    /// list. If all are 0, the model is cut into fragments of equal size.
+    std::size_t fragment = 0;
   };
 
   /// What the program must do before it calls next() again.
@@ -205,10 +216,10 @@ class TUTTI_API Synchronizer {
   ///   may be dropped, giving two gradient requests in a row, and the step may jump. Select each batch by
   ///   Request::batch, Membership::rank() and Membership::size(), and end the loop based on the step.
   /// - Only next() and finish() communicate. Ranks do not synchronize at `until`, and may pass different
-  ///   values. use_common_model() gives the center if the method sends changes, and otherwise keeps this
-  ///   rank's replica. The result of save() omits codec state and in-flight exchanges, so any process can
-  ///   load it. Pass it to restore() before the first next(); the run resumes from the newest state that any
-  ///   process has.
+  ///   values. use_common_model() keeps this rank's replica, which is
+  ///   closer to the mean than the center is. The result of save() omits codec state and in-flight exchanges,
+  ///   so any process can load it. Pass it to restore() before the first next(); the run resumes from the
+  ///   newest state that any process has.
   /// - finish() ends the run for all processes. After request_stop(), later processes can resume it.
   /// - next() and finish() throw the errors of Membership::next(), after which save() still works, and
   ///   PeerLostError if the run has ended without this process. MembershipOptions::on_wait may also call
@@ -289,9 +300,9 @@ class TUTTI_API Synchronizer {
   /// InvalidArgument if this rank still has optimizer steps to take; see next_without_data().
   void finish();
 
-  /// Returns what this rank needs to resume the run, besides its own model and optimizer. All ranks call it:
-  /// after next() has returned nullopt, or, if all ranks take all steps, before they compute the same
-  /// gradient. It waits for an exchange that is in flight, but sends no array and changes no result.
+  /// Returns what this rank needs to resume the run, besides its own model and optimizer. Call it after
+  /// next() has returned nullopt, or, if all ranks take all steps, before a gradient is computed. It waits
+  /// for an exchange that is in flight, but changes no result. It is collective only with `gathers_codec`.
   ///
   /// | common entries | |
   /// |---|---|

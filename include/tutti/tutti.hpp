@@ -15,6 +15,7 @@
 /// synchronizer.hpp for local SGD and the other synchronization methods.
 #include "tutti/advice.hpp"
 #include "tutti/buffer.hpp"
+#include "tutti/catalog.hpp"
 #include "tutti/codec.hpp"
 #include "tutti/communicator.hpp"
 #include "tutti/error.hpp"

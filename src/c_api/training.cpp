@@ -88,7 +88,9 @@ std::vector<Synchronizer::Tensor> tensors_from(const tutti_tensor_t* tensors, st
                    .values = array(given.values, given.values != nullptr ? given.count : 0, "values"),
                    .count = given.count,
                    .rows = given.rows,
-                   .role = enumerator(given.role, Synchronizer::Role::second_moment, "role")});
+                   .role = enumerator(given.role, Synchronizer::Role::second_moment, "role"),
+                   .compress = given.uncompressed == 0,
+                   .fragment = given.fragment});
   }
   return all;
 }

@@ -20,7 +20,7 @@ WITHOUT_C_FUNCTION = {
     "it is a loop around tutti_membership_next": "Membership::run",
     "the whole identity is in the config": "Membership::add_identity",
     "a codec is a C++ class": " ".join(codec_interface()),
-    "it is for bridges that support any method; a C program knows its own": "Synchronizer::traits",
+    "they are for bridges that support any method; a C program knows its own": "Synchronizer::traits list_methods list_codecs split_setting",
     "C has the two built-in stores": "Store::Store Store::propose Store::find Store::host",
 }
 

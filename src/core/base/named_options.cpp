@@ -91,20 +91,28 @@ std::string help_of(const OptionParser::Option& option) {
   return fmt::format("{}={}|{}", option.name, option.fallback, fmt::join(option.alternatives, "|"));
 }
 
-/// Maps the help of each option that `read` asks for when `option` has another value to those values.
-std::map<std::string, std::vector<std::string>> dependent_options(const ReadOptions& read,
-                                                                  const OptionParser::Option& option) {
-  std::map<std::string, std::vector<std::string>> found;
+/// Calls visit(value, options asked for) for each other value of `option` that suits the other defaults.
+template <class Visit>
+void try_alternatives(const ReadOptions& read, const OptionParser::Option& option, const Visit& visit) {
   for (const std::string& value :
        option.fallback.empty() ? std::vector<std::string>{"..."} : option.alternatives) {
     OptionParser options("", fmt::format("{}={}", option.name, value));
     try {
       read(options);
     } catch (const InvalidArgument&) {
-      continue;  // this value cannot be used with the other defaults
+      continue;
     }
-    for (const OptionParser::Option& asked : options.asked()) found[help_of(asked)].push_back(value);
+    visit(value, options.asked());
   }
+}
+
+/// Maps the help of each option that `read` asks for when `option` has another value to those values.
+std::map<std::string, std::vector<std::string>> dependent_options(const ReadOptions& read,
+                                                                  const OptionParser::Option& option) {
+  std::map<std::string, std::vector<std::string>> found;
+  try_alternatives(read, option, [&](const std::string& value, const std::vector<OptionParser::Option>& all) {
+    for (const OptionParser::Option& asked : all) found[help_of(asked)].push_back(value);
+  });
   return found;
 }
 
@@ -119,6 +127,23 @@ std::vector<OptionParser::Option> default_options(const ReadOptions& read) {
   OptionParser options("", "");
   read(options);
   return options.asked();
+}
+
+std::vector<OptionParser::Option> all_options(const ReadOptions& read) {
+  const std::vector<OptionParser::Option> defaults = default_options(read);
+  std::vector<OptionParser::Option> all = defaults;
+  for (const OptionParser::Option& option : defaults) {
+    try_alternatives(read, option, [&](const std::string&, const std::vector<OptionParser::Option>& asked) {
+      for (const OptionParser::Option& each : asked) {
+        const auto known = std::ranges::find(all, each.name, &OptionParser::Option::name);
+        if (known == all.end())
+          all.push_back(each);
+        else if (known->fallback != each.fallback)
+          known->fallback.clear();
+      }
+    });
+  }
+  return all;
 }
 
 std::string describe_options(const ReadOptions& read) {

@@ -32,6 +32,9 @@ using ReadOptions = std::function<void(OptionParser& options)>;
 /// Returns the options that `read` asks for if none is given.
 std::vector<OptionParser::Option> default_options(const ReadOptions& read);
 
+/// Also returns the options that depend on another one. A default that depends on another option is empty.
+std::vector<OptionParser::Option> all_options(const ReadOptions& read);
+
 /// Returns a help text such as "merge=average|bmuf, alpha=0.5, block=0.5 (with merge=bmuf)". It finds options
 /// that depend on another one by calling `read` with each alternative of the default ones.
 std::string describe_options(const ReadOptions& read);

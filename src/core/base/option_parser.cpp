@@ -42,7 +42,7 @@ const std::string* OptionParser::find(Option option) {
 
 std::uint64_t OptionParser::number(std::string_view name, std::uint64_t fallback, std::uint64_t min,
                                    std::uint64_t max) {
-  const std::string* text = find({std::string(name), std::to_string(fallback)});
+  const std::string* text = find({Option::Kind::number, std::string(name), std::to_string(fallback)});
   if (text == nullptr) return fallback;
   std::uint64_t value = 0;
   base::require(base::read_number(*text, value) && value >= min && value <= max,
@@ -51,7 +51,7 @@ std::uint64_t OptionParser::number(std::string_view name, std::uint64_t fallback
 }
 
 double OptionParser::real(std::string_view name, double fallback, double min, double max) {
-  const std::string* text = find({std::string(name), fmt::format("{}", fallback)});
+  const std::string* text = find({Option::Kind::real, std::string(name), fmt::format("{}", fallback)});
   if (text == nullptr) return fallback;
   double value = 0;
   base::require(base::read_number(*text, value) && value >= min && value <= max,
@@ -61,7 +61,7 @@ double OptionParser::real(std::string_view name, double fallback, double min, do
 
 std::size_t OptionParser::index(std::string_view name, const std::vector<std::string_view>& allowed) {
   base::require(!allowed.empty(), "{}: option '{}' has no value to choose from", owner_, name);
-  const std::string* text = find({std::string(name), std::string(allowed.front()),
+  const std::string* text = find({Option::Kind::choice, std::string(name), std::string(allowed.front()),
                                   std::vector<std::string>(allowed.begin() + 1, allowed.end())});
   if (text == nullptr) return 0;
   const auto found = std::ranges::find(allowed, *text);
@@ -71,14 +71,15 @@ std::size_t OptionParser::index(std::string_view name, const std::vector<std::st
 }
 
 bool OptionParser::flag(std::string_view name, bool fallback) {
-  const std::string* text = find({std::string(name), fallback ? "on" : "off", {fallback ? "off" : "on"}});
+  const std::string* text =
+      find({Option::Kind::flag, std::string(name), fallback ? "on" : "off", {fallback ? "off" : "on"}});
   if (text == nullptr) return fallback;
   base::require(*text == "on" || *text == "off", "{}: {}='{}': expected on or off", owner_, name, *text);
   return *text == "on";
 }
 
 std::string OptionParser::text(std::string_view name, std::string_view fallback) {
-  const std::string* text = find({std::string(name), std::string(fallback)});
+  const std::string* text = find({Option::Kind::text, std::string(name), std::string(fallback)});
   return text == nullptr ? std::string(fallback) : *text;
 }
 

@@ -38,6 +38,7 @@ CodecDescriptor describe_onebit() {
           "1-bit Adam, ICML 2021",
       .make = make_onebit,
       .advice = delayed_gradient_advice(),
+      .keeps_zeros = false,
       .variants = {"block=128", "feedback=off", "warmup=1"},
       .max_error = 0.9};
 }

@@ -221,6 +221,7 @@ CodecDescriptor describe_powersgd() {
   return {.name = "powersgd",
           .summary = "Low-rank matrices. Vogels, Karimireddy, Jaggi, PowerSGD, NeurIPS 2019",
           .make = make_powersgd,
+          .keeps_zeros = false,
           .is_automatic = true,
           .variants = {"warmup=1", "rank=1", "rank=5:warmup=1", "rank=2"},
           .max_error = 0.999};

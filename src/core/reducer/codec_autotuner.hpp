@@ -19,6 +19,9 @@ namespace tutti::reducer {
 /// Parses the codec option of a Reducer. For "auto" and "auto:error=CLASS" it returns the error class up
 /// to which codecs may be chosen; otherwise nothing. Throws InvalidArgument if `codec` is invalid.
 std::optional<ErrorClass> autotuning_error_class(std::string_view codec);
+/// What listings say about the codec "auto".
+inline constexpr std::string_view autotuning_summary =
+    "The fastest of several codecs on this network, by measurement";
 /// Reads the options of the codec "auto".
 ErrorClass read_error_class(OptionParser& options);
 

@@ -4,7 +4,7 @@
 #include "methods/policies/policy.hpp"
 #include "reducer/codec_autotuner.hpp"
 #include "reducer/cost.hpp"
-#include "synchronizer/stepper.hpp"
+#include "tutti/catalog.hpp"
 
 namespace tutti {
 
@@ -23,7 +23,7 @@ const Advice& codec_advice(std::string_view codec) {
 }
 
 const Advice& method_advice(std::string_view method) {
-  return methods::find_method(synchronizer::split_setting(method).first).advice;
+  return methods::find_method(split_setting(method).first).advice;
 }
 
 }  // namespace tutti

@@ -121,8 +121,8 @@ class BackgroundStepper final : public Stepper {
   void restore(const State& state) override {
     load_arrays(run_, state, policy_.center.state());
     // A straggler may already be at the staleness bound, which checkpoints do not record. So the first round
-    // after a restore waits for all ranks.
-    needs_full_round_ = true;
+    // after a restore waits for all ranks, unless the run only begins.
+    needs_full_round_ = run_.step > 0;
   }
 
  private:

@@ -21,9 +21,15 @@ namespace {
 /// Warm-up steps are slow, so the median step time is used only after this many.
 constexpr std::uint64_t min_timed_steps = 5;
 
-/// Returns where a fragment begins: at its share of the elements, or else at the start of the row that
-/// contains that element, so that codecs such as powersgd see matrices.
+/// Returns where a fragment begins. Unless the program has chosen that, it is at the fragment's share of the
+/// elements, or else at the start of the row that contains that element, so that codecs such as powersgd see
+/// matrices.
 std::size_t start_of_fragment(const Tensors& parameters, std::size_t fragment, std::size_t fragments) {
+  if (parameters.entries().back().tensor.fragment > 0) {
+    const auto first = std::ranges::find(parameters.entries(), fragment,
+                                         [](const Tensors::Entry& entry) { return entry.tensor.fragment; });
+    return first == parameters.entries().end() ? parameters.size() : first->first;
+  }
   const std::size_t element = base::part_of(parameters.size(), fragment, fragments).first;
   for (const Tensors::Entry& entry : parameters.entries()) {
     if (element >= entry.range().last) continue;
@@ -182,12 +188,19 @@ void ChangeExchange::start(std::size_t fragment, std::uint64_t due) {
   is_flushed_ = false;
 }
 
-void ChangeExchange::await() {
-  if (!flight_ || flight_->has_arrived) return;
+void ChangeExchange::receive() {
+  if (!flight_ || flight_->stage != Flight::Stage::in_transit) return;
   if (!flight_->gathering) base::fail<Error>("the exchange after step {} has failed", flight_->sent_at);
-  FragmentSum& sum = *fragments_[flight_->fragment].sum;
   std::exchange(flight_->gathering, std::nullopt)->wait();
-  sum.wait();
+  fragments_[flight_->fragment].sum->wait();
+  flight_->stage = Flight::Stage::received;
+}
+
+void ChangeExchange::await() {
+  receive();
+  if (!flight_ || flight_->stage == Flight::Stage::checked) return;
+  flight_->stage = Flight::Stage::in_transit;  // after an error below, receive() refuses to go on
+  FragmentSum& sum = *fragments_[flight_->fragment].sum;
   const std::vector<bool> has_sent = senders_in(flight_->reports);
   sum.share_unsent(has_sent);
   const std::vector<bool> is_sound = judge(flight_->reports);
@@ -196,7 +209,7 @@ void ChangeExchange::await() {
     sum.reset();
   else if (!base::all_finite(sum_))
     throw_overflow(run_, codec_.get());
-  flight_->has_arrived = true;
+  flight_->stage = Flight::Stage::checked;
 }
 
 void ChangeExchange::merge() {
@@ -368,6 +381,8 @@ CommonModel ChangeExchange::write_mean(const std::function<void()>& before_writi
   std::vector<float> buffer;  // `sum_` may hold a fragment that is not due yet
   const Survey found = survey(buffer);
   const CommonModel common = common_model_of(run_, found.is_sound, true);
+  // If all ranks have loaded the same weights, rounding their changes would only add an error.
+  if (found.are_equally_changed() && differing_ranges(run_.world, run_.parameters).empty()) return common;
   bool has_written = false;
   for (std::size_t i = 0; i < fragments_.size(); ++i) {
     if (found.is_unchanged(i)) continue;
@@ -385,6 +400,14 @@ CommonModel ChangeExchange::write_mean(const std::function<void()>& before_writi
 
 bool ChangeExchange::Survey::is_unchanged(std::size_t fragment) const {
   return std::ranges::all_of(reports[fragment], [](const Report& report) { return report.norm == 0; });
+}
+
+bool ChangeExchange::Survey::are_equally_changed() const {
+  const bool is_changed = std::ranges::any_of(reports, [](const auto& all) { return all.front().norm != 0; });
+  return is_changed && std::ranges::all_of(reports, [](const std::vector<Report>& all) {
+           return std::ranges::all_of(all,
+                                      [&](const Report& report) { return report.norm == all.front().norm; });
+         });
 }
 
 // ---- Saved state
@@ -408,7 +431,7 @@ void ChangeExchange::save_portable(State& own) const {
 }
 
 void ChangeExchange::save(State& own) {
-  await();
+  receive();
   save_progress(own, {});
   if (!flight_) return;
   const std::size_t i = flight_->fragment;
@@ -416,6 +439,7 @@ void ChangeExchange::save(State& own) {
   std::memcpy(reports.data(), flight_->reports.data(), reports.size());
   own.set_integer(name_in(i, "in_flight_since"), flight_->sent_at);
   own.set_integer(name_in(i, "due"), flight_->due);
+  own.set_integer(name_in(i, "is_checked"), flight_->stage == Flight::Stage::checked ? 1 : 0);
   own.set_array(name_in(i, "reports"), std::move(reports));
   own.set_array(name_in(i, "sum_of_changes"), sum_);
   own.set_array(name_in(i, "sent"), sent_);
@@ -443,7 +467,8 @@ void ChangeExchange::restore(const State& state) {
                      .sent_at = state.integer(name_in(i, "in_flight_since")),
                      .due = *due,
                      .reports = std::vector<Report>(static_cast<std::size_t>(run_.world.size())),
-                     .has_arrived = true};
+                     .stage = state.integer(name_in(i, "is_checked")) != 0 ? Flight::Stage::checked
+                                                                           : Flight::Stage::received};
     std::vector<std::uint8_t> reports(std::span(flight_->reports).size_bytes());
     load_array<std::uint8_t>(state, name_in(i, "reports"), reports);
     std::memcpy(flight_->reports.data(), reports.data(), reports.size());
@@ -451,6 +476,7 @@ void ChangeExchange::restore(const State& state) {
     sent_.resize(part.range.size());
     load_array<float>(state, name_in(i, "sum_of_changes"), sum_);
     load_array<float>(state, name_in(i, "sent"), sent_);
+    if (flight_->stage == Flight::Stage::received) part.sum->resume(sent_, part.exchanges);
   }
 }
 

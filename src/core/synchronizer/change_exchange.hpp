@@ -22,7 +22,7 @@ inline constexpr const char* pace_name = "pace";
 /// Averages replicas by exchanging their changes since the last common model, the center. Changes are small
 /// and add up, so a codec can compress them, which it cannot do with parameters.
 ///
-/// The model is cut into fragments of equal size, of which at most one is in flight. With x for the replica,
+/// The model is cut into fragments, of which at most one is in flight. With x for the replica,
 /// c for the center, and R for the rounding of the program's tensors:
 /// 1. start() sends q, which is x - R(c) as the codec encodes it, and a Report. It leaves x alone.
 /// 2. The program goes on training for `delay` steps.
@@ -74,6 +74,7 @@ class ChangeExchange : private base::NonCopyable {
   /// the residuals, and changes no state.
   CommonModel write_mean(const std::function<void()>& before_writing);
 
+  /// Not collective.
   void save(State& own);
   /// See Stepper::save_portable(). The replica still contains the change of a fragment in flight, so only the
   /// owners' residual of that fragment is lost.
@@ -90,13 +91,19 @@ class ChangeExchange : private base::NonCopyable {
   };
 
   struct Flight {
+    enum class Stage : std::uint8_t {
+      in_transit,
+      received,  ///< this rank has the sum and the reports
+      checked    ///< it has its share of the compression error, and knows that the sum can be used
+    };
+
     std::size_t fragment = 0;
     std::uint64_t sent_at = 0;
     std::uint64_t due = 0;
     std::vector<Report> reports = {};
-    std::optional<Work> gathering = {};  ///< of the reports, until await() has begun
+    std::optional<Work> gathering = {};  ///< of the reports, until receive() has begun
     std::optional<Seconds> began = {};   ///< start time for the trace; empty after a restore
-    bool has_arrived = false;
+    Stage stage = Stage::in_transit;
   };
 
   /// What all ranks have found out about their whole replicas.
@@ -106,7 +113,12 @@ class ChangeExchange : private base::NonCopyable {
 
     /// Whether all replicas equal the center in a fragment.
     bool is_unchanged(std::size_t fragment) const;
+    /// Whether all replicas differ from the center, and by the same distance in each fragment.
+    bool are_equally_changed() const;
   };
+
+  /// The part of await() that starts no collective, so that one rank alone may call it.
+  void receive();
 
   /// Calls visit(i, R(c)) for the elements of a range, which `i` counts from 0.
   template <class Visit>

@@ -15,9 +15,16 @@
 #include "collectives/communicator/state.hpp"
 #include "reducer/codec_autotuner.hpp"
 #include "reducer/states.hpp"
+#include "tutti/catalog.hpp"
 
 namespace tutti::synchronizer {
 namespace {
+
+/// Describes how a tensor is sent, as far as that differs from the default.
+std::string treatment_of(const Synchronizer::Tensor& tensor) {
+  return fmt::format("{}{}", tensor.compress ? "" : ", uncompressed",
+                     tensor.fragment > 0 ? fmt::format(", fragment {}", tensor.fragment) : "");
+}
 
 void require_same_settings(const Run& run) {
   base::Settings settings = settings_of(run);
@@ -26,8 +33,8 @@ void require_same_settings(const Run& run) {
       const Synchronizer::Tensor& tensor = tensors.entries()[i].tensor;
       settings.emplace_back(
           fmt::format("{} {}", role, i),
-          fmt::format("'{}' ({} elements, {} rows{})", tensor.name, tensor.count, tensor.rows,
-                      tensor.role == Synchronizer::Role::momentum ? ", momentum" : ""));
+          fmt::format("'{}' ({} elements, {} rows{}{})", tensor.name, tensor.count, tensor.rows,
+                      tensor.role == Synchronizer::Role::momentum ? ", momentum" : "", treatment_of(tensor)));
     }
   };
   add("parameter", run.parameters);
@@ -81,6 +88,22 @@ void require_valid_tensors(const Run& run) {
                   "the name '{}' is repeated or has a line break; give each parameter a name of its own",
                   name);
   }
+}
+
+void require_valid_fragments(const Run& run, std::span<const methods::Phase> phases) {
+  std::size_t last = 0;
+  for (const Tensors::Entry& entry : run.parameters.entries()) {
+    const std::size_t fragment = entry.tensor.fragment;
+    base::require(
+        fragment == last || (fragment == last + 1 && &entry != run.parameters.entries().data()),
+        "parameter '{}' is in fragment {}; list the parameters by fragment, from 0 on and without gaps",
+        entry.tensor.name, fragment);
+    last = fragment;
+  }
+  const auto* const lockstep = std::get_if<methods::LockstepPolicy>(&phases.back().policy);
+  base::require(last == 0 || (lockstep != nullptr && lockstep->schedule.fragments == last + 1),
+                "the parameters are in {0} fragments, but the method is '{1}'; use local:fragments={0}",
+                last + 1, run.options.method);
 }
 
 void require_valid_options(const SyncOptions& options, std::span<const methods::Phase> phases) {
@@ -142,6 +165,7 @@ base::Settings settings_of(const Run& run) {
           {"seed", std::to_string(options.reducer.seed)},
           {"totals", std::to_string(options.totals)},
           {"uneven_data", options.uneven_data ? "on" : "off"},
+          {"defers_broadcast", options.defers_broadcast ? "on" : "off"},
           {"a journal of", fmt::format("{} bytes", options.replay.size())}};
 }
 
@@ -156,6 +180,7 @@ std::vector<methods::Phase> checked_phases(const Run& run) {
     phases = methods::make_phases(run.options.method, run.world.rank(), run.world.size(), run.options.steps,
                                   run.options.reducer.seed);
     require_valid_options(run.options, phases);
+    require_valid_fragments(run, phases);
     if (run.is_elastic)
       require_valid_for_membership(run.options);
     else
@@ -169,9 +194,9 @@ std::uint64_t hash_of_layout(const Tensors& tensors) {
   std::uint64_t hash = 0;
   for (const Tensors::Entry& entry : tensors.entries()) {
     const Synchronizer::Tensor& tensor = entry.tensor;
-    hash = base::hash_string(
-        fmt::format("{} {} {} {}", tensor.name, tensor.count, tensor.rows, static_cast<int>(tensor.role)),
-        hash);
+    hash = base::hash_string(fmt::format("{} {} {} {}{}", tensor.name, tensor.count, tensor.rows,
+                                         static_cast<int>(tensor.role), treatment_of(tensor)),
+                             hash);
   }
   return hash;
 }
@@ -213,7 +238,10 @@ void require_restorable(const State& state, const Run& run, bool with_parameters
     base::require(
         !with_parameters || has("parameter_hash", [&] { return hash_of_values(run.parameters); }),
         "the parameters are not those that this rank had when its state was saved; load each rank's own "
-        "model after the Synchronizer is created, which copies that of rank 0, and before its state");
+        "model {}",
+        run.options.defers_broadcast
+            ? "together with its state"
+            : "after the Synchronizer is created, which copies that of rank 0, and before its state");
   });
 }
 

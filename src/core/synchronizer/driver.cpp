@@ -26,9 +26,12 @@ Driver::Driver(Communicator& communicator, const std::vector<Synchronizer::Tenso
   for (std::size_t i = 0; i < run_.parameters.entries().size(); ++i)
     parameter_of_[run_.parameters.entries()[i].index] = i;
   if (!methods::is_bsp(phases_) && (options.reducer.stream || gpu_.has_gpu_tensors())) stage_through_host();
-  if (is_elastic) return;
+  if (!is_elastic && !options.defers_broadcast) broadcast_model();
+}
+
+void Driver::broadcast_model() {
   for (const Tensors* const part : {&run_.parameters, &run_.buffers})
-    broadcast(communicator, *part, differing_ranges(communicator, *part), "model of rank 0");
+    broadcast(run_.world, *part, differing_ranges(run_.world, *part), "model of rank 0");
 }
 
 Driver& Driver::usable(std::string_view call) {
@@ -147,7 +150,7 @@ void Driver::use_common_model() {
                 "next_without_data() has returned nothing");
   if (own_model_) return;
   OwnModel own;
-  guarded([&] { make_model_common(&own, !run_.is_elastic); });
+  if (!run_.is_elastic) guarded([&] { make_model_common(&own); });
   own_model_ = std::move(own);
 }
 
@@ -173,7 +176,7 @@ void Driver::make_final_model() {
   guarded([&] {
     if (stepper_) stepper_->finish();
     if (stepper_) stepper_->close();
-    make_model_common(nullptr, true);
+    make_model_common(nullptr);
   });
 }
 
@@ -254,6 +257,7 @@ void Driver::restore(const State& saved) {
     stepper_.reset();
     request_.reset();
     is_given_up_ = false;
+    if (run_.options.defers_broadcast && !run_.is_elastic && saved.owners().empty()) broadcast_model();
     run_.step = state.integer("step");
     run_.updates = state.find_integer("updates").value_or(run_.step);
     run_.batch = state.find_integer("batch").value_or(run_.step);
@@ -367,7 +371,7 @@ void Driver::begin_journal() {
   run_.journal(journal_line(header));
 }
 
-void Driver::make_model_common(OwnModel* own, bool averages) {
+void Driver::make_model_common(OwnModel* own) {
   const auto keep = [own](const Tensors& tensors, std::span<const base::Range> ranges) {
     for (std::size_t i = 0; own != nullptr && i < ranges.size(); ++i) {
       own->push_back({&tensors, ranges[i].first, std::vector<float>(ranges[i].size())});
@@ -376,11 +380,6 @@ void Driver::make_model_common(OwnModel* own, bool averages) {
   };
   const auto keep_parameters = [&] { keep(run_.parameters, std::array{run_.parameters.all()}); };
   const bool replicas_differ = stepper_ && run_.replicas == Replicas::parameters_differ;
-  if (!averages) {
-    if (!replicas_differ || stepper_->common_center().empty()) return;
-    keep_parameters();
-    return run_.parameters.write(0, stepper_->common_center());
-  }
   const CommonModel common =
       replicas_differ ? stepper_->write_common_parameters(keep_parameters) : CommonModel();
   const auto average_differing = [&](const Tensors& tensors) {

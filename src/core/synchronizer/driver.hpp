@@ -133,9 +133,10 @@ class Driver {
   void create_stepper(bool may_begin_phase);
   void begin_journal();
 
-  /// Writes the common model to the tensors, and saves the old values in `own` unless it is null. If
-  /// `averages` is false, nothing is communicated: the tensors get the center if there is one.
-  void make_model_common(OwnModel* own, bool averages);
+  /// Writes the common model to the tensors, and saves the old values in `own` unless it is null. Collective.
+  void make_model_common(OwnModel* own);
+  /// Gives all ranks the parameters and buffers of rank 0. Only those that differ are sent. Collective.
+  void broadcast_model();
 
   base::OwningProcess process_;
   GpuStaging gpu_;

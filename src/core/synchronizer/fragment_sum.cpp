@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <iterator>
 #include <utility>
 
 #include "base/error.hpp"
@@ -59,11 +60,20 @@ FragmentSum::FragmentSum(const Run& run, base::Range range, Codec* codec, std::u
 void FragmentSum::cut_into_pieces() {
   std::vector<Reducer::Parameter> tensors;  // their parts in this fragment
   std::vector<ParameterSlice> runs;
+  // A chunk has consecutive elements, so each uncompressed tensor ends a span of compressed ones.
+  std::vector<std::size_t> ends_of_spans;
   for (const Tensors::Entry& entry : run_.parameters.entries()) {
     const std::size_t first = std::max(range_.first, entry.first);
     const std::size_t last = std::min(range_.last, entry.range().last);
     if (first >= last) continue;
     const std::size_t count = last - first;
+    if (!entry.tensor.compress) {
+      if (exact_.empty() || exact_.back().last != first - range_.first)
+        exact_.push_back({first - range_.first, first - range_.first});
+      exact_.back().last += count;
+      ends_of_spans.push_back(runs.size());
+      continue;
+    }
     const std::size_t rows = entry.tensor.rows > 0 ? count / (entry.tensor.count / entry.tensor.rows) : 0;
     runs.push_back({.parameter = static_cast<std::uint32_t>(runs.size()),
                     .count = count,
@@ -72,7 +82,15 @@ void FragmentSum::cut_into_pieces() {
                     .rows = rows});
     tensors.push_back({.name = entry.tensor.name, .count = count, .rows = rows});
   }
-  chunks_ = reducer::chunks_in_host_memory(run_.world, run_.options.reducer.order, runs, *codec_, tensors);
+  ends_of_spans.push_back(runs.size());
+  for (std::size_t first = 0; const std::size_t end : ends_of_spans) {
+    const auto span = std::span(runs).subspan(first, end - first);
+    first = end;
+    if (span.empty()) continue;
+    std::ranges::move(
+        reducer::chunks_in_host_memory(run_.world, run_.options.reducer.order, span, *codec_, tensors),
+        std::back_inserter(chunks_));
+  }
   const auto add_piece = [&](const ParameterSlice& run) {
     pieces_.push_back({.range = {run.at, run.at + run.count},
                        .state = compressed_allreduce::ParameterCodecState(run.count)});
@@ -99,12 +117,14 @@ void FragmentSum::cut_into_pieces() {
 
 void FragmentSum::start(std::span<float> values, std::span<float> sent, std::uint64_t number) {
   add_leftovers(values);
-  if (codec_ == nullptr || number < codec_->uncompressed_steps()) {
-    CallOptions options = run_.sum_of("changes");
-    options.algorithm = run_.options.reducer.algorithm;
+  CallOptions options = run_.sum_of("changes");
+  options.algorithm = run_.options.reducer.algorithm;
+  if (!is_compressed(number)) {
     works_.push_back(run_.world.allreduce_async(values, Op::sum, options));
     return;
   }
+  for (const base::Range& range : exact_)
+    works_.push_back(run_.world.allreduce_async(values.subspan(range.first, range.size()), Op::sum, options));
   if (codec_->has_feedback()) sent_ = sent;
   // On a slow link, all chunks are in flight at once. Free each residual right after encoding, to limit peak
   // memory.
@@ -127,6 +147,10 @@ void FragmentSum::wait() {
   if (sent_.empty() || is_in_levels_) return;
   for (Piece& piece : pieces_) return_unsent(piece);
   sent_ = {};
+}
+
+void FragmentSum::resume(std::span<float> sent, std::uint64_t number) {
+  if (is_in_levels_ && is_compressed(number) && codec_->has_feedback()) sent_ = sent;
 }
 
 void FragmentSum::return_unsent(Piece& piece) {

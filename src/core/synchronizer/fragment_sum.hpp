@@ -30,6 +30,8 @@ class FragmentSum : private base::NonCopyable {
   /// or a copy of `values` from which wait() will have subtracted what the codec has not sent. Collective.
   void start(std::span<float> values, std::span<float> sent, std::uint64_t number);
   void wait();
+  /// Takes the place of start() and wait() for a sum that was saved after wait(). Call it after restore().
+  void resume(std::span<float> sent, std::uint64_t number);
 
   /// In levels, the codec has encoded the sum of a node or site. This divides what it has not sent evenly
   /// among the ranks there that have contributed. Collective, after wait().
@@ -60,6 +62,10 @@ class FragmentSum : private base::NonCopyable {
     std::vector<float> values;
   };
 
+  bool is_compressed(std::uint64_t number) const {
+    return codec_ != nullptr && number >= codec_->uncompressed_steps();
+  }
+
   void cut_into_pieces();
   void add_leftovers(std::span<float> values);
   /// Subtracts the sender's residual of a piece from `sent_`, and frees it.
@@ -71,6 +77,7 @@ class FragmentSum : private base::NonCopyable {
   std::uint64_t seed_;
   bool is_in_levels_;
   std::vector<compressed_allreduce::Chunk> chunks_;
+  std::vector<base::Range> exact_;  ///< the elements of the fragment that skip the codec
   std::vector<Piece> pieces_;
   std::vector<compressed_allreduce::ParameterCodecState*> states_;  ///< those of the pieces
   std::vector<Leftover> leftovers_;

@@ -76,10 +76,6 @@ class ParameterStepper final : public LockstepStepper {
     return payload_;
   }
 
-  std::span<const float> common_center() override {
-    return changes_ ? policy_.center.values() : std::span<const float>();
-  }
-
   CommonModel write_common_parameters(const std::function<void()>& before_writing) override {
     if (changes_) return changes_->write_mean(before_writing);
     if (!check_.drops()) return {};

@@ -19,6 +19,7 @@
 #include "reducer/cost.hpp"
 #include "synchronizer/fragment_sum.hpp"
 #include "synchronizer/stepper.hpp"
+#include "tutti/catalog.hpp"
 
 namespace tutti::synchronizer {
 namespace {
@@ -180,10 +181,6 @@ class PlanningStepper final : public Stepper {
   }
 
   bool is_sending() const override { return stepper_ && stepper_->is_sending(); }
-
-  std::span<const float> common_center() override {
-    return stepper_ ? stepper_->common_center() : std::span<const float>();
-  }
 
   CommonModel write_common_parameters(const std::function<void()>& before_writing) override {
     return stepper_ ? stepper_->write_common_parameters(before_writing) : CommonModel();

@@ -51,10 +51,10 @@ Summary summary_of(const Run& run, const State& state) {
 /// among replicas with the same number of merges, prefer those near the center.
 const Summary& choose_source(std::span<const Summary> all) {
   const auto is_near = [&](const Summary& own) {
-    constexpr double max_ratio = 8;
+    constexpr double max_distance_ratio = 8;
     return std::isfinite(own.distance) && std::ranges::none_of(all, [&](const Summary& other) {
              return other.merges == own.merges && other.distance > 0 &&
-                    own.distance > max_ratio * other.distance;
+                    own.distance > max_distance_ratio * other.distance;
            });
   };
   return *std::ranges::max_element(all, {}, [&](const Summary& each) {

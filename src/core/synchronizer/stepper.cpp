@@ -8,9 +8,9 @@
 #include <utility>
 
 #include "base/error.hpp"
-#include "codecs/codec.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/state.hpp"
+#include "tutti/catalog.hpp"
 
 namespace tutti::synchronizer {
 namespace {
@@ -22,14 +22,6 @@ SyncOptions with_codec_of_method(SyncOptions options) {
 }
 
 }  // namespace
-
-std::pair<std::string, std::string> split_setting(std::string_view setting) {
-  for (auto plus = setting.find('+'); plus != std::string_view::npos; plus = setting.find('+', plus + 1)) {
-    if (codecs::is_built_in(setting.substr(plus + 1)))
-      return {std::string(setting.substr(0, plus)), std::string(setting.substr(plus + 1))};
-  }
-  return {std::string(setting), ""};
-}
 
 Run::Run(Communicator& communicator, const GpuStaging& program, bool elastic)
     : world(communicator),
@@ -102,7 +94,10 @@ void Payload::scale_for_fraction(float fraction) const {
 std::unique_ptr<Reducer> make_gradient_reducer(const Run& run, Communicator& communicator) {
   std::vector<Reducer::Parameter> parameters;
   for (const Tensors::Entry& entry : run.parameters.entries())
-    parameters.push_back({.name = entry.tensor.name, .count = entry.tensor.count, .rows = entry.tensor.rows});
+    parameters.push_back({.name = entry.tensor.name,
+                          .count = entry.tensor.count,
+                          .compress = entry.tensor.compress,
+                          .rows = entry.tensor.rows});
   // The last parameter is reduced first, which suits values that are known before backward.
   parameters.push_back({.name = "(totals)", .count = run.options.totals + Control::size, .compress = false});
   ReducerOptions options = run.options.reducer;

@@ -27,10 +27,6 @@ namespace tutti::synchronizer {
 using Request = Synchronizer::Request;
 using Replicas = Synchronizer::Replicas;
 
-/// Splits a setting such as "local:period=16+int4" into its method and its codec, which may be empty. Only
-/// the name of a built-in codec counts after the +, since options may contain one too.
-std::pair<std::string, std::string> split_setting(std::string_view setting);
-
 /// What the steppers of one Synchronizer share, and hand on from phase to phase.
 struct Run : private base::NonCopyable {
   Run(Communicator& communicator, const GpuStaging& program, bool elastic);
@@ -218,9 +214,6 @@ class Stepper : private base::NonCopyable {
 
   /// Passes Run::stop_requested on, if the other ranks can learn it before the next exchange.
   virtual void request_stop() {}
-
-  /// The center, if the method sends changes. It stands in for the common model where no rank may wait.
-  virtual std::span<const float> common_center() { return {}; }
 
   /// Finds the replicas that count for the common model. If the method has a way of its own to average their
   /// parameters, it writes that mean, and calls `before_writing` first. Collective, after all ranks have met.

@@ -29,6 +29,31 @@ float gradient(std::size_t element, Rank rank, std::uint64_t step) {
 
 }  // namespace
 
+TEST_CASE("a value that is always zero stays zero, unless the descriptor of the codec says otherwise") {
+  for (const CodecDescriptor& descriptor : codecs::codec_table()) {
+    for (const std::string& spec : specs_of(descriptor)) {
+      std::atomic<bool> has_moved = false;
+      run_local(3, {}, [&](Communicator& world) {
+        Setup setup(spec, {500, 40, 1300}, world.size());
+        for (ParameterSlice& run : setup.chunk.runs) run.rows = 20;
+        // Some blocks have more entries than a sparse codec selects, and others have fewer.
+        const auto is_zero = [](std::size_t i) { return i < 900 ? i % 3 == 0 : i % 97 != 0; };
+        std::vector<float> bucket(setup.size);
+        for (std::uint64_t step = 0; step < 4; ++step) {
+          for (std::size_t i = 0; i < bucket.size(); ++i)
+            bucket[i] = is_zero(i) ? 0 : gradient(i, world.rank(), step);
+          setup.run(world, bucket, Op::average, step);
+          for (std::size_t i = 0; i < bucket.size(); ++i) {
+            if (is_zero(i) && bucket[i] != 0) has_moved = true;
+          }
+        }
+      });
+      INFO(spec);
+      CHECK(has_moved != descriptor.keeps_zeros);
+    }
+  }
+}
+
 TEST_CASE("compressed sums and averages are accurate, and equal on every rank") {
   for (const CodecDescriptor& descriptor : codecs::codec_table()) {
     const std::string& name = descriptor.name;

@@ -207,6 +207,117 @@ TEST_CASE("the common model is the mean of the replicas, and changes no later re
   }
 }
 
+TEST_CASE("parameters that skip the codec are averaged exactly, in the fragments that the program chooses") {
+  const std::string_view shape = GENERATE("a1:3", "a1:2 a2:3", "a1:2 b1:3 a2:3");
+  const Values mean = mean_of_first_step(Shape(shape).ranks());
+  for (const std::string& codec : some_codec_specs()) {
+    CAPTURE(shape, codec);
+    const auto found = on_shape(shape, [&](Communicator& world) {
+      Values w(model_size);
+      const auto part = [&](std::size_t first, std::size_t count) {
+        return std::span(w).subspan(first, count);
+      };
+      Synchronizer sync(world,
+                        {{.name = "a", .values = part(0, 64), .rows = 8},
+                         {.name = "b", .values = part(64, 7), .compress = false},
+                         {.name = "c", .values = part(71, 128), .rows = 8},
+                         {.name = "d", .values = part(199, 10), .compress = false, .fragment = 1},
+                         {.name = "e", .values = part(209, 20), .fragment = 1}},
+                        {.method = "local:period=2:fragments=2", .reducer = {.codec = codec}});
+      std::vector<Values> after;
+      for (std::uint64_t until = 1; until <= 2; ++until) {
+        while (const auto request = sync.next(until)) {
+          if (!request->wants_gradient && until == 1) descend(w, world.rank(), 0);
+        }
+        after.push_back(w);
+      }
+      sync.finish();
+      after.push_back(w);
+      return after;
+    });
+    const auto error = [&](const Values& w, std::ptrdiff_t first, std::ptrdiff_t last) {
+      return largest_difference({w.begin() + first, w.begin() + last},
+                                {mean.begin() + first, mean.begin() + last});
+    };
+    for (const std::vector<Values>& after : found) {
+      CHECK(error(after[0], 64, 71) < 1e-7F);
+      CHECK(error(after[0], 199, 209) > 1e-3F);
+      CHECK(error(after[1], 199, 209) < 1e-7F);
+      CHECK(after[2] == found[0][2]);
+      if (codecs::make_codec(codec)->has_feedback()) CHECK(largest_difference(after[2], mean) < 0.02F * rate);
+    }
+  }
+}
+
+TEST_CASE("fragments of the program must be in order, and as many as the method has") {
+  run_local(1, local_options(), [](Communicator& world) {
+    Values w(2);
+    const auto create = [&](std::size_t first, std::size_t second, const char* method) {
+      Synchronizer(world,
+                   {{.name = "a", .values = std::span(w).first(1), .fragment = first},
+                    {.name = "b", .values = std::span(w).last(1), .fragment = second}},
+                   {.method = method});
+    };
+    CHECK_THROWS_WITH(create(1, 0, "local:fragments=2"), ContainsSubstring("'a' is in fragment 1"));
+    CHECK_THROWS_WITH(create(0, 2, "local:fragments=3"), ContainsSubstring("without gaps"));
+    for (const char* const method : {"local:fragments=3", "bsp", "auto"})
+      CHECK_THROWS_WITH(create(0, 1, method), ContainsSubstring("use local:fragments=2"));
+  });
+}
+
+TEST_CASE("one rank may save alone with an exchange in flight, and such states resume to the bit") {
+  const std::string_view shape = GENERATE("a1:3", "a1:2 a2:3", "a1:2 b1:3 a2:3");
+  const SyncOptions options{
+      .method = GENERATE("local:period=4:delay=3+int4", "local:period=4:delay=3+topk:density=0.1")};
+  CAPTURE(shape, options.method);
+  const auto found = on_shape(shape, [&](Communicator& world) {
+    Program plain(world, options);
+    plain.train(15);
+    plain.sync.finish();
+    Communicator others = world.split(0, world.rank());
+    Program program(world, options);
+    Values w;
+    State saved;
+    while (const auto request = program.sync.next(15)) {
+      // Ranks take turns, so a collective in save() would deadlock.
+      for (Rank turn = 0; request->wants_gradient && request->step == 9 && turn < world.size(); ++turn) {
+        if (turn == world.rank()) std::tie(w, saved) = std::pair(program.w, program.sync.save());
+        others.barrier();
+      }
+      program.answer(*request);
+    }
+    program.sync.finish();
+    Program resumed(world, options);
+    std::ranges::copy(w, resumed.w.begin());
+    resumed.sync.restore(saved);
+    resumed.train(15);
+    resumed.sync.finish();
+    return std::pair(program.w == plain.w, resumed.w == plain.w);
+  });
+  CHECK(found == std::vector(found.size(), std::pair(true, true)));
+}
+
+TEST_CASE("a deferred broadcast takes place in restore(), and equal replicas are their own common model") {
+  const auto found = on_shape("a1:2 a2:1", [](Communicator& world) {
+    Values w(100, static_cast<float>(world.rank() + 1));
+    Synchronizer sync(world, {{.name = "w", .values = w}},
+                      {.method = "local+int4", .defers_broadcast = true});
+    const float before = w[0];
+    State first;
+    first.set_integer("step", 0);
+    first.set_integer("ranks_differ", 0);
+    sync.restore(first);
+    const float after = w[0];
+    while (sync.next(3)) std::iota(w.begin(), w.end(), 0.5F);
+    const Values loaded = w;
+    sync.use_common_model();
+    const bool is_exact = w == loaded;
+    sync.finish();
+    return std::pair(before - after, is_exact ? 1 : 0);
+  });
+  CHECK(found == std::vector<std::pair<float, int>>{{0, 1}, {1, 1}, {2, 1}});
+}
+
 TEST_CASE("with int4 and four fragments, two ranks need at most 11 bytes for each parameter") {
   constexpr std::size_t count = std::size_t{8} << 20U;
   std::vector<Values> models(2, Values(count, 1));

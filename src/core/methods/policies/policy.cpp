@@ -235,9 +235,9 @@ std::string neutral_spec(const Method& method, Rank ranks) {
   return spec;
 }
 
-base::ReadOptions options_reader(const Method& method) {
-  return [make = method.make](OptionParser& options) {
-    Setup setup{.options = options, .rank = 0, .ranks = listed_ranks, .steps = 1000, .seed = 0};
+base::ReadOptions options_reader(const Method& method, Rank ranks) {
+  return [make = method.make, ranks](OptionParser& options) {
+    Setup setup{.options = options, .rank = 0, .ranks = ranks, .steps = 1000, .seed = 0};
     make(setup);
   };
 }

@@ -115,6 +115,8 @@ class Center {
 
   bool is_automatic() const { return options_.automatic_period > 0; }
 
+  bool has_momentum() const { return is_automatic() || options_.momentum > 0; }
+
   /// Number of arrays with the size of the model. With a rate of 1 and no momentum, the center is the mean.
   std::size_t arrays() const { return options_.momentum > 0 ? 2 : options_.rate == 1 ? 0 : 1; }
 
@@ -342,7 +344,7 @@ std::string neutral_spec(const Method& method, Rank ranks);
 /// Some defaults depend on the number of ranks. Listings show those for this number.
 inline constexpr Rank listed_ranks = 4;
 /// Returns a function that reads the options of a method, for listings.
-base::ReadOptions options_reader(const Method& method);
+base::ReadOptions options_reader(const Method& method, Rank ranks = listed_ranks);
 
 /// Creates the phases of a method from a spec such as "local:period=8". Throws InvalidArgument that lists the
 /// known names or options, and refers to the spec as `label`. `steps` may be 0 if it is unknown.

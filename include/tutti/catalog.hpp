@@ -1,0 +1,34 @@
+#pragma once
+
+#include <string>
+#include <string_view>
+#include <utility>
+#include <vector>
+
+#include "tutti/export.hpp"
+#include "tutti/option_parser.hpp"
+
+/// The built-in methods and codecs as data, for language bindings and configuration tools. All functions are
+/// thread-safe, and none communicates.
+namespace tutti {
+
+/// A method or a codec.
+struct CatalogEntry {
+  std::string name;     ///< as in SyncOptions::method or ReducerOptions::codec
+  std::string summary;  ///< what it does, and its source
+  /// Its options. A default is empty if it depends on another option, or on the number of ranks.
+  std::vector<OptionParser::Option> options;
+  bool keeps_zeros = true;  ///< see CodecDescriptor::keeps_zeros; always true for a method
+};
+
+/// Returns the methods that a Synchronizer accepts.
+TUTTI_API std::vector<CatalogEntry> list_methods();
+
+/// Returns the built-in codecs, and "auto".
+TUTTI_API std::vector<CatalogEntry> list_codecs();
+
+/// Splits a setting such as "local:period=16+int4" into its method and its codec, which may be empty. Only
+/// the name of a built-in codec counts after the +, since options may contain one too.
+TUTTI_API std::pair<std::string, std::string> split_setting(std::string_view setting);
+
+}  // namespace tutti

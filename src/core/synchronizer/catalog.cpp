@@ -1,0 +1,48 @@
+#include "tutti/catalog.hpp"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+
+#include "base/named_options.hpp"
+#include "codecs/codec.hpp"
+#include "methods/policies/policy.hpp"
+#include "reducer/codec_autotuner.hpp"
+
+namespace tutti {
+
+std::vector<CatalogEntry> list_methods() {
+  std::vector<CatalogEntry> all;
+  for (const methods::Method& method : methods::all_methods()) {
+    const auto phases = methods::make_phases(method.name, 0, methods::listed_ranks, 1, 0);
+    if (!methods::why_only_built_in(phases).empty()) continue;
+    std::vector<OptionParser::Option> options = base::all_options(methods::options_reader(method));
+    for (const OptionParser::Option& other : base::all_options(methods::options_reader(method, 64))) {
+      const auto same = std::ranges::find(options, other.name, &OptionParser::Option::name);
+      if (same != options.end() && same->fallback != other.fallback) same->fallback.clear();
+    }
+    all.push_back({.name = std::string(method.name),
+                   .summary = fmt::format("{}. Source: {}", method.summary, method.source),
+                   .options = std::move(options)});
+  }
+  return all;
+}
+
+std::vector<CatalogEntry> list_codecs() {
+  std::vector<CatalogEntry> all;
+  for (const CodecDescriptor& codec : codecs::codec_table())
+    all.push_back({codec.name, codec.summary, base::all_options(codec.make), codec.keeps_zeros});
+  all.push_back(
+      {"auto", std::string(reducer::autotuning_summary), base::all_options(reducer::read_error_class)});
+  return all;
+}
+
+std::pair<std::string, std::string> split_setting(std::string_view setting) {
+  for (auto plus = setting.find('+'); plus != std::string_view::npos; plus = setting.find('+', plus + 1)) {
+    if (codecs::is_built_in(setting.substr(plus + 1)))
+      return {std::string(setting.substr(0, plus)), std::string(setting.substr(plus + 1))};
+  }
+  return {std::string(setting), ""};
+}
+
+}  // namespace tutti
