@@ -113,7 +113,7 @@ def specification(method):
 
 def train_elastic(store, model, optimizer, method, _host):
     members = tutti_torch.Membership(store, min_ranks=RANKS - 1, expected_ranks=RANKS - 1)
-    sync = tutti_torch.synchronize(model, optimizer, specification(method), membership=members)
+    sync = tutti_torch.synchronize(model, optimizer, specification(method), across=members)
     while True:
         step, generation = sync.step, members.generation
         take_step(model, optimizer)

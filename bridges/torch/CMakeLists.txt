@@ -53,6 +53,10 @@ if(TUTTI_QUICK_BUILD)
   tutti_compile_quickly(tutti_torch)
 endif()
 
+# The classes of methods and codecs are made at import, so editors and type checkers need a stub. Without it, the package still works.
+add_custom_command(TARGET tutti_torch POST_BUILD VERBATIM WORKING_DIRECTORY ${package}/..
+                   COMMAND ${Python_EXECUTABLE} -B -c "from tutti_torch import settings; settings.write_stub()" || ${CMAKE_COMMAND} -E true)
+
 # The contents of the wheel; see pyproject.toml. The libraries of PyTorch are loaded before the module, by `import torch`.
 if(SKBUILD)
   set_property(TARGET tutti PROPERTY VERSION)  # a wheel cannot contain the links to a versioned library
@@ -64,6 +68,7 @@ if(SKBUILD)
   set_target_properties(tutti tutti_program ${TUTTI_MPI_MODULES} PROPERTIES INSTALL_RPATH_USE_LINK_PATH ON)
   install(TARGETS tutti tutti_torch ${TUTTI_MPI_MODULES} DESTINATION tutti_torch COMPONENT python)
   install(FILES ${files} ${package}/version.py DESTINATION tutti_torch COMPONENT python)
+  install(FILES ${package}/catalog.pyi DESTINATION tutti_torch COMPONENT python OPTIONAL)
   install(TARGETS tutti_program DESTINATION tutti_program COMPONENT python)
   install(FILES python/tutti_program/__init__.py DESTINATION tutti_program COMPONENT python)
   install(DIRECTORY ${PROJECT_SOURCE_DIR}/tools/report/tutti_report DESTINATION . COMPONENT python PATTERN __pycache__ EXCLUDE)

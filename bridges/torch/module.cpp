@@ -13,6 +13,7 @@
 #include "store.hpp"
 #include "synchronizer.hpp"
 #include "tutti/advice.hpp"
+#include "tutti/catalog.hpp"
 #include "tutti/launcher.hpp"
 
 namespace {
@@ -50,6 +51,7 @@ c10::intrusive_ptr<ModelSynchronizer> create_synchronizer(
                              .reducer = {.codec = codec, .seed = seed},
                              .uneven_data = uneven_data,
                              .totals = totals,
+                             .defers_broadcast = true,
                              .pack_state = std::move(pack_state),
                              .replay = replay};
   // This holds no Python object, since the group may destroy it after the interpreter has ended.
@@ -161,6 +163,37 @@ void define_job(pybind11::module& module) {
   module.def("end_session", &tutti::pytorch::end_session, Unlocked());
 }
 
+void define_catalog(pybind11::module& module) {
+  using tutti::CatalogEntry;
+  using Option = tutti::OptionParser::Option;
+  pybind11::class_<Option> option(module, "Option");
+  pybind11::enum_<Option::Kind>(option, "Kind")
+      .value("number", Option::Kind::number)
+      .value("real", Option::Kind::real)
+      .value("choice", Option::Kind::choice)
+      .value("flag", Option::Kind::flag)
+      .value("text", Option::Kind::text);
+  option.def_readonly("kind", &Option::kind)
+      .def_readonly("name", &Option::name)
+      .def_readonly("fallback", &Option::fallback)
+      .def_readonly("alternatives", &Option::alternatives);
+  pybind11::class_<CatalogEntry>(module, "CatalogEntry")
+      .def_readonly("name", &CatalogEntry::name)
+      .def_readonly("summary", &CatalogEntry::summary)
+      .def_readonly("options", &CatalogEntry::options)
+      .def_readonly("keeps_zeros", &CatalogEntry::keeps_zeros);
+  module.def("list_methods", &tutti::list_methods);
+  module.def("list_codecs", &tutti::list_codecs);
+  module.def("split_setting", &tutti::split_setting);
+  pybind11::class_<tutti::Advice>(module, "Advice")
+      .def_readonly("rate_factor", &tutti::Advice::rate_factor)
+      .def_readonly("without_momentum", &tutti::Advice::without_momentum)
+      .def_readonly("reason", &tutti::Advice::reason);
+  module.def("codec_advice", [](const std::string& codec) {
+    return tutti::pytorch::with_errors_for_pytorch([&] { return tutti::codec_advice(codec); });
+  });
+}
+
 /// Returns a function that calls a member of the Synchronizer behind a ModelSynchronizer.
 template <class... Arguments, class Member>
 auto forward(Member member) {
@@ -179,6 +212,10 @@ void define_synchronizer(pybind11::module& module) {
       .value("momentum", Synchronizer::Role::momentum)
       .value("second_moment", Synchronizer::Role::second_moment);
   pybind11::class_<tutti::SyncTraits>(module, "Traits")
+      .def_readonly("is_bulk_synchronous", &tutti::SyncTraits::is_bulk_synchronous)
+      .def_readonly("averages_parameters", &tutti::SyncTraits::averages_parameters)
+      .def_readonly("has_outer_momentum", &tutti::SyncTraits::has_outer_momentum)
+      .def_readonly("has_phases", &tutti::SyncTraits::has_phases)
       .def_readonly("is_lockstep", &tutti::SyncTraits::is_lockstep)
       .def_readonly("skips_steps", &tutti::SyncTraits::skips_steps)
       .def_readonly("remembers_model", &tutti::SyncTraits::remembers_model)
@@ -190,13 +227,20 @@ void define_synchronizer(pybind11::module& module) {
       .def_readonly("pace", &tutti::SyncStatistics::pace)
       .def_readonly("drops", &tutti::SyncStatistics::drops)
       .def_readonly("plan", &tutti::SyncStatistics::plan);
-  pybind11::class_<tutti::Advice>(module, "Advice")
-      .def_readonly("rate_factor", &tutti::Advice::rate_factor)
-      .def_readonly("without_momentum", &tutti::Advice::without_momentum)
-      .def_readonly("reason", &tutti::Advice::reason);
-  module.def("codec_advice", [](const std::string& codec) {
-    return tutti::pytorch::with_errors_for_pytorch([&] { return tutti::codec_advice(codec); });
-  });
+  const auto describe = [](const std::string& name, std::size_t count, std::size_t rows,
+                           Synchronizer::Role role, bool compress, std::size_t fragment,
+                           std::optional<at::Tensor> values) {
+    return ModelSynchronizer::Tensor{{.name = name,
+                                      .count = count,
+                                      .rows = rows,
+                                      .role = role,
+                                      .compress = compress,
+                                      .fragment = fragment},
+                                     std::move(values)};
+  };
+  pybind11::class_<ModelSynchronizer::Tensor>(module, "Tensor")
+      .def(pybind11::init(describe), arg("name"), arg("count"), arg("rows"), arg("role"), arg("compress"),
+           arg("fragment"), arg("values"));
   pybind11::class_<tutti::State>(module, "State").def(pybind11::init(&tutti::pytorch::to_state));
   pybind11::class_<Request>(module, "Request")
       .def_readonly("wants_gradient", &Request::wants_gradient)
@@ -218,6 +262,7 @@ void define_synchronizer(pybind11::module& module) {
       .def("use_common_model", forward(&Synchronizer::use_common_model), Unlocked())
       .def("use_own_model", forward(&Synchronizer::use_own_model), Unlocked())
       .def("finish", &ModelSynchronizer::finish, Unlocked())
+      .def("abort", &ModelSynchronizer::abort, Unlocked())
       .def("set_learning_rate", forward<float>(&Synchronizer::set_learning_rate))
       .def("step", forward(&Synchronizer::step))
       .def("depends_on_time", forward(&Synchronizer::depends_on_time))
@@ -257,6 +302,7 @@ PYBIND11_MODULE(engine, module) {
         tutti::pytorch::throw_if_interrupted();
         std::rethrow_exception(error);
       });
+  define_catalog(module);
   define_job(module);
   define_membership(module);
   define_synchronizer(module);

@@ -116,9 +116,11 @@ ModelSynchronizer::ModelSynchronizer(std::shared_ptr<ElasticRun> run, const std:
 std::vector<Synchronizer::Tensor> ModelSynchronizer::connect(const std::vector<Tensor>& tensors,
                                                              SyncOptions& options) {
   std::vector<Synchronizer::Tensor> all;
-  for (const auto& [name, count, rows, role, tensor] : tensors) {
-    all.push_back({.name = name, .count = count, .rows = rows, .role = role});
+  for (const auto& [description, tensor] : tensors) {
+    all.push_back(description);
     if (!tensor) continue;
+    const std::string& name = description.name;
+    const std::size_t count = description.count;
     require_writable("synchronize", *tensor);
     TORCH_CHECK_VALUE(tensor->is_contiguous() && std::cmp_equal(tensor->numel(), count),
                       "synchronize: ", name, " must have ", count, " contiguous values");
@@ -200,6 +202,15 @@ void ModelSynchronizer::finish() {
     synchronizer.finish();
     if (owned_ != nullptr) owned_->exchanges_in_background = false;
   });
+}
+
+void ModelSynchronizer::abort() {
+  try {
+    const std::shared_ptr<Connection> keeps_open = group_->connection("synchronize");
+    owned_->communicator.abort("its training loop has ended with an exception");
+  } catch (const Error&) {  // NOLINT(bugprone-empty-catch)
+    // The group is closed, which the other ranks notice too, or it belongs to the parent process.
+  }
 }
 
 StateDict ModelSynchronizer::save(bool gathers_codec) {

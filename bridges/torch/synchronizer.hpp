@@ -34,9 +34,12 @@ State to_state(const StateDict& entries);
 /// use it.
 class ModelSynchronizer final : public torch::CustomClassHolder {
  public:
-  /// Name, elements, rows and role; and the tensor itself if it is contiguous fp32 on the CPU.
-  using Tensor =
-      std::tuple<std::string, std::size_t, std::size_t, Synchronizer::Role, std::optional<at::Tensor>>;
+  struct Tensor {
+    Synchronizer::Tensor description;  ///< without `values`
+    std::optional<at::Tensor>
+        values;  ///< set if the engine may keep a pointer to it: contiguous fp32 on the CPU
+  };
+
   /// access(tensor, offset, view, writes) reads or writes a tensor that the engine cannot address directly,
   /// such as one on a GPU. It copies `view` into the tensor at `offset` if `writes` is set, and otherwise the
   /// other way. `view` is valid only during the call.
@@ -81,6 +84,8 @@ class ModelSynchronizer final : public torch::CustomClassHolder {
   std::vector<float> read_totals();
 
   void finish();
+  /// Ends the run on this rank alone, without waiting. The other ranks get an error. Not with a membership.
+  void abort();
   StateDict save(bool gathers_codec);
   void restore(const State& state);
 

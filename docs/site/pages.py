@@ -18,7 +18,7 @@ ROOT = Path(__file__).resolve().parents[2]
 # Sphinx reports an error for a page of docs/ that is missing here.
 NAVIGATION = {
     "Getting started": ["Overview <self>", "docs/install"],
-    "PyTorch": ["docs/pytorch", "docs/frameworks"],
+    "PyTorch": ["docs/pytorch", "docs/pytorch-backend", "docs/frameworks"],
     "C++ and C": ["docs/api", "Calling tutti from C <docs/c-api>", "docs/algorithms", "docs/guarantees"],
     "Training": ["docs/training", "docs/methods", "docs/layouts", "docs/elastic"],
     "Deployment": ["docs/clusters", "docs/gpus", "SECURITY"],

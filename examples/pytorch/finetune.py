@@ -54,7 +54,7 @@ held_out = min(len(samples) // 10, 16)
 members = tutti_torch.Membership(options.store, expected_ranks=options.hosts) if options.store else None
 if "RANK" in os.environ and not members:
     torch.distributed.init_process_group("cpu:tutti,cuda:nccl" if torch.cuda.is_available() else "tutti")
-callback = tutti_torch.trainer_callback(options.method, options.codec, membership=members)
+callback = tutti_torch.trainer_callback(options.method, options.codec, across=members)
 checkpoint = get_last_checkpoint(options.output) if os.path.isdir(options.output) else None
 is_complete = checkpoint and int(checkpoint.rpartition("-")[2]) >= options.steps  # the Trainer would take one more step
 model = transformers.AutoModelForCausalLM.from_pretrained(checkpoint if is_complete else options.model)

@@ -8,14 +8,12 @@ from torch.nn.parallel import DistributedDataParallel
 device = torch.device("cuda", int(os.environ["LOCAL_RANK"])) if torch.cuda.is_available() else torch.device("cpu")
 if device.type == "cuda":
     torch.cuda.set_device(device)
-distributed.init_process_group("tutti")
-ranks = torch.arange(distributed.get_world_size()).view(2, -1)  # two sites of equal size
-site, _ = distributed.new_subgroups_by_enumeration(ranks.tolist(), backend="nccl" if device.type == "cuda" else "gloo")
-rail, _ = distributed.new_subgroups_by_enumeration(ranks.T.tolist(), backend="tutti")  # one rank of each site
+distributed.init_process_group("cpu:tutti,cuda:nccl" if device.type == "cuda" else "tutti")
+mesh = distributed.device_mesh.init_device_mesh(device.type, (2, distributed.get_world_size() // 2), mesh_dim_names=("site", "gpu"))
 
-model = DistributedDataParallel(torch.nn.Linear(16, 8).to(device), process_group=site)
+model = DistributedDataParallel(torch.nn.Linear(16, 8).to(device), process_group=mesh["gpu"].get_group())
 optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
-tutti_torch.compress(model, "int8", group=rail)
+tutti_torch.compress(model, "int8", across=mesh["site"])
 for x in torch.randn(100, 32, 16, device=device):
     optimizer.zero_grad()
     (model(x) - x[:, :8]).square().mean().backward()

@@ -77,8 +77,8 @@ run_block() {
     # shellcheck disable=SC2016  # expanded in the block
     script=$(sed -E 's/^(.*)# on (\w+)$/ssh \2 \1 \& started+=($!)/' <<<"$script")$'\n''for job in "${started[@]}"; do wait "$job"; done'
   fi
-  # `pip install .` and all of docs/pytorch.md assume an active virtual environment with PyTorch. Other blocks must work without one.
-  if [ "$kind" = build ] && [[ $2 == *'pip install .'* || $1 == docs/pytorch.md:* ]]; then script=$'source .venv/bin/activate\n'$script; fi
+  # `pip install .` and the pages on PyTorch assume an active virtual environment with PyTorch. Other blocks must work without one.
+  if [ "$kind" = build ] && [[ $2 == *'pip install .'* || $1 == docs/pytorch*.md:* ]]; then script=$'source .venv/bin/activate\n'$script; fi
   commands=$((commands + 1))
   timeout --kill-after=5 "$block_limit" "${launcher[@]}" \
     bash -euo pipefail -c "trap 'echo \"exit status \$? of: \$BASH_COMMAND\"' ERR"$'\n'"$script" </dev/null >"$work/.log" 2>&1

@@ -326,7 +326,7 @@ def test_accelerator_as_default_device():
         optimizer = torch.optim.SGD(model.parameters(), lr=0.125, foreach=False)
         inputs = torch.full((2, 64), 1.0 + site.rank()).to(device)
         with default_device:
-            sync = tutti_torch.synchronize(model, optimizer, method, "int8", group=rail) if method else tutti_torch.compress(model, "int8", group=rail)
+            sync = tutti_torch.synchronize(model, optimizer, method, "int8", across=rail) if method else tutti_torch.compress(model, "int8", across=rail)
             for _ in range(2):
                 model(inputs).sum().backward()
                 optimizer.step()
@@ -414,16 +414,14 @@ def check_unit_sent_uncompressed():
 def check_refusals_of_sites():
     site, rail = on_gpu.site_and_rail("gloo")
     for method in ("shadow", "selsync"):
-        with pytest.raises(ValueError, match="ranks of a site would exchange in different steps"):
+        with pytest.raises(ValueError, match="ranks of a replica would exchange in different steps"):
             prepare(CPU, Setup("DDP", method=method, has_sites=True))
-    with pytest.raises(ValueError, match="pass one rank of each site"):
-        tutti_torch.compress(DistributedDataParallel(nn.Linear(2, 2)), "int8", group=rail)
     for option in ("find_unused_parameters", "static_graph"):
         with pytest.raises(ValueError, match=option):
-            tutti_torch.compress(DistributedDataParallel(nn.Linear(2, 2), process_group=site, **{option: True}), "int8", group=rail)
+            tutti_torch.compress(DistributedDataParallel(nn.Linear(2, 2), process_group=site, **{option: True}), "int8", across=rail)
     compressions = [prepare(CPU, Setup("DDP", codec="int8", has_sites=has_sites))[2] for has_sites in (False, True)]
     for saved, loading in (compressions, compressions[::-1]):
-        with pytest.raises(ValueError, match="saved with other sites"):
+        with pytest.raises(ValueError, match="saved with other replicas"):
             loading.load_state_dict(saved.state_dict(), strict=False)
 
 
@@ -436,18 +434,18 @@ def require_refused_rails(sites, rails, text, wrappers):
         else:
             torch.distributed.fsdp.fully_shard(model, mesh=distributed.DeviceMesh.from_group(site, "cpu"))
         with pytest.raises(ValueError, match=f"compress: .*{text}"):
-            tutti_torch.compress(model, "int8", group=rail)
+            tutti_torch.compress(model, "int8", across=rail)
         with pytest.raises(ValueError, match=f"synchronize: .*{text}"):
-            tutti_torch.synchronize(model, torch.optim.SGD(model.parameters()), "local", group=rail)
+            tutti_torch.synchronize(model, torch.optim.SGD(model.parameters()), "local", across=rail)
 
 
 def check_wrong_rails():
     """In the second case, rank 1 and rank 2 are alone in their rails, and learn of the error from their site."""
     wrappers = ["DDP", "FSDP2"] if COMPRESSES_FSDP2 else ["DDP"]
-    require_refused_rails([[0, 1], [2, 3]], [[0, 3], [1, 2]], "rank 0, which is rank 0 of its site, with rank 3, which is rank 1|"
-                          "rank 1, which is rank 1 of its site, with rank 2, which is rank 0", wrappers)
+    require_refused_rails([[0, 1], [2, 3]], [[0, 3], [1, 2]], "rank 0, which is rank 0 of its replica, with rank 3, which is rank 1|"
+                          "rank 1, which is rank 1 of its replica, with rank 2, which is rank 0", wrappers)
     require_refused_rails([[0, 1, 2], [3]], [[0, 3], [1], [2]], "rank 0 has 3 ranks, but that of rank 3 has 1", wrappers)
-    require_refused_rails([[0, 1], [2, 3]], [[0, 2], [1], [3]], "join different sites", wrappers)
+    require_refused_rails([[0, 1], [2, 3]], [[0, 2], [1], [3]], "join different replicas", wrappers)
 
 
 def check_frozen_parameters():
@@ -455,7 +453,8 @@ def check_frozen_parameters():
     model = on_gpu.create_model(seed=rail.rank())
     frozen = model[0].requires_grad_(False).weight
     model, optimizer = DistributedDataParallel(model, process_group=site), torch.optim.SGD(model[2].parameters())
-    sync = tutti_torch.synchronize(model, optimizer, "local:period=9", group=rail)
+    sync = tutti_torch.synchronize(model, optimizer, "local:period=9", across=rail)
+    assert not list(sync.batches([]))  # it starts the run
     assert torch.equal(frozen, on_gpu.create_model(seed=0)[0].weight)
     if rail.rank() == 0:  # each rank of the first site has sent half
         assert 0.4 < sync.statistics()["sent_bytes"] / frozen.nbytes < 0.6
@@ -470,7 +469,7 @@ def check_gradient_before_the_step():
     model = DistributedDataParallel(nn.Linear(1, 2, bias=False), process_group=site)
     weight = nn.init.zeros_(model.module.weight)
     optimizer = torch.optim.SGD([weight], lr=1)
-    _sync = tutti_torch.synchronize(model, optimizer, "bsp", group=rail)
+    _sync = tutti_torch.synchronize(model, optimizer, "bsp", across=rail)
     model(torch.tensor([float(distributed.get_rank())])).sum().backward()
     require_all(weight.grad, [0.5, 2.5][rail.rank()])
     optimizer.step()
@@ -499,7 +498,7 @@ def test_step_keeps_the_timeout_of_the_site():
         model = DistributedDataParallel(nn.Linear(2, 2), process_group=site)
         optimizer = torch.optim.SGD(model.parameters())
         groups = distributed.get_pg_count()
-        _sync = tutti_torch.synchronize(model, optimizer, "local:period=4", group=rail)
+        _sync = tutti_torch.synchronize(model, optimizer, "local:period=4", across=rail)
         assert distributed.get_pg_count() == groups  # neither abort() nor destroy_process_group(site) would reach another one
         model(torch.ones(2)).sum().backward()
         if rank == 1:
@@ -514,6 +513,6 @@ def test_step_keeps_the_timeout_of_the_site():
 
 def test_group_of_another_backend_passes_its_timeout_on():
     def body(_):
-        group = tutti_torch.gradients.group_of_tutti(distributed.new_group(backend="gloo", timeout=seconds(77)))
+        group = tutti_torch.groups.group_of_tutti(distributed.new_group(backend="gloo", timeout=seconds(77)))
         assert group._get_backend(CPU).options._timeout == seconds(77)
     run_ranks(1, body)

@@ -1,17 +1,16 @@
 """synchronize() under the Trainer of Hugging Face, Accelerate and Lightning."""
-import collections
-import fractions
 import os
 import signal
 import socket
 import subprocess
 import sys
+import typing
 import warnings
 
-import numpy
 import pytest
 import torch
 from membership_test import Processes
+from parallelism_test import OVER_TCP
 from programs import ROOT
 from ranks import PATIENCE, PROCESSES, run_ranks, wait_until
 from synchronize_test import require_equal_replicas, values
@@ -29,8 +28,8 @@ ROWS = torch.randint(20, (256, 8), generator=torch.Generator().manual_seed(0))
 METHOD = "local:period=6:fragments=2:delay=2"
 
 
-def set_variables(rank):
-    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2", MASTER_ADDR="127.0.0.1",
+def set_variables(rank, size=2):
+    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(size), LOCAL_WORLD_SIZE=str(size), MASTER_ADDR="127.0.0.1",
                       MASTER_PORT="1", OMP_NUM_THREADS="1")
 
 
@@ -44,7 +43,7 @@ def gpt():
                                         resid_pdrop=0, embd_pdrop=0, attn_pdrop=0))
 
 
-def fit_trainer(folder, method=METHOD, resume=None, evaluates_at=None, **arguments):
+def fit_trainer(folder, method=METHOD, resume=None, evaluates_at=None, across=None, **arguments):
     """Returns the model, and the number of collectives of the program before each step's end."""
     counts, samples = [], [{"input_ids": row, "labels": row} for row in ROWS]
 
@@ -59,7 +58,7 @@ def fit_trainer(folder, method=METHOD, resume=None, evaluates_at=None, **argumen
     settings = {"max_steps": 14, "per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "learning_rate": 0.01,
                 "save_strategy": "no", "logging_strategy": "no", **arguments}
     trainer = Trainer(gpt(), transformers.TrainingArguments(folder, use_cpu=True, disable_tqdm=True, report_to=[], **settings),
-                      train_dataset=samples, eval_dataset=samples[:4], callbacks=[tutti_torch.trainer_callback(method, "int4"), Watch()])
+                      train_dataset=samples, eval_dataset=samples[:4], callbacks=[tutti_torch.trainer_callback(method, "int4", across=across), Watch()])
     trainer.train(resume)
     require_equal_replicas(trainer.model)
     return trainer.model, counts
@@ -75,8 +74,11 @@ def test_trainer(tmp_path):
         assert torch.equal(values(GPT2.from_pretrained(tmp_path / "checkpoint-14")), values(plain))
         resumed, _ = fit_trainer(tmp_path, resume=str(tmp_path / "checkpoint-4"))
         assert torch.equal(values(resumed), values(plain))
-        with pytest.warns(UserWarning, match="common model"):
-            fit_trainer(tmp_path, "bsp", resume=str(tmp_path / "checkpoint-12"))
+        fit_trainer(tmp_path, "bsp", resume=str(tmp_path / "checkpoint-12"))
+        (tmp_path / f"checkpoint-12/tutti_rank_{rank}.pt").unlink()
+        distributed.barrier()
+        with pytest.warns(UserWarning, match="no state of tutti"):
+            fit_trainer(tmp_path, resume=str(tmp_path / "checkpoint-12"))
 
         best, _ = fit_trainer(tmp_path / "best", save_strategy="steps", save_steps=7, eval_strategy="steps", eval_steps=7,
                               load_best_model_at_end=True, learning_rate=1.0)
@@ -86,6 +88,72 @@ def test_trainer(tmp_path):
         with pytest.raises(ValueError, match="same steps"):
             fit_trainer(tmp_path, "async")
     run_ranks(2, body)
+
+
+def test_the_trainer_with_bsp_has_its_own_result_and_with_local_says_what_it_changes(tmp_path):
+    def fit(*callbacks, **arguments):
+        model = gpt()
+        model.transformer.ln_f = torch.nn.Sequential(torch.nn.Flatten(0, 1), torch.nn.BatchNorm1d(8), torch.nn.Unflatten(0, (1, -1)))
+        samples = [{"input_ids": row[:3 + number % 6], "labels": row[:3 + number % 6]} for number, row in enumerate(ROWS[:40])]
+        settings = transformers.TrainingArguments(tmp_path, max_steps=6, per_device_train_batch_size=1, gradient_accumulation_steps=2, use_cpu=True,
+                                                  disable_tqdm=True, report_to=[], logging_steps=3, **{"save_strategy": "no", **arguments})
+        trainer = Trainer(model, settings, train_dataset=samples, callbacks=list(callbacks))
+        trainer.train()
+        assert trainer.args.average_tokens_across_devices and "log" not in vars(trainer)
+        return values(model), trainer.state.log_history
+
+    def body(rank):
+        set_variables(rank)
+        distributed.broadcast(expected := fit()[0], 0)  # DDP leaves the last statistics on each rank
+        with warnings.catch_warnings():
+            warnings.filterwarnings("error", "tutti|synchronize")
+            assert torch.equal(fit(tutti_torch.trainer_callback("bsp"))[0], expected)
+        sent = []
+        for strategy in ("no", "steps"):
+            with pytest.warns(UserWarning, match="average_tokens_across_devices is off"):
+                _, (first, second, _) = fit(tutti_torch.trainer_callback("local:period=3", "int4"), save_strategy=strategy, save_steps=1)
+            assert 0 < first["tutti/sent_bytes"] < second["tutti/sent_bytes"] and 0 < first["tutti/waiting_seconds"] < second["tutti/waiting_seconds"]
+            sent.append(second["tutti/sent_bytes"] - first["tutti/sent_bytes"])
+        assert sent[1] == pytest.approx(sent[0], abs=100)  # checkpoints send nothing
+    run_ranks(2, body, OVER_TCP)
+
+
+def test_the_trainer_takes_sites_and_resumes_on_fewer_ranks(tmp_path):
+    def fit(rank, size, **arguments):
+        set_variables(rank, size)
+        across = distributed.device_mesh.init_device_mesh("cpu", (2, size // 2), mesh_dim_names=("site", "inside"))["site"]
+        return values(fit_trainer(tmp_path, across=across, **arguments)[0])
+
+    def body(rank):
+        assert torch.equal(fit(rank, 4, save_strategy="steps", save_steps=4), fit(rank, 4, resume=str(tmp_path / "checkpoint-4")))
+
+    run_ranks(4, body)
+    run_ranks(2, lambda rank: fit(rank, 2, resume=str(tmp_path / "checkpoint-4")).tolist())
+
+
+def test_accelerate_saves_without_sending_and_resumes_on_any_number_of_ranks(tmp_path):
+    def train(rank, size, resumes):
+        set_variables(rank, size)
+        accelerator, model = accelerate.Accelerator(cpu=True), gpt()
+        model, optimizer = accelerator.prepare(model, torch.optim.AdamW(model.parameters()))
+        with tutti_torch.synchronize(model, optimizer, f"{METHOD}:outer-momentum=auto", "int4") as sync:
+            accelerator.register_for_checkpointing(sync)
+            if resumes:
+                accelerator.load_state(tmp_path)
+            for batch in ROWS.view(-1, 4, 8)[rank::size][:8]:
+                accelerator.backward(model(batch, labels=batch).loss)
+                optimizer.step()
+                optimizer.zero_grad()
+            assert sync.step == 8 + 8 * resumes
+            if not resumes:
+                assert not list(sync.batches([]))  # no announcement is under way after a meeting
+                before = sync.statistics()["sent_bytes"], collectives()
+                accelerator.save_state(tmp_path, safe_serialization=False)
+                assert (sync.statistics()["sent_bytes"], collectives()) == before
+        require_equal_replicas(model)
+
+    for size, resumes in ((2, False), (2, True), (3, True)):
+        run_ranks(size, lambda rank, size=size, resumes=resumes: train(rank, size, resumes), OVER_TCP)
 
 
 def test_accelerate():
@@ -110,6 +178,8 @@ def test_accelerate():
 
 
 class Module(lightning.LightningModule):
+    validated: typing.ClassVar = []
+
     def __init__(self):
         super().__init__()
         torch.manual_seed(0)
@@ -120,6 +190,7 @@ class Module(lightning.LightningModule):
 
     def validation_step(self, *_):
         require_equal_replicas(self)
+        self.validated.append(self.layers[0].weight.clone())
 
     def configure_optimizers(self):
         return torch.optim.AdamW(self.parameters(), 0.01)
@@ -152,104 +223,53 @@ def test_lightning_with_manual_optimization():
     run_ranks(2, body)
 
 
+def fit_lightning(*callbacks, validates=False, resume=None, logger=False):
+    module, loader = Module(), torch.utils.data.DataLoader(ROWS[:80], 4)
+    saves = any(isinstance(each, lightning.callbacks.ModelCheckpoint) for each in callbacks)
+    trainer = lightning.Trainer(accelerator="cpu", devices=2, strategy=lightning.strategies.DDPStrategy(process_group_backend="tutti"),
+                                max_epochs=3, accumulate_grad_batches=2, gradient_clip_val=1.0, logger=logger, log_every_n_steps=5,
+                                enable_progress_bar=False, callbacks=list(callbacks), enable_model_summary=False, enable_checkpointing=saves,
+                                num_sanity_val_steps=0, limit_val_batches=int(validates))
+    trainer.fit(module, loader, loader, ckpt_path=resume)
+    return module
+
+
 def test_lightning(tmp_path):
-    def fit(method, *callbacks, validates=False, resume=None):
-        module, loader = Module(), torch.utils.data.DataLoader(ROWS[:80], 4)
-        trainer = lightning.Trainer(accelerator="cpu", devices=2, strategy=lightning.strategies.DDPStrategy(process_group_backend="tutti"),
-                                    max_epochs=3, accumulate_grad_batches=2, gradient_clip_val=1.0, logger=False, enable_progress_bar=False,
-                                    callbacks=[tutti_torch.lightning_callback(method, "int4"), *callbacks], enable_model_summary=False,
-                                    enable_checkpointing=bool(callbacks), num_sanity_val_steps=0, limit_val_batches=int(validates))
-        trainer.fit(module, loader, loader, ckpt_path=resume)
-        require_equal_replicas(module)
+    def fit(method, *callbacks, **arguments):
+        callback = tutti_torch.lightning_callback(method, "int4")
+        require_equal_replicas(module := fit_lightning(callback, *callbacks, **arguments))
+        assert callback.sync.step == 15
         return values(module)
 
     def body(rank):
         set_variables(rank)
-        for method in (METHOD, "bsp"):
-            plain = fit(method)
-            checkpoints = lightning.callbacks.ModelCheckpoint(tmp_path / method, "{epoch}", save_top_k=-1)
-            assert torch.equal(fit(method, checkpoints, validates=True), plain)
-            assert torch.equal(fit(method, resume=tmp_path / method / "epoch=0.ckpt"), plain)
-            assert torch.equal(fit(method, lightning.callbacks.ModelCheckpoint(tmp_path / method / "weights", "{epoch}", save_top_k=-1,
-                                                                               save_weights_only=True)), plain)
-            whole, weights = (torch.load(tmp_path / method / name, weights_only=False)["state_dict"]
-                              for name in ("epoch=0.ckpt", "weights/epoch=0.ckpt"))
-            torch.testing.assert_close(weights, whole, rtol=0, atol=0)
+        for number, method in enumerate((METHOD, "bsp")):
+            plain, folder = fit(method), tmp_path / str(number)
+            checkpoints = lightning.callbacks.ModelCheckpoint(folder, "{epoch}", save_top_k=-1)
+            logger = lightning.loggers.CSVLogger(folder, version=0)
+            assert torch.equal(fit(method, checkpoints, validates=True, logger=logger), plain)
+            assert rank > 0 or "tutti/sent_bytes,tutti/waiting_seconds" in (folder / "lightning_logs/version_0/metrics.csv").read_text()
+            # The model of a checkpoint is the one that was validated, and the run goes on from it.
+            assert torch.equal(torch.load(folder / "epoch=0.ckpt")["state_dict"]["layers.0.weight"], Module.validated[-3])
+            assert (fit(method, resume=folder / "epoch=0.ckpt") - plain).norm() < 0.2 * (plain - values(Module())).norm()
+        distributed.broadcast(expected := values(fit_lightning(validates=True)), 0)
+        assert torch.equal(values(fit_lightning(tutti_torch.lightning_callback("bsp"), validates=True)), expected)
     run_ranks(2, body)
 
 
-class ModuleWithObjects(Module):
-    """Its state has values that torch.load(weights_only=True) refuses."""
+def test_lightning_with_weight_averaging_in_any_order(monkeypatch):
+    class EachEpoch(lightning.callbacks.WeightAveraging):
+        def should_update(self, step_idx=None, epoch_idx=None):
+            return True
 
-    def get_extra_state(self):
-        return {"mean": numpy.float32(1), "share": fractions.Fraction(1, 3), "by_share": {fractions.Fraction(1, 2): 5}}
-
-    def set_extra_state(self, state):
-        assert state == self.get_extra_state()
-
-    def configure_optimizers(self):
-        return torch.optim.AdamW([{"params": self.parameters(), "kind": fractions.Fraction(2, 3)}], 0.01)
-
-    def on_train_end(self):
-        assert self.trainer.optimizers[0].param_groups[0]["kind"] == fractions.Fraction(2, 3)
-
-
-def test_lightning_resumes_a_state_with_other_objects_than_tensors(tmp_path):
-    def fit(*callbacks, **arguments):
-        module = ModuleWithObjects()
-        lightning.Trainer(accelerator="cpu", devices=2, strategy=lightning.strategies.DDPStrategy(process_group_backend="tutti"), max_epochs=2,
-                          logger=False, enable_progress_bar=False, enable_model_summary=False, enable_checkpointing=bool(callbacks),
-                          callbacks=[tutti_torch.lightning_callback(METHOD), *callbacks]
-                          ).fit(module, torch.utils.data.DataLoader(ROWS[:80], 4), **arguments)
-        return values(module.layers)
+    monkeypatch.setattr(Module, "validation_step", lambda *_: None)  # each rank validates its own average
 
     def body(rank):
         set_variables(rank)
-        whole = fit(lightning.callbacks.ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1))
-        assert torch.equal(fit(ckpt_path=tmp_path / "epoch=0.ckpt", weights_only=False), whole)
-    run_ranks(2, body)
-
-
-class ModuleWithOwnState(Module):
-    """Each rank counts its samples, in a container that can be sent and in one that cannot. tutti steps its scheduler."""
-
-    def __init__(self):
-        super().__init__()
-        self.seen = {"counter": collections.Counter(), "array": numpy.zeros(1)}
-        self.optimizer = torch.optim.AdamW(self.parameters(), 0.01)
-        self.scheduler = torch.optim.lr_scheduler.MultiStepLR(self.optimizer, [3, 15])  # its state has a Counter
-        self.scheduler.unit = fractions.Fraction(1, 2)
-
-    def on_train_batch_end(self, *_):
-        self.seen["counter"]["samples"] += 1 + self.global_rank
-        self.seen["array"] += 1 + self.global_rank
-
-    def get_extra_state(self):
-        return self.seen
-
-    def set_extra_state(self, state):
-        self.seen = state
-
-    def configure_optimizers(self):
-        return self.optimizer
-
-
-def test_lightning_resumes_the_own_state_of_each_rank_or_warns(tmp_path):
-    def fit(*callbacks, **arguments):
-        module = ModuleWithOwnState()
-        lightning.Trainer(accelerator="cpu", devices=2, strategy=lightning.strategies.DDPStrategy(process_group_backend="tutti"), max_epochs=2,
-                          logger=False, enable_progress_bar=False, enable_model_summary=False, enable_checkpointing=bool(callbacks),
-                          callbacks=[tutti_torch.lightning_callback(METHOD, scheduler=module.scheduler), *callbacks]
-                          ).fit(module, torch.utils.data.DataLoader(ROWS[:80], 4), **arguments)
-        return values(module.layers).tolist(), module.seen["counter"], module.scheduler.unit
-
-    def body(rank):
-        set_variables(rank)
-        with warnings.catch_warnings(record=True) as seen:
-            warnings.simplefilter("always")
-            whole = fit(lightning.callbacks.ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1))
-        assert fit(ckpt_path=tmp_path / "epoch=0.ckpt", weights_only=False) == whole
-        assert rank > 0 or any("different objects in their state, at model/_extra_state/array, but" in str(each.message) for each in seen)
+        for order in (1, -1):
+            results = [fit_lightning(*[tutti_torch.lightning_callback(METHOD, "int4"), EachEpoch()][::order], validates=each) for each in (False, True)]
+            require_equal_replicas(results[0])
+            assert torch.equal(*map(values, results))
     run_ranks(2, body)
 
 
@@ -287,7 +307,7 @@ def test_trainer_refuses_to_load_the_best_model_of_an_elastic_run(tmp_path):
     def body(_):
         rows = [{"input_ids": row, "labels": row} for row in ROWS]
         settings = transformers.TrainingArguments(tmp_path, load_best_model_at_end=True, eval_strategy="steps", use_cpu=True, report_to=[])
-        callback = tutti_torch.trainer_callback("bsp", membership=tutti_torch.Membership(tmp_path / "store"))
+        callback = tutti_torch.trainer_callback("bsp", across=tutti_torch.Membership(tmp_path / "store"))
         with pytest.raises(ValueError, match="load_best_model_at_end cannot be used with a membership"):
             Trainer(gpt(), settings, train_dataset=rows, eval_dataset=rows, callbacks=[callback]).train()
     run_ranks(1, body)
@@ -308,7 +328,7 @@ def test_trainer_follows_an_elastic_run_through_a_death_and_an_arrival(tmp_path)
                     is_alone.set()
                     wait_until(members._engine.someone_waits)
 
-        callback = tutti_torch.trainer_callback("bsp", membership=members)
+        callback = tutti_torch.trainer_callback("bsp", across=members)
         settings = transformers.TrainingArguments(tmp_path / str(seed), max_steps=14, learning_rate=0.014, seed=seed, save_steps=10,
                                                   use_cpu=True, disable_tqdm=True, report_to=[], logging_strategy="no")
         trainer = Trainer(gpt(), settings, train_dataset=[{"input_ids": row, "labels": row} for row in ROWS], callbacks=[callback, Disturb()])

@@ -62,7 +62,7 @@ def test_all_shards_of_a_slow_replica_skip_the_same_steps():
         mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
         model = fully_shard(create(), mesh=mesh["shard"])
         optimizer, _ = adam(model)
-        sync = synchronize(model, optimizer, "local:period=4:pace=1,0.5", group=mesh["replicate"].get_group())
+        sync = synchronize(model, optimizer, "local:period=4:pace=1,0.5", across=mesh["replicate"].get_group())
         taken = []
         train(model, optimizer, (taken.append(batch) or batch for batch in sync.batches(itertools.count(), until=12)))
         sync.finish()
@@ -124,7 +124,7 @@ def test_a_member_that_stays_bad_gets_an_error_and_the_others_finish(tmp_path):
         model = create()
         optimizer, _ = adam(model)
         members = Membership(str(tmp_path), expected_ranks=3)
-        sync = synchronize(model, optimizer, "local:period=4:delay=1:outer-momentum=auto+int4", membership=members)
+        sync = synchronize(model, optimizer, "local:period=4:delay=1:outer-momentum=auto+int4", across=members)
         try:
             while sync.step < 60:
                 x = torch.randn(16, 8)
@@ -172,7 +172,7 @@ def test_a_nan_in_one_shard_does_not_pass_back_and_forth_between_the_shards():
         for bad_step in range(8, 12):
             model = fully_shard(create(), mesh=mesh["shard"])
             optimizer, _ = adam(model)
-            sync = synchronize(model, optimizer, "local:period=4:fragments=4:delay=1+int4", group=mesh["replicate"].get_group())
+            sync = synchronize(model, optimizer, "local:period=4:fragments=4:delay=1+int4", across=mesh["replicate"].get_group())
             train(model, optimizer, range(bad_step))
             loss_of(model, bad_step).backward()
             if rank == 3:

@@ -36,7 +36,7 @@ class Program:
 
     def join(self, store, method="bsp", codec=None, **options):
         self.members = Membership(store, **options)
-        self.sync = synchronize(self.model, self.optimizer, method, codec, scheduler=self.scheduler, membership=self.members)
+        self.sync = synchronize(self.model, self.optimizer, method, codec, scheduler=self.scheduler, across=self.members)
         return self
 
     def loss(self, batch):
@@ -245,7 +245,7 @@ def test_batches_several_optimizers_a_closure_and_a_scaler_survive_a_dropped_ste
         optimizers = [torch.optim.SGD(part.parameters(), lr=0.05, momentum=0.5) for part in (model if style == "two" else [model])]
         scaler = torch.amp.GradScaler("cpu", growth_interval=3) if style == "scaler" else None
         members = Membership(store, expected_ranks=2 if store.name == style else 1)
-        sync = synchronize(model, optimizers, scaler=scaler, membership=members)
+        sync = synchronize(model, optimizers, scaler=scaler, across=members)
 
         def backward():
             model.zero_grad()
@@ -334,7 +334,7 @@ def test_a_process_that_differs_or_comes_too_late_gets_an_error_and_disturbs_nob
         members = Membership(tmp_path)
         program = Program()
         with pytest.raises(ValueError, match="no scheduler.*the run has a scheduler"):
-            assert synchronize(program.model, program.optimizer, membership=members).step
+            assert synchronize(program.model, program.optimizer, across=members).step
         was_refused.set()
 
     def come_late():
@@ -353,13 +353,13 @@ def test_invalid_arguments(tmp_path):
         program = Program()
         members = Membership(tmp_path)
         with pytest.raises(ValueError, match="'gossip' cannot be used with a membership; use one of auto, bsp, local"):
-            synchronize(program.model, program.optimizer, "gossip", membership=members)
+            synchronize(program.model, program.optimizer, "gossip", across=members)
         with pytest.raises(ValueError, match="DDP or FSDP2"):
-            synchronize(nn.parallel.DistributedDataParallel(program.model), program.optimizer, membership=members)
-        with pytest.raises(TypeError, match="expected tutti_torch.Membership"):
-            synchronize(program.model, program.optimizer, membership=str(tmp_path))
+            synchronize(nn.parallel.DistributedDataParallel(program.model), program.optimizer, across=members)
+        with pytest.raises(TypeError, match="or a tutti_torch.Membership"):
+            synchronize(program.model, program.optimizer, across=str(tmp_path))
         with pytest.raises(ValueError, match="cannot take a membership"):
-            lightning_callback("local", membership=members)
+            lightning_callback("local", across=members)
         with pytest.raises(ValueError, match="invalid store 'redis://host'"):
             Membership("redis://host")
         with pytest.raises(ValueError, match="min_ranks 3 or max_ranks 2"):
@@ -367,10 +367,10 @@ def test_invalid_arguments(tmp_path):
         program = Program()
         program.scheduler.warm_up = lambda step: step / 10
         with pytest.raises(ValueError, match="ExponentialLR cannot be sent to a newcomer"):
-            synchronize(program.model, program.optimizer, scheduler=program.scheduler, membership=members)
-        sync = synchronize(program.model, program.optimizer, membership=members)
+            synchronize(program.model, program.optimizer, scheduler=program.scheduler, across=members)
+        sync = synchronize(program.model, program.optimizer, across=members)
         with pytest.raises(ValueError, match="has been used already"):
-            synchronize(program.model, program.optimizer, membership=members)
+            synchronize(program.model, program.optimizer, across=members)
         members.close()
         with pytest.raises(RuntimeError, match="has been closed"):
             sync.finish()

@@ -215,16 +215,18 @@ def prepare(device, setup):
         torch.distributed.fsdp.fully_shard(model, mesh=distributed.DeviceMesh.from_group(site, device.type))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.125, momentum=0.5, foreach=False)
     if setup.method:
-        return model, optimizer, tutti_torch.synchronize(model, optimizer, setup.method, setup.codec, group=rail)
-    return model, optimizer, setup.codec and tutti_torch.compress(model, setup.codec, group=rail)
+        return model, optimizer, tutti_torch.synchronize(model, optimizer, setup.method, setup.codec, across=rail)
+    return model, optimizer, setup.codec and tutti_torch.compress(model, setup.codec, across=rail)
 
 
 def train(device, setup):
     """Returns how far the parameters have moved."""
     model, optimizer, sync = prepare(device, setup)
+    if setup.method:
+        assert not list(sync.batches([]))  # it starts the run
     before = flat_parameters(model)
     take_steps(model, optimizer, device, range(5))
-    if isinstance(sync, tutti_torch.Synchronizer):
+    if setup.method:
         sync.finish()
     return flat_parameters(model) - before
 

@@ -12,6 +12,7 @@ import traceback
 
 import fake_device
 import torch
+import torch.distributed.checkpoint  # synchronize() imports it, which each rank would repeat
 from torch import distributed
 
 import tutti_torch

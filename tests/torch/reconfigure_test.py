@@ -285,7 +285,9 @@ def test_synchronize_ends_with_its_generation(run_members):
     def begin(model, method):
         nn.init.zeros_(model.weight)
         optimizer = torch.optim.SGD(model.parameters(), lr=1)  # an earlier one has the hooks of its synchronize()
-        return optimizer, tutti_torch.synchronize(model, optimizer, method)
+        sync = tutti_torch.synchronize(model, optimizer, method)
+        assert not list(sync.batches([]))  # it starts the run
+        return optimizer, sync
 
     def take_steps(model, optimizer, gradient):
         for _ in range(4):

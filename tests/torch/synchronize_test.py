@@ -255,25 +255,6 @@ def test_a_resumed_run_continues_the_schedule_of_its_learning_rate():
     run_ranks(2, body)
 
 
-def test_states_that_do_not_fit_are_refused_on_all_ranks():
-    def body(rank):
-        model = create()
-        optimizer = torch.optim.SGD(model.parameters(), 0.1)
-        sync = synchronize(model, optimizer, STREAMING, "int4")
-        train(model, optimizer, range(4))
-        good = sync.state_dict()
-        of_rank_0 = [good]
-        distributed.broadcast_object_list(of_rank_0, 0)
-        for bad in ({}, None, {**good, "entries": good["entries"][1:]}, {**good, "step": -1}, of_rank_0[0]):
-            with pytest.raises(ValueError):
-                sync.load_state_dict([good, bad][rank])
-        train(model, optimizer, [4])
-        with pytest.raises(ValueError, match="own model"):
-            sync.load_state_dict(good)
-        sync.finish()
-    run_ranks(2, body)
-
-
 def test_accumulation_and_closures_change_nothing():
     def body(_):
         for method, wrap in itertools.product(("bsp", STREAMING), WRAPPERS):
@@ -433,7 +414,8 @@ def test_unusual_tensors():
             model = Model()
             optimizer = torch.optim.AdamW([{"params": [model.unused], "lr": 0.5}, {"params": list(model.parameters())[1:]}], 0.01)
             sync = synchronize(model, optimizer, method, codec)
-            require_equal_replicas(model)
+            with sync.common_model():
+                require_equal_replicas(model)
             train(model, optimizer, range(14))
             sync.finish()
             require_equal_replicas(model, method)
@@ -450,17 +432,17 @@ def test_fsdp2_exchanges_each_shard_within_its_group():
             model = torch.distributed.fsdp.fully_shard(create(), mesh=mesh["shard"])  # the last layer leaves one rank empty shards
             return model, torch.optim.AdamW(model.parameters(), 0.02)
 
-        with pytest.raises(ValueError, match="pass group="):
+        with pytest.raises(ValueError, match="pass across="):
             synchronize(*sharded(), "local")
         with pytest.raises(ValueError, match="has another shard"):
-            synchronize(*sharded(), "local", group=distributed.group.WORLD)
+            synchronize(*sharded(), "local", across=distributed.group.WORLD)
         with pytest.raises(ValueError, match="depends on time"):
-            synchronize(*sharded(), "shadow", group=group)
+            synchronize(*sharded(), "shadow", across=group)
         for method, codec in (("bsp", None), (STREAMING, "int4")):
             results = []
             for evaluates in (False, True):
                 model, optimizer = sharded()
-                sync = synchronize(model, optimizer, method, codec, group=group)
+                sync = synchronize(model, optimizer, method, codec, across=group)
                 train(model, optimizer, range(20))
                 if evaluates:
                     with sync.common_model(), torch.no_grad():
@@ -479,10 +461,11 @@ def test_local_steps_send_nothing_also_with_ddp_and_gloo():
     def body(_):
         model = DistributedDataParallel(create(nn.BatchNorm1d))
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
-        sync = synchronize(model, optimizer, "local:period=8", group=distributed.new_group(backend="gloo"))
+        sync = synchronize(model, optimizer, "local:period=8", across=distributed.new_group(backend="gloo"))
         backend = distributed.group.WORLD._get_backend(torch.device("cpu"))
+        train(model, optimizer, [0])
         before = backend._get_sequence_number_for_group(), sync.statistics()["sent_bytes"]
-        train(model, optimizer, range(7))
+        train(model, optimizer, range(1, 7))
         assert (backend._get_sequence_number_for_group(), sync.statistics()["sent_bytes"]) == before
         train(model, optimizer, [7])
         assert sync.statistics()["exchanges"] == 1 and sync.statistics()["sent_bytes"] > before[1]
@@ -497,17 +480,13 @@ def test_mistakes_are_explained():
             optimizer = torch.optim.SGD(model.parameters(), 0.1)
             return model, optimizer, synchronize(model, optimizer, method, **options)
 
-        for message, arguments in (("known are", {"method": "diloco"}), ("only tutti train", {"method": "subnet"}),
+        for message, arguments in (("known are", {"method": "fedavg"}), ("only tutti train", {"method": "subnet"}),
                                    ("number of steps", {"method": "sync-switch"}), ("whole replicas", {"method": "gossip", "codec": "int8"}),
                                    ("float64", {"model": create().double()})):
             with pytest.raises(ValueError, match=message):
                 start(**arguments)
         with pytest.raises(distributed.DistBackendError, match="rank 1 has method 'bsp'"):
             start(["local", "bsp"][rank])
-        model, optimizer, _ = start("easgd")
-        model.load_state_dict(create(seed=1).state_dict())
-        with pytest.raises(RuntimeError, match="weights were loaded after"):
-            train(model, optimizer, range(1))
         with pytest.raises(ValueError, match="model does not have"):
             synchronize(model := create(), torch.optim.SGD([*model.parameters(), *create().parameters()], 0.1))
         with pytest.raises(ValueError, match=r"no optimizer has the parameter 3\.weight"):
@@ -516,8 +495,8 @@ def test_mistakes_are_explained():
         model, optimizer, sync = start(model=DistributedDataParallel(model))
         with pytest.raises(RuntimeError, match=r"remove model\.join"), model.join():
             pass
-        with pytest.raises(RuntimeError, match=r"rank 0 is at finish\(\), but rank 1 is at state_dict"):
-            (sync.finish, sync.state_dict)[rank]()
+        with pytest.raises(RuntimeError, match=r"replica 0 is at finish\(\), but replica 1 is at the end of batches"):
+            (sync.finish, lambda: list(sync.batches([])))[rank]()
         with pytest.raises(RuntimeError, match=r"0\.weight was frozen"):
             train(model.requires_grad_(), optimizer, [0])
         synchronize(model := create(), optimizer := torch.optim.LBFGS(model.parameters()))
@@ -537,6 +516,7 @@ def test_mistakes_are_explained():
             train(model, optimizer, [0])
 
         model, optimizer, sync = start("easgd:period=1")
+        train(model, optimizer, [0])
         model[0].bias.data[0] = torch.nan if rank == 1 else 0
         with pytest.raises(ValueError, match="rank 1 .* not finite"):
             train(model, optimizer, [0])

@@ -49,7 +49,7 @@ def require_mean(tensor, width):
 def synchronize(group, width, method, codec=None, call=None):
     model = create(width)
     optimizer = torch.optim.SGD(model.parameters(), lr=1)
-    sync = tutti_torch.synchronize(model, optimizer, method, codec, group=group)
+    sync = tutti_torch.synchronize(model, optimizer, method, codec, across=group)
     backward(model, width)
     if call:
         optimizer.step()  # a local one
@@ -58,6 +58,34 @@ def synchronize(group, width, method, codec=None, call=None):
     yield
     sync.finish()
     require_mean(-model.weight.detach(), width)
+
+
+def start(group, width, resumes):
+    model = create(width)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1)
+    sync = tutti_torch.synchronize(model, optimizer, "local:period=9", across=group)
+    if resumes:
+        assert not list(sync.batches([]))
+        sync.load_state_dict(sync.state_dict())
+    nn.init.constant_(model.weight, group.rank())  # the start must undo that
+    yield
+    backward(model, width)
+    yield
+    optimizer.step()
+    sync.finish()
+    require_mean(-model.weight.detach(), width)
+
+
+def hsdp(group, width, compresses):
+    alone, _ = distributed.new_subgroups(1)
+    mesh = distributed.DeviceMesh.from_group([group, alone], tensor_device().type, mesh=torch.arange(SIZE)[:, None], mesh_dim_names=("site", "shard"))
+    model = torch.distributed.fsdp.fully_shard(create(width), mesh=mesh)
+    _kept = tutti_torch.compress(model, LOSSLESS) if compresses else tutti_torch.synchronize(model, torch.optim.SGD(model.parameters()))
+    loss = loss_of(model, width)
+    yield
+    loss.backward()
+    yield
+    require_mean(model.weight.grad.to_local(), width)
 
 
 def use_common_model(sync):
@@ -95,7 +123,11 @@ ROWS = {
     "step that chooses a plan": functools.partial(synchronize, method="auto:overhead=1e12"),
     "common_model from changes": functools.partial(synchronize, method="local:period=9", codec=LOSSLESS, call=use_common_model),
     "common_model": functools.partial(synchronize, method="local:period=9", call=use_common_model),
-    "state_dict": functools.partial(synchronize, method="local:period=9", call=tutti_torch.Synchronizer.state_dict),
+    "state_dict that meets": functools.partial(synchronize, method="local:period=9:pace=auto", call=tutti_torch.Synchronizer.state_dict),
+    "first forward pass": functools.partial(start, resumes=False),
+    "first forward pass after load_state_dict": functools.partial(start, resumes=True),
+    "backward with HSDP": functools.partial(hsdp, compresses=False),
+    "backward with compress() and HSDP": functools.partial(hsdp, compresses=True),
     "finish": functools.partial(synchronize, method="local:period=9", call=tutti_torch.Synchronizer.finish),
     "backward with compress() and DDP": functools.partial(compress, shards=False),
     "backward with compress() and FSDP2": functools.partial(compress, shards=True),
@@ -103,6 +135,8 @@ ROWS = {
 }
 if torch.__version__ < "2.9":
     del ROWS["backward with compress() and FSDP2"]
+if not hasattr(torch.distributed.fsdp.FSDPModule, "set_custom_all_reduce"):
+    ROWS = {name: row for name, row in ROWS.items() if "HSDP" not in name}
 
 
 def prepare_all():
@@ -187,7 +221,7 @@ def test_elastic_column(fault, path, tmp_path):
             optimizer = torch.optim.SGD(model.parameters(), lr=1)
             limits = {"timeout": 1, "host_timeout": 4} if fault == "hang" else {}
             members = tutti_torch.Membership(tmp_path / str(number), expected_ranks=SIZE, **limits)
-            sync = tutti_torch.synchronize(model, optimizer, method, codec, membership=members)
+            sync = tutti_torch.synchronize(model, optimizer, method, codec, across=members)
             barrier.wait(PATIENCE)
             assert sync.step == 0
             prepared.append((model, optimizer, members, sync))

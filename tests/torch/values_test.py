@@ -31,8 +31,7 @@ def test_values_of_any_size_arrive_and_code_does_not(tmp_path):
         group, expected = distributed.group.WORLD, [value_of(each) for each in range(3)]
         assert repr(values.broadcast_value(value_of(rank), 1, group)) == repr(expected[1])
         assert repr(values.all_gather_values(value_of(rank), group)) == repr(expected)
-        assert repr(values.gather_values(value_of(rank), group)) == repr(expected if rank == 0 else None)
-        for send in (lambda value: values.broadcast_value(value, 1, group), lambda value: values.gather_values(value, group)):
+        for send in (lambda value: values.broadcast_value(value, 1, group), lambda value: values.all_gather_values(value, group)):
             if rank == 0:
                 with pytest.raises(pickle.UnpicklingError):
                     send(None)

@@ -20,17 +20,20 @@ from torch import distributed
 from .version import __version__  # first, because it checks that the engine fits this PyTorch
 
 # isort: split
-from . import engine
+from . import catalog, engine
 from .callbacks import lightning_callback, trainer_callback
+from .catalog import *  # noqa: F403
 from .compression import Compression, compress
 from .launch import Network, network, read_launcher, start_mpi_if_whole_job
 from .membership import Membership, host_of
 from .operators import symmetric_zeros
-from .synchronization import Synchronizer, synchronize
+from .settings import Codec, Method
+from .synchronizer import Synchronizer, synchronize
 from .views import pass_views_to_backend
 
-__all__ = ["Compression", "Membership", "Network", "Synchronizer", "__version__", "compress", "lightning_callback", "network", "register",
-           "symmetric_zeros", "synchronize", "trainer_callback"]
+__all__ = ["Codec", "Compression", "Membership", "Method", "Network", "Synchronizer", "__version__", "compress", "lightning_callback", "network",
+           "register", "symmetric_zeros", "synchronize", "trainer_callback"]
+__all__ += catalog.__all__
 
 _inherited_world = None  # in a forked child, the default group of its parent
 

@@ -1,4 +1,4 @@
-"""Warns if an optimizer uses momentum with a codec that must not be combined with it.
+"""Warns of what a codec does to training: if it must not be combined with an optimizer's momentum, or moves untrained values.
 
 compress() never sees an optimizer, and a scheduler may turn momentum on after synchronize(). So a hook that PyTorch calls for all
 optimizers checks each whenever another of its groups has momentum. It is installed only once such a codec is in use.
@@ -18,7 +18,10 @@ _checked = weakref.WeakKeyDictionary()  # for each optimizer, the numbers of the
 def watch(caller, codec, module, optimizers=()):
     """Notes that a module has a codec, or none, from now on, and checks the optimizers that are already known."""
     forget(module)
-    advice = engine.codec_advice(codec or "")
+    if any(each.name == codec.partition(":")[0] and not each.keeps_zeros for each in engine.list_codecs()):
+        warnings.warn(f"{caller}: the codec {codec!r} cannot send exact zeros, so it also moves values that no rank changes, such as pruned "
+                      "weights; if the model has some, pass their parameters as skip= of the codec, or use int4", stacklevel=1)
+    advice = engine.codec_advice(codec)
     if not advice.without_momentum:
         return
     rate = "" if advice.rate_factor == 1 else f" and about {advice.rate_factor:g} times the learning rate"

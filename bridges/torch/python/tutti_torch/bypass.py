@@ -1,15 +1,18 @@
-"""Takes the place of DistributedDataParallel's communication while synchronize() is in effect.
+"""Keeps DistributedDataParallel and HSDP from averaging gradients between replicas, which is now tutti's task.
 
-DDP has collectives of its own that no hook replaces: for buffers, for the order of buckets, for unused parameters. Each of them would hang
-if a rank has run out of data, or cost a message in a local step. So its forward pass is bypassed, which leaves its reducer idle. What
-remains of it is no_sync(), which tells whether a backward pass is the last one of its step.
+Their users expect the average to be there when backward returns, for example to clip it. So if a method shares the gradient of a step,
+the exchange also takes place in backward. Each class here has remove(), which undoes what it has changed.
 """
+import warnings
 import weakref
 
 import torch
+from torch import distributed
 from torch.distributed.utils import _to_kwargs
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_leaves
+
+from .parallelism import groups_of_unit, replicate_group_of
 
 _bypasses = weakref.WeakKeyDictionary()  # by model, so that a copy of a model has none
 
@@ -56,12 +59,20 @@ class _IdleReducer:
         return getattr(self._reducer, name)
 
 
-class Bypass:
-    """Notifies a Synchronizer of the last backward pass of each step: its start, the gradients that may be sent early, and its end."""
+class _Bypass:
+    """Takes the place of DDP's communication, if each of its ranks is a replica.
 
-    def __init__(self, model, parameters, synchronizer):
-        self._model, self._type, self._parameters, self._synchronizer = model, type(model), parameters, synchronizer
+    DDP has collectives that no hook replaces: for buffers, for the order of buckets, for unused parameters. Each of them would hang if a
+    rank has run out of data, or cost a message in a local step. So its forward pass is bypassed, which leaves its reducer idle. What remains
+    of it is no_sync(), which tells whether a backward pass is the last one of its step.
+    """
+
+    def __init__(self, model, parameters, steps):
+        self._model, self._type, self._parameters, self._steps = model, type(model), parameters, steps
         self._hooks = None  # of the parameters, during backward
+        if any(getattr(model, "_comm_hooks", ())):
+            warnings.warn("synchronize: DDP's communication hook is not called any more, since tutti averages the gradients; to compress "
+                          "them, pass codec=", stacklevel=1)
         is_plain = type(model) is DistributedDataParallel
         model.__class__ = BypassedDataParallel if is_plain else type(type(model).__name__, (_BypassedForward, type(model)), {})
         _bypasses[model] = weakref.ref(self)
@@ -75,7 +86,7 @@ class Bypass:
 
     @torch.compiler.disable
     def before_forward(self, model):
-        return torch.is_grad_enabled() and model.require_backward_grad_sync and self._synchronizer._wants_backward()
+        return torch.is_grad_enabled() and model.require_backward_grad_sync and self._steps.wants_backward()
 
     @torch.compiler.disable
     def after_forward(self, output):
@@ -85,7 +96,7 @@ class Bypass:
 
     def _prepare_for_backward(self, _):
         self._stop_watching()
-        if self._synchronizer._wants_backward():
+        if self._steps.wants_backward():
             self._watches = [parameter.register_hook(self._begin) for parameter in self._parameters if parameter.requires_grad]
 
     def _stop_watching(self):
@@ -96,9 +107,9 @@ class Bypass:
     def _begin(self, _):
         # These two options say that a gradient may be missing, or be added to several times.
         overlaps = not self._model.find_unused_parameters and not self._model.static_graph
-        if self._hooks is not None or not self._synchronizer._begin_backward(overlaps):
+        if self._hooks is not None or not self._steps.begin_backward(overlaps):
             return
-        self._hooks = [parameter.register_post_accumulate_grad_hook(lambda _, number=number: self._synchronizer._send_gradient(number))
+        self._hooks = [parameter.register_post_accumulate_grad_hook(lambda _, number=number: self._steps.write_gradient(number))
                        for number, parameter in enumerate(self._parameters) if overlaps and parameter.requires_grad]
         torch.autograd.Variable._execution_engine.queue_callback(self._end)
 
@@ -107,4 +118,83 @@ class Bypass:
             hook.remove()
         self._hooks = None
         self._stop_watching()
-        self._synchronizer._end_backward()
+        self._steps.end_backward()
+
+
+class _EndOfBackward:
+    """Exchanges the gradients after DDP or FSDP2 has averaged them inside the replica."""
+
+    def __init__(self, steps):
+        self._steps, self._task = steps, None
+
+    def request(self):
+        """Call it at least once during the last backward pass of a step."""
+        task = torch._C._current_graph_task_id()  # -1 outside of backward, where a pipeline schedule reduces its gradients
+        if task not in (-1, self._task) and self._steps.wants_backward():
+            self._task = task
+            # A callback that a callback queues runs after those of DDP and FSDP2.
+            queue = torch.autograd.Variable._execution_engine.queue_callback
+            queue(lambda: queue(self._exchange))
+
+    def _exchange(self):
+        if self._steps.begin_backward(overlaps=False):
+            self._steps.end_backward()
+
+
+class NarrowedDdp:
+    """Makes a DDP that spans several replicas average only inside its own."""
+
+    def __init__(self, parallelism, parameters=(), end=None):
+        self._ddp, self._group, self._end = parallelism.ddp, parallelism.ddp.process_group, end
+        self._ddp._update_process_group(parallelism.part_inside(self._group))
+        self._hooks = [parameter.register_post_accumulate_grad_hook(self._after_gradient) for parameter in parameters]
+
+    def _after_gradient(self, _):
+        if self._ddp.require_forward_param_sync:  # it is false after a forward pass under no_sync()
+            self._end.request()
+
+    def remove(self):
+        for hook in self._hooks:
+            hook.remove()
+        self._ddp._update_process_group(self._group)
+
+
+class NarrowedHsdp:
+    """Replaces HSDP's allreduce of one unit by what its result would be if all replicas had the gradient of this one."""
+
+    def __init__(self, parallelism, name, unit, end=None):
+        if not hasattr(unit, "set_custom_all_reduce") or len(groups_of_unit(unit)) > 1:
+            reason = "has several parameter groups" if len(groups_of_unit(unit)) > 1 else f"has no way to do so in PyTorch {torch.__version__}"
+            raise ValueError(f"{parallelism.call}: HSDP must stop averaging between the replicas, but the unit '{name}' {reason}; shard over "
+                             'the rest of the mesh, as in fully_shard(module, mesh=mesh["shard"]), and pass across=mesh["replicate"]')
+        self._unit, self._inside, self._end = unit, parallelism.part_inside(replicate_group_of(unit)), end
+        self._original = groups_of_unit(unit)[0]._all_reduce_comm
+        unit.set_custom_all_reduce(self)
+
+    def __call__(self, tensor, group, op, async_op=False):
+        if self._inside:
+            distributed.all_reduce(tensor, op, self._inside)
+        if op == distributed.ReduceOp.SUM:  # FSDP2 or the program divides by the count of all ranks
+            tensor.mul_(group.size() // (self._inside.size() if self._inside else 1))
+        if self._end:
+            self._end.request()
+
+    def remove(self):
+        self._unit.set_custom_all_reduce(self._original)
+
+
+def narrow_hsdp(parallelism, end=None):
+    """Returns a NarrowedHsdp for each unit whose allreduce would leave the replica."""
+    units = {groups_of_unit(unit)[0]: (name, unit) for name, unit in parallelism.units.items()
+             if (group := replicate_group_of(unit)) and parallelism.crosses(group)}
+    return [NarrowedHsdp(parallelism, name, unit, end) for name, unit in units.values()]
+
+
+def keep_gradients_in_replica(parallelism, parameters, steps):
+    """Returns the objects that do so."""
+    ddp, end = parallelism.ddp, _EndOfBackward(steps)
+    if not ddp:
+        return narrow_hsdp(parallelism, end)
+    if not parallelism.part_inside(ddp.process_group):
+        return [_Bypass(ddp, parameters, steps)]
+    return [NarrowedDdp(parallelism, parameters, end)] if parallelism.crosses(ddp.process_group) else []

@@ -1,6 +1,9 @@
-"""Callbacks that call synchronize() for the Trainer of Hugging Face and for Lightning. Both packages are imported on first use."""
+"""Callbacks that call synchronize() for the Trainer of Hugging Face and for Lightning. Both packages are imported on first use.
+
+Other callbacks may swap weights for an evaluation, as an EMA does, and the order of callbacks is the program's. So the common model is not
+put in place by a callback, but by a wrapper around the framework's whole evaluation.
+"""
 import contextlib
-import copy
 import functools
 import inspect
 import math
@@ -11,57 +14,107 @@ from typing import Any
 import torch
 from torch import distributed
 
-from .synchronization import synchronize
-from .values import all_gather_values, differing_objects, fill_in_objects, gather_values, omit_objects
+from .checks import Sample
+from .groups import copy_from
+from .membership import Membership
+from .settings import Codec, Method
+from .synchronizer import synchronize
+
+_ABSENT = object()
 
 
 class _Training:
     """What both callbacks do: one run of a framework that counts steps, evaluates and saves."""
 
     def __init__(self, framework, model, optimizer, first_step, last_step, saved, arguments):
-        """`saved` is this rank's result of own_state() at `first_step`, or None."""
-        is_elastic = arguments.get("membership") is not None
-        self._run = (0 if is_elastic else distributed.get_world_size(), arguments["method"], arguments["codec"])
-        fits = saved is not None and saved["run"] == self._run
-        if not (fits if is_elastic else all(all_gather_values(fits, distributed.group.WORLD))):
-            saved = None
-        self._module, self._optimizer = getattr(model, "module", model), optimizer
-        # Without its state, the method counts from the checkpoint on. Processes of an elastic run may have different checkpoints.
-        self._offset = saved["offset"] if saved else 0 if is_elastic else first_step
-        self._common = contextlib.ExitStack()
-        self.sync = synchronize(model, optimizer, steps=max(last_step - self._offset, 0), **arguments)
-        if self.sync.steps_differ and not is_elastic:
+        """`saved` is a state_dict() from the checkpoint of `first_step`, or None."""
+        self.sync = synchronize(model, optimizer, **{"steps": last_step, **arguments})
+        self._run, self._undo, self._evaluated = self.sync._run, contextlib.ExitStack(), None
+        self.is_bulk_synchronous = self._run.traits.is_bulk_synchronous
+        if self.sync.steps_differ and not self._run.membership:
+            self.sync._leave()
             raise ValueError(f"{framework} has collectives of its own between steps, so it needs a method whose ranks take the same steps: "
-                             f"bsp, local without pace, auto:pace=off, selsync, easgd or gossip:wait=on, but not {arguments['method']!r}")
-        if saved:
-            # The framework has loaded the state of rank 0, which supplies the objects that could not be sent to it.
-            self._module.load_state_dict(fill_in_objects(saved["model"], self._module.state_dict()))
-            optimizer.load_state_dict(fill_in_objects(saved["optimizer"], optimizer.state_dict()))
-            scheduler = arguments.get("scheduler")
-            self.sync.load_state_dict(fill_in_objects(saved["sync"], {"scheduler": scheduler and scheduler.state_dict()}))
-        elif first_step > 0:
-            warnings.warn("tutti: the checkpoint has no state for these ranks, this method and this codec, so training continues from its "
-                          "common model", stacklevel=2)
+                             f"bsp, local without pace, auto:pace=off, selsync, easgd or gossip:wait=on, but not {self._run.method!r}")
+        if first_step > 0 and not saved and not self.is_bulk_synchronous:
+            warnings.warn("tutti: the checkpoint has no state of tutti, so all replicas go on from its model, and the method's state begins "
+                          "anew", stacklevel=2)
+        if first_step > 0:
+            self.sync.load_state_dict(saved or self.sync._state.at_step(first_step))
+        # Uncompressed bsp has the result of the framework's DDP, which gives all ranks the buffers of the first before each forward pass.
+        ddp = self._run.parallelism.ddp
+        self._ddp = ddp if ddp and self.is_bulk_synchronous and not self._run.codec and not self._run.parallelism.inside else None
+        if self._ddp:
+            self._undo.callback(ddp.register_forward_pre_hook(self._before_forward_of_ddp).remove)
+
+    @staticmethod
+    def _before_forward_of_ddp(ddp, _):
+        if ddp.will_sync_module_buffers():
+            ddp._sync_buffers()
+        ddp.require_forward_param_sync = torch.is_grad_enabled() and ddp.require_backward_grad_sync
+
+    def _share_buffers(self):
+        if self._ddp:
+            self._ddp.require_forward_param_sync = True
+            self._before_forward_of_ddp(self._ddp, None)
+
+    def replace(self, owner, name, value):
+        """Sets an attribute of the framework until the run ends."""
+        original = vars(owner).get(name, _ABSENT)
+        self._undo.callback(delattr, owner, name) if original is _ABSENT else self._undo.callback(setattr, owner, name, original)
+        setattr(owner, name, value)
+
+    def wrap(self, owner, name, context):
+        """Makes a method of the framework run in a context, until the run ends."""
+        self.replace(owner, name, context()(getattr(owner, name)))
+
+    @contextlib.contextmanager
+    def evaluating(self):
+        self._share_buffers()
+        with self.sync.common_model():
+            if not self.is_bulk_synchronous and not self._run.membership:
+                self._evaluated = self._run.replica.snapshot()
+            yield
+
+    @contextlib.contextmanager
+    def saving(self):
+        """A checkpoint has the model that was evaluated in its step, so that the best one can be loaded. Any other has replica 0."""
+        with self._run.replica.holding(self._evaluated or {}):
+            yield
+
+    def begin_step(self):
+        self._evaluated = None
 
     def end_step(self, step):
         """Counts a step that the framework's GradScaler has skipped on this rank."""
-        if self.sync.step < step - self._offset:
-            self.sync._skip_step()
+        if self.sync.step < step:
+            self.sync._steps.skip_step()
 
-    def use_common_model(self):
-        self._common.enter_context(self.sync.common_model())
-
-    def use_own_model(self):
-        self._common.close()
-
-    def own_state(self):
-        self.use_own_model()
-        return {"sync": self.sync.state_dict(), "model": self._module.state_dict(), "optimizer": self._optimizer.state_dict(),
-                "offset": self._offset, "run": self._run}
+    def metrics(self):
+        statistics = self.sync.statistics()
+        return {"tutti/sent_bytes": statistics["sent_bytes"], "tutti/waiting_seconds": statistics["seconds"]}
 
     def finish(self):
-        self.use_own_model()
+        self._share_buffers()
+        self._evaluated = None
         self.sync.finish()
+
+    def keep_replicas_equal(self):
+        """Returns a function that gives all ranks the weights of replica 0, if the program has changed any since this call."""
+        replica, parallelism = self._run.replica, self._run.parallelism
+        before = Sample(replica)
+
+        def repair():
+            rows = parallelism.gather_from_job([Sample(replica).differs(before)])
+            if not self.is_bulk_synchronous and any(flag for ranks in rows for flag, in ranks):
+                weights = replica.weights()
+                copy_from(0, [weights[name] for name in [*replica.trained, *replica.buffers()]], parallelism.across)
+
+        return repair
+
+    def close(self):
+        """Gives the framework its methods and settings back. Without finish(), it leaves the run."""
+        self._undo.close()
+        self.sync._leave()
 
 
 def _calling_trainer(trainer_type):
@@ -77,22 +130,28 @@ def _calling_trainer(trainer_type):
     return trainer, checkpoint
 
 
-def trainer_callback(method: str, codec: str | None = None, **options: Any) -> Any:
+def trainer_callback(method: Method | str, codec: Codec | str | None = None, **options: Any) -> Any:
     """Returns a callback for the Hugging Face Trainer. It passes its arguments to `synchronize()`, and keeps the result in `sync`.
 
-    Evaluations and checkpoints use the common model. Each rank also writes its own state to the checkpoint folder, so a resumed run is
-    bit-identical to an uninterrupted one. In a single process, the callback does nothing.
+    Evaluations use the common model, and so does a checkpoint of the same step. Other checkpoints have the model of replica 0. Each rank
+    adds its `sync.state_dict()` to the checkpoint folder, so a resumed run is bit-identical to an uninterrupted one. The logs get
+    `tutti/sent_bytes` and `tutti/waiting_seconds`, the totals of the logging rank. In a single process, the callback does nothing.
 
-    With `membership=`, start each process separately, with its own `data_seed` and `output_dir`. The Trainer's step and learning rate
-    then follow the run's step. A failed step still consumes its batch, so if the last epoch has none to spare, the run ends that many
-    steps early.
+    With a `Membership` as `across=`, start each process separately, with its own `data_seed` and `output_dir`. The Trainer's step and
+    learning rate then follow the run's step. A failed step still consumes its batch, so if the last epoch has none to spare, the run ends
+    that many steps early.
     """
     import transformers
 
-    is_elastic = options.get("membership") is not None
+    is_elastic = isinstance(options.get("across"), Membership)
 
-    def own_file(folder):
-        return os.path.join(folder, f"tutti_rank_{0 if is_elastic else distributed.get_rank()}.pt")
+    def file_of(folder, rank=None):
+        return os.path.join(folder, f"tutti_rank_{rank if rank is not None else 0 if is_elastic else distributed.get_rank()}.pt")
+
+    def load(checkpoint):
+        """A rank that the saved job did not have takes the common part from the file of rank 0."""
+        files = [file for file in (file_of(checkpoint), file_of(checkpoint, 0)) if os.path.exists(file)] if checkpoint else []
+        return torch.load(files[0], map_location="cpu") if files else None
 
     def follow_run(step, state, control, lr_scheduler):
         if step == state.global_step:
@@ -103,45 +162,39 @@ def trainer_callback(method: str, codec: str | None = None, **options: Any) -> A
             scheduler.last_epoch = step - 1
             scheduler.step()
 
-    class LastCallback(transformers.TrainerCallback):
-        """Any callback may ask for an evaluation or a checkpoint, so this one runs after all the others."""
-
-        def __init__(self, training):
-            self._training = training
-
-        def on_step_end(self, args, state, control, **_):
-            if control.should_evaluate or control.should_save:
-                self._training.use_common_model()
-
-        on_epoch_end = on_step_end
+    def log(training, original, logs, *arguments, **keywords):
+        return original({**logs, **training.metrics()} if "loss" in logs else logs, *arguments, **keywords)
 
     class TuttiCallback(transformers.TrainerCallback):
-        sync = _training = _handler = None
+        sync = _training = None
 
         def on_train_begin(self, args, state, control, optimizer=None, lr_scheduler=None, **_):
+            if self._training:  # an earlier train() has ended with an exception
+                self._training.close()
+                self._training = None
             if not distributed.is_initialized() and not is_elastic:
                 return
             if is_elastic and args.load_best_model_at_end:
                 raise ValueError("trainer_callback: load_best_model_at_end cannot be used with a membership, since each process has other "
                                  "checkpoints; load the best one of a single process after training")
-            args.average_tokens_across_devices = False  # it is a collective in each step
             trainer, checkpoint = _calling_trainer(transformers.Trainer)
-            is_saved = checkpoint and os.path.exists(own_file(checkpoint))
-            saved = torch.load(own_file(checkpoint), map_location="cpu") if is_saved else None
-            self._training = _Training("Trainer", trainer.model_wrapped, optimizer, state.global_step, state.max_steps, saved,
-                                       {"method": method, "codec": codec, **options})
-            self.sync = self._training.sync
-            self._handler = trainer.callback_handler
-            self._handler.callbacks = [*self._others(), LastCallback(self._training)]  # a new list, since the Trainer iterates over it
+            self._training = training = _Training("Trainer", trainer.model_wrapped, optimizer, state.global_step, state.max_steps,
+                                                  load(checkpoint), {"method": method, "codec": codec, **options})
+            self.sync = training.sync
+            if args.average_tokens_across_devices and args.world_size > 1 and not training.is_bulk_synchronous:
+                training.replace(args, "average_tokens_across_devices", False)
+                warnings.warn("tutti: average_tokens_across_devices is off during training, since it would make the replicas wait for each other "
+                              "in every step; set it to False to confirm that", stacklevel=1)
+            training.wrap(trainer, "evaluate", training.evaluating)
+            training.wrap(trainer, "predict", training.evaluating)
+            training.wrap(trainer, "save_model", training.saving)
+            training.replace(trainer, "log", functools.partial(log, training, trainer.log))
             if is_elastic:
                 follow_run(self.sync.step, state, control, lr_scheduler)
 
-        def _others(self):
-            return [callback for callback in self._handler.callbacks if not isinstance(callback, LastCallback)]
-
         def on_step_begin(self, args, state, control, **_):
             if self._training:
-                self._training.use_own_model()
+                self._training.begin_step()
 
         def on_step_end(self, args, state, control, lr_scheduler=None, **_):
             if is_elastic:
@@ -151,33 +204,31 @@ def trainer_callback(method: str, codec: str | None = None, **options: Any) -> A
 
         def on_save(self, args, state, control, **_):
             if self._training:
-                folder = os.path.join(args.output_dir, f"checkpoint-{state.global_step}")
-                os.makedirs(folder, exist_ok=True)
-                torch.save(self._training.own_state(), own_file(folder) + ".partial")
-                os.replace(own_file(folder) + ".partial", own_file(folder))
+                file = file_of(os.path.join(args.output_dir, f"checkpoint-{state.global_step}"))
+                os.makedirs(os.path.dirname(file), exist_ok=True)
+                torch.save(self.sync.state_dict(), file + ".partial")
+                os.replace(file + ".partial", file)
 
-        def on_train_end(self, args, state, control, model=None, **_):
+        def on_train_end(self, args, state, control, **_):
             if not self._training:
                 return
-            # The Trainer has loaded the best model already.
-            best = copy.deepcopy(model.state_dict()) if args.load_best_model_at_end and state.best_model_checkpoint else None
-            self._training.finish()
+            self._training.finish()  # it keeps the best model, which the Trainer has loaded already
             if is_elastic and self.sync.step < state.max_steps and state.epoch >= state.num_train_epochs:
                 warnings.warn(f"tutti: the run ends after step {self.sync.step} of {state.max_steps}, since failed steps have used up batches "
                               "of the last epoch", stacklevel=2)
-            self._training, self._handler.callbacks = None, self._others()
-            if best:
-                model.load_state_dict(best)
+            self._training.close()
+            self._training = None
 
     return TuttiCallback()
 
 
-def lightning_callback(method: str, codec: str | None = None, **options: Any) -> Any:
-    """Returns a callback for Lightning's DDP strategy. Otherwise like `trainer_callback()`.
+def lightning_callback(method: Method | str, codec: Codec | str | None = None, **options: Any) -> Any:
+    """Returns a callback for Lightning. Otherwise like `trainer_callback()`.
 
-    A Lightning checkpoint is a single file, so all ranks send their state to rank 0 when one is saved.
+    A Lightning checkpoint is a single file that rank 0 writes. It gets the step and the outer optimizer, and nothing crosses the link for
+    it. So all replicas resume from its model and optimizer, and not bit for bit.
     """
-    if options.get("membership") is not None:
+    if isinstance(options.get("across"), Membership):
         raise ValueError("lightning_callback: Lightning counts steps by itself, so it cannot take a membership; use synchronize() in a "
                          "loop of your own, or trainer_callback()")
     import lightning.pytorch as lightning
@@ -186,8 +237,7 @@ def lightning_callback(method: str, codec: str | None = None, **options: Any) ->
         sync = _training = _saved = None
 
         def on_load_checkpoint(self, trainer, module, checkpoint):
-            states = checkpoint.get("tutti") or []
-            self._saved = states[trainer.global_rank] if len(states) == trainer.world_size else None
+            self._saved = checkpoint.get("tutti")
 
         def on_train_start(self, trainer, module):
             if not distributed.is_initialized():
@@ -195,44 +245,45 @@ def lightning_callback(method: str, codec: str | None = None, **options: Any) ->
             if len(trainer.optimizers) != 1:
                 raise ValueError(f"tutti needs one optimizer to count steps by, but the module has {len(trainer.optimizers)}")
             last_step = trainer.estimated_stepping_batches
-            self._training = _Training("Lightning", trainer.strategy.model, trainer.optimizers[0], trainer.global_step,
-                                       int(last_step) if math.isfinite(last_step) else 0, self._saved,
-                                       {"method": method, "codec": codec, **options})
-            self.sync, self._saved = self._training.sync, None
-            # For a checkpoint that has only weights, Lightning calls no callback.
-            trainer.save_checkpoint = functools.partial(self._save_checkpoint, trainer.save_checkpoint)
-
-        def _save_checkpoint(self, save, *arguments, **keywords):
-            if self._training:
-                self._training.use_common_model()
-            save(*arguments, **keywords)
+            self._training = training = _Training("Lightning", trainer.strategy.model, trainer.optimizers[0], trainer.global_step,
+                                                  int(last_step) if math.isfinite(last_step) else 0, self._saved,
+                                                  {"method": method, "codec": codec, **options})
+            self.sync, self._saved = training.sync, None
+            training.wrap(trainer.fit_loop.epoch_loop.val_loop, "run", training.evaluating)
+            training.wrap(trainer, "save_checkpoint", training.saving)
 
         def on_train_batch_start(self, trainer, module, *_):
             if self._training:
-                self._training.use_own_model()
+                self._training.begin_step()
 
         def on_train_batch_end(self, trainer, module, *_):
             if self._training:
                 self._training.end_step(trainer.global_step)
-
-        def on_validation_start(self, trainer, module):
-            if self._training:
-                self._training.use_common_model()
+                module.log_dict({name: float(value) for name, value in self._training.metrics().items()}, batch_size=1)
 
         def on_save_checkpoint(self, trainer, module, checkpoint):
-            if not self._training:
-                return
-            self._training.use_common_model()
-            checkpoint["state_dict"] = copy.deepcopy(checkpoint["state_dict"])  # so far it refers to the parameters
-            checkpoint["tutti"] = gather_values(omit_objects(self._training.own_state()), distributed.group.WORLD)
-            if checkpoint["tutti"] and (paths := differing_objects(checkpoint["tutti"])):
-                warnings.warn(f"tutti: ranks have different objects in their state, at {', '.join(paths)}, but a resumed run gives all of them "
-                              "those of rank 0; keep such state in tensors, numbers, strings, lists and dictionaries", stacklevel=2)
+            if self._training:
+                checkpoint["tutti"] = self.sync._steps.state_dict(with_replica=False)
 
         def on_train_end(self, trainer, module):
+            if not self._training:
+                return
+            training, self._training = self._training, None
+            training.finish()
+            training.close()
+            # A later callback may put each rank's own average of weights into the model. The strategy is called last.
+            repair, strategy, original = training.keep_replicas_equal(), trainer.strategy, trainer.strategy.on_train_end
+
+            def on_train_end():
+                del strategy.on_train_end
+                repair()
+                original()
+
+            strategy.on_train_end = on_train_end
+
+        def on_exception(self, trainer, module, exception):
             if self._training:
-                self._training.finish()
+                self._training.close()
                 self._training = None
-                del trainer.save_checkpoint
 
     return TuttiCallback()

@@ -29,7 +29,7 @@ import torch
 from torch import distributed
 
 from . import engine
-from .gradients import tutti_backend
+from .groups import tutti_backend
 
 _log = logging.getLogger("tutti")
 _Kind = engine.Launcher.Kind

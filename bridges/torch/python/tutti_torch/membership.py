@@ -47,7 +47,7 @@ class _Waiting:
 
 
 class Membership:
-    """One process's membership in an elastic run. Pass it to `synchronize()`; `init_process_group` is not needed.
+    """One process's membership in an elastic run. Pass it to `synchronize()` as `across=`; `init_process_group` is not needed.
 
     Membership changes go to the "tutti" logger: the first generation at level INFO, later ones as warnings.
 

@@ -9,7 +9,7 @@ import torch
 from torch import distributed
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from .gradients import tutti_backend
+from .groups import tutti_backend
 
 
 def _uses_tutti(argument, device):

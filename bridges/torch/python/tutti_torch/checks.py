@@ -1,0 +1,293 @@
+"""Hooks can only guess what a training loop does. These checks test each guess, and say what to change if it is wrong.
+
+Those that read weights would make the host wait for a GPU, so they run only in the first steps.
+"""
+import collections
+import functools
+import os
+import sys
+import warnings
+import weakref
+
+import torch
+from torch import distributed
+
+from . import optimizers
+from .groups import all_gather_numbers, local
+from .replica import sample_of
+
+_CHECKED_STEPS = 8
+_REPEATS = 3  # what happens in this many steps in a row is taken to happen in all
+_MAX_LONE_STEPS = 32  # of one optimizer, while another takes none
+
+
+def _spread(items, count):
+    items = [each for each in items if local(each).numel() > 0]
+    return items[::-(-len(items) // count)] if items else []
+
+
+class Sample:
+    """Some hundred weights of this rank, copied on their device."""
+
+    def __init__(self, replica):
+        self._values = [sample_of(each, 32).clone() for each in _spread(replica.parameters, 8)]
+        # A schedule-free optimizer returns from evaluation with a rounding error.
+        self._is_exact = not optimizers.modes_of(replica.optimizers)
+
+    def differs(self, other):
+        for own, others in zip(self._values, other._values):
+            limit = 0 if self._is_exact else 8 * torch.finfo(own.dtype).eps * float(own.abs().max())
+            if not torch.allclose(own.cpu().float(), others.cpu().float(), rtol=0, atol=limit, equal_nan=True):
+                return True
+        return False
+
+    def vector(self):
+        return torch.cat([torch.zeros(0, device="cpu"), *(each.cpu().float() for each in self._values)])
+
+
+# ---- Weights that are loaded in the middle of a run
+
+_load_watches = weakref.WeakKeyDictionary()  # by module, so that a copy of a model has none
+
+
+def _before_load(module, *_):
+    if watch := (reference := _load_watches.get(module)) and reference():
+        watch.note_load()
+
+
+def note_load_of_checkpoint():
+    """torch.distributed.checkpoint is about to write in place, to any model."""
+    for module in list(_load_watches):
+        _before_load(module)
+
+
+class LoadWatch:
+    """Notices that a program has loaded other weights, as when it rolls back after a loss spike.
+
+    Loading alone does not count, since programs also load an EMA for an evaluation, on any rank, and then put the weights back.
+    """
+
+    def __init__(self, replica, on_load):
+        self._replica, self._on_load = replica, on_load
+        self._after_step = self._before_load = None
+        sampled = set(_spread(replica.parameters, 8))
+        owners = [each for each in replica.parallelism.module.modules() if sampled.intersection(each.parameters(recurse=False))]
+        owners = [each for each in owners if not isinstance(each, torch.jit.ScriptModule)]
+        _load_watches.update(dict.fromkeys(owners, weakref.ref(self)))
+        self._hooks = [each.register_load_state_dict_pre_hook(_before_load) for each in owners]
+
+    def remove(self):
+        self._after_step = None
+        for hook in self._hooks:
+            hook.remove()
+
+    def remember(self):
+        """Call it when a step or the engine has changed the weights."""
+        self._after_step, self._before_load = Sample(self._replica), None
+
+    def note_load(self):
+        if self._after_step and not self._before_load:
+            self._before_load = Sample(self._replica)
+            self._on_load()
+
+    def has_weights_of_last_step(self):
+        return self._after_step is not None and not Sample(self._replica).differs(self._after_step)
+
+    def were_weights_loaded(self):
+        return bool(self._before_load) and Sample(self._replica).differs(self._before_load) and not self.has_weights_of_last_step()
+
+
+# ---- Collectives of the program
+
+def _calling_line():
+    """Returns the place in the program or its framework that has led to the current collective."""
+    frame, libraries = sys._getframe(1), ["contextlib.py", *(f"site-packages{os.sep}{name}{os.sep}" for name in ("accelerate", "lightning"))]
+    libraries += [os.path.dirname(file) + os.sep for file in (torch.__file__, __file__)]
+    while frame.f_back and any(name in frame.f_code.co_filename for name in libraries):
+        frame = frame.f_back
+    return f"{frame.f_code.co_filename}:{frame.f_lineno}"
+
+
+class _CrossingWatch:
+    """Finds collectives that make the replicas wait for each other in every step. It needs ProcessGroup.register_pre_hook()."""
+
+    def __init__(self, run):
+        self._method, self._calls, self._streaks = run.method, set(), {}
+        groups = [each for each in distributed.distributed_c10d._world.pg_map if hasattr(each, "register_pre_hook") and run.parallelism.crosses(each)]
+        number = id(self) % 2**31
+        for group in groups:
+            group.register_pre_hook(number, functools.partial(self._note, self._calls))
+        # A group that outlives the interpreter must not have a Python function.
+        self.remove = weakref.finalize(self, lambda: [group.unregister_pre_hook(number) for group in groups])
+
+    @staticmethod
+    def _note(calls, call):
+        calls.add((_calling_line(), str(call.name).rpartition(".")[2].lower()))
+
+    def after_step(self):
+        self._streaks = {call: self._streaks.get(call, 0) + 1 for call in self._calls}
+        self._calls.clear()
+        if regular := sorted(call for call, steps in self._streaks.items() if steps >= _REPEATS):
+            self.remove()
+            self._streaks = {}
+            places = ", ".join(f"{name} at {line}" for line, name in regular)
+            warnings.warn(f"synchronize: the program communicates between the replicas in every step ({places}), so they wait for each other "
+                          f"although {self._method!r} would not; do that only every few steps, or within a replica", stacklevel=1)
+
+
+# ---- The loop
+
+class Checks:
+    """The checks of one run. Steps calls them at the events that their names say."""
+
+    def __init__(self, run):
+        self._run, self._replica = run, run.replica
+        self._steps = 0  # since the start
+        self._first_sample = self._drift = self._crossings = None
+        self._hooks = []
+        self._last_values, self._unseen_steps = {}, collections.Counter()  # by parameter, since the last step that a hook has seen
+        self._has_new_gradient = set()  # the optimizers whose gradients backward has changed since they were exchanged
+        self._lone_steps = 0
+
+    def before_run(self):
+        """Refuses what the method cannot act on, and begins to watch backward."""
+        run, traits = self._run, self._run.traits
+        if run.parallelism.inside and (run.depends_on_time or (traits.depends_on_gradients and run.parallelism.has_sharers())):
+            raise ValueError(f"synchronize: with the method {run.method!r}, the ranks of a replica would exchange in different steps, since it "
+                             f"depends on {'time' if run.depends_on_time else 'their gradients'}; use bsp, local, easgd or gossip:wait=on")
+        for optimizer in self._replica.optimizers:
+            if traits.changes_momentum and not any(optimizers.state_keys(optimizer)):
+                self._refuse_momentum(optimizer)
+            if traits.averages_parameters:
+                self._require_lasting_exchanges(optimizer)
+        for optimizer in self._replica.optimizers:
+            for parameter in _spread([each for each in optimizers.parameters_of(optimizer) if each.requires_grad], 4):
+                self._hooks.append(parameter.register_post_accumulate_grad_hook(self._after_gradient))
+
+    def _refuse_momentum(self, optimizer):
+        raise ValueError(f"synchronize: {type(optimizer).__name__} has no momentum that tutti can find, so momentum= in {self._run.method!r} "
+                         "would do nothing; leave that option out")
+
+    def _require_lasting_exchanges(self, optimizer):
+        kept = optimizers.kept_of_an_exchange(optimizer)
+        if kept is None or not kept < 0.9:
+            return
+        problem = f"synchronize: {type(optimizer).__name__} computes the weights from its own state, so it undoes"
+        remedy = f"of each exchange of {self._run.method!r}; use an optimizer that updates the weights in place, or the method bsp"
+        if kept < 0.1:
+            raise ValueError(f"{problem} all {remedy}")
+        warnings.warn(f"{problem} about {1 - kept:.0%} {remedy}", stacklevel=5)
+
+    def remove(self):
+        for hook in self._hooks:
+            hook.remove()
+        self._hooks = []
+        if self._crossings:
+            self._crossings.remove()
+
+    def before_start(self):
+        self._require_equal_copies({**self._replica.trained, **self._replica.frozen})
+
+    def after_start(self):
+        run = self._run
+        if self._steps == 0 and run.parallelism.across:
+            self._first_sample = Sample(self._replica).vector() if run.traits.is_bulk_synchronous else None
+            self._crossings = self._crossings or (None if run.traits.is_bulk_synchronous else _CrossingWatch(run))
+
+    @torch.compiler.disable
+    def _after_gradient(self, parameter):
+        optimizer = self._replica.optimizer_of[parameter]
+        self._has_new_gradient.add(optimizer)
+        if self._steps >= _CHECKED_STEPS:
+            return
+        # A version counter would miss fused optimizers. One change may be the perturbation of sharpness-aware minimization.
+        values, last = sample_of(parameter, 32).cpu().float().nan_to_num(), self._last_values.get(parameter)
+        self._last_values[parameter] = values
+        self._unseen_steps[parameter] += last is not None and not torch.equal(values, last)
+        if self._unseen_steps[parameter] > _REPEATS:
+            raise RuntimeError(f"synchronize: the weights keep changing, but {type(optimizer).__name__}.step() has not run its hooks, so "
+                               "nothing is exchanged; pass the optimizer that updates the weights, and call its step(). If it wraps "
+                               "another one, pass the inner one")
+
+    def after_exchange_of_gradients(self):
+        self._has_new_gradient.clear()
+
+    def before_step(self):
+        self._last_values.clear()
+        self._unseen_steps.clear()
+        for name, parameter in self._replica.frozen.items():
+            if parameter.requires_grad:
+                raise RuntimeError(f"synchronize: {name} was frozen when training began; call finish(), and synchronize() again")
+        if 0 < self._steps < _CHECKED_STEPS:
+            self._run.schedule.require_untouched()
+
+    def before_common_step(self, optimizer):
+        if optimizer in self._has_new_gradient:
+            raise RuntimeError(f"synchronize: {self._run.method!r} averages all gradients of a step at once, but backward has run again "
+                               f"before {type(optimizer).__name__}.step(), as in a GAN; call synchronize() once for each optimizer, with "
+                               "its part of the model")
+
+    def after_part_of_step(self, waiting):
+        """`waiting` are the optimizers that have not taken the current step yet."""
+        self._lone_steps += 1
+        if self._lone_steps > _MAX_LONE_STEPS + len(self._replica.optimizers):
+            raise RuntimeError(f"synchronize: a step ends when all optimizers have taken it, but {type(waiting[0]).__name__} has taken none "
+                               f"in {self._lone_steps} steps of the others, so nothing is exchanged; call synchronize() once for each "
+                               "optimizer, with its part of the model")
+
+    def after_step(self):
+        self._steps, self._lone_steps = self._steps + 1, 0
+        if self._steps > _CHECKED_STEPS:
+            return
+        if self._steps <= 2:
+            self._require_equal_copies(self._replica.trained)
+        if self._steps == 1 and self._run.traits.changes_momentum:
+            for optimizer in self._replica.optimizers:
+                keys = set(optimizers.state_keys(optimizer))
+                states = [state for state in optimizers.holder_of_state(optimizer).state.values() if isinstance(state, dict)]
+                if states and not any(keys.intersection(state) for state in optimizer.state.values() if isinstance(state, dict)):
+                    self._refuse_momentum(optimizer)
+        if self._crossings:
+            self._crossings.after_step()
+        if self._steps == _CHECKED_STEPS:
+            hooks, self._first_sample = self._hooks, None
+            if len(self._replica.optimizers) > 1:  # before_common_step() goes on needing them
+                self._hooks = []
+            self.remove()
+            self._hooks = hooks
+
+    def _require_equal_copies(self, parameters):
+        """In a model with DTensors, ranks were taken to share what no placement says to be sharded; see Parallelism."""
+        parallelism = self._run.parallelism
+        by_group = collections.defaultdict(dict)
+        for name, parameter in parameters.items():
+            if parallelism.meshes and (sharers := parallelism.sharers(parameter)):
+                by_group[sharers.group][name] = sample_of(parameter, 32).cpu().float()
+        for group, samples in by_group.items():
+            rows = torch.tensor(all_gather_numbers(torch.cat(list(samples.values())).tolist(), group, torch.float32), device="cpu")
+            for name, copies in zip(samples, rows.split([len(each) for each in samples.values()], dim=1)):
+                if (copies - copies[0]).norm() > 0.01 * copies.norm():  # GPUs need not round alike
+                    raise ValueError(f"synchronize: {name} differs between the ranks {distributed.get_process_group_ranks(group)} of one "
+                                     "replica, although it is not sharded over them; give them the same seed and data, or make it a DTensor")
+
+    # ---- Replicas of bsp. Each rank adds one number to the totals of a gradient, so that this needs no collective.
+
+    def drift(self):
+        """Returns a projection of the way that the weights have come. It is 0 after the first steps."""
+        self._drift = None
+        if self._first_sample is None:
+            return 0.0
+        way = Sample(self._replica).vector() - self._first_sample
+        own = float(way @ torch.randn(len(way), generator=torch.Generator().manual_seed(0), device="cpu"))
+        self._drift = own, float(way.norm())
+        return own
+
+    def stop_comparing_drift(self):
+        """After a meeting, ranks may have taken different numbers of steps, and would leave the check at different times."""
+        self._first_sample = None
+
+    def require_equal_drift(self, mean):
+        drift, self._drift = self._drift, None
+        if drift and abs(drift[0] - mean) > 0.01 * drift[1]:
+            raise RuntimeError(f"synchronize: the replicas apply the same gradients, but their weights differ after step {self._steps}; give "
+                               "all the same optimizer, settings and loaded state, and change the weights alike on all ranks")

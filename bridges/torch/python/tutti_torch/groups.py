@@ -1,0 +1,61 @@
+"""Small collectives and queries on process groups of any backend."""
+import torch
+from torch import distributed
+
+from .engine import Backend
+
+
+def local(tensor):
+    """Returns this rank's shard of a DTensor, and any other tensor as it is."""
+    return getattr(tensor, "_local_tensor", tensor)
+
+
+def ranks_of(group):
+    """Returns the global ranks of a group, as a set."""
+    return frozenset(distributed.get_process_group_ranks(group))
+
+
+def tutti_backend(group, device="cpu"):
+    """Returns the backend of a process group for a device, or None if it is not tutti."""
+    try:
+        backend = group._get_backend(torch.device(device))
+    except RuntimeError:  # the group has no backend for this device
+        return None
+    backend = getattr(backend, "wrapped_pg", backend)  # TORCH_DISTRIBUTED_DEBUG=DETAIL wraps it
+    return backend if isinstance(backend, Backend) else None
+
+
+def new_group_like(group, ranks, backend=None):
+    """Creates a group with the timeout of another one, and by default with its backends. Only `ranks` call this."""
+    options = getattr(group._get_backend(group._device_types[0]), "options", None)  # not every backend has them
+    return distributed.new_group(sorted(ranks), timeout=getattr(options, "_timeout", None), use_local_synchronization=True,
+                                 backend=backend or distributed.get_backend_config(group))
+
+
+def group_of_tutti(group):
+    """Returns a process group with the same ranks and timeout, whose backend for the CPU is tutti."""
+    return group if tutti_backend(group) is not None else new_group_like(group, ranks_of(group), "tutti")
+
+
+def device_for_numbers(group):
+    """Prefers the CPU, since reading the result of a collective on a GPU makes the host wait for all earlier work there."""
+    return "cpu" if any(each.type == "cpu" for each in group._device_types) else group._device_types[0]
+
+
+def all_gather_numbers(numbers, group, dtype=torch.int64):
+    """Returns the list of numbers of each rank. All lists must have the same length. A group of None is this rank alone."""
+    if group is None:
+        return [list(numbers)]
+    own = torch.tensor(numbers, dtype=dtype, device=device_for_numbers(group))
+    found = own.new_empty(group.size() * len(own))
+    distributed.all_gather_into_tensor(found, own, group=group)
+    return found.view(group.size(), -1).tolist()
+
+
+def copy_from(rank, tensors, group):
+    """Broadcasts tensors in place from one rank of a group_of_tutti()."""
+    for tensor in tensors:
+        values = local(tensor).detach()
+        on_cpu = values.cpu()  # the group may have another backend for GPUs, which need not reach other sites
+        distributed.broadcast(on_cpu, distributed.get_global_rank(group, rank), group)
+        values.copy_(on_cpu)

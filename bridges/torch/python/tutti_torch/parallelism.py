@@ -1,0 +1,297 @@
+"""Reads the parallelism that a program has set up, and finds the replicas in it.
+
+A *replica* is the ranks that hold one copy of the model and step together. `across=` names one rank of each replica, a *rail*: the ranks
+that have the same place in their replicas. Everything else is inside the replica, and stays PyTorch's business. Placements and DDP's
+group give only the default and the checks, since they cannot tell which link is slow.
+
+Each rank exchanges its own shards along its rail. A tensor that several ranks of a replica hold alike, as with DDP or tensor parallelism,
+is cut by rows among these *sharers*. So each value leaves a replica once, and the copies inside it keep equal bits.
+"""
+import collections
+import math
+import sys
+
+import torch
+from torch import distributed
+from torch.distributed.device_mesh import DeviceMesh
+from torch.nn.parallel import DistributedDataParallel
+
+from .groups import all_gather_numbers, device_for_numbers, group_of_tutti, local, new_group_like, ranks_of
+from .membership import Membership
+
+# `replica` is the first rank of the replica, `index` the rank within it, and `size` the number of its ranks.
+_Place = collections.namedtuple("_Place", ["rank", "replica", "index", "size"])
+
+
+def _flatten_and_pad(values, length):
+    """Returns a flat copy with zeros at its end."""
+    result = values.new_zeros(length)
+    result[:values.numel()].view(values.shape).copy_(values)
+    return result
+
+
+class Sharers:
+    """The ranks of a replica that hold the same values of a tensor. All methods take local tensors, and use the group's own backend."""
+
+    def __init__(self, group):
+        self.group = group
+
+    def _rows_per_rank(self, tensor):
+        return math.ceil(len(torch.atleast_1d(tensor)) / self.group.size())
+
+    def _padded_size(self, tensor):
+        """Collectives need equal parts, so a part with fewer rows is padded to this many elements."""
+        return self._rows_per_rank(tensor) * math.prod(tensor.shape[1:])
+
+    def first_row(self, tensor):
+        return self.group.rank() * self._rows_per_rank(tensor)
+
+    def rows(self, tensor):
+        """Returns a view of this rank's rows, as FSDP2 cuts them. The last ranks may get fewer, or none."""
+        return torch.atleast_1d(tensor.detach())[self.first_row(tensor):][:self._rows_per_rank(tensor)]
+
+    def reduce_scatter(self, tensor):
+        """Replaces this rank's rows by their mean over the sharers."""
+        size = self._padded_size(tensor)
+        # Dividing first keeps the sum within the range of float16, as in DDP.
+        whole = _flatten_and_pad(tensor.detach(), self.group.size() * size).div_(self.group.size())
+        mean, rows = whole.new_empty(size), self.rows(tensor)
+        distributed.reduce_scatter_tensor(mean, whole, group=self.group)
+        rows.copy_(mean[:rows.numel()].view(rows.shape))
+
+    def all_gather(self, tensor):
+        """Replaces all rows by those of the rank to which they belong."""
+        rows = _flatten_and_pad(self.rows(tensor), self._padded_size(tensor))
+        whole = rows.new_empty(self.group.size() * len(rows))
+        distributed.all_gather_into_tensor(whole, rows, group=self.group)
+        tensor.detach().copy_(whole[:tensor.numel()].view(tensor.shape))
+
+
+def groups_of_unit(unit):
+    """Returns the parameter groups of a module of FSDP2. Several modules may share them."""
+    state = unit._get_fsdp_state()
+    return state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else list(filter(None, [state._fsdp_param_group]))
+
+
+def replicate_group_of(unit):
+    """Returns the group over which HSDP allreduces the gradients of a module of FSDP2, or None."""
+    return next(filter(None, (getattr(each.mesh_info, "replicate_process_group", None) for each in groups_of_unit(unit))), None)
+
+
+def _layout_of(tensor):
+    return (tensor.device_mesh, tensor.placements) if local(tensor) is not tensor else None
+
+
+def _shard_number(layout):
+    """Numbers the shards of a layout. Ranks that hold the same one get the same number."""
+    number = 0
+    for dimension, placement in enumerate(layout[1] if layout else ()):
+        if not placement.is_replicate():
+            number = number * layout[0].size(dimension) + layout[0].get_coordinate()[dimension]
+    return number
+
+
+class Parallelism:
+    """How a model is spread over the ranks of a job. The constructor is collective, unless `across` is a Membership.
+
+    Attributes:
+        module: The model without the wrappers of DDP and torch.compile, so that they change no name.
+        ddp: The DistributedDataParallel, or None.
+        units: The modules of FSDP2, by name.
+        across: The rail, as a group whose CPU backend is tutti. None with a membership, or if `may_be_alone` and there is one replica.
+        inside: The group of the whole replica. None if this rank is all of it.
+        shard: A string that is equal on the ranks that hold the same shards of all parameters.
+    """
+
+    def __init__(self, call, model, across, may_be_alone=False):
+        self.call, self.model = call, model
+        self.ddp = next((module for module in model.modules() if isinstance(module, DistributedDataParallel)), None)
+        module = self.ddp.module if self.ddp else model
+        self.module = getattr(module, "_orig_mod", module)
+        self._refuse_other_wrappers()
+        self.units = {name: each for name, each in self.module.named_modules() if hasattr(each, "reshard") and hasattr(each, "unshard")}
+        self.reshard()
+        self.ignored = getattr(self.ddp, "parameters_to_ignore", ())
+        self._layouts = list(dict.fromkeys(map(_layout_of, self.module.parameters())))
+        self.meshes = list(dict.fromkeys(layout[0] for layout in self._layouts if layout))
+        self.shard = "/".join(str(_shard_number(layout)) for layout in self._layouts)
+        self.across = self.inside = None
+        self._sharers = {}
+        if isinstance(across, Membership):
+            if self.ddp or self.meshes:
+                raise ValueError(f"{call}: a membership cannot be used with DDP or FSDP2, whose process groups end when a rank fails; pass "
+                                 "the plain module")
+            return
+        if not distributed.is_initialized():
+            raise ValueError(f'{call}: call torch.distributed.init_process_group("tutti") first')
+        known = [*(group for mesh in self.meshes for group in mesh.get_all_groups()), *([self.ddp.process_group] if self.ddp else [])]
+        self._groups = {ranks_of(group): group for group in known}
+        rail = self._default_rail(may_be_alone) if across is None else self._as_group(across)
+        self._others = ranks_of(rail) - {distributed.get_rank()} if rail else frozenset()
+        self._refuse_shards_along_rail()
+        self.across = rail and group_of_tutti(rail)
+        self._parts_inside = {ranks: self._find_part_inside(group) for ranks, group in self._groups.items()}
+        self.inside = self._group_of(self._find_replica())
+        self._require_matching_rails()
+        self._find_sharers()
+
+    def reshard(self):
+        """Makes FSDP2 drop the whole parameters that a forward pass without backward has left, so that it uses the shards again."""
+        for unit in self.units.values():
+            unit.reshard()
+
+    def trained(self):
+        """Returns the parameters that ranks train together, by name."""
+        return {name: each for name, each in self.module.named_parameters() if each.requires_grad and name not in self.ignored}
+
+    def crosses(self, group):
+        """Whether a process group has a rank of another replica."""
+        return bool(ranks_of(group) & self._others)
+
+    def part_inside(self, group):
+        """Returns the part of DDP's group or of a mesh dimension that lies in this replica. None if that is this rank alone."""
+        return self._group_of(self._parts_inside[ranks_of(group)])
+
+    def sharers(self, parameter):
+        """Returns the Sharers of a parameter, or None if no other rank of the replica holds its values."""
+        return self._sharers.get(_layout_of(parameter))
+
+    def has_sharers(self):
+        return any(self._sharers.values())
+
+    def own_rows(self, parameter, tensor=None):
+        """Returns what this rank exchanges of a parameter, or of a tensor with its layout, such as its gradient."""
+        values, sharers = local(parameter if tensor is None else tensor), self.sharers(parameter)
+        return sharers.rows(values) if sharers else values
+
+    def position(self, parameter):
+        """Returns the index in the whole parameter at which own_rows() begins. A scalar counts as a vector."""
+        offsets = list(parameter.__create_chunk_list__()[0].offsets) if _layout_of(parameter) else [0] * parameter.dim()
+        offsets, sharers = offsets or [0], self.sharers(parameter)
+        return (offsets[0] + (sharers.first_row(local(parameter)) if sharers else 0), *offsets[1:])
+
+    def on_any_rank_inside(self, flags):
+        """Returns for each flag whether a rank of the replica has set it."""
+        found = torch.tensor(flags, dtype=torch.uint8, device=device_for_numbers(self.inside))
+        distributed.all_reduce(found, distributed.ReduceOp.MAX, self.inside)
+        return found.tolist()
+
+    def gather_from_job(self, numbers):
+        """Returns the integers of all ranks, as a list for each replica that has a list for each of its ranks."""
+        rails = all_gather_numbers([number for row in all_gather_numbers(numbers, self.across) for number in row], self.inside)
+        return [[rail[at:at + len(numbers)] for rail in rails] for at in range(0, len(rails[0]), len(numbers))]
+
+    # ---- Finding the rail
+
+    def _refuse_other_wrappers(self):
+        fsdp1 = getattr(sys.modules.get("torch.distributed.fsdp"), "FullyShardedDataParallel", ())
+        for module in self.model.modules():
+            if isinstance(module, fsdp1):
+                raise ValueError(f"{self.call}: FullyShardedDataParallel does not tell which shard a rank holds; use its successor, "
+                                 "torch.distributed.fsdp.fully_shard()")
+            if type(module).__module__.startswith("deepspeed.runtime"):
+                raise ValueError(f"{self.call}: DeepSpeed exchanges gradients and weights itself; use DDP or fully_shard() instead, or "
+                                 "only tutti's backend")
+
+    def _as_group(self, across):
+        if isinstance(across, DeviceMesh):
+            if across.ndim != 1:
+                raise ValueError(f'{self.call}: across= is a mesh of {across.ndim} dimensions; pass the slow one, such as mesh["site"]')
+            return across.get_group()
+        if not isinstance(across, distributed.ProcessGroup):
+            raise TypeError(f"{self.call}: across= is a {type(across).__name__}; expected a dimension of a DeviceMesh, a ProcessGroup that "
+                            "has this rank, or a tutti_torch.Membership")
+        return across
+
+    def _default_rail(self, may_be_alone):
+        if self.ddp:
+            return self.ddp.process_group
+        if group := next(filter(None, map(replicate_group_of, self.units.values())), None):
+            return group
+        if not self.meshes:
+            return distributed.group.WORLD
+        if may_be_alone:
+            return None
+        raise ValueError(f"{self.call}: the model is sharded, and it is not known which ranks hold its other replicas; create a mesh such as "
+                         'init_device_mesh(device, (sites, ranks_per_site), mesh_dim_names=("site", "shard")), shard over mesh["shard"], '
+                         'and pass across=mesh["site"]')
+
+    def _refuse_shards_along_rail(self):
+        for name, parameter in self.module.named_parameters():
+            for dimension, placement in enumerate(getattr(parameter, "placements", ())):
+                if placement.is_partial():
+                    raise ValueError(f"{self.call}: {name} has the placement {placement}; expected Shard or Replicate")
+                if not placement.is_replicate():
+                    self._refuse_other_shard(ranks_of(parameter.device_mesh.get_group(dimension)), name)
+
+    def _refuse_other_shard(self, ranks, name):
+        if ranks & self._others:
+            raise ValueError(f"{self.call}: rank {min(ranks & self._others)} is in across=, but has another shard of {name}; pass the ranks "
+                             'that have the same shard, such as mesh["site"]')
+
+    # ---- Finding the replica
+
+    def _find_part_inside(self, group):
+        """Returns the ranks of a group that belong to this replica: those that have the same place on their rails."""
+        ranks, rail = distributed.get_process_group_ranks(group), self._others | {distributed.get_rank()}
+        if not self.crosses(group):
+            return frozenset(ranks)
+        if rail.issuperset(ranks):
+            return frozenset([distributed.get_rank()])
+        if not rail.issubset(ranks):
+            raise ValueError(f"{self.call}: across= has the ranks {sorted(rail)}, which only partly overlap with the model's group {ranks}; "
+                             "pass one rank of each replica")
+        places = all_gather_numbers([self.across.rank()], group)
+        return frozenset(rank for rank, (place,) in zip(ranks, places) if place == self.across.rank())
+
+    def _find_replica(self):
+        parts = [frozenset([distributed.get_rank()]), *self._parts_inside.values()]
+        for mesh in self.meshes:
+            ranks = mesh.mesh.cpu()
+            for dimension, group in enumerate(mesh.get_all_groups()):
+                line = mesh.mesh[tuple(slice(None) if each == dimension else at for each, at in enumerate(mesh.get_coordinate()))].tolist()
+                kept = [index for index, rank in enumerate(line) if rank in self._parts_inside[ranks_of(group)]]
+                ranks = ranks.index_select(dimension, torch.tensor(kept, device="cpu"))
+            parts.append(frozenset(ranks.flatten().tolist()))
+        replica = max(parts, key=len)
+        self._refuse_other_shard(replica, "the model")
+        if not all(replica >= part for part in parts):
+            raise ValueError(f"{self.call}: neither DDP's group nor the mesh of a parameter has all ranks of this replica; use fully_shard() "
+                             "on a mesh with a dimension for each kind of parallelism")
+        return replica
+
+    def _group_of(self, ranks):
+        if len(ranks) > 1 and ranks not in self._groups:
+            # The backend that the program has chosen for these ranks is the right one for their links.
+            like = max(self._groups, key=lambda known: len(known & ranks))
+            self._groups[ranks] = new_group_like(self._groups[like], ranks)
+        return self._groups[ranks] if len(ranks) > 1 else None
+
+    def _require_matching_rails(self):
+        rank, inside = distributed.get_rank(), self.inside
+        own = _Place(rank, min(ranks_of(inside)), inside.rank(), inside.size()) if inside else _Place(rank, rank, 0, 1)
+        places = [_Place(*row) for row in all_gather_numbers(own, self.across)]
+        other = next((place for place in places if (place.index, place.size) != (own.index, own.size)), own)
+        # Only some rails may be wrong, so the ranks of a replica tell each other what they have found.
+        findings = all_gather_numbers([hash(tuple(place.replica for place in places)), *own, *other], inside)
+        for _, *pair in findings:
+            first, second = sorted([_Place(*pair[:len(own)]), _Place(*pair[len(own):])])
+            if first.size != second.size:
+                raise ValueError(f"{self.call}: the replica of rank {first.rank} has {first.size} ranks, but that of rank {second.rank} has "
+                                 f"{second.size}; all replicas of a job must have the same number of ranks")
+            if first.index != second.index:
+                raise ValueError(f"{self.call}: across= joins rank {first.rank}, which is rank {first.index} of its replica, with rank "
+                                 f"{second.rank}, which is rank {second.index} of its replica; pass the ranks that have the same place in each")
+        if len({finding[0] for finding in findings}) > 1:
+            raise ValueError(f"{self.call}: the ranks {sorted(ranks_of(inside))} are a replica, but their across= join different replicas; "
+                             "pass one rank of each")
+
+    def _find_sharers(self):
+        """A tensor counts as replicated over the ranks that its mesh does not have. checks.py tests that guess."""
+        if not self.inside:
+            return
+        numbers = all_gather_numbers(list(map(_shard_number, self._layouts)), self.inside)
+        ranks, own = distributed.get_process_group_ranks(self.inside), numbers[self.inside.rank()]
+        for column, layout in enumerate(self._layouts):
+            group = self._group_of(frozenset(rank for rank, row in zip(ranks, numbers) if row[column] == own[column]))
+            self._sharers[layout] = group and Sharers(group)

@@ -1,0 +1,202 @@
+"""Methods and codecs as typed values. catalog.py creates a class for each; str() turns it into the string that the engine parses."""
+import dataclasses
+import numbers
+import pathlib
+from collections.abc import Iterable, Mapping, Sequence
+from typing import ClassVar, Literal
+
+import torch
+from torch import nn
+
+from . import engine
+
+_Kind = engine.Option.Kind
+_DILOCO = {"outer-lr": "0.7", "outer-momentum": "0.9", "nesterov": "on"}  # Douillard et al., DiLoCo, 2023
+
+
+def _spelled(value):
+    if isinstance(value, bool):
+        return "on" if value else "off"
+    return ",".join(map(_spelled, value)) if isinstance(value, tuple) else str(value)
+
+
+def _default_of(option, text):
+    if not text:
+        return None
+    if option.kind == _Kind.flag:
+        return text == "on"
+    try:
+        return text if option.kind == _Kind.choice else int(text) if option.kind == _Kind.number else float(text)
+    except ValueError:
+        return text
+
+
+def _type_of(option):
+    """Returns the annotation of an option as source code."""
+    if option.kind == _Kind.choice:
+        return f"Literal{[option.fallback, *option.alternatives]}"
+    if option.name == "fragments":
+        return "int | Iterable[nn.Module | Iterable[nn.Module]]"
+    return {_Kind.number: "int", _Kind.real: "float", _Kind.flag: "bool", _Kind.text: "str | float | Sequence[float]"}[option.kind]
+
+
+def _has_type(option, value):
+    if option.kind == _Kind.choice:
+        return value in (option.fallback, *option.alternatives)
+    if isinstance(value, bool) or option.kind == _Kind.flag:
+        return isinstance(value, bool) and option.kind == _Kind.flag
+    return isinstance(value, {_Kind.number: numbers.Integral, _Kind.real: numbers.Real, _Kind.text: (str, numbers.Real, tuple)}[option.kind])
+
+
+def _items(values):
+    """Returns a tuple of the items of a collection. A module or a tensor stands for itself."""
+    if isinstance(values, Mapping):
+        return tuple(values.values())
+    return (values,) if isinstance(values, (nn.Module, torch.Tensor, str)) or not isinstance(values, Iterable) else tuple(values)
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class _Setting:
+    _entry: ClassVar[engine.CatalogEntry]
+
+    def _options(self):
+        return [(option, option.name.replace("-", "_")) for option in self._entry.options]
+
+    def __post_init__(self):
+        for option, field in self._options():
+            value = getattr(self, field)
+            if option.name == "fragments" and not isinstance(value, (numbers.Number, str)):
+                is_container = isinstance(value, (nn.Sequential, nn.ModuleList, nn.ModuleDict))
+                object.__setattr__(self, field, tuple(map(_items, value.children() if is_container else _items(value))))
+                continue
+            if isinstance(value, list):
+                object.__setattr__(self, field, value := tuple(value))
+            if value is not None and not _has_type(option, value):
+                raise TypeError(f"{type(self).__name__}: {field}={value!r}; expected {_type_of(option)}")
+
+    def __str__(self) -> str:
+        parts = [self._entry.name]
+        for option, field in self._options():
+            value = getattr(self, field)
+            if option.name == "fragments" and isinstance(value, tuple):
+                value = len(value)
+            if value is not None and value != _default_of(option, option.fallback):
+                parts.append(f"{option.name}={_spelled(value)}")
+        return ":".join(parts)
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Method(_Setting):
+    """The base class of the synchronization methods, such as `Local` and `DiLoCo`. `str()` gives the equivalent string.
+
+    Each option of a method is a keyword argument, with `_` for `-`. An option that is None takes a default that depends on the job.
+    `Local(fragments=…)` also takes modules, or lists of them. Each is then a fragment, together with the parameters outside all of them that
+    follow it in the model.
+    """
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Codec(_Setting):
+    """The base class of the codecs, such as `Int4`. `str()` gives the equivalent string, without `skip`.
+
+    Args:
+        skip: Modules or parameters that are sent exactly, such as the normalization layers.
+    """
+
+    skip: Iterable[nn.Module | nn.Parameter] = ()
+
+    def __post_init__(self):
+        super().__post_init__()
+        object.__setattr__(self, "skip", _items(self.skip))
+
+
+def _class_of(name, entry, base, defaults=()):
+    fields = []
+    for option in entry.options:
+        default = _default_of(option, dict(defaults).get(option.name, option.fallback))
+        fields.append((option.name.replace("-", "_"), _type_of(option) + " | None" * (default is None), default))
+    made = dataclasses.make_dataclass(name, fields, bases=(base,), namespace={"_entry": entry}, frozen=True, kw_only=True)
+    made.__module__, made.__doc__ = "tutti_torch.catalog", f"{entry.summary}."
+    return made
+
+
+def make_classes():
+    """Returns a class for each method and codec of the engine, by name."""
+    classes = {}
+    for base, entries in ((Method, engine.list_methods()), (Codec, engine.list_codecs())):
+        for entry in entries:
+            name = "".join(map(str.capitalize, entry.name.split("-")))
+            name += base.__name__ * (name in classes)
+            classes[name] = _class_of(name, entry, base)
+    classes["DiLoCo"] = _class_of("DiLoCo", classes["Local"]._entry, classes["Local"], _DILOCO)
+    classes["DiLoCo"].__doc__ = "`Local` with the outer optimizer of Douillard et al., DiLoCo, 2023: Nesterov momentum."
+    return classes
+
+
+def write_stub():
+    """Writes catalog.pyi, from which editors and type checkers know these classes. The build calls this."""
+    classes = make_classes()
+    lines = ["from collections.abc import Iterable, Sequence", "from dataclasses import dataclass", "from typing import Literal", "",
+             "from torch import nn", "", "from .settings import Codec, Method", "", f"__all__ = {list(classes)}"]
+    for name, each in classes.items():
+        lines += ["", "@dataclass(frozen=True, kw_only=True)", f"class {name}({each.__base__.__name__}):", f'    """{each.__doc__}"""']
+        lines += [f"    {field}: {annotation} = {getattr(each, field)!r}" for field, annotation in each.__annotations__.items()]
+    pathlib.Path(__file__).with_name("catalog.pyi").write_text("\n".join(lines) + "\n")
+
+
+# The annotations are strings, which typing.get_type_hints() evaluates with these names.
+NAMES_IN_ANNOTATIONS = {"Iterable": Iterable, "Literal": Literal, "Sequence": Sequence, "nn": nn}
+
+
+def codec_string(call, codec):
+    if not isinstance(codec, (Codec, str, type(None))):
+        raise TypeError(f'{call}: the codec is {codec!r}; expected a string such as "int4", or an object such as tutti_torch.Int4()')
+    return str(codec or "")
+
+
+def strings_of(method, codec):
+    """Returns method and codec as the engine takes them. The codec is empty if there is none."""
+    if not isinstance(method, (Method, str)):
+        raise TypeError(f'synchronize: the method is {method!r}; expected a string such as "local", or an object such as tutti_torch.Local()')
+    text, codec = str(method), codec_string("synchronize", codec)
+    if not codec:
+        text, codec = engine.split_setting(text)
+    name, *options = text.split(":")
+    if name == "diloco":
+        given = {option.partition("=")[0] for option in options}
+        text = ":".join(["local", *options, *(f"{key}={value}" for key, value in _DILOCO.items() if key not in given)])
+    return text, codec
+
+
+def _parameters_in(call, option, items, trained):
+    """Returns the trained parameters of some modules and parameters, of which each must have one."""
+    found = set()
+    for item in items:
+        if not isinstance(item, (nn.Module, torch.Tensor)):
+            raise TypeError(f"{call}: {option} has a {type(item).__name__}; expected modules or parameters")
+        own = trained.intersection(item.parameters() if isinstance(item, nn.Module) else [item])
+        if not own:
+            raise ValueError(f"{call}: {option} has a {type(item).__name__} without any trained parameter of this model; pass parts of the "
+                             "model, and take parameters from it after fully_shard()")
+        found |= own
+    return found
+
+
+def skipped_parameters(call, codec, trained):
+    """Returns the set of parameters that bypass the codec. `trained` has all by name."""
+    skipped = _parameters_in(call, "skip=", getattr(codec, "skip", ()), set(trained.values()))
+    if skipped and len(skipped) == len(trained):
+        raise ValueError(f"{call}: skip= has all trained parameters, which leaves nothing to compress; omit the codec")
+    return skipped
+
+
+def fragments_of(method, trained):
+    """Returns the fragment of each parameter, or 0 for all unless the method names modules. A tied parameter goes with the first."""
+    fragments, chosen = getattr(method, "fragments", None), {}
+    for number, modules in enumerate(fragments if isinstance(fragments, tuple) else ()):
+        own = _parameters_in("synchronize", "fragments=", modules, set(trained.values())) - chosen.keys()
+        if not own:
+            raise ValueError(f"synchronize: item {number} of fragments= has only parameters that earlier items have; leave it out")
+        chosen |= dict.fromkeys(own, number)
+    last = 0
+    return {parameter: (last := chosen.get(parameter, last)) for parameter in trained.values()}

@@ -1,0 +1,332 @@
+"""The state of a run, for checkpoints and for newcomers.
+
+PyTorch expects one logical state, whose keys mean the same on all ranks. So what differs between ranks has keys of its own:
+
+    "step"              completed steps of the run
+    "run"               a JSON string: model, method and layout, and which arrays below are valid
+    "scheduler"         the state of scheduler=
+    "outer optimizer"   "center" and "momentum", by parameter. Each tensor says which part of the whole it is, so DCP can reshard it.
+    "replica N"         "rank R": its "weights" by name, and the "rest" of its state, such as residuals and an exchange in flight
+                        "shard K": the optimizer state by parameter, which ranks with the same shards of a replica have alike
+
+Values in tuples are opaque to torch.distributed.checkpoint (DCP). It replaces them as a whole, whatever their size, and so can load an
+optimizer state that does not exist yet. It loads only keys that it is shown, so a run that has not begun shows them too.
+
+A run resumes *exactly* if every rank has its part, from the same layout and step. Otherwise all replicas go on from replica 0, as the
+program has loaded it, and from the outer optimizer.
+"""
+import hashlib
+import json
+import logging
+import sys
+import warnings
+
+import torch
+from torch.utils._pytree import tree_map_only
+
+from . import distributed_checkpoint, engine, optimizers
+from .groups import local
+from .replica import FLOATS, copy_to_host, flat
+from .values import pack, unpack
+
+_log = logging.getLogger("tutti")
+_CENTER, _PLAN = "method/center", "method/plan"  # entries of tutti::Synchronizer::save()
+_KEYS = ("step", "run", "scheduler", "outer optimizer")
+# A program may resume with other settings. The remaining numbers in a parameter group are state, as in Prodigy.
+_SETTINGS = (*optimizers.SCHEDULED, "initial_lr", "eps", "foreach", "fused", "capturable")
+
+
+def _short_hash(values):
+    return hashlib.sha256(repr(values).encode()).hexdigest()[:8]
+
+
+def _copied(value):
+    return tree_map_only(torch.Tensor, copy_to_host, value)
+
+
+def _placed_like(template, values):
+    """Returns a copy of a saved tensor. It is a DTensor if `template` is one, and has a shard of this shape."""
+    if not torch.is_tensor(template) or local(template) is template or local(template).shape != values.shape or values.dim() == 0:
+        return values.clone()
+    placed = torch.empty_like(template, dtype=values.dtype)
+    local(placed).copy_(values)
+    return placed
+
+
+class State:
+    """Saves the state of a run, and begins the run from a loaded one. `pending` is the state that waits for that, or None."""
+
+    def __init__(self, run):
+        self._run, self._replica, self._parallelism = run, run.replica, run.parallelism
+        self.pending = None
+        across, inside = run.parallelism.across, run.parallelism.inside
+        self._own_key, self._rank_key = f"replica {across.rank() if across else 0}", f"rank {inside.rank() if inside else 0}"
+        has_zero = any(optimizers.holder_of_state(each) is not each for each in run.replica.optimizers)
+        self._shard_key = f"shard {self._rank_key if has_zero else run.parallelism.shard}"
+        self._model = _short_hash(sorted((name, tuple(each.shape)) for name, each in run.replica.trained.items()))
+        replicas = f"{across.size()} replicas of {inside.size() if inside else 1} ranks" if across else "an elastic run"
+        placements = [(name, str(getattr(each, "placements", "")), tuple(each.device_mesh.shape) if local(each) is not each else ())
+                      for name, each in run.replica.trained.items()]
+        self._layout = f"{replicas} with {'+'.join(filter(None, [run.method, run.codec]))} ({_short_hash([placements, run.replica.treatment])})"
+
+    def _header(self, arrays=(), plan=None):
+        return json.dumps({"model": self._model, "layout": self._layout, "arrays": dict(arrays), "plan": plan})
+
+    def at_step(self, step):
+        """Returns a state that has nothing but a step."""
+        return {"step": step, "run": self._header(), "scheduler": (None,), "outer optimizer": {}}
+
+    # ---- Saving
+
+    def save(self, has_begun, with_replica=True):
+        """The tensors must hold this rank's own replica."""
+        if "torch.distributed.checkpoint" in sys.modules:
+            distributed_checkpoint.install()
+        if self.pending:
+            # DCP would load into the same tensors, but then this state is replaced anyway.
+            return {**self._without_values(self.pending["step"]), **self.pending}
+        if not has_begun:
+            return self._without_values(0)
+        entries = self._run.timed(self._run.engine.save, False)
+        # All arrays that no rank owns have a value for each parameter.
+        arrays = {"center" if name == _CENTER else "momentum": (name, values) for name, values in entries.items()
+                  if torch.is_tensor(values) and not name.startswith("rank/")}
+        names = {key: (name, str(values.dtype).removeprefix("torch.")) for key, (name, values) in arrays.items()}
+        scheduler = self._run.schedule.scheduler
+        state = {"step": entries["step"], "run": self._header(names, entries.get(_PLAN)), "scheduler": (scheduler and scheduler.state_dict(),),
+                 "outer optimizer": {key: self._by_parameter(arrays[key][1] if key in arrays else None)
+                                     for key in ("center", "momentum") if key in arrays or (with_replica and key in self._expected_arrays())}}
+        if with_replica:
+            rest = {name: value for name, value in entries.items() if name not in dict(arrays.values())}
+            state[self._own_key] = self._save_replica(state, rest)
+        return state
+
+    def _expected_arrays(self):
+        traits = self._run.traits
+        return ["center"] * (traits.is_lockstep and traits.averages_parameters and traits.remembers_model) + ["momentum"] * traits.has_outer_momentum
+
+    def _without_values(self, step):
+        return {**self.at_step(step), "outer optimizer": {key: self._by_parameter(None) for key in self._expected_arrays()},
+                self._own_key: self._empty_replica()}
+
+    def _empty_replica(self):
+        return {self._rank_key: {"weights": dict.fromkeys(self._replica.trained, ()), "rest": ()},
+                self._shard_key: dict.fromkeys(self._replica.trained, ())}
+
+    def _parts(self):
+        """Yields the key of each parameter in the outer optimizer, this rank's rows, and their place if they are not the whole."""
+        for name, parameter in self._replica.trained.items():
+            rows, place = torch.atleast_1d(self._parallelism.own_rows(parameter).detach()), None
+            if self._parallelism.inside:
+                position, count = self._parallelism.position(parameter), int(rows.numel() > 0)
+                place = {"global_shape": tuple(parameter.shape) or (1,), "global_offsets": (position,) * count,
+                         "local_offsets": ((0,) * rows.dim(),) * count, "local_sizes": (tuple(rows.shape),) * count}
+                if not distributed_checkpoint.can_shard_plain_tensors():
+                    name += f" at {position} of {self._parallelism.inside.size()}"
+            yield name, rows, place
+
+    def _by_parameter(self, array):
+        """Cuts a flat array of the engine into views with the shapes of the parameters. Without an array, they are zeros."""
+        found, at = {}, 0
+        for name, rows, place in self._parts():
+            values = torch.zeros(rows.numel(), device="cpu") if array is None else array[at:at + rows.numel()]
+            found[name] = values.view(rows.shape) if rows.is_contiguous() else values.as_strided(rows.shape, rows.stride())
+            vars(found[name]).update(place or {})
+            at += rows.numel()
+        return found
+
+    def _save_replica(self, state, entries):
+        own, weights = self._empty_replica(), self._replica.weights()
+        others = {name: copy_to_host(weights[name]) for name in self._replica.changed_names() if name not in self._replica.trained}
+        rest = {"of": (state["step"], state["run"]), "engine": entries, "weights": others, "optimizers": None}
+        own[self._rank_key]["rest"] = (rest,)
+        if self._run.engine.are_replicas_identical() and self._run.traits.is_lockstep and not self._run.traits.averages_parameters:
+            return own  # the program's own checkpoint has the weights and the optimizer of all
+        for name, parameter in self._replica.trained.items():
+            own[self._rank_key]["weights"][name] = (copy_to_host(self._parallelism.own_rows(parameter)),)
+        name_of, rest["optimizers"] = {parameter: name for name, parameter in self._replica.trained.items()}, []
+        for optimizer in map(optimizers.holder_of_state, self._replica.optimizers):
+            saved = optimizer.state_dict()
+            states = dict(saved["state"])
+            for number, parameter in enumerate(optimizers.parameters_of(optimizer)):
+                if number in states and parameter in name_of:
+                    own[self._shard_key][name_of[parameter]] = (_copied(states.pop(number)),)
+            groups = [{key: value for key, value in group.items() if key not in _SETTINGS and (type(value) in (bool, int, float) or torch.is_tensor(value))}
+                      for group in saved["param_groups"]]
+            rest["optimizers"].append(_copied({"state": states, "groups": groups}))
+        return own
+
+    # ---- Loading
+
+    def load(self, state):
+        """Checks a state as far as this rank alone can, and keeps it for start()."""
+        try:
+            missing = [key for key in _KEYS[:3] if key not in state]
+            header = missing or json.loads(state["run"])
+            problem = f"it lacks {missing}" if missing else None if int(state["step"]) >= 0 else f"its step is {state['step']}"
+        except (TypeError, ValueError) as error:
+            problem = repr(error)
+        if problem:
+            raise ValueError(f"load_state_dict: this is not a result of the Synchronizer's state_dict(): {problem}")
+        if header["model"] != self._model:
+            raise ValueError("load_state_dict: the state is of another model, whose trained parameters have other names or shapes; resume "
+                             "without it")
+        self.pending = {"outer optimizer": {}, **state, "step": int(state["step"])}
+        if self._own_part() and not self._parallelism.has_sharers():
+            self._write_weights()  # for a program whose first forward pass no hook sees
+
+    def _own_part(self):
+        """Returns the rest of this rank's state if the pending state has one that belongs to this layout, or else None."""
+        rest = self.pending.get(self._own_key, {}).get(self._rank_key, {}).get("rest")
+        fits = rest and tuple(rest[0]["of"]) == (self.pending["step"], self.pending["run"]) and json.loads(self.pending["run"])["layout"] == self._layout
+        return rest[0] if fits else None
+
+    def _outer_arrays(self):
+        """Returns the outer optimizer of the pending state as entries for the engine, or None if it has other shards than this rank."""
+        entries = {}
+        for key, (name, dtype) in json.loads(self.pending["run"])["arrays"].items():
+            saved = self.pending["outer optimizer"].get(key)
+            if saved is None:
+                continue
+            parts = list(self._parts())
+            array, at = torch.empty(sum(rows.numel() for _, rows, _ in parts), dtype=getattr(torch, dtype), device="cpu"), 0
+            for part, rows, place in parts:
+                values = saved.get(part)
+                is_own = self._own_part() or getattr(values, "global_offsets", None) == (place or {}).get("global_offsets")
+                if values is None or values.shape != rows.shape or not is_own:
+                    return None
+                array[at:at + rows.numel()].copy_(flat(torch.empty_like(rows, dtype=values.dtype, device="cpu").copy_(values)))
+                at += rows.numel()
+            entries[name] = array
+        is_exact_key = not self._parallelism.inside or distributed_checkpoint.can_shard_plain_tensors()
+        return entries if is_exact_key or self._own_part() else None
+
+    @torch.inference_mode(False)  # optimizers could not update tensors that were created in that mode
+    @torch.no_grad()
+    def start(self, step):
+        """Begins the run from the pending state, or else at `step` from the model of replica 0. Collective."""
+        pending = self.pending
+        own, arrays = (self._own_part(), self._outer_arrays()) if pending else (None, None)
+        numbers = [pending["step"] if pending else -1, int(_short_hash(pending and pending["run"]), 16), own is not None, arrays is not None]
+        rows = [row for replica in self._parallelism.gather_from_job(numbers) for row in replica]
+        is_one_state = all(row[:2] == rows[0][:2] for row in rows) and rows[0][0] >= 0
+        step = next((row[0] for row in rows if row[0] >= 0), step)
+        self._replica.note_constants()
+        try:
+            if is_one_state and all(row[2] and row[3] for row in rows):
+                self._start_exactly(own, arrays)
+            else:
+                has_outer_state = is_one_state and all(row[3] for row in rows)
+                self._start_from_first_replica(step, arrays if has_outer_state else {}, is_one_state)
+                self._report_inexact_start(step, any(row[0] >= 0 for row in rows), is_one_state, has_outer_state)
+        finally:
+            self.pending = None
+        if self._run.schedule.scheduler and pending and pending["scheduler"][0]:
+            self._run.schedule.scheduler.load_state_dict(pending["scheduler"][0])
+        self._run.schedule.continue_at(pending["step"] if pending else step)
+
+    def _restore(self, entries):
+        if self._run.membership and entries["step"] == 0:
+            return  # it is a newcomer
+        self._run.change_model(self._run.engine.restore, engine.State(entries))
+
+    def _start_from_first_replica(self, step, arrays, is_one_state):
+        plan = is_one_state and json.loads(self.pending["run"])["plan"]
+        self._restore({"step": step, "ranks_differ": 0, **arrays, **({_PLAN: plan} if plan else {})})
+        self._replica.share_integer_buffers()
+        self._replica.note_constants()
+
+    def _report_inexact_start(self, step, has_state, is_one_state, has_outer_state):
+        traits, method = self._run.traits, self._run.method
+        if self._parallelism.across and (self._parallelism.across.rank() > 0 or self._rank_key != "rank 0"):
+            return
+        if not has_state:
+            lost = ["outer momentum"] * traits.has_outer_momentum + ["schedule"] * traits.has_phases
+            if lost and step == 0 and any(map(optimizers.has_trained, self._replica.optimizers)):
+                warnings.warn(f"synchronize: the optimizer has been trained before, but {method!r} begins its {' and its '.join(lost)} anew; "
+                              "to continue a run, save sync.state_dict() too, and load it", stacklevel=1)
+        elif not has_outer_state:
+            reason = "has other shards of the outer optimizer" if is_one_state else "is missing on some ranks, or of different steps"
+            warnings.warn(f"synchronize: the loaded state {reason}, so training goes on at step {step} from the model of replica 0, without the "
+                          "method's state; save it in the same step on all ranks, with torch.distributed.checkpoint or in a file for each", stacklevel=1)
+        elif step > 0 and not traits.is_bulk_synchronous:
+            saved = json.loads(self.pending["run"])["layout"]
+            _log.warning("tutti: all replicas go on at step %d from the model of replica 0, since %s", step,
+                         "the state does not have the part of each rank" if saved == self._layout else f"the state is of {saved}, but this is {self._layout}")
+
+    def _write_weights(self):
+        self._parallelism.reshard()
+        for name, saved in self.pending[self._own_key][self._rank_key]["weights"].items():
+            if saved:
+                self._parallelism.own_rows(self._replica.trained[name]).detach().copy_(saved[0])
+        self._replica.write(self._own_part()["weights"])
+
+    def _start_exactly(self, own, arrays):
+        modes = optimizers.modes_of(self._replica.optimizers)
+        self._write_weights()
+        if own["optimizers"] is not None:
+            for parameter in self._replica.parameters:
+                if sharers := self._parallelism.sharers(parameter):
+                    sharers.all_gather(local(parameter))
+            for optimizer, saved in zip(self._replica.optimizers, own["optimizers"]):
+                self._load_optimizer(optimizers.holder_of_state(optimizer), saved)
+        self._restore({**own["engine"], **arrays})
+        optimizers.set_modes(modes)
+
+    def _load_optimizer(self, optimizer, saved):
+        by_name, name_of = self.pending[self._own_key][self._shard_key], {each: name for name, each in self._replica.trained.items()}
+        states = dict(saved["state"])
+        for number, parameter in enumerate(optimizers.parameters_of(optimizer)):
+            for state in by_name.get(name_of.get(parameter), ()):
+                present = optimizer.state.get(parameter, {})
+                states[number] = {key: _placed_like(present.get(key, parameter), values) if torch.is_tensor(values) else values
+                                  for key, values in state.items()}
+        now = optimizer.state_dict()
+        groups = [group | numbers for group, numbers in zip(now["param_groups"], saved["groups"])] + now["param_groups"][len(saved["groups"]):]
+        optimizers.load_exactly(optimizer, {**now, "state": states, "param_groups": groups})
+
+
+class Newcomers:
+    """What a process that joins an elastic run needs beyond the floating-point tensors of the model; see SyncOptions::pack_state."""
+
+    def __init__(self, run):
+        self._run, self._replica = run, run.replica
+        self._parts = [*run.replica.optimizers, *filter(None, [run.schedule.scheduler, run.scaler])]
+        for part in self._parts:  # otherwise the first newcomer would end the process that sends it the state
+            state = part.state_dict()
+            try:
+                unpack(pack(state["param_groups"] if part in run.replica.optimizers else state))
+            except Exception as error:
+                raise ValueError(f"synchronize: the state_dict() of {type(part).__name__} cannot be sent to a newcomer; make it return only "
+                                 "tensors, numbers, strings, lists and dictionaries, without functions") from error
+
+    def identity(self):
+        """Returns lines that describe the objects into which unpack() loads."""
+        names = {parameter: name for name, parameter in self._run.parallelism.module.named_parameters()}
+        buffers = {name: get() for name, get in self._replica.buffers().items()}
+        dtypes = [str(tensor.dtype) for tensor in [*names, *buffers.values()]]
+        lines = [f"tensors of {' and '.join(sorted(set(dtypes)))} (hash of all types {_short_hash(dtypes)})"]
+        for each in self._replica.optimizers:  # their state is matched by position
+            groups = [[names[parameter] for parameter in group["params"]] for group in each.param_groups]
+            lines.append(f"the optimizer {type(each).__name__} with groups of {list(map(len, groups))} parameters (hash of their order "
+                         f"{_short_hash(groups)})")
+        lines += [f"a {role} {type(part).__name__}" if part else f"no {role}"
+                  for role, part in (("scheduler", self._run.schedule.scheduler), ("scaler", self._run.scaler))]
+        lines += [f"the buffer {name} of {each.dtype}{list(each.shape)}" for name, each in buffers.items() if each.dtype not in FLOATS]
+        return "\n".join(lines)
+
+    def pack(self, for_training):
+        state = {"buffers": self._replica.integer_buffers()}
+        if for_training:
+            state.update(parts=[part.state_dict() for part in self._parts], scheduled_steps=self._run.schedule.steps)
+        return pack(state)
+
+    @torch.inference_mode(False)
+    @torch.no_grad()
+    def unpack(self, packed):
+        state = unpack(packed)
+        for buffer, values in zip(self._replica.integer_buffers(), state["buffers"]):
+            buffer.copy_(values)
+        for part, values in zip(self._parts, state.get("parts", ())):
+            optimizers.load_exactly(part, values) if part in self._replica.optimizers else part.load_state_dict(values)
+        self._run.schedule.continue_at(state.get("scheduled_steps", self._run.schedule.steps))

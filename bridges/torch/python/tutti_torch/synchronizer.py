@@ -1,0 +1,231 @@
+"""The synchronization methods of tutti for any model and optimizer. This file has the public calls; README.md lists the parts behind them."""
+import contextlib
+import functools
+import operator
+import os
+import pathlib
+import weakref
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, TypeVar
+
+import torch
+from torch import distributed
+from torch.distributed.device_mesh import DeviceMesh
+
+from . import advice, distributed_checkpoint, engine
+from .checks import Checks
+from .gradients import Gradients
+from .groups import tutti_backend
+from .membership import Membership
+from .parallelism import Parallelism
+from .replica import Replica
+from .run import FOREVER, Run
+from .settings import Codec, Method, strings_of
+from .state import Newcomers, State
+from .steps import Phase, Steps
+
+_Batch = TypeVar("_Batch")
+
+
+class Synchronizer:
+    """Keeps a model's replicas in sync. Created by `synchronize()`, which describes the arguments.
+
+    As a context manager, it calls `finish()` at the end of the block. After an exception it only leaves the run, and waits for nobody.
+
+    Some methods *meet* the other ranks: this rank keeps taking part in their exchanges until all have made the call, so ranks may have taken
+    different numbers of steps. With a membership, only `finish()` meets the others.
+    """
+
+    def __init__(self, model, optimizer, method, codec, across, steps, scheduler, scaler, seed, journal, replay):
+        membership = across if isinstance(across, Membership) else None
+        strings = strings_of(method, codec)
+        replica = Replica(Parallelism("synchronize", model, across), optimizer, method, codec)
+        self._run = run = Run(replica, *strings, membership, scheduler, scaler)
+        checks = Checks(run)
+        gradients = Gradients(run, checks)
+        transfer = {}
+        if membership:
+            run.newcomers = Newcomers(run)
+            proxy = weakref.proxy(run.newcomers)  # the garbage collector cannot see references of the engine
+            transfer = {"pack_state": functools.partial(Newcomers.pack, proxy), "unpack_state": functools.partial(Newcomers.unpack, proxy)}
+        run.attach(engine.Synchronizer(membership._engine if membership else tutti_backend(run.parallelism.across), replica.tensors,
+                                       method=run.method, codec=run.codec, steps=steps, seed=seed, totals=gradients.total_count,
+                                       uneven_data=True, access=replica.access, journal=os.fspath(journal or ""),
+                                       replay=pathlib.Path(replay).read_text() if replay else "", **transfer))
+        if journal and not run.depends_on_time:
+            raise ValueError(f"synchronize: no decision of {run.method!r} depends on timing, so journal= would stay empty; leave it out")
+        checks.before_run()
+        if membership:
+            membership._engine.add_identity(run.newcomers.identity())
+        else:
+            distributed_checkpoint.install()
+            if not run.traits.is_bulk_synchronous and run.parallelism.across.size() > 1:
+                distributed_checkpoint.save_only_first_replica(replica.optimizers)
+        advice.watch("synchronize", run.codec, run.parallelism.module, replica.optimizers)
+        self._state = State(run)
+        self._steps = Steps(run, gradients, self._state, checks)
+
+    def __enter__(self) -> "Synchronizer":
+        return self
+
+    def __exit__(self, error_type, *_) -> None:
+        try:
+            if error_type is None:
+                self.finish()
+        finally:
+            self._leave()
+
+    def _leave(self):
+        """Ends the run on this rank alone. The others get an error, or with a membership go on."""
+        if self._steps.phase is Phase.FINISHED:
+            return
+        self._steps.remove_hooks()
+        advice.forget(self._run.parallelism.module)
+        self._run.leave()
+
+    @property
+    def step(self) -> int:
+        """The number of steps the run has completed. It can stall or jump if `steps_differ`, or with a membership.
+
+        With a membership, reading it joins the run if this process has not joined yet.
+        """
+        self._join()
+        return self._state.pending["step"] if self._state.pending else self._run.engine.step()
+
+    def _join(self):
+        if self._run.membership and self._steps.phase is Phase.WAITING:
+            self._steps.open_request()
+
+    @property
+    def replica(self) -> int:
+        """The number of this rank's replica, from 0. Select the data by it. With a membership, it can change in any step."""
+        self._join()
+        return self._run.membership.rank if self._run.membership else self._run.parallelism.across.rank()
+
+    @property
+    def replicas(self) -> int:
+        """The number of replicas. With a membership, it can change in any step."""
+        self._join()
+        return self._run.membership.size if self._run.membership else self._run.parallelism.across.size()
+
+    @property
+    def depends_on_time(self) -> bool:
+        """Whether results depend on the speed of ranks."""
+        return self._run.depends_on_time
+
+    @property
+    def steps_differ(self) -> bool:
+        """Whether ranks may take different steps. Then call collectives only after `batches()` and inside `common_model()`."""
+        return self._run.steps_differ
+
+    @property
+    def plan(self) -> str:
+        """What the method "auto" now runs, as a string that `synchronize()` accepts as its method. Empty for other methods."""
+        return self._run.engine.statistics().plan
+
+    def statistics(self) -> dict[str, float]:
+        """Returns this rank's totals: `exchanges`, `sent_bytes`, and the `seconds` spent in tutti instead of computing.
+
+        `drops` counts how often its replica was found bad and reset, and `pace` is the fraction of the run's steps that it now takes.
+        """
+        now = self._run.engine.statistics()
+        return {"exchanges": now.exchanges, "sent_bytes": now.sent_bytes, "seconds": self._run.seconds, "drops": now.drops, "pace": now.pace}
+
+    def batches(self, loader: Iterable[_Batch], until: int | None = None) -> Iterator[_Batch]:
+        """Yields batches until the run has completed `until` steps or all ranks are out of data, then meets the other ranks.
+
+        Fast ranks take more batches than slow ones if the method allows it. Pass an iterator to pick up where the last call stopped.
+        """
+        self._steps.require_training("batches()")
+        until = FOREVER if until is None else operator.index(until)
+        if not 0 <= until <= FOREVER:
+            raise ValueError(f"batches: until={until} is out of range; expected a number of steps")
+        return self._steps.batches(loader, until)
+
+    def common_model(self) -> contextlib.AbstractContextManager[None]:
+        """A context manager in which all ranks have the mean of the replicas, to evaluate or export it. Meets the other ranks.
+
+        On exit, each rank gets its own replica back, so no later result changes. With a codec, the changes are sent once as int4. A
+        schedule-free optimizer is in evaluation mode meanwhile. With a membership nothing is sent, and each process keeps its replica.
+
+        Raises:
+            RuntimeError: On exit, if the block has left other weights in the model.
+        """
+        return self._steps.common_model()
+
+    def finish(self) -> None:
+        """Ends training: meets the other ranks, leaves the mean of the replicas on all of them, and removes the hooks."""
+        if self._steps.phase is not Phase.FINISHED:
+            self._steps.require_training("finish()")
+            self._steps.finish()
+            advice.forget(self._run.parallelism.module)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns what the run needs beyond the program's own checkpoint, as a copy in host memory. It sends no tensors.
+
+        It has the step, the outer optimizer and the state of `scheduler=`, and under keys of its own this rank's trained weights, optimizer
+        state and residuals. Save it with torch.distributed.checkpoint, in a file for each rank, or on rank 0 alone.
+
+        Any rank may call it alone, also inside `common_model()`. Only if `steps_differ`, it meets the other ranks, which may update the
+        model.
+        """
+        return self._steps.state_dict()
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Resumes from a result of `state_dict()`. Load it before or after the model and the optimizer; it takes effect at the next step.
+
+        If every rank has its own state, from the same layout and method, the run continues bit for bit, unless it `depends_on_time`.
+        Otherwise all replicas go on from the model of replica 0, with the saved step and outer optimizer.
+
+        With a membership, the run resumes from the newest state that any process has. That omits codec residuals and exchanges in flight.
+
+        Raises:
+            ValueError: If this is no such state, if it is of another model, or if this process has already joined an elastic run. A
+                damaged state raises it at the next step, on all ranks.
+        """
+        self._steps.require_training("load_state_dict()")
+        if self._run.membership and self._steps.phase is not Phase.WAITING:
+            raise ValueError("load_state_dict after this process has joined the run; with a membership, load a state before the first step, "
+                             "and before reading sync.step")
+        self._state.load(state)
+        self._steps.watch_forward()
+
+
+def synchronize(model: torch.nn.Module, optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer], method: Method | str = "bsp",
+                codec: Codec | str | None = None, *, across: DeviceMesh | distributed.ProcessGroup | Membership | None = None,
+                steps: int = 0, scheduler: torch.optim.lr_scheduler.LRScheduler | None = None, scaler: torch.amp.GradScaler | None = None,
+                seed: int = 0, journal: str | os.PathLike | None = None, replay: str | os.PathLike | None = None) -> Synchronizer:
+    """Trains a model across ranks with a synchronization method. From now on, `optimizer.step()` exchanges what the method needs.
+
+    Collective. It changes no weight: the run starts at the first forward pass in training, or else at the first step, and all replicas then
+    receive the model of replica 0. So a checkpoint may be loaded before or after this call. If all ranks load other weights later, the
+    run starts again from those. After the last step, call `Synchronizer.finish()` on every rank, or use the result in a `with` statement.
+
+    Args:
+        model: A module with float32, bfloat16 or float16 parameters. It may use DistributedDataParallel, FSDP2, HSDP and tensor
+            parallelism.
+        optimizer: Your optimizer, or a list of optimizers that all take every step. Its state stays in the replica unless the method has
+            the `momentum=` option.
+        method: Such as `Local(period=16, fragments=model.layers)`, `DiLoCo(period=100)`, or the string "local:period=16"; see
+            docs/methods.md. "auto" chooses a method and a codec from the speed of steps and link. With it, and with `pace=`, slow ranks skip
+            steps, so end the loop by `sync.batches(loader, until=…)` or by `sync.step`, and pass the scheduler.
+        codec: Compresses the gradients or changes that the method sends, such as "int4" or `Int4(skip=[model.norm])`.
+        across: Who the other replicas are: the slow dimension of a DeviceMesh, or a ProcessGroup with one rank of each replica. DDP and HSDP
+            then average gradients only inside a replica. The default is DDP's group, HSDP's replicate dimension, or all ranks.
+
+            A `Membership` makes the run elastic; it requires bsp, local or auto, and an unwrapped module. Processes may then fail and join
+            at any time, and a newcomer receives the model, optimizer, scheduler, scaler and step. A step interrupted by a failure changes
+            nothing, so end the loop based on `sync.step`.
+        steps: The planned number of steps. Required by sync-switch and smooth-switch.
+        scheduler: A learning-rate scheduler that tutti steps, so that it follows the step of the run.
+        scaler: The GradScaler, if any. A step that it skips on one rank then still counts, so that all ranks exchange in the same
+            iteration. Otherwise a loop with its own collectives could deadlock.
+        seed: Seeds the random choices of the method and the codec.
+        journal: A file to which rank 0 appends the decisions that depend on timing.
+        replay: Such a file, which all ranks can read. The run repeats its decisions, and has the same bits if it has the same data.
+
+    Raises:
+        ValueError: If an argument is invalid, or cannot act on this model or optimizer.
+        DistBackendError: If ranks disagree or fail.
+    """
+    return Synchronizer(model, optimizer, method, codec, across, steps, scheduler, scaler, seed, journal, replay)

@@ -1,0 +1,46 @@
+import os
+import sys
+
+import torch
+import torch.distributed.checkpoint as dcp
+import tutti_torch
+from torch import distributed, nn
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.fsdp import fully_shard
+
+folder, steps = sys.argv[1], int(sys.argv[2])
+distributed.init_process_group("tutti")
+mesh = distributed.device_mesh.init_device_mesh("cpu", (2, distributed.get_world_size() // 2), mesh_dim_names=("site", "shard"))
+torch.manual_seed(0)
+layers = [nn.Linear(16, 64), nn.Linear(64, 64), nn.Linear(64, 2)]
+model = nn.Sequential(layers[0], norm := nn.LayerNorm(64), layers[1], nn.GELU(), layers[2])
+for module in (*layers, model):
+    fully_shard(module, mesh=mesh)
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
+
+
+def loss_of(seed):
+    x = torch.randn(32, 16, generator=torch.Generator().manual_seed(seed))
+    return (model(x) - x[:, :2]).square().mean()
+
+
+def state():
+    return dict(zip(("model", "optimizer"), get_state_dict(model, optimizer)), sync=sync)  # "sync" is new
+
+
+method = tutti_torch.Local(period=6, fragments=layers, delay=1, outer_momentum="auto")  # new
+with tutti_torch.synchronize(model, optimizer, method, tutti_torch.Int4(skip=[norm]), across=mesh["site"]) as sync:  # new
+    if os.path.exists(folder):
+        dcp.load(loaded := state(), checkpoint_id=folder)
+        set_state_dict(model, optimizer, model_state_dict=loaded["model"], optim_state_dict=loaded["optimizer"])
+    while sync.step < steps:
+        optimizer.zero_grad()
+        loss_of(1 + sync.step * distributed.get_world_size() + distributed.get_rank()).backward()
+        optimizer.step()
+        if sync.step % 20 == 0:
+            dcp.save(state(), checkpoint_id=folder)
+            with sync.common_model(), torch.no_grad():  # new
+                loss = loss_of(0).item()
+            if distributed.get_rank() == 0:
+                print(f"step {sync.step}: held-out loss {loss:.6f}")
+distributed.destroy_process_group()

@@ -1,0 +1,331 @@
+"""Saving, resuming and loading weights under synchronize(), as programs do it."""
+import contextlib
+import copy
+import functools
+import io
+import itertools
+import logging
+import runpy
+import sys
+import warnings
+
+import pytest
+import torch
+import torch.distributed.checkpoint as dcp
+from parallelism_test import OVER_TCP, adam, create, mesh_of, require_one_model, sharded, tensor_parallel, train, whole
+from programs import ROOT
+from ranks import PATIENCE, PROCESSES, run_ranks
+from torch import distributed, nn
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.nn.parallel import DistributedDataParallel
+
+from tutti_torch import synchronize
+
+STREAMING = "local:period=8:fragments=2:delay=3:outer-momentum=0.5"
+SAVED, END = 13, 24  # an exchange is in flight after the first
+WRAPPERS = {"hsdp": sharded, "ddp": lambda model, _: DistributedDataParallel(model), "tp": lambda model, mesh: tensor_parallel(model, mesh["shard"])}
+
+
+class Program:
+    def __init__(self, mesh, wrapper, method=STREAMING, seed=0):
+        self.model = WRAPPERS[wrapper](create(seed=seed), mesh)
+        self.optimizer, self.data = adam(self.model), mesh["site"].get_local_rank() if wrapper == "tp" else None
+        self.sync = synchronize(self.model, self.optimizer, method, "int4", across=mesh["site"])
+
+    def state(self, with_sync):
+        return dict(zip(("model", "optimizer"), get_state_dict(self.model, self.optimizer))) | ({"sync": self.sync} if with_sync else {})
+
+    def load(self, folder, with_sync):
+        dcp.load(state := self.state(with_sync), checkpoint_id=folder)
+        set_state_dict(self.model, self.optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"])
+        return self
+
+    def train(self, first, end):
+        train(self.model, self.optimizer, range(first, end), self.data)
+        return self
+
+    def result(self):
+        self.sync.finish()
+        return whole(self.model)
+
+
+def outer_state(sync, key):
+    """Returns the sum over all shards of the absolute values of an array."""
+    total = sum(each.double().abs().sum() for each in sync.state_dict()["outer optimizer"][key].values())
+    distributed.all_reduce(total)
+    return total.item() / sync.replicas
+
+
+def test_dcp_resumes_to_the_bit_with_sync_and_sanely_without_it_or_on_other_layouts(tmp_path):
+    def save_and_resume(_):
+        mesh, found = mesh_of(2, 2), {}
+        for wrapper in WRAPPERS:
+            program = Program(mesh, wrapper).train(0, SAVED)
+            sent = program.sync.statistics()["sent_bytes"]
+            dcp.save(program.state(False), checkpoint_id=tmp_path / f"{wrapper} unchanged")
+            saving = dcp.async_save(program.state(True), checkpoint_id=tmp_path / wrapper, process_group=distributed.new_group())
+            found[wrapper] = outer_state(program.sync, "center"), outer_state(program.sync, "momentum")
+            assert program.sync.statistics()["sent_bytes"] - sent < 2000  # the rest of the exchange in flight
+            first = whole(program.model)
+            distributed.broadcast(first, 0)
+            expected = program.train(SAVED, END).result()
+            saving.result()
+            with warnings.catch_warnings():
+                warnings.filterwarnings("error", "synchronize")
+                resumed = Program(mesh, wrapper, seed=1).load(tmp_path / wrapper, True)
+                assert resumed.sync.step == SAVED
+                # The second time, it is a rollback in the middle of the run.
+                resumed.train(SAVED, END - 2).load(tmp_path / wrapper, True)
+                assert torch.equal(resumed.train(SAVED, END).result(), expected), wrapper
+            assert torch.equal(whole(Program(mesh, wrapper).load(tmp_path / f"{wrapper} unchanged", False).model), first)
+        return found
+
+    def resume_elsewhere(shape, saved):
+        mesh = mesh_of(*shape)
+        for source, with_sync in itertools.product(WRAPPERS, (False, True)):
+            if shape == (2, 2) and source == "hsdp" and with_sync:
+                continue
+            program = Program(mesh, "hsdp", seed=1).load(tmp_path / (source if with_sync else f"{source} unchanged"), with_sync)
+            before = whole(program.model)
+            with pytest.warns(UserWarning, match="outer momentum anew") if not with_sync and distributed.get_rank() == 0 else contextlib.nullcontext():
+                assert not list(program.sync.batches([]))
+            if with_sync:
+                assert (outer_state(program.sync, "center"), outer_state(program.sync, "momentum")) == pytest.approx(saved[source], rel=1e-12)
+            assert (whole(program.train(SAVED, SAVED + 1).model) - before).abs().max() < 0.0015  # AdamW with a rate of 0.001
+            program.train(SAVED + 1, END).result()
+            assert program.sync.step == END - SAVED * (not with_sync)
+            require_one_model(program.model)
+
+    saved = run_ranks(4, save_and_resume, OVER_TCP)[0]
+    for shape in ((2, 2), (1, 2), (3, 1)):
+        run_ranks(shape[0] * shape[1], lambda _, shape=shape: resume_elsewhere(shape, saved))
+
+
+def test_the_example_of_the_guide_resumes_to_the_bit(tmp_path):
+    def run(folder, steps):
+        def body(_):
+            sys.argv[1:] = str(tmp_path / folder), str(steps)
+            with contextlib.redirect_stdout(output := io.StringIO()):
+                runpy.run_path(ROOT / "examples/pytorch/hsdp.py")
+            return output.getvalue()
+
+        def set_variables(store, rank, size):
+            distributed.init_process_group = functools.partial(distributed.init_process_group, init_method=f"file://{store}/store", rank=rank,
+                                                               world_size=size)
+
+        return run_ranks(4, body, join=set_variables)[0]
+
+    assert run("resumed", 20) + run("resumed", 40) == (output := run("whole", 40)) and float(output.split()[-1]) < 0.2
+
+
+def test_dcp_takes_one_replica_also_after_finish_and_in_common_model(tmp_path):
+    def body(_):
+        model = create()
+        optimizer = torch.optim.SGD(model.parameters(), 0.05)  # it has no state, so get_state_dict() takes an empty step each time
+        with synchronize(model, optimizer, "local") as sync:
+            train(model, optimizer, range(3))
+            with sync.common_model():
+                get_state_dict(model, optimizer)
+            get_state_dict(model, optimizer)
+            assert sync.step == 3
+        with synchronize(model, optimizer := adam(model), "local"):
+            train(model, optimizer, range(3))
+        dcp.save(state := get_state_dict(model, optimizer)[1]["state"], checkpoint_id=tmp_path)
+        dcp.load(loaded := copy.deepcopy(state), checkpoint_id=tmp_path)
+        if distributed.get_rank() == 0:
+            torch.testing.assert_close(loaded, state, rtol=0, atol=0)
+    run_ranks(3, body)
+
+
+def saved_files(model, optimizer, sync):
+    torch.save([part.state_dict() for part in (model, optimizer, sync)], file := io.BytesIO())
+    return file.getvalue()
+
+
+class Parts(nn.Module):
+    """It has no forward(), a frozen part, and statistics."""
+
+    def __init__(self, seed):
+        super().__init__()
+        torch.manual_seed(0)
+        self.frozen = nn.Linear(8, 5000).requires_grad_(False)
+        torch.manual_seed(seed)
+        self.layers = nn.Sequential(nn.Conv2d(2, 3, 2).to(memory_format=torch.channels_last), nn.BatchNorm2d(3), nn.Flatten(), nn.Linear(3, 1))
+        self.weight = nn.Parameter(torch.randn(8, 1))
+
+    def by_module(self, x):
+        return self.layers(self.frozen(x)[:, :8].view(-1, 2, 2, 2))
+
+    def by_function(self, x):
+        return x @ self.weight
+
+
+@pytest.mark.parametrize("forward", ["by_module", "by_function"])
+def test_parts_may_be_loaded_in_any_order_and_frozen_weights_are_not_saved(forward):
+    def body(rank):
+        def start(seed):
+            model = Parts(seed)
+            return model, adam(model)
+
+        model, optimizer = start(rank)
+        with synchronize(model, optimizer, STREAMING, "int4") as sync:
+            train(getattr(model, forward), optimizer, range(SAVED))
+            files = [saved_files(model, optimizer, sync)]
+            with sync.common_model():
+                files.append(saved_files(model, optimizer, sync))
+            torch.save(sync.state_dict(), file := io.BytesIO())
+            assert len(file.getvalue()) < model.frozen.weight.nbytes / 4
+            train(getattr(model, forward), optimizer, range(SAVED, END))
+        expected = model.state_dict()
+        for file, order in itertools.product(files, itertools.permutations(range(4))):
+            # Where no hook sees the forward pass, the model must not be loaded after the state.
+            if order.index(3) > order.index(2) or (forward == "by_function" and order.index(0) > order.index(2)):
+                continue
+            parts, saved = [*start(7 + rank), None], torch.load(io.BytesIO(file), weights_only=True)
+            for number in order:
+                if number == 3:
+                    parts[2] = synchronize(*parts[:2], STREAMING, "int4")
+                else:
+                    parts[number].load_state_dict(saved[number])
+            train(getattr(parts[0], forward), parts[1], range(SAVED, END))
+            parts[2].finish()
+            torch.testing.assert_close(parts[0].state_dict(), expected, rtol=0, atol=0)
+    run_ranks(2, body)
+
+
+def test_rank_0_saves_alone_and_any_number_of_replicas_goes_on_from_that(tmp_path):
+    has_saved = PROCESSES.Event()
+
+    def save(rank):
+        sync = synchronize(model := create(), optimizer := adam(model), STREAMING, "int4")
+        train(model, optimizer, range(SAVED))
+        if rank == 0:
+            (tmp_path / "file").write_bytes(saved_files(model, optimizer, sync))
+            has_saved.set()
+        assert has_saved.wait(PATIENCE)
+        train(model, optimizer, range(SAVED, END))
+        sync.finish()
+        return whole(model).tolist()
+
+    def undisturbed(_):
+        with synchronize(model := create(), optimizer := adam(model), STREAMING, "int4"):
+            train(model, optimizer, range(END))
+        return whole(model).tolist()
+
+    def resume(rank):
+        lines = []
+        logging.getLogger("tutti").addFilter(lambda record: lines.append(record.getMessage()))
+        parts = [model := create(seed=rank), optimizer := adam(model), synchronize(model, optimizer, STREAMING, "int4")]
+        for part, state in zip(parts, saved := torch.load(tmp_path / "file")):
+            part.load_state_dict(state)
+        train(model, optimizer, [SAVED])
+        torch.testing.assert_close(parts[2].state_dict()["outer optimizer"], saved[2]["outer optimizer"], rtol=0, atol=0)
+        train(model, optimizer, range(SAVED + 1, END))
+        parts[2].finish()
+        assert parts[2].step == END and len(lines) == (rank == 0) and all("from the model of replica 0" in line for line in lines)
+        require_one_model(model)
+
+    assert run_ranks(2, save) == run_ranks(2, undisturbed)
+    for ranks in (2, 3):
+        run_ranks(ranks, resume)
+
+
+def test_states_that_do_not_fit():
+    def body(rank):
+        def resumed(state, method=STREAMING):
+            sync = synchronize(model := create(), optimizer := adam(model), method, "int4")
+            if state is not None:
+                sync.load_state_dict(state)
+            train(model, optimizer, [0])
+            sync.finish()
+            return sync.step
+
+        sync = synchronize(model := create(), optimizer := adam(model), STREAMING, "int4")
+        train(model, optimizer, range(4))
+        earlier = sync.state_dict()
+        train(model, optimizer, range(4, SAVED))
+        good = sync.state_dict()
+        for bad in ({}, None, {**good, "step": -1}, {**good, "run": "?"}, model.state_dict()):
+            with pytest.raises(ValueError, match="not a result of the Synchronizer's state_dict"):
+                sync.load_state_dict(bad)
+        with pytest.raises(ValueError, match="another model"):
+            synchronize(other := create(34), adam(other), STREAMING, "int4").load_state_dict(good)
+        for other in (earlier, None):
+            with pytest.warns(UserWarning, match="missing on some ranks, or of different steps") if rank == 0 else contextlib.nullcontext():
+                assert resumed([good, other][rank]) == SAVED + 1
+        assert resumed(good, "bsp") == resumed(good, "local:outer-momentum=auto") == SAVED + 1
+        good["outer optimizer"]["center"]["0.bias"][0] += rank
+        with pytest.raises(ValueError, match="rank 1 .* incomplete"):
+            resumed(good)
+    run_ranks(2, body)
+
+
+def test_weights_that_all_ranks_load_are_kept_and_swaps_for_an_evaluation_change_nothing(tmp_path):
+    method, codec = "local:period=4:delay=2:outer-momentum=0.9", "blocktopk:values=2bit:density=0.1"
+
+    def body(rank):
+        dcp.save((other := create(seed=1)).state_dict(), checkpoint_id=tmp_path)
+        loads = [lambda model: model.load_state_dict(other.state_dict()), lambda model: dcp.load(model.state_dict(), checkpoint_id=tmp_path)]
+        for load, before, after in itertools.product(loads, (0, 5, 6 + rank), (0, 9)):
+            model = create()
+            optimizer = torch.optim.SGD(model.parameters(), 0.1)
+            with synchronize(model, optimizer, method, codec) as sync:
+                train(model, optimizer, range(before))
+                load(model)
+                with sync.common_model() if before == 5 else contextlib.nullcontext():
+                    assert torch.equal(whole(model), whole(other))
+                optimizer.param_groups[0]["lr"] = 0.0
+                train(model, optimizer, range(after))
+            assert torch.equal(whole(model), whole(other)), (before, after)
+
+        results = []
+        for swaps in (False, True):
+            with synchronize(model := create(), optimizer := adam(model), method, codec) as sync:
+                for step in range(9):
+                    train(model, optimizer, [step])
+                    own = copy.deepcopy(model.state_dict())
+                    if swaps and rank == 0:
+                        model.load_state_dict(other.state_dict())
+                        model.load_state_dict(own)
+                    if swaps:
+                        with sync.common_model():  # an EMA inside the block
+                            common = copy.deepcopy(model.state_dict())
+                            model.load_state_dict(other.state_dict())
+                            model.load_state_dict(common)
+                        nn.utils.vector_to_parameters(whole(other) + rank, (copied := copy.deepcopy(model)).parameters())
+                        model.load_state_dict(copied.state_dict())
+                        with sync.common_model():  # an EMA that was swapped in before it, and is swapped out inside
+                            assert (whole(model) - whole(other) - 0.5).abs().max() < 0.5
+                            model.load_state_dict(own)
+            results.append(whole(model))
+        assert torch.equal(*results)
+
+        with synchronize(model := create(), optimizer := adam(model), method, codec) as sync:
+            train(model, optimizer, range(3))
+            own = whole(model)
+            with pytest.raises(RuntimeError, match=r"changed inside common_model\(\)"), sync.common_model():
+                model.load_state_dict(other.state_dict())
+            assert torch.equal(whole(model), own)
+    run_ranks(2, body)
+
+
+def test_saving_takes_at_most_one_copy_of_what_is_saved(tmp_path):
+    def megabytes(field):
+        with open("/proc/self/status") as status:
+            return next(int(line.split()[1]) / 1000 for line in status if line.startswith(field))
+
+    def body(_):
+        model = nn.Sequential(nn.Linear(8, 512), *(nn.Linear(512, 512) for _ in range(24)))
+        sync = synchronize(model, optimizer := adam(model), STREAMING, "int4")
+        train(model, optimizer, range(5))
+        dcp.save({"warm-up": torch.zeros(1)}, checkpoint_id=tmp_path / "small")
+        peaks = []
+        for save in (lambda: torch.save(sync.state_dict(), tmp_path / "file"), lambda: dcp.save({"sync": sync}, no_dist=True, checkpoint_id=tmp_path / "dcp")):
+            with open("/proc/self/clear_refs", "w") as file:
+                file.write("5")  # resets the peak
+            before = megabytes("VmRSS")
+            save()
+            peaks.append((megabytes("VmHWM") - before) / ((tmp_path / "file").stat().st_size / 1024_000))
+        print("extra memory while saving, in copies of what is saved:", peaks)
+        return max(peaks)
+    assert run_ranks(1, body)[0] < 1.05

@@ -1,0 +1,269 @@
+"""Loops and optimizers for which the hooks of synchronize() guess wrong get an error or a warning, and the others get none."""
+import contextlib
+import copy
+import warnings
+
+import pytest
+import torch
+from parallelism_test import adam, create, require_one_model, train, whole
+from ranks import PATIENCE, PROCESSES, run_ranks
+from torch import distributed, nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.nn.parallel import DistributedDataParallel
+
+from tutti_torch import Membership, compress, optimizers, synchronize
+
+
+@contextlib.contextmanager
+def no_warning():
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", "synchronize|compress|tutti|.*hook")
+        yield
+
+
+class MasterWeights(torch.optim.SGD):
+    @torch.no_grad()
+    def step(self):
+        for each in self.param_groups[0]["params"]:
+            each.copy_(self.state[each].setdefault("master", each.float()).sub_(each.grad, alpha=self.param_groups[0]["lr"]))
+
+
+class ScheduleFree(torch.optim.Optimizer):
+    """SGD of Defazio et al., The road less scheduled, 2024. It trains at y = 0.1 z + 0.9 x, and evaluates at x, the mean of all z."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {"lr": 0.05, "train_mode": True, "k": 0})
+
+    @torch.no_grad()
+    def _set_mode(self, is_training):
+        group = self.param_groups[0]
+        for each in self.state if group["train_mode"] != is_training else ():
+            each.lerp_(self.state[each]["z"], 0.1 if is_training else 1 - 1 / 0.9)
+        group["train_mode"] = is_training
+
+    def train(self):
+        self._set_mode(True)
+
+    def eval(self):
+        self._set_mode(False)
+
+    @torch.no_grad()
+    def step(self):
+        group = self.param_groups[0]
+        assert group["train_mode"]
+        group["k"] += 1
+        for each in group["params"]:
+            z = self.state[each].setdefault("z", each.clone())
+            each.lerp_(z, 1 / group["k"]).add_(each.grad, alpha=group["lr"] * (0.9 * (1 - 1 / group["k"]) - 1))
+            z.sub_(each.grad, alpha=group["lr"])
+
+
+def test_optimizers_that_undo_exchanges_are_named_and_those_of_torch_are_not():
+    for name in ("SGD", "Adam", "AdamW", "Adafactor", "Adamax", "Adadelta", "Muon", "NAdam", "RAdam", "RMSprop", "Rprop", "ASGD"):
+        for dtype in (torch.float32, torch.bfloat16):
+            if hasattr(torch.optim, name):
+                assert optimizers.kept_of_an_exchange(getattr(torch.optim, name)(nn.Linear(4, 4, bias=False).to(dtype).parameters())) > 0.95, name
+
+    def body(_):
+        model = create().bfloat16()
+        with pytest.raises(ValueError, match="MasterWeights computes the weights from its own state, so it undoes all"):
+            synchronize(model, MasterWeights(model.parameters()), "local")
+        with no_warning():
+            synchronize(model, MasterWeights(model.parameters()), "bsp").finish()
+        with pytest.warns(UserWarning, match=r"ScheduleFree .* undoes about \d\d%"):
+            synchronize(model := create(), ScheduleFree(model.parameters()), "local")
+    run_ranks(1, body)
+
+
+@pytest.mark.filterwarnings("ignore:synchronize")
+def test_a_schedule_free_optimizer_evaluates_the_mean_of_what_it_evaluates_alone():
+    def body(_):
+        results = []
+        for evaluates in (False, True):
+            with synchronize(model := create(), optimizer := ScheduleFree(model.parameters()), "local:period=4") as sync:
+                for step in range(11):
+                    train(model, optimizer, [step])
+                    if not evaluates:
+                        continue
+                    twin = copy.deepcopy((model, optimizer))
+                    twin[1].eval()
+                    distributed.all_reduce(expected := whole(twin[0]), distributed.ReduceOp.AVG)
+                    with sync.common_model():
+                        optimizer.eval()  # as the Trainer does it, which calls train() only in the next step
+                        torch.testing.assert_close(whole(model), expected)
+                        if step % 2:
+                            optimizer.train()
+                        state = sync.state_dict()
+                    optimizer.train()
+                    sync.load_state_dict(state)
+            results.append(whole(model))
+        assert torch.equal(*results)
+    run_ranks(2, body)
+
+
+def test_steps_that_no_hook_sees_are_an_error_but_sharpness_aware_minimization_is_not():
+    def body(_):
+        for method in ("bsp", "local"):
+            synchronize(model := create(), adam(model), method)
+            with pytest.raises(RuntimeError, match=r"AdamW\.step\(\) has not run its hooks"):
+                train(model, adam(model), range(8))
+        with no_warning(), synchronize(model := create(), optimizer := adam(model), "local:period=2"):
+            for x in torch.randn(10, 4, 8):
+                model(x).square().mean().backward()
+                shifts = [0.01 * each.grad for each in model.parameters()]
+                torch._foreach_add_([each.data for each in model.parameters()], shifts)
+                optimizer.zero_grad()
+                model(x).square().mean().backward()
+                torch._foreach_sub_([each.data for each in model.parameters()], shifts)
+                optimizer.step()
+    run_ranks(2, body)
+
+
+def test_optimizers_that_take_turns():
+    def body(_):
+        def run(method, wrap, critic_steps, first_turn=0):
+            model = create()
+            parts = [adam(model[:3]), adam(model[3:])]
+            with synchronize(wrapped := wrap(model), parts, method) as sync:
+                for turn in range(12):
+                    if turn < first_turn:
+                        train(wrapped, parts[0], [turn])
+                        parts[1].step()
+                        continue
+                    train(wrapped, parts[0], range(critic_steps))
+                    train(wrapped, parts[1], [turn])
+                if method == "bsp":
+                    require_one_model(model)
+                return sync.statistics()["exchanges"]
+
+        for first_turn in (0, 10):
+            with pytest.raises(RuntimeError, match="backward has run again .* once for each optimizer|another rank|exception"):
+                run("bsp", lambda model: model, 1, first_turn)
+        with no_warning():
+            run("bsp", DistributedDataParallel, 1)
+            assert run("local:period=4", lambda model: model, 5) == 3
+        with pytest.raises(RuntimeError, match="has taken none in"):
+            run("local:period=4", lambda model: model, 50)
+    run_ranks(2, body)
+
+
+def test_a_collective_in_every_step_is_named_once_and_an_occasional_one_is_not():
+    def body(_):
+        def run(method, every):
+            with warnings.catch_warnings(record=True) as seen, synchronize(model := create(), optimizer := adam(model), method):
+                warnings.simplefilter("always")
+                for step in range(12):
+                    train(model, optimizer, [step])
+                    if step % every == 0:
+                        distributed.all_reduce(torch.ones(1), group=gloo)
+            return [str(each.message) for each in seen]
+
+        gloo = distributed.new_group(backend="gloo")
+        [message] = run("local:period=100", 1)
+        assert f"allreduce at {__file__}:" in message and not run("local:period=100", 2) and not run("bsp", 1)
+    run_ranks(2, body)
+
+
+def test_bsp_replicas_that_drift_apart_are_an_error():
+    def body(rank):
+        for wrap in (lambda model: model, DistributedDataParallel):
+            model = wrap(create())
+            synchronize(model, optimizer := torch.optim.AdamW(model.parameters(), eps=[1e-8, 1e-2][rank]))
+            with pytest.raises(RuntimeError, match="apply the same gradients, but their weights differ after step 1"):
+                train(model, optimizer, range(8))
+    run_ranks(2, body)
+
+
+def test_options_that_cannot_act_and_settings_that_tutti_overrides():
+    class OtherKeys(torch.optim.Optimizer):
+        def step(self):
+            for each in self.param_groups[0]["params"]:
+                self.state[each]["state1"] = each.grad
+
+    def body(_):
+        model = create()
+        schedulers = torch.optim.lr_scheduler
+        for text, optimizer, arguments in (
+                ("momentum= .* would do nothing", torch.optim.SGD(model.parameters()), {"method": "local:momentum=average"}),
+                ("journal= would stay empty", adam(model), {"journal": "unused"}),
+                ("belongs to another optimizer", adam(model), {"scheduler": schedulers.StepLR(adam(model), 1)}),
+                ("follows a metric", plateau := adam(model), {"scheduler": schedulers.ReduceLROnPlateau(plateau)})):
+            with pytest.raises(ValueError, match=text):
+                synchronize(model, optimizer, **arguments)
+        synchronize(model := create(), optimizer := OtherKeys(model.parameters(), {"betas": (0.9, 0.99)}), "local:momentum=reset")
+        with pytest.raises(ValueError, match="OtherKeys has no momentum"):
+            train(model, optimizer, [0])
+
+        synchronize(model := create(), optimizer := adam(model), scheduler=(scheduler := schedulers.StepLR(optimizer, 1)))
+        with pytest.raises(RuntimeError, match="twice as fast"):
+            for step in range(3):
+                train(model, optimizer, [step])
+                scheduler.step()
+
+        (model := DistributedDataParallel(create())).register_comm_hook(None, fp16_compress_hook)
+        with pytest.warns(UserWarning, match="communication hook is not called"):
+            synchronize(model, adam(model))
+        with pytest.warns(UserWarning, match="no_sync"):
+            for _ in range(2):
+                model(torch.ones(8)).backward()
+    run_ranks(1, body)
+
+
+def test_values_that_no_rank_changes_stay_or_the_codec_says_so():
+    def body(_):
+        for method in ("bsp", "local:period=2:delay=1:outer-momentum=auto"):
+            for codec in ("int4", "blocktopk:values=2bit:density=0.5", "onebit", "powersgd"):
+                model = create(64)
+                mask, first = torch.rand(16, 64) < 0.2, model[2].weight.detach().clone()
+                model[2].weight.register_hook(mask.mul)
+                with warnings.catch_warnings(record=True) as seen:
+                    warnings.simplefilter("always")
+                    with synchronize(model, optimizer := torch.optim.SGD(model.parameters(), 0.01), method, codec) as sync:
+                        train(model, optimizer, range(7))
+                        with sync.common_model():
+                            stays = torch.equal(model[2].weight[~mask], first[~mask])
+                assert (stays and torch.equal(model[2].weight[~mask], first[~mask])) != any("exact zeros" in str(each.message) for each in seen)
+        with pytest.warns(UserWarning, match="compress: .* exact zeros"):
+            compress(DistributedDataParallel(create()), "onebit")
+    run_ranks(3, body)
+
+
+def test_a_compiled_model_needs_no_graph_break():
+    def body(rank):
+        results = []
+        for compiles in ("no", "before", "after"):
+            model = create(seed=rank)
+            model = torch.compile(model, backend="eager", fullgraph=True) if compiles == "before" else model
+            with no_warning(), synchronize(model, optimizer := adam(model), "local:period=2", "int4") as sync:
+                assert compiles != "after" or not list(sync.batches([]))
+                train(torch.compile(model, backend="eager", fullgraph=True) if compiles == "after" else model, optimizer, range(5))
+            results.append(whole(model))
+        assert all(torch.equal(each, results[0]) for each in results)
+        with no_warning(), synchronize(model, optimizer := adam(model), "local:period=2") as sync:
+            train(torch.compile(model, backend="eager", fullgraph=True), optimizer, range(3))
+        assert sync.step == 3
+    run_ranks(2, body)
+
+
+@pytest.mark.parametrize("is_elastic", [False, True])
+@pytest.mark.parametrize("method", ["bsp", "local:period=4:delay=3+int4"])
+def test_an_exception_leaves_the_run_without_waiting(method, is_elastic, tmp_path):
+    has_left, has_ended = PROCESSES.Event(), PROCESSES.Event()
+
+    def body(rank):
+        across = Membership(tmp_path, expected_ranks=2) if is_elastic else None
+        expected = KeyError if rank == 0 else None if is_elastic else distributed.DistBackendError
+        with pytest.raises(expected) if expected else contextlib.nullcontext():
+            with synchronize(model := create(), optimizer := adam(model), method, across=across) as sync:
+                # With local SGD, rank 0 has an exchange in flight that rank 1 has not begun.
+                train(model, optimizer, range(4 if rank == 0 and method != "bsp" else 3))
+                if rank == 0:
+                    raise KeyError
+                assert has_left.wait(PATIENCE)
+                while sync.step < 20:
+                    train(model, optimizer, [sync.step])
+        [has_left, has_ended][rank].set()
+        assert has_ended.wait(PATIENCE)
+        train(model, optimizer, range(9))  # the hooks are gone
+        distributed.barrier()
+    run_ranks(2, body)
