@@ -101,6 +101,16 @@ def test_a_schedule_free_optimizer_evaluates_the_mean_of_what_it_evaluates_alone
     run_ranks(2, body)
 
 
+@pytest.mark.long("torch-recipes")
+def test_of_the_optimizers_of_timm_only_madgrad_is_named():
+    optim = pytest.importorskip("timm.optim")
+    kept = {name: optimizers.kept_of_an_exchange(optim.create_optimizer_v2(nn.Linear(4, 4), name, lr=0.001, weight_decay=0.1))
+            for name in optim.list_optimizers(exclude_filters=["fused*", "bnb*"])}
+    print(len(kept), "optimizers; unknown:", [name for name, part in kept.items() if part is None])
+    assert {name for name, part in kept.items() if part is not None and part < 0.9} == {"madgrad", "madgradw"}
+    assert sum(part is None for part in kept.values()) < 5
+
+
 def test_steps_that_no_hook_sees_are_an_error_but_sharpness_aware_minimization_is_not():
     def body(_):
         for method in ("bsp", "local"):

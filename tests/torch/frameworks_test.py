@@ -243,6 +243,7 @@ def test_lightning(tmp_path):
 
     def body(rank):
         set_variables(rank)
+        warnings.filterwarnings("error", "synchronize|tutti")  # in particular, nothing crosses between the replicas in every step
         for number, method in enumerate((METHOD, "bsp")):
             plain, folder = fit(method), tmp_path / str(number)
             checkpoints = lightning.callbacks.ModelCheckpoint(folder, "{epoch}", save_top_k=-1)

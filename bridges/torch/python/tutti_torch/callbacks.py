@@ -81,6 +81,17 @@ class _Training:
         with self._run.replica.holding(self._evaluated or {}):
             yield
 
+    def only_after_exchanges(self, owner, name):
+        """Makes a collective that the framework calls in every step run only when the replicas have just waited for each other anyway."""
+        original, last = getattr(owner, name), None
+
+        def occasionally():
+            nonlocal last
+            if last != (last := self.sync.statistics()["exchanges"]):
+                original()
+
+        self.replace(owner, name, occasionally)
+
     def begin_step(self):
         self._evaluated = None
 
@@ -227,6 +238,8 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
 
     A Lightning checkpoint is a single file that rank 0 writes. It gets the step and the outer optimizer, and nothing crosses the link for
     it. So all replicas resume from its model and optimizer, and not bit for bit.
+
+    Lightning broadcasts before every batch whether rank 0 has received SIGTERM. With local steps, it does so only after each exchange.
     """
     if isinstance(options.get("across"), Membership):
         raise ValueError("lightning_callback: Lightning counts steps by itself, so it cannot take a membership; use synchronize() in a "
@@ -251,6 +264,8 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
             self.sync, self._saved = training.sync, None
             training.wrap(trainer.fit_loop.epoch_loop.val_loop, "run", training.evaluating)
             training.wrap(trainer, "save_checkpoint", training.saving)
+            if not training.is_bulk_synchronous and hasattr(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor"):
+                training.only_after_exchanges(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor")
 
         def on_train_batch_start(self, trainer, module, *_):
             if self._training:
