@@ -262,6 +262,8 @@ void define_synchronizer(pybind11::module& module) {
       .def("use_common_model", forward(&Synchronizer::use_common_model), Unlocked())
       .def("use_own_model", forward(&Synchronizer::use_own_model), Unlocked())
       .def("finish", &ModelSynchronizer::finish, Unlocked())
+      .def("allgather", &ModelSynchronizer::allgather, Unlocked())
+      .def("broadcast", &ModelSynchronizer::broadcast, Unlocked())
       .def("abort", &ModelSynchronizer::abort, Unlocked())
       .def("set_learning_rate", forward<float>(&Synchronizer::set_learning_rate))
       .def("step", forward(&Synchronizer::step))

@@ -197,6 +197,23 @@ std::vector<float> ModelSynchronizer::read_totals() {
   });
 }
 
+std::vector<std::int64_t> ModelSynchronizer::allgather(const std::vector<std::int64_t>& own) {
+  return call([&](Synchronizer&) {
+    std::vector<std::int64_t> all(own.size() * static_cast<std::size_t>(owned_->communicator.size()));
+    owned_->communicator.allgather(own, all, {.name = "meeting of replicas"});
+    return all;
+  });
+}
+
+void ModelSynchronizer::broadcast(const at::Tensor& values, Rank root) {
+  TORCH_CHECK_VALUE(values.is_cpu() && values.is_contiguous(),
+                    "synchronize: expected a contiguous tensor on the CPU");
+  call([&](Synchronizer&) {
+    owned_->communicator.broadcast(std::span(static_cast<std::uint8_t*>(values.data_ptr()), values.nbytes()),
+                                   root, {.name = "tensor of a replica"});
+  });
+}
+
 void ModelSynchronizer::finish() {
   call([this](Synchronizer& synchronizer) {
     synchronizer.finish();

@@ -83,6 +83,13 @@ class ModelSynchronizer final : public torch::CustomClassHolder {
   void write_totals(const std::vector<float>& totals);
   std::vector<float> read_totals();
 
+  /// These two collectives use the Synchronizer's communicator, so they cannot get out of order with those
+  /// that another thread of the program makes on the group. Call them when the ranks have met. Not with a
+  /// membership.
+  std::vector<std::int64_t> allgather(const std::vector<std::int64_t>& own);
+  /// `values` is a contiguous tensor on the CPU.
+  void broadcast(const at::Tensor& values, Rank root);
+
   void finish();
   /// Ends the run on this rank alone, without waiting. The other ranks get an error. Not with a membership.
   void abort();

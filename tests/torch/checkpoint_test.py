@@ -178,15 +178,16 @@ def test_parts_may_be_loaded_in_any_order_and_frozen_weights_are_not_saved(forwa
             train(getattr(model, forward), optimizer, range(SAVED, END))
         expected = model.state_dict()
         for file, order in itertools.product(files, itertools.permutations(range(4))):
-            # Where no hook sees the forward pass, the model must not be loaded after the state.
-            if order.index(3) > order.index(2) or (forward == "by_function" and order.index(0) > order.index(2)):
+            if order.index(3) > order.index(2):
                 continue
             parts, saved = [*start(7 + rank), None], torch.load(io.BytesIO(file), weights_only=True)
+            parts[0].frozen.weight.data += rank  # the checkpoint has only what is trained
+            saved[0] = {name: values for name, values in saved[0].items() if not name.startswith("frozen")} if forward == "by_function" else saved[0]
             for number in order:
                 if number == 3:
                     parts[2] = synchronize(*parts[:2], STREAMING, "int4")
                 else:
-                    parts[number].load_state_dict(saved[number])
+                    parts[number].load_state_dict(saved[number], **({"strict": False} if number == 0 else {}))
             train(getattr(parts[0], forward), parts[1], range(SAVED, END))
             parts[2].finish()
             torch.testing.assert_close(parts[0].state_dict(), expected, rtol=0, atol=0)
@@ -307,6 +308,73 @@ def test_weights_that_all_ranks_load_are_kept_and_swaps_for_an_evaluation_change
                 model.load_state_dict(other.state_dict())
             assert torch.equal(whole(model), own)
     run_ranks(2, body)
+
+
+def test_every_kind_of_load_in_the_middle_of_a_run(tmp_path):
+    def reload_own_checkpoint(model, _):  # replica 0 gets the weights that it has
+        dcp.save(model.state_dict(), checkpoint_id=tmp_path)
+        dcp.load(state := model.state_dict(), checkpoint_id=tmp_path)
+        model.load_state_dict(state)
+
+    def reload_first_replica(model, _):
+        distributed.broadcast_object_list(states := [copy.deepcopy(model.state_dict())])
+        model.load_state_dict(states[0])
+
+    def load_one_layer(model, _):
+        model[1].load_state_dict({"weight": torch.full([33], 3.0), "bias": torch.ones(33)})
+
+    def write_in_place_and_say_so(model, _):
+        torch._foreach_mul_([each.data for each in model.parameters()], -1)
+        model.load_state_dict(model.state_dict())
+
+    def load_state_and_then_other_weights(model, sync):
+        sync.load_state_dict(sync.state_dict())
+        model.load_state_dict(create(seed=1).state_dict())
+
+    def body(_):
+        for load in (reload_own_checkpoint, reload_first_replica, load_one_layer, write_in_place_and_say_so, load_state_and_then_other_weights):
+            with synchronize(model := create(), optimizer := adam(model), "diloco:period=4:delay=1") as sync:
+                train(model, optimizer, range(6))
+                load(model, sync)
+                distributed.broadcast(expected := whole(model), 0)
+                optimizer.param_groups[0]["lr"] = 0.0
+                train(model, optimizer, range(9))
+                distributed.barrier()  # a rank that waited for a restart alone would never come here
+            assert torch.equal(whole(model), expected) and sync.state_dict()["step"] == 15, load.__name__
+
+        with synchronize(model := create(), optimizer := adam(model), "diloco:period=4"):
+            for step in range(9):
+                train(model, optimizer, [step])
+                model[0].weight.data.clamp_(-0.1, 0.1)
+            torch._foreach_mul_([each.data for each in model.parameters()], -1)
+            with pytest.raises(RuntimeError, match="would repeat that jump"):
+                train(model, optimizer, [9])
+    run_ranks(2, body)
+
+
+def test_an_evaluation_may_overlap_with_an_asynchronous_save(tmp_path):
+    def body(_):
+        with synchronize(model := create(), optimizer := adam(model), STREAMING, "int4") as sync:
+            for step in range(6):
+                train(model, optimizer, [step])
+                saving = dcp.async_save({"model": model.state_dict(), "sync": sync}, checkpoint_id=tmp_path / str(step))
+                with sync.common_model():
+                    pass
+                saving.result()
+    run_ranks(3, body)
+
+
+@pytest.mark.long("torch")  # each process of the checkpointer imports PyTorch
+def test_a_save_from_another_process_takes_one_replica_too(tmp_path):
+    def body(_):
+        with synchronize(model := create(), optimizer := adam(model), "local"):
+            train(model, optimizer, range(3))
+        state = get_state_dict(model, optimizer)[1]["state"]
+        dcp.async_save(state, checkpoint_id=tmp_path, async_checkpointer_type=dcp.state_dict_saver.AsyncCheckpointerType.PROCESS).result()
+        dcp.load(loaded := copy.deepcopy(state), checkpoint_id=tmp_path)
+        if distributed.get_rank() == 0:
+            torch.testing.assert_close(loaded, state, rtol=0, atol=0)
+    run_ranks(2, body, {"MASTER_ADDR": "127.0.0.1"})
 
 
 def test_saving_takes_at_most_one_copy_of_what_is_saved(tmp_path):

@@ -1,6 +1,8 @@
 """Loops and optimizers for which the hooks of synchronize() guess wrong get an error or a warning, and the others get none."""
 import contextlib
 import copy
+import dataclasses
+import itertools
 import warnings
 
 import pytest
@@ -126,6 +128,97 @@ def test_steps_that_no_hook_sees_are_an_error_but_sharpness_aware_minimization_i
                 model(x).square().mean().backward()
                 torch._foreach_sub_([each.data for each in model.parameters()], shifts)
                 optimizer.step()
+    run_ranks(2, body)
+
+
+def test_a_step_that_raises_an_exception_does_not_end_the_exchanges():
+    class Fragile(torch.optim.SGD):
+        def step(self):
+            if self.param_groups[0].pop("fails", False):
+                raise MemoryError
+            super().step()
+
+    def body(_):
+        torch.optim.SGD(create().parameters())  # from now on, hooks also run for the step() of the base class
+        for method, wrap in itertools.product(("bsp", "local:period=4"), (lambda model: model, DistributedDataParallel)):
+            model = wrap(create())
+            with synchronize(model, optimizer := Fragile(model.parameters(), 0.01), method) as sync:
+                train(model, optimizer, range(10))
+                optimizer.param_groups[0]["fails"] = True
+                with pytest.raises(MemoryError):
+                    train(model, optimizer, [10])
+                train(model, optimizer, range(11, 20))
+                assert sync.step in (19, 20) and sync.statistics()["exchanges"] == (20 if method == "bsp" else 5)
+                require_one_model(model)
+    run_ranks(2, body)
+
+
+@pytest.mark.filterwarnings("ignore:synchronize. each backward pass")
+def test_under_ddp_any_backward_passes_have_its_result_and_count_as_one_step():
+    @dataclasses.dataclass
+    class Output:
+        values: torch.Tensor
+
+    class Model(nn.Sequential):
+        def forward(self, x):
+            return Output(super().forward(x))
+
+    def with_penalty(model, x):
+        [slope] = torch.autograd.grad(model(x.requires_grad_()).values.sum(), x, create_graph=True)
+        (slope.square().mean() + model(x).values.mean()).backward()
+
+    def in_two_parts(model, x):
+        for part in x.chunk(2):
+            model(part).values.square().mean().backward()
+
+    def body(rank):
+        for backward in (with_penalty, in_two_parts):
+            results = []
+            for synchronizes in (False, True):
+                model = DistributedDataParallel(Model(*create()))
+                scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer := torch.optim.SGD(model.parameters(), 0.1), 0.9)
+                sync = synchronizes and synchronize(model, optimizer, scheduler=scheduler)
+                batches = iter(torch.randn(9, 4, 8, generator=torch.Generator().manual_seed(rank)))
+                for number, x in enumerate(sync.batches(batches, until=5) if sync else itertools.islice(batches, 5)):
+                    optimizer.zero_grad()
+                    backward(model, x)
+                    nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+                    optimizer.step()
+                    if not sync:
+                        scheduler.step()
+                    elif number == 2:
+                        sync.load_state_dict(sync.state_dict())
+                assert not sync or sync.step == 5
+                results.append(whole(model))
+            assert torch.equal(*results), backward.__name__
+    run_ranks(2, body)
+
+
+def test_a_first_gradient_of_weights_that_the_start_replaces_is_left_out():
+    def body(rank):
+        model = create(seed=rank).eval()
+        with pytest.warns(UserWarning, match="no hook has seen the first forward pass") if rank else no_warning():
+            with synchronize(model, optimizer := torch.optim.SGD(model.parameters(), 0.1)):
+                train(model, optimizer, [0], data=0)
+        train(expected := create(), torch.optim.SGD(expected.parameters(), 0.05), [0], data=0)
+        torch.testing.assert_close(whole(model), whole(expected))
+    run_ranks(2, body)
+
+
+def test_unusual_buffers_and_layers_that_change_their_own_weights_raise_no_alarm():
+    def body(rank):
+        model = nn.Sequential(nn.Embedding(50, 8, max_norm=0.5), nn.Linear(8, 1))
+        for name, buffer in {"sparse": torch.eye(3).to_sparse(), "slice": torch.full((4, 4), float(rank))[:, :2], "ids": torch.arange(3).expand(2, 3)}.items():
+            model.register_buffer(name, buffer)
+        with no_warning(), synchronize(model, optimizer := adam(model), "diloco:period=2", "int4") as sync:
+            for _ in range(3):
+                for tokens in torch.arange(48).view(16, 3):
+                    model(tokens).sum().backward()
+                optimizer.step()
+                model.slice += rank
+                with sync.common_model():
+                    sync.state_dict()
+        assert model.slice.eq(1.5).all()
     run_ranks(2, body)
 
 

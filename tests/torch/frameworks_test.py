@@ -84,6 +84,8 @@ def test_trainer(tmp_path):
                               load_best_model_at_end=True, learning_rate=1.0)
         checkpoints = [values(GPT2.from_pretrained(tmp_path / f"best/checkpoint-{step}")) for step in (7, 14)]
         assert any(torch.equal(values(best), checkpoint) for checkpoint in checkpoints)
+        fit_trainer(tmp_path / "weights", save_strategy="steps", save_steps=7, save_only_model=True)
+        assert not list(tmp_path.glob("weights/*/tutti*"))
         fit_trainer(tmp_path, "local:warmup=3", max_steps=6)
         with pytest.raises(ValueError, match="same steps"):
             fit_trainer(tmp_path, "async")
@@ -226,8 +228,9 @@ def test_lightning_with_manual_optimization():
 def fit_lightning(*callbacks, validates=False, resume=None, logger=False):
     module, loader = Module(), torch.utils.data.DataLoader(ROWS[:80], 4)
     saves = any(isinstance(each, lightning.callbacks.ModelCheckpoint) for each in callbacks)
-    trainer = lightning.Trainer(accelerator="cpu", devices=2, strategy=lightning.strategies.DDPStrategy(process_group_backend="tutti"),
-                                max_epochs=3, accumulate_grad_batches=2, gradient_clip_val=1.0, logger=logger, log_every_n_steps=5,
+    trainer = lightning.Trainer(accelerator="cpu", devices=distributed.get_world_size(),
+                                strategy=lightning.strategies.DDPStrategy(process_group_backend="tutti"), max_epochs=3,
+                                accumulate_grad_batches=2, gradient_clip_val=1.0, logger=logger, log_every_n_steps=5,
                                 enable_progress_bar=False, callbacks=list(callbacks), enable_model_summary=False, enable_checkpointing=saves,
                                 num_sanity_val_steps=0, limit_val_batches=int(validates))
     trainer.fit(module, loader, loader, ckpt_path=resume)
@@ -258,12 +261,22 @@ def test_lightning(tmp_path):
     run_ranks(2, body)
 
 
-def test_lightning_with_weight_averaging_in_any_order(monkeypatch):
+def test_lightning_keeps_the_outer_optimizer_of_replicas_of_several_ranks(tmp_path):
+    def body(rank):
+        set_variables(rank, 4)
+        warnings.filterwarnings("error", "synchronize|tutti")
+        across = distributed.device_mesh.init_device_mesh("cpu", (2, 2), mesh_dim_names=("site", "inside"))["site"]
+        for resume in (None, tmp_path / "epoch=0.ckpt"):
+            callback = tutti_torch.lightning_callback("diloco:period=2", across=across)
+            saves = [] if resume else [lightning.callbacks.ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1)]
+            require_equal_replicas(fit_lightning(callback, *saves, resume=resume))
+    run_ranks(4, body)
+
+
+def test_lightning_with_weight_averaging_in_any_order():
     class EachEpoch(lightning.callbacks.WeightAveraging):
         def should_update(self, step_idx=None, epoch_idx=None):
             return True
-
-    monkeypatch.setattr(Module, "validation_step", lambda *_: None)  # each rank validates its own average
 
     def body(rank):
         set_variables(rank)

@@ -104,6 +104,22 @@ def test_hsdp_and_ddp_stay_in_their_replica_and_have_the_bits_of_a_layout_cut_by
     run_ranks(4, body)
 
 
+def test_the_common_model_has_the_statistics_of_all_ranks():
+    def body(rank):
+        mesh = mesh_of(2, 2)
+        for wrap in (lambda model: fully_shard(model, mesh=mesh), DistributedDataParallel):
+            model = wrap(nn.Sequential(norm := nn.BatchNorm1d(8), nn.Linear(8, 1)))
+            with synchronize(model, optimizer := adam(model), "local", across=mesh["site"]) as sync:
+                train(model, optimizer, range(3))
+                own = norm.running_mean.clone()
+                distributed.all_reduce(mean := own.clone(), distributed.ReduceOp.AVG)
+                with sync.common_model():
+                    torch.testing.assert_close(norm.running_mean, mean)
+                assert torch.equal(norm.running_mean, own)
+            torch.testing.assert_close(norm.running_mean, mean)
+    run_ranks(4, body)
+
+
 def test_bsp_and_compress_have_the_result_of_pytorch_also_with_clipping():
     def body(_):
         mesh, flat = mesh_of(2, 2), mesh_of(4, 1)

@@ -80,7 +80,7 @@ def test_fragments_follow_modules_in_every_shard():
                     train(model, optimizer, [step])
                     assert equal_modules(model, mesh["site"]) == expected
         model = create()
-        for text, method, codec in (("without any trained parameter", Local(fragments=model), None),
+        for text, method, codec in (("without any trained parameter", Local(fragments=list(model)), None),
                                     ("earlier items have", Local(fragments=[model, model[0]]), None),
                                     ("without any trained parameter", "local", Int4(skip=nn.Linear(1, 1))),
                                     ("nothing to compress", "local", Int4(skip=[model]))):

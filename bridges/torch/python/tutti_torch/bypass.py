@@ -3,6 +3,8 @@
 Their users expect the average to be there when backward returns, for example to clip it. So if a method shares the gradient of a step,
 the exchange also takes place in backward. Each class here has remove(), which undoes what it has changed.
 """
+import enum
+import functools
 import warnings
 import weakref
 
@@ -22,12 +24,10 @@ class _BypassedForward:
         bypass = _bypass_of(self)
         if bypass is None:
             return super().forward(*inputs, **keywords)
-        is_watched = bypass.before_forward(self)
         if self.device_ids:
             (inputs,), (keywords,) = _to_kwargs(inputs, keywords, torch.device(self.device_type, self.device_ids[0]), False)
         output = self.module(*inputs, **keywords)
-        if is_watched:
-            bypass.after_forward(output)
+        bypass.after_forward(output)
         return output
 
     def join_hook(self, **keywords):
@@ -59,6 +59,13 @@ class _IdleReducer:
         return getattr(self._reducer, name)
 
 
+class _Backward(enum.Enum):
+    LOCAL = enum.auto()  # its gradients stay on this rank
+    EXPECTED = enum.auto()  # the next gradient of a parameter begins an exchange
+    SENDING = enum.auto()  # each gradient goes to the engine when it is complete
+    COLLECTING = enum.auto()  # all go at the end
+
+
 class _Bypass:
     """Takes the place of DDP's communication, if each of its ranks is a replica.
 
@@ -68,57 +75,66 @@ class _Bypass:
     """
 
     def __init__(self, model, parameters, steps):
-        self._model, self._type, self._parameters, self._steps = model, type(model), parameters, steps
-        self._hooks = None  # of the parameters, during backward
+        self._model, self._type, self._steps = model, type(model), steps
+        self._state = _Backward.LOCAL
+        self._is_end_queued = False
         if any(getattr(model, "_comm_hooks", ())):
             warnings.warn("synchronize: DDP's communication hook is not called any more, since tutti averages the gradients; to compress "
                           "them, pass codec=", stacklevel=1)
         is_plain = type(model) is DistributedDataParallel
         model.__class__ = BypassedDataParallel if is_plain else type(type(model).__name__, (_BypassedForward, type(model)), {})
         _bypasses[model] = weakref.ref(self)
-        self._watches = []  # hooks of the parameters that notice a backward pass whose outputs are unknown
-        model.reducer = _IdleReducer(model.reducer, self._prepare_for_backward)
+        model.reducer = _IdleReducer(model.reducer, lambda _: self._expect_backward(True))
+        self._hooks = [parameter.register_post_accumulate_grad_hook(functools.partial(self._after_gradient, number))
+                       for number, parameter in enumerate(parameters)]
 
     def remove(self):
-        self._stop_watching()
+        for hook in self._hooks:
+            hook.remove()
         self._model.__class__, self._model.reducer = self._type, self._model.reducer._reducer
         del _bypasses[self._model]
 
-    @torch.compiler.disable
-    def before_forward(self, model):
-        return torch.is_grad_enabled() and model.require_backward_grad_sync and self._steps.wants_backward()
+    def _expect_backward(self, is_last):
+        self._state, self._is_end_queued = _Backward.EXPECTED if is_last and self._steps.wants_backward() else _Backward.LOCAL, False
 
     @torch.compiler.disable
     def after_forward(self, output):
-        for tensor in tree_leaves(output):
-            if torch.is_tensor(tensor) and tensor.requires_grad:
-                tensor.register_hook(self._begin)
-
-    def _prepare_for_backward(self, _):
-        self._stop_watching()
-        if self._steps.wants_backward():
-            self._watches = [parameter.register_hook(self._begin) for parameter in self._parameters if parameter.requires_grad]
-
-    def _stop_watching(self):
-        for watch in self._watches:
-            watch.remove()
-        self._watches = []
-
-    def _begin(self, _):
-        # These two options say that a gradient may be missing, or be added to several times.
-        overlaps = not self._model.find_unused_parameters and not self._model.static_graph
-        if self._hooks is not None or not self._steps.begin_backward(overlaps):
+        if not torch.is_grad_enabled():
             return
-        self._hooks = [parameter.register_post_accumulate_grad_hook(lambda _, number=number: self._steps.write_gradient(number))
-                       for number, parameter in enumerate(self._parameters) if overlaps and parameter.requires_grad]
-        torch.autograd.Variable._execution_engine.queue_callback(self._end)
+        self._expect_backward(self._model.require_backward_grad_sync)
+        # Reentrant checkpointing computes gradients in nested passes. An output gets its gradient in the outermost one.
+        for tensor in tree_leaves(output) if self._state is _Backward.EXPECTED else ():
+            if torch.is_tensor(tensor) and tensor.requires_grad:
+                tensor.register_hook(self._before_backward)
+
+    def _before_backward(self, _):
+        if self._state is _Backward.LOCAL and self._steps.wants_backward():  # the program has kept the graph, or run several forward passes
+            self._state = _Backward.EXPECTED
+        self._queue_end()
+
+    def _queue_end(self):
+        if not self._is_end_queued:
+            self._is_end_queued = True
+            torch.autograd.Variable._execution_engine.queue_callback(self._end)
+
+    @torch.compiler.disable
+    def _after_gradient(self, number, _):
+        if self._state is _Backward.EXPECTED:
+            # These two options say that a gradient may be missing, or be added to several times.
+            overlaps = not self._model.find_unused_parameters and not self._model.static_graph
+            self._state = _Backward.LOCAL
+            if self._steps.begin_backward(overlaps):
+                self._state = _Backward.SENDING if overlaps else _Backward.COLLECTING
+                self._queue_end()
+        if self._state is _Backward.SENDING:
+            self._steps.write_gradient(number)
 
     def _end(self):
-        for hook in self._hooks:
-            hook.remove()
-        self._hooks = None
-        self._stop_watching()
-        self._steps.end_backward()
+        """A pass that has changed no gradient of a parameter, such as that of torch.autograd.grad(), does not count."""
+        self._is_end_queued = False
+        if self._state in (_Backward.SENDING, _Backward.COLLECTING):
+            self._state = _Backward.LOCAL
+            self._steps.end_backward()
 
 
 class _EndOfBackward:

@@ -14,11 +14,10 @@ from typing import Any
 import torch
 from torch import distributed
 
-from .checks import Sample
-from .groups import copy_from
 from .membership import Membership
 from .settings import Codec, Method
 from .synchronizer import synchronize
+from .values import all_gather_values
 
 _ABSENT = object()
 
@@ -27,7 +26,7 @@ class _Training:
     """What both callbacks do: one run of a framework that counts steps, evaluates and saves."""
 
     def __init__(self, framework, model, optimizer, first_step, last_step, saved, arguments):
-        """`saved` is a state_dict() from the checkpoint of `first_step`, or None."""
+        """`saved` is from the checkpoint of `first_step`: a result of state_dict() or of state_of_first_replica(), or None."""
         self.sync = synchronize(model, optimizer, **{"steps": last_step, **arguments})
         self._run, self._undo, self._evaluated = self.sync._run, contextlib.ExitStack(), None
         self.is_bulk_synchronous = self._run.traits.is_bulk_synchronous
@@ -38,6 +37,9 @@ class _Training:
         if first_step > 0 and not saved and not self.is_bulk_synchronous:
             warnings.warn("tutti: the checkpoint has no state of tutti, so all replicas go on from its model, and the method's state begins "
                           "anew", stacklevel=2)
+        if saved and "shards" in saved:
+            inside = self._run.parallelism.inside
+            saved = {**saved["state"], "outer optimizer": saved["shards"][(inside.rank() if inside else 0) % len(saved["shards"])]}
         if first_step > 0:
             self.sync.load_state_dict(saved or self.sync._state.at_step(first_step))
         # Uncompressed bsp has the result of the framework's DDP, which gives all ranks the buffers of the first before each forward pass.
@@ -68,18 +70,39 @@ class _Training:
         self.replace(owner, name, context()(getattr(owner, name)))
 
     @contextlib.contextmanager
-    def evaluating(self):
+    def evaluating(self, is_for_checkpoint=True):
         self._share_buffers()
         with self.sync.common_model():
-            if not self.is_bulk_synchronous and not self._run.membership:
+            if is_for_checkpoint and not self.is_bulk_synchronous and not self._run.membership:
                 self._evaluated = self._run.replica.snapshot()
             yield
 
     @contextlib.contextmanager
     def saving(self):
         """A checkpoint has the model that was evaluated in its step, so that the best one can be loaded. Any other has replica 0."""
-        with self._run.replica.holding(self._evaluated or {}):
+        with self._run.replica.holding(self._evaluated) if self._evaluated else contextlib.nullcontext():
             yield
+
+    def evaluate_between(self, owner, first, last):
+        """Puts the common model in place after one method of the framework, and until another."""
+        block, begin, end = self._undo.enter_context(contextlib.ExitStack()), getattr(owner, first), getattr(owner, last)
+
+        def enter():
+            begin()
+            block.enter_context(self.evaluating(is_for_checkpoint=False))
+
+        def leave():
+            block.close()
+            return end()
+
+        self.replace(owner, first, enter)
+        self.replace(owner, last, leave)
+
+    def state_of_first_replica(self):
+        """Returns the state without the parts of the ranks, and the outer optimizer of each rank of replica 0. Only they communicate."""
+        state, inside = self.sync._steps.state_dict(with_replica=False), self._run.parallelism.inside
+        outer = state.pop("outer optimizer")
+        return {"state": state, "shards": all_gather_values(outer, inside) if inside and self.sync.replica == 0 else [outer]}
 
     def only_after_exchanges(self, owner, name):
         """Makes a collective that the framework calls in every step run only when the replicas have just waited for each other anyway."""
@@ -111,14 +134,13 @@ class _Training:
 
     def keep_replicas_equal(self):
         """Returns a function that gives all ranks the weights of replica 0, if the program has changed any since this call."""
-        replica, parallelism = self._run.replica, self._run.parallelism
-        before = Sample(replica)
+        run, before = self._run, self._run.replica.sample()
 
         def repair():
-            rows = parallelism.gather_from_job([Sample(replica).differs(before)])
+            rows = run.gather_from_job([not run.replica.has_weights(before)])
             if not self.is_bulk_synchronous and any(flag for ranks in rows for flag, in ranks):
-                weights = replica.weights()
-                copy_from(0, [weights[name] for name in [*replica.trained, *replica.buffers()]], parallelism.across)
+                weights = run.replica.weights()
+                run.copy_from(0, [weights[name] for name in [*run.replica.trained, *run.replica.buffers()]])
 
         return repair
 
@@ -214,7 +236,7 @@ def trainer_callback(method: Method | str, codec: Codec | str | None = None, **o
                 self._training.end_step(state.global_step)
 
         def on_save(self, args, state, control, **_):
-            if self._training:
+            if self._training and not args.save_only_model:
                 file = file_of(os.path.join(args.output_dir, f"checkpoint-{state.global_step}"))
                 os.makedirs(os.path.dirname(file), exist_ok=True)
                 torch.save(self.sync.state_dict(), file + ".partial")
@@ -262,7 +284,11 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
                                                   int(last_step) if math.isfinite(last_step) else 0, self._saved,
                                                   {"method": method, "codec": codec, **options})
             self.sync, self._saved = training.sync, None
-            training.wrap(trainer.fit_loop.epoch_loop.val_loop, "run", training.evaluating)
+            validation = trainer.fit_loop.epoch_loop.val_loop
+            if any(isinstance(each, getattr(lightning.callbacks, "WeightAveraging", ())) for each in trainer.callbacks):
+                training.evaluate_between(validation, "on_run_start", "on_run_end")  # for the mean of the averages that it swaps in
+            else:
+                training.wrap(validation, "run", training.evaluating)
             training.wrap(trainer, "save_checkpoint", training.saving)
             if not training.is_bulk_synchronous and hasattr(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor"):
                 training.only_after_exchanges(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor")
@@ -278,7 +304,7 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
 
         def on_save_checkpoint(self, trainer, module, checkpoint):
             if self._training:
-                checkpoint["tutti"] = self.sync._steps.state_dict(with_replica=False)
+                checkpoint["tutti"] = self._training.state_of_first_replica()
 
         def on_train_end(self, trainer, module):
             if not self._training:

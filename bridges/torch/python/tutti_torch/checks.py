@@ -26,77 +26,6 @@ def _spread(items, count):
     return items[::-(-len(items) // count)] if items else []
 
 
-class Sample:
-    """Some hundred weights of this rank, copied on their device."""
-
-    def __init__(self, replica):
-        self._values = [sample_of(each, 32).clone() for each in _spread(replica.parameters, 8)]
-        # A schedule-free optimizer returns from evaluation with a rounding error.
-        self._is_exact = not optimizers.modes_of(replica.optimizers)
-
-    def differs(self, other):
-        for own, others in zip(self._values, other._values):
-            limit = 0 if self._is_exact else 8 * torch.finfo(own.dtype).eps * float(own.abs().max())
-            if not torch.allclose(own.cpu().float(), others.cpu().float(), rtol=0, atol=limit, equal_nan=True):
-                return True
-        return False
-
-    def vector(self):
-        return torch.cat([torch.zeros(0, device="cpu"), *(each.cpu().float() for each in self._values)])
-
-
-# ---- Weights that are loaded in the middle of a run
-
-_load_watches = weakref.WeakKeyDictionary()  # by module, so that a copy of a model has none
-
-
-def _before_load(module, *_):
-    if watch := (reference := _load_watches.get(module)) and reference():
-        watch.note_load()
-
-
-def note_load_of_checkpoint():
-    """torch.distributed.checkpoint is about to write in place, to any model."""
-    for module in list(_load_watches):
-        _before_load(module)
-
-
-class LoadWatch:
-    """Notices that a program has loaded other weights, as when it rolls back after a loss spike.
-
-    Loading alone does not count, since programs also load an EMA for an evaluation, on any rank, and then put the weights back.
-    """
-
-    def __init__(self, replica, on_load):
-        self._replica, self._on_load = replica, on_load
-        self._after_step = self._before_load = None
-        sampled = set(_spread(replica.parameters, 8))
-        owners = [each for each in replica.parallelism.module.modules() if sampled.intersection(each.parameters(recurse=False))]
-        owners = [each for each in owners if not isinstance(each, torch.jit.ScriptModule)]
-        _load_watches.update(dict.fromkeys(owners, weakref.ref(self)))
-        self._hooks = [each.register_load_state_dict_pre_hook(_before_load) for each in owners]
-
-    def remove(self):
-        self._after_step = None
-        for hook in self._hooks:
-            hook.remove()
-
-    def remember(self):
-        """Call it when a step or the engine has changed the weights."""
-        self._after_step, self._before_load = Sample(self._replica), None
-
-    def note_load(self):
-        if self._after_step and not self._before_load:
-            self._before_load = Sample(self._replica)
-            self._on_load()
-
-    def has_weights_of_last_step(self):
-        return self._after_step is not None and not Sample(self._replica).differs(self._after_step)
-
-    def were_weights_loaded(self):
-        return bool(self._before_load) and Sample(self._replica).differs(self._before_load) and not self.has_weights_of_last_step()
-
-
 # ---- Collectives of the program
 
 def _calling_line():
@@ -178,12 +107,18 @@ class Checks:
             raise ValueError(f"{problem} all {remedy}")
         warnings.warn(f"{problem} about {1 - kept:.0%} {remedy}", stacklevel=5)
 
-    def remove(self):
+    def _stop_watching_backward(self):
         for hook in self._hooks:
             hook.remove()
         self._hooks = []
+
+    def _stop_watching_crossings(self):
         if self._crossings:
             self._crossings.remove()
+
+    def remove(self):
+        self._stop_watching_backward()
+        self._stop_watching_crossings()
 
     def before_start(self):
         self._require_equal_copies({**self._replica.trained, **self._replica.frozen})
@@ -191,7 +126,7 @@ class Checks:
     def after_start(self):
         run = self._run
         if self._steps == 0 and run.parallelism.across:
-            self._first_sample = Sample(self._replica).vector() if run.traits.is_bulk_synchronous else None
+            self._first_sample = self._replica.sample().cpu() if run.traits.is_bulk_synchronous else None
             self._crossings = self._crossings or (None if run.traits.is_bulk_synchronous else _CrossingWatch(run))
 
     @torch.compiler.disable
@@ -204,7 +139,8 @@ class Checks:
         values, last = sample_of(parameter, 32).cpu().float().nan_to_num(), self._last_values.get(parameter)
         self._last_values[parameter] = values
         self._unseen_steps[parameter] += last is not None and not torch.equal(values, last)
-        if self._unseen_steps[parameter] > _REPEATS:
+        # A layer may change its own weights, as an embedding with max_norm does.
+        if 2 * sum(count > _REPEATS for count in self._unseen_steps.values()) > len(self._last_values):
             raise RuntimeError(f"synchronize: the weights keep changing, but {type(optimizer).__name__}.step() has not run its hooks, so "
                                "nothing is exchanged; pass the optimizer that updates the weights, and call its step(). If it wraps "
                                "another one, pass the inner one")
@@ -250,11 +186,10 @@ class Checks:
         if self._crossings:
             self._crossings.after_step()
         if self._steps == _CHECKED_STEPS:
-            hooks, self._first_sample = self._hooks, None
-            if len(self._replica.optimizers) > 1:  # before_common_step() goes on needing them
-                self._hooks = []
-            self.remove()
-            self._hooks = hooks
+            self._first_sample = None
+            self._stop_watching_crossings()
+            if len(self._replica.optimizers) == 1:  # otherwise before_common_step() needs them
+                self._stop_watching_backward()
 
     def _require_equal_copies(self, parameters):
         """In a model with DTensors, ranks were taken to share what no placement says to be sharded; see Parallelism."""
@@ -277,7 +212,7 @@ class Checks:
         self._drift = None
         if self._first_sample is None:
             return 0.0
-        way = Sample(self._replica).vector() - self._first_sample
+        way = self._replica.sample().cpu() - self._first_sample
         own = float(way @ torch.randn(len(way), generator=torch.Generator().manual_seed(0), device="cpu"))
         self._drift = own, float(way.norm())
         return own

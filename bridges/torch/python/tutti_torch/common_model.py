@@ -2,7 +2,7 @@
 import contextlib
 
 from . import optimizers
-from .checks import Sample
+from .replica import FLOATS
 
 
 class CommonModel:
@@ -12,21 +12,22 @@ class CommonModel:
         self._run, self._replica = run, run.replica
         # What a schedule-free optimizer evaluates is another model than the one that it trains, so that is the one to average.
         self._modes = optimizers.modes_of(run.replica.optimizers)
-        self._own = run.replica.snapshot() if any(self._modes.values()) else {}  # what the engine does not restore
-        self._integers = [buffer.clone() for buffer in run.replica.integer_buffers()]
+        self._ddp_syncs_buffers = getattr(run.parallelism.ddp, "require_forward_param_sync", None)
+        # The engine restores what it has replaced. The rest is kept here.
+        keeps_all = any(self._modes.values()) or run.parallelism.has_sharers()
+        buffers = [name for name, get in run.replica.buffers().items() if run.parallelism.inside or get().dtype not in FLOATS]
+        self._own = run.replica.snapshot({*buffers, *(run.replica.changed_names() if keeps_all else ())})
         optimizers.set_modes(dict.fromkeys(self._modes, False))
+        run.merge_buffers_in_replica()
         run.change_model(run.engine.use_common_model)
-        run.replica.share_integer_buffers()
-        self._sample = Sample(run.replica)
+        run.share_integer_buffers()
+        run.evaluated = run.step(), run.replica.sample()
 
     def _use_own_model(self):
-        """Writes only this rank's rows of a tensor that has sharers."""
         self._run.parallelism.reshard()
         optimizers.set_modes(self._modes)
         self._run.engine.use_own_model()
         self._replica.write(self._own)
-        for buffer, own in zip(self._replica.integer_buffers(), self._integers):
-            buffer.copy_(own)
 
     @contextlib.contextmanager
     def own_model(self):
@@ -34,7 +35,7 @@ class CommonModel:
         self._run.parallelism.reshard()
         common, modes = self._replica.snapshot(), optimizers.modes_of(self._replica.optimizers)
         self._use_own_model()
-        self._own = self._replica.snapshot(common)
+        self._own |= self._replica.snapshot(common)
         try:
             yield
         finally:
@@ -45,10 +46,12 @@ class CommonModel:
         """Gives each rank its replica back. Returns false if that has overwritten weights which the program has put into the model."""
         self._run.parallelism.reshard()
         optimizers.set_modes(dict.fromkeys(self._modes, False))
-        is_intact = not loads or not Sample(self._replica).differs(self._sample)
+        is_intact = self._run.traits.is_bulk_synchronous or self._replica.has_weights(self._run.evaluated[1])
         # The program had swapped in other weights, such as an EMA, and has already put the trained ones back.
         trained = self._replica.snapshot(self._replica.trained) if not is_intact and loads.has_weights_of_last_step() else {}
         self._use_own_model()
         self._replica.all_gather()
         self._replica.write(trained)
+        if self._run.parallelism.ddp:  # whether it broadcasts buffers in its next forward pass
+            self._run.parallelism.ddp.require_forward_param_sync = self._ddp_syncs_buffers
         return is_intact or bool(trained)

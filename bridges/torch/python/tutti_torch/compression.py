@@ -10,7 +10,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from . import advice, engine
 from .bypass import NarrowedDdp, narrow_hsdp
-from .groups import copy_from, group_of_tutti, local, ranks_of, tutti_backend
+from .groups import assign, group_of_tutti, local, ranks_of, tutti_backend
 from .membership import Membership
 from .parallelism import Parallelism, groups_of_unit
 from .replica import FLOATS, describe
@@ -95,7 +95,10 @@ def _copy_first_replica(parallelism):
         if name in parallelism.ignored:
             continue
         sharers = parallelism.sharers(tensor) if parallelism.ddp or isinstance(tensor, nn.Parameter) else None
-        copy_from(0, [sharers.rows(local(tensor)) if sharers else tensor], parallelism.across)
+        rows = sharers.rows(local(tensor)) if sharers else local(tensor).detach()
+        on_cpu = rows.cpu().contiguous()  # the group may have another backend for GPUs, which need not reach other sites
+        distributed.broadcast(on_cpu, distributed.get_global_rank(parallelism.across, 0), parallelism.across)
+        assign(rows, on_cpu)
         if sharers:
             sharers.all_gather(local(tensor))
 

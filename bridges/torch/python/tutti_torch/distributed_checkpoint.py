@@ -8,10 +8,11 @@
 PyTorch has no public way to change these defaults, so the methods of its planners are wrapped.
 """
 import functools
+import importlib.util
 import re
 import weakref
 
-from .checks import note_load_of_checkpoint
+from .loads import note_load_in_place
 
 _OPTIONAL = re.compile(r"(^|\.)(replica \d+|outer optimizer)\.")  # the keys of state.py that a checkpoint may lack
 _differing = weakref.WeakSet()  # optimizers whose state differs between replicas; it still does after finish()
@@ -35,7 +36,7 @@ def _prefer_lowest_rank(planner, _):
 
 
 def _prepare_load(planner, _):
-    note_load_of_checkpoint()
+    note_load_in_place(planner.state_dict.values())
     saved = planner.metadata.state_dict_metadata
     planner.state_dict = {key: value for key, value in planner.state_dict.items() if key in saved or not _OPTIONAL.search(key)}
 
@@ -63,5 +64,4 @@ def save_only_first_replica(optimizers):
 @functools.cache
 def can_shard_plain_tensors():
     """Whether DCP reads the place of a plain tensor in a larger one from its attributes."""
-    import importlib.util
     return importlib.util.find_spec("torch.distributed.checkpoint.protocol") is not None

@@ -52,10 +52,8 @@ def all_gather_numbers(numbers, group, dtype=torch.int64):
     return found.view(group.size(), -1).tolist()
 
 
-def copy_from(rank, tensors, group):
-    """Broadcasts tensors in place from one rank of a group_of_tutti()."""
-    for tensor in tensors:
-        values = local(tensor).detach()
-        on_cpu = values.cpu()  # the group may have another backend for GPUs, which need not reach other sites
-        distributed.broadcast(on_cpu, distributed.get_global_rank(group, rank), group)
-        values.copy_(on_cpu)
+def assign(tensor, values):
+    """Copies values to this rank's part of a tensor. An expanded tensor cannot be written, so it is left alone if it has them."""
+    target = local(tensor).detach()
+    if 0 not in target.stride() or not torch.equal(target.cpu(), values.cpu()):
+        target.copy_(values)

@@ -176,10 +176,12 @@ class Parallelism:
         distributed.all_reduce(found, distributed.ReduceOp.MAX, self.inside)
         return found.tolist()
 
-    def gather_from_job(self, numbers):
-        """Returns the integers of all ranks, as a list for each replica that has a list for each of its ranks."""
-        rails = all_gather_numbers([number for row in all_gather_numbers(numbers, self.across) for number in row], self.inside)
-        return [[rail[at:at + len(numbers)] for rail in rails] for at in range(0, len(rails[0]), len(numbers))]
+    def has_only_data_parallelism(self):
+        """Whether the ranks of this replica differ only in their data, so that their buffers mean the same."""
+        groups = [getattr(each.mesh_info, name, None) for unit in self.units.values() for each in groups_of_unit(unit)
+                  for name in ("shard_process_group", "replicate_process_group")]
+        of_fsdp = set(map(ranks_of, filter(None, groups)))
+        return all(ranks_of(group) in of_fsdp or group.size() == 1 for mesh in self.meshes for group in mesh.get_all_groups())
 
     # ---- Finding the rail
 

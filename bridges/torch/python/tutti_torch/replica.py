@@ -6,7 +6,7 @@ import itertools
 import torch
 
 from . import engine, optimizers
-from .groups import copy_from, local
+from .groups import assign, local
 from .settings import fragments_of, skipped_parameters
 
 FLOATS = (torch.float32, torch.bfloat16, torch.float16)
@@ -20,13 +20,16 @@ def flat(tensor):
     return values.permute(sorted(range(values.dim()), key=values.stride, reverse=True)).view(-1)
 
 
-def sample_of(tensor, count):
-    """Returns a view of about `count` elements that are spread over this rank's part of a tensor."""
-    values = local(tensor).detach()
+def _is_dense(tensor):
     try:
-        values = flat(values)
-    except RuntimeError:  # it has gaps
-        values = values.reshape(-1)
+        return flat(tensor) is not None
+    except RuntimeError:
+        return False
+
+
+def sample_of(tensor, count):
+    """Returns about `count` elements that are spread over this rank's part of a tensor. They are a view unless it has gaps."""
+    values = flat(tensor) if _is_dense(tensor) else local(tensor).detach().reshape(-1)
     return values[::len(values) // count | 1]  # an odd stride does not stay in one column
 
 
@@ -64,6 +67,7 @@ class Replica:
         self.tensors, self._sources = [], []
         self._is_written = {}  # by the number of each tensor that has sharers, since the last all_gather()
         self._first_fingerprints = {}
+        self._sampled = [], []  # the addresses of the parameters, and views of them
         for name, parameter in self.trained.items():
             self._add(name, engine.Role.parameter, parameter, compress=parameter not in skipped, fragment=fragment_of[parameter],
                       is_direct=local(parameter) is parameter and not parallelism.sharers(parameter))
@@ -104,10 +108,8 @@ class Replica:
         rows, sharers = self.parallelism.own_rows(parameter), self.parallelism.sharers(parameter)
         if sharers:
             self._is_written[len(self._sources)] = False
-        try:
-            flat(rows)
-        except RuntimeError:
-            raise ValueError(f"synchronize: the rows of {name} are not contiguous; make the parameter contiguous") from None
+        if role == engine.Role.parameter and not _is_dense(rows):
+            raise ValueError(f"synchronize: the rows of {name} are not contiguous; make the parameter contiguous")
         self.tensors.append(describe(name, rows, role, **options))
         self._sources.append((get or (lambda: parameter), sharers))
 
@@ -124,11 +126,14 @@ class Replica:
         if sharers:
             self._is_written[tensor] |= writes
             values = sharers.rows(local(values))
-        part = flat(values)[offset:offset + len(view)]
-        if writes:
-            part.copy_(view)
-        else:
+        dense = values if _is_dense(values) else local(values).contiguous()  # a buffer may be a slice of another tensor
+        part = flat(dense)[offset:offset + len(view)]
+        if not writes:
             view.copy_(part)
+            return
+        part.copy_(view)
+        if dense is not values:
+            assign(values, dense)
 
     def all_gather(self):
         """Passes what the engine has written to the sharers. All ranks of the replica call it after the same calls of the engine."""
@@ -143,12 +148,12 @@ class Replica:
     # ---- Buffers
 
     def buffers(self):
-        """Returns a function for each buffer that a checkpoint has, by name. Modules may replace their buffers."""
+        """Returns a function for each dense buffer that a checkpoint has, by name. Modules may replace their buffers."""
         found = {}
         for prefix, module in self.parallelism.module.named_modules():
-            for key, _ in module.named_buffers(recurse=False):
+            for key, buffer in module.named_buffers(recurse=False):
                 name = f"{prefix}.{key}".lstrip(".")
-                if key not in module._non_persistent_buffers_set and name not in self.parallelism.ignored:
+                if key not in module._non_persistent_buffers_set and name not in self.parallelism.ignored and buffer.layout == torch.strided:
                     found[name] = functools.partial(getattr, module, key)
         return found
 
@@ -156,48 +161,63 @@ class Replica:
         """Returns the buffers that are not averaged, such as counters. The common model has those of rank 0."""
         return [get() for get in self.buffers().values() if get().dtype not in FLOATS]
 
-    def share_integer_buffers(self):
-        if self.parallelism.across:  # with a membership, they travel with the state of a newcomer
-            copy_from(0, self.integer_buffers(), self.parallelism.across)
-
     # ---- Copies of the weights
 
     def weights(self):
         """Returns all parameters and buffers by name."""
         return {**self.trained, **self.frozen, **{name: get() for name, get in self.buffers().items()}}
 
-    def _fingerprints(self):
-        """Frozen parameters may be most of a model, and whatever updates them changes all their values. A buffer may change in one place."""
+    def sample(self):
+        """Returns a few values of each trained parameter, as a new fp32 vector on the device of the first. The host does not wait."""
+        addresses = [local(each).data_ptr() for each in self.parameters]
+        if addresses != self._sampled[0]:
+            self._sampled = addresses, [sample_of(each, 16) for each in self.parameters]
+        views = self._sampled[1]
+        return torch.cat([each if each.device == views[0].device else each.to(views[0].device) for each in views]).float()
+
+    def rounding(self):
+        """Returns the relative error with which a program may put weights back that it has moved by arithmetic."""
+        return 8 * max(torch.finfo(dtype).eps for dtype in {each.dtype for each in self.parameters})
+
+    def has_weights(self, sample):
+        """Whether the model has the weights of a sample. A schedule-free optimizer returns from evaluation with a rounding error."""
+        now, sample = self.sample().cpu().nan_to_num(), sample.cpu().nan_to_num()
+        return bool((now - sample).norm() <= self.rounding() * sample.norm()) if optimizers.modes_of(self.optimizers) else torch.equal(now, sample)
+
+    def fingerprints(self):
+        """Returns a number for each buffer and frozen parameter. The latter may be most of a model, so they are only sampled."""
         def fingerprint(values):
-            return int(values.cpu().contiguous().view(-1).view(torch.uint8).sum()), *values.shape
+            return int(values.to("cpu", copy=True, memory_format=torch.contiguous_format).view(-1).view(torch.uint8).sum())
 
         return {name: fingerprint(sample_of(each, 1024) if name in self.frozen else local(each).detach())
                 for name, each in self.weights().items() if name not in self.trained}
 
-    def note_constants(self):
-        """From now on, changed_names() leaves out the buffers and frozen parameters that keep their values."""
-        self._first_fingerprints = self._fingerprints()
+    def note_constants(self, changed=()):
+        """From now on, changed_names() leaves out the buffers and frozen parameters that keep their values, unless they are `changed`."""
+        self._first_fingerprints = {name: number for name, number in self.fingerprints().items() if name not in changed}
 
     def changed_names(self):
-        return [*self.trained, *(name for name, now in self._fingerprints().items() if now != self._first_fingerprints.get(name))]
+        return [*self.trained, *(name for name, now in self.fingerprints().items() if now != self._first_fingerprints.get(name))]
 
     def snapshot(self, names=None):
         """Returns copies in host memory of this rank's tensors, by default of those that training changes."""
         weights = self.weights()
-        return {name: copy_to_host(weights[name]) for name in names or self.changed_names()}
+        return {name: copy_to_host(weights[name]) for name in (self.changed_names() if names is None else names)}
 
     def write(self, snapshot):
         weights = self.weights()
         for name, values in snapshot.items():
-            local(weights[name]).detach().copy_(values)
+            assign(weights[name], values)
 
     @contextlib.contextmanager
     def holding(self, snapshot):
-        """A context in which the model has the tensors of a snapshot."""
+        """A context in which the model has a snapshot of the common model, and schedule-free optimizers are in the mode for that."""
         self.parallelism.reshard()
-        own = self.snapshot(snapshot) if snapshot else {}
+        own, modes = self.snapshot(snapshot), optimizers.modes_of(self.optimizers)
+        optimizers.set_modes(dict.fromkeys(modes, False))
         self.write(snapshot)
         try:
             yield
         finally:
+            optimizers.set_modes(modes)
             self.write(own)

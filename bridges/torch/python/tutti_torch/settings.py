@@ -67,7 +67,8 @@ class _Setting:
             value = getattr(self, field)
             if option.name == "fragments" and not isinstance(value, (numbers.Number, str)):
                 is_container = isinstance(value, (nn.Sequential, nn.ModuleList, nn.ModuleDict))
-                object.__setattr__(self, field, tuple(map(_items, value.children() if is_container else _items(value))))
+                items = [each for each in value.children() if list(each.parameters())] if is_container else _items(value)
+                object.__setattr__(self, field, tuple(map(_items, items)))
                 continue
             if isinstance(value, list):
                 object.__setattr__(self, field, value := tuple(value))

@@ -6,15 +6,16 @@ PyTorch expects one logical state, whose keys mean the same on all ranks. So wha
     "run"               a JSON string: model, method and layout, and which arrays below are valid
     "scheduler"         the state of scheduler=
     "outer optimizer"   "center" and "momentum", by parameter. Each tensor says which part of the whole it is, so DCP can reshard it.
-    "replica N"         "rank R": its "weights" by name, and the "rest" of its state, such as residuals and an exchange in flight
-                        "shard K": the optimizer state by parameter, which ranks with the same shards of a replica have alike
+    "replica N"         "shard K": weights and optimizer state by parameter, which ranks with the same shards of a replica have alike
+                        "rank R": the rest, such as buffers, residuals and an exchange in flight
 
-Values in tuples are opaque to torch.distributed.checkpoint (DCP). It replaces them as a whole, whatever their size, and so can load an
+A value in a tuple of one element is opaque to torch.distributed.checkpoint (DCP). It replaces that as a whole, whatever its size, and so can load an
 optimizer state that does not exist yet. It loads only keys that it is shown, so a run that has not begun shows them too.
 
 A run resumes *exactly* if every rank has its part, from the same layout and step. Otherwise all replicas go on from replica 0, as the
 program has loaded it, and from the outer optimizer.
 """
+import collections
 import hashlib
 import json
 import logging
@@ -25,7 +26,7 @@ import torch
 from torch.utils._pytree import tree_map_only
 
 from . import distributed_checkpoint, engine, optimizers
-from .groups import local
+from .groups import assign, local
 from .replica import FLOATS, copy_to_host, flat
 from .values import pack, unpack
 
@@ -34,6 +35,10 @@ _CENTER, _PLAN = "method/center", "method/plan"  # entries of tutti::Synchronize
 _KEYS = ("step", "run", "scheduler", "outer optimizer")
 # A program may resume with other settings. The remaining numbers in a parameter group are state, as in Prodigy.
 _SETTINGS = (*optimizers.SCHEDULED, "initial_lr", "eps", "foreach", "fused", "capturable")
+
+
+# What a rank tells the others about its pending state. `step` is -1 if it has none.
+_Offer = collections.namedtuple("_Offer", ["step", "header", "has_own_part", "has_outer_state", "has_other_weights"])
 
 
 def _short_hash(values):
@@ -59,6 +64,7 @@ class State:
     def __init__(self, run):
         self._run, self._replica, self._parallelism = run, run.replica, run.parallelism
         self.pending = None
+        self._has_other_weights = False  # whether the program has loaded weights since then that do not belong to it
         across, inside = run.parallelism.across, run.parallelism.inside
         self._own_key, self._rank_key = f"replica {across.rank() if across else 0}", f"rank {inside.rank() if inside else 0}"
         has_zero = any(optimizers.holder_of_state(each) is not each for each in run.replica.optimizers)
@@ -85,6 +91,9 @@ class State:
         if self.pending:
             # DCP would load into the same tensors, but then this state is replaced anyway.
             return {**self._without_values(self.pending["step"]), **self.pending}
+        scheduler = self._run.schedule.scheduler
+        if self._run.last_step is not None:  # the replicas are equal, and the engine has released its state
+            return {**self.at_step(self._run.last_step), "scheduler": (scheduler and scheduler.state_dict(),)}
         if not has_begun:
             return self._without_values(0)
         entries = self._run.timed(self._run.engine.save, False)
@@ -92,8 +101,7 @@ class State:
         arrays = {"center" if name == _CENTER else "momentum": (name, values) for name, values in entries.items()
                   if torch.is_tensor(values) and not name.startswith("rank/")}
         names = {key: (name, str(values.dtype).removeprefix("torch.")) for key, (name, values) in arrays.items()}
-        scheduler = self._run.schedule.scheduler
-        state = {"step": entries["step"], "run": self._header(names, entries.get(_PLAN)), "scheduler": (scheduler and scheduler.state_dict(),),
+        state = {"step": self._run.step(), "run": self._header(names, entries.get(_PLAN)), "scheduler": (scheduler and scheduler.state_dict(),),
                  "outer optimizer": {key: self._by_parameter(arrays[key][1] if key in arrays else None)
                                      for key in ("center", "momentum") if key in arrays or (with_replica and key in self._expected_arrays())}}
         if with_replica:
@@ -110,8 +118,7 @@ class State:
                 self._own_key: self._empty_replica()}
 
     def _empty_replica(self):
-        return {self._rank_key: {"weights": dict.fromkeys(self._replica.trained, ()), "rest": ()},
-                self._shard_key: dict.fromkeys(self._replica.trained, ())}
+        return {self._rank_key: (), self._shard_key: dict.fromkeys(self._replica.trained, ())}
 
     def _parts(self):
         """Yields the key of each parameter in the outer optimizer, this rank's rows, and their place if they are not the whole."""
@@ -136,21 +143,23 @@ class State:
         return found
 
     def _save_replica(self, state, entries):
-        own, weights = self._empty_replica(), self._replica.weights()
-        others = {name: copy_to_host(weights[name]) for name in self._replica.changed_names() if name not in self._replica.trained}
-        rest = {"of": (state["step"], state["run"]), "engine": entries, "weights": others, "optimizers": None}
-        own[self._rank_key]["rest"] = (rest,)
+        replica, own = self._replica, self._empty_replica()
+        # The program saves the model of this rank or the common one. These samples recognize them.
+        samples = [replica.sample(), *(sample for step, sample in filter(None, [self._run.evaluated]) if step == state["step"])]
+        rest = {"step": state["step"], "run": state["run"], "engine": entries, "samples": _copied(samples), "optimizers": None,
+                "buffers": replica.snapshot([name for name in replica.changed_names() if name not in replica.trained])}
+        own[self._rank_key] = (rest,)
         if self._run.engine.are_replicas_identical() and self._run.traits.is_lockstep and not self._run.traits.averages_parameters:
             return own  # the program's own checkpoint has the weights and the optimizer of all
-        for name, parameter in self._replica.trained.items():
-            own[self._rank_key]["weights"][name] = (copy_to_host(self._parallelism.own_rows(parameter)),)
-        name_of, rest["optimizers"] = {parameter: name for name, parameter in self._replica.trained.items()}, []
-        for optimizer in map(optimizers.holder_of_state, self._replica.optimizers):
+        parts = {parameter: {"weights": copy_to_host(parameter)} for parameter in replica.parameters}
+        own[self._shard_key] = {name: (parts[parameter],) for name, parameter in replica.trained.items()}
+        rest["optimizers"] = []
+        for optimizer in map(optimizers.holder_of_state, replica.optimizers):
             saved = optimizer.state_dict()
             states = dict(saved["state"])
             for number, parameter in enumerate(optimizers.parameters_of(optimizer)):
-                if number in states and parameter in name_of:
-                    own[self._shard_key][name_of[parameter]] = (_copied(states.pop(number)),)
+                if number in states and parameter in parts:
+                    parts[parameter]["optimizer"] = _copied(states.pop(number))
             groups = [{key: value for key, value in group.items() if key not in _SETTINGS and (type(value) in (bool, int, float) or torch.is_tensor(value))}
                       for group in saved["param_groups"]]
             rest["optimizers"].append(_copied({"state": states, "groups": groups}))
@@ -159,7 +168,8 @@ class State:
     # ---- Loading
 
     def load(self, state):
-        """Checks a state as far as this rank alone can, and keeps it for start()."""
+        """Checks a state as far as this rank alone can, and keeps it for start(). Its weights go into the model at once, since no hook may
+        see the first forward pass."""
         try:
             missing = [key for key in _KEYS[:3] if key not in state]
             header = missing or json.loads(state["run"])
@@ -172,14 +182,35 @@ class State:
             raise ValueError("load_state_dict: the state is of another model, whose trained parameters have other names or shapes; resume "
                              "without it")
         self.pending = {"outer optimizer": {}, **state, "step": int(state["step"])}
-        if self._own_part() and not self._parallelism.has_sharers():
-            self._write_weights()  # for a program whose first forward pass no hook sees
+        self._has_other_weights = False
+        self._write_weights()
+
+    def after_load_of_model(self):
+        """The checkpoint has the model of replica 0 or the common one, which gives way to this rank's. Other weights stay."""
+        own = self.pending and self._own_part()
+        if own and own["optimizers"] is not None:
+            self._has_other_weights = self._own_key == "replica 0" and not any(map(self._replica.has_weights, own["samples"]))
+            if not self._has_other_weights:
+                self._write_weights()
 
     def _own_part(self):
-        """Returns the rest of this rank's state if the pending state has one that belongs to this layout, or else None."""
-        rest = self.pending.get(self._own_key, {}).get(self._rank_key, {}).get("rest")
-        fits = rest and tuple(rest[0]["of"]) == (self.pending["step"], self.pending["run"]) and json.loads(self.pending["run"])["layout"] == self._layout
-        return rest[0] if fits else None
+        """Returns this rank's entry of the pending state if it has one that belongs to this layout, or else None."""
+        for own in self.pending.get(self._own_key, {}).get(self._rank_key, ()):
+            if (own["step"], own["run"]) == (self.pending["step"], self.pending["run"]) and json.loads(own["run"])["layout"] == self._layout:
+                return own
+        return None
+
+    def _saved_parts(self):
+        """Returns the weights and the optimizer state in the pending state, by parameter."""
+        by_name = self.pending[self._own_key][self._shard_key]
+        return {parameter: part for name, parameter in self._replica.trained.items() for part in by_name[name]}
+
+    def _write_weights(self, with_buffers=True):
+        if own := self._own_part():
+            self._parallelism.reshard()
+            for parameter, part in self._saved_parts().items():
+                assign(parameter, part["weights"])
+            self._replica.write(own["buffers"] if with_buffers else {})
 
     def _outer_arrays(self):
         """Returns the outer optimizer of the pending state as entries for the engine, or None if it has other shards than this rank."""
@@ -203,22 +234,30 @@ class State:
 
     @torch.inference_mode(False)  # optimizers could not update tensors that were created in that mode
     @torch.no_grad()
-    def start(self, step):
-        """Begins the run from the pending state, or else at `step` from the model of replica 0. Collective."""
+    def start(self, step, has_computed):
+        """Begins the run from the pending state, or else at `step` from the model of replica 0. Collective.
+
+        `has_computed` says that a forward pass has already updated the buffers.
+        """
         pending = self.pending
         own, arrays = (self._own_part(), self._outer_arrays()) if pending else (None, None)
-        numbers = [pending["step"] if pending else -1, int(_short_hash(pending and pending["run"]), 16), own is not None, arrays is not None]
-        rows = [row for replica in self._parallelism.gather_from_job(numbers) for row in replica]
-        is_one_state = all(row[:2] == rows[0][:2] for row in rows) and rows[0][0] >= 0
-        step = next((row[0] for row in rows if row[0] >= 0), step)
-        self._replica.note_constants()
+        offer = _Offer(pending["step"] if pending else -1, int(_short_hash(pending and pending["run"]), 16), own is not None, arrays is not None,
+                       bool(pending) and self._has_other_weights)
+        offers = [_Offer(*row) for replica in self._run.gather_from_job(offer) for row in replica]
+        is_one_state = len({(each.step, each.header) for each in offers}) == 1 and offer.step >= 0
+        has_outer_state = is_one_state and all(each.has_outer_state for each in offers)
+        has_other_weights = any(each.has_other_weights for each in offers)
+        step = next((each.step for each in offers if each.step >= 0), step)
         try:
-            if is_one_state and all(row[2] and row[3] for row in rows):
-                self._start_exactly(own, arrays)
+            if has_other_weights:  # the center would pull them back
+                self._start_from_first_replica(step, {}, is_one_state)
+                self._log_once("all replicas go on at step %d from the weights that were loaded after the state, which are not those of its "
+                               "checkpoint", step)
+            elif has_outer_state and all(each.has_own_part for each in offers):
+                self._start_exactly(own, arrays, has_computed)
             else:
-                has_outer_state = is_one_state and all(row[3] for row in rows)
                 self._start_from_first_replica(step, arrays if has_outer_state else {}, is_one_state)
-                self._report_inexact_start(step, any(row[0] >= 0 for row in rows), is_one_state, has_outer_state)
+                self._report_inexact_start(step, any(each.step >= 0 for each in offers), is_one_state, has_outer_state)
         finally:
             self.pending = None
         if self._run.schedule.scheduler and pending and pending["scheduler"][0]:
@@ -233,12 +272,20 @@ class State:
     def _start_from_first_replica(self, step, arrays, is_one_state):
         plan = is_one_state and json.loads(self.pending["run"])["plan"]
         self._restore({"step": step, "ranks_differ": 0, **arrays, **({_PLAN: plan} if plan else {})})
-        self._replica.share_integer_buffers()
+        self._run.extra_exchanges = 0
+        self._run.share_integer_buffers()
         self._replica.note_constants()
+
+    def _is_first_rank(self):
+        return (self._own_key, self._rank_key) == ("replica 0", "rank 0")
+
+    def _log_once(self, text, *arguments):
+        if self._is_first_rank():
+            _log.warning("tutti: " + text, *arguments)
 
     def _report_inexact_start(self, step, has_state, is_one_state, has_outer_state):
         traits, method = self._run.traits, self._run.method
-        if self._parallelism.across and (self._parallelism.across.rank() > 0 or self._rank_key != "rank 0"):
+        if not self._is_first_rank():
             return
         if not has_state:
             lost = ["outer momentum"] * traits.has_outer_momentum + ["schedule"] * traits.has_phases
@@ -251,36 +298,34 @@ class State:
                           "method's state; save it in the same step on all ranks, with torch.distributed.checkpoint or in a file for each", stacklevel=1)
         elif step > 0 and not traits.is_bulk_synchronous:
             saved = json.loads(self.pending["run"])["layout"]
-            _log.warning("tutti: all replicas go on at step %d from the model of replica 0, since %s", step,
-                         "the state does not have the part of each rank" if saved == self._layout else f"the state is of {saved}, but this is {self._layout}")
+            self._log_once("all replicas go on at step %d from the model of replica 0, since %s", step,
+                           "the state does not have the part of each rank" if saved == self._layout else f"the state is of {saved}, but this is {self._layout}")
 
-    def _write_weights(self):
-        self._parallelism.reshard()
-        for name, saved in self.pending[self._own_key][self._rank_key]["weights"].items():
-            if saved:
-                self._parallelism.own_rows(self._replica.trained[name]).detach().copy_(saved[0])
-        self._replica.write(self._own_part()["weights"])
-
-    def _start_exactly(self, own, arrays):
+    def _start_exactly(self, own, arrays, has_computed):
         modes = optimizers.modes_of(self._replica.optimizers)
-        self._write_weights()
-        if own["optimizers"] is not None:
-            for parameter in self._replica.parameters:
-                if sharers := self._parallelism.sharers(parameter):
-                    sharers.all_gather(local(parameter))
-            for optimizer, saved in zip(self._replica.optimizers, own["optimizers"]):
-                self._load_optimizer(optimizers.holder_of_state(optimizer), saved)
+        self._write_weights(with_buffers=not has_computed)
+        for optimizer, saved in zip(self._replica.optimizers, own["optimizers"] or ()):
+            self._load_optimizer(optimizers.holder_of_state(optimizer), saved)
         self._restore({**own["engine"], **arrays})
+        self._run.extra_exchanges = own["engine"]["step"] - own["step"]
         optimizers.set_modes(modes)
+        self._share_constants(own["buffers"])
+
+    def _share_constants(self, changed):
+        """What training does not change is in no state of tutti, and perhaps in no checkpoint. All get that of replica 0, as at first."""
+        numbers, weights = self._replica.fingerprints(), self._replica.weights()
+        if numbers:
+            columns = zip(*self._run.gather_from_rail([-1 if name in changed else number for name, number in numbers.items()]))
+            self._run.copy_from(0, [weights[name] for name, column in zip(numbers, columns) if -1 not in column and len(set(column)) > 1])
+        self._replica.note_constants(changed)
 
     def _load_optimizer(self, optimizer, saved):
-        by_name, name_of = self.pending[self._own_key][self._shard_key], {each: name for name, each in self._replica.trained.items()}
-        states = dict(saved["state"])
+        states, parts = dict(saved["state"]), self._saved_parts()
         for number, parameter in enumerate(optimizers.parameters_of(optimizer)):
-            for state in by_name.get(name_of.get(parameter), ()):
+            if "optimizer" in parts.get(parameter, {}):
                 present = optimizer.state.get(parameter, {})
                 states[number] = {key: _placed_like(present.get(key, parameter), values) if torch.is_tensor(values) else values
-                                  for key, values in state.items()}
+                                  for key, values in parts[parameter]["optimizer"].items()}
         now = optimizer.state_dict()
         groups = [group | numbers for group, numbers in zip(now["param_groups"], saved["groups"])] + now["param_groups"][len(saved["groups"]):]
         optimizers.load_exactly(optimizer, {**now, "state": states, "param_groups": groups})

@@ -3,10 +3,13 @@
 The engine asks for a gradient or for an optimizer step, and _next() completes the open request. Normally a gradient request is open while
 the program runs forward and backward. The optimizer's pre-hook submits the gradient and gets the request for the step; the post-hook
 completes that. _advance() takes any further steps itself, as on a rank without data.
+
+Whatever starts the run or meets the other ranks is collective. So is any call of the engine that may complete an exchange.
 """
 import contextlib
 import enum
 import functools
+import sys
 import warnings
 import weakref
 
@@ -15,11 +18,9 @@ from torch import distributed
 
 from . import optimizers
 from .bypass import keep_gradients_in_replica
-from .checks import LoadWatch, Sample
 from .common_model import CommonModel
-from .groups import all_gather_numbers, copy_from
+from .loads import LoadWatch
 from .run import FOREVER
-from .values import broadcast_value
 
 
 class Phase(enum.Enum):
@@ -56,15 +57,23 @@ class Meeting(enum.Enum):
 _steps_by_module = weakref.WeakKeyDictionary()  # so that a copy of a model, which has the hooks too, has no run
 
 
-def _before_forward(module, _):
-    if not torch.compiler.is_compiling():  # a graph break would be an error under fullgraph=True, and the step can do the same later
-        _notify_of_forward(module, _)
-
-
 @torch.compiler.disable
-def _notify_of_forward(module, _):
+def _forward_hook(module, _):
     for steps in list(_steps_by_module.get(module, ())):
         steps._before_forward()
+
+
+def _forward_hook_unless_compiled(module, inputs):
+    if not torch.compiler.is_compiling():  # a graph break would be an error under fullgraph=True
+        _forward_hook(module, inputs)
+
+
+def _running_steps():
+    """Counts the calls of step() with hooks on this thread's stack."""
+    frame, count = sys._getframe(), 0
+    while frame := frame.f_back:
+        count += frame.f_code.co_name == "wrapper" and frame.f_globals.get("__name__") == torch.optim.Optimizer.__module__
+    return count
 
 
 class Steps:
@@ -75,14 +84,17 @@ class Steps:
         self.phase, self._request, self._common = Phase.WAITING, None, None
         self._until, self._is_in_batches = FOREVER, False
         self._depth = 0  # of calls of step(), which a subclass of an optimizer may nest
+        self._steps_on_stack = 0  # in the outermost of them, which may be called by the step of another optimizer
+        self._takes_own_step = False  # whether _advance() is calling it
+        self._request_of_step = None  # the request that the current call of step() answers
         self._stepped = set()  # the optimizers that have taken the current step
-        self._empty_step = None  # the optimizer whose current step only creates its state
-        self._steps_of_program = self._steps_at_scaler = self._steps_without_data = self._drops = 0
+        self._is_empty_step = False  # whether the current one only creates the optimizer's state
+        self._steps_of_program = self._steps_at_scaler = self._steps_without_data = self._drops = self._exchanges = 0
         # Rounds, skipped steps and measurements must not begin while the program evaluates or saves, so they wait for a forward pass.
         self._is_lazy = run.steps_differ or run.depends_on_time
         self._forward_hooks = []
         self._hooks = keep_gradients_in_replica(run.parallelism, run.replica.parameters, self)
-        self._loads = None if run.traits.is_bulk_synchronous else LoadWatch(run.replica, self.watch_forward)
+        self._loads = LoadWatch(run, self.watch_forward, state.after_load_of_model)
         for each in run.replica.optimizers:
             self._hooks += [each.register_step_pre_hook(self._before_step), each.register_step_post_hook(self._after_step)]
         if run.scaler:
@@ -91,8 +103,10 @@ class Steps:
 
     def remove_hooks(self):
         self.phase = Phase.FINISHED
+        with contextlib.suppress(RuntimeError):  # a closed group has ended the engine
+            self._run.last_step = self._run.step()
         self._stop_watching_forward()
-        for hook in [*self._hooks, self._checks, *filter(None, [self._loads])]:
+        for hook in [*self._hooks, self._checks, self._loads]:
             hook.remove()
         if self._run.scaler:
             del self._run.scaler.update
@@ -107,7 +121,7 @@ class Steps:
         """Makes the next forward pass in training, of any part of the model, start the run or open a request."""
         if self._forward_hooks:
             return
-        hook = _notify_of_forward if self._is_lazy or self._run.membership else _before_forward
+        hook = _forward_hook if self._is_lazy or self._run.membership else _forward_hook_unless_compiled
         for module in self._run.parallelism.model.modules():
             if not isinstance(module, torch.jit.ScriptModule):
                 _steps_by_module.setdefault(module, weakref.WeakSet()).add(self)
@@ -122,55 +136,64 @@ class Steps:
         if self._forward_hooks and torch.is_grad_enabled() and self._run.parallelism.module.training and self.phase is not Phase.COMMON:
             self.open_request()
 
-    def _were_weights_loaded(self):
-        return self._loads is not None and self._loads.were_weights_loaded()
-
-    def _start_if_due(self):
+    def _start_if_due(self, has_computed=False):
         """Begins the run, or begins it again from a loaded state."""
-        if self.phase is Phase.WAITING or self._state.pending:
-            self._restart()
-
-    def _restart(self):
-        self._run.parallelism.reshard()
-        if self.phase is not Phase.WAITING:
-            if self._run.membership:
-                raise RuntimeError("synchronize: weights were loaded after this process had joined the run, and the others do not have them; "
-                                   "load them before the first step")
+        if self.phase is not Phase.WAITING and self._state.pending:
             with self._keeping_weights():
                 self._meet(Meeting.RESTART)
-        self._start()
+        if self.phase is Phase.WAITING or self._state.pending:
+            self._start(has_computed)
+
+    def _meet_with_loaded_weights(self, reason, has_loaded):
+        """Meets the others, and starts again if the weights that some have loaded are other ones than they had."""
+        is_changed = has_loaded and not self._loads.has_weights_of_last_step()
+        with self._keeping_weights() if has_loaded else contextlib.nullcontext():
+            self._meet(reason)
+        flags = [[flag for flag, in replica] for replica in self._run.gather_from_job([is_changed])]
+        # Before finish(), only the host of replica 0 may have had the best checkpoint.
+        if any(map(any, flags[:1] if reason is Meeting.FINISH else flags)):
+            self._start(has_computed=False)
 
     @contextlib.contextmanager
     def _keeping_weights(self):
         """A meeting may merge the steps of other ranks, which belong to the weights from before."""
+        self._run.parallelism.reshard()
         loaded = self._replica.snapshot()
         yield
         self._replica.write(loaded)
 
-    def _start(self):
+    def _start(self, has_computed):
+        self._run.parallelism.reshard()
         self._checks.before_start()
-        self._state.start(0 if self.phase is Phase.WAITING else self._run.engine.step())
+        self._state.start(0 if self.phase is Phase.WAITING else self._run.step(), has_computed)
         self._request, self.phase = None, Phase.JOINING if self._run.membership else Phase.MET
         self._checks.after_start()
-        self._remember_weights()
+        self._loads.remember()
 
-    def _remember_weights(self):
-        if self._loads:
-            self._loads.remember()
-
-    def open_request(self):
+    def open_request(self, has_computed=False):
         """Asks for the next gradient if that has not been done. Steps for other ranks must not touch what backward has added up."""
         self._stop_watching_forward()
-        is_restart = self._were_weights_loaded()
-        if self._request and not is_restart and not self._state.pending:
+        has_loaded = not self._state.pending and self._loads.has_loaded()
+        if has_loaded and self._run.membership:
+            self._loads.remember()
+            raise RuntimeError("synchronize: weights were loaded after this process had joined the run, and the others do not have them; "
+                               "load them before the first step")
+        if self._request and not has_loaded and not self._state.pending:
             return
-        gradients = [parameter.grad for parameter in self._replica.parameters]
+        starts = has_loaded or self._state.pending or self.phase is Phase.WAITING
+        gradients, before = [parameter.grad for parameter in self._replica.parameters], self._replica.sample()
         self._gradients.clear()
-        self._restart() if is_restart else self._start_if_due()
+        self._meet_with_loaded_weights(Meeting.RESTART, True) if has_loaded else self._start_if_due(has_computed)
+        if starts and has_computed and not self._run.membership and not self._replica.has_weights(before):
+            warnings.warn("synchronize: no hook has seen the first forward pass, so its gradient belongs to weights that replica 0 has now "
+                          "replaced, and is left out; use the same seed on all ranks, or call model.train(), and torch.compile() before "
+                          "synchronize()", stacklevel=1)
+            gradients = [each if each is None else torch.zeros_like(each) for each in gradients]
         if not self._advance():  # the program steps beyond the end of batches()
             self._until = FOREVER
             self._advance()
-        self._remember_weights()
+        if starts or not self._replica.has_weights(before):
+            self._loads.remember()
         for parameter, gradient in zip(self._replica.parameters, gradients):
             parameter.grad = gradient
 
@@ -180,21 +203,28 @@ class Steps:
         run = self._run
         if run.membership:  # if the call raises an error, the process is in no generation
             self._request, self.phase = None, Phase.JOINING
-        self._request = run.change_model(run.engine.next if has_data else run.engine.next_without_data, self._until)
+        until = min(self._until + run.extra_exchanges, FOREVER)
+        self._request = run.change_model(run.engine.next if has_data else run.engine.next_without_data, until)
         self._follow_request()
-        if run.traits.remembers_model and (drops := run.engine.statistics().drops) != self._drops:
-            self._drops = drops
-            for optimizer in self._replica.optimizers:
-                optimizers.clear(optimizer, run.parallelism.sharers)
         if run.membership:
             run.membership._report_change()
+        if run.traits.remembers_model:
+            self._follow_statistics(run.engine.statistics())
         return self._request
+
+    def _follow_statistics(self, now):
+        if now.drops != self._drops:
+            for optimizer in self._replica.optimizers:
+                optimizers.clear(optimizer, self._run.parallelism.sharers)
+        has_exchanged, self._drops, self._exchanges = now.exchanges != self._exchanges, now.drops, now.exchanges
+        if has_exchanged:
+            self._loads.require_no_jump()
 
     def _follow_request(self):
         self.phase = Phase.MET if not self._request else Phase.COMPUTING if self._request.wants_gradient else Phase.UPDATING
 
     def _follow_schedule(self):
-        self._run.schedule.follow(self._request.step if self._request else self._run.engine.step())
+        self._run.schedule.follow(self._request.step - self._run.extra_exchanges if self._request else self._run.step())
 
     def _submit_gradient(self):
         """Completes the request for a gradient. Returns whether an optimizer step with a common gradient follows."""
@@ -223,9 +253,10 @@ class Steps:
             self._step_with_common_gradient()
             self._steps_without_data += not has_data
 
-    def _complete_update(self):
-        """Ends a step whose gradient was averaged in backward, but whose optimizer step all ranks have skipped."""
+    def _complete_update(self, counts=False):
+        """Ends an exchange in backward that no optimizer step has followed, as when the program accumulates, or all ranks skip a step."""
         if self.phase is Phase.UPDATING:
+            self._run.extra_exchanges += not counts and not self._stepped
             self._gradients.use_own_settings()
             self._advance()
 
@@ -237,8 +268,8 @@ class Steps:
             if self._submit_gradient():
                 self._step_with_common_gradient()
             self._follow_request()
-        self._complete_update()
-        self._remember_weights()
+        self._complete_update(counts=True)
+        self._loads.remember()
 
     def _prepare_update(self, has_contributed):
         if self._request.shares_gradient:
@@ -250,12 +281,12 @@ class Steps:
         self._gradients.read()
         self._checks.stop_comparing_drift()
         self._prepare_update(has_contributed=False)
-        self._depth += 1
+        self._takes_own_step = True
         try:
             for optimizer in self._replica.optimizers:
                 optimizer.step()
         finally:
-            self._depth -= 1
+            self._takes_own_step = False
             self._gradients.use_own_settings()
         self._gradients.clear()  # the program may have cleared its gradients already
 
@@ -266,10 +297,10 @@ class Steps:
         if self._run.membership and self.phase is Phase.WAITING and reason is not Meeting.FINISH:
             return
         self._start_if_due()
-        before = Sample(self._replica) if self._loads and not self._were_weights_loaded() else None
+        before, has_loaded = self._replica.sample(), self._loads.has_loaded()
         self._meet(reason)
-        if before and Sample(self._replica).differs(before):
-            self._remember_weights()
+        if not has_loaded and not self._replica.has_weights(before):
+            self._loads.remember()
 
     @torch.inference_mode(False)  # a rank without data may take its first optimizer step here, which creates state
     def _meet(self, reason):
@@ -277,7 +308,7 @@ class Steps:
         self._complete_update()
         run.parallelism.reshard()
         if run.membership:
-            self._until = FOREVER if reason is Meeting.FINISH else run.engine.step()  # otherwise the open request is just withdrawn
+            self._until = FOREVER if reason is Meeting.FINISH else run.step()  # otherwise the open request is just withdrawn
             if self._request or reason is Meeting.FINISH:
                 self._advance(has_data=False)
             else:  # a new request could change the members, and so the model, while the program saves or evaluates it
@@ -285,15 +316,15 @@ class Steps:
             self._until = until
             return
         self._advance(has_data=False)
-        if run.engine.step() >= until:  # the other ranks need not be here, and this one has taken the same steps as they
+        if run.step() >= until:  # the other ranks need not be here, and this one has taken the same steps as they
             return
         reasons = list(Meeting)
-        numbers, idle_steps = zip(*all_gather_numbers([reasons.index(reason), self._steps_without_data], run.parallelism.across))
+        numbers, idle_steps, extra = zip(*run.gather_from_rail([reasons.index(reason), self._steps_without_data, run.extra_exchanges]))
         for rank, other in enumerate(numbers):
             if other != numbers[0]:
                 raise RuntimeError(f"synchronize: replica 0 is at {reasons[numbers[0]].value}, but replica {rank} is at {reasons[other].value}; "
                                    "all ranks must make these calls equally often, for example after each `for batch in sync.batches(…)`")
-        self._steps_without_data = 0
+        self._steps_without_data, run.extra_exchanges = 0, max(extra)
         if max(idle_steps) > 0:
             self._checks.stop_comparing_drift()
             if run.traits.is_lockstep and run.engine.are_replicas_identical():
@@ -301,11 +332,13 @@ class Steps:
 
     def _repair_idle_replicas(self, source):
         """A program may clip the average before a step, or clamp weights after it, which a rank without data has not done."""
-        replica, across, scaler = self._replica, self._run.parallelism.across, self._run.scaler
+        replica, scaler = self._replica, self._run.scaler
         states = [values for each in replica.parameters for values in replica.optimizer_of[each].state.get(each, {}).values()]
-        copy_from(source, [*replica.parameters, *filter(torch.is_tensor, states)], across)
+        self._run.copy_from(source, [*replica.parameters, *filter(torch.is_tensor, states)])
         if scaler and scaler.is_enabled():
-            scaler.load_state_dict(broadcast_value(scaler.state_dict(), source, across))
+            state = scaler.state_dict()
+            self._run.copy_from(source, [numbers := torch.tensor(list(state.values()), dtype=torch.float64, device="cpu")])
+            scaler.load_state_dict({key: type(state[key])(number) for key, number in zip(state, numbers.tolist())})
 
     def resume(self):
         """Goes on after the ranks have met."""
@@ -315,7 +348,7 @@ class Steps:
             self.watch_forward()
 
     def batches(self, loader, until):
-        if self._request and (self._run.steps_differ or self._run.engine.step() >= until):
+        if self._request and (self._run.steps_differ or self._run.step() >= until):
             self.meet(Meeting.BATCHES)
         self._start_if_due()
         iterator, end = iter(loader), object()
@@ -351,9 +384,9 @@ class Steps:
                                "instead; load weights outside the block, and undo a swap, such as that of an EMA, in the block that made it")
 
     def state_dict(self, with_replica=True):
-        if self.phase is Phase.FINISHED:
-            self.require_training("state_dict()")
         has_begun = self.phase is not Phase.WAITING
+        if self.phase is Phase.FINISHED:
+            return self._state.save(has_begun)
         if self._common:
             with self._common.own_model():
                 return self._state.save(has_begun, with_replica)
@@ -371,14 +404,13 @@ class Steps:
     def finish(self):
         run = self._run
         self._start_if_due()
-        is_loaded = self._were_weights_loaded()
-        with self._keeping_weights() if is_loaded else contextlib.nullcontext():
-            self.meet(Meeting.FINISH)
-        # Loaded weights, such as the best ones of early stopping, are the result as they are.
-        if self._loads and not run.membership and any(flag for flag, in run.parallelism.gather_from_job([is_loaded])[0]):
-            self._start()
+        if run.membership or run.traits.is_bulk_synchronous:
+            self._meet(Meeting.FINISH)
+        else:  # loaded weights, such as the best ones of early stopping, are the result as they are
+            self._meet_with_loaded_weights(Meeting.FINISH, self._loads.has_loaded())
+        run.merge_buffers_in_replica()
         run.change_model(run.engine.finish)
-        self._replica.share_integer_buffers()
+        run.share_integer_buffers()
         self.remove_hooks()
 
     # ---- Backward, if DDP or HSDP would have averaged the gradients in it; see bypass.py. In rounds it stays local, so that clipping sees
@@ -392,10 +424,10 @@ class Steps:
     def begin_backward(self, overlaps):
         """Returns whether end_backward() must follow. If it `overlaps`, write_gradient() must be called for each gradient."""
         if self.phase is Phase.UPDATING and not self._stepped and not self._run.scaler and self._steps_of_program < 2:
-            warnings.warn("synchronize: each backward pass averages the gradients and counts as a step; accumulate under DDP's no_sync(), or "
-                          "with set_requires_gradient_sync(False) of FSDP2", stacklevel=1)
+            warnings.warn("synchronize: each backward pass exchanges the gradients, and this step has several; run all but the last under DDP's "
+                          "no_sync(), or with set_requires_gradient_sync(False) of FSDP2", stacklevel=1)
         self._complete_update()
-        self.open_request()
+        self.open_request(has_computed=True)
         if self._request.shares_gradient and overlaps:
             self._gradients.begin_backward()
         return self._request.shares_gradient
@@ -410,13 +442,15 @@ class Steps:
 
     # ---- Hooks of the optimizers and the scaler
 
-    def _after_backward(self, optimizer):
+    def _with_gradient(self, optimizer):
+        """Submits the gradient unless backward has done so, and prepares the optimizer's step."""
         if self.phase is Phase.DROPPED:  # by an earlier optimizer of this step
             return
         joins = self._run.membership and self.phase in (Phase.WAITING, Phase.JOINING)
-        self.open_request()
+        self.open_request(has_computed=True)
+        self._loads.before_step()
         if not self._request:
-            raise distributed.DistBackendError(f"synchronize: other processes have ended the run after step {self._run.engine.step()}; call "
+            raise distributed.DistBackendError(f"synchronize: other processes have ended the run after step {self._run.step()}; call "
                                                "finish(), and end the loop by sync.step instead of by the data")
         if joins:  # no hook has seen the forward pass, so the gradient belongs to the model from before
             self._drop_step()
@@ -430,46 +464,43 @@ class Steps:
             self._checks.before_common_step(optimizer)
         if self.phase is not Phase.DROPPED:
             self._prepare_update(has_contributed=True)
+        self._request_of_step = self._request
 
     def _before_step(self, optimizer, arguments, keywords):
-        self._depth += 1
-        if self._depth > 1:
+        if self._takes_own_step:
             return None
-        try:
-            closure = arguments[1] if len(arguments) > 1 else keywords.get("closure")
-            if closure is None and optimizers.is_empty_step(optimizer):
-                self._empty_step = optimizer
-                return None
-            self.require_training("optimizer.step()")
-            self._checks.before_step()
-            if closure is None:
-                return self._after_backward(optimizer)
-            self.open_request()
-        except BaseException:
-            self._depth = 0
-            raise
+        if self._depth > 0 and _running_steps() > self._steps_on_stack:
+            self._depth += 1
+            return None
+        if self._depth > 0 and self._request is self._request_of_step:  # the last step has raised an exception, so its post-hook never ran
+            self._complete_update(counts=True)
+        self._depth, self._steps_on_stack, self._request_of_step = 1, _running_steps(), None
+        closure = arguments[1] if len(arguments) > 1 else keywords.get("closure")
+        self._is_empty_step = closure is None and optimizers.is_empty_step(optimizer)
+        if self._is_empty_step:
+            return None
+        self.require_training("optimizer.step()")
+        self._checks.before_step()
+        if closure is None:
+            return self._with_gradient(optimizer)
+        self.open_request()
         return arguments[:1], {**keywords, "closure": functools.partial(self._run_closure, optimizer, closure, [])}
 
     def _run_closure(self, optimizer, closure, calls):
-        try:
-            if calls and self._request.shares_gradient:
-                raise ValueError(f"synchronize: {type(optimizer).__name__} computes several gradients in a step, but {self._run.method!r} "
-                                 "averages one; use local")
-            calls.append(None)
-            self._checks.before_step()
-            loss = closure()
-            self._after_backward(optimizer)
-            return loss
-        except BaseException:
-            self._depth = 0
-            raise
+        if calls and self._request.shares_gradient:
+            raise ValueError(f"synchronize: {type(optimizer).__name__} computes several gradients in a step, but {self._run.method!r} averages "
+                             "one; use local")
+        calls.append(None)
+        self._checks.before_step()
+        loss = closure()
+        self._with_gradient(optimizer)
+        return loss
 
     def _after_step(self, optimizer, *_):
-        self._depth -= 1
-        if self._depth > 0:
+        if self._takes_own_step:
             return
-        if self._empty_step is optimizer:
-            self._empty_step = None
+        self._depth -= 1
+        if self._depth > 0 or self._is_empty_step:
             return
         self._stepped.add(optimizer)
         if waiting := [each for each in self._replica.optimizers if each not in self._stepped]:
@@ -485,7 +516,7 @@ class Steps:
             self._follow_request()
         else:
             self._advance()
-        self._remember_weights()
+        self._loads.remember()
 
     def _update_scaler(self, update, *arguments, **keywords):
         update(*arguments, **keywords)

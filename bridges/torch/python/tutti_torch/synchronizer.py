@@ -90,7 +90,7 @@ class Synchronizer:
         With a membership, reading it joins the run if this process has not joined yet.
         """
         self._join()
-        return self._state.pending["step"] if self._state.pending else self._run.engine.step()
+        return self._state.pending["step"] if self._state.pending else self._run.step()
 
     def _join(self):
         if self._run.membership and self._steps.phase is Phase.WAITING:
@@ -167,7 +167,7 @@ class Synchronizer:
         state and residuals. Save it with torch.distributed.checkpoint, in a file for each rank, or on rank 0 alone.
 
         Any rank may call it alone, also inside `common_model()`. Only if `steps_differ`, it meets the other ranks, which may update the
-        model.
+        model. After the end of the run, it has only the step and the scheduler.
         """
         return self._steps.state_dict()
 
@@ -197,9 +197,10 @@ def synchronize(model: torch.nn.Module, optimizer: torch.optim.Optimizer | Seque
                 seed: int = 0, journal: str | os.PathLike | None = None, replay: str | os.PathLike | None = None) -> Synchronizer:
     """Trains a model across ranks with a synchronization method. From now on, `optimizer.step()` exchanges what the method needs.
 
-    Collective. It changes no weight: the run starts at the first forward pass in training, or else at the first step, and all replicas then
-    receive the model of replica 0. So a checkpoint may be loaded before or after this call. If all ranks load other weights later, the
-    run starts again from those. After the last step, call `Synchronizer.finish()` on every rank, or use the result in a `with` statement.
+    Collective. It changes no weight: the run starts at the first forward pass in training, or else at the first step. Ranks wait
+    for each other there, and all replicas receive the model of replica 0. So a checkpoint may be loaded before or after this call. If all ranks
+    load other weights later, the run starts again from those. After the last step, call `Synchronizer.finish()` on every rank, or use the
+    result in a `with` statement.
 
     Args:
         model: A module with float32, bfloat16 or float16 parameters. It may use DistributedDataParallel, FSDP2, HSDP and tensor
