@@ -231,6 +231,24 @@ def test_rank_0_saves_alone_and_any_number_of_replicas_goes_on_from_that(tmp_pat
         run_ranks(ranks, resume)
 
 
+def test_a_program_returns_to_its_best_checkpoint_of_rank_0():
+    def body(_):
+        for finishes_first in (False, True):
+            sync = synchronize(model := create(), optimizer := adam(model), STREAMING, "int4")
+            train(model, optimizer, range(5))
+            with sync.common_model():
+                distributed.broadcast_object_list(files := [saved_files(model, optimizer, sync)])
+                best = whole(model)
+            train(model, optimizer, range(5, 12))
+            if finishes_first:
+                sync.finish()
+            for part, state in zip((model, optimizer, sync), torch.load(io.BytesIO(files[0]))):
+                part.load_state_dict(state)
+            sync.finish()
+            assert torch.equal(whole(model), best)
+    run_ranks(2, body)
+
+
 def test_states_that_do_not_fit():
     def body(rank):
         def resumed(state, method=STREAMING):
@@ -310,15 +328,30 @@ def test_weights_that_all_ranks_load_are_kept_and_swaps_for_an_evaluation_change
     run_ranks(2, body)
 
 
+@pytest.mark.filterwarnings("ignore:synchronize. the program communicates")
 def test_every_kind_of_load_in_the_middle_of_a_run(tmp_path):
     def reload_own_checkpoint(model, _):  # replica 0 gets the weights that it has
         dcp.save(model.state_dict(), checkpoint_id=tmp_path)
         dcp.load(state := model.state_dict(), checkpoint_id=tmp_path)
         model.load_state_dict(state)
 
-    def reload_first_replica(model, _):
-        distributed.broadcast_object_list(states := [copy.deepcopy(model.state_dict())])
-        model.load_state_dict(states[0])
+    def reload_first_replica_layer_by_layer(model, _):
+        for layer in model:
+            distributed.broadcast_object_list(states := [copy.deepcopy(layer.state_dict())])
+            layer.load_state_dict(states[0])
+
+    def swap_and_then_roll_back(model, _):
+        for state in (create(seed=1).state_dict(), copy.deepcopy(model.state_dict()), create().state_dict()):
+            model.load_state_dict(state)
+
+    def load_and_save(model, sync):
+        model.load_state_dict(create(seed=1).state_dict())
+        sync.load_state_dict(sync.state_dict())
+
+    def load_state_and_then_one_layer(model, sync):
+        sync.load_state_dict(sync.state_dict())
+        load_one_layer(model, sync)
+        assert model[1].weight[0] == 3
 
     def load_one_layer(model, _):
         model[1].load_state_dict({"weight": torch.full([33], 3.0), "bias": torch.ones(33)})
@@ -330,22 +363,34 @@ def test_every_kind_of_load_in_the_middle_of_a_run(tmp_path):
     def load_state_and_then_other_weights(model, sync):
         sync.load_state_dict(sync.state_dict())
         model.load_state_dict(create(seed=1).state_dict())
+        assert torch.equal(whole(model), whole(create(seed=1)))  # a program may evaluate them now
 
-    def body(_):
-        for load in (reload_own_checkpoint, reload_first_replica, load_one_layer, write_in_place_and_say_so, load_state_and_then_other_weights):
-            with synchronize(model := create(), optimizer := adam(model), "diloco:period=4:delay=1") as sync:
-                train(model, optimizer, range(6))
+    def body(rank):
+        loads = (reload_own_checkpoint, reload_first_replica_layer_by_layer, swap_and_then_roll_back, load_and_save, load_one_layer,
+                 write_in_place_and_say_so, load_state_and_then_other_weights, load_state_and_then_one_layer)
+        for load, pace in itertools.product(loads, ("1", "1,0.1")):
+            with synchronize(model := create(), optimizer := adam(model), f"diloco:period=4:delay=1:pace={pace}") as sync:
+                train(model, optimizer, sync.batches(itertools.count(), until=6))
                 load(model, sync)
                 distributed.broadcast(expected := whole(model), 0)
                 optimizer.param_groups[0]["lr"] = 0.0
-                train(model, optimizer, range(9))
+                train(model, optimizer, sync.batches(itertools.count(), until=15) if sync.steps_differ else range(9))
                 distributed.barrier()  # a rank that waited for a restart alone would never come here
             assert torch.equal(whole(model), expected) and sync.state_dict()["step"] == 15, load.__name__
 
         with synchronize(model := create(), optimizer := adam(model), "diloco:period=4"):
-            for step in range(9):
+            for step in range(9):  # none of this is a load, or a jump
                 train(model, optimizer, [step])
-                model[0].weight.data.clamp_(-0.1, 0.1)
+                for each in model.parameters():
+                    each.data.clamp_(-0.05, 0.05)
+                own = copy.deepcopy(list(model.parameters()))
+                if rank == 0:
+                    model.load_state_dict(create(seed=1).state_dict())
+                    torch._foreach_copy_([each.data for each in model.parameters()], own)
+                distributed.barrier()
+            for _ in range(2):
+                optimizer.param_groups[0]["lr"] /= 10
+                train(model, optimizer, [9])
             torch._foreach_mul_([each.data for each in model.parameters()], -1)
             with pytest.raises(RuntimeError, match="would repeat that jump"):
                 train(model, optimizer, [9])

@@ -12,6 +12,7 @@ from ranks import PATIENCE, PROCESSES, run_ranks
 from torch import distributed, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.checkpoint import checkpoint
 
 from tutti_torch import Membership, compress, optimizers, synchronize
 
@@ -148,7 +149,7 @@ def test_a_step_that_raises_an_exception_does_not_end_the_exchanges():
                 with pytest.raises(MemoryError):
                     train(model, optimizer, [10])
                 train(model, optimizer, range(11, 20))
-                assert sync.step in (19, 20) and sync.statistics()["exchanges"] == (20 if method == "bsp" else 5)
+                assert sync.step == 20 and sync.statistics()["exchanges"] == (20 if method == "bsp" else 5)
                 require_one_model(model)
     run_ranks(2, body)
 
@@ -161,7 +162,7 @@ def test_under_ddp_any_backward_passes_have_its_result_and_count_as_one_step():
 
     class Model(nn.Sequential):
         def forward(self, x):
-            return Output(super().forward(x))
+            return Output(checkpoint(self[5], nn.Sequential(*list(self)[:5])(x), use_reentrant=self.is_reentrant))
 
     def with_penalty(model, x):
         [slope] = torch.autograd.grad(model(x.requires_grad_()).values.sum(), x, create_graph=True)
@@ -173,6 +174,7 @@ def test_under_ddp_any_backward_passes_have_its_result_and_count_as_one_step():
 
     def body(rank):
         for backward in (with_penalty, in_two_parts):
+            Model.is_reentrant = backward is in_two_parts
             results = []
             for synchronizes in (False, True):
                 model = DistributedDataParallel(Model(*create()))
@@ -274,6 +276,19 @@ def test_bsp_replicas_that_drift_apart_are_an_error():
             synchronize(model, optimizer := torch.optim.AdamW(model.parameters(), eps=[1e-8, 1e-2][rank]))
             with pytest.raises(RuntimeError, match="apply the same gradients, but their weights differ after step 1"):
                 train(model, optimizer, range(8))
+    run_ranks(2, body)
+
+
+def test_an_early_overflow_on_one_rank_is_no_drift():
+    def body(rank):
+        model, scaler = create(), torch.amp.GradScaler("cpu")
+        with synchronize(model, optimizer := adam(model), scaler=scaler):
+            for step, x in enumerate(torch.randn(12, 4, 8) + rank):
+                optimizer.zero_grad()
+                scaler.scale(model(x).square().mean() * (torch.inf if (rank, step) == (1, 1) else 1)).backward()
+                scaler.step(optimizer)
+                scaler.update()
+            require_one_model(model)
     run_ranks(2, body)
 
 

@@ -76,6 +76,18 @@ def start(group, width, resumes):
     require_mean(-model.weight.detach(), width)
 
 
+def skip_codec(group, width):
+    model = nn.ModuleList([create(width), create(width)])
+    optimizer = torch.optim.SGD(model.parameters(), lr=1)
+    sync = tutti_torch.synchronize(model, optimizer, "local:period=1", tutti_torch.Int4(skip=model[0]), across=group)
+    (loss_of(model[0], width) + loss_of(model[1], width)).backward()
+    yield
+    optimizer.step()
+    yield
+    require_mean(-model[0].weight.detach(), width)
+    sync.finish()
+
+
 def hsdp(group, width, compresses):
     alone, _ = distributed.new_subgroups(1)
     mesh = distributed.DeviceMesh.from_group([group, alone], tensor_device().type, mesh=torch.arange(SIZE)[:, None], mesh_dim_names=("site", "shard"))
@@ -120,6 +132,7 @@ ROWS = {
     "step that averages gradients": functools.partial(synchronize, method="bsp"),
     "step that averages replicas": functools.partial(synchronize, method="local:period=1"),
     "step that sends compressed changes": functools.partial(synchronize, method="local:period=1", codec=LOSSLESS),
+    "step that sends some changes exactly": skip_codec,
     "step that chooses a plan": functools.partial(synchronize, method="auto:overhead=1e12"),
     "common_model from changes": functools.partial(synchronize, method="local:period=9", codec=LOSSLESS, call=use_common_model),
     "common_model": functools.partial(synchronize, method="local:period=9", call=use_common_model),

@@ -356,6 +356,8 @@ void ChangeExchange::average(std::size_t fragment, const Survey& survey, std::sp
 
 void ChangeExchange::finish() {
   merge();
+  // Ranks that have restored one model, and have taken no step since, have nothing to average.
+  if (run_.replicas == Replicas::identical && run_.world.size() > 1) return;
   const Survey found = survey(sum_);
   const bool is_sound = found.is_sound[static_cast<std::size_t>(run_.world.rank())];
   for (std::size_t i = 0; i < fragments_.size(); ++i) {

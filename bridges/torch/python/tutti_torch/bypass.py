@@ -3,6 +3,7 @@
 Their users expect the average to be there when backward returns, for example to clip it. So if a method shares the gradient of a step,
 the exchange also takes place in backward. Each class here has remove(), which undoes what it has changed.
 """
+import dataclasses
 import enum
 import functools
 import warnings
@@ -59,9 +60,16 @@ class _IdleReducer:
         return getattr(self._reducer, name)
 
 
+def _tensors_in(output):
+    for leaf in tree_leaves(output):
+        if torch.is_tensor(leaf):
+            yield leaf
+        elif dataclasses.is_dataclass(leaf):
+            yield from _tensors_in([getattr(leaf, field.name, None) for field in dataclasses.fields(leaf)])
+
+
 class _Backward(enum.Enum):
-    LOCAL = enum.auto()  # its gradients stay on this rank
-    EXPECTED = enum.auto()  # the next gradient of a parameter begins an exchange
+    IDLE = enum.auto()  # no exchange has begun
     SENDING = enum.auto()  # each gradient goes to the engine when it is complete
     COLLECTING = enum.auto()  # all go at the end
 
@@ -74,9 +82,9 @@ class _Bypass:
     of it is no_sync(), which tells whether a backward pass is the last one of its step.
     """
 
-    def __init__(self, model, parameters, steps):
-        self._model, self._type, self._steps = model, type(model), steps
-        self._state = _Backward.LOCAL
+    def __init__(self, model, parameters, hooks):
+        self._model, self._type, self._hooks = model, type(model), hooks
+        self._state, self._expected_in = _Backward.IDLE, None  # the step in which each further gradient begins an exchange
         self._is_end_queued = False
         if any(getattr(model, "_comm_hooks", ())):
             warnings.warn("synchronize: DDP's communication hook is not called any more, since tutti averages the gradients; to compress "
@@ -84,77 +92,71 @@ class _Bypass:
         is_plain = type(model) is DistributedDataParallel
         model.__class__ = BypassedDataParallel if is_plain else type(type(model).__name__, (_BypassedForward, type(model)), {})
         _bypasses[model] = weakref.ref(self)
-        model.reducer = _IdleReducer(model.reducer, lambda _: self._expect_backward(True))
-        self._hooks = [parameter.register_post_accumulate_grad_hook(functools.partial(self._after_gradient, number))
+        model.reducer = _IdleReducer(model.reducer, lambda outputs: self._expect_backward(True, outputs))
+        self._handles = [parameter.register_post_accumulate_grad_hook(functools.partial(self._after_gradient, number))
                        for number, parameter in enumerate(parameters)]
 
     def remove(self):
-        for hook in self._hooks:
+        for hook in self._handles:
             hook.remove()
         self._model.__class__, self._model.reducer = self._type, self._model.reducer._reducer
         del _bypasses[self._model]
 
-    def _expect_backward(self, is_last):
-        self._state, self._is_end_queued = _Backward.EXPECTED if is_last and self._steps.wants_backward() else _Backward.LOCAL, False
+    def _expect_backward(self, is_last, outputs):
+        self._expected_in = self._hooks.steps_of_program if is_last and self._hooks.wants_backward() else None
+        self._state, self._is_end_queued = _Backward.IDLE, False
+        # Reentrant checkpointing computes gradients in nested passes. An output gets its gradient in the outermost one.
+        for tensor in outputs if self._expected_in is not None else ():
+            if tensor.requires_grad:
+                tensor.register_hook(self._queue_end)
 
     @torch.compiler.disable
     def after_forward(self, output):
-        if not torch.is_grad_enabled():
-            return
-        self._expect_backward(self._model.require_backward_grad_sync)
-        # Reentrant checkpointing computes gradients in nested passes. An output gets its gradient in the outermost one.
-        for tensor in tree_leaves(output) if self._state is _Backward.EXPECTED else ():
-            if torch.is_tensor(tensor) and tensor.requires_grad:
-                tensor.register_hook(self._before_backward)
+        if torch.is_grad_enabled():
+            self._expect_backward(self._model.require_backward_grad_sync, _tensors_in(output))
 
-    def _before_backward(self, _):
-        if self._state is _Backward.LOCAL and self._steps.wants_backward():  # the program has kept the graph, or run several forward passes
-            self._state = _Backward.EXPECTED
-        self._queue_end()
-
-    def _queue_end(self):
+    def _queue_end(self, _=None):
         if not self._is_end_queued:
             self._is_end_queued = True
             torch.autograd.Variable._execution_engine.queue_callback(self._end)
 
     @torch.compiler.disable
     def _after_gradient(self, number, _):
-        if self._state is _Backward.EXPECTED:
+        if self._state is _Backward.IDLE and self._expected_in == self._hooks.steps_of_program and self._hooks.wants_backward():
             # These two options say that a gradient may be missing, or be added to several times.
             overlaps = not self._model.find_unused_parameters and not self._model.static_graph
-            self._state = _Backward.LOCAL
-            if self._steps.begin_backward(overlaps):
+            if self._hooks.begin_backward(overlaps):
                 self._state = _Backward.SENDING if overlaps else _Backward.COLLECTING
                 self._queue_end()
         if self._state is _Backward.SENDING:
-            self._steps.write_gradient(number)
+            self._hooks.write_gradient(number)
 
     def _end(self):
         """A pass that has changed no gradient of a parameter, such as that of torch.autograd.grad(), does not count."""
         self._is_end_queued = False
         if self._state in (_Backward.SENDING, _Backward.COLLECTING):
-            self._state = _Backward.LOCAL
-            self._steps.end_backward()
+            self._state = _Backward.IDLE
+            self._hooks.end_backward()
 
 
 class _EndOfBackward:
     """Exchanges the gradients after DDP or FSDP2 has averaged them inside the replica."""
 
-    def __init__(self, steps):
-        self._steps, self._task = steps, None
+    def __init__(self, hooks):
+        self._hooks, self._task = hooks, None
 
     def request(self):
         """Call it at least once during the last backward pass of a step."""
         task = torch._C._current_graph_task_id()  # -1 outside of backward, where a pipeline schedule reduces its gradients
-        if task not in (-1, self._task) and self._steps.wants_backward():
+        if task not in (-1, self._task) and self._hooks.wants_backward():
             self._task = task
             # A callback that a callback queues runs after those of DDP and FSDP2.
             queue = torch.autograd.Variable._execution_engine.queue_callback
             queue(lambda: queue(self._exchange))
 
     def _exchange(self):
-        if self._steps.begin_backward(overlaps=False):
-            self._steps.end_backward()
+        if self._hooks.begin_backward(overlaps=False):
+            self._hooks.end_backward()
 
 
 class NarrowedDdp:
@@ -163,14 +165,14 @@ class NarrowedDdp:
     def __init__(self, parallelism, parameters=(), end=None):
         self._ddp, self._group, self._end = parallelism.ddp, parallelism.ddp.process_group, end
         self._ddp._update_process_group(parallelism.part_inside(self._group))
-        self._hooks = [parameter.register_post_accumulate_grad_hook(self._after_gradient) for parameter in parameters]
+        self._handles = [parameter.register_post_accumulate_grad_hook(self._after_gradient) for parameter in parameters]
 
     def _after_gradient(self, _):
         if self._ddp.require_forward_param_sync:  # it is false after a forward pass under no_sync()
             self._end.request()
 
     def remove(self):
-        for hook in self._hooks:
+        for hook in self._handles:
             hook.remove()
         self._ddp._update_process_group(self._group)
 
@@ -206,11 +208,11 @@ def narrow_hsdp(parallelism, end=None):
     return [NarrowedHsdp(parallelism, name, unit, end) for name, unit in units.values()]
 
 
-def keep_gradients_in_replica(parallelism, parameters, steps):
+def keep_gradients_in_replica(parallelism, parameters, hooks):
     """Returns the objects that do so."""
-    ddp, end = parallelism.ddp, _EndOfBackward(steps)
+    ddp, end = parallelism.ddp, _EndOfBackward(hooks)
     if not ddp:
         return narrow_hsdp(parallelism, end)
     if not parallelism.part_inside(ddp.process_group):
-        return [_Bypass(ddp, parameters, steps)]
+        return [_Bypass(ddp, parameters, hooks)]
     return [NarrowedDdp(parallelism, parameters, end)] if parallelism.crosses(ddp.process_group) else []

@@ -100,7 +100,7 @@ class _Training:
 
     def state_of_first_replica(self):
         """Returns the state without the parts of the ranks, and the outer optimizer of each rank of replica 0. Only they communicate."""
-        state, inside = self.sync._steps.state_dict(with_replica=False), self._run.parallelism.inside
+        state, inside = self.sync._lifecycle.state_dict(with_replica=False), self._run.parallelism.inside
         outer = state.pop("outer optimizer")
         return {"state": state, "shards": all_gather_values(outer, inside) if inside and self.sync.replica == 0 else [outer]}
 

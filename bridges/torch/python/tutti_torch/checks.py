@@ -67,7 +67,7 @@ class _CrossingWatch:
 # ---- The loop
 
 class Checks:
-    """The checks of one run. Steps calls them at the events that their names say."""
+    """The checks of one run. The hooks call them at the events that their names say."""
 
     def __init__(self, run):
         self._run, self._replica = run, run.replica
@@ -205,20 +205,20 @@ class Checks:
                     raise ValueError(f"synchronize: {name} differs between the ranks {distributed.get_process_group_ranks(group)} of one "
                                      "replica, although it is not sharded over them; give them the same seed and data, or make it a DTensor")
 
-    # ---- Replicas of bsp. Each rank adds one number to the totals of a gradient, so that this needs no collective.
+    # ---- Replicas of bsp. Each rank adds two numbers to the totals of a gradient, so that this needs no collective.
 
     def drift(self):
-        """Returns a projection of the way that the weights have come. It is 0 after the first steps."""
+        """Returns a projection of the way that the weights have come, and 1. After the first steps, both are 0."""
         self._drift = None
         if self._first_sample is None:
-            return 0.0
+            return [0, 0]
         way = self._replica.sample().cpu() - self._first_sample
         own = float(way @ torch.randn(len(way), generator=torch.Generator().manual_seed(0), device="cpu"))
         self._drift = own, float(way.norm())
-        return own
+        return [own, 1]
 
     def stop_comparing_drift(self):
-        """After a meeting, ranks may have taken different numbers of steps, and would leave the check at different times."""
+        """Call it after ranks have been without data, since they have then missed what the program does between steps."""
         self._first_sample = None
 
     def require_equal_drift(self, mean):

@@ -5,7 +5,7 @@ The engine adds up some *totals* beside each gradient. They are, in this order:
 - for each parameter, 1 if it has a gradient, so that one that no rank has used keeps none;
 - the rate, momentum and weight decay of each parameter group, so that replicas which apply the same gradient take the same step. Each is
   a fixed-point number with one byte in each total, since sums of those are exact;
-- how far the weights have drifted; see Checks.drift().
+- how far the weights have drifted, and 1 if this rank still measures that; see Checks.drift().
 """
 import torch
 
@@ -30,7 +30,7 @@ class Gradients:
 
     def __init__(self, run, checks):
         self._run, self._checks, self._parameters = run, checks, run.replica.parameters
-        self.total_count = 1 + len(self._parameters) + _SETTING_BYTES * len(self._settings()) + 1
+        self.total_count = 1 + len(self._parameters) + _SETTING_BYTES * len(self._settings()) + 2
         self._sent_settings = None  # those that went with the gradient
         self._own_settings = None  # those that common ones have replaced
         self._unsent = None  # during backward with DDP, the numbers of the gradients that the engine does not have yet
@@ -39,10 +39,6 @@ class Gradients:
         return [(group, key) for each in self._run.replica.optimizers for group in each.param_groups for key in SCHEDULED
                 if group.get(key) is not None]
 
-    def clear(self):
-        for parameter in self._parameters:
-            parameter.grad = None
-
     # ---- To the engine
 
     def _write_totals(self, has_gradients):
@@ -50,7 +46,7 @@ class Gradients:
         self._sent_settings = [_scalar_of(group[key]) for group, key in self._settings()]
         for number in self._sent_settings:
             totals += int(number * 2**_FRACTION_BITS).to_bytes(_SETTING_BYTES, "little")
-        totals.append(self._checks.drift())
+        totals += self._checks.drift()
         if len(totals) != self.total_count:
             raise ValueError("synchronize: the optimizer's parameter groups have changed; call finish(), and synchronize() again")
         self._run.engine.write_totals(totals)
@@ -113,7 +109,7 @@ class Gradients:
                 run.timed(sharers.all_gather, local(parameter.grad))
             if isinstance(run.replica.optimizer_of[parameter], torch.optim.SparseAdam):
                 parameter.grad = parameter.grad.to_sparse(1)
-        self._checks.require_equal_drift(totals[-1] / max(round(totals[0]), 1))
+        self._checks.require_equal_drift(totals[-2] / max(round(totals[-1]), 1))
 
     def use_common_settings(self, rate_factor, has_contributed):
         """Sets the mean learning rate, momentum and weight decay of the ranks that have contributed.

@@ -4,9 +4,11 @@ The run must then start again, since the method would take the jump for progress
 ranks, and each decides alone whether to meet the others. So the decision follows what the program *does*, which is the same on all ranks,
 and not whether the weights have changed, which they have not on the replica that wrote the checkpoint.
 
-Programs also load an EMA for an evaluation, on any rank, and then put the weights back. Such a *swap* is no load.
+Programs also load an EMA for an evaluation, on any rank, and then put the weights back. Such a *swap* is no load: the weights have been
+away, and are now those from before the load again. Or they have come back at least half of the way to those of the last step, since the
+program may have swapped them out in place, or may put back those of replica 0.
 """
-import dataclasses
+import contextlib
 import weakref
 
 import torch
@@ -28,7 +30,7 @@ def _load_pre_hook(module, _state, _prefix, _metadata, _strict, missing_keys, *_
 
 def _load_post_hook(module, _):
     if watch := _watch_of(module):
-        watch.after_load()
+        watch.note_end_of_load()
 
 
 def note_load_in_place(tensors):
@@ -39,25 +41,24 @@ def note_load_in_place(tensors):
             watch.note_load(call=None)
 
 
-@dataclasses.dataclass
-class _Loads:
-    """The loads since the last step."""
-
-    first_sample: torch.Tensor  # before the first
-    last_call: object = None
-    count: int = 0
-    has_checkpoint: bool = False  # whether one was by torch.distributed.checkpoint, which set_state_dict() then repeats
-    farthest: float = 0  # the largest distance from the weights of the last step at which one of them began
-
-
 class LoadWatch:
-    """Watches one replica. It calls before_load() for each load, and after_load() when the whole module has been loaded."""
+    """Watches one replica."""
 
-    def __init__(self, run, before_load, after_load):
-        self.replica, self._before_load, self.after_load = run.replica, before_load, after_load
-        self._run, self._after_step, self._loads = run, None, None
-        self._before_step = self._movement = self._has_jumped = None  # on the device of the model
-        root = run.parallelism.module
+    def __init__(self, run):
+        self._run, self.replica = run, run.replica
+        self._before_load = self._after_load = None
+        self._last_call = None  # of load_state_dict()
+        self._farthest = None  # the largest distance from `_after_step` at a load; None if there has been none since
+        self._first_sample, self._has_been_away = None, False  # before the first load; whether a load has changed it
+        # Samples and scalars on the device of the model.
+        self._after_step = self._before_step = self._movement = self._has_jumped = None
+        self._steps = 0
+        self._hooks = []
+
+    def attach(self, before_load, after_load):
+        """From now on, each load calls before_load(), and one of the whole module also after_load()."""
+        self._before_load, self._after_load = before_load, after_load
+        root = self._run.parallelism.module
         modules = [each for each in root.modules() if each is root or any(one.requires_grad for one in each.parameters(recurse=False))]
         modules = [each for each in modules if not isinstance(each, torch.jit.ScriptModule)]
         _watches.update(dict.fromkeys(modules, weakref.ref(self)))
@@ -65,7 +66,7 @@ class LoadWatch:
         self._hooks += [each.register_load_state_dict_post_hook(_load_post_hook) for each in modules if each is root]
 
     def remove(self):
-        self._after_step = None
+        self._after_step = self._farthest = None
         for hook in self._hooks:
             hook.remove()
 
@@ -73,34 +74,57 @@ class LoadWatch:
         """Call it when a step or the engine has changed the weights. bsp keeps no model, so it needs no restart."""
         if self._run.traits.is_bulk_synchronous:
             return
-        self._after_step, self._loads = self.replica.sample(), None
+        self._after_step, self._farthest = self.replica.sample(), None
         if self._before_step is not None:
             self._movement, self._before_step = (self._after_step - self._before_step).norm(), None
+            self._steps += 1
 
-    def _distance(self, sample):
-        return float((sample.cpu() - self._after_step.cpu()).nan_to_num().norm())
+    @contextlib.contextmanager
+    def while_engine_writes(self):
+        """A context for exchanges between the program's steps. They belong to the weights from before a load, so loaded ones stay."""
+        if self._after_step is None:
+            yield
+        elif self.has_loaded():
+            with self.replica.keeping_weights():
+                yield
+        else:
+            before = self.replica.sample()
+            yield
+            if not self.replica.has_weights(before):
+                self.remember()
+
+    def _distance(self):
+        return float((self.replica.sample().cpu() - self._after_step.cpu()).nan_to_num().norm())
 
     def note_load(self, call):
-        if self._after_step is None or (call is not None and self._loads and self._loads.last_call is call):
+        if call is not None and call is self._last_call:
             return
-        sample = self.replica.sample()
-        loads = self._loads = self._loads or _Loads(sample)
-        loads.last_call, loads.count, loads.has_checkpoint = call, loads.count + 1, loads.has_checkpoint or call is None
-        loads.farthest = max(loads.farthest, self._distance(sample))
+        self._last_call = call
         self._before_load()
+        if self._after_step is not None:
+            distance = self._distance()
+            if self._farthest is None or distance < 0.1 * self._farthest or self._is_back():  # an earlier swap has ended
+                self._farthest, self._first_sample, self._has_been_away = distance, self.replica.sample(), False
+            self._note_weights()
+
+    def _note_weights(self):
+        self._farthest = max(self._farthest, self._distance())
+        self._has_been_away |= not self.replica.has_weights(self._first_sample)
+
+    def _is_back(self):
+        return self._has_been_away and self.replica.has_weights(self._first_sample)
+
+    def note_end_of_load(self):
+        self._after_load()
+        if self._farthest is not None:
+            self._note_weights()
 
     def has_weights_of_last_step(self):
         return self._after_step is not None and self.replica.has_weights(self._after_step)
 
     def has_loaded(self):
         """Whether the program has loaded weights since the last step, and not only swapped them."""
-        loads = self._loads
-        if not loads:
-            return False
-        # It may also have clamped them after the step, so they need not be exactly those again.
-        is_back = loads.farthest > 0 and self._distance(self.replica.sample()) <= 0.1 * loads.farthest
-        has_loaded_twice = loads.count > 1 and not loads.has_checkpoint
-        return not is_back and not (has_loaded_twice and self.replica.has_weights(loads.first_sample))
+        return self._farthest is not None and not self._is_back() and not self._distance() < 0.5 * self._farthest
 
     # ---- Writes in place, which no hook announces. Ranks cannot agree on those, so they are an error where they would do harm.
 
@@ -110,9 +134,10 @@ class LoadWatch:
         self._before_step = self.replica.sample()
         jump = self._before_step - self._after_step
         limit = max(0.001, self.replica.rounding()) * self._after_step.norm() + (0 if self._movement is None else 20 * self._movement)
-        # Clamping and sparse updates change few values, and a projection changes them about as much as a step does. But the first projection,
-        # such as that of an embedding with max_norm, may be large.
-        has_jumped = (jump.norm() > limit) & (jump.count_nonzero() > (0.9 if self._movement is None else 0.25) * len(jump))
+        # Clamping and sparse updates change few values, and a projection changes them about as much as a step does. But the first one may
+        # be large: in the first forward pass for an embedding with max_norm, and otherwise after the first step.
+        fraction = {0: 0.9, 1: 1}.get(self._steps, 0.25)
+        has_jumped = (jump.norm() > limit) & (jump.count_nonzero() > fraction * len(jump))
         self._has_jumped = has_jumped if self._has_jumped is None else self._has_jumped | has_jumped
         if jump.is_cpu:
             self.require_no_jump()

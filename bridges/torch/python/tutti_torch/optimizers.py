@@ -137,7 +137,8 @@ class Schedule:
     """Steps the scheduler= of synchronize(), if there is one, so that it follows the step of the run."""
 
     def __init__(self, scheduler, optimizers):
-        self.scheduler, self.steps, self._count = scheduler, 0, None
+        self.scheduler, self.steps = scheduler, 0
+        self._count, self._increment = None, 1  # by its own counter, which Accelerate advances once for each process
         if isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
             raise ValueError("synchronize: ReduceLROnPlateau follows a metric, not the step; leave out scheduler=, and step it yourself")
         if hasattr(scheduler, "optimizer") and not set(unwrapped(scheduler.optimizer)) <= set(optimizers):
@@ -159,9 +160,10 @@ class Schedule:
                 if self.steps == 0:  # this rank may have skipped the first step
                     warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")
                 self.scheduler.step()
+            self._increment = self._count is not None and self._own_count() - self._count
             self.continue_at(self.steps + 1)
 
     def require_untouched(self):
-        if self._count is not None and self._own_count() == self._count + 1:
+        if self._count is not None and self._increment and self._own_count() == self._count + self._increment:
             raise RuntimeError("synchronize: the program steps scheduler= too, so its schedule would run twice as fast; remove the call "
                                "of scheduler.step(), or leave out scheduler=")

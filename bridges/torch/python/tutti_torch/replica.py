@@ -113,6 +113,10 @@ class Replica:
         self.tensors.append(describe(name, rows, role, **options))
         self._sources.append((get or (lambda: parameter), sharers))
 
+    def clear_gradients(self):
+        for parameter in self.parameters:
+            parameter.grad = None
+
     # ---- Access by the engine
 
     def access(self, tensor, offset, view, writes):
@@ -208,6 +212,14 @@ class Replica:
         weights = self.weights()
         for name, values in snapshot.items():
             assign(weights[name], values)
+
+    @contextlib.contextmanager
+    def keeping_weights(self):
+        """A context after which the model has the weights from before."""
+        self.parallelism.reshard()
+        before = self.snapshot()
+        yield
+        self.write(before)
 
     @contextlib.contextmanager
     def holding(self, snapshot):

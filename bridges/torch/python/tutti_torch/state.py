@@ -16,6 +16,7 @@ A run resumes *exactly* if every rank has its part, from the same layout and ste
 program has loaded it, and from the outer optimizer.
 """
 import collections
+import contextlib
 import hashlib
 import json
 import logging
@@ -64,7 +65,8 @@ class State:
     def __init__(self, run):
         self._run, self._replica, self._parallelism = run, run.replica, run.parallelism
         self.pending = None
-        self._has_other_weights = False  # whether the program has loaded weights since then that do not belong to it
+        self._is_model_newer = False  # whether the program has loaded weights after it
+        self._loaded_common_model = {}  # if this rank's weights have replaced that
         across, inside = run.parallelism.across, run.parallelism.inside
         self._own_key, self._rank_key = f"replica {across.rank() if across else 0}", f"rank {inside.rank() if inside else 0}"
         has_zero = any(optimizers.holder_of_state(each) is not each for each in run.replica.optimizers)
@@ -84,18 +86,16 @@ class State:
 
     # ---- Saving
 
-    def save(self, has_begun, with_replica=True):
-        """The tensors must hold this rank's own replica."""
+    def save(self, has_method_state, with_replica):
+        """The tensors must hold this rank's own replica. Before the start and after the end, the method has no state."""
         if "torch.distributed.checkpoint" in sys.modules:
             distributed_checkpoint.install()
         if self.pending:
             # DCP would load into the same tensors, but then this state is replaced anyway.
             return {**self._without_values(self.pending["step"]), **self.pending}
         scheduler = self._run.schedule.scheduler
-        if self._run.last_step is not None:  # the replicas are equal, and the engine has released its state
-            return {**self.at_step(self._run.last_step), "scheduler": (scheduler and scheduler.state_dict(),)}
-        if not has_begun:
-            return self._without_values(0)
+        if not has_method_state:
+            return {**self._without_values(self._run.step()), "scheduler": (scheduler and scheduler.state_dict(),)}
         entries = self._run.timed(self._run.engine.save, False)
         # All arrays that no rank owns have a value for each parameter.
         arrays = {"center" if name == _CENTER else "momentum": (name, values) for name, values in entries.items()
@@ -182,16 +182,33 @@ class State:
             raise ValueError("load_state_dict: the state is of another model, whose trained parameters have other names or shapes; resume "
                              "without it")
         self.pending = {"outer optimizer": {}, **state, "step": int(state["step"])}
-        self._has_other_weights = False
+        self._is_model_newer, self._loaded_common_model = False, {}
         self._write_weights()
 
+    def before_load_of_model(self):
+        self._is_model_newer = True
+
     def after_load_of_model(self):
-        """The checkpoint has the model of replica 0 or the common one, which gives way to this rank's. Other weights stay."""
-        own = self.pending and self._own_part()
-        if own and own["optimizers"] is not None:
-            self._has_other_weights = self._own_key == "replica 0" and not any(map(self._replica.has_weights, own["samples"]))
-            if not self._has_other_weights:
-                self._write_weights()
+        """The model of the checkpoint gives way to this rank's. Other weights stay, since the program may only evaluate them."""
+        if self.pending and self._has_saved_weights():
+            self._write_weights()
+
+    def _has_saved_weights(self):
+        """Whether the model has this rank's weights of the pending state, or the common ones."""
+        own = self._own_part()
+        return bool(own) and any(map(self._replica.has_weights, own["samples"]))
+
+    def _has_other_weights(self):
+        """Whether the program has loaded weights after the pending state that do not belong to it. Only replica 0 can tell."""
+        own = self._own_part()
+        if not own or own["optimizers"] is None or not self._is_model_newer or self._own_key != "replica 0" or self._has_saved_weights():
+            return False
+        modes = optimizers.modes_of(self._replica.optimizers)  # the program may have switched them since
+        with self._replica.keeping_weights() if modes else contextlib.nullcontext():
+            optimizers.set_modes({each: not is_training for each, is_training in modes.items()})
+            is_saved = self._has_saved_weights()
+            optimizers.set_modes(modes)
+        return not is_saved
 
     def _own_part(self):
         """Returns this rank's entry of the pending state if it has one that belongs to this layout, or else None."""
@@ -208,6 +225,8 @@ class State:
     def _write_weights(self, with_buffers=True):
         if own := self._own_part():
             self._parallelism.reshard()
+            if any(map(self._replica.has_weights, own["samples"][1:])) and not self._replica.has_weights(own["samples"][0]):
+                self._loaded_common_model = self._replica.snapshot([*self._replica.trained, *own["buffers"]])
             for parameter, part in self._saved_parts().items():
                 assign(parameter, part["weights"])
             self._replica.write(own["buffers"] if with_buffers else {})
@@ -242,7 +261,7 @@ class State:
         pending = self.pending
         own, arrays = (self._own_part(), self._outer_arrays()) if pending else (None, None)
         offer = _Offer(pending["step"] if pending else -1, int(_short_hash(pending and pending["run"]), 16), own is not None, arrays is not None,
-                       bool(pending) and self._has_other_weights)
+                       bool(pending) and self._has_other_weights())
         offers = [_Offer(*row) for replica in self._run.gather_from_job(offer) for row in replica]
         is_one_state = len({(each.step, each.header) for each in offers}) == 1 and offer.step >= 0
         has_outer_state = is_one_state and all(each.has_outer_state for each in offers)
@@ -256,10 +275,11 @@ class State:
             elif has_outer_state and all(each.has_own_part for each in offers):
                 self._start_exactly(own, arrays, has_computed)
             else:
+                self._replica.write(self._loaded_common_model)
                 self._start_from_first_replica(step, arrays if has_outer_state else {}, is_one_state)
                 self._report_inexact_start(step, any(each.step >= 0 for each in offers), is_one_state, has_outer_state)
         finally:
-            self.pending = None
+            self.pending, self._loaded_common_model = None, {}
         if self._run.schedule.scheduler and pending and pending["scheduler"][0]:
             self._run.schedule.scheduler.load_state_dict(pending["scheduler"][0])
         self._run.schedule.continue_at(pending["step"] if pending else step)

@@ -16,6 +16,9 @@ from . import advice, distributed_checkpoint, engine
 from .checks import Checks
 from .gradients import Gradients
 from .groups import tutti_backend
+from .hooks import Hooks
+from .lifecycle import Lifecycle
+from .loads import LoadWatch
 from .membership import Membership
 from .parallelism import Parallelism
 from .replica import Replica
@@ -62,8 +65,10 @@ class Synchronizer:
             if not run.traits.is_bulk_synchronous and run.parallelism.across.size() > 1:
                 distributed_checkpoint.save_only_first_replica(replica.optimizers)
         advice.watch("synchronize", run.codec, run.parallelism.module, replica.optimizers)
-        self._state = State(run)
-        self._steps = Steps(run, gradients, self._state, checks)
+        self._state, loads = State(run), LoadWatch(run)
+        self._steps = Steps(run, gradients, checks, loads)
+        self._lifecycle = Lifecycle(run, self._steps, self._state, checks, loads)
+        self._hooks = Hooks(run, self._steps, self._lifecycle, gradients, checks, loads)
 
     def __enter__(self) -> "Synchronizer":
         return self
@@ -77,11 +82,14 @@ class Synchronizer:
 
     def _leave(self):
         """Ends the run on this rank alone. The others get an error, or with a membership go on."""
-        if self._steps.phase is Phase.FINISHED:
-            return
-        self._steps.remove_hooks()
+        if self._steps.phase is not Phase.FINISHED:
+            self._close()
+            self._run.leave()
+
+    def _close(self):
+        self._lifecycle.close()
+        self._hooks.remove()
         advice.forget(self._run.parallelism.module)
-        self._run.leave()
 
     @property
     def step(self) -> int:
@@ -94,7 +102,7 @@ class Synchronizer:
 
     def _join(self):
         if self._run.membership and self._steps.phase is Phase.WAITING:
-            self._steps.open_request()
+            self._lifecycle.open_request()
 
     @property
     def replica(self) -> int:
@@ -140,7 +148,7 @@ class Synchronizer:
         until = FOREVER if until is None else operator.index(until)
         if not 0 <= until <= FOREVER:
             raise ValueError(f"batches: until={until} is out of range; expected a number of steps")
-        return self._steps.batches(loader, until)
+        return self._lifecycle.batches(loader, until)
 
     def common_model(self) -> contextlib.AbstractContextManager[None]:
         """A context manager in which all ranks have the mean of the replicas, to evaluate or export it. Meets the other ranks.
@@ -151,14 +159,14 @@ class Synchronizer:
         Raises:
             RuntimeError: On exit, if the block has left other weights in the model.
         """
-        return self._steps.common_model()
+        return self._lifecycle.common_model()
 
     def finish(self) -> None:
         """Ends training: meets the other ranks, leaves the mean of the replicas on all of them, and removes the hooks."""
         if self._steps.phase is not Phase.FINISHED:
             self._steps.require_training("finish()")
-            self._steps.finish()
-            advice.forget(self._run.parallelism.module)
+            self._lifecycle.finish()
+            self._close()
 
     def state_dict(self) -> dict[str, Any]:
         """Returns what the run needs beyond the program's own checkpoint, as a copy in host memory. It sends no tensors.
@@ -169,7 +177,7 @@ class Synchronizer:
         Any rank may call it alone, also inside `common_model()`. Only if `steps_differ`, it meets the other ranks, which may update the
         model. After the end of the run, it has only the step and the scheduler.
         """
-        return self._steps.state_dict()
+        return self._lifecycle.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resumes from a result of `state_dict()`. Load it before or after the model and the optimizer; it takes effect at the next step.
@@ -183,12 +191,14 @@ class Synchronizer:
             ValueError: If this is no such state, if it is of another model, or if this process has already joined an elastic run. A
                 damaged state raises it at the next step, on all ranks.
         """
+        if self._steps.phase is Phase.FINISHED:  # the program goes back to its best checkpoint, whose model is all that matters
+            return
         self._steps.require_training("load_state_dict()")
         if self._run.membership and self._steps.phase is not Phase.WAITING:
             raise ValueError("load_state_dict after this process has joined the run; with a membership, load a state before the first step, "
                              "and before reading sync.step")
         self._state.load(state)
-        self._steps.watch_forward()
+        self._lifecycle.watch_forward()
 
 
 def synchronize(model: torch.nn.Module, optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer], method: Method | str = "bsp",
