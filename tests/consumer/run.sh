@@ -97,7 +97,7 @@ if grep --exclude=tutti_mpi.h -rnE '#include *[<"](mpi|hwy|Eigen|cuda|nccl|fmt)'
 library=$(find "$work/installed" -name libtutti.so)
 exported=$(nm -DC --defined-only "$library" | grep -E ' [TDB] ' || true)
 grep -q 'tutti::Communicator::barrier' <<<"$exported" || fail "barrier is not exported"
-leaked=$(grep -vE ' [TDB] (tutti::[A-Za-z_0-9]+(::|\()|_init$|_fini$)' <<<"$exported" || true)
+leaked=$(grep -vE ' [TDB] (tutti::[A-Za-z_0-9]+(::|\(|\[abi:)|_init$|_fini$)' <<<"$exported" || true)
 inner=$(grep -E ' tutti::(base|simd|schedule|transport|collectives|codecs|compressed_allreduce|reducer|sync|synchronizer|registry|model|data|train)::' <<<"$exported" || true)
 [ -z "$leaked$inner" ] || fail "exported by accident:"$'\n'"$leaked"$'\n'"$inner"
 

@@ -39,7 +39,7 @@ WITHOUT_ROW = {
     + "".join(f" Synchronizer::{name}" for name in "gradient gradients totals set_batch_size set_learning_rate is_stopped step "
               "depends_on_time traits replicas statistics use_own_model".split()),
     "they describe or implement codecs in one process; tests/unit/synchronizer/own_codec_test.cpp checks those on several ranks":
-    " ".join(["codec_advice method_advice", *codec_interface()]),
+    " ".join(["codec_advice method_advice list_codecs list_methods split_setting", *codec_interface()]),
     "they only prepare what Synchronizer::next does": "Synchronizer::ready Synchronizer::is_late Synchronizer::request_stop",
     "the rows of send and receive call them": "send_async receive_async",
     "each asynchronous call uses them": "wait test",

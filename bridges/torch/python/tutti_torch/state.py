@@ -9,8 +9,8 @@ PyTorch expects one logical state, whose keys mean the same on all ranks. So wha
     "replica N"         "shard K": weights and optimizer state by parameter, which ranks with the same shards of a replica have alike
                         "rank R": the rest, such as buffers, residuals and an exchange in flight
 
-A value in a tuple of one element is opaque to torch.distributed.checkpoint (DCP). It replaces that as a whole, whatever its size, and so can load an
-optimizer state that does not exist yet. It loads only keys that it is shown, so a run that has not begun shows them too.
+A value in a tuple of one element is opaque to torch.distributed.checkpoint (DCP). It replaces that as a whole, whatever its size, and so
+can load an optimizer state that does not exist yet. It loads only keys that it is shown, so a run that has not begun shows them too.
 
 A run resumes *exactly* if every rank has its part, from the same layout and step. Otherwise all replicas go on from replica 0, as the
 program has loaded it, and from the outer optimizer.
@@ -33,11 +33,8 @@ from .values import pack, unpack
 
 _log = logging.getLogger("tutti")
 _CENTER, _PLAN = "method/center", "method/plan"  # entries of tutti::Synchronizer::save()
-_KEYS = ("step", "run", "scheduler", "outer optimizer")
 # A program may resume with other settings. The remaining numbers in a parameter group are state, as in Prodigy.
 _SETTINGS = (*optimizers.SCHEDULED, "initial_lr", "eps", "foreach", "fused", "capturable")
-
-
 # What a rank tells the others about its pending state. `step` is -1 if it has none.
 _Offer = collections.namedtuple("_Offer", ["step", "header", "has_own_part", "has_outer_state", "has_other_weights"])
 
@@ -91,11 +88,12 @@ class State:
         if "torch.distributed.checkpoint" in sys.modules:
             distributed_checkpoint.install()
         if self.pending:
-            # DCP would load into the same tensors, but then this state is replaced anyway.
             return {**self._without_values(self.pending["step"]), **self.pending}
         scheduler = self._run.schedule.scheduler
         if not has_method_state:
-            return {**self._without_values(self._run.step()), "scheduler": (scheduler and scheduler.state_dict(),)}
+            # Nothing is loaded into a run that has ended, so that needs no further keys.
+            make = self._without_values if self._run.last_step is None else self.at_step
+            return {**make(self._run.step()), "scheduler": (scheduler and scheduler.state_dict(),)}
         entries = self._run.timed(self._run.engine.save, False)
         # All arrays that no rank owns have a value for each parameter.
         arrays = {"center" if name == _CENTER else "momentum": (name, values) for name, values in entries.items()
@@ -171,7 +169,7 @@ class State:
         """Checks a state as far as this rank alone can, and keeps it for start(). Its weights go into the model at once, since no hook may
         see the first forward pass."""
         try:
-            missing = [key for key in _KEYS[:3] if key not in state]
+            missing = [key for key in ("step", "run", "scheduler") if key not in state]
             header = missing or json.loads(state["run"])
             problem = f"it lacks {missing}" if missing else None if int(state["step"]) >= 0 else f"its step is {state['step']}"
         except (TypeError, ValueError) as error:
