@@ -178,7 +178,7 @@ class NarrowedDdp:
 
 
 class NarrowedHsdp:
-    """Replaces HSDP's allreduce of one unit by what its result would be if all replicas had the gradient of this one."""
+    """Replaces HSDP's allreduce of one unit by one within the replica, scaled as if all replicas had the same gradient."""
 
     def __init__(self, parallelism, name, unit, end=None):
         if not hasattr(unit, "set_custom_all_reduce") or len(groups_of_unit(unit)) > 1:
@@ -209,7 +209,7 @@ def narrow_hsdp(parallelism, end=None):
 
 
 def keep_gradients_in_replica(parallelism, parameters, hooks):
-    """Returns the objects that do so."""
+    """Confines DDP or HSDP to this replica. Returns handles whose remove() undoes that."""
     ddp, end = parallelism.ddp, _EndOfBackward(hooks)
     if not ddp:
         return narrow_hsdp(parallelism, end)

@@ -17,7 +17,7 @@ from .groups import all_gather_numbers, local
 from .replica import sample_of
 
 _CHECKED_STEPS = 8
-_REPEATS = 3  # what happens in this many steps in a row is taken to happen in all
+_REPEATS = 3  # an event in this many consecutive steps is assumed to occur in every step
 _MAX_LONE_STEPS = 32  # of one optimizer, while another takes none
 
 
@@ -67,7 +67,7 @@ class _CrossingWatch:
 # ---- The loop
 
 class Checks:
-    """The checks of one run. The hooks call them at the events that their names say."""
+    """The checks of one run. Each method is named after the event at which it is called."""
 
     def __init__(self, run):
         self._run, self._replica = run, run.replica
@@ -192,7 +192,7 @@ class Checks:
                 self._stop_watching_backward()
 
     def _require_equal_copies(self, parameters):
-        """In a model with DTensors, ranks were taken to share what no placement says to be sharded; see Parallelism."""
+        """Verifies that tensors without a Shard placement are really replicated within the replica, as Parallelism assumes."""
         parallelism = self._run.parallelism
         by_group = collections.defaultdict(dict)
         for name, parameter in parameters.items():
@@ -208,13 +208,13 @@ class Checks:
     # ---- Replicas of bsp. Each rank adds two numbers to the totals of a gradient, so that this needs no collective.
 
     def drift(self):
-        """Returns a projection of the way that the weights have come, and 1. After the first steps, both are 0."""
+        """Returns a random projection of the change of the weights since the start, and 1. After the first steps, both are 0."""
         self._drift = None
         if self._first_sample is None:
             return [0, 0]
-        way = self._replica.sample().cpu() - self._first_sample
-        own = float(way @ torch.randn(len(way), generator=torch.Generator().manual_seed(0), device="cpu"))
-        self._drift = own, float(way.norm())
+        change = self._replica.sample().cpu() - self._first_sample
+        own = float(change @ torch.randn(len(change), generator=torch.Generator().manual_seed(0), device="cpu"))
+        self._drift = own, float(change.norm())
         return [own, 1]
 
     def stop_comparing_drift(self):

@@ -10,7 +10,7 @@ class CommonModel:
 
     def __init__(self, run):
         self._run, self._replica = run, run.replica
-        # What a schedule-free optimizer evaluates is another model than the one that it trains, so that is the one to average.
+        # A schedule-free optimizer has separate weights for evaluation, and those are the ones to average.
         self._modes = optimizers.modes_of(run.replica.optimizers)
         self._ddp_syncs_buffers = getattr(run.parallelism.ddp, "require_forward_param_sync", None)
         # The engine restores what it has replaced. The rest is kept here.

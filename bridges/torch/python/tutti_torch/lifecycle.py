@@ -87,7 +87,7 @@ class Lifecycle:
         return has_loaded
 
     def _meet_with_loaded_weights(self, reason, has_loaded):
-        """Meets the others, and starts again if the weights that some have loaded are other ones than they had."""
+        """Meets the others, and starts again if a load has changed the weights of any replica."""
         is_changed = has_loaded and not self._loads.has_weights_of_last_step()
         self._steps.meet(reason)
         flags = [[flag for flag, in replica] for replica in self._run.gather_from_job([is_changed])]

@@ -1,4 +1,4 @@
-"""What tutti knows about the insides of optimizers and schedulers."""
+"""What tutti knows about the internals of optimizers and schedulers."""
 import contextlib
 import copy
 import warnings
@@ -114,7 +114,7 @@ def _end_of_toy_run(optimizer, group, first, shift, gradients):
 
 
 def kept_of_an_exchange(optimizer):
-    """Returns the fraction of a foreign change of the weights that is left three steps later, or None if that cannot be found out.
+    """Returns the fraction of an external change of the weights that survives three steps, or None if the test cannot run.
 
     Two twins of the optimizer get the same gradients for a toy parameter, and one has its weights shifted. The original is not touched.
     """
