@@ -128,7 +128,7 @@ class Lifecycle:
     # ---- The calls of the program
 
     def _meet(self, reason):
-        if self._run.membership and self._steps.phase is Phase.WAITING and reason is not Meeting.FINISH:
+        if self._run.membership and self._steps.phase is Phase.WAITING:
             return
         self._start_if_due()
         self._steps.meet(reason)

@@ -166,8 +166,8 @@ class State:
     # ---- Loading
 
     def load(self, state):
-        """Checks a state as far as this rank alone can, and keeps it for start(). Its weights go into the model at once, since no hook may
-        see the first forward pass."""
+        """Checks a state as far as this rank alone can, and keeps it for start(). Its weights go into the model at once, because the first
+        forward pass may bypass our hooks."""
         try:
             missing = [key for key in ("step", "run", "scheduler") if key not in state]
             header = missing or json.loads(state["run"])
@@ -231,23 +231,22 @@ class State:
 
     def _outer_arrays(self):
         """Returns the outer optimizer of the pending state as entries for the engine, or None if it has other shards than this rank."""
-        entries = {}
+        entries, own, parts = {}, self._own_part(), list(self._parts())
         for key, (name, dtype) in json.loads(self.pending["run"])["arrays"].items():
             saved = self.pending["outer optimizer"].get(key)
             if saved is None:
                 continue
-            parts = list(self._parts())
             array, at = torch.empty(sum(rows.numel() for _, rows, _ in parts), dtype=getattr(torch, dtype), device="cpu"), 0
             for part, rows, place in parts:
                 values = saved.get(part)
-                is_own = self._own_part() or getattr(values, "global_offsets", None) == (place or {}).get("global_offsets")
+                is_own = own or getattr(values, "global_offsets", None) == (place or {}).get("global_offsets")
                 if values is None or values.shape != rows.shape or not is_own:
                     return None
                 array[at:at + rows.numel()].copy_(flat(torch.empty_like(rows, dtype=values.dtype, device="cpu").copy_(values)))
                 at += rows.numel()
             entries[name] = array
         is_exact_key = not self._parallelism.inside or distributed_checkpoint.can_shard_plain_tensors()
-        return entries if is_exact_key or self._own_part() else None
+        return entries if is_exact_key or own else None
 
     @torch.inference_mode(False)  # optimizers could not update tensors that were created in that mode
     @torch.no_grad()
