@@ -84,14 +84,14 @@ class ModelSynchronizer final : public torch::CustomClassHolder {
   std::vector<float> read_totals();
 
   /// These two collectives use the Synchronizer's communicator, so they cannot get out of order with those
-  /// that another thread of the program makes on the group. Call them when the ranks have met. Not with a
-  /// membership.
+  /// that another thread of the program makes on the group. Call them only where all ranks have synchronized.
+  /// Not supported in an elastic job.
   std::vector<std::int64_t> allgather(const std::vector<std::int64_t>& own);
-  /// `values` is a contiguous tensor on the CPU.
+  /// `values` must be a contiguous CPU tensor.
   void broadcast(const at::Tensor& values, Rank root);
 
   void finish();
-  /// Ends the run on this rank alone, without waiting. The other ranks get an error. Not with a membership.
+  /// Aborts the run without waiting for the other ranks, which get an error. Not supported in an elastic job.
   void abort();
   StateDict save(bool gathers_codec);
   void restore(const State& state);

@@ -27,8 +27,8 @@ TUTTI_API std::vector<CatalogEntry> list_methods();
 /// Returns the built-in codecs, and "auto".
 TUTTI_API std::vector<CatalogEntry> list_codecs();
 
-/// Splits a setting such as "local:period=16+int4" into its method and its codec, which may be empty. Only
-/// the name of a built-in codec counts after the +, since options may contain one too.
+/// Splits a setting such as "local:period=16+int4" into its method and its codec, which may be empty. A '+'
+/// is a separator only if the name of a built-in codec follows, since option values may also contain '+'.
 TUTTI_API std::pair<std::string, std::string> split_setting(std::string_view setting);
 
 }  // namespace tutti

@@ -60,7 +60,7 @@ struct SyncOptions {
   /// ReducerOptions::stream and bsp, they need Op::sum.
   std::size_t totals = 0;
   /// If true, the constructor leaves the tensors alone, so that the program can load weights later. Begin the
-  /// run with restore(), which then broadcasts rank 0's model unless the state has entries of the ranks.
+  /// run with restore(), which then broadcasts rank 0's model unless the state has per-rank entries.
   bool defers_broadcast = false;
 
   /// Reads a tensor that has no `values`, for example because it is not fp32. The span starts at element
@@ -216,10 +216,9 @@ class TUTTI_API Synchronizer {
   ///   may be dropped, giving two gradient requests in a row, and the step may jump. Select each batch by
   ///   Request::batch, Membership::rank() and Membership::size(), and end the loop based on the step.
   /// - Only next() and finish() communicate. Ranks do not synchronize at `until`, and may pass different
-  ///   values. use_common_model() keeps this rank's replica, which is
-  ///   closer to the mean than the center is. The result of save() omits codec state and in-flight exchanges,
-  ///   so any process can load it. Pass it to restore() before the first next(); the run resumes from the
-  ///   newest state that any process has.
+  ///   values. use_common_model() keeps this rank's replica, which is closer to the mean than the center is.
+  ///   The result of save() omits codec state and in-flight exchanges, so any process can load it. Pass it to
+  ///   restore() before the first next(); the run resumes from the newest state that any process has.
   /// - finish() ends the run for all processes. After request_stop(), later processes can resume it.
   /// - next() and finish() throw the errors of Membership::next(), after which save() still works, and
   ///   PeerLostError if the run has ended without this process. MembershipOptions::on_wait may also call
@@ -296,8 +295,8 @@ class TUTTI_API Synchronizer {
   void use_own_model();
 
   /// Ends the run, and leaves the mean of the replicas in every rank's tensors. If the method compresses
-  /// parameter changes, the remaining changes are flushed in one int8 allreduce. Collective. Throws
-  /// InvalidArgument if this rank still has optimizer steps to take; see next_without_data().
+  /// parameter updates, a last allreduce, quantized to int8, averages what has not been sent yet. Collective.
+  /// Throws InvalidArgument if this rank still has optimizer steps to take; see next_without_data().
   void finish();
 
   /// Returns what this rank needs to resume the run, besides its own model and optimizer. Call it after

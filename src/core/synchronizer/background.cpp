@@ -121,7 +121,7 @@ class BackgroundStepper final : public Stepper {
   void restore(const State& state) override {
     load_arrays(run_, state, policy_.center.state());
     // A straggler may already be at the staleness bound, which checkpoints do not record. So the first round
-    // after a restore waits for all ranks, unless the run only begins.
+    // after a restore waits for all ranks, except at step 0.
     needs_full_round_ = run_.step > 0;
   }
 

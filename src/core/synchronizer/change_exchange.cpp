@@ -18,7 +18,7 @@
 namespace tutti::synchronizer {
 namespace {
 
-/// Warm-up steps are slow, so the median step time is used only after this many.
+/// Steps to time before the median step time is trusted, since the warm-up steps are slow.
 constexpr std::uint64_t min_timed_steps = 5;
 
 /// Returns where a fragment begins. Unless the program has chosen that, it is at the fragment's share of the
@@ -383,7 +383,8 @@ CommonModel ChangeExchange::write_mean(const std::function<void()>& before_writi
   std::vector<float> buffer;  // `sum_` may hold a fragment that is not due yet
   const Survey found = survey(buffer);
   const CommonModel common = common_model_of(run_, found.is_sound, true);
-  // If all ranks have loaded the same weights, rounding their changes would only add an error.
+  // Identical replicas, as after loading a checkpoint, need no allreduce. It would only add quantization
+  // error.
   if (found.are_equally_changed() && differing_ranges(run_.world, run_.parameters).empty()) return common;
   bool has_written = false;
   for (std::size_t i = 0; i < fragments_.size(); ++i) {
@@ -460,7 +461,7 @@ void ChangeExchange::restore(const State& state) {
     const std::optional<std::uint64_t> sent_at = state.find_integer(name_in(i, "sent_at"));
     part.sent_at = sent_at.value_or(run_.step);
     part.exchanges = state.find_integer(name_in(i, "exchanges")).value_or(0);
-    // All ranks need the same divisor, but those of a new generation may have saved different ones.
+    // The divisor must match on all ranks. In an elastic job they may restore different states, so skip it.
     if (!run_.is_elastic) part.divisor = state.find_real(name_in(i, "divisor")).value_or(part.divisor);
     part.sum->restore(codecs, static_cast<float>(growth), sent_at && !run_.is_elastic);
     const std::optional<std::uint64_t> due = state.find_integer(name_in(i, "due"));

@@ -93,8 +93,8 @@ class ChangeExchange : private base::NonCopyable {
   struct Flight {
     enum class Stage : std::uint8_t {
       in_transit,
-      received,  ///< this rank has the sum and the reports
-      checked    ///< it has its share of the compression error, and knows that the sum can be used
+      received,  ///< the allreduce has completed, and all ranks' reports have arrived
+      checked    ///< the sum is valid, and this rank has its share of the compression error
     };
 
     std::size_t fragment = 0;

@@ -135,7 +135,7 @@ class Driver {
 
   /// Writes the common model to the tensors, and saves the old values in `own` unless it is null. Collective.
   void make_model_common(OwnModel* own);
-  /// Gives all ranks the parameters and buffers of rank 0. Only those that differ are sent. Collective.
+  /// Broadcasts rank 0's parameters and buffers, skipping those that already match on all ranks. Collective.
   void broadcast_model();
 
   base::OwningProcess process_;

@@ -211,8 +211,8 @@ void ReplicaCheck::record(std::size_t fragment, std::span<const Report> reports,
                    : std::max(0.0F, part.steps - static_cast<float>(own.steps));
   if (is_sound[rank] && own.steps > 0 && ++sound_exchanges_ >= 2 * exchanges_per_period) recent_drops_ = 0;
 
-  // If no other rank has taken a step, the cause may have been a jump of the learning rate. It must not end
-  // the run, so the next change may be larger.
+  // With no other rank's update to compare with, a large norm may just mean a higher learning rate. Raise the
+  // outlier threshold, so that this does not end the run.
   if (!is_sound[rank] && std::isfinite(own.norm) && !expected_norm(own, reports, is_sound)) {
     usual_norm_ *= static_cast<float>(max_ratio);
     return;

@@ -47,8 +47,9 @@ Summary summary_of(const Run& run, const State& state) {
   return summary;
 }
 
-/// A replica may have diverged since the last exchange, and a copy of it would defeat the outlier test. So
-/// among replicas with the same number of merges, prefer those near the center.
+/// Chooses the rank whose state the others copy. Among those with the most merges, it prefers replicas near
+/// the center: if a diverged replica were copied, the ranks would agree, and none would be seen as an
+/// outlier.
 const Summary& choose_source(std::span<const Summary> all) {
   const auto is_near = [&](const Summary& own) {
     constexpr double max_distance_ratio = 8;
