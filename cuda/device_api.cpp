@@ -4,9 +4,9 @@
 
 #include "base/error.hpp"
 #include "base/non_copyable.hpp"
+#include "base/shared_library.hpp"
 #include "cuda/availability.hpp"
 #include "cuda/kernels/registry.hpp"
-#include "cuda/shared_library.hpp"
 #include "tutti_config.hpp"
 
 #if TUTTI_HAVE_CUDA
@@ -216,7 +216,7 @@ class Runtime final : public DeviceApi {
 
  private:
   int devices_;
-  SharedLibrary driver_{"libcuda.so.1"};  ///< the runtime has loaded it already
+  base::SharedLibrary driver_{"libcuda.so.1"};  ///< the runtime has loaded it already
   decltype(&cuPointerGetAttributes) pointer_attributes_ =
       driver_.find<decltype(cuPointerGetAttributes)>("cuPointerGetAttributes");
   RuntimeKernels kernels_;

@@ -3,8 +3,8 @@
 #include <utility>
 
 #include "base/error.hpp"
+#include "base/shared_library.hpp"
 #include "cuda/nccl_api.hpp"
-#include "cuda/shared_library.hpp"
 #include "tutti_config.hpp"
 
 #if TUTTI_HAVE_NCCL
@@ -145,7 +145,7 @@ class RuntimeNccl final : public NcclApi {
     return library_.find<Function>(name);
   }
 
-  SharedLibrary library_{"libnccl.so.2"};
+  base::SharedLibrary library_{"libnccl.so.2"};
   decltype(&ncclGetVersion) version_ = find<decltype(ncclGetVersion)>("ncclGetVersion");
   decltype(&ncclGetUniqueId) unique_id_ = find<decltype(ncclGetUniqueId)>("ncclGetUniqueId");
   decltype(&ncclCommInitRankConfig) init_ = find<decltype(ncclCommInitRankConfig)>("ncclCommInitRankConfig");

@@ -1,10 +1,10 @@
 // Tests loading of the real CUDA, NCCL and cuBLAS libraries, as far as this is possible without a device.
 #include "cuda/device_api.hpp"
 
+#include "base/shared_library.hpp"
 #include "cuda/availability.hpp"
 #include "cuda/nccl_api.hpp"
 #include "cuda/open_system.hpp"
-#include "cuda/shared_library.hpp"
 #include "model/cuda/blas.hpp"
 #include "support/catch.hpp"
 #include "tutti/error.hpp"
@@ -35,8 +35,8 @@ TEST_CASE("cuBLAS without a device is an error") {
 }
 
 TEST_CASE("the first available library name is used, and missing names are reported") {
-  const cuda::SharedLibrary math("libnosuch.so.1", "libm.so.6");
+  const base::SharedLibrary math("libnosuch.so.1", "libm.so.6");
   CHECK(math.find<double(double)>("cos")(0.0) == 1.0);
   CHECK_THROWS_WITH(math.find<void()>("nosuch"), ContainsSubstring("nosuch"));
-  CHECK_THROWS_WITH(cuda::SharedLibrary("libnosuch.so.1"), ContainsSubstring("libnosuch.so.1"));
+  CHECK_THROWS_WITH(base::SharedLibrary("libnosuch.so.1"), ContainsSubstring("libnosuch.so.1"));
 }

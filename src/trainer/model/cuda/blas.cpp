@@ -1,7 +1,7 @@
 #include "model/cuda/blas.hpp"
 
 #include "base/error.hpp"
-#include "cuda/shared_library.hpp"
+#include "base/shared_library.hpp"
 #include "tutti_config.hpp"
 
 #if TUTTI_HAVE_CUDA
@@ -46,7 +46,7 @@ class Blas::Library {
   }
 
  private:
-  cuda::SharedLibrary library_{"libcublas.so.13", "libcublas.so.12"};
+  base::SharedLibrary library_{"libcublas.so.13", "libcublas.so.12"};
   decltype(&cublasCreate_v2) create_ = library_.find<decltype(cublasCreate_v2)>("cublasCreate_v2");
   decltype(&cublasDestroy_v2) destroy_ = library_.find<decltype(cublasDestroy_v2)>("cublasDestroy_v2");
   decltype(&cublasSetStream_v2) set_stream_ =

@@ -2,7 +2,7 @@
 
 #include <string>
 
-namespace tutti::cuda {
+namespace tutti::base {
 
 /// A library that is loaded at run time. It stays loaded until the process ends.
 class SharedLibrary {
@@ -23,4 +23,4 @@ class SharedLibrary {
   void* handle_ = nullptr;
 };
 
-}  // namespace tutti::cuda
+}  // namespace tutti::base
