@@ -19,6 +19,7 @@ dependencies:
   - nlohmann_json
   - openmpi
   - openssl
+  - libcurl
   - zlib
   # For scripts/run-mpi and `tutti report`
   - procps-ng

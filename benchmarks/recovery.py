@@ -1,11 +1,12 @@
 """Compares elastic training of tutti with torchft on three simulated hosts. It needs root, and `scripts/setup --frameworks`.
 
-    python recovery.py [--turns 5] [--methods bsp local] [--contenders torchft-tuned tutti-etcd]
+    python recovery.py [--turns 5] [--methods bsp local] [--contenders torchft-tuned tutti-etcd] [--ranks 2]
 
 With bsp, torchft 0.2.0 can fail an assertion in its DDP hook after the kill. That run counts as a failed recovery.
 
 In each turn, each contender trains the same small model with one process on each host. Two processes begin, a third one joins, all take
-some steps, and then one is killed, in each turn another. A fourth host runs the lighthouse or etcd.
+some steps, and then one is killed, in each turn another. A fourth host runs the lighthouse or etcd. With --ranks, each host is a site
+of that many processes, with DDP over Gloo inside it, and all of them are killed at once; only the method local is measured then.
 
 An exchange is the averaging of gradients in each step (bsp, and torchft's DDP), or of parameters after each period (local, and its
 LocalSGD). The table has the median and the range of these times, and the ratio of each median to that of the first contender:
@@ -72,6 +73,10 @@ def create_model():
     return model, torch.optim.SGD(model.parameters(), 0.01, momentum=0.9)
 
 
+def in_site(model):
+    return nn.parallel.DistributedDataParallel(model) if distributed.is_initialized() else model
+
+
 def take_step(model, optimizer):
     inputs = torch.randn(32, 64)
     optimizer.zero_grad()
@@ -82,7 +87,7 @@ def take_step(model, optimizer):
 # Each of these generators trains forever, and yields the step and the number of contributing ranks after each exchange.
 
 def train_torchft(limits, model, optimizer, method, host):
-    """Each host is a replica group of one rank."""
+    """Each host is a replica group."""
     def state_dict():
         return {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
 
@@ -90,12 +95,13 @@ def train_torchft(limits, model, optimizer, method, host):
         model.load_state_dict(state["model"])
         optimizer.load_state_dict(state["optimizer"])
 
-    store = distributed.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    rank, size = (distributed.get_rank(), distributed.get_world_size()) if distributed.is_initialized() else (0, 1)
+    store = distributed.TCPStore("127.0.0.1", 29520, is_master=rank == 0, wait_for_workers=False)
     group = torchft.ProcessGroupGloo(**{name: limit for name, limit in limits.items() if name == "timeout"})
-    manager = torchft.Manager(group, load_state_dict, state_dict, min_replica_size=RANKS - 1, rank=0, world_size=1, store_addr=f"h{host}",
+    manager = torchft.Manager(group, load_state_dict, state_dict, min_replica_size=RANKS - 1, rank=rank, world_size=size, store_addr=f"h{host}",
                               store_port=store.port, lighthouse_addr=f"http://{SERVER}:29510", replica_id=str(host), hostname=f"h{host}",
                               **limits)
-    wrapped = model, optimizer
+    wrapped = in_site(model), optimizer
     if method == "bsp":
         wrapped = torchft.DistributedDataParallel(manager, model), torchft.Optimizer(manager, optimizer)
     with LocalSGD(manager, model, optimizer, PERIODS[method]) if method == "local" else contextlib.nullcontext():
@@ -113,7 +119,7 @@ def specification(method):
 
 def train_elastic(store, model, optimizer, method, _host):
     members = tutti_torch.Membership(store, min_ranks=RANKS - 1, expected_ranks=RANKS - 1)
-    sync = tutti_torch.synchronize(model, optimizer, specification(method), across=members)
+    sync = tutti_torch.synchronize(model := in_site(model), optimizer, specification(method), across=members)
     while True:
         step, generation = sync.step, members.generation
         take_step(model, optimizer)
@@ -161,23 +167,32 @@ class Fork:
 
 
 class Worker(Fork):
-    """A training process. It builds its model, and then waits for start()."""
+    """The training processes of a host. They build their model, and then wait for start(). The first one reports."""
 
-    def __init__(self, hosts, host, train, method):
-        def body(pipe):
+    def __init__(self, hosts, host, train, method, ranks):
+        def body(pipe, rank=0):
             torch.manual_seed(os.getpid())  # so the checksums agree only if the state is transferred
             take_step(*create_model())  # the first step of a fork has many page faults
             model, optimizer = create_model()
             pipe.send("ready")
+            if ranks > 1:
+                distributed.init_process_group("gloo", f"file://{hosts.folder}/site{host}", rank=rank, world_size=ranks)
             pipe.recv()
-            for step, ranks in train(model, optimizer, method, host):
-                pipe.send((time.monotonic(), step, ranks, model[-1].bias[0].item()))
+            for step, members in train(model, optimizer, method, host):
+                if rank == 0:
+                    pipe.send((time.monotonic(), step, members, model[-1].bias[0].item()))
 
         super().__init__(hosts, host, body)
+        self._forks = [self, *(Fork(hosts, host, functools.partial(body, rank=rank)) for rank in range(1, ranks))]
         self._exchanges = []
 
     def start(self):
-        self.pipe.send("start")
+        for fork in self._forks:
+            fork.pipe.send("start")
+
+    def kill(self):
+        for fork in self._forks:
+            fork.process.kill()
 
     def exchanges(self):
         while self.pipe.poll():
@@ -251,7 +266,7 @@ def time_kill(workers, victim):
     survivors = [worker for worker in workers if worker is not victim]
     time.sleep(random.uniform(0, 0.1))
     start = time.monotonic()
-    victim.process.kill()
+    victim.kill()
     try:
         while not (exchange := find_exchange(survivors, after=start)) and time.monotonic() < start + MAX_RECOVERY:
             time.sleep(0.01)
@@ -267,7 +282,7 @@ def measure(contender, method, turn, options):
     """Returns the seconds for each measure that applies to the contender."""
     with Hosts(RANKS + 1) as hosts:
         train = prepare(contender, hosts, options)
-        workers = [Worker(hosts, host, train, method) for host in range(1, RANKS + 1)]
+        workers = [Worker(hosts, host, train, method, options.ranks) for host in range(1, RANKS + 1)]
         if contender == "tutti-fixed":
             for worker in workers:
                 worker.start()
@@ -295,11 +310,14 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--contenders", nargs="+", choices=CONTENDERS, default=CONTENDERS, help="tutti-fixed has no membership")
     parser.add_argument("--methods", nargs="+", choices=PERIODS, default=list(PERIODS))
+    parser.add_argument("--ranks", type=int, default=1, help="of each site")
     parser.add_argument("--turns", type=int, default=5)
     parser.add_argument("--steps", type=int, default=64, help="timed steps in each turn")
     parser.add_argument("--heartbeat-timeout", type=int, default=25, help="of torchft-tuned, in ms; it sends five heartbeats in this time")
     parser.add_argument("--timeout", type=int, default=500, help="of the operations of torchft-tuned, in ms")
     options = parser.parse_args()
+    if options.ranks > 1:
+        options.methods, options.contenders = ["local"], [each for each in options.contenders if each != "tutti-fixed"]
     os.environ.update(GLOO_SOCKET_IFNAME="net0", TUTTI_TUNING_FILE="off")
     torch.set_num_threads(1)
     create_model()  # the first optimizer imports much, which each process would repeat

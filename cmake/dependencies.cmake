@@ -73,6 +73,8 @@ if(TUTTI_OPENSSL)
     set(TUTTI_HAVE_OPENSSL 1)
   endif()
 endif()
+# Only its headers are needed here. libcurl brings thirty libraries with it, so it is loaded when a run uses etcd.
+find_package(CURL 7.58 QUIET)
 if(TUTTI_PARTS STREQUAL "all" OR TUTTI_DEVELOPER)  # the library's tests pass Eigen objects to collectives
   # No request suits both Eigen 3.4 and 5: each refuses the other's number, and 3.4 also refuses a range that includes 5.
   find_package(Eigen3 QUIET NO_MODULE)

@@ -424,7 +424,7 @@ tutti_result_t tutti_shards_of_rank(size_t shards, int32_t rank, int32_t ranks, 
 /// Settings of an elastic run; see tutti::MembershipOptions.
 typedef struct {
   size_t struct_size;
-  const char* store;       ///< a shared folder, or "etcd://HOST:PORT/PREFIX"
+  const char* store;       ///< a shared folder, "etcd://HOST:PORT/PREFIX" or "etcds://…"
   const char* identity;    ///< describes the run; a process whose identity differs is rejected
   int32_t min_ranks;       ///< by default 1; with fewer processes, they wait for more
   int32_t max_ranks;       ///< by default no limit; further processes wait as spares
@@ -515,8 +515,8 @@ typedef struct {
   /// The counterpart of `read`.
   tutti_result_t (*write)(void* user, size_t tensor, size_t offset, const float* from, size_t count);
   /// For elastic runs: serializes application state that is not in the tensors, including the optimizer state
-  /// if `for_training` is set. The bytes must stay valid until the next callback.
-  tutti_result_t (*pack_state)(void* user, int32_t for_training, const void** state, size_t* bytes);
+  /// if `with_optimizer` is set. The bytes must stay valid until the next callback.
+  tutti_result_t (*pack_state)(void* user, int32_t with_optimizer, const void** state, size_t* bytes);
   /// Restores what `pack_state` serialized. Set both or neither.
   tutti_result_t (*unpack_state)(void* user, const void* state, size_t bytes);
   /// Called on rank 0 with a line of JSON for each decision that depended on time.

@@ -4,8 +4,10 @@
 #include <functional>
 #include <memory>
 #include <optional>
+#include <span>
 #include <string>
 #include <string_view>
+#include <vector>
 
 #include "tutti/communicator.hpp"
 #include "tutti/export.hpp"
@@ -26,6 +28,10 @@
 /// A Synchronizer that is given a Membership does all this itself; see tutti/synchronizer.hpp.
 namespace tutti {
 
+namespace membership {
+class Member;
+}
+
 /// A write-once key-value store. Every membership decision goes through it, so it must not live in a process
 /// that may fail. Its functions are called from several threads, and throw SystemError while it is
 /// unreachable.
@@ -41,17 +47,30 @@ class TUTTI_API Store {
   virtual std::string propose(const std::string& key, const std::string& value) = 0;
   /// Returns the key's value, or nullopt if it is not set. Does not wait for it to be set.
   virtual std::optional<std::string> find(const std::string& key) = 0;
+  /// Returns the result of find() for each key. Override it if one request can read them all, since each
+  /// round trip to the store prolongs a change of members.
+  virtual std::vector<std::optional<std::string>> find_all(std::span<const std::string> keys);
 
   /// A host that all processes can reach, as in JoinOptions::common_host. Empty if there is none.
   virtual std::string host() const { return {}; }
+
+  /// Tells this store from others, and is the same in all its processes. Signatures include it, so values
+  /// that were copied from another store are ignored. It may be empty.
+  virtual std::string name() const { return {}; }
 };
 
 /// Opens a store. `location` is one of these:
 /// - A directory on a shared file system that supports hard links. It is created with mode 0700.
-/// - "etcd://HOST:PORT/PREFIX", for etcd 3.4 or later, without TLS. For failover, give a comma-separated
-///   list of HOST:PORT endpoints. Each run needs its own key prefix.
+/// - "etcd://HOST:PORT/PREFIX", for etcd 3.4 or later, or "etcds://…" with TLS. For failover, give a
+///   comma-separated list of HOST:PORT endpoints. Each run needs its own key prefix.
 ///
-/// Throws InvalidArgument for an invalid location, and SystemError if the folder cannot be created.
+/// etcd needs libcurl, and takes the variables of etcdctl. The server's certificate is verified against
+/// ETCDCTL_CACERT, or else SSL_CERT_FILE, or else the system's authorities. ETCDCTL_CERT and ETCDCTL_KEY name
+/// a client certificate. ETCDCTL_USER is USER:PASSWORD; "USER:PASSWORD@" before the first host works too, but
+/// other users of the machine can read a command line.
+///
+/// Throws InvalidArgument for an invalid location, and SystemError if the folder cannot be created. The
+/// first request throws InvalidArgument if the certificate or the password is refused.
 TUTTI_API std::shared_ptr<Store> open_store(const std::string& location);
 
 /// Settings of a Membership. All but `on_wait` should be the same in all processes.
@@ -81,9 +100,14 @@ struct MembershipOptions {
 ///
 /// At most one generation can complete a collective at any time: a collective needs all ranks, and a new
 /// generation needs a rank that has left the old one for good. The only exception is a generation of which no
-/// rank answers for five minutes. It is aborted as soon as it reaches the store again.
+/// rank answers, neither directly nor through the store, for five minutes. It is aborted as soon as it
+/// reaches the store again.
 ///
-/// Each process listens on one extra TCP port, used only as a liveness check.
+/// With TUTTI_SECRET_FILE, all values in the store are signed, and others are ignored. If the store loses its
+/// keys, the ranks write them again.
+///
+/// Each process has two TCP ports: one for its generation, and one that proves that it is alive. Both accept
+/// only loopback connections until a process on another host has announced itself in the store.
 class TUTTI_API Membership {
  public:
   /// Does not wait, and does not use the store yet. Throws InvalidArgument and SystemError.
@@ -110,12 +134,14 @@ class TUTTI_API Membership {
   ///
   /// `step` is the number of steps that this process's state includes, or 0 if it has no state. The process
   /// with the highest step becomes rank 0. All others must copy its state, even at the same step, since
-  /// theirs may differ.
+  /// theirs may differ. A state that this process had before it first joined counts only if it starts the
+  /// run, so an unrelated checkpoint never replaces a live model.
   ///
-  /// Throws InvalidArgument if the run has a different identity, secret file or library options, such as
-  /// TUTTI_ORDER. Throws TimeoutError if the store stays unreachable, if too few processes arrive, or after
-  /// three failures without a completed step, either of the same processes or of generations that this
-  /// process joins.
+  /// Throws InvalidArgument if the run has a different identity, version of tutti, secret file or library
+  /// options, such as TUTTI_ORDER, or if its ranks cannot connect to this process, as behind NAT. Throws
+  /// TimeoutError if the store or the ranks stay unreachable, if too few processes arrive, or after three
+  /// failures without a completed step, either of the same processes or of generations that this process
+  /// joins.
   Communicator* next(std::uint64_t step);
 
   /// Whether a process is waiting to join. Call it once per step; it sends no message. Ranks find out at
@@ -125,8 +151,8 @@ class TUTTI_API Membership {
 
   /// Ends the run for all processes, including spares. Collective over the generation; rank 0 should save the
   /// result first. If `is_complete` is false, processes that start later resume the run. Returns false if the
-  /// others have moved on without this generation; in that case, call next(). Throws the same errors as a
-  /// barrier.
+  /// others have moved on without this generation; in that case, call next(). If the store is
+  /// unreachable, it warns, and the run ends for its ranks only. Throws the same errors as a barrier.
   bool end(bool is_complete = true);
   /// Whether the run has ended and was marked complete.
   bool is_complete() const;
@@ -146,8 +172,8 @@ class TUTTI_API Membership {
   const std::string& change() const;
 
  private:
-  class Impl;
-  std::unique_ptr<Impl> impl_;
+  friend class membership::Member;
+  std::unique_ptr<membership::Member> member_;
 };
 
 }  // namespace tutti

@@ -69,11 +69,11 @@ struct SyncOptions {
   /// The counterpart of `read`. It may round the values to bf16 or fp16.
   std::function<void(std::size_t tensor, std::size_t offset, std::span<const float> from)> write = {};
 
-  /// With a Membership: serializes program state that is not in the tensors. If `for_training` is set, the
-  /// bytes go to a joining process and must include the optimizer state; tensors with an optimizer role are
-  /// then not sent. Otherwise finish() broadcasts rank 0's bytes, which hold the rest of the model, such as
-  /// counters. Called on the same terms as `read`.
-  std::function<std::string(bool for_training)> pack_state = {};
+  /// With a Membership: serializes program state that is not in the tensors, such as counters and the
+  /// learning-rate schedule. The bytes go to a joining process, and from rank 0 to all in finish(). If
+  /// `with_optimizer` is set, they must include the optimizer state; tensors with an optimizer role are then
+  /// not sent. Called on the same terms as `read`.
+  std::function<std::string(bool with_optimizer)> pack_state = {};
   /// Restores what `pack_state` serialized. Set both or neither.
   std::function<void(std::string_view bytes)> unpack_state = {};
 
@@ -215,15 +215,29 @@ class TUTTI_API Synchronizer {
   /// - When a rank fails or a process joins, next() and finish() continue in the next generation. A gradient
   ///   may be dropped, giving two gradient requests in a row, and the step may jump. Select each batch by
   ///   Request::batch, Membership::rank() and Membership::size(), and end the loop based on the step.
+  /// - With local steps and more than 2^17 parameters, a newcomer downloads the center and the outer momentum
+  ///   while the others train. It begins at the center, and keeps its own optimizer state and
+  ///   Request::update.
   /// - Only next() and finish() communicate. Ranks do not synchronize at `until`, and may pass different
   ///   values. use_common_model() keeps this rank's replica, which is closer to the mean than the center is.
   ///   The result of save() omits codec state and in-flight exchanges, so any process can load it. Pass it to
-  ///   restore() before the first next(); the run resumes from the newest state that any process has.
+  ///   restore() before the first next(); the run resumes from the newest state that any process has. A
+  ///   state has the ID of its run, and next() throws InvalidArgument if another run is training.
   /// - finish() ends the run for all processes. After request_stop(), later processes can resume it.
   /// - next() and finish() throw the errors of Membership::next(), after which save() still works, and
   ///   PeerLostError if the run has ended without this process. MembershipOptions::on_wait may also call
   ///   save().
   Synchronizer(Membership& members, std::vector<Tensor> tensors, const SyncOptions& options = {});
+  /// Makes all ranks of `site` one member of an elastic run. Sites may differ in size. Each rank has the
+  /// whole model and a Membership of its own, whose rank() and size() count sites. Collective.
+  ///
+  /// All ranks get the same requests. Each writes the gradient of its own batch to gradient(), and the site
+  /// reduces them in every step. So next(), next_without_data() and finish() are collective over `site`. Its
+  /// rank 0 does everything between sites; only its save() returns more than the step, and only its restore()
+  /// has an effect. If a rank fails, the site leaves the run, and its other ranks get PeerLostError: restart
+  /// the job, which then joins again. Throws InvalidArgument for ReducerOptions::shards.
+  Synchronizer(Membership& members, Communicator& site, std::vector<Tensor> tensors,
+               const SyncOptions& options = {});
   Synchronizer(Synchronizer&&) noexcept;
   Synchronizer& operator=(Synchronizer&&) noexcept;
   Synchronizer(const Synchronizer&) = delete;
@@ -308,6 +322,7 @@ class TUTTI_API Synchronizer {
   /// | `step` | completed steps of the run |
   /// | `ranks_differ` | 1 if ranks have different parameters or optimizer states, otherwise 0 |
   /// | `model_hash` | hash of the parameters' names and shapes |
+  /// | `run_id` | with a Membership, a random number that identifies the run |
   /// | `method/…` | such as the center of an outer optimizer |
   /// | `gathered_codec/…` | with `gathers_codec`, the result of Reducer::save(), for any number of ranks |
   ///

@@ -66,10 +66,10 @@ SyncOptions sync_options(const tutti_sync_config_t* config) {
     };
   }
   if (given.pack_state != nullptr) {
-    options.pack_state = [given](bool for_training) {
+    options.pack_state = [given](bool with_optimizer) {
       const void* state = nullptr;
       std::size_t bytes = 0;
-      check_callback(given.pack_state(given.user, for_training ? 1 : 0, &state, &bytes), "pack_state");
+      check_callback(given.pack_state(given.user, with_optimizer ? 1 : 0, &state, &bytes), "pack_state");
       return std::string(bytes_at(state, bytes, "state"));
     };
   }

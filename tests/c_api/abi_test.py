@@ -21,7 +21,7 @@ WITHOUT_C_FUNCTION = {
     "the whole identity is in the config": "Membership::add_identity",
     "a codec is a C++ class": " ".join(codec_interface()),
     "they are for bridges that support any method; a C program knows its own": "Synchronizer::traits list_methods list_codecs split_setting",
-    "C has the two built-in stores": "Store::Store Store::propose Store::find Store::host",
+    "C has the two built-in stores": "Store::Store Store::propose Store::find Store::find_all Store::host Store::name",
 }
 
 

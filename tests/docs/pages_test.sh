@@ -9,6 +9,7 @@
 #                        cluster   several hosts and Slurm. Lines that end with "# on HOST" run there, at the same time
 #                        build     a fresh clone, since they build or test it
 #                        conda     a user with nothing but micromamba; tests/package/clean_debian.sh runs these
+#                        internet  four machines, two behind NAT; tests/torch/internet_test.py runs these
 #                        gpu       a GPU; the test is skipped without one
 #                      The sed script shortens a measurement that would take many minutes, by fewer seeds or steps.
 #   ```text COMMAND    the output of the command: must be equal. With --update it is written into the page instead
@@ -65,7 +66,7 @@ complain() { failed=$((failed + 1)); printf 'FAILED: %s\n' "$*"; }
 # run_block PLACE TEXT [KIND [SED]]: runs the commands of a block, if they are of the kind that is being tested.
 run_block() {
   local script=$2 status begin=$SECONDS
-  is_kind "${3:-quick}" || [ "$3" = conda ] || complain "$1: unknown kind '$3'"
+  is_kind "${3:-quick}" || [[ $3 =~ ^(conda|internet)$ ]] || complain "$1: unknown kind '$3'"
   if [ -n "${4:-}" ]; then
     if ! script=$(sed "$4" <<<"$2") || [ "$script" = "$2" ]; then complain "$1: '$4' does not shorten the commands"; return; fi
   fi

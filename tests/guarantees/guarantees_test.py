@@ -45,7 +45,7 @@ WITHOUT_ROW = {
     "each asynchronous call uses them": "wait test",
     "Reducer::finish uses them": "Reducer::ready Reducer::pack Reducer::unpack Reducer::add_rows Reducer::rows",
     "they start and end a job, as tests/unit/session and tests/unit/mpi check": "Session join",
-    "they replace communicators, whose calls have rows, as tests/unit/membership checks": "open_store Store::Store Store::propose Store::find Store::host"
+    "they replace communicators, whose calls have rows, as tests/unit/membership checks": "open_store Store::Store Store::propose Store::find Store::find_all Store::host Store::name"
     + "".join(f" Membership::{name}" for name in "Membership run next someone_waits end is_complete generation change add_identity rank size abort".split()),
     "it is a column, and tests/unit/session checks that of Session": "abort",
 }

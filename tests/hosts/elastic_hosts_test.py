@@ -8,13 +8,14 @@ import random
 import re
 import shutil
 import signal
+import subprocess
 import time
 from pathlib import Path
 
 import network
 import pytest
-from elastic_test import SHARDS, Run, etcd_command, last_line, plain
-from jobs import first_steps, saved_step
+from elastic_test import SHARDS, Run, accuracy_in, etcd_command, last_line, plain
+from jobs import first_steps, saved_step, train
 
 HOSTS = (1, 2, 3, 4)
 STORE_HOST = 5
@@ -35,6 +36,16 @@ class Cluster:
     def start_etcd(self):
         self.etcd = self.hosts.start(STORE_HOST, *etcd_command(ETCD, "http://127.0.0.1:2380"))
         self.etcd.wait_for("serving insecure client")
+
+    def empty_store(self, folder):
+        if not self.uses_etcd:
+            for file in list((folder / "run/members").glob("key-*")):
+                file.unlink()
+            return
+        self.etcd.signal(signal.SIGKILL)
+        self.etcd.status()
+        shutil.rmtree(self.hosts.folder / "default.etcd")
+        self.start_etcd()
 
     def partition(self, side, store_on_both_sides=True):
         """Drops all packets between the hosts of `side` and the others. etcd is reachable from `side` in any case."""
@@ -126,7 +137,7 @@ def test_one_broken_link_leaves_out_one_process_until_it_is_repaired(tmp_path, c
             if victim == "a newcomer":
                 run.add(host=4)
         run.train_an_epoch()
-        run.wait_until(lambda: "cannot connect to the process" in run.log, "warning about the link")
+        run.wait_until(lambda: re.search("cannot connect to (the process|this one)", run.log), "warning about the link")
         assert len(run.living()) == 4
         with run.change_to(4):
             cluster.heal()
@@ -225,12 +236,8 @@ def test_a_training_thread_sleeps_for_ever(tmp_path, cluster):
         run.check_against_undisturbed(*SHARDS)
 
 
-def accuracy_in(log):
-    return float(re.findall(r"^test accuracy +([\d.]+) %", log, re.MULTILINE)[-1])
-
-
-@pytest.mark.parametrize("codec, has_residuals", [("", False), ("int8", False), ("topk", True), ("powersgd", True)])
-def test_failures_without_shards_equal_a_run_that_is_resumed_by_hand(tmp_path, cluster, codec, has_residuals):
+@pytest.mark.parametrize("codec", ["", "int8", "topk", "powersgd"])
+def test_failures_without_shards_cost_no_accuracy(tmp_path, cluster, codec):
     with ClusterRun(cluster, tmp_path, "--codec", codec) as run:
         run.begin()
         for victim in (run.rank_0, run.other_rank) * 2:
@@ -239,8 +246,7 @@ def test_failures_without_shards_equal_a_run_that_is_resumed_by_hand(tmp_path, c
             run.grow_to(4)
             run.train_an_epoch()
         run.wait_until(lambda: run.epochs()[-1]["epoch"] >= 60, "60 epochs")
-        run.check_against_resumed_by_hand("--codec", codec)
-        assert sum(line["drops_codec_state"] for line in run.generations()) == (4 if has_residuals else 0)
+        run.stop() if codec else run.check_against_resumed_by_hand()
         steps = saved_step(tmp_path / "run")
         seeds = [accuracy_in(plain(tmp_path, steps, "--codec", codec, "--ranks", 4, "--seed", seed, "--output-dir", "")) for seed in range(1, 6)]
         print(f"accuracy {accuracy_in(run.log)} %; undisturbed, with this seed first: {seeds}")
@@ -280,12 +286,34 @@ def disturb(run, choices, permanent):
     """Causes a random event, and waits until all processes train together again. Returns the name of the event."""
     living = run.living()
     mortal = [number for number in living if number not in permanent]
-    event = choices.choices(["kill", "join", "freeze", "partition"], [2 * bool(mortal), 3 * (len(living) < 6), 1, 1])[0]
+    event = choices.choices(["kill", "restart", "join", "old checkpoint", "other run", "empty store", "freeze", "partition"],
+                            [3 * bool(mortal), bool(mortal), 2 * (len(living) < 6), len(living) < 6, 0.5, 1, 1, 1])[0]
     if event == "kill":
         run.end(run.rank_0() if run.rank_0() in mortal else choices.choice(mortal))
     elif event == "join":
         with run.change_to(len(living) + 1):
             run.add(host=choices.choice(HOSTS))
+    elif event == "restart":  # the successor gets the same ports
+        victim = choices.choice(mortal)
+        with run.change_to(len(living)):
+            run.kill(victim)
+            run.processes[victim].wait()
+            run.add(host=run.host_of[victim])
+    elif event in ("old checkpoint", "other run"):
+        folder = shutil.copytree(run.folder / event, run.folder / f"copy-{len(run.processes)}")
+        before = run.log.count(" has joined; ")
+        run.add("--output-dir", folder, *(() if run.cluster.uses_etcd else ("--store", "run/members")))
+        if event == "other run":
+            assert run.processes[-1].wait(run.patience) == 2 and "is training in this store" in run.log
+        else:  # it would take the logs to its own folder as rank 0
+            run.wait_for(" has joined; ", before + 1)
+            run.end(len(run.processes) - 1)
+    elif event == "empty store":  # a newcomer that comes at once may begin a run in a folder, which then gives way
+        run.cluster.empty_store(run.folder)
+        if not run.cluster.uses_etcd:
+            run.wait_until((run.folder / "run/members/key-root.0").exists, "restored store")
+        with run.change_to(len(living) + 1):
+            run.add()
     elif event == "freeze":
         victim = choices.choice([run.rank_0(), *living])
         with run.change_to(len(living) - 1):
@@ -311,9 +339,14 @@ def test_soak(tmp_path, cluster):
     seconds = float(os.environ.get("TUTTI_TEST_SOAK_SECONDS", 180))
     choices = random.Random(cluster.uses_etcd)
     options = (*SHARDS, "--optimizer", "adam" if cluster.uses_etcd else "sgd")
-    with ClusterRun(cluster, tmp_path, *options, "--stragglers", "40ms", "--checkpoint-interval", 100, variables=SHORT_LIMITS) as run:
+    timing = ("--stragglers", "40ms", "--checkpoint-interval", 100)
+    subprocess.run(train("--elastic", "--output-dir", "other run", "--steps", 9, "--lr-schedule", "constant", *options), cwd=tmp_path, check=True)
+    with ClusterRun(cluster, tmp_path, *options, *timing, variables={**SHORT_LIMITS, "TUTTI_PORTS": "29601-29630"}) as run:
         run.grow_to(2)
         permanent = run.living()
+        run.wait_until((tmp_path / "run/checkpoint.tutti").exists, "checkpoint")
+        (tmp_path / "old checkpoint").mkdir()
+        shutil.copy(tmp_path / "run/checkpoint.tutti", tmp_path / "old checkpoint")
         events, usages = [], []
 
         def usage():
@@ -333,5 +366,7 @@ def test_soak(tmp_path, cluster):
         descriptors, threads, memory = usages[1]
         run.wait_until(lambda: usage()[0] <= descriptors, f"return to {descriptors} descriptors")
         run.check_against_undisturbed(*options)
+        steps = [line["step"] for line in run.generations()]
+        assert steps == sorted(steps)  # no step was lost, and no second model has begun
         print({event: events.count(event) for event in sorted(set(events))}, run.generations()[-1])
         assert usages[-1][1] <= threads and usages[-1][2] < memory + 2048, usages

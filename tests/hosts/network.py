@@ -154,6 +154,16 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.f
             if rate:
                 self.run(host, f"tc qdisc add dev far{host} root tbf rate {rate}bit burst 128kb latency 50ms")
 
+    def put_behind_nat(self, host, router):
+        """Takes a host off net0. It then reaches the others only through `router`, which gives each connection a random port."""
+        self._ip(host, [f"link add inside type veth peer name lan netns {self.namespace(router)}", "address flush dev net0",
+                        "address add 192.168.7.2/24 dev inside", "link set inside up"])
+        self._ip(router, ["address add 192.168.7.1/24 dev lan", "link set lan up"])
+        self._ip(host, ["link set net0 down", "route add default via 192.168.7.1"])
+        self.set_names(host, {f"{self.name}{host}": "192.168.7.2"})
+        self.run(router, "sysctl -qw net.ipv4.ip_forward=1")
+        self.run(router, ["nft", "table ip nat { chain out { type nat hook postrouting priority 100; oifname net0 masquerade fully-random; }; }"])
+
     def limit_links(self, rate):
         """Limits what each host sends on net0, or what each site sends. Within sites, hosts then have 1 Gbit/s.
 

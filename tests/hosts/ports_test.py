@@ -48,18 +48,17 @@ def test_a_job_on_one_host_keeps_only_loopback_ports_and_no_socket_for_shared_me
 
 
 @pytest.mark.parametrize(("interface", "address"), [("", "*"), ("net0", "10.94.0.1")])
-def test_presence_and_rendezvous(hosts, interface, address):
+def test_an_elastic_run_listens_on_loopback_until_another_host_comes(hosts, interface, address):
     command = train(*ENDLESS, "--elastic", "--output-dir", "run")
     variables = {**PORTS, "TUTTI_INTERFACE": interface}
-    first = hosts.start(1, *command, **variables)
-    first.wait_for("1 rank begins")
-    expect(hosts, 1, f"{address}:29601")
-    hosts.filter_input(1, "tcp dport 29602 drop")
-    hosts.start(2, *command, **variables)
-    expect(hosts, 1, f"{address}:29601", f"{address}:29602")
-    hosts.run(1, "nft flush ruleset")
-    first.wait_for("2 ranks continue")
-    expect(hosts, 1, f"{address}:29601", "10.94.0.1:29602")
+    first = hosts.start(1, *command, "--ranks", 2, **variables)
+    first.wait_for("2 ranks begin")
+    expect(hosts, 1, *["127.0.0.1:any"] * 4)
+    second = hosts.start(2, *command, **variables)
+    wait_until(lambda: "3 ranks continue" in first.output + second.output, lambda: first.output + second.output)
+    outside = address if address == "*" else "10.94.0.2"
+    expect(hosts, 2, "127.0.0.1:any", f"{outside}:29601", f"{outside}:29602")
+    expect(hosts, 1, *["127.0.0.1:any"] * 2, *(f"{address}:{port}" for port in range(29601, 29605)))
 
 
 def test_registry_and_feed(hosts):

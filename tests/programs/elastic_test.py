@@ -10,7 +10,6 @@ import signal
 import socket
 import subprocess
 import urllib.request
-import zlib
 from pathlib import Path
 
 import pytest
@@ -44,14 +43,6 @@ def last_line(path, event):
             if (line := json.loads(text))["event"] == event:
                 return line
     return {}
-
-
-def drop_codec_state(path):
-    """Rewrites a checkpoint so that the state of its codec has another name, which the trainer does not read."""
-    contents = path.read_bytes()
-    end = 8 + int.from_bytes(contents[:8], "little")
-    contents = contents[:40] + b"00000000" + contents[48:end].replace(b'"codec/', b'"cedoc/') + contents[end:]
-    path.write_bytes(contents[:40] + b"%08x" % zlib.crc32(contents) + contents[48:])
 
 
 class Run(Job):
@@ -157,8 +148,6 @@ class Run(Job):
         last = self.stop()
         generations = self.generations()
         for line, until in zip(generations, [line["step"] for line in generations[1:]] + [last], strict=True):
-            if line["drops_codec_state"]:
-                drop_codec_state(self.folder / "plain/checkpoint.tutti")
             by_hand = plain(self.folder, until, *options, "--ranks", line["ranks"], "--resume", "plain", "--output-dir", "plain")
         assert hash_in(self.log) == hash_in(by_hand)
 
@@ -265,7 +254,7 @@ def test_too_few_ranks_give_up(tmp_path):
         run.train_an_epoch()
         run.kill(0)
         assert run.processes[1].wait(120) == 75
-        assert "fewer than 2 processes have come" in run.log and saved_step(tmp_path / "run") > 0
+        assert "fewer than 2 processes have joined" in run.log and saved_step(tmp_path / "run") > 0
 
 
 def test_the_same_command_continues_after_all_have_ended(tmp_path):
@@ -294,7 +283,7 @@ def test_the_launcher_replaces_a_process(tmp_path):
 def test_a_complete_run_is_not_trained_again_unless_it_gets_more_steps(tmp_path):
     with Run(tmp_path, *SHARDS, "--ranks", 2, steps=10) as run:
         assert run.add().wait() == [0], run.log
-        assert run.add().wait() == [0, 0] and "have completed the run" in run.log and len(run.generations()) == 1
+        assert run.add().wait() == [0, 0] and "nothing is left to train" in run.log and len(run.generations()) == 1
         assert run.add("--steps", 20).wait() == [0, 0, 0] and run.generations()[-1]["step"] == 10
         assert hash_in(run.log) == hash_in(plain(tmp_path, 20, "--output-dir", "", *SHARDS))
 
@@ -349,7 +338,7 @@ def test_divergence_ends_all_ranks(tmp_path):
 
 
 @pytest.mark.parametrize("options, variables, message", [
-    (("--sync", "local"), {}, "cannot be used with --sync local"),
+    (("--sync", "gossip"), {}, "cannot be used with --sync gossip"),
     (("--layout", "tensor"), {}, "cannot be used with --layout tensor"),
     (("--device", "cuda"), {}, "cannot be used with --device cuda"),
     (("--output-dir", ""), {}, "needs an --output-dir"),
@@ -365,27 +354,53 @@ def test_what_cannot_be_elastic_is_refused(tmp_path, options, variables, message
         assert "epoch" not in run.log
 
 
-@pytest.mark.parametrize("codec", ["topk", *(pytest.param(codec, marks=long) for codec in ("", "int8", "powersgd"))])
-def test_planned_changes_equal_runs_that_are_resumed_by_hand(tmp_path, codec):
-    """Without shards the result depends on the ranks of each step, and on the residuals, which a planned change keeps."""
-    with Run(tmp_path, "--codec", codec) as run:
+def test_planned_changes_equal_runs_that_are_resumed_by_hand(tmp_path):
+    """Without shards the result depends on the ranks of each step."""
+    with Run(tmp_path) as run:
         for ranks in (1, 3):
             run.grow_to(ranks)
             run.train_an_epoch()
         run.end(run.rank_0(), signal.SIGTERM)
-        run.check_against_resumed_by_hand("--codec", codec)
-        assert not any(line["drops_codec_state"] for line in run.generations()), run.log
+        run.check_against_resumed_by_hand()
 
 
-def test_a_failure_drops_the_residuals(tmp_path):
-    with Run(tmp_path, "--codec", "topk") as run:
+def accuracy_in(log):
+    return float(re.findall(r"^test accuracy +([\d.]+) %", log, re.MULTILINE)[-1])
+
+
+@pytest.mark.parametrize("options", [
+    ("--codec", "topk"), ("--sync", "local:period=4:fragments=2:delay=1:outer-momentum=auto:pace=auto", "--codec", "int4"),
+    pytest.param(("--sync", "auto"), marks=long), pytest.param(("--sync", "local:period=3:warmup=30", "--optimizer", "adam"), marks=long),
+    pytest.param(("--codec", "powersgd"), marks=long)], ids=lambda options: options[1])
+def test_methods_and_codecs_learn_through_changes_and_a_restart(tmp_path, options):
+    with Run(tmp_path, *options) as run:
         run.grow_to(3)
         run.train_an_epoch()
         run.end(run.rank_0())
-        assert run.generations()[-1]["drops_codec_state"] and "the state of the codec" in run.log
+        assert run.end(run.rank_0(), signal.SIGTERM) == 75
+        run.grow_to(2)
         run.train_an_epoch()
-        run.stop()
+        stopped = run.stop()
         assert "bit-identical on 2 ranks" in run.log
+        run.grow_to(1)
+        assert run.generations()[-1]["step"] == stopped
+        run.wait_until(lambda: run.epochs()[-1]["epoch"] >= 8, "eighth epoch")
+        run.stop()
+        assert accuracy_in(run.log) > 85, run.log
+
+
+def test_a_checkpoint_of_another_run_is_refused_and_kept(tmp_path):
+    (tmp_path / "other").mkdir()
+    with Run(tmp_path / "other") as other:
+        other.grow_to(1)
+        other.train_an_epoch()
+        saved = other.stop()
+    with Run(tmp_path) as run:
+        run.grow_to(1)
+        stranger = run.start([*run.command, "--store", str(tmp_path / "run/members")], tmp_path / "other").processes[1]
+        assert stranger.wait(30) == 2 and f"this process has step {saved} of the run" in run.log, run.log
+        assert len(run.generations()) == 1 and saved_step(tmp_path / "other/run") == saved
+        run.stop()
 
 
 @long

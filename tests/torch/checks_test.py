@@ -2,6 +2,7 @@
 import contextlib
 import copy
 import dataclasses
+import functools
 import itertools
 import warnings
 
@@ -370,18 +371,19 @@ def test_an_exception_leaves_the_run_without_waiting(method, is_elastic, tmp_pat
 
     def body(rank):
         across = Membership(tmp_path, expected_ranks=2) if is_elastic else None
+        steps = functools.partial(train, data=rank)
         expected = KeyError if rank == 0 else None if is_elastic else distributed.DistBackendError
         with pytest.raises(expected) if expected else contextlib.nullcontext():
             with synchronize(model := create(), optimizer := adam(model), method, across=across) as sync:
                 # With local SGD, rank 0 has an exchange in flight that rank 1 has not begun.
-                train(model, optimizer, range(4 if rank == 0 and method != "bsp" else 3))
+                steps(model, optimizer, range(4 if rank == 0 and method != "bsp" else 3))
                 if rank == 0:
                     raise KeyError
                 assert has_left.wait(PATIENCE)
                 while sync.step < 20:
-                    train(model, optimizer, [sync.step])
+                    steps(model, optimizer, [sync.step])
         [has_left, has_ended][rank].set()
         assert has_ended.wait(PATIENCE)
-        train(model, optimizer, range(9))  # the hooks are gone
-        distributed.barrier()
-    run_ranks(2, body)
+        steps(model, optimizer, range(9))  # the hooks are gone
+        is_elastic or distributed.barrier()
+    run_ranks(2, body, **{"join": lambda *_: None} if is_elastic else {})  # the ranks of a job would be one member

@@ -13,6 +13,7 @@ from membership_test import Processes
 from parallelism_test import OVER_TCP
 from programs import ROOT
 from ranks import PATIENCE, PROCESSES, run_ranks, wait_until
+from sites_test import start_site
 from synchronize_test import require_equal_replicas, values
 from torch import distributed
 
@@ -360,3 +361,61 @@ def test_trainer_follows_an_elastic_run_through_a_death_and_an_arrival(tmp_path)
     finally:
         processes.kill()
     assert survivor == newcomer
+
+
+@pytest.mark.parametrize("framework", ["trainer", "lightning"])
+def test_a_site_of_two_ranks_joins_a_run_of_a_framework(tmp_path, framework):
+    is_due, rates = PROCESSES.Event(), {}
+
+    def before_step(members, step, optimizer):
+        rates[step] = optimizer.param_groups[0]["lr"]
+        if step == 5 and members.size == 1:
+            is_due.set()
+            wait_until(members._engine.someone_waits)
+
+    def with_trainer(members):
+        class Watch(transformers.TrainerCallback):
+            def on_step_begin(self, args, state, control, optimizer=None, **_):
+                before_step(members, state.global_step, optimizer)
+
+        settings = transformers.TrainingArguments(tmp_path / str(os.getpid()), max_steps=14, learning_rate=0.014, save_steps=10, use_cpu=True,
+                                                  disable_tqdm=True, report_to=[], logging_strategy="no")
+        trainer = Trainer(gpt(), settings, train_dataset=[{"input_ids": row, "labels": row} for row in ROWS],
+                          callbacks=[tutti_torch.trainer_callback(METHOD, across=members), Watch()])
+        trainer.train()
+        return trainer.model, trainer.state.global_step
+
+    def with_lightning(members):
+        class Scheduled(Module):
+            def configure_optimizers(self):
+                optimizer = torch.optim.AdamW(self.parameters(), 0.014)
+                return [optimizer], [{"scheduler": torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, 14), "interval": "step"}]
+
+            def on_train_batch_start(self, *_):
+                before_step(members, self.global_step, self.trainer.optimizers[0])
+
+        is_site = distributed.is_initialized()
+        trainer = lightning.Trainer(accelerator="cpu", devices=1 + is_site, max_steps=14, logger=False, enable_progress_bar=False,
+                                    strategy=lightning.strategies.DDPStrategy(process_group_backend="tutti") if is_site else "auto",
+                                    callbacks=[tutti_torch.lightning_callback(METHOD, across=members)], enable_model_summary=False,
+                                    default_root_dir=tmp_path / str(is_site), limit_val_batches=0)
+        trainer.fit(module := Scheduled(), torch.utils.data.DataLoader(ROWS[:32], 4))
+        return module, trainer.global_step
+
+    def train():
+        if distributed.is_initialized():
+            set_variables(distributed.get_rank())
+        model, step = (with_trainer if framework == "trainer" else with_lightning)(tutti_torch.Membership(tmp_path / "store"))
+        assert step == 14 and min(rates) == (6 if distributed.is_initialized() else 0)
+        assert rates == pytest.approx({step: 0.001 * (14 - step) for step in rates})
+        return values(model).tolist()
+
+    processes = Processes()
+    try:
+        start_site(processes, tmp_path, 1, train)
+        assert is_due.wait(3 * PATIENCE)
+        start_site(processes, tmp_path, 2, train)
+        first, *others = processes.results()
+    finally:
+        processes.kill()
+    assert others == [first, first]

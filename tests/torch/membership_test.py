@@ -18,7 +18,7 @@ from programs import is_long
 from ranks import PATIENCE, PROCESSES, in_forked_child, run_ranks, wait_until
 from torch import distributed, nn
 
-from tutti_torch import Membership, lightning_callback, synchronize
+from tutti_torch import Membership, synchronize
 
 STEPS = 40
 STREAMING = ("local:period=4:fragments=2:delay=2:outer-momentum=0.3", "int4")
@@ -354,12 +354,8 @@ def test_invalid_arguments(tmp_path):
         members = Membership(tmp_path)
         with pytest.raises(ValueError, match="'gossip' cannot be used with a membership; use one of auto, bsp, local"):
             synchronize(program.model, program.optimizer, "gossip", across=members)
-        with pytest.raises(ValueError, match="DDP or FSDP2"):
-            synchronize(nn.parallel.DistributedDataParallel(program.model), program.optimizer, across=members)
         with pytest.raises(TypeError, match="or a tutti_torch.Membership"):
             synchronize(program.model, program.optimizer, across=str(tmp_path))
-        with pytest.raises(ValueError, match="cannot take a membership"):
-            lightning_callback("local", across=members)
         with pytest.raises(ValueError, match="invalid store 'redis://host'"):
             Membership("redis://host")
         with pytest.raises(ValueError, match="min_ranks 3 or max_ranks 2"):

@@ -228,6 +228,7 @@ def test_elastic_column(fault, path, tmp_path):
     has_gone_on = PROCESSES.Event()
 
     def body(rank):
+        distributed.destroy_process_group()  # the ranks of a job would be one member
         prepared = []
         for number, (method, codec) in enumerate(ELASTIC_ROWS.values()):
             model = create(8)

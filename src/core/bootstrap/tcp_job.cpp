@@ -197,14 +197,14 @@ std::unique_ptr<Job> join_job(const Rendezvous& rendezvous, const JoinOptions& o
                               const base::Log& log) {
   Participant participant = make_participant(rendezvous.rank, rendezvous.size, Seconds(options.timeout), log);
   participant.check = options.on_wait;
-  return join_job(participant, rendezvous, options.common_host);
+  base::raise_descriptor_limit();
+  return join_job(
+      rendezvous_through_store(participant, rendezvous, base::without_brackets(options.common_host)),
+      participant);
 }
 
-std::unique_ptr<Job> join_job(const Participant& participant, const Rendezvous& rendezvous,
-                              const std::string& common_host) {
-  base::raise_descriptor_limit();
-  return std::make_unique<TcpJob>(
-      rendezvous_through_store(participant, rendezvous, base::without_brackets(common_host)), participant);
+std::unique_ptr<Job> join_job(net::AddressBook book, const Participant& participant) {
+  return std::make_unique<TcpJob>(std::move(book), participant);
 }
 
 bool can_meet_without_mpi(const Launcher& launcher) {

@@ -15,9 +15,8 @@ namespace tutti::bootstrap {
 /// Connects the processes that the store of `rendezvous` brings together. Collective. Throws what
 /// rendezvous_through_store() throws, and PeerLostError if a process cannot be reached.
 std::unique_ptr<Job> join_job(const Rendezvous& rendezvous, const JoinOptions& options, const base::Log& log);
-/// Does the same with explicit settings instead of the environment's.
-std::unique_ptr<Job> join_job(const Participant& participant, const Rendezvous& rendezvous,
-                              const std::string& common_host);
+/// Connects processes that know each other's addresses already, and so need no rendezvous. It does not wait.
+std::unique_ptr<Job> join_job(net::AddressBook book, const Participant& participant);
 
 /// Whether the launcher tells its processes enough for start_tcp_job().
 bool can_meet_without_mpi(const Launcher& launcher);

@@ -1,1 +1,6 @@
-tutti_layer(membership SOURCES etcd_store.cpp folder_store.cpp membership.cpp presence.cpp roll_call.cpp)
+tutti_layer(membership SOURCES admission.cpp download.cpp etcd_store.cpp folder_store.cpp ledger.cpp member.cpp membership.cpp presence.cpp
+                               roll_call.cpp watcher.cpp)
+if(CURL_FOUND)
+  target_include_directories(tutti_membership SYSTEM PRIVATE ${CURL_INCLUDE_DIRS})
+endif()
+set_source_files_properties(etcd_store.cpp PROPERTIES COMPILE_DEFINITIONS TUTTI_HAVE_CURL=$<BOOL:${CURL_FOUND}> SKIP_UNITY_BUILD_INCLUSION ON)

@@ -1,11 +1,19 @@
+#include "base/error.hpp"
+#include "membership/stores.hpp"
+
+#if TUTTI_HAVE_CURL
+#include <curl/curl.h>
+
 #include <algorithm>
 #include <array>
 #include <atomic>
+#include <mutex>
 #include <vector>
 
-#include "base/error.hpp"
 #include "base/json.hpp"
-#include "membership/stores.hpp"
+#include "base/non_copyable.hpp"
+#include "base/options.hpp"
+#include "base/shared_library.hpp"
 #include "net/socket.hpp"
 
 namespace tutti::membership {
@@ -39,21 +47,130 @@ std::string from_base64(std::string_view text) {
   return bytes;
 }
 
-/// Uses the JSON gateway of etcd's API v3, whose reads are linearizable by default. Each request has a
-/// connection of its own, in HTTP/1.0, so an answer ends with the connection and is never chunked.
+/// The functions of libcurl that this file uses.
+struct Curl {
+  /// Loads the library on first use. Throws InvalidArgument if it is not installed.
+  static const Curl& get() {
+    try {
+      static const Curl curl;
+      return curl;
+    } catch (const SystemError& error) {
+      base::fail<InvalidArgument>("etcd as a store needs libcurl: {}; install it, for example as libcurl4",
+                                  error.what());
+    }
+  }
+
+  base::SharedLibrary library{"libcurl.so.4", "libcurl-gnutls.so.4"};
+  CURLcode initialized = library.find<decltype(curl_global_init)>("curl_global_init")(CURL_GLOBAL_DEFAULT);
+  decltype(&curl_easy_init) init = library.find<decltype(curl_easy_init)>("curl_easy_init");
+  decltype(&curl_easy_cleanup) cleanup = library.find<decltype(curl_easy_cleanup)>("curl_easy_cleanup");
+  decltype(&curl_easy_setopt) set = library.find<decltype(curl_easy_setopt)>("curl_easy_setopt");
+  decltype(&curl_easy_perform) perform = library.find<decltype(curl_easy_perform)>("curl_easy_perform");
+  decltype(&curl_easy_getinfo) info = library.find<decltype(curl_easy_getinfo)>("curl_easy_getinfo");
+  decltype(&curl_easy_strerror) describe = library.find<decltype(curl_easy_strerror)>("curl_easy_strerror");
+};
+
+/// The server has refused a password or a certificate, or has no valid certificate itself.
+class Refused : public SystemError {
+ public:
+  using SystemError::SystemError;
+};
+
+/// Sends requests over a connection that it keeps open. For one thread at a time.
+class HttpClient : private base::NonCopyable {
+ public:
+  struct Response {
+    long status = 0;
+    std::string body = {};
+  };
+
+  HttpClient() : handle_(curl_.init()) {
+    if (handle_ == nullptr) throw SystemError("cannot initialize libcurl");
+    constexpr long timeout_seconds = 5;
+    curl_.set(handle_, CURLOPT_TIMEOUT, timeout_seconds);
+    curl_.set(handle_, CURLOPT_NOSIGNAL, 1L);
+    curl_.set(handle_, CURLOPT_PROXY, "");  // the route to the store selects the network of the run
+    curl_.set(handle_, CURLOPT_HTTP_VERSION, long{CURL_HTTP_VERSION_1_1});
+    curl_.set(handle_, CURLOPT_ERRORBUFFER, problem_.data());
+    curl_.set(handle_, CURLOPT_WRITEFUNCTION, &HttpClient::append);
+    set_file(CURLOPT_CAINFO, "SSL_CERT_FILE");
+    set_file(CURLOPT_CAINFO, "ETCDCTL_CACERT");
+    set_file(CURLOPT_SSLCERT, "ETCDCTL_CERT");
+    set_file(CURLOPT_SSLKEY, "ETCDCTL_KEY");
+  }
+
+  ~HttpClient() { curl_.cleanup(handle_); }
+
+  /// Throws SystemError if there is no response.
+  Response post(const std::string& url, const std::string& body, const std::string& token) {
+    // Without a value, a header is left out. Expect would cost a round trip.
+    std::string expect = "Expect:";
+    std::string authorization = token.empty() ? "Authorization:" : "Authorization: " + token;
+    curl_slist last_header{expect.data(), nullptr};
+    curl_slist headers{authorization.data(), &last_header};
+    Response response;
+    problem_.front() = '\0';
+    curl_.set(handle_, CURLOPT_URL, url.c_str());
+    curl_.set(handle_, CURLOPT_HTTPHEADER, &headers);
+    curl_.set(handle_, CURLOPT_POSTFIELDS, body.c_str());
+    curl_.set(handle_, CURLOPT_WRITEDATA, &response.body);
+    const CURLcode result = curl_.perform(handle_);
+    const std::string_view problem = problem_.front() != '\0' ? problem_.data() : curl_.describe(result);
+    if (result == CURLE_PEER_FAILED_VERIFICATION || result == CURLE_SSL_CACERT_BADFILE)
+      base::fail<Refused>("{}; name the authority that has signed its certificate in ETCDCTL_CACERT",
+                          problem);
+    if (result == CURLE_SSL_CERTPROBLEM ||
+        (result != CURLE_OK && problem.find("certificate") != std::string_view::npos))
+      base::fail<Refused>("{}; name a client certificate in ETCDCTL_CERT and ETCDCTL_KEY", problem);
+    if (result != CURLE_OK) throw SystemError(std::string(problem));
+    curl_.info(handle_, CURLINFO_RESPONSE_CODE, &response.status);
+    return response;
+  }
+
+ private:
+  static std::size_t append(char* bytes, std::size_t /*one*/, std::size_t count, void* to) noexcept {
+    std::string& body = *static_cast<std::string*>(to);
+    try {
+      if (body.size() + count <= max_value_bytes) return body.append(bytes, count), count;
+    } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): the request fails
+    }
+    return 0;
+  }
+
+  void set_file(CURLoption option, const char* variable) {
+    if (const auto path = base::environment(variable)) curl_.set(handle_, option, path->c_str());
+  }
+
+  const Curl& curl_ = Curl::get();
+  CURL* handle_;
+  std::array<char, CURL_ERROR_SIZE> problem_{};
+};
+
+/// Uses the JSON gateway of etcd's API v3, whose reads are linearizable by default. Every call is one
+/// transaction, and so one round trip.
 class EtcdStore final : public Store {
  public:
-  explicit EtcdStore(const std::string& location) {
-    const std::string_view rest = std::string_view(location).substr(etcd_scheme.size());
+  explicit EtcdStore(std::string_view location) : scheme_(location.starts_with("etcds:") ? "https" : "http") {
+    std::string_view rest = location.substr(location.find("://") + 3);
+    std::string login = base::environment("ETCDCTL_USER").value_or("");
+    if (const std::size_t at = rest.rfind('@'); at != std::string_view::npos) {
+      login = rest.substr(0, at);
+      rest.remove_prefix(at + 1);
+    }
+    const std::size_t colon = login.find(':');
+    user_ = login.substr(0, colon);
+    password_ = colon != std::string::npos ? login.substr(colon + 1)
+                                           : base::environment("ETCDCTL_PASSWORD").value_or("");
     const std::size_t slash = rest.find('/');
     base::require(slash != std::string_view::npos && slash > 0 && slash + 1 < rest.size(),
                   "invalid store '{}': expected etcd://HOST:PORT/PREFIX, with a prefix for this run only",
-                  location);
+                  without_password(location));
     prefix_ = fmt::format("{}/", rest.substr(slash + 1));
     for (std::size_t begin = 0, end = 0; begin < slash; begin = end + 1) {
       end = std::min(rest.find(',', begin), slash);
       servers_.push_back(net::Address::parse(rest.substr(begin, end - begin)));
     }
+    idle_.push_back(std::make_unique<HttpClient>());
   }
 
   std::string propose(const std::string& key, const std::string& value) override {
@@ -63,72 +180,136 @@ class EtcdStore final : public Store {
     Json put;
     put["request_put"] = Json{{"key", name}, {"value", to_base64(value)}};
     transaction["success"].push_back(put);
-    const Json answer = post("txn", transaction);
+    transaction["failure"].push_back(range_of(key));
+    const Json answer = transact(transaction);
     if (answer.contains("succeeded") && answer.at("succeeded").dump() == "true") return value;
-    std::optional<std::string> winner = find(key);
-    if (!winner) base::fail<SystemError>("the key '{}{}' no longer exists in etcd", prefix_, key);
-    return std::move(*winner);
+    return value_in(answer, 0).value_or("");
   }
 
-  std::optional<std::string> find(const std::string& key) override {
-    Json range;
-    range["key"] = to_base64(prefix_ + key);
-    const Json answer = post("range", range);
-    if (!answer.contains("kvs")) return std::nullopt;
-    try {
-      return from_base64(answer.at("kvs").at(std::size_t{0}).at("value").get<std::string>());
-    } catch (const Json::Error& error) {
-      base::fail<SystemError>("etcd has no valid value for the key '{}{}': {}", prefix_, key, error.what());
+  std::optional<std::string> find(const std::string& key) override { return find_all({&key, 1}).front(); }
+
+  std::vector<std::optional<std::string>> find_all(std::span<const std::string> keys) override {
+    constexpr std::size_t max_operations = 128;  // etcd's default limit for a transaction
+    std::vector<std::optional<std::string>> values;
+    while (values.size() < keys.size()) {
+      const std::size_t count = std::min(max_operations, keys.size() - values.size());
+      Json transaction;
+      for (const std::string& key : keys.subspan(values.size(), count))
+        transaction["success"].push_back(range_of(key));
+      const Json answer = transact(transaction);
+      for (std::size_t i = 0; i < count; ++i) values.push_back(value_in(answer, i));
     }
+    return values;
   }
 
   std::string host() const override { return servers_.front().host; }
 
+  std::string name() const override { return prefix_; }
+
  private:
-  static constexpr Seconds timeout{5};
+  Json range_of(const std::string& key) const {
+    Json range;
+    range["request_range"]["key"] = to_base64(prefix_ + key);
+    return range;
+  }
+
+  /// Returns what the operation with this index of a transaction has read.
+  static std::optional<std::string> value_in(const Json& answer, std::size_t index) {
+    try {
+      const Json& range = answer.at("responses").at(index).at("response_range");
+      if (!range.contains("kvs")) return std::nullopt;
+      return from_base64(range.at("kvs").at(std::size_t{0}).value("value", ""));
+    } catch (const Json::Error& error) {
+      base::fail<SystemError>("etcd has sent an incomplete response: {}", error.what());
+    }
+  }
 
   /// Asks the server that has answered last. After a failure, the next request goes to the next one.
-  Json post(std::string_view method, const Json& request) {
+  Json transact(const Json& transaction) {
+    std::unique_ptr<HttpClient> client = take_client();
     std::string problem;
     for (std::size_t attempt = 0; attempt < servers_.size(); ++attempt) {
       const std::size_t index = current_;
       try {
-        return ask(servers_[index], method, request.dump());
+        Json answer = ask(*client, servers_[index], transaction.dump());
+        has_answered_ = true;
+        const std::scoped_lock lock(mutex_);
+        idle_.push_back(std::move(client));
+        return answer;
       } catch (const std::runtime_error& error) {
         problem = fmt::format("cannot use etcd at {}: {}", servers_[index].text(), error.what());
+        // A wrong setting shows at once. Later, it may be an attack or a restart, which must not end the run.
+        if (dynamic_cast<const Refused*>(&error) != nullptr && !has_answered_) throw InvalidArgument(problem);
         current_ = (index + 1) % servers_.size();
       }
     }
     throw SystemError(problem);
   }
 
-  static Json ask(const net::Address& server, std::string_view method, const std::string& body) {
-    net::Socket socket = net::Socket::connect(server, timeout);
-    socket.set_total_timeout(timeout);
-    const std::string request =
-        fmt::format("POST /v3/kv/{} HTTP/1.0\r\nHost: {}\r\nContent-Length: {}\r\n\r\n{}", method,
-                    server.text(), body.size(), body);
-    socket.send(std::as_bytes(std::span(request)));
-    std::string answer;
-    try {
-      for (std::array<char, 4096> buffer{}; answer.size() < max_value_bytes;)
-        answer.append(buffer.data(), socket.receive_some(std::as_writable_bytes(std::span(buffer))));
-    } catch (const PeerLostError&) {  // NOLINT(bugprone-empty-catch): an answer that is cut short is no JSON
-    }
-    const std::size_t end_of_header = answer.find("\r\n\r\n");
-    if (end_of_header == std::string::npos) throw SystemError("its response is not HTTP");
-    const std::string content = answer.substr(end_of_header + 4);
-    if (answer.substr(0, answer.find('\r')).find(" 200") == std::string::npos)
-      base::fail<SystemError>("{}: {}", answer.substr(0, answer.find('\r')), content.substr(0, 300));
+  /// Each thread needs a connection of its own, so that a request that hangs delays no other.
+  std::unique_ptr<HttpClient> take_client() {
+    const std::scoped_lock lock(mutex_);
+    if (idle_.empty()) return std::make_unique<HttpClient>();
+    std::unique_ptr<HttpClient> client = std::move(idle_.back());
+    idle_.pop_back();
+    return client;
+  }
+
+  Json ask(HttpClient& client, const net::Address& server, const std::string& transaction) {
+    const std::string base = fmt::format("{}://{}/v3/", scheme_, server.text());
+    const auto post = [&](const std::string& token) {
+      return client.post(base + "kv/txn", transaction, token);
+    };
+    HttpClient::Response response = post(token());
+    // Tokens expire, and a server forgets them when it restarts.
+    if (is_denied(response) && !user_.empty()) response = post(log_in(client, base));
+    return parse(response);
+  }
+
+  std::string token() {
+    const std::scoped_lock lock(mutex_);
+    return token_;
+  }
+
+  std::string log_in(HttpClient& client, const std::string& base) {
+    const Json login{{"name", user_}, {"password", password_}};
+    std::string token = parse(client.post(base + "auth/authenticate", login.dump(), "")).value("token", "");
+    std::erase_if(token, [](char letter) { return letter == '\r' || letter == '\n'; });
+    const std::scoped_lock lock(mutex_);
+    return token_ = token;
+  }
+
+  static bool is_denied(const HttpClient::Response& response) {
+    const auto says = [&](std::string_view text) { return response.body.find(text) != std::string::npos; };
+    return response.status != 200 &&
+           (response.status == 401 || response.status == 403 || says("user name is empty") ||
+            says("authentication failed") || says("auth token") || says("auth store"));
+  }
+
+  static Json parse(const HttpClient::Response& response) {
+    if (is_denied(response))
+      base::fail<Refused>(
+          "{:.200}; set ETCDCTL_USER to USER:PASSWORD of a user who may write under this prefix",
+          response.body);
+    if (response.status != 200)
+      base::fail<SystemError>("HTTP status {}: {:.200}", response.status, response.body);
     // Without this field, the answer of some other server would look like a missing key.
-    Json result = Json::parse(content);
+    Json result = Json::parse(response.body);
     if (!result.contains("header")) throw SystemError("its response does not come from etcd");
     return result;
   }
 
+  std::string scheme_;
+  std::string user_;
+  std::string password_;
   std::vector<net::Address> servers_;
-  std::atomic<std::size_t> current_ = 0;
   std::string prefix_;
+  std::atomic<std::size_t> current_ = 0;
+  std::atomic<bool> has_answered_ = false;
+
+  std::mutex mutex_;  ///< guards the members below
+  std::vector<std::unique_ptr<HttpClient>> idle_;
+  std::string token_;
 };
 
 }  // namespace
@@ -138,3 +319,13 @@ std::shared_ptr<Store> open_etcd_store(const std::string& location) {
 }
 
 }  // namespace tutti::membership
+
+#else
+
+std::shared_ptr<tutti::Store> tutti::membership::open_etcd_store(const std::string& /*location*/) {
+  throw InvalidArgument(
+      "this build cannot use etcd as a store; install the headers of libcurl, such as libcurl4-openssl-dev, "
+      "and build tutti again");
+}
+
+#endif

@@ -1,61 +1,307 @@
 #include "membership/presence.hpp"
 
-#include <cerrno>
-#include <list>
+#include <pthread.h>
 
+#include <algorithm>
+#include <csignal>
+#include <utility>
+
+#include "base/error.hpp"
+#include "base/host.hpp"
 #include "net/poller.hpp"
 
 namespace tutti::membership {
+namespace {
 
-Presence::Presence(const std::string& common_host, const base::NetworkOptions& options)
-    : listener_(
-          contact_.listen(common_host.empty() ? "" : net::outside_address_towards(common_host), options)) {}
+constexpr const char* loopback_host = "127.0.0.1";
+/// The lane of a probe from a process that has just written to the store.
+constexpr std::uint8_t news_lane = 1;
+/// Time after which a process that nobody asks about is forgotten.
+constexpr Seconds target_lifetime{3600};
 
-bool Presence::discard_probes() {
-  bool was_probed = false;
-  try {
-    while (listener_.socket().try_accept()) was_probed = true;
-  } catch (const SystemError&) {  // NOLINT(bugprone-empty-catch): out of descriptors; retried later
-  }
-  return was_probed;
+std::string route_towards(const std::string& host) {
+  return host.empty() ? "" : net::outside_address_towards(host);
 }
 
-std::vector<Liveness> Presence::probe(std::span<const net::Contact> others, Seconds timeout) const {
-  struct Attempt {
-    std::size_t process;
-    net::Socket socket;
-  };
+}  // namespace
 
-  std::vector<Liveness> results(others.size(), Liveness::unreachable);
-  std::list<Attempt> attempts;
-  for (std::size_t i = 0; i < others.size(); ++i) {
-    for (const net::Address& address : others[i].addresses_for(contact_)) {
-      // Hosts can have the same address on a private network, such as Docker's. It would lead to this
-      // one.
-      if (others[i].stack != contact_.stack && net::source_address_towards(address.host) == address.host)
-        continue;
-      try {
-        attempts.push_back({i, net::Socket::start_connect(address)});
-      } catch (const Error&) {  // NOLINT(bugprone-empty-catch): it stays unreachable at this address
+Presence::Presence(std::string common_host, base::NetworkOptions options, base::Log log)
+    : common_host_(std::move(common_host)),
+      options_(std::move(options)),
+      log_(std::move(log)),
+      credentials_(net::Credentials::create(options_)),
+      patience_(std::max(options_.host_timeout / 20, Seconds(0.1))),
+      uploads_(interrupt_, options_.host_timeout) {
+  bind();
+  thread_ = std::thread([this] { run(); });
+}
+
+Presence::~Presence() {
+  close();
+  thread_.join();
+}
+
+// ---- Ports
+
+Presence::Port Presence::make_port(net::Contact& contact) const {
+  Port port{.outside = std::make_unique<net::Stream>(contact.reserve(route_, options_)),
+            .loopback = std::make_unique<net::Stream>(net::Socket::listen({loopback_host, 0}))};
+  port.numbers = {std::exchange(contact.port, 0), port.loopback->socket().local().port};
+  if (is_open_) port.outside->socket().start_listening();
+  return port;
+}
+
+void Presence::bind() {
+  listeners_.clear();
+  presence_ = {};
+  group_ = {};
+  route_ = route_towards(common_host_);
+  networks_ = net::describe_networks();
+  presence_ = make_port(contact_);
+  listen_on(presence_.loopback);
+  if (is_open_) listen_on(presence_.outside);
+}
+
+void Presence::listen_on(std::unique_ptr<net::Stream>& socket) {
+  // Probes for a predecessor on this port are normal, so refusals are not logged.
+  listeners_.emplace_back(std::move(std::exchange(socket, nullptr)->socket()), credentials_, log_,
+                          [](const std::string&, std::string_view) {});
+  interrupt_.raise();
+}
+
+Entry Presence::entry() const {
+  const std::scoped_lock lock(mutex_);
+  return {.name = name(),
+          .contact = contact_,
+          .presence = presence_.numbers,
+          .group = group_.numbers,
+          .is_open = is_open_};
+}
+
+void Presence::open_for(const Entry& other) {
+  const std::scoped_lock lock(mutex_);
+  if (is_open_ || is_closed_ || other.contact.stack == contact_.stack) return;
+  // The port of the group comes first: whoever has a proof from outside may connect to it.
+  for (const Port* const port : {&group_, &presence_}) {
+    if (port->outside) port->outside->socket().start_listening();
+  }
+  is_open_ = true;
+  if (presence_.outside) listen_on(presence_.outside);
+}
+
+void Presence::follow_address(bool all_networks) {
+  const std::string route = route_towards(common_host_);
+  const std::scoped_lock lock(mutex_);
+  const bool has_changed = route.empty()
+                               ? route_.empty() && all_networks && net::describe_networks() != networks_
+                               : route != route_;
+  if (has_changed && !is_closed_) bind();
+}
+
+void Presence::close() {
+  {
+    const std::scoped_lock lock(mutex_);
+    is_closed_ = true;
+    listeners_.clear();
+    presence_ = {};
+    group_ = {};
+  }
+  interrupt_.raise();
+  has_event_.notify_all();
+}
+
+void Presence::prepare_group_port() {
+  const std::scoped_lock lock(mutex_);
+  if (is_closed_)
+    throw Error("this process has left the run for good; create a new Membership to join it again");
+  net::Contact same = contact_;
+  if (!group_.outside) group_ = make_port(same);
+}
+
+net::Socket Presence::take_group_port(bool loopback) {
+  const std::scoped_lock lock(mutex_);
+  const Port port = std::exchange(group_, {});
+  return port.outside ? std::move((loopback ? port.loopback : port.outside)->socket()) : net::Socket();
+}
+
+// ---- Probes
+
+std::vector<net::Address> Presence::all_addresses_of(const Entry& process) const {
+  if (process.contact.stack == contact_.stack) return {{loopback_host, process.presence.loopback}};
+  std::vector<net::Address> addresses;
+  for (const std::string& host : process.contact.hosts)
+    addresses.emplace_back(host, process.presence.outside);
+  const auto known = targets_.find(process.name);
+  if (known != targets_.end())
+    std::ranges::stable_partition(
+        addresses, [&](const net::Address& each) { return each.host == known->second.finding.host; });
+  return addresses;
+}
+
+std::vector<net::Address> Presence::addresses_of(const Entry& process) const {
+  const std::scoped_lock lock(mutex_);
+  return all_addresses_of(process);
+}
+
+void Presence::probe(std::span<const Entry> processes, Seconds max_age, bool has_news) {
+  const std::scoped_lock lock(mutex_);
+  const Seconds now = base::SteadyClock().now();
+  for (const Entry& process : processes) {
+    if (process.name == name()) continue;
+    Target& target = targets_.try_emplace(process.name, Target{.entry = process}).first->second;
+    const bool has_moved = target.entry.contact.hosts != process.contact.hosts ||
+                           target.entry.presence.outside != process.presence.outside ||
+                           target.entry.presence.loopback != process.presence.loopback;
+    if (has_moved) target = {.entry = process};
+    const bool is_due = target.dials.empty() && (!target.ended || now - *target.ended >= max_age);
+    if (is_due || has_news) start(target, has_news);
+  }
+}
+
+void Presence::probe_again(const Entry& process) {
+  const std::scoped_lock lock(mutex_);
+  Target& target = targets_.try_emplace(process.name, Target{.entry = process}).first->second;
+  target.entry = process;
+  target.finding.liveness = Liveness::unknown;
+  start(target, false);
+}
+
+void Presence::start(Target& target, bool has_news) {
+  target.dials.clear();
+  target.credentials = credentials_;
+  target.credentials.token = target.entry.name;
+  target.began = base::SteadyClock().now();
+  target.was_refused = false;
+  const net::Hello hello{.purpose = net::Purpose::probe, .lane = has_news ? news_lane : std::uint8_t{0}};
+  const bool is_local = target.entry.contact.stack == contact_.stack;
+  for (const net::Address& address : all_addresses_of(target.entry)) {
+    // Hosts can have the same address on a private network, such as Docker's. It would lead to this one.
+    if (!is_local && net::source_address_towards(address.host) == address.host) continue;
+    target.dials.emplace_back(address.host, net::Dial({address}, target.credentials, hello));
+    if (address.host == target.finding.host) break;  // a silent second address would delay a refusal
+  }
+  if (target.dials.empty()) {
+    target.ended = target.began;
+    report(target, Liveness::unreachable);
+  }
+  interrupt_.raise();
+}
+
+void Presence::advance(Target& target, net::Poller& poller) {
+  if (target.dials.empty()) return;
+  const Seconds waited = poller.now() - target.began;
+  bool is_proved = false;
+  std::erase_if(target.dials, [&](std::pair<std::string, net::Dial>& attempt) {
+    auto& [host, dial] = attempt;
+    if (dial.advance(poller) != nullptr) {
+      is_proved = true;
+      target.finding.host = host;
+      target.finding.duration = waited;
+    }
+    target.was_refused =
+        target.was_refused || (dial.failures() > 0 && dial.failure() != net::Dial::Failure::silent);
+    return dial.failures() > 0;
+  });
+  const bool is_late = waited >= patience_;
+  const bool is_accepted = !is_proved && is_late && std::ranges::any_of(target.dials, [](const auto& each) {
+    return each.second.is_acknowledged();
+  });
+  if (!is_proved && !target.dials.empty()) {
+    if (!is_late) return poller.wake_at(target.began + patience_);
+    // The answer may still come, but a host that vanishes meanwhile must be noticed too.
+    if (is_accepted && waited < 10 * patience_) {
+      poller.wake_at(target.began + 10 * patience_);
+      return report(target, Liveness::mute);
+    }
+  }
+  target.dials.clear();
+  target.ended = poller.now();
+  if (is_proved || is_accepted) return report(target, is_proved ? Liveness::alive : Liveness::mute);
+  if (target.was_refused)
+    return report(target, target.entry.contact.stack == contact_.stack ? Liveness::ended : Liveness::refused);
+  target.finding.host.clear();
+  report(target, Liveness::unreachable);
+}
+
+void Presence::report(Target& target, Liveness liveness) {
+  if (std::exchange(target.finding.liveness, liveness) == liveness) return;
+  ++events_.findings;
+  has_event_.notify_all();
+}
+
+Finding Presence::finding(const std::string& process) const {
+  if (process == name()) return {.liveness = Liveness::alive};
+  const std::scoped_lock lock(mutex_);
+  const auto found = targets_.find(process);
+  return found == targets_.end() ? Finding{} : found->second.finding;
+}
+
+void Presence::forget() {
+  const std::scoped_lock lock(mutex_);
+  const Seconds now = base::SteadyClock().now();
+  std::erase_if(targets_, [&](const auto& each) {
+    return each.second.finding.liveness != Liveness::alive || now - each.second.began > target_lifetime;
+  });
+  for (auto& [process, target] : targets_) {
+    target.dials.clear();
+    target.ended.reset();
+    target.finding.liveness = Liveness::unknown;
+  }
+}
+
+// ---- Waiting
+
+void Presence::await_finding(Seen& seen, Seconds limit) {
+  std::unique_lock lock(mutex_);
+  has_event_.wait_for(lock, limit, [&] { return seen.findings != events_.findings; });
+  seen = events_;
+}
+
+void Presence::await_news(Seen& seen, Seconds limit) {
+  std::unique_lock lock(mutex_);
+  has_event_.wait_for(lock, limit, [&] { return seen.news != events_.news || is_closed_; });
+  seen = events_;
+}
+
+void Presence::wake() {
+  const std::scoped_lock lock(mutex_);
+  ++events_.news;
+  has_event_.notify_all();
+}
+
+void Presence::run() {
+  base::mark_library_thread();
+  sigset_t all{};
+  sigfillset(&all);
+  pthread_sigmask(SIG_BLOCK, &all, nullptr);
+  for (net::Poller poller;; poller.wait()) {
+    const std::scoped_lock lock(mutex_);
+    if (is_closed_) return;
+    interrupt_.reset();
+    poller.watch(interrupt_.descriptor());
+    try {
+      run_once(poller);
+    } catch (const std::exception& error) {  // usually out of memory, which may pass
+      log_.once(base::Level::warning, "cannot answer the probes of other processes: {}", error.what());
+      poller.wake_at(poller.now() + Seconds(0.1));
+    }
+  }
+}
+
+void Presence::run_once(net::Poller& poller) {
+  for (net::Listener& listener : listeners_) {
+    for (net::Caller& caller : listener.advance(poller)) {
+      listener.welcome(*caller.stream);
+      if (caller.hello.purpose == net::Purpose::download) {
+        uploads_.accept(std::move(caller.stream));
+      } else if (caller.hello.lane == news_lane) {
+        ++events_.news;
+        has_event_.notify_all();
       }
     }
   }
-  net::Poller poller;
-  for (const Seconds deadline = poller.now() + timeout; !attempts.empty() && poller.now() < deadline;) {
-    std::erase_if(attempts, [&](const Attempt& attempt) {
-      const std::optional<int> error = attempt.socket.connect_result();
-      Liveness& result = results[attempt.process];
-      if (error == 0) result = Liveness::alive;
-      if (error == ECONNREFUSED && result == Liveness::unreachable) result = Liveness::ended;
-      return error.has_value();
-    });
-    std::erase_if(attempts,
-                  [&](const Attempt& attempt) { return results[attempt.process] != Liveness::unreachable; });
-    for (const Attempt& attempt : attempts) poller.watch(attempt.socket.descriptor(), POLLOUT);
-    poller.wake_at(deadline);
-    if (!attempts.empty()) poller.wait();
-  }
-  return results;
+  for (auto& [process, target] : targets_) advance(target, poller);
+  uploads_.serve(poller);
 }
 
 }  // namespace tutti::membership

@@ -8,14 +8,12 @@
 
 #include "base/error.hpp"
 #include "base/json.hpp"
+#include "net/handshake.hpp"
 
 namespace tutti::membership {
 namespace {
 
 using base::Json;
-
-/// Version of the protocol. It is the first field of all values.
-constexpr int format = 1;
 
 bool has_name(const std::vector<Entry>& entries, const std::string& name) {
   return std::ranges::find(entries, name, &Entry::name) != entries.end();
@@ -24,8 +22,7 @@ bool has_name(const std::vector<Entry>& entries, const std::string& name) {
 template <class Read>
 auto decode_fields(const std::string& encoded, const Read& read) {
   try {
-    const Json fields = Json::parse(encoded);
-    if (fields.at("format").get<int>() == format) return read(fields);
+    return read(Json::parse(encoded));
   } catch (const Json::Error&) {  // NOLINT(bugprone-empty-catch): reported below
   }
   base::fail<InvalidArgument>(
@@ -46,6 +43,17 @@ std::vector<std::string> strings_in(const Json& array) {
   return all;
 }
 
+std::string token_in(const Json& text) {
+  std::string token = text.get<std::string>();
+  if (!net::is_token(token)) throw Json::Error("no token");
+  return token;
+}
+
+PortNumbers ports_in(const Json& pair) {
+  const auto [outside, loopback] = pair.get<std::pair<std::uint16_t, std::uint16_t>>();
+  return {outside, loopback};
+}
+
 std::vector<Entry> decode_all(const Json& array) {
   std::vector<Entry> all;
   for (const std::string& each : strings_in(array)) all.push_back(Entry::decode(each));
@@ -53,15 +61,16 @@ std::vector<Entry> decode_all(const Json& array) {
 }
 
 /// Removes processes until no reported broken link is left between the rest. `processes` is sorted by
-/// preference. Newcomers go first, so a rank of `previous` remains if there was one.
+/// preference. Newcomers go first, so a rank of `previous` remains if there was one. Of two ends of a link
+/// that works in one direction only, the one that cannot be reached goes, since it may be behind NAT.
 std::vector<Entry> without_broken_links(std::vector<Entry> processes, const Decision& previous) {
   for (;;) {
     std::map<std::string, std::size_t> broken_links;
     for (const Entry& entry : processes) {
       for (const std::string& other : entry.cannot_reach) {
         if (!has_name(processes, other)) continue;
-        ++broken_links[entry.name];
-        ++broken_links[other];
+        broken_links[entry.name] += 2;
+        broken_links[other] += 3;
       }
     }
     if (broken_links.empty()) return processes;
@@ -71,6 +80,25 @@ std::vector<Entry> without_broken_links(std::vector<Entry> processes, const Deci
     };
     const auto last_worst = std::ranges::max_element(processes.rbegin(), processes.rend(), {}, blame);
     processes.erase(std::prev(last_worst.base()));
+  }
+}
+
+/// Sets the run of a decision. Removes the processes with the state of another run, and sets the step to 0
+/// where a state does not count.
+void choose_run(Decision& decision, std::vector<Entry>& processes, const Decision& previous, bool is_live) {
+  const bool may_continue =
+      previous.identity == decision.identity && previous.kind != Decision::Kind::complete;
+  const std::uint64_t last_run = may_continue ? previous.run_id : 0;
+  const Entry newest = std::ranges::max(processes, {}, [&](const Entry& entry) {
+    return std::pair(entry.step > 0 && last_run != 0 && entry.run_id == last_run, entry.step);
+  });
+  const bool has_known_state = newest.step > 0 && newest.run_id != 0;
+  decision.run_id = !is_live && has_known_state ? newest.run_id : last_run;
+  std::erase_if(processes, [&](const Entry& entry) {
+    return entry.step > 0 && entry.run_id != 0 && entry.run_id != decision.run_id;
+  });
+  for (Entry& entry : processes) {
+    if (entry.run_id != decision.run_id && (is_live || has_known_state)) entry.step = 0;
   }
 }
 
@@ -98,10 +126,13 @@ std::vector<Entry> admitted(std::vector<Entry> processes, const Decision& previo
 }  // namespace
 
 std::string Entry::encode() const {
-  return Json{{"format", format},
-              {"name", name},
+  return Json{{"name", name},
               {"contact", contact.encode()},
+              {"presence", {presence.outside, presence.loopback}},
+              {"group", {group.outside, group.loopback}},
+              {"is open", is_open},
               {"step", step},
+              {"run", run_id},
               {"roll call", roll_call.count()},
               {"grace", grace.count()},
               {"reaches first", reaches_first},
@@ -113,9 +144,13 @@ std::string Entry::encode() const {
 
 Entry Entry::decode(const std::string& encoded) {
   return decode_fields(encoded, [](const Json& fields) {
-    return Entry{.name = fields.at("name").get<std::string>(),
+    return Entry{.name = token_in(fields.at("name")),
                  .contact = net::Contact::decode(fields.at("contact").get<std::string>()),
+                 .presence = ports_in(fields.at("presence")),
+                 .group = ports_in(fields.at("group")),
+                 .is_open = fields.at("is open").get<bool>(),
                  .step = fields.at("step").get<std::uint64_t>(),
+                 .run_id = fields.at("run").get<std::uint64_t>(),
                  .roll_call = Seconds(fields.at("roll call").get<double>()),
                  .grace = Seconds(fields.at("grace").get<double>()),
                  .reaches_first = fields.at("reaches first").get<bool>(),
@@ -131,8 +166,9 @@ std::optional<Rank> Decision::rank_of(const std::string& name) const {
 }
 
 std::string Decision::encode() const {
-  return Json{{"format", format},
-              {"kind", static_cast<int>(kind)},
+  return Json{{"kind", static_cast<int>(kind)},
+              {"token", token},
+              {"run", run_id},
               {"identity", identity},
               {"ranks", encode_all(ranks)},
               {"spares", encode_all(spares)}}
@@ -148,6 +184,8 @@ Decision Decision::decode(const std::string& encoded) {
     if (!is_known_kind || is_generation != has_ranks) throw Json::Error("no decision");
     return Decision{.kind = static_cast<Kind>(kind),
                     .identity = fields.at("identity").get<std::string>(),
+                    .token = token_in(fields.at("token")),
+                    .run_id = fields.at("run").get<std::uint64_t>(),
                     .ranks = decode_all(fields.at("ranks")),
                     .spares = decode_all(fields.at("spares"))};
   });
@@ -208,10 +246,12 @@ std::optional<Decision> RollCall::decide(const Rules& rules) const {
   std::vector<Entry> living = entries;
   std::erase_if(living, [&](const Entry& entry) { return ended.contains(entry.name); });
   if (living.empty()) return std::nullopt;
-  Decision decision{
-      .kind = Decision::Kind::generation,
-      .identity = std::ranges::any_of(living, was_rank) ? previous.identity : living.front().identity};
+  const bool is_live = std::ranges::any_of(living, was_rank);
+  Decision decision{.kind = Decision::Kind::generation,
+                    .identity = is_live ? previous.identity : living.front().identity};
   std::erase_if(living, [&](const Entry& entry) { return entry.identity != decision.identity; });
+  if (living.empty()) return std::nullopt;
+  choose_run(decision, living, previous, is_live);
 
   // Pick one side of a partition. Without a partition, everyone is on side 0.
   std::vector<Entry> sides[2];

@@ -11,15 +11,25 @@
 #include "tutti/types.hpp"
 
 /// What processes write to the store in a roll call, and how it is decided. Nothing here communicates or
-/// reads a clock. The protocol is explained in membership.cpp.
+/// reads a clock. The protocol is explained in member.cpp.
 namespace tutti::membership {
+
+/// The numbers of a Port.
+struct PortNumbers {
+  std::uint16_t outside = 0;
+  std::uint16_t loopback = 0;
+};
 
 /// The answer of one process.
 struct Entry {
-  std::string name;  ///< random, and the same in all generations
-  net::Contact contact = {};
+  std::string name;           ///< a random token for its presence port; the same in all generations
+  net::Contact contact = {};  ///< without a port
+  PortNumbers presence = {};
+  PortNumbers group = {};  ///< for the generation that this roll call forms
+  bool is_open = true;     ///< whether other hosts could connect when it was written
   std::uint64_t step = 0;
-  Seconds roll_call{0};  ///< the roll call timeout that it requests; the longest one applies
+  std::uint64_t run_id = 0;  ///< of the run that its state belongs to; 0 if unknown
+  Seconds roll_call{0};      ///< the roll call timeout that it requests; the longest one applies
   /// How long it asks to wait for a rank that can be reached, and so may only be in a long step or an
   /// evaluation: what was left of the timeout of collectives when this process left its generation.
   Seconds grace{0};
@@ -41,6 +51,8 @@ struct Decision {
 
   Kind kind = Kind::stopped;  ///< by default, as before the first generation
   std::string identity = {};
+  std::string token = {};         ///< random; it identifies the decision, and admits ranks to its group
+  std::uint64_t run_id = 0;       ///< random; it stays the same for as long as the model is handed on
   std::vector<Entry> ranks = {};  ///< without their identities
   std::vector<Entry> spares = {};
 
@@ -62,8 +74,8 @@ struct Rules {
 struct RollCall {
   Decision previous = {};
   std::vector<Entry> entries = {};   ///< in the order of the store
-  std::set<std::string> ended = {};  ///< processes whose presence port has refused a probe
-  /// Names of processes whose hosts have not answered the last probe of this process.
+  std::set<std::string> ended = {};  ///< processes whose presence port is gone
+  /// Names of processes that have not answered the last probe of this process.
   std::set<std::string> unreachable = {};
   /// Names of ranks whose hosts had been silent for the host timeout when their generation failed.
   std::set<std::string> silent = {};
@@ -88,6 +100,10 @@ struct RollCall {
   /// `min_ranks`. If the link between two processes is down, one of them is excluded. If a generation with
   /// newcomers fails before its first step and no other rank was lost, the next generation excludes all
   /// newcomers.
+  ///
+  /// A live run keeps its ID. Otherwise the run takes that of its newest state. Processes with the state of
+  /// another run are excluded, and a state of unknown origin counts only if no better one is there. The
+  /// caller fills in Decision::token, and Decision::run_id if it is 0.
   std::optional<Decision> decide(const Rules& rules) const;
 };
 

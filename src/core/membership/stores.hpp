@@ -13,7 +13,8 @@ namespace tutti::membership {
 /// No more is read for one key, since others may be able to write to a store.
 inline constexpr std::size_t max_value_bytes = 16 << 20;
 
-inline constexpr std::string_view etcd_scheme = "etcd://";
+/// Returns the location of a store as it may appear in a message.
+std::string without_password(std::string_view location);
 
 std::shared_ptr<Store> open_folder_store(const std::string& path);
 std::shared_ptr<Store> open_etcd_store(const std::string& location);

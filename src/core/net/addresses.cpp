@@ -120,14 +120,14 @@ std::vector<std::string> outside_addresses() {
   return hosts;
 }
 
-/// Listens on a free port of TUTTI_PORTS, or on any free port without that variable.
-Socket listen_on_free_port(const std::string& host, const base::NetworkOptions& options) {
+/// Reserves a free port of TUTTI_PORTS, or any free port without that variable.
+Socket reserve_free_port(const std::string& host, const base::NetworkOptions& options) {
   // No firewall is between the processes of one host, so they leave the ports to groups that need them.
-  if (options.first_port == 0 || is_loopback(host)) return Socket::listen({host, 0});
+  if (options.first_port == 0 || is_loopback(host)) return Socket::reserve({host, 0}, true);
   std::string reason;
   for (unsigned port = options.first_port; port <= options.last_port; ++port) {
     try {
-      return Socket::listen({host, static_cast<std::uint16_t>(port)});
+      return Socket::reserve({host, static_cast<std::uint16_t>(port)}, true);
     } catch (const SystemError& error) {
       reason = error.what();
     }
@@ -182,13 +182,27 @@ Contact Contact::of_this_process() {
 }
 
 Socket Contact::listen(std::string host, const base::NetworkOptions& options) {
+  // Two processes can bind a port at the same moment, and then only the first to listen gets it.
+  constexpr int max_attempts = 8;
+  for (int attempt = 1;; ++attempt) {
+    Socket listener = reserve(host, options);
+    try {
+      listener.start_listening();
+      return listener;
+    } catch (const SystemError&) {
+      if (attempt == max_attempts) throw;
+    }
+  }
+}
+
+Socket Contact::reserve(std::string host, const base::NetworkOptions& options) {
   const bool is_private = is_loopback(host);
   const bool has_interface = !is_private && !options.interface.empty();
   if (has_interface) host = address_of_interface(options);
   // A forwarded port may lead to any address of this host.
   const bool is_forwarded = !is_private && !options.address.empty();
   const bool listens_on_all = host.empty() || (is_forwarded && !has_interface);
-  Socket listener = listen_on_free_port(listens_on_all ? "*" : host, options);
+  Socket listener = reserve_free_port(listens_on_all ? "*" : host, options);
   port = listener.local().port;
   local_host = listens_on_all ? "127.0.0.1" : host;
   hosts = is_forwarded   ? std::vector{options.address}

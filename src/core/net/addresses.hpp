@@ -34,6 +34,8 @@ struct Contact {
   /// other host has to connect, and then that variable is not needed. If `host` is empty, all addresses of
   /// this host are used. Throws InvalidArgument and SystemError, which name the variable to change.
   Socket listen(std::string host, const base::NetworkOptions& options);
+  /// Does the same, but the port refuses connections until Socket::start_listening().
+  Socket reserve(std::string host, const base::NetworkOptions& options);
 
   /// Returns the addresses at which the process `from` can try to reach this one.
   std::vector<Address> addresses_for(const Contact& from) const;

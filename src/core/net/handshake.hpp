@@ -52,7 +52,7 @@ std::string make_token();
 /// service.
 bool is_token(std::string_view text);
 
-enum class Purpose : std::uint8_t { rendezvous, watch, messages, trace };
+enum class Purpose : std::uint8_t { rendezvous, watch, messages, trace, probe, download };
 
 /// Identifies the connecting process and its purpose.
 struct Hello {

@@ -276,22 +276,36 @@ std::optional<int> Socket::connect_result() const {
 }
 
 Socket Socket::listen(const Address& address) {
-  return bind_to(address, true);
+  return bind_to(address, true, true);
 }
 
 Socket Socket::reserve(const Address& address, bool is_exclusive) {
-  // The option is needed to bind while earlier connections linger, but it also lets others bind.
-  Socket socket = bind_to(address, false);
-  if (is_exclusive) set_socket_option(socket.descriptor_, SOL_SOCKET, SO_REUSEADDR, 0);
-  return socket;
+  if (!is_exclusive) return bind_to(address, false, true);
+  // SO_REUSEADDR is needed to bind while earlier connections linger, but it also lets others bind. Clearing
+  // it afterwards helps only in that case: if the first socket of a port has it, Linux no longer looks.
+  try {
+    return bind_to(address, false, false);
+  } catch (const SystemError&) {
+    Socket socket = bind_to(address, false, true);
+    set_socket_option(socket.descriptor_, SOL_SOCKET, SO_REUSEADDR, 0);
+    return socket;
+  }
 }
 
-Socket Socket::bind_to(const Address& address, bool listens) {
+void Socket::start_listening() const {
+  set_socket_option(descriptor_, SOL_SOCKET, SO_REUSEADDR,
+                    1);  // listen() checks for lingering connections too
+  if (::listen(descriptor_, SOMAXCONN) != 0)
+    base::fail<SystemError>("cannot listen on {}: {}", peer_, base::errno_text(errno));
+}
+
+Socket Socket::bind_to(const Address& address, bool listens, bool reuses) {
   int error = 0;
   for (const SystemAddress& candidate : resolve(address, true)) {
     Socket socket(open_socket(candidate), address.text());
     error = errno;
     if (!socket) continue;
+    set_socket_option(socket.descriptor_, SOL_SOCKET, SO_REUSEADDR, reuses ? 1 : 0);
     if (candidate.storage.ss_family == AF_INET6)
       set_socket_option(socket.descriptor_, IPPROTO_IPV6, IPV6_V6ONLY, address.host != "*");
     if (bind(socket.descriptor_, candidate.get(), candidate.size) == 0 &&

@@ -77,6 +77,8 @@ class Socket {
   /// for others. Unless it `is_exclusive`, a process that asks for this very port can still listen there.
   /// Port 0 selects a free one. Throws SystemError.
   static Socket reserve(const Address& address, bool is_exclusive);
+  /// Makes a reserved socket accept connections. Throws SystemError.
+  void start_listening() const;
 
   /// Begins to connect, without waiting; see connect_result(). If the host has several addresses, successive
   /// values of `attempt` select them in turn. Throws SystemError if no descriptor is left, and other errors
@@ -153,7 +155,7 @@ class Socket {
   explicit operator bool() const { return descriptor_ >= 0; }
 
  private:
-  static Socket bind_to(const Address& address, bool listens);
+  static Socket bind_to(const Address& address, bool listens, bool reuses);
   void wait_for(short event, Seconds timeout);
 
   int descriptor_ = -1;

@@ -6,6 +6,7 @@
 #include <openssl/crypto.h>
 #include <openssl/err.h>
 #include <openssl/evp.h>
+#include <openssl/hmac.h>
 #include <openssl/ssl.h>
 
 #include <algorithm>
@@ -193,6 +194,22 @@ void Tls::write(std::span<const std::byte> bytes) {
   }
 }
 
+std::string PreSharedKey::sign(std::string_view message) const {
+  std::array<unsigned char, 32> digest{};
+  if (HMAC(EVP_sha256(), bytes.data(), size_for_openssl(bytes.size()), data_of(message), message.size(),
+           digest.data(), nullptr) == nullptr)
+    base::fail<SystemError>("cannot compute an HMAC: {}", openssl_error());
+  std::string digits;
+  for (const unsigned byte : digest) digits += fmt::format("{:02x}", byte);
+  return digits;
+}
+
+bool PreSharedKey::verify(std::string_view message, std::string_view signature) const {
+  const std::string expected = sign(message);
+  return signature.size() == expected.size() &&
+         CRYPTO_memcmp(signature.data(), expected.data(), expected.size()) == 0;
+}
+
 bool PreSharedKey::available() {
   return true;
 }
@@ -231,6 +248,14 @@ std::string describe_tls() {
 #else
 
 namespace tutti::net {
+
+std::string PreSharedKey::sign(std::string_view /*message*/) const {
+  throw InvalidArgument("this build has no OpenSSL");
+}
+
+bool PreSharedKey::verify(std::string_view /*message*/, std::string_view /*signature*/) const {
+  return false;
+}
 
 bool PreSharedKey::available() {
   return false;

@@ -6,6 +6,7 @@
 #include <memory>
 #include <span>
 #include <string>
+#include <string_view>
 
 #include "base/non_copyable.hpp"
 #include "tutti/error.hpp"
@@ -25,6 +26,11 @@ struct PreSharedKey {
   /// allows offline guessing. Throws InvalidArgument if the file cannot be read, has less than 16 bytes, or
   /// if this build has no OpenSSL.
   static PreSharedKey read(const std::string& path);
+
+  /// Returns the HMAC-SHA256 of a message, as hexadecimal digits.
+  std::string sign(std::string_view message) const;
+  /// Whether sign() returns this signature. It takes the same time wherever they differ.
+  bool verify(std::string_view message, std::string_view signature) const;
 
   /// Whether this build has OpenSSL, and with it encrypted connections.
   static bool available();

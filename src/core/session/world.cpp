@@ -13,6 +13,7 @@
 #include "base/host.hpp"
 #include "base/wait.hpp"
 #include "bootstrap/network.hpp"
+#include "bootstrap/tcp_job.hpp"
 #include "collectives/communicator/state.hpp"
 #include "collectives/tuning_profile.hpp"
 #include "cuda/backend.hpp"
@@ -398,6 +399,13 @@ Communicator make_world(const bootstrap::Job& job, const WorldOptions& options) 
   // Ranks that have woken each other by messages are often distributed unevenly over the processors.
   if (job.ranks_on_node() > 1) base::move_to_processor(static_cast<unsigned>(job.rank_on_node()));
   return Communicator(std::move(state));
+}
+
+Communicator make_solo_world() {
+  const auto job = bootstrap::join_job({.contacts = {net::Contact::of_this_process()}},
+                                       {.log = base::Log(base::Level::warning, base::host_name())});
+  // A newcomer to an elastic run would otherwise begin a trace of its own, and overwrite the run's trace.
+  return make_world(*job, {.uses_gpus = false, .may_trace = false});
 }
 
 }  // namespace tutti

@@ -30,6 +30,9 @@ struct WorldOptions {
 /// option is invalid on any rank.
 Communicator make_world(const bootstrap::Job& job, const WorldOptions& options);
 
+/// Creates a communicator of this process alone, whatever its launcher says. It records no trace.
+Communicator make_solo_world();
+
 /// Describes the job of a session for the groups inside it. `world` is its result of make_world().
 bootstrap::EnclosingJob as_enclosing_job(const bootstrap::Job& job, Communicator& world);
 

@@ -14,6 +14,7 @@
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/internal.hpp"
 #include "simd/arithmetic/half.hpp"
+#include "synchronizer/catch_up.hpp"
 
 namespace tutti::synchronizer {
 namespace {
@@ -80,10 +81,6 @@ bool is_spoiled(const std::vector<bool>& has_sent, const std::vector<bool>& is_s
 bool is_precise(const Codec& codec) {
   constexpr std::size_t count = 1 << 16;
   return codec.aggregation() != Aggregation::allreduce && codec.max_bytes(count) >= 2 * count;
-}
-
-void divide(std::span<float> values, double divisor) {
-  for (float& value : values) value /= static_cast<float>(divisor);
 }
 
 std::string name_in(std::size_t fragment, std::string_view array) {
@@ -223,10 +220,12 @@ void ChangeExchange::merge() {
   if (!is_spoiled(has_sent, is_sound)) {
     const Weights weights = weights_of(flight.reports, has_sent);
     if (weights.ranks > 0) part.divisor = weights.divisor;
+    const methods::Center::Exchange exchange{.replicas = std::max(1.0, weights.replicas),
+                                             .step = flight.sent_at};
+    upload_changes(run_, policy_.center, *part.sum, sum_, part.divisor, exchange);
     divide(sum_, part.divisor);
     keep_unsent(part.range);
-    policy_.center.move_by(part.range.first, sum_,
-                           {.replicas = std::max(1.0, weights.replicas), .step = flight.sent_at});
+    policy_.center.move_by(part.range.first, sum_, exchange);
     distance =
         run_.distance_to(policy_.center.values().subspan(part.range.first, sum_.size()), part.range.first);
     move_replica(part.range);

@@ -170,9 +170,9 @@ base::Settings settings_of(const Run& run) {
 }
 
 std::vector<methods::Phase> checked_phases(const Run& run) {
-  require_same_settings(run);
+  if (!run.is_elastic) require_same_settings(run);  // a membership has compared them before the roll call
   std::vector<methods::Phase> phases;
-  collectives::agreed(run.world, [&] {
+  run.check([&] {
     require_valid_tensors(run);
     base::require(split_setting(run.options.method).second.empty(),
                   "the method '{}' names a codec, and so does the option '{}'; omit one of them",
@@ -211,8 +211,8 @@ void seal(State& state, const Run& run, bool with_parameters) {
 void require_restorable(const State& state, const Run& run, bool with_parameters) {
   const bool has_step = state.contains("step") && base::is_number(state.entries().at("step"), DType::u64);
   std::uint64_t reference = has_step ? state.integer("step") : 0;
-  run.world.broadcast(reference, 0, {.name = "state: step"});
-  collectives::agreed(run.world, [&] {
+  if (!run.is_elastic) run.world.broadcast(reference, 0, {.name = "state: step"});
+  run.check([&] {
     const State own = state.for_rank(run.state_owner());
     base::require(own.integer("step") == reference,
                   "the saved state is of step {}, but that of rank 0 is of step {}; load the same checkpoint "

@@ -200,6 +200,7 @@ std::pair<State, State> Driver::save_run() {
   State common;
   common.set_integer("step", run_.step);
   common.set_integer("ranks_differ", run_.replicas == Replicas::identical ? 0 : 1);
+  if (run_.id != 0) common.set_integer(run_id_name, run_.id);
   common.add(method_prefix, common_method);
   State own;
   own.set_integer("updates", run_.updates);
@@ -236,7 +237,9 @@ State Driver::save(bool gathers_codec) {
       own.add(codec_prefix, reducer->save_local().for_rank(run_.world.rank()));
   }
   state.add(State::prefix_of(run_.state_owner()), own);
-  seal(state, run_, is_lockstep());
+  // A member may be a site whose ranks must all take part in SyncOptions::read, but any of them may save
+  // alone.
+  seal(state, run_, is_lockstep() && !(run_.is_elastic && run_.may_round));
   return state;
 }
 
@@ -261,6 +264,7 @@ void Driver::restore(const State& saved) {
     run_.step = state.integer("step");
     run_.updates = state.find_integer("updates").value_or(run_.step);
     run_.batch = state.find_integer("batch").value_or(run_.step);
+    run_.id = run_.is_elastic ? state.find_integer(run_id_name).value_or(0) : 0;
     run_.rounds = 0;
     run_.replay.reset();
     has_begun_ = false;

@@ -59,6 +59,8 @@ class Driver {
 
   const Run& run() const { return run_; }
 
+  void set_uploads(membership::Uploads& uploads) { run_.uploads = &uploads; }
+
   bool depends_on_time() const { return std::ranges::any_of(phases_, &methods::Phase::depends_on_time); }
 
   bool is_lockstep() const { return std::ranges::all_of(phases_, &methods::Phase::is_lockstep); }

@@ -3,35 +3,20 @@
 #include <fmt/format.h>
 
 #include <array>
-#include <map>
 #include <string>
 
 #include "base/error.hpp"
-#include "base/host.hpp"
 #include "base/random.hpp"
 #include "base/settings.hpp"
-#include "bootstrap/tcp_job.hpp"
-#include "collectives/communicator/common_errors.hpp"
 #include "session/world.hpp"
 #include "synchronizer/checks.hpp"
 #include "synchronizer/diverged_alone.hpp"
 #include "synchronizer/state_transfer.hpp"
-#include "tutti/join.hpp"
 
 namespace tutti::synchronizer {
 namespace {
 
 constexpr std::string_view reason_to_abort = "it has left the generation";
-
-Communicator group_of_one() {
-  std::map<std::string, std::string> keys;
-  const Rendezvous rendezvous{
-      .put = [&](const std::string& key, const std::string& value) { keys[key] = value; },
-      .get = [&](const std::string& key) { return keys[key]; }};
-  const auto job = bootstrap::join_job(rendezvous, {}, base::Log(base::Level::warning, base::host_name()));
-  // A newcomer would otherwise begin a trace of its own, and overwrite the run's trace.
-  return make_world(*job, {.uses_gpus = false, .may_trace = false});
-}
 
 /// The settings that a newcomer must share to be admitted. A later mismatch would fail all ranks.
 std::string identity_of(const Run& run) {
@@ -54,9 +39,17 @@ std::string identity_of(const Run& run) {
 }  // namespace
 
 Elastic::Elastic(Membership& members, std::vector<Synchronizer::Tensor> tensors, SyncOptions options)
-    : members_(members), tensors_(std::move(tensors)), options_(std::move(options)) {
+    : members_(members),
+      member_(membership::Member::of(members)),
+      tensors_(std::move(tensors)),
+      options_(std::move(options)) {
   create_solo_driver();
   members_.add_identity(identity_of(driver_->run()));
+  if (methods::is_bsp(driver_->phases()) || !is_worth_downloading(driver_->run())) return;
+  catch_up_ = std::make_shared<CatchUp>(driver_->run().parameters.size());
+  member_.download_before_joining([catch_up = catch_up_](std::string message, bool is_snapshot) {
+    catch_up->receive(std::move(message), is_snapshot);
+  });
 }
 
 Elastic::~Elastic() {
@@ -70,13 +63,17 @@ bool Elastic::survives(const Body& body) {
   try {
     body();
     return true;
-  } catch (const PeerLostError&) {
-    has_failed_ = true;
-  } catch (const TimeoutError&) {
-    has_failed_ = true;
   } catch (const DivergedAlone&) {
-    members_.abort("its replica has diverged");  // the others go on at once, whatever this program does next
+    member_.leave_for_good(
+        "its replica has diverged");  // the others go on at once, whatever this program does next
     throw;
+  } catch (const Error& error) {
+    // A full disk or a lack of descriptors ends only the process that has it.
+    const auto* const agreed = dynamic_cast<const base::AgreedError*>(&error);
+    if (agreed != nullptr && agreed->faulty_rank == members_.rank()) throw SystemError(error.what());
+    if (!membership::is_failure_of_peer(error, members_.rank())) throw;
+    member_.note_error(error);
+    has_failed_ = true;
   }
   members_.abort(reason_to_abort);
   return false;
@@ -119,6 +116,7 @@ std::optional<Request> Elastic::next(std::uint64_t until, bool has_data) {
     });
     if (!has_survived || meeting_ == Meeting::regroup) continue;
     if (request && leaves_before(*request)) continue;
+    if (!request || request->wants_gradient) serve_newcomers();
     is_stopped_ = meeting_ == Meeting::stop;
     if (is_stopped_) wants_stop_ = false;
     return request;
@@ -135,6 +133,11 @@ bool Elastic::leaves_before(const Request& request) {
   if (!request.shares_gradient) return follows_step;
   driver_->request_stop();  // all ranks leave together after this step
   return false;
+}
+
+void Elastic::serve_newcomers() {
+  if (member_.uploads().has_new_reader())
+    upload_snapshot(driver_->run(), driver_->save_portable().part(method_prefix));
 }
 
 Elastic::Meeting Elastic::meet() {
@@ -177,6 +180,7 @@ void Elastic::restore(const State& state) {
       "restore() after this process has joined the run; with a membership, restore a state before the "
       "first step");
   driver_->restore(state);
+  member_.resume_run(driver_->run().id);
 }
 
 void Elastic::finish() {
@@ -246,10 +250,18 @@ void Elastic::regroup() {
 }
 
 void Elastic::enter(Communicator& group, State& own) {
+  member_.complete_download();
+  const State downloaded = catch_up_ ? catch_up_->take_center() : State();
   create_driver(group);
-  past_statistics_.sent_bytes += transfer_state(driver_->run(), own);
+  driver_->set_uploads(member_.uploads());
+  const Transfer transfer =
+      transfer_state(driver_->run(), own,
+                     {.counts = member_.state_counts(), .is_ending = is_ending_, .downloaded = downloaded});
+  own.set_integer(run_id_name, member_.run_id());
+  member_.resume_run(member_.run_id());
+  past_statistics_.sent_bytes += transfer.sent_bytes;
   has_joined_ = true;
-  is_ending_ = collectives::on_any_rank(group, is_ending_);
+  is_ending_ = transfer.is_ending;
   last_requested_ = own.integer("step");
   continue_from(own);
 }
@@ -268,7 +280,7 @@ void Elastic::create_driver(Communicator& group) {
 
 void Elastic::create_solo_driver() {
   drop_driver();
-  create_driver(solo_comm_.emplace(group_of_one()));
+  create_driver(solo_comm_.emplace(make_solo_world()));
 }
 
 void Elastic::continue_from(const State& own) {

@@ -9,6 +9,8 @@
 #include <vector>
 
 #include "base/non_copyable.hpp"
+#include "membership/member.hpp"
+#include "synchronizer/catch_up.hpp"
 #include "synchronizer/driver.hpp"
 #include "tutti/membership.hpp"
 
@@ -22,7 +24,8 @@ namespace tutti::synchronizer {
 /// no collective may depend on where the program is. Ranks communicate only in steps, where the step number
 /// determines the collectives, and after a stop or the end of the data, where meet() agrees on what follows.
 ///
-/// **A newcomer** interrupts the generation. If ranks add up gradients, the request travels as a request to
+/// **A newcomer** first downloads what it can while the others train; see CatchUp. Then it interrupts the
+/// generation. If ranks add up gradients, the request travels as a request to
 /// stop, so all leave after the same step, and none loses its gradient or its residuals. If they take steps
 /// of their own, the newcomer could time out before the next exchange. Each rank then leaves by itself after
 /// its current step, and keeps its replica.
@@ -78,10 +81,15 @@ class Elastic : private base::NonCopyable {
   /// Whether this rank should leave the generation now, before it computes the gradient of this request.
   bool leaves_before(const Request& request);
   Meeting meet();
+  /// Gives newcomers that wait for it a snapshot of the center. Call it between steps.
+  void serve_newcomers();
   /// One attempt of finish(). Returns whether the run has ended.
   bool try_to_finish(bool is_complete);
 
   Membership& members_;
+  membership::Member& member_;
+  /// Null unless newcomers download. The membership has a reference too, since it outlives this object.
+  std::shared_ptr<CatchUp> catch_up_;
   const std::vector<Synchronizer::Tensor> tensors_;
   const SyncOptions options_;
   std::optional<std::pair<std::uint64_t, std::uint64_t>> batch_size_;

@@ -188,6 +188,14 @@ void FragmentSum::share_unsent(const std::vector<bool>& has_contributed) {
   }
 }
 
+std::vector<base::Range> FragmentSum::owned_pieces() const {
+  std::vector<base::Range> ranges;
+  for (const Piece& piece : pieces_) {
+    if (codec_->aggregation() == Aggregation::by_owner) ranges.push_back(piece.range);
+  }
+  return ranges;
+}
+
 void FragmentSum::add_leftovers(std::span<float> values) {
   for (const Leftover& leftover : std::exchange(leftovers_, {}))
     add_scaled(values.subspan(leftover.first), leftover.values);

@@ -37,6 +37,12 @@ class FragmentSum : private base::NonCopyable {
   /// among the ranks there that have contributed. Collective, after wait().
   void share_unsent(const std::vector<bool>& has_contributed);
 
+  /// The fragment's elements among the parameters.
+  base::Range range() const { return range_; }
+
+  /// Returns the parts of the fragment whose sums an owner has encoded. Empty for other codecs.
+  std::vector<base::Range> owned_pieces() const;
+
   /// Adds the residuals that are kept here to `values`, and clears them.
   void flush_residuals(std::span<float> values);
   /// Clears the state of the codec.

@@ -3,14 +3,8 @@
 #include <algorithm>
 
 #include "base/error.hpp"
-#include "collectives/communicator/common_errors.hpp"
 
 namespace tutti::synchronizer {
-namespace {
-
-constexpr const char* velocity_name = "automatic velocity of the center";
-
-}  // namespace
 
 LockstepStepper::LockstepStepper(Run& run, methods::LockstepPolicy& policy)
     : run_(run),
@@ -141,19 +135,12 @@ bool LockstepStepper::read_announcements(std::size_t kept) {
 // ---- Saved state
 
 void LockstepStepper::save_policy(State& common, State& own) {
-  save_arrays(common, policy_.center.state());
-  if (const std::span<const bfloat16> velocity = policy_.center.automatic_velocity(); !velocity.empty())
-    common.set_array(velocity_name, std::vector(velocity.begin(), velocity.end()));
+  save_center(common, policy_.center);
   save_arrays(own, policy_.vote_state);
 }
 
 void LockstepStepper::restore(const State& state) {
-  load_arrays(run_, state, policy_.center.state());
-  if (const std::span<bfloat16> velocity = policy_.center.automatic_velocity(); !velocity.empty()) {
-    collectives::agreed(run_.world, [&] {
-      if (state.contains(velocity_name)) load_array(state, velocity_name, velocity);
-    });
-  }
+  if (!policy_.center.values().empty()) run_.check([&] { load_center(state, policy_.center); });
   const bool lacks_center = !policy_.center.values().empty() && !state.contains(methods::center_name);
   if (lacks_center && run_.replicas == Replicas::parameters_differ) {
     // The earlier run had no center, and this one has started it from each rank's own replica.

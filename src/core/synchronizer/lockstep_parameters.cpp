@@ -6,9 +6,9 @@
 #include <vector>
 
 #include "base/finite.hpp"
-#include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/state.hpp"
 #include "simd/simd.hpp"
+#include "synchronizer/catch_up.hpp"
 #include "synchronizer/change_exchange.hpp"
 #include "synchronizer/diverged_alone.hpp"
 #include "synchronizer/lockstep.hpp"
@@ -113,7 +113,7 @@ class ParameterStepper final : public LockstepStepper {
     LockstepStepper::restore(state);
     last_own_step_ = state.find_integer(last_own_step_name).value_or(run_.step);
     last_exchange_ = state.find_integer("last_exchange").value_or(0);
-    collectives::agreed(run_.world, [&] {
+    run_.check([&] {
       check_.restore(state);
       if (changes_) changes_->restore(state);
     });
@@ -164,6 +164,7 @@ class ParameterStepper final : public LockstepStepper {
 
   void merge(std::span<const float> mean) {
     run_.count_exchange({}, run_.distance_to(mean));
+    upload_mean(run_, policy_.center, mean);
     run_.parameters.update(run_.parameters.all(), [&](std::size_t first, std::span<float> replica) {
       policy_.center.merge(replica, mean.subspan(first, replica.size()), first);
     });

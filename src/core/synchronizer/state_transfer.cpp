@@ -11,6 +11,8 @@
 #include "base/state.hpp"
 #include "collectives/communicator/broadcast_state.hpp"
 #include "collectives/communicator/common_errors.hpp"
+#include "collectives/communicator/state.hpp"
+#include "synchronizer/catch_up.hpp"
 #include "synchronizer/change_exchange.hpp"
 
 namespace tutti::synchronizer {
@@ -24,7 +26,24 @@ struct Summary {
   std::uint64_t ranks_differ = 0;
   std::uint64_t fingerprint = 0;  ///< equal on ranks that can go on together with their own replicas
   double distance = 0;            ///< of its replica from its center, if it has one
+  std::uint64_t counters = 0;     ///< hash of counters_of()
+  std::uint64_t center = 0;       ///< hash of its center and outer momentum; 0 without a center
+  std::uint64_t downloaded = 0;   ///< the same for those that it has downloaded
+  std::uint64_t is_ending = 0;
 };
+
+std::uint64_t hash_of_center(const State& method) {
+  return method.contains(methods::center_name) ? base::hash_of(center_in(method)) | 1U : 0;
+}
+
+/// Returns the integers in the state of a method that all ranks must agree on.
+State counters_of(const State& method) {
+  State counters;
+  for (const auto& [name, value] : method.entries()) {
+    if (base::is_number(value, DType::u64) && name != last_own_step_name) counters.set(name, value);
+  }
+  return counters;
+}
 
 Summary summary_of(const Run& run, const State& state) {
   const State method = state.part(method_prefix);
@@ -32,10 +51,10 @@ Summary summary_of(const Run& run, const State& state) {
                   .step = state.integer("step"),
                   .updates = state.integer("updates"),
                   .ranks_differ = state.integer("ranks_differ")};
-  std::uint64_t hash = base::mix(summary.merges);
-  if (method.contains(methods::center_name)) {
+  summary.center = hash_of_center(method);
+  std::uint64_t hash = base::mix(summary.merges) ^ summary.center;
+  if (summary.center != 0) {
     const std::span<const float> center = method.array<float>(methods::center_name);
-    hash = hash_values(center, hash);
     if (center.size() == run.parameters.size()) summary.distance = distance(run.parameters, 0, center);
   }
   if (method.contains(plan_name)) hash = base::hash_string(method.text(plan_name), hash);
@@ -71,78 +90,112 @@ State transferable_method(State state) {
   return method;
 }
 
-/// Returns the integers in the state of a method that all ranks must agree on.
-State counters_of(const State& method) {
-  State counters;
-  for (const auto& [name, value] : method.entries()) {
-    if (base::is_number(value, DType::u64) && name != last_own_step_name) counters.set(name, value);
-  }
-  return counters;
-}
-
 /// The state of the source, on a rank that has received it.
 struct Received {
   std::vector<TensorValues> tensors;
-  State method;
-  std::string packed;
+  State state;  ///< that of the method, and the bytes of SyncOptions::pack_state
 };
 
-/// Sends the state of rank 0 of `group`. Only tensors that differ are sent.
-Received send_state(Communicator& group, const Run& run, const State& method) {
-  const bool is_source = group.rank() == 0;
+constexpr const char* packed_name = "program";
+
+/// Sends the state of rank 0 of `group`, of which `method` is a part. Only tensors that differ are sent. All
+/// travels in chunks, so the timeout limits a lack of progress, and not the whole transfer.
+Received send_state(Communicator& group, const Run& run, const State& method, bool with_replica) {
   const auto& pack_state = run.options.pack_state;
   Received received;
   for (const Tensors* const part : {&run.parameters, &run.buffers, &run.optimizer}) {
-    if (part == &run.optimizer && pack_state) continue;
-    broadcast_to_copies(group, *part, differing_ranges(group, *part), received.tensors);
+    const bool is_sent = part == &run.buffers || (with_replica && (part == &run.parameters || !pack_state));
+    if (is_sent && part->size() > 0)
+      broadcast_to_copies(group, *part, differing_ranges(group, *part), received.tensors);
   }
-  received.method = collectives::broadcast_state(group, method, 0);
-  if (pack_state) received.packed = collectives::broadcast_string(group, is_source ? pack_state(true) : "");
+  State state;
+  state.add(method_prefix, method);
+  const std::string packed = pack_state && group.rank() == 0 ? pack_state(with_replica) : "";
+  state.borrow_array(packed_name,
+                     std::span(reinterpret_cast<const std::uint8_t*>(packed.data()), packed.size()));
+  received.state = collectives::broadcast_state(group, state, 0, group.rank() != 0);
   return received;
+}
+
+/// Lets the ranks that need nothing wait for a transfer of any length. Those that take part time out if it
+/// stalls, which ends this wait too.
+void await_transfer(Communicator& world, bool takes_part) {
+  collectives::CommunicatorState& state = collectives::state_of(world);
+  const Seconds timeout = state.timeout();
+  if (!takes_part) state.set_timeout(Seconds(0));
+  world.barrier();
+  state.set_timeout(timeout);
 }
 
 }  // namespace
 
-std::uint64_t transfer_state(const Run& run, State& own) {
+Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   Communicator& world = run.world;
-  const Summary own_summary = summary_of(run, own);
-  std::vector<Summary> all = world.allgather_value(own_summary, {.name = "state: summary"});
+  State method = transferable_method(own);
+  const State own_counters = counters_of(method);
+  Summary own_summary = arrival.counts ? summary_of(run, own) : Summary{};
+  own_summary.counters = base::hash_of(own_counters);
+  own_summary.downloaded = hash_of_center(arrival.downloaded);
+  own_summary.is_ending = arrival.is_ending ? 1 : 0;
+  const std::vector<Summary> all = world.allgather_value(own_summary, {.name = "state: summary"});
   const Summary& newest = choose_source(all);
   const auto source = static_cast<Rank>(&newest - all.data());
   const auto needs_state = [&](const Summary& each) {
     return &each != &newest && (each.step == 0 || each.fingerprint != newest.fingerprint);
   };
+  const auto any = [&](const auto& condition) { return std::ranges::any_of(all, condition); };
   const bool receives = needs_state(all[static_cast<std::size_t>(world.rank())]);
+  const bool with_replica = newest.center == 0 || !is_worth_downloading(run);
+  const bool with_center =
+      with_replica || any([&](const Summary& each) {
+        return needs_state(each) && each.downloaded != newest.center && each.center != newest.center;
+      });
 
   // The counters of the method decide which collectives a rank makes, so all ranks need those of the source.
-  const State method = transferable_method(own);
-  const State own_counters = counters_of(method);
-  const State counters = collectives::broadcast_state(world, own_counters, source);
+  const bool counters_differ =
+      any([&](const Summary& each) { return !needs_state(each) && each.counters != newest.counters; });
+  const State counters =
+      counters_differ ? collectives::broadcast_state(world, own_counters, source) : own_counters;
 
+  Transfer transfer{.is_ending = any([](const Summary& each) { return each.is_ending != 0; })};
+  const State own_center = center_in(method);
   Received received;
-  std::uint64_t sent_bytes = 0;
-  if (std::ranges::any_of(all, needs_state)) {
-    // The link to a rank may be slow, so those that need nothing get nothing.
+  if (any(needs_state)) {
+    for (const auto& [name, value] : own_center.entries()) {
+      if (!with_center) method.erase(name);
+    }
     const bool takes_part = receives || world.rank() == source;
-    Communicator group = world.split(takes_part ? 0 : 1, world.rank() == source ? 0 : 1);
-    if (takes_part) received = send_state(group, run, method);
-    sent_bytes = group.traffic().bytes;
+    if (source == 0 && std::ranges::count_if(all, needs_state) == world.size() - 1) {
+      received = send_state(world, run, method, with_replica);
+    } else {
+      // The link to a rank may be slow, so those that need nothing get nothing.
+      Communicator group = world.split(takes_part ? 0 : 1, world.rank() == source ? 0 : 1);
+      if (takes_part) received = send_state(group, run, method, with_replica);
+      transfer.sent_bytes = group.traffic().bytes;
+      await_transfer(world, takes_part);
+    }
   }
 
   if (receives) {
+    State next;
+    next.set_integer("updates", with_replica ? newest.updates : own.integer("updates"));
+    next.add(method_prefix, received.state.part(method_prefix));
+    if (!with_center)
+      next.add(method_prefix, own_summary.downloaded == newest.center ? arrival.downloaded : own_center);
+    if (!with_replica) run.parameters.write(0, next.part(method_prefix).array<float>(methods::center_name));
     for (const TensorValues& chunk : received.tensors) chunk.write();
-    if (run.options.unpack_state) run.options.unpack_state(received.packed);
-    own = {};
-    own.set_integer("updates", newest.updates);
-    own.add(method_prefix, received.method);
+    const std::span<const std::uint8_t> packed = received.state.array<std::uint8_t>(packed_name);
+    if (run.options.unpack_state)
+      run.options.unpack_state({reinterpret_cast<const char*>(packed.data()), packed.size()});
+    own = std::move(next);
   } else {
     for (const auto& [name, value] : own_counters.entries()) own.erase(std::string(method_prefix) + name);
     own.add(method_prefix, counters);
   }
   for (const char* const name : {"step", "batch"})
     own.set_integer(name, std::ranges::max(all, {}, &Summary::step).step);
-  own.set_integer("ranks_differ", newest.ranks_differ);
-  return sent_bytes;
+  own.set_integer("ranks_differ", !with_replica && any(needs_state) ? 1 : newest.ranks_differ);
+  return transfer;
 }
 
 void transfer_final_state(const Run& run) {

@@ -6,10 +6,21 @@
 
 namespace tutti::synchronizer {
 
+/// What a rank brings to a new generation, besides its state.
+struct Arrival {
+  bool counts = true;      ///< false if its state is from elsewhere, so that it is a newcomer
+  bool is_ending = false;  ///< whether it is in Synchronizer::finish(), or knows of a rank that is
+  State downloaded = {};   ///< see CatchUp::take_center()
+};
+
+struct Transfer {
+  std::uint64_t sent_bytes = 0;  ///< by this rank, on communicators other than Run::world
+  bool is_ending = false;        ///< on any rank
+};
+
 /// Brings the ranks of a new generation to one state of the run. `own`, from Driver::save_portable(), and
 /// the tensors of `run` are this rank's state from before. They change only after the last message, so if it
-/// throws, they are still complete. Returns the bytes that this rank has sent on communicators other than
-/// `run.world`. Collective.
+/// throws, they are still complete. Collective; if no rank needs a state, it takes one round trip.
 ///
 /// The *source* is the rank whose model includes the most exchanges, and among those the one with the highest
 /// step whose replica looks sound. Ranks can differ in that, because a collective that fails on some of them
@@ -17,7 +28,10 @@ namespace tutti::synchronizer {
 /// source has merged. In bsp, that means the same parameters. All other ranks, such as newcomers, receive the
 /// state of the source. The run continues at the highest step of any rank, so the step of a program never
 /// goes back.
-std::uint64_t transfer_state(const Run& run, State& own);
+///
+/// If the source has a center and the model is large, they get neither its replica nor its optimizer state,
+/// which are three quarters of the bytes with Adam. They begin at the center, which they may have downloaded.
+Transfer transfer_state(const Run& run, State& own, const Arrival& arrival);
 
 /// Gives all ranks what SyncOptions::pack_state returns for the final model of rank 0. Collective.
 void transfer_final_state(const Run& run);

@@ -15,6 +15,8 @@
 namespace tutti::synchronizer {
 namespace {
 
+constexpr const char* automatic_velocity_name = "automatic velocity of the center";
+
 SyncOptions with_codec_of_method(SyncOptions options) {
   if (options.reducer.codec.empty())
     std::tie(options.method, options.reducer.codec) = split_setting(options.method);
@@ -39,6 +41,11 @@ Run::Run(Communicator& communicator, const GpuStaging& program, bool elastic)
 
 void Run::journal(std::string_view line) const {
   if (world.rank() == 0 && options.on_journal) options.on_journal(line);
+}
+
+void Run::check(const std::function<void()>& body) const {
+  if (is_elastic && world.size() > 1) return body();
+  collectives::agreed(world, body);
 }
 
 float Run::batch_fraction() const {
@@ -123,11 +130,33 @@ void save_arrays(State& state, std::span<const methods::StateArray> arrays) {
 
 void load_arrays(const Run& run, const State& state, std::span<const methods::StateArray> arrays) {
   if (arrays.empty()) return;
-  collectives::agreed(run.world, [&] {
+  run.check([&] {
     for (const methods::StateArray& array : arrays) {
       if (state.contains(array.name)) load_array(state, array.name, array.values);
     }
   });
+}
+
+void save_center(State& state, methods::Center& center) {
+  save_arrays(state, center.state());
+  if (const std::span<const bfloat16> velocity = center.automatic_velocity(); !velocity.empty())
+    state.set_array(automatic_velocity_name, std::vector(velocity.begin(), velocity.end()));
+}
+
+void load_center(const State& state, methods::Center& center) {
+  for (const methods::StateArray& array : center.state()) {
+    if (state.contains(array.name)) load_array(state, array.name, array.values);
+  }
+  if (center.is_automatic() && state.contains(automatic_velocity_name))
+    load_array(state, automatic_velocity_name, center.automatic_velocity());
+}
+
+State center_in(const State& method) {
+  State found;
+  for (const auto& [name, value] : method.entries()) {
+    if (name.ends_with(methods::center_name)) found.set(name, value);
+  }
+  return found;
 }
 
 std::size_t max_queued_rounds(const Run& run) {

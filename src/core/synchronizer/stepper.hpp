@@ -22,6 +22,10 @@
 #include "synchronizer/tensors.hpp"
 #include "tutti/synchronizer.hpp"
 
+namespace tutti::membership {
+class Uploads;
+}
+
 namespace tutti::synchronizer {
 
 using Request = Synchronizer::Request;
@@ -38,6 +42,10 @@ struct Run : private base::NonCopyable {
 
   /// The options of an allreduce whose result becomes a part of the model, so that its order matters.
   CallOptions sum_of(std::string_view name) const { return {.name = name, .order = options.reducer.order}; }
+
+  /// Runs a check that may fail on some ranks only. A fixed group agrees on the outcome, which is collective.
+  /// A generation spares that round trip: the rank that fails leaves, and the others go on.
+  void check(const std::function<void()>& body) const;
 
   /// The rank under which a saved state has this process's entries. That of an elastic run fits any process.
   Rank state_owner() const { return is_elastic ? 0 : world.rank(); }
@@ -63,6 +71,9 @@ struct Run : private base::NonCopyable {
   base::Trace* const trace;  ///< null without one
   Seconds call_began{0};     ///< if calls are timed, when the program last called the Synchronizer
   std::shared_ptr<const Replay> replay;  ///< null unless this run is a replay
+  membership::Uploads* uploads =
+      nullptr;           ///< to newcomers that follow this rank; null outside of a generation
+  std::uint64_t id = 0;  ///< of an elastic run; 0 if unknown
 
   std::uint64_t step = 0;     ///< completed steps of the run
   std::uint64_t updates = 0;  ///< optimizer steps so far
@@ -144,6 +155,8 @@ inline constexpr std::string_view method_prefix = "method/";
 inline constexpr std::string_view codec_prefix = "codec/";
 inline constexpr std::string_view gathered_codec_prefix = "gathered_codec/";
 
+/// The name of Run::id in a saved state.
+inline constexpr const char* run_id_name = "run_id";
 /// The name under which the state of a method has Run::merges, in an elastic run.
 inline constexpr const char* merges_name = "merges";
 /// The name of the last step in which a rank has used only its own gradient. Of the integers in the state of
@@ -174,6 +187,13 @@ void load_array(const State& state, std::string_view name, std::span<T> to) {
 /// Loads those of `arrays` that the state has; that of another method may lack them. Collective: all ranks
 /// throw if an array has another size on any.
 void load_arrays(const Run& run, const State& state, std::span<const methods::StateArray> arrays);
+
+/// Adds copies of the arrays of a center and its outer momentum to a state.
+void save_center(State& state, methods::Center& center);
+/// Loads those that the state has. Throws InvalidArgument if one has another size.
+void load_center(const State& state, methods::Center& center);
+/// Returns the entries of a method's state that save_center() has written.
+State center_in(const State& method);
 
 /// How the replicas make up the common model.
 struct CommonModel {

@@ -7,11 +7,13 @@
 #include "base/fork.hpp"
 #include "synchronizer/driver.hpp"
 #include "synchronizer/elastic.hpp"
+#include "synchronizer/site.hpp"
 
 namespace tutti {
 
 using synchronizer::Driver;
 using synchronizer::Elastic;
+using synchronizer::Site;
 
 class Synchronizer::Impl {
  public:
@@ -21,20 +23,30 @@ class Synchronizer::Impl {
   Impl(Membership& members, std::vector<Tensor> tensors, const SyncOptions& options)
       : elastic_(std::in_place, members, std::move(tensors), options) {}
 
+  Impl(Membership& members, Communicator& site, std::vector<Tensor> tensors, const SyncOptions& options)
+      : site_(std::in_place, members, site, std::move(tensors), options) {}
+
   const base::OwningProcess& process() const { return process_; }
 
-  Driver& driver() { return elastic_ ? elastic_->driver() : *fixed_; }
+  Driver& driver() { return site_ ? site_->driver() : elastic_ ? elastic_->driver() : *fixed_; }
 
-  /// Returns call(elastic) or call(driver), for the functions that a membership changes.
+  /// Null unless a site is the member. Its ranks other than the first have no Driver that takes part in the
+  /// run.
+  Site* site() { return site_ ? &*site_ : nullptr; }
+
+  synchronizer::Payload payload() { return site_ ? site_->payload() : driver().payload(); }
+
+  /// Returns call(site), call(elastic) or call(driver), for the functions that a membership changes.
   template <class Call>
   auto visit(const Call& call) {
-    return elastic_ ? call(*elastic_) : call(*fixed_);
+    return site_ ? call(*site_) : elastic_ ? call(*elastic_) : call(*fixed_);
   }
 
  private:
   base::OwningProcess process_;
-  std::optional<Driver> fixed_;  ///< one of the two is set
+  std::optional<Driver> fixed_;  ///< one of the three is set
   std::optional<Elastic> elastic_;
+  std::optional<Site> site_;
 };
 
 Synchronizer::Synchronizer(Communicator& communicator, std::vector<Tensor> tensors,
@@ -43,6 +55,11 @@ Synchronizer::Synchronizer(Communicator& communicator, std::vector<Tensor> tenso
 
 Synchronizer::Synchronizer(Membership& members, std::vector<Tensor> tensors, const SyncOptions& options)
     : impl_(std::make_unique<Impl>(members, std::move(tensors), options)) {}
+
+Synchronizer::Synchronizer(Membership& members, Communicator& site, std::vector<Tensor> tensors,
+                           const SyncOptions& options)
+    : impl_(site.size() == 1 ? std::make_unique<Impl>(members, std::move(tensors), options)
+                             : std::make_unique<Impl>(members, site, std::move(tensors), options)) {}
 
 Synchronizer::Synchronizer(Synchronizer&&) noexcept = default;
 
@@ -68,15 +85,15 @@ std::optional<Synchronizer::Request> Synchronizer::next_without_data(std::uint64
 }
 
 std::span<float> Synchronizer::gradient(std::size_t tensor) {
-  return impl_->driver().gradient(tensor);
+  return impl_->site() ? impl_->site()->gradient(tensor) : impl_->driver().gradient(tensor);
 }
 
 std::span<float> Synchronizer::gradients() {
-  return impl_->driver().payload().gradients();
+  return impl_->payload().gradients();
 }
 
 std::span<float> Synchronizer::totals() {
-  return impl_->driver().payload().totals();
+  return impl_->payload().totals();
 }
 
 void Synchronizer::ready(std::size_t tensor) {
@@ -92,6 +109,7 @@ void Synchronizer::set_learning_rate(float rate) {
 }
 
 bool Synchronizer::is_late(double wait_seconds) {
+  if (impl_->site()) return false;  // no method of an elastic run gives up a gradient
   return impl_->driver().usable("Synchronizer::is_late").is_late(wait_seconds);
 }
 
@@ -104,7 +122,7 @@ bool Synchronizer::is_stopped() const {
 }
 
 std::uint64_t Synchronizer::step() const {
-  return impl_->driver().run().step;
+  return impl_->site() ? impl_->site()->step() : impl_->driver().run().step;
 }
 
 bool Synchronizer::depends_on_time() const {
@@ -134,7 +152,8 @@ SyncTraits Synchronizer::traits() const {
 }
 
 Synchronizer::Replicas Synchronizer::replicas() const {
-  return impl_->driver().run().replicas;
+  // All ranks of a site must get the same answer, and only its first knows the other members.
+  return impl_->site() ? Replicas::parameters_differ : impl_->driver().run().replicas;
 }
 
 SyncStatistics Synchronizer::statistics() const {
@@ -154,7 +173,7 @@ void Synchronizer::finish() {
 }
 
 State Synchronizer::save(bool gathers_codec) {
-  return impl_->driver().save(gathers_codec);
+  return impl_->site() ? impl_->site()->save() : impl_->driver().save(gathers_codec);
 }
 
 void Synchronizer::restore(const State& state) {

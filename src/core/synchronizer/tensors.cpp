@@ -187,6 +187,10 @@ bool is_finite(const Tensors& tensors) {
   return finite;
 }
 
+void divide(std::span<float> values, double divisor) {
+  for (float& value : values) value /= static_cast<float>(divisor);
+}
+
 double norm_of(std::span<const float> values) {
   return std::sqrt(codecs::loops::sum_of_squares(values.data(), values.size()));
 }

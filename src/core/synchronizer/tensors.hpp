@@ -93,6 +93,9 @@ void broadcast_to_copies(Communicator& world, const Tensors& tensors, std::span<
 /// Whether no value of the tensors is infinite or NaN.
 bool is_finite(const Tensors& tensors);
 
+/// Divides each value by `divisor`, rounded to fp32.
+void divide(std::span<float> values, double divisor);
+
 /// Returns the Euclidean norm. It has the same bits on all processors.
 double norm_of(std::span<const float> values);
 /// Returns |values - reference| for the values from element `first` on.

@@ -43,6 +43,8 @@ constexpr Setting level_order{"--order", "levels", [](const TrainOptions& o) { r
 constexpr Setting from_feed{"--data", "feed:NAME",
                             [](const TrainOptions& o) { return o.data.starts_with("feed:"); }};
 constexpr Setting is_elastic{"--elastic", "", [](const TrainOptions& o) { return o.elastic; }};
+constexpr Setting any_verification{"--verify-interval", "",
+                                   [](const TrainOptions& o) { return o.verify_interval > 0; }};
 constexpr Setting any_link{"--emulate-link", "",
                            [](const TrainOptions& o) { return !o.emulate_link.empty(); }};
 
@@ -79,6 +81,8 @@ constexpr std::array conflicts{
     Conflict{is_elastic, any_replay, fixed_ranks},
     Conflict{is_elastic, any_interleave, fixed_ranks},
     Conflict{is_elastic, any_link, fixed_ranks},
+    Conflict{is_elastic, any_verification,
+             "ranks communicate only in steps, and compare their replicas at each change"},
 };
 
 /// A conflict of a setting with some methods. `reason` returns nothing for the others.
@@ -103,7 +107,9 @@ constexpr std::array method_conflicts{
                    }},
     MethodConflict{is_elastic,
                    [](std::span<const methods::Phase> phases) {
-                     return methods::is_bsp(phases) ? "" : state_of_one_rank;
+                     const bool is_supported =
+                         std::ranges::all_of(phases, &methods::Phase::supports_membership);
+                     return is_supported ? "" : state_of_one_rank;
                    }},
     MethodConflict{any_interleave,
                    [](std::span<const methods::Phase> phases) -> std::string_view {

@@ -1,36 +1,34 @@
-// Each generation is a run of its own, with a Setup and a TrainingLoop. It starts through the --resume path,
-// from a checkpoint in rank 0's memory.
-//
-// Every rank takes such a checkpoint when its generation ends. Even after a failure it holds a completed
-// step, because bsp changes parameters only after the sum has arrived. Ranks may then be one step apart, so
-// Membership picks rank 0 among those with the highest step. Each rank keeps its copy until it has received
-// the whole new state, because the sender may die halfway.
+// The Synchronizer of the stepper regroups and hands the state on, as it does for any program. This file has
+// what a command adds to that: signals, exit statuses, and the files of the run.
 #include "train/elastic.hpp"
 
 #include <fmt/format.h>
 
 #include <algorithm>
 #include <bit>
-#include <memory>
 #include <optional>
-#include <span>
 #include <utility>
 
-#include "base/host.hpp"
 #include "base/json.hpp"
 #include "base/spelling.hpp"
+#include "membership/member.hpp"
+#include "membership/stores.hpp"
+#include "session/world.hpp"
 #include "train/agreement.hpp"
 #include "train/conflicts.hpp"
 #include "train/training_loop.hpp"
-#include "tutti/membership.hpp"
 
 namespace tutti::train {
 namespace {
 
-/// Thrown to end Membership::run() when this process was asked to stop.
+/// Thrown between two generations if this process was asked to leave.
 struct Leaving {};
 
-/// Checks the options, and makes each generation that has no state read the output folder.
+/// Thrown if the folder has a checkpoint that is newer than the run. A process that was left behind, or a
+/// spare, may outlive the ranks that have written it.
+struct BehindFolder {};
+
+/// Checks the options, and makes the process read the checkpoint in its output folder.
 TrainOptions elastic_options(TrainOptions options) {
   require_combinable(options, 1);
   base::require(!options.output_dir.empty() && options.output_dir != new_run_folder,
@@ -50,15 +48,6 @@ TrainOptions elastic_options(TrainOptions options) {
   return options;
 }
 
-/// Loads the data before the process answers a roll call, so that the others neither wait for that nor share
-/// its errors.
-std::shared_ptr<Replica> load_replica(const TrainOptions& options) {
-  const MemoryCheck memory(base::find_memory(), 1);
-  auto replica = std::make_shared<Replica>(0, 1, options, memory);
-  replica->require_memory(memory);
-  return replica;
-}
-
 /// A hint if fewer ranks would be as fast: the rank with the most shards sets the pace.
 std::string note_on_shards(std::size_t shards, Rank ranks) {
   if (shards == 0) return "";
@@ -71,47 +60,70 @@ std::string note_on_shards(std::size_t shards, Rank ranks) {
   return fmt::format("; with {} shards they are no faster than {}", shards, fewer);
 }
 
-/// This process in an elastic run.
-class Member {
+/// This process in an elastic run. It loads data and checkpoint before it joins, so the others neither wait
+/// for that nor share its errors.
+class Process {
  public:
-  Member(const TrainOptions& options, const TrainerEnvironment& environment, Rank expected_ranks,
-         std::function<bool()> stops_run)
-      : options_(elastic_options(options)),
-        environment_(environment),
+  Process(const TrainOptions& options, const TrainerEnvironment& environment, Rank expected_ranks,
+          std::function<bool()> stops_run)
+      : environment_(environment),
         stops_run_(std::move(stops_run)),
-        replica_(load_replica(options_)),
+        options_(elastic_options(options)),
+        resumed_(read_checkpoint()),
+        setup_(alone_, options_, environment, resumed_ ? resumed_->checkpoint.integer("step") : 0),
         store_location_(options_.store.empty() ? options_.output_dir + "/members" : options_.store),
         members_(open_store(store_location_), membership_options(expected_ranks)) {}
 
   ElasticResult run() {
+    if (resumed_ && Checkpointer(setup_).check_resumed(*resumed_)) return {.is_complete = true};
+    loop_.emplace(setup_, std::exchange(resumed_, std::nullopt),
+                  ElasticClient{members_, [this](std::size_t step) { begin_generation(step); }});
     try {
-      members_.run(step_, [this](Communicator& group) { return train_generation(group); });
+      loop_->take_steps([this] { return follow_signal(); });
+      loop_->finish();
+      if (members_.is_complete()) return {.is_complete = true};
+      return members_.rank() == 0 ? unfinished("the run was stopped") : ElasticResult{};
     } catch (const Leaving&) {
-      save_state();
-      return unfinished(step_ == 0 ? "this process has left the run"
-                                   : fmt::format("this process has left the run after step {}", step_));
+      save();
+      return unfinished(loop_->step() == 0
+                            ? "this process has left the run"
+                            : fmt::format("this process has left the run after step {}", loop_->step()));
     } catch (const TimeoutError& error) {
-      save_state();
+      save();
       return unfinished(error.what());
+    } catch (const PeerLostError&) {
+      if (!members_.is_complete()) return unfinished("the run was stopped");
+      return {.is_complete = true,
+              .message = fmt::format("other processes have completed the run of the store '{}'",
+                                     membership::without_password(store_location_))};
+    } catch (const DivergedAlone&) {
+      throw;
+    } catch (const base::AgreedError& error) {
+      if (error.faulty_rank) throw SystemError(error.what());  // only this process has tested or written
+      throw TrainingFailed(error.what());
     } catch (const std::exception&) {
-      save_state();
+      save();
       throw;
     }
-    if (!members_.is_complete())
-      return end_is_reported_ ? ElasticResult{} : unfinished("the run was stopped");
-    if (end_is_reported_) return {.is_complete = true};
-    return {
-        .is_complete = true,
-        .message = fmt::format("other processes have completed the run of the store '{}'", store_location_)};
   }
 
  private:
+  std::optional<Resumed> read_checkpoint() {
+    Reporter silent;  // a process without a checkpoint need not be the one that begins the run
+    return read_resumed(alone_, options_, {environment_.clock, silent, environment_.stop_requested});
+  }
+
   MembershipOptions membership_options(Rank expected_ranks) {
+    const data::Split& data = setup_.replica().data();
     base::Settings identity = shared_settings(options_);
-    identity.emplace_back("data of", replica_->data().identity());
+    // The store says which run it is, so sites may keep their files where they like.
+    std::erase_if(identity, [](const auto& setting) {
+      return setting.first == "--output-dir" || setting.first == "--resume" || setting.first == "--overwrite";
+    });
+    identity.emplace_back("data of", data.identity());
     const std::size_t max_ranks =
-        std::min({options_.shards > 0 ? options_.shards : options_.global_batch_size,
-                  replica_->data().train.samples(), std::size_t{1} << 30});
+        std::min({options_.shards > 0 ? options_.shards : options_.global_batch_size, data.train.samples(),
+                  std::size_t{1} << 30});
     base::require(
         options_.min_ranks <= max_ranks,
         "--min-ranks {}: a step has work for at most {} ranks; see --shards and --global-batch-size",
@@ -123,164 +135,93 @@ class Member {
             .on_wait = [this](bool has_too_few) { wait(has_too_few); }};
   }
 
-  bool is_asked_to_stop() const { return environment_.stop_requested && environment_.stop_requested(); }
+  bool has_signal() const { return environment_.stop_requested && environment_.stop_requested(); }
 
-  ElasticResult unfinished(std::string_view reason) const {
-    return {.message = fmt::format("{}. To continue, repeat the command", reason)};
+  /// Returns whether all processes should stop. To leave alone, this one first ends the generation between
+  /// two steps, so that the others lose neither a step nor their residuals.
+  bool follow_signal() {
+    if (!has_signal()) return false;
+    if (stops_run_()) return is_stopping_ = true;
+    membership::Member::of(members_).request_roll_call();
+    return false;
   }
 
   void wait(bool has_too_few) {
-    if (is_asked_to_stop()) throw Leaving{};
+    setup_.output().flush();
+    // A request to stop is repeated in the next generation, if one forms.
+    if (has_signal() && (!is_stopping_ || has_too_few)) throw Leaving{};
     if (!has_too_few || std::exchange(has_reported_wait_, true)) return;
-    save_state();
+    loop_->save_alone();
     environment_.reporter.decided(
         fmt::format("there are fewer than --min-ranks {} processes; waiting for more", options_.min_ranks));
   }
 
-  /// Writes the state that this process has between two generations, unless the folder has one as new.
-  void save_state() const {
-    if (!state_) return;
-    try {
-      CheckpointStore(options_.output_dir, options_.keep, state_->find_real("best_test_loss"))
-          .rescue(*state_);
-    } catch (const Error& error) {
-      environment_.reporter.decided(
-          fmt::format("warning: step {} has no checkpoint: {}", step_, error.what()));
+  void save() {
+    setup_.output().flush();
+    loop_->save_alone();
+  }
+
+  static ElasticResult unfinished(std::string_view reason) {
+    return {.message = fmt::format("{}. To continue, repeat the command", reason)};
+  }
+
+  void begin_generation(std::size_t step) {
+    has_reported_wait_ = false;
+    const bool was_in_run = std::exchange(has_joined_, true);
+    RunOutput& output = setup_.output();
+    if (members_.rank() != 0) return output.close();
+    // A checkpoint that this process has seen at its start is damaged or from elsewhere, or it would have its
+    // step.
+    const std::optional<CheckpointPosition> saved = newest_position(options_.output_dir);
+    if (saved && saved->step > step && saved != saved_at_start_) throw BehindFolder{};
+    if (!output.is_open()) {
+      std::optional<FoundCheckpoint> newest = search_checkpoint(options_.output_dir).found;
+      const Resumed run{.folder = options_.output_dir, .checkpoint = newest ? newest->checkpoint : State()};
+      loop_->lead(newest || step > 0 ? std::optional(run) : std::nullopt, step);
     }
+    environment_.reporter.decided(members_.change() + note_on_shards(options_.shards, members_.size()));
+    if (!was_in_run && (step == 0 || step == loop_->step()))
+      environment_.reporter.started(
+          setup_.description(members_.size(), step == 0 ? "" : loop_->continuing()));
+    output.logs().journal(base::Json{
+        {"event", "generation"},
+        {"generation", members_.generation()},
+        {"step", step},
+        {"ranks", members_.size()},
+        {"change",
+         members_.change()}}.dump());
+    output.flush();
   }
 
-  /// A process that was left behind may outlive the others, and their checkpoints are newer then.
-  bool has_newest_state() const {
-    return state_ && position_of(*state_) >= newest_position(options_.output_dir);
-  }
-
-  void keep_state(State state, const TrainingLoop& loop) {
-    step_ = state.integer("step");
-    progress_ = loop.progress();
-    if (step_ > 0) state_ = std::move(state);
-  }
-
-  /// Returns whether the run is complete.
-  bool train_generation(Communicator& group) {
-    has_reported_wait_ = end_is_reported_ = false;
-    if (group.rank() == 0)
-      environment_.reporter.decided(members_.change() + note_on_shards(options_.shards, group.size()));
-    try {
-      return resume_and_train(group);
-    } catch (const base::PeerSystemError& error) {
-      throw PeerLostError(error.what());
-    } catch (const base::AgreedError& error) {
-      // A full disk or a lack of descriptors ends only the process that has it.
-      if (error.faulty_rank == group.rank()) throw SystemError(error.what());
-      if (error.faulty_rank) throw PeerLostError(error.what());
-      // Otherwise the spares would take over, and meet the same error.
-      try {
-        members_.end(false);
-      } catch (const Error&) {  // NOLINT(bugprone-empty-catch): the first error is the one to report
-      }
-      throw;
-    }
-  }
-
-  bool resume_and_train(Communicator& group) {
-    TrainOptions options = options_;
-    std::optional<Resumed> resumed;
-    Progress progress;
-    if (on_any_rank(group, group.rank() == 0 && has_newest_state())) {
-      resumed = resume_from_memory(group, state_.value_or(State()), options.output_dir);
-      progress = progress_;
-      group.broadcast(progress, 0, {.name = "progress of the run"});
-    } else {
-      resumed = read_resumed(group, options, environment_);
-    }
-    const std::size_t first_step = resumed ? resumed->checkpoint.integer("step") : 0;
-    Setup setup(group, std::move(options), environment_, first_step, replica_);
-    if (resumed && !resumed->is_from_memory && Checkpointer(setup).check_resumed(*resumed)) {
-      end_is_reported_ = true;
-      return true;
-    }
-    TrainingLoop loop(setup, resumed, progress);
-    const bool drops_codec_state =
-        resumed && !options_.codec.empty() && resumed->checkpoint.part("codec/").empty();
-    report_start(setup, first_step, drops_codec_state);
-    resumed.reset();
-    state_.reset();
-    try {
-      return train(group, loop);
-    } catch (const std::exception& error) {
-      const auto* const common = dynamic_cast<const base::AgreedError*>(&error);
-      if (common != nullptr && !common->faulty_rank) throw TrainingFailed(error.what());
-      setup.output().flush();
-      keep_state(loop.copy_state_alone(), loop);
-      throw;
-    }
-  }
-
-  void report_start(Setup& setup, std::size_t step, bool drops_codec_state) {
-    if (setup.world().rank() != 0) return;
-    if (drops_codec_state)
-      environment_.reporter.decided(
-          "the state of the codec, such as its residuals, is lost and starts from scratch");
-    const base::Json line{{"event", "generation"},
-                          {"generation", members_.generation()},
-                          {"step", step},
-                          {"ranks", setup.world().size()},
-                          {"change", members_.change()},
-                          {"drops_codec_state", drops_codec_state}};
-    setup.output().logs().journal(line.dump());
-    setup.output().flush();
-  }
-
-  void finish(TrainingLoop& loop) {
-    loop.finish();
-    keep_state(loop.copy_state_alone(), loop);  // a rank may still die before the store knows of the end
-  }
-
-  bool train(Communicator& group, TrainingLoop& loop) {
-    loop.take_steps([this] { return members_.someone_waits() || is_asked_to_stop(); });
-    if (loop.is_complete()) {
-      finish(loop);
-      end_is_reported_ = true;
-      return true;
-    }
-    // A step carries one flag only, so the ranks now tell each other why it was set.
-    const bool leaves = is_asked_to_stop();
-    Rank counts[2] = {leaves ? 1 : 0, leaves && stops_run_() ? 1 : 0};
-    group.allreduce(counts, Op::sum, {.name = "ranks that leave"});
-    const auto [leaving, stopping] = counts;
-    if (stopping > 0) {
-      finish(loop);
-      end_is_reported_ = members_.end(false) && group.rank() != 0;
-      return false;
-    }
-    // The others may get their signal a moment later, so a rank leaves only after a checkpoint.
-    keep_state(loop.pause(leaving > 0), loop);
-    if (!leaves) return false;
-    state_.reset();
-    throw Leaving{};
-  }
-
-  const TrainOptions options_;
   const TrainerEnvironment& environment_;
   const std::function<bool()> stops_run_;
-  const std::shared_ptr<Replica> replica_;
+  Communicator alone_ = make_solo_world();
+  TrainOptions options_;
+  const std::optional<CheckpointPosition> saved_at_start_ = newest_position(options_.output_dir);
+  std::optional<Resumed> resumed_;
+  Setup setup_;
   const std::string store_location_;
   Membership members_;
+  std::optional<TrainingLoop> loop_;
 
-  // The state between generations. During training it lives in `replica_`.
-  std::optional<State> state_;
-  std::uint64_t step_ = 0;
-  Progress progress_;
-
+  bool has_joined_ = false;
   bool has_reported_wait_ = false;
-  bool end_is_reported_ = false;  ///< by rank 0 of this process's generation
+  bool is_stopping_ = false;
 };
 
 }  // namespace
 
 ElasticResult train_elastic(const TrainOptions& options, const TrainerEnvironment& environment,
                             Rank expected_ranks, const std::function<bool()>& stops_run) {
-  return Member(options, environment, expected_ranks, stops_run).run();
+  for (;;) {
+    try {
+      return Process(options, environment, expected_ranks, stops_run).run();
+    } catch (const BehindFolder&) {
+      expected_ranks = 1;
+      environment.reporter.decided(
+          "the output folder has a newer checkpoint than this process; it starts again from that");
+    }
+  }
 }
 
 }  // namespace tutti::train

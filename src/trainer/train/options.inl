@@ -96,7 +96,7 @@ TUTTI_OPTION(std::uint64_t, min_ranks, 1, "1..4096", "Elastic training", ranks,
              "With fewer processes, write a checkpoint and wait five minutes for more")
 TUTTI_OPTION(std::string, store, "", "LOCATION", "Elastic training", none,
              "Set the rendezvous store: a folder that all hosts share, or "
-             "etcd://HOST:PORT/PREFIX. By default, it is the folder members in --output-dir")
+             "etcd://HOST:PORT/PREFIX, or etcds:// for TLS. By default, it is the folder members in --output-dir")
 
 TUTTI_OPTION(std::string, emulate_link, "", "LINK", "Experiments", ranks,
              "Emulate a slower network: every rank is a host behind a link of this rate and delay, for "

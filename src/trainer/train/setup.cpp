@@ -25,12 +25,11 @@ TrainOptions with_bucket_size(TrainOptions options) {
 }  // namespace
 
 Setup::Setup(Communicator& world, TrainOptions options, const TrainerEnvironment& environment,
-             std::size_t first_step, std::shared_ptr<Replica> loaded)
+             std::size_t first_step)
     : world_(world),
       options_(with_bucket_size(std::move(options))),
       environment_(environment),
-      output_(collectives::log_of(world)),
-      replica_(std::move(loaded)) {
+      output_(collectives::log_of(world)) {
   const MemoryCheck memory = MemoryCheck::of(world_);
   agreed(world_, [&] { load_data(memory); });
   require_same_data(world_, options_.data, replica_->data());
@@ -45,10 +44,7 @@ Setup::Setup(Communicator& world, TrainOptions options, const TrainerEnvironment
 void Setup::load_data(const MemoryCheck& memory) {
   order_of(options_);  // checks it
   require_combinable(options_, world_.size());
-  if (replica_)
-    replica_->set_rank(world_.rank(), world_.size());
-  else
-    replica_ = std::make_shared<Replica>(world_.rank(), world_.size(), options_, memory);
+  replica_ = std::make_unique<Replica>(world_.rank(), world_.size(), options_, memory);
   phases_ = methods::make_phases(options_.sync, world_.rank(), world_.size(), replica_->total_steps(),
                                  options_.seed);
   if (!options_.algorithm.empty())
@@ -125,7 +121,7 @@ Journal Setup::read_journal(std::size_t step) {
   return journal;
 }
 
-std::string Setup::description(const std::string& continuing) {
+std::string Setup::description(Rank ranks, const std::string& continuing) {
   const std::string& note = phases_.front().note;
   const std::size_t samples = replica_->data().train.samples();
   const std::size_t batch = options_.global_batch_size;
@@ -140,8 +136,8 @@ std::string Setup::description(const std::string& continuing) {
   return fmt::format(
       "training {} ({} samples, {} to test) on {} rank{}: {} parameters, global batch {}, {} "
       "steps{}{}{}\n{}{}{}{}",
-      replica_->data().train.name, samples, replica_->data().test.samples(), world_.size(),
-      world_.size() == 1 ? "" : "s", replica_->parameter_count(),
+      replica_->data().train.name, samples, replica_->data().test.samples(), ranks, ranks == 1 ? "" : "s",
+      replica_->parameter_count(),
       batch > samples ? fmt::format("{} (all samples, fewer than --global-batch-size {})", samples, batch)
                       : std::to_string(batch),
       replica_->total_steps(),

@@ -37,10 +37,9 @@ synchronizer::JournalHeader journal_header(const TrainOptions& options, const st
 class Setup : private base::NonCopyable {
  public:
   /// Checks the options, loads the data and creates the model. `first_step` is the number of previous steps.
-  /// `loaded` is a replica with these options whose data are used again, or null. Collective. Throws
-  /// base::AgreedError.
+  /// Collective. Throws base::AgreedError.
   Setup(Communicator& world, TrainOptions options, const TrainerEnvironment& environment,
-        std::size_t first_step, std::shared_ptr<Replica> loaded = {});
+        std::size_t first_step);
 
   Communicator& world() const { return world_; }
 
@@ -59,6 +58,9 @@ class Setup : private base::NonCopyable {
 
   RunOutput& output() { return output_; }
 
+  /// Whether this process takes part in tests. In an elastic run, rank 0 makes them alone.
+  bool takes_part_in_tests() const { return !options_.elastic || output_.is_open(); }
+
   const StepContext& context() const { return *context_; }
 
   /// Steps from one test to the next; 0 if the only one is at the end.
@@ -72,7 +74,7 @@ class Setup : private base::NonCopyable {
   Journal read_journal(std::size_t step);
 
   /// The start message. `continuing` comes from Checkpointer::describe().
-  std::string description(const std::string& continuing);
+  std::string description(Rank ranks, const std::string& continuing);
 
   /// Prints and journals the decisions of --layout auto.
   void report_layout();
@@ -92,7 +94,7 @@ class Setup : private base::NonCopyable {
   const TrainerEnvironment& environment_;
   RunOutput output_;
   std::unique_ptr<parallel::Placement> placement_;
-  std::shared_ptr<Replica> replica_;
+  std::unique_ptr<Replica> replica_;
   std::optional<LayoutSelector> layout_selector_;  ///< only for --layout auto
   std::vector<methods::Phase> phases_;
   std::optional<StepContext> context_;

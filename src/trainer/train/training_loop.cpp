@@ -1,63 +1,89 @@
 #include "train/training_loop.hpp"
 
 #include <algorithm>
+#include <array>
 #include <string>
 #include <utility>
+#include <vector>
+
+#include "synchronizer/stepper.hpp"
 
 namespace tutti::train {
 
-TrainingLoop::TrainingLoop(Setup& setup, const std::optional<Resumed>& resumed, const Progress& progress)
-    : setup_(setup), checkpoints_(setup), metrics_(setup, progress.epoch) {
+TrainingLoop::TrainingLoop(Setup& setup, const std::optional<Resumed>& resumed,
+                           std::optional<ElasticClient> elastic)
+    : setup_(setup), members_(elastic ? &elastic->members : nullptr), checkpoints_(setup), metrics_(setup) {
   StepperStart start = resumed ? checkpoints_.load(*resumed) : StepperStart{};
-  const std::string continuing = resumed ? checkpoints_.describe(*resumed) : "";
+  continuing_ = resumed ? checkpoints_.describe(*resumed) : "";
   step_ = start.step;
   Journal journal = setup.read_journal(step_);
   start.replay = std::move(journal.text);
-  checkpoints_.open_output(resumed, step_);
+  if (elastic) {
+    setup.output().share(setup.world(), setup.options(), resumed);
+    elastic->save_progress = [this] { return save_progress(); };
+    elastic->load_progress = [this](const State& progress) { load_progress(progress); };
+    start.elastic.emplace(std::move(*elastic));
+  } else {
+    checkpoints_.open_output(resumed, step_);
+  }
   if (std::ranges::any_of(setup.phases(), &methods::Phase::depends_on_time))
     setup.output().logs().journal(journal_line(journal.header));
   join_feed(setup.world(), setup.replica(), step_);
   timer_.emplace(setup.context(), setup.phases(), step_, std::move(journal.replay));
-  timer_->add_unsaved_seconds(progress.unsaved_seconds);
   stepper_ = make_stepper(setup.context(), setup.phases(), std::move(start));
   checkpoints_.start(*stepper_, resumed);
-  const bool is_later_generation = resumed && resumed->is_from_memory;
-  if (setup.world().rank() == 0 && !is_later_generation)
-    setup.environment().reporter.started(setup.description(continuing));
+  if (setup.world().rank() == 0 && members_ == nullptr)
+    setup.environment().reporter.started(setup.description(setup.world().size(), continuing_));
   setup.report_layout();
-  begin_ = now() - progress.seconds;
+  begin_ = now();
 }
 
 void TrainingLoop::take_steps(const std::function<bool()>& stop_requested) {
-  // The generation before may have failed between the last step of an epoch and its test.
-  const bool at_epoch_boundary = !is_finished() && at_multiple_of(setup_.test_period());
-  if (at_epoch_boundary && metrics_.open_epoch(*stepper_).totals.samples > 0)
-    metrics_.end_epoch(*stepper_, step_, false);
   while (!is_finished()) take_step(stop_requested);
 }
 
 Summary TrainingLoop::finish() {
+  if (members_ != nullptr) {
+    // The store must not say that the run has ended while no file has its model.
+    if (setup_.takes_part_in_tests()) save_alone();
+    stepper_->finish();
+    metrics_.forget_test();
+  }
   metrics_.end_epoch(*stepper_, step_, true);
   const double seconds = now() - begin_;
   // The checkpoint comes first, so that the model is saved even if an error follows.
-  checkpoints_.write(*stepper_, metrics_, step_, true);
-  return metrics_.finish(step_, stopped_, seconds);
+  write_checkpoint(true);
+  if (!setup_.takes_part_in_tests()) return {};
+  return metrics_.finish(step_, members_ != nullptr ? members_->size() : setup_.world().size(), stopped_,
+                         seconds);
 }
 
-State TrainingLoop::pause(bool saves) {
-  run_periodic_actions(saves);
-  setup_.output().flush();
-  return checkpoints_.copy_state(*stepper_, step_);
+void TrainingLoop::write_checkpoint(bool last) {
+  if (setup_.takes_part_in_tests()) return checkpoints_.write(*stepper_, metrics_, step_, last);
+  // Rank 0 may have exited at the end of the run, but then its checkpoint is there.
+  if (!is_locked(setup_.options().output_dir, true)) save_alone();
 }
 
 void TrainingLoop::save_after_failure(const std::exception& error) {
   checkpoints_.save_after_failure(error, stepper_.get(), step_, longest_step_);
 }
 
-Progress TrainingLoop::progress() const {
-  return {.epoch = metrics_.open_epoch(*stepper_),
-          .seconds = now() - begin_,
-          .unsaved_seconds = timer_->unsaved_seconds()};
+State TrainingLoop::save_progress() const {
+  const Metrics::OpenEpoch epoch = metrics_.open_epoch(*stepper_);
+  State progress;
+  progress.set_array("epoch", std::vector{epoch.totals.loss, epoch.totals.correct, epoch.totals.samples,
+                                          epoch.seconds, epoch.waiting_seconds});
+  progress.set_real("seconds", now() - begin_);
+  progress.set_real("unsaved_seconds", timer_->unsaved_seconds());
+  return progress;
+}
+
+void TrainingLoop::load_progress(const State& progress) {
+  std::array<double, 5> epoch{};
+  synchronizer::load_array<double>(progress, "epoch", epoch);
+  metrics_.set_open_epoch({{epoch[0], epoch[1], epoch[2]}, epoch[3], epoch[4]});
+  begin_ = now() - progress.real("seconds");
+  timer_->set_unsaved_seconds(progress.real("unsaved_seconds"));
 }
 
 /// Returns the next step after which all ranks do something together.
@@ -84,14 +110,14 @@ void TrainingLoop::take_step(const std::function<bool()>& stop_requested) {
   metrics_.add_step(result, seconds, *stepper_);
   if (is_finished()) return;
   adapt_layout(seconds);
-  if (step_ == until) run_periodic_actions();
+  if (step_ >= until) run_periodic_actions();  // the step of an elastic run can jump
 }
 
-void TrainingLoop::run_periodic_actions(bool saves) {
+void TrainingLoop::run_periodic_actions() {
   const TrainOptions& options = setup_.options();
   if (at_multiple_of(options.verify_interval) && stepper_->replicas_equal()) metrics_.replica_hash();
-  if (timer_->is_due(step_) || at_multiple_of(options.checkpoint_interval) || saves) {
-    checkpoints_.write(*stepper_, metrics_, step_, false);
+  if (timer_->is_due(step_) || at_multiple_of(options.checkpoint_interval)) {
+    write_checkpoint(false);
     timer_->restart(step_);
   }
   if (at_multiple_of(setup_.test_period())) metrics_.end_epoch(*stepper_, step_, false);

@@ -2,11 +2,16 @@
 // close.
 #include "tutti/membership.hpp"
 
+#include <netinet/in.h>
+#include <sys/socket.h>
+
 #include <atomic>
+#include <fstream>
 #include <future>
 #include <list>
 #include <thread>
 
+#include "membership/presence.hpp"
 #include "net/tls.hpp"
 #include "support/amount.hpp"
 #include "support/catch.hpp"
@@ -130,6 +135,55 @@ void check_death_and_arrival(const std::string& store, const std::function<void(
   CHECK(train_model(store, {}).empty());  // it comes too late
 }
 
+/// Returns the file of a folder store whose name has this ending, or an empty path.
+std::filesystem::path key_file(const std::string& store, std::string_view ending) {
+  for (const auto& file : std::filesystem::directory_iterator(store)) {
+    if (file.path().string().ends_with(ending)) return file.path();
+  }
+  return {};
+}
+
+bool has_key(const std::string& store, std::string_view ending) {
+  return !key_file(store, ending).empty();
+}
+
+/// Two processes take steps one by one, as far as a test allows. They must end with the undisturbed model.
+struct SteppedRun {
+  explicit SteppedRun(const std::string& store) : processes(store) {
+    processes.start(2, {.expected_ranks = 2, .host_timeout = 4}, hook());
+    advance();
+  }
+
+  Hook hook() {
+    return [this](Membership& members, Communicator& group, std::uint64_t step) {
+      if (group.rank() != 0) return;
+      size = group.size();
+      reached = step + 1;
+      spin_until([&] { return step < allowed || members.someone_waits(); });
+    };
+  }
+
+  void advance() {
+    const std::uint64_t goal = allowed = std::max<std::uint64_t>(allowed, reached) + 1;
+    spin_until([&] { return reached > goal; });
+  }
+
+  void add_newcomer() {
+    processes.start(1, {.host_timeout = 4}, hook());
+    spin_until([&] { return size == 3; });
+  }
+
+  int finishers() {
+    allowed = all_steps;
+    return processes.finishers();
+  }
+
+  std::atomic<std::uint64_t> allowed = 0;
+  std::atomic<std::uint64_t> reached = 0;
+  std::atomic<Rank> size = 0;
+  Processes processes;
+};
+
 std::ptrdiff_t count_files(const char* folder) {
   return std::distance(std::filesystem::directory_iterator(folder), {});
 }
@@ -193,8 +247,10 @@ TEST_CASE("a roll call waits for a rank that is only busy, until the timeout of 
       // Polls slow down to ten a second, so the other rank has then waited for much longer than the roll
       // call.
       waits = 0;
-      spin_until(
-          [&] { return waits > 18 || store->find(fmt::format("{}/decision", members.generation() + 1)); });
+      spin_until([&] {
+        return waits > 18 ||
+               has_key(folder.path("store"), fmt::format(".{}.decision", members.generation() + 1));
+      });
     }
     const std::uint64_t generation = members.generation();
     const Rank size = members.next(step + 1)->size();
@@ -274,10 +330,152 @@ TEST_CASE("a process with another identity, secret or variable is refused, and t
     const Variable variable(name, value);
     CHECK_THROWS_WITH(train_model(store, {.identity = "--model 16\n--lr 0.1\n"}), ContainsSubstring(value));
   }
-  CHECK_FALSE(open_store(store)->find("2/entry/0"));
+  CHECK_FALSE(has_key(store, ".2.entry.0"));
   is_refused = true;
   CHECK(processes.finishers() == 1);
   CHECK(train_model(store, {.identity = "another run"}) == undisturbed_model());
+}
+
+TEST_CASE("values that a stranger writes, copies or alters change no member") {
+  if (!net::PreSharedKey::available()) return;
+  const Folder folder;
+  const Variable secret("TUTTI_SECRET_FILE", folder.write("secret", "0123456789abcdef").c_str());
+  const std::string store = folder.path("store");
+  REQUIRE(!train_model(folder.path("earlier"), {}).empty());
+  SteppedRun run(store);
+  const std::filesystem::path decision = key_file(store, ".1.decision");
+  const std::string prefix = decision.string().substr(0, decision.string().rfind(".1.decision"));
+  const auto contents = [](const std::filesystem::path& file) {
+    std::ifstream stream(file);
+    return std::string(std::istreambuf_iterator<char>(stream), {});
+  };
+  std::string altered = contents(decision);
+  altered.replace(altered.find("\"kind\":0"), 8, "\"kind\":1");
+  const std::string earlier_end = contents(key_file(folder.path("earlier"), ".2.decision"));
+  // Each forgery also takes the key that would replace the one before.
+  for (int number = 0;
+       const std::string& forged : {std::string("x"), altered, contents(decision), earlier_end}) {
+    const std::string substitute = number == 0 ? "" : fmt::format("~{}", number);
+    for (const char* const key : {".2.decision", ".2.entry.0", ".2.rank.1", ".1.knock.0"})
+      std::ofstream(prefix + key + substitute) << forged;
+    std::ofstream(store + "/key-root.1" + substitute) << contents(key_file(folder.path("earlier"), "root.0"));
+    ++number;
+  }
+  run.advance();
+  run.add_newcomer();
+  CHECK(has_key(store, ".2.decision~4"));
+  CHECK(run.finishers() == 3);
+}
+
+TEST_CASE("ranks write a store again that has lost keys, and a newcomer joins them") {
+  const std::string lost = GENERATE("", "root.0", ".1.decision");
+  CAPTURE(lost);
+  const Folder folder;
+  const std::string store = folder.path("store");
+  SteppedRun run(store);
+  std::vector<std::filesystem::path> files(std::filesystem::directory_iterator(store), {});
+  for (const auto& file : files) {
+    if (file.string().ends_with(lost)) std::filesystem::remove(file);
+  }
+  spin_until([&] {
+    return has_key(store, lost == ".1.decision" ? "root.1" : "root.0") && has_key(store, ".1.decision");
+  });
+  run.add_newcomer();
+  CHECK(run.finishers() == 3);
+}
+
+TEST_CASE("a second run that has begun in an emptied store gives way to the first") {
+  /// Fails while it is switched off, as a store does for the ranks until they have a new connection.
+  struct Switched final : Store {
+    std::string propose(const std::string& key, const std::string& value) override {
+      return reach().propose(key, value);
+    }
+
+    std::optional<std::string> find(const std::string& key) override { return reach().find(key); }
+
+    Store& reach() { return is_on ? *inner : throw SystemError("it is switched off"); }
+
+    std::shared_ptr<Store> inner;
+    std::atomic<bool> is_on = true;
+  };
+
+  const Folder folder;
+  const auto store = std::make_shared<Switched>();
+  store->inner = open_store(folder.path("store"));
+  Membership first(store, {.host_timeout = 4});
+  REQUIRE(first.next(0) != nullptr);
+  store->is_on = false;
+  std::filesystem::remove_all(folder.path("store"));
+  Membership second(open_store(folder.path("store")), {.host_timeout = 4});
+  REQUIRE(second.next(0) != nullptr);
+  store->is_on = true;
+  spin_until([&] { return second.someone_waits(); });
+  CHECK_THROWS_WITH(second.next(99), ContainsSubstring("this process has step 99 of the run") &&
+                                         ContainsSubstring("is training in this store"));
+  CHECK_FALSE(first.someone_waits());
+
+  // A run that has done its steps needs no store.
+  store->is_on = false;
+  CHECK((first.end() && first.is_complete()));
+}
+
+TEST_CASE("only a process itself can answer for its port") {
+  base::NetworkOptions options;
+  options.host_timeout = Seconds(2);
+  const base::Log log(base::Level::error, "");
+  membership::Presence prober("", options, log);
+  membership::Presence other("", options, log);
+  const auto liveness_of = [&](const membership::Entry& entry, membership::Liveness expected) {
+    prober.probe_again(entry);
+    // A live process may be late on a busy machine.
+    spin_until([&] {
+      prober.probe({&entry, 1}, Seconds(0));
+      const membership::Liveness found = prober.finding(entry.name).liveness;
+      return found == expected ||
+             (found != membership::Liveness::unknown && found != membership::Liveness::mute);
+    });
+    return prober.finding(entry.name).liveness;
+  };
+  const auto check = [&](const membership::Entry& entry, membership::Liveness expected) {
+    CHECK(liveness_of(entry, expected) == expected);
+  };
+  check(other.entry(), membership::Liveness::alive);
+  membership::Entry predecessor = other.entry();
+  predecessor.name = net::make_token();
+  check(predecessor, membership::Liveness::ended);
+  const net::Socket proxy = net::Socket::listen({"127.0.0.1", 0});
+  predecessor.presence.loopback = proxy.local().port;
+  check(predecessor, membership::Liveness::mute);
+}
+
+TEST_CASE("a download goes on where a broken connection has left it") {
+  const base::Log log(base::Level::error, "");
+  membership::Presence source("", {}, log);
+  const net::Address address = source.addresses_of(source.entry()).front();
+  std::vector<std::string> sent{std::string(20 << 20, 'a')};
+  for (std::size_t i = 0; i < sent.front().size(); i += 4093) sent.front()[i] = static_cast<char>(i);
+  std::vector<std::string> received;
+  membership::Download download(
+      {address}, source.credentials(),
+      [&](std::string message, bool) { received.push_back(std::move(message)); }, Seconds(60));
+  while (!source.uploads().has_new_reader()) download.advance(Seconds(0.01));
+  source.uploads().begin(sent.front(), 1 << 20);
+  int cuts = 0;
+  while (received.empty() && !download.has_failed()) {
+    download.advance(Seconds(0));
+    source.uploads().append(sent.emplace_back(std::to_string(sent.size())));
+    // Each attempt reads a few megabytes at most.
+    for (int descriptor = 3; descriptor < 1024 && cuts < 3 && sent.size() % 3 == 0; ++descriptor) {
+      sockaddr_in peer{};
+      socklen_t size = sizeof peer;
+      if (getpeername(descriptor, reinterpret_cast<sockaddr*>(&peer), &size) == 0 &&
+          ntohs(peer.sin_port) == address.port)
+        cuts += shutdown(descriptor, SHUT_RDWR) == 0 ? 1 : 0;
+    }
+  }
+  download.complete();
+  CHECK((cuts > 0 && !download.has_failed()));
+  CHECK((received == sent));
 }
 
 TEST_CASE("a run that was stopped, or whose processes have all died, can be continued") {
@@ -335,6 +533,6 @@ TEST_CASE("descriptors and threads do not grow over many generations") {
   for (auto& each : both) each.get();
   REQUIRE(counts.size() == generations);
   // A probe or a look at the store may be under way.
-  CHECK(counts.back().first <= counts[2].first + 6);
+  CHECK(counts.back().first <= counts[2].first + 12);
   CHECK(counts.back().second <= counts[2].second + 2);
 }

@@ -7,6 +7,7 @@
 #include <span>
 
 #include "base/random.hpp"
+#include "net/handshake.hpp"
 #include "support/amount.hpp"
 #include "support/catch.hpp"
 #include "tutti/error.hpp"
@@ -83,6 +84,10 @@ TEST_CASE("of two processes that cannot reach each other, one is left out") {
   CHECK(outcome(call) == "abd");
   call.entries[3].cannot_reach = {"b"};
   CHECK(outcome(call) == "acd");
+  call.entries = {entry("a", 5), entry("b", 5)};
+  call.entries[1].cannot_reach = {"a"};  // as if that were behind NAT
+  call.ended = {"c", "d"};
+  CHECK(outcome(call) == "b");
 }
 
 TEST_CASE("after newcomers have failed to complete a step, the next generation has none") {
@@ -190,7 +195,7 @@ TEST_CASE("whatever a process has seen, it proposes a valid generation") {
       const auto decision = call.is_over(rules) ? call.decide(rules) : std::nullopt;
       if (!decision) continue;
       ++decided;
-      const std::vector<Entry> ranks = Decision::decode(decision->encode()).ranks;
+      const std::vector<Entry>& ranks = decision->ranks;
       const auto is_old = [&](const Entry& each) { return call.previous.rank_of(each.name).has_value(); };
       const auto has_ended = [&](const Entry& each) { return call.ended.contains(each.name); };
       const bool old_one_cannot_go_on = std::ranges::any_of(ranks, is_old) ||
@@ -206,9 +211,52 @@ TEST_CASE("whatever a process has seen, it proposes a valid generation") {
   CHECK(decided > 5'000);
 }
 
+TEST_CASE("a live run keeps its state, and otherwise the newest state gives the run its ID") {
+  const auto with_run = [](const char* name, std::uint64_t step, std::uint64_t run_id) {
+    Entry made = entry(name, step);
+    made.run_id = run_id;
+    return made;
+  };
+  const auto steps_and_run = [](const RollCall& call) {
+    const Decision decision = call.decide({}).value();
+    std::string text;
+    for (const Entry& each : decision.ranks) text += fmt::format("{}{} ", each.name, each.step);
+    return text + std::to_string(decision.run_id);
+  };
+  RollCall call{
+      .previous = generation_of("a"),
+      .entries = {with_run("a", 5, 7), with_run("x", 90, 8), with_run("y", 80, 0), with_run("z", 0, 8)}};
+  call.previous.run_id = 7;
+  CHECK(steps_and_run(call) == "a5 y0 z0 7");
+  call.entries.push_back(with_run("w", 6, 7));
+  CHECK(steps_and_run(call) == "w6 a5 y0 z0 7");
+  call.ended = {"a"};
+  CHECK(steps_and_run(call) == "w6 y0 z0 7");
+  call.ended = {"a", "w"};
+  CHECK(steps_and_run(call) == "x90 y0 z0 8");
+  call.ended = {"a", "w", "x"};
+  CHECK(steps_and_run(call) == "y80 z0 7");
+  call.previous.kind = Decision::Kind::complete;
+  CHECK(steps_and_run(call) == "y80 z0 0");
+}
+
+TEST_CASE("entries and decisions survive their encoding") {
+  const Entry first{.name = net::make_token(),
+                    .presence = {1, 2},
+                    .group = {3, 4},
+                    .is_open = false,
+                    .step = 5,
+                    .run_id = ~0ULL};
+  const Decision decision{
+      .kind = Decision::Kind::generation, .token = net::make_token(), .run_id = 6, .ranks = {first}};
+  const Decision decoded = Decision::decode(decision.encode());
+  CHECK(decoded.encode() == decision.encode());
+  CHECK((decoded.ranks.front().group.loopback == 4 && decoded.ranks.front().run_id == ~0ULL));
+}
+
 TEST_CASE("values of other programs or versions are refused") {
   for (const char* const value :
-       {"", "x", "{}", R"({"format":2})", R"({"format":1,"kind":0,"identity":"","ranks":[],"spares":[]})"}) {
+       {"", "x", "{}", R"({"kind":1,"token":"GET /","run":1,"identity":"","ranks":[],"spares":[]})"}) {
     CHECK_THROWS_AS(Entry::decode(value), InvalidArgument);
     CHECK_THROWS_AS(Decision::decode(value), InvalidArgument);
   }

@@ -24,6 +24,10 @@ void check_store(const std::string& location) {
     CHECK(open_store(location)->propose(keys[i], "later") == values[i]);
     CHECK(store->find(keys[i]) == values[i]);
   }
+  std::vector<std::string> many(200, "none");
+  many.back() = keys[1];
+  const auto found = store->find_all(many);
+  CHECK((found.size() == many.size() && !found.front() && found.back() == values[1]));
   for (int race = 0; race < 20; ++race) {
     std::vector<std::string> winners(4);
     {
@@ -91,4 +95,6 @@ TEST_CASE("invalid locations of stores are refused") {
     INFO(location);
     CHECK_THROWS_AS(open_store(location), InvalidArgument);
   }
+  for (const char* const location : {"etcds://root:hunter2@host:1", "redis://root:hunter2@host:1/run"})
+    CHECK_THROWS_WITH(open_store(location), ContainsSubstring("://host:1") && !ContainsSubstring("hunter2"));
 }

@@ -25,10 +25,12 @@ _ABSENT = object()
 class _Training:
     """What both callbacks do: one run of a framework that counts steps, evaluates and saves."""
 
-    def __init__(self, framework, model, optimizer, first_step, last_step, saved, arguments):
+    def __init__(self, framework, model, optimizer, schedulers, first_step, last_step, saved, arguments):
         """`saved` is from the checkpoint of `first_step`: a result of state_dict() or of state_of_first_replica(), or None."""
         self.sync = synchronize(model, optimizer, **{"steps": last_step, **arguments})
         self._run, self._undo, self._evaluated = self.sync._run, contextlib.ExitStack(), None
+        if self._run.membership:
+            self._run.newcomers.add_schedulers([each for each in schedulers if each is not self._run.schedule.scheduler])
         self.is_bulk_synchronous = self._run.traits.is_bulk_synchronous
         if self.sync.steps_differ and not self._run.membership:
             self.sync._leave()
@@ -44,7 +46,7 @@ class _Training:
             self.sync.load_state_dict(saved or self.sync._state.at_step(first_step))
         # Uncompressed bsp has the result of the framework's DDP, which gives all ranks the buffers of the first before each forward pass.
         ddp = self._run.parallelism.ddp
-        self._ddp = ddp if ddp and self.is_bulk_synchronous and not self._run.codec and not self._run.parallelism.inside else None
+        self._ddp = ddp if ddp and self.is_bulk_synchronous and not self._run.codec and not self._run.parallelism.inside and not self._run.membership else None
         if self._ddp:
             self._undo.callback(ddp.register_forward_pre_hook(self._before_forward_of_ddp).remove)
 
@@ -101,6 +103,8 @@ class _Training:
     def state_of_first_replica(self):
         """Returns the state without the parts of the ranks, and the outer optimizer of each rank of replica 0. Only they communicate."""
         state, inside = self.sync._lifecycle.state_dict(with_replica=False), self._run.parallelism.inside
+        if self._run.membership:  # the first rank has all of it
+            return state
         outer = state.pop("outer optimizer")
         return {"state": state, "shards": all_gather_values(outer, inside) if inside and self.sync.replica == 0 else [outer]}
 
@@ -114,6 +118,16 @@ class _Training:
                 original()
 
         self.replace(owner, name, occasionally)
+
+    def follow_run(self, schedulers):
+        """Returns the step of an elastic run, which can stall or jump, and brings the framework's schedulers to it."""
+        step = self.sync.step
+        for scheduler in schedulers:
+            if isinstance(scheduler, torch.optim.lr_scheduler.LambdaLR) and scheduler.last_epoch != step:  # only this one can go back
+                scheduler.last_epoch = step - 1
+            for _ in range(getattr(scheduler, "last_epoch", step), step):
+                scheduler.step()
+        return step
 
     def begin_step(self):
         self._evaluated = None
@@ -170,7 +184,7 @@ def trainer_callback(method: Method | str, codec: Codec | str | None = None, **o
     adds its `sync.state_dict()` to the checkpoint folder, so a resumed run is bit-identical to an uninterrupted one. The logs get
     `tutti/sent_bytes` and `tutti/waiting_seconds`, the totals of the logging rank. In a single process, the callback does nothing.
 
-    With a `Membership` as `across=`, start each process separately, with its own `data_seed` and `output_dir`. The Trainer's step and
+    With a `Membership` as `across=`, start each site separately, with its own `data_seed` and `output_dir`. The Trainer's step and
     learning rate then follow the run's step. A failed step still consumes its batch, so if the last epoch has none to spare, the run ends
     that many steps early.
     """
@@ -179,21 +193,21 @@ def trainer_callback(method: Method | str, codec: Codec | str | None = None, **o
     is_elastic = isinstance(options.get("across"), Membership)
 
     def file_of(folder, rank=None):
-        return os.path.join(folder, f"tutti_rank_{rank if rank is not None else 0 if is_elastic else distributed.get_rank()}.pt")
+        return os.path.join(folder, f"tutti_rank_{rank if rank is not None else distributed.get_rank() if distributed.is_initialized() else 0}.pt")
 
     def load(checkpoint):
         """A rank that the saved job did not have takes the common part from the file of rank 0."""
         files = [file for file in (file_of(checkpoint), file_of(checkpoint, 0)) if os.path.exists(file)] if checkpoint else []
         return torch.load(files[0], map_location="cpu") if files else None
 
-    def follow_run(step, state, control, lr_scheduler):
-        if step == state.global_step:
-            return
-        state.global_step, control.should_training_stop = step, step >= state.max_steps
+    def schedulers_of(lr_scheduler):
         scheduler = getattr(lr_scheduler, "scheduler", lr_scheduler)  # Accelerate wraps it
-        if isinstance(scheduler, torch.optim.lr_scheduler.LambdaLR):  # as all that depend on the step are
-            scheduler.last_epoch = step - 1
-            scheduler.step()
+        return [scheduler] if scheduler and not isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau) else []
+
+    def follow_run(training, state, control, lr_scheduler):
+        step = training.follow_run(schedulers_of(lr_scheduler))
+        if step != state.global_step:
+            state.global_step, control.should_training_stop = step, step >= state.max_steps
 
     def log(training, original, logs, *arguments, **keywords):
         return original({**logs, **training.metrics()} if "loss" in logs else logs, *arguments, **keywords)
@@ -211,10 +225,10 @@ def trainer_callback(method: Method | str, codec: Codec | str | None = None, **o
                 raise ValueError("trainer_callback: load_best_model_at_end cannot be used with a membership, since each process has other "
                                  "checkpoints; load the best one of a single process after training")
             trainer, checkpoint = _calling_trainer(transformers.Trainer)
-            self._training = training = _Training("Trainer", trainer.model_wrapped, optimizer, state.global_step, state.max_steps,
-                                                  load(checkpoint), {"method": method, "codec": codec, **options})
+            self._training = training = _Training("Trainer", trainer.model_wrapped, optimizer, schedulers_of(lr_scheduler), state.global_step,
+                                                  state.max_steps, load(checkpoint), {"method": method, "codec": codec, **options})
             self.sync = training.sync
-            if args.average_tokens_across_devices and args.world_size > 1 and not training.is_bulk_synchronous:
+            if args.average_tokens_across_devices and args.world_size > 1 and not training.is_bulk_synchronous and not is_elastic:
                 training.replace(args, "average_tokens_across_devices", False)
                 warnings.warn("tutti: average_tokens_across_devices is off during training, since it would make the replicas wait for each other "
                               "in every step; set it to False to confirm that", stacklevel=1)
@@ -223,7 +237,7 @@ def trainer_callback(method: Method | str, codec: Codec | str | None = None, **o
             training.wrap(trainer, "save_model", training.saving)
             training.replace(trainer, "log", functools.partial(log, training, trainer.log))
             if is_elastic:
-                follow_run(self.sync.step, state, control, lr_scheduler)
+                follow_run(training, state, control, lr_scheduler)
 
         def on_step_begin(self, args, state, control, **_):
             if self._training:
@@ -231,7 +245,7 @@ def trainer_callback(method: Method | str, codec: Codec | str | None = None, **o
 
         def on_step_end(self, args, state, control, lr_scheduler=None, **_):
             if is_elastic:
-                follow_run(self.sync.step, state, control, lr_scheduler)
+                follow_run(self._training, state, control, lr_scheduler)
             elif self._training:
                 self._training.end_step(state.global_step)
 
@@ -262,11 +276,20 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
     it. So all replicas resume from its model and optimizer, and not bit for bit.
 
     Lightning broadcasts before every batch whether rank 0 has received SIGTERM. With local steps, it does so only after each exchange.
+
+    With a `Membership` as `across=`, give the Trainer `max_steps`. Its `global_step`, and schedulers with the interval "step", then follow
+    the run.
     """
-    if isinstance(options.get("across"), Membership):
-        raise ValueError("lightning_callback: Lightning counts steps by itself, so it cannot take a membership; use synchronize() in a "
-                         "loop of your own, or trainer_callback()")
     import lightning.pytorch as lightning
+
+    is_elastic = isinstance(options.get("across"), Membership)
+
+    def follow_run(training, trainer):
+        step = training.follow_run([each.scheduler for each in trainer.lr_scheduler_configs if each.interval == "step" and each.frequency == 1])
+        loop = trainer.fit_loop.epoch_loop
+        is_automatic = trainer.lightning_module.automatic_optimization
+        progress = loop.automatic_optimization.optim_progress.optimizer.step if is_automatic else loop.manual_optimization.optim_step_progress
+        progress.total.completed = step  # this is global_step
 
     class TuttiCallback(lightning.Callback):
         sync = _training = _saved = None
@@ -275,12 +298,16 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
             self._saved = checkpoint.get("tutti")
 
         def on_train_start(self, trainer, module):
-            if not distributed.is_initialized():
+            if not distributed.is_initialized() and not is_elastic:
                 return
+            if is_elastic and trainer.max_steps < 0:
+                raise ValueError("lightning_callback: with a membership, sites have different numbers of batches and epochs; give the Trainer "
+                                 "max_steps")
             if len(trainer.optimizers) != 1:
                 raise ValueError(f"tutti needs one optimizer to count steps by, but the module has {len(trainer.optimizers)}")
-            last_step = trainer.estimated_stepping_batches
-            self._training = training = _Training("Lightning", trainer.strategy.model, trainer.optimizers[0], trainer.global_step,
+            last_step = trainer.max_steps if is_elastic else trainer.estimated_stepping_batches
+            schedulers = [each.scheduler for each in trainer.lr_scheduler_configs]
+            self._training = training = _Training("Lightning", trainer.strategy.model, trainer.optimizers[0], schedulers, trainer.global_step,
                                                   int(last_step) if math.isfinite(last_step) else 0, self._saved,
                                                   {"method": method, "codec": codec, **options})
             self.sync, self._saved = training.sync, None
@@ -290,7 +317,9 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
             else:
                 training.wrap(validation, "run", training.evaluating)
             training.wrap(trainer, "save_checkpoint", training.saving)
-            if not training.is_bulk_synchronous and hasattr(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor"):
+            if is_elastic:
+                follow_run(training, trainer)
+            elif not training.is_bulk_synchronous and hasattr(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor"):
                 training.only_after_exchanges(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor")
 
         def on_train_batch_start(self, trainer, module, *_):
@@ -299,7 +328,7 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
 
         def on_train_batch_end(self, trainer, module, *_):
             if self._training:
-                self._training.end_step(trainer.global_step)
+                follow_run(self._training, trainer) if is_elastic else self._training.end_step(trainer.global_step)
                 module.log_dict({name: float(value) for name, value in self._training.metrics().items()}, batch_size=1)
 
         def on_save_checkpoint(self, trainer, module, checkpoint):

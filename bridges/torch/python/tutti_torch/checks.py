@@ -154,6 +154,8 @@ class Checks:
         for name, parameter in self._replica.frozen.items():
             if parameter.requires_grad:
                 raise RuntimeError(f"synchronize: {name} was frozen when training began; call finish(), and synchronize() again")
+        if self._run.newcomers:
+            self._run.newcomers.check_learning_rate()
         if 0 < self._steps < _CHECKED_STEPS:
             self._run.schedule.require_untouched()
 

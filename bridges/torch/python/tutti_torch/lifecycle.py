@@ -130,6 +130,9 @@ class Lifecycle:
     def _meet(self, reason):
         if self._run.membership and self._steps.phase is Phase.WAITING:
             return
+        if self._run.site and reason is not Meeting.BATCHES:  # one of its ranks may be here alone, so the request stays open
+            self._run.parallelism.reshard()
+            return
         self._start_if_due()
         self._steps.meet(reason)
 

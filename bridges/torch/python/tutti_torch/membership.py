@@ -47,12 +47,15 @@ class _Waiting:
 
 
 class Membership:
-    """One process's membership in an elastic run. Pass it to `synchronize()` as `across=`; `init_process_group` is not needed.
+    """A job's membership in an elastic run. Pass it to `synchronize()` as `across=`.
+
+    A member is a single process, which needs no `init_process_group`, or else all ranks of a job: a *site*. Each rank then creates a
+    Membership with the same arguments. Below, `min_ranks`, `rank`, `size` and the like count members.
 
     Membership changes go to the "tutti" logger: the first generation at level INFO, later ones as warnings.
 
     Args:
-        store: Where the processes find each other: a folder shared by all hosts, `etcd://HOST:PORT/PREFIX`, or a
+        store: Where the processes find each other: a folder shared by all hosts, `etcd://HOST:PORT/PREFIX`, `etcds://…` for TLS, or a
             torch.distributed.Store. It serves one run and must outlive every process. If this process already has a Membership on the
             same store, that one is closed.
         min_ranks: With fewer processes, the run waits for more, and raises DistBackendError after 15 times `host_timeout`.
@@ -61,7 +64,7 @@ class Membership:
         identity: Lines that describe the run, such as its data. A process is rejected with ValueError if its identity, method, codec,
             tensors, optimizers or `TUTTI_*` variables differ from the run's.
         timeout: Seconds after which a hung rank is dropped. 0 means TUTTI_TIMEOUT, or 300. It must exceed the longest time that ranks
-            wait for each other, for example during an evaluation or a state transfer to a newcomer.
+            wait for each other, for example during an evaluation.
         host_timeout: Seconds of silence after which a host is considered dead. 0 means TUTTI_HOST_TIMEOUT, or 20.
     """
 
@@ -70,7 +73,7 @@ class Membership:
         if not isinstance(store, (str, os.PathLike, distributed.Store)):
             raise TypeError(f"Membership: the store is a {type(store).__name__}; expected a folder, an etcd location or a torch.distributed.Store")
         engine.watch_interrupts()
-        self._waiting, self._reported = _Waiting(min_ranks), 0
+        self._waiting, self._reported, self._of_leader = _Waiting(min_ranks), 0, None
         self._engine = engine.Membership(store if isinstance(store, distributed.Store) else os.fspath(store), host_of(store), min_ranks,
                                          max_ranks, expected_ranks, identity, timeout, host_timeout, self._waiting)
         self._finalizer = weakref.finalize(self, _close, self._engine, self._waiting, store, os.getpid())  # also at exit
@@ -83,24 +86,32 @@ class Membership:
     @property
     def generation(self) -> int:
         """Counts membership changes. It is 0 until this process joins, by reading `sync.step` or taking its first step."""
-        return self._engine.generation()[0]
+        return self._status()[0]
 
     @property
     def rank(self) -> int:
         """The rank of this process in the current generation. It can change in any step."""
-        return self._engine.generation()[1]
+        return self._status()[1]
 
     @property
     def size(self) -> int:
         """The number of ranks in the current generation."""
-        return self._engine.generation()[2]
+        return self._status()[2]
 
     def close(self) -> None:
         """Leaves the run, as exiting the process would; the others continue immediately. Thread-safe."""
         self._finalizer()
 
+    def _status(self):
+        return self._of_leader or self._engine.generation()
+
+    def _follow(self, generation=0, rank=0, size=1, change=""):
+        """Called on the ranks of a site other than its leader, which give up their own ports."""
+        self.close()
+        self._of_leader = generation, rank, size, change
+
     def _report_change(self):
-        generation, _, _, change = self._engine.generation()
-        if generation != self._reported:
+        generation, _, _, change = self._status()
+        if generation != self._reported and not self._of_leader:
             _log.log(logging.INFO if generation == 1 else logging.WARNING, "tutti: %s", change)
             self._reported, self._waiting.has_warned = generation, False

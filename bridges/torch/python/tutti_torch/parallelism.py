@@ -99,7 +99,8 @@ class Parallelism:
         ddp: The DistributedDataParallel, or None.
         units: The modules of FSDP2, by name.
         across: The rail, as a group whose CPU backend is tutti. None with a membership, or if `may_be_alone` and there is one replica.
-        inside: The group of the whole replica. None if this rank is all of it.
+        inside: The group of the whole replica. None if this rank is all of it, and with a membership.
+        is_site: Whether the ranks of this job are one member of an elastic run together; see site.py.
         shard: A string that is equal on the ranks that hold the same shards of all parameters.
     """
 
@@ -116,11 +117,11 @@ class Parallelism:
         self.meshes = list(dict.fromkeys(layout[0] for layout in self._layouts if layout))
         self.shard = "/".join(str(_shard_number(layout)) for layout in self._layouts)
         self.across = self.inside = None
+        self.is_site = False
         self._sharers = {}
         if isinstance(across, Membership):
-            if self.ddp or self.meshes:
-                raise ValueError(f"{call}: a membership cannot be used with DDP or FSDP2, whose process groups end when a rank fails; pass "
-                                 "the plain module")
+            self.is_site = distributed.is_initialized() and distributed.get_world_size() > 1
+            self._require_one_replica()
             return
         if not distributed.is_initialized():
             raise ValueError(f'{call}: call torch.distributed.init_process_group("tutti") first')
@@ -194,6 +195,12 @@ class Parallelism:
             if type(module).__module__.startswith("deepspeed.runtime"):
                 raise ValueError(f"{self.call}: DeepSpeed exchanges gradients and weights itself; use DDP or fully_shard() instead, or "
                                  "only tutti's backend")
+
+    def _require_one_replica(self):
+        ranks = max((mesh.size() for mesh in self.meshes), default=1) * (self.ddp.process_group.size() if self.ddp else 1)
+        if (self.ddp or self.meshes) and ranks < distributed.get_world_size():
+            raise ValueError(f"{self.call}: with a membership, this whole job is one replica, but the model spans only {ranks} of its "
+                             f"{distributed.get_world_size()} ranks; give DDP or fully_shard() all of them, or start a job for each replica")
 
     def _as_group(self, across):
         if isinstance(across, DeviceMesh):

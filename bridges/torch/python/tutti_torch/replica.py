@@ -38,7 +38,7 @@ def copy_to_host(tensor):
 
 
 def describe(name, values, role, compress=True, fragment=0, is_direct=False):
-    """Describes a local tensor to the engine. With `is_direct`, its memory stays the same, so the engine may keep a pointer."""
+    """Describes a tensor to the engine. With `is_direct`, its memory stays the same, so the engine may keep a pointer."""
     is_direct = is_direct and values.is_cpu and values.dtype == torch.float32 and values.is_contiguous()
     return engine.Tensor(name, values.numel(), len(values) if values.dim() > 1 else 0, role, compress, fragment, values if is_direct else None)
 
@@ -70,12 +70,12 @@ class Replica:
         self._sampled = [], []  # the addresses of the parameters, and views of them
         for name, parameter in self.trained.items():
             self._add(name, engine.Role.parameter, parameter, compress=parameter not in skipped, fragment=fragment_of[parameter],
-                      is_direct=local(parameter) is parameter and not parallelism.sharers(parameter))
+                      is_direct=local(parameter) is parameter and not parallelism.sharers(parameter) and not parallelism.is_site)
         for name, parameter in self.frozen.items():
             self._add(name, engine.Role.buffer, parameter)
         for name, get in self.buffers().items():
             if get().dtype in FLOATS:
-                self.tensors.append(describe(name, local(get()), engine.Role.buffer))
+                self.tensors.append(describe(name, get() if parallelism.is_site else local(get()), engine.Role.buffer))
                 self._sources.append((get, None))
         for name, parameter in self.trained.items():
             optimizer = self.optimizer_of[parameter]
@@ -110,7 +110,7 @@ class Replica:
             self._is_written[len(self._sources)] = False
         if role == engine.Role.parameter and not _is_dense(rows):
             raise ValueError(f"synchronize: the rows of {name} are not contiguous; make the parameter contiguous")
-        self.tensors.append(describe(name, rows, role, **options))
+        self.tensors.append(describe(name, parameter if self.parallelism.is_site else rows, role, **options))
         self._sources.append((get or (lambda: parameter), sharers))
 
     def clear_gradients(self):
@@ -118,6 +118,10 @@ class Replica:
             parameter.grad = None
 
     # ---- Access by the engine
+
+    def tensor(self, number):
+        """Returns the tensor that has this number in the engine, or None for an optimizer state that does not exist yet."""
+        return self._sources[number][0]()
 
     def access(self, tensor, offset, view, writes):
         """Copies between the engine and a tensor that it cannot access directly. On a GPU, it waits for the current stream."""

@@ -24,6 +24,7 @@ class Run:
         self.last_step = None  # set when the run has ended
         self.evaluated = None  # the step and a sample of the latest common model
         self.engine = self.traits = self.newcomers = None
+        self.site = None  # also the engine, if the ranks of this job are one member together
         self.depends_on_time = self.steps_differ = False
         self._waiting = membership._waiting.lock if membership else contextlib.nullcontext()
 
@@ -35,7 +36,10 @@ class Run:
         return self.engine.step() - self.extra_exchanges if self.last_step is None else self.last_step
 
     def leave(self):
-        self.membership.close() if self.membership else self.engine.abort()
+        if self.membership:
+            self.membership.close()
+        if self.site or not self.membership:
+            self.engine.abort()
 
     def timed(self, function, *arguments):
         """Calls a function that may wait for other ranks."""

@@ -1,4 +1,4 @@
-"""The state of a run, for checkpoints and for newcomers.
+"""The state of a run, for checkpoints.
 
 PyTorch expects one logical state, whose keys mean the same on all ranks. So what differs between ranks has keys of its own:
 
@@ -14,10 +14,11 @@ can load an optimizer state that does not exist yet. It loads only keys that it 
 
 A run resumes *exactly* if every rank has its part, from the same layout and step. Otherwise all replicas go on from replica 0, as the
 program has loaded it, and from the outer optimizer.
+
+A site is a single replica, so the program's own checkpoint has its weights. Only its leader has "run" and "outer optimizer", as whole tensors.
 """
 import collections
 import contextlib
-import hashlib
 import json
 import logging
 import sys
@@ -28,19 +29,16 @@ from torch.utils._pytree import tree_map_only
 
 from . import distributed_checkpoint, engine, optimizers
 from .groups import assign, local
-from .replica import FLOATS, copy_to_host, flat
-from .values import pack, unpack
+from .replica import copy_to_host, flat
+from .values import short_hash
 
 _log = logging.getLogger("tutti")
 _CENTER, _PLAN = "method/center", "method/plan"  # entries of tutti::Synchronizer::save()
+_OF_ELASTIC_RUN = ("run_id", "method/merges")  # which run it is, and how many exchanges its model includes
 # A program may resume with other settings. The remaining numbers in a parameter group are state, as in Prodigy.
 _SETTINGS = (*optimizers.SCHEDULED, "initial_lr", "eps", "foreach", "fused", "capturable")
 # What a rank tells the others about its pending state. `step` is -1 if it has none.
 _Offer = collections.namedtuple("_Offer", ["step", "header", "has_own_part", "has_outer_state", "has_other_weights"])
-
-
-def _short_hash(values):
-    return hashlib.sha256(repr(values).encode()).hexdigest()[:8]
 
 
 def _copied(value):
@@ -62,20 +60,21 @@ class State:
     def __init__(self, run):
         self._run, self._replica, self._parallelism = run, run.replica, run.parallelism
         self.pending = None
+        self._is_follower = bool(run.site) and not run.site.is_leader
         self._is_model_newer = False  # whether the program has loaded weights after it
         self._loaded_common_model = {}  # if this rank's weights have replaced that
         across, inside = run.parallelism.across, run.parallelism.inside
         self._own_key, self._rank_key = f"replica {across.rank() if across else 0}", f"rank {inside.rank() if inside else 0}"
         has_zero = any(optimizers.holder_of_state(each) is not each for each in run.replica.optimizers)
         self._shard_key = f"shard {self._rank_key if has_zero else run.parallelism.shard}"
-        self._model = _short_hash(sorted((name, tuple(each.shape)) for name, each in run.replica.trained.items()))
+        self._model = short_hash(sorted((name, tuple(each.shape)) for name, each in run.replica.trained.items()))
         replicas = f"{across.size()} replicas of {inside.size() if inside else 1} ranks" if across else "an elastic run"
         placements = [(name, str(getattr(each, "placements", "")), tuple(each.device_mesh.shape) if local(each) is not each else ())
                       for name, each in run.replica.trained.items()]
-        self._layout = f"{replicas} with {'+'.join(filter(None, [run.method, run.codec]))} ({_short_hash([placements, run.replica.treatment])})"
+        self._layout = f"{replicas} with {'+'.join(filter(None, [run.method, run.codec]))} ({short_hash([placements, run.replica.treatment])})"
 
-    def _header(self, arrays=(), plan=None):
-        return json.dumps({"model": self._model, "layout": self._layout, "arrays": dict(arrays), "plan": plan})
+    def _header(self, arrays=(), plan=None, **more):
+        return json.dumps({"model": self._model, "layout": self._layout, "arrays": dict(arrays), "plan": plan, **more})
 
     def at_step(self, step):
         """Returns a state that has nothing but a step."""
@@ -87,6 +86,12 @@ class State:
         """The tensors must hold this rank's own replica. Before the start and after the end, the method has no state."""
         if "torch.distributed.checkpoint" in sys.modules:
             distributed_checkpoint.install()
+        state = self._save(has_method_state and not self._is_follower, with_replica and not self._run.site)
+        if self._run.site:
+            state.pop(self._own_key, None)
+        return {key: state[key] for key in ("step", "scheduler")} if self._is_follower else state
+
+    def _save(self, has_method_state, with_replica):
         if self.pending:
             return {**self._without_values(self.pending["step"]), **self.pending}
         scheduler = self._run.schedule.scheduler
@@ -99,9 +104,11 @@ class State:
         arrays = {"center" if name == _CENTER else "momentum": (name, values) for name, values in entries.items()
                   if torch.is_tensor(values) and not name.startswith("rank/")}
         names = {key: (name, str(values.dtype).removeprefix("torch.")) for key, (name, values) in arrays.items()}
-        state = {"step": self._run.step(), "run": self._header(names, entries.get(_PLAN)), "scheduler": (scheduler and scheduler.state_dict(),),
+        has_all_keys = with_replica or self._run.site
+        elastic = {"elastic": {name: entries.get(name, entries.get(f"rank/0/{name}", 0)) for name in _OF_ELASTIC_RUN}} if self._run.membership else {}
+        state = {"step": self._run.step(), "run": self._header(names, entries.get(_PLAN), **elastic), "scheduler": (scheduler and scheduler.state_dict(),),
                  "outer optimizer": {key: self._by_parameter(arrays[key][1] if key in arrays else None)
-                                     for key in ("center", "momentum") if key in arrays or (with_replica and key in self._expected_arrays())}}
+                                     for key in ("center", "momentum") if key in arrays or (has_all_keys and key in self._expected_arrays())}}
         if with_replica:
             rest = {name: value for name, value in entries.items() if name not in dict(arrays.values())}
             state[self._own_key] = self._save_replica(state, rest)
@@ -120,8 +127,10 @@ class State:
 
     def _parts(self):
         """Yields the key of each parameter in the outer optimizer, this rank's rows, and their place if they are not the whole."""
-        for name, parameter in self._replica.trained.items():
+        for name, parameter in {} if self._is_follower else self._replica.trained.items():
             rows, place = torch.atleast_1d(self._parallelism.own_rows(parameter).detach()), None
+            if self._run.site and local(parameter) is not parameter:
+                rows = torch.empty(tuple(parameter.shape) or (1,), device="meta")
             if self._parallelism.inside:
                 position, count = self._parallelism.position(parameter), int(rows.numel() > 0)
                 place = {"global_shape": tuple(parameter.shape) or (1,), "global_offsets": (position,) * count,
@@ -169,6 +178,8 @@ class State:
         """Checks a state as far as this rank alone can, and keeps it for start(). Its weights go into the model at once, because the first
         forward pass may bypass our hooks."""
         try:
+            if self._is_follower:
+                state = {**state, "run": self._header(), "outer optimizer": {}}
             missing = [key for key in ("step", "run", "scheduler") if key not in state]
             header = missing or json.loads(state["run"])
             problem = f"it lacks {missing}" if missing else None if int(state["step"]) >= 0 else f"its step is {state['step']}"
@@ -210,7 +221,7 @@ class State:
 
     def _own_part(self):
         """Returns this rank's entry of the pending state if it has one that belongs to this layout, or else None."""
-        for own in self.pending.get(self._own_key, {}).get(self._rank_key, ()):
+        for own in () if self._run.site else self.pending.get(self._own_key, {}).get(self._rank_key, ()):
             if (own["step"], own["run"]) == (self.pending["step"], self.pending["run"]) and json.loads(own["run"])["layout"] == self._layout:
                 return own
         return None
@@ -257,7 +268,7 @@ class State:
         """
         pending = self.pending
         own, arrays = (self._own_part(), self._outer_arrays()) if pending else (None, None)
-        offer = _Offer(pending["step"] if pending else -1, int(_short_hash(pending and pending["run"]), 16), own is not None, arrays is not None,
+        offer = _Offer(pending["step"] if pending else -1, int(short_hash(pending and pending["run"]), 16), own is not None, arrays is not None,
                        bool(pending) and self._has_other_weights())
         offers = [_Offer(*row) for replica in self._run.gather_from_job(offer) for row in replica]
         is_one_state = len({(each.step, each.header) for each in offers}) == 1 and offer.step >= 0
@@ -282,19 +293,20 @@ class State:
         self._run.schedule.continue_at(pending["step"] if pending else step)
 
     def _restore(self, entries):
-        if self._run.membership and entries["step"] == 0:
-            return  # it is a newcomer
-        self._run.change_model(self._run.engine.restore, engine.State(entries))
+        is_newcomer = self._run.membership and entries["step"] == 0
+        if self._run.site or not is_newcomer:  # the ranks of a site need not all have loaded a state
+            self._run.change_model(self._run.engine.restore, None if is_newcomer else engine.State(entries))
 
     def _start_from_first_replica(self, step, arrays, is_one_state):
-        plan = is_one_state and json.loads(self.pending["run"])["plan"]
-        self._restore({"step": step, "ranks_differ": 0, **arrays, **({_PLAN: plan} if plan else {})})
+        header = json.loads(self.pending["run"]) if is_one_state else {}
+        plan, elastic = header.get("plan"), header.get("elastic", {}) if self._run.membership else {}
+        self._restore({"step": step, "ranks_differ": 0, **arrays, **elastic, **({_PLAN: plan} if plan else {})})
         self._run.extra_exchanges = 0
         self._run.share_integer_buffers()
         self._replica.note_constants()
 
     def _is_first_rank(self):
-        return (self._own_key, self._rank_key) == ("replica 0", "rank 0")
+        return (self._own_key, self._rank_key) == ("replica 0", "rank 0") and not self._is_follower
 
     def _log_once(self, text, *arguments):
         if self._is_first_rank():
@@ -313,7 +325,7 @@ class State:
             reason = "has other shards of the outer optimizer" if is_one_state else "is missing on some ranks, or of different steps"
             warnings.warn(f"synchronize: the loaded state {reason}, so training goes on at step {step} from the model of replica 0, without the "
                           "method's state; save it in the same step on all ranks, with torch.distributed.checkpoint or in a file for each", stacklevel=1)
-        elif step > 0 and not traits.is_bulk_synchronous:
+        elif step > 0 and not traits.is_bulk_synchronous and not self._run.site:
             saved = json.loads(self.pending["run"])["layout"]
             self._log_once("all replicas go on at step %d from the model of replica 0, since %s", step,
                            "the state does not have the part of each rank" if saved == self._layout else f"the state is of {saved}, but this is {self._layout}")
@@ -346,49 +358,3 @@ class State:
         now = optimizer.state_dict()
         groups = [group | numbers for group, numbers in zip(now["param_groups"], saved["groups"])] + now["param_groups"][len(saved["groups"]):]
         optimizers.load_exactly(optimizer, {**now, "state": states, "param_groups": groups})
-
-
-class Newcomers:
-    """What a process that joins an elastic run needs beyond the floating-point tensors of the model; see SyncOptions::pack_state."""
-
-    def __init__(self, run):
-        self._run, self._replica = run, run.replica
-        self._parts = [*run.replica.optimizers, *filter(None, [run.schedule.scheduler, run.scaler])]
-        for part in self._parts:  # otherwise the first newcomer would end the process that sends it the state
-            state = part.state_dict()
-            try:
-                unpack(pack(state["param_groups"] if part in run.replica.optimizers else state))
-            except Exception as error:
-                raise ValueError(f"synchronize: the state_dict() of {type(part).__name__} cannot be sent to a newcomer; make it return only "
-                                 "tensors, numbers, strings, lists and dictionaries, without functions") from error
-
-    def identity(self):
-        """Returns lines that describe the objects into which unpack() loads."""
-        names = {parameter: name for name, parameter in self._run.parallelism.module.named_parameters()}
-        buffers = {name: get() for name, get in self._replica.buffers().items()}
-        dtypes = [str(tensor.dtype) for tensor in [*names, *buffers.values()]]
-        lines = [f"tensors of {' and '.join(sorted(set(dtypes)))} (hash of all types {_short_hash(dtypes)})"]
-        for each in self._replica.optimizers:  # their state is matched by position
-            groups = [[names[parameter] for parameter in group["params"]] for group in each.param_groups]
-            lines.append(f"the optimizer {type(each).__name__} with groups of {list(map(len, groups))} parameters (hash of their order "
-                         f"{_short_hash(groups)})")
-        lines += [f"a {role} {type(part).__name__}" if part else f"no {role}"
-                  for role, part in (("scheduler", self._run.schedule.scheduler), ("scaler", self._run.scaler))]
-        lines += [f"the buffer {name} of {each.dtype}{list(each.shape)}" for name, each in buffers.items() if each.dtype not in FLOATS]
-        return "\n".join(lines)
-
-    def pack(self, for_training):
-        state = {"buffers": self._replica.integer_buffers()}
-        if for_training:
-            state.update(parts=[part.state_dict() for part in self._parts], scheduled_steps=self._run.schedule.steps)
-        return pack(state)
-
-    @torch.inference_mode(False)
-    @torch.no_grad()
-    def unpack(self, packed):
-        state = unpack(packed)
-        for buffer, values in zip(self._replica.integer_buffers(), state["buffers"]):
-            buffer.copy_(values)
-        for part, values in zip(self._parts, state.get("parts", ())):
-            optimizers.load_exactly(part, values) if part in self._replica.optimizers else part.load_state_dict(values)
-        self._run.schedule.continue_at(state.get("scheduled_steps", self._run.schedule.steps))

@@ -20,11 +20,13 @@ from .hooks import Hooks
 from .lifecycle import Lifecycle
 from .loads import LoadWatch
 from .membership import Membership
+from .newcomers import Newcomers
 from .parallelism import Parallelism
 from .replica import Replica
 from .run import FOREVER, Run
 from .settings import Codec, Method, strings_of
-from .state import Newcomers, State
+from .site import Site
+from .state import State
 from .steps import Phase, Steps
 
 _Batch = TypeVar("_Batch")
@@ -46,21 +48,26 @@ class Synchronizer:
         self._run = run = Run(replica, *strings, membership, scheduler, scaler)
         checks = Checks(run)
         gradients = Gradients(run, checks)
-        transfer = {}
+        # The garbage collector cannot see references of the engine, so those that lead back to it are weak.
+        callbacks = {"access": replica.access}
         if membership:
-            run.newcomers = Newcomers(run)
-            proxy = weakref.proxy(run.newcomers)  # the garbage collector cannot see references of the engine
-            transfer = {"pack_state": functools.partial(Newcomers.pack, proxy), "unpack_state": functools.partial(Newcomers.unpack, proxy)}
-        run.attach(engine.Synchronizer(membership._engine if membership else tutti_backend(run.parallelism.across), replica.tensors,
-                                       method=run.method, codec=run.codec, steps=steps, seed=seed, totals=gradients.total_count,
-                                       uneven_data=True, access=replica.access, journal=os.fspath(journal or ""),
-                                       replay=pathlib.Path(replay).read_text() if replay else "", **transfer))
+            run.newcomers, run.site = Newcomers(run), Site(replica, membership) if replica.parallelism.is_site else None
+            owner = run.site or run.newcomers
+            names = {"pack_state": "pack", "unpack_state": "unpack", **({"access": "access"} if run.site else {})}
+            callbacks |= {key: functools.partial(getattr(type(owner), name), weakref.proxy(owner)) for key, name in names.items()}
+        created = engine.Synchronizer(membership._engine if membership else tutti_backend(run.parallelism.across), replica.tensors,
+                                      method=run.method, codec=run.codec, steps=steps, seed=seed, totals=gradients.total_count,
+                                      uneven_data=True, journal=os.fspath(journal or ""),
+                                      replay=pathlib.Path(replay).read_text() if replay else "", **callbacks)
+        if membership:
+            membership._engine.add_identity(run.newcomers.identity())
+        if run.site:
+            run.site.attach(created, run.newcomers, gradients.total_count)
+        run.attach(run.site or created)
         if journal and not run.depends_on_time:
             raise ValueError(f"synchronize: no decision of {run.method!r} depends on timing, so journal= would stay empty; leave it out")
         checks.before_run()
-        if membership:
-            membership._engine.add_identity(run.newcomers.identity())
-        else:
+        if not membership:
             distributed_checkpoint.install()
             if not run.traits.is_bulk_synchronous and run.parallelism.across.size() > 1:
                 distributed_checkpoint.save_only_first_replica(replica.optimizers)
@@ -186,6 +193,7 @@ class Synchronizer:
         Otherwise all replicas go on from the model of replica 0, with the saved step and outer optimizer.
 
         With a membership, the run resumes from the newest state that any process has. That omits codec residuals and exchanges in flight.
+        In a site, only the state of rank 0 has more than the step and the scheduler; the program's own checkpoint has the rest.
 
         Raises:
             ValueError: If this is no such state, if it is of another model, or if this process has already joined an elastic run. A
@@ -224,9 +232,10 @@ def synchronize(model: torch.nn.Module, optimizer: torch.optim.Optimizer | Seque
         across: Who the other replicas are: the slow dimension of a DeviceMesh, or a ProcessGroup with one rank of each replica. DDP and HSDP
             then average gradients only inside a replica. The default is DDP's group, HSDP's replicate dimension, or all ranks.
 
-            A `Membership` makes the run elastic; it requires bsp, local or auto, and an unwrapped module. Processes may then fail and join
-            at any time, and a newcomer receives the model, optimizer, scheduler, scaler and step. A step interrupted by a failure changes
-            nothing, so end the loop based on `sync.step`.
+            A `Membership` makes the run elastic; it requires bsp, local or auto. This whole job is then one replica, and other jobs, of any
+            size and sharding, may fail and join at any time. A newcomer receives the model, learning rate, scheduler, scaler and step, and
+            unless it begins at the center of local steps, the optimizer's state. A step interrupted by a failure changes nothing, so end the
+            loop based on `sync.step`.
         steps: The planned number of steps. Required by sync-switch and smooth-switch.
         scheduler: A learning-rate scheduler that tutti steps, so that it follows the step of the run.
         scaler: The GradScaler, if any. A step that it skips on one rank then still counts, so that all ranks exchange in the same

@@ -1,6 +1,7 @@
 """Sends nested tensors, numbers and strings to other ranks. The object collectives of torch.distributed would unpickle what a peer has
 sent, and so let it run any code in this process."""
 import collections
+import hashlib
 import io
 
 import torch
@@ -16,6 +17,10 @@ def _without_numpy(value):
     if type(value) in (list, tuple):
         return type(value)(map(_without_numpy, value))
     return value.item() if type(value).__module__ == "numpy" and getattr(value, "ndim", None) == 0 else value
+
+
+def short_hash(values):
+    return hashlib.sha256(repr(values).encode()).hexdigest()[:8]
 
 
 def pack(value):

@@ -249,6 +249,7 @@ std::vector<Phase> make_phases(std::string_view text, Rank rank, Rank ranks, std
   Setup setup{options, rank, ranks, steps, seed};
   auto phases = method.make(setup);
   options.finish();
+  for (Phase& phase : phases) phase.supports_membership = method.supports_membership;
   return phases;
 }
 

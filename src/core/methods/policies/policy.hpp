@@ -85,6 +85,8 @@ class Center {
     bool nesterov = false;
     float pull = 1;
     std::uint64_t automatic_period = 0;  ///< H if the momentum is automatic, otherwise 0
+
+    bool operator==(const Options&) const = default;
   };
 
   /// What automatic momentum knows about an exchange.
@@ -110,6 +112,8 @@ class Center {
 
   /// Empty unless the center is stored.
   std::span<const float> values() const { return center_; }
+
+  const Options& options() const { return options_; }
 
   float pull() const { return options_.pull; }
 
@@ -269,6 +273,7 @@ struct Phase {
   Policy policy = {};
   MomentumPolicy momentum = MomentumPolicy::keep;  ///< treatment of the previous phase's momentum
   std::string note = {};                           ///< information for the user before the run
+  bool supports_membership = false;                ///< that of its Method
 
   /// Whether ranks add up gradients in some steps. Otherwise only parameters are sent.
   bool adds_gradients() const;

@@ -37,11 +37,11 @@ class CheckpointTimer {
   /// Begins a new interval, since a checkpoint was written after this step.
   void restart(std::size_t step);
 
-  /// Time since the last checkpoint. An elastic run carries it from one generation to the next, or frequent
-  /// changes would prevent every checkpoint.
+  /// Time since the last checkpoint. An elastic run passes it on to newcomers, or frequent changes
+  /// would prevent every checkpoint.
   double unsaved_seconds() const { return context_.now() - saved_at_; }
 
-  void add_unsaved_seconds(double seconds) { saved_at_ -= seconds; }
+  void set_unsaved_seconds(double seconds) { saved_at_ = context_.now() - seconds; }
 
  private:
   void schedule_next_check(std::size_t step, std::size_t distance);

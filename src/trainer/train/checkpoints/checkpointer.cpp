@@ -69,7 +69,8 @@ StepperStart Checkpointer::load(const Resumed& resumed) {
   return {.step = found.integer("step"),
           .updates = found.find_integer("updates").value_or(0),
           .codec_state = found.part("codec/"),
-          .method_state = collectives::broadcast_state(setup_.world(), method, resumed.source)};
+          .method_state = collectives::broadcast_state(setup_.world(), method, resumed.source),
+          .run_id = found.find_integer(synchronizer::run_id_name).value_or(0)};
 }
 
 std::string Checkpointer::describe(const Resumed& resumed) {
@@ -115,7 +116,7 @@ void Checkpointer::open_output(const std::optional<Resumed>& resumed, std::size_
       writes += (setup_.replica().total_steps() - step) / setup_.options().checkpoint_interval;
     setup_.output().open(setup_.options(), resumed, snapshot(step), extra_checkpoint_bytes(), writes);
   });
-  setup_.output().share(setup_.world(), setup_.options(), resumed);
+  if (!setup_.options().elastic) setup_.output().share(setup_.world(), setup_.options(), resumed);
 }
 
 /// Estimates the size of what snapshot() does not contain: the state of the method, and residuals and
@@ -154,30 +155,10 @@ void Checkpointer::write(TrainingStepper& stepper, Metrics& metrics, std::size_t
   if (states) states->finish();
 }
 
-State Checkpointer::copy_of(State checkpoint) {
-  setup_.replica().executor().save();
-  setup_.output().add_history(checkpoint);
-  const State borrowed = state_of_model(setup_.model());
-  for (const auto& [name, value] : borrowed.entries()) {
-    const auto values = borrowed.array<float>(name);
-    checkpoint.set_array(name, std::vector(values.begin(), values.end()));
-  }
-  return checkpoint;
-}
-
-State Checkpointer::copy_state(TrainingStepper& stepper, std::size_t step) {
-  State common = snapshot(step);
-  State own = state_of_model(setup_.model());
-  stepper.save(common, own);
-  // Only rank 0 has the codec state of all ranks, and it may be the one that leaves.
-  common.add("codec/", collectives::broadcast_state(setup_.world(), common.part("codec/"), 0));
-  return copy_of(std::move(common));
-}
-
-State Checkpointer::copy_state_alone(TrainingStepper& stepper, std::size_t step) {
-  State checkpoint = snapshot(step);
-  stepper.save_alone(checkpoint);
-  return copy_of(std::move(checkpoint));
+void Checkpointer::write_alone(TrainingStepper& stepper) {
+  State checkpoint = snapshot(0);
+  if (stepper.save_alone(checkpoint) && checkpoint.integer("step") > 0)
+    setup_.output().save_unless_newer(std::move(checkpoint));
 }
 
 void Checkpointer::save_after_failure(const std::exception& error, TrainingStepper* stepper, std::size_t step,

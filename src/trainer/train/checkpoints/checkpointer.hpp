@@ -13,7 +13,7 @@
 
 namespace tutti::train {
 
-/// Turns the state of a run into checkpoints, and back. All functions but copy_state_alone() and
+/// Turns the state of a run into checkpoints, and back. All functions but write_alone() and
 /// save_after_failure() are collective.
 class Checkpointer {
  public:
@@ -36,11 +36,9 @@ class Checkpointer {
   /// `last` is true.
   void write(TrainingStepper& stepper, Metrics& metrics, std::size_t step, bool last);
 
-  /// Returns a checkpoint that owns its arrays, on every rank. It is for methods whose ranks all have the
-  /// same model and optimizer.
-  State copy_state(TrainingStepper& stepper, std::size_t step);
-  /// copy_state() after a failure. Omits the codec state if other ranks held part of it.
-  State copy_state_alone(TrainingStepper& stepper, std::size_t step);
+  /// For any process of an elastic run: writes its state without a test, unless the folder has one that is as
+  /// new. It only warns if that fails.
+  void write_alone(TrainingStepper& stepper);
 
   /// Saves one rank's model, without anything that needs a collective: other ranks' state and the test loss.
   /// `stepper` may be null. `longest_step` bounds how long ranks take to notice the failure.
@@ -49,7 +47,6 @@ class Checkpointer {
 
  private:
   State snapshot(std::size_t step);
-  State copy_of(State checkpoint);
   Summary report_complete(const Resumed& resumed);
   std::uint64_t extra_checkpoint_bytes();
   std::string place_of(const Resumed& resumed);

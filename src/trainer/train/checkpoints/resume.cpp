@@ -187,14 +187,6 @@ Resumed share_checkpoint(Communicator& world, Rank source, const std::string& ru
 
 }  // namespace
 
-Resumed resume_from_memory(Communicator& world, const State& state, const std::string& folder) {
-  const std::string name = "the state of rank 0";
-  return {.path = name,
-          .folder = folder,
-          .checkpoint = broadcast_outline(world, 0, state),
-          .is_from_memory = true};
-}
-
 std::string take_options(TrainOptions& options, const State& checkpoint,
                          const std::function<bool(const std::string& flag)>& is_wanted) {
   std::string changed;

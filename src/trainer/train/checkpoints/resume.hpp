@@ -21,12 +21,8 @@ struct Resumed {
   std::string options = {};  ///< non-default options inherited from it, such as "--lr 0.1"
   State checkpoint =
       {};  ///< only rank `source` has the model, the optimizer, the method and the states of ranks
-  bool restarted = false;       ///< whether the launcher has started this command before
-  bool is_from_memory = false;  ///< elastic runs: handed over by the previous generation
+  bool restarted = false;  ///< whether the launcher has started this command before
 };
-
-/// Continues the run of `folder` from the `state` of rank 0, without reading a file. Collective.
-Resumed resume_from_memory(Communicator& world, const State& state, const std::string& folder);
 
 /// Sets the options whose flags `is_wanted` accepts to their values in a checkpoint. Returns those that
 /// changed, such as "--lr 0.1".

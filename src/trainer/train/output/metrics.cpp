@@ -27,7 +27,7 @@ void Metrics::add_step(StepResult result, double seconds, const TrainingStepper&
   epoch_.waiting_seconds += result.waited;
   summary_.waited.ranks += result.waited;
   if (setup_.placement() != nullptr) summary_.sent_in_step = static_cast<double>(result.sent_bytes);
-  if (setup_.world().rank() != 0) return;
+  if (setup_.world().rank() != 0 || !setup_.takes_part_in_tests()) return;
   if (setup_.options().log_steps) result.sent_bytes += take_sent_bytes(stepper);
   epoch_.sent_bytes += result.sent_bytes;
   setup_.output().logs().step(result, seconds);
@@ -58,9 +58,11 @@ void Metrics::end_epoch(TrainingStepper& stepper, std::size_t step, bool last) {
   const std::size_t steps = replica.steps_per_epoch();
   if (setup_.world().rank() == 0) epoch_.sent_bytes += take_sent_bytes(stepper);
   take_totals(stepper);
+  const auto [sums, seconds, waiting_seconds, sent_bytes] = std::exchange(epoch_, {});
+  // A newcomer may join just after the others have ended an epoch.
+  if (!setup_.takes_part_in_tests() || (setup_.options().elastic && sums.samples == 0 && !last))
+    return step_seconds_.clear();
   const Test& tested = test(stepper);
-  // After a failure up to here, or up to the end of the run, the next generation ends this epoch again.
-  const auto [sums, seconds, waiting_seconds, sent_bytes] = last ? epoch_ : std::exchange(epoch_, {});
   EpochMetrics metrics{.epoch = (step + steps - 1) / steps, .step = step};
   metrics.train_loss = sums.loss / sums.samples;
   metrics.train_accuracy = sums.correct / sums.samples;
@@ -90,13 +92,13 @@ void Metrics::end_epoch(TrainingStepper& stepper, std::size_t step, bool last) {
                                         replica.classification());
 }
 
-Summary Metrics::finish(std::size_t step, bool stopped, double seconds) {
+Summary Metrics::finish(std::size_t step, Rank ranks, bool stopped, double seconds) {
   summary_.checkpoint = setup_.output().checkpoint();
   summary_.metrics = setup_.output().metrics();
   summary_.replica_hash = replica_hash();
   if (setup_.placement() != nullptr) summary_.largest_error = setup_.placement()->largest_error();
   summary_.steps = step;
-  summary_.ranks = static_cast<std::size_t>(setup_.world().size());
+  summary_.ranks = static_cast<std::size_t>(ranks);
   summary_.parameters = setup_.replica().parameter_count();
   summary_.seconds = seconds;
   summary_.waited.jobs = setup_.context().compute_lock->waited().count();

@@ -29,10 +29,16 @@ class Metrics {
     std::uint64_t sent_bytes = 0;  ///< counted on rank 0 only
   };
 
-  Metrics(Setup& setup, const OpenEpoch& epoch) : setup_(setup), epoch_(epoch) {}
+  explicit Metrics(Setup& setup) : setup_(setup) {}
 
   /// Does not communicate, so it includes only the stepper totals that all ranks already know.
   OpenEpoch open_epoch(const TrainingStepper& stepper) const;
+
+  /// Continues the epoch of another process.
+  void set_open_epoch(const OpenEpoch& epoch) { epoch_ = epoch; }
+
+  /// Makes the next test() compute, since the model has changed without a step.
+  void forget_test() { test_.reset(); }
 
   void add_step(StepResult result, double seconds, const TrainingStepper& stepper);
 
@@ -51,7 +57,7 @@ class Metrics {
   /// `last` says that the run ends with this epoch. Collective.
   void end_epoch(TrainingStepper& stepper, std::size_t step, bool last);
   /// Reports and returns the results of the run. Collective. Throws AgreedError if its files are incomplete.
-  Summary finish(std::size_t step, bool stopped, double seconds);
+  Summary finish(std::size_t step, Rank ranks, bool stopped, double seconds);
 
  private:
   /// Returns the bytes that were sent since the last call. This may wait for the progress thread, so it is

@@ -13,6 +13,7 @@
 #include <exception>
 #include <filesystem>
 #include <span>
+#include <thread>
 #include <utility>
 
 #include "base/error.hpp"
@@ -82,10 +83,13 @@ std::string time_stamp() {
   return text.data();
 }
 
-bool is_locked(const std::string& folder) {
+bool is_locked(const std::string& folder, bool also_shared) {
   const std::string path = fmt::format("{}/{}", folder, RunLog::metrics_name);
-  const transport::Descriptor file(open(path.c_str(), O_RDONLY | O_CLOEXEC));
-  return file && flock(file.number(), LOCK_SH | LOCK_NB) != 0 && errno == EWOULDBLOCK;
+  // On NFS, an exclusive lock needs writing.
+  const transport::Descriptor file(
+      open(path.c_str(), (also_shared ? O_RDWR : O_RDONLY) | O_NOFOLLOW | O_CLOEXEC));
+  return file && flock(file.number(), (also_shared ? LOCK_EX : LOCK_SH) | LOCK_NB) != 0 &&
+         errno == EWOULDBLOCK;
 }
 
 RunFolder::RunFolder(const TrainOptions& options, const std::string& resumed) : path_(options.output_dir) {
@@ -120,8 +124,13 @@ void RunFolder::lock(bool is_shared) {
       transport::Descriptor(open(path.c_str(), access | O_CREAT | O_APPEND | O_NOFOLLOW | O_CLOEXEC, 0644));
   if (!lock_) base::fail<SystemError>("cannot write '{}': {}", path, base::errno_text(errno));
   // On network file systems without locks, this fails with other errors, and nothing protects the folder.
-  if (flock(lock_.number(), (is_shared ? LOCK_SH : LOCK_EX) | LOCK_NB) != 0 && errno == EWOULDBLOCK)
-    base::fail<SystemError>("another run writes to '{}' now; choose another --output-dir", path_);
+  // A shared lock may meet is_locked() of another process, which holds its lock for a moment.
+  for (int attempts = is_shared ? 20 : 1;
+       flock(lock_.number(), (is_shared ? LOCK_SH : LOCK_EX) | LOCK_NB) != 0 && errno == EWOULDBLOCK;) {
+    if (--attempts == 0)
+      base::fail<SystemError>("another run writes to '{}' now; choose another --output-dir", path_);
+    std::this_thread::sleep_for(std::chrono::milliseconds(50));
+  }
 }
 
 /// Checks that the files that the run may replace are regular and writable.
@@ -154,11 +163,13 @@ void RunOutput::open(const TrainOptions& options, const std::optional<Resumed>& 
   CheckpointStore checkpoints(folder_->path(), options.keep,
                               resumed ? resumed->checkpoint.find_real("best_test_loss") : std::nullopt);
   if (options.elastic) checkpoints.allow_other_writers();
+  if (options.elastic && resumed) best_test_loss_ = resumed->checkpoint.find_real("best_test_loss");
   checkpoints.remove_unfinished();
   checkpoints.require_room(example, extra_bytes, writes);
   // If the checkpoint comes from another host, this one may still have the run that was replaced.
-  const bool holds_this_run = resumed && folder_->continues() &&
-                              next_run_number(folder_->path()) > position_of(resumed->checkpoint).run_number;
+  const bool holds_this_run =
+      options.elastic || (resumed && folder_->continues() &&
+                          next_run_number(folder_->path()) > position_of(resumed->checkpoint).run_number);
   if (!holds_this_run) checkpoints.replace_all();
   logs_.open(folder_->path(), folder_->continues(), options.log_steps);
   checkpoints_ = std::move(checkpoints);
@@ -181,8 +192,9 @@ void RunOutput::share(Communicator& world, const TrainOptions& options,
   }
   keep_ = options.keep;
   if (resumed) best_test_loss_ = resumed->checkpoint.find_real("best_test_loss");
-  if (resumed && on_any_rank(world, folder_ && folder_->continues())) {
-    run_number_ = position_of(resumed->checkpoint).run_number;
+  // An elastic run never replaces another one in its folder.
+  if (options.elastic || (resumed && on_any_rank(world, folder_ && folder_->continues()))) {
+    run_number_ = resumed ? position_of(resumed->checkpoint).run_number : 0;
     return;
   }
   agreed(world, [&] {
@@ -203,16 +215,32 @@ void RunOutput::note_test_loss(double loss) {
   if (std::isfinite(loss) && (!best_test_loss_ || loss < *best_test_loss_)) best_test_loss_ = loss;
 }
 
-void RunOutput::add_history(State& checkpoint) const {
+void RunOutput::write_by_step(State checkpoint) const {
   checkpoint.set_integer("run_number", run_number_);
   if (best_test_loss_) checkpoint.set_real("best_test_loss", *best_test_loss_);
+  CheckpointStore(path_, keep_, best_test_loss_).rescue(checkpoint, last_test_loss_);
+  mark_as_latest(path_);
+}
+
+void RunOutput::save_unless_newer(State checkpoint) {
+  const std::uint64_t step = checkpoint.integer("step");
+  try {
+    write_by_step(std::move(checkpoint));
+  } catch (const Error& error) {
+    log_.once(base::Level::warning, "step {} has no checkpoint: {}", step, error.what());
+  }
+}
+
+void RunOutput::close() {
+  flush();
+  logs_ = {};
+  checkpoints_.reset();
+  folder_.reset();
 }
 
 bool RunOutput::rescue(State checkpoint) {
-  add_history(checkpoint);
   try {
-    CheckpointStore(path_, keep_, best_test_loss_).rescue(checkpoint, last_test_loss_);
-    mark_as_latest(path_);
+    write_by_step(checkpoint);
     const std::string partial = checkpoint.contains("partial") ? note_on_partial(path_) : "";
     log_(base::Level::error, "training has failed after step {}; continue with --resume {}",
          checkpoint.integer("step"), base::shell_word(path_));

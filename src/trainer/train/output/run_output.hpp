@@ -29,8 +29,8 @@ bool is_in_run_folders(const std::string& path);
 /// The current time for use in a file name, such as "2026-12-20-183005".
 std::string time_stamp();
 
-/// Whether a process has a RunFolder for this folder.
-bool is_locked(const std::string& folder);
+/// Whether a process has a RunFolder for this folder. Those of elastic runs count only with `also_shared`.
+bool is_locked(const std::string& folder, bool also_shared = false);
 
 /// The output folder of a run, which no other run can use at the same time. The lock ends with the process.
 /// The processes of an elastic run share it, since a former rank 0 that is frozen cannot release it.
@@ -57,7 +57,8 @@ class RunFolder {
 };
 
 /// Everything that a run writes: its folder, checkpoints and logs. Only rank 0 opens it; on other ranks, and
-/// with an empty --output-dir, all functions do nothing. Only add_history() and rescue() work on any rank.
+/// with an empty --output-dir, all functions do nothing. Only rescue() and save_unless_newer() work on any
+/// rank.
 ///
 /// A problem with a file does not end the run, since the next attempt may succeed. It is logged once, and
 /// problem() tells at the end what is still wrong.
@@ -78,11 +79,14 @@ class RunOutput {
   /// Call on every rank with the test loss of each checkpoint; rescue() needs it.
   void note_test_loss(double loss);
 
-  /// Fills in the checkpoint's run number and best test loss.
-  void add_history(State& checkpoint) const;
-
   /// Writes a checkpoint after a failure, and tells the user how to continue. Returns whether that succeeded.
   bool rescue(State checkpoint);
+
+  /// Writes a checkpoint unless the folder has one that is as new. Any number of processes may do so at once.
+  void save_unless_newer(State checkpoint);
+
+  /// Lets another process of an elastic run take over the folder.
+  void close();
 
   bool is_open() const { return checkpoints_.has_value(); }
 
@@ -109,6 +113,8 @@ class RunOutput {
   bool has_diverged() const { return is_open() && checkpoints_->has_diverged(); }
 
  private:
+  void write_by_step(State checkpoint) const;
+
   base::Log log_;
   std::optional<RunFolder> folder_;
   std::optional<CheckpointStore> checkpoints_;

@@ -2,7 +2,9 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <functional>
 #include <memory>
+#include <optional>
 #include <span>
 #include <string>
 #include <vector>
@@ -75,18 +77,32 @@ class TrainingStepper : private base::NonCopyable {
   /// differ, so that the checkpoint needs `own` of each. Collective.
   virtual bool save(State& common, State& own) = 0;
 
+  /// Ends an elastic run for all of its processes, and leaves its final model in the replica.
+  virtual void finish() {}
+
   /// Completes a checkpoint after a failure, without communication. Returns false if the run has state that
   /// only other ranks know, such as their residuals or replicas.
   virtual bool save_alone(State& /*checkpoint*/) { return false; }
 };
 
+/// What the stepper of an elastic run needs from its process. StepContext::world is then that process alone.
+struct ElasticClient {
+  Membership& members;
+  std::function<void(std::size_t step)> on_generation;  ///< called before the first step of each
+  /// What a newcomer needs beyond model and optimizer.
+  std::function<State()> save_progress = {};
+  std::function<void(const State&)> load_progress = {};
+};
+
 /// A stepper's initial state, identical on all ranks.
 struct StepperStart {
-  std::size_t step = 0;     ///< number of completed steps
-  std::size_t updates = 0;  ///< optimizer steps, if there were more than `step`
-  State codec_state = {};   ///< of the checkpoint
-  State method_state = {};  ///< the common state of the method
-  std::string replay = {};  ///< the journal of --replay
+  std::size_t step = 0;      ///< number of completed steps
+  std::size_t updates = 0;   ///< optimizer steps, if there were more than `step`
+  State codec_state = {};    ///< of the checkpoint
+  State method_state = {};   ///< the common state of the method
+  std::string replay = {};   ///< the journal of --replay
+  std::uint64_t run_id = 0;  ///< of the checkpoint of an elastic run
+  std::optional<ElasticClient> elastic = {};
 };
 
 /// These functions create the steppers. A policy must outlive its stepper. Collective.

@@ -61,8 +61,9 @@ class SynchronizedStepper final : public TrainingStepper {
  public:
   SynchronizedStepper(const StepContext& context, const std::string& method, StepperStart start)
       : context_(context),
-        sync_(context.world, tensors_of(context.replica.model()),
-              sync_options(context, method, std::move(start.replay))) {
+        elastic_(std::move(start.elastic)),
+        sync_(make_synchronizer(sync_options(context, method, std::move(start.replay)))) {
+    if (elastic_ && start.run_id != 0) start_.set_integer(synchronizer::run_id_name, start.run_id);
     start_.set_integer("step", start.step);
     start_.set_integer("updates", std::max(start.updates, start.step));
     start_.add(method_prefix, start.method_state);
@@ -70,6 +71,7 @@ class SynchronizedStepper final : public TrainingStepper {
   }
 
   void start(const State* own) override {
+    if (elastic_ && start_.integer("step") == 0) return;  // it is a newcomer
     start_.set_integer("ranks_differ", own != nullptr ? 1 : 0);
     if (own != nullptr) {
       for (const char* const name : {"updates", "batch"}) {
@@ -88,6 +90,7 @@ class SynchronizedStepper final : public TrainingStepper {
       const double begin = context_.now();
       request_ = sync_.next(until);
       result.waited += context_.now() - begin;
+      follow_generation();
     };
     if (!request_) fetch_request();
     for (bool has_updated = false; request_ && !has_updated; fetch_request()) {
@@ -122,7 +125,7 @@ class SynchronizedStepper final : public TrainingStepper {
   }
 
   bool replicas_equal() const override {
-    return sync_.replicas() != Synchronizer::Replicas::parameters_differ;
+    return elastic_ || sync_.replicas() != Synchronizer::Replicas::parameters_differ;  // it tests alone
   }
 
   std::vector<float> common_model(const StepContext& context) override {
@@ -132,8 +135,20 @@ class SynchronizedStepper final : public TrainingStepper {
     return common;
   }
 
+  void finish() override {
+    // The final model takes the place of the center.
+    State saved = sync_.save();
+    saved.erase(fmt::format("{}{}", method_prefix, methods::center_name));
+    sync_.finish();
+    request_.reset();
+    saved.set_integer("step", sync_.step());
+    final_state_ = std::move(saved);
+    ++generation_;  // the end of the run counts as one
+    follow_generation();
+  }
+
   bool save(State& common, State& own) override {
-    const State saved = sync_.save(true);
+    const State saved = final_state_ ? *final_state_ : sync_.save(true);
     const State of_rank = own_part(saved);
     const bool ranks_differ = context_.world.size() > 1 && !is_common(saved);
     add_common(common, saved);
@@ -147,11 +162,15 @@ class SynchronizedStepper final : public TrainingStepper {
     checkpoint.set_integer("step", sync_.step());
     State saved;
     try {
-      saved = sync_.save();
+      saved = final_state_ ? *final_state_ : sync_.save();
     } catch (const Error&) {
       return false;  // an exchange of codec state was under way
     }
     add_common(checkpoint, saved);
+    if (elastic_) {
+      checkpoint.add(method_prefix, own_part(saved).part(method_prefix));
+      return true;
+    }
     const State codec = own_part(saved).part(synchronizer::codec_prefix);
     if (reducer::has_codec_entries(codec)) return false;
     add_codec_state(checkpoint, codec);
@@ -159,6 +178,35 @@ class SynchronizedStepper final : public TrainingStepper {
   }
 
  private:
+  Synchronizer make_synchronizer(SyncOptions options) {
+    Model& model = context_.replica.model();
+    if (!elastic_) return {context_.world, tensors_of(model), options};
+    options.uneven_data = true;  // a newcomer may find that no step is left
+    options.pack_state = [this, &model](bool with_optimizer) {
+      State state = elastic_->save_progress();
+      for (const model::StateArray& array : model.optimizer->state()) {
+        if (with_optimizer) state.borrow_array("optimizer/" + array.name, array.values);
+      }
+      return state.encode();
+    };
+    options.unpack_state = [this, &model](std::string_view bytes) {
+      const State state = State::decode(std::string(bytes), "the state of another process");
+      for (const model::StateArray& array : model.optimizer->state()) {
+        const std::string name = "optimizer/" + array.name;
+        if (state.contains(name)) synchronizer::load_array(state, name, array.values);
+      }
+      global_totals_ = local_totals_ = {};
+      elastic_->load_progress(state);
+    };
+    return {elastic_->members, tensors_of(model), options};
+  }
+
+  void follow_generation() {
+    if (!elastic_ || generation_ == elastic_->members.generation()) return;
+    generation_ = elastic_->members.generation();
+    elastic_->on_generation(sync_.step());
+  }
+
   State own_part(const State& saved) const { return saved.part(State::prefix_of(context_.world.rank())); }
 
   /// Whether the saved model, optimizer state and method state are identical on all ranks.
@@ -169,12 +217,16 @@ class SynchronizedStepper final : public TrainingStepper {
   void add_common(State& checkpoint, const State& saved) const {
     checkpoint.add(method_prefix, saved.part(method_prefix));
     checkpoint.set_integer("updates", own_part(saved).integer("updates"));
+    if (const auto id = saved.find_integer(synchronizer::run_id_name))
+      checkpoint.set_integer(synchronizer::run_id_name, *id);
   }
 
   void compute_gradient(const Synchronizer::Request& request) {
     Replica& replica = context_.replica;
+    if (elastic_) replica.set_rank(elastic_->members.rank(), elastic_->members.size());
     const ModelExecutor::Batch batch =
         replica.batch(request.batch, [this](Seconds time) { return sync_.is_late(time.count()); });
+    if (elastic_) replica.set_rank(0, 1);  // a test uses all of its data
     if (sync_.is_late()) return;
     // Gradients are divided by the number of samples of all ranks. So parts of unequal size add up to the
     // mean.
@@ -223,7 +275,10 @@ class SynchronizedStepper final : public TrainingStepper {
   }
 
   StepContext context_;
+  std::optional<ElasticClient> elastic_;
   Synchronizer sync_;
+  std::uint64_t generation_ = 0;
+  std::optional<State> final_state_;  ///< after finish(), which ends the Synchronizer
   std::optional<Synchronizer::Request> request_;
   State start_;                 ///< for start()
   SampleTotals global_totals_;  ///< totals of all ranks

@@ -1,0 +1,312 @@
+"""Makes all ranks of a job, a *site*, one member of an elastic run.
+
+DDP, FSDP2 and tensor parallelism work inside the site as usual. Its first rank, the *leader*, has the engine, and shows it whole tensors.
+So other sites may have any size and sharding, and each value leaves the site once.
+
+All ranks enter each call of the engine that may touch the model. While the leader is in the engine, the others carry out its commands:
+they gather a sharded tensor, take their parts of one that it has written, or help to pack the state for a newcomer. The last command has
+the result. Questions, such as for the step, are answered from that result, so any rank may ask them alone.
+
+Nothing is repaired inside a site. If a rank fails, the leader leaves the run, and the launcher restarts the job as a newcomer.
+"""
+import collections
+import contextlib
+import datetime
+import enum
+
+import torch
+from torch import distributed
+
+from .groups import all_gather_numbers, assign, local, new_group_like, ranks_of, tutti_backend
+from .replica import flat
+from .values import broadcast_value
+
+_Request = collections.namedtuple("_Request", ["wants_gradient", "shares_gradient", "step", "rate_factor"])
+_Statistics = collections.namedtuple("_Statistics", ["exchanges", "sent_bytes", "pace", "drops", "plan"])
+_CALLS = ("next", "next_without_data", "finish", "restore")
+_Command = enum.IntEnum("_Command", ["GATHER", "SCATTER", "PACK", "UNPACK", "RETURN", "RAISE"])
+_NUMBERS = 16  # in a command
+
+
+def is_sharded(tensor):
+    return local(tensor) is not tensor
+
+
+def whole(tensor):
+    """Returns all of a DTensor, which is collective over its mesh, and any other value as it is."""
+    return tensor.detach().full_tensor() if is_sharded(tensor) else tensor
+
+
+def placed_like(template, values):
+    """Turns whole values into a DTensor with the placements of `template`, if that is one. It does not communicate."""
+    if not is_sharded(template):
+        return values
+    from torch.distributed.tensor import Replicate, distribute_tensor
+
+    placements = template.placements if values.shape == template.shape else [Replicate()] * len(template.placements)
+    return distribute_tensor(values.to(template.device), template.device_mesh, placements, src_data_rank=None)
+
+
+class Site:
+    """Takes the place of the engine on all ranks of the job. The constructor is collective; attach() completes it."""
+
+    def __init__(self, replica, membership):
+        self._replica, self._membership, world = replica, membership, distributed.group.WORLD
+        self.is_leader = distributed.get_rank() == 0
+        self._group = new_group_like(world, ranks_of(world), "tutti")
+        # The leader may wait for other sites for much longer than the timeout of the job. Its own waits have limits.
+        self._commands = distributed.new_group(backend="tutti", timeout=datetime.timedelta(days=365))
+        self._engine = self._newcomers = self._traits = self._depends_on_time = None
+        self._open = None  # the number and the whole values of the sharded tensor that the engine is using
+        self._written = set()  # the numbers of tensors that the other ranks have yet to get
+        self._step, self._totals, self._statistics, self._texts = 0, None, _Statistics(0, 0, 1.0, 0, ""), ("", "")
+        self._has_begun = False
+
+    def attach(self, engine, newcomers, total_count):
+        """Each rank has created an engine, so that all have checked the options. Only that of the leader joins the run."""
+        identities = all_gather_numbers([int(newcomers.hash_of_identity(), 16)], self._group)
+        if other := next((rank for rank, each in enumerate(identities) if each != identities[0]), None):
+            raise ValueError(f"synchronize: with a membership, all ranks of a job hold one model, but rank {other} has other parameters, "
+                             "optimizers or options than rank 0; pipeline stages are not supported")
+        self._newcomers, self._totals = newcomers, torch.zeros(total_count, device="cpu")
+        self._traits, self._depends_on_time = engine.traits(), engine.depends_on_time()
+        if self.is_leader:
+            self._engine = engine
+        else:
+            self._membership._follow()
+
+    def abort(self):
+        """Makes the other ranks fail, instead of waiting for this one."""
+        for group in (self._commands, self._group):
+            with contextlib.suppress(RuntimeError):
+                tutti_backend(group).abort()
+
+    # ---- Questions, which any rank may ask alone
+
+    def traits(self):
+        return self._traits
+
+    def depends_on_time(self):
+        return self._depends_on_time
+
+    def step(self):
+        return self._step
+
+    def statistics(self):
+        return self._statistics
+
+    def read_totals(self):
+        return self._totals.tolist()
+
+    def write_totals(self, totals):
+        if self.is_leader:
+            self._engine.write_totals(totals)
+
+    def save(self, gathers_codec):
+        return self._engine.save(gathers_codec) if self.is_leader else {}
+
+    def use_common_model(self):
+        """In an elastic run, that is the site's own replica."""
+
+    def use_own_model(self):
+        pass
+
+    # ---- Calls, which all ranks make
+
+    def next(self, until):
+        return self._call("next", until)
+
+    def next_without_data(self, until):
+        return self._call("next_without_data", until)
+
+    def finish(self):
+        self._call("finish")
+        self._share(get() for get in self._replica.buffers().values())
+
+    def restore(self, state):
+        """Only the state of the leader counts. It is None for a newcomer."""
+        self._call("restore", state)
+
+    def write_gradients(self, numbers, gradients):
+        for number, gradient in zip(numbers, gradients):
+            parameter = self._replica.parameters[number]
+            if gradient is not None and is_sharded(parameter):
+                gradient = whole(type(parameter).from_local(gradient, parameter.device_mesh, parameter.placements, shape=parameter.shape,
+                                                            stride=parameter.stride()))
+            if self.is_leader:
+                self._engine.write_gradients([number], [gradient])
+
+    def read_gradients(self, numbers, gradients):
+        for number, gradient in zip(numbers, gradients):
+            parameter = self._replica.parameters[number]
+            values = torch.empty(parameter.shape, dtype=gradient.dtype, device="cpu")
+            if self.is_leader:
+                self._engine.read_gradients([number], [values])
+            assign(gradient, local(placed_like(parameter, self._broadcast(values))))
+
+    def _call(self, name, *arguments):
+        try:
+            self._enter(name)
+            result = self._lead(name, arguments) if self.is_leader else self._serve()
+        except BaseException:
+            if self.is_leader:
+                self._membership.close()  # so the other sites do not wait for its answer
+            self.abort()
+            raise
+        if isinstance(result, BaseException):
+            raise result
+        return result
+
+    def _enter(self, name):
+        calls = [_CALLS[number] for number, in all_gather_numbers([_CALLS.index(name)], self._group)]
+        if other := next((rank for rank, each in enumerate(calls) if each != calls[0]), None):
+            raise RuntimeError(f"synchronize: rank 0 of this site is in {calls[0]}(), but rank {other} is in {calls[other]}(); all ranks of a "
+                               "site must take the same steps, and run out of data together")
+        if not self._has_begun and not self._replica.parallelism.ddp and not self._replica.parallelism.meshes:
+            self._share(self._replica.weights().values())  # as DDP would have done
+        self._has_begun = True
+
+    # ---- The leader
+
+    def _command(self, command, *numbers):
+        """Sends a command on the leader, and returns it on all ranks."""
+        message = torch.tensor([command, *numbers] + [0] * (_NUMBERS - 1 - len(numbers)), dtype=torch.float64, device="cpu")
+        distributed.broadcast(message, 0, self._commands)
+        return message.tolist()
+
+    def _lead(self, name, arguments):
+        """Returns the result of the engine, or its error, after which the site is still sound and can save a checkpoint."""
+        try:
+            request = None if arguments == (None,) else getattr(self._engine, name)(*arguments)
+        except BaseException as error:
+            self._flush()
+            self._command(_Command.RAISE)
+            broadcast_value((isinstance(error, ValueError), str(error) or repr(error)), 0, self._group)
+            return error
+        self._flush()
+        now, (generation, rank, size, change) = self._engine.statistics(), self._membership._engine.generation()
+        fields = (request.wants_gradient, request.shares_gradient, request.step, request.rate_factor) if request else (0, 0, 0, 0)
+        numbers = self._command(_Command.RETURN, request is not None, *fields, self._engine.step(), generation, rank, size, now.exchanges,
+                                now.sent_bytes, now.pace, now.drops, (change, now.plan) != self._texts)
+        return self._return(numbers[1:], (change, now.plan))
+
+    def access(self, number, offset, view, writes):
+        """See Replica.access(). The engine goes through a tensor in chunks, so the last sharded one stays gathered."""
+        tensor = self._replica.tensor(number)
+        if tensor is None or not is_sharded(tensor):
+            self._replica.access(number, offset, view, writes)
+        else:
+            if not self._open or self._open[0] != number:
+                self._flush()
+                self._open = number, self._gather(number, is_overwritten=writes and len(view) == tensor.numel())
+            part = flat(self._open[1])[offset:offset + len(view)]
+            part.copy_(view) if writes else view.copy_(part)
+        if writes and tensor is not None:
+            self._written.add(number)
+
+    def _gather(self, number, is_overwritten):
+        tensor = self._replica.tensor(number)
+        if is_overwritten:
+            return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
+        self._command(_Command.GATHER, number)
+        return whole(tensor).contiguous()
+
+    def _flush(self):
+        """Gives the other ranks what the engine has written."""
+        (gathered, values), self._open = self._open or (None, None), None
+        while self._written:
+            number = self._written.pop()
+            self._command(_Command.SCATTER, number)
+            self._scatter(self._replica.tensor(number), values if number == gathered else self._replica.tensor(number))
+
+    def pack(self, with_optimizer):
+        self._flush()
+        self._command(_Command.PACK, with_optimizer)
+        return self._newcomers.pack(with_optimizer)
+
+    def unpack(self, packed):
+        self._flush()
+        self._command(_Command.UNPACK, len(packed))
+        self._broadcast(torch.frombuffer(bytearray(packed), dtype=torch.uint8))
+        self._newcomers.unpack(packed)
+
+    # ---- The other ranks
+
+    def _serve(self):
+        while True:
+            command, *numbers = self._command(0)
+            if command == _Command.GATHER:
+                whole(self._replica.tensor(int(numbers[0])))
+            elif command == _Command.SCATTER:
+                self._scatter(self._replica.tensor(int(numbers[0])))
+            elif command == _Command.PACK:
+                self._newcomers.state(bool(numbers[0]))
+            elif command == _Command.UNPACK:
+                packed = bytearray(int(numbers[0]))
+                self._broadcast(torch.frombuffer(packed, dtype=torch.uint8))
+                self._newcomers.unpack(packed)
+            elif command == _Command.RAISE:
+                is_value_error, text = broadcast_value(None, 0, self._group)
+                return (ValueError if is_value_error else distributed.DistBackendError)(f"on rank 0 of this site: {text}")
+            else:
+                return self._return(numbers)
+
+    # ---- Both
+
+    def _broadcast(self, values):
+        distributed.broadcast(values, 0, self._group)
+        return values
+
+    def _scatter(self, tensor, values=None):
+        """Gives each rank its part of the leader's whole `values`."""
+        values = values.detach().cpu().contiguous() if self.is_leader else torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
+        assign(tensor, local(placed_like(tensor, self._broadcast(values))))
+
+    def _share(self, tensors):
+        for tensor in tensors:
+            if not is_sharded(tensor):
+                self._scatter(tensor, tensor)
+
+    def _return(self, numbers, texts=None):
+        has_request, wants_gradient, shares_gradient, step_of_request, rate_factor, step, *status = numbers[:9]
+        exchanges, sent_bytes, pace, drops, has_new_texts = numbers[9:14]
+        if has_new_texts:
+            self._texts = tuple(broadcast_value(texts, 0, self._group))
+        self._step, self._statistics = int(step), _Statistics(int(exchanges), int(sent_bytes), pace, int(drops), self._texts[1])
+        if not self.is_leader:
+            self._membership._follow(*map(int, status), self._texts[0])
+        if shares_gradient and not wants_gradient:
+            if self.is_leader:
+                self._totals.copy_(torch.tensor(self._engine.read_totals(), device="cpu"))
+            self._broadcast(self._totals)
+        return _Request(bool(wants_gradient), bool(shares_gradient), int(step_of_request), rate_factor) if has_request else None
+
+
+class GradientAveraging:
+    """Averages the gradients of a plain module over the site at the end of each backward pass, as DDP would."""
+
+    def __init__(self, parameters):
+        self._parameters, self._pass = parameters, None
+        self._hooks = [each.register_post_accumulate_grad_hook(self._after_gradient) for each in parameters]
+
+    def remove(self):
+        for hook in self._hooks:
+            hook.remove()
+
+    @torch.compiler.disable
+    def _after_gradient(self, _):
+        if self._pass != (current := torch._C._current_graph_task_id()):
+            self._pass = current
+            torch.autograd.Variable._execution_engine.queue_callback(self._average)
+
+    @torch.no_grad()
+    def _average(self):
+        is_used = torch.tensor([each.grad is not None for each in self._parameters], dtype=torch.uint8, device=self._parameters[0].device)
+        distributed.all_reduce(is_used, distributed.ReduceOp.MAX)
+        works = []
+        for parameter, has_gradient in zip(self._parameters, is_used.tolist()):
+            if has_gradient:
+                parameter.grad = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.to_dense()
+                works.append(distributed.all_reduce(flat(parameter.grad.div_(distributed.get_world_size())), async_op=True))
+        for work in works:
+            work.wait()

@@ -1,0 +1,135 @@
+#pragma once
+
+#include <atomic>
+#include <cstdint>
+#include <deque>
+#include <functional>
+#include <list>
+#include <memory>
+#include <mutex>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "base/non_copyable.hpp"
+#include "net/handshake.hpp"
+
+/// Lets a newcomer follow a rank that goes on training: it gets a *snapshot*, and then a *record* of each
+/// later change. What these contain is the business of synchronizer/catch_up.hpp.
+///
+/// A session is a byte stream of messages, each after its length. The reader tells the source how many bytes
+/// it has, and the source keeps the rest. So a broken connection is resumed where it has stopped. The reader
+/// can also ask for a *mark*, an empty message at the current end of the stream. When that arrives, it has
+/// everything that the source had at the time of the request.
+namespace tutti::membership {
+
+/// The source's side. The thread of Presence calls accept() and serve(), and the training thread the rest.
+class Uploads : private base::NonCopyable {
+ public:
+  /// `interrupt` wakes the thread that calls serve(). A session without a connection ends after `lifetime`.
+  Uploads(const net::Interrupt& interrupt, Seconds lifetime) : interrupt_(interrupt), lifetime_(lifetime) {}
+
+  void accept(std::unique_ptr<net::Stream> stream);
+  void serve(net::Poller& poller);
+
+  /// Whether a reader waits for begin(). Like has_readers(), it takes no lock.
+  bool has_new_reader() const { return has_new_reader_.load(std::memory_order_relaxed); }
+
+  bool has_readers() const { return has_readers_.load(std::memory_order_relaxed); }
+
+  /// Gives the waiting readers their snapshot. One that falls more than `max_backlog` bytes behind is
+  /// dropped.
+  void begin(std::string snapshot, std::uint64_t max_backlog);
+  /// Sends a record to the readers that have a snapshot.
+  void append(std::string record);
+
+ private:
+  using Piece = std::shared_ptr<const std::string>;
+
+  struct Session {
+    std::string id;
+    std::unique_ptr<net::Stream> stream = {};
+    Seconds last_heard{0};
+    std::deque<Piece> pieces = {};  ///< what the reader has not acknowledged
+    std::uint64_t first = 0;        ///< offset of `pieces` in the stream
+    std::uint64_t sent = 0;
+    std::uint64_t end = 0;
+    std::uint64_t max_backlog = 0;  ///< 0 before the snapshot
+    std::uint64_t marks = 0;
+    bool is_over = false;
+
+    void add(const Piece& message);
+    void read_acknowledgements(Seconds now);
+    void send();
+  };
+
+  /// Returns false while the first request of a connection has not arrived.
+  bool assign(std::unique_ptr<net::Stream>& stream, Seconds now);
+
+  const net::Interrupt& interrupt_;
+  const Seconds lifetime_;
+  std::atomic<bool> has_new_reader_ = false;
+  std::atomic<bool> has_readers_ = false;
+  std::mutex mutex_;
+  std::list<std::pair<std::unique_ptr<net::Stream>, Seconds>>
+      unassigned_;  ///< with the time of their arrival
+  std::list<Session> sessions_;
+};
+
+/// The reader's side of one session.
+class Download : private base::NonCopyable {
+ public:
+  /// Gets each message. `is_snapshot` is true for the first one. It may throw InvalidArgument to give up.
+  using Receiver = std::function<void(std::string message, bool is_snapshot)>;
+
+  /// `credentials` have the name of the source as their token. After `patience` without a byte, it connects
+  /// again.
+  Download(std::vector<net::Address> addresses, net::Credentials credentials, Receiver receive,
+           Seconds patience);
+  ~Download();
+
+  const std::string& source() const { return credentials_.token; }
+
+  /// Receives for at most this long, or until the state below changes.
+  void advance(Seconds limit);
+  /// Receives all that the source has now. It gives up if that makes no progress.
+  void complete();
+
+  /// Whether the source has lost the session, refuses connections, or has sent nothing for a long time.
+  bool has_failed() const { return has_failed_; }
+
+  /// Whether at most one record is missing, or more waiting would not get closer.
+  bool has_caught_up() const { return has_caught_up_; }
+
+ private:
+  void connect(net::Poller& poller);
+  void read(Seconds now);
+  void deliver();
+  void acknowledge();
+
+  const std::vector<net::Address> addresses_;
+  const net::Credentials credentials_;
+  const Receiver receive_;
+  const Seconds patience_;
+  const std::string id_ = net::make_token();
+  std::optional<net::Dial> dial_;
+  std::unique_ptr<net::Stream> stream_;
+  bool is_confirmed_ = false;  ///< whether the source has said on this connection that it has the session
+  Seconds last_progress_ = base::SteadyClock().now();
+  int stalls_ = 0;  ///< connections in a row that have brought no byte
+
+  std::uint64_t received_ = 0;  ///< bytes of the stream
+  std::uint64_t acknowledged_ = 0;
+  std::optional<std::uint64_t> length_;  ///< of the message that is arriving
+  std::string partial_;                  ///< what has arrived of that length or message
+  bool has_snapshot_ = false;
+
+  std::uint64_t marks_wanted_ = 0;
+  std::uint64_t marks_received_ = 0;
+  std::uint64_t records_since_mark_ = 0;
+  std::optional<std::uint64_t> records_of_last_round_;
+  bool has_caught_up_ = false;
+  bool has_failed_ = false;
+};
+
+}  // namespace tutti::membership

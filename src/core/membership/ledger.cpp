@@ -1,0 +1,207 @@
+#include "membership/ledger.hpp"
+
+#include <algorithm>
+#include <utility>
+
+#include "base/error.hpp"
+#include "base/json.hpp"
+#include "base/settings.hpp"
+#include "net/handshake.hpp"
+
+namespace tutti::membership {
+namespace {
+
+/// Begins each value. The number changes with the format of entries, decisions or keys.
+constexpr std::string_view protocol = "tutti 2, ";
+constexpr std::size_t prefix_size = 16;
+constexpr int max_invalid_values = 256;
+
+/// Two bytes of the key tell a wrong secret from a forgery, which deserves no error.
+std::string header_for(const std::optional<net::PreSharedKey>& secret) {
+  if (!secret) return fmt::format("{}TUTTI_SECRET_FILE not set\n", protocol);
+  return fmt::format("{}TUTTI_SECRET_FILE with the fingerprint {:.4}\n", protocol,
+                     secret->sign("fingerprint"));
+}
+
+std::string checksum_of(std::string_view text) {
+  return fmt::format("{:016x}", base::hash_string(text));
+}
+
+/// Returns the key that replaces another one after this many invalid values.
+std::string substitute(const std::string& key, int invalid_values) {
+  if (invalid_values > max_invalid_values)
+    base::fail<SystemError>("somebody keeps writing invalid values to the key '{}' of the store", key);
+  return invalid_values == 0 ? key : fmt::format("{}~{}", key, invalid_values);
+}
+
+std::string root_key(std::size_t number) {
+  return fmt::format("root/{}", number);
+}
+
+Position decode_root(std::size_t number, const std::string& encoded) {
+  try {
+    const auto [prefix, generation] = base::Json::parse(encoded).get<std::pair<std::string, std::uint64_t>>();
+    return {.root = number, .prefix = prefix, .generation = generation};
+  } catch (const base::Json::Error& error) {
+    base::fail<SystemError>("the store has an invalid root: {}", error.what());
+  }
+}
+
+std::string decision_key(const Position& position, std::uint64_t generation) {
+  return fmt::format("{}/{}/decision", position.prefix, generation);
+}
+
+}  // namespace
+
+std::string Position::key(std::string_view name) const {
+  return fmt::format("{}/{}/{}", prefix, generation, name);
+}
+
+std::string Position::next_key(std::string_view name) const {
+  return fmt::format("{}/{}/{}", prefix, generation + 1, name);
+}
+
+Ledger::Ledger(std::shared_ptr<Store> store, std::optional<net::PreSharedKey> secret, base::Log log)
+    : store_(std::move(store)), secret_(secret), header_(header_for(secret_)), log_(std::move(log)) {}
+
+// ---- Signatures
+
+std::string Ledger::signed_text(const std::string& key, std::string_view content) const {
+  return fmt::format("{}{}\n{}\n{}", header_, store_->name(), key, content);
+}
+
+std::string Ledger::sign(const std::string& key, const std::string& content) const {
+  const std::string text = signed_text(key, content);
+  return fmt::format("{}{}\n{}", header_, secret_ ? secret_->sign(text) : checksum_of(text), content);
+}
+
+std::optional<std::string> Ledger::verify(const std::string& key, const std::string& stored) const {
+  const std::size_t end = stored.starts_with(header_) ? stored.find('\n', header_.size()) : std::string::npos;
+  if (end != std::string::npos) {
+    const std::string signature = stored.substr(header_.size(), end - header_.size());
+    std::string content = stored.substr(end + 1);
+    const std::string text = signed_text(key, content);
+    if (secret_ ? secret_->verify(text, signature) : signature == checksum_of(text)) return content;
+  }
+  log_.once(base::Level::warning,
+            "the store has a value for '{}' that no process of this run has signed; such values are ignored",
+            key);
+  return std::nullopt;
+}
+
+std::string Ledger::propose(const std::string& key, const std::string& value) {
+  const std::string stored = sign(key, value);
+  for (int invalid = 0;; ++invalid) {
+    if (auto winner = verify(key, store_->propose(substitute(key, invalid), stored)))
+      return std::move(*winner);
+  }
+}
+
+Ledger::Values Ledger::find_all(const std::vector<std::string>& keys) {
+  Values values = store_->find_all(keys);
+  values.resize(keys.size());
+  for (std::size_t i = 0; i < keys.size(); ++i) {
+    std::optional<std::string> stored = std::exchange(values[i], std::nullopt);
+    for (int invalid = 1; stored && !(values[i] = verify(keys[i], *stored)); ++invalid)
+      stored = store_->find(substitute(keys[i], invalid));
+  }
+  return values;
+}
+
+/// Otherwise a process with a wrong secret would ignore the whole run, and begin a second one beside it.
+void Ledger::require_same_header() {
+  const std::string stored = store_->find(root_key(0)).value_or("");
+  if (!stored.starts_with("tutti ") || stored.starts_with(header_)) return;
+  const auto describe = [](std::string_view value) {
+    std::string line(value.substr(0, std::min<std::size_t>(value.find('\n'), 80)));
+    std::erase_if(line, [](char letter) { return letter < ' ' || letter > '~'; });
+    return line.starts_with(protocol) ? line.substr(protocol.size()) : fmt::format("the protocol '{}'", line);
+  };
+  base::fail<InvalidArgument>(
+      "this process has {}, but the run has {}; use the same secret and version of tutti everywhere, or give "
+      "each run its own store",
+      stored.starts_with(protocol) ? describe(header_) : fmt::format("the protocol '{:.7}'", protocol),
+      describe(stored));
+}
+
+// ---- Roots
+
+std::vector<Position> Ledger::read_roots() {
+  std::vector<Position> roots;
+  for (;;) {
+    for (const auto& value : find_all({root_key(roots.size()), root_key(roots.size() + 1)})) {
+      if (!value) return roots;
+      roots.push_back(decode_root(roots.size(), *value));
+    }
+  }
+}
+
+void Ledger::add_root(std::size_t number, const Position& position) {
+  propose(root_key(number), base::Json(std::pair(position.prefix, position.generation)).dump());
+}
+
+// Generations have no gaps, so a galloping search finds the last: the stride doubles until a key is missing,
+// and then halves.
+Position Ledger::follow(Position position) {
+  std::optional<std::string> found =
+      position.generation > 0 ? find_all({position.key("decision")}).front() : std::nullopt;
+  bool is_galloping = true;
+  for (std::uint64_t stride = 1; stride > 0; stride = is_galloping ? 2 * stride : stride / 2) {
+    std::optional<std::string> value =
+        find_all({decision_key(position, position.generation + stride)}).front();
+    is_galloping = is_galloping && value;
+    if (!value) continue;
+    position.generation += stride;
+    found = std::move(value);
+  }
+  if (found) position.decision = Decision::decode(*found);
+  return position;
+}
+
+Position Ledger::locate(const Position& known, bool is_rank) {
+  constexpr int max_attempts = 4;
+  for (int attempt = 0; attempt < max_attempts; ++attempt) {
+    const std::vector<Position> roots = read_roots();
+    if (roots.empty() && !is_rank) {
+      if (known.prefix.empty()) require_same_header();
+      add_root(0, {.prefix = net::make_token().substr(0, prefix_size)});
+      continue;
+    }
+    if (!roots.empty()) {
+      Position newest = follow(roots.back());
+      const bool has_decision = !newest.decision.token.empty();
+      if (!is_rank && !has_decision && newest.generation > 0) break;  // its ranks will write it again
+      if (!is_rank || newest.decision.token == known.decision.token) return newest;
+      // Under the same prefix, the run has simply gone on. Another prefix wins if it was added after ours, or
+      // if the ranks of a generation at least as new have written it.
+      const bool follows_ours = std::ranges::count(roots, known.prefix, &Position::prefix) > 0;
+      const bool is_restored = roots.back().generation > 0;
+      const bool is_ahead = newest.prefix == known.prefix
+                                ? newest.generation > known.generation
+                                : follows_ours || (is_restored && newest.generation >= known.generation);
+      if (has_decision && is_ahead) return newest;
+    }
+    // All ranks derive the same prefix, so it does not matter how many of them do this.
+    Position copy = known;
+    copy.prefix = checksum_of(known.decision.token);
+    propose(copy.key("decision"), known.decision.encode());
+    if (roots.empty() || roots.back().prefix != copy.prefix) add_root(roots.size(), copy);
+    log_(base::Level::warning,
+         "the store has lost the keys of this run; generation {} is written to it again", known.generation);
+  }
+  throw SystemError("the store keeps losing the keys of this run");
+}
+
+Ledger::View Ledger::look(const Position& from, std::vector<std::string> keys) {
+  const std::size_t count = keys.size();
+  keys.insert(keys.end(), {root_key(from.root), root_key(from.root + 1), from.next_key("decision")});
+  Values values = find_all(keys);
+  View view{.is_intact = values[count] && decode_root(from.root, *values[count]).prefix == from.prefix &&
+                         !values[count + 1]};
+  if (view.is_intact && values.back()) view.next = Decision::decode(*values.back());
+  values.resize(count);
+  view.values = std::move(values);
+  return view;
+}
+
+}  // namespace tutti::membership

@@ -1,0 +1,84 @@
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <memory>
+#include <optional>
+#include <string>
+#include <string_view>
+#include <vector>
+
+#include "base/log.hpp"
+#include "membership/roll_call.hpp"
+#include "net/tls.hpp"
+#include "tutti/membership.hpp"
+
+namespace tutti::membership {
+
+/// A decision, and where it is in the store.
+struct Position {
+  std::size_t root = 0;     ///< number of the root that has led to it
+  std::string prefix = {};  ///< of all keys under that root; empty before the store has been read
+  std::uint64_t generation = 0;
+  Decision decision = {};
+
+  /// A key of this generation.
+  std::string key(std::string_view name) const;
+  /// A key of the roll call that ends this generation.
+  std::string next_key(std::string_view name) const;
+};
+
+/// The decisions of a run, kept in a store that others may write to, and that may lose its data. Thread-safe.
+/// Functions throw SystemError while the store is unreachable.
+///
+/// **Signatures.** Each value begins with an HMAC of its key and content, or without a secret with a
+/// checksum. A key K whose value is not valid counts as unset, and K~1, K~2, … take its place in turn. So a
+/// stranger can make readers and writers take longer, but all of them still agree on the first valid value.
+///
+/// **Roots.** root/0, root/1, … each name a random prefix and a generation, and the last root counts. All
+/// other keys begin with that prefix, so the signed values of an earlier run cannot be replayed. Normally
+/// there is only one root. If the ranks of a generation can no longer find it from the last root, they copy
+/// their decision to a new prefix, and add a root for that. A second run that has begun meanwhile sees the
+/// new root, and gives way.
+class Ledger {
+ public:
+  using Values = std::vector<std::optional<std::string>>;
+
+  /// What one request shows from a position.
+  struct View {
+    bool is_intact = true;              ///< if false, the root is gone or superseded; call locate()
+    std::optional<Decision> next = {};  ///< the decision that follows
+    Values values = {};                 ///< of the keys that were asked for
+  };
+
+  Ledger(std::shared_ptr<Store> store, std::optional<net::PreSharedKey> secret, base::Log log);
+
+  /// Returns the newest decision, as a process that starts now would find it. With `is_rank`, it first writes
+  /// `known` again if the store has lost it. Throws InvalidArgument if `known` is empty, and the store is
+  /// used with another secret or protocol.
+  Position locate(const Position& known, bool is_rank);
+  View look(const Position& from, std::vector<std::string> keys);
+  /// See Store::propose().
+  std::string propose(const std::string& key, const std::string& value);
+
+ private:
+  Values find_all(const std::vector<std::string>& keys);
+  std::string signed_text(const std::string& key, std::string_view content) const;
+  std::string sign(const std::string& key, const std::string& content) const;
+  /// Returns the content of a stored value, or nothing if its signature is wrong.
+  std::optional<std::string> verify(const std::string& key, const std::string& stored) const;
+  void require_same_header();
+
+  /// Returns the roots, as positions without decisions.
+  std::vector<Position> read_roots();
+  void add_root(std::size_t number, const Position& position);
+  /// Advances from a root to the newest decision under it.
+  Position follow(Position position);
+
+  const std::shared_ptr<Store> store_;
+  const std::optional<net::PreSharedKey> secret_;
+  const std::string header_;  ///< begins each value, and says how it is signed
+  const base::Log log_;
+};
+
+}  // namespace tutti::membership

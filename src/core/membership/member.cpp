@@ -1,0 +1,708 @@
+// The membership protocol.
+//
+// An elastic run is a sequence of generations. Each is a fixed list of processes with its own communicator,
+// which is never repaired. After a failure, or when a newcomer is waiting, a roll call picks the next list.
+// There is no leader: processes agree through a store with write-once keys, where propose() returns the
+// value that got there first; see Ledger. To go from generation G - 1 to G, a process takes four steps:
+//
+// 1. Leave. It closes its communicator. That fails the other ranks' collectives and brings them here too,
+//    so nobody has to work out who was at fault. It also starts probing them; see Presence.
+// 2. Answer. It opens a port for G, and writes its Entry to the store. The training thread does this, so a
+//    hung rank does not answer even if its other threads are running.
+// 3. Decide. It reads the entries, and by the probes it knows for whom it need not wait. Once
+//    RollCall::is_over(), it proposes RollCall::decide() as G/decision. Proposals may differ; everyone adopts
+//    the one that the store kept.
+// 4. Join. The decision has all addresses and a token, so the ranks connect without a rendezvous. If that
+//    fails, they go back to step 1 for G + 1.
+//
+// On a long link, round trips are all that this costs. So each look at the store is one request, and probes
+// run beside these.
+//
+// A process outside G - 1 (a newcomer or a spare) would interrupt training by answering. It holds back until
+// its Admission has succeeded, there is room, and it has downloaded what it can. On each rank, a Watcher
+// looks for its answer.
+//
+// Invariants:
+// - Each generation has one decision. The end of the run is proposed under the same key, so a run cannot
+//   both end and continue.
+// - Generations, entries and knocks are numbered without gaps, because a process writes number n + 1 only
+//   after it has seen n. A reader can therefore stop at the first missing key.
+// - A rank leaves G - 1 before it answers, and never returns. Every collective needs all ranks, so once one
+//   of them has answered, G - 1 cannot complete a new collective. If none answers, newcomers take over only
+//   when no rank gives a sign of life, neither directly nor in the store. A rank that was merely cut off from
+//   both is then aborted by its watcher, as soon as that can read the decision.
+// - Rank 0 has the highest step of its generation, so the other ranks can take their state from it.
+// - Timeouts and probes only influence what is proposed, and when. A wrong guess can cost time or exclude a
+//   healthy process, but processes never disagree about who is in a generation.
+#include "membership/member.hpp"
+
+#include <algorithm>
+#include <cmath>
+#include <utility>
+
+#include "base/error.hpp"
+#include "base/host.hpp"
+#include "base/settings.hpp"
+#include "base/wait.hpp"
+#include "bootstrap/tcp_job.hpp"
+#include "collectives/communicator/state.hpp"
+#include "membership/admission.hpp"
+#include "net/handshake.hpp"
+#include "session/world.hpp"
+#include "transport/tcp/tcp_connections.hpp"
+#include "tutti/version.hpp"
+
+namespace tutti::membership {
+namespace {
+
+constexpr Seconds default_timeout{300};
+constexpr Seconds default_host_timeout{20};
+/// Limits on consecutive generations that complete no step: with the same ranks, and with any ranks.
+constexpr int max_repeated_failures = 3;
+constexpr int max_failures = 20;
+/// Limit on consecutive generations that had this process as a newcomer, and completed no step.
+constexpr int max_failed_joins = 3;
+
+/// Polls begin fast, since most roll calls take milliseconds, and slow down, since one store serves all.
+constexpr base::BackoffLimits poll_backoff{.first_sleep = Seconds(1e-3), .longest_sleep = Seconds(0.1)};
+
+base::NetworkOptions network_options(const MembershipOptions& options) {
+  base::NetworkOptions network = base::NetworkOptions::from_environment();
+  if (options.host_timeout > 0)
+    network.host_timeout = Seconds(options.host_timeout);
+  else if (!base::environment("TUTTI_HOST_TIMEOUT"))
+    network.host_timeout = default_host_timeout;
+  return network;
+}
+
+Seconds collective_timeout(const MembershipOptions& options) {
+  const Seconds given =
+      options.timeout > 0 ? Seconds(options.timeout) : base::CoreOptions::from_environment().timeout;
+  return given > Seconds(0) ? given : default_timeout;
+}
+
+/// A process with another version or other library options could never join, but its entry would spoil every
+/// generation.
+std::string complete_identity(const std::string& identity, const base::NetworkOptions& network) {
+  return base::lines_of({{"tutti", version}, {"TUTTI_ENCRYPT", base::on_or_off(network.encrypts)}}) +
+         base::lines_of(common_options()) + identity;
+}
+
+const MembershipOptions& checked(const std::shared_ptr<Store>& store, const MembershipOptions& options) {
+  base::require(store != nullptr, "a Membership needs a store");
+  base::require(options.min_ranks >= 1 && (options.max_ranks == 0 || options.max_ranks >= options.min_ranks),
+                "invalid min_ranks {} or max_ranks {}: expected 1 <= min_ranks <= max_ranks, or max_ranks 0 "
+                "for no limit",
+                options.min_ranks, options.max_ranks);
+  for (const double limit : {options.timeout, options.host_timeout})
+    base::require(limit >= 0 && limit < 1e9,
+                  "invalid Membership timeout of {} s: expected a positive number, or 0 for the default",
+                  limit);
+  return options;
+}
+
+/// How often a roll call probes a process that has not answered. All processes do so, hence the growth.
+Seconds probe_interval(const Decision& decision) {
+  return Seconds(0.02) + Seconds(0.01) * static_cast<double>(decision.ranks.size());
+}
+
+}  // namespace
+
+bool is_failure_of_peer(const std::exception& error, Rank own_rank) {
+  if (const auto* const agreed = dynamic_cast<const base::AgreedError*>(&error))
+    return agreed->faulty_rank.value_or(own_rank) != own_rank;
+  return dynamic_cast<const PeerLostError*>(&error) != nullptr ||
+         dynamic_cast<const TimeoutError*>(&error) != nullptr ||
+         dynamic_cast<const base::PeerSystemError*>(&error) != nullptr;
+}
+
+Member::Member(std::shared_ptr<Store> store, const MembershipOptions& options)
+    : options_(checked(store, options)),
+      has_remote_store_(!store->host().empty() && !net::is_loopback(store->host())),
+      network_(network_options(options)),
+      timeout_(collective_timeout(options)),
+      identity_(complete_identity(options.identity, network_)),
+      rules_{options.min_ranks, options.max_ranks, options.expected_ranks, 15 * network_.host_timeout},
+      log_(base::Level::warning, fmt::format("{}, pid {}", base::host_name(), base::process_id())),
+      presence_(store->host(), network_, log_),
+      ledger_(std::move(store), presence_.credentials().key, log_),
+      watcher_(ledger_, presence_, network_.host_timeout / 20, events_of_watcher()) {
+  base::raise_descriptor_limit();
+}
+
+Member::~Member() {
+  leave();
+  presence_.close();  // the watcher may be waiting for the store
+}
+
+void Member::add_identity(std::string_view lines) {
+  base::require(position_.prefix.empty(),
+                "this Membership has been used already; create a new one, with a new store, for each run");
+  identity_ += fmt::format("\n{}", lines);
+}
+
+// ---- The store
+
+/// Retries an operation while the store is unreachable.
+template <class Call>
+auto Member::with_retries(const Call& call, Seconds limit) {
+  base::Backoff backoff({.first_sleep = Seconds(0.01), .longest_sleep = Seconds(1)});
+  const Seconds begin = clock_.now();
+  for (bool has_warned = false;; backoff.wait_once()) {
+    try {
+      return call();
+    } catch (const SystemError& error) {
+      if (clock_.now() - begin > limit)
+        base::fail<TimeoutError>("the store has been unreachable for {:g} s: {}", limit.count(),
+                                 error.what());
+      if (!std::exchange(has_warned, true))
+        log_(base::Level::warning, "{}; trying again for {:g} s", error.what(), limit.count());
+    }
+    if (!group_) call_on_wait(false);
+  }
+}
+
+std::string Member::propose(const std::string& key, const std::string& value) {
+  return with_retries([&] { return ledger_.propose(key, value); });
+}
+
+void Member::call_on_wait(bool has_too_few) const {
+  if (options_.on_wait) options_.on_wait(has_too_few);
+}
+
+// ---- Decisions
+
+Communicator* Member::next(std::uint64_t step) {
+  grace_ = last_step_at_ ? std::max(Seconds(0), *last_step_at_ + timeout_ - clock_.now()) : Seconds(0);
+  leave();
+  if (step != step_) {
+    failures_ = repeated_failures_ = exclusions_ = 0;
+    if (has_been_rank_) run_id_ = last_run_id_;  // the state has come from that generation
+  }
+  step_ = step;
+  while (!has_ended_) {
+    require_progress();
+    call_on_wait(false);
+    // A rank saves these round trips. If it is behind, the roll call shows that.
+    if (!is_rank()) catch_up();
+    if (has_ended_) break;
+    const Opening opening = is_rank() ? Opening::beside_ranks : await_admission();
+    if (opening == Opening::none) continue;
+    if (!take_part_in_roll_call(opening == Opening::without_ranks)) continue;
+    const std::optional<Rank> rank = decision().rank_of(presence_.name());
+    if (rank && join(*rank)) return &*group_;
+  }
+  return nullptr;
+}
+
+void Member::require_progress() const {
+  const std::string_view error = last_error_.empty() ? std::string_view("none") : last_error_;
+  if (repeated_failures_ >= max_repeated_failures || failures_ >= max_failures)
+    base::fail<TimeoutError>(
+        "{} generations in a row have ended without a step after step {}; the last error was: {}", failures_,
+        step_, error);
+  if (failed_joins_ >= max_failed_joins)
+    base::fail<TimeoutError>(
+        "this process has joined {} generations in a row, and each has failed before its first step; the "
+        "others go on without it. Check its network and its time limits; the last error was: {}",
+        failed_joins_, error);
+}
+
+bool Member::someone_waits() {
+  last_step_at_ = clock_.now();
+  return someone_waits_.load(std::memory_order_relaxed);
+}
+
+bool Member::end(bool is_complete) {
+  base::require(group_.has_value(), "Membership::end() outside of a generation; call next() first");
+  group_->barrier();  // ensures that rank 0 has saved the result before the run is marked as ended
+  Position last = position_;
+  last.decision = {.kind = is_complete ? Decision::Kind::complete : Decision::Kind::stopped,
+                   .identity = identity_,
+                   .token = net::make_token(),
+                   .run_id = run_id()};
+  try {
+    last.decision = with_retries(
+        [&] {
+          const Position found =
+              ledger_.look(position_, {}).is_intact ? position_ : ledger_.locate(position_, true);
+          if (found.decision.token != decision().token) return found.decision;
+          return Decision::decode(ledger_.propose(found.next_key("decision"), last.decision.encode()));
+        },
+        network_.host_timeout / 4);
+  } catch (const TimeoutError& error) {
+    log_(base::Level::warning, "{}; the run ends anyway, but processes that wait for it are not told",
+         error.what());
+  }
+  ++last.generation;
+  if (last.decision.kind != Decision::Kind::generation) adopt(std::move(last));
+  return has_ended_;
+}
+
+void Member::abort(std::string_view reason) {
+  const std::scoped_lock lock(mutex_);
+  if (group_) group_->abort(reason);
+}
+
+void Member::leave_for_good(std::string_view reason) {
+  presence_.close();
+  watcher_.watch({});
+  abort(reason);
+}
+
+void Member::adopt(Position position) {
+  if (position.decision.token != decision().token) {
+    silent_ranks_.clear();
+    grace_ = Seconds(0);
+  }
+  position_ = std::move(position);
+  has_seen_run_ = has_seen_run_ || position_.generation > 0;
+  has_ended_ = position_.generation > 0 && decision().kind != Decision::Kind::generation;
+  status_.generation = position_.generation;
+  status_.is_complete = has_ended_ && decision().kind == Decision::Kind::complete;
+  watcher_.watch(position_);
+}
+
+/// Reads the newest decision.
+void Member::catch_up() {
+  const bool is_first_read = position_.prefix.empty();
+  if (is_first_read && has_remote_store_ && !presence_.credentials().key)
+    log_.once(base::Level::warning,
+              "the store is on another host, and TUTTI_SECRET_FILE is not set, so everybody who can use the "
+              "store can join this run, "
+              "read its model or end it; see SECURITY.md");
+  Position found = with_retries([&] { return ledger_.locate(position_, is_rank()); });
+  const bool is_known_end = !has_ended_ && found.decision.token == decision().token;
+  adopt(std::move(found));
+  // An end that was already in the store at startup belongs to an earlier run. It applies to this process
+  // only if that run completed the same work.
+  const bool is_other_run = decision().kind == Decision::Kind::stopped || decision().identity != identity_;
+  if (is_known_end || (is_first_read && is_other_run)) has_ended_ = status_.is_complete = false;
+}
+
+void Member::require_same_run(const std::string& identity, std::uint64_t run_id) const {
+  const std::string difference =
+      base::describe_difference({"this process", identity_}, {"the run", identity});
+  base::require(difference.empty(), "{}; start all processes alike, or give each run its own store",
+                difference);
+  base::require(step_ == 0 || run_id_ == 0 || run_id == 0 || run_id_ == run_id,
+                "this process has step {} of the run {:016x}, but the run {:016x} is training in this store; "
+                "to join that run, "
+                "start without the checkpoint; to continue the other one, give it a store of its own",
+                step_, run_id_, run_id);
+}
+
+// ---- Processes outside of the generation
+
+/// Waits until this process should answer. Returns no opening if there is a new decision first.
+Member::Opening Member::await_admission() {
+  if (decision().ranks.empty()) return Opening::without_ranks;
+  const Seconds host_timeout = network_.host_timeout;
+  const bool is_full = rules_.max_ranks > 0 && std::ssize(decision().ranks) >= rules_.max_ranks;
+  const bool is_spare = std::ranges::count(decision().spares, presence_.name(), &Entry::name) > 0;
+  // Whatever has kept it out of the last generations would do so again, and each attempt interrupts the
+  // ranks.
+  const Seconds not_before =
+      clock_.now() +
+      std::min(host_timeout / 20 * (std::exp2(std::max(0, exclusions_ - 1)) - 1), 3 * host_timeout);
+  Admission admission(ledger_, presence_, position_,
+                      {.retry = host_timeout / 20, .refused = host_timeout / 4, .silent = rules_.max_wait},
+                      !has_remote_store_);
+  std::optional<Seconds> blocked_since;
+  std::string warning;
+  for (base::Backoff backoff(poll_backoff);; call_on_wait(false)) {
+    const Ledger::View view = with_retries([&] { return admission.poll(); });
+    if (!view.is_intact || view.next) return Opening::none;
+    if (admission.is_live()) require_same_run(decision().identity, run_id());
+    const Admission::Verdict verdict = admission.verdict();
+    if (verdict == Admission::Verdict::vacant) return Opening::without_ranks;
+    if (is_spare && admission.has_roll_call()) return Opening::beside_ranks;
+    const std::string problem = admission.problem();
+    base::require(verdict != Admission::Verdict::unreachable || has_been_rank_,
+                  "this process cannot join the run: {}", problem);
+    if (verdict == Admission::Verdict::welcome) {
+      blocked_since.reset();
+      // If too few ranks are left, nobody trains, so there is nothing to interrupt or to follow.
+      const bool is_needed = std::ssize(admission.reachable_ranks()) < rules_.min_ranks;
+      const bool has_room = !is_full || admission.has_roll_call();
+      if (is_needed || (has_room && clock_.now() >= not_before && has_downloaded(admission)))
+        return Opening::beside_ranks;
+    } else if (!problem.empty()) {
+      if (std::exchange(warning, problem) != problem)
+        log_(base::Level::warning, "waiting to join the run: {}", problem);
+      // A former rank waits for the end of a partition, however long it takes.
+      if (!blocked_since) blocked_since = clock_.now();
+      if (!has_been_rank_ && admission.is_live() && clock_.now() - *blocked_since > rules_.max_wait)
+        base::fail<TimeoutError>("this process could not join the run within {:g} s: {}",
+                                 rules_.max_wait.count(), problem);
+    }
+    if (download_ && !download_->has_failed())
+      download_->advance(poll_backoff.longest_sleep);
+    else
+      backoff.wait_once([&](Seconds sleep) { presence_.await_finding(seen_, sleep); });
+  }
+}
+
+/// Starts a download, or replaces one that has failed. Returns whether there is no more to gain from it.
+bool Member::has_downloaded(const Admission& admission) {
+  if (!receive_) return true;
+  if (download_ && download_->has_failed()) failed_sources_.insert(download_->source());
+  if (download_ && (download_->has_failed() || !decision().rank_of(download_->source()))) download_.reset();
+  if (download_) return download_->has_caught_up();
+  for (const Entry& source : admission.reachable_ranks()) {
+    if (failed_sources_.contains(source.name)) continue;
+    net::Credentials credentials = presence_.credentials();
+    credentials.token = source.name;
+    download_.emplace(presence_.addresses_of(source), std::move(credentials), receive_,
+                      network_.host_timeout / 2);
+    return false;
+  }
+  return true;
+}
+
+void Member::complete_download() {
+  if (download_ && download_->has_caught_up() && decision().rank_of(download_->source()))
+    download_->complete();
+  download_.reset();
+  failed_sources_.clear();
+}
+
+// ---- The roll call
+
+Liveness Member::await_probe(const Entry& process) {
+  for (;; presence_.await_finding(seen_, poll_backoff.longest_sleep)) {
+    presence_.probe({&process, 1}, network_.host_timeout);
+    if (const Liveness found = presence_.finding(process.name).liveness; found != Liveness::unknown)
+      return found;
+  }
+}
+
+/// Computes Entry::cannot_reach. A rank whose generation has made progress does not wait for the probes.
+std::vector<std::string> Member::unreachable_ranks() {
+  std::vector<std::string> names;
+  if (!is_rank() || failures_ == 0) return names;
+  for (const Entry& rank : decision().ranks) {
+    if (await_probe(rank) != Liveness::unreachable) continue;
+    log_.once(base::Level::warning, "cannot connect to the process ({}); check the network and its firewalls",
+              rank.contact.location);
+    names.push_back(rank.name);
+  }
+  return names;
+}
+
+/// Step 2: writes this process's entry. Adds the first entry of the roll call to `call`, and returns the own
+/// key.
+std::string Member::answer(RollCall& call) {
+  if (is_rank()) presence_.forget();
+  presence_.probe(decision().ranks, network_.host_timeout);
+  presence_.follow_address(false);
+  presence_.prepare_group_port();
+  Entry own = presence_.entry();
+  own.step = step_;
+  own.run_id = run_id_;
+  own.roll_call = network_.host_timeout / 2;
+  own.grace = grace_;
+  own.cannot_reach = unreachable_ranks();
+  own.identity = identity_;
+  std::string key = position_.next_key(keys::entry(0));
+  const Entry& first = call.entries.emplace_back(Entry::decode(propose(key, own.encode())));
+  if (first.name != own.name) {
+    presence_.open_for(first);
+    own.is_open = presence_.entry().is_open;
+    const Liveness liveness = await_probe(first);
+    if (liveness == Liveness::alive && !is_rank())
+      require_same_run(first.identity, first.step > 0 ? first.run_id : 0);
+    own.reaches_first = liveness != Liveness::unreachable;
+    // Ranks have keys of their own, so that they need not compete for one number after the other.
+    const std::optional<Rank> rank = decision().rank_of(own.name);
+    std::size_t number = 0;
+    do {
+      key = position_.next_key(rank ? keys::entry_of_rank(static_cast<std::size_t>(*rank))
+                                    : keys::entry(++number));
+    } while (Entry::decode(propose(key, own.encode())).name != own.name && !rank);
+  }
+  if (!is_rank()) presence_.probe(decision().ranks, Seconds(0), true);
+  return key;
+}
+
+/// Probes the processes of a roll call, and records the findings. Returns whether it is known of each entry
+/// whether it can be a rank.
+bool Member::record_liveness(RollCall& call, Seconds since_last_entry) {
+  const std::vector<Entry> missing = call.missing();
+  presence_.probe(missing, probe_interval(decision()));
+  for (const Entry& process : missing) {
+    const Liveness liveness = presence_.finding(process.name).liveness;
+    if (liveness == Liveness::ended || liveness == Liveness::refused) call.ended.insert(process.name);
+    if (liveness == Liveness::unreachable || liveness == Liveness::mute)
+      call.unreachable.insert(process.name);
+    else
+      call.unreachable.erase(process.name);
+  }
+  bool is_settled = true;
+  call.reaches_all = true;
+  for (const Entry& process : call.entries) {
+    const Liveness liveness = presence_.finding(process.name).liveness;
+    presence_.probe({&process, 1}, (liveness == Liveness::alive ? 10 : 1) * probe_interval(decision()));
+    // A process opens its ports when it reads the entry of another host, and a busy one answers late.
+    const bool may_answer_soon =
+        (liveness == Liveness::refused && !process.is_open) || liveness == Liveness::mute;
+    const bool is_awaited =
+        liveness == Liveness::unknown || (may_answer_soon && since_last_entry < process.roll_call / 2);
+    const bool is_excluded = !is_awaited && liveness != Liveness::alive && liveness != Liveness::unreachable;
+    if (is_excluded)
+      call.ended.insert(process.name);
+    else
+      call.ended.erase(process.name);
+    is_settled = is_settled && !is_awaited;
+    call.reaches_all = call.reaches_all && liveness != Liveness::unreachable;
+  }
+  return is_settled;
+}
+
+/// Steps 2 and 3: answers, then waits for a decision or proposes one. Returns false if the store has lost its
+/// keys meanwhile.
+bool Member::take_part_in_roll_call(bool are_ranks_gone) {
+  RollCall call{.previous = decision(), .silent = silent_ranks_};
+  const std::string own_key = answer(call);
+  const Seconds begin = clock_.now();
+  // An empty store may have lost a live run, whose ranks need a moment to write it again.
+  const bool may_have_lost_run = position_.generation == 0 && (has_remote_store_ || has_seen_run_);
+  const Seconds earliest_decision = begin + (may_have_lost_run ? network_.host_timeout / 10 : Seconds(0));
+  if (are_ranks_gone) {
+    for (const Entry& rank : decision().ranks) call.ended.insert(rank.name);
+  }
+  std::optional<Seconds> first_rank_at = is_rank() ? std::optional(begin) : std::nullopt;
+  Seconds last_entry_at = begin;
+  std::size_t numbered_entries = 1;
+  bool has_warned = false;
+  for (base::Backoff backoff(poll_backoff);;) {
+    constexpr std::size_t look_ahead = 8;
+    std::vector<std::string> wanted{own_key};
+    for (std::size_t i = 0; i < look_ahead; ++i)
+      wanted.push_back(position_.next_key(keys::entry(numbered_entries + i)));
+    for (std::size_t rank = 0; rank < decision().ranks.size(); ++rank) {
+      if (std::ranges::count(call.entries, decision().ranks[rank].name, &Entry::name) == 0)
+        wanted.push_back(position_.next_key(keys::entry_of_rank(rank)));
+    }
+    // The time is taken before the entries are read. Otherwise an outage of the store could exclude a rank
+    // that has answered meanwhile.
+    const Seconds now = clock_.now();
+    Ledger::View view = with_retries([&] { return ledger_.look(position_, wanted); });
+    if (view.next) {
+      conclude(call, std::move(*view.next));
+      return true;
+    }
+    if (!view.is_intact || !view.values.front()) {
+      catch_up();
+      return false;
+    }
+    for (std::size_t i = 1; i < wanted.size(); ++i) {
+      if (!view.values[i]) continue;
+      numbered_entries += i <= look_ahead ? 1 : 0;
+      Entry entry = Entry::decode(*view.values[i]);
+      if (std::ranges::count(call.entries, entry.name, &Entry::name) > 0) continue;
+      presence_.open_for(entry);
+      call.entries.push_back(std::move(entry));
+      last_entry_at = clock_.now();
+      backoff.reset();
+    }
+    if (view.values[look_ahead]) continue;
+    if (!first_rank_at && std::ranges::any_of(call.entries, [&](const Entry& each) {
+          return decision().rank_of(each.name).has_value();
+        }))
+      first_rank_at = clock_.now();
+    call.waited = now - begin;
+    if (first_rank_at) call.since_first_rank = now - *first_rank_at;
+
+    const bool is_over =
+        record_liveness(call, now - last_entry_at) && now >= earliest_decision && call.is_over(rules_);
+    if (std::optional<Decision> proposal = is_over ? call.decide(rules_) : std::nullopt) {
+      proposal->token = net::make_token();
+      if (proposal->run_id == 0) proposal->run_id = base::hash_string(net::make_token()) >> 1U | 1U;
+      conclude(call, Decision::decode(propose(position_.next_key("decision"), proposal->encode())));
+      return true;
+    }
+    if (is_over && call.waited > rules_.max_wait)
+      base::fail<TimeoutError>("fewer than {} processes have joined within {:g} s", rules_.min_ranks,
+                               rules_.max_wait.count());
+    if (!is_over && call.waited > network_.host_timeout && !std::exchange(has_warned, true))
+      warn_about_missing(call);
+    call_on_wait(is_over);
+    backoff.wait_once([&](Seconds sleep) { presence_.await_finding(seen_, sleep); });
+  }
+}
+
+void Member::warn_about_missing(const RollCall& call) const {
+  const std::vector<Entry> missing = call.missing();
+  if (missing.empty()) return;
+  log_(base::Level::warning,
+       "waiting for the process ({}), which has not answered the roll call for {:.0f} s; it may be in a "
+       "long step, hang, or be cut off",
+       missing.front().contact.location, call.waited.count());
+}
+
+/// Describes and counts the change, and adopts the decision.
+void Member::conclude(RollCall& call, Decision next) {
+  const auto entry_in = [this](const Decision& generation) -> const Entry* {
+    const std::optional<Rank> rank = generation.rank_of(presence_.name());
+    return rank ? &generation.ranks[static_cast<std::size_t>(*rank)] : nullptr;
+  };
+  const Entry* const before = entry_in(decision());
+  if (const Entry* const own = entry_in(next)) {
+    if (!own->is_newcomer) failed_joins_ = 0;
+    // Another process may have decided before the probes of this one have ended.
+    for (const Entry& rank : decision().ranks) {
+      if (next.rank_of(rank.name)) continue;
+      const Liveness liveness =
+          own == next.ranks.data() ? await_probe(rank) : presence_.finding(rank.name).liveness;
+      if (liveness == Liveness::ended || liveness == Liveness::refused) call.ended.insert(rank.name);
+      if (liveness == Liveness::mute) call.ended.erase(rank.name);
+    }
+    status_.change = describe_change(decision(), next, call.ended, last_error_);
+    warn_about_steps(next);
+    const bool has_same_ranks =
+        std::ranges::is_permutation(next.ranks, decision().ranks, {}, &Entry::name, &Entry::name);
+    repeated_failures_ = has_same_ranks ? repeated_failures_ + 1 : 1;
+    ++failures_;  // until next() is told of a step
+    has_been_rank_ = true;
+    last_run_id_ = next.run_id;
+    if (own->step == step_) run_id_ = next.run_id;
+  } else {
+    if (before != nullptr && before->is_newcomer) ++failed_joins_;
+    ++exclusions_;
+    if (before != nullptr && next.kind == Decision::Kind::generation)
+      log_(base::Level::warning,
+           "generation {} has formed without this process, which will try to join it{}{}",
+           position_.generation + 1, last_error_.empty() ? "" : "; its last error was: ", last_error_);
+    presence_.take_group_port(true);
+  }
+  adopt({.root = position_.root,
+         .prefix = position_.prefix,
+         .generation = position_.generation + 1,
+         .decision = std::move(next)});
+}
+
+/// Says so if steps are lost in a change: those of the run, or those of this process's checkpoint.
+void Member::warn_about_steps(const Decision& next) const {
+  const Entry& first = next.ranks.front();
+  const auto survivor = std::ranges::find_if(
+      next.ranks, [&](const Entry& each) { return decision().rank_of(each.name).has_value(); });
+  const bool is_same_run = decision().kind == Decision::Kind::generation && decision().run_id == next.run_id;
+  if (step_ > first.step)
+    log_(base::Level::warning,
+         "this process has a checkpoint of step {}, but the run goes on after step {}, since that checkpoint "
+         "was not saved by this "
+         "run; to start from it, end all processes, and start this one first",
+         step_, first.step);
+  if (first.name != presence_.name() || !is_same_run) return;
+  if (survivor == next.ranks.end())
+    log_(base::Level::warning,
+         "all ranks of the run have ended, so it goes on after step {}, {}. If another host has a newer "
+         "checkpoint, start it soon: "
+         "the run then continues from that",
+         first.step,
+         first.step == 0 ? "since no process has a checkpoint" : "from the newest checkpoint that is here");
+  else if (!has_been_rank_ && first.step > survivor->step)
+    log_(base::Level::warning,
+         "the checkpoint of this process is newer than the run, which jumps from step {} to its step {}",
+         survivor->step, first.step);
+}
+
+// ---- Generations
+
+/// Step 4: forms the group of the current generation. Returns false if a rank has failed.
+bool Member::join(Rank rank) {
+  const std::vector<Entry>& ranks = decision().ranks;
+  const bool is_on_one_host = std::ranges::all_of(
+      ranks, [&](const Entry& each) { return each.contact.stack == ranks.front().contact.stack; });
+  net::AddressBook book{.rank = rank, .contacts = {}, .credentials = presence_.credentials()};
+  book.credentials.token = decision().token;
+  for (const Entry& each : ranks) {
+    presence_.open_for(each);
+    const Finding finding = presence_.finding(each.name);
+    if (finding.liveness != Liveness::alive)
+      presence_.probe_again(each);  // it may have opened its port since
+    net::Contact& contact = book.contacts.emplace_back(each.contact);
+    contact.port = is_on_one_host ? each.group.loopback : each.group.outside;
+    if (is_on_one_host) contact.local_host = "127.0.0.1";
+    std::ranges::stable_partition(contact.hosts,
+                                  [&](const std::string& host) { return host == finding.host; });
+  }
+  net::Socket listener = presence_.take_group_port(is_on_one_host);
+  if (ranks.size() > 1) book.listener = std::move(listener);
+  last_error_.clear();
+  try {
+    const auto job = bootstrap::join_job(std::move(book), {.rank = rank,
+                                                           .size = static_cast<Rank>(ranks.size()),
+                                                           .timeout = network_.host_timeout,
+                                                           .options = network_,
+                                                           .log = log_});
+    {
+      const std::scoped_lock lock(mutex_);
+      token_ = decision().token;
+      connections_ = job->connections();
+    }
+    watcher_.set_forming(true);
+    Communicator group = make_world(*job, {.timeout = timeout_, .uses_gpus = false, .is_generation = true});
+    last_step_at_ = clock_.now();
+    status_.rank = group.rank();
+    status_.size = group.size();
+    const std::scoped_lock lock(mutex_);
+    group_.emplace(std::move(group));
+  } catch (const Error& error) {
+    if (!is_failure_of_peer(error, rank)) throw;
+    note_error(error);
+  }
+  watcher_.set_forming(false);
+  if (!group_) leave();
+  return group_.has_value();
+}
+
+/// Step 1: closes the communicator, and remembers why it failed.
+void Member::leave() {
+  std::optional<Communicator> old;
+  std::shared_ptr<transport::TcpConnections> connections;
+  {
+    const std::scoped_lock lock(mutex_);
+    old = std::exchange(group_, std::nullopt);
+    connections = std::exchange(connections_, {}).lock();
+    token_.clear();
+    someone_waits_ = false;
+  }
+  status_.rank = 0;
+  status_.size = 1;
+  last_step_at_.reset();
+  const std::string failure = old ? collectives::state_of(*old).failure() : "";
+  if (failure.empty()) return;
+  last_error_ = failure;
+  if (connections && !has_ended_) {
+    for (const transport::Loss& loss : connections->watch().losses()) {
+      if (loss.kind == transport::Loss::Kind::silent)
+        silent_ranks_.insert(decision().ranks[static_cast<std::size_t>(loss.rank)].name);
+    }
+  }
+  old->abort("it has left the generation");  // otherwise its destructor would wait for dead ranks
+}
+
+Watcher::Events Member::events_of_watcher() {
+  const auto on_roll_call = [this](const std::string& token) {
+    const std::scoped_lock lock(mutex_);
+    if (token == token_) someone_waits_ = true;
+  };
+  const auto on_replaced = [this](const std::string& token) {
+    const std::scoped_lock lock(mutex_);
+    if (token != token_) return;
+    someone_waits_ = true;
+    if (group_) group_->abort("the run has gone on without this generation");
+  };
+  const auto on_absent = [this](const std::string& token, Rank rank) {
+    const std::scoped_lock lock(mutex_);
+    const auto connections = token == token_ && !group_ ? connections_.lock() : nullptr;
+    if (!connections) return;
+    const std::scoped_lock connector_lock(connections->watch().connector().mutex());
+    connections->watch().connection_lost(rank, net::Stream::End::closed);
+  };
+  return {on_roll_call, on_replaced, on_absent};
+}
+
+}  // namespace tutti::membership

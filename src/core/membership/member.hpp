@@ -1,0 +1,175 @@
+#pragma once
+
+#include <atomic>
+#include <cstdint>
+#include <exception>
+#include <memory>
+#include <mutex>
+#include <optional>
+#include <set>
+#include <string>
+#include <string_view>
+#include <vector>
+
+#include "base/fork.hpp"
+#include "base/non_copyable.hpp"
+#include "membership/download.hpp"
+#include "membership/ledger.hpp"
+#include "membership/presence.hpp"
+#include "membership/roll_call.hpp"
+#include "membership/watcher.hpp"
+#include "tutti/membership.hpp"
+
+namespace tutti::transport {
+class TcpConnections;
+}
+
+namespace tutti::membership {
+
+class Admission;
+
+/// Whether the error of a collective is the fault of another rank, so that the next generation may succeed.
+bool is_failure_of_peer(const std::exception& error, Rank own_rank);
+
+/// Implements Membership, whose functions of the same names are documented there. The others are for the
+/// Synchronizer and the trainer. The protocol is explained in member.cpp.
+class Member : private base::NonCopyable {
+ public:
+  /// What the getters of Membership return.
+  struct Status {
+    Rank rank = 0;
+    Rank size = 1;
+    std::uint64_t generation = 0;
+    std::string change = {};
+    bool is_complete = false;
+  };
+
+  static Member& of(Membership& members) { return *members.member_; }
+
+  Member(std::shared_ptr<Store> store, const MembershipOptions& options);
+  ~Member();
+
+  const base::OwningProcess& process() const { return process_; }
+
+  const base::Log& log() const { return log_; }
+
+  void add_identity(std::string_view lines);
+  Communicator* next(std::uint64_t step);
+  bool someone_waits();
+  bool end(bool is_complete);
+  void abort(std::string_view reason);
+
+  const Status& status() const { return status_; }
+
+  /// For a process whose site is represented by another one.
+  void set_status(Status status) { status_ = std::move(status); }
+
+  void note_error(const std::exception& error) { last_error_ = error.what(); }
+
+  /// Makes someone_waits() true for the rest of this generation, so that all ranks leave it without a loss.
+  void request_roll_call() { someone_waits_ = true; }
+
+  /// Aborts the generation, and tells the others that this process will not answer their roll call.
+  void leave_for_good(std::string_view reason);
+
+  /// Says which run the state of this process is from.
+  void resume_run(std::uint64_t run_id) { run_id_ = run_id; }
+
+  /// The ID of the current generation's run.
+  std::uint64_t run_id() const { return position_.decision.run_id; }
+
+  /// Whether the roll call has accepted the step that was passed to next(); see RollCall::decide().
+  bool state_counts() const { return run_id_ == run_id(); }
+
+  Uploads& uploads() { return presence_.uploads(); }
+
+  /// From now on, this process follows the nearest rank before it interrupts a generation; see Download.
+  void download_before_joining(Download::Receiver receive) { receive_ = std::move(receive); }
+
+  /// Receives the records that the source has made until it has left its generation, and ends the download.
+  void complete_download();
+
+ private:
+  template <class Call>
+  auto with_retries(const Call& call, Seconds limit);
+
+  template <class Call>
+  auto with_retries(const Call& call) {
+    return with_retries(call, rules_.max_wait);
+  }
+
+  std::string propose(const std::string& key, const std::string& value);
+  void call_on_wait(bool has_too_few) const;
+
+  const Decision& decision() const { return position_.decision; }
+
+  /// Whether this process is a rank of the newest generation that it knows.
+  bool is_rank() const { return decision().rank_of(presence_.name()).has_value(); }
+
+  void adopt(Position position);
+  void catch_up();
+  void require_progress() const;
+  void require_same_run(const std::string& identity, std::uint64_t run_id) const;
+
+  /// The outcome of await_admission().
+  enum class Opening : std::uint8_t { none, beside_ranks, without_ranks };
+  Opening await_admission();
+  bool has_downloaded(const Admission& admission);
+
+  Liveness await_probe(const Entry& process);
+  std::vector<std::string> unreachable_ranks();
+  std::string answer(RollCall& call);
+  bool record_liveness(RollCall& call, Seconds since_last_entry);
+  bool take_part_in_roll_call(bool are_ranks_gone);
+  void warn_about_missing(const RollCall& call) const;
+  void conclude(RollCall& call, Decision next);
+  void warn_about_steps(const Decision& next) const;
+
+  bool join(Rank rank);
+  void leave();
+  Watcher::Events events_of_watcher();
+
+  base::OwningProcess process_;
+  const MembershipOptions options_;
+  const bool has_remote_store_;  ///< whether it is a server on another host
+  const base::NetworkOptions network_;
+  const Seconds timeout_;  ///< of collectives
+  std::string identity_;
+  const Rules rules_;
+  const base::Log log_;
+  const base::SteadyClock clock_;
+  Presence presence_;
+  Presence::Seen seen_;
+  Ledger ledger_;
+
+  Position position_;  ///< the newest that this process knows
+  Status status_;
+  bool has_ended_ = false;
+  bool has_been_rank_ = false;
+  bool has_seen_run_ = false;  ///< whether the store has ever had a decision
+  std::uint64_t step_ = 0;
+  std::uint64_t run_id_ = 0;       ///< of this process's state; 0 if unknown
+  std::uint64_t last_run_id_ = 0;  ///< of its last generation
+  int failures_ = 0;               ///< generations since `step_` has changed
+  int repeated_failures_ = 0;
+  int failed_joins_ = 0;
+  int exclusions_ = 0;                   ///< roll calls since then that it has answered in vain
+  std::string last_error_;               ///< of the last generation of this process
+  std::optional<Seconds> last_step_at_;  ///< or else the start of the generation; empty outside of one
+  Seconds grace_{0};                     ///< see Entry::grace
+  std::set<std::string> silent_ranks_;   ///< see RollCall::silent
+
+  Download::Receiver receive_;
+  std::optional<Download> download_;
+  std::set<std::string> failed_sources_;
+
+  /// Guards the members below, which the watcher shares. Only the caller's thread changes them.
+  std::mutex mutex_;
+  std::optional<Communicator> group_;
+  std::string token_;  ///< of the decision whose group exists or is forming; otherwise empty
+  std::weak_ptr<transport::TcpConnections> connections_;  ///< of that group
+  std::atomic<bool> someone_waits_ = false;
+  Watcher watcher_;
+};
+
+}  // namespace tutti::membership

@@ -1,0 +1,170 @@
+#include "synchronizer/catch_up.hpp"
+
+#include <algorithm>
+#include <bit>
+#include <cstdint>
+#include <memory>
+#include <utility>
+#include <vector>
+
+#include "base/error.hpp"
+#include "codecs/codec.hpp"
+#include "membership/download.hpp"
+#include "synchronizer/fragment_sum.hpp"
+
+namespace tutti::synchronizer {
+namespace {
+
+/// A newcomer that is this many fp32 models behind will not catch up, and must not fill the source's memory.
+constexpr std::uint64_t max_backlog_in_models = 4;
+
+/// A correction is a list of runs. Each is a word with the number of values that are right in its upper half,
+/// and the number of wrong ones that follow in its lower half; then come the right bits for those.
+constexpr std::size_t max_run = 0xFFFF;
+
+std::vector<std::uint32_t> correction_of(std::span<const float> decoded, std::span<const float> values) {
+  const auto bits = [](float value) { return std::bit_cast<std::uint32_t>(value); };
+  std::vector<std::uint32_t> runs;
+  for (std::size_t i = 0; i < values.size();) {
+    const std::size_t first = i;
+    while (i < values.size() && i - first < max_run && bits(decoded[i]) == bits(values[i])) ++i;
+    const std::size_t first_wrong = i;
+    while (i < values.size() && i - first_wrong < max_run && bits(decoded[i]) != bits(values[i])) ++i;
+    runs.push_back(static_cast<std::uint32_t>((first_wrong - first) << 16U | (i - first_wrong)));
+    for (const float value : values.subspan(first_wrong, i - first_wrong)) runs.push_back(bits(value));
+  }
+  return runs;
+}
+
+void apply_correction(std::span<const std::uint32_t> runs, std::span<float> values) {
+  while (!runs.empty()) {
+    const std::size_t right = runs.front() >> 16U;
+    const std::size_t wrong = runs.front() & max_run;
+    base::require(right + wrong <= values.size() && wrong < runs.size(),
+                  "a record has an invalid correction");
+    std::ranges::transform(runs.subspan(1, wrong), values.subspan(right).begin(),
+                           [](std::uint32_t bits) { return std::bit_cast<float>(bits); });
+    values = values.subspan(right + wrong);
+    runs = runs.subspan(1 + wrong);
+  }
+}
+
+/// Decodes the pieces of a record into `values`, whose other elements stay as they are.
+void decode_pieces(const Codec& codec, std::span<const std::uint64_t> bounds,
+                   std::span<const std::byte> encoded, std::span<float> values) {
+  for (std::size_t i = 0; i + 1 < bounds.size(); i += 2) {
+    base::require(bounds[i] <= bounds[i + 1] && bounds[i + 1] <= values.size(),
+                  "a record has an invalid piece");
+    const std::size_t count = bounds[i + 1] - bounds[i];
+    const std::size_t bytes = codec.max_bytes(count);
+    base::require(bytes <= encoded.size(), "a record is too short");
+    codec.decode({.size = count}, encoded.first(bytes), values.subspan(bounds[i], count));
+    encoded = encoded.subspan(bytes);
+  }
+}
+
+bool is_followed(const Run& run, const methods::Center& center) {
+  return run.uploads != nullptr && run.uploads->has_readers() && !center.values().empty();
+}
+
+State record_for(const methods::Center& center, std::size_t first, std::size_t count) {
+  const methods::Center::Options& options = center.options();
+  State record;
+  record.set_array("options",
+                   std::vector{options.rate, options.momentum, options.nesterov ? 1.0F : 0.0F, options.pull});
+  record.set_integer("automatic_period", options.automatic_period);
+  record.set_integer("first", first);
+  record.set_integer("count", count);
+  return record;
+}
+
+methods::Center::Options options_in(const State& record) {
+  const std::span<const float> numbers = record.array<float>("options");
+  base::require(numbers.size() == 4, "a record has invalid options");
+  return {numbers[0], numbers[1], numbers[2] != 0, numbers[3], record.integer("automatic_period")};
+}
+
+}  // namespace
+
+void upload_snapshot(const Run& run, const State& method) {
+  run.uploads->begin(center_in(method).encode(),
+                     max_backlog_in_models * run.parameters.size() * sizeof(float));
+}
+
+void upload_mean(const Run& run, const methods::Center& center, std::span<const float> mean) {
+  if (!is_followed(run, center)) return;
+  State record = record_for(center, 0, mean.size());
+  record.borrow_array("mean", mean);
+  run.uploads->append(record.encode());
+}
+
+void upload_changes(const Run& run, const methods::Center& center, const FragmentSum& fragment,
+                    std::span<const float> sum, double divisor, const methods::Center::Exchange& exchange) {
+  if (!is_followed(run, center)) return;
+  State record = record_for(center, fragment.range().first, sum.size());
+  record.set_real("divisor", divisor);
+  record.set_real("replicas", exchange.replicas);
+  record.set_integer("step", exchange.step);
+  std::vector<float> decoded(sum.size());
+  if (const std::vector<base::Range> pieces = fragment.owned_pieces(); !pieces.empty()) {
+    const std::unique_ptr<Codec> codec = codecs::make_codec(run.codec);
+    std::vector<std::uint64_t> bounds;
+    std::vector<std::uint8_t> encoded;
+    for (const base::Range& piece : pieces) {
+      bounds.insert(bounds.end(), {piece.first, piece.last});
+      const std::size_t bytes = codec->max_bytes(piece.size());
+      encoded.resize(encoded.size() + bytes);
+      CodecState state(piece.size());
+      codec->encode({.size = piece.size()}, sum.subspan(piece.first, piece.size()), state,
+                    std::as_writable_bytes(std::span(encoded).last(bytes)));
+    }
+    decode_pieces(*codec, bounds, std::as_bytes(std::span(encoded)), decoded);
+    record.set("codec", run.codec);
+    record.set_array("pieces", std::move(bounds));
+    record.set_array("encoded", std::move(encoded));
+  }
+  record.set_array("correction", correction_of(decoded, sum));
+  run.uploads->append(record.encode());
+}
+
+void CatchUp::receive(std::string message, bool is_snapshot) {
+  if (is_snapshot) take_center();
+  const State record = State::decode(std::move(message), "the download of the center");
+  if (is_snapshot) snapshot_ = record;
+  if (is_snapshot || (snapshot_.empty() && !center_)) return;
+  const std::uint64_t first = record.integer("first");
+  const std::uint64_t count = record.integer("count");
+  base::require(count <= parameters_ && first <= parameters_ - count, "a record exceeds the model");
+  methods::Center& center = center_with(options_in(record));
+  std::vector<float> values(count);
+  if (record.contains("mean")) {
+    load_array<float>(record, "mean", values);
+    return center.merge({}, values, first);
+  }
+  if (record.contains("codec"))
+    decode_pieces(*codecs::make_codec(record.text("codec")), record.array<std::uint64_t>("pieces"),
+                  std::as_bytes(record.array<std::uint8_t>("encoded")), values);
+  apply_correction(record.array<std::uint32_t>("correction"), values);
+  divide(values, record.real("divisor"));
+  center.move_by(first, values, {.replicas = record.real("replicas"), .step = record.integer("step")});
+}
+
+methods::Center& CatchUp::center_with(const methods::Center::Options& options) {
+  if (center_ && center_->options() == options) return *center_;
+  const State arrays = take_center();
+  const std::span<const float> values = arrays.array<float>(methods::center_name);
+  base::require(values.size() == parameters_, "the downloaded center has {} values; expected {}",
+                values.size(), parameters_);
+  center_.emplace(options).start(values, true);
+  load_center(arrays, *center_);
+  return *center_;
+}
+
+State CatchUp::take_center() {
+  State arrays = std::exchange(snapshot_, {});
+  if (center_) save_center(arrays, *center_);
+  center_.reset();
+  return arrays;
+}
+
+}  // namespace tutti::synchronizer

@@ -1,0 +1,232 @@
+#include "synchronizer/site.hpp"
+
+#include <algorithm>
+#include <array>
+#include <utility>
+
+#include "base/error.hpp"
+#include "collectives/communicator/broadcast_state.hpp"
+#include "collectives/communicator/common_errors.hpp"
+#include "synchronizer/checks.hpp"
+
+namespace tutti::synchronizer {
+namespace {
+
+const SyncOptions& checked_for_site(const SyncOptions& options) {
+  base::require(options.reducer.shards == 0,
+                "ReducerOptions::shards cannot be used with a site as a member, since each site adds up its "
+                "own ranks first");
+  return options;
+}
+
+}  // namespace
+
+Site::Site(Membership& members, Communicator& site, std::vector<Synchronizer::Tensor> tensors,
+           const SyncOptions& options)
+    : member_(membership::Member::of(members)),
+      options_(checked_for_site(options)),
+      tensors_(tensors,
+               {Tensors::Role::parameter, Tensors::Role::buffer, Tensors::Role::momentum,
+                Tensors::Role::second_moment},
+               options_),
+      steps_(site.split(0, site.rank())),
+      outcomes_(site.split(0, site.rank())),
+      elastic_(members, tensors_for_leader(), options_for_leader()),
+      payload_(Payload::size_for(driver().run())) {
+  outcomes_.set_timeout(0);
+  base::Settings settings = settings_of(driver().run());
+  settings.emplace_back("tensors with the hash", fmt::format("{:016x}", hash_of_layout(tensors_)));
+  const std::string difference = collectives::difference_between_ranks(steps_, settings);
+  if (!difference.empty())
+    base::fail<MismatchError>(
+        "the Synchronizers of a site differ: {}; pass the same tensors and options on every rank",
+        difference);
+  if (!is_leader()) member_.leave_for_good("");
+  // The first call gives all ranks the tensors of the leader.
+  written_.clear();
+  for (const Tensors::Entry& entry : tensors_.entries()) written_.push_back(entry.range());
+}
+
+std::vector<Synchronizer::Tensor> Site::tensors_for_leader() const {
+  std::vector<Synchronizer::Tensor> tensors;
+  for (const Tensors::Entry& entry : tensors_.entries()) {
+    base::require(entry.tensor.values.size() == entry.tensor.count || (options_.read && options_.write),
+                  "tensor '{}' has no values; give it some, or set SyncOptions::read and write",
+                  entry.tensor.name);
+    tensors.emplace_back(entry.tensor).values = {};
+  }
+  return tensors;
+}
+
+SyncOptions Site::options_for_leader() {
+  SyncOptions options = options_;
+  options.read = [this](std::size_t tensor, std::size_t offset, std::span<float> to) {
+    tensors_.read(tensors_.entries()[tensor].first + offset, to);
+  };
+  options.write = [this](std::size_t tensor, std::size_t offset, std::span<const float> from) {
+    const std::size_t first = tensors_.entries()[tensor].first + offset;
+    tensors_.write(first, from);
+    written_.resize(tensors_.entries().size());
+    base::Range& range = written_[tensor];
+    range = {range.size() > 0 ? std::min(range.first, first) : first,
+             std::max(range.last, first + from.size())};
+  };
+  if (options_.unpack_state) {
+    options.unpack_state = [this](std::string_view bytes) {
+      options_.unpack_state(bytes);
+      unpacked_ = bytes;
+    };
+  }
+  return options;
+}
+
+Site& Site::usable(std::string_view call) {
+  if (is_leader()) elastic_.usable(call);
+  member_.process().require_owner(call);
+  if (has_failed_)
+    base::fail<Error>("{} after this site has left the run; restart the job to join it again", call);
+  base::require(!is_finished_, "{} after finish()", call);
+  return *this;
+}
+
+template <class Body>
+void Site::guarded(const Body& body) {
+  try {
+    body();
+  } catch (const std::exception& error) {
+    has_failed_ = true;
+    member_.leave_for_good(fmt::format("its site has failed: {}", error.what()));
+    for (Communicator* const each : {&outcomes_, &steps_}) each->abort(error.what());
+    throw;
+  }
+}
+
+Payload Site::payload() {
+  base::require(outcome_.has_request, "there is no gradient without a request; call next() first");
+  return {driver().run(), payload_};
+}
+
+std::span<float> Site::gradient(std::size_t tensor) {
+  const std::span<const Tensors::Entry> parameters = driver().run().parameters.entries();
+  const auto entry = std::ranges::lower_bound(parameters, tensor, {}, &Tensors::Entry::index);
+  base::require(entry != parameters.end() && entry->index == tensor,
+                "tensor {} is not a parameter, so it has no gradient", tensor);
+  return payload().gradients().subspan(entry->first, entry->tensor.count);
+}
+
+void Site::set_batch_size(std::uint64_t own, std::uint64_t global) {
+  driver().set_batch_size(own, global);  // checks them
+  batch_size_ = {own, global};
+}
+
+void Site::reduce_gradient() {
+  std::array<std::uint64_t, 2> sums{batch_size_ ? batch_size_->first : 0,
+                                    std::exchange(wants_stop_, false) ? 1U : 0U};
+  Work counting = steps_.allreduce_async(sums, Op::sum, {.name = "samples of a site"});
+  steps_.allreduce(payload_, Op::sum, driver().run().sum_of("gradients of a site"));
+  counting.wait();
+  if (options_.reducer.op == Op::average) divide(payload().gradients(), steps_.size());
+  if (!is_leader()) return;
+  if (batch_size_) elastic_.set_batch_size(sums[0], batch_size_->second);
+  if (sums[1] > 0) elastic_.request_stop();
+  std::ranges::copy(payload().gradients(), driver().payload().gradients().begin());
+  std::ranges::copy(payload().totals(), driver().payload().totals().begin());
+}
+
+std::optional<Request> Site::next(std::uint64_t until, bool has_data) {
+  driver().require_own_model("next()");
+  guarded([&] {
+    if (has_data && outcome_.has_request && outcome_.request.wants_gradient) reduce_gradient();
+    share(is_leader() ? elastic_.next(until, has_data) : std::nullopt);
+  });
+  return outcome_.has_request ? std::optional(outcome_.request) : std::nullopt;
+}
+
+void Site::finish() {
+  driver().use_own_model();
+  guarded([&] {
+    if (is_leader()) elastic_.finish();
+    share({});
+  });
+  is_finished_ = true;
+}
+
+void Site::share(const std::optional<Request>& request) {
+  if (is_leader()) {
+    const membership::Member::Status& status = member_.status();
+    const SyncStatistics statistics = elastic_.statistics();
+    const bool has_news = !written_.empty() || unpacked_ || status.generation != outcome_.generation ||
+                          statistics.plan != plan_;
+    plan_ = statistics.plan;
+    outcome_ = {request.value_or(Request{}),
+                request.has_value(),
+                elastic_.is_stopped(),
+                status.is_complete,
+                has_news,
+                status.rank,
+                status.size,
+                status.generation,
+                step(),
+                statistics.exchanges,
+                statistics.drops,
+                statistics.pace};
+  }
+  outcomes_.broadcast(outcome_, 0, {.name = "request of a site"});
+  if (outcome_.has_news) share_news();
+  if (!is_leader())
+    member_.set_status(
+        {outcome_.rank, outcome_.size, outcome_.generation, member_.status().change, outcome_.is_complete});
+  const Request& open = outcome_.request;
+  if (!outcome_.has_request || open.wants_gradient ||
+      (!open.shares_gradient && options_.reducer.op == Op::average))
+    return;
+  if (is_leader()) {
+    std::ranges::copy(driver().payload().gradients(), payload().gradients().begin());
+    std::ranges::copy(driver().payload().totals(), payload().totals().begin());
+  }
+  steps_.broadcast(payload_, 0, {.name = "gradients of all sites"});
+}
+
+void Site::share_news() {
+  State news;
+  std::vector<std::uint64_t> bounds;
+  for (const base::Range& range : std::exchange(written_, {})) {
+    if (range.size() > 0) bounds.insert(bounds.end(), {range.first, range.last});
+  }
+  news.set_array("written", std::move(bounds));
+  news.set("change", member_.status().change);
+  news.set("plan", plan_);
+  if (const auto bytes = std::exchange(unpacked_, std::nullopt))
+    news.set_array("unpacked", std::vector<std::uint8_t>(bytes->begin(), bytes->end()));
+  news = collectives::broadcast_state(steps_, news, 0);
+
+  std::vector<base::Range> ranges;
+  const std::span<const std::uint64_t> written = news.array<std::uint64_t>("written");
+  for (std::size_t i = 0; i + 1 < written.size(); i += 2) ranges.push_back({written[i], written[i + 1]});
+  broadcast(steps_, tensors_, ranges, "tensors of a site");
+  if (is_leader()) return;
+  plan_ = news.text("plan");
+  member_.set_status({.change = news.text("change")});
+  if (!news.contains("unpacked")) return;
+  const std::span<const std::uint8_t> bytes = news.array<std::uint8_t>("unpacked");
+  options_.unpack_state({reinterpret_cast<const char*>(bytes.data()), bytes.size()});
+}
+
+SyncStatistics Site::statistics() {
+  if (is_leader()) return elastic_.statistics();
+  return {.exchanges = outcome_.exchanges, .pace = outcome_.pace, .drops = outcome_.drops, .plan = plan_};
+}
+
+State Site::save() {
+  if (is_leader()) return driver().save(false);
+  State state;
+  state.set_integer("step", outcome_.step);
+  return state;
+}
+
+void Site::restore(const State& state) {
+  if (is_leader()) return elastic_.restore(state);
+  outcome_.step = state.integer("step");
+}
+
+}  // namespace tutti::synchronizer

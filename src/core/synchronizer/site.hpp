@@ -1,0 +1,103 @@
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <optional>
+#include <span>
+#include <string>
+#include <string_view>
+#include <vector>
+
+#include "base/non_copyable.hpp"
+#include "synchronizer/elastic.hpp"
+
+namespace tutti::synchronizer {
+
+/// Makes the ranks of a communicator one member of an elastic run.
+///
+/// Rank 0, the *leader*, has the Elastic that joins the run. To the other members, it is a single process.
+/// Each call that may communicate has three parts:
+/// 1. If the program has computed a gradient, the site reduces it.
+/// 2. The leader makes the call, and notes which parts of which tensors that has written. The other ranks
+///    wait without a timeout, since the leader's own waits have limits.
+/// 3. The leader broadcasts the result, the new values, and the gradient if the call has changed it.
+///
+/// Invariant: between calls, all ranks have the same tensors, as long as they take the same optimizer steps.
+///
+/// Nothing is repaired inside a site. After any error, the leader leaves the run for good, and aborts the
+/// site. The other ranks have an Elastic too, but it never joins, and only answers questions about options.
+class Site : private base::NonCopyable {
+ public:
+  Site(Membership& members, Communicator& site, std::vector<Synchronizer::Tensor> tensors,
+       const SyncOptions& options);
+
+  Driver& driver() { return elastic_.driver(); }
+
+  Site& usable(std::string_view call);
+
+  std::optional<Request> next(std::uint64_t until, bool has_data);
+  Payload payload();
+  std::span<float> gradient(std::size_t tensor);
+
+  /// The gradient is reduced as a whole, so this only checks its argument.
+  void ready(std::size_t tensor) { gradient(tensor); }
+
+  void set_batch_size(std::uint64_t own, std::uint64_t global);
+
+  void request_stop() { wants_stop_ = true; }
+
+  bool is_stopped() const { return outcome_.is_stopped; }
+
+  std::uint64_t step() { return is_leader() ? driver().run().step : outcome_.step; }
+
+  SyncStatistics statistics();
+  void finish();
+  State save();
+  void restore(const State& state);
+
+ private:
+  /// What the leader tells the others after a call.
+  struct Outcome {
+    Request request = {};
+    bool has_request = false;
+    bool is_stopped = false;
+    bool is_complete = false;
+    bool has_news = false;  ///< whether a State with writes, unpacked bytes or strings follows
+    Rank rank = 0;
+    Rank size = 1;
+    std::uint64_t generation = 0;
+    std::uint64_t step = 0;
+    std::uint64_t exchanges = 0;
+    std::uint64_t drops = 0;
+    double pace = 1;
+  };
+
+  bool is_leader() const { return steps_.rank() == 0; }
+
+  SyncOptions options_for_leader();
+  std::vector<Synchronizer::Tensor> tensors_for_leader() const;
+  /// Runs `body`, and ends the site's part in the run if it throws.
+  template <class Body>
+  void guarded(const Body& body);
+  void reduce_gradient();
+  void share(const std::optional<Request>& request);
+  void share_news();
+
+  membership::Member& member_;
+  const SyncOptions options_;
+  const Tensors tensors_;             ///< all of them, in the order of the program
+  Communicator steps_;                ///< has the timeout of the site
+  Communicator outcomes_;             ///< has none
+  std::vector<base::Range> written_;  ///< for each tensor, on the leader
+  std::optional<std::string> unpacked_;
+  Elastic elastic_;
+  std::vector<float> payload_;
+  Outcome outcome_;
+  std::string plan_;
+  std::optional<std::pair<std::uint64_t, std::uint64_t>> batch_size_;
+  bool wants_stop_ = false;
+  bool has_failed_ = false;
+  bool is_finished_ = false;
+};
+
+}  // namespace tutti::synchronizer

@@ -1,0 +1,288 @@
+"""Jobs of several ranks as members of an elastic run."""
+import itertools
+import os
+import random
+import signal
+import tempfile
+import time
+import warnings
+
+import pytest
+import torch
+import torch.distributed.checkpoint as dcp
+from membership_test import die, processes  # noqa: F401 (a fixture)
+from programs import is_long
+from ranks import PATIENCE, PROCESSES, join, run_ranks, wait_until
+from torch import distributed, nn
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+
+from tutti_torch import Membership, synchronize
+
+STREAMING = "local:period=4:fragments=2:delay=1:outer-momentum=0.2+int4"
+
+
+class Job:
+    """One rank's part of a site. All sites draw the same batch of 12 samples in a step, and divide it among their ranks."""
+
+    def __init__(self, kind, seed=0, width=18):
+        self.rank, self.size = (distributed.get_rank(), distributed.get_world_size()) if distributed.is_initialized() else (0, 1)
+        torch.manual_seed(seed + (self.rank if kind == "plain" else 0))
+        self.model = self.module = nn.Sequential(nn.Linear(8, width), nn.Tanh(), nn.Linear(width, 2))
+        self.module.register_buffer("scale", torch.ones(3))
+        self.divides_batch = kind != "tensor"
+        if kind == "ddp":
+            self.model = nn.parallel.DistributedDataParallel(self.module)
+        elif kind == "fsdp":
+            for part in (self.module[0], self.module):
+                fully_shard(part, mesh=init_device_mesh("cpu", (self.size,)))
+        elif kind == "tensor":
+            parallelize_module(self.module, init_device_mesh("cpu", (self.size,)), {"0": ColwiseParallel(), "2": RowwiseParallel()})
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.03 * min(1, 18 / width) ** 0.75)
+        self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.995)
+        self.members = self.sync = None
+
+    def join(self, store, method, **options):
+        self.members = Membership(store, **options)
+        self.sync = synchronize(self.model, self.optimizer, method, scheduler=self.scheduler, across=self.members)
+        return self
+
+    def loss(self, batch, is_divided=False):
+        x = torch.randn(12, 8, generator=torch.Generator().manual_seed(batch))
+        x = x.chunk(self.size)[self.rank] if is_divided else x
+        return (self.model(x) - x[:, :2]).square().mean()
+
+    def take_step(self, batch):
+        self.optimizer.zero_grad()
+        self.loss(batch, self.divides_batch).backward()
+        self.optimizer.step()
+
+    def train(self, steps, hook=lambda _: None):
+        while self.sync.step < self.agreed(steps):
+            hook(self)
+            self.take_step(self.sync.step)
+        return self
+
+    def agreed(self, steps):
+        """A limit that another process sets must be the same on all ranks of the site."""
+        limit = torch.tensor(getattr(steps, "value", steps))
+        if self.size > 1:
+            distributed.broadcast(limit, 0)
+        return limit
+
+    def values(self):
+        return torch.cat([(each.full_tensor() if hasattr(each, "full_tensor") else each).detach().flatten() for each in self.module.parameters()])
+
+    def finish(self):
+        self.sync.finish()
+        with torch.no_grad():
+            loss = self.loss(-1).item()
+        if hasattr(self.module, "reshard"):
+            self.module.reshard()
+        return {"values": self.values().tolist(), "loss": round(loss, 3), "step": self.sync.step, "rate": round(self.scheduler.get_last_lr()[0], 9)}
+
+
+def start_site(started, folder, size, body):
+    """Starts the ranks of a job, and returns them. As under torchrun, none outlives an error of its site."""
+    rendezvous = tempfile.mkdtemp(dir=folder)
+
+    def run(rank):
+        warnings.filterwarnings("error", "synchronize")
+        try:
+            if size > 1:
+                join(rendezvous, rank, size)
+            result = body()
+            if size > 1:
+                distributed.destroy_process_group()
+            return result
+        except RuntimeError as error:
+            if any(text in str(error) for text in (") exited", "aborted", "connection reset")):
+                die()
+            raise
+
+    return [started.start(lambda rank=rank: run(rank)) for rank in range(size)]
+
+
+def undisturbed(steps):
+    job = Job("plain")
+    for step in range(steps):
+        job.take_step(step)
+        job.scheduler.step()
+    return job.values()
+
+
+@pytest.mark.parametrize(("method", "kinds"), [
+    (STREAMING, ("fsdp", "ddp", "plain", "fsdp")), ("bsp", ("ddp", "fsdp", "plain", "fsdp")), ("local:period=3", ("plain", "plain", "plain", "tensor")),
+    pytest.param("auto", ("fsdp", "ddp", "plain", "ddp"), marks=pytest.mark.long("torch"))])
+def test_unequal_sites_lose_a_rank_and_return(processes, tmp_path, method, kinds):  # noqa: F811
+    """Sites of 2, 3 and 1 ranks begin. The last rank of the second dies, and the site returns with 2 ranks and another seed."""
+    has_died, last_step = PROCESSES.Event(), PROCESSES.RawValue("q", 2**62)
+
+    def disturb(job):
+        if job.size == 3 and job.rank == 2 and job.sync.step >= 6:
+            has_died.set()
+            die()
+        if job.size == 1 and job.sync.step >= 14 and last_step.value == 2**62:  # the others wait for this site
+            wait_until(lambda: job.members.size == 3 or job.members._engine.someone_waits())
+
+    def arrive():
+        job = Job(kinds[3], seed=5).join(tmp_path / "store", method)
+        assert job.sync.step >= 6 and job.sync.replicas == 3 and job.members.generation > 1
+        if job.rank == 0:
+            last_step.value = job.sync.step + 60
+        return job.train(last_step).finish()
+
+    for kind, size in zip(kinds, (2, 3, 1)):
+        start_site(processes, tmp_path, size, lambda kind=kind: Job(kind).join(tmp_path / "store", method, expected_ranks=3, host_timeout=60)
+                   .train(last_step, disturb).finish())
+    assert has_died.wait(3 * PATIENCE)
+    start_site(processes, tmp_path, 2, arrive)
+    first, *others = processes.results()
+    assert len(others) == 4 and all(each["values"] == first["values"] and each["rate"] == first["rate"] for each in others) and first["loss"] < 0.1
+    if "+" not in method and method != "auto":  # all sites take the same steps, up to rounding
+        assert torch.allclose(torch.tensor(first["values"]), undisturbed(first["step"]), atol=2e-3)
+
+
+def test_a_site_downloads_a_large_model_and_sends_each_value_once(processes, tmp_path, monkeypatch):  # noqa: F811
+    monkeypatch.setenv("TUTTI_SHM", "off")  # so that bytes are counted
+    width, has_begun, last_step = 16000, PROCESSES.Event(), PROCESSES.RawValue("q", 2**62)
+
+    def begin():
+        job = Job("ddp", width=width).join(tmp_path / "store", STREAMING)
+        return job.train(last_step, lambda job: job.sync.step > 8 and has_begun.set()).finish()
+
+    def arrive():
+        job = Job("fsdp", seed=1, width=width).join(tmp_path / "store", STREAMING)
+        first = job.sync.step
+        assert first > 8 and not job.optimizer.state and job.optimizer.param_groups[0]["lr"] == pytest.approx(job.scheduler.base_lrs[0] * 0.995**first)
+        if job.rank == 0:
+            last_step.value = first + 20
+        before = job.train(first + 4).sync.statistics()["sent_bytes"]
+        per_value = (job.train(first + 16).sync.statistics()["sent_bytes"] - before) / 3 / len(job.values())
+        assert per_value == pytest.approx(0.5 + 4 / 64, rel=0.01)  # int4, and a scale for each block
+        return job.train(last_step).finish()
+
+    start_site(processes, tmp_path, 2, begin)
+    assert has_begun.wait(3 * PATIENCE)
+    start_site(processes, tmp_path, 3, arrive)
+    first, *others = processes.results()
+    assert len(others) == 4 and all(each["values"] == first["values"] for each in others)
+
+
+@pytest.mark.parametrize(("kind", "size"), [("fsdp", 3), ("ddp", 2)])
+def test_a_site_resumes_with_another_size_and_any_rank_saves_alone(tmp_path, kind, size):
+    def state_of(job):
+        model, optimizer = get_state_dict(job.model, job.optimizer)
+        return {"model": model, "optimizer": optimizer, "sync": job.sync.state_dict()}
+
+    def save(rank):
+        job = Job("fsdp").join(tmp_path / "store", "diloco:period=4").train(6)
+        if rank == 1:
+            with job.sync.common_model():
+                assert job.sync.state_dict()["step"] == 6
+        if rank == 0:
+            assert job.sync.state_dict()["outer optimizer"]["momentum"]["0.weight"].shape == (18, 8)
+        dcp.save(state_of(job.train(10)), checkpoint_id=tmp_path / "saved")
+        return job.train(20).finish()
+
+    def resume(_):
+        job = Job(kind, seed=3).join(tmp_path / "second store", "diloco:period=4")
+        dcp.load(state := state_of(job), checkpoint_id=tmp_path / "saved")
+        set_state_dict(job.model, job.optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"])
+        job.sync.load_state_dict(state["sync"])
+        assert job.sync.step == 10
+        return job.train(20).finish()
+
+    expected, resumed = run_ranks(2, save)[0], run_ranks(size, resume)[0]
+    assert torch.allclose(torch.tensor(resumed["values"]), torch.tensor(expected["values"]), atol=1e-4) and resumed["rate"] == expected["rate"]
+
+
+def test_errors_reach_all_ranks_of_a_site(tmp_path):
+    def body(rank):
+        job = Job("plain", width=4 + rank)
+        with pytest.raises(ValueError, match="rank 1 has other parameters"):
+            job.join(tmp_path / "0", "local")
+        alone = [distributed.new_group([each]) for each in range(2)][rank]
+        with pytest.raises(ValueError, match="the model spans only 1 of its 2 ranks"):
+            synchronize(nn.parallel.DistributedDataParallel(job.module, process_group=alone), job.optimizer, across=Membership(tmp_path / "1"))
+        job = Job("fsdp").join(tmp_path / "2", "local", min_ranks=2, host_timeout=0.05)
+        with pytest.raises(distributed.DistBackendError, match="fewer than 2 processes"):
+            job.train(1)
+        assert job.sync.state_dict()["step"] == 0
+        job = Job("ddp").join(tmp_path / "3", "local").train(2)
+        with pytest.raises(RuntimeError, match="rank 0 of this site is in next_without_data.., but rank 1 is in next..|aborted"):
+            job.optimizer.step() if rank else job.sync.finish()
+    run_ranks(2, body)
+
+
+def test_a_newcomer_with_a_schedule_of_its_own_is_warned(processes, tmp_path):  # noqa: F811
+    has_begun = PROCESSES.Event()
+
+    def train(is_newcomer):
+        job = Job("plain")
+        members = Membership(tmp_path)
+        sync, rates = synchronize(job.model, job.optimizer, "local", across=members), []
+        with warnings.catch_warnings(record=True) as caught:
+            while sync.step < 20:
+                if sync.step == 9 and not is_newcomer:
+                    has_begun.set()
+                    wait_until(members._engine.someone_waits)
+                rates.append(job.optimizer.param_groups[0]["lr"])
+                job.take_step(sync.step)
+                job.scheduler.step()
+        sync.finish()
+        return rates[0], [str(each.message) for each in caught if "synchronize" in str(each.message)]
+
+    processes.start(lambda: train(False))
+    assert has_begun.wait(PATIENCE)
+    processes.start(lambda: train(True))
+    (_, none), (rate, (warning,)) = processes.results()
+    assert none == [] and rate == pytest.approx(0.03 * 0.995**9) and "pass it as scheduler=" in warning
+
+
+@pytest.mark.scales("torch")
+def test_kills_of_any_rank_of_three_sites(processes, tmp_path):  # noqa: F811
+    """FSDP2 on 2 ranks, DDP on 3, and one process. Prints how long the other sites pause."""
+    chance, last_step = random.Random(0), PROCESSES.RawValue("q", 2**62)
+    shapes = [("fsdp", 2), ("ddp", 3), ("plain", 1)]
+    steps, pauses = (PROCESSES.RawArray(kind, len(shapes)) for kind in "qd")
+
+    def train(site):
+        job, times = Job(shapes[site][0], seed=os.getppid() + site).join(tmp_path / "store", STREAMING), [None]
+
+        def note(job):
+            now = time.monotonic()
+            if job.rank == 0:
+                steps[site], pauses[site], times[0] = job.sync.step + 1, max(pauses[site], now - (times[0] or now)), now
+            time.sleep(0.01)  # stands for computing, and leaves the processors to sites that start
+
+        return job.train(last_step, note).finish()
+
+    def start(site):
+        steps[site] = 0
+        ranks = start_site(processes, tmp_path, shapes[site][1], lambda: train(site))
+        wait_until(lambda: steps[site])
+        return ranks
+
+    def await_steps(sites):
+        goal = max(steps) + 9
+        wait_until(lambda: all(steps[each] >= goal for each in sites))
+
+    running, measured = [start(site) for site in range(3)], []
+    for _, site in zip(range(30 if is_long() else 2), itertools.cycle(range(3))):
+        others = [each for each in range(3) if each != site]
+        await_steps(range(3))
+        time.sleep(chance.uniform(0, 0.05))  # only selects the moment
+        pauses[:] = [0] * 3
+        os.kill(chance.choice(running[site]).pid, signal.SIGKILL)
+        await_steps(others)
+        at_kill, pauses[:] = max(pauses[each] for each in others), [0] * 3
+        running[site] = start(site)
+        await_steps(range(3))
+        measured.append((at_kill, max(pauses[each] for each in others)))
+    last_step.value = max(steps) + 100
+    first, *others = processes.results()
+    assert len(others) == 5 and all(each["values"] == first["values"] for each in others) and first["loss"] < 0.1
+    print("longest pauses at a kill and at a join: {:.2f} s, {:.2f} s".format(*map(max, zip(*measured))))

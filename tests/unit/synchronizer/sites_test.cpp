@@ -1,0 +1,250 @@
+// Tests elastic runs with sites of several ranks, and with models that newcomers download. Ranks are threads.
+#include <atomic>
+#include <cmath>
+#include <future>
+#include <list>
+#include <mutex>
+#include <thread>
+
+#include "support/folder.hpp"
+#include "support/variable.hpp"
+#include "unit/synchronizer/toy.hpp"
+
+using namespace tutti;
+using namespace tutti::toy;
+
+namespace {
+
+struct SiteDies {};
+
+void await_condition(const std::function<bool()>& condition) {
+  while (!condition()) std::this_thread::sleep_for(std::chrono::milliseconds(1));
+}
+
+/// A model whose weights should become `target`, with momentum. The gradients of a site's ranks average to
+/// that.
+struct SiteRank {
+  SiteRank(const std::string& store, Communicator& site_ranks, std::size_t count, const SyncOptions& options,
+           const MembershipOptions& membership)
+      : site(site_ranks),
+        w(count, 0.5F + static_cast<float>(site.rank())),
+        velocity(count),
+        members(open_store(store), membership),
+        sync(members, site,
+             {{.name = "w", .values = w}, {.name = "velocity", .values = velocity, .role = Role::momentum}},
+             options) {}
+
+  static float target(std::size_t i) { return std::sin(static_cast<float>(i)); }
+
+  void train(std::uint64_t until, const std::function<void(std::uint64_t step)>& hook = {}) {
+    while (const auto request = sync.next(until)) {
+      const std::span<float> g = sync.gradient(0);
+      if (request->wants_gradient) {
+        if (hook) hook(request->step);
+        const float bias = static_cast<float>(2 * site.rank() - (site.size() - 1));
+        for (std::size_t i = 0; i < w.size(); ++i) g[i] = w[i] - target(i) + bias;
+        continue;
+      }
+      for (std::size_t i = 0; i < w.size(); ++i) w[i] -= 0.05F * (velocity[i] = 0.5F * velocity[i] + g[i]);
+    }
+  }
+
+  Communicator& site;
+  Values w;
+  Values velocity;
+  Membership members;
+  Synchronizer sync;
+};
+
+class Sites {
+ public:
+  Sites(std::size_t count, SyncOptions options) : count_(count), options_(std::move(options)) {}
+
+  /// Starts a site whose ranks call `body`, and then finish().
+  void start(Rank ranks, const std::function<void(SiteRank&)>& body,
+             const MembershipOptions& membership = {}) {
+    all_.push_back(std::async(std::launch::async, [=, this] {
+      run_local(ranks, {}, [&](Communicator& site) {
+        try {
+          SiteRank rank(folder_.path("store"), site, count_, options_, membership);
+          body(rank);
+          rank.sync.finish();
+          const std::scoped_lock lock(mutex_);
+          models_.push_back(rank.w);
+        } catch (const SiteDies&) {
+          site.abort("a test");
+        } catch (const Error& error) {
+          const std::scoped_lock lock(mutex_);
+          errors.emplace_back(error.what());
+        }
+      });
+    }));
+  }
+
+  void wait_for_last() { all_.back().wait(); }
+
+  /// Waits for all sites, and returns the models of the ranks that have finished.
+  std::vector<Values> models() {
+    for (auto& site : std::exchange(all_, {})) site.get();
+    return std::exchange(models_, {});
+  }
+
+  std::vector<std::string> errors;
+
+ private:
+  Folder folder_;
+  std::size_t count_;
+  SyncOptions options_;
+  std::mutex mutex_;
+  std::vector<Values> models_;
+  std::list<std::future<void>> all_;
+};
+
+float largest_error(const Values& w) {
+  float largest = 0;
+  for (std::size_t i = 0; i < w.size(); ++i)
+    largest = std::max(largest, std::abs(w[i] - SiteRank::target(i)));
+  return largest;
+}
+
+constexpr std::size_t large_model = (1 << 17) + 1000;
+
+}  // namespace
+
+TEST_CASE("sites of unequal size end with one model, although any of their ranks dies") {
+  const std::string method = GENERATE("bsp", "bsp+int8", "local:period=4",
+                                      "local:period=4:fragments=2:delay=1:outer-momentum=0.2+int4");
+  const Rank victim = GENERATE(0, 2);
+  CAPTURE(method, victim);
+  Sites sites(300, {.method = method});
+  std::atomic<std::uint64_t> last_step = Synchronizer::forever;
+  const auto train = [&](SiteRank& rank) {
+    // All ranks of a site must see the same limit.
+    for (std::uint64_t limit = last_step; rank.sync.step() < limit; rank.site.broadcast(limit = last_step, 0))
+      rank.train(rank.sync.step() + 1);
+  };
+  sites.start(2, train, {.expected_ranks = 3});
+  sites.start(1, train, {.expected_ranks = 3});
+  sites.start(3,
+              [&](SiteRank& rank) {
+                rank.train(Synchronizer::forever, [&](std::uint64_t step) {
+                  if (step >= 6 && rank.site.rank() == victim) throw SiteDies{};
+                });
+              },
+              {.expected_ranks = 3});
+  sites.wait_for_last();
+  sites.start(4, [&](SiteRank& rank) {
+    rank.train(1);
+    if (rank.members.size() != 3 || rank.members.change().find("has joined") == std::string::npos)
+      throw Error(rank.members.change());
+    if (rank.site.rank() == 0) last_step = rank.sync.step() + 100;
+    rank.site.barrier();
+    train(rank);
+  });
+  const std::vector<Values> models = sites.models();
+  CHECK(sites.errors.size() == 2);
+  REQUIRE(models.size() == 7);
+  CHECK(all_equal(models));
+  CHECK(largest_error(models.front()) < 0.02F);
+}
+
+TEST_CASE("a newcomer gets the center while the others train, and no tensor when it joins") {
+  const std::string method = GENERATE(
+      "local:period=2:fragments=2:delay=1:outer-momentum=auto+int4", "local:period=2:outer-momentum=0.3+int8",
+      "local:period=2:outer-momentum=0.3", "local:period=2+topk:density=0.25");
+  CAPTURE(method);
+  std::atomic<int> full_transfers = 0;
+  Sites sites(large_model, {.method = method,
+                            .pack_state =
+                                [&](bool with_optimizer) {
+                                  return full_transfers += with_optimizer ? 1 : 0, std::string();
+                                },
+                            .unpack_state = [](std::string_view) {}});
+  std::atomic<std::uint64_t> last_step = Synchronizer::forever;
+  std::atomic<bool> has_begun = false;
+  std::atomic<std::uint64_t> bytes_for_newcomer = 0;
+  const auto train = [&](SiteRank& rank) {
+    while (rank.sync.step() < last_step) {
+      const std::uint64_t before = rank.sync.statistics().sent_bytes;
+      const Rank size = rank.members.size();
+      rank.train(rank.sync.step() + 1);
+      has_begun = has_begun || rank.sync.step() > 4;
+      if (size == 1 && rank.members.size() == 2 && rank.members.rank() == 0)
+        bytes_for_newcomer = rank.sync.statistics().sent_bytes - before;
+    }
+  };
+  // Shared memory would hide the bytes.
+  const Variable messages("TUTTI_SHM", "off");
+  sites.start(1, train);
+  await_condition([&] { return has_begun.load(); });
+  // The newcomer reads slowly, so exchanges happen during the download.
+  sites.start(1,
+              [&](SiteRank& rank) {
+                rank.train(1);
+                last_step = rank.sync.step() + 60;
+                train(rank);
+              },
+              {.on_wait = [](bool) { std::this_thread::sleep_for(std::chrono::milliseconds(5)); }});
+  const std::vector<Values> models = sites.models();
+  REQUIRE(models.size() == 2);
+  CHECK(all_equal(models));
+  CHECK(largest_error(models.front()) < 0.05F);
+  CHECK(full_transfers == 0);
+  // That step may have an exchange, which without a codec is as large as the center.
+  CHECK(bytes_for_newcomer < large_model * (method.find('+') == std::string::npos ? 6 : 3));
+}
+
+TEST_CASE("a checkpoint of another run is refused, and one of this run counts") {
+  const SyncOptions options{.method = "local:period=4+int8"};
+  const auto checkpoint_after = [&](Sites& sites, std::uint64_t steps) {
+    std::pair<State, Values> saved;
+    sites.start(1, [&](SiteRank& rank) {
+      rank.train(steps);
+      saved = {rank.sync.save(), rank.w};
+      throw SiteDies{};
+    });
+    sites.models();
+    return saved;
+  };
+  Sites other(100, options);
+  Sites sites(100, options);
+  const auto of_other_run = checkpoint_after(other, 800);
+  const auto of_this_run = checkpoint_after(sites, 400);
+  State without_run = of_other_run.first.common();
+  without_run.erase("run_id");
+
+  std::atomic<std::uint64_t> step = 0;
+  sites.start(1, [&](SiteRank& rank) {
+    rank.train(8);
+    step = 8;
+    while (rank.sync.step() < 400) {
+      await_condition([&] { return rank.members.someone_waits() || rank.members.size() > 1; });
+      rank.train(rank.sync.step() + 1);
+    }
+    rank.train(410);
+  });
+  await_condition([&] { return step > 0; });
+  const auto resume = [&](const State& state, const Values& w, const std::function<void(SiteRank&)>& then) {
+    sites.start(1, [=, &state, &w](SiteRank& rank) {
+      std::ranges::copy(w, rank.w.begin());
+      rank.sync.restore(state);
+      rank.train(1);
+      then(rank);
+    });
+    sites.wait_for_last();
+  };
+  resume(of_other_run.first, of_other_run.second, [](SiteRank&) {});
+  REQUIRE(sites.errors.size() == 1);
+  CHECK_THAT(sites.errors.front(), ContainsSubstring("this process has step 800 of the run"));
+  resume(without_run, Values(100, 9), [&](SiteRank& rank) {
+    step = rank.w.front() < 2 ? rank.sync.step() : 999;
+    throw SiteDies{};
+  });
+  CHECK(step < 20);
+  resume(of_this_run.first, of_this_run.second, [&](SiteRank& rank) {
+    step = rank.sync.step();
+    rank.train(410);
+  });
+  CHECK(step == 400);
+  CHECK(sites.models().size() == 2);
+}
