@@ -3,14 +3,13 @@
 set(TUTTI_TEST_OPTIONS "$<$<CONFIG:Release>:-Og;${TUTTI_FALSE_WARNINGS}>")
 set(TUTTI_SIMULATION_OPTIONS ${TUTTI_QUICK_OPTIONS})
 
-# mold links a program of the tests in a tenth of the time. What users get is linked as they would link it.
-# mold 1.10 starts the RELRO segment at .tbss, which takes no memory. At some code sizes that address is on an unmapped page, and the
-# loader refuses the program ("cannot apply additional memory protection after relocation"). Tests do not need RELRO.
+# lld links a program of the tests several times faster. What users get is linked as they would link it.
+# Not mold: its version 1.10 sometimes never returns, and at some code sizes writes a program that the loader refuses.
 include(CheckLinkerFlag)
-check_linker_flag(CXX -fuse-ld=mold TUTTI_HAVE_MOLD)
+check_linker_flag(CXX -fuse-ld=lld TUTTI_HAVE_LLD)
 set(TUTTI_TEST_LINKER "")
-if(TUTTI_HAVE_MOLD AND NOT TUTTI_SANITIZE)
-  set(TUTTI_TEST_LINKER -fuse-ld=mold LINKER:-z,norelro)
+if(TUTTI_HAVE_LLD AND NOT TUTTI_SANITIZE)
+  set(TUTTI_TEST_LINKER -fuse-ld=lld)
 endif()
 
 # Catch2 itself is compiled once, without optimization, because it only counts and reports.

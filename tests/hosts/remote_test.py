@@ -57,7 +57,7 @@ class Run:
         return found
 
     def longest_step(self, after):
-        return max(line["seconds"] for line in self.lines("steps") if line["step"] > after)
+        return max(line["step_ms"] / 1000 for line in self.lines("steps") if line["step"] > after)
 
 
 def test_a_host_that_cannot_be_reached_is_refused_and_one_that_cannot_reach_waits(hosts):
