@@ -119,15 +119,22 @@ class Trial(Job):
         self.injections = {0: f"checkpoint rename 1 {KILL}"} if scenario.is_elastic else {}
         self.injections[victim] = injection
 
-    def find(self, key):
-        """Returns a value of the store, or None."""
-        if not self.etcd:
+    def read(self, key):
+        """Returns a value of the store without its header and signature, or None."""
+        if self.etcd:
+            request = json.dumps({"key": base64.b64encode(f"{self.folder.name}/{key}".encode()).decode()}).encode()
+            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{self.etcd[1]}/v3/kv/range", request) as answer:
+                found = json.load(answer).get("kvs")
+            stored = found and base64.b64decode(found[0]["value"])
+        else:
             path = self.folder / "run/members" / f"key-{key.replace('/', '.')}"
-            return json.loads(path.read_text()) if path.exists() else None
-        request = json.dumps({"key": base64.b64encode(f"{self.folder.name}/{key}".encode()).decode()}).encode()
-        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{self.etcd[1]}/v3/kv/range", request) as answer:
-            found = json.load(answer).get("kvs")
-        return json.loads(base64.b64decode(found[0]["value"])) if found else None
+            stored = path.exists() and path.read_bytes()
+        return json.loads(stored.split(b"\n", 2)[2]) if stored else None
+
+    def find(self, key):
+        """Like read(), under the prefix of the run."""
+        root = self.read("root/0")
+        return root and self.read(f"{root[0]}/{key}")
 
     def add(self, options, variables):
         variables = dict(self.scenario.variables) | variables
@@ -235,7 +242,8 @@ class Sweep:
             counts = collections.Counter(re.findall(r"call: (\w+) (\w+)", trial.log))
         # Otherwise the program calls other functions than the library replaces.
         assert ("checkpoint", "rename") in counts or victim > 0, counts
-        assert {("socket", "sendmsg"), ("socket", "recv")} <= set(counts) or self.scenario.processes == 1, counts
+        has_rendezvous = self.scenario.processes > 1 and not self.scenario.is_elastic
+        assert {("socket", "sendmsg"), ("socket", "recv")} <= set(counts) or not (has_rendezvous or self.scenario.variables == TCP), counts
         assert not self.scenario.is_elastic or ("store", "send" if self.store_options else "link") in counts, counts
         shutil.rmtree(trial.folder)
         if self.scenario.kills:
