@@ -309,7 +309,7 @@ Member::Opening Member::await_admission() {
                       {.retry = host_timeout / 20, .refused = host_timeout / 4, .silent = rules_.max_wait},
                       !has_remote_store_);
   std::optional<Seconds> blocked_since;
-  std::string warning;
+  std::set<std::string> warnings;
   for (base::Backoff backoff(poll_backoff);; call_on_wait(false)) {
     const Ledger::View view = with_retries([&] { return admission.poll(); });
     if (!view.is_intact || view.next) return Opening::none;
@@ -328,8 +328,7 @@ Member::Opening Member::await_admission() {
       if (is_needed || (has_room && clock_.now() >= not_before && has_downloaded(admission)))
         return Opening::beside_ranks;
     } else if (!problem.empty()) {
-      if (std::exchange(warning, problem) != problem)
-        log_(base::Level::warning, "waiting to join the run: {}", problem);
+      if (warnings.insert(problem).second) log_(base::Level::warning, "waiting to join the run: {}", problem);
       // A former rank waits for the end of a partition, however long it takes.
       if (!blocked_since) blocked_since = clock_.now();
       if (!has_been_rank_ && admission.is_live() && clock_.now() - *blocked_since > rules_.max_wait)

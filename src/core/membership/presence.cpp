@@ -44,10 +44,10 @@ Presence::~Presence() {
 // ---- Ports
 
 Presence::Port Presence::make_port(net::Contact& contact) const {
-  Port port{.outside = std::make_unique<net::Stream>(contact.reserve(route_, options_)),
+  Port port{.outside = std::make_unique<net::Stream>(is_open_ ? contact.listen(route_, options_)
+                                                              : contact.reserve(route_, options_)),
             .loopback = std::make_unique<net::Stream>(net::Socket::listen({loopback_host, 0}))};
   port.numbers = {std::exchange(contact.port, 0), port.loopback->socket().local().port};
-  if (is_open_) port.outside->socket().start_listening();
   return port;
 }
 

@@ -281,21 +281,24 @@ Socket Socket::listen(const Address& address) {
 
 Socket Socket::reserve(const Address& address, bool is_exclusive) {
   if (!is_exclusive) return bind_to(address, false, true);
-  // SO_REUSEADDR is needed to bind while earlier connections linger, but it also lets others bind. Clearing
-  // it afterwards helps only in that case: if the first socket of a port has it, Linux no longer looks.
   try {
     return bind_to(address, false, false);
   } catch (const SystemError&) {
-    Socket socket = bind_to(address, false, true);
+    // Earlier connections may linger. Binding beside them takes SO_REUSEADDR, with which a second process can
+    // bind at the same moment, and only listen() picks one winner. The port stays bound after shutdown().
+    Socket socket = bind_to(address, true, true);
     set_socket_option(socket.descriptor_, SOL_SOCKET, SO_REUSEADDR, 0);
+    ::shutdown(socket.descriptor_, SHUT_RD);
     return socket;
   }
 }
 
 void Socket::start_listening() const {
-  set_socket_option(descriptor_, SOL_SOCKET, SO_REUSEADDR,
-                    1);  // listen() checks for lingering connections too
-  if (::listen(descriptor_, SOMAXCONN) != 0)
+  // Accepted connections inherit the option. Without it they would block the port while they linger. It is
+  // set first only if older ones do that, since it lets others bind until this socket listens.
+  const bool listens = ::listen(descriptor_, SOMAXCONN) == 0;
+  set_socket_option(descriptor_, SOL_SOCKET, SO_REUSEADDR, 1);
+  if (!listens && ::listen(descriptor_, SOMAXCONN) != 0)
     base::fail<SystemError>("cannot listen on {}: {}", peer_, base::errno_text(errno));
 }
 

@@ -1,6 +1,8 @@
 #include "bootstrap/rendezvous.hpp"
 
 #include <algorithm>
+#include <future>
+#include <latch>
 #include <string>
 #include <vector>
 
@@ -166,4 +168,40 @@ TEST_CASE("a contact publishes no loopback address, and takes its port from the 
   const std::uint16_t taken = contact.port;
   CHECK_THROWS_WITH(contact.listen("", {.first_port = taken, .last_port = taken}),
                     ContainsSubstring("has no free port"));
+}
+
+TEST_CASE("of those who reserve a port at the same moment, one gets it") {
+  const bool has_lingering_connection = GENERATE(false, true);
+  net::Socket accepted;
+  net::Socket client;
+  net::Address address;
+  {
+    net::Socket listener = net::Socket::listen({"127.0.0.1", 0});
+    address = listener.local();
+    if (has_lingering_connection) {
+      client = net::Socket::connect(address, Seconds(60));
+      accepted = listener.accept();
+    }
+  }
+  const auto try_to_reserve = [&address](std::latch& start) {
+    start.arrive_and_wait();
+    try {
+      return net::Socket::reserve(address, true);
+    } catch (const SystemError&) {
+      return net::Socket();
+    }
+  };
+  int winners = 0;
+  for (int round = 0; round < 2000; ++round) {
+    std::latch start(2);
+    auto other = std::async(std::launch::async, try_to_reserve, std::ref(start));
+    const net::Socket sockets[] = {try_to_reserve(start), other.get()};
+    REQUIRE_FALSE((sockets[0] && sockets[1]));
+    for (const net::Socket& socket : sockets) {
+      if (!socket || winners++ % 100 != 0) continue;
+      CHECK_THROWS_WITH(net::Socket::connect(address, Seconds(60)), ContainsSubstring("refused"));
+      socket.start_listening();
+    }
+  }
+  CHECK(winners > 0);
 }
