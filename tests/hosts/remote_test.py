@@ -146,9 +146,10 @@ def test_etcd_with_certificates_and_a_password(hosts):
 
 
 @long
-def test_a_newcomer_on_a_slow_link_downloads_while_the_others_train(hosts):
-    run = Run(hosts, "--model", "1376,1376", "--optimizer", "adam", "--sync", "local:period=16:fragments=4:delay=4:outer-momentum=auto", "--codec",
-              "int4", "--stragglers", "250ms", TUTTI_TIMEOUT=5, TUTTI_HOST_TIMEOUT=20).start_etcd()
+@pytest.mark.parametrize("method", ["local:period=16:fragments=4:delay=4:outer-momentum=auto+int4", "auto"])
+def test_a_newcomer_on_a_slow_link_downloads_while_the_others_train(hosts, method):
+    run = Run(hosts, "--model", "1376,1376", "--optimizer", "adam", "--sync", method, "--stragglers", "250ms", TUTTI_TIMEOUT=5,
+              TUTTI_HOST_TIMEOUT=20).start_etcd()
     parameters = 2_000_000
     for place, interface in ((3, "net0"), ("switch", "port0-3")):
         hosts.run(place, f"tc qdisc replace dev {interface} root tbf rate 10mbit burst 32kb latency 100ms")
@@ -158,7 +159,8 @@ def test_a_newcomer_on_a_slow_link_downloads_while_the_others_train(hosts):
     run.add(3)
     joined = run.wait_until(lambda: [each for each in run.generations() if each["ranks"] == 3])[0]
     received = (hosts.sent_bytes("switch", "port0-3") - bytes_before) / parameters
-    assert joined["step"] > begin + 30 and 6 < received < 10  # the center and its momentum have 6 bytes, and take 10 s
+    # The center and its momentum have 6 bytes, and take 10 s. auto leaves bsp while it sends 4 more, which measure the link.
+    assert joined["step"] > begin + 30 and 6 < received < (16 if method == "auto" else 10)
     assert run.await_ranks(3) == joined
     print(f"it has received {received:.1f} bytes for each parameter; the longest step of the others took {run.longest_step(begin):.2f} s")
 

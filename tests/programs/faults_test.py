@@ -134,7 +134,7 @@ class Trial(Job):
     def find(self, key):
         """Like read(), under the prefix of the run."""
         root = self.read("root/0")
-        return root and self.read(f"{root[0]}/{key}")
+        return root and self.read(f"{root['prefix']}/{key}")
 
     def add(self, options, variables):
         variables = dict(self.scenario.variables) | variables
@@ -176,8 +176,8 @@ class Trial(Job):
             # As under srun, the first roll call waits for all. The order of their answers gives the ranks.
             self.add(["--elastic", "--output-dir", "run", *location],
                      limits | {"SLURM_STEP_NUM_TASKS": str(self.scenario.processes), "SLURM_PROCID": str(number)})
-            self.wait_until(lambda: self.processes[-1].poll() is not None or self.find(f"1/entry/{answers}") or self.find("1/decision"))  # noqa: B023
-            answers += bool(self.find(f"1/entry/{answers}"))
+            self.wait_until(lambda: self.processes[-1].poll() is not None or self.find(f"1/0/entry/{answers}") or self.find("1/decision"))  # noqa: B023
+            answers += bool(self.find(f"1/0/entry/{answers}"))
         self.wait_until(lambda: None not in self.statuses())
 
     def run(self):

@@ -328,7 +328,8 @@ def test_trainer_refuses_to_load_the_best_model_of_an_elastic_run(tmp_path):
     run_ranks(1, body)
 
 
-def test_trainer_follows_an_elastic_run_through_a_death_and_an_arrival(tmp_path):
+@pytest.mark.parametrize("is_recursive", [False, True], ids=["LambdaLR", "LinearLR"])
+def test_trainer_follows_an_elastic_run_through_a_death_and_an_arrival(tmp_path, is_recursive):
     is_alone = PROCESSES.Event()
 
     def train(seed):
@@ -346,7 +347,9 @@ def test_trainer_follows_an_elastic_run_through_a_death_and_an_arrival(tmp_path)
         callback = tutti_torch.trainer_callback("bsp", across=members)
         settings = transformers.TrainingArguments(tmp_path / str(seed), max_steps=14, learning_rate=0.014, seed=seed, save_steps=10,
                                                   use_cpu=True, disable_tqdm=True, report_to=[], logging_strategy="no")
-        trainer = Trainer(gpt(), settings, train_dataset=[{"input_ids": row, "labels": row} for row in ROWS], callbacks=[callback, Disturb()])
+        optimizer = torch.optim.AdamW((model := gpt()).parameters(), lr=0.014)
+        trainer = Trainer(model, settings, train_dataset=[{"input_ids": row, "labels": row} for row in ROWS], callbacks=[callback, Disturb()],
+                          optimizers=(optimizer, torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, 14) if is_recursive else None))
         trainer.train()
         assert trainer.state.global_step == callback.sync.step == 14 and min(rates) == (0 if seed < 2 else 8)
         assert rates == pytest.approx({step: 0.001 * (14 - step) for step in rates})

@@ -1,4 +1,5 @@
 """Jobs of several ranks as members of an elastic run."""
+import contextlib
 import itertools
 import os
 import random
@@ -17,6 +18,7 @@ from torch import distributed, nn
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 from tutti_torch import Membership, synchronize
@@ -207,6 +209,8 @@ def test_errors_reach_all_ranks_of_a_site(tmp_path):
         alone = [distributed.new_group([each]) for each in range(2)][rank]
         with pytest.raises(ValueError, match="the model spans only 1 of its 2 ranks"):
             synchronize(nn.parallel.DistributedDataParallel(job.module, process_group=alone), job.optimizer, across=Membership(tmp_path / "1"))
+        with pytest.raises(ValueError, match="state of ZeroRedundancyOptimizer cannot be sent to a newcomer"):
+            synchronize(job.model, ZeroRedundancyOptimizer(job.model.parameters(), torch.optim.AdamW), across=Membership(tmp_path / "1"))
         job = Job("fsdp").join(tmp_path / "2", "local", min_ranks=2, host_timeout=0.05)
         with pytest.raises(distributed.DistBackendError, match="fewer than 2 processes"):
             job.train(1)
@@ -217,29 +221,81 @@ def test_errors_reach_all_ranks_of_a_site(tmp_path):
     run_ranks(2, body)
 
 
-def test_a_newcomer_with_a_schedule_of_its_own_is_warned(processes, tmp_path):  # noqa: F811
+@pytest.mark.parametrize(("kind", "method"), [("plain", "local"), ("ddp", "bsp"), ("fsdp", "local")])
+def test_batches_end_with_the_shortest_rank_of_a_site(tmp_path, kind, method):
+    def body(rank):
+        job = Job(kind).join(tmp_path / "store", method)
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            for _ in range(2):
+                for batch in job.sync.batches(range(5 - rank)):
+                    job.take_step(batch)
+        assert any("rank 1 of this site has run out of data" in str(each.message) for each in caught) == (rank == 0)
+        return job.finish()
+
+    first, second = run_ranks(2, body)
+    assert first == second and first["step"] == 8
+
+
+def test_a_rank_that_leaves_its_site_behind_is_told(tmp_path, monkeypatch):
+    monkeypatch.setattr("tutti_torch.site._PATIENCE", 0)
+    is_warned = PROCESSES.Event()
+
+    def body(rank):
+        job = Job("plain").join(tmp_path, "local")
+        warnings.simplefilter("always")
+        warnings.showwarning = lambda message, *_: "the first read of sync.step joins it" in str(message) and is_warned.set()
+        assert (rank == 0 or is_warned.wait(PATIENCE)) and job.sync.step == 0
+        with pytest.raises(RuntimeError, match="rank 0 of this site is in next_without_data.., but rank 1 is in backward..|aborted"):
+            job.take_step(0) if rank else job.sync.finish()
+    run_ranks(2, body)
+
+
+def test_sparse_gradients_stay_sparse_in_a_site(tmp_path):
+    def train(rows, store=None):
+        torch.manual_seed(0)
+        model = nn.Embedding(9, 2, sparse=True)
+        optimizer = torch.optim.SparseAdam(model.parameters(), lr=0.1)
+        with synchronize(model, optimizer, "local", across=Membership(store)) if store else contextlib.nullcontext():
+            for step in range(3):
+                optimizer.zero_grad()
+                model(torch.tensor(rows) + step).square().mean().backward()
+                optimizer.step()
+        return model.weight.flatten().tolist()
+
+    assert run_ranks(2, lambda rank: train([3 * rank], tmp_path)) == [pytest.approx(train([0, 3]))] * 2
+
+
+@pytest.mark.parametrize("schedule", ["scheduler", "own counter", "sync.step"])
+def test_a_newcomer_with_a_schedule_of_its_own_is_warned(processes, tmp_path, schedule):  # noqa: F811
     has_begun = PROCESSES.Event()
 
     def train(is_newcomer):
         job = Job("plain")
+        if schedule != "scheduler":
+            del job.optimizer.param_groups[0]["initial_lr"]
         members = Membership(tmp_path)
         sync, rates = synchronize(job.model, job.optimizer, "local", across=members), []
         with warnings.catch_warnings(record=True) as caught:
-            while sync.step < 20:
-                if sync.step == 9 and not is_newcomer:
+            while sync.step < 40:
+                if sync.step == 19 and not is_newcomer:
                     has_begun.set()
                     wait_until(members._engine.someone_waits)
                 rates.append(job.optimizer.param_groups[0]["lr"])
+                if schedule != "scheduler":
+                    job.optimizer.param_groups[0]["lr"] = 0.03 * 0.995**(sync.step + 1 if schedule == "sync.step" else len(rates))
                 job.take_step(sync.step)
-                job.scheduler.step()
+                if schedule == "scheduler":
+                    job.scheduler.step()
         sync.finish()
         return rates[0], [str(each.message) for each in caught if "synchronize" in str(each.message)]
 
     processes.start(lambda: train(False))
     assert has_begun.wait(PATIENCE)
     processes.start(lambda: train(True))
-    (_, none), (rate, (warning,)) = processes.results()
-    assert none == [] and rate == pytest.approx(0.03 * 0.995**9) and "pass it as scheduler=" in warning
+    (_, none), (rate, found) = processes.results()
+    assert none == [] and rate == pytest.approx(0.03 * 0.995**(19 if schedule == "scheduler" else 20))
+    assert ["pass it as scheduler=" in each for each in found] == ([] if schedule == "sync.step" else [True])
 
 
 @pytest.mark.scales("torch")

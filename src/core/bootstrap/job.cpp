@@ -54,21 +54,27 @@ std::vector<Seconds> time_exchange(transport::SetupCollectives& ranks, std::size
 NetworkCost measure_messages(transport::SetupCollectives& ranks) {
   constexpr std::size_t message_bytes = 60 << 10;  // MPI sends such messages eagerly, without a rendezvous
   constexpr std::uint32_t messages = 9;
-  // All ranks must make the same exchanges, so they go by the shortest time of any.
-  const auto agreed = [&ranks](Seconds own) {
-    std::int64_t nanoseconds = std::chrono::duration_cast<std::chrono::nanoseconds>(own).count();
-    ranks.allreduce_min({&nanoseconds, 1});
-    return Seconds(std::chrono::nanoseconds(nanoseconds));
+  // All ranks must make the same exchanges, so they go by the shortest and the longest time of any.
+  const auto extremes = [&ranks](Seconds own) {
+    const std::int64_t nanoseconds = std::chrono::duration_cast<std::chrono::nanoseconds>(own).count();
+    std::array both{nanoseconds, -nanoseconds};
+    ranks.allreduce_min(both);
+    return std::pair<Seconds, Seconds>(std::chrono::nanoseconds(both[0]), std::chrono::nanoseconds(-both[1]));
   };
   time_exchange(ranks, 8, 1, 1);  // the first messages establish connections
-  const Seconds rough = agreed(time_exchange(ranks, 8, 1, 1, 4).front());
+  const Seconds rough = extremes(time_exchange(ranks, 8, 1, 1, 4).front()).first;
   const bool is_far = rough > Seconds(5e-3);
   const Seconds latency = is_far ? rough : time_exchange(ranks, 8, 1, 7, 8)[3];
   const Seconds three = is_far ? latency : time_exchange(ranks, 8, 3, 5, 4)[2];
-  const Seconds once = time_exchange(ranks, message_bytes, messages, 1).front();
-  const Seconds long_time = is_far || agreed(once) > Seconds(0.02)
-                                ? once
-                                : time_exchange(ranks, message_bytes, messages, 4).front();
+  Seconds long_time = time_exchange(ranks, message_bytes, messages, 1).front();
+  if (!is_far) {
+    const auto [shortest, longest] = extremes(long_time);
+    const bool has_slow_link = longest > Seconds(0.25);  // more than a busy processor would explain
+    if (has_slow_link)
+      long_time = longest;
+    else if (shortest <= Seconds(0.02))
+      long_time = time_exchange(ranks, message_bytes, messages, 4).front();
+  }
   return {latency, std::clamp((three - latency) / latency / 2, 0.0, 1.0),
           base::time_for_bytes(long_time.count(), latency.count()) / (message_bytes * messages)};
 }

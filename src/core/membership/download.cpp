@@ -24,6 +24,7 @@ constexpr char has_no_session = 'n';
 constexpr std::uint64_t acknowledgement_interval = 1 << 20;  // bytes
 constexpr std::size_t max_bytes_at_once = 4 << 20;           // keeps probes and timeouts going
 constexpr Seconds upload_keep_alive{5};
+constexpr Seconds min_measured_time{0.5};
 
 std::optional<Acknowledgement> acknowledgement_in(const std::string& frame) {
   Acknowledgement found;
@@ -52,6 +53,8 @@ void Uploads::Session::read_acknowledgements(Seconds now) {
       return;
     }
     last_heard = now;
+    if (first < snapshot_bytes && ack->received > 0 && now - began >= min_measured_time)
+      seconds_per_byte = (now - began).count() / static_cast<double>(ack->received);
     for (; !pieces.empty() && first + pieces.front()->size() <= ack->received; pieces.pop_front())
       first += pieces.front()->size();
     for (; marks < ack->marks && marks < ack->received; ++marks) add(std::make_shared<const std::string>());
@@ -125,6 +128,10 @@ void Uploads::serve(net::Poller& poller) {
   has_new_reader_ =
       std::ranges::any_of(sessions_, [](const Session& session) { return session.max_backlog == 0; });
   has_readers_ = !sessions_.empty();
+  seconds_per_byte_ =
+      sessions_.empty()
+          ? 0
+          : std::ranges::max_element(sessions_, {}, &Session::seconds_per_byte)->seconds_per_byte;
 }
 
 void Uploads::begin(std::string snapshot, std::uint64_t max_backlog) {
@@ -133,6 +140,8 @@ void Uploads::begin(std::string snapshot, std::uint64_t max_backlog) {
   for (Session& session : sessions_) {
     if (session.max_backlog > 0) continue;
     session.add(message);
+    session.snapshot_bytes = session.end;
+    session.began = base::SteadyClock().now();
     session.max_backlog = session.end + max_backlog;
   }
   has_new_reader_ = false;
@@ -252,7 +261,7 @@ void Download::deliver() {
   if (!bytes.empty()) {
     records_since_mark_ += has_snapshot_ ? 1 : 0;
     try {
-      receive_(std::move(bytes), !has_snapshot_);
+      receive_(std::move(bytes));
     } catch (const InvalidArgument&) {
       has_failed_ = true;
     }

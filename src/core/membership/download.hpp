@@ -37,6 +37,10 @@ class Uploads : private base::NonCopyable {
 
   bool has_readers() const { return has_readers_.load(std::memory_order_relaxed); }
 
+  /// The time that the slowest reader needs for a byte of its snapshot. It is 0 unless one has taken long
+  /// enough to tell. It takes no lock.
+  double seconds_per_byte() const { return seconds_per_byte_.load(std::memory_order_relaxed); }
+
   /// Gives the waiting readers their snapshot. One that falls more than `max_backlog` bytes behind is
   /// dropped.
   void begin(std::string snapshot, std::uint64_t max_backlog);
@@ -55,6 +59,9 @@ class Uploads : private base::NonCopyable {
     std::uint64_t sent = 0;
     std::uint64_t end = 0;
     std::uint64_t max_backlog = 0;  ///< 0 before the snapshot
+    std::uint64_t snapshot_bytes = 0;
+    Seconds began{0};  ///< when the snapshot was added
+    double seconds_per_byte = 0;
     std::uint64_t marks = 0;
     bool is_over = false;
 
@@ -70,6 +77,7 @@ class Uploads : private base::NonCopyable {
   const Seconds lifetime_;
   std::atomic<bool> has_new_reader_ = false;
   std::atomic<bool> has_readers_ = false;
+  std::atomic<double> seconds_per_byte_ = 0;
   std::mutex mutex_;
   std::list<std::pair<std::unique_ptr<net::Stream>, Seconds>>
       unassigned_;  ///< with the time of their arrival
@@ -79,8 +87,8 @@ class Uploads : private base::NonCopyable {
 /// The reader's side of one session.
 class Download : private base::NonCopyable {
  public:
-  /// Gets each message. `is_snapshot` is true for the first one. It may throw InvalidArgument to give up.
-  using Receiver = std::function<void(std::string message, bool is_snapshot)>;
+  /// Gets each message. It may throw InvalidArgument to give up.
+  using Receiver = std::function<void(std::string message)>;
 
   /// `credentials` have the name of the source as their token. After `patience` without a byte, it connects
   /// again.

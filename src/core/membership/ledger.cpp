@@ -1,6 +1,7 @@
 #include "membership/ledger.hpp"
 
 #include <algorithm>
+#include <tuple>
 #include <utility>
 
 #include "base/error.hpp"
@@ -38,27 +39,30 @@ std::string root_key(std::size_t number) {
   return fmt::format("root/{}", number);
 }
 
-Position decode_root(std::size_t number, const std::string& encoded) {
-  try {
-    const auto [prefix, generation] = base::Json::parse(encoded).get<std::pair<std::string, std::uint64_t>>();
-    return {.root = number, .prefix = prefix, .generation = generation};
-  } catch (const base::Json::Error& error) {
-    base::fail<SystemError>("the store has an invalid root: {}", error.what());
-  }
-}
-
 std::string decision_key(const Position& position, std::uint64_t generation) {
   return fmt::format("{}/{}/decision", position.prefix, generation);
+}
+
+std::optional<Decision> successor_in(const std::string& value, const Position& from) {
+  Decision next = Decision::decode(value);
+  return next.may_follow(from.decision) ? std::optional(std::move(next)) : std::nullopt;
+}
+
+/// Which of two live runs keeps the store. A lineage meets itself only if a writer has shown its ranks two
+/// decisions for one generation.
+bool has_priority(const Position& one, const Position& other) {
+  return std::tie(one.decision.lineage, other.generation, one.decision.token) <
+         std::tie(other.decision.lineage, one.generation, other.decision.token);
 }
 
 }  // namespace
 
 std::string Position::key(std::string_view name) const {
-  return fmt::format("{}/{}/{}", prefix, generation, name);
+  return fmt::format("{}/{}/{:x}/{}", prefix, generation, decision.lineage, name);
 }
 
 std::string Position::next_key(std::string_view name) const {
-  return fmt::format("{}/{}/{}", prefix, generation + 1, name);
+  return fmt::format("{}/{}/{:x}/{}", prefix, generation + 1, decision.lineage, name);
 }
 
 Ledger::Ledger(std::shared_ptr<Store> store, std::optional<net::PreSharedKey> secret, base::Log log)
@@ -126,8 +130,20 @@ void Ledger::require_same_header() {
 
 // ---- Roots
 
-std::vector<Position> Ledger::read_roots() {
-  std::vector<Position> roots;
+Ledger::Root Ledger::decode_root(std::size_t number, const std::string& encoded) {
+  try {
+    const base::Json fields = base::Json::parse(encoded);
+    return {{.root = number,
+             .prefix = fields.at("prefix").get<std::string>(),
+             .generation = fields.at("generation").get<std::uint64_t>()},
+            fields.at("overrules").get<std::uint64_t>()};
+  } catch (const base::Json::Error& error) {
+    base::fail<SystemError>("the store has an invalid root: {}", error.what());
+  }
+}
+
+std::vector<Ledger::Root> Ledger::read_roots() {
+  std::vector<Root> roots;
   for (;;) {
     for (const auto& value : find_all({root_key(roots.size()), root_key(roots.size() + 1)})) {
       if (!value) return roots;
@@ -136,15 +152,19 @@ std::vector<Position> Ledger::read_roots() {
   }
 }
 
-void Ledger::add_root(std::size_t number, const Position& position) {
-  propose(root_key(number), base::Json(std::pair(position.prefix, position.generation)).dump());
+void Ledger::add_root(std::size_t number, const Root& root) {
+  propose(root_key(number), base::Json{{"prefix", root.start.prefix},
+                                       {"generation", root.start.generation},
+                                       {"overrules", root.overruled_lineage}}
+                                .dump());
 }
 
 // Generations have no gaps, so a galloping search finds the last: the stride doubles until a key is missing,
 // and then halves.
 Position Ledger::follow(Position position) {
-  std::optional<std::string> found =
-      position.generation > 0 ? find_all({position.key("decision")}).front() : std::nullopt;
+  std::optional<std::string> found = position.generation > 0
+                                         ? find_all({decision_key(position, position.generation)}).front()
+                                         : std::nullopt;
   bool is_galloping = true;
   for (std::uint64_t stride = 1; stride > 0; stride = is_galloping ? 2 * stride : stride / 2) {
     std::optional<std::string> value =
@@ -161,44 +181,51 @@ Position Ledger::follow(Position position) {
 Position Ledger::locate(const Position& known, bool is_rank) {
   constexpr int max_attempts = 4;
   for (int attempt = 0; attempt < max_attempts; ++attempt) {
-    const std::vector<Position> roots = read_roots();
+    const std::vector<Root> roots = read_roots();
     if (roots.empty() && !is_rank) {
       if (known.prefix.empty()) require_same_header();
-      add_root(0, {.prefix = net::make_token().substr(0, prefix_size)});
+      add_root(0, {{.prefix = net::make_token().substr(0, prefix_size)}});
       continue;
     }
+    std::uint64_t other_lineage = 0;
     if (!roots.empty()) {
-      Position newest = follow(roots.back());
-      const bool has_decision = !newest.decision.token.empty();
-      if (!is_rank && !has_decision && newest.generation > 0) break;  // its ranks will write it again
-      if (!is_rank || newest.decision.token == known.decision.token) return newest;
-      // Under the same prefix, the run has simply gone on. Another prefix wins if it was added after ours, or
-      // if the ranks of a generation at least as new have written it.
-      const bool follows_ours = std::ranges::count(roots, known.prefix, &Position::prefix) > 0;
-      const bool is_restored = roots.back().generation > 0;
-      const bool is_ahead = newest.prefix == known.prefix
-                                ? newest.generation > known.generation
-                                : follows_ours || (is_restored && newest.generation >= known.generation);
-      if (has_decision && is_ahead) return newest;
+      Position newest = follow(roots.back().start);
+      const Decision& found = newest.decision;
+      if (!is_rank && found.token.empty() && newest.generation > 0) break;  // its ranks will write it again
+      if (!is_rank || found.token == known.decision.token || newest.follows(known)) return newest;
+      const bool has_answered =
+          !found.token.empty() && roots.back().overruled_lineage == known.decision.lineage;
+      if (has_answered && has_priority(newest, known)) return newest;
+      other_lineage = found.lineage;
     }
     // All ranks derive the same prefix, so it does not matter how many of them do this.
     Position copy = known;
     copy.prefix = checksum_of(known.decision.token);
-    propose(copy.key("decision"), known.decision.encode());
-    if (roots.empty() || roots.back().prefix != copy.prefix) add_root(roots.size(), copy);
+    propose(decision_key(copy, copy.generation), known.decision.encode());
+    if (roots.empty() || roots.back().start.prefix != copy.prefix)
+      add_root(roots.size(), {copy, other_lineage});
     log_(base::Level::warning,
          "the store has lost the keys of this run; generation {} is written to it again", known.generation);
   }
   throw SystemError("the store keeps losing the keys of this run");
 }
 
+std::optional<Decision> Ledger::decide(const Position& from, const Decision& proposal) {
+  return successor_in(propose(decision_key(from, from.generation + 1), proposal.encode()), from);
+}
+
 Ledger::View Ledger::look(const Position& from, std::vector<std::string> keys) {
   const std::size_t count = keys.size();
-  keys.insert(keys.end(), {root_key(from.root), root_key(from.root + 1), from.next_key("decision")});
+  keys.insert(keys.end(),
+              {root_key(from.root), root_key(from.root + 1), decision_key(from, from.generation + 1)});
   Values values = find_all(keys);
-  View view{.is_intact = values[count] && decode_root(from.root, *values[count]).prefix == from.prefix &&
+  View view{.is_intact = values[count] &&
+                         decode_root(from.root, *values[count]).start.prefix == from.prefix &&
                          !values[count + 1]};
-  if (view.is_intact && values.back()) view.next = Decision::decode(*values.back());
+  if (view.is_intact && values.back()) {
+    view.next = successor_in(*values.back(), from);
+    view.is_intact = view.next.has_value();
+  }
   values.resize(count);
   view.values = std::move(values);
   return view;

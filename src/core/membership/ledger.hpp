@@ -22,6 +22,11 @@ struct Position {
   std::uint64_t generation = 0;
   Decision decision = {};
 
+  /// Whether the run has gone on from another position to this one.
+  bool follows(const Position& earlier) const {
+    return generation > earlier.generation && decision.may_follow(earlier.decision);
+  }
+
   /// A key of this generation.
   std::string key(std::string_view name) const;
   /// A key of the roll call that ends this generation.
@@ -35,18 +40,24 @@ struct Position {
 /// checksum. A key K whose value is not valid counts as unset, and K~1, K~2, … take its place in turn. So a
 /// stranger can make readers and writers take longer, but all of them still agree on the first valid value.
 ///
-/// **Roots.** root/0, root/1, … each name a random prefix and a generation, and the last root counts. All
-/// other keys begin with that prefix, so the signed values of an earlier run cannot be replayed. Normally
-/// there is only one root. If the ranks of a generation can no longer find it from the last root, they copy
-/// their decision to a new prefix, and add a root for that. A second run that has begun meanwhile sees the
-/// new root, and gives way.
+/// **Roots.** root/0, root/1, … each name a prefix for all other keys and a generation, and the last root
+/// counts. Normally there is only one. If the ranks of a generation can no longer find it from the last root,
+/// they copy their decision to a new prefix, and add a root for that.
+///
+/// **Replays.** A signature does not show that a value is new. So a rank gives up its decision only for one
+/// that names its lineage, which no earlier run could know:
+/// - a later generation of that lineage, or of the one that has taken over from it;
+/// - that of an older lineage whose root says that it overrules this one. This settles a contest between two
+///   live runs, as when a second one has begun in an emptied store. Each overrules a root that it does not
+///   know, and the younger gives way when the older has answered. A replayed run never answers.
+/// Keys other than those of decisions contain the lineage too.
 class Ledger {
  public:
   using Values = std::vector<std::optional<std::string>>;
 
   /// What one request shows from a position.
   struct View {
-    bool is_intact = true;              ///< if false, the root is gone or superseded; call locate()
+    bool is_intact = true;  ///< if false, the position is no longer that of the store; call locate()
     std::optional<Decision> next = {};  ///< the decision that follows
     Values values = {};                 ///< of the keys that were asked for
   };
@@ -60,8 +71,17 @@ class Ledger {
   View look(const Position& from, std::vector<std::string> keys);
   /// See Store::propose().
   std::string propose(const std::string& key, const std::string& value);
+  /// Proposes the decision that follows a position, and returns the one that counts. If it returns nothing,
+  /// call locate().
+  std::optional<Decision> decide(const Position& from, const Decision& proposal);
 
  private:
+  struct Root {
+    Position start;                       ///< without a decision
+    std::uint64_t overruled_lineage = 0;  ///< 0 if none
+  };
+
+  static Root decode_root(std::size_t number, const std::string& encoded);
   Values find_all(const std::vector<std::string>& keys);
   std::string signed_text(const std::string& key, std::string_view content) const;
   std::string sign(const std::string& key, const std::string& content) const;
@@ -69,9 +89,8 @@ class Ledger {
   std::optional<std::string> verify(const std::string& key, const std::string& stored) const;
   void require_same_header();
 
-  /// Returns the roots, as positions without decisions.
-  std::vector<Position> read_roots();
-  void add_root(std::size_t number, const Position& position);
+  std::vector<Root> read_roots();
+  void add_root(std::size_t number, const Root& root);
   /// Advances from a root to the newest decision under it.
   Position follow(Position position);
 

@@ -31,12 +31,14 @@
 //   of them has answered, G - 1 cannot complete a new collective. If none answers, newcomers take over only
 //   when no rank gives a sign of life, neither directly nor in the store. A rank that was merely cut off from
 //   both is then aborted by its watcher, as soon as that can read the decision.
+// - A rank follows only decisions that were made with knowledge of its lineage; see Ledger.
 // - Rank 0 has the highest step of its generation, so the other ranks can take their state from it.
 // - Timeouts and probes only influence what is proposed, and when. A wrong guess can cost time or exclude a
 //   healthy process, but processes never disagree about who is in a generation.
 #include "membership/member.hpp"
 
 #include <algorithm>
+#include <chrono>
 #include <cmath>
 #include <utility>
 
@@ -99,6 +101,11 @@ const MembershipOptions& checked(const std::shared_ptr<Store>& store, const Memb
                   "invalid Membership timeout of {} s: expected a positive number, or 0 for the default",
                   limit);
   return options;
+}
+
+std::uint64_t nanoseconds_since_1970() {
+  return static_cast<std::uint64_t>(
+      std::chrono::nanoseconds(std::chrono::system_clock::now().time_since_epoch()).count());
 }
 
 /// How often a roll call probes a process that has not answered. All processes do so, hence the growth.
@@ -220,14 +227,17 @@ bool Member::end(bool is_complete) {
   last.decision = {.kind = is_complete ? Decision::Kind::complete : Decision::Kind::stopped,
                    .identity = identity_,
                    .token = net::make_token(),
-                   .run_id = run_id()};
+                   .run_id = run_id(),
+                   .lineage = decision().lineage,
+                   .previous_lineage = decision().previous_lineage};
   try {
     last.decision = with_retries(
         [&] {
           const Position found =
               ledger_.look(position_, {}).is_intact ? position_ : ledger_.locate(position_, true);
           if (found.decision.token != decision().token) return found.decision;
-          return Decision::decode(ledger_.propose(found.next_key("decision"), last.decision.encode()));
+          std::optional<Decision> next = ledger_.decide(found, last.decision);
+          return next ? std::move(*next) : throw SystemError("the store has a decision of another run");
         },
         network_.host_timeout / 4);
   } catch (const TimeoutError& error) {
@@ -272,12 +282,12 @@ void Member::catch_up() {
               "store can join this run, "
               "read its model or end it; see SECURITY.md");
   Position found = with_retries([&] { return ledger_.locate(position_, is_rank()); });
-  const bool is_known_end = !has_ended_ && found.decision.token == decision().token;
+  const bool is_sequel = found.follows(position_);
   adopt(std::move(found));
   // An end that was already in the store at startup belongs to an earlier run. It applies to this process
-  // only if that run completed the same work.
+  // only if that run completed the same work. A later one applies only to the run that it follows.
   const bool is_other_run = decision().kind == Decision::Kind::stopped || decision().identity != identity_;
-  if (is_known_end || (is_first_read && is_other_run)) has_ended_ = status_.is_complete = false;
+  if (is_first_read ? is_other_run : !is_sequel) has_ended_ = status_.is_complete = false;
 }
 
 void Member::require_same_run(const std::string& identity, std::uint64_t run_id) const {
@@ -323,7 +333,8 @@ Member::Opening Member::await_admission() {
     if (verdict == Admission::Verdict::welcome) {
       blocked_since.reset();
       // If too few ranks are left, nobody trains, so there is nothing to interrupt or to follow.
-      const bool is_needed = std::ssize(admission.reachable_ranks()) < rules_.min_ranks;
+      const bool is_needed = std::ssize(admission.reachable_ranks()) <
+                             std::min<std::ptrdiff_t>(rules_.min_ranks, std::ssize(decision().ranks));
       const bool has_room = !is_full || admission.has_roll_call();
       if (is_needed || (has_room && clock_.now() >= not_before && has_downloaded(admission)))
         return Opening::beside_ranks;
@@ -518,7 +529,10 @@ bool Member::take_part_in_roll_call(bool are_ranks_gone) {
     if (std::optional<Decision> proposal = is_over ? call.decide(rules_) : std::nullopt) {
       proposal->token = net::make_token();
       if (proposal->run_id == 0) proposal->run_id = base::hash_string(net::make_token()) >> 1U | 1U;
-      conclude(call, Decision::decode(propose(position_.next_key("decision"), proposal->encode())));
+      if (proposal->lineage == 0) proposal->lineage = nanoseconds_since_1970();
+      std::optional<Decision> next = with_retries([&] { return ledger_.decide(position_, *proposal); });
+      if (!next) continue;  // the next look finds that the store is not intact
+      conclude(call, std::move(*next));
       return true;
     }
     if (is_over && call.waited > rules_.max_wait)

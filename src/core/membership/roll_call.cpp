@@ -169,6 +169,7 @@ std::string Decision::encode() const {
   return Json{{"kind", static_cast<int>(kind)},
               {"token", token},
               {"run", run_id},
+              {"lineages", {lineage, previous_lineage}},
               {"identity", identity},
               {"ranks", encode_all(ranks)},
               {"spares", encode_all(spares)}}
@@ -182,10 +183,14 @@ Decision Decision::decode(const std::string& encoded) {
     const bool is_generation = kind == static_cast<unsigned>(Kind::generation);
     const bool has_ranks = fields.at("ranks").size() > 0;
     if (!is_known_kind || is_generation != has_ranks) throw Json::Error("no decision");
+    const auto [lineage, previous_lineage] =
+        fields.at("lineages").get<std::pair<std::uint64_t, std::uint64_t>>();
     return Decision{.kind = static_cast<Kind>(kind),
                     .identity = fields.at("identity").get<std::string>(),
                     .token = token_in(fields.at("token")),
                     .run_id = fields.at("run").get<std::uint64_t>(),
+                    .lineage = lineage,
+                    .previous_lineage = previous_lineage,
                     .ranks = decode_all(fields.at("ranks")),
                     .spares = decode_all(fields.at("spares"))};
   });
@@ -248,7 +253,9 @@ std::optional<Decision> RollCall::decide(const Rules& rules) const {
   if (living.empty()) return std::nullopt;
   const bool is_live = std::ranges::any_of(living, was_rank);
   Decision decision{.kind = Decision::Kind::generation,
-                    .identity = is_live ? previous.identity : living.front().identity};
+                    .identity = is_live ? previous.identity : living.front().identity,
+                    .lineage = is_live ? previous.lineage : 0,
+                    .previous_lineage = is_live ? previous.previous_lineage : previous.lineage};
   std::erase_if(living, [&](const Entry& entry) { return entry.identity != decision.identity; });
   if (living.empty()) return std::nullopt;
   choose_run(decision, living, previous, is_live);

@@ -51,12 +51,21 @@ struct Decision {
 
   Kind kind = Kind::stopped;  ///< by default, as before the first generation
   std::string identity = {};
-  std::string token = {};         ///< random; it identifies the decision, and admits ranks to its group
-  std::uint64_t run_id = 0;       ///< random; it stays the same for as long as the model is handed on
-  std::vector<Entry> ranks = {};  ///< without their identities
+  std::string token = {};    ///< random; it identifies the decision, and admits ranks to its group
+  std::uint64_t run_id = 0;  ///< random; it stays the same for as long as the model is handed on
+  /// A *lineage* is a sequence of generations of which each has a rank of the one before. Its ID is the time
+  /// at which it began, in nanoseconds since 1970, so no value that was signed earlier can contain it.
+  std::uint64_t lineage = 0;
+  std::uint64_t previous_lineage = 0;  ///< the one that was in the store when this one began; 0 if none
+  std::vector<Entry> ranks = {};       ///< without their identities
   std::vector<Entry> spares = {};
 
   std::optional<Rank> rank_of(const std::string& name) const;
+
+  /// Whether this decision can come after another one. One that is replayed from an earlier run cannot.
+  bool may_follow(const Decision& earlier) const {
+    return lineage == earlier.lineage || previous_lineage == earlier.lineage;
+  }
 
   std::string encode() const;
   /// Throws InvalidArgument if encode() has not written the string.
@@ -103,7 +112,7 @@ struct RollCall {
   ///
   /// A live run keeps its ID. Otherwise the run takes that of its newest state. Processes with the state of
   /// another run are excluded, and a state of unknown origin counts only if no better one is there. The
-  /// caller fills in Decision::token, and Decision::run_id if it is 0.
+  /// caller fills in Decision::token, and Decision::run_id and Decision::lineage if they are 0.
   std::optional<Decision> decide(const Rules& rules) const;
 };
 

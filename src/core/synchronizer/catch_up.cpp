@@ -87,8 +87,13 @@ methods::Center::Options options_in(const State& record) {
 }  // namespace
 
 void upload_snapshot(const Run& run, const State& method) {
-  run.uploads->begin(center_in(method).encode(),
-                     max_backlog_in_models * run.parameters.size() * sizeof(float));
+  State snapshot = center_in(method);
+  if (snapshot.empty()) snapshot.set_array(std::string(methods::center_name), run.parameters.read_all());
+  run.uploads->begin(snapshot.encode(), max_backlog_in_models * run.parameters.size() * sizeof(float));
+}
+
+void upload_first_center(const Run& run, const State& method) {
+  if (run.uploads != nullptr && run.uploads->has_readers()) run.uploads->append(center_in(method).encode());
 }
 
 void upload_mean(const Run& run, const methods::Center& center, std::span<const float> mean) {
@@ -98,9 +103,12 @@ void upload_mean(const Run& run, const methods::Center& center, std::span<const 
   run.uploads->append(record.encode());
 }
 
-void upload_changes(const Run& run, const methods::Center& center, const FragmentSum& fragment,
+void upload_changes(Run& run, const methods::Center& center, const FragmentSum& fragment,
                     std::span<const float> sum, double divisor, const methods::Center::Exchange& exchange) {
-  if (!is_followed(run, center)) return;
+  // Of two ranks, no pair survives a failure. Without a codec, a record is no smaller than the fragment.
+  const bool is_kept =
+      run.is_elastic && run.world.size() > 2 && !run.codec.empty() && is_worth_downloading(run);
+  if (!is_kept && !is_followed(run, center)) return;
   State record = record_for(center, fragment.range().first, sum.size());
   record.set_real("divisor", divisor);
   record.set_real("replicas", exchange.replicas);
@@ -124,14 +132,24 @@ void upload_changes(const Run& run, const methods::Center& center, const Fragmen
     record.set_array("encoded", std::move(encoded));
   }
   record.set_array("correction", correction_of(decoded, sum));
-  run.uploads->append(record.encode());
+  std::string message = record.encode();
+  if (is_followed(run, center)) run.uploads->append(message);
+  if (is_kept) run.last_merge = {run.version, std::move(message)};
 }
 
-void CatchUp::receive(std::string message, bool is_snapshot) {
-  if (is_snapshot) take_center();
+State center_after(std::string record, const State& center, std::size_t parameters) {
+  CatchUp catch_up(parameters, center);
+  catch_up.receive(std::move(record));
+  return catch_up.take_center();
+}
+
+void CatchUp::receive(std::string message) {
   const State record = State::decode(std::move(message), "the download of the center");
-  if (is_snapshot) snapshot_ = record;
-  if (is_snapshot || (snapshot_.empty() && !center_)) return;
+  if (record.contains(methods::center_name)) {
+    center_.reset();
+    snapshot_ = record;
+    return;
+  }
   const std::uint64_t first = record.integer("first");
   const std::uint64_t count = record.integer("count");
   base::require(count <= parameters_ && first <= parameters_ - count, "a record exceeds the model");

@@ -4,6 +4,7 @@
 #include <optional>
 #include <span>
 #include <string>
+#include <utility>
 
 #include "methods/policies/policy.hpp"
 #include "synchronizer/stepper.hpp"
@@ -28,21 +29,28 @@ inline bool is_worth_downloading(const Run& run) {
   return run.parameters.size() > std::size_t{1} << 17U;  // 2 MB with Adam
 }
 
-/// The source's side. `method` is the state of the method; it may have no center.
+/// The source's side. `method` is the state of the method. If that has no center, as in a plan of `auto` with
+/// bsp, the snapshot has the parameters, only so that the newcomer's link is measured.
 void upload_snapshot(const Run& run, const State& method);
-/// Call these before Center::merge() and Center::move_by(). They do nothing unless a newcomer follows this
-/// rank. `sum` is the result of `fragment`, and not yet divided.
+/// Gives the newcomers that follow this rank a new snapshot, since the run has just got a center.
+void upload_first_center(const Run& run, const State& method);
+/// Call these before Center::merge() and Center::move_by(). `sum` is the result of `fragment`, and not yet
+/// divided. They make a record only if a newcomer follows this rank, or for Run::last_merge.
 void upload_mean(const Run& run, const methods::Center& center, std::span<const float> mean);
-void upload_changes(const Run& run, const methods::Center& center, const FragmentSum& fragment,
+void upload_changes(Run& run, const methods::Center& center, const FragmentSum& fragment,
                     std::span<const float> sum, double divisor, const methods::Center::Exchange& exchange);
+
+/// Returns the entries of a center, as save_center() writes them, after the exchange of a record.
+State center_after(std::string record, const State& center, std::size_t parameters);
 
 /// The newcomer's side.
 class CatchUp {
  public:
-  explicit CatchUp(std::size_t parameters) : parameters_(parameters) {}
+  explicit CatchUp(std::size_t parameters, State snapshot = {})
+      : parameters_(parameters), snapshot_(std::move(snapshot)) {}
 
   /// Throws InvalidArgument if the message is damaged.
-  void receive(std::string message, bool is_snapshot);
+  void receive(std::string message);
   /// Returns the entries that save_center() would write on the source, or none, and forgets them.
   State take_center();
 

@@ -232,7 +232,7 @@ void ChangeExchange::merge() {
     part.sent_at = flight.sent_at;
   }
   ++part.exchanges;
-  run_.count_exchange({}, distance, flight.began);
+  run_.count_exchange({}, distance, ExchangeStart{flight.sent_at, flight.began.value_or(run_.call_began)});
   check_.record(flight.fragment, flight.reports, is_sound);
   check_.warn_of_bad(flight.reports, is_sound, flight.sent_at);
   const auto own = static_cast<std::size_t>(run_.world.rank());

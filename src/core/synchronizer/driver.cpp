@@ -194,7 +194,7 @@ std::pair<State, State> Driver::save_run() {
   State own_method;
   const bool is_at_phase_switch = stepper_ && run_.step > 0 && run_.step == phase_->first_step;
   if (is_at_phase_switch) own_method.set_integer(phase_has_begun, 1);
-  if (run_.is_elastic) own_method.set_integer(merges_name, run_.merges);
+  if (run_.is_elastic) own_method.set_integer(version_name, run_.version);
   if (stepper_ && run_.is_elastic) stepper_->save_portable(common_method, own_method);
   if (stepper_ && !run_.is_elastic) stepper_->save(common_method, own_method);
   State common;
@@ -271,7 +271,7 @@ void Driver::restore(const State& saved) {
     run_.replicas = state.integer("ranks_differ") != 0 ? Replicas::parameters_differ : Replicas::identical;
     run_.has_codec_state = !run_.options.reducer.codec.empty() || !gathered.empty() || !local.empty();
     const State method = state.part(method_prefix);
-    run_.merges = method.find_integer(merges_name).value_or(0);
+    run_.version = method.find_integer(version_name).value_or(run_.step);
     create_stepper(!method.contains(phase_has_begun));
     stepper_->restore(method);
     restore_codec(gathered, local);

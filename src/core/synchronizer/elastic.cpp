@@ -47,9 +47,8 @@ Elastic::Elastic(Membership& members, std::vector<Synchronizer::Tensor> tensors,
   members_.add_identity(identity_of(driver_->run()));
   if (methods::is_bsp(driver_->phases()) || !is_worth_downloading(driver_->run())) return;
   catch_up_ = std::make_shared<CatchUp>(driver_->run().parameters.size());
-  member_.download_before_joining([catch_up = catch_up_](std::string message, bool is_snapshot) {
-    catch_up->receive(std::move(message), is_snapshot);
-  });
+  member_.download_before_joining(
+      [catch_up = catch_up_](std::string message) { catch_up->receive(std::move(message)); });
 }
 
 Elastic::~Elastic() {
@@ -221,6 +220,7 @@ void Elastic::regroup() {
   driver_->require_own_model("next()");
   if (!has_failed_) survives([&] { driver_->drain(); });
   State own = driver_->save_portable();
+  const LastMerge last_merge = driver_->run().last_merge;
   meeting_.reset();
   try {
     for (bool has_entered = false; !has_entered;) {
@@ -237,7 +237,7 @@ void Elastic::regroup() {
             "the run has ended without this process, which has the model of step {}; take the result from "
             "another process, or use a new store for a new run",
             own.integer("step"));
-      has_entered = survives([&] { enter(*group, own); });
+      has_entered = survives([&] { enter(*group, own, last_merge); });
     }
   } catch (...) {
     // Keep the state in a solo Driver, so that the program can still save a checkpoint.
@@ -249,14 +249,16 @@ void Elastic::regroup() {
   }
 }
 
-void Elastic::enter(Communicator& group, State& own) {
+void Elastic::enter(Communicator& group, State& own, const LastMerge& last_merge) {
   member_.complete_download();
   const State downloaded = catch_up_ ? catch_up_->take_center() : State();
   create_driver(group);
   driver_->set_uploads(member_.uploads());
-  const Transfer transfer =
-      transfer_state(driver_->run(), own,
-                     {.counts = member_.state_counts(), .is_ending = is_ending_, .downloaded = downloaded});
+  const Transfer transfer = transfer_state(driver_->run(), own,
+                                           {.counts = member_.state_counts(),
+                                            .is_ending = is_ending_,
+                                            .downloaded = downloaded,
+                                            .last_merge = last_merge});
   own.set_integer(run_id_name, member_.run_id());
   member_.resume_run(member_.run_id());
   past_statistics_.sent_bytes += transfer.sent_bytes;

@@ -71,7 +71,7 @@ class Elastic : private base::NonCopyable {
 
   /// Leaves the generation, if there is one, and continues in the next.
   void regroup();
-  void enter(Communicator& group, State& own);
+  void enter(Communicator& group, State& own, const LastMerge& last_merge);
   /// Replaces the Driver by one without a state.
   void create_driver(Communicator& group);
   void drop_driver();

@@ -15,8 +15,10 @@
 #include "base/error.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/internal.hpp"
+#include "membership/download.hpp"
 #include "reducer/buckets.hpp"
 #include "reducer/cost.hpp"
+#include "synchronizer/catch_up.hpp"
 #include "synchronizer/fragment_sum.hpp"
 #include "synchronizer/stepper.hpp"
 #include "tutti/catalog.hpp"
@@ -131,6 +133,9 @@ class Watch {
 /// time. All ranks read a vote after the same step. Rank 0 then decides, and writes a new plan to the
 /// journal.
 ///
+/// **A newcomer** that downloads from a rank counts with its link already. So a slow one makes the run leave
+/// bsp, which has no center to download, and choose exchanges that are small enough for it to catch up.
+///
 /// **A change of plan** merges what is in flight, and keeps center, outer momentum and residuals.
 class PlanningStepper final : public Stepper {
  public:
@@ -228,11 +233,18 @@ class PlanningStepper final : public Stepper {
     watch_->update();
     // These ranks have not been measured yet, since they have restored their plan.
     if (!reviewed_at_) return run_.timer.step_time() > Seconds(0);
+    if (newcomer_seconds_per_byte() > 2 * seconds_per_byte_) return true;
     // Reviews take at most a fifth of the time while ranks wait, and otherwise a hundredth.
     constexpr Seconds min_idle_interval{10};
     const Seconds age = run_.clock.now() - *reviewed_at_;
     if (watch_->exceeds(policy_.overhead)) return age > 4 * review_time_;
     return age > std::max(100 * review_time_, min_idle_interval) && run_.statistics.plan != "bsp";
+  }
+
+  /// It counts as slower than it is, since a newcomer needs most of its link to catch up.
+  double newcomer_seconds_per_byte() const {
+    constexpr double reserve = 3;
+    return run_.uploads != nullptr ? reserve * run_.uploads->seconds_per_byte() : 0;
   }
 
   void review(bool has_data) {
@@ -242,6 +254,13 @@ class PlanningStepper final : public Stepper {
     if (job.step_seconds.empty()) return;
     const Seconds begin = run_.clock.now();
     measure_link(run_, job);
+    if (run_.is_elastic) {
+      double newcomers = newcomer_seconds_per_byte();
+      run_.world.allreduce(newcomers, Op::max, {.name = "links of newcomers"});
+      job.seconds_per_byte = std::max(job.seconds_per_byte, newcomers);
+      job.may_be_sparse = newcomers == 0;
+    }
+    seconds_per_byte_ = job.seconds_per_byte;
     double overhead = !has_data ? std::numeric_limits<double>::infinity() : watch_ ? watch_->overhead() : 0;
     run_.world.allreduce(overhead, Op::min, {.name = "overhead"});
     const std::string plan =
@@ -337,6 +356,7 @@ class PlanningStepper final : public Stepper {
     if (plan == run_.statistics.plan) return;
     State method;
     State residuals;
+    const bool had_no_center = gradient_reducer() != nullptr;
     if (Reducer* const reducer = gradient_reducer()) {
       if (run_.has_codec_state) residuals = reducer->save_local();
       make_replicas_equal(run_, has_data);
@@ -349,6 +369,10 @@ class PlanningStepper final : public Stepper {
     stepper_->restore(method);
     if (Reducer* const reducer = gradient_reducer(); reducer != nullptr && !residuals.empty())
       reducer->restore_local(residuals);
+    if (had_no_center && gradient_reducer() == nullptr && run_.is_elastic) {
+      stepper_->save_portable(method, method);
+      upload_first_center(run_, method);
+    }
     run_.journal(plan_journal_line(run_.step, plan));
     // The plan is no warning, but whoever sees those should see it.
     if (run_.world.rank() == 0 && collectives::log_of(run_.world).is_enabled(base::Level::warning))
@@ -384,7 +408,8 @@ class PlanningStepper final : public Stepper {
   std::optional<Seconds> reviewed_at_;
   std::uint64_t reviewed_step_ = 0;
   Seconds review_time_{0};
-  int doubts_ = 0;  ///< on rank 0; see has_lasted()
+  double seconds_per_byte_ = 0;  ///< of the last review
+  int doubts_ = 0;               ///< on rank 0; see has_lasted()
 };
 
 }  // namespace

@@ -119,25 +119,40 @@ void Site::set_batch_size(std::uint64_t own, std::uint64_t global) {
   batch_size_ = {own, global};
 }
 
-void Site::reduce_gradient() {
-  std::array<std::uint64_t, 2> sums{batch_size_ ? batch_size_->first : 0,
-                                    std::exchange(wants_stop_, false) ? 1U : 0U};
-  Work counting = steps_.allreduce_async(sums, Op::sum, {.name = "samples of a site"});
+Rank Site::meet(bool has_data, bool finishes) {
+  std::array<std::uint64_t, 4> sums{has_data ? 1U : 0U, has_data && batch_size_ ? batch_size_->first : 0,
+                                    std::exchange(wants_stop_, false) ? 1U : 0U, finishes ? 1U : 0U};
+  steps_.allreduce(sums, Op::sum, {.name = "call of a site"});
+  const auto [with_data, samples, stops, finishing] = sums;
+  if (finishing > 0 && std::cmp_less(finishing, steps_.size()))
+    base::fail<MismatchError>(
+        "{} of the {} ranks of this site have called finish(), and the others next(); call it on all ranks "
+        "when next() or next_without_data() has returned nothing",
+        finishing, steps_.size());
+  if (is_leader() && batch_size_ && with_data > 0) elastic_.set_batch_size(samples, batch_size_->second);
+  if (is_leader() && stops > 0) elastic_.request_stop();
+  return static_cast<Rank>(with_data);
+}
+
+void Site::reduce_gradient(bool has_data, Rank ranks_with_data) {
+  if (!has_data) payload().clear();
   steps_.allreduce(payload_, Op::sum, driver().run().sum_of("gradients of a site"));
-  counting.wait();
-  if (options_.reducer.op == Op::average) divide(payload().gradients(), steps_.size());
+  if (options_.reducer.op == Op::average) divide(payload().gradients(), ranks_with_data);
   if (!is_leader()) return;
-  if (batch_size_) elastic_.set_batch_size(sums[0], batch_size_->second);
-  if (sums[1] > 0) elastic_.request_stop();
   std::ranges::copy(payload().gradients(), driver().payload().gradients().begin());
   std::ranges::copy(payload().totals(), driver().payload().totals().begin());
 }
 
 std::optional<Request> Site::next(std::uint64_t until, bool has_data) {
   driver().require_own_model("next()");
+  const auto wants_gradient = [this] { return outcome_.has_request && outcome_.request.wants_gradient; };
   guarded([&] {
-    if (has_data && outcome_.has_request && outcome_.request.wants_gradient) reduce_gradient();
-    share(is_leader() ? elastic_.next(until, has_data) : std::nullopt);
+    // A rank without data adds zeros to the gradients of the others, and takes the optimizer steps with them.
+    do {
+      const Rank with_data = meet(has_data, false);
+      if (with_data > 0 && wants_gradient()) reduce_gradient(has_data, with_data);
+      share(is_leader() ? elastic_.next(until, with_data > 0) : std::nullopt);
+    } while (!has_data && wants_gradient());
   });
   return outcome_.has_request ? std::optional(outcome_.request) : std::nullopt;
 }
@@ -145,6 +160,10 @@ std::optional<Request> Site::next(std::uint64_t until, bool has_data) {
 void Site::finish() {
   driver().use_own_model();
   guarded([&] {
+    meet(false, true);
+    const Run& run = driver().run();
+    if (run.buffers.size() > 0)
+      average(steps_, run.buffers, differing_ranges(steps_, run.buffers), run.sum_of("buffers of a site"));
     if (is_leader()) elastic_.finish();
     share({});
   });

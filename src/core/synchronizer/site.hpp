@@ -17,12 +17,14 @@ namespace tutti::synchronizer {
 ///
 /// Rank 0, the *leader*, has the Elastic that joins the run. To the other members, it is a single process.
 /// Each call that may communicate has three parts:
-/// 1. If the program has computed a gradient, the site reduces it.
+/// 1. The ranks agree on the call. The site has data if any of them has, and reduces a gradient that they
+/// have computed.
 /// 2. The leader makes the call, and notes which parts of which tensors that has written. The other ranks
 ///    wait without a timeout, since the leader's own waits have limits.
 /// 3. The leader broadcasts the result, the new values, and the gradient if the call has changed it.
 ///
 /// Invariant: between calls, all ranks have the same tensors, as long as they take the same optimizer steps.
+/// Only buffers may differ, until finish() averages them.
 ///
 /// Nothing is repaired inside a site. After any error, the leader leaves the run for good, and aborts the
 /// site. The other ranks have an Elastic too, but it never joins, and only answers questions about options.
@@ -79,7 +81,9 @@ class Site : private base::NonCopyable {
   /// Runs `body`, and ends the site's part in the run if it throws.
   template <class Body>
   void guarded(const Body& body);
-  void reduce_gradient();
+  /// Begins a call, and returns how many ranks have data.
+  Rank meet(bool has_data, bool finishes);
+  void reduce_gradient(bool has_data, Rank ranks_with_data);
   void share(const std::optional<Request>& request);
   void share_news();
 

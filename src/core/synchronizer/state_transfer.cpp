@@ -20,7 +20,8 @@ namespace {
 
 /// What a rank tells the others about its state.
 struct Summary {
-  std::uint64_t merges = 0;
+  std::uint64_t version = 0;
+  std::uint64_t version_of_record = Synchronizer::forever;  ///< to which its last record applies
   std::uint64_t step = 0;
   std::uint64_t updates = 0;
   std::uint64_t ranks_differ = 0;
@@ -47,12 +48,12 @@ State counters_of(const State& method) {
 
 Summary summary_of(const Run& run, const State& state) {
   const State method = state.part(method_prefix);
-  Summary summary{.merges = method.find_integer(merges_name).value_or(0),
+  Summary summary{.version = method.find_integer(version_name).value_or(0),
                   .step = state.integer("step"),
                   .updates = state.integer("updates"),
                   .ranks_differ = state.integer("ranks_differ")};
   summary.center = hash_of_center(method);
-  std::uint64_t hash = base::mix(summary.merges) ^ summary.center;
+  std::uint64_t hash = base::mix(summary.version) ^ summary.center;
   if (summary.center != 0) {
     const std::span<const float> center = method.array<float>(methods::center_name);
     if (center.size() == run.parameters.size()) summary.distance = distance(run.parameters, 0, center);
@@ -66,19 +67,19 @@ Summary summary_of(const Run& run, const State& state) {
   return summary;
 }
 
-/// Chooses the rank whose state the others copy. Among those with the most merges, it prefers replicas near
-/// the center: if a diverged replica were copied, the ranks would agree, and none would be seen as an
+/// Chooses the rank whose state the others copy. Among those with the newest version, it prefers replicas
+/// near the center: if a diverged replica were copied, the ranks would agree, and none would be seen as an
 /// outlier.
 const Summary& choose_source(std::span<const Summary> all) {
   const auto is_near = [&](const Summary& own) {
     constexpr double max_distance_ratio = 8;
     return std::isfinite(own.distance) && std::ranges::none_of(all, [&](const Summary& other) {
-             return other.merges == own.merges && other.distance > 0 &&
+             return other.version == own.version && other.distance > 0 &&
                     own.distance > max_distance_ratio * other.distance;
            });
   };
   return *std::ranges::max_element(all, {}, [&](const Summary& each) {
-    return std::tuple(each.merges, each.step > 0, is_near(each), each.step);
+    return std::tuple(each.version, each.step > 0, is_near(each), each.step);
   });
 }
 
@@ -137,11 +138,31 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   own_summary.counters = base::hash_of(own_counters);
   own_summary.downloaded = hash_of_center(arrival.downloaded);
   own_summary.is_ending = arrival.is_ending ? 1 : 0;
-  const std::vector<Summary> all = world.allgather_value(own_summary, {.name = "state: summary"});
-  const Summary& newest = choose_source(all);
-  const auto source = static_cast<Rank>(&newest - all.data());
+  if (!arrival.last_merge.record.empty()) own_summary.version_of_record = arrival.last_merge.from_version;
+  std::vector<Summary> all = world.allgather_value(own_summary, {.name = "state: summary"});
+  const auto source = static_cast<Rank>(&choose_source(all) - all.data());
+  const Summary newest = all[static_cast<std::size_t>(source)];
+  const State own_center = center_in(method);
+
+  // An exchange may have completed on the source and failed elsewhere. Its record is much smaller than the
+  // center.
+  State downloaded = arrival.downloaded;
+  const auto lacks_last_merge = [&](const Summary& each) {
+    return each.center != 0 && each.version == newest.version_of_record;
+  };
+  if (std::ranges::any_of(all, lacks_last_merge)) {
+    std::string record =
+        collectives::broadcast_string(world, world.rank() == source ? arrival.last_merge.record : "", source);
+    if (lacks_last_merge(own_summary)) {
+      downloaded = center_after(std::move(record), own_center, run.parameters.size());
+      own_summary.downloaded = hash_of_center(downloaded);
+    }
+    all = world.allgather_value(own_summary, {.name = "state: summary"});
+  }
+
   const auto needs_state = [&](const Summary& each) {
-    return &each != &newest && (each.step == 0 || each.fingerprint != newest.fingerprint);
+    return &each != &all[static_cast<std::size_t>(source)] &&
+           (each.step == 0 || each.fingerprint != newest.fingerprint);
   };
   const auto any = [&](const auto& condition) { return std::ranges::any_of(all, condition); };
   const bool receives = needs_state(all[static_cast<std::size_t>(world.rank())]);
@@ -158,7 +179,6 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
       counters_differ ? collectives::broadcast_state(world, own_counters, source) : own_counters;
 
   Transfer transfer{.is_ending = any([](const Summary& each) { return each.is_ending != 0; })};
-  const State own_center = center_in(method);
   Received received;
   if (any(needs_state)) {
     for (const auto& [name, value] : own_center.entries()) {
@@ -181,7 +201,7 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
     next.set_integer("updates", with_replica ? newest.updates : own.integer("updates"));
     next.add(method_prefix, received.state.part(method_prefix));
     if (!with_center)
-      next.add(method_prefix, own_summary.downloaded == newest.center ? arrival.downloaded : own_center);
+      next.add(method_prefix, own_summary.downloaded == newest.center ? downloaded : own_center);
     if (!with_replica) run.parameters.write(0, next.part(method_prefix).array<float>(methods::center_name));
     for (const TensorValues& chunk : received.tensors) chunk.write();
     const std::span<const std::uint8_t> packed = received.state.array<std::uint8_t>(packed_name);

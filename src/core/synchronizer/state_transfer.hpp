@@ -11,6 +11,7 @@ struct Arrival {
   bool counts = true;      ///< false if its state is from elsewhere, so that it is a newcomer
   bool is_ending = false;  ///< whether it is in Synchronizer::finish(), or knows of a rank that is
   State downloaded = {};   ///< see CatchUp::take_center()
+  LastMerge last_merge = {};
 };
 
 struct Transfer {
@@ -22,7 +23,7 @@ struct Transfer {
 /// the tensors of `run` are this rank's state from before. They change only after the last message, so if it
 /// throws, they are still complete. Collective; if no rank needs a state, it takes one round trip.
 ///
-/// The *source* is the rank whose model includes the most exchanges, and among those the one with the highest
+/// The *source* is the rank with the highest Run::version, and among those the one with the highest
 /// step whose replica looks sound. Ranks can differ in that, because a collective that fails on some of them
 /// may complete on others. A rank keeps its own replica, optimizer and residuals if it has merged what the
 /// source has merged. In bsp, that means the same parameters. All other ranks, such as newcomers, receive the
@@ -30,7 +31,8 @@ struct Transfer {
 /// goes back.
 ///
 /// If the source has a center and the model is large, they get neither its replica nor its optimizer state,
-/// which are three quarters of the bytes with Adam. They begin at the center, which they may have downloaded.
+/// which are three quarters of the bytes with Adam. They begin at the center, which they may have downloaded,
+/// or can compute from the record of the one exchange that they lack.
 Transfer transfer_state(const Run& run, State& own, const Arrival& arrival);
 
 /// Gives all ranks what SyncOptions::pack_state returns for the final model of rank 0. Collective.

@@ -54,11 +54,11 @@ float Run::batch_fraction() const {
 }
 
 void Run::count_exchange(std::optional<double> staleness, std::optional<double> distance,
-                         std::optional<Seconds> began) {
+                         std::optional<ExchangeStart> delayed) {
   if (trace != nullptr)
-    trace->add({base::TraceCategory::exchange, "exchange", began.value_or(call_began), clock.now(),
+    trace->add({base::TraceCategory::exchange, "exchange", delayed ? delayed->time : call_began, clock.now(),
                 fmt::format(R"("step":{},"method":{})", step, base::json_string(options.method))});
-  ++merges;
+  version = std::max(version + 1, delayed ? delayed->step : step);
   ++statistics.exchanges;
   statistics.staleness = staleness;
   statistics.distance = distance;

@@ -31,6 +31,19 @@ namespace tutti::synchronizer {
 using Request = Synchronizer::Request;
 using Replicas = Synchronizer::Replicas;
 
+/// When an exchange has begun that is merged in a later call.
+struct ExchangeStart {
+  std::uint64_t step = 0;
+  Seconds time{0};
+};
+
+/// The last exchange that a rank of an elastic run has merged, for ranks on which it has failed; see
+/// catch_up.hpp.
+struct LastMerge {
+  std::uint64_t from_version = 0;  ///< Run::version before it
+  std::string record = {};         ///< empty if none was kept
+};
+
 /// What the steppers of one Synchronizer share, and hand on from phase to phase.
 struct Run : private base::NonCopyable {
   Run(Communicator& communicator, const GpuStaging& program, bool elastic);
@@ -50,10 +63,10 @@ struct Run : private base::NonCopyable {
   /// The rank under which a saved state has this process's entries. That of an elastic run fits any process.
   Rank state_owner() const { return is_elastic ? 0 : world.rank(); }
 
-  /// Counts an exchange in the statistics, and records it in the trace. It has lasted since `began`, or else
-  /// since `call_began`.
+  /// Counts an exchange in the statistics, and records it in the trace. Unless it is `delayed`, it has begun
+  /// in this call.
   void count_exchange(std::optional<double> staleness, std::optional<double> distance,
-                      std::optional<Seconds> began = {});
+                      std::optional<ExchangeStart> delayed = {});
   /// Returns the distance of the parameters from `first` on to `reference`, if SyncOptions::measures_distance
   /// is set.
   std::optional<double> distance_to(std::span<const float> reference, std::size_t first = 0) const;
@@ -79,7 +92,11 @@ struct Run : private base::NonCopyable {
   std::uint64_t updates = 0;  ///< optimizer steps so far
   std::uint64_t batch = 0;    ///< number of this rank's next batch
   std::uint64_t rounds = 0;   ///< rounds so far; each has its own number in the journal
-  std::uint64_t merges = 0;   ///< exchanges that the model includes; an elastic run counts all generations
+  /// Orders models by the last exchange that they include. It is the step of that exchange, or more if a step
+  /// has had several. So it is equal on ranks that have merged the same exchanges, and also orders
+  /// checkpoints with different histories.
+  std::uint64_t version = 0;
+  LastMerge last_merge;
   /// The step at which the current phase or the planned run ends. Steppers get an `until` capped at it.
   std::uint64_t boundary = Synchronizer::forever;
   std::string codec;     ///< that of the options, or of the current plan
@@ -157,8 +174,8 @@ inline constexpr std::string_view gathered_codec_prefix = "gathered_codec/";
 
 /// The name of Run::id in a saved state.
 inline constexpr const char* run_id_name = "run_id";
-/// The name under which the state of a method has Run::merges, in an elastic run.
-inline constexpr const char* merges_name = "merges";
+/// The name under which the state of a method has Run::version, in an elastic run.
+inline constexpr const char* version_name = "model_version";
 /// The name of the last step in which a rank has used only its own gradient. Of the integers in the state of
 /// a lockstep method, only this one differs between ranks.
 inline constexpr const char* last_own_step_name = "last_own_step";

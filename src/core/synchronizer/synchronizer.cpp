@@ -110,7 +110,8 @@ void Synchronizer::set_learning_rate(float rate) {
 
 bool Synchronizer::is_late(double wait_seconds) {
   if (impl_->site()) return false;  // no method of an elastic run gives up a gradient
-  return impl_->driver().usable("Synchronizer::is_late").is_late(wait_seconds);
+  impl_->visit([&](auto& self) { self.usable("Synchronizer::is_late"); });
+  return impl_->driver().is_late(wait_seconds);
 }
 
 void Synchronizer::request_stop() {

@@ -350,14 +350,16 @@ TEST_CASE("values that a stranger writes, copies or alters change no member") {
     return std::string(std::istreambuf_iterator<char>(stream), {});
   };
   std::string altered = contents(decision);
+  const std::uint64_t lineage = membership::Decision::decode(altered.substr(altered.find('{'))).lineage;
   altered.replace(altered.find("\"kind\":0"), 8, "\"kind\":1");
   const std::string earlier_end = contents(key_file(folder.path("earlier"), ".2.decision"));
   // Each forgery also takes the key that would replace the one before.
   for (int number = 0;
        const std::string& forged : {std::string("x"), altered, contents(decision), earlier_end}) {
     const std::string substitute = number == 0 ? "" : fmt::format("~{}", number);
-    for (const char* const key : {".2.decision", ".2.entry.0", ".2.rank.1", ".1.knock.0"})
-      std::ofstream(prefix + key + substitute) << forged;
+    for (const char* const key : {"2.decision", "2.{:x}.entry.0", "2.{:x}.rank.1", "1.{:x}.knock.0"})
+      std::ofstream(fmt::format("{}.{}{}", prefix, fmt::format(fmt::runtime(key), lineage), substitute))
+          << forged;
     std::ofstream(store + "/key-root.1" + substitute) << contents(key_file(folder.path("earlier"), "root.0"));
     ++number;
   }
@@ -380,6 +382,36 @@ TEST_CASE("ranks write a store again that has lost keys, and a newcomer joins th
   spin_until([&] {
     return has_key(store, lost == ".1.decision" ? "root.1" : "root.0") && has_key(store, ".1.decision");
   });
+  run.add_newcomer();
+  CHECK(run.finishers() == 3);
+}
+
+TEST_CASE("the keys of an earlier run, written into a live one, do not end it") {
+  namespace fs = std::filesystem;
+  const bool was_restored = GENERATE(false, true);
+  const bool shares_root = GENERATE(false, true);  // a writer has planted it before the run began
+  CAPTURE(was_restored, shares_root);
+  const Folder folder;
+  const std::string store = folder.path("store");
+  {
+    SteppedRun earlier(store);
+    if (was_restored && !shares_root) {
+      fs::remove(store + "/key-root.0");
+      spin_until([&] { return has_key(store, "root.0"); });
+    }
+    earlier.add_newcomer();
+    REQUIRE(earlier.finishers() == 3);
+  }
+  fs::rename(store, folder.path("recorded"));
+  fs::create_directory(store);
+  if (shares_root) fs::copy(folder.path("recorded/key-root.0"), store);
+  SteppedRun run(store);
+  std::vector<fs::path> files(fs::directory_iterator(folder.path("recorded")), {});
+  std::ranges::sort(files);  // the root goes last
+  for (const fs::path& file : files) {
+    if (!shares_root || !fs::exists(store / file.filename())) fs::rename(file, store / file.filename());
+  }
+  spin_until([&] { return has_key(store, "root.1"); });
   run.add_newcomer();
   CHECK(run.finishers() == 3);
 }
@@ -408,6 +440,10 @@ TEST_CASE("a second run that has begun in an emptied store gives way to the firs
   std::filesystem::remove_all(folder.path("store"));
   Membership second(open_store(folder.path("store")), {.host_timeout = 4});
   REQUIRE(second.next(0) != nullptr);
+  if (GENERATE(false, true)) {  // the second run writes the store again before the first
+    std::filesystem::remove(folder.path("store/key-root.0"));
+    spin_until([&] { return has_key(folder.path("store"), "root.0"); });
+  }
   store->is_on = true;
   spin_until([&] { return second.someone_waits(); });
   CHECK_THROWS_WITH(second.next(99), ContainsSubstring("this process has step 99 of the run") &&
@@ -456,8 +492,8 @@ TEST_CASE("a download goes on where a broken connection has left it") {
   for (std::size_t i = 0; i < sent.front().size(); i += 4093) sent.front()[i] = static_cast<char>(i);
   std::vector<std::string> received;
   membership::Download download(
-      {address}, source.credentials(),
-      [&](std::string message, bool) { received.push_back(std::move(message)); }, Seconds(60));
+      {address}, source.credentials(), [&](std::string message) { received.push_back(std::move(message)); },
+      Seconds(60));
   while (!source.uploads().has_new_reader()) download.advance(Seconds(0.01));
   source.uploads().begin(sent.front(), 1 << 20);
   int cuts = 0;

@@ -247,8 +247,12 @@ TEST_CASE("entries and decisions survive their encoding") {
                     .is_open = false,
                     .step = 5,
                     .run_id = ~0ULL};
-  const Decision decision{
-      .kind = Decision::Kind::generation, .token = net::make_token(), .run_id = 6, .ranks = {first}};
+  const Decision decision{.kind = Decision::Kind::generation,
+                          .token = net::make_token(),
+                          .run_id = 6,
+                          .lineage = 7,
+                          .previous_lineage = 8,
+                          .ranks = {first}};
   const Decision decoded = Decision::decode(decision.encode());
   CHECK(decoded.encode() == decision.encode());
   CHECK((decoded.ranks.front().group.loopback == 4 && decoded.ranks.front().run_id == ~0ULL));

@@ -8,6 +8,8 @@
 
 #include "support/folder.hpp"
 #include "support/variable.hpp"
+#include "synchronizer/driver.hpp"
+#include "synchronizer/state_transfer.hpp"
 #include "unit/synchronizer/toy.hpp"
 
 using namespace tutti;
@@ -247,4 +249,146 @@ TEST_CASE("a checkpoint of another run is refused, and one of this run counts") 
   });
   CHECK(step == 400);
   CHECK(sites.models().size() == 2);
+}
+
+TEST_CASE("a newer checkpoint brings its model, whatever number of exchanges has led to it") {
+  Sites sites(100, {.method = "local:period=4"});
+  State of_fixed_job;
+  run_local(1, {}, [&](Communicator& world) {
+    Values w(100);
+    Values velocity(100);
+    Synchronizer sync(
+        world, {{.name = "w", .values = w}, {.name = "velocity", .values = velocity, .role = Role::momentum}},
+        {.method = "local:period=4"});
+    while (sync.next(400)) {
+    }
+    of_fixed_job = sync.save().common();
+  });
+  State checkpoint;
+  Values saved;
+  sites.start(1, [&](SiteRank& rank) {
+    std::ranges::fill(rank.w, 1000.0F);
+    rank.sync.restore(of_fixed_job);
+    rank.train(404);
+    checkpoint = rank.sync.save();
+    saved = rank.w;
+    throw SiteDies{};
+  });
+  sites.wait_for_last();
+
+  std::atomic<bool> has_begun = false;
+  Values found;
+  sites.start(1, [&](SiteRank& rank) {
+    rank.train(40);
+    has_begun = true;
+    await_condition([&] { return rank.members.someone_waits(); });
+    rank.train(404);
+    found = rank.w;
+    rank.train(408);
+  });
+  await_condition([&] { return has_begun.load(); });
+  sites.start(1, [&](SiteRank& rank) {
+    std::ranges::copy(saved, rank.w.begin());
+    rank.sync.restore(checkpoint);
+    rank.train(408);
+  });
+  CHECK(sites.models().size() == 2);
+  CHECK(found == saved);
+}
+
+TEST_CASE("a rank on which the last exchange has failed gets its record, and not the center") {
+  using namespace synchronizer;
+  const Variable messages("TUTTI_SHM", "off");
+  const SyncOptions options{.method = "local:period=2:outer-momentum=0.3+int4"};
+  std::vector<Values> centers(3);
+  std::atomic<std::uint64_t> bytes = 0;
+  run_local(3, {}, [&](Communicator& world) {
+    Values w(large_model);
+    const std::vector<Synchronizer::Tensor> tensors{{.name = "w", .values = w}};
+    Driver before(world, tensors, options, true);
+    State own;
+    for (const std::uint64_t until : {2, 4}) {
+      while (const auto request = before.next(until, true)) {
+        for (std::size_t i = 0; !request->wants_gradient && i < w.size(); ++i)
+          w[i] += SiteRank::target(i + request->step);
+      }
+      if (until == 2 || world.rank() != 0) own = before.save_portable();
+    }
+    const Driver after(world, tensors, options, true);
+    const std::uint64_t sent = world.traffic().bytes;
+    const Transfer transfer = transfer_state(
+        after.run(), own, {.last_merge = world.rank() == 0 ? LastMerge() : before.run().last_merge});
+    bytes += transfer.sent_bytes + world.traffic().bytes - sent;
+    const std::span<const float> center = own.array<float>("method/center");
+    centers[static_cast<std::size_t>(world.rank())].assign(center.begin(), center.end());
+  });
+  CHECK(all_equal(centers));
+  CHECK(bytes < 2 * large_model);  // center and momentum have 8 bytes for each parameter
+}
+
+TEST_CASE("the ranks of a site may have unequal data and buffers") {
+  const std::string method = GENERATE("bsp", "local:period=4");
+  const Rank short_rank = GENERATE(0, 1);
+  CAPTURE(method, short_rank);
+  const Folder folder;
+  std::vector<Values> results(2);
+  run_local(2, {}, [&](Communicator& site) {
+    Values w(1);
+    Values statistic(1);
+    Membership members(open_store(folder.path("store")), {});
+    Synchronizer sync(
+        members, site,
+        {{.name = "w", .values = w}, {.name = "statistic", .values = statistic, .role = Role::buffer}},
+        {.method = method, .uneven_data = true});
+    int batches = site.rank() == short_rank ? 5 : 8;
+    while (const auto request = batches > 0 ? sync.next() : sync.next_without_data()) {
+      if (!request->wants_gradient) {
+        w[0] += sync.gradient(0)[0];
+        batches -= batches > 0 ? 1 : 0;
+        continue;
+      }
+      sync.gradient(0)[0] = statistic[0] = site.rank() == short_rank ? 1 : 3;
+    }
+    sync.finish();
+    results[static_cast<std::size_t>(site.rank())] = {w[0], statistic[0]};
+  });
+  CHECK(results == std::vector<Values>(2, {5 * 2 + 3 * 3, 2}));
+}
+
+TEST_CASE("a site whose ranks do not finish together gets an error") {
+  Sites sites(10, {});
+  sites.start(2, [](SiteRank& rank) {
+    rank.train(3);
+    if (rank.site.rank() == 1) rank.train(4);
+  });
+  CHECK(sites.models().empty());
+  REQUIRE(sites.errors.size() == 2);
+  CHECK(std::ranges::any_of(sites.errors, [](const std::string& error) {
+    return error.starts_with("1 of the 2 ranks of this site");
+  }));
+}
+
+TEST_CASE("after a failure in ready(), the program can complete its backward pass") {
+  Sites sites(100, {.reducer = {.bucket_bytes = 64, .first_bucket_bytes = 64}});
+  sites.start(1,
+              [](SiteRank& rank) {
+                rank.train(Synchronizer::forever, [](std::uint64_t step) {
+                  if (step == 2) throw SiteDies{};
+                });
+              },
+              {.expected_ranks = 2});
+  sites.start(1,
+              [&](SiteRank& rank) {
+                while (const auto request = rank.sync.next(5)) {
+                  if (!request->wants_gradient) continue;
+                  if (request->step == 2 && rank.members.size() == 2) rank.members.abort("a test");
+                  rank.sync.ready(0);
+                  rank.sync.is_late();
+                  rank.sync.set_learning_rate(1);
+                  rank.sync.gradient(0)[0] = rank.sync.totals().empty() ? 0 : 1;
+                }
+              },
+              {.expected_ranks = 2});
+  CHECK(sites.models().size() == 1);
+  CHECK(sites.errors == std::vector<std::string>());
 }

@@ -16,7 +16,6 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_leaves
 
 from .parallelism import groups_of_unit, replicate_group_of
-from .site import GradientAveraging
 
 _bypasses = weakref.WeakKeyDictionary()  # by model, so that a copy of a model has none
 
@@ -213,7 +212,7 @@ def keep_gradients_in_replica(parallelism, parameters, hooks):
     """Confines DDP or HSDP to this replica. Returns handles whose remove() undoes that."""
     ddp, end = parallelism.ddp, _EndOfBackward(hooks)
     if not parallelism.across:  # the whole job is this replica
-        return [GradientAveraging(parameters)] if parallelism.is_site and not ddp and not parallelism.meshes else []
+        return []
     if not ddp:
         return narrow_hsdp(parallelism, end)
     if not parallelism.part_inside(ddp.process_group):

@@ -122,9 +122,9 @@ class _Training:
     def follow_run(self, schedulers):
         """Returns the step of an elastic run, which can stall or jump, and brings the framework's schedulers to it."""
         step = self.sync.step
+        if any(getattr(each, "last_epoch", step) > step for each in schedulers):
+            self._run.newcomers.rewind_schedules()
         for scheduler in schedulers:
-            if isinstance(scheduler, torch.optim.lr_scheduler.LambdaLR) and scheduler.last_epoch != step:  # only this one can go back
-                scheduler.last_epoch = step - 1
             for _ in range(getattr(scheduler, "last_epoch", step), step):
                 scheduler.step()
         return step

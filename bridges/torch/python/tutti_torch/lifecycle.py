@@ -154,7 +154,7 @@ class Lifecycle:
         try:
             while self._steps.request or self._steps.advance():
                 batch = next(iterator, end)
-                if batch is end:
+                if not (self._run.site.has_batch(batch is not end) if self._run.site else batch is not end):
                     self._meet(Meeting.BATCHES)
                     break
                 yield batch

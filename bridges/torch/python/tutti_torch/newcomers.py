@@ -1,4 +1,5 @@
 """The state of the program that a member needs when it joins an elastic run."""
+import copy
 import warnings
 
 import torch
@@ -9,7 +10,8 @@ from .replica import FLOATS
 from .site import is_sharded, placed_like, whole
 from .values import pack, short_hash, unpack
 
-_CHECKED_STEPS = 3  # after joining
+_CHECKED_STEPS = 2  # after the first one in the run; they show how fast the learning rate changes
+_MAX_LAG = 8  # steps by which the rate that a newcomer has received may be out of date
 
 
 class Newcomers:
@@ -18,7 +20,8 @@ class Newcomers:
     def __init__(self, run):
         self._run, self._replica = run, run.replica
         self._schedulers = list(filter(None, [run.schedule.scheduler]))
-        self._received_rates, self._checked_steps = None, 0
+        self._rates_since_joining = []  # those received, and those of the first steps
+        self._schedules = None  # see remember_schedules()
         for part in [*run.replica.optimizers, *self._other_parts()]:  # otherwise the first newcomer would end the process that sends it the state
             state = part.state_dict()
             try:
@@ -55,14 +58,16 @@ class Newcomers:
     def _groups(self):
         return [group for each in self._replica.optimizers for group in each.param_groups]
 
+    def _settings(self):
+        return [{key: group[key] for key in (*optimizers.SCHEDULED, "initial_lr") if key in group} for group in self._groups()]
+
     def _other_parts(self):
         return [*self._schedulers, *filter(None, [self._run.scaler])]
 
     def state(self, with_optimizer):
         """Returns what pack() sends. In a site it is collective, since it gathers the shards of the optimizer's state."""
-        settings = [{key: group[key] for key in (*optimizers.SCHEDULED, "initial_lr") if key in group} for group in self._groups()]
         states = [tree_map_only(torch.Tensor, whole, each.state_dict()) for each in self._replica.optimizers if with_optimizer]
-        return {"buffers": self._replica.integer_buffers(), "settings": settings, "optimizers": states,
+        return {"buffers": self._replica.integer_buffers(), "settings": self._settings(), "optimizers": states,
                 "parts": [part.state_dict() for part in self._other_parts()], "scheduled_steps": self._run.schedule.steps}
 
     def pack(self, with_optimizer):
@@ -85,21 +90,39 @@ class Newcomers:
         for part, values in zip(self._other_parts(), state["parts"]):
             part.load_state_dict(values)
         self._run.schedule.continue_at(state["scheduled_steps"])
-        self._received_rates = self._rates()
+        self.remember_schedules()
+        self._rates_since_joining = [self._rates()]
+
+    def remember_schedules(self):
+        """Call it when the members have changed. A framework steps its schedulers even if the step was dropped, and few can go back."""
+        self._schedules = copy.deepcopy(([each.state_dict() for each in self._schedulers], self._settings()))
+
+    def rewind_schedules(self):
+        """Undoes the steps of the schedulers since remember_schedules()."""
+        states, settings = self._schedules or ((), ())
+        self._schedules = None
+        for scheduler, state in zip(self._schedulers, states):
+            scheduler.load_state_dict(state)
+        for group, values in zip(self._groups(), settings):
+            group.update(values)
 
     def _rates(self):
         return [float(group.get("lr") or 0) for group in self._groups()]
 
     def check_learning_rate(self):
         """Call it before each step. It warns if a schedule that tutti does not know has replaced the rate of the others."""
-        if self._received_rates is None or self._schedulers or self._checked_steps >= _CHECKED_STEPS:
+        if not self._rates_since_joining or self._schedulers:
             return
-        self._checked_steps += 1
-        if self._run.step() < self._checked_steps:  # all began together
+        self._rates_since_joining.append(self._rates())
+        received, first, *later = self._rates_since_joining
+        if len(later) < _CHECKED_STEPS:
             return
-        has_jumped = any(abs(now - received) > 0.5 * max(now, received) for now, received in zip(self._rates(), self._received_rates))
+        self._rates_since_joining = []
+        if self._run.step() <= _CHECKED_STEPS:  # all began together
+            return
+        has_jumped = any(abs(now - theirs) > max(0.01 * theirs, _MAX_LAG * abs(last - now) / _CHECKED_STEPS)
+                         for theirs, now, last in zip(received, first, later[-1]))
         if has_jumped or any("initial_lr" in group for group in self._groups()):
-            self._checked_steps = _CHECKED_STEPS
-            warnings.warn(f"synchronize: this process has joined the run at step {self._run.step()} with its learning rate of "
-                          f"{self._received_rates[0]:.3g}, but the program's own schedule does not know that step; pass it as scheduler=, or "
-                          "compute the rate from sync.step", stacklevel=1)
+            warnings.warn(f"synchronize: this process has joined the run with its learning rate of {received[0]:.3g}, but the program's own "
+                          f"schedule does not know the step of the run, and has set {first[0]:.3g}; pass it as scheduler=, or compute the rate "
+                          "from sync.step", stacklevel=1)

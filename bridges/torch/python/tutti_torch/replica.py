@@ -94,6 +94,9 @@ class Replica:
             raise ValueError("synchronize: the optimizer has a parameter that the model does not have; pass a module that contains all")
         for optimizer in self.optimizers:
             is_sharded = optimizers.holder_of_state(optimizer) is not optimizer
+            if is_sharded and self.parallelism.is_site:
+                raise ValueError(f"synchronize: the state of {type(optimizer).__name__} cannot be sent to a newcomer; with a membership, use a "
+                                 "plain optimizer, and fully_shard() to save memory")
             if is_sharded and (not self.parallelism.across or self.parallelism.crosses(optimizer.process_group)):
                 raise ValueError(f"synchronize: {type(optimizer).__name__} broadcasts the weights between the replicas in every step; use a "
                                  "plain optimizer, or give it only the ranks of one replica as process_group=")

@@ -5,7 +5,7 @@ So other sites may have any size and sharding, and each value leaves the site on
 
 All ranks enter each call of the engine that may touch the model. While the leader is in the engine, the others carry out its commands:
 they gather a sharded tensor, take their parts of one that it has written, or help to pack the state for a newcomer. The last command has
-the result. Questions, such as for the step, are answered from that result, so any rank may ask them alone.
+the result. Questions, such as for the step, are answered from that result, so any rank may ask them alone once the site has joined.
 
 Nothing is repaired inside a site. If a rank fails, the leader leaves the run, and the launcher restarts the job as a newcomer.
 """
@@ -13,6 +13,8 @@ import collections
 import contextlib
 import datetime
 import enum
+import threading
+import warnings
 
 import torch
 from torch import distributed
@@ -23,7 +25,8 @@ from .values import broadcast_value
 
 _Request = collections.namedtuple("_Request", ["wants_gradient", "shares_gradient", "step", "rate_factor"])
 _Statistics = collections.namedtuple("_Statistics", ["exchanges", "sent_bytes", "pace", "drops", "plan"])
-_CALLS = ("next", "next_without_data", "finish", "restore")
+_CALLS = ("next", "next_without_data", "finish", "restore", "backward", "batches")
+_PATIENCE = 10  # seconds after which a rank that begins alone says so
 _Command = enum.IntEnum("_Command", ["GATHER", "SCATTER", "PACK", "UNPACK", "RETURN", "RAISE"])
 _NUMBERS = 16  # in a command
 
@@ -157,12 +160,34 @@ class Site:
             raise result
         return result
 
-    def _enter(self, name):
-        calls = [_CALLS[number] for number, in all_gather_numbers([_CALLS.index(name)], self._group)]
+    def meet(self, name, number=0):
+        """Checks that all ranks are in the same call. Returns the number that each has passed."""
+        calls, numbers = zip(*all_gather_numbers([_CALLS.index(name), number], self._group))
         if other := next((rank for rank, each in enumerate(calls) if each != calls[0]), None):
-            raise RuntimeError(f"synchronize: rank 0 of this site is in {calls[0]}(), but rank {other} is in {calls[other]}(); all ranks of a "
-                               "site must take the same steps, and run out of data together")
-        if not self._has_begun and not self._replica.parallelism.ddp and not self._replica.parallelism.meshes:
+            raise RuntimeError(f"synchronize: rank 0 of this site is in {_CALLS[calls[0]]}(), but rank {other} is in {_CALLS[calls[other]]}(); all "
+                               "ranks of a site must take the same steps, which `for batch in sync.batches(…)` ensures")
+        return numbers
+
+    def has_batch(self, has_own):
+        """Whether all ranks have a batch. DDP and FSDP2 cannot take a step without one of them, so the shortest ends the loop."""
+        found = self.meet("batches", has_own)
+        if self.is_leader and 0 < sum(found) < len(found):
+            warnings.warn(f"synchronize: rank {found.index(0)} of this site has run out of data, so batches() ends on all its ranks, and their "
+                          "remaining batches are not used", stacklevel=1)
+        return all(found)
+
+    def _enter(self, name):
+        if self._has_begun:
+            self.meet(name)
+            return
+        text = (f"synchronize: rank {distributed.get_rank()} is waiting for the other ranks of its site, in order to join the run; the first "
+                "read of sync.step joins it, so all ranks must make that read")
+        (reminder := threading.Timer(_PATIENCE, warnings.warn, [text])).start()
+        try:
+            self.meet(name)
+        finally:
+            reminder.cancel()
+        if not self._replica.parallelism.ddp and not self._replica.parallelism.meshes:
             self._share(self._replica.weights().values())  # as DDP would have done
         self._has_begun = True
 
@@ -285,8 +310,8 @@ class Site:
 class GradientAveraging:
     """Averages the gradients of a plain module over the site at the end of each backward pass, as DDP would."""
 
-    def __init__(self, parameters):
-        self._parameters, self._pass = parameters, None
+    def __init__(self, site, parameters):
+        self._site, self._parameters, self._pass = site, parameters, None
         self._hooks = [each.register_post_accumulate_grad_hook(self._after_gradient) for each in parameters]
 
     def remove(self):
@@ -301,12 +326,16 @@ class GradientAveraging:
 
     @torch.no_grad()
     def _average(self):
-        is_used = torch.tensor([each.grad is not None for each in self._parameters], dtype=torch.uint8, device=self._parameters[0].device)
-        distributed.all_reduce(is_used, distributed.ReduceOp.MAX)
-        works = []
-        for parameter, has_gradient in zip(self._parameters, is_used.tolist()):
-            if has_gradient:
-                parameter.grad = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.to_dense()
-                works.append(distributed.all_reduce(flat(parameter.grad.div_(distributed.get_world_size())), async_op=True))
-        for work in works:
+        self._site.meet("backward")
+        absent, dense, sparse = range(3)
+        kinds = torch.tensor([absent if each.grad is None else sparse if each.grad.is_sparse else dense for each in self._parameters],
+                             dtype=torch.uint8, device=self._parameters[0].device)
+        distributed.all_reduce(kinds, distributed.ReduceOp.MAX)
+        sums = []
+        for parameter, kind in zip(self._parameters, kinds.tolist()):
+            if kind != absent:
+                gradient = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.to_dense()
+                sums.append((parameter, kind, gradient, distributed.all_reduce(flat(gradient.div_(distributed.get_world_size())), async_op=True)))
+        for parameter, kind, gradient, work in sums:
             work.wait()
+            parameter.grad = gradient.to_sparse(1) if kind == sparse else gradient

@@ -34,7 +34,7 @@ from .values import short_hash
 
 _log = logging.getLogger("tutti")
 _CENTER, _PLAN = "method/center", "method/plan"  # entries of tutti::Synchronizer::save()
-_OF_ELASTIC_RUN = ("run_id", "method/merges")  # which run it is, and how many exchanges its model includes
+_OF_ELASTIC_RUN = ("run_id", "method/model_version")  # which run it is, and which exchanges its model includes
 # A program may resume with other settings. The remaining numbers in a parameter group are state, as in Prodigy.
 _SETTINGS = (*optimizers.SCHEDULED, "initial_lr", "eps", "foreach", "fused", "capturable")
 # What a rank tells the others about its pending state. `step` is -1 if it has none.

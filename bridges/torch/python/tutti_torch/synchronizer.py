@@ -102,7 +102,7 @@ class Synchronizer:
     def step(self) -> int:
         """The number of steps the run has completed. It can stall or jump if `steps_differ`, or with a membership.
 
-        With a membership, reading it joins the run if this process has not joined yet.
+        With a membership, reading it joins the run if this process has not joined yet. In a site, all ranks must make that first read.
         """
         self._join()
         return self._state.pending["step"] if self._state.pending else self._run.step()

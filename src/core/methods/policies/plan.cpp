@@ -92,6 +92,7 @@ class LocalPlans {
         if (job_.allreduce_seconds(4) <= policy_.overhead * seconds_of(period))
           consider(period, fragments, {});
         consider(period, fragments, {"+int4", job_.int4, 1.01});
+        if (!job_.may_be_sparse) continue;
         for (const double density : densities) consider(period, fragments, sparse(density, fragments));
       }
     }
@@ -99,7 +100,7 @@ class LocalPlans {
     // Nothing fits. If the reason is the latency, fewer bytes would not help.
     const bool is_latency_bound = job_.allreduce_seconds(job_.int4.bytes) <= 2 * job_.allreduce_seconds(0);
     return text_of(max_period, 1, max_period,
-                   is_latency_bound ? "+int4" : sparse(densities.back(), 1).suffix);
+                   is_latency_bound || !job_.may_be_sparse ? "+int4" : sparse(densities.back(), 1).suffix);
   }
 
  private:

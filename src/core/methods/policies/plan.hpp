@@ -32,6 +32,8 @@ struct Job {
   /// False once ranks have taken a local step: their optimizers then differ, and tutti may not know all of
   /// their state. Also false if bsp has proved to be too slow.
   bool may_use_bsp = true;
+  /// False while a newcomer follows the run: the sum of sparse messages is much larger than each of them.
+  bool may_be_sparse = true;
 
   /// The time for one of `parts` equal parts of the model. A codec has two rounds, to the owners and back.
   double allreduce_seconds(double bytes_per_parameter, double parts = 1) const {
