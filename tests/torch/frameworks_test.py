@@ -328,7 +328,7 @@ def test_trainer_refuses_to_load_the_best_model_of_an_elastic_run(tmp_path):
     run_ranks(1, body)
 
 
-@pytest.mark.parametrize("is_recursive", [False, True], ids=["LambdaLR", "LinearLR"])
+@pytest.mark.parametrize("is_recursive", [False, True], ids=["LambdaLR", "ChainedScheduler"])
 def test_trainer_follows_an_elastic_run_through_a_death_and_an_arrival(tmp_path, is_recursive):
     is_alone = PROCESSES.Event()
 
@@ -348,8 +348,9 @@ def test_trainer_follows_an_elastic_run_through_a_death_and_an_arrival(tmp_path,
         settings = transformers.TrainingArguments(tmp_path / str(seed), max_steps=14, learning_rate=0.014, seed=seed, save_steps=10,
                                                   use_cpu=True, disable_tqdm=True, report_to=[], logging_strategy="no")
         optimizer = torch.optim.AdamW((model := gpt()).parameters(), lr=0.014)
+        scheduler = torch.optim.lr_scheduler.ChainedScheduler([torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, 14)]) if is_recursive else None
         trainer = Trainer(model, settings, train_dataset=[{"input_ids": row, "labels": row} for row in ROWS], callbacks=[callback, Disturb()],
-                          optimizers=(optimizer, torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, 14) if is_recursive else None))
+                          optimizers=(optimizer, scheduler))
         trainer.train()
         assert trainer.state.global_step == callback.sync.step == 14 and min(rates) == (0 if seed < 2 else 8)
         assert rates == pytest.approx({step: 0.001 * (14 - step) for step in rates})
@@ -364,6 +365,29 @@ def test_trainer_follows_an_elastic_run_through_a_death_and_an_arrival(tmp_path,
     finally:
         processes.kill()
     assert survivor == newcomer
+
+
+def test_a_scheduler_of_lightning_does_not_count_the_steps_that_a_scaler_skips(tmp_path):
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layer = torch.nn.Linear(4, 1)
+
+        def training_step(self, x, number):
+            assert self.lr_schedulers().last_epoch == self.global_step
+            return self.layer(x).float().square().mean() * (torch.inf if number in (2, 3, 6) else 1)
+
+        def configure_optimizers(self):
+            optimizer = torch.optim.AdamW(self.parameters())
+            return [optimizer], [{"scheduler": torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.01, total_steps=10), "interval": "step"}]
+
+    def body(_):
+        precision = lightning.plugins.MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", init_scale=4.0))
+        callback = tutti_torch.lightning_callback("bsp", across=tutti_torch.Membership(tmp_path))
+        lightning.Trainer(max_steps=10, accelerator="cpu", logger=False, enable_checkpointing=False, enable_progress_bar=False, plugins=[precision],
+                          callbacks=[callback]).fit(Module(), torch.utils.data.DataLoader(torch.ones(20, 4)))
+        assert callback.sync.step == 10
+    run_ranks(1, body)
 
 
 @pytest.mark.parametrize("framework", ["trainer", "lightning"])

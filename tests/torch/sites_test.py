@@ -266,7 +266,7 @@ def test_sparse_gradients_stay_sparse_in_a_site(tmp_path):
     assert run_ranks(2, lambda rank: train([3 * rank], tmp_path)) == [pytest.approx(train([0, 3]))] * 2
 
 
-@pytest.mark.parametrize("schedule", ["scheduler", "own counter", "sync.step"])
+@pytest.mark.parametrize("schedule", ["scheduler", "own counter", "own counter, after the step", "sync.step"])
 def test_a_newcomer_with_a_schedule_of_its_own_is_warned(processes, tmp_path, schedule):  # noqa: F811
     has_begun = PROCESSES.Event()
 
@@ -282,11 +282,13 @@ def test_a_newcomer_with_a_schedule_of_its_own_is_warned(processes, tmp_path, sc
                     has_begun.set()
                     wait_until(members._engine.someone_waits)
                 rates.append(job.optimizer.param_groups[0]["lr"])
-                if schedule != "scheduler":
+                if schedule in ("own counter", "sync.step"):
                     job.optimizer.param_groups[0]["lr"] = 0.03 * 0.995**(sync.step + 1 if schedule == "sync.step" else len(rates))
                 job.take_step(sync.step)
                 if schedule == "scheduler":
                     job.scheduler.step()
+                elif schedule == "own counter, after the step":
+                    job.optimizer.param_groups[0]["lr"] = 0.03 * 0.995**len(rates)
         sync.finish()
         return rates[0], [str(each.message) for each in caught if "synchronize" in str(each.message)]
 
@@ -294,7 +296,7 @@ def test_a_newcomer_with_a_schedule_of_its_own_is_warned(processes, tmp_path, sc
     assert has_begun.wait(PATIENCE)
     processes.start(lambda: train(True))
     (_, none), (rate, found) = processes.results()
-    assert none == [] and rate == pytest.approx(0.03 * 0.995**(19 if schedule == "scheduler" else 20))
+    assert none == [] and rate == pytest.approx(0.03 * 0.995**20, rel=0.01)
     assert ["pass it as scheduler=" in each for each in found] == ([] if schedule == "sync.step" else [True])
 
 

@@ -21,8 +21,8 @@ struct Acknowledgement {
 constexpr char has_session = 'y';
 constexpr char has_no_session = 'n';
 
-constexpr std::uint64_t acknowledgement_interval = 1 << 20;  // bytes
-constexpr std::size_t max_bytes_at_once = 4 << 20;           // keeps probes and timeouts going
+constexpr std::uint64_t acknowledgement_interval = 128 << 10;  // bytes
+constexpr std::size_t max_bytes_at_once = 4 << 20;             // keeps probes and timeouts going
 constexpr Seconds upload_keep_alive{5};
 constexpr Seconds min_measured_time{0.5};
 
@@ -57,7 +57,7 @@ void Uploads::Session::read_acknowledgements(Seconds now) {
       seconds_per_byte = (now - began).count() / static_cast<double>(ack->received);
     for (; !pieces.empty() && first + pieces.front()->size() <= ack->received; pieces.pop_front())
       first += pieces.front()->size();
-    for (; marks < ack->marks && marks < ack->received; ++marks) add(std::make_shared<const std::string>());
+    marks_wanted = std::min(ack->marks, ack->received);
   }
 }
 
@@ -109,6 +109,9 @@ void Uploads::serve(net::Poller& poller) {
   for (const auto& [stream, arrival] : unassigned_) stream->watch(poller);
   for (Session& session : sessions_) {
     if (session.stream) session.read_acknowledgements(now);
+    for (; session.marks < session.marks_wanted && session.seconds_per_byte <= max_seconds_per_byte_;
+         ++session.marks)
+      session.add(std::make_shared<const std::string>());
     if (session.stream && !session.is_over) session.send();
     if (session.stream &&
         (session.stream->is_broken() || session.stream->socket().stalled_for() > lifetime_)) {
@@ -132,6 +135,12 @@ void Uploads::serve(net::Poller& poller) {
       sessions_.empty()
           ? 0
           : std::ranges::max_element(sessions_, {}, &Session::seconds_per_byte)->seconds_per_byte;
+}
+
+void Uploads::hold_back_slower_than(double seconds_per_byte) {
+  const std::scoped_lock lock(mutex_);
+  max_seconds_per_byte_ = seconds_per_byte;
+  interrupt_.raise();
 }
 
 void Uploads::begin(std::string snapshot, std::uint64_t max_backlog) {

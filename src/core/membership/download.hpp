@@ -4,6 +4,7 @@
 #include <cstdint>
 #include <deque>
 #include <functional>
+#include <limits>
 #include <list>
 #include <memory>
 #include <mutex>
@@ -41,6 +42,9 @@ class Uploads : private base::NonCopyable {
   /// enough to tell. It takes no lock.
   double seconds_per_byte() const { return seconds_per_byte_.load(std::memory_order_relaxed); }
 
+  /// Readers that need longer for a byte get no marks, so they do not join yet. By default there is no limit.
+  void hold_back_slower_than(double seconds_per_byte);
+
   /// Gives the waiting readers their snapshot. One that falls more than `max_backlog` bytes behind is
   /// dropped.
   void begin(std::string snapshot, std::uint64_t max_backlog);
@@ -62,6 +66,7 @@ class Uploads : private base::NonCopyable {
     std::uint64_t snapshot_bytes = 0;
     Seconds began{0};  ///< when the snapshot was added
     double seconds_per_byte = 0;
+    std::uint64_t marks_wanted = 0;
     std::uint64_t marks = 0;
     bool is_over = false;
 
@@ -82,6 +87,7 @@ class Uploads : private base::NonCopyable {
   std::list<std::pair<std::unique_ptr<net::Stream>, Seconds>>
       unassigned_;  ///< with the time of their arrival
   std::list<Session> sessions_;
+  double max_seconds_per_byte_ = std::numeric_limits<double>::infinity();
 };
 
 /// The reader's side of one session.

@@ -48,11 +48,15 @@ std::optional<Decision> successor_in(const std::string& value, const Position& f
   return next.may_follow(from.decision) ? std::optional(std::move(next)) : std::nullopt;
 }
 
-/// Which of two live runs keeps the store. A lineage meets itself only if a writer has shown its ranks two
-/// decisions for one generation.
+/// Which of two live runs keeps the store: the one that began first. A wrong clock can thus cost at most as
+/// much training as it is wrong. Runs have one origin only if a writer has shown their ranks two decisions
+/// for one generation.
 bool has_priority(const Position& one, const Position& other) {
-  return std::tie(one.decision.lineage, other.generation, one.decision.token) <
-         std::tie(other.decision.lineage, one.generation, other.decision.token);
+  const auto origin = [](const Decision& each) {
+    return each.ancestors.empty() ? each.lineage : each.ancestors.front();
+  };
+  return std::tuple(origin(one.decision), other.generation, one.decision.token) <
+         std::tuple(origin(other.decision), one.generation, other.decision.token);
 }
 
 }  // namespace
@@ -193,6 +197,9 @@ Position Ledger::locate(const Position& known, bool is_rank) {
       const Decision& found = newest.decision;
       if (!is_rank && found.token.empty() && newest.generation > 0) break;  // its ranks will write it again
       if (!is_rank || found.token == known.decision.token || newest.follows(known)) return newest;
+      // Only those who knew our decision can have continued its copy.
+      if (newest.prefix == checksum_of(known.decision.token) && newest.generation > known.generation)
+        return newest;
       const bool has_answered =
           !found.token.empty() && roots.back().overruled_lineage == known.decision.lineage;
       if (has_answered && has_priority(newest, known)) return newest;

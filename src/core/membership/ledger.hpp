@@ -46,7 +46,7 @@ struct Position {
 ///
 /// **Replays.** A signature does not show that a value is new. So a rank gives up its decision only for one
 /// that names its lineage, which no earlier run could know:
-/// - a later generation of that lineage, or of the one that has taken over from it;
+/// - a later generation of that lineage, or of one that descends from it;
 /// - that of an older lineage whose root says that it overrules this one. This settles a contest between two
 ///   live runs, as when a second one has begun in an emptied store. Each overrules a root that it does not
 ///   know, and the younger gives way when the older has answered. A replayed run never answers.

@@ -229,7 +229,7 @@ bool Member::end(bool is_complete) {
                    .token = net::make_token(),
                    .run_id = run_id(),
                    .lineage = decision().lineage,
-                   .previous_lineage = decision().previous_lineage};
+                   .ancestors = decision().ancestors};
   try {
     last.decision = with_retries(
         [&] {
@@ -581,7 +581,8 @@ void Member::conclude(RollCall& call, Decision next) {
     last_run_id_ = next.run_id;
     if (own->step == step_) run_id_ = next.run_id;
   } else {
-    if (before != nullptr && before->is_newcomer) ++failed_joins_;
+    const bool has_stepped = before != nullptr && step_ > decision().ranks.front().step;
+    if (before != nullptr && before->is_newcomer) failed_joins_ = has_stepped ? 0 : failed_joins_ + 1;
     ++exclusions_;
     if (before != nullptr && next.kind == Decision::Kind::generation)
       log_(base::Level::warning,

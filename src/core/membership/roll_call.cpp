@@ -37,9 +37,10 @@ std::vector<std::string> encode_all(const std::vector<Entry>& entries) {
   return all;
 }
 
-std::vector<std::string> strings_in(const Json& array) {
-  std::vector<std::string> all;
-  for (const Json& each : array) all.push_back(each.get<std::string>());
+template <class T>
+std::vector<T> all_in(const Json& array) {
+  std::vector<T> all;
+  for (const Json& each : array) all.push_back(each.get<T>());
   return all;
 }
 
@@ -56,7 +57,7 @@ PortNumbers ports_in(const Json& pair) {
 
 std::vector<Entry> decode_all(const Json& array) {
   std::vector<Entry> all;
-  for (const std::string& each : strings_in(array)) all.push_back(Entry::decode(each));
+  for (const std::string& each : all_in<std::string>(array)) all.push_back(Entry::decode(each));
   return all;
 }
 
@@ -81,6 +82,14 @@ std::vector<Entry> without_broken_links(std::vector<Entry> processes, const Deci
     const auto last_worst = std::ranges::max_element(processes.rbegin(), processes.rend(), {}, blame);
     processes.erase(std::prev(last_worst.base()));
   }
+}
+
+std::vector<std::uint64_t> ancestors_after(const Decision& previous) {
+  constexpr std::size_t max_ancestors = 128;
+  std::vector<std::uint64_t> ancestors = previous.ancestors;
+  if (previous.lineage != 0) ancestors.push_back(previous.lineage);
+  if (ancestors.size() > max_ancestors) ancestors.erase(ancestors.begin() + 1);
+  return ancestors;
 }
 
 /// Sets the run of a decision. Removes the processes with the state of another run, and sets the step to 0
@@ -154,7 +163,7 @@ Entry Entry::decode(const std::string& encoded) {
                  .roll_call = Seconds(fields.at("roll call").get<double>()),
                  .grace = Seconds(fields.at("grace").get<double>()),
                  .reaches_first = fields.at("reaches first").get<bool>(),
-                 .cannot_reach = strings_in(fields.at("cannot reach")),
+                 .cannot_reach = all_in<std::string>(fields.at("cannot reach")),
                  .is_newcomer = fields.at("is newcomer").get<bool>(),
                  .identity = fields.at("identity").get<std::string>()};
   });
@@ -165,11 +174,17 @@ std::optional<Rank> Decision::rank_of(const std::string& name) const {
   return found == ranks.end() ? std::nullopt : std::optional(static_cast<Rank>(found - ranks.begin()));
 }
 
+bool Decision::may_follow(const Decision& earlier) const {
+  return earlier.lineage == 0 || lineage == earlier.lineage ||
+         std::ranges::count(ancestors, earlier.lineage) > 0;
+}
+
 std::string Decision::encode() const {
   return Json{{"kind", static_cast<int>(kind)},
               {"token", token},
               {"run", run_id},
-              {"lineages", {lineage, previous_lineage}},
+              {"lineage", lineage},
+              {"ancestors", ancestors},
               {"identity", identity},
               {"ranks", encode_all(ranks)},
               {"spares", encode_all(spares)}}
@@ -183,14 +198,12 @@ Decision Decision::decode(const std::string& encoded) {
     const bool is_generation = kind == static_cast<unsigned>(Kind::generation);
     const bool has_ranks = fields.at("ranks").size() > 0;
     if (!is_known_kind || is_generation != has_ranks) throw Json::Error("no decision");
-    const auto [lineage, previous_lineage] =
-        fields.at("lineages").get<std::pair<std::uint64_t, std::uint64_t>>();
     return Decision{.kind = static_cast<Kind>(kind),
                     .identity = fields.at("identity").get<std::string>(),
                     .token = token_in(fields.at("token")),
                     .run_id = fields.at("run").get<std::uint64_t>(),
-                    .lineage = lineage,
-                    .previous_lineage = previous_lineage,
+                    .lineage = fields.at("lineage").get<std::uint64_t>(),
+                    .ancestors = all_in<std::uint64_t>(fields.at("ancestors")),
                     .ranks = decode_all(fields.at("ranks")),
                     .spares = decode_all(fields.at("spares"))};
   });
@@ -255,7 +268,7 @@ std::optional<Decision> RollCall::decide(const Rules& rules) const {
   Decision decision{.kind = Decision::Kind::generation,
                     .identity = is_live ? previous.identity : living.front().identity,
                     .lineage = is_live ? previous.lineage : 0,
-                    .previous_lineage = is_live ? previous.previous_lineage : previous.lineage};
+                    .ancestors = is_live ? previous.ancestors : ancestors_after(previous)};
   std::erase_if(living, [&](const Entry& entry) { return entry.identity != decision.identity; });
   if (living.empty()) return std::nullopt;
   choose_run(decision, living, previous, is_live);

@@ -56,16 +56,16 @@ struct Decision {
   /// A *lineage* is a sequence of generations of which each has a rank of the one before. Its ID is the time
   /// at which it began, in nanoseconds since 1970, so no value that was signed earlier can contain it.
   std::uint64_t lineage = 0;
-  std::uint64_t previous_lineage = 0;  ///< the one that was in the store when this one began; 0 if none
-  std::vector<Entry> ranks = {};       ///< without their identities
+  /// The lineages that have led to it in this store, oldest first. Of many, the first and the latest ones are
+  /// kept.
+  std::vector<std::uint64_t> ancestors = {};
+  std::vector<Entry> ranks = {};  ///< without their identities
   std::vector<Entry> spares = {};
 
   std::optional<Rank> rank_of(const std::string& name) const;
 
   /// Whether this decision can come after another one. One that is replayed from an earlier run cannot.
-  bool may_follow(const Decision& earlier) const {
-    return lineage == earlier.lineage || previous_lineage == earlier.lineage;
-  }
+  bool may_follow(const Decision& earlier) const;
 
   std::string encode() const;
   /// Throws InvalidArgument if encode() has not written the string.

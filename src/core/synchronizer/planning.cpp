@@ -28,6 +28,8 @@ namespace {
 
 /// Measurements that differ by less than this factor may be equal.
 constexpr double noise = 1.25;
+/// A newcomer's link counts as this many times slower than it is, since it needs most of it to catch up.
+constexpr double newcomer_reserve = 3;
 
 /// Returns the median time of some calls of a collective, on the slowest rank.
 template <class Collective>
@@ -134,7 +136,8 @@ class Watch {
 /// journal.
 ///
 /// **A newcomer** that downloads from a rank counts with its link already. So a slow one makes the run leave
-/// bsp, which has no center to download, and choose exchanges that are small enough for it to catch up.
+/// bsp, which has no center to download, and choose exchanges that are small enough for it to catch up. It is
+/// held back until a review has done that.
 ///
 /// **A change of plan** merges what is in flight, and keeps center, outer momentum and residuals.
 class PlanningStepper final : public Stepper {
@@ -162,6 +165,8 @@ class PlanningStepper final : public Stepper {
       if (const auto plan = run_.replay->plan(run_.step)) adopt(*plan, has_data, "as recorded");
     } else {
       if (run_.is_review_due) review(has_data);
+      if (run_.uploads != nullptr && std::exchange(announced_limit_, newcomer_limit()) != newcomer_limit())
+        run_.uploads->hold_back_slower_than(newcomer_limit() / newcomer_reserve);
       run_.votes_for_review = wants_review();
     }
     if (run_.stopped) return {};  // the review has read a stop request
@@ -233,7 +238,7 @@ class PlanningStepper final : public Stepper {
     watch_->update();
     // These ranks have not been measured yet, since they have restored their plan.
     if (!reviewed_at_) return run_.timer.step_time() > Seconds(0);
-    if (newcomer_seconds_per_byte() > 2 * seconds_per_byte_) return true;
+    if (newcomer_seconds_per_byte() > newcomer_limit()) return true;
     // Reviews take at most a fifth of the time while ranks wait, and otherwise a hundredth.
     constexpr Seconds min_idle_interval{10};
     const Seconds age = run_.clock.now() - *reviewed_at_;
@@ -241,11 +246,12 @@ class PlanningStepper final : public Stepper {
     return age > std::max(100 * review_time_, min_idle_interval) && run_.statistics.plan != "bsp";
   }
 
-  /// It counts as slower than it is, since a newcomer needs most of its link to catch up.
   double newcomer_seconds_per_byte() const {
-    constexpr double reserve = 3;
-    return run_.uploads != nullptr ? reserve * run_.uploads->seconds_per_byte() : 0;
+    return run_.uploads != nullptr ? newcomer_reserve * run_.uploads->seconds_per_byte() : 0;
   }
+
+  /// The plan suits newcomers whose links take up to this time for a byte.
+  double newcomer_limit() const { return 2 * seconds_per_byte_; }
 
   void review(bool has_data) {
     if (stepper_) stepper_->await();
@@ -408,6 +414,7 @@ class PlanningStepper final : public Stepper {
   std::optional<Seconds> reviewed_at_;
   std::uint64_t reviewed_step_ = 0;
   Seconds review_time_{0};
+  double announced_limit_ = -1;
   double seconds_per_byte_ = 0;  ///< of the last review
   int doubts_ = 0;               ///< on rank 0; see has_lasted()
 };

@@ -11,6 +11,7 @@
 #include <list>
 #include <thread>
 
+#include "membership/ledger.hpp"
 #include "membership/presence.hpp"
 #include "net/tls.hpp"
 #include "support/amount.hpp"
@@ -231,6 +232,26 @@ TEST_CASE("a rank that hangs is left behind, and joins again when it wakes") {
   CHECK(is_left_behind);
 }
 
+TEST_CASE("a process that takes steps each time may be left behind again and again") {
+  const Folder folder;
+  std::atomic<int> hangs = 0;
+  std::atomic<int> exclusions = 0;
+  const MembershipOptions options{.expected_ranks = 2, .timeout = 0.5, .host_timeout = 1};
+  Processes processes(folder.path("store"));
+  processes.start(2, options, [&](Membership& members, Communicator& group, std::uint64_t step) {
+    if (step % 5 == 4 && group.rank() == 1 && hangs < 4) {
+      const int before = exclusions;
+      ++hangs;
+      spin_until([&] { return exclusions > before; });
+    }
+    if (step % 5 != 0 || group.size() == 2) return;
+    ++exclusions;
+    spin_until([&] { return members.someone_waits(); });
+  });
+  CHECK(processes.finishers() == 2);
+  CHECK(hangs == 4);
+}
+
 TEST_CASE("a roll call waits for a rank that is only busy, until the timeout of collectives") {
   const Folder folder;
   const auto store = open_store(folder.path("store"));
@@ -414,6 +435,33 @@ TEST_CASE("the keys of an earlier run, written into a live one, do not end it") 
   spin_until([&] { return has_key(store, "root.1"); });
   run.add_newcomer();
   CHECK(run.finishers() == 3);
+}
+
+TEST_CASE("a process that has slept through several restarts learns that the run is complete") {
+  using Kind = membership::Decision::Kind;
+  const Folder folder;
+  const std::string store = folder.path("store");
+  const MembershipOptions options{.host_timeout = 4};
+  Membership sleeper(open_store(store), options);
+  REQUIRE(sleeper.next(0) != nullptr);
+  {
+    // Real successors would first wait minutes for the sleeper.
+    membership::Ledger ledger(open_store(store), {}, base::Log(base::Level::error, ""));
+    membership::Position position = ledger.locate({}, false);
+    for (const auto kind : {Kind::generation, Kind::generation, Kind::generation, Kind::complete}) {
+      const membership::RollCall call{
+          .previous = position.decision,
+          .entries = {{.name = net::make_token(), .contact = net::Contact::of_this_process()}}};
+      membership::Decision next = *call.decide({});
+      next.kind = kind;
+      next.token = net::make_token();
+      next.lineage = position.decision.lineage + 1;
+      if (kind == Kind::complete) next.ranks.clear();
+      REQUIRE(ledger.decide(position, next));
+      position = ledger.locate({}, false);
+    }
+  }
+  CHECK(sleeper.next(5) == nullptr);
 }
 
 TEST_CASE("a second run that has begun in an emptied store gives way to the first") {

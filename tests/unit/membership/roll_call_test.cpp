@@ -251,7 +251,7 @@ TEST_CASE("entries and decisions survive their encoding") {
                           .token = net::make_token(),
                           .run_id = 6,
                           .lineage = 7,
-                          .previous_lineage = 8,
+                          .ancestors = {8, 9},
                           .ranks = {first}};
   const Decision decoded = Decision::decode(decision.encode());
   CHECK(decoded.encode() == decision.encode());

@@ -122,11 +122,7 @@ class _Training:
     def follow_run(self, schedulers):
         """Returns the step of an elastic run, which can stall or jump, and brings the framework's schedulers to it."""
         step = self.sync.step
-        if any(getattr(each, "last_epoch", step) > step for each in schedulers):
-            self._run.newcomers.rewind_schedules()
-        for scheduler in schedulers:
-            for _ in range(getattr(scheduler, "last_epoch", step), step):
-                scheduler.step()
+        self._run.newcomers.follow(schedulers, step)
         return step
 
     def begin_step(self):

@@ -1,5 +1,6 @@
 """The state of the program that a member needs when it joins an elastic run."""
 import copy
+import itertools
 import warnings
 
 import torch
@@ -10,7 +11,7 @@ from .replica import FLOATS
 from .site import is_sharded, placed_like, whole
 from .values import pack, short_hash, unpack
 
-_CHECKED_STEPS = 2  # after the first one in the run; they show how fast the learning rate changes
+_CHECKED_STEPS = 4  # after joining
 _MAX_LAG = 8  # steps by which the rate that a newcomer has received may be out of date
 
 
@@ -20,8 +21,8 @@ class Newcomers:
     def __init__(self, run):
         self._run, self._replica = run, run.replica
         self._schedulers = list(filter(None, [run.schedule.scheduler]))
-        self._rates_since_joining = []  # those received, and those of the first steps
-        self._schedules = None  # see remember_schedules()
+        self._received_rates, self._rates_since_joining = None, {}  # the latter by step
+        self._followed, self._has_received = None, False  # see follow()
         for part in [*run.replica.optimizers, *self._other_parts()]:  # otherwise the first newcomer would end the process that sends it the state
             state = part.state_dict()
             try:
@@ -68,7 +69,8 @@ class Newcomers:
         """Returns what pack() sends. In a site it is collective, since it gathers the shards of the optimizer's state."""
         states = [tree_map_only(torch.Tensor, whole, each.state_dict()) for each in self._replica.optimizers if with_optimizer]
         return {"buffers": self._replica.integer_buffers(), "settings": self._settings(), "optimizers": states,
-                "parts": [part.state_dict() for part in self._other_parts()], "scheduled_steps": self._run.schedule.steps}
+                "parts": [part.state_dict() for part in self._other_parts()], "scheduled_steps": self._run.schedule.steps,
+                "followed": self._followed}
 
     def pack(self, with_optimizer):
         return pack(self.state(with_optimizer))
@@ -90,39 +92,44 @@ class Newcomers:
         for part, values in zip(self._other_parts(), state["parts"]):
             part.load_state_dict(values)
         self._run.schedule.continue_at(state["scheduled_steps"])
-        self.remember_schedules()
-        self._rates_since_joining = [self._rates()]
+        self._followed, self._has_received = state["followed"], True
+        self._received_rates, self._rates_since_joining = self._rates(), {}
 
-    def remember_schedules(self):
-        """Call it when the members have changed. A framework steps its schedulers even if the step was dropped, and few can go back."""
-        self._schedules = copy.deepcopy(([each.state_dict() for each in self._schedulers], self._settings()))
+    def follow(self, schedulers, step):
+        """Brings schedulers that a framework steps to the step of the run, which can stall or jump.
 
-    def rewind_schedules(self):
-        """Undoes the steps of the schedulers since remember_schedules()."""
-        states, settings = self._schedules or ((), ())
-        self._schedules = None
-        for scheduler, state in zip(self._schedulers, states):
-            scheduler.load_state_dict(state)
-        for group, values in zip(self._groups(), settings):
-            group.update(values)
+        Few schedulers can go back, and some have no counter. So they return to a copy from the last call, and step forward from there."""
+        now = [each.state_dict() for each in schedulers]
+        last, states, settings = self._followed or (step, now, [])
+        if step != last + 1 or self._has_received:
+            if repr(now) != repr(states):  # otherwise the rates may come from another scheduler
+                for scheduler, state in zip(schedulers, states):
+                    scheduler.load_state_dict(state)
+                for group, values in zip(self._groups(), settings):
+                    group.update(values)
+            for _, scheduler in itertools.product(range(last, step), schedulers):
+                scheduler.step()
+        for scheduler in schedulers:  # a framework may have left out a step that the run has counted
+            for _ in range(getattr(scheduler, "last_epoch", step), step):
+                scheduler.step()
+        self._followed, self._has_received = copy.deepcopy((step, [each.state_dict() for each in schedulers], self._settings())), False
 
     def _rates(self):
         return [float(group.get("lr") or 0) for group in self._groups()]
 
     def check_learning_rate(self):
         """Call it before each step. It warns if a schedule that tutti does not know has replaced the rate of the others."""
-        if not self._rates_since_joining or self._schedulers:
+        if self._received_rates is None or self._schedulers:
             return
-        self._rates_since_joining.append(self._rates())
-        received, first, *later = self._rates_since_joining
-        if len(later) < _CHECKED_STEPS:
+        self._rates_since_joining[self._run.step()] = self._rates()
+        if len(self._rates_since_joining) < _CHECKED_STEPS:
             return
-        self._rates_since_joining = []
-        if self._run.step() <= _CHECKED_STEPS:  # all began together
-            return
-        has_jumped = any(abs(now - theirs) > max(0.01 * theirs, _MAX_LAG * abs(last - now) / _CHECKED_STEPS)
-                         for theirs, now, last in zip(received, first, later[-1]))
-        if has_jumped or any("initial_lr" in group for group in self._groups()):
-            warnings.warn(f"synchronize: this process has joined the run with its learning rate of {received[0]:.3g}, but the program's own "
-                          f"schedule does not know the step of the run, and has set {first[0]:.3g}; pass it as scheduler=, or compute the rate "
-                          "from sync.step", stacklevel=1)
+        # The first step may still have the rate that was received. The others show how fast the schedule changes.
+        (joined_at, _), (first_step, first), *_, (last_step, last) = self._rates_since_joining.items()
+        received, self._received_rates = self._received_rates, None
+        lag = (_MAX_LAG + first_step - joined_at) / (last_step - first_step)
+        has_jumped = any(abs(now - theirs) > max(0.01 * theirs, lag * abs(later - now)) for theirs, now, later in zip(received, first, last))
+        if joined_at > 0 and (has_jumped or any("initial_lr" in group for group in self._groups())):
+            warnings.warn(f"synchronize: this process has joined the run at step {joined_at} with its learning rate of {received[0]:.3g}, but the "
+                          f"program's own schedule does not know that step, and has set {first[0]:.3g}; pass it as scheduler=, or compute the "
+                          "rate from sync.step", stacklevel=1)

@@ -99,7 +99,6 @@ class Steps:
         """The program's call of step() cannot be cancelled, but optimizers leave parameters without a gradient alone."""
         self.phase = Phase.DROPPED
         self._follow_schedule()
-        self._run.newcomers.remember_schedules()
         self._replica.clear_gradients()
 
     def end_step(self):
