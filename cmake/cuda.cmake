@@ -12,15 +12,27 @@ set(TUTTI_NCCL_SAYS "no (TUTTI_NCCL=OFF)")
 if(NOT TUTTI_CUDA STREQUAL "OFF")
   find_package(CUDAToolkit 12 QUIET)
   if(CUDAToolkit_FOUND AND TARGET CUDA::cudart_static AND CUDAToolkit_NVCC_EXECUTABLE)
-    # The gcc of an environment is often too new for the toolkit of the system.
-    execute_process(COMMAND ${CUDAToolkit_NVCC_EXECUTABLE} -M -x cu /dev/null OUTPUT_QUIET ERROR_VARIABLE log RESULT_VARIABLE status)
+    # Left alone, nvcc would take the first gcc on the PATH.
+    if(CMAKE_CUDA_HOST_COMPILER)
+      set(host_compiler ${CMAKE_CUDA_HOST_COMPILER})
+    elseif(DEFINED ENV{CUDAHOSTCXX})
+      set(host_compiler $ENV{CUDAHOSTCXX})
+    else()
+      set(host_compiler ${CMAKE_CXX_COMPILER})
+    endif()
+    set(TUTTI_NVCC ${CUDAToolkit_NVCC_EXECUTABLE} -ccbin=${host_compiler} -std=c++20 --expt-relaxed-constexpr)
+    # A compiler is often too new or too old for the toolkit, which may show only in its standard library.
+    set(probe ${PROJECT_BINARY_DIR}/CMakeFiles/nvcc_probe.cu)
+    file(WRITE ${probe} "#include <span>\n__global__ void clear(std::span<float> values) { values[threadIdx.x] = 0; }\n")
+    execute_process(COMMAND ${TUTTI_NVCC} -ptx ${probe} -o ${probe}.ptx OUTPUT_VARIABLE log ERROR_VARIABLE log RESULT_VARIABLE status)
+    set(problem "nvcc ${CUDAToolkit_VERSION} fails with ${host_compiler}; name another compiler in CMAKE_CUDA_HOST_COMPILER")
     if(status EQUAL 0)
       set(TUTTI_HAVE_CUDA 1)
       set(TUTTI_CUDA_SAYS "yes (${CUDAToolkit_VERSION}, runtime linked statically)")
     elseif(TUTTI_CUDA STREQUAL "ON")
-      message(FATAL_ERROR "TUTTI_CUDA=ON, but nvcc fails with the gcc on the PATH; name another in the variable NVCC_CCBIN:\n${log}")
+      message(FATAL_ERROR "TUTTI_CUDA=ON, but ${problem}:\n${log}")
     else()
-      set(TUTTI_CUDA_SAYS "no (nvcc fails with the gcc on the PATH; TUTTI_CUDA=ON shows why)")
+      set(TUTTI_CUDA_SAYS "no (${problem}; TUTTI_CUDA=ON shows the error)")
     endif()
   elseif(TUTTI_CUDA STREQUAL "ON")
     message(FATAL_ERROR "TUTTI_CUDA=ON, but there is no CUDA toolkit (12 or newer): install it and put nvcc on the PATH, or use TUTTI_CUDA=OFF")
@@ -88,7 +100,7 @@ endif()
 # tests/unit/cuda compares them with a budget. The PTX is kept as ptx/ARCHITECTURE/NAME.ptx, and tests/gpu/ptx runs it.
 # The global property TUTTI_CUDA_OBJECTS lists the objects of all targets.
 function(tutti_cuda_sources target)
-  set(flags -std=c++20 -O3 --fmad=false --expt-relaxed-constexpr --threads 2 -Xcompiler=-fPIC -Xptxas=-v,-warn-spills,-warn-lmem-usage
+  set(flags -O3 --fmad=false --threads 2 -Xcompiler=-fPIC -Xptxas=-v,-warn-spills,-warn-lmem-usage
       -I${PROJECT_SOURCE_DIR} -I${PROJECT_SOURCE_DIR}/src/core -I${PROJECT_SOURCE_DIR}/src/trainer -I${PROJECT_SOURCE_DIR}/include)
   foreach(architecture IN LISTS TUTTI_CUDA_TARGETS)
     list(APPEND flags -gencode=arch=compute_${architecture},code=sm_${architecture})
@@ -101,7 +113,7 @@ function(tutti_cuda_sources target)
     cmake_path(GET file STEM name)
     list(TRANSFORM TUTTI_PTX_TARGETS REPLACE ".+" "${PROJECT_BINARY_DIR}/ptx/\\0/${name}.ptx" OUTPUT_VARIABLE ptx_files)
     add_custom_command(OUTPUT ${object} ${object}.ptxas ${ptx_files}
-      COMMAND ${PROJECT_SOURCE_DIR}/cmake/nvcc.sh ${object}.ptxas ${ptx_files} -- ${CUDAToolkit_NVCC_EXECUTABLE} ${flags}
+      COMMAND ${PROJECT_SOURCE_DIR}/cmake/nvcc.sh ${object}.ptxas ${ptx_files} -- ${TUTTI_NVCC} ${flags}
               -MD -MF ${object}.d -MT ${object} -c ${CMAKE_CURRENT_SOURCE_DIR}/${file} -o ${object}
       DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/${file} ${PROJECT_SOURCE_DIR}/cmake/nvcc.sh DEPFILE ${object}.d
       COMMENT "Building CUDA object ${file}" VERBATIM)

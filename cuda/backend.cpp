@@ -88,6 +88,13 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
         "device for all calls of a communicator",
         schedule::name_of(call.collective), communicator_.transport().describe(communicator_.rank()), device,
         gpu_ == nullptr ? -1 : gpu_->number);
+    if (call.stream) {
+      const DeviceGuard use(*api_, device);
+      base::require(!api_->is_capturing(*call.stream),
+                    "{} on {}: its stream is capturing a CUDA graph, which cannot contain calls of tutti; "
+                    "make the call outside of the capture",
+                    schedule::name_of(call.collective), communicator_.transport().describe(rank));
+    }
     checked_device_ = device;
     return true;
   }
@@ -119,6 +126,9 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
     const NumberedCall numbered{
         .call = call, .sequence = sequence, .signature = communicator_.detector().calls().at(sequence)};
     return make_device_task(*gpu_, communicator_, numbered, route_of(call), [&](CommandList& commands) {
+      if (request.prefers_nccl && group_ && communicator_.topology().sites <= 1 &&
+          is_plain_bf16(*request.codec))
+        return record_nccl_bf16(commands, request, communicator_.size());
       record_compressed_allreduce(commands, request, communicator_.topology(), communicator_.rank());
     });
   }

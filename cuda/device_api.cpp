@@ -46,6 +46,19 @@ struct ClockEvent : private base::NonCopyable {
   cudaEvent_t event = nullptr;
 };
 
+/// While any thread captures a graph in CUDA's default mode, allocations, queries and waits fail on all
+/// threads, and end that capture. This exempts the current thread, which is safe since they concern none of
+/// the program's capturing streams.
+class BesideCapture : private base::NonCopyable {
+ public:
+  BesideCapture() { cudaThreadExchangeStreamCaptureMode(&mode_); }
+
+  ~BesideCapture() { cudaThreadExchangeStreamCaptureMode(&mode_); }
+
+ private:
+  cudaStreamCaptureMode mode_ = cudaStreamCaptureModeRelaxed;
+};
+
 class RuntimeKernels final : public KernelApi {
  public:
   void load() override {
@@ -142,20 +155,28 @@ class Runtime final : public DeviceApi {
   }
 
   std::byte* allocate(std::size_t bytes) override {
+    const BesideCapture exempt;
     void* memory = nullptr;
     check(cudaMalloc(&memory, bytes), "cudaMalloc");
     return static_cast<std::byte*>(memory);
   }
 
-  void release(std::byte* memory) noexcept override { cudaFree(memory); }
+  void release(std::byte* memory) noexcept override {
+    const BesideCapture exempt;
+    cudaFree(memory);
+  }
 
   std::byte* allocate_pinned(std::size_t bytes) override {
+    const BesideCapture exempt;
     void* memory = nullptr;
     check(cudaHostAlloc(&memory, bytes, cudaHostAllocPortable), "cudaHostAlloc");
     return static_cast<std::byte*>(memory);
   }
 
-  void release_pinned(std::byte* memory) noexcept override { cudaFreeHost(memory); }
+  void release_pinned(std::byte* memory) noexcept override {
+    const BesideCapture exempt;
+    cudaFreeHost(memory);
+  }
 
   Stream create_stream() override {
     cudaStream_t stream = nullptr;
@@ -164,6 +185,18 @@ class Runtime final : public DeviceApi {
   }
 
   void destroy_stream(Stream stream) noexcept override { cudaStreamDestroy(stream_of(stream)); }
+
+  bool is_capturing(Stream stream) override {
+    cudaStreamCaptureStatus status = cudaStreamCaptureStatusNone;
+    const cudaError_t answer = cudaStreamIsCapturing(stream_of(stream), &status);
+    // The legacy default stream waits for the others, so it is unusable while one of them captures.
+    if (answer == cudaErrorStreamCaptureImplicit) {
+      cudaGetLastError();
+      return true;
+    }
+    check(answer, "cudaStreamIsCapturing");
+    return status != cudaStreamCaptureStatusNone;
+  }
 
   Event create_event() override {
     cudaEvent_t event = nullptr;
@@ -182,6 +215,7 @@ class Runtime final : public DeviceApi {
   }
 
   bool done(Event event) override {
+    const BesideCapture exempt;
     const cudaError_t answer = cudaEventQuery(event_of(event));
     if (answer == cudaErrorNotReady) return false;
     check(answer, "cudaEventQuery");
@@ -197,6 +231,7 @@ class Runtime final : public DeviceApi {
   }
 
   void synchronize(Stream stream) override {
+    const BesideCapture exempt;
     check(cudaStreamSynchronize(stream_of(stream)), "cudaStreamSynchronize");
   }
 

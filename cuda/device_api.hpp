@@ -55,7 +55,8 @@ class KernelApi : private base::NonCopyable {
 };
 
 /// The CUDA runtime of a process that has a device. Functions throw SystemError, which names the failed call
-/// and the CUDA error. Only functions that say so wait for the device.
+/// and the CUDA error. Only functions that say so wait for the device. All may be called while the program
+/// captures a graph on another stream.
 class DeviceApi : private base::NonCopyable {
  public:
   virtual ~DeviceApi() = default;
@@ -79,6 +80,8 @@ class DeviceApi : private base::NonCopyable {
   /// Creates a stream that does not wait for the default stream.
   virtual Stream create_stream() = 0;
   virtual void destroy_stream(Stream stream) noexcept = 0;
+  /// Whether work on the stream would be recorded in a CUDA graph instead of being executed.
+  virtual bool is_capturing(Stream stream) = 0;
   virtual Event create_event() = 0;
   virtual void destroy_event(Event event) noexcept = 0;
   /// Marks the current end of the stream with the event.

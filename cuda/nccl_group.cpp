@@ -16,6 +16,9 @@ namespace {
 enum class Progress : std::int32_t { done, busy, failed };
 
 constexpr Seconds first_warning{60};
+/// Time for the kernel of the trial allreduce, once all ranks have launched it. If peer-to-peer access over
+/// PCIe is broken, it never ends, and NCCL reports no error.
+constexpr Seconds kernel_timeout{30};
 
 }  // namespace
 
@@ -75,7 +78,7 @@ std::string NcclGroup::join_and_try(const NcclId& id) {
     std::string problem = await_on_all_ranks("joining NCCL", join, ready);
     if (problem.empty()) problem = await_on_all_ranks("connecting NCCL", start_sum, ready);
     if (problem.empty())
-      problem = await_on_all_ranks("the first allreduce of NCCL", fetch_sum, has_right_sum);
+      problem = await_on_all_ranks("the first allreduce of NCCL", fetch_sum, has_right_sum, true);
     if (!problem.empty()) abort(problem);
     return problem;
   } catch (const std::exception& error) {
@@ -88,10 +91,11 @@ std::string NcclGroup::join_and_try(const NcclId& id) {
 /// an empty string. NCCL would wait forever for a rank that has failed or died, so the ranks compare their
 /// progress after each poll.
 std::string NcclGroup::await_on_all_ranks(const char* what, const std::function<void()>& start,
-                                          const std::function<bool()>& is_done) {
+                                          const std::function<bool()>& is_done, bool awaits_kernel) {
   const base::SteadyClock clock;
   const Seconds begin = clock.now();
-  const Seconds timeout = communicator_.timeout();
+  Seconds timeout = communicator_.timeout();
+  if (awaits_kernel && (timeout == Seconds(0) || timeout > kernel_timeout)) timeout = kernel_timeout;
   Seconds next_warning = first_warning;
   base::Backoff backoff({.longest_sleep = Seconds(20e-3)});
   for (bool is_first = true;; is_first = false) {
@@ -106,8 +110,10 @@ std::string NcclGroup::await_on_all_ranks(const char* what, const std::function<
     const Seconds waited = clock.now() - begin;
     if (progress == Progress::busy && timeout > Seconds(0) && waited > timeout) {
       progress = Progress::failed;
-      problem = fmt::format("it did not complete within {} s; if this is normal here, increase TUTTI_TIMEOUT",
-                            timeout.count());
+      problem = fmt::format("it did not complete within {} s; {}", timeout.count(),
+                            awaits_kernel ? "peer-to-peer access between the GPUs may be broken: try "
+                                            "NCCL_P2P_DISABLE=1, or turn off PCIe ACS"
+                                          : "if this is normal here, increase TUTTI_TIMEOUT");
     }
     if (progress == Progress::busy && waited > next_warning) {
       communicator_.runtime().log(base::Level::warning,

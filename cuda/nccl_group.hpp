@@ -41,7 +41,7 @@ class NcclGroup : private base::NonCopyable {
  private:
   std::string join_and_try(const NcclId& id);
   std::string await_on_all_ranks(const char* what, const std::function<void()>& start,
-                                 const std::function<bool()>& is_done);
+                                 const std::function<bool()>& is_done, bool awaits_kernel = false);
 
   Gpu& gpu_;
   NcclApi& nccl_;

@@ -6,6 +6,7 @@
 
 #include "codecs/device_format.hpp"
 #include "codecs/loops/block.hpp"
+#include "cuda/nccl_api.hpp"
 #include "cuda/record_dense.hpp"
 
 namespace tutti::cuda {
@@ -52,7 +53,8 @@ class ByOwnerRecorder {
   float* residual(const ParameterSlice& run, bool as_owner) const {
     if (!request_.codec->has_feedback()) return nullptr;
     const compressed_allreduce::ParameterCodecState& state = *request_.states[run.parameter];
-    return (as_owner ? state.device_owner : state.on_device(residual_name)) + run.offset;
+    return as_owner ? state.device_owner + (run.offset - state.first_of_owner)
+                    : state.on_device(residual_name) + (run.offset - state.first_of_local);
   }
 
   Segment segment_of(const ParameterSlice& run, bool as_owner, std::size_t at) const {
@@ -202,6 +204,28 @@ void record_division(CommandList& commands, const CompressedExchange& exchange) 
   if (exchange.divisor == 0) return;
   record_divide(commands, DType::f32, exchange.request.bucket.data() + exchange.runs.front().at,
                 range_of(exchange.runs).bytes / sizeof(float), exchange.divisor);
+}
+
+bool is_plain_bf16(const Codec& codec) {
+  const DType* const type = codecs::device_settings<DType>(codec);
+  return type != nullptr && *type == DType::bf16 && !codec.has_feedback();
+}
+
+void record_nccl_bf16(CommandList& commands, const CompressedAllreduce& request, Rank ranks) {
+  const std::size_t count = request.bucket.size();
+  std::byte* const halves = commands.allocate(padded(count * sizeof(bfloat16)));
+  const auto convert = [&](const HalfSum& sum, const Messages& messages) {
+    commands.add(
+        [=, all = Segment{.values = request.bucket.data(), .count = count}](DeviceApi& api, Stream stream) {
+          api.kernels().sum_halves(sum, messages, {&all, 1}, stream);
+        });
+  };
+  convert({.type = DType::bf16, .add = true, .out = halves}, {});
+  commands.add([=](NcclApi& nccl, NcclComm comm, Stream stream) {
+    nccl.all_reduce(halves, halves, count, DType::bf16, Op::sum, comm, stream);
+  });
+  convert({.type = DType::bf16, .divisor = request.op == Op::average ? static_cast<std::uint32_t>(ranks) : 0},
+          {{halves}, 1});
 }
 
 void record_compressed_allreduce(CommandList& commands, const CompressedAllreduce& request,

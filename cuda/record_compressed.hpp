@@ -17,6 +17,12 @@ void record_compressed_allreduce(CommandList& commands,
                                  const compressed_allreduce::CompressedAllreduce& request,
                                  const collectives::Topology& topology, Rank rank);
 
+/// Whether a codec only rounds to bf16, so that NCCL can add its encodings.
+bool is_plain_bf16(const Codec& codec);
+/// Records the allreduce of a bucket with such a codec as one ncclAllReduce.
+void record_nccl_bf16(CommandList& commands, const compressed_allreduce::CompressedAllreduce& request,
+                      Rank ranks);
+
 /// Gradients that some ranks compress and add: the whole bucket among all ranks, or a share of it along a
 /// rail.
 struct CompressedExchange {

@@ -309,7 +309,9 @@ class DenseCall {
 bool nccl_meets_guarantees(const Call& call) {
   if (!schedule::is_reduction(call.collective)) return call.collective != Collective::alltoall;
   if (!is_floating(call.type)) return call.op != Op::average;
-  return call.order == Order::any && !is_half(call.type) && call.op != Op::min && call.op != Op::max;
+  const bool may_round_often =
+      !is_half(call.type) || (call.has_named_algorithm && call.algorithm.backend == "nccl");
+  return call.order == Order::any && may_round_often && call.op != Op::min && call.op != Op::max;
 }
 
 void record_nccl_collective(CommandList& commands, const Call& call, Rank rank, Rank ranks) {

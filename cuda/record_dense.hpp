@@ -9,7 +9,8 @@
 /// Collectives on uncompressed GPU buffers. The functions record commands, and do not use the device.
 namespace tutti::cuda {
 
-/// Whether NCCL's own collective has the semantics of tutti/types.hpp, given the call's reduction order.
+/// Whether NCCL's own collective has the semantics of tutti/types.hpp, given the call's reduction order. A
+/// caller who names NCCL also accepts that it rounds half types after every addition.
 bool nccl_meets_guarantees(const collectives::Call& call);
 
 /// Records NCCL's own collective. nccl_meets_guarantees() must be true.

@@ -37,6 +37,9 @@ int by_format(codecs::BlockFormat format, const Run& run) {
   return no_such_kernel;
 }
 
+// The arguments of a launch name their type, since nvcc before 12.4 garbles a braced list of designators
+// there.
+
 template <class Launch, class Source>
 int dispatch_encode(const Launch& launch, const Encoding& encoding, const Source& source,
                     std::span<const Segment> segments) {
@@ -44,12 +47,12 @@ int dispatch_encode(const Launch& launch, const Encoding& encoding, const Source
     using Kernel = EncodeBlocks<format, Source>;
     const auto units = [&](std::uint64_t count) { return Kernel::units_of(count, encoding.block); };
     return each_table(segments, units, [&](const Table<Segment>& table) {
-      return launch.template operator()<Kernel>({.segments = table,
-                                                 .source = source,
-                                                 .out = encoding.out,
-                                                 .block = encoding.block,
-                                                 .stochastic = encoding.stochastic,
-                                                 .draws = encoding.draws});
+      return launch.template operator()<Kernel>(typename Kernel::Args{.segments = table,
+                                                                      .source = source,
+                                                                      .out = encoding.out,
+                                                                      .block = encoding.block,
+                                                                      .stochastic = encoding.stochastic,
+                                                                      .draws = encoding.draws});
     });
   });
 }
@@ -65,7 +68,7 @@ int dispatch_decode(const Launch& launch, codecs::BlockFormat format, std::uint3
     using Kernel = DecodeBlocks<chosen>;
     return each_table(segments, fours_of<Kernel>, [&](const Table<Segment>& table) {
       return launch.template operator()<Kernel>(
-          {.segments = table, .messages = messages, .block = block, .add = add});
+          typename Kernel::Args{.segments = table, .messages = messages, .block = block, .add = add});
     });
   });
 }
@@ -76,11 +79,12 @@ int dispatch_halves(const Launch& launch, const HalfSum& call, const Messages& m
   const auto run = [&]<DType type>() {
     using Kernel = SumHalves<type>;
     return each_table(segments, fours_of<Kernel>, [&](const Table<Segment>& table) {
-      return launch.template operator()<Kernel>({.segments = table,
-                                                 .messages = messages,
-                                                 .out = call.out,
-                                                 .divisor = static_cast<float>(call.divisor),
-                                                 .add = call.add});
+      return launch.template operator()<Kernel>(
+          typename Kernel::Args{.segments = table,
+                                .messages = messages,
+                                .out = call.out,
+                                .divisor = static_cast<float>(call.divisor),
+                                .add = call.add});
     });
   };
   if (call.type == DType::f16) return run.template operator()<DType::f16>();
@@ -91,7 +95,7 @@ int dispatch_halves(const Launch& launch, const HalfSum& call, const Messages& m
 template <class Launch>
 int dispatch_copies(const Launch& launch, std::span<const simd::Copy> copies, float factor) {
   return each_table(copies, fours_of<CopyMany>, [&](const Table<simd::Copy>& table) {
-    return launch.template operator()<CopyMany>({.copies = table, .factor = factor});
+    return launch.template operator()<CopyMany>(CopyMany::Args{.copies = table, .factor = factor});
   });
 }
 
@@ -105,12 +109,13 @@ struct ReduceCall {
 
   template <DType type, Op op>
   int run() const {
-    return launch.template operator()<Reduce<type, op>>({.contributions = contributions,
-                                                         .target = target,
-                                                         .count = count,
-                                                         .divisor = reduction.divisor,
-                                                         .wide_contributions = reduction.wide_contributions,
-                                                         .wide_target = reduction.wide_target});
+    return launch.template operator()<Reduce<type, op>>(
+        typename Reduce<type, op>::Args{.contributions = contributions,
+                                        .target = target,
+                                        .count = count,
+                                        .divisor = reduction.divisor,
+                                        .wide_contributions = reduction.wide_contributions,
+                                        .wide_target = reduction.wide_target});
   }
 
   template <DType type>

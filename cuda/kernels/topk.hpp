@@ -422,7 +422,8 @@ int dispatch_scatter(const Launch& launch, std::span<const Scatter> calls, bool 
     return (count + ScatterEntries::threads - 1) / ScatterEntries::threads;
   };
   return each_table(calls, units_of, [&](const Table<Scatter>& table) {
-    return launch.template operator()<ScatterEntries>({.table = table, .sends_bf16 = sends_bf16, .add = add});
+    return launch.template operator()<ScatterEntries>(
+        ScatterEntries::Args{.table = table, .sends_bf16 = sends_bf16, .add = add});
   });
 }
 

@@ -39,7 +39,8 @@ enum class MissingGradient : std::uint8_t {
 /// differ, but `stream` is set on all ranks or on none.
 struct ReducerOptions {
   /// Size of a bucket in bytes of fp32 gradients. The gradients of a bucket are reduced together. If 0, it
-  /// is 4 MiB in host memory and 25 MiB on GPUs.
+  /// is 4 MiB in host memory. On GPUs it is 25 MiB, or more if that would give over 48 buckets, since ready()
+  /// waits for the GPU if 64 are in flight.
   std::size_t bucket_bytes = 0;
   std::size_t first_bucket_bytes = 1 << 20;  ///< size of the first bucket; small, to start early
   Op op = Op::average;                       ///< average or sum
@@ -48,7 +49,9 @@ struct ReducerOptions {
   /// take the place of the ranks, so residuals and a density count for each of them. On one node, and in
   /// canonical order, each rank is a member.
   std::optional<Order> order = {};
-  std::string algorithm = {};  ///< as in CallOptions; not used for compressed gradients
+  /// As in CallOptions. Codecs ignore it, except that on GPUs, "nccl" with the codec "bf16" selects NCCL's
+  /// own allreduce of bf16.
+  std::string algorithm = {};
   /// What to do about a parameter that gets no gradient in a step.
   MissingGradient missing_gradients = MissingGradient::zero;
   /// Number of shards into which the program splits each batch, a power of two. Results are then

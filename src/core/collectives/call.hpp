@@ -55,8 +55,9 @@ struct Call {
   Order order = Order::levels;
   /// True if neither the call nor the session specifies a reduction order. GPU buffers then use Order::any.
   bool has_default_order = false;
-  AlgorithmChoice algorithm = {};  ///< if automatic, Selector selects the backend
-  std::string_view name = {};      ///< name of the tensor, for error messages
+  AlgorithmChoice algorithm = {};    ///< if automatic, Selector selects the backend
+  bool has_named_algorithm = false;  ///< whether the program has chosen it, and not Selector
+  std::string_view name = {};        ///< name of the tensor, for error messages
   /// A further value that must be equal on all ranks, such as the round of a larger operation.
   std::uint64_t parent_signature = 0;
   /// The call of the program that this one is a part of, for error messages. Null if this is that call.

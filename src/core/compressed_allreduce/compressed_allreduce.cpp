@@ -103,7 +103,8 @@ std::shared_ptr<collectives::AsyncOperation> start_coded_allreduce(
                                .op = request.op,
                                .name = "compressed gradients",
                                .parent_signature = 1 + request.codec->max_bytes(request.bucket.size()) +
-                                                   (request.is_in_levels() ? std::uint64_t{1} << 63U : 0),
+                                                   (request.is_in_levels() ? std::uint64_t{1} << 63U : 0) +
+                                                   (request.prefers_nccl ? std::uint64_t{1} << 62U : 0),
                                .stream = request.stream};
   if (request.stream) return start_on_device(communicator, call, request);
   return communicator.start(call, [&](collectives::FailureDetector&, std::uint32_t sequence) {

@@ -31,9 +31,13 @@ struct ParameterCodecState {
   CodecState owner;  ///< state for the sums of the slices that this rank owns
   RangeReport range;
   /// For gradients on a GPU, the addresses of the arrays in `local`, by name, and that of the residual in
-  /// `owner`. The states above are then only copies.
+  /// `owner`. The states above then have arrays only while they are saved or moved.
   std::map<std::string, std::byte*, std::less<>> device_local;
   float* device_owner = nullptr;
+  /// With Aggregation::by_owner, the GPU has only the parts of the two residuals that this rank uses. They
+  /// begin at these elements.
+  std::uint64_t first_of_local = 0;
+  std::uint64_t first_of_owner = 0;
 
   /// Returns the address of an array on the GPU. Throws std::out_of_range if the codec has no array with this
   /// name.
@@ -101,6 +105,7 @@ struct CompressedAllreduce {
   std::uint64_t step = 0;
   std::uint64_t seed = 0;
   std::optional<void*> stream = {};  ///< the CUDA stream of the bucket, if it is in GPU memory
+  bool prefers_nccl = false;  ///< whether NCCL's own allreduce may add the encodings, if they are plain bf16
   /// If set, it is called when this rank has encoded its own values of a run, possibly on the progress
   /// thread. Not for Aggregation::allreduce, or on a GPU.
   const std::function<void(const ParameterSlice& run)>* after_encoding = nullptr;

@@ -64,16 +64,22 @@ CompressedBucket::CompressedBucket(const BucketSettings& settings, std::span<flo
 }
 
 void CompressedBucket::start() {
+  const ReducerOptions& options = settings_.options;
+  const std::optional<Order> order =
+      options.order ? options.order : collectives::state_of(settings_.communicator).runtime().options.order;
+  const bool prefers_nccl =
+      options.stream && options.algorithm == "nccl" && order.value_or(Order::any) == Order::any;
   for (const compressed_allreduce::Chunk& chunk : chunks_)
     works_.emplace_back(compressed_allreduce::start_coded_allreduce(
         collectives::state_of(settings_.communicator), {.bucket = values_,
                                                         .chunk = &chunk,
                                                         .states = states_.all(),
                                                         .codec = &codec_,
-                                                        .op = settings_.options.op,
+                                                        .op = options.op,
                                                         .step = step_,
-                                                        .seed = settings_.options.seed,
-                                                        .stream = settings_.options.stream}));
+                                                        .seed = options.seed,
+                                                        .stream = options.stream,
+                                                        .prefers_nccl = prefers_nccl}));
 }
 
 void CompressedBucket::finish() {

@@ -2,6 +2,7 @@
 
 #include <utility>
 
+#include "base/error.hpp"
 #include "codecs/arithmetic/select.hpp"
 
 namespace tutti::reducer {
@@ -9,62 +10,101 @@ namespace tutti::reducer {
 using codecs::DeviceArray;
 using codecs::Key;
 
+namespace {
+
+base::Range part_on_device(const DeviceStates::Content& content, const DeviceArray& kept) {
+  return kept.name == residual_name ? content.residual : base::Range{0, kept.size};
+}
+
+/// The numbers stay, since the host uses some of them in every step.
+void drop_arrays(CodecState& state) {
+  CodecState numbers(state.size());
+  for (const auto& [name, value] : state.numbers()) numbers.number(name) = value;
+  state = std::move(numbers);
+}
+
+}  // namespace
+
+void DeviceStates::get_array(std::span<float> whole, base::Range part, const std::byte* from) {
+  device_.copy(whole.data() + part.first, from, part.size() * sizeof(float), stream_);
+}
+
 void DeviceStates::copy_to_host(std::span<compressed_allreduce::ParameterCodecState* const> states) {
   // Numbers are keys on the device. They are converted when all copies are complete.
   std::vector<std::pair<double*, std::unique_ptr<Key>>> numbers;
   for (std::size_t i = 0; i < states_.size(); ++i) {
     if (states[i] == nullptr) continue;
+    const auto& [content, local, owner] = states_[i];
     CodecState& state = states[i]->local;
-    for (const DeviceArray& kept : states_[i].content.kept) {
+    for (const DeviceArray& kept : content.kept) {
       if (!kept.saved) continue;
-      const std::byte* const from = states_[i].local.at(kept.name).get();
+      const std::byte* const from = local.at(kept.name).get();
       if (kept.size > 0) {
-        const std::span<float> to = state.array(kept.name, kept.size);
-        device_.copy(to.data(), from, to.size_bytes(), stream_);
+        get_array(state.array(kept.name, kept.size), part_on_device(content, kept), from);
       } else {
         numbers.emplace_back(&state.number(kept.name), std::make_unique<Key>());
         device_.copy(numbers.back().second.get(), from, sizeof(Key), stream_);
       }
     }
-    if (!states_[i].content.has_owner_residual) continue;
-    const std::span<float> to = states[i]->owner.array(residual_name);
-    device_.copy(to.data(), states_[i].owner.get(), to.size_bytes(), stream_);
+    if (owner) get_array(states[i]->owner.array(residual_name), content.owner_residual, owner.get());
   }
   device_.synchronize(stream_);
   for (const auto& [number, key] : numbers) *number = *key;
 }
 
-std::byte* DeviceStates::put_local(CodecState& state, const DeviceArray& kept,
-                                   std::shared_ptr<std::byte>& to) {
-  const std::size_t bytes = kept.size > 0 ? kept.size * sizeof(float) : sizeof(Key);
-  if (!to) to = device_.allocate(bytes);
-  if (!kept.saved) {
-    device_.zero(to.get(), bytes, stream_);
-  } else if (kept.size > 0) {
-    device_.copy(to.get(), state.array(kept.name, kept.size).data(), bytes, stream_);
+std::shared_ptr<std::byte> DeviceStates::put_array(const CodecState& state, std::string_view name,
+                                                   base::Range part) {
+  const std::size_t bytes = part.size() * sizeof(float);
+  std::shared_ptr<std::byte> memory = device_.allocate(bytes);
+  const auto found = state.arrays().find(name);
+  if (found == state.arrays().end()) {
+    device_.zero(memory.get(), bytes, stream_);
   } else {
-    const auto key = static_cast<Key>(state.number(kept.name));
-    device_.copy(to.get(), &key, bytes, stream_);
-    device_.synchronize(stream_);  // the copy must finish before `key` is destroyed
+    base::require(found->second.size() >= part.last, "the codec state '{}' has {} values; expected {}", name,
+                  found->second.size(), part.last);
+    device_.copy(memory.get(), found->second.data() + part.first, bytes, stream_);
   }
-  return to.get();
+  return memory;
+}
+
+std::shared_ptr<std::byte> DeviceStates::put_number(double value) {
+  const auto key = static_cast<Key>(value);
+  std::shared_ptr<std::byte> memory = device_.allocate(sizeof key);
+  device_.copy(memory.get(), &key, sizeof key, stream_);
+  device_.synchronize(stream_);  // the copy must finish before `key` is destroyed
+  return memory;
 }
 
 void DeviceStates::copy_to_device(std::span<compressed_allreduce::ParameterCodecState* const> states,
                                   std::span<const Content> contents) {
-  states_.resize(states.size());
+  states_.assign(states.size(), {});
   for (std::size_t i = 0; i < states.size(); ++i) {
-    DeviceState& place = states_[i];
-    place.content = states[i] == nullptr || states[i]->local.size() == 0 ? Content() : contents[i];
-    for (const DeviceArray& kept : place.content.kept)
-      states[i]->device_local[kept.name] = put_local(states[i]->local, kept, place.local[kept.name]);
-    if (!place.content.has_owner_residual) continue;
-    const std::span<const float> from = states[i]->owner.array(residual_name);
-    if (!place.owner) place.owner = device_.allocate(from.size_bytes());
-    device_.copy(place.owner.get(), from.data(), from.size_bytes(), stream_);
-    states[i]->device_owner = reinterpret_cast<float*>(place.owner.get());
+    if (states[i] == nullptr) continue;
+    compressed_allreduce::ParameterCodecState& state = *states[i];
+    auto& [content, local, owner] = states_[i];
+    content = contents[i];
+    state.device_local.clear();
+    for (const DeviceArray& kept : content.kept) {
+      local[kept.name] = kept.size > 0 ? put_array(state.local, kept.name, part_on_device(content, kept))
+                                       : put_number(kept.saved ? state.local.number(kept.name) : 0);
+      state.device_local[kept.name] = local[kept.name].get();
+    }
+    if (content.owner_residual.size() > 0)
+      owner = put_array(state.owner, residual_name, content.owner_residual);
+    state.device_owner = reinterpret_cast<float*>(owner.get());
+    state.first_of_local = content.residual.first;
+    state.first_of_owner = content.owner_residual.first;
   }
   device_.synchronize(stream_);
+  drop_copies(states);
+}
+
+void DeviceStates::drop_copies(std::span<compressed_allreduce::ParameterCodecState* const> states) {
+  for (compressed_allreduce::ParameterCodecState* const state : states) {
+    if (state == nullptr) continue;
+    drop_arrays(state->local);
+    drop_arrays(state->owner);
+  }
 }
 
 }  // namespace tutti::reducer

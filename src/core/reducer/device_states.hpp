@@ -5,8 +5,10 @@
 #include <memory>
 #include <span>
 #include <string>
+#include <string_view>
 #include <vector>
 
+#include "base/range.hpp"
 #include "codecs/device_format.hpp"
 #include "collectives/devices.hpp"
 #include "compressed_allreduce/compressed_allreduce.hpp"
@@ -16,13 +18,14 @@ namespace tutti::reducer {
 /// Keeps codec state in device memory, for gradients on a GPU.
 ///
 /// Kernels use it there, in the order of a CUDA stream. Checkpoints, and everything else that happens between
-/// steps, use copies on the host.
+/// steps, use copies on the host, which exist only meanwhile.
 class DeviceStates {
  public:
   /// Describes the state of one parameter.
   struct Content {
     std::vector<codecs::DeviceArray> kept;  ///< arrays and numbers for this rank's gradients
-    bool has_owner_residual = false;  ///< whether this rank also keeps a residual for the slices that it owns
+    base::Range residual = {};              ///< the elements for which it keeps the residual of these
+    base::Range owner_residual = {};        ///< and that of the slices that it owns
   };
 
   /// `device` must outlive this object. `stream` is the CUDA stream of the gradients.
@@ -34,10 +37,13 @@ class DeviceStates {
   /// Copies `states` to the device, and waits for that. `states` and `contents` have one element for each
   /// parameter; a state is null if its parameter has no codec.
   ///
-  /// Each state then has the addresses of its copies. Their memory belongs to this object, and later calls
-  /// use it again.
+  /// Each state then has the addresses of its copies, whose memory belongs to this object, and no arrays of
+  /// its own.
   void copy_to_device(std::span<compressed_allreduce::ParameterCodecState* const> states,
                       std::span<const Content> contents);
+
+  /// Frees the arrays that copy_to_host() has made, if they have not changed.
+  static void drop_copies(std::span<compressed_allreduce::ParameterCodecState* const> states);
 
  private:
   /// The device memory of one parameter.
@@ -47,8 +53,10 @@ class DeviceStates {
     std::shared_ptr<std::byte> owner;  ///< residual as owner of slices
   };
 
-  /// Copies one array or number to the device, and returns its address. Allocates `to` if it is null.
-  std::byte* put_local(CodecState& state, const codecs::DeviceArray& kept, std::shared_ptr<std::byte>& to);
+  /// Returns new device memory with a part of an array of the state, or with zeros if that has none.
+  std::shared_ptr<std::byte> put_array(const CodecState& state, std::string_view name, base::Range part);
+  std::shared_ptr<std::byte> put_number(double value);
+  void get_array(std::span<float> whole, base::Range part, const std::byte* from);
 
   collectives::DeviceBackend& device_;
   void* stream_;

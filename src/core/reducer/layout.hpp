@@ -1,5 +1,6 @@
 #pragma once
 
+#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <span>
@@ -7,6 +8,7 @@
 
 #include "codecs/codec.hpp"
 #include "compressed_allreduce/compressed_allreduce.hpp"
+#include "transport/transport.hpp"
 #include "tutti/communicator.hpp"
 #include "tutti/reducer.hpp"
 
@@ -61,9 +63,13 @@ class GradientOrder {
 };
 
 /// Returns the size of buckets for a ReducerOptions::bucket_bytes that may be 0. A call on GPUs costs tens of
-/// microseconds, in which NVLink would move 4 MiB; so GPUs get DistributedDataParallel's default.
-constexpr std::size_t bucket_bytes_or_default(std::size_t bytes, bool on_gpu) {
-  return bytes > 0 ? bytes : std::size_t{on_gpu ? 25U : 4U} << 20U;
+/// microseconds, in which NVLink would move 4 MiB; so GPUs get DistributedDataParallel's default. In a large
+/// model they grow, since a call that finds transport::sequence_window others in flight waits for the GPU.
+constexpr std::size_t bucket_bytes_or_default(std::size_t bytes, bool on_gpu, std::size_t elements = 0) {
+  if (bytes > 0) return bytes;
+  constexpr std::size_t max_buckets = transport::sequence_window * 3 / 4;
+  return on_gpu ? std::max(std::size_t{25} << 20U, elements * sizeof(float) / max_buckets)
+                : std::size_t{4} << 20U;
 }
 
 /// Computes the layout. `counts` and `kinds` have an entry for each parameter. `order` lists the parameters

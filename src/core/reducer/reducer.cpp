@@ -135,8 +135,10 @@ class Reducer::Impl {
       options_.order = Order::canonical;
       own_shards_ = shards_of_rank(options.shards, communicator.rank(), communicator.size()).count();
     }
+    std::size_t elements = 0;
+    for (const Parameter& parameter : parameters_) elements += parameter.count;
     options_.bucket_bytes =
-        reducer::bucket_bytes_or_default(options.bucket_bytes, options.stream.has_value());
+        reducer::bucket_bytes_or_default(options.bucket_bytes, options.stream.has_value(), elements);
     std::vector<std::uint8_t> uncompressed;
     for (std::size_t i = 0; i < parameters_.size(); ++i) {
       const Parameter& parameter = parameters_[i];
@@ -149,9 +151,9 @@ class Reducer::Impl {
     require_same_everywhere(communicator_, parameters_, options_, uncompressed);
     lay_out();
     buffer_ = reducer::make_gradient_buffer(communicator_, layout_.size, options_.stream);
-    if (options_.stream)
-      states_.use_device(*collectives::state_of(communicator_).devices(), *options_.stream);
     create_buckets();
+    if (options_.stream)
+      states_.use_device(*collectives::state_of(communicator_).devices(), *options_.stream, ownership());
   }
 
   const base::OwningProcess& process() const { return process_; }
@@ -394,6 +396,7 @@ class Reducer::Impl {
         states_.assign(slice.parameter, codecs_.of(i, step_), codecs_.spec_of(i));
     }
     create_buckets();
+    states_.make_room(ownership());
   }
 
   /// Moves the gradients in the buffer to the places that follow from their order.

@@ -127,6 +127,20 @@ void move_runs(std::span<const compressed_allreduce::ParameterSlice> runs, std::
   }
 }
 
+/// Returns for each parameter a range that covers its runs. It begins at a multiple of 16 bytes, which
+/// kernels access at once.
+std::vector<base::Range> extents_of(std::span<const compressed_allreduce::ParameterSlice> runs,
+                                    std::size_t parameters) {
+  std::vector<base::Range> extents(parameters);
+  for (const compressed_allreduce::ParameterSlice& run : runs) {
+    base::Range& extent = extents[run.parameter];
+    const std::size_t first = run.offset - run.offset % 4;
+    extent = {extent.size() > 0 ? std::min(extent.first, first) : first,
+              std::max(extent.last, run.offset + run.count)};
+  }
+  return extents;
+}
+
 Rank lowest_rank_of_member(const collectives::Topology& topology, Rank rank) {
   Rank lowest = 0;
   while (topology.member_of(lowest) != topology.member_of(rank)) ++lowest;
@@ -288,9 +302,14 @@ std::string CodecStates::find_overflow(std::uint64_t step) {
       codecs::has_small_range(*slot.codec) ? "codec 'bf16', which has the range of fp32" : "no codec");
 }
 
-void CodecStates::use_device(collectives::DeviceBackend& device, void* stream) {
+void CodecStates::use_device(collectives::DeviceBackend& device, void* stream, const Ownership& own) {
   on_device_.emplace(device, stream);
-  copy_to_device();
+  copy_to_device(own);
+}
+
+void CodecStates::make_room(const Ownership& own) {
+  copy_to_host();
+  copy_to_device(own);
 }
 
 void CodecStates::copy_to_host() {
@@ -299,14 +318,18 @@ void CodecStates::copy_to_host() {
   on_device_->copy_to_host(pointers_);
 }
 
-void CodecStates::copy_to_device() {
+void CodecStates::copy_to_device(const Ownership& own) {
   if (!on_device_) return;
   std::vector<DeviceStates::Content> contents(slots_.size());
+  const std::vector<base::Range> shares = extents_of(own.share, slots_.size());
+  const std::vector<base::Range> slices = extents_of(own.slices, slots_.size());
   for (std::size_t i = 0; i < slots_.size(); ++i) {
-    const Codec* const codec = slots_[i].codec;
-    if (codec == nullptr) continue;
-    contents[i] = {.kept = codecs::device_arrays(*codec, slots_[i].count, slots_[i].rows),
-                   .has_owner_residual = has_owner_residual(slots_[i])};
+    const Slot& slot = slots_[i];
+    const base::Range encoded = in_levels_ ? shares[i] : base::Range{0, slot.count};
+    if (slot.codec == nullptr || encoded.size() == 0) continue;
+    contents[i] = {.kept = codecs::device_arrays(*slot.codec, slot.count, slot.rows),
+                   .residual = encoded,
+                   .owner_residual = has_owner_residual(slot) ? slices[i] : base::Range()};
   }
   on_device_->copy_to_device(pointers_, contents);
 }
@@ -421,7 +444,7 @@ void CodecStates::hand_over(const Ownership& own) {
     one[i] = pointers_[i];
     compressed_allreduce::hand_over(communicator_, *slots_[i].codec, one, own.slices);
   }
-  copy_to_device();
+  copy_to_device(own);
 }
 
 State CodecStates::own_state(std::uint64_t step, const std::vector<CodecState>* locals) const {
@@ -470,6 +493,7 @@ State CodecStates::save(std::uint64_t step) {
   std::uint64_t checksum = checksum_of(state);
   communicator_.broadcast(checksum, 0, {.name = "state: checksum"});
   state.set_integer("checksum", checksum);
+  if (on_device_) DeviceStates::drop_copies(pointers_);
   return state;
 }
 
@@ -493,6 +517,7 @@ State CodecStates::save_local(std::uint64_t step) {
     state.set_array(entry_name(communicator_.rank(), "owner", residual_name, slot.name),
                     copy_of(slot.state->owner.array(residual_name)));
   }
+  if (on_device_) DeviceStates::drop_copies(pointers_);
   return state;
 }
 
@@ -623,7 +648,7 @@ void CodecStates::restore(const State& state, const Ownership& own, bool is_loca
     }
   }
   if (in_levels_) keep_only(own.share, is_local);
-  copy_to_device();
+  copy_to_device(own);
 }
 
 void CodecStates::restore_owner_residual(std::size_t parameter, std::vector<float> values,

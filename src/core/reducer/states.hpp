@@ -74,7 +74,9 @@ class CodecStates {
 
   /// Moves the state to a device, because gradients are there. `device` must outlive this object; `stream` is
   /// the CUDA stream of the gradients. Must be called after assign().
-  void use_device(collectives::DeviceBackend& device, void* stream);
+  void use_device(collectives::DeviceBackend& device, void* stream, const Ownership& own);
+  /// Call it when a codec has begun to compress. On a device, only then is there room for its state.
+  void make_room(const Ownership& own);
 
   /// Collective. Moves the state to the ranks that need it from now on.
   void hand_over(const Ownership& own);
@@ -117,7 +119,7 @@ class CodecStates {
   /// Copies the state from the device to the host, if it is on a device.
   void copy_to_host();
   /// Copies the state from the host to the device, if it is on a device.
-  void copy_to_device();
+  void copy_to_device(const Ownership& own);
   /// An owner's residual has the scale of the result. This factor converts it to the scale of a gradient.
   float owner_factor() const;
   /// Moves the residual of the current codec to `pending`.

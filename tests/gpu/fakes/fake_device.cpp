@@ -37,6 +37,7 @@ struct FakeDevice::Stream {
 
   int device = 0;
   std::deque<Item> tasks;
+  bool is_capturing = false;
   bool destroyed = false;
 };
 
@@ -310,6 +311,16 @@ void FakeDevice::drain(const std::function<bool()>& enough) {
     }
     std::this_thread::yield();  // other ranks may have to act first
   }
+}
+
+bool FakeDevice::is_capturing(cuda::Stream handle) {
+  const std::scoped_lock lock(mutex_);
+  return stream(handle).is_capturing;
+}
+
+void FakeDevice::set_capturing(cuda::Stream handle, bool captures) {
+  const std::scoped_lock lock(mutex_);
+  stream(handle).is_capturing = captures;
 }
 
 bool FakeDevice::done(cuda::Event handle) {

@@ -66,6 +66,7 @@ class FakeDevice final : public cuda::DeviceApi {
   void release_pinned(std::byte* memory) noexcept override;
   cuda::Stream create_stream() override;
   void destroy_stream(cuda::Stream stream) noexcept override;
+  bool is_capturing(cuda::Stream stream) override;
   cuda::Event create_event() override;
   void destroy_event(cuda::Event event) noexcept override;
   void record(cuda::Event event, cuda::Stream stream) override;
@@ -77,6 +78,8 @@ class FakeDevice final : public cuda::DeviceApi {
   Seconds time(cuda::Stream stream, const std::function<void()>& work) override;
   cuda::KernelApi& kernels() override;
 
+  /// Only changes the answer of is_capturing().
+  void set_capturing(cuda::Stream stream, bool captures);
   /// Adds a kernel or a call of NCCL to a stream. `task` may access device memory.
   void enqueue(cuda::Stream stream, Task task);
   /// Returns the device or pinned memory that contains the address, with the size that was requested for it.

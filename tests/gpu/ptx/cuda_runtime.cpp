@@ -76,6 +76,19 @@ cudaError_t api_call(const Body& body) {
   return last_error = cudaErrorLaunchFailure;
 }
 
+thread_local cudaStreamCaptureMode capture_mode = cudaStreamCaptureModeGlobal;
+
+/// Like api_call(), for a function that CUDA forbids while another thread captures a graph. Here it acts as
+/// if one always did.
+template <class Body>
+cudaError_t unsafe_call(const Body& body) {
+  return api_call([&] {
+    if (capture_mode == cudaStreamCaptureModeGlobal)
+      throw SystemError("this call would end the graph capture of another thread");
+    body();
+  });
+}
+
 /// The arguments of <<<…>>>, between the expression and the host stub that it calls.
 struct CallConfiguration {
   dim3 grid;
@@ -145,6 +158,7 @@ void enqueue_kernel(cuda::Stream stream, std::function<void()> kernel) {
 using namespace tutti;
 using ptx::api_call;
 using ptx::device;
+using ptx::unsafe_call;
 
 /// What cudaEvent_t points to.
 struct CUevent_st {
@@ -251,19 +265,19 @@ cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int number) {
 // Memory. cudaPointerGetAttributes is left out on purpose: it creates a context, so tutti must not use it.
 
 cudaError_t cudaMalloc(void** memory, size_t bytes) {
-  return api_call([&] { *memory = device().allocate(bytes); });
+  return unsafe_call([&] { *memory = device().allocate(bytes); });
 }
 
 cudaError_t cudaFree(void* memory) {
-  return api_call([&] { device().release(static_cast<std::byte*>(memory)); });
+  return unsafe_call([&] { device().release(static_cast<std::byte*>(memory)); });
 }
 
 cudaError_t cudaHostAlloc(void** memory, size_t bytes, unsigned /*flags*/) {
-  return api_call([&] { *memory = device().allocate_pinned(bytes); });
+  return unsafe_call([&] { *memory = device().allocate_pinned(bytes); });
 }
 
 cudaError_t cudaFreeHost(void* memory) {
-  return api_call([&] { device().release_pinned(static_cast<std::byte*>(memory)); });
+  return unsafe_call([&] { device().release_pinned(static_cast<std::byte*>(memory)); });
 }
 
 cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t bytes, cudaMemcpyKind kind,
@@ -293,7 +307,18 @@ cudaError_t cudaStreamDestroy(cudaStream_t stream) {
 }
 
 cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
-  return api_call([&] { device().synchronize(stream); });
+  return unsafe_call([&] { device().synchronize(stream); });
+}
+
+cudaError_t cudaStreamIsCapturing(cudaStream_t stream, cudaStreamCaptureStatus* status) {
+  return api_call([&] {
+    *status = device().is_capturing(stream) ? cudaStreamCaptureStatusActive : cudaStreamCaptureStatusNone;
+  });
+}
+
+cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode* mode) {
+  std::swap(*mode, ptx::capture_mode);
+  return cudaSuccess;
 }
 
 cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned /*flags*/) {
@@ -325,7 +350,7 @@ cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
 
 cudaError_t cudaEventQuery(cudaEvent_t event) {
   bool is_done = false;
-  const cudaError_t error = api_call([&] { is_done = device().done(event->event); });
+  const cudaError_t error = unsafe_call([&] { is_done = device().done(event->event); });
   return error == cudaSuccess && !is_done ? cudaErrorNotReady : error;
 }
 

@@ -243,8 +243,8 @@ double order_error(const Case& test, Rank ranks, std::size_t first, std::size_t 
         scale += std::abs(static_cast<double>(Arithmetic<T>::load(element<T>(test, r, first + i))) *
                           test.prescale);
       }
-      // Partial sums of half types are wide, and each result is rounded once.
-      const double wide = is_half_type<T> ? 0x1p-24 : unit_roundoff<T>();
+      // Partial sums of half types are wide, and each result is rounded once, unless NCCL is named.
+      const double wide = is_half_type<T> && test.algorithm != "nccl" ? 0x1p-24 : unit_roundoff<T>();
       // Close to zero, the spacing of floating-point numbers is constant instead of proportional
       // to their size.
       const double allowed = 2 * (wide * ranks * scale + unit_roundoff<T>() * std::abs(y)) + smallest<T>();

@@ -5,6 +5,8 @@
 #include <thread>
 
 #include "collectives/communicator/state.hpp"
+#include "reducer/layout.hpp"
+#include "support/amount.hpp"
 #include "support/catch.hpp"
 #include "tutti/reducer.hpp"
 #include "unit/cuda/device_array.hpp"
@@ -300,6 +302,76 @@ TEST_CASE("ranks change to messages if NCCL fails at its first use") {
     });
     for (const auto& nccl : setup.nccls) CHECK(nccl->joined() == 0);
   }
+}
+
+TEST_CASE("ranks change to messages if the first kernel of NCCL never ends") {
+  Setup setup(2, true, 1, {.hang_at = 1});
+  setup.options.core.timeout = Seconds(is_long_test() ? 0 : 2);  // without one, it takes half a minute
+  run_local(2, setup.options, [&](Communicator& world) {
+    DeviceArray<float> values(setup, world, std::vector(100, 1.0F));
+    values.allreduce(world).wait();
+    expect(values.get() == std::vector(100, 2.0F), "wrong sums");
+    const std::string way = collectives::state_of(world).devices()->connection();
+    expect(way.find("NCCL_P2P_DISABLE=1") != std::string::npos, "{}", way);
+  });
+}
+
+TEST_CASE("a call on a stream that captures a graph is refused, and the communicator stays usable") {
+  Setup setup(2, true, 1);
+  run_local(2, setup.options, [&](Communicator& world) {
+    DeviceArray<float> values(setup, world, std::vector(100, 1.0F));
+    setup.device(world.rank()).set_capturing(values.stream(), true);
+    expect(throws<InvalidArgument>([&] { values.allreduce(world).wait(); }), "no error");
+    expect(throws<InvalidArgument>([&] { world.broadcast(values.span(), 0, {.stream = values.stream()}); }),
+           "no error");
+    setup.device(world.rank()).set_capturing(values.stream(), false);
+    values.allreduce(world).wait();
+    expect(values.get() == std::vector(100, 2.0F), "wrong sums");
+  });
+}
+
+TEST_CASE("by default, no model has so many buckets that ready() waits for the GPU") {
+  for (const std::size_t layers : {10, 300, 3000}) {
+    const std::vector<std::size_t> counts(layers, 30 << 20);
+    const reducer::Layout layout = reducer::lay_out(
+        counts, std::vector(layers, reducer::BucketKind::exact), reducer::GradientOrder(layers).parameters(),
+        1 << 20, reducer::bucket_bytes_or_default(0, true, layers * counts.front()));
+    CHECK(layout.buckets.size() >= 10);
+    CHECK(layout.buckets.size() <= 50);
+  }
+}
+
+TEST_CASE("naming NCCL selects its own allreduce for bf16, also in a Reducer") {
+  Setup setup(3, true, 1);
+  run_local(3, setup.options, [&](Communicator& world) {
+    fakes::FakeNccl& nccl = *setup.nccls[static_cast<std::size_t>(world.rank())];
+    const auto collectives_of = [&](const std::function<void()>& call) {
+      nccl.take_traffic();
+      call();
+      world.wait_all();
+      const fakes::FakeNccl::Traffic traffic = nccl.take_traffic();
+      expect(traffic.collectives == 0 || traffic.sent.empty(), "both ways were used");
+      return traffic.collectives;
+    };
+    DeviceArray<bfloat16> halves(setup, world, std::vector(99, bfloat16{0x3F80}));
+    halves.allreduce(world, Op::average).wait();
+    for (const Order order : {Order::any, Order::levels}) {
+      const std::uint64_t expected = order == Order::any ? 1 : 0;
+      expect(collectives_of([&] {
+               halves.allreduce(world, Op::average, {.order = order, .algorithm = "nccl"}).wait();
+             }) == expected,
+             "of a call");
+      expect(halves.get() == std::vector(99, bfloat16{0x3F80}), "wrong averages");
+
+      DeviceArray<float> values(setup, world, std::vector(99, static_cast<float>(world.rank() + 1)));
+      Reducer reducer(world, {{.name = "a", .count = 33}, {.name = "b", .count = 66}},
+                      {.order = order, .algorithm = "nccl", .stream = values.stream(), .codec = "bf16"});
+      values.copy(reducer.buffer().data(), values.span());
+      expect(collectives_of([&] { reducer.ready(1), reducer.ready(0), reducer.finish(); }) == expected,
+             "of a Reducer");
+      expect(values.read(reducer.buffer()) == std::vector(99, 2.0F), "wrong gradients");
+    }
+  });
 }
 
 TEST_CASE("a call with a stream tells why the process has no GPU") {

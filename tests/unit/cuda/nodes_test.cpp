@@ -377,3 +377,25 @@ TEST_CASE("a level adds more contributions than one kernel launch takes") {
     expect(problem.empty(), "{}", problem);
   });
 }
+
+TEST_CASE("a GPU keeps residuals only for its share and its slices") {
+  const int nodes = GENERATE(1, 2);
+  const std::string codec = GENERATE("int4", "topk");
+  CAPTURE(nodes, codec);
+  constexpr int gpus = 4;
+  constexpr std::size_t count = 4096;
+  Cluster cluster(even_nodes(nodes, gpus));
+  std::atomic<std::size_t> bytes = 0;
+  cluster.run([&](Communicator& world) {
+    const DeviceArray<float> any(cluster, world, {0});
+    const std::size_t before = cluster.device(world.rank()).allocated();
+    std::vector<Reducer::Parameter> parameters;
+    for (const char* const name : {"a", "b", "c", "d"}) parameters.push_back({.name = name, .count = count});
+    const Reducer reducer(world, parameters, {.stream = any.stream(), .codec = codec});
+    bytes += cluster.device(world.rank()).allocated() - before;
+  });
+  // Whole models: the gradients of each rank, the residual of each member, and one for all owners.
+  const std::size_t models =
+      static_cast<std::size_t>(nodes * gpus + (nodes > 1 ? nodes : gpus) + (codec == "int4" ? 1 : 0));
+  CHECK(bytes / (4 * count * sizeof(float)) == models);
+}

@@ -234,7 +234,7 @@ std::uint32_t CommunicatorState::assign_sequence(const Call& call, transport::Si
   const std::uint32_t sequence = calls_.add(call, signature);
   while (!unfinished_.empty() && sequence - unfinished_.front().first >= transport::sequence_window) {
     // Its owner will see whether it failed; here only its end matters.
-    while (!ProgressEngine::test(*unfinished_.front().second)) std::this_thread::yield();
+    ProgressEngine::cancel_after(*unfinished_.front().second, Seconds(0));
     forget_finished();
   }
   if (!failure_.empty()) throw_failed_before();
@@ -368,6 +368,7 @@ std::shared_ptr<AsyncOperation> CommunicatorState::start(const Call& call, const
 std::shared_ptr<AsyncOperation> CommunicatorState::start_checked(Call call, bool on_device,
                                                                  const TaskMaker& make, Seconds timeout) {
   call.on_device = on_device;
+  call.has_named_algorithm = !call.algorithm.automatic();
   if (on_device && call.has_default_order) call.order = Order::any;
   if (on_device) devices_->set_up();
   if (!call.algorithm.automatic()) selector_.select(call);  // throws before the call is numbered
