@@ -151,9 +151,9 @@ def test_configure_keeps_the_default_architectures_that_nvcc_has(tmp_path):
     assert "TUTTI_CUDA_ARCHITECTURES" in configure_with([170, 200], succeeds=False)
 
     # An nvcc that refuses the host compiler is as good as none.
-    (toolkit / "bin/nvcc").write_text(f'#!/bin/sh\n[ "$1" = -M ] && echo unsupported GNU version >&2 && exit 1\nexec "{nvcc}" "$@"\n')
+    (toolkit / "bin/nvcc").write_text(f'#!/bin/sh\ncase "$*" in *-ptx*) echo unsupported GNU version >&2; exit 1; esac\nexec "{nvcc}" "$@"\n')
     assert "unsupported GNU version" in configure_cuda(build, succeeds=False)
-    assert "CUDA  no (nvcc fails" in configure_cuda(build, "-DTUTTI_CUDA=AUTO")
+    assert re.search(r"CUDA  no \(nvcc .* fails with .*CMAKE_CUDA_HOST_COMPILER", configure_cuda(build, "-DTUTTI_CUDA=AUTO"))
 
 
 @pytest.mark.long("builds")

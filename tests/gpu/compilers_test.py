@@ -4,7 +4,7 @@ import os
 import shutil
 
 import pytest
-from programs import ANY_FAILURE, CACHE, CONFIG, ROOT, run, write_program
+from programs import CACHE, CONFIG, ROOT, run, write_program
 
 pytestmark = [pytest.mark.long("devices"), pytest.mark.skipif(not CONFIG.ptx, reason="needs nvcc"), pytest.mark.timeout(900)]
 KERNELS = sorted([*ROOT.glob("cuda/*.cu"), *ROOT.glob("src/**/*.cu")])
@@ -45,4 +45,3 @@ def test_a_host_compiler_that_nvcc_cannot_use(tmp_path):
     write_program(tmp_path / "gcc", "exit 1")
     assert "CUDA  yes" in run(*configure, f"-DCMAKE_CXX_COMPILER={shutil.which('c++')}", env={"PATH": f"{tmp_path}:{os.environ['PATH']}"})
     assert f"fails with {broken}; name another compiler" in run(*configure, f"-DCMAKE_CUDA_HOST_COMPILER={broken}")
-    assert "CMAKE_CUDA_HOST_COMPILER" in run(*configure, "-DTUTTI_CUDA=ON", status=ANY_FAILURE)

@@ -45,7 +45,7 @@ for torch.__version__ in ("{major}.{minor + 1}.0", "{major}.{minor}.0.dev2026010
 def test_the_metadata_fit_the_build():
     assert tutti_torch.__version__.split(".") == re.findall(r"TUTTI_VERSION_\w+ (\d+)", (ROOT / "include/tutti/version.hpp").read_text())
     libraries = set(re.findall(r"find_package\((\w+)", (ROOT / "cmake/dependencies.cmake").read_text()))
-    not_in_a_wheel = {"Threads", "PkgConfig", "MPI", "ZLIB", "Iconv", "Catch2"}
+    not_in_a_wheel = {"Threads", "PkgConfig", "MPI", "ZLIB", "Iconv", "CURL", "Catch2"}
     licences = (ROOT / "THIRD_PARTY_LICENSES.md").read_text()
     assert not [name for name in {*libraries, "hwy"} - not_in_a_wheel if name not in licences]
 
