@@ -1,6 +1,8 @@
 #include "parallel/costs.hpp"
 
 #include <algorithm>
+#include <array>
+#include <limits>
 
 #include "model/layer.hpp"
 
@@ -84,18 +86,26 @@ CostCurve measure_collective(Communicator& world, const base::Clock& clock,
                              const std::function<void(std::span<float> values)>& call) {
   constexpr std::size_t factor = 16;
   constexpr double max_seconds = 0.1;
-  constexpr int calls = 3;
+  constexpr double min_growth = 4;
   CostCurve curve;
+  double shortest = std::numeric_limits<double>::infinity();
   for (std::size_t count = 256; count <= 256 * factor * factor * factor; count *= factor) {
     std::vector<float> values(count);
     call(values);  // warm-up
     world.barrier();
-    const double begin = clock.now().count();
-    for (int i = 0; i < calls; ++i) call(values);
-    double seconds = (clock.now().count() - begin) / calls;
+    std::array<double, 3> durations{};
+    for (double& duration : durations) {
+      const double begin = clock.now().count();
+      call(values);
+      duration = clock.now().count() - begin;
+    }
+    std::ranges::sort(durations);
+    double seconds = durations[1];
     world.allreduce(seconds, Op::average, {.name = "measured duration"});
     curve.add(static_cast<double>(values.size() * sizeof(float)), seconds);
-    if (seconds * factor > max_seconds) break;
+    shortest = std::min(shortest, seconds);
+    // While latency or noise makes up most of the duration, the curve says nothing about the bandwidth.
+    if (seconds * factor > max_seconds && seconds > min_growth * shortest) break;
   }
   return curve;
 }

@@ -24,6 +24,27 @@ TEST_CASE("a cost curve is linear between measurements and beyond them, but neve
   CHECK(curve.at(16000) == Approx(8));
 }
 
+TEST_CASE("neither latency nor a stall hides the bandwidth of a link") {
+  struct SimulatedClock final : base::Clock {
+    Seconds now() const override { return time; }
+
+    Seconds time{0};
+  };
+
+  constexpr double bytes_per_second = 2.5e6;
+  const double latency = GENERATE(0.0, 0.003, 0.05);
+  const int stalled_call = GENERATE(range(0, 12));
+  run_local(1, {}, [&](Communicator& world) {
+    SimulatedClock clock;
+    int calls = 0;
+    const CostCurve curve = measure_collective(world, clock, [&](std::span<float> values) {
+      const double stall = calls++ == stalled_call ? 0.1 : 0;
+      clock.time += Seconds(latency + stall + static_cast<double>(values.size_bytes()) / bytes_per_second);
+    });
+    CHECK(curve.at(1e7) == Approx(latency + 1e7 / bytes_per_second));
+  });
+}
+
 TEST_CASE("all ranks know the same costs") {
   std::mutex mutex;
   std::set<std::vector<double>> found;
