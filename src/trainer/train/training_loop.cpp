@@ -118,7 +118,9 @@ void TrainingLoop::run_periodic_actions() {
   if (at_multiple_of(options.verify_interval) && stepper_->replicas_equal()) metrics_.replica_hash();
   if (timer_->is_due(step_) || at_multiple_of(options.checkpoint_interval)) {
     write_checkpoint(false);
-    timer_->restart(step_);
+    // In an elastic run only rank 0 writes. The others cannot know that it has, and so do it when they follow
+    // it.
+    if (members_ == nullptr || members_->rank() == 0) timer_->restart(step_);
   }
   if (at_multiple_of(setup_.test_period())) metrics_.end_epoch(*stepper_, step_, false);
 }

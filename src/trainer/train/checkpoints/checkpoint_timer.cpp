@@ -34,6 +34,11 @@ CheckpointTimer::CheckpointTimer(const StepContext& context, std::span<const met
 }
 
 bool CheckpointTimer::is_due(std::size_t step) {
+  if (std::exchange(has_jumped_, false)) {
+    first_step_ = measured_step_ = step;
+    measured_at_ = context_.now();
+    schedule_next_check(step, 1);
+  }
   if (step < next_step_) return false;
   const double now = context_.now();
   double seconds[2] = {(now - measured_at_) / static_cast<double>(step - measured_step_), now - saved_at_};

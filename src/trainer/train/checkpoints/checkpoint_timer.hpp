@@ -41,7 +41,11 @@ class CheckpointTimer {
   /// would prevent every checkpoint.
   double unsaved_seconds() const { return context_.now() - saved_at_; }
 
-  void set_unsaved_seconds(double seconds) { saved_at_ = context_.now() - seconds; }
+  /// For a newcomer. Its step jumps, so the timer also measures the speed anew.
+  void set_unsaved_seconds(double seconds) {
+    saved_at_ = context_.now() - seconds;
+    has_jumped_ = true;
+  }
 
  private:
   void schedule_next_check(std::size_t step, std::size_t distance);
@@ -50,6 +54,7 @@ class CheckpointTimer {
   std::shared_ptr<const synchronizer::Replay> replay_;
   double interval_;  ///< in seconds; 0 if no checkpoint is ever due
   bool is_journaled_ = false;
+  bool has_jumped_ = false;
   std::size_t multiple_ = 1;  ///< next_step_ is a multiple of this
   std::size_t first_step_;
   std::size_t next_step_ = never;
