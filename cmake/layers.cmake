@@ -9,13 +9,14 @@ set(TUTTI_LAYERS
   "bootstrap:transport"
   "collectives:transport,simd"
   "codecs:base,simd"
-  "compressed_allreduce:collectives,codecs"
+  "workspace:codecs"
+  "compressed_allreduce:collectives,workspace"
   "reducer:compressed_allreduce"
   "cuda:compressed_allreduce"
   "tracing:bootstrap"
   "session:cuda,tracing"
   "membership:session"
-  "methods:base,simd"
+  "methods:workspace"
   "registry:net"
   "synchronizer:reducer,methods,registry,membership"
   "c_api:synchronizer"
@@ -31,7 +32,7 @@ set(TUTTI_LAYERS
 
 # The layers through which every byte of a gradient passes. With TUTTI_QUICK_BUILD, only these are compiled as in a release.
 # base also compiles the precompiled header, and GCC 12 can crash if that was optimized less than its users.
-set(TUTTI_HOT_LAYERS base simd transport collectives codecs compressed_allreduce model)
+set(TUTTI_HOT_LAYERS base simd transport collectives codecs workspace compressed_allreduce model)
 
 function(tutti_layer_edges layer out)
   foreach(row IN LISTS TUTTI_LAYERS)

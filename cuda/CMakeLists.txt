@@ -1,4 +1,4 @@
-tutti_layer(cuda SOURCES availability.cpp backend.cpp command_list.cpp device_api.cpp device_tasks.cpp gpu_resources.cpp levels.cpp nccl_api.cpp nccl_group.cpp open_system.cpp record_compressed.cpp record_dense.cpp record_powersgd.cpp record_topk.cpp LIBRARIES ${CMAKE_DL_LIBS})
+tutti_layer(cuda SOURCES availability.cpp backend.cpp command_list.cpp device_api.cpp device_tasks.cpp gpu_resources.cpp gpu_workspace.cpp levels.cpp nccl_api.cpp nccl_group.cpp open_system.cpp record_compressed.cpp record_dense.cpp record_powersgd.cpp record_topk.cpp LIBRARIES ${CMAKE_DL_LIBS})
 # Tests replace the function in this file, which works only if it has an object file of its own.
 set_source_files_properties(open_system.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
 if(TUTTI_HAVE_CUDA)

@@ -11,6 +11,7 @@
 #include "base/options.hpp"
 #include "compressed_allreduce/device.hpp"
 #include "cuda/device_tasks.hpp"
+#include "cuda/gpu_workspace.hpp"
 #include "cuda/nccl_api.hpp"
 #include "cuda/open_system.hpp"
 #include "cuda/record_compressed.hpp"
@@ -27,8 +28,7 @@ using collectives::NumberedCall;
 /// The GPUs of a session, and the libraries that it has found.
 class ProcessDevices final : public collectives::Devices {
  public:
-  ProcessDevices(CudaSystem found, bool cuda_aware_mpi)
-      : system(std::move(found)), has_cuda_aware_mpi(cuda_aware_mpi) {}
+  ProcessDevices(CudaSystem found, Transfers allowed) : system(std::move(found)), transfers(allowed) {}
 
   std::unique_ptr<collectives::DeviceBackend> attach(BackendContext& communicator) override;
 
@@ -40,7 +40,7 @@ class ProcessDevices final : public collectives::Devices {
   }
 
   const CudaSystem system;
-  const bool has_cuda_aware_mpi;
+  const Transfers transfers;
 
  private:
   std::mutex mutex_;
@@ -101,6 +101,12 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
 
   void set_up() override;
 
+  void launch() override {
+    if (!group_) return;
+    communicator_.runtime().progress->advance_until(
+        [this] { return gpu_->launches.has_launched_all(&communicator_); });
+  }
+
   std::string unsupported(const Call& call) const override {
     if (!call.on_device) return "only for GPUs";
     const std::string_view named = call.algorithm.backend;
@@ -123,57 +129,38 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
   std::unique_ptr<collectives::Task> make_coded_task(
       const Call& call, std::uint32_t sequence,
       const compressed_allreduce::CompressedAllreduce& request) override {
-    const NumberedCall numbered{
-        .call = call, .sequence = sequence, .signature = communicator_.detector().calls().at(sequence)};
-    return make_device_task(*gpu_, communicator_, numbered, route_of(call), [&](CommandList& commands) {
-      if (request.prefers_nccl && group_ && communicator_.topology().sites <= 1 &&
-          is_plain_bf16(*request.codec))
-        return record_nccl_bf16(commands, request, communicator_.size());
-      record_compressed_allreduce(commands, request, communicator_.topology(), communicator_.rank());
-    });
+    return make_device_task(
+        *gpu_, communicator_, numbered(call, sequence), route_of(call), [&](CommandList& commands) {
+          if (request.prefers_nccl && group_ && communicator_.topology().sites <= 1 &&
+              is_plain_bf16(*request.codec))
+            return record_nccl_bf16(commands, request, communicator_.size());
+          record_compressed_allreduce(commands, request, communicator_.topology(), communicator_.rank());
+        });
   }
 
-  std::shared_ptr<std::byte> allocate(std::size_t bytes) override {
-    const DeviceGuard use = use_memory_device();
-    auto memory = std::make_shared<Memory>(api_, Memory::Kind::device, bytes);
-    std::byte* const data = memory->data();
-    return {data, [this, memory](std::byte* /*data*/) mutable {
-              if (gpu_ != nullptr) gpu_->wait_until_idle(*communicator_.runtime().progress);
-              memory.reset();
-            }};
+  std::unique_ptr<collectives::Task> make_gathering_task(const Call& call, std::uint32_t sequence,
+                                                         const compressed_allreduce::Chunk& chunk) override {
+    return make_device_task(*gpu_, communicator_, numbered(call, sequence), route_of(call),
+                            [&](CommandList& commands) {
+                              record_gathering_of_shares(commands, static_cast<float*>(call.output), chunk,
+                                                         communicator_.topology(), communicator_.rank());
+                            });
   }
 
-  void zero(void* memory, std::size_t bytes, void* stream) override {
-    const DeviceGuard use = use_memory_device();
-    api_->fill(memory, 0, bytes, stream);
-  }
-
-  void copy(void* to, const void* from, std::size_t bytes, void* stream) override {
-    const DeviceGuard use = use_memory_device();
-    api_->copy(to, from, bytes, stream);
-  }
-
-  void copy_many(std::span<const simd::Copy> copies, float factor, void* stream) override {
-    const DeviceGuard use = use_memory_device();
-    api_->kernels().copy_many(copies, factor, stream);
-  }
-
-  void add(float* to, const float* values, std::size_t count, void* stream) override {
-    const Messages both{{reinterpret_cast<const std::byte*>(to), reinterpret_cast<const std::byte*>(values)},
-                        2};
-    const DeviceGuard use = use_memory_device();
-    api_->kernels().reduce_many({}, both, to, count, stream);
-  }
-
-  void divide(float* values, std::size_t count, std::uint64_t divisor, void* stream) override {
-    const Messages sums{{reinterpret_cast<const std::byte*>(values)}, 1};
-    const DeviceGuard use = use_memory_device();
-    api_->kernels().reduce_many({.op = Op::average, .divisor = divisor}, sums, values, count, stream);
-  }
-
-  void synchronize(void* stream) override {
-    const DeviceGuard use = use_memory_device();
-    api_->synchronize(stream);
+  std::unique_ptr<workspace::Workspace> make_workspace(void* stream,
+                                                       compressed_allreduce::GpuAllocator allocate) override {
+    Gpu& gpu = process_.current_gpu();
+    api_->kernels().load();
+    if (!allocate) {
+      allocate = [&gpu, progress = communicator_.runtime().progress](std::size_t bytes) {
+        auto memory = std::make_shared<Memory>(gpu.api, Memory::Kind::device, bytes);
+        return std::shared_ptr<void>(memory->data(), [&gpu, progress, memory](void* /*data*/) mutable {
+          gpu.wait_until_idle(*progress);
+          memory.reset();
+        });
+      };
+    }
+    return cuda::make_workspace(gpu, stream, std::move(allocate));
   }
 
   std::string connection() const override {
@@ -185,11 +172,8 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
   }
 
  private:
-  /// Selects the device on which this communicator allocates memory and works on it, whatever thread calls.
-  /// It is the current device of the first call.
-  DeviceGuard use_memory_device() {
-    if (memory_device_ < 0) memory_device_ = api_->device();
-    return {*api_, memory_device_};
+  NumberedCall numbered(const Call& call, std::uint32_t sequence) const {
+    return {.call = call, .sequence = sequence, .signature = communicator_.detector().calls().at(sequence)};
   }
 
   Place place_of(const void* memory) { return memory == nullptr ? Place{} : api_->place(memory); }
@@ -218,7 +202,6 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
   BackendContext& communicator_;
   Gpu* gpu_ = nullptr;       ///< used by all calls; null before the first one
   int checked_device_ = -1;  ///< device of the call that is being checked
-  int memory_device_ = -1;   ///< device of allocated memory; -1 before the first use
   std::unique_ptr<NcclGroup> group_;
   std::string no_nccl_;  ///< why several ranks have no group
   Route::Kind messages_ = Route::Kind::host_messages;
@@ -242,10 +225,17 @@ void CommunicatorDevices::set_up() {
   } catch (const SystemError& error) {
     problem = error.what();
   }
-  problem = communicator_.first_problem(problem);
-  if (!problem.empty()) base::fail<SystemError>("cannot use the GPU of {}", problem);
-  const Rank ranks = communicator_.size();
-  if (ranks > 1) choose_route(*gpu);
+  if (process_.transfers == Transfers::only_host_messages) {
+    // There is nothing to agree on, and a round trip between sites is long.
+    if (!problem.empty())
+      base::fail<SystemError>("cannot use the GPU of {}: {}",
+                              communicator_.transport().describe(communicator_.rank()), problem);
+    no_nccl_ = process_.system.no_nccl;
+  } else {
+    problem = communicator_.first_problem(problem);
+    if (!problem.empty()) base::fail<SystemError>("cannot use the GPU of {}", problem);
+    if (communicator_.size() > 1) choose_route(*gpu);
+  }
   canonical_levels_ = levels_in(Order::canonical, communicator_.topology(), communicator_.rank());
   fastest_levels_ = levels_in(Order::levels, communicator_.topology(), communicator_.rank());
   gpu_ = gpu;
@@ -279,11 +269,13 @@ std::string CommunicatorDevices::why_nccl_cannot_work(const Gpu& gpu) {
 }
 
 void CommunicatorDevices::choose_route(Gpu& gpu) {
-  if (communicator_.first_problem(process_.has_cuda_aware_mpi ? "" : "not CUDA-aware").empty())
+  if (communicator_
+          .first_problem(process_.transfers == Transfers::also_cuda_aware_mpi ? "" : "not CUDA-aware")
+          .empty())
     messages_ = Route::Kind::gpu_messages;
   no_nccl_ = why_nccl_cannot_work(gpu);
   if (no_nccl_.empty()) {
-    auto group = std::make_unique<NcclGroup>(gpu, *process_.system.nccl, communicator_);
+    auto group = std::make_unique<NcclGroup>(gpu, process_.system.nccl, communicator_);
     no_nccl_ = group->connect();
     if (no_nccl_.empty()) group_ = std::move(group);
   }
@@ -322,10 +314,10 @@ std::unique_ptr<collectives::Task> CommunicatorDevices::make_dense_task(const Nu
 
 std::shared_ptr<collectives::Devices> make_devices(std::shared_ptr<DeviceApi> api,
                                                    std::shared_ptr<NcclApi> nccl, std::string no_nccl,
-                                                   bool cuda_aware_mpi) {
+                                                   Transfers transfers) {
   return std::make_shared<ProcessDevices>(
       CudaSystem{.api = std::move(api), .nccl = std::move(nccl), .reason = {}, .no_nccl = std::move(no_nccl)},
-      cuda_aware_mpi);
+      transfers);
 }
 
 }  // namespace tutti::cuda

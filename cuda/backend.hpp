@@ -1,5 +1,6 @@
 #pragma once
 
+#include <cstdint>
 #include <memory>
 #include <string>
 
@@ -9,10 +10,17 @@
 
 namespace tutti::cuda {
 
+/// How buffers may travel if NCCL does not carry them.
+enum class Transfers : std::uint8_t {
+  host_messages,        ///< as messages from pinned host memory
+  also_cuda_aware_mpi,  ///< the transport can send and receive GPU memory directly
+  only_host_messages    ///< no rank has NCCL, by design; so ranks neither try it, nor warn of its absence
+};
+
 /// Creates the collectives for buffers in GPU memory. `nccl` may be null; `no_nccl` is then the reason shown
-/// to users. If `cuda_aware_mpi` is true, the transport can send and receive GPU memory directly.
+/// to users.
 std::shared_ptr<collectives::Devices> make_devices(std::shared_ptr<DeviceApi> api,
                                                    std::shared_ptr<NcclApi> nccl, std::string no_nccl,
-                                                   bool cuda_aware_mpi = false);
+                                                   Transfers transfers = Transfers::host_messages);
 
 }  // namespace tutti::cuda

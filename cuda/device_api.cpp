@@ -96,6 +96,19 @@ class RuntimeKernels final : public KernelApi {
     check_launch(cuda::copy_many(copies, factor, stream), "copy_many");
   }
 
+  void apply_formula(const workspace::Elementwise& operation, Stream stream) override {
+    check_launch(cuda::apply_formula(operation, stream), "apply_formula");
+  }
+
+  void sum_squares(std::span<const float> values, double* totals, Stream stream) override {
+    check_launch(cuda::sum_squares(values, totals, stream), "sum_squares");
+  }
+
+  void mark_non_finite(std::span<const float> values, std::uint32_t* mark, std::uint32_t label,
+                       Stream stream) override {
+    check_launch(cuda::mark_non_finite(values, mark, label, stream), "mark_non_finite");
+  }
+
   void take_entries(std::span<const TopK> calls, Stream stream) override {
     check_launch(cuda::take_entries(calls, stream), "take_entries");
   }

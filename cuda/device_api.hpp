@@ -49,6 +49,10 @@ class KernelApi : private base::NonCopyable {
   virtual void reduce_many(const Reduction& reduction, const Messages& contributions, void* target,
                            std::uint64_t count, Stream stream) = 0;
   virtual void copy_many(std::span<const simd::Copy> copies, float factor, Stream stream) = 0;
+  virtual void apply_formula(const workspace::Elementwise& operation, Stream stream) = 0;
+  virtual void sum_squares(std::span<const float> values, double* totals, Stream stream) = 0;
+  virtual void mark_non_finite(std::span<const float> values, std::uint32_t* mark, std::uint32_t label,
+                               Stream stream) = 0;
   virtual void take_entries(std::span<const TopK> calls, Stream stream) = 0;
   virtual void scatter(std::span<const Scatter> calls, bool sends_bf16, bool add, Stream stream) = 0;
   virtual void run_low_rank(const LowRankCall& call, Stream stream) = 0;

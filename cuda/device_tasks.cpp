@@ -4,9 +4,11 @@
 #include <exception>
 #include <map>
 #include <optional>
+#include <thread>
 #include <utility>
 #include <vector>
 
+#include "base/random.hpp"
 #include "collectives/agreement.hpp"
 #include "collectives/messages.hpp"
 #include "cuda/nccl_api.hpp"
@@ -30,14 +32,33 @@ struct Events {
   bool is_enqueued = false;  ///< whether `finished` has been recorded
 };
 
+/// See NcclGroup::enqueue().
+std::uint64_t kind_of(const Call& call) {
+  std::uint64_t kind = size_class(call.count);
+  for (const int part : {static_cast<int>(call.collective), static_cast<int>(call.type),
+                         static_cast<int>(call.op), call.root, call.parent_signature != 0 ? 1 : 0})
+    kind = base::mix(kind) + static_cast<std::uint64_t>(part);
+  return kind;
+}
+
+std::uint64_t kind_of(const Round& round) {
+  std::uint64_t kind = round.sends.size();
+  for (const std::vector<PeerBuffer>* const messages : {&round.sends, &round.receives}) {
+    for (const PeerBuffer& each : *messages)
+      kind = base::mix(base::mix(kind) + size_class(each.bytes)) + static_cast<std::uint64_t>(each.peer);
+  }
+  return kind;
+}
+
 /// Steps 3 and 4 of a call whose rounds go through NCCL. The host waits for nothing but NCCL's launches.
 class NcclTask final : public Task {
  public:
-  NcclTask(Gpu& gpu, BackendContext& communicator, NcclGroup* group, CommandList commands,
+  NcclTask(Gpu& gpu, BackendContext& communicator, NcclGroup* group, const Call& call, CommandList commands,
            std::shared_ptr<Events> events)
       : gpu_(gpu),
         detector_(communicator.detector()),
         group_(group),
+        kind_(kind_of(call)),
         commands_(std::move(commands)),
         events_(std::move(events)),
         slot_(gpu.launches, &communicator) {
@@ -58,6 +79,7 @@ class NcclTask final : public Task {
       return Status::complete;
     }
     Status status = Status::waiting;
+    if (group_ != nullptr && std::this_thread::get_id() != caller_) return status;
     if (!uses_stream_) {
       // An earlier call may have failed before its launch on this rank only. NCCL would then match this call
       // with the peers' earlier one.
@@ -65,8 +87,7 @@ class NcclTask final : public Task {
       uses_stream_ = true;
       api.wait(stream, events_->inputs_ready.get());
     }
-    // Nonblocking NCCL enqueues its kernels in the background. To keep the stream's order, the next command
-    // waits until it has done so.
+    // A first use of NCCL enqueues its kernels on another thread. The next command must stay behind them.
     for (; group_ == nullptr || group_->is_ready(); status = Status::progressed) {
       if (next_ == commands_.commands().size()) {
         api.record(events_->finished.get(), stream);
@@ -100,17 +121,21 @@ class NcclTask final : public Task {
   void execute(const Command& command) {
     if (const auto* const launch = std::get_if<Launch>(&command))
       return (*launch)(*gpu_.api, gpu_.nccl_stream.get());
-    if (const auto* const calls = std::get_if<NcclCalls>(&command)) return group_->enqueue(*calls);
-    group_->enqueue([&round = std::get<Round>(command)](NcclApi& nccl, NcclComm comm, Stream stream) {
+    if (const auto* const calls = std::get_if<NcclCalls>(&command)) return group_->enqueue(*calls, kind_);
+    const Round& round = std::get<Round>(command);
+    const auto transfer = [&round](NcclApi& nccl, NcclComm comm, Stream stream) {
       for (const PeerBuffer& to : round.sends) nccl.send(to.data, to.bytes, DType::u8, to.peer, comm, stream);
       for (const PeerBuffer& from : round.receives)
         nccl.receive(from.data, from.bytes, DType::u8, from.peer, comm, stream);
-    });
+    };
+    group_->enqueue(transfer, kind_of(round));
   }
 
   Gpu& gpu_;
   const collectives::FailureDetector& detector_;
   NcclGroup* group_;
+  std::uint64_t kind_;
+  std::thread::id caller_ = std::this_thread::get_id();
   CommandList commands_;
   std::shared_ptr<Events> events_;
   LaunchQueue::Slot slot_;
@@ -373,7 +398,7 @@ std::unique_ptr<Task> make_device_task(Gpu& gpu, BackendContext& communicator, c
                                            route.kind == Route::Kind::gpu_messages, std::move(commands),
                                            events);
     return with_agreement(
-        std::make_unique<NcclTask>(gpu, communicator, route.group, std::move(commands), events),
+        std::make_unique<NcclTask>(gpu, communicator, route.group, call.call, std::move(commands), events),
         communicator.detector(), call.sequence);
   };
   return std::make_unique<DeviceTask>(gpu, communicator, call, make);

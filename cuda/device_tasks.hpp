@@ -15,7 +15,9 @@
 /// 2. A barrier compares the signatures. NCCL's behavior is undefined if ranks pass different counts, and it
 ///    cannot tell which rank is late. So nothing is launched until all ranks have made the same call.
 /// 3. The commands are put on one of tutti's streams, behind that event. From then on the caller's stream can
-///    wait for the result, and the host need not.
+///    wait for the result, and the host need not. With NCCL, the caller's thread does that before the call
+///    returns, also an asynchronous one. So tutti's launches and those of the program's own NCCL have the
+///    same order on all ranks, which NCCL requires.
 /// 4. The stream reaches the end of the commands.
 /// 5. With NCCL, a second barrier confirms that all ranks got that far. The kernel of a rank that aborts
 ///    stops waiting but can still signal its peers, whose kernels then end normally with wrong sums.

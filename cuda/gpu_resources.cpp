@@ -27,6 +27,12 @@ void LaunchQueue::Slot::mark_launched() {
   entry_->is_launched = true;
 }
 
+bool LaunchQueue::has_launched_all(const void* communicator) const {
+  const std::scoped_lock lock(mutex_);
+  return std::ranges::all_of(
+      entries_, [&](const Entry& entry) { return entry.is_launched || entry.communicator != communicator; });
+}
+
 bool LaunchQueue::is_idle() const {
   const std::scoped_lock lock(mutex_);
   return std::ranges::none_of(entries_, &Entry::has_begun);

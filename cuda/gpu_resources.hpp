@@ -43,6 +43,8 @@ class LaunchQueue : private base::NonCopyable {
     std::list<Entry>::iterator entry_;
   };
 
+  /// Whether all calls of a communicator are on the stream.
+  bool has_launched_all(const void* communicator) const;
   /// Whether no call has work on the GPU.
   bool is_idle() const;
 
@@ -62,7 +64,8 @@ struct Gpu : private base::NonCopyable {
         message_stream(runtime),
         nccl_scratch(runtime, Memory::Kind::device),
         message_scratch(runtime, Memory::Kind::device),
-        pinned(runtime, Memory::Kind::pinned) {}
+        pinned(runtime, Memory::Kind::pinned),
+        pinned_results(runtime, Memory::Kind::pinned) {}
 
   /// Advances all operations until no call has NCCL kernels on the GPU. Call it before anything that waits
   /// for the whole device, such as cudaFree: this thread may be the only one that can abort kernels whose
@@ -78,6 +81,7 @@ struct Gpu : private base::NonCopyable {
   MemoryPool nccl_scratch;
   MemoryPool message_scratch;
   MemoryPool pinned;
+  MemoryPool pinned_results;  ///< for a few numbers, which must not occupy the large blocks of messages
 };
 
 }  // namespace tutti::cuda

@@ -69,14 +69,13 @@ class RuntimeNccl final : public NcclApi {
     return result;
   }
 
-  NcclComm join(const NcclId& id, Rank rank, Rank ranks, bool is_blocking) override {
+  NcclComm join(const NcclId& id, Rank rank, Rank ranks) override {
     ncclUniqueId native{};
     std::memcpy(&native, id.data(), sizeof native);
     ncclConfig_t config = NCCL_CONFIG_INITIALIZER;
-    config.blocking = is_blocking ? 1 : 0;
+    config.blocking = 1;
     ncclComm_t comm = nullptr;
-    const ncclResult_t answer = init_(&comm, ranks, native, rank, &config);
-    if (answer != ncclInProgress) check(answer, "ncclCommInitRank");
+    check(init_(&comm, ranks, native, rank, &config), "ncclCommInitRank");
     return comm;
   }
 
@@ -84,7 +83,6 @@ class RuntimeNccl final : public NcclApi {
     ncclResult_t state = ncclSuccess;
     check(async_error_(comm_of(comm), &state), "ncclCommGetAsyncError");
     if (state == ncclSuccess) return {};
-    if (state == ncclInProgress) return in_progress;
     return fmt::format("{} ({})", error_text_(state), last_error_(comm_of(comm)));
   }
 
@@ -133,10 +131,10 @@ class RuntimeNccl final : public NcclApi {
   }
 
  private:
-  /// Throws SystemError if a call has failed. "In progress" is no error, since calls do not block; poll
-  /// state() for their completion.
   void check(ncclResult_t answer, const char* what) const {
-    if (answer == ncclSuccess || answer == ncclInProgress) return;
+    if (answer == ncclSuccess) return;
+    if (answer == ncclInProgress)
+      base::fail<SystemError>("{}: tutti needs a blocking communicator; unset NCCL_COMM_BLOCKING", what);
     base::fail<SystemError>("{}: {} ({})", what, error_text_(answer), last_error_(nullptr));
   }
 

@@ -19,22 +19,21 @@ using NcclComm = void*;
 /// elements. NCCL supports all element types of tutti.
 class NcclApi : private base::NonCopyable {
  public:
-  static constexpr const char* in_progress = "in progress";
-
   virtual ~NcclApi() = default;
 
   virtual std::string version() = 0;
   virtual NcclId make_id() = 0;
-  /// Calls ncclCommInitRankConfig on the current device. On a nonblocking communicator all calls return
-  /// immediately, so a dead peer cannot hang the caller; poll state() for their completion.
-  virtual NcclComm join(const NcclId& id, Rank rank, Rank ranks, bool is_blocking) = 0;
-  /// Returns the state of a communicator. It is empty if all calls have succeeded, and `in_progress` while
-  /// join() or another call is not complete. Otherwise it describes the error.
+  /// Creates a blocking communicator on the current device, and waits for all ranks. A nonblocking one would
+  /// start a thread for each group of calls, which takes a hundred times as long as the launch.
+  virtual NcclComm join(const NcclId& id, Rank rank, Rank ranks) = 0;
+  /// Describes the asynchronous error of a communicator. Empty if there is none.
   virtual std::string state(NcclComm comm) = 0;
-  /// Ends the communicator on this rank at once, including kernels that are running.
+  /// Ends the communicator on this rank at once, including kernels that are running. If another thread waits
+  /// in group_end(), that fails.
   virtual void abort(NcclComm comm) noexcept = 0;
 
   virtual void group_start() = 0;
+  /// Puts the calls on their stream. The first use of a connection waits until the peer uses it too.
   virtual void group_end() = 0;
   virtual void all_reduce(const void* in, void* out, std::size_t count, DType type, Op op, NcclComm comm,
                           Stream stream) = 0;

@@ -3,6 +3,7 @@
 #include <cstdint>
 #include <cstring>
 #include <optional>
+#include <thread>
 #include <utility>
 
 #include "base/error.hpp"
@@ -20,6 +21,47 @@ constexpr Seconds first_warning{60};
 /// PCIe is broken, it never ends, and NCCL reports no error.
 constexpr Seconds kernel_timeout{30};
 
+bool is_over(const std::future<void>& call) {
+  return call.wait_for(Seconds(0)) == std::future_status::ready;
+}
+
+/// A call of NcclApi::join() on a thread of its own. Nothing can abort it, since there is no communicator
+/// yet. So if a peer never comes, the thread is left behind, and discards a communicator that it gets later.
+class Joining : private base::NonCopyable {
+ public:
+  Joining(const Gpu& gpu, const std::shared_ptr<NcclApi>& nccl, const NcclId& id, Rank rank, Rank ranks)
+      : result_(std::make_shared<Result>(nccl)) {
+    std::packaged_task<void()> task([=, api = gpu.api, device = gpu.number, result = result_] {
+      api->use(device);
+      result->comm = nccl->join(id, rank, ranks);
+    });
+    end_ = task.get_future();
+    std::thread(std::move(task)).detach();
+  }
+
+  /// Returns the communicator once there is one, and then no more. Throws the error of the call.
+  NcclComm take() {
+    if (!is_over(end_)) return nullptr;
+    end_.get();
+    return std::exchange(result_->comm, nullptr);
+  }
+
+ private:
+  struct Result : private base::NonCopyable {
+    explicit Result(std::shared_ptr<NcclApi> library) : nccl(std::move(library)) {}
+
+    ~Result() {
+      if (comm != nullptr) nccl->abort(comm);
+    }
+
+    std::shared_ptr<NcclApi> nccl;
+    NcclComm comm = nullptr;
+  };
+
+  std::shared_ptr<Result> result_;
+  std::future<void> end_;
+};
+
 }  // namespace
 
 NcclGroup::~NcclGroup() {
@@ -27,13 +69,13 @@ NcclGroup::~NcclGroup() {
   gpu_.wait_until_idle(*communicator_.runtime().progress);
   // ncclCommDestroy would wait for the other ranks of the node, without a timeout. An abort loses nothing:
   // a call completes only after the kernels of all ranks have ended.
-  nccl_.abort(comm_);
+  nccl_->abort(comm_);
 }
 
 std::string NcclGroup::connect() {
   NcclId id{};
   std::string problem = await_on_all_ranks(
-      "creating an NCCL id", [&] { id = communicator_.rank() == 0 ? nccl_.make_id() : id; },
+      "creating an NCCL id", [&] { id = communicator_.rank() == 0 ? nccl_->make_id() : id; },
       [] { return true; });
   if (!problem.empty()) return problem;
   communicator_.run({.collective = schedule::Collective::broadcast,
@@ -44,24 +86,39 @@ std::string NcclGroup::connect() {
                      .name = "NCCL id"});
   LaunchQueue::Slot slot(gpu_.launches, &communicator_);
   communicator_.runtime().progress->advance_until([&] { return slot.try_begin(); });
-  return join_and_try(id);
+  try {
+    problem = join(id);
+    if (problem.empty()) problem = try_allreduce();
+    if (!problem.empty()) abort(problem);
+    return problem;
+  } catch (const std::exception& error) {
+    abort(error.what());
+    throw;
+  }
 }
 
-std::string NcclGroup::join_and_try(const NcclId& id) {
+std::string NcclGroup::join(const NcclId& id) {
+  std::optional<Joining> joining;
+  return await_on_all_ranks(
+      "joining NCCL", [&] { joining.emplace(gpu_, nccl_, id, communicator_.rank(), communicator_.size()); },
+      [&] { return comm_ != nullptr || (comm_ = joining->take()) != nullptr; });
+}
+
+std::string NcclGroup::try_allreduce() {
   DeviceApi& api = *gpu_.api;
   const Stream stream = gpu_.nccl_stream.get();
   std::shared_ptr<std::byte> on_device;
   std::shared_ptr<std::byte> on_host;
   std::optional<EventHandle> copied;
-  const auto join = [&] { comm_ = nccl_.join(id, communicator_.rank(), communicator_.size(), false); };
   const auto start_sum = [&] {
     on_device = gpu_.nccl_scratch.take(sizeof(std::uint32_t));
     on_host = gpu_.pinned.take(sizeof(std::uint32_t));
     copied.emplace(gpu_.api);
     api.fill(on_device.get(), 1, sizeof(std::uint32_t), stream);
-    enqueue([&](NcclApi& nccl, NcclComm comm, Stream on) {
-      nccl.all_reduce(on_device.get(), on_device.get(), 1, DType::u32, Op::sum, comm, on);
-    });
+    const auto add_up = [value = on_device.get()](NcclApi& nccl, NcclComm comm, Stream on) {
+      nccl.all_reduce(value, value, 1, DType::u32, Op::sum, comm, on);
+    };
+    enqueue(add_up, 0);
   };
   const auto fetch_sum = [&] {
     api.copy(on_host.get(), on_device.get(), sizeof(std::uint32_t), stream);
@@ -73,18 +130,9 @@ std::string NcclGroup::join_and_try(const NcclId& id) {
     if (std::memcmp(on_host.get(), &expected, sizeof expected) != 0) throw SystemError("its sum is wrong");
     return true;
   };
-  const auto ready = [this] { return is_ready(); };
-  try {
-    std::string problem = await_on_all_ranks("joining NCCL", join, ready);
-    if (problem.empty()) problem = await_on_all_ranks("connecting NCCL", start_sum, ready);
-    if (problem.empty())
-      problem = await_on_all_ranks("the first allreduce of NCCL", fetch_sum, has_right_sum, true);
-    if (!problem.empty()) abort(problem);
-    return problem;
-  } catch (const std::exception& error) {
-    abort(error.what());
-    throw;
-  }
+  const std::string problem = await_on_all_ranks("connecting NCCL", start_sum, [this] { return is_ready(); });
+  return problem.empty() ? await_on_all_ranks("the first allreduce of NCCL", fetch_sum, has_right_sum, true)
+                         : problem;
 }
 
 /// Calls start(), and polls is_done() until it is true on all ranks. Returns the first error of any rank, or
@@ -134,35 +182,50 @@ std::string NcclGroup::await_on_all_ranks(const char* what, const std::function<
   }
 }
 
-void NcclGroup::enqueue(const NcclCalls& calls) {
-  nccl_.group_start();
+void NcclGroup::enqueue(NcclCalls calls, std::uint64_t kind) {
+  if (!known_kinds_.insert(kind).second) return launch(calls, comm_);
+  first_use_ = std::async(std::launch::async, [this, calls = std::move(calls), comm = comm_] {
+    gpu_.api->use(gpu_.number);
+    launch(calls, comm);
+  });
+}
+
+void NcclGroup::launch(const NcclCalls& calls, NcclComm comm) {
+  nccl_->group_start();
   try {
-    calls(nccl_, comm_, gpu_.nccl_stream.get());
+    calls(*nccl_, comm, gpu_.nccl_stream.get());
   } catch (...) {
     // A group belongs to the thread. If it stayed open, none of the program's own NCCL calls would be
     // launched.
     try {
-      nccl_.group_end();
+      nccl_->group_end();
     } catch (const SystemError&) {  // NOLINT(bugprone-empty-catch): it repeats the first error
     }
     throw;
   }
-  nccl_.group_end();
+  nccl_->group_end();
 }
 
 bool NcclGroup::is_ready() {
   if (comm_ == nullptr) base::fail<PeerLostError>("NCCL was aborted: {}", abort_reason_);
-  const std::string state = nccl_.state(comm_);
-  if (!state.empty() && state != NcclApi::in_progress)
+  if (first_use_.valid()) {
+    if (!is_over(first_use_)) return false;
+    first_use_.get();
+  }
+  if (const std::string state = nccl_->state(comm_); !state.empty())
     base::fail<PeerLostError>("NCCL reports: {}; a rank or its network may be gone", state);
-  return state.empty();
+  return true;
 }
 
 void NcclGroup::abort(const std::string& reason) noexcept {
+  // An abort frees the communicator. The other thread must have ended by then, or be waiting for a peer.
+  constexpr Seconds time_to_reach_wait{0.5};
+  if (first_use_.valid()) first_use_.wait_for(time_to_reach_wait);
   if (comm_ != nullptr) {
     abort_reason_ = reason;
-    nccl_.abort(std::exchange(comm_, nullptr));
+    nccl_->abort(std::exchange(comm_, nullptr));
   }
+  first_use_ = {};  // waits for the thread
   drain(*gpu_.api, gpu_.nccl_stream.get());
 }
 

@@ -43,6 +43,7 @@ class ByOwnerRecorder {
     std::byte* const gradients = commands_.allocate(bytes);
     std::byte* const results = commands_.allocate(bytes);
     encode(gradients);
+    record_taking_residuals(commands_, exchange_);
     const auto contributions = send_to_owners(commands_, exchange_.group, gradients, encodings_);
     encode_sum(contributions, results + encodings_[exchange_.group.own].offset);
     gather_from_owners(commands_, exchange_.group, results, encodings_);
@@ -131,6 +132,19 @@ void record_exchange(CommandList& commands, const CompressedExchange& exchange) 
   ByOwnerRecorder(commands, exchange).record();
 }
 
+/// Returns the slices of the owners in the group of a level. `bounds` are those of the shares.
+std::vector<ByteRange> slices_on(std::size_t level, std::span<const std::size_t> bounds, const Level& group,
+                                 const collectives::Topology& topology, Rank rank) {
+  const std::size_t shares = topology.shares(level + 1);
+  std::vector<ByteRange> slices;
+  for (std::size_t owner = 0; owner < group.owners; ++owner) {
+    const std::size_t first = topology.first_share(rank, level) + owner * shares;
+    slices.push_back(
+        {bounds[first] * sizeof(float), (bounds[first + shares] - bounds[first]) * sizeof(float)});
+  }
+  return slices;
+}
+
 /// The allreduce of a bucket that has shares, in place.
 class RecorderInLevels {
  public:
@@ -148,7 +162,7 @@ class RecorderInLevels {
   void record(std::size_t level = 0) {
     if (level == topology_.inner.size()) return exchange_share();
     const Level& group = levels_[level];
-    const std::vector<ByteRange> slices = slices_on(level);
+    const std::vector<ByteRange> slices = slices_on(level, bounds_, levels_[level], topology_, rank_);
     auto* const bucket = reinterpret_cast<std::byte*>(request_.bucket.data());
     if (const auto contributions = send_to_owners(commands_, group, bucket, slices); !contributions.empty()) {
       const bool is_last = level + 1 == topology_.inner.size();
@@ -161,17 +175,6 @@ class RecorderInLevels {
   }
 
  private:
-  std::vector<ByteRange> slices_on(std::size_t level) const {
-    const std::size_t shares = topology_.shares(level + 1);
-    std::vector<ByteRange> slices;
-    for (std::size_t owner = 0; owner < levels_[level].owners; ++owner) {
-      const std::size_t first = topology_.first_share(rank_, level) + owner * shares;
-      slices.push_back(
-          {bounds_[first] * sizeof(float), (bounds_[first + shares] - bounds_[first]) * sizeof(float)});
-    }
-    return slices;
-  }
-
   void exchange_share() {
     const std::size_t share = topology_.first_share(rank_, topology_.inner.size());
     record_exchange(commands_, {.request = request_,
@@ -204,6 +207,39 @@ void record_division(CommandList& commands, const CompressedExchange& exchange) 
   if (exchange.divisor == 0) return;
   record_divide(commands, DType::f32, exchange.request.bucket.data() + exchange.runs.front().at,
                 range_of(exchange.runs).bytes / sizeof(float), exchange.divisor);
+}
+
+void record_taking_residuals(CommandList& commands, const CompressedExchange& exchange) {
+  const CompressedAllreduce& request = exchange.request;
+  if (request.takes_residuals.empty() || request.is_in_levels()) return;
+  // With owners, the states are those of the slices.
+  const auto slice = std::ranges::find_if(exchange.slices, [](const auto& runs) { return !runs.empty(); });
+  const ParameterSlice& first = slice != exchange.slices.end() ? slice->front() : exchange.runs.front();
+  float* const residuals = request.states[first.parameter]->on_device(residual_name);
+  const std::size_t bytes = range_of(exchange.runs).bytes;
+  const workspace::Elementwise subtraction{.formula = workspace::Formula::add,
+                                           .count = bytes / sizeof(float),
+                                           .y = request.takes_residuals.data() + first.at,
+                                           .x = residuals,
+                                           .a = -1};
+  commands.add([=](DeviceApi& api, Stream stream) { api.kernels().apply_formula(subtraction, stream); });
+  commands.zero(residuals, bytes);
+}
+
+void record_gathering_of_shares(CommandList& commands, float* values,
+                                const compressed_allreduce::Chunk& chunk,
+                                const collectives::Topology& topology, Rank rank) {
+  std::vector<std::size_t> bounds = chunk.bounds();
+  for (const std::size_t first = bounds.front(); std::size_t & bound : bounds) bound -= first;
+  const Levels levels = collectives::levels_of(topology, rank);
+  // A rank that owns nothing on a level has no part in the levels above it.
+  std::size_t count = 0;
+  while (count < topology.inner.size() && (count == 0 || levels[count - 1].is_owner())) ++count;
+  for (std::size_t level = count; level-- > 0;) {
+    gather_from_owners(commands, levels[level], reinterpret_cast<std::byte*>(values),
+                       slices_on(level, bounds, levels[level], topology, rank));
+    commands.end_round();
+  }
 }
 
 bool is_plain_bf16(const Codec& codec) {

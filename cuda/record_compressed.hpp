@@ -17,6 +17,11 @@ void record_compressed_allreduce(CommandList& commands,
                                  const compressed_allreduce::CompressedAllreduce& request,
                                  const collectives::Topology& topology, Rank rank);
 
+/// See compressed_allreduce::start_gathering_shares().
+void record_gathering_of_shares(CommandList& commands, float* values,
+                                const compressed_allreduce::Chunk& chunk,
+                                const collectives::Topology& topology, Rank rank);
+
 /// Whether a codec only rounds to bf16, so that NCCL can add its encodings.
 bool is_plain_bf16(const Codec& codec);
 /// Records the allreduce of a bucket with such a codec as one ncclAllReduce.
@@ -42,6 +47,9 @@ struct CompressedExchange {
 ByteRange range_of(std::span<const compressed_allreduce::ParameterSlice> runs);
 /// Divides the sums in the runs by the divisor, if there is one.
 void record_division(CommandList& commands, const CompressedExchange& exchange);
+
+/// Call it directly after the runs are encoded; see CompressedAllreduce::takes_residuals.
+void record_taking_residuals(CommandList& commands, const CompressedExchange& exchange);
 
 /// For topk and dgc. Every rank receives the selected entries of all ranks and adds them in rank order, as
 /// compressed_allreduce/by_allgather.cpp does on the host.

@@ -30,6 +30,7 @@ class TopKRecorder {
       messages.push_back({from * bytes, bytes});
     std::byte* const all = commands_.allocate(messages.size() * bytes);
     select(all + messages[exchange_.group.own].offset);
+    record_taking_residuals(commands_, exchange_);
     gather_from_owners(commands_, exchange_.group, all, messages);
     commands_.zero(request_.bucket.data() + exchange_.runs.front().at, range_of(exchange_.runs).bytes);
     for (const ByteRange& message : messages) scatter(all + message.offset, message.offset > 0);

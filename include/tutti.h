@@ -486,17 +486,19 @@ enum { TUTTI_PARAMETER = 0, TUTTI_BUFFER = 1, TUTTI_MOMENTUM = 2, TUTTI_SECOND_M
 /// One of the program's tensors; see tutti::Synchronizer::Tensor.
 typedef struct {
   size_t struct_size;
-  float* values;     ///< must outlive the synchronizer; if null, the callbacks `read` and `write` are used
+  void* values;      ///< must outlive the synchronizer; if null, the callbacks `read` and `write` are used
   size_t count;      ///< number of elements
   const char* name;  ///< by default, its index
   size_t rows;       ///< as in tutti_parameter_t
   int32_t role;      ///< TUTTI_PARAMETER by default
   int32_t uncompressed;  ///< exempts it from the codec
   size_t fragment;       ///< for local:fragments=F; if all are 0, the fragments have equal sizes
+  tutti_dtype_t type;    ///< of `values`: TUTTI_F32 by default, TUTTI_BF16 or TUTTI_F16
+  int32_t reserved;
 } tutti_tensor_t;
 
 #define TUTTI_TENSOR_INIT \
-  { sizeof(tutti_tensor_t), 0, 0, 0, 0, 0, 0, 0 }
+  { sizeof(tutti_tensor_t), 0, 0, 0, 0, 0, 0, 0, 0, 0 }
 
 /// See tutti::SyncOptions. All ranks need the same settings, except for the callbacks, which run on the
 /// calling thread.

@@ -42,9 +42,9 @@ template <class Ranks>
 c10::intrusive_ptr<ModelSynchronizer> create_synchronizer(
     Ranks ranks, const std::vector<ModelSynchronizer::Tensor>& tensors, const std::string& method,
     const std::string& codec, std::uint64_t steps, std::uint64_t seed, std::size_t totals, bool uneven_data,
-    ModelSynchronizer::Access access, std::function<std::string(bool)> pack_state,
-    std::function<void(const pybind11::bytes&)> unpack_state, const std::string& journal,
-    const std::string& replay) {
+    ModelSynchronizer::Access access, std::optional<c10::Device> gpu,
+    std::function<std::string(bool)> pack_state, std::function<void(const pybind11::bytes&)> unpack_state,
+    const std::string& journal, const std::string& replay) {
   const pybind11::gil_scoped_release unlocked;
   tutti::SyncOptions options{.method = method,
                              .steps = steps,
@@ -69,7 +69,7 @@ c10::intrusive_ptr<ModelSynchronizer> create_synchronizer(
     };
   }
   return c10::make_intrusive<ModelSynchronizer>(std::move(ranks), tensors, std::move(options),
-                                                std::move(access));
+                                                std::move(access), gpu);
 }
 
 void define_membership(pybind11::module& module) {
@@ -184,6 +184,7 @@ void define_catalog(pybind11::module& module) {
       .def_readonly("keeps_zeros", &CatalogEntry::keeps_zeros);
   module.def("list_methods", &tutti::list_methods);
   module.def("list_codecs", &tutti::list_codecs);
+  module.def("why_no_gpu_kernels", &tutti::why_no_gpu_kernels, Unlocked());
   module.def("split_setting", &tutti::split_setting);
   pybind11::class_<tutti::Advice>(module, "Advice")
       .def_readonly("rate_factor", &tutti::Advice::rate_factor)
@@ -252,7 +253,7 @@ void define_synchronizer(pybind11::module& module) {
   const auto define_constructor = [&](auto create_with_ranks) {
     synchronizer.def(pybind11::init(create_with_ranks), arg("ranks"), arg("tensors"), arg("method"),
                      arg("codec"), arg("steps"), arg("seed"), arg("totals"), arg("uneven_data"),
-                     arg("access"), arg("pack_state") = nullptr, arg("unpack_state") = nullptr,
+                     arg("access"), arg("gpu"), arg("pack_state") = nullptr, arg("unpack_state") = nullptr,
                      arg("journal") = "", arg("replay") = "");
   };
   define_constructor(&create_synchronizer<c10::intrusive_ptr<Backend>>);

@@ -11,20 +11,6 @@
 namespace tutti::pytorch {
 namespace {
 
-at::Tensor view_of(std::span<const float> values) {
-  return at::from_blob(const_cast<float*>(values.data()), {std::ssize(values)}, at::kFloat);
-}
-
-/// Returns the gradient of a tensor in the Synchronizer, in the shape of `like`.
-at::Tensor gradient_like(Synchronizer& synchronizer, std::size_t tensor, const at::Tensor& like) {
-  const std::span<float> values = synchronizer.gradient(tensor);
-  TORCH_CHECK_VALUE(std::cmp_equal(like.numel(), values.size()) && like.is_floating_point(),
-                    "synchronize: gradient ", tensor, " must have ", values.size(),
-                    " floating-point values, but has the type ", like.scalar_type(), " and the shape ",
-                    like.sizes(), "; do not change the model after synchronize() or compress()");
-  return view_of(values).view(like.sizes());
-}
-
 /// In the order of DType.
 constexpr std::array<at::ScalarType, dtype_count> state_types{
     at::kFloat, at::kDouble, at::kHalf,   at::kBFloat16, at::kChar,
@@ -78,8 +64,8 @@ State to_state(const StateDict& entries) {
 }
 
 ModelSynchronizer::ModelSynchronizer(c10::intrusive_ptr<Backend> backend, const std::vector<Tensor>& tensors,
-                                     SyncOptions options, Access access)
-    : backend_(std::move(backend)), group_(backend_->group()), access_(std::move(access)) {
+                                     SyncOptions options, Access access, std::optional<c10::Device> gpu)
+    : backend_(std::move(backend)), group_(backend_->group()), access_(std::move(access)), stream_(gpu) {
   std::vector<Synchronizer::Tensor> all = connect(tensors, options);
   // The split is queued like a collective, since only queued operations may use the group's communicator.
   const auto split = std::make_shared<std::optional<Communicator>>();
@@ -94,14 +80,15 @@ ModelSynchronizer::ModelSynchronizer(c10::intrusive_ptr<Backend> backend, const 
   with_errors_for_pytorch([&] {
     const std::shared_ptr<Connection> connection = group_->connection("synchronize");
     const Group::Busy busy(*group_);
+    const EngineStream::Scope on_stream(stream_);
     owned_ = connection->add(
         std::make_unique<Connection::Synchronized>(std::move(**split), std::move(all), options));
   });
 }
 
 ModelSynchronizer::ModelSynchronizer(std::shared_ptr<ElasticRun> run, const std::vector<Tensor>& tensors,
-                                     SyncOptions options, Access access)
-    : elastic_(std::move(run)), access_(std::move(access)) {
+                                     SyncOptions options, Access access, std::optional<c10::Device> gpu)
+    : elastic_(std::move(run)), access_(std::move(access)), stream_(gpu) {
   std::vector<Synchronizer::Tensor> all = connect(tensors, options);
   with_errors_for_pytorch([&] {
     const std::shared_ptr<ElasticRun::Member> member = elastic_->member();
@@ -109,6 +96,7 @@ ModelSynchronizer::ModelSynchronizer(std::shared_ptr<ElasticRun> run, const std:
         !member->synchronizer,
         "synchronize: this Membership has been used already; create a new one, with a new store, "
         "for each run");
+    const EngineStream::Scope on_stream(stream_);
     member->synchronizer.emplace(member->membership, std::move(all), options);
   });
 }
@@ -127,6 +115,10 @@ std::vector<Synchronizer::Tensor> ModelSynchronizer::connect(const std::vector<T
     all.back().values = {tensor->data_ptr<float>(), count};
     direct_.push_back({name, *tensor, tensor->storage(), tensor->const_data_ptr()});
   }
+  if (stream_) {
+    options.reducer.stream = stream_->handle();
+    options.reducer.allocate = [stream = *stream_](std::size_t bytes) { return stream.allocate(bytes); };
+  }
   // These functions hold no Python object, since the group may destroy them after the interpreter has ended.
   options.read = [this](std::size_t tensor, std::size_t offset, std::span<float> to) {
     access_(tensor, offset, view_of(to), false);
@@ -144,6 +136,26 @@ ModelSynchronizer::~ModelSynchronizer() {
   } catch (const Error&) {  // NOLINT(bugprone-empty-catch)
     // The group is closed and has destroyed it, or it belongs to the parent process.
   }
+}
+
+at::Tensor ModelSynchronizer::view_of(std::span<const float> values) const {
+  const std::array sizes{std::ssize(values)};
+  const c10::Device device = stream_ ? stream_->device() : at::kCPU;
+  // With a target device, PyTorch does not ask CUDA where the memory is.
+  return at::for_blob(const_cast<float*>(values.data()), sizes)
+      .options(at::device(device).dtype(at::kFloat))
+      .target_device(device)
+      .make_tensor();
+}
+
+at::Tensor ModelSynchronizer::gradient_like(Synchronizer& synchronizer, std::size_t tensor,
+                                            const at::Tensor& like) const {
+  const std::span<float> values = synchronizer.gradient(tensor);
+  TORCH_CHECK_VALUE(std::cmp_equal(like.numel(), values.size()) && like.is_floating_point(),
+                    "synchronize: gradient ", tensor, " must have ", values.size(),
+                    " floating-point values, but has the type ", like.scalar_type(), " and the shape ",
+                    like.sizes(), "; do not change the model after synchronize() or compress()");
+  return view_of(values).view(like.sizes());
 }
 
 double ModelSynchronizer::timeout() const {
@@ -167,7 +179,7 @@ void ModelSynchronizer::write_gradients(const std::vector<std::size_t>& tensors,
       if (gradients[i])
         gradient_like(synchronizer, tensors[i], *gradients[i]).copy_(*gradients[i]);
       else
-        std::ranges::fill(synchronizer.gradient(tensors[i]), 0.0F);
+        view_of(synchronizer.gradient(tensors[i])).zero_();
       synchronizer.ready(tensors[i]);
     }
   });
@@ -186,14 +198,17 @@ void ModelSynchronizer::read_gradients(const std::vector<std::size_t>& tensors,
 void ModelSynchronizer::write_totals(const std::vector<float>& totals) {
   call([&](Synchronizer& synchronizer) {
     require_length("synchronize", totals.size(), synchronizer.totals().size(), "totals");
-    std::ranges::copy(totals, synchronizer.totals().begin());
+    if (!stream_) return static_cast<void>(std::ranges::copy(totals, synchronizer.totals().begin()));
+    const at::Tensor pinned = at::empty({std::ssize(totals)}, at::dtype(at::kFloat).pinned_memory(true));
+    std::ranges::copy(totals, pinned.data_ptr<float>());
+    view_of(synchronizer.totals()).copy_(pinned, /*non_blocking=*/true);
   });
 }
 
 std::vector<float> ModelSynchronizer::read_totals() {
-  return call([](Synchronizer& synchronizer) {
-    const std::span<const float> totals = synchronizer.totals();
-    return std::vector<float>(totals.begin(), totals.end());
+  return call([this](Synchronizer& synchronizer) {
+    const at::Tensor totals = view_of(synchronizer.totals()).cpu();
+    return std::vector<float>(totals.data_ptr<float>(), totals.data_ptr<float>() + totals.numel());
   });
 }
 

@@ -12,6 +12,7 @@
 #include <vector>
 
 #include "backend.hpp"
+#include "engine_stream.hpp"
 #include "interruptible_wait.hpp"
 #include "membership.hpp"
 #include "tutti/error.hpp"
@@ -42,15 +43,17 @@ class ModelSynchronizer final : public torch::CustomClassHolder {
 
   /// access(tensor, offset, view, writes) reads or writes a tensor that the engine cannot address directly,
   /// such as one on a GPU. It copies `view` into the tensor at `offset` if `writes` is set, and otherwise the
-  /// other way. `view` is valid only during the call.
+  /// other way. `view` is on the engine's device, and valid only for work on the current stream that the call
+  /// starts.
   using Access = std::function<void(std::size_t, std::size_t, const at::Tensor&, bool)>;
 
-  /// Collective and blocking. `options` has no functions.
+  /// Collective and blocking. `options` has no functions. With a `gpu`, the engine has its gradients and its
+  /// state there.
   ModelSynchronizer(c10::intrusive_ptr<Backend> backend, const std::vector<Tensor>& tensors,
-                    SyncOptions options, Access access);
+                    SyncOptions options, Access access, std::optional<c10::Device> gpu);
   /// Does not wait. `options` may have pack_state and unpack_state.
   ModelSynchronizer(std::shared_ptr<ElasticRun> run, const std::vector<Tensor>& tensors, SyncOptions options,
-                    Access access);
+                    Access access, std::optional<c10::Device> gpu);
   ~ModelSynchronizer() override;
 
   /// Returns body(synchronizer), and converts its errors. Throws if the group is closed or inherited, or if a
@@ -59,6 +62,7 @@ class ModelSynchronizer final : public torch::CustomClassHolder {
   auto call(const Body& body) {
     return with_errors_for_pytorch([&] {
       require_same_memory();
+      const EngineStream::Scope on_stream(stream_);
       if (elastic_) {
         const std::shared_ptr<ElasticRun::Member> member = elastic_->member();
         const InterruptibleWait wait([member](std::string_view reason) { member->membership.abort(reason); });
@@ -107,6 +111,9 @@ class ModelSynchronizer final : public torch::CustomClassHolder {
 
   /// Returns the tensors for the Synchronizer, and adds the functions that access them to `options`.
   std::vector<Synchronizer::Tensor> connect(const std::vector<Tensor>& tensors, SyncOptions& options);
+  /// Returns a tensor for values of the engine, or for a gradient in the shape of `like`.
+  at::Tensor view_of(std::span<const float> values) const;
+  at::Tensor gradient_like(Synchronizer& synchronizer, std::size_t tensor, const at::Tensor& like) const;
   double timeout() const;
   void require_same_memory() const;
 
@@ -114,6 +121,7 @@ class ModelSynchronizer final : public torch::CustomClassHolder {
   c10::intrusive_ptr<Backend> backend_;
   std::shared_ptr<Group> group_;  ///< the generation of the backend at the start
   Access access_;
+  std::optional<EngineStream> stream_;  ///< empty if the engine uses only host memory
   std::vector<DirectTensor> direct_;
   Connection::Synchronized* owned_ = nullptr;  ///< belongs to the connection of the group
 };

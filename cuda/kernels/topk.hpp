@@ -9,6 +9,7 @@
 #include "cuda/kernels/segments.hpp"
 #include "cuda/kernels/thread_block.hpp"
 #include "cuda/kernels/threshold_select.hpp"
+#include "cuda/kernels/warp.hpp"
 #include "cuda/launch_topk.hpp"
 
 /// Selects the largest values by a radix search. The first pass over the array counts the first digits of all
@@ -23,20 +24,11 @@ namespace tutti::cuda {
 struct AddSquares : OverChunks {
   template <class Cta>
   TUTTI_DEVICE static void run(Cta& cta, Shared& /*shared*/, const Args& args) {
-    static_assert(codecs::squares_chunk == topk_chunk && codecs::squares_sums == 4 * warp_lanes);
+    static_assert(codecs::squares_chunk == topk_chunk);
     const TopKScratch scratch(args);
     each_chunk(cta, scratch, [&](std::uint32_t chunk) {
-      const std::uint64_t first = std::uint64_t{chunk} * topk_chunk;
-      double sums[4] = {};
-      for (std::uint32_t place = 4 * cta.lane(); place < topk_chunk; place += 4 * warp_lanes) {
-        const Four in = load_four(args.in + first + place, valid_of(args.count, first + place));
-        for (unsigned j = 0; j < 4; ++j)
-          sums[j] += static_cast<double>(in.v[j]) * static_cast<double>(in.v[j]);
-      }
-      for (unsigned mask = warp_lanes / 2; mask > 0; mask /= 2) {
-        for (double& sum : sums) sum += cta.shuffle_xor(sum, mask);
-      }
-      if (cta.lane() == 0) scratch.squares[chunk] = (sums[0] + sums[2]) + (sums[1] + sums[3]);
+      const double sum = squares_of_chunk(cta, args.in, args.count, std::uint64_t{chunk} * topk_chunk);
+      if (cta.lane() == 0) scratch.squares[chunk] = sum;
     });
   }
 };

@@ -2,6 +2,7 @@
 
 #include <cstdint>
 
+#include "codecs/arithmetic/select.hpp"
 #include "cuda/kernels/thread_block.hpp"
 
 /// Functions in which the lanes of a warp combine their values. Lane l has the values 128 k + 4 l + j, where
@@ -24,6 +25,23 @@ template <class Cta>
 TUTTI_DEVICE std::uint32_t warp_sum(Cta& cta, std::uint32_t value) {
   for (unsigned mask = warp_lanes / 2; mask > 0; mask /= 2) value += cta.shuffle_xor(value, mask);
   return value;
+}
+
+/// Returns the sum of the squares of the chunk that begins at `first`, in the order that
+/// codecs::squares_chunk specifies. The array has `count` values.
+template <class Cta>
+TUTTI_DEVICE double squares_of_chunk(Cta& cta, const float* values, std::uint64_t count,
+                                     std::uint64_t first) {
+  static_assert(codecs::squares_sums == warp_elements);
+  double sums[4] = {};
+  for (std::uint32_t place = 4 * cta.lane(); place < codecs::squares_chunk; place += warp_elements) {
+    const Four in = load_four(values + first + place, valid_of(count, first + place));
+    for (unsigned j = 0; j < 4; ++j) sums[j] += static_cast<double>(in.v[j]) * static_cast<double>(in.v[j]);
+  }
+  for (unsigned mask = warp_lanes / 2; mask > 0; mask /= 2) {
+    for (double& sum : sums) sum += cta.shuffle_xor(sum, mask);
+  }
+  return (sums[0] + sums[2]) + (sums[1] + sums[3]);
 }
 
 /// Computes codecs::OrderedSum, whose partial sum r adds the values i with i mod 32 = r.

@@ -27,6 +27,10 @@ TUTTI_API std::vector<CatalogEntry> list_methods();
 /// Returns the built-in codecs, and "auto".
 TUTTI_API std::vector<CatalogEntry> list_codecs();
 
+/// Returns why ReducerOptions::stream cannot be used on the current GPU, for example because this build has
+/// no kernels for it, or an empty string if it can. It initializes CUDA.
+TUTTI_API std::string why_no_gpu_kernels();
+
 /// Splits a setting such as "local:period=16+int4" into its method and its codec, which may be empty. A '+'
 /// is a separator only if the name of a built-in codec follows, since option values may also contain '+'.
 TUTTI_API std::pair<std::string, std::string> split_setting(std::string_view setting);

@@ -35,7 +35,7 @@ enum class MissingGradient : std::uint8_t {
   error  ///< finish() throws InvalidArgument on every rank, naming the parameters and ranks
 };
 
-/// Settings of a Reducer. They must be the same on every rank. Only `stream` and `on_codec_decision` may
+/// Settings of a Reducer. They must be the same on every rank. Only `stream` and the functions may
 /// differ, but `stream` is set on all ranks or on none.
 struct ReducerOptions {
   /// Size of a bucket in bytes of fp32 gradients. The gradients of a bucket are reduced together. If 0, it
@@ -72,6 +72,11 @@ struct ReducerOptions {
   /// GPUs do not support uneven inputs or sparse parameters. `tutti train --list-codecs` says which codecs
   /// they support.
   std::optional<void*> stream = {};
+  /// Allocates GPU memory for gradients and state, for use on `stream`. The memory must be aligned to 16
+  /// bytes, and is freed with the last copy of the pointer, possibly while work on `stream` still uses it.
+  /// Set it if a caching allocator holds most of the GPU's memory. The default is cudaMalloc, which also
+  /// provides the scratch memory of messages.
+  std::function<std::shared_ptr<void>(std::size_t bytes)> allocate = {};
   /// Codec that compresses the gradients, such as "bf16", "int8:block=128" or "topk:density=0.01". If empty,
   /// they are sent as fp32. All ranks receive the same result. Codecs with error feedback add what they lost
   /// to the next gradient of the same parameter. Some must not be combined with momentum; see codec_advice().

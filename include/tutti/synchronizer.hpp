@@ -6,6 +6,7 @@
 #include <limits>
 #include <memory>
 #include <optional>
+#include <ranges>
 #include <span>
 #include <string>
 #include <string_view>
@@ -48,22 +49,22 @@ struct SyncOptions {
   /// by the global batch size, and is always stored in gradient(). `shards` requires the bsp method.
   /// `uneven_inputs` and `missing_gradients` must keep their defaults.
   ///
-  /// With `stream`, gradient() and totals() are on the GPU, and all accesses to them and to tensors on the
-  /// GPU are ordered on that stream. bsp reduces the gradients there, and next() waits until that has
-  /// succeeded, so no optimizer step uses the result of a failed call. Other methods copy what they exchange
-  /// to host memory.
+  /// With `stream`, gradient(), totals() and the spans of `read` and `write` are on the GPU, and all accesses
+  /// to them and to tensors on the GPU are ordered on that stream. bsp, local, easgd and auto then compute
+  /// and encode there, with the bits of the host; see docs/gpus.md. next() waits until an exchange has
+  /// succeeded, so the result of a failed call never reaches the model. The other methods work on copies in
+  /// host memory.
   ReducerOptions reducer = {};
   /// Whether ranks may run out of data at different steps; see Synchronizer::next_without_data(). Costs one
   /// small message per exchange, overlapped with the exchange. Has no effect with ReducerOptions::shards.
   bool uneven_data = true;
-  /// Number of values, such as the loss, that are summed with the gradients; see totals(). With
-  /// ReducerOptions::stream and bsp, they need Op::sum.
+  /// Number of values, such as the loss, that are summed with the gradients; see totals().
   std::size_t totals = 0;
   /// If true, the constructor leaves the tensors alone, so that the program can load weights later. Begin the
   /// run with restore(), which then broadcasts rank 0's model unless the state has per-rank entries.
   bool defers_broadcast = false;
 
-  /// Reads a tensor that has no `values`, for example because it is not fp32. The span starts at element
+  /// Reads a tensor that has no `values`, for example because it is strided. The span starts at element
   /// `offset` of the tensor. Called only from within Synchronizer functions, on the caller's thread.
   std::function<void(std::size_t tensor, std::size_t offset, std::span<float> to)> read = {};
   /// The counterpart of `read`. It may round the values to bf16 or fp16.
@@ -143,7 +144,7 @@ struct SyncTraits {
 ///
 /// **Errors.** Functions that communicate throw the errors of allreduce; afterwards only step(), save() and
 /// the destructor may be used. Gradients are passed on as they are, so that the program can skip a step. A
-/// rank logs a warning if its own gradient contains NaN or Inf; gradients on a GPU are not checked.
+/// rank logs a warning if its own gradient contains NaN or Inf.
 ///
 /// **Bad replicas.** The method local drops a replica from an exchange if it is not finite, or has moved far
 /// more than the others. It warns, resets the replica to the center, clears the tensors with an optimizer
@@ -170,12 +171,24 @@ class TUTTI_API Synchronizer {
     second_moment  ///< optimizer state; averaged like momentum, but never reset or rescaled
   };
 
+  /// The memory of a tensor: a container or span of fp32, bf16 or fp16 values, {pointer, count}, or {address,
+  /// count, DType::bf16}. Methods compute in fp32, and round what they write.
+  struct Values : View {
+    using View::View;
+
+    template <std::ranges::contiguous_range Range>
+
+    requires std::ranges::borrowed_range<Range> Values(
+        Range&& range)  // NOLINT(google-explicit-constructor,bugprone-forwarding-reference-overload)
+        : View(std::ranges::data(range), std::ranges::size(range)) {}
+  };
+
   /// One of the program's tensors. Functions refer to it by its index in the list passed to the constructor.
   /// List the parameters in forward-pass order.
   struct Tensor {
     std::string name;  ///< unique among the parameters
     /// In host or GPU memory. If empty, SyncOptions::read and write access `count` elements.
-    std::span<float> values = {};
+    Values values = {};
     std::size_t count = 0;  ///< needed only without `values`
     std::size_t rows = 0;   ///< as in Reducer::Parameter
     Role role = Role::parameter;
@@ -209,8 +222,7 @@ class TUTTI_API Synchronizer {
   /// Trains in an elastic run, with bsp, local or auto; see docs/elastic.md. `members` must be unused
   /// and must outlive this object. The constructor does not block. The first next() joins the run and
   /// receives the parameters, buffers, optimizer state, method state and step from a rank that has them.
-  /// Tensors must be in host memory, or accessed through SyncOptions::read and SyncOptions::write. Throws
-  /// InvalidArgument.
+  /// Tensors on a GPU need ReducerOptions::stream. Throws InvalidArgument.
   ///
   /// - When a rank fails or a process joins, next() and finish() continue in the next generation. A gradient
   ///   may be dropped, giving two gradient requests in a row, and the step may jump. Select each batch by

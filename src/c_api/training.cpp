@@ -85,7 +85,8 @@ std::vector<Synchronizer::Tensor> tensors_from(const tutti_tensor_t* tensors, st
   std::vector<Synchronizer::Tensor> all;
   for (const tutti_tensor_t& given : read_structs(tensors, count, "tensors")) {
     all.push_back({.name = name_or_index(given.name, all.size()),
-                   .values = array(given.values, given.values != nullptr ? given.count : 0, "values"),
+                   .values = {given.values, given.values != nullptr ? given.count : 0,
+                              enumerator(given.type, DType::u64, "type")},
                    .count = given.count,
                    .rows = given.rows,
                    .role = enumerator(given.role, Synchronizer::Role::second_moment, "role"),

@@ -13,6 +13,7 @@ RECORD = Path(__file__).with_name("abi.txt").read_text().splitlines()
 RENAMED = {"Session": "init", "world": "init", "allocate": "alloc", "receive": "recv", "receive_async": "irecv", "open_store": "membership_create",
            "Reducer::bucket_times": "reducer_bucket_time"}
 WITHOUT_C_FUNCTION = {
+    "the error of a call with a stream has the reason too": "why_no_gpu_kernels",
     "they only construct handles": "Communicator Work",
     "they return containers; tutti_allgather and tutti_allgatherv do the work": "allgather_value allgather_strings",
     "they convert names for command lines": "name_of dtype_from op_from order_from",

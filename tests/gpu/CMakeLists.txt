@@ -1,7 +1,7 @@
 # These programs are needed by tests/gpu/run on a machine with a GPU. gpu_selftest compares SIMD loops and kernels with
 # scalar loops, and gpu_kernels measures kernels.
 # Both are also built with a simulated device, to test them and the script on machines without a GPU.
-add_library(tutti_gpu_selftest STATIC device.cpp host.cpp models.cpp selftest.cpp)
+add_library(tutti_gpu_selftest STATIC device.cpp host.cpp models.cpp selftest.cpp workspace.cpp)
 set_target_properties(tutti_gpu_selftest PROPERTIES UNITY_BUILD OFF)  # the kernels are included in a namespace of each file
 target_include_directories(tutti_gpu_selftest PUBLIC ${PROJECT_SOURCE_DIR}/tests)
 if(TUTTI_QUICK_BUILD)
@@ -23,7 +23,7 @@ target_link_libraries(gpu_kernels_with_fake_devices PRIVATE tutti_model_cuda tut
 add_library(tutti_gpu_collectives OBJECT collectives.cpp ${PROJECT_SOURCE_DIR}/tools/device.cpp)  # tests/gpu/ptx links it too
 target_include_directories(tutti_gpu_collectives PRIVATE ${PROJECT_SOURCE_DIR}/tests)
 target_compile_options(tutti_gpu_collectives PRIVATE ${TUTTI_SIMULATION_OPTIONS})
-target_link_libraries(tutti_gpu_collectives PUBLIC tutti_session tutti_reducer tutti_bench tutti_conformance PRIVATE tutti_warnings)
+target_link_libraries(tutti_gpu_collectives PUBLIC tutti_synchronizer tutti_bench tutti_conformance PRIVATE tutti_warnings)
 add_executable(gpu_collectives $<TARGET_OBJECTS:tutti_gpu_collectives>)
 target_link_libraries(gpu_collectives PRIVATE tutti_gpu_collectives)
 add_executable(gpu_collectives_with_fake_devices fakes/system.cpp)

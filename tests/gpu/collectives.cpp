@@ -24,6 +24,7 @@
 #include "gpu/fakes/device_buffer_memory.hpp"
 #include "tools/device.hpp"
 #include "tutti/session.hpp"
+#include "tutti/synchronizer.hpp"
 #include "unit/conformance/cases.hpp"
 #include "unit/cuda/reducer_runs.hpp"
 
@@ -32,13 +33,13 @@ using cuda::Memory;
 
 namespace {
 
-/// An NCCL communicator that tutti knows nothing of. It is blocking, in which mode NCCL launches fastest.
+/// An NCCL communicator that tutti knows nothing of.
 class PlainNccl : private base::NonCopyable {
  public:
   PlainNccl(Communicator& world, std::shared_ptr<cuda::NcclApi> nccl) : nccl_(std::move(nccl)) {
     cuda::NcclId id = world.rank() == 0 ? nccl_->make_id() : cuda::NcclId{};
     world.broadcast({id.data(), id.size(), DType::u8}, 0);
-    comm_ = nccl_->join(id, world.rank(), world.size(), true);
+    comm_ = nccl_->join(id, world.rank(), world.size());
   }
 
   ~PlainNccl() { nccl_->abort(comm_); }
@@ -76,11 +77,13 @@ class Checks {
     if (plain_) check("so is ncclAllReduce", [&] { return long_sum(Way::plain); });
     for (const char* const codec : {"bf16", "int8", "topk:density=0.1", "powersgd:rank=1"})
       check(fmt::format("codec {}", codec), [&] { return compress(codec); });
+    check("local with int4 has the bits of the host", [&] { return local_sgd(); });
     if (world_.size() > 1) {
       check("a call that differs is a MismatchError", [&] { return mismatch(); });
       check("abort() ends calls in flight, and other communicators go on", [&] { return abort_in_flight(); });
     }
     measure();
+    measure_training();
     return has_passed_;
   }
 
@@ -168,6 +171,52 @@ class Checks {
     if (!has_same_bits) return "canonical order has other bits than the host";
     if (error(by_default) <= 1.5 * error(host.values)) return {};
     return fmt::format("its error is {:.3g}, but {:.3g} on the host", error(by_default), error(host.values));
+  }
+
+  /// Returns the milliseconds of a step in which only the Synchronizer works.
+  double time_of_step(Synchronizer& sync) {
+    const base::SteadyClock clock;
+    world_.barrier();
+    const Seconds begin = clock.now();
+    for (const std::uint64_t until = sync.step() + 1; sync.next(until);) {
+    }
+    api_->synchronize(stream_.get());
+    return 1e3 * (clock.now() - begin).count();
+  }
+
+  std::string local_sgd() {
+    std::vector<float> expected(std::min<std::size_t>(capacity(), 3000));
+    const std::span<float> on_gpu = values(expected.size());
+    const auto run = [&](std::span<float> model, std::optional<void*> stream) {
+      copy(model.data(), std::vector(model.size(), 1.0F));
+      Synchronizer sync(world_, {{.name = "w", .values = model}},
+                        {.method = "local:period=2:fragments=2:delay=1:outer-momentum=auto+int4",
+                         .reducer = {.order = Order::levels, .stream = stream}});
+      while (const auto request = sync.next(5))
+        copy(model.data(), reducer_runs::values_of(1, world_.rank(), request->step, 0, model.size()));
+      sync.finish();
+    };
+    run(expected, {});
+    run(on_gpu, stream_.get());
+    std::vector<float> found(expected.size());
+    copy(found.data(), on_gpu);
+    return found == expected ? "" : "other bits";
+  }
+
+  void measure_training() {
+    say("\nExchanges of {} parameters in milliseconds, medians of {} runs:\n\n", capacity(), repetitions_);
+    say("| setting | time |\n|---|---|\n");
+    for (const auto& [name, method] :
+         {std::pair("a period of local with int4", "local:period=1:outer-momentum=auto+int4"),
+          {"a step of bsp with int4, as in compress()", "bsp+int4"}}) {
+      Synchronizer sync(world_, {{.name = "w", .values = values(capacity())}},
+                        {.method = method, .reducer = {.stream = stream_.get()}});
+      time_of_step(sync);  // makes the connections
+      std::vector<double> times;
+      for (int run = 0; run < repetitions_; ++run) times.push_back(time_of_step(sync));
+      std::ranges::sort(times);
+      say("| {} | {:.2f} |\n", name, times[times.size() / 2]);
+    }
   }
 
   std::string mismatch() {

@@ -8,7 +8,6 @@
 #include <cstdio>
 #include <functional>
 #include <string>
-#include <thread>
 #include <vector>
 
 #include "base/random.hpp"
@@ -266,15 +265,11 @@ class Table {
   void one_rank_by_nccl() {
     if (!system_.nccl) return fmt::print("\nno NCCL: {}\n", system_.no_nccl);
     cuda::NcclApi& nccl = *system_.nccl;
-    const auto settle = [&](cuda::NcclComm comm) {
-      while (nccl.state(comm) == cuda::NcclApi::in_progress) std::this_thread::yield();
-      return nccl.state(comm);
-    };
-    const cuda::NcclComm comm = nccl.join(nccl.make_id(), 0, 1, false);
-    std::string state = settle(comm);
+    const cuda::NcclComm comm = nccl.join(nccl.make_id(), 0, 1);
+    std::string state = nccl.state(comm);
     const auto reduce = [&] {
       nccl.all_reduce(values_.data(), out_.data(), most_, DType::f32, Op::sum, comm, stream());
-      state = settle(comm);
+      state = nccl.state(comm);
     };
     if (state.empty()) reduce();
     const double time = state.empty() ? api_->time(stream(), reduce).count() : 0;

@@ -80,11 +80,6 @@ class Check {
   }
 
  private:
-  void add(Group& group, bool good, const std::string& what) {
-    ++group.cases;
-    if (!good && group.wrong++ == 0) group.first = what;
-  }
-
   Memory upload(const void* from, std::size_t bytes) {
     Memory memory(api_, Memory::Kind::device, bytes);
     api_->copy(memory.data(), from, bytes, stream_.get());
@@ -119,10 +114,10 @@ class Check {
     const Memory result = upload(gradient);
     const float* const found = there.forward(floats(values), floats(inputs), batch, stream_.get());
     const std::string what = fmt::format("{}, batch of {}", name, batch);
-    add(group, alike(download(found, outputs.size()), outputs), "forward: " + what);
+    group.add(alike(download(found, outputs.size()), outputs), "forward: " + what);
     api_->copy(there.output_gradient(), slope.data(), slope.size() * sizeof(float), stream_.get());
     there.backward(floats(values), floats(inputs), floats(result), stream_.get(), {});
-    add(group, alike(download(result.data(), gradient.size()), gradient), "backward: " + what);
+    group.add(alike(download(result.data(), gradient.size()), gradient), "backward: " + what);
   }
 
   void loss(Group& group, std::size_t batch, bool squared) {
@@ -154,7 +149,7 @@ class Check {
     api_->copy(&found, sums.data(), sizeof found, stream_.get());
     const bool good = alike(download(result.data(), gradient.size()), gradient) &&
                       std::abs(found - expected) <= tolerance * std::abs(expected);
-    add(group, good, fmt::format("{}, batch of {}", squared ? "squared" : "cross-entropy", batch));
+    group.add(good, fmt::format("{}, batch of {}", squared ? "squared" : "cross-entropy", batch));
   }
 
   void distillation(Group& group, std::size_t batch, bool squared) {
@@ -176,8 +171,8 @@ class Check {
                   stream_.get());
     model::add_distance(squared ? model::OutputDistance::squared : model::OutputDistance::kl, student,
                         teacher, width, scale, gradient);
-    add(group, alike(download(result.data(), gradient.size()), gradient),
-        fmt::format("distillation with {}, batch of {}", squared ? "squares" : "KL divergence", batch));
+    group.add(alike(download(result.data(), gradient.size()), gradient),
+              fmt::format("distillation with {}, batch of {}", squared ? "squares" : "KL divergence", batch));
   }
 
   void step(Group& group, const model::OptimizerOptions& o, std::size_t count) {
@@ -200,8 +195,8 @@ class Check {
                                o.beta1, o.beta2, 1 - o.beta1, 1 - o.beta2, o.epsilon, o.weight_decay, wrong},
           stream_.get());
     model::make_optimizer(o, count)->apply(parameters, gradient, rate, 1);
-    add(group, alike(download(values.data(), count), parameters),
-        fmt::format("{} of {} parameters", o.name, count));
+    group.add(alike(download(values.data(), count), parameters),
+              fmt::format("{} of {} parameters", o.name, count));
   }
 
   std::shared_ptr<cuda::DeviceApi> api_;

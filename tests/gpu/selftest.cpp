@@ -55,12 +55,6 @@ std::vector<DType> forms(DType type, Op op) {
   return wide == type ? std::vector{type} : std::vector{type, wide};
 }
 
-void add(Group& group, bool same, const std::string& what) {
-  ++group.cases;
-  if (same) return;
-  if (group.wrong++ == 0) group.first = what;
-}
-
 class Check {
  public:
   Check(Implementation& subject, Implementation& reference) : subject_(subject), reference_(reference) {}
@@ -113,17 +107,17 @@ class Check {
     std::vector<Bytes> contributions;
     for (unsigned r = 0; r < c.ranks; ++r)
       contributions.push_back(values_of(c.contribution, c.count, 100 + r));
-    add(group, subject_.reduce(c, contributions) == reference_.reduce(c, contributions),
-        fmt::format("{} of {} ranks, {} {} to {}", name_of(c.op), c.ranks, c.count, name_of(c.contribution),
-                    name_of(c.target)));
+    group.add(subject_.reduce(c, contributions) == reference_.reduce(c, contributions),
+              fmt::format("{} of {} ranks, {} {} to {}", name_of(c.op), c.ranks, c.count,
+                          name_of(c.contribution), name_of(c.target)));
   }
 
   void exchange(Group& group, const CodecCase& c) {
     std::vector<std::vector<float>> gradients;
     for (std::size_t i = 0; i < codec_steps * static_cast<std::size_t>(c.ranks); ++i)
       gradients.push_back(mixed_values(c.count, 64, i));
-    add(group, subject_.exchange(c, gradients) == reference_.exchange(c, gradients),
-        fmt::format("{} of {} ranks, {} values", c.codec, c.ranks, c.count));
+    group.add(subject_.exchange(c, gradients) == reference_.exchange(c, gradients),
+              fmt::format("{} of {} ranks, {} values", c.codec, c.ranks, c.count));
   }
 
   Implementation& subject_;

@@ -16,6 +16,11 @@ struct Group {
   std::size_t cases = 0;
   std::size_t wrong = 0;
   std::string first = {};  ///< describes the first wrong case
+
+  void add(bool is_right, const std::string& what) {
+    ++cases;
+    if (!is_right && wrong++ == 0) first = what;
+  }
 };
 
 using Report = std::function<void(const Group&)>;
@@ -27,6 +32,9 @@ std::string reference_target();
 /// Compares all reductions and all codecs that `subject` supports with the reference. `most` is the length of
 /// the longest arrays.
 void check(Implementation& subject, Implementation& reference, std::size_t most, const Report& report);
+
+/// Compares the workspace of the current device with that of the host.
+void check_workspace(const std::shared_ptr<cuda::DeviceApi>& api, std::size_t most, const Report& report);
 
 /// Compares the kernels of models and optimizers on the current device with the host.
 void check_models(const std::shared_ptr<cuda::DeviceApi>& api, const Report& report);

@@ -52,6 +52,7 @@ void check_device(const std::shared_ptr<cuda::DeviceApi>& api, std::size_t eleme
   fmt::print("{} against {} loops\n", api->describe(api->device()), name);
   const auto reference = selftest::make_host_subject(name);
   selftest::check(*selftest::make_device_subject(api), *reference, elements, report);
+  selftest::check_workspace(api, elements, report);
   selftest::check_models(api, report);
 }
 

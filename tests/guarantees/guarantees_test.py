@@ -33,7 +33,7 @@ KNOWN_FAULTS = {}
 # Public functions that have no row, and why.
 WITHOUT_ROW = {
     "they do not communicate": "rank size node_count node_of local_rank traffic network set_timeout world info find_launcher"
-    " shards_of_rank name_of dtype_from op_from order_from Communicator Work"
+    " shards_of_rank name_of dtype_from op_from order_from why_no_gpu_kernels Communicator Work"
     " Reducer::gradient Reducer::buffer Reducer::layout_version Reducer::clear Reducer::active_ranks Reducer::has_gradient"
     " Reducer::bucket_times Reducer::bucket_count Reducer::save_local Reducer::restore_local"
     + "".join(f" Synchronizer::{name}" for name in "gradient gradients totals set_batch_size set_learning_rate is_stopped step "

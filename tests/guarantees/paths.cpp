@@ -110,7 +110,7 @@ void Job::rebuild_world() {
     device_ = std::make_shared<fakes::FakeDevice>(fakes::FakeOptions{
         .seed = static_cast<std::uint64_t>(real.rank()), .bus = fmt::format("fake {}", real.rank())});
     const auto nccl = path_.gpu == Path::Gpu::nccl ? std::make_shared<fakes::FakeNccl>(device_) : nullptr;
-    runtime->devices = cuda::make_devices(device_, nccl, nccl ? "" : "not on this path", false);
+    runtime->devices = cuda::make_devices(device_, nccl, nccl ? "" : "not on this path");
     runtime->log = base::Log(base::Level::error, "test");
     for (const bool streamed : {false, true})
       gpu_memories_[streamed ? 1 : 0] = std::make_unique<fakes::DeviceBufferMemory>(*device_, streamed);

@@ -303,12 +303,14 @@ void nothing_lost(Job& job, Communicator& group, const Call& call) {
   sending.wait();
   if (!call.is_async) return;
 
-  // Two threads wait for one handle. The other ranks start only when both are at it.
+  // Two threads wait for one handle. The other ranks start only when both are at it, except with NCCL,
+  // which gives no handle before all ranks have made the call.
+  const bool peers_are_late = job.path().gpu != Path::Gpu::nccl;
   const auto shared = call.prepare(job, group, test);
   shared->start().wait();  // the first call on GPUs blocks
   const auto second = call.prepare(job, group, test);
   if (group.rank() != 0) {
-    group.receive({}, 0, 1);
+    if (peers_are_late) group.receive({}, 0, 1);
     second->start().wait();
     return;
   }
@@ -324,9 +326,10 @@ void nothing_lost(Job& job, Communicator& group, const Call& call) {
     std::this_thread::yield();
     ended_early = ended_early || work.test();
   }
-  for (Rank peer = 1; peer < group.size(); ++peer) group.send({}, peer, 1);
+  for (Rank peer = 1; peers_are_late && peer < group.size(); ++peer) group.send({}, peer, 1);
   work.wait();
-  expect(!ended_early, "test() was true in a second thread before the other ranks had made the call");
+  expect(!peers_are_late || !ended_early,
+         "test() was true in a second thread before the other ranks had made the call");
   expect_right(*second, test);
 }
 

@@ -88,3 +88,15 @@ def test_from_a_git_address_to_training(tmp_path):
         assert status == 0 and "wrote report.html" in output, output
     packages = next(tmp_path.glob("venv/lib/python*/site-packages"))
     assert (packages / "tutti_torch/py.typed").exists() and list(packages.glob("tutti_torch-*/licenses/THIRD_PARTY_LICENSES.md"))
+
+
+@pytest.mark.long("torch-install")
+@pytest.mark.skipif(not (sys.modules["torch"].version.cuda or "").startswith("13."), reason="PyPI has an nvcc only for CUDA 13")
+def test_the_kernels_are_built_with_the_nvcc_from_pypi(tmp_path):
+    environment = create_environment(tmp_path / "venv", has_torch=True)
+    without_nvcc = [folder for folder in environment["PATH"].split(":") if not Path(folder, "nvcc").exists()]
+    status, output = run(tmp_path / "venv/bin/pip", "install", "--verbose", "--no-deps", ROOT,
+                         env=environment | {"PATH": ":".join(without_nvcc), "CUDA_HOME": str(tmp_path)})
+    assert status == 0 and "nvidia-cuda-nvcc" in output and "CUDA yes (13." in output, output
+    library = next(tmp_path.glob("venv/lib/python*/site-packages/tutti_torch/libtutti-torch.so"))
+    assert b"ApplyFormula" in library.read_bytes()

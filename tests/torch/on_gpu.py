@@ -2,7 +2,7 @@
 
 Start it with torchrun, on any number of ranks and hosts:
 
-    torchrun --standalone --nproc-per-node 2 tests/torch/on_gpu.py [--fake]
+    torchrun --standalone --nproc-per-node 2 tests/torch/on_gpu.py [--fake] [CHECK...]
 
 It prints a line for each check. The exit status is 1 after a fault, and 77 if there is no accelerator; torchrun turns both into 1.
 """
@@ -27,8 +27,9 @@ COUNT = 1000
 COMPRESSES_FSDP2 = torch.__version__ >= "2.9"
 
 
-def is_fake(device):
-    return device.type == "fake"
+def is_simulated(device):
+    """Whether PyTorch's operators run on the CPU, and so have its bits."""
+    return device.type == "fake" or "on_cuda" in sys.modules
 
 
 def all_calls(device):
@@ -46,7 +47,7 @@ def all_calls(device):
 def late(value, device):
     """Returns a tensor that the current stream fills with `value` some time after this call. The host does not wait."""
     tensor = torch.empty(COUNT, device=device)
-    if not is_fake(device):  # on the fake device, all work is late
+    if not is_simulated(device):  # on a simulated device, all work is late
         busy = torch.empty(4096, 4096, device=device)
         for _ in range(4):
             busy.mm(busy)
@@ -186,8 +187,9 @@ def create_model(seed=0):
 def take_steps(model, optimizer, device, steps):
     for step in steps:
         inputs = torch.randn(8, 64, generator=torch.Generator().manual_seed(1000 * step + distributed.get_rank()))
+        inputs = inputs.to(device, next(model.parameters()).dtype)
         optimizer.zero_grad()
-        (model(inputs.to(device)) - inputs[:, :1].to(device)).square().sum().div(64).backward()
+        (model(inputs) - inputs[:, :1]).square().sum().div(64).backward()
         optimizer.step()
 
 
@@ -203,12 +205,13 @@ class Setup:
     method: str | None = None
     codec: str | None = None
     has_sites: bool = False
+    dtype: torch.dtype = torch.float32
 
 
 def prepare(device, setup):
     """Returns a model, its optimizer, and the result of synchronize() if there is a method, or else of compress()."""
     site, rail = site_and_rail(backend_of_sites(device)) if setup.has_sites else (distributed.group.WORLD, None)
-    model = create_model(seed=rail.rank() if rail else 0).to(device)  # tutti must make the sites equal
+    model = create_model(seed=rail.rank() if rail else 0).to(device, setup.dtype)  # tutti must make the sites equal
     if setup.wrapper == "DDP":
         model = DistributedDataParallel(model, process_group=site, bucket_cap_mb=0.0005)
     elif setup.wrapper == "FSDP2":
@@ -228,14 +231,14 @@ def train(device, setup):
     take_steps(model, optimizer, device, range(5))
     if setup.method:
         sync.finish()
-    return flat_parameters(model) - before
+    return flat_parameters(model).float() - before
 
 
 def tolerance(device, setup):
     """A real GPU rounds differently, and a codec may then make other choices for a few values."""
-    if is_fake(device):
+    if is_simulated(device):
         return 0
-    return 0.05 if setup.codec else 0.001
+    return 0.2 if setup.dtype != torch.float32 else 0.05 if setup.codec else 0.001
 
 
 def require_result_of_cpu(device, setup):
@@ -250,15 +253,17 @@ def require_result_of_cpu(device, setup):
 
 CODECS = (None, "int8", "topk:density=0.05")
 LOCAL = "local:period=2:fragments=2"
+STREAMING = "local:period=2:fragments=2:delay=1:outer-momentum=0.5"
 TRAININGS = {
     "DDP and compress()": [Setup("DDP", codec=codec) for codec in CODECS],
     "synchronize()": [Setup(wrapper, method=method, codec=codec) for wrapper, method in (("DDP", "bsp"), ("module", LOCAL)) for codec in CODECS],
+    "half precision": [Setup("module", method=STREAMING, codec="int4", dtype=dtype) for dtype in (torch.bfloat16, torch.float16)],
     "sites of DDP": [Setup("DDP", codec="int8", has_sites=True), Setup("DDP", method="bsp", codec="topk:density=0.05", has_sites=True),
                      Setup("DDP", method=LOCAL, codec="int8", has_sites=True)],
 }
 if COMPRESSES_FSDP2:
     TRAININGS["FSDP2 and its sites"] = [Setup("FSDP2", codec="int8"), Setup("FSDP2", codec="int8", has_sites=True),
-                                        Setup("FSDP2", method=LOCAL, codec="int8", has_sites=True)]
+                                        Setup("FSDP2", method=STREAMING, codec="int4", has_sites=True)]
 
 
 def training(setups, device):
@@ -273,7 +278,9 @@ CHECKS = {"all calls": all_calls, "order of streams": order_of_streams,
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--fake", action="store_true", help="use the simulated device, which is built with the tests")
-    if parser.parse_args().fake:
+    parser.add_argument("checks", nargs="*", help=f"by default all: {', '.join(CHECKS)}")
+    arguments = parser.parse_args()
+    if arguments.fake:
         fake_device.load()
     if not torch.accelerator.is_available():
         print(f"PyTorch {torch.__version__} has found no accelerator; --fake uses the simulated one", file=sys.stderr)
@@ -283,9 +290,9 @@ def main():
     distributed.init_process_group("tutti", timeout=seconds(120))
     say = functools.partial(print, flush=True) if distributed.get_rank() == 0 else lambda _: None
     say(f"PyTorch {torch.__version__}, {distributed.get_world_size()} ranks on {device.type}, {backend_of_sites(device)} inside sites")
-    for name, check in CHECKS.items():
+    for name in arguments.checks or CHECKS:
         try:
-            check(device)
+            CHECKS[name](device)
         except Exception:
             print(f"{name}: FAILED on rank {distributed.get_rank()}", flush=True)
             raise

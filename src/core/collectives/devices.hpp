@@ -1,21 +1,14 @@
 #pragma once
 
-#include <cstddef>
-#include <cstdint>
-#include <functional>
 #include <memory>
-#include <span>
-#include <string>
+#include <string_view>
 
 #include "base/non_copyable.hpp"
 #include "collectives/backend.hpp"
-#include "simd/simd.hpp"
 
 namespace tutti::collectives {
 
-/// The backend for buffers in device memory, and the functions with which higher layers use this memory. Like
-/// the communicator, it must be used by one thread at a time. A `stream` argument is a CUDA stream; functions
-/// that take one return before the work is done.
+/// The backend for buffers in device memory. Like the communicator, it must be used by one thread at a time.
 class DeviceBackend : public Backend {
  public:
   /// The choices that calls can name: AlgorithmChoice::backend.
@@ -31,17 +24,9 @@ class DeviceBackend : public Backend {
   /// blocks. It must precede a call for which is_device_call() is true, since it runs collectives itself.
   /// Errors are thrown on every rank.
   virtual void set_up() = 0;
-  /// Allocates memory of the current device.
-  virtual std::shared_ptr<std::byte> allocate(std::size_t bytes) = 0;
-  virtual void zero(void* memory, std::size_t bytes, void* stream) = 0;
-  virtual void copy(void* to, const void* from, std::size_t bytes, void* stream) = 0;
-  /// Does the same as simd::copy_many(), for arrays in device memory.
-  virtual void copy_many(std::span<const simd::Copy> copies, float factor, void* stream) = 0;
-  /// Adds `count` values to `to`.
-  virtual void add(float* to, const float* values, std::size_t count, void* stream) = 0;
-  virtual void divide(float* values, std::size_t count, std::uint64_t divisor, void* stream) = 0;
-  /// Waits until all work on the stream is done.
-  virtual void synchronize(void* stream) = 0;
+  /// Must follow the start of each such call, on the same thread. If the call goes through NCCL, it waits
+  /// until that is on its stream, or has failed.
+  virtual void launch() = 0;
 };
 
 /// Creates the DeviceBackend of each communicator. The implementation is in cuda/, so that this layer

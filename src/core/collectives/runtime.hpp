@@ -1,10 +1,12 @@
 #pragma once
 
+#include <functional>
 #include <memory>
 #include <mutex>
 #include <optional>
 #include <string>
 #include <thread>
+#include <utility>
 #include <vector>
 
 #include "base/log.hpp"
@@ -59,6 +61,9 @@ struct Runtime {
   SizeThresholds thresholds = SizeThresholds::for_this_processor();
   std::shared_ptr<Devices> devices = {};           ///< null if there is no GPU
   std::string no_devices = "none was looked for";  ///< why there is none, for error messages
+  /// If set, it is called when a communicator first gets a CUDA stream. It returns the same each time: the
+  /// devices, or null and the reason.
+  std::function<std::pair<std::shared_ptr<Devices>, std::string>()> open_devices = {};
   std::shared_ptr<OpenCommunicators> communicators = std::make_shared<OpenCommunicators>();
 
   /// The cost of messages between nodes, from the best source: measurement at the start, tuning profile,

@@ -17,6 +17,9 @@ class Selector {
   Selector(const transport::Transport& transport, std::vector<Backend*> backends)
       : transport_(transport), backends_(std::move(backends)) {}
 
+  /// Adds a backend before all others.
+  void prefer(Backend& backend) { backends_.insert(backends_.begin(), &backend); }
+
   /// Uses those rules that apply to this communicator.
   void use_profile(const TuningProfile& profile, const Topology& topology);
 

@@ -2,6 +2,7 @@
 
 #include <fmt/ranges.h>
 
+#include <utility>
 #include <vector>
 
 #include "base/error.hpp"
@@ -9,10 +10,26 @@
 
 namespace tutti::compressed_allreduce {
 
+namespace {
+
+DeviceCodecs& codecs_of(collectives::CommunicatorState& communicator, std::string_view user) {
+  return dynamic_cast<DeviceCodecs&>(communicator.require_devices(user));
+}
+
+}  // namespace
+
+std::unique_ptr<workspace::Workspace> make_gpu_workspace(Communicator& communicator, std::string_view user,
+                                                         void* stream, GpuAllocator allocate) {
+  return codecs_of(collectives::state_of(communicator), user).make_workspace(stream, std::move(allocate));
+}
+
+bool has_kernels(std::string_view codec) {
+  return codec.empty() ||
+         (base::split_spec(codec).first != "auto" && codecs::make_codec(codec)->device_format() != nullptr);
+}
+
 void require_kernels(std::string_view codec) {
-  if (codec.empty()) return;
-  if (base::split_spec(codec).first != "auto" && codecs::make_codec(codec)->device_format() != nullptr)
-    return;
+  if (has_kernels(codec)) return;
   std::vector<std::string_view> names;
   for (const CodecDescriptor& descriptor : codecs::codec_table()) {
     if (codecs::make_codec(descriptor.name)->device_format() != nullptr) names.push_back(descriptor.name);
@@ -26,10 +43,23 @@ void require_kernels(std::string_view codec) {
 std::shared_ptr<collectives::AsyncOperation> start_on_device(collectives::CommunicatorState& communicator,
                                                              const collectives::Call& call,
                                                              const CompressedAllreduce& request) {
-  auto* const coder = dynamic_cast<DeviceCodecs*>(communicator.devices());
-  base::require(coder != nullptr, "encoded gradients on a device, but this process has none with kernels");
+  DeviceCodecs& device = codecs_of(communicator, call.operation());
   return communicator.start(call, [&](collectives::FailureDetector&, std::uint32_t sequence) {
-    return coder->make_coded_task(call, sequence, request);
+    return device.make_coded_task(call, sequence, request);
+  });
+}
+
+std::shared_ptr<collectives::AsyncOperation> start_gathering_shares(
+    collectives::CommunicatorState& communicator, std::span<float> values, const Chunk& chunk, void* stream) {
+  const collectives::Call call{.input = values.data(),
+                               .output = values.data(),
+                               .count = values.size(),
+                               .name = "shares of a member",
+                               .parent_signature = 1,
+                               .stream = stream};
+  DeviceCodecs& device = codecs_of(communicator, call.operation());
+  return communicator.start(call, [&](collectives::FailureDetector&, std::uint32_t sequence) {
+    return device.make_gathering_task(call, sequence, chunk);
   });
 }
 

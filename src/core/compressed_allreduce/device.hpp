@@ -1,33 +1,54 @@
 #pragma once
 
+#include <functional>
 #include <memory>
+#include <span>
 #include <string_view>
 
 #include "base/non_copyable.hpp"
 #include "collectives/devices.hpp"
 #include "compressed_allreduce/compressed_allreduce.hpp"
+#include "workspace/workspace.hpp"
 
 namespace tutti::compressed_allreduce {
 
-/// Reduces compressed gradients in device memory. A DeviceBackend with kernels for codecs also implements
-/// this class.
+/// See ReducerOptions::allocate.
+using GpuAllocator = std::function<std::shared_ptr<void>(std::size_t bytes)>;
+
+/// What a DeviceBackend also does, with the kernels for codecs and workspaces. The functions below explain
+/// the arguments.
 class DeviceCodecs : private base::NonCopyable {
  public:
   virtual ~DeviceCodecs() = default;
 
-  /// Creates the task of an allreduce of compressed gradients.
   virtual std::unique_ptr<collectives::Task> make_coded_task(const collectives::Call& call,
                                                              std::uint32_t sequence,
                                                              const CompressedAllreduce& request) = 0;
+  virtual std::unique_ptr<collectives::Task> make_gathering_task(const collectives::Call& call,
+                                                                 std::uint32_t sequence,
+                                                                 const Chunk& chunk) = 0;
+  virtual std::unique_ptr<workspace::Workspace> make_workspace(void* stream, GpuAllocator allocate) = 0;
 };
 
-/// Throws InvalidArgument if there are no kernels for a codec. The message names the codecs that have some.
-/// `codec` has the syntax of ReducerOptions::codec. An empty string means no codec, which needs no kernels.
+/// Returns the workspace of a CUDA stream of the current GPU. The communicator must outlive it. `allocate`
+/// may be empty. Throws InvalidArgument, with a message that begins with `user`, if there is no GPU.
+std::unique_ptr<workspace::Workspace> make_gpu_workspace(Communicator& communicator, std::string_view user,
+                                                         void* stream, GpuAllocator allocate);
+
+/// Whether a codec can run on a GPU. `codec` has the syntax of ReducerOptions::codec. An empty string means
+/// no codec, which needs no kernels.
+bool has_kernels(std::string_view codec);
+/// Throws InvalidArgument if it cannot. The message names the codecs that can.
 void require_kernels(std::string_view codec);
 
 /// Like start_coded_allreduce() for a bucket in device memory.
 std::shared_ptr<collectives::AsyncOperation> start_on_device(collectives::CommunicatorState& communicator,
                                                              const collectives::Call& call,
                                                              const CompressedAllreduce& request);
+
+/// Starts giving all ranks of a member the shares of a chunk in levels, each from the rank that has it.
+/// `values` is on a GPU, and has the elements of the chunk. Nothing crosses the slowest links.
+std::shared_ptr<collectives::AsyncOperation> start_gathering_shares(
+    collectives::CommunicatorState& communicator, std::span<float> values, const Chunk& chunk, void* stream);
 
 }  // namespace tutti::compressed_allreduce

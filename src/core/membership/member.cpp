@@ -657,7 +657,7 @@ bool Member::join(Rank rank) {
       connections_ = job->connections();
     }
     watcher_.set_forming(true);
-    Communicator group = make_world(*job, {.timeout = timeout_, .uses_gpus = false, .is_generation = true});
+    Communicator group = make_world(*job, {.timeout = timeout_, .is_session = false, .is_generation = true});
     last_step_at_ = clock_.now();
     status_.rank = group.rank();
     status_.size = group.size();

@@ -26,7 +26,7 @@ void drop_arrays(CodecState& state) {
 }  // namespace
 
 void DeviceStates::get_array(std::span<float> whole, base::Range part, const std::byte* from) {
-  device_.copy(whole.data() + part.first, from, part.size() * sizeof(float), stream_);
+  gpu_.copy_bytes(whole.data() + part.first, from, part.size() * sizeof(float));
 }
 
 void DeviceStates::copy_to_host(std::span<compressed_allreduce::ParameterCodecState* const> states) {
@@ -43,35 +43,35 @@ void DeviceStates::copy_to_host(std::span<compressed_allreduce::ParameterCodecSt
         get_array(state.array(kept.name, kept.size), part_on_device(content, kept), from);
       } else {
         numbers.emplace_back(&state.number(kept.name), std::make_unique<Key>());
-        device_.copy(numbers.back().second.get(), from, sizeof(Key), stream_);
+        gpu_.copy_bytes(numbers.back().second.get(), from, sizeof(Key));
       }
     }
     if (owner) get_array(states[i]->owner.array(residual_name), content.owner_residual, owner.get());
   }
-  device_.synchronize(stream_);
+  gpu_.wait();
   for (const auto& [number, key] : numbers) *number = *key;
 }
 
 std::shared_ptr<std::byte> DeviceStates::put_array(const CodecState& state, std::string_view name,
                                                    base::Range part) {
   const std::size_t bytes = part.size() * sizeof(float);
-  std::shared_ptr<std::byte> memory = device_.allocate(bytes);
+  auto memory = std::static_pointer_cast<std::byte>(gpu_.allocate(bytes));
   const auto found = state.arrays().find(name);
   if (found == state.arrays().end()) {
-    device_.zero(memory.get(), bytes, stream_);
+    gpu_.zero_bytes(memory.get(), bytes);
   } else {
     base::require(found->second.size() >= part.last, "the codec state '{}' has {} values; expected {}", name,
                   found->second.size(), part.last);
-    device_.copy(memory.get(), found->second.data() + part.first, bytes, stream_);
+    gpu_.copy_bytes(memory.get(), found->second.data() + part.first, bytes);
   }
   return memory;
 }
 
 std::shared_ptr<std::byte> DeviceStates::put_number(double value) {
   const auto key = static_cast<Key>(value);
-  std::shared_ptr<std::byte> memory = device_.allocate(sizeof key);
-  device_.copy(memory.get(), &key, sizeof key, stream_);
-  device_.synchronize(stream_);  // the copy must finish before `key` is destroyed
+  auto memory = std::static_pointer_cast<std::byte>(gpu_.allocate(sizeof key));
+  gpu_.copy_bytes(memory.get(), &key, sizeof key);
+  gpu_.wait();  // the copy must finish before `key` is destroyed
   return memory;
 }
 
@@ -95,7 +95,7 @@ void DeviceStates::copy_to_device(std::span<compressed_allreduce::ParameterCodec
     state.first_of_local = content.residual.first;
     state.first_of_owner = content.owner_residual.first;
   }
-  device_.synchronize(stream_);
+  gpu_.wait();
   drop_copies(states);
 }
 

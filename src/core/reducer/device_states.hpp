@@ -10,8 +10,8 @@
 
 #include "base/range.hpp"
 #include "codecs/device_format.hpp"
-#include "collectives/devices.hpp"
 #include "compressed_allreduce/compressed_allreduce.hpp"
+#include "workspace/workspace.hpp"
 
 namespace tutti::reducer {
 
@@ -28,8 +28,8 @@ class DeviceStates {
     base::Range owner_residual = {};        ///< and that of the slices that it owns
   };
 
-  /// `device` must outlive this object. `stream` is the CUDA stream of the gradients.
-  DeviceStates(collectives::DeviceBackend& device, void* stream) : device_(device), stream_(stream) {}
+  /// `gpu` must outlive this object.
+  explicit DeviceStates(workspace::Workspace& gpu) : gpu_(gpu) {}
 
   /// Copies the state from the device to `states`, and waits for that. `states` must be as in the last call
   /// of copy_to_device(). Before the first one, it does nothing.
@@ -58,8 +58,7 @@ class DeviceStates {
   std::shared_ptr<std::byte> put_number(double value);
   void get_array(std::span<float> whole, base::Range part, const std::byte* from);
 
-  collectives::DeviceBackend& device_;
-  void* stream_;
+  workspace::Workspace& gpu_;
   std::vector<DeviceState> states_;  ///< one for each parameter
 };
 

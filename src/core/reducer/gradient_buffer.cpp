@@ -3,9 +3,6 @@
 #include <algorithm>
 #include <utility>
 
-#include "base/error.hpp"
-#include "collectives/communicator/state.hpp"
-
 namespace tutti::reducer {
 namespace {
 
@@ -46,8 +43,6 @@ class HostGradientBuffer final : public GradientBuffer {
       std::copy_n(before.data() + move.from, move.count, buffer_.data() + move.to);
   }
 
-  std::optional<void*> stream() const override { return {}; }
-
  private:
   float* partial_sum(std::span<const float> part, std::size_t level) {
     while (partial_sums_.size() <= level) partial_sums_.emplace_back(buffer_.size());
@@ -60,84 +55,61 @@ class HostGradientBuffer final : public GradientBuffer {
 
 class DeviceGradientBuffer final : public GradientBuffer {
  public:
-  DeviceGradientBuffer(collectives::DeviceBackend& device, std::size_t count, void* stream)
-      : device_(device),
-        stream_(stream),
-        count_(count),
-        memory_(device.allocate(std::max<std::size_t>(count, 1) * sizeof(float))) {
-    zero(all());
+  DeviceGradientBuffer(workspace::Workspace& gpu, std::size_t count) : gpu_(gpu), buffer_(gpu) {
+    buffer_.assign_zeros(count);
   }
 
-  std::span<float> all() override { return {reinterpret_cast<float*>(memory_.get()), count_}; }
+  std::span<float> all() override { return buffer_.span(); }
 
-  void zero(std::span<float> part) override {
-    if (!part.empty()) device_.zero(part.data(), part.size_bytes(), stream_);
-  }
+  void zero(std::span<float> part) override { gpu_.zero(part); }
 
-  bool is_zero(std::span<const float> part) override {
-    std::vector<float> on_host(part.size());
-    if (!part.empty()) device_.copy(on_host.data(), part.data(), part.size_bytes(), stream_);
-    device_.synchronize(stream_);
-    return all_zero(on_host);
-  }
+  bool is_zero(std::span<const float> part) override { return gpu_.norm(part) == 0; }
 
   /// Used only after a codec has changed, so it may wait for the copy.
   void add(std::span<float> part, std::span<const float> values) override {
-    const auto on_device = device_.allocate(part.size_bytes());
-    device_.copy(on_device.get(), values.data(), part.size_bytes(), stream_);
-    device_.add(part.data(), reinterpret_cast<const float*>(on_device.get()), part.size(), stream_);
-    device_.synchronize(stream_);
+    gpu_.add_from_host(part, values);
   }
 
   void divide(std::span<float> part, std::uint64_t divisor) override {
-    device_.divide(part.data(), part.size(), divisor, stream_);
+    gpu_.divide(part, static_cast<double>(divisor));
   }
 
   void add_partial_sum(std::span<float> part, std::size_t level) override {
-    if (!part.empty()) device_.add(part.data(), partial_sum(part, level), part.size(), stream_);
+    gpu_.add(part, partial_sum(part, level));
   }
 
   void set_partial_sum(std::span<const float> part, std::size_t level) override {
-    if (!part.empty()) device_.copy(partial_sum(part, level), part.data(), part.size_bytes(), stream_);
+    gpu_.copy(partial_sum(part, level), part);
   }
 
-  void copy(std::span<const simd::Copy> copies, float factor) override {
-    device_.copy_many(copies, factor, stream_);
-  }
+  void copy(std::span<const simd::Copy> copies, float factor) override { gpu_.copy_many(copies, factor); }
 
   /// Happens at most once for each Reducer, so it may allocate new memory and free the old one.
   void rearrange(const std::vector<Move>& moves) override {
-    const auto before = std::exchange(memory_, device_.allocate(count_ * sizeof(float)));
-    zero(all());
-    for (const Move& move : moves) {
-      if (move.count > 0)
-        device_.copy(memory_.get() + move.to * sizeof(float), before.get() + move.from * sizeof(float),
-                     move.count * sizeof(float), stream_);
-    }
+    const workspace::Array<float> before = std::exchange(buffer_, workspace::Array<float>(gpu_));
+    buffer_.assign_zeros(before.span().size());
+    for (const Move& move : moves)
+      gpu_.copy(all().subspan(move.to), before.span().subspan(move.from, move.count));
   }
-
-  std::optional<void*> stream() const override { return stream_; }
 
  private:
-  float* partial_sum(std::span<const float> part, std::size_t level) {
-    while (partial_sums_.size() <= level) partial_sums_.push_back(device_.allocate(count_ * sizeof(float)));
-    return reinterpret_cast<float*>(partial_sums_[level].get()) + (part.data() - all().data());
+  std::span<float> partial_sum(std::span<const float> part, std::size_t level) {
+    while (partial_sums_.size() <= level) partial_sums_.emplace_back(gpu_).resize(all().size());
+    return partial_sums_[level].span().subspan(static_cast<std::size_t>(part.data() - all().data()),
+                                               part.size());
   }
 
-  collectives::DeviceBackend& device_;
-  void* stream_;
-  std::size_t count_;
-  std::shared_ptr<std::byte> memory_;
-  std::vector<std::shared_ptr<std::byte>> partial_sums_;  ///< each like the buffer
+  workspace::Workspace& gpu_;
+  workspace::Array<float> buffer_;
+  std::vector<workspace::Array<float>> partial_sums_;  ///< each like the buffer
 };
 
 }  // namespace
 
 std::unique_ptr<GradientBuffer> make_gradient_buffer(Communicator& communicator, std::size_t count,
-                                                     std::optional<void*> stream) {
-  if (!stream) return std::make_unique<HostGradientBuffer>(communicator, count);
-  return std::make_unique<DeviceGradientBuffer>(
-      collectives::state_of(communicator).require_devices("a Reducer"), count, *stream);
+                                                     workspace::Workspace* gpu) {
+  if (gpu == nullptr) return std::make_unique<HostGradientBuffer>(communicator, count);
+  return std::make_unique<DeviceGradientBuffer>(*gpu, count);
 }
 
 }  // namespace tutti::reducer

@@ -3,13 +3,13 @@
 #include <cstddef>
 #include <cstdint>
 #include <memory>
-#include <optional>
 #include <span>
 #include <vector>
 
 #include "base/non_copyable.hpp"
 #include "simd/simd.hpp"
 #include "tutti/communicator.hpp"
+#include "workspace/workspace.hpp"
 
 namespace tutti::reducer {
 
@@ -44,13 +44,11 @@ class GradientBuffer : private base::NonCopyable {
 
   /// Moves parts of the buffer. Sources and targets of different moves may overlap.
   virtual void rearrange(const std::vector<Move>& moves) = 0;
-  /// Returns the CUDA stream that gradients are written on. Empty if they are in host memory.
-  virtual std::optional<void*> stream() const = 0;
 };
 
-/// Collective. Allocates a buffer of `count` elements, all 0. If `stream` is empty it is in host memory,
-/// otherwise on the current GPU. Throws InvalidArgument if this process has no GPU.
+/// Collective. Allocates a buffer of `count` elements, all 0. It is in host memory if `gpu` is null, which
+/// must otherwise outlive it.
 std::unique_ptr<GradientBuffer> make_gradient_buffer(Communicator& communicator, std::size_t count,
-                                                     std::optional<void*> stream);
+                                                     workspace::Workspace* gpu);
 
 }  // namespace tutti::reducer

@@ -150,10 +150,12 @@ class Reducer::Impl {
     }
     require_same_everywhere(communicator_, parameters_, options_, uncompressed);
     lay_out();
-    buffer_ = reducer::make_gradient_buffer(communicator_, layout_.size, options_.stream);
+    if (options.stream)
+      gpu_ = compressed_allreduce::make_gpu_workspace(communicator, "a Reducer", *options.stream,
+                                                      options.allocate);
+    buffer_ = reducer::make_gradient_buffer(communicator_, layout_.size, gpu_.get());
     create_buckets();
-    if (options_.stream)
-      states_.use_device(*collectives::state_of(communicator_).devices(), *options_.stream, ownership());
+    if (gpu_) states_.use_device(*gpu_, ownership());
   }
 
   const base::OwningProcess& process() const { return process_; }
@@ -513,8 +515,9 @@ class Reducer::Impl {
   Communicator& communicator_;
   std::vector<Parameter> parameters_;
   ReducerOptions options_;
-  std::vector<Gradient> gradients_;  ///< one for each parameter
-  std::size_t own_shards_ = 1;       ///< calls of ready() for each gradient in a step
+  std::unique_ptr<workspace::Workspace> gpu_;  ///< null if the gradients are in host memory
+  std::vector<Gradient> gradients_;            ///< one for each parameter
+  std::size_t own_shards_ = 1;                 ///< calls of ready() for each gradient in a step
   reducer::Participation participation_;
   reducer::GradientOrder order_;
   reducer::BucketCodecs codecs_;

@@ -302,8 +302,8 @@ std::string CodecStates::find_overflow(std::uint64_t step) {
       codecs::has_small_range(*slot.codec) ? "codec 'bf16', which has the range of fp32" : "no codec");
 }
 
-void CodecStates::use_device(collectives::DeviceBackend& device, void* stream, const Ownership& own) {
-  on_device_.emplace(device, stream);
+void CodecStates::use_device(workspace::Workspace& gpu, const Ownership& own) {
+  on_device_.emplace(gpu);
   copy_to_device(own);
 }
 

@@ -72,9 +72,9 @@ class CodecStates {
   /// string. Equal on all ranks. It communicates only if a result is infinite. `step` is for the message.
   std::string find_overflow(std::uint64_t step);
 
-  /// Moves the state to a device, because gradients are there. `device` must outlive this object; `stream` is
-  /// the CUDA stream of the gradients. Must be called after assign().
-  void use_device(collectives::DeviceBackend& device, void* stream, const Ownership& own);
+  /// Moves the state to a GPU, because gradients are there. `gpu` must outlive this object. Must be called
+  /// after assign().
+  void use_device(workspace::Workspace& gpu, const Ownership& own);
   /// Call it when a codec has begun to compress. On a device, only then is there room for its state.
   void make_room(const Ownership& own);
 

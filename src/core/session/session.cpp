@@ -248,7 +248,7 @@ Communicator join(const Rendezvous& rendezvous, const JoinOptions& options) {
   require_valid(rendezvous, options);
   const base::Log log(base::Level::warning, fmt::format("rank {} of {}", rendezvous.rank, rendezvous.size));
   const std::unique_ptr<bootstrap::Job> job = bootstrap::join_job(rendezvous, options, log);
-  const WorldOptions world{.timeout = Seconds(options.timeout), .uses_gpus = false};
+  const WorldOptions world{.timeout = Seconds(options.timeout), .is_session = false};
   Communicator group =
       options.session != nullptr ? options.session->impl_->form_group(*job, world) : make_world(*job, world);
   if (job->rank() == 0 && options.compute_threads > 0)

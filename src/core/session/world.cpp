@@ -4,6 +4,7 @@
 #include <array>
 #include <fstream>
 #include <functional>
+#include <future>
 #include <map>
 #include <sstream>
 #include <thread>
@@ -265,6 +266,18 @@ std::string find_root_cause(const transport::ProcessWatch& watch, std::string_vi
   return watch.describe_loss(lost, fmt::format("global rank {} {}", lost, location));
 }
 
+/// The GPUs of a group from join() or of a generation. Such a group may span sites, where NCCL cannot
+/// connect, and needs the encryption and the timeouts of messages. It also launches nothing that could
+/// deadlock with the program's own NCCL. Opening CUDA would break it in forked children, so that waits for
+/// the first stream.
+std::pair<std::shared_ptr<collectives::Devices>, std::string> open_devices_of_group() {
+  const cuda::CudaSystem system = cuda::open_system();
+  if (!system.api) return {nullptr, system.reason};
+  return {cuda::make_devices(system.api, nullptr, "only the communicators of a Session use NCCL",
+                             cuda::Transfers::only_host_messages),
+          ""};
+}
+
 /// Creates the objects and settings that all communicators share. Collective.
 std::shared_ptr<collectives::Runtime> make_runtime(const bootstrap::Job& job, const WorldOptions& options,
                                                    const Settings& settings, const base::Log& log,
@@ -311,8 +324,10 @@ std::shared_ptr<collectives::Runtime> make_runtime(const bootstrap::Job& job, co
   }
   if (network.connections && !job.has_one_node() && !runtime->options.link)
     network.connections->set_latency(Seconds(runtime->slowest_link(has_sites ? 2 : 1).latency_s));
-  if (!options.uses_gpus) {
-    runtime->no_devices = "only the communicators of a Session use GPUs";
+  if (!options.is_session) {
+    runtime->open_devices = [devices = std::async(std::launch::deferred, open_devices_of_group).share()] {
+      return devices.get();
+    };
     return runtime;
   }
   cuda::CudaSystem system = cuda::open_system();
@@ -324,7 +339,9 @@ std::shared_ptr<collectives::Runtime> make_runtime(const bootstrap::Job& job, co
   // Only MPI can send GPU memory.
   const bool sends_gpu_memory = runtime->options.cuda_aware.value_or(false) && !network.connections;
   if (system.api)
-    runtime->devices = cuda::make_devices(system.api, system.nccl, system.no_nccl, sends_gpu_memory);
+    runtime->devices = cuda::make_devices(
+        system.api, system.nccl, system.no_nccl,
+        sends_gpu_memory ? cuda::Transfers::also_cuda_aware_mpi : cuda::Transfers::host_messages);
   return runtime;
 }
 
@@ -369,7 +386,8 @@ Communicator make_world(const bootstrap::Job& job, const WorldOptions& options) 
   auto runtime = make_runtime(job, options, settings, log, network, sites);
   // Elastic runs cannot use MPI. A session under an MPI launcher has said why it does not, if so.
   const bool is_elastic = options.is_generation || !options.may_trace;
-  const bool is_explained = options.enclosing != nullptr || (options.uses_gpus && find_launcher().offers_mpi);
+  const bool is_explained =
+      options.enclosing != nullptr || (options.is_session && find_launcher().offers_mpi);
   if (!network.uses_mpi && !is_elastic && !is_explained && job.rank() == 0 && !job.has_one_node())
     warn_of_idle_fabric(runtime->network, log);
   std::unique_ptr<transport::Transport> transport = std::move(network.transport);
@@ -405,7 +423,7 @@ Communicator make_solo_world() {
   const auto job = bootstrap::join_job({.contacts = {net::Contact::of_this_process()}},
                                        {.log = base::Log(base::Level::warning, base::host_name())});
   // A newcomer to an elastic run would otherwise begin a trace of its own, and overwrite the run's trace.
-  return make_world(*job, {.uses_gpus = false, .may_trace = false});
+  return make_world(*job, {.is_session = false, .may_trace = false});
 }
 
 }  // namespace tutti

@@ -16,9 +16,9 @@ namespace tutti {
 /// Settings of the communicator of all processes of a job.
 struct WorldOptions {
   SessionOptions session = {};
-  Seconds timeout{0};     ///< timeout of operations, instead of TUTTI_TIMEOUT; 0 if it is not set
-  bool uses_gpus = true;  ///< whether buffers may be in GPU memory
-  bool may_trace = true;  ///< false for a group that does not belong to the program's run
+  Seconds timeout{0};      ///< timeout of operations, instead of TUTTI_TIMEOUT; 0 if it is not set
+  bool is_session = true;  ///< false for a group from join(), and for those of an elastic run
+  bool may_trace = true;   ///< false for a group that does not belong to the program's run
   /// Whether the group is a generation of an elastic run, which no single process may make fail.
   bool is_generation = false;
   /// The job that connects the group if all its processes name the same one; see JoinOptions::session.

@@ -58,7 +58,7 @@ class BackgroundStepper final : public Stepper {
         policy_(policy),
         graph_(graph_from_step(policy.graph, run.step)),
         offer_size_(run.parameters.size() + 1) {
-    if (policy.center.arrays() > 0) policy.center.start(run.parameters.read_all());
+    if (policy.center.arrays() > 0) run.parameters.read(0, policy.center.start(run.parameters.size()));
     if (run.world.size() > 1) run.replicas = Replicas::parameters_differ;
   }
 

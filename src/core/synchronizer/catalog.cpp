@@ -6,6 +6,7 @@
 
 #include "base/named_options.hpp"
 #include "codecs/codec.hpp"
+#include "cuda/open_system.hpp"
 #include "methods/policies/policy.hpp"
 #include "reducer/codec_autotuner.hpp"
 
@@ -35,6 +36,17 @@ std::vector<CatalogEntry> list_codecs() {
   all.push_back(
       {"auto", std::string(reducer::autotuning_summary), base::all_options(reducer::read_error_class)});
   return all;
+}
+
+std::string why_no_gpu_kernels() {
+  const cuda::CudaSystem system = cuda::open_system();
+  if (!system.api) return system.reason;
+  try {
+    system.api->kernels().load();
+  } catch (const SystemError& error) {
+    return error.what();
+  }
+  return {};
 }
 
 std::pair<std::string, std::string> split_setting(std::string_view setting) {

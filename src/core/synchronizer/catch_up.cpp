@@ -78,6 +78,31 @@ State record_for(const methods::Center& center, std::size_t first, std::size_t c
   return record;
 }
 
+/// Completes and encodes the record of a sum. `pieces` are the parts that owners have encoded with `spec`.
+std::string record_of_sum(State record, std::span<const float> sum, std::span<const base::Range> pieces,
+                          const std::string& spec) {
+  std::vector<float> decoded(sum.size());
+  if (!pieces.empty()) {
+    const std::unique_ptr<Codec> codec = codecs::make_codec(spec);
+    std::vector<std::uint64_t> bounds;
+    std::vector<std::uint8_t> encoded;
+    for (const base::Range& piece : pieces) {
+      bounds.insert(bounds.end(), {piece.first, piece.last});
+      const std::size_t bytes = codec->max_bytes(piece.size());
+      encoded.resize(encoded.size() + bytes);
+      CodecState state(piece.size());
+      codec->encode({.size = piece.size()}, sum.subspan(piece.first, piece.size()), state,
+                    std::as_writable_bytes(std::span(encoded).last(bytes)));
+    }
+    decode_pieces(*codec, bounds, std::as_bytes(std::span(encoded)), decoded);
+    record.set("codec", spec);
+    record.set_array("pieces", std::move(bounds));
+    record.set_array("encoded", std::move(encoded));
+  }
+  record.set_array("correction", correction_of(decoded, sum));
+  return record.encode();
+}
+
 methods::Center::Options options_in(const State& record) {
   const std::span<const float> numbers = record.array<float>("options");
   base::require(numbers.size() == 4, "a record has invalid options");
@@ -99,7 +124,7 @@ void upload_first_center(const Run& run, const State& method) {
 void upload_mean(const Run& run, const methods::Center& center, std::span<const float> mean) {
   if (!is_followed(run, center)) return;
   State record = record_for(center, 0, mean.size());
-  record.borrow_array("mean", mean);
+  record.set_array("mean", center.workspace().download(mean));
   run.uploads->append(record.encode());
 }
 
@@ -109,32 +134,26 @@ void upload_changes(Run& run, const methods::Center& center, const FragmentSum& 
   const bool is_kept =
       run.is_elastic && run.world.size() > 2 && !run.codec.empty() && is_worth_downloading(run);
   if (!is_kept && !is_followed(run, center)) return;
-  State record = record_for(center, fragment.range().first, sum.size());
-  record.set_real("divisor", divisor);
-  record.set_real("replicas", exchange.replicas);
-  record.set_integer("step", exchange.step);
-  std::vector<float> decoded(sum.size());
-  if (const std::vector<base::Range> pieces = fragment.owned_pieces(); !pieces.empty()) {
-    const std::unique_ptr<Codec> codec = codecs::make_codec(run.codec);
-    std::vector<std::uint64_t> bounds;
-    std::vector<std::uint8_t> encoded;
-    for (const base::Range& piece : pieces) {
-      bounds.insert(bounds.end(), {piece.first, piece.last});
-      const std::size_t bytes = codec->max_bytes(piece.size());
-      encoded.resize(encoded.size() + bytes);
-      CodecState state(piece.size());
-      codec->encode({.size = piece.size()}, sum.subspan(piece.first, piece.size()), state,
-                    std::as_writable_bytes(std::span(encoded).last(bytes)));
-    }
-    decode_pieces(*codec, bounds, std::as_bytes(std::span(encoded)), decoded);
-    record.set("codec", run.codec);
-    record.set_array("pieces", std::move(bounds));
-    record.set_array("encoded", std::move(encoded));
+  State header = record_for(center, fragment.range().first, sum.size());
+  header.set_real("divisor", divisor);
+  header.set_real("replicas", exchange.replicas);
+  header.set_integer("step", exchange.step);
+  const auto record_of = [header, pieces = fragment.owned_pieces(),
+                          codec = run.codec](std::span<const float> values) {
+    return record_of_sum(header, values, pieces, codec);
+  };
+  Workspace& where = center.workspace();
+  if (where.stream() && !is_followed(run, center)) {
+    // Most records are never needed, so the sum stays on the GPU until one is.
+    where.copy(run.last_sum.resize(sum.size()), sum);
+    run.last_merge = {run.version, [record_of, kept = run.last_sum.span(), &where] {
+                        return record_of(where.download(kept));
+                      }};
+    return;
   }
-  record.set_array("correction", correction_of(decoded, sum));
-  std::string message = record.encode();
+  std::string message = where.stream() ? record_of(where.download(sum)) : record_of(sum);
   if (is_followed(run, center)) run.uploads->append(message);
-  if (is_kept) run.last_merge = {run.version, std::move(message)};
+  if (is_kept) run.last_merge = {run.version, [bytes = std::move(message)] { return bytes; }};
 }
 
 State center_after(std::string record, const State& center, std::size_t parameters) {
@@ -163,7 +182,7 @@ void CatchUp::receive(std::string message) {
     decode_pieces(*codecs::make_codec(record.text("codec")), record.array<std::uint64_t>("pieces"),
                   std::as_bytes(record.array<std::uint8_t>("encoded")), values);
   apply_correction(record.array<std::uint32_t>("correction"), values);
-  divide(values, record.real("divisor"));
+  workspace::host().divide(values, record.real("divisor"));
   center.move_by(first, values, {.replicas = record.real("replicas"), .step = record.integer("step")});
 }
 
@@ -173,7 +192,7 @@ methods::Center& CatchUp::center_with(const methods::Center::Options& options) {
   const std::span<const float> values = arrays.array<float>(methods::center_name);
   base::require(values.size() == parameters_, "the downloaded center has {} values; expected {}",
                 values.size(), parameters_);
-  center_.emplace(options).start(values, true);
+  center_.emplace(options).start(values.size(), true);
   load_center(arrays, *center_);
   return *center_;
 }

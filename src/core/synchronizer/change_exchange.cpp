@@ -9,15 +9,15 @@
 #include <utility>
 
 #include "base/error.hpp"
-#include "base/finite.hpp"
 #include "base/random.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/internal.hpp"
-#include "simd/arithmetic/half.hpp"
 #include "synchronizer/catch_up.hpp"
 
 namespace tutti::synchronizer {
 namespace {
+
+using workspace::Formula;
 
 /// Steps to time before the median step time is trusted, since the warm-up steps are slow.
 constexpr std::uint64_t min_timed_steps = 5;
@@ -40,9 +40,10 @@ std::size_t start_of_fragment(const Tensors& parameters, std::size_t fragment, s
   return parameters.size();
 }
 
-/// Finds out how SyncOptions::write rounds a tensor, by storing a value in its first element for a moment.
+/// Returns the type in which the program holds a tensor. To find out how SyncOptions::write rounds, it stores
+/// a value in the first element for a moment.
 DType stored_type(const Tensors& parameters, const Tensors::Entry& entry) {
-  if (entry.tensor.count == 0 || !entry.tensor.values.empty()) return DType::f32;
+  if (!entry.has_callbacks()) return entry.tensor.values.type;
   constexpr float as_fp16 = 1 + 0x1p-10F;
   constexpr float probe = as_fp16 + 0x1p-20F;
   float own = 0;
@@ -91,7 +92,12 @@ std::string name_in(std::size_t fragment, std::string_view array) {
 
 ChangeExchange::ChangeExchange(Run& run, methods::LockstepPolicy& policy, ReplicaCheck& check,
                                const std::uint64_t& last_step_with_data)
-    : run_(run), policy_(policy), check_(check), last_step_with_data_(last_step_with_data) {
+    : run_(run),
+      workspace_(run.workspace()),
+      policy_(policy),
+      check_(check),
+      last_step_with_data_(last_step_with_data),
+      residuals_(workspace_) {
   if (!run.codec.empty()) codec_ = codecs::make_codec(run.codec);
   const std::size_t fragments = policy.schedule.fragments;
   std::size_t largest = 0;
@@ -99,55 +105,51 @@ ChangeExchange::ChangeExchange(Run& run, methods::LockstepPolicy& policy, Replic
     const base::Range range{start_of_fragment(run.parameters, i, fragments),
                             start_of_fragment(run.parameters, i + 1, fragments)};
     fragments_.push_back({.range = range,
-                          .sum = std::make_unique<FragmentSum>(run, range, codec_.get(),
-                                                               base::mix(run.options.reducer.seed + i)),
+                          .sum = std::make_unique<FragmentSum>(
+                              run, range, codec_.get(), base::mix(run.options.reducer.seed + i), residuals_),
                           .sent_at = run.step,
                           .divisor = static_cast<double>(run.world.size())});
     largest = std::max(largest, range.size());
   }
-  sum_.reserve(largest);
-  sent_.reserve(largest);
-  if (!run.may_round) return;
-  for (const Tensors::Entry& entry : run.parameters.entries())
-    types_.push_back(stored_type(run.parameters, entry));
-}
-
-// The rounding error of the center would otherwise count as a change of every replica.
-template <class Visit>
-void ChangeExchange::visit_center(base::Range range, const Visit& visit) const {
-  const std::span<const float> center = policy_.center.values();
-  const auto visit_part = [&](std::size_t first, std::size_t last, const auto& round) {
-    for (std::size_t i = first; i < last; ++i) visit(i - range.first, round(center[i]));
-  };
-  const auto as_fp32 = [](float value) { return value; };
-  if (types_.empty()) return visit_part(range.first, range.last, as_fp32);
-  const std::span<const Tensors::Entry> entries = run_.parameters.entries();
-  for (auto entry = run_.parameters.entry_at(range.first);
-       entry < entries.size() && entries[entry].first < range.last; ++entry) {
-    const std::size_t first = std::max(range.first, entries[entry].first);
-    const std::size_t last = std::min(range.last, entries[entry].range().last);
-    if (types_[entry] == DType::bf16)
-      visit_part(first, last, [](float value) { return simd::from_bfloat16(simd::to_bfloat16(value)); });
-    else if (types_[entry] == DType::f16)
-      visit_part(first, last, [](float value) { return simd::from_float16(simd::to_float16(value)); });
-    else
-      visit_part(first, last, as_fp32);
+  sum_ = sent_ = Array<float>(workspace_, largest);
+  for (const Tensors::Entry& entry : run.parameters.entries()) {
+    if (entry.tensor.count == 0) continue;
+    const DType type = stored_type(run.parameters, entry);
+    if (roundings_.empty() || roundings_.back().type != type) roundings_.push_back({entry.range(), type});
+    roundings_.back().range.last = entry.range().last;
   }
 }
 
-std::span<float> ChangeExchange::read_change(const Fragment& fragment, std::vector<float>& buffer) const {
-  buffer.resize(fragment.range.size());
-  const std::span<float> change = buffer;
-  run_.parameters.read(fragment.range.first, change);
-  visit_center(fragment.range, [change](std::size_t i, float center) { change[i] -= center; });
+// The rounding error of the center would otherwise count as a change of every replica.
+void ChangeExchange::apply_with_center(std::size_t first, Formula formula, std::span<float> y, float factor,
+                                       float* z) const {
+  const std::size_t last = first + y.size();
+  auto part =
+      std::ranges::upper_bound(roundings_, first, {}, [](const Rounding& each) { return each.range.last; });
+  for (; part != roundings_.end() && part->range.first < last; ++part) {
+    const std::size_t begin = std::max(first, part->range.first);
+    workspace_.apply({.formula = formula,
+                      .count = std::min(last, part->range.last) - begin,
+                      .y = y.data() + (begin - first),
+                      .x = policy_.center.values().data() + begin,
+                      .z = z == nullptr ? z : z + (begin - first),
+                      .a = factor,
+                      .rounding = part->type});
+  }
+}
+
+std::span<float> ChangeExchange::read_change(const Fragment& fragment, Array<float>& buffer) const {
+  const std::span<float> change = buffer.resize(fragment.range.size());
+  run_.parameters.read(fragment.range.first, change, workspace_);
+  apply_with_center(fragment.range.first, Formula::add, change, -1);
   return change;
 }
 
-Report ChangeExchange::report(std::size_t fragment, std::span<const float> change) const {
+Report ChangeExchange::report(std::size_t fragment, std::span<const float> change) {
   const Fragment& part = fragments_[fragment];
-  return check_.report(fragment, norm_of(change),
-                       policy_.center.values().subspan(part.range.first, change.size()),
-                       last_step_with_data_ > part.sent_at);
+  return check_.report(
+      fragment, [&] { return workspace_.norm(change); },
+      policy_.center.values().subspan(part.range.first, change.size()), last_step_with_data_ > part.sent_at);
 }
 
 // ---- An exchange
@@ -155,24 +157,24 @@ Report ChangeExchange::report(std::size_t fragment, std::span<const float> chang
 void ChangeExchange::start(std::size_t fragment, std::uint64_t due) {
   check_.repair_buffers();
   for (std::size_t i = 0; i < fragments_.size(); ++i) {
-    if (i != fragment && check_.lacks_norm(i)) check_.set_norm(i, norm_of(read_change(fragments_[i], sum_)));
+    if (i != fragment && check_.lacks_norm(i))
+      check_.set_norm(i, workspace_.norm(read_change(fragments_[i], sum_)));
   }
   const Fragment& part = fragments_[fragment];
   own_report_ = report(fragment, read_change(part, sum_));
   // A non-finite replica is always dropped, so reset it now. With FSDP2, the NaN would otherwise spread to
   // the other shards during the delay, and back to this one after its reset.
   if (check_.drops() && !std::isfinite(own_report_.norm)) restart_replica();
-  sum_.resize(part.range.size());
-  const std::span<float> change = sum_;
+  const std::span<float> change = sum_.resize(part.range.size());
   const bool has_new_time = std::exchange(timed_steps_, run_.timer.steps()) != run_.timer.steps();
   if (policy_.pace.follows_speed && has_new_time && timed_steps_ >= min_timed_steps)
     own_report_.step_seconds = static_cast<float>(run_.timer.step_time().count());
   const bool withholds = own_report_.size == Report::Size::outlier;
-  if (withholds) std::ranges::fill(change, 0.0F);
+  if (withholds) workspace_.zero(change);
   if (withholds || due > run_.step || (codec_ && codec_->has_feedback()))
-    sent_.assign(change.begin(), change.end());
+    workspace_.copy(sent_.resize(change.size()), change);
   else
-    sent_.clear();
+    sent_.resize(0);
 
   flight_ = Flight{.fragment = fragment,
                    .sent_at = run_.step,
@@ -181,7 +183,7 @@ void ChangeExchange::start(std::size_t fragment, std::uint64_t due) {
                    .began = run_.call_began};
   flight_->gathering =
       run_.world.allgather_async(own_report_, flight_->reports, {.name = "sizes of changes"});
-  part.sum->start(change, sent_, part.exchanges);
+  part.sum->start(change, sent_.span(), part.exchanges);
   is_flushed_ = false;
 }
 
@@ -204,7 +206,7 @@ void ChangeExchange::await() {
   check_.require_recoverable(flight_->reports, is_sound);
   if (is_spoiled(has_sent, is_sound))
     sum.reset();
-  else if (!base::all_finite(sum_))
+  else if (!workspace_.all_finite(sum_.span()))
     throw_overflow(run_, codec_.get());
   flight_->stage = Flight::Stage::checked;
 }
@@ -222,12 +224,13 @@ void ChangeExchange::merge() {
     if (weights.ranks > 0) part.divisor = weights.divisor;
     const methods::Center::Exchange exchange{.replicas = std::max(1.0, weights.replicas),
                                              .step = flight.sent_at};
-    upload_changes(run_, policy_.center, *part.sum, sum_, part.divisor, exchange);
-    divide(sum_, part.divisor);
+    const std::span<float> sum = sum_.span();
+    upload_changes(run_, policy_.center, *part.sum, sum, part.divisor, exchange);
+    workspace_.divide(sum, part.divisor);
     keep_unsent(part.range);
-    policy_.center.move_by(part.range.first, sum_, exchange);
+    policy_.center.move_by(part.range.first, sum, exchange);
     distance =
-        run_.distance_to(policy_.center.values().subspan(part.range.first, sum_.size()), part.range.first);
+        run_.distance_to(policy_.center.values().subspan(part.range.first, sum.size()), part.range.first);
     move_replica(part.range);
     part.sent_at = flight.sent_at;
   }
@@ -242,25 +245,21 @@ void ChangeExchange::merge() {
 
 void ChangeExchange::keep_unsent(base::Range range) {
   if (sent_.empty()) return;
-  run_.parameters.inspect(range, [&](std::size_t first, std::span<float> replica) {
-    const std::span<float> rest = std::span(sent_).subspan(first - range.first);
-    visit_center({first, first + replica.size()},
-                 [&](std::size_t i, float center) { rest[i] = replica[i] - center - rest[i]; });
-  });
+  const auto subtract = [&](std::size_t first, std::span<float> replica) {
+    apply_with_center(first, Formula::remainder, sent_.span().subspan(first - range.first, replica.size()), 1,
+                      replica.data());
+  };
+  run_.parameters.inspect(range, subtract, workspace_);
 }
 
 void ChangeExchange::move_replica(base::Range range) {
-  const std::span<float> target = sum_;
-  const std::span<const float> rest = sent_;
-  if (rest.empty())
-    visit_center(range, [target](std::size_t i, float center) { target[i] = center; });
-  else
-    visit_center(range, [target, rest](std::size_t i, float center) { target[i] = center + rest[i]; });
-  if (policy_.center.pull() == 1) return run_.parameters.write(range.first, target);
-  run_.parameters.update(range, [&](std::size_t first, std::span<float> replica) {
-    methods::move_towards(replica, target.subspan(first - range.first, replica.size()),
-                          policy_.center.pull());
-  });
+  const std::span<float> target = sent_.empty() ? sum_.span() : sent_.span();
+  apply_with_center(range.first, sent_.empty() ? Formula::assign : Formula::add, target);
+  if (policy_.center.pull() == 1) return run_.parameters.write(range.first, target, workspace_);
+  const auto pull = [&](std::size_t first, std::span<float> replica) {
+    workspace_.move_towards(replica, target.subspan(first - range.first), policy_.center.pull());
+  };
+  run_.parameters.update(range, pull, workspace_);
 }
 
 void ChangeExchange::restart_replica() {
@@ -269,9 +268,8 @@ void ChangeExchange::restart_replica() {
 }
 
 void ChangeExchange::write_center(base::Range range) {
-  sum_.resize(range.size());
-  visit_center(range, [this](std::size_t i, float center) { sum_[i] = center; });
-  run_.parameters.write(range.first, sum_);
+  apply_with_center(range.first, Formula::assign, sum_.resize(range.size()));
+  run_.parameters.write(range.first, sum_.span(), workspace_);
 }
 
 // Every rank needs only its own pace. Rank 0 computes all, for the journal.
@@ -318,7 +316,7 @@ void ChangeExchange::adapt_first_steps() {
 
 // ---- The mean of all replicas
 
-ChangeExchange::Survey ChangeExchange::survey(std::vector<float>& buffer) {
+ChangeExchange::Survey ChangeExchange::survey(Array<float>& buffer) {
   check_.repair_all_buffers();
   const auto ranks = static_cast<std::size_t>(run_.world.size());
   std::vector<Report> own;
@@ -344,13 +342,13 @@ void ChangeExchange::average(std::size_t fragment, const Survey& survey, std::sp
   const Fragment& part = fragments_[fragment];
   const std::unique_ptr<Codec> rounding =
       codec_ && !is_precise(*codec_) && run_.world.size() > 1 ? codecs::make_codec(codec) : nullptr;
-  FragmentSum sum(run_, part.range, rounding.get(), 0);
+  FragmentSum sum(run_, part.range, rounding.get(), 0, residuals_);
   sum.start(change, {}, 0);
   sum.wait();
   // If no rank has had data since the last exchange, only its compression error is left, so reuse its
   // divisor.
   const Weights weights = weights_of(survey.reports[fragment], survey.is_sound);
-  divide(change, weights.ranks > 0 ? weights.divisor : part.divisor);
+  workspace_.divide(change, weights.ranks > 0 ? weights.divisor : part.divisor);
 }
 
 void ChangeExchange::finish() {
@@ -363,10 +361,10 @@ void ChangeExchange::finish() {
     if (found.is_unchanged(i) && (!codec_ || is_flushed_)) continue;
     Fragment& part = fragments_[i];
     const std::span<float> change = read_change(part, sum_);
-    if (!is_sound) std::ranges::fill(change, 0.0F);
+    if (!is_sound) workspace_.zero(change);
     part.sum->flush_residuals(change);
     average(i, found, change, "int8:feedback=off");
-    policy_.center.add(part.range.first, change);
+    workspace_.add(policy_.center.values().subspan(part.range.first), change);
     write_center(part.range);
     part.sent_at = run_.step;
     run_.count_exchange({}, {});
@@ -379,7 +377,7 @@ void ChangeExchange::finish() {
 
 CommonModel ChangeExchange::write_mean(const std::function<void()>& before_writing) {
   await();
-  std::vector<float> buffer;  // `sum_` may hold a fragment that is not due yet
+  Array<float> buffer(workspace_);  // `sum_` may hold a fragment that is not due yet
   const Survey found = survey(buffer);
   const CommonModel common = common_model_of(run_, found.is_sound, true);
   // Identical replicas, as after loading a checkpoint, need no allreduce. It would only add quantization
@@ -390,12 +388,11 @@ CommonModel ChangeExchange::write_mean(const std::function<void()>& before_writi
     if (found.is_unchanged(i)) continue;
     const Fragment& part = fragments_[i];
     const std::span<float> change = read_change(part, buffer);
-    if (!common.includes_this_rank) std::ranges::fill(change, 0.0F);
+    if (!common.includes_this_rank) workspace_.zero(change);
     average(i, found, change, "int4:feedback=off");
-    for (std::size_t at = 0; at < change.size(); ++at)
-      change[at] += policy_.center.values()[part.range.first + at];
+    workspace_.add(change, policy_.center.values().subspan(part.range.first, change.size()));
     if (!std::exchange(has_written, true)) before_writing();
-    run_.parameters.write(part.range.first, change);
+    run_.parameters.write(part.range.first, change, workspace_);
   }
   return common;
 }
@@ -443,8 +440,8 @@ void ChangeExchange::save(State& own) {
   own.set_integer(name_in(i, "due"), flight_->due);
   own.set_integer(name_in(i, "is_checked"), flight_->stage == Flight::Stage::checked ? 1 : 0);
   own.set_array(name_in(i, "reports"), std::move(reports));
-  own.set_array(name_in(i, "sum_of_changes"), sum_);
-  own.set_array(name_in(i, "sent"), sent_);
+  own.set_array(name_in(i, "sum_of_changes"), workspace_.download(sum_.span()));
+  own.set_array(name_in(i, "sent"), workspace_.download(sent_.span()));
 }
 
 void ChangeExchange::restore(const State& state) {
@@ -474,11 +471,9 @@ void ChangeExchange::restore(const State& state) {
     std::vector<std::uint8_t> reports(std::span(flight_->reports).size_bytes());
     load_array<std::uint8_t>(state, name_in(i, "reports"), reports);
     std::memcpy(flight_->reports.data(), reports.data(), reports.size());
-    sum_.resize(part.range.size());
-    sent_.resize(part.range.size());
-    load_array<float>(state, name_in(i, "sum_of_changes"), sum_);
-    load_array<float>(state, name_in(i, "sent"), sent_);
-    if (flight_->stage == Flight::Stage::received) part.sum->resume(sent_, part.exchanges);
+    load_array(state, name_in(i, "sum_of_changes"), sum_.resize(part.range.size()), workspace_);
+    load_array(state, name_in(i, "sent"), sent_.resize(part.range.size()), workspace_);
+    if (flight_->stage == Flight::Stage::received) part.sum->resume(sent_.span(), part.exchanges);
   }
 }
 

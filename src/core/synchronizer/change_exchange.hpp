@@ -41,6 +41,9 @@ inline constexpr const char* pace_name = "pace";
 ///     unknown   yes      it is merged                              the sum is discarded, the replica reset
 ///     outlier   zeros    it stays in the replica until next time   the replica is reset
 ///
+/// All arrays are in Run::workspace(). If that is a GPU, the host waits for it twice: in start() for the size
+/// of the change, and in await() to learn that the sum is finite.
+///
 /// Invariant: all ranks have the same center, since it is computed from reduced values only.
 ///
 /// Fragments and delay are those of Streaming DiLoCo (Douillard et al., 2025), which mixes the center with
@@ -106,6 +109,12 @@ class ChangeExchange : private base::NonCopyable {
     Stage stage = Stage::in_transit;
   };
 
+  /// Consecutive parameters that the program holds in one type.
+  struct Rounding {
+    base::Range range;
+    DType type;
+  };
+
   /// What all ranks have found out about their whole replicas.
   struct Survey {
     std::vector<std::vector<Report>> reports;  ///< for each fragment
@@ -120,12 +129,12 @@ class ChangeExchange : private base::NonCopyable {
   /// The part of await() that starts no collective, so that one rank alone may call it.
   void receive();
 
-  /// Calls visit(i, R(c)) for the elements of a range, which `i` counts from 0.
-  template <class Visit>
-  void visit_center(base::Range range, const Visit& visit) const;
+  /// Computes a formula for some elements, with R(c) as its x. `y` and `z` begin at the element `first`.
+  void apply_with_center(std::size_t first, workspace::Formula formula, std::span<float> y, float factor = 1,
+                         float* z = nullptr) const;
   /// Returns x - R(c) in `buffer`.
-  std::span<float> read_change(const Fragment& fragment, std::vector<float>& buffer) const;
-  Report report(std::size_t fragment, std::span<const float> change) const;
+  std::span<float> read_change(const Fragment& fragment, Array<float>& buffer) const;
+  Report report(std::size_t fragment, std::span<const float> change);
   /// Replaces q in `sent_` by x - R(c) - q, before the center moves.
   void keep_unsent(base::Range range);
   /// Sets the replica to the new center plus that.
@@ -135,7 +144,7 @@ class ChangeExchange : private base::NonCopyable {
   void write_center(base::Range range);
   void adapt_pace(const Flight& flight);
 
-  Survey survey(std::vector<float>& buffer);
+  Survey survey(Array<float>& buffer);
   /// Replaces this rank's change by the mean of all, which travels through `codec` if the run has a coarse
   /// one.
   void average(std::size_t fragment, const Survey& survey, std::span<float> change, std::string_view codec);
@@ -143,14 +152,16 @@ class ChangeExchange : private base::NonCopyable {
   void save_progress(State& own, std::optional<std::size_t> in_flight) const;
 
   Run& run_;
+  Workspace& workspace_;
   methods::LockstepPolicy& policy_;
   ReplicaCheck& check_;
   const std::uint64_t& last_step_with_data_;
-  std::vector<DType> types_;  ///< in which the program holds each parameter; empty if all are fp32
+  std::vector<Rounding> roundings_;  ///< they cover all parameters, in order
   std::unique_ptr<Codec> codec_;
-  std::vector<float> sum_;  ///< of the fragment in flight; scratch space between exchanges
+  Array<float> sum_;  ///< of the fragment in flight; scratch space between exchanges
   /// Its q, as far as the merge needs it. Empty if that is all of x - R(c).
-  std::vector<float> sent_;
+  Array<float> sent_;
+  Array<float> residuals_;  ///< see FragmentSum
   Report own_report_;
   double fastest_seconds_ = 0;       ///< the shortest step time in the last reports; 0 if unknown
   std::uint64_t timed_steps_ = 0;    ///< of Run::timer, at the last report

@@ -76,9 +76,7 @@ void require_valid_tensors(const Run& run) {
       base::require(tensor.rows == 0 || tensor.count % tensor.rows == 0,
                     "tensor '{}' has {} elements, which cannot be divided into {} rows", tensor.name,
                     tensor.count, tensor.rows);
-      base::require(tensor.values.size() == tensor.count || (run.options.read && run.options.write),
-                    "tensor '{}' has no values; give it some, or set SyncOptions::read and write",
-                    tensor.name);
+      require_accessible(entry, run.options);
     }
   }
   std::set<std::string_view> names;
@@ -131,8 +129,6 @@ void require_valid_options(const SyncOptions& options, std::span<const methods::
            methods::why_no_uneven_data(phases));
   if (!methods::is_bsp(phases) && reducer.shards > 0)
     refuse("shards", "only bsp has results that do not depend on the number of ranks");
-  base::require(!reducer.stream || !methods::is_bsp(phases) || options.totals == 0 || reducer.op == Op::sum,
-                "totals on a GPU need Op::sum, but the op is {}", name_of(reducer.op));
 }
 
 void require_valid_for_membership(const SyncOptions& options) {
@@ -143,9 +139,6 @@ void require_valid_for_membership(const SyncOptions& options) {
   base::require(methods::find_method(options.method).supports_membership,
                 "the method '{}' cannot be used with a membership; use one of {}", options.method,
                 fmt::join(supported, ", "));
-  base::require(!options.reducer.stream,
-                "ReducerOptions::stream cannot be used with a membership; keep the gradients in host memory, "
-                "and access tensors on a GPU through SyncOptions::read and write");
   base::require(
       options.replay.empty(),
       "a run with a membership cannot be replayed, since its journal does not say who came and left");
@@ -154,6 +147,15 @@ void require_valid_for_membership(const SyncOptions& options) {
 }
 
 }  // namespace
+
+void require_accessible(const Tensors::Entry& entry, const SyncOptions& options) {
+  const Synchronizer::Tensor& tensor = entry.tensor;
+  base::require(!entry.has_callbacks() || (options.read && options.write),
+                "tensor '{}' has no values; give it some, or set SyncOptions::read and write", tensor.name);
+  base::require(tensor.values.count == 0 || tensor.values.type == DType::f32 || is_half(tensor.values.type),
+                "tensor '{}' has the type {}; expected f32, bf16 or f16", tensor.name,
+                name_of(tensor.values.type));
+}
 
 base::Settings settings_of(const Run& run) {
   const SyncOptions& options = run.options;

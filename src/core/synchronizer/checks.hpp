@@ -12,6 +12,9 @@
 /// Checks of what a program passes to a Synchronizer.
 namespace tutti::synchronizer {
 
+/// Throws InvalidArgument unless Tensors can read and write a tensor.
+void require_accessible(const Tensors::Entry& entry, const SyncOptions& options);
+
 /// Returns the options that must be equal on all ranks, and that no Reducer is sure to compare.
 base::Settings settings_of(const Run& run);
 

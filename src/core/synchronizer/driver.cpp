@@ -10,6 +10,7 @@
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/internal.hpp"
 #include "collectives/communicator/state.hpp"
+#include "compressed_allreduce/device.hpp"
 #include "reducer/states.hpp"
 #include "synchronizer/checks.hpp"
 
@@ -17,15 +18,18 @@ namespace tutti::synchronizer {
 
 Driver::Driver(Communicator& communicator, const std::vector<Synchronizer::Tensor>& tensors,
                const SyncOptions& options, bool is_elastic)
-    : gpu_(communicator, tensors, options),
-      run_(communicator, gpu_, is_elastic),
+    : run_(communicator, tensors, options, is_elastic),
       phases_(checked_phases(run_)),
       parameter_of_(tensors.size(), none),
-      sent_before_(communicator.traffic().bytes),
+      has_gpu_gradients_(options.reducer.stream.has_value()),
+      staged_payload_(run_.workspace()),
       times_calls_(run_.trace != nullptr || (is_lockstep() && depends_on_time())) {
   for (std::size_t i = 0; i < run_.parameters.entries().size(); ++i)
     parameter_of_[run_.parameters.entries()[i].index] = i;
-  if (!methods::is_bsp(phases_) && (options.reducer.stream || gpu_.has_gpu_tensors())) stage_through_host();
+  run_.may_use_gpu = why_not_on_gpu().empty();
+  if (!is_elastic) place_steppers(!collectives::on_any_rank(communicator, !run_.may_use_gpu));
+  if (!run_.may_use_gpu) run_.options.reducer.stream.reset();
+  sent_before_ = communicator.traffic().bytes;
   if (!is_elastic && !options.defers_broadcast) broadcast_model();
 }
 
@@ -64,13 +68,17 @@ std::optional<Request> Driver::next(std::uint64_t until, bool has_data) {
   had_data_ = has_data;
   const std::optional<Request> previous_request = request_;
   guarded([&] {
-    if (times_calls_ && request_ && (has_data || !request_->wants_gradient))
+    if (times_calls_ && request_ && (has_data || !request_->wants_gradient)) {
       run_.timer.add_computing(run_.call_began - returned_at_, !request_->wants_gradient);
+      time_gpu();
+    }
     const bool has_new_gradient = request_ && request_->wants_gradient && has_data && !is_given_up_;
-    if (has_new_gradient && is_staged(*request_)) gpu_.copy(gpu_.payload(), stepper_->payload().data());
+    if (has_new_gradient && is_staged(*request_))
+      run_.gpu->copy_and_wait<float>(stepper_->payload().data(), staged_payload());
     request_ = advance(has_data);
     const bool requests_update = request_ && !request_->wants_gradient;
-    if (requests_update && is_staged(*request_)) gpu_.copy(stepper_->payload(), gpu_.payload().data());
+    if (requests_update && is_staged(*request_))
+      run_.gpu->copy_and_wait<float>(staged_payload().data(), stepper_->payload());
   });
   if (run_.stopped) run_.stop_requested = false;
   has_met_ = !request_;
@@ -104,13 +112,13 @@ std::span<float> Driver::gradient(std::size_t tensor) {
 
 Payload Driver::payload() {
   base::require(request_.has_value(), "there is no gradient without a request; call next() first");
-  return {run_, gpu_.payload().empty() ? stepper_->payload() : gpu_.payload()};
+  return {run_, stages_gradients() ? staged_payload() : stepper_->payload()};
 }
 
 void Driver::ready(std::size_t tensor) {
   base::require(request_ && request_->wants_gradient, "ready() without a request for a gradient");
   const std::size_t parameter = parameter_of(tensor);
-  if (gpu_.payload().empty()) guarded([&] { stepper_->ready(parameter); });
+  if (!stages_gradients()) guarded([&] { stepper_->ready(parameter); });
 }
 
 void Driver::set_batch_size(std::uint64_t own, std::uint64_t global) {
@@ -239,7 +247,9 @@ State Driver::save(bool gathers_codec) {
   state.add(State::prefix_of(run_.state_owner()), own);
   // A member may be a site whose ranks must all take part in SyncOptions::read, but any of them may save
   // alone.
-  seal(state, run_, is_lockstep() && !(run_.is_elastic && run_.may_round));
+  const bool may_be_site =
+      run_.is_elastic && std::ranges::any_of(run_.parameters.entries(), &Tensors::Entry::has_callbacks);
+  seal(state, run_, is_lockstep() && !may_be_site);
   return state;
 }
 
@@ -291,17 +301,47 @@ void Driver::restore_codec(const State& gathered, const State& local) {
   }
 }
 
-void Driver::stage_through_host() {
-  if (std::exchange(run_.options.reducer.stream, std::nullopt))
-    collectives::agreed(run_.world, [&] { gpu_.create_payload(Payload::size_for(run_)); });
-  if (run_.world.rank() == 0)
+std::string Driver::why_not_on_gpu() const {
+  if (!has_gpu_gradients_) return "ReducerOptions::stream is not set";
+  if (!compressed_allreduce::has_kernels(run_.codec))
+    return fmt::format("the codec '{}' has no kernels", run_.codec);
+  const auto has_kernels = [](const methods::Phase& phase) {
+    const auto* const lockstep = std::get_if<methods::LockstepPolicy>(&phase.policy);
+    return lockstep != nullptr ? !lockstep->vote && !lockstep->graph : phase.is_lockstep();
+  };
+  if (!std::ranges::all_of(phases_, has_kernels)) return "this method has no kernels";
+  if (!methods::is_bsp(phases_) && !run_.parameters.home().stream()) return "parameters are in host memory";
+  return {};
+}
+
+void Driver::place_steppers(bool all_may_use_gpu) {
+  if (all_may_use_gpu) return;
+  const std::string reason = run_.may_use_gpu ? "another rank cannot compute on a GPU" : why_not_on_gpu();
+  run_.may_use_gpu = false;
+  run_.options.reducer.stream.reset();
+  const bool is_affected = has_gpu_gradients_ || (run_.gpu && !methods::is_bsp(phases_));
+  if (is_affected && (run_.world.rank() == 0 || run_.is_elastic))
     collectives::log_of(run_.world)
-        .once(base::Level::warning, "the method '{}' exchanges tensors of GPUs through host memory",
-              run_.options.method);
+        .once(base::Level::warning,
+              "the method '{}' exchanges tensors of GPUs through host memory, which is slow: {}",
+              run_.options.method, reason);
 }
 
 bool Driver::is_staged(const Request& request) const {
-  return !gpu_.payload().empty() && (request.shares_gradient || run_.options.reducer.op == Op::sum);
+  return stages_gradients() && (request.shares_gradient || run_.options.reducer.op == Op::sum);
+}
+
+std::span<float> Driver::staged_payload() {
+  return staged_payload_.empty() ? staged_payload_.assign_zeros(Payload::size_for(run_))
+                                 : staged_payload_.span();
+}
+
+// Kernels run long after their launch, so the host's clock would take the program's work for waiting.
+void Driver::time_gpu() {
+  if (!has_gpu_gradients_ || !request_->blocks) return;
+  run_.gpu->wait();
+  const Seconds now = run_.clock.now();
+  run_.timer.add_backlog(now - std::exchange(run_.call_began, now));
 }
 
 std::size_t Driver::parameter_of(std::size_t tensor) const {

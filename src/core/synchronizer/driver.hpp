@@ -6,12 +6,12 @@
 #include <memory>
 #include <optional>
 #include <span>
+#include <string>
 #include <string_view>
 #include <utility>
 #include <vector>
 
 #include "base/fork.hpp"
-#include "synchronizer/gpu_staging.hpp"
 #include "synchronizer/stepper.hpp"
 
 namespace tutti::synchronizer {
@@ -58,6 +58,10 @@ class Driver {
   bool is_stopped() const { return run_.stopped; }
 
   const Run& run() const { return run_; }
+
+  /// Decides where steppers compute. GPUs exchange other messages than hosts, so they are used only if all
+  /// ranks have set Run::may_use_gpu. In a generation, call it before restore().
+  void place_steppers(bool all_may_use_gpu);
 
   void set_uploads(membership::Uploads& uploads) { run_.uploads = &uploads; }
 
@@ -106,11 +110,17 @@ class Driver {
   void time_call(const std::optional<Request>& previous_request);
   void trace_call(const std::optional<Request>& previous_request, Seconds now);
 
-  /// Only bsp leaves everything on the GPU. The other methods work on copies in host memory.
-  void stage_through_host();
+  /// Returns why this rank's steppers must compute on the host, or an empty string.
+  std::string why_not_on_gpu() const;
 
-  /// Whether the program has the gradient of this request on its GPU, and the stepper uses it too.
+  /// Whether the program has its gradients on the GPU, but the stepper in host memory.
+  bool stages_gradients() const { return has_gpu_gradients_ && !run_.options.reducer.stream; }
+
+  /// Whether the stepper then uses the gradient of this request.
   bool is_staged(const Request& request) const;
+  std::span<float> staged_payload();
+  /// Counts the time that the GPU still needs for the program's work, if this call will wait for that anyway.
+  void time_gpu();
   std::size_t parameter_of(std::size_t tensor) const;
 
   /// The step at which ranks meet. In an elastic run they do not meet at `until`, which a newcomer cannot
@@ -141,11 +151,12 @@ class Driver {
   void broadcast_model();
 
   base::OwningProcess process_;
-  GpuStaging gpu_;
   Run run_;
   std::vector<methods::Phase> phases_;
   std::vector<std::size_t> parameter_of_;  ///< for each tensor, its index among the parameters, or `none`
-  std::uint64_t sent_before_;
+  std::uint64_t sent_before_ = 0;
+  bool has_gpu_gradients_;
+  Array<float> staged_payload_;      ///< see stages_gradients(); allocated when the program first asks for it
   bool times_calls_;                 ///< for the trace or for Run::timer
   methods::Phase* phase_ = nullptr;  ///< the phase that `stepper_` runs
   std::unique_ptr<Stepper> stepper_;

@@ -220,7 +220,9 @@ void Elastic::regroup() {
   driver_->require_own_model("next()");
   if (!has_failed_) survives([&] { driver_->drain(); });
   State own = driver_->save_portable();
-  const LastMerge last_merge = driver_->run().last_merge;
+  LastMerge last_merge = driver_->run().last_merge;
+  // The record must outlive the Driver.
+  if (last_merge.record) last_merge.record = [bytes = last_merge.record()] { return bytes; };
   meeting_.reset();
   try {
     for (bool has_entered = false; !has_entered;) {
@@ -259,6 +261,7 @@ void Elastic::enter(Communicator& group, State& own, const LastMerge& last_merge
                                             .is_ending = is_ending_,
                                             .downloaded = downloaded,
                                             .last_merge = last_merge});
+  driver_->place_steppers(transfer.all_may_use_gpu);
   own.set_integer(run_id_name, member_.run_id());
   member_.resume_run(member_.run_id());
   past_statistics_.sent_bytes += transfer.sent_bytes;

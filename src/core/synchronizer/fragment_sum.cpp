@@ -9,6 +9,7 @@
 #include "base/error.hpp"
 #include "base/named_options.hpp"
 #include "base/state.hpp"
+#include "compressed_allreduce/device.hpp"
 #include "reducer/buckets.hpp"
 
 namespace tutti::synchronizer {
@@ -26,6 +27,11 @@ CodecState without_residual(const CodecState& state) {
   }
   for (const auto& [name, value] : state.numbers()) rest.number(name) = value;
   return rest;
+}
+
+/// The elements of a chunk, within the fragment.
+base::Range range_of(const compressed_allreduce::Chunk& chunk) {
+  return {chunk.runs.front().at, chunk.runs.back().at + chunk.runs.back().count};
 }
 
 /// The name of a saved entry: PLACE/FIRST/KEY, where the place is `local`, `owner` or `leftover`.
@@ -46,8 +52,11 @@ struct Label {
 
 }  // namespace
 
-FragmentSum::FragmentSum(const Run& run, base::Range range, Codec* codec, std::uint64_t seed)
+FragmentSum::FragmentSum(const Run& run, base::Range range, Codec* codec, std::uint64_t seed,
+                         Array<float>& residuals)
     : run_(run),
+      workspace_(residuals.workspace()),
+      residuals_(residuals),
       range_(range),
       codec_(codec),
       seed_(seed),
@@ -55,6 +64,58 @@ FragmentSum::FragmentSum(const Run& run, base::Range range, Codec* codec, std::u
       after_encoding_([this](const ParameterSlice& piece) { return_unsent(pieces_[piece.parameter]); }) {
   if (codec != nullptr) cut_into_pieces();
   for (Piece& piece : pieces_) states_.push_back(&piece.state);
+  upload_states();
+}
+
+void FragmentSum::upload_states() {
+  if (!is_on_gpu() || pieces_.empty()) return;
+  std::vector<reducer::DeviceStates::Content> contents;
+  for (const Piece& piece : pieces_) {
+    reducer::DeviceStates::Content& content = contents.emplace_back();
+    if (piece.is_encoded) content.kept = codecs::device_arrays(*codec_, piece.range.size(), piece.rows);
+    content.residual = {0, piece.range.size()};
+    // Without feedback, a residual is a part of the codec's own state, as for dgc, and is not handed back.
+    if (codec_->has_feedback())
+      std::erase_if(content.kept,
+                    [](const codecs::DeviceArray& array) { return array.name == residual_name; });
+    if (piece.is_owned && codec_->has_feedback()) content.owner_residual = {0, piece.range.size()};
+  }
+  // A restored residual is that of a sum in flight, and stays in host memory until resume().
+  std::vector<CodecState> senders;
+  for (const Piece& piece : pieces_) {
+    if (codec_->has_feedback()) senders.push_back(piece.state.local);
+  }
+  on_gpu_.emplace(workspace_).copy_to_device(states_, contents);
+  for (std::size_t i = 0; i < senders.size(); ++i) {
+    if (const std::span<const float> unsent = residual_of(senders[i]); !unsent.empty())
+      std::ranges::copy(unsent, pieces_[i].state.local.array(residual_name).begin());
+  }
+}
+
+void FragmentSum::lend_residuals() {
+  std::vector<std::size_t> offsets;
+  std::size_t largest_chunk = 0;
+  lent_ = 0;
+  auto piece = pieces_.begin();
+  for (std::size_t next = 0; const compressed_allreduce::Chunk& chunk : chunks_) {
+    const base::Range range = range_of(chunk);
+    if (returns_early()) next = 0;
+    for (; piece != pieces_.end() && piece->range.first < range.last; ++piece)
+      offsets.push_back(std::exchange(next, next + (piece->is_encoded ? piece->range.size() : 0)));
+    lent_ = std::max(lent_, next);
+    largest_chunk = std::max(largest_chunk, range.size());
+  }
+  // share_unsent() needs room for a chunk.
+  const std::span<float> all = residuals_.resize(lent_ + (is_in_levels_ ? largest_chunk : 0));
+  workspace_.zero(all.first(lent_));
+  for (std::size_t i = 0; i < pieces_.size(); ++i)
+    pieces_[i].state.device_local[std::string(residual_name)] =
+        reinterpret_cast<std::byte*>(all.data() + offsets[i]);
+}
+
+std::span<const float> FragmentSum::unsent_of(const Piece& piece) const {
+  if (!is_on_gpu()) return residual_of(piece.state.local);
+  return {piece.state.on_device(residual_name), piece.is_encoded ? piece.range.size() : 0};
 }
 
 void FragmentSum::cut_into_pieces() {
@@ -91,15 +152,26 @@ void FragmentSum::cut_into_pieces() {
         reducer::chunks_in_host_memory(run_.world, run_.options.reducer.order, span, *codec_, tensors),
         std::back_inserter(chunks_));
   }
+  const collectives::Topology& topology = collectives::state_of(run_.world).topology();
+  std::vector<ParameterSlice> own_share;
+  for (const compressed_allreduce::Chunk& chunk : chunks_) {
+    if (is_in_levels_ && topology.has_share(run_.world.rank()))
+      std::ranges::copy(chunk.shares[topology.first_share(run_.world.rank(), topology.inner.size())],
+                        std::back_inserter(own_share));
+  }
   const auto add_piece = [&](const ParameterSlice& run) {
+    const auto contains_run = [&](const ParameterSlice& part) {
+      return part.at <= run.at && run.at < part.at + part.count;
+    };
     pieces_.push_back({.range = {run.at, run.at + run.count},
+                       .rows = run.rows,
+                       .is_encoded = !is_in_levels_ || std::ranges::any_of(own_share, contains_run),
                        .state = compressed_allreduce::ParameterCodecState(run.count)});
   };
   if (codec_->aggregation() != Aggregation::by_owner) {
     std::ranges::for_each(runs, add_piece);
     return;
   }
-  const collectives::Topology& topology = collectives::state_of(run_.world).topology();
   for (compressed_allreduce::Chunk& chunk : chunks_) {
     for (std::vector<ParameterSlice>& slice : chunk.slices) {
       for (ParameterSlice& run : slice) {
@@ -117,7 +189,7 @@ void FragmentSum::cut_into_pieces() {
 
 void FragmentSum::start(std::span<float> values, std::span<float> sent, std::uint64_t number) {
   add_leftovers(values);
-  CallOptions options = run_.sum_of("changes");
+  CallOptions options = run_.sum_of("changes", workspace_);
   options.algorithm = run_.options.reducer.algorithm;
   if (!is_compressed(number)) {
     works_.push_back(run_.world.allreduce_async(values, Op::sum, options));
@@ -128,7 +200,8 @@ void FragmentSum::start(std::span<float> values, std::span<float> sent, std::uin
   if (codec_->has_feedback()) sent_ = sent;
   // On a slow link, all chunks are in flight at once. Free each residual right after encoding, to limit peak
   // memory.
-  const bool returns_early = !sent_.empty() && !is_in_levels_;
+  const bool is_early = !sent_.empty() && returns_early();
+  if (is_on_gpu() && codec_->has_feedback()) lend_residuals();
   for (const compressed_allreduce::Chunk& chunk : chunks_)
     works_.emplace_back(compressed_allreduce::start_coded_allreduce(
         collectives::state_of(run_.world), {.bucket = values,
@@ -138,26 +211,58 @@ void FragmentSum::start(std::span<float> values, std::span<float> sent, std::uin
                                             .op = Op::sum,
                                             .step = number,
                                             .seed = seed_,
-                                            .after_encoding = returns_early ? &after_encoding_ : nullptr}));
+                                            .stream = workspace_.stream(),
+                                            .after_encoding = is_early ? &after_encoding_ : nullptr,
+                                            .takes_residuals = is_early ? sent_ : std::span<float>()}));
 }
 
 void FragmentSum::wait() {
   for (Work& work : works_) work.wait();
   works_.clear();
+  if (is_on_gpu()) run_.world.wait_all();  // so far, only the stream waits for them
   if (sent_.empty() || is_in_levels_) return;
-  for (Piece& piece : pieces_) return_unsent(piece);
+  if (!returns_early()) std::ranges::for_each(pieces_, [this](Piece& piece) { return_unsent(piece); });
   sent_ = {};
 }
 
 void FragmentSum::resume(std::span<float> sent, std::uint64_t number) {
-  if (is_in_levels_ && is_compressed(number) && codec_->has_feedback()) sent_ = sent;
+  if (!is_in_levels_ || !is_compressed(number) || !codec_->has_feedback()) return;
+  sent_ = sent;
+  if (!is_on_gpu()) return;
+  lend_residuals();
+  for (Piece& piece : pieces_) {
+    if (piece.is_encoded)
+      workspace_.copy_and_wait(piece.state.on_device(residual_name), residual_of(piece.state.local));
+  }
+  reducer::DeviceStates::drop_copies(states_);
 }
 
 void FragmentSum::return_unsent(Piece& piece) {
-  const std::span<const float> unsent = residual_of(piece.state.local);
+  const std::span<const float> unsent = unsent_of(piece);
   if (unsent.empty()) return;
-  add_scaled(sent_.subspan(piece.range.first), unsent, -1);
+  workspace_.add(sent_.subspan(piece.range.first), unsent, -1);
   piece.state.local = without_residual(piece.state.local);
+}
+
+// Each element has a residual on one rank of the member.
+std::span<const float> FragmentSum::gather_unsent(const compressed_allreduce::Chunk& chunk,
+                                                  std::span<float> buffer) {
+  const base::Range range = range_of(chunk);
+  const std::span<float> unsent = buffer.first(range.size());
+  workspace_.zero(unsent);
+  auto piece =
+      std::ranges::lower_bound(pieces_, range.first, {}, [](const Piece& each) { return each.range.first; });
+  for (; piece != pieces_.end() && piece->range.first < range.last; ++piece) {
+    workspace_.add(unsent.subspan(piece->range.first - range.first), unsent_of(*piece));
+    piece->state.local = without_residual(piece->state.local);
+  }
+  if (is_on_gpu())
+    Work(compressed_allreduce::start_gathering_shares(collectives::state_of(run_.world), unsent, chunk,
+                                                      *workspace_.stream()))
+        .wait();
+  else
+    compressed_allreduce::add_within_member(run_.world, unsent);
+  return unsent;
 }
 
 void FragmentSum::share_unsent(const std::vector<bool>& has_contributed) {
@@ -171,21 +276,15 @@ void FragmentSum::share_unsent(const std::vector<bool>& has_contributed) {
         topology.member_of(rank) == topology.member_of(own))
       ++sharers;
   }
-  // Each element has a residual on one rank of the member, so their sum gives it to all.
-  std::vector<float> unsent;
-  auto piece = pieces_.begin();
   for (const compressed_allreduce::Chunk& chunk : chunks_) {
-    const std::vector<std::size_t> bounds = chunk.bounds();
-    unsent.assign(bounds.back() - bounds.front(), 0.0F);
-    for (; piece != pieces_.end() && piece->range.first < bounds.back(); ++piece) {
-      add_scaled(std::span(unsent).subspan(piece->range.first - bounds.front()),
-                 residual_of(piece->state.local));
-      piece->state.local = without_residual(piece->state.local);
-    }
-    compressed_allreduce::add_within_member(run_.world, unsent);
+    const base::Range range = range_of(chunk);
+    const std::span<float> buffer =
+        is_on_gpu() ? residuals_.span().subspan(lent_) : residuals_.resize(range.size());
+    const std::span<const float> unsent = gather_unsent(chunk, buffer);
     if (has_contributed[static_cast<std::size_t>(own)])
-      add_scaled(sent.subspan(bounds.front()), unsent, -1 / sharers);
+      workspace_.add(sent.subspan(range.first), unsent, -1 / sharers);
   }
+  if (is_on_gpu()) run_.world.wait_all();
 }
 
 std::vector<base::Range> FragmentSum::owned_pieces() const {
@@ -198,24 +297,36 @@ std::vector<base::Range> FragmentSum::owned_pieces() const {
 
 void FragmentSum::add_leftovers(std::span<float> values) {
   for (const Leftover& leftover : std::exchange(leftovers_, {}))
-    add_scaled(values.subspan(leftover.first), leftover.values);
+    workspace_.add_from_host(values.subspan(leftover.first), leftover.values);
 }
 
 void FragmentSum::flush_residuals(std::span<float> values) {
   add_leftovers(values);
   for (Piece& piece : pieces_) {
     for (CodecState* const state : {&piece.state.local, &piece.state.owner}) {
-      add_scaled(values.subspan(piece.range.first), residual_of(*state));
+      if (residual_of(*state).empty()) continue;
+      workspace_.add_from_host(values.subspan(piece.range.first), residual_of(*state));
       *state = without_residual(*state);
     }
+    const bool has_own = !codec_->has_feedback() && piece.state.device_local.contains(residual_name);
+    float* const on_gpu = has_own ? piece.state.on_device(residual_name) : piece.state.device_owner;
+    if (on_gpu == nullptr) continue;
+    workspace_.add(values.subspan(piece.range.first), {on_gpu, piece.range.size()});
+    workspace_.zero(std::span(on_gpu, piece.range.size()));
   }
 }
 
 void FragmentSum::reset() {
   for (Piece& piece : pieces_) piece.state = compressed_allreduce::ParameterCodecState(piece.range.size());
+  upload_states();
 }
 
-void FragmentSum::save(State& codecs) const {
+void FragmentSum::save(State& codecs) {
+  if (on_gpu_) on_gpu_->copy_to_host(states_);
+  for (Piece& piece : pieces_) {
+    if (on_gpu_ && !sent_.empty() && piece.is_encoded)
+      workspace_.copy_and_wait(piece.state.local.array(residual_name).data(), unsent_of(piece));
+  }
   const auto name = [&](std::string_view place, std::size_t first, std::string_view key) {
     return fmt::format("{}/{}/{}", place, range_.first + first, key);
   };
@@ -229,6 +340,7 @@ void FragmentSum::save(State& codecs) const {
         codecs.set_real(name(place, piece.range.first, key), value);
     }
   }
+  if (on_gpu_) reducer::DeviceStates::drop_copies(states_);
   // Two leftovers may begin at the same element.
   for (std::size_t i = 0; i < leftovers_.size(); ++i)
     codecs.set_array(name(fmt::format("leftover {}", i), leftovers_[i].first, residual_name),
@@ -265,6 +377,7 @@ void FragmentSum::restore(const State& codecs, float weight, bool is_same_run) {
       add_scaled(leftovers_.back().values, values.subspan(first - label.first, last - first), weight);
     }
   }
+  if (!codecs.empty()) upload_states();
 }
 
 }  // namespace tutti::synchronizer

@@ -4,6 +4,7 @@
 #include <cstdint>
 #include <functional>
 #include <memory>
+#include <optional>
 #include <span>
 #include <string>
 #include <vector>
@@ -11,6 +12,7 @@
 #include "base/non_copyable.hpp"
 #include "base/range.hpp"
 #include "compressed_allreduce/compressed_allreduce.hpp"
+#include "reducer/device_states.hpp"
 #include "synchronizer/stepper.hpp"
 
 namespace tutti::synchronizer {
@@ -20,11 +22,16 @@ namespace tutti::synchronizer {
 /// Unlike a Reducer, it keeps no array of the fragment's size between calls. The sender's residual is handed
 /// back to the caller, who leaves it in the replica. An owner keeps only the residual of its own slices:
 /// each slice is a *piece*, which the codec sees as a parameter of its own.
+///
+/// On a GPU, the codec's state is there too, and the pieces have copies of it only while it is saved or
+/// restored. Kernels cannot allocate the sender's residual as they go, so all fragments share an array for
+/// it.
 class FragmentSum : private base::NonCopyable {
  public:
   /// `range` has the fragment's elements among the parameters. `codec` is null for exact sums, and must
-  /// outlive this object. Not collective.
-  FragmentSum(const Run& run, base::Range range, Codec* codec, std::uint64_t seed);
+  /// outlive this object, as must `residuals`. That is the shared array, and all values are in its workspace.
+  /// Not collective.
+  FragmentSum(const Run& run, base::Range range, Codec* codec, std::uint64_t seed, Array<float>& residuals);
 
   /// Starts replacing `values` by their sum. `number` counts the exchanges of this fragment. `sent` is empty,
   /// or a copy of `values` from which wait() will have subtracted what the codec has not sent. Collective.
@@ -49,7 +56,7 @@ class FragmentSum : private base::NonCopyable {
   void reset();
 
   /// Adds this rank's codec state. Entries are named by their elements among all parameters.
-  void save(State& codecs) const;
+  void save(State& codecs);
   /// Takes the entries that lie in this fragment. Residuals are multiplied by `weight`. Those that this rank
   /// no longer owns, since fragments, members or the codec have changed, are added to its next values. Other
   /// state is restored only for the same pieces, and only with `is_same_run`.
@@ -58,6 +65,8 @@ class FragmentSum : private base::NonCopyable {
  private:
   struct Piece {
     base::Range range;  ///< within the fragment
+    std::uint64_t rows = 0;
+    bool is_encoded = false;  ///< whether this rank encodes it as a sender
     bool is_owned = false;
     compressed_allreduce::ParameterCodecState state;
   };
@@ -77,7 +86,23 @@ class FragmentSum : private base::NonCopyable {
   /// Subtracts the sender's residual of a piece from `sent_`, and frees it.
   void return_unsent(Piece& piece);
 
+  bool is_on_gpu() const { return workspace_.stream().has_value(); }
+
+  /// Whether the residual of a chunk is handed back as soon as that is encoded.
+  bool returns_early() const { return !is_in_levels_ && codec_->aggregation() != Aggregation::allreduce; }
+
+  /// Moves the states of the pieces to the GPU, if this runs on one.
+  void upload_states();
+  /// Gives the pieces that this rank encodes zeros as their residuals on the GPU.
+  void lend_residuals();
+  /// Returns the sender's residual of a piece, in the workspace. It may be empty.
+  std::span<const float> unsent_of(const Piece& piece) const;
+  /// Returns the residuals of all ranks of the member for a chunk, in `buffer`. Collective.
+  std::span<const float> gather_unsent(const compressed_allreduce::Chunk& chunk, std::span<float> buffer);
+
   const Run& run_;
+  Workspace& workspace_;
+  Array<float>& residuals_;
   base::Range range_;
   Codec* codec_;
   std::uint64_t seed_;
@@ -86,6 +111,8 @@ class FragmentSum : private base::NonCopyable {
   std::vector<base::Range> exact_;  ///< the elements of the fragment that skip the codec
   std::vector<Piece> pieces_;
   std::vector<compressed_allreduce::ParameterCodecState*> states_;  ///< those of the pieces
+  std::optional<reducer::DeviceStates> on_gpu_;
+  std::size_t lent_ = 0;  ///< elements of `residuals_` that the pieces use
   std::vector<Leftover> leftovers_;
   std::span<float> sent_;
   std::function<void(const compressed_allreduce::ParameterSlice&)> after_encoding_;

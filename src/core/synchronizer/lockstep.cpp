@@ -7,10 +7,7 @@
 namespace tutti::synchronizer {
 
 LockstepStepper::LockstepStepper(Run& run, methods::LockstepPolicy& policy)
-    : run_(run),
-      policy_(policy),
-      may_run_out_(run.options.uneven_data && !run.options.reducer.stream &&
-                   run.options.reducer.shards == 0) {}
+    : run_(run), policy_(policy), may_run_out_(run.options.uneven_data && run.options.reducer.shards == 0) {}
 
 // ---- The course of a step
 
@@ -30,7 +27,7 @@ bool LockstepStepper::open_step(std::uint64_t until, bool has_data) {
   base::require(
       may_run_out_,
       "this rank has ended after step {}, but others continue; take the same steps on all ranks, or set "
-      "SyncOptions::uneven_data, without shards and streams",
+      "SyncOptions::uneven_data, without shards",
       run_.step);
   if (!policy_.vote) skip_to(next_announced_step(until));
   has_exchange_ = exchanges_in(run_.step, all.vote > 0);
@@ -144,7 +141,7 @@ void LockstepStepper::restore(const State& state) {
   const bool lacks_center = !policy_.center.values().empty() && !state.contains(methods::center_name);
   if (lacks_center && run_.replicas == Replicas::parameters_differ) {
     // The earlier run had no center, and this one has started it from each rank's own replica.
-    run_.world.allreduce(policy_.center.state().front().values, Op::average, run_.sum_of("center"));
+    run_.add_up(policy_.center.values(), "center", Op::average);
   }
   load_arrays(run_, state, policy_.vote_state);
 }

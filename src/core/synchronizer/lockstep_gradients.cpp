@@ -5,7 +5,6 @@
 #include <vector>
 
 #include "base/error.hpp"
-#include "base/finite.hpp"
 #include "collectives/communicator/internal.hpp"
 #include "synchronizer/lockstep.hpp"
 
@@ -45,7 +44,8 @@ class GradientStepper final : public LockstepStepper {
   GradientStepper(Run& run, methods::LockstepPolicy& policy)
       : LockstepStepper(run, policy),
         reducer_(make_gradient_reducer(run, run.world)),
-        order_(run.parameters.entries().size()) {}
+        order_(run.parameters.entries().size()),
+        finite_(run.workspace()) {}
 
   std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
     if (!open_step(until, has_data)) return {};
@@ -93,29 +93,27 @@ class GradientStepper final : public LockstepStepper {
                   "the gradient of '{}' is ready for the second time in this step",
                   run_.parameters.entries()[parameter].tensor.name);
     if (order_.is_between_passes()) {
-      const bool is_on_device = run_.options.reducer.stream.has_value();
       // The host cannot write the Control into a payload on a GPU, so it is announced instead.
-      if (!is_announced_ && (may_run_out_ || is_on_device)) announce();
-      if (!is_on_device) Payload(run_, payload()).seal(own_control());
+      if (!is_announced_ && (may_run_out_ || run_.options.reducer.stream)) announce();
+      Payload(run_, payload()).seal(own_control());
       reducer_->ready(run_.parameters.entries().size());  // the extra parameter with totals and Control
       ++passes_;
     }
-    if (!run_.options.reducer.stream) report_if_not_finite(run_.parameters.entries()[parameter]);
+    const Tensors::Entry& entry = run_.parameters.entries()[parameter];
+    finite_.add(payload().subspan(entry.first, entry.tensor.count), static_cast<std::uint32_t>(parameter));
     order_.ready(parameter, *reducer_);
   }
 
   /// The sum does not tell where a NaN came from, and one step later all ranks have it. So each rank checks
   /// its own gradient. With loss scaling, overflows are routine, and warnings become rarer with each one.
-  void report_if_not_finite(const Tensors::Entry& entry) {
-    if (last_bad_step_ == run_.step || base::all_finite(payload().subspan(entry.first, entry.tensor.count)))
-      return;
-    last_bad_step_ = run_.step;
-    if (!std::has_single_bit(++bad_steps_) || !is_finite(run_.parameters)) return;
+  void report_if_not_finite() {
+    const std::optional<std::uint32_t> parameter = finite_.take();
+    if (!parameter || !std::has_single_bit(++bad_steps_) || !is_finite(run_.parameters)) return;
     collectives::log_of(run_.world)(
         base::Level::warning,
         "step {}: the gradient of '{}' is not finite on this rank, although the parameters are; all ranks "
         "receive it. Unless loss scaling skips this step, check the data and the hardware of this rank",
-        run_.step + 1, entry.tensor.name);
+        run_.step + 1, run_.parameters.entries()[*parameter].tensor.name);
   }
 
   Request reduce() {
@@ -129,8 +127,9 @@ class GradientStepper final : public LockstepStepper {
       // finish() does not wait for the GPU. If a rank died now, the program would apply wrong sums to its
       // model.
       reducer_->start_all();
-      run_.world.wait_all();
+      run_.world.wait_all();  // all checks precede the last bucket, so they are complete too
     }
+    report_if_not_finite();
     reducer_->finish();
     const Payload sum(run_, payload());
     const Control all = is_announced_ ? latest_announcement() : sum.control();
@@ -144,7 +143,7 @@ class GradientStepper final : public LockstepStepper {
 
   std::unique_ptr<Reducer> reducer_;
   ReverseOrder order_;
-  std::optional<std::uint64_t> last_bad_step_;  ///< in which this rank's gradient was not finite
+  workspace::FiniteCheck finite_;  ///< of this rank's gradients
   std::uint64_t bad_steps_ = 0;
 
   // The current step.

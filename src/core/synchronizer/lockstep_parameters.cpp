@@ -5,9 +5,7 @@
 #include <utility>
 #include <vector>
 
-#include "base/finite.hpp"
 #include "collectives/communicator/state.hpp"
-#include "simd/simd.hpp"
 #include "synchronizer/catch_up.hpp"
 #include "synchronizer/change_exchange.hpp"
 #include "synchronizer/diverged_alone.hpp"
@@ -24,14 +22,16 @@ class ParameterStepper final : public LockstepStepper {
  public:
   ParameterStepper(Run& run, methods::LockstepPolicy& policy)
       : LockstepStepper(run, policy),
+        workspace_(run.workspace()),
+        payload_(workspace_),
+        mean_(workspace_),
         last_own_step_(run.step),
         last_exchange_(run.step),
         check_(run, policy.schedule.fragments, policy.drops_bad_replicas) {
     run.statistics.pace = policy.pace.own;
     const bool sends_changes = policy.sends_changes(!run.codec.empty());
     const bool keeps_center = sends_changes || check_.drops();
-    if (keeps_center || policy.center.arrays() > 0)
-      policy.center.start(run.parameters.read_all(), keeps_center);
+    run.parameters.read(0, policy.center.start(run.parameters.size(), keeps_center, workspace_), workspace_);
     if (sends_changes) changes_.emplace(run, policy, check_, last_own_step_);
   }
 
@@ -72,8 +72,7 @@ class ParameterStepper final : public LockstepStepper {
   }
 
   std::span<float> payload() override {
-    payload_.resize(Payload::size_for(run_));
-    return payload_;
+    return payload_.empty() ? payload_.assign_zeros(Payload::size_for(run_)) : payload_.span();
   }
 
   CommonModel write_common_parameters(const std::function<void()>& before_writing) override {
@@ -91,7 +90,8 @@ class ParameterStepper final : public LockstepStepper {
     // The final model is the mean of the replicas. Those without data since the last exchange are left out.
     Announcement changed(run_.world, Control{.weight = has_changed() ? 1.0F : 0.0F});
     const auto count = static_cast<Rank>(changed.wait().weight);
-    if (count > 0 && count < run_.world.size()) run_.parameters.write(0, mean_of(has_changed(), count));
+    if (count > 0 && count < run_.world.size())
+      run_.parameters.write(0, mean_of(has_changed(), count), workspace_);
   }
 
   void save(State& common, State& own) override {
@@ -159,30 +159,31 @@ class ParameterStepper final : public LockstepStepper {
     last_exchange_ = run_.step;
     if (policy_.momentum == methods::MomentumPolicy::reset) scale_momentum(run_, 0);
     if (policy_.momentum == methods::MomentumPolicy::average)
-      average(run_.world, run_.optimizer, std::array{run_.optimizer.all()}, run_.sum_of("optimizer state"));
+      average(run_.world, run_.optimizer, std::array{run_.optimizer.all()},
+              run_.sum_of("optimizer state", workspace_), workspace_);
   }
 
   void merge(std::span<const float> mean) {
     run_.count_exchange({}, run_.distance_to(mean));
     upload_mean(run_, policy_.center, mean);
-    run_.parameters.update(run_.parameters.all(), [&](std::size_t first, std::span<float> replica) {
+    const auto merge_part = [&](std::size_t first, std::span<float> replica) {
       policy_.center.merge(replica, mean.subspan(first, replica.size()), first);
-    });
+    };
+    run_.parameters.update(run_.parameters.all(), merge_part, workspace_);
   }
 
   /// Returns the mean of the `count` replicas that are included. Those that have not changed would only hold
   /// it back. By default, `count` is read from the latest announcement, which travels beside the replicas.
   std::span<const float> mean_of(bool is_included, std::optional<Rank> count) {
-    mean_.resize(run_.parameters.size());
+    const std::span<float> mean = mean_.resize(run_.parameters.size());
     if (is_included)
-      run_.parameters.read(0, mean_);
+      run_.parameters.read(0, mean, workspace_);
     else
-      std::ranges::fill(mean_, 0.0F);
-    run_.world.allreduce(mean_, Op::sum, run_.sum_of("parameters"));
-    if (!base::all_finite(mean_)) throw_divergence(run_);
-    simd::divide(
-        mean_, static_cast<std::uint64_t>(count ? *count : static_cast<Rank>(latest_announcement().weight)));
-    return mean_;
+      workspace_.zero(mean);
+    run_.add_up(mean, "parameters");
+    if (!workspace_.all_finite(mean)) throw_divergence(run_);
+    workspace_.divide(mean, count ? *count : static_cast<Rank>(latest_announcement().weight));
+    return mean;
   }
 
   // ---- Blocking average of whole replicas, with the check for bad ones before it
@@ -190,7 +191,8 @@ class ParameterStepper final : public LockstepStepper {
   std::vector<Report> gather_reports() {
     check_.repair_buffers();
     const std::span<const float> center = policy_.center.values();
-    const Report own = check_.report(0, distance(run_.parameters, 0, center), center, has_changed());
+    const Report own = check_.report(
+        0, [&] { return distance(run_.parameters, 0, center, mean_); }, center, has_changed());
     return run_.world.allgather_value(own, {.name = "sizes of changes"});
   }
 
@@ -229,7 +231,7 @@ class ParameterStepper final : public LockstepStepper {
     check_.require_any_sound(is_sound);
     const std::vector<bool> is_included = contributors(reports, is_sound);
     if (std::ranges::count(is_included, false) == 0) return;
-    run_.parameters.write(0, mean_of(is_included));
+    run_.parameters.write(0, mean_of(is_included), workspace_);
     drop_bad(reports, is_sound);
     check_.repair_buffers();
   }
@@ -247,17 +249,16 @@ class ParameterStepper final : public LockstepStepper {
       replicas.push_back(models->received.data() + i * count);
     const auto lower_peers = std::ranges::lower_bound(peers.from, run_.world.rank()) - peers.from.begin();
     replicas.insert(replicas.begin() + lower_peers, models->own.data());
-    mean_.assign(count, 0.0F);
-    for (const float* const replica : replicas) {
-      for (std::size_t i = 0; i < count; ++i) mean_[i] += replica[i];
-    }
-    if (!base::all_finite(mean_)) throw DivergedAlone(std::string(divergence));
-    simd::divide(mean_, replicas.size());
-    return mean_;
+    const std::span<float> mean = mean_.assign_zeros(count);
+    for (const float* const replica : replicas) workspace_.add(mean, {replica, count});
+    if (!workspace_.all_finite(mean)) throw DivergedAlone(std::string(divergence));
+    workspace_.divide(mean, static_cast<double>(replicas.size()));
+    return mean;
   }
 
-  std::vector<float> payload_;  ///< allocated only if the program asks for it
-  std::vector<float> mean_;
+  Workspace& workspace_;  ///< the host if there is a graph
+  Array<float> payload_;  ///< allocated only if the program asks for it
+  Array<float> mean_;
   std::uint64_t last_own_step_;  ///< the last step in which this rank had data, even if it skipped it
   std::uint64_t last_exchange_;  ///< the last step after which replicas were exchanged
   bool has_stepped_ = false;     ///< whether this rank has taken the current step

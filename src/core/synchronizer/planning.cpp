@@ -15,6 +15,7 @@
 #include "base/error.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/internal.hpp"
+#include "compressed_allreduce/device.hpp"
 #include "membership/download.hpp"
 #include "reducer/buckets.hpp"
 #include "reducer/cost.hpp"
@@ -70,7 +71,8 @@ void measure_link(const Run& run, methods::Job& job) {
   // A short allreduce may send more than the minimum to save rounds, which a codec never does.
   values.resize(std::min(max_count, 2 * values.size()));
   const std::unique_ptr<Codec> bf16 = codecs::make_codec("bf16");
-  FragmentSum sum(run, {0, std::min(values.size(), run.parameters.size())}, bf16.get(), 0);
+  Array<float> unused;
+  FragmentSum sum(run, {0, std::min(values.size(), run.parameters.size())}, bf16.get(), 0, unused);
   seconds = time_of(run, times, [&] {
     sum.start(values, {}, 0);
     sum.wait();
@@ -143,13 +145,15 @@ class Watch {
 class PlanningStepper final : public Stepper {
  public:
   PlanningStepper(Run& run, const methods::PlanningPolicy& policy) : run_(run), policy_(policy) {
+    place("");
+    first_payload_ = Array<float>(run.workspace());
     run.statistics.plan.clear();
     run.votes_for_review = run.is_review_due = false;
   }
 
   std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
     if (!stepper_ && has_data) {
-      first_payload_.resize(Payload::size_for(run_));
+      if (first_payload_.empty()) first_payload_.assign_zeros(Payload::size_for(run_));
       return Request{.wants_gradient = true,
                      .shares_gradient = true,
                      .blocks = true,
@@ -177,14 +181,15 @@ class PlanningStepper final : public Stepper {
     if (!stepper_) {
       choose_first_plan(true);
       stepper_->begin_step(until, true);
-      std::ranges::copy(std::exchange(first_payload_, {}), stepper_->payload().begin());
+      const Array<float> first = std::exchange(first_payload_, Array<float>());
+      first.workspace().copy_and_wait<float>(stepper_->payload().data(), first.span());
     }
     return stepper_->after_gradient(until, is_computed);
   }
 
   void after_update(std::uint64_t until) override { stepper_->after_update(until); }
 
-  std::span<float> payload() override { return stepper_ ? stepper_->payload() : first_payload_; }
+  std::span<float> payload() override { return stepper_ ? stepper_->payload() : first_payload_.span(); }
 
   void ready(std::size_t parameter) override {
     if (stepper_) stepper_->ready(parameter);
@@ -297,6 +302,8 @@ class PlanningStepper final : public Stepper {
       std::array slowest{costs[0]->seconds, costs[1]->seconds, costs[2]->seconds};
       run_.world.allreduce(slowest, Op::max, {.name = "rates of codecs"});
       for (std::size_t i = 0; i < costs.size(); ++i) costs[i]->seconds = slowest[i];
+      // Kernels encode far faster than any link sends.
+      if (run_.may_use_gpu) codec_costs_->int8.seconds = codec_costs_->int4.seconds = 0;
     }
     methods::Job job = *codec_costs_;
     job.parameters = static_cast<double>(run_.parameters.size());
@@ -393,11 +400,18 @@ class PlanningStepper final : public Stepper {
                                    run_.options.reducer.seed, "the plan");
     base::require(phases_.size() == 1 && methods::has<methods::LockstepPolicy>(phases_.front()),
                   "'{}' is not a plan of the method auto; the saved state or the journal is damaged", plan);
+    place(codec);
     run_.codec = codec;
     run_.has_codec_state = run_.has_codec_state || !codec.empty();
     stepper_ = make_stepper(run_, std::get<methods::LockstepPolicy>(phases_.front().policy));
     run_.statistics.plan = plan;
     watch_.emplace(run_, period(), 0);
+  }
+
+  /// A plan whose codec has no kernels computes on the host.
+  void place(std::string_view codec) {
+    const bool uses_gpu = run_.may_use_gpu && compressed_allreduce::has_kernels(codec);
+    run_.options.reducer.stream = uses_gpu ? run_.gpu->stream() : std::nullopt;
   }
 
   std::uint64_t period() const {
@@ -406,7 +420,7 @@ class PlanningStepper final : public Stepper {
 
   Run& run_;
   const methods::PlanningPolicy& policy_;
-  std::vector<float> first_payload_;
+  Array<float> first_payload_;
   std::vector<methods::Phase> phases_;  ///< the only one of the plan
   std::unique_ptr<Stepper> stepper_;    ///< null before the first plan
   std::optional<methods::Job> codec_costs_;

@@ -85,7 +85,7 @@ class RegistryLink {
     const float fraction =
         std::min(1.0F, run_.learning_rate.value_or(0) * static_cast<float>(policy_.proximal));
     run_.parameters.update(run_.parameters.all(), [&](std::size_t first, std::span<float> replica) {
-      methods::move_towards(replica, std::span(pulled_).subspan(first, replica.size()), fraction);
+      workspace::host().move_towards(replica, std::span(pulled_).subspan(first, replica.size()), fraction);
     });
   }
 

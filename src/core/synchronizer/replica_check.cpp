@@ -26,6 +26,8 @@ constexpr double max_ratio = 30;
 constexpr double negligible = 1.0 / 64;
 /// A replica that is dropped this often stays bad, unless it was sound for two periods in between.
 constexpr std::uint8_t max_drops = 3;
+/// Values of the optimizer's state that are checked in an exchange.
+constexpr std::size_t max_sample = 256;
 
 /// Of two middle values, the upper or the lower.
 double median_of(std::vector<double> values, bool is_upper) {
@@ -115,7 +117,11 @@ CommonModel common_model_of(const Run& run, const std::vector<bool>& is_sound, b
 }
 
 ReplicaCheck::ReplicaCheck(Run& run, std::size_t fragments, bool drops)
-    : run_(run), drops_(drops), fragments_(fragments) {}
+    : run_(run),
+      drops_(drops),
+      fragments_(fragments),
+      sample_(run.optimizer.home().stream() ? run.workspace() : workspace::host(), max_sample),
+      sample_check_(sample_.workspace()) {}
 
 void ReplicaCheck::count_step() {
   for (Fragment& fragment : fragments_) ++fragment.steps;
@@ -130,24 +136,30 @@ void ReplicaCheck::set_norm(std::size_t fragment, double norm) {
 }
 
 // One huge gradient makes Adam's second moment infinite, and the replica then stands still for ever. That
-// hits nearly all values, so a sample finds it, and reading all would double the copies from a GPU.
-bool ReplicaCheck::has_frozen_optimizer() const {
-  if (!drops_ || run_.optimizer.size() == 0) return false;
+// hits nearly all values, so a sample finds it.
+void ReplicaCheck::sample_optimizer() {
+  if (!drops_) return;
   std::vector<base::Range> moments;
   for (const Tensors::Entry& entry : run_.optimizer.entries()) {
     if (entry.tensor.role == Tensors::Role::second_moment) moments.push_back(entry.range());
   }
-  if (moments.empty()) return false;
-  constexpr std::size_t max_sample = 256;
+  if (moments.empty()) return;
   const base::Range tensor = moments[base::mix(run_.step) % moments.size()];
-  std::vector<float> sample(std::min(tensor.size(), max_sample));
-  run_.optimizer.read(tensor.first, sample);
+  run_.optimizer.read(tensor.first, sample_.resize(std::min(tensor.size(), max_sample)), sample_.workspace());
+  sample_check_.add(sample_.span());
+}
+
+bool ReplicaCheck::has_frozen_optimizer() {
+  if (!sample_check_.take()) return false;
+  const std::vector<float> sample = sample_.workspace().download(sample_.span());
   return 2 * std::ranges::count_if(sample, [](float value) { return !std::isfinite(value); }) >
          std::ssize(sample);
 }
 
-Report ReplicaCheck::report(std::size_t fragment, double norm, std::span<const float> center,
-                            bool has_data) const {
+Report ReplicaCheck::report(std::size_t fragment, const std::function<double()>& measure,
+                            std::span<const float> center, bool has_data) {
+  sample_optimizer();
+  const double norm = measure();
   constexpr float max_steps = std::numeric_limits<std::uint8_t>::max();
   Report own{.norm = has_frozen_optimizer() ? std::numeric_limits<float>::infinity() : to_float(norm),
              .pace = static_cast<float>(run_.statistics.pace),
@@ -162,7 +174,7 @@ Report ReplicaCheck::report(std::size_t fragment, double norm, std::span<const f
   if (!std::isfinite(own.norm)) {
     own.size = Report::Size::outlier;
   } else if (drops_ && run_.world.size() > 1 && norm > max_ratio * usual) {
-    const double model = norm_of(center);
+    const double model = run_.workspace().norm(center);
     const bool is_comparable = usual > 0 || (model > 0 && norm > max_ratio * model);
     if (norm > negligible * model) own.size = is_comparable ? Report::Size::outlier : Report::Size::unknown;
   }
@@ -254,8 +266,9 @@ void ReplicaCheck::restart() {
   has_bad_buffers_ = run_.buffers.size() > 0;
   std::ranges::fill(fragments_, Fragment{.norm = 0});
   if (run_.optimizer.size() == 0) return;
-  run_.optimizer.update(run_.optimizer.all(),
-                        [](std::size_t, std::span<float> values) { std::ranges::fill(values, 0.0F); });
+  Workspace& home = run_.optimizer.home();
+  run_.optimizer.update(
+      run_.optimizer.all(), [&](std::size_t, std::span<float> values) { home.zero(values); }, home);
   run_.updates = 0;
 }
 

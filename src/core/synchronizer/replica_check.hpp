@@ -2,6 +2,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <functional>
 #include <span>
 #include <vector>
 
@@ -78,8 +79,10 @@ class ReplicaCheck {
   bool lacks_norm(std::size_t fragment) const;
   void set_norm(std::size_t fragment, double norm);
 
-  /// Describes this rank's change, which has this norm. `center` is what it was measured from.
-  Report report(std::size_t fragment, double norm, std::span<const float> center, bool has_data) const;
+  /// Describes this rank's change, whose norm `measure` returns after waiting for Run::workspace(). `center`
+  /// is what that is measured from.
+  Report report(std::size_t fragment, const std::function<double()>& measure, std::span<const float> center,
+                bool has_data);
 
   /// Throws on all ranks if no replica is sound. Collective if it throws.
   void require_any_sound(const std::vector<bool>& is_sound) const;
@@ -110,11 +113,15 @@ class ReplicaCheck {
     float norm = -1;  ///< of this rank's last change; negative if it was never measured
   };
 
-  bool has_frozen_optimizer() const;
+  /// Starts checking a sample of the optimizer's state. The answer of the second function needs a wait.
+  void sample_optimizer();
+  bool has_frozen_optimizer();
 
   Run& run_;
   bool drops_;
   std::vector<Fragment> fragments_;
+  Array<float> sample_;
+  workspace::FiniteCheck sample_check_;
   float usual_norm_ = 0;  ///< of recent exchanges; 0 if there was none
   float recent_drops_ = 0;
   float sound_exchanges_ = 0;     ///< with own steps, since the last drop

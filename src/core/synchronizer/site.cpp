@@ -25,17 +25,21 @@ Site::Site(Membership& members, Communicator& site, std::vector<Synchronizer::Te
            const SyncOptions& options)
     : member_(membership::Member::of(members)),
       options_(checked_for_site(options)),
+      steps_(site.split(0, site.rank())),
+      outcomes_(site.split(0, site.rank())),
+      gpu_(gpu_of_program(steps_, tensors, options_)),
+      workspace_(gpu_ && options_.reducer.stream ? *gpu_ : workspace::host()),
       tensors_(tensors,
                {Tensors::Role::parameter, Tensors::Role::buffer, Tensors::Role::momentum,
                 Tensors::Role::second_moment},
-               options_),
-      steps_(site.split(0, site.rank())),
-      outcomes_(site.split(0, site.rank())),
+               options_, steps_, gpu_.get()),
       elastic_(members, tensors_for_leader(), options_for_leader()),
-      payload_(Payload::size_for(driver().run())) {
+      payload_(workspace_) {
+  payload_.assign_zeros(Payload::size_for(driver().run()));
   outcomes_.set_timeout(0);
   base::Settings settings = settings_of(driver().run());
   settings.emplace_back("tensors with the hash", fmt::format("{:016x}", hash_of_layout(tensors_)));
+  settings.emplace_back("gradients", workspace_.stream() ? "on a GPU" : "in host memory");
   const std::string difference = collectives::difference_between_ranks(steps_, settings);
   if (!difference.empty())
     base::fail<MismatchError>(
@@ -50,9 +54,7 @@ Site::Site(Membership& members, Communicator& site, std::vector<Synchronizer::Te
 std::vector<Synchronizer::Tensor> Site::tensors_for_leader() const {
   std::vector<Synchronizer::Tensor> tensors;
   for (const Tensors::Entry& entry : tensors_.entries()) {
-    base::require(entry.tensor.values.size() == entry.tensor.count || (options_.read && options_.write),
-                  "tensor '{}' has no values; give it some, or set SyncOptions::read and write",
-                  entry.tensor.name);
+    require_accessible(entry, options_);
     tensors.emplace_back(entry.tensor).values = {};
   }
   return tensors;
@@ -61,11 +63,11 @@ std::vector<Synchronizer::Tensor> Site::tensors_for_leader() const {
 SyncOptions Site::options_for_leader() {
   SyncOptions options = options_;
   options.read = [this](std::size_t tensor, std::size_t offset, std::span<float> to) {
-    tensors_.read(tensors_.entries()[tensor].first + offset, to);
+    tensors_.read(tensors_.entries()[tensor].first + offset, to, workspace_);
   };
   options.write = [this](std::size_t tensor, std::size_t offset, std::span<const float> from) {
     const std::size_t first = tensors_.entries()[tensor].first + offset;
-    tensors_.write(first, from);
+    tensors_.write(first, from, workspace_);
     written_.resize(tensors_.entries().size());
     base::Range& range = written_[tensor];
     range = {range.size() > 0 ? std::min(range.first, first) : first,
@@ -103,7 +105,7 @@ void Site::guarded(const Body& body) {
 
 Payload Site::payload() {
   base::require(outcome_.has_request, "there is no gradient without a request; call next() first");
-  return {driver().run(), payload_};
+  return {driver().run(), payload_.span()};
 }
 
 std::span<float> Site::gradient(std::size_t tensor) {
@@ -135,12 +137,20 @@ Rank Site::meet(bool has_data, bool finishes) {
 }
 
 void Site::reduce_gradient(bool has_data, Rank ranks_with_data) {
-  if (!has_data) payload().clear();
-  steps_.allreduce(payload_, Op::sum, driver().run().sum_of("gradients of a site"));
-  if (options_.reducer.op == Op::average) divide(payload().gradients(), ranks_with_data);
-  if (!is_leader()) return;
-  std::ranges::copy(payload().gradients(), driver().payload().gradients().begin());
-  std::ranges::copy(payload().totals(), driver().payload().totals().begin());
+  if (!has_data) workspace_.zero(payload_.span());
+  steps_.allreduce(payload_.span(), Op::sum, driver().run().sum_of("gradients of a site", workspace_));
+  await_gpu();
+  if (options_.reducer.op == Op::average) workspace_.divide(payload().gradients(), ranks_with_data);
+  if (is_leader()) copy(driver().payload(), payload());
+}
+
+void Site::copy(const Payload& to, const Payload& from) {
+  workspace_.copy(to.gradients(), from.gradients());
+  workspace_.copy(to.totals(), from.totals());
+}
+
+void Site::await_gpu() {
+  if (workspace_.stream()) steps_.wait_all();
 }
 
 std::optional<Request> Site::next(std::uint64_t until, bool has_data) {
@@ -199,11 +209,9 @@ void Site::share(const std::optional<Request>& request) {
   if (!outcome_.has_request || open.wants_gradient ||
       (!open.shares_gradient && options_.reducer.op == Op::average))
     return;
-  if (is_leader()) {
-    std::ranges::copy(driver().payload().gradients(), payload().gradients().begin());
-    std::ranges::copy(driver().payload().totals(), payload().totals().begin());
-  }
-  steps_.broadcast(payload_, 0, {.name = "gradients of all sites"});
+  if (is_leader()) copy(payload(), driver().payload());
+  steps_.broadcast(payload_.span(), 0, {.name = "gradients of all sites", .stream = workspace_.stream()});
+  await_gpu();
 }
 
 void Site::share_news() {
@@ -222,7 +230,7 @@ void Site::share_news() {
   std::vector<base::Range> ranges;
   const std::span<const std::uint64_t> written = news.array<std::uint64_t>("written");
   for (std::size_t i = 0; i + 1 < written.size(); i += 2) ranges.push_back({written[i], written[i + 1]});
-  broadcast(steps_, tensors_, ranges, "tensors of a site");
+  broadcast(steps_, tensors_, ranges, "tensors of a site", 0, workspace_);
   if (is_leader()) return;
   plan_ = news.text("plan");
   member_.set_status({.change = news.text("change")});

@@ -86,16 +86,22 @@ class Site : private base::NonCopyable {
   void reduce_gradient(bool has_data, Rank ranks_with_data);
   void share(const std::optional<Request>& request);
   void share_news();
+  /// Copies gradients and totals between the payloads of the site and of the leader's Driver.
+  void copy(const Payload& to, const Payload& from);
+  /// Waits until the collectives of the site have succeeded on the GPU.
+  void await_gpu();
 
   membership::Member& member_;
   const SyncOptions options_;
+  Communicator steps_;                    ///< has the timeout of the site
+  Communicator outcomes_;                 ///< has none
+  const std::unique_ptr<Workspace> gpu_;  ///< see gpu_of_program()
+  Workspace& workspace_;              ///< of the gradients, and of the spans of SyncOptions::read and write
   const Tensors tensors_;             ///< all of them, in the order of the program
-  Communicator steps_;                ///< has the timeout of the site
-  Communicator outcomes_;             ///< has none
   std::vector<base::Range> written_;  ///< for each tensor, on the leader
   std::optional<std::string> unpacked_;
   Elastic elastic_;
-  std::vector<float> payload_;
+  Array<float> payload_;
   Outcome outcome_;
   std::string plan_;
   std::optional<std::pair<std::uint64_t, std::uint64_t>> batch_size_;

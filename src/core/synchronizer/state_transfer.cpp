@@ -30,7 +30,8 @@ struct Summary {
   std::uint64_t counters = 0;     ///< hash of counters_of()
   std::uint64_t center = 0;       ///< hash of its center and outer momentum; 0 without a center
   std::uint64_t downloaded = 0;   ///< the same for those that it has downloaded
-  std::uint64_t is_ending = 0;
+  std::uint32_t is_ending = 0;
+  std::uint32_t may_use_gpu = 0;
 };
 
 std::uint64_t hash_of_center(const State& method) {
@@ -56,7 +57,9 @@ Summary summary_of(const Run& run, const State& state) {
   std::uint64_t hash = base::mix(summary.version) ^ summary.center;
   if (summary.center != 0) {
     const std::span<const float> center = method.array<float>(methods::center_name);
-    if (center.size() == run.parameters.size()) summary.distance = distance(run.parameters, 0, center);
+    Array<float> unused;
+    if (center.size() == run.parameters.size())
+      summary.distance = distance(run.parameters, 0, center, unused);
   }
   if (method.contains(plan_name)) hash = base::hash_string(method.text(plan_name), hash);
   if (summary.ranks_differ == 0) {
@@ -138,7 +141,8 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   own_summary.counters = base::hash_of(own_counters);
   own_summary.downloaded = hash_of_center(arrival.downloaded);
   own_summary.is_ending = arrival.is_ending ? 1 : 0;
-  if (!arrival.last_merge.record.empty()) own_summary.version_of_record = arrival.last_merge.from_version;
+  own_summary.may_use_gpu = run.may_use_gpu ? 1 : 0;
+  if (arrival.last_merge.record) own_summary.version_of_record = arrival.last_merge.from_version;
   std::vector<Summary> all = world.allgather_value(own_summary, {.name = "state: summary"});
   const auto source = static_cast<Rank>(&choose_source(all) - all.data());
   const Summary newest = all[static_cast<std::size_t>(source)];
@@ -151,8 +155,8 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
     return each.center != 0 && each.version == newest.version_of_record;
   };
   if (std::ranges::any_of(all, lacks_last_merge)) {
-    std::string record =
-        collectives::broadcast_string(world, world.rank() == source ? arrival.last_merge.record : "", source);
+    std::string record = collectives::broadcast_string(
+        world, world.rank() == source ? arrival.last_merge.record() : "", source);
     if (lacks_last_merge(own_summary)) {
       downloaded = center_after(std::move(record), own_center, run.parameters.size());
       own_summary.downloaded = hash_of_center(downloaded);
@@ -178,7 +182,8 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   const State counters =
       counters_differ ? collectives::broadcast_state(world, own_counters, source) : own_counters;
 
-  Transfer transfer{.is_ending = any([](const Summary& each) { return each.is_ending != 0; })};
+  Transfer transfer{.is_ending = any([](const Summary& each) { return each.is_ending != 0; }),
+                    .all_may_use_gpu = std::ranges::all_of(all, &Summary::may_use_gpu)};
   Received received;
   if (any(needs_state)) {
     for (const auto& [name, value] : own_center.entries()) {

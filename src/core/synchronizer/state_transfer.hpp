@@ -17,6 +17,7 @@ struct Arrival {
 struct Transfer {
   std::uint64_t sent_bytes = 0;  ///< by this rank, on communicators other than Run::world
   bool is_ending = false;        ///< on any rank
+  bool all_may_use_gpu = false;
 };
 
 /// Brings the ranks of a new generation to one state of the run. `own`, from Driver::save_portable(), and

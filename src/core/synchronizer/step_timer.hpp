@@ -28,6 +28,15 @@ class StepTimer {
     if (last_steps_.size() > remembered_steps) last_steps_.pop_front();
   }
 
+  /// A GPU has needed this much longer than the host for the steps since the last such call.
+  void add_backlog(Seconds time) {
+    computed_ += time;
+    const std::uint64_t steps = steps_ - std::exchange(steps_at_backlog_, steps_);
+    if (steps == 0) open_step_ += time;
+    for (std::size_t i = 0; i < steps && i < last_steps_.size(); ++i)
+      last_steps_[last_steps_.size() - 1 - i] += time / static_cast<double>(steps);
+  }
+
   void add_waiting(Seconds time) { waited_ += time; }
 
   std::uint64_t steps() const { return steps_; }
@@ -49,6 +58,7 @@ class StepTimer {
   static constexpr std::size_t remembered_steps = 9;
 
   std::uint64_t steps_ = 0;
+  std::uint64_t steps_at_backlog_ = 0;
   Seconds computed_{0};
   Seconds waited_{0};
   Seconds open_step_{0};

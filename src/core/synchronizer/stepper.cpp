@@ -25,16 +25,18 @@ SyncOptions with_codec_of_method(SyncOptions options) {
 
 }  // namespace
 
-Run::Run(Communicator& communicator, const GpuStaging& program, bool elastic)
+Run::Run(Communicator& communicator, std::span<const Synchronizer::Tensor> tensors, const SyncOptions& given,
+         bool elastic)
     : world(communicator),
-      options(with_codec_of_method(program.options())),
-      parameters(program.tensors(), {Tensors::Role::parameter}, options),
-      buffers(program.tensors(), {Tensors::Role::buffer}, options),
-      optimizer(program.tensors(), {Tensors::Role::momentum, Tensors::Role::second_moment}, options),
-      may_round(program.may_round_parameters()),
+      gpu(gpu_of_program(communicator, tensors, given)),
+      options(with_codec_of_method(given)),
+      parameters(tensors, {Tensors::Role::parameter}, options, world, gpu.get()),
+      buffers(tensors, {Tensors::Role::buffer}, options, world, gpu.get()),
+      optimizer(tensors, {Tensors::Role::momentum, Tensors::Role::second_moment}, options, world, gpu.get()),
       is_elastic(elastic),
       clock(collectives::state_of(communicator).runtime().progress->scheduler()),
       trace(collectives::state_of(communicator).trace()),
+      last_sum(gpu ? *gpu : workspace::host()),
       codec(options.reducer.codec),
       has_codec_state(!codec.empty()),
       global_samples(static_cast<std::uint64_t>(communicator.size())) {}
@@ -46,6 +48,11 @@ void Run::journal(std::string_view line) const {
 void Run::check(const std::function<void()>& body) const {
   if (is_elastic && world.size() > 1) return body();
   collectives::agreed(world, body);
+}
+
+void Run::add_up(std::span<float> values, std::string_view name, Op op) const {
+  world.allreduce(values, op, sum_of(name, workspace()));
+  if (options.reducer.stream) world.wait_all();
 }
 
 float Run::batch_fraction() const {
@@ -66,15 +73,17 @@ void Run::count_exchange(std::optional<double> staleness, std::optional<double> 
 
 std::optional<double> Run::distance_to(std::span<const float> reference, std::size_t first) const {
   if (!options.measures_distance) return {};
-  return relative_distance(parameters, first, reference);
+  Array<float> scratch(workspace());
+  const double norm = workspace().norm(reference);
+  return norm > 0 ? distance(parameters, first, reference, scratch) / norm : 0;
 }
 
 void Payload::seal(Control control) const {
-  std::ranges::copy(control.values(), values_.last(Control::size).begin());
+  if (!run_.options.reducer.stream) std::ranges::copy(control.values(), values_.last(Control::size).begin());
   if (run_.options.reducer.op != Op::average) return;
   const std::size_t shards = run_.options.reducer.shards;
   const auto divisor = shards > 0 ? static_cast<float>(shards) : static_cast<float>(run_.world.size());
-  for (float& value : values_.subspan(run_.parameters.size())) value *= divisor;
+  run_.workspace().scale(values_.subspan(run_.parameters.size()), divisor);
 }
 
 Control Payload::control() const {
@@ -84,18 +93,16 @@ Control Payload::control() const {
 }
 
 void Payload::clear() const {
-  std::ranges::fill(values_, 0.0F);
+  run_.workspace().zero(values_);
 }
 
 void Payload::scale_for_own_step() const {
   if (run_.options.reducer.op != Op::sum) return;
-  const auto ranks = static_cast<float>(run_.world.size());
-  for (float& value : gradients()) value *= ranks;
+  run_.workspace().scale(gradients(), static_cast<float>(run_.world.size()));
 }
 
 void Payload::scale_for_fraction(float fraction) const {
-  if (fraction <= 0) return;
-  for (float& value : gradients()) value /= fraction;
+  if (fraction > 0) run_.workspace().divide(gradients(), static_cast<double>(fraction));
 }
 
 std::unique_ptr<Reducer> make_gradient_reducer(const Run& run, Communicator& communicator) {
@@ -123,9 +130,8 @@ void erase_codecs(State& state) {
   state.erase(fmt::format("{}{}", method_prefix, method_codecs_prefix));
 }
 
-void save_arrays(State& state, std::span<const methods::StateArray> arrays) {
-  for (const methods::StateArray& array : arrays)
-    state.set_array(array.name, std::vector(array.values.begin(), array.values.end()));
+void save_arrays(State& state, std::span<const methods::StateArray> arrays, Workspace& where) {
+  for (const methods::StateArray& array : arrays) state.set_array(array.name, where.download(array.values));
 }
 
 void load_arrays(const Run& run, const State& state, std::span<const methods::StateArray> arrays) {
@@ -138,17 +144,17 @@ void load_arrays(const Run& run, const State& state, std::span<const methods::St
 }
 
 void save_center(State& state, methods::Center& center) {
-  save_arrays(state, center.state());
+  save_arrays(state, center.state(), center.workspace());
   if (const std::span<const bfloat16> velocity = center.automatic_velocity(); !velocity.empty())
-    state.set_array(automatic_velocity_name, std::vector(velocity.begin(), velocity.end()));
+    state.set_array(automatic_velocity_name, center.workspace().download(velocity));
 }
 
 void load_center(const State& state, methods::Center& center) {
   for (const methods::StateArray& array : center.state()) {
-    if (state.contains(array.name)) load_array(state, array.name, array.values);
+    if (state.contains(array.name)) load_array(state, array.name, array.values, center.workspace());
   }
   if (center.is_automatic() && state.contains(automatic_velocity_name))
-    load_array(state, automatic_velocity_name, center.automatic_velocity());
+    load_array(state, automatic_velocity_name, center.automatic_velocity(), center.workspace());
 }
 
 State center_in(const State& method) {
@@ -168,9 +174,11 @@ void scale_momentum(const Run& run, float factor) {
   for (const Tensors::Entry& entry : run.optimizer.entries()) {
     // Steps are divided by a second moment, so they would become far too large if it shrank.
     if (entry.tensor.role != Tensors::Role::momentum) continue;
-    run.optimizer.update(entry.range(), [factor](std::size_t, std::span<float> values) {
-      for (float& value : values) value = factor == 0 ? 0 : value * factor;
-    });
+    Workspace& home = *entry.home;
+    const auto scale = [&](std::size_t, std::span<float> values) {
+      factor == 0 ? home.zero(values) : home.scale(values, factor);
+    };
+    run.optimizer.update(entry.range(), scale, home);
   }
 }
 

@@ -1,6 +1,5 @@
 #pragma once
 
-#include <algorithm>
 #include <cstdint>
 #include <functional>
 #include <memory>
@@ -16,7 +15,6 @@
 #include "base/scheduler.hpp"
 #include "base/trace.hpp"
 #include "methods/policies/policy.hpp"
-#include "synchronizer/gpu_staging.hpp"
 #include "synchronizer/replay.hpp"
 #include "synchronizer/step_timer.hpp"
 #include "synchronizer/tensors.hpp"
@@ -40,13 +38,17 @@ struct ExchangeStart {
 /// The last exchange that a rank of an elastic run has merged, for ranks on which it has failed; see
 /// catch_up.hpp.
 struct LastMerge {
-  std::uint64_t from_version = 0;  ///< Run::version before it
-  std::string record = {};         ///< empty if none was kept
+  std::uint64_t from_version = 0;            ///< Run::version before it
+  std::function<std::string()> record = {};  ///< null if none was kept
 };
 
 /// What the steppers of one Synchronizer share, and hand on from phase to phase.
 struct Run : private base::NonCopyable {
-  Run(Communicator& communicator, const GpuStaging& program, bool elastic);
+  Run(Communicator& communicator, std::span<const Synchronizer::Tensor> tensors, const SyncOptions& given,
+      bool elastic);
+
+  /// Where the current stepper has its arrays and computes. It is the same on all ranks.
+  Workspace& workspace() const { return options.reducer.stream ? *gpu : workspace::host(); }
 
   /// Passes a line to the journal, on rank 0.
   void journal(std::string_view line) const;
@@ -54,7 +56,12 @@ struct Run : private base::NonCopyable {
   float batch_fraction() const;
 
   /// The options of an allreduce whose result becomes a part of the model, so that its order matters.
-  CallOptions sum_of(std::string_view name) const { return {.name = name, .order = options.reducer.order}; }
+  CallOptions sum_of(std::string_view name, const Workspace& where = workspace::host()) const {
+    return {.name = name, .order = options.reducer.order, .stream = where.stream()};
+  }
+
+  /// Adds up an array in workspace() over all ranks, and waits until that has succeeded. Collective.
+  void add_up(std::span<float> values, std::string_view name, Op op = Op::sum) const;
 
   /// Runs a check that may fail on some ranks only. A fixed group agrees on the outcome, which is collective.
   /// A generation spares that round trip: the rank that fails leaves, and the others go on.
@@ -68,16 +75,17 @@ struct Run : private base::NonCopyable {
   void count_exchange(std::optional<double> staleness, std::optional<double> distance,
                       std::optional<ExchangeStart> delayed = {});
   /// Returns the distance of the parameters from `first` on to `reference`, if SyncOptions::measures_distance
-  /// is set.
+  /// is set. `reference` is in workspace().
   std::optional<double> distance_to(std::span<const float> reference, std::size_t first = 0) const;
 
   Communicator& world;
-  SyncOptions options;  ///< has a stream only if the steppers keep gradients on the GPU
+  const std::unique_ptr<Workspace> gpu;  ///< see gpu_of_program()
+  SyncOptions options;                   ///< has a stream only while workspace() is the GPU
+  /// Whether all ranks can compute on their GPUs, if the codec has kernels.
+  bool may_use_gpu = false;
   const Tensors parameters;
   const Tensors buffers;
   const Tensors optimizer;  ///< momentum and second moments
-  /// True if parameters are stored through SyncOptions::write, which may round them, for example to bf16.
-  const bool may_round;
   /// Whether `world` is a generation of an elastic run. Ranks then communicate only in steps and to finish.
   const bool is_elastic;
   base::Scheduler& clock;    ///< that of `world`
@@ -97,6 +105,7 @@ struct Run : private base::NonCopyable {
   /// checkpoints with different histories.
   std::uint64_t version = 0;
   LastMerge last_merge;
+  Array<float> last_sum;  ///< on a GPU, what that needs for its record
   /// The step at which the current phase or the planned run ends. Steppers get an `until` capped at it.
   std::uint64_t boundary = Synchronizer::forever;
   std::string codec;     ///< that of the options, or of the current plan
@@ -134,7 +143,7 @@ static_assert(sizeof(Control) == Control::size * sizeof(float));
 /// Control.
 class Payload {
  public:
-  /// `values` has size_for(run) elements.
+  /// `values` has size_for(run) elements. The functions that access them need them in Run::workspace().
   Payload(const Run& run, std::span<float> values) : run_(run), values_(values) {}
 
   static std::size_t size_for(const Run& run) {
@@ -146,6 +155,7 @@ class Payload {
   std::span<float> totals() const { return values_.subspan(run_.parameters.size(), run_.options.totals); }
 
   /// Completes the payload before it is reduced. Totals and control are sums even if gradients are averaged.
+  /// On a GPU it leaves the control out, which must be announced instead.
   void seal(Control control) const;
   Control control() const;
   void clear() const;
@@ -189,16 +199,18 @@ inline constexpr std::string_view fragments_prefix = "fragment/";
 /// Removes the codec states from a result of Driver::save_portable(), or from a rank's own entries.
 void erase_codecs(State& state);
 /// Adds copies of arrays to a state.
-void save_arrays(State& state, std::span<const methods::StateArray> arrays);
+void save_arrays(State& state, std::span<const methods::StateArray> arrays,
+                 Workspace& where = workspace::host());
 
 /// Throws InvalidArgument if the array is missing or has another size.
 template <class T>
-void load_array(const State& state, std::string_view name, std::span<T> to) {
+void load_array(const State& state, std::string_view name, std::span<T> to,
+                Workspace& where = workspace::host()) {
   const std::span<const T> values = state.array<T>(name);
   base::require(values.size() == to.size(),
                 "the saved state of the method has {} values for '{}'; expected {}", values.size(), name,
                 to.size());
-  std::ranges::copy(values, to.begin());
+  where.copy_and_wait(to.data(), values);
 }
 
 /// Loads those of `arrays` that the state has; that of another method may lack them. Collective: all ranks

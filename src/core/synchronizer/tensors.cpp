@@ -6,9 +6,10 @@
 #include <cmath>
 #include <utility>
 
-#include "base/finite.hpp"
 #include "base/random.hpp"
 #include "codecs/loops/select.hpp"
+#include "collectives/communicator/state.hpp"
+#include "compressed_allreduce/device.hpp"
 #include "simd/simd.hpp"
 
 namespace tutti::synchronizer {
@@ -17,6 +18,8 @@ namespace {
 /// Elements that are staged at once for SyncOptions::read and write: few enough to stay in the cache, and
 /// enough to hide the cost of a call into Python.
 constexpr std::size_t staged_elements = std::size_t{1} << 18U;
+/// The same if they are on a GPU, where it must hide a launch or a wait.
+constexpr std::size_t staged_elements_of_gpu = std::size_t{1} << 22U;
 /// Elements in one collective of the functions below, which bounds their memory.
 constexpr std::size_t sent_elements = std::size_t{1} << 24U;
 
@@ -31,29 +34,70 @@ void for_each_chunk(std::span<const base::Range> ranges, const Visit& visit) {
 
 /// Runs a collective in place on the ranges, in chunks.
 template <class Collective>
-void exchange_ranges(const Tensors& tensors, std::span<const base::Range> ranges,
-                     const Collective& collective) {
-  std::vector<float> chunk;
+void exchange_ranges(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
+                     Workspace& where, const Collective& collective) {
+  Array<float> chunk(where);
   for_each_chunk(ranges, [&](base::Range range) {
-    chunk.resize(range.size());
-    tensors.read(range.first, chunk);
-    collective(std::span(chunk));
-    tensors.write(range.first, chunk);
+    tensors.read(range.first, chunk.resize(range.size()), where);
+    collective(chunk.span());
+    if (where.stream()) world.wait_all();
+    tensors.write(range.first, chunk.span(), where);
   });
+}
+
+bool is_on_gpu(Communicator& world, const Synchronizer::Tensor& tensor) {
+  return collectives::state_of(world).is_device_memory(
+      {static_cast<const std::byte*>(tensor.values.data), tensor.values.count});
+}
+
+std::byte* address_of(const Tensors::Entry& entry, std::size_t offset) {
+  return static_cast<std::byte*>(entry.tensor.values.data) + offset * size_of(entry.tensor.values.type);
+}
+
+/// Returns some elements of a tensor if they are fp32 in memory, and otherwise none.
+std::span<float> floats_of(const Tensors::Entry& entry, std::size_t offset, std::size_t count) {
+  if (entry.has_callbacks() || entry.tensor.values.type != DType::f32) return {};
+  return {reinterpret_cast<float*>(address_of(entry, offset)), count};
 }
 
 }  // namespace
 
+std::unique_ptr<Workspace> gpu_of_program(Communicator& world, std::span<const Synchronizer::Tensor> tensors,
+                                          const SyncOptions& options) {
+  collectives::state_of(world).check_open("Synchronizer");  // CUDA does not survive a fork
+  const ReducerOptions& reducer = options.reducer;
+  if (!reducer.stream &&
+      std::ranges::none_of(tensors, [&](const auto& each) { return is_on_gpu(world, each); }))
+    return nullptr;
+  try {
+    return compressed_allreduce::make_gpu_workspace(world, "a Synchronizer", reducer.stream.value_or(nullptr),
+                                                    reducer.allocate);
+  } catch (const InvalidArgument&) {
+    return nullptr;
+  }
+}
+
 Tensors::Tensors(std::span<const Synchronizer::Tensor> all, std::initializer_list<Role> roles,
-                 const SyncOptions& options)
-    : options_(options) {
+                 const SyncOptions& options, Communicator& world, Workspace* gpu)
+    : options_(options), gpu_(gpu) {
+  std::size_t largest = 0;
   for (std::size_t index = 0; index < all.size(); ++index) {
     if (std::ranges::count(roles, all[index].role) == 0) continue;
     Entry entry{.tensor = all[index], .index = index, .first = size_};
-    if (!entry.tensor.values.empty()) entry.tensor.count = entry.tensor.values.size();
+    if (entry.tensor.values.count > 0) entry.tensor.count = entry.tensor.values.count;
+    const bool is_there = gpu != nullptr && (entry.has_callbacks() ? options.reducer.stream.has_value()
+                                                                   : is_on_gpu(world, entry.tensor));
+    entry.home = is_there ? gpu : &workspace::host();
     size_ += entry.tensor.count;
+    largest = std::max(largest, entry.tensor.count);
     entries_.push_back(std::move(entry));
   }
+  if (gpu != nullptr) staged_on_gpu_ = Array<float>(*gpu, std::min(largest, staged_elements_of_gpu));
+}
+
+Workspace& Tensors::home() const {
+  const auto is_there = [&](const Entry& entry) { return entry.home == gpu_ || entry.tensor.count == 0; };
+  return gpu_ != nullptr && std::ranges::all_of(entries_, is_there) ? *gpu_ : workspace::host();
 }
 
 std::size_t Tensors::entry_at(std::size_t element) const {
@@ -73,13 +117,39 @@ void Tensors::for_each_part(base::Range range, const Visit& visit) const {
   }
 }
 
-void Tensors::read(std::size_t first, std::span<float> to) const {
+template <class Visit>
+void Tensors::for_each_staged(const Entry& entry, std::size_t count, Workspace& where,
+                              const Visit& visit) const {
+  const std::size_t chunk = entry.home == gpu_ || &where == gpu_ ? staged_elements_of_gpu : staged_elements;
+  Array<float> on_host;
+  Array<float>& staged = &where == gpu_ ? staged_on_gpu_ : on_host;
+  for (std::size_t at = 0; at < count; at += chunk) visit(at, staged.resize(std::min(chunk, count - at)));
+}
+
+void Tensors::load(const Entry& entry, std::size_t offset, std::span<float> to) const {
+  if (entry.has_callbacks()) return options_.read(entry.index, offset, to);
+  if (entry.tensor.values.type == DType::f32)
+    return entry.home->copy(to, floats_of(entry, offset, to.size()));
+  entry.home->convert({to.data()}, {address_of(entry, offset), entry.tensor.values.type}, to.size());
+}
+
+void Tensors::store(const Entry& entry, std::size_t offset, std::span<const float> from) const {
+  if (entry.has_callbacks()) return options_.write(entry.index, offset, from);
+  if (entry.tensor.values.type == DType::f32)
+    return entry.home->copy(floats_of(entry, offset, from.size()), from);
+  entry.home->convert({address_of(entry, offset), entry.tensor.values.type}, {from.data()}, from.size());
+}
+
+void Tensors::read(std::size_t first, std::span<float> to, Workspace& where) const {
   for_each_part({first, first + to.size()}, [&](const Entry& entry, std::size_t offset, std::size_t count) {
     const std::span<float> part = to.subspan(entry.first + offset - first, count);
-    if (entry.tensor.values.empty())
-      options_.read(entry.index, offset, part);
-    else
-      std::ranges::copy(entry.tensor.values.subspan(offset, count), part.begin());
+    if (entry.home == &where) return load(entry, offset, part);
+    if (const std::span<const float> values = floats_of(entry, offset, count); !values.empty())
+      return gpu_->copy_and_wait(part.data(), values);
+    for_each_staged(entry, count, *entry.home, [&](std::size_t at, std::span<float> staged) {
+      load(entry, offset + at, staged);
+      gpu_->copy_and_wait<float>(part.data() + at, staged);
+    });
   });
 }
 
@@ -89,36 +159,39 @@ std::vector<float> Tensors::read_all() const {
   return values;
 }
 
-void Tensors::write(std::size_t first, std::span<const float> from) const {
+void Tensors::write(std::size_t first, std::span<const float> from, Workspace& where) const {
   for_each_part({first, first + from.size()}, [&](const Entry& entry, std::size_t offset, std::size_t count) {
     const std::span<const float> part = from.subspan(entry.first + offset - first, count);
-    if (entry.tensor.values.empty())
-      options_.write(entry.index, offset, part);
-    else
-      std::ranges::copy(part, entry.tensor.values.subspan(offset).begin());
+    if (entry.home == &where) return store(entry, offset, part);
+    if (const std::span<float> values = floats_of(entry, offset, count); !values.empty())
+      return gpu_->copy_and_wait(values.data(), part);
+    for_each_staged(entry, count, *entry.home, [&](std::size_t at, std::span<float> staged) {
+      gpu_->copy_and_wait(staged.data(), part.subspan(at, staged.size()));
+      store(entry, offset + at, staged);
+    });
   });
 }
 
-void Tensors::visit_chunks(base::Range range, const Visitor& visit, bool stores) const {
-  std::vector<float> staged;
+void Tensors::visit_chunks(base::Range range, const Visitor& visit, Workspace& where, bool stores) const {
   for_each_part(range, [&](const Entry& entry, std::size_t offset, std::size_t count) {
-    if (!entry.tensor.values.empty())
-      return visit(entry.first + offset, entry.tensor.values.subspan(offset, count));
-    for (std::size_t at = offset; at < offset + count; at += staged_elements) {
-      staged.resize(std::min(staged_elements, offset + count - at));
-      options_.read(entry.index, at, staged);
-      visit(entry.first + at, staged);
-      if (stores) options_.write(entry.index, at, staged);
-    }
+    const std::size_t first = entry.first + offset;
+    if (const std::span<float> values = floats_of(entry, offset, count);
+        !values.empty() && entry.home == &where)
+      return visit(first, values);
+    for_each_staged(entry, count, where, [&](std::size_t at, std::span<float> staged) {
+      read(first + at, staged, where);
+      visit(first + at, staged);
+      if (stores) write(first + at, staged, where);
+    });
   });
 }
 
-void Tensors::inspect(base::Range range, const Visitor& visit) const {
-  visit_chunks(range, visit, false);
+void Tensors::inspect(base::Range range, const Visitor& visit, Workspace& where) const {
+  visit_chunks(range, visit, where, false);
 }
 
-void Tensors::update(base::Range range, const Visitor& visit) const {
-  visit_chunks(range, visit, true);
+void Tensors::update(base::Range range, const Visitor& visit, Workspace& where) const {
+  visit_chunks(range, visit, where, true);
 }
 
 std::vector<std::uint64_t> Tensors::hashes() const {
@@ -150,14 +223,14 @@ std::vector<base::Range> differing_ranges(Communicator& world, const Tensors& te
 }
 
 void average(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
-             const CallOptions& options) {
-  exchange_ranges(tensors, ranges,
+             const CallOptions& options, Workspace& where) {
+  exchange_ranges(world, tensors, ranges, where,
                   [&](std::span<float> chunk) { world.allreduce(chunk, Op::average, options); });
 }
 
 void average_of_some(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
                      const CallOptions& options, bool is_included, Rank count) {
-  exchange_ranges(tensors, ranges, [&](std::span<float> chunk) {
+  exchange_ranges(world, tensors, ranges, workspace::host(), [&](std::span<float> chunk) {
     if (!is_included) std::ranges::fill(chunk, 0.0F);
     world.allreduce(chunk, Op::sum, options);
     simd::divide(chunk, static_cast<std::uint64_t>(count));
@@ -165,9 +238,10 @@ void average_of_some(Communicator& world, const Tensors& tensors, std::span<cons
 }
 
 void broadcast(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
-               std::string_view name, Rank root) {
-  exchange_ranges(tensors, ranges,
-                  [&](std::span<float> chunk) { world.broadcast(chunk, root, {.name = name}); });
+               std::string_view name, Rank root, Workspace& where) {
+  exchange_ranges(world, tensors, ranges, where, [&](std::span<float> chunk) {
+    world.broadcast(chunk, root, {.name = name, .stream = where.stream()});
+  });
 }
 
 void broadcast_to_copies(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
@@ -181,21 +255,21 @@ void broadcast_to_copies(Communicator& world, const Tensors& tensors, std::span<
 }
 
 bool is_finite(const Tensors& tensors) {
-  bool finite = true;
-  tensors.inspect(tensors.all(),
-                  [&](std::size_t, std::span<float> values) { finite = finite && base::all_finite(values); });
-  return finite;
+  Workspace& home = tensors.home();
+  workspace::FiniteCheck check(home);
+  tensors.inspect(
+      tensors.all(), [&](std::size_t, std::span<float> values) { check.add(values); }, home);
+  home.wait();
+  return !check.take();
 }
 
-void divide(std::span<float> values, double divisor) {
-  for (float& value : values) value /= static_cast<float>(divisor);
-}
-
-double norm_of(std::span<const float> values) {
-  return std::sqrt(codecs::loops::sum_of_squares(values.data(), values.size()));
-}
-
-double distance(const Tensors& tensors, std::size_t first, std::span<const float> reference) {
+double distance(const Tensors& tensors, std::size_t first, std::span<const float> reference,
+                Array<float>& scratch) {
+  if (Workspace& gpu = scratch.workspace(); gpu.stream()) {
+    tensors.read(first, scratch.resize(reference.size()), gpu);
+    gpu.add(scratch.span(), reference, -1);
+    return gpu.norm(scratch.span());
+  }
   constexpr std::size_t block = 4096;  // stays in the cache
   std::array<float, block> differences;
   double sum = 0;
@@ -208,11 +282,6 @@ double distance(const Tensors& tensors, std::size_t first, std::span<const float
     }
   });
   return std::sqrt(sum);
-}
-
-double relative_distance(const Tensors& tensors, std::size_t first, std::span<const float> reference) {
-  const double norm = norm_of(reference);
-  return norm > 0 ? distance(tensors, first, reference) / norm : 0;
 }
 
 std::uint64_t hash_values(std::span<const float> values, std::uint64_t hash) {

@@ -3,16 +3,30 @@
 #include <cstddef>
 #include <cstdint>
 #include <functional>
+#include <memory>
 #include <span>
 #include <vector>
 
 #include "base/range.hpp"
 #include "tutti/synchronizer.hpp"
+#include "workspace/workspace.hpp"
 
 namespace tutti::synchronizer {
 
-/// Some tensors of the program, addressed as one flat array of fp32 values. It hides whether they are in host
-/// memory or behind SyncOptions::read and write.
+using workspace::Array;
+using workspace::Workspace;
+
+/// Returns the workspace in which a program has its gradients or some of its tensors, or null if all is in
+/// host memory. Without ReducerOptions::stream, it has the default stream. `world` must outlive it. It is
+/// also null if there is a stream but no GPU, which checked_phases() reports.
+std::unique_ptr<Workspace> gpu_of_program(Communicator& world, std::span<const Synchronizer::Tensor> tensors,
+                                          const SyncOptions& options);
+
+/// Some tensors of the program, addressed as one flat array of fp32 values. It hides their types, and whether
+/// they are in host memory, on a GPU or behind SyncOptions::read and write.
+///
+/// The caller's arrays are in the workspace `where`, which is the host or the program's GPU. Values cross
+/// PCIe, and the host waits for that, only if a tensor is in the other one.
 class Tensors {
  public:
   using Role = Synchronizer::Role;
@@ -21,13 +35,20 @@ class Tensors {
     Synchronizer::Tensor tensor;  ///< its `count` is always set
     std::size_t index = 0;        ///< in the list of the program
     std::size_t first = 0;        ///< offset in the flat array
+    Workspace* home = nullptr;    ///< where its values are, or the spans of `read` and `write`
 
     base::Range range() const { return {first, first + tensor.count}; }
+
+    bool has_callbacks() const { return tensor.values.count < tensor.count; }
   };
 
-  /// Selects the tensors with these roles. `options` must outlive this object.
+  /// Selects the tensors with these roles. `gpu` is the result of gpu_of_program(). It and `options` must
+  /// outlive this object.
   Tensors(std::span<const Synchronizer::Tensor> all, std::initializer_list<Role> roles,
-          const SyncOptions& options);
+          const SyncOptions& options, Communicator& world, Workspace* gpu);
+
+  /// The GPU if all elements are there, and otherwise the host.
+  Workspace& home() const;
 
   std::span<const Entry> entries() const { return entries_; }
 
@@ -39,16 +60,16 @@ class Tensors {
   std::size_t entry_at(std::size_t element) const;
 
   /// Copies to.size() elements, from element `first` on.
-  void read(std::size_t first, std::span<float> to) const;
+  void read(std::size_t first, std::span<float> to, Workspace& where = workspace::host()) const;
   std::vector<float> read_all() const;
-  void write(std::size_t first, std::span<const float> from) const;
+  void write(std::size_t first, std::span<const float> from, Workspace& where = workspace::host()) const;
 
   /// Receives consecutive elements, and the offset of the first one in the flat array.
   using Visitor = std::function<void(std::size_t first, std::span<float> values)>;
   /// Passes a range to `visit`, in chunks, so that no copy of a whole tensor is needed.
-  void inspect(base::Range range, const Visitor& visit) const;
+  void inspect(base::Range range, const Visitor& visit, Workspace& where = workspace::host()) const;
   /// Like inspect(), but writes back what `visit` has changed.
-  void update(base::Range range, const Visitor& visit) const;
+  void update(base::Range range, const Visitor& visit, Workspace& where = workspace::host()) const;
 
   /// Returns a hash of the values of each tensor.
   std::vector<std::uint64_t> hashes() const;
@@ -56,9 +77,17 @@ class Tensors {
  private:
   template <class Visit>
   void for_each_part(base::Range range, const Visit& visit) const;
-  void visit_chunks(base::Range range, const Visitor& visit, bool stores) const;
+  void visit_chunks(base::Range range, const Visitor& visit, Workspace& where, bool stores) const;
+  /// These two access a part of a tensor through an array in its own workspace.
+  void load(const Entry& entry, std::size_t offset, std::span<float> to) const;
+  void store(const Entry& entry, std::size_t offset, std::span<const float> from) const;
+  /// Calls visit(offset in the part, array) with arrays in the workspace `where` that cover `count` elements.
+  template <class Visit>
+  void for_each_staged(const Entry& entry, std::size_t count, Workspace& where, const Visit& visit) const;
 
   const SyncOptions& options_;
+  Workspace* gpu_;
+  mutable Array<float> staged_on_gpu_;  ///< it stays, since freeing GPU memory waits for the whole device
   std::vector<Entry> entries_;
   std::size_t size_ = 0;
 };
@@ -75,15 +104,16 @@ struct TensorValues {
 /// Returns the ranges of the tensors whose values differ between ranks. Only hashes are sent. Collective.
 std::vector<base::Range> differing_ranges(Communicator& world, const Tensors& tensors);
 
-/// Replaces ranges by their mean over all ranks, with the bits of one allreduce of the whole. Collective.
+/// Replaces ranges by their mean over all ranks, with the bits of one allreduce of the whole. It runs in the
+/// workspace `where`. Collective.
 void average(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
-             const CallOptions& options);
+             const CallOptions& options, Workspace& where = workspace::host());
 /// Does the same over the `count` ranks that are included. Collective.
 void average_of_some(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
                      const CallOptions& options, bool is_included, Rank count);
 /// Replaces ranges by the values of `root`. Collective.
 void broadcast(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
-               std::string_view name, Rank root = 0);
+               std::string_view name, Rank root = 0, Workspace& where = workspace::host());
 
 /// Like broadcast(), but the other ranks leave their tensors alone, and append what they receive
 /// to `received`. Collective.
@@ -93,15 +123,10 @@ void broadcast_to_copies(Communicator& world, const Tensors& tensors, std::span<
 /// Whether no value of the tensors is infinite or NaN.
 bool is_finite(const Tensors& tensors);
 
-/// Divides each value by `divisor`, rounded to fp32.
-void divide(std::span<float> values, double divisor);
-
-/// Returns the Euclidean norm. It has the same bits on all processors.
-double norm_of(std::span<const float> values);
-/// Returns |values - reference| for the values from element `first` on.
-double distance(const Tensors& tensors, std::size_t first, std::span<const float> reference);
-/// Returns |values - reference| / |reference| for the values from element `first` on.
-double relative_distance(const Tensors& tensors, std::size_t first, std::span<const float> reference);
+/// Returns |values - reference| for the values from element `first` on. `reference` is in the workspace of
+/// `scratch`, which only a GPU uses.
+double distance(const Tensors& tensors, std::size_t first, std::span<const float> reference,
+                Array<float>& scratch);
 
 /// Adds the bits of some values to a hash.
 std::uint64_t hash_values(std::span<const float> values, std::uint64_t hash);

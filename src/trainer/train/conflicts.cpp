@@ -75,7 +75,7 @@ constexpr std::array conflicts{
     Conflict{any_label, from_feed, feed_decides},
     Conflict{any_ignore, from_feed, feed_decides},
     Conflict{is_elastic, any_layout, state_of_one_rank},
-    Conflict{is_elastic, on_gpu, "elastic runs have no communicator for GPUs"},
+    Conflict{is_elastic, on_gpu, "a newcomer cannot get the model from a GPU"},
     Conflict{is_elastic, any_partition, fixed_ranks},
     Conflict{is_elastic, from_feed, fixed_ranks},
     Conflict{is_elastic, any_replay, fixed_ranks},

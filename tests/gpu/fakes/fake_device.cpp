@@ -11,6 +11,7 @@
 #include "cuda/kernels/dispatch.hpp"
 #include "cuda/kernels/lowrank.hpp"
 #include "cuda/kernels/topk.hpp"
+#include "cuda/kernels/workspace.hpp"
 #include "gpu/fakes/fake_memory.hpp"
 #include "gpu/simt/simt.hpp"
 #include "model/cuda/kernel_api.hpp"
@@ -83,6 +84,19 @@ class FakeDevice::Kernels final : public cuda::KernelApi, public model_cuda::Mod
 
   void copy_many(std::span<const simd::Copy> copies, float factor, cuda::Stream stream) override {
     check(cuda::dispatch_copies(Launch{fake_, stream}, copies, factor));
+  }
+
+  void apply_formula(const workspace::Elementwise& operation, cuda::Stream stream) override {
+    check(Launch{fake_, stream}.operator()<cuda::ApplyFormula>(operation));
+  }
+
+  void sum_squares(std::span<const float> values, double* totals, cuda::Stream stream) override {
+    check(Launch{fake_, stream}.operator()<cuda::SumSquares>({values.data(), values.size(), totals}));
+  }
+
+  void mark_non_finite(std::span<const float> values, std::uint32_t* mark, std::uint32_t label,
+                       cuda::Stream stream) override {
+    check(Launch{fake_, stream}.operator()<cuda::MarkNonFinite>({values.data(), values.size(), mark, label}));
   }
 
   void take_entries(std::span<const cuda::TopK> calls, cuda::Stream stream) override {
@@ -340,6 +354,11 @@ bool FakeDevice::done(cuda::Event handle) {
 
 void FakeDevice::copy(void* to, const void* from, std::size_t bytes, cuda::Stream where) {
   count_call("cudaMemcpyAsync");
+  if ((place(to).device < 0) != (place(from).device < 0)) {
+    pcie_bytes_ += bytes;
+    if (place(to).kind == cuda::MemoryKind::host || place(from).kind == cuda::MemoryKind::host)
+      pageable_bytes_ += bytes;
+  }
   enqueue(where, [=] {
     std::memcpy(to, from, bytes);
     return true;
@@ -367,6 +386,12 @@ Seconds FakeDevice::time(cuda::Stream stream, const std::function<void()>& work)
   work();
   synchronize(stream);
   return clock.now() - begin;
+}
+
+void FakeDevice::catch_up() {
+  const std::scoped_lock lock(mutex_);
+  for (std::optional<Opened> opened; step(opened);) {
+  }
 }
 
 void FakeDevice::finish() {

@@ -85,6 +85,8 @@ class FakeDevice final : public cuda::DeviceApi {
   /// Returns the device or pinned memory that contains the address, with the size that was requested for it.
   /// It is empty for other addresses.
   std::span<std::byte> allocation_of(const void* memory) const;
+  /// Does all work that waits for nothing.
+  void catch_up();
   /// Waits for all streams.
   void finish();
   /// Returns the number of allocated bytes. It is 0 after everything was freed.
@@ -99,6 +101,11 @@ class FakeDevice final : public cuda::DeviceApi {
 
   /// Returns how often the host has waited for a stream.
   std::uint64_t synchronizations() const { return synchronizations_; }
+
+  /// Returns the bytes of all copies between host and device, and of those whose host memory was not pinned.
+  std::uint64_t pcie_bytes() const { return pcie_bytes_; }
+
+  std::uint64_t pageable_bytes() const { return pageable_bytes_; }
 
   /// Returns the devices on which CUDA would have created a context: those that were selected, or were
   /// current during a call.
@@ -143,6 +150,8 @@ class FakeDevice final : public cuda::DeviceApi {
   std::uint64_t launches_ = 0;
   std::atomic<std::uint64_t> releases_ = 0;
   std::atomic<std::uint64_t> synchronizations_ = 0;
+  std::atomic<std::uint64_t> pcie_bytes_ = 0;
+  std::atomic<std::uint64_t> pageable_bytes_ = 0;
   std::map<std::uint64_t, int> current_;  ///< device that each thread has selected
   std::set<int> contexts_;
   unsigned opened_ = 0;

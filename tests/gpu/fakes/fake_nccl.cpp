@@ -11,6 +11,7 @@
 #include <cstring>
 #include <deque>
 #include <functional>
+#include <optional>
 #include <random>
 #include <set>
 #include <utility>
@@ -106,14 +107,15 @@ struct FakeNccl::Comm {
   std::string name;
   Rank rank = 0;
   Rank ranks = 0;
-  /// One for each ordered pair. The connection of rank 0 to itself counts the ranks that have joined.
+  /// One for each ordered pair. The connection of rank 0 to itself counts the ranks that have joined,
+  /// and says whether one has failed to.
   std::span<Connection> connections;
   std::atomic<std::thread::id> user;
-  bool is_blocking = false;
   std::atomic<bool> aborted{false};
-  std::shared_ptr<Kernel> unlaunched;
   std::string failure;
-  unsigned polls = 0;
+  std::uint64_t launched = 0;
+  std::uint64_t ended = 0;  ///< kernels; guarded by the device
+  std::atomic<bool> is_connecting{false};
 
   ~Comm() { munmap(connections.data(), connections.size_bytes()); }
 
@@ -148,6 +150,7 @@ class FakeNccl::Kernel {
 
   const cuda::Stream stream;
   bool hangs = false;
+  std::uint64_t number = 0;  ///< the kernels of a communicator run in this order, whatever their streams
 
   /// Adds a transfer to the last phase, unless that has a computation.
   void transfer(bool sends, Rank peer, const void* data, std::size_t bytes) {
@@ -220,11 +223,12 @@ class FakeNccl::Kernel {
 
   /// Runs on the device. `running` is the kernel that occupies it. Returns whether this one has ended.
   bool run(const Kernel*& running) {
-    if (running != nullptr && running != this) return false;
+    if ((running != nullptr && running != this) || comm_->ended != number) return false;
     const bool is_aborted = comm_->aborted;
     if (is_aborted && running == this && !hangs) send_without_waiting();
     const bool has_ended = is_aborted || (!hangs && advance());
     running = has_ended ? nullptr : this;
+    if (has_ended) ++comm_->ended;
     return has_ended;
   }
 
@@ -278,8 +282,7 @@ cuda::NcclId FakeNccl::make_id() {
   return id;
 }
 
-cuda::NcclComm FakeNccl::join(const cuda::NcclId& id, Rank rank, Rank ranks, bool is_blocking) {
-  if (options_.fail_join) throw SystemError("ncclCommInitRank: injected failure");
+cuda::NcclComm FakeNccl::join(const cuda::NcclId& id, Rank rank, Rank ranks) {
   const std::string name = reinterpret_cast<const char*>(id.data());
   const auto pairs = static_cast<std::size_t>(ranks) * static_cast<std::size_t>(ranks);
   const int file = shm_open(name.c_str(), O_RDWR | O_CREAT, 0600);
@@ -293,18 +296,14 @@ cuda::NcclComm FakeNccl::join(const cuda::NcclId& id, Rank rank, Rank ranks, boo
   comm->rank = rank;
   comm->ranks = ranks;
   comm->connections = {static_cast<Connection*>(memory), pairs};
+  std::atomic<bool>& has_failed = comm->connections.front().has_sender;
+  if (options_.fail_join) has_failed = true;
   if (++comm->joined() == static_cast<std::uint64_t>(ranks)) shm_unlink(name.c_str());
-  comm->is_blocking = is_blocking;
-  {
-    const std::scoped_lock lock(mutex_);
-    comms_.push_back(comm);
-  }
-  block(*comm);
-  return comm.get();
-}
-
-void FakeNccl::block(Comm& comm) {
-  while (comm.is_blocking && state(&comm) == in_progress) std::this_thread::yield();
+  if (options_.fail_join) throw SystemError("ncclCommInitRank: injected failure");
+  while (comm->joined() < static_cast<std::uint64_t>(ranks) || has_failed)
+    std::this_thread::sleep_for(has_failed ? Seconds(1) : Seconds(100e-6));
+  const std::scoped_lock lock(mutex_);
+  return comms_.emplace_back(comm).get();
 }
 
 std::shared_ptr<FakeNccl::Comm> FakeNccl::find(cuda::NcclComm handle) const {
@@ -316,25 +315,26 @@ std::shared_ptr<FakeNccl::Comm> FakeNccl::find(cuda::NcclComm handle) const {
 
 std::string FakeNccl::state(cuda::NcclComm handle) {
   const Use use(find(handle));
-  Comm& comm = *use.comm;
-  if (!comm.failure.empty()) return comm.failure;
-  if (comm.joined() < static_cast<std::uint64_t>(comm.ranks)) return in_progress;
-  if (!comm.unlaunched) return {};
-  if (!comm.unlaunched->connect() || ++comm.polls % 3 != 0) return in_progress;
-  std::this_thread::yield();  // a launch takes time, in which another thread could come
-  const std::shared_ptr<Kernel> kernel = std::exchange(comm.unlaunched, nullptr);
-  device_->enqueue(kernel->stream, [kernel, running = running_] { return kernel->run(*running); });
-  return {};
+  return use.comm->failure;
 }
 
 void FakeNccl::abort(cuda::NcclComm handle) noexcept {
-  const Use use(find(handle));
-  use.comm->aborted = true;
-  use.comm->unlaunched.reset();  // it owns the communicator
-  shm_unlink(use.comm->name.c_str());
+  const std::shared_ptr<Comm> comm = find(handle);
+  std::optional<Use> use;
+  if (!comm->is_connecting) use.emplace(comm);
+  comm->aborted = true;
+  shm_unlink(comm->name.c_str());
   device_->finish();
   const std::scoped_lock lock(mutex_);
-  std::erase(comms_, use.comm);
+  std::erase(comms_, comm);
+}
+
+Rank FakeNccl::rank_in(cuda::NcclComm comm) const {
+  return find(comm)->rank;
+}
+
+Rank FakeNccl::ranks_of(cuda::NcclComm comm) const {
+  return find(comm)->ranks;
 }
 
 std::size_t FakeNccl::joined() const {
@@ -367,11 +367,21 @@ void FakeNccl::group_end() {
   const bool fails = options_.fail_at != 0 && groups_ >= options_.fail_at;
   if (fails) group.use->comm->failure = "remote process exited or there was a network error (injected)";
   group.kernel->hangs = fails || groups_ == options_.hang_at;
-  const std::shared_ptr<Comm> comm = group.use->comm;
-  comm->unlaunched = group.kernel;
-  group.use.reset();
+  const bool never_connects = groups_ == options_.block_at;
+  traffic_.launchers.push_back(std::this_thread::get_id());
   lock.unlock();
-  block(*comm);
+  const std::shared_ptr<Comm> owner = group.use->comm;
+  Comm& comm = *owner;
+  while (never_connects || !group.kernel->connect()) {
+    comm.is_connecting = true;
+    if (comm.aborted) throw SystemError("ncclGroupEnd: the communicator was aborted");
+    std::this_thread::sleep_for(Seconds(50e-6));
+  }
+  group.kernel->number = comm.launched++;
+  device_->enqueue(group.kernel->stream,
+                   [kernel = group.kernel, running = running_] { return kernel->run(*running); });
+  group.use.reset();
+  comm.is_connecting = false;
 }
 
 template <class Add>
@@ -390,8 +400,6 @@ void FakeNccl::in_group(cuda::NcclComm handle, cuda::Stream stream, const Add& a
       group.use = std::make_shared<Use>(comm);
       group.kernel = std::make_shared<Kernel>(comm, stream);
     }
-    if (comm->unlaunched || comm->joined() < static_cast<std::uint64_t>(comm->ranks))
-      misuse("a call while the communicator is in progress");
     if (group.use->comm != comm || group.kernel->stream != stream)
       misuse("this simulation has one communicator and one stream for each group");
     add(*group.kernel, *comm);

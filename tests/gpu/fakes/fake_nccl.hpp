@@ -23,25 +23,30 @@ struct FakeNcclOptions {
   std::uint64_t hang_at = 0;
   /// The group whose first call throws. 0: none.
   std::uint64_t throw_at = 0;
+  /// The group that waits for its connections until it is aborted. 0: none.
+  std::uint64_t block_at = 0;
 };
 
 /// Simulates NCCL between threads or processes of one host, through shared memory. It
 /// does what NCCL's user guide and source allow that is worst for a caller:
 ///
-/// - A group reaches its stream only during later calls of state(). The first use of a connection stays in
-///   progress until the peer uses it too.
+/// - join() waits for all ranks, and the first use of a connection until the peer uses it too. If one rank
+/// fails
+///   to join, the others wait forever.
 /// - The GPU runs one NCCL kernel at a time, so communicators that are launched in different orders deadlock.
 /// - Collectives run in a ring and compute in the element type. An average of floating-point numbers
 ///   multiplies each contribution first, and minimum and maximum drop NaN.
 /// - abort() waits for the whole device. An aborted kernel stops waiting, and sends what it has.
-/// - What NCCL leaves undefined ends the process: two threads in one communicator, a call on a communicator
-///   that is gone or still in progress, and different sizes at the two ends of a connection.
+/// - What NCCL leaves undefined ends the process: two threads in one communicator, unless one aborts it while
+///   the other waits for a peer; a call on a communicator that is gone; and different sizes at the two ends
+///   of a connection.
 class FakeNccl final : public cuda::NcclApi {
  public:
   /// What this rank has asked for.
   struct Traffic {
     std::map<Rank, std::uint64_t> sent;  ///< bytes of send(), by peer
     std::uint64_t collectives = 0;
+    std::vector<std::thread::id> launchers;  ///< the thread of each group
   };
 
   explicit FakeNccl(std::shared_ptr<FakeDevice> device, const FakeNcclOptions& options = {});
@@ -50,7 +55,7 @@ class FakeNccl final : public cuda::NcclApi {
   std::string version() override { return options_.version; }
 
   cuda::NcclId make_id() override;
-  cuda::NcclComm join(const cuda::NcclId& id, Rank rank, Rank ranks, bool is_blocking) override;
+  cuda::NcclComm join(const cuda::NcclId& id, Rank rank, Rank ranks) override;
   std::string state(cuda::NcclComm comm) override;
   void abort(cuda::NcclComm comm) noexcept override;
   void group_start() override;
@@ -70,6 +75,8 @@ class FakeNccl final : public cuda::NcclApi {
   void receive(void* data, std::size_t count, DType type, Rank peer, cuda::NcclComm comm,
                cuda::Stream stream) override;
 
+  Rank rank_in(cuda::NcclComm comm) const;
+  Rank ranks_of(cuda::NcclComm comm) const;
   /// Returns the number of communicators that have not been destroyed.
   std::size_t joined() const;
   /// Returns the number of threads that are between group_start() and group_end().
@@ -90,8 +97,6 @@ class FakeNccl final : public cuda::NcclApi {
   };
 
   std::shared_ptr<Comm> find(cuda::NcclComm handle) const;
-  /// Waits while a blocking communicator is in progress.
-  void block(Comm& comm);
   /// Calls add(kernel) with the kernel of the open group, or of one for this call alone.
   template <class Add>
   void in_group(cuda::NcclComm handle, cuda::Stream stream, const Add& add);

@@ -32,7 +32,9 @@ struct Setup {
     options.devices = [this, direct](Rank rank) {
       const auto r = static_cast<std::size_t>(rank);
       devices[r]->use(devices[r]->first_device());  // this is the thread of the rank
-      return cuda::make_devices(devices[r], nccls[r], nccls[r] ? "" : "not in this test", direct);
+      return cuda::make_devices(
+          devices[r], nccls[r], nccls[r] ? "" : "not in this test",
+          direct ? cuda::Transfers::also_cuda_aware_mpi : cuda::Transfers::host_messages);
     };
   }
 

@@ -5,8 +5,8 @@
 namespace tutti::cuda {
 
 CudaSystem open_system() {
-  const auto& [device, nccl] = fakes::process_devices();
-  return {.api = device, .nccl = nccl};
+  const fakes::ProcessDevices& devices = fakes::process_devices();
+  return {.api = devices.device, .nccl = devices.nccl};
 }
 
 }  // namespace tutti::cuda

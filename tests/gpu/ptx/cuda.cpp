@@ -1,4 +1,4 @@
-// Stands in for libcuda.so.1, the driver, of which tutti calls one function.
+// Stands in for libcuda.so.1, the driver, of which tutti calls one function, and PyTorch three.
 #pragma GCC visibility push(default)
 #include <cuda.h>
 #pragma GCC visibility pop
@@ -26,3 +26,22 @@ extern "C" CUresult cuPointerGetAttributes(unsigned count, CUpointer_attribute* 
   }
   return CUDA_SUCCESS;
 }
+
+// NOLINTBEGIN(readability-identifier-naming,readability-inconsistent-declaration-parameter-name)
+extern "C" CUresult cuDevicePrimaryCtxGetState(CUdevice /*device*/, unsigned* flags, int* is_active) {
+  *flags = 0;
+  *is_active = 1;
+  return CUDA_SUCCESS;
+}
+
+extern "C" CUresult cuCtxGetCurrent(CUcontext* context) {
+  *context = reinterpret_cast<CUcontext>(context);  // anything but null
+  return CUDA_SUCCESS;
+}
+
+extern "C" CUresult cuGetErrorString(CUresult /*error*/, const char** text) {
+  *text = "tests/gpu/ptx does not implement this function of the driver";
+  return CUDA_SUCCESS;
+}
+
+// NOLINTEND(readability-identifier-naming,readability-inconsistent-declaration-parameter-name)

@@ -3,7 +3,10 @@
 //
 // To add a function, define it below with api_call(). If tutti calls one that is missing here, the linker
 // takes the real runtime as well, and reports the functions of this file as duplicates.
+#pragma GCC visibility push(default)
 #include <cuda_runtime_api.h>
+#pragma GCC visibility pop
+
 #include <fmt/format.h>
 
 #include <atomic>
@@ -11,6 +14,7 @@
 #include <memory>
 #include <mutex>
 #include <string>
+#include <string_view>
 #include <thread>
 #include <utility>
 
@@ -32,8 +36,8 @@ fakes::FakeDevice& device() {
 
 /// Host stubs register their kernels during static initialization, so this cannot be a global variable.
 Program& program() {
-  static Program kernels;
-  return kernels;
+  static Program* const kernels = new Program;  // a thread may run kernels while the process exits
+  return *kernels;
 }
 
 /// The first fault of a kernel. It is sticky: no later kernel runs, and all later calls fail.
@@ -79,11 +83,11 @@ cudaError_t api_call(const Body& body) {
 thread_local cudaStreamCaptureMode capture_mode = cudaStreamCaptureModeGlobal;
 
 /// Like api_call(), for a function that CUDA forbids while another thread captures a graph. Here it acts as
-/// if one always did.
+/// if one always did, unless PyTorch makes calls too.
 template <class Body>
 cudaError_t unsafe_call(const Body& body) {
   return api_call([&] {
-    if (capture_mode == cudaStreamCaptureModeGlobal)
+    if (capture_mode == cudaStreamCaptureModeGlobal && !serves_pytorch())
       throw SystemError("this call would end the graph capture of another thread");
     body();
   });
@@ -130,12 +134,20 @@ void launch_kernel(const void* stub, const CallConfiguration& call, void** argum
 
 }  // namespace
 
+bool serves_pytorch() {
+  return fakes::process_devices().serves_pytorch;
+}
+
 cuda::Place place_of(const void* address) {
   return device().place(address);
 }
 
 cuda::NcclApi& simulated_nccl() {
   return *fakes::process_devices().nccl;
+}
+
+Rank rank_in(cuda::NcclComm comm) {
+  return fakes::process_devices().nccl->rank_in(comm);
 }
 
 std::span<std::byte> allocation_of(const void* address) {
@@ -168,6 +180,7 @@ struct CUevent_st {
 };
 
 // NOLINTBEGIN(readability-identifier-naming,bugprone-reserved-identifier): these are the names of CUDA
+#pragma GCC visibility push(default)
 extern "C" {
 
 // The functions that nvcc's generated code calls. The PTX in the fat binary is compressed, so it is not used.
@@ -183,7 +196,7 @@ void __cudaUnregisterFatBinary(void** /*handle*/) {}
 void __cudaRegisterFunction(void** /*handle*/, const char* stub, char* /*device_function*/, const char* name,
                             int /*thread_limit*/, uint3* /*thread*/, uint3* /*block*/, dim3* /*block_size*/,
                             dim3* /*grid_size*/, int* /*warp_size*/) {
-  ptx::program().add_stub(stub, name);
+  if (std::string_view(name).find("tutti") != std::string_view::npos) ptx::program().add_stub(stub, name);
 }
 
 unsigned __cudaPushCallConfiguration(dim3 grid, dim3 block, size_t shared_bytes, cudaStream_t stream) {
@@ -257,12 +270,14 @@ cudaError_t cudaDeviceGetPCIBusId(char* text, int size, int number) {
 
 cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int number) {
   *properties = {};
+  properties->major = 8;
+  properties->totalGlobalMem = fakes::FakeOptions().limit;
   return api_call([&] {
     ("PTX interpreter on " + device().describe(number)).copy(properties->name, sizeof properties->name - 1);
   });
 }
 
-// Memory. cudaPointerGetAttributes is left out on purpose: it creates a context, so tutti must not use it.
+// Memory. cudaPointerGetAttributes creates a context, so tutti must not use it, and only pytorch.cpp has it.
 
 cudaError_t cudaMalloc(void** memory, size_t bytes) {
   return unsafe_call([&] { *memory = device().allocate(bytes); });
@@ -283,8 +298,10 @@ cudaError_t cudaFreeHost(void* memory) {
 cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t bytes, cudaMemcpyKind kind,
                             cudaStream_t stream) {
   return api_call([&] {
-    if (kind != cudaMemcpyDefault) throw SystemError("tests/gpu/ptx implements only cudaMemcpyDefault");
     device().copy(to, from, bytes, stream);
+    // Only PyTorch names a direction. Unlike tutti, it relies on CUDA to finish with pageable memory at once.
+    if (kind == cudaMemcpyHostToDevice && device().place(from).kind == cuda::MemoryKind::host)
+      device().synchronize(stream);
   });
 }
 
@@ -371,4 +388,5 @@ cudaError_t cudaEventElapsedTime(float* milliseconds, cudaEvent_t begin, cudaEve
 }
 
 }  // extern "C"
+#pragma GCC visibility pop
 // NOLINTEND(readability-identifier-naming,bugprone-reserved-identifier)

@@ -12,6 +12,10 @@
 namespace tutti::ptx {
 
 [[gnu::visibility("default")]] cuda::NcclApi& simulated_nccl();
+[[gnu::visibility("default")]] Rank rank_in(cuda::NcclComm comm);
+
+/// Whether the stand-ins were preloaded under PyTorch; see pytorch.cpp.
+[[gnu::visibility("default")]] bool serves_pytorch();
 
 [[gnu::visibility("default")]] cuda::Place place_of(const void* address);
 

@@ -18,13 +18,12 @@ namespace {
 
 thread_local std::string last_message;
 
-/// Calls `body` with the simulated NCCL. Returns `on_success`, or an error whose message ncclGetLastError()
-/// returns.
+/// Calls `body` with the simulated NCCL. ncclGetLastError() returns the message of an error.
 template <class Body>
-ncclResult_t forward(const Body& body, ncclResult_t on_success = ncclSuccess) {
+ncclResult_t forward(const Body& body) {
   try {
     body(ptx::simulated_nccl());
-    return on_success;
+    return ncclSuccess;
   } catch (const std::exception& error) {
     last_message = error.what();
     return ncclInvalidUsage;
@@ -84,25 +83,23 @@ ncclResult_t ncclGetUniqueId(ncclUniqueId* id) {
 
 ncclResult_t ncclCommInitRankConfig(ncclComm_t* comm, int ranks, ncclUniqueId id, int rank,
                                     ncclConfig_t* config) {
-  const auto join = [&](cuda::NcclApi& nccl) {
+  return forward([&](cuda::NcclApi& nccl) {
+    if (config->blocking == 0)
+      throw std::invalid_argument("tests/gpu/ptx implements only blocking communicators");
     cuda::NcclId bytes;
     std::memcpy(bytes.data(), &id, sizeof id);
-    *comm = static_cast<ncclComm_t>(nccl.join(bytes, rank, ranks, config->blocking != 0));
-  };
-  return forward(join, config->blocking != 0 ? ncclSuccess : ncclInProgress);
+    *comm = static_cast<ncclComm_t>(nccl.join(bytes, rank, ranks));
+  });
 }
 
 ncclResult_t ncclCommGetAsyncError(ncclComm_t comm, ncclResult_t* result) {
+  *result = ncclSuccess;
+  if (ptx::serves_pytorch()) return ncclSuccess;  // its watchdog asks while another thread makes a call
   return forward([&](cuda::NcclApi& nccl) {
     const std::string state = nccl.state(comm);
-    if (state.empty()) {
-      *result = ncclSuccess;
-    } else if (state == "in progress") {
-      *result = ncclInProgress;
-    } else {
-      *result = ncclRemoteError;
-      last_message = state;
-    }
+    if (state.empty()) return;
+    *result = ncclRemoteError;
+    last_message = state;
   });
 }
 
@@ -115,7 +112,7 @@ ncclResult_t ncclGroupStart() {
 }
 
 ncclResult_t ncclGroupEnd() {
-  return forward([](cuda::NcclApi& nccl) { nccl.group_end(); }, ncclInProgress);
+  return forward([](cuda::NcclApi& nccl) { nccl.group_end(); });
 }
 
 ncclResult_t ncclAllReduce(const void* in, void* out, size_t count, ncclDataType_t type, ncclRedOp_t op,
@@ -146,7 +143,8 @@ ncclResult_t ncclAllGather(const void* in, void* out, size_t count, ncclDataType
 ncclResult_t ncclBroadcast(const void* in, void* out, size_t count, ncclDataType_t type, int root,
                            ncclComm_t comm, cudaStream_t stream) {
   return forward([&](cuda::NcclApi& nccl) {
-    if (in != out) throw std::invalid_argument("tests/gpu/ptx implements ncclBroadcast only in place");
+    if (in != out && ptx::rank_in(comm) == root)
+      ptx::enqueue_kernel(stream, [=] { std::memcpy(out, in, count * size_of(to_dtype(type))); });
     nccl.broadcast(out, count, to_dtype(type), root, comm, stream);
   });
 }

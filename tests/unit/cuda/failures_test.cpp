@@ -202,25 +202,43 @@ TEST_CASE("no call is launched behind one that has failed before its launch") {
   }
 }
 
-TEST_CASE("the caller and the progress thread never use NCCL together, and each stays on its own GPU") {
+TEST_CASE("the caller's thread launches NCCL before a call returns, also if a rank is late") {
+  const Order order = GENERATE(Order::any, Order::canonical);
   Setup setup(3, true, 1);
   setup.options.background_thread = true;
+  setup.options.faults.delay_turns = 40;
   run_local(3, setup.options, [&](Communicator& world) {
     DeviceArray<std::int32_t> values(setup, world, std::vector(64, 1));
+    fakes::FakeNccl& nccl = *setup.nccls[static_cast<std::size_t>(world.rank())];
     for (int step = 0; step < 10; ++step) {
       std::vector<Work> works;
-      for (std::size_t i = 0; i < 8; ++i)
-        works.push_back(
-            world.allreduce_async(values.span().subspan(8 * i, 8), Op::sum, {.stream = values.stream()}));
-      // Without help from this thread, the progress thread must launch them all.
-      const auto& nccl = setup.nccls[static_cast<std::size_t>(world.rank())];
-      for (std::uint64_t seen = 0; step == 9 && seen < 81; std::this_thread::yield())
-        seen += nccl->take_traffic().collectives;
+      for (std::size_t i = 0; i < 8; ++i) {
+        works.push_back(world.allreduce_async(values.span().subspan(8 * i, 8), Op::sum,
+                                              {.order = order, .stream = values.stream()}));
+        const std::vector<std::thread::id> launchers = nccl.take_traffic().launchers;
+        expect(!launchers.empty(), "the call has returned before its launch");
+        const bool is_own =
+            std::ranges::count(launchers, std::this_thread::get_id()) == std::ssize(launchers);
+        expect(is_own || (step == 0 && i == 0), "another thread has launched call {} of step {}", i, step);
+      }
     }
     world.wait_all();
-    expect(values.get() == std::vector(64, 59049), "wrong sums");
+    expect(nccl.take_traffic().launchers.empty() && values.get() == std::vector(64, 59049), "wrong sums");
   });
   for (Rank rank = 0; rank < 3; ++rank) CHECK(setup.device(rank).contexts() == std::set{rank});
+}
+
+TEST_CASE("a call that waits for a new connection of NCCL keeps its time limit, and notices a failed rank") {
+  const bool has_timeout = GENERATE(false, true);
+  Setup setup(2, true, 1, {.block_at = 3});
+  const auto errors = local_errors(2, setup.options, [&](Communicator& world) {
+    DeviceArray<float> values(setup, world, std::vector(100, 1.0F));
+    world.allreduce(values.span(), Op::sum);
+    world.set_timeout(has_timeout || world.rank() == 1 ? 0.2 : 0);
+    world.allreduce(values.span(), Op::sum, {.name = "connects", .order = Order::canonical});
+  });
+  for (const std::string& error : errors) CHECK_THAT(error, ContainsSubstring("'connects'"));
+  for (const auto& nccl : setup.nccls) CHECK(nccl->joined() == 0);
 }
 
 TEST_CASE("calls through host memory and through NCCL do not wait for each other in a cycle") {
@@ -268,16 +286,16 @@ TEST_CASE(
   }
 }
 
-TEST_CASE("an asynchronous call that needs new connections returns before a late rank has made it") {
+TEST_CASE("an asynchronous call by messages returns before a late rank has made it") {
   Setup setup(3, true, 1);
   setup.options.core.timeout = Seconds(0);
   std::atomic<bool> has_returned = false;
   run_local(3, setup.options, [&](Communicator& world) {
     DeviceArray<float> values(setup, world, std::vector(100, 1.0F));
-    values.allreduce(world).wait();  // connects only the ring
+    values.allreduce(world).wait();
     world.wait_all();
     if (world.rank() == 2) wait_for_flag(has_returned);
-    Work work = values.allreduce(world, Op::sum, {.order = Order::canonical});
+    Work work = values.allreduce(world, Op::sum, {.algorithm = "mpi"});
     if (world.rank() == 0) has_returned = true;
     work.wait();
     world.wait_all();
@@ -439,7 +457,7 @@ TEST_CASE("calls of several communicators on one GPU are launched in the order o
   }
 }
 
-TEST_CASE("a communicator can be aborted and destroyed while another one hangs on the same GPU") {
+TEST_CASE("a communicator can fail and be destroyed while another one hangs on the same GPU") {
   Setup setup(2, true, 1, {.hang_at = 5});
   const auto errors = local_errors(2, setup.options, [&](Communicator& world) {
     DeviceArray<float> a(setup, world, std::vector(50, 1.0F));
@@ -448,12 +466,10 @@ TEST_CASE("a communicator can be aborted and destroyed while another one hangs o
       Communicator other = world.split(0);
       world.allreduce(a.span(), Op::sum);
       other.allreduce(b.span(), Op::sum);
-      world.set_timeout(0.3);
+      world.set_timeout(2);
       a.allreduce(world, Op::sum, {.name = "hangs"}).wait();
-      Work later = b.allreduce(other);
-      for (int i = 0; i < 1000; ++i) later.test();
-      other.abort();
-      expect(throws<PeerLostError>([&] { other.wait_all(); }), "the abort has not ended the later call");
+      other.set_timeout(0.05);
+      expect(throws<Error>([&] { b.allreduce(other).wait(); }), "the later call was launched");
     }
     world.wait_all();
   });

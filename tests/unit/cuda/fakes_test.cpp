@@ -96,49 +96,15 @@ TEST_CASE("addresses are recognized as device memory, and allocations are limite
   device.release(memory);
 }
 
-TEST_CASE("a kernel that is started during a call of NCCL reads wrong data") {
-  const auto run = [](bool settles) {
-    const auto device = std::make_shared<FakeDevice>();
-    fakes::FakeNccl nccl(device);
-    cuda::NcclComm comm = nccl.join(nccl.make_id(), 0, 1, false);
-    while (!nccl.state(comm).empty()) {
-    }
-    std::byte* const memory = device->allocate(8);
-    std::byte* const host = device->allocate_pinned(4);
-    cuda::Stream stream = device->create_stream();
-    device->fill(memory, 5, 4, stream);
-    device->fill(memory + 4, 0, 4, stream);
-    nccl.all_reduce(memory, memory + 4, 1, DType::u32, Op::sum, comm, stream);
-    while (settles && !nccl.state(comm).empty()) {
-    }
-    device->copy(host, memory + 4, 4, stream);
-    while (!nccl.state(comm).empty()) {
-    }
-    device->synchronize(stream);
-    const int value = std::to_integer<int>(host[0]);
-    device->release(memory);
-    device->release_pinned(host);
-    device->destroy_stream(stream);
-    nccl.abort(comm);
-    return value;
-  };
-  CHECK(run(true) == 5);
-  CHECK(run(false) == 0);
-}
-
 TEST_CASE("the simulated NCCL ends the process on what the real one leaves undefined") {
   const auto device = std::make_shared<FakeDevice>();
   fakes::FakeNccl nccl(device);
-  cuda::NcclComm comm = nccl.join(nccl.make_id(), 0, 1, false);
+  cuda::NcclComm comm = nccl.join(nccl.make_id(), 0, 1);
   std::byte* const memory = device->allocate(8);
   const auto call = [&] { nccl.all_reduce(memory, memory, 1, DType::u32, Op::sum, comm, nullptr); };
   const std::function<void()> misuses[] = {[&] {
                                              nccl.abort(comm);
                                              nccl.state(comm);
-                                           },
-                                           [&] {
-                                             call();
-                                             call();
                                            },
                                            [&] {
                                              nccl.group_start();

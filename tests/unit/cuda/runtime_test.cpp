@@ -26,7 +26,7 @@ TEST_CASE("NCCL is loaded with all functions or gives a reason, and needs a devi
   if (!nccl) return;
   CHECK(nccl->version().starts_with("2."));
   if (cuda::query().devices > 0) return;
-  CHECK_THROWS_AS(nccl->join(nccl->make_id(), 0, 1, false), SystemError);
+  CHECK_THROWS_AS(nccl->join(nccl->make_id(), 0, 1), SystemError);
 }
 
 TEST_CASE("cuBLAS without a device is an error") {

@@ -1,11 +1,21 @@
 // Tests a Synchronizer whose parameters and gradients are on a GPU. It must do what one on the host does.
 #include "tutti/synchronizer.hpp"
 
+#include <atomic>
+#include <future>
 #include <numeric>
+#include <regex>
 
+#include "collectives/communicator/common_errors.hpp"
+#include "collectives/communicator/state.hpp"
+#include "gpu/fakes/process_devices.hpp"
 #include "support/catch.hpp"
+#include "support/folder.hpp"
+#include "support/shapes.hpp"
+#include "synchronizer/replay.hpp"
 #include "unit/cuda/device_array.hpp"
 #include "unit/cuda/reducer_runs.hpp"
+#include "workspace/workspace.hpp"
 
 using namespace tutti;
 using fakes::DeviceArray;
@@ -13,80 +23,404 @@ using fakes::expect;
 
 namespace {
 
-constexpr std::size_t model_size = 600;
+using Floats = std::vector<float>;
+using Request = Synchronizer::Request;
 
-/// Takes the steps of a model whose gradient is its distance from random targets, and returns its parameters.
-/// With `on_gpu`, they are in that array.
-std::vector<float> train_toy(Communicator& world, SyncOptions options, DeviceArray<float>* on_gpu) {
-  std::vector<float> on_host = reducer_runs::values_of(1, world.rank(), 99, 0, model_size);
-  const std::span<float> model = on_gpu != nullptr ? on_gpu->span() : on_host;
-  const auto read = [&](std::span<const float> from) {
-    return on_gpu != nullptr ? on_gpu->read(from) : std::vector(from.begin(), from.end());
-  };
-  const auto write = [&](std::span<float> to, const std::vector<float>& from) {
-    on_gpu != nullptr ? on_gpu->copy(to.data(), from)
-                      : static_cast<void>(std::ranges::copy(from, to.begin()));
-  };
-  if (on_gpu != nullptr) options.reducer.stream = on_gpu->stream();
-  write(model, on_host);
-  Synchronizer sync(
-      world,
-      {{.name = "a", .values = model.first(400), .rows = 20}, {.name = "b", .values = model.last(200)}},
-      options);
-  while (const auto request = sync.next(6)) {
-    std::vector<float> values = read(model);
-    const std::vector<float> other =
-        request->wants_gradient ? reducer_runs::values_of(1, world.rank(), request->batch, 0, model_size)
-                                : read(sync.gradients());
-    for (std::size_t i = 0; i < model_size; ++i)
-      values[i] -= (request->wants_gradient ? 1.0F : 0.125F) * other[i];
-    write(request->wants_gradient ? sync.gradients() : model, values);
-    if (request->wants_gradient) sync.ready(1);
+constexpr std::size_t model_size = 1300;
+
+/// A model whose gradient is its distance from random targets: a matrix, a vector that skips the codec, and
+/// another matrix. It has a momentum and a second moment. All is on a GPU, unless that is null.
+class Program {
+ public:
+  explicit Program(std::shared_ptr<fakes::FakeDevice> gpu, DType type = DType::f32,
+                   std::size_t size = model_size)
+      : gpu_(std::move(gpu)), type_(type), size_(size), on_host_(3 * size) {
+    if (gpu_) {
+      stream_.emplace(gpu_);
+      on_gpu_ = cuda::Memory(gpu_, cuda::Memory::Kind::device, 3 * size * sizeof(float));
+    }
+    write(memory(), Floats(3 * size));
+    set_model(reducer_runs::values_of(1, 0, 99, 0, size));
   }
-  sync.finish();
-  return read(model);
+
+  template <class... Ranks>
+  void start(SyncOptions options, Ranks&... ranks) {
+    if (stream_) options.reducer.stream = stream_->get();
+    options.totals = 1;
+    const auto part = [&](std::size_t first, std::size_t count) -> Synchronizer::Values {
+      return {reinterpret_cast<std::byte*>(memory().data()) + first * size_of(type_), count, type_};
+    };
+    sync.emplace(
+        ranks...,
+        std::vector<Synchronizer::Tensor>{
+            {.name = "a", .values = part(0, 400), .rows = 20},
+            {.name = "norm", .values = part(400, 7), .compress = false},
+            {.name = "b", .values = part(407, size_ - 407), .rows = (size_ - 407) % 19 == 0 ? 19U : 0U},
+            {.name = "m", .values = momentum(), .role = Synchronizer::Role::momentum},
+            {.name = "v", .values = memory().last(size_), .role = Synchronizer::Role::second_moment}},
+        options);
+  }
+
+  void answer(const Request& request) {
+    Floats values = model();
+    if (request.wants_gradient) {
+      const Floats target = reducer_runs::values_of(1, source, request.batch, 0, size_);
+      for (std::size_t i = 0; i < size_; ++i) values[i] -= target[i];
+      if (request.step == step_with_nan) values[5] = NAN;
+      write(sync->gradients(), values);
+      write(sync->totals(), {1});
+      return sync->ready(2);
+    }
+    if (request.shares_gradient) totals += read(sync->totals())[0];
+    const Floats gradient = read(sync->gradients());
+    Floats velocity = read(momentum());
+    for (std::size_t i = 0; i < size_; ++i)
+      values[i] -= 0.125F * (velocity[i] = 0.5F * velocity[i] + gradient[i]);
+    write(momentum(), velocity);
+    set_model(values);
+  }
+
+  /// The rank runs out of data after the step `last_with_data`.
+  void train(std::uint64_t until, std::uint64_t last_with_data = Synchronizer::forever) {
+    std::optional<Request> request = sync->next(until);
+    for (; request && (!request->wants_gradient || request->step < last_with_data);
+         request = sync->next(until))
+      answer(*request);
+    while (request && (request = sync->next_without_data(until))) answer(*request);
+  }
+
+  Floats model() const {
+    Floats values = read(memory().first(size_));
+    if (type_ != DType::f32)
+      workspace::host().convert({values.data()}, {Floats(values).data(), type_}, size_);
+    return values;
+  }
+
+  void set_model(Floats values) {
+    if (type_ != DType::f32)
+      workspace::host().convert({values.data(), type_}, {Floats(values).data()}, size_);
+    write(memory().first(size_), values);
+  }
+
+  void copy_tensors_of(const Program& other) { write(memory(), other.read(other.memory())); }
+
+  Rank source = 0;  ///< selects the data
+  std::uint64_t step_with_nan = Synchronizer::forever;
+  float totals = 0;
+
+ private:
+  std::span<float> memory() const {
+    return {gpu_ ? reinterpret_cast<float*>(on_gpu_.data()) : on_host_.data(), 3 * size_};
+  }
+
+  std::span<float> momentum() const { return memory().subspan(size_, size_); }
+
+  void copy(float* to, std::span<const float> from) const {
+    if (!gpu_) return workspace::host().copy({to, from.size()}, from);
+    gpu_->copy(to, from.data(), from.size_bytes(), stream_->get());
+    gpu_->synchronize(stream_->get());
+  }
+
+  Floats read(std::span<const float> from) const {
+    Floats values(from.size());
+    copy(values.data(), from);
+    return values;
+  }
+
+  void write(std::span<float> to, const Floats& from) const { copy(to.data(), from); }
+
+  std::shared_ptr<fakes::FakeDevice> gpu_;
+  DType type_;
+  std::size_t size_;
+  mutable Floats on_host_;
+  std::optional<cuda::StreamHandle> stream_;
+  cuda::Memory on_gpu_;
+
+ public:
+  std::optional<Synchronizer> sync;  ///< destroyed before the memory
+};
+
+/// Ranks with a GPU each. Protecting its memory would take most of the time, so only the smallest jobs do.
+struct Job : fakes::Setup {
+  explicit Job(std::string_view shape, bool nccl = true, fakes::FakeOptions device = {})
+      : Setup(Shape(shape).ranks(), nccl, 1, {}, with_protection(device, Shape(shape).ranks() <= 2)) {
+    options.nodes = Shape(shape).nodes;
+    options.sites = Shape(shape).sites;
+    options.shared_memory = options.background_thread = true;
+  }
+
+  static fakes::FakeOptions with_protection(fakes::FakeOptions options, bool protects) {
+    options.open = !protects;
+    return options;
+  }
+
+  void run(const std::function<void(Communicator&, const std::shared_ptr<fakes::FakeDevice>&)>& body) {
+    run_local(static_cast<Rank>(devices.size()), options,
+              [&](Communicator& world) { body(world, devices[static_cast<std::size_t>(world.rank())]); });
+  }
+};
+
+/// Returns what a run shows of itself: its models on the way and at the end, and the sum of its totals.
+Floats trace_of_run(Communicator& world, std::shared_ptr<fakes::FakeDevice> gpu, const SyncOptions& options,
+                    DType type, const std::function<std::uint64_t(Program&)>& prepare = {}) {
+  Program program(std::move(gpu), type);
+  program.source = world.rank();
+  const std::uint64_t last_with_data = prepare ? prepare(program) : Synchronizer::forever;
+  program.start(options, world);
+  Floats trace;
+  const auto note_model = [&] { std::ranges::copy(program.model(), std::back_inserter(trace)); };
+  program.train(3, last_with_data);
+  program.sync->use_common_model();
+  note_model();
+  program.sync->use_own_model();
+  program.train(7, last_with_data);
+  note_model();
+  program.sync->finish();
+  note_model();
+  trace.insert(trace.end(), {program.totals, static_cast<float>(program.sync->statistics().drops)});
+  return trace;
 }
+
+SyncOptions setting(const char* method, Op op = Op::average) {
+  return {.method = method, .reducer = {.op = op, .order = Order::levels}};
+}
+
+constexpr const char* streaming = "local:period=2:fragments=2:delay=1:outer-momentum=auto+int4";
 
 }  // namespace
 
 TEST_CASE("a Synchronizer gives parameters on GPUs the bits of those on the host") {
-  const SyncOptions all[] = {{.method = "bsp"},
-                             {.method = "bsp", .reducer = {.codec = "int8"}},
-                             {.method = "local:period=2"},
-                             {.method = "local:period=2", .reducer = {.op = Op::sum}},
-                             {.method = "local:period=2:fragments=2:delay=1", .reducer = {.codec = "int4"}},
-                             {.method = "selsync"},
-                             {.method = "easgd:period=2"},
-                             {.method = "gossip:wait=on"}};
-  for (SyncOptions options : all) {
-    INFO(options.method << " " << options.reducer.codec);
-    options.reducer.order = Order::canonical;
-    fakes::Setup setup(3, true, 1);
-    run_local(3, setup.options, [&](Communicator& world) {
-      DeviceArray<float> model(setup, world, std::vector(model_size, 0.0F));
-      expect(train_toy(world, options, &model) == train_toy(world, options, nullptr), "other bits");
-    });
-  }
+  const auto [method, type] = GENERATE(table<const char*, DType>(
+      {{"bsp", DType::f32},
+       {"bsp+int8", DType::bf16},
+       {"local:period=2", DType::f32},
+       {"local:period=2:outer-lr=0.7:outer-momentum=0.9:momentum=average", DType::bf16},
+       {"local:period=2:momentum=reset+fp8", DType::f16},
+       {streaming, DType::f32},
+       {streaming, DType::bf16},
+       {"local:period=2:warmup=1:delay=2:outer-momentum=0.5+topk:density=0.1", DType::f16},
+       {"local:period=2:pace=1,0.5+powersgd:rank=2", DType::f32},
+       {"local:period=2+dgc", DType::f32},
+       {"local:period=2+bf16", DType::f32},
+       {"easgd:period=2", DType::f32},
+       {"easgd:period=2+int8", DType::bf16},
+       // These have no kernels.
+       {"local:period=2+blocktopk", DType::bf16},
+       {"bsp+blocktopk", DType::f32},
+       {"selsync", DType::f16},
+       {"gossip:wait=on", DType::f32}}));
+  const auto [shape, nccl, op] =
+      GENERATE(table<const char*, bool, Op>({{"a1:2", false, Op::sum}, {"a1:2 a2:3", true, Op::average}}));
+  CAPTURE(method, type, shape);
+  Job(shape, nccl).run([&, options = setting(method, op), type = type](Communicator& world, const auto& gpu) {
+    expect(trace_of_run(world, gpu, options, type) == trace_of_run(world, nullptr, options, type),
+           "other bits");
+    const bool has_used_gpu = !collectives::state_of(world).devices()->connection().empty();
+    expect(has_used_gpu != std::regex_search(options.method, std::regex("blocktopk|selsync|gossip")),
+           "it has exchanged in the wrong place");
+  });
 }
 
-TEST_CASE("methods that do not wait for slow ranks train parameters on GPUs") {
-  for (const char* const method : {"backup:backup=1", "async", "gossip"}) {
-    INFO(method);
-    fakes::Setup setup(3, true, 1);
-    setup.options.background_thread = true;
-    run_local(3, setup.options, [&](Communicator& world) {
-      DeviceArray<float> model(setup, world, std::vector(model_size, 0.0F));
-      const std::vector<float> trained = train_toy(world, {.method = method}, &model);
-      std::vector<float> of_rank_0 = trained;
-      world.broadcast(of_rank_0, 0);
-      expect(trained == of_rank_0, "the replicas differ");
-      // Each step takes an eighth off what is left of the first model, so its projection shrinks.
-      const std::vector<float> first = reducer_runs::values_of(1, 0, 99, 0, model_size);
-      const double left = std::inner_product(first.begin(), first.end(), trained.begin(), 0.0) / model_size;
-      expect(left > 0 && left < 0.85, "{} of the first model is left", left);
-    });
-    for (Rank rank = 0; rank < 3; ++rank) CHECK(setup.device(rank).contexts() == std::set{rank});
+TEST_CASE("GPUs treat ranks without data and bad replicas as the host does") {
+  const char* const method = GENERATE(as<const char*>(), "bsp+int8", "local:period=2", streaming);
+  const bool has_nan = GENERATE(false, true);
+  if (has_nan && std::string_view(method).starts_with("bsp")) return;
+  CAPTURE(method, has_nan);
+  Job("a1:2 b1", false).run([&](Communicator& world, const auto& gpu) {
+    const auto disturb = [&](Program& program) {
+      if (has_nan && world.rank() == 1) program.step_with_nan = 3;
+      return !has_nan && world.rank() == 1 ? 4 : Synchronizer::forever;
+    };
+    const Floats found = trace_of_run(world, gpu, setting(method), DType::f32, disturb);
+    expect(found == trace_of_run(world, nullptr, setting(method), DType::f32, disturb), "other bits");
+    expect((found.back() == 1) == (has_nan && world.rank() == 1), "{} drops", found.back());
+  });
+}
+
+TEST_CASE("a state that was saved on GPUs resumes on the host to the bit, and the other way round") {
+  const char* const method =
+      GENERATE(as<const char*>(), streaming, "local:period=2:delay=1:outer-momentum=0.9+powersgd");
+  const char* const shape = GENERATE(as<const char*>(), "a1:2", "a1:2 a2:2");
+  CAPTURE(method, shape);
+  Job(shape).run([&](Communicator& world, const auto& gpu) {
+    for (const bool saves_on_gpu : {true, false}) {
+      Program first(saves_on_gpu ? gpu : nullptr, DType::bf16);
+      Program second(saves_on_gpu ? nullptr : gpu, DType::bf16);
+      first.source = second.source = world.rank();
+      first.start(setting(method), world);
+      first.train(4);  // an exchange is in flight
+      const State saved = first.sync->save();
+      Communicator other = world.split(0);
+      second.start(setting(method), other);
+      second.copy_tensors_of(first);
+      second.sync->restore(saved);
+      for (Program* const each : {&first, &second}) {
+        each->train(8);
+        each->sync->finish();
+      }
+      second.sync.reset();
+      expect(first.model() == second.model(), "other bits");
+    }
+  });
+}
+
+TEST_CASE("ranks with and without a GPU train together") {
+  const char* const method = GENERATE(as<const char*>(), "bsp+int8", streaming);
+  Job("a1:3").run([&](Communicator& world, const auto& gpu) {
+    expect(trace_of_run(world, world.rank() == 1 ? nullptr : gpu, setting(method), DType::f32) ==
+               trace_of_run(world, nullptr, setting(method), DType::f32),
+           "other bits");
+  });
+}
+
+TEST_CASE("only encoded bytes leave a GPU, and the host waits twice in an exchange") {
+  constexpr std::size_t size = 60'000;
+  const char* const method =
+      GENERATE(as<const char*>(), "bsp+int4", "local:period=4:outer-momentum=auto+int4",
+               "local:period=4:fragments=2:delay=1:outer-momentum=auto+int4");
+  CAPTURE(method);
+  Job("a1 a2", false).run([&](Communicator& world, const auto& gpu) {
+    Program program(gpu, DType::bf16, size);
+    program.source = world.rank();
+    const std::size_t memory_before = gpu->allocated();
+    program.start(setting(method), world);
+    const bool is_bsp = program.sync->traits().is_bulk_synchronous;
+    const std::uint64_t period = is_bsp ? 1 : 4;
+    program.train(period + 1);
+    const std::uint64_t releases = gpu->releases();
+    std::uint64_t bytes = 0;
+    std::uint64_t waits = 0;
+    const std::uint64_t exchanges = program.sync->statistics().exchanges;
+    // Pinned copies are the Synchronizer's, whenever they happen. The program's own are pageable.
+    const std::uint64_t pinned_before = gpu->pcie_bytes() - gpu->pageable_bytes();
+    for (;;) {
+      const std::array before{gpu->pageable_bytes(), gpu->synchronizations()};
+      const std::optional<Request> request = program.sync->next(2 * period + 1);
+      bytes += gpu->pageable_bytes() - before[0];
+      waits += gpu->synchronizations() - before[1];
+      if (!request) break;
+      program.answer(*request);
+    }
+    expect(bytes == 0, "{} bytes were copied to pageable memory", bytes);
+    const double pinned =
+        static_cast<double>(gpu->pcie_bytes() - gpu->pageable_bytes() - pinned_before) / size;
+    expect(pinned > 1 && pinned < 1.2, "{} bytes for each parameter have crossed PCIe", pinned);
+    expect(waits == (is_bsp ? 0 : 2 * (program.sync->statistics().exchanges - exchanges)), "{} waits", waits);
+    expect(gpu->releases() == releases, "memory was freed");
+    // Center, sum, what was sent and the gradient take 4 bytes each, the momentum and the owners' residual 2.
+    // In so small a model, the arrays for one chunk have its whole size.
+    expect(gpu->allocated() - memory_before < 32 * size, "{} bytes of memory",
+           gpu->allocated() - memory_before);
+  });
+}
+
+TEST_CASE("a missing wait between the program's stream and tutti's changes the result") {
+  int wrong = 0;
+  for (const bool nccl : {false, true}) {
+    Job job("a1:3", nccl, {.forgets_waits = nccl, .forgets_queries = !nccl});
+    std::atomic<bool> differs = false;
+    try {
+      job.run([&](Communicator& world, const auto& gpu) {
+        if (trace_of_run(world, gpu, setting(streaming), DType::f32) !=
+            trace_of_run(world, nullptr, setting(streaming), DType::f32))
+          differs = true;
+      });
+    } catch (const Error&) {
+      differs = true;
+    }
+    wrong += differs ? 1 : 0;
   }
+  CHECK(wrong == 2);
+}
+
+TEST_CASE("methods that depend on time train parameters on GPUs") {
+  const char* const method = GENERATE(as<const char*>(), "backup:backup=1", "async", "gossip", "auto");
+  CAPTURE(method);
+  Job job("a1:3");
+  job.run([&](Communicator& world, const auto& gpu) {
+    Program program(gpu);
+    program.source = world.rank();
+    const Floats first = program.model();
+    program.start({.method = method}, world);
+    program.train(6);
+    program.sync->finish();
+    Floats trained = program.model();
+    world.broadcast(trained, 0);
+    expect(trained == program.model(), "the replicas differ");
+    // Each step takes at least an eighth off what is left of the first model, so its projection shrinks.
+    const double left = std::inner_product(first.begin(), first.end(), trained.begin(), 0.0) / model_size;
+    expect(left > -0.5 && left < 0.85, "{} of the first model is left", left);
+  });
+  for (Rank rank = 0; rank < 3; ++rank) CHECK(job.device(rank).contexts() == std::set{rank});
+}
+
+TEST_CASE("the method auto moves between GPU and host with the codec of its plan") {
+  Job("a1:2").run([&](Communicator& world, const auto& gpu) {
+    SyncOptions options = setting("auto");
+    options.on_journal = [&](std::string_view line) {
+      if (options.replay.empty()) options.replay = std::string(line) + "\n";
+    };
+    trace_of_run(world, nullptr, SyncOptions(options), DType::f32);
+    options.replay = collectives::broadcast_string(world, options.replay);
+    options.on_journal = {};
+    std::uint64_t step = 0;
+    for (const char* const plan :
+         {"bsp+blocktopk", "bsp+int8", "local:period=2+blocktopk", "local:period=1+int4"})
+      options.replay +=
+          synchronizer::plan_journal_line(std::exchange(step, step + (step < 2 ? 1 : 2)), plan) + "\n";
+    expect(trace_of_run(world, gpu, options, DType::f32) == trace_of_run(world, nullptr, options, DType::f32),
+           "other bits");
+  });
+}
+
+TEST_CASE("sites on GPUs end with one model, while one dies and one without a GPU joins") {
+  const char* const method = GENERATE(as<const char*>(), "bsp+int8", streaming);
+  CAPTURE(method);
+  const Folder folder;
+  const std::shared_ptr<fakes::FakeDevice> gpu = fakes::process_devices().device;
+  std::atomic<bool> has_died = false;
+  std::atomic<bool> has_joined = false;
+  std::mutex mutex;
+  std::set<Floats> models;
+
+  struct Dies {};
+
+  const auto run_site = [&](Rank ranks, bool has_gpu, bool dies) {
+    LocalOptions options{
+        .devices = [&](Rank) { return cuda::make_devices(gpu, nullptr, "not in this test"); }};
+    options.core.log_level = "error";
+    run_local(ranks, options, [&](Communicator& site) {
+      Membership members(open_store(folder.path("store")), {.expected_ranks = has_gpu ? 3 : 1});
+      Program program(has_gpu ? gpu : nullptr, DType::bf16);
+      program.source = site.rank() + ranks;
+      program.start(setting(method), members, site);
+      try {
+        for (std::uint64_t end = Synchronizer::forever; program.sync->step() < end;) {
+          program.train(program.sync->step() + 1);
+          if (dies && program.sync->step() >= 3) throw Dies{};
+          if (members.size() == 2 && program.sync->step() >= 6) has_died = true;
+          if (!has_gpu) has_joined = true;
+          bool may_end = has_joined;
+          site.broadcast(may_end, 0);
+          if (may_end) end = std::min(end, program.sync->step() + 3);
+        }
+      } catch (const Dies&) {
+        return;
+      }
+      while (const auto request = program.sync->next_without_data()) program.answer(*request);
+      program.sync->finish();
+      const std::scoped_lock lock(mutex);
+      models.insert(program.model());
+    });
+  };
+  std::array sites{std::async(std::launch::async, run_site, 2, true, false),
+                   std::async(std::launch::async, run_site, 1, true, false),
+                   std::async(std::launch::async, run_site, 1, true, true)};
+  while (!has_died && sites[0].wait_for(Seconds(1e-3)) != std::future_status::ready) {
+  }
+  run_site(1, false, false);
+  for (auto& site : sites) site.get();
+  CHECK(models.size() == 1);
 }
 
 TEST_CASE("a Synchronizer never asks for a step with the sums of a failed call") {

@@ -162,24 +162,23 @@ TEST_CASE("sync-switch changes between synchronous steps and quorum rounds once"
 TEST_CASE("move_towards() moves a replica to the mean, completely or in part") {
   std::vector<float> replica{1, 2, -0.0F};
   const std::vector<float> mean{3, 2, -0.0F};
-  move_towards(replica, mean, 0.25F);
+  workspace::host().move_towards(replica, mean, 0.25F);
   CHECK(replica == std::vector<float>{1.5F, 2, 0});
-  move_towards(replica, mean, 1);
+  workspace::host().move_towards(replica, mean, 1);
   CHECK(replica == mean);
   CHECK(std::signbit(replica[2]));
-  CHECK_THROWS_AS(move_towards(replica, std::vector<float>(2), 1), InvalidArgument);
 }
 
 TEST_CASE("outer steps use momentum, and start from the result of the previous one") {
   Center center({.momentum = 0.5F});
-  center.start(std::vector<float>{0});
+  center.start(1)[0] = 0;
   std::vector<float> replica{0};
   center.merge(replica, std::vector<float>{1});  // moved by 1: u = 1
   CHECK(replica[0] == 1);
   center.merge(replica, std::vector<float>{2});  // moved by 1 more: u = 0.5 + 1
   CHECK(replica[0] == 2.5F);
   Center nesterov({.momentum = 0.5F, .nesterov = true});
-  nesterov.start(std::vector<float>{0});
+  nesterov.start(1)[0] = 0;
   nesterov.merge(replica, std::vector<float>{1});
   CHECK(replica[0] == 1.5F);
   CHECK(nesterov.state().size() == 2);
@@ -189,7 +188,7 @@ TEST_CASE("outer steps use momentum, and start from the result of the previous o
   CHECK(late[1].first_step == 3);
   replica = {10};
   auto& outer = std::get<LockstepPolicy>(late[1].policy).center;
-  outer.start(replica);
+  outer.start(1)[0] = replica[0];
   outer.merge(replica, std::vector<float>{12});
   CHECK(replica[0] == 11);
   outer.merge(replica, std::vector<float>{12});

@@ -7,6 +7,7 @@
 #include "support/catch.hpp"
 #include "support/local.hpp"
 #include "tutti/error.hpp"
+#include "tutti/reducer.hpp"
 
 using namespace tutti;
 using tutti::reducer::GradientBuffer;
@@ -17,7 +18,6 @@ TEST_CASE("a gradient buffer in host memory is zero at first, and its parts can 
     const auto buffer = make_gradient_buffer(world, 6, {});
     const std::span<float> all = buffer->all();
     REQUIRE(all.size() == 6);
-    CHECK_FALSE(buffer->stream().has_value());
     CHECK(buffer->is_zero(all));
     const std::vector<float> added{1, 2, 3};
     buffer->add(all.subspan(1, 3), added);
@@ -54,7 +54,7 @@ TEST_CASE("a gradient buffer is in memory that the ranks of a node share") {
 
 TEST_CASE("a gradient buffer on a GPU needs one") {
   run_local(1, {}, [](Communicator& world) {
-    CHECK_THROWS_WITH(make_gradient_buffer(world, 5, nullptr),
+    CHECK_THROWS_WITH(Reducer(world, {{.name = "w", .count = 5}}, {.stream = nullptr}),
                       ContainsSubstring("this process has no device"));
   });
 }

@@ -395,8 +395,6 @@ TEST_CASE("an elastic Synchronizer refuses what it cannot do before it joins") {
   const auto create = [&](const SyncOptions& options) { Process(folder.path("store"), options, {}); };
   CHECK_THROWS_WITH(create({.method = "async"}),
                     ContainsSubstring("'async' cannot be used with a membership"));
-  CHECK_THROWS_WITH(create({.reducer = {.stream = nullptr}}),
-                    ContainsSubstring("stream cannot be used with a membership"));
   CHECK_THROWS_WITH(create({.unpack_state = [](std::string_view) {}}),
                     ContainsSubstring("set both or neither"));
 

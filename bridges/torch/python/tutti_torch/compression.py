@@ -13,7 +13,7 @@ from .bypass import NarrowedDdp, narrow_hsdp
 from .groups import assign, group_of_tutti, local, ranks_of, tutti_backend
 from .membership import Membership
 from .parallelism import Parallelism, groups_of_unit
-from .replica import FLOATS, describe
+from .replica import FLOATS, describe, gpu_for
 from .run import FOREVER
 from .settings import Codec, codec_string, skipped_parameters
 from .values import all_gather_values, broadcast_value
@@ -34,8 +34,8 @@ def _from_state_dict(state):
 class _Averager:
     """Averages a fixed list of gradients with a codec. It is the method bsp of synchronize() without the optimizer."""
 
-    def __init__(self, group, gradients, codec):
-        """`gradients` has the name of each, a tensor with its shape and type, and whether it is compressed."""
+    def __init__(self, group, gradients, codec, gpu):
+        """`gradients` has the name of each, a tensor with its shape and type, and whether it is compressed. For `gpu`, see gpu_for()."""
         for name, tensor, _ in gradients:
             if tensor.dtype not in FLOATS:
                 raise ValueError(f"compress: the parameter {name} is {tensor.dtype}; codecs compress at most torch.float32")
@@ -43,7 +43,7 @@ class _Averager:
         # DDP and FSDP keep the parameters equal, so the engine is shown only zeros.
         tensors = [describe(name, tensor, engine.Role.parameter, is_compressed) for name, tensor, is_compressed in gradients]
         self.engine = engine.Synchronizer(tutti_backend(group), tensors, method="bsp", codec=codec, steps=0, seed=0, totals=0, uneven_data=False,
-                                          access=lambda _tensor, _offset, view, _writes: view.zero_())
+                                          access=lambda _tensor, _offset, view, _writes: view.zero_(), gpu=gpu)
         self.begin_step()
 
     def __reduce__(self):
@@ -124,7 +124,8 @@ class _Buckets(_Averager):
         if has_own_rail and (sparse or model.find_unused_parameters or model.static_graph):
             raise ValueError("compress: with across=, a model can have neither sparse gradients, nor find_unused_parameters, nor "
                              "static_graph, since DDP would find the used rows and parameters only inside the replica; use synchronize()")
-        super().__init__(parallelism.across, [(name, parallelism.own_rows(each), each not in skipped) for name, each in named], codec)
+        super().__init__(parallelism.across, [(name, parallelism.own_rows(each), each not in skipped) for name, each in named], codec,
+                         gpu_for(each for _, each in named))
         if has_own_rail:
             _copy_first_replica(parallelism)
         if self._sharers and parallelism.crosses(model.process_group):
@@ -182,7 +183,8 @@ class _Unit(_Averager):
         for each, rows, shape in zip(trained, self._own_rows(self._split(torch.empty(shards, self._row_size(), device="meta"))), self._shapes):
             like = torch.empty(rows.numel() // max(math.prod(shape[1:]), 1), *shape[1:], dtype=each.sharded_param.dtype, device="meta")
             gradients.append((names[each.sharded_param], like, each.sharded_param not in skipped))
-        super().__init__(group, gradients, codec)
+        # With CPU offloading, the gradients are reduced on another device than that of the shards.
+        super().__init__(group, gradients, codec, gpu_for([torch.empty(0, device=unit.device)]))
 
     def _row_size(self):
         return sum(shape.numel() for shape in self._shapes)

@@ -32,6 +32,7 @@ class Gradients:
         self._run, self._checks, self._parameters = run, checks, run.replica.parameters
         self.total_count = 1 + len(self._parameters) + _SETTING_BYTES * len(self._settings()) + 2
         self._sent_settings = None  # those that went with the gradient
+        self._totals = None  # those of the last common gradient
         self._own_settings = None  # those that common ones have replaced
         self._unsent = None  # during backward with DDP, the numbers of the gradients that the engine does not have yet
 
@@ -97,6 +98,7 @@ class Gradients:
 
     def read(self):
         run, totals = self._run, self._run.engine.read_totals()
+        self._totals = totals
         used = {number: parameter for number, parameter in enumerate(self._parameters) if totals[1 + number] > 0.5}
         for number, parameter in enumerate(self._parameters):
             if number not in used:
@@ -118,7 +120,7 @@ class Gradients:
         """
         if self._own_settings is not None:  # an earlier optimizer of this step has done it
             return
-        totals, settings = self._run.engine.read_totals(), self._settings()
+        totals, settings = self._totals, self._settings()
         ranks, at = round(totals[0]), 1 + len(self._parameters)
         self._own_settings = [(group, key, group[key]) for group, key in settings]
         for number, (group, key) in enumerate(settings):

@@ -52,6 +52,7 @@ class LoadWatch:
         self._first_sample, self._has_been_away = None, False  # before the first load; whether a load has changed it
         # Samples and scalars on the device of the model.
         self._after_step = self._before_step = self._movement = self._has_jumped = None
+        self._has_jumped_on_host = self.replica.gpu and torch.zeros((), dtype=torch.bool, device="cpu", pin_memory=True)
         self._steps = 0
         self._hooks = []
 
@@ -141,12 +142,13 @@ class LoadWatch:
         self._has_jumped = has_jumped if self._has_jumped is None else self._has_jumped | has_jumped
         if jump.is_cpu:
             self.require_no_jump()
+        elif self.replica.gpu:  # the engine waits for the GPU in each exchange, so this copy needs no wait of its own
+            self._has_jumped_on_host.copy_(self._has_jumped, non_blocking=True)
 
     def require_no_jump(self):
-        """On a GPU it waits, so call it only after an exchange."""
-        has_jumped, self._has_jumped = self._has_jumped, None
-        if has_jumped is not None and has_jumped:
-            self._before_step = None
+        """On a GPU, call it only after an exchange."""
+        if self._has_jumped is not None and (self._has_jumped_on_host if self.replica.gpu else self._has_jumped):
+            self._before_step = self._has_jumped = None
             raise RuntimeError(f"synchronize: the program has overwritten the weights between two steps, and the outer momentum of "
                                f"{self._run.method!r} would repeat that jump; load them with model.load_state_dict() on all ranks, or call "
                                "model.load_state_dict(model.state_dict()) after writing them")

@@ -2,6 +2,7 @@
 import contextlib
 import functools
 import itertools
+import warnings
 
 import torch
 
@@ -37,6 +38,27 @@ def copy_to_host(tensor):
     return local(tensor).detach().to("cpu", copy=True)
 
 
+@functools.cache
+def _why_no_kernels(device):
+    if device.type != "cuda" or torch.version.hip:
+        return "tutti has kernels only for CUDA"
+    with torch.cuda.device(device):
+        reason = engine.why_no_gpu_kernels()
+    return reason and f"tutti cannot use its kernels: {reason}; reinstall it with an nvcc of CUDA {torch.version.cuda} in PATH"
+
+
+def gpu_for(parameters):
+    """Returns the GPU on which the engine computes for these parameters, or None for the host."""
+    devices = {local(each).device for each in parameters}
+    if all(each.type == "cpu" for each in devices):
+        return None
+    if not (reason := "they are on several devices" if len(devices) > 1 else _why_no_kernels(*devices)):
+        return devices.pop()
+    warnings.warn("tutti: each exchange copies the parameters or gradients to the CPU and encodes them there, which stalls the device for 2 "
+                  f"to 7 s per billion of them, because {reason}", stacklevel=1)
+    return None
+
+
 def describe(name, values, role, compress=True, fragment=0, is_direct=False):
     """Describes a tensor to the engine. With `is_direct`, its memory stays the same, so the engine may keep a pointer."""
     is_direct = is_direct and values.is_cpu and values.dtype == torch.float32 and values.is_contiguous()
@@ -51,6 +73,7 @@ class Replica:
         frozen: The other floating-point parameters. To the engine they are buffers, since a program may change them, as an EMA teacher.
         treatment: For each trained parameter, its fragment, and whether it skips the codec.
         tensors: The descriptions for the engine.
+        gpu: See gpu_for().
     """
 
     def __init__(self, parallelism, optimizer, method, codec):
@@ -61,6 +84,7 @@ class Replica:
         fragment_of, skipped = fragments_of(method, trained), skipped_parameters("synchronize", codec, trained)
         self.trained = dict(sorted(trained.items(), key=lambda item: fragment_of[item[1]]))
         self.parameters = list(self.trained.values())
+        self.gpu = gpu_for(self.parameters)
         self.treatment = [(fragment_of[each], each in skipped) for each in self.parameters]
         self.frozen = {name: each for name, each in parallelism.module.named_parameters()
                        if not each.requires_grad and name not in parallelism.ignored and each.dtype in FLOATS}
@@ -127,7 +151,7 @@ class Replica:
         return self._sources[number][0]()
 
     def access(self, tensor, offset, view, writes):
-        """Copies between the engine and a tensor that it cannot access directly. On a GPU, it waits for the current stream."""
+        """Copies between the engine and a tensor that it cannot access directly. It waits only if they are on different devices."""
         get, sharers = self._sources[tensor]
         values = get()
         if values is None:

@@ -59,6 +59,8 @@ class Site:
         self._group = new_group_like(world, ranks_of(world), "tutti")
         # The leader may wait for other sites for much longer than the timeout of the job. Its own waits have limits.
         self._commands = distributed.new_group(backend="tutti", timeout=datetime.timedelta(days=365))
+        has_gpus = all(has_gpu for has_gpu, in all_gather_numbers([bool(replica.gpu)], self._group))
+        self._device = replica.gpu if has_gpus else "cpu"  # of whole tensors; on GPUs, the job's own backend carries them
         self._engine = self._newcomers = self._traits = self._depends_on_time = None
         self._open = None  # the number and the whole values of the sharded tensor that the engine is using
         self._written = set()  # the numbers of tensors that the other ranks have yet to get
@@ -142,7 +144,7 @@ class Site:
     def read_gradients(self, numbers, gradients):
         for number, gradient in zip(numbers, gradients):
             parameter = self._replica.parameters[number]
-            values = torch.empty(parameter.shape, dtype=gradient.dtype, device="cpu")
+            values = torch.empty(parameter.shape, dtype=gradient.dtype, device=self._device)
             if self.is_leader:
                 self._engine.read_gradients([number], [values])
             assign(gradient, local(placed_like(parameter, self._broadcast(values))))
@@ -232,7 +234,7 @@ class Site:
     def _gather(self, number, is_overwritten):
         tensor = self._replica.tensor(number)
         if is_overwritten:
-            return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
+            return torch.empty(tensor.shape, dtype=tensor.dtype, device=self._device)
         self._command(_Command.GATHER, number)
         return whole(tensor).contiguous()
 
@@ -279,12 +281,12 @@ class Site:
     # ---- Both
 
     def _broadcast(self, values):
-        distributed.broadcast(values, 0, self._group)
+        distributed.broadcast(values, 0, self._group if values.is_cpu else None)
         return values
 
     def _scatter(self, tensor, values=None):
         """Gives each rank its part of the leader's whole `values`."""
-        values = values.detach().cpu().contiguous() if self.is_leader else torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
+        values = values.detach().to(self._device).contiguous() if self.is_leader else torch.empty(tensor.shape, dtype=tensor.dtype, device=self._device)
         assign(tensor, local(placed_like(tensor, self._broadcast(values))))
 
     def _share(self, tensors):

@@ -57,7 +57,7 @@ class Synchronizer:
             callbacks |= {key: functools.partial(getattr(type(owner), name), weakref.proxy(owner)) for key, name in names.items()}
         created = engine.Synchronizer(membership._engine if membership else tutti_backend(run.parallelism.across), replica.tensors,
                                       method=run.method, codec=run.codec, steps=steps, seed=seed, totals=gradients.total_count,
-                                      uneven_data=True, journal=os.fspath(journal or ""),
+                                      uneven_data=True, gpu=replica.gpu, journal=os.fspath(journal or ""),
                                       replay=pathlib.Path(replay).read_text() if replay else "", **callbacks)
         if membership:
             membership._engine.add_identity(run.newcomers.identity())

@@ -113,10 +113,17 @@ const Call& CommunicatorState::prepare(Call&& call, const CallOptions& options) 
   return call;
 }
 
-DeviceBackend& CommunicatorState::require_devices(std::string_view what) const {
-  if (!devices_)
+DeviceBackend& CommunicatorState::require_devices(std::string_view what) {
+  if (devices_) return *devices_;
+  process_.require_owner(what);  // CUDA does not survive a fork
+  const auto [found, reason] =
+      runtime_->open_devices ? runtime_->open_devices() : std::pair(runtime_->devices, runtime_->no_devices);
+  if (!found)
     base::fail<InvalidArgument>("{} on {}: a CUDA stream was given, but this process has no device: {}", what,
-                                transport_->describe(rank()), runtime_->no_devices);
+                                transport_->describe(rank()), reason);
+  const std::scoped_lock lock(runtime_->progress->lock());
+  devices_ = found->attach(*this);
+  selector_.prefer(*devices_);
   return *devices_;
 }
 
@@ -380,6 +387,7 @@ std::shared_ptr<AsyncOperation> CommunicatorState::start_checked(Call call, bool
   if (traced_) operation = traced(std::move(operation), TracedCall(*traced_, call, sequence));
   auto pending = runtime_->progress->add(std::move(operation), timeout, unseen_);
   unfinished_.emplace_back(sequence, pending);
+  if (on_device) devices_->launch();
   return pending;
 }
 

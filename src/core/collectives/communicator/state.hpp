@@ -136,9 +136,9 @@ class CommunicatorState final : public BackendContext {
   /// The backend for GPU memory. Null if there is no GPU.
   DeviceBackend* devices() const { return devices_.get(); }
 
-  /// Returns that backend, or throws InvalidArgument with the reason why there is none. `what` names the
-  /// call.
-  DeviceBackend& require_devices(std::string_view what) const;
+  /// Returns that backend, and creates it if Runtime::open_devices says so. Throws InvalidArgument with the
+  /// reason if there is none. `what` names the call.
+  DeviceBackend& require_devices(std::string_view what);
 
   /// Whether a buffer is on a GPU. False if it is empty.
   bool is_device_memory(std::span<const std::byte> buffer) const;

@@ -9,10 +9,11 @@
 
 #include "base/error.hpp"
 #include "base/spelling.hpp"
-#include "simd/arithmetic/half.hpp"
 
 namespace tutti::methods {
 namespace {
+
+using workspace::Formula;
 
 Footprint space_of(const LockstepPolicy& policy, Rank ranks, bool has_codec) {
   if (policy.payload == Payload::gradient && !policy.exchanges) return {};
@@ -58,22 +59,21 @@ Footprint space_of(const DistillationPolicy& policy, Rank /*ranks*/, bool /*has_
 
 }  // namespace
 
-void Center::start(std::span<const float> parameters, bool is_kept) {
-  center_.clear();
-  velocity_.clear();
-  if (arrays() > 0 || is_kept) center_.assign(parameters.begin(), parameters.end());
-  if (arrays() > 1) velocity_.assign(parameters.size(), 0);
-  automatic_velocity_.assign(is_automatic() ? parameters.size() : 0, bfloat16());
+std::span<float> Center::start(std::size_t count, bool is_kept, Workspace& where) {
+  center_ = velocity_ = Array<float>(where);
+  automatic_velocity_ = Array<bfloat16>(where);
+  if (arrays() > 1) velocity_.assign_zeros(count);
+  if (is_automatic()) automatic_velocity_.assign_zeros(count);
+  return center_.resize(arrays() > 0 || is_kept ? count : 0);
 }
 
 void Center::merge(std::span<float> replica, std::span<const float> mean, std::size_t first) {
-  if (center_.empty()) return move_towards(replica, mean, options_.pull);
-  if (velocity_.empty()) {
-    move_towards(std::span(center_).subspan(first, mean.size()), mean, options_.rate);
-  } else {
-    for (std::size_t i = 0; i < mean.size(); ++i) accelerate(first + i, mean[i] - center_[first + i]);
-  }
-  move_towards(replica, values().subspan(first, replica.size()), options_.pull);
+  if (center_.empty()) return workspace().move_towards(replica, mean, options_.pull);
+  if (velocity_.empty())
+    workspace().move_towards(values().subspan(first, mean.size()), mean, options_.rate);
+  else
+    accelerate(first, mean, true);
+  workspace().move_towards(replica, values().subspan(first, replica.size()), options_.pull);
 }
 
 void Center::move_by(std::size_t first, std::span<const float> change, const Exchange& exchange) {
@@ -85,34 +85,35 @@ void Center::move_by(std::size_t first, std::span<const float> change, const Exc
     const auto kept = static_cast<float>(1 - h / std::sqrt(exchange.replicas));
     const auto added = static_cast<float>(h * (1 - 1 / exchange.replicas) *
                                           std::min(1.0, static_cast<double>(exchange.step) / ramp));
-    float* const center = center_.data() + first;
-    bfloat16* const velocities = automatic_velocity_.data() + first;
-    for (std::size_t i = 0; i < change.size(); ++i) {
-      const float velocity = kept * simd::from_bfloat16(velocities[i].bits) + added * change[i];
-      velocities[i].bits = simd::to_bfloat16(velocity);
-      center[i] += change[i] + velocity;
-    }
+    workspace().apply({.formula = Formula::lookahead,
+                       .count = change.size(),
+                       .y = values().data() + first,
+                       .x = change.data(),
+                       .z = automatic_velocity().data() + first,
+                       .a = added,
+                       .b = kept});
   } else if (velocity_.empty()) {
-    for (std::size_t i = 0; i < change.size(); ++i) center_[first + i] += options_.rate * change[i];
+    workspace().add(values().subspan(first), change, options_.rate);
   } else {
-    for (std::size_t i = 0; i < change.size(); ++i) accelerate(first + i, change[i]);
+    accelerate(first, change, false);
   }
 }
 
-void Center::accelerate(std::size_t element, float change) {
-  float& velocity = velocity_[element];
-  velocity = options_.momentum * velocity + change;
-  center_[element] += options_.rate * (options_.nesterov ? options_.momentum * velocity + change : velocity);
-}
-
-void Center::add(std::size_t first, std::span<const float> values) {
-  for (std::size_t i = 0; i < values.size(); ++i) center_[first + i] += values[i];
+void Center::accelerate(std::size_t first, std::span<const float> x, bool is_mean) {
+  workspace().apply({.formula = options_.nesterov ? Formula::nesterov : Formula::momentum,
+                     .count = x.size(),
+                     .y = values().data() + first,
+                     .x = x.data(),
+                     .z = velocity_.span().data() + first,
+                     .a = options_.rate,
+                     .b = options_.momentum,
+                     .is_relative = is_mean});
 }
 
 std::vector<StateArray> Center::state() {
   std::vector<StateArray> arrays;
-  if (!center_.empty()) arrays.push_back({std::string(center_name), center_});
-  if (!velocity_.empty()) arrays.push_back({"velocity of the center", velocity_});
+  if (!center_.empty()) arrays.push_back({std::string(center_name), center_.span()});
+  if (!velocity_.empty()) arrays.push_back({"velocity of the center", velocity_.span()});
   return arrays;
 }
 
@@ -255,15 +256,6 @@ std::vector<Phase> make_phases(std::string_view text, Rank rank, Rank ranks, std
 
 Advice stale_step_advice() {
   return {.rate_factor = 0.5, .reason = "steps start from older parameters"};
-}
-
-void move_towards(std::span<float> to, std::span<const float> from, float part) {
-  base::require(to.size() == from.size(), "expected {} parameters, but got {}", to.size(), from.size());
-  if (part == 1) {
-    std::ranges::copy(from, to.begin());
-    return;
-  }
-  for (std::size_t i = 0; i < to.size(); ++i) to[i] += part * (from[i] - to[i]);
 }
 
 std::function<bool(const StepInfo&)> every(std::uint64_t period, std::uint64_t first_step) {

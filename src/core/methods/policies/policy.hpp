@@ -15,11 +15,15 @@
 #include "methods/policies/pace.hpp"
 #include "tutti/advice.hpp"
 #include "tutti/types.hpp"
+#include "workspace/workspace.hpp"
 
 /// Synchronization methods keep the replicas of a model together. A method is a function from options to
 /// phases. The policy of a phase decides what ranks combine, and merges it. It never communicates and reads
 /// no clock, so a run can be replayed from a journal.
 namespace tutti::methods {
+
+using workspace::Array;
+using workspace::Workspace;
 
 /// The results that ranks combine.
 enum class Payload : std::uint8_t {
@@ -99,19 +103,21 @@ class Center {
 
   explicit Center(const Options& options) : options_(options) {}
 
-  /// Sets the center to the parameters with which all ranks begin. If it is always the mean, it is stored
-  /// only with `is_kept`.
-  void start(std::span<const float> parameters, bool is_kept = false);
+  /// Allocates the center, and returns it. The caller sets it to the parameters with which all ranks begin.
+  /// If it is always the mean, it is stored only with `is_kept`, and otherwise empty. All arrays of the other
+  /// functions are in the same workspace.
+  std::span<float> start(std::size_t count, bool is_kept = false,
+                         Workspace& where = tutti::workspace::host());
   /// Merges a part of the model, which begins at element `first`.
   void merge(std::span<float> replica, std::span<const float> mean, std::size_t first = 0);
 
   /// Moves a center that is stored, and leaves the replica to the caller. `change` is mean - center.
   void move_by(std::size_t first, std::span<const float> change, const Exchange& exchange);
-  /// Adds values to it, without the outer optimizer.
-  void add(std::size_t first, std::span<const float> values);
 
   /// Empty unless the center is stored.
-  std::span<const float> values() const { return center_; }
+  std::span<float> values() const { return center_.span(); }
+
+  Workspace& workspace() const { return center_.workspace(); }
 
   const Options& options() const { return options_; }
 
@@ -128,16 +134,17 @@ class Center {
   std::vector<StateArray> state();
 
   /// Empty unless the momentum is automatic.
-  std::span<bfloat16> automatic_velocity() { return automatic_velocity_; }
+  std::span<bfloat16> automatic_velocity() { return automatic_velocity_.span(); }
 
  private:
-  /// Moves one element of the center, which has a velocity.
-  void accelerate(std::size_t element, float change);
+  /// Moves a part of a center that has a velocity. `x` is the change, or with `is_mean` the mean.
+  void accelerate(std::size_t first, std::span<const float> x, bool is_mean);
 
   Options options_;
-  std::vector<float> center_;
-  std::vector<float> velocity_;
-  std::vector<bfloat16> automatic_velocity_;  ///< a small part of each step, so its precision hardly matters
+  Array<float> center_;
+  Array<float> velocity_;
+  /// A small part of each step, so its precision hardly matters.
+  Array<bfloat16> automatic_velocity_;
 };
 
 /// All ranks pass through the same steps, and wait for each other when they combine results.
@@ -358,9 +365,6 @@ std::vector<Phase> make_phases(std::string_view text, Rank rank, Rank ranks, std
 
 // ---- Common parts of methods
 
-/// Moves values by the fraction `part` of their distance from `from`. If it is 1, the result is exactly
-/// `from`.
-void move_towards(std::span<float> to, std::span<const float> from, float part);
 /// Returns a function for LockstepPolicy::exchanges that is true in every period-th step.
 std::function<bool(const StepInfo&)> every(std::uint64_t period, std::uint64_t first_step = 0);
 /// Returns a rule for rounds that always end in the same way.

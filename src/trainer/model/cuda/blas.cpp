@@ -4,13 +4,14 @@
 #include "base/shared_library.hpp"
 #include "tutti_config.hpp"
 
-#if TUTTI_HAVE_CUDA
+// The nvcc from PyPI comes without cuBLAS.
+#if TUTTI_HAVE_CUDA && __has_include(<cublas_v2.h>)
 #include <cublas_v2.h>
 #endif
 
 namespace tutti::model_cuda {
 
-#if TUTTI_HAVE_CUDA
+#ifdef CUBLAS_VER_MAJOR
 
 namespace {
 
@@ -60,7 +61,7 @@ class Blas::Library {
 
 class Blas::Library {
  public:
-  Library() { throw SystemError("built without CUDA"); }
+  Library() { throw SystemError("built without the headers of cuBLAS"); }
 
   void multiply(const Gemm& /*gemm*/, void* /*stream*/) {}
 };

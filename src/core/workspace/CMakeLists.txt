@@ -1,0 +1,1 @@
+tutti_layer(workspace SOURCES workspace.cpp)

@@ -1,0 +1,80 @@
+#pragma once
+
+#include <cstdint>
+
+#include "base/bits.hpp"
+#include "simd/arithmetic/half.hpp"
+#include "tutti/types.hpp"
+
+namespace tutti::workspace {
+
+/// What is computed for each element of the arrays y, x and z. The factors a and b are the same for all.
+enum class Formula : std::uint8_t {
+  scale,         ///< y *= a
+  divide,        ///< y /= a
+  assign,        ///< y = x
+  add,           ///< y += a x
+  move_towards,  ///< y += a (x - y)
+  remainder,     ///< y = z - x - y
+  momentum,      ///< z = b z + x, and y += a z
+  nesterov,      ///< z = b z + x, and y += a (b z + x)
+  lookahead      ///< z = b z + a x, and y += x + z. Here z is stored in bf16
+};
+
+inline constexpr unsigned formula_count = static_cast<unsigned>(Formula::lookahead) + 1;
+
+/// A formula with its operands. The arrays have `count` elements, and do not overlap.
+struct Elementwise {
+  Formula formula = Formula::assign;
+  std::uint64_t count = 0;
+  float* y = nullptr;
+  const float* x = nullptr;
+  void* z = nullptr;
+  float a = 1;
+  float b = 0;
+  DType rounding = DType::f32;  ///< x is first rounded to this type: fp32, bf16 or fp16
+  bool is_relative = false;     ///< whether x - y takes the place of x
+};
+
+TUTTI_HD constexpr bool reads_x(Formula formula) {
+  return formula >= Formula::assign;
+}
+
+TUTTI_HD constexpr bool reads_z(Formula formula) {
+  return formula >= Formula::remainder;
+}
+
+TUTTI_HD constexpr bool writes_z(Formula formula) {
+  return formula >= Formula::momentum;
+}
+
+TUTTI_HD inline float rounded(float value, DType type) {
+  if (type == DType::bf16) return simd::from_bfloat16(simd::to_bfloat16(value));
+  return type == DType::f16 ? simd::from_float16(simd::to_float16(value)) : value;
+}
+
+/// Computes one element. Every product and every sum is rounded separately.
+TUTTI_HD inline void evaluate(Formula formula, float a, float b, float& y, float x, float& z) {
+  switch (formula) {
+    case Formula::scale: y *= a; break;
+    case Formula::divide: y /= a; break;
+    case Formula::assign: y = x; break;
+    case Formula::add: y += a * x; break;
+    case Formula::move_towards: y += a * (x - y); break;
+    case Formula::remainder: y = z - x - y; break;
+    case Formula::momentum:
+      z = b * z + x;
+      y += a * z;
+      break;
+    case Formula::nesterov:
+      z = b * z + x;
+      y += a * (b * z + x);
+      break;
+    case Formula::lookahead:
+      z = b * z + a * x;
+      y += x + z;
+      break;
+  }
+}
+
+}  // namespace tutti::workspace

@@ -1,0 +1,131 @@
+"""The ranks of cuda_test.py. The first argument names one of the functions below, and the others are passed to it."""
+import contextlib
+import copy
+import hashlib
+import os
+import pathlib
+import signal
+import sys
+import warnings
+
+import on_gpu
+import torch
+from on_gpu import STREAMING, Setup, flat_parameters, prepare, take_steps
+from ranks import wait_until
+from torch import distributed, nn
+from torch.distributed.fsdp import fully_shard
+
+import tutti_torch
+
+GPU = torch.device("cuda", 0)
+
+
+def report(*words):
+    os.write(1, (" ".join(map(str, words)) + "\n").encode())
+
+
+def count(setup, period):
+    """Returns the bytes over PCIe for each parameter in a period, the waits in each of its steps, and those in pageable memory."""
+    import on_cuda
+
+    torch.manual_seed(0)
+    model = module = nn.Sequential(nn.Linear(128, 256), nn.Linear(256, 128)).to(GPU, setup.dtype)
+    if setup.wrapper == "DDP":
+        model = nn.parallel.DistributedDataParallel(module)
+    optimizer = torch.optim.AdamW(model.parameters(), foreach=False)
+    sync = tutti_torch.synchronize(model, optimizer, setup.method, setup.codec) if setup.method else tutti_torch.compress(model, setup.codec)
+    inputs, counts = torch.randn(4, 128).to(GPU, setup.dtype), []
+    for _ in range(13 + period):  # the first steps check the program, and after step 13 nothing is in flight
+        counts.append(on_cuda.counts())
+        optimizer.zero_grad()
+        model(inputs).square().mean().backward()
+        optimizer.step()
+    counts = [*counts[-period:], on_cuda.counts()]
+    if setup.method:
+        sync.finish()
+    parameters = sum(each.numel() for each in module.parameters())
+    return ((counts[-1].pcie_bytes - counts[0].pcie_bytes) / parameters, [after.waits - before.waits for before, after in zip(counts, counts[1:])],
+            counts[-1].pageable_bytes - counts[0].pageable_bytes)
+
+
+def check_counts():
+    for setup, most_waits in [(Setup("module", method="local:period=4:outer-momentum=auto", codec="int4", dtype=torch.bfloat16), [0, 0, 2, 0]),
+                              (Setup("module", method="local:period=4:fragments=2:delay=1", codec="int4"), [1, 1, 1, 1]),
+                              (Setup("DDP", method="bsp", codec="int4"), [1]), (Setup("DDP", codec="int4"), [0])]:
+        pcie, waits, pageable = count(setup, len(most_waits))
+        report(f"{setup.method or 'compress()'}: {pcie:.3f} bytes over PCIe, waits {waits}")
+        assert 1 < pcie < 1.2 and all(map(int.__le__, waits, most_waits)) and pageable < 1000, (setup, pcie, waits, pageable)
+
+
+def check_resume():
+    """A state with an exchange in flight is saved on the GPU, and continues to the bit there and on the CPU."""
+    setup = Setup("module", method=STREAMING, codec="int4", dtype=torch.bfloat16)
+    model, optimizer, sync = prepare(GPU, setup)
+    take_steps(model, optimizer, GPU, range(3))
+    saved = copy.deepcopy((model.state_dict(), optimizer.state_dict(), sync.state_dict()))
+    take_steps(model, optimizer, GPU, range(3, 6))
+    sync.finish()
+    for device in (GPU, torch.device("cpu")):
+        resumed = prepare(device, setup)
+        for each, state in zip(resumed, copy.deepcopy(saved)):
+            each.load_state_dict(state)
+        take_steps(*resumed[:2], device, range(3, 6))
+        resumed[2].finish()
+        assert torch.equal(flat_parameters(resumed[0]), flat_parameters(model)), device
+
+
+def check_without_kernels():
+    """A codec without kernels and a build without them both fall back to the host."""
+    on_gpu.require_result_of_cpu(GPU, Setup("DDP", codec="blocktopk"))
+    tutti_torch.replica._why_no_kernels.cache_clear()
+    tutti_torch.engine.why_no_gpu_kernels = lambda: "built without CUDA"
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("default")
+        on_gpu.require_result_of_cpu(GPU, Setup("module", method=STREAMING, codec="int4"))
+    assert sum("s per billion of them, because tutti cannot use its kernels: built without CUDA" in str(each.message) for each in caught) == 1
+
+
+def pair():
+    distributed.init_process_group("cpu:tutti,cuda:nccl")
+    for check in (check_counts, check_resume, check_without_kernels):
+        check()
+    distributed.destroy_process_group()
+
+
+@contextlib.contextmanager
+def only_encoded_bytes(model):
+    """For a step that exchanges half of the model as int8, which crosses PCIe in both directions."""
+    import on_cuda
+
+    before = on_cuda.counts().pcie_bytes
+    yield
+    assert on_cuda.counts().pcie_bytes - before < 1.2 * sum(each.numel() for each in model.parameters())
+
+
+def site(device, folder, role):
+    """A member of an elastic run. The site "survivor" has FSDP2, and "victim" is killed between two exchanges."""
+    device, folder = torch.device(device), pathlib.Path(folder)
+    model = on_gpu.create_model().to(device)
+    if role == "survivor":
+        distributed.init_process_group("cpu:tutti,cuda:nccl" if device.type == "cuda" else "tutti")
+        fully_shard(model, mesh=distributed.init_device_mesh(device.type, (distributed.get_world_size(),)))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.125, momentum=0.5, foreach=False)
+    members = tutti_torch.Membership(str(folder / "store"), expected_ranks=2)
+    with tutti_torch.synchronize(model, optimizer, "local:period=4:fragments=2:outer-momentum=0.5", "int8", across=members) as sync:
+        while (step := sync.step) < 10:
+            if step == 5 and role == "survivor":
+                (folder / "has merged").touch()
+            elif step == 5:
+                wait_until((folder / "has merged").exists)
+                os.kill(os.getpid(), signal.SIGKILL)
+            inputs = torch.randn(8, 64, generator=torch.Generator().manual_seed(2 * step + (role == "victim"))).to(device)
+            with only_encoded_bytes(model) if step == 3 and device.type == "cuda" else contextlib.nullcontext():
+                optimizer.zero_grad()
+                (model(inputs) - inputs[:, :1]).square().sum().div(64).backward()
+                optimizer.step()
+    report("model", distributed.get_rank(), hashlib.sha256(flat_parameters(model).numpy().tobytes()).hexdigest())
+    distributed.destroy_process_group()
+
+
+if __name__ == "__main__":
+    {"pair": pair, "site": site}[sys.argv[1]](*sys.argv[2:])
