@@ -40,7 +40,8 @@ def _find_nvcc(major):
 
 
 def _is_chosen(settings):
-    return any(f"cmake.define.{name}" in (settings or {}) for name in ("TUTTI_CUDA", "CUDAToolkit_ROOT"))
+    given = " ".join([*(settings or {}), *(os.environ.get(name, "") for name in ("CMAKE_ARGS", "SKBUILD_CMAKE_DEFINE"))])
+    return bool(re.search(r"(TUTTI_CUDA|CUDAToolkit_ROOT)\b", given))
 
 
 def get_requires_for_build_wheel(config_settings=None):
@@ -52,9 +53,11 @@ def get_requires_for_build_wheel(config_settings=None):
 
 def build_wheel(wheel_directory, config_settings=None, metadata_directory=None):
     cuda, definitions = _cuda_of_pytorch(), {}
+    if _output_of("nvidia-smi", "--list-gpus").startswith("GPU"):  # otherwise this is a login node or an image, and any GPU may follow
+        definitions["TUTTI_CUDA_ARCHITECTURES"] = "native"
     if not _is_chosen(config_settings):
         nvcc = cuda and _find_nvcc(cuda[0])
-        definitions = {"CUDAToolkit_ROOT": nvcc.parent.parent} if nvcc else {"TUTTI_CUDA": "OFF"}
+        definitions |= {"CUDAToolkit_ROOT": nvcc.parent.parent} if nvcc else {"TUTTI_CUDA": "OFF"}
         # CMake insists on a shared runtime, although tutti links the static one, and PyPI's has only a name with its version.
         if nvcc and (runtime := nvcc.parent.parent / f"lib/libcudart.so.{cuda[0]}").exists():
             definitions["CUDA_CUDART"] = runtime

@@ -151,7 +151,9 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
                                                        compressed_allreduce::GpuAllocator allocate) override {
     Gpu& gpu = process_.current_gpu();
     api_->kernels().load();
-    if (!allocate) {
+    if (allocate) {
+      allocate = gpu.allocators.add(stream, std::move(allocate));
+    } else {
       allocate = [&gpu, progress = communicator_.runtime().progress](std::size_t bytes) {
         auto memory = std::make_shared<Memory>(gpu.api, Memory::Kind::device, bytes);
         return std::shared_ptr<void>(memory->data(), [&gpu, progress, memory](void* /*data*/) mutable {

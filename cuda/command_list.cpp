@@ -2,6 +2,8 @@
 
 #include <algorithm>
 
+#include "base/error.hpp"
+
 namespace tutti::cuda {
 
 std::byte* CommandList::allocate(std::size_t bytes) {
@@ -9,9 +11,18 @@ std::byte* CommandList::allocate(std::size_t bytes) {
   // The chunks of a long buffer ask for the same sizes in the same order, so the first fit is the best.
   const auto unused = std::ranges::find_if(
       scratch_, [&](const Block& block) { return !block.is_used && block.bytes >= bytes; });
-  if (unused == scratch_.end()) return scratch_.emplace_back(Block{pool_->take(bytes), bytes}).memory.get();
+  if (unused == scratch_.end()) return scratch_.emplace_back(Block{take(bytes), bytes}).memory.get();
   unused->is_used = true;
   return unused->memory.get();
+}
+
+std::shared_ptr<std::byte> CommandList::take(std::size_t bytes) {
+  try {
+    return pool_->take(bytes);
+  } catch (const SystemError&) {
+    if (!fallback_) throw;
+  }
+  return std::static_pointer_cast<std::byte>(from_fallback_.emplace_back(fallback_(bytes)));
 }
 
 void CommandList::reuse_scratch() {

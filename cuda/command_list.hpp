@@ -41,11 +41,15 @@ using Command = std::variant<Launch, Round, NcclCalls, HostCollective>;
 /// it later, so commands must capture their arguments by value.
 class CommandList {
  public:
-  /// `pool` provides the scratch memory, on the current device.
-  explicit CommandList(MemoryPool& pool) : pool_(&pool) {}
+  /// `pool` provides the scratch memory, on the current device. A caching allocator of the program may leave
+  /// nothing for it. Then `fallback`, if there is one, provides memory that only this list uses.
+  explicit CommandList(MemoryPool& pool, Allocator fallback = {})
+      : pool_(&pool), fallback_(std::move(fallback)) {}
 
   /// Returns scratch memory, aligned to 16 bytes or more. Its content is undefined.
   std::byte* allocate(std::size_t bytes);
+  /// Returns memory from the same source, which is not used again while the pointer exists.
+  std::shared_ptr<std::byte> take(std::size_t bytes);
   /// Lets later commands use the scratch memory of all earlier ones.
   void reuse_scratch();
 
@@ -83,6 +87,8 @@ class CommandList {
   Round& current_round();
 
   MemoryPool* pool_;
+  Allocator fallback_;
+  std::vector<std::shared_ptr<void>> from_fallback_;  ///< in use until the commands have run
   std::vector<Block> scratch_;
   std::vector<Command> commands_;
   std::size_t round_ = none;  ///< index of the round that takes further messages if it is the last command

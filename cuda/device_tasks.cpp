@@ -193,7 +193,7 @@ class MessageTask final : public Task {
       if (const auto* const round = std::get_if<Round>(&command))
         bytes = std::max(bytes, StagedRound(*round).bytes);
     }
-    staging_ = (stages_on_gpu ? gpu.message_scratch : gpu.pinned).take(bytes);
+    staging_ = stages_on_gpu ? commands_.take(bytes) : gpu.pinned.take(bytes);
   }
 
   ~MessageTask() override { cancel({}); }
@@ -332,8 +332,10 @@ class DeviceTask final : public Task {
     try {
       const DeviceGuard use(*gpu_.api, gpu_.number);
       events_ = std::make_shared<Events>(gpu_.api);
+      std::unique_ptr<Task> work = make(events_);
+      // Only now, since earlier work on that stream may still use memory that make() got from the program.
       if (caller_stream_) gpu_.api->record(events_->inputs_ready.get(), *caller_stream_);
-      work_ = make(events_);
+      work_ = std::move(work);
     } catch (...) {
       error_ = std::current_exception();
     }
@@ -391,7 +393,8 @@ class DeviceTask final : public Task {
 std::unique_ptr<Task> make_device_task(Gpu& gpu, BackendContext& communicator, const NumberedCall& call,
                                        Route route, const Recorder& record) {
   const auto make = [&](const std::shared_ptr<Events>& events) -> std::unique_ptr<Task> {
-    CommandList commands(route.kind == Route::Kind::nccl ? gpu.nccl_scratch : gpu.message_scratch);
+    CommandList commands(route.kind == Route::Kind::nccl ? gpu.nccl_scratch : gpu.message_scratch,
+                         call.call.stream ? gpu.allocators.of(*call.call.stream) : Allocator());
     record(commands);
     if (route.kind != Route::Kind::nccl)
       return std::make_unique<MessageTask>(gpu, communicator, call.sequence,

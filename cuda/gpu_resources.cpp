@@ -38,6 +38,22 @@ bool LaunchQueue::is_idle() const {
   return std::ranges::none_of(entries_, &Entry::has_begun);
 }
 
+Allocator ProgramAllocators::add(Stream stream, Allocator allocate) {
+  const auto shared = std::make_shared<Allocator>(std::move(allocate));
+  const std::scoped_lock lock(mutex_);
+  std::erase_if(by_stream_, [](const auto& each) { return each.second.expired(); });
+  by_stream_.emplace(stream, shared);
+  return [shared](std::size_t bytes) { return (*shared)(bytes); };
+}
+
+Allocator ProgramAllocators::of(Stream stream) const {
+  const std::scoped_lock lock(mutex_);
+  for (auto [each, end] = by_stream_.equal_range(stream); each != end; ++each) {
+    if (const std::shared_ptr<Allocator> allocate = each->second.lock()) return *allocate;
+  }
+  return {};
+}
+
 void Gpu::wait_until_idle(collectives::ProgressEngine& progress) const {
   progress.advance_until([this] { return launches.is_idle(); });
 }

@@ -1,6 +1,7 @@
 #pragma once
 
 #include <list>
+#include <map>
 #include <memory>
 #include <mutex>
 
@@ -53,6 +54,19 @@ class LaunchQueue : private base::NonCopyable {
   std::list<Entry> entries_;  ///< in the order of the calls
 };
 
+/// The allocators that the program has given to its Reducers and Synchronizers. Thread-safe.
+class ProgramAllocators {
+ public:
+  /// Lists an allocator for as long as the result exists, which is the same allocator.
+  Allocator add(Stream stream, Allocator allocate);
+  /// Returns one whose memory this stream may use, or null.
+  Allocator of(Stream stream) const;
+
+ private:
+  mutable std::mutex mutex_;
+  std::multimap<Stream, std::weak_ptr<Allocator>> by_stream_;
+};
+
 /// What all communicators of a session share on one GPU. It lives as long as the session, so no call ever
 /// frees memory.
 struct Gpu : private base::NonCopyable {
@@ -78,6 +92,7 @@ struct Gpu : private base::NonCopyable {
   StreamHandle nccl_stream;  ///< for calls whose transfers bypass the host
   /// For the others. It never waits for another stream, so its work always ends.
   StreamHandle message_stream;
+  ProgramAllocators allocators;
   MemoryPool nccl_scratch;
   MemoryPool message_scratch;
   MemoryPool pinned;

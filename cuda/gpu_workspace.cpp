@@ -13,7 +13,7 @@ namespace {
 
 class GpuWorkspace final : public workspace::Workspace {
  public:
-  GpuWorkspace(Gpu& gpu, Stream stream, std::function<std::shared_ptr<void>(std::size_t)> allocate)
+  GpuWorkspace(Gpu& gpu, Stream stream, Allocator allocate)
       : gpu_(gpu), stream_(stream), allocate_(std::move(allocate)) {}
 
   std::optional<void*> stream() const override { return stream_; }
@@ -83,13 +83,12 @@ class GpuWorkspace final : public workspace::Workspace {
 
   Gpu& gpu_;
   Stream stream_;
-  std::function<std::shared_ptr<void>(std::size_t)> allocate_;
+  Allocator allocate_;
 };
 
 }  // namespace
 
-std::unique_ptr<workspace::Workspace> make_workspace(
-    Gpu& gpu, Stream stream, std::function<std::shared_ptr<void>(std::size_t bytes)> allocate) {
+std::unique_ptr<workspace::Workspace> make_workspace(Gpu& gpu, Stream stream, Allocator allocate) {
   return std::make_unique<GpuWorkspace>(gpu, stream, std::move(allocate));
 }
 

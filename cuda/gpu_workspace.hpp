@@ -1,7 +1,5 @@
 #pragma once
 
-#include <cstddef>
-#include <functional>
 #include <memory>
 
 #include "cuda/gpu_resources.hpp"
@@ -11,7 +9,6 @@ namespace tutti::cuda {
 
 /// Returns the workspace of a stream. Its work runs on `gpu`, whichever device the calling thread has
 /// selected. `gpu` must outlive it.
-std::unique_ptr<workspace::Workspace> make_workspace(
-    Gpu& gpu, Stream stream, std::function<std::shared_ptr<void>(std::size_t bytes)> allocate);
+std::unique_ptr<workspace::Workspace> make_workspace(Gpu& gpu, Stream stream, Allocator allocate);
 
 }  // namespace tutti::cuda

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <bit>
 #include <cstddef>
+#include <functional>
 #include <map>
 #include <memory>
 #include <mutex>
@@ -45,6 +46,9 @@ inline void drain(DeviceApi& api, Stream stream) noexcept {
   } catch (...) {  // NOLINT(bugprone-empty-catch): the next CUDA call reports the same error
   }
 }
+
+/// Returns device memory that work on one stream may use at once; see ReducerOptions::allocate.
+using Allocator = std::function<std::shared_ptr<void>(std::size_t bytes)>;
 
 /// Owns device memory or pinned host memory.
 class Memory {

@@ -49,8 +49,9 @@ struct ReducerOptions {
   /// take the place of the ranks, so residuals and a density count for each of them. On one node, and in
   /// canonical order, each rank is a member.
   std::optional<Order> order = {};
-  /// As in CallOptions. Codecs ignore it, except that on GPUs, "nccl" with the codec "bf16" selects NCCL's
-  /// own allreduce of bf16.
+  /// As in CallOptions. Codecs ignore it on the host. On GPUs, "mpi" sends their messages without NCCL,
+  /// which is the default for the delayed exchanges of a Synchronizer. "nccl" with the codec "bf16" selects
+  /// NCCL's own allreduce of bf16.
   std::string algorithm = {};
   /// What to do about a parameter that gets no gradient in a step.
   MissingGradient missing_gradients = MissingGradient::zero;
@@ -74,8 +75,9 @@ struct ReducerOptions {
   std::optional<void*> stream = {};
   /// Allocates GPU memory for gradients and state, for use on `stream`. The memory must be aligned to 16
   /// bytes, and is freed with the last copy of the pointer, possibly while work on `stream` still uses it.
-  /// Set it if a caching allocator holds most of the GPU's memory. The default is cudaMalloc, which also
-  /// provides the scratch memory of messages.
+  /// Set it if a caching allocator holds most of the GPU's memory. The default is cudaMalloc. Scratch memory
+  /// of collectives comes from cudaMalloc as long as that succeeds, and then from this function. Any thread
+  /// may then call it and free the memory, and freeing must not wait for the device.
   std::function<std::shared_ptr<void>(std::size_t bytes)> allocate = {};
   /// Codec that compresses the gradients, such as "bf16", "int8:block=128" or "topk:density=0.01". If empty,
   /// they are sent as fp32. All ranks receive the same result. Codecs with error feedback add what they lost

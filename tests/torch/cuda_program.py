@@ -1,6 +1,7 @@
 """The ranks of cuda_test.py. The first argument names one of the functions below, and the others are passed to it."""
 import contextlib
 import copy
+import gc
 import hashlib
 import os
 import pathlib
@@ -13,7 +14,7 @@ import torch
 from on_gpu import STREAMING, Setup, flat_parameters, prepare, take_steps
 from ranks import wait_until
 from torch import distributed, nn
-from torch.distributed.fsdp import fully_shard
+from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
 
 import tutti_torch
 
@@ -92,6 +93,33 @@ def pair():
     distributed.destroy_process_group()
 
 
+def offloading():
+    """The state is on the host if the program asks for that, or has said otherwise that the GPU's memory is short."""
+    def is_on_gpu(start, shards=False, **policy):
+        model = on_gpu.create_model().to(GPU)
+        if shards:
+            fully_shard(model, mesh=distributed.init_device_mesh("cuda", shards, mesh_dim_names=("replica", "shard")[-len(shards):]), **policy)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.125, foreach=False)
+        take_steps(model, optimizer, GPU, range(1))
+        gc.collect()
+        before = torch.cuda.memory_allocated()
+        kept = start(model, optimizer)
+        take_steps(model, optimizer, GPU, range(2))
+        extra = torch.cuda.memory_allocated() - before
+        if isinstance(kept, tutti_torch.Synchronizer):
+            kept.finish()
+        return extra >= 4 * sum(each.numel() for each in model.parameters())
+
+    distributed.init_process_group("tutti")
+    for offload in (False, True):
+        assert is_on_gpu(lambda *both, offload=offload: tutti_torch.synchronize(*both, STREAMING, "int4", offload=offload)) != offload
+    assert not is_on_gpu(lambda model, _: tutti_torch.compress(model, "int8"), (2,))
+    assert is_on_gpu(lambda model, _: tutti_torch.compress(model, "int8", offload=False), (2,))
+    assert is_on_gpu(lambda model, _: tutti_torch.compress(model, "int8"), (2, 1))
+    assert not is_on_gpu(lambda model, _: tutti_torch.compress(model, "int8"), (2, 1), offload_policy=CPUOffloadPolicy(pin_memory=False))
+    distributed.destroy_process_group()
+
+
 @contextlib.contextmanager
 def only_encoded_bytes(model):
     """For a step that exchanges half of the model as int8, which crosses PCIe in both directions."""
@@ -106,6 +134,7 @@ def site(device, folder, role):
     """A member of an elastic run. The site "survivor" has FSDP2, and "victim" is killed between two exchanges."""
     device, folder = torch.device(device), pathlib.Path(folder)
     model = on_gpu.create_model().to(device)
+    model.register_buffer("table", torch.arange(3, dtype=torch.int16).to(device))  # a type that NCCL lacks
     if role == "survivor":
         distributed.init_process_group("cpu:tutti,cuda:nccl" if device.type == "cuda" else "tutti")
         fully_shard(model, mesh=distributed.init_device_mesh(device.type, (distributed.get_world_size(),)))
@@ -128,4 +157,4 @@ def site(device, folder, role):
 
 
 if __name__ == "__main__":
-    {"pair": pair, "site": site}[sys.argv[1]](*sys.argv[2:])
+    {"pair": pair, "offloading": offloading, "site": site}[sys.argv[1]](*sys.argv[2:])

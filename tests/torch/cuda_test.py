@@ -44,6 +44,10 @@ def test_only_encoded_bytes_cross_pcie_and_a_state_resumes_anywhere():
     assert result.stderr.count("through host memory, which is slow: the codec 'blocktopk' has no kernels") == 1
 
 
+def test_the_state_is_offloaded_on_request_and_where_it_would_undo_sharding():
+    output_of(launch(2, "cuda_program.py", "offloading"))
+
+
 def test_a_site_survives_a_kill_with_the_bits_of_the_cpu(tmp_path):
     def models_on(device):
         (tmp_path / device).mkdir()

@@ -95,7 +95,7 @@ def test_from_a_git_address_to_training(tmp_path):
 def test_the_kernels_are_built_with_the_nvcc_from_pypi(tmp_path):
     environment = create_environment(tmp_path / "venv", has_torch=True)
     without_nvcc = [folder for folder in environment["PATH"].split(":") if not Path(folder, "nvcc").exists()]
-    status, output = run(tmp_path / "venv/bin/pip", "install", "--verbose", "--no-deps", ROOT,
+    status, output = run(tmp_path / "venv/bin/pip", "install", "--verbose", "--no-deps", "-C", "cmake.define.TUTTI_CUDA_ARCHITECTURES=80", ROOT,
                          env=environment | {"PATH": ":".join(without_nvcc), "CUDA_HOME": str(tmp_path)})
     assert status == 0 and "nvidia-cuda-nvcc" in output and "CUDA yes (13." in output, output
     library = next(tmp_path.glob("venv/lib/python*/site-packages/tutti_torch/libtutti-torch.so"))

@@ -219,7 +219,7 @@ def prepare(device, setup):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.125, momentum=0.5, foreach=False)
     if setup.method:
         return model, optimizer, tutti_torch.synchronize(model, optimizer, setup.method, setup.codec, across=rail)
-    return model, optimizer, setup.codec and tutti_torch.compress(model, setup.codec, across=rail)
+    return model, optimizer, setup.codec and tutti_torch.compress(model, setup.codec, across=rail, offload=False)
 
 
 def train(device, setup):

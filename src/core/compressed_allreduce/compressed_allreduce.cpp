@@ -101,6 +101,7 @@ std::shared_ptr<collectives::AsyncOperation> start_coded_allreduce(
                                .count = request.bucket.size(),
                                .type = DType::f32,
                                .op = request.op,
+                               .algorithm = {.backend = request.avoids_nccl ? "mpi" : ""},
                                .name = "compressed gradients",
                                .parent_signature = 1 + request.codec->max_bytes(request.bucket.size()) +
                                                    (request.is_in_levels() ? std::uint64_t{1} << 63U : 0) +

@@ -105,6 +105,7 @@ struct CompressedAllreduce {
   std::uint64_t step = 0;
   std::uint64_t seed = 0;
   std::optional<void*> stream = {};  ///< the CUDA stream of the bucket, if it is in GPU memory
+  bool avoids_nccl = false;   ///< whether a GPU sends messages, so that the caller waits for no other rank
   bool prefers_nccl = false;  ///< whether NCCL's own allreduce may add the encodings, if they are plain bf16
   /// If set, it is called when this rank has encoded its own values of a run, possibly on the progress
   /// thread. Not for Aggregation::allreduce, or on a GPU.

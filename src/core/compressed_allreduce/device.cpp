@@ -50,10 +50,12 @@ std::shared_ptr<collectives::AsyncOperation> start_on_device(collectives::Commun
 }
 
 std::shared_ptr<collectives::AsyncOperation> start_gathering_shares(
-    collectives::CommunicatorState& communicator, std::span<float> values, const Chunk& chunk, void* stream) {
+    collectives::CommunicatorState& communicator, std::span<float> values, const Chunk& chunk, void* stream,
+    bool avoids_nccl) {
   const collectives::Call call{.input = values.data(),
                                .output = values.data(),
                                .count = values.size(),
+                               .algorithm = {.backend = avoids_nccl ? "mpi" : ""},
                                .name = "shares of a member",
                                .parent_signature = 1,
                                .stream = stream};

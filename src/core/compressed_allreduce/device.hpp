@@ -49,6 +49,7 @@ std::shared_ptr<collectives::AsyncOperation> start_on_device(collectives::Commun
 /// Starts giving all ranks of a member the shares of a chunk in levels, each from the rank that has it.
 /// `values` is on a GPU, and has the elements of the chunk. Nothing crosses the slowest links.
 std::shared_ptr<collectives::AsyncOperation> start_gathering_shares(
-    collectives::CommunicatorState& communicator, std::span<float> values, const Chunk& chunk, void* stream);
+    collectives::CommunicatorState& communicator, std::span<float> values, const Chunk& chunk, void* stream,
+    bool avoids_nccl);
 
 }  // namespace tutti::compressed_allreduce

@@ -71,15 +71,17 @@ void CompressedBucket::start() {
       options.stream && options.algorithm == "nccl" && order.value_or(Order::any) == Order::any;
   for (const compressed_allreduce::Chunk& chunk : chunks_)
     works_.emplace_back(compressed_allreduce::start_coded_allreduce(
-        collectives::state_of(settings_.communicator), {.bucket = values_,
-                                                        .chunk = &chunk,
-                                                        .states = states_.all(),
-                                                        .codec = &codec_,
-                                                        .op = options.op,
-                                                        .step = step_,
-                                                        .seed = options.seed,
-                                                        .stream = options.stream,
-                                                        .prefers_nccl = prefers_nccl}));
+        collectives::state_of(settings_.communicator),
+        {.bucket = values_,
+         .chunk = &chunk,
+         .states = states_.all(),
+         .codec = &codec_,
+         .op = options.op,
+         .step = step_,
+         .seed = options.seed,
+         .stream = options.stream,
+         .avoids_nccl = options.stream && options.algorithm == "mpi",
+         .prefers_nccl = prefers_nccl}));
 }
 
 void CompressedBucket::finish() {

@@ -105,13 +105,15 @@ ChangeExchange::ChangeExchange(Run& run, methods::LockstepPolicy& policy, Replic
     const base::Range range{start_of_fragment(run.parameters, i, fragments),
                             start_of_fragment(run.parameters, i + 1, fragments)};
     fragments_.push_back({.range = range,
-                          .sum = std::make_unique<FragmentSum>(
-                              run, range, codec_.get(), base::mix(run.options.reducer.seed + i), residuals_),
+                          .sum = std::make_unique<FragmentSum>(run, range, codec_.get(),
+                                                               base::mix(run.options.reducer.seed + i),
+                                                               residuals_, policy.schedule.delay > 0),
                           .sent_at = run.step,
                           .divisor = static_cast<double>(run.world.size())});
     largest = std::max(largest, range.size());
   }
-  sum_ = sent_ = Array<float>(workspace_, largest);
+  sum_ = Array<float>(workspace_, largest);
+  sent_ = Array<float>(workspace_, largest);
   for (const Tensors::Entry& entry : run.parameters.entries()) {
     if (entry.tensor.count == 0) continue;
     const DType type = stored_type(run.parameters, entry);

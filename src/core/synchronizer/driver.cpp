@@ -73,11 +73,12 @@ std::optional<Request> Driver::next(std::uint64_t until, bool has_data) {
       time_gpu();
     }
     const bool has_new_gradient = request_ && request_->wants_gradient && has_data && !is_given_up_;
-    if (has_new_gradient && is_staged(*request_))
-      run_.gpu->copy_and_wait<float>(stepper_->payload().data(), staged_payload());
+    if (has_new_gradient && is_staged(*request_)) download_rest();
+    downloaded_.clear();
+    const bool was_on_gpu = !stages_gradients();  // the first plan of `auto` may move the gradient
     request_ = advance(has_data);
     const bool requests_update = request_ && !request_->wants_gradient;
-    if (requests_update && is_staged(*request_))
+    if (requests_update && (is_staged(*request_) || (was_on_gpu && stages_gradients())))
       run_.gpu->copy_and_wait<float>(staged_payload().data(), stepper_->payload());
   });
   if (run_.stopped) run_.stop_requested = false;
@@ -118,7 +119,11 @@ Payload Driver::payload() {
 void Driver::ready(std::size_t tensor) {
   base::require(request_ && request_->wants_gradient, "ready() without a request for a gradient");
   const std::size_t parameter = parameter_of(tensor);
-  if (!stages_gradients()) guarded([&] { stepper_->ready(parameter); });
+  if (stages_gradients() && !(is_lockstep() && request_->shares_gradient)) return;
+  guarded([&] {
+    if (stages_gradients()) download_parameter(parameter);
+    stepper_->ready(parameter);
+  });
 }
 
 void Driver::set_batch_size(std::uint64_t own, std::uint64_t global) {
@@ -191,6 +196,14 @@ void Driver::make_final_model() {
 void Driver::close() {
   stepper_.reset();
   is_finished_ = true;
+  // Programs go on to evaluate or generate, and keep the Synchronizer for its statistics.
+  for (methods::Phase& phase : phases_) {
+    if (auto* const lockstep = std::get_if<methods::LockstepPolicy>(&phase.policy))
+      lockstep->center.release();
+  }
+  run_.last_merge = {};
+  run_.last_sum.release();
+  staged_payload_.release();
 }
 
 void Driver::drain() {
@@ -334,6 +347,28 @@ bool Driver::is_staged(const Request& request) const {
 std::span<float> Driver::staged_payload() {
   return staged_payload_.empty() ? staged_payload_.assign_zeros(Payload::size_for(run_))
                                  : staged_payload_.span();
+}
+
+void Driver::download(base::Range range) {
+  if (range.size() == 0) return;
+  run_.gpu->copy_and_wait<float>(stepper_->payload().data() + range.first,
+                                 staged_payload().subspan(range.first, range.size()));
+}
+
+void Driver::download_parameter(std::size_t parameter) {
+  if (downloaded_.size() == run_.parameters.entries().size()) downloaded_.clear();       // a further shard
+  if (downloaded_.empty()) download({run_.parameters.size(), Payload::size_for(run_)});  // totals go first
+  downloaded_.insert(parameter);
+  download(run_.parameters.entries()[parameter].range());
+}
+
+void Driver::download_rest() {
+  std::size_t first = 0;
+  for (const std::size_t parameter : downloaded_) {
+    const base::Range sent = run_.parameters.entries()[parameter].range();
+    download({std::exchange(first, sent.last), sent.first});
+  }
+  download({first, downloaded_.empty() ? Payload::size_for(run_) : run_.parameters.size()});
 }
 
 // Kernels run long after their launch, so the host's clock would take the program's work for waiting.

@@ -5,6 +5,7 @@
 #include <cstdint>
 #include <memory>
 #include <optional>
+#include <set>
 #include <span>
 #include <string>
 #include <string_view>
@@ -119,6 +120,11 @@ class Driver {
   /// Whether the stepper then uses the gradient of this request.
   bool is_staged(const Request& request) const;
   std::span<float> staged_payload();
+  /// Copies elements of that to the stepper.
+  void download(base::Range range);
+  void download_parameter(std::size_t parameter);
+  /// Leaves out what download_parameter() has copied, which may be in flight.
+  void download_rest();
   /// Counts the time that the GPU still needs for the program's work, if this call will wait for that anyway.
   void time_gpu();
   std::size_t parameter_of(std::size_t tensor) const;
@@ -156,9 +162,10 @@ class Driver {
   std::vector<std::size_t> parameter_of_;  ///< for each tensor, its index among the parameters, or `none`
   std::uint64_t sent_before_ = 0;
   bool has_gpu_gradients_;
-  Array<float> staged_payload_;      ///< see stages_gradients(); allocated when the program first asks for it
-  bool times_calls_;                 ///< for the trace or for Run::timer
-  methods::Phase* phase_ = nullptr;  ///< the phase that `stepper_` runs
+  Array<float> staged_payload_;  ///< see stages_gradients(); allocated when the program first asks for it
+  std::set<std::size_t> downloaded_;  ///< the parameters that ready() has copied in this request
+  bool times_calls_;                  ///< for the trace or for Run::timer
+  methods::Phase* phase_ = nullptr;   ///< the phase that `stepper_` runs
   std::unique_ptr<Stepper> stepper_;
   Seconds returned_at_{0};                       ///< if calls are timed, when next() last returned
   std::optional<Request> request_;               ///< the open one

@@ -53,7 +53,7 @@ struct Label {
 }  // namespace
 
 FragmentSum::FragmentSum(const Run& run, base::Range range, Codec* codec, std::uint64_t seed,
-                         Array<float>& residuals)
+                         Array<float>& residuals, bool is_delayed)
     : run_(run),
       workspace_(residuals.workspace()),
       residuals_(residuals),
@@ -61,6 +61,8 @@ FragmentSum::FragmentSum(const Run& run, base::Range range, Codec* codec, std::u
       codec_(codec),
       seed_(seed),
       is_in_levels_(reducer::compresses_in_levels(run.world, run.options.reducer.order)),
+      avoids_nccl_(is_on_gpu() && (run.options.reducer.algorithm == "mpi" ||
+                                   (is_delayed && run.options.reducer.algorithm.empty()))),
       after_encoding_([this](const ParameterSlice& piece) { return_unsent(pieces_[piece.parameter]); }) {
   if (codec != nullptr) cut_into_pieces();
   for (Piece& piece : pieces_) states_.push_back(&piece.state);
@@ -99,6 +101,7 @@ void FragmentSum::lend_residuals() {
   auto piece = pieces_.begin();
   for (std::size_t next = 0; const compressed_allreduce::Chunk& chunk : chunks_) {
     const base::Range range = range_of(chunk);
+    // Chunks can share memory, since each gives its residuals back before the stream begins another.
     if (returns_early()) next = 0;
     for (; piece != pieces_.end() && piece->range.first < range.last; ++piece)
       offsets.push_back(std::exchange(next, next + (piece->is_encoded ? piece->range.size() : 0)));
@@ -190,7 +193,8 @@ void FragmentSum::cut_into_pieces() {
 void FragmentSum::start(std::span<float> values, std::span<float> sent, std::uint64_t number) {
   add_leftovers(values);
   CallOptions options = run_.sum_of("changes", workspace_);
-  options.algorithm = run_.options.reducer.algorithm;
+  options.algorithm = avoids_nccl_ ? "mpi" : run_.algorithm();
+  if (values.empty()) options.algorithm = {};  // such a call is not recognized as one of a GPU
   if (!is_compressed(number)) {
     works_.push_back(run_.world.allreduce_async(values, Op::sum, options));
     return;
@@ -212,6 +216,7 @@ void FragmentSum::start(std::span<float> values, std::span<float> sent, std::uin
                                             .step = number,
                                             .seed = seed_,
                                             .stream = workspace_.stream(),
+                                            .avoids_nccl = avoids_nccl_,
                                             .after_encoding = is_early ? &after_encoding_ : nullptr,
                                             .takes_residuals = is_early ? sent_ : std::span<float>()}));
 }
@@ -258,7 +263,7 @@ std::span<const float> FragmentSum::gather_unsent(const compressed_allreduce::Ch
   }
   if (is_on_gpu())
     Work(compressed_allreduce::start_gathering_shares(collectives::state_of(run_.world), unsent, chunk,
-                                                      *workspace_.stream()))
+                                                      *workspace_.stream(), avoids_nccl_))
         .wait();
   else
     compressed_allreduce::add_within_member(run_.world, unsent);

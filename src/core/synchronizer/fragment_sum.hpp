@@ -30,8 +30,9 @@ class FragmentSum : private base::NonCopyable {
  public:
   /// `range` has the fragment's elements among the parameters. `codec` is null for exact sums, and must
   /// outlive this object, as must `residuals`. That is the shared array, and all values are in its workspace.
-  /// Not collective.
-  FragmentSum(const Run& run, base::Range range, Codec* codec, std::uint64_t seed, Array<float>& residuals);
+  /// `is_delayed` says that steps are taken between start() and wait(). Not collective.
+  FragmentSum(const Run& run, base::Range range, Codec* codec, std::uint64_t seed, Array<float>& residuals,
+              bool is_delayed = false);
 
   /// Starts replacing `values` by their sum. `number` counts the exchanges of this fragment. `sent` is empty,
   /// or a copy of `values` from which wait() will have subtracted what the codec has not sent. Collective.
@@ -107,6 +108,8 @@ class FragmentSum : private base::NonCopyable {
   Codec* codec_;
   std::uint64_t seed_;
   bool is_in_levels_;
+  /// A call through NCCL returns only when all ranks have made it, so a delay would not hide a late rank.
+  bool avoids_nccl_;
   std::vector<compressed_allreduce::Chunk> chunks_;
   std::vector<base::Range> exact_;  ///< the elements of the fragment that skip the codec
   std::vector<Piece> pieces_;

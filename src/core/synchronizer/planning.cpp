@@ -412,6 +412,13 @@ class PlanningStepper final : public Stepper {
   void place(std::string_view codec) {
     const bool uses_gpu = run_.may_use_gpu && compressed_allreduce::has_kernels(codec);
     run_.options.reducer.stream = uses_gpu ? run_.gpu->stream() : std::nullopt;
+    if (run_.may_use_gpu && !uses_gpu && run_.world.rank() == 0)
+      collectives::log_of(run_.world)
+          .once(base::Level::warning,
+                "the method 'auto' exchanges tensors of GPUs through host memory: the link is so slow that "
+                "it has "
+                "chosen the codec '{}', which has no kernels",
+                codec);
   }
 
   std::uint64_t period() const {

@@ -55,6 +55,11 @@ void Run::add_up(std::span<float> values, std::string_view name, Op op) const {
   if (options.reducer.stream) world.wait_all();
 }
 
+std::string_view Run::algorithm() const {
+  const std::string_view name = options.reducer.algorithm;
+  return gpu && !options.reducer.stream && (name == "nccl" || name == "host") ? std::string_view() : name;
+}
+
 float Run::batch_fraction() const {
   if (options.reducer.op == Op::average) return 1.0F / static_cast<float>(world.size());
   return static_cast<float>(static_cast<double>(own_samples) / static_cast<double>(global_samples));
@@ -116,6 +121,7 @@ std::unique_ptr<Reducer> make_gradient_reducer(const Run& run, Communicator& com
   parameters.push_back({.name = "(totals)", .count = run.options.totals + Control::size, .compress = false});
   ReducerOptions options = run.options.reducer;
   options.codec = run.codec;
+  options.algorithm = run.algorithm();
   return std::make_unique<Reducer>(communicator, std::move(parameters), options);
 }
 

@@ -55,9 +55,14 @@ struct Run : private base::NonCopyable {
   /// Returns the fraction of a global batch that this rank's gradient stands for.
   float batch_fraction() const;
 
+  /// ReducerOptions::algorithm, unless only GPUs have it and the exchanges have fallen back to the host.
+  std::string_view algorithm() const;
+
   /// The options of an allreduce whose result becomes a part of the model, so that its order matters.
   CallOptions sum_of(std::string_view name, const Workspace& where = workspace::host()) const {
-    return {.name = name, .order = options.reducer.order, .stream = where.stream()};
+    CallOptions call{.name = name, .order = options.reducer.order, .stream = where.stream()};
+    if (call.stream) call.algorithm = options.reducer.algorithm;  // it says whether NCCL may be used
+    return call;
   }
 
   /// Adds up an array in workspace() over all ranks, and waits until that has succeeded. Collective.

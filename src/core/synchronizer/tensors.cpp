@@ -124,6 +124,7 @@ void Tensors::for_each_staged(const Entry& entry, std::size_t count, Workspace& 
   Array<float> on_host;
   Array<float>& staged = &where == gpu_ ? staged_on_gpu_ : on_host;
   for (std::size_t at = 0; at < count; at += chunk) visit(at, staged.resize(std::min(chunk, count - at)));
+  if (options_.reducer.allocate) staged.release();
 }
 
 void Tensors::load(const Entry& entry, std::size_t offset, std::span<float> to) const {

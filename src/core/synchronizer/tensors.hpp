@@ -87,7 +87,8 @@ class Tensors {
 
   const SyncOptions& options_;
   Workspace* gpu_;
-  mutable Array<float> staged_on_gpu_;  ///< it stays, since freeing GPU memory waits for the whole device
+  /// Without an allocator of the program it stays, since cudaFree waits for the whole device.
+  mutable Array<float> staged_on_gpu_;
   std::vector<Entry> entries_;
   std::size_t size_ = 0;
 };

@@ -9,6 +9,7 @@
 namespace tutti::workspace {
 
 /// What is computed for each element of the arrays y, x and z. The factors a and b are the same for all.
+/// They are ordered by the arrays that they access; see reads_x() and the functions after it.
 enum class Formula : std::uint8_t {
   scale,         ///< y *= a
   divide,        ///< y /= a

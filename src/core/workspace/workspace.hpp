@@ -126,6 +126,12 @@ class Array {
     return span();
   }
 
+  /// Frees the memory, which on a GPU may wait for the whole device.
+  void release() {
+    memory_.reset();
+    size_ = 0;
+  }
+
   std::span<T> span() const { return {static_cast<T*>(memory_.get()), size_}; }
 
   bool empty() const { return size_ == 0; }

@@ -89,6 +89,10 @@ class FakeDevice final : public cuda::DeviceApi {
   void catch_up();
   /// Waits for all streams.
   void finish();
+
+  /// Lets all later allocations of device memory fail.
+  void refuse_allocations() { is_full_ = true; }
+
   /// Returns the number of allocated bytes. It is 0 after everything was freed.
   std::size_t allocated() const;
   /// Returns the number of streams and events that have not been destroyed.
@@ -148,6 +152,7 @@ class FakeDevice final : public cuda::DeviceApi {
   std::size_t allocated_ = 0;
   std::uint64_t calls_ = 0;
   std::uint64_t launches_ = 0;
+  std::atomic<bool> is_full_ = false;
   std::atomic<std::uint64_t> releases_ = 0;
   std::atomic<std::uint64_t> synchronizations_ = 0;
   std::atomic<std::uint64_t> pcie_bytes_ = 0;

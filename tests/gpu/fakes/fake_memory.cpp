@@ -42,7 +42,8 @@ cuda::Place FakeDevice::place(const void* memory) {
 /// Maps memory between two pages that cannot be accessed.
 std::byte* FakeDevice::map(std::size_t bytes, bool device) {
   const std::scoped_lock lock(mutex_);
-  if (allocated_ + bytes > options_.limit) throw SystemError("cudaMalloc: out of memory (error 2)");
+  if (device && (allocated_ + bytes > options_.limit || is_full_))
+    throw SystemError("cudaMalloc: out of memory (error 2)");
   const std::size_t size = pages_of(std::max<std::size_t>(bytes, 1));
   void* const pages =
       mmap(nullptr, size + 2 * page, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);

@@ -161,8 +161,10 @@ struct Job : fakes::Setup {
 };
 
 /// Returns what a run shows of itself: its models on the way and at the end, and the sum of its totals.
-Floats trace_of_run(Communicator& world, std::shared_ptr<fakes::FakeDevice> gpu, const SyncOptions& options,
-                    DType type, const std::function<std::uint64_t(Program&)>& prepare = {}) {
+Floats trace_of_run(
+    Communicator& world, std::shared_ptr<fakes::FakeDevice> gpu, const SyncOptions& options, DType type,
+    const std::function<std::uint64_t(Program&)>& prepare = {},
+    const std::function<void()>& after_finish = [] {}) {
   Program program(std::move(gpu), type);
   program.source = world.rank();
   const std::uint64_t last_with_data = prepare ? prepare(program) : Synchronizer::forever;
@@ -176,6 +178,7 @@ Floats trace_of_run(Communicator& world, std::shared_ptr<fakes::FakeDevice> gpu,
   program.train(7, last_with_data);
   note_model();
   program.sync->finish();
+  after_finish();
   note_model();
   trace.insert(trace.end(), {program.totals, static_cast<float>(program.sync->statistics().drops)});
   return trace;
@@ -200,6 +203,7 @@ TEST_CASE("a Synchronizer gives parameters on GPUs the bits of those on the host
        {streaming, DType::bf16},
        {"local:period=2:warmup=1:delay=2:outer-momentum=0.5+topk:density=0.1", DType::f16},
        {"local:period=2:pace=1,0.5+powersgd:rank=2", DType::f32},
+       {"local:period=90:fragments=90:delay=1", DType::f32},  // some fragments are empty
        {"local:period=2+dgc", DType::f32},
        {"local:period=2+bf16", DType::f32},
        {"easgd:period=2", DType::f32},
@@ -213,7 +217,11 @@ TEST_CASE("a Synchronizer gives parameters on GPUs the bits of those on the host
       GENERATE(table<const char*, bool, Op>({{"a1:2", false, Op::sum}, {"a1:2 a2:3", true, Op::average}}));
   CAPTURE(method, type, shape);
   Job(shape, nccl).run([&, options = setting(method, op), type = type](Communicator& world, const auto& gpu) {
-    expect(trace_of_run(world, gpu, options, type) == trace_of_run(world, nullptr, options, type),
+    SyncOptions on_gpu =
+        options;  // Delayed exchanges use NCCL only on request, and the host must ignore that.
+    if (world.size() > 2 && (type != DType::f32 || options.method == "bsp+blocktopk"))
+      on_gpu.reducer.algorithm = "nccl";
+    expect(trace_of_run(world, gpu, on_gpu, type) == trace_of_run(world, nullptr, options, type),
            "other bits");
     const bool has_used_gpu = !collectives::state_of(world).devices()->connection().empty();
     expect(has_used_gpu != std::regex_search(options.method, std::regex("blocktopk|selsync|gossip")),
@@ -314,6 +322,79 @@ TEST_CASE("only encoded bytes leave a GPU, and the host waits twice in an exchan
   });
 }
 
+TEST_CASE("a delay hides a late rank, and the algorithm mpi never waits for one") {
+  const auto [method, algorithm] =
+      GENERATE(table<const char*, const char*>({{"local:period=4:delay=2", ""},
+                                                {"local:period=4:delay=2+int4", ""},
+                                                {"bsp", "mpi"},
+                                                {"bsp+int8", "mpi"}}));
+  const char* const shape = GENERATE(as<const char*>(), "a1 a2", "a1:2 a2:2");
+  CAPTURE(method, shape);
+  SyncOptions options = setting(method);
+  options.reducer.algorithm = algorithm;
+  options.reducer.bucket_bytes = options.reducer.first_bucket_bytes = 1024;
+  std::promise<void> is_ahead;
+  Job(shape).run([&](Communicator& world, const auto& gpu) {
+    Program program(gpu);
+    program.start(options, world);
+    // The second exchange of `local` starts after step 7. bsp starts a bucket in answer().
+    const std::uint64_t ahead = program.sync->traits().is_bulk_synchronous ? 7 : 8;
+    while (const auto request = program.sync->next(12)) {
+      if (world.rank() == 1 && request->wants_gradient && request->step == 7)
+        expect(is_ahead.get_future().wait_for(Seconds(30)) == std::future_status::ready, "rank 0 waits");
+      program.answer(*request);
+      if (world.rank() == 0 && request->wants_gradient && request->step == ahead) is_ahead.set_value();
+    }
+    program.sync->finish();
+  });
+}
+
+TEST_CASE("gradients on a GPU are sent during backward, also by a codec without kernels") {
+  const char* const method = GENERATE(as<const char*>(), "bsp+int8", "bsp+blocktopk");
+  CAPTURE(method);
+  SyncOptions options = setting(method);
+  options.reducer.bucket_bytes = options.reducer.first_bucket_bytes = 1024;
+  Job("a1 a2", false).run([&](Communicator& world, const auto& gpu) {
+    Program program(gpu);
+    program.start(options, world);
+    program.train(2);
+    const Request request = *program.sync->next(3);
+    const std::uint64_t before = world.traffic().bytes;
+    program.answer(request);
+    world.wait_all();
+    expect(world.traffic().bytes > before, "nothing was sent before next()");
+    program.train(3);
+  });
+}
+
+TEST_CASE("an allocator that holds all memory of a GPU provides all, and gets it back from finish()") {
+  const char* const method =
+      GENERATE(as<const char*>(), "bsp+int8", "local:period=2:outer-momentum=0.5", streaming);
+  const bool nccl = GENERATE(false, true);
+  CAPTURE(method, nccl);
+  Job job("a1:2", nccl);
+  job.run([&](Communicator& world, const auto& gpu) {
+    const Floats expected = trace_of_run(world, nullptr, setting(method), DType::bf16);
+    // NCCL must have started. This needs no scratch memory.
+    const DeviceArray<float> one(job, world, {1});
+    world.broadcast(one.span(), 0, {.stream = one.stream()});
+    world.wait_all();
+    constexpr std::size_t block = 16 << 10;
+    const cuda::Memory cache(gpu, cuda::Memory::Kind::device, 256 * block);
+    std::size_t used = 0;
+    std::atomic<int> blocks = 0;
+    SyncOptions options = setting(method);
+    options.reducer.allocate = [&](std::size_t bytes) {
+      gpu->refuse_allocations();
+      expect(bytes <= block && used < 256, "the cache is too small");
+      ++blocks;
+      return std::shared_ptr<void>(cache.data() + block * used++, [&](void* /*data*/) { --blocks; });
+    };
+    const auto require_no_blocks = [&] { expect(blocks == 0, "{} blocks are left", blocks.load()); };
+    expect(trace_of_run(world, gpu, options, DType::bf16, {}, require_no_blocks) == expected, "other bits");
+  });
+}
+
 TEST_CASE("a missing wait between the program's stream and tutti's changes the result") {
   int wrong = 0;
   for (const bool nccl : {false, true}) {
@@ -321,7 +402,9 @@ TEST_CASE("a missing wait between the program's stream and tutti's changes the r
     std::atomic<bool> differs = false;
     try {
       job.run([&](Communicator& world, const auto& gpu) {
-        if (trace_of_run(world, gpu, setting(streaming), DType::f32) !=
+        SyncOptions options = setting(streaming);
+        if (nccl) options.reducer.algorithm = "nccl";  // despite the delay
+        if (trace_of_run(world, gpu, options, DType::f32) !=
             trace_of_run(world, nullptr, setting(streaming), DType::f32))
           differs = true;
       });
@@ -355,6 +438,9 @@ TEST_CASE("methods that depend on time train parameters on GPUs") {
 }
 
 TEST_CASE("the method auto moves between GPU and host with the codec of its plan") {
+  const auto plans = GENERATE(values<std::vector<const char*>>(
+      {{"bsp+blocktopk", "bsp+int8", "local:period=2+blocktopk", "local:period=1+int4"},
+       {"local:period=2+blocktopk"}}));
   Job("a1:2").run([&](Communicator& world, const auto& gpu) {
     SyncOptions options = setting("auto");
     options.on_journal = [&](std::string_view line) {
@@ -364,8 +450,7 @@ TEST_CASE("the method auto moves between GPU and host with the codec of its plan
     options.replay = collectives::broadcast_string(world, options.replay);
     options.on_journal = {};
     std::uint64_t step = 0;
-    for (const char* const plan :
-         {"bsp+blocktopk", "bsp+int8", "local:period=2+blocktopk", "local:period=1+int4"})
+    for (const char* const plan : plans)
       options.replay +=
           synchronizer::plan_journal_line(std::exchange(step, step + (step < 2 ? 1 : 2)), plan) + "\n";
     expect(trace_of_run(world, gpu, options, DType::f32) == trace_of_run(world, nullptr, options, DType::f32),

@@ -109,7 +109,7 @@ class _Buckets(_Averager):
     If a replica has several ranks, they reduce-scatter each gradient, average their rows along the rails, and allgather them.
     """
 
-    def __init__(self, parallelism, codec, skipped):
+    def __init__(self, parallelism, codec, skipped, offload):
         model = parallelism.ddp
         if getattr(model, "skip_all_reduce_unused_params", False):
             raise ValueError("compress: codecs need every bucket in every step; create the model without skip_all_reduce_unused_params")
@@ -125,7 +125,7 @@ class _Buckets(_Averager):
             raise ValueError("compress: with across=, a model can have neither sparse gradients, nor find_unused_parameters, nor "
                              "static_graph, since DDP would find the used rows and parameters only inside the replica; use synchronize()")
         super().__init__(parallelism.across, [(name, parallelism.own_rows(each), each not in skipped) for name, each in named], codec,
-                         gpu_for(each for _, each in named))
+                         gpu_for((each for _, each in named), offload))
         if has_own_rail:
             _copy_first_replica(parallelism)
         if self._sharers and parallelism.crosses(model.process_group):
@@ -169,7 +169,7 @@ class _Buckets(_Averager):
 class _Unit(_Averager):
     """Averages the gradients of one unit of FSDP2, the parameters of one call of fully_shard(). Each call is a step."""
 
-    def __init__(self, unit, parallelism, codec, skipped, group, shards):
+    def __init__(self, unit, parallelism, codec, skipped, offload, group, shards):
         """`shards` is the number of FSDP2 shards of each gradient that this rank averages."""
         self._unit, self._shards = unit, shards
         self._trained = trained = self._trained_now()
@@ -183,8 +183,10 @@ class _Unit(_Averager):
         for each, rows, shape in zip(trained, self._own_rows(self._split(torch.empty(shards, self._row_size(), device="meta"))), self._shapes):
             like = torch.empty(rows.numel() // max(math.prod(shape[1:]), 1), *shape[1:], dtype=each.sharded_param.dtype, device="meta")
             gradients.append((names[each.sharded_param], like, each.sharded_param not in skipped))
+        if offload is None:  # the state would undo what sharding or CPU offloading saves
+            offload = shards > 1 or any(each.offload_to_cpu for each in trained)
         # With CPU offloading, the gradients are reduced on another device than that of the shards.
-        super().__init__(group, gradients, codec, gpu_for([torch.empty(0, device=unit.device)]))
+        super().__init__(group, gradients, codec, gpu_for([torch.empty(0, device=unit.device)], offload))
 
     def _row_size(self):
         return sum(shape.numel() for shape in self._shapes)
@@ -221,8 +223,8 @@ class _Unit(_Averager):
 class _AlongRail(_Unit):
     """Averages this rank's shards with the other replicas, after FSDP2 has reduced them inside its own."""
 
-    def __init__(self, unit, parallelism, codec, skipped):
-        super().__init__(unit, parallelism, codec, skipped, parallelism.across, shards=1)
+    def __init__(self, unit, parallelism, codec, skipped, offload):
+        super().__init__(unit, parallelism, codec, skipped, offload, parallelism.across, shards=1)
 
     def __call__(self, shards):
         if not self._average(shards.view(1, -1)):
@@ -234,9 +236,9 @@ class _AlongRail(_Unit):
 class _ReduceScatter(_Unit):
     """Replaces the reduce-scatter of a unit. It averages the whole gradients, and keeps this rank's shard."""
 
-    def __init__(self, unit, parallelism, codec, skipped):
+    def __init__(self, unit, parallelism, codec, skipped, offload):
         group = group_of_tutti(unit.mesh_info.shard_process_group)
-        super().__init__(unit, parallelism, codec, skipped, group, shards=group.size())
+        super().__init__(unit, parallelism, codec, skipped, offload, group, shards=group.size())
 
     def allocate(self, size, *, dtype, device):
         return torch.empty(*size, dtype=dtype, device=device)
@@ -250,7 +252,7 @@ class _ReduceScatter(_Unit):
         return None
 
 
-def _compress_units(parallelism, codec, skipped):
+def _compress_units(parallelism, codec, skipped, offload):
     """Returns an averager for each unit of FSDP2 that has a reduce-scatter, by the name of its module and the place of its group."""
     if not parallelism.units:
         raise ValueError("compress: expected a model in DistributedDataParallel or sharded by fully_shard(), but got a "
@@ -263,7 +265,7 @@ def _compress_units(parallelism, codec, skipped):
         for unit in groups_of_unit(module):
             if unit not in seen and any(each.sharded_param.requires_grad for each in unit.fsdp_params):
                 seen.add(unit)
-                averager = (_AlongRail if parallelism.across else _ReduceScatter)(unit, parallelism, codec, skipped)
+                averager = (_AlongRail if parallelism.across else _ReduceScatter)(unit, parallelism, codec, skipped, offload)
                 averagers[f"model.{name}".rstrip(".") + _place_of(averager)] = averager
                 (module.set_all_reduce_hook if parallelism.across else module.set_custom_reduce_scatter)(averager)
     if parallelism.across:
@@ -286,13 +288,13 @@ def _gather_from_groups(unit, name, value):
 class Compression:
     """The codec's state: what it has not sent yet and will add to the next gradient. Created by `compress()`; checkpoint it."""
 
-    def __init__(self, model, codec, across):
+    def __init__(self, model, codec, across, offload):
         if isinstance(across, Membership):
             raise ValueError('compress: across= cannot be a Membership, since DDP and FSDP2 end when a rank fails; use synchronize() with "bsp"')
         parallelism, text = Parallelism("compress", model, across, may_be_alone=True), codec_string("compress", codec)
         skipped = skipped_parameters("compress", codec, parallelism.trained())
-        self._buckets = _Buckets(parallelism, text, skipped) if parallelism.ddp else None
-        self._units = {} if parallelism.ddp else _compress_units(parallelism, text, skipped)
+        self._buckets = _Buckets(parallelism, text, skipped, offload) if parallelism.ddp else None
+        self._units = {} if parallelism.ddp else _compress_units(parallelism, text, skipped, offload)
         if self._buckets and parallelism.inside:  # each rail has a state of its own, as for a unit of FSDP2
             self._buckets, self._units = None, {"model" + _place_of(self._buckets): self._buckets}
         advice.watch("compress", text, parallelism.module)
@@ -333,7 +335,8 @@ class Compression:
                 raise ValueError(problem)
 
 
-def compress(model: nn.Module, codec: Codec | str, *, across: DeviceMesh | distributed.ProcessGroup | None = None) -> Compression:
+def compress(model: nn.Module, codec: Codec | str, *, across: DeviceMesh | distributed.ProcessGroup | None = None,
+             offload: bool | None = None) -> Compression:
     """Compresses a model's gradients. Collective.
 
     Args:
@@ -345,9 +348,11 @@ def compress(model: nn.Module, codec: Codec | str, *, across: DeviceMesh | distr
             backend, and each rank compresses its part of them. All start from the model of replica 0. The default is DDP's group, or HSDP's
             replicate dimension. Plain FSDP2 has one replica; its reduce-scatter is then compressed, and each rank keeps whole gradients
             and residuals in float32.
+        offload: For a model on a GPU, whether those stay in host memory and are encoded there, as in `synchronize()`. By default they do with
+            plain FSDP2 and with CPU offloading.
 
     Raises:
         ValueError: If an argument is invalid.
         DistBackendError: If ranks disagree or fail.
     """
-    return Compression(model, codec, across)
+    return Compression(model, codec, across, offload)

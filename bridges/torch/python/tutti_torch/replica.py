@@ -47,10 +47,10 @@ def _why_no_kernels(device):
     return reason and f"tutti cannot use its kernels: {reason}; reinstall it with an nvcc of CUDA {torch.version.cuda} in PATH"
 
 
-def gpu_for(parameters):
+def gpu_for(parameters, offload):
     """Returns the GPU on which the engine computes for these parameters, or None for the host."""
     devices = {local(each).device for each in parameters}
-    if all(each.type == "cpu" for each in devices):
+    if offload or all(each.type == "cpu" for each in devices):
         return None
     if not (reason := "they are on several devices" if len(devices) > 1 else _why_no_kernels(*devices)):
         return devices.pop()
@@ -76,7 +76,7 @@ class Replica:
         gpu: See gpu_for().
     """
 
-    def __init__(self, parallelism, optimizer, method, codec):
+    def __init__(self, parallelism, optimizer, method, codec, offload):
         self.parallelism, self.optimizers = parallelism, optimizers.unwrapped(optimizer)
         self.optimizer_of = {parameter: each for each in self.optimizers for parameter in optimizers.parameters_of(each)}
         trained = parallelism.trained()
@@ -84,7 +84,7 @@ class Replica:
         fragment_of, skipped = fragments_of(method, trained), skipped_parameters("synchronize", codec, trained)
         self.trained = dict(sorted(trained.items(), key=lambda item: fragment_of[item[1]]))
         self.parameters = list(self.trained.values())
-        self.gpu = gpu_for(self.parameters)
+        self.gpu = gpu_for(self.parameters, offload)
         self.treatment = [(fragment_of[each], each in skipped) for each in self.parameters]
         self.frozen = {name: each for name, each in parallelism.module.named_parameters()
                        if not each.requires_grad and name not in parallelism.ignored and each.dtype in FLOATS}

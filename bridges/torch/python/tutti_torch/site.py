@@ -281,7 +281,10 @@ class Site:
     # ---- Both
 
     def _broadcast(self, values):
-        distributed.broadcast(values, 0, self._group if values.is_cpu else None)
+        if values.is_cpu:
+            distributed.broadcast(values, 0, self._group)
+        else:
+            distributed.broadcast(values.view(-1).view(torch.uint8), 0)  # NCCL lacks some types
         return values
 
     def _scatter(self, tensor, values=None):

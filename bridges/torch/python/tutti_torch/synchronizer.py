@@ -41,10 +41,10 @@ class Synchronizer:
     different numbers of steps. With a membership, only `finish()` meets the others.
     """
 
-    def __init__(self, model, optimizer, method, codec, across, steps, scheduler, scaler, seed, journal, replay):
+    def __init__(self, model, optimizer, method, codec, across, steps, scheduler, scaler, seed, journal, replay, offload):
         membership = across if isinstance(across, Membership) else None
         strings = strings_of(method, codec)
-        replica = Replica(Parallelism("synchronize", model, across), optimizer, method, codec)
+        replica = Replica(Parallelism("synchronize", model, across), optimizer, method, codec, offload)
         self._run = run = Run(replica, *strings, membership, scheduler, scaler)
         checks = Checks(run)
         gradients = Gradients(run, checks)
@@ -212,7 +212,8 @@ class Synchronizer:
 def synchronize(model: torch.nn.Module, optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer], method: Method | str = "bsp",
                 codec: Codec | str | None = None, *, across: DeviceMesh | distributed.ProcessGroup | Membership | None = None,
                 steps: int = 0, scheduler: torch.optim.lr_scheduler.LRScheduler | None = None, scaler: torch.amp.GradScaler | None = None,
-                seed: int = 0, journal: str | os.PathLike | None = None, replay: str | os.PathLike | None = None) -> Synchronizer:
+                seed: int = 0, journal: str | os.PathLike | None = None, replay: str | os.PathLike | None = None,
+                offload: bool = False) -> Synchronizer:
     """Trains a model across ranks with a synchronization method. From now on, `optimizer.step()` exchanges what the method needs.
 
     Collective. It changes no weight: the run starts at the first forward pass in training, or else at the first step. Ranks wait
@@ -243,9 +244,11 @@ def synchronize(model: torch.nn.Module, optimizer: torch.optim.Optimizer | Seque
         seed: Seeds the random choices of the method and the codec.
         journal: A file to which rank 0 appends the decisions that depend on timing.
         replay: Such a file, which all ranks can read. The run repeats its decisions, and has the same bits if it has the same data.
+        offload: For a model on a GPU, keeps the method's state in host memory, and encodes there. That frees 9 to 15 bytes of the GPU for each
+            parameter, but an exchange stalls it for 2 to 7 s per billion of them.
 
     Raises:
         ValueError: If an argument is invalid, or cannot act on this model or optimizer.
         DistBackendError: If ranks disagree or fail.
     """
-    return Synchronizer(model, optimizer, method, codec, across, steps, scheduler, scaler, seed, journal, replay)
+    return Synchronizer(model, optimizer, method, codec, across, steps, scheduler, scaler, seed, journal, replay, offload)

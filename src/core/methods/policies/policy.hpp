@@ -108,6 +108,10 @@ class Center {
   /// functions are in the same workspace.
   std::span<float> start(std::size_t count, bool is_kept = false,
                          Workspace& where = tutti::workspace::host());
+
+  /// Frees all arrays.
+  void release() { *this = Center(options_); }
+
   /// Merges a part of the model, which begins at element `first`.
   void merge(std::span<float> replica, std::span<const float> mean, std::size_t first = 0);
 

@@ -2,16 +2,14 @@
 
 #include "base/error.hpp"
 #include "base/shared_library.hpp"
-#include "tutti_config.hpp"
 
-// The nvcc from PyPI comes without cuBLAS.
-#if TUTTI_HAVE_CUDA && __has_include(<cublas_v2.h>)
+#ifdef TUTTI_HAVE_CUBLAS
 #include <cublas_v2.h>
 #endif
 
 namespace tutti::model_cuda {
 
-#ifdef CUBLAS_VER_MAJOR
+#ifdef TUTTI_HAVE_CUBLAS
 
 namespace {
 
