@@ -246,6 +246,7 @@ CodecDescriptor describe_redsync() {
               "The largest values, found by a threshold. Our reconstruction of RedSync (Fang et al., 2018), "
               "without momentum correction or warm-up",
           .make = make_redsync,
+          .advice = delayed_gradient_advice(),
           .variants = {"small=0:density=0.05", "small=0:density=0.05:quantized=off",
                        "small=0:density=0.05:large=0:quantized=off", "small=0:density=0.05:large=0"},
           .max_error = 0.999};
