@@ -2,8 +2,9 @@
 
 #include <algorithm>
 #include <cmath>
-#include <limits>
+#include <functional>
 #include <numeric>
+#include <utility>
 #include <vector>
 
 #include "base/random.hpp"
@@ -92,7 +93,7 @@ class SampledSoftmax final : public Layer<T> {
       auto row = probabilities_.row(eigen_index(i));
       row.array() -= largest[i];  // so that no exponential overflows
       if (labels_[i] < outputs_) sums[2 * i + 1] = row[places_[labels_[i]]];
-      row = row.array().exp();
+      row = row.array().exp() * multiplicities_.array();
       sums[2 * i] = row.sum();
     }
     start_sum_over(collectives_, std::span(sums), shape_.out)();
@@ -152,32 +153,57 @@ class SampledSoftmax final : public Layer<T> {
     return rows;
   }
 
-  /// Selects the active outputs: all, or in training those of the labels and others with high scores.
+  /// Selects the active outputs, which are all of them except in training.
   void select_outputs(std::span<const T> parameters) {
     active_.resize(outputs_);
     std::iota(active_.begin(), active_.end(), std::size_t{0});
-    if (is_training_ && shape_.active < 1) {
-      // The random numbers depend on the labels only, so a resumed run selects the same outputs.
-      std::uint64_t seed = shape_.out.index;
-      for (const std::size_t label : labels_) seed = base::mix(seed ^ label);
-      base::Random random(seed);
-      std::vector<T> scores(outputs_);
-      for (T& score : scores) score = static_cast<T>(random.unit());
-      if (shape_.selection == OutputSelection::hashing) add_matches(parameters, scores);
-      for (const std::size_t label : labels_) {
-        if (label < outputs_) scores[label] = std::numeric_limits<T>::infinity();
-      }
-      const auto labels = std::ranges::count(scores, std::numeric_limits<T>::infinity());
-      const auto share =
-          static_cast<std::ptrdiff_t>(std::ceil(shape_.active * static_cast<double>(outputs_)));
-      const auto last = active_.begin() + std::max(labels, share);
-      std::ranges::nth_element(active_, last,
-                               [&](std::size_t a, std::size_t b) { return scores[a] > scores[b]; });
-      active_.erase(last, active_.end());
-      std::ranges::sort(active_);
-    }
+    const std::size_t certain = is_training_ && shape_.active < 1 ? sample_outputs(parameters) : outputs_;
+    multiplicities_.setOnes(eigen_index(active_.size()));
+    if (const std::size_t drawn = active_.size() - certain; drawn > 0)
+      multiplicities_.tail(eigen_index(drawn))
+          .setConstant(static_cast<T>(outputs_ - certain) / static_cast<T>(drawn));
     places_.resize(outputs_);
     for (std::size_t i = 0; i < active_.size(); ++i) places_[active_[i]] = eigen_index(i);
+  }
+
+  /// Keeps the labels, those outputs that hashing finds, and after them a uniform sample of the others.
+  /// Returns the number of outputs before that sample.
+  ///
+  /// Each sampled output stands for 1 / (its probability) outputs in the softmax. Without that correction,
+  /// labels would mostly compete with other labels, and frequent words would get too little probability.
+  /// Source: Bengio and Senécal, Quick training of probabilistic neural nets by importance sampling, 2003.
+  std::size_t sample_outputs(std::span<const T> parameters) {
+    std::vector<T> scores(outputs_);
+    std::size_t kept = 0;
+    const auto keep_best = [&](std::size_t count) {
+      if (count == 0) return;
+      const std::span<std::size_t> rest = std::span(active_).subspan(kept);
+      const std::span<std::size_t> best = rest.first(count);
+      std::ranges::nth_element(rest, best.end(), std::greater(),
+                               [&](std::size_t output) { return std::pair(scores[output], output); });
+      std::ranges::sort(best);
+      kept += count;
+    };
+    // The random numbers depend on the labels only, so a resumed run selects the same outputs.
+    std::uint64_t seed = shape_.out.index;
+    for (const std::size_t label : labels_) {
+      seed = base::mix(seed ^ label);
+      if (label < outputs_) scores[label] = 1;
+    }
+    keep_best(static_cast<std::size_t>(std::ranges::count(scores, T{1})));
+    // Labels take at most half of the share, or else a large batch would leave no room for a sample.
+    const auto share = static_cast<std::size_t>(std::ceil(shape_.active * static_cast<double>(outputs_)));
+    const std::size_t total = std::min(kept + share - std::min(kept, share / 2), outputs_);
+    if (shape_.selection == OutputSelection::hashing) {
+      add_matches(parameters, scores);
+      keep_best((total - kept) / 2);
+    }
+    const std::size_t certain = kept;
+    base::Random random(seed);
+    for (T& score : scores) score = static_cast<T>(random.unit());
+    keep_best(total - kept);
+    active_.resize(total);
+    return certain;
   }
 
   /// Adds to the score of each output in how many tables it has the code of a sample. The tables are rebuilt
@@ -204,10 +230,11 @@ class SampledSoftmax final : public Layer<T> {
 
   // State of the last forward pass.
   Matrix<T> inputs_;
-  std::vector<std::size_t> labels_;   ///< numbers among the outputs of this rank, or larger ones
-  std::vector<std::size_t> active_;   ///< outputs that are computed, in ascending order
-  std::vector<Eigen::Index> places_;  ///< for each active output, its place among these
-  Matrix<T> weights_;                 ///< those of the active outputs, with their biases
+  std::vector<std::size_t> labels_;      ///< numbers among the outputs of this rank, or larger ones
+  std::vector<std::size_t> active_;      ///< outputs that are computed
+  Eigen::RowVectorX<T> multiplicities_;  ///< how many outputs each of them stands for
+  std::vector<Eigen::Index> places_;     ///< for each active output, its place among these
+  Matrix<T> weights_;                    ///< those of the active outputs, with their biases
   Matrix<T> probabilities_;
 };
 

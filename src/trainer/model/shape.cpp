@@ -253,14 +253,14 @@ ModelShape recurrent(std::string_view options, const SampleSizes& samples, Activ
 }
 
 /// The sum of the words before the next one, and a wide layer that predicts it. Options may follow the width,
-/// such as "64:active=0.05:select=random".
+/// such as "64:active=0.05:select=hashing".
 ModelShape wide(std::string_view options, const SampleSizes& samples, Activation activation) {
   const std::string_view width_text = options.substr(0, options.find(':'));
   const std::vector<std::size_t> width = numbers_in(width_text, ',');
   if (width.size() != 1) return {};
   OptionParser given("--model wide", options.substr(std::min(width_text.size() + 1, options.size())));
   const double active = given.real("active", 0.05, 1e-6, 1);
-  const auto selection = static_cast<OutputSelection>(given.index("select", {"hashing", "random"}));
+  const auto selection = static_cast<OutputSelection>(given.index("select", {"random", "hashing"}));
   given.finish();
   return {WordSumShape{samples.features, samples.outputs, width[0], activation},
           SampledSoftmaxShape{width[0], samples.outputs, active, selection}};

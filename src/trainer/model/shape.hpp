@@ -149,7 +149,7 @@ struct WordSumShape {
 
 /// How a layer selects the outputs that it computes in a training step, beside those of the labels: at
 /// random, or by hashing those that are probably large.
-enum class OutputSelection : std::uint8_t { hashing, random };
+enum class OutputSelection : std::uint8_t { random, hashing };
 
 /// Dense layer with the softmax cross-entropy of its outputs, for very many of them. The last input is the
 /// label. There are two outputs: the loss, and 1 if the label has the largest output, otherwise 0.
@@ -160,7 +160,7 @@ struct SampledSoftmaxShape {
   std::size_t inputs = 0;  ///< without the label
   std::size_t outputs = 0;
   double active = 1;  ///< share of the outputs that a training step computes
-  OutputSelection selection = OutputSelection::hashing;
+  OutputSelection selection = OutputSelection::random;
   LayerSlice out = {};
 };
 

@@ -85,7 +85,7 @@ TEST_CASE("with all outputs, a wide layer equals a dense layer with cross-entrop
 }
 
 TEST_CASE("gradients of a wide model equal finite differences, also with some outputs only") {
-  for (const char* model : {"wide:4:active=1", "wide:4:active=0.5:select=random"}) {
+  for (const char* model : {"wide:4:active=1", "wide:4:active=0.5"}) {
     Sequential<double> sequential(model_shape(model, "tanh", words));
     sequential.set_training(true);
     std::vector<double> parameters = initial_parameters(sequential);
@@ -109,7 +109,7 @@ TEST_CASE("hashing selects the label and outputs with similar weights") {
     const auto near = std::ranges::count_if(found, [&](std::size_t i) {
       return i + 50 > like && i < like + 50;  // a tenth of all outputs
     });
-    CHECK(near >= 45);
+    CHECK(near >= 24);  // the other half is a random sample
   }
 }
 
@@ -119,6 +119,26 @@ TEST_CASE("random selection takes the label and outputs from everywhere") {
   CHECK(std::ranges::binary_search(found, 77));
   CHECK(found[10] < 500);
   CHECK(found[39] > 500);
+}
+
+TEST_CASE("a sampled softmax estimates the sum over all outputs without bias") {
+  constexpr std::size_t outputs = 200;
+  const auto selection = GENERATE(OutputSelection::random, OutputSelection::hashing);
+  const std::size_t batch = GENERATE(2, 50);  // fewer labels than active outputs, and more
+  const auto layer = make_layer<double>(SampledSoftmaxShape{1, outputs, 0.1, selection});
+  std::vector<double> parameters(2 * outputs);
+  double exact = 0;
+  for (std::size_t i = 0; i < outputs; ++i) exact += std::exp(parameters[i] = std::sin(i));
+  layer->set_training(true);
+  double estimate = 0;
+  for (std::size_t step = 0; step < outputs; ++step) {
+    std::vector<double> x;
+    for (std::size_t i = 0; i < batch; ++i) x.insert(x.end(), {1, static_cast<double>((step + i) % outputs)});
+    std::vector<double> y(2 * batch);
+    layer->forward(parameters, x, batch, y);
+    estimate += std::exp(y[0] + parameters[step]) / outputs;  // the loss is log(sum) minus the label's output
+  }
+  CHECK(estimate == Approx(exact).epsilon(0.05));
 }
 
 TEST_CASE("wide models need words, and their options are checked") {
@@ -132,7 +152,7 @@ TEST_CASE("wide models need words, and their options are checked") {
     refuses(model, words, "wide:64:active=0.05 (");
   refuses("wide:64:active=0", words, "active");
   refuses("wide:64:active=2", words, "active");
-  refuses("wide:64:select=all", words, "expected hashing or random");
+  refuses("wide:64:select=all", words, "expected random or hashing");
   refuses("wide:64:size=3", words, "size");
 }
 
