@@ -80,7 +80,8 @@ struct SyncOptions {
 
   /// Methods that do not wait for stragglers queue the results that a straggler has not applied yet. Once its
   /// queue reaches this size, all ranks wait for it. The capacity is at least 4 results and at most 32.
-  std::size_t max_queued_bytes = 32 << 20;
+  /// The default is a quarter of the available memory, divided among the ranks of a node.
+  std::optional<std::size_t> max_queued_bytes = {};
   /// Key-value pairs on which all clients of a registry must agree. Defaults to the parameters' names and
   /// sizes.
   std::vector<std::pair<std::string, std::string>> registry_identity = {};

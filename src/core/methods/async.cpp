@@ -9,9 +9,12 @@ namespace {
 ///
 /// With merge=sum, a gradient changes the model as much as it would in a step of all ranks. This corresponds
 /// to the learning rate of a single worker. With quorum = all ranks, it gives exactly the results of bsp.
+///
+/// Each round is an allreduce and an optimizer step on all ranks, so for the same samples they do ranks / K
+/// times as much of both as with bsp. The default of half the ranks bounds that factor by 2.
 std::vector<Phase> make_async(Setup& setup) {
   const auto all = static_cast<std::uint64_t>(setup.ranks);
-  const auto quorum = static_cast<Rank>(setup.options.number("quorum", 1, 1, all));
+  const auto quorum = static_cast<Rank>(setup.options.number("quorum", (all + 1) / 2, 1, all));
   return {{.policy = QuorumPolicy{
                .late = LatePolicy::stale, .sum = merges_by_sum(setup.options), .rule = always({quorum})}}};
 }
@@ -20,7 +23,7 @@ std::vector<Phase> make_async(Setup& setup) {
 
 Method describe_async() {
   return {.name = "async",
-          .summary = "Apply each gradient as soon as it arrives",
+          .summary = "Apply gradients as soon as a quorum, by default half of the ranks, has one",
           .source = "Dutta et al., Slow and stale gradients can win the race, AISTATS 2018",
           .make = make_async,
           .neutral = "quorum=#",

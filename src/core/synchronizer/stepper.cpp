@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "base/error.hpp"
+#include "base/host.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/state.hpp"
 #include "tutti/catalog.hpp"
@@ -172,8 +173,17 @@ State center_in(const State& method) {
 }
 
 std::size_t max_queued_rounds(const Run& run) {
+  constexpr std::size_t fewest = 4;
+  constexpr std::size_t most = 32;
+  constexpr std::size_t small_queue_bytes = 32 << 20;  // not worth reading the files that describe memory
   const std::size_t result_bytes = Payload::size_for(run) * sizeof(float);
-  return std::clamp<std::size_t>(run.options.max_queued_bytes / result_bytes, 4, 32);
+  std::size_t bytes = run.options.max_queued_bytes.value_or(small_queue_bytes);
+  if (!run.options.max_queued_bytes && most * result_bytes > bytes) {
+    const std::vector<Rank>& nodes = collectives::state_of(run.world).topology().node_of;
+    const auto neighbors = std::ranges::count(nodes, nodes[static_cast<std::size_t>(run.world.rank())]);
+    bytes = base::find_memory().available / 4 / static_cast<std::size_t>(neighbors);
+  }
+  return std::clamp(bytes / result_bytes, fewest, most);
 }
 
 void scale_momentum(const Run& run, float factor) {

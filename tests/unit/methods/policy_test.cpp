@@ -123,7 +123,8 @@ TEST_CASE("what selsync remembers is in its state") {
 
 TEST_CASE("quorums rise or fall over a run, as configured") {
   CHECK(quorum("backup:backup=1", 50) == 3);
-  CHECK(quorum("async", 50) == 1);
+  CHECK(quorum("async", 50) == 2);
+  CHECK(quorum("async:quorum=1", 50) == 1);
   CHECK(quorum("smooth-switch", 0) == 1);
   CHECK(quorum("smooth-switch", 99) == 4);
   CHECK(quorum("smooth-switch:reverse=on", 0) == 4);

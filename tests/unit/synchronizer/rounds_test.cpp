@@ -198,6 +198,32 @@ TEST_CASE("the queue of a stalled rank is limited by bytes") {
   }
 }
 
+TEST_CASE("by default, a stalled rank may queue as many results of a large model as of a small one") {
+  std::size_t updates = 0;
+  simulated_errors(2, {.timeout = Seconds(1)}, [&](Communicator& world) {
+    Values w(400'000);
+    Synchronizer sync(world, {{.name = "w", .values = w}}, {.method = "async"});
+    sync.next();
+    if (world.rank() == 1) return spend(world, Seconds(20));
+    spend(world, Seconds(0.1));
+    for (;;) updates += sync.next()->wants_gradient ? 0 : 1;
+  });
+  CHECK(updates == 32 + 1);
+}
+
+TEST_CASE("async needs at most twice the rounds of bsp, on any number of ranks") {
+  const Rank ranks = GENERATE(2, 3, 8);
+  constexpr std::uint64_t steps = 20;
+  run_simulated(ranks, {}, [](Communicator& world) {
+    Program program(world, {.method = "async"});
+    while (const auto request = program.sync.next(steps)) {
+      if (request->wants_gradient) spend(world, Seconds(1 + 0.1 * world.rank()));
+      program.answer(*request);
+    }
+    CHECK(program.updates <= 2 * steps + 1);
+  });
+}
+
 TEST_CASE("after a timeout, the destructor does not wait for the rank that hangs") {
   for (const Rank hanging : {0, 1}) {
     bool is_destroyed = false;

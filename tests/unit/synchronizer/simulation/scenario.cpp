@@ -191,11 +191,11 @@ bool Scenario::is_steady() const {
 
 std::string Scenario::text() const {
   std::string text = fmt::format(
-      "{} on {} ranks, codec '{}', {}, uneven data {}, queue of {} bytes\n"
+      "{} on {} ranks, codec '{}', {}, uneven data {}, {} queue\n"
       "noise {}, jitter {}, stalls of {} s, gives up late gradients {}, knows the end of its data {}\n",
       options.method, ranks, options.reducer.codec, name_of(options.reducer.op), options.uneven_data,
-      options.max_queued_bytes, noise, cluster.jitter, cluster.longest_stall.count(), gives_up_late_gradients,
-      knows_end_of_data);
+      options.max_queued_bytes ? "short" : "long", noise, cluster.jitter, cluster.longest_stall.count(),
+      gives_up_late_gradients, knows_end_of_data);
   for (std::size_t rank = 0; rank < paces.size(); ++rank)
     text += fmt::format("rank {}: gradient {:g} s, update {:g} s, latency {:g} s\n", rank,
                         paces[rank].gradient.count(), paces[rank].update.count(),
