@@ -1,4 +1,4 @@
-#include <array>
+#include <algorithm>
 
 #include "methods/policies/policy.hpp"
 
@@ -20,7 +20,7 @@ namespace {
 /// - There are no Hogwild threads. Replicas are copied and merged between steps, so a run can be replayed.
 /// - There are no parameter servers. The whole model is replicated, and with merge=easgd each rank has a copy
 ///   of the center, which follows the round's mean instead of one trainer at a time.
-/// - A round starts once half of the ranks have offered a new replica, and averages only those offered.
+/// - A round does not wait long for more than half of the ranks, and averages only the replicas offered.
 /// - Local updates made during a round are kept in full, not scaled by 1 - alpha; see BackgroundStepper.
 /// - Staleness is bounded, so a rank may wait.
 ///
@@ -36,6 +36,10 @@ std::vector<Phase> make_shadow(Setup& setup) {
   policy.max_staleness = setup.options.number("max-staleness", 16, 0, 1'000'000'000);
   // A round for each single step would keep the processor busy, and replicas would follow one rank.
   policy.quorum = policy.max_staleness == 0 ? setup.ranks : (setup.ranks + 1) / 2;
+  // The members of a round merge it after their current step, and offer again after the next. If the others
+  // began without them, two halves would take turns, and every offer would wait for two rounds. This wait
+  // must not use up the staleness that is meant for the network.
+  policy.patience = std::min(2.5, static_cast<double>(policy.max_staleness) / 4);
   return {{.policy = std::move(policy)}};
 }
 

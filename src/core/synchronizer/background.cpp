@@ -31,6 +31,14 @@ methods::Graph graph_from_step(const methods::Graph& graph, std::uint64_t first_
   return [graph, first_step](std::uint64_t round) { return graph(first_step + round); };
 }
 
+/// Of two in the middle it returns the shorter, so that the faster half of the ranks decides.
+Seconds median_step(std::span<const RankReport> reports) {
+  std::vector<double> steps;
+  for (const RankReport& report : reports) steps.push_back(report.last_duration);
+  std::ranges::sort(steps);
+  return Seconds(steps.empty() ? 0 : steps[(steps.size() - 1) / 2]);
+}
+
 /// Ranks take local steps while their replicas are averaged in rounds in the background.
 ///
 /// The run is divided into intervals, each of which ends at an `until`. An interval has a budget of as many
@@ -154,10 +162,12 @@ class BackgroundStepper final : public Stepper {
       options.budget = step_budget_;
     if (run_.world.rank() == 0) {
       const std::uint64_t full_round = needs_full_round_ ? options.first : 0;
-      options.rule_for = [quorum = policy_.quorum, full_round, replay = run_.replay](
-                             std::uint64_t round, std::uint64_t, std::span<const RankReport>) {
+      options.rule_for = [quorum = policy_.quorum, patience = policy_.patience, full_round,
+                          replay = run_.replay](std::uint64_t round, std::uint64_t,
+                                                std::span<const RankReport> reports) {
         RoundRule round_rule;
         if (round != full_round) round_rule.limit.quorum = quorum;
+        round_rule.limit.patience = patience * median_step(reports);
         if (replay) round_rule.replayed_members = replay->members(round);
         return round_rule;
       };

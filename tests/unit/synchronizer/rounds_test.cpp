@@ -224,6 +224,32 @@ TEST_CASE("async needs at most twice the rounds of bsp, on any number of ranks")
   });
 }
 
+TEST_CASE("shadow costs no time if an average takes less than max-staleness steps") {
+  const Rank ranks = GENERATE(2, 4, 7);
+  const double slowdown = GENERATE(1.0, 20.0);  // of the last rank
+  CAPTURE(ranks, slowdown);
+  run_simulated(ranks, {.seconds_per_byte = [] { return 5e-4; }}, [&](Communicator& world) {
+    Program program(world, {.method = "shadow"});
+    Values offer(model_size);
+    world.barrier();
+    const Seconds before = virtual_time(world);
+    world.allreduce(offer, Op::sum);
+    double step = (virtual_time(world) - before).count() / 10;
+    world.allreduce(step, Op::max);
+    Seconds first{0};
+    Seconds last{0};
+    while (const auto request = program.sync.next(200)) {
+      if (request->wants_gradient) {
+        (program.gradients == 0 ? first : last) = virtual_time(world);
+        spend(world, Seconds(step * (world.rank() == ranks - 1 ? slowdown : 1 + 0.01 * world.rank())));
+      }
+      program.answer(*request);
+    }
+    if (world.rank() == 0)
+      CHECK((last - first).count() < 1.05 * step * static_cast<double>(program.gradients));
+  });
+}
+
 TEST_CASE("after a timeout, the destructor does not wait for the rank that hangs") {
   for (const Rank hanging : {0, 1}) {
     bool is_destroyed = false;

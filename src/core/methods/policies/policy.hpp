@@ -198,6 +198,7 @@ struct PlanningPolicy {
 struct RoundLimit {
   Rank quorum = std::numeric_limits<Rank>::max();  ///< by default, all ranks
   Seconds deadline{0};                             ///< longest duration of a round; 0 for no limit
+  Seconds patience{0};  ///< a quorum ends the round only after this time, unless no rank is missing
 };
 
 /// The progress of a rank when a round begins, as far as rank 0 knows it.
@@ -230,7 +231,8 @@ struct BackgroundPolicy {
   Graph graph = {};  ///< if it is null, replicas are averaged over all ranks
   /// True for sparse topologies such as a ring, where updates reach some ranks only over multiple hops.
   bool needs_relays = false;
-  Rank quorum = 1;  ///< number of ranks with new steps that start a round
+  Rank quorum = 1;      ///< number of ranks with new steps that start a round
+  double patience = 0;  ///< see RoundLimit::patience; in steps of the median rank
   /// Number of own steps after which a rank waits for its last contribution to be merged.
   std::uint64_t max_staleness = std::numeric_limits<std::uint64_t>::max();
 };

@@ -203,11 +203,12 @@ class Coordinator final : public MemberDecision {
 
     // The quorum shrinks as ranks finish. Once all are done, the round closes without members.
     const methods::RoundLimit& limit = request_.limit;
-    if (offers >= std::min(limit.quorum, possible_offers)) return true;
+    const Seconds elapsed = clock_.now() - start_time_;
+    if (offers == possible_offers || (offers >= limit.quorum && elapsed >= limit.patience)) return true;
 
     // An empty round is the last one, so the deadline must not produce one.
     const bool is_deadline_armed = offers > 0 && limit.deadline > Seconds(0);
-    return is_deadline_armed && clock_.now() - start_time_ >= limit.deadline;
+    return is_deadline_armed && elapsed >= limit.deadline;
   }
 
   bool is_budget_spent() const {
