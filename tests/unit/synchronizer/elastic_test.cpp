@@ -127,7 +127,8 @@ void await(const std::function<bool()>& condition) {
 struct Arrival {
   void before_step(Process& process, std::uint64_t current) {
     if (current != step || has_asked) return;
-    is_due = true;
+    // A rank that was still behind could admit the newcomer first, and then wait here for another one.
+    if (++arrived == process.members.size()) is_due = true;
     if (process.members.rank() != 0) return;
     await([&] { return process.members.someone_waits(); });
     has_asked = true;
@@ -138,6 +139,7 @@ struct Arrival {
   }
 
   std::uint64_t step;
+  std::atomic<Rank> arrived = 0;
   std::atomic<bool> is_due = false;
   std::atomic<bool> has_asked = false;
 };
