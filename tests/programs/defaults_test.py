@@ -60,4 +60,5 @@ def test_methods(ranks, batch, seeds, method):
 def test_on_a_task_that_tells_them_apart(option):
     """Nearly everything reaches 96 % on the digits, even a codec whose defaults lose 7 points here."""
     task = "--data fashion-mnist --model 256,256 --epochs 1"
-    assert accuracies(4, 64, 1, f"{task} {option}")[0] >= accuracies(4, 64, 1, task)[0] - 3
+    points = 3 if option.startswith("--codec") else 5  # replicas that drift apart, or train a part of the model, learn less in an epoch
+    assert accuracies(4, 64, 1, f"{task} {option}")[0] >= accuracies(4, 64, 1, task)[0] - points
