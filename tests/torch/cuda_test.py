@@ -31,7 +31,7 @@ def output_of(result):
 
 @pytest.mark.parametrize(("ranks", "checks"), [
     (4, ["half precision", "FSDP2 and its sites"]),
-    *(pytest.param(ranks, list(on_gpu.CHECKS), marks=pytest.mark.long("torch")) for ranks in (3, 4))])
+    *(pytest.param(ranks, list(on_gpu.TRAININGS), marks=pytest.mark.long("torch")) for ranks in (3, 4))])
 def test_training_has_the_bits_of_the_cpu(ranks, checks):
     result = launch(ranks, "on_gpu.py", *checks)
     assert output_of(result).count(": good") == len(checks)

@@ -77,7 +77,7 @@ class Referee {
     const auto exceeds = [&](std::uint64_t Starvation::*steps) {
       return std::ranges::max(starved_, {}, steps).*steps > background_->max_staleness;
     };
-    if (is_restored() || exceeds(&Starvation::at_least))
+    if ((is_restored() && first_step_ > 0) || exceeds(&Starvation::at_least))
       first_round_has_all_ranks();
     else if (!exceeds(&Starvation::at_most))
       first_round_waits_only_for_quorum();
