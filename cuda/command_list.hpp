@@ -48,7 +48,7 @@ class CommandList {
 
   /// Returns scratch memory, aligned to 16 bytes or more. Its content is undefined.
   std::byte* allocate(std::size_t bytes);
-  /// Returns memory from the same source, which is not used again while the pointer exists.
+  /// Like allocate(), but the caller holds the block, and reuse_scratch() does not recycle it.
   std::shared_ptr<std::byte> take(std::size_t bytes);
   /// Lets later commands use the scratch memory of all earlier ones.
   void reuse_scratch();

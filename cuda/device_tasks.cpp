@@ -333,7 +333,8 @@ class DeviceTask final : public Task {
       const DeviceGuard use(*gpu_.api, gpu_.number);
       events_ = std::make_shared<Events>(gpu_.api);
       std::unique_ptr<Task> work = make(events_);
-      // Only now, since earlier work on that stream may still use memory that make() got from the program.
+      // Record the event after make(): memory from the program's allocator may still be in use by earlier
+      // work on this stream.
       if (caller_stream_) gpu_.api->record(events_->inputs_ready.get(), *caller_stream_);
       work_ = std::move(work);
     } catch (...) {

@@ -57,9 +57,10 @@ class LaunchQueue : private base::NonCopyable {
 /// The allocators that the program has given to its Reducers and Synchronizers. Thread-safe.
 class ProgramAllocators {
  public:
-  /// Lists an allocator for as long as the result exists, which is the same allocator.
+  /// Registers an allocator for a stream, and returns a wrapper of it. It stays registered while the wrapper
+  /// exists.
   Allocator add(Stream stream, Allocator allocate);
-  /// Returns one whose memory this stream may use, or null.
+  /// Returns an allocator that is registered for this stream, or null.
   Allocator of(Stream stream) const;
 
  private:

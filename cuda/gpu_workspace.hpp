@@ -7,8 +7,8 @@
 
 namespace tutti::cuda {
 
-/// Returns the workspace of a stream. Its work runs on `gpu`, whichever device the calling thread has
-/// selected. `gpu` must outlive it.
+/// Creates a Workspace that enqueues its work on `stream`. It always uses `gpu`, regardless of the calling
+/// thread's current device. `gpu` must outlive it.
 std::unique_ptr<workspace::Workspace> make_workspace(Gpu& gpu, Stream stream, Allocator allocate);
 
 }  // namespace tutti::cuda

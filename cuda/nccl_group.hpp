@@ -19,10 +19,9 @@ namespace tutti::cuda {
 
 /// The NCCL communicator of a communicator's ranks.
 ///
-/// It is a blocking one, so a group of calls is on the stream when NCCL returns. But NCCL connects to a peer
-/// when an algorithm first needs it, and then waits for that peer without a timeout. So the first group of
-/// each kind and size runs on a thread of its own, while the caller goes on watching the other ranks, and can
-/// abort.
+/// The communicator is blocking, so the calls of a group are enqueued by the time ncclGroupEnd returns.
+/// However, NCCL connects to peers lazily, and waits for them without a timeout. The first group of each kind
+/// and size therefore runs on a helper thread, so that the caller can still detect a dead rank and abort.
 ///
 /// NCCL allows one thread at a time on a communicator, even for queries, and none after an abort. So callers
 /// of enqueue(), is_ready() and abort() must hold the progress lock, and hold a LaunchQueue::Slot whose

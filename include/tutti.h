@@ -509,9 +509,10 @@ typedef struct {
   uint64_t steps;                         ///< planned step count, for sync-switch and smooth-switch
   const tutti_reducer_config_t* reducer;  ///< buckets, shards, order, seed and stream
   size_t totals;                          ///< values, such as the loss, that are reduced with the gradients
-  size_t max_queued_bytes;                ///< limits a straggler's result queue; 0 follows the memory
-  int32_t even_data;                      ///< no rank runs out of data early, which saves a small message
-  int32_t measures_distance;              ///< see tutti_sync_statistics_t
+  /// Max bytes in a straggler's result queue; 0 derives it from the available memory.
+  size_t max_queued_bytes;
+  int32_t even_data;          ///< no rank runs out of data early, which saves a small message
+  int32_t measures_distance;  ///< see tutti_sync_statistics_t
   /// Reads `count` elements, starting at `offset`, from a tensor without `values`.
   tutti_result_t (*read)(void* user, size_t tensor, size_t offset, float* to, size_t count);
   /// The counterpart of `read`.

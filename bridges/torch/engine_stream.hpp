@@ -20,7 +20,8 @@ class EngineStream {
   /// For ReducerOptions::stream.
   void* handle() const;
 
-  /// Takes memory from PyTorch's caching allocator, beside which cudaMalloc may find none.
+  /// Allocates from PyTorch's caching allocator, since cudaMalloc can fail while that holds the GPU's free
+  /// memory.
   std::shared_ptr<void> allocate(std::size_t bytes) const;
 
   /// Makes this stream the current one for a call of the engine. If the caller has another, as in the hooks

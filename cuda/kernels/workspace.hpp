@@ -52,7 +52,7 @@ struct ApplyFormula {
   }
 };
 
-/// Computes the totals of a sum of squares; see codecs::squares_totals. Each warp has one of them.
+/// Computes the partial sums of a squared norm, one per warp; see codecs::squares_totals.
 struct SumSquares {
   static constexpr unsigned threads = 4 * warp_lanes;
 

@@ -34,8 +34,8 @@ struct ParameterCodecState {
   /// `owner`. The states above then have arrays only while they are saved or moved.
   std::map<std::string, std::byte*, std::less<>> device_local;
   float* device_owner = nullptr;
-  /// With Aggregation::by_owner, the GPU has only the parts of the two residuals that this rank uses. They
-  /// begin at these elements.
+  /// With Aggregation::by_owner, the GPU stores only the ranges of the sender's and the owner's residual that
+  /// this rank uses. These are the offsets of those ranges in the parameter.
   std::uint64_t first_of_local = 0;
   std::uint64_t first_of_owner = 0;
 

@@ -46,8 +46,8 @@ std::shared_ptr<collectives::AsyncOperation> start_on_device(collectives::Commun
                                                              const collectives::Call& call,
                                                              const CompressedAllreduce& request);
 
-/// Starts giving all ranks of a member the shares of a chunk in levels, each from the rank that has it.
-/// `values` is on a GPU, and has the elements of the chunk. Nothing crosses the slowest links.
+/// Starts an allgather of a chunk's shares within each node or site. `values` is on a GPU, and has the
+/// elements of the chunk. Nothing crosses the slowest links.
 std::shared_ptr<collectives::AsyncOperation> start_gathering_shares(
     collectives::CommunicatorState& communicator, std::span<float> values, const Chunk& chunk, void* stream,
     bool avoids_nccl);

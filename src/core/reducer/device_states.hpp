@@ -24,8 +24,8 @@ class DeviceStates {
   /// Describes the state of one parameter.
   struct Content {
     std::vector<codecs::DeviceArray> kept;  ///< arrays and numbers for this rank's gradients
-    base::Range residual = {};              ///< the elements for which it keeps the residual of these
-    base::Range owner_residual = {};        ///< and that of the slices that it owns
+    base::Range residual = {};              ///< range of the sender's residual that is kept on the GPU
+    base::Range owner_residual = {};        ///< range of the owner's residual that is kept on the GPU
   };
 
   /// `gpu` must outlive this object.

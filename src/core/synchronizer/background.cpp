@@ -31,7 +31,7 @@ methods::Graph graph_from_step(const methods::Graph& graph, std::uint64_t first_
   return [graph, first_step](std::uint64_t round) { return graph(first_step + round); };
 }
 
-/// Of two in the middle it returns the shorter, so that the faster half of the ranks decides.
+/// Returns the median step time. It is the lower median, so that a slow half of the ranks does not raise it.
 Seconds median_step(std::span<const RankReport> reports) {
   std::vector<double> steps;
   for (const RankReport& report : reports) steps.push_back(report.last_duration);

@@ -40,8 +40,8 @@ std::size_t start_of_fragment(const Tensors& parameters, std::size_t fragment, s
   return parameters.size();
 }
 
-/// Returns the type in which the program holds a tensor. To find out how SyncOptions::write rounds, it stores
-/// a value in the first element for a moment.
+/// Returns the dtype of a tensor. For a tensor behind callbacks, it is detected by writing a probe value to
+/// the first element, reading it back, and restoring the original.
 DType stored_type(const Tensors& parameters, const Tensors::Entry& entry) {
   if (!entry.has_callbacks()) return entry.tensor.values.type;
   constexpr float as_fp16 = 1 + 0x1p-10F;

@@ -356,8 +356,10 @@ void Driver::download(base::Range range) {
 }
 
 void Driver::download_parameter(std::size_t parameter) {
-  if (downloaded_.size() == run_.parameters.entries().size()) downloaded_.clear();       // a further shard
-  if (downloaded_.empty()) download({run_.parameters.size(), Payload::size_for(run_)});  // totals go first
+  // A new shard begins, so every gradient must be copied again.
+  if (downloaded_.size() == run_.parameters.entries().size()) downloaded_.clear();
+  // The stepper sends the totals with the first bucket.
+  if (downloaded_.empty()) download({run_.parameters.size(), Payload::size_for(run_)});
   downloaded_.insert(parameter);
   download(run_.parameters.entries()[parameter].range());
 }
@@ -371,7 +373,7 @@ void Driver::download_rest() {
   download({first, downloaded_.empty() ? Payload::size_for(run_) : run_.parameters.size()});
 }
 
-// Kernels run long after their launch, so the host's clock would take the program's work for waiting.
+// Kernel launches are asynchronous, so the host's clock alone would count compute time as communication time.
 void Driver::time_gpu() {
   if (!has_gpu_gradients_ || !request_->blocks) return;
   run_.gpu->wait();

@@ -60,8 +60,8 @@ class Driver {
 
   const Run& run() const { return run_; }
 
-  /// Decides where steppers compute. GPUs exchange other messages than hosts, so they are used only if all
-  /// ranks have set Run::may_use_gpu. In a generation, call it before restore().
+  /// Chooses between GPU and host for the exchanges. The two send different messages, so the GPU is used only
+  /// if every rank has set Run::may_use_gpu. In an elastic run, call it before restore().
   void place_steppers(bool all_may_use_gpu);
 
   void set_uploads(membership::Uploads& uploads) { run_.uploads = &uploads; }
@@ -117,15 +117,15 @@ class Driver {
   /// Whether the program has its gradients on the GPU, but the stepper in host memory.
   bool stages_gradients() const { return has_gpu_gradients_ && !run_.options.reducer.stream; }
 
-  /// Whether the stepper then uses the gradient of this request.
+  /// Whether the gradient of this request must be copied between the GPU and the stepper.
   bool is_staged(const Request& request) const;
   std::span<float> staged_payload();
-  /// Copies elements of that to the stepper.
+  /// Copies a range of the GPU gradient buffer to the stepper, and blocks until it has arrived.
   void download(base::Range range);
   void download_parameter(std::size_t parameter);
-  /// Leaves out what download_parameter() has copied, which may be in flight.
+  /// Copies everything that download_parameter() has not, since those gradients may already be in flight.
   void download_rest();
-  /// Counts the time that the GPU still needs for the program's work, if this call will wait for that anyway.
+  /// If this call is going to block anyway, synchronizes the stream first, and counts that as compute time.
   void time_gpu();
   std::size_t parameter_of(std::size_t tensor) const;
 
@@ -162,7 +162,8 @@ class Driver {
   std::vector<std::size_t> parameter_of_;  ///< for each tensor, its index among the parameters, or `none`
   std::uint64_t sent_before_ = 0;
   bool has_gpu_gradients_;
-  Array<float> staged_payload_;  ///< see stages_gradients(); allocated when the program first asks for it
+  /// GPU gradient buffer for the program while the stepper runs on the host. Allocated on first use.
+  Array<float> staged_payload_;
   std::set<std::size_t> downloaded_;  ///< the parameters that ready() has copied in this request
   bool times_calls_;                  ///< for the trace or for Run::timer
   methods::Phase* phase_ = nullptr;   ///< the phase that `stepper_` runs

@@ -194,7 +194,8 @@ void FragmentSum::start(std::span<float> values, std::span<float> sent, std::uin
   add_leftovers(values);
   CallOptions options = run_.sum_of("changes", workspace_);
   options.algorithm = avoids_nccl_ ? "mpi" : run_.algorithm();
-  if (values.empty()) options.algorithm = {};  // such a call is not recognized as one of a GPU
+  // An empty call always takes the host path, where a GPU algorithm would be invalid.
+  if (values.empty()) options.algorithm = {};
   if (!is_compressed(number)) {
     works_.push_back(run_.world.allreduce_async(values, Op::sum, options));
     return;
@@ -224,7 +225,8 @@ void FragmentSum::start(std::span<float> values, std::span<float> sent, std::uin
 void FragmentSum::wait() {
   for (Work& work : works_) work.wait();
   works_.clear();
-  if (is_on_gpu()) run_.world.wait_all();  // so far, only the stream waits for them
+  // Work::wait() only orders the stream; the host must wait too.
+  if (is_on_gpu()) run_.world.wait_all();
   if (sent_.empty() || is_in_levels_) return;
   if (!returns_early()) std::ranges::for_each(pieces_, [this](Piece& piece) { return_unsent(piece); });
   sent_ = {};
@@ -249,7 +251,7 @@ void FragmentSum::return_unsent(Piece& piece) {
   piece.state.local = without_residual(piece.state.local);
 }
 
-// Each element has a residual on one rank of the member.
+// Each residual element lives on exactly one rank of the node or site, so summing them gathers them.
 std::span<const float> FragmentSum::gather_unsent(const compressed_allreduce::Chunk& chunk,
                                                   std::span<float> buffer) {
   const base::Range range = range_of(chunk);

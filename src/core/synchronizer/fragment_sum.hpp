@@ -67,7 +67,7 @@ class FragmentSum : private base::NonCopyable {
   struct Piece {
     base::Range range;  ///< within the fragment
     std::uint64_t rows = 0;
-    bool is_encoded = false;  ///< whether this rank encodes it as a sender
+    bool is_encoded = false;  ///< whether this rank compresses its own values of this piece
     bool is_owned = false;
     compressed_allreduce::ParameterCodecState state;
   };
@@ -89,12 +89,12 @@ class FragmentSum : private base::NonCopyable {
 
   bool is_on_gpu() const { return workspace_.stream().has_value(); }
 
-  /// Whether the residual of a chunk is handed back as soon as that is encoded.
+  /// Whether a chunk's residual is returned to the caller right after encoding, instead of after the sum.
   bool returns_early() const { return !is_in_levels_ && codec_->aggregation() != Aggregation::allreduce; }
 
   /// Moves the states of the pieces to the GPU, if this runs on one.
   void upload_states();
-  /// Gives the pieces that this rank encodes zeros as their residuals on the GPU.
+  /// Assigns a zeroed slice of the shared GPU residual buffer to each piece that this rank encodes.
   void lend_residuals();
   /// Returns the sender's residual of a piece, in the workspace. It may be empty.
   std::span<const float> unsent_of(const Piece& piece) const;

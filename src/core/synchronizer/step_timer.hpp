@@ -28,7 +28,7 @@ class StepTimer {
     if (last_steps_.size() > remembered_steps) last_steps_.pop_front();
   }
 
-  /// A GPU has needed this much longer than the host for the steps since the last such call.
+  /// Adds the time by which the GPU lagged behind the host in the steps since the previous call.
   void add_backlog(Seconds time) {
     computed_ += time;
     const std::uint64_t steps = steps_ - std::exchange(steps_at_backlog_, steps_);

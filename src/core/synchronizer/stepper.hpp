@@ -61,7 +61,8 @@ struct Run : private base::NonCopyable {
   /// The options of an allreduce whose result becomes a part of the model, so that its order matters.
   CallOptions sum_of(std::string_view name, const Workspace& where = workspace::host()) const {
     CallOptions call{.name = name, .order = options.reducer.order, .stream = where.stream()};
-    if (call.stream) call.algorithm = options.reducer.algorithm;  // it says whether NCCL may be used
+    // The algorithm chooses between NCCL and messages.
+    if (call.stream) call.algorithm = options.reducer.algorithm;
     return call;
   }
 
@@ -85,7 +86,7 @@ struct Run : private base::NonCopyable {
 
   Communicator& world;
   const std::unique_ptr<Workspace> gpu;  ///< see gpu_of_program()
-  SyncOptions options;                   ///< has a stream only while workspace() is the GPU
+  SyncOptions options;  ///< `options.reducer.stream` is cleared while exchanges run on the host
   /// Whether all ranks can compute on their GPUs, if the codec has kernels.
   bool may_use_gpu = false;
   const Tensors parameters;
@@ -110,7 +111,7 @@ struct Run : private base::NonCopyable {
   /// checkpoints with different histories.
   std::uint64_t version = 0;
   LastMerge last_merge;
-  Array<float> last_sum;  ///< on a GPU, what that needs for its record
+  Array<float> last_sum;  ///< on a GPU, the last sum, kept until `last_merge` needs it for a newcomer
   /// The step at which the current phase or the planned run ends. Steppers get an `until` capped at it.
   std::uint64_t boundary = Synchronizer::forever;
   std::string codec;     ///< that of the options, or of the current plan

@@ -18,7 +18,7 @@ namespace {
 /// Elements that are staged at once for SyncOptions::read and write: few enough to stay in the cache, and
 /// enough to hide the cost of a call into Python.
 constexpr std::size_t staged_elements = std::size_t{1} << 18U;
-/// The same if they are on a GPU, where it must hide a launch or a wait.
+/// Elements staged at once on a GPU: enough to amortize a kernel launch or a stream synchronization.
 constexpr std::size_t staged_elements_of_gpu = std::size_t{1} << 22U;
 /// Elements in one collective of the functions below, which bounds their memory.
 constexpr std::size_t sent_elements = std::size_t{1} << 24U;

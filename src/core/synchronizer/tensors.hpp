@@ -87,7 +87,8 @@ class Tensors {
 
   const SyncOptions& options_;
   Workspace* gpu_;
-  /// Without an allocator of the program it stays, since cudaFree waits for the whole device.
+  /// Staging buffer. It is kept unless the program provides an allocator, since cudaFree synchronizes the
+  /// device.
   mutable Array<float> staged_on_gpu_;
   std::vector<Entry> entries_;
   std::size_t size_ = 0;

@@ -29,7 +29,7 @@ class Workspace : private base::NonCopyable {
   virtual std::optional<void*> stream() const = 0;
   /// Returns memory with undefined content, which must be freed before this object.
   virtual std::shared_ptr<void> allocate(std::size_t bytes) = 0;
-  /// The same for a few bytes that the host may access whenever no work on them is pending.
+  /// Allocates a small pinned buffer, which the host may access while no kernel is using it.
   virtual std::shared_ptr<void> allocate_for_host(std::size_t bytes) = 0;
   /// Waits until all work so far is done.
   virtual void wait() = 0;
@@ -43,12 +43,12 @@ class Workspace : private base::NonCopyable {
   virtual void convert(simd::Target to, simd::Source from, std::size_t count) = 0;
   virtual void apply(const Elementwise& operation) = 0;
 
-  /// Returns the Euclidean norm, with the same bits on all processors and GPUs. It waits.
+  /// Returns the L2 norm, bitwise identical on all CPUs and GPUs. Synchronizes the stream.
   virtual double norm(std::span<const float> values) = 0;
   /// Sets `*mark`, which is from allocate_for_host(), to `label` if it is 0 and a value is infinite or NaN.
   virtual void mark_non_finite(std::span<const float> values, std::uint32_t* mark, std::uint32_t label) = 0;
 
-  /// Whether no value is infinite or NaN. It waits.
+  /// Returns true if no value is NaN or infinite. Synchronizes the stream.
   bool all_finite(std::span<const float> values);
 
   template <class T>
@@ -60,14 +60,14 @@ class Workspace : private base::NonCopyable {
     copy_bytes(to.data(), from.data(), from.size_bytes());
   }
 
-  /// For copies from or to host memory.
+  /// Copies from or to host memory, and synchronizes the stream.
   template <class T>
   void copy_and_wait(T* to, std::span<const T> from) {
     copy_bytes(to, from.data(), from.size_bytes());
     wait();
   }
 
-  /// Returns a copy in host memory. It waits.
+  /// Returns a copy in host memory. Synchronizes the stream.
   template <class T>
   std::vector<std::remove_const_t<T>> download(std::span<T> from) {
     if (!stream()) return {from.begin(), from.end()};
@@ -90,7 +90,7 @@ class Workspace : private base::NonCopyable {
     apply({.formula = Formula::add, .count = x.size(), .y = y.data(), .x = x.data(), .a = factor});
   }
 
-  /// The same for values in host memory. It waits.
+  /// Like add(), but `x` is in host memory. Synchronizes the stream.
   void add_from_host(std::span<float> y, std::span<const float> x);
 
   /// Moves y by this fraction of its distance from x. If that is 1, the result is exactly x.

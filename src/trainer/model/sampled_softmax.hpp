@@ -232,9 +232,9 @@ class SampledSoftmax final : public Layer<T> {
   Matrix<T> inputs_;
   std::vector<std::size_t> labels_;      ///< numbers among the outputs of this rank, or larger ones
   std::vector<std::size_t> active_;      ///< outputs that are computed
-  Eigen::RowVectorX<T> multiplicities_;  ///< how many outputs each of them stands for
-  std::vector<Eigen::Index> places_;     ///< for each active output, its place among these
-  Matrix<T> weights_;                    ///< those of the active outputs, with their biases
+  Eigen::RowVectorX<T> multiplicities_;  ///< importance weight of each active output
+  std::vector<Eigen::Index> places_;     ///< maps an output to its index in `active_`
+  Matrix<T> weights_;                    ///< one row per active output: its weights, then its bias
   Matrix<T> probabilities_;
 };
 
