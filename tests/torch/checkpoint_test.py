@@ -1,6 +1,7 @@
 """Saving, resuming and loading weights under synchronize(), as programs do it."""
 import contextlib
 import copy
+import ctypes
 import functools
 import io
 import itertools
@@ -423,22 +424,32 @@ def test_a_save_from_another_process_takes_one_replica_too(tmp_path):
 
 
 def test_saving_takes_at_most_one_copy_of_what_is_saved(tmp_path):
-    def megabytes(field):
+    def resident_bytes(field):
         with open("/proc/self/status") as status:
-            return next(int(line.split()[1]) / 1000 for line in status if line.startswith(field))
+            return next(1024 * int(line.split()[1]) for line in status if line.startswith(field))
 
     def body(_):
+        # By default, malloc keeps freed blocks, so the resident size would depend on the layout of the heap. With a fixed threshold, it
+        # unmaps every large block when it is freed.
+        libc, m_mmap_threshold = ctypes.CDLL(None), -3
+        assert libc.mallopt(m_mmap_threshold, 64 << 10)
         model = nn.Sequential(nn.Linear(8, 512), *(nn.Linear(512, 512) for _ in range(24)))
         sync = synchronize(model, optimizer := adam(model), STREAMING, "int4")
         train(model, optimizer, range(5))
         dcp.save({"warm-up": torch.zeros(1)}, checkpoint_id=tmp_path / "small")
-        peaks = []
-        for save in (lambda: torch.save(sync.state_dict(), tmp_path / "file"), lambda: dcp.save({"sync": sync}, no_dist=True, checkpoint_id=tmp_path / "dcp")):
+        torch.save(sync.state_dict()["replica 0"]["rank 0"], tmp_path / "largest")
+
+        def extra_memory(save):
+            libc.malloc_trim(0)
             with open("/proc/self/clear_refs", "w") as file:
                 file.write("5")  # resets the peak
-            before = megabytes("VmRSS")
+            before = resident_bytes("VmRSS")
             save()
-            peaks.append((megabytes("VmHWM") - before) / ((tmp_path / "file").stat().st_size / 1024_000))
-        print("extra memory while saving, in copies of what is saved:", peaks)
-        return max(peaks)
-    assert run_ranks(1, body)[0] < 1.05
+            return resident_bytes("VmHWM") - before
+
+        with_torch = extra_memory(lambda: torch.save(sync.state_dict(), tmp_path / "file"))
+        with_dcp = extra_memory(lambda: dcp.save({"sync": sync}, no_dist=True, checkpoint_id=tmp_path / "dcp"))
+        # DCP serializes each opaque value in memory. The largest has the exchange in flight.
+        with_dcp -= (tmp_path / "largest").stat().st_size
+        return [each / (tmp_path / "file").stat().st_size for each in (with_torch, with_dcp)]
+    assert run_ranks(1, body)[0] == pytest.approx([1, 1], abs=0.05)

@@ -143,7 +143,8 @@ class State:
         """Cuts a flat array of the engine into views with the shapes of the parameters. Without an array, they are zeros."""
         found, at = {}, 0
         for name, rows, place in self._parts():
-            values = torch.zeros(rows.numel(), device="cpu") if array is None else array[at:at + rows.numel()]
+            # DCP would clone a view of a larger storage. DLPack gives each part a storage of its own, on the same memory.
+            values = torch.zeros(rows.numel(), device="cpu") if array is None else torch.from_dlpack(array[at:at + rows.numel()])
             found[name] = values.view(rows.shape) if rows.is_contiguous() else values.as_strided(rows.shape, rows.stride())
             vars(found[name]).update(place or {})
             at += rows.numel()
