@@ -94,6 +94,7 @@ class RegistryLink {
     const std::uint64_t samples = std::exchange(samples_, 0);
     if (!client_) return;
     client_->push(run_.parameters.read_all(), version_, samples);
+    run_.statistics.sent_bytes += run_.parameters.size() * sizeof(float);
     pull();
   }
 
