@@ -22,7 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from tutti_torch import synchronize
 
-STREAMING = "local:period=8:fragments=2:delay=3:outer-momentum=0.5"
+STREAMING = "local:period=8:fragments=2:delay=3:outer-momentum=0.5:second-moment=1"
 SAVED, END = 13, 24  # an exchange is in flight after the first
 WRAPPERS = {"hsdp": sharded, "ddp": lambda model, _: DistributedDataParallel(model), "tp": lambda model, mesh: tensor_parallel(model, mesh["shard"])}
 

@@ -21,7 +21,7 @@ from torch import distributed, nn
 from tutti_torch import Membership, synchronize
 
 STEPS = 40
-STREAMING = ("local:period=4:fragments=2:delay=2:outer-momentum=0.3", "int4")
+STREAMING = ("local:period=4:fragments=2:delay=2:outer-momentum=0.3:second-moment=2", "int4")
 
 
 class Program:

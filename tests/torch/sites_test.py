@@ -23,7 +23,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 
 from tutti_torch import Membership, synchronize
 
-STREAMING = "local:period=4:fragments=2:delay=1:outer-momentum=0.2+int4"
+STREAMING = "local:period=4:fragments=2:delay=1:outer-momentum=0.2:second-moment=2+int4"
 
 
 class Job:

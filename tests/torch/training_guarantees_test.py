@@ -60,6 +60,21 @@ def synchronize(group, width, method, codec=None, call=None):
     require_mean(-model.weight.detach(), width)
 
 
+def second_moments(group, width):
+    model = create(width)
+    optimizer = torch.optim.RMSprop(model.parameters(), alpha=0)  # its second moment is the square of the last gradient
+    sync = tutti_torch.synchronize(model, optimizer, "local:period=1:second-moment=1", across=group)
+    backward(model, width)
+    yield
+    optimizer.step()
+    yield
+    sync.finish()
+    squares = [inputs_of(rank, width).square() for rank in range(SIZE)]
+    mean = (functools.reduce(torch.add, [each.bfloat16().float() for each in squares]) / SIZE).bfloat16().float()
+    expected = torch.maximum(mean, squares[distributed.get_rank()] * (1 / SIZE))
+    assert torch.equal(optimizer.state[model.weight]["square_avg"].cpu(), expected.expand(6, -1))
+
+
 def start(group, width, resumes):
     model = create(width)
     optimizer = torch.optim.SGD(model.parameters(), lr=1)
@@ -133,6 +148,7 @@ ROWS = {
     "step that averages replicas": functools.partial(synchronize, method="local:period=1"),
     "step that sends compressed changes": functools.partial(synchronize, method="local:period=1", codec=LOSSLESS),
     "step that sends some changes exactly": skip_codec,
+    "step that averages second moments": second_moments,
     "step that chooses a plan": functools.partial(synchronize, method="auto:overhead=1e12"),
     "common_model from changes": functools.partial(synchronize, method="local:period=9", codec=LOSSLESS, call=use_common_model),
     "common_model": functools.partial(synchronize, method="local:period=9", call=use_common_model),

@@ -35,6 +35,7 @@ Center::Options outer_optimizer_from(OptionParser& options, std::uint64_t period
 /// further steps. Both are from Streaming DiLoCo, and results still do not depend on time.
 ///
 /// outer-momentum=auto is the rule that Center describes. With `pace`, slow ranks skip steps; see pace.hpp.
+/// second-moment=N also averages Adam's second moments, in one of N periods; see MomentExchange.
 std::vector<Phase> make_local(Setup& setup) {
   constexpr std::uint64_t max_steps = 1'000'000'000;
   constexpr std::uint64_t max_fragments = 1024;
@@ -45,6 +46,10 @@ std::vector<Phase> make_local(Setup& setup) {
                         .center = Center(outer_optimizer_from(setup.options, period)),
                         .drops_bad_replicas = true};
   policy.momentum = momentum_from(setup.options);
+  policy.second_moment_interval = setup.options.number("second-moment", 0, 0, max_steps);
+  base::require(
+      policy.second_moment_interval == 0 || policy.momentum != MomentumPolicy::average,
+      "local: momentum=average already averages the second moments; omit one of it and second-moment");
   const std::uint64_t fragments = setup.options.number("fragments", 1, 1, std::min(period, max_fragments));
   const std::uint64_t delay = setup.options.number("delay", 0, 0, period / fragments);
   policy.schedule = {period, fragments, delay};

@@ -100,6 +100,7 @@ ChangeExchange::ChangeExchange(Run& run, methods::LockstepPolicy& policy, Replic
       residuals_(workspace_) {
   if (!run.codec.empty()) codec_ = codecs::make_codec(run.codec);
   const std::size_t fragments = policy.schedule.fragments;
+  if (policy.second_moment_interval > 0) moments_.emplace(run, fragments, policy.schedule.delay > 0);
   std::size_t largest = 0;
   for (std::size_t i = 0; i < fragments; ++i) {
     const base::Range range{start_of_fragment(run.parameters, i, fragments),
@@ -158,6 +159,9 @@ Report ChangeExchange::report(std::size_t fragment, std::span<const float> chang
 
 void ChangeExchange::start(std::size_t fragment, std::uint64_t due) {
   check_.repair_buffers();
+  // Each fragment is sent once in any `period` consecutive steps.
+  if (moments_ && (run_.step - 1) / policy_.schedule.period % policy_.second_moment_interval == 0)
+    moments_->start(fragment, sum_);
   for (std::size_t i = 0; i < fragments_.size(); ++i) {
     if (i != fragment && check_.lacks_norm(i))
       check_.set_norm(i, workspace_.norm(read_change(fragments_[i], sum_)));
@@ -194,6 +198,7 @@ void ChangeExchange::receive() {
   if (!flight_->gathering) base::fail<Error>("the exchange after step {} has failed", flight_->sent_at);
   std::exchange(flight_->gathering, std::nullopt)->wait();
   fragments_[flight_->fragment].sum->wait();
+  if (moments_) moments_->wait();
   flight_->stage = Flight::Stage::received;
 }
 
@@ -236,6 +241,7 @@ void ChangeExchange::merge() {
     move_replica(part.range);
     part.sent_at = flight.sent_at;
   }
+  if (moments_) moments_->merge(sum_);
   ++part.exchanges;
   run_.count_exchange({}, distance, ExchangeStart{flight.sent_at, flight.began.value_or(run_.call_began)});
   check_.record(flight.fragment, flight.reports, is_sound);
@@ -444,6 +450,7 @@ void ChangeExchange::save(State& own) {
   own.set_array(name_in(i, "reports"), std::move(reports));
   own.set_array(name_in(i, "sum_of_changes"), workspace_.download(sum_.span()));
   own.set_array(name_in(i, "sent"), workspace_.download(sent_.span()));
+  if (moments_) moments_->save(own, name_in(i, "second_moments"));
 }
 
 void ChangeExchange::restore(const State& state) {
@@ -475,6 +482,7 @@ void ChangeExchange::restore(const State& state) {
     std::memcpy(flight_->reports.data(), reports.data(), reports.size());
     load_array(state, name_in(i, "sum_of_changes"), sum_.resize(part.range.size()), workspace_);
     load_array(state, name_in(i, "sent"), sent_.resize(part.range.size()), workspace_);
+    if (moments_) moments_->restore(state, name_in(i, "second_moments"), i);
     if (flight_->stage == Flight::Stage::received) part.sum->resume(sent_.span(), part.exchanges);
   }
 }

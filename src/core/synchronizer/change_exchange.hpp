@@ -11,6 +11,7 @@
 #include "base/range.hpp"
 #include "methods/policies/policy.hpp"
 #include "synchronizer/fragment_sum.hpp"
+#include "synchronizer/moment_exchange.hpp"
 #include "synchronizer/replica_check.hpp"
 #include "synchronizer/stepper.hpp"
 
@@ -163,10 +164,11 @@ class ChangeExchange : private base::NonCopyable {
   Array<float> sent_;
   Array<float> residuals_;  ///< see FragmentSum
   Report own_report_;
-  double fastest_seconds_ = 0;       ///< the shortest step time in the last reports; 0 if unknown
-  std::uint64_t timed_steps_ = 0;    ///< of Run::timer, at the last report
-  bool is_flushed_ = false;          ///< whether no exchange has left residuals since finish()
-  std::vector<Fragment> fragments_;  ///< destroyed before the buffers that its calls use
+  double fastest_seconds_ = 0;             ///< the shortest step time in the last reports; 0 if unknown
+  std::uint64_t timed_steps_ = 0;          ///< of Run::timer, at the last report
+  bool is_flushed_ = false;                ///< whether no exchange has left residuals since finish()
+  std::vector<Fragment> fragments_;        ///< destroyed before the buffers that its calls use
+  std::optional<MomentExchange> moments_;  ///< its calls start and end with those of `flight_`
   std::optional<Flight> flight_;
 };
 

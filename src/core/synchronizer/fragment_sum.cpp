@@ -61,8 +61,7 @@ FragmentSum::FragmentSum(const Run& run, base::Range range, Codec* codec, std::u
       codec_(codec),
       seed_(seed),
       is_in_levels_(reducer::compresses_in_levels(run.world, run.options.reducer.order)),
-      avoids_nccl_(is_on_gpu() && (run.options.reducer.algorithm == "mpi" ||
-                                   (is_delayed && run.options.reducer.algorithm.empty()))),
+      avoids_nccl_(is_on_gpu() && run.algorithm(is_delayed) == "mpi"),
       after_encoding_([this](const ParameterSlice& piece) { return_unsent(pieces_[piece.parameter]); }) {
   if (codec != nullptr) cut_into_pieces();
   for (Piece& piece : pieces_) states_.push_back(&piece.state);

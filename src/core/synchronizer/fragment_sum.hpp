@@ -108,8 +108,7 @@ class FragmentSum : private base::NonCopyable {
   Codec* codec_;
   std::uint64_t seed_;
   bool is_in_levels_;
-  /// A call through NCCL returns only when all ranks have made it, so a delay would not hide a late rank.
-  bool avoids_nccl_;
+  bool avoids_nccl_;  ///< see Run::algorithm()
   std::vector<compressed_allreduce::Chunk> chunks_;
   std::vector<base::Range> exact_;  ///< the elements of the fragment that skip the codec
   std::vector<Piece> pieces_;

@@ -139,13 +139,11 @@ void ReplicaCheck::set_norm(std::size_t fragment, double norm) {
 // hits nearly all values, so a sample finds it.
 void ReplicaCheck::sample_optimizer() {
   if (!drops_) return;
-  std::vector<base::Range> moments;
-  for (const Tensors::Entry& entry : run_.optimizer.entries()) {
-    if (entry.tensor.role == Tensors::Role::second_moment) moments.push_back(entry.range());
-  }
+  const std::span<const Tensors::Entry> moments = run_.second_moments.entries();
   if (moments.empty()) return;
-  const base::Range tensor = moments[base::mix(run_.step) % moments.size()];
-  run_.optimizer.read(tensor.first, sample_.resize(std::min(tensor.size(), max_sample)), sample_.workspace());
+  const base::Range tensor = moments[base::mix(run_.step) % moments.size()].range();
+  run_.second_moments.read(tensor.first, sample_.resize(std::min(tensor.size(), max_sample)),
+                           sample_.workspace());
   sample_check_.add(sample_.span());
 }
 

@@ -34,6 +34,7 @@ Run::Run(Communicator& communicator, std::span<const Synchronizer::Tensor> tenso
       parameters(tensors, {Tensors::Role::parameter}, options, world, gpu.get()),
       buffers(tensors, {Tensors::Role::buffer}, options, world, gpu.get()),
       optimizer(tensors, {Tensors::Role::momentum, Tensors::Role::second_moment}, options, world, gpu.get()),
+      second_moments(tensors, {Tensors::Role::second_moment}, options, world, gpu.get()),
       is_elastic(elastic),
       clock(collectives::state_of(communicator).runtime().progress->scheduler()),
       trace(collectives::state_of(communicator).trace()),
@@ -56,8 +57,9 @@ void Run::add_up(std::span<float> values, std::string_view name, Op op) const {
   if (options.reducer.stream) world.wait_all();
 }
 
-std::string_view Run::algorithm() const {
+std::string_view Run::algorithm(bool is_delayed) const {
   const std::string_view name = options.reducer.algorithm;
+  if (options.reducer.stream && is_delayed && name.empty()) return "mpi";
   return gpu && !options.reducer.stream && (name == "nccl" || name == "host") ? std::string_view() : name;
 }
 

@@ -56,7 +56,10 @@ struct Run : private base::NonCopyable {
   float batch_fraction() const;
 
   /// ReducerOptions::algorithm, unless only GPUs have it and the exchanges have fallen back to the host.
-  std::string_view algorithm() const;
+  ///
+  /// `is_delayed` says that steps are taken before the result is used. A call through NCCL returns only when
+  /// all ranks have made it, so that a delay would not hide a late rank. The default on GPUs is then "mpi".
+  std::string_view algorithm(bool is_delayed = false) const;
 
   /// The options of an allreduce whose result becomes a part of the model, so that its order matters.
   CallOptions sum_of(std::string_view name, const Workspace& where = workspace::host()) const {
@@ -92,6 +95,7 @@ struct Run : private base::NonCopyable {
   const Tensors parameters;
   const Tensors buffers;
   const Tensors optimizer;  ///< momentum and second moments
+  const Tensors second_moments;
   /// Whether `world` is a generation of an elastic run. Ranks then communicate only in steps and to finish.
   const bool is_elastic;
   base::Scheduler& clock;    ///< that of `world`

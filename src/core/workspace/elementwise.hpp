@@ -16,6 +16,7 @@ enum class Formula : std::uint8_t {
   assign,        ///< y = x
   add,           ///< y += a x
   move_towards,  ///< y += a (x - y)
+  maximum,       ///< y = max(a y, x), or NaN if y is NaN
   remainder,     ///< y = z - x - y
   momentum,      ///< z = b z + x, and y += a z
   nesterov,      ///< z = b z + x, and y += a (b z + x)
@@ -62,6 +63,7 @@ TUTTI_HD inline void evaluate(Formula formula, float a, float b, float& y, float
     case Formula::assign: y = x; break;
     case Formula::add: y += a * x; break;
     case Formula::move_towards: y += a * (x - y); break;
+    case Formula::maximum: y = x > a * y ? x : a * y; break;
     case Formula::remainder: y = z - x - y; break;
     case Formula::momentum:
       z = b * z + x;

@@ -201,6 +201,8 @@ TEST_CASE("a Synchronizer gives parameters on GPUs the bits of those on the host
        {"local:period=2:momentum=reset+fp8", DType::f16},
        {streaming, DType::f32},
        {streaming, DType::bf16},
+       {"local:period=2:second-moment=1", DType::f32},
+       {"local:period=2:fragments=2:delay=1:second-moment=2+int4", DType::bf16},
        {"local:period=2:warmup=1:delay=2:outer-momentum=0.5+topk:density=0.1", DType::f16},
        {"local:period=2:pace=1,0.5+powersgd:rank=2", DType::f32},
        {"local:period=90:fragments=90:delay=1", DType::f32},  // some fragments are empty

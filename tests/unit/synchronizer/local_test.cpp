@@ -566,6 +566,97 @@ TEST_CASE("a replica whose second moment has become infinite is reset") {
   CHECK(found == std::vector<std::pair<float, std::uint64_t>>{{1, 0}, {0, 1}});
 }
 
+namespace {
+
+/// A program whose second moments change only where a test sets them.
+struct WithMoments {
+  WithMoments(Communicator& world, const std::string& method, std::size_t count = 8)
+      : w(count),
+        moments(count, 1 + 2 * static_cast<float>(world.rank())),
+        sync(world,
+             {{.name = "w", .values = w}, {.name = "v", .values = moments, .role = Role::second_moment}},
+             {.method = method}) {}
+
+  const Values& after(std::uint64_t step) {
+    while (sync.next(step)) {
+    }
+    return moments;
+  }
+
+  Values w;
+  Values moments;
+  Synchronizer sync;
+};
+
+}  // namespace
+
+TEST_CASE("second moments are averaged part by part, after the delay, and in one of so many periods") {
+  const std::string codec = GENERATE("", "+int4");
+  const auto found = on_shape(GENERATE("a1:4", "a1 a2:3"), [&](Communicator& world) {
+    WithMoments program(world, "local:period=4:fragments=2:delay=1:second-moment=3" + codec, 2);
+    std::vector seen{program.after(2), program.after(3), program.after(5)};
+    std::ranges::fill(program.moments, 2 * seen[0][0]);
+    seen.push_back(program.after(14));
+    // A large gradient during the delay is in the momentum, so it must not vanish from the second moment.
+    if (world.rank() == 0) program.moments[0] = 400;
+    seen.push_back(program.after(17));
+    return seen;
+  });
+  for (std::size_t rank = 0; rank < found.size(); ++rank) {
+    const float own = 1 + 2 * static_cast<float>(rank);
+    CHECK(found[rank] ==
+          std::vector<Values>{
+              {own, own}, {4, own}, {4, 4}, {2 * own, 2 * own}, {rank == 0 ? 100.0F : 8.0F, 8}});
+  }
+}
+
+TEST_CASE("a bad second moment does not reach the other replicas") {
+  const float bad = GENERATE(1e7F, 3e38F, INFINITY, NAN);
+  const std::string method =
+      GENERATE("local:period=4:second-moment=1", "local:period=4:delay=2:second-moment=1+int4");
+  const auto moments = on_ranks(GENERATE(2, 3), [&](Communicator& world) {
+    WithMoments program(world, method);
+    program.after(1);
+    if (world.rank() == 1) program.moments[3] = bad;
+    return program.after(11);
+  });
+  CHECK(moments[0] == Values(8, 1));
+}
+
+TEST_CASE("a mean of second moments in flight is part of the saved state") {
+  const std::string method = "local:period=4:delay=2:second-moment=8";
+  const auto found = on_ranks(3, [&](Communicator& world) {
+    WithMoments first(world, method);
+    first.after(5);
+    const State state = first.sync.save();
+    WithMoments second(world, method);
+    second.sync.restore(state);
+    return std::vector{Values(second.moments), second.after(6), first.after(6)};
+  });
+  CHECK(found[0] == std::vector{Values(8, 1), Values(8, 3), Values(8, 3)});
+}
+
+TEST_CASE("second moments add half to three quarters of the bytes of fp32 changes, in every shape") {
+  const auto bytes_with = [shape = GENERATE("a1 a2", "a1 a2 a3 a4", "a1:2 a2:3", "a1:2 a2:2 b1:2 b2:2")](
+                              const std::string& method) {
+    const std::vector<double> sent = on_shape(shape, [&](Communicator& world) {
+      WithMoments program(world, method, 1 << 20);
+      const std::uint64_t before = program.sync.statistics().sent_bytes;
+      program.after(4);
+      return static_cast<double>(program.sync.statistics().sent_bytes - before);
+    });
+    return std::accumulate(sent.begin(), sent.end(), 0.0);
+  };
+  const double ratio = bytes_with("local:period=2:second-moment=1") / bytes_with("local:period=2");
+  CHECK(ratio > 1.45);
+  CHECK(ratio < 1.76);  // between levels, partial sums travel as fp32
+}
+
+TEST_CASE("second-moment= is refused without second moments") {
+  CHECK_THROWS_WITH(trained(2, {.method = "local:second-moment=1"}, 1),
+                    ContainsSubstring("needs an optimizer with second moments"));
+}
+
 TEST_CASE("a bad replica is dropped also without a witness, or with a bad one") {
   const std::string method = GENERATE("local:period=4", "local:period=4:delay=1+int4");
   const std::uint64_t steps = GENERATE(43U, 60U);

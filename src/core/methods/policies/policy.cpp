@@ -21,7 +21,8 @@ Footprint space_of(const LockstepPolicy& policy, Rank ranks, bool has_codec) {
   const double centers =
       static_cast<double>(std::max<std::size_t>(policy.center.arrays(), keeps_center ? 1 : 0)) +
       (policy.center.is_automatic() ? 0.5 : 0);
-  return {.models = centers + 2.0 / static_cast<double>(policy.schedule.fragments),
+  const double buffers = policy.second_moment_interval > 0 ? 2.5 : 2;
+  return {.models = centers + buffers / static_cast<double>(policy.schedule.fragments),
           .centers = centers,
           .replicas = static_cast<double>(ranks)};
 }

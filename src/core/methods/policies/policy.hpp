@@ -173,12 +173,14 @@ struct LockstepPolicy {
   /// Whether a replica that is not finite, or far from the others, is left out. Otherwise the first is an
   /// error.
   bool drops_bad_replicas = false;
+  /// The second moments of the optimizer are averaged in one of this many periods; 0 for never.
+  std::uint64_t second_moment_interval = 0;
 
   /// Whether ranks send their changes since the center, instead of their parameters.
   bool sends_changes(bool has_codec) const {
     return payload == Payload::parameters && !graph &&
            (has_codec || schedule.fragments > 1 || schedule.delay > 0 || pace.is_uneven ||
-            center.is_automatic());
+            center.is_automatic() || second_moment_interval > 0);
   }
 };
 

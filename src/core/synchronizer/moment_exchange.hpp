@@ -1,0 +1,59 @@
+#pragma once
+
+#include <cstddef>
+#include <span>
+#include <string_view>
+#include <vector>
+
+#include "base/non_copyable.hpp"
+#include "base/range.hpp"
+#include "synchronizer/stepper.hpp"
+
+namespace tutti::synchronizer {
+
+/// Averages the second moments of an optimizer such as Adam, beside an exchange of changes.
+///
+/// Adam divides each step by the root of the second moment. If ranks have different data, their own moments
+/// shrink the large gradients that should outvote the other ranks, and magnify the small ones. The mean of
+/// their steps then no longer points along the mean gradient.
+///
+/// The moments are cut into as many equal parts as the model has fragments, and travel as bf16. On N ranks,
+/// a moment v becomes max(mean, v / N). Without a delay that is the mean. With one, the floor covers the
+/// gradients since start(), which the momentum contains but the mean does not; a first gradient of an
+/// embedding would otherwise be divided by zero.
+///
+/// Ranks also gather the norms of their parts. If one is not finite or far above the others, all discard
+/// the mean, since a huge moment would stall every replica.
+class MomentExchange : private base::NonCopyable {
+ public:
+  /// `is_delayed` says that steps are taken between start() and merge(). Throws InvalidArgument if the
+  /// program has no second moments.
+  MomentExchange(const Run& run, std::size_t fragments, bool is_delayed);
+
+  /// Collective. `scratch` is in Run::workspace(), and free again on return.
+  void start(std::size_t fragment, Array<float>& scratch);
+  /// Waits for the calls of start(), if there are any. Not collective.
+  void wait();
+  /// Writes the mean that wait() has received, if there is one.
+  void merge(Array<float>& scratch);
+
+  /// Adds a mean that has been received but not merged.
+  void save(State& own, std::string_view name) const;
+  void restore(const State& state, std::string_view name, std::size_t fragment);
+
+ private:
+  void select(std::size_t fragment);
+
+  const Run& run_;
+  Workspace& workspace_;
+  std::size_t fragments_;
+  bool is_delayed_;
+  base::Range range_;     ///< of the part in flight, within Run::second_moments
+  Array<bfloat16> mean_;  ///< empty if there is nothing to merge
+  double own_norm_ = 0;
+  std::vector<double> norms_;
+  bool has_seen_moments_ = false;  ///< whether any rank has ever had one that is not zero
+  std::vector<Work> works_;        ///< destroyed first, since they use the other members
+};
+
+}  // namespace tutti::synchronizer
