@@ -1,24 +1,36 @@
-"""Trains a small transformer on the characters of a text, and prints the held-out loss and the bytes of each setting.
+"""Trains a small model with AdamW through synchronize(), once for each setting, and prints the held-out loss, the time and the bytes.
 
-    torchrun --standalone --nproc-per-node 2 convergence.py shakespeare.txt --steps 4000 --seeds 1,2,3 bsp local:period=16+int4
+    python convergence.py --data text:book.txt --ranks 8 --steps 2000 --seeds "1 2 3" bsp local:period=16+int4
 
-A setting is a method of synchronize() with an optional +CODEC; bsp has the bits of DDP. With --sleep, steps sleep instead of computing,
-which shows the share of time left for computing behind TUTTI_EMULATE_LINK, or beside a slow rank.
+A setting is a method with an optional +CODEC. `alone` is one rank without the others. Each rank clips its own gradient. The program forks its
+ranks. A step computes a real gradient, and then sleeps until its pace has passed, so that ranks need not have a core each. The table
+shows the batches of each rank, which fall behind the pace on a busy machine.
 """
-import argparse
+import functools
 import gzip
 import itertools
 import math
+import multiprocessing
 import os
+import re
+import sys
+import tempfile
 import time
+from pathlib import Path
 
 import torch
+from measuring.command_line import Failure, Parser, list_of, positive, run_script
+from measuring.training_csv import DIVERGED, Row, Run, append_run, finished_runs
 from torch import distributed, nn
 from torch.nn import functional
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 import tutti_torch
 
 CONTEXT = 32
+WARMUP_STEPS = 32
+POINTS = 5  # of the curve of a run
+REGIME_SECONDS = 3
 
 
 class Block(nn.Module):
@@ -40,69 +52,215 @@ class Transformer(nn.Module):
         nn.init.normal_(self.letters.weight, std=0.02)
         self.layers = nn.Sequential(*(Block(width) for _ in range(layers)), nn.LayerNorm(width), nn.Linear(width, letters))
 
-    def forward(self, rows):
-        return functional.cross_entropy(self.layers(self.letters(rows[:, :-1]) + self.places).flatten(0, 1), rows[:, 1:].flatten())
+    def forward(self, x):
+        return self.layers(self.letters(x) + self.places).flatten(0, 1)
 
 
-def train(options, setting, seed, text, held_out):
-    torch.manual_seed(seed)
-    model = plain = Transformer(int(text.max()) + 1, options.width, options.layers)
-    if setting == "bsp" and not options.sleep:  # so that clipping sees the average
-        model = nn.parallel.DistributedDataParallel(model)
-    optimizer = torch.optim.AdamW(model.parameters(), options.lr, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
-    schedule = torch.optim.lr_scheduler.LambdaLR(
-        optimizer, lambda step: min((step + 1) / 32, 0.5 + 0.5 * math.cos(math.pi * step / options.steps)))
-    sync = tutti_torch.synchronize(model, optimizer, *setting.split("+"), steps=options.steps, scheduler=schedule, seed=seed)
-    random = torch.Generator().manual_seed(1000 * seed + distributed.get_rank())
-    sleep = options.sleep and options.sleep[distributed.get_rank() % len(options.sleep)]
-    distributed.barrier()
-    begin, sent = time.perf_counter(), sync.statistics()["sent_bytes"]
-    for _ in sync.batches(itertools.count(), until=options.steps):
-        optimizer.zero_grad()
-        if sleep:
-            time.sleep(sleep)
-            for parameter in model.parameters():
-                parameter.grad = torch.ones_like(parameter)
-        else:
-            model(text[torch.randint(len(text) - CONTEXT, (options.batch, 1), generator=random) + torch.arange(CONTEXT + 1)]).backward()
-            nn.utils.clip_grad_norm_(model.parameters(), 1.0, foreach=True)
-        optimizer.step()
-    sync.finish()
-    seconds, statistics = time.perf_counter() - begin, sync.statistics()
-    if distributed.get_rank() == 0:
-        with torch.no_grad():
-            loss = sum(plain(rows).item() for rows in held_out.split(128)) / len(held_out.split(128))
-        print(f"| {setting} | {options.lr} | {seed} | {loss:.4f} | {(statistics['sent_bytes'] - sent) / 1e6:.3f} | {seconds:.1f} "
-              f"| {1 - statistics['seconds'] / seconds:.1%} |", flush=True)
+def installed(name, default_parent, remedy):
+    """Returns the folder of a data set, where `tutti train` looks for it."""
+    folder = Path(os.environ.get("TUTTI_DATA_DIR") or default_parent, name)
+    if not folder.is_dir():
+        raise Failure(f"there is no folder '{folder}'; run {remedy}, or set TUTTI_DATA_DIR to the folder that has {name}")
+    return folder
 
 
-def main():
-    def numbers(kind):
-        return lambda text: [kind(word) for word in text.split(",")]
+def bytes_of(*paths):
+    content = b"".join(gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes() for path in paths)
+    if not content:
+        raise Failure(f"'{paths[0]}' is empty")
+    return torch.frombuffer(bytearray(content), dtype=torch.uint8)
 
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("text")
-    parser.add_argument("settings", nargs="+")
-    parser.add_argument("--steps", type=int, default=512)
-    parser.add_argument("--seeds", type=numbers(int), default=[1])
-    parser.add_argument("--lr", type=float, default=6e-3)
-    parser.add_argument("--width", type=int, default=64)
-    parser.add_argument("--layers", type=int, default=2)
-    parser.add_argument("--batch", type=int, default=16, help="sequences for each rank and step")
-    parser.add_argument("--sleep", type=numbers(float), help="seconds of a step on each rank, such as 0.02,0.02,0.02,0.1")
-    options = parser.parse_intermixed_args()
-    os.environ["TUTTI_SHM"] = "off"  # only messages are counted
-    torch.set_num_threads(1)
-    distributed.init_process_group("tutti")
-    with (gzip.open if options.text.endswith(".gz") else open)(options.text, "rb") as file:
-        text = torch.frombuffer(bytearray(file.read()), dtype=torch.uint8).unique(return_inverse=True)[1]
-    cut = len(text) * 9 // 10
-    if distributed.get_rank() == 0:
-        print("| setting | rate | seed | held-out loss | MB sent | seconds | computing |\n" + "|---" * 7 + "|")
-    for setting, seed in itertools.product(options.settings, options.seeds):
-        train(options, setting, seed, text[:cut], text[cut:].unfold(0, CONTEXT + 1, 3 * CONTEXT)[:1024])
+
+class Text:
+    """A transformer predicts the next character. The last tenth of the text is held out."""
+
+    lr, batch_size = 0.006, 8
+
+    def __init__(self, options):
+        name = options.data.removeprefix("text:")
+        is_package = name == "fortunes"
+        files = [path for path in installed(name, "/usr/share/games", "scripts/setup").iterdir() if not path.suffix] if is_package else [Path(name)]
+        text = bytes_of(*sorted(files)).unique(return_inverse=True)[1]
+        if len(text) < 1000:
+            raise Failure(f"'{name}' has {len(text)} characters; expected at least 1000")
+        self.create = functools.partial(Transformer, int(text.max()) + 1, options.width, options.layers)
+        cut = len(text) * 9 // 10
+        self.text, held_out = text[:cut], text[cut:].unfold(0, CONTEXT + 1, max(CONTEXT, (len(text) - cut) // 512))[:512]
+        self.test = held_out[:, :-1], held_out[:, 1:].flatten()
+
+    def batch(self, size, random):
+        rows = self.text[torch.randint(len(self.text) - CONTEXT, (size, 1), generator=random) + torch.arange(CONTEXT + 1)]
+        return rows[:, :-1], rows[:, 1:].flatten()
+
+
+class Images:
+    """A CNN classifies Fashion-MNIST. Each rank has an equal share of the images, which may first be sorted by label."""
+
+    lr, batch_size = 0.003, 32
+
+    def __init__(self, options):
+        folder = installed("fashion-mnist", "/usr/share/datasets", "scripts/setup --data")
+
+        def read(part):
+            return bytes_of(folder / f"{part}-images-idx3-ubyte.gz")[16:].view(-1, 1, 28, 28), bytes_of(folder / f"{part}-labels-idx1-ubyte.gz")[8:].long()
+
+        (self.images, self.labels), (images, labels) = read("train"), read("t10k")
+        self.test = images[:4000] / 128 - 0.5, labels[:4000]
+        self.shares = (self.labels.argsort(stable=True) if options.by_label else torch.arange(len(self.labels))).tensor_split(options.ranks)
+
+    @staticmethod
+    def create():
+        return nn.Sequential(nn.Conv2d(1, 8, 4, 2, 1), nn.ReLU(), nn.Conv2d(8, 16, 4, 2, 1), nn.ReLU(), nn.Flatten(), nn.Linear(784, 64), nn.ReLU(),
+                             nn.Linear(64, 10))
+
+    def batch(self, size, random):
+        share = self.shares[distributed.get_rank()]
+        rows = share[torch.randint(len(share), (size,), generator=random)]
+        return self.images[rows] / 128 - 0.5, self.labels[rows]
+
+
+class Training:
+    """One rank of one run. `points` has this rank's parameters and totals at even intervals of the run, and after it."""
+
+    def __init__(self, options, task, setting, seed):
+        self.options, self.task, self.begin, self.batches, self.points = options, task, None, 0, []
+        torch.manual_seed(seed)
+        self.model = task.create()
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), options.lr or task.lr, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
+        schedule = torch.optim.lr_scheduler.LambdaLR(
+            self.optimizer, lambda step: min((step + 1) / WARMUP_STEPS, 0.5 + 0.5 * math.cos(math.pi * self.progress(step))))
+        self.sync = tutti_torch.synchronize(self.model, self.optimizer, "bsp" if setting == "alone" else setting, steps=options.steps or 0,
+                                            scheduler=schedule, seed=seed)
+        self.random = torch.Generator().manual_seed(1000 * seed + distributed.get_rank())
+
+    def seconds(self):
+        return time.perf_counter() - self.begin if self.begin else 0
+
+    def progress(self, step):
+        """Returns the part of the run that is over. With --seconds it follows the clock, so that the schedule ends for every method."""
+        return min(1, max(step / (self.options.steps or math.inf), self.seconds() / (self.options.seconds or math.inf)))
+
+    def add_point(self, before):
+        now = self.sync.statistics()
+        totals = [self.sync.step, self.batches, self.seconds(), now["sent_bytes"] - before["sent_bytes"], now["seconds"] - before["seconds"]]
+        self.points.append((parameters_to_vector(self.model.parameters()).detach(), totals))
+
+    def take_step(self):
+        regime = self.options.paces[int(self.seconds() / REGIME_SECONDS) % len(self.options.paces)]
+        end = time.perf_counter() + regime[distributed.get_rank() % len(regime)] / 1e3
+        self.optimizer.zero_grad()
+        x, y = self.task.batch(self.options.batch or self.task.batch_size, self.random)
+        functional.cross_entropy(self.model(x), y).backward()
+        nn.utils.clip_grad_norm_(self.model.parameters(), 1.0, foreach=True)
+        time.sleep(max(0, end - time.perf_counter()))
+        self.optimizer.step()
+        self.batches += 1
+
+    def train(self):
+        distributed.barrier()
+        self.begin, before = time.perf_counter(), self.sync.statistics()
+        deadline = self.options.seconds or math.inf
+        for _ in self.sync.batches(itertools.takewhile(lambda _: self.seconds() < deadline, itertools.count()), until=self.options.steps):
+            self.take_step()
+            while len(self.points) + 1 < POINTS and self.progress(self.sync.step) >= (len(self.points) + 1) / POINTS:
+                self.add_point(before)
+        self.sync.finish()
+        while len(self.points) < POINTS:
+            self.add_point(before)
+
+    def rows(self, run):
+        """Evaluates the mean of the replicas at each point. That waits until the run is over, so that it does not change its timing."""
+        rows, ranks = [], distributed.get_world_size()
+        for parameters, own in self.points:
+            distributed.all_reduce(parameters, distributed.ReduceOp.AVG)
+            distributed.all_gather_into_tensor(totals := torch.empty(ranks * len(own)).double(), torch.tensor(own, dtype=torch.float64))
+            if distributed.get_rank() != 0:
+                continue
+            steps, batches, seconds, sent, waited = totals.view(ranks, -1).T
+            vector_to_parameters(parameters, self.model.parameters())
+            with torch.no_grad():
+                outputs, targets = self.model(self.task.test[0]), self.task.test[1]
+            step, loss = max(1, int(steps.max())), functional.cross_entropy(outputs, targets).item()
+            rows.append(Row(*run, step=str(step), samples=str(int(batches.sum()) * (self.options.batch or self.task.batch_size)),
+                            seconds=f"{seconds.max():.2f}", sent_bytes=f"{sent.mean():.0f}", step_ms=f"{1e3 * seconds.max() / step:.2f}",
+                            exposed_ms=f"{1e3 * waited.mean() / step:.2f}", accuracy=f"{(outputs.argmax(1) == targets).float().mean():.4f}",
+                            loss=f"{loss:.4f}"))
+            self.batches_of_ranks = batches.int().tolist()
+        return rows if all(math.isfinite(float(row.loss)) for row in rows) else [Row(*run, accuracy=DIVERGED)]
+
+
+def run_rank(options, task, run, store, rank, ranks):
+    distributed.init_process_group("tutti", init_method=f"file://{store}", rank=rank, world_size=ranks)
+    training = Training(options, task, run.method, int(run.seed))
+    training.train()
+    rows = training.rows(run)
+    if rank == 0:
+        last = rows[-1]
+        if options.csv:
+            append_run(options.csv, rows)
+        print(f"| {run.method} | {run.seed} | {last.loss} | {last.accuracy} | {float(last.sent_bytes or 'nan') / 1e6:.3f} | {last.seconds} "
+              f"| {'/'.join(map(str, training.batches_of_ranks))} |", flush=True)
     distributed.destroy_process_group()
 
 
+def run_ranks(options, task, run):
+    ranks = 1 if run.method == "alone" else options.ranks
+    with tempfile.TemporaryDirectory() as folder:
+        processes = [multiprocessing.get_context("fork").Process(target=run_rank, args=(options, task, run, f"{folder}/store", rank, ranks), daemon=True)
+                     for rank in range(ranks)]
+        for process in processes:
+            process.start()
+        for process in processes:
+            process.join()
+    if any(process.exitcode for process in processes):
+        raise Failure(f"the setting '{run.method}' has failed with seed {run.seed}; see above")
+
+
+def read_options():
+    parser = Parser(__doc__, usage="python convergence.py [OPTIONS] SETTING...")
+    add = parser.add_argument
+    add("--data", default="text:fortunes", help="text:FILE for a transformer, or fashion-mnist for a CNN [%(default)s]")
+    add("--by-label", action="store_true", help="gives each rank the images of only a few classes")
+    add("--steps", type=positive, help="of the run")
+    add("--seconds", type=positive, help="ends the run after this time, or after --steps if that is sooner")
+    add("--lr", type=float, help=f"[{Text.lr} for text, {Images.lr} for images]")
+    add("--batch", type=positive, help=f"samples for each rank and step [{Text.batch_size} for text, {Images.batch_size} for images]")
+    add("--width", type=positive, default=64, help="of the transformer [64]")
+    add("--layers", type=positive, default=2, help="of the transformer [2]")
+    task_options = list(parser.takes_value)
+    add("--ranks", type=positive, default=4, help="[4]")
+    add("--link", default="none", help="puts each rank behind an emulated link, such as 100mbit,1ms")
+    add("--pace", default="none", help="the shortest step of each rank in ms, such as 25,25,25,125. Several of these, separated by /, "
+                                       f"take turns every {REGIME_SECONDS} s")
+    add("--seeds", type=list_of(str), default="1", help="[1]")
+    add("--csv", type=Path, help="appends the curves to this file, in the format of benchmarks/compare, and skips the runs that it has")
+    options, options.settings = parser.parse()
+    if not options.settings or not (options.steps or options.seconds):
+        parser.error("expected at least one setting, and --steps or --seconds")
+    if not re.fullmatch(r"text:.+|fashion-mnist", options.data) or (options.by_label and options.data != "fashion-mnist"):
+        parser.error(f"--data {options.data}: expected fashion-mnist, or without --by-label text:FILE")
+    if not re.fullmatch(r"none|\d+([,/]\d+)*", options.pace):
+        parser.error(f"--pace {options.pace}: expected milliseconds such as 25,25,25,125")
+    options.paces = [[int(each) for each in regime.split(",")] for regime in options.pace.replace("none", "0").split("/")]
+    given = [(word, following) for word, following in itertools.pairwise([*sys.argv, ""]) if word.partition("=")[0] in task_options]
+    options.label = " ".join(["convergence.py", *(f"{word} {value}" if parser.takes_value.get(word) else word for word, value in given)])
+    return options
+
+
+def main():
+    options = read_options()
+    os.environ["TUTTI_SHM"] = "off"  # only messages are counted
+    if options.link != "none":
+        os.environ["TUTTI_EMULATE_LINK"] = options.link
+    torch.set_num_threads(1)
+    torch.optim.AdamW([torch.zeros(1)])  # the first optimizer imports much, which each rank would repeat
+    task = Images(options) if options.data == "fashion-mnist" else Text(options)
+    finished = finished_runs(options.csv) if options.csv else set()
+    print("| setting | seed | held-out loss | accuracy | MB sent by a rank | seconds | batches of the ranks |\n" + "|---" * 7 + "|")
+    for seed, setting in itertools.product(options.seeds, options.settings):
+        if (run := Run(options.label, str(options.ranks), options.link, options.pace, setting, seed)) not in finished:
+            run_ranks(options, task, run)
+
+
 if __name__ == "__main__":
-    main()
+    run_script(main)

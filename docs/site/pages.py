@@ -20,7 +20,7 @@ NAVIGATION = {
     "Getting started": ["Overview <self>", "docs/install"],
     "PyTorch": ["docs/pytorch", "docs/pytorch-backend", "docs/frameworks"],
     "C++ and C": ["docs/api", "Calling tutti from C <docs/c-api>", "docs/algorithms", "docs/guarantees"],
-    "Training": ["docs/training", "docs/methods", "docs/layouts", "docs/elastic"],
+    "Training": ["docs/training", "docs/methods", "docs/papers", "docs/layouts", "docs/elastic"],
     "Deployment": ["docs/clusters", "docs/gpus", "SECURITY"],
     "Performance": ["docs/benchmarking", "docs/report", "docs/tracing", "docs/prediction"],
     "API reference": ["reference/cpp/index", "reference/c/index", "reference/python"],

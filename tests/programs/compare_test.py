@@ -9,7 +9,7 @@ from programs import BENCHMARKS, SCRIPTS, TUTTI, Background, assert_line, csv_ro
 
 pytestmark = pytest.mark.mpi
 COMPARE = BENCHMARKS / "compare"
-HEADER = "options;ranks;link;pace;method;seed;step;samples;seconds;sent_bytes;step_ms;exposed_ms;accuracy;peak_MB;chosen"
+HEADER = "options;ranks;link;pace;method;seed;step;samples;seconds;sent_bytes;step_ms;exposed_ms;accuracy;peak_MB;chosen;loss"
 
 
 def rows():
@@ -53,10 +53,10 @@ def test_totals_and_means_of_the_last_steps(fake_tutti):
     run(*fake_tutti, "--seeds", 1, "--last", 5)
     assert text_of("compare.csv").splitlines() == [
         HEADER,
-        ";env;none;none;none;1;10;95;0.0550;50;5.5000;1.0000;0.5;;",
-        ";env;none;none;none;1;20;190;0.2100;100;10.5000;1.0000;0.5;;",
-        " (times of the last 5 steps);env;none;none;none;1;10;95;0.0550;50;8.0000;1.0000;0.5;;",
-        " (times of the last 5 steps);env;none;none;none;1;20;190;0.2100;100;18.0000;1.0000;0.5;;",
+        ";env;none;none;none;1;10;95;0.0550;50;5.5000;1.0000;0.5;;;",
+        ";env;none;none;none;1;20;190;0.2100;100;10.5000;1.0000;0.5;;;",
+        " (times of the last 5 steps);env;none;none;none;1;10;95;0.0550;50;8.0000;1.0000;0.5;;;",
+        " (times of the last 5 steps);env;none;none;none;1;20;190;0.2100;100;18.0000;1.0000;0.5;;;",
     ]
 
 
@@ -67,9 +67,9 @@ def test_the_mean_includes_records_before_the_first_step_of_the_run(fake_tutti):
 
 def test_speed_is_compared_for_the_same_samples():
     Path("compare.csv").write_text(f"""{HEADER}
--;2;none;none;none;1;100;6400;0.3;0;3;1;0.9;;
--;2;none;none;--global-batch-size 16;1;400;6400;0.8;0;2;1;0.9;;
--;2;none;none;--steps 50;1;50;3200;0.15;0;3;1;0.9;;
+-;2;none;none;none;1;100;6400;0.3;0;3;1;0.9;;;
+-;2;none;none;--global-batch-size 16;1;400;6400;0.8;0;2;1;0.9;;;
+-;2;none;none;--steps 50;1;50;3200;0.15;0;3;1;0.9;;;
 """)
     output = run(COMPARE, "--table")
     assert "| --global-batch-size 16 | 1 | 2.00 (2.00..2.00) | 0.38 |" in output
@@ -77,7 +77,7 @@ def test_speed_is_compared_for_the_same_samples():
 
 
 def test_an_accuracy_that_equals_the_target_reaches_it():
-    Path("compare.csv").write_text(f"{HEADER}\n-;2;none;none;none;1;100;6400;0.3;0;3;1;0.57;;\n")
+    Path("compare.csv").write_text(f"{HEADER}\n-;2;none;none;none;1;100;6400;0.3;0;3;1;0.57;;;\n")
     assert "| 1 | 6400 (6400..6400) |" in run(COMPARE, "--table", "--target", 57)
 
 
@@ -95,6 +95,7 @@ def test_real_runs():
     assert [(row["step"], row["samples"]) for row in rows()] == [("23", "1437"), ("46", "2874")] * 2
     for row in rows():
         assert re.fullmatch(r"[0-9.]+;\d+;[0-9.]+;[0-9.]+;0\.\d+", ";".join(list(row.values())[8:13]))
+        assert 0 < float(row["loss"]) < 2.3
         assert re.fullmatch(r"[1-9]\d*\.\d" if os.path.exists("/usr/bin/time") else "", row["peak_MB"])
     assert 2 * int(rows()[3]["sent_bytes"]) < int(rows()[1]["sent_bytes"])
 
@@ -110,7 +111,7 @@ def test_real_choice_of_codecs_with_another_launcher():
 
 def test_real_divergence_is_a_row():
     run(COMPARE, "--ranks", 1, "--seeds", 1, "--", "--loss", "squared", "--lr", "1e30", "--steps", 40)
-    assert text_of("compare.csv").endswith(";none;1;;;;;;;diverged;;\n")
+    assert text_of("compare.csv").endswith(";none;1;;;;;;;diverged;;;\n")
 
 
 def test_real_failure_leaves_no_row_and_the_next_method_runs():
@@ -121,16 +122,16 @@ def test_real_failure_leaves_no_row_and_the_next_method_runs():
 
 def test_tables_of_known_numbers():
     Path("compare.csv").write_text(f"""{HEADER}
--;8;none;20ms;--sync bsp;1;10;100;1;1000000;100;50;0.90;20;
--;8;none;20ms;--sync bsp;1;20;200;2;2000000;100;50;0.96;20;
--;8;none;20ms;--sync bsp;1;30;300;3;3000000;100;40;0.94;20;
--;8;none;20ms;--codec auto;1;30;300;1;600000;25;10;0.90;;dense,bf16
--;8;none;20ms;--sync bsp;2;30;300;4;3000000;110;70;0.98;30;
--;8;none;20ms;--codec auto;2;;;;;;;diverged;;
--;8;none;20ms;--sync bsp;3;30;300;9;3000000;150;60;0.80;10;
--;8;none;20ms;--codec auto;3;30;300;1;600000;50;20;0.86;;dense,bf16
--;8;none;20ms;--codec auto;4;30;300;1;600000;50;20;0.99;;dense,int8
-x;8;1gbit;none;none;1;30;300;9;3000000;150;60;0.80;10;
+-;8;none;20ms;--sync bsp;1;10;100;1;1000000;100;50;0.90;20;;
+-;8;none;20ms;--sync bsp;1;20;200;2;2000000;100;50;0.96;20;;
+-;8;none;20ms;--sync bsp;1;30;300;3;3000000;100;40;0.94;20;;
+-;8;none;20ms;--codec auto;1;30;300;1;600000;25;10;0.90;;dense,bf16;
+-;8;none;20ms;--sync bsp;2;30;300;4;3000000;110;70;0.98;30;;
+-;8;none;20ms;--codec auto;2;;;;;;;diverged;;;
+-;8;none;20ms;--sync bsp;3;30;300;9;3000000;150;60;0.80;10;;
+-;8;none;20ms;--codec auto;3;30;300;1;600000;50;20;0.86;;dense,bf16;
+-;8;none;20ms;--codec auto;4;30;300;1;600000;50;20;0.99;;dense,int8;
+x;8;1gbit;none;none;1;30;300;9;3000000;150;60;0.80;10;;
 """)
     lines = run(COMPARE, "--table").splitlines()
     assert lines[0] == "- on 8 ranks, link none, pace 20ms"

@@ -20,7 +20,7 @@ SCALING = ("kind,ranks,size,repeat,hosts,bytes,time_us,p1_us,p99_us,mpi_us,ratio
            "communication_percent\n")
 BENCH = "bytes,count,type,op,median_us,p1_us,p99_us,algbw_GBps,busbw_GBps,wrong,in_place_us,mpi_us,mpi_ratio,limit_us\n"
 SUMMARY = '{"event":"summary","ranks":4}\n'
-COMPARE = "options;ranks;link;pace;method;seed;step;samples;seconds;sent_bytes;step_ms;exposed_ms;accuracy;peak_MB;chosen\n"
+COMPARE = "options;ranks;link;pace;method;seed;step;samples;seconds;sent_bytes;step_ms;exposed_ms;accuracy;peak_MB;chosen;loss\n"
 
 
 def written(name, text):
@@ -313,9 +313,9 @@ def test_scaling_names_the_collective_that_was_measured(options):
 
 
 def test_a_comparison_recommends_the_fastest_method_that_keeps_the_accuracy():
-    rows = [f";2;none;none;{method};1;{steps};640;{steps * ms / 1e3};1000;{ms};1;{accuracy};;\n" for method, steps, ms, accuracy in
+    rows = [f";2;none;none;{method};1;{steps};640;{steps * ms / 1e3};1000;{ms};1;{accuracy};;;\n" for method, steps, ms, accuracy in
             (("none", 10, 10, 0.95), ("--codec int8", 10, 5, 0.948), ("--codec topk", 10, 2, 0.9), ("--global-batch-size 16", 40, 4, 0.96))]
-    assert titles(written("c.csv", COMPARE + "".join(rows) + ";2;none;none;--lr 9;1;;;;;;;diverged;;\n")) == [
+    assert titles(written("c.csv", COMPARE + "".join(rows) + ";2;none;none;--lr 9;1;;;;;;;diverged;;;\n")) == [
         "The method `--lr 9` has diverged with 1 of 1 seed", "Training with `--codec int8` takes 50 % less time than with `none`"]
 
 

@@ -84,11 +84,17 @@ def draw_lines(figure, axes, chart):
         axes.set_ylim(0, 1.08 * max((y for _, y in points), default=0) or 1)
     axes.set_ylim(axes.get_ylim())  # outliers in the bands must not squeeze the curves
     for curve, (line, _) in zip(chart.curves, entries):
-        if curve.band:
+        if len(curve.band) == 1:
+            axes.vlines(*curve.band[0], color=line.get_color(), linewidth=1)
+        elif curve.band:
             axes.fill_between(*zip(*curve.band), color=line.get_color(), alpha=0.13, linewidth=0)
     axes.set(xlabel=chart.x_label, ylabel=chart.y_label)
     axes.grid(True)
     add_legend(figure, entries)
+
+
+def color_of(part):
+    return PART_COLORS.get(part, COLORS[0])
 
 
 def label_rows(figure, axes, rows, parts):
@@ -96,13 +102,13 @@ def label_rows(figure, axes, rows, parts):
     axes.set_yticks(range(len(rows)), [shortened(row, 26) for row in rows])
     axes.set_ylim(len(rows) - 0.4, -0.6)
     axes.grid(True, axis="x")
-    add_legend(figure, [(Patch(color=PART_COLORS[part]), part) for part in parts])
+    add_legend(figure, [(Patch(color=color_of(part)), part) for part in parts])
 
 
 def draw_bars(figure, axes, chart):
     ends = [0] * len(chart.rows)
     for part, values in chart.parts.items():
-        axes.barh(range(len(ends)), values, 0.65, left=ends, color=PART_COLORS[part])
+        axes.barh(range(len(ends)), values, 0.65, left=ends, color=color_of(part))
         ends = [end + value for end, value in zip(ends, values)]
     axes.set(xlabel=chart.x_label, xlim=(0, 1.03 * max(ends) or 1))
     label_rows(figure, axes, chart.rows, chart.parts)

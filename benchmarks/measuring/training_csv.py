@@ -1,0 +1,36 @@
+"""The results of training runs, as compare, convergence.py and scripts/reproduce write them, and `tutti report` reads them."""
+
+from collections import namedtuple
+
+from .command_line import Failure
+
+HEADER = "options;ranks;link;pace;method;seed;step;samples;seconds;sent_bytes;step_ms;exposed_ms;accuracy;peak_MB;chosen;loss"
+Row = namedtuple("Row", HEADER.split(";"), defaults=[""] * 10)  # all values are strings
+Run = namedtuple("Run", Row._fields[:6])
+DIVERGED = "diverged"  # in the column of the accuracy
+
+
+def read_csv(path):
+    try:
+        header, *lines = path.read_text().splitlines() or [""]
+    except OSError as error:
+        raise Failure(f"cannot read '{path}': {error.strerror}") from None
+    if header != HEADER:
+        raise Failure(f"'{path}' has other columns; expected {HEADER}")
+    for number, line in enumerate(lines, 2):
+        if line.count(";") != HEADER.count(";"):
+            raise Failure(f"'{path}' is damaged: line {number}: {line.count(';') + 1} columns where {len(Row._fields)} are expected")
+    return [Row(*line.split(";")) for line in lines]
+
+
+def finished_runs(path):
+    """Returns the runs that a file has. It is created if it is missing or empty."""
+    if not path.exists() or not path.read_text():
+        path.write_text(HEADER + "\n")
+    return {Run(*row[:6]) for row in read_csv(path)}
+
+
+def append_run(path, rows):
+    """Adds all rows of a run in one write, so that an interruption leaves all or none."""
+    with open(path, "a") as file:
+        file.write("".join(";".join(row) + "\n" for row in rows))

@@ -1,0 +1,125 @@
+"""Judges the results of an experiment, and turns them into Markdown and a chart of `tutti report`."""
+
+import math
+import operator
+from statistics import median
+from typing import NamedTuple
+
+from measuring.results import group_by
+from measuring.training_csv import DIVERGED, Run
+from tutti_report.content import Bars, Curve, Lines, counted, rounded
+
+
+class Column(NamedTuple):
+    heading: str
+    unit: float = 1  # by which the values of the CSV file are multiplied
+    decimals: int | None = None  # by default, three significant digits
+
+
+COLUMNS = {"loss": Column("held-out loss", decimals=3), "accuracy": Column("accuracy, %", 100, 1), "samples": Column("samples", decimals=0),
+           "step": Column("steps", decimals=0), "seconds": Column("seconds"), "step_ms": Column("ms a step"), "sent_bytes": Column("MB sent by a rank", 1e-6),
+           "peak_MB": Column("peak memory, MB")}
+OPERATIONS = {"-": operator.sub, "/": lambda left, right: left / right if right else math.inf}
+COMPARISONS = {">=": (operator.ge, "at least"), "<=": (operator.le, "at most")}
+MAX_CURVES = 6  # with more, the chart has only their ends
+
+
+def value_of(row, column):
+    """A model that has diverged has an infinite loss. Other missing values are NaN, which fails every check."""
+    if row.accuracy == DIVERGED:
+        return math.inf if column == "loss" else math.nan
+    return float(getattr(row, column) or "nan") * COLUMNS[column].unit
+
+
+def with_range(values, decimals=None):
+    def text(value):
+        return "diverged" if math.isinf(value) else rounded(value) if decimals is None else f"{value:,.{decimals}f}"
+
+    if any(map(math.isnan, values)):
+        return "–"
+    low, high = text(min(values)), text(max(values))
+    return text(median(values)) + (f" ({low} to {high})" if low != high else "")
+
+
+class Outcome:
+    """The results of an experiment. `rows` must contain all its runs with all the seeds."""
+
+    def __init__(self, experiment, rows, seeds):
+        self.experiment, self.seeds = experiment, seeds
+        by_run = group_by(rows, lambda row: Run(*row[:6]))
+        # For each label and seed, a row for each test of the model.
+        self.curves = {label: [by_run[run._replace(seed=seed)] for seed in seeds] for label, run in experiment.all_runs().items()}
+
+    def final(self, operand, column):
+        """Returns the value of an operand of a Check, for each seed."""
+        if isinstance(operand, str):
+            return [value_of(curve[-1], column) for curve in self.curves[operand]]
+        choose, *labels = operand
+        return [choose(values) for values in zip(*(self.final(label, column) for label in labels))]
+
+    def figures(self, check):
+        return list(map(OPERATIONS[check.operation], self.final(check.left, check.column), self.final(check.right, check.column)))
+
+    def is_met(self, check):
+        figures = self.figures(check)
+        return not any(map(math.isnan, figures)) and COMPARISONS[check.comparison][0](median(figures), check.bound)
+
+    @property
+    def verdict(self):
+        met = [self.is_met(check) for check in self.experiment.checks if check.is_claim]
+        if not any(met):
+            return "does not hold here" if met else "not testable here"
+        return "holds" if all(met) and not self.experiment.untested else "holds in part"
+
+    def markdown(self):
+        """Returns the verdict, the checks, and the figures of all runs."""
+        experiment, seeds = self.experiment, counted(len(self.seeds), "seed")
+        checks = [[check.text + ("" if check.is_claim else " (not the paper's claim)"), with_range(self.figures(check), 3 if (check.column, check.operation) == ("loss", "-") else None),
+                   f"{COMPARISONS[check.comparison][1]} {check.bound:g}", "yes" if self.is_met(check) else "**no**"] for check in experiment.checks]
+        figures = [[label, *(with_range(self.final(label, column), COLUMNS[column].decimals) for column in experiment.columns)] for label in self.curves]
+        return "\n\n".join([" ".join(filter(None, [f"**The claim {self.verdict}.**".replace("claim not", "claim is not"), experiment.untested])),
+                            table([f"check, median and range of {seeds}", "measured", "wanted", "met"], checks),
+                            table(["run", *(COLUMNS[column].heading for column in experiment.columns)], figures)])
+
+    def chart(self):
+        experiment = self.experiment
+        title = f"{experiment.name}: {self.verdict}"
+        if experiment.bars:
+            part = f"median of {counted(len(self.seeds), 'seed')}"
+            return Bars(title, COLUMNS[experiment.bars].heading, list(experiment.runs),
+                        {part: [median(self.final(label, experiment.bars)) for label in experiment.runs]})
+        curves = list(filter(None, (self.curve(label, color) for color, label in enumerate(experiment.runs))))
+        ends = [choose((x for curve in curves for x, _ in curve.points), default=1) for choose in (min, max)]
+        for style, label in zip(("limit", "model"), experiment.references):
+            loss = median(self.final(label, "loss"))
+            curves.append(Curve(f"{label}, at its end", [(x, loss) for x in ends], -1, style))
+        return Lines(title, COLUMNS[experiment.axis].heading, COLUMNS["loss"].heading, curves, "log" if experiment.axis == "sent_bytes" else "linear")
+
+    def curve(self, label, color):
+        """Returns the median of the seeds that have not diverged, with their range as a band."""
+        tests = list(zip(*(curve for curve in self.curves[label] if curve[-1].accuracy != DIVERGED)))
+        points, band = [], []
+        for rows in tests[-1:] if len(self.experiment.runs) > MAX_CURVES else tests:
+            x, losses = median(value_of(row, self.experiment.axis) for row in rows), [value_of(row, "loss") for row in rows]
+            points.append((x, median(losses)))
+            band.append((x, min(losses), max(losses)))
+        return Curve(label, points, color, band=band) if points else None
+
+
+def table(headings, lines):
+    return "\n".join([f"| {' | '.join(headings)} |", "|---" * len(headings) + "|", *(f"| {' | '.join(cells)} |" for cells in lines)])
+
+
+def page(outcomes):
+    """Returns the generated part of docs/papers.md."""
+    overview = [[f"[{each.experiment.title}](#{each.experiment.name})", each.experiment.use, each.verdict] for each in outcomes]
+    parts = [table(["paper", "in tutti", "its claim"], overview)]
+    for outcome in outcomes:
+        each = outcome.experiment
+        verdict, checks, figures = outcome.markdown().split("\n\n")
+        parts += [f"## {each.name}\n*[{each.title.rstrip('.')}](https://arxiv.org/abs/{each.arxiv})*. {each.source}.",
+                  f"- **Claim**: {each.claim}\n- **In tutti**: {each.use}. {each.differences}\n- **For your own model**: {each.own_model}.\n"
+                  f"- **Task**: {each.task}",
+                  f"```sh long\nscripts/reproduce {each.name}\n```", " ".join(filter(None, [verdict, each.remark])), checks,
+                  f"![Results for {each.name}](papers/{each.name}.svg)", figures]
+    return "\n\n".join(parts) + "\n"
