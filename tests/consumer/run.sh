@@ -80,7 +80,7 @@ if [ -e "$build/tutti" ]; then
   [ "$installed" = "tutti $version" ] || fail "the installed program says '$installed', tutti.pc says $version"
   [ -f "$work/installed/share/tutti/examples/cpp/allreduce.cpp" ] || fail "the examples were not installed"
   [[ "$(MPIRUN='echo' "$work/installed/bin/run-mpi" 2 program)" == *"2 program" ]] || fail "the installed run-mpi does not start a launcher"
-  echo '{"event":"epoch","epoch":1,"step":9,"train_loss":1,"test_loss":1,"seconds":1,"communication_fraction":0}' >"$work/metrics.jsonl"
+  echo '{"event":"epoch","epoch":1,"step":9,"train_loss":1,"test_loss":1,"seconds":1,"steps":9,"communication_fraction":0}' >"$work/metrics.jsonl"
   "$work/installed/bin/tutti" report "$work/metrics.jsonl" --output "$work/report.html" || fail "the installed program writes no report"
 fi
 

@@ -4,6 +4,7 @@ import html
 import json
 import os
 import re
+import shlex
 import shutil
 import subprocess
 from statistics import median
@@ -53,6 +54,18 @@ def test_the_first_finding_names_the_hidden_cause(cause, expected, step, tmp_pat
     assert expected in lines[0], lines
 
 
+@pytest.mark.root
+@pytest.mark.mpi("openmpi")
+def test_a_scaling_run_names_a_host_whose_link_is_ten_times_slower(tmp_path):
+    with network.Hosts(4) as hosts:
+        hosts.limit_links("500mbit")
+        hosts.run(3, "tc qdisc replace dev net0 root tbf rate 50mbit burst 32kb latency 2s")
+        job = hosts.start(1, ROOT / "scripts/scaling/run", "--ranks", "2 4", "--kinds", "bench-strong", "--sizes", "1M", "--repeats", 1, "--bench", "-n 3 -w 1",
+                          "--launcher", shlex.join(map(str, hosts.mpirun())), "--tutti", TUTTI, "--output", tmp_path / "scaling.csv")
+        assert job.status(240) == 0, job.output
+        assert "1. scaling.csv: The link of h3 is slow" in job.output, job.output
+
+
 def test_a_trace_of_200_megabytes_needs_less_memory_than_twice_its_size(tmp_path):
     trace = write_trace(tmp_path / "trace.json", steps=4200, slow={3: 2})
     assert trace.stat().st_size > 200e6
@@ -64,7 +77,8 @@ def test_a_trace_of_200_megabytes_needs_less_memory_than_twice_its_size(tmp_path
 def test_figures_as_png(tmp_path):
     report(tmp_path, write_trace(tmp_path / "trace.json"), "--figures", "figures", "--format", "png")
     files = sorted((tmp_path / "figures").iterdir())
-    assert [file.name for file in files] == ["01-parts-of-a-step.png", "02-a-typical-step.png", "03-throughput-of-the-links.png"]
+    assert [file.name for file in files] == ["01-work-over-the-run.png", "02-waiting-over-the-run.png", "03-parts-of-a-step.png", "04-a-typical-step.png",
+                                             "05-throughput-of-the-links.png"]
     assert all(file.read_bytes().startswith(b"\x89PNG") for file in files)
 
 
@@ -97,5 +111,5 @@ def test_chromium_shows_the_page(width, columns, tmp_path):
                          stdout=subprocess.PIPE, text=True, check=True, timeout=120).stdout
     seen = json.loads(html.unescape(re.search("<body>(.*)</body>", dom, re.DOTALL)[1]))
     assert f"Rank 3 on {host}3 is slow" in seen["heading"]
-    assert seen["loaded"] == [True] * 6
+    assert seen["loaded"] == [True] * 8
     assert seen["overflow"] == 0 and seen["columns"] == columns and seen["narrowest"] >= 300

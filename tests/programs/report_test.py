@@ -39,7 +39,7 @@ def curves(report, title):
 
 
 def epoch(number, **fields):
-    return json.dumps({"event": "epoch", "epoch": number, "step": 10 * number, "train_loss": 1 / number, "test_loss": 1, "seconds": 2,
+    return json.dumps({"event": "epoch", "epoch": number, "step": 10 * number, "train_loss": 1 / number, "test_loss": 1, "seconds": 2, "steps": 10,
                        "sent_bytes": 3e6, "communication_fraction": 0.1, **fields}) + "\n"
 
 
@@ -117,15 +117,74 @@ def test_a_delay_counts_once_for_all_buckets_of_ddp():
     assert finding.title.startswith("Rank 1 on node is slow") and finding.cost == pytest.approx(25 / 150, abs=0.01)
 
 
-@pytest.mark.parametrize("log", [
-    epoch(1, seconds=0.4, step_seconds=0.2),
-    epoch(1, step_seconds=0.2) + epoch(2, seconds=0.4, step_seconds=0.2),
-    # With local SGD, the median step has no exchange.
-    "".join(epoch(number, seconds=seconds, step_seconds=0.001, samples_per_second=320) for number, seconds in ((1, 2), (2, 0.4), (3, 2))),
-])
-def test_an_epoch_that_was_resumed_covers_only_its_last_steps(log):
-    [table] = analyze([written("run/metrics.jsonl", log)]).sections[0].tables
-    assert table.rows[0][table.header.index("ms per step")] == "200"
+@pytest.mark.parametrize("options", [["--eval-interval", "0"], ["--eval-interval", "2"], ["--sync", "async"]])
+def test_the_time_of_a_step_is_right_for_any_interval_of_tests_and_after_resuming(options):
+    train = ["train", "--ranks", "2", "--lr-schedule", "constant", "--output-dir", "run", *options]
+    tutti(*train, "--steps", "100", "--checkpoint-interval", "60")
+    whole = analyze([Path("run")])
+    [checkpoint] = Path("run").glob("*60*.tutti")
+    tutti("train", "--ranks", "2", "--resume", checkpoint, "--output-dir", "rest")
+    for report, folder, steps in ((whole, "run", 100), (analyze([Path("rest")]), "rest", 40)):
+        events = map(json.loads, Path(folder, "metrics.jsonl").read_text().splitlines())
+        [table] = report.sections[0].tables
+        expected = 1e3 * sum(event["seconds"] for event in events if event["event"] == "epoch") / steps
+        assert float(table.rows[0][table.header.index("ms per step")]) == pytest.approx(expected, rel=0.01)
+
+
+def lockstep(delays, ranks=3, steps=80, marks_steps=True):
+    """Returns the spans of steps of 30 ms, each with 2 ms of messages in a ring. delays(rank, step) returns None, or a cause and its ms."""
+    spans, now = [], 0
+    for step in range(steps):
+        delay = [dict(filter(None, [delays(rank, step)])) for rank in range(ranks)]
+        starts = [now + own.get("absence", 0) for own in delay]
+        arrivals = [start + 30 + own.get("stall", 0) for start, own in zip(starts, delay)]
+        ready = max(arrivals)
+        now = ready + 2 + max(own.get("freeze", 0) for own in delay)
+        for rank, own in enumerate(delay):
+            spans += [allreduce(rank, arrivals[rank], now, step, ranks=ranks), *step_spans(rank, starts[rank], arrivals[rank], now, step) * marks_steps]
+            spans += message_spans((rank - 1) % ranks, rank, ready, ready + 2 + own.get("freeze", 0), 64 << 10, step)
+            spans += [(rank, "pause", "frozen", ready + 50, ready + own["freeze"], {})] if "freeze" in own else []
+    return spans
+
+
+@pytest.mark.parametrize("marks_steps", [True, False])
+@pytest.mark.parametrize("cause, every, title", [("stall", 10, "stalled 8 times, for up to 1 s"), ("stall", 80, "stalled once, for 1 s"),
+                                                 ("absence", 10, "stalled 8 times"), ("freeze", 10, "froze 8 times"), ("freeze", 80, "froze once")])
+def test_rare_delays_are_blamed_on_their_rank_and_not_on_the_network(cause, every, title, marks_steps):
+    spans = lockstep(lambda rank, step: (cause, 1000) if rank == 2 and step % every == 5 else None, marks_steps=marks_steps)
+    [finding] = analyze([write_spans("trace.json", range(3), spans)]).findings
+    assert finding.title.startswith(f"Rank 2 on node {title}") and finding.seconds == pytest.approx(80 / every, rel=0.07)
+
+
+@pytest.mark.parametrize("delays, expected", [
+    (lambda rank, step: ("stall", 1000) if step % 10 == 5 else None, []),
+    (lambda rank, step: ("absence", 1000) if step % 10 == 5 else None, []),
+    (lambda rank, step: ("stall", 150) if (rank, step) == (1, 40) else None, []),
+    (lambda rank, step: ("stall", 500) if step % 30 == 10 * rank + 5 else None, ["Ranks 0, 1 and 2 on node stalled 8 times"]),
+    (lambda rank, step: ("stall", 200) if rank == 0 else None, ["Rank 0 on node is slow"]),
+    (lambda rank, step: ("stall", 30) if rank == 0 else ("stall", 3030) if (rank, step) == (1, 9) else None, ["Rank 1 on node stalled once", "Rank 0 on node is slow"]),
+], ids=["all stall", "all evaluate", "short", "in turns", "steady", "both"])
+def test_stalls_count_by_the_time_that_others_wait(delays, expected):
+    found = titles(write_spans("trace.json", range(3), lockstep(delays)))
+    assert len(found) == len(expected) and all(map(str.startswith, found, expected)), found
+
+
+def test_the_plots_over_time_keep_a_single_stall_and_mark_events():
+    spans = lockstep(lambda rank, step: ("freeze", 1000) if (rank, step) == (1, 501) else None, steps=1000)
+    spans += [(rank, "pause", "checkpoint", 8032 + rank, 8040, {}) for rank in range(3)]
+    spans += [(0, "exchange", "exchange", 32 * step + 32, 32 * step + 33, {"step": step, "method": "local"}) for step in (100, 200)]
+    report = analyze([write_spans("trace.json", range(3), spans)])
+    work, waiting = curves(report, "Work over the run"), curves(report, "Waiting over the run")
+    assert len(work["rank 1 on node"].points) <= 201 and max(work["rank 1 on node"].points, key=lambda point: point[1]) == (16, 980)
+    assert [max(y for _, y in curve.points) for curve in waiting.values()] == [1002, 52, 1002]
+    assert report.sections[0].charts[0].marks == {"exchange": [3.2, 6.4], "checkpoint": [8], "a process freezes": [16.08]}
+
+
+@pytest.mark.parametrize("options, ratio", [([], 1), (["--algorithm", "recursive_doubling"], 4 / 3)])
+def test_the_bytes_of_a_real_job_are_shown_beside_their_minimum(options, ratio):
+    tutti("train", "--ranks", "4", "--model", "512,512", "--steps", "20", "--emulate-link", "10gbit", "--trace", "trace.json", *options)
+    table = analyze([Path("trace.json")]).sections[0].tables[0]
+    assert table.rows[0][0] == "4 ranks" and float(table.rows[0][3]) == pytest.approx(ratio, abs=0.06)
 
 
 def test_a_run_without_a_summary_has_not_finished():
@@ -305,6 +364,20 @@ def test_scaling_is_continued_by_its_model():
     assert titles(written("good.csv", rows((1, 80), (8, 11)))) == []
 
 
+@pytest.mark.parametrize("cause, title", [(dict(slow={3: 10}), "Rank 3 on node3 is slow"), (dict(buckets=1, transfer=400), "Strong scaling"),
+                                          (dict(slow_links={pair: 10 for other in (0, 1, 3) for pair in ((2, other), (other, 2))}), "The link of node2 is slow")])
+def test_a_scaling_run_names_a_slow_host_first_and_warns_if_its_model_is_far_off(cause, title):
+    def rows(*cases):
+        return SCALING + "".join(f"train-strong,{ranks},64,1,,,,,,,,,64,{ms},{64e3 / ms},\n" for ranks, ms in cases)
+
+    write_trace("s.trace.json", **cause)
+    written("s.model.csv", rows((1, 10), (4, 20)))
+    report = analyze([written("s.csv", rows((1, 80), (4, 900)))])
+    assert report.findings[0].title.startswith(title) and report.findings[-1].title.startswith("Strong scaling")
+    assert "on 4 ranks, training takes 45 times the predicted time" in report.warnings[0]
+    assert analyze([written("s.csv", rows((1, 80), (4, 30)))]).warnings == []
+
+
 @pytest.mark.parametrize("options", ["-n 3 --collective allgather", "all_gather_perf -n 5", "-n 5 ./build/all_gather_perf_mpi"])
 def test_scaling_names_the_collective_that_was_measured(options):
     rows = SCALING + "bench-strong,2,64,1,,64,1,1,1,,,4,,,,\nbench-strong,4,64,1,,64,4,4,4,,,1,,,,\n"
@@ -346,7 +419,7 @@ def test_names_are_escaped():
     page = Path("report.html").read_text()
     assert "<script" not in page and "<img src=x" not in page and "&lt;script&gt;" in page
     pictures = [ElementTree.fromstring(base64.b64decode(data)) for data in re.findall('base64,([^"]+)', page)]
-    assert len(pictures) == 3 and "$\\bad{$" in "".join(pictures[0].itertext())
+    assert len(pictures) == 5 and "$\\bad{$" in "".join(pictures[0].itertext())
 
 
 def test_the_error_without_matplotlib_says_what_to_install():
@@ -372,4 +445,4 @@ def test_the_program_reports_on_its_own_output():
 
     output = tutti("report", "logged", "trace.json", "--output", "page.html", "--figures", "figures")
     assert re.search(r"trace.json: Rank 1 on \S+ is slow", output), output
-    assert len(list(Path("figures").glob("*.svg"))) == Path("page.html").read_text().count("<img ") == 8
+    assert len(list(Path("figures").glob("*.svg"))) == Path("page.html").read_text().count("<img ") == 10

@@ -9,13 +9,15 @@ import shlex
 import shutil
 import signal
 import subprocess
+import time
 from pathlib import Path
 
 import network
 import pytest
 from elastic_test import Run
-from jobs import Job, hash_in, saved_step, train, wait_for
+from jobs import Job, hash_in, ranks_in, saved_step, train, wait_for
 from programs import CONFIG, TUTTI, execute
+from tutti_report.inputs import analyze
 
 long = pytest.mark.long("networks")
 
@@ -88,6 +90,22 @@ def test_a_trace_has_each_step_and_changes_no_bit(tmp_path, options, phases, exc
     assert trace.check_messages() > 0
     assert trace.metadata("tutti_group_created", "group") == trace.metadata("tutti_group_destroyed", "group") != []
     assert trace.metadata("tutti_exit", "status") == [(1, 0), (2, 0)]
+
+
+def test_a_process_that_was_stopped_says_so_and_checkpoints_are_recorded(tmp_path):
+    command = train("--ranks", 2, "--steps", 100000, "--stragglers", "5ms", "--output-dir", "run", "--trace", "trace.json")
+    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL) as job:
+        try:
+            wait_for(lambda: len(pids_in(tmp_path / "trace.json")) == 2, "step in the trace")
+            victim, end = ranks_in(tmp_path)[1], time.monotonic() + 0.6
+            os.kill(victim, signal.SIGSTOP)
+            wait_for(lambda: time.monotonic() > end, "end of the freeze")
+            os.kill(victim, signal.SIGCONT)
+        finally:
+            job.terminate()
+    trace = Trace(tmp_path / "trace.json")
+    assert any(trace.processes[event["pid"]]["rank"] == 1 and event["dur"] > 0.4e6 for event in trace.spans("pause", "frozen"))
+    assert {event["pid"] for event in trace.spans("pause", "checkpoint")} == set(trace.processes)
 
 
 def test_a_file_that_cannot_be_written_is_an_error_before_training(tmp_path):
@@ -189,6 +207,7 @@ def test_one_trace_has_all_generations_of_an_elastic_run(tmp_path):
     starts = {event["args"]["step"]: event["ts"] for event in trace.spans("step", "gradient")}
     assert sorted(starts, key=starts.get) == list(range(last))  # the clock has survived its collector
     assert 75 in dict(trace.metadata("tutti_exit", "status")).values()
+    assert len(analyze([tmp_path / "trace.json"]).sections[0].charts[0].marks["change of members"]) >= 2
 
 
 def test_a_newcomer_that_cannot_write_its_trace_does_not_end_an_elastic_run(tmp_path):

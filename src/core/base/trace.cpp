@@ -10,12 +10,13 @@
 
 #include "base/host.hpp"
 #include "base/json.hpp"
+#include "base/options.hpp"
 
 namespace tutti::base {
 namespace {
 
-constexpr std::string_view category_names[] = {"step", "exchange", "bucket", "collective",
-                                               "late", "phase",    "message"};
+constexpr std::string_view category_names[] = {"step",       "pause", "exchange", "bucket",
+                                               "collective", "late",  "phase",    "message"};
 constexpr int rows_per_category = 100'000;
 /// Limits the memory of a process whose events cannot leave, for example because rank 0 is stopped.
 constexpr std::size_t max_batch_bytes = 64 << 20;
@@ -90,8 +91,9 @@ Trace::Trace(TraceProcess process, std::int32_t rank, Seconds offset)
     : process_(process), rank_(rank), offset_(offset) {
   const std::string host = host_name();
   add_metadata("process_name",
-               fmt::format(R"("name":{},"rank":{},"host":{})",
-                           json_string(fmt::format("rank {} ({})", rank, host)), rank, json_string(host)));
+               fmt::format(R"("name":{},"rank":{},"host":{},"site":{})",
+                           json_string(fmt::format("rank {} ({})", rank, host)), rank, json_string(host),
+                           json_string(environment("TUTTI_SITE").value_or(""))));
   add_metadata("process_sort_index", fmt::format(R"("sort_index":{})", rank));
 }
 

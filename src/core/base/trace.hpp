@@ -20,7 +20,7 @@ namespace tutti::base {
 using TraceProcess = std::int32_t;
 
 /// The `cat` of events. A viewer shows them in this order.
-enum class TraceCategory : std::uint8_t { step, exchange, bucket, collective, late, phase, message };
+enum class TraceCategory : std::uint8_t { step, pause, exchange, bucket, collective, late, phase, message };
 
 /// A time interval with a name.
 struct TraceSpan {

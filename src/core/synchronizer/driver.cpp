@@ -248,6 +248,7 @@ State Driver::save(bool gathers_codec) {
   base::require(!is_finished_, "Synchronizer::save after finish()");
   require_own_model("save()");
   base::require(is_between_steps() || has_failed_, "save() in the middle of a step; call next() first");
+  const Seconds began = run_.clock.now();
   auto [state, own] = save_run();
   if (run_.is_elastic) {
     erase_codecs(own);
@@ -263,6 +264,8 @@ State Driver::save(bool gathers_codec) {
   const bool may_be_site =
       run_.is_elastic && std::ranges::any_of(run_.parameters.entries(), &Tensors::Entry::has_callbacks);
   seal(state, run_, is_lockstep() && !may_be_site);
+  if (run_.trace != nullptr)
+    run_.trace->add({base::TraceCategory::pause, "checkpoint", began, run_.clock.now()});
   return state;
 }
 

@@ -20,6 +20,8 @@ using net::Poller;
 using net::Stream;
 
 constexpr Seconds write_interval{0.1};
+/// A thread that wakes up this much too late was not merely waiting for a core.
+constexpr Seconds shortest_freeze{0.1};
 constexpr Seconds flush_limit{2};
 /// A collector whose host has vanished closes no connection.
 constexpr Seconds longest_silence{20};
@@ -163,7 +165,7 @@ void TraceWriter::run() {
   pthread_sigmask(SIG_BLOCK, &all, nullptr);
   Seconds next_write{0};
   std::uint64_t begun_flushes = 0;
-  for (Poller poller;; poller.wait()) {
+  for (Poller poller;; sleep(poller)) {
     wake_.reset();
     std::unique_lock lock(mutex_);
     const std::uint64_t requested = requested_flushes_;
@@ -198,6 +200,15 @@ void TraceWriter::run() {
     has_destination_ = upstream_ || file_;
     changed_.notify_all();
   }
+}
+
+// A process that is stopped, swapped out or paused with its virtual machine delays the messages to it, as a
+// slow link would. Only this span lets the report tell the two apart.
+void TraceWriter::sleep(Poller& poller) {
+  const Seconds latest = Trace::now() + write_interval;
+  poller.wait();
+  if (const Seconds now = Trace::now(); now > latest + shortest_freeze)
+    trace_.add({base::TraceCategory::pause, "frozen", latest, now});
 }
 
 void TraceWriter::serve(Poller& poller) {

@@ -87,6 +87,8 @@ class TraceWriter : private base::NonCopyable {
   };
 
   [[noreturn]] void run();
+  /// Waits for at most the interval of writes, and records it if the process was frozen meanwhile.
+  void sleep(net::Poller& poller);
   void serve(net::Poller& poller);
   /// Reads the answer to the last request, or notices that the collector is gone.
   void receive_answer(net::Poller& poller);

@@ -72,16 +72,16 @@ State TrainingLoop::save_progress() const {
   const Metrics::OpenEpoch epoch = metrics_.open_epoch(*stepper_);
   State progress;
   progress.set_array("epoch", std::vector{epoch.totals.loss, epoch.totals.correct, epoch.totals.samples,
-                                          epoch.seconds, epoch.waiting_seconds});
+                                          epoch.seconds, epoch.waiting_seconds, epoch.steps});
   progress.set_real("seconds", now() - begin_);
   progress.set_real("unsaved_seconds", timer_->unsaved_seconds());
   return progress;
 }
 
 void TrainingLoop::load_progress(const State& progress) {
-  std::array<double, 5> epoch{};
+  std::array<double, 6> epoch{};
   synchronizer::load_array<double>(progress, "epoch", epoch);
-  metrics_.set_open_epoch({{epoch[0], epoch[1], epoch[2]}, epoch[3], epoch[4]});
+  metrics_.set_open_epoch({{epoch[0], epoch[1], epoch[2]}, epoch[3], epoch[4], epoch[5]});
   begin_ = now() - progress.real("seconds");
   timer_->set_unsaved_seconds(progress.real("unsaved_seconds"));
 }
@@ -104,10 +104,11 @@ void TrainingLoop::take_step(const std::function<bool()>& stop_requested) {
   const bool stop = (stop_requested && stop_requested()) || (feed != nullptr && feed->ended());
   const StepResult result = stepper_->advance(stop, until);
   const double seconds = now() - begin;
-  step_ = result.step;
+  const std::size_t steps =
+      result.step - std::min<std::size_t>(result.step, std::exchange(step_, result.step));
   stopped_ = result.stop;
   longest_step_ = std::max(longest_step_, Seconds(seconds));
-  metrics_.add_step(result, seconds, *stepper_);
+  metrics_.add_step(result, steps, seconds, *stepper_);
   if (is_finished()) return;
   adapt_layout(seconds);
   if (step_ >= until) run_periodic_actions();  // the step of an elastic run can jump

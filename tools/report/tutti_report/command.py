@@ -61,5 +61,7 @@ def main(arguments=None):
         print(printable(f"{number}. {finding.source}: {finding.title}"))
     if not report.findings:
         print(page.NOTHING_FOUND)
+    for warning in report.warnings:
+        print(printable(f"warning: {warning}"))
     print(f"wrote {options.output}" + (f" and the figures in {options.figures}" if options.figures else ""))
     return 0

@@ -16,6 +16,7 @@ class Finding:
     cost: float  # the share of the time that it costs, from 0 to 1, or FAILURE
     evidence: str
     advice: str
+    seconds: float = 0  # that it costs; 0 if the input does not tell
 
 
 @dataclass
@@ -36,6 +37,7 @@ class Lines:
     x_scale: str = "linear"  # or "log", "ranks", "bytes"; the last two are logarithmic, too
     y_scale: str = "linear"  # or "log", or "from zero"
     caption: str = ""
+    marks: dict = field(default_factory=dict)  # name of an event: the x at which it occurs
 
 
 @dataclass(eq=False)
@@ -86,6 +88,7 @@ class Report:
     names: list
     findings: list = field(default_factory=list)
     sections: list = field(default_factory=list)
+    warnings: list = field(default_factory=list)  # about the report itself
     traced_runs: set = field(default_factory=set)  # names of runs whose time is judged by their trace
 
 

@@ -14,6 +14,7 @@ from .content import printable, rounded
 # The palette of Okabe and Ito, which readers with color blindness can tell apart. Markers do the same in print.
 COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
 MARKERS = "osD^v<>P"
+EVENT_MARKERS = "|vx*"
 PART_COLORS = {content.COMPUTE: "#0072B2", content.UPDATE: "#56B4E9", content.SLOWER_RANK: "#E69F00", content.COMMUNICATION: "#D55E00",
                content.WAITING: "#999999", content.IN_FLIGHT: "#222222"}
 LINE_STYLES = {"measured": "-", "baseline": ":", "model": "--", "limit": "-."}
@@ -88,6 +89,10 @@ def draw_lines(figure, axes, chart):
             axes.vlines(*curve.band[0], color=line.get_color(), linewidth=1)
         elif curve.band:
             axes.fill_between(*zip(*curve.band), color=line.get_color(), alpha=0.13, linewidth=0)
+    for row, (name, places) in enumerate(chart.marks.items()):
+        (line,) = axes.plot(places, [1.03 + 0.05 * row] * len(places), linestyle="", marker=EVENT_MARKERS[row % len(EVENT_MARKERS)], markersize=5,
+                            color="#444444", transform=axes.get_xaxis_transform(), clip_on=False)
+        entries.append((line, name))
     axes.set(xlabel=chart.x_label, ylabel=chart.y_label)
     axes.grid(True)
     add_legend(figure, entries)

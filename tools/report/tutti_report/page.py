@@ -3,7 +3,7 @@ import base64
 import html
 import re
 
-from .content import FAILURE, NOTABLE_CAUSE, NOTABLE_OVERHEAD, listed, percent, printable
+from .content import FAILURE, NOTABLE_CAUSE, NOTABLE_OVERHEAD, duration, listed, percent, printable
 
 NOTHING_FOUND = "Nothing stands out."
 LONG_TABLE = 12  # rows from which a table is folded
@@ -43,7 +43,8 @@ def prose(text):
 
 
 def finding_html(number, finding):
-    cost = "a failure" if finding.cost == FAILURE else f"costs about {percent(finding.cost)} of the time"
+    seconds = f"{duration(1e6 * finding.seconds)}, which is " if finding.seconds else ""
+    cost = "a failure" if finding.cost == FAILURE else f"costs about {seconds}{percent(finding.cost)} of the time"
     return (f'<li class="finding"><h3>{number}. {prose(finding.title)}</h3>\n'
             f'<p class="detail">{escaped(finding.source)} · {prose(cost)}</p>\n'
             f"<p><b>Evidence.</b> {prose(finding.evidence)}</p>\n<p><b>What to try.</b> {prose(finding.advice)}</p></li>")
@@ -58,7 +59,7 @@ def findings_html(report):
         text = (f"No single cause was found that costs {percent(NOTABLE_CAUSE)} of the time, and no general overhead, such as "
                 f"communication, that costs {percent(NOTABLE_OVERHEAD)}.")
         parts.append(f'<div class="healthy"><h3>{escaped(title)}</h3><p>{prose(text)}</p></div>')
-    return "\n".join(parts)
+    return "\n".join(parts + [f"<p><b>Warning.</b> {prose(warning)}</p>" for warning in report.warnings])
 
 
 def table_html(table):

@@ -1,6 +1,5 @@
 """Runs of `tutti train`: metrics.jsonl, and steps.jsonl if there is one."""
 import math
-from collections import Counter
 from dataclasses import dataclass
 from itertools import accumulate
 from statistics import fmean
@@ -12,7 +11,6 @@ from .files import json_lines, number, reading
 METRICS = "metrics.jsonl"
 MAX_POINTS = 300  # of the loss of single steps
 SPAN_OVERHEAD = 60  # microseconds by which the log and the trace may differ in a step
-PARTIAL = 0.9  # an epoch with less than this share of the expected samples or time was resumed in its middle
 
 
 @dataclass
@@ -26,8 +24,6 @@ class Epoch:
     waiting: float  # share of the seconds
     advice: str
     steps: float  # that `seconds` and `sent_bytes` cover
-    samples: int  # in these steps; 0 if unknown
-    median_seconds: float  # of a step; 0 if unknown
 
 
 @dataclass
@@ -59,32 +55,10 @@ def loss_of(record, key):
     return math.nan if record[key] is None else float(record[key])
 
 
-def epoch_of(record, previous):
-    """`previous` is the Epoch before it in the log, or None."""
-    step, median_seconds = number(record, "step"), number(record, "step_seconds", required=False) or 0
-    steps = step - previous.step if previous else step / max(1, number(record, "epoch"))
-    seconds = number(record, "seconds")
-    return Epoch(step, loss_of(record, "train_loss"), loss_of(record, "test_loss"), number(record, "test_accuracy", required=False),
-                 seconds, number(record, "sent_bytes", required=False) or 0, number(record, "communication_fraction"),
-                 str(record.get("advice", "")), steps, round(seconds * (number(record, "samples_per_second", required=False) or 0)),
-                 median_seconds)
-
-
-def shorten_resumed(epochs):
-    """Corrects the steps of epochs that were resumed in their middle. The log does not say at which step that was.
-
-    The samples tell it if other epochs agree on their number. Otherwise the median step does, which is too short for methods
-    that exchange only in some steps.
-    """
-    counts = Counter(epoch.samples / epoch.steps for epoch in epochs if epoch.samples and epoch.steps)
-    batch = max((batch for batch, count in counts.items() if count > 1), key=counts.get, default=None)
-    for epoch in epochs:
-        if batch and epoch.samples:
-            steps = epoch.samples / batch
-        else:
-            steps = epoch.seconds / epoch.median_seconds if epoch.median_seconds else epoch.steps
-        if steps < PARTIAL * epoch.steps:
-            epoch.steps = steps
+def epoch_of(record):
+    return Epoch(number(record, "step"), loss_of(record, "train_loss"), loss_of(record, "test_loss"), number(record, "test_accuracy", required=False),
+                 number(record, "seconds"), number(record, "sent_bytes", required=False) or 0, number(record, "communication_fraction"),
+                 str(record.get("advice", "")), number(record, "steps"))
 
 
 def read(path, name):
@@ -99,8 +73,7 @@ def read(path, name):
                 step = number(record, "step")
                 while run.epochs and run.epochs[-1].step >= step:  # the run was resumed from an earlier checkpoint
                     run.epochs.pop()
-                run.epochs.append(epoch_of(record, run.epochs[-1] if run.epochs else None))
-    shorten_resumed(run.epochs)
+                run.epochs.append(epoch_of(record))
     if (steps := metrics.with_name("steps.jsonl")).exists() and metrics.name == METRICS:
         losses = {}
         for line_number, record in json_lines(steps):
@@ -126,7 +99,7 @@ def findings_of(run, is_traced):
                       f"It waits for {duration(1e3 * run.step_ms * run.waiting)} of {duration(1e3 * run.step_ms)}"
                       + (f", and sends {size(sent)} in each step." if sent else "."),
                       "Run again with `--trace FILE` and report on that file, which tells a slow rank from a slow network. "
-                      "A larger `--global-batch-size` needs fewer exchanges.")
+                      "A larger `--global-batch-size` needs fewer exchanges.", run.waiting * run.seconds)
 
 
 def loss_chart(runs, title, x_label, positions):

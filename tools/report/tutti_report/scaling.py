@@ -1,8 +1,9 @@
 """Results of scripts/scaling/run, and the predictions for them."""
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median
 
+from . import trace_findings, traces
 from .benchmarks import slower_than_mpi
 from .content import NOTABLE_OVERHEAD, Curve, Finding, Lines, Section, Table, counted, percent, rounded, size
 from .files import csv_rows, grouped, number
@@ -10,6 +11,8 @@ from .files import csv_rows, grouped, number
 KINDS = {"bench": "allreduce", "train": "training", "command": "the command"}
 VALUES = ("time_us", "mpi_us", "busbw_GBps", "step_ms", "samples_per_s", "communication_percent")
 MODEL_SUFFIX = ".model.csv"
+PROBE_SUFFIX = ".trace.json"
+MODEL_TOLERANCE = 2  # factor between a measured time and the model's
 
 
 @dataclass
@@ -23,6 +26,7 @@ class Series:
     measured: dict
     model: dict
     name: str  # of what was measured, such as "allgather" or "training"
+    probe: traces.Trace | None  # of a short training on all hosts of the file
 
     @property
     def is_collective(self):
@@ -94,7 +98,8 @@ def read(path, name):
     else:
         measured, model = rows_by_key(path), rows_by_key(model_of(path)) if model_of(path).exists() else {}
     names = KINDS | {"bench": collective_of(path)}
-    return [Series(name, *key, measured.get(key, {}), model.get(key, {}), names[key[0]]) for key in {**measured, **model}]
+    probe = traces.read(path.with_suffix(PROBE_SUFFIX), name) if path.with_suffix(PROBE_SUFFIX).exists() else None
+    return [Series(name, *key, measured.get(key, {}), model.get(key, {}), names[key[0]], probe) for key in {**measured, **model}]
 
 
 def efficiency_finding(all_series):
@@ -120,6 +125,23 @@ def efficiency_finding(all_series):
         advice = "Give each rank more work, or send less with a codec. A trace of the largest job shows where its time goes."
     yield Finding(series.source, f"{series.mode.capitalize()} scaling of {series.name} falls to an efficiency of "
                   f"{percent(worst)} on {max_ranks} ranks", 1 - worst, evidence, advice + " Check that each rank has a core of its own.")
+
+
+def slow_hosts(probe, symptoms):
+    """Only differences between hosts count, since the probe is not the job that was measured. They come before the poor scaling they cause."""
+    for cause in filter(None, [trace_findings.slow_rank(probe), trace_findings.slow_link(probe)]):
+        yield replace(cause, cost=max([cause.cost, *(symptom.cost for symptom in symptoms)]),
+                      evidence=f"This is from a short training on {counted(probe.rank_count, 'rank')} after the measurements. {cause.evidence}")
+
+
+def model_warning(all_series):
+    """Yields a warning for the measured point of a file that its model misses most."""
+    cases = [(time / predicted[ranks], series, ranks) for series in all_series for predicted in [medians(series.model, series.time_column)]
+             for ranks, time in medians(series.measured, series.time_column).items() if ranks in predicted and ranks > 1]
+    ratio, series, ranks = max(cases, key=lambda case: max(case[0], 1 / case[0]), default=(1, None, 0))
+    if max(ratio, 1 / ratio) > MODEL_TOLERANCE:
+        yield (f"{series.source}: the model is far off, so do not rely on its predictions for more ranks. With {series.work} on {ranks} ranks, "
+               f"{series.name} takes {rounded(ratio)} times the predicted time.")
 
 
 def charts_of(all_series, has_several_files):
@@ -169,6 +191,9 @@ def describe(files, report):
         for of_file in grouped(group, lambda series: series.source).values():
             report.findings += efficiency_finding(of_file)
     for file in files:
+        if file[0].probe:
+            report.findings[:0] = list(slow_hosts(file[0].probe, [each for each in report.findings if each.source == file[0].source]))
+        report.warnings += model_warning(file)
         cases = [(f"{series.work} on {ranks} ranks", ours, mpi[ranks]) for series in file if series.is_collective
                  for mpi in [medians(series.measured, "mpi_us")]
                  for ranks, ours in medians(series.measured, "time_us").items() if ranks in mpi and ranks > 1]

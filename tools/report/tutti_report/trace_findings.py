@@ -5,6 +5,7 @@ stragglers, get what the specific ones leave. So a cause comes before its sympto
 """
 import math
 from collections import Counter
+from dataclasses import replace
 from statistics import fmean, median, median_low
 
 from .content import (FAILURE, NOTABLE_CAUSE, NOTABLE_OVERHEAD, Finding, bit_rate, counted, duration, listed, percent, size)
@@ -147,6 +148,32 @@ def slow_rank(trace):
                    lost / trace.total,
                    f"{'It computes' if len(pids) == 1 else 'They compute'} for {duration(slow)} {unit}, and the other ranks for "
                    f"{duration(usual)}. {loss}", slow_advice(trace, pids))
+
+
+def stalled_ranks(trace, are_freezes):
+    """Long steps that are rare, so that they hardly show in means, let alone medians."""
+    lengths = {pid: own for pid, stalls in trace.stalls.items() if (own := [stall.length for stall in stalls if stall.is_freeze == are_freezes])}
+    if not lengths:
+        return None
+    # Stalls cost nothing as far as they coincide, or as the other ranks do not wait for them.
+    waiting = max(parts.slower_rank for parts in trace.parts.values()) * trace.step_count if trace.steps else max(trace.in_collectives.values())
+    stalled = sum(map(sum, lengths.values()))
+    cost = min(stalled, waiting, trace.total) / trace.total
+    if cost < NOTABLE_CAUSE:
+        return None
+    worst = max(map(sum, lengths.values()))
+    pids = sorted((pid for pid in lengths if sum(lengths[pid]) >= worst / 4), key=trace.ranks.get)
+    times = [length for pid in pids for length in lengths[pid]]
+    who = capitalized(trace.label(pids[0])) if len(pids) == 1 else f"Ranks {listed(trace.ranks[pid] for pid in pids)} on {hosts_of(trace, pids)}"
+    how_often = f"once, for {duration(times[0])}" if len(times) == 1 else f"{len(times)} times, for up to {duration(max(times))}"
+    evidence = f"That is {duration(sum(times))} in all, and the other ranks wait for it."
+    if are_freezes:
+        return Finding(trace.name, f"{who} froze {how_often}", cost, f"{evidence} The whole process stood still, including tutti's own threads.",
+                       f"Look on {hosts_of(trace, pids)} for swapping, a CPU quota of the container, a paused or migrated virtual machine, or a "
+                       "debugger or profiler that stops the process.")
+    return Finding(trace.name, f"{who} stalled {how_often}", cost, f"{evidence} The program was outside of tutti, and the process kept running.",
+                   "Look for work that only some steps do there: loading data, garbage collection, logging, evaluation or a checkpoint. Move it to "
+                   "a background thread, or make all ranks do it in the same step.")
 
 
 def slow_asynchronous_rank(trace):
@@ -322,5 +349,7 @@ def findings_of(trace):
 
         causes.append(large_buckets(trace, unexplained()))
         findings += [slow_asynchronous_rank(trace)] if trace.is_asynchronous else [slow_rank(trace), uneven_ranks(trace)]
+        findings += [stalled_ranks(trace, are_freezes=False), stalled_ranks(trace, are_freezes=True)]
         findings += [*causes, out_of_data(trace), network(trace, unexplained())]
-    return [with_options_of_programs(finding) for finding in findings if finding]
+    findings = [with_options_of_programs(finding) for finding in findings if finding]
+    return [finding if finding.cost == FAILURE else replace(finding, seconds=finding.cost * trace.total / 1e6) for finding in findings]

@@ -1,21 +1,24 @@
 """The plots of traces."""
+from operator import attrgetter
 from statistics import median
 
-from .content import (COMMUNICATION, COMPUTE, IN_FLIGHT, SLOWER_RANK, UPDATE, WAITING, Bars, Matrix, Section, Table, Timeline, counted,
-                      duration, percent, size)
+from .content import (COMMUNICATION, COMPUTE, IN_FLIGHT, SLOWER_RANK, UPDATE, WAITING, Bars, Curve, Lines, Matrix, Section, Table, Timeline,
+                      counted, duration, percent, rounded, size)
 from .files import grouped
-from .trace_findings import findings_of, rate_of
+from .trace_findings import findings_of, has_codec, rate_of
 
 MAX_ROWS = 12  # of ranks in a plot, and of collectives in the table
+MAX_CURVES = 6
+MAX_POINTS = 200  # of a curve
 SPAN_PARTS = {"gradient": COMPUTE, "update": UPDATE, "synchronize": WAITING}
 
 
-def shown(trace, pids):
-    """Returns the pids for the rows of a plot, and a remark if these are not all."""
-    if len(pids) <= MAX_ROWS:
+def shown(trace, pids, count=MAX_ROWS):
+    """Returns at most `count` pids for a plot, and a remark if these are not all."""
+    if len(pids) <= count:
         return sorted(pids, key=trace.ranks.get), ""
-    by_work = sorted(pids, key=lambda pid: sum(trace.excess[pid]))
-    half = MAX_ROWS // 2
+    by_work = sorted(pids, key=lambda pid: sum(trace.excess[pid]) + sum(stall.length for stall in trace.stalls.get(pid, ())))
+    half = count // 2
     return sorted(by_work[:half] + by_work[-half:], key=trace.ranks.get), f" The {half} fastest and {half} slowest of {len(pids)} ranks."
 
 
@@ -37,6 +40,47 @@ def timeline(trace):
         spans += [(row, IN_FLIGHT, (bucket.start - origin) / 1e3, (bucket.end - bucket.start) / 1e3) for bucket in ranks[pid].buckets]
     return Timeline("A typical step", [trace.label(pid) for pid in pids], spans,
                     f"Step {number}, of median duration. Where a black bar lies below a blue one, communication overlaps." + remark)
+
+
+def spaced(times, gap):
+    """Keeps the first of times that follow each other closely, such as those of all ranks for one checkpoint."""
+    kept = []
+    for time in sorted(times):
+        if not kept or time > kept[-1] + gap:
+            kept.append(time)
+    return kept
+
+
+def charts_over_time(trace):
+    """Yields the work and the waiting in each step. A point stands for the longest of its steps, so that a single stall stays visible."""
+    pids, remark = shown(trace, trace.parts, MAX_CURVES)
+    begin, end = (choose(step.start for ranks in trace.steps.values() for step in ranks.values()) for choose in (min, max))
+    width = (end - begin) / MAX_POINTS or 1
+    exchanges = trace.exchanges.values() if len(trace.exchanges) < 0.9 * trace.step_count else []
+    events = {"exchange": exchanges, "checkpoint": trace.checkpoints, "change of members": trace.member_changes,
+              "a process freezes": [start for own in trace.freezes.values() for start, _ in own]}
+    marks = {name: places for name, times in events.items() if (places := [(time - begin) / 1e6 for time in spaced(times, width) if time >= begin])}
+    if len(trace.steps) > MAX_POINTS:
+        remark += f" Each point is the longest of about {len(trace.steps) / MAX_POINTS:.0f} steps."
+    for title, name, caption in (("Work over the run", "work", "The time of a step outside of tutti."),
+                                 ("Waiting over the run", "synchronize", "The time of a step inside tutti. The rank that holds the others up waits least.")):
+        curves = []
+        for color, pid in enumerate(pids):
+            groups = grouped(trace.rank_steps[pid][0], lambda step: (step.start - begin) // width).values()
+            longest = [max(group, key=attrgetter(name)) for group in groups]
+            curves.append(Curve(trace.label(pid), [((step.start - begin) / 1e6, getattr(step, name) / 1e3) for step in longest], color))
+        yield Lines(title, "seconds", "ms in a step", curves, y_scale="from zero", caption=caption + remark, marks=marks)
+
+
+def traffic_table(trace):
+    rows = []
+    for level, places in (("sites", trace.sites), ("hosts" if trace.places is trace.hosts else "ranks", trace.places)):
+        sent, least = trace.traffic_between(places)
+        if has_codec(trace):  # the sizes of compressed calls do not add up to those of their buckets
+            least = 0
+        if sent:
+            rows.append([f"{len(set(places.values()))} {level}", size(sent), size(least) if least else "–", rounded(sent / least) if least else "–"])
+    return Table("Bytes on each level", ["between", "sent in messages", "minimum for the collectives", "ratio"], rows)
 
 
 def link_chart(trace):
@@ -71,7 +115,8 @@ def section_of(trace):
                              f"{percent((mean.gradient + mean.update) / mean.total)} of a step, waits for a slower rank for "
                              f"{percent(mean.slower_rank / mean.total)}, and for communication for {percent(trace.communication)}.")
         pids, remark = shown(trace, trace.parts)
-        section.charts += [parts_chart("Parts of a step", [trace.label(pid) for pid in pids], [trace.parts[pid] for pid in pids],
+        section.charts += [*charts_over_time(trace),
+                           parts_chart("Parts of a step", [trace.label(pid) for pid in pids], [trace.parts[pid] for pid in pids],
                                        "Exposed communication is what the program waits for although no rank is behind." + remark),
                            timeline(trace)]
     else:
@@ -89,6 +134,8 @@ def section_of(trace):
         section.notes.append(f"The job has continued in a new group after this error: {min(recovered).error}")
     if trace.links:
         section.charts.append(link_chart(trace))
+    if trace.uses_network and (table := traffic_table(trace)).rows:
+        section.tables.append(table)
     if trace.calls:
         section.tables.append(collectives_table(trace))
     return section

@@ -7,7 +7,7 @@ from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict, namedtuple
 from dataclasses import dataclass, field
 from functools import cached_property
-from itertools import accumulate, groupby
+from itertools import accumulate, groupby, pairwise
 from statistics import fmean, median_low
 
 from .files import InputError, json_lines, malformed
@@ -19,11 +19,14 @@ StepEvent = namedtuple("StepEvent", "start name length step group has_data")
 Idle = namedtuple("Idle", "step start length")  # a rank has no data from this step on, while others train
 Activity = namedtuple("Activity", "events idle")  # map pids to the StepEvents of their steps, and to lists of Idle
 Link = namedtuple("Link", "bytes busy messages")  # `busy` is the time in which a message was in flight
+Stall = namedtuple("Stall", "length is_freeze")  # time by which a rank has worked longer than usual in one round
 STEP_SPANS = ("gradient", "update", "synchronize")
 CODEC_PHASES = ("encode", "decode", "reduce")
 LONG_TRACE = 5  # steps from which the first is left out, since it opens connections and touches memory for the first time
 SMALLEST_MESSAGE = 8 << 10  # bytes; the time of shorter ones is mostly latency
 MIN_MESSAGES = 8  # from which a link has a rate
+STALL_FACTOR = 3  # a stall takes this many times the usual work of its rank, and of the other ranks in that round
+SHORTEST_STALL = 50_000
 QUEUED = 1000  # a collective that starts less than this after the previous one may have been waiting in a queue
 
 
@@ -38,20 +41,28 @@ class RankStep:
     update: float = 0
     synchronize: float = 0
     own_waiting: float = 0  # the part of `synchronize` that was spent in collectives of the program
+    start: float = 0  # of its first gradient
     gradient_end: float = 0
+    absence: float = 0  # the time in which the program was in no step, as for an evaluation or a checkpoint
     first_gradient: float | None = None  # when the backward pass delivered it
 
     @property
     def work(self):
         return self.gradient + self.update
 
-    def add(self, event, waits=()):
-        """`waits` are the intervals within the event in which the program has waited for other ranks."""
+    def add(self, event, waits=(), frozen=0):
+        """`waits` are the intervals within the event in which the program has waited for other ranks.
+
+        A process that is `frozen` inside tutti is not waiting, but keeps the others waiting. So that time counts as its work.
+        """
         waiting = covered(waits)
         self.spans += [(event.name, event.start, event.length), *(("synchronize", start, end - start) for start, end in waits)]
         setattr(self, event.name, getattr(self, event.name) + event.length - waiting)
         self.synchronize += waiting
         self.own_waiting += waiting
+        if event.name == "synchronize":
+            self.synchronize -= frozen
+            self.gradient += frozen
 
 
 @dataclass
@@ -87,6 +98,18 @@ def overlaps(intervals, start, end):
     return before_end > 0 and intervals[before_end - 1][1] > start
 
 
+def weighted_median(pairs):
+    """`pairs` are (value, weight). Returns None without any."""
+    pairs = sorted(pairs)
+    sums = list(accumulate(weight for _, weight in pairs))
+    return pairs[bisect_left(sums, sums[-1] / 2)][0] if pairs else None
+
+
+def overlap(intervals, start, end):
+    """Returns the time that a few disjoint intervals have in common with this one."""
+    return sum(max(0, min(end, last) - max(start, first)) for first, last in intervals)
+
+
 def trainings_of(events):
     """Splits the StepEvents of a process by Synchronizer. Returns {(group, how many had this group before): events}.
 
@@ -113,6 +136,10 @@ class Trace:
         self.name = name
         self.ranks = {}  # pid: rank
         self.hosts = {}  # pid: host
+        self.sites = {}  # pid: site; empty names if the job declares none
+        self.freezes = defaultdict(list)  # pid: [(start, end)] in which the whole process stood still
+        self.checkpoints = []  # when a rank began to save its state
+        self.exchanges = {}  # step: when a rank began the exchange after it
         self.calls = defaultdict(dict)  # (group, sequence): {pid: Call}
         self.call_sizes = {}  # (group, sequence): (name, bytes, ranks)
         self.failures = []
@@ -131,6 +158,7 @@ class Trace:
     def add_metadata(self, pid, name, args):
         if name == "process_name" and "rank" in args:
             self.ranks[pid], self.hosts[pid] = int(args["rank"]), str(args["host"])
+            self.sites[pid] = str(args.get("site", ""))
         elif name == "tutti_group_created":
             self.created_groups.add(args["group"])
             self.open_groups[pid].add(args["group"])
@@ -162,6 +190,11 @@ class Trace:
                 self.failures.append(Failure(end, pid, str(name), str(args["error"]), args["group"]))
         elif category == "exchange":
             self.methods.add(str(args["method"]))
+            self.exchanges.setdefault(int(args["step"]), start)
+        elif category == "pause" and name == "frozen":
+            self.freezes[pid].append((start, end))
+        elif category == "pause":
+            self.checkpoints.append(start)
         elif category == "phase" and name in CODEC_PHASES:
             self.codec_spans[pid].append((start, end))
         elif category == "step" and name in STEP_SPANS:
@@ -323,15 +356,21 @@ class Trace:
         waits = self._own_waits.get(pid, [])
         step = RankStep()  # takes what comes before the first gradient
         timeline = [(-math.inf, step)]
+        returned = math.inf  # when the last event ended
         for event in self._activity.events[pid]:
             end = event.start + event.length
             if event.name == "gradient":
                 step = steps[event.step]
+                step.start = step.start if step.gradients else event.start
                 step.gradient_end = end
                 step.gradients += 1
                 timeline.append((event.start, step))
             inside = waits[bisect_left(waits, (event.start,)):bisect_left(waits, (end,))]
-            step.add(event, [(start, min(stop, end)) for start, stop in inside])
+            step.add(event, [(start, min(stop, end)) for start, stop in inside], overlap(self.freezes.get(pid, ()), event.start, end))
+            if event.start > returned:
+                idle = [(each.start, each.start + each.length) for each in self.idle.get(pid, ())]
+                step.absence += event.start - returned - overlap(idle, returned, event.start)
+            returned = end
         # A rank without data still sends buckets, which belong to no step.
         timeline += [(idle.start, RankStep()) for idle in self.idle.get(pid, ())]
         self._assign_buckets(pid, timeline)
@@ -355,6 +394,11 @@ class Trace:
         steps = {number: ranks for number, ranks in sorted(steps.items()) if all(step.synchronize for step in ranks.values())}
         if len(steps) >= LONG_TRACE:
             del steps[min(steps)]
+        # An absence of all ranks is no part of training. But the others wait for a rank that is absent for longer.
+        for ranks in steps.values():
+            shortest = min(step.absence for step in ranks.values())
+            for step in ranks.values():
+                step.gradient += step.absence - shortest
         return steps
 
     @property
@@ -411,7 +455,9 @@ class Trace:
         rounds, reached = defaultdict(dict), {}
         for call, key, pid in sorted(((call, key, pid) for key, calls in self.calls.items() for pid, call in calls.items()),
                                      key=lambda entry: entry[0]):
-            rounds[key][pid] = max(0, call.start - reached.get(pid, call.start)), call.start
+            since = reached.get(pid, call.start)
+            frozen = overlap(self.freezes.get(pid, ()), max(since, call.start), call.end)
+            rounds[key][pid] = max(0, call.start - since) + frozen, call.start + frozen
             reached[pid] = max(call.end, reached.get(pid, call.end))
         return [ranks for ranks in rounds.values()
                 if median_low(works := [work for work, _ in ranks.values()]) >= min(QUEUED, max(works) / 10)]
@@ -445,26 +491,67 @@ class Trace:
         """The share of the time that communication takes when no rank is missing. Without steps, computation may overlap it."""
         if self.steps:
             return self.mean_parts.communication / self.mean_parts.total
-        return covered((max(call.start for call in calls.values()), max(call.end for call in calls.values()))
-                       for calls in self.calls.values() if len(calls) > 1) / self.total
+        freezes = [interval for own in self.freezes.values() for interval in own]
+        transfers = [(max(call.start for call in calls.values()), max(call.end for call in calls.values()))
+                     for calls in self.calls.values() if len(calls) > 1]
+        return (covered(transfers + freezes) - covered(freezes)) / self.total
 
     @cached_property
     def typical_size(self):
         """The median bytes of the collectives, weighted by time, so that short calls for control do not count. None without any."""
-        times = sorted((self.call_sizes[key][1], max(call.end for call in calls.values()) - max(call.start for call in calls.values()))
-                       for key, calls in self.calls.items())
-        sums = list(accumulate(time for _, time in times))
-        return times[bisect_left(sums, sums[-1] / 2)][0] if times else None
+        return weighted_median((self.call_sizes[key][1], max(call.end for call in calls.values()) - max(call.start for call in calls.values()))
+                               for key, calls in self.calls.items())
 
     @cached_property
-    def excess(self):
-        """Maps pids to a list, with the time by which they have worked longer than the typical rank in each of their rounds."""
-        excess = defaultdict(list)
-        for ranks in self.rounds:
-            typical = median_low(work for work, _ in ranks.values())
-            for pid, (work, _) in ranks.items():
+    def _delays(self):
+        """Returns `excess` and `stalls`."""
+        excess, stalls = defaultdict(list), defaultdict(list)
+        typicals = [median_low(work for work, _ in ranks.values()) for ranks in self.rounds]
+        # Without steps, most rounds may have hardly any work, and say nothing about the speed of a rank.
+        usual = {pid: weighted_median((ranks[pid][0], typical) for ranks, typical in zip(self.rounds, typicals) if pid in ranks)
+                 for pid in {pid for ranks in self.rounds for pid in ranks}}
+        for ranks, typical in zip(self.rounds, typicals):
+            for pid, (work, arrival) in ranks.items():
+                expected = max(typical, usual[pid])
+                # With an asynchronous method, a long step has many gradients.
+                if work > max(STALL_FACTOR * expected, expected + SHORTEST_STALL) and not self.is_asynchronous:
+                    frozen = overlap(self.freezes.get(pid, ()), arrival - work, arrival + work)
+                    stalls[pid].append(Stall(work - expected, frozen > (work - expected) / 3))
+                    work = expected
                 excess[pid].append(work - typical)
-        return excess
+        return excess, stalls
+
+    @property
+    def excess(self):
+        """Maps pids to a list, with the time by which they have worked longer than the typical rank in each round, apart from stalls."""
+        return self._delays[0]
+
+    @property
+    def stalls(self):
+        """Maps pids to lists of Stall."""
+        return self._delays[1]
+
+    @cached_property
+    def member_changes(self):
+        """The times from which other processes took the steps of an elastic run."""
+        starts, members = {}, defaultdict(set)
+        for pid, events in self._step_events.items():
+            for event in events:
+                starts[event.group] = min(event.start, starts.get(event.group, math.inf))
+                members[event.group].add(pid)
+        return [starts[after] for before, after in pairwise(sorted(starts, key=starts.get))
+                if members[before] != members[after] and after in self.created_groups]
+
+    def traffic_between(self, places):
+        """Returns the bytes of all messages between `places`, which maps pids to hosts or sites, and the least that the collectives need."""
+        sent = sum(size for sender, receiver, *_, size in self._receives if sender in places and places[sender] != places[receiver])
+        least = 0
+        for key, calls in self.calls.items():
+            name, size, ranks = self.call_sizes[key]
+            # These many times `size` must reach or leave all places but one. The size of the last two is that of a rank's block.
+            copies = {"allreduce": 2, "broadcast": 1, "reduce": 1, "allgather": ranks, "reduce_scatter": ranks}.get(name, 0)
+            least += copies * size * (len({places[pid] for pid in calls}) - 1)
+        return sent, least
 
     @cached_property
     def places(self):
@@ -475,13 +562,16 @@ class Trace:
     def links(self):
         """Maps the places of sender and receiver to a Link.
 
-        A message is in flight from when both sides have posted it, so a late rank does not make its links look slow.
+        A message is in flight from when both sides have posted it, so a late rank does not make its links look slow. Nor does a frozen one,
+        since messages that it has held up are left out.
         """
         places = self.places
         intervals, sizes = defaultdict(list), defaultdict(int)
         for sender, receiver, number, posted, arrived, size in self._receives:
             sent = self._sends.get((sender, receiver, number))
             if size >= SMALLEST_MESSAGE and sent is not None and sender in places and places[sender] != places[receiver]:
+                if any(overlap(self.freezes.get(pid, ()), max(sent, posted), arrived) for pid in (sender, receiver)):
+                    continue
                 pair = places[sender], places[receiver]
                 intervals[pair].append((max(sent, posted), arrived))
                 sizes[pair] += size

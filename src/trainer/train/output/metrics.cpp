@@ -19,11 +19,12 @@ std::uint64_t Metrics::take_sent_bytes(const TrainingStepper& stepper) {
   return sent - std::exchange(sent_bytes_, sent);
 }
 
-void Metrics::add_step(StepResult result, double seconds, const TrainingStepper& stepper) {
+void Metrics::add_step(StepResult result, std::size_t steps, double seconds, const TrainingStepper& stepper) {
   test_.reset();
   common_model_ = std::vector<float>();
   step_seconds_.push_back(seconds);
   epoch_.seconds += seconds;
+  epoch_.steps += static_cast<double>(steps);
   epoch_.waiting_seconds += result.waited;
   summary_.waited.ranks += result.waited;
   if (setup_.placement() != nullptr) summary_.sent_in_step = static_cast<double>(result.sent_bytes);
@@ -58,7 +59,7 @@ void Metrics::end_epoch(TrainingStepper& stepper, std::size_t step, bool last) {
   const std::size_t steps = replica.steps_per_epoch();
   if (setup_.world().rank() == 0) epoch_.sent_bytes += take_sent_bytes(stepper);
   take_totals(stepper);
-  const auto [sums, seconds, waiting_seconds, sent_bytes] = std::exchange(epoch_, {});
+  const auto [sums, seconds, waiting_seconds, timed_steps, sent_bytes] = std::exchange(epoch_, {});
   // A newcomer may join just after the others have ended an epoch.
   if (!setup_.takes_part_in_tests() || (setup_.options().elastic && sums.samples == 0 && !last))
     return step_seconds_.clear();
@@ -74,6 +75,7 @@ void Metrics::end_epoch(TrainingStepper& stepper, std::size_t step, bool last) {
   metrics.communication_fraction = seconds > 0 ? waiting_seconds / seconds : 0;
   metrics.samples_per_second = seconds > 0 ? sums.samples / seconds : 0;
   metrics.seconds = seconds;
+  metrics.steps = static_cast<std::size_t>(timed_steps);
   metrics.sent_bytes = sent_bytes;
   step_seconds_.clear();
 

@@ -103,6 +103,7 @@ std::string json_of(const EpochMetrics& metrics, bool classification) {
   json["communication_fraction"] = metrics.communication_fraction;
   json["samples_per_second"] = metrics.samples_per_second;
   json["seconds"] = metrics.seconds;
+  json["steps"] = metrics.steps;
   json["sent_bytes"] = metrics.sent_bytes;
   if (!metrics.advice.empty()) json["advice"] = metrics.advice;
   return json.dump();
