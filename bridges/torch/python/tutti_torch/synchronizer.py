@@ -225,7 +225,7 @@ def synchronize(model: torch.nn.Module, optimizer: torch.optim.Optimizer | Seque
         model: A module with float32, bfloat16 or float16 parameters. It may use DistributedDataParallel, FSDP2, HSDP and tensor
             parallelism.
         optimizer: Your optimizer, or a list of optimizers that all take every step. Its state stays in the replica unless the method has
-            the `momentum=` option.
+            the option `momentum=` or `second-moment=`.
         method: Such as `Local(period=16, fragments=model.layers)`, `DiLoCo(period=100)`, or the string "local:period=16"; see
             docs/methods.md. "auto" chooses a method and a codec from the speed of steps and link. With it, and with `pace=`, slow ranks skip
             steps, so end the loop by `sync.batches(loader, until=…)` or by `sync.step`, and pass the scheduler.
