@@ -23,7 +23,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 
 from tutti_torch import Membership, synchronize
 
-STREAMING = "local:period=4:fragments=2:delay=1:outer-momentum=0.2:second-moment=2+int4"
+STREAMING = "local:period=4:fragments=2:delay=1:outer-momentum=0.2+int4"
 
 
 class Job:
@@ -116,7 +116,7 @@ def undisturbed(steps):
 
 
 @pytest.mark.parametrize(("method", "kinds"), [
-    (STREAMING, ("fsdp", "ddp", "plain", "fsdp")), ("bsp", ("ddp", "fsdp", "plain", "fsdp")), ("local:period=3", ("plain", "plain", "plain", "tensor")),
+    (STREAMING.replace("+", ":second-moment=2+"), ("fsdp", "ddp", "plain", "fsdp")), ("bsp", ("ddp", "fsdp", "plain", "fsdp")), ("local:period=3", ("plain", "plain", "plain", "tensor")),
     pytest.param("auto", ("fsdp", "ddp", "plain", "ddp"), marks=pytest.mark.long("torch"))])
 def test_unequal_sites_lose_a_rank_and_return(processes, tmp_path, method, kinds):  # noqa: F811
     """Sites of 2, 3 and 1 ranks begin. The last rank of the second dies, and the site returns with 2 ranks and another seed."""

@@ -11,13 +11,13 @@ namespace tutti::synchronizer {
 namespace {
 
 /// Moments are squares, so this allows gradients that are 100 times those of the median rank.
-constexpr double max_ratio = 1e4;
+constexpr double max_ratio_of_moments = 1e4;
 
 bool are_comparable(std::vector<double> norms) {
   if (!std::ranges::all_of(norms, [](double norm) { return std::isfinite(norm); })) return false;
   std::erase(norms, 0);  // ranks that have taken no step yet
   std::ranges::sort(norms);
-  return !norms.empty() && norms.back() <= max_ratio * norms[(norms.size() - 1) / 2];
+  return !norms.empty() && norms.back() <= max_ratio_of_moments * norms[(norms.size() - 1) / 2];
 }
 
 }  // namespace
