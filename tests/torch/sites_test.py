@@ -144,7 +144,8 @@ def test_unequal_sites_lose_a_rank_and_return(processes, tmp_path, method, kinds
     first, *others = processes.results()
     assert len(others) == 4 and all(each["values"] == first["values"] and each["rate"] == first["rate"] for each in others) and first["loss"] < 0.1
     if "+" not in method and method != "auto":  # all sites take the same steps, up to rounding
-        assert torch.allclose(torch.tensor(first["values"]), undisturbed(first["step"]), atol=2e-3)
+        # With local, sites may be at different steps of a period when the members change. Those behind then skip to the latest.
+        assert torch.allclose(torch.tensor(first["values"]), undisturbed(first["step"]), atol=2e-3 if method == "bsp" else 0.03)
 
 
 def test_a_site_downloads_a_large_model_and_sends_each_value_once(processes, tmp_path, monkeypatch):  # noqa: F811
