@@ -304,12 +304,14 @@ def test_options_that_cannot_act_and_settings_that_tutti_overrides():
         schedulers = torch.optim.lr_scheduler
         for text, optimizer, arguments in (
                 ("momentum= .* would do nothing", torch.optim.SGD(model.parameters()), {"method": "local:momentum=average"}),
-                ("needs an optimizer with second moments", torch.optim.SGD(model.parameters()), {"method": "local:second-moment=1"}),
                 ("journal= would stay empty", adam(model), {"journal": "unused"}),
                 ("belongs to another optimizer", adam(model), {"scheduler": schedulers.StepLR(adam(model), 1)}),
                 ("follows a metric", plateau := adam(model), {"scheduler": schedulers.ReduceLROnPlateau(plateau)})):
             with pytest.raises(ValueError, match=text):
                 synchronize(model, optimizer, **arguments)
+        synchronize(model := create(), optimizer := torch.optim.SGD(model.parameters()), "local:second-moment=1")
+        with pytest.raises(ValueError, match="needs an optimizer with second moments"):
+            train(model, optimizer, [0])
         synchronize(model := create(), optimizer := OtherKeys(model.parameters(), {"betas": (0.9, 0.99)}), "local:momentum=reset")
         with pytest.raises(ValueError, match="OtherKeys has no momentum"):
             train(model, optimizer, [0])

@@ -146,7 +146,8 @@ def test_what_tensor_parallelism_replicates_takes_one_rail_and_keeps_equal_bits(
     def body(_):
         mesh = mesh_of(2, 2, names=("site", "tp"))
         site = mesh["site"].get_local_rank()
-        for method, codec in (("local:period=4:fragments=4:delay=1:second-moment=1", "int4"), ("bsp", "topk:density=0.1"), ("local:period=2:momentum=average", None)):
+        for method, codec in (("local:period=4:fragments=4:delay=1", "int4"), ("local:period=4:fragments=4:delay=1:second-moment=1", None),
+                              ("bsp", "topk:density=0.1"), ("local:period=2:momentum=average", None)):
             model = tensor_parallel(create(2001), mesh["tp"])
             optimizer = adam(model)
             with synchronize(model, optimizer, method, codec, across=mesh["site"]) as sync:
