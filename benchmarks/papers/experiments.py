@@ -1,7 +1,7 @@
 """One experiment for each of the twenty published systems: its runs, and the inequalities that decide its verdict.
 
 A Run is a line of results without its seed, so experiments that name the same one share it. The first word of its options selects the
-program; see programs.py. The bounds were set before the measurements. Figures of the papers are from their abstracts, text or released data.
+program; see programs.py. The bounds are ours, and most follow from pilot runs. Figures of the papers are from their abstracts, text or released data.
 """
 
 from dataclasses import dataclass, field
@@ -124,8 +124,8 @@ EXPERIMENTS = [
         runs=runs(straggler, "bsp", "async:quorum=1", "backup", "backup:late=carry", "local:pace=auto"),
         more=runs(skewed, "bsp", suffix=BY_LABEL) | {
             method + BY_LABEL + ", one rank half as fast": skewed(method, pace="8,8,8,16") for method in ("backup", "backup:late=carry", "local:pace=auto:second-moment=1")},
-        checks=[Check("loss below `bsp`", "loss", "bsp", "-", "backup:late=carry", ">=", 0.2),
-                Check("loss below `async:quorum=1`", "loss", "async:quorum=1", "-", "backup:late=carry", ">=", 0.05),
+        checks=[Check("`late=carry`: loss below `bsp`", "loss", "bsp", "-", "backup:late=carry", ">=", 0.2),
+                Check("`late=carry`: loss below `async:quorum=1`", "loss", "async:quorum=1", "-", "backup:late=carry", ">=", 0.05),
                 Check("by label, points behind `bsp`", "accuracy", "bsp, by label", "-", "backup:late=carry, by label, one rank half as fast", "<=", 2, is_claim=False)],
         remark="The default, `late=drop`, never learns from the slow rank's classes; `late=carry` does."),
     Experiment(
@@ -149,7 +149,7 @@ EXPERIMENTS = [
         runs=runs(straggler, "bsp", "async:quorum=1") | runs(switching, "sync-switch"),
         checks=[Check("loss below `bsp`", "loss", "bsp", "-", "sync-switch", ">=", 0)],
         untested="The paper compares accuracies after convergence, which these runs are far from.",
-        remark="It is hardly ahead of `bsp` here, and far behind `async:quorum=1`."),
+        remark="It is hardly ahead of `bsp` here, and behind both one rank alone and `async:quorum=1`."),
     Experiment(
         "smooth-switch", "Hybrid Approach to Parallel Stochastic Gradient Descent", "Vora, Joshi and Patel, 2024", "2407.00101",
         claim="Beginning asynchronously and waiting for more and more ranks beats both pure modes in equal time.",
@@ -180,7 +180,7 @@ EXPERIMENTS = [
         task=f"{STRAGGLER} The runs with equal samples take 300 steps on equal ranks.", axis="seconds", references=references(straggler),
         runs=runs(straggler, "bsp", "gossip"), more=runs(text, "bsp", "gossip", "gossip:graph=pull:wait=on", "easgd", suffix=EQUAL_SAMPLES),
         checks=[Check("loss below `bsp`", "loss", "bsp", "-", "gossip", ">=", 0.1)], untested="We have no hundred nodes.",
-        remark="Only our variant, which does not wait, is timed. For equal samples, the paper's `pull` learns more than it, with fewer bytes."),
+        remark="Only our variant, which does not wait, is timed. One rank alone would meet the bound too, but `gossip` is far ahead of it. For equal samples, the paper's `pull` learns more than it, with fewer bytes."),
     Experiment(
         "shadowsync", "ShadowSync: Performing Synchronization in the Background for Highly Scalable Distributed Training", "Zheng et al., 2020", "2003.03477",
         claim="Averaging replicas in the background costs neither throughput nor quality.",
@@ -212,7 +212,8 @@ EXPERIMENTS = [
         more=runs(skewed, "bsp", "alone", "registry", "registry:buffer=4", suffix=BY_LABEL),
         checks=[Check("loss below one silo alone", "loss", "one rank alone", "-", "registry", ">=", 0),
                 Check("by label, points ahead of one silo alone", "accuracy", "registry, by label", "-", "alone, by label", ">=", 0)],
-        remark="The gain is small, and far from that of `bsp`. A buffer does not help, so it is not the default. All silos train at the same time here."),
+        remark="The gain is small, and far from that of `bsp`. A buffer does not help, so it is not the default. The mean of the silos is evaluated.",
+        untested="All silos train at the same time here."),
     Experiment(
         "survey", "A Survey and Empirical Evaluation of Parallel Deep Learning Frameworks", "Nichols, Singh, Lin and Bhatele, 2021", "2111.04949",
         claim="Ways to train in parallel differ widely in cost and in statistical efficiency, so both must be compared.",
@@ -257,7 +258,8 @@ EXPERIMENTS = [
         checks=[Check("bytes, times those of `bsp`", "sent_bytes", "subnet", "/", "bsp", "<=", 0.85),
                 Check("loss above `bsp` in equal steps", "loss", "subnet", "-", "bsp", "<=", 0.06, is_claim=False),
                 Check("loss above `bsp` for equal computation", "loss", "subnet, equal computation", "-", "bsp", "<=", 0.01)],
-        remark="A rank has 86 % of the parameters here, since the first layer is large and belongs to all. Memory was not measured."),
+        remark="A rank has 86 % of the parameters here, since the first layer is large and belongs to all.",
+        untested="Memory was not measured."),
     Experiment(
         "spark", "A Data and Model-Parallel, Distributed and Scalable Framework for Training of Deep Networks in Apache Spark",
         "Shrivastava, Chaudhury and Jayadeva, 2017", "1708.05840",
@@ -288,9 +290,9 @@ EXPERIMENTS = [
         runs={label: words(f"--model wide:64:{option} --layout tensor") for label, option in
               (("all outputs", "active=1"), ("5 % at random", "active=0.05"), ("5 % by hashing", "active=0.05:select=hashing"))},
         more={"5 % at random, data parallel": words("--model wide:64:active=0.05")},
-        checks=[Check("loss above all outputs", "loss", "5 % at random", "-", "all outputs", "<=", 0.1),
-                Check("times as fast as all outputs", "seconds", "all outputs", "/", "5 % at random", ">=", 3),
-                Check("times fewer bytes than data parallelism", "sent_bytes", "5 % at random, data parallel", "/", "5 % at random", ">=", 10),
+        checks=[Check("at random: loss above all outputs", "loss", "5 % at random", "-", "all outputs", "<=", 0.1),
+                Check("at random: times as fast as all outputs", "seconds", "all outputs", "/", "5 % at random", ">=", 3),
+                Check("at random: times fewer bytes than data parallelism", "sent_bytes", "5 % at random, data parallel", "/", "5 % at random", ">=", 10),
                 Check("loss with hashing below a random choice", "loss", "5 % at random", "-", "5 % by hashing", ">=", 0)],
         remark="The savings come from the layout and from sampling. Hashing is no better than a random choice."),
     Experiment(
