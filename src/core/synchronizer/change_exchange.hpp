@@ -166,9 +166,9 @@ class ChangeExchange : private base::NonCopyable {
   Report own_report_;
   double fastest_seconds_ = 0;             ///< the shortest step time in the last reports; 0 if unknown
   std::uint64_t timed_steps_ = 0;          ///< of Run::timer, at the last report
-  bool is_flushed_ = false;                ///< whether no exchange has left residuals since finish()
+  bool is_flushed_ = false;                ///< true from finish() until the next exchange starts
   std::vector<Fragment> fragments_;        ///< destroyed before the buffers that its calls use
-  std::optional<MomentExchange> moments_;  ///< its calls start and end with those of `flight_`
+  std::optional<MomentExchange> moments_;  ///< started and awaited together with `flight_`
   std::optional<Flight> flight_;
 };
 

@@ -361,7 +361,7 @@ void Driver::download(base::Range range) {
 void Driver::download_parameter(std::size_t parameter) {
   // A new shard begins, so every gradient must be copied again.
   if (downloaded_.size() == run_.parameters.entries().size()) downloaded_.clear();
-  // The stepper sends the totals with the first bucket.
+  // The program's summed scalars, such as the loss, travel in the first bucket, so copy them first.
   if (downloaded_.empty()) download({run_.parameters.size(), Payload::size_for(run_)});
   downloaded_.insert(parameter);
   download(run_.parameters.entries()[parameter].range());

@@ -224,7 +224,7 @@ void FragmentSum::start(std::span<float> values, std::span<float> sent, std::uin
 void FragmentSum::wait() {
   for (Work& work : works_) work.wait();
   works_.clear();
-  // Work::wait() only orders the stream; the host must wait too.
+  // On a GPU, Work::wait() makes only the CUDA stream wait. This blocks the host too.
   if (is_on_gpu()) run_.world.wait_all();
   if (sent_.empty() || is_in_levels_) return;
   if (!returns_early()) std::ranges::for_each(pieces_, [this](Piece& piece) { return_unsent(piece); });

@@ -56,7 +56,8 @@ void MomentExchange::wait() {
   if (works_.empty()) return;
   for (Work& work : works_) work.wait();
   works_.clear();
-  if (workspace_.stream()) run_.world.wait_all();  // Work::wait() only orders the stream
+  // On a GPU, Work::wait() makes only the CUDA stream wait. This blocks the host too.
+  if (workspace_.stream()) run_.world.wait_all();
   if (!are_comparable(norms_)) mean_.resize(0);
 
   has_seen_moments_ |= std::ranges::any_of(norms_, [](double norm) { return norm != 0; });

@@ -52,7 +52,7 @@ class MomentExchange : private base::NonCopyable {
   Array<bfloat16> mean_;  ///< empty if there is nothing to merge
   double own_norm_ = 0;
   std::vector<double> norms_;
-  bool has_seen_moments_ = false;  ///< whether any rank has ever had one that is not zero
+  bool has_seen_moments_ = false;  ///< whether any rank has reported a nonzero norm
   std::vector<Work> works_;        ///< destroyed first, since they use the other members
 };
 

@@ -20,7 +20,7 @@ using net::Poller;
 using net::Stream;
 
 constexpr Seconds write_interval{0.1};
-/// A thread that wakes up this much too late was not merely waiting for a core.
+/// If the thread oversleeps by more than this, the process counts as frozen. Scheduling delays are shorter.
 constexpr Seconds shortest_freeze{0.1};
 constexpr Seconds flush_limit{2};
 /// A collector whose host has vanished closes no connection.

@@ -87,7 +87,7 @@ class TraceWriter : private base::NonCopyable {
   };
 
   [[noreturn]] void run();
-  /// Waits for at most the interval of writes, and records it if the process was frozen meanwhile.
+  /// Sleeps until the next write or I/O event. Records a `frozen` span if it wakes up far too late.
   void sleep(net::Poller& poller);
   void serve(net::Poller& poller);
   /// Reads the answer to the last request, or notices that the collector is gone.

@@ -16,7 +16,7 @@ class Finding:
     cost: float  # the share of the time that it costs, from 0 to 1, or FAILURE
     evidence: str
     advice: str
-    seconds: float = 0  # that it costs; 0 if the input does not tell
+    seconds: float = 0  # time lost to this cause; 0 if unknown
 
 
 @dataclass

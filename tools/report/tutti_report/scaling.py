@@ -26,7 +26,7 @@ class Series:
     measured: dict
     model: dict
     name: str  # of what was measured, such as "allgather" or "training"
-    probe: traces.Trace | None  # of a short training on all hosts of the file
+    probe: traces.Trace | None  # trace of the short training that ends a scaling run on several hosts
 
     @property
     def is_collective(self):
@@ -128,7 +128,7 @@ def efficiency_finding(all_series):
 
 
 def slow_hosts(probe, symptoms):
-    """Only differences between hosts count, since the probe is not the job that was measured. They come before the poor scaling they cause."""
+    """Yields the slow rank and the slow link that the probe shows, ranked at least as high as the poor scaling that they cause."""
     for cause in filter(None, [trace_findings.slow_rank(probe), trace_findings.slow_link(probe)]):
         yield replace(cause, cost=max([cause.cost, *(symptom.cost for symptom in symptoms)]),
                       evidence=f"This is from a short training on {counted(probe.rank_count, 'rank')} after the measurements. {cause.evidence}")

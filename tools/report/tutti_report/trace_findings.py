@@ -151,7 +151,7 @@ def slow_rank(trace):
 
 
 def stalled_ranks(trace, are_freezes):
-    """Long steps that are rare, so that they hardly show in means, let alone medians."""
+    """Reports ranks with occasional long steps: either freezes of the whole process, or stalls in the program."""
     lengths = {pid: own for pid, stalls in trace.stalls.items() if (own := [stall.length for stall in stalls if stall.is_freeze == are_freezes])}
     if not lengths:
         return None

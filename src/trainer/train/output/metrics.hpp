@@ -26,7 +26,7 @@ class Metrics {
     SampleTotals totals = {};
     double seconds = 0;
     double waiting_seconds = 0;
-    double steps = 0;              ///< of the run; with an asynchronous method, a rank takes more or fewer
+    double steps = 0;              ///< global steps, which in asynchronous runs differ from this rank's
     std::uint64_t sent_bytes = 0;  ///< counted on rank 0 only
   };
 
@@ -41,7 +41,7 @@ class Metrics {
   /// Makes the next test() compute, since the model has changed without a step.
   void forget_test() { test_.reset(); }
 
-  /// `steps` is the number by which the step of the run has grown.
+  /// `steps` is how far the global step has advanced since the previous call.
   void add_step(StepResult result, std::size_t steps, double seconds, const TrainingStepper& stepper);
 
   /// Keeps the totals of a stepper that is replaced in the middle of an epoch. Collective.

@@ -27,7 +27,7 @@ struct EpochMetrics {
       0;  ///< fraction of the step time in which this rank waited for communication
   double samples_per_second = 0;
   double seconds = 0;            ///< sum over the steps of the epoch, without tests and checkpoints
-  std::size_t steps = 0;         ///< that `seconds` covers
+  std::size_t steps = 0;         ///< number of steps included in `seconds`
   std::uint64_t sent_bytes = 0;  ///< payload that rank 0 sent as messages since the epoch before
   std::string advice = {};       ///< advice if the model does not learn; empty if it does
 };
