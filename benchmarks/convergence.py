@@ -20,6 +20,7 @@ from pathlib import Path
 
 import torch
 from measuring.command_line import Failure, Parser, list_of, positive, run_script
+from measuring.datasets import installed
 from measuring.training_csv import DIVERGED, Row, Run, append_run, finished_runs
 from torch import distributed, nn
 from torch.nn import functional
@@ -56,14 +57,6 @@ class Transformer(nn.Module):
         return self.layers(self.letters(x) + self.places).flatten(0, 1)
 
 
-def installed(name, default_parent, remedy):
-    """Returns the folder of a data set, where `tutti train` looks for it."""
-    folder = Path(os.environ.get("TUTTI_DATA_DIR") or default_parent, name)
-    if not folder.is_dir():
-        raise Failure(f"there is no folder '{folder}'; run {remedy}, or set TUTTI_DATA_DIR to the folder that has {name}")
-    return folder
-
-
 def bytes_of(*paths):
     content = b"".join(gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes() for path in paths)
     if not content:
@@ -79,7 +72,7 @@ class Text:
     def __init__(self, options):
         name = options.data.removeprefix("text:")
         is_package = name == "fortunes"
-        files = [path for path in installed(name, "/usr/share/games", "scripts/setup").iterdir() if not path.suffix] if is_package else [Path(name)]
+        files = [path for path in installed(name).iterdir() if not path.suffix] if is_package else [Path(name)]
         text = bytes_of(*sorted(files)).unique(return_inverse=True)[1]
         if len(text) < 1000:
             raise Failure(f"'{name}' has {len(text)} characters; expected at least 1000")
@@ -99,7 +92,7 @@ class Images:
     lr, batch_size = 0.003, 32
 
     def __init__(self, options):
-        folder = installed("fashion-mnist", "/usr/share/datasets", "scripts/setup --data")
+        folder = installed("fashion-mnist")
 
         def read(part):
             return bytes_of(folder / f"{part}-images-idx3-ubyte.gz")[16:].view(-1, 1, 28, 28), bytes_of(folder / f"{part}-labels-idx1-ubyte.gz")[8:].long()

@@ -9,6 +9,7 @@ import tempfile
 from pathlib import Path
 
 from measuring.command_line import BUILD, ROOT, Failure, words
+from measuring.datasets import installed
 from measuring.jobs import mpirun
 from measuring.training_csv import Row, append_run, read_csv
 
@@ -32,8 +33,8 @@ class Programs:
         programs = {run.options.split()[0] for run in runs}
         if programs - {"convergence.py"} and not os.access(TUTTI, os.X_OK):
             raise Failure(f"no program at {TUTTI}; build first (scripts/build)")
-        if any("fashion-mnist" in run.options for run in runs) and not Path(os.environ.get("TUTTI_DATA_DIR") or "/usr/share/datasets", "fashion-mnist").is_dir():
-            raise Failure("Fashion-MNIST is missing; run scripts/setup --data, or set TUTTI_DATA_DIR to the folder that has fashion-mnist")
+        if any("fashion-mnist" in run.options for run in runs):
+            installed("fashion-mnist")
         if "convergence.py" in programs:
             result = self.runner.run([python_with_torch(), "-c", "import tutti_torch"], env=self.torch_environment)
             if result.status != 0:
