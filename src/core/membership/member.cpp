@@ -563,11 +563,13 @@ void Member::conclude(RollCall& call, Decision next) {
   const Entry* const before = entry_in(decision());
   if (const Entry* const own = entry_in(next)) {
     if (!own->is_newcomer) failed_joins_ = 0;
-    // Another process may have decided before the probes of this one have ended.
+    // Another process may have decided before the probes of this one have ended, or after a rank has ended
+    // that this one had still found alive. Rank 0 reports the change, so it probes once more.
+    const bool is_first = own == next.ranks.data();
     for (const Entry& rank : decision().ranks) {
       if (next.rank_of(rank.name)) continue;
-      const Liveness liveness =
-          own == next.ranks.data() ? await_probe(rank) : presence_.finding(rank.name).liveness;
+      if (is_first && presence_.finding(rank.name).liveness == Liveness::alive) presence_.probe_again(rank);
+      const Liveness liveness = is_first ? await_probe(rank) : presence_.finding(rank.name).liveness;
       if (liveness == Liveness::ended || liveness == Liveness::refused) call.ended.insert(rank.name);
       if (liveness == Liveness::mute) call.ended.erase(rank.name);
     }
