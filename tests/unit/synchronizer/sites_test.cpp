@@ -165,10 +165,14 @@ TEST_CASE("a newcomer gets the center while the others train, and no tensor when
   std::atomic<std::uint64_t> last_step = Synchronizer::forever;
   std::atomic<bool> has_begun = false;
   std::atomic<std::uint64_t> bytes_for_newcomer = 0;
+  // The source takes one period for each poll of the newcomer. At full speed it could get so far ahead on a
+  // busy machine that it gives up the upload.
+  std::atomic<std::uint64_t> allowed_steps = 6;
   const auto train = [&](SiteRank& rank) {
     while (rank.sync.step() < last_step) {
       const std::uint64_t before = rank.sync.statistics().sent_bytes;
       const Rank size = rank.members.size();
+      await_condition([&] { return size == 2 || rank.sync.step() < allowed_steps; });
       rank.train(rank.sync.step() + 1);
       has_begun = has_begun || rank.sync.step() > 4;
       if (size == 1 && rank.members.size() == 2 && rank.members.rank() == 0)
@@ -179,14 +183,13 @@ TEST_CASE("a newcomer gets the center while the others train, and no tensor when
   const Variable messages("TUTTI_SHM", "off");
   sites.start(1, train);
   await_condition([&] { return has_begun.load(); });
-  // The newcomer reads slowly, so exchanges happen during the download.
   sites.start(1,
               [&](SiteRank& rank) {
                 rank.train(1);
                 last_step = rank.sync.step() + 60;
                 train(rank);
               },
-              {.on_wait = [](bool) { std::this_thread::sleep_for(std::chrono::milliseconds(5)); }});
+              {.on_wait = [&](bool) { allowed_steps += 2; }});
   const std::vector<Values> models = sites.models();
   REQUIRE(models.size() == 2);
   CHECK(all_equal(models));
