@@ -131,8 +131,8 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
       const compressed_allreduce::CompressedAllreduce& request) override {
     return make_device_task(
         *gpu_, communicator_, numbered(call, sequence), route_of(call), [&](CommandList& commands) {
-          if (request.prefers_nccl && group_ && communicator_.topology().sites <= 1 &&
-              is_plain_bf16(*request.codec))
+          if (request.nccl == compressed_allreduce::UseOfNccl::allreduce && group_ &&
+              communicator_.topology().sites <= 1 && is_plain_bf16(*request.codec))
             return record_nccl_bf16(commands, request, communicator_.size());
           record_compressed_allreduce(commands, request, communicator_.topology(), communicator_.rank());
         });

@@ -180,7 +180,7 @@ def test_the_plots_over_time_keep_a_single_stall_and_mark_events():
     assert report.sections[0].charts[0].marks == {"exchange": [3.2, 6.4], "checkpoint": [8], "a process freezes": [16.08]}
 
 
-@pytest.mark.parametrize("options, ratio", [([], 1), (["--algorithm", "recursive_doubling"], 4 / 3)])
+@pytest.mark.parametrize("options, ratio", [([], 1), (["--algorithm", "recursive_doubling"], 4 / 3), (["--codec", "int8"], 0.26)])
 def test_the_bytes_of_a_real_job_are_shown_beside_their_minimum(options, ratio):
     tutti("train", "--ranks", "4", "--model", "512,512", "--steps", "20", "--emulate-link", "10gbit", "--trace", "trace.json", *options)
     table = analyze([Path("trace.json")]).sections[0].tables[0]

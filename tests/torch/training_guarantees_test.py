@@ -70,9 +70,8 @@ def second_moments(group, width):
     yield
     sync.finish()
     squares = [inputs_of(rank, width).square() for rank in range(SIZE)]
-    mean = (functools.reduce(torch.add, [each.bfloat16().float() for each in squares]) / SIZE).bfloat16().float()
-    expected = torch.maximum(mean, squares[distributed.get_rank()] * (1 / SIZE))
-    assert torch.equal(optimizer.state[model.weight]["square_avg"].cpu(), expected.expand(6, -1))
+    expected = torch.stack(squares).mean(0).expand(6, -1)
+    torch.testing.assert_close(optimizer.state[model.weight]["square_avg"].cpu(), expected, rtol=2**-7, atol=0)  # rounded to bf16 twice
 
 
 def start(group, width, resumes):

@@ -95,18 +95,20 @@ void hand_over(Communicator& communicator, const Codec& codec, std::span<Paramet
 std::shared_ptr<collectives::AsyncOperation> start_coded_allreduce(
     collectives::CommunicatorState& communicator, const CompressedAllreduce& request) {
   // Ranks compare the size of the bucket, and that of its encoding.
-  const collectives::Call call{.collective = schedule::Collective::allreduce,
-                               .input = request.bucket.data(),
-                               .output = request.bucket.data(),
-                               .count = request.bucket.size(),
-                               .type = DType::f32,
-                               .op = request.op,
-                               .algorithm = {.backend = request.avoids_nccl ? "mpi" : ""},
-                               .name = "compressed gradients",
-                               .parent_signature = 1 + request.codec->max_bytes(request.bucket.size()) +
-                                                   (request.is_in_levels() ? std::uint64_t{1} << 63U : 0) +
-                                                   (request.prefers_nccl ? std::uint64_t{1} << 62U : 0),
-                               .stream = request.stream};
+  const collectives::Call call{
+      .collective = schedule::Collective::allreduce,
+      .input = request.bucket.data(),
+      .output = request.bucket.data(),
+      .count = request.bucket.size(),
+      .type = DType::f32,
+      .op = request.op,
+      .algorithm = {.backend = request.nccl == UseOfNccl::none ? "mpi" : ""},
+      .name = "compressed gradients",
+      .parent_signature = 1 + request.codec->max_bytes(request.bucket.size()) +
+                          (request.is_in_levels() ? std::uint64_t{1} << 63U : 0) +
+                          (request.nccl == UseOfNccl::allreduce ? std::uint64_t{1} << 62U : 0),
+      .stream = request.stream,
+      .chunk_count = request.chunk->range().size()};
   if (request.stream) return start_on_device(communicator, call, request);
   return communicator.start(call, [&](collectives::FailureDetector&, std::uint32_t sequence) {
     if (request.is_in_levels()) return make_task_in_levels(request, communicator, call, sequence);

@@ -10,6 +10,7 @@
 #include <string_view>
 #include <vector>
 
+#include "base/range.hpp"
 #include "codecs/codec.hpp"
 #include "collectives/communicator/state.hpp"
 
@@ -75,6 +76,8 @@ struct Chunk {
   /// the shares, and of the members within each.
   std::vector<std::vector<ParameterSlice>> slices = {};
 
+  /// Its elements within the bucket.
+  base::Range range() const;
   /// Element offsets of the shares in the bucket, followed by the end offset.
   std::vector<std::size_t> bounds() const;
   /// The part of `slices` that belongs to the members of one rail.
@@ -95,6 +98,13 @@ Chunk chunk_in_levels(std::vector<ParameterSlice> runs, const Codec& codec,
 void hand_over(Communicator& communicator, const Codec& codec, std::span<ParameterCodecState* const> states,
                std::span<const ParameterSlice> owned_slices);
 
+/// How a compressed allreduce on GPUs uses NCCL.
+enum class UseOfNccl : std::uint8_t {
+  none,       ///< encodings travel as messages, so that starting the call waits for no other rank
+  transport,  ///< NCCL carries the encodings
+  allreduce   ///< NCCL's own allreduce also adds them, if they are plain bf16
+};
+
 /// The arguments of start_coded_allreduce(), which reduces one chunk of a bucket.
 struct CompressedAllreduce {
   std::span<float> bucket;       ///< gradients of this rank; the result replaces them
@@ -105,8 +115,7 @@ struct CompressedAllreduce {
   std::uint64_t step = 0;
   std::uint64_t seed = 0;
   std::optional<void*> stream = {};  ///< the CUDA stream of the bucket, if it is in GPU memory
-  bool avoids_nccl = false;   ///< whether a GPU sends messages, so that the caller waits for no other rank
-  bool prefers_nccl = false;  ///< whether NCCL's own allreduce may add the encodings, if they are plain bf16
+  UseOfNccl nccl = UseOfNccl::transport;
   /// If set, it is called when this rank has encoded its own values of a run, possibly on the progress
   /// thread. Not for Aggregation::allreduce, or on a GPU.
   const std::function<void(const ParameterSlice& run)>* after_encoding = nullptr;

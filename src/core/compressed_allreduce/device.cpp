@@ -51,11 +51,11 @@ std::shared_ptr<collectives::AsyncOperation> start_on_device(collectives::Commun
 
 std::shared_ptr<collectives::AsyncOperation> start_gathering_shares(
     collectives::CommunicatorState& communicator, std::span<float> values, const Chunk& chunk, void* stream,
-    bool avoids_nccl) {
+    UseOfNccl nccl) {
   const collectives::Call call{.input = values.data(),
                                .output = values.data(),
                                .count = values.size(),
-                               .algorithm = {.backend = avoids_nccl ? "mpi" : ""},
+                               .algorithm = {.backend = nccl == UseOfNccl::none ? "mpi" : ""},
                                .name = "shares of a member",
                                .parent_signature = 1,
                                .stream = stream};

@@ -50,6 +50,6 @@ std::shared_ptr<collectives::AsyncOperation> start_on_device(collectives::Commun
 /// elements of the chunk. Nothing crosses the slowest links.
 std::shared_ptr<collectives::AsyncOperation> start_gathering_shares(
     collectives::CommunicatorState& communicator, std::span<float> values, const Chunk& chunk, void* stream,
-    bool avoids_nccl);
+    UseOfNccl nccl);
 
 }  // namespace tutti::compressed_allreduce

@@ -53,8 +53,12 @@ std::vector<std::vector<ParameterSlice>> slices_of(std::span<const ParameterSlic
   return shifted_slices(whole, ranks, block, 0);
 }
 
+base::Range Chunk::range() const {
+  return runs.empty() ? base::Range{} : base::Range{runs.front().at, runs.back().at + runs.back().count};
+}
+
 std::vector<std::size_t> Chunk::bounds() const {
-  std::vector<std::size_t> bounds{runs.empty() ? 0 : runs.front().at};
+  std::vector<std::size_t> bounds{range().first};
   for (const std::vector<ParameterSlice>& share : shares)
     bounds.push_back(share.empty() ? bounds.back() : share.back().at + share.back().count);
   return bounds;

@@ -67,21 +67,22 @@ void CompressedBucket::start() {
   const ReducerOptions& options = settings_.options;
   const std::optional<Order> order =
       options.order ? options.order : collectives::state_of(settings_.communicator).runtime().options.order;
-  const bool prefers_nccl =
-      options.stream && options.algorithm == "nccl" && order.value_or(Order::any) == Order::any;
+  using compressed_allreduce::UseOfNccl;
+  UseOfNccl nccl = UseOfNccl::transport;
+  if (options.stream && options.algorithm == "mpi") nccl = UseOfNccl::none;
+  if (options.stream && options.algorithm == "nccl" && order.value_or(Order::any) == Order::any)
+    nccl = UseOfNccl::allreduce;
   for (const compressed_allreduce::Chunk& chunk : chunks_)
     works_.emplace_back(compressed_allreduce::start_coded_allreduce(
-        collectives::state_of(settings_.communicator),
-        {.bucket = values_,
-         .chunk = &chunk,
-         .states = states_.all(),
-         .codec = &codec_,
-         .op = options.op,
-         .step = step_,
-         .seed = options.seed,
-         .stream = options.stream,
-         .avoids_nccl = options.stream && options.algorithm == "mpi",
-         .prefers_nccl = prefers_nccl}));
+        collectives::state_of(settings_.communicator), {.bucket = values_,
+                                                        .chunk = &chunk,
+                                                        .states = states_.all(),
+                                                        .codec = &codec_,
+                                                        .op = options.op,
+                                                        .step = step_,
+                                                        .seed = options.seed,
+                                                        .stream = options.stream,
+                                                        .nccl = nccl}));
 }
 
 void CompressedBucket::finish() {

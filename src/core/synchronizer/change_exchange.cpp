@@ -241,6 +241,8 @@ void ChangeExchange::merge() {
     move_replica(part.range);
     part.sent_at = flight.sent_at;
   }
+  // The moments of a dropped replica are in the mean, and cannot be trusted either.
+  if (moments_ && std::ranges::count(is_sound, false) > 0) moments_->discard();
   if (moments_) moments_->merge(sum_);
   ++part.exchanges;
   run_.count_exchange({}, distance, ExchangeStart{flight.sent_at, flight.began.value_or(run_.call_began)});

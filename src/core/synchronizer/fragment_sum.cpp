@@ -16,6 +16,7 @@ namespace tutti::synchronizer {
 namespace {
 
 using compressed_allreduce::ParameterSlice;
+using compressed_allreduce::UseOfNccl;
 using reducer::add_scaled;
 using reducer::residual_of;
 
@@ -27,11 +28,6 @@ CodecState without_residual(const CodecState& state) {
   }
   for (const auto& [name, value] : state.numbers()) rest.number(name) = value;
   return rest;
-}
-
-/// The elements of a chunk, within the fragment.
-base::Range range_of(const compressed_allreduce::Chunk& chunk) {
-  return {chunk.runs.front().at, chunk.runs.back().at + chunk.runs.back().count};
 }
 
 /// The name of a saved entry: PLACE/FIRST/KEY, where the place is `local`, `owner` or `leftover`.
@@ -61,7 +57,8 @@ FragmentSum::FragmentSum(const Run& run, base::Range range, Codec* codec, std::u
       codec_(codec),
       seed_(seed),
       is_in_levels_(reducer::compresses_in_levels(run.world, run.options.reducer.order)),
-      avoids_nccl_(is_on_gpu() && run.algorithm(is_delayed) == "mpi"),
+      nccl_(run.sum_of({}, workspace_, is_delayed).algorithm == "mpi" ? UseOfNccl::none
+                                                                      : UseOfNccl::transport),
       after_encoding_([this](const ParameterSlice& piece) { return_unsent(pieces_[piece.parameter]); }) {
   if (codec != nullptr) cut_into_pieces();
   for (Piece& piece : pieces_) states_.push_back(&piece.state);
@@ -99,7 +96,7 @@ void FragmentSum::lend_residuals() {
   lent_ = 0;
   auto piece = pieces_.begin();
   for (std::size_t next = 0; const compressed_allreduce::Chunk& chunk : chunks_) {
-    const base::Range range = range_of(chunk);
+    const base::Range range = chunk.range();
     // Chunks can share memory, since each gives its residuals back before the stream begins another.
     if (returns_early()) next = 0;
     for (; piece != pieces_.end() && piece->range.first < range.last; ++piece)
@@ -192,7 +189,7 @@ void FragmentSum::cut_into_pieces() {
 void FragmentSum::start(std::span<float> values, std::span<float> sent, std::uint64_t number) {
   add_leftovers(values);
   CallOptions options = run_.sum_of("changes", workspace_);
-  options.algorithm = avoids_nccl_ ? "mpi" : run_.algorithm();
+  options.algorithm = nccl_ == UseOfNccl::none ? "mpi" : run_.algorithm();
   // An empty call always takes the host path, where a GPU algorithm would be invalid.
   if (values.empty()) options.algorithm = {};
   if (!is_compressed(number)) {
@@ -216,16 +213,13 @@ void FragmentSum::start(std::span<float> values, std::span<float> sent, std::uin
                                             .step = number,
                                             .seed = seed_,
                                             .stream = workspace_.stream(),
-                                            .avoids_nccl = avoids_nccl_,
+                                            .nccl = nccl_,
                                             .after_encoding = is_early ? &after_encoding_ : nullptr,
                                             .takes_residuals = is_early ? sent_ : std::span<float>()}));
 }
 
 void FragmentSum::wait() {
-  for (Work& work : works_) work.wait();
-  works_.clear();
-  // On a GPU, Work::wait() makes only the CUDA stream wait. This blocks the host too.
-  if (is_on_gpu()) run_.world.wait_all();
+  run_.wait_for(works_, workspace_);
   if (sent_.empty() || is_in_levels_) return;
   if (!returns_early()) std::ranges::for_each(pieces_, [this](Piece& piece) { return_unsent(piece); });
   sent_ = {};
@@ -253,7 +247,7 @@ void FragmentSum::return_unsent(Piece& piece) {
 // Each residual element lives on exactly one rank of the node or site, so summing them gathers them.
 std::span<const float> FragmentSum::gather_unsent(const compressed_allreduce::Chunk& chunk,
                                                   std::span<float> buffer) {
-  const base::Range range = range_of(chunk);
+  const base::Range range = chunk.range();
   const std::span<float> unsent = buffer.first(range.size());
   workspace_.zero(unsent);
   auto piece =
@@ -264,7 +258,7 @@ std::span<const float> FragmentSum::gather_unsent(const compressed_allreduce::Ch
   }
   if (is_on_gpu())
     Work(compressed_allreduce::start_gathering_shares(collectives::state_of(run_.world), unsent, chunk,
-                                                      *workspace_.stream(), avoids_nccl_))
+                                                      *workspace_.stream(), nccl_))
         .wait();
   else
     compressed_allreduce::add_within_member(run_.world, unsent);
@@ -283,7 +277,7 @@ void FragmentSum::share_unsent(const std::vector<bool>& has_contributed) {
       ++sharers;
   }
   for (const compressed_allreduce::Chunk& chunk : chunks_) {
-    const base::Range range = range_of(chunk);
+    const base::Range range = chunk.range();
     const std::span<float> buffer =
         is_on_gpu() ? residuals_.span().subspan(lent_) : residuals_.resize(range.size());
     const std::span<const float> unsent = gather_unsent(chunk, buffer);

@@ -2,10 +2,14 @@
 
 #include <algorithm>
 #include <cmath>
+#include <iterator>
+#include <optional>
 #include <string>
 
 #include "base/error.hpp"
+#include "base/random.hpp"
 #include "collectives/communicator/internal.hpp"
+#include "collectives/communicator/state.hpp"
 
 namespace tutti::synchronizer {
 namespace {
@@ -13,11 +17,19 @@ namespace {
 /// Moments are squares, so this allows gradients that are 100 times those of the median rank.
 constexpr double max_ratio_of_moments = 1e4;
 
-bool are_comparable(std::vector<double> norms) {
-  if (!std::ranges::all_of(norms, [](double norm) { return std::isfinite(norm); })) return false;
-  std::erase(norms, 0);  // ranks that have taken no step yet
-  std::ranges::sort(norms);
-  return !norms.empty() && norms.back() <= max_ratio_of_moments * norms[(norms.size() - 1) / 2];
+/// Returns a rank whose norm is not finite, or far above the median of those that are not zero.
+std::optional<Rank> find_outlier(const std::vector<double>& norms) {
+  std::vector<double> usable;
+  std::ranges::copy_if(norms, std::back_inserter(usable),
+                       [](double norm) { return norm > 0 && std::isfinite(norm); });
+  std::ranges::sort(usable);
+  const double limit = usable.empty() ? 0 : max_ratio_of_moments * usable[(usable.size() - 1) / 2];
+  const auto outlier = std::ranges::find_if_not(norms, [&](double norm) { return norm <= limit; });
+  return outlier == norms.end() ? std::nullopt : std::optional(static_cast<Rank>(outlier - norms.begin()));
+}
+
+std::string name_of_scale(std::string_view name) {
+  return std::string(name) + "_scale";
 }
 
 }  // namespace
@@ -44,34 +56,43 @@ void MomentExchange::start(std::size_t fragment, Array<float>& scratch) {
   if (mean_.empty()) return;
   const std::span<float> own = scratch.resize(range_.size());
   run_.second_moments.read(range_.first, own, workspace_);
-  workspace_.convert({mean_.span().data(), DType::bf16}, {own.data()}, own.size());
   own_norm_ = workspace_.norm(own);
-  CallOptions options = run_.sum_of("second moments", workspace_);
-  options.algorithm = run_.algorithm(is_delayed_);
+  scale_ = (1 + base::Random(run_.step).unit()) / 2;
+  workspace_.scale(own, static_cast<float>(scale_));
+  workspace_.convert({mean_.span().data(), DType::bf16}, {own.data()}, own.size());
   works_.push_back(run_.world.allgather_async(own_norm_, norms_, {.name = "sizes of second moments"}));
-  works_.push_back(run_.world.allreduce_async(mean_.span(), Op::average, options));
+  works_.push_back(run_.world.allreduce_async(mean_.span(), Op::average,
+                                              run_.sum_of("second moments", workspace_, is_delayed_)));
 }
 
 void MomentExchange::wait() {
   if (works_.empty()) return;
-  for (Work& work : works_) work.wait();
-  works_.clear();
-  // On a GPU, Work::wait() makes only the CUDA stream wait. This blocks the host too.
-  if (workspace_.stream()) run_.world.wait_all();
-  if (!are_comparable(norms_)) mean_.resize(0);
+  run_.wait_for(works_, workspace_);
+  const auto contributors = std::ranges::count_if(norms_, [](double norm) { return norm != 0; });
+  scale_ *= static_cast<double>(contributors) / run_.world.size();
+  const std::optional<Rank> outlier = find_outlier(norms_);
+  if (contributors == 0 || outlier) discard();
 
-  has_seen_moments_ |= std::ranges::any_of(norms_, [](double norm) { return norm != 0; });
-  if (!has_seen_moments_ && range_.last == run_.second_moments.size() && run_.world.rank() == 0)
-    collectives::log_of(run_.world)
-        .once(base::Level::warning,
-              "second-moment= has no effect, since all second moments are zero; the optimizer may have none, "
-              "or store them factored or quantized. Leave the option out to save its bytes");
+  if (run_.world.rank() != 0) return;
+  const base::Log& log = collectives::log_of(run_.world);
+  if (outlier)
+    log.once(base::Level::warning,
+             "step {}: the second moments of {} are not finite, or over {:g} times those of the other ranks; "
+             "each rank keeps its own as long as that lasts. Check the data of that rank, or clip gradients",
+             run_.step, collectives::state_of(run_.world).detector().transport().describe(*outlier),
+             max_ratio_of_moments);
+  has_seen_moments_ |= contributors > 0;
+  if (!has_seen_moments_ && range_.last == run_.second_moments.size())
+    log.once(base::Level::warning,
+             "second-moment= has no effect, since all second moments are zero; the optimizer may have none, "
+             "or store them factored or quantized. Leave the option out to save its bytes");
 }
 
 void MomentExchange::merge(Array<float>& scratch) {
   if (mean_.empty()) return;
   const std::span<float> mean = scratch.resize(range_.size());
   workspace_.convert({mean.data()}, {mean_.span().data(), DType::bf16}, mean.size());
+  workspace_.divide(mean, scale_);
   const auto replace = [&](std::size_t first, std::span<float> own) {
     workspace_.apply({.formula = workspace::Formula::maximum,
                       .count = own.size(),
@@ -80,17 +101,20 @@ void MomentExchange::merge(Array<float>& scratch) {
                       .a = 1 / static_cast<float>(run_.world.size())});
   };
   run_.second_moments.update(range_, replace, workspace_);
-  mean_.resize(0);
+  discard();
 }
 
 void MomentExchange::save(State& own, std::string_view name) const {
-  if (!mean_.empty()) own.set_array(std::string(name), workspace_.download(mean_.span()));
+  if (mean_.empty()) return;
+  own.set_array(std::string(name), workspace_.download(mean_.span()));
+  own.set_real(name_of_scale(name), scale_);
 }
 
 void MomentExchange::restore(const State& state, std::string_view name, std::size_t fragment) {
   if (!state.contains(name)) return;
   select(fragment);
   load_array(state, name, mean_.span(), workspace_);
+  scale_ = state.real(name_of_scale(name));
 }
 
 }  // namespace tutti::synchronizer

@@ -22,7 +22,12 @@ namespace tutti::synchronizer {
 /// gradients since start(), which the momentum contains but the mean does not; a first gradient of an
 /// embedding would otherwise be divided by zero.
 ///
-/// Ranks also gather the norms of their parts. If one is not finite or far above the others, all discard
+/// With β₂ = 0.999 a moment changes by 0.1 % in a step, which rounding to bf16 would undo in every exchange.
+/// So all ranks multiply their moments by a pseudorandom factor of the step, and divide the mean by it. The
+/// rounding errors of successive exchanges are then independent, as with stochastic rounding.
+///
+/// Ranks also gather the norms of their parts. Ranks whose moments are zero, because they have had no data
+/// or were reset, do not count in the mean. If a norm is not finite or far above the others, all discard
 /// the mean, since a huge moment would stall every replica.
 class MomentExchange : private base::NonCopyable {
  public:
@@ -37,6 +42,9 @@ class MomentExchange : private base::NonCopyable {
   /// Writes the mean that wait() has received, if there is one.
   void merge(Array<float>& scratch);
 
+  /// Keeps merge() from writing the mean that wait() has received.
+  void discard() { mean_.resize(0); }
+
   /// Adds a mean that has been received but not merged.
   void save(State& own, std::string_view name) const;
   void restore(const State& state, std::string_view name, std::size_t fragment);
@@ -50,6 +58,7 @@ class MomentExchange : private base::NonCopyable {
   bool is_delayed_;
   base::Range range_;     ///< of the part in flight, within Run::second_moments
   Array<bfloat16> mean_;  ///< empty if there is nothing to merge
+  double scale_ = 1;      ///< `mean_` is the true mean times this
   double own_norm_ = 0;
   std::vector<double> norms_;
   bool has_seen_moments_ = false;  ///< whether any rank has reported a nonzero norm

@@ -57,10 +57,22 @@ void Run::add_up(std::span<float> values, std::string_view name, Op op) const {
   if (options.reducer.stream) world.wait_all();
 }
 
-std::string_view Run::algorithm(bool is_delayed) const {
+std::string_view Run::algorithm() const {
   const std::string_view name = options.reducer.algorithm;
-  if (options.reducer.stream && is_delayed && name.empty()) return "mpi";
   return gpu && !options.reducer.stream && (name == "nccl" || name == "host") ? std::string_view() : name;
+}
+
+CallOptions Run::sum_of(std::string_view name, const Workspace& where, bool is_delayed) const {
+  CallOptions call{.name = name, .order = options.reducer.order, .stream = where.stream()};
+  // On a GPU, the algorithm chooses between NCCL and messages.
+  if (call.stream) call.algorithm = is_delayed && algorithm().empty() ? "mpi" : algorithm();
+  return call;
+}
+
+void Run::wait_for(std::vector<Work>& works, const Workspace& where) const {
+  for (Work& work : works) work.wait();
+  works.clear();
+  if (where.stream()) world.wait_all();  // Work::wait() has only made the CUDA stream wait
 }
 
 float Run::batch_fraction() const {

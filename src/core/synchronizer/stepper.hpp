@@ -56,18 +56,17 @@ struct Run : private base::NonCopyable {
   float batch_fraction() const;
 
   /// ReducerOptions::algorithm, unless only GPUs have it and the exchanges have fallen back to the host.
+  std::string_view algorithm() const;
+
+  /// The options of an allreduce whose result becomes a part of the model, so that its order matters.
   ///
   /// `is_delayed` says that steps are taken before the result is used. A call through NCCL returns only when
   /// all ranks have made it, so that a delay would not hide a late rank. The default on GPUs is then "mpi".
-  std::string_view algorithm(bool is_delayed = false) const;
+  CallOptions sum_of(std::string_view name, const Workspace& where = workspace::host(),
+                     bool is_delayed = false) const;
 
-  /// The options of an allreduce whose result becomes a part of the model, so that its order matters.
-  CallOptions sum_of(std::string_view name, const Workspace& where = workspace::host()) const {
-    CallOptions call{.name = name, .order = options.reducer.order, .stream = where.stream()};
-    // The algorithm chooses between NCCL and messages.
-    if (call.stream) call.algorithm = options.reducer.algorithm;
-    return call;
-  }
+  /// Blocks the host until calls on arrays in `where` have completed, and clears `works`.
+  void wait_for(std::vector<Work>& works, const Workspace& where) const;
 
   /// Adds up an array in workspace() over all ranks, and waits until that has succeeded. Collective.
   void add_up(std::span<float> values, std::string_view name, Op op = Op::sum) const;

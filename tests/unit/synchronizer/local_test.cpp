@@ -568,6 +568,12 @@ TEST_CASE("a replica whose second moment has become infinite is reset") {
 
 namespace {
 
+/// Undoes the rounding of means to bf16, for small whole numbers.
+Values rounded(Values values) {
+  for (float& value : values) value = std::round(value);
+  return values;
+}
+
 /// A program whose second moments change only where a test sets them.
 struct WithMoments {
   WithMoments(Communicator& world, const std::string& method, std::size_t count = 8)
@@ -577,10 +583,10 @@ struct WithMoments {
              {{.name = "w", .values = w}, {.name = "v", .values = moments, .role = Role::second_moment}},
              {.method = method}) {}
 
-  const Values& after(std::uint64_t step) {
+  Values after(std::uint64_t step) {
     while (sync.next(step)) {
     }
-    return moments;
+    return rounded(moments);
   }
 
   Values w;
@@ -631,9 +637,52 @@ TEST_CASE("a mean of second moments in flight is part of the saved state") {
     const State state = first.sync.save();
     WithMoments second(world, method);
     second.sync.restore(state);
-    return std::vector{Values(second.moments), second.after(6), first.after(6)};
+    const Values restored = second.moments;
+    first.after(6);
+    return std::vector{restored, second.after(6), second.moments, first.moments};
   });
-  CHECK(found[0] == std::vector{Values(8, 1), Values(8, 3), Values(8, 3)});
+  CHECK(found[0][0] == Values(8, 1));
+  CHECK(found[0][1] == Values(8, 3));
+  CHECK(found[0][2] == found[0][3]);
+}
+
+TEST_CASE("second moments follow the gradients although a step changes them by less than bf16 resolves") {
+  constexpr float beta = 0.999F;
+  constexpr int steps = 1000;
+  const float square = GENERATE(0.0F, 2.0F);  // the mean of the squared gradients
+  const std::string method = GENERATE("local:period=1:second-moment=1", "local:period=4:second-moment=1");
+  const auto moments = on_ranks(3, [&](Communicator& world) {
+    WithMoments program(world, method, 64);
+    for (std::size_t i = 0; i < 64; ++i) program.moments[i] = 1 + static_cast<float>(i) / 64;
+    while (const auto request = program.sync.next(steps)) {
+      if (request->wants_gradient) continue;
+      for (float& moment : program.moments)
+        moment = beta * moment + (1 - beta) * square * static_cast<float>(world.rank());
+    }
+    return program.moments;
+  });
+  const float mean = std::accumulate(moments[0].begin(), moments[0].end(), 0.0F) / 64;
+  const float expected = square + (1.5F - square) * std::pow(beta, static_cast<float>(steps));
+  CHECK(std::abs(mean / expected - 1) < 0.03F);
+}
+
+TEST_CASE("ranks without second moments do not dilute the mean") {
+  const auto moments = on_ranks(4, [&](Communicator& world) {
+    WithMoments program(world, "local:period=2:second-moment=1");
+    if (world.rank() >= 2) std::ranges::fill(program.moments, 0.0F);
+    return program.after(2);
+  });
+  CHECK(moments == std::vector(4, Values(8, 2)));
+}
+
+TEST_CASE("the second moments of a dropped replica do not count") {
+  const auto moments = on_ranks(3, [&](Communicator& world) {
+    WithMoments program(world, "local:period=2:second-moment=1");
+    program.after(1);
+    if (world.rank() == 2) program.w[0] = NAN;
+    return program.after(2);
+  });
+  CHECK(moments == std::vector{Values(8, 1), Values(8, 3), Values(8, 0)});
 }
 
 TEST_CASE("second moments add half to three quarters of the bytes of fp32 changes, in every shape") {

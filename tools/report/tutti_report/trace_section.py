@@ -76,11 +76,9 @@ def traffic_table(trace):
     rows = []
     for level, places in (("sites", trace.sites), ("hosts" if trace.places is trace.hosts else "ranks", trace.places)):
         sent, least = trace.traffic_between(places)
-        if has_codec(trace):  # the sizes of compressed calls do not add up to those of their buckets
-            least = 0
         if sent:
             rows.append([f"{len(set(places.values()))} {level}", size(sent), size(least) if least else "–", rounded(sent / least) if least else "–"])
-    return Table("Bytes on each level", ["between", "sent in messages", "minimum for the collectives", "ratio"], rows)
+    return Table("Bytes on each level", ["between", "sent in messages", "minimum without a codec" if has_codec(trace) else "minimum", "ratio"], rows)
 
 
 def link_chart(trace):
