@@ -6,6 +6,7 @@ import os
 import struct
 
 import torch
+from measuring.datasets import installed
 from torch import distributed, nn
 
 
@@ -28,8 +29,8 @@ def read_samples(data="digits"):
         test = len(rows) // 5
         x, y = rows[:, :-1].view(-1, 1, 8, 8) / 16, rows[:, -1].long()
         return (x[test:], y[test:]), (x[:test], y[:test])
-    if data == "fashion-mnist":  # where tutti looks for it
-        data = os.path.join(os.environ.get("TUTTI_DATA_DIR", "/usr/share/datasets"), data)
+    if data == "fashion-mnist":
+        data = installed(data)
 
     def part(name):
         arrays = []
