@@ -78,10 +78,16 @@ METHODS = ("bsp", "async", "backup", "cutoff", "easgd", "gossip", "local", "para
            "sync-switch")
 BY_LABEL, EQUAL_SAMPLES = ", by label", ", equal samples"
 STREAMING = "local:fragments=4:delay=2"
+RECOMMENDED = "local:period=4:delay=1:outer-momentum=auto"
 
 
 def references(make):
     return {"bsp": make("bsp"), "one rank alone": make("alone")}
+
+
+def beats_one_rank(method):
+    """With a straggler, a single fast rank already beats bsp, so a method is only useful if it beats that rank too."""
+    return Check("loss below one fast rank alone", "loss", "one rank alone", "-", method, ">=", 0, is_claim=False)
 
 
 # ---- The built-in models of `tutti train`
@@ -126,6 +132,7 @@ EXPERIMENTS = [
             method + BY_LABEL + ", one rank half as fast": skewed(method, pace="8,8,8,16") for method in ("backup", "backup:late=carry", "local:pace=auto:second-moment=1")},
         checks=[Check("`late=carry`: loss below `bsp`", "loss", "bsp", "-", "backup:late=carry", ">=", 0.2),
                 Check("`late=carry`: loss below `async:quorum=1`", "loss", "async:quorum=1", "-", "backup:late=carry", ">=", 0.05),
+                beats_one_rank("backup:late=carry"),
                 Check("by label, points behind `bsp`", "accuracy", "bsp, by label", "-", "backup:late=carry, by label, one rank half as fast", "<=", 2, is_claim=False)],
         remark="The default, `late=drop`, never learns from the slow rank's classes; `late=carry` does."),
     Experiment(
@@ -147,7 +154,7 @@ EXPERIMENTS = [
         differences="It switches without a restart, at a fraction that you give; the paper searches for it with trial runs.",
         task=STRAGGLER, axis="seconds", references=references(straggler),
         runs=runs(straggler, "bsp", "async:quorum=1") | runs(switching, "sync-switch"),
-        checks=[Check("loss below `bsp`", "loss", "bsp", "-", "sync-switch", ">=", 0)],
+        checks=[Check("loss below `bsp`", "loss", "bsp", "-", "sync-switch", ">=", 0), beats_one_rank("sync-switch")],
         untested="The paper compares accuracies after convergence, which these runs are far from.",
         remark="It is hardly ahead of `bsp` here, and behind both one rank alone and `async:quorum=1`."),
     Experiment(
@@ -159,7 +166,8 @@ EXPERIMENTS = [
         more=runs(text, "async:quorum=1", "smooth-switch", suffix=EQUAL_SAMPLES),
         checks=[Check("loss below `bsp`", "loss", "bsp", "-", "smooth-switch", ">=", 0),
                 Check("loss below `async:quorum=1`", "loss", "async:quorum=1", "-", "smooth-switch", ">=", 0),
-                Check("the same with equal samples", "loss", "async:quorum=1, equal samples", "-", "smooth-switch, equal samples", ">=", 0, is_claim=False)],
+                beats_one_rank("smooth-switch"),
+                Check("with equal samples, loss below `async:quorum=1`", "loss", "async:quorum=1, equal samples", "-", "smooth-switch, equal samples", ">=", 0, is_claim=False)],
         remark="It lies between the pure modes: with a persistent straggler, its synchronous end costs more time than it gains."),
     Experiment(
         "parameter-exchanges", "An Asynchronous Distributed Framework for Large-scale Learning Based on Parameter Exchanges",
@@ -169,18 +177,20 @@ EXPERIMENTS = [
         differences=f"{RECONSTRUCTION} The paper treats convex problems, and has a master.",
         task=f"{STRAGGLER} {SKEWED}", axis="seconds", references=references(straggler), runs=runs(straggler, "bsp", "param-exchange"),
         more=runs(skewed, "bsp", "param-exchange", suffix=BY_LABEL),
-        checks=[Check("loss below `bsp`", "loss", "bsp", "-", "param-exchange", ">=", 0.2),
+        checks=[Check("loss below `bsp`", "loss", "bsp", "-", "param-exchange", ">=", 0.2), beats_one_rank("param-exchange"),
                 Check("by label, points behind `bsp`", "accuracy", "bsp, by label", "-", "param-exchange, by label", "<=", 2)],
         remark="By label it suffers from each rank's own state of Adam, [as all methods that average parameters do](methods.md#data-that-differ-between-ranks)."),
     Experiment(
         "gossip", "How to scale distributed deep learning?", "Jin, Yuan, Iandola and Keutzer, 2016", "1611.04581",
         claim="On few nodes, gossip and elastic averaging converge faster than allreduce; on about a hundred, allreduce is better.",
-        use="`gossip:graph=pull:wait=on`, `gossip:graph=push:wait=on` and `easgd`", own_model="yes",
-        differences="The default of `gossip`, which pairs ranks and does not wait, is ours. `easgd` is the synchronous form.",
+        use="`gossip:graph=pull`, `gossip:graph=push` and `easgd`", own_model="yes",
+        differences="The default graph, which pairs ranks, is ours. `easgd` is the synchronous form, so it waits for a straggler.",
         task=f"{STRAGGLER} The runs with equal samples take 300 steps on equal ranks.", axis="seconds", references=references(straggler),
-        runs=runs(straggler, "bsp", "gossip"), more=runs(text, "bsp", "gossip", "gossip:graph=pull:wait=on", "easgd", suffix=EQUAL_SAMPLES),
-        checks=[Check("loss below `bsp`", "loss", "bsp", "-", "gossip", ">=", 0.1)], untested="We have no hundred nodes.",
-        remark="Only our variant, which does not wait, is timed. One rank alone would meet the bound too, but `gossip` is far ahead of it. For equal samples, the paper's `pull` learns more than it, with fewer bytes."),
+        runs=runs(straggler, "bsp", "gossip:graph=pull", "gossip:graph=push", "gossip"),
+        more=runs(text, "bsp", "gossip", "gossip:graph=pull:wait=on", "easgd", suffix=EQUAL_SAMPLES),
+        checks=[*(Check(f"`{graph}`: loss below `bsp`", "loss", "bsp", "-", f"gossip:graph={graph}", ">=", 0.1) for graph in ("pull", "push")),
+                beats_one_rank("gossip:graph=pull")],
+        untested="We have no hundred nodes."),
     Experiment(
         "shadowsync", "ShadowSync: Performing Synchronization in the Background for Highly Scalable Distributed Training", "Zheng et al., 2020", "2003.03477",
         claim="Averaging replicas in the background costs neither throughput nor quality.",
@@ -221,7 +231,8 @@ EXPERIMENTS = [
         differences="We compare tutti's methods, not frameworks. [Methods](methods.md#bytes-and-memory) has their memory.",
         task=f"{TEXT} {SKEWED}", axis="sent_bytes", references=references(text), runs=runs(text, *METHODS),
         more=runs(skewed, *METHODS, "bsp:payload=parameters", "local:second-moment=1", "local:second-moment=4", STREAMING,
-                  f"{STREAMING}:second-moment=1", f"{STREAMING}+int4", f"{STREAMING}:second-moment=4+int4", suffix=BY_LABEL),
+                  f"{STREAMING}:second-moment=1", f"{STREAMING}+int4", f"{STREAMING}:second-moment=4+int4",
+                  f"{RECOMMENDED}+int4", f"{RECOMMENDED}:second-moment=4+int4", suffix=BY_LABEL),
         checks=[Check("most bytes, times the fewest", "sent_bytes", (max, *METHODS), "/", (min, *METHODS), ">=", 4),
                 Check("highest loss above the lowest", "loss", (max, *METHODS), "-", (min, *METHODS), ">=", 0.05)]),
     Experiment(

@@ -25,7 +25,7 @@ MAX_CURVES = 6  # with more, the chart has only their ends
 
 
 def value_of(row, column):
-    """A model that has diverged has an infinite loss. Other missing values are NaN, which fails every check."""
+    """A model that has diverged has an infinite loss. Other missing values are NaN."""
     if row.accuracy == DIVERGED:
         return math.inf if column == "loss" else math.nan
     return float(getattr(row, column) or "nan") * COLUMNS[column].unit
@@ -61,8 +61,9 @@ class Outcome:
         return list(map(OPERATIONS[check.operation], self.final(check.left, check.column), self.final(check.right, check.column)))
 
     def is_met(self, check):
+        """A check fails if one of its runs has diverged with any seed. A baseline that diverges proves nothing about the method."""
         figures = self.figures(check)
-        return not any(map(math.isnan, figures)) and COMPARISONS[check.comparison][0](median(figures), check.bound)
+        return all(map(math.isfinite, figures)) and COMPARISONS[check.comparison][0](median(figures), check.bound)
 
     @property
     def verdict(self):
@@ -85,9 +86,10 @@ class Outcome:
         experiment = self.experiment
         title = f"{experiment.name}: {self.verdict}"
         if experiment.bars:
-            part = f"median of {counted(len(self.seeds), 'seed')}"
-            return Bars(title, COLUMNS[experiment.bars].heading, list(experiment.runs),
-                        {part: [median(self.final(label, experiment.bars)) for label in experiment.runs]})
+            values = {label: found for label in experiment.runs if all(map(math.isfinite, found := self.final(label, experiment.bars)))}
+            return Bars(title, COLUMNS[experiment.bars].heading, list(values),
+                        {f"median and range of {counted(len(self.seeds), 'seed')}": list(map(median, values.values()))},
+                        ranges=[(min(each), max(each)) for each in values.values()])
         curves = list(filter(None, (self.curve(label, color) for color, label in enumerate(experiment.runs))))
         ends = [choose((x for curve in curves for x, _ in curve.points), default=1) for choose in (min, max)]
         for style, label in zip(("limit", "model"), experiment.references):

@@ -49,6 +49,7 @@ class Bars:
     rows: list  # their labels
     parts: dict  # name: a value for each row
     caption: str = ""
+    ranges: tuple = ()  # the lowest and highest total of each row, drawn as error bars
 
 
 @dataclass(eq=False)

@@ -115,7 +115,10 @@ def draw_bars(figure, axes, chart):
     for part, values in chart.parts.items():
         axes.barh(range(len(ends)), values, 0.65, left=ends, color=color_of(part))
         ends = [end + value for end, value in zip(ends, values)]
-    axes.set(xlabel=chart.x_label, xlim=(0, 1.03 * max(ends) or 1))
+    for row, (low, high) in enumerate(chart.ranges):
+        axes.plot([low, high], [row, row], color="black", linewidth=1, marker="|")
+        ends[row] = high
+    axes.set(xlabel=chart.x_label, xlim=(0, 1.03 * max(ends, default=0) or 1))
     label_rows(figure, axes, chart.rows, chart.parts)
 
 
