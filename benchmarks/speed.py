@@ -1,4 +1,4 @@
-"""Measures tutti and Gloo in turns in the same processes, and prints tables for docs/pytorch-backend.md.
+"""Measures tutti and Gloo in turns in the same processes, and prints tables for docs/results.md.
 
 Usage: torchrun --standalone --nproc-per-node RANKS benchmarks/speed.py [--turns 2|5|10|20] [--codec CODEC]
 

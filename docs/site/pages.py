@@ -22,7 +22,7 @@ NAVIGATION = {
     "C++ and C": ["docs/api", "Calling tutti from C <docs/c-api>", "docs/algorithms", "docs/guarantees"],
     "Training": ["docs/training", "docs/methods", "docs/papers", "docs/layouts", "docs/elastic"],
     "Deployment": ["docs/clusters", "docs/gpus", "SECURITY"],
-    "Performance": ["docs/benchmarking", "docs/report", "docs/tracing", "docs/prediction"],
+    "Performance": ["docs/results", "docs/benchmarking", "docs/report", "docs/tracing", "docs/prediction"],
     "API reference": ["reference/cpp/index", "reference/c/index", "reference/python"],
     "Project": ["Architecture <ARCHITECTURE>", "Contributing <CONTRIBUTING>", "Changelog <CHANGELOG>"],
 }

@@ -1,4 +1,4 @@
-"""Programs on the C API under mpirun. The test with dlib is a long one, and prints the table of docs/c-api.md."""
+"""Programs on the C API under mpirun. The test with dlib is a long one, and prints the table of docs/results.md."""
 
 import gzip
 import re

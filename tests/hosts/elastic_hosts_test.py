@@ -146,7 +146,7 @@ def test_one_broken_link_leaves_out_one_process_until_it_is_repaired(tmp_path, c
 
 
 def test_a_kill_and_a_silent_host_with_the_default_limits(tmp_path, cluster):
-    """Prints the times that docs/elastic.md quotes. Each lasts until the end of an epoch, so it includes up to 23 steps."""
+    """Prints the times that docs/results.md quotes. Each lasts until the end of an epoch, so it includes up to 23 steps."""
     options = (*SHARDS, "--model", 128)
     with ClusterRun(cluster, tmp_path, *options, "--stragglers", "1ms") as run:
         def recover_from(name, fail, *victims):
