@@ -18,11 +18,11 @@ ROOT = Path(__file__).resolve().parents[2]
 # Sphinx reports an error for a page of docs/ that is missing here.
 NAVIGATION = {
     "Getting started": ["Overview <self>", "docs/install"],
-    "PyTorch": ["docs/pytorch", "docs/pytorch-backend", "docs/frameworks"],
+    "PyTorch": ["docs/pytorch", "docs/pytorch-reference", "docs/pytorch-backend", "docs/frameworks"],
     "C++ and C": ["docs/api", "Calling tutti from C <docs/c-api>", "docs/algorithms", "docs/guarantees"],
-    "Training": ["docs/training", "docs/methods", "docs/papers", "docs/layouts", "docs/elastic"],
+    "Training": ["docs/training", "docs/training-reference", "docs/methods", "docs/papers", "docs/layouts", "docs/elastic"],
     "Deployment": ["docs/clusters", "docs/gpus", "SECURITY"],
-    "Performance": ["docs/results", "docs/benchmarking", "docs/report", "docs/tracing", "docs/prediction"],
+    "Performance": ["docs/results", "docs/benchmarking", "docs/benchmarking-reference", "docs/report", "docs/tracing", "docs/prediction"],
     "API reference": ["reference/cpp/index", "reference/c/index", "reference/python"],
     "Project": ["Architecture <ARCHITECTURE>", "Contributing <CONTRIBUTING>", "Changelog <CHANGELOG>"],
 }

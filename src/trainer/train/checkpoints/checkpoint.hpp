@@ -9,7 +9,7 @@
 #include "tutti/state.hpp"
 
 /// A checkpoint is the State of a run. If its results do not depend on time, a run that continues from it
-/// gives the same bits as one without interruption. docs/training.md lists the entries.
+/// gives the same bits as one without interruption. docs/training-reference.md lists the entries.
 namespace tutti::train {
 
 /// Orders the checkpoints in a folder by age. File times cannot: clocks differ between hosts, and a
