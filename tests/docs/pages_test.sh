@@ -14,6 +14,7 @@
 #                      The sed script shortens a measurement that would take many minutes, by fewer seeds or steps.
 #   ```text COMMAND    the output of the command: must be equal. With --update it is written into the page instead
 #   ```cpp FILE        a file (also cmake and others): must be equal if the project has it; otherwise it is written for later blocks
+#   ```cpp part FILE   consecutive lines of a file of the project, apart from their indentation
 #   ```diff FILE       a change that FILE has: it must contain each line of the block, except the removed ones
 #   ```text            a sample, which is not compared
 # Complete commands in a sentence or a table, such as `build/tutti info`, are run as well.
@@ -99,6 +100,8 @@ compare() {
   diff <(echo "$3") <(echo "$4") | head -n 20
 }
 
+unindent() { sed 's/^ *//'; }
+
 # test_blocks PAGE: handles the code blocks in order. Also writes the page, with the outputs that were found, to .updated.
 test_blocks() {
   local page=$1 line language='' argument='' text='' place='' number=0 found needs shorten
@@ -130,6 +133,9 @@ test_blocks() {
         while IFS= read -r line; do
           grep -qxF -- "$line" "$source/$argument" || complain "$place: $argument lacks the line '$line'"
         done < <(sed -n 's/^[ +]//p' <<<"$text") ;;
+      *:part\ ?*)
+        outputs=$((outputs + 1))
+        [[ $(unindent <"$source/${argument#part }") == *"$(unindent <<<"$text")"* ]] || complain "$place: ${argument#part } lacks these lines" ;;
       *:?*)
         if [ -e "$source/$argument" ]; then
           compare "$place" "$argument" "$text" "$(cat "$source/$argument")"
