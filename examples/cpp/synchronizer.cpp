@@ -1,5 +1,5 @@
 // Fits a vector to noisy samples around 1 by any synchronization method, for example:
-//   mpirun -n 4 fit local:period=16:fragments=2:delay=3 int4
+//   mpirun -n 4 synchronizer local:period=16:fragments=2:delay=3 int4
 #include <cstdio>
 #include <random>
 #include <tutti/tutti.hpp>

@@ -1,0 +1,59 @@
+// Trains with local SGD and momentum, and saves every 100 steps. The same command continues the run:
+//   mpirun -n 4 checkpoint FOLDER 400
+#include <algorithm>
+#include <cmath>
+#include <cstdint>
+#include <cstdio>
+#include <filesystem>
+#include <string>
+#include <tutti/tutti.hpp>
+#include <vector>
+
+int main(int argc, char* argv[]) {
+  tutti::Session session(&argc, &argv);
+  if (argc != 3) return std::puts("usage: checkpoint FOLDER STEPS"), 2;
+  const tutti::Rank rank = session.world().rank();
+  const std::string file = std::string(argv[1]) + "/rank-" + std::to_string(rank) + ".safetensors";
+  const std::uint64_t steps = std::stoul(argv[2]);
+  std::filesystem::create_directories(argv[1]);
+
+  std::vector<float> w(1000);
+  std::vector<float> velocity(w.size());
+  tutti::Synchronizer sync(
+      session.world(),
+      {{.name = "w", .values = w},
+       {.name = "velocity", .values = velocity, .role = tutti::Synchronizer::Role::momentum}},
+      {.method = "local:period=8+int4"});
+
+  const auto train_until = [&](std::uint64_t until) {
+    while (const auto request = sync.next(until)) {
+      const std::span<float> g = sync.gradient(0);
+      const float sample = 1 + std::sin(static_cast<float>(request->batch) + static_cast<float>(rank));
+      for (std::size_t i = 0; i < w.size(); ++i) {
+        if (request->wants_gradient) {
+          g[i] = w[i] - sample;
+        } else {
+          velocity[i] = 0.9F * velocity[i] + g[i];
+          w[i] -= 0.01F * request->rate_factor * velocity[i];
+        }
+      }
+    }
+  };
+
+  if (std::filesystem::exists(file)) {
+    const tutti::State saved = tutti::State::load(file);
+    std::ranges::copy(saved.array<float>("w"), w.begin());
+    std::ranges::copy(saved.array<float>("velocity"), velocity.begin());
+    sync.restore(saved.part("sync/"));
+  }
+  while (sync.step() < steps) {
+    train_until(std::min(sync.step() + 100, steps));  // loops over sync.next(until)
+    tutti::State state;
+    state.add("sync/", sync.save());
+    state.set_array("w", w);
+    state.set_array("velocity", velocity);
+    state.save(file);
+  }
+  sync.finish();
+  if (rank == 0) std::printf("w[0] = %.9g\n", static_cast<double>(w[0]));
+}
