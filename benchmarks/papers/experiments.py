@@ -59,7 +59,6 @@ def task(options, ranks=4, link="none", pace="none"):
 def runs(make, *methods, suffix=""):
     return {method + suffix: make(method) for method in methods}
 
-
 # ---- A user's own model: PyTorch, AdamW and synchronize()
 
 text = task("convergence.py --steps 300", pace="15")
@@ -83,7 +82,6 @@ STREAMING = "local:fragments=4:delay=2"
 def references(make):
     return {"bsp": make("bsp"), "one rank alone": make("alone")}
 
-
 # ---- The built-in models of `tutti train`
 
 FASHION = "--data fashion-mnist --model 256,256"
@@ -103,7 +101,6 @@ LAYOUTS = {name: f"--layout {name}" for name in ("data", "tensor", "auto")}
 def built_in_references(make, steps):
     """One rank alone takes the same steps, with its quarter of each batch."""
     return {"bsp": make("none"), "one rank alone": make(f"--global-batch-size 16 --steps {steps} --eval-interval 0", ranks="1", link="none")}
-
 
 # ---- Other programs
 
@@ -218,7 +215,7 @@ EXPERIMENTS = [
         "survey", "A Survey and Empirical Evaluation of Parallel Deep Learning Frameworks", "Nichols, Singh, Lin and Bhatele, 2021", "2111.04949",
         claim="Ways to train in parallel differ widely in cost and in statistical efficiency, so both must be compared.",
         use="`benchmarks/compare` and `benchmarks/convergence.py`", own_model="all of these methods",
-        differences="We compare tutti's methods, not frameworks. [Methods](methods.md#bytes-and-memory) has their memory.",
+        differences="We compare tutti's methods, not frameworks. [Choosing a method](choosing.md#bytes-and-memory) has their memory.",
         task=f"{TEXT} {SKEWED}", axis="sent_bytes", references=references(text), runs=runs(text, *METHODS),
         more=runs(skewed, *METHODS, "bsp:payload=parameters", "local:second-moment=1", "local:second-moment=4", STREAMING,
                   f"{STREAMING}:second-moment=1", f"{STREAMING}+int4", f"{STREAMING}:second-moment=4+int4", suffix=BY_LABEL),
