@@ -9,7 +9,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 project = "tutti"
 release = ".".join(re.findall(r"#define TUTTI_VERSION_[A-Z]+ (\d+)", (ROOT / "include/tutti/version.hpp").read_text()))
-extensions = ["myst_parser", "breathe", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "autoapi.extension"]
+extensions = ["myst_parser", "breathe", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "autoapi.extension", "sphinx_copybutton"]
 
 myst_heading_anchors = 6  # the same anchors as on GitHub
 smartquotes_action = "D"  # quotes stay straight, since they often enclose string literals
@@ -29,6 +29,8 @@ autoapi_generate_api_docs = False
 suppress_warnings = ["autoapi.python_import_resolution"]
 autodoc_member_order = "bysource"
 default_role = "py:obj"
+
+copybutton_prompt_text = "+"  # of a diff, only the new lines are copied
 
 html_theme = "furo"
 html_title = f"tutti {release}"

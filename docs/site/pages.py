@@ -18,11 +18,12 @@ ROOT = Path(__file__).resolve().parents[2]
 # Sphinx reports an error for a page of docs/ that is missing here.
 NAVIGATION = {
     "Getting started": ["Overview <self>", "docs/install"],
-    "PyTorch": ["docs/pytorch", "docs/pytorch-reference", "docs/pytorch-backend", "docs/frameworks"],
-    "C++ and C": ["docs/api", "Calling tutti from C <docs/c-api>", "docs/algorithms", "docs/guarantees"],
-    "Training": ["docs/training", "docs/training-reference", "docs/methods", "docs/papers", "docs/layouts", "docs/elastic"],
-    "Deployment": ["docs/clusters", "docs/gpus", "SECURITY"],
-    "Performance": ["docs/results", "docs/benchmarking", "docs/benchmarking-reference", "docs/report", "docs/tracing", "docs/prediction"],
+    "Guides": ["docs/pytorch", "docs/cpp", "docs/training", "docs/benchmarking"],
+    "Advice and results": ["docs/choosing", "docs/troubleshooting", "docs/results", "docs/papers"],
+    "Running jobs": ["docs/clusters", "docs/elastic", "docs/report", "docs/frameworks"],
+    "Reference": ["docs/methods", "docs/pytorch-reference", "docs/pytorch-backend", "docs/api", "docs/c-api", "docs/training-reference",
+                  "docs/layouts", "docs/benchmarking-reference", "docs/tracing", "docs/prediction", "docs/gpus", "docs/algorithms",
+                  "docs/guarantees", "SECURITY"],
     "API reference": ["reference/cpp/index", "reference/c/index", "reference/python"],
     "Project": ["Architecture <ARCHITECTURE>", "Contributing <CONTRIBUTING>", "Changelog <CHANGELOG>"],
 }

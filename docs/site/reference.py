@@ -61,7 +61,7 @@ def cpp_files():
         yield f"doxygen/{name}.hpp", f"namespace tutti {{\n{grouped(f'cpp_{name}', body)}}}\n"
         yield f"reference/cpp/{name}.md", page(f"{name}.hpp", f"tutti/{name}.hpp", as_markdown(comment, "cpp"), f"cpp_{name}")
     overview = as_markdown(first_comment((INCLUDE / "tutti/tutti.hpp").read_text()), "cpp")
-    yield "reference/cpp/index.md", ("# C++ reference\nAll names are in the namespace `tutti`. For a guide, see [](../../docs/api.md).\n\n"
+    yield "reference/cpp/index.md", ("# C++ reference\nAll names are in the namespace `tutti`. For a guide, see [](../../docs/cpp.md).\n\n"
                                      f"`#include <tutti/tutti.hpp>`\n\n{overview}{toctree(names, ':maxdepth: 1')}")
 
 

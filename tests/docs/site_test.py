@@ -89,3 +89,10 @@ def test_pages_fit_a_phone_and_show_their_images(site, tmp_path):
                          broken: [...page.images].filter(image => !image.naturalWidth).length})""",
                     [f"{site.as_uri()}/{page}.html" for page in pages], tmp_path, width=360)
     assert dict(zip(pages, seen)) == {page: {"overflow": 0, "broken": 0} for page in pages}
+
+
+def test_the_first_example_is_whole_and_can_be_copied(site, tmp_path):
+    seen = evaluate("""({hidden: page.querySelector('pre').scrollWidth - page.querySelector('pre').clientWidth,
+                         copies: !!page.querySelector('pre + .copybtn')})""",
+                    [f"{site.as_uri()}/{page}.html" for page in ("index", "docs/pytorch")], tmp_path)
+    assert seen == [{"hidden": 0, "copies": True}] * 2
