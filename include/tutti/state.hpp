@@ -22,7 +22,7 @@
 ///     state.add("sync/", sync.save());
 ///     state.borrow_array("weights", std::span<const float>(weights));
 ///     state.save("rank-0.safetensors");
-///     …
+///     // in the next job:
 ///     const tutti::State found = tutti::State::load("rank-0.safetensors");
 ///     std::ranges::copy(found.array<float>("weights"), weights.begin());
 ///     sync.restore(found.part("sync/"));
