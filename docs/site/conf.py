@@ -2,6 +2,7 @@
 import re
 from pathlib import Path
 
+from autoapi._mapper import Mapper
 from sphinx.domains.c import CDomain
 from sphinx.domains.cpp import CPPDomain
 
@@ -52,12 +53,18 @@ def without_parameters(domain):
     return Filtered
 
 
+def in_order(find_files):
+    """AutoAPI cuts a cycle of imports where it enters it. Unless that is __init__.py, the package loses one of its exports."""
+    return staticmethod(lambda *arguments, **options: sorted(find_files(*arguments, **options)))
+
+
 def link_guides(_app, _kind, _name, _object, _options, lines):
     """Turns docs/NAME.md in a Python docstring into a link."""
     lines[:] = [re.sub(r"\b(docs/[\w-]+)\.md", r":doc:`\g<0> </\1>`", line) for line in lines]
 
 
 def setup(app):
+    Mapper.find_files = in_order(Mapper.find_files)
     app.connect("autodoc-process-docstring", link_guides)
     for domain in (CDomain, CPPDomain):
         app.add_domain(without_parameters(domain), override=True)
