@@ -19,7 +19,7 @@ toc_object_entries_show_parents = "hide"
 
 breathe_default_project = "tutti"
 breathe_domain_by_extension = {"h": "c", "hpp": "cpp"}
-breathe_default_members = ("members", "undoc-members")
+breathe_default_members = ("members", "protected-members", "undoc-members")
 breathe_show_include = False
 breathe_show_enumvalue_initializer = True
 

@@ -23,7 +23,7 @@ def site():
 
 def letters(text):
     """What is left of a comment however it is formatted."""
-    return re.sub(r"[^A-Za-z0-9]", "", text)
+    return re.sub(r"\]\(https:[^)]*\)|[^A-Za-z0-9]", "", text)
 
 
 def text_of(pages):
