@@ -324,7 +324,7 @@ class PlanningStepper final : public Stepper {
     const bool is_in_bsp = run_.statistics.plan.starts_with("bsp");
     if (!is_plausible(job)) {
       const std::string plan = methods::plan_for(job, policy_);
-      if (!is_in_bsp || !is_only_uneven(job, plan)) return plan;
+      if (!is_in_bsp || !is_only_uneven(job, plan) || has_slower_hardware(job)) return plan;
     } else if (is_in_bsp && overhead > noise * policy_.overhead_of_bsp()) {
       // Ranks lose time that neither link nor medians explain, as when they are slow at random.
       job.may_use_bsp = false;
@@ -352,6 +352,15 @@ class PlanningStepper final : public Stepper {
   bool is_only_uneven(methods::Job job, std::string_view plan) const {
     job.step_seconds = {std::ranges::max(job.step_seconds)};
     return !plan.starts_with("bsp") && methods::plan_for(job, policy_).starts_with("bsp");
+  }
+
+  /// Whether a rank has been far slower since the run began. That is no passing spell, and with long steps,
+  /// waiting for more reviews would cost minutes.
+  bool has_slower_hardware(const methods::Job& job) const {
+    constexpr std::uint64_t last_step_of_first_review = 20;
+    constexpr double min_gap = 0.1;  // seconds; more than scheduling on a busy host explains
+    const auto [fastest, slowest] = std::ranges::minmax(job.step_seconds);
+    return run_.step <= last_step_of_first_review && slowest > std::max(2 * fastest, fastest + min_gap);
   }
 
   /// Counts a doubt about bsp that the link does not explain. There is no way back, so it must last for

@@ -204,6 +204,18 @@ TEST_CASE("auto lets a slow rank go at its own pace, unless that is turned off")
   CHECK(waiting.updates == std::vector<std::uint64_t>(3, 60));
 }
 
+TEST_CASE("auto leaves bsp at its first review if a rank has been far slower from the start") {
+  const auto [fast, slow, leaves] =
+      GENERATE(table<double, double, bool>({{0.2, 0.6, true}, {0.2, 0.35, false}, {0.002, 0.02, false}}));
+  CAPTURE(fast, slow);
+  const Outcome outcome = simulate({.options = {.method = "auto"},
+                                    .steps = 24,
+                                    .step_seconds = [usual = fast, longest = slow](Rank rank, std::uint64_t) {
+                                      return rank == 2 ? longest : usual;
+                                    }});
+  CHECK(outcome.plans[16].starts_with("local") == leaves);
+}
+
 TEST_CASE("a slow start or a short slow spell costs a rank neither its pace nor bsp") {
   const std::string method = GENERATE("auto", "local:period=4:fragments=4:delay=1:pace=auto");
   const auto [first, last] = GENERATE(std::pair<std::uint64_t, std::uint64_t>(0, 2),
