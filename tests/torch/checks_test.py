@@ -304,6 +304,7 @@ def test_options_that_cannot_act_and_settings_that_tutti_overrides():
         schedulers = torch.optim.lr_scheduler
         for text, optimizer, arguments in (
                 ("momentum= .* would do nothing", torch.optim.SGD(model.parameters()), {"method": "local:momentum=average"}),
+                ("centered=True", torch.optim.RMSprop(model.parameters(), centered=True), {"method": "local:second-moment=4"}),
                 ("journal= would stay empty", adam(model), {"journal": "unused"}),
                 ("belongs to another optimizer", adam(model), {"scheduler": schedulers.StepLR(adam(model), 1)}),
                 ("follows a metric", plateau := adam(model), {"scheduler": schedulers.ReduceLROnPlateau(plateau)})):
@@ -329,6 +330,18 @@ def test_options_that_cannot_act_and_settings_that_tutti_overrides():
             for _ in range(2):
                 model(torch.ones(8)).backward()
     run_ranks(1, body)
+
+
+def test_second_moments_of_a_parameter_that_only_some_ranks_train_get_a_warning():
+    def body(rank):
+        model = nn.ParameterList([torch.ones(4), torch.ones(4)])
+        with pytest.warns(UserWarning, match="other ranks train 1, but it has had no gradient here") if rank == 0 else no_warning():
+            with synchronize(model, optimizer := adam(model), "local:period=2:second-moment=1"):
+                for _ in range(4):
+                    optimizer.zero_grad()
+                    sum(each.square().sum() for each in list(model)[:rank + 1]).backward()
+                    optimizer.step()
+    run_ranks(2, body)
 
 
 def test_values_that_no_rank_changes_stay_or_the_codec_says_so():

@@ -16,6 +16,8 @@ namespace {
 
 /// Moments are squares, so this allows gradients that are 100 times those of the median rank.
 constexpr double max_ratio_of_moments = 1e4;
+/// Up to this ratio of optimizer steps, the ranks' bias corrections count as equal.
+constexpr double max_ratio_of_updates = 1.1;
 
 /// Returns a rank whose norm is not finite, or far above the median of those that are not zero.
 std::optional<Rank> find_outlier(const std::vector<double>& norms) {
@@ -40,7 +42,7 @@ MomentExchange::MomentExchange(const Run& run, std::size_t fragments, bool is_de
       fragments_(fragments),
       is_delayed_(is_delayed),
       mean_(workspace_, run.second_moments.size() / fragments + 1),
-      norms_(static_cast<std::size_t>(run.world.size())) {
+      senders_(static_cast<std::size_t>(run.world.size())) {
   base::require(!run.second_moments.entries().empty(),
                 "local: second-moment= needs an optimizer with second moments, such as Adam; leave the "
                 "option out, or in C++ and C pass those tensors with Role::second_moment");
@@ -56,11 +58,11 @@ void MomentExchange::start(std::size_t fragment, Array<float>& scratch) {
   if (mean_.empty()) return;
   const std::span<float> own = scratch.resize(range_.size());
   run_.second_moments.read(range_.first, own, workspace_);
-  own_norm_ = workspace_.norm(own);
+  own_ = {.norm = workspace_.norm(own), .updates = run_.updates};
   scale_ = (1 + base::Random(run_.step).unit()) / 2;
-  workspace_.scale(own, static_cast<float>(scale_));
+  workspace_.scale(own, static_cast<float>(*scale_));
   workspace_.convert({mean_.span().data(), DType::bf16}, {own.data()}, own.size());
-  works_.push_back(run_.world.allgather_async(own_norm_, norms_, {.name = "sizes of second moments"}));
+  works_.push_back(run_.world.allgather_async(own_, senders_, {.name = "sizes of second moments"}));
   works_.push_back(run_.world.allreduce_async(mean_.span(), Op::average,
                                               run_.sum_of("second moments", workspace_, is_delayed_)));
 }
@@ -68,10 +70,19 @@ void MomentExchange::start(std::size_t fragment, Array<float>& scratch) {
 void MomentExchange::wait() {
   if (works_.empty()) return;
   run_.wait_for(works_, workspace_);
-  const auto contributors = std::ranges::count_if(norms_, [](double norm) { return norm != 0; });
-  scale_ *= static_cast<double>(contributors) / run_.world.size();
-  const std::optional<Rank> outlier = find_outlier(norms_);
-  if (contributors == 0 || outlier) discard();
+  std::vector<double> norms;
+  std::vector<double> updates;  // of the ranks that contribute
+  for (const Sender& sender : senders_) {
+    norms.push_back(sender.norm);
+    if (sender.norm != 0) updates.push_back(static_cast<double>(sender.updates));
+  }
+  const std::optional<Rank> outlier = find_outlier(norms);
+  if (updates.empty() || outlier)
+    discard();
+  else if (std::ranges::max(updates) > max_ratio_of_updates * std::ranges::min(updates) || own_.norm == 0)
+    scale_.reset();
+  else
+    *scale_ *= static_cast<double>(updates.size()) / run_.world.size();
 
   if (run_.world.rank() != 0) return;
   const base::Log& log = collectives::log_of(run_.world);
@@ -81,7 +92,7 @@ void MomentExchange::wait() {
              "each rank keeps its own as long as that lasts. Check the data of that rank, or clip gradients",
              run_.step, collectives::state_of(run_.world).detector().transport().describe(*outlier),
              max_ratio_of_moments);
-  has_seen_moments_ |= contributors > 0;
+  has_seen_moments_ |= !updates.empty();
   if (!has_seen_moments_ && range_.last == run_.second_moments.size())
     log.once(base::Level::warning,
              "second-moment= has no effect, since all second moments are zero; the optimizer may have none, "
@@ -91,8 +102,12 @@ void MomentExchange::wait() {
 void MomentExchange::merge(Array<float>& scratch) {
   if (mean_.empty()) return;
   const std::span<float> mean = scratch.resize(range_.size());
+  if (!scale_) run_.second_moments.read(range_.first, mean, workspace_);
+  const double own_norm = scale_ ? 0 : workspace_.norm(mean);
   workspace_.convert({mean.data()}, {mean_.span().data(), DType::bf16}, mean.size());
-  workspace_.divide(mean, scale_);
+  const double divisor = scale_ ? *scale_ : workspace_.norm(mean) / own_norm;
+  if (!std::isnormal(static_cast<float>(divisor))) return discard();  // own moments are zero, or not finite
+  workspace_.divide(mean, divisor);
   const auto replace = [&](std::size_t first, std::span<float> own) {
     workspace_.apply({.formula = workspace::Formula::maximum,
                       .count = own.size(),
@@ -107,14 +122,14 @@ void MomentExchange::merge(Array<float>& scratch) {
 void MomentExchange::save(State& own, std::string_view name) const {
   if (mean_.empty()) return;
   own.set_array(std::string(name), workspace_.download(mean_.span()));
-  own.set_real(name_of_scale(name), scale_);
+  if (scale_) own.set_real(name_of_scale(name), *scale_);
 }
 
 void MomentExchange::restore(const State& state, std::string_view name, std::size_t fragment) {
   if (!state.contains(name)) return;
   select(fragment);
   load_array(state, name, mean_.span(), workspace_);
-  scale_ = state.real(name_of_scale(name));
+  scale_ = state.find_real(name_of_scale(name));
 }
 
 }  // namespace tutti::synchronizer

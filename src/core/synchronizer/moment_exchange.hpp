@@ -1,6 +1,8 @@
 #pragma once
 
 #include <cstddef>
+#include <cstdint>
+#include <optional>
 #include <span>
 #include <string_view>
 #include <vector>
@@ -26,9 +28,13 @@ namespace tutti::synchronizer {
 /// So all ranks multiply their moments by a pseudorandom factor of the step, and divide the mean by it. The
 /// rounding errors of successive exchanges are then independent, as with stochastic rounding.
 ///
+/// Adam's bias correction divides a moment by 1 - β₂ᵗ, where t counts the rank's own steps. A slow rank or a
+/// newcomer would divide the mean by far too little, and hardly move. So if these counts differ, each rank
+/// scales the mean to the norm of its own moments, which fits its correction whatever β₂ is.
+///
 /// Ranks also gather the norms of their parts. Ranks whose moments are zero, because they have had no data
-/// or were reset, do not count in the mean. If a norm is not finite or far above the others, all discard
-/// the mean, since a huge moment would stall every replica.
+/// or were reset, neither count in the mean nor take it. If a norm is not finite or far above the others, all
+/// discard the mean, since a huge moment would stall every replica.
 class MomentExchange : private base::NonCopyable {
  public:
   /// `is_delayed` says that steps are taken between start() and merge(). Throws InvalidArgument if the
@@ -50,6 +56,11 @@ class MomentExchange : private base::NonCopyable {
   void restore(const State& state, std::string_view name, std::size_t fragment);
 
  private:
+  struct Sender {
+    double norm = 0;
+    std::uint64_t updates = 0;  ///< optimizer steps so far
+  };
+
   void select(std::size_t fragment);
 
   const Run& run_;
@@ -58,9 +69,10 @@ class MomentExchange : private base::NonCopyable {
   bool is_delayed_;
   base::Range range_;     ///< of the part in flight, within Run::second_moments
   Array<bfloat16> mean_;  ///< empty if there is nothing to merge
-  double scale_ = 1;      ///< `mean_` is the true mean times this
-  double own_norm_ = 0;
-  std::vector<double> norms_;
+  /// `mean_` is the true mean times this. Empty if each rank keeps its own norm.
+  std::optional<double> scale_;
+  Sender own_;
+  std::vector<Sender> senders_;
   bool has_seen_moments_ = false;  ///< whether any rank has reported a nonzero norm
   std::vector<Work> works_;        ///< destroyed first, since they use the other members
 };

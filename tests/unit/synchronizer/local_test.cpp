@@ -666,13 +666,41 @@ TEST_CASE("second moments follow the gradients although a step changes them by l
   CHECK(std::abs(mean / expected - 1) < 0.03F);
 }
 
+TEST_CASE("the mean of second moments fits the bias correction of each rank") {
+  constexpr float beta = 0.999F;
+  const auto [method, batches_of_rank_0] = GENERATE(table<std::string, int>(
+      {{"local:period=8:second-moment=1:pace=0.125,1,1", 400}, {"local:period=8:second-moment=1", 10}}));
+  CAPTURE(method);
+  // Rank 0 has gradients only for element 0, and the others only for element 1.
+  const auto corrected = on_ranks(3, [&, setting = method, limit = batches_of_rank_0](Communicator& world) {
+    WithMoments program(world, setting, 2);
+    std::ranges::fill(program.moments, 0.0F);
+    float correction = 0;
+    for (int batches = 0; (world.rank() > 0 || batches < limit) && program.sync.next(400); ++batches) {
+      program.sync.next(400);
+      for (float& moment : program.moments) moment *= beta;
+      program.moments[world.rank() == 0 ? 0 : 1] += 1 - beta;
+      correction = beta * correction + 1 - beta;
+    }
+    while (program.sync.next_without_data(400)) {
+    }
+    return Values{program.moments[0] / correction, program.moments[1] / correction};
+  });
+  for (const Values& moments : corrected) {
+    CHECK(moments[0] > 0);
+    CHECK(moments[1] > moments[0]);
+    CHECK(std::hypot(moments[0], moments[1]) < 1.05F);
+  }
+  CHECK(corrected[1][1] > 0.85F);
+}
+
 TEST_CASE("ranks without second moments do not dilute the mean") {
   const auto moments = on_ranks(4, [&](Communicator& world) {
     WithMoments program(world, "local:period=2:second-moment=1");
     if (world.rank() >= 2) std::ranges::fill(program.moments, 0.0F);
     return program.after(2);
   });
-  CHECK(moments == std::vector(4, Values(8, 2)));
+  CHECK(moments == std::vector{Values(8, 2), Values(8, 2), Values(8, 0), Values(8, 0)});
 }
 
 TEST_CASE("the second moments of a dropped replica do not count") {

@@ -5,6 +5,7 @@ Those that read weights would make the host wait for a GPU, so they run only in 
 import collections
 import functools
 import os
+import re
 import sys
 import warnings
 import weakref
@@ -87,6 +88,9 @@ class Checks:
         for optimizer in self._replica.optimizers:
             if traits.changes_momentum and not any(optimizers.state_keys(optimizer)):
                 self._refuse_momentum(optimizer)
+            if optimizer.param_groups[0].get("centered") and re.search("second-moment=0*[1-9]", run.method):
+                raise ValueError(f"synchronize: with centered=True, {type(optimizer).__name__} would subtract this rank's squared mean gradient from "
+                                 "the second moment of all ranks, which can give NaN; leave out centered= or second-moment=")
             if traits.averages_parameters:
                 self._require_lasting_exchanges(optimizer)
         for optimizer in self._replica.optimizers:

@@ -90,6 +90,7 @@ class Replica:
                        if not each.requires_grad and name not in parallelism.ignored and each.dtype in FLOATS}
         self.tensors, self._sources = [], []
         self._is_written = {}  # by the number of each tensor that has sharers, since the last all_gather()
+        self._second_moments = {}  # by the number of each such tensor, the name of its parameter; for one warning
         self._first_fingerprints = {}
         self._sampled = [], []  # the addresses of the parameters, and views of them
         for name, parameter in self.trained.items():
@@ -104,6 +105,8 @@ class Replica:
         for name, parameter in self.trained.items():
             optimizer = self.optimizer_of[parameter]
             for key, role in zip(optimizers.state_keys(optimizer), (engine.Role.momentum, engine.Role.second_moment)):
+                if key and role == engine.Role.second_moment:
+                    self._second_moments[len(self._sources)] = name
                 if key:
                     self._add(f"{key} of {name}", role, parameter, functools.partial(self._state_of, optimizer, parameter, key))
 
@@ -157,6 +160,11 @@ class Replica:
         if values is None:
             if not writes:
                 view.zero_()
+            elif tensor in self._second_moments and any(each.state for each in self.optimizers) and view.any():
+                warnings.warn(f"synchronize: other ranks train {self._second_moments[tensor]}, but it has had no gradient here. Averaging second "
+                              "moments then shrinks theirs, and enlarges their steps; give it a gradient of zeros, or leave second-moment= out",
+                              stacklevel=1)
+                self._second_moments.clear()
             return
         if sharers:
             self._is_written[tensor] |= writes
