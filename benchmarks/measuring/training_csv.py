@@ -10,22 +10,36 @@ Run = namedtuple("Run", Row._fields[:6])
 DIVERGED = "diverged"  # in the column of the accuracy
 
 
+def parsed_row(line):
+    """Raises ValueError if a column is missing, or a number is none."""
+    values = line.split(";")
+    if len(values) != len(Row._fields):
+        raise ValueError(f"{len(values)} columns where {len(Row._fields)} are expected")
+    for name, value in zip(Row._fields, values):
+        if name not in (*Run._fields, "chosen") and value not in ("", DIVERGED):
+            float(value)
+    return Row(*values)
+
+
 def read_csv(path):
     try:
-        header, *lines = path.read_text().splitlines() or [""]
+        header, *lines = path.read_text(errors="replace").splitlines() or [""]
     except OSError as error:
         raise Failure(f"cannot read '{path}': {error.strerror}") from None
     if header != HEADER:
         raise Failure(f"'{path}' has other columns; expected {HEADER}")
+    rows = []
     for number, line in enumerate(lines, 2):
-        if line.count(";") != HEADER.count(";"):
-            raise Failure(f"'{path}' is damaged: line {number}: {line.count(';') + 1} columns where {len(Row._fields)} are expected")
-    return [Row(*line.split(";")) for line in lines]
+        try:
+            rows.append(parsed_row(line))
+        except ValueError as error:
+            raise Failure(f"'{path}' is damaged: line {number}: {error}; delete all lines of that run to measure it again") from None
+    return rows
 
 
 def finished_runs(path):
     """Returns the runs that a file has. It is created if it is missing or empty."""
-    if not path.exists() or not path.read_text():
+    if not path.exists() or path.stat().st_size == 0:
         path.write_text(HEADER + "\n")
     return {Run(*row[:6]) for row in read_csv(path)}
 

@@ -1,5 +1,7 @@
 """Tests scripts/reproduce. The experiments themselves take long; the long test of docs/papers.md runs them all."""
 
+import fcntl
+import os
 import re
 import shutil
 from pathlib import Path
@@ -57,6 +59,22 @@ def test_only_missing_runs_are_made_and_a_failed_one_is_reported(results):
     assert "Plot: reproduced/spark.svg" in run(REPRODUCE, "spark")
     *old, new = results.read_text().splitlines(keepends=True)
     assert old == kept and ";--layout tensor:grid=2x2;1;4;128;" in new
+
+
+@pytest.mark.parametrize("words, name", [(["NARX"], "narx"), (["backup"], "backup-workers"), ("Revisiting Distributed Synchronous SGD".split(), "backup-workers"),
+                                         (["Parallel Training Considered Harmful?: Comparing"], "narx")])
+def test_a_paper_is_found_as_people_write_it(results, words, name):
+    assert re.findall("^Plot: (.*)", run(REPRODUCE, *words), re.MULTILINE) == [f"reproduced/{name}.svg"]
+
+
+def test_results_that_are_damaged_or_in_use_are_refused(results):
+    intact = results.read_bytes()
+    for damage in (b"x\n", b"\xff\n", b";1\n"):
+        results.write_bytes(intact.rstrip() + damage)
+        assert f"is damaged: line {len(intact.splitlines())}" in run(REPRODUCE, "narx", status=1)
+    fcntl.flock(folder := os.open(results.parent, os.O_RDONLY), fcntl.LOCK_EX)
+    assert "another scripts/reproduce is using" in run(REPRODUCE, "narx", status=1)
+    os.close(folder)
 
 
 def test_bad_input_is_refused_before_anything_runs():
