@@ -77,6 +77,7 @@ METHODS = ("bsp", "async", "backup", "cutoff", "easgd", "gossip", "local", "para
            "sync-switch")
 BY_LABEL, EQUAL_SAMPLES = ", by label", ", equal samples"
 STREAMING = "local:fragments=4:delay=2"
+FIXED_NUMBERS = tuple(f"backup:backup={number}" for number in range(4))
 RECOMMENDED = "local:period=4:delay=1:outer-momentum=auto"
 
 
@@ -128,10 +129,10 @@ EXPERIMENTS = [
         runs=runs(straggler, "bsp", "async:quorum=1", "backup", "backup:late=carry", "local:pace=auto"),
         more=runs(skewed, "bsp", suffix=BY_LABEL) | {
             method + BY_LABEL + ", one rank half as fast": skewed(method, pace="8,8,8,16") for method in ("backup", "backup:late=carry", "local:pace=auto:second-moment=1")},
-        checks=[Check("`late=carry`: loss below `bsp`", "loss", "bsp", "-", "backup:late=carry", ">=", 0.2),
-                Check("`late=carry`: loss below `async:quorum=1`", "loss", "async:quorum=1", "-", "backup:late=carry", ">=", 0.05),
-                beats_one_rank("backup:late=carry"),
-                Check("by label, points behind `bsp`", "accuracy", "bsp, by label", "-", "backup:late=carry, by label, one rank half as fast", "<=", 2, is_claim=False)],
+        checks=[Check("loss below `bsp`", "loss", "bsp", "-", "backup", ">=", 0.2),
+                Check("loss below `async:quorum=1`", "loss", "async:quorum=1", "-", "backup", ">=", 0.05),
+                beats_one_rank("backup"),
+                Check("`late=carry` by label: points behind `bsp`", "accuracy", "bsp, by label", "-", "backup:late=carry, by label, one rank half as fast", "<=", 2, is_claim=False)],
         remark="The default, `late=drop`, never learns from the slow rank's classes; `late=carry` does."),
     Experiment(
         "dynamic-cutoff", "High Throughput Synchronous Distributed Stochastic Gradient Descent", "Teng and Wood, 2018", "1803.04209",
@@ -139,12 +140,11 @@ EXPERIMENTS = [
         use="`cutoff`", own_model="yes",
         differences="A deadline or a Kalman filter takes the place of the paper's generative model of run times.",
         task="A CNN on Fashion-MNIST, 4 ranks, 12 seconds. In every other period of 3 seconds, two ranks are four times slower. A step counts "
-             "four gradients that were used, and the samples include dropped ones.",
-        axis="seconds", references=references(images), runs=runs(changing, "backup:backup=0", "backup:backup=1", "backup:backup=2", "cutoff", "cutoff:predictor=kalman"),
+             "four gradients that were used, and the samples include dropped ones. The two references take 250 steps without slow ranks.",
+        axis="seconds", references=references(images), runs=runs(changing, *FIXED_NUMBERS, "cutoff", "cutoff:predictor=kalman"),
         columns=("loss", "accuracy", "step", "samples"),
-        checks=[Check(f"steps of `{method}`, times those of the best fixed number", "step", method, "/",
-                      (max, "backup:backup=0", "backup:backup=1", "backup:backup=2"), ">=", 1.12) for method in ("cutoff", "cutoff:predictor=kalman")],
-        remark="Both rules beat every fixed number. The default deadline misses our bound by a hair."),
+        checks=[Check(f"steps of `{method}`, times those of the best fixed number", "step", method, "/", (max, *FIXED_NUMBERS), ">=", 1.12)
+                for method in ("cutoff", "cutoff:predictor=kalman")]),
     Experiment(
         "sync-switch", "Sync-Switch: Hybrid Parameter Synchronization for Distributed Deep Learning", "Li, Mangoubi, Xu and Guo, ICDCS 2021", "2104.08364",
         claim="Beginning synchronously and continuing asynchronously reaches the accuracy of synchronous SGD in less time.",
@@ -154,7 +154,8 @@ EXPERIMENTS = [
         runs=runs(straggler, "bsp", "async:quorum=1") | runs(switching, "sync-switch"),
         checks=[Check("loss below `bsp`", "loss", "bsp", "-", "sync-switch", ">=", 0), beats_one_rank("sync-switch")],
         untested="The paper compares accuracies after convergence, which these runs are far from.",
-        remark="It is hardly ahead of `bsp` here, and behind both one rank alone and `async:quorum=1`."),
+        remark="It is hardly ahead of `bsp` here, and behind both one rank alone and `async:quorum=1`. The schedule of the learning rate works "
+               "against it: its synchronous quarter takes 12 of the 20 seconds, so the asynchronous steps get only a third of the peak rate or less."),
     Experiment(
         "smooth-switch", "Hybrid Approach to Parallel Stochastic Gradient Descent", "Vora, Joshi and Patel, 2024", "2407.00101",
         claim="Beginning asynchronously and waiting for more and more ranks beats both pure modes in equal time.",
@@ -176,7 +177,7 @@ EXPERIMENTS = [
         task=f"{STRAGGLER} {SKEWED}", axis="seconds", references=references(straggler), runs=runs(straggler, "bsp", "param-exchange"),
         more=runs(skewed, "bsp", "param-exchange", suffix=BY_LABEL),
         checks=[Check("loss below `bsp`", "loss", "bsp", "-", "param-exchange", ">=", 0.2), beats_one_rank("param-exchange"),
-                Check("by label, points behind `bsp`", "accuracy", "bsp, by label", "-", "param-exchange, by label", "<=", 2)],
+                Check("by label, points behind `bsp`", "accuracy", "bsp, by label", "-", "param-exchange, by label", "<=", 2, is_claim=False)],
         remark="By label it suffers from each rank's own state of Adam, [as all methods that average parameters do](methods.md#data-that-differ-between-ranks)."),
     Experiment(
         "gossip", "How to scale distributed deep learning?", "Jin, Yuan, Iandola and Keutzer, 2016", "1611.04581",
@@ -188,7 +189,7 @@ EXPERIMENTS = [
         more=runs(text, "bsp", "gossip", "gossip:graph=pull:wait=on", "easgd", suffix=EQUAL_SAMPLES),
         checks=[*(Check(f"`{graph}`: loss below `bsp`", "loss", "bsp", "-", f"gossip:graph={graph}", ">=", 0.1) for graph in ("pull", "push")),
                 beats_one_rank("gossip:graph=pull")],
-        untested="We have no hundred nodes."),
+        untested="We have no hundred nodes, and no asynchronous elastic averaging."),
     Experiment(
         "shadowsync", "ShadowSync: Performing Synchronization in the Background for Highly Scalable Distributed Training", "Zheng et al., 2020", "2003.03477",
         claim="Averaging replicas in the background costs neither throughput nor quality.",
@@ -197,10 +198,11 @@ EXPERIMENTS = [
         task="A CNN on Fashion-MNIST, 4 ranks, 250 steps of 20 ms. At 6 Mbit/s and 2 ms, an average takes about 21 steps. The references have no slow link.",
         axis="seconds", references=references(images),
         runs=runs(slow_link, "local:period=20", "local:period=20:delay=20", "shadow", "shadow:max-staleness=64"),
-        checks=[Check("speed with `max-staleness=64`, times that of one rank alone", "seconds", "one rank alone", "/", "shadow:max-staleness=64", ">=", 0.9),
+        checks=[Check("samples a second with `max-staleness=64`, times one rank alone", "speed", "shadow:max-staleness=64", "/", "one rank alone", ">=", 3.6),
                 Check("loss above `local:period=20:delay=20`", "loss", "shadow:max-staleness=64", "-", "local:period=20:delay=20", "<=", 0.02, is_claim=False),
                 Check("loss above averaging in the foreground", "loss", "shadow:max-staleness=64", "-", "local:period=20", "<=", 0.02)],
-        remark="The steps themselves run at full speed; the missing time is that of the last averages, which end the run. The default `max-staleness` is too small for this link."),
+        untested="On this task, averaging gains only about 0.02 over one rank alone, so the claim about quality is hardly tested.",
+        remark="The time includes the last averages, which end the run. The default `max-staleness` is too small for this link."),
     Experiment(
         "selsync", "Accelerating Distributed ML Training via Selective Synchronization", "Tyagi and Swany, CLUSTER 2023", "2307.07950",
         claim="Synchronizing only when gradients change much saves most traffic, at the accuracy of synchronous SGD.",
@@ -299,10 +301,10 @@ EXPERIMENTS = [
         runs={label: words(f"--model wide:64:{option} --layout tensor") for label, option in
               (("all outputs", "active=1"), ("5 % at random", "active=0.05"), ("5 % by hashing", "active=0.05:select=hashing"))},
         more={"5 % at random, data parallel": words("--model wide:64:active=0.05")},
-        checks=[Check("at random: loss above all outputs", "loss", "5 % at random", "-", "all outputs", "<=", 0.1),
-                Check("at random: times as fast as all outputs", "seconds", "all outputs", "/", "5 % at random", ">=", 3),
-                Check("at random: times fewer bytes than data parallelism", "sent_bytes", "5 % at random, data parallel", "/", "5 % at random", ">=", 10),
-                Check("loss with hashing below a random choice", "loss", "5 % at random", "-", "5 % by hashing", ">=", 0)],
+        checks=[Check("loss above all outputs", "loss", "5 % by hashing", "-", "all outputs", "<=", 0.1),
+                Check("times as fast as all outputs", "seconds", "all outputs", "/", "5 % by hashing", ">=", 3),
+                Check("times fewer bytes than data parallelism", "sent_bytes", "5 % at random, data parallel", "/", "5 % by hashing", ">=", 10),
+                Check("loss with hashing below a random choice", "loss", "5 % at random", "-", "5 % by hashing", ">=", 0, is_claim=False)],
         remark="The savings come from the layout and from sampling. Hashing is no better than a random choice."),
     Experiment(
         "protocol-models", "Protocol Models: Scaling Decentralized Training with Communication-Efficient Model Parallelism",

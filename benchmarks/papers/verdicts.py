@@ -18,7 +18,7 @@ class Column(NamedTuple):
 
 COLUMNS = {"loss": Column("held-out loss", decimals=3), "accuracy": Column("accuracy, %", 100, 1), "samples": Column("samples", decimals=0),
            "step": Column("steps", decimals=0), "seconds": Column("seconds"), "step_ms": Column("ms a step"), "sent_bytes": Column("MB sent by a rank", 1e-6),
-           "peak_MB": Column("peak memory, MB")}
+           "peak_MB": Column("peak memory, MB"), "speed": Column("samples a second")}
 OPERATIONS = {"-": operator.sub, "/": lambda left, right: left / right if right else math.inf}
 COMPARISONS = {">=": (operator.ge, "at least"), "<=": (operator.le, "at most")}
 MAX_CURVES = 6  # with more, the chart has only their ends
@@ -28,6 +28,8 @@ def value_of(row, column):
     """A model that has diverged has an infinite loss. Other missing values are NaN."""
     if row.accuracy == DIVERGED:
         return math.inf if column == "loss" else math.nan
+    if column == "speed":
+        return value_of(row, "samples") / value_of(row, "seconds")
     return float(getattr(row, column) or "nan") * COLUMNS[column].unit
 
 

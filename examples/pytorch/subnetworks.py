@@ -14,7 +14,7 @@ def create_block():
     return nn.Sequential(nn.LayerNorm(32), nn.Linear(32, 128), nn.GELU(), nn.Linear(128, 32))
 
 
-def loss_of(seed, block_weight=1):
+def loss_of(ends, blocks, seed, block_weight=1):
     x = torch.randn(64, 4, generator=torch.Generator().manual_seed(seed))
     hidden = ends[0](x)
     for number in sorted(blocks):
@@ -32,18 +32,20 @@ parts = [(ends, None), *((block, owners[number]) for number, block in blocks.ite
 optimizers = [torch.optim.AdamW(module.parameters(), lr=0.003) for module, _ in parts]
 syncs = [tutti_torch.synchronize(module, optimizer, across=group) for (module, group), optimizer in zip(parts, optimizers)]
 for step in range(200):
-    loss_of(1 + step * ranks + rank).backward()
+    loss_of(ends, blocks, 1 + step * ranks + rank).backward()
     for optimizer in optimizers:
         optimizer.step()
         optimizer.zero_grad()
 for sync in syncs:
     sync.finish()
 
-# The whole model has one block more than any rank has trained with, so each is weighted down, as after dropout.
-blocks[rank] = create_block()
+# The whole model has one block more than any rank has trained with, so each is weighted down, as after dropout. With only one
+# fixed mask for each rank that is a rough correction, and the whole model can be worse than the subnetworks; so compare them.
 with torch.no_grad():
+    print(f"held-out loss of the subnetwork of rank {rank}: {loss_of(ends, blocks, 0):.4f}")
+    blocks[rank] = create_block()
     for number in range(ranks):
         for parameter in blocks[number].parameters():
             distributed.broadcast(parameter, src=(number + 1) % ranks)
-    print(f"held-out loss of the whole model: {loss_of(0, block_weight=1 - 1 / ranks):.4f}")
+    print(f"held-out loss of the whole model: {loss_of(ends, blocks, 0, block_weight=1 - 1 / ranks):.4f}")
 distributed.destroy_process_group()
