@@ -145,10 +145,10 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.f
             self._ip(host, ["link set lo up", f"address add 10.94.{k}.{host}/24 dev net{k}", f"link set net{k} up", *neighbors])
 
     def add_long_link(self, round_trip, loss=0.0, rate=0, mtu=1500):
-        """Connects hosts 1 and 2 by the interfaces far1 and far2, with the addresses 10.94.9.I. `rate` is in bit/s."""
+        """Connects each host I to the others by the interface farI, with the address 10.94.9.I. Each may send `rate` bit/s."""
         program = Path(__file__).with_name("delay_line.py")
-        self.start("switch", sys.executable, program, round_trip / 2, loss).wait_for("ready")
-        for host in (1, 2):
+        self.start("switch", sys.executable, program, self.count, round_trip / 2, loss).wait_for("ready")
+        for host in self.numbers:
             self._ip("switch", [f"link set far{host} netns {self.namespace(host)}"])
             self._ip(host, [f"address add 10.94.9.{host}/24 dev far{host}", f"link set far{host} mtu {mtu} txqueuelen 10000 up"])
             if rate:
