@@ -19,12 +19,10 @@ LocalSGD). The table has the median and the range of these times, and the ratio 
 import argparse
 import collections
 import contextlib
-import ctypes
 import functools
 import gc
 import itertools
 import math
-import multiprocessing
 import os
 import random
 import signal
@@ -44,9 +42,9 @@ from torchft.local_sgd import LocalSGD
 
 import tutti_torch
 
+from measuring.forks import EndedEarly, Fork
 from measuring.hosts import Hosts, wait_until
 
-PROCESSES = multiprocessing.get_context("fork")  # PyTorch is imported once, not in each process
 RANKS, SERVER_HOST, SERVER = 3, 4, "10.94.0.4"
 PERIODS = {"bsp": 1, "local": 8}  # steps from one exchange to the next
 CONTENDERS = ["torchft-tuned", "torchft", "tutti-folder", "tutti-etcd", "tutti-fixed"]
@@ -54,10 +52,6 @@ MEASURES = ["kill", "newcomer", "step"]
 # Seconds after which a recovery is no longer waited for. A survivor can hang in Gloo until torchft's timeout, which is 60 s by default.
 MAX_RECOVERY = 8
 TORCHFT_ASSERTION = "assert fut._fut"  # in torchft/ddp.py; it fails when the wait for an allreduce has raised an error
-
-
-class EndedEarly(Exception):
-    """A process exited unexpectedly. The message is its log."""
 
 
 class Exchange(NamedTuple):
@@ -135,35 +129,6 @@ def train_fixed(store, model, optimizer, method, host):
         take_step(model, optimizer)
         if step % PERIODS[method] == 0:
             yield step, RANKS
-
-
-class Fork:
-    """Calls body(pipe) in a fork of this process on a host, which saves the import of PyTorch. Waits for its first message."""
-
-    def __init__(self, hosts, host, body):
-        def run():
-            os.dup2(os.open(self.log, os.O_WRONLY | os.O_CREAT), sys.stderr.fileno())
-            libc = ctypes.CDLL(None, use_errno=True)
-            for kind in ("net", "uts", "mnt"):
-                with open(f"/proc/{resident.pid}/ns/{kind}") as namespace:
-                    if libc.setns(namespace.fileno(), 0) != 0:
-                        raise OSError(ctypes.get_errno(), f"cannot enter {namespace.name}")
-            body(other_end)
-
-        resident = hosts.start(host, "sh", "-c", "echo ready; exec sleep infinity")  # its namespaces are those of the host
-        resident.wait_for("ready")
-        self.log = hosts.folder / f"fork-{resident.pid}.log"
-        self.pipe, other_end = PROCESSES.Pipe()
-        self.process = PROCESSES.Process(target=run)
-        self.process.start()
-        other_end.close()
-        self.receive()
-
-    def receive(self):
-        try:
-            return self.pipe.recv()
-        except EOFError:
-            raise EndedEarly(self.log.read_text()) from None
 
 
 class Worker(Fork):
