@@ -77,6 +77,9 @@ class Text:
         if len(text) < 1000:
             raise Failure(f"'{name}' has {len(text)} characters; expected at least 1000")
         self.create = functools.partial(Transformer, int(text.max()) + 1, options.width, options.layers)
+        self.split(text)
+
+    def split(self, text):
         cut = len(text) * 9 // 10
         self.text, held_out = text[:cut], text[cut:].unfold(0, CONTEXT + 1, max(CONTEXT, (len(text) - cut) // 512))[:512]
         self.test = held_out[:, :-1], held_out[:, 1:].flatten()

@@ -1,0 +1,153 @@
+"""Trains a language model on three simulated sites with tutti's "auto", DDP, post-local SGD and torchft, and compares their time to a loss.
+
+    python three_sites.py --text shakespeare.txt
+
+The round trip between sites is 50 ms. The third site is three times slower, and the second one is killed and restarted. A step computes a
+real gradient, and then sleeps until its pace has passed, so ranks need not have a core each. It needs root, and `scripts/setup --frameworks`.
+
+All settings run with the first seed, and the best one of each contender with the others. A setting is `tutti`, `ddp`, `post-local` or
+`torchft` with options; see sites/contenders.py. With `balanced`, the slow site takes a third of the batch, so nobody waits for it.
+
+The clock starts with the processes. The columns are medians over the seeds, and all but `computing` are measured at the first site:
+
+    MB sent    what has left the site until the target, with headers
+    computing  the share of all ranks' time that is the pace of their steps
+    pause      the longest time from one step to the next, from the kill until the site has been back for as long as it was away
+    gradient   the mean time of forward and backward. Except with DDP, whose allreduce it includes, it exceeds the pace only on a busy machine
+"""
+import dataclasses
+import json
+import math
+import shutil
+import signal
+from argparse import ArgumentTypeError, Namespace
+from pathlib import Path
+
+import torch
+from convergence import Text
+from measuring.command_line import Failure, Parser, Stopped, list_of, positive, run_script
+from measuring.hosts import is_available
+from measuring.progress import Progress
+from measuring.results import group_by
+from sites import report
+from sites.contenders import parse_setting
+from sites.run import SITES, SLOWDOWN, Run, Scenario, Tokens
+
+CHARACTERS = "characters"
+SETTINGS = [
+    "tutti",
+    "torchft:period=16:delay=4:outer-lr=0.7:outer-momentum=0.9:balanced",
+    "torchft:period=8:delay=3:outer-lr=0.7:outer-momentum=0.8:balanced",
+    "post-local:period=16:balanced",
+    "post-local:period=8:balanced",
+    "ddp",
+    "ddp:fp16:balanced",
+]
+
+
+def positive_number(text):
+    if not 0 < float(text) < math.inf:
+        raise ArgumentTypeError(f"'{text}' is not a positive number")
+    return float(text)
+
+
+def site_sizes(text):
+    if len(text.split("/")) != len(SITES):
+        raise ArgumentTypeError(f"'{text}' is not the sizes of three sites, such as 4/3/1")
+    return [positive(size) for size in text.split("/")]
+
+
+def read_options():
+    parser = Parser(__doc__, usage="python three_sites.py --text FILE [OPTIONS] [SETTING...]", epilog="default settings:\n  " + "\n  ".join(SETTINGS))
+
+    def add(name, kind, default, text):
+        parser.add_argument(name, type=kind, default=default, help=f"{text} [{default}]")
+
+    parser.add_argument("--text", type=Path, required=True, help="a file, which may be gzipped; its last tenth is held out")
+    add("--model", str, CHARACTERS, "the name of a pretrained model of Hugging Face, or a new transformer of 0.8 million parameters")
+    add("--ranks", site_sizes, "4/3/1", "of the sites")
+    add("--mbit", positive, 50, "the Mbit/s that each site can send")
+    add("--pace", positive, 200, "the milliseconds of a step at the fast sites")
+    add("--batch", positive, 6, "sequences of 32 tokens for each rank and step")
+    add("--lr", positive_number, 0.001, "of AdamW")
+    add("--kill", positive_number, 20, "the second at which the second site is killed")
+    add("--downtime", positive_number, 15, "the seconds until it is restarted")
+    add("--target", positive_number, 2.1, "the held-out loss at which a run ends")
+    add("--limit", positive_number, 600, "the seconds after which it ends anyway")
+    add("--interval", positive_number, 3, "the least seconds between two snapshots, which are also the checkpoints")
+    add("--held-out", positive, 256, "about this many sequences are evaluated")
+    add("--seeds", list_of(positive), "1 2 3", "the first one chooses the settings")
+    add("--results", Path, "three-sites.jsonl", "has a line for each run; these runs are not repeated. The plot is written beside it")
+    options, settings = parser.parse()
+    options.settings = list(dict.fromkeys(settings or SETTINGS))
+    if any([parse_setting(setting)[1].get("balanced") for setting in options.settings]) and options.batch % SLOWDOWN != 0:
+        parser.error(f"--batch {options.batch}: `balanced` needs a multiple of {SLOWDOWN}")
+    return options
+
+
+def read_results(path, scenario):
+    """The first line of the file is the scenario."""
+    if not path.exists():
+        path.write_text(json.dumps(dataclasses.asdict(scenario)) + "\n")
+    try:
+        saved, *results = map(json.loads, path.read_text().splitlines())
+    except ValueError:
+        raise Failure(f"'{path}' is not a results file of this program") from None
+    for name, value in dataclasses.asdict(scenario).items():
+        if saved.get(name) != value:
+            raise Failure(f"'{path}' was measured with --{name.replace('_', '-')} {saved.get(name)}, not {value}; choose other --results")
+    return results
+
+
+def load_task(options, scenario):
+    is_new = scenario.model == CHARACTERS
+    task = Text(Namespace(data=f"text:{options.text}", width=128, layers=4)) if is_new else Tokens(options.text, scenario.model)
+    # The first step imports much, which each rank would repeat.
+    model = task.create()
+    model(task.batch(1, None)[0]).sum().backward()
+    torch.optim.AdamW(model.parameters())
+    return task
+
+
+def measure_missing(options, scenario, task, runs):
+    """Measures each pair of setting and seed that the file lacks. Returns the results of all pairs."""
+    def saved():
+        return {(result["setting"], result["seed"]): result for result in read_results(options.results, scenario)}
+
+    missing = [run for run in runs if run not in saved()]
+    if missing and not (is_available() and shutil.which("etcd")):
+        raise Failure("simulated sites need root, and the programs that scripts/setup installs")
+    with Progress() as progress:
+        progress.add([setting for setting, _ in missing])
+        for setting, seed in missing:
+            with progress.task(setting, f"{setting}, seed {seed}"):
+                result = {"setting": setting, "seed": seed, **Run(scenario, task, setting, seed).measure()}
+            with open(options.results, "a") as file:
+                print(json.dumps(result, separators=(",", ":")), file=file)
+    return [saved()[run] for run in runs]
+
+
+def stop(*_):
+    raise Stopped("The same command continues with the runs that are missing.")
+
+
+def main():
+    options = read_options()
+    scenario = Scenario(**{field.name: getattr(options, field.name) for field in dataclasses.fields(Scenario)} | {"text": options.text.name})
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, stop)
+    torch.set_num_threads(1)
+    task = load_task(options, scenario)
+    first_seed = options.seeds[0]
+    tried = measure_missing(options, scenario, task, [(setting, first_seed) for setting in options.settings])
+    report.print_table([[result] for result in tried], scenario)
+    best = report.best_settings(tried, scenario.target)
+    results = measure_missing(options, scenario, task, [(setting, seed) for seed in options.seeds for setting in best])
+    groups = group_by(results, report.contender_of).values()
+    if len(options.seeds) > 1:
+        report.print_table(groups, scenario)
+    report.plot(groups, scenario, options.results.with_suffix(".svg"))
+
+
+if __name__ == "__main__":
+    run_script(main)
