@@ -52,19 +52,20 @@ def print_table(groups, scenario):
 
 
 def plot(groups, scenario, path):
-    """Draws the run with the median time of each list of results."""
+    """Draws the run with the median time of each list of results. The legend has the medians."""
     pyplot.rcParams.update({"axes.spines.top": False, "axes.spines.right": False, "svg.fonttype": "none", "svg.hashsalt": "tutti"})
     figure, axes = pyplot.subplots(figsize=(7.5, 3), layout="constrained")
-    shown = ranked([ranked(results, scenario.target)[len(results) // 2] for results in groups], scenario.target)
-    for result in shown:
-        name, (seconds, sent) = contender_of(result), at_target(result, scenario.target)
+    for results in groups:
+        result = ranked(results, scenario.target)[len(results) // 2]
+        name = contender_of(result)
+        seconds, sent = map(median, zip(*(at_target(each, scenario.target) for each in results)))
         outcome = f"{seconds:.0f} s, {sent:.0f} MB" if seconds < math.inf else f"not within {scenario.limit:.0f} s"
         times, losses, _ = zip(*result["curve"])
         axes.plot(times, losses, color=COLORS[name], linewidth=2.4 if name == "tutti" else 1.3, label=f"{CONTENDERS[name].title}: {outcome}")
     axes.axhline(scenario.target, color="gray", linestyle=":", linewidth=1)
     axes.axvspan(scenario.kill, scenario.kill + scenario.downtime, color="tab:red", alpha=0.12, linewidth=0, label="a site is down")
     axes.legend(frameon=False, title=f"To a loss of {scenario.target:g}", alignment="left")
-    height = 0.4 * (shown[0]["curve"][0][1] - scenario.target)  # the first steps would take most of the plot
+    height = 0.4 * (losses[0] - scenario.target)  # the first steps would take most of the plot
     ranks = "{}, {} and {}".format(*scenario.ranks)
     axes.set(title=f"Sites of {ranks} ranks, {scenario.mbit} Mbit/s and 50 ms apart; one is three times slower", xlabel="seconds",
              ylabel="held-out loss", xlim=0, ylim=(scenario.target - height / 10, scenario.target + height))

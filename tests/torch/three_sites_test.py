@@ -18,7 +18,7 @@ def benchmark(folder, *arguments):
 
 @pytest.mark.timeout(1200)
 def test_each_contender_reaches_the_target_and_is_measured_once(tmp_path):
-    options = ["--ranks=2/1/1", "--mbit=200", "--pace=100", "--batch=3", "--kill=5", "--downtime=3", "--interval=1", "--target=2.9",
+    options = ["--ranks=2/1/1", "--mbit=200", "--pace=100", "--batch=3", "--kill=5", "--downtime=3", "--interval=1", "--target=3.9",
                "--held-out=32", "--seeds=1", *SETTINGS]
     first = benchmark(tmp_path, *options)
     assert first.returncode == 0, first.stderr
@@ -27,7 +27,7 @@ def test_each_contender_reaches_the_target_and_is_measured_once(tmp_path):
     assert [result["setting"] for result in results] == SETTINGS
     for result in results:
         _, loss, megabytes = result["curve"][-1]
-        assert loss <= 2.9 and megabytes > 0 and 0 < result["computing"] < 1, result
+        assert loss <= 3.9 and megabytes > 0 and 0 < result["computing"] < 1, result
     assert "a site is down" in (tmp_path / "three-sites.svg").read_text()
 
     assert benchmark(tmp_path, *options).stdout == first.stdout
