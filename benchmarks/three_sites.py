@@ -1,6 +1,9 @@
 """Trains a language model on three simulated sites with tutti's "auto", DDP, post-local SGD and torchft, and compares their time to a loss.
 
     python three_sites.py --text shakespeare.txt
+    python three_sites.py --text shakespeare.txt --model distilbert/distilgpt2 --ranks 1/1/1 --mbit 200 --pace 3000 --batch 3 --lr 0.0001 \\
+        --kill 35 --downtime 10 --target 4.5 --limit 90 --interval 8 --held-out 16 --seeds 1 --results three-sites-distilgpt2.jsonl \\
+        tutti torchft:period=4:delay=1:balanced post-local:period=4:balanced ddp:fp16:balanced
 
 The round trip between sites is 50 ms. The third site is three times slower, and the second one is killed and restarted. A step computes a
 real gradient, and then sleeps until its pace has passed, so ranks need not have a core each. It needs root, and `scripts/setup --frameworks`.
