@@ -17,7 +17,7 @@ int main(int argc, char* argv[]) {
     const std::span<float> g = sync.gradient(0);
     for (std::size_t i = 0; i < w.size(); ++i) {
       if (request->wants_gradient)
-        g[i] = w[i] - sample(random);  // forward and backward
+        g[i] = w[i] - sample(random);  // your forward and backward pass
       else
         w[i] -= 0.1F * request->rate_factor * g[i];  // the optimizer
     }

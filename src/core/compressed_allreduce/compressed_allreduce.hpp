@@ -76,7 +76,7 @@ struct Chunk {
   /// the shares, and of the members within each.
   std::vector<std::vector<ParameterSlice>> slices = {};
 
-  /// Its elements within the bucket.
+  /// The element range of this chunk within the bucket.
   base::Range range() const;
   /// Element offsets of the shares in the bucket, followed by the end offset.
   std::vector<std::size_t> bounds() const;
@@ -100,9 +100,9 @@ void hand_over(Communicator& communicator, const Codec& codec, std::span<Paramet
 
 /// How a compressed allreduce on GPUs uses NCCL.
 enum class UseOfNccl : std::uint8_t {
-  none,       ///< encodings travel as messages, so that starting the call waits for no other rank
-  transport,  ///< NCCL carries the encodings
-  allreduce   ///< NCCL's own allreduce also adds them, if they are plain bf16
+  none,       ///< point-to-point messages instead of NCCL, so that the launch never blocks on a peer
+  transport,  ///< NCCL sends the compressed data, and tutti's kernels reduce it
+  allreduce   ///< ncclAllReduce if the codec is plain bf16; otherwise like `transport`
 };
 
 /// The arguments of start_coded_allreduce(), which reduces one chunk of a bucket.

@@ -563,8 +563,8 @@ void Member::conclude(RollCall& call, Decision next) {
   const Entry* const before = entry_in(decision());
   if (const Entry* const own = entry_in(next)) {
     if (!own->is_newcomer) failed_joins_ = 0;
-    // Another process may have decided before the probes of this one have ended, or after a rank has ended
-    // that this one had still found alive. Rank 0 reports the change, so it probes once more.
+    // The decision may come from another process, so our own probe of a removed rank can be unfinished or
+    // stale. The new rank 0 reports why each rank was removed, so it waits for a fresh result.
     const bool is_first = own == next.ranks.data();
     for (const Entry& rank : decision().ranks) {
       if (next.rank_of(rank.name)) continue;

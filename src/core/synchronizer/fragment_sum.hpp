@@ -108,7 +108,7 @@ class FragmentSum : private base::NonCopyable {
   Codec* codec_;
   std::uint64_t seed_;
   bool is_in_levels_;
-  compressed_allreduce::UseOfNccl nccl_;  ///< see Run::sum_of()
+  compressed_allreduce::UseOfNccl nccl_;  ///< delayed exchanges avoid NCCL by default; see Run::sum_of()
   std::vector<compressed_allreduce::Chunk> chunks_;
   std::vector<base::Range> exact_;  ///< the elements of the fragment that skip the codec
   std::vector<Piece> pieces_;

@@ -24,17 +24,17 @@ namespace tutti::synchronizer {
 /// gradients since start(), which the momentum contains but the mean does not; a first gradient of an
 /// embedding would otherwise be divided by zero.
 ///
-/// With β₂ = 0.999 a moment changes by 0.1 % in a step, which rounding to bf16 would undo in every exchange.
-/// So all ranks multiply their moments by a pseudorandom factor of the step, and divide the mean by it. The
-/// rounding errors of successive exchanges are then independent, as with stochastic rounding.
+/// With β₂ = 0.999, a moment changes by only 0.1 % per step. That is below the resolution of bf16, so plain
+/// rounding would lose the change in every exchange. All ranks therefore scale their moments by the same
+/// pseudorandom factor, seeded with the step, and unscale the mean. The effect is like stochastic rounding.
 ///
-/// Adam's bias correction divides a moment by 1 - β₂ᵗ, where t counts the rank's own steps. A slow rank or a
-/// newcomer would divide the mean by far too little, and hardly move. So if these counts differ, each rank
-/// scales the mean to the norm of its own moments, which fits its correction whatever β₂ is.
+/// Adam's bias correction divides a moment by 1 - β₂ᵗ, where t is the rank's own step count. On a slow rank
+/// or a newcomer, t is small, so the corrected mean would be far too large and the updates far too small. If
+/// the step counts differ, each rank therefore rescales the mean to the norm of its own moments.
 ///
-/// Ranks also gather the norms of their parts. Ranks whose moments are zero, because they have had no data
-/// or were reset, neither count in the mean nor take it. If a norm is not finite or far above the others, all
-/// discard the mean, since a huge moment would stall every replica.
+/// Ranks also allgather the norms of their moments. A rank with all-zero moments (it has had no data, or was
+/// reset) is left out of the mean, and keeps its zeros. If any norm is not finite or is an outlier, every
+/// rank keeps its own moments, because a huge mean would shrink the updates of all replicas to nearly zero.
 class MomentExchange : private base::NonCopyable {
  public:
   /// `is_delayed` says that steps are taken between start() and merge(). Throws InvalidArgument if the
@@ -69,7 +69,7 @@ class MomentExchange : private base::NonCopyable {
   bool is_delayed_;
   base::Range range_;     ///< of the part in flight, within Run::second_moments
   Array<bfloat16> mean_;  ///< empty if there is nothing to merge
-  /// `mean_` is the true mean times this. Empty if each rank keeps its own norm.
+  /// The factor by which `mean_` is scaled. Empty if merge() rescales it to the norm of the local moments.
   std::optional<double> scale_;
   Sender own_;
   std::vector<Sender> senders_;

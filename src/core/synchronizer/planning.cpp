@@ -354,11 +354,11 @@ class PlanningStepper final : public Stepper {
     return !plan.starts_with("bsp") && methods::plan_for(job, policy_).starts_with("bsp");
   }
 
-  /// Whether a rank has been far slower since the run began. That is no passing spell, and with long steps,
-  /// waiting for more reviews would cost minutes.
+  /// Whether a rank has been a straggler since the run began. It is then unlikely to recover, so bsp is left
+  /// at the first review; with long steps, confirming it in five reviews would take minutes.
   bool has_slower_hardware(const methods::Job& job) const {
     constexpr std::uint64_t last_step_of_first_review = 20;
-    constexpr double min_gap = 0.1;  // seconds; more than scheduling on a busy host explains
+    constexpr double min_gap = 0.1;  // seconds; smaller differences may be OS jitter
     const auto [fastest, slowest] = std::ranges::minmax(job.step_seconds);
     return run_.step <= last_step_of_first_review && slowest > std::max(2 * fastest, fastest + min_gap);
   }

@@ -64,7 +64,7 @@ std::string_view Run::algorithm() const {
 
 CallOptions Run::sum_of(std::string_view name, const Workspace& where, bool is_delayed) const {
   CallOptions call{.name = name, .order = options.reducer.order, .stream = where.stream()};
-  // On a GPU, the algorithm chooses between NCCL and messages.
+  // For GPU buffers, the algorithm name selects NCCL or point-to-point messages ("mpi").
   if (call.stream) call.algorithm = is_delayed && algorithm().empty() ? "mpi" : algorithm();
   return call;
 }
@@ -72,7 +72,8 @@ CallOptions Run::sum_of(std::string_view name, const Workspace& where, bool is_d
 void Run::wait_for(std::vector<Work>& works, const Workspace& where) const {
   for (Work& work : works) work.wait();
   works.clear();
-  if (where.stream()) world.wait_all();  // Work::wait() has only made the CUDA stream wait
+  // For GPU buffers, Work::wait() only orders the CUDA stream after the collective, and does not block.
+  if (where.stream()) world.wait_all();
 }
 
 float Run::batch_fraction() const {

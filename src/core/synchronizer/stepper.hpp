@@ -65,7 +65,8 @@ struct Run : private base::NonCopyable {
   CallOptions sum_of(std::string_view name, const Workspace& where = workspace::host(),
                      bool is_delayed = false) const;
 
-  /// Blocks the host until calls on arrays in `where` have completed, and clears `works`.
+  /// Blocks until the collectives in `works` have completed, also on a GPU, and clears the list. `where` is
+  /// the workspace that holds their buffers.
   void wait_for(std::vector<Work>& works, const Workspace& where) const;
 
   /// Adds up an array in workspace() over all ranks, and waits until that has succeeded. Collective.

@@ -90,7 +90,7 @@ class Replica:
                        if not each.requires_grad and name not in parallelism.ignored and each.dtype in FLOATS}
         self.tensors, self._sources = [], []
         self._is_written = {}  # by the number of each tensor that has sharers, since the last all_gather()
-        self._second_moments = {}  # by the number of each such tensor, the name of its parameter; for one warning
+        self._second_moments = {}  # tensor index of a second moment: parameter name; cleared after the first warning
         self._first_fingerprints = {}
         self._sampled = [], []  # the addresses of the parameters, and views of them
         for name, parameter in self.trained.items():
