@@ -641,8 +641,8 @@ bool Member::join(Rank rank) {
     net::Contact& contact = book.contacts.emplace_back(each.contact);
     contact.port = is_on_one_host ? each.group.loopback : each.group.outside;
     if (is_on_one_host) contact.local_host = "127.0.0.1";
-    std::ranges::stable_partition(contact.hosts,
-                                  [&](const std::string& host) { return host == finding.host; });
+    std::stable_partition(contact.hosts.begin(), contact.hosts.end(),
+                          [&](const std::string& host) { return host == finding.host; });
   }
   net::Socket listener = presence_.take_group_port(is_on_one_host);
   if (ranks.size() > 1) book.listener = std::move(listener);

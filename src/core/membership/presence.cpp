@@ -133,8 +133,8 @@ std::vector<net::Address> Presence::all_addresses_of(const Entry& process) const
     addresses.emplace_back(host, process.presence.outside);
   const auto known = targets_.find(process.name);
   if (known != targets_.end())
-    std::ranges::stable_partition(
-        addresses, [&](const net::Address& each) { return each.host == known->second.finding.host; });
+    std::stable_partition(addresses.begin(), addresses.end(),
+                          [&](const net::Address& each) { return each.host == known->second.finding.host; });
   return addresses;
 }
 
