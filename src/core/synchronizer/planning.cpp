@@ -47,26 +47,33 @@ double time_of(const Run& run, int times, const Collective& collective) {
   return median;
 }
 
-/// Sets the latency and the rate of the link, from allreduces that grow until their transfer takes long
-/// enough to be measured, or until they have the size of the model. Collective.
-void measure_link(const Run& run, methods::Job& job) {
+/// The cost of an allreduce; see methods::Job.
+struct Link {
+  double latency = 0;
+  double seconds_per_byte = 0;
+};
+
+/// Times allreduces that grow until their transfer takes long enough to be measured, or until they have the
+/// size of the model. Collective.
+Link measure_link(const Run& run) {
+  Link link;
   constexpr double long_transfer = 0.04;  // seconds; also longer than the burst that traffic shaping allows
   const std::size_t max_count = std::clamp<std::size_t>(run.parameters.size(), 1, std::size_t{4} << 20U);
   std::vector<float> values(1);
   const auto allreduce = [&] { run.world.allreduce(values, Op::sum, run.sum_of("measured allreduce")); };
   const auto per_byte = [&](double seconds, std::size_t element_bytes) {
-    return base::time_for_bytes(seconds, job.latency) / static_cast<double>(values.size() * element_bytes);
+    return base::time_for_bytes(seconds, link.latency) / static_cast<double>(values.size() * element_bytes);
   };
-  job.latency = time_of(run, 3, allreduce);
+  link.latency = time_of(run, 3, allreduce);
   double seconds = 0;
   do {
     values.resize(std::min(max_count, std::max<std::size_t>(2048, values.size() * 4)));
     seconds = time_of(run, 1, allreduce);
-  } while (values.size() < max_count && seconds - job.latency < std::max(long_transfer, 2 * job.latency));
+  } while (values.size() < max_count && seconds - link.latency < std::max(long_transfer, 2 * link.latency));
   // The first call of a size also makes connections and buffers.
   const int times = seconds < long_transfer ? 3 : 1;
   if (seconds < 10 * long_transfer) seconds = time_of(run, times, allreduce);
-  job.seconds_per_byte = per_byte(seconds, sizeof(float));
+  link.seconds_per_byte = per_byte(seconds, sizeof(float));
 
   // A short allreduce may send more than the minimum to save rounds, which a codec never does.
   values.resize(std::min(max_count, 2 * values.size()));
@@ -77,7 +84,8 @@ void measure_link(const Run& run, methods::Job& job) {
     sum.start(values, {}, 0);
     sum.wait();
   });
-  job.seconds_per_byte = std::min(job.seconds_per_byte, per_byte(seconds, sizeof(bfloat16)));
+  link.seconds_per_byte = std::min(link.seconds_per_byte, per_byte(seconds, sizeof(bfloat16)));
+  return link;
 }
 
 /// Watches how long this rank waits, in windows of one period, and says when the plan needs a review.
@@ -131,11 +139,11 @@ class Watch {
 /// and handed to it afterwards. A first step is often slow, which gives a plan that communicates too much;
 /// the first review corrects that.
 ///
-/// **A review** measures steps and link again, which blocks all ranks. So there is one only if a rank votes
-/// for it, in the announcement of an exchange. A rank votes if it has waited too long in three periods, if
-/// the members are new, or, in case the link has become faster, if reviews have taken less than 1 % of the
-/// time. All ranks read a vote after the same step. Rank 0 then decides, and writes a new plan to the
-/// journal.
+/// **A review** gathers the step times and may measure the link again, which blocks all ranks. So there is
+/// one only if a rank votes for it, in the announcement of an exchange. A rank votes if it has waited too
+/// long in three periods, if the members are new, if its first step was misleading, or, in case the link has
+/// become faster, if reviews have taken less than 1 % of the time. All ranks read a vote after the same step.
+/// Rank 0 then decides, and writes a new plan to the journal.
 ///
 /// **A newcomer** that downloads from a rank counts with its link already. So a slow one makes the run leave
 /// bsp, which has no center to download, and choose exchanges that are small enough for it to catch up. It is
@@ -243,13 +251,24 @@ class PlanningStepper final : public Stepper {
     watch_->update();
     // These ranks have not been measured yet, since they have restored their plan.
     if (!reviewed_at_) return run_.timer.step_time() > Seconds(0);
-    if (newcomer_seconds_per_byte() > newcomer_limit()) return true;
+    if (newcomer_seconds_per_byte() > newcomer_limit() || was_first_step_misleading()) return true;
     // Reviews take at most a fifth of the time while ranks wait, and otherwise a hundredth.
     constexpr Seconds min_idle_interval{10};
     const Seconds age = run_.clock.now() - *reviewed_at_;
     if (watch_->exceeds(policy_.overhead)) return age > 4 * review_time_;
     return age > std::max(100 * review_time_, min_idle_interval) && run_.statistics.plan != "bsp";
   }
+
+  /// Whether this rank's steps take a very different time than the first plan has assumed. With bsp the
+  /// answer is no: leaving it cannot be undone, so that decision waits for more steps.
+  bool was_first_step_misleading() const {
+    constexpr std::uint64_t min_steps = 4;
+    if (!first_step_seconds_ || is_in_bsp() || run_.timer.steps() < min_steps) return false;
+    const double ratio = run_.timer.step_time().count() / *first_step_seconds_;
+    return std::max(ratio, 1 / ratio) > noise * noise;
+  }
+
+  bool is_in_bsp() const { return run_.statistics.plan.starts_with("bsp"); }
 
   double newcomer_seconds_per_byte() const {
     return run_.uploads != nullptr ? newcomer_reserve * run_.uploads->seconds_per_byte() : 0;
@@ -263,21 +282,14 @@ class PlanningStepper final : public Stepper {
     run_.votes_for_review = run_.is_review_due = false;
     methods::Job job = measure_steps(has_data);
     if (job.step_seconds.empty()) return;
-    const Seconds begin = run_.clock.now();
-    measure_link(run_, job);
-    if (run_.is_elastic) {
-      double newcomers = newcomer_seconds_per_byte();
-      run_.world.allreduce(newcomers, Op::max, {.name = "links of newcomers"});
-      job.seconds_per_byte = std::max(job.seconds_per_byte, newcomers);
-      job.may_be_sparse = newcomers == 0;
-    }
+    first_step_seconds_ = stepper_ ? std::nullopt : std::optional(job.step_seconds.front());
+    add_link(job);
     seconds_per_byte_ = job.seconds_per_byte;
     double overhead = !has_data ? std::numeric_limits<double>::infinity() : watch_ ? watch_->overhead() : 0;
     run_.world.allreduce(overhead, Op::min, {.name = "overhead"});
     const std::string plan =
         collectives::broadcast_string(run_.world, run_.world.rank() == 0 ? decide(job, overhead) : "");
     reviewed_at_ = run_.clock.now();
-    review_time_ = *reviewed_at_ - begin;
     reviewed_step_ = run_.step;
     if (plan.empty() || plan == run_.statistics.plan) {
       const double accepted = plan.empty() ? 0 : watch_->overhead();
@@ -318,14 +330,34 @@ class PlanningStepper final : public Stepper {
     return job;
   }
 
+  /// Completes a description of the job with the slowest link of members and newcomers. Collective.
+  ///
+  /// Measuring a slow link takes seconds. So the last measurement is reused if, even with that, the step
+  /// times or a newcomer call for another plan.
+  void add_link(methods::Job& job) {
+    double newcomers = newcomer_seconds_per_byte();
+    if (run_.is_elastic) run_.world.allreduce(newcomers, Op::max, {.name = "links of newcomers"});
+    job.may_be_sparse = newcomers == 0;
+    const auto apply = [&](const Link& link) {
+      job.latency = link.latency;
+      job.seconds_per_byte = std::max(link.seconds_per_byte, newcomers);
+    };
+    if (link_) {
+      apply(*link_);
+      if (collectives::on_any_rank(run_.world, !is_plausible(job))) return;
+    }
+    const Seconds begin = run_.clock.now();
+    apply(link_.emplace(measure_link(run_)));
+    review_time_ = run_.clock.now() - begin;
+  }
+
   /// Returns the plan to follow, or "" if the current one stays for now, and ranks should go on watching.
   /// `overhead` is that of the rank that waits least.
   std::string decide(methods::Job job, double overhead) {
-    const bool is_in_bsp = run_.statistics.plan.starts_with("bsp");
     if (!is_plausible(job)) {
       const std::string plan = methods::plan_for(job, policy_);
-      if (!is_in_bsp || !is_only_uneven(job, plan) || has_slower_hardware(job)) return plan;
-    } else if (is_in_bsp && overhead > noise * policy_.overhead_of_bsp()) {
+      if (!is_in_bsp() || !is_only_uneven(job, plan) || has_slower_hardware(job)) return plan;
+    } else if (is_in_bsp() && overhead > noise * policy_.overhead_of_bsp()) {
       // Ranks lose time that neither link nor medians explain, as when they are slow at random.
       job.may_use_bsp = false;
     } else {
@@ -443,7 +475,9 @@ class PlanningStepper final : public Stepper {
   std::optional<Watch> watch_;
   std::optional<Seconds> reviewed_at_;
   std::uint64_t reviewed_step_ = 0;
-  Seconds review_time_{0};
+  std::optional<double> first_step_seconds_;  ///< on the slowest rank; empty from the second review on
+  std::optional<Link> link_;                  ///< between the members, as last measured
+  Seconds review_time_{0};                    ///< how long that measurement took
   double announced_limit_ = -1;
   double seconds_per_byte_ = 0;  ///< of the last review
   int doubts_ = 0;               ///< on rank 0; see has_lasted()

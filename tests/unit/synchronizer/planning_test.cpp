@@ -216,6 +216,21 @@ TEST_CASE("auto leaves bsp at its first review if a rank has been far slower fro
   CHECK(outcome.plans[16].starts_with("local") == leaves);
 }
 
+TEST_CASE("if the first step hides a slow rank, auto soon corrects its plan without measuring the link") {
+  const Outcome outcome = simulate(
+      {.options = {.method = "auto"},
+       .steps = 24,
+       .step_seconds = [](Rank rank,
+                          std::uint64_t step) { return usual_step * (rank == 2 && step > 0 ? 3 : 1); },
+       .megabits = [](std::uint64_t) { return 4; }});
+  CHECK_THAT(outcome.plans[0], StartsWith("local") && !ContainsSubstring("pace"));
+  CHECK_THAT(outcome.plans[8], ContainsSubstring("pace=auto"));
+  // Step 0 includes a measurement of the link.
+  const double first_review = outcome.times[1] - outcome.times[0];
+  for (std::size_t step = 1; step + 1 < outcome.times.size(); ++step)
+    CHECK(outcome.times[step + 1] - outcome.times[step] < first_review / 2 + 3 * usual_step);
+}
+
 TEST_CASE("a slow start or a short slow spell costs a rank neither its pace nor bsp") {
   const std::string method = GENERATE("auto", "local:period=4:fragments=4:delay=1:pace=auto");
   const auto [first, last] = GENERATE(std::pair<std::uint64_t, std::uint64_t>(0, 2),
