@@ -77,9 +77,9 @@ void MomentExchange::wait() {
     if (sender.norm != 0) updates.push_back(static_cast<double>(sender.updates));
   }
   const std::optional<Rank> outlier = find_outlier(norms);
-  if (updates.empty() || outlier)
+  if (own_.norm == 0 || outlier)
     discard();
-  else if (std::ranges::max(updates) > max_ratio_of_updates * std::ranges::min(updates) || own_.norm == 0)
+  else if (std::ranges::max(updates) > max_ratio_of_updates * std::ranges::min(updates))
     scale_.reset();
   else
     *scale_ *= static_cast<double>(updates.size()) / run_.world.size();
@@ -102,12 +102,21 @@ void MomentExchange::wait() {
 void MomentExchange::merge(Array<float>& scratch) {
   if (mean_.empty()) return;
   const std::span<float> mean = scratch.resize(range_.size());
-  if (!scale_) run_.second_moments.read(range_.first, mean, workspace_);
-  const double own_norm = scale_ ? 0 : workspace_.norm(mean);
-  workspace_.convert({mean.data()}, {mean_.span().data(), DType::bf16}, mean.size());
-  const double divisor = scale_ ? *scale_ : workspace_.norm(mean) / own_norm;
-  if (!std::isnormal(static_cast<float>(divisor))) return discard();  // own moments are zero, or not finite
-  workspace_.divide(mean, divisor);
+  const auto load_mean = [&] {
+    workspace_.convert({mean.data()}, {mean_.span().data(), DType::bf16}, mean.size());
+  };
+  if (scale_) {
+    load_mean();
+    workspace_.divide(mean, *scale_);
+  } else {
+    run_.second_moments.read(range_.first, mean, workspace_);
+    const double own_norm = workspace_.norm(mean);
+    load_mean();
+    const double ratio = workspace_.norm(mean) / own_norm;
+    // The local moments may have been reset, or have become infinite, during a delay.
+    if (!std::isnormal(static_cast<float>(ratio))) return discard();
+    workspace_.divide(mean, ratio);
+  }
   const auto replace = [&](std::size_t first, std::span<float> own) {
     workspace_.apply({.formula = workspace::Formula::maximum,
                       .count = own.size(),
