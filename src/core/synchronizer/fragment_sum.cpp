@@ -284,7 +284,7 @@ void FragmentSum::share_unsent(const std::vector<bool>& has_contributed) {
     if (has_contributed[static_cast<std::size_t>(own)])
       workspace_.add(sent.subspan(range.first), unsent, -1 / sharers);
   }
-  if (is_on_gpu()) run_.world.wait_all();
+  await_gpu_collectives(run_.world, workspace_);
 }
 
 std::vector<base::Range> FragmentSum::owned_pieces() const {

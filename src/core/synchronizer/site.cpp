@@ -139,7 +139,7 @@ Rank Site::meet(bool has_data, bool finishes) {
 void Site::reduce_gradient(bool has_data, Rank ranks_with_data) {
   if (!has_data) workspace_.zero(payload_.span());
   steps_.allreduce(payload_.span(), Op::sum, driver().run().sum_of("gradients of a site", workspace_));
-  await_gpu();
+  await_gpu_collectives(steps_, workspace_);
   if (options_.reducer.op == Op::average) workspace_.divide(payload().gradients(), ranks_with_data);
   if (is_leader()) copy(driver().payload(), payload());
 }
@@ -147,10 +147,6 @@ void Site::reduce_gradient(bool has_data, Rank ranks_with_data) {
 void Site::copy(const Payload& to, const Payload& from) {
   workspace_.copy(to.gradients(), from.gradients());
   workspace_.copy(to.totals(), from.totals());
-}
-
-void Site::await_gpu() {
-  if (workspace_.stream()) steps_.wait_all();
 }
 
 std::optional<Request> Site::next(std::uint64_t until, bool has_data) {
@@ -211,7 +207,7 @@ void Site::share(const std::optional<Request>& request) {
     return;
   if (is_leader()) copy(payload(), driver().payload());
   steps_.broadcast(payload_.span(), 0, {.name = "gradients of all sites", .stream = workspace_.stream()});
-  await_gpu();
+  await_gpu_collectives(steps_, workspace_);
 }
 
 void Site::share_news() {

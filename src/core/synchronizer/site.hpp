@@ -88,8 +88,6 @@ class Site : private base::NonCopyable {
   void share_news();
   /// Copies gradients and totals between the payloads of the site and of the leader's Driver.
   void copy(const Payload& to, const Payload& from);
-  /// Waits until the collectives of the site have succeeded on the GPU.
-  void await_gpu();
 
   membership::Member& member_;
   const SyncOptions options_;

@@ -54,7 +54,7 @@ void Run::check(const std::function<void()>& body) const {
 
 void Run::add_up(std::span<float> values, std::string_view name, Op op) const {
   world.allreduce(values, op, sum_of(name, workspace()));
-  if (options.reducer.stream) world.wait_all();
+  await_gpu_collectives(world, workspace());
 }
 
 std::string_view Run::algorithm() const {
@@ -72,8 +72,7 @@ CallOptions Run::sum_of(std::string_view name, const Workspace& where, bool is_d
 void Run::wait_for(std::vector<Work>& works, const Workspace& where) const {
   for (Work& work : works) work.wait();
   works.clear();
-  // For GPU buffers, Work::wait() only orders the CUDA stream after the collective, and does not block.
-  if (where.stream()) world.wait_all();
+  await_gpu_collectives(world, where);
 }
 
 float Run::batch_fraction() const {

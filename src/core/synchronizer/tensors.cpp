@@ -40,7 +40,7 @@ void exchange_ranges(Communicator& world, const Tensors& tensors, std::span<cons
   for_each_chunk(ranges, [&](base::Range range) {
     tensors.read(range.first, chunk.resize(range.size()), where);
     collective(chunk.span());
-    if (where.stream()) world.wait_all();
+    await_gpu_collectives(world, where);
     tensors.write(range.first, chunk.span(), where);
   });
 }
@@ -75,6 +75,10 @@ std::unique_ptr<Workspace> gpu_of_program(Communicator& world, std::span<const S
   } catch (const InvalidArgument&) {
     return nullptr;
   }
+}
+
+void await_gpu_collectives(Communicator& world, const Workspace& where) {
+  if (where.stream()) world.wait_all();
 }
 
 Tensors::Tensors(std::span<const Synchronizer::Tensor> all, std::initializer_list<Role> roles,

@@ -22,6 +22,10 @@ using workspace::Workspace;
 std::unique_ptr<Workspace> gpu_of_program(Communicator& world, std::span<const Synchronizer::Tensor> tensors,
                                           const SyncOptions& options);
 
+/// If `where` is a GPU, blocks until all collectives of `world` have completed. For GPU buffers, a blocking
+/// call or Work::wait() only orders the CUDA stream after the collective, and does not block the host.
+void await_gpu_collectives(Communicator& world, const Workspace& where);
+
 /// Some tensors of the program, addressed as one flat array of fp32 values. It hides their types, and whether
 /// they are in host memory, on a GPU or behind SyncOptions::read and write.
 ///
