@@ -187,11 +187,10 @@ void FragmentSum::cut_into_pieces() {
 }
 
 void FragmentSum::start(std::span<float> values, std::span<float> sent, std::uint64_t number) {
+  if (values.empty()) return;  // the fragment is then empty on all ranks
   add_leftovers(values);
   CallOptions options = run_.sum_of("changes", workspace_);
   options.algorithm = nccl_ == UseOfNccl::none ? "mpi" : run_.algorithm();
-  // An empty call always takes the host path, where a GPU algorithm would be invalid.
-  if (values.empty()) options.algorithm = {};
   if (!is_compressed(number)) {
     works_.push_back(run_.world.allreduce_async(values, Op::sum, options));
     return;
