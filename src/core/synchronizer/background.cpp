@@ -65,7 +65,8 @@ class BackgroundStepper final : public Stepper {
       : run_(run),
         policy_(policy),
         graph_(graph_from_step(policy.graph, run.step)),
-        offer_size_(run.parameters.size() + 1) {
+        offer_size_(run.parameters.size() + 1),
+        max_queued_(max_queued_rounds(run)) {
     if (policy.center.arrays() > 0) run.parameters.read(0, policy.center.start(run.parameters.size()));
     if (run.world.size() > 1) run.replicas = Replicas::parameters_differ;
   }
@@ -153,7 +154,7 @@ class BackgroundStepper final : public Stepper {
                           .accepts_stale = true,
                           .graph = graph_,
                           .first = run_.rounds + 1,
-                          .max_queued = max_queued_rounds(run_),
+                          .max_queued = max_queued_,
                           .allows_starvation = false,
                           .order = run_.options.reducer.order};
     if (run_.replay)
@@ -306,6 +307,7 @@ class BackgroundStepper final : public Stepper {
   methods::BackgroundPolicy& policy_;
   const methods::Graph graph_;
   const std::size_t offer_size_;
+  const std::size_t max_queued_;
   std::vector<float> own_payload_;  ///< allocated only if the program asks for it
   std::vector<float> base_;
   std::vector<float> offered_;

@@ -92,6 +92,7 @@ class QuorumStepper final : public Stepper {
       : run_(run),
         policy_(policy),
         ranks_(static_cast<std::uint64_t>(run.world.size())),
+        max_queued_(max_queued_rounds(run)),
         own_payload_(Payload::size_for(run)) {
     run.updates = std::max(run.updates, run.step);
     if (sends_gradients() && run.has_codec_state) compressed_.emplace(run);
@@ -194,7 +195,7 @@ class QuorumStepper final : public Stepper {
     RoundsOptions options{.count = sends_gradients() ? own_payload_.size() : run_.parameters.size(),
                           .accepts_stale = policy_.late == LatePolicy::stale,
                           .first = run_.rounds + 1,
-                          .max_queued = max_queued_rounds(run_),
+                          .max_queued = max_queued_,
                           .allows_starvation = policy_.late == LatePolicy::drop,
                           .order = run_.options.reducer.order};
     options.max_contributions = remaining_contributions();
@@ -317,6 +318,7 @@ class QuorumStepper final : public Stepper {
   Run& run_;
   const methods::QuorumPolicy& policy_;
   const std::uint64_t ranks_;
+  const std::size_t max_queued_;
   std::uint64_t last_step_ = 0;      ///< at which the current rounds end
   std::uint64_t contributions_ = 0;  ///< number applied so far; `ranks_` of them make one step
   std::vector<float> own_payload_;
