@@ -70,7 +70,7 @@ struct Call {
   bool on_device = false;            ///< whether the buffers are in device memory
   std::optional<void*> stream = {};  ///< the CUDA stream on which the buffers are used, if any
   LinkUse link_use = {};             ///< set by the hierarchical backend, for the selection of the algorithm
-  /// If the call reduces only a chunk of its `count` elements, the size of that chunk, for the trace.
+  /// Set if the call reduces only this many of its `count` elements. The ranks still compare `count`.
   std::optional<std::size_t> chunk_count = {};
 
   /// Whether input and output are the same memory on this rank, as tutti/communicator.hpp defines it.

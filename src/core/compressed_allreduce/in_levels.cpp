@@ -22,10 +22,9 @@ std::size_t calls_on_rail(const Codec& codec) {
 }
 
 /// Narrows a call that describes the whole bucket to one chunk.
-Call call_of_chunk(Call call, const Chunk& chunk) {
-  const std::vector<std::size_t> bounds = chunk.bounds();
+Call call_of_chunk(Call call) {
   call.link_use.is_of_large_call = call.count * call.element_bytes() >= collectives::large_call_bytes;
-  call.count = bounds.back() - bounds.front();
+  call.count = call.chunk_count.value_or(call.count);
   return call;
 }
 
@@ -34,8 +33,8 @@ class CodecOnRails final : public collectives::SegmentedTask {
  public:
   CodecOnRails(const CompressedAllreduce& request, CommunicatorState& communicator, const Call& call,
                std::uint32_t sequence)
-      : SegmentedTask(communicator.hierarchy(), call_of_chunk(call, *request.chunk), sequence,
-                      request.chunk->bounds(), calls_on_rail(*request.codec)),
+      : SegmentedTask(communicator.hierarchy(), call_of_chunk(call), sequence, request.chunk->bounds(),
+                      calls_on_rail(*request.codec)),
         request_(request),
         communicator_(communicator),
         phases_(communicator.traced_group(), sequence) {}
