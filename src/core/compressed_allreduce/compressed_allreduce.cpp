@@ -3,7 +3,6 @@
 #include <algorithm>
 #include <utility>
 
-#include "base/error.hpp"
 #include "compressed_allreduce/codec_call.hpp"
 #include "compressed_allreduce/device.hpp"
 #include "simd/simd.hpp"

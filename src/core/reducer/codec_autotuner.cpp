@@ -4,7 +4,6 @@
 #include <array>
 #include <utility>
 
-#include "base/error.hpp"
 #include "base/json.hpp"
 #include "base/named_options.hpp"
 #include "reducer/buckets.hpp"

@@ -5,7 +5,6 @@
 #include <string_view>
 
 #include "base/clock.hpp"
-#include "base/error.hpp"
 #include "base/random.hpp"
 #include "reducer/buckets.hpp"
 

@@ -10,7 +10,6 @@
 
 #include "base/bits.hpp"
 #include "base/error.hpp"
-#include "base/random.hpp"
 #include "base/state.hpp"
 #include "collectives/communicator/broadcast_state.hpp"
 

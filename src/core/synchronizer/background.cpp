@@ -4,7 +4,6 @@
 #include <utility>
 #include <vector>
 
-#include "base/error.hpp"
 #include "base/finite.hpp"
 #include "simd/simd.hpp"
 #include "synchronizer/diverged_alone.hpp"

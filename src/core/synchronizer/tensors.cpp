@@ -104,16 +104,11 @@ Workspace& Tensors::home() const {
   return gpu_ != nullptr && std::ranges::all_of(entries_, is_there) ? *gpu_ : workspace::host();
 }
 
-std::size_t Tensors::entry_at(std::size_t element) const {
-  const auto found =
-      std::ranges::partition_point(entries_, [&](const Entry& each) { return each.range().last <= element; });
-  return static_cast<std::size_t>(found - entries_.begin());
-}
-
 /// Calls visit(entry, offset in the tensor, count) for each tensor that has elements in the range.
 template <class Visit>
 void Tensors::for_each_part(base::Range range, const Visit& visit) const {
-  auto entry = entries_.begin() + static_cast<std::ptrdiff_t>(entry_at(range.first));
+  auto entry = std::ranges::upper_bound(entries_, range.first, {},
+                                        [](const Entry& each) { return each.range().last; });
   for (; entry != entries_.end() && entry->first < range.last; ++entry) {
     const std::size_t first = std::max(range.first, entry->first);
     const std::size_t last = std::min(range.last, entry->range().last);
@@ -203,7 +198,9 @@ std::vector<std::uint64_t> Tensors::hashes() const {
   std::vector<std::uint64_t> hashes;
   for (const Entry& entry : entries_) {
     std::uint64_t hash = 0;
-    inspect(entry.range(), [&](std::size_t, std::span<float> values) { hash = hash_values(values, hash); });
+    inspect(entry.range(), [&](std::size_t, std::span<float> values) {
+      for (const float value : values) hash = base::mix(hash ^ std::bit_cast<std::uint32_t>(value));
+    });
     hashes.push_back(hash);
   }
   return hashes;
@@ -287,11 +284,6 @@ double distance(const Tensors& tensors, std::size_t first, std::span<const float
     }
   });
   return std::sqrt(sum);
-}
-
-std::uint64_t hash_values(std::span<const float> values, std::uint64_t hash) {
-  for (const float value : values) hash = base::mix(hash ^ std::bit_cast<std::uint32_t>(value));
-  return hash;
 }
 
 }  // namespace tutti::synchronizer

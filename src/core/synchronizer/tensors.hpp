@@ -60,9 +60,6 @@ class Tensors {
 
   base::Range all() const { return {0, size_}; }
 
-  /// Returns the index of the entry that has an element, or the number of entries if none has.
-  std::size_t entry_at(std::size_t element) const;
-
   /// Copies to.size() elements, from element `first` on.
   void read(std::size_t first, std::span<float> to, Workspace& where = workspace::host()) const;
   std::vector<float> read_all() const;
@@ -133,8 +130,5 @@ bool is_finite(const Tensors& tensors);
 /// `scratch`, which only a GPU uses.
 double distance(const Tensors& tensors, std::size_t first, std::span<const float> reference,
                 Array<float>& scratch);
-
-/// Adds the bits of some values to a hash.
-std::uint64_t hash_values(std::span<const float> values, std::uint64_t hash);
 
 }  // namespace tutti::synchronizer

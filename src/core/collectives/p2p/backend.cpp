@@ -4,7 +4,6 @@
 
 #include "collectives/agreement.hpp"
 #include "collectives/backend_context.hpp"
-#include "collectives/tuning_profile.hpp"
 
 namespace tutti::collectives {
 namespace {

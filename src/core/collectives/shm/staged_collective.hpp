@@ -37,12 +37,6 @@ class StagedCollective {
   StagedCollective(const Call& call, Rank rank, Rank ranks, std::size_t buffer_bytes,
                    const SizeThresholds& thresholds);
 
-  /// Whether each rank reduces one slice of an allreduce or reduce. Otherwise each rank reduces everything.
-  bool is_sliced() const { return sliced_; }
-
-  /// Whether stage() copies with memcpy instead of simd::copy().
-  bool uses_memcpy() const { return uses_memcpy_; }
-
   /// The number of chunks. 0 if there are no elements.
   std::uint64_t count() const { return chunk_count_; }
 
@@ -83,7 +77,7 @@ class StagedCollective {
   bool scaled_;
   bool streams_;              ///< whether writes to the output bypass the CPU caches
   bool uses_memcpy_ = false;  ///< see SizeThresholds::memcpy_of_two
-  bool sliced_ = false;
+  bool sliced_ = false;       ///< whether each rank reduces only one slice of an allreduce or reduce
   bool gathers_ = false;
   bool reduces_ = false;
   /// The elements of a chunk. For reduce_scatter and allgather, these are the elements of one rank's block.

@@ -5,7 +5,6 @@
 #include <optional>
 #include <utility>
 
-#include "base/error.hpp"
 #include "collectives/messages.hpp"
 #include "collectives/task_operation.hpp"
 

@@ -19,7 +19,6 @@
 #include "base/file.hpp"
 #include "base/host.hpp"
 #include "base/options.hpp"
-#include "base/spelling.hpp"
 #include "train/output/run_output.hpp"
 
 namespace tutti::train {
