@@ -119,9 +119,10 @@ struct CompressedAllreduce {
   /// If set, it is called when this rank has encoded its own values of a run, possibly on the progress
   /// thread. Not for Aggregation::allreduce, or on a GPU.
   const std::function<void(const ParameterSlice& run)>* after_encoding = nullptr;
-  /// What a GPU does instead, unless this is empty or the chunk is in levels: it subtracts the residual of
-  /// each run from these elements of an array like the bucket, and clears it. The residuals of the chunk must
-  /// be consecutive. Chunks may then share their memory, since one stream encodes them one after the other.
+  /// Replaces `after_encoding` on a GPU. It is an array with the layout of the bucket. After encoding a run,
+  /// the GPU subtracts the run's residual from this array, and clears the residual. It is ignored if it is
+  /// empty or the chunk is in levels. The residuals of a chunk must be contiguous. Chunks may share that
+  /// memory, since one stream encodes them one after the other.
   std::span<float> takes_residuals = {};
 
   bool is_in_levels() const { return !chunk->shares.empty(); }

@@ -18,7 +18,7 @@ namespace {
 /// codistillation itself regularizes. The paper reduces its learning rate at these points.
 ///
 /// Loss and weight decay are the paper's. Different initial values in each group, `lag`, and direction and
-/// scale of D (see model/distance.hpp) are ours. The model of group 0 is tested, and is the result of
+/// scale of D (see model/loss.hpp) are ours. The model of group 0 is tested, and is the result of
 /// training. groups=1 gives exactly the results of bsp.
 std::vector<Phase> make_codistill(Setup& setup) {
   const auto ranks = static_cast<std::uint64_t>(setup.ranks);

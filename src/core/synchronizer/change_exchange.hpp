@@ -138,7 +138,7 @@ class ChangeExchange : private base::NonCopyable {
   Report report(std::size_t fragment, std::span<const float> change);
   /// Replaces q in `sent_` by x - R(c) - q, before the center moves.
   void keep_unsent(base::Range range);
-  /// Sets the replica to the new center plus that.
+  /// Sets the replica to the new center plus the remainder that keep_unsent() has left in `sent_`.
   void move_replica(base::Range range);
   void restart_replica();
   /// Overwrites a range of the replica with R(c). It uses `sum_` as scratch space.
@@ -160,7 +160,7 @@ class ChangeExchange : private base::NonCopyable {
   std::vector<Rounding> roundings_;  ///< they cover all parameters, in order
   std::unique_ptr<Codec> codec_;
   Array<float> sum_;  ///< of the fragment in flight; scratch space between exchanges
-  /// Its q, as far as the merge needs it. Empty if that is all of x - R(c).
+  /// What this rank has sent of that fragment (q). It is empty if q is still x - R(c) at the merge.
   Array<float> sent_;
   Array<float> residuals_;  ///< see FragmentSum
   Report own_report_;

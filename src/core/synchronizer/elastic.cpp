@@ -63,8 +63,8 @@ bool Elastic::survives(const Body& body) {
     body();
     return true;
   } catch (const DivergedAlone&) {
-    member_.leave_for_good(
-        "its replica has diverged");  // the others go on at once, whatever this program does next
+    // The other ranks then continue at once, whatever this program does with the error.
+    member_.leave_for_good("its replica has diverged");
     throw;
   } catch (const Error& error) {
     // A full disk or a lack of descriptors ends only the process that has it.

@@ -49,6 +49,7 @@ void LockstepStepper::vote() {
 }
 
 Request LockstepStepper::local_update(bool blocks) {
+  // Check the op first, since payload() may allocate a buffer that the program never uses.
   if (run_.options.reducer.op == Op::sum) Payload(run_, payload()).scale_for_own_step();
   return {.blocks = blocks, .step = run_.step, .update = ++run_.updates};
 }

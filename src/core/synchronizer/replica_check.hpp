@@ -113,8 +113,9 @@ class ReplicaCheck {
     float norm = -1;  ///< of this rank's last change; negative if it was never measured
   };
 
-  /// Starts checking a sample of the optimizer's state. The answer of the second function needs a wait.
+  /// Starts checking a sample of the optimizer's second moments for infinite values and NaNs.
   void sample_optimizer();
+  /// Returns whether most of that sample is not finite. On a GPU, synchronize the stream first.
   bool has_frozen_optimizer();
 
   Run& run_;

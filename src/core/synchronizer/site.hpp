@@ -18,7 +18,7 @@ namespace tutti::synchronizer {
 /// Rank 0, the *leader*, has the Elastic that joins the run. To the other members, it is a single process.
 /// Each call that may communicate has three parts:
 /// 1. The ranks agree on the call. The site has data if any of them has, and reduces a gradient that they
-/// have computed.
+///    have computed.
 /// 2. The leader makes the call, and notes which parts of which tensors that has written. The other ranks
 ///    wait without a timeout, since the leader's own waits have limits.
 /// 3. The leader broadcasts the result, the new values, and the gradient if the call has changed it.
@@ -81,10 +81,12 @@ class Site : private base::NonCopyable {
   /// Runs `body`, and ends the site's part in the run if it throws.
   template <class Body>
   void guarded(const Body& body);
-  /// Begins a call, and returns how many ranks have data.
+  /// Agrees on the call with an allreduce within the site, and returns how many of its ranks have data.
   Rank meet(bool has_data, bool finishes);
   void reduce_gradient(bool has_data, Rank ranks_with_data);
+  /// Broadcasts the Outcome of the leader's call, and the reduced gradient if the request needs it.
   void share(const std::optional<Request>& request);
+  /// Broadcasts the tensors and the program state that the leader's call has changed.
   void share_news();
   /// Copies gradients and totals between the payloads of the site and of the leader's Driver.
   void copy(const Payload& to, const Payload& from);

@@ -60,8 +60,9 @@ struct Run : private base::NonCopyable {
 
   /// The options of an allreduce whose result becomes a part of the model, so that its order matters.
   ///
-  /// `is_delayed` says that steps are taken before the result is used. A call through NCCL returns only when
-  /// all ranks have made it, so that a delay would not hide a late rank. The default on GPUs is then "mpi".
+  /// `is_delayed` says that training continues before the result is used. A call through NCCL blocks until
+  /// all ranks have made it, so a late rank would stall the others in spite of the delay. The default on GPUs
+  /// is therefore "mpi", which stands for point-to-point messages.
   CallOptions sum_of(std::string_view name, const Workspace& where = workspace::host(),
                      bool is_delayed = false) const;
 
@@ -72,11 +73,13 @@ struct Run : private base::NonCopyable {
   /// Adds up an array in workspace() over all ranks, and waits until that has succeeded. Collective.
   void add_up(std::span<float> values, std::string_view name, Op op = Op::sum) const;
 
-  /// Runs a check that may fail on some ranks only. A fixed group agrees on the outcome, which is collective.
-  /// A generation spares that round trip: the rank that fails leaves, and the others go on.
+  /// Runs a check that may fail on some ranks only. Without a membership, this is collective, and all ranks
+  /// throw if one does. An elastic run saves that round trip: the rank that fails leaves, and the others
+  /// continue.
   void check(const std::function<void()>& body) const;
 
-  /// The rank under which a saved state has this process's entries. That of an elastic run fits any process.
+  /// The rank under which this process's entries are saved. An elastic run always uses 0, so that any process
+  /// can load the state.
   Rank state_owner() const { return is_elastic ? 0 : world.rank(); }
 
   /// Counts an exchange in the statistics, and records it in the trace. Unless it is `delayed`, it has begun
@@ -102,8 +105,8 @@ struct Run : private base::NonCopyable {
   base::Trace* const trace;  ///< null without one
   Seconds call_began{0};     ///< if calls are timed, when the program last called the Synchronizer
   std::shared_ptr<const Replay> replay;  ///< null unless this run is a replay
-  membership::Uploads* uploads =
-      nullptr;           ///< to newcomers that follow this rank; null outside of a generation
+  /// The streams to newcomers that download the center from this rank; null outside of a generation.
+  membership::Uploads* uploads = nullptr;
   std::uint64_t id = 0;  ///< of an elastic run; 0 if unknown
 
   std::uint64_t step = 0;     ///< completed steps of the run

@@ -131,7 +131,7 @@ struct Col2Im {
   Window window;
 };
 
-/// Computes the largest of each 2 × 2 pixels, as model::make_max_pooling() does.
+/// Computes the largest of each 2 × 2 pixels, as MaxPooling in model/layers.cpp does.
 struct MaxPool {
   const float* x;
   float* y;
