@@ -22,6 +22,10 @@ using workspace::Workspace;
 std::unique_ptr<Workspace> gpu_of_program(Communicator& world, std::span<const Synchronizer::Tensor> tensors,
                                           const SyncOptions& options);
 
+/// If `where` is a GPU, blocks until all collectives of `world` have completed. For GPU buffers, a blocking
+/// call or Work::wait() only orders the CUDA stream after the collective, and does not block the host.
+void await_gpu_collectives(Communicator& world, const Workspace& where);
+
 /// Some tensors of the program, addressed as one flat array of fp32 values. It hides their types, and whether
 /// they are in host memory, on a GPU or behind SyncOptions::read and write.
 ///
@@ -55,9 +59,6 @@ class Tensors {
   std::size_t size() const { return size_; }
 
   base::Range all() const { return {0, size_}; }
-
-  /// Returns the index of the entry that has an element, or the number of entries if none has.
-  std::size_t entry_at(std::size_t element) const;
 
   /// Copies to.size() elements, from element `first` on.
   void read(std::size_t first, std::span<float> to, Workspace& where = workspace::host()) const;
@@ -129,8 +130,5 @@ bool is_finite(const Tensors& tensors);
 /// `scratch`, which only a GPU uses.
 double distance(const Tensors& tensors, std::size_t first, std::span<const float> reference,
                 Array<float>& scratch);
-
-/// Adds the bits of some values to a hash.
-std::uint64_t hash_values(std::span<const float> values, std::uint64_t hash);
 
 }  // namespace tutti::synchronizer
