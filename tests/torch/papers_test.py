@@ -17,14 +17,14 @@ import tutti_torch
 needs_fashion_mnist = pytest.mark.skipif(not Path("/usr/share/datasets/fashion-mnist").exists(), reason="run scripts/setup --data")
 
 
-def test_the_example_of_subnetworks_ends_with_one_model_that_has_learned():
+def test_the_example_of_subnetworks_ends_with_one_model_that_is_as_good_as_its_parts():
     def body(_):
         distributed.init_process_group = lambda _: None  # run_ranks has called it
         with contextlib.redirect_stdout(io.StringIO()) as output:
             runpy.run_path(str(ROOT / "examples/pytorch/subnetworks.py"))
-        return float(output.getvalue().split()[-1])
-    losses = run_ranks(4, body)
-    assert len(set(losses)) == 1 and losses[0] < 0.1
+        return [float(line.split()[-1]) for line in output.getvalue().splitlines()]
+    parts, whole = zip(*run_ranks(4, body))
+    assert len(set(whole)) == 1 and whole[0] <= sum(parts) / len(parts) < 0.1
 
 
 def converge(folder, *arguments):
