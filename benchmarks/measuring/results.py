@@ -21,6 +21,10 @@ def format_range(values, decimals):
     return f"{format_median(values, decimals)} ({min(values):.{decimals}f}..{max(values):.{decimals}f})" if values else "-"
 
 
+def markdown_table(headings, lines):
+    return "\n".join([f"| {' | '.join(headings)} |", "|---" * len(headings) + "|", *(f"| {' | '.join(map(str, cells))} |" for cells in lines)])
+
+
 def group_by(items, key):
     """Returns the items for each key, in the order in which the keys first occur."""
     groups = {}

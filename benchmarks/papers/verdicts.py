@@ -5,7 +5,7 @@ import operator
 from statistics import median
 from typing import NamedTuple
 
-from measuring.results import group_by
+from measuring.results import group_by, markdown_table
 from measuring.training_csv import DIVERGED, Run
 from tutti_report.content import Bars, Curve, Lines, counted, rounded
 
@@ -21,6 +21,7 @@ COLUMNS = {"loss": Column("held-out loss", decimals=3), "accuracy": Column("accu
            "peak_MB": Column("peak memory, MB"), "speed": Column("samples a second")}
 OPERATIONS = {"-": operator.sub, "/": lambda left, right: left / right if right else math.inf}
 COMPARISONS = {">=": (operator.ge, "at least"), "<=": (operator.le, "at most")}
+NOT_TESTABLE = "not testable here"
 MAX_CURVES = 6  # with more, the chart has only their ends
 
 
@@ -71,18 +72,23 @@ class Outcome:
     def verdict(self):
         met = [self.is_met(check) for check in self.experiment.checks if check.is_claim]
         if not any(met):
-            return "does not hold here" if met else "not testable here"
+            return "does not hold here" if met else NOT_TESTABLE
         return "holds" if all(met) and not self.experiment.untested else "holds in part"
 
-    def markdown(self):
-        """Returns the verdict, the checks, and the figures of all runs."""
-        experiment, seeds = self.experiment, counted(len(self.seeds), "seed")
-        checks = [[check.text + ("" if check.is_claim else " (not the paper's claim)"), with_range(self.figures(check), 3 if (check.column, check.operation) == ("loss", "-") else None),
-                   f"{COMPARISONS[check.comparison][1]} {check.bound:g}", "yes" if self.is_met(check) else "**no**"] for check in experiment.checks]
-        figures = [[label, *(with_range(self.final(label, column), COLUMNS[column].decimals) for column in experiment.columns)] for label in self.curves]
-        return "\n\n".join([" ".join(filter(None, [f"**The claim {self.verdict}.**".replace("claim not", "claim is not"), experiment.untested])),
-                            table([f"check, median and range of {seeds}", "measured", "wanted", "met"], checks),
-                            table(["run", *(COLUMNS[column].heading for column in experiment.columns)], figures)])
+    def verdict_text(self):
+        verb = "is " if self.verdict == NOT_TESTABLE else ""
+        return " ".join(filter(None, [f"**The claim {verb}{self.verdict}.**", self.experiment.untested]))
+
+    def table_of_checks(self):
+        lines = [[check.text + ("" if check.is_claim else " (not the paper's claim)"),
+                  with_range(self.figures(check), 3 if (check.column, check.operation) == ("loss", "-") else None),
+                  f"{COMPARISONS[check.comparison][1]} {check.bound:g}", "yes" if self.is_met(check) else "**no**"] for check in self.experiment.checks]
+        return markdown_table([f"check, median and range of {counted(len(self.seeds), 'seed')}", "measured", "wanted", "met"], lines)
+
+    def table_of_runs(self):
+        columns = self.experiment.columns
+        lines = [[label, *(with_range(self.final(label, column), COLUMNS[column].decimals) for column in columns)] for label in self.curves]
+        return markdown_table(["run", *(COLUMNS[column].heading for column in columns)], lines)
 
     def chart(self):
         experiment = self.experiment
@@ -110,20 +116,15 @@ class Outcome:
         return Curve(label, points, color, band=band) if points else None
 
 
-def table(headings, lines):
-    return "\n".join([f"| {' | '.join(headings)} |", "|---" * len(headings) + "|", *(f"| {' | '.join(cells)} |" for cells in lines)])
-
-
 def page(outcomes):
     """Returns the generated part of docs/papers.md."""
     overview = [[f"[{each.experiment.title}](#{each.experiment.name})", each.experiment.use, each.verdict] for each in outcomes]
-    parts = [table(["paper", "in tutti", "its claim"], overview)]
+    parts = [markdown_table(["paper", "in tutti", "its claim"], overview)]
     for outcome in outcomes:
         each = outcome.experiment
-        verdict, checks, figures = outcome.markdown().split("\n\n")
         parts += [f"## {each.name}\n*[{each.title.rstrip('.')}](https://arxiv.org/abs/{each.arxiv})*. {each.source}.",
                   f"- **Claim**: {each.claim}\n- **In tutti**: {each.use}. {each.differences}\n- **For your own model**: {each.own_model}.\n"
                   f"- **Task**: {each.task}",
-                  f"```sh long\nscripts/reproduce {each.name}\n```", " ".join(filter(None, [verdict, each.remark])), checks,
-                  f"![Results for {each.name}](papers/{each.name}.svg)", figures]
+                  f"```sh long\nscripts/reproduce {each.name}\n```", " ".join(filter(None, [outcome.verdict_text(), each.remark])), outcome.table_of_checks(),
+                  f"![Results for {each.name}](papers/{each.name}.svg)", outcome.table_of_runs()]
     return "\n\n".join(parts) + "\n"
