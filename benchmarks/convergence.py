@@ -21,7 +21,7 @@ from pathlib import Path
 import torch
 from measuring.command_line import Failure, Parser, list_of, positive, run_script
 from measuring.datasets import installed
-from measuring.training_csv import DIVERGED, Row, Run, append_run, finished_runs
+from measuring.training_csv import DIVERGED, POINTS, Row, Run, append_run, finished_runs
 from torch import distributed, nn
 from torch.nn import functional
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
@@ -30,7 +30,6 @@ import tutti_torch
 
 CONTEXT = 32
 WARMUP_STEPS = 32
-POINTS = 5  # of the curve of a run
 REGIME_SECONDS = 3
 
 

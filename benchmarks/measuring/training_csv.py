@@ -8,6 +8,7 @@ HEADER = "options;ranks;link;pace;method;seed;step;samples;seconds;sent_bytes;st
 Row = namedtuple("Row", HEADER.split(";"), defaults=[""] * 10)  # all values are strings
 Run = namedtuple("Run", Row._fields[:6])
 DIVERGED = "diverged"  # in the column of the accuracy
+POINTS = 5  # the rows that convergence.py writes for a run
 
 
 def parsed_row(line):
@@ -23,14 +24,17 @@ def parsed_row(line):
 
 def read_csv(path):
     try:
-        header, *lines = path.read_text(errors="replace").splitlines() or [""]
+        text = path.read_text(errors="replace")
     except OSError as error:
         raise Failure(f"cannot read '{path}': {error.strerror}") from None
+    header, *lines = text.splitlines() or [""]
     if header != HEADER:
         raise Failure(f"'{path}' has other columns; expected {HEADER}")
     rows = []
     for number, line in enumerate(lines, 2):
         try:
+            if number == len(lines) + 1 and not text.endswith("\n"):  # its last number may have lost digits
+                raise ValueError("the file ends within this line")
             rows.append(parsed_row(line))
         except ValueError as error:
             raise Failure(f"'{path}' is damaged: line {number}: {error}; delete all lines of that run to measure it again") from None

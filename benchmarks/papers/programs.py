@@ -1,5 +1,6 @@
 """Carries out runs, and appends their results to a CSV file. The first word of a run's options selects the program."""
 
+import itertools
 import json
 import os
 import re
@@ -11,7 +12,8 @@ from pathlib import Path
 from measuring.command_line import BUILD, ROOT, Failure, words
 from measuring.datasets import installed
 from measuring.jobs import mpirun
-from measuring.training_csv import Row, append_run, read_csv
+from measuring.results import group_by
+from measuring.training_csv import DIVERGED, POINTS, Row, Run, append_run, read_csv
 
 TUTTI = BUILD / "tutti"
 
@@ -21,6 +23,28 @@ def python_with_torch():
     cache = BUILD / "CMakeCache.txt"
     built_for = re.search(r"^_?Python_EXECUTABLE:\w*=(.+)", cache.read_text(), re.MULTILINE) if (BUILD / "python/tutti_torch").exists() else None
     return os.environ.get("PYTHON") or (built_for and built_for[1]) or shutil.which("python3")
+
+
+def is_complete(run, rows):
+    """Whether these are all the rows of a run. convergence.py writes POINTS rows, `tutti train` one for each test, and the others one."""
+    program = run.options.split()[0]
+    if rows[-1].accuracy == DIVERGED:
+        return True
+    if program == "convergence.py":
+        return len(rows) == POINTS
+    values = dict(itertools.pairwise(words(f"{run.options} {run.method}")))
+    if not program.startswith("--") or values.get("--eval-interval") == "0":
+        return len(rows) == 1
+    return rows[-1].step == values["--steps"] if "--steps" in values else len(rows) == int(values["--epochs"])
+
+
+def require_complete(runs, csv):
+    """Refuses a file that has lost some rows of a run, since a verdict would take the last remaining one for the result."""
+    rows_of = group_by(read_csv(csv), lambda row: Run(*row[:6]))
+    for run in runs:
+        if run in rows_of and not is_complete(run, rows_of[run]):
+            raise Failure(f"'{csv}' is damaged: it does not have the expected lines for the run '{';'.join(run)}'; delete all lines of that run "
+                          "to measure it again")
 
 
 class Programs:

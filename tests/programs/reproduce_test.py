@@ -69,12 +69,21 @@ def test_a_paper_is_found_as_people_write_it(results, words, name):
 
 def test_results_that_are_damaged_or_in_use_are_refused(results):
     intact = results.read_bytes()
-    for damage in (b"x\n", b"\xff\n", b";1\n"):
+    for damage in (b"x\n", b"\xff\n", b";1\n", b""):
         results.write_bytes(intact.rstrip() + damage)
         assert f"is damaged: line {len(intact.splitlines())}" in run(REPRODUCE, "narx", status=1)
     fcntl.flock(folder := os.open(results.parent, os.O_RDONLY), fcntl.LOCK_EX)
     assert "another scripts/reproduce is using" in run(REPRODUCE, "narx", status=1)
     os.close(folder)
+
+
+@pytest.mark.parametrize("name, text", [("silos", "convergence.py --steps 300;4;none;15;alone;1;"), ("codistillation", ";--sync codistill:alpha=0;1;"),
+                                         ("subnetworks", " --steps 2184;1;")])
+def test_a_run_that_has_lost_its_last_row_is_refused(results, name, text):
+    lines = results.read_text().splitlines(keepends=True)
+    lines.remove([line for line in lines if text in line][-1])
+    results.write_text("".join(lines))
+    assert "does not have the expected lines for the run" in run(REPRODUCE, name, status=1)
 
 
 def test_bad_input_is_refused_before_anything_runs():
