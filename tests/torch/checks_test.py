@@ -305,6 +305,8 @@ def test_options_that_cannot_act_and_settings_that_tutti_overrides():
         for text, optimizer, arguments in (
                 ("momentum= .* would do nothing", torch.optim.SGD(model.parameters()), {"method": "local:momentum=average"}),
                 ("centered=True", torch.optim.RMSprop(model.parameters(), centered=True), {"method": "local:second-moment=4"}),
+                ("centered=True", torch.optim.RMSprop([{"params": []}, {"params": model.parameters(), "centered": True}]),
+                 {"method": "diloco:second-moment=4"}),
                 ("journal= would stay empty", adam(model), {"journal": "unused"}),
                 ("belongs to another optimizer", adam(model), {"scheduler": schedulers.StepLR(adam(model), 1)}),
                 ("follows a metric", plateau := adam(model), {"scheduler": schedulers.ReduceLROnPlateau(plateau)})):

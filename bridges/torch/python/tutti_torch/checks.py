@@ -5,7 +5,6 @@ Those that read weights would make the host wait for a GPU, so they run only in 
 import collections
 import functools
 import os
-import re
 import sys
 import warnings
 import weakref
@@ -16,6 +15,7 @@ from torch import distributed
 from . import optimizers
 from .groups import all_gather_numbers, local
 from .replica import sample_of
+from .settings import parse_method
 
 _CHECKED_STEPS = 8
 _REPEATS = 3  # an event in this many consecutive steps is assumed to occur in every step
@@ -85,10 +85,12 @@ class Checks:
         if run.parallelism.inside and (run.depends_on_time or (traits.depends_on_gradients and run.parallelism.has_sharers())):
             raise ValueError(f"synchronize: with the method {run.method!r}, the ranks of a replica would exchange in different steps, since it "
                              f"depends on {'time' if run.depends_on_time else 'their gradients'}; use bsp, local, easgd or gossip:wait=on")
+        _, options = parse_method(run.method)  # the engine has validated them
+        averages_second_moments = int(options.get("second-moment", 0)) > 0
         for optimizer in self._replica.optimizers:
             if traits.changes_momentum and not any(optimizers.state_keys(optimizer)):
                 self._refuse_momentum(optimizer)
-            if optimizer.param_groups[0].get("centered") and re.search("second-moment=0*[1-9]", run.method):
+            if averages_second_moments and any(group.get("centered") for group in optimizer.param_groups):
                 raise ValueError(f"synchronize: with centered=True, {type(optimizer).__name__} would subtract this rank's squared mean gradient from "
                                  "the second moment of all ranks, which can give NaN; leave out centered= or second-moment=")
             if traits.averages_parameters:

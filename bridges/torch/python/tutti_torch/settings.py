@@ -155,6 +155,12 @@ def codec_string(call, codec):
     return str(codec or "")
 
 
+def parse_method(text):
+    """Returns the name in a string such as "local:period=16", and the text of each option by its name."""
+    name, *options = text.split(":")
+    return name, dict(option.partition("=")[::2] for option in options)
+
+
 def strings_of(method, codec):
     """Returns method and codec as the engine takes them. The codec is empty if there is none."""
     if not isinstance(method, (Method, str)):
@@ -162,10 +168,9 @@ def strings_of(method, codec):
     text, codec = str(method), codec_string("synchronize", codec)
     if not codec:
         text, codec = engine.split_setting(text)
-    name, *options = text.split(":")
+    name, given = parse_method(text)
     if name == "diloco":
-        given = {option.partition("=")[0] for option in options}
-        text = ":".join(["local", *options, *(f"{key}={value}" for key, value in _DILOCO.items() if key not in given)])
+        text = "local" + text.removeprefix(name) + "".join(f":{key}={value}" for key, value in _DILOCO.items() if key not in given)
     return text, codec
 
 
