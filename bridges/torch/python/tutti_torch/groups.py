@@ -10,6 +10,10 @@ def local(tensor):
     return getattr(tensor, "_local_tensor", tensor)
 
 
+def is_dtensor(tensor):
+    return local(tensor) is not tensor
+
+
 def ranks_of(group):
     """Returns the global ranks of a group, as a set."""
     return frozenset(distributed.get_process_group_ranks(group))

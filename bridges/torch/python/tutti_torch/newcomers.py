@@ -7,8 +7,9 @@ import torch
 from torch.utils._pytree import tree_map_only
 
 from . import optimizers
+from .groups import is_dtensor
 from .replica import FLOATS
-from .site import is_sharded, placed_like, whole
+from .site import placed_like, whole
 from .values import pack, short_hash, unpack
 
 _CHECKED_STEPS = 4  # after joining
@@ -36,7 +37,7 @@ class Newcomers:
         names = {parameter: name for name, parameter in self._run.parallelism.module.named_parameters()}
         buffers = {name: get() for name, get in self._replica.buffers().items()}
         dtypes = [str(tensor.dtype) for tensor in [*names, *buffers.values()]]
-        orders = [each.is_contiguous() or is_sharded(each) for each in names]  # the engine has values in the order of their memory
+        orders = [each.is_contiguous() or is_dtensor(each) for each in names]  # the engine has values in the order of their memory
         lines = [f"tensors of {' and '.join(sorted(set(dtypes)))} (hash of all types and memory formats {short_hash([dtypes, orders])})"]
         for each in self._replica.optimizers:  # their state is matched by position
             groups = [[names[parameter] for parameter in group["params"]] for group in each.param_groups]

@@ -16,7 +16,7 @@ from torch import distributed
 from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
-from .groups import all_gather_numbers, device_for_numbers, group_of_tutti, local, new_group_like, ranks_of
+from .groups import all_gather_numbers, device_for_numbers, group_of_tutti, is_dtensor, local, new_group_like, ranks_of
 from .membership import Membership
 
 # `replica` is the first rank of the replica, `index` the rank within it, and `size` the number of its ranks.
@@ -79,7 +79,7 @@ def replicate_group_of(unit):
 
 
 def _layout_of(tensor):
-    return (tensor.device_mesh, tensor.placements) if local(tensor) is not tensor else None
+    return (tensor.device_mesh, tensor.placements) if is_dtensor(tensor) else None
 
 
 def _shard_number(layout):
@@ -167,7 +167,7 @@ class Parallelism:
 
     def position(self, parameter):
         """Returns the index in the whole parameter at which own_rows() begins. A scalar counts as a vector."""
-        offsets = list(parameter.__create_chunk_list__()[0].offsets) if _layout_of(parameter) else [0] * parameter.dim()
+        offsets = list(parameter.__create_chunk_list__()[0].offsets) if is_dtensor(parameter) else [0] * parameter.dim()
         offsets, sharers = offsets or [0], self.sharers(parameter)
         return (offsets[0] + (sharers.first_row(local(parameter)) if sharers else 0), *offsets[1:])
 

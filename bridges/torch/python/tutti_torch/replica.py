@@ -7,7 +7,7 @@ import warnings
 import torch
 
 from . import engine, optimizers
-from .groups import assign, local
+from .groups import assign, is_dtensor, local
 from .settings import fragments_of, skipped_parameters
 
 FLOATS = (torch.float32, torch.bfloat16, torch.float16)
@@ -95,7 +95,7 @@ class Replica:
         self._sampled = [], []  # the addresses of the parameters, and views of them
         for name, parameter in self.trained.items():
             self._add(name, engine.Role.parameter, parameter, compress=parameter not in skipped, fragment=fragment_of[parameter],
-                      is_direct=local(parameter) is parameter and not parallelism.sharers(parameter) and not parallelism.is_site)
+                      is_direct=not is_dtensor(parameter) and not parallelism.sharers(parameter) and not parallelism.is_site)
         for name, parameter in self.frozen.items():
             self._add(name, engine.Role.buffer, parameter)
         for name, get in self.buffers().items():

@@ -5,7 +5,7 @@ import time
 import torch
 
 from . import optimizers
-from .groups import all_gather_numbers, assign, local
+from .groups import all_gather_numbers, assign, is_dtensor, local
 from .replica import FLOATS
 
 FOREVER = 2**64 - 1
@@ -80,7 +80,7 @@ class Run:
     def merge_buffers_in_replica(self):
         """The engine merges buffers only along each rail, but with data parallelism inside a replica, each rank has its own statistics."""
         inside = self.parallelism.inside
-        buffers = {name: get() for name, get in self.replica.buffers().items() if local(get()) is get()}
+        buffers = {name: get() for name, get in self.replica.buffers().items() if not is_dtensor(get())}
         if not inside or not buffers or not self.parallelism.has_only_data_parallelism():
             return
         changed = set(self.replica.changed_names())

@@ -19,7 +19,7 @@ import warnings
 import torch
 from torch import distributed
 
-from .groups import all_gather_numbers, assign, local, new_group_like, ranks_of, tutti_backend
+from .groups import all_gather_numbers, assign, is_dtensor, local, new_group_like, ranks_of, tutti_backend
 from .replica import flat
 from .values import broadcast_value
 
@@ -31,18 +31,14 @@ _Command = enum.IntEnum("_Command", ["GATHER", "SCATTER", "PACK", "UNPACK", "RET
 _NUMBERS = 16  # in a command
 
 
-def is_sharded(tensor):
-    return local(tensor) is not tensor
-
-
 def whole(tensor):
     """Returns all of a DTensor, which is collective over its mesh, and any other value as it is."""
-    return tensor.detach().full_tensor() if is_sharded(tensor) else tensor
+    return tensor.detach().full_tensor() if is_dtensor(tensor) else tensor
 
 
 def placed_like(template, values):
     """Turns whole values into a DTensor with the placements of `template`, if that is one. It does not communicate."""
-    if not is_sharded(template):
+    if not is_dtensor(template):
         return values
     from torch.distributed.tensor import Replicate, distribute_tensor
 
@@ -135,7 +131,7 @@ class Site:
     def write_gradients(self, numbers, gradients):
         for number, gradient in zip(numbers, gradients):
             parameter = self._replica.parameters[number]
-            if gradient is not None and is_sharded(parameter):
+            if gradient is not None and is_dtensor(parameter):
                 gradient = whole(type(parameter).from_local(gradient, parameter.device_mesh, parameter.placements, shape=parameter.shape,
                                                             stride=parameter.stride()))
             if self.is_leader:
@@ -220,7 +216,7 @@ class Site:
     def access(self, number, offset, view, writes):
         """See Replica.access(). The engine goes through a tensor in chunks, so the last sharded one stays gathered."""
         tensor = self._replica.tensor(number)
-        if tensor is None or not is_sharded(tensor):
+        if tensor is None or not is_dtensor(tensor):
             self._replica.access(number, offset, view, writes)
         else:
             if not self._open or self._open[0] != number:
@@ -294,7 +290,7 @@ class Site:
 
     def _share(self, tensors):
         for tensor in tensors:
-            if not is_sharded(tensor):
+            if not is_dtensor(tensor):
                 self._scatter(tensor, tensor)
 
     def _return(self, numbers, texts=None):

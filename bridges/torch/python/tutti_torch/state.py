@@ -28,7 +28,7 @@ import torch
 from torch.utils._pytree import tree_map_only
 
 from . import distributed_checkpoint, engine, optimizers
-from .groups import assign, local
+from .groups import assign, is_dtensor, local
 from .replica import copy_to_host, flat
 from .values import short_hash
 
@@ -47,7 +47,7 @@ def _copied(value):
 
 def _placed_like(template, values):
     """Returns a copy of a saved tensor. It is a DTensor if `template` is one, and has a shard of this shape."""
-    if not torch.is_tensor(template) or local(template) is template or local(template).shape != values.shape or values.dim() == 0:
+    if not is_dtensor(template) or local(template).shape != values.shape or values.dim() == 0:
         return values.clone()
     placed = torch.empty_like(template, dtype=values.dtype)
     local(placed).copy_(values)
@@ -69,7 +69,7 @@ class State:
         self._shard_key = f"shard {self._rank_key if has_zero else run.parallelism.shard}"
         self._model = short_hash(sorted((name, tuple(each.shape)) for name, each in run.replica.trained.items()))
         replicas = f"{across.size()} replicas of {inside.size() if inside else 1} ranks" if across else "an elastic run"
-        placements = [(name, str(getattr(each, "placements", "")), tuple(each.device_mesh.shape) if local(each) is not each else ())
+        placements = [(name, str(getattr(each, "placements", "")), tuple(each.device_mesh.shape) if is_dtensor(each) else ())
                       for name, each in run.replica.trained.items()]
         self._layout = f"{replicas} with {'+'.join(filter(None, [run.method, run.codec]))} ({short_hash([placements, run.replica.treatment])})"
 
@@ -129,7 +129,7 @@ class State:
         """Yields the key of each parameter in the outer optimizer, this rank's rows, and their place if they are not the whole."""
         for name, parameter in {} if self._is_follower else self._replica.trained.items():
             rows, place = torch.atleast_1d(self._parallelism.own_rows(parameter).detach()), None
-            if self._run.site and local(parameter) is not parameter:
+            if self._run.site and is_dtensor(parameter):
                 rows = torch.empty(tuple(parameter.shape) or (1,), device="meta")
             if self._parallelism.inside:
                 position, count = self._parallelism.position(parameter), int(rows.numel() > 0)
