@@ -19,8 +19,6 @@ from .settings import Codec, Method
 from .synchronizer import synchronize
 from .values import all_gather_values
 
-_ABSENT = object()
-
 
 class _Training:
     """What both callbacks do: one run of a framework that counts steps, evaluates and saves."""
@@ -63,8 +61,10 @@ class _Training:
 
     def replace(self, owner, name, value):
         """Sets an attribute of the framework until the run ends."""
-        original = vars(owner).get(name, _ABSENT)
-        self._undo.callback(delattr, owner, name) if original is _ABSENT else self._undo.callback(setattr, owner, name, original)
+        if name in vars(owner):
+            self._undo.callback(setattr, owner, name, vars(owner)[name])
+        else:
+            self._undo.callback(delattr, owner, name)
         setattr(owner, name, value)
 
     def wrap(self, owner, name, context):

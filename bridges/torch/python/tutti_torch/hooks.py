@@ -32,7 +32,7 @@ class Hooks:
         self._is_empty_step = False  # whether it only creates the optimizer's state
         self.steps_of_program = self._steps_at_scaler = 0
         self._handles = keep_gradients_in_replica(run.parallelism, run.replica.parameters, self)
-        if run.site and not run.parallelism.ddp and not run.parallelism.meshes:
+        if run.site and run.parallelism.is_plain():
             self._handles.append(GradientAveraging(run.site, run.replica.parameters))
         for each in run.replica.optimizers:
             self._handles += [each.register_step_pre_hook(self._before_step), each.register_step_post_hook(self._after_step)]

@@ -113,7 +113,10 @@ class Lifecycle:
         starts = has_loaded or self._state.pending or self._steps.phase is Phase.WAITING
         gradients, before = [parameter.grad for parameter in self._replica.parameters], self._replica.sample()
         self._replica.clear_gradients()
-        self._meet_with_loaded_weights(Meeting.RESTART, True) if has_loaded else self._start_if_due(has_computed)
+        if has_loaded:
+            self._meet_with_loaded_weights(Meeting.RESTART, has_loaded=True)
+        else:
+            self._start_if_due(has_computed)
         if starts and has_computed and not self._run.membership and not self._replica.has_weights(before):
             warnings.warn("synchronize: no hook has seen the first forward pass, so its gradient belongs to weights that the start of the run "
                           "has replaced, and is left out; call model.train(), and torch.compile() before synchronize(), or else use the same "
@@ -145,7 +148,7 @@ class Lifecycle:
 
     def batches(self, loader, until):
         if self._needs_restart():  # a rank that skips steps may have no forward pass before the next exchange
-            self._meet_with_loaded_weights(Meeting.RESTART, True)
+            self._meet_with_loaded_weights(Meeting.RESTART, has_loaded=True)
         if self._steps.request and (self._run.steps_differ or self._run.step() >= until):
             self._meet(Meeting.BATCHES)
         self._start_if_due()

@@ -157,6 +157,10 @@ class Parallelism:
         """Returns the Sharers of a parameter, or None if no other rank of the replica holds its values."""
         return self._sharers.get(_layout_of(parameter))
 
+    def is_plain(self):
+        """Whether the model has neither DDP nor DTensors, so that PyTorch does nothing to keep it equal between ranks."""
+        return not self.ddp and not self.meshes
+
     def has_sharers(self):
         return any(self._sharers.values())
 
@@ -198,7 +202,7 @@ class Parallelism:
 
     def _require_one_replica(self):
         ranks = max((mesh.size() for mesh in self.meshes), default=1) * (self.ddp.process_group.size() if self.ddp else 1)
-        if (self.ddp or self.meshes) and ranks < distributed.get_world_size():
+        if not self.is_plain() and ranks < distributed.get_world_size():
             raise ValueError(f"{self.call}: with a membership, this whole job is one replica, but the model spans only {ranks} of its "
                              f"{distributed.get_world_size()} ranks; give DDP or fully_shard() all of them, or start a job for each replica")
 

@@ -185,7 +185,7 @@ class Site:
             self.meet(name)
         finally:
             reminder.cancel()
-        if not self._replica.parallelism.ddp and not self._replica.parallelism.meshes:
+        if self._replica.parallelism.is_plain():
             self._share(self._replica.weights().values())  # as DDP would have done
         self._has_begun = True
 
@@ -223,7 +223,10 @@ class Site:
                 self._flush()
                 self._open = number, self._gather(number, is_overwritten=writes and len(view) == tensor.numel())
             part = flat(self._open[1])[offset:offset + len(view)]
-            part.copy_(view) if writes else view.copy_(part)
+            if writes:
+                part.copy_(view)
+            else:
+                view.copy_(part)
         if writes and tensor is not None:
             self._written.add(number)
 
