@@ -107,10 +107,15 @@ def hosts_of(trace, pids):
     return listed(dict.fromkeys(trace.hosts[pid] for pid in sorted(pids, key=trace.ranks.get)))
 
 
-def slow_title(trace, pids):
+def subject(trace, pids):
+    """Names ranks and their hosts at the beginning of a title."""
     if len(pids) == 1:
-        return f"{capitalized(trace.label(pids[0]))} is slow"
-    return f"Ranks {listed(sorted(trace.ranks[pid] for pid in pids))} on {hosts_of(trace, pids)} are slow"
+        return capitalized(trace.label(pids[0]))
+    return f"Ranks {listed(sorted(trace.ranks[pid] for pid in pids))} on {hosts_of(trace, pids)}"
+
+
+def slow_title(trace, pids):
+    return f"{subject(trace, pids)} {'is' if len(pids) == 1 else 'are'} slow"
 
 
 def slow_advice(trace, pids):
@@ -164,7 +169,7 @@ def stalled_ranks(trace, are_freezes):
     worst = max(map(sum, lengths.values()))
     pids = sorted((pid for pid in lengths if sum(lengths[pid]) >= worst / 4), key=trace.ranks.get)
     times = [length for pid in pids for length in lengths[pid]]
-    who = capitalized(trace.label(pids[0])) if len(pids) == 1 else f"Ranks {listed(trace.ranks[pid] for pid in pids)} on {hosts_of(trace, pids)}"
+    who = subject(trace, pids)
     how_often = f"once, for {duration(times[0])}" if len(times) == 1 else f"{len(times)} times, for up to {duration(max(times))}"
     evidence = f"That is {duration(sum(times))} in all, and the other ranks wait for it."
     if are_freezes:
