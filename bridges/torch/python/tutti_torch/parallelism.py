@@ -16,7 +16,7 @@ from torch import distributed
 from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
-from .groups import all_gather_numbers, device_for_numbers, group_of_tutti, local, new_group_like, ranks_of
+from .groups import all_gather_numbers, device_for_numbers, group_of_tutti, is_dtensor, local, new_group_like, ranks_of
 from .membership import Membership
 
 # `replica` is the first rank of the replica, `index` the rank within it, and `size` the number of its ranks.
@@ -79,7 +79,7 @@ def replicate_group_of(unit):
 
 
 def _layout_of(tensor):
-    return (tensor.device_mesh, tensor.placements) if local(tensor) is not tensor else None
+    return (tensor.device_mesh, tensor.placements) if is_dtensor(tensor) else None
 
 
 def _shard_number(layout):
@@ -157,6 +157,10 @@ class Parallelism:
         """Returns the Sharers of a parameter, or None if no other rank of the replica holds its values."""
         return self._sharers.get(_layout_of(parameter))
 
+    def is_plain(self):
+        """Whether the model has neither DDP nor DTensors, so that PyTorch does nothing to keep it equal between ranks."""
+        return not self.ddp and not self.meshes
+
     def has_sharers(self):
         return any(self._sharers.values())
 
@@ -167,7 +171,7 @@ class Parallelism:
 
     def position(self, parameter):
         """Returns the index in the whole parameter at which own_rows() begins. A scalar counts as a vector."""
-        offsets = list(parameter.__create_chunk_list__()[0].offsets) if _layout_of(parameter) else [0] * parameter.dim()
+        offsets = list(parameter.__create_chunk_list__()[0].offsets) if is_dtensor(parameter) else [0] * parameter.dim()
         offsets, sharers = offsets or [0], self.sharers(parameter)
         return (offsets[0] + (sharers.first_row(local(parameter)) if sharers else 0), *offsets[1:])
 
@@ -198,7 +202,7 @@ class Parallelism:
 
     def _require_one_replica(self):
         ranks = max((mesh.size() for mesh in self.meshes), default=1) * (self.ddp.process_group.size() if self.ddp else 1)
-        if (self.ddp or self.meshes) and ranks < distributed.get_world_size():
+        if not self.is_plain() and ranks < distributed.get_world_size():
             raise ValueError(f"{self.call}: with a membership, this whole job is one replica, but the model spans only {ranks} of its "
                              f"{distributed.get_world_size()} ranks; give DDP or fully_shard() all of them, or start a job for each replica")
 
