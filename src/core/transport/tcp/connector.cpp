@@ -150,12 +150,12 @@ bool Connector::has_failed(Outgoing& outgoing, net::Poller& poller) {
   const bool has_failed_again = std::exchange(outgoing.failures, dial.failures()) != dial.failures();
   const bool is_silent = dial.failure() == net::Dial::Failure::silent;
   if (dial.is_acknowledged() || (has_failed_again && !is_silent)) outgoing.last_answer = now;
-  if (now - outgoing.last_answer > silence_before_warning && !std::exchange(outgoing.is_logged, true))
+  if (now - outgoing.last_answer > silence_before_warning &&
+      silent_stacks_.insert(contact(outgoing.hello.to).stack).second)
     log_(base::Level::warning,
          "rank {} ({}) does not answer a connection ({}); trying for {:g} s (TUTTI_HOST_TIMEOUT). If a "
-         "firewall is "
-         "between the hosts, open some ports and name them in TUTTI_PORTS; see also TUTTI_INTERFACE and "
-         "TUTTI_ADDRESS",
+         "firewall is between the hosts, open some ports and name them in TUTTI_PORTS; see also "
+         "TUTTI_INTERFACE and TUTTI_ADDRESS",
          outgoing.hello.to, contact(outgoing.hello.to).location, dial.problem(),
          options_.host_timeout.count());
   // Retransmissions come at doubling intervals, so a hello may need twice the length of a partition.

@@ -6,6 +6,7 @@
 #include <memory>
 #include <mutex>
 #include <optional>
+#include <set>
 #include <string>
 #include <thread>
 #include <vector>
@@ -93,8 +94,7 @@ class Connector : private base::NonCopyable {
     std::optional<Seconds> refused_since = {};
     std::size_t failures = 0;  ///< Dial::failures() at the last check
     bool is_reported = false;  ///< whether Client::is_failing() was called
-    bool is_logged = false;
-    bool is_done = false;  ///< erased later, since clients may cancel while the thread iterates
+    bool is_done = false;      ///< erased later, since clients may cancel while the thread iterates
   };
 
   Client* client_for(net::Purpose purpose) const;
@@ -115,6 +115,7 @@ class Connector : private base::NonCopyable {
   std::optional<net::Listener> listener_;  ///< empty in a group of one
   std::array<Client*, 3> clients_{};       ///< by Purpose
   std::list<Outgoing> outgoing_;
+  std::set<std::string> silent_stacks_;  ///< Contact::stack of the hosts that a warning has named
   bool is_stopping_ = false;
   std::thread thread_;
 };
