@@ -132,7 +132,7 @@ std::string ProcessWatch::describe_loss(Rank rank, std::string_view name) const 
     case Loss::Kind::silent:
       return fmt::format(
           "{} does not answer: no packet of its host has reached {} for {:g} s (TUTTI_HOST_TIMEOUT), so one "
-          "of the two hosts is down or cut off",
+          "of the two hosts is down, or the network or a firewall has cut it off",
           name, witness, connector_->options().host_timeout.count());
     case Loss::Kind::reset:
       return fmt::format(
