@@ -13,9 +13,8 @@ int main(int argc, char* argv[]) {
   tutti::Session session(&argc, &argv);
   if (argc != 3) return std::puts("usage: checkpoint FOLDER STEPS"), 2;
   const tutti::Rank rank = session.world().rank();
-  const std::string file = std::string(argv[1]) + "/rank-" + std::to_string(rank) + ".safetensors";
+  const std::string folder = argv[1];
   const std::uint64_t steps = std::stoul(argv[2]);
-  std::filesystem::create_directories(argv[1]);
 
   std::vector<float> w(1000);
   std::vector<float> velocity(w.size());
@@ -40,8 +39,16 @@ int main(int argc, char* argv[]) {
     }
   };
 
-  if (std::filesystem::exists(file)) {
-    const tutti::State saved = tutti::State::load(file);
+  std::filesystem::create_directories(folder);
+  const auto file = [&](std::uint64_t step) {
+    return folder + "/step-" + std::to_string(step) + "-rank-" + std::to_string(rank) + ".safetensors";
+  };
+  std::uint64_t last = 0;
+  for (std::uint64_t step = 100; step <= steps; step += 100)
+    if (std::filesystem::exists(file(step))) last = step;
+  session.world().allreduce(last, tutti::Op::min);  // a job may be killed when only some ranks have saved
+  if (last > 0) {
+    const tutti::State saved = tutti::State::load(file(last));
     std::ranges::copy(saved.array<float>("w"), w.begin());
     std::ranges::copy(saved.array<float>("velocity"), velocity.begin());
     sync.restore(saved.part("sync/"));
@@ -52,7 +59,7 @@ int main(int argc, char* argv[]) {
     state.add("sync/", sync.save());
     state.set_array("w", w);
     state.set_array("velocity", velocity);
-    state.save(file);
+    state.save(file(sync.step()));
   }
   sync.finish();
   if (rank == 0) std::printf("w[0] = %.9g\n", static_cast<double>(w[0]));
