@@ -93,6 +93,17 @@ def test_trainer(tmp_path):
     run_ranks(2, body)
 
 
+def test_the_trainer_resumes_without_a_shared_file_system(tmp_path):
+    def body(rank):
+        set_variables(rank)
+        os.environ.update(LOCAL_RANK="0", LOCAL_WORLD_SIZE="1")
+        folder = tmp_path / f"host-{rank}"
+        straight, _ = fit_trainer(folder, save_strategy="steps", save_steps=4, save_on_each_node=True)
+        resumed, _ = fit_trainer(folder, resume=str(folder / "checkpoint-4"), save_on_each_node=True)
+        assert torch.equal(values(resumed), values(straight))
+    run_ranks(2, body)
+
+
 def test_the_trainer_with_bsp_has_its_own_result_and_with_local_says_what_it_changes(tmp_path):
     def fit(*callbacks, **arguments):
         model = gpt()

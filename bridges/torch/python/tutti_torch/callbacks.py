@@ -228,6 +228,8 @@ def trainer_callback(method: Method | str, codec: Codec | str | None = None, **o
                 training.replace(args, "average_tokens_across_devices", False)
                 warnings.warn("tutti: average_tokens_across_devices is off during training, since it would make the replicas wait for each other "
                               "in every step; set it to False to confirm that", stacklevel=1)
+            if args.save_on_each_node:  # Transformers 5 would write the weights only on rank 0, so that other hosts could not resume
+                training.replace(trainer.model, "should_save_on_this_rank", lambda is_main_process: is_main_process)
             training.wrap(trainer, "evaluate", training.evaluating)
             training.wrap(trainer, "predict", training.evaluating)
             training.wrap(trainer, "save_model", training.saving)
