@@ -373,6 +373,11 @@ TEST_CASE("naming NCCL selects its own allreduce for bf16, also in a Reducer") {
     };
     DeviceArray<bfloat16> halves(setup, world, std::vector(99, bfloat16{0x3F80}));
     halves.allreduce(world, Op::average).wait();
+    for (const std::string_view name : collectives::DeviceBackend::choice_names) {
+      const CallOptions options{.algorithm = name, .stream = halves.stream()};
+      expect(collectives_of([&] { world.allreduce(halves.span().first(0), Op::sum, options); }) == 0,
+             "of an empty call");
+    }
     for (const Order order : {Order::any, Order::levels}) {
       const std::uint64_t expected = order == Order::any ? 1 : 0;
       expect(collectives_of([&] {
