@@ -1,4 +1,5 @@
 """synchronize() under the Trainer of Hugging Face, Accelerate and Lightning."""
+import contextlib
 import os
 import signal
 import socket
@@ -76,6 +77,10 @@ def test_trainer(tmp_path):
         resumed, _ = fit_trainer(tmp_path, resume=str(tmp_path / "checkpoint-4"))
         assert torch.equal(values(resumed), values(plain))
         fit_trainer(tmp_path, "bsp", resume=str(tmp_path / "checkpoint-12"))
+        if rank == 1:
+            (tmp_path / "checkpoint-8/tutti_rank_1.pt").unlink()
+        with pytest.warns(UserWarning, match="tutti_rank_1.pt does not exist") if rank == 1 else contextlib.nullcontext():
+            fit_trainer(tmp_path, resume=str(tmp_path / "checkpoint-8"))
         (tmp_path / f"checkpoint-12/tutti_rank_{rank}.pt").unlink()
         distributed.barrier()
         with pytest.warns(UserWarning, match="no state of tutti"):

@@ -194,6 +194,9 @@ def trainer_callback(method: Method | str, codec: Codec | str | None = None, **o
     def load(checkpoint):
         """A rank that the saved job did not have takes the common part from the file of rank 0."""
         files = [file for file in (file_of(checkpoint), file_of(checkpoint, 0)) if os.path.exists(file)] if checkpoint else []
+        if files and files[0] != file_of(checkpoint):
+            warnings.warn(f"tutti: {file_of(checkpoint)} does not exist, so this rank continues from the common model. That is expected if the job "
+                          "has more ranks than before; otherwise an earlier checkpoint may be complete", stacklevel=1)
         return torch.load(files[0], map_location="cpu") if files else None
 
     def schedulers_of(lr_scheduler):
