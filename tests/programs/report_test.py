@@ -106,6 +106,12 @@ def test_findings_of_a_run_and_its_trace():
     assert titles(written("nan/metrics.jsonl", epoch(1, train_loss=None))) == ["The model does not learn"]
 
 
+def test_a_run_matches_its_trace_on_a_busy_host():
+    times = {"seconds": 2.049, "communication_fraction": 105 / 205}
+    run = written("run/metrics.jsonl", epoch(1, **times) + epoch(2, **times) + SUMMARY)
+    assert titles(run, write_trace("trace.json", slow={3: 2})) == ["Rank 3 on node3 is slow: it was last in 100 % of the steps"]
+
+
 def test_a_delay_counts_once_for_all_buckets_of_ddp():
     # Rank 1 begins each step of 150 ms with a delay of 25 ms. Both ranks need 20 ms for each bucket, and rank 0 queues its own.
     spans = []

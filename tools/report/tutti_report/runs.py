@@ -154,9 +154,12 @@ def section_of(runs):
 def is_trace_of(run, trace):
     """Neither file names the other. But both have measured the same steps of rank 0, so their times agree closely."""
     logged = 1e6 * run.seconds, 1e6 * run.seconds * run.waiting
-    tolerance = 1e-4 * logged[0] + SPAN_OVERHEAD * run.steps
-    return trace.rank_count == run.ranks and any(math.dist(logged, trace.time_in_steps(pid)) <= tolerance
-                                                 for pid, rank in trace.ranks.items() if rank == 0)
+    traced = [trace.time_in_steps(pid) for pid, rank in trace.ranks.items() if rank == 0]
+    if trace.member_changes:
+        # Only the log counts regrouping as waiting, and only the trace has the steps that failed.
+        return any(math.isclose(logged[0] - logged[1], total - waiting, rel_tol=0.01) for total, waiting in traced)
+    tolerance = 1e-3 * logged[0] + SPAN_OVERHEAD * run.steps  # a busy host may preempt the process between the two clock readings
+    return trace.rank_count == run.ranks and any(math.dist(logged, times) <= tolerance for times in traced)
 
 
 def describe(runs, traces, report):
