@@ -344,6 +344,19 @@ def test_an_elastic_job_that_has_recovered_has_not_failed():
     assert section.charts[0].rows == ["rank 0 on node", "rank 1 on node", "rank 1 (process 2) on node"]
 
 
+@pytest.mark.parametrize("pause, expected", [(50, []), (2000, ["Changes of members paused the training once, for 2 s"])])
+def test_an_elastic_run_is_judged_by_its_trace_and_long_pauses_count(pause, expected):
+    spans = []
+    for step in range(40):
+        group, start = step // 20, 100 * step + pause * (step // 20)
+        for pid in (0, 1 + group):
+            spans += [*step_spans(pid, start, start + 90, start + 100, step, group=group), allreduce(pid, start + 90, start + 100, step, group=group)]
+    trace = write_spans("trace.json", [0, 1, 1], spans, [(0, "tutti_group_created", {"group": group}) for group in (0, 1)])
+    run = written("run/metrics.jsonl", epoch(4, steps=40, seconds=4 + pause / 1e3, communication_fraction=(400 + pause) / (4000 + pause)) + SUMMARY)
+    report = analyze([run, trace])
+    assert [(finding.title, finding.seconds) for finding in report.findings] == [(title, 2) for title in expected]
+
+
 def test_findings_of_a_benchmark():
     healthy = BENCH + "1024,,,,10,9,11,,0.1,0,,12,,\n2048,,,,10,9,11,,0.2,N/A,,,,\n"
     assert titles(written("good.csv", healthy + "4096,,,,100,10,900,,0.04,0,,,,\n")) == []  # its fastest calls show that this is noise

@@ -155,6 +155,10 @@ def slow_rank(trace):
                    f"{duration(usual)}. {loss}", slow_advice(trace, pids))
 
 
+def how_often(lengths):
+    return f"once, for {duration(lengths[0])}" if len(lengths) == 1 else f"{len(lengths)} times, for up to {duration(max(lengths))}"
+
+
 def stalled_ranks(trace, are_freezes):
     """Reports ranks with occasional long steps: either freezes of the whole process, or stalls in the program."""
     lengths = {pid: own for pid, stalls in trace.stalls.items() if (own := [stall.length for stall in stalls if stall.is_freeze == are_freezes])}
@@ -170,13 +174,14 @@ def stalled_ranks(trace, are_freezes):
     pids = sorted((pid for pid in lengths if sum(lengths[pid]) >= worst / 4), key=trace.ranks.get)
     times = [length for pid in pids for length in lengths[pid]]
     who = subject(trace, pids)
-    how_often = f"once, for {duration(times[0])}" if len(times) == 1 else f"{len(times)} times, for up to {duration(max(times))}"
     evidence = f"That is {duration(sum(times))} in all, and the other ranks wait for it."
     if are_freezes:
-        return Finding(trace.name, f"{who} froze {how_often}", cost, f"{evidence} The whole process stood still, including tutti's own threads.",
+        return Finding(trace.name, f"{who} froze {how_often(times)}", cost,
+                       f"{evidence} The whole process stood still, including tutti's own threads.",
                        f"Look on {hosts_of(trace, pids)} for swapping, a CPU quota of the container, a paused or migrated virtual machine, or a "
                        "debugger or profiler that stops the process.")
-    return Finding(trace.name, f"{who} stalled {how_often}", cost, f"{evidence} The program was outside of tutti, and the process kept running.",
+    return Finding(trace.name, f"{who} stalled {how_often(times)}", cost,
+                   f"{evidence} The program was outside of tutti, and the process kept running.",
                    "Look for work that only some steps do there: loading data, garbage collection, logging, evaluation or a checkpoint. Move it to "
                    "a background thread, or make all ranks do it in the same step.")
 
@@ -223,6 +228,17 @@ def out_of_data(trace):
                    sum(shares.values()) / trace.rank_count,
                    f"That first happened in step {min(trace.idle[pid][0].step for pid in pids)}, and lasted for up to "
                    f"{percent(max(shares.values()))} of the time.", "Give all ranks the same number of batches.")
+
+
+def regrouping(trace):
+    lengths = [pause.end - pause.start for pause in trace.member_changes]
+    cost = sum(lengths) / (trace.total + sum(lengths))  # the pauses belong to no step
+    if cost < NOTABLE_CAUSE:
+        return None
+    return Finding(trace.name, f"Changes of members paused the training {how_often(lengths)}", cost,
+                   f"That is {duration(sum(lengths))} in all, between the last step of one generation and the first step of the next.",
+                   "The output of the job and its `journal.jsonl` say which processes have left or joined. If they join one by one at the "
+                   "start, raise the minimum number of ranks.", sum(lengths) / 1e6)
 
 
 def rate_of(link):
@@ -355,6 +371,7 @@ def findings_of(trace):
         causes.append(large_buckets(trace, unexplained()))
         findings += [slow_asynchronous_rank(trace)] if trace.is_asynchronous else [slow_rank(trace), uneven_ranks(trace)]
         findings += [stalled_ranks(trace, are_freezes=False), stalled_ranks(trace, are_freezes=True)]
-        findings += [*causes, out_of_data(trace), network(trace, unexplained())]
+        findings += [*causes, out_of_data(trace), regrouping(trace), network(trace, unexplained())]
     findings = [with_options_of_programs(finding) for finding in findings if finding]
-    return [finding if finding.cost == FAILURE else replace(finding, seconds=finding.cost * trace.total / 1e6) for finding in findings]
+    return [finding if finding.cost == FAILURE or finding.seconds else replace(finding, seconds=finding.cost * trace.total / 1e6)
+            for finding in findings]

@@ -57,7 +57,7 @@ def charts_over_time(trace):
     begin, end = (choose(step.start for ranks in trace.steps.values() for step in ranks.values()) for choose in (min, max))
     width = (end - begin) / MAX_POINTS or 1
     exchanges = trace.exchanges.values() if len(trace.exchanges) < 0.9 * trace.step_count else []
-    events = {"exchange": exchanges, "checkpoint": trace.checkpoints, "change of members": trace.member_changes,
+    events = {"exchange": exchanges, "checkpoint": trace.checkpoints, "change of members": [pause.end for pause in trace.member_changes],
               "a process freezes": [start for own in trace.freezes.values() for start, _ in own]}
     marks = {name: places for name, times in events.items() if (places := [(time - begin) / 1e6 for time in spaced(times, width) if time >= begin])}
     if len(trace.steps) > MAX_POINTS:

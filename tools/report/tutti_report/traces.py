@@ -18,6 +18,7 @@ Failure = namedtuple("Failure", "time pid name error group")
 StepEvent = namedtuple("StepEvent", "start name length step group has_data")
 Idle = namedtuple("Idle", "step start length")  # a rank has no data from this step on, while others train
 Activity = namedtuple("Activity", "events idle")  # map pids to the StepEvents of their steps, and to lists of Idle
+Pause = namedtuple("Pause", "start end")  # no rank is in a step
 Link = namedtuple("Link", "bytes busy messages")  # `busy` is the time in which a message was in flight
 Stall = namedtuple("Stall", "length is_freeze")  # time by which a rank has worked longer than usual in one round
 STEP_SPANS = ("gradient", "update", "synchronize")
@@ -533,13 +534,14 @@ class Trace:
 
     @cached_property
     def member_changes(self):
-        """The times from which other processes took the steps of an elastic run."""
-        starts, members = {}, defaultdict(set)
+        """The Pauses after which other processes took the steps of an elastic run."""
+        starts, ends, members = {}, {}, defaultdict(set)
         for pid, events in self._step_events.items():
             for event in events:
                 starts[event.group] = min(event.start, starts.get(event.group, math.inf))
+                ends[event.group] = max(event.start + event.length, ends.get(event.group, -math.inf))
                 members[event.group].add(pid)
-        return [starts[after] for before, after in pairwise(sorted(starts, key=starts.get))
+        return [Pause(min(ends[before], starts[after]), starts[after]) for before, after in pairwise(sorted(starts, key=starts.get))
                 if members[before] != members[after] and after in self.created_groups]
 
     def traffic_between(self, places):
