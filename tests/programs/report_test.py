@@ -175,6 +175,14 @@ def test_stalls_count_by_the_time_that_others_wait(delays, expected):
     assert len(found) == len(expected) and all(map(str.startswith, found, expected)), found
 
 
+@pytest.mark.parametrize("cause, title", [("absence", "stalled at checkpoints 8 times"), ("stall", "stalled 8 times")])
+def test_a_slow_checkpoint_is_told_from_a_slow_gradient_before_it(cause, title):
+    spans = lockstep(lambda rank, step: (cause, 1000) if rank == 0 and step % 10 == 5 else None)
+    ends = [end for pid, _, name, _, end, args in spans if (pid, name) == (0, "synchronize") and args["step"] % 10 == (4 if cause == "absence" else 5)]
+    spans += [(0, "pause", "checkpoint", end, end, {}) for end in ends]
+    assert titles(write_spans("trace.json", range(3), spans)) == [f"Rank 0 on node {title}, for up to 1 s"]
+
+
 def test_the_plots_over_time_keep_a_single_stall_and_mark_events():
     spans = lockstep(lambda rank, step: ("freeze", 1000) if (rank, step) == (1, 501) else None, steps=1000)
     spans += [(rank, "pause", "checkpoint", 8032 + rank, 8040, {}) for rank in range(3)]

@@ -180,6 +180,9 @@ def stalled_ranks(trace, are_freezes):
                        f"{evidence} The whole process stood still, including tutti's own threads.",
                        f"Look on {hosts_of(trace, pids)} for swapping, a CPU quota of the container, a paused or migrated virtual machine, or a "
                        "debugger or profiler that stops the process.")
+    if sum(stall.length for pid in pids for stall in trace.stalls[pid] if stall.is_checkpoint and not stall.is_freeze) > 0.75 * sum(times):
+        return Finding(trace.name, f"{who} stalled at checkpoints {how_often(times)}", cost, evidence,
+                       f"Save less often, or to faster storage on {hosts_of(trace, pids)}. An evaluation in the same steps counts too.")
     return Finding(trace.name, f"{who} stalled {how_often(times)}", cost,
                    f"{evidence} The program was outside of tutti, and the process kept running.",
                    "Look for work that only some steps do there: loading data, garbage collection, logging, evaluation or a checkpoint. Move it to "

@@ -20,7 +20,7 @@ Idle = namedtuple("Idle", "step start length")  # a rank has no data from this s
 Activity = namedtuple("Activity", "events idle")  # map pids to the StepEvents of their steps, and to lists of Idle
 Pause = namedtuple("Pause", "start end")  # no rank is in a step
 Link = namedtuple("Link", "bytes busy messages")  # `busy` is the time in which a message was in flight
-Stall = namedtuple("Stall", "length is_freeze")  # time by which a rank has worked longer than usual in one round
+Stall = namedtuple("Stall", "length is_freeze is_checkpoint")  # time by which a rank has worked longer than usual in one round
 STEP_SPANS = ("gradient", "update", "synchronize")
 CODEC_PHASES = ("encode", "decode", "reduce")
 LONG_TRACE = 5  # steps from which the first is left out, since it opens connections and touches memory for the first time
@@ -503,6 +503,11 @@ class Trace:
         return weighted_median((self.call_sizes[key][1], max(call.end for call in calls.values()) - max(call.start for call in calls.values()))
                                for key, calls in self.calls.items())
 
+    def _is_saving(self, step, stall):
+        """Tells whether a RankStep has a checkpoint, and most of its stall lies outside of the gradient and the update."""
+        end = step.start + step.work + step.synchronize
+        return step.absence > stall / 2 and any(step.start <= time <= end for time in self.checkpoints)
+
     @cached_property
     def _delays(self):
         """Returns `excess` and `stalls`."""
@@ -511,13 +516,15 @@ class Trace:
         # Without steps, most rounds may have hardly any work, and say nothing about the speed of a rank.
         usual = {pid: weighted_median((ranks[pid][0], typical) for ranks, typical in zip(self.rounds, typicals) if pid in ranks)
                  for pid in {pid for ranks in self.rounds for pid in ranks}}
-        for ranks, typical in zip(self.rounds, typicals):
+        steps = list(self.steps.values())
+        for number, (ranks, typical) in enumerate(zip(self.rounds, typicals)):
             for pid, (work, arrival) in ranks.items():
                 expected = max(typical, usual[pid])
                 # With an asynchronous method, a long step has many gradients.
                 if work > max(STALL_FACTOR * expected, expected + SHORTEST_STALL) and not self.is_asynchronous:
                     frozen = overlap(self.freezes.get(pid, ()), arrival - work, arrival + work)
-                    stalls[pid].append(Stall(work - expected, frozen > (work - expected) / 3))
+                    stalls[pid].append(Stall(work - expected, frozen > (work - expected) / 3,
+                                             bool(steps) and self._is_saving(steps[number][pid], work - expected)))
                     work = expected
                 excess[pid].append(work - typical)
         return excess, stalls
