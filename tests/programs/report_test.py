@@ -321,6 +321,14 @@ def test_a_link_is_judged_by_enough_long_messages(size, count, ms, plotted, is_s
     assert any("link from rank 0 to rank 1 is slow" in finding.title for finding in report.findings) == is_slow
 
 
+@pytest.mark.parametrize("receivers, title", [((0, 3), "The uplink of b (node1 and node2) is slow"), ((0, 2, 3), "The link of node1 is slow")])
+def test_a_slow_uplink_is_told_from_the_link_of_a_host(receivers, title):
+    text = write_trace("trace.json", slow_links={(1, receiver): 10 for receiver in receivers}).read_text()
+    for number, site in enumerate("abbc"):
+        text = text.replace(f'"host": "node{number}"', f'"host": "node{number}", "site": "{site}"')
+    assert titles(written("sites.json", text))[0].startswith(title)
+
+
 def test_messages_that_queue_at_their_sender_make_no_link_slow():
     spans = [allreduce(pid, 0, 800, 0, ranks=8) for pid in range(8)]
     for sender, place, number in itertools.product(range(8), range(1, 8), range(10)):

@@ -248,6 +248,18 @@ def rate_of(link):
     return link.bytes / link.busy
 
 
+def slow_uplink(trace, slow):
+    """Returns the site whose uplink explains the slow pairs of hosts better than the link of one host does, or None."""
+    site_of = {trace.places[pid]: site for pid, site in trace.sites.items()}
+    shared = set.intersection(*({site_of[a], site_of[b]} for a, b in slow))
+    if len(shared) != 1 or any(site_of[a] == site_of[b] for a, b in slow):
+        return None
+    [site] = shared
+    # One host may do all the talking for its site. Its own link is fine if it is fast inside the site.
+    hosts = {host for pair in slow for host in pair if site_of[host] == site}
+    return site if len(hosts) > 1 or any(site_of[a] == site_of[b] == site for a, b in trace.links if a in hosts) else None
+
+
 def slow_link(trace):
     rates = sorted(map(rate_of, trace.links.values()))
     if len(rates) < 2:
@@ -269,7 +281,9 @@ def slow_link(trace):
     if cost < NOTABLE_CAUSE or SLOW_LINK * rate > usual:
         return None
     shared = set.intersection(*map(set, slow))
-    if len(shared) == 1:
+    if site := slow_uplink(trace, slow):
+        where = f"uplink of {site} ({hosts_of(trace, [pid for pid in trace.sites if trace.sites[pid] == site])})"
+    elif len(shared) == 1:
         where = f"link of {min(shared)}"
     elif shared:
         where = "link from {} to {}".format(*min(slow)) if len(slow) == 1 else "link between {} and {}".format(*min(slow))
@@ -279,7 +293,7 @@ def slow_link(trace):
                    f"The slow connections are {listed(f'{a} → {b}' for a, b in slow)}. Their bytes take up to "
                    f"{usual / rate_of(worst):.0f} times as long, counted from when both sides are ready. "
                    f"Communication takes {percent(trace.communication)} of {whole(trace)}.",
-                   f"Check the {where}: negotiated speed (`ethtool`), errors, routes and other traffic, or leave that host out."
+                   f"Check the {where}: negotiated speed (`ethtool`), errors, routes and other traffic, or leave that {'site' if site else 'host'} out."
                    + ("" if has_codec(trace) else " If the link must stay, `--codec int8` sends a quarter of the bytes."))
 
 
