@@ -23,7 +23,7 @@ State example_state() {
   State state;
   state.set_integer("step", std::numeric_limits<std::uint64_t>::max() - 1);
   state.set_real("loss", 0.1);
-  state.set("note", std::string("two\nlines, \"größer\" and \0", 28));
+  state.set("note", std::string("two\nlines, \"größer\" and ") + '\0');
   state.set_array("rank/1/values", std::vector{1.5F, -0.0F, 3e-40F});
   state.set_array("rank/10/nothing", std::vector<float>());
   return state;

@@ -395,7 +395,6 @@ TEST_CASE("a GPU keeps residuals only for its share and its slices") {
     bytes += cluster.device(world.rank()).allocated() - before;
   });
   // Whole models: the gradients of each rank, the residual of each member, and one for all owners.
-  const std::size_t models =
-      static_cast<std::size_t>(nodes * gpus + (nodes > 1 ? nodes : gpus) + (codec == "int4" ? 1 : 0));
-  CHECK(bytes / (4 * count * sizeof(float)) == models);
+  const int models = nodes * gpus + (nodes > 1 ? nodes : gpus) + (codec == "int4" ? 1 : 0);
+  CHECK(bytes / (4 * count * sizeof(float)) == static_cast<std::size_t>(models));
 }
