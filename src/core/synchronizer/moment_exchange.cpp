@@ -18,6 +18,8 @@ namespace {
 constexpr double max_ratio_of_moments = 1e4;
 /// Up to this ratio of optimizer steps, the ranks' bias corrections count as equal.
 constexpr double max_ratio_of_updates = 1.1;
+/// From this many optimizer steps on, the bias correction is below 6 % for β₂ ≤ 0.999.
+constexpr std::uint64_t updates_without_bias = 3000;
 
 /// Returns a rank whose norm is not finite, or far above the median of those that are not zero.
 std::optional<Rank> find_outlier(const std::vector<double>& norms) {
@@ -28,6 +30,10 @@ std::optional<Rank> find_outlier(const std::vector<double>& norms) {
   const double limit = usable.empty() ? 0 : max_ratio_of_moments * usable[(usable.size() - 1) / 2];
   const auto outlier = std::ranges::find_if_not(norms, [&](double norm) { return norm <= limit; });
   return outlier == norms.end() ? std::nullopt : std::optional(static_cast<Rank>(outlier - norms.begin()));
+}
+
+std::string name_of_sent(std::string_view name) {
+  return std::string(name) + "_sent";
 }
 
 std::string name_of_scale(std::string_view name) {
@@ -42,6 +48,7 @@ MomentExchange::MomentExchange(const Run& run, std::size_t fragments, bool is_de
       fragments_(fragments),
       is_delayed_(is_delayed),
       mean_(workspace_, run.second_moments.size() / fragments + 1),
+      sent_(workspace_, run.second_moments.size() / fragments + 1),
       senders_(static_cast<std::size_t>(run.world.size())) {
   base::require(!run.second_moments.entries().empty(),
                 "local: second-moment= needs an optimizer with second moments, such as Adam; leave the "
@@ -59,6 +66,7 @@ void MomentExchange::start(std::size_t fragment, Array<float>& scratch) {
   const std::span<float> own = scratch.resize(range_.size());
   run_.second_moments.read(range_.first, own, workspace_);
   own_ = {.norm = workspace_.norm(own), .updates = run_.updates};
+  if (is_delayed_) workspace_.copy(sent_.resize(own.size()), own);
   scale_ = (1 + base::Random(run_.step).unit()) / 2;
   workspace_.scale(own, static_cast<float>(*scale_));
   workspace_.convert({mean_.span().data(), DType::bf16}, {own.data()}, own.size());
@@ -74,7 +82,8 @@ void MomentExchange::wait() {
   std::vector<double> updates;  // of the ranks that contribute
   for (const Sender& sender : senders_) {
     norms.push_back(sender.norm);
-    if (sender.norm != 0) updates.push_back(static_cast<double>(sender.updates));
+    if (sender.norm != 0)
+      updates.push_back(static_cast<double>(std::min(sender.updates, updates_without_bias)));
   }
   const std::optional<Rank> outlier = find_outlier(norms);
   if (own_.norm == 0 || outlier)
@@ -102,26 +111,18 @@ void MomentExchange::wait() {
 void MomentExchange::merge(Array<float>& scratch) {
   if (mean_.empty()) return;
   const std::span<float> mean = scratch.resize(range_.size());
-  const auto load_mean = [&] {
-    workspace_.convert({mean.data()}, {mean_.span().data(), DType::bf16}, mean.size());
-  };
-  if (scale_) {
-    load_mean();
-    workspace_.divide(mean, *scale_);
-  } else {
-    run_.second_moments.read(range_.first, mean, workspace_);
-    const double own_norm = workspace_.norm(mean);
-    load_mean();
-    const double ratio = workspace_.norm(mean) / own_norm;
-    // The local moments may have been reset, or have become infinite, during a delay.
-    if (!std::isnormal(static_cast<float>(ratio))) return discard();
-    workspace_.divide(mean, ratio);
-  }
+  workspace_.convert({mean.data()}, {mean_.span().data(), DType::bf16}, mean.size());
+  const double divisor = scale_ ? *scale_ : workspace_.norm(mean) / own_.norm;
+  if (!std::isnormal(static_cast<float>(divisor))) return discard();  // the moments are too small for bf16
+  workspace_.divide(mean, divisor);
+  if (!sent_.empty()) workspace_.add(mean, sent_.span(), -1);
   const auto replace = [&](std::size_t first, std::span<float> own) {
+    const std::span<float> target = mean.subspan(first - range_.first, own.size());
+    if (!sent_.empty()) workspace_.add(target, own);
     workspace_.apply({.formula = workspace::Formula::maximum,
                       .count = own.size(),
                       .y = own.data(),
-                      .x = mean.data() + (first - range_.first),
+                      .x = target.data(),
                       .a = 1 / static_cast<float>(run_.world.size())});
   };
   run_.second_moments.update(range_, replace, workspace_);
@@ -131,6 +132,7 @@ void MomentExchange::merge(Array<float>& scratch) {
 void MomentExchange::save(State& own, std::string_view name) const {
   if (mean_.empty()) return;
   own.set_array(std::string(name), workspace_.download(mean_.span()));
+  own.set_array(name_of_sent(name), workspace_.download(sent_.span()));
   if (scale_) own.set_real(name_of_scale(name), *scale_);
 }
 
@@ -138,6 +140,8 @@ void MomentExchange::restore(const State& state, std::string_view name, std::siz
   if (!state.contains(name)) return;
   select(fragment);
   load_array(state, name, mean_.span(), workspace_);
+  load_array(state, name_of_sent(name), sent_.resize(range_.size()), workspace_);
+  own_.norm = workspace_.norm(sent_.span());
   scale_ = state.find_real(name_of_scale(name));
 }
 

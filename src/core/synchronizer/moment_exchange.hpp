@@ -19,10 +19,10 @@ namespace tutti::synchronizer {
 /// shrink the large gradients that should outvote the other ranks, and magnify the small ones. The mean of
 /// their steps then no longer points along the mean gradient.
 ///
-/// The moments are cut into as many equal parts as the model has fragments, and travel as bf16. On N ranks,
-/// a moment v becomes max(mean, v / N). Without a delay that is the mean. With one, the floor covers the
-/// gradients since start(), which the momentum contains but the mean does not; a first gradient of an
-/// embedding would otherwise be divided by zero.
+/// The moments are cut into as many equal parts as the model has fragments, and travel as bf16. With a delay,
+/// a moment v has moved on from the value s that was sent, and the merge must keep that progress: on N ranks,
+/// v becomes max(mean + v - s, v / N). Without a delay that is the mean. The floor keeps a moment positive if
+/// it has decayed during the delay.
 ///
 /// With β₂ = 0.999, a moment changes by only 0.1 % per step. That is below the resolution of bf16, so plain
 /// rounding would lose the change in every exchange. All ranks therefore scale their moments by the same
@@ -30,7 +30,8 @@ namespace tutti::synchronizer {
 ///
 /// Adam's bias correction divides a moment by 1 - β₂ᵗ, where t is the rank's own step count. On a slow rank
 /// or a newcomer, t is small, so the corrected mean would be far too large and the updates far too small. If
-/// the step counts differ, each rank therefore rescales the mean to the norm of its own moments.
+/// the step counts differ and are still small, each rank therefore rescales the mean to the norm of the
+/// moments that it has sent.
 ///
 /// Ranks also allgather the norms of their moments. A rank with all-zero moments (it has had no data, or was
 /// reset) is left out of the mean, and keeps its zeros. If any norm is not finite or is an outlier, every
@@ -49,7 +50,10 @@ class MomentExchange : private base::NonCopyable {
   void merge(Array<float>& scratch);
 
   /// Keeps merge() from writing the mean that wait() has received.
-  void discard() { mean_.resize(0); }
+  void discard() {
+    mean_.resize(0);
+    sent_.resize(0);
+  }
 
   /// Adds a mean that has been received but not merged.
   void save(State& own, std::string_view name) const;
@@ -69,7 +73,8 @@ class MomentExchange : private base::NonCopyable {
   bool is_delayed_;
   base::Range range_;     ///< of the part in flight, within Run::second_moments
   Array<bfloat16> mean_;  ///< empty if there is nothing to merge
-  /// The factor by which `mean_` is scaled. Empty if merge() rescales it to the norm of the local moments.
+  Array<float> sent_;     ///< this rank's moments at start(); empty without a delay
+  /// The factor by which `mean_` is scaled. Empty if merge() rescales it to the norm in `own_`.
   std::optional<double> scale_;
   Sender own_;
   std::vector<Sender> senders_;

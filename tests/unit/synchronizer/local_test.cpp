@@ -612,7 +612,7 @@ TEST_CASE("second moments are averaged part by part, after the delay, and in one
     const float own = 1 + 2 * static_cast<float>(rank);
     CHECK(found[rank] ==
           std::vector<Values>{
-              {own, own}, {4, own}, {4, 4}, {2 * own, 2 * own}, {rank == 0 ? 100.0F : 8.0F, 8}});
+              {own, own}, {4, own}, {4, 4}, {2 * own, 2 * own}, {rank == 0 ? 406.0F : 8.0F, 8}});
   }
 }
 
@@ -646,13 +646,16 @@ TEST_CASE("a mean of second moments in flight is part of the saved state") {
   CHECK(found[0][2] == found[0][3]);
 }
 
-TEST_CASE("second moments follow the gradients although a step changes them by less than bf16 resolves") {
+// A step changes them by less than bf16 resolves, and with a long delay all steps are taken during one.
+TEST_CASE("second moments follow the gradients, with any period and delay") {
   constexpr float beta = 0.999F;
   constexpr int steps = 1000;
   const float square = GENERATE(0.0F, 2.0F);  // the mean of the squared gradients
-  const std::string method = GENERATE("local:period=1:second-moment=1", "local:period=4:second-moment=1");
+  const std::string schedule = GENERATE(as<std::string>(), "period=1", "period=4", "period=4:delay=2",
+                                        "period=4:delay=4", "period=4:fragments=2:delay=2");
+  CAPTURE(schedule);
   const auto moments = on_ranks(3, [&](Communicator& world) {
-    WithMoments program(world, method, 64);
+    WithMoments program(world, "local:second-moment=1:" + schedule, 64);
     for (std::size_t i = 0; i < 64; ++i) program.moments[i] = 1 + static_cast<float>(i) / 64;
     while (const auto request = program.sync.next(steps)) {
       if (request->wants_gradient) continue;
@@ -692,6 +695,15 @@ TEST_CASE("the mean of second moments fits the bias correction of each rank") {
     CHECK(std::hypot(moments[0], moments[1]) < 1.05F);
   }
   CHECK(corrected[1][1] > 0.85F);
+}
+
+TEST_CASE("ranks with different paces share the size of their second moments once the bias has faded") {
+  const auto moments = on_ranks(2, [&](Communicator& world) {
+    WithMoments program(world, "local:period=200:second-moment=1:pace=1,0.8");
+    return std::vector{program.after(3000), program.after(4000)};
+  });
+  CHECK(moments[0] == std::vector{Values(8, 1), Values(8, 2)});
+  CHECK(moments[1] == std::vector{Values(8, 3), Values(8, 2)});
 }
 
 TEST_CASE("ranks without second moments do not dilute the mean") {
