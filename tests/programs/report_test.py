@@ -106,6 +106,12 @@ def test_findings_of_a_run_and_its_trace():
     assert titles(written("nan/metrics.jsonl", epoch(1, train_loss=None))) == ["The model does not learn"]
 
 
+def test_a_run_matches_its_trace_on_a_busy_host():
+    times = {"seconds": 2.049, "communication_fraction": 105 / 205}
+    run = written("run/metrics.jsonl", epoch(1, **times) + epoch(2, **times) + SUMMARY)
+    assert titles(run, write_trace("trace.json", slow={3: 2})) == ["Rank 3 on node3 is slow: it was last in 100 % of the steps"]
+
+
 def test_a_delay_counts_once_for_all_buckets_of_ddp():
     # Rank 1 begins each step of 150 ms with a delay of 25 ms. Both ranks need 20 ms for each bucket, and rank 0 queues its own.
     spans = []
@@ -167,6 +173,14 @@ def test_rare_delays_are_blamed_on_their_rank_and_not_on_the_network(cause, ever
 def test_stalls_count_by_the_time_that_others_wait(delays, expected):
     found = titles(write_spans("trace.json", range(3), lockstep(delays)))
     assert len(found) == len(expected) and all(map(str.startswith, found, expected)), found
+
+
+@pytest.mark.parametrize("cause, title", [("absence", "stalled at checkpoints 8 times"), ("stall", "stalled 8 times")])
+def test_a_slow_checkpoint_is_told_from_a_slow_gradient_before_it(cause, title):
+    spans = lockstep(lambda rank, step: (cause, 1000) if rank == 0 and step % 10 == 5 else None)
+    ends = [end for pid, _, name, _, end, args in spans if (pid, name) == (0, "synchronize") and args["step"] % 10 == (4 if cause == "absence" else 5)]
+    spans += [(0, "pause", "checkpoint", end, end, {}) for end in ends]
+    assert titles(write_spans("trace.json", range(3), spans)) == [f"Rank 0 on node {title}, for up to 1 s"]
 
 
 def test_the_plots_over_time_keep_a_single_stall_and_mark_events():
@@ -307,6 +321,14 @@ def test_a_link_is_judged_by_enough_long_messages(size, count, ms, plotted, is_s
     assert any("link from rank 0 to rank 1 is slow" in finding.title for finding in report.findings) == is_slow
 
 
+@pytest.mark.parametrize("receivers, title", [((0, 3), "The uplink of b (node1 and node2) is slow"), ((0, 2, 3), "The link of node1 is slow")])
+def test_a_slow_uplink_is_told_from_the_link_of_a_host(receivers, title):
+    text = write_trace("trace.json", slow_links={(1, receiver): 10 for receiver in receivers}).read_text()
+    for number, site in enumerate("abbc"):
+        text = text.replace(f'"host": "node{number}"', f'"host": "node{number}", "site": "{site}"')
+    assert titles(written("sites.json", text))[0].startswith(title)
+
+
 def test_messages_that_queue_at_their_sender_make_no_link_slow():
     spans = [allreduce(pid, 0, 800, 0, ranks=8) for pid in range(8)]
     for sender, place, number in itertools.product(range(8), range(1, 8), range(10)):
@@ -336,6 +358,19 @@ def test_an_elastic_job_that_has_recovered_has_not_failed():
     [section] = report.sections
     assert report.findings == [] and section.notes[0].startswith("Up to 2 ranks") and "rank 1 has exited" in section.notes[1]
     assert section.charts[0].rows == ["rank 0 on node", "rank 1 on node", "rank 1 (process 2) on node"]
+
+
+@pytest.mark.parametrize("pause, expected", [(50, []), (2000, ["Changes of members paused the training once, for 2 s"])])
+def test_an_elastic_run_is_judged_by_its_trace_and_long_pauses_count(pause, expected):
+    spans = []
+    for step in range(40):
+        group, start = step // 20, 100 * step + pause * (step // 20)
+        for pid in (0, 1 + group):
+            spans += [*step_spans(pid, start, start + 90, start + 100, step, group=group), allreduce(pid, start + 90, start + 100, step, group=group)]
+    trace = write_spans("trace.json", [0, 1, 1], spans, [(0, "tutti_group_created", {"group": group}) for group in (0, 1)])
+    run = written("run/metrics.jsonl", epoch(4, steps=40, seconds=4 + pause / 1e3, communication_fraction=(400 + pause) / (4000 + pause)) + SUMMARY)
+    report = analyze([run, trace])
+    assert [(finding.title, finding.seconds) for finding in report.findings] == [(title, 2) for title in expected]
 
 
 def test_findings_of_a_benchmark():

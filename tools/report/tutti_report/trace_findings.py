@@ -155,6 +155,10 @@ def slow_rank(trace):
                    f"{duration(usual)}. {loss}", slow_advice(trace, pids))
 
 
+def how_often(lengths):
+    return f"once, for {duration(lengths[0])}" if len(lengths) == 1 else f"{len(lengths)} times, for up to {duration(max(lengths))}"
+
+
 def stalled_ranks(trace, are_freezes):
     """Reports ranks with occasional long steps: either freezes of the whole process, or stalls in the program."""
     lengths = {pid: own for pid, stalls in trace.stalls.items() if (own := [stall.length for stall in stalls if stall.is_freeze == are_freezes])}
@@ -170,13 +174,17 @@ def stalled_ranks(trace, are_freezes):
     pids = sorted((pid for pid in lengths if sum(lengths[pid]) >= worst / 4), key=trace.ranks.get)
     times = [length for pid in pids for length in lengths[pid]]
     who = subject(trace, pids)
-    how_often = f"once, for {duration(times[0])}" if len(times) == 1 else f"{len(times)} times, for up to {duration(max(times))}"
     evidence = f"That is {duration(sum(times))} in all, and the other ranks wait for it."
     if are_freezes:
-        return Finding(trace.name, f"{who} froze {how_often}", cost, f"{evidence} The whole process stood still, including tutti's own threads.",
+        return Finding(trace.name, f"{who} froze {how_often(times)}", cost,
+                       f"{evidence} The whole process stood still, including tutti's own threads.",
                        f"Look on {hosts_of(trace, pids)} for swapping, a CPU quota of the container, a paused or migrated virtual machine, or a "
                        "debugger or profiler that stops the process.")
-    return Finding(trace.name, f"{who} stalled {how_often}", cost, f"{evidence} The program was outside of tutti, and the process kept running.",
+    if sum(stall.length for pid in pids for stall in trace.stalls[pid] if stall.is_checkpoint and not stall.is_freeze) > 0.75 * sum(times):
+        return Finding(trace.name, f"{who} stalled at checkpoints {how_often(times)}", cost, evidence,
+                       f"Save less often, or to faster storage on {hosts_of(trace, pids)}. An evaluation in the same steps counts too.")
+    return Finding(trace.name, f"{who} stalled {how_often(times)}", cost,
+                   f"{evidence} The program was outside of tutti, and the process kept running.",
                    "Look for work that only some steps do there: loading data, garbage collection, logging, evaluation or a checkpoint. Move it to "
                    "a background thread, or make all ranks do it in the same step.")
 
@@ -225,8 +233,31 @@ def out_of_data(trace):
                    f"{percent(max(shares.values()))} of the time.", "Give all ranks the same number of batches.")
 
 
+def regrouping(trace):
+    lengths = [pause.end - pause.start for pause in trace.member_changes]
+    cost = sum(lengths) / (trace.total + sum(lengths))  # the pauses belong to no step
+    if cost < NOTABLE_CAUSE:
+        return None
+    return Finding(trace.name, f"Changes of members paused the training {how_often(lengths)}", cost,
+                   f"That is {duration(sum(lengths))} in all, between the last step of one generation and the first step of the next.",
+                   "The output of the job and its `journal.jsonl` say which processes have left or joined. If they join one by one at the "
+                   "start, raise the minimum number of ranks.", sum(lengths) / 1e6)
+
+
 def rate_of(link):
     return link.bytes / link.busy
+
+
+def slow_uplink(trace, slow):
+    """Returns the site whose uplink explains the slow pairs of hosts better than the link of one host does, or None."""
+    site_of = {trace.places[pid]: site for pid, site in trace.sites.items()}
+    shared = set.intersection(*({site_of[a], site_of[b]} for a, b in slow))
+    if len(shared) != 1 or any(site_of[a] == site_of[b] for a, b in slow):
+        return None
+    [site] = shared
+    # One host may do all the talking for its site. Its own link is fine if it is fast inside the site.
+    hosts = {host for pair in slow for host in pair if site_of[host] == site}
+    return site if len(hosts) > 1 or any(site_of[a] == site_of[b] == site for a, b in trace.links if a in hosts) else None
 
 
 def slow_link(trace):
@@ -250,7 +281,9 @@ def slow_link(trace):
     if cost < NOTABLE_CAUSE or SLOW_LINK * rate > usual:
         return None
     shared = set.intersection(*map(set, slow))
-    if len(shared) == 1:
+    if site := slow_uplink(trace, slow):
+        where = f"uplink of {site} ({hosts_of(trace, [pid for pid in trace.sites if trace.sites[pid] == site])})"
+    elif len(shared) == 1:
         where = f"link of {min(shared)}"
     elif shared:
         where = "link from {} to {}".format(*min(slow)) if len(slow) == 1 else "link between {} and {}".format(*min(slow))
@@ -260,7 +293,7 @@ def slow_link(trace):
                    f"The slow connections are {listed(f'{a} → {b}' for a, b in slow)}. Their bytes take up to "
                    f"{usual / rate_of(worst):.0f} times as long, counted from when both sides are ready. "
                    f"Communication takes {percent(trace.communication)} of {whole(trace)}.",
-                   f"Check the {where}: negotiated speed (`ethtool`), errors, routes and other traffic, or leave that host out."
+                   f"Check the {where}: negotiated speed (`ethtool`), errors, routes and other traffic, or leave that {'site' if site else 'host'} out."
                    + ("" if has_codec(trace) else " If the link must stay, `--codec int8` sends a quarter of the bytes."))
 
 
@@ -355,6 +388,7 @@ def findings_of(trace):
         causes.append(large_buckets(trace, unexplained()))
         findings += [slow_asynchronous_rank(trace)] if trace.is_asynchronous else [slow_rank(trace), uneven_ranks(trace)]
         findings += [stalled_ranks(trace, are_freezes=False), stalled_ranks(trace, are_freezes=True)]
-        findings += [*causes, out_of_data(trace), network(trace, unexplained())]
+        findings += [*causes, out_of_data(trace), regrouping(trace), network(trace, unexplained())]
     findings = [with_options_of_programs(finding) for finding in findings if finding]
-    return [finding if finding.cost == FAILURE else replace(finding, seconds=finding.cost * trace.total / 1e6) for finding in findings]
+    return [finding if finding.cost == FAILURE or finding.seconds else replace(finding, seconds=finding.cost * trace.total / 1e6)
+            for finding in findings]
