@@ -162,8 +162,9 @@ def test_a_site_downloads_a_large_model_and_sends_each_value_once(processes, tmp
         assert first > 8 and not job.optimizer.state and job.optimizer.param_groups[0]["lr"] == pytest.approx(job.scheduler.base_lrs[0] * 0.995**first)
         if job.rank == 0:
             last_step.value = first + 20
-        before = job.train(first + 4).sync.statistics()["sent_bytes"]
-        per_value = (job.train(first + 16).sync.statistics()["sent_bytes"] - before) / 3 / len(job.values())
+        odd_step = (first + 4) | 1  # after an even one, an exchange is in flight, and an arbitrary part of its bytes has been counted
+        before = job.train(odd_step).sync.statistics()["sent_bytes"]
+        per_value = (job.train(odd_step + 12).sync.statistics()["sent_bytes"] - before) / 3 / len(job.values())
         assert per_value == pytest.approx(0.5 + 4 / 64, rel=0.01)  # int4, and a scale for each block
         return job.train(last_step).finish()
 
