@@ -54,7 +54,7 @@ int main(int argc, char* argv[]) {
     sync.restore(saved.part("sync/"));
   }
   while (sync.step() < steps) {
-    train_until(std::min(sync.step() + 100, steps));  // loops over sync.next(until)
+    train_until(std::min(sync.step() + 100, steps));  // the training loop, for up to 100 steps
     tutti::State state;
     state.add("sync/", sync.save());
     state.set_array("w", w);

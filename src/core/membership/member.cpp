@@ -563,8 +563,8 @@ void Member::conclude(RollCall& call, Decision next) {
   const Entry* const before = entry_in(decision());
   if (const Entry* const own = entry_in(next)) {
     if (!own->is_newcomer) failed_joins_ = 0;
-    // The decision may come from another process, so our own probe of a removed rank can be unfinished or
-    // stale. The new rank 0 reports why each rank was removed, so it waits for a fresh result.
+    // Another process may have decided to remove a rank, so our own liveness check of that rank may be
+    // pending or out of date. The new rank 0 logs the reason for each removal, so it repeats the check first.
     const bool is_first = own == next.ranks.data();
     for (const Entry& rank : decision().ranks) {
       if (next.rank_of(rank.name)) continue;

@@ -63,7 +63,8 @@ bool Elastic::survives(const Body& body) {
     body();
     return true;
   } catch (const DivergedAlone&) {
-    // The other ranks then continue at once, whatever this program does with the error.
+    // Leave before rethrowing, so that the other ranks do not wait for this one if the caller catches the
+    // exception.
     member_.leave_for_good("its replica has diverged");
     throw;
   } catch (const Error& error) {

@@ -139,11 +139,14 @@ class Watch {
 /// and handed to it afterwards. A first step is often slow, which gives a plan that communicates too much;
 /// the first review corrects that.
 ///
-/// **A review** gathers the step times and may measure the link again, which blocks all ranks. So there is
-/// one only if a rank votes for it, in the announcement of an exchange. A rank votes if it has waited too
-/// long in three periods, if the members are new, if its first step was misleading, or, in case the link has
-/// become faster, if reviews have taken less than 1 % of the time. All ranks read a vote after the same step.
-/// Rank 0 then decides, and writes a new plan to the journal.
+/// **A review** allgathers the step times and may benchmark the link again, which blocks all ranks. So it
+/// runs only on request. A rank requests one (it "votes") by a flag that is sent along with an exchange, if
+/// - its waiting time has exceeded the allowed overhead in three periods in a row,
+/// - ranks have joined or left,
+/// - its step time differs much from that of the first step, or
+/// - 100 times the duration of the last link benchmark has passed, since the link may have become faster.
+///
+/// All ranks see the flag after the same step. Rank 0 then chooses the plan, and logs it in the journal.
 ///
 /// **A newcomer** that downloads from a rank counts with its link already. So a slow one makes the run leave
 /// bsp, which has no center to download, and choose exchanges that are small enough for it to catch up. It is
@@ -332,8 +335,8 @@ class PlanningStepper final : public Stepper {
 
   /// Completes a description of the job with the slowest link of members and newcomers. Collective.
   ///
-  /// Measuring a slow link takes seconds. So the last measurement is reused if, even with that, the step
-  /// times or a newcomer call for another plan.
+  /// Benchmarking a slow link takes seconds. It is skipped if the cached result, together with the new step
+  /// times or a joining rank's link, already shows that the plan must change.
   void add_link(methods::Job& job) {
     double newcomers = newcomer_seconds_per_byte();
     if (run_.is_elastic) run_.world.allreduce(newcomers, Op::max, {.name = "links of newcomers"});
@@ -386,8 +389,9 @@ class PlanningStepper final : public Stepper {
     return !plan.starts_with("bsp") && methods::plan_for(job, policy_).starts_with("bsp");
   }
 
-  /// Whether a rank has been a straggler since the run began. It is then unlikely to recover, so bsp is left
-  /// at the first review; with long steps, confirming it in five reviews would take minutes.
+  /// Whether a rank has been a straggler from the start, which suggests slower hardware. The run then
+  /// switches from bsp to local SGD at once. Otherwise has_lasted() requires five reviews, which can take
+  /// minutes.
   bool has_slower_hardware(const methods::Job& job) const {
     constexpr std::uint64_t last_step_of_first_review = 20;
     constexpr double min_gap = 0.1;  // seconds; smaller differences may be OS jitter
@@ -476,8 +480,8 @@ class PlanningStepper final : public Stepper {
   std::optional<Seconds> reviewed_at_;
   std::uint64_t reviewed_step_ = 0;
   std::optional<double> first_step_seconds_;  ///< on the slowest rank; empty from the second review on
-  std::optional<Link> link_;                  ///< between the members, as last measured
-  Seconds review_time_{0};                    ///< how long that measurement took
+  std::optional<Link> link_;                  ///< result of the last link benchmark
+  Seconds review_time_{0};                    ///< duration of the last link benchmark
   double announced_limit_ = -1;
   double seconds_per_byte_ = 0;  ///< of the last review
   int doubts_ = 0;               ///< on rank 0; see has_lasted()

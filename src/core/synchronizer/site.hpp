@@ -86,7 +86,8 @@ class Site : private base::NonCopyable {
   void reduce_gradient(bool has_data, Rank ranks_with_data);
   /// Broadcasts the Outcome of the leader's call, and the reduced gradient if the request needs it.
   void share(const std::optional<Request>& request);
-  /// Broadcasts the tensors and the program state that the leader's call has changed.
+  /// Broadcasts from the site's first rank whatever its last call of the engine has modified: tensors, and
+  /// the application's own state.
   void share_news();
   /// Copies gradients and totals between the payloads of the site and of the leader's Driver.
   void copy(const Payload& to, const Payload& from);

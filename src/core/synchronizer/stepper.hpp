@@ -60,9 +60,9 @@ struct Run : private base::NonCopyable {
 
   /// The options of an allreduce whose result becomes a part of the model, so that its order matters.
   ///
-  /// `is_delayed` says that training continues before the result is used. A call through NCCL blocks until
-  /// all ranks have made it, so a late rank would stall the others in spite of the delay. The default on GPUs
-  /// is therefore "mpi", which stands for point-to-point messages.
+  /// Set `is_delayed` if the allreduce overlaps with later training steps. tutti launches NCCL only once
+  /// every rank has entered the collective, so a straggler would block the others and defeat the overlap.
+  /// Such allreduces on GPUs therefore default to point-to-point messages (the algorithm "mpi").
   CallOptions sum_of(std::string_view name, const Workspace& where = workspace::host(),
                      bool is_delayed = false) const;
 
@@ -73,13 +73,13 @@ struct Run : private base::NonCopyable {
   /// Adds up an array in workspace() over all ranks, and waits until that has succeeded. Collective.
   void add_up(std::span<float> values, std::string_view name, Op op = Op::sum) const;
 
-  /// Runs a check that may fail on some ranks only. Without a membership, this is collective, and all ranks
-  /// throw if one does. An elastic run saves that round trip: the rank that fails leaves, and the others
-  /// continue.
+  /// Runs a validation that may throw on only some ranks. In a job of fixed size this is collective: if one
+  /// rank throws, all do. In an elastic run it is local, which saves a round trip: a rank that throws leaves
+  /// the run, and the others continue.
   void check(const std::function<void()>& body) const;
 
-  /// The rank under which this process's entries are saved. An elastic run always uses 0, so that any process
-  /// can load the state.
+  /// The rank number in the checkpoint keys of this process's per-rank state. It is always 0 in an elastic
+  /// run, where rank numbers change, so that any process can load the checkpoint.
   Rank state_owner() const { return is_elastic ? 0 : world.rank(); }
 
   /// Counts an exchange in the statistics, and records it in the trace. Unless it is `delayed`, it has begun
