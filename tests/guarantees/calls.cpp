@@ -39,7 +39,8 @@ class CollectiveSubject : public Subject {
   /// All ranks must allocate the same size, also if they disagree about the call.
   static Buffer<std::uint8_t> allocate(const Path& path, Communicator& group) {
     if (!path.symmetric) return {};
-    const Case largest{.type = DType::f64, .count = path.count + 1};
+    const Case largest{
+        .collective = schedule::Collective::alltoall, .type = DType::f64, .count = path.count + 1};
     return group.allocate<std::uint8_t>(conformance::Trial::symmetric_bytes(largest, group.size()));
   }
 

@@ -27,7 +27,8 @@ constexpr std::uint64_t calls_per_split = 500;
 struct Group {
   Group(Communicator&& part, const Path& path) : communicator(std::move(part)) {
     if (!path.symmetric) return;
-    slot_bytes = Trial::symmetric_bytes({.type = DType::f64, .count = max_count}, communicator.size());
+    const Case largest{.collective = Collective::alltoall, .type = DType::f64, .count = max_count};
+    slot_bytes = Trial::symmetric_bytes(largest, communicator.size());
     symmetric = communicator.allocate<std::uint8_t>(max_in_flight * slot_bytes);
   }
 

@@ -158,7 +158,7 @@ def main():
     build, commit, fingerprint = options.build.resolve(), current_commit(), source_fingerprint()
     progress = build / "tests/progress" / fingerprint
     for outdated in set(progress.parent.glob("*")) - {progress}:
-        shutil.rmtree(outdated)
+        shutil.rmtree(outdated, ignore_errors=True)  # a runner of another part may be removing it too
     part = options.part or next_part(record, progress)
     print(f"== {part}: {PARTS[part]}", flush=True)
     result, details = run_part(part, build, progress / part, max(options.minutes * 60 - CLEANUP_SECONDS, options.minutes * 30), ["-s"] * options.show)

@@ -63,7 +63,8 @@ std::string compare(const Case& test, Rank rank, Rank ranks, std::span<const std
 }  // namespace
 
 std::size_t Trial::symmetric_bytes(const Case& test, Rank ranks) {
-  const std::size_t elements = 2 * (test.count + 4) * static_cast<std::size_t>(ranks);
+  const auto blocks = static_cast<std::size_t>(schedule::is_by_rank(test.collective) ? ranks : 1);
+  const std::size_t elements = 2 * (test.count + 4) * blocks;
   return 2 * GuardedBuffer::footprint(elements * size_of(test.type));
 }
 
