@@ -14,6 +14,7 @@
 #include <string>
 #include <vector>
 
+#include "base/median.hpp"
 #include "base/random.hpp"
 #include "codecs/codec.hpp"
 #include "simd/simd.hpp"
@@ -27,11 +28,6 @@ double seconds_of(const std::function<void()>& call) {
   const auto start = std::chrono::steady_clock::now();
   call();
   return std::chrono::duration<double>(std::chrono::steady_clock::now() - start).count();
-}
-
-double median(std::vector<double> values) {
-  std::ranges::sort(values);
-  return values[values.size() / 2];
 }
 
 void measure(const std::string& name, std::size_t count) {
@@ -62,15 +58,15 @@ void measure(const std::string& name, std::size_t count) {
     decoding.push_back(c);
   }
   const auto n = static_cast<double>(count);
-  const double rate = 2 * sizeof(float) * n / median(copying);
+  const double rate = 2 * sizeof(float) * n / base::median(copying);
   const double encode_bytes = 4 * n + (codec->has_feedback() ? 8 * n : 0) + static_cast<double>(bytes);
   const double decode_bytes = 8 * n + static_cast<double>(bytes);
   fmt::print(
       "{:<28} {:>7.2f} x smaller  encode {:>6.3f} ns ({:>5.1f} %)  decode-add {:>6.3f} ns ({:>5.1f} %)  copy "
       "{:.3f} ns\n",
-      name, 4 * n / static_cast<double>(bytes), 1e9 * median(encoding) / n,
-      100 * encode_bytes / rate / median(encoding), 1e9 * median(decoding) / n,
-      100 * decode_bytes / rate / median(decoding), 1e9 * median(copying) / n);
+      name, 4 * n / static_cast<double>(bytes), 1e9 * base::median(encoding) / n,
+      100 * encode_bytes / rate / base::median(encoding), 1e9 * base::median(decoding) / n,
+      100 * decode_bytes / rate / base::median(decoding), 1e9 * base::median(copying) / n);
 }
 
 }  // namespace

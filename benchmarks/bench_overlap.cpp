@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "base/clock.hpp"
+#include "base/median.hpp"
 #include "tutti/reducer.hpp"
 #include "tutti/session.hpp"
 
@@ -20,8 +21,7 @@ namespace {
 
 double median(Communicator& world, std::vector<double> values) {
   world.allreduce(values, Op::max);
-  std::ranges::sort(values);
-  return values[values.size() / 2];
+  return base::median(values);
 }
 
 }  // namespace

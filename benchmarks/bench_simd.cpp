@@ -9,6 +9,7 @@
 #include <string>
 #include <vector>
 
+#include "base/median.hpp"
 #include "simd/simd.hpp"
 
 using namespace tutti;
@@ -26,12 +27,6 @@ double seconds_of(const std::function<void()>& call, int repeats) {
   const auto start = std::chrono::steady_clock::now();
   for (int i = 0; i < repeats; ++i) call();
   return std::chrono::duration<double>(std::chrono::steady_clock::now() - start).count() / repeats;
-}
-
-double median(std::vector<double> values) {
-  std::nth_element(values.begin(), values.begin() + static_cast<std::ptrdiff_t>(values.size() / 2),
-                   values.end());
-  return values[values.size() / 2];
 }
 
 /// Returns the measured functions. `size` is the number of bytes of the largest array.
@@ -96,10 +91,10 @@ void run(std::size_t size, std::size_t offset) {
     for (Subject& subject : all)
       subject.rates.push_back(subject.bytes / seconds_of(subject.call, repeats) / 1e9);
   fmt::print("\n{} KiB, GB/s read and written (ratio to memcpy)\n", size / 1024);
-  const double base = median(all.front().rates);
+  const double memcpy_rate = base::median(all.front().rates);
   for (const Subject& subject : all)
-    fmt::print("  {:<26} {:7.1f}  {:5.2f}\n", subject.name, median(subject.rates),
-               median(subject.rates) / base);
+    fmt::print("  {:<26} {:7.1f}  {:5.2f}\n", subject.name, base::median(subject.rates),
+               base::median(subject.rates) / memcpy_rate);
 }
 
 }  // namespace

@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "base/error.hpp"
+#include "base/median.hpp"
 #include "methods/policies/policy.hpp"
 
 namespace tutti::methods {
@@ -24,12 +25,11 @@ enum class StragglerPolicy : std::uint8_t {
 Rank slow_ranks(std::span<const RankProgress> progress) {
   std::vector<Seconds> durations;
   for (const RankProgress& rank_progress : progress) durations.push_back(rank_progress.last_duration);
-  const auto middle = durations.begin() + static_cast<std::ptrdiff_t>(durations.size() / 2);
-  std::ranges::nth_element(durations, middle);
+  const Seconds median = base::median(durations);
   const auto slow = [&](const RankProgress& rank_progress) {
-    return std::max(rank_progress.last_duration, rank_progress.elapsed) > 2 * *middle;
+    return std::max(rank_progress.last_duration, rank_progress.elapsed) > 2 * median;
   };
-  return *middle > Seconds(0) ? static_cast<Rank>(std::ranges::count_if(progress, slow)) : 0;
+  return median > Seconds(0) ? static_cast<Rank>(std::ranges::count_if(progress, slow)) : 0;
 }
 
 /// Quorum rule of a run that reacts to slow ranks. It counts synchronous steps, since greedy steps are not

@@ -5,6 +5,7 @@
 #include <string_view>
 
 #include "base/clock.hpp"
+#include "base/median.hpp"
 #include "base/random.hpp"
 #include "reducer/buckets.hpp"
 
@@ -28,8 +29,7 @@ double median_time(int times, const Call& call) {
     call();
     seconds.push_back((clock.now() - begin).count());
   }
-  std::ranges::sort(seconds);
-  return seconds[seconds.size() / 2];
+  return base::median(seconds);
 }
 
 /// Returns the largest time of all ranks. Collective.

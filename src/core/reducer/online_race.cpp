@@ -5,6 +5,7 @@
 #include <cmath>
 
 #include "base/error.hpp"
+#include "base/median.hpp"
 
 namespace tutti::reducer {
 namespace {
@@ -19,12 +20,6 @@ constexpr double far_slower = 1.5;
 constexpr double trial_seconds = 0.2;
 /// Relative difference from the usual duration of steps that counts as a change.
 constexpr double max_drift = 0.2;
-
-double median(std::vector<double> values) {
-  const auto middle = values.begin() + static_cast<std::ptrdiff_t>(values.size() / 2);
-  std::ranges::nth_element(values, middle);
-  return *middle;
-}
 
 }  // namespace
 
@@ -89,7 +84,7 @@ bool OnlineRace::record_step(double seconds) {
 
 std::optional<double> OnlineRace::measured(std::size_t contender) const {
   if (seconds_.at(contender).empty()) return {};
-  return median(seconds_[contender]);
+  return base::median(seconds_[contender]);
 }
 
 std::size_t OnlineRace::best() const {
@@ -122,7 +117,7 @@ std::uint64_t OnlineRace::window_for(double seconds) const {
 OnlineRace::Decision OnlineRace::decide() const {
   if (!racing_) {
     const bool has_drifted =
-        usual_seconds_ && std::abs(median(recent_steps_) / *usual_seconds_ - 1) > max_drift;
+        usual_seconds_ && std::abs(base::median(recent_steps_) / *usual_seconds_ - 1) > max_drift;
     return {.survivors = survivors_,
             .remeasure = has_drifted && changed_checks_ + 1 >= patience_ ? 1U : 0U,
             .window = window_};
@@ -151,7 +146,7 @@ void OnlineRace::apply(const Decision& decision) {
   const bool sets_only_trial_length = is_trial_length_open();
   window_ = std::max<std::uint64_t>(1, decision.window);
   if (!racing_) {
-    const double now = median(recent_steps_);
+    const double now = base::median(recent_steps_);
     recent_steps_.clear();
     if (!usual_seconds_) usual_seconds_ = now;
     changed_checks_ = std::abs(now / *usual_seconds_ - 1) > max_drift ? changed_checks_ + 1 : 0;

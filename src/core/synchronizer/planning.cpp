@@ -13,6 +13,7 @@
 #include <vector>
 
 #include "base/error.hpp"
+#include "base/median.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/internal.hpp"
 #include "compressed_allreduce/device.hpp"
@@ -41,8 +42,7 @@ double time_of(const Run& run, int times, const Collective& collective) {
     collective();
     seconds.push_back((run.clock.now() - begin).count());
   }
-  std::ranges::sort(seconds);
-  double median = seconds[seconds.size() / 2];
+  double median = base::median(seconds);
   run.world.allreduce(median, Op::max, {.name = "measured time"});
   return median;
 }

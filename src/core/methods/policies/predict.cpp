@@ -7,6 +7,7 @@
 #include <numeric>
 
 #include "base/error.hpp"
+#include "base/median.hpp"
 #include "base/random.hpp"
 
 namespace tutti::methods {
@@ -197,13 +198,9 @@ std::size_t best_quorum(std::span<const double> expected, std::size_t min_quorum
 }
 
 Spread spread_of(std::vector<double> values) {
-  if (values.empty()) return {0, 0};
-  const auto middle = values.begin() + static_cast<std::ptrdiff_t>(values.size() / 2);
-  std::ranges::nth_element(values, middle);
-  const double median = *middle;
+  const double median = base::median(values);
   for (double& value : values) value = std::abs(value - median);
-  std::ranges::nth_element(values, middle);
-  return {median, 1.4826 * *middle};
+  return {median, 1.4826 * base::median(values)};
 }
 
 double normal_quantile(double probability) {

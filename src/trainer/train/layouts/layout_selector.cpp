@@ -6,6 +6,7 @@
 
 #include "base/error.hpp"
 #include "base/json.hpp"
+#include "base/median.hpp"
 #include "base/named_options.hpp"
 #include "parallel/mesh.hpp"
 #include "train/agreement.hpp"
@@ -38,9 +39,7 @@ bool LayoutSelector::is_requested(const TrainOptions& options) {
 std::unique_ptr<parallel::Placement> LayoutSelector::after_step(std::size_t step, double seconds) {
   seconds_.push_back(seconds);
   if (seconds_.size() < window_) return nullptr;
-  const auto middle = seconds_.begin() + static_cast<std::ptrdiff_t>(seconds_.size() / 2);
-  std::ranges::nth_element(seconds_, middle);
-  double median = *middle;
+  double median = base::median(seconds_);
   seconds_.clear();
   world_.allreduce(median, Op::average, {.name = "duration of steps"});
   if (!baseline_) {

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "base/median.hpp"
 #include "train/agreement.hpp"
 #include "train/layouts/placement.hpp"
 
@@ -69,9 +70,7 @@ void Metrics::end_epoch(TrainingStepper& stepper, std::size_t step, bool last) {
   metrics.train_accuracy = sums.correct / sums.samples;
   metrics.rate = static_cast<double>(replica.rate(step));
 
-  const auto middle = step_seconds_.begin() + static_cast<std::ptrdiff_t>(step_seconds_.size() / 2);
-  std::nth_element(step_seconds_.begin(), middle, step_seconds_.end());
-  metrics.step_seconds = step_seconds_.empty() ? 0 : *middle;
+  metrics.step_seconds = base::median(step_seconds_);
   metrics.communication_fraction = seconds > 0 ? waiting_seconds / seconds : 0;
   metrics.samples_per_second = seconds > 0 ? sums.samples / seconds : 0;
   metrics.seconds = seconds;
