@@ -120,9 +120,13 @@ def undisturbed(steps):
     pytest.param("auto", ("fsdp", "ddp", "plain", "ddp"), marks=pytest.mark.long("torch"))])
 def test_unequal_sites_lose_a_rank_and_return(processes, tmp_path, method, kinds):  # noqa: F811
     """Sites of 2, 3 and 1 ranks begin. The last rank of the second dies, and the site returns with 2 ranks and another seed."""
-    has_died, last_step = PROCESSES.Event(), PROCESSES.RawValue("q", 2**62)
+    has_died, has_skipped, last_step = PROCESSES.Event(), PROCESSES.Event(), PROCESSES.RawValue("q", 2**62)
+    steps = [-1]  # each process has its own copy
 
     def disturb(job):
+        if job.sync.step > steps[-1] + 1:
+            has_skipped.set()
+        steps.append(job.sync.step)
         if job.size == 3 and job.rank == 2 and job.sync.step >= 6:
             has_died.set()
             die()
@@ -145,7 +149,7 @@ def test_unequal_sites_lose_a_rank_and_return(processes, tmp_path, method, kinds
     assert len(others) == 4 and all(each["values"] == first["values"] and each["rate"] == first["rate"] for each in others) and first["loss"] < 0.1
     if "+" not in method and method != "auto":  # all sites take the same steps, up to rounding
         # With local, sites may be at different steps of a period when the members change. Those behind then skip to the latest.
-        assert torch.allclose(torch.tensor(first["values"]), undisturbed(first["step"]), atol=2e-3 if method == "bsp" else 0.03)
+        assert torch.allclose(torch.tensor(first["values"]), undisturbed(first["step"]), atol=0.03 if method != "bsp" and has_skipped.is_set() else 2e-3)
 
 
 def test_a_site_downloads_a_large_model_and_sends_each_value_once(processes, tmp_path, monkeypatch):  # noqa: F811
