@@ -2,6 +2,7 @@
 
 TUTTI_BUILD names the folder of the program. TUTTI_TEST_SOAK_SECONDS is the duration of the soak test for each store."""
 
+import contextlib
 import ctypes
 import os
 import random
@@ -132,13 +133,15 @@ def test_one_broken_link_leaves_out_one_process_until_it_is_repaired(tmp_path, c
     with ClusterRun(cluster, tmp_path, *SHARDS, variables={**SHORT_LIMITS, "TUTTI_ALGORITHM": "direct"}) as run:
         run.grow_to(4 if victim == "a rank" else 3)
         run.train_an_epoch()
-        with run.change_to(3):
+        before = run.generations()
+        with run.change_to(3) if victim == "a rank" else contextlib.nullcontext():
             cluster.hosts.filter_input(4, "ip saddr 10.94.0.2 drop")
-            if victim == "a newcomer":
-                run.add(host=4)
+        if victim == "a newcomer":
+            run.add(host=4)
         run.train_an_epoch()
         run.wait_until(lambda: re.search("cannot connect to (the process|this one)", run.log), "warning about the link")
         assert len(run.living()) == 4
+        assert victim == "a rank" or run.generations() == before  # a newcomer tries its links before it interrupts the run
         with run.change_to(4):
             cluster.heal()
         run.train_an_epoch()
@@ -203,7 +206,7 @@ def test_rank_0_is_frozen_during_a_checkpoint_and_wakes_after_two_newer_ones(tmp
             run.freeze(number)
         newest = saved_step(tmp_path / "run")
         run.send(signal.SIGCONT, first)
-        run.wait_until(lambda: run.has_open(first, "metrics.jsonl") is False, "end of the old generation")
+        run.wait_until(lambda: "has formed without this process" in run.log and run.has_open(first, "checkpoint-*") is False, "end of the old generation")
         assert first_steps(plain(tmp_path, newest + 1, "--resume", "run", "--output-dir", "resumed")) == [newest]
         with run.change_to(4):
             run.send(signal.SIGCONT, *others)
