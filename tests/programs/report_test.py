@@ -192,6 +192,8 @@ def test_the_plots_over_time_keep_a_single_stall_and_mark_events():
     assert len(work["rank 1 on node"].points) <= 201 and max(work["rank 1 on node"].points, key=lambda point: point[1]) == (16, 980)
     assert [max(y for _, y in curve.points) for curve in waiting.values()] == [1002, 52, 1002]
     assert report.sections[0].charts[0].marks == {"exchange": [3.2, 6.4], "checkpoint": [8], "a process freezes": [16.08]}
+    assert [curve.width for curve in waiting.values()] == pytest.approx([2.1, 1.4, 0.7])
+    assert next(chart for chart in report.sections[0].charts if chart.title == "A typical step").caption.startswith("Step 199, ")
 
 
 @pytest.mark.parametrize("options, ratio", [([], 1), (["--algorithm", "recursive_doubling"], 4 / 3), (["--codec", "int8"], 0.26)])

@@ -26,6 +26,7 @@ class Curve:
     color: int = 0  # curves of the same subject have the same number
     style: str = "measured"  # or "baseline" (another library), "model", "limit"
     band: list = field(default_factory=list)  # (x, lowest y, highest y)
+    width: float | None = None  # of the line, in points; by default that of the style
 
 
 @dataclass(eq=False)
@@ -37,7 +38,7 @@ class Lines:
     x_scale: str = "linear"  # or "log", "ranks", "bytes"; the last two are logarithmic, too
     y_scale: str = "linear"  # or "log", or "from zero"
     caption: str = ""
-    marks: dict = field(default_factory=dict)  # name of an event: the x at which it occurs
+    marks: dict = field(default_factory=dict)  # an event, such as CHECKPOINT: the x at which it occurs
 
 
 @dataclass(eq=False)
@@ -96,6 +97,8 @@ class Report:
 # The parts of a step, which have the same color in all plots.
 COMPUTE, UPDATE, SLOWER_RANK, COMMUNICATION, WAITING, IN_FLIGHT = (
     "compute", "optimizer", "waiting for a slower rank", "exposed communication", "communication and waiting", "bucket in flight")
+# The events of a run, which have the same marker in all plots.
+EXCHANGE, CHECKPOINT, MEMBER_CHANGE, FREEZE = "exchange", "checkpoint", "change of members", "a process freezes"
 
 
 def printable(text):

@@ -14,7 +14,7 @@ from .content import printable, rounded
 # The palette of Okabe and Ito, which readers with color blindness can tell apart. Markers do the same in print.
 COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
 MARKERS = "osD^v<>P"
-EVENT_MARKERS = "|vx*"
+EVENT_MARKERS = {content.EXCHANGE: "|", content.CHECKPOINT: "v", content.MEMBER_CHANGE: "x", content.FREEZE: "*"}
 PART_COLORS = {content.COMPUTE: "#0072B2", content.UPDATE: "#56B4E9", content.SLOWER_RANK: "#E69F00", content.COMMUNICATION: "#D55E00",
                content.WAITING: "#999999", content.IN_FLIGHT: "#222222"}
 LINE_STYLES = {"measured": "-", "baseline": ":", "model": "--", "limit": "-."}
@@ -77,7 +77,7 @@ def draw_lines(figure, axes, chart):
         color = "#777777" if curve.color < 0 else COLORS[curve.color % len(COLORS)]
         has_markers = curve.style in ("measured", "baseline") and len(curve.points) <= 30 or len(curve.points) == 1
         (line,) = axes.plot(*zip(*curve.points), color=color, linestyle=LINE_STYLES[curve.style],
-                            linewidth=0.9 if curve.style == "limit" else 1.5, markersize=4,
+                            linewidth=curve.width or (0.9 if curve.style == "limit" else 1.5), markersize=4,
                             marker=MARKERS[curve.color % len(MARKERS)] if has_markers else "",
                             markerfacecolor=color if curve.style == "measured" else "white")
         entries.append((line, curve.label))
@@ -90,7 +90,7 @@ def draw_lines(figure, axes, chart):
         elif curve.band:
             axes.fill_between(*zip(*curve.band), color=line.get_color(), alpha=0.13, linewidth=0)
     for row, (name, places) in enumerate(chart.marks.items()):
-        (line,) = axes.plot(places, [1.03 + 0.05 * row] * len(places), linestyle="", marker=EVENT_MARKERS[row % len(EVENT_MARKERS)], markersize=5,
+        (line,) = axes.plot(places, [1.03 + 0.05 * row] * len(places), linestyle="", marker=EVENT_MARKERS[name], markersize=5,
                             color="#444444", transform=axes.get_xaxis_transform(), clip_on=False)
         entries.append((line, name))
     axes.set(xlabel=chart.x_label, ylabel=chart.y_label)

@@ -2,8 +2,8 @@
 from operator import attrgetter
 from statistics import median
 
-from .content import (COMMUNICATION, COMPUTE, IN_FLIGHT, SLOWER_RANK, UPDATE, WAITING, Bars, Curve, Lines, Matrix, Section, Table, Timeline,
-                      counted, duration, percent, rounded, size)
+from .content import (CHECKPOINT, COMMUNICATION, COMPUTE, EXCHANGE, FREEZE, IN_FLIGHT, MEMBER_CHANGE, SLOWER_RANK, UPDATE, WAITING, Bars, Curve,
+                      Lines, Matrix, Section, Table, Timeline, counted, duration, percent, rounded, size)
 from .files import grouped
 from .trace_findings import findings_of, has_codec, rate_of
 
@@ -29,7 +29,9 @@ def parts_chart(title, rows, all_parts, caption):
 
 
 def timeline(trace):
-    by_length = sorted(trace.steps, key=lambda number: max(step.work + step.synchronize for step in trace.steps[number].values()))
+    # Most steps of local SGD have no exchange, and would show nothing but computation.
+    with_exchange = [number for number in trace.steps if number + 1 in trace.exchanges]
+    by_length = sorted(with_exchange or trace.steps, key=lambda number: max(step.work + step.synchronize for step in trace.steps[number].values()))
     number = by_length[len(by_length) // 2]
     ranks = trace.steps[number]
     pids, remark = shown(trace, ranks)
@@ -38,8 +40,9 @@ def timeline(trace):
     for row, pid in enumerate(pids):
         spans += [(row, SPAN_PARTS[name], (start - origin) / 1e3, length / 1e3) for name, start, length in ranks[pid].spans]
         spans += [(row, IN_FLIGHT, (bucket.start - origin) / 1e3, (bucket.end - bucket.start) / 1e3) for bucket in ranks[pid].buckets]
+    among = " among those with an exchange" if 0 < len(with_exchange) < len(trace.steps) else ""
     return Timeline("A typical step", [trace.label(pid) for pid in pids], spans,
-                    f"Step {number}, of median duration. Where a black bar lies below a blue one, communication overlaps." + remark)
+                    f"Step {number}, of median duration{among}. Where a black bar lies below a blue one, communication overlaps." + remark)
 
 
 def spaced(times, gap):
@@ -57,8 +60,8 @@ def charts_over_time(trace):
     begin, end = (choose(step.start for ranks in trace.steps.values() for step in ranks.values()) for choose in (min, max))
     width = (end - begin) / MAX_POINTS or 1
     exchanges = trace.exchanges.values() if len(trace.exchanges) < 0.9 * trace.step_count else []
-    events = {"exchange": exchanges, "checkpoint": trace.checkpoints, "change of members": [pause.end for pause in trace.member_changes],
-              "a process freezes": [start for own in trace.freezes.values() for start, _ in own]}
+    events = {EXCHANGE: exchanges, CHECKPOINT: trace.checkpoints, MEMBER_CHANGE: [pause.end for pause in trace.member_changes],
+              FREEZE: [start for own in trace.freezes.values() for start, _ in own]}
     marks = {name: places for name, times in events.items() if (places := [(time - begin) / 1e6 for time in spaced(times, width) if time >= begin])}
     if len(trace.steps) > MAX_POINTS:
         remark += f" Each point is the longest of about {len(trace.steps) / MAX_POINTS:.0f} steps."
@@ -68,7 +71,9 @@ def charts_over_time(trace):
         for color, pid in enumerate(pids):
             groups = grouped(trace.rank_steps[pid][0], lambda step: (step.start - begin) // width).values()
             longest = [max(group, key=attrgetter(name)) for group in groups]
-            curves.append(Curve(trace.label(pid), [((step.start - begin) / 1e6, getattr(step, name) / 1e3) for step in longest], color))
+            points = [((step.start - begin) / 1e6, getattr(step, name) / 1e3) for step in longest]
+            # Ranks that wait for the same straggler have the same curve. Each is thinner than the one below it, so that all stay visible.
+            curves.append(Curve(trace.label(pid), points, color, width=0.7 * (len(pids) - color)))
         yield Lines(title, "seconds", "ms in a step", curves, y_scale="from zero", caption=caption + remark, marks=marks)
 
 
