@@ -311,6 +311,7 @@ class SynchronizerSubject final : public Subject {
     gradients,
     replicas,
     changes,
+    delayed,
     without_data,
     common,
     finish,
@@ -351,6 +352,7 @@ class SynchronizerSubject final : public Subject {
       case Kind::restore: sync_->restore(state_); break;
       default: end_step();
     }
+    if (kind_ == Kind::delayed) sync_->finish();  // waits for the exchange that the step has started
     return {};
   }
 
@@ -387,6 +389,7 @@ class SynchronizerSubject final : public Subject {
     if (!shares_gradients()) options.method = "local:period=1";
     if (kind_ == Kind::common || kind_ == Kind::finish || kind_ == Kind::restore)
       options.method = "local:period=9";
+    if (kind_ == Kind::delayed) options.method = "local:period=1:delay=1";
     if (kind_ == Kind::changes || kind_ == Kind::save) options.reducer.codec = "topk:density=1";
     if (kind_ == Kind::construct)
       options.steps = static_cast<std::uint64_t>(test_.op) + 2;  // for a disagreement
@@ -506,6 +509,7 @@ std::vector<Call> list_calls() {
   add_step("next", Step::gradients, true);
   add_step("next+replicas", Step::replicas, true);
   add_step("next+changes", Step::changes, false);
+  add_step("next+delay", Step::delayed, true);
   add_step("next_without_data", Step::without_data, false);
   add_step("use_common_model", Step::common, true);
   add_step("finish", Step::finish, true);
