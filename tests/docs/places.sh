@@ -40,7 +40,8 @@ prepare_cluster() {
   link_build
   printf 'node%s slots=2\n' 1 2 3 4 >hosts
   printf '#!/bin/sh\nexec "%s" "$@"\n' "$hosts/agent" >.bin/ssh
-  chmod +x .bin/ssh
+  printf '#!/bin/sh\nexec "%s" "$@"\n' "$torch/bin/python" >.bin/python  # another python in PATH may have no PyTorch
+  chmod +x .bin/ssh .bin/python
   export PATH=$PATH:$torch/bin SBATCH_WAIT=1  # sbatch then ends with the job, and with its exit status
   launcher=("$hosts/on" node1)
 

@@ -120,6 +120,8 @@ def run_part(part, build, folder, seconds, options):
     folder.mkdir(parents=True, exist_ok=True)
     before, begin = passed_count(), time.monotonic()
     environment = os.environ | {"TUTTI_BUILD": str(build), PROGRESS_VARIABLE: str(folder)}
+    if config["torch_python"]:  # tests that need torchrun would be skipped if its virtual environment is not active
+        environment["PATH"] += os.pathsep + os.path.dirname(config["torch_python"])
     environment.pop("PYTEST_ADDOPTS", None)  # it could select only some tests of the part
     status = run_limited([python, "-B", "-m", "pytest", f"--long={part}", *tests, *options], environment, seconds)
     outcomes = list(read_progress(folder / part).values())
