@@ -63,7 +63,8 @@ def folder(tmp_path, monkeypatch):
     for process in left:
         with contextlib.suppress(ProcessLookupError):
             os.kill(process, signal.SIGKILL)
-    assert not left, left
+    # Chromium's crash reporter outlives the browser by a moment.
+    assert all("chrome_crashpad_handler" in command for command in left.values()), left
 
 
 @pytest.fixture
