@@ -22,6 +22,7 @@ def fault(name, ranks, *options):
     fault("own_messages", 2, "--mca", "btl_vader_single_copy_mechanism", "none"),
     fault("killed", 3, "--enable-recovery"),
     fault("killed_outside_the_group", 3, "--enable-recovery"),
+    fault("killed_before_a_split", 3, "--enable-recovery"),
     fault("killed_at_the_end", 2, "--enable-recovery"),
 ])
 def test_every_living_rank_gets_the_right_error(name, ranks, options, link):

@@ -165,6 +165,25 @@ void killed_outside_the_group(Communicator& world) {
   world.send(bytes, 0);
 }
 
+bool exits_in_split = false;  ///< see MPI_Comm_split() below
+
+/// Rank 1 is killed. Rank 0 then exits while it splits the sub-communicator that it shares with rank 2, which
+/// is left waiting inside MPI. Its error must name rank 1, too.
+void killed_before_a_split(Communicator& world) {
+  Communicator pair = world.split(world.rank() == 1 ? 1 : 0);
+  char byte = 0;
+  if (world.rank() == 1) {  // dies only when the others have left split()
+    for (const Rank other : {0, 2}) world.receive(byte, other);
+    std::raise(SIGKILL);
+  }
+  world.send(byte, 1);
+  error_of<PeerLostError>([&] { world.receive(byte, 1); });
+  exits_in_split = world.rank() == 0;
+  const std::string error = error_of<PeerLostError>([&] { pair.split(0); });
+  check_contains(error, "waits in MPI_Comm_split");
+  check_contains(error, "; possible cause: the process of global rank 1 (");
+}
+
 /// A thread holds the stdin lock forever, as it would in a blocking read. Shutdown must not hang.
 void reads_input(Communicator& /*world*/) {
   std::promise<void> has_lock;
@@ -186,6 +205,7 @@ const std::map<std::string, Case>& cases() {
                                                {"reads_input", reads_input},
                                                {"killed", killed},
                                                {"killed_at_the_end", killed_at_the_end},
+                                               {"killed_before_a_split", killed_before_a_split},
                                                {"killed_in_finalize", killed_in_finalize},
                                                {"killed_outside_the_group", killed_outside_the_group}};
   return all;
@@ -304,6 +324,14 @@ Rank run(const std::string& name) {
 }
 
 }  // namespace
+
+/// Intercepts the library's calls through the profiling interface of MPI.
+int MPI_Comm_split(MPI_Comm comm, int color, int key, MPI_Comm* part) {
+  if (!exits_in_split) return PMPI_Comm_split(comm, color, key, part);
+  fmt::print("rank 0: right\n");
+  std::fflush(stdout);
+  _exit(0);
+}
 
 int main(int argc, char** argv) {
   try {

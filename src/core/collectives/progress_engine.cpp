@@ -158,7 +158,6 @@ bool ProgressEngine::advance(AsyncOperation& pending) {
   return true;
 }
 
-/// Returns the current exception, with the possible root cause appended if one is known.
 std::exception_ptr ProgressEngine::with_cause(const PeerLostError& error) const {
   const std::string cause = find_cause_ ? find_cause_(error.what()) : "";
   if (cause.empty()) return std::current_exception();

@@ -121,6 +121,9 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   /// process is not a member. Set the callback before starting any operation.
   void set_find_cause(std::function<std::string(std::string_view)> find) { find_cause_ = std::move(find); }
 
+  /// Returns the current exception, which is `error`, with the possible root cause appended if one is known.
+  std::exception_ptr with_cause(const PeerLostError& error) const;
+
   /// Waits until all operations of all communicators have ended.
   void finish_all() TUTTI_EXCLUDES(mutex_);
   /// Advances all operations until `condition`, which is called under the progress lock, is true.
@@ -177,7 +180,6 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   Seconds deadline_after(Seconds timeout) const;
   bool has_expired(Seconds deadline) const;
   void announce(std::atomic<bool>& flag);
-  std::exception_ptr with_cause(const PeerLostError& error) const;
   void check_if_idle(Operation& operation, Status status, IdleTime& idle) TUTTI_REQUIRES(mutex_);
   void warn_if_late(const Operation& operation, Seconds waited, IdleTime& idle) const;
   void count_pass() TUTTI_REQUIRES(mutex_);

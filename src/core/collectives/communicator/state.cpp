@@ -441,8 +441,13 @@ std::shared_ptr<CommunicatorState> CommunicatorState::create_part(std::vector<Ra
   const Rank color = std::ranges::min(members);
   auto traced = traced_ ? traced_part(std::move(members), key, parent) : nullptr;
   const std::scoped_lock lock(runtime_->progress->lock());
-  auto part = std::make_shared<CommunicatorState>(runtime_, transport_->split(color, key, timeout()),
-                                                  std::move(traced));
+  std::unique_ptr<transport::Transport> transport;
+  try {
+    transport = transport_->split(color, key, timeout());
+  } catch (const PeerLostError& error) {
+    std::rethrow_exception(runtime_->progress->with_cause(error));
+  }
+  auto part = std::make_shared<CommunicatorState>(runtime_, std::move(transport), std::move(traced));
   part->set_timeout(timeout());
   std::erase_if(parent.parts_, [](const auto& each) { return each.expired(); });
   parent.parts_.push_back(part);
