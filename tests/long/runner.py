@@ -120,6 +120,8 @@ def run_part(part, build, folder, seconds, options):
     folder.mkdir(parents=True, exist_ok=True)
     before, begin = passed_count(), time.monotonic()
     environment = os.environ | {"TUTTI_BUILD": str(build), PROGRESS_VARIABLE: str(folder)}
+    if config["torch_python"]:  # tests that need torchrun would be skipped if its virtual environment is not active
+        environment["PATH"] += os.pathsep + os.path.dirname(config["torch_python"])
     environment.pop("PYTEST_ADDOPTS", None)  # it could select only some tests of the part
     status = run_limited([python, "-B", "-m", "pytest", f"--long={part}", *tests, *options], environment, seconds)
     outcomes = list(read_progress(folder / part).values())
@@ -158,7 +160,7 @@ def main():
     build, commit, fingerprint = options.build.resolve(), current_commit(), source_fingerprint()
     progress = build / "tests/progress" / fingerprint
     for outdated in set(progress.parent.glob("*")) - {progress}:
-        shutil.rmtree(outdated)
+        shutil.rmtree(outdated, ignore_errors=True)  # a runner of another part may be removing it too
     part = options.part or next_part(record, progress)
     print(f"== {part}: {PARTS[part]}", flush=True)
     result, details = run_part(part, build, progress / part, max(options.minutes * 60 - CLEANUP_SECONDS, options.minutes * 30), ["-s"] * options.show)
