@@ -113,7 +113,10 @@ class Run:
         if self.recovery and self.hosts and self.has_summary():
             # If a rank is killed inside MPI_Finalize, mpirun of Open MPI 4.1 may hang after all ranks have exited.
             wait_until(lambda: not ranks_in(self.folder), self.log, 30)
-            return self.kill_all()
+            self.kill_all()
+            for session_folder in self.folder.glob("*/ompi.*"):  # which mpirun would have removed
+                shutil.rmtree(session_folder, ignore_errors=True)
+            return
         # With recovery, the status of mpirun is always 0.
         assert self.job.status(30) != 0 or self.recovery or self.has_summary(), self.log()
         wait_until(lambda: not self.processes(), "processes are left", 2)

@@ -209,7 +209,10 @@ class Trial(Job):
             cause = os.strerror(fault.error) + OTHER_WORDS.get(fault.error, "")
             assert re.search(f"^tutti: error.*({cause})", log, re.MULTILINE), f"no error names the cause: {statuses}"
         if scenario.is_elastic or not failed:
-            assert "hash" in log and saved_step(self.folder / "run") == STEPS, f"the run is not complete: {statuses}"
+            # No generation follows the end of the run, so nobody prints the summary of a rank 0 that is killed after it.
+            was_rank_0 = fault.victim == len(killed) - 1
+            may_lack_summary = fault.error == KILL and was_rank_0 and f"pid {self.processes[fault.victim].pid}) has ended" not in log
+            assert ("hash" in log or may_lack_summary) and saved_step(self.folder / "run") == STEPS, f"the run is not complete: {statuses}"
         saved = saved_step(self.folder / "run")
         if scenario.resumes:
             assert saved >= CHECKPOINT_INTERVAL and 0 not in first_steps(log), "the checkpoint of the earlier run is lost"
