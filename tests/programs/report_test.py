@@ -183,6 +183,14 @@ def test_a_slow_checkpoint_is_told_from_a_slow_gradient_before_it(cause, title):
     assert titles(write_spans("trace.json", range(3), spans)) == [f"Rank 0 on node {title}, for up to 1 s"]
 
 
+@pytest.mark.parametrize("saver, title", [(0, "stalled at checkpoints 8 times"), (1, "stalled 8 times")])
+def test_a_checkpoint_within_the_gradient_as_in_pytorch(saver, title):
+    spans = lockstep(lambda rank, step: ("stall", 1000) if rank == 0 and step % 10 == 5 else None)
+    starts = [start + 1 for pid, _, name, start, _, args in spans if (pid, name) == (0, "gradient") and args["step"] % 10 == 5]
+    spans += [(saver, "pause", "checkpoint", start, start, {}) for start in starts]
+    assert titles(write_spans("trace.json", range(3), spans)) == [f"Rank 0 on node {title}, for up to 1 s"]
+
+
 def test_the_plots_over_time_keep_a_single_stall_and_mark_events():
     spans = lockstep(lambda rank, step: ("freeze", 1000) if (rank, step) == (1, 501) else None, steps=1000)
     spans += [(rank, "pause", "checkpoint", 8032 + rank, 8040, {}) for rank in range(3)]
@@ -201,6 +209,12 @@ def test_the_bytes_of_a_real_job_are_shown_beside_their_minimum(options, ratio):
     tutti("train", "--ranks", "4", "--model", "512,512", "--steps", "20", "--emulate-link", "10gbit", "--trace", "trace.json", *options)
     table = analyze([Path("trace.json")]).sections[0].tables[0]
     assert table.rows[0][0] == "4 ranks" and float(table.rows[0][3]) == pytest.approx(ratio, abs=0.06)
+
+
+def test_the_minimum_of_bytes_leaves_out_what_only_a_codec_needs():
+    spans = lockstep(lambda rank, step: None, steps=10) + [allreduce(rank, 320, 321, 10, ranks=3, tensor="codec state") for rank in range(3)]
+    [row] = analyze([write_spans("trace.json", range(3), spans)]).sections[0].tables[0].rows
+    assert row[2] == "40 MiB"  # 10 allreduces of 1 MiB, which two of three ranks must send and receive
 
 
 def test_a_run_without_a_summary_has_not_finished():

@@ -24,7 +24,7 @@ class Curve:
     label: str
     points: list  # (x, y)
     color: int = 0  # curves of the same subject have the same number
-    style: str = "measured"  # or "baseline" (another library), "model", "limit"
+    style: str = "measured"  # or "baseline" (another library), "model", "limit", "steps" (a value holds until the next point)
     band: list = field(default_factory=list)  # (x, lowest y, highest y)
     width: float | None = None  # of the line, in points; by default that of the style
 

@@ -17,7 +17,7 @@ MARKERS = "osD^v<>P"
 EVENT_MARKERS = {content.EXCHANGE: "|", content.CHECKPOINT: "v", content.MEMBER_CHANGE: "x", content.FREEZE: "*"}
 PART_COLORS = {content.COMPUTE: "#0072B2", content.UPDATE: "#56B4E9", content.SLOWER_RANK: "#E69F00", content.COMMUNICATION: "#D55E00",
                content.WAITING: "#999999", content.IN_FLIGHT: "#222222"}
-LINE_STYLES = {"measured": "-", "baseline": ":", "model": "--", "limit": "-."}
+LINE_STYLES = {"measured": "-", "baseline": ":", "model": "--", "limit": "-.", "steps": "-"}
 WIDTH, HEIGHT, ROW_HEIGHT = 4.8, 3.0, 0.19  # inches; the last is for a line of the legend
 SETTINGS = {
     "font.size": 9.5, "axes.spines.top": False, "axes.spines.right": False,
@@ -77,6 +77,7 @@ def draw_lines(figure, axes, chart):
         color = "#777777" if curve.color < 0 else COLORS[curve.color % len(COLORS)]
         has_markers = curve.style in ("measured", "baseline") and len(curve.points) <= 30 or len(curve.points) == 1
         (line,) = axes.plot(*zip(*curve.points), color=color, linestyle=LINE_STYLES[curve.style],
+                            drawstyle="steps-post" if curve.style == "steps" else "default",
                             linewidth=curve.width or (0.9 if curve.style == "limit" else 1.5), markersize=4,
                             marker=MARKERS[curve.color % len(MARKERS)] if has_markers else "",
                             markerfacecolor=color if curve.style == "measured" else "white")

@@ -130,8 +130,11 @@ def efficiency_finding(all_series):
 def slow_hosts(probe, symptoms):
     """Yields the slow rank and the slow link that the probe shows, ranked at least as high as the poor scaling that they cause."""
     for cause in filter(None, [trace_findings.slow_rank(probe), trace_findings.slow_link(probe)]):
-        yield replace(cause, cost=max([cause.cost, *(symptom.cost for symptom in symptoms)]),
-                      evidence=f"This is from a short training on {counted(probe.rank_count, 'rank')} after the measurements. {cause.evidence}")
+        cost = max([cause.cost, *(symptom.cost for symptom in symptoms)])
+        evidence = f"This is from a short training on {counted(probe.rank_count, 'rank')} after the measurements. {cause.evidence}"
+        if cost > cause.cost:
+            evidence += " The cost shown is that of the poor scaling, which may have further causes."
+        yield replace(cause, cost=cost, evidence=evidence)
 
 
 def model_warning(all_series):

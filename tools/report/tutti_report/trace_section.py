@@ -60,7 +60,8 @@ def charts_over_time(trace):
     begin, end = (choose(step.start for ranks in trace.steps.values() for step in ranks.values()) for choose in (min, max))
     width = (end - begin) / MAX_POINTS or 1
     exchanges = trace.exchanges.values() if len(trace.exchanges) < 0.9 * trace.step_count else []
-    events = {EXCHANGE: exchanges, CHECKPOINT: trace.checkpoints, MEMBER_CHANGE: [pause.end for pause in trace.member_changes],
+    events = {EXCHANGE: exchanges, CHECKPOINT: [start for own in trace.checkpoints.values() for start in own],
+              MEMBER_CHANGE: [pause.end for pause in trace.member_changes],
               FREEZE: [start for own in trace.freezes.values() for start, _ in own]}
     marks = {name: places for name, times in events.items() if (places := [(time - begin) / 1e6 for time in spaced(times, width) if time >= begin])}
     if len(trace.steps) > MAX_POINTS:
@@ -73,7 +74,7 @@ def charts_over_time(trace):
             longest = [max(group, key=attrgetter(name)) for group in groups]
             points = [((step.start - begin) / 1e6, getattr(step, name) / 1e3) for step in longest]
             # Ranks that wait for the same straggler have the same curve. Each is thinner than the one below it, so that all stay visible.
-            curves.append(Curve(trace.label(pid), points, color, width=0.7 * (len(pids) - color)))
+            curves.append(Curve(trace.label(pid), points, color, "steps", width=0.7 * (len(pids) - color)))
         yield Lines(title, "seconds", "ms in a step", curves, y_scale="from zero", caption=caption + remark, marks=marks)
 
 

@@ -139,7 +139,7 @@ class Trace:
         self.hosts = {}  # pid: host
         self.sites = {}  # pid: site; empty names if the job declares none
         self.freezes = defaultdict(list)  # pid: [(start, end)] in which the whole process stood still
-        self.checkpoints = []  # when a rank began to save its state
+        self.checkpoints = defaultdict(list)  # pid: when it began to save its state
         self.exchanges = {}  # step: when a rank began the exchange after it
         self.calls = defaultdict(dict)  # (group, sequence): {pid: Call}
         self.call_sizes = {}  # (group, sequence): (name, bytes, ranks)
@@ -195,7 +195,7 @@ class Trace:
         elif category == "pause" and name == "frozen":
             self.freezes[pid].append((start, end))
         elif category == "pause":
-            self.checkpoints.append(start)
+            self.checkpoints[pid].append(start)
         elif category == "phase" and name in CODEC_PHASES:
             self.codec_spans[pid].append((start, end))
         elif category == "step" and name in STEP_SPANS:
@@ -503,10 +503,15 @@ class Trace:
         return weighted_median((self.call_sizes[key][1], max(call.end for call in calls.values()) - max(call.start for call in calls.values()))
                                for key, calls in self.calls.items())
 
-    def _is_saving(self, step, stall):
-        """Tells whether a RankStep has a checkpoint, and most of its stall lies outside of the gradient and the update."""
+    def _is_saving(self, pid, step, stall):
+        """Tells whether a RankStep has a checkpoint that can explain its stall.
+
+        A C++ program saves between two steps, so most of the stall must lie there. In PyTorch, the time between steps is a part of the
+        next gradient, and so is the checkpoint.
+        """
         end = step.start + step.work + step.synchronize
-        return step.absence > stall / 2 and any(step.start <= time <= end for time in self.checkpoints)
+        return any(step.start < time < step.gradient_end or (step.absence > stall / 2 and step.start <= time <= end)
+                   for time in self.checkpoints.get(pid, ()))
 
     @cached_property
     def _delays(self):
@@ -524,7 +529,7 @@ class Trace:
                 if work > max(STALL_FACTOR * expected, expected + SHORTEST_STALL) and not self.is_asynchronous:
                     frozen = overlap(self.freezes.get(pid, ()), arrival - work, arrival + work)
                     stalls[pid].append(Stall(work - expected, frozen > (work - expected) / 3,
-                                             bool(steps) and self._is_saving(steps[number][pid], work - expected)))
+                                             bool(steps) and self._is_saving(pid, steps[number][pid], work - expected)))
                     work = expected
                 excess[pid].append(work - typical)
         return excess, stalls
@@ -557,6 +562,8 @@ class Trace:
         least = 0
         for key, calls in self.calls.items():
             name, size, ranks = self.call_sizes[key]
+            if self._tensors[key] == "codec state":  # needed only with a codec, and mostly summed within a site or host
+                continue
             # These many times `size` must reach or leave all places but one. The size of the last two is that of a rank's block.
             copies = {"allreduce": 2, "broadcast": 1, "reduce": 1, "allgather": ranks, "reduce_scatter": ranks}.get(name, 0)
             least += copies * size * (len({places[pid] for pid in calls}) - 1)
