@@ -6,6 +6,9 @@
 #include <cstring>
 #include <limits>
 #include <map>
+#include <mutex>
+#include <optional>
+#include <tuple>
 #include <type_traits>
 
 #include "base/canonical.hpp"
@@ -206,12 +209,21 @@ Placement placement_of(Communicator& world, const Case& test) {
 std::vector<std::byte> reduced(const Case& test, Rank ranks, std::size_t count, const Placement& placement) {
   if (placement.empty())
     return reduced(test, ranks, count, Placement(1, std::vector(1, collectives::all_ranks(ranks))));
-  return dispatch(test.type, [&](auto kind) {
+  // Ranks that are threads all ask for the same result, which is most of the work in a large shape.
+  const std::tuple key{test.seed, test.type, test.op, test.exact, test.prescale, ranks, count, placement};
+  static std::mutex mutex;
+  static std::optional<std::remove_const_t<decltype(key)>> last_key;
+  static std::vector<std::byte> last_result;
+  const std::scoped_lock lock(mutex);
+  if (key == last_key) return last_result;
+  last_result = dispatch(test.type, [&](auto kind) {
     using T = decltype(kind);
     std::vector<T> values(count);
     for (std::size_t i = 0; i < count; ++i) values[i] = reduced_element<T>(test, ranks, placement, i);
     return bytes_of(values);
   });
+  last_key = key;
+  return last_result;
 }
 
 template <class T>
