@@ -183,17 +183,25 @@ class Trial(Job):
     def run(self):
         (self.run_elastic if self.scenario.is_elastic else self.run_plain)()
 
-    def were_one_step_apart(self):
-        """Whether the survivors of some generation have answered the roll call with two consecutive steps."""
-        before = set()
+    def generations(self):
+        """Yields the ranks of each generation, as their answers to its roll call."""
         for generation in itertools.count(1):
             if not (decision := self.find(f"{generation}/decision")):
-                return False
-            ranks = [json.loads(entry) for entry in decision["ranks"]]
-            steps = {entry["step"] for entry in ranks if entry["name"] in before}
+                return
+            if ranks := decision["ranks"]:  # the end of the run has none
+                yield [json.loads(entry) for entry in ranks]
+
+    def was_last_rank_0(self, number):
+        *_, ranks = self.generations()
+        return bool(re.search(rf"pid {self.processes[number].pid}\b", str(ranks[0])))
+
+    def were_one_step_apart(self):
+        """Whether the survivors of some generation have answered the roll call with two consecutive steps."""
+        for before, ranks in itertools.pairwise(self.generations()):
+            steps = {entry["step"] for entry in ranks if entry["name"] in {each["name"] for each in before}}
             if any(step + 1 in steps for step in steps):
                 return True
-            before = {entry["name"] for entry in ranks}
+        return False
 
     def check(self, fault):
         """Returns the outcome in words."""
@@ -210,8 +218,7 @@ class Trial(Job):
             assert re.search(f"^tutti: error.*({cause})", log, re.MULTILINE), f"no error names the cause: {statuses}"
         if scenario.is_elastic or not failed:
             # No generation follows the end of the run, so nobody prints the summary of a rank 0 that is killed after it.
-            was_rank_0 = fault.victim == len(killed) - 1
-            may_lack_summary = fault.error == KILL and was_rank_0 and f"pid {self.processes[fault.victim].pid}) has ended" not in log
+            may_lack_summary = fault.error == KILL and self.was_last_rank_0(fault.victim)
             assert ("hash" in log or may_lack_summary) and saved_step(self.folder / "run") == STEPS, f"the run is not complete: {statuses}"
         saved = saved_step(self.folder / "run")
         if scenario.resumes:
