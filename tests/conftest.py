@@ -63,8 +63,7 @@ def folder(tmp_path, monkeypatch):
     for process in left:
         with contextlib.suppress(ProcessLookupError):
             os.kill(process, signal.SIGKILL)
-    # Chromium's crash reporter outlives the browser by a moment.
-    assert all("chrome_crashpad_handler" in command for command in left.values()), left
+    assert not left, left
 
 
 @pytest.fixture
