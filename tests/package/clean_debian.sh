@@ -21,7 +21,8 @@ source "$(dirname "${BASH_SOURCE[0]}")/../../scripts/lib.sh"
 exec </dev/null
 
 step_demo() {
-  services() { find /etc/init.d /etc/systemd/system ! -type d 2>/dev/null || true; }
+  # CMake depends on procps, whose init script starts no server.
+  services() { find /etc/init.d /etc/systemd/system ! -type d ! -name procps 2>/dev/null || true; }
   before=$(services)
   scripts/demo
   [ "$(services)" = "$before" ]
