@@ -141,7 +141,7 @@ def test_one_broken_link_leaves_out_one_process_until_it_is_repaired(tmp_path, c
         run.train_an_epoch()
         run.wait_until(lambda: re.search("cannot connect to (the process|this one)", run.log), "warning about the link")
         assert len(run.living()) == 4
-        assert victim == "a rank" or run.generations() == before  # a newcomer tries its links before it interrupts the run
+        assert victim == "a rank" or run.generations() == before  # a joining process tests its connections first, so the group does not change
         with run.change_to(4):
             cluster.heal()
         run.train_an_epoch()

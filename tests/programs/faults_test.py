@@ -184,7 +184,7 @@ class Trial(Job):
         (self.run_elastic if self.scenario.is_elastic else self.run_plain)()
 
     def generations(self):
-        """Yields the ranks of each generation, as their answers to its roll call."""
+        """Yields the member list of each generation, in rank order."""
         for generation in itertools.count(1):
             if not (decision := self.find(f"{generation}/decision")):
                 return
@@ -217,7 +217,7 @@ class Trial(Job):
             cause = os.strerror(fault.error) + OTHER_WORDS.get(fault.error, "")
             assert re.search(f"^tutti: error.*({cause})", log, re.MULTILINE), f"no error names the cause: {statuses}"
         if scenario.is_elastic or not failed:
-            # No generation follows the end of the run, so nobody prints the summary of a rank 0 that is killed after it.
+            # Only rank 0 prints the summary. If it is killed after the last step, no other rank takes over.
             may_lack_summary = fault.error == KILL and self.was_last_rank_0(fault.victim)
             assert ("hash" in log or may_lack_summary) and saved_step(self.folder / "run") == STEPS, f"the run is not complete: {statuses}"
         saved = saved_step(self.folder / "run")

@@ -6,7 +6,7 @@
 
 namespace tutti::base {
 
-/// Returns the middle value, or the upper one of the two in the middle. Without values, returns zero.
+/// Returns the median (the upper median for an even count), or zero if `values` is empty.
 template <class T>
 T median(std::vector<T> values) {
   if (values.empty()) return T{};

@@ -563,8 +563,8 @@ void Member::conclude(RollCall& call, Decision next) {
   const Entry* const before = entry_in(decision());
   if (const Entry* const own = entry_in(next)) {
     if (!own->is_newcomer) failed_joins_ = 0;
-    // Another process may have decided to remove a rank, so our own liveness check of that rank may be
-    // pending or out of date. The new rank 0 logs the reason for each removal, so it repeats the check first.
+    // The decision to evict a rank may come from another process, while our own liveness probe of that rank
+    // is still pending or stale. The new rank 0 logs why each rank was evicted, so it probes them again.
     const bool is_first = own == next.ranks.data();
     for (const Entry& rank : decision().ranks) {
       if (next.rank_of(rank.name)) continue;

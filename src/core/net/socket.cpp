@@ -284,7 +284,8 @@ Socket Socket::reserve(const Address& address, bool is_exclusive) {
   try {
     return bind_to(address, false, false);
   } catch (const SystemError&) {
-    if (address.port == 0) throw;  // nothing lingers on a free port, and shutdown() would give it back
+    // The fallback below needs a fixed port, because shutdown() releases an ephemeral one.
+    if (address.port == 0) throw;
     // Earlier connections may linger. Binding beside them takes SO_REUSEADDR, with which a second process can
     // bind at the same moment, and only listen() picks one winner. The port stays bound after shutdown().
     Socket socket = bind_to(address, true, true);

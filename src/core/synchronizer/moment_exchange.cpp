@@ -16,8 +16,8 @@ namespace {
 
 /// Moments are squares, so this allows gradients that are 100 times those of the median rank.
 constexpr double max_ratio_of_moments = 1e4;
-/// If the ranks' optimizer step counts differ by at most this factor, the difference between their Adam bias
-/// corrections is ignored.
+/// Ranks whose optimizer step counts are within this factor of each other are treated as having the same Adam
+/// bias correction.
 constexpr double max_ratio_of_updates = 1.1;
 /// From this many optimizer steps on, the bias correction is below 6 % for β₂ ≤ 0.999.
 constexpr std::uint64_t updates_without_bias = 3000;

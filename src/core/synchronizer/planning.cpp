@@ -144,7 +144,8 @@ class Watch {
 /// - its waiting time has exceeded the allowed overhead in three periods in a row,
 /// - ranks have joined or left,
 /// - its step time differs much from that of the first step, or
-/// - 100 times the duration of the last link benchmark has passed, since the link may have become faster.
+/// - the link is due for another benchmark, in case it has become faster. Benchmarks are spaced so that they
+///   take at most 1 % of the time.
 ///
 /// All ranks see the flag after the same step. Rank 0 then chooses the plan, and logs it in the journal.
 ///
@@ -389,9 +390,9 @@ class PlanningStepper final : public Stepper {
     return !plan.starts_with("bsp") && methods::plan_for(job, policy_).starts_with("bsp");
   }
 
-  /// Whether a rank has been a straggler from the start, which suggests slower hardware. The run then
-  /// switches from bsp to local SGD at once. Otherwise has_lasted() requires five reviews, which can take
-  /// minutes.
+  /// Whether some rank has been a straggler since the first steps, which suggests slower hardware. If so,
+  /// the run switches from bsp to local SGD immediately. Other stragglers must show up in five consecutive
+  /// measurements of the step times, which can take minutes; see has_lasted().
   bool has_slower_hardware(const methods::Job& job) const {
     constexpr std::uint64_t last_step_of_first_review = 20;
     constexpr double min_gap = 0.1;  // seconds; smaller differences may be OS jitter

@@ -86,8 +86,8 @@ class Site : private base::NonCopyable {
   void reduce_gradient(bool has_data, Rank ranks_with_data);
   /// Broadcasts the Outcome of the leader's call, and the reduced gradient if the request needs it.
   void share(const std::optional<Request>& request);
-  /// Broadcasts from the site's first rank whatever its last call of the engine has modified: tensors, and
-  /// the application's own state.
+  /// Broadcasts the tensors and the application state that the site leader's last call has modified to the
+  /// other ranks of the site.
   void share_news();
   /// Copies gradients and totals between the payloads of the site and of the leader's Driver.
   void copy(const Payload& to, const Payload& from);

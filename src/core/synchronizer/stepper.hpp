@@ -73,9 +73,9 @@ struct Run : private base::NonCopyable {
   /// Adds up an array in workspace() over all ranks, and waits until that has succeeded. Collective.
   void add_up(std::span<float> values, std::string_view name, Op op = Op::sum) const;
 
-  /// Runs a validation that may throw on only some ranks. In a job of fixed size this is collective: if one
-  /// rank throws, all do. In an elastic run it is local, which saves a round trip: a rank that throws leaves
-  /// the run, and the others continue.
+  /// Runs a check that may throw on some ranks but not on others. In a non-elastic job this is collective:
+  /// if one rank throws, all do. In an elastic job it is local, which saves a round trip: the rank that
+  /// throws leaves the job, and the others continue.
   void check(const std::function<void()>& body) const;
 
   /// The rank number in the checkpoint keys of this process's per-rank state. It is always 0 in an elastic

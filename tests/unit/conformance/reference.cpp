@@ -209,7 +209,7 @@ Placement placement_of(Communicator& world, const Case& test) {
 std::vector<std::byte> reduced(const Case& test, Rank ranks, std::size_t count, const Placement& placement) {
   if (placement.empty())
     return reduced(test, ranks, count, Placement(1, std::vector(1, collectives::all_ranks(ranks))));
-  // Ranks that are threads all ask for the same result, which is most of the work in a large shape.
+  // Cache the last result, because all in-process ranks ask for the same one.
   const std::tuple key{test.seed, test.type, test.op, test.exact, test.prescale, ranks, count, placement};
   static std::mutex mutex;
   static std::optional<std::remove_const_t<decltype(key)>> last_key;

@@ -38,7 +38,7 @@ class Lines:
     x_scale: str = "linear"  # or "log", "ranks", "bytes"; the last two are logarithmic, too
     y_scale: str = "linear"  # or "log", or "from zero"
     caption: str = ""
-    marks: dict = field(default_factory=dict)  # an event, such as CHECKPOINT: the x at which it occurs
+    marks: dict = field(default_factory=dict)  # maps an event, such as CHECKPOINT, to its x positions
 
 
 @dataclass(eq=False)
