@@ -21,6 +21,18 @@ constexpr Seconds time_to_answer{0.4};
 /// that it sent before its end may still arrive.
 constexpr Seconds time_for_last_messages{0.1};
 
+/// The text of a `closed` message that passes a failure on: a digit for its kind, and then its text.
+std::string encode_failure(const ControlMessage& failure) {
+  return fmt::format("{}{}", static_cast<int>(failure.kind), failure.text);
+}
+
+std::optional<ControlMessage> decode_failure(const std::string& text) {
+  if (text.empty()) return std::nullopt;
+  const ControlMessage failure{.kind = static_cast<ControlMessage::Kind>(text[0] - '0'),
+                               .text = text.substr(1)};
+  return failure.is_failure() ? std::optional(failure) : std::nullopt;
+}
+
 }  // namespace
 
 ControlMessage::Kind failure_kind(const std::exception& error) {
@@ -54,11 +66,21 @@ void FailureDetector::receive_messages() {
       note_absence(*message);
     } else if (message->kind == ControlMessage::Kind::closed) {
       closed_.emplace_back(message->from, message->sequence);
-    } else if (!failure_) {
-      failure_ = message;
-      failure_->text = fmt::format("{} reports: {}", transport_.describe(message->from), message->text);
+      if (const auto failure = decode_failure(message->text)) note_failure(*failure);
+    } else {
+      note_failure(
+          {.kind = message->kind,
+           .text = fmt::format("{} reports: {}", transport_.describe(message->from), message->text)});
     }
   }
+}
+
+void FailureDetector::note_failure(const ControlMessage& failure) noexcept {
+  // The first failure is the cause; later ones are mostly its consequences.
+  if (failure_) return;
+  failure_ = failure;
+  if (board_ != nullptr) board_->report_failure(failure.kind, failure.text);
+  for (FailureBoard* board : node_boards_) board->report_failure(failure.kind, failure.text);
 }
 
 /// Throws if a rank has destroyed its communicator before it started this operation, or if its process has
@@ -103,7 +125,9 @@ std::string FailureDetector::silence_of(std::optional<Rank> peer) {
 }
 
 void FailureDetector::announce_end() noexcept {
-  transport_.send_control({.kind = ControlMessage::Kind::closed, .sequence = calls_.next()});
+  transport_.send_control({.kind = ControlMessage::Kind::closed,
+                           .sequence = calls_.next(),
+                           .text = failure_ ? encode_failure(*failure_) : ""});
 }
 
 void FailureDetector::check_operation(std::uint32_t sequence, Seconds idle, Seconds& next_inquiry,
@@ -190,11 +214,9 @@ void FailureDetector::fail(ControlMessage::Kind kind, std::uint32_t sequence, co
 
 void FailureDetector::report_failure(ControlMessage::Kind kind, std::uint32_t sequence,
                                      const std::string& text) noexcept {
-  // The first failure is the cause; later ones are mostly its consequences.
-  if (!failure_) failure_ = ControlMessage{.kind = kind, .from = transport_.rank(), .text = text};
-  transport_.send_control({.kind = kind, .sequence = sequence, .text = text});
-  if (board_ != nullptr) board_->report_failure(kind, text);
-  for (FailureBoard* board : node_boards_) board->report_failure(kind, text);
+  const ControlMessage failure{.kind = kind, .sequence = sequence, .text = text};
+  note_failure(failure);
+  transport_.send_control(failure);
 }
 
 }  // namespace tutti::collectives

@@ -52,6 +52,8 @@ class FailureBoard : private base::NonCopyable {
 /// - The first failure that a rank learns of is final. Every later collective fails with it, because ranks
 ///   may disagree about which operations completed.
 /// - A rank reports a failure before it throws, so its peers can name the cause rather than its exit.
+/// - A rank that only hears of a failure passes it on when it closes, and posts it on its boards. Otherwise
+///   the news of its end could overtake the report, which takes another route, and hide the cause.
 ///
 /// Callers must hold the progress lock.
 class FailureDetector {
@@ -124,6 +126,7 @@ class FailureDetector {
   };
 
   void receive_messages();
+  void note_failure(const transport::ControlMessage& failure) noexcept;
   void inquire(std::uint32_t sequence);
   std::string encode_absence() const;
   void note_absence(const transport::ControlMessage& message);

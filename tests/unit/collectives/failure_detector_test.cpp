@@ -2,12 +2,14 @@
 
 #include <atomic>
 #include <chrono>
+#include <optional>
 #include <span>
 #include <string>
 #include <thread>
 #include <utility>
 #include <vector>
 
+#include "collectives/communicator/state.hpp"
 #include "support/catch.hpp"
 #include "support/local.hpp"
 #include "tutti/communicator.hpp"
@@ -95,6 +97,44 @@ TEST_CASE("a waiting operation fails if other ranks call a different operation")
       });
       INFO("way " << way << ", kind " << kind);
       CHECK(told == 4);
+    }
+  }
+}
+
+TEST_CASE(
+    "a rank that ends because of a failure does not hide it from ranks that the report has not reached") {
+  using Kind = transport::ControlMessage::Kind;
+  for (const int way : {0, 1, 2}) {
+    for (const Kind kind : {Kind::mismatch, Kind::peer_lost, Kind::timeout}) {
+      INFO("way " << way << ", kind " << static_cast<int>(kind));
+      std::atomic<int> ready = 0;
+      std::atomic<int> ended = 0;
+      std::vector<std::string> texts(4);
+      std::vector<std::optional<Kind>> kinds(4);
+      run_local(4, options_of(way, 4, false), [&](Communicator& world) {
+        FailureDetector& detector = state_of(world).detector();
+        float value = 1;
+        world.allreduce(value, Op::sum);  // creates the communicators of the nodes
+        for (++ready; ready < 4;) std::this_thread::yield();
+        if (world.rank() == 3) {  // has only told rank 1 so far
+          detector.transport().send_control({.kind = kind, .text = "the first cause", .to = 1});
+          while (ended < 2) std::this_thread::yield();
+        } else if (world.rank() == 1) {
+          while (!detector.has_failed()) detector.silence_of(3);
+        } else {
+          try {
+            world.allreduce(value, Op::sum);
+          } catch (const Error& error) {
+            texts[static_cast<std::size_t>(world.rank())] = error.what();
+            kinds[static_cast<std::size_t>(world.rank())] = failure_kind(error);
+          }
+          ++ended;
+        }
+      });
+      for (const std::size_t rank : {0U, 2U}) {
+        CHECK_THAT(texts[rank], ContainsSubstring("rank 3 (in this process) reports: the first cause"));
+        CHECK(kinds[rank] == kind);
+      }
     }
   }
 }

@@ -131,6 +131,8 @@ std::optional<transport::ControlMessage> Group::find_failure(std::uint32_t seque
   using Kind = transport::ControlMessage::Kind;
   for (Rank r = 0; r < ranks_; ++r) {
     const RankStatus& status = of(r).status;
+    // A rank publishes its failure and its calls before it closes, so this order shows all of them.
+    const bool has_closed = is_closed(r);
     if (const std::uint32_t failure = status.failure.load(std::memory_order_acquire); failure != 0) {
       return transport::ControlMessage{
           .kind = static_cast<Kind>(failure - 1),
@@ -138,8 +140,7 @@ std::optional<transport::ControlMessage> Group::find_failure(std::uint32_t seque
           .text = fmt::format("{}: {}", r == rank_ ? "an earlier operation failed" : name(r) + " reports",
                               status.text.data())};
     }
-    // A rank publishes its calls before it closes, so this order shows all of them.
-    if (is_closed(r) && status.called.load(std::memory_order_acquire) <= sequence) {
+    if (has_closed && status.called.load(std::memory_order_acquire) <= sequence) {
       return transport::ControlMessage{
           .kind = Kind::peer_lost,
           .from = r,
