@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "base/error.hpp"
+#include "base/median.hpp"
 #include "bench/measure.hpp"
 #include "collectives/communicator/state.hpp"
 #include "simd/simd.hpp"
@@ -20,16 +21,14 @@ namespace {
 
 constexpr std::size_t long_bytes = 4 << 20;
 
+/// Returns the median seconds of a call, after one to warm up. Each sample times `calls` of them.
 template <class Call>
-double median_of(const base::Clock& clock, std::size_t samples, std::size_t calls, const Call& call) {
-  std::vector<double> seconds;
+double median_of(const base::Clock& clock, int samples, int calls, const Call& call) {
   call();
-  for (std::size_t i = 0; i < samples; ++i) {
-    const Seconds begin = clock.now();
-    for (std::size_t c = 0; c < calls; ++c) call();
-    seconds.push_back((clock.now() - begin).count() / static_cast<double>(calls));
-  }
-  return spread_of(std::move(seconds)).median;
+  const auto sample = [&] {
+    for (int i = 0; i < calls; ++i) call();
+  };
+  return base::median_time(clock, samples, sample) / calls;
 }
 
 /// Returns the value of rank 0 on every rank.

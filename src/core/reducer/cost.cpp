@@ -20,20 +20,10 @@ constexpr std::size_t sample_size = sample_side * sample_side;
 /// Seconds after which a transfer is long enough to measure its rate.
 constexpr double long_transfer = 0.01;
 
+/// Returns the median time of some calls of a collective, on the slowest rank. Collective.
 template <class Call>
-double median_time(int times, const Call& call) {
-  const base::SteadyClock clock;
-  std::vector<double> seconds;
-  for (int i = 0; i < times; ++i) {
-    const Seconds begin = clock.now();
-    call();
-    seconds.push_back((clock.now() - begin).count());
-  }
-  return base::median(seconds);
-}
-
-/// Returns the largest time of all ranks. Collective.
-double agreed_time(Communicator& communicator, double seconds) {
+double agreed_time(Communicator& communicator, int times, const Call& call) {
+  double seconds = base::median_time(base::SteadyClock(), times, call);
   communicator.allreduce(seconds, Op::max, {.name = "measured time"});
   return seconds;
 }
@@ -49,11 +39,11 @@ struct LinearCost {
 template <class Call>
 LinearCost measure_cost(Communicator& communicator, const Call& call) {
   call(1);
-  LinearCost line{.latency = agreed_time(communicator, median_time(9, [&] { call(1); }))};
+  LinearCost line{.latency = agreed_time(communicator, 9, [&] { call(1); })};
   for (std::size_t count = std::size_t{1} << 14U; count <= sample_size * 4; count *= 8) {
     call(count);
-    double seconds = agreed_time(communicator, median_time(1, [&] { call(count); }));
-    if (seconds < long_transfer) seconds = agreed_time(communicator, median_time(5, [&] { call(count); }));
+    double seconds = agreed_time(communicator, 1, [&] { call(count); });
+    if (seconds < long_transfer) seconds = agreed_time(communicator, 5, [&] { call(count); });
     line.slope = base::time_for_bytes(seconds, line.latency) / static_cast<double>(count);
     if (seconds > long_transfer) break;
   }
@@ -158,11 +148,13 @@ void measure_codec(CodecCandidate& candidate) {
   std::vector<float> sum(values.size());
   TensorSlice slice{.size = values.size(), .rows = sample_side};
   std::size_t bytes = 0;
-  const double encode = median_time(5, [&] {
+  const base::SteadyClock clock;
+  const double encode = base::median_time(clock, 5, [&] {
     bytes = codec.encode(slice, values, state, out);
     ++slice.step;
   });
-  const double decode = median_time(5, [&] { codec.decode_add(slice, std::span(out).first(bytes), sum); });
+  const double decode =
+      base::median_time(clock, 5, [&] { codec.decode_add(slice, std::span(out).first(bytes), sum); });
   const auto n = static_cast<double>(values.size());
   candidate.encode = encode / n;
   candidate.decode = decode / n;

@@ -36,13 +36,7 @@ constexpr double newcomer_reserve = 3;
 /// Returns the median time of some calls of a collective, on the slowest rank.
 template <class Collective>
 double time_of(const Run& run, int times, const Collective& collective) {
-  std::vector<double> seconds;
-  for (int i = 0; i < times; ++i) {
-    const Seconds begin = run.clock.now();
-    collective();
-    seconds.push_back((run.clock.now() - begin).count());
-  }
-  double median = base::median(seconds);
+  double median = base::median_time(run.clock, times, collective);
   run.world.allreduce(median, Op::max, {.name = "measured time"});
   return median;
 }
