@@ -137,6 +137,17 @@ void killed_in_finalize(Communicator& world) {
   MPI_Comm_set_attr(MPI_COMM_SELF, key, nullptr);
 }
 
+/// Kills rank 1 of three, but only when the others have got here too. Returns the error that they get.
+std::string kill_rank_1(Communicator& world) {
+  char byte = 0;
+  if (world.rank() == 1) {
+    for (const Rank other : {0, 2}) world.receive(byte, other);
+    std::raise(SIGKILL);
+  }
+  world.send(byte, 1);
+  return error_of<PeerLostError>([&] { world.receive(byte, 1); });
+}
+
 /// Rank 1 is killed. Rank 0 detects that and destroys the sub-communicators that it shares with rank 2. The
 /// errors on rank 2 must name rank 1, although it is not a member.
 void killed_outside_the_group(Communicator& world) {
@@ -145,12 +156,7 @@ void killed_outside_the_group(Communicator& world) {
   std::optional<Communicator> for_async = world.split(color);
   float x = 1;
   const auto bytes = std::as_writable_bytes(std::span(&x, 1));
-  if (world.rank() == 1) {  // dies only when the others have left split()
-    for (const Rank other : {0, 2}) world.receive(bytes, other);
-    std::raise(SIGKILL);
-  }
-  world.send(bytes, 1);
-  const std::string direct = error_of<PeerLostError>([&] { world.receive(bytes, 1); });
+  const std::string direct = kill_rank_1(world);
   check(direct.find("; possible cause: ") == std::string::npos, "names the cause twice: " + direct);
   if (world.rank() == 0) {
     for_blocking.reset();
@@ -171,13 +177,7 @@ bool exits_in_split = false;  ///< see MPI_Comm_split() below
 /// is left waiting inside MPI. Its error must name rank 1, too.
 void killed_before_a_split(Communicator& world) {
   Communicator pair = world.split(world.rank() == 1 ? 1 : 0);
-  char byte = 0;
-  if (world.rank() == 1) {  // dies only when the others have left split()
-    for (const Rank other : {0, 2}) world.receive(byte, other);
-    std::raise(SIGKILL);
-  }
-  world.send(byte, 1);
-  error_of<PeerLostError>([&] { world.receive(byte, 1); });
+  kill_rank_1(world);
   exits_in_split = world.rank() == 0;
   const std::string error = error_of<PeerLostError>([&] { pair.split(0); });
   check_contains(error, "waits in MPI_Comm_split");
