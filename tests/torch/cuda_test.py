@@ -30,7 +30,7 @@ def output_of(result):
 
 
 @pytest.mark.parametrize(("ranks", "checks"), [
-    (4, ["half precision", "FSDP2 and its sites"]),
+    (4, ["half precision", "offloaded state", "FSDP2 and its sites"]),
     *(pytest.param(ranks, list(on_gpu.TRAININGS), marks=pytest.mark.long("torch")) for ranks in (3, 4))])
 def test_training_has_the_bits_of_the_cpu(ranks, checks):
     result = launch(ranks, "on_gpu.py", *checks)

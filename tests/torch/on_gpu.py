@@ -206,6 +206,7 @@ class Setup:
     codec: str | None = None
     has_sites: bool = False
     dtype: torch.dtype = torch.float32
+    offload: bool = False
 
 
 def prepare(device, setup):
@@ -218,8 +219,8 @@ def prepare(device, setup):
         torch.distributed.fsdp.fully_shard(model, mesh=distributed.DeviceMesh.from_group(site, device.type))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.125, momentum=0.5, foreach=False)
     if setup.method:
-        return model, optimizer, tutti_torch.synchronize(model, optimizer, setup.method, setup.codec, across=rail)
-    return model, optimizer, setup.codec and tutti_torch.compress(model, setup.codec, across=rail, offload=False)
+        return model, optimizer, tutti_torch.synchronize(model, optimizer, setup.method, setup.codec, across=rail, offload=setup.offload)
+    return model, optimizer, setup.codec and tutti_torch.compress(model, setup.codec, across=rail, offload=setup.offload)
 
 
 def train(device, setup):
@@ -258,6 +259,7 @@ TRAININGS = {
     "DDP and compress()": [Setup("DDP", codec=codec) for codec in CODECS],
     "synchronize()": [Setup(wrapper, method=method, codec=codec) for wrapper, method in (("DDP", "bsp"), ("module", LOCAL)) for codec in CODECS],
     "half precision": [Setup("module", method=STREAMING, codec="int4", dtype=dtype) for dtype in (torch.bfloat16, torch.float16)],
+    "offloaded state": [Setup("module", method=STREAMING, codec="int4", offload=True), Setup("DDP", codec="int8", offload=True)],
     "sites of DDP": [Setup("DDP", codec="int8", has_sites=True), Setup("DDP", method="bsp", codec="topk:density=0.05", has_sites=True),
                      Setup("DDP", method=LOCAL, codec="int8", has_sites=True)],
 }
