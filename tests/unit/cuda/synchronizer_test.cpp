@@ -218,16 +218,17 @@ TEST_CASE("a Synchronizer gives parameters on GPUs the bits of those on the host
   const auto [shape, nccl, op] =
       GENERATE(table<const char*, bool, Op>({{"a1:2", false, Op::sum}, {"a1:2 a2:3", true, Op::average}}));
   CAPTURE(method, type, shape);
-  Job(shape, nccl).run([&, options = setting(method, op), type = type](Communicator& world, const auto& gpu) {
-    SyncOptions on_gpu =
-        options;  // Delayed exchanges use NCCL only on request, and the host must ignore that.
+  const SyncOptions options = setting(method, op);
+  const bool exchanges_on_host = std::regex_search(options.method, std::regex("blocktopk|selsync|gossip"));
+  Job(shape, nccl).run([&, type = type](Communicator& world, const auto& gpu) {
+    // Delayed exchanges use NCCL only on request, and the host must ignore that.
+    SyncOptions on_gpu = options;
     if (world.size() > 2 && (type != DType::f32 || options.method == "bsp+blocktopk"))
       on_gpu.reducer.algorithm = "nccl";
     expect(trace_of_run(world, gpu, on_gpu, type) == trace_of_run(world, nullptr, options, type),
            "other bits");
     const bool has_used_gpu = !collectives::state_of(world).devices()->connection().empty();
-    expect(has_used_gpu != std::regex_search(options.method, std::regex("blocktopk|selsync|gossip")),
-           "it has exchanged in the wrong place");
+    expect(has_used_gpu != exchanges_on_host, "it has exchanged in the wrong place");
   });
 }
 
