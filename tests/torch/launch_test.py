@@ -176,9 +176,11 @@ def test_a_signal_ends_the_wait_for_the_other_tasks_of_slurm():
 
 def test_runs_of_torchrun_that_share_a_store_do_not_mix():
     store = distributed.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    keys_at_start, has_formed = store.num_keys(), PROCESSES.Event()
+    keys_at_start, has_formed, all_forked = store.num_keys(), PROCESSES.Event(), PROCESSES.Barrier(4)
 
     def body(process):
+        # The store's thread holds a lock of glibc's resolver while it accepts a client. A process forked then would deadlock on it.
+        all_forked.wait(PATIENCE)
         os.environ.update(RANK=str(process % 2), WORLD_SIZE="2", MASTER_ADDR="127.0.0.1", MASTER_PORT=str(store.port),
                           TORCHELASTIC_USE_AGENT_STORE="True", TORCHELASTIC_RUN_ID="ab"[process // 2])
         if process == 0:  # without the identity, process 1 would find the address of process 2 first
