@@ -21,7 +21,7 @@ namespace {
 
 constexpr std::size_t long_bytes = 4 << 20;
 
-/// Returns the median seconds of a call, after one to warm up. Each sample times `calls` of them.
+/// Returns the median time per call in seconds, after one warm-up call. Each sample is a batch of `calls`.
 template <class Call>
 double median_of(const base::Clock& clock, int samples, int calls, const Call& call) {
   call();

@@ -137,7 +137,7 @@ void killed_in_finalize(Communicator& world) {
   MPI_Comm_set_attr(MPI_COMM_SELF, key, nullptr);
 }
 
-/// Kills rank 1 of three, but only when the others have got here too. Returns the error that they get.
+/// Kills rank 1 once ranks 0 and 2 have reached this call. On those, returns the PeerLostError's message.
 std::string kill_rank_1(Communicator& world) {
   char byte = 0;
   if (world.rank() == 1) {

@@ -17,7 +17,7 @@ T median(std::vector<T> values) {
   return *middle;
 }
 
-/// Makes a call `times` times, and returns the median of its durations in seconds.
+/// Runs `call` repeatedly, and returns its median duration in seconds.
 template <class Call>
 double median_time(const Clock& clock, int times, const Call& call) {
   std::vector<double> seconds;

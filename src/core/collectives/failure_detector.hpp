@@ -52,8 +52,9 @@ class FailureBoard : private base::NonCopyable {
 /// - The first failure that a rank learns of is final. Every later collective fails with it, because ranks
 ///   may disagree about which operations completed.
 /// - A rank reports a failure before it throws, so its peers can name the cause rather than its exit.
-/// - A rank that only hears of a failure passes it on when it closes, and posts it on its boards. Otherwise
-///   the news of its end could overtake the report, which takes another route, and hide the cause.
+/// - A rank that learns of a failure writes it to its FailureBoards, and piggybacks it on its `closed`
+///   message. That message can arrive before the original report, since only messages from one sender are
+///   ordered, and would otherwise mask the root cause.
 ///
 /// Callers must hold the progress lock.
 class FailureDetector {

@@ -20,7 +20,7 @@ constexpr std::size_t sample_size = sample_side * sample_side;
 /// Seconds after which a transfer is long enough to measure its rate.
 constexpr double long_transfer = 0.01;
 
-/// Returns the median time of some calls of a collective, on the slowest rank. Collective.
+/// Times `call` repeatedly, and returns the maximum over all ranks of the median, in seconds. Collective.
 template <class Call>
 double agreed_time(Communicator& communicator, int times, const Call& call) {
   double seconds = base::median_time(base::SteadyClock(), times, call);

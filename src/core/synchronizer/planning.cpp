@@ -33,7 +33,7 @@ constexpr double noise = 1.25;
 /// A newcomer's link counts as this many times slower than it is, since it needs most of it to catch up.
 constexpr double newcomer_reserve = 3;
 
-/// Returns the median time of some calls of a collective, on the slowest rank.
+/// Times a collective repeatedly, and returns the maximum over all ranks of the median, in seconds.
 template <class Collective>
 double time_of(const Run& run, int times, const Collective& collective) {
   double median = base::median_time(run.clock, times, collective);

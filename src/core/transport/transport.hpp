@@ -63,8 +63,9 @@ class WrongOperationError : public MismatchError {
 /// A control message. It travels independently of operations.
 ///
 /// Most kinds report to all ranks why an operation failed. The kind `closed` is sent to all by a rank that
-/// destroys its communicator; `sequence` is the number of its next operation, and `text` repeats the failure
-/// that it knows of, if any. An `inquiry` and its `answer` go to single ranks; see FailureDetector.
+/// destroys its communicator; `sequence` is the first sequence number that it did not use, and `text` carries
+/// the communicator's error, if it has failed. An `inquiry` and its `answer` are point-to-point; see
+/// FailureDetector.
 struct ControlMessage {
   enum class Kind : std::uint8_t {
     mismatch,

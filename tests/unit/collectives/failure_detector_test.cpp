@@ -116,7 +116,7 @@ TEST_CASE(
         float value = 1;
         world.allreduce(value, Op::sum);  // creates the communicators of the nodes
         for (++ready; ready < 4;) std::this_thread::yield();
-        if (world.rank() == 3) {  // has only told rank 1 so far
+        if (world.rank() == 3) {  // simulates a report that has reached only rank 1
           detector.transport().send_control({.kind = kind, .text = "the first cause", .to = 1});
           while (ended < 2) std::this_thread::yield();
         } else if (world.rank() == 1) {

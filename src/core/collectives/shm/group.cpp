@@ -131,7 +131,8 @@ std::optional<transport::ControlMessage> Group::find_failure(std::uint32_t seque
   using Kind = transport::ControlMessage::Kind;
   for (Rank r = 0; r < ranks_; ++r) {
     const RankStatus& status = of(r).status;
-    // A rank publishes its failure and its calls before it closes, so this order shows all of them.
+    // Load the closed flag first. A rank sets it last, with release ordering, so if it is set, the loads
+    // below see that rank's final error and call count.
     const bool has_closed = is_closed(r);
     if (const std::uint32_t failure = status.failure.load(std::memory_order_acquire); failure != 0) {
       return transport::ControlMessage{
