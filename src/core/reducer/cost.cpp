@@ -20,14 +20,6 @@ constexpr std::size_t sample_size = sample_side * sample_side;
 /// Seconds after which a transfer is long enough to measure its rate.
 constexpr double long_transfer = 0.01;
 
-/// Times `call` repeatedly, and returns the maximum over all ranks of the median, in seconds. Collective.
-template <class Call>
-double agreed_time(Communicator& communicator, int times, const Call& call) {
-  double seconds = base::median_time(base::SteadyClock(), times, call);
-  communicator.allreduce(seconds, Op::max, {.name = "measured time"});
-  return seconds;
-}
-
 /// A linear cost: seconds of a call with one element, and seconds for each further element.
 struct LinearCost {
   double latency = 0;
@@ -38,12 +30,15 @@ struct LinearCost {
 /// enough.
 template <class Call>
 LinearCost measure_cost(Communicator& communicator, const Call& call) {
+  const auto time_of = [&](std::size_t count, int times) {
+    return agreed_time(communicator, base::SteadyClock(), times, [&] { call(count); });
+  };
   call(1);
-  LinearCost line{.latency = agreed_time(communicator, 9, [&] { call(1); })};
+  LinearCost line{.latency = time_of(1, 9)};
   for (std::size_t count = std::size_t{1} << 14U; count <= sample_size * 4; count *= 8) {
     call(count);
-    double seconds = agreed_time(communicator, 1, [&] { call(count); });
-    if (seconds < long_transfer) seconds = agreed_time(communicator, 5, [&] { call(count); });
+    double seconds = time_of(count, 1);
+    if (seconds < long_transfer) seconds = time_of(count, 5);
     line.slope = base::time_for_bytes(seconds, line.latency) / static_cast<double>(count);
     if (seconds > long_transfer) break;
   }
@@ -100,6 +95,13 @@ double predict_sums(const CollectiveCost& network, const LinearCodec& codec, Ran
 }
 
 }  // namespace
+
+double agreed_time(Communicator& communicator, const base::Clock& clock, int times,
+                   const std::function<void()>& call) {
+  double seconds = base::median_time(clock, times, call);
+  communicator.allreduce(seconds, Op::max, {.name = "measured time"});
+  return seconds;
+}
 
 double work_with_owners(const CodecCandidate& candidate, Rank ranks) {
   return candidate.encode * (1 + 1.0 / ranks) + 2 * candidate.decode;

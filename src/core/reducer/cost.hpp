@@ -1,11 +1,13 @@
 #pragma once
 
 #include <cstddef>
+#include <functional>
 #include <memory>
 #include <span>
 #include <string>
 #include <vector>
 
+#include "base/clock.hpp"
 #include "codecs/codec.hpp"
 #include "compressed_allreduce/compressed_allreduce.hpp"
 
@@ -32,6 +34,10 @@ struct CollectiveCost {
   /// those between members, and their bytes those of all rails.
   double shares = 1;
 };
+
+/// Collective. Times `call` repeatedly, and returns the maximum over all ranks of the median, in seconds.
+double agreed_time(Communicator& communicator, const base::Clock& clock, int times,
+                   const std::function<void()>& call);
 
 /// Returns the seconds for each element that a rank spends in a codec with owners: it encodes its values and
 /// its slice of the sum, and decodes the contributions to that slice and the result.

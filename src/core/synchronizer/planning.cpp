@@ -13,7 +13,6 @@
 #include <vector>
 
 #include "base/error.hpp"
-#include "base/median.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/internal.hpp"
 #include "compressed_allreduce/device.hpp"
@@ -33,14 +32,6 @@ constexpr double noise = 1.25;
 /// A newcomer's link counts as this many times slower than it is, since it needs most of it to catch up.
 constexpr double newcomer_reserve = 3;
 
-/// Times a collective repeatedly, and returns the maximum over all ranks of the median, in seconds.
-template <class Collective>
-double time_of(const Run& run, int times, const Collective& collective) {
-  double median = base::median_time(run.clock, times, collective);
-  run.world.allreduce(median, Op::max, {.name = "measured time"});
-  return median;
-}
-
 /// The cost of an allreduce; see methods::Job.
 struct Link {
   double latency = 0;
@@ -58,15 +49,15 @@ Link measure_link(const Run& run) {
   const auto per_byte = [&](double seconds, std::size_t element_bytes) {
     return base::time_for_bytes(seconds, link.latency) / static_cast<double>(values.size() * element_bytes);
   };
-  link.latency = time_of(run, 3, allreduce);
+  link.latency = reducer::agreed_time(run.world, run.clock, 3, allreduce);
   double seconds = 0;
   do {
     values.resize(std::min(max_count, std::max<std::size_t>(2048, values.size() * 4)));
-    seconds = time_of(run, 1, allreduce);
+    seconds = reducer::agreed_time(run.world, run.clock, 1, allreduce);
   } while (values.size() < max_count && seconds - link.latency < std::max(long_transfer, 2 * link.latency));
   // The first call of a size also makes connections and buffers.
   const int times = seconds < long_transfer ? 3 : 1;
-  if (seconds < 10 * long_transfer) seconds = time_of(run, times, allreduce);
+  if (seconds < 10 * long_transfer) seconds = reducer::agreed_time(run.world, run.clock, times, allreduce);
   link.seconds_per_byte = per_byte(seconds, sizeof(float));
 
   // A short allreduce may send more than the minimum to save rounds, which a codec never does.
@@ -74,7 +65,7 @@ Link measure_link(const Run& run) {
   const std::unique_ptr<Codec> bf16 = codecs::make_codec("bf16");
   Array<float> unused;
   FragmentSum sum(run, {0, std::min(values.size(), run.parameters.size())}, bf16.get(), 0, unused);
-  seconds = time_of(run, times, [&] {
+  seconds = reducer::agreed_time(run.world, run.clock, times, [&] {
     sum.start(values, {}, 0);
     sum.wait();
   });
