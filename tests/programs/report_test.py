@@ -175,6 +175,36 @@ def test_stalls_count_by_the_time_that_others_wait(delays, expected):
     assert len(found) == len(expected) and all(map(str.startswith, found, expected)), found
 
 
+@pytest.mark.parametrize("jitter", [0, 5])
+@pytest.mark.parametrize("ranks", [2, 5])
+@pytest.mark.parametrize("first, last, lag", [(48, 79, 30), (20, 49, 30), (1, 29, 30), (10, 79, 30), (30, 39, 200), (20, 79, 200)])
+def test_a_rank_that_is_slow_in_a_part_of_the_run_is_named_with_these_steps(first, last, lag, ranks, jitter):
+    """Steps that take many times as long are no stalls either if they follow each other."""
+    noise = random.Random(1)
+    spans = lockstep(lambda rank, step: ("stall", noise.uniform(0, jitter) + lag * (rank == 1 and first <= step <= last)), ranks=ranks)
+    [finding] = analyze([write_spans("trace.json", range(ranks), spans)]).findings
+    assert finding.title == f"Rank 1 on node is slow in steps {first} to {last}: it was last in 100 % of these steps"
+    assert finding.seconds == pytest.approx((last - first + 1) * lag / 1000, rel=0.1)
+    if (first, jitter) == (48, 0):
+        assert "computes for 60 ms in a step, and the other ranks for 30 ms" in finding.evidence and "begins 1.5 s into" in finding.evidence
+
+
+@pytest.mark.parametrize("delays, expected", [
+    (lambda rank, step: ("stall", 30) if rank > 2 and step >= 40 else None, ["Ranks 3 and 4 on node are slow in steps 40 to 79:"]),
+    (lambda rank, step: ("stall", 30) if rank == 3 or (rank == 4 and step >= 40) else None, ["Ranks 3 and 4 on node are slow:"]),
+    (lambda rank, step: ("stall", 3000 if step == 9 else 60 * (step >= 40)) if rank == 1 else None,
+     ["Rank 1 on node stalled once", "Rank 1 on node is slow in steps 40 to 79:"]),
+    (lambda rank, step: ("stall", 30) if rank == 1 and step // 20 % 2 else None, ["Rank 1 on node is slow:"]),
+    (lambda rank, step: ("stall", 300) if rank == 1 and step >= 40 and step % 3 == 0 else None, ["Rank 1 on node stalled 13 times"]),
+    (lambda rank, step: ("stall", 300) if rank == 1 and 40 <= step < 44 else None, ["Rank 1 on node stalled 4 times"]),
+    (lambda rank, step: ("freeze", 300) if rank == 1 and 40 <= step < 60 else None, ["Rank 1 on node froze 20 times"]),
+    (lambda rank, step: ("stall", 60) if step >= 40 else None, []),
+], ids=["two ranks", "one always", "with a stall", "twice", "late stalls", "short", "freezes", "all"])
+def test_steps_are_named_only_for_one_steady_slowdown(delays, expected):
+    found = titles(write_spans("trace.json", range(5), lockstep(delays, ranks=5)))
+    assert len(found) == len(expected) and all(map(str.startswith, found, expected)), found
+
+
 @pytest.mark.parametrize("cause, title", [("absence", "stalled at checkpoints 8 times"), ("stall", "stalled 8 times")])
 def test_a_slow_checkpoint_is_told_from_a_slow_gradient_before_it(cause, title):
     spans = lockstep(lambda rank, step: (cause, 1000) if rank == 0 and step % 10 == 5 else None)

@@ -98,7 +98,7 @@ def slow_pids(trace):
         excess, longer = trace.excess[pid], means[pid] - typical
         # If all ranks jitter, one of them has the highest mean by chance.
         standard_error = math.sqrt(fmean((time - means[pid]) ** 2 for time in excess) / len(excess))
-        return longer * len(excess) >= NOTABLE_CAUSE * trace.total and longer >= 4 * standard_error
+        return longer * len(excess) >= NOTABLE_CAUSE * trace.total and (pid in trace.slowdowns or longer >= 4 * standard_error)
 
     return sorted(filter(stands_out, means), key=means.get, reverse=True)
 
@@ -137,19 +137,27 @@ def slow_rank(trace):
     if lost < NOTABLE_CAUSE * trace.total:
         return None
 
+    title, rounds, onset = slow_title(trace, pids), trace.rounds, ""
+    among = "the steps" if trace.steps else "the collectives, weighted by time"
+    if all(pid in trace.slowdowns for pid in pids):
+        first, last = min(trace.slowdowns[pid].first for pid in pids), max(trace.slowdowns[pid].last for pid in pids)
+        # In an elastic run, the other ranks may all be absent from these steps.
+        if during := [ranks for number, ranks in zip(trace.steps, rounds) if first <= number <= last and ranks.keys() - set(pids)]:
+            title, rounds, among = f"{title} in steps {first} to {last}", during, "these steps"
+            onset = f" The slowdown begins {duration(trace.start_of(first) - trace.start_of(min(trace.steps)))} into the run."
+
     # Without steps, most collectives may follow each other at once. They count by the work before them.
     weights = Counter()
-    for ranks in trace.rounds:
+    for ranks in rounds:
         weights[max(ranks, key=lambda pid, ranks=ranks: ranks[pid][1])] += 1 if trace.steps else max(work for work, _ in ranks.values())
-    last = sum(weights[pid] for pid in pids) / sum(weights.values())
-    slow, usual = (fmean(ranks[pid][0] for ranks in trace.rounds for pid in group if pid in ranks) for group in (pids, others))
-    title = f"{slow_title(trace, pids)}: {'it' if len(pids) == 1 else 'one of them'} was last"
+    was_last = sum(weights[pid] for pid in pids) / sum(weights.values())
+    slow, usual = (fmean(ranks[pid][0] for ranks in rounds for pid in group if pid in ranks) for group in (pids, others))
     if trace.steps:
-        unit, loss = "in a step", f"These wait for {percent(lost / trace.total)} of a step."
+        unit, loss = "in a step", f"These wait for {percent(lost / trace.total)} of the run.{onset}"
     else:
         unit, loss = "between two collectives", (f"That costs about {percent(lost / trace.total)} of the time. This is uncertain, since a "
                                                  "trace without steps does not show what ranks compute while a collective is open.")
-    return Finding(trace.name, f"{title} in {percent(last)} of the {'steps' if trace.steps else 'collectives, weighted by time'}",
+    return Finding(trace.name, f"{title}: {'it' if len(pids) == 1 else 'one of them'} was last in {percent(was_last)} of {among}",
                    lost / trace.total,
                    f"{'It computes' if len(pids) == 1 else 'They compute'} for {duration(slow)} {unit}, and the other ranks for "
                    f"{duration(usual)}. {loss}", slow_advice(trace, pids))

@@ -7,8 +7,8 @@ from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict, namedtuple
 from dataclasses import dataclass, field
 from functools import cached_property
-from itertools import accumulate, groupby, pairwise
-from statistics import fmean, median_low
+from itertools import accumulate, groupby, pairwise, repeat
+from statistics import fmean, median_low, quantiles
 
 from .files import InputError, json_lines, malformed
 
@@ -21,6 +21,7 @@ Activity = namedtuple("Activity", "events idle")  # map pids to the StepEvents o
 Pause = namedtuple("Pause", "start end")  # no rank is in a step
 Link = namedtuple("Link", "bytes busy messages")  # `busy` is the time in which a message was in flight
 Stall = namedtuple("Stall", "length is_freeze is_checkpoint")  # time by which a rank has worked longer than usual in one round
+Slowdown = namedtuple("Slowdown", "first last lag")  # steps in which a rank steadily works longer than the typical rank, and by how much
 STEP_SPANS = ("gradient", "update", "synchronize")
 CODEC_PHASES = ("encode", "decode", "reduce")
 LONG_TRACE = 5  # steps from which the first is left out, since it opens connections and touches memory for the first time
@@ -28,6 +29,7 @@ SMALLEST_MESSAGE = 8 << 10  # bytes; the time of shorter ones is mostly latency
 MIN_MESSAGES = 8  # from which a link has a rate
 STALL_FACTOR = 3  # a stall takes this many times the usual work of its rank, and of the other ranks in that round
 SHORTEST_STALL = 50_000
+SHORTEST_SLOWDOWN = 8  # steps; fewer long steps in a row count as stalls
 QUEUED = 1000  # a collective that starts less than this after the previous one may have been waiting in a queue
 
 
@@ -109,6 +111,30 @@ def weighted_median(pairs):
 def overlap(intervals, start, end):
     """Returns the time that a few disjoint intervals have in common with this one."""
     return sum(max(0, min(end, last) - max(start, first)) for first, last in intervals)
+
+
+def slowdown_of(lags):
+    """`lags` maps the steps of a rank, in order, to the time by which it has worked longer than the typical rank.
+
+    Returns a Slowdown if that time is steady within one range of steps and small outside of it, and else None.
+    """
+    if len(lags) < 2 * SHORTEST_SLOWDOWN:
+        return None
+    limit = sorted(lags.values())[-SHORTEST_SLOWDOWN]  # clipping keeps a few stalls from deciding the range
+    values = [min(lag, limit) for lag in lags.values()]
+    # The candidate is the range whose sum exceeds the mean by most: the maximum subarray, found from prefix sums.
+    mean = fmean(values)
+    sums = [0, *accumulate(value - mean for value in values)]
+    lowest = accumulate(range(len(sums)), lambda best, index: index if sums[index] <= sums[best] else best)
+    end, begin = max(enumerate(lowest), key=lambda pair: sums[pair[0]] - sums[pair[1]])
+    inside, outside = values[begin:end], values[:begin] + values[end:]
+    if min(len(inside), len(outside)) < SHORTEST_SLOWDOWN:
+        return None
+    lower_quartile, lag, _ = quantiles(inside)
+    if lower_quartile <= max(fmean(inside) / 2, 4 * fmean(outside)):
+        return None
+    numbers = list(lags)
+    return Slowdown(numbers[begin], numbers[end - 1], lag)
 
 
 def trainings_of(events):
@@ -406,6 +432,10 @@ class Trace:
     def step_count(self):
         return max(self.steps) - min(self.steps) + 1
 
+    def start_of(self, number):
+        """Returns when the first rank began this step."""
+        return min(step.start for step in self.steps[number].values())
+
     @cached_property
     def rank_steps(self):
         """Maps pids to their RankSteps, and to the number of steps that the job has made meanwhile."""
@@ -514,6 +544,18 @@ class Trace:
                    for time in self.checkpoints.get(pid, ()))
 
     @cached_property
+    def slowdowns(self):
+        """Maps the pids of ranks that are slow in only a part of the run to their Slowdown. Empty if the program has no steps."""
+        lags = defaultdict(dict)
+        for number, ranks in self.steps.items():
+            typical = median_low(step.work for step in ranks.values())
+            for pid, step in ranks.items():
+                # A series of freezes has a finding of its own.
+                frozen = overlap(self.freezes.get(pid, ()), step.start, step.start + step.work + step.synchronize)
+                lags[pid][number] = step.work - frozen - typical
+        return {pid: slowdown for pid, own in lags.items() if (slowdown := slowdown_of(own))}
+
+    @cached_property
     def _delays(self):
         """Returns `excess` and `stalls`."""
         excess, stalls = defaultdict(list), defaultdict(list)
@@ -521,15 +563,16 @@ class Trace:
         # Without steps, most rounds may have hardly any work, and say nothing about the speed of a rank.
         usual = {pid: weighted_median((ranks[pid][0], typical) for ranks, typical in zip(self.rounds, typicals) if pid in ranks)
                  for pid in {pid for ranks in self.rounds for pid in ranks}}
-        steps = list(self.steps.values())
-        for number, (ranks, typical) in enumerate(zip(self.rounds, typicals)):
+        for number, ranks, typical in zip(self.steps or repeat(None), self.rounds, typicals):
             for pid, (work, arrival) in ranks.items():
                 expected = max(typical, usual[pid])
+                if (slowdown := self.slowdowns.get(pid)) and slowdown.first <= number <= slowdown.last:
+                    expected = typical + slowdown.lag
                 # With an asynchronous method, a long step has many gradients.
                 if work > max(STALL_FACTOR * expected, expected + SHORTEST_STALL) and not self.is_asynchronous:
                     frozen = overlap(self.freezes.get(pid, ()), arrival - work, arrival + work)
                     stalls[pid].append(Stall(work - expected, frozen > (work - expected) / 3,
-                                             bool(steps) and self._is_saving(pid, steps[number][pid], work - expected)))
+                                             bool(self.steps) and self._is_saving(pid, self.steps[number][pid], work - expected)))
                     work = expected
                 excess[pid].append(work - typical)
         return excess, stalls
