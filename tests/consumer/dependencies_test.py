@@ -22,10 +22,10 @@ def test_the_program_links_only_what_debian_conda_forge_and_spack_have():
 
 
 def test_what_glibc_2_28_lacks_is_used_only_behind_a_check():
-    """The part `wheel` of the long tier compiles against that version, and so finds other names as well."""
+    """The parts `wheel` and `conda` of the long tier compile against that version, and so find other names as well."""
     newer = (r"\b(gettid|close_range|closefrom|mallinfo2|sem_clockwait|pthread_\w+_clock\w+|posix_spawn_file_actions_add\w+_np|"
              r"(?:SYS_)?pidfd_\w+|SYS_close_range|MADV_POPULATE_\w+)\b")
-    for file in (file for folder in ("src", "bridges", "tools") for file in (ROOT / folder).rglob("*.?pp")):
+    for file in (file for folder in ("bridges", "cuda", "examples", "src", "tests", "tools") for file in (ROOT / folder).rglob("*.?pp")):
         code = re.sub("//.*", "", file.read_text())
         for name in re.findall(newer, code):
             assert re.search(rf"^# *if.*({name}|GLIBC)", code, re.MULTILINE), f"{file} uses {name}"

@@ -19,4 +19,4 @@ def test_a_new_user_follows_the_instructions(step):
         raise
     finally:
         if not is_interrupted:
-            run("rm", "-rf", "--one-file-system", system)
+            run("rm", "-rf", "--one-file-system", system, timeout=1800)  # gigabytes of small files

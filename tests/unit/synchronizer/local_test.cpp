@@ -101,8 +101,13 @@ const std::vector<std::string> kinds_of_exchange{
     "local:period=4:delay=1+powersgd:rank=2"};
 
 std::size_t heap_bytes() {
+#if __GLIBC_PREREQ(2, 33)
   const struct mallinfo2 info = mallinfo2();
   return info.uordblks + info.hblkhd;
+#else
+  const struct mallinfo info = mallinfo();  // counts in int, which is enough for these tests
+  return static_cast<std::size_t>(info.uordblks) + static_cast<std::size_t>(info.hblkhd);
+#endif
 }
 
 }  // namespace
