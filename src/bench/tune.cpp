@@ -21,7 +21,8 @@ namespace {
 
 constexpr std::size_t long_bytes = 4 << 20;
 
-/// Returns the median time per call in seconds, after one warm-up call. Each sample is a batch of `calls`.
+/// Returns the median time per call in seconds. After one warm-up call, it times `samples` batches of `calls`
+/// calls each.
 template <class Call>
 double median_of(const base::Clock& clock, int samples, int calls, const Call& call) {
   call();

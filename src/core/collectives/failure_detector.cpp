@@ -21,8 +21,7 @@ constexpr Seconds time_to_answer{0.4};
 /// that it sent before its end may still arrive.
 constexpr Seconds time_for_last_messages{0.1};
 
-/// Serializes a failure to piggyback it on a `closed` message: one digit for its kind, then the error
-/// message.
+/// Serializes a failure for the text of a `closed` message: one digit for its kind, then the error message.
 std::string encode_failure(const ControlMessage& failure) {
   return fmt::format("{}{}", static_cast<int>(failure.kind), failure.text);
 }

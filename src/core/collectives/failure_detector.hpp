@@ -52,9 +52,9 @@ class FailureBoard : private base::NonCopyable {
 /// - The first failure that a rank learns of is final. Every later collective fails with it, because ranks
 ///   may disagree about which operations completed.
 /// - A rank reports a failure before it throws, so its peers can name the cause rather than its exit.
-/// - A rank that learns of a failure writes it to its FailureBoards, and piggybacks it on its `closed`
-///   message. That message can arrive before the original report, since only messages from one sender are
-///   ordered, and would otherwise mask the root cause.
+/// - A rank that learns of a failure publishes it in shared memory (see FailureBoard), and includes it in its
+///   `closed` message. Messages from different senders are not ordered, so a peer may receive `closed` before
+///   the original error, and would otherwise blame the wrong rank.
 ///
 /// Callers must hold the progress lock.
 class FailureDetector {

@@ -35,7 +35,8 @@ struct CollectiveCost {
   double shares = 1;
 };
 
-/// Collective. Times `call` repeatedly, and returns the maximum over all ranks of the median, in seconds.
+/// Collective. Each rank runs `call` repeatedly and takes its median duration. Returns the largest of these
+/// medians, in seconds.
 double agreed_time(Communicator& communicator, const base::Clock& clock, int times,
                    const std::function<void()>& call);
 

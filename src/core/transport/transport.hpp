@@ -62,10 +62,9 @@ class WrongOperationError : public MismatchError {
 
 /// A control message. It travels independently of operations.
 ///
-/// Most kinds report to all ranks why an operation failed. The kind `closed` is sent to all by a rank that
-/// destroys its communicator; `sequence` is the first sequence number that it did not use, and `text` carries
-/// the communicator's error, if it has failed. An `inquiry` and its `answer` are point-to-point; see
-/// FailureDetector.
+/// Most kinds tell all ranks why an operation failed. A rank sends `closed` to all ranks when it destroys its
+/// communicator, with its next unused sequence number in `sequence`, and the communicator's error, if any, in
+/// `text`. `inquiry` and `answer` are a request and its reply between two ranks; see FailureDetector.
 struct ControlMessage {
   enum class Kind : std::uint8_t {
     mismatch,

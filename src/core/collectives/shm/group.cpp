@@ -131,8 +131,8 @@ std::optional<transport::ControlMessage> Group::find_failure(std::uint32_t seque
   using Kind = transport::ControlMessage::Kind;
   for (Rank r = 0; r < ranks_; ++r) {
     const RankStatus& status = of(r).status;
-    // Load the closed flag first. A rank sets it last, with release ordering, so if it is set, the loads
-    // below see that rank's final error and call count.
+    // Read the closed flag first. A rank sets it last, with a release store, so once it is set, the error and
+    // the call count that are read below are final.
     const bool has_closed = is_closed(r);
     if (const std::uint32_t failure = status.failure.load(std::memory_order_acquire); failure != 0) {
       return transport::ControlMessage{
