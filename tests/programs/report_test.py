@@ -179,7 +179,7 @@ def test_stalls_count_by_the_time_that_others_wait(delays, expected):
 @pytest.mark.parametrize("ranks", [2, 5])
 @pytest.mark.parametrize("first, last, lag", [(48, 79, 30), (20, 49, 30), (1, 29, 30), (10, 79, 30), (30, 39, 200), (20, 79, 200)])
 def test_a_rank_that_is_slow_in_a_part_of_the_run_is_named_with_these_steps(first, last, lag, ranks, jitter):
-    """Steps that take many times as long are no stalls either if they follow each other."""
+    """Consecutive slow steps are one slowdown, even if each is long enough to be a stall."""
     noise = random.Random(1)
     spans = lockstep(lambda rank, step: ("stall", noise.uniform(0, jitter) + lag * (rank == 1 and first <= step <= last)), ranks=ranks)
     [finding] = analyze([write_spans("trace.json", range(ranks), spans)]).findings

@@ -21,7 +21,7 @@ Activity = namedtuple("Activity", "events idle")  # map pids to the StepEvents o
 Pause = namedtuple("Pause", "start end")  # no rank is in a step
 Link = namedtuple("Link", "bytes busy messages")  # `busy` is the time in which a message was in flight
 Stall = namedtuple("Stall", "length is_freeze is_checkpoint")  # time by which a rank has worked longer than usual in one round
-Slowdown = namedtuple("Slowdown", "first last lag")  # steps in which a rank steadily works longer than the typical rank, and by how much
+Slowdown = namedtuple("Slowdown", "first last lag")  # a range of steps in which a rank is slower than the median rank, by `lag` per step
 STEP_SPANS = ("gradient", "update", "synchronize")
 CODEC_PHASES = ("encode", "decode", "reduce")
 LONG_TRACE = 5  # steps from which the first is left out, since it opens connections and touches memory for the first time
@@ -29,7 +29,7 @@ SMALLEST_MESSAGE = 8 << 10  # bytes; the time of shorter ones is mostly latency
 MIN_MESSAGES = 8  # from which a link has a rate
 STALL_FACTOR = 3  # a stall takes this many times the usual work of its rank, and of the other ranks in that round
 SHORTEST_STALL = 50_000
-SHORTEST_SLOWDOWN = 8  # steps; fewer long steps in a row count as stalls
+SHORTEST_SLOWDOWN = 8  # steps; shorter runs of slow steps are treated as stalls
 QUEUED = 1000  # a collective that starts less than this after the previous one may have been waiting in a queue
 
 
@@ -114,19 +114,23 @@ def overlap(intervals, start, end):
 
 
 def slowdown_of(lags):
-    """`lags` maps the steps of a rank, in order, to the time by which it has worked longer than the typical rank.
+    """Returns the Slowdown of a rank that is consistently slow in one range of steps and not outside it, or None.
 
-    Returns a Slowdown if that time is steady within one range of steps and small outside of it, and else None.
+    `lags` maps step numbers, in order, to the rank's compute time minus that of the median rank.
     """
     if len(lags) < 2 * SHORTEST_SLOWDOWN:
         return None
     limit = sorted(lags.values())[-SHORTEST_SLOWDOWN]  # clipping keeps a few stalls from deciding the range
     values = [min(lag, limit) for lag in lags.values()]
-    # The candidate is the range whose sum exceeds the mean by most: the maximum subarray, found from prefix sums.
+    # Find the maximum subarray after subtracting the mean: the largest rise of the prefix sums.
     mean = fmean(values)
     sums = [0, *accumulate(value - mean for value in values)]
-    lowest = accumulate(range(len(sums)), lambda best, index: index if sums[index] <= sums[best] else best)
-    end, begin = max(enumerate(lowest), key=lambda pair: sums[pair[0]] - sums[pair[1]])
+    begin = end = lowest = 0
+    for index, total in enumerate(sums):
+        if total <= sums[lowest]:
+            lowest = index
+        elif total - sums[lowest] > sums[end] - sums[begin]:
+            begin, end = lowest, index
     inside, outside = values[begin:end], values[:begin] + values[end:]
     if min(len(inside), len(outside)) < SHORTEST_SLOWDOWN:
         return None
@@ -544,13 +548,17 @@ class Trace:
                    for time in self.checkpoints.get(pid, ()))
 
     @cached_property
+    def _typical_work(self):
+        """The median work of the ranks, for each round."""
+        return [median_low(work for work, _ in ranks.values()) for ranks in self.rounds]
+
+    @cached_property
     def slowdowns(self):
         """Maps the pids of ranks that are slow in only a part of the run to their Slowdown. Empty if the program has no steps."""
         lags = defaultdict(dict)
-        for number, ranks in self.steps.items():
-            typical = median_low(step.work for step in ranks.values())
+        for (number, ranks), typical in zip(self.steps.items(), self._typical_work):
             for pid, step in ranks.items():
-                # A series of freezes has a finding of its own.
+                # Freezes are reported separately, so they do not count as a slowdown.
                 frozen = overlap(self.freezes.get(pid, ()), step.start, step.start + step.work + step.synchronize)
                 lags[pid][number] = step.work - frozen - typical
         return {pid: slowdown for pid, own in lags.items() if (slowdown := slowdown_of(own))}
@@ -559,11 +567,10 @@ class Trace:
     def _delays(self):
         """Returns `excess` and `stalls`."""
         excess, stalls = defaultdict(list), defaultdict(list)
-        typicals = [median_low(work for work, _ in ranks.values()) for ranks in self.rounds]
         # Without steps, most rounds may have hardly any work, and say nothing about the speed of a rank.
-        usual = {pid: weighted_median((ranks[pid][0], typical) for ranks, typical in zip(self.rounds, typicals) if pid in ranks)
+        usual = {pid: weighted_median((ranks[pid][0], typical) for ranks, typical in zip(self.rounds, self._typical_work) if pid in ranks)
                  for pid in {pid for ranks in self.rounds for pid in ranks}}
-        for number, ranks, typical in zip(self.steps or repeat(None), self.rounds, typicals):
+        for number, ranks, typical in zip(self.steps or repeat(None), self.rounds, self._typical_work):
             for pid, (work, arrival) in ranks.items():
                 expected = max(typical, usual[pid])
                 if (slowdown := self.slowdowns.get(pid)) and slowdown.first <= number <= slowdown.last:
