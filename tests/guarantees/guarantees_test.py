@@ -17,6 +17,7 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 import pytest
+from network import RECOVERY
 from programs import BUILD, CONFIG, ROOT, is_long, launcher_of
 from public_api import codec_interface, public_functions
 
@@ -88,8 +89,7 @@ def run_job(path, command, *arguments, seconds=600, survives_death=False):
             environment.update(WORLD_SIZE=str(column.ranks), MASTER_ADDR="127.0.0.1", MASTER_PORT=str(reservation.getsockname()[1]))
             starts = [(words, {**environment, "RANK": str(rank)}) for rank in range(column.ranks)]
         else:
-            # Open MPI's own warnings about the dead rank can crash its mpirun 4.1. Version 5 has no --quiet.
-            options = ["--enable-recovery", "--mca", "orte_execute_quiet", "1"] if survives_death else []
+            options = RECOVERY if survives_death else ()
             starts = [([launcher_of(column.launcher), *options, "-n", str(column.ranks), *words], environment)]
         processes = [subprocess.Popen(start, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log) for start, env in starts]
         deadline = time.monotonic() + SLOWDOWN * seconds

@@ -16,8 +16,8 @@ from pathlib import Path
 from waiting import wait_until
 
 MASTER = "10.94.0.1"
-# With these options, mpirun lets the other ranks live after one has died. The parameter turns off the warning about the lost connection:
-# two threads of mpirun 4.1 race for it, and mpirun sometimes crashes before it has printed the output of the ranks.
+# Options with which mpirun keeps the other ranks running after one has died. orte_execute_quiet (--quiet, which Open MPI 5 has removed)
+# suppresses the warning about the lost connection: two threads of mpirun 4.1 race to print it, which can crash mpirun and lose the ranks' output.
 RECOVERY = ("--enable-recovery", "--mca", "orte_execute_quiet", "1")
 _names = (f"tutti-{os.getpid()}-{number}" for number in itertools.count())
 

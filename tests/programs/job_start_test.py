@@ -78,8 +78,9 @@ def test_options_that_would_make_several_jobs_are_refused_under_pmix(options, er
 @pytest.mark.parametrize("library", [pytest.param(name, marks=pytest.mark.mpi(name)) for name in ("openmpi", "mpich")])
 def test_a_rank_can_run_several_programs(library):
     output = run(*mpirun(2, library), "sh", "-c", '"$0" info && "$0" info', TUTTI)
-    # Open MPI 5 can start a second time in the same rank. With other libraries, the second program falls back to TCP.
-    assert re.findall(r"^(?:ranks|transport) +(\w+)", output, re.MULTILINE) in (["2", "MPI", "2", "TCP"], ["2", "MPI", "2", "MPI"])
+    # Open MPI 5 lets a second process of the same rank call MPI_Init. With other libraries, that process falls back to TCP.
+    found = re.findall(r"^(?:ranks|transport) +(\w+)", output, re.MULTILINE)
+    assert found == ["2", "MPI", "2", "TCP"] or (library == "openmpi" and found == ["2", "MPI", "2", "MPI"])
 
 
 def test_a_command_in_the_terminal_of_a_step_is_a_single_process():
