@@ -139,6 +139,9 @@ def site(device, folder, role):
         distributed.init_process_group("cpu:tutti,cuda:nccl" if device.type == "cuda" else "tutti")
         fully_shard(model, mesh=distributed.init_device_mesh(device.type, (distributed.get_world_size(),)))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.125, momentum=0.5, foreach=False)
+    # expected_ranks waits 10 s. On a busy machine torchrun starts the survivor later than that, and the victim would train alone.
+    (folder / f"{role} is ready").touch()
+    wait_until(lambda: len(list(folder.glob("* is ready"))) == 2, timeout=400)
     members = tutti_torch.Membership(str(folder / "store"), expected_ranks=2)
     with tutti_torch.synchronize(model, optimizer, "local:period=4:fragments=2:outer-momentum=0.5", "int8", across=members) as sync:
         while (step := sync.step) < 10:

@@ -46,10 +46,10 @@ def set_timeout(group, count):
     return group
 
 
-def wait_until(condition):
-    deadline = time.monotonic() + PATIENCE
+def wait_until(condition, timeout=PATIENCE):
+    deadline = time.monotonic() + timeout
     while not condition():
-        assert time.monotonic() < deadline, f"still not true after {PATIENCE} s"
+        assert time.monotonic() < deadline, f"still not true after {timeout} s"
         time.sleep(0.001)
 
 
