@@ -194,15 +194,55 @@ def test_a_rank_that_is_slow_in_a_part_of_the_run_is_named_with_these_steps(firs
     (lambda rank, step: ("stall", 30) if rank == 3 or (rank == 4 and step >= 40) else None, ["Ranks 3 and 4 on node are slow:"]),
     (lambda rank, step: ("stall", 3000 if step == 9 else 60 * (step >= 40)) if rank == 1 else None,
      ["Rank 1 on node stalled once", "Rank 1 on node is slow in steps 40 to 79:"]),
-    (lambda rank, step: ("stall", 30) if rank == 1 and step // 20 % 2 else None, ["Rank 1 on node is slow:"]),
+    (lambda rank, step: ("stall", 30) if rank == 1 and step // 20 % 2 else None, ["Rank 1 on node is slow in steps 20 to 39 and 60 to 79:"]),
     (lambda rank, step: ("stall", 300) if rank == 1 and step >= 40 and step % 3 == 0 else None, ["Rank 1 on node stalled 13 times"]),
     (lambda rank, step: ("stall", 300) if rank == 1 and 40 <= step < 44 else None, ["Rank 1 on node stalled 4 times"]),
     (lambda rank, step: ("freeze", 300) if rank == 1 and 40 <= step < 60 else None, ["Rank 1 on node froze 20 times"]),
     (lambda rank, step: ("stall", 60) if step >= 40 else None, []),
 ], ids=["two ranks", "one always", "with a stall", "twice", "late stalls", "short", "freezes", "all"])
-def test_steps_are_named_only_for_one_steady_slowdown(delays, expected):
+def test_steps_are_named_only_for_steady_slowdowns(delays, expected):
     found = titles(write_spans("trace.json", range(5), lockstep(delays, ranks=5)))
     assert len(found) == len(expected) and all(map(str.startswith, found, expected)), found
+
+
+@pytest.mark.parametrize("ranks", [2, 4])
+@pytest.mark.parametrize("lag, expected", [
+    (lambda rank, step: (rank == 1) * (60 if step < 12 else 10), {"Rank 1 on node is slow": 3.54}),
+    (lambda rank, step: (rank == 1) * (200 if step < 12 else 2), {"Rank 1 on node is slow in steps 1 to 11": 2.2}),
+    (lambda rank, step: 30 * (rank == 1 and (30 <= step < 90 or 250 <= step < 280)), {"Rank 1 on node is slow in steps 30 to 89 and 250 to 279": 2.7}),
+    (lambda rank, step: 200 * (rank == 1 and step // 20 % 3 == 1), {"Rank 1 on node is slow in 5 stretches between steps 20 and 279": 20}),
+    (lambda rank, step: 200 * (step // 20 == {0: 1, 1: 9}.get(rank)), {"Ranks 0 and 1 on node are slow in steps 20 to 39 and 180 to 199": 8}),
+    (lambda rank, step: 40 * (step // 20 == {0: 1, 1: 2}.get(rank)), {"Ranks 0 and 1 on node are slow in steps 20 to 59": 1.6}),
+    (lambda rank, step: (rank == 1) * (1000 if step % 25 == 5 else 200 * (step >= 200)),
+     {"Rank 1 on node is slow in steps 200 to 299": 20, "Rank 1 on node stalled 12 times, for up to 1 s": 11.2}),
+], ids=["always, most in the warm-up", "warm-up", "twice", "often", "in turn", "each below the threshold", "many stalls"])
+def test_the_named_steps_account_for_the_cost(lag, expected, ranks):
+    spans = lockstep(lambda rank, step: ("stall", lag(rank, step)), ranks=ranks, steps=300)
+    findings = analyze([write_spans("trace.json", range(ranks), spans)]).findings
+    assert {finding.title.partition(":")[0]: finding.seconds for finding in findings} == pytest.approx(expected, rel=0.01)
+
+
+@pytest.mark.parametrize("ranks, steps", [(2, 40), (4, 30), (4, 100)])
+def test_heavy_jitter_has_no_slowdowns(ranks, steps):
+    for seed in range(20):
+        noise = random.Random(seed)
+        spans = lockstep(lambda rank, step, noise=noise: ("stall", 30 * noise.lognormvariate(0, 0.7) - 30), ranks=ranks, steps=steps)
+        assert not [title for title in titles(write_spans("trace.json", range(ranks), spans)) if " slow " in title or " slow:" in title], seed
+
+
+@pytest.mark.parametrize("period", [1, 16])
+def test_a_slowdown_costs_what_the_remaining_members_wait(period):
+    """With local SGD, they wait for the last slow steps only at the next exchange."""
+    spans, now = [], [0] * 4
+    for step in range(128):
+        group, pids = (0, range(4)) if step < 48 else (1, range(2))
+        arrivals = {pid: now[pid] + 30 + 60 * (pid == 1 and 70 <= step < 90) for pid in pids}
+        for pid, arrival in arrivals.items():
+            end = max(arrivals.values()) + 2 if (step + 1) % period == 0 else arrival + 0.01
+            spans += step_spans(pid, now[pid], arrival, end, step, group=group)
+            now[pid] = end
+    [finding] = analyze([write_spans("trace.json", range(4), spans)]).findings
+    assert finding.title.startswith("Rank 1 on node is slow in steps 70 to 89:") and finding.seconds == pytest.approx(1.2, rel=0.01)
 
 
 @pytest.mark.parametrize("cause, title", [("absence", "stalled at checkpoints 8 times"), ("stall", "stalled 8 times")])
@@ -213,10 +253,10 @@ def test_a_slow_checkpoint_is_told_from_a_slow_gradient_before_it(cause, title):
     assert titles(write_spans("trace.json", range(3), spans)) == [f"Rank 0 on node {title}, for up to 1 s"]
 
 
-@pytest.mark.parametrize("saver, title", [(0, "stalled at checkpoints 8 times"), (1, "stalled 8 times")])
-def test_a_checkpoint_within_the_gradient_as_in_pytorch(saver, title):
+@pytest.mark.parametrize("saver, after, title", [(0, 1, "stalled at checkpoints 8 times"), (1, 1, "stalled 8 times"), (0, 1025, "stalled 8 times")])
+def test_a_checkpoint_within_the_gradient_as_in_pytorch(saver, after, title):
     spans = lockstep(lambda rank, step: ("stall", 1000) if rank == 0 and step % 10 == 5 else None)
-    starts = [start + 1 for pid, _, name, start, _, args in spans if (pid, name) == (0, "gradient") and args["step"] % 10 == 5]
+    starts = [start + after for pid, _, name, start, _, args in spans if (pid, name) == (0, "gradient") and args["step"] % 10 == 5]
     spans += [(saver, "pause", "checkpoint", start, start, {}) for start in starts]
     assert titles(write_spans("trace.json", range(3), spans)) == [f"Rank 0 on node {title}, for up to 1 s"]
 
@@ -391,6 +431,16 @@ def test_an_asynchronous_job_has_steps_of_the_job_and_a_slow_rank():
     [finding] = report.findings
     assert finding.title == "Rank 2 on node is slow: a gradient takes 39.6 ms, against 9.9 ms elsewhere"
     assert finding.cost == pytest.approx(0.75 / 3, abs=0.01)
+
+
+def test_an_asynchronous_rank_that_slows_down_is_found_although_most_of_its_steps_are_fast():
+    def gradients(pid, first, last, ms):
+        return [span for start in range(first, last, ms) for span in step_spans(pid, start, start + 0.99 * ms, start + ms, start // 10)]
+
+    spans = gradients(0, 0, 9000, 10) + gradients(1, 0, 9000, 10) + gradients(2, 0, 4000, 10) + gradients(2, 4000, 9000, 100)
+    [finding] = analyze([write_spans("trace.json", range(3), spans)]).findings
+    assert finding.title == "Rank 2 on node is slow in steps 400 to 890: a gradient takes 99 ms, against 9.9 ms elsewhere"
+    assert finding.cost == pytest.approx(0.9 * 5 / 9 / 3, abs=0.01)
 
 
 def test_an_elastic_job_that_has_recovered_has_not_failed():

@@ -4,17 +4,19 @@ Each cause claims only the time that removing it would save. The general finding
 stragglers, get what the specific ones leave. So a cause comes before its symptom, unless it explains less than half of it.
 """
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from dataclasses import replace
-from statistics import fmean, median, median_low
+from statistics import fmean, median, median_low, quantiles
 
 from .content import (FAILURE, NOTABLE_CAUSE, NOTABLE_OVERHEAD, Finding, bit_rate, counted, duration, listed, percent, size)
-from .traces import covered
+from .traces import SHORTEST_SLOWDOWN, covered, slowdowns_of
 
 EXIT_STOPPED = 75  # the status of a run that has saved its state after a signal
 LOST_AT_KILL = 200_000  # µs; a process sends its events every 0.1 s, and the writer needs as long again
 SLOW_LINK = 3  # how many times slower than the fast links
 SLOW_GRADIENT = 1.5  # how many times longer than on the median rank, with an asynchronous method
+IN_SLOWDOWNS = 0.75  # share of a slow rank's extra time that must lie in its slowdowns, or else it counts as slow throughout
+MAX_RANGES = 3  # of steps that a finding lists
 LATE_BYTES = 0.75  # share of the gradient that starts at the end of the backward pass, if buckets are too large
 SMALLEST_BUCKET = 64 << 10  # bytes; below this, latency costs more than overlap gains
 IN_A_PROGRAM = {"--sync": "pass the method to `tutti_torch.synchronize()` or `Synchronizer`",
@@ -89,18 +91,49 @@ def early_end(trace):
                    "and if tracing has stopped with a warning.")
 
 
-def slow_pids(trace):
-    """Returns the ranks that work notably longer than the typical one, the slowest first."""
-    means = {pid: fmean(excess) for pid, excess in trace.excess.items()}
+def distinct_slowdowns(trace):
+    """Maps pids to their extra time in slowdowns. Leaves out ranks whose slowdowns may be chance, given the jitter of their other steps."""
+    extra = {}
+    for pid, slowdowns in trace.slowdowns.items():
+        outside = dict(trace.excess[pid])
+        inside = [outside.pop(number) for slowdown in slowdowns for number in slowdown]
+        if not outside or quantiles(inside)[0] > 3 * fmean(map(abs, outside.values())):
+            extra[pid] = sum(inside)
+    return extra
+
+
+def slow_ranks(trace):
+    """Maps the ranks that work notably longer than the typical one to their slowdowns, or to [] if they are slow throughout."""
+    means = {pid: fmean(excess.values()) for pid, excess in trace.excess.items()}
     typical = median_low(means.values())
-
-    def stands_out(pid):
-        excess, longer = trace.excess[pid], means[pid] - typical
+    in_slowdowns = distinct_slowdowns(trace)
+    slow = {}
+    for pid, excess in trace.excess.items():
+        longer = means[pid] - typical
         # If all ranks jitter, one of them has the highest mean by chance.
-        standard_error = math.sqrt(fmean((time - means[pid]) ** 2 for time in excess) / len(excess))
-        return longer * len(excess) >= NOTABLE_CAUSE * trace.total and (pid in trace.slowdowns or longer >= 4 * standard_error)
+        standard_error = math.sqrt(fmean((time - means[pid]) ** 2 for time in excess.values()) / len(excess))
+        if longer * len(excess) >= NOTABLE_CAUSE * trace.total and longer >= 4 * standard_error:
+            slow[pid] = []
+        if pid not in in_slowdowns:
+            continue
+        # Ranks that are slow in turn may all have the same mean, so slowdowns count by what they cost together.
+        if pid in slow or (sum(in_slowdowns.values()) >= NOTABLE_CAUSE * trace.total and in_slowdowns[pid] >= max(in_slowdowns.values()) / 4):
+            has_normal_steps = len(excess) - sum(map(len, trace.slowdowns[pid])) >= SHORTEST_SLOWDOWN
+            slow[pid] = trace.slowdowns[pid] if has_normal_steps and in_slowdowns[pid] >= IN_SLOWDOWNS * sum(excess.values()) else []
+    return slow
 
-    return sorted(filter(stands_out, means), key=means.get, reverse=True)
+
+def in_steps(slowdowns):
+    """Returns "in steps 10 to 29 and 70 to 89". Slowdowns that overlap or adjoin are merged."""
+    ranges = []
+    for first, last in sorted((min(slowdown), max(slowdown)) for slowdown in slowdowns):
+        if ranges and first <= ranges[-1][1] + 1:
+            ranges[-1][1] = max(last, ranges[-1][1])
+        else:
+            ranges.append([first, last])
+    if len(ranges) > MAX_RANGES:
+        return f"in {len(ranges)} stretches between steps {ranges[0][0]} and {ranges[-1][1]}"
+    return f"in steps {listed(f'{first} to {last}' for first, last in ranges)}"
 
 
 def hosts_of(trace, pids):
@@ -114,8 +147,10 @@ def subject(trace, pids):
     return f"Ranks {listed(sorted(trace.ranks[pid] for pid in pids))} on {hosts_of(trace, pids)}"
 
 
-def slow_title(trace, pids):
-    return f"{subject(trace, pids)} {'is' if len(pids) == 1 else 'are'} slow"
+def slow_title(trace, slowdowns):
+    """`slowdowns` maps the slow ranks to their slowdowns, or to [] if they are slow throughout."""
+    title = f"{subject(trace, list(slowdowns))} {'is' if len(slowdowns) == 1 else 'are'} slow"
+    return f"{title} {in_steps(slowdown for own in slowdowns.values() for slowdown in own)}" if all(slowdowns.values()) else title
 
 
 def slow_advice(trace, pids):
@@ -124,36 +159,57 @@ def slow_advice(trace, pids):
                                  "may need more steps to converge." if is_plain(trace) else ""))
 
 
+def slow_rounds(trace, slowdowns):
+    """Returns (round, its slow ranks, its other ranks) for the rounds that have both. An elastic run or a subgroup may lack either."""
+    numbers = {pid: {number for slowdown in own for number in slowdown} or trace.rounds for pid, own in slowdowns.items()}
+    rounds = []
+    for number, ranks in trace.rounds.items():
+        behind = {pid for pid in slowdowns if pid in ranks and number in numbers[pid]}
+        if behind and ranks.keys() - behind:
+            rounds.append((number, behind, ranks.keys() - behind))
+    return rounds
+
+
+def waiting_of_others(trace, pids):
+    """Returns how long a typical rank apart from `pids` has waited in the whole run, for any reason."""
+    if not trace.steps:
+        return fmean(trace.in_collectives[pid] for pid in trace.excess if pid not in pids)
+    # Members come and go, so each step has its own mean. If all ranks are slow at times, the one that waits longest counts.
+    total = 0
+    for ranks in trace.steps.values():
+        others = [step.synchronize for pid, step in ranks.items() if pid not in pids]
+        total += fmean(others) if others else max(step.synchronize for step in ranks.values())
+    return total
+
+
 def slow_rank(trace):
-    pids = slow_pids(trace)
-    others = [pid for pid in trace.excess if pid not in pids]
-    if not pids or not others:
+    slowdowns = slow_ranks(trace)
+    pids, rounds = sorted(slowdowns, key=trace.ranks.get), slow_rounds(trace, slowdowns)
+    if not rounds:
         return None
-    if trace.steps:
-        waiting = fmean(trace.parts[pid].slower_rank for pid in others) * trace.step_count
-    else:
-        waiting = fmean(trace.in_collectives[pid] for pid in others)
-    lost = min(sum(trace.excess[pids[0]]), waiting)
+    lost = min(sum(max(trace.excess[pid][number] for pid in behind) for number, behind, _ in rounds), waiting_of_others(trace, slowdowns))
     if lost < NOTABLE_CAUSE * trace.total:
         return None
 
-    title, rounds, onset = slow_title(trace, pids), trace.rounds, ""
-    among = "the steps" if trace.steps else "the collectives, weighted by time"
-    if all(pid in trace.slowdowns for pid in pids):
-        first, last = min(trace.slowdowns[pid].first for pid in pids), max(trace.slowdowns[pid].last for pid in pids)
-        # In an elastic run, the other ranks may all be absent from these steps.
-        if during := [ranks for number, ranks in zip(trace.steps, rounds) if first <= number <= last and ranks.keys() - set(pids)]:
-            title, rounds, among = f"{title} in steps {first} to {last}", during, "these steps"
-            onset = f" The slowdown begins {duration(trace.start_of(first) - trace.start_of(min(trace.steps)))} into the run."
+    title, among, timing = slow_title(trace, slowdowns), "the steps" if trace.steps else "the collectives, weighted by time", ""
+    if all(slowdowns.values()):
+        among = "these steps"
+        if onset := trace.start_of(rounds[0][0]) - trace.start_of(min(trace.steps)):
+            timing = f" The slowdown begins {duration(onset)} into the run."
+        if len(pids) <= MAX_RANGES and len({in_steps(own) for own in slowdowns.values()}) > 1:
+            timing += "".join(f" {capitalized(trace.names[pid])} is slow {in_steps(slowdowns[pid])}." for pid in pids)
 
     # Without steps, most collectives may follow each other at once. They count by the work before them.
-    weights = Counter()
-    for ranks in rounds:
-        weights[max(ranks, key=lambda pid, ranks=ranks: ranks[pid][1])] += 1 if trace.steps else max(work for work, _ in ranks.values())
-    was_last = sum(weights[pid] for pid in pids) / sum(weights.values())
-    slow, usual = (fmean(ranks[pid][0] for ranks in rounds for pid in group if pid in ranks) for group in (pids, others))
+    weights, slow_work, usual_work = Counter(), [], []
+    for number, behind, others in rounds:
+        ranks = trace.rounds[number]
+        last = max(ranks, key=lambda pid, ranks=ranks: ranks[pid][1])
+        weights[last in behind] += 1 if trace.steps else max(work for work, _ in ranks.values())
+        for works, group in ((slow_work, behind), (usual_work, others)):
+            works += [trace.typical_work[number] + trace.excess[pid][number] for pid in group]  # without stalls
+    was_last, slow, usual = weights[True] / weights.total(), fmean(slow_work), fmean(usual_work)
     if trace.steps:
-        unit, loss = "in a step", f"These wait for {percent(lost / trace.total)} of the run.{onset}"
+        unit, loss = "in a step", f"These wait for {percent(lost / trace.total)} of the run.{timing}"
     else:
         unit, loss = "between two collectives", (f"That costs about {percent(lost / trace.total)} of the time. This is uncertain, since a "
                                                  "trace without steps does not show what ranks compute while a collective is open.")
@@ -199,25 +255,35 @@ def stalled_ranks(trace, are_freezes):
 
 def slow_asynchronous_rank(trace):
     """Ranks differ in their gradients per step, so single gradients are compared. The extra time of a slow rank is lost, too."""
-    counts = {pid: sum(step.gradients for step in steps) for pid, (steps, _) in trace.rank_steps.items()}
-    times = {pid: median(step.gradient / step.gradients for step in steps) for pid, (steps, _) in trace.rank_steps.items()}
-    usual = median_low(times.values())
-    pids = [pid for pid in times if times[pid] > SLOW_GRADIENT * usual]
-    if not pids:
+    times = defaultdict(dict)
+    for number, ranks in trace.steps.items():
+        for pid, step in ranks.items():
+            times[pid][number] = step.gradient / step.gradients
+    medians = {pid: median(own.values()) for pid, own in times.items()}
+    usual = median_low(medians.values())
+    # A rank makes few steps while it is slow, so its median misses even a long slowdown.
+    slowdowns, lags = {}, {}
+    for pid, own in times.items():
+        if medians[pid] > SLOW_GRADIENT * usual:
+            slowdowns[pid], lags[pid] = [], dict.fromkeys(own, medians[pid] - usual)
+        elif found := slowdowns_of({number: time - usual for number, time in own.items()}, (SLOW_GRADIENT - 1) * usual):
+            slowdowns[pid], lags[pid] = found, {number: lag for slowdown in found for number, lag in slowdown.items()}
+    if not lags:
         return None
-    extra = sum(counts[pid] * (times[pid] - usual) for pid in pids)
-    waiting = sum(trace.parts[pid].slower_rank for pid in times if pid not in pids) * trace.step_count
+    pids = sorted(lags, key=trace.ranks.get)
+    extra = sum(trace.steps[number][pid].gradients * lag for pid in pids for number, lag in lags[pid].items())
+    waiting = sum(min(extra, trace.parts[pid].slower_rank * trace.rank_steps[pid][1]) for pid in times if pid not in pids)
     cost = min(1, (extra + waiting) / (len(times) * trace.total))
     if cost < NOTABLE_CAUSE:
         return None
-    slow = fmean(times[pid] for pid in pids)
-    return Finding(trace.name, f"{slow_title(trace, pids)}: a gradient takes {duration(slow)}, against {duration(usual)} elsewhere", cost,
+    title, slow = slow_title(trace, slowdowns), usual + fmean(median(own.values()) for own in lags.values())
+    return Finding(trace.name, f"{title}: a gradient takes {duration(slow)}, against {duration(usual)} elsewhere", cost,
                    f"Faster ranks compute more gradients in its place. The extra time, and waiting for it, are {percent(cost)} of the "
                    "time of all ranks.", slow_advice(trace, pids))
 
 
 def uneven_ranks(trace):
-    if not trace.steps or slow_pids(trace):
+    if not trace.steps:
         return None
     # The median keeps a few long steps from causing this finding.
     lag = median(max(step.work for step in ranks.values()) - fmean(step.work for step in ranks.values()) for ranks in trace.steps.values())
@@ -394,7 +460,7 @@ def findings_of(trace):
             return max(0, trace.communication - sum(cause.cost for cause in causes if cause))
 
         causes.append(large_buckets(trace, unexplained()))
-        findings += [slow_asynchronous_rank(trace)] if trace.is_asynchronous else [slow_rank(trace), uneven_ranks(trace)]
+        findings.append(slow_asynchronous_rank(trace) if trace.is_asynchronous else slow_rank(trace) or uneven_ranks(trace))
         findings += [stalled_ranks(trace, are_freezes=False), stalled_ranks(trace, are_freezes=True)]
         findings += [*causes, out_of_data(trace), regrouping(trace), network(trace, unexplained())]
     findings = [with_options_of_programs(finding) for finding in findings if finding]

@@ -17,7 +17,7 @@ def shown(trace, pids, count=MAX_ROWS):
     """Returns at most `count` pids for a plot, and a remark if these are not all."""
     if len(pids) <= count:
         return sorted(pids, key=trace.ranks.get), ""
-    by_work = sorted(pids, key=lambda pid: sum(trace.excess[pid]) + sum(stall.length for stall in trace.stalls.get(pid, ())))
+    by_work = sorted(pids, key=lambda pid: sum(trace.excess[pid].values()) + sum(stall.length for stall in trace.stalls.get(pid, ())))
     half = count // 2
     return sorted(by_work[:half] + by_work[-half:], key=trace.ranks.get), f" The {half} fastest and {half} slowest of {len(pids)} ranks."
 

@@ -3,11 +3,11 @@
 A file is read line by line, and only the numbers that the report needs are kept.
 """
 import math
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left, bisect_right, insort
 from collections import Counter, defaultdict, namedtuple
 from dataclasses import dataclass, field
 from functools import cached_property
-from itertools import accumulate, groupby, pairwise, repeat
+from itertools import accumulate, groupby, pairwise
 from statistics import fmean, median_low, quantiles
 
 from .files import InputError, json_lines, malformed
@@ -21,7 +21,6 @@ Activity = namedtuple("Activity", "events idle")  # map pids to the StepEvents o
 Pause = namedtuple("Pause", "start end")  # no rank is in a step
 Link = namedtuple("Link", "bytes busy messages")  # `busy` is the time in which a message was in flight
 Stall = namedtuple("Stall", "length is_freeze is_checkpoint")  # time by which a rank has worked longer than usual in one round
-Slowdown = namedtuple("Slowdown", "first last lag")  # a range of steps in which a rank is slower than the median rank, by `lag` per step
 STEP_SPANS = ("gradient", "update", "synchronize")
 CODEC_PHASES = ("encode", "decode", "reduce")
 LONG_TRACE = 5  # steps from which the first is left out, since it opens connections and touches memory for the first time
@@ -30,6 +29,7 @@ MIN_MESSAGES = 8  # from which a link has a rate
 STALL_FACTOR = 3  # a stall takes this many times the usual work of its rank, and of the other ranks in that round
 SHORTEST_STALL = 50_000
 SHORTEST_SLOWDOWN = 8  # steps; shorter runs of slow steps are treated as stalls
+SLOWDOWN_LAG = 0.25  # share of the usual work by which a rank is behind during a slowdown
 QUEUED = 1000  # a collective that starts less than this after the previous one may have been waiting in a queue
 
 
@@ -109,36 +109,29 @@ def weighted_median(pairs):
 
 
 def overlap(intervals, start, end):
-    """Returns the time that a few disjoint intervals have in common with this one."""
-    return sum(max(0, min(end, last) - max(start, first)) for first, last in intervals)
+    """Returns the time that the intervals, which are sorted and disjoint, have in common with this one."""
+    nearby = intervals[max(0, bisect_left(intervals, (start,)) - 1):bisect_left(intervals, (end,))]
+    return sum(max(0, min(end, last) - max(start, first)) for first, last in nearby)
 
 
-def slowdown_of(lags):
-    """Returns the Slowdown of a rank that is consistently slow in one range of steps and not outside it, or None.
+def slowdowns_of(lags, min_lag):
+    """Returns the stretches of steps in which a rank is consistently more than `min_lag` behind, each as {step: smoothed lag}.
 
     `lags` maps step numbers, in order, to the rank's compute time minus that of the median rank.
     """
-    if len(lags) < 2 * SHORTEST_SLOWDOWN:
-        return None
-    limit = sorted(lags.values())[-SHORTEST_SLOWDOWN]  # clipping keeps a few stalls from deciding the range
-    values = [min(lag, limit) for lag in lags.values()]
-    # Find the maximum subarray after subtracting the mean: the largest rise of the prefix sums.
-    mean = fmean(values)
-    sums = [0, *accumulate(value - mean for value in values)]
-    begin = end = lowest = 0
-    for index, total in enumerate(sums):
-        if total <= sums[lowest]:
-            lowest = index
-        elif total - sums[lowest] > sums[end] - sums[begin]:
-            begin, end = lowest, index
-    inside, outside = values[begin:end], values[:begin] + values[end:]
-    if min(len(inside), len(outside)) < SHORTEST_SLOWDOWN:
-        return None
-    lower_quartile, lag, _ = quantiles(inside)
-    if lower_quartile <= max(fmean(inside) / 2, 4 * fmean(outside)):
-        return None
-    numbers = list(lags)
-    return Slowdown(numbers[begin], numbers[end - 1], lag)
+    numbers, values, width = list(lags), list(lags.values()), 2 * SHORTEST_SLOWDOWN - 1
+    if len(values) < width:
+        return []
+    # A running median of this width removes stalls, but keeps SHORTEST_SLOWDOWN slow steps in a row.
+    medians = [median_low(values[start:start + width]) for start in range(len(values) - width + 1)]
+    smoothed = medians[:1] * (width // 2) + medians + medians[-1:] * (width // 2)
+    slowdowns = []
+    for is_behind, indices in groupby(range(len(values)), key=lambda index: smoothed[index] > min_lag):
+        # Next to a slowdown, the median picks the largest of the normal steps. So the stretch is trimmed to steps that are slow themselves.
+        slow = [index for index in indices if is_behind and values[index] > min_lag]
+        if len(slow) >= SHORTEST_SLOWDOWN and quantiles(values[slow[0]:slow[-1] + 1])[0] > min_lag:
+            slowdowns.append({numbers[index]: smoothed[index] for index in range(slow[0], slow[-1] + 1)})
+    return slowdowns
 
 
 def trainings_of(events):
@@ -223,7 +216,7 @@ class Trace:
             self.methods.add(str(args["method"]))
             self.exchanges.setdefault(int(args["step"]), start)
         elif category == "pause" and name == "frozen":
-            self.freezes[pid].append((start, end))
+            insort(self.freezes[pid], (start, end))
         elif category == "pause":
             self.checkpoints[pid].append(start)
         elif category == "phase" and name in CODEC_PHASES:
@@ -476,7 +469,7 @@ class Trace:
 
     @cached_property
     def rounds(self):
-        """A list with {pid: (time of its own work, time of its arrival)} for each step, or without steps for each collective.
+        """Maps each step number, or without steps each collective, to {pid: (time of its own work, time of its arrival)}.
 
         Slow ranks are found by their work, not by their arrival: a rank behind a slow link arrives last, too, because it got
         the previous result last. Before a collective, the work is the time since the rank was last in one.
@@ -485,8 +478,8 @@ class Trace:
         previous one ends, and seems to do nothing. Such collectives are left out, so that a delay counts once, not for each bucket.
         """
         if self.steps:
-            return [{pid: (step.work, step.gradient_end - step.own_waiting) for pid, step in ranks.items()}
-                    for ranks in self.steps.values()]
+            return {number: {pid: (step.work, step.gradient_end - step.own_waiting) for pid, step in ranks.items()}
+                    for number, ranks in self.steps.items()}
         rounds, reached = defaultdict(dict), {}
         for call, key, pid in sorted(((call, key, pid) for key, calls in self.calls.items() for pid, call in calls.items()),
                                      key=lambda entry: entry[0]):
@@ -494,8 +487,8 @@ class Trace:
             frozen = overlap(self.freezes.get(pid, ()), max(since, call.start), call.end)
             rounds[key][pid] = max(0, call.start - since) + frozen, call.start + frozen
             reached[pid] = max(call.end, reached.get(pid, call.end))
-        return [ranks for ranks in rounds.values()
-                if median_low(works := [work for work, _ in ranks.values()]) >= min(QUEUED, max(works) / 10)]
+        return {key: ranks for key, ranks in rounds.items()
+                if median_low(works := [work for work, _ in ranks.values()]) >= min(QUEUED, max(works) / 10)}
 
     @cached_property
     def total(self):
@@ -541,52 +534,53 @@ class Trace:
         """Tells whether a RankStep has a checkpoint that can explain its stall.
 
         A C++ program saves between two steps, so most of the stall must lie there. In PyTorch, the time between steps is a part of the
-        next gradient, and so is the checkpoint.
+        next gradient, and so is the checkpoint; then most of the stall must come after its start.
         """
         end = step.start + step.work + step.synchronize
-        return any(step.start < time < step.gradient_end or (step.absence > stall / 2 and step.start <= time <= end)
+        return any(step.start < time < step.gradient_end - stall / 2 or (step.absence > stall / 2 and step.start <= time <= end)
                    for time in self.checkpoints.get(pid, ()))
 
     @cached_property
-    def _typical_work(self):
-        """The median work of the ranks, for each round."""
-        return [median_low(work for work, _ in ranks.values()) for ranks in self.rounds]
+    def typical_work(self):
+        """Maps each round to the median work of its ranks."""
+        return {number: median_low(work for work, _ in ranks.values()) for number, ranks in self.rounds.items()}
 
     @cached_property
     def slowdowns(self):
-        """Maps the pids of ranks that are slow in only a part of the run to their Slowdown. Empty if the program has no steps."""
+        """Maps pids to the result of slowdowns_of(), if it is not empty. Empty if the program has no steps."""
         lags = defaultdict(dict)
-        for (number, ranks), typical in zip(self.steps.items(), self._typical_work):
+        for number, ranks in self.steps.items():
             for pid, step in ranks.items():
                 # Freezes are reported separately, so they do not count as a slowdown.
                 frozen = overlap(self.freezes.get(pid, ()), step.start, step.start + step.work + step.synchronize)
-                lags[pid][number] = step.work - frozen - typical
-        return {pid: slowdown for pid, own in lags.items() if (slowdown := slowdown_of(own))}
+                lags[pid][number] = step.work - frozen - self.typical_work[number]
+        min_lag = SLOWDOWN_LAG * median_low(self.typical_work.values() or [0])
+        return {pid: slowdowns for pid, own in lags.items() if (slowdowns := slowdowns_of(own, min_lag))}
 
     @cached_property
     def _delays(self):
         """Returns `excess` and `stalls`."""
-        excess, stalls = defaultdict(list), defaultdict(list)
+        excess, stalls = defaultdict(dict), defaultdict(list)
+        lags = {(pid, number): lag for pid, own in self.slowdowns.items() for slowdown in own for number, lag in slowdown.items()}
         # Without steps, most rounds may have hardly any work, and say nothing about the speed of a rank.
-        usual = {pid: weighted_median((ranks[pid][0], typical) for ranks, typical in zip(self.rounds, self._typical_work) if pid in ranks)
-                 for pid in {pid for ranks in self.rounds for pid in ranks}}
-        for number, ranks, typical in zip(self.steps or repeat(None), self.rounds, self._typical_work):
+        usual = {pid: weighted_median((ranks[pid][0], self.typical_work[number]) for number, ranks in self.rounds.items() if pid in ranks)
+                 for pid in {pid for ranks in self.rounds.values() for pid in ranks}}
+        for number, ranks in self.rounds.items():
+            typical = self.typical_work[number]
             for pid, (work, arrival) in ranks.items():
-                expected = max(typical, usual[pid])
-                if (slowdown := self.slowdowns.get(pid)) and slowdown.first <= number <= slowdown.last:
-                    expected = typical + slowdown.lag
+                expected = typical + lags[pid, number] if (pid, number) in lags else max(typical, usual[pid])
                 # With an asynchronous method, a long step has many gradients.
                 if work > max(STALL_FACTOR * expected, expected + SHORTEST_STALL) and not self.is_asynchronous:
                     frozen = overlap(self.freezes.get(pid, ()), arrival - work, arrival + work)
                     stalls[pid].append(Stall(work - expected, frozen > (work - expected) / 3,
                                              bool(self.steps) and self._is_saving(pid, self.steps[number][pid], work - expected)))
                     work = expected
-                excess[pid].append(work - typical)
+                excess[pid][number] = work - typical
         return excess, stalls
 
     @property
     def excess(self):
-        """Maps pids to a list, with the time by which they have worked longer than the typical rank in each round, apart from stalls."""
+        """Maps pids to {round: the time by which they have worked longer than the typical rank, apart from stalls}."""
         return self._delays[0]
 
     @property
